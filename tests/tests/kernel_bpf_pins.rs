@@ -45,6 +45,7 @@ const SIZES: MapSizes = MapSizes {
     memberships: 64,
     flood_lists: 64,
     connections: 64,
+    external_connections: 64,
     sas: 64,
     events: 4096,
 };

@@ -60,13 +60,19 @@ pub async fn execute(host: &mut Host, step: &Step) -> Result<(), HostError> {
             host.change_maps(|maps| maps.peers.delete(key))?;
         }
         Step::Network(change) => host.change_maps(|maps| maps.networks.apply_change(change))?,
-        Step::Address(change) => host.change_maps(|maps| maps.addresses.apply_change(change))?,
+        Step::Address(change) => host.change_maps(|maps| maps.apply_address(change))?,
         Step::Prefix(change) => host.change_maps(|maps| maps.prefixes.apply_change(change))?,
         Step::Service(change) => {
             host.change_maps(|maps| maps.service_maps_mut()?.services.apply_change(change))?
         }
         Step::Backend(change) => {
             host.change_maps(|maps| maps.service_maps_mut()?.backends.apply_change(change))?
+        }
+        Step::ServiceRange(change) => {
+            host.change_maps(|maps| maps.service_ranges.apply_change(change))?
+        }
+        Step::PublishedPort(change) => {
+            host.change_maps(|maps| maps.published_ports.apply_change(change))?
         }
         Step::Vtep(change) => host.change_maps(|maps| maps.vteps.apply_change(change))?,
         Step::Membership(change) => {

@@ -308,8 +308,9 @@ impl Host {
     }
 }
 
-/// Returns the sizes of the loaded maps. The size of `events` cannot be read, and a data plane of
-/// release 0.3 has no `connections` map, so these sizes are taken from `desired`.
+/// Returns the sizes of the loaded maps. The size of `events` cannot be read, and the data planes of
+/// older releases lack `connections` (0.3) or `external_conns` (0.4), so these sizes are taken from
+/// `desired`.
 pub(super) fn map_sizes(pinned: &PinnedBpf, desired: &MapSizes) -> MapSizes {
     let maps = pinned.maps();
     MapSizes {
@@ -325,6 +326,8 @@ pub(super) fn map_sizes(pinned: &PinnedBpf, desired: &MapSizes) -> MapSizes {
             .service_maps
             .as_ref()
             .map_or(desired.connections, |maps| maps.capacity()),
+        external_connections: (maps.external_connections.as_ref())
+            .map_or(desired.external_connections, |table| table.capacity()),
         events: desired.events,
     }
 }

@@ -74,6 +74,8 @@ pub(super) fn observe(
         prefixes: maps.prefixes.read()?,
         services,
         backends,
+        service_ranges: maps.service_ranges.read()?,
+        published_ports: maps.published_ports.read()?,
         peers: maps.peers.read_reusing(&known.peers, peer)?,
         vteps: maps.vteps.read_reusing(&known.vteps, |value| value)?,
         memberships: maps

@@ -45,6 +45,7 @@ const MAP_SIZES: MapSizes = MapSizes {
     flood_lists: 128,
     sas: 16,
     connections: 64,
+    external_connections: 64,
     events: 1 << 16,
 };
 

@@ -104,6 +104,8 @@ pub struct MapSizes {
     pub sas: u32,
     /// Capacity of the `connections` map. It also determines the capacity of `connection_keys`.
     pub connections: u32,
+    /// Capacity of the `external_conns` map. It also determines the capacity of `external_keys`.
+    pub external_connections: u32,
     /// Size of the `events` ring buffer in bytes. It must be a power of two and a multiple of the
     /// page size.
     pub events: u32,
@@ -299,6 +301,7 @@ impl Default for MapSizes {
             flood_lists: 131_072,
             sas: 131_072,
             connections: 100_000,
+            external_connections: 65_536,
             events: 262_144,
         }
     }

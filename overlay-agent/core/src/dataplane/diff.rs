@@ -280,6 +280,7 @@ impl Diff<'_> {
         self.set(Step::Endpoint, |it| &*it.maps.endpoints);
         self.set(Step::Address, |it| &*it.maps.addresses);
         self.set(Step::Prefix, |it| &it.maps.prefixes);
+        self.set(Step::PublishedPort, |it| &it.maps.published_ports);
         self.set(Step::Backend, |it| &*it.maps.backends);
         self.set(Step::Flood, |it| &*it.maps.flood_lists);
         self.set(Step::Neighbour, |it| &*it.neighbours);
@@ -289,6 +290,7 @@ impl Diff<'_> {
         self.set(Step::Network, |it| &it.maps.networks);
         self.set(Step::Peer, |it| &*it.maps.peers);
         self.set(Step::Service, |it| &*it.maps.services);
+        self.set(Step::ServiceRange, |it| &it.maps.service_ranges);
         self.set(Step::LocalPort, |it| &it.maps.local_ports);
     }
 
@@ -300,7 +302,9 @@ impl Diff<'_> {
         floods.reverse();
         self.remove_all(Step::Flood, floods);
         self.remove(Step::Service, |it| &*it.maps.services);
+        self.remove(Step::ServiceRange, |it| &it.maps.service_ranges);
         self.remove(Step::Backend, |it| &*it.maps.backends);
+        self.remove(Step::PublishedPort, |it| &it.maps.published_ports);
         self.remove(Step::Prefix, |it| &it.maps.prefixes);
         self.remove(Step::Address, |it| &*it.maps.addresses);
         self.remove(Step::Endpoint, |it| &*it.maps.endpoints);

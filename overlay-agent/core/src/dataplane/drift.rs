@@ -65,6 +65,10 @@ pub fn alarms(expected: &Objects, observed: &Objects, underlay: &UnderlayState) 
         was.prefixes.alarms(&now.prefixes, map_entry::alarm),
         was.services.alarms(&now.services, map_entry::alarm),
         was.backends.alarms(&now.backends, map_entry::alarm),
+        was.service_ranges
+            .alarms(&now.service_ranges, map_entry::alarm),
+        was.published_ports
+            .alarms(&now.published_ports, map_entry::alarm),
         was.peers.alarms(&now.peers, map_entry::alarm),
         was.vteps.alarms(&now.vteps, map_entry::alarm),
         was.memberships.alarms(&now.memberships, map_entry::alarm),

@@ -70,6 +70,8 @@ kinds! {
     Prefix(Change<abi::PrefixKey, abi::Address>) in maps.prefixes,
     Service(Change<abi::ServiceKey, abi::Service>) in maps.services,
     Backend(Change<abi::BackendKey, abi::Ip>) in maps.backends,
+    ServiceRange(Change<abi::PortRangeKey, abi::Service>) in maps.service_ranges,
+    PublishedPort(Change<abi::PortRangeKey, u32>) in maps.published_ports,
     Peer(Change<abi::PeerKey, PeerEntry>) in maps.peers,
     Vtep(Change<abi::VtepKey, abi::Vtep>) in maps.vteps,
     Membership(Change<abi::MembershipKey, abi::Membership>) in maps.memberships,

@@ -280,12 +280,16 @@ fn check_settings(settings: &DataPlaneSettings, errors: &mut Vec<ValidationError
             sizes.events
         ));
     }
-    if sizes.connections > Connection::MOST {
-        reject(format!(
-            "map_sizes.connections = {} is too large: the maximum is {}",
-            sizes.connections,
-            Connection::MOST
-        ));
+    for (name, size) in [
+        ("connections", sizes.connections),
+        ("external_connections", sizes.external_connections),
+    ] {
+        if size > Connection::MOST {
+            reject(format!(
+                "map_sizes.{name} = {size} is too large: the maximum is {}",
+                Connection::MOST
+            ));
+        }
     }
     for (name, size) in [
         ("networks", sizes.networks),
@@ -297,6 +301,7 @@ fn check_settings(settings: &DataPlaneSettings, errors: &mut Vec<ValidationError
         ("flood_lists", sizes.flood_lists),
         ("sas", sizes.sas),
         ("connections", sizes.connections),
+        ("external_connections", sizes.external_connections),
     ] {
         if size == 0 {
             reject(format!(

@@ -81,6 +81,7 @@ super::code::codes! {
         ENDPOINT_REJECTED = "endpoint_rejected", Subjects, "Another node announced a container interface (endpoint) with an IP or MAC address that is invalid or that the announcing node is not allowed to use. This node ignores that endpoint.";
         SERVICE_BACKENDS_FULL = "service_backends_full", Any, "The kernel table (BPF map) of service backends is full, so on this node some services send connections to only some of their backends, or to none.";
         SERVICE_PORTS_FULL = "service_ports_full", Any, "There are more service ports or backends than the eBPF load balancer supports. The host's own rules (such as those of kube-proxy) handle the remaining services, whose backends do not see the client addresses.";
+        PUBLISHED_PORTS_FULL = "published_ports_full", Any, "The kernel table (BPF map) of the ports at which this host's backends accept clients from outside the cluster is full. Some backends on this host reject those clients.";
         SERVICE_CONNECTIONS_FULL = "service_connections_full", Node, "The kernel table (BPF map) of connections to services was full or nearly full within the last hour, so new connections were rejected. Established connections are not affected.";
 
         // Problems of the Docker integration

@@ -219,8 +219,19 @@ impl Bpf {
 
     /// Switches every attachment of a previous agent to the current programs. Each switch is
     /// atomic: a packet is processed by either the old or the new version.
+    ///
+    /// `endpoint_tx` is switched last, so that the receiving programs already understand the
+    /// connections that its new version records.
     pub(super) fn update_attachments(&self) -> Result<(), BpfError> {
+        self.update_attachments_of(|name| name != program::ENDPOINT_TX)?;
+        self.update_attachments_of(|name| name == program::ENDPOINT_TX)
+    }
+
+    fn update_attachments_of(&self, is_selected: fn(&str) -> bool) -> Result<(), BpfError> {
         for link in self.links()? {
+            if !is_selected(link.program) {
+                continue;
+            }
             match self.update_link(&link) {
                 _ if link.info.ifindex == 0 => pin_root::unpin(&link.path)?,
                 Err(BpfError::Pin { source, .. })
@@ -234,7 +245,7 @@ impl Bpf {
         let mut netlink = self.netlink()?;
         for attached in clsact::list(&mut netlink)? {
             let name = hook::name(attached.program);
-            if attached.filter.program != self.id(name)? {
+            if is_selected(name) && attached.filter.program != self.id(name)? {
                 let device = format!("ifindex {}", attached.ifindex);
                 clsact::attach(
                     &mut netlink,

@@ -14,12 +14,13 @@ use aya::{
 };
 use aya_obj::Object;
 use overlay_core::dataplane::desired::MapSizes;
-use overlay_ebpf::abi::{CONNECTIONS_LENGTH, map};
+use overlay_ebpf::abi::{CONNECTIONS_LENGTH, EXTERNAL_LENGTH, map};
 use sha2::{Digest as _, Sha256};
 
 use super::{
     Bpf,
     attach::TcHook,
+    device_flags,
     error::BpfError,
     generation::GenerationMap,
     hook::PROGRAMS,
@@ -146,10 +147,12 @@ impl<'a> Loader<'a> {
                     && std::ptr::eq(preloaded.object, bytes)
                     && preloaded.sizes == self.sizes
             });
-            let ebpf = match preloaded {
+            let mut ebpf = match preloaded {
                 Some(preloaded) => preloaded.ebpf,
                 None => load_with_pinned_maps(bytes, &specs, &pins, &pinned)?,
             };
+            // This precedes the pinning, so the next load repeats it after an interruption.
+            device_flags::mark_inherited_clients(&mut ebpf, &pins)?;
             pin_all(&ebpf, &pins, &pinned)?;
             pins.set_object(Some(&name))?;
         }
@@ -214,6 +217,8 @@ fn load_and_verify<'a>(
         loader.map_max_entries(spec.name, spec.max_entries);
         if spec.name == map::CONNECTIONS {
             loader.override_global(CONNECTIONS_LENGTH, &spec.max_entries, true);
+        } else if spec.name == map::EXTERNAL_CONNS {
+            loader.override_global(EXTERNAL_LENGTH, &spec.max_entries, false);
         }
     }
     let mut ebpf = loader.load(bytes).map_err(BpfError::Load)?;

@@ -107,6 +107,7 @@ pub(super) fn size_setting(name: &str, sizes: &MapSizes) -> Option<(&'static str
         map::FLOOD_LISTS => ("flood_lists", sizes.flood_lists),
         map::SAS => ("sas", sizes.sas),
         map::CONNECTIONS => ("connections", sizes.connections),
+        map::EXTERNAL_CONNS => ("external_connections", sizes.external_connections),
         map::EVENTS => ("events", ring_size(sizes.events)),
         _ => return None,
     })
@@ -143,6 +144,9 @@ pub(super) fn specs(object: &Object, sizes: &MapSizes) -> Result<Vec<MapSpec>, B
                     None if name == map::PROCESSORS => cpus,
                     None if name == map::CONNECTION_KEYS => {
                         abi::ConnectionKeys::length(sizes.connections)
+                    }
+                    None if name == map::EXTERNAL_KEYS => {
+                        abi::ConnectionKeys::length(sizes.external_connections)
                     }
                     None => definition.max_entries(),
                 },
@@ -235,6 +239,15 @@ mod tests {
                 map::SERVICES,
                 map::BACKENDS,
                 map::BACKEND_STATS,
+                map::DEVICE_FLAGS,
+                map::CLIENT_USAGE,
+                map::TOTAL_USAGE,
+                map::RECENT_TUPLES,
+                // This map's size is derived from the `external_connections` setting.
+                map::EXTERNAL_KEYS,
+                // Ports that do not fit in these two maps are reported.
+                map::SERVICE_RANGES,
+                map::PUBLISHED_PORTS,
                 // The cluster state cannot hold enough prefixes to fill this map.
                 map::PREFIXES,
                 map::NEXT_HOPS,

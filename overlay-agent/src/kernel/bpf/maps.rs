@@ -5,28 +5,30 @@ use std::{
     path::Path,
 };
 
-use overlay_core::dataplane::copy_on_write::CopyOnWrite;
+use overlay_core::dataplane::{copy_on_write::CopyOnWrite, objects::Change};
 use overlay_ebpf::{
     abi::{
         self, ABI_VERSION, Address, AddressKey, BackendStatsKey, Config, Endpoint, EndpointKey,
         FloodKey, FloodTarget, LocalPort, LocalPortKey, Membership, MembershipKey, Network,
-        NetworkKey, Peer, PeerKey, PeerStats, SecurityAssociation, SecurityAssociationKey, Vtep,
-        VtepKey, map,
+        NetworkKey, Peer, PeerKey, PeerStats, PortRangeKey, PrefixKey, SecurityAssociation,
+        SecurityAssociationKey, Service, Vtep, VtepKey, map,
     },
     packet::ip_protocol::{TCP, UDP},
 };
 
 use super::{
+    backend_flag::BackendFlagWriter,
+    connection_table::ConnectionTable,
     counters::PeerCounters,
     cpus::CpuMaps,
     error::BpfError,
     flow_lease::FlowLeaseMap,
     pin_root::PinRoot,
     pinned_table::{open_table, table},
-    prefixes::Prefixes,
     services::ServiceMaps,
     single::SingleEntryMap,
     table::{Table, TableDigest, from_array, to_array},
+    trie::{LENGTH_SIZE, Trie, trie},
 };
 
 /// The BPF maps that user space writes, with one field per map or group of maps.
@@ -36,7 +38,7 @@ pub struct Maps {
     pub local_ports: table!(LocalPortKey => LocalPort),
     pub networks: table!(NetworkKey => Network),
     pub addresses: table!(AddressKey => Address),
-    pub prefixes: Prefixes,
+    pub prefixes: trie!(PrefixKey => Address),
     pub endpoints: table!(EndpointKey => Endpoint),
     pub peers: PeerMap,
     pub flood_lists: table!(FloodKey => FloodTarget),
@@ -46,13 +48,19 @@ pub struct Maps {
     pub flow_lease: FlowLeaseMap,
     pub cpus: CpuMaps,
     pub service_maps: Option<ServiceMaps>,
+    pub service_ranges: trie!(PortRangeKey => Service),
+    pub published_ports: trie!(PortRangeKey => u32),
+    pub external_connections: Option<ConnectionTable>,
+    backend_flags: BackendFlagWriter,
 }
 
 /// A digest of all maps' contents, for detecting changes without keeping a copy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MapsDigest {
     config: Option<Config>,
-    prefixes: BTreeMap<abi::PrefixKey, Address>,
+    prefixes: BTreeMap<PrefixKey, Address>,
+    service_ranges: BTreeMap<PortRangeKey, Service>,
+    published_ports: BTreeMap<PortRangeKey, u32>,
     tables: [TableDigest; 9],
     service_maps: Option<[TableDigest; 2]>,
 }
@@ -80,7 +88,7 @@ impl Maps {
             local_ports: open_table(pins, map::LOCAL_PORTS)?,
             networks: open_table(pins, map::NETWORKS)?,
             addresses: open_table(pins, map::ADDRESSES)?,
-            prefixes: Prefixes::open(pins)?,
+            prefixes: Trie::open(pins, map::PREFIXES)?,
             endpoints: open_table(pins, map::ENDPOINTS)?,
             peers: PeerMap {
                 // This map needs no grace period. If a BPF program reads another peer's entry, the
@@ -97,6 +105,10 @@ impl Maps {
             flow_lease: FlowLeaseMap::open(pins)?,
             cpus: CpuMaps::open(pins)?,
             service_maps: ServiceMaps::open(pins)?,
+            service_ranges: Trie::open(pins, map::SERVICE_RANGES)?,
+            published_ports: Trie::open(pins, map::PUBLISHED_PORTS)?,
+            external_connections: ConnectionTable::open(pins, map::EXTERNAL_CONNS)?,
+            backend_flags: BackendFlagWriter::default(),
         })
     }
 
@@ -131,14 +143,20 @@ impl Maps {
             vteps,
             memberships,
             service_maps,
+            service_ranges,
+            published_ports,
             // These maps have no desired state of their own. The flow lease expires by itself, and
             // the number of CPUs for ESP steering is part of `config`.
             flow_lease: _,
             cpus: _,
+            external_connections: _,
+            backend_flags: _,
         } = self;
         Ok(MapsDigest {
             config: config.get()?,
             prefixes: prefixes.read()?,
+            service_ranges: service_ranges.read()?,
+            published_ports: published_ports.read()?,
             tables: [
                 local_ports.digest()?,
                 networks.digest()?,
@@ -165,7 +183,7 @@ impl Maps {
             return Ok(open);
         };
         let ports = self.local_ports.read()?;
-        maps.for_each_live(|connection| {
+        maps.connections.for_each_live(|connection| {
             let ifindex = connection.device;
             if let Some(port) = ports.get(&LocalPortKey { ifindex })
                 && matches!(connection.protocol, TCP | UDP)
@@ -180,6 +198,18 @@ impl Maps {
             }
         })?;
         Ok(open)
+    }
+
+    /// Changes an entry of `addresses`. If only its [`Address::BACKEND`] flag changes, the entry is
+    /// updated in place, which needs no grace period.
+    pub fn apply_address(&mut self, change: &Change<AddressKey, Address>) -> Result<(), BpfError> {
+        if let Change::Set(key, desired) = change
+            && (self.addresses.get(key)?).is_some_and(|current| current.mac == desired.mac)
+            && self.backend_flags.write(self.addresses.fd(), key, desired)
+        {
+            return Ok(());
+        }
+        self.addresses.apply_change(change)
     }
 
     /// Returns the service maps for writing. Missing maps are an error, because a process that

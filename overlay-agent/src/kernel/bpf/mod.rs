@@ -11,17 +11,21 @@
 //! Minimum kernel version: 6.1.
 
 mod attach;
+mod backend_flag;
 mod clear;
 mod clsact;
+mod connection_table;
 mod counted_flows;
 mod counters;
 mod cpus;
+mod device_flags;
 mod error;
 mod events;
 mod flow_lease;
 mod generation;
 mod grace;
 mod hook;
+mod instruction;
 mod loader;
 mod lock;
 #[cfg(feature = "aya-log")]
@@ -32,12 +36,12 @@ mod netlink;
 mod pin_root;
 mod pinned;
 mod pinned_table;
-mod prefixes;
 mod probe;
 mod services;
 mod single;
 mod sys;
 mod table;
+mod trie;
 mod verify;
 
 use std::{

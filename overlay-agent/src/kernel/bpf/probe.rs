@@ -2,13 +2,13 @@
 
 use std::os::fd::{AsFd as _, OwnedFd};
 
-use super::{error::BpfError, hook::Hook, netlink::Netlink, sys};
-
-const MOV: u8 = 0xb7;
-const CALL: u8 = 0x85;
-const EXIT: u8 = 0x95;
-/// A GPL-compatible licence string, which some BPF helpers require.
-const LICENSE: &std::ffi::CStr = c"Dual MIT/GPL";
+use super::{
+    error::BpfError,
+    hook::Hook,
+    instruction::{CALL, EXIT, LICENSE, MOV, instruction},
+    netlink::Netlink,
+    sys,
+};
 
 /// Returns whether the kernel supports TCX links (Linux 6.6), by querying the TCX chain of the
 /// loopback device.
@@ -100,17 +100,4 @@ pub fn attach_redirect_peer_probe(ifindex: u32) -> Result<Option<OwnedFd>, BpfEr
     };
     attach().map_err(|error| failed(error.into()))?;
     Ok(None)
-}
-
-/// Encodes a `struct bpf_insn` whose source register and offset are 0.
-fn instruction(opcode: u8, destination: u8, immediate: i32) -> u64 {
-    let mut bytes = [0; 8];
-    bytes[0] = opcode;
-    bytes[1] = if cfg!(target_endian = "little") {
-        destination
-    } else {
-        destination << 4
-    };
-    bytes[4..].copy_from_slice(&immediate.to_ne_bytes());
-    u64::from_ne_bytes(bytes)
 }

@@ -9,7 +9,7 @@ use std::{
     hash::{DefaultHasher, Hasher as _},
     io,
     marker::PhantomData,
-    os::fd::{AsFd as _, OwnedFd},
+    os::fd::{AsFd as _, BorrowedFd, OwnedFd},
 };
 
 use aya::maps::{HashMap, Map, MapData, MapError};
@@ -109,6 +109,10 @@ where
     /// Returns the maximum number of entries.
     pub fn capacity(&self) -> u32 {
         self.capacity
+    }
+
+    pub(super) fn fd(&self) -> BorrowedFd<'_> {
+        self.fd.as_fd()
     }
 
     /// Returns the value for `key`, or `None` if the map has no such entry.

@@ -4,11 +4,13 @@
 //! Compilation has no side effects. If this host cannot provide a part of the data plane, that part
 //! is omitted, so its traffic stays blocked, and a problem is reported.
 
+mod backend_list;
 pub mod host;
 mod host_policy;
 mod ipsec;
 mod maps;
 mod plan;
+mod published;
 pub mod routing;
 pub mod services;
 
@@ -69,6 +71,7 @@ pub fn compile_reusing(
     maps::compile(&plan, &observed.maps, &mut objects);
     routing::compile(&plan, &mut objects);
     services::compile(&desired.routing, &mut objects.maps, &mut problems);
+    published::compile(desired, &mut objects.maps, &mut problems);
     problems.extend(host_policy::problems(desired, underlay));
     objects.maps.config = Some(config_entry(desired, underlay, &objects));
     let errors = maps::capacity_errors(&objects.maps, &desired.settings.map_sizes);

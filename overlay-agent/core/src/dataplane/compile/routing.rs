@@ -59,7 +59,11 @@ pub fn compile(plan: &Plan<'_>, objects: &mut Objects) {
     });
 }
 
-fn prefix_entry(vni: Vni, subnet: IpNet, mac: MacAddr) -> (abi::PrefixKey, abi::Address) {
+pub(super) fn prefix_entry(
+    vni: Vni,
+    subnet: IpNet,
+    mac: MacAddr,
+) -> (abi::PrefixKey, abi::Address) {
     let key = abi::PrefixKey {
         length: abi::PrefixKey::WHOLE - u32::from(subnet.max_prefix_len() - subnet.prefix_len()),
         first: abi::AddressKey {

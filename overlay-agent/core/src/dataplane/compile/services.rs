@@ -6,11 +6,11 @@ use std::{
 };
 
 use overlay_ebpf::{
-    abi::{self, BackendKey, Ip, NetworkFlags, SERVICE_MAC, Service, ServiceKey},
+    abi::{self, BackendKey, NetworkFlags, SERVICE_MAC, Service, ServiceKey},
     packet::ip_protocol::{ICMP, TCP, UDP},
 };
-use sha2::{Digest as _, Sha256};
 
+use super::backend_list::BackendList;
 use crate::{
     address::port::Protocol,
     dataplane::{
@@ -34,22 +34,38 @@ const MAX_CLUSTER_IP_ENTRIES: usize = ServiceKey::MOST / 4 * 3;
 struct ServiceTables {
     entries: Vec<(ServiceKey, Service)>,
     /// The backend lists by their hash. Services with the same backends share a list.
-    lists: BTreeMap<u64, Vec<Ip>>,
+    lists: BTreeMap<u64, BackendList>,
     /// The number of backends that can still be added.
     room: usize,
+    /// Whether the lists include the draining backends.
+    keeps_draining: bool,
 }
 
 impl ServiceTables {
-    const fn new() -> Self {
+    const fn new(keeps_draining: bool) -> Self {
         Self {
             entries: Vec::new(),
             lists: BTreeMap::new(),
             room: MAX_BACKENDS,
+            keeps_draining,
         }
     }
 
-    fn has_room_for(&self, backends: &[Ip]) -> bool {
-        backends.len() <= self.room || self.lists.contains_key(&backend_list_id(backends))
+    fn backends(
+        &self,
+        service: &DesiredService,
+        address: IpAddr,
+        maps: &MapEntries,
+    ) -> BackendList {
+        let mut backends = BackendList::new(service, address, maps);
+        if !self.keeps_draining {
+            backends.draining.clear();
+        }
+        backends
+    }
+
+    fn has_room_for(&self, backends: &BackendList) -> bool {
+        backends.entry_count() <= self.room || self.lists.contains_key(&backends.id())
     }
 
     /// Adds one address of a service. There must be [room](Self::has_room_for) for `backends`.
@@ -57,12 +73,13 @@ impl ServiceTables {
         &mut self,
         service: &DesiredService,
         address: IpAddr,
-        backends: Vec<Ip>,
+        backends: BackendList,
         ports: impl Iterator<Item = (u8, u16, u16)>,
     ) {
-        let (list, count) = (backend_list_id(&backends), backends.len());
+        let (list, count) = (backends.id(), backends.active.len());
+        let entry_count = backends.entry_count();
         if self.lists.insert(list, backends).is_none() {
-            self.room -= count;
+            self.room -= entry_count;
         }
         self.entries
             .extend(ports.map(|(protocol, port, target_port)| {
@@ -95,9 +112,10 @@ impl ServiceTables {
                 continue;
             }
             for &address in &service.addresses {
-                let mut backends = reachable_backends(service, address, maps);
+                let mut backends = self.backends(service, address, maps);
                 if !self.has_room_for(&backends) {
-                    backends.truncate(self.room);
+                    backends.draining.clear();
+                    backends.active.truncate(self.room);
                     truncated.insert(service.name.as_str());
                 }
                 self.insert(service, address, backends, port_entries(service));
@@ -119,7 +137,7 @@ impl ServiceTables {
                 continue;
             }
             for &address in &service.addresses {
-                let backends = reachable_backends(service, address, maps);
+                let backends = self.backends(service, address, maps);
                 if self.has_room_for(&backends)
                     && self.entries.len() + service.ports.len() <= MAX_CLUSTER_IP_ENTRIES
                 {
@@ -145,14 +163,19 @@ fn enable_services(vni: abi::Vni, maps: &mut MapEntries) -> bool {
 /// Adds the service and backend entries to `maps`, which must already contain the networks and
 /// endpoint addresses.
 pub fn compile(routing: &Routing, maps: &mut MapEntries, problems: &mut Vec<Problem>) {
-    let mut tables = ServiceTables::new();
-    let truncated = tables.add_overlay_services(&routing.services, maps);
-    let skipped = tables.add_cluster_ip_services(routing.cluster_ip_services(), maps);
+    let mut build = |keeps_draining| {
+        let mut tables = ServiceTables::new(keeps_draining);
+        let truncated = tables.add_overlay_services(&routing.services, maps);
+        let skipped = tables.add_cluster_ip_services(routing.cluster_ip_services(), maps);
+        (tables, truncated, skipped)
+    };
+    let (mut tables, mut truncated, mut skipped) = build(true);
+    if !truncated.is_empty() || !skipped.is_empty() {
+        // Draining backends must not take the room of backends that receive new connections.
+        (tables, truncated, skipped) = build(false);
+    }
     maps.services = tables.entries.into_iter().collect();
-    let backends = tables.lists.into_iter().flat_map(|(list, backends)| {
-        let keys = (0..).map(move |position| BackendKey { list, position });
-        keys.zip(backends)
-    });
+    let backends = (tables.lists.into_iter()).flat_map(|(id, list)| list.into_entries(id));
     maps.backends = backends.collect();
     if let Some(first) = truncated.first() {
         problems.push(Problem::warning(
@@ -195,35 +218,16 @@ pub fn address_entries(
     distinct.into_iter().map(entry)
 }
 
+/// Returns the addresses of all services' backends, whether or not they are ready.
+pub fn backend_addresses(routing: &Routing) -> BTreeSet<(abi::Vni, IpAddr)> {
+    let all = routing.services.iter().chain(routing.cluster_ip_services());
+    all.flat_map(|service| service.all_backends().map(|it| (service.vni, it)))
+        .collect()
+}
+
 fn seconds_to_tick_pairs(seconds: u32) -> u16 {
     let pairs = (u64::from(seconds) * 1_000_000_000).div_ceil(2 << 30);
     u16::try_from(pairs).unwrap_or(u16::MAX)
-}
-
-/// Returns the service's backends that are in the IP family of `address` and that this node can
-/// reach. They are sorted in the order that the BPF programs' search requires.
-fn reachable_backends(service: &DesiredService, address: IpAddr, maps: &MapEntries) -> Vec<Ip> {
-    let backends = service.backends.iter().copied();
-    let of_family = backends.filter(|backend| backend.is_ipv4() == address.is_ipv4());
-    let mut backends: Vec<_> = of_family.map(mapped_ip).collect();
-    backends.retain(|backend| {
-        let (vni, address) = (service.vni.get(), backend.bytes);
-        maps.addresses
-            .contains_key(&abi::AddressKey { vni, address })
-    });
-    backends.sort_unstable_by_key(|backend| *backend.words());
-    backends.dedup();
-    backends
-}
-
-/// Hashes a backend list into the ID under which it is stored. See [`BackendKey`].
-fn backend_list_id(list: &[Ip]) -> u64 {
-    let hash = list.iter().fold(Sha256::new(), |hash, backend| {
-        hash.chain_update(backend.bytes)
-    });
-    let mut first = [0; 8];
-    first.copy_from_slice(&hash.finalize()[..8]);
-    u64::from_be_bytes(first)
 }
 
 /// Returns the protocol, port and target port of each map entry of an overlay service. Port 0 is a
@@ -253,7 +257,7 @@ mod tests {
         compile::compile,
         diff::diff,
         objects::{Change, Objects},
-        routing::{ClusterIpRules, KubernetesState},
+        routing::{BackendReadiness, ClusterIpRules, KubernetesState},
         step::{Step, to_mapped_bytes},
         testing::{example, underlay_state},
     };
@@ -311,6 +315,48 @@ mod tests {
     }
 
     #[test]
+    fn readiness_changes_the_list_id_and_every_backend_is_flagged() {
+        let mut desired = example();
+        let remote = desired.remote_endpoints[0].clone();
+        let (vni, backend) = (remote.vni, remote.addresses[0]);
+        let mut ids = BTreeSet::new();
+        for state in ["ready", "last resort", "draining", "not ready"] {
+            let only_if = |is: bool| Vec::from_iter(is.then_some(backend));
+            let service = DesiredService {
+                vni,
+                name: "web".into(),
+                addresses: vec![Ipv4Addr::new(10, 99, 0, 1).into()],
+                ports: Vec::new(),
+                affinity_seconds: 0,
+                backends: only_if(matches!(state, "ready" | "last resort")),
+                readiness: BackendReadiness {
+                    draining: only_if(state == "draining"),
+                    not_ready: only_if(state == "not ready"),
+                    none_ready: state == "last resort",
+                },
+                published: Vec::new(),
+            };
+            desired.routing.services = vec![service].into();
+            let compiled = compile(&desired, &underlay_state(&desired)).unwrap();
+            let maps = compiled.objects.maps;
+            let id = maps.services.values().next().unwrap().list;
+            assert!(ids.insert(id), "{state}");
+            assert_eq!(id & Service::DRAINING, 0);
+            assert_eq!(id & Service::NONE_READY != 0, state == "last resort");
+            let lists: Vec<_> = maps.backends.keys().map(|key| key.list).collect();
+            match state {
+                "draining" => assert_eq!(lists, [id | Service::DRAINING]),
+                "not ready" => assert!(lists.is_empty()),
+                _ => assert_eq!(lists, [id]),
+            }
+            let flagged = maps.addresses.iter();
+            let flagged = flagged.filter(|(_, it)| it.reserved == abi::Address::BACKEND);
+            let flagged: Vec<_> = flagged.map(|(key, _)| key.address).collect();
+            assert_eq!(flagged, [to_mapped_bytes(backend)], "{state}");
+        }
+    }
+
+    #[test]
     fn backends_exceeding_map_capacity_are_dropped_and_reported() {
         let mut maps = objects(0).maps;
         let vni = maps.services.keys().next().unwrap().vni;
@@ -340,6 +386,13 @@ mod tests {
         super::compile(&routing, &mut maps, &mut problems);
         assert_eq!(maps.backends.len(), MAX_BACKENDS);
         assert!(problems[0].reason.contains("including s2"), "{problems:?}");
+
+        // The draining backends of one service give way to the active backends of another.
+        let mut draining = services[0].clone();
+        draining.readiness.draining = draining.backends.split_off(1);
+        routing.services = vec![draining, services[1].clone()].into();
+        super::compile(&routing, &mut maps, &mut problems);
+        assert_eq!((maps.backends.len(), problems.len()), (20_001, 1));
 
         // A ClusterIP service whose backends do not fit in the map is not truncated. All its
         // traffic is left to the host's NAT rules.

@@ -90,11 +90,19 @@ pub struct MapSizes {
     /// release 0.3 can still read the file.
     #[serde(skip_serializing_if = "is_default_connections")]
     pub connections: u32,
+    /// The capacity of the `external_conns` BPF map. The default value is not serialized, so that
+    /// release 0.4 can still read the file.
+    #[serde(skip_serializing_if = "is_default_external_connections")]
+    pub external_connections: u32,
     pub events: u32,
 }
 
 fn is_default_connections(connections: &u32) -> bool {
     *connections == desired::MapSizes::default().connections
+}
+
+fn is_default_external_connections(connections: &u32) -> bool {
+    *connections == desired::MapSizes::default().external_connections
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -424,6 +432,7 @@ impl From<SettingsSection> for desired::DataPlaneSettings {
             flood_lists,
             sas,
             connections,
+            external_connections,
             events,
         } = settings.map_sizes;
         let Mark { value, mask, shift } = settings.mark;
@@ -448,6 +457,7 @@ impl From<SettingsSection> for desired::DataPlaneSettings {
                 flood_lists,
                 sas,
                 connections,
+                external_connections,
                 events,
             },
         }

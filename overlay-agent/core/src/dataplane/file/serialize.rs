@@ -158,6 +158,7 @@ impl From<desired::MapSizes> for MapSizes {
             flood_lists,
             sas,
             connections,
+            external_connections,
             events,
         } = sizes;
         Self {
@@ -170,6 +171,7 @@ impl From<desired::MapSizes> for MapSizes {
             flood_lists,
             sas,
             connections,
+            external_connections,
             events,
         }
     }

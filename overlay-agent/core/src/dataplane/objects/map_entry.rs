@@ -22,6 +22,8 @@ pub struct MapEntries {
     pub prefixes: BTreeMap<abi::PrefixKey, abi::Address>,
     pub services: CopyOnWrite<BTreeMap<abi::ServiceKey, abi::Service>>,
     pub backends: CopyOnWrite<BTreeMap<abi::BackendKey, abi::Ip>>,
+    pub service_ranges: BTreeMap<abi::PortRangeKey, abi::Service>,
+    pub published_ports: BTreeMap<abi::PortRangeKey, u32>,
     pub peers: CopyOnWrite<BTreeMap<abi::PeerKey, PeerEntry>>,
     pub vteps: CopyOnWrite<BTreeMap<abi::VtepKey, abi::Vtep>>,
     pub memberships: CopyOnWrite<BTreeMap<abi::MembershipKey, abi::Membership>>,
@@ -106,10 +108,24 @@ entries! {
     abi::PrefixKey => abi::Address: |it| format!("prefixes[{} {}]", it.first.vni, from_mapped_bytes(&it.first.address));
     abi::ServiceKey => abi::Service: |it| format!("services[{} {} protocol {} port {}]", it.vni, from_mapped_bytes(&it.address.bytes), it.protocol, it.port);
     abi::BackendKey => abi::Ip: |it| format!("backends[{:#018x} {}]", it.list, it.position);
+    abi::PortRangeKey => abi::Service: |it| format!("service_ranges[{}]", format_port_range(it));
+    abi::PortRangeKey => u32: |it| format!("published_ports[{}]", format_port_range(it));
     abi::VtepKey => abi::Vtep: |it| format!("vteps[{}]", from_mapped_bytes(&it.address));
     abi::MembershipKey => abi::Membership: |it| format!("memberships[{} peer {}]", it.vni, it.peer);
     abi::FloodKey => EndpointEntry: |it| format!("flood_lists[{} {}]", it.vni, it.position);
     abi::SecurityAssociationKey => abi::SecurityAssociation: |it| format!("sas[{:#010x}]", it.spi);
+}
+
+fn format_port_range(key: &abi::PortRangeKey) -> String {
+    let free_bits = abi::PortRangeKey::WHOLE.saturating_sub(key.length).min(16);
+    let first = u32::from(u16::from_be_bytes(key.port));
+    format!(
+        "{} {} protocol {} ports {first}-{}",
+        key.address.vni,
+        from_mapped_bytes(&key.address.address),
+        key.protocol,
+        first | ((1 << free_bits) - 1)
+    )
 }
 
 impl MapValue<()> for ConfigEntry {

@@ -1,0 +1,72 @@
+//! The backends of one service address, in the form in which the `backends` BPF map stores them.
+
+use std::net::IpAddr;
+
+use overlay_ebpf::abi::{AddressKey, BackendKey, Ip, Service};
+use sha2::{Digest as _, Sha256};
+
+use crate::dataplane::{objects::MapEntries, routing::DesiredService, step::mapped_ip};
+
+/// The backends of one service address. Both lists are sorted in the order that the BPF programs'
+/// search requires.
+pub struct BackendList {
+    /// The backends that receive new connections.
+    pub active: Vec<Ip>,
+    /// The backends that only keep their UDP flows.
+    pub draining: Vec<Ip>,
+    none_ready: bool,
+}
+
+impl BackendList {
+    /// Selects the service's backends that are in the IP family of `address` and that this node can
+    /// reach.
+    pub fn new(service: &DesiredService, address: IpAddr, maps: &MapEntries) -> Self {
+        let reachable = |backends: &[IpAddr]| {
+            let backends = backends.iter().copied();
+            let of_family = backends.filter(|backend| backend.is_ipv4() == address.is_ipv4());
+            let mut backends: Vec<_> = of_family.map(mapped_ip).collect();
+            backends.retain(|backend| {
+                let (vni, address) = (service.vni.get(), backend.bytes);
+                maps.addresses.contains_key(&AddressKey { vni, address })
+            });
+            backends.sort_unstable_by_key(|backend| *backend.words());
+            backends.dedup();
+            backends
+        };
+        Self {
+            active: reachable(&service.backends),
+            draining: reachable(&service.readiness.draining),
+            none_ready: service.readiness.none_ready,
+        }
+    }
+
+    /// Returns the number of map entries that the list needs.
+    pub fn entry_count(&self) -> usize {
+        self.active.len() + self.draining.len()
+    }
+
+    /// Hashes the list into the ID under which it is stored. See [`BackendKey`].
+    pub fn id(&self) -> u64 {
+        // The length marks the boundary between the two lists.
+        let mut hash = Sha256::new()
+            .chain_update((self.active.len() as u64).to_be_bytes())
+            .chain_update([u8::from(self.none_ready)]);
+        for backend in self.active.iter().chain(&self.draining) {
+            hash.update(backend.bytes);
+        }
+        let mut first = [0; 8];
+        first.copy_from_slice(&hash.finalize()[..8]);
+        let id = u64::from_be_bytes(first) & !(Service::DRAINING | Service::NONE_READY);
+        match self.none_ready {
+            true => id | Service::NONE_READY,
+            false => id,
+        }
+    }
+
+    /// Returns the list's entries in the `backends` map. `id` must be [`Self::id`].
+    pub fn into_entries(self, id: u64) -> impl Iterator<Item = (BackendKey, Ip)> {
+        let keys = |list: u64| (0..).map(move |position| BackendKey { list, position });
+        let draining = keys(id | Service::DRAINING).zip(self.draining);
+        keys(id).zip(self.active).chain(draining)
+    }
+}

@@ -1,0 +1,88 @@
+//! Typed access to the longest-prefix-match tries `prefixes`, `service_ranges` and
+//! `published_ports`.
+
+use std::{collections::BTreeMap, fmt, marker::PhantomData};
+
+use aya::maps::{LpmTrie, Map, MapData, MapError, lpm_trie::Key};
+use bytemuck::Pod;
+use overlay_core::dataplane::objects::Change;
+
+use super::{error::BpfError, pin_root::PinRoot, single::map_error, table::to_array};
+
+/// Size of the prefix length with which every key starts.
+pub(super) const LENGTH_SIZE: usize = size_of::<u32>();
+
+macro_rules! trie {
+    ($key:ty => $value:ty) => {
+        Trie<$key, $value, { size_of::<$key>() - LENGTH_SIZE }, { size_of::<$value>() }>
+    };
+}
+
+pub(super) use trie;
+
+/// An LPM trie with values `V` of `VS` bytes. A key `K` consists of the prefix length and `KS`
+/// bytes of data.
+pub struct Trie<K, V, const KS: usize, const VS: usize> {
+    name: &'static str,
+    /// `None` for the data plane of an older release, which lacks the map but must still open so
+    /// that the agent can take it over.
+    map: Option<LpmTrie<MapData, [u8; KS], [u8; VS]>>,
+    types: PhantomData<fn() -> (K, V)>,
+}
+
+impl<K, V, const KS: usize, const VS: usize> fmt::Debug for Trie<K, V, KS, VS> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Trie").field(&self.name).finish()
+    }
+}
+
+impl<K: Pod + Ord, V: Pod, const KS: usize, const VS: usize> Trie<K, V, KS, VS> {
+    pub(super) fn open(pins: &PinRoot, name: &'static str) -> Result<Self, BpfError> {
+        const {
+            assert!(size_of::<K>() == LENGTH_SIZE + KS && size_of::<V>() == VS);
+        }
+        let mut map = None;
+        if pins.map_path(name).exists() {
+            let trie = Map::from_map_data(pins.open_map(name)?).and_then(LpmTrie::try_from);
+            map = Some(trie.map_err(map_error("open", name))?);
+        }
+        Ok(Self {
+            name,
+            map,
+            types: PhantomData,
+        })
+    }
+
+    pub fn read(&self) -> Result<BTreeMap<K, V>, BpfError> {
+        let entries = self.map.iter().flat_map(LpmTrie::iter).map(|entry| {
+            let (prefix, value) = entry.map_err(map_error("read", self.name))?;
+            let mut key = K::zeroed();
+            let (length, data) = bytemuck::bytes_of_mut(&mut key).split_at_mut(LENGTH_SIZE);
+            length.copy_from_slice(&prefix.prefix_len().to_ne_bytes());
+            data.copy_from_slice(&prefix.data());
+            Ok((key, bytemuck::pod_read_unaligned(&value)))
+        });
+        entries.collect()
+    }
+
+    pub fn apply_change(&mut self, change: &Change<K, V>) -> Result<(), BpfError> {
+        let name = self.name;
+        let trie = (self.map.as_mut()).ok_or(BpfError::Missing { kind: "map", name })?;
+        let (length, bytes) = bytemuck::bytes_of(change.key()).split_at(LENGTH_SIZE);
+        let mut data = [0; KS];
+        data.copy_from_slice(bytes);
+        let key = Key::new(bytemuck::pod_read_unaligned(length), data);
+        let result = match change.value() {
+            Some(value) => trie.insert(&key, to_array::<V, VS>(value), 0),
+            None => trie.remove(&key),
+        };
+        match result {
+            Err(MapError::SyscallError(error))
+                if error.io_error.raw_os_error() == Some(libc::ENOENT) =>
+            {
+                Ok(())
+            }
+            result => result.map_err(map_error("write to", name)),
+        }
+    }
+}
