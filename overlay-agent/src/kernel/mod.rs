@@ -32,6 +32,7 @@ pub mod netns_worker;
 mod nft_message;
 pub mod observe;
 pub mod packet_socket;
+mod policy_routing;
 pub mod probe_netns;
 pub mod probe_thread;
 mod reconcilable;

@@ -9,7 +9,7 @@ use super::{
     bpf::{MapsDigest, PinnedBpf},
     endpoint_link, firewall,
     host::{Host, HostError, map_sizes},
-    links, map_entries, neighbours, sysctl, unreachable, xfrm,
+    links, map_entries, neighbours, policy_routing, sysctl, unreachable, xfrm,
 };
 
 /// Reads all of the overlay's kernel objects. Collections that grow with the cluster share their
@@ -22,6 +22,7 @@ pub async fn observe(host: &mut Host, known: &Objects) -> Result<Objects, HostEr
         .collect();
     let (policies, states) = xfrm::observe(&host.xfrm, &host.previous_xfrm, known).await?;
     let (firewall, flow_table) = firewall::observe(&host.firewall, host.features).await?;
+    let mark_rules = policy_routing::observe_rules(&host.rtnl).await?;
     let scan = std::mem::take(&mut host.namespace_scan);
     Ok(Objects {
         policies,
@@ -35,6 +36,8 @@ pub async fn observe(host: &mut Host, known: &Objects) -> Result<Objects, HostEr
         )
         .await?,
         unreachable: unreachable::observe(host).await?,
+        table_routes: policy_routing::observe_routes(&host.rtnl, &devices, &mark_rules).await?,
+        mark_rules,
         sysctls: sysctl::observe(host.original_sysctls.read()?.keys().map(String::as_str))?,
         links: links::own_links(&devices)?,
         addresses: addresses::observe(&host.rtnl, &devices).await?,

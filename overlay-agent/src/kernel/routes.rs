@@ -156,7 +156,12 @@ pub async fn has_fwmark_rules(handle: &Handle) -> Result<bool, RouteError> {
         let mut request = RuleMessage::default();
         request.header.family = family;
         let uses_mark = |object| match object {
-            RouteNetlinkMessage::NewRule(rule) => matches_fwmark(&rule).then_some(()),
+            // The agent's own rules never match the marks of encapsulated packets.
+            RouteNetlinkMessage::NewRule(rule)
+                if super::policy_routing::parse_rule(&rule).is_none() =>
+            {
+                matches_fwmark(&rule).then_some(())
+            }
             _ => None,
         };
         let request = RouteNetlinkMessage::GetRule(request);

@@ -253,6 +253,8 @@ impl Diff<'_> {
         }
         // Set the remaining sysctls, which belong to the gateway devices that were just created.
         self.set(Step::Sysctl, |it| &it.sysctls);
+        self.set(Step::MarkRule, |it| &it.mark_rules);
+        self.set(|it| Step::TableRoute(Box::new(it)), |it| &it.table_routes);
         self.attach(|program| program == Program::EndpointTx);
     }
 
@@ -335,6 +337,8 @@ impl Diff<'_> {
         let (endpoints, others): (Vec<_>, Vec<_>) = others.into_iter().partition(|a| {
             a.program == Program::EndpointTx && self.current.endpoints.contains_key(&a.device)
         });
+        self.remove(|it| Step::TableRoute(Box::new(it)), |it| &it.table_routes);
+        self.remove(Step::MarkRule, |it| &it.mark_rules);
         self.remove(endpoint_link_step, |it| &it.endpoints);
         let links = self.desired.links.keys_to_remove(&self.current.links);
         let removed_devices = self.devices_of_links(&links);

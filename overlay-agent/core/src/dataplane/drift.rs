@@ -9,7 +9,7 @@ use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 use super::{
     objects::{
         ObjectTable as _, Objects, address, attachment, endpoint_link, firewall, flow_table,
-        gateway, link, map_entry, neighbour, policy, state, sysctl,
+        gateway, link, map_entry, neighbour, policy, policy_routing, state, sysctl,
     },
     underlay::UnderlayState,
 };
@@ -40,6 +40,12 @@ pub fn alarms(expected: &Objects, observed: &Objects, underlay: &UnderlayState) 
         expected
             .unreachable
             .alarms(&observed.unreachable, gateway::route_alarm),
+        expected
+            .mark_rules
+            .alarms(&observed.mark_rules, policy_routing::rule_alarm),
+        expected
+            .table_routes
+            .alarms(&observed.table_routes, policy_routing::route_alarm),
         expected.sysctls.alarms(&observed.sysctls, sysctl::alarm),
         expected
             .attachments

@@ -5,11 +5,12 @@ use std::{fmt, net::IpAddr};
 use overlay_ebpf::abi;
 
 use super::{
-    desired::MapSizes,
+    desired::{MapSizes, NetnsRef},
     objects::{
         Attachment, Change, ConfigEntry, DeviceAddress, EndpointEntry, EndpointLink, Firewall,
-        FlowTable, GatewayTable, Link, MapEntries, Neighbour, ObjectTable as _, Objects, PeerEntry,
-        Policy, PolicyKey, StateKey, UnreachableRoute, UnreachableState, XfrmState,
+        FlowTable, GatewayTable, Link, MapEntries, MarkRule, Neighbour, ObjectTable as _, Objects,
+        PeerEntry, Policy, PolicyKey, StateKey, TableNextHop, TableRoute, UnreachableRoute,
+        UnreachableState, XfrmState,
     },
 };
 
@@ -50,6 +51,8 @@ kinds! {
     FlowTable(Change<(), FlowTable>) in flow_table,
     GatewayTable(Box<Change<(), GatewayTable>>) in gateway_table,
     Unreachable(Change<UnreachableRoute, UnreachableState>) in unreachable,
+    MarkRule(Change<MarkRule>) in mark_rules,
+    TableRoute(Box<Change<TableRoute, TableNextHop>>) in table_routes,
     /// Creates a device, repairs it after other software has changed it, or deletes it.
     Link(Change<String, Link>) in links,
     DeviceAddress(Change<DeviceAddress>) in addresses,
@@ -90,6 +93,12 @@ impl Objects {
             }
             Step::Link(change) => self.apply_link_side_effects(change),
             Step::EndpointLink(change) if change.value().is_none() => {
+                if let Some(link) = self.endpoints.get(change.key())
+                    && link.netns == NetnsRef::Host
+                {
+                    self.table_routes
+                        .retain(|_, hop| hop.device != link.interface);
+                }
                 self.remove_device_dependents(change.key());
             }
             _ => {}

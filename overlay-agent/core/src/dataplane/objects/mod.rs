@@ -25,6 +25,7 @@ pub mod link;
 pub mod map_entry;
 pub mod neighbour;
 pub mod policy;
+pub mod policy_routing;
 mod programs;
 pub mod state;
 pub mod sysctl;
@@ -47,6 +48,7 @@ pub use self::{
     map_entry::{ConfigEntry, EndpointEntry, MapEntries, PeerEntry},
     neighbour::Neighbour,
     policy::{Policy, PolicyAction, PolicyKey, policies_between},
+    policy_routing::{MarkAction, MarkRule, TableNextHop, TableRoute},
     state::{Encap, StateKey, StateMode, XfrmState},
 };
 
@@ -62,6 +64,8 @@ pub struct Objects {
     pub flow_table: Option<FlowTable>,
     pub gateway_table: Option<GatewayTable>,
     pub unreachable: BTreeMap<UnreachableRoute, UnreachableState>,
+    pub mark_rules: BTreeSet<MarkRule>,
+    pub table_routes: BTreeMap<TableRoute, TableNextHop>,
     pub links: BTreeMap<String, Link>,
     /// The addresses of the agent's devices.
     pub addresses: BTreeSet<DeviceAddress>,

@@ -1,0 +1,233 @@
+//! Lists, adds and removes the agent's routing rules on the host, and the routes in its tables.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+};
+
+use ipnet::IpNet;
+use overlay_core::{
+    address::family::Family,
+    dataplane::objects::{
+        Change, MarkAction, MarkRule, TableNextHop, TableRoute, policy_routing::MAIN_TABLE,
+    },
+};
+use rtnetlink::packet_route::{
+    AddressFamily, RouteNetlinkMessage,
+    route::{RouteAddress, RouteAttribute, RouteFlags, RouteMessage, RouteScope, RouteType},
+    rule::{RuleAction, RuleAttribute, RuleMessage},
+};
+
+use super::{
+    host::HostError,
+    links::{self, LinkDevice},
+    route_ownership::PROTOCOL,
+    routes,
+    rtnl::{Handle, RtnlError, Tolerate as _},
+};
+
+const fn address_family(family: Family) -> AddressFamily {
+    match family {
+        Family::V4 => AddressFamily::Inet,
+        Family::V6 => AddressFamily::Inet6,
+    }
+}
+
+/// Returns the routing rules that the agent added.
+pub(super) async fn observe_rules(handle: &Handle) -> Result<BTreeSet<MarkRule>, RtnlError> {
+    let mut found = BTreeSet::new();
+    for family in [Family::V4, Family::V6] {
+        let mut request = RuleMessage::default();
+        request.header.family = address_family(family);
+        let own = |object| match object {
+            RouteNetlinkMessage::NewRule(message) => parse_rule(&message),
+            _ => None,
+        };
+        let request = RouteNetlinkMessage::GetRule(request);
+        match handle.dump("routing rules", request, own).await {
+            Ok(rules) => found.extend(rules),
+            // The kernel does not support policy routing or this address family.
+            Err(error) if matches!(error.errno(), Some(libc::EOPNOTSUPP | libc::EAFNOSUPPORT)) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(found)
+}
+
+/// Returns the routes that the agent added to the tables of `rules`. Without such rules, the route
+/// dump is skipped, because a host may have a million routes.
+pub(super) async fn observe_routes(
+    handle: &Handle,
+    devices: &BTreeMap<String, LinkDevice>,
+    rules: &BTreeSet<MarkRule>,
+) -> Result<BTreeMap<TableRoute, TableNextHop>, RtnlError> {
+    let families: BTreeSet<_> = rules.iter().map(|rule| rule.family).collect();
+    let mut found = BTreeMap::new();
+    for family in families {
+        let mut request = RouteMessage::default();
+        request.header.address_family = address_family(family);
+        let own = |object| match object {
+            RouteNetlinkMessage::NewRoute(message) => parse_route(&message, devices),
+            _ => None,
+        };
+        let request = RouteNetlinkMessage::GetRoute(request);
+        found.extend(handle.dump("routes", request, own).await?);
+    }
+    Ok(found)
+}
+
+pub(super) async fn apply_rule(
+    handle: &Handle,
+    change: &Change<MarkRule>,
+) -> Result<(), RtnlError> {
+    let (rules, message) = (handle.inner().rule(), rule_message(change.key()));
+    let (result, tolerated) = match change {
+        Change::Set(..) => {
+            let mut request = rules.add();
+            *request.message_mut() = message;
+            (request.execute().await, libc::EEXIST)
+        }
+        Change::Remove(_) => (rules.del(message).execute().await, libc::ENOENT),
+    };
+    result.tolerate(|| change.to_string(), &[tolerated])?;
+    Ok(())
+}
+
+pub(super) async fn apply_route(
+    handle: &Handle,
+    change: &Change<TableRoute, TableNextHop>,
+) -> Result<(), HostError> {
+    let TableRoute { table, to } = *change.key();
+    let mut message = RouteMessage::default();
+    message.header.address_family = routes::family(to.addr());
+    message.header.destination_prefix_length = to.prefix_len();
+    message.header.protocol = PROTOCOL;
+    message.header.kind = RouteType::Unicast;
+    message.attributes = vec![
+        RouteAttribute::Table(table),
+        RouteAttribute::Destination(to.addr().into()),
+    ];
+    let Some(hop) = change.value() else {
+        // In a delete request, this scope matches a route of any scope.
+        message.header.scope = RouteScope::NoWhere;
+        let removed = handle.inner().route().del(message).execute().await;
+        removed.tolerate(|| change.to_string(), &[libc::ESRCH, libc::ENOENT])?;
+        return Ok(());
+    };
+    let index = links::index(handle, &hop.device).await?;
+    message.attributes.push(RouteAttribute::Oif(index));
+    match hop.via {
+        Some(via) => message.attributes.push(RouteAttribute::Gateway(via.into())),
+        None if to.addr().is_ipv4() => message.header.scope = RouteScope::Link,
+        None => {}
+    }
+    let request = handle.inner().route().add(message).replace();
+    let added = request.execute().await;
+    added.tolerate(|| change.to_string(), &[])?;
+    Ok(())
+}
+
+fn rule_message(rule: &MarkRule) -> RuleMessage {
+    let mut message = RuleMessage::default();
+    message.header.family = address_family(rule.family);
+    message.attributes = vec![
+        RuleAttribute::Priority(rule.priority),
+        RuleAttribute::FwMark(rule.mark),
+        RuleAttribute::FwMask(rule.mask),
+        RuleAttribute::Protocol(PROTOCOL),
+    ];
+    message.header.action = match rule.action {
+        MarkAction::Unreachable => RuleAction::Unreachable,
+        MarkAction::Lookup {
+            table,
+            suppress_length,
+        } => {
+            message.attributes.push(RuleAttribute::Table(table));
+            let suppress = suppress_length.map(RuleAttribute::SuppressPrefixLen);
+            message.attributes.extend(suppress);
+            RuleAction::ToTable
+        }
+    };
+    message
+}
+
+/// Parses a rule that the agent added. Returns `None` for any other rule.
+pub(super) fn parse_rule(message: &RuleMessage) -> Option<MarkRule> {
+    let attributes = &message.attributes;
+    if !attributes.contains(&RuleAttribute::Protocol(PROTOCOL)) {
+        return None;
+    }
+    let (mut priority, mut mark, mut mask) = (0, 0, 0);
+    let (mut table, mut suppress_length) = (u32::from(message.header.table), None);
+    for attribute in attributes {
+        match *attribute {
+            RuleAttribute::Priority(value) => priority = value,
+            RuleAttribute::FwMark(value) => mark = value,
+            RuleAttribute::FwMask(value) => mask = value,
+            RuleAttribute::Table(value) => table = value,
+            // The kernel reports -1 for a rule that suppresses nothing.
+            RuleAttribute::SuppressPrefixLen(value) if value != u32::MAX => {
+                suppress_length = Some(value);
+            }
+            _ => {}
+        }
+    }
+    Some(MarkRule {
+        family: match message.header.family {
+            AddressFamily::Inet => Family::V4,
+            AddressFamily::Inet6 => Family::V6,
+            _ => return None,
+        },
+        priority,
+        mark,
+        mask,
+        action: match message.header.action {
+            RuleAction::ToTable => MarkAction::Lookup {
+                table,
+                suppress_length,
+            },
+            RuleAction::Unreachable => MarkAction::Unreachable,
+            _ => return None,
+        },
+    })
+}
+
+/// Parses a route that the agent added to one of its own tables. Returns `None` for any other
+/// route.
+fn parse_route(
+    message: &RouteMessage,
+    devices: &BTreeMap<String, LinkDevice>,
+) -> Option<(TableRoute, TableNextHop)> {
+    let header = &message.header;
+    // Cloned routes are per-destination cache entries from path MTU discovery or ICMP redirects.
+    if header.protocol != PROTOCOL
+        || header.kind != RouteType::Unicast
+        || header.flags.contains(RouteFlags::Cloned)
+    {
+        return None;
+    }
+    let mut address = match header.address_family {
+        AddressFamily::Inet => IpAddr::from(Ipv4Addr::UNSPECIFIED),
+        AddressFamily::Inet6 => Ipv6Addr::UNSPECIFIED.into(),
+        _ => return None,
+    };
+    let ip = |address: &RouteAddress| match address {
+        RouteAddress::Inet(v4) => Some(IpAddr::from(*v4)),
+        RouteAddress::Inet6(v6) => Some(IpAddr::from(*v6)),
+        _ => None,
+    };
+    let (mut table, mut via, mut index) = (u32::from(header.table), None, None);
+    for attribute in &message.attributes {
+        match attribute {
+            RouteAttribute::Table(value) => table = *value,
+            RouteAttribute::Destination(to) => address = ip(to)?,
+            RouteAttribute::Gateway(gateway) => via = ip(gateway),
+            RouteAttribute::Oif(value) => index = Some(*value),
+            _ => {}
+        }
+    }
+    let to = IpNet::new(address, header.destination_prefix_length).ok()?;
+    let device = devices.values().find(|it| Some(it.index) == index)?;
+    let device = device.name.clone();
+    (table != MAIN_TABLE).then_some((TableRoute { table, to }, TableNextHop { device, via }))
+}
