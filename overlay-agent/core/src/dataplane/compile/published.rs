@@ -104,9 +104,9 @@ fn port_keys(service: &DesiredService, backend: AddressKey) -> impl Iterator<Ite
             Protocol::Tcp => TCP,
             Protocol::Udp => UDP,
         };
-        let target = port.target.get();
+        let (first, last) = (port.targets().first(), port.targets().last());
         let fragments = PortRangeKey::covering(backend, protocol, 0, 0);
-        PortRangeKey::covering(backend, protocol, target, target).chain(fragments)
+        PortRangeKey::covering(backend, protocol, first.get(), last.get()).chain(fragments)
     })
 }
 
