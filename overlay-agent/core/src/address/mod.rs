@@ -1,6 +1,7 @@
 //! IP addresses, subnets and ports: value types that all higher layers share.
 
 pub mod family;
+pub mod host_socket;
 pub mod port;
 pub mod port_range;
 pub mod service_port;

@@ -101,6 +101,7 @@ pub fn prepare(
             check_releases(members.map(|member| (&member.name, &member.contact.software)))?;
             owned::check_write(log, &write)?;
             service::admission::check_write(log, &write).map_err(RowWriteError::from)?;
+            service::publication::check_write(log, &write)?;
             vec![Command::WriteRows(write)]
         }
         Command::CreateNetwork(request) => {

@@ -212,6 +212,12 @@ impl LocalEndpoint {
         self.netns == NetnsRef::Host
     }
 
+    /// Whether the endpoint is a gateway that carries only the routing mesh's traffic. Such a
+    /// gateway has no address in the network, so it does not connect the host to the endpoints.
+    pub fn is_ingress_only(&self) -> bool {
+        self.is_gateway() && self.addresses.is_empty()
+    }
+
     /// Returns the subnets that contain the endpoint's addresses.
     pub fn subnets(&self) -> impl Iterator<Item = IpNet> {
         let addresses = self.addresses.iter();

@@ -8,7 +8,9 @@ use overlay_ebpf::abi::{MacAddr, Vni};
 use serde::{Deserialize, Serialize};
 
 use super::copy_on_write::CopyOnWrite;
-use crate::address::{family::Family, port::PublishedPort, service_port::ServicePort};
+use crate::address::{
+    family::Family, host_socket::HostSocket, port::PublishedPort, service_port::ServicePort,
+};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Routing {
@@ -113,14 +115,30 @@ pub struct Gateway {
     pub vni: Vni,
     pub mac: MacAddr,
     /// The addresses at which endpoints reach their own host. They are the same on every host.
+    /// An ingress-only gateway has none.
     pub addresses: Vec<IpAddr>,
     /// Whether the gateway forwards egress traffic to destinations outside the overlay.
     pub egress: bool,
-    /// The published ports, each with the endpoint address to which it is forwarded.
+    /// The published ports, each with the address of the endpoint or service to which it is
+    /// forwarded.
     pub ports: Vec<(PublishedPort, IpAddr)>,
     /// The subnets granted to endpoints in any network, whether or not those endpoints currently
     /// exist. The gateway does not forward traffic to these subnets.
     pub granted: BTreeSet<IpNet>,
+    #[serde(default)]
+    pub ingress: Ingress,
+}
+
+/// The part of a gateway that belongs to the routing mesh.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Ingress {
+    /// Whether the gateway is [ingress-only](super::desired::LocalEndpoint::is_ingress_only).
+    pub is_exclusive: bool,
+    /// The destinations in [`Gateway::ports`] that are services.
+    pub service_addresses: BTreeSet<IpAddr>,
+    /// The host's sockets that use a published port of a service. They keep their traffic.
+    pub host_sockets: BTreeSet<HostSocket>,
 }
 
 /// A subnet for which an existing endpoint acts as the router.
@@ -150,14 +168,25 @@ impl Routing {
     pub fn forwarded_families(&self) -> BTreeSet<Family> {
         let gateways = self.gateways.iter().filter(|gateway| gateway.forwards());
         gateways
-            .flat_map(|gateway| &gateway.addresses)
-            .copied()
+            .flat_map(Gateway::network_addresses)
             .map(Family::from_address)
             .collect()
     }
 }
 
 impl Gateway {
+    /// Returns at least one address from each subnet that the gateway carries traffic for.
+    pub fn network_addresses(&self) -> impl Iterator<Item = IpAddr> {
+        self.addresses.iter().copied().chain(self.routed_services())
+    }
+
+    /// Returns the service addresses that need a host route of their own, because an ingress-only
+    /// gateway has no route to the network's subnets.
+    pub fn routed_services(&self) -> impl Iterator<Item = IpAddr> {
+        let addresses = self.ingress.service_addresses.iter().copied();
+        addresses.filter(|_| self.ingress.is_exclusive)
+    }
+
     /// Whether the gateway carries forwarded traffic (egress or published ports) in addition to the
     /// host's own traffic.
     pub const fn forwards(&self) -> bool {

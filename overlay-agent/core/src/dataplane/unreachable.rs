@@ -15,6 +15,7 @@ use ipnet::IpNet;
 use super::{
     desired::{DataPlane, LocalEndpoint},
     objects::{UnreachableRoute, UnreachableState},
+    routing::Gateway,
     underlay::{Fallbacks, UnderlayState},
 };
 use crate::address::family::nets_overlap;
@@ -69,11 +70,14 @@ pub fn desired_routes(
             .any(|it| it.subnet == *subnet)
     };
     let gateways = desired.local_endpoints.iter().filter(|it| it.is_gateway());
+    let services = desired.routing.gateways.iter();
+    let services = services.flat_map(Gateway::routed_services).map(IpNet::from);
     let networks = gateway_subnets
         .iter()
         .copied()
         .filter(|subnet| !is_routed_elsewhere(subnet))
         .chain(gateways.flat_map(LocalEndpoint::subnets))
+        .chain(services.filter(|it| !gateway_subnets.iter().any(|subnet| subnet.contains(it))))
         .map(|subnet| (subnet, None));
     // A fallback route is removed when its network is removed, or when the subnet of a newer
     // network contains the route's destination.
@@ -125,6 +129,7 @@ mod tests {
             egress: false,
             ports: Vec::new(),
             granted: owned.iter().map(|it| net(it)).collect(),
+            ingress: Default::default(),
         }];
         host.routing.gateway_subnets = [net(NETWORK)].into();
         host

@@ -264,6 +264,9 @@ impl LocalEndpoints {
     /// Attaches an endpoint and allocates its addresses. A rejected request allocates nothing. If
     /// `reuse_quarantined` is set, a recently released address is reused when no other address is
     /// free.
+    ///
+    /// A gateway replaces the network's ingress-only gateway in one step, so that the interface and
+    /// its connections remain.
     pub fn attach(
         &mut self,
         view: &ClusterView,
@@ -271,13 +274,39 @@ impl LocalEndpoints {
         reuse_quarantined: bool,
         now: Instant,
     ) -> Result<&LocalEndpoint, EndpointError> {
+        let is_replaced = |it: &&LocalEndpoint| {
+            it.is_ingress_only()
+                && (&it.netns, &it.interface) == (&request.netns, &request.interface)
+        };
+        let replaced = self
+            .iter()
+            .find(is_replaced)
+            .map(|it| (it.vni, it.name.clone()));
+        let replaced = replaced.and_then(|key| self.endpoints.remove_entry(&key));
+        let endpoint = self
+            .new_endpoint(view, request, reuse_quarantined, now)
+            .inspect_err(|_| self.endpoints.extend(replaced))?;
+        let key = (endpoint.vni, endpoint.name.clone());
+        Ok(self.endpoints.entry(key).or_insert(endpoint))
+    }
+
+    /// Validates `request` and allocates its addresses.
+    fn new_endpoint(
+        &mut self,
+        view: &ClusterView,
+        request: EndpointRequest,
+        reuse_quarantined: bool,
+        now: Instant,
+    ) -> Result<LocalEndpoint, EndpointError> {
         let network = view
             .networks
             .values()
             .find(|network| network.name.as_str() == request.network)
             .ok_or_else(|| EndpointError::UnknownNetwork(request.network.clone()))?;
         let own = view.peers.get(&view.node);
-        if own.is_some_and(|own| own.availability == Availability::Drain) {
+        // A drained node stays part of the routing mesh.
+        let is_ingress_only = request.netns == NetnsRef::Host && request.all_addresses;
+        if own.is_some_and(|own| own.availability == Availability::Drain) && !is_ingress_only {
             return Err(EndpointError::Drained);
         }
         // Gateways skip the attachment policy: a network is in the node's view only if the node may
@@ -287,6 +316,7 @@ impl LocalEndpoints {
         }
         self.check_request(network, &request)?;
         self.check_ports(network, &request)?;
+        exposed::check_service_ports(view, &request.exposed.ports)?;
         self.check_owned(network, &request)?;
         let mut allocated = Vec::new();
         let options = (&request, reuse_quarantined);
@@ -307,7 +337,7 @@ impl LocalEndpoints {
         };
         let endpoint = LocalEndpoint {
             vni: network.vni,
-            name: request.name.clone(),
+            name: request.name,
             netns: request.netns,
             interface: request.interface,
             mac,
@@ -320,8 +350,7 @@ impl LocalEndpoints {
             self.release_addresses(network.vni, &endpoint.addresses, now);
             return Err(EndpointError::Invalid(fault));
         }
-        let key = (network.vni, request.name);
-        Ok(self.endpoints.entry(key).or_insert(endpoint))
+        Ok(endpoint)
     }
 
     /// Updates an endpoint's namespace reference and interface name. Returns whether the endpoint

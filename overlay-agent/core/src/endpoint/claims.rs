@@ -19,6 +19,7 @@ use std::{
 use overlay_ebpf::abi::{MacAddr, Vni};
 
 use super::attach::leases::is_leased;
+use super::gateway::{is_gateway_of, placeholder_address};
 use crate::{
     cluster::{gossip::record::EndpointRecord, id::NodeId},
     dataplane::copy_on_write::CopyOnWrite,
@@ -188,7 +189,7 @@ pub fn validate_claims(
     let mut accepted = AcceptedEndpoints::default();
     // The records of one owner are usually adjacent, so they are collected and added together.
     let mut claimed: (NodeId, Vec<EndpointRecord>) = (view.node, Vec::new());
-    for (owner, endpoint) in announced {
+    for (owner, mut endpoint) in announced {
         if owner == view.node || !view.peers.contains_key(&owner) {
             continue;
         }
@@ -196,6 +197,9 @@ pub fn validate_claims(
         let Some(network) = view.networks.get(&vni) else {
             continue;
         };
+        if endpoint.ips[..] == [placeholder_address(mac)] && is_gateway_of(view, &owner, mac) {
+            endpoint.ips.clear();
+        }
         let bad_mac = !mac.is_for_endpoints();
         let bad_address = endpoint.ips.iter().copied().find_map(|address| {
             let usable = network

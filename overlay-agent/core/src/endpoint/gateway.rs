@@ -1,7 +1,10 @@
 //! Gateways: the endpoints that connect a host itself to a network. Other nodes treat a gateway
 //! like any other endpoint.
 
-use std::{collections::BTreeSet, net::IpAddr};
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, Ipv6Addr},
+};
 
 use overlay_ebpf::abi::{GATEWAY_MAC, MacAddr, PeerIndex, Vni};
 
@@ -40,13 +43,20 @@ pub fn is_gateway_of(view: &ClusterView, node: &NodeId, endpoint: MacAddr) -> bo
         .is_some_and(|peer| gateway_mac(peer.index) == endpoint)
 }
 
+/// Returns the address under which gossip announces an ingress-only gateway: the link-local address
+/// of its MAC address. Every release requires at least one address in an endpoint record.
+pub fn placeholder_address(mac: MacAddr) -> IpAddr {
+    Ipv6Addr::from_bits(0xfe80 << 112 | u128::from(u64::from_be_bytes(mac.eui64()))).into()
+}
+
 /// Whether the endpoint's network exists in `view`. For a gateway, the network's options and
 /// subnets must match too, because a gateway can outlive its network and the VNI may have been
-/// reused.
+/// reused. An ingress-only gateway fits any network.
 pub fn has_network(view: &ClusterView, endpoint: &LocalEndpoint) -> bool {
     view.networks.get(&endpoint.vni).is_some_and(|network| {
         let subnets = network.subnets.values().map(Subnet::net);
         !endpoint.is_gateway()
+            || endpoint.is_ingress_only()
             || (ConnectivityOptions::from_labels(&network.labels).gateway
                 && subnets.eq(endpoint.subnets()))
     })
@@ -89,6 +99,20 @@ impl LocalEndpoints {
                 .is_some_and(|it| ConnectivityOptions::from_labels(&it.labels).gateway)
         });
         all
+    }
+
+    /// Builds the attach request for an [ingress-only](LocalEndpoint::is_ingress_only) gateway in
+    /// `network`. Returns `None` if this node is not a member.
+    pub fn ingress_gateway_request(
+        &self,
+        view: &ClusterView,
+        network: &ClusterNetwork,
+    ) -> Option<EndpointRequest> {
+        Some(EndpointRequest {
+            addresses: Vec::new(),
+            all_addresses: true,
+            ..self.gateway_request(view, network)?
+        })
     }
 
     /// Builds the attach request for this host's gateway in `network`. Returns `None` if this node

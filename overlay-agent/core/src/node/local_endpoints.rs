@@ -12,9 +12,12 @@ use crate::{
         record::{EndpointRecord, RecordBody, RecordKey},
     },
     dataplane::desired::{LocalEndpoint, NetnsRef},
-    endpoint::attach::{
-        self,
-        reservation::{Reservation, ReservationNotFound, ReservationRequest},
+    endpoint::{
+        attach::{
+            self,
+            reservation::{Reservation, ReservationNotFound, ReservationRequest},
+        },
+        gateway::placeholder_address,
     },
     network::blocks::AddressReleaseRequest,
     replicated::command::Command,
@@ -198,10 +201,17 @@ impl NodeMachine {
         endpoint: &LocalEndpoint,
         now: Instant,
     ) -> Result<(), PublishError> {
+        let placeholder = endpoint.is_ingress_only();
+        let placeholder = placeholder.then(|| placeholder_address(endpoint.mac));
         let body = RecordBody::Endpoint(EndpointRecord {
             vni: endpoint.vni,
             mac: endpoint.mac,
-            ips: endpoint.addresses.iter().map(|(ip, _)| *ip).collect(),
+            ips: endpoint
+                .addresses
+                .iter()
+                .map(|(ip, _)| *ip)
+                .chain(placeholder)
+                .collect(),
             name: endpoint.name.as_str().into(),
         });
         let actions = self.gossip.publish(now, body)?;

@@ -10,6 +10,7 @@ pub mod address_search;
 mod attributes;
 mod gossip_handler;
 pub mod gossip_unreachable;
+mod ingress;
 mod keys;
 mod local_endpoints;
 pub mod plan;
@@ -94,6 +95,7 @@ pub struct NodeMachine {
     topology: PeerTopology,
     services: ServiceBackends,
     desired_services: CopyOnWrite<Vec<DesiredService>>,
+    port_check: ingress::PortCheck,
     kubernetes: Option<KubernetesState>,
     /// Whether the local service backends, or the set of backends that receive new connections, may
     /// have changed.
@@ -203,6 +205,7 @@ impl NodeMachine {
             topology: PeerTopology::default(),
             services,
             desired_services: CopyOnWrite::default(),
+            port_check: ingress::PortCheck::default(),
             kubernetes: None,
             backends_changed: false,
             restored: None,

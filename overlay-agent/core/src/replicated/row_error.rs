@@ -12,6 +12,7 @@ use overlay_ebpf::abi::ServiceKey;
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    address::port::PublishedPort,
     cluster::{
         names::{NodeName, SoftwareVersion},
         rows::{
@@ -144,6 +145,44 @@ pub enum ServiceError {
         ServiceKey::MOST
     )]
     Full,
+    #[error(
+        "the service has {0} published ports, but the limit is {MAX_PORTS}{REMEDY}publish port \
+         ranges instead of single ports"
+    )]
+    TooManyPublished(usize),
+    #[error("published ports {other} and {port} overlap{REMEDY}publish each host port only once")]
+    PublishedTwice {
+        port: PublishedPort,
+        other: PublishedPort,
+    },
+    #[error(
+        "cannot publish {port}, because {service_port} is not a port of the service{REMEDY}write \
+         the host port and then the service port, as in `--port 80:8080 --publish 8000:80`"
+    )]
+    NotServicePort {
+        port: PublishedPort,
+        service_port: String,
+    },
+    #[error(
+        "cannot publish {0}, because the network has no subnet in the IP family of that \
+         address{REMEDY}omit the address, or use one of the other family"
+    )]
+    PublishedFamily(PublishedPort),
+    #[error(
+        "cannot publish {0}, because the overlay uses that port between its nodes{REMEDY}choose \
+         another host port"
+    )]
+    PublishedClusterPort(PublishedPort),
+    #[error(
+        "published port {port} conflicts with {other} of service {service} in network \
+         {network}{REMEDY}choose another host port or address"
+    )]
+    PublishedTaken {
+        port: PublishedPort,
+        other: PublishedPort,
+        service: String,
+        network: String,
+    },
 }
 
 /// Checks that all `members` run a release that can read rows. Call this before using a feature

@@ -271,7 +271,7 @@ impl ServiceBackends {
                     Affinity::Client => 3 * 3600,
                 },
                 readiness: Default::default(),
-                published: Vec::new(),
+                published: service.attributes.published_service_ports(),
                 backends: selected
                     .flat_map(|(_, it)| it.addresses.iter().copied())
                     .collect(),

@@ -7,9 +7,13 @@
 //! | [`admission`] | address allocation and validation on the leader |
 //! | [`backends`] | the selection of backends, and of those that receive new connections |
 //! | [`health`] | health checks of the paths to the backends' nodes |
+//! | [`publication`] | the ports that the routing mesh opens on the nodes |
+//! | [`declared`] | the published ports that a network's options declare |
 
 pub mod admission;
 pub mod backends;
+pub mod declared;
 pub mod health;
 mod port_fields;
+pub mod publication;
 pub mod row;

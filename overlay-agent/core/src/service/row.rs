@@ -7,7 +7,7 @@ use overlay_ebpf::abi::Vni;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    address::service_port::ServicePort,
+    address::{port::PublishedPort, service_port::ServicePort},
     cluster::{
         names::Labels,
         rows::{
@@ -33,6 +33,10 @@ pub struct ServiceAttributes {
     /// endpoints whose name or alias equals the service's name.
     pub selector: Labels,
     pub affinity: Affinity,
+    /// The host ports that the routing mesh forwards to the service's ports.
+    pub published: BTreeSet<PublishedPort>,
+    /// The labels that a node must have to open the published ports. If empty, every node does.
+    pub publish_on: Labels,
 }
 
 /// The session affinity of a service, which determines the connections that share a backend.

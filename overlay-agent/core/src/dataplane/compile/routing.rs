@@ -86,15 +86,20 @@ fn gateway_sysctls(plan: &Plan<'_>, gateway: &Gateway, objects: &mut Objects) {
         let path = format!("net/{family}/conf/{device}/{name}");
         objects.sysctls.insert(path, u8::from(on).to_string());
     };
-    set("ipv4", "forwarding", gateway.forwards());
+    // The endpoints behind any gateway can connect to the services that the host publishes.
+    let mut gateways = plan.desired.routing.gateways.iter();
+    let forwards =
+        gateway.forwards() || gateways.any(|it| !it.ingress.service_addresses.is_empty());
+    set("ipv4", "forwarding", forwards);
     let mut ports = gateway.ports.iter();
     set(
         "ipv4",
         "route_localnet",
         ports.any(|(port, _)| port.only_at().is_none_or(|at| at.is_loopback())),
     );
-    if plan.underlay.features.force_forwarding && gateway.addresses.iter().any(IpAddr::is_ipv6) {
-        set("ipv6", "force_forwarding", gateway.forwards());
+    if plan.underlay.features.force_forwarding && gateway.network_addresses().any(|it| it.is_ipv6())
+    {
+        set("ipv6", "force_forwarding", forwards);
     }
 }
 
@@ -156,6 +161,20 @@ pub(super) fn interface_addresses(
     let shared = gateway.into_iter().flat_map(|gateway| &gateway.addresses);
     let shared = shared.map(|address| (*address, Family::from_address(*address).bits()));
     endpoint.addresses.iter().copied().chain(shared)
+}
+
+/// Returns the host routes from an ingress-only gateway to its published services.
+pub(super) fn service_routes(plan: &Plan<'_>, endpoint: &LocalEndpoint) -> Vec<Route> {
+    let gateway = plan.desired.routing.gateway(endpoint.vni);
+    let gateway = gateway.filter(|_| endpoint.is_gateway());
+    let addresses = gateway.into_iter().flat_map(Gateway::routed_services);
+    addresses
+        .filter(|address| address.is_ipv4() || plan.underlay.features.ipv6)
+        .map(|address| Route {
+            to: (address, Family::from_address(address).bits()),
+            via: None,
+        })
+        .collect()
 }
 
 /// Returns the routes that an endpoint gets from its network: default routes through the gateway,

@@ -12,7 +12,11 @@ use crate::{
     diagnostic::REMEDY,
     endpoint::owned,
     network::{connectivity::ConnectivityOptions, networks::ClusterNetwork},
-    replicated::row_error::{MAX_OWNED_SUBNETS, OwnedSubnetError},
+    replicated::{
+        row_error::{MAX_OWNED_SUBNETS, OwnedSubnetError},
+        view::ClusterView,
+    },
+    service::row::all_services,
 };
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -30,6 +34,15 @@ pub enum ExposureError {
         port: PublishedPort,
         other: PublishedPort,
         holder: String,
+    },
+    #[error(
+        "published port {port} conflicts with {other}, which service {service} publishes on this \
+         node{REMEDY}choose another port, or change the service with `overlay service update`"
+    )]
+    ServicePortTaken {
+        port: PublishedPort,
+        other: PublishedPort,
+        service: String,
     },
     #[error(
         "{0} published ports were requested, but the limit is {MAX_PORTS}{REMEDY}publish fewer \
@@ -100,6 +113,29 @@ impl LocalEndpoints {
         }
         Ok(())
     }
+}
+
+/// Checks that no service publishes one of `ports` on this node.
+pub(super) fn check_service_ports(
+    view: &ClusterView,
+    ports: &[PublishedPort],
+) -> Result<(), ExposureError> {
+    if ports.is_empty() {
+        return Ok(());
+    }
+    for service in all_services(&view.rows).filter(|it| it.attributes.is_published_on(&view.labels))
+    {
+        for &other in &service.attributes.published {
+            if let Some(&port) = ports.iter().find(|port| port.overlaps(&other)) {
+                return Err(ExposureError::ServicePortTaken {
+                    port,
+                    other,
+                    service: service.name.clone(),
+                });
+            }
+        }
+    }
+    Ok(())
 }
 
 fn check_family(

@@ -12,7 +12,7 @@ use crate::{
     cluster::id::NodeId,
     dataplane::{
         desired::{LocalEndpoint, RemoteEndpoint},
-        routing::{Gateway, OwnedSubnet, Routing},
+        routing::{Gateway, Ingress, OwnedSubnet, Routing},
     },
     endpoint::{
         gateway::hidden_vtep,
@@ -77,13 +77,20 @@ fn desired_gateway(
             ports.extend(published.map(|port| (*port, to)));
         }
     }
+    let subnets = network.subnets.values().filter(|_| !own.is_ingress_only());
     Gateway {
         vni: own.vni,
         mac: own.mac,
-        addresses: network.subnets.values().map(Subnet::gateway).collect(),
-        egress: ConnectivityOptions::from_labels(&network.labels).has_gateway_egress(),
+        addresses: subnets.map(Subnet::gateway).collect(),
+        egress: ConnectivityOptions::from_labels(&network.labels).has_gateway_egress()
+            && !own.is_ingress_only(),
         ports,
         granted: grants.iter().map(|(_, grant)| grant.subnet).collect(),
+        // `NodeMachine` adds the published ports of services.
+        ingress: Ingress {
+            is_exclusive: own.is_ingress_only(),
+            ..Ingress::default()
+        },
     }
 }
 

@@ -1,0 +1,92 @@
+//! Sockets on which the host's own processes accept traffic.
+
+use std::{
+    fmt,
+    net::{IpAddr, Ipv4Addr},
+};
+
+use serde::{Deserialize, Serialize};
+
+use super::port::{Protocol, PublishedPort};
+
+/// A listening TCP socket or an unconnected UDP socket of the host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct HostSocket {
+    pub port: u16,
+    pub is_udp: bool,
+    /// The bound address. `0.0.0.0` means all IPv4 addresses. `::` means all addresses of both
+    /// families, because such a socket accepts IPv4 too by default.
+    pub address: IpAddr,
+}
+
+impl HostSocket {
+    pub const fn protocol(&self) -> Protocol {
+        if self.is_udp {
+            Protocol::Udp
+        } else {
+            Protocol::Tcp
+        }
+    }
+
+    /// Whether `published` would take traffic that is addressed to this socket.
+    pub fn is_hidden_by(&self, published: &PublishedPort) -> bool {
+        let shares_address = match self.address {
+            IpAddr::V6(address) if address.is_unspecified() => true,
+            // Packets to `::1` are never forwarded.
+            IpAddr::V6(address) if address.is_loopback() => false,
+            address => {
+                let is_wildcard = address.is_unspecified();
+                published.serves(address)
+                    && (published.only_at()).is_none_or(|at| is_wildcard || at == address)
+            }
+        };
+        shares_address
+            && self.protocol() == published.protocol
+            && published.host_ports().contains(self.port)
+    }
+
+    /// Whether the socket has a loopback address of its own, like the stub resolver at 127.0.0.53.
+    /// No client expects a published port at such an address.
+    pub fn has_private_address(&self) -> bool {
+        self.address.is_loopback() && self.address != Ipv4Addr::LOCALHOST
+    }
+}
+
+impl fmt::Display for HostSocket {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.address {
+            address if address.is_unspecified() => {}
+            IpAddr::V4(address) => write!(f, "{address}:")?,
+            IpAddr::V6(address) => write!(f, "[{address}]:")?,
+        }
+        write!(f, "{}/{}", self.port, self.protocol())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn published_port_hides_sockets_that_share_an_address() {
+        for (address, published, is_hidden) in [
+            ("0.0.0.0", "22:80", true),
+            ("0.0.0.0", "192.0.2.1:22:80", true),
+            ("0.0.0.0", "[::]:22:80", false),
+            ("0.0.0.0", "22:80/udp", false),
+            ("0.0.0.0", "23:80", false),
+            ("::", "192.0.2.1:20-29:80-89", true),
+            ("::1", "22:80", false),
+            ("192.0.2.2", "22:80", true),
+            ("192.0.2.2", "192.0.2.1:22:80", false),
+        ] {
+            let socket = HostSocket {
+                port: 22,
+                is_udp: false,
+                address: address.parse().unwrap(),
+            };
+            let found = socket.is_hidden_by(&published.parse().unwrap());
+            assert_eq!(found, is_hidden, "{address} and {published}");
+        }
+    }
+}

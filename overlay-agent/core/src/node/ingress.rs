@@ -1,0 +1,130 @@
+//! This node's part of the routing mesh: the services whose ports it opens, and the host's sockets
+//! that those ports must leave alone.
+
+use std::{collections::BTreeSet, net::Ipv6Addr};
+
+use overlay_ebpf::abi::Vni;
+use rand::CryptoRng;
+
+use super::NodeMachine;
+use crate::{
+    address::{host_socket::HostSocket, port::PublishedPort},
+    dataplane::routing::Gateway,
+    service::row::ClusterService,
+    time::Instant,
+};
+
+/// The result of comparing the published ports with the host's sockets.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct PortCheck {
+    /// The ports that were compared. Any other port stays closed until the next comparison, because
+    /// it could take the traffic of a process.
+    ports: BTreeSet<PublishedPort>,
+    /// The sockets that use one of `ports`.
+    sockets: BTreeSet<HostSocket>,
+}
+
+impl NodeMachine {
+    /// Iterates over the services that publish ports on this node.
+    pub fn published_services(&self) -> impl Iterator<Item = &ClusterService> {
+        let services = self.services.iter().map(|(service, _)| service);
+        services.filter(|it| it.attributes.is_published_on(&self.view.labels))
+    }
+
+    /// Returns the networks in which this node needs a gateway for the routing mesh.
+    pub fn ingress_networks(&self) -> BTreeSet<Vni> {
+        self.published_services().map(|it| it.network).collect()
+    }
+
+    /// Whether the desired data plane forwards the published ports of `service`.
+    pub fn has_opened_ports(&self, service: &ClusterService) -> bool {
+        self.endpoints.gateway(service.network).is_some()
+            && service
+                .attributes
+                .published
+                .is_subset(&self.port_check.ports)
+    }
+
+    /// Iterates over the host's sockets that keep their traffic although `port` is published.
+    pub fn sockets_using(&self, port: PublishedPort) -> impl Iterator<Item = &HostSocket> {
+        let sockets = self.port_check.sockets.iter();
+        sockets.filter(move |socket| socket.is_hidden_by(&port))
+    }
+
+    /// Opens the published ports around `sockets`, which must list all sockets of the host. `None`
+    /// closes the ports.
+    pub fn set_host_sockets(
+        &mut self,
+        sockets: Option<&[HostSocket]>,
+        now: Instant,
+        rng: &mut impl CryptoRng,
+    ) {
+        self.restore_host_sockets(sockets);
+        self.recompute(now, rng);
+    }
+
+    /// Like [`Self::set_host_sockets`], but for use before [`Self::announce`]. The first data plane
+    /// after an agent restart then keeps the ports open.
+    pub fn restore_host_sockets(&mut self, sockets: Option<&[HostSocket]>) {
+        let check = sockets.map_or_else(PortCheck::default, |it| self.check_ports(it));
+        if check != self.port_check {
+            self.port_check = check;
+            self.plan_changed = true;
+        }
+    }
+
+    fn check_ports(&self, sockets: &[HostSocket]) -> PortCheck {
+        let ports = self.published_services();
+        let ports: BTreeSet<_> = ports
+            .flat_map(|it| &it.attributes.published)
+            .copied()
+            .collect();
+        let sockets = sockets.iter().copied().chain(self.own_sockets());
+        PortCheck {
+            sockets: sockets
+                .filter(|socket| ports.iter().any(|port| socket.is_hidden_by(port)))
+                .collect(),
+            ports,
+        }
+    }
+
+    /// Returns the overlay's own ports, which do not have a socket at all times.
+    fn own_sockets(&self) -> impl Iterator<Item = HostSocket> {
+        let settings = &self.view.settings;
+        let own = self.view.peers.get(&self.view.node);
+        let control = own.map(|own| own.contact.control.port());
+        let ports = [
+            (control, false),
+            (control, true),
+            (Some(settings.port), true),
+            (settings.esp_in_udp_port, true),
+        ];
+        ports.into_iter().filter_map(|(port, is_udp)| {
+            Some(HostSocket {
+                port: port?,
+                is_udp,
+                address: Ipv6Addr::UNSPECIFIED.into(),
+            })
+        })
+    }
+
+    /// Adds the published ports of services to the gateways of their networks.
+    pub(super) fn add_service_ports(&self, gateways: &mut [Gateway]) {
+        for service in self.published_services() {
+            let Some(gateway) = gateways.iter_mut().find(|it| it.vni == service.network) else {
+                continue;
+            };
+            let attributes = &service.attributes;
+            for &port in attributes.published.intersection(&self.port_check.ports) {
+                for &address in attributes.addresses.iter().filter(|it| port.serves(**it)) {
+                    gateway.ports.push((port, address));
+                    gateway.ingress.service_addresses.insert(address);
+                }
+                gateway
+                    .ingress
+                    .host_sockets
+                    .extend(self.sockets_using(port));
+            }
+        }
+    }
+}
