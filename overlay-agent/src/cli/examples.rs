@@ -19,7 +19,7 @@ const EXAMPLES: [&str; 67] = [
     "endpoint detach my-net web",
     "endpoint ls --filter network=my-net",
     "endpoint inspect my-net web",
-    "service create web --network my-net --port 80:8080",
+    "service create web --network my-net --port 80:8080 --publish 8000:80",
     "service ls --filter network=my-net",
     "service inspect web --format table",
     "service update web --affinity client",

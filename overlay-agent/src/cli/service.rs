@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use anyhow::anyhow;
 use clap::{ArgGroup, Subcommand, ValueEnum};
 use overlay_core::{
-    address::service_port::ServicePort,
+    address::{port::PublishedPort, service_port::ServicePort},
     service::{
         admission,
         backends::BackendState,
@@ -60,6 +60,14 @@ struct ServiceOptions {
     /// [default: none]
     #[arg(long, value_enum)]
     affinity: Option<AffinityArgument>,
+    /// Open a port on every node, and forward it to a service port (routing mesh). The backends see
+    /// the client's address. Both ports can be ranges, such as 8000-8009:80-89
+    #[arg(long = "publish", value_name = "[ADDR:]HOST_PORT:PORT[/udp]")]
+    published: Vec<PublishedPort>,
+    /// Open the published ports only on the nodes that have all specified labels [default: all
+    /// nodes]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = values::parse_label)]
+    publish_on: Vec<(String, String)>,
 }
 
 #[derive(Debug, clap::Args)]
@@ -67,9 +75,9 @@ pub struct CreateArguments {
     /// Name of the service. The network's DNS resolver resolves it to the service address
     #[arg(value_parser = admission::normalize_name)]
     name: String,
-    /// Network name or VXLAN ID (VNI)
+    /// Network name or VXLAN ID (VNI). Required if the cluster has several networks
     #[arg(long)]
-    network: String,
+    network: Option<String>,
     /// Service address: one address, or one IPv4 and one IPv6 address [default: any free address]
     #[arg(long = "ip", visible_alias = "ip6", value_name = "ADDR", value_parser = values::parse_address)]
     addresses: Vec<IpAddr>,
@@ -101,7 +109,8 @@ pub struct InspectArguments {
 
 #[derive(Debug, clap::Args)]
 #[command(group = ArgGroup::new("change").required(true).multiple(true)
-    .args(["ports", "selector", "affinity", "all_ports", "by_name"]))]
+    .args(["ports", "selector", "affinity", "all_ports", "by_name", "published", "publish_add",
+        "publish_rm", "no_publish", "publish_on", "publish_on_all"]))]
 pub struct UpdateArguments {
     /// Name of the service. Each option that you pass replaces all current values of that option
     service: String,
@@ -115,6 +124,26 @@ pub struct UpdateArguments {
     /// Select the endpoints that have the same name as the service, instead of selecting by label
     #[arg(long, conflicts_with = "selector")]
     by_name: bool,
+    /// Add a published port, and keep the others
+    #[arg(
+        long,
+        value_name = "[ADDR:]HOST_PORT:PORT[/udp]",
+        conflicts_with = "published"
+    )]
+    publish_add: Vec<PublishedPort>,
+    /// Remove a published port, and terminate its connections
+    #[arg(
+        long,
+        value_name = "[ADDR:]HOST_PORT:PORT[/udp]",
+        conflicts_with = "published"
+    )]
+    publish_rm: Vec<PublishedPort>,
+    /// Remove all published ports, and terminate their connections
+    #[arg(long, conflicts_with_all = ["published", "publish_add", "publish_rm"])]
+    no_publish: bool,
+    /// Open the published ports on all nodes, regardless of their labels
+    #[arg(long, conflicts_with = "publish_on")]
+    publish_on_all: bool,
 }
 
 #[derive(Debug, clap::Args)]
@@ -135,10 +164,17 @@ impl ServiceOptions {
     fn to_update(&self) -> Result<ServiceUpdate, CliError> {
         let spec = ServiceAttributes {
             ports: self.ports.iter().copied().collect(),
+            published: self.published.iter().copied().collect(),
             ..ServiceAttributes::default()
         };
         spec.check_ports().map_err(CliError::input)?;
+        spec.check_published().map_err(CliError::input)?;
         Ok(ServiceUpdate {
+            published: Some(self.published.clone()).filter(|ports| !ports.is_empty()),
+            publish_remove: Vec::new(),
+            publish_add: Vec::new(),
+            publish_on: Some(values::collect_labels(&self.publish_on)?)
+                .filter(|labels| !labels.is_empty()),
             ports: Some(self.ports.clone()).filter(|ports| !ports.is_empty()),
             selector: Some(values::collect_labels(&self.selector)?)
                 .filter(|labels| !labels.is_empty()),
@@ -169,6 +205,12 @@ pub async fn run(context: &mut Context, command: ServiceCommand) -> Result<Outco
             let mut update = arguments.choices.to_update()?;
             update.ports = update.ports.or(arguments.all_ports.then(Vec::new));
             update.selector = update.selector.or(arguments.by_name.then(Default::default));
+            update.published = update.published.or(arguments.no_publish.then(Vec::new));
+            update.publish_on = update
+                .publish_on
+                .or(arguments.publish_on_all.then(Default::default));
+            update.publish_add = arguments.publish_add;
+            update.publish_remove = arguments.publish_rm;
             for it in find_services(context, &[arguments.service], &arguments.place).await? {
                 let client = &context.client;
                 client
@@ -194,9 +236,20 @@ pub async fn run(context: &mut Context, command: ServiceCommand) -> Result<Outco
 
 async fn create(context: &mut Context, arguments: CreateArguments) -> Result<(), CliError> {
     let options = arguments.choices.to_update()?;
+    if options.publish_on.is_some() && options.published.is_none() {
+        return Err(CliError::Input(anyhow!(
+            "--publish-on selects the nodes for published ports, but there are none: add --publish"
+        )));
+    }
+    let network = match arguments.network {
+        Some(network) => network,
+        None => only_network(context).await?,
+    };
     let request = ServiceCreate {
         name: arguments.name,
-        network: arguments.network,
+        network,
+        published: options.published.unwrap_or_default(),
+        publish_on: options.publish_on.unwrap_or_default(),
         addresses: arguments.addresses,
         ports: options.ports.unwrap_or_default(),
         selector: options.selector.unwrap_or_default(),
@@ -211,6 +264,20 @@ async fn create(context: &mut Context, arguments: CreateArguments) -> Result<(),
             .map(|it| format!("{it}\n"))
             .collect(),
     })?)
+}
+
+/// Returns the name of the cluster's network. Fails unless there is exactly one.
+async fn only_network(context: &Context) -> Result<String, CliError> {
+    match &context.client.networks().await?[..] {
+        [network] => Ok(network.name.to_string()),
+        [] => Err(CliError::Runtime(anyhow!(
+            "the cluster has no network for the service: create one with `overlay network create`"
+        ))),
+        several => Err(CliError::Input(anyhow!(
+            "the cluster has several networks ({}): select one with --network",
+            join_with_commas(several.iter().map(|it| &it.name))
+        ))),
+    }
 }
 
 /// Looks up services by name, skipping duplicates. Fails if a name is unknown, or if it exists in
@@ -265,7 +332,14 @@ async fn ls(context: &mut Context, listing: &ListOptions) -> Result<Outcome, Cli
         context,
         &services,
         |it| it.name.clone(),
-        ["NAME", "NETWORK", "ADDRESSES", "PORTS", "READY"],
+        [
+            "NAME",
+            "NETWORK",
+            "ADDRESSES",
+            "PORTS",
+            "READY",
+            "PUBLISHED",
+        ],
         |it| {
             let ready = it
                 .backends
@@ -277,6 +351,7 @@ async fn ls(context: &mut Context, listing: &ListOptions) -> Result<Outcome, Cli
                 join_with_commas(&it.addresses),
                 format_ports(it),
                 format!("{}/{}", ready.count(), it.backends.len()),
+                format_published(it),
             ]
         },
     )
@@ -286,6 +361,15 @@ fn format_ports(service: &Service) -> String {
     match service.ports.is_empty() {
         true => "all".into(),
         false => join_with_commas(&service.ports),
+    }
+}
+
+fn format_published(service: &Service) -> String {
+    let ports = join_with_commas(&service.published);
+    match (service.published.is_empty(), service.publish_on.is_empty()) {
+        (true, _) => "none".into(),
+        (false, true) => ports,
+        (false, false) => format!("{ports} on {}", format_labels(&service.publish_on)),
     }
 }
 
@@ -303,6 +387,7 @@ fn render_service(service: &Service) -> String {
         ("Network:", service.network.clone()),
         ("Addresses:", join_with_commas(&service.addresses)),
         ("Ports:", format_ports(service)),
+        ("Published:", format_published(service)),
         ("Backends:", backends),
         ("Affinity:", affinity.into()),
     ];

@@ -146,6 +146,13 @@ fn render(status: &Status, now: Time) -> String {
             &format!("{ports} of {} in {}", endpoint.name, endpoint.network),
         );
     }
+    for service in &status.published_services {
+        let (name, ports) = (&service.name, join_with_commas(&service.published));
+        row(
+            "Published",
+            &format!("{ports} of service {name} in {}", service.network),
+        );
+    }
     if let Some(vxlan) = &status.vxlan
         && !vxlan.shared_with.is_empty()
     {

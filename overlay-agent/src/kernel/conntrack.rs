@@ -12,6 +12,7 @@ use std::{
 };
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
+use overlay_core::address::port::PublishedPort;
 
 use super::{
     firewall::flows::ZONE,
@@ -134,9 +135,42 @@ pub(super) fn flush_by_reply_source(server: Ipv4Addr) -> Request {
 /// host masquerades. Otherwise a client that never pauses would keep reaching the port's previous
 /// target.
 pub(super) async fn flush_udp_ports(ports: &BTreeSet<u16>) -> io::Result<()> {
+    flush_entries(|entry| delete_request_for_entry(entry, ports)).await
+}
+
+/// Deletes the conntrack entries of the TCP connections that these published ports have forwarded
+/// to their destination addresses. The host then resets those connections.
+pub(super) async fn flush_forwarded(ports: &[(PublishedPort, IpAddr)]) -> io::Result<()> {
+    flush_entries(|entry| {
+        let (header, entry) = entry.split_at_checked(4)?;
+        let original = find(entry, TUPLE_ORIGINAL)?;
+        let protocol = find(original, TUPLE_PROTOCOL)?;
+        let number = u16::from_be_bytes(find(protocol, 3)?.try_into().ok()?);
+        let status = u32::from_be_bytes(find(entry, ATTRIBUTE_STATUS)?.try_into().ok()?);
+        let reply = find(find(entry, TUPLE_REPLY)?, TUPLE_IP)?;
+        let server: IpAddr = match find(reply, 1) {
+            Some(v4) => <[u8; 4]>::try_from(v4).ok()?.into(),
+            None => <[u8; 16]>::try_from(find(reply, 3)?).ok()?.into(),
+        };
+        let mut ports = ports.iter();
+        let is_match = find(protocol, 1)? == [libc::IPPROTO_TCP as u8]
+            && status & DESTINATION_NAT != 0
+            && ports.any(|(port, to)| *to == server && port.host_ports().contains(number));
+        is_match.then(|| {
+            Request::with_body(CT_DELETE, ACKNOWLEDGE, header)
+                .attribute(TUPLE_ORIGINAL, &[original])
+        })
+    })
+    .await
+}
+
+/// Dumps the conntrack table, and sends the requests that `delete_request` returns for its entries.
+async fn flush_entries(
+    delete_request: impl Fn(&[u8]) -> Option<Request> + Sync + Send,
+) -> io::Result<()> {
     let mut socket = NetlinkSocket::open(NETLINK_NETFILTER)?;
     let dump_request = Request::with_body(CT_GET, libc::NLM_F_DUMP as u16, &[0; 4]);
-    let mut pick = |entry: &[u8]| Ok(delete_request_for_entry(entry, ports));
+    let mut pick = |entry: &[u8]| Ok(delete_request(entry));
     let requests = socket
         .dump_once(dump_request, &mut pick)
         .await
@@ -146,15 +180,17 @@ pub(super) async fn flush_udp_ports(ports: &BTreeSet<u16>) -> io::Result<()> {
     Ok(())
 }
 
+/// `IPS_SRC_NAT` and `IPS_DST_NAT`.
+const SOURCE_NAT: u32 = 1 << 4;
+const DESTINATION_NAT: u32 = 1 << 5;
+
+fn find(bytes: &[u8], attribute_type: u16) -> Option<&[u8]> {
+    attributes(bytes)
+        .flatten()
+        .find_map(|(kind, value)| (kind == attribute_type & !NESTED).then_some(value))
+}
+
 fn delete_request_for_entry(entry: &[u8], ports: &BTreeSet<u16>) -> Option<Request> {
-    /// `IPS_SRC_NAT` and `IPS_DST_NAT`.
-    const SOURCE_NAT: u32 = 1 << 4;
-    const DESTINATION_NAT: u32 = 1 << 5;
-    fn find(bytes: &[u8], attribute_type: u16) -> Option<&[u8]> {
-        attributes(bytes)
-            .flatten()
-            .find_map(|(kind, value)| (kind == attribute_type & !NESTED).then_some(value))
-    }
     let (header, entry) = entry.split_at_checked(4)?;
     let original = find(entry, TUPLE_ORIGINAL)?;
     let protocol = find(original, TUPLE_PROTOCOL)?;

@@ -21,6 +21,7 @@ mod flow_lease;
 mod flow_state;
 mod gateway_table;
 pub mod host;
+pub mod host_sockets;
 pub mod links;
 pub mod load;
 mod map_entries;

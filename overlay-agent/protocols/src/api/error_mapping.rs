@@ -23,6 +23,10 @@ impl From<&LogCommandError> for ApiError {
                 ServiceError::Name(_)
                 | ServiceError::PortTwice(_)
                 | ServiceError::TooManyPorts(_)
+                | ServiceError::TooManyPublished(_)
+                | ServiceError::PublishedTwice { .. }
+                | ServiceError::NotServicePort { .. }
+                | ServiceError::PublishedFamily(_)
                 | ServiceError::NotUsable { .. },
             ))
             | LogCommandError::Settings(_)
@@ -65,6 +69,7 @@ impl From<&EndpointError> for ApiError {
             EndpointError::Exposed(
                 ExposureError::NoGateway(_)
                 | ExposureError::PortTaken { .. }
+                | ExposureError::ServicePortTaken { .. }
                 | ExposureError::Owned(OwnedSubnetError::Taken { .. }),
             ) => Code::Conflict,
             EndpointError::InvalidName(_)

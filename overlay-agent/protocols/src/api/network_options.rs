@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use overlay_core::{
     cluster::names::{Labels, NameError},
     network::connectivity::ConnectivityOptions,
-    service::{admission, row::INITIAL_SERVICES_LABEL},
+    service::{admission, declared::DeclaredPorts, row::INITIAL_SERVICES_LABEL},
 };
 use overlay_ebpf::abi::Vni;
 
@@ -25,6 +25,8 @@ pub struct NetworkOptions {
     pub without_dns: bool,
     /// Names of the services to create together with the network.
     pub services: BTreeSet<String>,
+    /// The ports that those services publish.
+    pub published: DeclaredPorts,
 }
 
 impl NetworkOptions {
@@ -35,6 +37,7 @@ impl NetworkOptions {
     ) -> Result<Self, String> {
         let mut options = Self::default();
         let mut seen = BTreeMap::new();
+        let (mut publish, mut publish_on) = (None, None);
         for (given, value) in given {
             let text = match value {
                 Some(value) => format!("{given}={value}"),
@@ -63,15 +66,9 @@ impl NetworkOptions {
                     options.services = names
                         .collect::<Result<_, _>>()
                         .map_err(|refusal| format!("option `{text}`: {refusal}"))?;
-                    let length = options.initial_services().map_or(0, |names| names.len());
-                    if length > Labels::MAX_VALUE {
-                        return Err(format!(
-                            "option `service` is longer than {} characters: create the remaining \
-                             services with `overlay service create`",
-                            Labels::MAX_VALUE
-                        ));
-                    }
                 }
+                "publish" => publish = Some(value.unwrap_or_default()),
+                "publish-on" => publish_on = Some(value.unwrap_or_default()),
                 "mtu" => {
                     let mtu = value.and_then(|value| value.parse().ok()).ok_or_else(|| {
                         format!(
@@ -96,10 +93,22 @@ impl NetworkOptions {
                 _ => {
                     return Err(format!(
                         "unknown option `{name}`: use encrypted, replicate, gateway, egress, \
-                         dns, service, mtu or vni"
+                         dns, service, publish, publish-on, mtu or vni"
                     ));
                 }
             }
+        }
+        options.published = DeclaredPorts::parse(publish, publish_on)?;
+        options
+            .services
+            .extend(options.published.services.keys().cloned());
+        let length = options.initial_services().map_or(0, |names| names.len());
+        if length > Labels::MAX_VALUE {
+            return Err(format!(
+                "option `service` is longer than {} characters: create the remaining \
+                             services with `overlay service create`",
+                Labels::MAX_VALUE
+            ));
         }
         Ok(options)
     }
@@ -111,13 +120,15 @@ impl NetworkOptions {
         Some(names.join(",")).filter(|names| !names.is_empty())
     }
 
-    /// Adds [`INITIAL_SERVICES_LABEL`] to `labels` if services were requested.
+    /// Adds [`INITIAL_SERVICES_LABEL`] and the published ports to `labels`, if services were
+    /// requested.
     pub fn label_services(&self, labels: Labels) -> Result<Labels, NameError> {
         let mut labels = BTreeMap::from(labels);
         labels.extend(
             self.initial_services()
                 .map(|names| (INITIAL_SERVICES_LABEL.to_owned(), names)),
         );
+        labels.extend(self.published.to_labels());
         Labels::new(labels)
     }
 

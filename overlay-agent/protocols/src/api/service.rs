@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 
 use overlay_core::{
-    address::service_port::ServicePort,
+    address::{port::PublishedPort, service_port::ServicePort},
     cluster::names::Labels,
     network::networks::ClusterNetwork,
     service::{
@@ -36,6 +36,12 @@ pub struct ServiceCreate {
     pub selector: Labels,
     #[serde(default)]
     pub affinity: Affinity,
+    /// Host ports that the routing mesh forwards to the service's ports.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub published: Vec<PublishedPort>,
+    /// Labels that a node must have to open the published ports. If empty, every node opens them.
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    pub publish_on: Labels,
 }
 
 /// Request body of `PATCH /v1/services/{network}/{name}`. Each field that is present replaces the
@@ -46,6 +52,16 @@ pub struct ServiceUpdate {
     pub ports: Option<Vec<ServicePort>>,
     pub selector: Option<Labels>,
     pub affinity: Option<Affinity>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub published: Option<Vec<PublishedPort>>,
+    /// Published ports to remove. The request fails if the service does not publish one of them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub publish_remove: Vec<PublishedPort>,
+    /// Published ports to add to the remaining ones.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub publish_add: Vec<PublishedPort>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub publish_on: Option<Labels>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,6 +73,12 @@ pub struct Service {
     pub ports: Vec<ServicePort>,
     pub selector: Labels,
     pub affinity: Affinity,
+    /// Host ports that the routing mesh forwards to the service's ports.
+    #[serde(default)]
+    pub published: Vec<PublishedPort>,
+    /// Labels that a node must have to open the published ports. If empty, every node opens them.
+    #[serde(default)]
+    pub publish_on: Labels,
     pub backends: Vec<ServiceBackend>,
 }
 
@@ -72,9 +94,19 @@ impl Service {
             ports: attributes.ports.iter().copied().collect(),
             selector: attributes.selector.clone(),
             affinity: attributes.affinity,
+            published: attributes.published.iter().copied().collect(),
+            publish_on: attributes.publish_on.clone(),
             backends: Vec::new(),
         }
     }
+}
+
+/// A service whose published ports are open on the node that served the request.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PublishedService {
+    pub name: String,
+    pub network: String,
+    pub published: Vec<PublishedPort>,
 }
 
 /// An endpoint that receives a service's connections, as seen by the node that served the request.

@@ -76,6 +76,9 @@ pub struct Status {
     /// The endpoints of this node that have published ports.
     #[serde(default)]
     pub published: Vec<super::endpoint::Endpoint>,
+    /// The services whose published ports this node has opened.
+    #[serde(default)]
+    pub published_services: Vec<super::service::PublishedService>,
     #[serde(default)]
     pub vxlan: Option<VxlanPort>,
     /// Packets that were dropped since the data plane was loaded, by reason.

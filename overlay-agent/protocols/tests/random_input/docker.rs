@@ -1,6 +1,7 @@
 //! The fuzz target for Docker plugin calls.
 
-use overlay_protocols::docker::DriverRequest;
+use overlay_core::{cluster::names::Labels, service::declared::DeclaredPorts};
+use overlay_protocols::{api::network_options::NetworkOptions, docker::DriverRequest};
 
 /// Parses a call, and runs the accessors of the result. The first line is the call's path, and the rest is its body.
 pub fn call(bytes: &[u8]) -> bool {
@@ -10,6 +11,14 @@ pub fn call(bytes: &[u8]) -> bool {
         Ok(DriverRequest::CreateNetwork(create) | DriverRequest::AllocateNetwork(create)) => {
             let options = create.options();
             assert!(!options.contains_key("com.docker.network.internal"));
+            let given = options.iter();
+            let given = given.map(|(name, value)| (name.as_str(), Some(value.as_str())));
+            if let Ok(parsed) = NetworkOptions::parse(given) {
+                let labels = parsed
+                    .label_services(Labels::default())
+                    .expect("valid labels");
+                assert_eq!(DeclaredPorts::from_labels(&labels), Ok(parsed.published));
+            }
             create.pools().count() < bytes.len()
         }
         Ok(DriverRequest::CreateEndpoint(create)) => {
@@ -30,7 +39,7 @@ pub fn call(bytes: &[u8]) -> bool {
 
 /// Valid calls: the path, a newline and the body.
 pub const SEEDS: [&str; 4] = [
-    "/NetworkDriver.CreateNetwork\n{\"NetworkID\":\"0003\",\"Options\":{\"com.docker.network.generic\":{\"encrypted\":\"\"}},\"IPv4Data\":[{\"AddressSpace\":\"ovl\",\"Pool\":\"10.0.9.0/24\",\"Gateway\":\"10.0.9.1/24\"}]}",
+    "/NetworkDriver.CreateNetwork\n{\"NetworkID\":\"0003\",\"Options\":{\"com.docker.network.generic\":{\"encrypted\":\"\",\"publish\":\"web:8000:80\",\"publish-on\":\"edge=yes\"}},\"IPv4Data\":[{\"AddressSpace\":\"ovl\",\"Pool\":\"10.0.9.0/24\",\"Gateway\":\"10.0.9.1/24\"}]}",
     "/NetworkDriver.CreateEndpoint\n{\"NetworkID\":\"3\",\"EndpointID\":\"e\",\"Interface\":{\"Address\":\"10.0.9.2/24\"},\"Options\":{\"tier\":\"web\"}}",
     "/NetworkDriver.Join\n{\"NetworkID\":\"3\",\"EndpointID\":\"e\",\"SandboxKey\":\"/run/docker/netns/1\"}",
     "/IpamDriver.RequestAddress\n{\"PoolID\":\"10.0.9.0/24 10.0.9.0/25\",\"Address\":\"\",\"Options\":null}",

@@ -28,7 +28,9 @@ pub struct Arguments {
     encrypted: bool,
     /// Set a network option: `encrypted`, `mtu=BYTES`, `vni=NUMBER`, `replicate` (forward broadcast
     /// and multicast), `gateway` (connect hosts to the network), `egress` (allow outbound access
-    /// with SNAT), `dns=false` (no DNS resolver) or `service=NAME,…` (create services). Docker's
+    /// with SNAT), `dns=false` (no DNS resolver), `service=NAME,…` (create services),
+    /// `publish=SERVICE:[ADDR:]HOST_PORT:PORT[/udp],…` (create services and publish their ports) or
+    /// `publish-on=KEY=VALUE,…` (publish only on the nodes with these labels). Docker's
     /// `com.docker.network.driver.mtu=BYTES` and
     /// `com.docker.network.driver.overlay.vxlanid_list=NUMBER` are also accepted
     #[arg(short, long = "opt", value_name = "NAME[=VALUE]")]

@@ -130,7 +130,7 @@ impl EndpointApi {
         let runtime = self.current.runtime()?;
         let gateway = lookup::vni_by_name(&runtime, &network)
             .ok()
-            .and_then(|vni| gateways::find_gateway(&runtime, vni));
+            .and_then(|vni| gateways::find_any_gateway(&runtime, vni));
         if let Some(gateway) = gateway.filter(|gateway| gateway.name == name) {
             return self.gateways.detach_host(&runtime, &gateway).await;
         }

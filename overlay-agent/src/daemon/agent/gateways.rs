@@ -1,8 +1,11 @@
 //! Manages this host's gateways. A gateway is created with the first local endpoint of its network,
 //! and is removed some time after the last one is detached.
+//!
+//! A host that publishes a service's ports always has a gateway in the service's network. Unless the
+//! host needs a gateway anyway, this is an [ingress-only](LocalEndpoint::is_ingress_only) one.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -20,7 +23,7 @@ use overlay_core::{
         gateway::{self, RESERVATION_OWNER},
     },
     network::{connectivity::ConnectivityOptions, networks::ClusterNetwork},
-    node::NodeAttachError,
+    node::{NodeAttachError, NodeMachine},
 };
 use overlay_ebpf::abi::Vni;
 
@@ -44,6 +47,8 @@ const GATEWAY_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// after a failed sync.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+/// Minimum interval between two checks of a changing cluster view.
+pub(super) const VIEW_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The time at which the gateway of each network was last needed.
 type GatewayLastUsed = BTreeMap<Vni, Instant>;
@@ -114,6 +119,26 @@ impl Gateways {
         )))
     }
 
+    /// Creates an ingress-only gateway in network `vni`, unless this host has a gateway there.
+    async fn ensure_ingress_gateway(
+        &self,
+        runtime: &Arc<NodeRuntime>,
+        vni: Vni,
+    ) -> Result<(), ApiError> {
+        let _guard = self.gateways.lock().await;
+        let view = runtime.view();
+        let network = view.networks.get(&vni);
+        let Some(network) = network.filter(|_| find_any_gateway(runtime, vni).is_none()) else {
+            return Ok(());
+        };
+        check_host_conflicts(runtime, network).await?;
+        let request = runtime.read(|it| it.endpoints().ingress_gateway_request(it.view(), network));
+        let attached = runtime
+            .attach(request.ok_or_else(ApiError::not_member)?)
+            .await;
+        attached.map(drop).map_err(|error| attach_error(&error))
+    }
+
     /// Removes a gateway that was created for an endpoint that then failed to attach. Keeps the
     /// gateway if another request has needed it since.
     pub(super) async fn roll_back_gateway(
@@ -122,7 +147,7 @@ impl Gateways {
         (gateway, requested_at): &(LocalEndpoint, Instant),
     ) {
         let last_used = self.gateways.lock().await;
-        let desired = runtime.read(|machine| machine.endpoints().desired_gateways(machine.view()));
+        let desired = runtime.read(needed_gateways);
         if !desired.contains(&gateway.vni) && last_used.get(&gateway.vni) == Some(requested_at) {
             let _ignored = remove_gateway(runtime, gateway).await;
         }
@@ -171,6 +196,16 @@ impl Gateways {
                 "detach those endpoints first",
             ));
         }
+        if gateway.is_ingress_only() {
+            return Err(ApiError::new(
+                Code::Conflict,
+                format!(
+                    "{} is the gateway for the published ports of services in network {network}",
+                    gateway.name
+                ),
+                "remove those ports from this node with `overlay service update`",
+            ));
+        }
         let reserved: Vec<_> = runtime.read(|machine| {
             machine
                 .endpoints()
@@ -190,6 +225,7 @@ impl Gateways {
     pub(super) fn spawn_gateway_sync(self: &Arc<Self>, runtime: &Arc<NodeRuntime>) {
         let (this, node) = (self.clone(), runtime.clone());
         runtime.spawn(async move {
+            let mut views = node.subscribe_views();
             loop {
                 let mut result =
                     remove_idle_gateways(&node, &mut *this.gateways.lock().await).await;
@@ -203,6 +239,10 @@ impl Gateways {
                         );
                     }
                 }
+                let ingress = node.read(NodeMachine::ingress_networks);
+                for &vni in &ingress {
+                    result = result.and(this.ensure_ingress_gateway(&node, vni).await);
+                }
                 let pause = if result.is_ok() {
                     POLL_INTERVAL
                 } else {
@@ -210,14 +250,33 @@ impl Gateways {
                 };
                 let problem = result.err().map(|error| Message::from_display(&error));
                 node.set_problem(ProblemCode::GATEWAY_FAILED, problem);
-                tokio::time::sleep(pause).await;
+                let ingress_changed = async {
+                    while views.changed().await.is_err()
+                        || node.read(NodeMachine::ingress_networks) == ingress
+                    {
+                        tokio::time::sleep(VIEW_INTERVAL).await;
+                    }
+                };
+                let _unchanged = tokio::time::timeout(pause, ingress_changed).await;
             }
         });
     }
 }
 
+/// Returns the gateway that connects this host to network `vni`. An ingress-only gateway does not.
 pub(super) fn find_gateway(runtime: &NodeRuntime, vni: Vni) -> Option<LocalEndpoint> {
+    find_any_gateway(runtime, vni).filter(|gateway| !gateway.is_ingress_only())
+}
+
+pub(super) fn find_any_gateway(runtime: &NodeRuntime, vni: Vni) -> Option<LocalEndpoint> {
     runtime.read(|machine| machine.endpoints().gateway(vni).cloned())
+}
+
+/// Returns the networks in which this host must keep its gateway.
+fn needed_gateways(machine: &NodeMachine) -> BTreeSet<Vni> {
+    let mut networks = machine.endpoints().desired_gateways(machine.view());
+    networks.extend(machine.ingress_networks());
+    networks
 }
 
 async fn remove_idle_gateways(
@@ -228,16 +287,13 @@ async fn remove_idle_gateways(
     let idle: Vec<_> = runtime.read(|machine| {
         let (view, endpoints) = (machine.view(), machine.endpoints());
         last_used.retain(|vni, _| view.networks.contains_key(vni));
-        last_used.extend(
-            endpoints
-                .desired_gateways(view)
-                .into_iter()
-                .map(|vni| (vni, now)),
-        );
+        let needed = needed_gateways(machine);
+        last_used.extend(needed.iter().map(|vni| (*vni, now)));
         let gateways = endpoints.iter().filter(|it| it.is_gateway());
         gateways
             .filter(|it| {
                 !gateway::has_network(view, it)
+                    || (it.is_ingress_only() && !needed.contains(&it.vni))
                     || now - *last_used.entry(it.vni).or_insert(now) > GATEWAY_IDLE_TIMEOUT
             })
             .cloned()

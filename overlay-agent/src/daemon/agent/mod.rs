@@ -39,6 +39,7 @@ mod gateways;
 mod gossip_unreachable;
 mod handlers;
 mod host_addresses;
+mod ingress;
 mod keys;
 mod kubernetes;
 mod lifecycle;
@@ -155,6 +156,7 @@ impl Agent {
                 resolvers.spawn_dns_sync(runtime);
                 namespaces.spawn_exit_watcher(runtime);
                 gateways.spawn_gateway_sync(runtime);
+                ingress::spawn_port_check(runtime);
                 grants.spawn_grant_sync(runtime);
                 cni.spawn_pending_delete_task(runtime);
                 responder.start_overview_responder(runtime);

@@ -29,7 +29,7 @@ use super::{
     },
     manager_access::require_manager,
     route_conflicts::{check_routes, host_routes},
-    services::ServiceApi,
+    services::{self, ServiceApi},
 };
 use crate::{
     api::{
@@ -76,6 +76,7 @@ impl NetworkApi {
         if request.labels.get(INITIAL_SERVICES_LABEL).is_some() {
             check_rows_supported(&runtime)?;
         }
+        services::check_declared_ports(&runtime, &request)?;
         let routes = host_routes().await?;
         for subnet in &request.subnets {
             check_routes(subnet.subnet, &routes)?;

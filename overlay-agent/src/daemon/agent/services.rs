@@ -1,11 +1,15 @@
 //! API handlers that list, create, update and remove services.
 
-use std::sync::Arc;
+use std::{net::Ipv4Addr, slice, sync::Arc};
 
 use overlay_core::{
-    cluster::rows::log::{RowWrite, Rows},
+    cluster::{
+        names::Labels,
+        rows::log::{RowWrite, Rows},
+    },
     control::member::CommandProposalError,
     diagnostic::ProblemCode,
+    endpoint::aliases::ALIAS_VNI,
     network::networks::ClusterNetwork,
     replicated::{
         command::Command,
@@ -14,6 +18,8 @@ use overlay_core::{
     },
     service::{
         admission,
+        declared::DeclaredPorts,
+        publication,
         row::{self, ClusterService, INITIAL_SERVICES_LABEL, ServiceAttributes},
     },
 };
@@ -24,7 +30,7 @@ use tokio::task::spawn_blocking;
 use super::{
     current_node::CurrentNode,
     docker_range::check_outside_docker_range,
-    errors,
+    errors, ingress,
     lookup::{
         check_rows_supported, find_network, visible_networks, visible_rows, wait_until_visible,
     },
@@ -33,6 +39,7 @@ use super::{
 use crate::{
     api::{
         ApiError, Code,
+        network::NetworkCreate,
         service::{Service, ServiceCreate, ServiceUpdate},
         status::{Drop, Problem, Severity},
     },
@@ -97,8 +104,11 @@ impl ServiceApi {
                 ports: request.ports.into_iter().collect(),
                 selector: request.selector,
                 affinity: request.affinity,
+                published: request.published.into_iter().collect(),
+                publish_on: request.publish_on,
             },
         };
+        check_published(&runtime, slice::from_ref(&service))?;
         let _guard = self.service_address_lock.lock().await;
         let mut used = runtime.read(|machine| machine.used_addresses(network.vni));
         for attempt in 1.. {
@@ -152,13 +162,17 @@ impl ServiceApi {
             .labels
             .get(INITIAL_SERVICES_LABEL)
             .filter(|_| !is_unnamed(network));
+        let declared = declared_ports(&network.labels)?;
         for name in names.into_iter().flat_map(|names| names.split(',')) {
             if ClusterService::by_name(&visible_rows(&*self.current.runtime()?), network.vni, name)
                 .is_some()
             {
                 continue;
             }
+            let attributes = declared.attributes(name);
             let request = ServiceCreate {
+                published: attributes.published.into_iter().collect(),
+                publish_on: attributes.publish_on,
                 name: name.to_owned(),
                 network: network.name.to_string(),
                 ..ServiceCreate::default()
@@ -192,6 +206,23 @@ impl ServiceApi {
             attributes.selector = selector;
         }
         attributes.affinity = update.affinity.unwrap_or(attributes.affinity);
+        if let Some(published) = update.published {
+            attributes.published = published.into_iter().collect();
+        }
+        for port in &update.publish_remove {
+            if !attributes.published.remove(port) {
+                return Err(ApiError::new(
+                    Code::NotFound,
+                    format!("service {name} does not publish {port}"),
+                    "run `overlay service ls` to list the published ports",
+                ));
+            }
+        }
+        attributes.published.extend(update.publish_add);
+        if let Some(labels) = update.publish_on {
+            attributes.publish_on = labels;
+        }
+        check_published(&runtime, slice::from_ref(&service))?;
         write_rows(&runtime, service.to_row_write(&rows)).await?;
         wait_until_applied(&runtime, &service, true).await;
         // Use the blocking pool, because counting connections reads the whole BPF connection table.
@@ -212,6 +243,47 @@ impl ServiceApi {
         write_rows(&runtime, service.to_row_removal(&rows)).await?;
         wait_until_applied(&runtime, &service, false).await;
         Ok(())
+    }
+}
+
+/// Validates the published ports of `services` on this manager. The leader validates them too, but
+/// it may run a release without the routing mesh.
+fn check_published(runtime: &NodeRuntime, services: &[ClusterService]) -> Result<(), ApiError> {
+    require_manager(runtime)?.with_log(|log| {
+        publication::check_services(log.ok_or_else(ApiError::not_member)?, services)
+            .map_err(|error| errors::from_proposal(&CommandProposalError::Log(error.into())))
+    })
+}
+
+fn declared_ports(labels: &Labels) -> Result<DeclaredPorts, ApiError> {
+    DeclaredPorts::from_labels(labels)
+        .map_err(|error| ApiError::from_error(Code::BadRequest, &error))
+}
+
+/// Validates the ports that a new network declares with `--opt publish`. Docker cannot show an error
+/// that occurs later, when the services are created.
+pub(super) fn check_declared_ports(
+    runtime: &NodeRuntime,
+    request: &NetworkCreate,
+) -> Result<(), ApiError> {
+    let declared = declared_ports(&request.labels)?;
+    let mut families: Vec<_> = request.subnets.iter().map(|it| it.subnet.addr()).collect();
+    if families.is_empty() {
+        // An automatically allocated subnet is an IPv4 subnet.
+        families.push(Ipv4Addr::UNSPECIFIED.into());
+    }
+    // The network has no VNI yet. No network has the one that is reserved for aliases.
+    let services = declared.services.keys().map(|name| ClusterService {
+        network: ALIAS_VNI,
+        name: name.clone(),
+        attributes: ServiceAttributes {
+            addresses: families.clone(),
+            ..declared.attributes(name)
+        },
+    });
+    match services.collect::<Vec<_>>() {
+        services if services.is_empty() => Ok(()),
+        services => check_published(runtime, &services),
     }
 }
 
@@ -258,6 +330,7 @@ async fn wait_until_applied(runtime: &NodeRuntime, service: &ClusterService, sho
         (found.as_ref() == should_exist.then_some(service)).then_some(())
     };
     let _seen = wait_until_visible(runtime, is_visible).await;
+    ingress::wait_until_open(runtime, service).await;
     runtime.wait_until_applied().await;
 }
 

@@ -23,7 +23,7 @@ use super::{
     current_node::{CurrentNode, HostState},
     drop_history::DropHistory,
     endpoint_listing::list_endpoints,
-    errors, gossip_unreachable,
+    errors, gossip_unreachable, ingress,
     keys::peer_name,
     nodes::gossip_status,
     paths,
@@ -139,6 +139,7 @@ impl StatusReporter {
             nodes: Nodes::default(),
             endpoints: Endpoints::default(),
             published: Vec::new(),
+            published_services: Vec::new(),
             vxlan: None,
             drops,
             problems: Vec::new(),
@@ -200,6 +201,7 @@ impl StatusReporter {
         status
             .published
             .retain(|endpoint| !endpoint.published.is_empty());
+        status.published_services = runtime.read(ingress::open_services);
         let port = view.settings.port;
         status.vxlan = Some(VxlanPort {
             port,
@@ -229,6 +231,7 @@ impl StatusReporter {
         let findings = (node.alarms.iter().cloned())
             .chain(removed)
             .chain(runtime.findings())
+            .chain(runtime.read(ingress::findings))
             .chain(unreachable)
             .chain(node.problems.iter().cloned())
             .chain(node.kernel.problems.iter().cloned())

@@ -159,6 +159,8 @@ pub fn service() -> Service {
         ports: vec!["80:8080".parse().expect("a port")],
         selector: Default::default(),
         affinity: Default::default(),
+        published: vec!["8000:80".parse().expect("a port")],
+        publish_on: Default::default(),
         backends: vec![serde_json::from_str(backend).expect("a backend")],
     }
 }
@@ -379,6 +381,7 @@ fn status(degraded: bool) -> Status {
         } else {
             vec![]
         },
+        published_services: Vec::new(),
         published: Default::default(),
     }
 }

@@ -10,6 +10,7 @@ use std::{
 };
 
 use overlay_core::{
+    address::port::PublishedPort,
     cluster::names::Labels,
     dataplane::{desired::LocalEndpoint, endpoint_name::pending_device_name},
     endpoint::attach::to_dns_label,
@@ -59,6 +60,16 @@ impl Driver {
         };
         let network = self.resolve_network(&create.ids.network).await?;
         let labels = Labels::new(create.labels()).map_err(|error| ApiError::bad_request(&error))?;
+        if labels
+            .get("publish")
+            .is_some_and(|it| it.parse::<PublishedPort>().is_ok())
+        {
+            return Err(ApiError::new(
+                Code::BadRequest,
+                "`publish` is an option of the network, and not of a container's connection to it",
+                "move it to the network's driver options, as in `publish=SERVICE:8000:80`",
+            ));
+        }
         let addresses = create.interface.addresses();
         self.remove_conflicting_endpoints(id, network.vni, &addresses)
             .await?;

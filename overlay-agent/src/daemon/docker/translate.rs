@@ -9,7 +9,7 @@ use overlay_core::{
         names::{Labels, NetworkName},
     },
     network::{connectivity::ConnectivityOptions, networks::ClusterNetwork},
-    service::row::INITIAL_SERVICES_LABEL,
+    service::{declared::DeclaredPorts, row::INITIAL_SERVICES_LABEL},
 };
 use overlay_ebpf::abi::Vni;
 use serde_json::{Value, json};
@@ -129,6 +129,12 @@ impl DockerNetworkSpec {
         if services.is_some_and(|names| network.labels.get(INITIAL_SERVICES_LABEL) != Some(&names))
         {
             return Err(differs("its `--opt service` setting differs"));
+        }
+        let mut published = self.options.published.to_labels();
+        if published.any(|(key, value)| network.labels.get(&key) != Some(&value)) {
+            return Err(differs(
+                "its `--opt publish` or `--opt publish-on` setting differs",
+            ));
         }
         if self.options.mtu.is_some_and(|mtu| network.mtu != Some(mtu))
             || self.options.vni.is_some_and(|vni| network.vni != vni)
@@ -298,6 +304,7 @@ pub fn docker_create_body(network: &ClusterNetwork) -> Value {
 fn user_labels(labels: &Labels) -> impl Iterator<Item = (&str, &str)> {
     labels.iter().filter(|(key, _)| {
         !ConnectivityOptions::is_option_label(key)
+            && !DeclaredPorts::LABELS.contains(key)
             && ![
                 UNNAMED_LABEL,
                 SWARM_LABEL,
@@ -316,7 +323,10 @@ pub fn named_request(
     own: &NodeId,
 ) -> Result<NetworkCreate, ApiError> {
     let mut labels = docker_network.labels.clone();
-    for key in [SWARM_LABEL, INITIAL_SERVICES_LABEL] {
+    for key in [SWARM_LABEL, INITIAL_SERVICES_LABEL]
+        .into_iter()
+        .chain(DeclaredPorts::LABELS)
+    {
         labels.extend(
             unnamed
                 .labels

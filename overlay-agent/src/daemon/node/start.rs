@@ -252,6 +252,10 @@ impl NodeRuntime {
         member.adopt_reservations(membership.reservations()?, clock.now());
         member.restore_remote_endpoints(accepted, clock.now());
         member.restore_backends(backends);
+        if member.published_services().next().is_some() {
+            // The periodic check reports a failure.
+            member.restore_host_sockets(crate::kernel::host_sockets::list().ok().as_deref());
+        }
         member.restore_kubernetes_state(kubernetes_state);
         member.announce(clock.now(), &mut rng)?;
         drop(rng);

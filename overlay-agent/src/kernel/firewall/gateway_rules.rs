@@ -4,12 +4,11 @@
 use std::{
     collections::BTreeSet,
     net::{IpAddr, SocketAddr},
-    slice,
 };
 
 use ipnet::IpNet;
 use overlay_core::{
-    address::family::Family,
+    address::{family::Family, host_socket::HostSocket, port::PublishedPort},
     dataplane::{
         endpoint_name::gateway_name,
         objects::GatewayTable,
@@ -56,7 +55,7 @@ pub(super) fn render_chains(table: &GatewayTable) -> String {
             )],
         );
     }
-    if table.gateways.iter().any(Gateway::forwards) {
+    if (table.gateways.iter()).any(|it| it.forwards() || it.ingress.is_exclusive) {
         chain("published", "", published_port_rules(table));
         let local = || "fib daddr type local jump published".to_owned();
         chain(
@@ -90,8 +89,12 @@ fn prerouting_rules(table: &GatewayTable) -> Vec<String> {
         rules.push("iif != lo ip daddr 127.0.0.0/8 drop".into());
     }
     // Drop cleartext packets from other interfaces that spoof an endpoint's address or are
-    // addressed to a gateway's subnet.
-    let own = gateway_subnets(table, &table.gateways);
+    // addressed to a gateway's subnet. A host with an ingress-only gateway may use that subnet
+    // elsewhere.
+    let connected = table.gateways.iter().filter(|it| !it.ingress.is_exclusive);
+    let own = connected
+        .flat_map(|it| gateway_subnets(table, it))
+        .collect();
     if let Some((cluster_ip, _)) = cluster_ip_rules(table) {
         rules.extend(
             match_subnets("saddr", &cluster_ip.former_subnets).map(|it| format!("{it} accept")),
@@ -102,11 +105,11 @@ fn prerouting_rules(table: &GatewayTable) -> Vec<String> {
     rules
 }
 
-/// Returns the cluster subnets that contain an address of one of `gateways`.
-fn gateway_subnets(table: &GatewayTable, gateways: &[Gateway]) -> BTreeSet<IpNet> {
+/// Returns the cluster subnets that contain an address of `gateway`.
+fn gateway_subnets(table: &GatewayTable, gateway: &Gateway) -> BTreeSet<IpNet> {
     let has_gateway = |subnet: &IpNet| {
-        let mut addresses = gateways.iter().flat_map(|gateway| &gateway.addresses);
-        addresses.any(|address| subnet.contains(address))
+        let mut addresses = gateway.network_addresses();
+        addresses.any(|address| subnet.contains(&address))
     };
     table
         .cluster_subnets
@@ -123,18 +126,29 @@ fn cluster_ip_rules(table: &GatewayTable) -> Option<(&ClusterIpRules, &Gateway)>
 }
 
 fn endpoint_ingress_rules(table: &GatewayTable) -> Vec<String> {
-    vec![
+    let mut rules = vec![
         // Clear the packet mark. Otherwise a packet from an endpoint could carry the mark that
         // identifies ESP from peers, and bypass the host's firewall.
         "meta mark set 0".into(),
         "ip daddr 127.0.0.0/8 drop".into(),
-        // Reverse-path check: an endpoint that is the router for a subnet must not spoof addresses
-        // that the host routes through another interface.
-        "fib saddr . iif oif missing drop".into(),
         // Once masqueraded to the host's address, a packet to the VXLAN port could inject a frame
         // into any overlay network.
         format!("udp dport {} drop", table.port),
-    ]
+    ];
+    for gateway in &table.gateways {
+        // Only the BPF programs can give a packet a service's address as its source. Such a packet
+        // is a reply to the host or its clients, so it needs no route lookup.
+        let services = gateway.ingress.service_addresses.iter().copied();
+        let (from, services) = (match_iif(gateway), services.map(IpNet::from).collect());
+        rules.extend(match_subnets("saddr", &services).map(|it| format!("{from} {it} accept")));
+        if gateway.ingress.is_exclusive {
+            rules.push(format!("{from} drop"));
+        }
+    }
+    // Reverse-path check: an endpoint that is the router for a subnet must not spoof addresses that
+    // the host routes through another interface.
+    rules.push("fib saddr . iif oif missing drop".into());
+    rules
 }
 
 fn forward_rules(table: &GatewayTable) -> Vec<String> {
@@ -187,29 +201,60 @@ fn forward_rules(table: &GatewayTable) -> Vec<String> {
 }
 
 fn published_port_rules(table: &GatewayTable) -> Vec<String> {
-    let ports = table.gateways.iter().flat_map(|gateway| &gateway.ports);
-    let rules = ports.map(|(port, to)| {
-        let ip = ip_keyword(*to);
-        let at = port.only_at().map_or_else(
-            || match_family(Family::from_address(*to)).into(),
-            |at| format!("{ip} daddr {at}"),
-        );
-        let to = SocketAddr::new(*to, port.endpoint.get());
-        format!(
-            "{at} {} dport {} dnat {ip} to {to}",
-            port.protocol, port.host
-        )
-    });
-    rules.collect()
+    let ports = |for_services: bool| {
+        table.gateways.iter().flat_map(move |gateway| {
+            let services = &gateway.ingress.service_addresses;
+            let ports = gateway.ports.iter();
+            ports.filter(move |(_, to)| services.contains(to) == for_services)
+        })
+    };
+    let sockets = table.gateways.iter();
+    let sockets = sockets.flat_map(|gateway| &gateway.ingress.host_sockets);
+    // The first match wins, so a service never takes a port from an endpoint or a process.
+    let endpoints = ports(false).map(dnat_rule);
+    endpoints
+        .chain(sockets.map(host_socket_rule))
+        .chain(ports(true).map(dnat_rule))
+        .collect()
+}
+
+fn host_socket_rule(socket: &HostSocket) -> String {
+    let at = match socket.address {
+        IpAddr::V4(any) if any.is_unspecified() => match_family(Family::V4).into(),
+        IpAddr::V6(any) if any.is_unspecified() => String::new(),
+        address => format!("{} daddr {address}", ip_keyword(address)),
+    };
+    format!("{at} {} dport {} return", socket.protocol(), socket.port)
+}
+
+fn dnat_rule((port, to): &(PublishedPort, IpAddr)) -> String {
+    let ip = ip_keyword(*to);
+    let at = port.only_at().map_or_else(
+        || match_family(Family::from_address(*to)).into(),
+        |at| format!("{ip} daddr {at}"),
+    );
+    let to = SocketAddr::new(*to, port.endpoint.get());
+    format!(
+        "{at} {} dport {} dnat {ip} to {to}",
+        port.protocol, port.host
+    )
 }
 
 fn postrouting_rules(table: &GatewayTable) -> Vec<String> {
+    let mut rules = Vec::new();
+    // An ingress-only gateway accepts only connections to published ports, and only from outside
+    // its network. A NAT chain sees only the first packet, so the other packets pay nothing.
+    for gateway in table.gateways.iter().filter(|it| it.ingress.is_exclusive) {
+        let (to, own) = (match_oif(gateway), gateway_subnets(table, gateway));
+        rules.push(format!("{to} ct status & dnat == 0 drop"));
+        rules.extend(match_subnets("saddr", &own).map(|own| format!("{to} {own} drop")));
+    }
     // Masquerade packets from loopback and from endpoints, because their replies would otherwise
     // not return through the host.
-    let mut rules = vec![
+    rules.extend([
         format!("{TO_GATEWAY} ip saddr 127.0.0.0/8 masquerade"),
         format!("{FROM_GATEWAY} {TO_GATEWAY} masquerade"),
-    ];
+    ]);
     if let Some((cluster_ip, gateway)) = cluster_ip_rules(table) {
         // Drop packets that the host or a `hostNetwork` pod sends to a ClusterIP that kube-proxy
         // has not translated.
@@ -217,10 +262,7 @@ fn postrouting_rules(table: &GatewayTable) -> Vec<String> {
         rules.extend(services.map(|services| format!("oif != lo {services} drop")));
         // The host selects its source address before the service address is translated. Masquerade
         // such packets, because other nodes reject sources outside the network.
-        let (to, own) = (
-            match_oif(gateway),
-            gateway_subnets(table, slice::from_ref(gateway)),
-        );
+        let (to, own) = (match_oif(gateway), gateway_subnets(table, gateway));
         let others = match_subnets("saddr !=", &own);
         rules.extend(others.map(|other| format!("{to} {other} fib saddr type local masquerade")));
         let former = match_subnets("saddr", &cluster_ip.former_subnets);

@@ -126,5 +126,6 @@ export type Service = {
   network: string;
   addresses: string[];
   ports: string[];
+  published?: string[];
   backends: { endpoint: string; node: string; state: string }[];
 };

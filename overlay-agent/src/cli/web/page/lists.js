@@ -154,10 +154,10 @@ export const LISTS = {
   },
 
   services: ({ inventory }) => ({
-    headers: ["Service", "Network", "Addresses", "Ports", "Ready", "Backends"],
+    headers: ["Service", "Network", "Addresses", "Ports", "Published", "Ready", "Backends"],
     order: 0,
     empty: "No services yet. To create one, run: overlay service create",
-    rows: inventory.services.map(({ name, network, addresses, ports, backends }) => {
+    rows: inventory.services.map(({ name, network, addresses, ports, published, backends }) => {
       const ready = backends.filter((backend) => backend.state === "ready").length;
       const tone = !ready ? "bad" : ready < backends.length ? "warning" : "good";
       const listed = backends.slice(0, 6).map((backend) => `${backend.endpoint} on ${backend.node}`);
@@ -168,6 +168,7 @@ export const LISTS = {
           network,
           addresses.join(", "),
           ports.join(", ") || "all",
+          published?.join(", ") || "none",
           { text: `${ready} of ${backends.length}`, tone },
           listed.join(", ") + (backends.length > listed.length ? ", …" : ""),
         ],

@@ -1,0 +1,155 @@
+//! Opens the published ports of services on this host, and reports their state.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use overlay_core::{
+    diagnostic::{Message, ProblemCode, REMEDY, Subject},
+    node::NodeMachine,
+    service::{publication, row::ClusterService},
+};
+use tokio::{
+    task::spawn_blocking,
+    time::{Instant, sleep, timeout},
+};
+
+use super::gateways::{POLL_INTERVAL, VIEW_INTERVAL};
+use crate::{
+    api::service::PublishedService, daemon::node::NodeRuntime, finding::Finding,
+    kernel::host_sockets, name_list::abbreviate,
+};
+
+/// Maximum time for which an API call waits until this node has opened a service's ports.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
+const OPEN_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Maximum number of ports or nodes listed in a message.
+const MAX_LISTED: usize = 8;
+
+/// Spawns a task that compares the published ports with the host's sockets. The comparison repeats,
+/// because a server such as sshd can start after the agent.
+pub(super) fn spawn_port_check(runtime: &Arc<NodeRuntime>) {
+    let node = runtime.clone();
+    runtime.spawn(async move {
+        let published = |machine: &NodeMachine| -> BTreeSet<_> {
+            let services = machine.published_services();
+            services
+                .flat_map(|it| &it.attributes.published)
+                .copied()
+                .collect()
+        };
+        let mut views = node.subscribe_views();
+        let mut was_publishing = true;
+        loop {
+            let ports = node.read(published);
+            if was_publishing || !ports.is_empty() {
+                check_ports(&node, !ports.is_empty()).await;
+            }
+            was_publishing = !ports.is_empty();
+            let ports_changed = async {
+                while views.changed().await.is_err() || node.read(published) == ports {
+                    sleep(VIEW_INTERVAL).await;
+                }
+            };
+            let _unchanged = timeout(POLL_INTERVAL, ports_changed).await;
+        }
+    });
+}
+
+async fn check_ports(runtime: &NodeRuntime, is_publishing: bool) {
+    let listed = spawn_blocking(move || is_publishing.then(host_sockets::list).transpose()).await;
+    let listed = listed.unwrap_or_else(|error| Err(error.into()));
+    if let Ok(sockets) = &listed {
+        runtime.update(|machine, now, rng| machine.set_host_sockets(sockets.as_deref(), now, rng));
+    }
+    let problem = listed.err().map(|error| {
+        Message::from_display(&format_args!(
+            "cannot open newly published ports, because listing the host's sockets failed: \
+             {error}{REMEDY}allow the agent to read /proc/net"
+        ))
+    });
+    runtime.set_problem(ProblemCode::PUBLISHED_PORTS_UNCHECKED, problem);
+}
+
+/// Waits until this node's desired data plane has the published ports of `service`, if it should
+/// have them. A timeout is not reported, because the status shows its cause.
+pub(super) async fn wait_until_open(runtime: &NodeRuntime, service: &ClusterService) {
+    let deadline = Instant::now() + OPEN_TIMEOUT;
+    let is_pending = |machine: &NodeMachine| {
+        machine.published_services().any(|it| it == service) && !machine.has_opened_ports(service)
+    };
+    while runtime.read(is_pending) && Instant::now() < deadline {
+        sleep(OPEN_POLL_INTERVAL).await;
+    }
+}
+
+/// Lists the services whose published ports this node has opened.
+pub(super) fn open_services(machine: &NodeMachine) -> Vec<PublishedService> {
+    let services = machine.published_services();
+    services
+        .filter(|it| machine.has_opened_ports(it))
+        .map(|it| PublishedService {
+            name: it.name.clone(),
+            network: network_name(machine, it),
+            published: it.attributes.published.iter().copied().collect(),
+        })
+        .collect()
+}
+
+/// Returns the reasons why external clients cannot reach a published service.
+pub(super) fn findings(machine: &NodeMachine) -> Vec<Finding> {
+    let services = machine.published_services();
+    let conflicts = services.filter_map(|service| port_conflict(machine, service));
+    conflicts.chain(outdated_nodes(machine)).collect()
+}
+
+fn port_conflict(machine: &NodeMachine, service: &ClusterService) -> Option<Finding> {
+    let mut users = BTreeSet::new();
+    for &port in &service.attributes.published {
+        let sockets = machine.sockets_using(port);
+        let sockets = sockets.filter(|socket| !socket.has_private_address());
+        users.extend(sockets.map(|socket| format!("a process listens on {socket}")));
+        let endpoints = machine.endpoints().iter();
+        let taken = endpoints.flat_map(|it| &it.exposed.ports);
+        let taken = taken.filter(|it| it.overlaps(&port));
+        users.extend(taken.map(|other| format!("an endpoint publishes {other}")));
+    }
+    if users.is_empty() {
+        return None;
+    }
+    let users: Vec<_> = users.iter().map(String::as_str).collect();
+    let network = network_name(machine, service);
+    let text = format!(
+        "service {} in network {network} does not get all of its published ports on this node, \
+         because {}{REMEDY}free the port (see `ss -tulnp` and `overlay endpoint ls`), or publish \
+         the service on another port",
+        service.name,
+        abbreviate(&users, MAX_LISTED)
+    );
+    let finding = Finding::warning(ProblemCode::PUBLISHED_PORT_IN_USE, text);
+    Some(finding.with_subjects([Subject::service(network, &service.name)]))
+}
+
+fn outdated_nodes(machine: &NodeMachine) -> Option<Finding> {
+    let mut services = machine.services().iter();
+    if services.all(|(service, _)| service.attributes.published.is_empty()) {
+        return None;
+    }
+    let peers = machine.view().peers.values();
+    let outdated = peers.filter(|peer| !publication::is_supported_by(&peer.contact.software));
+    let names: Vec<_> = outdated.map(|peer| peer.name.as_str()).collect();
+    if names.is_empty() {
+        return None;
+    }
+    let text = format!(
+        "services publish ports, but a release without the routing mesh runs on {}: the ports are \
+         closed there, and backends there do not respond to external clients{REMEDY}upgrade those \
+         nodes",
+        abbreviate(&names, MAX_LISTED)
+    );
+    let finding = Finding::error(ProblemCode::PUBLISHED_SERVICE_NODE_OUTDATED, text);
+    Some(finding.with_subjects(Subject::nodes(&names)))
+}
+
+fn network_name(machine: &NodeMachine, service: &ClusterService) -> String {
+    let network = machine.view().networks.get(&service.network);
+    network.map_or_else(|| service.network.to_string(), |it| it.name.to_string())
+}
