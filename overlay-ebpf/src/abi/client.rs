@@ -18,6 +18,8 @@ impl DeviceFlags {
     pub const INGRESS: u64 = 1 << 1;
     /// The endpoint is a backend that has received connections of external clients.
     pub const PUBLISHED: u64 = 1 << 2;
+    /// The endpoint has had a direct connection whose source port was translated.
+    pub const MOVED: u64 = 1 << 4;
     /// Several devices have used the entry at the same time, so its flags are never reset.
     pub const SHARED: u64 = 1 << 3;
 

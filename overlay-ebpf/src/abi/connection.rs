@@ -2,7 +2,10 @@
 //! `translation`.
 //!
 //! These maps track the connections from this node's endpoints to services, and only the BPF
-//! programs write them. An entry is reused once its connection has been idle for its
+//! programs write them. `external_conns` and `external_keys` have the same types, and track the
+//! connections of external clients to published services.
+//!
+//! An entry is reused once its connection has been idle for its
 //! [lifetime](Connection::lifetime). The table therefore needs no garbage collection by the agent,
 //! and a full table never evicts a live connection.
 
@@ -10,6 +13,7 @@ use bytemuck::{Pod, Zeroable};
 
 use super::{Ip, Service};
 use crate::packet::{
+    flow,
     ip_protocol::{ICMP, TCP, UDP},
     tcp,
     tuple::{Packet, Tuple},
@@ -41,7 +45,8 @@ pub struct Connection {
     /// The client's port after translation, which is the source port that the backend sees.
     pub source_port: u16,
     pub backend_port: u16,
-    /// Lower 32 bits of the `generation` map's value when the backend was last validated.
+    /// The lower 27 bits of the `generation` map's value when the backend was last validated,
+    /// combined with [`ConnectionFlags`].
     pub generation: u32,
     /// Lower 16 bits of the positions of this connection's two keys in `connection_keys`, indexed
     /// by [`Side`].
@@ -49,13 +54,31 @@ pub struct Connection {
     pub backend_mac: [u16; 3],
     /// The state of each [`Side`]: 0 (not yet open), [`OPEN`], [`FINISHED`] or [`RESET`].
     pub states: [u8; 2],
-    /// IP protocol number as in [`Tuple::protocol`], or [`Self::AFFINITY`].
+    /// IP protocol number as in [`Tuple::protocol`], [`Self::AFFINITY`] or [`Self::FRAGMENT_HINT`].
     pub protocol: u8,
     /// 1 if the backend is the client's own endpoint. The source address is then translated to the
     /// service address, because replies would otherwise never leave the container.
     pub hairpin: u8,
     /// The session affinity timeout, copied from [`Service::affinity`].
     pub affinity: u16,
+}
+
+/// The upper bits of [`Connection::generation`].
+pub struct ConnectionFlags;
+
+impl ConnectionFlags {
+    /// The entry is included in `client_usage` and `total_usage`.
+    pub const COUNTED: u32 = 1 << 31;
+    /// If the backend refuses the TCP connection, the client's SYN is sent to another backend.
+    pub const MAY_RETRY: u32 = 1 << 30;
+    /// The backend opened this UDP flow by replying to another flow from a new port.
+    pub const RELATED: u32 = 1 << 29;
+    /// The unit of [`Self::RETRIES`].
+    pub const RETRY: u32 = 1 << 27;
+    /// The number of backends that were tried before this one.
+    pub const RETRIES: u32 = 3 * Self::RETRY;
+    /// The bits that hold the generation.
+    pub const GENERATION: u32 = Self::RETRY - 1;
 }
 
 /// The end of a service connection that sent a packet.
@@ -83,9 +106,17 @@ impl Connection {
     /// a client's connections.
     pub const AFFINITY: u8 = 255;
 
-    /// Start of Linux's default ephemeral port range. [`Self::source_port`] always returns a lower
-    /// port.
+    /// Pseudo protocol number of an entry that records the backend for fragments that arrived
+    /// before the first fragment of their flow.
+    pub const FRAGMENT_HINT: u8 = 254;
+    /// The first word of [`Self::service`] in a [return entry](Self::is_return). The second word
+    /// holds the MAC address of the ingress node's gateway.
+    pub const RETURN: u64 = u64::MAX;
+
+    /// Start of Linux's default ephemeral port range.
     pub const CHOSEN: u32 = 32_768;
+    /// Number of source ports that are tried for a new connection.
+    pub const PORT_ATTEMPTS: u32 = 64;
 
     /// Converts `CLOCK_MONOTONIC` nanoseconds to ticks of about 1.07 s. The result never equals
     /// [`Self::FREE`] or [`Self::CLAIMED`].
@@ -131,6 +162,79 @@ impl Connection {
         match side {
             Side::Client => self.sent_by(Side::Backend).reversed(),
             Side::Backend => self.sent_by(Side::Client).reversed(),
+        }
+    }
+
+    /// Returns the side that sends packets with `tuple`, or `None` if the tuple does not belong to
+    /// this connection.
+    #[inline(always)]
+    pub fn sender_of(&self, tuple: &Tuple) -> Option<Side> {
+        if self.device != tuple.device || u64::from(self.protocol) != tuple.protocol {
+            return None;
+        }
+        if self.client_port == tuple.source_port
+            && self.service_port == tuple.destination_port
+            && self.client.difference(&tuple.source) == 0
+            && self.service.difference(&tuple.destination) == 0
+        {
+            return Some(Side::Client);
+        }
+        let receiver = match self.hairpin {
+            0 => &self.client,
+            _ => &self.service,
+        };
+        let is_reply = self.backend_port == tuple.source_port
+            && self.source_port == tuple.destination_port
+            && self.backend.difference(&tuple.source) == 0
+            && receiver.difference(&tuple.destination) == 0;
+        is_reply.then_some(Side::Backend)
+    }
+
+    /// Returns whether this is a direct connection to an endpoint, whose source port is translated
+    /// because it collided with a connection to a service.
+    #[inline(always)]
+    pub fn is_direct(&self) -> bool {
+        self.service.difference(&self.backend) == 0
+    }
+
+    /// Returns whether this is a return entry, which the backend's node keeps for an external
+    /// client. [`Self::device`] is then the backend's device, and [`Self::backend_mac`] is the
+    /// gateway through which the replies return.
+    #[inline(always)]
+    pub fn is_return(&self) -> bool {
+        self.service.words()[0] == Self::RETURN
+    }
+
+    #[inline(always)]
+    pub const fn has_flag(&self, flag: u32) -> bool {
+        self.generation & flag != 0
+    }
+
+    /// Returns whether the backend was last validated in `generation`.
+    #[inline(always)]
+    pub const fn is_validated(&self, generation: u32) -> bool {
+        (self.generation ^ generation) & ConnectionFlags::GENERATION == 0
+    }
+
+    #[inline(always)]
+    pub const fn set_validated(&mut self, generation: u32) {
+        self.generation ^= (self.generation ^ generation) & ConnectionFlags::GENERATION;
+    }
+
+    /// Returns whether a new external connection may replace this one in a full table. Floods
+    /// consist of connections that are never established.
+    ///
+    /// Another CPU may still be translating a packet of an entry that was `seen` in the current
+    /// tick, and would then send that packet to the new client. That is tolerated only for TCP
+    /// handshakes and resets, which carry no data.
+    #[inline(always)]
+    pub const fn is_evictable(&self, seen: u64, now: u64) -> bool {
+        let [client, backend] = self.states;
+        match self.protocol {
+            _ if seen == Self::CLAIMED => false,
+            TCP if client == 0 || backend == 0 => true,
+            TCP => self.is_closed() && seen < now,
+            _ => (client == 0 || backend == 0) && seen < now,
         }
     }
 
@@ -181,12 +285,27 @@ impl Connection {
         }
     }
 
-    /// Returns a candidate for the translated source port. The caller increments `attempt` until it
-    /// finds a port that no other connection uses.
+    /// Returns a candidate for the source port that the backend sees. The caller increments
+    /// `attempt` until it finds a free port. `seed` identifies the client's tuple, so that a client
+    /// that reuses a tuple gets the same port again.
     ///
-    /// Ephemeral client ports are mapped below the ephemeral range. Otherwise a direct connection
-    /// to the backend's own address could use the same port, and the backend could not distinguish
-    /// the two connections.
+    /// The first candidate is the client's own port. The next ones avoid the ephemeral range, in
+    /// which they would displace other connections. A privileged port is replaced by another
+    /// privileged port if possible, because servers such as NFS require one.
+    #[inline(always)]
+    pub const fn candidate_port(client_port: u16, seed: u32, attempt: u32) -> u16 {
+        let (first, end) = match attempt {
+            0 => return client_port,
+            1..=8 if client_port < 1024 => (600, 1024),
+            1..=8 => (1024, Self::CHOSEN),
+            _ => (1024, 1 << 16),
+        };
+        let random = flow::mix(seed as u64, attempt as u64) >> 16;
+        (first + ((random * (end - first)) >> 16)) as u16
+    }
+
+    /// Returns a source port below the ephemeral range, as release 0.4 chose it.
+    #[deprecated = "use `candidate_port`"]
     #[inline(always)]
     pub const fn source_port(client_port: u16, attempt: u32) -> u16 {
         const PRIVILEGED: u32 = 1024;
@@ -285,13 +404,55 @@ mod tests {
         assert!(!closed.has_expired(Connection::CLAIMED, 100));
     }
 
+    #[test]
+    fn flood_evicts_only_connections_that_are_not_established() {
+        use Side::{Backend, Client};
+        use tcp::{ACK, RST, SYN};
+        let open = [(Client, SYN), (Backend, SYN | ACK), (Client, ACK)];
+        assert!(tcp_after(&open[..2]).is_evictable(100, 100));
+        assert!(!tcp_after(&open[..2]).is_evictable(Connection::CLAIMED, 100));
+        assert!(!tcp_after(&open).is_evictable(10, 100));
+        let reset = tcp_after(&[&open[..], &[(Client, RST)]].concat());
+        assert!(reset.is_evictable(99, 100) && !reset.is_evictable(100, 100));
+        let udp = |states| Connection {
+            protocol: UDP,
+            states,
+            ..Connection::zeroed()
+        };
+        assert!(udp([0, OPEN]).is_evictable(99, 100) && !udp([0, OPEN]).is_evictable(100, 100));
+        assert!(!udp([OPEN, OPEN]).is_evictable(10, 100));
+    }
+
     proptest! {
         #[test]
-        fn connection_source_port_avoids_ephemeral_and_privileged_ranges(port: u16, attempt in 0..8_u32) {
-            let source = Connection::source_port(port, attempt);
-            prop_assert!(source < 32_768);
-            prop_assert!(source >= 1024 || (source == port && attempt == 0));
-            prop_assert_ne!(source, Connection::source_port(port, attempt + 1));
+        fn source_port_is_kept_first_and_never_becomes_privileged(port: u16, seed: u32) {
+            prop_assert_eq!(Connection::candidate_port(port, seed, 0), port);
+            prop_assert_eq!(Connection::candidate_port(port, seed, 1) < 1024, port < 1024);
+            let ports: std::collections::BTreeSet<_> = (1..Connection::PORT_ATTEMPTS)
+                .map(|attempt| Connection::candidate_port(port, seed, attempt))
+                .collect();
+            prop_assert!(ports.len() > 55);
+            prop_assert!(ports.iter().all(|it| *it >= if port < 1024 { 600 } else { 1024 }));
+        }
+
+        #[test]
+        fn validation_keeps_the_flags(before: u32, generation: u32) {
+            let mut connection = Connection { generation: before, ..Connection::zeroed() };
+            connection.set_validated(generation);
+            prop_assert!(connection.is_validated(generation));
+            prop_assert!(!connection.is_validated(generation.wrapping_add(1)));
+            prop_assert_eq!((connection.generation ^ before) & !ConnectionFlags::GENERATION, 0);
+        }
+
+        #[test]
+        fn each_side_is_recognized_by_its_tuple(bytes: [[u8; 22]; 4], hairpin in 0..2_u8) {
+            let mut connection: Connection = bytemuck::pod_read_unaligned(bytes.as_flattened());
+            connection.hairpin = hairpin;
+            for side in [Side::Client, Side::Backend] {
+                let tuple = connection.sent_by(side);
+                prop_assert_eq!(connection.sender_of(&tuple), Some(side));
+                prop_assert_eq!(connection.sender_of(&tuple.reversed()), None);
+            }
         }
     }
 }

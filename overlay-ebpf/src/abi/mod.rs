@@ -29,8 +29,8 @@ pub mod stats;
 pub use client::{DeviceFlags, Quota, TotalUsage};
 pub use config::{Config, ConfigFlags, MarkLayout};
 pub use connection::{
-    CONNECTIONS_LENGTH, Connection, ConnectionKeys, EXTERNAL_LENGTH, FINISHED, FRAGMENTS, OPEN,
-    Side, Translation,
+    CONNECTIONS_LENGTH, Connection, ConnectionFlags, ConnectionKeys, EXTERNAL_LENGTH, FINISHED,
+    FRAGMENTS, OPEN, Side, Translation,
 };
 pub use counted_flow::{CountedFlow, CountedFlowKey, CountedPacket, Counting, FlowEnd};
 pub use drop_reason::{Direction, DropReason};

@@ -14,13 +14,19 @@ pub struct RecentTuples {
 }
 
 impl RecentTuples {
+    const INTERNAL_BUCKETS: u32 = 1 << 15;
+    const EXTERNAL_BUCKETS: u32 = 1 << 13;
     /// Number of entries in `recent_tuples`.
-    pub const BUCKETS: usize = 1 << 15;
+    pub const BUCKETS: usize = (Self::INTERNAL_BUCKETS + Self::EXTERNAL_BUCKETS) as usize;
 
-    /// Returns the index of the bucket for a tuple's hash.
+    /// Returns the index of the bucket for a tuple's hash. External clients have their own buckets,
+    /// so that a flood cannot evict the records of endpoints.
     #[inline(always)]
-    pub const fn bucket(hash: u32) -> u32 {
-        hash % Self::BUCKETS as u32
+    pub const fn bucket(hash: u32, is_external: bool) -> u32 {
+        match is_external {
+            true => Self::INTERNAL_BUCKETS + hash % Self::EXTERNAL_BUCKETS,
+            false => hash % Self::INTERNAL_BUCKETS,
+        }
     }
 }
 

@@ -2,6 +2,8 @@
 //! connections.
 
 pub const HEADER_LEN: usize = 20;
+/// Byte offset of the acknowledgement number, which the header length and the flags follow.
+pub const ACKNOWLEDGEMENT_OFFSET: usize = 8;
 /// Byte offset of the checksum field in the TCP header.
 pub const CHECKSUM_OFFSET: usize = 16;
 
@@ -14,6 +16,32 @@ pub const ACK: u8 = 0x10;
 #[inline(always)]
 pub const fn is_initial_syn(flags: u8) -> bool {
     flags & (SYN | ACK | RST) == SYN
+}
+
+/// Decrements the acknowledgement number. The three words start at [`ACKNOWLEDGEMENT_OFFSET`], and
+/// are in memory order.
+#[inline(always)]
+pub const fn with_previous_acknowledgement([high, low, offset_flags]: [u16; 3]) -> [u16; 3] {
+    let number = ((u16::from_be(high) as u32) << 16 | u16::from_be(low) as u32).wrapping_sub(1);
+    [
+        ((number >> 16) as u16).to_be(),
+        (number as u16).to_be(),
+        offset_flags,
+    ]
+}
+
+/// Adds the RST flag to a segment of `length` bytes. Returns `None` if the segment has data or a
+/// control flag other than ACK. The three words start at [`ACKNOWLEDGEMENT_OFFSET`].
+#[inline(always)]
+pub const fn bare_acknowledgement_as_reset(
+    [high, low, offset_flags]: [u16; 3],
+    length: u32,
+) -> Option<[u16; 3]> {
+    let [offset, flags] = offset_flags.to_ne_bytes();
+    if flags & (FIN | SYN | RST | ACK) != ACK || length > (offset >> 4) as u32 * 4 {
+        return None;
+    }
+    Some([high, low, u16::from_ne_bytes([offset, flags | RST])])
 }
 
 /// Builds the header of the RST that rejects a segment of `length` bytes (RFC 9293 section
@@ -52,7 +80,29 @@ mod tests {
 
     use super::*;
 
+    fn middle_words(header: &TcpHeader) -> [u16; 3] {
+        bytemuck::pod_read_unaligned(&header.to_bytes()[ACKNOWLEDGEMENT_OFFSET..][..6])
+    }
+
     proptest! {
+        #[test]
+        fn only_a_bare_acknowledgement_becomes_a_reset(number: u32, fin: bool, data in 0..2_u32) {
+            let mut header = TcpHeader::new(80, 40_000, 1, 512);
+            (header.ack, header.fin, header.acknowledgment_number) = (true, fin, number);
+            let reset = bare_acknowledgement_as_reset(middle_words(&header), HEADER_LEN as u32 + data);
+            header.rst = true;
+            prop_assert_eq!(reset, (!fin && data == 0).then(|| middle_words(&header)));
+        }
+
+        #[test]
+        fn acknowledgement_number_is_decremented(high: u16, low in 0..2_u32) {
+            let mut header = TcpHeader::new(80, 40_000, 1, 512);
+            header.acknowledgment_number = u32::from(high) << 16 | low;
+            let words = with_previous_acknowledgement(middle_words(&header));
+            header.acknowledgment_number = header.acknowledgment_number.wrapping_sub(1);
+            prop_assert_eq!(words, middle_words(&header));
+        }
+
         #[test]
         fn tcp_reset_has_expected_sequence_and_ack_numbers(sequence: u32, acknowledged: Option<u32>, data in 0..1400_u32) {
             let mut request = TcpHeader::new(40_000, 80, sequence, 512);

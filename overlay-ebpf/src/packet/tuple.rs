@@ -105,7 +105,7 @@ pub struct Packet {
     pub tuple: Tuple,
     /// The IP identification of the datagram, if the packet is a fragment.
     pub identification: u32,
-    /// A bitwise OR of [`Self::IPV6`], [`Self::FRAGMENT`], [`Self::LATER`] and [`Self::ERROR`].
+    /// A bitwise OR of [`Self::IPV6`] and the constants that follow it.
     pub form: u16,
     /// The TCP flags. 0 for other protocols, and for a TCP header quoted in an ICMP error.
     pub flags: u16,
@@ -128,6 +128,11 @@ impl Packet {
     pub const LATER: u16 = 4;
     /// The packet is an ICMP error. The other bits of `form` describe the quoted packet.
     pub const ERROR: u16 = 8;
+    /// The datagram's fragments are out of order. A non-first fragment then has no known ports, and
+    /// a first fragment follows other fragments that have already been forwarded.
+    pub const REORDERED: u16 = 16;
+    /// The packet is the first of its connection in the current clock tick.
+    pub const FIRST_IN_TICK: u16 = 32;
 
     #[inline(always)]
     pub const fn has(&self, form: u16) -> bool {
