@@ -24,7 +24,7 @@ use super::{
     maps, origin,
     outer::{self, Outer},
     report, service,
-    subprog::Replication,
+    subprog::{Bool, Replication},
 };
 
 /// Minimum length of an Ethernet frame, without the frame check sequence.
@@ -54,7 +54,7 @@ pub fn frame(ctx: &TcContext, outer: &Outer, delivery: &Delivery, direction: Dir
     }
     // This call is made here and not in `deliver`, so that it can reuse the stack space of
     // decapsulation.
-    deliver_with_flags(ctx.skb.skb, verdict as u32)
+    deliver_with_flags(ctx.skb.skb, verdict as u32, from_ipsec.into())
 }
 
 /// Global function that decapsulates and delivers a frame. Its arguments are packed into integers,
@@ -218,12 +218,20 @@ fn decapsulate_short_frame(ctx: &TcContext, overhead: u32, length: u32) -> bool 
 /// with [`delivery_flags`]. Returns the TC verdict.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn deliver_with_flags(skb: *mut __sk_buff, bits: u32) -> i32 {
+extern "C" fn deliver_with_flags(skb: *mut __sk_buff, bits: u32, from_ipsec: Bool) -> i32 {
     let (false, Some(config)) = (skb.is_null(), maps::config()) else {
         return TC_DROP;
     };
     let (ctx, ifindex) = (TcContext::new(skb), bits & !delivery_flags::ALL);
-    if bits & delivery_flags::CLIENT != 0 {
+    if bits & delivery_flags::EXTERNAL != 0 {
+        if let Err(reason) = service::from_external(skb, ifindex) {
+            let direction = match from_ipsec.is_true() {
+                true => Direction::FromIpsec,
+                false => Direction::FromUnderlay,
+            };
+            return report::dropped(&ctx, &report::Drop::new(reason, direction));
+        }
+    } else if bits & delivery_flags::CLIENT != 0 {
         service::from_backend(skb, ifindex);
     }
     let protocol_matches = bits & delivery_flags::WRONG_PROTOCOL == 0;

@@ -3,10 +3,7 @@
 //! This module is called only on a flow cache miss. While monitoring is on, lookup results are not
 //! cached, so every frame is counted. While it is off, cached flows never reach this code.
 
-use core::{
-    hint::black_box,
-    intrinsics::{AtomicOrdering::Relaxed, atomic_xadd},
-};
+use core::hint::black_box;
 
 use aya_ebpf::{
     bindings::__sk_buff,
@@ -19,6 +16,7 @@ use overlay_ebpf::{
 };
 
 use super::{
+    atomic::add,
     connection_table,
     frame::SkBuffFields as _,
     maps,
@@ -261,10 +259,4 @@ extern "C" fn track_flow_state(
         }
     }
     Unit::Unit
-}
-
-#[inline(always)]
-fn add(counter: &mut u64, amount: u64) {
-    // SAFETY: the pointer comes from a reference, so it is valid and aligned.
-    unsafe { atomic_xadd::<u64, u64, { Relaxed }>(counter, amount) };
 }

@@ -4,8 +4,8 @@
 use aya_ebpf::programs::TcContext;
 use overlay_ebpf::{
     abi::{
-        DropReason, Endpoint, EndpointKey, Location, MacAddr, MembershipKey, NetworkFlags,
-        NetworkKey,
+        DropReason, Endpoint, EndpointKey, GATEWAY_MAC, Location, MacAddr, MembershipKey,
+        NetworkFlags, NetworkKey,
     },
     packet::ethernet::{Ethernet, ether_type},
 };
@@ -58,7 +58,10 @@ pub mod delivery_flags {
     pub const CLIENT: u32 = 1 << 29;
     /// After decapsulation, `skb->protocol` does not match the inner frame.
     pub const WRONG_PROTOCOL: u32 = 1 << 28;
-    pub const ALL: u32 = ANY | GATEWAY | CLIENT | WRONG_PROTOCOL;
+    /// The sending gateway does not own the frame's source address. The frame must be dropped
+    /// unless it comes from an external client of a published service.
+    pub const EXTERNAL: u32 = 1 << 27;
+    pub const ALL: u32 = ANY | GATEWAY | CLIENT | WRONG_PROTOCOL | EXTERNAL;
 }
 
 /// Calls [`check`] with the offsets for the packet's outer address family.
@@ -108,7 +111,18 @@ pub fn check<F: Frame, const INNER: usize, const L3: usize>(
             });
         }
     }
-    anti_spoof::check::<_, L3>(frame, ethernet.ether_type, vni, &ethernet.source)?;
+    let external =
+        match anti_spoof::check::<_, L3>(frame, ethernet.ether_type, vni, &ethernet.source) {
+            Ok(()) => 0,
+            Err(DropReason::SpoofedAddress)
+                if network.flags & NetworkFlags::PUBLISHED != 0
+                    && [ethernet.source[0], ethernet.source[1]] == GATEWAY_MAC
+                    && !MacAddr(ethernet.destination).is_multicast() =>
+            {
+                delivery_flags::ANY | delivery_flags::EXTERNAL
+            }
+            Err(reason) => return Err(reason),
+        };
 
     let target = if MacAddr(ethernet.destination).is_multicast() {
         if network.flags & NetworkFlags::REPLICATE == 0 {
@@ -130,7 +144,7 @@ pub fn check<F: Frame, const INNER: usize, const L3: usize>(
                 let client =
                     services.wrapping_neg() & (delivery_flags::ANY | delivery_flags::CLIENT);
                 Target::Endpoint {
-                    ifindex: endpoint.ifindex | gateway | client,
+                    ifindex: endpoint.ifindex | gateway | client | external,
                 }
             }
             _ => return Err(DropReason::DestinationNotLocal),

@@ -16,11 +16,11 @@ use aya_ebpf::{
 use overlay_ebpf::abi::{
     ABI_VERSION, Address, AddressKey, BackendKey, BackendStatsKey, Config, Connection,
     ConnectionKeys, CountedFlow, CountedFlowKey, CountedPacket, CounterKey, Counting, DeviceFlags,
-    Endpoint, EndpointKey, FLOWS, FRAGMENTS, FloodKey, FloodTarget, FlowLease, Ip, LocalPort,
-    LocalPortKey, Membership, MembershipKey, NEXT_HOPS, Network, NetworkKey, NextHop, PacketCount,
-    Peer, PeerKey, PeerStats, PortRangeKey, PrefixKey, Quota, ReceivedFlow, RecentTuples,
-    SERVICE_MAC, SecurityAssociation, SecurityAssociationKey, SentFlow, Service, ServiceKey,
-    TotalUsage, Translation, Vtep, VtepKey, Watch,
+    Endpoint, EndpointKey, FLOWS, FRAGMENTS, FloodKey, FloodTarget, FlowLease, GATEWAY_MAC, Ip,
+    LocalPort, LocalPortKey, Membership, MembershipKey, NEXT_HOPS, Network, NetworkKey, NextHop,
+    PacketCount, Peer, PeerKey, PeerStats, PortRangeKey, PrefixKey, Quota, ReceivedFlow,
+    RecentTuples, SERVICE_MAC, SecurityAssociation, SecurityAssociationKey, SentFlow, Service,
+    ServiceKey, TotalUsage, Translation, Vtep, VtepKey, Watch,
 };
 
 /// Map flag: allocate memory as entries are added, not for the maximum size in advance.
@@ -202,6 +202,11 @@ macro_rules! shared_entry {
 shared_entry!(fragment, FIRST_FRAGMENTS, u64);
 shared_entry!(connection_keys, CONNECTION_KEYS, ConnectionKeys);
 shared_entry!(connection, CONNECTIONS, Connection);
+shared_entry!(external_keys, EXTERNAL_KEYS, ConnectionKeys);
+shared_entry!(external_connection, EXTERNAL_CONNS, Connection);
+shared_entry!(device_flags, DEVICE_FLAGS, u64);
+shared_entry!(total_usage, TOTAL_USAGE, TotalUsage);
+shared_entry!(recent_tuples, RECENT_TUPLES, RecentTuples);
 shared_entry!(counting, COUNTING, Counting);
 
 /// Returns a pointer to the value of `$key` in a hash map, after inserting `$initial` if the key is
@@ -254,11 +259,52 @@ pub fn connection_capacity() -> u32 {
     unsafe { ptr::read_volatile(&CONNECTIONS_LENGTH) }
 }
 
+/// Number of entries in `external_conns`.
+#[inline(always)]
+pub fn external_capacity() -> u32 {
+    // SAFETY: the pointer comes from a reference, so it is valid and aligned.
+    unsafe { ptr::read_volatile(&EXTERNAL_LENGTH) }
+}
+
+/// Returns an endpoint's count of entries in `connections`, and creates it on first use. Returns
+/// `None` if the map is full.
+#[inline(always)]
+pub fn client_usage(key: &LocalPortKey) -> Option<&'static mut u64> {
+    // SAFETY: other CPUs also write this entry, always atomically.
+    get_or_insert!(CLIENT_USAGE, key, 0).map(|count| unsafe { &mut *count })
+}
+
+#[inline(always)]
+pub fn remove_client_usage(key: &LocalPortKey) {
+    // The removal fails only if another CPU has already removed the entry.
+    let _ = CLIENT_USAGE.remove(key);
+}
+
+/// Returns the entry of `service_ranges` that contains the key's port.
+#[inline(always)]
+pub fn service_range(key: &PortRangeKey) -> Option<&'static Service> {
+    SERVICE_RANGES.get(trie_key(key))
+}
+
+/// Whether `published_ports` contains the key's port.
+#[inline(always)]
+pub fn is_published(key: &PortRangeKey) -> bool {
+    PUBLISHED_PORTS.get(trie_key(key)).is_some()
+}
+
+#[inline(always)]
+fn trie_key(key: &PortRangeKey) -> &Key<PortRange> {
+    // SAFETY: both types consist of a `u32` and a `PortRange` without padding, and `Key` needs no
+    // alignment.
+    unsafe { &*ptr::from_ref(key).cast() }
+}
+
 /// Returns a backend's connection counter, and creates it on first use. Returns `None` if the map
 /// is full.
 #[inline(always)]
-pub fn backend_stats(key: &BackendStatsKey) -> Option<*mut u64> {
-    get_or_insert!(BACKEND_STATS, key, 0)
+pub fn backend_stats(key: &BackendStatsKey) -> Option<&'static mut u64> {
+    // SAFETY: other CPUs also write this entry, always atomically.
+    get_or_insert!(BACKEND_STATS, key, 0).map(|count| unsafe { &mut *count })
 }
 
 macro_rules! lookup {
@@ -298,6 +344,18 @@ pub fn source_owner(first: AddressKey) -> Option<&'static Address> {
     // SAFETY: `PrefixKey` and `Key` both consist of a `u32` and an `AddressKey` without padding,
     // and `Key` needs no alignment.
     owner.or_else(|| PREFIXES.get(unsafe { &*(&raw const key).cast::<Key<_>>() }))
+}
+
+/// Whether an address is outside the network: no endpoint or service has it, and it is not in a
+/// subnet of the network or of an endpoint. `key` must have the length [`PrefixKey::WHOLE`].
+#[inline(always)]
+pub fn is_external(key: &PrefixKey) -> bool {
+    if address(&key.first).is_some() {
+        return false;
+    }
+    // SAFETY: the layouts are equal, as in `source_owner`.
+    let owner = PREFIXES.get(unsafe { &*ptr::from_ref(key).cast::<Key<_>>() });
+    owner.is_none_or(|owner| [owner.mac[0], owner.mac[1]] == GATEWAY_MAC)
 }
 
 /// Whether `overlay capture` is capturing the drops of this network.

@@ -8,15 +8,18 @@
 //! - [`outer`] and [`inner`] validate received packets, and [`rx_cache`] caches the result.
 //! - [`anti_spoof`] checks source addresses in both directions.
 //! - [`deliver`] passes a received frame to a local endpoint.
-//! - [`service`] load-balances connections, which it tracks in [`connection_table`].
+//! - [`service`] load-balances connections, which it tracks in [`connection_table`], [`recent`]
+//!   and [`device_flags`].
 //! - [`report`] counts drops, and [`flow_stats`] counts traffic per flow.
 //!
 //! [`subprog`] explains the verifier's constraints on function calls.
 
 pub mod anti_spoof;
+mod atomic;
 mod connection_table;
 pub mod decrypted_rx;
 pub mod deliver;
+mod device_flags;
 pub mod endpoint_tx;
 mod ethernet_header;
 pub mod flow_stats;
@@ -25,6 +28,7 @@ mod icmp_error;
 pub mod inner;
 pub mod maps;
 pub mod outer;
+mod recent;
 pub mod reentry;
 pub mod report;
 pub mod rx_cache;

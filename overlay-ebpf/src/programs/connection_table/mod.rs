@@ -1,41 +1,83 @@
-//! The table of service connections, which all CPUs share without a lock.
+//! The two tables of service connections, which all CPUs share without a lock.
 //!
 //! Ownership of an entry is decided by a compare-and-swap on [`Connection::seen`]. A packet of the
 //! entry's connection refreshes that timestamp, and a new connection can claim the entry after it
 //! has expired.
+//!
+//! This module looks connections up. [`open`] creates one from an entry that [`claim`] provides.
 
-use core::{
-    intrinsics::{AtomicOrdering::SeqCst, atomic_cxchg},
-    ptr,
-};
+mod claim;
+mod open;
 
 use aya_ebpf::helpers::{bpf_get_prandom_u32, bpf_ktime_get_coarse_ns};
 use overlay_ebpf::{
-    abi::{Connection, ConnectionKeys, DropReason, LocalPortKey, OPEN, Side, Translation},
-    packet::{ip_protocol::TCP, tuple::Tuple},
+    abi::{Connection, ConnectionKeys, DeviceFlags, DropReason, OPEN, Side, Translation},
+    packet::{
+        ip_protocol::TCP,
+        tuple::{Packet, Tuple},
+    },
 };
 
+pub use self::open::open;
 use super::{
-    maps,
-    subprog::{Bool, Status, scratch_mut},
+    atomic::{compare_and_swap, load},
+    device_flags, maps,
+    subprog::{Bool, scratch_mut},
     words,
 };
 
-/// Maximum number of random entries that a new connection tries to claim. If the table is three
-/// quarters full, one connection in 10,000 finds no free entry.
-const MAX_CLAIM_ATTEMPTS: u32 = 32;
-/// Maximum number of source ports that are tried for a new connection.
-const MAX_PORT_ATTEMPTS: u32 = 8;
-/// Idle time, in [ticks](Connection::tick), after which an entry can be reclaimed if its client
-/// endpoint no longer exists.
-const ORPHAN_CHECK_TICKS: u64 = 30;
-/// An entry number that is out of range for `connections`.
-const NO_ENTRY: u32 = u32::MAX;
+/// One of the two tables. The discriminant is the number of the table's first entry.
+#[derive(Clone, Copy, PartialEq, Eq)]
+#[repr(u32)]
+pub enum Table {
+    /// `connections`, for clients inside the network.
+    Internal = 0,
+    /// `external_conns`, for the clients of published services.
+    External = Connection::MOST,
+}
+
+impl Table {
+    #[inline(always)]
+    pub const fn is_external(self) -> bool {
+        self as u32 != 0
+    }
+
+    #[inline(always)]
+    fn capacity(self) -> u32 {
+        match self {
+            Self::Internal => maps::connection_capacity(),
+            Self::External => maps::external_capacity(),
+        }
+    }
+
+    /// Returns the index of the bucket of keys for a tuple's hash.
+    #[inline(always)]
+    fn bucket(self, hash: u32) -> u32 {
+        scale(ConnectionKeys::length(self.capacity()), hash)
+    }
+
+    #[inline(always)]
+    fn keys(self, bucket: u32) -> Option<&'static mut ConnectionKeys> {
+        match self {
+            Self::Internal => maps::connection_keys(bucket),
+            Self::External => maps::external_keys(bucket),
+        }
+    }
+}
+
+/// Returns the entry with this number, from either table.
+#[inline(always)]
+fn entry(number: u32) -> Option<&'static mut Connection> {
+    match number.checked_sub(Table::External as u32) {
+        None => maps::connection(number),
+        Some(index) => maps::external_connection(index),
+    }
+}
 
 /// The result of a connection lookup, in one integer so that a global function can return it.
 ///
-/// A non-negative value holds the entry's number in `connections` and, in the lowest bit, the
-/// [`Side`] that sent the packet. A negative value means that there is no connection.
+/// A non-negative value holds the entry's number and, in the lowest bit, the [`Side`] that sent the
+/// packet. A negative value means that there is no connection.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct ConnectionRef(pub i32);
 
@@ -57,18 +99,24 @@ impl ConnectionRef {
     /// The reason that was passed to [`Self::rejected`], if any.
     #[inline(always)]
     pub fn rejection(self) -> Option<DropReason> {
-        use DropReason::{ServiceNoBackend, ServiceNoConnection, ServiceNoPort, ServiceTableFull};
+        use DropReason::{
+            ExternalTableFull, ServiceNoBackend, ServiceNoConnection, ServiceNoPort,
+            ServicePortsExhausted, ServiceQuota, ServiceTableFull,
+        };
         match self {
             _ if self == Self::rejected(ServiceNoPort) => Some(ServiceNoPort),
             _ if self == Self::rejected(ServiceNoBackend) => Some(ServiceNoBackend),
             _ if self == Self::rejected(ServiceNoConnection) => Some(ServiceNoConnection),
             _ if self == Self::rejected(ServiceTableFull) => Some(ServiceTableFull),
+            _ if self == Self::rejected(ServiceQuota) => Some(ServiceQuota),
+            _ if self == Self::rejected(ServicePortsExhausted) => Some(ServicePortsExhausted),
+            _ if self == Self::rejected(ExternalTableFull) => Some(ExternalTableFull),
             _ => None,
         }
     }
 
     #[inline(always)]
-    const fn is_some(self) -> bool {
+    pub const fn is_some(self) -> bool {
         self.0 >= 0
     }
 
@@ -83,9 +131,17 @@ impl ConnectionRef {
     }
 
     #[inline(always)]
+    pub const fn table(self) -> Table {
+        match self.number() & Table::External as u32 {
+            0 => Table::Internal,
+            _ => Table::External,
+        }
+    }
+
+    #[inline(always)]
     pub fn connection(self) -> Option<&'static mut Connection> {
         // A negative value gives an out-of-range number, for which the lookup fails.
-        maps::connection(self.number())
+        entry(self.number())
     }
 
     #[inline(always)]
@@ -95,48 +151,88 @@ impl ConnectionRef {
             _ => Side::Backend,
         }
     }
-}
 
-/// Reads a word that other CPUs write, with a single load.
-#[inline(always)]
-pub fn load(word: &u64) -> u64 {
-    // SAFETY: the pointer comes from a reference, so it is valid and aligned.
-    unsafe { ptr::read_volatile(word) }
-}
-
-/// Atomically replaces `old` with `new`, and returns whether `word` held `old`. Other CPUs see all
-/// earlier writes before they see the new value.
-#[inline(always)]
-fn compare_and_swap(word: &mut u64, old: u64, new: u64) -> bool {
-    // SAFETY: the pointer comes from a reference, so it is valid and aligned.
-    unsafe { atomic_cxchg::<u64, { SeqCst }, { SeqCst }>(word, old, new).1 }
+    #[inline(always)]
+    pub const fn with_side(self, side: Side) -> Self {
+        Self(self.0 & !1 | side as i32)
+    }
 }
 
 /// Maps a uniformly distributed `random` to the range `0..length`, without a division.
 #[inline(always)]
-pub fn scale(length: u32, random: u32) -> u32 {
+fn scale(length: u32, random: u32) -> u32 {
     ((u64::from(random) * u64::from(length)) >> 32) as u32
 }
 
+/// Returns a random number in the range `0..length`.
 #[inline(always)]
-fn bucket(hash: u32) -> u32 {
-    scale(ConnectionKeys::length(maps::connection_capacity()), hash)
+pub fn random_below(length: u32) -> u32 {
+    // SAFETY: the helper has no preconditions.
+    scale(length, unsafe { bpf_get_prandom_u32() })
 }
 
-/// Looks up the connection of the tuple [`Translation::wanted`], and refreshes its timestamp.
+/// Sets `tuple` to [`Connection::sent_by`]. Copying field by field needs no stack.
+#[inline(always)]
+pub fn copy_tuple(connection: &Connection, side: Side, tuple: &mut Tuple) {
+    tuple.device = connection.device;
+    tuple.protocol = connection.protocol.into();
+    if side == Side::Client {
+        words::copy(&connection.client, &mut tuple.source);
+        words::copy(&connection.service, &mut tuple.destination);
+        tuple.source_port = connection.client_port;
+        tuple.destination_port = connection.service_port;
+        return;
+    }
+    words::copy(&connection.backend, &mut tuple.source);
+    match connection.hairpin {
+        0 => words::copy(&connection.client, &mut tuple.destination),
+        _ => words::copy(&connection.service, &mut tuple.destination),
+    }
+    tuple.source_port = connection.backend_port;
+    tuple.destination_port = connection.source_port;
+}
+
+/// Reverses a tuple in place, which needs no stack.
+#[inline(always)]
+pub fn reverse(tuple: &mut Tuple) {
+    let source = tuple.source;
+    words::copy(&tuple.destination, &mut tuple.source);
+    tuple.destination = source;
+    (tuple.source_port, tuple.destination_port) = (tuple.destination_port, tuple.source_port);
+}
+
+/// Looks up the connection of the tuple [`Translation::wanted`] in each table that its device uses,
+/// and refreshes the connection's timestamp.
 #[inline(always)]
 pub fn find(scratch: &mut Translation) -> ConnectionRef {
-    ConnectionRef(find_connection(scratch))
+    let found = find_in(Table::Internal, scratch);
+    let external = DeviceFlags::INGRESS | DeviceFlags::PUBLISHED;
+    if found.is_some() || device_flags::get(scratch.wanted.device) & external == 0 {
+        return found;
+    }
+    find_in(Table::External, scratch)
+}
+
+/// Like [`find`], for one table.
+#[inline(always)]
+pub fn find_in(table: Table, scratch: &mut Translation) -> ConnectionRef {
+    ConnectionRef(find_connection(scratch, table, Bool::True))
+}
+
+/// Whether a connection has the tuple [`Translation::wanted`]. Does not refresh its timestamp.
+#[inline(always)]
+pub fn is_taken(table: Table, scratch: &mut Translation) -> bool {
+    ConnectionRef(find_connection(scratch, table, Bool::False)).is_some()
 }
 
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn find_connection(scratch: *mut Translation) -> i32 {
+extern "C" fn find_connection(scratch: *mut Translation, table: Table, refresh: Bool) -> i32 {
     let Some(scratch) = scratch_mut(scratch) else {
         return ConnectionRef::NONE.0;
     };
     let hash = scratch.wanted.hash();
-    let Some(bucket) = maps::connection_keys(bucket(hash)) else {
+    let Some(bucket) = table.keys(table.bucket(hash)) else {
         return ConnectionRef::NONE.0;
     };
     let wanted = ConnectionKeys::key(hash, 0);
@@ -147,9 +243,9 @@ extern "C" fn find_connection(scratch: *mut Translation) -> i32 {
         }
         for key in [pair as u32, (pair >> 32) as u32] {
             if key ^ wanted < Connection::MOST {
-                let found = ConnectionRef(match_and_refresh(scratch, key ^ wanted));
-                if found.is_some() {
-                    return found.0;
+                let found = match_connection(scratch, key ^ wanted | table as u32, refresh);
+                if ConnectionRef(found).is_some() {
+                    return found;
                 }
             }
         }
@@ -157,13 +253,13 @@ extern "C" fn find_connection(scratch: *mut Translation) -> i32 {
     ConnectionRef::NONE.0
 }
 
-/// Returns the number of the first connection whose key matches `hash`. The caller must still
-/// compare the tuples.
+/// Returns the number of the first internal connection whose key matches `hash`. The caller must
+/// still compare the tuples.
 #[inline(always)]
 pub fn first_candidate(hash: u32) -> Option<u32> {
     let wanted = ConnectionKeys::key(hash, 0);
-    let pairs = maps::connection_keys(bucket(hash))?.pairs.iter().map(load);
-    for pair in pairs {
+    let bucket = Table::Internal.keys(Table::Internal.bucket(hash))?;
+    for pair in bucket.pairs.iter().map(load) {
         if pair == 0 {
             break;
         }
@@ -177,21 +273,18 @@ pub fn first_candidate(hash: u32) -> Option<u32> {
 }
 
 /// Checks whether entry `number` is the live connection of [`Translation::wanted`], and if so
-/// refreshes its timestamp. Returns a [`ConnectionRef`].
+/// optionally refreshes its timestamp. Returns a [`ConnectionRef`].
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn match_and_refresh(scratch: *mut Translation, number: u32) -> i32 {
-    let (Some(scratch), Some(connection)) = (scratch_mut(scratch), maps::connection(number)) else {
+extern "C" fn match_connection(scratch: *mut Translation, number: u32, refresh: Bool) -> i32 {
+    let (Some(scratch), Some(connection)) = (scratch_mut(scratch), entry(number)) else {
         return ConnectionRef::NONE.0;
     };
     let seen = load(&connection.seen);
-    let side = if seen <= Connection::CLAIMED {
+    if seen <= Connection::CLAIMED {
         return ConnectionRef::NONE.0;
-    } else if connection.sent_by(Side::Client).is(&scratch.wanted) {
-        Side::Client
-    } else if connection.sent_by(Side::Backend).is(&scratch.wanted) {
-        Side::Backend
-    } else {
+    }
+    let Some(side) = connection.sender_of(&scratch.wanted) else {
         return ConnectionRef::NONE.0;
     };
     if seen != scratch.now {
@@ -200,181 +293,36 @@ extern "C" fn match_and_refresh(scratch: *mut Translation, number: u32) -> i32 {
         if has_expired && (connection.protocol != TCP || connection.is_closed()) {
             return ConnectionRef::NONE.0;
         }
-        // The swap fails if another CPU wrote the timestamp first. For a live entry, that was a
-        // packet of the same connection, which is harmless. An expired entry may instead have been
-        // claimed by a new connection.
-        if !compare_and_swap(&mut connection.seen, seen, scratch.now) && has_expired {
-            return ConnectionRef::NONE.0;
-        }
-        if connection.protocol != TCP && side == Side::Client {
-            connection.states[0] = OPEN;
+        if refresh.is_true() {
+            // The swap fails if another CPU wrote the timestamp first. For a live entry, that was a
+            // packet of the same connection, which is harmless. An expired entry may instead have
+            // been claimed by a new connection.
+            if !compare_and_swap(&mut connection.seen, seen, scratch.now) && has_expired {
+                return ConnectionRef::NONE.0;
+            }
+            scratch.packet.form |= Packet::FIRST_IN_TICK;
+            if connection.protocol != TCP && side == Side::Client {
+                connection.states[0] = OPEN;
+            }
         }
     }
     ConnectionRef::new(number, side).0
+}
+
+/// Whether an entry holds a connection that has not expired.
+#[inline(always)]
+pub fn is_live(connection: &Connection, now: u64) -> bool {
+    let seen = load(&connection.seen);
+    seen != Connection::CLAIMED && !connection.has_expired(seen, now)
 }
 
 /// Frees the entry of a connection that [`find`] has returned.
 #[inline(always)]
 pub fn free(connection: &mut Connection) {
     let seen = load(&connection.seen);
-    compare_and_swap(&mut connection.seen, seen, Connection::FREE);
-}
-
-/// Sets [`Connection::seen`] of entry `number` to `new_state` if the entry is free, expired or
-/// orphaned. Fails if the entry is in use.
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn try_reclaim(number: u32, now: u64, new_state: u64) -> Status {
-    let Some(connection) = maps::connection(number) else {
-        return Status::Failed;
-    };
-    let seen = load(&connection.seen);
-    // An endpoint can be deleted without closing its connections.
-    let ifindex = connection.device;
-    let is_orphaned = || {
-        seen != Connection::CLAIMED
-            && seen + ORPHAN_CHECK_TICKS < now
-            && maps::local_port(&LocalPortKey { ifindex }).is_none()
-    };
-    let is_free = connection.has_expired(seen, now) || is_orphaned();
-    Status::ok_if(is_free && compare_and_swap(&mut connection.seen, seen, new_state))
-}
-
-/// Creates the connection from the tuple [`Translation::wanted`] to [`Translation::backend`].
-/// Returns [`ConnectionRef::NONE`] if the table is full.
-#[inline(always)]
-pub fn open(scratch: &mut Translation) -> ConnectionRef {
-    ConnectionRef(open_connection(scratch))
-}
-
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn open_connection(scratch: *mut Translation) -> i32 {
-    let Some(scratch) = scratch_mut(scratch) else {
-        return ConnectionRef::NONE.0;
-    };
-    let number = claim_connection(scratch.now);
-    let Some(connection) = maps::connection(number) else {
-        return ConnectionRef::NONE.0;
-    };
-    let wanted = &scratch.wanted;
-    words::copy(&wanted.source, &mut connection.client);
-    words::copy(&wanted.destination, &mut connection.service);
-    words::copy(&scratch.backend, &mut connection.backend);
-    connection.device = wanted.device;
-    connection.client_port = wanted.source_port;
-    connection.service_port = wanted.destination_port;
-    connection.backend_port = match scratch.service.target_port {
-        0 => wanted.destination_port,
-        port => port,
-    };
-    connection.generation = scratch.generation;
-    let [a, b, c] = scratch.backend_mac;
-    connection.backend_mac = [a, b, c];
-    connection.states = [0; 2];
-    connection.protocol = wanted.protocol as u8;
-    connection.hairpin = scratch.hairpin as u8;
-    connection.affinity = scratch.service.affinity;
-    let client = ConnectionRef::new(number, Side::Client);
-    let backend = ConnectionRef::new(number, Side::Backend);
-    let is_linked = link_connection(scratch, client.0).is_ok()
-        && (connection.protocol == Connection::AFFINITY
-            || find_source_port(scratch, client.0).is_ok()
-                && link_connection(scratch, backend.0).is_ok());
-    let (seen, found) = match is_linked {
-        true => (scratch.now, client),
-        false => (Connection::FREE, ConnectionRef::NONE),
-    };
-    compare_and_swap(&mut connection.seen, Connection::CLAIMED, seen);
-    found.0
-}
-
-/// Marks a random unused entry as [`Connection::CLAIMED`]. Returns its number, or [`NO_ENTRY`].
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn claim_connection(now: u64) -> u32 {
-    for _ in 0..MAX_CLAIM_ATTEMPTS {
-        // SAFETY: the helper has no preconditions.
-        let number = scale(maps::connection_capacity(), unsafe {
-            bpf_get_prandom_u32()
-        });
-        if try_reclaim(number, now, Connection::CLAIMED).is_ok() {
-            return number;
-        }
+    if seen != Connection::CLAIMED {
+        compare_and_swap(&mut connection.seen, seen, Connection::FREE);
     }
-    NO_ENTRY
-}
-
-/// Assigns a new connection a source port that makes its reply tuple unique, and stores the reply
-/// tuple in [`Translation::wanted`]. Fails if every port that it tries is in use.
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn find_source_port(scratch: *mut Translation, found: i32) -> Status {
-    let (Some(scratch), Some(connection)) =
-        (scratch_mut(scratch), ConnectionRef(found).connection())
-    else {
-        return Status::Failed;
-    };
-    for attempt in 0..MAX_PORT_ATTEMPTS {
-        connection.source_port = Connection::source_port(connection.client_port, attempt);
-        scratch.wanted = connection.sent_by(Side::Backend);
-        if !scratch.wanted.is(&scratch.packet.tuple) && find(scratch).is_none() {
-            return Status::Ok;
-        }
-    }
-    Status::Failed
-}
-
-/// Adds a key to `connection_keys` that maps the tuple [`Translation::wanted`] to one side of a new
-/// connection. Fails if the tuple's bucket is full.
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn link_connection(scratch: *mut Translation, found: i32) -> Status {
-    let (Some(scratch), Some(connection)) =
-        (scratch_mut(scratch), ConnectionRef(found).connection())
-    else {
-        return Status::Failed;
-    };
-    let hash = scratch.wanted.hash();
-    let number = bucket(hash);
-    let Some(bucket) = maps::connection_keys(number) else {
-        return Status::Failed;
-    };
-    let new = ConnectionKeys::key(hash, ConnectionRef(found).number());
-    for way in 0..ConnectionKeys::WAYS {
-        let (pair, shift) = (&mut bucket.pairs[way as usize / 2], way % 2 * 32);
-        let (old, position) = (load(pair), number * ConnectionKeys::WAYS + way);
-        let key = (old >> shift) as u32;
-        if (key == 0 || is_stale_key(key, position, scratch.now).is_true())
-            && compare_and_swap(pair, old, old ^ u64::from(key ^ new) << shift)
-        {
-            match ConnectionRef(found).side() {
-                Side::Client => connection.keys[0] = position as u16,
-                Side::Backend => connection.keys[1] = position as u16,
-            }
-            return Status::Ok;
-        }
-    }
-    Status::Failed
-}
-
-/// Whether the key at `position` in `connection_keys` can be overwritten, because its connection
-/// has ended or its entry has been reused. Frees the entry if it has expired.
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn is_stale_key(key: u32, position: u32, now: u64) -> Bool {
-    let number = key % Connection::MOST;
-    let Some(connection) = maps::connection(number) else {
-        return Bool::True;
-    };
-    if load(&connection.seen) == Connection::CLAIMED {
-        return Bool::False;
-    }
-    let [client, backend] = connection.keys;
-    if client != position as u16 && backend != position as u16 {
-        return Bool::True;
-    }
-    Bool::from(try_reclaim(number, now, Connection::FREE).is_ok())
 }
 
 /// The current time in [ticks](Connection::tick).
@@ -384,14 +332,12 @@ pub fn now() -> u64 {
     Connection::tick(unsafe { bpf_ktime_get_coarse_ns() })
 }
 
-/// Looks up a connection by the tuple that its client's packets have after translation. Does not
-/// refresh the connection's timestamp.
+/// Looks up a connection to a service by the tuple that its client's packets have after
+/// translation. Does not refresh the connection's timestamp.
 #[inline(always)]
 pub fn find_by_translated(translated: &Tuple) -> Option<&'static Connection> {
     let reply = translated.reversed();
     let connection = maps::connection(first_candidate(reply.hash())?)?;
-    connection
-        .sent_by(Side::Backend)
-        .is(&reply)
-        .then_some(connection)
+    let is_match = connection.sent_by(Side::Backend).is(&reply) && !connection.is_direct();
+    is_match.then_some(connection)
 }

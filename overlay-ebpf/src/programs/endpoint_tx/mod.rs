@@ -66,7 +66,7 @@ pub fn endpoint_tx(ctx: &TcContext) -> Result<i32, Drop> {
     if target.peer_index == 0 {
         if target.ifindex != 0 {
             let ifindex = target.ifindex & !tx_cache::SERVICE_CLIENT;
-            service::from_backend(ctx.skb.skb, ifindex);
+            service::to_local_endpoint(ctx, ifindex, target.network.flags);
             // SAFETY: the helper has no preconditions.
             return Ok(unsafe { bpf_redirect(ifindex, 0) } as i32);
         }
@@ -116,7 +116,7 @@ extern "C" fn send_too_big(skb: *mut __sk_buff, mtu: u32, network_flags: u32) ->
     );
     if network_flags & NetworkFlags::SERVICES != 0 {
         // The error may quote a backend's address. The container knows only the service's address.
-        service::from_backend(skb, ctx.ifindex());
+        service::to_local_endpoint(&ctx, ctx.ifindex(), network_flags);
     }
     verdict
 }

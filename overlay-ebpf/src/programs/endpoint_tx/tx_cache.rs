@@ -47,7 +47,8 @@ pub const SERVICE_CLIENT: u32 = 1 << 31;
 /// destination. Returns `Break` with the TC verdict if the frame has already been handled.
 #[inline(always)]
 pub fn lookup(ctx: &TcContext) -> Result<ControlFlow<i32, &'static SentFlow>, Drop> {
-    if service::is_destination(ctx) {
+    let is_for_service = service::is_destination(ctx);
+    if is_for_service {
         let action = service::to_backend(ctx.skb.skb);
         if action != service::Action::CONTINUE {
             return Ok(ControlFlow::Break(action.0));
@@ -62,14 +63,23 @@ pub fn lookup(ctx: &TcContext) -> Result<ControlFlow<i32, &'static SentFlow>, Dr
         DropReason::NotConfigured,
         Direction::FromEndpoint,
     ))?;
-    if generation == 0 || flow.generation != generation || flow.key != key {
+    let is_same_flow = generation != 0 && flow.key == key;
+    if is_same_flow && flow.generation == generation {
+        return Ok(ControlFlow::Continue(flow));
+    }
+    if !(is_same_flow && flow.generation == !generation) {
         flow.generation = 0;
         flow.key = key;
         match Resolution(resolve_flow(ctx.skb.skb, slot)) {
+            Resolution::CACHEABLE if generation == 0 => {}
+            Resolution::CACHEABLE if flow.reserved != 0 => flow.generation = !generation,
             Resolution::CACHEABLE => flow.generation = generation,
             Resolution::UNCACHEABLE => {}
             Resolution(verdict) => return Ok(ControlFlow::Break(verdict)),
         }
+    }
+    if !is_for_service && flow.reserved != 0 {
+        service::direct::track(ctx.skb.skb);
     }
     Ok(ControlFlow::Continue(flow))
 }
@@ -148,6 +158,7 @@ fn resolve(ctx: &TcContext, flow: &mut SentFlow) -> Result<Resolution, Drop> {
     flow.network = *network;
     flow.ifindex = 0;
     flow.peer_index = 0;
+    flow.reserved = 0;
     if MacAddr(ethernet.destination).is_multicast() {
         return Ok(Resolution::CACHEABLE);
     }
@@ -169,6 +180,9 @@ fn resolve(ctx: &TcContext, flow: &mut SentFlow) -> Result<Resolution, Drop> {
             maps::endpoint(&key).ok_or(drop(DropReason::UnknownDestination))?
         }
     };
+    if network.flags & NetworkFlags::SERVICES != 0 {
+        flow.reserved = service::direct::may_collide(ctx.skb.skb) as u32;
+    }
     if endpoint.location == Location::Local {
         flow.ifindex = endpoint.ifindex;
         if network.flags & NetworkFlags::SERVICES != 0 {

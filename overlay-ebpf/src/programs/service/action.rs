@@ -12,5 +12,8 @@ impl Action {
     pub const CONTINUE: Self = Self(-1);
     /// The fast path has left the frame unchanged. The slow path must translate it.
     pub const SLOW_PATH: Self = Self(-2);
+    /// The fast path has found no connection for the frame in `connections`, and the frame cannot
+    /// open one.
+    pub const NO_CONNECTION: Self = Self(-3);
     pub const DROP: Self = Self(TC_DROP);
 }

@@ -5,7 +5,7 @@
 
 use aya_ebpf::{bindings::__sk_buff, programs::TcContext};
 use overlay_ebpf::{
-    abi::{AddressKey, LocalPortKey, SERVICE_MAC},
+    abi::{Address, AddressKey, DeviceFlags, LocalPortKey, SERVICE_MAC},
     packet::ethernet::ether_type,
 };
 
@@ -14,24 +14,31 @@ use super::{
     parse::L3,
 };
 use crate::programs::{
+    device_flags,
     frame::{self, Frame as _, SkBuffFields as _},
     maps,
     subprog::Bool,
     words::mapped,
 };
 
-/// Global function that checks whether the frame's destination IP address belongs to a service.
+/// Global function that checks whether a frame for the gateway needs translation: its destination IP
+/// address belongs to a service, or it may be a reply to an external client of a published service.
 #[unsafe(export_name = "is_cluster_ip")]
 #[inline(never)]
 pub extern "C" fn is_destination(skb: *mut __sk_buff) -> Bool {
     if skb.is_null() {
         return Bool::False;
     }
-    Bool::from(destination_mac(&TcContext::new(skb)).is_some_and(|mac| *mac == SERVICE_MAC))
+    let ctx = TcContext::new(skb);
+    match destination(&ctx) {
+        Some(owner) => Bool::from(owner.mac == SERVICE_MAC),
+        None => Bool::from(device_flags::get(ctx.ifindex()) & DeviceFlags::PUBLISHED != 0),
+    }
 }
 
+/// Returns the entry of `addresses` for the destination IP address of a frame from an endpoint.
 #[inline(always)]
-fn destination_mac(ctx: &TcContext) -> Option<&'static [u8; 6]> {
+pub fn destination(ctx: &TcContext) -> Option<&'static Address> {
     let ifindex = ctx.ifindex();
     let vni = maps::local_port(&LocalPortKey { ifindex })?.vni;
     let address = match u16::from_be_bytes(*ctx.bytes(L3 - 2)?) {
@@ -39,7 +46,7 @@ fn destination_mac(ctx: &TcContext) -> Option<&'static [u8; 6]> {
         ether_type::IPV6 => *ctx.bytes(L3 + 24)?,
         _ => return None,
     };
-    Some(&maps::address(&AddressKey { vni, address })?.mac)
+    maps::address(&AddressKey { vni, address })
 }
 
 /// Whether a frame for a service is addressed to the gateway's MAC instead of the service MAC.

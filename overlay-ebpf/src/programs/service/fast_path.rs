@@ -9,18 +9,20 @@ use aya_ebpf::{bindings::__sk_buff, programs::TcContext};
 use overlay_ebpf::{
     abi::{Connection, Ip, Side},
     packet::{
+        checksum,
         ethernet::ether_type,
         ip_protocol::{TCP, UDP},
         tcp,
-        tuple::{Packet, Tuple},
+        tuple::{Packet, Tuple, address_words},
     },
 };
 
-use super::{action::Action, parse::L3, rewrite};
+use super::{action::Action, handshake, parse::L3, rewrite};
 use crate::programs::{
-    connection_table,
-    frame::{Frame as _, SkBuffFields as _, copy_words, words},
-    maps,
+    atomic,
+    connection_table::{self, Table},
+    frame::{Frame as _, SkBuffFields as _, copy_words, store_words, words},
+    maps, recent,
 };
 
 const L4: usize = L3 + 20;
@@ -63,36 +65,63 @@ extern "C" fn fast_path_from_backend(skb: *mut __sk_buff, device: u32) -> i32 {
 
 #[inline(always)]
 fn translate(ctx: &TcContext, device: u32, side: Side) -> Option<Action> {
-    let packet = parse(ctx, device)?;
-    if side == Side::Backend && u32::from(packet.tuple.destination_port) >= Connection::CHOSEN {
-        return Some(Action::CONTINUE);
+    let mut packet = parse(ctx, device)?;
+    if side == Side::Client && tcp::is_initial_syn(packet.flags as u8) {
+        return None;
     }
     let Some(number) = connection_table::first_candidate(packet.tuple.hash()) else {
-        // No connection matches. If the packet is from a client, the slow path must open one. If it
-        // is being delivered to an endpoint, it is not a backend's reply, and stays unchanged.
-        return (side == Side::Backend).then_some(Action::CONTINUE);
+        if packet.tuple.protocol == u64::from(TCP) {
+            return Some(Action::NO_CONNECTION);
+        }
+        // A datagram for an endpoint may be a backend's reply from a new port.
+        packet.tuple.source_port = 0;
+        let is_unrelated =
+            side == Side::Backend && recent::get(packet.tuple.hash(), Table::Internal).is_none();
+        return is_unrelated.then_some(Action::NO_CONNECTION);
     };
-    let (now, connection) = (connection_table::now(), maps::connection(number)?);
-    let is_match = connection_table::load(&connection.seen) == now
-        && connection.hairpin == 0
-        && connection.sent_by(side).is(&packet.tuple);
-    let is_backend_valid = || {
-        connection.generation == maps::generation() as u32
-            && !tcp::is_initial_syn(packet.flags as u8)
+    let connection = maps::connection(number)?;
+    let is_match = connection.hairpin == 0 && connection.sent_by(side).is(&packet.tuple);
+    let is_usable = match side {
+        Side::Client => connection.is_validated(maps::generation() as u32),
+        Side::Backend => !handshake::is_unexpected(connection, packet.flags as u8),
     };
-    (is_match && (side == Side::Backend || is_backend_valid())).then_some(())?;
-    let new = rewrite::translate(&packet, connection, side);
-    let is_done = rewrite::headers::<false, L4>(ctx, &packet, &new).is_some()
-        && (side == Side::Backend || copy_words(ctx, 0, &connection.backend_mac));
-    Some(if is_done {
-        Action::CONTINUE
-    } else {
-        Action::DROP
+    (is_match && is_usable && atomic::load(&connection.seen) == connection_table::now())
+        .then_some(())?;
+    rewrite::update_state(&packet, connection, side);
+    Some(match write(ctx, &packet, connection, side) {
+        Some(()) => Action::CONTINUE,
+        None => Action::DROP,
     })
 }
 
+/// Rewrites the packet. Only one address changes, because hairpin connections take the slow path.
 #[inline(always)]
-fn parse(ctx: &TcContext, device: u32) -> Option<Packet> {
+fn write(ctx: &TcContext, packet: &Packet, connection: &Connection, side: Side) -> Option<()> {
+    let (at, &[.., new0, new1]) = match side {
+        Side::Client => (L3 + 16, address_words(&connection.backend)),
+        Side::Backend => (L3 + 12, address_words(&connection.service)),
+    };
+    let (&[sum], &[old0, old1]) = (words(ctx, L3 + 10)?, words(ctx, at)?);
+    let change = u32::from(!old0) + u32::from(!old1) + u32::from(new0) + u32::from(new1);
+    let is_stored = store_words(ctx, at, [new0, new1])
+        && store_words(ctx, L3 + 10, [checksum::apply_diff(sum, change)])
+        && (side == Side::Backend || copy_words(ctx, 0, &connection.backend_mac));
+    is_stored.then_some(())?;
+    let (source_port, destination_port) = match side {
+        Side::Client => (connection.source_port, connection.backend_port),
+        Side::Backend => (connection.service_port, connection.client_port),
+    };
+    let new = Tuple {
+        source_port,
+        destination_port,
+        ..packet.tuple
+    };
+    rewrite::transport::<false, L4>(ctx, packet, &new, change)
+}
+
+/// Parses a frame that the fast path can handle.
+#[inline(always)]
+pub fn parse(ctx: &TcContext, device: u32) -> Option<Packet> {
     let &[ethertype, ref header @ .., source_port, destination_port] = words::<13>(ctx, L3 - 2)?;
     let mut packet = Packet {
         tuple: Tuple {

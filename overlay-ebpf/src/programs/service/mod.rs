@@ -7,30 +7,44 @@
 //! 2. [`connection_table`] finds its connection, or [`select`] picks a backend and creates one.
 //! 3. [`rewrite`] translates the packet, or [`reject`] replies with an error.
 //!
-//! Each step is a global function, so that the verifier checks it only once. [`cluster_ip`]
-//! recognizes services whose address is outside the network's subnet.
+//! Each step is a global function, so that the verifier checks it only once. The other modules
+//! handle special cases:
+//!
+//! - [`cluster_ip`] recognizes services whose address is outside the network's subnet.
+//! - [`direct`] keeps direct connections to a backend apart from connections through a service.
+//! - [`handshake`] retries connections that a backend refuses or mistakes for an earlier one.
+//! - [`related`] translates UDP replies that come from a new port.
+//! - [`fragment`] translates fragments that arrive before the first fragment.
+//! - [`mesh`] runs on the backend's node, and returns replies to an external client's ingress node.
 
 mod action;
 mod cluster_ip;
+pub mod direct;
 mod fast_path;
+mod fragment;
+mod handshake;
+mod lookup;
 mod mac;
+mod mesh;
 mod parse;
 mod reject;
+mod related;
 mod rewrite;
 mod select;
 
 use aya_ebpf::{bindings::__sk_buff, helpers::bpf_redirect, programs::TcContext};
 use overlay_ebpf::{
-    abi::{GATEWAY_MAC, Side, Translation},
-    packet::{tcp, tuple::Packet},
+    abi::{DeviceFlags, GATEWAY_MAC, NetworkFlags, Side, Translation},
+    packet::{ip_protocol::TCP, tcp, tuple::Packet},
 };
 
-pub use self::action::Action;
 use self::mac::{SERVICE_MAC_WORDS, mac_eq};
+pub use self::{action::Action, mesh::from_external};
 use super::{
-    connection_table,
+    connection_table::{self, ConnectionRef},
+    device_flags,
     frame::{self, SkBuffFields as _, copy_words, store_words},
-    maps,
+    maps, recent,
     subprog::Status,
 };
 
@@ -54,7 +68,7 @@ pub fn is_destination(ctx: &TcContext) -> bool {
 #[inline(always)]
 pub fn to_backend(skb: *mut __sk_buff) -> Action {
     match fast_path::to_backend(skb) {
-        Action::SLOW_PATH => Action(slow_path_to_backend(skb)),
+        Action::SLOW_PATH | Action::NO_CONNECTION => Action(slow_path_to_backend(skb)),
         action => action,
     }
 }
@@ -70,15 +84,16 @@ extern "C" fn slow_path_to_backend(skb: *mut __sk_buff) -> i32 {
     let Some(scratch) = init_scratch(&ctx, ctx.ifindex()) else {
         return Action::CONTINUE.0;
     };
-    scratch.generation = maps::generation() as u32;
-    let mut found = connection_table::find(scratch);
+    let mut found = find(scratch);
     let is_backend_valid = found.connection().is_some_and(|connection| {
-        let is_current = connection.generation == scratch.generation;
         found.side() == Side::Backend
-            || (is_current && !tcp::is_initial_syn(scratch.packet.flags as u8))
+            || (connection.is_validated(scratch.generation)
+                && !tcp::is_initial_syn(scratch.packet.flags as u8))
     });
     if !is_backend_valid && !scratch.packet.has(Packet::LATER | Packet::ERROR) {
         found = select::connection(scratch, found);
+    } else if found.is_none() && fragment::is_early(&scratch.packet) {
+        found = fragment::choose_backend(scratch);
     }
     let Some(connection) = found.connection() else {
         return reject::packet(skb, scratch, found).0;
@@ -86,7 +101,7 @@ extern "C" fn slow_path_to_backend(skb: *mut __sk_buff) -> i32 {
     let Some(&client_mac) = frame::words::<3>(&ctx, 6) else {
         return Action::DROP.0;
     };
-    if !rewrite::packet(skb, scratch, found).is_ok() {
+    if !translate(skb, scratch, found).is_ok() {
         return Action::DROP.0;
     }
     if connection.hairpin == 0 {
@@ -99,31 +114,98 @@ extern "C" fn slow_path_to_backend(skb: *mut __sk_buff) -> i32 {
     unsafe { bpf_redirect(ctx.ifindex(), 0) as i32 }
 }
 
+/// Translates a frame that an endpoint sends to the local endpoint behind `device`, in a network
+/// with services.
+#[inline(always)]
+pub fn to_local_endpoint(ctx: &TcContext, device: u32, network_flags: u32) {
+    let is_from_gateway = network_flags & NetworkFlags::PUBLISHED != 0
+        && frame::words(ctx, 6) == Some(&[u16::from_ne_bytes(GATEWAY_MAC)]);
+    if !(is_from_gateway && from_external(ctx.skb.skb, device).is_ok()) {
+        from_backend(ctx.skb.skb, device);
+    }
+}
+
 /// Restores the service's address as the source of a frame, if the frame is a backend's reply.
 /// `device` is the host-side device of the destination endpoint.
 #[inline(always)]
 pub fn from_backend(skb: *mut __sk_buff, device: u32) {
-    if fast_path::from_backend(skb, device) == Action::SLOW_PATH {
+    let flags = device_flags::get(device);
+    if flags & (DeviceFlags::CLIENT | DeviceFlags::INGRESS) == 0 {
+        return;
+    }
+    let needs_slow_path = flags & DeviceFlags::CLIENT == 0
+        || match fast_path::from_backend(skb, device) {
+            Action::SLOW_PATH => true,
+            Action::NO_CONNECTION => flags & DeviceFlags::INGRESS != 0,
+            _ => false,
+        };
+    // These calls are not nested, because a call chain is limited to eight frames.
+    if needs_slow_path
+        && slow_path_from_backend(skb, device) == Reply::UnknownDatagram
+        && related::open_related_flow().is_ok()
+    {
         slow_path_from_backend(skb, device);
     }
 }
 
-/// Global function that reverse-translates any kind of frame. Fails if the frame is not a backend's
-/// reply or cannot be rewritten.
+/// The result of [`slow_path_from_backend`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+#[repr(i32)]
+enum Reply {
+    /// The frame is translated, or is no backend's reply.
+    Done = 0,
+    /// The frame is not TCP and belongs to no flow. It remains parsed in the scratch entry.
+    UnknownDatagram = 1,
+}
+
+/// Global function that reverse-translates any kind of frame.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn slow_path_from_backend(skb: *mut __sk_buff, device: u32) -> Status {
+extern "C" fn slow_path_from_backend(skb: *mut __sk_buff, device: u32) -> Reply {
     if skb.is_null() {
-        return Status::Failed;
+        return Reply::Done;
     }
     let Some(scratch) = init_scratch(&TcContext::new(skb), device) else {
-        return Status::Failed;
+        return Reply::Done;
     };
-    let found = connection_table::find(scratch);
-    if found.is_none() || found.side() != Side::Backend {
-        return Status::Failed;
+    let found = find(scratch);
+    if found.is_none() && scratch.packet.tuple.protocol != u64::from(TCP) {
+        return Reply::UnknownDatagram;
     }
-    rewrite::packet(skb, scratch, found)
+    if found.is_some() && found.side() == Side::Backend {
+        translate(skb, scratch, found);
+    }
+    Reply::Done
+}
+
+#[inline(always)]
+fn find(scratch: &mut Translation) -> ConnectionRef {
+    match fragment::is_early(&scratch.packet) {
+        true => fragment::last_flow(scratch),
+        false => connection_table::find(scratch),
+    }
+}
+
+/// Rewrites a packet of the connection `found`, and keeps the facts in [`recent`] current. Fails if
+/// the kernel rejects a change to the packet.
+#[inline(always)]
+fn translate(skb: *mut __sk_buff, scratch: &mut Translation, found: ConnectionRef) -> Status {
+    let check = match found.side() {
+        Side::Client => handshake::Check::Translate,
+        Side::Backend => handshake::check_reply(skb, scratch, found.0),
+    };
+    if check == handshake::Check::Foreign {
+        return Status::Ok;
+    }
+    let status = rewrite::packet(skb, scratch, found);
+    if check == handshake::Check::Collision {
+        handshake::give_up_port(scratch, found.0);
+    } else if scratch.packet.has(Packet::FIRST_IN_TICK | Packet::FRAGMENT)
+        && !scratch.packet.has(Packet::LATER | Packet::ERROR)
+    {
+        recent::remember(scratch, found.0);
+    }
+    status
 }
 
 /// Parses the packet into this CPU's scratch entry. Returns `None` if the packet cannot belong to a
@@ -136,6 +218,7 @@ fn init_scratch(ctx: &TcContext, device: u32) -> Option<&'static mut Translation
         return None;
     }
     super::words::copy(&scratch.packet.tuple, &mut scratch.wanted);
+    scratch.generation = maps::generation() as u32;
     scratch.now = connection_table::now();
     Some(scratch)
 }

@@ -1,8 +1,6 @@
 //! Extracts a frame's connection tuple. It comes from the frame's own headers, from the packet that
 //! an ICMP error quotes, or from the first fragment of the same datagram.
 
-use core::ptr;
-
 use aya_ebpf::{bindings::__sk_buff, programs::TcContext};
 use overlay_ebpf::{
     abi::FRAGMENTS,
@@ -15,6 +13,7 @@ use overlay_ebpf::{
 };
 
 use crate::programs::{
+    atomic,
     frame::{self, Frame as _, words},
     maps,
     subprog::{Status, scratch_mut},
@@ -85,22 +84,27 @@ fn transport(ctx: &TcContext, packet: &mut Packet, at: usize) -> Option<Transpor
 }
 
 /// Stores the ports of a datagram's first fragment in the `fragments` map, or loads them for a
-/// later fragment. Returns `None` if the first fragment is unknown.
+/// later fragment. A later fragment that arrives first gets and stores the ports 0.
 #[inline(always)]
 fn fragment(packet: &mut Packet) -> Option<()> {
-    let datagram = packet.datagram();
-    let entry = maps::fragment(datagram % FRAGMENTS as u32)?;
+    let datagram = u64::from(packet.datagram()) << 32;
+    let entry = maps::fragment((datagram >> 32) as u32 % FRAGMENTS as u32)?;
+    let stored = atomic::load(entry) ^ datagram;
     if !packet.has(Packet::LATER) {
         let tuple = &packet.tuple;
         let ports = u64::from(tuple.source_port) << 16 | u64::from(tuple.destination_port);
-        // SAFETY: `entry` is a map value that all CPUs read and write as one word.
-        unsafe { ptr::write_volatile(entry, u64::from(datagram) << 32 | ports) };
-        return Some(());
+        atomic::store(entry, datagram | ports);
+        if stored == 0 {
+            packet.form |= Packet::REORDERED;
+        }
+    } else if stored != 0 && stored >> 32 == 0 {
+        packet.set_ports((stored >> 16) as u16, stored as u16);
+    } else {
+        atomic::store(entry, datagram);
+        packet.set_ports(0, 0);
+        packet.form |= Packet::REORDERED;
     }
-    // SAFETY: `entry` is a map value that all CPUs read and write as one word.
-    let first = unsafe { ptr::read_volatile(entry) };
-    packet.set_ports((first >> 16) as u16, first as u16);
-    ((first >> 32) as u32 == datagram).then_some(())
+    Some(())
 }
 
 /// Parses an ICMP error. Its tuple is the reverse of the quoted packet's, so the error is

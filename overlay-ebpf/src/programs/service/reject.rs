@@ -19,9 +19,10 @@ use overlay_ebpf::{
 use super::{
     action::Action,
     cluster_ip,
+    lookup::{self, Owner},
     mac::SERVICE_MAC_WORDS,
+    mesh,
     parse::L3,
-    select::{self, Owner},
 };
 use crate::programs::{
     TC_DROP,
@@ -49,13 +50,21 @@ extern "C" fn reject_packet(skb: *mut __sk_buff, scratch: *mut Translation, reje
     let Some(reason) = ConnectionRef(rejection).rejection() else {
         return Action::CONTINUE.0;
     };
-    if select::destination_owner(scratch) == Owner::Endpoint {
-        // The destination address has been reassigned from a service to an endpoint.
+    let ctx = TcContext::new(skb);
+    let is_unknown = matches!(
+        reason,
+        DropReason::ServiceNoPort | DropReason::ServiceNoConnection
+    );
+    if is_unknown && cluster_ip::is_via_gateway(&ctx) {
         return Action::CONTINUE.0;
     }
-    let ctx = TcContext::new(skb);
-    if reason != DropReason::ServiceNoBackend && cluster_ip::is_via_gateway(&ctx) {
-        return Action::CONTINUE.0;
+    match lookup::destination_owner(scratch) {
+        // The destination address has been reassigned from a service to an endpoint.
+        Owner::Endpoint => return Action::CONTINUE.0,
+        Owner::None if mesh::reply_via_local_gateway(skb, scratch).is_ok() => {
+            return Action::CONTINUE.0;
+        }
+        Owner::None | Owner::Service => {}
     }
     let drop = Drop::new(reason, Direction::FromEndpoint);
     report::count(&drop, ctx.len());

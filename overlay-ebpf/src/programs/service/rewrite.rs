@@ -7,7 +7,7 @@ use aya_ebpf::{
     programs::TcContext,
 };
 use overlay_ebpf::{
-    abi::{Connection, Ip, Side, Translation},
+    abi::{Connection, Ip, OPEN, Side, Translation},
     packet::{
         checksum,
         ip_protocol::{ICMP, TCP, UDP},
@@ -18,7 +18,7 @@ use overlay_ebpf::{
 
 use super::parse::{L3, QUOTE_V4, QUOTE_V6};
 use crate::programs::{
-    connection_table::ConnectionRef,
+    connection_table::{ConnectionRef, copy_tuple, reverse},
     frame::{copy_words, store_words, words},
     subprog::{Status, scratch_mut},
 };
@@ -27,35 +27,57 @@ use crate::programs::{
 /// change to the packet.
 #[inline(always)]
 pub fn packet(skb: *mut __sk_buff, scratch: &mut Translation, found: ConnectionRef) -> Status {
-    if !translate_tuple(scratch, found.0).is_ok() {
-        return Status::Failed;
+    match translate_tuple(scratch, found.0) {
+        Change::Failed => Status::Failed,
+        Change::None => Status::Ok,
+        Change::Headers => rewrite_headers(skb, scratch),
+        Change::Error => rewrite_error(skb, scratch),
     }
-    if scratch.packet.has(Packet::ERROR) {
-        return rewrite_error(skb, scratch);
-    }
-    rewrite_headers(skb, scratch)
 }
 
-/// Global function that calls [`translate`] and stores the new tuple in [`Translation::wanted`].
+/// The part of a packet that its translation changes.
+#[derive(Clone, Copy)]
+#[repr(i32)]
+enum Change {
+    Failed = 0,
+    None = 1,
+    Headers = 2,
+    /// The headers of an ICMP error, and of the packet that it quotes.
+    Error = 3,
+}
+
+/// Global function that updates the connection's TCP state, and stores the packet's new tuple in
+/// [`Translation::wanted`].
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn translate_tuple(scratch: *mut Translation, found: i32) -> Status {
-    let (Some(scratch), Some(connection)) =
-        (scratch_mut(scratch), ConnectionRef(found).connection())
-    else {
-        return Status::Failed;
+extern "C" fn translate_tuple(scratch: *mut Translation, found: i32) -> Change {
+    let found = ConnectionRef(found);
+    let (Some(scratch), Some(connection)) = (scratch_mut(scratch), found.connection()) else {
+        return Change::Failed;
     };
-    match ConnectionRef(found).side() {
-        Side::Client => scratch.wanted = translate(&scratch.packet, connection, Side::Client),
-        Side::Backend => scratch.wanted = translate(&scratch.packet, connection, Side::Backend),
+    if found.side() == Side::Client {
+        update_state(&scratch.packet, connection, Side::Client);
+        copy_tuple(connection, Side::Backend, &mut scratch.wanted);
+    } else {
+        update_state(&scratch.packet, connection, Side::Backend);
+        copy_tuple(connection, Side::Client, &mut scratch.wanted);
+        if connection.is_return() {
+            crate::programs::words::copy(&connection.backend, &mut scratch.wanted.destination);
+        }
     }
-    Status::Ok
+    reverse(&mut scratch.wanted);
+    if scratch.packet.has(Packet::ERROR) {
+        Change::Error
+    } else if connection.is_return() && connection.source_port == connection.client_port {
+        Change::None
+    } else {
+        Change::Headers
+    }
 }
 
-/// Updates the connection's TCP state from the packet's flags, and returns the packet's translated
-/// tuple.
+/// Updates the state of `side` for a packet that it has sent.
 #[inline(always)]
-pub fn translate(packet: &Packet, connection: &mut Connection, side: Side) -> Tuple {
+pub fn update_state(packet: &Packet, connection: &mut Connection, side: Side) {
     if packet.flags != 0 {
         let state = &mut connection.states[side as usize];
         let new = Connection::after(*state, side, packet.flags as u8);
@@ -64,8 +86,13 @@ pub fn translate(packet: &Packet, connection: &mut Connection, side: Side) -> Tu
         if new != *state {
             *state = new;
         }
+    } else if side == Side::Backend
+        && connection.states[side as usize] == 0
+        && connection.protocol != TCP
+        && !packet.has(Packet::ERROR)
+    {
+        connection.states[side as usize] = OPEN;
     }
-    connection.translated(side)
 }
 
 #[unsafe(no_mangle)]
@@ -86,23 +113,34 @@ extern "C" fn rewrite_headers(skb: *mut __sk_buff, scratch: *mut Translation) ->
 }
 
 #[inline(always)]
-pub fn headers<const IPV6: bool, const L4: usize>(
+fn headers<const IPV6: bool, const L4: usize>(
     ctx: &TcContext,
     old: &Packet,
     new: &Tuple,
 ) -> Option<()> {
-    let skb = ctx.skb.skb;
     let change = addresses::<IPV6, L3>(ctx, &old.tuple, &new.source, &new.destination)?;
     if IPV6 {
         // The NIC may have stored a checksum of the whole packet in the skb. That checksum needs an
         // update, because IPv6 has no header checksum that cancels out the address change.
         // SAFETY: the context pointer is the one that the kernel passed to this program.
-        unsafe { bpf_csum_update(skb, change) };
+        unsafe { bpf_csum_update(ctx.skb.skb, change) };
     }
     if old.has(Packet::LATER) {
         return Some(());
     }
-    ports::<L4>(ctx, new)?;
+    transport::<IPV6, L4>(ctx, old, new, change)
+}
+
+/// Writes the ports of the transport header at offset `L4`, and updates its checksum. `change` is
+/// the checksum difference of the addresses.
+#[inline(always)]
+pub fn transport<const IPV6: bool, const L4: usize>(
+    ctx: &TcContext,
+    old: &Packet,
+    new: &Tuple,
+    change: u32,
+) -> Option<()> {
+    let skb = ctx.skb.skb;
     let (at, flags) = match new.protocol as u8 {
         TCP => (L4 + tcp::CHECKSUM_OFFSET, 0),
         // A UDP checksum of 0 means that there is none, and must stay 0.
@@ -116,6 +154,13 @@ pub fn headers<const IPV6: bool, const L4: usize>(
         unsafe { bpf_l4_csum_replace(skb, at as u32, 0, change.into(), flags.into()) == 0 }
     };
     let sums_addresses = IPV6 || new.protocol != u64::from(ICMP);
+    if sums_addresses
+        && old.tuple.source_port == new.source_port
+        && old.tuple.destination_port == new.destination_port
+    {
+        return add(change, flags | BPF_F_PSEUDO_HDR).then_some(());
+    }
+    ports::<L4>(ctx, new)?;
     if sums_addresses {
         let &[before] = words(ctx, at)?;
         add(change, flags | BPF_F_PSEUDO_HDR).then_some(())?;

@@ -1,0 +1,167 @@
+//! Finds an entry for a new connection, and enforces each endpoint's [`Quota`].
+//!
+//! Entries expire without an event, so the usage counters include expired entries until
+//! [`sweep`] or a new connection reaches them.
+
+use overlay_ebpf::abi::{Connection, ConnectionFlags, DropReason, LocalPortKey, Quota, Side};
+
+use super::{ConnectionRef, Table, entry, random_below};
+use crate::programs::{
+    atomic::{add, compare_and_swap, load},
+    maps,
+    subprog::{Bool, Status, Unit},
+};
+
+/// Maximum number of random entries that a new connection tries to claim. If the table is three
+/// quarters full, one connection in 10,000 finds no free entry.
+const MAX_ATTEMPTS: u32 = 32;
+/// Number of attempts after which an external connection also evicts entries.
+const ATTEMPTS_BEFORE_EVICTION: u32 = 4;
+/// Idle time, in [ticks](Connection::tick), after which an entry can be reclaimed if its endpoint
+/// no longer exists.
+const ORPHAN_CHECK_TICKS: u64 = 4;
+/// Number of entries that one [`sweep`] checks.
+const SWEEP_LEN: u32 = 16;
+/// Maximum number of sweeps before a connection is rejected for exceeding its quota.
+const MAX_SWEEPS: u32 = 12;
+
+/// Global function that marks a random unused entry as [`Connection::CLAIMED`]. Returns a
+/// [`ConnectionRef`].
+#[unsafe(export_name = "claim_connection")]
+#[inline(never)]
+pub extern "C" fn claim(table: Table, now: u64) -> i32 {
+    for attempt in 0..MAX_ATTEMPTS {
+        let number = random_below(table.capacity()) | table as u32;
+        let may_evict = table.is_external() && attempt >= ATTEMPTS_BEFORE_EVICTION;
+        if try_reclaim(number, now, Connection::CLAIMED, may_evict.into()).is_ok() {
+            uncount(number);
+            return ConnectionRef::new(number, Side::Client).0;
+        }
+    }
+    table_full(table).0
+}
+
+#[inline(always)]
+pub fn table_full(table: Table) -> ConnectionRef {
+    ConnectionRef::rejected(match table {
+        Table::Internal => DropReason::ServiceTableFull,
+        Table::External => DropReason::ExternalTableFull,
+    })
+}
+
+/// Global function that sets [`Connection::seen`] of entry `number` to `new_state` if the entry is
+/// free, expired, orphaned or, with `may_evict`, evictable. Fails if the entry is in use.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn try_reclaim(number: u32, now: u64, new_state: u64, may_evict: Bool) -> Status {
+    let Some(connection) = entry(number) else {
+        return Status::Failed;
+    };
+    let seen = load(&connection.seen);
+    // An endpoint can be deleted without closing its connections.
+    let ifindex = connection.device;
+    let is_orphaned = || {
+        seen != Connection::CLAIMED
+            && seen + ORPHAN_CHECK_TICKS < now
+            && maps::local_port(&LocalPortKey { ifindex }).is_none()
+    };
+    let is_free = connection.has_expired(seen, now)
+        || (may_evict.is_true() && connection.is_evictable(seen, now))
+        || is_orphaned();
+    Status::ok_if(is_free && compare_and_swap(&mut connection.seen, seen, new_state))
+}
+
+/// Global function that counts a new entry against the quota of the endpoint behind `ifindex`.
+/// Fails if the quota is used up, or if the endpoint already holds `limit` entries.
+#[unsafe(export_name = "charge_quota")]
+#[inline(never)]
+pub extern "C" fn charge(ifindex: u32, limit: u64, now: u64) -> Status {
+    let (Some(held), Some(total)) = (
+        maps::client_usage(&LocalPortKey { ifindex }),
+        maps::total_usage(0),
+    ) else {
+        return Status::Failed;
+    };
+    for _ in 0..MAX_SWEEPS {
+        let capacity = u64::from(maps::connection_capacity());
+        if load(&total.held) > capacity / 2 {
+            sweep(now);
+        }
+        if load(held) < limit && Quota::admits(load(held), load(&total.held), capacity) {
+            add(held, 1);
+            add(&mut total.held, 1);
+            return Status::Ok;
+        }
+    }
+    Status::Failed
+}
+
+/// Global function that undoes one [`charge`].
+#[unsafe(export_name = "refund_quota")]
+#[inline(never)]
+pub extern "C" fn refund(ifindex: u32) -> Unit {
+    let key = LocalPortKey { ifindex };
+    if let Some(total) = maps::total_usage(0) {
+        decrement(&mut total.held);
+    }
+    if let Some(held) = maps::client_usage(&key) {
+        decrement(held);
+        if load(held) == 0 && maps::local_port(&key).is_none() {
+            maps::remove_client_usage(&key);
+        }
+    }
+    Unit::Unit
+}
+
+/// Subtracts 1 from a counter. A counter is already 0 if its map was recreated.
+#[inline(always)]
+fn decrement(counter: &mut u64) {
+    if load(counter) != 0 {
+        add(counter, u64::MAX);
+    }
+}
+
+/// Removes a claimed entry from the usage counters.
+#[inline(always)]
+fn uncount(number: u32) {
+    if let Some(connection) = maps::connection(number)
+        && connection.has_flag(ConnectionFlags::COUNTED)
+    {
+        connection.generation = 0;
+        refund(connection.device);
+    }
+}
+
+/// Global function that removes the next [`SWEEP_LEN`] entries from the usage counters if they are
+/// unused. CPUs that sweep at the same time may check the same entries, which is harmless.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn sweep(now: u64) -> Unit {
+    let Some(total) = maps::total_usage(0) else {
+        return Unit::Unit;
+    };
+    let first = load(&total.cursor) as u32;
+    let next = first.wrapping_add(SWEEP_LEN);
+    total.cursor = if next < maps::connection_capacity() {
+        next.into()
+    } else {
+        0
+    };
+    for offset in 0..SWEEP_LEN {
+        sweep_entry(first.wrapping_add(offset), now);
+    }
+    Unit::Unit
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn sweep_entry(number: u32, now: u64) -> Unit {
+    if let Some(connection) = maps::connection(number)
+        && connection.has_flag(ConnectionFlags::COUNTED)
+        && try_reclaim(number, now, Connection::CLAIMED, Bool::False).is_ok()
+    {
+        uncount(number);
+        compare_and_swap(&mut connection.seen, Connection::CLAIMED, Connection::FREE);
+    }
+    Unit::Unit
+}
