@@ -35,6 +35,7 @@ mod plain_addresses;
 mod plain_agent_binaries;
 mod plain_cluster;
 mod plain_cni;
+mod plain_dns_start;
 mod plain_drift;
 mod plain_firewall;
 mod plain_flows;

@@ -2,6 +2,7 @@
 //! checked at every step.
 
 mod addresses;
+mod catch_up;
 mod chaos;
 mod gossip;
 mod hostile;

@@ -587,11 +587,26 @@ fn parse_attachment(response: &Value, interface: String) -> Result<Attachment> {
 /// Queries the DNS resolver inside a container's namespace, and returns the IPv4 addresses of
 /// `name`.
 pub fn resolve(netns: &crate::lab::Netns, name: &str) -> Result<Vec<IpAddr>> {
+    use hickory_proto::rr::RData;
+
+    Ok(query_dns(netns, name)?
+        .answers
+        .iter()
+        .filter_map(|record| match record.data {
+            RData::A(address) => Some(IpAddr::V4(address.0)),
+            _ => None,
+        })
+        .collect())
+}
+
+/// Sends an A query for `name` to the DNS resolver inside a container's namespace, and returns the
+/// response.
+pub fn query_dns(netns: &crate::lab::Netns, name: &str) -> Result<hickory_proto::op::Message> {
     use std::net::UdpSocket;
 
     use hickory_proto::{
         op::{Message, MessageType, OpCode, Query},
-        rr::{Name, RData, RecordType},
+        rr::{Name, RecordType},
     };
 
     let mut query = Message::new(7, MessageType::Query, OpCode::Query);
@@ -609,13 +624,5 @@ pub fn resolve(netns: &crate::lab::Netns, name: &str) -> Result<Vec<IpAddr>> {
         response.truncate(len);
         Ok(response)
     })??;
-    let response = Message::from_vec(&response)?;
-    Ok(response
-        .answers
-        .iter()
-        .filter_map(|record| match record.data {
-            RData::A(address) => Some(IpAddr::V4(address.0)),
-            _ => None,
-        })
-        .collect())
+    Ok(Message::from_vec(&response)?)
 }

@@ -103,8 +103,13 @@ pub struct NodeMachine {
     /// The remote endpoints that the previous agent process accepted, and the time at which they
     /// expire.
     restored: Option<(Vec<(NodeId, EndpointRecord)>, Instant)>,
-    /// Whether an anti-entropy exchange has succeeded since the agent started.
+    /// Whether the last validation used a restored endpoint, because its record has not arrived.
+    uses_restored: bool,
+    /// Whether an anti-entropy exchange has succeeded since the agent started, or the node has been
+    /// the only member.
     has_synced: bool,
+    /// The value of [`Self::is_synced`].
+    is_synced: bool,
     rejections: PendingRejections,
     sas: SaTracker,
     /// The peers that the key rotation already knows. When a peer is added, its ephemeral key
@@ -209,7 +214,9 @@ impl NodeMachine {
             kubernetes: None,
             backends_changed: false,
             restored: None,
+            uses_restored: false,
             has_synced: false,
+            is_synced: false,
             rejections: PendingRejections::default(),
             sas: SaTracker::default(),
             paired: BTreeSet::new(),

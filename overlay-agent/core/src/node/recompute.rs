@@ -71,6 +71,7 @@ impl NodeMachine {
             self.validate_remote_endpoints(now);
             self.topology_changed = true;
         }
+        self.update_synced();
         let rejections = self.rejections.take_due(now).into_iter();
         self.actions
             .extend(rejections.map(NodeAction::ReportRejected));

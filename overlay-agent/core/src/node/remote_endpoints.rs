@@ -4,7 +4,11 @@ use std::{collections::BTreeMap, time::Duration};
 
 use super::{NodeMachine, attributes};
 use crate::{
-    cluster::gossip::record::{RecordBody, RecordKey},
+    cluster::{
+        gossip::record::{RecordBody, RecordKey},
+        id::NodeId,
+        identity::Role,
+    },
     endpoint::{
         aliases::Alias,
         claims::{self, AcceptedEndpoints, RejectedEndpoint},
@@ -22,9 +26,30 @@ const VALIDATION_DELAY_PER_ENDPOINT: Duration = Duration::from_micros(2);
 
 impl NodeMachine {
     /// Whether [`Self::accepted_endpoints`] reflects everything that other nodes had published when
-    /// this agent started.
-    pub fn is_synced(&self) -> bool {
-        (self.has_synced && !self.claims_changed) || self.view.peers.len() == 1
+    /// this agent started. Once true, the value never changes.
+    pub const fn is_synced(&self) -> bool {
+        self.is_synced
+    }
+
+    /// Sets [`Self::is_synced`] once all records have arrived and have been validated.
+    pub(super) fn update_synced(&mut self) {
+        if self.is_synced || self.claims_changed || self.uses_restored {
+            return;
+        }
+        if self.gossip.is_caught_up() || self.holds_all_leases() {
+            self.is_synced = true;
+            // The agent rebuilds its DNS names after each data plane.
+            self.plan_changed = true;
+        }
+    }
+
+    /// Whether it is certain that no other node has an endpoint with an address. Only a sole manager
+    /// can know this, because the view of any other node may be outdated.
+    fn holds_all_leases(&self) -> bool {
+        let is_local = |node: &NodeId| *node == self.view.node;
+        let mut peers = self.view.peers.iter();
+        peers.all(|(node, peer)| (peer.role == Role::Manager) == is_local(node))
+            && self.view.leases.keys().all(is_local)
     }
 
     pub const fn accepted_endpoints(&self) -> &AcceptedEndpoints {
@@ -66,6 +91,8 @@ impl NodeMachine {
                     .get(*owner, &RecordKey::Endpoint { vni, mac })
                     .is_none()
         });
+        let is_member = |(owner, _): &(NodeId, _)| self.view.peers.contains_key(owner);
+        self.uses_restored = restored.clone().any(is_member);
         let mut aliases = Vec::new();
         let mut rows = Vec::new();
         let announced = store

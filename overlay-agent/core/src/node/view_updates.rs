@@ -54,6 +54,7 @@ impl NodeMachine {
     pub(super) fn sync_members(&mut self, now: Instant) {
         let actions = self.gossip.set_member_list(now, member_keys(&self.view));
         self.handle_gossip_actions(actions, now);
+        self.has_synced |= self.gossip.is_caught_up();
         self.endpoints.sync_with_view(&self.view, now);
         if let Some(own) = self.view.peers.get(&self.view.node) {
             self.local_node = plan::local_node(own);

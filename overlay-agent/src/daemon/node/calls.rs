@@ -162,6 +162,14 @@ impl PeerCallQueue {
         Vec::new()
     }
 
+    /// Ends the backoff of a peer that has contacted this node, and is therefore running.
+    pub fn end_backoff(&self, peer: NodeId) {
+        if let Some(entry) = self.state().peers.get_mut(&peer) {
+            entry.backoff.reset();
+            entry.not_before = None;
+        }
+    }
+
     /// Removes the state of nodes that have left the cluster, and closes expired idle connections.
     pub fn prune(&self, is_member: impl Fn(&NodeId) -> bool) {
         let mut state = self.state();

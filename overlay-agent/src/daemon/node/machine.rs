@@ -10,7 +10,10 @@ use std::{
 
 use overlay_core::{
     cluster::{
-        gossip::record::{EndpointRecord, RecordBody},
+        gossip::{
+            anti_entropy::SyncError,
+            record::{EndpointRecord, RecordBody},
+        },
         id::NodeId,
     },
     dataplane::desired::LocalEndpoint,
@@ -208,6 +211,16 @@ impl SharedMachine {
         for peer in peers {
             self.abort_sync(peer);
         }
+    }
+
+    /// Processes an anti-entropy request from `peer`, and returns the response.
+    pub(super) fn respond_to_sync(
+        &self,
+        peer: NodeId,
+        message: &[u8],
+    ) -> Result<Vec<u8>, SyncError> {
+        self.queues.calls.end_backoff(peer);
+        self.update(|machine, now, rng| machine.respond_to_sync(peer, message, now, rng))
     }
 
     pub(super) fn abort_sync(&self, peer: NodeId) {

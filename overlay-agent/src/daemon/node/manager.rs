@@ -401,8 +401,7 @@ impl ControlBackend for ManagerRole {
 
     fn handle_sync(&self, peer: NodeId, message: &[u8]) -> Result<Vec<u8>, SyncError> {
         let node = self.runtime().ok_or(SyncError::Unexpected)?;
-        node.machine()
-            .update(|machine, now, rng| machine.respond_to_sync(peer, message, now, rng))
+        node.machine().respond_to_sync(peer, message)
     }
 
     fn yield_address(&self, request: AddressReleaseRequest) -> BoxFuture<'_, bool> {

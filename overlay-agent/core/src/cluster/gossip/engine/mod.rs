@@ -9,6 +9,7 @@
 //! - run an anti-entropy exchange over mutual TLS for each [`GossipAction::RequestSync`],
 //! - report when an epoch is staged, activated or retired, and when the member list changes.
 
+mod catch_up;
 mod peers;
 mod publish;
 mod sync;
@@ -145,6 +146,8 @@ pub struct Gossip<R> {
     /// The keys of this node's records that did not fit into the broadcast queue yet.
     unsent: BTreeSet<RecordKey>,
     timers: timers::GossipTimers,
+    /// `None` once this node has fetched the records from before its start.
+    catch_up: Option<catch_up::CatchUp>,
     counters: GossipCounters,
     rng: StdRng,
 }
@@ -214,6 +217,7 @@ impl<R: MemberKeyLookup> Gossip<R> {
             departed: BTreeMap::new(),
             unsent: BTreeSet::new(),
             timers: timers::GossipTimers::new(now),
+            catch_up: Some(catch_up::CatchUp::default()),
             counters: GossipCounters::default(),
             member_list,
             managers,
@@ -288,6 +292,7 @@ impl<R: MemberKeyLookup> Gossip<R> {
             actions.extend(keys.map(|key| GossipAction::RecordChanged { owner, key }));
         }
         self.membership.resize(self.member_list.len());
+        self.skip_catch_up_if_alone();
         actions
     }
 

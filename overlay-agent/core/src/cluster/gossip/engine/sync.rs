@@ -60,6 +60,7 @@ impl<R: MemberKeyLookup> Gossip<R> {
     ) -> Result<(Option<Vec<u8>>, Vec<GossipAction>), SyncError> {
         let mut actions = Vec::new();
         let progress = sync.initiator.receive(response, &self.store)?;
+        self.extend_catch_up(now);
         sync.down.extend(progress.down);
         sync.has_new_records |=
             self.apply_records(now, sync.peer(), progress.records, &mut actions);
@@ -88,6 +89,11 @@ impl<R: MemberKeyLookup> Gossip<R> {
         }
         let mut actions = Vec::new();
         let mut responder = anti_entropy::decode_request(message)?;
+        // The responder cannot tell when an exchange is complete, so a node that still waits for
+        // its first exchange starts one with this running member.
+        if !self.timers.synced && !self.is_caught_up() {
+            self.timers.sync_peer = Some(peer);
+        }
         let records = std::mem::take(&mut responder.records);
         self.apply_records(now, peer, records, &mut actions);
         let reply = responder.reply(&self.store, &self.member_list, self.membership.down());
@@ -103,6 +109,10 @@ impl<R: MemberKeyLookup> Gossip<R> {
         sync: Option<SyncSession>,
     ) -> Vec<GossipAction> {
         let mut actions = Vec::new();
+        // The catch-up has its own retry schedule.
+        if sync.is_none() && !self.is_caught_up() {
+            return actions;
+        }
         let has_new_records = sync.as_ref().is_some_and(|sync| sync.has_new_records);
         self.timers.idle_syncs = match has_new_records {
             true => 0,
@@ -110,6 +120,7 @@ impl<R: MemberKeyLookup> Gossip<R> {
         };
         if let Some(sync) = sync {
             self.timers.synced = true;
+            self.advance_catch_up(now);
             let effects = self.membership.mark_down(now, &sync.down);
             self.apply_effects(now, effects, &mut actions);
             if !self.membership.is_up(peer) {

@@ -189,12 +189,12 @@ impl<R: MemberKeyLookup> Gossip<R> {
             let is_other_member = |node: &NodeId| {
                 self.member_list.public_key(*node).is_some() && *node != self.local_node
             };
-            if let Some(peer) = partner
-                .filter(is_other_member)
-                .or_else(|| self.choose_sync_peer())
-            {
-                actions.push(GossipAction::RequestSync { peer });
-            }
+            let partner = partner.filter(is_other_member);
+            let peer = match self.is_caught_up() {
+                true => partner.or_else(|| self.choose_sync_peer()),
+                false => self.next_catch_up_peer(now, partner),
+            };
+            actions.extend(peer.map(|peer| GossipAction::RequestSync { peer }));
         }
         actions
     }
