@@ -2,6 +2,7 @@
 //! each module's name selects its test environment, as defined in `xtask/src/test/environments.rs`.
 
 mod counted_flannel;
+mod counted_mesh;
 mod counted_paths;
 mod counted_services;
 mod docker_and_cni;

@@ -20,7 +20,7 @@ pub use self::{
     control::{ControlOptions, run_control},
     load::{Load, LoadPath, Measurement},
     programs::{GrowthOptions, ProgramsOptions, path_costs, run_growth, run_programs},
-    rig::{Rig, WIRE_MTU, balancer},
+    rig::{MeshRig, Rig, WIRE_MTU, balancer},
     sample::Sample,
     traffic::{TrafficOptions, run_traffic},
 };

@@ -34,6 +34,7 @@ mod cleanup;
 pub mod command;
 mod counters;
 mod desired;
+mod external_client;
 pub(crate) mod keyring;
 pub(crate) mod kill;
 mod netns;
@@ -64,6 +65,7 @@ pub use self::{
     cleanup::remove_leftovers,
     counters::Counters,
     desired::{Desired, Endpoint, Network, Peer, RemoteEndpoint, Transmit},
+    external_client::ExternalClient,
     keyring::{Keyring, SaKey},
     netns::Netns,
     node::{ApplyOutput, Node, overlay_binary},

@@ -18,6 +18,8 @@ use anyhow::Result;
 
 use crate::lab::{Netns, checks::allow_big_tcp};
 
+/// The port on which the server listens if it is the backend of a service.
+pub(super) const BACKEND_PORT: u16 = 8080;
 /// Time after which an awaited packet counts as lost.
 const LOSS_TIMEOUT: Duration = Duration::from_millis(200);
 /// Time limit for one I/O operation of a load. Only a broken path reaches it.
@@ -31,13 +33,13 @@ pub struct LoadPath<'a> {
     /// The server's IP address.
     pub address: IpAddr,
     /// A service address that the client uses instead of the server's address. If set, the server
-    /// listens on the service's port.
+    /// listens on port 8080.
     pub service: Option<SocketAddr>,
 }
 
 impl LoadPath<'_> {
     fn bind_address(self) -> (IpAddr, u16) {
-        (self.address, self.service.map_or(0, |it| it.port()))
+        (self.address, self.service.map_or(0, |_| BACKEND_PORT))
     }
 }
 

@@ -15,13 +15,13 @@ use overlay_ebpf::abi::Vni;
 
 use super::VNI;
 use crate::{
-    bench::{LoadPath, control::start_reconciler},
+    bench::{LoadPath, control::start_reconciler, load::BACKEND_PORT},
     lab::{Lab, command::capture_with_input},
 };
 
 const SERVICE_COUNT: u32 = 1000;
 /// The port of every service, and of the backend server.
-const PORT: u16 = 8080;
+const PORT: u16 = BACKEND_PORT;
 /// The masquerade rule that kube-proxy always installs. It enables connection tracking.
 const MASQUERADE: &str = "-A POSTROUTING -m mark --mark 0x4000/0x4000 -j MASQUERADE\n";
 

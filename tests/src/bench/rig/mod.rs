@@ -5,9 +5,11 @@
 //! of at most 1,514 bytes, with checksums computed.
 
 pub mod balancer;
+mod mesh;
 mod overlay;
 mod pair;
 mod stock;
+mod swarm;
 mod wireguard;
 
 use std::{net::IpAddr, time::Duration};
@@ -15,6 +17,7 @@ use std::{net::IpAddr, time::Duration};
 use anyhow::{Result, bail};
 use overlay_agent::kernel::bpf::CountedFlows;
 
+pub use self::mesh::MeshRig;
 use self::pair::HostPair;
 use super::{Cipher, Competitor, LoadPath, cipher::Sa};
 use crate::lab::{Lab, Netns, WIRE, eventually, traffic::Ping, unique_prefix};
