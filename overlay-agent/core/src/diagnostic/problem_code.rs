@@ -85,7 +85,11 @@ super::code::codes! {
         PUBLISHED_SERVICE_NODE_OUTDATED = "published_service_node_outdated", Node, "A service publishes ports, but some nodes run a release without the routing mesh. Those nodes do not open the ports, and their backends do not respond to external clients.";
         SERVICE_PORTS_FULL = "service_ports_full", Any, "There are more service ports or backends than the eBPF load balancer supports. The host's own rules (such as those of kube-proxy) handle the remaining services, whose backends do not see the client addresses.";
         PUBLISHED_PORTS_FULL = "published_ports_full", Any, "The kernel table (BPF map) of the ports at which this host's backends accept clients from outside the cluster is full. Some backends on this host reject those clients.";
-        SERVICE_CONNECTIONS_FULL = "service_connections_full", Node, "The kernel table (BPF map) of connections to services was full or nearly full within the last hour, so new connections were rejected. Established connections are not affected.";
+        SERVICE_CONNECTIONS_FULL = "service_connections_full", Node, "The kernel table (BPF map) of connections to services was full or nearly full within the last hour, so new connections were rejected, and more than half of it is still in use. Established connections are not affected.";
+        SERVICE_CONNECTIONS_HIGH = "service_connections_high", Subjects, "One container holds a large share of its host's table of connections to services, and is approaching its quota.";
+        SERVICE_QUOTA_REACHED = "service_quota_reached", Subjects, "A container has reached its quota in its host's table of connections to services, so its new connections to services are rejected.";
+        SERVICE_SOURCE_PORTS_EXHAUSTED = "service_source_ports_exhausted", Subjects, "A container has so many connections to one port of a service's backend that no source port is free, so its new connections to that port are rejected.";
+        EXTERNAL_CONNECTIONS_FULL = "external_connections_full", Node, "The kernel table (BPF map) of connections from clients outside the cluster to published services is full or nearly full, so new connections are rejected. Connections between containers are not affected.";
 
         // Problems of the Docker integration
         DOCKER_IPV6_ONLY_UNSUPPORTED = "docker_ipv6_only_unsupported", Subjects, "The cluster has an IPv6-only network, but the Docker version on this host cannot create such networks, so its containers cannot use that network.";

@@ -9,6 +9,7 @@
 //! | [`health`] | health checks of the paths to the backends' nodes |
 //! | [`publication`] | the ports that the routing mesh opens on the nodes |
 //! | [`declared`] | the published ports that a network's options declare |
+//! | [`table_usage`] | the use of a node's connection tables, and the reasons for rejected connections |
 
 pub mod admission;
 pub mod backends;
@@ -17,3 +18,4 @@ pub mod health;
 mod port_fields;
 pub mod publication;
 pub mod row;
+pub mod table_usage;

@@ -25,6 +25,7 @@ mod backend;
 mod backup;
 mod cluster;
 mod cni;
+mod connection_shortages;
 mod current_node;
 mod docker_endpoints;
 mod docker_range;

@@ -8,7 +8,6 @@ use overlay_core::{
         rows::log::{RowWrite, Rows},
     },
     control::member::CommandProposalError,
-    diagnostic::ProblemCode,
     endpoint::aliases::ALIAS_VNI,
     network::networks::ClusterNetwork,
     replicated::{
@@ -23,7 +22,6 @@ use overlay_core::{
         row::{self, ClusterService, INITIAL_SERVICES_LABEL, ServiceAttributes},
     },
 };
-use overlay_ebpf::abi::DropReason;
 use overlay_protocols::docker::is_unnamed;
 use tokio::task::spawn_blocking;
 
@@ -41,7 +39,6 @@ use crate::{
         ApiError, Code,
         network::NetworkCreate,
         service::{Service, ServiceCreate, ServiceUpdate},
-        status::{Drop, Problem, Severity},
     },
     daemon::node::{ConnectionCounts, NodeRuntime},
 };
@@ -357,24 +354,4 @@ fn with_backends(
         backends: seen.map(|seen| seen.backends).unwrap_or_default(),
         ..Service::of(service, network)
     }
-}
-
-/// Returns a problem if a full connection table caused new service connections to be rejected in
-/// the last hour.
-pub(super) fn table_full_problem(drops: &[Drop]) -> Option<Problem> {
-    let mut drops = drops.iter();
-    let full = drops.find(|drop| drop.reason == DropReason::ServiceTableFull.name())?;
-    let rejected = full.lately.filter(|rejected| *rejected > 0)?;
-    Some(Problem {
-        severity: Severity::Error,
-        code: ProblemCode::SERVICE_CONNECTIONS_FULL,
-        subjects: Vec::new(),
-        message: format!(
-            "the BPF map `connections` was full, so {rejected} new connections to services were \
-             rejected in the last hour; established connections are not affected"
-        ),
-        remedy:
-            "increase `data_plane.map_sizes.connections`, or make clients reuse their connections"
-                .into(),
-    })
 }

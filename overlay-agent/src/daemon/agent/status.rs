@@ -20,6 +20,7 @@ use overlay_ebpf::abi::{DropReason, Vni};
 use tokio::sync::broadcast;
 
 use super::{
+    connection_shortages,
     current_node::{CurrentNode, HostState},
     drop_history::DropHistory,
     endpoint_listing::list_endpoints,
@@ -28,7 +29,6 @@ use super::{
     nodes::gossip_status,
     paths,
     problems::ReportedProblems,
-    services,
 };
 use crate::{
     api::{
@@ -185,7 +185,10 @@ impl StatusReporter {
             .drops
             .sort_by_key(|drop| std::cmp::Reverse(drop.packets));
         self.count_recent(&mut status.drops, source);
-        problems.extend(services::table_full_problem(&status.drops));
+        match connection_shortages::problems(&runtime, self.pins.clone(), &status.drops).await {
+            Ok(shortages) => problems.extend(shortages),
+            Err(error) => problems.push(unreadable_counters(&error)),
+        }
         status.encryption = encryption_status(&runtime, &view, &node, &status.drops);
         status.epoch = Some(epoch_status(&view));
         let managers = managers_status(&runtime, &view, &node);

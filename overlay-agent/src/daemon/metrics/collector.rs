@@ -28,7 +28,7 @@ use crate::{
     daemon::{
         agent::{CurrentNode, StatusReporter, gossip_rejections},
         managers::status::{RaftStatus, VotingRole},
-        node::{NodeRuntime, RuntimeStatus},
+        node::{ConnectionCounts, NodeRuntime, RuntimeStatus},
     },
     kernel::{
         bpf::{BpfError, PinnedBpf},
@@ -124,10 +124,11 @@ impl MetricsCollector {
         readings.decrypted = decrypted_readings(&decrypted);
         if let Ok(runtime) = self.current.runtime() {
             let counters = KernelCounters { peers, endpoints };
-            readings.node = Some(NodeReadings {
-                services: service_readings(runtime.clone()).await,
-                ..node_readings(&runtime, &status, counters, scrape)
-            });
+            let (services, connections) = service_readings(runtime.clone()).await;
+            let mut node = node_readings(&runtime, &status, counters, scrape);
+            node.services = services;
+            node.reconciler.maps.extend(connections.tables);
+            readings.node = Some(node);
         }
         readings
     }
@@ -163,14 +164,15 @@ impl MetricsSource for MetricsCollector {
 }
 
 /// Returns the services of the networks in which this node has endpoints, with connection counts.
-async fn service_readings(runtime: Arc<NodeRuntime>) -> Vec<Service> {
+async fn service_readings(runtime: Arc<NodeRuntime>) -> (Vec<Service>, ConnectionCounts) {
     let read = tokio::task::spawn_blocking(move || {
         let counters = runtime.count_connections().unwrap_or_else(|error| {
             tracing::warn!(target: LOG, %error, "failed to count service connections; the metrics are incomplete");
             Default::default()
         });
         let hosted = runtime.read(|machine| machine.hosted_networks());
-        runtime.services(&counters, |service| hosted.contains(&service.network))
+        let services = runtime.services(&counters, |service| hosted.contains(&service.network));
+        (services, counters)
     });
     read.await.unwrap_or_default()
 }

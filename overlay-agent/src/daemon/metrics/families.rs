@@ -203,7 +203,8 @@ families! {
 
     MAP_ENTRIES: Gauge "overlay_map_entries" "" ["map"]
         "Number of entries in one of the overlay's kernel tables (BPF maps), as of the agent's \
-         last update or check.";
+         last update or check. The connection tables `connections` and `external_conns` are \
+         counted at each scrape, if the cluster has services.";
     MAP_CAPACITY: Gauge "overlay_map_capacity" "" ["map"]
         "Maximum number of entries in one of the overlay's kernel tables (BPF maps). A full \
          table cannot accept new entries.";

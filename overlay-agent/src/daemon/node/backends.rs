@@ -37,7 +37,7 @@ use super::{
 use crate::{
     api::service::{Connections, Service, ServiceBackend},
     daemon::control::client::{ClientError, ControlClient},
-    kernel::bpf::{BpfError, PinnedBpf},
+    kernel::bpf::{BpfError, OpenConnections, PinnedBpf},
 };
 
 /// Timeout for a liveness check's TLS connection to a peer's agent. If it expires, a plain TCP
@@ -53,6 +53,8 @@ const MIN_EVENT_INTERVAL: Duration = Duration::from_secs(1);
 pub struct ConnectionCounts {
     open: BTreeMap<BackendStatsKey, u64>,
     total: BTreeMap<BackendStatsKey, u64>,
+    /// The name, the number of live entries and the capacity of each connection table.
+    pub tables: Vec<(&'static str, u64, u64)>,
 }
 
 impl ConnectionCounts {
@@ -109,7 +111,7 @@ impl BackendMonitor {
         }
     }
 
-    /// Counts the connections of each backend. This reads the whole BPF connection table, unless
+    /// Counts the connections of each backend. This reads both BPF connection tables, unless
     /// the node knows no services.
     pub fn count_connections(&self) -> Result<ConnectionCounts, BpfError> {
         if self.machine.read(|machine| machine.services().is_empty()) {
@@ -120,8 +122,10 @@ impl BackendMonitor {
         };
         let maps = pinned.maps();
         let total = maps.service_maps.as_ref().map(|maps| maps.stats.read());
+        let OpenConnections { by_backend, tables } = maps.count_open_connections()?;
         Ok(ConnectionCounts {
-            open: maps.count_open_connections()?,
+            open: by_backend,
+            tables,
             total: total.transpose()?.unwrap_or_default(),
         })
     }

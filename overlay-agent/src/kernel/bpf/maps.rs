@@ -6,14 +6,11 @@ use std::{
 };
 
 use overlay_core::dataplane::{copy_on_write::CopyOnWrite, objects::Change};
-use overlay_ebpf::{
-    abi::{
-        self, ABI_VERSION, Address, AddressKey, BackendStatsKey, Config, Endpoint, EndpointKey,
-        FloodKey, FloodTarget, LocalPort, LocalPortKey, Membership, MembershipKey, Network,
-        NetworkKey, Peer, PeerKey, PeerStats, PortRangeKey, PrefixKey, SecurityAssociation,
-        SecurityAssociationKey, Service, Vtep, VtepKey, map,
-    },
-    packet::ip_protocol::{TCP, UDP},
+use overlay_ebpf::abi::{
+    self, ABI_VERSION, Address, AddressKey, Config, Endpoint, EndpointKey, FloodKey, FloodTarget,
+    LocalPort, LocalPortKey, Membership, MembershipKey, Network, NetworkKey, Peer, PeerKey,
+    PeerStats, PortRangeKey, PrefixKey, SecurityAssociation, SecurityAssociationKey, Service, Vtep,
+    VtepKey, map,
 };
 
 use super::{
@@ -173,31 +170,6 @@ impl Maps {
                 None => None,
             },
         })
-    }
-
-    /// Counts the open service connections of this node's endpoints, per backend. A TCP connection
-    /// counts until it closes, and a UDP flow counts if it has sent packets recently.
-    pub fn count_open_connections(&self) -> Result<BTreeMap<BackendStatsKey, u64>, BpfError> {
-        let mut open = BTreeMap::new();
-        let Some(maps) = &self.service_maps else {
-            return Ok(open);
-        };
-        let ports = self.local_ports.read()?;
-        maps.connections.for_each_live(|connection| {
-            let ifindex = connection.device;
-            if let Some(port) = ports.get(&LocalPortKey { ifindex })
-                && matches!(connection.protocol, TCP | UDP)
-                && !connection.is_closed()
-            {
-                let key = BackendStatsKey {
-                    service: connection.service,
-                    backend: connection.backend,
-                    vni: port.vni.into(),
-                };
-                *open.entry(key).or_default() += 1;
-            }
-        })?;
-        Ok(open)
     }
 
     /// Changes an entry of `addresses`. If only its [`Address::BACKEND`] flag changes, the entry is

@@ -15,6 +15,7 @@ mod backend_flag;
 mod clear;
 mod clsact;
 mod connection_table;
+mod connection_usage;
 mod counted_flows;
 mod counters;
 mod cpus;
@@ -56,6 +57,7 @@ pub use self::logs::LogReader;
 pub use self::{
     attach::TcHook,
     clear::clear,
+    connection_usage::OpenConnections,
     counted_flows::CountedFlows,
     error::{BpfError, ForeignProgram},
     events::{DropEvents, RingBufReader, enable_capture, monotonic_now},

@@ -1,0 +1,126 @@
+//! Reports the endpoints and tables for which new connections to services are rejected.
+
+use std::path::PathBuf;
+
+use overlay_core::{
+    diagnostic::{ProblemCode, REMEDY, Subject},
+    service::table_usage::{Shortage, TableUsage},
+};
+use overlay_ebpf::abi::EndpointKey;
+use tokio::task::spawn_blocking;
+
+use crate::{
+    api::status::{Drop, Problem},
+    daemon::node::NodeRuntime,
+    finding::Finding,
+    kernel::bpf::{BpfError, PinnedBpf},
+};
+
+const REUSE_OR_RESIZE: &str = "make the container reuse its connections and UDP sockets, or \
+                               increase `data_plane.map_sizes.connections`";
+
+/// Returns a problem for each current shortage. The connection tables are large, so they are read
+/// only if connections were rejected recently or many entries may be in use.
+pub(super) async fn problems(
+    runtime: &NodeRuntime,
+    pins: PathBuf,
+    drops: &[Drop],
+) -> Result<Vec<Problem>, BpfError> {
+    let mut rejections = TableUsage::REJECTIONS.to_vec();
+    rejections.retain(|reason| {
+        let mut drops = drops.iter();
+        drops.any(|it| it.reason == reason.name() && it.lately.is_some_and(|count| count > 0))
+    });
+    let has_rejections = !rejections.is_empty();
+    let read = spawn_blocking(move || match PinnedBpf::open(&pins)? {
+        Some(pinned) if has_rejections || pinned.may_have_many_connections()? => {
+            pinned.maps().table_usage()
+        }
+        _ => Ok(TableUsage::default()),
+    });
+    // The task fails only if the agent is shutting down.
+    let Ok(usage) = read.await else {
+        return Ok(Vec::new());
+    };
+    let usage = usage?;
+    let names = |key: EndpointKey| {
+        let mut endpoints = runtime.endpoints().into_iter();
+        let endpoint = endpoints.find(|it| (it.vni.get(), it.mac.0) == (key.vni, key.mac))?;
+        let network = runtime.view().networks.get(&endpoint.vni)?.name.to_string();
+        Some((network, endpoint.name))
+    };
+    let shortages = usage.shortages(&rejections).into_iter();
+    let findings = shortages.filter_map(|shortage| describe(shortage, &usage, names));
+    Ok(findings.map(Problem::from).collect())
+}
+
+/// Describes a shortage. `names` returns the names of an endpoint's network and of the endpoint, or
+/// `None` if it has just been detached.
+fn describe(
+    shortage: Shortage,
+    usage: &TableUsage,
+    names: impl Fn(EndpointKey) -> Option<(String, String)>,
+) -> Option<Finding> {
+    let capacity = usage.capacity;
+    Some(match shortage {
+        Shortage::Quota { endpoint, held } => {
+            let (network, name) = names(endpoint)?;
+            Finding::error(
+                ProblemCode::SERVICE_QUOTA_REACHED,
+                format_args!(
+                    "endpoint {name} in network {network} holds {held} of this node's {capacity} \
+                     entries for connections to services and has reached its quota, so its new \
+                     connections are rejected{REMEDY}{REUSE_OR_RESIZE}"
+                ),
+            )
+            .with_subjects([Subject::endpoint(network, name)])
+        }
+        Shortage::LargeShare { endpoint, held } => {
+            let (network, name) = names(endpoint)?;
+            Finding::warning(
+                ProblemCode::SERVICE_CONNECTIONS_HIGH,
+                format_args!(
+                    "endpoint {name} in network {network} holds {held} of this node's {capacity} \
+                     entries for connections to services, and is approaching its \
+                     quota{REMEDY}{REUSE_OR_RESIZE}"
+                ),
+            )
+            .with_subjects([Subject::endpoint(network, name)])
+        }
+        Shortage::SourcePorts {
+            endpoint,
+            backend,
+            held,
+        } => {
+            let (network, name) = names(endpoint)?;
+            Finding::error(
+                ProblemCode::SERVICE_SOURCE_PORTS_EXHAUSTED,
+                format_args!(
+                    "endpoint {name} in network {network} has {held} connections to the backend \
+                     {backend}, so new ones find no free source port and are rejected{REMEDY}make \
+                     the container reuse its connections and UDP sockets, or add backends to the \
+                     service"
+                ),
+            )
+            .with_subjects([Subject::endpoint(network, name)])
+        }
+        Shortage::Table { held } => Finding::error(
+            ProblemCode::SERVICE_CONNECTIONS_FULL,
+            format_args!(
+                "the BPF map `connections` was full, so new connections to services were \
+                 rejected, and {held} of its {capacity} entries are still in use{REMEDY}increase \
+                 `data_plane.map_sizes.connections`, or make clients reuse their connections"
+            ),
+        ),
+        Shortage::ExternalTable { held } => Finding::error(
+            ProblemCode::EXTERNAL_CONNECTIONS_FULL,
+            format_args!(
+                "the BPF map `external_conns` was full, so new connections to published services \
+                 were rejected, and {held} of its {} entries are still in use{REMEDY}increase \
+                 `data_plane.map_sizes.external_connections`, or spread the external clients over \
+                 more nodes",
+                usage.external_capacity
+            ),
+        ),
+    })
+}
