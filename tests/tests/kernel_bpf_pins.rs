@@ -26,7 +26,7 @@ use overlay_agent::{
 };
 use overlay_core::dataplane::{
     desired::MapSizes,
-    objects::{Attachment, Program},
+    objects::{Attachment, Change, Program},
 };
 use overlay_ebpf::abi::{
     ABI_VERSION, Address, AddressKey, Config, Direction, DropReason, MarkLayout, Network,
@@ -1040,6 +1040,41 @@ fn invalid_entry_error_includes_map_name_and_key() {
             text.contains("`vteps`") && text.contains(&"0a".repeat(16)),
             "{text}"
         );
+    });
+}
+
+#[test]
+fn backend_flags_change_without_waiting_for_grace_periods() {
+    with_fixture("flags", |fixture| {
+        const ROUNDS: u64 = 501;
+        let mut bpf = fixture.loader(TcHook::Auto).load().unwrap();
+        let key = AddressKey {
+            vni: 4096,
+            address: [7; 16],
+        };
+        // Each grace period puts the thread to sleep, whereas a busy machine only preempts it.
+        let sleeps = || -> u64 {
+            let status = std::fs::read_to_string("/proc/thread-self/status").unwrap();
+            let mut lines = status.lines();
+            let count = lines.find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"));
+            count.unwrap().trim().parse().unwrap()
+        };
+        let before = sleeps();
+        for round in 0..ROUNDS {
+            let value = Address {
+                mac: [2, 0x42, 0, 0, 0, 1],
+                reserved: if round % 2 == 0 {
+                    [0; 2]
+                } else {
+                    Address::BACKEND
+                },
+            };
+            bpf.change_maps(|maps| maps.apply_address(&Change::Set(key, value)))
+                .unwrap();
+            assert_eq!(bpf.maps().addresses.get(&key).unwrap(), Some(value));
+        }
+        let slept = sleeps() - before;
+        assert!(slept < ROUNDS / 5, "the thread slept {slept} times");
     });
 }
 

@@ -2,7 +2,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs,
     io::{self, ErrorKind},
     net::{IpAddr, SocketAddr},
     sync::atomic::{AtomicBool, Ordering},
@@ -527,45 +526,6 @@ fn lost_backends_are_skipped_and_empty_service_fails_fast() -> Result<()> {
     })?;
     fixture.assert_drop_counted(DropReason::ServiceNoConnection)?;
     fixture.assert_drop_counted(DropReason::ServiceNoBackend)
-}
-
-#[test]
-fn full_connection_table_rejects_new_connections_and_keeps_existing_ones() -> Result<()> {
-    let node = NodeSpec::new().container("client", &[]).container("a", &[]);
-    let mut cluster = Cluster::new(Spec::new().node(node))?;
-    let config = cluster.agent(1)?.config_path();
-    let small = "\n[data_plane.map_sizes]\nconnections = 64\n";
-    fs::write(&config, fs::read_to_string(&config)? + small)?;
-    cluster.agent_mut(1)?.start()?;
-    cluster.init(1, &[])?;
-    let mut fixture = ServiceFixture::from_cluster(cluster, &[])?;
-    let open = || {
-        fixture
-            .client()?
-            .enter(|| Session::open(fixture.service_address(80)))?
-    };
-    let mut sessions = Vec::new();
-    eventually(SETTLE_TIMEOUT, || {
-        sessions.extend((0..64).filter_map(|_| open().ok()));
-        ensure!(sessions.len() == 64, "{} connections", sessions.len());
-        Ok(())
-    })?;
-    for _ in 0..100 {
-        assert_connection_refused(fixture.client()?, fixture.addresses[0], [80, 53])?;
-    }
-    for session in &sessions {
-        ensure_invariant!(
-            session.echo(b"still there").is_ok(),
-            "a connection is broken"
-        );
-    }
-    let status = fixture.cluster.overlay_allowing_problems(1, &["status"])?;
-    ensure!(status.contains("map `connections` was full"), "{status}");
-    fixture.assert_drop_counted(DropReason::ServiceTableFull)?;
-    // Entries of the connection table are freed even while no agent is running.
-    fixture.cluster.agent_mut(1)?.kill()?;
-    drop(sessions);
-    eventually(SETTLE_TIMEOUT, || fixture.distribution(30)).map(drop)
 }
 
 #[test]

@@ -17,7 +17,7 @@ mod traffic;
 pub use self::{
     cipher::Cipher,
     competitor::Competitor,
-    control::{ControlOptions, run_control},
+    control::{ControlOptions, run_control, start_reconciler},
     load::{Load, LoadPath, Measurement},
     programs::{GrowthOptions, ProgramsOptions, path_costs, run_growth, run_programs},
     rig::{MeshRig, Rig, WIRE_MTU, balancer},

@@ -23,7 +23,7 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 
-pub(super) use self::remote::start_reconciler;
+pub use self::remote::start_reconciler;
 use crate::{
     lab::{
         Keyring, Lab, NetworkSpec, Node, NodeSpec, Peer, RemoteEndpoint, Spec, Transmit, WIRE,
