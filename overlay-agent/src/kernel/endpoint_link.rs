@@ -30,6 +30,7 @@ mod alias;
 mod container_side;
 mod leak_guard;
 mod pair;
+mod replies;
 mod routes;
 
 pub use pair::has_netkit;
@@ -286,6 +287,7 @@ fn build_endpoint_link(
                 mtu: device.mtu,
                 altered: host_side_drift(device, device.mtu)?,
                 implied_routes: Default::default(),
+                reply_routes: Default::default(),
             });
         }
         PeerInspection::Unreachable(Alias { netns, interface }, reason) => {
@@ -304,6 +306,7 @@ fn build_endpoint_link(
         addresses,
         routes,
         implied_routes,
+        reply_routes,
         altered,
     } = inside;
     let altered = match altered {
@@ -317,6 +320,7 @@ fn build_endpoint_link(
         addresses,
         routes,
         implied_routes,
+        reply_routes,
         mtu,
         altered,
     })
@@ -333,6 +337,7 @@ fn unknown_endpoint_link(device: &LinkDevice, reason: String) -> EndpointLink {
         mtu: device.mtu,
         altered: Some(reason),
         implied_routes: Default::default(),
+        reply_routes: Default::default(),
     }
 }
 

@@ -19,37 +19,21 @@ use rtnetlink::packet_route::{
 };
 
 use super::{
+    device_routes,
     host::HostError,
     links::{self, LinkDevice},
     route_ownership::PROTOCOL,
     routes,
+    routing_rules::{self, address_family},
     rtnl::{Handle, RtnlError, Tolerate as _},
 };
-
-const fn address_family(family: Family) -> AddressFamily {
-    match family {
-        Family::V4 => AddressFamily::Inet,
-        Family::V6 => AddressFamily::Inet6,
-    }
-}
 
 /// Returns the routing rules that the agent added.
 pub(super) async fn observe_rules(handle: &Handle) -> Result<BTreeSet<MarkRule>, RtnlError> {
     let mut found = BTreeSet::new();
     for family in [Family::V4, Family::V6] {
-        let mut request = RuleMessage::default();
-        request.header.family = address_family(family);
-        let own = |object| match object {
-            RouteNetlinkMessage::NewRule(message) => parse_rule(&message),
-            _ => None,
-        };
-        let request = RouteNetlinkMessage::GetRule(request);
-        match handle.dump("routing rules", request, own).await {
-            Ok(rules) => found.extend(rules),
-            // The kernel does not support policy routing or this address family.
-            Err(error) if matches!(error.errno(), Some(libc::EOPNOTSUPP | libc::EAFNOSUPPORT)) => {}
-            Err(error) => return Err(error),
-        }
+        let rules = routing_rules::list(handle, family).await?;
+        found.extend(rules.iter().filter_map(parse_rule));
     }
     Ok(found)
 }
@@ -151,8 +135,8 @@ fn rule_message(rule: &MarkRule) -> RuleMessage {
     message
 }
 
-/// Parses a rule that the agent added. Returns `None` for any other rule.
-pub(super) fn parse_rule(message: &RuleMessage) -> Option<MarkRule> {
+/// Parses a rule that [`apply_rule`] added. Returns `None` for any other rule.
+fn parse_rule(message: &RuleMessage) -> Option<MarkRule> {
     let attributes = &message.attributes;
     if !attributes.contains(&RuleAttribute::Protocol(PROTOCOL)) {
         return None;
@@ -169,6 +153,8 @@ pub(super) fn parse_rule(message: &RuleMessage) -> Option<MarkRule> {
             RuleAttribute::SuppressPrefixLen(value) if value != u32::MAX => {
                 suppress_length = Some(value);
             }
+            // These selectors belong to the rules of `return_paths`.
+            RuleAttribute::Iifname(_) | RuleAttribute::Source(_) => return None,
             _ => {}
         }
     }
@@ -203,6 +189,7 @@ fn parse_route(
     if header.protocol != PROTOCOL
         || header.kind != RouteType::Unicast
         || header.flags.contains(RouteFlags::Cloned)
+        || device_routes::parse(message).is_some()
     {
         return None;
     }

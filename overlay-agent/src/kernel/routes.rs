@@ -5,7 +5,9 @@ use std::{collections::BTreeMap, net::IpAddr, pin::pin};
 use futures_util::TryStreamExt as _;
 use ipnet::IpNet;
 use overlay_core::dataplane::{
-    endpoint_name::GATEWAY_PREFIX, objects::Neighbour, underlay::UnderlayRoute,
+    endpoint_name::GATEWAY_PREFIX,
+    objects::{Neighbour, routing_rule::RouteHop},
+    underlay::UnderlayRoute,
 };
 use rtnetlink::packet_route::{
     AddressFamily, RouteNetlinkMessage,
@@ -18,7 +20,7 @@ use rtnetlink::packet_route::{
 
 use super::{
     links::{self, LinkDevice},
-    route_ownership,
+    route_ownership, routing_rules,
     rtnl::{self, Handle},
 };
 
@@ -157,9 +159,7 @@ pub async fn has_fwmark_rules(handle: &Handle) -> Result<bool, RouteError> {
         request.header.family = family;
         let uses_mark = |object| match object {
             // The agent's own rules never match the marks of encapsulated packets.
-            RouteNetlinkMessage::NewRule(rule)
-                if super::policy_routing::parse_rule(&rule).is_none() =>
-            {
+            RouteNetlinkMessage::NewRule(rule) if !routing_rules::is_own(&rule) => {
                 matches_fwmark(&rule).then_some(())
             }
             _ => None,
@@ -290,20 +290,31 @@ pub(super) const fn family(address: IpAddr) -> AddressFamily {
     }
 }
 
+/// Returns the ID of the table that holds a route.
+pub(super) fn table(route: &RouteMessage) -> u32 {
+    let mut attributes = route.attributes.iter();
+    let table = attributes.find_map(|attribute| match attribute {
+        RouteAttribute::Table(table) => Some(*table),
+        _ => None,
+    });
+    table.unwrap_or_else(|| route.header.table.into())
+}
+
+/// Returns the next hops of a route, except those whose device is down.
+pub(super) fn hops(route: &RouteMessage) -> Vec<RouteHop> {
+    let hops = RouteInfo::from_message(route).next_hops.into_iter();
+    hops.map(|hop| RouteHop {
+        ifindex: hop.device,
+        via: hop.gateway,
+    })
+    .collect()
+}
+
 /// Returns a route's destination prefix, or `None` for default routes and routes outside the main
 /// table.
 pub(super) fn destination(route: &RouteMessage) -> Option<IpNet> {
-    let table = route
-        .attributes
-        .iter()
-        .find_map(|attribute| match attribute {
-            RouteAttribute::Table(table) => Some(*table),
-            _ => None,
-        });
     let main = u32::from(RouteHeader::RT_TABLE_MAIN);
-    if table.unwrap_or_else(|| route.header.table.into()) != main
-        || route.header.destination_prefix_length == 0
-    {
+    if table(route) != main || route.header.destination_prefix_length == 0 {
         return None;
     }
     let address = route

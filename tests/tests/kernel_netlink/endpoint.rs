@@ -36,6 +36,7 @@ fn endpoint(netns: NetnsRef) -> EndpointLink {
         mtu: 1420,
         altered: None,
         implied_routes: Default::default(),
+        reply_routes: Default::default(),
     }
 }
 

@@ -57,6 +57,7 @@ impl PathKind {
             mtu,
             altered: None,
             implied_routes: Default::default(),
+            reply_routes: Default::default(),
         }
     }
 }

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, net::IpAddr};
 use ipnet::IpNet;
 use overlay_core::dataplane::{
     desired::{NetnsRef, Route},
-    objects::EndpointLink,
+    objects::{EndpointLink, reply_route::ReplyRoute},
 };
 use overlay_ebpf::abi::MacAddr;
 use rtnetlink::{
@@ -13,7 +13,7 @@ use rtnetlink::{
     packet_route::{address::AddressScope, link::LinkAttribute},
 };
 
-use super::{EndpointLinkError, leak_guard, routes};
+use super::{EndpointLinkError, leak_guard, replies, routes};
 use crate::kernel::{
     addresses, ethtool,
     links::{self, LinkDevice},
@@ -36,6 +36,7 @@ pub(super) struct ContainerSide {
     /// The explicitly requested routes that the agent added.
     pub(super) routes: BTreeSet<Route>,
     pub(super) implied_routes: BTreeSet<Route>,
+    pub(super) reply_routes: BTreeSet<ReplyRoute>,
     pub(super) altered: Option<String>,
 }
 
@@ -51,6 +52,9 @@ pub(super) async fn inspect(
             let Some(device) = find_peer(&handle, &host_side).await? else {
                 return Ok(None);
             };
+            let ([routes, implied_routes], tables) =
+                routes::list_owned(&handle, device.index).await?;
+            let reply_routes = replies::observe(&handle, device.index, &tables).await?;
             let altered = if !device.up {
                 Some(format!("{} is down in its namespace", device.name))
             } else if !matches!(ethtool::is_gro_enabled(&device.name), Ok(true)) {
@@ -64,16 +68,21 @@ pub(super) async fn inspect(
                      network",
                     device.name
                 ))
+            } else if reply_routes.is_none() {
+                Some(format!(
+                    "the routing rules for the published ports of {} were changed",
+                    device.name
+                ))
             } else {
                 None
             };
-            let [routes, implied_routes] = routes::list_owned(&handle, device.index).await?;
             Ok(Some(ContainerSide {
                 mac: device.mac.unwrap_or(MacAddr([0; 6])),
                 mtu: device.mtu,
                 addresses: addresses::list_owned(&handle, device.index).await?,
                 routes,
                 implied_routes,
+                reply_routes: reply_routes.unwrap_or_default(),
                 interface: device.name,
                 altered,
             }))
@@ -301,7 +310,8 @@ async fn set_routes(
             leak_guard::add_rules(handle, &IpNet::new_assert(address, length)).await?;
         }
     }
-    let [explicit, implied] = routes::list_owned(handle, index).await?;
+    let ([explicit, implied], tables) = routes::list_owned(handle, index).await?;
+    replies::set(handle, index, &tables, &desired.reply_routes).await?;
     for (implied, found, desired) in [
         (false, explicit, &desired.routes),
         (true, implied, &desired.implied_routes),

@@ -5,6 +5,7 @@
 //! that such a route covers.
 
 use ipnet::IpNet;
+use overlay_core::dataplane::objects::reply_route::FALLBACK_PRIORITY;
 use rtnetlink::packet_route::{
     route::RouteHeader,
     rule::{RuleAction, RuleAttribute},
@@ -15,9 +16,9 @@ use crate::kernel::{
     rtnl::{self, Handle, Tolerate as _},
 };
 
-/// Both rule priorities precede the default rule for the main table, which has priority 32766.
-const LOOKUP_PRIORITY: u32 = 32_764;
-const UNREACHABLE_PRIORITY: u32 = 32_765;
+/// Both rule priorities precede every rule that looks up all destinations in the main table.
+const LOOKUP_PRIORITY: u32 = FALLBACK_PRIORITY - 2;
+const UNREACHABLE_PRIORITY: u32 = FALLBACK_PRIORITY - 1;
 
 /// Adds rules that allow traffic for `net` to use only routes to `net` or to its subnets. Less
 /// specific routes, such as the default route, are ignored.

@@ -5,7 +5,7 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
 
-use overlay_core::dataplane::desired::Route;
+use overlay_core::dataplane::{desired::Route, objects::routing_rule::DeviceRoute};
 use rtnetlink::packet_route::{
     AddressFamily, RouteNetlinkMessage,
     route::{
@@ -14,6 +14,7 @@ use rtnetlink::packet_route::{
 };
 
 use crate::kernel::{
+    device_routes,
     route_ownership::PROTOCOL,
     routes::family,
     rtnl::{self, Handle, Tolerate as _},
@@ -32,25 +33,32 @@ pub(super) struct RouteTarget {
     pub(super) implied: bool,
 }
 
-/// Returns the routes that the agent added on a device, as `[explicit, implied]`.
+/// Returns the routes that the agent added on a device, as `[explicit, implied]`. Also returns the
+/// routes in the overlay's own tables, for all devices.
 pub(super) async fn list_owned(
     handle: &Handle,
     index: u32,
-) -> Result<[BTreeSet<Route>; 2], rtnl::RtnlError> {
+) -> Result<([BTreeSet<Route>; 2], Vec<DeviceRoute>), rtnl::RtnlError> {
+    let mut tables = Vec::new();
     let mut found = [BTreeSet::new(), BTreeSet::new()];
     for family in [AddressFamily::Inet, AddressFamily::Inet6] {
         let mut request = RouteMessage::default();
         request.header.address_family = family;
         let request = RouteNetlinkMessage::GetRoute(request);
         let route = |object| match object {
-            RouteNetlinkMessage::NewRoute(message) => parse_owned_route(&message, index),
+            RouteNetlinkMessage::NewRoute(message) if message.header.protocol == PROTOCOL => {
+                Some(message)
+            }
             _ => None,
         };
-        for (route, implied) in handle.dump("routes", request, route).await? {
-            found[usize::from(implied)].insert(route);
+        for message in handle.dump("routes", request, route).await? {
+            tables.extend(device_routes::parse(&message));
+            if let Some((route, implied)) = parse_owned_route(&message, index) {
+                found[usize::from(implied)].insert(route);
+            }
         }
     }
-    Ok(found)
+    Ok((found, tables))
 }
 
 /// Adds a route. Returns `false` if a route to the same destination already exists.

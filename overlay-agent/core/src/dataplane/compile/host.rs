@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use overlay_ebpf::packet::mtu::MIN_INNER_MTU_IPV6;
 
-use super::{plan::Plan, routing};
+use super::{plan::Plan, replies::ReplyRoutes, routing};
 use crate::{
     dataplane::{
         desired::{NetnsRef, Route, XdpMode, datagrams_if_id},
@@ -199,6 +199,7 @@ fn compile_neighbours(plan: &Plan<'_>, objects: &mut Objects) {
 }
 
 fn compile_endpoints(plan: &Plan<'_>, objects: &mut Objects, problems: &mut Vec<Problem>) {
+    let replies = ReplyRoutes::new(&plan.desired.routing, &plan.desired.local_endpoints);
     for endpoint in &plan.desired.local_endpoints {
         let mtu = plan.endpoint_mtu[&endpoint.vni];
         // The kernel disables IPv6 on a device whose MTU is below the IPv6 minimum (RFC 8200
@@ -222,7 +223,11 @@ fn compile_endpoints(plan: &Plan<'_>, objects: &mut Objects, problems: &mut Vec<
         let is_agent_managed = !matches!(endpoint.netns, NetnsRef::Runtime(_));
         let is_set =
             |route: &Route| is_agent_managed && (route.to.0.is_ipv4() || mtu >= MIN_INNER_MTU_IPV6);
-        let implied = routing::implied_routes(&plan.desired.routing, endpoint);
+        let implied = routing::implied_routes(plan.desired, endpoint);
+        let mut reply_routes = replies.of(endpoint);
+        reply_routes.retain(|route| {
+            is_agent_managed && usable.iter().any(|(address, _)| *address == route.source)
+        });
         objects.endpoints.insert(
             host_device_name(endpoint.vni, endpoint.mac),
             EndpointLink {
@@ -235,6 +240,7 @@ fn compile_endpoints(plan: &Plan<'_>, objects: &mut Objects, problems: &mut Vec<
                     .filter(is_set)
                     .collect(),
                 implied_routes: implied.into_iter().filter(is_set).collect(),
+                reply_routes,
                 mtu,
                 altered: None,
             },

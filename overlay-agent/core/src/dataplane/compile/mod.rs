@@ -11,6 +11,7 @@ mod ipsec;
 mod maps;
 mod plan;
 mod published;
+mod replies;
 pub mod routing;
 pub mod services;
 

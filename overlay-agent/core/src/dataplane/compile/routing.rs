@@ -12,7 +12,7 @@ use super::plan::Plan;
 use crate::{
     address::family::{self, Family},
     dataplane::{
-        desired::{LocalEndpoint, Route},
+        desired::{DataPlane, LocalEndpoint, Route},
         endpoint_name::gateway_name,
         objects::{AcceptedTraffic, GatewayTable, Objects},
         routing::{Gateway, Routing},
@@ -180,14 +180,26 @@ pub(super) fn service_routes(plan: &Plan<'_>, endpoint: &LocalEndpoint) -> Vec<R
 /// Returns the routes that an endpoint gets from its network: default routes through the gateway,
 /// and routes to owned subnets. A gateway gets none, because endpoints must not control the host's
 /// routing.
-pub(super) fn implied_routes(routing: &Routing, endpoint: &LocalEndpoint) -> BTreeSet<Route> {
+pub(super) fn implied_routes(desired: &DataPlane, endpoint: &LocalEndpoint) -> BTreeSet<Route> {
+    let routing = &desired.routing;
     if endpoint.is_gateway() {
         return BTreeSet::new();
     }
     let has = |address: &IpAddr| endpoint.addresses.iter().any(|(own, _)| own == address);
     let gateway = routing.gateway(endpoint.vni);
     let gateway = gateway.filter(|it| it.egress || it.ports.iter().any(|(_, to)| has(to)));
-    let defaults = gateway.into_iter().flat_map(|gateway| &gateway.addresses);
+    // A default route without egress must not hide that of another network with egress.
+    let has_egress_elsewhere = |via: &IpAddr| {
+        desired.local_endpoints.iter().any(|other| {
+            other.netns == endpoint.netns
+                && routing.gateway(other.vni).is_some_and(|it| it.egress)
+                && (other.addresses.iter()).any(|(own, _)| own.is_ipv4() == via.is_ipv4())
+        })
+    };
+    let defaults = gateway.into_iter().flat_map(|gateway| {
+        let addresses = gateway.addresses.iter();
+        addresses.filter(move |via| gateway.egress || !has_egress_elsewhere(via))
+    });
     let defaults = defaults.map(|via| {
         (
             (family::address_from_u128(Family::from_address(*via), 0), 0),

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, fmt, net::IpAddr};
 
 use overlay_ebpf::abi::MacAddr;
 
-use super::{Change, Drift};
+use super::{Change, Drift, reply_route::ReplyRoute};
 use crate::dataplane::desired::{NetnsRef, Route};
 
 /// The netkit or veth pair of a local endpoint. The name of its host-side device is its key in
@@ -19,6 +19,8 @@ pub struct EndpointLink {
     /// Routes that are derived from the network's configuration. Any other route to the same
     /// destination takes precedence.
     pub implied_routes: BTreeSet<Route>,
+    /// The routes for replies to external clients, at most one per IP family.
+    pub reply_routes: BTreeSet<ReplyRoute>,
     pub mtu: u32,
     /// A description of how other software has changed the pair, or `None` if it is intact. Always
     /// `None` in desired objects. Setting the pair again repairs it.

@@ -27,6 +27,8 @@ pub mod neighbour;
 pub mod policy;
 pub mod policy_routing;
 mod programs;
+pub mod reply_route;
+pub mod routing_rule;
 pub mod state;
 pub mod sysctl;
 

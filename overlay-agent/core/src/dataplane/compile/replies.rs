@@ -1,0 +1,127 @@
+//! Determines which local endpoints serve external clients, and so need a [`ReplyRoute`].
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
+
+use overlay_ebpf::abi::Vni;
+
+use crate::{
+    address::{port::Protocol, port_range::PortRange},
+    dataplane::{
+        desired::LocalEndpoint,
+        objects::reply_route::{ReplyRoute, merge_ports},
+        routing::{DesiredService, Routing},
+    },
+};
+
+/// Derives the reply routes of endpoints from their own published ports and those of their
+/// services.
+pub(super) struct ReplyRoutes<'a> {
+    routing: &'a Routing,
+    /// The published services of each local backend address.
+    services: BTreeMap<(Vni, IpAddr), Vec<&'a DesiredService>>,
+}
+
+impl<'a> ReplyRoutes<'a> {
+    pub(super) fn new(routing: &'a Routing, local: &[LocalEndpoint]) -> Self {
+        let mut services: BTreeMap<(Vni, IpAddr), Vec<&DesiredService>> = BTreeMap::new();
+        for service in routing.services.iter() {
+            if service.published.is_empty() {
+                continue;
+            }
+            if services.is_empty() {
+                for endpoint in local {
+                    let addresses = endpoint.addresses.iter();
+                    services.extend(addresses.map(|(it, _)| ((endpoint.vni, *it), Vec::new())));
+                }
+            }
+            for backend in service.all_backends() {
+                if let Some(known) = services.get_mut(&(service.vni, backend)) {
+                    known.push(service);
+                }
+            }
+        }
+        Self { routing, services }
+    }
+
+    pub(super) fn of(&self, endpoint: &LocalEndpoint) -> BTreeSet<ReplyRoute> {
+        let addresses = endpoint.addresses.iter().filter(|_| !endpoint.is_gateway());
+        addresses
+            .filter_map(|(address, _)| self.for_address(endpoint, *address))
+            .collect()
+    }
+
+    fn for_address(&self, endpoint: &LocalEndpoint, source: IpAddr) -> Option<ReplyRoute> {
+        let services = self.services.get(&(endpoint.vni, source));
+        let services = services.into_iter().flatten();
+        let rule_ports = |protocol: Protocol, range: PortRange| {
+            (protocol, (range.first().get(), range.last().get()))
+        };
+        let own = endpoint.exposed.ports.iter().filter(|it| it.serves(source));
+        let own = own.map(|it| rule_ports(it.protocol, it.endpoint_ports()));
+        let mesh = services.clone().flat_map(|service| &service.published);
+        let ports = merge_ports(own.chain(mesh.map(|it| rule_ports(it.protocol, it.targets()))));
+        if ports.is_empty() {
+            return None;
+        }
+        // On a node without a gateway, the service's address is the next hop. `endpoint_tx` sends
+        // the replies on to the node that received the request.
+        let subnet = endpoint.subnets().find(|it| it.contains(&source))?;
+        let gateway = self.routing.gateway(endpoint.vni).into_iter();
+        let via = gateway
+            .flat_map(|gateway| &gateway.addresses)
+            .chain(services.flat_map(|service| &service.addresses))
+            .find(|via| subnet.contains(*via))?;
+        let owned = self.routing.owned.iter();
+        let owned = owned
+            .filter(|it| it.vni == endpoint.vni && it.via.is_ipv4() == source.is_ipv4())
+            .map(|it| it.subnet);
+        Some(ReplyRoute {
+            source,
+            via: *via,
+            ports,
+            internal: owned.chain([subnet]).collect(),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::dataplane::{routing::BackendReadiness, testing};
+
+    #[test]
+    fn only_backends_of_published_services_get_a_reply_route() {
+        let local = [testing::local(4096, 2), testing::local(4096, 3)];
+        let (backend, _) = local[0].addresses[0];
+        let (address, _) = testing::local(4096, 100).addresses[0];
+        let routes = |published: &[&str]| {
+            let service = DesiredService {
+                vni: local[0].vni,
+                name: "web".into(),
+                addresses: vec![address],
+                ports: Vec::new(),
+                affinity_seconds: 0,
+                backends: Vec::new(),
+                readiness: BackendReadiness {
+                    draining: vec![backend],
+                    ..BackendReadiness::default()
+                },
+                published: published.iter().map(|it| it.parse().unwrap()).collect(),
+            };
+            let routing = Routing {
+                services: vec![service].into(),
+                ..Routing::default()
+            };
+            let routes = ReplyRoutes::new(&routing, &local);
+            local.each_ref().map(|it| Vec::from_iter(routes.of(it)))
+        };
+        assert_eq!(routes(&[]), [[], []]);
+        let [published, other] = routes(&["80:8080"]);
+        assert_eq!(other, []);
+        assert_eq!((published[0].source, published[0].via), (backend, address));
+        assert_eq!(published[0].ports, [(Protocol::Tcp, (8080, 8080))].into());
+    }
+}

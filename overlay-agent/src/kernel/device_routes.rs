@@ -1,0 +1,88 @@
+//! Lists and updates the default routes in the devices' routing tables for replies.
+
+use std::{collections::BTreeSet, net::IpAddr};
+
+use overlay_core::{
+    address::family::Family,
+    dataplane::objects::routing_rule::{DeviceRoute, table_of},
+};
+use rtnetlink::packet_route::{
+    AddressFamily, RouteNetlinkMessage,
+    route::{RouteAttribute, RouteFlags, RouteMessage, RouteType, RouteVia},
+};
+
+use super::{
+    route_ownership::PROTOCOL,
+    routes,
+    routing_rules::address_family,
+    rtnl::{Handle, RtnlError, Tolerate as _},
+};
+
+/// Returns the routes of one IP family, for all devices.
+pub(super) async fn list(
+    handle: &Handle,
+    family: Family,
+) -> Result<BTreeSet<DeviceRoute>, RtnlError> {
+    let mut request = RouteMessage::default();
+    request.header.address_family = address_family(family);
+    let route = |object| match object {
+        RouteNetlinkMessage::NewRoute(message) => parse(&message).filter(|it| it.family == family),
+        _ => None,
+    };
+    let request = RouteNetlinkMessage::GetRoute(request);
+    Ok(BTreeSet::from_iter(
+        handle.dump("routes", request, route).await?,
+    ))
+}
+
+/// Returns `None` for any route that [`set`] did not add.
+pub(super) fn parse(message: &RouteMessage) -> Option<DeviceRoute> {
+    let header = &message.header;
+    if header.protocol != PROTOCOL || header.destination_prefix_length != 0 {
+        return None;
+    }
+    let family = match header.address_family {
+        AddressFamily::Inet => Family::V4,
+        AddressFamily::Inet6 => Family::V6,
+        _ => return None,
+    };
+    let hop = routes::hops(message).pop()?;
+    (routes::table(message) == table_of(hop.ifindex)).then_some(DeviceRoute { family, hop })
+}
+
+/// Adds the route, or replaces the route that its device's table has.
+pub(super) async fn set(handle: &Handle, route: &DeviceRoute) -> Result<(), RtnlError> {
+    let mut message = message(route);
+    if route.hop.via.is_some() {
+        // The router of an uplink is not always in one of the device's subnets.
+        message.header.flags = RouteFlags::Onlink;
+    }
+    let request = handle.inner().route().add(message).replace();
+    let action = || format!("add a route to table {}", table_of(route.hop.ifindex));
+    request.execute().await.tolerate(action, &[])?;
+    Ok(())
+}
+
+pub(super) async fn remove(handle: &Handle, route: &DeviceRoute) -> Result<(), RtnlError> {
+    let request = handle.inner().route().del(message(route));
+    let action = || format!("remove the route of table {}", table_of(route.hop.ifindex));
+    let absent = [libc::ESRCH, libc::ENODEV];
+    request.execute().await.tolerate(action, &absent)?;
+    Ok(())
+}
+
+fn message(&DeviceRoute { family, hop }: &DeviceRoute) -> RouteMessage {
+    let mut message = RouteMessage::default();
+    message.header.address_family = address_family(family);
+    message.header.protocol = PROTOCOL;
+    message.header.kind = RouteType::Unicast;
+    message.attributes = vec![
+        RouteAttribute::Table(table_of(hop.ifindex)),
+        RouteAttribute::Oif(hop.ifindex),
+    ];
+    message.attributes.extend(hop.via.map(|via| match via {
+        IpAddr::V6(via) if family == Family::V4 => RouteAttribute::Via(RouteVia::Inet6(via)),
+        via => RouteAttribute::Gateway(via.into()),
+    }));
+    message
+}

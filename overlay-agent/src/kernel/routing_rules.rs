@@ -1,0 +1,183 @@
+//! Lists and updates policy routing rules in the calling thread's network namespace.
+
+use std::{collections::BTreeSet, net::IpAddr};
+
+use ipnet::IpNet;
+use overlay_core::{address::family::Family, dataplane::objects::routing_rule::RoutingRule};
+use rtnetlink::{
+    packet_core::Nla as _,
+    packet_route::{
+        AddressFamily, RouteNetlinkMessage,
+        rule::{RuleAction, RuleAttribute, RuleFlags, RuleMessage, RulePortRange},
+    },
+};
+
+use super::{
+    route_ownership::PROTOCOL,
+    rtnl::{Handle, RtnlError, Tolerate as _},
+};
+
+/// `FIB_RULE_FIND_SADDR` from linux/fib_rules.h.
+const FIND_SOURCE: RuleFlags = RuleFlags::from_bits_retain(0x1_0000);
+/// `FRA_SPORT_MASK` and `FRA_DPORT_MASK`, which Linux 6.15 and later add to a rule for one port.
+const PORT_MASK_ATTRIBUTES: [u16; 2] = [28, 29];
+
+pub(super) const fn address_family(family: Family) -> AddressFamily {
+    match family {
+        Family::V4 => AddressFamily::Inet,
+        Family::V6 => AddressFamily::Inet6,
+    }
+}
+
+/// Returns all rules of one IP family, in the order in which the kernel evaluates them.
+pub(super) async fn list(handle: &Handle, family: Family) -> Result<Vec<RuleMessage>, RtnlError> {
+    let mut request = RuleMessage::default();
+    request.header.family = address_family(family);
+    let rule = |object| match object {
+        RouteNetlinkMessage::NewRule(rule) if rule.header.family == address_family(family) => {
+            Some(rule)
+        }
+        _ => None,
+    };
+    let request = RouteNetlinkMessage::GetRule(request);
+    match handle.dump("routing rules", request, rule).await {
+        // The kernel does not support policy routing or this address family.
+        Err(error) if matches!(error.errno(), Some(libc::EOPNOTSUPP | libc::EAFNOSUPPORT)) => {
+            Ok(Vec::new())
+        }
+        listed => listed,
+    }
+}
+
+pub(super) fn is_own(rule: &RuleMessage) -> bool {
+    rule.attributes.contains(&RuleAttribute::Protocol(PROTOCOL))
+}
+
+/// Like [`list`], but returns only the rules that [`update`] added. A rule that selects by mark
+/// alone belongs to `policy_routing`.
+pub(super) async fn list_own(
+    handle: &Handle,
+    family: Family,
+) -> Result<Vec<RoutingRule>, RtnlError> {
+    let all = list(handle, family).await?;
+    let own = all.iter().filter(|rule| is_own(rule));
+    let own = own.filter_map(parse);
+    Ok(own
+        .filter(|it| it.mark.is_none() || it.input_device.is_some())
+        .collect())
+}
+
+/// Changes the rules from `installed` to `chains`. The rules of each chain end up in the order
+/// given. Rules that are already in place are not touched, so their traffic is not interrupted.
+pub(super) async fn update(
+    handle: &Handle,
+    mut installed: Vec<RoutingRule>,
+    chains: &[Vec<RoutingRule>],
+) -> Result<(), RtnlError> {
+    for chain in chains {
+        let mut remaining = installed.iter();
+        let in_place = chain.iter();
+        let in_place = in_place.take_while(|rule| remaining.any(|it| it == *rule));
+        let rest = &chain[in_place.count()..];
+        for misplaced in installed
+            .extract_if(.., |rule| rest.contains(rule))
+            .collect::<Vec<_>>()
+        {
+            remove(handle, &misplaced).await?;
+        }
+        for rule in rest {
+            add(handle, rule).await?;
+            installed.push(rule.clone());
+        }
+    }
+    let desired: BTreeSet<_> = chains.iter().flatten().collect();
+    for rule in installed.iter().filter(|rule| !desired.contains(rule)) {
+        remove(handle, rule).await?;
+    }
+    Ok(())
+}
+
+async fn add(handle: &Handle, rule: &RoutingRule) -> Result<(), RtnlError> {
+    let mut request = handle.inner().rule().add();
+    *request.message_mut() = message(rule);
+    let action = || format!("add a routing rule with priority {}", rule.priority);
+    request.execute().await.tolerate(action, &[libc::EEXIST])?;
+    Ok(())
+}
+
+/// Removes the first rule that has all of the selectors of `rule`. That rule may have further
+/// selectors, so remove rules in the order in which the kernel lists them.
+pub(super) async fn remove(handle: &Handle, rule: &RoutingRule) -> Result<(), RtnlError> {
+    let request = handle.inner().rule().del(message(rule));
+    let action = || format!("remove a routing rule with priority {}", rule.priority);
+    request.execute().await.tolerate(action, &[libc::ENOENT])?;
+    Ok(())
+}
+
+fn message(rule: &RoutingRule) -> RuleMessage {
+    let mut message = RuleMessage::default();
+    let header = &mut message.header;
+    header.family = address_family(rule.family);
+    header.src_len = rule.source.map_or(0, |it| it.prefix_len());
+    header.dst_len = rule.destination.map_or(0, |it| it.prefix_len());
+    header.action = rule.goto.map_or(RuleAction::ToTable, |_| RuleAction::Goto);
+    header.flags.set(FIND_SOURCE, rule.selects_source);
+    let range = |(start, end)| RulePortRange { start, end };
+    let attributes = [
+        Some(RuleAttribute::Priority(rule.priority)),
+        Some(RuleAttribute::Table(rule.table)),
+        Some(RuleAttribute::Protocol(PROTOCOL)),
+        rule.source.map(|it| RuleAttribute::Source(it.addr())),
+        (rule.destination).map(|it| RuleAttribute::Destination(it.addr())),
+        rule.input_device.clone().map(RuleAttribute::Iifname),
+        rule.mark.map(RuleAttribute::FwMark),
+        (rule.ip_protocol).map(|it| RuleAttribute::IpProtocol(it.into())),
+        (rule.source_ports.map(range)).map(RuleAttribute::SourcePortRange),
+        (rule.destination_ports.map(range)).map(RuleAttribute::DestinationPortRange),
+        (rule.suppress_prefix_length).map(RuleAttribute::SuppressPrefixLen),
+        rule.goto.map(RuleAttribute::Goto),
+    ];
+    message.attributes = attributes.into_iter().flatten().collect();
+    message
+}
+
+/// Returns `None` for a rule with an action or a selector that [`RoutingRule`] cannot express.
+pub(super) fn parse(message: &RuleMessage) -> Option<RoutingRule> {
+    let header = &message.header;
+    if !matches!(header.action, RuleAction::ToTable | RuleAction::Goto)
+        || header.flags.contains(RuleFlags::Invert)
+        || header.tos != 0
+    {
+        return None;
+    }
+    let family = match header.family {
+        AddressFamily::Inet => Family::V4,
+        AddressFamily::Inet6 => Family::V6,
+        _ => return None,
+    };
+    let mut rule = RoutingRule::lookup(family, 0, header.table.into());
+    rule.selects_source = header.flags.contains(FIND_SOURCE);
+    let subnet = |address: &IpAddr, length| IpNet::new(*address, length).ok().map(|it| it.trunc());
+    for attribute in &message.attributes {
+        match attribute {
+            RuleAttribute::Priority(priority) => rule.priority = *priority,
+            RuleAttribute::Table(table) => rule.table = *table,
+            RuleAttribute::Source(it) => rule.source = Some(subnet(it, header.src_len)?),
+            RuleAttribute::Destination(it) => rule.destination = Some(subnet(it, header.dst_len)?),
+            RuleAttribute::Iifname(name) => rule.input_device = Some(name.clone()),
+            RuleAttribute::FwMark(mark) => rule.mark = Some(*mark),
+            RuleAttribute::FwMask(u32::MAX) => rule.mark = rule.mark.or(Some(0)),
+            RuleAttribute::IpProtocol(protocol) => rule.ip_protocol = Some((*protocol).into()),
+            RuleAttribute::SourcePortRange(it) => rule.source_ports = Some((it.start, it.end)),
+            RuleAttribute::DestinationPortRange(it) => {
+                rule.destination_ports = Some((it.start, it.end));
+            }
+            RuleAttribute::SuppressPrefixLen(u32::MAX) | RuleAttribute::Protocol(_) => {}
+            RuleAttribute::SuppressPrefixLen(length) => rule.suppress_prefix_length = Some(*length),
+            RuleAttribute::Goto(priority) => rule.goto = Some(*priority),
+            RuleAttribute::Other(other) if PORT_MASK_ATTRIBUTES.contains(&other.kind()) => {}
+            _ => return None,
+        }
+    }
+    Some(rule)
+}
