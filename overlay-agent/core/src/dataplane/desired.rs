@@ -199,6 +199,18 @@ pub struct Exposure {
     /// DNS aliases that must be stored here, because they cannot be queried from a container
     /// runtime after a restart.
     pub aliases: BTreeSet<String>,
+    /// The ports of the endpoint's whole container. `ports` then has those that this endpoint
+    /// publishes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub container_ports: Option<ContainerPorts>,
+}
+
+/// The ports that a runtime requests for a container, in each of the container's networks.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ContainerPorts {
+    /// The runtime's ID of the container.
+    pub container: String,
+    pub ports: Vec<PublishedPort>,
 }
 
 impl Exposure {

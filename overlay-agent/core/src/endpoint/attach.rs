@@ -3,6 +3,7 @@
 //! Addresses come from blocks that the managers have leased to the node, so an attach rarely needs
 //! to contact a manager. See [`leases`].
 
+mod container_ports;
 pub mod exposed;
 pub mod leases;
 pub mod reservation;
@@ -270,7 +271,7 @@ impl LocalEndpoints {
     pub fn attach(
         &mut self,
         view: &ClusterView,
-        request: EndpointRequest,
+        mut request: EndpointRequest,
         reuse_quarantined: bool,
         now: Instant,
     ) -> Result<&LocalEndpoint, EndpointError> {
@@ -315,6 +316,7 @@ impl LocalEndpoints {
             network.may_attach(request.managed, &view.labels, &request.labels)?;
         }
         self.check_request(network, &request)?;
+        self.select_container_ports(network, &mut request);
         self.check_ports(network, &request)?;
         exposed::check_service_ports(view, &request.exposed.ports)?;
         self.check_owned(network, &request)?;
@@ -411,6 +413,7 @@ impl LocalEndpoints {
             network: network.to_owned(),
         })?;
         self.release_addresses(endpoint.vni, &endpoint.addresses, now);
+        self.pass_on_ports(view, &endpoint);
         Ok(endpoint)
     }
 

@@ -94,6 +94,7 @@ impl EndpointAttach {
             routes: routes.collect::<Result<_, _>>()?,
             labels: self.labels,
             exposed: Exposure {
+                container_ports: None,
                 ports: self.publish,
                 owns: self.owns.into_iter().map(|it| it.0).collect(),
                 ..Exposure::default()

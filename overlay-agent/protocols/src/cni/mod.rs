@@ -14,7 +14,7 @@ use ipnet::IpNet;
 use overlay_core::{
     address::port::PublishedPort,
     cluster::{gossip::record::MAX_NAME_LEN, names::Labels},
-    dataplane::desired::{Exposure, LocalEndpoint, NetnsRef},
+    dataplane::desired::{ContainerPorts, Exposure, LocalEndpoint, NetnsRef},
     endpoint::{
         aliases::is_valid_alias,
         attach::{self, to_dns_label},
@@ -189,6 +189,10 @@ impl AddRequest {
             .filter(|alias| **alias != name && is_valid_alias(alias))
             .cloned()
             .collect();
+        let container_ports = (!self.ports.is_empty()).then(|| ContainerPorts {
+            container: container.clone(),
+            ports: self.ports.clone(),
+        });
         let labels = [
             (CONFIGURATION_LABEL.into(), configuration),
             (CONTAINER_LABEL.into(), container),
@@ -210,6 +214,7 @@ impl AddRequest {
                 ports: self.ports.clone(),
                 owns: Vec::new(),
                 aliases,
+                container_ports,
             },
             managed: self.namespace.is_some(),
         })

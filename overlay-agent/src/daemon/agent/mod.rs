@@ -61,6 +61,7 @@ mod services;
 mod status;
 mod supervisor;
 mod system;
+mod unpublished_ports;
 
 use std::sync::Arc;
 
@@ -153,6 +154,7 @@ impl Agent {
         let on_start: StartHook = {
             let (resolvers, gateways) = (resolvers.clone(), gateways.clone());
             let (cni, responder) = (cni.clone(), responder.clone());
+            let problems = problems.clone();
             Box::new(move |runtime| {
                 resolvers.spawn_dns_sync(runtime);
                 namespaces.spawn_exit_watcher(runtime);
@@ -160,6 +162,7 @@ impl Agent {
                 ingress::spawn_port_check(runtime);
                 grants.spawn_grant_sync(runtime);
                 cni.spawn_pending_delete_task(runtime);
+                unpublished_ports::spawn_port_check(problems.clone(), runtime);
                 responder.start_overview_responder(runtime);
             })
         };
