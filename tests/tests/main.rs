@@ -58,6 +58,7 @@ mod plain_observability;
 mod plain_package;
 mod plain_probes;
 mod plain_releases;
+mod plain_replies;
 mod plain_service_ports;
 mod plain_services;
 mod plain_start;

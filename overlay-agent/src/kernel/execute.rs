@@ -10,7 +10,8 @@ use overlay_core::dataplane::{
 use super::{
     addresses, attachments, endpoint_link, firewall, gateway_table,
     host::{Host, HostError},
-    links, map_entries, neighbours, policy_routing, sysctl_overrides, unreachable, xfrm,
+    links, map_entries, neighbours, policy_routing, return_paths, sysctl_overrides, unreachable,
+    xfrm,
 };
 
 pub async fn execute(host: &mut Host, step: &Step) -> Result<(), HostError> {
@@ -29,6 +30,7 @@ pub async fn execute(host: &mut Host, step: &Step) -> Result<(), HostError> {
         }
         Step::MarkRule(change) => policy_routing::apply_rule(&host.rtnl, change).await?,
         Step::TableRoute(change) => policy_routing::apply_route(&host.rtnl, change).await?,
+        Step::ReturnPaths(change) => return_paths::apply(&host.rtnl, change.value()).await?,
         Step::Link(Change::Set(name, link)) => links::create(&host.rtnl, name, link).await?,
         Step::Link(Change::Remove(name)) => links::delete(&host.rtnl, name).await?,
         Step::DeviceAddress(Change::Set(it, ())) => addresses::add(&host.rtnl, it).await?,

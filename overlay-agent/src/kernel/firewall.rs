@@ -41,6 +41,7 @@ mod legacy_size;
 mod listed;
 mod nft;
 mod table;
+mod uplink_rules;
 
 #[derive(Debug, thiserror::Error)]
 pub enum FirewallError {

@@ -9,7 +9,7 @@ use super::{
     bpf::{MapsDigest, PinnedBpf},
     endpoint_link, firewall,
     host::{Host, HostError, map_sizes},
-    links, map_entries, neighbours, policy_routing, sysctl, unreachable, xfrm,
+    links, map_entries, neighbours, policy_routing, return_paths, sysctl, unreachable, xfrm,
 };
 
 /// Reads all of the overlay's kernel objects. Collections that grow with the cluster share their
@@ -38,6 +38,7 @@ pub async fn observe(host: &mut Host, known: &Objects) -> Result<Objects, HostEr
         unreachable: unreachable::observe(host).await?,
         table_routes: policy_routing::observe_routes(&host.rtnl, &devices, &mark_rules).await?,
         mark_rules,
+        return_paths: return_paths::observe(&host.rtnl).await?,
         sysctls: sysctl::observe(host.original_sysctls.read()?.keys().map(String::as_str))?,
         links: links::own_links(&devices)?,
         addresses: addresses::observe(&host.rtnl, &devices).await?,

@@ -22,7 +22,7 @@ use super::{
     netns::Netns,
     route_conflicts,
     routes::{self, RouteResolver},
-    shared_port, sysctl, udp_sockets, unreachable,
+    shared_port, sysctl, udp_sockets, unreachable, uplinks,
     xfrm::ConflictSeverity,
 };
 
@@ -87,6 +87,10 @@ pub async fn gather(host: &mut Host, desired: &DataPlane) -> Result<UnderlayStat
     {
         let mark = Some(desired.settings.mark.value);
         underlay.marked_routes = Some(resolve_peer_routes(&routes, desired, &underlay, mark).await);
+    }
+    for family in desired.routing.forwarded_families() {
+        let found = uplinks::gather(&host.rtnl, &all, family).await?;
+        underlay.uplinks.insert(family, found);
     }
     let can_steer = cpu_steering::is_possible(desired.settings.xdp, &underlay);
     underlay.steering = cpu_load::update_steering(host, can_steer);

@@ -9,7 +9,7 @@ use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 use super::{
     objects::{
         ObjectTable as _, Objects, address, attachment, endpoint_link, firewall, flow_table,
-        gateway, link, map_entry, neighbour, policy, policy_routing, state, sysctl,
+        gateway, link, map_entry, neighbour, policy, policy_routing, return_paths, state, sysctl,
     },
     underlay::UnderlayState,
 };
@@ -46,6 +46,9 @@ pub fn alarms(expected: &Objects, observed: &Objects, underlay: &UnderlayState) 
         expected
             .table_routes
             .alarms(&observed.table_routes, policy_routing::route_alarm),
+        expected
+            .return_paths
+            .alarms(&observed.return_paths, return_paths::alarm),
         expected.sysctls.alarms(&observed.sysctls, sysctl::alarm),
         expected
             .attachments

@@ -38,4 +38,5 @@ pub mod step;
 pub mod testing;
 pub mod underlay;
 pub mod unreachable;
+pub mod uplinks;
 pub mod validate;

@@ -9,8 +9,8 @@ use super::{
     objects::{
         Attachment, Change, ConfigEntry, DeviceAddress, EndpointEntry, EndpointLink, Firewall,
         FlowTable, GatewayTable, Link, MapEntries, MarkRule, Neighbour, ObjectTable as _, Objects,
-        PeerEntry, Policy, PolicyKey, StateKey, TableNextHop, TableRoute, UnreachableRoute,
-        UnreachableState, XfrmState,
+        PeerEntry, Policy, PolicyKey, ReturnPaths, StateKey, TableNextHop, TableRoute,
+        UnreachableRoute, UnreachableState, XfrmState,
     },
 };
 
@@ -53,6 +53,7 @@ kinds! {
     Unreachable(Change<UnreachableRoute, UnreachableState>) in unreachable,
     MarkRule(Change<MarkRule>) in mark_rules,
     TableRoute(Box<Change<TableRoute, TableNextHop>>) in table_routes,
+    ReturnPaths(Change<(), ReturnPaths>) in return_paths,
     /// Creates a device, repairs it after other software has changed it, or deletes it.
     Link(Change<String, Link>) in links,
     DeviceAddress(Change<DeviceAddress>) in addresses,

@@ -13,6 +13,7 @@ use overlay_ebpf::abi::Vni;
 use super::{
     objects::{ChainName, ForeignChain, Neighbour, OwnedTable},
     steering_state::SteeringState,
+    uplinks::Uplinks,
 };
 use crate::{
     address::{family::Family, subnet::RouteConflict},
@@ -50,6 +51,8 @@ pub struct UnderlayState {
     /// The ifindex of each device that needs forwarding enabled for the gateways and would not
     /// forward otherwise, keyed by IP family and device name.
     pub not_forwarding: BTreeMap<(Family, String), u32>,
+    /// The uplinks of each IP family in which a gateway forwards traffic.
+    pub uplinks: BTreeMap<Family, Uplinks>,
     /// Firewall tables of other software that may drop overlay packets and that only their owner
     /// can change.
     pub owned_tables: BTreeSet<OwnedTable>,

@@ -17,6 +17,8 @@ use overlay_core::{
     firewall::accept::REPLY_MARK,
 };
 
+use super::uplink_rules;
+
 const FROM_GATEWAY: &str = r#"iifname "ovlg*""#;
 const TO_GATEWAY: &str = r#"oifname "ovlg*""#;
 
@@ -37,6 +39,12 @@ pub(super) fn render_chains(table: &GatewayTable) -> String {
         "type filter hook forward priority -10;",
         forward_rules(table),
     );
+    let subnets = table.gateways.iter();
+    let subnets = subnets.flat_map(|it| gateway_subnets(table, it)).collect();
+    let to_endpoints: Vec<_> = match_subnets("daddr", &subnets).collect();
+    for (name, hook, rules) in uplink_rules::chains(table, &to_endpoints) {
+        chain(name, hook, rules);
+    }
     if table.marks_replies {
         // Do not overwrite a mark that other software has set. The overlay's accept rules then do
         // not match the reply, so a catch-all rule in the host's firewall may drop it.

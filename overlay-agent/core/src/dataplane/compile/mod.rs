@@ -12,6 +12,7 @@ mod maps;
 mod plan;
 mod published;
 mod replies;
+mod return_paths;
 pub mod routing;
 pub mod services;
 

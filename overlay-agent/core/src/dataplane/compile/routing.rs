@@ -8,7 +8,7 @@ use std::{
 use ipnet::IpNet;
 use overlay_ebpf::abi::{self, MacAddr, Vni};
 
-use super::plan::Plan;
+use super::{plan::Plan, return_paths};
 use crate::{
     address::family::{self, Family},
     dataplane::{
@@ -56,6 +56,7 @@ pub fn compile(plan: &Plan<'_>, objects: &mut Objects) {
             .map(|it| it.cluster_ip_rules.clone()),
         marks_replies: (plan.underlay.gateway_accepts.iter())
             .any(|chain| chain.traffic == AcceptedTraffic::ReplyFromGateway),
+        uplink_marks: return_paths::compile(routing, plan.underlay, objects),
     });
 }
 

@@ -6,7 +6,7 @@ use std::{collections::BTreeSet, fmt};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-use super::{Change, Drift};
+use super::{Change, Drift, return_paths::UplinkMark};
 use crate::{
     address::family::Family,
     dataplane::routing::{ClusterIpRules, Gateway},
@@ -34,6 +34,9 @@ pub struct GatewayTable {
     /// [`AcceptedTraffic::ReplyFromGateway`](super::AcceptedTraffic::ReplyFromGateway).
     #[serde(default)]
     pub marks_replies: bool,
+    /// The marks for [`ReturnPaths`](super::ReturnPaths). The first match applies.
+    #[serde(default)]
+    pub uplink_marks: Vec<UplinkMark>,
 }
 
 /// An `unreachable` host route with a lower priority than the route through a gateway. If the

@@ -28,6 +28,7 @@ pub mod policy;
 pub mod policy_routing;
 mod programs;
 pub mod reply_route;
+pub mod return_paths;
 pub mod routing_rule;
 pub mod state;
 pub mod sysctl;
@@ -51,6 +52,7 @@ pub use self::{
     neighbour::Neighbour,
     policy::{Policy, PolicyAction, PolicyKey, policies_between},
     policy_routing::{MarkAction, MarkRule, TableNextHop, TableRoute},
+    return_paths::ReturnPaths,
     state::{Encap, StateKey, StateMode, XfrmState},
 };
 
@@ -68,6 +70,7 @@ pub struct Objects {
     pub unreachable: BTreeMap<UnreachableRoute, UnreachableState>,
     pub mark_rules: BTreeSet<MarkRule>,
     pub table_routes: BTreeMap<TableRoute, TableNextHop>,
+    pub return_paths: Option<ReturnPaths>,
     pub links: BTreeMap<String, Link>,
     /// The addresses of the agent's devices.
     pub addresses: BTreeSet<DeviceAddress>,

@@ -1,0 +1,226 @@
+//! Compiles the [`ReturnPaths`] of a host that has several uplinks or source rules.
+//!
+//! The kernel routes a reply while it still has the endpoint's address, so the administrator's
+//! source rules do not match it. The gateway table therefore marks each connection by the uplink on
+//! which it arrived, and the rules here select the same tables by that mark.
+
+use std::{cmp::Reverse, collections::BTreeSet};
+
+use ipnet::IpNet;
+
+use crate::{
+    address::family::{Family, nets_overlap},
+    dataplane::{
+        endpoint_name::gateway_name,
+        objects::{
+            Objects,
+            return_paths::{ReturnPaths, UplinkMark},
+            routing_rule::{DeviceRoute, MAIN_PRIORITY, MAIN_TABLE, RoutingRule, table_of},
+        },
+        routing::Routing,
+        underlay::UnderlayState,
+        uplinks::Uplinks,
+    },
+};
+
+/// The candidates for marks. They use none of the bits that kube-proxy, Calico, Cilium, Tailscale
+/// and the CNI plugin `portmap` test, and lie below the mark of the gateways' accept rules.
+const MARKS: std::ops::Range<u32> = 0x41..0x64;
+
+/// Adds the rules, routes and sysctls to `objects`. Returns the marks for the gateway table, in the
+/// order in which it must test them.
+pub(super) fn compile(
+    routing: &Routing,
+    underlay: &UnderlayState,
+    objects: &mut Objects,
+) -> Vec<UplinkMark> {
+    let (mut rules, mut routes, mut marks) = (Vec::new(), BTreeSet::new(), Vec::new());
+    for (&family, uplinks) in &underlay.uplinks {
+        rules.extend(overlay_subnet_rules(routing, family, uplinks));
+        let publishing = routing.gateways.iter().filter(|gateway| {
+            let mut targets = gateway.ports.iter();
+            targets.any(|(_, to)| Family::from_address(*to) == family)
+        });
+        let mut devices: Vec<_> = publishing.map(|it| gateway_name(it.vni)).collect();
+        if devices.is_empty() || !uplinks.has_several() {
+            continue;
+        }
+        // The host itself sends ICMP errors about requests, such as "packet too big".
+        devices.push("lo".into());
+        let mut free: Vec<_> = MARKS.filter(|it| uplinks.ignores_mark(*it)).collect();
+        for path in paths(routing, family, uplinks) {
+            let Some(mark) = take_mark(&mut free, path.seed) else {
+                break;
+            };
+            for device in &devices {
+                rules.extend(path.rules.iter().map(|rule| RoutingRule {
+                    source: None,
+                    input_device: Some(device.clone()),
+                    mark: Some(mark),
+                    ..rule.clone()
+                }));
+            }
+            routes.extend(path.route);
+            for ifindex in path.devices {
+                marks.push(UplinkMark {
+                    family,
+                    ifindex,
+                    addresses: path.addresses,
+                    mark,
+                });
+                // Make the reverse-path check of a request use its mark. That would also change
+                // the check for packets that the administrator marks for routing.
+                if let Some(device) = uplinks.filtering_devices.get(&ifindex)
+                    && uplinks.tested_marks.is_empty()
+                {
+                    let sysctl = format!("net/ipv4/conf/{device}/src_valid_mark");
+                    objects.sysctls.insert(sysctl, "1".into());
+                }
+            }
+        }
+    }
+    objects.return_paths = ReturnPaths::new(rules, routes);
+    marks
+}
+
+/// The connections that share a mark, and the rules for their replies.
+struct Path {
+    /// The ifindexes of the devices on which the connections arrive.
+    devices: BTreeSet<u32>,
+    addresses: Option<IpNet>,
+    rules: Vec<RoutingRule>,
+    route: Option<DeviceRoute>,
+    /// Selects the mark. It depends only on this path, so established connections usually keep a
+    /// valid mark when other uplinks come and go.
+    seed: u32,
+}
+
+/// Returns one path per source prefix, the most specific first, and then one per default route.
+fn paths(routing: &Routing, family: Family, uplinks: &Uplinks) -> Vec<Path> {
+    let sources = uplinks.source_rules.iter().filter_map(|rule| rule.source);
+    let sources: BTreeSet<_> = sources
+        .filter(|source| !(routing.cluster_subnets.iter()).any(|it| it.contains(source)))
+        .map(|source| (Reverse(source.prefix_len()), source))
+        .collect();
+    let by_source = sources.into_iter().map(|(_, source)| {
+        let rules = uplinks.source_rules.iter();
+        let rules = rules.filter(|rule| rule.source.is_some_and(|it| it.contains(&source)));
+        let hops = rules
+            .clone()
+            .filter_map(|it| uplinks.table_hops.get(&it.table));
+        let text = source.to_string();
+        Path {
+            devices: hops.flatten().map(|hop| hop.ifindex).collect(),
+            addresses: Some(source),
+            rules: rules.cloned().collect(),
+            route: None,
+            seed: (text.bytes()).fold(0, |sum: u32, it| sum.wrapping_mul(31) ^ u32::from(it)),
+        }
+    });
+    let by_default_route = uplinks.secondary_hops().into_iter().map(|hop| {
+        let lookup = |table| RoutingRule::lookup(family, MAIN_PRIORITY - 1, table);
+        let specific_routes = RoutingRule {
+            suppress_prefix_length: Some(0),
+            ..lookup(MAIN_TABLE)
+        };
+        Path {
+            devices: [hop.ifindex].into(),
+            addresses: None,
+            rules: vec![specific_routes, lookup(table_of(hop.ifindex))],
+            route: Some(DeviceRoute { family, hop }),
+            seed: hop.ifindex,
+        }
+    });
+    let all = by_source.chain(by_default_route);
+    all.filter(|path| !path.devices.is_empty()).collect()
+}
+
+/// Takes the mark that `seed` selects from `free`, or else the next free one.
+fn take_mark(free: &mut Vec<u32>, seed: u32) -> Option<u32> {
+    let preferred = MARKS.start + seed % (MARKS.end - MARKS.start);
+    let position = free.iter().position(|mark| *mark >= preferred);
+    (!free.is_empty()).then(|| free.remove(position.unwrap_or(0)))
+}
+
+/// Returns the rules that keep packets for the gateways' subnets off the default routes of the
+/// source rules' tables. A source rule also matches the requests of the host itself and of the
+/// clients in its prefix, which would leave through the uplink unencrypted.
+fn overlay_subnet_rules(routing: &Routing, family: Family, uplinks: &Uplinks) -> Vec<RoutingRule> {
+    let gateways = routing.gateways.iter().filter(|it| it.forwards());
+    let subnets = gateways.flat_map(|gateway| {
+        let has_gateway = |subnet: &IpNet| gateway.addresses.iter().any(|it| subnet.contains(it));
+        let connected = routing.cluster_subnets.iter().copied().filter(has_gateway);
+        connected.chain(gateway.routed_services().map(IpNet::from))
+    });
+    let mut rules = Vec::new();
+    for subnet in subnets.filter(|it| Family::from_address(it.addr()) == family) {
+        for rule in &uplinks.source_rules {
+            // A rule that names the subnet is meant for it.
+            let is_named = |it: IpNet| subnet.contains(&it);
+            if rule.table == MAIN_TABLE
+                || rule.source.is_some_and(is_named)
+                || (rule.destination).is_some_and(|it| is_named(it) || !nets_overlap(&it, &subnet))
+            {
+                continue;
+            }
+            rules.extend([rule.table, MAIN_TABLE].map(|table| {
+                RoutingRule {
+                    source: rule.source,
+                    ..RoutingRule::lookup(family, rule.priority.saturating_sub(1), table)
+                        .only_within(subnet)
+                }
+            }));
+        }
+    }
+    rules
+}
+
+#[cfg(test)]
+mod tests {
+    use overlay_ebpf::abi::MacAddr;
+
+    use super::*;
+    use crate::dataplane::{objects::routing_rule::RouteHop, routing::Gateway, testing};
+
+    fn marks(metrics: &[u32], tested_marks: &[(u32, u32)]) -> Vec<(u32, u32)> {
+        let routing = Routing {
+            gateways: vec![Gateway {
+                vni: testing::vni(4096),
+                mac: MacAddr([2; 6]),
+                addresses: vec![[10, 0, 9, 1].into()],
+                egress: false,
+                ports: vec![("8080:80".parse().unwrap(), [10, 0, 9, 2].into())],
+                granted: BTreeSet::new(),
+                ingress: Default::default(),
+            }],
+            ..Routing::default()
+        };
+        let hops = (1..).map(|ifindex| RouteHop { ifindex, via: None });
+        let uplinks = Uplinks {
+            default_routes: metrics.iter().copied().zip(hops).collect(),
+            tested_marks: tested_marks.iter().copied().collect(),
+            ..Uplinks::default()
+        };
+        let underlay = UnderlayState {
+            uplinks: [(Family::V4, uplinks)].into(),
+            ..UnderlayState::default()
+        };
+        let mut objects = Objects::default();
+        let marks = compile(&routing, &underlay, &mut objects);
+        assert_eq!(marks.is_empty(), objects == Objects::default());
+        marks.iter().map(|it| (it.ifindex, it.mark)).collect()
+    }
+
+    #[test]
+    fn only_uplinks_that_the_kernel_may_not_choose_are_marked() {
+        assert_eq!(marks(&[100], &[]), []);
+        assert_eq!(marks(&[100, 200], &[]), [(2, 0x43)]);
+        assert_eq!(marks(&[100, 100], &[]), [(1, 0x42), (2, 0x43)]);
+    }
+
+    #[test]
+    fn marks_that_other_rules_test_are_avoided() {
+        assert_eq!(marks(&[100, 200], &[(1, 1), (0x44, !0)]), [(2, 0x46)]);
+        assert_eq!(marks(&[100, 200], &[(0x40, 0x40)]), []);
+    }
+}

@@ -1,0 +1,55 @@
+//! The host's uplinks, and the administrator's routing rules that choose between them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::objects::routing_rule::{RouteHop, RoutingRule};
+
+/// Maximum number of source rules per IP family that the agent takes into account.
+pub const MAX_SOURCE_RULES: usize = 64;
+
+/// How the host routes to external clients in one IP family.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Uplinks {
+    /// The next hops of the main table's default routes, each with the route's metric.
+    pub default_routes: BTreeSet<(u32, RouteHop)>,
+    /// The rules that select a table by source address (`from ADDRESS lookup TABLE`), in the order
+    /// in which the kernel evaluates them.
+    pub source_rules: Vec<RoutingRule>,
+    /// The next hops in the tables of `source_rules`, other than the main table.
+    pub table_hops: BTreeMap<u32, BTreeSet<RouteHop>>,
+    /// The value and the mask of each packet mark that a rule of other software tests.
+    pub tested_marks: BTreeSet<(u32, u32)>,
+    /// The names of the uplinks on which `rp_filter` is in effect, keyed by ifindex.
+    pub filtering_devices: BTreeMap<u32, String>,
+}
+
+impl Uplinks {
+    pub fn hops(&self) -> impl Iterator<Item = &RouteHop> {
+        let defaults = self.default_routes.iter().map(|(_, hop)| hop);
+        defaults.chain(self.table_hops.values().flatten())
+    }
+
+    /// Whether replies could leave through more than one device or router.
+    pub fn has_several(&self) -> bool {
+        let devices: BTreeSet<_> = self.hops().map(|hop| hop.ifindex).collect();
+        let routers: BTreeSet<_> = self.hops().filter_map(|hop| hop.via).collect();
+        devices.len() > 1 || routers.len() > 1
+    }
+
+    /// Returns the best default route of each device, except for a device that the kernel prefers
+    /// to all others anyway.
+    pub fn secondary_hops(&self) -> Vec<RouteHop> {
+        let mut seen = BTreeSet::new();
+        let best = self.default_routes.iter();
+        let best: Vec<_> = best.filter(|(_, hop)| seen.insert(hop.ifindex)).collect();
+        let is_tied = matches!(best[..], [(first, _), (second, _), ..] if first == second);
+        let secondary = best.iter().skip(usize::from(!is_tied));
+        secondary.map(|(_, hop)| *hop).collect()
+    }
+
+    /// Whether `mark` leaves the outcome of every other rule as it is for an unmarked packet.
+    pub fn ignores_mark(&self, mark: u32) -> bool {
+        let mut tested = self.tested_marks.iter();
+        tested.all(|(value, mask)| ((mark ^ value) & mask == 0) == (value & mask == 0))
+    }
+}

@@ -1,0 +1,82 @@
+//! Renders the chains of the gateway table that mark published connections by their uplink.
+//!
+//! A forwarded packet has the mark only while the kernel routes it. A packet or a connection that
+//! other software has marked keeps that mark.
+
+use std::collections::BTreeSet;
+
+use overlay_core::{
+    address::family::Family,
+    dataplane::objects::{GatewayTable, return_paths::UplinkMark},
+};
+
+const REQUEST: &str = "ct direction original ct status dnat";
+
+/// Returns the name, the hook and the rules of each chain. `to_endpoints` are expressions that
+/// together match the packets for the gateways' subnets.
+pub(super) fn chains(
+    table: &GatewayTable,
+    to_endpoints: &[String],
+) -> Vec<(&'static str, &'static str, Vec<String>)> {
+    let uplinks = &table.uplink_marks;
+    if uplinks.is_empty() {
+        return Vec::new();
+    }
+    let marks: BTreeSet<_> = uplinks.iter().map(|it| it.mark.to_string()).collect();
+    let marks = format!("{{ {} }}", Vec::from_iter(marks).join(", "));
+    let set = |key: &str| {
+        let rule = |it: &UplinkMark| format!("{} {key} set {} return", match_uplink(it), it.mark);
+        uplinks.iter().map(rule).collect()
+    };
+    let mark_reply =
+        format!("ct direction reply ct mark {marks} meta mark 0 meta mark set ct mark");
+    // A request needs the mark only for the reverse-path check.
+    let mut before_routing = vec![format!(r#"iifname "ovlg*" {mark_reply}"#)];
+    before_routing.extend(
+        (to_endpoints.iter()).map(|to| format!("{to} {REQUEST} meta mark 0 jump mark_request")),
+    );
+    let after_routing = vec![
+        format!(r#"meta mark {marks} oifname "ovlg*" {REQUEST} meta mark set 0"#),
+        format!(r#"meta mark {marks} iifname "ovlg*" ct mark {marks} meta mark set 0"#),
+    ];
+    vec![
+        ("mark_request", "", set("meta mark")),
+        ("mark_connection", "", set("ct mark")),
+        (
+            "before_routing",
+            "type filter hook prerouting priority 10000;",
+            before_routing,
+        ),
+        (
+            "after_routing",
+            "type filter hook forward priority -410;",
+            after_routing,
+        ),
+        (
+            "record_uplink",
+            "type filter hook postrouting priority 10000;",
+            vec![format!(
+                r#"oifname "ovlg*" {REQUEST} ct mark 0 jump mark_connection"#
+            )],
+        ),
+        (
+            "route_errors",
+            "type route hook output priority 10000;",
+            vec![format!("meta l4proto {{ 1, 58 }} {mark_reply}")],
+        ),
+    ]
+}
+
+fn match_uplink(uplink: &UplinkMark) -> String {
+    let (family, ip) = match uplink.family {
+        Family::V4 => ("ipv4", "ip"),
+        Family::V6 => ("ipv6", "ip6"),
+    };
+    let addresses = uplink.addresses;
+    let addresses = addresses.map(|it| format!(" ct original {ip} daddr {it}"));
+    format!(
+        "meta nfproto {family} iif {}{}",
+        uplink.ifindex,
+        addresses.unwrap_or_default()
+    )
+}

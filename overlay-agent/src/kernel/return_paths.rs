@@ -1,0 +1,45 @@
+//! Reads and installs the host's [`ReturnPaths`].
+//!
+//! The routes are added after the rules and removed before them. A host without such rules
+//! therefore needs no listing of its routes, which can be slow.
+
+use std::collections::BTreeSet;
+
+use overlay_core::{address::family::Family, dataplane::objects::return_paths::ReturnPaths};
+
+use super::{
+    device_routes, routing_rules,
+    rtnl::{Handle, RtnlError},
+};
+
+const FAMILIES: [Family; 2] = [Family::V4, Family::V6];
+
+pub(super) async fn observe(handle: &Handle) -> Result<Option<ReturnPaths>, RtnlError> {
+    let (mut rules, mut routes) = (Vec::new(), BTreeSet::new());
+    for family in FAMILIES {
+        let found = routing_rules::list_own(handle, family).await?;
+        if !found.is_empty() {
+            routes.extend(device_routes::list(handle, family).await?);
+        }
+        rules.extend(found);
+    }
+    Ok(ReturnPaths::new(rules, routes))
+}
+
+/// Installs `desired`, or removes all rules and routes if it is `None`.
+pub(super) async fn apply(handle: &Handle, desired: Option<&ReturnPaths>) -> Result<(), RtnlError> {
+    let ReturnPaths { rules, routes } = desired.cloned().unwrap_or_default();
+    let (mut installed_rules, mut installed_routes) = (Vec::new(), BTreeSet::new());
+    for family in FAMILIES {
+        installed_rules.extend(routing_rules::list_own(handle, family).await?);
+        installed_routes.extend(device_routes::list(handle, family).await?);
+    }
+    for route in installed_routes.difference(&routes) {
+        device_routes::remove(handle, route).await?;
+    }
+    routing_rules::update(handle, installed_rules, &rules).await?;
+    for route in routes.difference(&installed_routes) {
+        device_routes::set(handle, route).await?;
+    }
+    Ok(())
+}

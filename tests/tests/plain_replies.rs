@@ -1,0 +1,302 @@
+//! Tests that replies from published ports return the way that the requests came, in containers
+//! with several networks and on hosts with several uplinks.
+
+use std::{
+    io::{Read as _, Write as _},
+    net::{SocketAddr, TcpListener, TcpStream, UdpSocket},
+    process::Command,
+    time::Duration,
+};
+
+use anyhow::{Result, ensure};
+use overlay_tests::{
+    cluster::{COMMAND_TIMEOUT, Cluster, SETTLE_TIMEOUT},
+    ensure_invariant,
+    lab::{
+        Netns, command, eventually, overlay_binary,
+        traffic::{observed_source, wait_for_source},
+    },
+};
+use serde_json::{Value, json};
+
+use crate::plain_gateways::{cluster, datagram_arrives, namespaces};
+
+/// Node 1's addresses on its first uplink, each with the router's address on that link.
+const HOST: [(&str, &str); 2] = [
+    ("198.18.1.1", "198.18.1.254"),
+    ("[2001:db8:0:1::1]", "2001:db8:0:1::ffff"),
+];
+const RECEIVE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Exchanges a datagram of `length` bytes with a server on the wildcard address of port 5353.
+fn check_udp(client: &Netns, to: &str, server: &Netns, length: usize) -> Result<()> {
+    let any = match to.parse::<SocketAddr>()? {
+        SocketAddr::V4(_) => "0.0.0.0",
+        SocketAddr::V6(_) => "::",
+    };
+    let server = server.enter(|| UdpSocket::bind((any, 5353)))??;
+    server.set_read_timeout(Some(RECEIVE_TIMEOUT))?;
+    let mut buffer = vec![0; length];
+    eventually(SETTLE_TIMEOUT, || {
+        let client = client.enter(|| UdpSocket::bind((any, 0)))??;
+        client.set_read_timeout(Some(RECEIVE_TIMEOUT))?;
+        client.connect(to)?;
+        client.send(&buffer)?;
+        let (_, from) = server.recv_from(&mut buffer)?;
+        server.send_to(&buffer, from)?;
+        ensure!(client.recv(&mut buffer)? == length, "{to}");
+        Ok(())
+    })
+}
+
+/// Checks TCP port 8080 and UDP port 8053 at `host`.
+fn check_ports(client: &Netns, (host, source): (&str, &str), server: &Netns) -> Result<()> {
+    wait_for_source(client, &format!("{host}:8080"), server, source)?;
+    check_udp(client, &format!("{host}:8053"), server, 100)
+}
+
+/// Runs the plugin as netavark does, for container `a` with the ports of [`check_ports`].
+fn netavark(cluster: &Cluster, verb: &str, network: &str) -> Result<()> {
+    let port = |host: u16, container: u16, protocol: &str| json!({"host_ip": "", "host_port": host, "container_port": container, "protocol": protocol, "range": 1});
+    let input = json!({
+        "container_id": "0a", "container_name": "web",
+        "port_mappings": [port(8080, 80, "tcp"), port(8053, 5353, "udp")],
+        "network": {"name": network, "options": {"socket": cluster.agent(1)?.socket()}},
+        "network_options": {"interface_name": network},
+    });
+    let mut plugin = Command::new(overlay_binary()?.with_file_name("ovl"));
+    plugin.arg(verb).arg(cluster.lab.netns("a")?.path());
+    let output = command::run_with_input(&mut plugin, Some(&input.to_string()), COMMAND_TIMEOUT)?;
+    ensure!(output.status.success(), "{verb} {network}: {output:?}");
+    Ok(())
+}
+
+/// Returns the interfaces of the endpoints that publish ports on node 1.
+fn publishers(cluster: &Cluster) -> Result<Vec<String>> {
+    let endpoints: Value = serde_json::from_str(&cluster.agent(1)?.get_ok("/v1/endpoints")?)?;
+    let endpoints = endpoints.as_array().into_iter().flatten();
+    let publishing = endpoints.filter(|it| it["published"].get(0).is_some());
+    Ok(publishing
+        .filter_map(|it| Some(it["interface"].as_str()?.to_owned()))
+        .collect())
+}
+
+fn wait_for_warning(cluster: &Cluster, is_expected: bool) -> Result<()> {
+    eventually(SETTLE_TIMEOUT, || {
+        let status = cluster.overlay_allowing_problems(1, &["status"])?;
+        let warning = "port 8080:80/tcp of container web in network back is not published";
+        ensure!(status.contains(warning) == is_expected, "{status}");
+        Ok(())
+    })
+}
+
+/// Connects two namespaces with a veth pair named `name`. They get the addresses 1 and 2 of
+/// 198.19.`number`.0/24 and 2001:db8:19:`number`::/64.
+fn connect(first: &Netns, second: &Netns, name: &str, number: u8) -> Result<()> {
+    let peer = second.name();
+    first.ip(&format!(
+        "link add {name} type veth peer name {name} netns {peer}"
+    ))?;
+    for (netns, host) in [(first, 1), (second, 2)] {
+        netns.ip(&format!("address add 198.19.{number}.{host}/24 dev {name}"))?;
+        netns.ip(&format!(
+            "address add 2001:db8:19:{number}::{host}/64 dev {name} nodad"
+        ))?;
+        netns.ip(&format!("link set {name} up"))?;
+    }
+    Ok(())
+}
+
+fn check_no_drift(cluster: &Cluster) -> Result<()> {
+    // `dataplane show` succeeds only if the kernel matches the desired state.
+    eventually(SETTLE_TIMEOUT, || {
+        cluster.overlay(1, &["dataplane", "show"])
+    })?;
+    let events = cluster.overlay(1, &["events", "--filter=type=alarm"])?;
+    ensure!(events.trim().is_empty(), "{events}");
+    Ok(())
+}
+
+#[test]
+fn container_in_several_networks_publishes_its_ports_once() -> Result<()> {
+    let mut cluster = cluster(&["--opt=gateway"])?;
+    cluster.create_network("back", &["--subnet=10.0.7.0/24"])?;
+    let shop = ["--subnet=10.0.8.0/24", "--subnet=fd00:8::/64"];
+    cluster.create_network("shop", &[&shop[..], &["--opt=egress"]].concat())?;
+    let check = |cluster: &Cluster, network: &str| {
+        ensure!(publishers(cluster)? == [network]);
+        let [a, _, _, outside] = namespaces(cluster)?;
+        HOST.into_iter()
+            .try_for_each(|host| check_ports(outside, host, a))
+    };
+    netavark(&cluster, "setup", "back")?;
+    wait_for_warning(&cluster, true)?;
+    netavark(&cluster, "setup", "blue")?;
+    check(&cluster, "blue")?;
+
+    // The default route belongs to the network with egress, although it was attached last.
+    netavark(&cluster, "setup", "shop")?;
+    let [a, _, host, outside] = namespaces(&cluster)?;
+    a.set_sysctl("net/ipv4/conf/all/rp_filter", "1")?;
+    wait_for_source(a, "198.18.1.254:80", outside, "198.18.1.1")?;
+    check(&cluster, "blue")?;
+    for (address, _) in HOST {
+        check_udp(outside, &format!("{address}:8053"), a, 4000)?;
+    }
+    check_no_drift(&cluster)?;
+    wait_for_warning(&cluster, false)?;
+
+    // A runtime's bridge takes over the default route, and a client on it uses the published port.
+    connect(host, a, "bridge", 1)?;
+    a.ip("route add default via 198.19.1.1")?;
+    a.ip("route add default via 2001:db8:19:1::1")?;
+    check(&cluster, "blue")?;
+    wait_for_source(host, "198.19.1.1:8080", a, "198.19.1.1")?;
+    check_udp(host, "198.19.1.2:5353", a, 100)?;
+    check_udp(host, "[2001:db8:19:1::2]:5353", a, 100)?;
+
+    cluster.agent_mut(1)?.kill()?;
+    let [a, _, _, outside] = namespaces(&cluster)?;
+    check_ports(outside, HOST[0], a)?;
+    a.ip("rule delete priority 32765")?;
+    cluster.agent_mut(1)?.start()?;
+    let [a, _, host, _] = namespaces(&cluster)?;
+    check_udp(host, "198.19.1.2:5353", a, 100)?;
+    netavark(&cluster, "teardown", "blue")?;
+    check(&cluster, "shop")?;
+    netavark(&cluster, "setup", "blue")?;
+    check(&cluster, "shop")?;
+    netavark(&cluster, "teardown", "shop")?;
+    check(&cluster, "blue")?;
+
+    // The container's own connections follow its default route, even through the same interface.
+    let endpoint = cluster.attach("c", "blue", &["--ip=10.0.9.77"])?;
+    let [a, _, _, outside] = namespaces(&cluster)?;
+    let router = cluster.lab.netns("c")?;
+    router.ip("address add 198.19.9.9/32 dev lo")?;
+    a.ip("route replace default via 10.0.9.77")?;
+    ensure!(
+        datagram_arrives(a, "0.0.0.0", router, "198.19.9.9")?,
+        "{endpoint}"
+    );
+    let local = a.enter(|| {
+        let socket = UdpSocket::bind("0.0.0.0:0")?;
+        socket.connect("10.0.9.77:9")?;
+        socket.local_addr()
+    })??;
+    let own = local.ip().to_string();
+    ensure_invariant!(
+        datagram_arrives(a, &own, router, "198.19.9.9")?,
+        "a reply route replaced the container's default route"
+    );
+    check(&cluster, "blue")?;
+    a.ip("route delete default via 10.0.9.77")?;
+    ensure_invariant!(
+        !datagram_arrives(a, &own, outside, "198.18.1.254")?,
+        "a reply route enabled egress"
+    );
+    netavark(&cluster, "teardown", "blue")?;
+    ensure!(publishers(&cluster)?.is_empty());
+    ensure!(observed_source(outside, "198.18.1.1:8080", a).is_err());
+    Ok(())
+}
+
+#[test]
+fn replies_leave_through_the_uplink_of_the_request() -> Result<()> {
+    let mut cluster = cluster(&["--opt=gateway"])?;
+    let ports = ["--publish=8080:80", "--publish=8053:5353/udp"];
+    cluster.attach("a", "blue", &ports)?;
+    let [a, _, host, outside] = namespaces(&cluster)?;
+    let state = || -> Result<String> {
+        Ok(host.ip("rule")? + &host.ip("-6 rule")? + &host.run("nft", "list ruleset")?)
+    };
+    let with_one_uplink = state()?;
+    ensure!(!with_one_uplink.contains("ct mark"), "{with_one_uplink}");
+
+    // The second uplink's router is the only way to `client`.
+    let (router, client) = (cluster.lab.netns("b")?, cluster.lab.netns("d")?);
+    connect(host, router, "second", 2)?;
+    connect(router, client, "far", 3)?;
+    router.set_sysctl("net/ipv4/ip_forward", "1")?;
+    router.set_sysctl("net/ipv6/conf/all/forwarding", "1")?;
+    client.ip("route add default via 198.19.3.1")?;
+    client.ip("route add default via 2001:db8:19:3::1")?;
+    host.set_sysctl("net/ipv4/conf/second/rp_filter", "1")?;
+    for route in ["198.18.1.254", "2001:db8:0:1::ffff"] {
+        host.ip(&format!("route replace default via {route}"))?;
+    }
+    let routers = ["198.19.2.2", "2001:db8:19:2::2"];
+    let far = [
+        ("198.19.2.1", "198.19.3.2"),
+        ("[2001:db8:19:2::1]", "2001:db8:19:3::2"),
+    ];
+    let check = || {
+        for ((first, second), near) in HOST.into_iter().zip(far).zip(routers) {
+            check_ports(client, second, a)?;
+            check_ports(router, (second.0, near), a)?;
+            check_ports(outside, first, a)?;
+            // The datagram exceeds the overlay's MTU, so the client needs the host's ICMP error.
+            check_udp(client, &format!("{}:8053", second.0), a, 1440)?;
+        }
+        client.ip("route flush cache")?;
+        client.ip("-6 route flush cache")?;
+        wait_for_source(host, "198.19.2.1:8080", a, "198.19.2.1")?;
+        check_no_drift(&cluster)
+    };
+    let change_routes = |verb: &str, options: &str| {
+        routers.into_iter().try_for_each(|via| {
+            host.ip(&format!("route {verb} default via {via} {options}"))
+                .map(drop)
+        })
+    };
+    change_routes("add", "metric 2000")?;
+    check()?;
+    change_routes("delete", "metric 2000")?;
+
+    let change_rules = |verb: &str| {
+        host.ip(&format!("rule {verb} from 198.19.2.0/24 lookup 7 pref 100"))?;
+        host.ip(&format!(
+            "-6 rule {verb} from 2001:db8:19:2::/64 lookup 7 pref 100"
+        ))
+    };
+    change_routes("add", "table 7")?;
+    change_rules("add")?;
+    check()?;
+
+    // The administrator's connection marks and packet marks stay as they are.
+    let firewall = "table inet admin {
+        chain early { type filter hook prerouting priority -150;
+            ip saddr 198.19.2.2 tcp dport 8080 ct mark set 5; ct mark 5 meta mark set 5; }
+        chain late { type filter hook postrouting priority 20000;
+            ip saddr 198.19.2.2 tcp dport 80 ct mark != 5 drop; ct mark 5 meta mark != 5 drop;
+            ct mark != 5 meta l4proto tcp meta mark != 0 drop; }
+    }\n";
+    command::capture_with_input(host.command("nft").args(["-f", "-"]), firewall)?;
+    check_ports(router, (far[0].0, routers[0]), a)?;
+    check_ports(client, far[0], a)?;
+    host.run("nft", "delete table inet admin")?;
+
+    // An established connection keeps its uplink while another uplink appears.
+    let listener = a.enter(|| TcpListener::bind("0.0.0.0:80"))??;
+    let mut stream = client.enter(|| TcpStream::connect("198.19.2.1:8080"))??;
+    stream.set_read_timeout(Some(SETTLE_TIMEOUT))?;
+    let (mut accepted, _) = listener.accept()?;
+    connect(host, router, "third", 4)?;
+    host.ip("route add default via 198.19.4.2 metric 3000")?;
+    eventually(SETTLE_TIMEOUT, || {
+        ensure!(host.ip("rule")?.contains("32765"));
+        Ok(())
+    })?;
+    accepted.write_all(b"reply")?;
+    stream.read_exact(&mut [0; 5])?;
+
+    host.ip("link delete third")?;
+    change_rules("delete")?;
+    eventually(SETTLE_TIMEOUT, || {
+        let rules = host.ip("rule")? + &host.ip("-6 rule")?;
+        ensure!(with_one_uplink.starts_with(&rules), "{rules}");
+        ensure!(!state()?.contains("ct mark"));
+        ensure!(host.sysctl("net/ipv4/conf/second/src_valid_mark")?.trim() == "0");
+        Ok(())
+    })
+}
