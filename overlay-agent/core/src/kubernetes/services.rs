@@ -1,7 +1,11 @@
 //! Decides which ClusterIP ports the BPF programs load-balance, and to which backends. kube-proxy
 //! handles all other ports.
 
-use std::{collections::BTreeMap, net::IpAddr, num::NonZeroU16};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    num::NonZeroU16,
+};
 
 use ipnet::IpNet;
 use overlay_ebpf::abi::Vni;
@@ -9,7 +13,7 @@ use overlay_ebpf::abi::Vni;
 use super::NamespacedName;
 use crate::{
     address::{port::Protocol, service_port::ServicePort},
-    dataplane::routing::DesiredService,
+    dataplane::routing::{BackendReadiness, DesiredService},
 };
 
 /// The relevant fields of a Kubernetes Service that has a ClusterIP.
@@ -66,10 +70,10 @@ pub fn cluster_ip_services<'a>(
     for (name, service) in services {
         let slices = slices_by_service.remove(name).unwrap_or_default();
         for &address in service.addresses.iter().filter(|it| !is_inside(it)) {
-            let mut by_backends: BTreeMap<Vec<IpAddr>, Vec<ServicePort>> = BTreeMap::new();
+            let mut by_backends: BTreeMap<BackendLists, Vec<ServicePort>> = BTreeMap::new();
             for (port_name, protocol, port) in &service.ports {
-                let chosen =
-                    select_backends(service, backends_for_port(&slices, port_name, address));
+                let all = backends_for_port(&slices, port_name, address);
+                let chosen = select_backends(service, all.clone());
                 let target = chosen.first().map_or(*port, |(_, target)| *target);
                 // The BPF programs can forward only to overlay endpoints, and support only one
                 // target port per service port. Other ports are left to kube-proxy.
@@ -77,7 +81,8 @@ pub fn cluster_ip_services<'a>(
                     .iter()
                     .all(|(it, port)| is_inside(&it.address) && *port == target)
                 {
-                    let backends = chosen.iter().map(|(it, _)| it.address).collect();
+                    let others = all.iter().filter(|(it, _)| is_inside(&it.address));
+                    let backends = BackendLists::new(&chosen, others);
                     by_backends.entry(backends).or_default().push(ServicePort {
                         port: *port,
                         protocol: *protocol,
@@ -89,7 +94,7 @@ pub fn cluster_ip_services<'a>(
             if by_backends.is_empty() {
                 // Keep an entry without ports, so that the connections that the BPF programs
                 // already track continue to work.
-                by_backends.insert(Vec::new(), Vec::new());
+                by_backends.insert(BackendLists::default(), Vec::new());
             }
             let each = by_backends.into_iter();
             desired.extend(each.map(|(backends, ports)| DesiredService {
@@ -98,9 +103,13 @@ pub fn cluster_ip_services<'a>(
                 addresses: vec![address],
                 ports,
                 affinity_seconds: service.affinity_seconds,
-                readiness: Default::default(),
+                readiness: BackendReadiness {
+                    draining: backends.draining,
+                    not_ready: backends.unused,
+                    none_ready: false,
+                },
                 published: Vec::new(),
-                backends,
+                backends: backends.chosen,
             }));
         }
     }
@@ -109,6 +118,34 @@ pub fn cluster_ip_services<'a>(
 
 /// A backend and the port on which it listens.
 type BackendTarget = (SliceBackend, NonZeroU16);
+
+/// The addresses of the backends of one service port.
+#[derive(Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct BackendLists {
+    chosen: Vec<IpAddr>,
+    /// The terminating backends that still serve, and therefore keep their UDP flows.
+    draining: Vec<IpAddr>,
+    /// The ready backends that the traffic policy or the topology hints exclude.
+    unused: Vec<IpAddr>,
+}
+
+impl BackendLists {
+    fn new<'a>(chosen: &[BackendTarget], all: impl Iterator<Item = &'a BackendTarget>) -> Self {
+        let mut lists = Self {
+            chosen: chosen.iter().map(|(it, _)| it.address).collect(),
+            ..Self::default()
+        };
+        // A pod can briefly appear in two EndpointSlices.
+        let mut seen: BTreeSet<_> = lists.chosen.iter().copied().collect();
+        for (backend, _) in all.filter(|(it, _)| seen.insert(it.address)) {
+            match backend.is_ready {
+                true => lists.unused.push(backend.address),
+                false => lists.draining.push(backend.address),
+            }
+        }
+        lists
+    }
+}
 
 fn backends_for_port(
     slices: &[&EndpointSliceInfo],
@@ -191,7 +228,11 @@ mod tests {
         let all = cluster_ip_services(vni, &subnets, &[(name, service)].into(), slices.iter());
         let text = |it: &DesiredService| {
             let ports: Vec<_> = it.ports.iter().map(ToString::to_string).collect();
-            format!("{} {:?}", ports.join(" "), it.backends)
+            let text = format!("{} {:?}", ports.join(" "), it.backends);
+            match &it.readiness.draining[..] {
+                [] => text,
+                draining => format!("{text} draining {draining:?}"),
+            }
         };
         all.iter().map(text).collect()
     }
@@ -231,7 +272,7 @@ mod tests {
         let hinted = |it, hints| SliceBackend { hints, ..it };
         let (yes, no) = (Some(true), Some(false));
         for (is_local, backends, chosen) in [
-            (false, [terminating(a), b], "[10.0.0.2]"),
+            (false, [terminating(a), b], "[10.0.0.2] draining [10.0.0.1]"),
             (
                 false,
                 [terminating(a), terminating(b)],
