@@ -25,7 +25,10 @@ use overlay_core::{
 use serde_json::Value;
 
 use self::foreign_rules::ForeignRules;
-pub use self::legacy_size::{TableSize, table_sizes as legacy_table_sizes};
+pub use self::legacy_size::{
+    TableSize, has_prerouting_rules as has_legacy_prerouting_rules,
+    table_sizes as legacy_table_sizes,
+};
 use self::listed::Tables;
 
 mod command;

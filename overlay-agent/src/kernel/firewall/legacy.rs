@@ -25,7 +25,7 @@ const CHAINS: [(&str, &str, AcceptedTraffic); 6] = [
 
 /// Each family's iptables program and the file that lists its active tables. The file is checked
 /// first, because listing an inactive table with iptables would activate it.
-const FAMILIES: [(ChainFamily, &str, &str); 2] = [
+pub(super) const FAMILIES: [(ChainFamily, &str, &str); 2] = [
     (
         ChainFamily::LegacyIp,
         "iptables-legacy",

@@ -25,6 +25,20 @@ pub fn table_sizes() -> Vec<TableSize> {
     sizes.collect()
 }
 
+/// Returns whether an active `nat` or `mangle` table in the calling thread's network namespace has
+/// rules in its `PREROUTING` chain.
+pub fn has_prerouting_rules() -> bool {
+    // The indices of the offsets of the chain's first rule and of its policy.
+    const FIRST_RULE: usize = 9;
+    const POLICY: usize = 14;
+    legacy::FAMILIES.into_iter().any(|(family, _, path)| {
+        let active = std::fs::read_to_string(path).unwrap_or_default();
+        let tables = active.lines().filter(|it| ["nat", "mangle"].contains(it));
+        let mut sizes = tables.filter_map(|table| table_size(family, table));
+        sizes.any(|size| size[FIRST_RULE] != size[POLICY])
+    })
+}
+
 fn table_size(family: ChainFamily, table: &str) -> Option<TableSize> {
     let (family, level) = match family {
         ChainFamily::LegacyIp6 => (AddressFamily::INET6, libc::IPPROTO_IPV6),

@@ -74,15 +74,17 @@ impl Request {
 }
 
 /// One netlink message of a response, borrowed from the receive buffer.
-pub(super) struct Message<'a> {
-    pub(super) kind: u16,
-    pub(super) flags: u16,
+pub(in crate::kernel) struct Message<'a> {
+    pub(in crate::kernel) kind: u16,
+    pub(in crate::kernel) flags: u16,
     pub(super) sequence: u32,
-    pub(super) body: &'a [u8],
+    pub(in crate::kernel) body: &'a [u8],
 }
 
 /// Iterates over the messages in a datagram, stopping after the first malformed one.
-pub(super) fn messages(mut bytes: &[u8]) -> impl Iterator<Item = Result<Message<'_>, XfrmError>> {
+pub(in crate::kernel) fn messages(
+    mut bytes: &[u8],
+) -> impl Iterator<Item = Result<Message<'_>, XfrmError>> {
     std::iter::from_fn(move || {
         if bytes.is_empty() {
             return None;

@@ -1,0 +1,65 @@
+//! Synchronous netlink queries, for threads that have entered a container's network namespace.
+
+use std::io;
+
+use netlink_sys::{Socket, SocketAddr};
+
+use super::xfrm::wire::{Request, messages};
+
+pub const DUMP: u16 = libc::NLM_F_DUMP as u16;
+
+/// The kernel fills at most this many bytes per datagram of a dump (net/netlink/af_netlink.c).
+const DATAGRAM_BYTES: usize = 32 * 1024;
+/// Maximum number of datagrams in a response. A container controls the size of its tables, and must
+/// not be able to stall the agent.
+const MAX_DATAGRAMS: usize = 32;
+
+/// A netlink socket in the network namespace of the thread that opened it.
+#[derive(Debug)]
+pub struct QuerySocket {
+    pub socket: Socket,
+    buffer: Vec<u8>,
+}
+
+impl QuerySocket {
+    pub fn open(protocol: isize) -> io::Result<Self> {
+        Ok(Self {
+            socket: Socket::new(protocol)?,
+            buffer: Vec::with_capacity(DATAGRAM_BYTES),
+        })
+    }
+
+    /// Sends a request, and calls `visit` with the body of each message of the response. The kernel
+    /// produces the response within the system calls, so this never waits.
+    pub fn query(&mut self, mut request: Request, mut visit: impl FnMut(&[u8])) -> io::Result<()> {
+        let kernel = SocketAddr::new(0, 0);
+        self.socket
+            .send_to(request.bytes_with_sequence(0), &kernel, 0)?;
+        for _ in 0..MAX_DATAGRAMS {
+            self.buffer.clear();
+            self.socket.recv(&mut self.buffer, libc::MSG_DONTWAIT)?;
+            for message in messages(&self.buffer) {
+                let message = message.map_err(|_| io::ErrorKind::InvalidData)?;
+                if matches!(
+                    i32::from(message.kind),
+                    libc::NLMSG_DONE | libc::NLMSG_ERROR
+                ) {
+                    return match message
+                        .body
+                        .first_chunk::<4>()
+                        .copied()
+                        .map(i32::from_ne_bytes)
+                    {
+                        Some(code @ -4095..0) => Err(io::Error::from_raw_os_error(-code)),
+                        _ => Ok(()),
+                    };
+                }
+                visit(message.body);
+                if message.flags & libc::NLM_F_MULTI as u16 == 0 {
+                    return Ok(());
+                }
+            }
+        }
+        Err(io::ErrorKind::FileTooLarge.into())
+    }
+}
