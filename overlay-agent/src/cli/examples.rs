@@ -23,6 +23,8 @@ const EXAMPLES: [&str; 67] = [
     "service ls --filter network=my-net",
     "service inspect web --format table",
     "service update web --affinity client",
+    "service drain web web-1",
+    "service activate web web-1",
     "service rm web",
     "address reserve my-net --ip 10.0.9.20 --owner printer",
     "address release my-net 10.0.9.20",

@@ -1,7 +1,7 @@
 //! `overlay service`: manages services, which load-balance a virtual IP address and DNS name across
 //! endpoints.
 
-use std::net::IpAddr;
+use std::{collections::BTreeMap, net::IpAddr};
 
 use anyhow::anyhow;
 use clap::{ArgGroup, Subcommand, ValueEnum};
@@ -10,6 +10,7 @@ use overlay_core::{
     service::{
         admission,
         backends::BackendState,
+        http_check::HealthCheck,
         row::{Affinity, ServiceAttributes},
     },
 };
@@ -33,6 +34,11 @@ pub enum ServiceCommand {
     Inspect(InspectArguments),
     /// Update a service. Established TCP connections are not affected
     Update(UpdateArguments),
+    /// Stop sending new connections to backends. Their TCP connections and UDP flows continue
+    Drain(BackendArguments),
+    /// Allow drained backends to receive new connections again
+    #[command(visible_alias = "undrain")]
+    Activate(BackendArguments),
     /// Remove services and terminate their connections
     #[command(visible_alias = "remove")]
     Rm(RmArguments),
@@ -68,6 +74,11 @@ struct ServiceOptions {
     /// nodes]
     #[arg(long, value_name = "KEY=VALUE", value_parser = values::parse_label)]
     publish_on: Vec<(String, String)>,
+    /// HTTP request that a backend must answer with a status from 200 to 399 to be ready, such as
+    /// http:/healthz, or `none`. PORT defaults to the backend port of the lowest TCP port, or to 80
+    /// [default: none]
+    #[arg(long, value_name = "http:[PORT]/PATH")]
+    health: Option<HealthCheck>,
 }
 
 #[derive(Debug, clap::Args)]
@@ -110,7 +121,7 @@ pub struct InspectArguments {
 #[derive(Debug, clap::Args)]
 #[command(group = ArgGroup::new("change").required(true).multiple(true)
     .args(["ports", "selector", "affinity", "all_ports", "by_name", "published", "publish_add",
-        "publish_rm", "no_publish", "publish_on", "publish_on_all"]))]
+        "publish_rm", "no_publish", "publish_on", "publish_on_all", "health"]))]
 pub struct UpdateArguments {
     /// Name of the service. Each option that you pass replaces all current values of that option
     service: String,
@@ -144,6 +155,17 @@ pub struct UpdateArguments {
     /// Open the published ports on all nodes, regardless of their labels
     #[arg(long, conflicts_with = "publish_on")]
     publish_on_all: bool,
+}
+
+#[derive(Debug, clap::Args)]
+pub struct BackendArguments {
+    /// Name of the service
+    service: String,
+    /// Endpoint names or addresses of the backends
+    #[arg(required = true, value_name = "BACKEND")]
+    endpoints: Vec<String>,
+    #[command(flatten)]
+    place: NetworkSelector,
 }
 
 #[derive(Debug, clap::Args)]
@@ -182,6 +204,8 @@ impl ServiceOptions {
                 AffinityArgument::None => Affinity::None,
                 AffinityArgument::Client => Affinity::Client,
             }),
+            health: self.health.clone(),
+            ..ServiceUpdate::default()
         })
     }
 }
@@ -219,6 +243,8 @@ pub async fn run(context: &mut Context, command: ServiceCommand) -> Result<Outco
                 context.terminal.print_line(it.name)?;
             }
         }
+        ServiceCommand::Drain(arguments) => set_drained(context, arguments, true).await?,
+        ServiceCommand::Activate(arguments) => set_drained(context, arguments, false).await?,
         ServiceCommand::Rm(arguments) => {
             let found = find_services(context, &arguments.services, &arguments.place).await?;
             let names = arguments.services.join(", ");
@@ -254,6 +280,7 @@ async fn create(context: &mut Context, arguments: CreateArguments) -> Result<(),
         ports: options.ports.unwrap_or_default(),
         selector: options.selector.unwrap_or_default(),
         affinity: options.affinity.unwrap_or_default(),
+        health: options.health.unwrap_or_default(),
     };
     let created = context.client.create_service(&request).await?;
     Ok(context.terminal.print(match arguments.format {
@@ -278,6 +305,28 @@ async fn only_network(context: &Context) -> Result<String, CliError> {
             join_with_commas(several.iter().map(|it| &it.name))
         ))),
     }
+}
+
+async fn set_drained(
+    context: &mut Context,
+    arguments: BackendArguments,
+    is_drained: bool,
+) -> Result<(), CliError> {
+    let mut update = ServiceUpdate::default();
+    match is_drained {
+        true => update.drain.clone_from(&arguments.endpoints),
+        false => update.activate.clone_from(&arguments.endpoints),
+    }
+    for it in find_services(context, &[arguments.service], &arguments.place).await? {
+        let client = &context.client;
+        client
+            .update_service(&it.network, &it.name, &update)
+            .await?;
+    }
+    for backend in arguments.endpoints {
+        context.terminal.print_line(backend)?;
+    }
+    Ok(())
 }
 
 /// Looks up services by name, skipping duplicates. Fails if a name is unknown, or if it exists in
@@ -339,6 +388,7 @@ async fn ls(context: &mut Context, listing: &ListOptions) -> Result<Outcome, Cli
             "PORTS",
             "READY",
             "PUBLISHED",
+            "NOT READY",
         ],
         |it| {
             let ready = it
@@ -352,9 +402,22 @@ async fn ls(context: &mut Context, listing: &ListOptions) -> Result<Outcome, Cli
                 format_ports(it),
                 format!("{}/{}", ready.count(), it.backends.len()),
                 format_published(it),
+                summarize_reasons(it),
             ]
         },
     )
+}
+
+/// Counts the backends that are not ready by their reason, as in `1 drained, 2 not listening`.
+fn summarize_reasons(service: &Service) -> String {
+    let mut counts = BTreeMap::<_, usize>::new();
+    for reason in service.backends.iter().filter_map(|it| it.reason) {
+        *counts.entry(reason.name().replace('_', " ")).or_default() += 1;
+    }
+    let counts = counts
+        .iter()
+        .map(|(reason, count)| format!("{count} {reason}"));
+    counts.collect::<Vec<_>>().join(", ")
 }
 
 fn format_ports(service: &Service) -> String {
@@ -390,6 +453,7 @@ fn render_service(service: &Service) -> String {
         ("Published:", format_published(service)),
         ("Backends:", backends),
         ("Affinity:", affinity.into()),
+        ("Health check:", service.health.to_string()),
     ];
     let head = head.map(|(name, value)| format!("{name:<14}{value}\n"));
     let rows = service.backends.iter().map(|it| {
@@ -400,8 +464,17 @@ fn render_service(service: &Service) -> String {
             it.state.name().into(),
             it.connections.open.to_string(),
             it.connections.total.to_string(),
+            it.message.clone().unwrap_or_default(),
         ]
     });
-    let titles = ["ENDPOINT", "NODE", "ADDRESSES", "STATE", "OPEN", "TOTAL"];
+    let titles = [
+        "ENDPOINT",
+        "NODE",
+        "ADDRESSES",
+        "STATE",
+        "OPEN",
+        "TOTAL",
+        "REASON",
+    ];
     head.concat() + "\n" + &table::render_columns(titles, &rows.collect::<Vec<_>>())
 }

@@ -90,7 +90,8 @@ pub struct BackendReadiness {
     pub draining: Vec<IpAddr>,
     /// The remaining backends, which keep only their established TCP connections.
     pub not_ready: Vec<IpAddr>,
-    /// Whether [`DesiredService::backends`] is a last resort, because no backend is ready.
+    /// Whether [`DesiredService::backends`] is a last resort, because no backend is healthy and
+    /// listens. Draining backends that still serve do not count as a last resort.
     pub none_ready: bool,
 }
 

@@ -122,8 +122,8 @@ impl NodeMachine {
         Ok(())
     }
 
-    /// Publishes an endpoint's labels and aliases as rows. While any member cannot read rows,
-    /// withdraws them instead.
+    /// Publishes an endpoint's labels, aliases and readiness as rows. While any member cannot read
+    /// rows, withdraws them instead.
     pub(super) fn publish_attributes(
         &mut self,
         endpoint: &LocalEndpoint,
@@ -147,7 +147,7 @@ impl NodeMachine {
             }
             self.withdraw_rows(endpoint, group, row_count, now)?;
         }
-        Ok(())
+        self.publish_readiness((endpoint.vni, endpoint.mac), now)
     }
 
     pub(super) fn withdraw_attributes(

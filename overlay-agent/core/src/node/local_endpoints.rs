@@ -21,6 +21,7 @@ use crate::{
     },
     network::blocks::AddressReleaseRequest,
     replicated::command::Command,
+    service::readiness::RuntimeHealth,
     time::Instant,
 };
 
@@ -68,6 +69,11 @@ impl NodeMachine {
                 .detach(&self.view, &network, &endpoint.name, now);
             return Err(error.into());
         }
+        let health = match endpoint.netns {
+            NetnsRef::Runtime(_) => RuntimeHealth::Starting,
+            _ => RuntimeHealth::Healthy,
+        };
+        self.readiness.attach((endpoint.vni, endpoint.mac), health);
         // Ignore a failure, because the endpoint works without its labels and aliases being
         // published.
         let _unpublished = self.publish_attributes(&endpoint, now);
@@ -91,10 +97,12 @@ impl NodeMachine {
         };
         let withdrawn = self.gossip.withdraw(now, key);
         self.on_local_endpoint_changed(&endpoint);
+        self.readiness.detach((endpoint.vni, endpoint.mac));
         let actions = withdrawn?;
         self.handle_gossip_actions(actions, now);
         self.publish_aliases(endpoint.vni, name, &BTreeSet::new(), now)?;
         self.withdraw_attributes(&endpoint, now)?;
+        self.publish_readiness((endpoint.vni, endpoint.mac), now)?;
         self.recompute(now, rng);
         Ok(endpoint)
     }

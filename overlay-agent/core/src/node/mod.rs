@@ -14,6 +14,7 @@ mod ingress;
 mod keys;
 mod local_endpoints;
 pub mod plan;
+mod readiness;
 mod recompute;
 pub mod relocation;
 mod remote_endpoints;
@@ -33,6 +34,7 @@ use self::plan::{HostSettings, PeerTopology};
 pub use self::{
     action::NodeAction,
     local_endpoints::{NodeAttachError, NodeDetachError},
+    readiness::LocalBackend,
 };
 pub use crate::key::sas::{InstalledSa, SaTracker};
 use crate::{
@@ -57,7 +59,7 @@ use crate::{
     key::rotation::{self, Rotation},
     replicated::view::ClusterView,
     secret::Secret,
-    service::backends::ServiceBackends,
+    service::{backends::ServiceBackends, local_readiness::LocalReadiness},
     time::Instant,
 };
 
@@ -94,6 +96,7 @@ pub struct NodeMachine {
     remote_aliases: Vec<(NodeId, Alias)>,
     topology: PeerTopology,
     services: ServiceBackends,
+    readiness: LocalReadiness,
     desired_services: CopyOnWrite<Vec<DesiredService>>,
     port_check: ingress::PortCheck,
     kubernetes: Option<KubernetesState>,
@@ -209,6 +212,7 @@ impl NodeMachine {
             remote_aliases: Vec::new(),
             topology: PeerTopology::default(),
             services,
+            readiness: LocalReadiness::default(),
             desired_services: CopyOnWrite::default(),
             port_check: ingress::PortCheck::default(),
             kubernetes: None,

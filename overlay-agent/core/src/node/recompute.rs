@@ -81,7 +81,7 @@ impl NodeMachine {
             self.backends_changed = true;
         }
         if std::mem::take(&mut self.backends_changed) {
-            self.sync_backends();
+            self.sync_backends(now, rng);
         }
         if std::mem::take(&mut self.pairs_changed) {
             self.sync_rotation_peers(now, rng);

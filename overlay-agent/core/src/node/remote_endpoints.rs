@@ -14,6 +14,7 @@ use crate::{
         claims::{self, AcceptedEndpoints, RejectedEndpoint},
         row::EndpointAttributes,
     },
+    service::readiness::EndpointReadiness,
     time::Instant,
 };
 
@@ -112,7 +113,11 @@ impl NodeMachine {
         let (accepted, rejected) =
             claims::validate_claims(&self.view, &self.accepted, &own, announced);
         let mut for_services: BTreeMap<_, EndpointAttributes> = BTreeMap::new();
+        let mut readiness: BTreeMap<_, EndpointReadiness> = BTreeMap::new();
         for (owner, row) in rows {
+            if let Some(((vni, mac), part)) = EndpointReadiness::from_row(&row) {
+                readiness.entry((owner, vni, mac)).or_default().merge(part);
+            }
             let Some((vni, mac, announced)) = attributes::attributes_from_row(&row) else {
                 continue;
             };
@@ -138,6 +143,6 @@ impl NodeMachine {
         self.remote_aliases = aliases;
         self.accepted = accepted;
         self.rejections.set(rejected, now);
-        self.select_remote_backends(&for_services);
+        self.select_remote_backends(&for_services, readiness);
     }
 }

@@ -1,7 +1,10 @@
 //! Selects the backends of each service from the local and remote endpoints, and holds the service
 //! state from Kubernetes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use overlay_ebpf::abi::{MacAddr, Vni};
 use rand::CryptoRng;
@@ -12,7 +15,10 @@ use crate::{
     dataplane::routing::KubernetesState,
     endpoint::row::EndpointAttributes,
     probe::PathId,
-    service::backends::{Backend, BackendCandidate, RestoredBackends, ServiceBackends},
+    service::{
+        backends::{Backend, BackendCandidate, RestoredBackends, ServiceBackends},
+        readiness::EndpointReadiness,
+    },
     time::Instant,
 };
 
@@ -80,10 +86,11 @@ impl NodeMachine {
     }
 
     /// Selects service backends among the accepted remote endpoints. `attributes` holds the
-    /// endpoints' gossiped labels and aliases.
+    /// endpoints' gossiped labels and aliases, and `readiness` their gossiped readiness.
     pub(super) fn select_remote_backends(
         &mut self,
         attributes: &BTreeMap<(NodeId, Vni, MacAddr), EndpointAttributes>,
+        mut readiness: BTreeMap<(NodeId, Vni, MacAddr), EndpointReadiness>,
     ) {
         let networks = self.view.networks.keys().copied();
         let networks: BTreeSet<_> = networks
@@ -92,7 +99,8 @@ impl NodeMachine {
         let endpoints = self.accepted.endpoints();
         let endpoints = endpoints.filter(|(_, endpoint)| networks.contains(&endpoint.vni));
         let candidates = endpoints.map(|(node, endpoint)| {
-            let attributes = attributes.get(&(*node, endpoint.vni, endpoint.mac));
+            let key = (*node, endpoint.vni, endpoint.mac);
+            let attributes = attributes.get(&key);
             let names = attributes
                 .into_iter()
                 .flat_map(|attributes| &attributes.names);
@@ -101,8 +109,10 @@ impl NodeMachine {
                 network: endpoint.vni,
                 backend: Backend {
                     node: *node,
+                    mac: endpoint.mac,
                     name: endpoint.name.clone(),
                     addresses: endpoint.ips.clone(),
+                    readiness: readiness.remove(&key).map(Arc::new),
                 },
                 aliases: names.map(String::as_str).collect(),
                 labels: attributes
@@ -116,7 +126,7 @@ impl NodeMachine {
 
     /// Selects service backends among the local endpoints, and recomputes the desired services for
     /// the data plane.
-    pub(super) fn sync_backends(&mut self) {
+    pub(super) fn sync_backends(&mut self, now: Instant, rng: &mut impl CryptoRng) {
         if !self.services.is_empty() {
             let mut aliases: BTreeMap<_, Vec<_>> = BTreeMap::new();
             for alias in self.aliases.iter() {
@@ -131,8 +141,10 @@ impl NodeMachine {
                     network: endpoint.vni,
                     backend: Backend {
                         node: self.view.node,
+                        mac: endpoint.mac,
                         name: endpoint.name.as_str().into(),
                         addresses: addresses.collect(),
+                        readiness: None,
                     },
                     // Aliases may still be pending, because they are queried from the container
                     // runtime after startup.
@@ -143,6 +155,7 @@ impl NodeMachine {
             });
             self.services.select_local(candidates);
         }
+        self.sync_readiness(now, rng);
         let desired = self
             .services
             .desired_services(&self.view, &self.hosted_networks());

@@ -27,6 +27,7 @@ impl NodeMachine {
             self.schedule_validation(now);
         }
         if rows_changed && self.services.sync_with_view(&self.view) {
+            self.readiness.on_services_changed();
             self.request_validation();
         }
         self.sync_epochs();

@@ -1,16 +1,21 @@
-//! Selects the endpoints that are the backends of each service, and decides which of them receive
-//! new connections.
+//! Selects the endpoints that are the backends of each service.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
+    sync::Arc,
 };
 
 use compact_str::CompactString;
-use overlay_ebpf::abi::Vni;
+use overlay_ebpf::abi::{MacAddr, Vni};
 use serde::{Deserialize, Serialize};
 
-use super::row::{self, Affinity, ClusterService};
+use super::{
+    drain::{self, Drain, DrainKey},
+    readiness::{EndpointKey, EndpointReadiness},
+    row::{self, ClusterService},
+    selection::{self, AssessedBackend},
+};
 use crate::{
     cluster::{gossip::record::Addresses, id::NodeId, member::Availability, names::Labels},
     dataplane::routing::DesiredService,
@@ -22,8 +27,11 @@ use crate::{
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Backend {
     pub node: NodeId,
+    pub mac: MacAddr,
     pub name: CompactString,
     pub addresses: Addresses,
+    /// `None` if the backend's node has published no readiness.
+    pub readiness: Option<Arc<EndpointReadiness>>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -31,21 +39,25 @@ pub struct Backend {
 pub enum BackendState {
     /// The backend receives new connections.
     Ready,
-    /// The backend's node is drained. The backend receives new connections only if no backend is
-    /// ready.
+    /// The backend or its node is drained. The backend receives new connections only if no backend
+    /// is ready.
     Drained,
     /// The backend's node does not reply to probes on the data path.
     Unreachable,
+    /// The backend's application is starting, is unhealthy, or does not listen on a port of the
+    /// service.
+    Unready,
 }
 
 impl BackendState {
-    pub const ALL: [Self; 3] = [Self::Ready, Self::Drained, Self::Unreachable];
+    pub const ALL: [Self; 4] = [Self::Ready, Self::Drained, Self::Unreachable, Self::Unready];
 
     pub const fn name(self) -> &'static str {
         match self {
             Self::Ready => "ready",
             Self::Drained => "drained",
             Self::Unreachable => "unreachable",
+            Self::Unready => "unready",
         }
     }
 }
@@ -76,15 +88,17 @@ pub struct ServiceBackends {
     remote: Vec<Vec<Backend>>,
     restored: RestoredBackends,
     unreachable: BTreeSet<PathId>,
+    drains: BTreeMap<DrainKey, Drain>,
 }
 
 impl ServiceBackends {
-    /// Updates the services from `view`. Returns whether they have changed, in which case the
-    /// caller must select the backends again.
+    /// Updates the services and drains from `view`. Returns whether they have changed, in which case
+    /// the caller must select the backends again.
     pub fn sync_with_view(&mut self, view: &ClusterView) -> bool {
         let all: Vec<_> = row::all_services(&view.rows).collect();
+        let old_drains = std::mem::replace(&mut self.drains, drain::all_drains(&view.rows));
         if all == self.all {
-            return false;
+            return old_drains != self.drains;
         }
         let before = std::mem::replace(&mut self.all, all);
         for old in before
@@ -133,6 +147,27 @@ impl ServiceBackends {
             it.network.cmp(&network).then_with(by_name)
         };
         self.all.binary_search_by(compare).ok()
+    }
+
+    pub fn service(&self, network: Vni, name: &str) -> Option<&ClusterService> {
+        Some(&self.all[self.index_by_name(network, name)?])
+    }
+
+    /// Iterates over the backends on this node, once for each of their services.
+    pub fn local_backends(&self) -> impl Iterator<Item = (&ClusterService, &Backend)> {
+        let services = self.all.iter().zip(&self.local);
+        services.flat_map(|(service, backends)| backends.iter().map(move |it| (service, it)))
+    }
+
+    pub fn set_local_readiness(
+        &mut self,
+        readiness: impl Fn(EndpointKey) -> Option<Arc<EndpointReadiness>>,
+    ) {
+        for (service, backends) in self.all.iter().zip(&mut self.local) {
+            for backend in backends {
+                backend.readiness = readiness((service.network, backend.mac));
+            }
+        }
     }
 
     pub fn select_local<'a>(&mut self, candidates: impl Iterator<Item = BackendCandidate<'a>>) {
@@ -229,22 +264,35 @@ impl ServiceBackends {
         })
     }
 
-    pub fn backend_state(
+    /// Combines each backend of `service` with its node's state, its drain and its readiness.
+    pub fn assess<'a>(
         &self,
         view: &ClusterView,
-        network: Vni,
-        backend: &Backend,
-    ) -> BackendState {
-        let path = || Self::backend_path(view, network, backend);
-        if !self.unreachable.is_empty()
-            && path().is_some_and(|path| self.unreachable.contains(&path))
-        {
-            return BackendState::Unreachable;
-        }
-        match view.peers.get(&backend.node).map(|peer| peer.availability) {
-            Some(Availability::Drain) => BackendState::Drained,
-            _ => BackendState::Ready,
-        }
+        service: &ClusterService,
+        backends: impl Iterator<Item = &'a Backend>,
+    ) -> Vec<AssessedBackend<'a>> {
+        let assess = |backend: &'a Backend| {
+            let path = || Self::backend_path(view, service.network, backend);
+            let drain = || {
+                self.drains.get(&DrainKey {
+                    network: service.network,
+                    mac: backend.mac,
+                    service: service.name.clone(),
+                })
+            };
+            let (peer, readiness) = (view.peers.get(&backend.node), backend.readiness.as_deref());
+            AssessedBackend {
+                backend,
+                is_unreachable: !self.unreachable.is_empty()
+                    && path().is_some_and(|path| self.unreachable.contains(&path)),
+                is_drained: !self.drains.is_empty()
+                    && drain().is_some_and(|drain| drain.matches(&Drain::of(backend))),
+                is_node_drained: peer.is_some_and(|it| it.availability == Availability::Drain),
+                runtime: readiness.map(|it| it.runtime).unwrap_or_default(),
+                faults: readiness.and_then(|it| it.faults.get(&service.name)),
+            }
+        };
+        backends.map(assess).collect()
     }
 
     /// Returns the data plane's services for the `hosted` networks, each with the backends that
@@ -255,27 +303,8 @@ impl ServiceBackends {
         hosted: &BTreeSet<Vni>,
     ) -> Vec<DesiredService> {
         let here = self.iter().filter(|(it, _)| hosted.contains(&it.network));
-        let desired = here.map(|(service, backends)| {
-            let states = backends.map(|it| (self.backend_state(view, service.network, it), it));
-            let states: Vec<_> = states.collect();
-            let best = states.iter().map(|(state, _)| *state).min();
-            let best = best.filter(|state| *state != BackendState::Unreachable);
-            let selected = states.iter().filter(|(state, _)| Some(*state) == best);
-            DesiredService {
-                vni: service.network,
-                name: service.name.clone(),
-                addresses: service.attributes.addresses.clone(),
-                ports: service.attributes.ports.iter().copied().collect(),
-                affinity_seconds: match service.attributes.affinity {
-                    Affinity::None => 0,
-                    Affinity::Client => 3 * 3600,
-                },
-                readiness: Default::default(),
-                published: service.attributes.published_service_ports(),
-                backends: selected
-                    .flat_map(|(_, it)| it.addresses.iter().copied())
-                    .collect(),
-            }
+        let desired = here.flat_map(|(service, backends)| {
+            selection::desired_services(service, &self.assess(view, service, backends))
         });
         desired.collect()
     }
@@ -317,6 +346,8 @@ mod tests {
             network: vni(BLUE),
             backend: Backend {
                 node: id(node),
+                mac: MacAddr([node; 6]),
+                readiness: None,
                 name: name.into(),
                 addresses: [ip(BLUE, node, 9)].into_iter().collect(),
             },
@@ -374,6 +405,40 @@ mod tests {
         assert_eq!(nodes(&services, &view), [[2]]);
         assert!(services.set_unreachable(paths.into()) && !services.set_unreachable(paths.into()));
         assert_eq!(nodes(&services, &view), [[0; 0]]);
+    }
+
+    #[test]
+    fn drain_applies_to_one_service_and_one_instance_of_an_endpoint() {
+        let mut view = testing::view();
+        write(&mut view, "api", 1, &[]);
+        write(&mut view, "web", 2, &[]);
+        let candidates = |instance| {
+            let readiness = Arc::new(EndpointReadiness {
+                instance,
+                ..EndpointReadiness::default()
+            });
+            let mut both = [2, 3].map(|node| BackendCandidate {
+                aliases: vec!["api"],
+                ..candidate(node, "web")
+            });
+            both[0].backend.readiness = Some(readiness);
+            both
+        };
+        let drained = &candidates(7)[0].backend;
+        let key = DrainKey {
+            network: vni(BLUE),
+            mac: drained.mac,
+            service: "web".into(),
+        };
+        let mut change = log::RowWrite::default();
+        key.add_to_write(Some(Drain::of(drained)), &view.rows, &mut change);
+        log::write(&mut view.rows, 2, change, |_| true).unwrap();
+        let mut services = ServiceBackends::default();
+        services.sync_with_view(&view);
+        services.select_remote(candidates(7).into_iter());
+        assert_eq!(nodes(&services, &view), [vec![2, 3], vec![3]]);
+        services.select_remote(candidates(8).into_iter());
+        assert_eq!(nodes(&services, &view), [[2, 3], [2, 3]]);
     }
 
     #[test]

@@ -5,7 +5,12 @@
 //! |---|---|
 //! | [`row`] | the representation of a service in the cluster state |
 //! | [`admission`] | address allocation and validation on the leader |
-//! | [`backends`] | the selection of backends, and of those that receive new connections |
+//! | [`backends`] | the endpoints that each service selects as its backends |
+//! | [`readiness`] | the faults that a node publishes for its backends |
+//! | [`local_readiness`], [`damping`] | the tracking of those faults on the backend's node |
+//! | [`http_check`] | HTTP health checks |
+//! | [`drain`] | backends that an operator has drained |
+//! | [`selection`] | the choice of the backends that receive new connections |
 //! | [`health`] | health checks of the paths to the backends' nodes |
 //! | [`publication`] | the ports that the routing mesh opens on the nodes |
 //! | [`declared`] | the published ports that a network's options declare |
@@ -13,9 +18,15 @@
 
 pub mod admission;
 pub mod backends;
+pub mod damping;
 pub mod declared;
+pub mod drain;
 pub mod health;
+pub mod http_check;
+pub mod local_readiness;
 mod port_fields;
 pub mod publication;
+pub mod readiness;
 pub mod row;
+pub mod selection;
 pub mod table_usage;

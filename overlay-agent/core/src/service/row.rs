@@ -6,8 +6,12 @@ use std::{collections::BTreeSet, net::IpAddr};
 use overlay_ebpf::abi::Vni;
 use serde::{Deserialize, Serialize};
 
+use super::http_check::{HealthCheck, HttpCheck};
 use crate::{
-    address::{port::PublishedPort, service_port::ServicePort},
+    address::{
+        port::{Protocol, PublishedPort},
+        service_port::ServicePort,
+    },
     cluster::{
         names::Labels,
         rows::{
@@ -37,6 +41,21 @@ pub struct ServiceAttributes {
     pub published: BTreeSet<PublishedPort>,
     /// The labels that a node must have to open the published ports. If empty, every node does.
     pub publish_on: Labels,
+    #[serde(deserialize_with = "HealthCheck::deserialize_or_none")]
+    pub health: HealthCheck,
+}
+
+impl ServiceAttributes {
+    /// Returns the HTTP health check with the backend port to which it connects. The port defaults
+    /// to the target of the lowest TCP port, or to 80 if the service declares no TCP port.
+    pub fn http_check(&self) -> Option<(&HttpCheck, u16)> {
+        let HealthCheck::Http(check) = &self.health else {
+            return None;
+        };
+        let first = self.ports.iter().find(|it| it.protocol == Protocol::Tcp);
+        let port = check.port.or(first.map(|it| it.target));
+        Some((check, port.map_or(80, u16::from)))
+    }
 }
 
 /// The session affinity of a service, which determines the connections that share a backend.

@@ -9,7 +9,9 @@ use overlay_core::{
     network::networks::ClusterNetwork,
     service::{
         backends::BackendState,
+        http_check::HealthCheck,
         row::{Affinity, ClusterService},
+        selection::BackendReason,
     },
 };
 use overlay_ebpf::abi::Vni;
@@ -42,10 +44,13 @@ pub struct ServiceCreate {
     /// Labels that a node must have to open the published ports. If empty, every node opens them.
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
     pub publish_on: Labels,
+    /// The check that the backends must pass: `none` or `http:[PORT]/PATH`.
+    #[serde(default, skip_serializing_if = "HealthCheck::is_none")]
+    pub health: HealthCheck,
 }
 
 /// Request body of `PATCH /v1/services/{network}/{name}`. Each field that is present replaces the
-/// service's current value.
+/// service's current value, except for the lists of items to add, remove, drain or activate.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct ServiceUpdate {
@@ -62,6 +67,14 @@ pub struct ServiceUpdate {
     pub publish_add: Vec<PublishedPort>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub publish_on: Option<Labels>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub health: Option<HealthCheck>,
+    /// Backends to drain, each given by its endpoint name or by one of its addresses.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub drain: Vec<String>,
+    /// Drained backends that may receive new connections again.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub activate: Vec<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -79,6 +92,8 @@ pub struct Service {
     /// Labels that a node must have to open the published ports. If empty, every node opens them.
     #[serde(default)]
     pub publish_on: Labels,
+    #[serde(default)]
+    pub health: HealthCheck,
     pub backends: Vec<ServiceBackend>,
 }
 
@@ -96,6 +111,7 @@ impl Service {
             affinity: attributes.affinity,
             published: attributes.published.iter().copied().collect(),
             publish_on: attributes.publish_on.clone(),
+            health: attributes.health.clone(),
             backends: Vec::new(),
         }
     }
@@ -116,6 +132,12 @@ pub struct ServiceBackend {
     pub node: String,
     pub addresses: Vec<IpAddr>,
     pub state: BackendState,
+    /// Why the backend is not ready.
+    #[serde(default)]
+    pub reason: Option<BackendReason>,
+    /// The reason in detail. For a ready backend, it lists any ports that are closed nevertheless.
+    #[serde(default)]
+    pub message: Option<String>,
     /// Connections to this backend from clients on the node that served the request.
     pub connections: Connections,
 }

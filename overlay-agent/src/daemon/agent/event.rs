@@ -67,6 +67,9 @@ pub(super) fn to_api(event: NodeEvent) -> Event {
             attribute("endpoint", change.endpoint);
             attribute("node", change.node);
             attribute("state", change.state.into());
+            if let Some(reason) = change.reason {
+                attribute("reason", reason.name().into());
+            }
             attribute("open", change.connections.open.to_string());
             attribute("total", change.connections.total.to_string());
             (Kind::Service, "backend", change.service)

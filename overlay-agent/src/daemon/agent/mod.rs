@@ -57,6 +57,7 @@ mod problems;
 mod rejoin;
 mod resolvers;
 mod route_conflicts;
+mod service_drains;
 mod services;
 mod status;
 mod supervisor;

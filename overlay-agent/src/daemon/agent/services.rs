@@ -33,6 +33,7 @@ use super::{
         check_rows_supported, find_network, visible_networks, visible_rows, wait_until_visible,
     },
     manager_access::require_manager,
+    service_drains::{drain_changes, remove_drains},
 };
 use crate::{
     api::{
@@ -103,6 +104,7 @@ impl ServiceApi {
                 affinity: request.affinity,
                 published: request.published.into_iter().collect(),
                 publish_on: request.publish_on,
+                health: request.health,
             },
         };
         check_published(&runtime, slice::from_ref(&service))?;
@@ -195,6 +197,8 @@ impl ServiceApi {
         require_manager(&runtime)?;
         let rows = visible_rows(&runtime);
         let (network, mut service) = find_service(&runtime, &rows, &network, &name)?;
+        let mut write = drain_changes(&runtime, &rows, &service, &update)?;
+        let before = service.clone();
         let attributes = &mut service.attributes;
         if let Some(ports) = update.ports {
             attributes.ports = ports.into_iter().collect();
@@ -219,8 +223,18 @@ impl ServiceApi {
         if let Some(labels) = update.publish_on {
             attributes.publish_on = labels;
         }
-        check_published(&runtime, slice::from_ref(&service))?;
-        write_rows(&runtime, service.to_row_write(&rows)).await?;
+        if let Some(health) = update.health {
+            attributes.health = health;
+        }
+        // A drain alone leaves the service's row unchanged, so that concurrent drains do not conflict.
+        if service != before || write.rows.is_empty() {
+            check_published(&runtime, slice::from_ref(&service))?;
+            let change = service.to_row_write(&rows);
+            write.expected_versions.extend(change.expected_versions);
+            write.rows.extend(change.rows);
+        }
+        write_rows(&runtime, write.clone()).await?;
+        wait_until_written(&runtime, &service, &write).await;
         wait_until_applied(&runtime, &service, true).await;
         // Use the blocking pool, because counting connections reads the whole BPF connection table.
         let described =
@@ -237,7 +251,9 @@ impl ServiceApi {
         require_manager(&runtime)?;
         let rows = visible_rows(&runtime);
         let (_, service) = find_service(&runtime, &rows, &network, &name)?;
-        write_rows(&runtime, service.to_row_removal(&rows)).await?;
+        let mut write = service.to_row_removal(&rows);
+        remove_drains(&rows, &service, &mut write);
+        write_rows(&runtime, write).await?;
         wait_until_applied(&runtime, &service, false).await;
         Ok(())
     }
@@ -311,6 +327,19 @@ async fn write_rows(runtime: &NodeRuntime, write: RowWrite) -> Result<(), ApiErr
     check_rows_supported(runtime)?;
     runtime.upstream.propose(Command::WriteRows(write)).await?;
     Ok(())
+}
+
+/// Waits until this node's view contains the rows that `write` changed in the network of `service`.
+/// A timeout is not reported.
+async fn wait_until_written(runtime: &NodeRuntime, service: &ClusterService, write: &RowWrite) {
+    let is_visible = || {
+        let view = runtime.view();
+        let is_written = write.rows.iter().all(|(key, row)| {
+            view.rows.get(key).map(|it| &it.fields) == row.as_ref().map(|(_, fields)| fields)
+        });
+        (is_written || !view.networks.contains_key(&service.network)).then_some(())
+    };
+    let _seen = wait_until_visible(runtime, is_visible).await;
 }
 
 /// Waits until `service` is present (if `should_exist`) or absent, both in this node's cluster

@@ -161,6 +161,7 @@ pub fn service() -> Service {
         affinity: Default::default(),
         published: vec!["8000:80".parse().expect("a port")],
         publish_on: Default::default(),
+        health: Default::default(),
         backends: vec![serde_json::from_str(backend).expect("a backend")],
     }
 }

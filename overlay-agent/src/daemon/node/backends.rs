@@ -16,9 +16,10 @@ use overlay_core::{
     dataplane::step::mapped_ip,
     probe::{PathKind, SMALL_PROBE_SIZE, TICK_INTERVAL},
     service::{
-        backends::Backend,
+        backends::BackendState,
         health::{ConnectOutcome, HealthChecker},
         row::ClusterService,
+        selection::{AssessedBackend, BackendReason, BackendStatus, statuses},
     },
 };
 use overlay_ebpf::abi::{BackendStatsKey, PeerIndex, Vni};
@@ -47,6 +48,8 @@ const AGENT_CONNECT_TIMEOUT: Duration = Duration::from_millis(900);
 const HOST_CONNECT_TIMEOUT: Duration = Duration::from_millis(600);
 /// Minimum interval between checks for added, removed or changed backends.
 const MIN_EVENT_INTERVAL: Duration = Duration::from_secs(1);
+/// The state that an event reports for a removed backend.
+const GONE: &str = "gone";
 
 /// The numbers of open and total connections per service backend, read from the BPF maps.
 #[derive(Debug, Default)]
@@ -142,16 +145,23 @@ impl BackendMonitor {
             let all = services.iter().filter(|(service, _)| filter(service));
             let all = all.filter_map(|(service, backends)| {
                 let (vni, own) = (service.network, &service.attributes.addresses);
-                let backend = |it: &Backend| {
+                let backends = services.assess(view, service, backends);
+                let backend = |(assessed, status): (&AssessedBackend<'_>, BackendStatus)| {
+                    let it = assessed.backend;
                     Some(ServiceBackend {
                         endpoint: it.name.to_string(),
                         node: view.peers.get(&it.node)?.name.to_string(),
                         addresses: it.addresses.to_vec(),
-                        state: services.backend_state(view, vni, it),
+                        state: status
+                            .reason
+                            .map_or(BackendState::Ready, BackendReason::state),
+                        reason: status.reason,
+                        message: status.message,
                         connections: counts.for_backend(vni, own, &it.addresses),
                     })
                 };
                 let mut described = Service::of(service, view.networks.get(&vni)?);
+                let backends = backends.iter().zip(statuses(service, &backends));
                 described.backends = backends.filter_map(backend).collect();
                 let order = |it: &ServiceBackend| (it.node.clone(), it.endpoint.clone());
                 described.backends.sort_by_cached_key(order);
@@ -283,14 +293,14 @@ impl BackendMonitor {
     ) -> Result<(), BpfError> {
         let (old, new) = (index_backends(before.unwrap_or(now)), index_backends(now));
         let removed = old.iter().filter(|(key, _)| !new.contains_key(key));
-        let removed = removed.map(|(_, (service, backend))| (*service, *backend, "gone"));
+        let removed = removed.map(|(_, (service, backend))| (*service, *backend, GONE));
         let mut changes: Vec<_> = removed.collect();
         // New backends have no connections, so the counters are read only if an existing backend
         // changed.
         let mut had_any = !changes.is_empty();
         for (key, &(service, backend)) in &new {
-            let previous = old.get(key).map(|(_, old)| &old.state);
-            if previous != Some(&backend.state) {
+            let previous = old.get(key).map(|(_, old)| (old.state, old.reason));
+            if previous != Some((backend.state, backend.reason)) {
                 had_any |= previous.is_some();
                 changes.push((service, backend, backend.state.name()));
             }
@@ -307,6 +317,7 @@ impl BackendMonitor {
                     endpoint: backend.endpoint.clone(),
                     node: backend.node.clone(),
                     state,
+                    reason: backend.reason.filter(|_| state != GONE),
                     connections: counts.for_backend(
                         service.vni,
                         &service.addresses,

@@ -17,7 +17,7 @@ use overlay_core::{
     key::epochs::RotationPhase,
     network::networks::ClusterNetwork,
     replicated::view::ClusterView,
-    service::row::ServiceAttributes,
+    service::{row::ServiceAttributes, selection::BackendReason},
     time::Timestamp,
 };
 use overlay_ebpf::abi::{Direction, DropReason};
@@ -139,6 +139,7 @@ pub struct BackendChange {
     pub node: String,
     /// The name of the backend's new state, or `gone` if the backend was removed.
     pub state: &'static str,
+    pub reason: Option<BackendReason>,
     pub connections: Connections,
 }
 

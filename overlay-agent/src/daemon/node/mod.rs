@@ -26,6 +26,7 @@
 //! | [`probing`], [`quick_probing`] | Probe the data path to each peer |
 //! | [`overview_fanout`] | Sends overview requests to all other nodes |
 //! | [`backends`] | Probes service backends and counts their connections |
+//! | [`readiness`], [`drains`] | Check the local backends, and delete the drains of removed ones |
 //! | [`drops`] | Reports samples of dropped packets |
 //!
 //! [`crate::reconciler`] applies the node's data plane to the kernel.
@@ -36,6 +37,7 @@ mod backends;
 mod calls;
 pub mod clock;
 mod datagrams;
+mod drains;
 mod drops;
 mod error;
 pub mod events;
@@ -50,6 +52,7 @@ pub mod overview_fanout;
 mod peer_sync;
 pub mod probing;
 mod quick_probing;
+mod readiness;
 mod reporter;
 mod restored;
 mod role;

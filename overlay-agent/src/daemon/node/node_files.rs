@@ -22,7 +22,7 @@ use overlay_ebpf::abi::Vni;
 use tokio::time::sleep;
 
 use super::{action_queues::ActionQueues, machine::SharedMachine, reporter::Reporter};
-use crate::state::{StateError, endpoints, membership::MembershipFiles};
+use crate::state::{StateError, endpoints, membership::MembershipFiles, readiness};
 
 /// Log target. Users filter on this name, so it does not follow the module path.
 const LOG: &str = "overlay_agent::daemon::node::attaching";
@@ -125,6 +125,7 @@ impl NodeFiles {
     /// Deletes the stored endpoints and membership files, after the node has left the cluster.
     pub fn remove_all(&self) -> Result<(), StateError> {
         endpoints::remove(&self.run)?;
+        readiness::remove(&self.run)?;
         self.with_membership(MembershipFiles::clear)
     }
 

@@ -3,7 +3,10 @@
 //!
 //! The node uses this state after a restart, until gossip and Kubernetes deliver the current state.
 
-use std::{collections::BTreeMap, path::Path};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+};
 
 use overlay_core::{
     cluster::{
@@ -14,17 +17,17 @@ use overlay_core::{
     replicated::view::ClusterView,
     service::backends::RestoredBackends,
 };
-use overlay_ebpf::{
-    abi::{BackendKey, Location, MacAddr, Service, Vni},
-    packet::ip_protocol::ICMP,
-};
+use overlay_ebpf::abi::{BackendKey, Location, MacAddr, Service, Vni};
 
 use crate::{
     kernel::{
         bpf::{BpfError, PinnedBpf},
         host::Directories,
     },
-    state::last_desired::LastDesired,
+    state::{
+        last_desired::LastDesired,
+        readiness::{self, StoredReadiness},
+    },
 };
 
 /// Log target. Users filter on this name, so it does not follow the module path.
@@ -122,6 +125,14 @@ pub fn restore_service_cidrs(directories: &Directories) -> Option<KubernetesStat
     })
 }
 
+/// Reads the readiness that the previous agent process published for the local backends.
+pub fn restore_readiness(run: &Path) -> StoredReadiness {
+    readiness::read(run).unwrap_or_else(|error| {
+        tracing::warn!(target: LOG, %error, "failed to read the stored readiness of service backends");
+        StoredReadiness::new()
+    })
+}
+
 /// Reads the pinned BPF maps to find the services that each backend address belongs to.
 pub fn restore_backends(pins: &Path) -> RestoredBackends {
     backends_from_maps(pins).unwrap_or_else(|error| {
@@ -141,18 +152,19 @@ fn backends_from_maps(pins: &Path) -> Result<RestoredBackends, BpfError> {
         return Ok(restored);
     };
     let backends = maps.backends.read()?;
-    // Each service address has exactly one ICMP entry in the map. Keep only the ICMP entries, so
-    // that each address is visited once.
-    let mut services = maps.services.read()?;
-    services.retain(|key, _| key.protocol == u16::from(ICMP));
-    for (key, Service { list, .. }) in services {
-        let Ok(vni) = Vni::new(key.vni) else { continue };
+    // Each port has its own list, but most ports of a service share one.
+    let services = maps.services.read()?.into_iter();
+    let lists = services.flat_map(|(key, Service { list, .. })| {
+        [list, list | Service::DRAINING].map(|list| (key.vni, key.address.bytes, list))
+    });
+    for (vni, address, list) in lists.collect::<BTreeSet<_>>() {
+        let Ok(vni) = Vni::new(vni) else { continue };
         let listed = backends.range(BackendKey { list, position: 0 }..);
         for (_, backend) in listed.take_while(|(key, _)| key.list == list) {
             let services_of_backend = restored.entry((vni, from_mapped_bytes(&backend.bytes)));
             services_of_backend
                 .or_default()
-                .push(from_mapped_bytes(&key.address.bytes));
+                .push(from_mapped_bytes(&address));
         }
     }
     Ok(restored)

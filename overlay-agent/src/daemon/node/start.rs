@@ -33,6 +33,7 @@ use super::{
     calls::PeerCallQueue,
     clock::MonotonicClock,
     datagrams::GossipLoop,
+    drains::prune_drains,
     drops::DropSampler,
     error::StartError,
     events::NodeEvents,
@@ -46,8 +47,11 @@ use super::{
     peer_sync::PeerSync,
     probing::Probing,
     quick_probing::QuickProbing,
+    readiness::ReadinessChecker,
     reporter::Reporter,
-    restored::{LOG, restore_backends, restore_remote_endpoints, restore_service_cidrs},
+    restored::{
+        LOG, restore_backends, restore_readiness, restore_remote_endpoints, restore_service_cidrs,
+    },
     role::RoleController,
     stop_signal::StopSignal,
     upstream::{Upstream, UpstreamError},
@@ -256,6 +260,7 @@ impl NodeRuntime {
             // The periodic check reports a failure.
             member.restore_host_sockets(crate::kernel::host_sockets::list().ok().as_deref());
         }
+        member.restore_readiness(restore_readiness(&directories.run));
         member.restore_kubernetes_state(kubernetes_state);
         member.announce(clock.now(), &mut rng)?;
         drop(rng);
@@ -285,6 +290,7 @@ impl NodeRuntime {
         ));
 
         let pins = directories.pins;
+        let readiness = ReadinessChecker::new(machine.clone(), directories.run.clone());
         let files = NodeFiles::new(membership, directories.run);
         let writer = Arc::new(StateWriter::new(
             files,
@@ -379,6 +385,7 @@ impl NodeRuntime {
         // An empty update dispatches the actions that the state machine queued during startup.
         node.update(|_, _, _| ());
         node.start_tasks(Arc::new(keys), drops, calls);
+        node.spawn(readiness.run());
         Ok(node)
     }
 
@@ -400,6 +407,11 @@ impl NodeRuntime {
         self.spawn(self.probing.clone().run_probes());
         self.spawn(self.backends.clone().probe_backends());
         self.spawn(self.backends.clone().watch_backends());
+        self.spawn(prune_drains(
+            self.machine.clone(),
+            self.manager.clone(),
+            self.upstream.clone(),
+        ));
         self.spawn(self.peers.clone().check_down_nodes());
         self.spawn(drops.emit_drop_events());
         for _ in 0..CALL_WORKERS {

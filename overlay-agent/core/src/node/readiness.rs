@@ -1,0 +1,205 @@
+//! Records and publishes the readiness of this node's backends, and relates drains to the endpoints
+//! in gossip.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    sync::Arc,
+};
+
+use overlay_ebpf::abi::Vni;
+use rand::CryptoRng;
+
+use super::NodeMachine;
+use crate::{
+    cluster::{
+        gossip::{
+            engine::PublishError,
+            record::{RecordBody, RecordKey},
+        },
+        id::NodeId,
+    },
+    dataplane::desired::NetnsRef,
+    service::{
+        backends::Backend,
+        drain::{Drain, DrainKey},
+        local_readiness::{LocalReadiness, Observation},
+        readiness::{self, EndpointKey, EndpointReadiness, RuntimeHealth},
+        row::ClusterService,
+    },
+    time::Instant,
+};
+
+/// A local endpoint whose readiness the agent must check.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LocalBackend {
+    pub endpoint: EndpointKey,
+    pub instance: u64,
+    pub netns: NetnsRef,
+    pub interface: String,
+    pub addresses: Vec<IpAddr>,
+    pub services: Vec<ClusterService>,
+}
+
+impl NodeMachine {
+    pub const fn local_readiness(&self) -> &LocalReadiness {
+        &self.readiness
+    }
+
+    /// Takes over the readiness that the previous agent process published. Must be called after
+    /// [`Self::adopt_endpoints`] and before [`Self::announce`].
+    pub fn restore_readiness(&mut self, stored: Vec<(EndpointKey, EndpointReadiness)>) {
+        let adopted: BTreeSet<_> = self.endpoints.iter().map(|it| (it.vni, it.mac)).collect();
+        for (endpoint, readiness) in stored {
+            if adopted.contains(&endpoint) {
+                self.readiness.restore(endpoint, readiness);
+            }
+        }
+    }
+
+    /// Returns the local endpoints that are backends of at least one service.
+    pub fn local_backends(&self) -> Vec<LocalBackend> {
+        let mut services: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for (service, backend) in self.services.local_backends() {
+            let of_backend = services.entry((service.network, backend.mac));
+            of_backend.or_default().push(service.clone());
+        }
+        let backends = self.endpoints.iter().filter_map(|it| {
+            let endpoint = (it.vni, it.mac);
+            Some(LocalBackend {
+                endpoint,
+                services: services.remove(&endpoint)?,
+                instance: self.readiness.get(endpoint)?.instance,
+                netns: it.netns.clone(),
+                interface: it.interface.clone(),
+                addresses: it.addresses.iter().map(|(address, _)| *address).collect(),
+            })
+        });
+        backends.collect()
+    }
+
+    /// Records the results of checks, and publishes any change in readiness.
+    pub fn record_observations(
+        &mut self,
+        observations: Vec<Observation>,
+        now: Instant,
+        rng: &mut impl CryptoRng,
+    ) {
+        for observation in observations {
+            self.readiness.record(observation, now);
+        }
+        self.backends_changed |= self.readiness.has_changes();
+        self.recompute(now, rng);
+    }
+
+    /// Records the health that a container runtime reports for the endpoints with the given
+    /// networks and addresses.
+    pub fn set_runtime_health(
+        &mut self,
+        reported: &BTreeMap<(Vni, IpAddr), RuntimeHealth>,
+        now: Instant,
+        rng: &mut impl CryptoRng,
+    ) {
+        for endpoint in self.endpoints.iter() {
+            let mut addresses = endpoint.addresses.iter();
+            if let Some(health) = addresses.find_map(|(ip, _)| reported.get(&(endpoint.vni, *ip))) {
+                let endpoint = (endpoint.vni, endpoint.mac);
+                self.readiness.set_runtime_health(endpoint, *health);
+            }
+        }
+        self.backends_changed |= self.readiness.has_changes();
+        self.recompute(now, rng);
+    }
+
+    /// Updates the readiness of the selected local backends, and publishes the changes.
+    pub(super) fn sync_readiness(&mut self, now: Instant, rng: &mut impl CryptoRng) {
+        for endpoint in self.readiness.sync(&self.services, rng) {
+            // Ignore a failure: other nodes then count the backend as ready.
+            let _unpublished = self.publish_readiness(endpoint, now);
+            // The agent reports and stores a change after the next attempt to apply the data plane.
+            self.plan_changed = true;
+        }
+        self.services
+            .set_local_readiness(|endpoint| self.readiness.get(endpoint).cloned());
+    }
+
+    /// Publishes an endpoint's readiness as rows. Withdraws the rows instead if the endpoint is
+    /// detached, or while any member cannot read rows.
+    pub(super) fn publish_readiness(
+        &mut self,
+        endpoint: EndpointKey,
+        now: Instant,
+    ) -> Result<(), PublishError> {
+        let value = self.readiness.get(endpoint);
+        let value = value.filter(|_| !self.rows_suspended);
+        let rows = value.map(|it| it.to_rows(endpoint)).unwrap_or_default();
+        let row_count = rows.len();
+        for row in rows {
+            let actions = self.gossip.publish(now, RecordBody::Row(row))?;
+            self.handle_gossip_actions(actions, now);
+        }
+        for part in row_count..readiness::MAX_ROWS {
+            let key = RecordKey::Row(EndpointReadiness::key(endpoint, part).hash());
+            if self.gossip.store().get(self.view.node, &key).is_none() {
+                break;
+            }
+            let actions = self.gossip.withdraw(now, key)?;
+            self.handle_gossip_actions(actions, now);
+        }
+        Ok(())
+    }
+
+    /// Reads the first row of an endpoint's readiness from gossip.
+    fn gossiped_readiness(&self, node: NodeId, endpoint: EndpointKey) -> Option<EndpointReadiness> {
+        let key = RecordKey::Row(EndpointReadiness::key(endpoint, 0).hash());
+        match self.gossip.store().get(node, &key)? {
+            RecordBody::Row(row) => row.read(),
+            _ => None,
+        }
+    }
+
+    /// Returns the endpoints that an operator can drain from `service`.
+    ///
+    /// A manager selects no backends in a network that it may not host. The result then contains
+    /// all endpoints of that network.
+    pub fn drain_candidates(&self, service: &ClusterService) -> Vec<Backend> {
+        let vni = service.network;
+        if self.view.networks.contains_key(&vni) {
+            let all = self.services.iter();
+            let same = all.filter(|(it, _)| (it.network, &it.name) == (vni, &service.name));
+            return same.flat_map(|(_, backends)| backends).cloned().collect();
+        }
+        let records = self.gossip.store().live_records();
+        let endpoints = records.filter_map(|(node, body)| match body {
+            RecordBody::Endpoint(endpoint) if endpoint.vni == vni => Some(Backend {
+                node,
+                mac: endpoint.mac,
+                readiness: self
+                    .gossiped_readiness(node, (vni, endpoint.mac))
+                    .map(Arc::new),
+                name: endpoint.name,
+                addresses: endpoint.ips,
+            }),
+            _ => None,
+        });
+        endpoints.collect()
+    }
+
+    /// Whether gossip shows that a drained endpoint was detached or replaced. Returns `false` while
+    /// the records of the endpoint's node are unknown.
+    pub fn is_drain_obsolete(&self, key: &DrainKey, drain: &Drain) -> bool {
+        let Some(node) = drain.node.filter(|node| self.view.peers.contains_key(node)) else {
+            return true;
+        };
+        let (store, vni, mac) = (self.gossip.store(), key.network, key.mac);
+        let readiness = self.gossiped_readiness(node, (vni, mac));
+        let current = Drain {
+            node: Some(node),
+            instance: readiness.map(|it| it.instance),
+        };
+        let exists = store.get(node, &RecordKey::Endpoint { vni, mac }).is_some();
+        self.is_synced()
+            && store.node_record(node).is_some()
+            && !(exists && drain.matches(&current))
+    }
+}

@@ -1,0 +1,57 @@
+//! Deletes the drains of backends that no longer exist. Only the leader does this.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use overlay_core::{
+    cluster::rows::log::RowWrite,
+    replicated::command::Command,
+    service::{drain::all_drains, row::ClusterService},
+};
+use tokio::time::sleep;
+
+use super::{machine::SharedMachine, manager::ManagerRole, upstream::Upstream};
+
+/// Interval between scans. A drain is deleted only if two consecutive scans find it obsolete,
+/// because the records of a node arrive through gossip in any order.
+const SCAN_INTERVAL: Duration = Duration::from_secs(5);
+/// Maximum number of rows that one command deletes.
+const MAX_DELETIONS: usize = 256;
+
+pub(super) async fn prune_drains(
+    machine: Arc<SharedMachine>,
+    role: Arc<ManagerRole>,
+    upstream: Arc<Upstream>,
+) {
+    let mut obsolete = BTreeMap::new();
+    loop {
+        sleep(SCAN_INTERVAL).await;
+        let before = std::mem::take(&mut obsolete);
+        let leader = role.raft_manager().filter(|it| it.is_leader());
+        let found = leader.and_then(|leader| {
+            leader.with_log(|log| {
+                let rows = log?.rows();
+                let drains = all_drains(rows);
+                (!drains.is_empty()).then(|| (drains, rows.clone()))
+            })
+        });
+        let Some((mut drains, rows)) = found else {
+            continue;
+        };
+        drains.retain(|key, drain| {
+            !rows.contains_key(&ClusterService::key(key.network, &key.service))
+                || machine.read(|machine| machine.is_drain_obsolete(key, drain))
+        });
+        obsolete = drains;
+        let mut write = RowWrite::default();
+        let confirmed = obsolete.iter();
+        let confirmed = confirmed.filter(|(key, drain)| before.get(*key) == Some(*drain));
+        for (key, _) in confirmed.take(MAX_DELETIONS) {
+            key.add_to_write(None, &rows, &mut write);
+        }
+        if !write.rows.is_empty()
+            && let Err(error) = upstream.propose(Command::WriteRows(write)).await
+        {
+            tracing::debug!(%error, "failed to delete the drains of removed backends; retrying");
+        }
+    }
+}
