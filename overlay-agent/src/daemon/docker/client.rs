@@ -4,7 +4,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
     path::{Path, PathBuf},
-    time::Duration,
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use bytes::Bytes;
@@ -12,6 +12,7 @@ use http_body_util::{BodyExt as _, Collected, Full, Limited};
 use hyper::{Method, Request, client::conn::http1, header};
 use hyper_util::rt::TokioIo;
 use ipnet::IpNet;
+use overlay_core::service::readiness::RuntimeHealth;
 use serde::{Deserialize, Deserializer, de::DeserializeOwned};
 use serde_json::Value;
 use tokio::{net::UnixStream, time::timeout};
@@ -119,6 +120,9 @@ struct ContainerSummary {
     /// The container's names. Docker prefixes each with a slash.
     #[serde(default, deserialize_with = "or_default")]
     names: BTreeSet<String>,
+    /// A summary such as `Up 5 seconds (health: starting)`.
+    #[serde(default)]
+    status: String,
     #[serde(default)]
     network_settings: NetworkSettings,
 }
@@ -147,6 +151,39 @@ pub struct ContainerState {
     pub running: bool,
     /// Docker's error message if the container failed to start.
     pub error: String,
+    pub paused: bool,
+    /// `None` if the container has no health check.
+    pub health: Option<ContainerHealth>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct ContainerHealth {
+    status: String,
+}
+
+impl ContainerState {
+    pub fn runtime_health(&self) -> RuntimeHealth {
+        match self.health.as_ref().map(|health| health.status.as_str()) {
+            _ if self.paused => RuntimeHealth::Paused,
+            Some("starting") => RuntimeHealth::Starting,
+            Some("unhealthy") => RuntimeHealth::Unhealthy,
+            _ => RuntimeHealth::Healthy,
+        }
+    }
+}
+
+impl ContainerSummary {
+    /// Returns `None` if the container is not running.
+    fn runtime_health(&self) -> Option<RuntimeHealth> {
+        let note = self.status.strip_prefix("Up ")?.rsplit_once('(');
+        Some(match note.map(|(_, note)| note) {
+            Some("Paused)") => RuntimeHealth::Paused,
+            Some("health: starting)") => RuntimeHealth::Starting,
+            Some("unhealthy)") => RuntimeHealth::Unhealthy,
+            _ => RuntimeHealth::Healthy,
+        })
+    }
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
@@ -333,6 +370,18 @@ impl DockerClient {
         Ok(networks.unwrap_or_default().into_keys().collect())
     }
 
+    /// Returns the health of the running containers, once for each of their endpoint IDs.
+    pub async fn health_by_endpoint(&self) -> Result<Vec<(String, RuntimeHealth)>> {
+        let running: Vec<ContainerSummary> =
+            self.request(Method::GET, "/containers/json", None).await?;
+        let endpoints = running.into_iter().filter_map(|container| {
+            let health = container.runtime_health()?;
+            let networks = container.network_settings.networks.into_values();
+            Some(networks.map(move |network| (network.endpoint, health)))
+        });
+        Ok(endpoints.flatten().collect())
+    }
+
     async fn list_containers(&self, filters: &str) -> Result<Vec<ContainerSummary>> {
         let path = format!("/containers/json?all=1{filters}");
         self.request(Method::GET, &path, None).await
@@ -349,6 +398,20 @@ impl DockerClient {
     pub async fn wait_for_rename(&self) -> Result<()> {
         // The filter is the URL encoding of `{"event":["rename"],"type":["container"]}`.
         let path = "/events?filters=%7B%22event%22%3A%5B%22rename%22%5D%2C%22type%22%3A%5B%22container%22%5D%7D";
+        self.wait_for_event(path).await
+    }
+
+    /// Waits until the health of any container has changed after `since`.
+    pub async fn wait_for_health_change(&self, since: SystemTime) -> Result<()> {
+        // The URL encoding of `{"event":["health_status","pause","unpause"],"type":["container"]}`.
+        let filters = "%7B%22event%22%3A%5B%22health_status%22%2C%22pause%22%2C%22unpause%22%5D%2C%22type%22%3A%5B%22container%22%5D%7D";
+        let since = since.duration_since(UNIX_EPOCH).unwrap_or_default();
+        let (seconds, nanos) = (since.as_secs(), since.subsec_nanos());
+        let path = format!("/events?since={seconds}.{nanos:09}&filters={filters}");
+        self.wait_for_event(&path).await
+    }
+
+    async fn wait_for_event(&self, path: &str) -> Result<()> {
         let content = (JSON, Bytes::new());
         let (status, event) = self
             .exchange(Method::GET, path, content, BodyMode::FirstFrame)
@@ -357,6 +420,8 @@ impl DockerClient {
             true => Err(DockerClientError::Transport(
                 "the event stream ended".to_owned(),
             )),
+            // The first chunk may hold several events, or part of one.
+            false if status == 200 => Ok(()),
             false => parse_response::<Value>((status, event)).map(drop),
         }
     }

@@ -15,6 +15,7 @@ use overlay_core::{
     dataplane::{desired::LocalEndpoint, endpoint_name::pending_device_name},
     endpoint::attach::to_dns_label,
     network::{connectivity::ConnectivityOptions, networks::ClusterNetwork},
+    service::readiness::RuntimeHealth,
 };
 use overlay_ebpf::abi::Vni;
 use serde_json::{Value, json};
@@ -355,14 +356,22 @@ impl Driver {
             }
             tracing::debug!(endpoint = %at.endpoint, "the Docker daemon does not list the container yet");
         }
+        // A new endpoint counts as starting, which must not last if Docker cannot be queried.
+        self.set_health([(at.endpoint.clone(), RuntimeHealth::Healthy)]);
+        self.health_outdated.notify_one();
     }
 
-    /// Copies the container's name, DNS aliases and restart policy from Docker to the endpoint.
-    /// Returns `false` if Docker does not report the container.
+    /// Copies the container's name, DNS aliases, health and restart policy from Docker to the
+    /// endpoint. Returns `false` if Docker does not report the container.
     async fn sync_aliases(&self, at: &EndpointRef) -> bool {
         let Some((container, names)) = self.inspect_container(at).await else {
             return false;
         };
+        self.set_health([(at.endpoint.clone(), container.state.runtime_health())]);
+        if container.state.health.is_some() || container.state.paused {
+            // The health task may have stored a newer status while the inspection was in flight.
+            self.health_outdated.notify_one();
+        }
         self.rename(&at.endpoint, container.name.trim_start_matches('/'))
             .await;
         let _guard = self.ids.endpoint_lock(&at.endpoint).lock().await;

@@ -19,6 +19,7 @@
 mod addresses;
 pub mod client;
 mod endpoints;
+mod health;
 mod id_store;
 mod network_sync;
 mod networks;
@@ -84,6 +85,8 @@ pub struct Driver {
     scope: Scope,
     /// Wakes the network sync task when a Docker network has been created.
     wake: Arc<Notify>,
+    /// Makes the health task read the status of all containers again.
+    health_outdated: Arc<Notify>,
     addresses: Arc<AddressTracker>,
     /// Cluster networks that were recently removed from this Docker daemon only, and when. The
     /// network sync waits before it recreates them.
@@ -212,6 +215,7 @@ impl DockerPlugin {
         let (stop, stopped) = watch::channel(false);
         let ids = Arc::new(DockerIdStore::load(agent));
         let (wake, addresses) = (Arc::<Notify>::default(), Arc::<AddressTracker>::default());
+        let health_outdated = Arc::<Notify>::default();
         let driver = |scope| {
             Arc::new(Driver {
                 agent: agent.clone(),
@@ -219,6 +223,7 @@ impl DockerPlugin {
                 ids: ids.clone(),
                 scope,
                 wake: wake.clone(),
+                health_outdated: health_outdated.clone(),
                 addresses: addresses.clone(),
                 recently_removed: Mutex::default(),
                 restart_problems: Mutex::default(),
@@ -246,6 +251,7 @@ impl DockerPlugin {
                 serve(driver(Scope::Swarm), swarm),
                 tokio::spawn(run_network_sync(local.clone(), stopped.clone())),
                 tokio::spawn(resync::run(local.clone(), stopped.clone())),
+                tokio::spawn(health::run(local.clone(), stopped.clone())),
                 tokio::spawn(renames::run(local.clone(), stopped.clone())),
             ]);
         }
