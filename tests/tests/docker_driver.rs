@@ -604,7 +604,48 @@ fn scaled_compose_service_has_one_virtual_ip() -> Result<()> {
     // backends in the meantime.
     cluster.agent_mut(1)?.kill()?;
     cluster.agent_mut(1)?.start()?;
-    check_backends(1, "shop-web-1", address)
+    check_backends(1, "shop-web-1", address)?;
+    check_docker_health_is_followed(&cluster, &hosts)
+}
+
+/// Adds a fourth backend with a Docker health check to the service `web`, on each Docker release.
+fn check_docker_health_is_followed(cluster: &Cluster, hosts: &DockerHosts) -> Result<()> {
+    let wait_for = |reason: Option<&str>| {
+        eventually(Duration::from_secs(20), || {
+            let shown = cluster.json(2, &["service", "inspect", "web"])?;
+            let mut backends = shown[0]["backends"].as_array().into_iter().flatten();
+            let backend = backends.find(|it| it["endpoint"] == "checked");
+            ensure!(
+                backend.is_some_and(|it| it["reason"].as_str() == reason),
+                "{shown}"
+            );
+            Ok(())
+        })
+    };
+    let wait_for_traffic = |is_used: bool| {
+        eventually(SETTLE_TIMEOUT, || {
+            let script = "for n in $(seq 40); do timeout 5 wget -qO- web || exit; done";
+            let text = hosts.docker(2, &["exec", "client", "sh", "-c", script])?;
+            ensure!(text.contains("checked") == is_used, "{text}");
+            Ok(())
+        })
+    };
+    for node in [1, 2] {
+        let run = "run -d --name=checked --network=blue --network-alias=web --health-interval=300ms \
+                   --health-retries=1 --health-start-period=10m";
+        let server = "echo checked > /index.html; exec httpd -f -h /";
+        let rest = ["--health-cmd=test -e /healthy", "box", "sh", "-c", server];
+        hosts.docker(node, &run.split(' ').chain(rest).collect::<Vec<_>>())?;
+        wait_for(Some("starting"))?;
+        hosts.docker(node, &["exec", "checked", "sh", "-c", ": > /healthy"])?;
+        wait_for(None)?;
+        wait_for_traffic(true)?;
+        hosts.docker(node, &["exec", "checked", "rm", "/healthy"])?;
+        wait_for(Some("unhealthy"))?;
+        wait_for_traffic(false)?;
+        hosts.docker(node, &["rm", "-f", "checked"])?;
+    }
+    Ok(())
 }
 
 /// When the Debian package is uninstalled, the node first leaves the cluster. No Docker network of

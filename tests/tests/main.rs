@@ -57,6 +57,7 @@ mod plain_metrics;
 mod plain_observability;
 mod plain_package;
 mod plain_probes;
+mod plain_readiness;
 mod plain_releases;
 mod plain_replies;
 mod plain_service_ports;

@@ -446,8 +446,7 @@ fn connections_survive_backend_changes_agent_restarts_and_drain() -> Result<()> 
         fixture.cluster.overlay(1, &["node", "drain", "node-2"])?;
         fixture.wait_for_backends(&["a"])?;
         ensure!(fixture.inspect_backends()?["b"]["state"] == "drained");
-        ensure!(udp_client.request(b"moved")?.backend == "a");
-        sessions["b"].echo(b"to its end")
+        assert_sticky()
     })();
     stop.store(true, Ordering::Relaxed);
     let clients = clients.join().expect("no panic");

@@ -74,6 +74,8 @@ macro_rules! each_target {
                 dataplane_keys = text::dataplane_keys, 1_048_576;
                 dropped = text::dropped, 259;
                 text_encoding = text::text_encoding, 1_048_576;
+                text_health_check = text::text_health_check, 1024;
+                text_http_response = text::text_http_response, 16_384;
                 text_mac = text::text_mac, 1024;
                 text_parse_error = text::text_parse_error, 65_536;
                 text_subnet = text::text_subnet, 1024;

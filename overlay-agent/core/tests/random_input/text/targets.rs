@@ -11,6 +11,7 @@ use overlay_core::{
         file::{DataPlaneAsFile, File, Format, keys},
         validate::validate,
     },
+    service::http_check::{self, HealthCheck},
     text::{encoding, mistake::find_mistake, parse_error, subnet, visible},
 };
 use overlay_ebpf::abi::MacAddr;
@@ -18,22 +19,26 @@ use overlay_ebpf::abi::MacAddr;
 pub use self::dropped_packet::dropped;
 use crate::harness::Target;
 
-pub const TARGETS: [Target; 8] = [
+pub const TARGETS: [Target; 10] = [
     ("text_encoding", text_encoding),
     ("text_visible", text_visible),
     ("text_subnet", text_subnet),
     ("text_mac", text_mac),
     ("text_parse_error", text_parse_error),
+    ("text_health_check", text_health_check),
+    ("text_http_response", text_http_response),
     ("dataplane_file", dataplane_file),
     ("dataplane_keys", dataplane_keys),
     ("dropped", dropped),
 ];
 
 pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
-    let seeds: [(&str, &[u8]); 8] = [
+    let seeds: [(&str, &[u8]); 10] = [
         ("text_encoding", b"\xff\xfea\0\r\0\n\0"),
         ("text_visible", "a\u{1b}[2J\u{202e}b\n".as_bytes()),
         ("text_subnet", b"2001:db8::/32"),
+        ("text_health_check", b"http:8081/healthz?full=1"),
+        ("text_http_response", b"HTTP/1.1 103\n\nHTTP/1.1 200 OK\n"),
         ("text_mac", b"0242.0a00.09Fe"),
         ("text_parse_error", br#"{"ip": ["10.0.0.01"]}"#),
         (
@@ -95,6 +100,27 @@ pub fn text_encoding(bytes: &[u8]) -> bool {
         assert_eq!(encoding::decode(text.as_bytes()).as_ref(), Ok(&text));
     }
     true
+}
+
+/// Checks that a health check survives formatting, and cannot add lines to its request.
+pub fn text_health_check(bytes: &[u8]) -> bool {
+    let Ok(Ok(check)) = str::from_utf8(bytes).map(str::parse::<HealthCheck>) else {
+        return false;
+    };
+    assert_eq!(check.to_string().parse().as_ref(), Ok(&check));
+    if let HealthCheck::Http(check) = check {
+        let request = check.request(([10, 0, 9, 2], 80).into());
+        assert_eq!(request.matches(['\r', '\n']).count(), 12);
+    }
+    true
+}
+
+/// Checks that the first half of a response to a health check never contradicts the whole.
+pub fn text_http_response(bytes: &[u8]) -> bool {
+    let result = http_check::evaluate_response(bytes);
+    let early = http_check::evaluate_response(&bytes[..bytes.len() / 2]);
+    assert!(early.is_none() || early == result);
+    result == Some(Ok(()))
 }
 
 /// Checks that escaped text contains no terminal control characters.
