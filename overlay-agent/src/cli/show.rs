@@ -4,7 +4,8 @@
 use std::collections::BTreeMap;
 
 use overlay_core::dataplane::{
-    desired::{DataPlane, DataPlaneSettings},
+    desired::{DataPlane, DataPlaneSettings, NetnsRef},
+    endpoint_name::lower_device_name,
     key_id::KeyId,
     objects::{EndpointEntry, Objects, StateMode},
     probes,
@@ -328,12 +329,24 @@ fn collect_endpoints(observed: &Objects) -> Vec<EndpointInfo> {
                 .collect(),
             location: match entry {
                 EndpointEntry::Local { device } => format!("local {device}"),
+                // A shaped endpoint has the same kind of entry as a gateway.
+                EndpointEntry::Gateway { device }
+                    if (observed
+                        .endpoints
+                        .get(lower_device_name(device).unwrap_or(device)))
+                    .is_some_and(|link| link.netns != NetnsRef::Host) =>
+                {
+                    format!("local {device}")
+                }
                 EndpointEntry::Gateway { device } => format!("gateway {device}"),
                 EndpointEntry::Remote { peer } => format!("peer {peer}"),
             },
             altered: match entry {
                 EndpointEntry::Local { device } | EndpointEntry::Gateway { device } => {
-                    match observed.endpoints.get(device) {
+                    match observed
+                        .endpoints
+                        .get(lower_device_name(device).unwrap_or(device))
+                    {
                         Some(link) => link.altered.clone(),
                         None => Some("the endpoint's device no longer exists".into()),
                     }

@@ -8,6 +8,7 @@ use std::{collections::BTreeMap, io};
 use ipnet::IpNet;
 use overlay_core::{
     dataplane::{
+        chained::ChainedPlugins,
         desired::{NetnsRef, Route},
         endpoint_name,
         objects::{Change, EndpointLink},
@@ -32,8 +33,10 @@ mod leak_guard;
 mod pair;
 mod replies;
 mod routes;
+mod upper;
 
 pub use pair::has_netkit;
+pub use upper::has_macvlan;
 
 #[derive(Debug, thiserror::Error)]
 pub enum EndpointLinkError {
@@ -101,10 +104,13 @@ pub async fn observe(handle: &Handle) -> Result<BTreeMap<String, EndpointLink>, 
 
 /// Returns the endpoint pair whose host side is named `device`, if it exists.
 pub async fn observe_one(device: &str) -> Result<Option<EndpointLink>, EndpointLinkError> {
-    let Some(device) = find_host_side(&Handle::open()?, device).await? else {
+    let handle = Handle::open()?;
+    let Some(device) = find_host_side(&handle, device).await? else {
         return Ok(None);
     };
-    build_endpoint_link(&device, inspect_peer(&device).await?).map(Some)
+    let upper = links::find(&handle, &endpoint_name::upper_device_name(&device.name)).await?;
+    let link = build_endpoint_link(&device, inspect_peer(&device).await?)?;
+    with_upper_device(link, upper.as_ref()).map(Some)
 }
 
 /// Like [`observe`], but examines only `devices`, and reuses the results in `scan` instead of
@@ -120,7 +126,9 @@ pub async fn observe_with_scan(
                 Some(inside) => inside,
                 None => inspect_peer(device).await?,
             };
-            endpoints.insert(name.clone(), build_endpoint_link(device, inside)?);
+            let upper = devices.get(&endpoint_name::upper_device_name(name));
+            let link = with_upper_device(build_endpoint_link(device, inside)?, upper)?;
+            endpoints.insert(name.clone(), link);
         }
     }
     Ok(endpoints)
@@ -285,6 +293,8 @@ fn build_endpoint_link(
                 addresses: Default::default(),
                 routes: Default::default(),
                 mtu: device.mtu,
+                chained: ChainedPlugins::from_device_group(device.group),
+                has_upper_device: false,
                 altered: host_side_drift(device, device.mtu)?,
                 implied_routes: Default::default(),
                 reply_routes: Default::default(),
@@ -309,6 +319,12 @@ fn build_endpoint_link(
         reply_routes,
         altered,
     } = inside;
+    let chained = ChainedPlugins::from_device_group(device.group);
+    // A lower MTU on the container side alone is a setting of the `tuning` plugin, and not drift.
+    let mtu = match chained.tuning {
+        true => mtu.max(device.mtu),
+        false => mtu,
+    };
     let altered = match altered {
         Some(altered) => Some(altered),
         None => host_side_drift(device, mtu)?,
@@ -322,8 +338,24 @@ fn build_endpoint_link(
         implied_routes,
         reply_routes,
         mtu,
+        chained,
+        has_upper_device: false,
         altered,
     })
+}
+
+/// Adds the state of the upper device, if there is one, to an observed pair.
+fn with_upper_device(
+    mut link: EndpointLink,
+    upper: Option<&LinkDevice>,
+) -> Result<EndpointLink, EndpointLinkError> {
+    if let Some(upper) = upper.filter(|it| it.is_upper_device()) {
+        link.has_upper_device = true;
+        if link.altered.is_none() {
+            link.altered = host_side_drift(upper, link.mtu)?;
+        }
+    }
+    Ok(link)
 }
 
 /// Builds the observed state of an endpoint whose container side could not be inspected.
@@ -335,6 +367,8 @@ fn unknown_endpoint_link(device: &LinkDevice, reason: String) -> EndpointLink {
         addresses: Default::default(),
         routes: Default::default(),
         mtu: device.mtu,
+        chained: ChainedPlugins::from_device_group(device.group),
+        has_upper_device: false,
         altered: Some(reason),
         implied_routes: Default::default(),
         reply_routes: Default::default(),
@@ -482,17 +516,24 @@ async fn configure_host_side(
     desired: &EndpointLink,
 ) -> Result<(), EndpointLinkError> {
     let name = &device.name;
-    for (path, value) in host_side_sysctls(name) {
+    harden_host_side(name)?;
+    let mut message = LinkUnspec::new_with_index(device.index)
+        .nocontroller()
+        .mtu(desired.mtu)
+        .append_extra_attribute(LinkAttribute::IfAlias(alias.to_owned()));
+    if ChainedPlugins::from_device_group(device.group) != desired.chained {
+        message = message.link_group(desired.chained.to_device_group());
+    }
+    links::change(handle, format!("configure device {name}"), message.build()).await?;
+    upper::configure(handle, device, desired).await
+}
+
+fn harden_host_side(device: &str) -> Result<(), EndpointLinkError> {
+    for (path, value) in host_side_sysctls(device) {
         if sysctl::read(&path)?.is_some() {
             sysctl::write(&path, value)?;
         }
     }
-    let message = LinkUnspec::new_with_index(device.index)
-        .nocontroller()
-        .mtu(desired.mtu)
-        .append_extra_attribute(LinkAttribute::IfAlias(alias.to_owned()))
-        .build();
-    links::change(handle, format!("configure device {name}"), message).await?;
     Ok(())
 }
 

@@ -478,7 +478,9 @@ pub fn underlay_candidates(
             endpoint_name::GATEWAY_PREFIX,
         ];
         let has_own_prefix = prefixes.iter().any(|prefix| name.starts_with(prefix));
-        let endpoint = has_own_prefix && device.kind.is_pair();
+        let endpoint = (has_own_prefix && device.kind.is_pair())
+            || device.is_upper_device()
+            || device.is_bandwidth_queue();
         !device.loopback && !OWN_DEVICES.contains(&name) && !endpoint
     })
 }

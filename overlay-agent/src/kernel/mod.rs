@@ -49,6 +49,7 @@ mod route_ownership;
 pub mod routes;
 mod routing_rules;
 pub mod rtnl;
+mod shaping;
 pub mod shared_port;
 pub mod socket_drops;
 pub mod sysctl;

@@ -22,7 +22,7 @@ use super::{
     netns::Netns,
     route_conflicts,
     routes::{self, RouteResolver},
-    shared_port, sysctl, udp_sockets, unreachable, uplinks,
+    shaping, shared_port, sysctl, udp_sockets, unreachable, uplinks,
     xfrm::ConflictSeverity,
 };
 
@@ -80,6 +80,7 @@ pub async fn gather(host: &mut Host, desired: &DataPlane) -> Result<UnderlayStat
         missing_endpoints: endpoints_without_netns(&all, desired),
         ..UnderlayState::default()
     };
+    shaping::gather(&all, desired, host.may_change_host, &mut underlay).await?;
     let routes = RouteResolver::new(&host.rtnl, &all);
     underlay.routes = resolve_peer_routes(&routes, desired, &underlay, None).await;
     if desired.networks.values().any(|network| network.encrypted)

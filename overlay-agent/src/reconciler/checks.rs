@@ -193,11 +193,18 @@ struct UnderlayScope {
     encrypted: bool,
     forwarded: BTreeSet<Family>,
     gateway_subnets: BTreeSet<ipnet::IpNet>,
+    /// Whether the `bandwidth` plugin may shape an endpoint, and whether it is certain to.
+    shaping: [bool; 2],
 }
 
 impl UnderlayScope {
     fn from_desired(desired: &DataPlane) -> Self {
+        let chained = || desired.routing.chained.values();
         Self {
+            shaping: [
+                chained().any(|it| it.bandwidth),
+                chained().any(|it| it.egress_limit),
+            ],
             vteps: desired.peers.values().map(|peer| peer.vtep).collect(),
             encrypted: desired.networks.values().any(|network| network.encrypted),
             forwarded: desired.routing.forwarded_families(),
@@ -209,6 +216,7 @@ impl UnderlayScope {
         let now = Self::from_desired(desired);
         now.vteps.is_subset(&self.vteps)
             && (self.encrypted || !now.encrypted)
+            && (now.shaping.into_iter().zip(self.shaping)).all(|(now, known)| known || !now)
             && now.forwarded.is_subset(&self.forwarded)
             && now.gateway_subnets.is_subset(&self.gateway_subnets)
     }
@@ -344,6 +352,7 @@ impl Reconciler {
         self.desired_changed = true;
         self.desired = desired;
         self.prune_missing_netns();
+        self.prune_shaping();
     }
 
     /// Sets the namespaces of the desired probe endpoints. The next pass creates these endpoints
@@ -373,6 +382,18 @@ impl Reconciler {
             self.missing_netns.contains(&endpoint_device(endpoint)) && !self.has_namespace(endpoint)
         });
         self.missing_netns = missing.map(endpoint_device).collect();
+    }
+
+    /// Discards the cached qdiscs of endpoints that have left the desired state, so that they do not
+    /// apply to a new container with the same device name.
+    fn prune_shaping(&mut self) {
+        if let Some(known) = &mut self.known
+            && !known.underlay.shaping.is_empty()
+        {
+            let endpoints = self.desired.local_endpoints.iter();
+            let devices: BTreeSet<_> = endpoints.map(endpoint_device).collect();
+            (known.underlay.shaping).retain(|device, _| devices.contains(device));
+        }
     }
 
     /// Erases the SA keys from the desired state. Call this once the kernel has installed or
@@ -518,6 +539,8 @@ impl Reconciler {
             superseded,
         };
         let cached_scope = &mut self.underlay_scope;
+        let shaping = |known: &KernelSnapshot| known.underlay.shaping.clone();
+        let shaping_before = self.known.as_ref().map(shaping);
         let on_observed = |known: Option<&KernelSnapshot>, found: &KernelSnapshot| {
             let scope = UnderlayScope::from_desired(&desired);
             if let Some(known) = known {
@@ -538,6 +561,7 @@ impl Reconciler {
         let decided = self.emit_steering_decision(emit);
         if !first && !self.desired_changed {
             let underlay = self.known.as_ref().map(|known| &known.underlay);
+            let shaping_changed = self.known.as_ref().map(shaping) != shaping_before;
             for step in &report.done {
                 let repaired = DriftEvent::Repaired(step.to_string());
                 emit(match step {
@@ -555,6 +579,9 @@ impl Reconciler {
                         DriftEvent::Routine(step.to_string())
                     }
                     Step::Config(_) if decided => DriftEvent::Routine(step.to_string()),
+                    _ if shaping_changed && adapts_to_shaping(step) => {
+                        DriftEvent::Routine(step.to_string())
+                    }
                     _ => repaired,
                 });
             }
@@ -696,6 +723,19 @@ fn emit_drift(
     }
     for alarm in drift::alarms(&known.objects, &found.objects, &found.underlay) {
         emit(DriftEvent::Alarm(alarm));
+    }
+}
+
+/// Whether a new or deleted qdisc on an endpoint's host-side device can cause this step.
+fn adapts_to_shaping(step: &Step) -> bool {
+    match step {
+        Step::Attachment(change) => change.key().program == Program::EndpointTx,
+        Step::Firewall(_)
+        | Step::EndpointLink(_)
+        | Step::LocalPort(_)
+        | Step::Endpoint(_)
+        | Step::Flood(_) => true,
+        _ => false,
     }
 }
 

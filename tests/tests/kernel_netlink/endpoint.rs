@@ -34,6 +34,8 @@ fn endpoint(netns: NetnsRef) -> EndpointLink {
         addresses: BTreeSet::from([(address("10.0.9.2"), 24), (address("fd00:9::2"), 64)]),
         routes: BTreeSet::new(),
         mtu: 1420,
+        chained: Default::default(),
+        has_upper_device: false,
         altered: None,
         implied_routes: Default::default(),
         reply_routes: Default::default(),

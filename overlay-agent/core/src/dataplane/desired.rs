@@ -15,7 +15,9 @@ use ipnet::IpNet;
 use overlay_ebpf::abi::{Epoch, Lane, MacAddr, MarkLayout, PeerIndex, Slot, Spi, Vni};
 use serde::{Deserialize, Serialize};
 
-use super::{copy_on_write::CopyOnWrite, path::PathKind, routing::Routing};
+use super::{
+    chained::ChainedPlugins, copy_on_write::CopyOnWrite, path::PathKind, routing::Routing,
+};
 use crate::address::port::PublishedPort;
 pub use crate::{
     cluster::{gossip::record::Addresses, names::Labels},
@@ -203,6 +205,9 @@ pub struct Exposure {
     /// publishes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub container_ports: Option<ContainerPorts>,
+    /// The CNI plugins that may publish the endpoint's ports or configure its devices.
+    #[serde(skip_serializing_if = "ChainedPlugins::is_empty")]
+    pub chained: ChainedPlugins,
 }
 
 /// The ports that a runtime requests for a container, in each of the container's networks.

@@ -36,6 +36,21 @@ pub fn pending_device_name(vni: Vni, mac: MacAddr) -> String {
     host_device_name(vni, mac).replacen(ENDPOINT_PREFIX, PENDING_PREFIX, 1)
 }
 
+/// Returns the name of the [upper device](super::compile::shaping) on a host-side device.
+pub fn upper_device_name(host_device: &str) -> String {
+    format!("{host_device}{UPPER_SUFFIX}")
+}
+
+/// Returns the name of the host-side device below an upper device, or `None` if `device` is not the
+/// name of an upper device.
+pub fn lower_device_name(device: &str) -> Option<&str> {
+    let lower = device.strip_suffix(UPPER_SUFFIX)?;
+    lower.starts_with(ENDPOINT_PREFIX).then_some(lower)
+}
+
+/// Not a hexadecimal digit, so no host-side device has a name that ends in it.
+const UPPER_SUFFIX: char = 'u';
+
 const FNV_OFFSET: u64 = 0xcbf2_9ce4_8422_2325;
 const FNV_PRIME: u64 = 0x0000_0100_0000_01b3;
 

@@ -12,7 +12,7 @@ use overlay_ebpf::abi::{NetworkFlags, PeerKey, Spi, VtepRole};
 use super::{
     compile::routing::is_foreign_forwarding_sysctl,
     desired::NetnsRef,
-    endpoint_name::gateway_name,
+    endpoint_name::{gateway_name, upper_device_name},
     objects::{
         Attachment, Change, Firewall, HOP_DEVICE, Link, Objects, PacketMark, PeerEntry,
         PolicyAction, PolicyKey, Program, REENTRY_DEVICE, StateKey, StateMode, XFRM_DEVICE,
@@ -295,6 +295,10 @@ impl<'a> StepGuard<'a> {
 
 fn block_reason(objects: &Objects, step: &Step) -> Option<String> {
     match step {
+        Step::EndpointLink(change) if change.value().is_some_and(|it| it.has_upper_device) => {
+            let is_guarded = (objects.firewall.as_ref()).is_some_and(|it| it.guards_endpoints);
+            (!is_guarded).then(|| "the firewall rule for shaped endpoints is missing".into())
+        }
         Step::EndpointLink(change) => {
             let link = change.value().filter(|link| link.netns == NetnsRef::Host)?;
             let mut gateways = objects
@@ -363,6 +367,11 @@ fn block_reason(objects: &Objects, step: &Step) -> Option<String> {
                     return None;
                 }
                 open_peer_reason(objects, |entry| entry.underlay_device == attachment.device)
+            }
+            Program::EndpointTx if objects.endpoints.contains_key(&attachment.device) => {
+                let upper = upper_device_name(&attachment.device);
+                (!is_attached(objects, Program::EndpointTx, &upper))
+                    .then(|| format!("endpoint_tx is not attached to {upper} instead"))
             }
             Program::Reentry => open_peer_reason(objects, |_| true),
             Program::DecryptedRx => open_network_reason(objects),

@@ -55,6 +55,8 @@ impl PathKind {
             addresses: BTreeSet::from([(self.address(own).into(), 32)]),
             routes: routes.into(),
             mtu,
+            chained: Default::default(),
+            has_upper_device: false,
             altered: None,
             implied_routes: Default::default(),
             reply_routes: Default::default(),

@@ -1,13 +1,19 @@
 //! The parts of the desired data plane that go beyond layer-2 forwarding: gateways, published
 //! ports, owned subnets and services.
 
-use std::{collections::BTreeSet, net::IpAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
 use ipnet::IpNet;
 use overlay_ebpf::abi::{MacAddr, Vni};
 use serde::{Deserialize, Serialize};
 
-use super::copy_on_write::CopyOnWrite;
+use super::{
+    chained::ChainedPlugins, copy_on_write::CopyOnWrite, desired::LocalEndpoint,
+    endpoint_name::host_device_name,
+};
 use crate::address::{
     family::Family, host_socket::HostSocket, port::PublishedPort, service_port::ServicePort,
 };
@@ -30,6 +36,9 @@ pub struct Routing {
     #[serde(default)]
     #[serde(rename = "orchestration")]
     pub kubernetes: Option<KubernetesState>,
+    /// The CNI plugins that may configure a local endpoint, keyed by its host-side device.
+    #[serde(default)]
+    pub chained: BTreeMap<String, ChainedPlugins>,
 }
 
 /// The ClusterIP services and rules that Kubernetes adds to one network. Each node reads them from
@@ -153,6 +162,14 @@ pub struct OwnedSubnet {
 }
 
 impl Routing {
+    pub fn chained_plugins(&self, endpoint: &LocalEndpoint) -> ChainedPlugins {
+        if self.chained.is_empty() {
+            return ChainedPlugins::default();
+        }
+        let device = host_device_name(endpoint.vni, endpoint.mac);
+        self.chained.get(&device).copied().unwrap_or_default()
+    }
+
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }

@@ -6,6 +6,7 @@ use overlay_ebpf::abi;
 
 use super::{
     desired::{MapSizes, NetnsRef},
+    endpoint_name::{lower_device_name, upper_device_name},
     objects::{
         Attachment, Change, ConfigEntry, DeviceAddress, EndpointEntry, EndpointLink, Firewall,
         FlowTable, GatewayTable, Link, MapEntries, MarkRule, Neighbour, ObjectTable as _, Objects,
@@ -87,6 +88,12 @@ impl Objects {
     /// Updates the objects to reflect a successful `step`, including its side effects in the
     /// kernel.
     pub fn apply(&mut self, step: &Step) {
+        if let Step::EndpointLink(change) = step
+            && (self.endpoints.get(change.key())).is_some_and(|link| link.has_upper_device)
+            && !change.value().is_some_and(|link| link.has_upper_device)
+        {
+            self.remove_device_dependents(&upper_device_name(change.key()));
+        }
         match step {
             Step::Programs(Change::Remove(())) => {
                 self.attachments.clear();
@@ -119,14 +126,15 @@ impl Step {
     }
 
     /// Returns the device that this step creates for an endpoint, attaches a BPF program to, or
-    /// updates in the `local_ports` map.
+    /// updates in the `local_ports` map. For an upper device, it returns the device below.
     pub fn endpoint_device(&self) -> Option<&str> {
-        match self {
-            Self::EndpointLink(change) if change.value().is_some() => Some(change.key()),
-            Self::LocalPort(change) => Some(change.key()),
-            Self::Attachment(Change::Set(attachment, ())) => Some(&attachment.device),
-            _ => None,
-        }
+        let device: &str = match self {
+            Self::EndpointLink(change) if change.value().is_some() => change.key(),
+            Self::LocalPort(change) => change.key(),
+            Self::Attachment(Change::Set(attachment, ())) => &attachment.device,
+            _ => return None,
+        };
+        Some(lower_device_name(device).unwrap_or(device))
     }
 }
 

@@ -11,6 +11,7 @@ use ipnet::IpNet;
 use overlay_ebpf::abi::Vni;
 
 use super::{
+    chained::Shaping,
     objects::{ChainName, ForeignChain, Neighbour, OwnedTable},
     steering_state::SteeringState,
     uplinks::Uplinks,
@@ -92,6 +93,10 @@ pub struct UnderlayState {
     /// The host-side device names of desired endpoints that cannot be created, because neither the
     /// device nor its network namespace exists.
     pub missing_endpoints: BTreeSet<String>,
+    /// The traffic control on the host-side devices of endpoints. A device without any has no entry.
+    pub shaping: BTreeMap<String, Shaping>,
+    /// Whether a shaped endpoint needs a macvlan device and the kernel cannot create one.
+    pub lacks_macvlan: bool,
 }
 
 impl UnderlayState {

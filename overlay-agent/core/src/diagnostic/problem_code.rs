@@ -79,6 +79,7 @@ super::code::codes! {
         ENDPOINT_NETNS_MISSING = "endpoint_netns_missing", Subjects, "The network namespace of an endpoint (a container's network interface) does not exist, for example because the container has exited.";
         ENDPOINT_IPV6_DISABLED = "endpoint_ipv6_disabled", Subjects, "A container's interface has no IPv6, because its MTU is below the 1280 bytes that IPv6 requires.";
         ENDPOINT_PORT_UNPUBLISHED = "endpoint_port_unpublished", Subjects, "A Podman or containerd container requests a published port, but none of its networks can publish it.";
+        ENDPOINT_SHAPING_UNAVAILABLE = "endpoint_shaping_unavailable", Subjects, "A limit on the rate at which a container sends cannot take effect, because the host lacks the kernel module macvlan or the `nft` command.";
         ENDPOINT_REJECTED = "endpoint_rejected", Subjects, "Another node announced a container interface (endpoint) with an IP or MAC address that is invalid or that the announcing node is not allowed to use. This node ignores that endpoint.";
         SERVICE_BACKENDS_FULL = "service_backends_full", Any, "The kernel table (BPF map) of service backends is full, so on this node some services send connections to only some of their backends, or to none.";
         PUBLISHED_PORT_IN_USE = "published_port_in_use", Subjects, "A process or an endpoint on this node uses a port that a service publishes. The process or endpoint keeps the port, so clients cannot reach the service there.";

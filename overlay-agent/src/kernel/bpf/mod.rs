@@ -38,6 +38,7 @@ mod pin_root;
 mod pinned;
 mod pinned_table;
 mod probe;
+mod qdiscs;
 mod services;
 mod single;
 mod sys;
@@ -67,6 +68,7 @@ pub use self::{
     netlink::NetlinkError,
     pinned::PinnedBpf,
     probe::{attach_redirect_peer_probe, is_jit_enabled, supports_decap_l3, supports_tcx},
+    qdiscs::configured_qdiscs,
     table::Table,
     verify::{ProgramReport, ProgramVerdict},
 };

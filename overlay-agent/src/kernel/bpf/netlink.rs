@@ -180,17 +180,26 @@ impl Netlink {
 
     /// Returns the ifindexes of the devices that have a clsact qdisc.
     pub(super) fn clsact_devices(&mut self) -> Result<Vec<u32>, NetlinkError> {
+        let qdiscs = self.qdiscs()?.into_iter();
+        let clsact =
+            qdiscs.filter(|(header, kind)| header.handle == CLSACT_HANDLE && kind == CLSACT_KIND);
+        Ok(clsact
+            .map(|(header, _)| header.index.unsigned_abs())
+            .collect())
+    }
+
+    /// Lists the qdiscs of all devices, each with its kind.
+    pub(super) fn qdiscs(&mut self) -> Result<Vec<(TcHeader, String)>, NetlinkError> {
         let replies = self.dump(&RouteNetlinkMessage::GetQueueDiscipline(
             TcMessage::default(),
         ))?;
-        let mut devices = Vec::new();
+        let mut qdiscs = Vec::new();
         for (_, payload) in replies.iter().filter(|(kind, _)| *kind == RTM_NEWQDISC) {
             let (header, attributes) = split_tc(payload)?;
-            if header.handle == CLSACT_HANDLE && has_kind(attributes, CLSACT_KIND) {
-                devices.push(header.index.unsigned_abs());
-            }
+            let kind = find_attribute(attributes, TCA_KIND).map(|it| parse_c_string(it.value()));
+            qdiscs.push((header, kind.unwrap_or_default()));
         }
-        Ok(devices)
+        Ok(qdiscs)
     }
 
     /// Installs a BPF filter at this priority and handle, atomically replacing any existing filter.

@@ -7,7 +7,7 @@ use overlay_core::dataplane::{
     desired::{NetnsRef, Route},
     objects::{EndpointLink, reply_route::ReplyRoute},
 };
-use overlay_ebpf::abi::MacAddr;
+use overlay_ebpf::{abi::MacAddr, packet::mtu::MIN_INNER_MTU_IPV6};
 use rtnetlink::{
     LinkUnspec,
     packet_route::{address::AddressScope, link::LinkAttribute},
@@ -181,10 +181,11 @@ pub(super) async fn configure(
                 });
             }
             let index = device.index;
-            if device.mac != Some(desired.mac) || device.mtu != desired.mtu {
+            let mtu = container_mtu(&device, &host_side.device, &desired);
+            if device.mac != Some(desired.mac) || device.mtu != mtu {
                 let message = LinkUnspec::new_with_index(index)
                     .address(desired.mac.0.to_vec())
-                    .mtu(desired.mtu)
+                    .mtu(mtu)
                     .build();
                 let action = format!("set the MAC address and MTU of {interface} in {name}");
                 links::change(&handle, action, message).await?;
@@ -211,6 +212,17 @@ pub(super) async fn configure(
             set_routes(&handle, index, &name, &desired).await
         })
         .await?
+}
+
+/// Returns the MTU for the container side `device`. A lower MTU that the `tuning` plugin has set is
+/// kept, unless it disables IPv6 on an interface that needs it.
+fn container_mtu(device: &LinkDevice, host_side: &LinkDevice, desired: &EndpointLink) -> u32 {
+    let is_lowered = desired.chained.tuning && device.mtu < host_side.mtu.min(desired.mtu);
+    let has_ipv6 = desired.addresses.iter().any(|(it, _)| it.is_ipv6());
+    match is_lowered && (!has_ipv6 || device.mtu >= MIN_INNER_MTU_IPV6) {
+        true => device.mtu,
+        false => desired.mtu,
+    }
 }
 
 /// Prevents endpoints from giving the host routes through router advertisements or redirects, and

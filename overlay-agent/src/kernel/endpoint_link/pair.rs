@@ -1,5 +1,5 @@
 //! Creates an endpoint's device pair: netkit if the kernel supports netkit headroom (Linux 6.14),
-//! otherwise veth.
+//! otherwise veth. The CNI plugin `bandwidth` accepts only veth.
 //!
 //! A netkit device runs `endpoint_tx` in the container's transmit path, which saves a pass through
 //! a queue. The headroom avoids copying packets into larger buffers to add the outer headers.
@@ -43,7 +43,7 @@ pub(super) async fn add(
     }
     let peer = peer.build();
     let location = || netns.map_or_else(|| "the host".to_owned(), ToString::to_string);
-    let (kind, data) = match has_netkit().await {
+    let (kind, data) = match !desired.chained.bandwidth && has_netkit().await {
         true => (InfoKind::Netkit, netkit_info(peer)),
         false => (InfoKind::Veth, InfoData::Veth(InfoVeth::Peer(peer))),
     };

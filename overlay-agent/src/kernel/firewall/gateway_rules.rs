@@ -87,10 +87,11 @@ pub(super) fn render_chains(table: &GatewayTable) -> String {
 
 fn prerouting_rules(table: &GatewayTable) -> Vec<String> {
     let mut rules = vec![format!("{FROM_GATEWAY} goto from_endpoints")];
-    if table
-        .gateways
-        .iter()
-        .any(|gateway| !gateway.ports.is_empty())
+    if table.has_portmap
+        || table
+            .gateways
+            .iter()
+            .any(|gateway| !gateway.ports.is_empty())
     {
         // Drop external packets to loopback addresses here, because after DNAT the kernel would not
         // recognize them as martians.

@@ -2,9 +2,12 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use overlay_core::dataplane::objects::{
-    DATAGRAM_DEVICE, Firewall, GRO_DEVICE, HOP_DEVICE, PacketMark, REENTRY_DEVICE,
-    SHARED_GRO_DEVICE, SharedFirewall, XFRM_DEVICE,
+use overlay_core::dataplane::{
+    endpoint_name::ENDPOINT_PREFIX,
+    objects::{
+        DATAGRAM_DEVICE, Firewall, GRO_DEVICE, HOP_DEVICE, PacketMark, REENTRY_DEVICE,
+        SHARED_GRO_DEVICE, SharedFirewall, XFRM_DEVICE,
+    },
 };
 use serde_json::{Map, Value, json};
 
@@ -38,6 +41,8 @@ const INJECTION_COMMENT: &str = "local processes must not inject into the overla
 const SENT_ESP_IN_UDP_COMMENT: &str = "sent ESP in UDP";
 const RECEIVED_ESP_COMMENT: &str = "received ESP";
 const SENT_ESP_COMMENT: &str = "sent ESP";
+/// The nftables comment that identifies the rule for [`Firewall::guards_endpoints`].
+const ENDPOINT_COMMENT: &str = "shaped endpoints must not reach the host";
 /// The IP protocol number of ESP. Rules use the number, because protocol names depend on
 /// /etc/protocols.
 pub(super) const ESP: u32 = 50;
@@ -139,6 +144,14 @@ fn objects(firewall: &Firewall) -> Vec<Value> {
                 json!({ "drop": null }),
             ],
         ));
+    }
+    if firewall.guards_endpoints {
+        // An upper device takes every frame from its lower device, but leaves it a copy of each
+        // multicast frame. The copies are expected, so they are not counted as stray packets.
+        let devices = json!(format!("{ENDPOINT_PREFIX}*"));
+        let from_endpoint = match_eq(json!({ "meta": { "key": "iifname" } }), devices);
+        let expr = vec![from_endpoint, json!({ "drop": null })];
+        objects.push(TABLE.rule(PREROUTING, ENDPOINT_COMMENT, expr));
     }
     for (protocol, vteps) in [("ip", VTEPS4), ("ip6", VTEPS6)] {
         let vtep = |field| match_set(protocol, field, vteps);
@@ -255,6 +268,7 @@ pub(super) fn parse_listing(listing: &[Value]) -> Firewall {
         esp_in_udp_port: rule_port(listing, SENT_ESP_IN_UDP_COMMENT),
         local_vteps: set_elements(listing, [VTEPS4, VTEPS6]),
         shared: parse_shared(listing),
+        guards_endpoints: (listing.iter()).any(|it| it["rule"]["comment"] == ENDPOINT_COMMENT),
         ..Firewall::default()
     };
     if let Some(found) = difference(listing, &objects(&firewall)) {

@@ -2,6 +2,7 @@
 
 use std::{fmt, net::IpAddr};
 
+use overlay_core::dataplane::endpoint_name::lower_device_name;
 use overlay_ebpf::abi::MacAddr;
 use rtnetlink::packet_route::link::{
     AfSpecInet6, AfSpecUnspec, In6AddrGenMode, InfoData, InfoKind, InfoNetkit, InfoVxlan, InfoXfrm,
@@ -28,6 +29,8 @@ pub struct LinkDevice {
     pub has_master: bool,
     /// The device's alias, as set by `ip link set … alias`.
     pub alias: Option<String>,
+    /// The device's group, as set by `ip link set … group`.
+    pub(crate) group: u32,
     /// Size limit in bytes for GSO packets that the device transmits without software segmentation.
     pub(crate) gso_max_size: Option<u32>,
     /// The separate GSO size limit for IPv4, available since Linux 6.3.
@@ -129,6 +132,21 @@ impl fmt::Display for LinkKind {
 }
 
 impl LinkDevice {
+    /// Returns whether this is the upper device of a shaped endpoint.
+    pub fn is_upper_device(&self) -> bool {
+        lower_device_name(&self.name).is_some() && self.has_kind("macvlan")
+    }
+
+    /// Returns whether this is an ifb device of the CNI plugin `bandwidth`. Such a device returns
+    /// each frame to the endpoint that it came from.
+    pub fn is_bandwidth_queue(&self) -> bool {
+        self.name.starts_with("bwp") && self.has_kind("ifb")
+    }
+
+    fn has_kind(&self, name: &str) -> bool {
+        matches!(&self.kind, LinkKind::Other(kind) if kind == name)
+    }
+
     /// Returns the device's effective MTU for the family of `address`.
     pub fn mtu_for(&self, address: IpAddr) -> u32 {
         match (address, self.ipv6_mtu) {
@@ -151,6 +169,7 @@ impl LinkDevice {
             link_layer: LinkLayer::new(message.header.link_layer_type, message.header.flags),
             has_master: false,
             alias: None,
+            group: 0,
             gso_max_size: None,
             gso_ipv4_max_size: None,
             xdp_program: 0,
@@ -180,6 +199,7 @@ impl LinkDevice {
                         .unwrap_or(0);
                 }
                 LinkAttribute::ParentDevBusName(bus) => device.virtio = bus == "virtio",
+                LinkAttribute::Group(group) => device.group = *group,
                 LinkAttribute::IfAlias(alias) => device.alias = Some(alias.clone()),
                 LinkAttribute::LinkInfo(infos) => device.kind = parse_kind(infos),
                 LinkAttribute::AfSpecUnspec(families) => {

@@ -5,11 +5,11 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use overlay_ebpf::packet::mtu::MIN_INNER_MTU_IPV6;
 
-use super::{plan::Plan, replies::ReplyRoutes, routing};
+use super::{plan::Plan, replies::ReplyRoutes, routing, shaping};
 use crate::{
     dataplane::{
         desired::{NetnsRef, Route, XdpMode, datagrams_if_id},
-        endpoint_name::host_device_name,
+        endpoint_name::{host_device_name, upper_device_name},
         objects::{
             AcceptedTraffic, Attachment, DATAGRAM_DEVICE, DeviceAddress, EndpointLink, Firewall,
             FlowTable, GRO_DEVICE, HOP_DEVICE, Link, Neighbour, Objects, Program, REENTRY_DEVICE,
@@ -73,6 +73,8 @@ fn compile_firewall(plan: &Plan<'_>) -> Firewall {
         shared: plan.shared_firewall(),
         esp_from: peers.map(|peer| peer.peer.vtep).collect(),
         accepts,
+        guards_endpoints: (plan.desired.local_endpoints.iter())
+            .any(|endpoint| shaping::has_upper_device(plan, endpoint)),
         is_v0_3_layout: false,
         altered: None,
         displaced: BTreeSet::new(),
@@ -242,9 +244,12 @@ fn compile_endpoints(plan: &Plan<'_>, objects: &mut Objects, problems: &mut Vec<
                 implied_routes: implied.into_iter().filter(is_set).collect(),
                 reply_routes,
                 mtu,
+                chained: plan.desired.routing.chained_plugins(endpoint),
+                has_upper_device: shaping::has_upper_device(plan, endpoint),
                 altered: None,
             },
         );
+        problems.extend(shaping::problem(plan, endpoint));
     }
     let own = plan.desired.node.index;
     for network in &plan.probes {
@@ -265,8 +270,11 @@ fn compile_attachments(
             device: device.to_owned(),
         });
     };
-    for device in objects.endpoints.keys() {
-        attach(Program::EndpointTx, device);
+    for (device, link) in &objects.endpoints {
+        match link.has_upper_device {
+            true => attach(Program::EndpointTx, &upper_device_name(device)),
+            false => attach(Program::EndpointTx, device),
+        }
     }
     if let Some((name, _)) = gro_device(plan) {
         attach(Program::Sink, name);

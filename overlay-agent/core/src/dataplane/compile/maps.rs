@@ -9,11 +9,10 @@ use overlay_ebpf::abi::{self, MacAddr, NetworkFlags, PeerIndex, Vni, VtepRole};
 
 use super::{
     plan::{FloodDestination, PeerPlan, Plan, ProbeNetwork},
-    reuse_if_equal, routing, services,
+    reuse_if_equal, routing, services, shaping,
 };
 use crate::dataplane::{
     desired::{MapSizes, RemoteEndpoint},
-    endpoint_name::host_device_name,
     objects::{EndpointEntry, MapEntries, Objects, PeerEntry},
     path::PathKind,
     step::to_mapped_bytes,
@@ -88,7 +87,7 @@ fn compile_local_ports(plan: &Plan<'_>, maps: &mut MapEntries) {
             mac: endpoint.mac.0,
             reserved: [0; 2],
         };
-        let device = host_device_name(endpoint.vni, endpoint.mac);
+        let device = shaping::port_device(plan, endpoint);
         maps.local_ports.insert(device, port);
     }
     let own = plan.desired.node.index;
@@ -110,11 +109,7 @@ fn reachable_endpoints<'a>(plan: &'a Plan<'_>) -> impl Iterator<Item = &'a Remot
 
 fn endpoint_entries(plan: &Plan<'_>) -> impl Iterator<Item = (abi::EndpointKey, EndpointEntry)> {
     let local = plan.desired.local_endpoints.iter().map(|endpoint| {
-        let device = host_device_name(endpoint.vni, endpoint.mac);
-        let entry = match endpoint.is_gateway() {
-            true => EndpointEntry::Gateway { device },
-            false => EndpointEntry::Local { device },
-        };
+        let entry = shaping::endpoint_entry(plan, endpoint);
         (endpoint_key(endpoint.vni, endpoint.mac), entry)
     });
     let remote = reachable_endpoints(plan).map(|endpoint| {
@@ -207,7 +202,7 @@ fn compile_flood_lists(plan: &Plan<'_>, maps: &mut MapEntries) {
         for (position, target) in (0..).zip(targets) {
             let entry = match *target {
                 FloodDestination::Local(endpoint) => EndpointEntry::Local {
-                    device: host_device_name(endpoint.vni, endpoint.mac),
+                    device: shaping::port_device(plan, endpoint),
                 },
                 FloodDestination::Peer(index) => EndpointEntry::Remote { peer: index.get() },
             };

@@ -15,6 +15,7 @@ mod replies;
 mod return_paths;
 pub mod routing;
 pub mod services;
+pub mod shaping;
 
 pub use ipsec::REPLAY_WINDOW;
 pub use maps::TX_CLOSED;

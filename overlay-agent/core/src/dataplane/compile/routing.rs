@@ -54,6 +54,7 @@ pub fn compile(plan: &Plan<'_>, objects: &mut Objects) {
             .kubernetes
             .as_ref()
             .map(|it| it.cluster_ip_rules.clone()),
+        has_portmap: (routing.gateways.iter()).any(|gateway| has_portmap(plan, gateway)),
         marks_replies: (plan.underlay.gateway_accepts.iter())
             .any(|chain| chain.traffic == AcceptedTraffic::ReplyFromGateway),
         uplink_marks: return_paths::compile(routing, plan.underlay, objects),
@@ -81,6 +82,12 @@ pub(super) fn prefix_entry(
     )
 }
 
+/// Whether the CNI plugin `portmap` may publish a port of an endpoint behind this gateway.
+fn has_portmap(plan: &Plan<'_>, gateway: &Gateway) -> bool {
+    let mut endpoints = plan.desired.local_endpoints.iter();
+    endpoints.any(|it| it.vni == gateway.vni && plan.desired.routing.chained_plugins(it).portmap)
+}
+
 fn gateway_sysctls(plan: &Plan<'_>, gateway: &Gateway, objects: &mut Objects) {
     let device = gateway_name(gateway.vni);
     let mut set = |family: &str, name: &str, on: bool| {
@@ -96,7 +103,8 @@ fn gateway_sysctls(plan: &Plan<'_>, gateway: &Gateway, objects: &mut Objects) {
     set(
         "ipv4",
         "route_localnet",
-        ports.any(|(port, _)| port.only_at().is_none_or(|at| at.is_loopback())),
+        has_portmap(plan, gateway)
+            || ports.any(|(port, _)| port.only_at().is_none_or(|at| at.is_loopback())),
     );
     if plan.underlay.features.force_forwarding && gateway.network_addresses().any(|it| it.is_ipv6())
     {

@@ -5,7 +5,10 @@ use std::{collections::BTreeSet, fmt, net::IpAddr};
 use overlay_ebpf::abi::MacAddr;
 
 use super::{Change, Drift, reply_route::ReplyRoute};
-use crate::dataplane::desired::{NetnsRef, Route};
+use crate::dataplane::{
+    chained::ChainedPlugins,
+    desired::{NetnsRef, Route},
+};
 
 /// The netkit or veth pair of a local endpoint. The name of its host-side device is its key in
 /// [`Objects`](super::Objects).
@@ -22,6 +25,10 @@ pub struct EndpointLink {
     /// The routes for replies to external clients, at most one per IP family.
     pub reply_routes: BTreeSet<ReplyRoute>,
     pub mtu: u32,
+    pub chained: ChainedPlugins,
+    /// Whether the host side has an [upper device](crate::dataplane::compile::shaping), on which
+    /// `endpoint_tx` runs.
+    pub has_upper_device: bool,
     /// A description of how other software has changed the pair, or `None` if it is intact. Always
     /// `None` in desired objects. Setting the pair again repairs it.
     pub altered: Option<String>,
@@ -46,6 +53,9 @@ pub fn alarm(name: &String, drift: Drift<'_, EndpointLink>) -> Option<String> {
         // container.
         Drift::Removed(link) if matches!(link.netns, NetnsRef::Runtime(_)) => return None,
         Drift::Removed(link) => (link, String::new()),
+        Drift::Changed(link, now) if link.has_upper_device && !now.has_upper_device => {
+            (link, ": its upper device was deleted".to_owned())
+        }
         Drift::Changed(link, now) => {
             let reason = now
                 .altered

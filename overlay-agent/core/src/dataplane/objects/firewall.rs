@@ -26,6 +26,9 @@ pub struct Firewall {
     /// an accept in the agent's own chain does not override a drop in another chain.
     /// [`AcceptedTraffic`] determines each rule's position.
     pub accepts: BTreeSet<ForeignChain>,
+    /// Whether the table drops the packets that reach the host's IP stack from an endpoint's
+    /// host-side device. Only an endpoint with an upper device needs this rule.
+    pub guards_endpoints: bool,
     /// Whether the table has the layout that release 0.3 installs, which is equally safe but
     /// slower. Always `false` in desired objects.
     pub is_v0_3_layout: bool,

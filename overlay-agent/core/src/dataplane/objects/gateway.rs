@@ -37,6 +37,9 @@ pub struct GatewayTable {
     /// The marks for [`ReturnPaths`](super::ReturnPaths). The first match applies.
     #[serde(default)]
     pub uplink_marks: Vec<UplinkMark>,
+    /// Whether the CNI plugin `portmap` may publish ports through a gateway.
+    #[serde(default)]
+    pub has_portmap: bool,
 }
 
 /// An `unreachable` host route with a lower priority than the route through a gateway. If the

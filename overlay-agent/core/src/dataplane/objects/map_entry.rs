@@ -48,9 +48,17 @@ pub struct ConfigEntry {
 /// [`abi::Endpoint`] and [`abi::FloodTarget`] with the name of the device instead of its index.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EndpointEntry {
-    Local { device: String },
-    Gateway { device: String },
-    Remote { peer: u32 },
+    Local {
+        device: String,
+    },
+    /// A local endpoint that gets its frames through the device's transmit path: a gateway, or an
+    /// endpoint whose traffic is shaped.
+    Gateway {
+        device: String,
+    },
+    Remote {
+        peer: u32,
+    },
 }
 
 /// [`abi::Peer`] with the name of the device instead of its index.

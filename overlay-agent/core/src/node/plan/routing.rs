@@ -12,6 +12,7 @@ use crate::{
     cluster::id::NodeId,
     dataplane::{
         desired::{LocalEndpoint, RemoteEndpoint},
+        endpoint_name::host_device_name,
         routing::{Gateway, Ingress, OwnedSubnet, Routing},
     },
     endpoint::{
@@ -49,6 +50,9 @@ pub fn desired_routing(
         // `NodeMachine` fills in the services and the Kubernetes state from its cached values.
         services: Default::default(),
         kubernetes: None,
+        chained: (local.iter().filter(|it| !it.exposed.chained.is_empty()))
+            .map(|it| (host_device_name(it.vni, it.mac), it.exposed.chained))
+            .collect(),
     }
 }
 

@@ -1,0 +1,77 @@
+//! Creates and inspects the upper device of a shaped endpoint: a macvlan in passthru mode on the
+//! host-side device. [`overlay_core::dataplane::compile::shaping`] explains its purpose.
+//!
+//! The kernel deletes the upper device together with the pair.
+
+use overlay_core::dataplane::{endpoint_name::upper_device_name, objects::EndpointLink};
+use rtnetlink::{LinkMacVlan, LinkUnspec, LinkVeth, packet_route::link::MacVlanMode};
+use tokio::sync::OnceCell;
+
+use super::{EndpointLinkError, bring_up, harden_host_side};
+use crate::kernel::{
+    links::{self, LinkDevice, LinkError},
+    probe_thread::{run_on_thread, unshare_network},
+    rtnl::{Handle, RtnlError},
+};
+
+/// Creates, repairs or deletes the upper device of `lower`, as `desired` requires.
+pub(super) async fn configure(
+    handle: &Handle,
+    lower: &LinkDevice,
+    desired: &EndpointLink,
+) -> Result<(), EndpointLinkError> {
+    let name = upper_device_name(&lower.name);
+    let existing = links::find(handle, &name).await?;
+    let device = match existing {
+        Some(found) if !found.is_upper_device() => {
+            return Err(EndpointLinkError::DeviceNameInUse {
+                device: name,
+                found: found.kind.to_string(),
+            });
+        }
+        Some(_) if !desired.has_upper_device => return Ok(links::delete(handle, &name).await?),
+        None if !desired.has_upper_device => return Ok(()),
+        Some(found) => found,
+        None => {
+            add(handle, &name, lower.index).await?;
+            links::get(handle, &name).await?
+        }
+    };
+    harden_host_side(&name)?;
+    // A macvlan leaves a copy of each multicast frame to its lower device. The firewall drops the
+    // copies of IP packets, and this flag makes the kernel ignore those of ARP packets.
+    let message = LinkUnspec::new_with_index(lower.index).arp(false).build();
+    links::change(handle, format!("disable ARP on {}", lower.name), message).await?;
+    let message = LinkUnspec::new_with_index(device.index)
+        .nocontroller()
+        .mtu(desired.mtu)
+        .allmulticast(true)
+        .build();
+    links::change(handle, format!("configure device {name}"), message).await?;
+    bring_up(handle, &device).await
+}
+
+async fn add(handle: &Handle, name: &str, lower: u32) -> Result<(), LinkError> {
+    let message = LinkMacVlan::new(name, lower, MacVlanMode::Passthrough).build();
+    links::add(handle, name, message).await
+}
+
+/// Returns whether the kernel can create macvlan devices. The first call loads the module, if the
+/// host allows that, and the result is cached.
+pub async fn has_macvlan() -> bool {
+    static SUPPORTED: OnceCell<bool> = OnceCell::const_new();
+    let probe = async || {
+        let result = run_on_thread(probe_macvlan).await;
+        tracing::debug!(?result, "macvlan");
+        matches!(result, Ok(Ok(())))
+    };
+    *SUPPORTED.get_or_init(probe).await
+}
+
+async fn probe_macvlan() -> Result<(), LinkError> {
+    const LOWER: &str = "lower";
+    unshare_network().map_err(RtnlError::Open)?;
+    let handle = Handle::open()?;
+    links::add(&handle, LOWER, LinkVeth::new(LOWER, "peer").build()).await?;
+    add(&handle, "upper", links::index(&handle, LOWER).await?).await
+}
