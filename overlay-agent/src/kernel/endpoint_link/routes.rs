@@ -3,13 +3,15 @@
 use std::{
     collections::BTreeSet,
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    ops::Range,
 };
 
 use overlay_core::dataplane::{desired::Route, objects::routing_rule::DeviceRoute};
 use rtnetlink::packet_route::{
     AddressFamily, RouteNetlinkMessage,
     route::{
-        RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteScope, RouteType,
+        RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteProtocol,
+        RouteScope, RouteType,
     },
 };
 
@@ -24,6 +26,9 @@ use crate::kernel::{
 /// the default metrics. The ifindex is added so that each interface's routes have a distinct
 /// metric.
 const IMPLIED_METRIC_BASE: u32 = 2000;
+
+/// The tables into which the CNI plugin `sbr` moves an interface's routes, including the agent's.
+const SBR_TABLES: Range<u8> = 100..252;
 
 /// The interface that a route uses, and the kind of the route.
 #[derive(Debug, Clone, Copy)]
@@ -68,13 +73,17 @@ pub(super) async fn add(
     device: &str,
     route: &Route,
 ) -> Result<bool, rtnl::RtnlError> {
-    let added = handle
-        .inner()
-        .route()
-        .add(route_message(target, route))
-        .execute()
-        .await
-        .tolerate(|| format!("add route {route} on {device}"), &[libc::EEXIST])?;
+    let add = |message| handle.inner().route().add(message).execute();
+    let mut message = route_message(target, route);
+    let mut added = add(message.clone()).await;
+    // The main table rejects the next hop if `sbr` has moved the route to the interface's subnet.
+    if added.is_err()
+        && let Some(table) = find_sbr_table(handle, target, route).await?
+    {
+        message.header.table = table;
+        added = add(message).await;
+    }
+    let added = added.tolerate(|| format!("add route {route} on {device}"), &[libc::EEXIST])?;
     Ok(added.is_some())
 }
 
@@ -85,17 +94,49 @@ pub(super) async fn remove(
     device: &str,
     route: &Route,
 ) -> Result<(), rtnl::RtnlError> {
-    handle
-        .inner()
-        .route()
-        .del(route_message(target, route))
-        .execute()
-        .await
-        .tolerate(
-            || format!("remove route {route} from {device}"),
-            &[libc::ESRCH],
-        )?;
+    let remove = |message| handle.inner().route().del(message).execute();
+    let mut message = route_message(target, route);
+    let mut removed = remove(message.clone()).await;
+    if removed.is_err()
+        && let Some(table) = find_sbr_table(handle, target, route).await?
+    {
+        message.header.table = table;
+        removed = remove(message).await;
+    }
+    removed.tolerate(
+        || format!("remove route {route} from {device}"),
+        &[libc::ESRCH],
+    )?;
     Ok(())
+}
+
+/// Returns the table in which `sbr` keeps the interface's routes of the same IP family as `route`.
+async fn find_sbr_table(
+    handle: &Handle,
+    target: RouteTarget,
+    route: &Route,
+) -> Result<Option<u8>, rtnl::RtnlError> {
+    let mut request = RouteMessage::default();
+    request.header.address_family = family(route.to.0);
+    let device = RouteAttribute::Oif(target.index);
+    let table = |object| match object {
+        RouteNetlinkMessage::NewRoute(message)
+            if message.header.protocol == RouteProtocol::Kernel
+                && SBR_TABLES.contains(&message.header.table)
+                && message.attributes.contains(&device) =>
+        {
+            Some(message.header.table)
+        }
+        _ => None,
+    };
+    let request = RouteNetlinkMessage::GetRoute(request);
+    // The plugin also copies the IPv6 subnet's route into the table of the IPv4 address, which has
+    // the lower number.
+    Ok(handle
+        .dump("routes", request, table)
+        .await?
+        .into_iter()
+        .max())
 }
 
 fn route_message(RouteTarget { index, implied }: RouteTarget, route: &Route) -> RouteMessage {
@@ -133,7 +174,7 @@ fn parse_owned_route(message: &RouteMessage, index: u32) -> Option<(Route, bool)
     let header = &message.header;
     // Cloned routes are per-destination cache entries from path MTU discovery or ICMP redirects.
     if header.protocol != PROTOCOL
-        || header.table != RouteHeader::RT_TABLE_MAIN
+        || !(header.table == RouteHeader::RT_TABLE_MAIN || SBR_TABLES.contains(&header.table))
         || header.kind != RouteType::Unicast
         || header.flags.contains(RouteFlags::Cloned)
     {
@@ -170,8 +211,6 @@ fn to_ip_addr(address: &RouteAddress) -> Option<IpAddr> {
 
 #[cfg(test)]
 mod tests {
-    use rtnetlink::packet_route::route::RouteProtocol;
-
     use super::*;
 
     fn route(to: &str, length: u8, via: Option<&str>) -> Route {
