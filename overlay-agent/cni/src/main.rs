@@ -5,6 +5,11 @@
 #![forbid(unsafe_code)]
 
 mod agent;
+mod bandwidth;
+mod chain;
+mod files;
+mod nerdctl;
+mod podman;
 
 use std::{
     collections::BTreeMap,
@@ -17,6 +22,8 @@ use std::{
 
 use serde_json::{Value, json};
 
+use crate::{bandwidth::Delegate, chain::Chain};
+
 const PLUGIN_VERSION: &str = env!("CARGO_PKG_VERSION");
 const DEFAULT_SOCKET: &str = "/run/overlay/agent.sock";
 const LATEST_CNI_VERSION: &str = "1.1.0";
@@ -26,6 +33,11 @@ const SUPPORTED_CNI_VERSIONS: [&str; 5] = ["0.3.0", "0.3.1", "0.4.0", "1.0.0", L
 const AGENT_STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum size of the JSON request on standard input.
 const MAX_INPUT_BYTES: u64 = 1 << 20;
+
+/// The key under which the plugin and the agent pass warnings to each other.
+const WARNINGS_KEY: &str = "ovl/warnings";
+/// The options of a Podman network.
+const NETWORK_OPTIONS: [&str; 3] = ["network", "dns", "socket"];
 
 /// Error codes of the CNI specification. Codes from 100 up are plugin-specific.
 #[derive(Debug, Clone, Copy)]
@@ -63,7 +75,9 @@ fn main() -> ExitCode {
     );
     let result = match (subcommand.as_deref(), command) {
         (Some("info"), _) => Ok(json!({"version": PLUGIN_VERSION, "api_version": "1.0.0"})),
-        (Some(subcommand @ ("create" | "setup" | "teardown")), _) => call.run_netavark(subcommand),
+        (Some(subcommand @ ("create" | "setup" | "teardown" | podman::REPORT_COMMAND)), _) => {
+            call.run_netavark(subcommand)
+        }
         (None, Some(command)) => call.run_cni(&command),
         (subcommand, _) => {
             eprintln!(
@@ -152,10 +166,19 @@ impl Invocation {
                 ),
             ));
         }
-        let socket = socket_path(&self.input);
+        let socket = &socket_path(&self.input).to_owned();
+        let delegate = Delegate::new(&self.input);
         match command {
-            "ADD" => agent::send_with_retry(socket, &self.request_body(), AGENT_STARTUP_TIMEOUT),
-            "DEL" => Ok(self.detach(socket)),
+            "ADD" => self.add(socket, delegate),
+            "DEL" => {
+                let _ignored = delegate.map(|it| it.run("DEL", &Value::Null));
+                Ok(self.detach(socket))
+            }
+            "CHECK" => {
+                let output = agent::send_with_retry(socket, &self.request_body(), Duration::ZERO)?;
+                delegate.map_or(Ok(()), |it| it.run("CHECK", &self.input["prevResult"]))?;
+                Ok(output)
+            }
             "STATUS" => agent::send_with_retry(socket, &self.request_body(), Duration::ZERO)
                 .map_err(|PluginError(_, message)| {
                     PluginError(CniErrorCode::NotAvailable, message)
@@ -164,11 +187,69 @@ impl Invocation {
         }
     }
 
+    /// Handles a CNI `ADD`. Adds the facts that the agent cannot find out itself to the input.
+    fn add(&mut self, socket: &Path, delegate: Option<Delegate>) -> Result<Value, PluginError> {
+        let chain = Chain::find(&self.input);
+        let is_served = delegate.is_some() || chain.entry(bandwidth::PLUGIN).is_some();
+        if !is_served && bandwidth::requested_limits(&self.input).is_some() {
+            self.input["runtimeConfig"][bandwidth::PLUGIN] = Value::Null;
+            self.input[WARNINGS_KEY] = json!([
+                "a bandwidth limit is ignored, because the CNI plugin bandwidth is missing: \
+                 install the standard CNI plugins"
+            ]);
+        }
+        self.input[chain::AGENT_KEY] = chain.describe(&self.input);
+        let variable = |name: &str| self.environment.get(name).map_or("", String::as_str);
+        if variable("CNI_ARGS").contains(nerdctl::HOSTNAME_ARGUMENT) {
+            let name = nerdctl::container_name(variable("CNI_CONTAINERID"));
+            self.input[nerdctl::AGENT_KEY] = json!(name);
+        }
+        let result = self.attach(socket)?;
+        if let Some(delegate) = delegate {
+            // A repeated `ADD` would otherwise find the ifb device of the previous one.
+            let _absent = delegate.run("DEL", &Value::Null);
+            if let Err(error) = delegate.run("ADD", &result) {
+                let _ignored = delegate.run("DEL", &Value::Null);
+                self.environment.insert("CNI_COMMAND".into(), "DEL".into());
+                self.detach(socket);
+                return Err(error);
+            }
+        }
+        Ok(result)
+    }
+
+    /// Attaches the container, and prints the agent's warnings to standard error.
+    fn attach(&self, socket: &Path) -> Result<Value, PluginError> {
+        let mut output =
+            agent::send_with_retry(socket, &self.request_body(), AGENT_STARTUP_TIMEOUT)?;
+        let warnings = output
+            .as_object_mut()
+            .and_then(|it| it.remove(WARNINGS_KEY));
+        for warning in warnings.iter().filter_map(Value::as_array).flatten() {
+            eprintln!("ovl: warning: {}", warning.as_str().unwrap_or_default());
+        }
+        Ok(output)
+    }
+
     fn run_netavark(&mut self, subcommand: &str) -> Result<Value, PluginError> {
         self.read_input()?;
-        let socket = socket_path(&self.input["network"]["options"]);
+        let socket = &socket_path(&self.input["network"]["options"]).to_owned();
         match subcommand {
-            "setup" => agent::send_with_retry(socket, &self.request_body(), AGENT_STARTUP_TIMEOUT),
+            "setup" => {
+                let inspect = podman::command_to_inspect();
+                self.input[podman::PENDING_KEY] = json!(inspect.is_some());
+                let output = self.attach(socket)?;
+                if let Some(Err(error)) = inspect.map(|it| podman::start_report(&it, &self.input)) {
+                    eprintln!("ovl: warning: cannot look up the container's DNS servers: {error}");
+                }
+                Ok(output)
+            }
+            podman::REPORT_COMMAND => {
+                let container = self.input["container_id"].as_str().unwrap_or_default();
+                let servers = podman::inspect_servers(&self.arguments[1..], container);
+                self.input[podman::SERVERS_KEY] = servers.unwrap_or_default();
+                agent::send_with_retry(socket, &self.request_body(), AGENT_STARTUP_TIMEOUT)
+            }
             "teardown" => Ok(self.detach(socket)),
             _ => create_network(self.input.take()),
         }
@@ -201,13 +282,26 @@ fn create_network(mut network: Value) -> Result<Value, PluginError> {
         .as_object()
         .into_iter()
         .flat_map(|all| all.keys());
-    if options.any(|name| name != "network" && name != "socket")
-        || network["subnets"].get(0).is_some()
-        || network["internal"] == true
-    {
+    if let Some(name) = options.find(|name| !NETWORK_OPTIONS.contains(&name.as_str())) {
+        let message = format!(
+            "the option {name:?} is unknown: use `--opt network=NAME` to refer to an existing \
+             overlay network, and set other options with `overlay network create`"
+        );
+        return Err(PluginError(CniErrorCode::InvalidConfig, message));
+    }
+    if network["subnets"].get(0).is_some() || network["internal"] == true {
         let message = "a podman network can only refer to an existing overlay network (`--opt \
              network=NAME`): set subnets and other options with `overlay network create`";
         return Err(PluginError(CniErrorCode::InvalidConfig, message.into()));
+    }
+    // Podman rejects DNS servers on a network whose DNS is disabled, so store them as an option.
+    let servers = network["network_dns_servers"].take();
+    let servers = servers.as_array().into_iter().flatten();
+    let servers: Vec<_> = servers.filter_map(Value::as_str).collect();
+    if !servers.is_empty() {
+        let mut options = network["options"].as_object().cloned().unwrap_or_default();
+        options.insert("dns".into(), servers.join(",").into());
+        network["options"] = options.into();
     }
     network["ipam_options"] = json!({"driver": "none"});
     network["dns_enabled"] = json!(false);

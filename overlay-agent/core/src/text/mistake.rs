@@ -1,7 +1,7 @@
 //! Explains why a rejected value is invalid even though it looks correct.
 //!
-//! It detects Unicode look-alike characters pasted from web pages or documents, and IPv4 addresses
-//! with ambiguous leading zeros.
+//! It detects Unicode look-alike characters pasted from web pages or documents, IPv4 addresses with
+//! ambiguous leading zeros, and misspelled keywords.
 
 use std::fmt;
 
@@ -35,6 +35,40 @@ pub fn find_leading_zero(text: &str) -> Option<&str> {
         let parts = || word.split('.');
         parts().count() == 4 && parts().all(|part| !part.is_empty()) && parts().any(is_padded)
     })
+}
+
+/// Returns `word` in lower case, with only its ASCII letters and digits.
+pub fn normalize_word(word: &str) -> String {
+    let kept = word.chars().filter(char::is_ascii_alphanumeric);
+    kept.map(|it| it.to_ascii_lowercase()).collect()
+}
+
+/// Returns the keyword of which `word` is most likely a misspelling. Case and punctuation are
+/// ignored. A short keyword may differ by one edit, and a long keyword by two.
+pub fn closest_word<'a>(word: &str, keywords: &[&'a str]) -> Option<&'a str> {
+    const LONG_KEYWORD: usize = 7;
+    let word = normalize_word(word);
+    (0..=2).find_map(|edits| {
+        keywords.iter().copied().find(|keyword| {
+            (edits < 2 || keyword.len() >= LONG_KEYWORD)
+                && is_within_edits(word.as_bytes(), normalize_word(keyword).as_bytes(), edits)
+        })
+    })
+}
+
+/// Whether at most `edits` insertions, deletions, replacements or swaps of adjacent bytes turn `a`
+/// into `b`.
+fn is_within_edits(a: &[u8], b: &[u8], edits: usize) -> bool {
+    let common = a.iter().zip(b).take_while(|(a, b)| a == b).count();
+    let (a, b) = (&a[common..], &b[common..]);
+    if a.is_empty() || b.is_empty() || edits == 0 {
+        return a.len().max(b.len()) <= edits;
+    }
+    let is_swap = matches!((a, b), ([a0, a1, ..], [b0, b1, ..]) if a0 == b1 && a1 == b0);
+    let mut skips = [(1, 0), (0, 1), (1, 1)]
+        .into_iter()
+        .chain(is_swap.then_some((2, 2)));
+    skips.any(|(in_a, in_b)| is_within_edits(&a[in_a..], &b[in_b..], edits - 1))
 }
 
 /// Returns a description of `character` if it is invisible or resembles an ASCII character.

@@ -14,10 +14,19 @@ use overlay_core::{
 /// in later CNI calls.
 pub(super) const CONTAINER_LABEL: &str = "cni.container";
 pub(super) const CONFIGURATION_LABEL: &str = "cni.configuration";
+/// Label with the container's own upstream DNS servers, separated by commas.
+pub(super) const DNS_LABEL: &str = "cni.dns";
 
-/// Returns whether `key` is one of the labels that identify a CNI attachment.
-fn is_cni_label(key: &str) -> bool {
-    [CONTAINER_LABEL, CONFIGURATION_LABEL].contains(&key)
+/// Returns whether only the agent may set the label `key`.
+pub(super) fn is_reserved(key: &str) -> bool {
+    [
+        CONTAINER_LABEL,
+        CONFIGURATION_LABEL,
+        DNS_LABEL,
+        NAMESPACE_LABEL,
+        POD_LABEL,
+    ]
+    .contains(&key)
 }
 
 const NAMESPACE_LABEL: &str = "kubernetes:namespace";
@@ -54,7 +63,6 @@ pub fn desired_endpoint_labels(
     pod: &BTreeMap<String, String>,
     namespace: &BTreeMap<String, String>,
 ) -> Labels {
-    let is_reserved = |key: &str| [NAMESPACE_LABEL, POD_LABEL].contains(&key) || is_cni_label(key);
     let owned = |(key, value): (&str, &str)| (key.to_owned(), value.to_owned());
     let reserved = current
         .iter()

@@ -1,9 +1,11 @@
 //! Parses container runtimes' calls to the `ovl` network plugin, and builds the results. Two
 //! protocols are supported: CNI ([`specification`]) and Podman's [`netavark`].
 
+pub mod dns;
 pub mod labels;
 mod netavark;
 mod specification;
+mod unknown_keys;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,8 +15,14 @@ use std::{
 use ipnet::IpNet;
 use overlay_core::{
     address::port::PublishedPort,
-    cluster::{gossip::record::MAX_NAME_LEN, names::Labels},
-    dataplane::desired::{ContainerPorts, Exposure, LocalEndpoint, NetnsRef},
+    cluster::{
+        gossip::record::MAX_NAME_LEN,
+        names::{Labels, check_label},
+    },
+    dataplane::{
+        chained::ChainedPlugins,
+        desired::{ContainerPorts, Exposure, LocalEndpoint, NetnsRef, Route},
+    },
     endpoint::{
         aliases::is_valid_alias,
         attach::{self, to_dns_label},
@@ -25,8 +33,15 @@ use overlay_ebpf::abi::MacAddr;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
 
-use self::labels::{CONFIGURATION_LABEL, CONTAINER_LABEL};
+pub use self::unknown_keys::UnknownKeys;
+use self::{
+    dns::DnsSettings,
+    labels::{CONFIGURATION_LABEL, CONTAINER_LABEL},
+};
 use crate::api::{ApiError, Code};
+
+/// The key of the output under which the plugin finds warnings. It prints them to standard error.
+const WARNINGS_KEY: &str = "ovl/warnings";
 
 /// Request body of `POST /v1/cni`: the arguments, environment and standard input with which the
 /// container runtime ran the plugin.
@@ -60,7 +75,10 @@ pub enum CniOperation {
     },
     Status {
         network: String,
+        unknown_keys: UnknownKeys,
     },
+    /// Reports the DNS servers that Podman has for a container. The list may be empty.
+    SetDnsServers(Attachment, Vec<IpAddr>),
 }
 
 /// Identifies an endpoint in the way that container runtimes do.
@@ -87,6 +105,15 @@ pub struct AddRequest {
     namespace: Option<String>,
     /// Whether the runtime itself keeps sockets bound to the published ports, as Podman does.
     pub holds_ports: bool,
+    labels: Vec<(String, String)>,
+    routes: Vec<Route>,
+    dns: DnsSettings,
+    /// Whether a [`CniOperation::SetDnsServers`] will follow.
+    pub awaits_dns_servers: bool,
+    chained: ChainedPlugins,
+    pub unknown_keys: UnknownKeys,
+    /// Messages about the parts of the request that are ignored.
+    pub warnings: Vec<String>,
     protocol: PluginProtocol,
 }
 
@@ -121,6 +148,22 @@ impl PluginCall {
         let mut input = serde_json::Deserializer::from_str(&self.input);
         serde_path_to_error::deserialize(&mut input).map_err(invalid_request)
     }
+}
+
+/// Reads a field regardless of its case, as runtimes that are written in Go do.
+fn field<'a>(object: &'a Value, name: &str) -> &'a Value {
+    let mut fields = object.as_object().into_iter().flatten();
+    let found = fields.find(|(key, _)| key.eq_ignore_ascii_case(name));
+    found.map_or(&Value::Null, |(_, value)| value)
+}
+
+/// Returns the strings in a JSON array. Any other value has none.
+fn strings(array: &Value) -> impl Iterator<Item = &str> {
+    array
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(Value::as_str)
 }
 
 fn invalid_request(reason: impl ToString) -> ApiError {
@@ -160,6 +203,18 @@ impl Attachment {
 }
 
 impl AddRequest {
+    /// Removes the routes whose next hop is in none of the network's `subnets`, with a warning.
+    pub fn remove_unusable_routes(&mut self, subnets: &[IpNet]) {
+        let is_off_link = |route: &mut Route| {
+            (route.via).is_some_and(|via| !subnets.iter().any(|subnet| subnet.contains(&via)))
+        };
+        for route in self.routes.extract_if(.., is_off_link) {
+            self.warnings.push(format!(
+                "the route {route} is ignored, because its next hop is not in the overlay network"
+            ));
+        }
+    }
+
     /// Builds the request that attaches the endpoint. The endpoint is named after the container. If
     /// `is_taken` reports that name as used, a prefix of the container ID is appended.
     pub fn to_attach_request(
@@ -167,6 +222,7 @@ impl AddRequest {
         is_taken: impl Fn(&str) -> bool,
     ) -> Result<attach::EndpointRequest, ApiError> {
         const SHORT_ID_LEN: usize = 12;
+        const FULL_ID_LEN: usize = 64;
         if !self.netns.starts_with('/') || self.netns.contains(is_control) {
             return Err(invalid_request(
                 "the network namespace is not a valid absolute path",
@@ -179,8 +235,13 @@ impl AddRequest {
         } = self.attachment.clone();
         let mut name = to_dns_label(&self.name);
         if name.is_empty() || is_taken(&name) {
+            // nerdctl puts its namespace in front of the container's ID.
+            let id = container.rsplit_once('-').map(|(_, id)| id);
+            let id = id
+                .filter(|id| id.len() >= FULL_ID_LEN)
+                .unwrap_or(&container);
             name = to_dns_label(&format!(
-                "{name:.0$}-{container:.SHORT_ID_LEN$}",
+                "{name:.0$}-{id:.SHORT_ID_LEN$}",
                 MAX_NAME_LEN - SHORT_ID_LEN - 1
             ));
         }
@@ -200,6 +261,14 @@ impl AddRequest {
         let namespace = self.namespace.iter();
         let pod_labels =
             namespace.flat_map(|namespace| labels::pod_identity_labels(namespace, &self.name));
+        let requested = self.labels.iter().cloned();
+        let requested = requested
+            .filter(|(key, value)| !labels::is_reserved(key) && check_label(key, value).is_ok());
+        let labels = pod_labels
+            .chain(labels)
+            .chain(dns::to_label(&self.dns.servers));
+        // One label stays free for DNS servers that are reported later.
+        let labels = labels.chain(requested).take(Labels::MAX - 1);
         Ok(attach::EndpointRequest {
             network: self.network.clone(),
             name,
@@ -208,24 +277,35 @@ impl AddRequest {
             mac: self.mac,
             addresses: self.addresses.clone(),
             all_addresses: false,
-            routes: Vec::new(),
-            labels: Labels::new(pod_labels.chain(labels).collect()).map_err(invalid_request)?,
+            routes: self.routes.clone(),
+            labels: Labels::new(labels.collect()).map_err(invalid_request)?,
             exposed: Exposure {
                 ports: self.ports.clone(),
                 owns: Vec::new(),
                 aliases,
                 container_ports,
+                chained: self.chained,
             },
             managed: self.namespace.is_some(),
         })
     }
 
     pub fn output(&self, added: &AddResult) -> Value {
-        match &self.protocol {
+        let mut output = match &self.protocol {
             PluginProtocol::Cni(prev_result) => {
                 specification::build_result(prev_result.clone(), self, added)
             }
             PluginProtocol::Netavark => netavark::build_status_block(self, added),
+        };
+        if !self.warnings.is_empty() {
+            output[WARNINGS_KEY] = self.warnings.clone().into();
         }
+        output
+    }
+
+    /// Returns the DNS servers for the container's `resolv.conf`. The overlay's resolver forwards
+    /// to the requested servers, so these are listed only if there is no such resolver.
+    fn nameservers(&self, added: &AddResult) -> Vec<IpAddr> {
+        (added.resolver).map_or_else(|| self.dns.servers.clone(), |resolver| vec![resolver])
     }
 }

@@ -2,8 +2,10 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
+use ipnet::IpNet;
 use overlay_core::{
     address::port::{MAX_PORTS, PublishedPort},
+    dataplane::desired::Route,
     endpoint::attach::exposed::ExposureError,
 };
 use overlay_ebpf::abi::MacAddr;
@@ -11,8 +13,9 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{
-    AddRequest, AddResult, Attachment, CniOperation, PluginCall, PluginProtocol, invalid_request,
-    parse_published_port,
+    AddRequest, AddResult, Attachment, CniOperation, PluginCall, PluginProtocol, UnknownKeys,
+    dns::{DnsSettings, parse_servers},
+    invalid_request, parse_published_port, strings,
 };
 use crate::api::ApiError;
 
@@ -65,9 +68,26 @@ pub(super) fn parse_operation(call: &PluginCall) -> Result<CniOperation, ApiErro
         container: container_id,
         interface: options.interface_name,
     };
+    let input: Value = call.parse_input()?;
+    let no_options = serde_json::Map::new();
+    let network_options = input["network"]["options"]
+        .as_object()
+        .unwrap_or(&no_options);
+    let configured = input["network"]["options"]["dns"]
+        .as_str()
+        .unwrap_or_default();
+    let servers = strings(&input["network"]["network_dns_servers"]).chain(configured.split(','));
+    let (routes, mut warnings) = parse_routes(&input["network"]["routes"]);
+    let per_container = input["network_options"]["options"].as_object();
+    if let Some(key) = per_container.and_then(|all| all.keys().next()) {
+        warnings.push(format!(
+            "the option {key:?} of `--network` is not supported, and is ignored"
+        ));
+    }
     match &call.arguments[..] {
         [verb, netns] if verb == "setup" => Ok(CniOperation::Add(Box::new(AddRequest {
             attachment,
+            unknown_keys: UnknownKeys::in_podman_options(&network.name, network_options),
             network: network
                 .options
                 .and_then(|mut all| all.remove("network"))
@@ -80,9 +100,22 @@ pub(super) fn parse_operation(call: &PluginCall) -> Result<CniOperation, ApiErro
             ports: expand_port_mappings(&port_mappings.unwrap_or_default())?,
             namespace: None,
             holds_ports: true,
+            labels: Vec::new(),
+            routes,
+            dns: DnsSettings {
+                servers: parse_servers(servers),
+                ..DnsSettings::default()
+            },
+            awaits_dns_servers: input["ovl/dnsPending"] == true,
+            chained: Default::default(),
+            warnings,
             protocol: PluginProtocol::Netavark,
         }))),
         [verb, ..] if verb == "teardown" => Ok(CniOperation::Delete(attachment)),
+        [verb, ..] if verb == "report-dns" => {
+            let servers = parse_servers(strings(&input["ovl/dnsServers"]));
+            Ok(CniOperation::SetDnsServers(attachment, servers))
+        }
         _ => Err(invalid_request(
             "expected the arguments `setup NETNS` or `teardown NETNS`",
         )),
@@ -108,6 +141,32 @@ fn expand_port_mappings(mappings: &[NetavarkPortMapping]) -> Result<Vec<Publishe
     each.collect()
 }
 
+/// Parses the routes of `podman network create --route`. Also returns a warning if it omits any.
+fn parse_routes(routes: &Value) -> (Vec<Route>, Vec<String>) {
+    const MAX_ROUTES: usize = 64;
+    let parse = |route: &Value| {
+        let to = route["destination"]
+            .as_str()?
+            .parse::<IpNet>()
+            .ok()?
+            .trunc();
+        let via: IpAddr = route["gateway"].as_str()?.parse().ok()?;
+        (via.is_ipv4() == to.addr().is_ipv4()).then_some(Route {
+            to: (to.addr(), to.prefix_len()),
+            via: Some(via),
+        })
+    };
+    let all = routes.as_array().map_or(&[][..], Vec::as_slice);
+    let parsed: Vec<_> = all.iter().filter_map(parse).take(MAX_ROUTES).collect();
+    let warning = (parsed.len() < all.len()).then(|| {
+        format!(
+            "some routes of the Podman network are ignored: a route needs a next hop of its own \
+             IP family, and the limit is {MAX_ROUTES} routes"
+        )
+    });
+    (parsed, Vec::from_iter(warning))
+}
+
 pub(super) fn build_status_block(add: &AddRequest, added: &AddResult) -> Value {
     let subnets = added.addresses.iter();
     let subnets: Vec<_> = subnets
@@ -115,7 +174,7 @@ pub(super) fn build_status_block(add: &AddRequest, added: &AddResult) -> Value {
         .collect();
     json!({
         "dns_search_domains": [],
-        "dns_server_ips": added.resolver.as_slice(),
+        "dns_server_ips": add.nameservers(added),
         "interfaces": {&add.attachment.interface: {"mac_address": added.mac, "subnets": subnets}},
     })
 }

@@ -2,13 +2,14 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
+use overlay_core::{cluster::gossip::record::MAX_ADDRESSES, dataplane::chained::ChainedPlugins};
 use overlay_ebpf::abi::MacAddr;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::{
-    AddRequest, AddResult, Attachment, CniOperation, PluginCall, PluginProtocol, invalid_request,
-    parse_published_port,
+    AddRequest, AddResult, Attachment, CniOperation, PluginCall, PluginProtocol, UnknownKeys,
+    WARNINGS_KEY, dns::DnsSettings, invalid_request, parse_published_port, strings,
 };
 use crate::api::ApiError;
 
@@ -125,6 +126,7 @@ pub(super) fn parse_operation(call: &PluginCall) -> Result<CniOperation, ApiErro
             }
         }
         "STATUS" => CniOperation::Status {
+            unknown_keys: UnknownKeys::in_cni_configuration(&name, &call.parse_input()?),
             network: call.parse_input::<NetConf>()?.network.unwrap_or(name),
         },
         other => return Err(invalid_request(format!("unknown CNI_COMMAND {other}"))),
@@ -145,46 +147,89 @@ fn parse_add(call: &PluginCall, attachment: Attachment) -> Result<AddRequest, Ap
         .unwrap_or_default()
         .split(';');
     let arguments: BTreeMap<_, _> = arguments.filter_map(|pair| pair.split_once('=')).collect();
-    let named = arguments
-        .get("IP")
-        .into_iter()
-        .flat_map(|all| all.split(','));
-    let addresses = runtime
+    let argument = |name: &str| arguments.get(name).copied().filter(|it| !it.is_empty());
+    // Optional data is read leniently, because other plugins may define another format for it.
+    let entries = call.parse_input()?;
+    let unknown_keys = UnknownKeys::in_cni_configuration(&configuration.name, &entries);
+    let input = Value::Object(entries);
+    let (conventional, chain) = (&input["args"]["cni"], &input["ovl/chain"]);
+    // The CNI conventions give `args` precedence over `CNI_ARGS`.
+    let mut named: Vec<_> = strings(&conventional["ips"]).collect();
+    if named.is_empty() {
+        named.extend(argument("IP").into_iter().flat_map(|all| all.split(',')));
+    }
+    let mut addresses = Vec::new();
+    for text in runtime
         .ips
         .iter()
         .flatten()
         .map(String::as_str)
-        .chain(named);
-    let mac = arguments
-        .get("MAC")
+        .chain(named)
+    {
+        let address = parse_address(text)?;
+        // Multus passes the same address in several ways.
+        if addresses.len() <= MAX_ADDRESSES && !addresses.contains(&address) {
+            addresses.push(address);
+        }
+    }
+    // Anti-spoofing would block a MAC address that a chained `tuning` plugin sets later, so the
+    // endpoint gets that address from the start.
+    let macs = [
+        conventional["mac"].as_str(),
+        argument("MAC"),
+        chain["mac"].as_str(),
+    ];
+    let mac = macs.into_iter().flatten().find(|it| !it.is_empty());
+    let mac = mac
         .map(|mac| mac.parse())
         .transpose()
         .map_err(invalid_request)?;
+    let nerdctl_hostname = argument("NERDCTL_CNI_DHCP_HOSTNAME");
+    let names = [
+        argument("K8S_POD_NAME"),
+        input["ovl/containerName"].as_str(),
+        nerdctl_hostname,
+    ];
+    let mut aliases = match runtime.aliases {
+        Some(Aliases::List(all)) => all,
+        Some(Aliases::ByNetwork(mut all)) => all.remove(&configuration.name).unwrap_or_default(),
+        None => Vec::new(),
+    };
+    aliases.extend(nerdctl_hostname.map(str::to_owned));
+    let labels = conventional["labels"].as_array().into_iter().flatten();
+    let labels =
+        labels.filter_map(|it| Some((it["key"].as_str()?.into(), it["value"].as_str()?.into())));
+    let is_podman =
+        arguments.contains_key("K8S_POD_NAME") && !arguments.contains_key("K8S_POD_NAMESPACE");
     let ports = runtime.port_mappings.iter().flatten();
     Ok(AddRequest {
         attachment,
         netns: required_env(call, "CNI_NETNS")?.to_owned(),
-        name: arguments
-            .get("K8S_POD_NAME")
-            .copied()
+        name: names
+            .into_iter()
+            .flatten()
+            .next()
             .unwrap_or_default()
             .to_owned(),
-        aliases: match runtime.aliases {
-            Some(Aliases::List(all)) => all,
-            Some(Aliases::ByNetwork(mut all)) => {
-                all.remove(&configuration.name).unwrap_or_default()
-            }
-            None => Vec::new(),
-        },
+        aliases,
         network: configuration.network.unwrap_or(configuration.name),
-        addresses: addresses.map(parse_address).collect::<Result<_, _>>()?,
+        addresses,
         mac: runtime.mac.or(mac),
         ports: ports
             .map(|it| parse_published_port(&it.address, it.host, it.container, &it.protocol))
             .collect::<Result<_, _>>()?,
         namespace: arguments.get("K8S_POD_NAMESPACE").map(|it| it.to_string()),
-        holds_ports: arguments.contains_key("K8S_POD_NAME")
-            && !arguments.contains_key("K8S_POD_NAMESPACE"),
+        holds_ports: is_podman || arguments.contains_key("NERDCTL_CNI_DHCP_HOSTNAME"),
+        labels: labels.collect(),
+        routes: Vec::new(),
+        dns: DnsSettings::from_cni(&input["dns"], &input["runtimeConfig"]["dns"]),
+        awaits_dns_servers: false,
+        chained: ChainedPlugins::deserialize(chain).unwrap_or_default(),
+        unknown_keys,
+        warnings: strings(&input[WARNINGS_KEY])
+            .take(1)
+            .map(|it| it.escape_debug().to_string())
+            .collect(),
         protocol: PluginProtocol::Cni(CniResult {
             cni_version: configuration.cni_version,
             ..configuration.prev_result.unwrap_or_default()
@@ -225,10 +270,15 @@ pub(super) fn build_result(mut result: CniResult, add: &AddRequest, added: &AddR
         }
         result.ips.push(ip);
     }
-    result.dns.extend(
-        added
-            .resolver
-            .map(|resolver| ("nameservers".into(), json!([resolver]))),
-    );
+    for (name, value) in [
+        ("nameservers", json!(add.nameservers(added))),
+        ("domain", json!(add.dns.domain)),
+        ("search", json!(add.dns.search)),
+        ("options", json!(add.dns.options)),
+    ] {
+        if !value.is_null() && value != json!([]) {
+            result.dns.insert(name.into(), value);
+        }
+    }
     json!(result)
 }

@@ -25,8 +25,8 @@ pub fn call(bytes: &[u8]) -> bool {
         input: input.into(),
     };
     let accepted = call.operation().and_then(|operation| match operation {
-        CniOperation::Add(add) => add
-            .to_attach_request(|_| true)
+        CniOperation::Add(add) => (add.unknown_keys.review(&add.network, |_| true))
+            .and_then(|_| add.to_attach_request(|_| true))
             .map(|request| assert!(request.name.len() < 64)),
         _ => Ok(()),
     });
@@ -55,6 +55,14 @@ pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
         (
             "ADD\nK8S_POD_NAME=web;IP=10.0.9.2",
             r#"{"cniVersion":"1.1.0","name":"ovl","runtimeConfig":{"aliases":["a"],"portMappings":[{"hostPort":8080,"containerPort":80}]}}"#,
+        ),
+        (
+            "ADD\nNERDCTL_CNI_DHCP_HOSTNAME=web",
+            r#"{"cniVersion":"1.0.0","name":"ovl","netwrok":"ovl","dns":{"nameservers":["192.0.2.1"]},"args":{"cni":{"ips":["10.0.9.2"],"labels":[{"key":"a","value":"b"}]}},"ovl/chain":{"tuning":true}}"#,
+        ),
+        (
+            "setup /run/netns/a\n",
+            r#"{"container_id":"0a","container_name":"web","network":{"name":"ovl","options":{"dns":"192.0.2.1"},"routes":[{"destination":"10.1.0.0/16","gateway":"10.0.9.1"}]},"network_options":{"interface_name":"eth0"}}"#,
         ),
         (
             "GC\n",

@@ -1,6 +1,6 @@
 //! Handles the CNI calls that the `ovl` plugin forwards from Podman and containerd.
 
-use std::{fs, path::PathBuf, sync::Arc};
+use std::{fs, net::IpAddr, path::PathBuf, sync::Arc};
 
 use ipnet::IpNet;
 use overlay_core::{
@@ -9,7 +9,7 @@ use overlay_core::{
     network::connectivity::ConnectivityOptions,
 };
 use overlay_protocols::cni::{
-    AddRequest, AddResult, Attachment, CniOperation, PluginAnswer, PluginCall,
+    AddRequest, AddResult, Attachment, CniOperation, PluginAnswer, PluginCall, dns::with_servers,
 };
 
 use super::{
@@ -73,7 +73,8 @@ impl CniHandler {
         self.replay_pending_deletes(&runtime).await;
         let mut output = None;
         match operation {
-            CniOperation::Add(add) => {
+            CniOperation::Add(mut add) => {
+                review_request(&runtime, &mut add)?;
                 output = Some(add.output(&self.cni_add(&runtime, &add).await?))
             }
             CniOperation::Delete(attachment) => {
@@ -91,7 +92,15 @@ impl CniHandler {
                 })
                 .await?;
             }
-            CniOperation::Status { network } => {
+            CniOperation::SetDnsServers(attachment, servers) => {
+                self.set_dns_servers(&runtime, &attachment, &servers)
+                    .await?
+            }
+            CniOperation::Status {
+                network,
+                unknown_keys,
+            } => {
+                unknown_keys.review(&network, |name| is_network(&runtime, name))?;
                 lookup::vni_by_name(&runtime, &network)?;
                 if !self.current.accepts_endpoints() {
                     return Err(ApiError::new(
@@ -133,6 +142,11 @@ impl CniHandler {
             }
             attached => attached?,
         };
+        if add.awaits_dns_servers {
+            for attached in find_attached(runtime, |it| *it == add.attachment) {
+                self.resolvers.await_dns_servers(&attached).await;
+            }
+        }
         let added = self.cni_add_result(runtime, &endpoint).await;
         if added.is_err() {
             self.cni_remove(runtime, |it| *it == add.attachment).await?;
@@ -175,6 +189,26 @@ impl CniHandler {
                 .is_dns_enabled(endpoint.vni)
                 .then(|| (*dns::ADDRESS.ip()).into()),
         })
+    }
+
+    /// Stores the DNS servers of a running container, and lets its resolver forward queries again.
+    async fn set_dns_servers(
+        &self,
+        runtime: &NodeRuntime,
+        attachment: &Attachment,
+        servers: &[IpAddr],
+    ) -> Result<(), ApiError> {
+        for endpoint in find_attached(runtime, |it| it == attachment) {
+            if let Some(labels) = with_servers(&endpoint.labels, servers) {
+                let stored = runtime.relabel(endpoint.vni, &endpoint.name, labels).await;
+                stored.map_err(|error| errors::internal(&error))?;
+            }
+        }
+        // Look the endpoint up again, because its container may have exited in the meantime.
+        for endpoint in find_attached(runtime, |it| it == attachment) {
+            self.resolvers.ensure_resolver(&endpoint).await;
+        }
+        Ok(())
     }
 
     async fn cni_remove(
@@ -223,6 +257,26 @@ impl CniHandler {
     }
 }
 
+fn is_network(runtime: &NodeRuntime, name: &str) -> bool {
+    lookup::vni_by_name(runtime, name).is_ok()
+}
+
+/// Rejects a request whose configuration selects the wrong network. Adds a warning to the request
+/// for each part that has no effect, and logs the warnings.
+fn review_request(runtime: &NodeRuntime, add: &mut AddRequest) -> Result<(), ApiError> {
+    let warnings = (add.unknown_keys).review(&add.network, |name| is_network(runtime, name))?;
+    add.warnings.extend(warnings);
+    let vni = lookup::vni_by_name(runtime, &add.network)?;
+    if let Some(network) = runtime.view().networks.get(&vni) {
+        let subnets: Vec<_> = network.subnets.values().map(|it| it.net()).collect();
+        add.remove_unusable_routes(&subnets);
+    }
+    for warning in &add.warnings {
+        tracing::warn!("{warning}");
+    }
+    Ok(())
+}
+
 fn find_attached(
     runtime: &NodeRuntime,
     is_selected: impl Fn(&Attachment) -> bool,
@@ -254,8 +308,7 @@ async fn cni_check(
     let Some(endpoint) = find_attached(runtime, |it| it == attachment).pop() else {
         return refuse("is not attached to an overlay network");
     };
-    let is_expected =
-        |(address, _): &(std::net::IpAddr, u8)| expected.iter().any(|it| it.addr() == *address);
+    let is_expected = |(address, _): &(IpAddr, u8)| expected.iter().any(|it| it.addr() == *address);
     if !endpoint.addresses.iter().all(is_expected) {
         return refuse(&format!(
             "has unexpected addresses in network {}",

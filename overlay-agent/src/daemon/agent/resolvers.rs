@@ -1,19 +1,20 @@
 //! Runs a DNS resolver in each container, and keeps the DNS names that it serves up to date.
 
-use std::{path::Path, sync::Arc};
+use std::{net::IpAddr, path::Path, sync::Arc};
 
 use overlay_core::{
     dataplane::desired::{LocalEndpoint, NetnsRef},
     network::connectivity::ConnectivityOptions,
 };
 use overlay_ebpf::abi::Vni;
-use tokio::runtime::Handle;
+use overlay_protocols::cni::dns::servers_of;
+use tokio::{runtime::Handle, time::Instant};
 
 use super::current_node::CurrentNode;
 use crate::{
     daemon::{
         config::Config,
-        dns::{Dns, ResolverMode},
+        dns::{Dns, RequestedServers, ResolverMode},
         node::NodeRuntime,
     },
     kernel::{dns_redirect, netns},
@@ -27,6 +28,10 @@ const REACHABILITY_POLL_INTERVAL: std::time::Duration = std::time::Duration::fro
 
 /// Maximum pause between consecutive updates of the DNS names.
 const MAX_DNS_UPDATE_DELAY: std::time::Duration = std::time::Duration::from_millis(100);
+
+/// Maximum time for which a new container's forwarded queries wait for its DNS servers. It is below
+/// the five seconds after which clients retry.
+const DNS_SERVERS_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(4);
 
 /// The DNS resolvers of this host's endpoints.
 pub struct Resolvers {
@@ -67,17 +72,61 @@ impl Resolvers {
 
     /// Returns whether DNS is enabled both in the agent's configuration and for the network `vni`.
     pub(super) fn is_dns_enabled(&self, vni: Vni) -> bool {
+        self.dns.is_some() && !self.connectivity(vni).without_dns
+    }
+
+    fn connectivity(&self, vni: Vni) -> ConnectivityOptions {
         let connectivity = self.current.runtime().ok().and_then(|runtime| {
             Some(ConnectivityOptions::from_labels(
                 &runtime.view().networks.get(&vni)?.labels,
             ))
         });
-        self.dns.is_some() && !connectivity.unwrap_or_default().without_dns
+        connectivity.unwrap_or_default()
+    }
+
+    /// Returns the endpoint's own DNS servers. A server is queried from the container if the
+    /// container can reach it through the overlay, and otherwise from the host.
+    fn requested_servers(&self, endpoint: &LocalEndpoint) -> RequestedServers {
+        let servers = servers_of(&endpoint.labels);
+        let is_reachable = |server: IpAddr| {
+            let has_family = endpoint
+                .subnets()
+                .any(|it| it.addr().is_ipv4() == server.is_ipv4());
+            endpoint.subnets().any(|subnet| subnet.contains(&server))
+                || (has_family
+                    && !server.is_loopback()
+                    && self.connectivity(endpoint.vni).has_gateway_egress())
+        };
+        RequestedServers {
+            from_container: servers
+                .iter()
+                .copied()
+                .filter(|it| is_reachable(it.ip()))
+                .collect(),
+            servers,
+            pending_until: None,
+        }
+    }
+
+    /// Delays the queries that the endpoint's resolver forwards, until [`Self::ensure_resolver`] is
+    /// called or [`DNS_SERVERS_TIMEOUT`] has passed.
+    pub(super) async fn await_dns_servers(&self, endpoint: &LocalEndpoint) {
+        let deadline = Instant::now() + DNS_SERVERS_TIMEOUT;
+        // The attach request has already reported a resolver that cannot start.
+        let _reported = self.configure_resolver(endpoint, Some(deadline)).await;
     }
 
     /// Opens the resolver's sockets in the endpoint's network namespace, if DNS is enabled for its
     /// network.
     pub(super) async fn start_resolver(&self, endpoint: &LocalEndpoint) -> Result<(), String> {
+        self.configure_resolver(endpoint, None).await
+    }
+
+    async fn configure_resolver(
+        &self,
+        endpoint: &LocalEndpoint,
+        pending_until: Option<Instant>,
+    ) -> Result<(), String> {
         let Some(dns) = self
             .dns
             .clone()
@@ -103,11 +152,21 @@ impl Resolvers {
             NetnsRef::Path(path) if is_docker_netns(path) => ResolverMode::WithDocker,
             _ => ResolverMode::Standalone,
         };
+        let servers = RequestedServers {
+            pending_until,
+            ..self.requested_servers(endpoint)
+        };
         let endpoint = endpoint.clone();
         // Use a blocking thread, because a network namespace is per thread and an async task can
         // migrate between threads.
         let result = tokio::task::spawn_blocking(move || {
-            let attached = dns.attach(&endpoint.netns, endpoint.vni, &endpoint.name, mode);
+            let attached = dns.attach_with_servers(
+                &endpoint.netns,
+                endpoint.vni,
+                &endpoint.name,
+                mode,
+                servers,
+            );
             Handle::current().block_on(attached)
         });
         match result.await {

@@ -8,6 +8,7 @@
 
 use std::{
     collections::HashMap,
+    io,
     net::SocketAddr,
     sync::{
         Arc, Mutex,
@@ -27,6 +28,7 @@ use super::{
     docker::DockerDnsServer,
     exchange::{QuerySocket, exchange},
     lock,
+    own_servers::OwnServers,
 };
 
 /// Concurrency limits and timeouts for forwarded DNS queries.
@@ -89,8 +91,17 @@ impl Forwarder {
     /// Forwards `query` to the host's resolvers and returns the response, or SERVFAIL if none
     /// responds. Returns `None` if even the error response cannot be encoded.
     pub async fn forward(&self, query: &Query) -> Option<Vec<u8>> {
-        self.with_limits(query, self.query_host_resolvers(query))
-            .await
+        let resolvers = Arc::clone(&lock(&self.resolvers));
+        let open = |resolver| QuerySocket::in_host_netns(query.transport(), resolver);
+        let response = self.query_in_turn(query, &resolvers, &self.preferred, open);
+        self.with_limits(query, response).await
+    }
+
+    /// Like [`Self::forward`], but uses a container's own servers.
+    pub async fn forward_to_own(&self, query: &Query, own: &OwnServers) -> Option<Vec<u8>> {
+        let open = |server| own.open(query.transport(), server);
+        let response = self.query_in_turn(query, &own.requested.servers, &own.preferred, open);
+        self.with_limits(query, response).await
     }
 
     /// Forwards `query` to Docker's DNS server and returns the response, or SERVFAIL on failure.
@@ -144,17 +155,22 @@ impl Forwarder {
         response.await.or_else(failure)
     }
 
-    async fn query_host_resolvers(&self, query: &Query) -> Option<Vec<u8>> {
-        let resolvers = Arc::clone(&lock(&self.resolvers));
+    /// Tries each resolver, starting at the index `preferred`, on a socket from `open`.
+    async fn query_in_turn<F: Future<Output = io::Result<QuerySocket>>>(
+        &self,
+        query: &Query,
+        resolvers: &[SocketAddr],
+        preferred: &AtomicUsize,
+        open: impl Fn(SocketAddr) -> F,
+    ) -> Option<Vec<u8>> {
         let end = Instant::now() + self.limits.total_timeout;
-        let first = self.preferred.load(Ordering::Relaxed);
+        let first = preferred.load(Ordering::Relaxed);
         let mut last_failure = None;
         for step in 0..resolvers.len() {
             let index = (first + step) % resolvers.len();
             let deadline = end.min(Instant::now() + self.limits.resolver_timeout);
             let attempt = async {
-                let socket =
-                    QuerySocket::in_host_netns(query.transport(), resolvers[index]).await?;
+                let socket = open(resolvers[index]).await?;
                 exchange(query, socket, resolvers[index]).await
             };
             match timeout_at(deadline, attempt).await {
@@ -162,7 +178,7 @@ impl Forwarder {
                     last_failure = Some(response)
                 }
                 Ok(Ok(response)) => {
-                    self.preferred.store(index, Ordering::Relaxed);
+                    preferred.store(index, Ordering::Relaxed);
                     return Some(response);
                 }
                 Ok(Err(error)) => {

@@ -13,6 +13,7 @@
 //! - [`sockets`]: opens the sockets in a container's network namespace
 //! - [`serve`]: serves queries on those sockets
 //! - [`forward`] and [`exchange`]: query upstream servers
+//! - [`own_servers`]: reaches the upstream servers that are requested for one container
 //! - [`docker`]: cooperates with Docker's embedded DNS server
 //!
 //! An open socket keeps its network namespace alive, including the endpoint's interface. Once a
@@ -23,6 +24,7 @@
 pub mod docker;
 mod exchange;
 pub mod forward;
+mod own_servers;
 pub mod rate_limit;
 pub mod serve;
 pub mod sockets;
@@ -46,10 +48,12 @@ use tokio::{
     time::{MissedTickBehavior, interval},
 };
 
+pub use self::own_servers::RequestedServers;
 use self::{
     docker::DockerDnsServer,
     forward::Forwarder,
     names::DnsNames,
+    own_servers::OwnServers,
     serve::{DockerDns, Resolver, Shared},
     sockets::SocketsError,
 };
@@ -145,6 +149,7 @@ struct Attachment {
     /// The namespace reference that was given when the endpoint was attached.
     netns: NetnsRef,
     id: NetnsId,
+    servers: Arc<OwnServers>,
 }
 
 impl Dns {
@@ -215,6 +220,21 @@ impl Dns {
         endpoint: &str,
         mode: ResolverMode,
     ) -> Result<(), DnsError> {
+        let servers = RequestedServers::default();
+        self.attach_with_servers(netns, vni, endpoint, mode, servers)
+            .await
+    }
+
+    /// Like [`Self::attach`], but also sets the servers to which the container's resolver forwards.
+    /// If several endpoints of a container have servers, those of the oldest are used.
+    pub async fn attach_with_servers(
+        &self,
+        netns: &NetnsRef,
+        vni: Vni,
+        endpoint: &str,
+        mode: ResolverMode,
+        requested: RequestedServers,
+    ) -> Result<(), DnsError> {
         if !self.enabled {
             return Ok(());
         }
@@ -229,10 +249,24 @@ impl Dns {
             .resolvers
             .get(&id)
             .is_some_and(|resolver| mode == ResolverMode::Standalone || resolver.has_docker_dns());
-        let is_attached = containers.attached.iter().any(|attachment| {
+        let mut servers = OwnServers {
+            requested,
+            ..OwnServers::default()
+        };
+        if !servers.requested.from_container.is_empty() {
+            // An open file on the namespace's bind mount would prevent its unmounting.
+            let own = opened.run(async || Netns::current()).await??;
+            servers.netns = Some((Arc::new(own), containers.netns_worker()?));
+        }
+        let servers = Arc::new(servers);
+        let existing = containers.attached.iter_mut().find(|attachment| {
             attachment.endpoint == key && attachment.id == id && attachment.netns == *netns
         });
-        if has_resolver && is_attached {
+        if let Some(existing) = existing.filter(|_| has_resolver) {
+            if !(existing.servers.is_default() && servers.is_default()) {
+                existing.servers = servers;
+                containers.reconcile().await;
+            }
             return Ok(());
         }
         containers
@@ -257,7 +291,12 @@ impl Dns {
                 }
             };
             let sockets = std.into_async().map_err(error)?;
-            let resolver = Resolver::start(sockets, Arc::clone(&self.shared), docker);
+            let resolver = Resolver::start(
+                sockets,
+                Arc::clone(&self.shared),
+                docker,
+                Arc::clone(&servers),
+            );
             if let Some(replaced) = containers.resolvers.insert(id, resolver) {
                 replaced.stop().await;
             }
@@ -266,6 +305,7 @@ impl Dns {
             endpoint: key,
             netns: netns.clone(),
             id,
+            servers,
         });
         containers.reconcile().await;
         Ok(())
@@ -323,11 +363,23 @@ impl Containers {
         Ok(self.netns_worker.insert(netns_worker).clone())
     }
 
-    /// Updates each resolver's list of networks from the attachments, and stops the resolvers that
+    /// Updates each resolver's networks and servers from the attachments, and stops the resolvers that
     /// have no network left.
     async fn reconcile(&mut self) {
         let mut scopes: HashMap<NetnsId, Vec<Vni>> = HashMap::new();
-        for Attachment { endpoint, id, .. } in &self.attached {
+        let mut own_servers = HashMap::new();
+        for Attachment {
+            endpoint,
+            id,
+            servers,
+            ..
+        } in &self.attached
+        {
+            if !servers.is_default() {
+                own_servers
+                    .entry(*id)
+                    .or_insert_with(|| Arc::clone(servers));
+            }
             let scope = scopes.entry(*id).or_default();
             if !scope.contains(&endpoint.0) {
                 scope.push(endpoint.0);
@@ -347,6 +399,7 @@ impl Containers {
         for (id, scope) in scopes {
             if let Some(resolver) = self.resolvers.get(&id) {
                 resolver.set_scope(scope);
+                resolver.set_servers(own_servers.remove(&id).unwrap_or_default());
             }
         }
     }

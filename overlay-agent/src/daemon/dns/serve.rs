@@ -15,9 +15,9 @@ use overlay_ebpf::abi::Vni;
 use tokio::{
     io::AsyncReadExt as _,
     net::{TcpListener, TcpStream, UdpSocket},
-    sync::{OwnedSemaphorePermit, Semaphore},
+    sync::{OwnedSemaphorePermit, Semaphore, watch},
     task::{JoinHandle, JoinSet},
-    time::{Instant, sleep, sleep_until, timeout},
+    time::{Instant, sleep, sleep_until, timeout, timeout_at},
 };
 
 use super::{
@@ -27,6 +27,7 @@ use super::{
     forward::Forwarder,
     lock,
     names::DnsNames,
+    own_servers::OwnServers,
     rate_limit::QueryRateLimiter,
     sockets::Sockets,
 };
@@ -79,13 +80,20 @@ pub struct DockerDns {
 #[derive(Debug)]
 pub struct Resolver {
     scope: Arc<Mutex<Arc<[Vni]>>>,
+    servers: watch::Sender<Arc<OwnServers>>,
     redirect: Option<DnsRedirect>,
     tasks: [JoinHandle<()>; 2],
 }
 
 impl Resolver {
     /// Spawns the UDP and TCP server tasks. Must be called within a tokio runtime.
-    pub fn start(sockets: Sockets, shared: Arc<Shared>, docker_dns: Option<DockerDns>) -> Self {
+    pub fn start(
+        sockets: Sockets,
+        shared: Arc<Shared>,
+        docker_dns: Option<DockerDns>,
+        servers: Arc<OwnServers>,
+    ) -> Self {
+        let servers = watch::Sender::new(servers);
         let (redirect, docker) = match docker_dns {
             Some(DockerDns { redirect, server }) => (Some(redirect), Some(server)),
             None => (None, None),
@@ -98,6 +106,7 @@ impl Resolver {
             )),
             forward_permits: Arc::new(Semaphore::new(shared.limits.forwarded)),
             scope: Arc::clone(&scope),
+            servers: servers.subscribe(),
             docker,
             shared,
         });
@@ -105,6 +114,7 @@ impl Resolver {
         let tcp = tokio::spawn(serve_tcp(sockets.tcp, context));
         Self {
             scope,
+            servers,
             redirect,
             tasks: [udp, tcp],
         }
@@ -136,6 +146,10 @@ impl Resolver {
         }
     }
 
+    pub fn set_servers(&self, servers: Arc<OwnServers>) {
+        self.servers.send_replace(servers);
+    }
+
     /// Sets the networks whose names the container can resolve, in the order of attachment.
     pub fn set_scope(&self, scope: impl Into<Arc<[Vni]>>) {
         *lock(&self.scope) = scope.into();
@@ -155,6 +169,7 @@ impl Drop for Resolver {
 struct ResolverContext {
     shared: Arc<Shared>,
     scope: Arc<Mutex<Arc<[Vni]>>>,
+    servers: watch::Receiver<Arc<OwnServers>>,
     limiter: tokio::sync::Mutex<QueryRateLimiter>,
     forward_permits: Arc<Semaphore>,
     docker: Option<DockerDnsServer>,
@@ -205,8 +220,22 @@ impl ResolverContext {
         let forwarder = &self.shared.forwarder;
         match &self.docker {
             Some(server) => forwarder.forward_to_docker(query, server).await,
-            None => forwarder.forward(query).await,
+            None => match self.own_servers().await {
+                own if own.requested.servers.is_empty() => forwarder.forward(query).await,
+                own => forwarder.forward_to_own(query, &own).await,
+            },
         }
+    }
+
+    /// Returns the container's own servers, after waiting for any that the runtime may still report.
+    async fn own_servers(&self) -> Arc<OwnServers> {
+        let pending_until = self.servers.borrow().requested.pending_until;
+        if let Some(deadline) = pending_until {
+            let mut servers = self.servers.clone();
+            let reported = servers.wait_for(|it| it.requested.pending_until.is_none());
+            let _is_reported = timeout_at(deadline, reported).await.is_ok();
+        }
+        Arc::clone(&self.servers.borrow())
     }
 }
 

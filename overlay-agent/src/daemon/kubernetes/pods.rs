@@ -108,7 +108,7 @@ impl Controller {
         let list = json!({
             "cniVersion": "1.0.0",
             "name": pod_network::POD_NETWORK_NAME,
-            "plugins": [{"type": "ovl", "socket": self.socket, "capabilities": {"portMappings": true}}],
+            "plugins": [{"type": "ovl", "socket": self.socket, "capabilities": {"bandwidth": true, "portMappings": true}}],
         });
         if is_enabled {
             plugin::write_atomically(
