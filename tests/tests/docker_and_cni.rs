@@ -10,7 +10,7 @@ use overlay_tests::{
 };
 use serde_json::{Value, json};
 
-use crate::plain_gateways::cluster;
+use crate::{plain_chained_cni::start_dns_server, plain_gateways::cluster};
 
 const HTTPD_COMMAND: &str = "sh -c 'mkdir /w; echo served >/w/index.html; exec httpd -f -h /w'";
 /// An address outside the overlay. Its host has no route to any overlay network.
@@ -32,6 +32,39 @@ fn two_hosts() -> Result<(Cluster, DockerHosts)> {
         &[DockerRelease::Debian12, DockerRelease::Newest],
     )?;
     Ok((cluster, hosts))
+}
+
+/// Checks the DNS servers and routes of Podman on node 2, which uses netavark. A container's first
+/// query must already go to the requested server, so the requests are not retried.
+fn check_netavark_options(cluster: &Cluster, hosts: &DockerHosts) -> Result<()> {
+    const SERVER: &str = "198.18.2.254";
+    start_dns_server(
+        &cluster.lab.underlay.netns,
+        SERVER,
+        "10.0.9.10".parse()?,
+        16,
+    )?;
+    let create = "podman network create -d ovl -o network=blue";
+    hosts.shell(
+        2,
+        &format!("{create} --dns {SERVER} --route 10.77.0.0/24,10.0.9.10 custom"),
+    )?;
+    for options in [
+        format!("--network blue --dns {SERVER}"),
+        "--network custom".into(),
+    ] {
+        let script = "wget -qO- http://outside.example/; wget -qO- http://web1/; ip route";
+        let output = hosts.shell(
+            2,
+            &format!("podman run --rm {options} box sh -ec '{script}'"),
+        )?;
+        ensure!(output.starts_with("served\nserved"), "{output}");
+        ensure!(
+            output.contains("10.77.0.0/24 via 10.0.9.10") == options.ends_with("custom"),
+            "{output}"
+        );
+    }
+    Ok(())
 }
 
 #[test]
@@ -64,6 +97,7 @@ fn podman_containers_get_address_dns_name_ports_and_egress() -> Result<()> {
     }
     hosts.shell(2, "podman network create -d ovl -o network=blue other")?;
     wait_for_page(&hosts, 2, "podman run --rm --network other box", "web1")?;
+    check_netavark_options(&cluster, &hosts)?;
 
     let list = json!({"cniVersion": "1.0.0", "name": "chained", "plugins": [
         {"type": "ovl", "network": "blue"},

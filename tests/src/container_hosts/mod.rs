@@ -50,7 +50,7 @@ pub enum DockerRelease {
 
 impl DockerRelease {
     /// Returns the directory in which xtask has unpacked this release's packages.
-    fn root_dir(self) -> Result<PathBuf> {
+    pub fn root_dir(self) -> Result<PathBuf> {
         let variable = match self {
             Self::Debian12 => "OVERLAY_ENGINE_DEBIAN12",
             Self::Newest => "OVERLAY_ENGINE_NEWEST",

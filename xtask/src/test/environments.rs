@@ -67,7 +67,12 @@ pub struct KernelMatrix<'a> {
 
 /// The tests that also run on the oldest kernel, as pairs of module and test name. On that kernel,
 /// the BPF programs use different helpers to process frames.
-const OLDEST_KERNEL_TESTS: [(&str, &str); 2] = [
+const OLDEST_KERNEL_TESTS: [(&str, &str); 3] = [
+    // Without TCX, `endpoint_tx` needs a qdisc at the position of the `bandwidth` plugin's.
+    (
+        "plain_chained_cni",
+        "bandwidth_limits_all_traffic_of_an_endpoint",
+    ),
     (
         "encrypted_frames",
         "frames_of_any_ethertype_and_length_pass_over_ipv4_and_ipv6",
@@ -80,12 +85,16 @@ const OLDEST_KERNEL_TESTS: [(&str, &str); 2] = [
 
 /// The tests that also run on the newest kernel because it behaves differently, as pairs of module
 /// and test name.
-const NEWEST_KERNEL_TESTS: [(&str, &str); 6] = [
+const NEWEST_KERNEL_TESTS: [(&str, &str); 7] = [
     (
         "encrypted_flows",
         "slow_path_is_taken_once_per_key_slot_and_sa_lane",
     ),
     // On the newest kernel, endpoints use netkit devices.
+    (
+        "plain_chained_cni",
+        "bandwidth_limits_all_traffic_of_an_endpoint",
+    ),
     (
         "encrypted_gateways",
         "host_and_owned_subnet_traffic_is_always_encrypted",

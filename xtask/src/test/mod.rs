@@ -72,7 +72,14 @@ const PREVIOUS_RELEASE_MODULES: [&str; 5] = [
 /// The test module that installs the Debian package.
 const PACKAGE_MODULE: &str = "plain_package";
 /// The test modules that run the CNI plugin `ovl`.
-const CNI_MODULES: [&str; 3] = ["docker_and_cni", "plain_cni", PACKAGE_MODULE];
+const CNI_MODULES: [&str; 4] = [
+    "docker_and_cni",
+    "plain_cni",
+    CHAINED_CNI_MODULE,
+    PACKAGE_MODULE,
+];
+/// The test module that runs the standard CNI plugins, which are unpacked with the Docker daemons.
+const CHAINED_CNI_MODULE: &str = "plain_chained_cni";
 
 /// The test module that validates metrics with `promtool`.
 const METRICS_MODULE: &str = "plain_metrics";
@@ -360,7 +367,8 @@ fn prepare_context(
         true => previous_release::build(workspace)?,
         false => None,
     };
-    let mut dependencies = match targets.iter().any(|t| t.name.contains(DOCKER_KEYWORD)) {
+    let needs_docker = targets.iter().any(|t| t.name.contains(DOCKER_KEYWORD));
+    let mut dependencies = match needs_docker || is_selected(&[CHAINED_CNI_MODULE]) {
         true => docker::fetch(workspace)?,
         false => Vec::new(),
     };
