@@ -57,6 +57,7 @@ mod plain_managers;
 mod plain_metrics;
 mod plain_observability;
 mod plain_package;
+mod plain_port_ranges;
 mod plain_probes;
 mod plain_readiness;
 mod plain_releases;

@@ -31,8 +31,9 @@ const SUPPORTED_CNI_VERSIONS: [&str; 5] = ["0.3.0", "0.3.1", "0.4.0", "1.0.0", L
 /// How long a starting container waits for the agent, which may start later than the runtime after
 /// a boot.
 const AGENT_STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum size of the JSON request on standard input.
-const MAX_INPUT_BYTES: u64 = 1 << 20;
+/// Maximum size of the JSON request on standard input. It suffices for one mapping per TCP and UDP
+/// port.
+const MAX_INPUT_BYTES: u64 = 12 << 20;
 
 /// The key under which the plugin and the agent pass warnings to each other.
 const WARNINGS_KEY: &str = "ovl/warnings";

@@ -19,6 +19,7 @@ use super::{
 use crate::api::endpoint::{
     DEFAULT_INTERFACE, Endpoint, EndpointAttach, EndpointQuery, Netns, OwnedSpec, RouteSpec,
 };
+use crate::name_list::abbreviate;
 
 #[derive(Debug, Subcommand)]
 pub enum EndpointCommand {
@@ -90,7 +91,8 @@ pub struct AttachOptions {
     /// Routes to the network's own subnets are always added
     #[arg(long = "route", value_name = "NET[,via=ADDR]", value_parser = parse_route)]
     routes: Vec<RouteSpec>,
-    /// Publish a port of the endpoint on this host. Requires a network created with `--opt gateway`
+    /// Publish a port of the endpoint on this host, such as 8080:80, or a range, such as
+    /// 8000-8009:9000-9009. Requires a network created with `--opt gateway`
     #[arg(short, long, value_name = "[ADDR:]HOST:ENDPOINT[/udp]")]
     publish: Vec<PublishedPort>,
     /// Route a subnet to the endpoint. The endpoint receives the packets for this subnet and may
@@ -244,6 +246,18 @@ pub async fn attach(
     print_attached(context, &endpoint, format)
 }
 
+/// Describes the published ports that stay with the host, if there are any.
+pub(super) fn describe_kept_ports(endpoint: &Endpoint) -> Option<String> {
+    const MAX_LISTED: usize = 16;
+    let kept: Vec<_> = endpoint.kept_by_host.iter().map(String::as_str).collect();
+    (!kept.is_empty()).then(|| {
+        format!(
+            "the host keeps the ports that it uses itself: {}",
+            abbreviate(&kept, MAX_LISTED)
+        )
+    })
+}
+
 fn print_attached(
     context: &mut Context,
     endpoint: &Endpoint,
@@ -259,6 +273,9 @@ fn print_attached(
         ),
     };
     context.terminal.print(text)?;
+    if let Some(kept) = describe_kept_ports(endpoint) {
+        context.terminal.eprint_line(format!("overlay: {kept}"))?;
+    }
     match &endpoint.problem {
         None => Ok(Outcome::Success),
         Some(problem) => {

@@ -54,8 +54,8 @@ enum AffinityArgument {
 
 #[derive(Debug, clap::Args)]
 struct ServiceOptions {
-    /// Service port, and the backend port to which it is forwarded [default: forward every port to
-    /// the same port on the backends]
+    /// Service port, and the backend port to which it is forwarded. Both can be ranges, as in
+    /// 100-109:200-209 [default: forward every port to the same port on the backends]
     #[arg(short, long = "port", value_name = "PORT[:TARGET][/udp]")]
     ports: Vec<ServicePort>,
     /// Select backends by label. Backends must have all specified labels [default: select the

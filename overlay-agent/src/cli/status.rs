@@ -141,9 +141,14 @@ fn render(status: &Status, now: Time) -> String {
     }
     for endpoint in &status.published {
         let ports = join_with_commas(&endpoint.published);
+        let kept = super::endpoint::describe_kept_ports(endpoint);
+        let except = kept.map(|kept| format!(" ({kept})")).unwrap_or_default();
         row(
             "Published",
-            &format!("{ports} of {} in {}", endpoint.name, endpoint.network),
+            &format!(
+                "{ports} of {} in {}{except}",
+                endpoint.name, endpoint.network
+            ),
         );
     }
     for service in &status.published_services {

@@ -99,6 +99,13 @@ pub async fn host_addresses(
         .collect())
 }
 
+/// Returns all addresses of the host, including those that the agent added.
+pub(super) async fn all_addresses(
+    handle: &Handle,
+) -> Result<impl Iterator<Item = IpAddr> + use<>, InterfaceAddressError> {
+    Ok(list_all(handle).await?.into_iter().map(|it| it.address))
+}
+
 /// Maps each of `addresses` to the device that it is assigned to. Addresses that the host does not
 /// have are omitted.
 pub async fn vtep_devices(

@@ -6,9 +6,8 @@
 //! would otherwise be evaluated for the first packet.
 
 use std::{
-    collections::BTreeSet,
     io,
-    net::{IpAddr, Ipv4Addr, SocketAddrV4},
+    net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4},
 };
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
@@ -131,11 +130,13 @@ pub(super) fn flush_by_reply_source(server: Ipv4Addr) -> Request {
         .attribute(TUPLE_REPLY, &[&server])
 }
 
-/// Deletes the conntrack entries of UDP flows to these ports, except for outbound flows that the
-/// host masquerades. Otherwise a client that never pauses would keep reaching the port's previous
-/// target.
-pub(super) async fn flush_udp_ports(ports: &BTreeSet<u16>) -> io::Result<()> {
-    flush_entries(|entry| delete_request_for_entry(entry, ports)).await
+/// Deletes the conntrack entries of the UDP flows for which `is_stale` returns `true`. It gets the
+/// original destination, and whether DNAT has replaced it. Without this, a client that never pauses
+/// would keep reaching the port's previous target.
+pub(super) async fn flush_udp_flows(
+    is_stale: impl Fn(SocketAddr, bool) -> bool + Sync + Send,
+) -> io::Result<()> {
+    flush_entries(|entry| delete_request_for_entry(entry, &is_stale)).await
 }
 
 /// Deletes the conntrack entries of the TCP connections that these published ports have forwarded
@@ -180,8 +181,7 @@ async fn flush_entries(
     Ok(())
 }
 
-/// `IPS_SRC_NAT` and `IPS_DST_NAT`.
-const SOURCE_NAT: u32 = 1 << 4;
+/// `IPS_DST_NAT`.
 const DESTINATION_NAT: u32 = 1 << 5;
 
 fn find(bytes: &[u8], attribute_type: u16) -> Option<&[u8]> {
@@ -190,15 +190,26 @@ fn find(bytes: &[u8], attribute_type: u16) -> Option<&[u8]> {
         .find_map(|(kind, value)| (kind == attribute_type & !NESTED).then_some(value))
 }
 
-fn delete_request_for_entry(entry: &[u8], ports: &BTreeSet<u16>) -> Option<Request> {
+fn delete_request_for_entry(
+    entry: &[u8],
+    is_stale: impl Fn(SocketAddr, bool) -> bool,
+) -> Option<Request> {
     let (header, entry) = entry.split_at_checked(4)?;
     let original = find(entry, TUPLE_ORIGINAL)?;
     let protocol = find(original, TUPLE_PROTOCOL)?;
     let port = u16::from_be_bytes(find(protocol, 3)?.try_into().ok()?);
     let status = u32::from_be_bytes(find(entry, ATTRIBUTE_STATUS)?.try_into().ok()?);
+    let addresses = find(original, TUPLE_IP)?;
+    // `CTA_IP_V4_DST` is 2, and `CTA_IP_V6_DST` is 4.
+    let address = match find(addresses, 2) {
+        Some(octets) => IpAddr::from(<[u8; 4]>::try_from(octets).ok()?),
+        None => IpAddr::from(<[u8; 16]>::try_from(find(addresses, 4)?).ok()?),
+    };
     let is_match = find(protocol, 1)? == [libc::IPPROTO_UDP as u8]
-        && ports.contains(&port)
-        && status & (SOURCE_NAT | DESTINATION_NAT) != SOURCE_NAT;
+        && is_stale(
+            SocketAddr::new(address, port),
+            status & DESTINATION_NAT != 0,
+        );
     is_match.then(|| {
         Request::with_body(CT_DELETE, ACKNOWLEDGE, header).attribute(TUPLE_ORIGINAL, &[original])
     })

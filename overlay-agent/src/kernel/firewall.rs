@@ -43,6 +43,7 @@ mod legacy;
 mod legacy_size;
 mod listed;
 mod nft;
+mod published_rules;
 mod table;
 mod uplink_rules;
 

@@ -1,7 +1,7 @@
 //! Replaces the gateways' firewall table, records it in the run directory, and deletes the
 //! conntrack entries that become stale.
 
-use std::{collections::BTreeSet, net::IpAddr};
+use std::{collections::BTreeSet, io, net::IpAddr};
 
 use overlay_core::{
     address::port::{Protocol, PublishedPort},
@@ -9,7 +9,7 @@ use overlay_core::{
 };
 
 use super::{
-    conntrack, firewall,
+    addresses, conntrack, firewall,
     host::{Host, HostError},
 };
 use crate::state::gateways;
@@ -25,14 +25,8 @@ pub(super) async fn apply(host: &Host, desired: Option<&GatewayTable>) -> Result
     gateways::save_table(&host.directories.run, applied.as_ref())?;
     // If the table is unchanged, it is being reinstalled after other software removed it, so flush
     // all its UDP ports.
-    let mut ports = changed_udp_ports(
-        before.as_ref().filter(|before| Some(*before) != desired),
-        desired,
-    );
-    ports.extend(changed_udp_sockets(before.as_ref(), desired));
-    if !ports.is_empty()
-        && let Err(error) = conntrack::flush_udp_ports(&ports).await
-    {
+    let replaced = before.as_ref().filter(|before| Some(*before) != desired);
+    if let Err(error) = flush_redirected_flows(host, replaced, desired).await {
         tracing::warn!(target: LOG, %error, "failed to delete conntrack entries; existing clients of published UDP ports reach \
              the new destination only after their entries expire");
     }
@@ -64,20 +58,21 @@ fn closed_service_ports(
     before.difference(&now).map(|port| **port).collect()
 }
 
-/// Returns the UDP ports that a process has started or stopped using alongside a service.
-fn changed_udp_sockets(before: Option<&GatewayTable>, now: Option<&GatewayTable>) -> Vec<u16> {
-    let [before, now] = [before, now].map(|table| {
+/// Deletes the conntrack entries of the UDP flows that the two tables forward differently.
+///
+/// Only flows to the host's own addresses are affected. If an outgoing flow lost its entry, a
+/// published range could take the next reply for a new incoming flow.
+async fn flush_redirected_flows(
+    host: &Host,
+    before: Option<&GatewayTable>,
+    now: Option<&GatewayTable>,
+) -> io::Result<()> {
+    let [kept_before, kept_now] = [before, now].map(|table| {
         let gateways = table.into_iter().flat_map(|table| &table.gateways);
-        let sockets = gateways.flat_map(|gateway| &gateway.ingress.host_sockets);
+        let sockets = gateways.flat_map(|it| it.kept_sockets.union(&it.ingress.host_sockets));
         sockets.filter(|it| it.is_udp).collect::<BTreeSet<_>>()
     });
-    before
-        .symmetric_difference(&now)
-        .map(|it| it.port)
-        .collect()
-}
-
-fn changed_udp_ports(before: Option<&GatewayTable>, now: Option<&GatewayTable>) -> BTreeSet<u16> {
+    let changed_sockets: Vec<_> = kept_before.symmetric_difference(&kept_now).collect();
     let [before, now] = [before, now].map(|table| {
         let gateways = table.into_iter().flat_map(|table| &table.gateways);
         let ports = gateways.flat_map(|gateway| &gateway.ports);
@@ -85,8 +80,17 @@ fn changed_udp_ports(before: Option<&GatewayTable>, now: Option<&GatewayTable>) 
             .filter(|(port, _)| port.protocol == Protocol::Udp)
             .collect::<BTreeSet<_>>()
     });
-    before
-        .symmetric_difference(&now)
-        .map(|(port, _)| port.host.get())
-        .collect()
+    let changed: Vec<_> = before.symmetric_difference(&now).collect();
+    if changed.is_empty() && changed_sockets.is_empty() {
+        return Ok(());
+    }
+    let local = addresses::all_addresses(&host.rtnl).await;
+    let local: BTreeSet<_> = local.map_err(io::Error::other)?.collect();
+    conntrack::flush_udp_flows(|to, is_forwarded| {
+        (to.ip().is_loopback() || local.contains(&to.ip()))
+            && (changed.iter().any(|(port, _)| port.matches(to))
+                || changed_sockets.iter().any(|socket| socket.receives(to)))
+            && (is_forwarded || !kept_now.iter().any(|socket| socket.receives(to)))
+    })
+    .await
 }

@@ -41,7 +41,7 @@ pub fn list() -> io::Result<Vec<HostSocket>> {
 /// Parses a line of a socket table. Returns `None` for a connected socket.
 ///
 /// The second column is `ADDRESS:PORT` in hexadecimal, with the address as 32-bit words in host
-/// byte order. The fourth column is the state (proc_pid_net(5)).
+/// byte order. The fourth column is the state, and the eighth is the user ID (proc_pid_net(5)).
 fn parse_line(line: &str, is_udp: bool) -> Option<HostSocket> {
     let mut columns = line.split_whitespace();
     let (address, port) = columns.nth(1)?.split_once(':')?;
@@ -66,5 +66,6 @@ fn parse_line(line: &str, is_udp: bool) -> Option<HostSocket> {
         port: u16::from_str_radix(port, 16).ok()?,
         is_udp,
         address,
+        is_root: columns.nth(3) == Some("0"),
     })
 }

@@ -2,7 +2,7 @@
 
 use std::{
     fmt,
-    net::{IpAddr, Ipv4Addr},
+    net::{IpAddr, Ipv4Addr, SocketAddr},
 };
 
 use serde::{Deserialize, Serialize};
@@ -17,6 +17,9 @@ pub struct HostSocket {
     /// The bound address. `0.0.0.0` means all IPv4 addresses. `::` means all addresses of both
     /// families, because such a socket accepts IPv4 too by default.
     pub address: IpAddr,
+    /// Whether root created the socket.
+    #[serde(default)]
+    pub is_root: bool,
 }
 
 impl HostSocket {
@@ -26,6 +29,13 @@ impl HostSocket {
         } else {
             Protocol::Tcp
         }
+    }
+
+    /// Whether the socket is bound to `destination`, which must have an address of the host.
+    pub fn receives(&self, destination: SocketAddr) -> bool {
+        let is_wildcard =
+            self.address.is_unspecified() && (self.address.is_ipv6() || destination.is_ipv4());
+        self.port == destination.port() && (is_wildcard || self.address == destination.ip())
     }
 
     /// Whether `published` would take traffic that is addressed to this socket.
@@ -83,6 +93,7 @@ mod tests {
             let socket = HostSocket {
                 port: 22,
                 is_udp: false,
+                is_root: false,
                 address: address.parse().unwrap(),
             };
             let found = socket.is_hidden_by(&published.parse().unwrap());

@@ -1,7 +1,9 @@
 //! IP addresses, subnets and ports: value types that all higher layers share.
 
+pub mod coalesce;
 pub mod family;
 pub mod host_socket;
+pub mod kept_sockets;
 pub mod port;
 pub mod port_range;
 pub mod service_port;

@@ -1,7 +1,13 @@
 //! Published ports, which forward traffic from a port on the host to a port of an endpoint.
 
-use std::{fmt, net::IpAddr, num::NonZeroU16, str::FromStr};
+use std::{
+    fmt,
+    net::{IpAddr, SocketAddr},
+    num::NonZeroU16,
+    str::FromStr,
+};
 
+use overlay_ebpf::packet::ip_protocol;
 use serde::{Deserialize, Serialize};
 
 use super::port_range::{PortRange, PortRangeError};
@@ -66,6 +72,17 @@ impl PublishedPort {
         self.host_ports().map_onto(self.endpoint_ports(), host_port)
     }
 
+    /// Splits a range into its single ports.
+    pub fn singles(&self) -> impl Iterator<Item = Self> + use<> {
+        let range = *self;
+        (0..range.count.get()).map(move |offset| Self {
+            host: range.host.saturating_add(offset),
+            endpoint: range.endpoint.saturating_add(offset),
+            count: NonZeroU16::MIN,
+            ..range
+        })
+    }
+
     /// Whether the port is published in the IP family of `other`.
     pub fn serves(&self, other: IpAddr) -> bool {
         self.address
@@ -75,6 +92,13 @@ impl PublishedPort {
     /// Returns the specific host address to which the port is restricted, or `None` for a wildcard.
     pub fn only_at(&self) -> Option<IpAddr> {
         self.address.filter(|address| !address.is_unspecified())
+    }
+
+    /// Whether the published port covers `destination`, which must have an address of the host.
+    pub fn matches(&self, destination: SocketAddr) -> bool {
+        self.host_ports().contains(destination.port())
+            && self.serves(destination.ip())
+            && self.only_at().is_none_or(|at| at == destination.ip())
     }
 
     /// Whether a packet could match both published ports.
@@ -129,6 +153,14 @@ fn parse_host_address(text: &str) -> Result<IpAddr, ParsePublishedPortError> {
 }
 
 impl Protocol {
+    /// Returns the protocol's number in the IP header.
+    pub const fn number(self) -> u8 {
+        match self {
+            Self::Tcp => ip_protocol::TCP,
+            Self::Udp => ip_protocol::UDP,
+        }
+    }
+
     pub fn named(text: &str) -> Option<Self> {
         match text.to_ascii_lowercase().as_str() {
             "tcp" => Some(Self::Tcp),

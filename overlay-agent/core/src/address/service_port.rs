@@ -2,6 +2,7 @@
 
 use std::{fmt, num::NonZeroU16, str::FromStr};
 
+use overlay_ebpf::abi::{AddressKey, PortRangeKey};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -61,6 +62,12 @@ impl ServicePort {
             target: self.target_for(common.first().get())?,
             count: common.count(),
         })
+    }
+
+    /// Returns the keys of the `service_ranges` BPF map that match these ports at `address`.
+    pub fn range_keys(&self, address: AddressKey) -> impl Iterator<Item = PortRangeKey> + use<> {
+        let (first, last) = (self.port.get(), self.ports().last().get());
+        PortRangeKey::covering(address, self.protocol.number(), first, last)
     }
 
     /// Whether a packet could match both service ports.

@@ -132,6 +132,9 @@ pub struct Gateway {
     /// The published ports, each with the address of the endpoint or service to which it is
     /// forwarded.
     pub ports: Vec<(PublishedPort, IpAddr)>,
+    /// The host's sockets that keep their traffic, although an endpoint publishes their port.
+    #[serde(default)]
+    pub kept_sockets: BTreeSet<HostSocket>,
     /// The subnets granted to endpoints in any network, whether or not those endpoints currently
     /// exist. The gateway does not forward traffic to these subnets.
     pub granted: BTreeSet<IpNet>,

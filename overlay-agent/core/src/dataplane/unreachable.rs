@@ -128,6 +128,7 @@ mod tests {
             addresses: Vec::new(),
             egress: false,
             ports: Vec::new(),
+            kept_sockets: BTreeSet::new(),
             granted: owned.iter().map(|it| net(it)).collect(),
             ingress: Default::default(),
         }];

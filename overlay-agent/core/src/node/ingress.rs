@@ -66,6 +66,9 @@ impl NodeMachine {
     /// Like [`Self::set_host_sockets`], but for use before [`Self::announce`]. The first data plane
     /// after an agent restart then keeps the ports open.
     pub fn restore_host_sockets(&mut self, sockets: Option<&[HostSocket]>) {
+        if let Some(sockets) = sockets {
+            self.remember_host_sockets(sockets);
+        }
         let check = sockets.map_or_else(PortCheck::default, |it| self.check_ports(it));
         if check != self.port_check {
             self.port_check = check;
@@ -89,7 +92,7 @@ impl NodeMachine {
     }
 
     /// Returns the overlay's own ports, which do not have a socket at all times.
-    fn own_sockets(&self) -> impl Iterator<Item = HostSocket> {
+    pub(super) fn own_sockets(&self) -> impl Iterator<Item = HostSocket> {
         let settings = &self.view.settings;
         let own = self.view.peers.get(&self.view.node);
         let control = own.map(|own| own.contact.control.port());
@@ -104,6 +107,7 @@ impl NodeMachine {
                 port: port?,
                 is_udp,
                 address: Ipv6Addr::UNSPECIFIED.into(),
+                is_root: true,
             })
         })
     }

@@ -11,6 +11,7 @@ mod attributes;
 mod gossip_handler;
 pub mod gossip_unreachable;
 mod ingress;
+mod kept_sockets;
 mod keys;
 mod local_endpoints;
 pub mod plan;
@@ -38,6 +39,7 @@ pub use self::{
 };
 pub use crate::key::sas::{InstalledSa, SaTracker};
 use crate::{
+    address::host_socket::HostSocket,
     cluster::{
         gossip::{self, engine::Gossip, envelope::BootNonce, record::EndpointRecord},
         id::{EpochName, Generation, NodeId},
@@ -99,6 +101,8 @@ pub struct NodeMachine {
     readiness: LocalReadiness,
     desired_services: CopyOnWrite<Vec<DesiredService>>,
     port_check: ingress::PortCheck,
+    /// The host's sockets at the last time that the agent listed them.
+    host_sockets: BTreeSet<HostSocket>,
     kubernetes: Option<KubernetesState>,
     /// Whether the local service backends, or the set of backends that receive new connections, may
     /// have changed.
@@ -215,6 +219,7 @@ impl NodeMachine {
             readiness: LocalReadiness::default(),
             desired_services: CopyOnWrite::default(),
             port_check: ingress::PortCheck::default(),
+            host_sockets: BTreeSet::new(),
             kubernetes: None,
             backends_changed: false,
             restored: None,

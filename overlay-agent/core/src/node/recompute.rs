@@ -98,6 +98,7 @@ impl NodeMachine {
             );
             let data_plane = data_plane.map(|mut data_plane| {
                 data_plane.routing.services = self.desired_services.clone();
+                self.add_kept_sockets(&mut data_plane.routing.gateways);
                 self.add_service_ports(&mut data_plane.routing.gateways);
                 let is_hosted = |it: &KubernetesState| {
                     self.hosted_networks().contains(&it.cluster_ip_rules.vni)

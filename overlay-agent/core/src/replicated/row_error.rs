@@ -25,7 +25,7 @@ use crate::{
 
 /// Maximum number of subnets that the endpoints of one node can own.
 pub const MAX_OWNED_SUBNETS: usize = 256;
-/// Maximum number of ports per service.
+/// Maximum number of ports per service. A range counts as one.
 pub const MAX_PORTS: usize = 64;
 
 /// Why the managers reject a row write.
@@ -113,8 +113,8 @@ pub enum ServiceError {
     )]
     PortTwice(String),
     #[error(
-        "the service has {0} ports, but the limit is {MAX_PORTS}{REMEDY}specify no ports to \
-         forward every port to the same port on the backends"
+        "the service has {0} ports, but the limit is {MAX_PORTS}{REMEDY}use port ranges, or \
+         specify no ports to forward every port to the same port on the backends"
     )]
     TooManyPorts(usize),
     #[error(
@@ -190,10 +190,17 @@ pub enum ServiceError {
 pub fn check_releases<'a>(
     members: impl IntoIterator<Item = (&'a NodeName, &'a SoftwareVersion)>,
 ) -> Result<(), RowWriteError> {
+    check_min_release(members, rows::MIN_RELEASE)
+}
+
+/// Checks that all `members` run at least the release with this major and minor version.
+pub fn check_min_release<'a>(
+    members: impl IntoIterator<Item = (&'a NodeName, &'a SoftwareVersion)>,
+    (major, minor): (u32, u32),
+) -> Result<(), RowWriteError> {
     let members = members.into_iter();
-    let old = members.filter(|(_, software)| !rows::supported_by(software));
+    let old = members.filter(|(_, software)| software.release() < Some((major, minor)));
     let names: Vec<&str> = old.map(|(name, _)| name.as_str()).collect();
-    let (major, minor) = rows::MIN_RELEASE;
     match names.is_empty() {
         true => Ok(()),
         false => Err(RowWriteError::UpgradeRequired {

@@ -6,7 +6,7 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use ipnet::IpNet;
-use overlay_ebpf::abi::{ServiceKey, Vni};
+use overlay_ebpf::abi::{AddressKey, ServiceKey, Vni};
 
 use super::row::{self, ClusterService, ServiceAttributes};
 use crate::{
@@ -28,28 +28,31 @@ pub fn normalize_name(text: &str) -> Result<String, ServiceError> {
 }
 
 impl ServiceAttributes {
-    /// Checks that no port is listed twice, and that there are at most [`MAX_PORTS`] ports.
+    /// Checks that there are at most [`MAX_PORTS`] ports and ranges, and that they do not overlap.
     pub fn check_ports(&self) -> Result<(), ServiceError> {
-        let mut seen = BTreeSet::new();
-        match self
-            .ports
-            .iter()
-            .find(|it| !seen.insert((it.port, it.protocol)))
-        {
-            Some(duplicate) => Err(ServiceError::PortTwice(format!(
-                "{}/{}",
-                duplicate.port, duplicate.protocol
-            ))),
-            None if self.ports.len() > MAX_PORTS => {
-                Err(ServiceError::TooManyPorts(self.ports.len()))
-            }
-            None => Ok(()),
+        if self.ports.len() > MAX_PORTS {
+            return Err(ServiceError::TooManyPorts(self.ports.len()));
         }
+        for port in &self.ports {
+            let earlier = self.ports.range(..*port);
+            let mut earlier = earlier.filter(|it| it.protocol == port.protocol);
+            if let Some(common) = earlier.find_map(|it| it.ports().intersection(port.ports())) {
+                let protocol = port.protocol;
+                return Err(ServiceError::PortTwice(format!("{common}/{protocol}")));
+            }
+        }
+        Ok(())
     }
 
-    /// Returns an upper bound for the service's number of entries in the `services` BPF map.
+    /// Returns an upper bound for the service's number of entries in the BPF maps `services` and
+    /// `service_ranges`. Both count against the capacity of `services`, which is the smaller map.
     fn max_map_entries(&self) -> usize {
-        self.addresses.len() * (self.ports.len().max(2) + 1)
+        let any = AddressKey {
+            vni: 0,
+            address: [0; 16],
+        };
+        let blocks = self.ports.iter().flat_map(|port| port.range_keys(any));
+        self.addresses.len() * (blocks.count().max(2) + 1)
     }
 }
 
@@ -148,4 +151,50 @@ pub fn check_block(log: &ClusterState, network: Vni, block: IpNet) -> Result<(),
     within.map_or(Ok(()), |(address, service)| {
         Err(ServiceError::Taken { address, service })
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::rows::RowFields;
+
+    fn service(ports: &[&str]) -> ServiceAttributes {
+        ServiceAttributes {
+            addresses: vec![[10, 0, 9, 9].into()],
+            ports: ports.iter().map(|it| it.parse().unwrap()).collect(),
+            ..ServiceAttributes::default()
+        }
+    }
+
+    #[test]
+    fn service_port_ranges_must_not_overlap_and_count_as_their_blocks() {
+        let overlapping = service(&["1-100", "50/udp", "90-110:190-210"]).check_ports();
+        assert_eq!(
+            overlapping,
+            Err(ServiceError::PortTwice("90-100/tcp".into()))
+        );
+        let adjacent = service(&["1-65534", "65535:1", "1-65535/udp"]);
+        assert_eq!(adjacent.check_ports(), Ok(()));
+        assert_eq!(adjacent.max_map_entries(), 30 + 1 + 16 + 1);
+    }
+
+    #[test]
+    fn release_0_4_reads_and_replaces_the_ports_of_a_service_with_ranges() {
+        #[derive(Default, serde::Serialize, serde::Deserialize)]
+        struct OldAttributes {
+            ports: Vec<String>,
+        }
+        impl crate::cluster::rows::RowValue for OldAttributes {
+            const KIND: &'static str = "service";
+        }
+        let ranges = service(&["80", "100-109:200-209"]);
+        let fields = RowFields::from_value(&ranges);
+        assert_eq!(fields.read::<ServiceAttributes>(), ranges);
+        let mut old: OldAttributes = fields.read();
+        assert_eq!(old.ports, ["80:80/tcp", "100:200/tcp"]);
+        assert_eq!(fields.merged_with(&old).read::<ServiceAttributes>(), ranges);
+        old.ports.pop();
+        let replaced: ServiceAttributes = fields.merged_with(&old).read();
+        assert_eq!(replaced, service(&["80"]));
+    }
 }

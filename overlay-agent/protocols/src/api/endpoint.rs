@@ -214,6 +214,10 @@ pub struct Endpoint {
     /// Host ports that are forwarded to the endpoint. Only set for local endpoints.
     #[serde(default)]
     pub published: Vec<PublishedPort>,
+    /// The ports within `published` that stay with the host, because a process or the overlay
+    /// itself uses them. Each has the form `[ADDR:]PORT/PROTOCOL`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub kept_by_host: Vec<String>,
     #[serde(default)]
     pub owns: Vec<IpNet>,
     /// Why the endpoint cannot send or receive traffic, with a remedy. `None` if it works.

@@ -9,12 +9,13 @@ mod unknown_keys;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    fmt::Display,
     net::IpAddr,
 };
 
 use ipnet::IpNet;
 use overlay_core::{
-    address::port::PublishedPort,
+    address::{coalesce::coalesce, port::PublishedPort},
     cluster::{
         gossip::record::MAX_NAME_LEN,
         names::{Labels, check_label},
@@ -178,10 +179,22 @@ fn invalid_request(reason: impl ToString) -> ApiError {
     )
 }
 
+/// Merges a runtime's port mappings into ranges. A short list consists of single ports instead,
+/// because API clients of release 0.4 cannot parse ranges.
+fn merge_ports(ports: Vec<PublishedPort>) -> Vec<PublishedPort> {
+    const MAX_SINGLE_PORTS: usize = 16;
+    let mut singles = ports.iter().flat_map(PublishedPort::singles);
+    match singles.nth(MAX_SINGLE_PORTS).is_some() {
+        true => coalesce(ports),
+        false => ports.iter().flat_map(PublishedPort::singles).collect(),
+    }
+}
+
+/// `host` and `endpoint` are each a port or a port range.
 fn parse_published_port(
     address: &str,
-    host: u32,
-    endpoint: u32,
+    host: impl Display,
+    endpoint: impl Display,
     protocol: &str,
 ) -> Result<PublishedPort, ApiError> {
     let colon = if address.is_empty() { "" } else { ":" };
@@ -250,9 +263,10 @@ impl AddRequest {
             .filter(|alias| **alias != name && is_valid_alias(alias))
             .cloned()
             .collect();
-        let container_ports = (!self.ports.is_empty()).then(|| ContainerPorts {
+        let ports = merge_ports(self.ports.clone());
+        let container_ports = (!ports.is_empty()).then(|| ContainerPorts {
             container: container.clone(),
-            ports: self.ports.clone(),
+            ports: ports.clone(),
         });
         let labels = [
             (CONFIGURATION_LABEL.into(), configuration),
@@ -280,7 +294,7 @@ impl AddRequest {
             routes: self.routes.clone(),
             labels: Labels::new(labels.collect()).map_err(invalid_request)?,
             exposed: Exposure {
-                ports: self.ports.clone(),
+                ports,
                 owns: Vec::new(),
                 aliases,
                 container_ports,

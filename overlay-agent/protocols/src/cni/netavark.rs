@@ -3,11 +3,7 @@
 use std::{collections::BTreeMap, net::IpAddr};
 
 use ipnet::IpNet;
-use overlay_core::{
-    address::port::{MAX_PORTS, PublishedPort},
-    dataplane::desired::Route,
-    endpoint::attach::exposed::ExposureError,
-};
+use overlay_core::{address::port::PublishedPort, dataplane::desired::Route};
 use overlay_ebpf::abi::MacAddr;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -97,7 +93,7 @@ pub(super) fn parse_operation(call: &PluginCall) -> Result<CniOperation, ApiErro
             aliases: options.aliases.unwrap_or_default(),
             addresses: options.static_ips.unwrap_or_default(),
             mac: options.static_mac,
-            ports: expand_port_mappings(&port_mappings.unwrap_or_default())?,
+            ports: parse_port_mappings(&port_mappings.unwrap_or_default())?,
             namespace: None,
             holds_ports: true,
             labels: Vec::new(),
@@ -122,23 +118,22 @@ pub(super) fn parse_operation(call: &PluginCall) -> Result<CniOperation, ApiErro
     }
 }
 
-fn expand_port_mappings(mappings: &[NetavarkPortMapping]) -> Result<Vec<PublishedPort>, ApiError> {
-    let ranges = mappings.iter().flat_map(|it| {
-        it.protocol
-            .split(',')
-            .map(move |protocol| (it, protocol, 0..u32::from(it.range.max(1))))
-    });
-    let count = ranges.clone().map(|(.., range)| range.len()).sum();
-    if count > MAX_PORTS {
-        return Err(ApiError::bad_request(&ExposureError::TooManyPorts(count)));
-    }
-    let each = ranges.flat_map(|(it, protocol, range)| {
-        let (host, container) = (u32::from(it.host_port), u32::from(it.container_port));
-        range.map(move |offset| {
-            parse_published_port(&it.host_ip, host + offset, container + offset, protocol)
+fn parse_port_mappings(mappings: &[NetavarkPortMapping]) -> Result<Vec<PublishedPort>, ApiError> {
+    let ports = mappings.iter().flat_map(|it| {
+        let range = move |first: u16| {
+            let last = u32::from(first) + u32::from(it.range.saturating_sub(1));
+            format!("{first}-{last}")
+        };
+        it.protocol.split(',').map(move |protocol| {
+            parse_published_port(
+                &it.host_ip,
+                range(it.host_port),
+                range(it.container_port),
+                protocol,
+            )
         })
     });
-    each.collect()
+    ports.collect()
 }
 
 /// Parses the routes of `podman network create --route`. Also returns a warning if it omits any.

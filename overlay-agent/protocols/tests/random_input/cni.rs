@@ -65,6 +65,10 @@ pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
             r#"{"container_id":"0a","container_name":"web","network":{"name":"ovl","options":{"dns":"192.0.2.1"},"routes":[{"destination":"10.1.0.0/16","gateway":"10.0.9.1"}]},"network_options":{"interface_name":"eth0"}}"#,
         ),
         (
+            "setup /run/netns/a\n",
+            r#"{"container_id":"0a","container_name":"sip","port_mappings":[{"host_ip":"192.0.2.1","host_port":55535,"container_port":10000,"protocol":"udp","range":10001}],"network":{"name":"ovl"},"network_options":{"interface_name":"eth0"}}"#,
+        ),
+        (
             "GC\n",
             r#"{"name":"ovl","cni.dev/valid-attachments":[{"containerID":"a","ifname":"eth0"}]}"#,
         ),
@@ -74,12 +78,18 @@ pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
         ),
     ];
     let calls = calls.map(|(head, input)| ("cni_call", format!("{head}\n{input}").into()));
-    let ports =
-        ["8080:80", "[2001:db8::1]:53:5353/udp"].map(|port| ("published_port", port.into()));
-    let service_port = ("service_port", "53:5353/udp".into());
+    let ports = [
+        "8080:80",
+        "[2001:db8::1]:53:5353/udp",
+        "192.0.2.1:1-65535:1-65535",
+        "8000-8009:9000-9009/udp",
+    ]
+    .map(|port| ("published_port", port.into()));
+    let service_ports =
+        ["53:5353/udp", "1-65535", "100-109:200-209/udp"].map(|port| ("service_port", port.into()));
     calls
         .into_iter()
         .chain(ports)
-        .chain([service_port])
+        .chain(service_ports)
         .collect()
 }

@@ -15,8 +15,9 @@ use overlay_protocols::cni::{
 use super::{
     current_node::{CurrentNode, HostState},
     endpoints::EndpointApi,
-    errors, exposed,
+    errors,
     gateways::RETRY_INTERVAL,
+    host_ports,
     lookup::{self, network_name},
     resolvers::Resolvers,
 };
@@ -130,7 +131,7 @@ impl CniHandler {
             })
         };
         let request = add.to_attach_request(is_taken)?;
-        exposed::check_ports(runtime, &request.exposed.ports, add.holds_ports)?;
+        host_ports::check(runtime, &request.exposed.ports, add.holds_ports).await?;
         let name = request.name.clone();
         let endpoint = match self.endpoints.attach_container(runtime, request).await {
             // Another container took the same endpoint name concurrently. Retry with a different

@@ -8,7 +8,7 @@ use overlay_core::{
 };
 use overlay_ebpf::abi::Vni;
 
-use super::lookup::network_name;
+use super::{host_ports, lookup::network_name};
 use crate::{
     api::endpoint::{Endpoint, Netns},
     daemon::node::NodeRuntime,
@@ -59,6 +59,7 @@ pub(super) fn list_endpoints(
                     .unwrap_or_default(),
                 gateway: gateway::is_gateway_of(&view, &node, endpoint.mac),
                 published: Vec::new(),
+                kept_by_host: Vec::new(),
                 owns: owned
                     .remove(&(node, endpoint.vni, endpoint.mac))
                     .unwrap_or_default(),
@@ -85,6 +86,7 @@ pub(super) fn to_api_endpoint(runtime: &NodeRuntime, endpoint: &LocalEndpoint) -
         labels: endpoint.labels.clone(),
         gateway: endpoint.is_gateway(),
         published: endpoint.exposed.ports.clone(),
+        kept_by_host: host_ports::kept_by_host(runtime, &endpoint.exposed.ports),
         owns: endpoint.exposed.owns.clone(),
         problem: runtime
             .endpoint_problem(endpoint.vni, &device)

@@ -12,7 +12,7 @@ use super::{
     errors::{self, attach_error},
     exposed::{self, SubnetGrants},
     gateways::{self, Gateways},
-    lookup,
+    host_ports, lookup,
     resolvers::{Resolvers, publish_aliases},
 };
 use crate::{
@@ -45,7 +45,7 @@ impl EndpointApi {
     pub(super) async fn attach(&self, request: EndpointAttach) -> Result<Endpoint, ApiError> {
         let runtime = self.current.runtime_after_relocation().await?;
         let request = request.into_request()?;
-        exposed::check_ports(&runtime, &request.exposed.ports, false)?;
+        host_ports::check(&runtime, &request.exposed.ports, false).await?;
         self.attach_container(&runtime, request).await
     }
 

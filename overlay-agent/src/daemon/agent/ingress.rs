@@ -23,6 +23,10 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 const OPEN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum number of ports or nodes listed in a message.
 const MAX_LISTED: usize = 8;
+/// The pause after listing the host's sockets is at least this multiple of the listing's duration.
+/// Podman holds one socket per published port, so a listing can be long.
+const LISTING_PAUSE_FACTOR: u32 = 20;
+const MAX_LISTING_PAUSE: Duration = Duration::from_secs(10);
 
 /// Spawns a task that compares the published ports with the host's sockets. The comparison repeats,
 /// because a server such as sshd can start after the agent.
@@ -40,26 +44,33 @@ pub(super) fn spawn_port_check(runtime: &Arc<NodeRuntime>) {
         let mut was_publishing = true;
         loop {
             let ports = node.read(published);
-            if was_publishing || !ports.is_empty() {
-                check_ports(&node, !ports.is_empty()).await;
+            let (is_publishing, started) =
+                (node.read(NodeMachine::publishes_ports), Instant::now());
+            if was_publishing || is_publishing {
+                check_ports(&node, is_publishing).await;
             }
-            was_publishing = !ports.is_empty();
+            was_publishing = is_publishing;
+            let pause = POLL_INTERVAL
+                .max(started.elapsed() * LISTING_PAUSE_FACTOR)
+                .min(MAX_LISTING_PAUSE);
             let ports_changed = async {
                 while views.changed().await.is_err() || node.read(published) == ports {
                     sleep(VIEW_INTERVAL).await;
                 }
             };
-            let _unchanged = timeout(POLL_INTERVAL, ports_changed).await;
+            let _unchanged = timeout(pause, ports_changed).await;
         }
     });
 }
 
-async fn check_ports(runtime: &NodeRuntime, is_publishing: bool) {
+/// Passes the host's current sockets to the node. Returns `false` if listing them failed.
+pub(super) async fn check_ports(runtime: &NodeRuntime, is_publishing: bool) -> bool {
     let listed = spawn_blocking(move || is_publishing.then(host_sockets::list).transpose()).await;
     let listed = listed.unwrap_or_else(|error| Err(error.into()));
     if let Ok(sockets) = &listed {
         runtime.update(|machine, now, rng| machine.set_host_sockets(sockets.as_deref(), now, rng));
     }
+    let is_listed = listed.is_ok();
     let problem = listed.err().map(|error| {
         Message::from_display(&format_args!(
             "cannot open newly published ports, because listing the host's sockets failed: \
@@ -67,6 +78,7 @@ async fn check_ports(runtime: &NodeRuntime, is_publishing: bool) {
         ))
     });
     runtime.set_problem(ProblemCode::PUBLISHED_PORTS_UNCHECKED, problem);
+    is_listed
 }
 
 /// Waits until this node's desired data plane has the published ports of `service`, if it should

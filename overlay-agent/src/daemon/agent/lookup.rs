@@ -4,8 +4,11 @@
 use std::collections::BTreeMap;
 
 use overlay_core::{
-    cluster::rows::log::Rows, control::member::CommandProposalError,
-    network::networks::ClusterNetwork, replicated::row_error::check_releases,
+    address::service_port::ServicePort,
+    cluster::rows::log::Rows,
+    control::member::CommandProposalError,
+    network::networks::ClusterNetwork,
+    replicated::row_error::{check_min_release, check_releases},
 };
 use overlay_ebpf::abi::Vni;
 
@@ -76,6 +79,25 @@ pub(super) fn check_rows_supported(runtime: &NodeRuntime) -> Result<(), ApiError
     let peers = view.peers.values();
     check_releases(peers.map(|peer| (&peer.name, &peer.contact.software)))
         .map_err(|error| errors::from_proposal(&CommandProposalError::Log(error.into())))
+}
+
+/// Returns an error if `ports` contains a range and a node runs a release without port ranges. The
+/// clients on such a node would reach only the first port of the range.
+pub(super) fn check_ranges_supported(
+    runtime: &NodeRuntime,
+    ports: &[ServicePort],
+) -> Result<(), ApiError> {
+    const MIN_RELEASE: (u32, u32) = (0, 5);
+    if ports.iter().all(|port| port.ports().is_single()) {
+        return Ok(());
+    }
+    let view = runtime.view();
+    let peers = view.peers.values();
+    check_min_release(
+        peers.map(|peer| (&peer.name, &peer.contact.software)),
+        MIN_RELEASE,
+    )
+    .map_err(|error| errors::from_proposal(&CommandProposalError::Log(error.into())))
 }
 
 /// Finds a network by name or, if no name matches, by VNI.

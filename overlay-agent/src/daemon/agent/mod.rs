@@ -40,6 +40,7 @@ mod gateways;
 mod gossip_unreachable;
 mod handlers;
 mod host_addresses;
+mod host_ports;
 mod ingress;
 mod keys;
 mod kubernetes;

@@ -30,7 +30,8 @@ use super::{
     docker_range::check_outside_docker_range,
     errors, ingress,
     lookup::{
-        check_rows_supported, find_network, visible_networks, visible_rows, wait_until_visible,
+        check_ranges_supported, check_rows_supported, find_network, visible_networks, visible_rows,
+        wait_until_visible,
     },
     manager_access::require_manager,
     service_drains::{drain_changes, remove_drains},
@@ -91,6 +92,7 @@ impl ServiceApi {
         let runtime = self.current.runtime()?;
         let manager = require_manager(&runtime)?;
         let network = find_network(&runtime, &request.network)?;
+        check_ranges_supported(&runtime, &request.ports)?;
         for address in &request.addresses {
             check_outside_docker_range(&network, *address)?;
         }
@@ -201,6 +203,7 @@ impl ServiceApi {
         let before = service.clone();
         let attributes = &mut service.attributes;
         if let Some(ports) = update.ports {
+            check_ranges_supported(&runtime, &ports)?;
             attributes.ports = ports.into_iter().collect();
         }
         if let Some(selector) = update.selector {

@@ -13,11 +13,17 @@ use serde::{Serialize, de::DeserializeOwned};
 use tokio::time::timeout;
 use zeroize::Zeroizing;
 
+use overlay_protocols::cni::PluginCall;
+
 use super::ApiLimits;
 use crate::api::{ApiError, Code, Empty, cluster::RestoreRequest, parse};
 
+/// Maximum size of a plugin call, in bytes. A runtime sends about 100 bytes per published port, and
+/// there are 65,535 ports for each of TCP and UDP.
+const MAX_PLUGIN_CALL_BYTES: usize = 16 * 1024 * 1024;
+
 /// Extracts a JSON request body of limited size. A [`RestoreRequest`] has a higher limit, because
-/// it contains a backup.
+/// it contains a backup. So does a [`PluginCall`], which can list every port.
 pub struct Json<T>(pub T);
 
 impl<S: Sync, T: DeserializeOwned + 'static> FromRequest<S> for Json<T> {
@@ -27,6 +33,8 @@ impl<S: Sync, T: DeserializeOwned + 'static> FromRequest<S> for Json<T> {
         let limits = limits(&request);
         let max_bytes = if TypeId::of::<T>() == TypeId::of::<RestoreRequest>() {
             limits.backup_bytes
+        } else if TypeId::of::<T>() == TypeId::of::<PluginCall>() {
+            MAX_PLUGIN_CALL_BYTES
         } else {
             limits.body_bytes
         };

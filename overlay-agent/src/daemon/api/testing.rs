@@ -235,6 +235,7 @@ pub fn endpoint(text: &str, local: bool) -> Endpoint {
         gateway: Default::default(),
         owns: Default::default(),
         published: Default::default(),
+        kept_by_host: Vec::new(),
     }
 }
 

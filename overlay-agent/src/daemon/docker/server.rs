@@ -26,8 +26,8 @@ use super::{
 pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(9);
 /// Time allowed for reading a request body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum size of a request body. The largest requests list several thousand published ports.
-const MAX_BODY_BYTES: usize = 4 * 1024 * 1024;
+/// Maximum size of a request body. The largest requests list every TCP and UDP port as published.
+const MAX_BODY_BYTES: usize = 24 * 1024 * 1024;
 const MEDIA_TYPE: &str = "application/vnd.docker.plugins.v1.2+json";
 
 /// Serves connections until `stop` becomes true, then lets in-flight calls finish.

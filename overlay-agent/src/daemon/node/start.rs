@@ -256,7 +256,7 @@ impl NodeRuntime {
         member.adopt_reservations(membership.reservations()?, clock.now());
         member.restore_remote_endpoints(accepted, clock.now());
         member.restore_backends(backends);
-        if member.published_services().next().is_some() {
+        if member.publishes_ports() {
             // The periodic check reports a failure.
             member.restore_host_sockets(crate::kernel::host_sockets::list().ok().as_deref());
         }

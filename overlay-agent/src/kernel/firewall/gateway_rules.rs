@@ -1,14 +1,11 @@
 //! Renders the gateways' firewall rules in nft's text syntax. Only numbers and addresses are
 //! interpolated, so no escaping is needed.
 
-use std::{
-    collections::BTreeSet,
-    net::{IpAddr, SocketAddr},
-};
+use std::{collections::BTreeSet, net::IpAddr};
 
 use ipnet::IpNet;
 use overlay_core::{
-    address::{family::Family, host_socket::HostSocket, port::PublishedPort},
+    address::family::Family,
     dataplane::{
         endpoint_name::gateway_name,
         objects::GatewayTable,
@@ -17,14 +14,14 @@ use overlay_core::{
     firewall::accept::REPLY_MARK,
 };
 
-use super::uplink_rules;
+use super::{published_rules, uplink_rules};
 
 const FROM_GATEWAY: &str = r#"iifname "ovlg*""#;
 const TO_GATEWAY: &str = r#"oifname "ovlg*""#;
 
 /// Renders the body of the table, without the enclosing braces.
 pub(super) fn render_chains(table: &GatewayTable) -> String {
-    let mut text = String::new();
+    let mut text = published_rules::render_maps(table);
     let mut chain = |name: &str, hook: &str, rules: Vec<String>| {
         text += &format!("chain {name} {{\n{hook}\n{}\n}}\n", rules.join("\n"));
     };
@@ -64,7 +61,7 @@ pub(super) fn render_chains(table: &GatewayTable) -> String {
         );
     }
     if (table.gateways.iter()).any(|it| it.forwards() || it.ingress.is_exclusive) {
-        chain("published", "", published_port_rules(table));
+        chain("published", "", published_rules::render_rules(table));
         let local = || "fib daddr type local jump published".to_owned();
         chain(
             "from_others",
@@ -209,46 +206,6 @@ fn forward_rules(table: &GatewayTable) -> Vec<String> {
     rules
 }
 
-fn published_port_rules(table: &GatewayTable) -> Vec<String> {
-    let ports = |for_services: bool| {
-        table.gateways.iter().flat_map(move |gateway| {
-            let services = &gateway.ingress.service_addresses;
-            let ports = gateway.ports.iter();
-            ports.filter(move |(_, to)| services.contains(to) == for_services)
-        })
-    };
-    let sockets = table.gateways.iter();
-    let sockets = sockets.flat_map(|gateway| &gateway.ingress.host_sockets);
-    // The first match wins, so a service never takes a port from an endpoint or a process.
-    let endpoints = ports(false).map(dnat_rule);
-    endpoints
-        .chain(sockets.map(host_socket_rule))
-        .chain(ports(true).map(dnat_rule))
-        .collect()
-}
-
-fn host_socket_rule(socket: &HostSocket) -> String {
-    let at = match socket.address {
-        IpAddr::V4(any) if any.is_unspecified() => match_family(Family::V4).into(),
-        IpAddr::V6(any) if any.is_unspecified() => String::new(),
-        address => format!("{} daddr {address}", ip_keyword(address)),
-    };
-    format!("{at} {} dport {} return", socket.protocol(), socket.port)
-}
-
-fn dnat_rule((port, to): &(PublishedPort, IpAddr)) -> String {
-    let ip = ip_keyword(*to);
-    let at = port.only_at().map_or_else(
-        || match_family(Family::from_address(*to)).into(),
-        |at| format!("{ip} daddr {at}"),
-    );
-    let to = SocketAddr::new(*to, port.endpoint.get());
-    format!(
-        "{at} {} dport {} dnat {ip} to {to}",
-        port.protocol, port.host
-    )
-}
-
 fn postrouting_rules(table: &GatewayTable) -> Vec<String> {
     let mut rules = Vec::new();
     // An ingress-only gateway accepts only connections to published ports, and only from outside
@@ -301,11 +258,11 @@ fn match_subnets(field: &str, subnets: &BTreeSet<IpNet>) -> impl Iterator<Item =
     })
 }
 
-const fn ip_keyword(address: IpAddr) -> &'static str {
+pub(super) const fn ip_keyword(address: IpAddr) -> &'static str {
     if address.is_ipv4() { "ip" } else { "ip6" }
 }
 
-const fn match_family(family: Family) -> &'static str {
+pub(super) const fn match_family(family: Family) -> &'static str {
     match family {
         Family::V4 => "meta nfproto ipv4",
         Family::V6 => "meta nfproto ipv6",

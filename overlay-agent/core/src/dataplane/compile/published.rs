@@ -6,14 +6,12 @@ use std::{
 };
 
 use ipnet::IpNet;
-use overlay_ebpf::{
-    abi::{AddressKey, EndpointKey, MacAddr, NetworkFlags, NetworkKey, PortRangeKey, Vni},
-    packet::ip_protocol::{TCP, UDP},
+use overlay_ebpf::abi::{
+    AddressKey, EndpointKey, MacAddr, NetworkFlags, NetworkKey, PortRangeKey, Vni,
 };
 
 use super::routing::prefix_entry;
 use crate::{
-    address::port::Protocol,
     dataplane::{
         desired::{DataPlane, LocalEndpoint},
         objects::{EndpointEntry, MapEntries},
@@ -100,13 +98,10 @@ fn is_local(address: &AddressKey, maps: &MapEntries) -> bool {
 /// Returns the keys for a backend's target ports, and for port 0, which stands for fragments.
 fn port_keys(service: &DesiredService, backend: AddressKey) -> impl Iterator<Item = PortRangeKey> {
     service.published.iter().flat_map(move |port| {
-        let protocol = match port.protocol {
-            Protocol::Tcp => TCP,
-            Protocol::Udp => UDP,
-        };
-        let (first, last) = (port.targets().first(), port.targets().last());
+        let protocol = port.protocol.number();
+        let (first, last) = (port.target.get(), port.targets().last().get());
         let fragments = PortRangeKey::covering(backend, protocol, 0, 0);
-        PortRangeKey::covering(backend, protocol, first.get(), last.get()).chain(fragments)
+        PortRangeKey::covering(backend, protocol, first, last).chain(fragments)
     })
 }
 

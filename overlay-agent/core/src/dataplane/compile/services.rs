@@ -1,4 +1,4 @@
-//! Compiles services into entries of the `services` and `backends` BPF maps.
+//! Compiles services into entries of the `services`, `service_ranges` and `backends` BPF maps.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -6,18 +6,17 @@ use std::{
 };
 
 use overlay_ebpf::{
-    abi::{self, BackendKey, NetworkFlags, SERVICE_MAC, Service, ServiceKey},
+    abi::{self, BackendKey, NetworkFlags, PortRangeKey, SERVICE_MAC, Service, ServiceKey},
     packet::ip_protocol::{ICMP, TCP, UDP},
 };
 
 use super::backend_list::BackendList;
 use crate::{
-    address::port::Protocol,
     dataplane::{
         objects::MapEntries,
         problem::{Problem, ProblemSubject},
         routing::{DesiredService, Routing},
-        step::mapped_ip,
+        step::{mapped_ip, to_mapped_bytes},
     },
     diagnostic::ProblemCode,
 };
@@ -30,9 +29,10 @@ const MAX_BACKENDS: usize = BackendKey::MOST / 2;
 /// before the old ones are removed.
 const MAX_CLUSTER_IP_ENTRIES: usize = ServiceKey::MOST / 4 * 3;
 
-/// The entries of the maps `services` and `backends` while they are being built.
+/// The entries of the maps `services`, `service_ranges` and `backends` while they are being built.
 struct ServiceTables {
     entries: Vec<(ServiceKey, Service)>,
+    ranges: BTreeMap<PortRangeKey, Service>,
     /// The backend lists by their hash. Services with the same backends share a list.
     lists: BTreeMap<u64, BackendList>,
     /// The number of backends that can still be added.
@@ -45,6 +45,7 @@ impl ServiceTables {
     const fn new(keeps_draining: bool) -> Self {
         Self {
             entries: Vec::new(),
+            ranges: BTreeMap::new(),
             lists: BTreeMap::new(),
             room: MAX_BACKENDS,
             keeps_draining,
@@ -81,6 +82,20 @@ impl ServiceTables {
         if self.lists.insert(list, backends).is_none() {
             self.room -= entry_count;
         }
+        let value = |target_port| Service {
+            list,
+            backends: count as u32,
+            target_port,
+            affinity: seconds_to_tick_pairs(service.affinity_seconds),
+        };
+        for range in service.ports.iter().filter(|it| !it.ports().is_single()) {
+            let keys = range.range_keys(abi::AddressKey {
+                vni: service.vni.get(),
+                address: to_mapped_bytes(address),
+            });
+            let offset = range.target.get().wrapping_sub(range.port.get());
+            self.ranges.extend(keys.map(|key| (key, value(offset))));
+        }
         self.entries
             .extend(ports.map(|(protocol, port, target_port)| {
                 let key = ServiceKey {
@@ -89,13 +104,7 @@ impl ServiceTables {
                     port,
                     protocol: protocol.into(),
                 };
-                let value = Service {
-                    list,
-                    backends: count as u32,
-                    target_port,
-                    affinity: seconds_to_tick_pairs(service.affinity_seconds),
-                };
-                (key, value)
+                (key, value(target_port))
             }));
     }
 
@@ -175,6 +184,7 @@ pub fn compile(routing: &Routing, maps: &mut MapEntries, problems: &mut Vec<Prob
         (tables, truncated, skipped) = build(false);
     }
     maps.services = tables.entries.into_iter().collect();
+    maps.service_ranges = tables.ranges;
     let backends = (tables.lists.into_iter()).flat_map(|(id, list)| list.into_entries(id));
     maps.backends = backends.collect();
     if let Some(first) = truncated.first() {
@@ -237,15 +247,10 @@ fn port_entries(service: &DesiredService) -> impl Iterator<Item = (u8, u16, u16)
     declared_ports(service).chain(all_ports.chain([ICMP]).map(|protocol| (protocol, 0, 0)))
 }
 
-/// Protocol, port and target port of each port that the service declares.
+/// Protocol, port and target port of each single port that the service declares.
 fn declared_ports(service: &DesiredService) -> impl Iterator<Item = (u8, u16, u16)> {
-    service.ports.iter().map(|port| {
-        let protocol = match port.protocol {
-            Protocol::Tcp => TCP,
-            Protocol::Udp => UDP,
-        };
-        (protocol, port.port.get(), port.target.get())
-    })
+    let singles = service.ports.iter().filter(|it| it.ports().is_single());
+    singles.map(|port| (port.protocol.number(), port.port.get(), port.target.get()))
 }
 
 #[cfg(test)]
@@ -283,6 +288,42 @@ mod tests {
         compile(&desired, &underlay_state(&desired))
             .unwrap()
             .objects
+    }
+
+    #[test]
+    fn service_port_range_compiles_to_aligned_blocks_with_an_offset() {
+        let mut desired = example();
+        let service = DesiredService {
+            vni: desired.remote_endpoints[0].vni,
+            name: "web".into(),
+            addresses: vec![Ipv4Addr::new(10, 99, 0, 1).into()],
+            ports: ["80", "200-209:100-109", "1-65535/udp"]
+                .map(|it| it.parse().unwrap())
+                .into(),
+            affinity_seconds: 0,
+            readiness: Default::default(),
+            published: Vec::new(),
+            backends: Vec::new(),
+        };
+        desired.routing.services = vec![service].into();
+        let maps = compile(&desired, &underlay_state(&desired))
+            .unwrap()
+            .objects
+            .maps;
+        let ports: BTreeSet<_> = maps
+            .services
+            .keys()
+            .map(|it| (it.protocol, it.port))
+            .collect();
+        assert_eq!(ports, [(ICMP.into(), 0), (TCP.into(), 80)].into());
+        let tcp = maps
+            .service_ranges
+            .iter()
+            .filter(|(key, _)| key.protocol == u16::from(TCP));
+        let targets =
+            tcp.map(|(key, it)| u16::from_be_bytes(key.port).wrapping_add(it.target_port));
+        assert_eq!(targets.collect::<BTreeSet<_>>(), [100, 108].into());
+        assert_eq!(maps.service_ranges.len(), 2 + 16);
     }
 
     #[test]

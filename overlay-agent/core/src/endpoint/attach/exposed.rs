@@ -45,8 +45,8 @@ pub enum ExposureError {
         service: String,
     },
     #[error(
-        "{0} published ports were requested, but the limit is {MAX_PORTS}{REMEDY}publish fewer \
-         ports"
+        "{0} published ports were requested, but the limit is {MAX_PORTS}{REMEDY}publish port \
+         ranges instead of single ports"
     )]
     TooManyPorts(usize),
     #[error("{what} needs {family}, but the network has no {family} subnet{REMEDY}omit it")]

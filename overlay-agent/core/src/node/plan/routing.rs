@@ -8,7 +8,7 @@ use std::{
 use ipnet::IpNet;
 
 use crate::{
-    address::subnet::Subnet,
+    address::{coalesce::coalesce, subnet::Subnet},
     cluster::id::NodeId,
     dataplane::{
         desired::{LocalEndpoint, RemoteEndpoint},
@@ -76,8 +76,9 @@ fn desired_gateway(
     let network = &view.networks[&own.vni];
     let mut ports = Vec::new();
     for endpoint in local.iter().filter(|it| it.vni == own.vni) {
+        let ranges = coalesce(endpoint.exposed.ports.clone());
         for &(to, _) in &endpoint.addresses {
-            let published = endpoint.exposed.ports.iter().filter(|port| port.serves(to));
+            let published = ranges.iter().filter(|port| port.serves(to));
             ports.extend(published.map(|port| (*port, to)));
         }
     }
@@ -89,6 +90,8 @@ fn desired_gateway(
         egress: ConnectivityOptions::from_labels(&network.labels).has_gateway_egress()
             && !own.is_ingress_only(),
         ports,
+        // `NodeMachine` fills this in from its list of the host's sockets.
+        kept_sockets: BTreeSet::new(),
         granted: grants.iter().map(|(_, grant)| grant.subnet).collect(),
         // `NodeMachine` adds the published ports of services.
         ingress: Ingress {

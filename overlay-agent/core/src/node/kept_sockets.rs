@@ -1,0 +1,61 @@
+//! Tracks the host's sockets that the published ports of this node's endpoints leave alone.
+
+use std::collections::BTreeSet;
+
+use super::NodeMachine;
+use crate::{
+    address::{coalesce::coalesce, host_socket::HostSocket, kept_sockets, port::PublishedPort},
+    dataplane::routing::Gateway,
+};
+
+impl NodeMachine {
+    /// Whether an endpoint or a service publishes a port on this node.
+    pub fn publishes_ports(&self) -> bool {
+        self.endpoints.iter().any(|it| !it.exposed.ports.is_empty())
+            || self.published_services().next().is_some()
+    }
+
+    /// Returns the host's sockets at the last time that the agent listed them.
+    pub const fn host_sockets(&self) -> &BTreeSet<HostSocket> {
+        &self.host_sockets
+    }
+
+    /// Returns the sockets that keep their traffic although one endpoint publishes `ports`.
+    pub fn kept_sockets(&self, ports: &[PublishedPort]) -> BTreeSet<HostSocket> {
+        let mut kept = BTreeSet::new();
+        for range in coalesce(ports.to_vec()) {
+            kept.extend(kept_sockets::kept(&range, &self.host_sockets));
+            if kept_sockets::is_wide(&range) {
+                kept.extend(self.own_sockets().filter(|it| it.is_hidden_by(&range)));
+            }
+        }
+        kept
+    }
+
+    pub(super) fn remember_host_sockets(&mut self, sockets: &[HostSocket]) {
+        let sockets = sockets.iter().copied().collect();
+        if sockets == self.host_sockets {
+            return;
+        }
+        let all_kept = |machine: &Self| -> BTreeSet<_> {
+            let endpoints = machine.endpoints.iter();
+            endpoints
+                .flat_map(|it| machine.kept_sockets(&it.exposed.ports))
+                .collect()
+        };
+        let before = all_kept(self);
+        self.host_sockets = sockets;
+        let has_changed = all_kept(self) != before;
+        self.plan_changed |= has_changed;
+    }
+
+    pub(super) fn add_kept_sockets(&self, gateways: &mut [Gateway]) {
+        for gateway in gateways {
+            for endpoint in self.endpoints.iter().filter(|it| it.vni == gateway.vni) {
+                gateway
+                    .kept_sockets
+                    .extend(self.kept_sockets(&endpoint.exposed.ports));
+            }
+        }
+    }
+}
