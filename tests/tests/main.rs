@@ -56,6 +56,7 @@ mod plain_log;
 mod plain_managers;
 mod plain_metrics;
 mod plain_observability;
+mod plain_owned_egress;
 mod plain_package;
 mod plain_port_ranges;
 mod plain_probes;

@@ -215,6 +215,28 @@ fn delete_request_for_entry(
     })
 }
 
+/// Deletes the conntrack entries of the connections that machines in these owned subnets have opened
+/// through a gateway.
+pub(super) async fn flush_owned_egress(subnets: &[ipnet::IpNet]) -> io::Result<()> {
+    use overlay_core::dataplane::compile::owned_egress::{MARK, MARK_MASK};
+    const ATTRIBUTE_MARK: u16 = 8;
+    let delete_request = |entry: &[u8]| {
+        let (header, entry) = entry.split_at_checked(4)?;
+        let mark = u32::from_be_bytes(find(entry, ATTRIBUTE_MARK)?.try_into().ok()?);
+        let original = find(entry, TUPLE_ORIGINAL)?;
+        let addresses = find(original, TUPLE_IP)?;
+        let source = match find(addresses, 1) {
+            Some(v4) => IpAddr::from(<[u8; 4]>::try_from(v4).ok()?),
+            None => IpAddr::from(<[u8; 16]>::try_from(find(addresses, 3)?).ok()?),
+        };
+        (mark & MARK_MASK == MARK && subnets.iter().any(|it| it.contains(&source))).then(|| {
+            Request::with_body(CT_DELETE, ACKNOWLEDGE, header)
+                .attribute(TUPLE_ORIGINAL, &[original])
+        })
+    };
+    flush_entries(delete_request).await
+}
+
 const UNSPECIFIED: (IpAddr, u16) = (IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 
 fn to_ip_and_port(address: SocketAddrV4) -> (IpAddr, u16) {

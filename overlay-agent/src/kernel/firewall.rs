@@ -43,6 +43,7 @@ mod legacy;
 mod legacy_size;
 mod listed;
 mod nft;
+mod owned_rules;
 mod published_rules;
 mod table;
 mod uplink_rules;

@@ -21,7 +21,13 @@ const LOG: &str = "overlay_agent::kernel::firewall::gateway";
 /// conntrack keeps their NAT state.
 pub(super) async fn apply(host: &Host, desired: Option<&GatewayTable>) -> Result<(), HostError> {
     let before = gateways::read_table(&host.directories.run).map(|applied| applied.table);
+    let owned = before.iter().flat_map(|table| &table.owned_egress);
+    let ended = owned.filter(|it| desired.is_none_or(|table| !table.owned_egress.contains(*it)));
+    let ended: Vec<_> = ended.map(|(_, subnet)| *subnet).collect();
+    // Flush twice, because the old table admits new connections until it is replaced.
+    flush_owned_egress(&ended).await;
     let applied = firewall::gateway::replace(desired).await?;
+    flush_owned_egress(&ended).await;
     gateways::save_table(&host.directories.run, applied.as_ref())?;
     // If the table is unchanged, it is being reinstalled after other software removed it, so flush
     // all its UDP ports.
@@ -93,4 +99,15 @@ async fn flush_redirected_flows(
             && (is_forwarded || !kept_now.iter().any(|socket| socket.receives(to)))
     })
     .await
+}
+
+/// Ends the egress connections from `subnets`. The host has no route for their replies any more, and
+/// would send them along its default route.
+async fn flush_owned_egress(subnets: &[ipnet::IpNet]) {
+    if !subnets.is_empty()
+        && let Err(error) = conntrack::flush_owned_egress(subnets).await
+    {
+        tracing::warn!(target: LOG, %error, "failed to delete conntrack entries; replies to a subnet that has lost its egress \
+             follow the default route until their entries expire");
+    }
 }

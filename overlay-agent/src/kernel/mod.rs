@@ -36,6 +36,7 @@ pub mod netns;
 pub mod netns_worker;
 mod nft_message;
 pub mod observe;
+mod owned_subnets;
 pub mod packet_socket;
 mod policy_routing;
 pub mod probe_netns;

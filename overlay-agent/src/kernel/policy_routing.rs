@@ -57,6 +57,11 @@ pub(super) async fn observe_routes(
         let request = RouteNetlinkMessage::GetRoute(request);
         found.extend(handle.dump("routes", request, own).await?);
     }
+    // The agent's other tables belong to `return_paths`.
+    found.retain(|route: &TableRoute, _| {
+        let mut actions = rules.iter().map(|rule| rule.action);
+        actions.any(|it| matches!(it, MarkAction::Lookup { table, .. } if table == route.table))
+    });
     Ok(found)
 }
 

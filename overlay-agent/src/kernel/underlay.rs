@@ -20,7 +20,7 @@ use super::{
     host::{Host, HostError},
     links::{self, LinkDevice, LinkLayer},
     netns::Netns,
-    route_conflicts,
+    owned_subnets, route_conflicts,
     routes::{self, RouteResolver},
     shaping, shared_port, sysctl, udp_sockets, unreachable, uplinks,
     xfrm::ConflictSeverity,
@@ -71,6 +71,7 @@ pub async fn gather(host: &mut Host, desired: &DataPlane) -> Result<UnderlayStat
         xdp_errors: host.xdp_rejections.current_reasons(&all),
         route_conflicts: route_conflicts::find(&host.rtnl, &mut host.route_scan, &all, desired)
             .await,
+        owned_subnet_conflicts: owned_subnets::find_conflicts(&host.rtnl, &all, desired).await?,
         fallbacks: unreachable::fallbacks(host, &all, desired).await?,
         devices,
         layer3,

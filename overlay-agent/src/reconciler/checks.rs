@@ -195,6 +195,7 @@ struct UnderlayScope {
     gateway_subnets: BTreeSet<ipnet::IpNet>,
     /// Whether the `bandwidth` plugin may shape an endpoint, and whether it is certain to.
     shaping: [bool; 2],
+    owned_subnets: BTreeSet<ipnet::IpNet>,
 }
 
 impl UnderlayScope {
@@ -209,6 +210,9 @@ impl UnderlayScope {
             encrypted: desired.networks.values().any(|network| network.encrypted),
             forwarded: desired.routing.forwarded_families(),
             gateway_subnets: desired.routing.gateway_subnets.clone(),
+            owned_subnets: overlay_core::dataplane::compile::owned_egress::candidates(desired)
+                .map(|it| it.subnet)
+                .collect(),
         }
     }
 
@@ -219,6 +223,7 @@ impl UnderlayScope {
             && (now.shaping.into_iter().zip(self.shaping)).all(|(now, known)| known || !now)
             && now.forwarded.is_subset(&self.forwarded)
             && now.gateway_subnets.is_subset(&self.gateway_subnets)
+            && now.owned_subnets.is_subset(&self.owned_subnets)
     }
 }
 

@@ -83,6 +83,9 @@ pub struct UnderlayState {
     /// Destinations that the administrator routes, or has routed, through a gateway. Each gets an
     /// `unreachable` fallback route.
     pub fallbacks: Fallbacks,
+    /// For each owned subnet that may get egress on this host, the destination of a host route that
+    /// overlaps it, if there is one. A subnet without an entry has not been checked.
+    pub owned_subnet_conflicts: BTreeMap<IpNet, Option<IpNet>>,
     /// XFRM objects of other software that affect the traffic of the overlay.
     pub xfrm_conflicts: Vec<XfrmConflict>,
     /// The other software that uses the overlay's VXLAN UDP port, or `None` if the port is not

@@ -14,7 +14,7 @@ use overlay_core::{
     firewall::accept::REPLY_MARK,
 };
 
-use super::{published_rules, uplink_rules};
+use super::{owned_rules, published_rules, uplink_rules};
 
 const FROM_GATEWAY: &str = r#"iifname "ovlg*""#;
 const TO_GATEWAY: &str = r#"oifname "ovlg*""#;
@@ -40,6 +40,9 @@ pub(super) fn render_chains(table: &GatewayTable) -> String {
     let subnets = subnets.flat_map(|it| gateway_subnets(table, it)).collect();
     let to_endpoints: Vec<_> = match_subnets("daddr", &subnets).collect();
     for (name, hook, rules) in uplink_rules::chains(table, &to_endpoints) {
+        chain(name, hook, rules);
+    }
+    for (name, hook, rules) in owned_rules::chains(table) {
         chain(name, hook, rules);
     }
     if table.marks_replies {
@@ -151,6 +154,7 @@ fn endpoint_ingress_rules(table: &GatewayTable) -> Vec<String> {
             rules.push(format!("{from} drop"));
         }
     }
+    rules.extend(owned_rules::reverse_path_exemptions(table));
     // Reverse-path check: an endpoint that is the router for a subnet must not spoof addresses that
     // the host routes through another interface.
     rules.push("fib saddr . iif oif missing drop".into());
@@ -239,7 +243,7 @@ fn postrouting_rules(table: &GatewayTable) -> Vec<String> {
     rules
 }
 
-fn match_iif(gateway: &Gateway) -> String {
+pub(super) fn match_iif(gateway: &Gateway) -> String {
     format!(r#"iifname "{}""#, gateway_name(gateway.vni))
 }
 
@@ -248,7 +252,10 @@ fn match_oif(gateway: &Gateway) -> String {
 }
 
 /// Renders one match expression per address family that tests `field` against the subnets.
-fn match_subnets(field: &str, subnets: &BTreeSet<IpNet>) -> impl Iterator<Item = String> {
+pub(super) fn match_subnets(
+    field: &str,
+    subnets: &BTreeSet<IpNet>,
+) -> impl Iterator<Item = String> {
     ["ip", "ip6"].into_iter().filter_map(move |ip| {
         let subnets = subnets
             .iter()

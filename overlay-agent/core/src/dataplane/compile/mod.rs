@@ -9,6 +9,7 @@ pub mod host;
 mod host_policy;
 mod ipsec;
 mod maps;
+pub mod owned_egress;
 mod plan;
 mod published;
 mod replies;
@@ -73,6 +74,7 @@ pub fn compile_reusing(
     ipsec::compile(&plan, observed, &mut objects, &mut problems);
     maps::compile(&plan, &observed.maps, &mut objects);
     routing::compile(&plan, &mut objects);
+    owned_egress::compile(&plan, &mut objects, &mut problems);
     services::compile(&desired.routing, &mut objects.maps, &mut problems);
     published::compile(desired, &mut objects.maps, &mut problems);
     problems.extend(host_policy::problems(desired, underlay));

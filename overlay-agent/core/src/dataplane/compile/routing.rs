@@ -49,6 +49,7 @@ pub fn compile(plan: &Plan<'_>, objects: &mut Objects) {
         gateways: routing.gateways.clone(),
         cluster_subnets: routing.cluster_subnets.clone(),
         port: plan.desired.settings.port,
+        owned_egress: BTreeSet::new(),
         forwarding_devices: enable_device_forwarding(plan, objects),
         cluster_ip_rules: routing
             .kubernetes

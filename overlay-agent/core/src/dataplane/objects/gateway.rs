@@ -4,6 +4,7 @@
 use std::{collections::BTreeSet, fmt};
 
 use ipnet::IpNet;
+use overlay_ebpf::abi::Vni;
 use serde::{Deserialize, Serialize};
 
 use super::{Change, Drift, return_paths::UplinkMark};
@@ -23,6 +24,9 @@ pub struct GatewayTable {
     pub cluster_subnets: BTreeSet<IpNet>,
     /// The UDP port that the overlay uses for VXLAN.
     pub port: u16,
+    /// The owned subnets whose machines get egress through the gateway of the given network.
+    #[serde(default)]
+    pub owned_egress: BTreeSet<(Vni, IpNet)>,
     /// The IP family and ifindex of each host device on which forwarding was enabled only for the
     /// gateways.
     #[serde(rename = "opened")]

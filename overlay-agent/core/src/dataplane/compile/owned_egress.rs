@@ -1,0 +1,98 @@
+//! Compiles the policy routing that gives the machines behind an owned subnet egress.
+//!
+//! An endpoint must not control where its host sends packets, so the routes to owned subnets are in
+//! a separate table. Only packets with [`MARK`] use that table, and the gateway's nftables table
+//! marks only the connections that the machines have opened through the gateway.
+
+use super::plan::Plan;
+use crate::{
+    address::family::Family,
+    dataplane::{
+        desired::{DataPlane, NetnsRef},
+        endpoint_name::gateway_name,
+        objects::{MarkAction, MarkRule, Objects, TableNextHop, TableRoute},
+        problem::{Problem, ProblemSubject},
+        routing::OwnedSubnet,
+    },
+    diagnostic::ProblemCode,
+};
+
+/// The packet mark and conntrack mark of a connection from an owned subnet, in the bits of
+/// [`MARK_MASK`]. The other bits remain available to other software.
+pub const MARK: u32 = 0x4f00_0000;
+pub const MARK_MASK: u32 = 0xff00_0000;
+const TABLE: u32 = 28_500;
+/// Shortly before the rule for the main table, so that the administrator's rules come first.
+const RULE_PRIORITY: u32 = 32_750;
+
+/// Returns the subnets that local endpoints own in networks with egress.
+pub fn candidates(desired: &DataPlane) -> impl Iterator<Item = &OwnedSubnet> {
+    let routing = &desired.routing;
+    routing.owned.iter().filter(|owned| {
+        let mut local = desired.local_endpoints.iter();
+        routing.gateway(owned.vni).is_some_and(|it| it.egress)
+            && local.any(|it| (it.vni, it.mac) == (owned.vni, owned.mac))
+    })
+}
+
+/// Must run after the gateway table has been compiled.
+pub(super) fn compile(plan: &Plan<'_>, objects: &mut Objects, problems: &mut Vec<Problem>) {
+    let Some(table) = &mut objects.gateway_table else {
+        return;
+    };
+    for owned in candidates(plan.desired) {
+        let family = Family::from_address(owned.via);
+        let device = gateway_name(owned.vni);
+        let mut links = objects.endpoints.values();
+        let gateway = links.find(|it| it.netns == NetnsRef::Host && it.interface == device);
+        let mut addresses = gateway.into_iter().flat_map(|it| &it.addresses);
+        if !addresses.any(|(address, _)| Family::from_address(*address) == family) {
+            continue;
+        }
+        match plan.underlay.owned_subnet_conflicts.get(&owned.subnet) {
+            Some(None) => {}
+            Some(Some(route)) => {
+                let name = plan.desired.networks[&owned.vni].name.clone();
+                problems.push(Problem::warning(
+                    ProblemCode::OWNED_SUBNET_ROUTE_OVERLAP,
+                    ProblemSubject::Network(owned.vni, name),
+                    format!(
+                        "the machines in the owned subnet {} have no egress, because the subnet \
+                         overlaps this host's route to {route}",
+                        owned.subnet
+                    ),
+                    format!(
+                        "use another subnet, or route it yourself with `ip route add {} via {}`",
+                        owned.subnet, owned.via
+                    ),
+                ));
+                continue;
+            }
+            None => continue,
+        }
+        table.owned_egress.insert((owned.vni, owned.subnet));
+        objects.mark_rules.insert(MarkRule {
+            family,
+            priority: RULE_PRIORITY,
+            mark: MARK,
+            mask: MARK_MASK,
+            action: MarkAction::Lookup {
+                table: TABLE,
+                suppress_length: None,
+            },
+        });
+        if family == Family::V4 {
+            // The kernel's reverse-path filter ignores packet marks by default.
+            let path = format!("net/ipv4/conf/{device}/src_valid_mark");
+            objects.sysctls.insert(path, "1".into());
+        }
+        let route = TableRoute {
+            table: TABLE,
+            to: owned.subnet,
+        };
+        let via = Some(owned.via);
+        objects
+            .table_routes
+            .insert(route, TableNextHop { device, via });
+    }
+}

@@ -1,0 +1,73 @@
+//! Finds the host's routes that rule out egress for an owned subnet, such as the route to its LAN.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use ipnet::IpNet;
+use overlay_core::{
+    address::family::nets_overlap,
+    dataplane::{compile::owned_egress, desired::DataPlane, endpoint_name::GATEWAY_PREFIX},
+};
+use rtnetlink::packet_route::{
+    RouteNetlinkMessage,
+    route::{RouteAttribute, RouteMessage, RouteType},
+};
+
+use super::{
+    links::LinkDevice,
+    routes,
+    rtnl::{Handle, RtnlError},
+};
+
+/// Maps each owned subnet that may get egress to the destination of a conflicting route in the main
+/// table, if there is one.
+pub(super) async fn find_conflicts(
+    handle: &Handle,
+    devices: &BTreeMap<String, LinkDevice>,
+    desired: &DataPlane,
+) -> Result<BTreeMap<IpNet, Option<IpNet>>, RtnlError> {
+    let subnets: Vec<_> = owned_egress::candidates(desired)
+        .map(|it| it.subnet)
+        .collect();
+    let gateways = devices
+        .values()
+        .filter(|it| it.name.starts_with(GATEWAY_PREFIX));
+    let gateways: BTreeSet<_> = gateways.map(|it| it.index).collect();
+    let is_gateway =
+        |it: &RouteAttribute| matches!(it, RouteAttribute::Oif(index) if gateways.contains(index));
+    let families: BTreeMap<_, _> = subnets
+        .iter()
+        .map(|it| (it.addr().is_ipv4(), routes::family(it.addr())))
+        .collect();
+    let mut overlapping = Vec::new();
+    for family in families.into_values() {
+        let mut request = RouteMessage::default();
+        request.header.address_family = family;
+        let select = |object| {
+            let RouteNetlinkMessage::NewRoute(route) = object else {
+                return None;
+            };
+            // VPN clients replace the default route with two routes of length 1.
+            let to = routes::destination(&route).filter(|to| to.prefix_len() > 1)?;
+            // An `unreachable` route is the fallback for a route through a gateway.
+            (route.header.kind != RouteType::Unreachable
+                && subnets.iter().any(|subnet| nets_overlap(subnet, &to)))
+            .then(|| (to, route.attributes.iter().any(is_gateway)))
+        };
+        let request = RouteNetlinkMessage::GetRoute(request);
+        overlapping.extend(handle.dump("routes", request, select).await?);
+    }
+    Ok(subnets
+        .into_iter()
+        .map(|subnet| (subnet, conflict(subnet, &overlapping)))
+        .collect())
+}
+
+/// Returns a route that leads a part of `subnet` elsewhere than to a gateway. Each of `routes` is a
+/// destination and whether the route uses a gateway.
+fn conflict(subnet: IpNet, routes: &[(IpNet, bool)]) -> Option<IpNet> {
+    let covering = routes.iter().filter(|(to, _)| to.contains(&subnet));
+    let best = covering.max_by_key(|(to, via_gateway)| (to.prefix_len(), !via_gateway));
+    let inside = routes.iter().filter(|(to, _)| subnet.contains(to));
+    let mut effective = best.into_iter().chain(inside);
+    effective.find_map(|(to, via_gateway)| (!via_gateway).then_some(*to))
+}
