@@ -16,9 +16,10 @@ use crate::{
         id::NodeId,
         member::{Availability, Contact, Role},
     },
-    endpoint::owned,
+    endpoint::{floating, owned},
     network::{
         blocks::{AddressBlocks, BlockError, has_usable_address},
+        floating::floating_addresses,
         networks::{NetworkError, NetworkRequest},
     },
     replicated::{
@@ -100,6 +101,7 @@ pub fn prepare(
             let members = members.filter(|member| member.is_present());
             check_releases(members.map(|member| (&member.name, &member.contact.software)))?;
             owned::check_write(log, &write)?;
+            floating::admission::check_write(log, &write)?;
             service::admission::check_write(log, &write).map_err(RowWriteError::from)?;
             service::publication::check_write(log, &write)?;
             vec![Command::WriteRows(write)]
@@ -164,7 +166,13 @@ fn prepare_lease(
     }
     let members = log.member_list().iter().filter(|(_, it)| it.is_present());
     let services = service::row::service_addresses(log.rows(), vni).map(|(address, _)| address);
-    let used = used.iter().copied().chain(services).collect();
+    let floating = floating_addresses(log.rows(), vni).map(|(address, _)| address);
+    let used = used
+        .iter()
+        .copied()
+        .chain(services)
+        .chain(floating)
+        .collect();
     let chosen = log
         .blocks()
         .choose_next_block(network, family, &blocks, members.count(), &used);

@@ -14,8 +14,11 @@ use super::{
     chained::ChainedPlugins, copy_on_write::CopyOnWrite, desired::LocalEndpoint,
     endpoint_name::host_device_name,
 };
-use crate::address::{
-    family::Family, host_socket::HostSocket, port::PublishedPort, service_port::ServicePort,
+use crate::{
+    address::{
+        family::Family, host_socket::HostSocket, port::PublishedPort, service_port::ServicePort,
+    },
+    cluster::id::NodeId,
 };
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,6 +34,10 @@ pub struct Routing {
     #[serde(rename = "inside")]
     pub cluster_subnets: BTreeSet<IpNet>,
     pub owned: Vec<OwnedSubnet>,
+    /// The claims to floating addresses, sorted by network and address. Only the first claim to an
+    /// address takes effect. The others are stored for the next agent process.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub floating: Vec<FloatingClaim>,
     #[serde(default)]
     pub services: CopyOnWrite<Vec<DesiredService>>,
     #[serde(default)]
@@ -162,6 +169,23 @@ pub struct OwnedSubnet {
     pub mac: MacAddr,
     /// The owning endpoint's address, which is the next hop for the subnet.
     pub via: IpAddr,
+}
+
+/// A node's statement that one of its endpoints has a floating address on its interface.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FloatingClaim {
+    pub vni: Vni,
+    pub address: IpAddr,
+    pub node: NodeId,
+    pub mac: MacAddr,
+    /// A counter that orders the claims to one address. A later claim has a higher term.
+    pub term: u64,
+}
+
+/// Returns the first claim to each address. `claims` must be sorted like [`Routing::floating`].
+pub fn floating_holders(claims: &[FloatingClaim]) -> impl Iterator<Item = &FloatingClaim> {
+    let by_address = claims.chunk_by(|a, b| (a.vni, a.address) == (b.vni, b.address));
+    by_address.map(|claims| &claims[0])
 }
 
 impl Routing {

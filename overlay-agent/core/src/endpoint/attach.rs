@@ -31,6 +31,7 @@ use crate::{
     },
     diagnostic::REMEDY,
     network::{
+        floating::floating_by_address,
         networks::{AttachPolicyError, ClusterNetwork},
         pool::{AddressPool, PoolError},
     },
@@ -135,6 +136,11 @@ pub enum EndpointError {
     Reserved { address: IpAddr, owner: String },
     #[error("{address} is the address of service {service}{REMEDY}choose another address")]
     Service { address: IpAddr, service: String },
+    #[error(
+        "{address} is the floating address {name}{REMEDY}choose another address, and add the \
+         floating address inside the container"
+    )]
+    Floating { address: IpAddr, name: String },
     /// The network has no subnet of the requested IP family.
     #[error(
         "network {0} has no subnet of the requested IP family{REMEDY}request an address of the \
@@ -537,6 +543,9 @@ fn to_endpoint_error(
                 service::row::service_by_address(&view.rows, network.vni, address)
             {
                 return EndpointError::Service { address, service };
+            }
+            if let Some(name) = floating_by_address(&view.rows, network.vni, address) {
+                return EndpointError::Floating { address, name };
             }
             Command::claim_address(network.vni, view.node, address)
         }

@@ -19,7 +19,9 @@ use crate::{
         desired::{Exposure, LocalEndpoint, NetnsRef},
         endpoint_name::gateway_name,
     },
-    network::{connectivity::ConnectivityOptions, networks::ClusterNetwork},
+    network::{
+        connectivity::ConnectivityOptions, floating::floating_by_address, networks::ClusterNetwork,
+    },
     replicated::view::ClusterView,
     service::row::service_by_address,
 };
@@ -137,6 +139,7 @@ impl LocalEndpoints {
                 let is_free = || {
                     !is_leased(view, vni, address)
                         && service_by_address(&view.rows, vni, address).is_none()
+                        && floating_by_address(&view.rows, vni, address).is_none()
                 };
                 (is_leased_here || is_free()).then_some(address)
             })

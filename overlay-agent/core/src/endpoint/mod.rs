@@ -4,6 +4,7 @@
 pub mod aliases;
 pub mod attach;
 pub mod claims;
+pub mod floating;
 pub mod gateway;
 pub mod owned;
 pub mod pending_rejections;

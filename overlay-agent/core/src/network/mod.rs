@@ -3,6 +3,7 @@
 
 pub mod blocks;
 pub mod connectivity;
+pub mod floating;
 pub mod networks;
 pub mod pool;
 pub mod row;

@@ -222,6 +222,25 @@ impl NodeMachine {
         all
     }
 
+    /// Returns the labels and aliases that `owner` has gossiped for one of its endpoints.
+    pub(super) fn gossiped_attributes(
+        &self,
+        owner: NodeId,
+        vni: Vni,
+        mac: MacAddr,
+    ) -> EndpointAttributes {
+        let parts = [LABELS_GROUP, NAMES_GROUP].into_iter().flat_map(|group| {
+            (0..).map_while(move |part| {
+                let key = RecordKey::Row(EndpointAttributes::key(vni, mac, group, part).hash());
+                match self.gossip.store().get(owner, &key)? {
+                    RecordBody::Row(row) => row.read::<EndpointAttributes>(),
+                    _ => None,
+                }
+            })
+        });
+        parts.fold(EndpointAttributes::default(), EndpointAttributes::merge)
+    }
+
     /// Iterates over the DNS aliases of all local and remote endpoints, each with the node that
     /// hosts the endpoint.
     pub fn aliases(&self) -> impl Iterator<Item = (NodeId, &Alias)> {

@@ -8,6 +8,7 @@
 mod action;
 pub mod address_search;
 mod attributes;
+mod floating;
 mod gossip_handler;
 pub mod gossip_unreachable;
 mod ingress;
@@ -34,6 +35,7 @@ use overlay_ebpf::abi::PeerIndex;
 use self::plan::{HostSettings, PeerTopology};
 pub use self::{
     action::NodeAction,
+    floating::FloatingCandidate,
     local_endpoints::{NodeAttachError, NodeDetachError},
     readiness::LocalBackend,
 };
@@ -56,9 +58,11 @@ use crate::{
         aliases::{Alias, LocalAliases},
         attach::LocalEndpoints,
         claims::AcceptedEndpoints,
+        floating::claims::FloatingClaims,
         pending_rejections::PendingRejections,
     },
     key::rotation::{self, Rotation},
+    probe::PathId,
     replicated::view::ClusterView,
     secret::Secret,
     service::{backends::ServiceBackends, local_readiness::LocalReadiness},
@@ -97,6 +101,9 @@ pub struct NodeMachine {
     accepted: AcceptedEndpoints,
     remote_aliases: Vec<(NodeId, Alias)>,
     topology: PeerTopology,
+    floating: FloatingClaims,
+    /// The paths that fail their health checks, for ranking the claims to floating addresses.
+    unreachable_claim_paths: BTreeSet<PathId>,
     services: ServiceBackends,
     readiness: LocalReadiness,
     desired_services: CopyOnWrite<Vec<DesiredService>>,
@@ -197,6 +204,8 @@ impl NodeMachine {
         if let Some(newest_epoch) = newest_epoch {
             rotation.restore_newest_epoch(newest_epoch);
         }
+        let mut floating = FloatingClaims::default();
+        floating.sync_with_rows(&view.rows);
         let mut endpoints = LocalEndpoints::default();
         endpoints.sync_with_view(&view, now);
         let mut services = ServiceBackends::default();
@@ -215,6 +224,8 @@ impl NodeMachine {
             accepted: AcceptedEndpoints::default(),
             remote_aliases: Vec::new(),
             topology: PeerTopology::default(),
+            floating,
+            unreachable_claim_paths: BTreeSet::new(),
             services,
             readiness: LocalReadiness::default(),
             desired_services: CopyOnWrite::default(),

@@ -100,6 +100,7 @@ impl NodeMachine {
                 data_plane.routing.services = self.desired_services.clone();
                 self.add_kept_sockets(&mut data_plane.routing.gateways);
                 self.add_service_ports(&mut data_plane.routing.gateways);
+                data_plane.routing.floating = self.hosted_floating_claims();
                 let is_hosted = |it: &KubernetesState| {
                     self.hosted_networks().contains(&it.cluster_ip_rules.vni)
                 };

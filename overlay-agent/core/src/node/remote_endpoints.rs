@@ -12,6 +12,7 @@ use crate::{
     endpoint::{
         aliases::Alias,
         claims::{self, AcceptedEndpoints, RejectedEndpoint},
+        floating,
         row::EndpointAttributes,
     },
     service::readiness::EndpointReadiness,
@@ -112,6 +113,10 @@ impl NodeMachine {
             .chain(restored.cloned());
         let (accepted, rejected) =
             claims::validate_claims(&self.view, &self.accepted, &own, announced);
+        let floating = rows
+            .iter()
+            .filter_map(|(owner, row)| floating::claims::from_row(*owner, row));
+        let floating = floating.collect();
         let mut for_services: BTreeMap<_, EndpointAttributes> = BTreeMap::new();
         let mut readiness: BTreeMap<_, EndpointReadiness> = BTreeMap::new();
         for (owner, row) in rows {
@@ -142,6 +147,7 @@ impl NodeMachine {
         aliases.dedup();
         self.remote_aliases = aliases;
         self.accepted = accepted;
+        self.validate_floating_claims(floating);
         self.rejections.set(rejected, now);
         self.select_remote_backends(&for_services, readiness);
     }

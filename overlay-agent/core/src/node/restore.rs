@@ -57,9 +57,14 @@ impl NodeMachine {
     /// and lack their leases.
     pub fn restore_remote_endpoints(
         &mut self,
-        endpoints: Vec<(NodeId, EndpointRecord)>,
+        mut endpoints: Vec<(NodeId, EndpointRecord)>,
         now: Instant,
     ) {
+        // The BPF maps do not distinguish a floating address from its holder's own addresses.
+        for (_, endpoint) in &mut endpoints {
+            let is_own = |ip: &_| self.floating.attributes(endpoint.vni, *ip).is_none();
+            endpoint.ips = endpoint.ips.iter().copied().filter(is_own).collect();
+        }
         self.accepted = AcceptedEndpoints::from_restored(&endpoints);
         self.restored = Some((endpoints, now + RESTORED_ENDPOINTS_TTL));
     }

@@ -55,7 +55,7 @@ impl NodeMachine {
     }
 
     /// Returns the data paths to the remote backends of all services in the networks that this node
-    /// hosts.
+    /// hosts, and to the nodes that compete for a floating address.
     pub fn backend_paths(&self) -> BTreeSet<PathId> {
         let hosted = self.hosted_networks();
         let services = self.services.iter();
@@ -65,7 +65,13 @@ impl NodeMachine {
                 ServiceBackends::backend_path(&self.view, service.network, backend)
             })
         })
+        .chain(self.contested_claim_paths())
         .collect()
+    }
+
+    /// Whether [`Self::backend_paths`] can contain a path.
+    pub fn needs_health_checks(&self) -> bool {
+        !self.services.is_empty() || !self.floating.is_empty()
     }
 
     /// Sets the backend paths that fail their health checks. Backends on those paths receive no new
@@ -76,6 +82,7 @@ impl NodeMachine {
         now: Instant,
         rng: &mut impl CryptoRng,
     ) {
+        self.set_unreachable_claim_paths(&paths);
         self.backends_changed |= self.services.set_unreachable(paths);
         self.recompute(now, rng);
     }

@@ -30,6 +30,9 @@ impl NodeMachine {
             self.readiness.on_services_changed();
             self.request_validation();
         }
+        if (rows_changed || members_changed) && self.floating.sync_with_rows(&self.view.rows) {
+            self.request_validation();
+        }
         self.sync_epochs();
         self.pairs_changed = true;
         self.recompute(now, rng);

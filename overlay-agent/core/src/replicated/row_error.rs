@@ -63,6 +63,8 @@ pub enum RowWriteError {
     Owned(#[from] OwnedSubnetError),
     #[error(transparent)]
     Service(#[from] ServiceError),
+    #[error(transparent)]
+    Floating(#[from] FloatingError),
 }
 
 impl From<RowStoreError> for RowWriteError {
@@ -183,6 +185,33 @@ pub enum ServiceError {
         service: String,
         network: String,
     },
+    #[error("{address} is the floating address {name}{REMEDY}choose another address")]
+    Floating { address: IpAddr, name: String },
+}
+
+/// Why a floating address cannot be created.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
+pub enum FloatingError {
+    #[error(
+        "`{0}` is not a valid name{REMEDY}use 1 to 63 letters, digits, `_` and `-`, with no `-` at \
+         either end"
+    )]
+    Name(String),
+    #[error(
+        "no endpoint may take the floating address{REMEDY}specify endpoint names or a selector"
+    )]
+    NoEndpoints,
+    #[error(
+        "{address} is not a valid floating address in network {network}{REMEDY}specify at most \
+         one address from each of the network's subnets, other than the first address, the last \
+         address and the gateway"
+    )]
+    NotUsable { address: IpAddr, network: String },
+    #[error(
+        "no address in {0} is free for a floating address, because nodes have leased all of \
+         them{REMEDY}detach endpoints, or create a larger network"
+    )]
+    Exhausted(IpNet),
 }
 
 /// Checks that all `members` run a release that can read rows. Call this before using a feature

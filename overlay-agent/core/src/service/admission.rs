@@ -12,7 +12,10 @@ use super::row::{self, ClusterService, ServiceAttributes};
 use crate::{
     address::family::Family,
     cluster::{gossip::record::is_dns_label, names::sanitize_for_error, rows::log::RowWrite},
-    network::networks::ClusterNetwork,
+    network::{
+        floating::{floating_addresses, floating_by_address},
+        networks::ClusterNetwork,
+    },
     replicated::{
         row_error::{MAX_PORTS, ServiceError},
         state::ClusterState,
@@ -66,6 +69,7 @@ pub fn allocate_addresses(
 ) -> Result<Vec<IpAddr>, ServiceError> {
     check_usable(network, requested)?;
     used.extend(row::service_addresses(log.rows(), network.vni).map(|(address, _)| address));
+    used.extend(floating_addresses(log.rows(), network.vni).map(|(address, _)| address));
     let of_family = network.subnets.iter().map(|(family, subnet)| {
         let requested = requested
             .iter()
@@ -80,7 +84,10 @@ pub fn allocate_addresses(
     of_family.collect()
 }
 
-fn check_usable(network: &ClusterNetwork, addresses: &[IpAddr]) -> Result<(), ServiceError> {
+pub(crate) fn check_usable(
+    network: &ClusterNetwork,
+    addresses: &[IpAddr],
+) -> Result<(), ServiceError> {
     let mut families = BTreeSet::new();
     let unusable = addresses.iter().find(|address| {
         let family = Family::from_address(**address);
@@ -123,15 +130,10 @@ pub fn check_write(log: &ClusterState, write: &RowWrite) -> Result<(), ServiceEr
                 let service = other.name.clone();
                 return Err(ServiceError::Taken { address, service });
             }
-            if let Some((block, node)) = log.blocks().block_containing(service.network, address) {
-                let member = log.member_list().iter().find(|(id, _)| **id == node);
-                let node = member.map_or_else(|| node.to_string(), |(_, it)| it.name.to_string());
-                return Err(ServiceError::Leased {
-                    address,
-                    block,
-                    node,
-                });
+            if let Some(name) = floating_by_address(log.rows(), service.network, address) {
+                return Err(ServiceError::Floating { address, name });
             }
+            check_not_leased(log, service.network, address)?;
         }
         others.push(service);
     }
@@ -144,8 +146,29 @@ pub fn check_write(log: &ClusterState, write: &RowWrite) -> Result<(), ServiceEr
         .ok_or(ServiceError::Full)
 }
 
-/// Checks that a block that a node claims contains no service address.
+pub(crate) fn check_not_leased(
+    log: &ClusterState,
+    network: Vni,
+    address: IpAddr,
+) -> Result<(), ServiceError> {
+    if let Some((block, node)) = log.blocks().block_containing(network, address) {
+        let member = log.member_list().iter().find(|(id, _)| **id == node);
+        let node = member.map_or_else(|| node.to_string(), |(_, it)| it.name.to_string());
+        return Err(ServiceError::Leased {
+            address,
+            block,
+            node,
+        });
+    }
+    Ok(())
+}
+
+/// Checks that a block that a node claims contains no service address or floating address.
 pub fn check_block(log: &ClusterState, network: Vni, block: IpNet) -> Result<(), ServiceError> {
+    let mut floating = floating_addresses(log.rows(), network);
+    if let Some((address, name)) = floating.find(|(address, _)| block.contains(address)) {
+        return Err(ServiceError::Floating { address, name });
+    }
     let mut addresses = row::service_addresses(log.rows(), network);
     let within = addresses.find(|(address, _)| block.contains(address));
     within.map_or(Ok(()), |(address, service)| {

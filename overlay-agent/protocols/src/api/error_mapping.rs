@@ -7,7 +7,7 @@ use overlay_core::{
     network::{networks::NetworkError, pool::PoolError},
     replicated::{
         error::LogCommandError,
-        row_error::{OwnedSubnetError, RowWriteError, ServiceError},
+        row_error::{FloatingError, OwnedSubnetError, RowWriteError, ServiceError},
     },
 };
 
@@ -28,6 +28,11 @@ impl From<&LogCommandError> for ApiError {
                 | ServiceError::NotServicePort { .. }
                 | ServiceError::PublishedFamily(_)
                 | ServiceError::NotUsable { .. },
+            ))
+            | LogCommandError::Row(RowWriteError::Floating(
+                FloatingError::Name(_)
+                | FloatingError::NoEndpoints
+                | FloatingError::NotUsable { .. },
             ))
             | LogCommandError::Settings(_)
             | LogCommandError::Token(JoinTokenError::AlreadyExpired { .. })
@@ -83,6 +88,7 @@ impl From<&EndpointError> for ApiError {
             EndpointError::Drained
             | EndpointError::Reserved { .. }
             | EndpointError::Service { .. }
+            | EndpointError::Floating { .. }
             | EndpointError::NameTaken { .. }
             | EndpointError::AlreadyAttached { .. }
             | EndpointError::MacTaken { .. }

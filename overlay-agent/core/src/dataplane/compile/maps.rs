@@ -15,6 +15,7 @@ use crate::dataplane::{
     desired::{MapSizes, RemoteEndpoint},
     objects::{EndpointEntry, MapEntries, Objects, PeerEntry},
     path::PathKind,
+    routing::floating_holders,
     step::to_mapped_bytes,
     validate::ValidationError,
 };
@@ -162,7 +163,9 @@ fn address_entries(
     // After a backup is restored, an endpoint may have the same address as a service. The services
     // come first, so that the endpoint's entry overwrites the service's.
     let services = services::address_entries(&plan.desired.routing);
+    let floating = floating_holders(&plan.desired.routing.floating);
     services
+        .chain(floating.map(|it| (it.vni, it.mac, it.address)))
         .chain(local)
         .chain(remote)
         .chain(probes)

@@ -47,8 +47,9 @@ pub fn desired_routing(
             .collect(),
         gateways,
         owned: active_owned_subnets(view, &grants, local, remote),
-        // `NodeMachine` fills in the services and the Kubernetes state from its cached values.
+        // `NodeMachine` fills in the following fields from its cached values.
         services: Default::default(),
+        floating: Vec::new(),
         kubernetes: None,
         chained: (local.iter().filter(|it| !it.exposed.chained.is_empty()))
             .map(|it| (host_device_name(it.vni, it.mac), it.exposed.chained))
