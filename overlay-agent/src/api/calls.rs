@@ -105,6 +105,13 @@ macro_rules! each_call {
             /// Remove a service
             Manager DELETE "/v1/services/{network}/{name}": async remove_service([network: String, name: String]) -> Empty, NotFound Conflict;
 
+            /// List all floating addresses, with the endpoints that have them
+            Node GET "/v1/floating-addresses": sync floating_addresses() -> Vec<FloatingAddress>;
+            /// Create a floating address, which a set of endpoints may take from each other
+            Manager POST "/v1/floating-addresses": async create_floating_address(request: FloatingCreate) -> FloatingAddress, NotFound Conflict;
+            /// Remove a floating address
+            Manager DELETE "/v1/floating-addresses/{network}/{name}": async remove_floating_address([network: String, name: String]) -> Empty, NotFound Conflict;
+
             /// List all nodes
             Node GET "/v1/nodes": sync nodes() -> Vec<Node>;
             /// Get a node by name, ID, ID prefix or `self`

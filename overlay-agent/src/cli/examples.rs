@@ -3,7 +3,7 @@
 use clap::Command;
 
 /// The example command lines, without the leading `overlay`.
-const EXAMPLES: [&str; 67] = [
+const EXAMPLES: [&str; 73] = [
     "init --advertise 192.0.2.1",
     "join --token-file worker.token 192.0.2.1",
     "leave --yes",
@@ -26,6 +26,10 @@ const EXAMPLES: [&str; 67] = [
     "service drain web web-1",
     "service activate web web-1",
     "service rm web",
+    "floating create vip --network my-net --ip 10.0.9.100 --endpoint lb-1,lb-2",
+    "floating ls --filter network=my-net",
+    "floating inspect vip --format table",
+    "floating rm vip",
     "address reserve my-net --ip 10.0.9.20 --owner printer",
     "address release my-net 10.0.9.20",
     "address ls",

@@ -79,16 +79,21 @@ pub const PRUNE: FilterKeys = FilterKeys {
     keys: &["until", "label"],
     aliases: &[],
 };
+pub const FLOATING: FilterKeys = FilterKeys {
+    keys: &["name", "network"],
+    aliases: &[],
+};
 pub const SERVICES: FilterKeys = FilterKeys {
     keys: &["name", "network"],
     aliases: &[],
 };
 
 /// Every command that has `--filter`.
-const COMMANDS: [(&str, FilterKeys); 9] = [
+const COMMANDS: [(&str, FilterKeys); 10] = [
     ("overlay address ls", ADDRESSES),
     ("overlay endpoint ls", ENDPOINTS),
     ("overlay events", EVENTS),
+    ("overlay floating ls", FLOATING),
     ("overlay flows", FLOWS),
     ("overlay network ls", NETWORKS),
     ("overlay network prune", PRUNE),

@@ -18,6 +18,7 @@ mod events;
 mod examples;
 mod failure;
 mod filter_keys;
+mod floating;
 mod flows;
 mod human;
 mod keygen;
@@ -137,6 +138,9 @@ enum Command {
     /// Manage services, which load-balance one address and name across several endpoints
     #[command(subcommand)]
     Service(service::ServiceCommand),
+    /// Manage floating addresses, which move between endpoints, for example with keepalived
+    #[command(subcommand)]
+    Floating(floating::FloatingCommand),
     /// Manage the IP addresses reserved on this node
     #[command(subcommand)]
     Address(address::AddressCommand),
@@ -395,6 +399,7 @@ async fn run_agent_command(mut context: Context, command: Command) -> Result<Out
         Command::Leave(arguments) => membership::leave(context, &arguments).await,
         Command::Network(command) => network::run(context, command).await,
         Command::Endpoint(command) => endpoint::run(context, command).await,
+        Command::Floating(command) => floating::run(context, command).await,
         Command::Service(command) => service::run(context, command).await,
         Command::Address(command) => address::run(context, command).await,
         Command::Node(command) => node::run(context, command).await,

@@ -18,6 +18,7 @@ pub mod ethtool;
 pub mod execute;
 pub mod features;
 pub mod firewall;
+pub mod floating;
 mod flow_lease;
 mod flow_state;
 mod gateway_table;

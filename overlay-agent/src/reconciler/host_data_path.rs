@@ -567,6 +567,11 @@ impl DataPath for HostDataPath {
         let last = LastDesired::read(&self.directories.run)
             .map_err(|error| Message::from_display(&error))?;
         self.previous_settings = last.as_ref().map(LastDesired::settings).unwrap_or_default();
+        let floating = last
+            .iter()
+            .flat_map(LastDesired::floating_claims)
+            .copied()
+            .collect();
         let kubernetes = last.and_then(LastDesired::into_kubernetes_state);
         let initial = self.initial.clone();
         let mut host = self.open_host(&initial)?;
@@ -580,6 +585,7 @@ impl DataPath for HostDataPath {
             .map_err(|error| Message::from_display(&error))?;
         Ok(InheritedState {
             sas: installed_sas::list_adoptable(objects),
+            floating,
             kubernetes,
         })
     }

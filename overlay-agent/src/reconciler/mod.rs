@@ -22,7 +22,7 @@ use overlay_core::{
     dataplane::{
         desired::{DataPlane, LocalEndpoint},
         path::PathId,
-        routing::KubernetesState,
+        routing::{FloatingClaim, KubernetesState},
     },
     diagnostic::Message,
     key::rotation::{AdoptedSa, SaUsage, SlotKey, Transmit},
@@ -51,6 +51,8 @@ pub struct InheritedState {
     /// The ClusterIP services of the last stored data plane. `None` after a reboot, and outside
     /// Kubernetes.
     pub kubernetes: Option<KubernetesState>,
+    /// The claims to floating addresses in the last stored data plane.
+    pub floating: Vec<FloatingClaim>,
 }
 
 /// The state of the kernel's data plane after an attempt to apply the desired state, or after a

@@ -7,7 +7,7 @@ use overlay_core::dataplane::{
     desired::{self, DataPlane, Direction, Keying, SecurityAssociation},
     file::{DataPlaneAsFile, File, FileError, LazySeq, SettingsSection},
     key_id::KeyId,
-    routing::{KubernetesState, Routing},
+    routing::{FloatingClaim, KubernetesState, Routing},
 };
 use overlay_ebpf::abi::{Epoch, Lane, PeerIndex, Slot};
 use serde::{Deserialize, Serialize, Serializer, ser::SerializeStruct as _};
@@ -169,6 +169,10 @@ impl LastDesired {
 
     pub fn read(run_dir: &Path) -> Result<Option<Self>, StateError> {
         atomic_file::read_json(&path(run_dir), REMEDY)
+    }
+
+    pub fn floating_claims(&self) -> &[FloatingClaim] {
+        &self.routing.floating
     }
 
     pub fn into_kubernetes_state(self) -> Option<KubernetesState> {

@@ -30,6 +30,7 @@ pub mod endpoint;
 pub mod error;
 mod error_mapping;
 pub mod event;
+pub mod floating;
 pub mod flow;
 pub mod keys;
 pub mod network;
@@ -45,8 +46,8 @@ pub mod time;
 /// Re-exports all request and response types in one flat namespace.
 pub mod types {
     pub use super::{
-        address::*, cluster::*, endpoint::*, event::*, flow::*, keys::*, network::*, node::*,
-        overview::*, service::*, status::*,
+        address::*, cluster::*, endpoint::*, event::*, floating::*, flow::*, keys::*, network::*,
+        node::*, overview::*, service::*, status::*,
     };
     pub use crate::cni::{PluginAnswer, PluginCall};
 }

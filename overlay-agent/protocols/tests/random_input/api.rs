@@ -10,6 +10,7 @@ use overlay_protocols::api::{
         UnlockRequest,
     },
     endpoint::EndpointAttach,
+    floating::FloatingCreate,
     flow::FlowFilters,
     keys::PolicyRequest,
     network::{NetworkCreate, NetworkUpdate, PruneRequest},
@@ -23,7 +24,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use crate::harness::{Target, run_all};
 
 /// One target for each API call that has a body, under the call's name.
-pub const TARGETS: [Target; 18] = [
+pub const TARGETS: [Target; 19] = [
     ("init", body::<InitRequest>),
     ("join", body::<JoinRequest>),
     ("leave", body::<LeaveRequest>),
@@ -41,6 +42,7 @@ pub const TARGETS: [Target; 18] = [
     ("cni", body::<PluginCall>),
     ("create_service", body::<ServiceCreate>),
     ("update_service", body::<ServiceUpdate>),
+    ("create_floating_address", body::<FloatingCreate>),
     ("flows", body::<FlowFilters>),
 ];
 

@@ -1,7 +1,7 @@
 //! A valid request body for each call of the local API. The agent's API tests use them too.
 
 /// Pairs of a call's name and its body, in the order of the targets in `api.rs`.
-pub const SEEDS: [(&str, &str); 18] = [
+pub const SEEDS: [(&str, &str); 19] = [
     (
         "init",
         r#"{"advertise":["192.0.2.1","2001:db8::1"],"listen":"0.0.0.0:7790","name":"n1","labels":{"zone":"a"},"autolock":true,"key_rotation_interval_seconds":43200,"subnet_pools":[{"net":"10.0.0.0/8","prefix":24}]}"#,
@@ -52,6 +52,10 @@ pub const SEEDS: [(&str, &str); 18] = [
         r#"{"name":"web","network":"my-net","addresses":["10.0.9.200"],"ports":["80:8080","53/udp"],"selector":{"app":"web"},"affinity":"client"}"#,
     ),
     ("update_service", r#"{"ports":["443"],"affinity":"none"}"#),
+    (
+        "create_floating_address",
+        r#"{"name":"vip","network":"my-net","addresses":["10.0.9.100"],"endpoints":["lb-1"],"selector":{"app":"lb"}}"#,
+    ),
     (
         "flows",
         r#"{"name":["web"],"protocol":["tcp 80"],"port":[80],"verdict":["dropped"],"encryption":["plain"]}"#,

@@ -5,9 +5,9 @@
 
 use super::{
     Agent, addresses::AddressApi, cluster::ClusterApi, cni::CniHandler, endpoints::EndpointApi,
-    gateways::Gateways, keys::KeyApi, lifecycle::NodeLifecycle, manager_state::ManagerStateApi,
-    networks::NetworkApi, nodes::NodeApi, overview::OverviewClient, paths::PathApi,
-    services::ServiceApi, status::StatusReporter,
+    floating::FloatingApi, gateways::Gateways, keys::KeyApi, lifecycle::NodeLifecycle,
+    manager_state::ManagerStateApi, networks::NetworkApi, nodes::NodeApi, overview::OverviewClient,
+    paths::PathApi, services::ServiceApi, status::StatusReporter,
 };
 use crate::api::ApiError;
 
@@ -41,6 +41,8 @@ handlers! { |agent|
     token, rotate_token, rotate_ca, confirm_time
         => ClusterApi = ClusterApi { runtime: agent.current.runtime()? };
     keys, rotate_keys, set_key_policy => KeyApi = KeyApi { runtime: agent.current.runtime()? };
+    floating_addresses, create_floating_address, remove_floating_address
+        => FloatingApi = FloatingApi { runtime: agent.current.runtime()? };
     ping => PathApi = PathApi { runtime: agent.current.runtime()? };
     nodes, node, update_node, remove_node => NodeApi = NodeApi {
         runtime: agent.current.runtime()?,

@@ -36,6 +36,7 @@ mod errors;
 mod event;
 mod exited_containers;
 mod exposed;
+mod floating;
 mod gateways;
 mod gossip_unreachable;
 mod handlers;

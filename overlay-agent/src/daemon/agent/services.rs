@@ -136,7 +136,9 @@ impl ServiceApi {
             };
             match error.command_error() {
                 Some(LogCommandError::Row(RowWriteError::Service(
-                    ServiceError::Taken { address, .. } | ServiceError::Leased { address, .. },
+                    ServiceError::Taken { address, .. }
+                    | ServiceError::Floating { address, .. }
+                    | ServiceError::Leased { address, .. },
                 ))) if attempt < MAX_ALLOCATION_ATTEMPTS
                     && !request.addresses.contains(address) =>
                 {

@@ -34,6 +34,7 @@ use crate::api::{
     },
     endpoint::{Endpoint, EndpointAttach, EndpointQuery, Netns},
     event::{Event, EventQuery, Kind},
+    floating::{FloatingAddress, FloatingCreate},
     keys::{
         ClusterKeys, Epoch, KeysStatus, Laggard, PeerKeys, Phase, Policy, PolicyRequest,
         RotationBegun, Sends,
@@ -147,6 +148,13 @@ fn labels(labels: &[(&str, &str)]) -> Labels {
 pub const UNLOCK_KEY: &str = "OVLKEY-1-EXAMPLE";
 /// A placeholder join token for canned responses. It is not a valid token.
 pub const TOKEN: &str = "OVL1-W-EXAMPLE";
+
+fn floating_address() -> FloatingAddress {
+    let json = r#"{"name": "vip", "network": "my-net", "vni": 4097, "addresses": ["10.0.9.100"],
+        "endpoints": ["lb-1", "lb-2"], "selector": {}, "multicast": true,
+        "claims": [{"address": "10.0.9.100", "endpoint": "lb-1", "node": "node-1", "holder": true}]}"#;
+    serde_json::from_str(json).expect("a floating address")
+}
 
 pub fn service() -> Service {
     let backend = r#"{"endpoint": "web-1", "node": "node-1", "addresses": ["10.0.9.2"], "state": "ready",
@@ -553,6 +561,24 @@ impl Backend for FakeBackend {
 
     fn remove_service(&self, network: String, name: String) -> ApiFuture<'_, Empty> {
         self.respond(format!("remove_service {network} {name}"), Empty {})
+    }
+
+    fn floating_addresses(&self) -> ApiFuture<'_, Vec<FloatingAddress>> {
+        self.respond("floating_addresses", vec![floating_address()])
+    }
+
+    fn create_floating_address(&self, request: FloatingCreate) -> ApiFuture<'_, FloatingAddress> {
+        self.respond(
+            format!("create_floating_address {request:?}"),
+            floating_address(),
+        )
+    }
+
+    fn remove_floating_address(&self, network: String, name: String) -> ApiFuture<'_, Empty> {
+        self.respond(
+            format!("remove_floating_address {network} {name}"),
+            Empty {},
+        )
     }
 
     fn reservations(&self) -> ApiFuture<'_, Vec<Reservation>> {

@@ -175,7 +175,7 @@ impl BackendMonitor {
     pub(super) async fn probe_backends(self: Arc<Self>) {
         let mut outcomes = self.machine.outcomes();
         loop {
-            if self.machine.read(|machine| machine.services().is_empty()) {
+            if !self.machine.read(|machine| machine.needs_health_checks()) {
                 if outcomes.changed().await.is_err() {
                     return;
                 }
@@ -229,7 +229,7 @@ impl BackendMonitor {
                         unreachable.clone_from(&now);
                         self.machine.update(|machine, time, rng| machine.set_unreachable_paths(now, time, rng));
                     }
-                    if self.machine.read(|machine| machine.services().is_empty()) {
+                    if !self.machine.read(|machine| machine.needs_health_checks()) {
                         return;
                     }
                 }

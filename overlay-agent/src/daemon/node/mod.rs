@@ -27,6 +27,7 @@
 //! | [`overview_fanout`] | Sends overview requests to all other nodes |
 //! | [`backends`] | Probes service backends and counts their connections |
 //! | [`readiness`], [`drains`] | Check the local backends, and delete the drains of removed ones |
+//! | [`floating`] | Watches floating addresses, and announces their holders |
 //! | [`drops`] | Reports samples of dropped packets |
 //!
 //! [`crate::reconciler`] applies the node's data plane to the kernel.
@@ -41,6 +42,7 @@ mod drains;
 mod drops;
 mod error;
 pub mod events;
+mod floating;
 mod key_sync;
 mod leases;
 mod machine;

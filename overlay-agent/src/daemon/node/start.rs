@@ -37,6 +37,7 @@ use super::{
     drops::DropSampler,
     error::StartError,
     events::NodeEvents,
+    floating,
     key_sync::KeySync,
     leases::AddressLeaser,
     machine::SharedMachine,
@@ -256,6 +257,7 @@ impl NodeRuntime {
         member.adopt_reservations(membership.reservations()?, clock.now());
         member.restore_remote_endpoints(accepted, clock.now());
         member.restore_backends(backends);
+        member.restore_floating_claims(inherited.floating, clock.now());
         if member.publishes_ports() {
             // The periodic check reports a failure.
             member.restore_host_sockets(crate::kernel::host_sockets::list().ok().as_deref());
@@ -413,6 +415,8 @@ impl NodeRuntime {
             self.upstream.clone(),
         ));
         self.spawn(self.peers.clone().check_down_nodes());
+        self.spawn(floating::watch_assignments(self.machine.clone()));
+        self.spawn(floating::announce_holders(self.machine.clone()));
         self.spawn(drops.emit_drop_events());
         for _ in 0..CALL_WORKERS {
             self.spawn(self.peers.clone().run_call_worker());

@@ -188,6 +188,7 @@ impl DataPath for FakeDataPath {
         Ok(InheritedState {
             sas: found,
             kubernetes: None,
+            floating: Vec::new(),
         })
     }
 

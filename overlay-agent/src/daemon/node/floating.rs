@@ -1,0 +1,140 @@
+//! Watches which local endpoints have a floating address, and updates the neighbour caches of the
+//! local endpoints when such an address moves.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    sync::Arc,
+    time::Duration,
+};
+
+use overlay_core::{
+    dataplane::{endpoint_name::host_device_name, routing::floating_holders},
+    endpoint::floating::claims::Assignment,
+    node::FloatingCandidate,
+};
+use overlay_ebpf::abi::{MacAddr, Vni};
+use tokio::{
+    task::spawn_blocking,
+    time::{sleep, timeout},
+};
+
+use super::machine::SharedMachine;
+use crate::kernel::{
+    floating::{self, Announcement},
+    netns_worker::NetnsWorker,
+};
+
+/// Minimum interval between two reads of the candidates' addresses. It adds to the failover time.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The pause per candidate, which limits the CPU time for a selector that matches many endpoints.
+const POLL_INTERVAL_PER_CANDIDATE: Duration = Duration::from_millis(5);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The delay after which an announcement is repeated, in case a full queue has dropped it.
+const REPEAT_DELAY: Duration = Duration::from_millis(500);
+
+type Holders = BTreeMap<(Vni, IpAddr), MacAddr>;
+
+/// Reports the floating addresses on the local endpoints' interfaces to the state machine, until the
+/// node stops.
+pub(super) async fn watch_assignments(machine: Arc<SharedMachine>) {
+    let mut views = machine.subscribe_views();
+    let (mut worker, mut reported) = (None, None);
+    loop {
+        if machine.read(|machine| machine.floating().is_empty()) {
+            worker = None;
+            if views.changed().await.is_err() {
+                return;
+            }
+            continue;
+        }
+        let candidates = machine.read(|machine| machine.floating_candidates());
+        if worker.is_none() && !candidates.is_empty() {
+            let started = NetnsWorker::start();
+            worker = started
+                .inspect_err(|error| tracing::warn!(%error, "cannot watch floating addresses, so they do not move to this node"))
+                .ok();
+        }
+        let mut assigned = BTreeSet::new();
+        for candidate in &candidates {
+            assigned.extend(assignments(worker.as_ref(), candidate).await);
+        }
+        if reported.as_ref() != Some(&assigned) {
+            machine
+                .update(|machine, now, rng| machine.set_floating_assignments(&assigned, now, rng));
+            reported = Some(assigned);
+        }
+        let count = u32::try_from(candidates.len()).unwrap_or(u32::MAX);
+        sleep((POLL_INTERVAL_PER_CANDIDATE * count).clamp(POLL_INTERVAL, MAX_POLL_INTERVAL)).await;
+    }
+}
+
+/// Returns the allowed addresses that the endpoint has. If its namespace cannot be read, the
+/// endpoint keeps its claims until it is detached.
+async fn assignments(worker: Option<&NetnsWorker>, it: &FloatingCandidate) -> Vec<Assignment> {
+    let found = match worker {
+        Some(worker) => floating::interface_addresses(worker, &it.netns, &it.interface)
+            .await
+            .ok(),
+        None => None,
+    };
+    let found = found.as_ref().unwrap_or(&it.claimed);
+    let addresses = found.intersection(&it.allowed);
+    addresses
+        .map(|address| (it.vni, *address, it.mac))
+        .collect()
+}
+
+/// Announces each new holder of a floating address to the local endpoints, until the node stops.
+///
+/// The holder's own announcement is not enough. It is sent before the nodes accept the address from
+/// that endpoint, and most networks do not deliver broadcasts.
+pub(super) async fn announce_holders(machine: Arc<SharedMachine>) {
+    let mut outcomes = machine.outcomes();
+    let (mut announced, mut to_repeat) = (Holders::new(), Holders::new());
+    loop {
+        let (holders, attempt) = machine.inspect(|machine, state| {
+            let claims = machine.hosted_floating_claims();
+            let holders = floating_holders(&claims).map(|it| ((it.vni, it.address), it.mac));
+            (holders.collect::<Holders>(), state.desired_attempt)
+        });
+        let mut moved = holders.clone();
+        moved.retain(|key, mac| announced.get(key) != Some(&*mac));
+        to_repeat.retain(|key, mac| holders.get(key) == Some(&*mac));
+        announced = holders;
+        if !moved.is_empty() {
+            // Until the BPF maps are updated, they would respond to ARP with the previous holder.
+            if outcomes.wait_for(|it| it.attempt >= attempt).await.is_err() {
+                return;
+            }
+            announce(&machine, &moved).await;
+            to_repeat.extend(moved);
+        } else if to_repeat.is_empty() {
+            if outcomes.changed().await.is_err() {
+                return;
+            }
+        } else if !matches!(timeout(REPEAT_DELAY, outcomes.changed()).await, Ok(Ok(()))) {
+            announce(&machine, &std::mem::take(&mut to_repeat)).await;
+        }
+    }
+}
+
+async fn announce(machine: &SharedMachine, holders: &Holders) {
+    let mut announcements = Vec::new();
+    for endpoint in machine.endpoints() {
+        for (&(vni, address), &mac) in holders {
+            if vni == endpoint.vni && mac != endpoint.mac {
+                let device = host_device_name(vni, endpoint.mac);
+                announcements.push(Announcement {
+                    device,
+                    address,
+                    mac,
+                });
+            }
+        }
+    }
+    if let Ok(Err(error)) = spawn_blocking(move || floating::announce(&announcements)).await {
+        tracing::warn!(%error, "cannot announce that a floating address has moved; containers on this node reach its new \
+             holder only after their neighbour entries expire");
+    }
+}
