@@ -40,6 +40,7 @@ mod plain_cni;
 mod plain_dns_start;
 mod plain_drift;
 mod plain_firewall;
+mod plain_floating;
 mod plain_flows;
 mod plain_frames;
 mod plain_gateways;

@@ -213,6 +213,11 @@ pub const NETWORK_TOOLS: &[Tool] = &[
         purpose: "tests hosts whose firewall uses iptables",
     },
     Tool {
+        probe: &["keepalived"],
+        packages: &["keepalived"],
+        purpose: "moves floating addresses in tests",
+    },
+    Tool {
         probe: &["ipvsadm"],
         packages: &["ipvsadm"],
         purpose: "provides a baseline for the load balancing benchmarks",
