@@ -4,7 +4,8 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
-    io::{Write as _, stdout},
+    io::{self, Write as _, stdout},
+    net::{SocketAddr, TcpStream},
     thread,
     time::{Duration, Instant},
 };
@@ -571,6 +572,26 @@ fn compose_project_joins_a_dual_stack_network() -> Result<()> {
     hosts.docker(2, &["network", "inspect", "blue"]).map(drop)
 }
 
+/// Waits until each host gets an HTTP response from port 8000 of both hosts.
+fn wait_for_published_port(cluster: &Cluster) -> Result<()> {
+    for (from, to) in [(1, 1), (1, 2), (2, 1), (2, 2)] {
+        let to = SocketAddr::new(cluster.address(to)?, 8000);
+        let request = || -> Result<()> {
+            let timeout = Duration::from_secs(3);
+            let mut stream = TcpStream::connect_timeout(&to, timeout)?;
+            stream.set_read_timeout(Some(timeout))?;
+            stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
+            let response = io::read_to_string(stream)?;
+            ensure!(response.starts_with("HTTP/"), "{response}");
+            Ok(())
+        };
+        let client = &cluster.lab.node(from)?.netns;
+        eventually(SETTLE_TIMEOUT, || client.enter(request)?)
+            .with_context(|| format!("host {from} connects to {to}"))?;
+    }
+    Ok(())
+}
+
 #[test]
 fn scaled_compose_service_has_one_virtual_ip() -> Result<()> {
     // Only the newest release has Compose. It must run on the manager, which creates the network.
@@ -579,7 +600,7 @@ fn scaled_compose_service_has_one_virtual_ip() -> Result<()> {
         services:
           web: { image: box, networks: [blue], command: [sh, -c, "hostname > /index.html; exec httpd -f -h /"] }
         networks:
-          blue: { name: blue, driver: ovl, driver_opts: { service: web }, ipam: { config: [subnet: 10.0.9.0/24] } }"#;
+          blue: { name: blue, driver: ovl, driver_opts: { service: web, publish: "web:8000:80" }, ipam: { config: [subnet: 10.0.9.0/24] } }"#;
     fs::write(hosts.path(1, "/run/compose.yaml")?, project)?;
     let compose = ["compose", "-f", "/run/compose.yaml", "-p", "shop"];
     hosts.docker(
@@ -600,6 +621,7 @@ fn scaled_compose_service_has_one_virtual_ip() -> Result<()> {
     eventually(SETTLE_TIMEOUT, || check_backends(2, "client", "web"))?;
     let pinged = hosts.docker(2, &["exec", "client", "ping", "-c1", "web"])?;
     ensure!(pinged.contains(&format!("from {address}")), "{pinged}");
+    wait_for_published_port(&cluster)?;
     // The restarted agent must fetch the container names from Docker. The containers remain
     // backends in the meantime.
     cluster.agent_mut(1)?.kill()?;
@@ -767,7 +789,7 @@ fn swarm_service_tasks_reach_each_other() -> Result<()> {
         1,
         &[
             &create[..],
-            &["--subnet=10.0.9.0/24", "--opt=service=web", "blue"],
+            &["--subnet=10.0.9.0/24", "--opt=publish=web:8000:80", "blue"],
         ]
         .concat(),
     )?;
@@ -783,8 +805,8 @@ fn swarm_service_tasks_reach_each_other() -> Result<()> {
         "--endpoint-mode=dnsrr",
         "--name=web",
         "box",
-        "sleep",
-        "900",
+        "httpd",
+        "-f",
     ];
     hosts.docker(1, &[&service[..], &of_blue].concat())?;
     let task = |node| -> Result<String> {
@@ -818,6 +840,7 @@ fn swarm_service_tasks_reach_each_other() -> Result<()> {
         );
         Ok(())
     })?;
+    wait_for_published_port(&cluster)?;
     // The network outlives the last container of its service. Only `docker network rm` deletes it.
     hosts.docker(1, &["service", "rm", "web"])?;
     for node in [1, 2] {

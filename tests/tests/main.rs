@@ -55,6 +55,7 @@ mod plain_layer3;
 mod plain_lifecycle;
 mod plain_log;
 mod plain_managers;
+mod plain_mesh;
 mod plain_metrics;
 mod plain_observability;
 mod plain_owned_egress;

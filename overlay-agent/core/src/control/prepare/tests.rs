@@ -2,11 +2,12 @@
 
 use super::*;
 use crate::{
-    cluster::member::Role,
+    cluster::{member::Role, names::SoftwareVersion},
     replicated::{
         fixtures::{applicant, apply, contact, initial_state, network, node, now},
         state::LogState,
     },
+    service::row::{ClusterService, ServiceAttributes},
 };
 
 const VNI: u32 = 4096;
@@ -267,4 +268,39 @@ fn commands_independent_of_cluster_state_enter_the_raft_log_unchanged() {
         let prepared = prepare(log, command.clone(), &GossipObservations::default());
         assert_eq!(prepared, Ok(PreparedCommand::Write(vec![command])));
     }
+}
+
+#[test]
+fn service_ports_are_published_only_if_every_node_has_the_routing_mesh() {
+    let mut state = state(2, "10.0.9.0/24");
+    let set_release = |state: &mut LogState, n, release| {
+        let contact = Contact {
+            software: SoftwareVersion::new(release).expect("a version"),
+            ..contact(n)
+        };
+        let node = node(n);
+        apply(state, 0, Command::SetContact { node, contact });
+    };
+    let publish = |state: &mut LogState, ports: &[&str]| {
+        let service = ClusterService {
+            network: vni(),
+            name: "web".into(),
+            attributes: ServiceAttributes {
+                addresses: vec![[10, 0, 9, 100].into()],
+                published: ports.iter().map(|it| it.parse().expect("a port")).collect(),
+                ..ServiceAttributes::default()
+            },
+        };
+        let write = service.to_row_write(state.cluster().expect("a cluster").rows());
+        let proposed = propose(state, Command::WriteRows(write), &[]);
+        proposed.map_err(|rejected| rejected.error.to_string())
+    };
+    set_release(&mut state, 1, "0.5.0");
+    set_release(&mut state, 2, "0.4.0");
+    let error = publish(&mut state, &["8000:80"]).expect_err("node 2 is outdated");
+    assert!(error.contains("0.5") && error.contains("node-2"), "{error}");
+    set_release(&mut state, 2, "0.5.0");
+    publish(&mut state, &["8000:80", "8001:80"]).expect("all nodes are upgraded");
+    set_release(&mut state, 2, "0.4.0");
+    publish(&mut state, &["8000:80"]).expect("a port can be removed after a rollback");
 }
