@@ -277,7 +277,7 @@ impl LocalEndpoints {
     pub fn attach(
         &mut self,
         view: &ClusterView,
-        mut request: EndpointRequest,
+        request: EndpointRequest,
         reuse_quarantined: bool,
         now: Instant,
     ) -> Result<&LocalEndpoint, EndpointError> {
@@ -301,7 +301,7 @@ impl LocalEndpoints {
     fn new_endpoint(
         &mut self,
         view: &ClusterView,
-        request: EndpointRequest,
+        mut request: EndpointRequest,
         reuse_quarantined: bool,
         now: Instant,
     ) -> Result<LocalEndpoint, EndpointError> {
