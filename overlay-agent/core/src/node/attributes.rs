@@ -274,7 +274,7 @@ pub(super) fn aliases_from_attributes(
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use ed25519_dalek::SigningKey;
     use rand::{SeedableRng as _, rngs::StdRng};
 
@@ -290,10 +290,10 @@ mod tests {
         replicated::view::ClusterView,
     };
 
-    const NOW: Instant = Instant::from_start(std::time::Duration::ZERO);
+    pub const NOW: Instant = Instant::from_start(std::time::Duration::ZERO);
 
     /// Returns a view in which the first `updated` nodes run a release that can read rows.
-    fn view(updated: u8) -> ClusterView {
+    pub fn view(updated: u8) -> ClusterView {
         let mut view = testing::view();
         for n in 1..=updated {
             let peer = view.peers.get_mut(&testing::id(n)).expect("a peer");
@@ -302,7 +302,7 @@ mod tests {
         view
     }
 
-    fn machine(view: ClusterView) -> NodeMachine {
+    pub fn machine(view: ClusterView) -> NodeMachine {
         let settings = NodeMachineConfig {
             key: SigningKey::from_bytes(&[1; 32]),
             generation: Generation(1),
@@ -318,7 +318,7 @@ mod tests {
         machine
     }
 
-    fn endpoint() -> LocalEndpoint {
+    pub fn endpoint() -> LocalEndpoint {
         let label = ("tier".to_owned(), "web".to_owned());
         LocalEndpoint {
             vni: testing::vni(testing::BLUE),

@@ -203,3 +203,49 @@ impl NodeMachine {
             && !(exists && drain.matches(&current))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use rand::{SeedableRng as _, rngs::StdRng};
+
+    use super::*;
+    use crate::{
+        cluster::rows::log,
+        node::attributes::tests::{NOW, endpoint, machine, view},
+        service::row::ServiceAttributes,
+    };
+
+    #[test]
+    fn drain_becomes_obsolete_when_its_endpoint_is_replaced_or_detached() {
+        let (mut view, endpoint) = (view(5), endpoint());
+        let service = ClusterService {
+            network: endpoint.vni,
+            name: endpoint.name.clone(),
+            attributes: ServiceAttributes::default(),
+        };
+        let write = service.to_row_write(&view.rows);
+        log::write(&mut view.rows, 1, write, |_| true).unwrap();
+        let network = view.networks[&endpoint.vni].name.to_string();
+        let (mut member, rng) = (machine(view), &mut StdRng::seed_from_u64(2));
+        member.adopt_endpoints(vec![endpoint.clone()], NOW).unwrap();
+        member.advance(NOW, rng);
+        let drain = Drain::of(&member.drain_candidates(&service)[0]);
+        let key = DrainKey {
+            network: endpoint.vni,
+            mac: endpoint.mac,
+            service: service.name,
+        };
+        let earlier = Drain {
+            instance: drain.instance.map(|it| !it),
+            ..drain
+        };
+        assert!(!member.is_drain_obsolete(&key, &earlier), "not synced yet");
+        member.has_synced = true;
+        assert!(member.is_drain_obsolete(&key, &earlier));
+        assert!(!member.is_drain_obsolete(&key, &drain));
+        member.detach(&network, &endpoint.name, NOW, rng).unwrap();
+        assert!(member.is_drain_obsolete(&key, &drain));
+        let row = member.gossiped_readiness(member.view.node, (key.network, key.mac));
+        assert_eq!(row, None);
+    }
+}
