@@ -98,15 +98,21 @@ impl<R: MemberKeyLookup> Gossip<R> {
         let Some(mut state) = self.catch_up.take() else {
             return;
         };
-        if self.missing_members().next().is_none() {
-            self.timers.next_sync = now + self.jittered(self.timers.sync_interval());
-            return;
-        }
+        let is_complete = self.missing_members().next().is_none();
         if state.deadline.is_none() {
+            if is_complete {
+                self.timers.next_sync = now + self.jittered(self.timers.sync_interval());
+                return;
+            }
             state = CatchUp::default();
         }
         state.deadline = Some(now + MISSING_MEMBER_TIMEOUT);
-        self.timers.next_sync = now;
+        // Records were missing, so other members have just started too. Their node records can
+        // arrive by datagram slightly before their endpoints.
+        self.timers.next_sync = match is_complete {
+            true => now + FAST_RETRY_INTERVAL,
+            false => now,
+        };
         self.catch_up = Some(state);
     }
 

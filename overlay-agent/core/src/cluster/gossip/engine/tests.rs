@@ -161,6 +161,43 @@ fn node_syncs_first_and_then_gossips() {
     assert_eq!(counters.replayed, sent.len() as u64);
 }
 
+/// Fires all timers that are due up to `millis`, and returns the peers of the requested exchanges.
+fn sync_peers(gossip: &mut Gossip<Members>, millis: u64) -> Vec<NodeId> {
+    let peer = |action| match action {
+        GossipAction::RequestSync { peer } => Some(peer),
+        _ => None,
+    };
+    let actions = run_until(gossip, at(millis));
+    actions.into_iter().filter_map(peer).collect()
+}
+
+#[test]
+fn starting_node_tries_a_worker_if_the_manager_does_not_respond() {
+    let mut one = start_node(1, 1);
+    assert_eq!(sync_peers(&mut one, 500), [id(2), id(3)]);
+    let attempts = sync_peers(&mut one, 100_000).len();
+    assert!((90..110).contains(&attempts), "{attempts}");
+    assert!(!one.is_caught_up());
+}
+
+#[test]
+fn starting_node_waits_briefly_for_a_member_whose_records_are_missing() {
+    let (mut one, mut two) = (start_node(1, 1), start_node(2, 1));
+    exchange(&mut one, &mut two, at(10));
+    assert_eq!(sync_peers(&mut one, 1_400), [id(3)]);
+    assert!(!one.is_caught_up());
+    run_until(&mut one, at(2_000));
+    assert!(one.is_caught_up());
+}
+
+#[test]
+fn one_exchange_with_a_peer_that_has_all_records_ends_the_catch_up() {
+    let [mut one, mut two, mut three] = [1, 2, 3].map(|n| start_node(n, 1));
+    exchange(&mut three, &mut two, at(0));
+    exchange(&mut one, &mut two, at(10));
+    assert!(one.is_caught_up());
+}
+
 #[test]
 fn republishing_an_unchanged_record_is_a_no_op() {
     let mut one = start_node(1, 1);
