@@ -14,6 +14,10 @@ use crate::{
     time::Instant,
 };
 
+/// Maximum number of sockets that are exempt from the published ports. It bounds the size of the
+/// firewall rules.
+const MAX_SOCKETS: usize = 4096;
+
 /// The result of comparing the published ports with the host's sockets.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct PortCheck {
@@ -82,11 +86,14 @@ impl NodeMachine {
             .flat_map(|it| &it.attributes.published)
             .copied()
             .collect();
-        let sockets = sockets.iter().copied().chain(self.own_sockets());
+        let sockets = self.own_sockets().chain(sockets.iter().copied());
+        let mut sockets: Vec<_> = sockets
+            .filter(|socket| ports.iter().any(|port| socket.is_hidden_by(port)))
+            .collect();
+        // Other users must not be able to push the administrator's sockets over the limit.
+        sockets.sort_by_key(|socket| (!socket.is_root, socket.port));
         PortCheck {
-            sockets: sockets
-                .filter(|socket| ports.iter().any(|port| socket.is_hidden_by(port)))
-                .collect(),
+            sockets: sockets.into_iter().take(MAX_SOCKETS).collect(),
             ports,
         }
     }
