@@ -9,6 +9,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
+use overlay_ebpf::abi::DropReason;
 use overlay_tests::{
     cluster::{Cluster, SETTLE_TIMEOUT},
     ensure_invariant,
@@ -505,5 +506,47 @@ fn syn_flood_on_a_published_port_does_not_affect_other_connections() -> Result<(
     let mut words = listing.split_whitespace().skip_while(|it| *it != "packets");
     let responses: u32 = words.nth(1).context("no counter")?.parse()?;
     ensure!(responses > 128, "the flood got only {responses} responses");
-    Ok(())
+    check_full_external_table(&cluster, published, service)
+}
+
+/// Fills the table of external connections with established ones, which are never evicted.
+fn check_full_external_table(
+    cluster: &Cluster,
+    published: SocketAddr,
+    service: SocketAddr,
+) -> Result<()> {
+    let open = || {
+        (0..300)
+            .filter_map(|_| Session::open(published).ok())
+            .collect()
+    };
+    let sessions: Vec<Session> = outside(cluster).enter(open)?;
+    ensure!(
+        (128..=256).contains(&sessions.len()),
+        "{} connections",
+        sessions.len()
+    );
+    cluster.lab.netns("b")?.enter(|| Session::open(service))??;
+    wait_for_status(cluster, 1, DropReason::ExternalTableFull.name())?;
+    wait_for_status(cluster, 1, "map_sizes.external_connections")?;
+    // Only the ingress node counts an external client's connection.
+    let counted = |node| {
+        let shown = cluster.json(node, &["service", "inspect", "web"])?;
+        let open = shown[0]["backends"][0]["connections"]["open"].as_u64();
+        open.with_context(|| shown.to_string())
+    };
+    let counts = [counted(1)?, counted(2)?];
+    ensure!(
+        counts[0] >= sessions.len() as u64 && counts[1] == 0,
+        "{counts:?}"
+    );
+    drop(sessions);
+    eventually(TRAFFIC_TIMEOUT, || {
+        let status = cluster.overlay_allowing_problems(1, &["status"])?;
+        ensure!(
+            !status.contains("map_sizes.external_connections"),
+            "{status}"
+        );
+        Ok(())
+    })
 }

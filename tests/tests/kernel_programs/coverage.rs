@@ -10,11 +10,16 @@ use overlay_ebpf::abi::{DropReason, program};
 const NEVER_ACCEPTED_SOURCE: &str = include_str!("../encrypted_never_accepted.rs");
 
 /// Source code of the tests that populate the service maps and track connections.
-const SERVICES_SOURCE: &str = include_str!("../plain_services.rs");
+const SERVICES_SOURCE: &str = concat!(
+    include_str!("../plain_services.rs"),
+    include_str!("../plain_service_ports/quota.rs"),
+    include_str!("../plain_service_ports/udp.rs"),
+    include_str!("../plain_mesh.rs"),
+);
 
 /// Drop reasons that no test case in the tables can produce. Each entry has an explanation and, if
 /// another test covers the reason, that test's source code.
-const TESTED_ELSEWHERE: [(DropReason, &str, Option<&str>); 8] = [
+const TESTED_ELSEWHERE: [(DropReason, &str, Option<&str>); 11] = [
     (
         DropReason::ServiceNoPort,
         "needs a service",
@@ -32,6 +37,21 @@ const TESTED_ELSEWHERE: [(DropReason, &str, Option<&str>); 8] = [
     ),
     (
         DropReason::ServiceTableFull,
+        "needs a service",
+        Some(SERVICES_SOURCE),
+    ),
+    (
+        DropReason::ServiceQuota,
+        "needs a service",
+        Some(SERVICES_SOURCE),
+    ),
+    (
+        DropReason::ServicePortsExhausted,
+        "needs a service",
+        Some(SERVICES_SOURCE),
+    ),
+    (
+        DropReason::ExternalTableFull,
         "needs a service",
         Some(SERVICES_SOURCE),
     ),
@@ -74,7 +94,7 @@ fn every_drop_reason_has_a_bpf_test_case_or_is_listed_as_tested_elsewhere() {
             (false, Some((_, _, Some(test)))) => {
                 let is_named = |end| test.contains(&format!("Reason::{name}{end}"));
                 assert!(
-                    is_named(',') || is_named(')'),
+                    [',', ')', '.'].into_iter().any(is_named),
                     "the listed test does not mention {name}"
                 );
             }
