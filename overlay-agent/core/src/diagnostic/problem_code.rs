@@ -75,6 +75,7 @@ super::code::codes! {
         NETWORK_FLOOD_LIMIT = "network_flood_limit", Subjects, "This node drops the traffic of a network, because each broadcast would have to be copied to more destinations than the data plane supports.";
         NETWORK_MTU_INVALID = "network_mtu_invalid", Subjects, "This node drops the traffic of a network, because the network's MTU cannot be determined, is too small, or is too large for the network between the hosts.";
         GATEWAY_FAILED = "gateway_failed", Any, "The agent cannot create or remove a gateway, the interface that connects the host itself to an overlay network.";
+        FLOATING_ADDRESS_CONFLICT = "floating_address_conflict", Subjects, "A container on this host has a floating address on its interface, but another container holds that address. The containers may not be receiving each other's VRRP advertisements (split brain).";
         OWNED_SUBNET_ROUTE_OVERLAP = "owned_subnet_route_overlap", Subjects, "A subnet that a container on this host routes overlaps one of the host's own routes, so the machines in that subnet have no outbound access (egress).";
         OWNED_SUBNETS_STALE = "owned_subnets_stale", Any, "The agent cannot update the managers' record of the subnets that containers on this node route. A subnet that is no longer in use may stay reserved for this node.";
         ENDPOINT_NETNS_MISSING = "endpoint_netns_missing", Subjects, "The network namespace of an endpoint (a container's network interface) does not exist, for example because the container has exited.";

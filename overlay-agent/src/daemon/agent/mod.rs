@@ -37,6 +37,7 @@ mod event;
 mod exited_containers;
 mod exposed;
 mod floating;
+mod floating_conflicts;
 mod gateways;
 mod gossip_unreachable;
 mod handlers;

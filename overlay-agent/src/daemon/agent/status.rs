@@ -194,6 +194,7 @@ impl StatusReporter {
         let managers = managers_status(&runtime, &view, &node);
         problems.extend(no_quorum_problem(&runtime, &node, &managers));
         problems.extend(gossip_unreachable::problems(&node.gossip, &view));
+        problems.extend(runtime.read(super::floating_conflicts::problems));
         status.managers = Some(managers);
         status.nodes = node_counts(&view, &node);
         status.endpoints = Endpoints {

@@ -1,0 +1,55 @@
+//! Reports the local endpoints that have a floating address which another endpoint holds.
+
+use overlay_core::{
+    dataplane::routing::FloatingClaim,
+    diagnostic::{Message, ProblemCode, Subject},
+    node::NodeMachine,
+};
+
+use crate::{api::status::Problem, finding::Finding};
+
+pub(super) fn problems(machine: &NodeMachine) -> Vec<Problem> {
+    let claims = machine.floating_claims();
+    let by_address = claims.chunk_by(|a, b| (a.vni, a.address) == (b.vni, b.address));
+    let superseded = by_address.flat_map(|claims| claims[1..].iter().map(|it| (it, &claims[0])));
+    superseded
+        .filter(|(claim, _)| claim.node == machine.view().node)
+        .filter_map(|(claim, holder)| problem(machine, claim, holder))
+        .collect()
+}
+
+fn problem(
+    machine: &NodeMachine,
+    claim: &FloatingClaim,
+    holder: &FloatingClaim,
+) -> Option<Problem> {
+    let view = machine.view();
+    let network = view.networks.get(&claim.vni)?;
+    let mut local = machine.endpoints().iter();
+    let endpoint = local.find(|it| (it.vni, it.mac) == (claim.vni, claim.mac))?;
+    let remedy = match network.replicate {
+        true => {
+            "check that keepalived runs in both containers with the same `virtual_router_id`, or \
+             delete the address from this container's interface"
+        }
+        false => {
+            "this network does not deliver multicast, so set `unicast_peer` in keepalived or use a \
+             network with `--opt replicate`; if keepalived has exited, delete the address from the \
+             container's interface"
+        }
+    };
+    let text = Message::from(format!(
+        "endpoint {} has the floating address {} in network {}, but another endpoint on {} holds \
+         that address",
+        endpoint.name,
+        claim.address,
+        network.name,
+        view.peers.get(&holder.node)?.name
+    ));
+    let finding = Finding::warning(
+        ProblemCode::FLOATING_ADDRESS_CONFLICT,
+        text.with_remedy(remedy),
+    );
+    let subject = Subject::endpoint(&network.name, &endpoint.name);
+    Some(finding.with_subjects([subject]).into())
+}
