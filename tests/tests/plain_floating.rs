@@ -41,7 +41,7 @@ impl Router {
         for (id, (address, (interface, peers))) in (1..).zip(ADDRESSES.into_iter().zip(links)) {
             config += &format!(
                 "vrrp_instance v{id} {{\ninterface {interface}\nvirtual_router_id {id}\n\
-                 priority {priority}\nadvert_int 0.4\n{peers}\nvirtual_ipaddress {{\n{address}\n}}\n}}\n"
+                 priority {priority}\nadvert_int 0.5\n{peers}\nvirtual_ipaddress {{\n{address}\n}}\n}}\n"
             );
         }
         let files = cluster.lab.directory().join(name);
@@ -76,12 +76,18 @@ impl Router {
         Ok(())
     }
 
+    /// Sends `signal` to the VRRP process.
+    fn signal(&self, signal: &str) -> Result<()> {
+        let vrrp = fs::read_to_string(self.files.with_extension("vrrp"))?;
+        command::run_args("kill", &format!("-{signal} {}", vrrp.trim()))?;
+        Ok(())
+    }
+
     /// Kills keepalived and its VRRP process. The addresses stay on the interfaces.
     fn kill(&mut self) -> Result<()> {
         if let Some(process) = &self.keepalived {
-            let vrrp = fs::read_to_string(self.files.with_extension("vrrp"))?;
             command::run_args("kill", &format!("-STOP {}", process.pid()))?;
-            command::run_args("kill", &format!("-KILL {}", vrrp.trim()))?;
+            self.signal("KILL")?;
         }
         self.keepalived = None;
         for extension in ["pid", "vrrp"] {
@@ -222,6 +228,33 @@ fn check_address_is_exclusive(cluster: &Cluster, holder: &Router) -> Result<()> 
     Ok(())
 }
 
+/// Leaves the addresses on both containers with the newer claims on `backup`, whose keepalived is
+/// dead. The master never removes the addresses, so only its gratuitous ARP can take them back.
+fn check_last_announcement_wins(
+    cluster: &Cluster,
+    master: &Router,
+    backup: &mut Router,
+    limit: Duration,
+) -> Result<()> {
+    master.signal("STOP")?;
+    let superseded = eventually(SETTLE_TIMEOUT, || {
+        backup.check_holds(cluster)?;
+        let status = cluster.overlay_allowing_problems(1, &["status"])?;
+        ensure!(ADDRESSES.iter().all(|it| status.contains(it)), "{status}");
+        Ok(())
+    })
+    .and_then(|()| backup.kill());
+    // The agent starts to listen at its next poll.
+    std::thread::sleep(Duration::from_millis(300));
+    let since = Instant::now();
+    // keepalived finds the backup's advertisements in its socket, and responds with gratuitous ARP.
+    master.signal("CONT")?;
+    superseded?;
+    master.expect_takeover(cluster, "gratuitous ARP", since, limit)?;
+    backup.start(cluster)?;
+    cluster.wait_until_healthy()
+}
+
 fn check_failovers(limit: Duration) -> Result<()> {
     let mut cluster = cluster()?;
     let mut a = Router::new(&cluster, "a", 200, "b")?;
@@ -256,7 +289,16 @@ fn check_failovers(limit: Duration) -> Result<()> {
         cluster.agent_mut(node)?.start()?;
         eventually(Duration::from_secs(2), || b.check_holds(&cluster))?;
     }
-    cluster.wait_until_healthy()?;
+    eventually(SETTLE_TIMEOUT, || {
+        let status = cluster.overlay_allowing_problems(1, &["status"])?;
+        ensure!(
+            status.contains("endpoint a has the floating address 10.0.8.100")
+                && status.contains("unicast_peer"),
+            "{status}"
+        );
+        cluster.check_healthy(2)?;
+        cluster.check_healthy(3)
+    })?;
     eventually(Duration::from_secs(2), || b.check_holds(&cluster))?;
 
     // A newer claim loses once its host is unreachable.
@@ -267,6 +309,8 @@ fn check_failovers(limit: Duration) -> Result<()> {
 
     a.start(&cluster)?;
     eventually(SETTLE_TIMEOUT, || a.check_holds(&cluster))?;
+    check_last_announcement_wins(&cluster, &a, &mut b, limit)?;
+
     let since = Instant::now();
     a.kill()?;
     for network in ["blue", "red"] {

@@ -25,6 +25,8 @@ pub struct FloatingCandidate {
     pub allowed: BTreeSet<IpAddr>,
     /// The floating addresses that this node currently claims for the endpoint.
     pub claimed: BTreeSet<IpAddr>,
+    /// The claimed addresses to which another endpoint has a newer claim.
+    pub outranked: BTreeSet<IpAddr>,
 }
 
 fn record_key(claim: &FloatingClaim) -> RecordKey {
@@ -73,6 +75,7 @@ impl NodeMachine {
                 .chain(restored.map(|it| it.address))
                 .collect();
             let claimed = self.floating.local.iter().filter(is_own);
+            let outranked = claimed.clone().filter(|it| self.floating.is_outranked(it));
             (!allowed.is_empty()).then(|| FloatingCandidate {
                 vni,
                 mac,
@@ -80,20 +83,22 @@ impl NodeMachine {
                 interface: endpoint.interface.clone(),
                 allowed,
                 claimed: claimed.map(|it| it.address).collect(),
+                outranked: outranked.map(|it| it.address).collect(),
             })
         });
         candidates.collect()
     }
 
     /// Claims the allowed addresses that the [candidates](Self::floating_candidates) have on their
-    /// interfaces, and withdraws all other claims.
+    /// interfaces, and withdraws all other claims. Renews the claims in `announced`.
     pub fn set_floating_assignments(
         &mut self,
         assigned: &BTreeSet<Assignment>,
+        announced: &BTreeSet<Assignment>,
         now: Instant,
         rng: &mut impl CryptoRng,
     ) {
-        let (new, withdrawn) = self.floating.set_local(self.view.node, assigned);
+        let (new, withdrawn) = self.floating.set_local(self.view.node, assigned, announced);
         for claim in &new {
             self.publish_claim(claim, now);
         }

@@ -21,6 +21,7 @@ use tokio::{
 
 use super::machine::SharedMachine;
 use crate::kernel::{
+    announcement_listener::AnnouncementListener,
     floating::{self, Announcement},
     netns_worker::NetnsWorker,
 };
@@ -34,15 +35,19 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
 const REPEAT_DELAY: Duration = Duration::from_millis(500);
 
 type Holders = BTreeMap<(Vni, IpAddr), MacAddr>;
+/// The listener of each endpoint that has an outranked claim, with the addresses of those claims.
+type Listeners = BTreeMap<(Vni, MacAddr), (AnnouncementListener, BTreeSet<IpAddr>)>;
 
 /// Reports the floating addresses on the local endpoints' interfaces to the state machine, until the
-/// node stops.
+/// node stops. Also reports the gratuitous ARP with which an endpoint takes an address back.
 pub(super) async fn watch_assignments(machine: Arc<SharedMachine>) {
     let mut views = machine.subscribe_views();
     let (mut worker, mut reported) = (None, None);
+    let mut listeners = Listeners::new();
     loop {
         if machine.read(|machine| machine.floating().is_empty()) {
             worker = None;
+            close(std::mem::take(&mut listeners));
             if views.changed().await.is_err() {
                 return;
             }
@@ -55,13 +60,39 @@ pub(super) async fn watch_assignments(machine: Arc<SharedMachine>) {
                 .inspect_err(|error| tracing::warn!(%error, "cannot watch floating addresses, so they do not move to this node"))
                 .ok();
         }
-        let mut assigned = BTreeSet::new();
-        for candidate in &candidates {
-            assigned.extend(assignments(worker.as_ref(), candidate).await);
+        let (mut assigned, mut announced) = (BTreeSet::new(), BTreeSet::new());
+        let mut previous = std::mem::take(&mut listeners);
+        for it in &candidates {
+            let found = read_addresses(worker.as_ref(), it).await;
+            let assignment = |address: &IpAddr| -> Assignment { (it.vni, *address, it.mac) };
+            // If the namespace cannot be read, the endpoint keeps its claims until it is detached.
+            let present = found.as_ref().unwrap_or(&it.claimed);
+            assigned.extend(present.intersection(&it.allowed).map(assignment));
+            let Some(worker) = &worker else { continue };
+            if found.is_none() || it.outranked.is_empty() {
+                continue;
+            }
+            let listener = match previous.remove(&(it.vni, it.mac)) {
+                Some((listener, outranked)) => {
+                    // An announcement counts only if it was sent after the newer claim arrived.
+                    let heard = &listener.drain() & &outranked;
+                    announced.extend(heard.intersection(&it.outranked).map(assignment));
+                    Ok(listener)
+                }
+                None => AnnouncementListener::open(worker, &it.netns, &it.interface).await,
+            };
+            match listener {
+                Ok(listener) => {
+                    listeners.insert((it.vni, it.mac), (listener, it.outranked.clone()));
+                }
+                Err(error) => tracing::debug!(%error, "cannot listen for gratuitous ARP; retrying"),
+            }
         }
-        if reported.as_ref() != Some(&assigned) {
-            machine
-                .update(|machine, now, rng| machine.set_floating_assignments(&assigned, now, rng));
+        close(previous);
+        if reported.as_ref() != Some(&assigned) || !announced.is_empty() {
+            machine.update(|machine, now, rng| {
+                machine.set_floating_assignments(&assigned, &announced, now, rng);
+            });
             reported = Some(assigned);
         }
         let count = u32::try_from(candidates.len()).unwrap_or(u32::MAX);
@@ -69,20 +100,20 @@ pub(super) async fn watch_assignments(machine: Arc<SharedMachine>) {
     }
 }
 
-/// Returns the allowed addresses that the endpoint has. If its namespace cannot be read, the
-/// endpoint keeps its claims until it is detached.
-async fn assignments(worker: Option<&NetnsWorker>, it: &FloatingCandidate) -> Vec<Assignment> {
-    let found = match worker {
-        Some(worker) => floating::interface_addresses(worker, &it.netns, &it.interface)
-            .await
-            .ok(),
-        None => None,
-    };
-    let found = found.as_ref().unwrap_or(&it.claimed);
-    let addresses = found.intersection(&it.allowed);
-    addresses
-        .map(|address| (it.vni, *address, it.mac))
-        .collect()
+async fn read_addresses(
+    worker: Option<&NetnsWorker>,
+    it: &FloatingCandidate,
+) -> Option<BTreeSet<IpAddr>> {
+    floating::interface_addresses(worker?, &it.netns, &it.interface)
+        .await
+        .ok()
+}
+
+/// Closes the sockets on another thread, because closing a packet socket blocks.
+fn close(listeners: Listeners) {
+    if !listeners.is_empty() {
+        spawn_blocking(move || drop(listeners));
+    }
 }
 
 /// Announces each new holder of a floating address to the local endpoints, until the node stops.

@@ -2,7 +2,8 @@
 //!
 //! A node claims an address while one of its allowed endpoints has that address on its interface.
 //! A new claim gets a higher *term* than every claim that the node knows, so the newest claim wins
-//! without synchronized clocks. A claim from an unreachable host loses against all others.
+//! without synchronized clocks. A gratuitous ARP renews a claim that is no longer the newest.
+//! A claim from an unreachable host loses against all others.
 
 use std::{
     cmp::Reverse,
@@ -117,12 +118,16 @@ impl FloatingClaims {
         Some(&self.all[*self.by_address.get(&(vni, address))?].attributes)
     }
 
-    /// Makes the local claims match `assigned`. Returns the new claims and the withdrawn ones.
+    /// Makes the local claims match `assigned`. The claims in `announced` get a new term. Returns
+    /// the new or renewed claims, and the withdrawn ones.
     pub fn set_local(
         &mut self,
         node: NodeId,
         assigned: &BTreeSet<Assignment>,
+        announced: &BTreeSet<Assignment>,
     ) -> (Vec<FloatingClaim>, Vec<FloatingClaim>) {
+        let renewed: BTreeSet<_> = announced.intersection(assigned).collect();
+        self.local.retain(|it| !renewed.contains(&assignment(it)));
         let mut new = Vec::new();
         for &(vni, address, mac) in assigned {
             if self
@@ -151,6 +156,13 @@ impl FloatingClaims {
         let withdrawn = self.local.extract_if(.., is_gone).collect();
         self.local.extend(&new);
         (new, withdrawn)
+    }
+
+    /// Whether another claim takes precedence over `claim` while all hosts are reachable.
+    pub fn is_outranked(&self, claim: &FloatingClaim) -> bool {
+        let rank = |it: &FloatingClaim| (Reverse(it.term), it.node, it.mac);
+        let mut all = self.local.iter().chain(&self.remote);
+        all.any(|it| (it.vni, it.address) == (claim.vni, claim.address) && rank(it) < rank(claim))
     }
 
     /// Returns all claims, sorted by network and address. The holder is first among the claims to
@@ -212,20 +224,28 @@ mod tests {
         let mut claims = claims();
         claims.remote = vec![claim(2, 7)];
         let assigned = [assignment(&claim(1, 0))].into();
+        let none = BTreeSet::new();
         assert_eq!(
-            claims.set_local(id(1), &assigned),
+            claims.set_local(id(1), &assigned, &none),
             (vec![claim(1, 8)], vec![])
         );
         assert_eq!(claims.ranked(|_| true)[0], claim(1, 8));
 
         claims.remote = vec![claim(2, 9)];
-        assert_eq!(claims.set_local(id(1), &assigned), (vec![], vec![]));
+        assert_eq!(claims.set_local(id(1), &assigned, &none), (vec![], vec![]));
         assert_eq!(claims.ranked(|_| true)[0], claim(2, 9));
         assert_eq!(claims.ranked(|it| it.node != id(2))[0], claim(1, 8));
 
+        assert!(claims.is_outranked(&claim(1, 8)));
         assert_eq!(
-            claims.set_local(id(1), &BTreeSet::new()),
-            (vec![], vec![claim(1, 8)])
+            claims.set_local(id(1), &assigned, &assigned),
+            (vec![claim(1, 10)], vec![])
+        );
+        assert!(!claims.is_outranked(&claim(1, 10)));
+
+        assert_eq!(
+            claims.set_local(id(1), &none, &assigned),
+            (vec![], vec![claim(1, 10)])
         );
         assert!(claims.sync_with_rows(&Rows::new()));
         assert_eq!(claims.ranked(|_| true), []);
