@@ -115,6 +115,42 @@ fn podman_containers_get_address_dns_name_ports_and_egress() -> Result<()> {
     Ok(())
 }
 
+/// Moves a floating address from a Docker container to a pod and back. Only the pod has a web
+/// server.
+fn check_floating_address(cluster: &Cluster, hosts: &DockerHosts, in_pod: &str) -> Result<()> {
+    let arguments = [
+        "floating",
+        "create",
+        "vip",
+        "--network=blue",
+        "--endpoint=db2,web",
+    ];
+    let created = cluster.overlay(1, &arguments)?;
+    let address = created.lines().next().context("no address")?;
+    let pid = hosts.shell(2, "docker inspect -f '{{.State.Pid}}' db2")?;
+    let in_docker = format!("nsenter -n -t {pid} busybox");
+    let wait_for_docker = || {
+        eventually(SETTLE_TIMEOUT, || {
+            let listed = cluster.overlay(1, &["floating", "ls"])?;
+            ensure!(
+                listed.contains("db2@") && !listed.contains("web@"),
+                "{listed}"
+            );
+            hosts.shell(1, &format!("docker exec db1 ping -c1 -W1 {address}"))
+        })
+    };
+    hosts.shell(
+        2,
+        &format!("{in_docker} ip address add {address}/32 dev eth0"),
+    )?;
+    wait_for_docker()?;
+    hosts.shell(1, &format!("{in_pod} ip address add {address}/32 dev eth0"))?;
+    wait_for_page(hosts, 1, "docker exec db1", address)?;
+    hosts.shell(1, &format!("{in_pod} ip address del {address}/32 dev eth0"))?;
+    wait_for_docker()?;
+    Ok(())
+}
+
 #[test]
 fn pods_and_docker_containers_share_a_host_and_its_gateway() -> Result<()> {
     let (cluster, mut hosts) = two_hosts()?;
@@ -158,6 +194,7 @@ fn pods_and_docker_containers_share_a_host_and_its_gateway() -> Result<()> {
     wait_for_page(&hosts, 1, "docker exec db1", "web")?;
     wait_for_page(&hosts, 2, "docker exec db2", "web")?;
     wait_for_page(&hosts, 2, "", "198.18.1.1:8080")?;
+    check_floating_address(&cluster, &hosts, &exec_prefix)?;
     let error = pods
         .start("other", "web", 8080)
         .err()

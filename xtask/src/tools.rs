@@ -212,6 +212,7 @@ pub const NETWORK_TOOLS: &[Tool] = &[
         packages: &["iptables"],
         purpose: "tests hosts whose firewall uses iptables",
     },
+    // The package's service does not start, because the package installs no `keepalived.conf`.
     Tool {
         probe: &["keepalived"],
         packages: &["keepalived"],
