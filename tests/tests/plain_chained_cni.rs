@@ -218,8 +218,12 @@ fn broadcast_reaches_host(container: &Netns, host: &Netns) -> Result<bool> {
 #[test]
 fn bandwidth_limits_all_traffic_of_an_endpoint() -> Result<()> {
     let mut cluster = cluster(&["--opt=egress"])?;
-    cluster.attach("b", "blue", &["--ip=10.0.9.3", "--ip=fd00:9::3"])?;
-    cluster.attach("c", "blue", &["--ip=10.0.9.4"])?;
+    cluster.attach(
+        "b",
+        "blue",
+        &["--ip=10.0.9.3", "--ip=fd00:9::3", "--label=app=b"],
+    )?;
+    cluster.attach("c", "blue", &["--ip=10.0.9.4", "--label=app=c"])?;
     // User-mode kernels have no ifb devices, through which the plugin limits sent traffic.
     let has_ifb = cluster
         .lab
@@ -267,6 +271,21 @@ fn bandwidth_limits_all_traffic_of_an_endpoint() -> Result<()> {
         }
     }
     wait_for_source(a, "198.18.1.254:80", outside, "198.18.1.1")?;
+    // Service connections are tracked per device, so they must work on the upper device too.
+    for (backend, server) in [("b", b), ("c", c)] {
+        let service = cluster.overlay(
+            1,
+            &[
+                "service",
+                "create",
+                &format!("to-{backend}"),
+                "--network=blue",
+                &format!("--selector=app={backend}"),
+            ],
+        )?;
+        let service = service.lines().next().context("no address")?;
+        wait_for_source(a, &format!("{service}:80"), server, "10.0.9.2")?;
+    }
     a.ip("address add 10.0.9.77/32 dev eth0")?;
     ensure_invariant!(
         !datagram_arrives(a, "10.0.9.77", c, "10.0.9.4")?,

@@ -20,7 +20,7 @@ use crate::files;
 
 /// The argument with which the plugin runs itself in the background, and then calls the agent.
 pub const REPORT_COMMAND: &str = "report-dns";
-/// The key that tells the agent that a report will follow.
+/// The key that notifies the agent that a report will follow.
 pub const PENDING_KEY: &str = "ovl/dnsPending";
 /// The key under which the agent receives the servers.
 pub const SERVERS_KEY: &str = "ovl/dnsServers";

@@ -1,5 +1,5 @@
-//! What the data plane must allow for when other CNI plugins, or an administrator's `tc` commands,
-//! configure an endpoint's devices.
+//! Describes how other CNI plugins, or an administrator's `tc` commands, configure an endpoint's
+//! devices.
 
 use serde::{Deserialize, Serialize};
 

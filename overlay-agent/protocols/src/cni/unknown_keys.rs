@@ -1,6 +1,6 @@
 //! Reports the keys of a CNI configuration, or the options of a Podman network, that have no effect.
 //!
-//! Other software adds its own keys, so an unknown key is usually only a warning. It is an error if
+//! Runtimes and Multus add their own keys, so an unknown key is usually only a warning. It is an error if
 //! it was meant to be `network`, because the container would then join the wrong network.
 
 use overlay_core::text::mistake::{closest_word, normalize_word};
@@ -95,7 +95,7 @@ impl UnknownKeys {
     }
 
     /// Returns a warning for each unknown key. `selected` is the network that the container would
-    /// join, and `is_network` tells whether an overlay network of a given name exists.
+    /// join, and `is_network` returns whether an overlay network of a given name exists.
     ///
     /// # Errors
     ///
