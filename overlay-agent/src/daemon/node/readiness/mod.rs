@@ -38,9 +38,12 @@ use crate::{
     state::readiness::{self, StoredReadiness},
 };
 
-/// The pause between two rounds of socket checks.
-const ROUND_INTERVAL: Duration = Duration::from_millis(500);
-/// The minimum interval between HTTP checks of a backend. They start in every second round.
+/// The pause between two rounds of socket checks is this multiple of a round's duration, within the
+/// limits below. This bounds the CPU time on a node with very many backends.
+const PAUSE_FACTOR: u32 = 8;
+const MIN_PAUSE: Duration = Duration::from_millis(500);
+const MAX_PAUSE: Duration = Duration::from_millis(1500);
+/// The minimum interval between HTTP checks of a backend. They start during a round.
 const HTTP_INTERVAL: Duration = Duration::from_millis(900);
 const MAX_CONCURRENT_HTTP_CHECKS: usize = 256;
 
@@ -94,9 +97,10 @@ impl ReadinessChecker {
                     self.check(changed).await;
                 }
                 () = sleep_until(next_round), if !self.backends.is_empty() => {
-                    let all = self.backends.keys().copied().collect();
+                    let (all, started) = (self.backends.keys().copied().collect(), Instant::now());
                     self.check(all).await;
-                    next_round = Instant::now() + ROUND_INTERVAL;
+                    let pause = (started.elapsed() * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE);
+                    next_round = Instant::now() + pause;
                 }
                 Some(Ok(result)) = self.http_checks.join_next() => {
                     self.http_in_flight.remove(&(result.endpoint, result.service.clone()));
