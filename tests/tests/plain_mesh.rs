@@ -287,9 +287,10 @@ fn check_network_stays_isolated(cluster: &Cluster) -> Result<()> {
     let device = route.split(' ').find(|word| word.starts_with("ovlg"));
     let device = device.context("no route to the service")?;
     two.ip(&format!("route add 10.0.9.2 dev {device}"))?;
+    let sent = two.enter(|| UdpSocket::bind("198.18.2.1:0")?.send_to(b"in", "10.0.9.2:9"))?;
     ensure_invariant!(
-        !datagram_arrives(two, "198.18.2.1", a, "10.0.9.2")?,
-        "a host reached a container"
+        sent.is_err_and(|error| error.kind() == ErrorKind::PermissionDenied),
+        "a host sent a packet to a container"
     );
     ensure_invariant!(
         try_connect(two, "10.0.9.100:80").is_err(),
@@ -389,6 +390,14 @@ fn published_ports_follow_labels_and_addresses_and_never_take_a_used_port() -> R
     request(&udp, 10)?;
     run(&cluster, "service update web --publish-rm=8053:80/udp")?;
     ensure!(udp.request(b"late").is_err());
+
+    // A range leaves out the overlay's own port, which is not a conflict.
+    run(
+        &cluster,
+        "service update web --port=70-89 --publish=7780-7799:70-89",
+    )?;
+    wait_for_status(&cluster, 2, "7780-7799:70-89/tcp")?;
+    eventually(SETTLE_TIMEOUT, || cluster.check_healthy(2))?;
 
     // A range forwards each port by its position.
     run(

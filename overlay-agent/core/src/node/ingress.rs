@@ -55,6 +55,12 @@ impl NodeMachine {
         sockets.filter(move |socket| socket.is_hidden_by(&port))
     }
 
+    /// Whether `socket` has one of the overlay's own ports, which every published range leaves out.
+    pub fn is_own_socket(&self, socket: &HostSocket) -> bool {
+        let mut own = self.own_sockets();
+        own.any(|own| (own.port, own.is_udp) == (socket.port, socket.is_udp))
+    }
+
     /// Opens the published ports around `sockets`, which must list all sockets of the host. `None`
     /// closes the ports.
     pub fn set_host_sockets(

@@ -117,7 +117,8 @@ fn port_conflict(machine: &NodeMachine, service: &ClusterService) -> Option<Find
     let mut users = BTreeSet::new();
     for &port in &service.attributes.published {
         let sockets = machine.sockets_using(port);
-        let sockets = sockets.filter(|socket| !socket.has_private_address());
+        let sockets = sockets
+            .filter(|socket| !socket.has_private_address() && !machine.is_own_socket(socket));
         users.extend(sockets.map(|socket| format!("a process listens on {socket}")));
         let endpoints = machine.endpoints().iter();
         let taken = endpoints.flat_map(|it| &it.exposed.ports);
