@@ -85,7 +85,7 @@ fn check_whole_range(cluster: &mut Cluster) -> Result<()> {
     let sshd = Server::start(host, "[::]:22")?;
     let remote = outside.enter(|| TcpListener::bind("198.18.1.254:443"))??;
     let mut outgoing = host.enter(|| TcpStream::connect("198.18.1.254:443"))??;
-    outgoing.set_read_timeout(Some(SETTLE_TIMEOUT))?;
+    outgoing.set_read_timeout(Some(10 * IO_TIMEOUT))?;
     let (mut accepted, _) = remote.accept()?;
 
     let attached = publish(cluster, "a", &["1-65535:1-65535"])?;
@@ -130,7 +130,7 @@ fn check_resolvers_and_ranges(cluster: &mut Cluster) -> Result<()> {
     // The host has sent a request, and the reply arrives after the ports are published.
     let remote = Server::start(outside, "198.18.1.254:15000")?;
     let request = host.enter(|| UdpSocket::bind("0.0.0.0:15001"))??;
-    request.set_read_timeout(Some(SETTLE_TIMEOUT))?;
+    request.set_read_timeout(Some(10 * IO_TIMEOUT))?;
     request.connect("198.18.1.254:15000")?;
     for (option, message) in [
         ("-p7000-7009:7000-7009", "port 7005 is in use by another"),

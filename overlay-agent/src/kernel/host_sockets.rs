@@ -13,8 +13,10 @@ use overlay_core::address::host_socket::HostSocket;
 const LISTENING: &str = "0A";
 const UNCONNECTED: &str = "07";
 
-/// Returns the listening TCP sockets and the unconnected UDP sockets in the calling thread's
-/// network namespace.
+/// Returns the listening TCP sockets and the UDP sockets in the calling thread's network namespace.
+///
+/// Connected UDP sockets are included, because a reply that has no conntrack entry looks like a new
+/// incoming flow.
 pub fn list() -> io::Result<Vec<HostSocket>> {
     let mut sockets = Vec::new();
     for name in ["tcp", "tcp6", "udp", "udp6"] {
@@ -38,14 +40,15 @@ pub fn list() -> io::Result<Vec<HostSocket>> {
     Ok(sockets)
 }
 
-/// Parses a line of a socket table. Returns `None` for a connected socket.
+/// Parses a line of a socket table. Returns `None` for a TCP connection.
 ///
 /// The second column is `ADDRESS:PORT` in hexadecimal, with the address as 32-bit words in host
 /// byte order. The fourth column is the state, and the eighth is the user ID (proc_pid_net(5)).
 fn parse_line(line: &str, is_udp: bool) -> Option<HostSocket> {
     let mut columns = line.split_whitespace();
     let (address, port) = columns.nth(1)?.split_once(':')?;
-    if columns.nth(1)? != if is_udp { UNCONNECTED } else { LISTENING } {
+    let state = columns.nth(1)?;
+    if state != LISTENING && !is_udp {
         return None;
     }
     let word = |at: usize| {
@@ -67,5 +70,6 @@ fn parse_line(line: &str, is_udp: bool) -> Option<HostSocket> {
         is_udp,
         address,
         is_root: columns.nth(3) == Some("0"),
+        is_connected: is_udp && state != UNCONNECTED,
     })
 }

@@ -7,9 +7,12 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use super::port::{Protocol, PublishedPort};
+use super::{
+    kept_sockets::is_wide,
+    port::{Protocol, PublishedPort},
+};
 
-/// A listening TCP socket or an unconnected UDP socket of the host.
+/// A listening TCP socket or a UDP socket of the host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct HostSocket {
     pub port: u16,
@@ -20,6 +23,9 @@ pub struct HostSocket {
     /// Whether root created the socket.
     #[serde(default)]
     pub is_root: bool,
+    /// Whether this is a UDP socket that receives only from one peer.
+    #[serde(default)]
+    pub is_connected: bool,
 }
 
 impl HostSocket {
@@ -39,6 +45,9 @@ impl HostSocket {
     }
 
     /// Whether `published` would take traffic that is addressed to this socket.
+    ///
+    /// A connected socket counts only for a [wide](is_wide) range. The kernel can assign any free
+    /// port to a client, and that must not close the only port of a server.
     pub fn is_hidden_by(&self, published: &PublishedPort) -> bool {
         let shares_address = match self.address {
             IpAddr::V6(address) if address.is_unspecified() => true,
@@ -51,6 +60,7 @@ impl HostSocket {
             }
         };
         shares_address
+            && (!self.is_connected || is_wide(published))
             && self.protocol() == published.protocol
             && published.host_ports().contains(self.port)
     }
@@ -94,6 +104,7 @@ mod tests {
                 port: 22,
                 is_udp: false,
                 is_root: false,
+                is_connected: false,
                 address: address.parse().unwrap(),
             };
             let found = socket.is_hidden_by(&published.parse().unwrap());

@@ -33,6 +33,7 @@ pub fn within<'a>(
         is_udp: false,
         address: Ipv4Addr::UNSPECIFIED.into(),
         is_root: false,
+        is_connected: false,
     };
     let sockets = sockets.range(first..);
     let sockets = sockets.take_while(move |it| ports.contains(it.port));
@@ -89,6 +90,7 @@ mod tests {
             is_udp: false,
             address: at.ip(),
             is_root,
+            is_connected: false,
         }
     }
 
@@ -113,6 +115,18 @@ mod tests {
             let kept = kept(&published.parse().unwrap(), &[socket(at, is_root)].into());
             assert_eq!(kept.len(), usize::from(is_kept), "{published} and {at}");
         }
+    }
+
+    #[test]
+    fn connected_socket_is_kept_only_within_a_wide_range() {
+        let client = HostSocket {
+            is_udp: true,
+            is_connected: true,
+            ..socket("192.0.2.1:51820", true)
+        };
+        let kept = |published: &str| kept(&published.parse().unwrap(), &[client].into());
+        assert_eq!(kept("1-65535:1-65535/udp"), [client]);
+        assert!(kept("51820:51820/udp").is_empty());
     }
 
     #[test]

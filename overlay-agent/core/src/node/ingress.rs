@@ -76,6 +76,8 @@ impl NodeMachine {
     /// Like [`Self::set_host_sockets`], but for use before [`Self::announce`]. The first data plane
     /// after an agent restart then keeps the ports open.
     pub fn restore_host_sockets(&mut self, sockets: Option<&[HostSocket]>) {
+        let settled = self.settled_sockets(sockets);
+        let sockets = settled.as_deref();
         if let Some(sockets) = sockets {
             self.remember_host_sockets(sockets);
         }
@@ -121,6 +123,7 @@ impl NodeMachine {
                 is_udp,
                 address: Ipv6Addr::UNSPECIFIED.into(),
                 is_root: true,
+                is_connected: false,
             })
         })
     }

@@ -8,6 +8,9 @@ use crate::{
     dataplane::routing::Gateway,
 };
 
+/// The default start of `net.ipv4.ip_local_port_range`.
+const FIRST_EPHEMERAL_PORT: u16 = 32_768;
+
 impl NodeMachine {
     /// Whether an endpoint or a service publishes a port on this node.
     pub fn publishes_ports(&self) -> bool {
@@ -30,6 +33,26 @@ impl NodeMachine {
             }
         }
         kept
+    }
+
+    /// Removes the UDP sockets on ephemeral ports that were not in the previous listing. Otherwise
+    /// every DNS query of the host could change the firewall rules. While ports are published,
+    /// conntrack recognizes the replies to such short-lived sockets.
+    pub(super) fn settled_sockets(
+        &mut self,
+        sockets: Option<&[HostSocket]>,
+    ) -> Option<Vec<HostSocket>> {
+        let previous = self
+            .ephemeral_sockets
+            .take()
+            .filter(|_| self.publishes_ports());
+        let mut sockets = sockets?.to_vec();
+        let is_ephemeral = |it: &HostSocket| it.is_udp && it.port >= FIRST_EPHEMERAL_PORT;
+        self.ephemeral_sockets = Some(sockets.iter().copied().filter(is_ephemeral).collect());
+        if let Some(previous) = previous {
+            sockets.retain(|it| !is_ephemeral(it) || previous.contains(it));
+        }
+        Some(sockets)
     }
 
     pub(super) fn remember_host_sockets(&mut self, sockets: &[HostSocket]) {

@@ -110,6 +110,8 @@ pub struct NodeMachine {
     port_check: ingress::PortCheck,
     /// The host's sockets at the last time that the agent listed them.
     host_sockets: BTreeSet<HostSocket>,
+    /// The UDP sockets on ephemeral ports in the previous listing. `None` if there is no recent one.
+    ephemeral_sockets: Option<BTreeSet<HostSocket>>,
     kubernetes: Option<KubernetesState>,
     /// Whether the local service backends, or the set of backends that receive new connections, may
     /// have changed.
@@ -231,6 +233,7 @@ impl NodeMachine {
             desired_services: CopyOnWrite::default(),
             port_check: ingress::PortCheck::default(),
             host_sockets: BTreeSet::new(),
+            ephemeral_sockets: None,
             kubernetes: None,
             backends_changed: false,
             restored: None,

@@ -91,9 +91,10 @@ fn find_used_port(range: &PublishedPort, sockets: Option<&BTreeSet<HostSocket>>)
         let mut listeners = within(port, sockets).peekable();
         match listeners.peek() {
             // A socket that does not listen yet is not listed. In a range, it is more likely to be
-            // an outgoing connection, which keeps working.
+            // an outgoing TCP connection, which keeps working.
             None => range.host_ports().is_single(),
-            Some(_) => listeners.any(|it| it.is_hidden_by(port) && !can_share(port, it)),
+            Some(_) => listeners
+                .any(|it| it.is_connected || (it.is_hidden_by(port) && !can_share(port, it))),
         }
     };
     // Only the kernel knows whether an IPv6 socket also occupies the IPv4 port.
