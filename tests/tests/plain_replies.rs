@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
     cluster::{COMMAND_TIMEOUT, Cluster, SETTLE_TIMEOUT},
     ensure_invariant,
@@ -47,6 +47,7 @@ fn check_udp(client: &Netns, to: &str, server: &Netns, length: usize) -> Result<
         ensure!(client.recv(&mut buffer)? == length, "{to}");
         Ok(())
     })
+    .with_context(|| format!("{} exchanges {length} bytes with {to}", client.name()))
 }
 
 /// Checks TCP port 8080 and UDP port 8053 at `host`.

@@ -59,8 +59,11 @@ impl<'a> ReplyRoutes<'a> {
         let rule_ports = |protocol: Protocol, range: PortRange| {
             (protocol, (range.first().get(), range.last().get()))
         };
-        let own = endpoint.exposed.ports.iter().filter(|it| it.serves(source));
-        let own = own.map(|it| rule_ports(it.protocol, it.endpoint_ports()));
+        let gateway = self.routing.gateway(endpoint.vni).into_iter();
+        let own = gateway.clone().flat_map(|gateway| &gateway.ports);
+        let own = own
+            .filter(|(_, to)| *to == source)
+            .map(|(it, _)| rule_ports(it.protocol, it.endpoint_ports()));
         let mesh = services.clone().flat_map(|service| &service.published);
         let ports = merge_ports(own.chain(mesh.map(|it| rule_ports(it.protocol, it.targets()))));
         if ports.is_empty() {
@@ -69,7 +72,6 @@ impl<'a> ReplyRoutes<'a> {
         // On a node without a gateway, the service's address is the next hop. `endpoint_tx` sends
         // the replies on to the node that received the request.
         let subnet = endpoint.subnets().find(|it| it.contains(&source))?;
-        let gateway = self.routing.gateway(endpoint.vni).into_iter();
         let via = gateway
             .flat_map(|gateway| &gateway.addresses)
             .chain(services.flat_map(|service| &service.addresses))
