@@ -207,6 +207,7 @@ fn replies_leave_through_the_uplink_of_the_request() -> Result<()> {
     let mut cluster = cluster(&["--opt=gateway"])?;
     let ports = ["--publish=8080:80", "--publish=8053:5353/udp"];
     cluster.attach("a", "blue", &ports)?;
+    cluster.attach("c", "blue", &[])?;
     let [a, _, host, outside] = namespaces(&cluster)?;
     let state = || -> Result<String> {
         Ok(host.ip("rule")? + &host.ip("-6 rule")? + &host.run("nft", "list ruleset")?)
@@ -263,6 +264,22 @@ fn replies_leave_through_the_uplink_of_the_request() -> Result<()> {
     change_routes("add", "table 7")?;
     change_rules("add")?;
     check()?;
+
+    // The routing mesh uses the same paths. Its backend has rules only while it is published.
+    let backend = cluster.lab.netns("c")?;
+    let without_service = backend.ip("rule")? + &backend.ip("-6 rule")?;
+    let service = "service create c --network=blue --port=80 --publish=8081:80";
+    cluster.overlay(1, &Vec::from_iter(service.split(' ')))?;
+    for (address, source) in far {
+        wait_for_source(client, &format!("{address}:8081"), backend, source)?;
+    }
+    check_no_drift(&cluster)?;
+    cluster.overlay(1, &["service", "rm", "--yes", "c"])?;
+    eventually(SETTLE_TIMEOUT, || {
+        let rules = backend.ip("rule")? + &backend.ip("-6 rule")?;
+        ensure!(rules == without_service, "{rules}");
+        Ok(())
+    })?;
 
     // The administrator's connection marks and packet marks stay as they are.
     let firewall = "table inet admin {

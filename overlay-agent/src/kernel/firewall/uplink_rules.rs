@@ -11,6 +11,7 @@ use overlay_core::{
 };
 
 const REQUEST: &str = "ct direction original ct status dnat";
+const FIRST_PACKET: &str = "ct status & confirmed == 0";
 
 /// Returns the name, the hook and the rules of each chain. `to_endpoints` are expressions that
 /// together match the packets for the gateways' subnets.
@@ -30,14 +31,20 @@ pub(super) fn chains(
     };
     let mark_reply =
         format!("ct direction reply ct mark {marks} meta mark 0 meta mark set ct mark");
-    // A request needs the mark only for the reverse-path check.
     let mut before_routing = vec![format!(r#"iifname "ovlg*" {mark_reply}"#)];
-    before_routing.extend(
-        (to_endpoints.iter()).map(|to| format!("{to} {REQUEST} meta mark 0 jump mark_request")),
-    );
+    for to in to_endpoints {
+        before_routing.extend([
+            // A request needs the mark only for the reverse-path check.
+            format!("{to} {REQUEST} meta mark 0 jump mark_request"),
+            // The first packet may already cause an ICMP error, before the forward hook.
+            format!("{to} {REQUEST} {FIRST_PACKET} ct mark 0 jump mark_connection"),
+        ]);
+    }
     let after_routing = vec![
         format!(r#"meta mark {marks} oifname "ovlg*" {REQUEST} meta mark set 0"#),
         format!(r#"meta mark {marks} iifname "ovlg*" ct mark {marks} meta mark set 0"#),
+        // Let the later chains of other software mark the connection first.
+        format!(r#"ct mark {marks} oifname "ovlg*" {REQUEST} {FIRST_PACKET} ct mark set 0"#),
     ];
     vec![
         ("mark_request", "", set("meta mark")),
