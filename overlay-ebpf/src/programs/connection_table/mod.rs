@@ -253,12 +253,20 @@ extern "C" fn find_connection(scratch: *mut Translation, table: Table, refresh: 
     ConnectionRef::NONE.0
 }
 
-/// Returns the number of the first internal connection whose key matches `hash`. The caller must
-/// still compare the tuples.
+/// Returns the first connection whose key matches `hash`. The caller must still compare the tuples.
 #[inline(always)]
-pub fn first_candidate(hash: u32) -> Option<u32> {
+pub fn first_candidate(table: Table, hash: u32) -> Option<&'static mut Connection> {
+    let index = first_index(table, hash)?;
+    match table {
+        Table::Internal => maps::connection(index),
+        Table::External => maps::external_connection(index),
+    }
+}
+
+#[inline(always)]
+fn first_index(table: Table, hash: u32) -> Option<u32> {
     let wanted = ConnectionKeys::key(hash, 0);
-    let bucket = Table::Internal.keys(Table::Internal.bucket(hash))?;
+    let bucket = table.keys(table.bucket(hash))?;
     for pair in bucket.pairs.iter().map(load) {
         if pair == 0 {
             break;
@@ -337,7 +345,7 @@ pub fn now() -> u64 {
 #[inline(always)]
 pub fn find_by_translated(translated: &Tuple) -> Option<&'static Connection> {
     let reply = translated.reversed();
-    let connection = maps::connection(first_candidate(reply.hash())?)?;
+    let connection = first_candidate(Table::Internal, reply.hash())?;
     let is_match = connection.sent_by(Side::Backend).is(&reply) && !connection.is_direct();
-    is_match.then_some(connection)
+    is_match.then_some(&*connection)
 }

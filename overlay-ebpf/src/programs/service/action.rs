@@ -16,4 +16,10 @@ impl Action {
     /// open one.
     pub const NO_CONNECTION: Self = Self(-3);
     pub const DROP: Self = Self(TC_DROP);
+
+    /// Whether the frame needs no further translation.
+    #[inline(always)]
+    pub const fn is_final(self) -> bool {
+        self.0 >= Self::CONTINUE.0
+    }
 }

@@ -69,7 +69,8 @@ fn translate(ctx: &TcContext, device: u32, side: Side) -> Option<Action> {
     if side == Side::Client && tcp::is_initial_syn(packet.flags as u8) {
         return None;
     }
-    let Some(number) = connection_table::first_candidate(packet.tuple.hash()) else {
+    let Some(connection) = connection_table::first_candidate(Table::Internal, packet.tuple.hash())
+    else {
         if packet.tuple.protocol == u64::from(TCP) {
             return Some(Action::NO_CONNECTION);
         }
@@ -79,16 +80,31 @@ fn translate(ctx: &TcContext, device: u32, side: Side) -> Option<Action> {
             side == Side::Backend && recent::get(packet.tuple.hash(), Table::Internal).is_none();
         return is_unrelated.then_some(Action::NO_CONNECTION);
     };
-    let connection = maps::connection(number)?;
+    translate_known(ctx, &packet, connection, side)
+}
+
+/// Whether the connection has already had a packet in this tick.
+#[inline(always)]
+pub fn is_refreshed(connection: &Connection) -> bool {
+    atomic::load(&connection.seen) == connection_table::now()
+}
+
+/// Translates a packet from `side`, if it belongs to `connection` and needs no further checks.
+#[inline(always)]
+pub fn translate_known(
+    ctx: &TcContext,
+    packet: &Packet,
+    connection: &mut Connection,
+    side: Side,
+) -> Option<Action> {
     let is_match = connection.hairpin == 0 && connection.sent_by(side).is(&packet.tuple);
     let is_usable = match side {
         Side::Client => connection.is_validated(maps::generation() as u32),
         Side::Backend => !handshake::is_unexpected(connection, packet.flags as u8),
     };
-    (is_match && is_usable && atomic::load(&connection.seen) == connection_table::now())
-        .then_some(())?;
-    rewrite::update_state(&packet, connection, side);
-    Some(match write(ctx, &packet, connection, side) {
+    (is_match && is_usable && is_refreshed(connection)).then_some(())?;
+    rewrite::update_state(packet, connection, side);
+    Some(match write(ctx, packet, connection, side) {
         Some(()) => Action::CONTINUE,
         None => Action::DROP,
     })

@@ -12,7 +12,9 @@ use overlay_ebpf::{
     packet::{ip_protocol::TCP, tcp, tuple::Packet},
 };
 
-use super::{init_scratch, lookup, translate};
+use super::{
+    action::Action, init_scratch, lookup, mesh_fast_path::fast_path_to_published, translate,
+};
 use crate::programs::{
     connection_table::{self, ConnectionRef, Table},
     frame::{self, store},
@@ -25,6 +27,9 @@ use crate::programs::{
 /// unless the frame belongs to an external client of a published port.
 #[inline(always)]
 pub fn from_external(skb: *mut __sk_buff, device: u32) -> Result<(), DropReason> {
+    if Action(fast_path_to_published(skb, device)) == Action::CONTINUE {
+        return Ok(());
+    }
     match admit_external_frame(skb, device) {
         Admission::Admitted => Ok(()),
         Admission::NotPublished => Err(DropReason::SpoofedAddress),
@@ -83,13 +88,19 @@ extern "C" fn admit_external_frame(skb: *mut __sk_buff, device: u32) -> Admissio
     }
 }
 
-/// Sets [`Translation::wanted`] to the key of the packet's return entry. The key contains the
-/// ingress gateway's MAC, which is in [`Translation::backend_mac`].
+/// Returns the [`Connection::service`] of a return entry for the gateway with this MAC.
+#[inline(always)]
+pub fn return_key(gateway: [u16; 3]) -> Ip {
+    let [a, b, c] = gateway.map(u64::from);
+    Ip::of([Connection::RETURN, a | b << 16 | c << 32])
+}
+
+/// Sets [`Translation::wanted`] to the client's tuple in the packet's return entry. The ingress
+/// gateway's MAC must be in [`Translation::backend_mac`].
 #[inline(always)]
 fn set_return_key(scratch: &mut Translation) {
-    let [a, b, c] = scratch.backend_mac.map(u64::from);
     words::copy(&scratch.packet.tuple, &mut scratch.wanted);
-    scratch.wanted.destination = Ip::of([Connection::RETURN, a | b << 16 | c << 32]);
+    scratch.wanted.destination = return_key(scratch.backend_mac);
 }
 
 /// Global function that looks up the packet's return entry, and frees the entry if it can no longer

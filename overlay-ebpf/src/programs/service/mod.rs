@@ -1,7 +1,7 @@
 //! Service load balancing on the client's host. Each connection is assigned a backend, and the
 //! backend's replies are rewritten to come from the service's address.
 //!
-//! Most packets take the [`fast_path`]. The slow path has these steps:
+//! Most packets take the [`fast_path`] or the [`mesh_fast_path`]. The slow path has these steps:
 //!
 //! 1. [`parse`] extracts the packet's tuple.
 //! 2. [`connection_table`] finds its connection, or [`select`] picks a backend and creates one.
@@ -26,6 +26,7 @@ mod handshake;
 mod lookup;
 mod mac;
 mod mesh;
+mod mesh_fast_path;
 mod parse;
 mod reject;
 mod related;
@@ -67,9 +68,21 @@ pub fn is_destination(ctx: &TcContext) -> bool {
 /// endpoint.
 #[inline(always)]
 pub fn to_backend(skb: *mut __sk_buff) -> Action {
-    match fast_path::to_backend(skb) {
-        Action::SLOW_PATH | Action::NO_CONNECTION => Action(slow_path_to_backend(skb)),
-        action => action,
+    let action = fast_path::to_backend(skb);
+    if action.is_final() {
+        return action;
+    }
+    let flags = device_flags::get(TcContext::new(skb).ifindex());
+    let action = if flags & DeviceFlags::INGRESS != 0 {
+        Action(mesh_fast_path::fast_path_from_ingress(skb))
+    } else if flags & DeviceFlags::PUBLISHED != 0 {
+        Action(mesh_fast_path::fast_path_from_published(skb))
+    } else {
+        action
+    };
+    match action.is_final() {
+        true => action,
+        false => Action(slow_path_to_backend(skb)),
     }
 }
 
@@ -133,12 +146,10 @@ pub fn from_backend(skb: *mut __sk_buff, device: u32) {
     if flags & (DeviceFlags::CLIENT | DeviceFlags::INGRESS) == 0 {
         return;
     }
-    let needs_slow_path = flags & DeviceFlags::CLIENT == 0
-        || match fast_path::from_backend(skb, device) {
-            Action::SLOW_PATH => true,
-            Action::NO_CONNECTION => flags & DeviceFlags::INGRESS != 0,
-            _ => false,
-        };
+    let needs_slow_path = match flags & DeviceFlags::INGRESS {
+        0 => fast_path::from_backend(skb, device) == Action::SLOW_PATH,
+        _ => !Action(mesh_fast_path::fast_path_to_ingress(skb, device)).is_final(),
+    };
     // These calls are not nested, because a call chain is limited to eight frames.
     if needs_slow_path
         && slow_path_from_backend(skb, device) == Reply::UnknownDatagram
