@@ -255,7 +255,7 @@ fn check_last_announcement_wins(
     cluster.wait_until_healthy()
 }
 
-fn check_failovers(limit: Duration) -> Result<()> {
+fn check_failovers(limit: Duration, is_long: bool) -> Result<()> {
     let mut cluster = cluster()?;
     let mut a = Router::new(&cluster, "a", 200, "b")?;
     let mut b = Router::new(&cluster, "b", 100, "a")?;
@@ -283,7 +283,7 @@ fn check_failovers(limit: Duration) -> Result<()> {
     a.kill()?;
     b.expect_takeover(&cluster, "keepalived killed", since, limit)?;
     // Container `a` still has the addresses. No agent restart may give them back to it.
-    for node in 1..=3 {
+    for node in 1..=if is_long { 3 } else { 1 } {
         cluster.agent_mut(node)?.stop()?;
         eventually(Duration::from_secs(2), || b.check_holds(&cluster))?;
         cluster.agent_mut(node)?.start()?;
@@ -301,11 +301,14 @@ fn check_failovers(limit: Duration) -> Result<()> {
     })?;
     eventually(Duration::from_secs(2), || b.check_holds(&cluster))?;
 
-    // A newer claim loses once its host is unreachable.
-    cluster.lab.underlay.partition(&[2])?;
-    eventually(SETTLE_TIMEOUT, || a.check_holds(&cluster))?;
-    cluster.lab.underlay.heal()?;
-    eventually(SETTLE_TIMEOUT, || b.check_holds(&cluster))?;
+    if is_long {
+        // A newer claim loses once its host is unreachable.
+        let since = Instant::now();
+        cluster.lab.underlay.partition(&[2])?;
+        a.expect_takeover(&cluster, "health checks failed", since, SETTLE_TIMEOUT)?;
+        cluster.lab.underlay.heal()?;
+        eventually(SETTLE_TIMEOUT, || b.check_holds(&cluster))?;
+    }
 
     a.start(&cluster)?;
     eventually(SETTLE_TIMEOUT, || a.check_holds(&cluster))?;
@@ -332,11 +335,11 @@ fn check_failovers(limit: Duration) -> Result<()> {
 /// The limit tolerates a loaded machine, but is shorter than the lifetime of a neighbour entry.
 #[test]
 fn floating_address_follows_keepalived_and_stays_within_its_set() -> Result<()> {
-    check_failovers(Duration::from_secs(12))
+    check_failovers(Duration::from_secs(12), false)
 }
 
 #[test]
 #[ignore = "needs an idle machine: run with --long"]
 fn keepalived_fails_over_within_three_seconds() -> Result<()> {
-    check_failovers(Duration::from_secs(3))
+    check_failovers(Duration::from_secs(3), true)
 }
