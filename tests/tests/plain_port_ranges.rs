@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
-    cluster::{COMMAND_TIMEOUT, Cluster, SETTLE_TIMEOUT},
+    cluster::{COMMAND_TIMEOUT, Cluster, SETTLE_TIMEOUT, resolve},
     lab::{Netns, WIRE, command, eventually, overlay_binary},
 };
 use serde_json::{Value, json};
@@ -187,6 +187,11 @@ fn check_resolvers_and_ranges(cluster: &mut Cluster) -> Result<()> {
     check_all(cluster)?;
     cluster.agent_mut(1)?.start()?;
     cluster.wait_until_healthy()?;
+    // The overlay's resolver works beside the container's own server.
+    eventually(SETTLE_TIMEOUT, || {
+        ensure!(!resolve(cluster.lab.netns("c")?, "b")?.is_empty());
+        Ok(())
+    })?;
     check_all(cluster)
 }
 

@@ -14,7 +14,7 @@ use super::current_node::CurrentNode;
 use crate::{
     daemon::{
         config::Config,
-        dns::{Dns, RequestedServers, ResolverMode},
+        dns::{self, Dns, RequestedServers, ResolverMode},
         node::NodeRuntime,
     },
     kernel::{dns_redirect, netns},
@@ -150,6 +150,7 @@ impl Resolvers {
             NetnsRef::Runtime(_) => return Ok(()),
             NetnsRef::Host => return Ok(()),
             NetnsRef::Path(path) if is_docker_netns(path) => ResolverMode::WithDocker,
+            _ if publishes_dns_port(endpoint) => ResolverMode::BesideServer,
             _ => ResolverMode::Standalone,
         };
         let servers = RequestedServers {
@@ -246,6 +247,14 @@ pub(super) fn publish_aliases(runtime: &NodeRuntime, endpoint: &LocalEndpoint) {
     if !endpoint.exposed.aliases.is_empty() {
         runtime.set_aliases(endpoint.vni, &endpoint.name, &endpoint.exposed.aliases);
     }
+}
+
+/// Returns whether the endpoint's container publishes its port 53, in this network or another.
+fn publishes_dns_port(endpoint: &LocalEndpoint) -> bool {
+    let exposed = &endpoint.exposed;
+    let requested = exposed.container_ports.iter().flat_map(|it| &it.ports);
+    let mut ports = exposed.ports.iter().chain(requested);
+    ports.any(|it| it.endpoint_ports().contains(dns::ADDRESS.port()))
 }
 
 /// Returns whether `netns` was created by Docker, which runs its own DNS server in the namespace.

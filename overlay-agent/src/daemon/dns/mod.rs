@@ -54,7 +54,7 @@ use self::{
     forward::Forwarder,
     names::DnsNames,
     own_servers::OwnServers,
-    serve::{DockerDns, Resolver, Shared},
+    serve::{Interception, Resolver, Shared},
     sockets::SocketsError,
 };
 use super::config;
@@ -69,7 +69,7 @@ pub const ADDRESS: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(127, 0, 0, 11)
 /// How often to check for deleted network namespaces and to re-read `/etc/resolv.conf`.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Whether the resolver shares a container with Docker's embedded DNS server.
+/// Whether the resolver shares a container with another DNS server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ResolverMode {
     /// There is no other DNS server. The resolver binds [`ADDRESS`] and forwards names outside the
@@ -78,6 +78,9 @@ pub enum ResolverMode {
     /// Docker's DNS server is at [`ADDRESS`]. The resolver intercepts queries to that address, and
     /// forwards those that match no endpoint to Docker's server.
     WithDocker,
+    /// The container's application needs port 53. The resolver intercepts queries to [`ADDRESS`]
+    /// instead of binding it, and otherwise behaves like [`Self::Standalone`].
+    BesideServer,
 }
 
 /// Error from starting a container's resolver. The endpoint still works, without overlay DNS names.
@@ -212,7 +215,7 @@ impl Dns {
     /// Lets an endpoint's container resolve the names of the endpoint's network, and starts a
     /// resolver at [`ADDRESS`] if the container has none. This call is idempotent.
     ///
-    /// If a container has several endpoints, [`ResolverMode::WithDocker`] takes precedence.
+    /// If a container has several endpoints, [`ResolverMode::Standalone`] has the lowest precedence.
     pub async fn attach(
         &self,
         netns: &NetnsRef,
@@ -248,7 +251,7 @@ impl Dns {
         let has_resolver = containers
             .resolvers
             .get(&id)
-            .is_some_and(|resolver| mode == ResolverMode::Standalone || resolver.has_docker_dns());
+            .is_some_and(|resolver| mode == ResolverMode::Standalone || resolver.is_redirected());
         let mut servers = OwnServers {
             requested,
             ..OwnServers::default()
@@ -277,7 +280,7 @@ impl Dns {
                 netns: opened.to_string(),
                 source,
             };
-            let (std, docker) = match mode {
+            let (std, interception) = match mode {
                 ResolverMode::Standalone => {
                     let opening = opened.run(async || sockets::open(ADDRESS));
                     (opening.await?.map_err(error)?, None)
@@ -287,14 +290,26 @@ impl Dns {
                     let opening = opened.run(async || docker::open());
                     let (std, redirect, netns) = opening.await?.map_err(error)?;
                     let server = DockerDnsServer::new(netns, netns_worker);
-                    (std, Some(DockerDns { redirect, server }))
+                    let docker = Some(server);
+                    (std, Some(Interception { redirect, docker }))
+                }
+                ResolverMode::BesideServer => {
+                    let opening = opened.run(async || docker::open());
+                    let (std, redirect, _) = opening.await?.map_err(error)?;
+                    (
+                        std,
+                        Some(Interception {
+                            redirect,
+                            docker: None,
+                        }),
+                    )
                 }
             };
             let sockets = std.into_async().map_err(error)?;
             let resolver = Resolver::start(
                 sockets,
                 Arc::clone(&self.shared),
-                docker,
+                interception,
                 Arc::clone(&servers),
             );
             if let Some(replaced) = containers.resolvers.insert(id, resolver) {

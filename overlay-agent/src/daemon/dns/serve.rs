@@ -69,11 +69,12 @@ pub struct Shared {
     pub limits: DnsLimits,
 }
 
-/// Additional resolver state for a container in which Docker's embedded DNS server also runs.
+/// Additional resolver state for a container in which another DNS server also runs.
 #[derive(Debug)]
-pub struct DockerDns {
+pub struct Interception {
     pub redirect: DnsRedirect,
-    pub server: DockerDnsServer,
+    /// `None` if the other server belongs to the container's application.
+    pub docker: Option<DockerDnsServer>,
 }
 
 /// The DNS resolver of one container. Dropping it closes its sockets.
@@ -90,12 +91,12 @@ impl Resolver {
     pub fn start(
         sockets: Sockets,
         shared: Arc<Shared>,
-        docker_dns: Option<DockerDns>,
+        interception: Option<Interception>,
         servers: Arc<OwnServers>,
     ) -> Self {
         let servers = watch::Sender::new(servers);
-        let (redirect, docker) = match docker_dns {
-            Some(DockerDns { redirect, server }) => (Some(redirect), Some(server)),
+        let (redirect, docker) = match interception {
+            Some(Interception { redirect, docker }) => (Some(redirect), docker),
             None => (None, None),
         };
         let scope = Arc::<Mutex<Arc<[Vni]>>>::default();
@@ -120,7 +121,7 @@ impl Resolver {
         }
     }
 
-    pub fn has_docker_dns(&self) -> bool {
+    pub fn is_redirected(&self) -> bool {
         self.redirect.is_some()
     }
 
