@@ -524,12 +524,9 @@ fn check_full_external_table(
     published: SocketAddr,
     service: SocketAddr,
 ) -> Result<()> {
-    let open = || {
-        (0..300)
-            .filter_map(|_| Session::open(published).ok())
-            .collect()
-    };
-    let sessions: Vec<Session> = outside(cluster).enter(open)?;
+    // The backend's node has its own table. If that one is full, the attempt times out.
+    let open = |_| TcpStream::connect_timeout(&published, Duration::from_millis(200)).ok();
+    let sessions: Vec<_> = outside(cluster).enter(|| (0..300).filter_map(open).collect())?;
     ensure!(
         (128..=256).contains(&sessions.len()),
         "{} connections",

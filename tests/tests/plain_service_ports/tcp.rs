@@ -83,7 +83,7 @@ fn without_repeated_syn(path: &Path<'_>, work: impl FnOnce() -> Result<()>) -> R
 
 pub fn source_port_is_kept(path: &Path<'_>) -> Result<()> {
     for (offset, to) in (0..).zip(path.services) {
-        // The second round reuses each port for the same service, which is no collision.
+        // The second round reuses each port for the same service, which is not a collision.
         for port in [700, 2000, 32_768, 50_000, 65_000].repeat(2) {
             let port = port + offset;
             let connection = Connection::open(path, port, to)?;

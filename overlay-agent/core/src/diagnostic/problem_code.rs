@@ -92,7 +92,7 @@ super::code::codes! {
         SERVICE_CONNECTIONS_FULL = "service_connections_full", Node, "The kernel table (BPF map) of connections to services was full or nearly full within the last hour, so new connections were rejected, and more than half of it is still in use. Established connections are not affected.";
         SERVICE_CONNECTIONS_HIGH = "service_connections_high", Subjects, "One container holds a large share of its host's table of connections to services, and is approaching its quota.";
         SERVICE_QUOTA_REACHED = "service_quota_reached", Subjects, "A container has reached its quota in its host's table of connections to services, so its new connections to services are rejected.";
-        SERVICE_SOURCE_PORTS_EXHAUSTED = "service_source_ports_exhausted", Subjects, "A container has so many connections to one port of a service's backend that no source port is free, so its new connections to that port are rejected.";
+        SERVICE_SOURCE_PORTS_EXHAUSTED = "service_source_ports_exhausted", Subjects, "A container has used up its source ports for one port of a service's backend, so its new connections to that port are rejected.";
         EXTERNAL_CONNECTIONS_FULL = "external_connections_full", Node, "The kernel table (BPF map) of connections from clients outside the cluster to published services is full or nearly full, so new connections are rejected. Connections between containers are not affected.";
 
         // Problems of the Docker integration
