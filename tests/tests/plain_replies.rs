@@ -265,6 +265,14 @@ fn replies_leave_through_the_uplink_of_the_request() -> Result<()> {
     change_rules("add")?;
     check()?;
 
+    // A route to the network in the administrator's table applies.
+    host.ip("route add prohibit 10.0.9.0/24 table 7")?;
+    eventually(SETTLE_TIMEOUT, || {
+        ensure!(observed_source(router, "198.19.2.1:8080", a).is_err());
+        Ok(())
+    })?;
+    host.ip("route delete prohibit 10.0.9.0/24 table 7")?;
+
     // The routing mesh uses the same paths. Its backend has rules only while it is published.
     let backend = cluster.lab.netns("c")?;
     let without_service = backend.ip("rule")? + &backend.ip("-6 rule")?;

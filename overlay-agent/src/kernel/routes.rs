@@ -317,6 +317,11 @@ pub(super) fn destination(route: &RouteMessage) -> Option<IpNet> {
     if table(route) != main || route.header.destination_prefix_length == 0 {
         return None;
     }
+    prefix(route)
+}
+
+/// Returns the destination prefix of a route in any table, or `None` for a default route.
+pub(super) fn prefix(route: &RouteMessage) -> Option<IpNet> {
     let address = route
         .attributes
         .iter()

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use ipnet::IpNet;
 use overlay_core::{
     address::family::Family,
     dataplane::{
@@ -28,6 +29,7 @@ pub(super) async fn gather(
     handle: &Handle,
     devices: &BTreeMap<String, LinkDevice>,
     family: Family,
+    gateway_subnets: &BTreeSet<IpNet>,
 ) -> Result<Uplinks, HostError> {
     let mut rules = routing_rules::list(handle, family).await?;
     rules.retain(|rule| !routing_rules::is_own(rule));
@@ -56,12 +58,18 @@ pub(super) async fn gather(
         };
         (is_relevant
             && header.address_family == routing_rules::address_family(family)
-            && header.kind == RouteType::Unicast
             && !header.flags.contains(RouteFlags::Cloned))
-        .then(|| (table, metric(&route), routes::hops(&route)))
+        .then(|| {
+            let to = routes::prefix(&route);
+            let subnet = to.and_then(|to| gateway_subnets.iter().find(|it| it.contains(&to)));
+            let mut hops = routes::hops(&route);
+            hops.retain(|_| header.kind == RouteType::Unicast);
+            (table, metric(&route), hops, subnet.copied())
+        })
     };
     let request = RouteNetlinkMessage::GetRoute(request);
-    for (table, metric, hops) in handle.dump("routes", request, relevant).await? {
+    for (table, metric, hops, subnet) in handle.dump("routes", request, relevant).await? {
+        uplinks.routed_subnets.extend(subnet.map(|it| (table, it)));
         let hops = hops.into_iter();
         let hops = hops.filter(|hop| names.contains_key(&hop.ifindex));
         match table {

@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use ipnet::IpNet;
+
 use super::objects::routing_rule::{RouteHop, RoutingRule};
 
 /// Maximum number of source rules per IP family that the agent takes into account.
@@ -17,6 +19,9 @@ pub struct Uplinks {
     pub source_rules: Vec<RoutingRule>,
     /// The next hops in the tables of `source_rules`, other than the main table.
     pub table_hops: BTreeMap<u32, BTreeSet<RouteHop>>,
+    /// The gateway subnets for which one of those tables has a route of its own, each with the
+    /// table.
+    pub routed_subnets: BTreeSet<(u32, IpNet)>,
     /// The value and the mask of each packet mark that a rule of other software tests.
     pub tested_marks: BTreeSet<(u32, u32)>,
     /// The names of the uplinks on which `rp_filter` is in effect, keyed by ifindex.

@@ -163,7 +163,13 @@ fn overlay_subnet_rules(routing: &Routing, family: Family, uplinks: &Uplinks) ->
             {
                 continue;
             }
-            rules.extend([rule.table, MAIN_TABLE].map(|table| {
+            // A route to the subnet in the rule's table takes precedence. The table is not
+            // consulted otherwise, because the gateway table's `fib` expression ignores
+            // `suppress_prefixlength` for IPv6 on some kernels.
+            let mut routed = uplinks.routed_subnets.iter();
+            let has_route = routed.any(|(table, it)| *table == rule.table && it.contains(&subnet));
+            let tables = has_route.then_some(rule.table).into_iter();
+            rules.extend(tables.chain([MAIN_TABLE]).map(|table| {
                 RoutingRule {
                     source: rule.source,
                     ..RoutingRule::lookup(family, rule.priority.saturating_sub(1), table)
