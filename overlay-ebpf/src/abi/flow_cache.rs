@@ -37,7 +37,7 @@ pub struct SentFlow {
     /// Node index of the peer that hosts the destination, or 0 otherwise. For multicast, both this
     /// field and `ifindex` are 0.
     pub peer_index: u32,
-    /// 1 if the flow's connections are checked for collisions with service connections, or 0. The
+    /// Nonzero if the flow's connections are checked for collisions with service connections. The
     /// `generation` of such a flow is inverted, so that other flows need not test this field.
     pub reserved: u32,
     /// A copy of the destination peer's entry in `peers`.

@@ -102,7 +102,7 @@ impl OptionalVerdict {
 /// verifier requires.
 #[inline(always)]
 pub fn scratch_mut<'a, T>(pointer: *mut T) -> Option<&'a mut T> {
-    // SAFETY: callers pass a pointer into this CPU's entry of `translation`, and do not access the
+    // SAFETY: callers pass a pointer into this CPU's entry of a per-CPU map, and do not access the
     // entry during the call.
     unsafe { pointer.as_mut() }
 }

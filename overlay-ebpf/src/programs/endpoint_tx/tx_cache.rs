@@ -79,7 +79,7 @@ pub fn lookup(ctx: &TcContext) -> Result<ControlFlow<i32, &'static SentFlow>, Dr
         }
     }
     if !is_for_service && flow.reserved != 0 {
-        service::direct::track(ctx.skb.skb);
+        service::direct::track(ctx.skb.skb, &mut flow.reserved);
     }
     Ok(ControlFlow::Continue(flow))
 }

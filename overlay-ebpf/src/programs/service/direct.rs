@@ -9,7 +9,12 @@
 use aya_ebpf::{bindings::__sk_buff, programs::TcContext};
 use overlay_ebpf::{
     abi::{Address, DeviceFlags, FINISHED, Record, Side, Translation},
-    packet::{ethernet::ether_type, ip_protocol::TCP, tcp, tuple::Packet},
+    packet::{
+        ethernet::ether_type,
+        ip_protocol::TCP,
+        tcp,
+        tuple::{Packet, Tuple},
+    },
 };
 
 use super::{action::Action, cluster_ip, fast_path, init_scratch, lookup, parse::L3, translate};
@@ -41,9 +46,11 @@ pub extern "C" fn may_collide(skb: *mut __sk_buff) -> Bool {
 
 /// Records the connection of a frame for a backend's own address, and translates the frame's source
 /// port if necessary. The frame has passed the anti-spoofing check.
+///
+/// `stamp` is kept with the frame's cached flow, and is never set to 0.
 #[inline(always)]
-pub fn track(skb: *mut __sk_buff) {
-    match triage_direct_frame(skb) {
+pub fn track(skb: *mut __sk_buff, stamp: &mut u32) {
+    match triage_direct_frame(skb, stamp) {
         Triage::Unchanged => {}
         Triage::MayBeTranslated if fast_path::to_backend(skb) != Action::SLOW_PATH => {}
         Triage::MayBeTranslated | Triage::SlowPath => {
@@ -64,11 +71,16 @@ enum Triage {
 /// Global function that recognizes the common frames that need neither a record nor a translation.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn triage_direct_frame(skb: *mut __sk_buff) -> Triage {
-    if skb.is_null() {
+extern "C" fn triage_direct_frame(skb: *mut __sk_buff, stamp: *mut u32) -> Triage {
+    let (false, Some(stamp)) = (skb.is_null(), scratch_mut(stamp)) else {
         return Triage::Unchanged;
-    }
+    };
     let ctx = TcContext::new(skb);
+    if let Some(packet) = fast_path::parse(&ctx, ctx.ifindex())
+        && packet.tuple.protocol != u64::from(TCP)
+    {
+        return triage_datagram(&packet.tuple, stamp);
+    }
     if tcp_flags(&ctx).is_some_and(|flags| !tcp::is_initial_syn(flags)) {
         return match device_flags::get(ctx.ifindex()) {
             flags if flags & DeviceFlags::MOVED == 0 => Triage::Unchanged,
@@ -76,17 +88,25 @@ extern "C" fn triage_direct_frame(skb: *mut __sk_buff) -> Triage {
             _ => Triage::SlowPath,
         };
     }
-    let is_recorded = fast_path::parse(&ctx, ctx.ifindex()).is_some_and(|packet| {
-        let (reply, owner) = (packet.tuple.reversed().hash(), recent::owner(&packet.tuple));
-        packet.flags == 0
-            && recent::get(reply, Table::Internal)
-                .is_some_and(|it| it == Record::new(reply, owner, connection_table::now()))
-    });
-    if is_recorded {
-        Triage::Unchanged
-    } else {
-        Triage::SlowPath
+    Triage::SlowPath
+}
+
+/// Checks whether a UDP flow has been recorded in this tick. `stamp` identifies the last flow and
+/// tick for which that was true, which saves the lookup for consecutive datagrams.
+#[inline(always)]
+fn triage_datagram(tuple: &Tuple, stamp: &mut u32) -> Triage {
+    let now = connection_table::now();
+    let ports = u32::from(tuple.source_port) << 16 | u32::from(tuple.destination_port);
+    let current = ports ^ (now as u32).wrapping_mul(0x9e37_79b1);
+    if current == *stamp {
+        return Triage::Unchanged;
     }
+    let reply = tuple.reversed().hash();
+    if recent::get(reply, Table::Internal) != Some(Record::new(reply, recent::owner(tuple), now)) {
+        return Triage::SlowPath;
+    }
+    *stamp = current.max(1);
+    Triage::Unchanged
 }
 
 /// Returns the flags of a TCP segment without IP options or extension headers. For a non-first IPv4
