@@ -432,7 +432,8 @@ mod tests {
                 .map(|attempt| Connection::candidate_port(port, seed, attempt))
                 .collect();
             prop_assert!(ports.len() > 55);
-            prop_assert!(ports.iter().all(|it| *it >= if port < 1024 { 600 } else { 1024 }));
+            let lowest = if port < 1024 { 600 } else { 1024 };
+            prop_assert!(ports.iter().all(|it| *it >= lowest));
         }
 
         #[test]
