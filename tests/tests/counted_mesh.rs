@@ -37,18 +37,13 @@ fn compare_with_swarm(cipher: Cipher, min_ratios: &[(Load, f64)]) -> Result<()> 
 
 #[test]
 #[ignore = "a benchmark: `cargo xtask test counted_mesh --long`"]
-fn unencrypted_mesh_needs_fewer_instructions_than_swarm() -> Result<()> {
+fn routing_mesh_needs_fewer_instructions_than_swarm() -> Result<()> {
     let min_ratios = [
         (Load::Connections, 1.4),
         (Load::Udp64, 1.4),
         (Load::UdpRoundTrip, 1.3),
     ];
-    compare_with_swarm(Cipher::Plain, &min_ratios)
-}
-
-#[test]
-#[ignore = "a benchmark: `cargo xtask test counted_mesh --long`"]
-fn encrypted_mesh_needs_fewer_instructions_than_encrypted_swarm() -> Result<()> {
+    compare_with_swarm(Cipher::Plain, &min_ratios)?;
     compare_with_swarm(
         Cipher::AesGcm,
         &[(Load::Connections, 1.3), (Load::Udp64, 1.4)],
