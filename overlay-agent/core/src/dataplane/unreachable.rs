@@ -128,7 +128,7 @@ mod tests {
             addresses: Vec::new(),
             egress: false,
             ports: Vec::new(),
-            kept_sockets: BTreeSet::new(),
+            kept_sockets: Default::default(),
             granted: owned.iter().map(|it| net(it)).collect(),
             ingress: Default::default(),
         }];

@@ -197,6 +197,7 @@ mod tests {
                 egress: false,
                 ports: vec![("8080:80".parse().unwrap(), [10, 0, 9, 2].into())],
                 granted: BTreeSet::new(),
+                kept_sockets: BTreeSet::new(),
                 ingress: Default::default(),
             }],
             ..Routing::default()
