@@ -41,7 +41,7 @@ const LEASE_POLL_INTERVAL: Duration = seconds(5);
 /// The request that an address is being allocated for.
 #[derive(Debug, Clone)]
 enum Purpose {
-    Container(EndpointRequest),
+    Container(Box<EndpointRequest>),
     Reservation(ReservationRequest),
 }
 
@@ -87,7 +87,7 @@ impl Simulation {
     /// Starts a container. Its address is allocated asynchronously while the simulation runs. A
     /// failure is recorded in [`Simulation::failed_allocations`].
     pub fn attach(&mut self, host: usize, request: EndpointRequest) {
-        self.start_search(host, Purpose::Container(request));
+        self.start_search(host, Purpose::Container(Box::new(request)));
     }
 
     /// Reserves an address of [`DEFAULT_NETWORK`] on a host. If `address` is `None`, any free
@@ -143,7 +143,7 @@ impl Simulation {
         let attempt = match &search.purpose {
             Purpose::Container(request) => {
                 let attached =
-                    machine.attach(request.clone(), reuse_quarantined, now, &mut self.rng);
+                    machine.attach((**request).clone(), reuse_quarantined, now, &mut self.rng);
                 attached.map(|endpoint| {
                     host.containers.insert((endpoint.vni, endpoint.name));
                 })
