@@ -8,7 +8,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use super::{
-    kept_sockets::is_wide,
+    kept_sockets::{FIRST_UNPRIVILEGED_PORT, is_wide},
     port::{Protocol, PublishedPort},
 };
 
@@ -63,6 +63,11 @@ impl HostSocket {
             && (!self.is_connected || is_wide(published))
             && self.protocol() == published.protocol
             && published.host_ports().contains(self.port)
+    }
+
+    /// Whether only a privileged process can have created the socket.
+    pub const fn is_privileged(&self) -> bool {
+        self.is_root || self.port < FIRST_UNPRIVILEGED_PORT
     }
 
     /// Whether the socket has a loopback address of its own, like the stub resolver at 127.0.0.53.

@@ -14,7 +14,7 @@ use super::{host_socket::HostSocket, port::PublishedPort};
 /// a conflict with a narrower range is an error.
 const MAX_NARROW_PORTS: u16 = 1024;
 /// By default, only privileged processes can bind lower ports.
-const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
+pub(super) const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
 /// Maximum number of sockets that one range leaves out. It bounds the size of the firewall rules.
 const MAX_KEPT: usize = 4096;
 
@@ -61,7 +61,7 @@ pub fn kept(published: &PublishedPort, sockets: &BTreeSet<HostSocket>) -> Vec<Ho
     } else {
         kept.retain(|it| can_share(published, it));
     }
-    kept.sort_by_key(|it| !it.is_root && it.port >= FIRST_UNPRIVILEGED_PORT);
+    kept.sort_by_key(|it| !it.is_privileged());
     kept.truncate(MAX_KEPT);
     kept
 }

@@ -8,7 +8,7 @@ use rand::CryptoRng;
 
 use super::NodeMachine;
 use crate::{
-    address::{host_socket::HostSocket, port::PublishedPort},
+    address::{host_socket::HostSocket, kept_sockets::is_wide, port::PublishedPort},
     dataplane::routing::Gateway,
     service::row::ClusterService,
     time::Instant,
@@ -26,6 +26,18 @@ pub(super) struct PortCheck {
     ports: BTreeSet<PublishedPort>,
     /// The sockets that use one of `ports`.
     sockets: BTreeSet<HostSocket>,
+}
+
+impl PortCheck {
+    /// Whether `socket` keeps its traffic although `port` is published. `self` is the previous
+    /// comparison.
+    ///
+    /// An unprivileged user must not be able to divert the clients of a port that is already open.
+    fn yields(&self, port: &PublishedPort, socket: &HostSocket) -> bool {
+        let is_trusted = socket.is_privileged() || socket.has_private_address();
+        let was_first = !self.ports.contains(port) || self.sockets.contains(socket);
+        socket.is_hidden_by(port) && (is_trusted || was_first || is_wide(port))
+    }
 }
 
 impl NodeMachine {
@@ -96,7 +108,11 @@ impl NodeMachine {
             .collect();
         let sockets = self.own_sockets().chain(sockets.iter().copied());
         let mut sockets: Vec<_> = sockets
-            .filter(|socket| ports.iter().any(|port| socket.is_hidden_by(port)))
+            .filter(|socket| {
+                ports
+                    .iter()
+                    .any(|port| self.port_check.yields(port, socket))
+            })
             .collect();
         // Other users must not be able to push the administrator's sockets over the limit.
         sockets.sort_by_key(|socket| (!socket.is_root, socket.port));
@@ -146,5 +162,29 @@ impl NodeMachine {
                     .extend(self.sockets_using(port));
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unprivileged_socket_cannot_take_an_open_port() {
+        let port: PublishedPort = "8000:80".parse().unwrap();
+        let socket = |is_root| HostSocket {
+            port: 8000,
+            is_udp: false,
+            address: Ipv6Addr::UNSPECIFIED.into(),
+            is_root,
+            is_connected: false,
+        };
+        let mut check = PortCheck::default();
+        assert!(check.yields(&port, &socket(false)));
+        check.ports.insert(port);
+        assert!(!check.yields(&port, &socket(false)));
+        assert!(check.yields(&port, &socket(true)));
+        check.sockets.insert(socket(false));
+        assert!(check.yields(&port, &socket(false)));
     }
 }
