@@ -62,7 +62,7 @@ impl Quota {
     /// together hold `total` of the `capacity` entries.
     ///
     /// The quota shrinks as the table fills. One endpoint can hold three quarters of the table, and
-    /// two can hold three sevenths each, so some entries always remain for the other endpoints.
+    /// the next one three quarters of the rest, so some entries always remain for the other endpoints.
     #[inline(always)]
     pub const fn admits(held: u64, total: u64, capacity: u64) -> bool {
         held < Self::HELD_PER_FREE * capacity.saturating_sub(total)

@@ -12,11 +12,12 @@ use crate::programs::{
     subprog::{Bool, Status, Unit},
 };
 
-/// Maximum number of random entries that a new connection tries to claim. If the table is three
-/// quarters full, one connection in 10,000 finds no free entry.
-const MAX_ATTEMPTS: u32 = 32;
-/// Number of attempts after which an external connection also evicts entries.
-const ATTEMPTS_BEFORE_EVICTION: u32 = 4;
+/// Number of random entries that one [`claim_random`] tries.
+const ATTEMPTS: u32 = 16;
+/// Maximum number of calls to [`claim_random`] for one connection. Two endpoints at their quota can
+/// leave 6% of the table free, and a third can leave 1.5%. Even then, only one connection in 2,000
+/// finds no free entry.
+const MAX_ROUNDS: u32 = 32;
 /// Idle time, in [ticks](Connection::tick), after which an entry can be reclaimed if its endpoint
 /// no longer exists.
 const ORPHAN_CHECK_TICKS: u64 = 4;
@@ -30,15 +31,27 @@ const MAX_SWEEPS: u32 = 12;
 #[unsafe(export_name = "claim_connection")]
 #[inline(never)]
 pub extern "C" fn claim(table: Table, now: u64) -> i32 {
-    for attempt in 0..MAX_ATTEMPTS {
-        let number = random_below(table.capacity()) | table as u32;
-        let may_evict = table.is_external() && attempt >= ATTEMPTS_BEFORE_EVICTION;
-        if try_reclaim(number, now, Connection::CLAIMED, may_evict.into()).is_ok() {
-            uncount(number);
-            return ConnectionRef::new(number, Side::Client).0;
+    for round in 0..MAX_ROUNDS {
+        let may_evict = table.is_external() && round > 0;
+        let found = ConnectionRef(claim_random(table, now, may_evict.into()));
+        if found.is_some() {
+            uncount(found.number());
+            return found.0;
         }
     }
     table_full(table).0
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn claim_random(table: Table, now: u64, may_evict: Bool) -> i32 {
+    for _ in 0..ATTEMPTS {
+        let number = random_below(table.capacity()) | table as u32;
+        if try_reclaim(number, now, Connection::CLAIMED, may_evict).is_ok() {
+            return ConnectionRef::new(number, Side::Client).0;
+        }
+    }
+    ConnectionRef::NONE.0
 }
 
 #[inline(always)]

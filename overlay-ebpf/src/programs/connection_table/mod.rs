@@ -232,14 +232,35 @@ extern "C" fn find_connection(scratch: *mut Translation, table: Table, refresh: 
         return ConnectionRef::NONE.0;
     };
     let hash = scratch.wanted.hash();
-    let Some(bucket) = table.keys(table.bucket(hash)) else {
+    let (bucket, key) = (table.bucket(hash), ConnectionKeys::key(hash, 0));
+    match search_bucket(scratch, table, bucket, key, refresh) {
+        BUCKET_FULL => {
+            search_bucket(scratch, table, bucket + 1, key, refresh).max(ConnectionRef::NONE.0)
+        }
+        found => found,
+    }
+}
+
+/// Result of [`search_bucket`]: the key may have overflowed into the next bucket.
+const BUCKET_FULL: i32 = -2;
+
+/// Returns a [`ConnectionRef`], or [`BUCKET_FULL`]. `wanted` is the tuple's key for entry 0.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn search_bucket(
+    scratch: *mut Translation,
+    table: Table,
+    bucket: u32,
+    wanted: u32,
+    refresh: Bool,
+) -> i32 {
+    let Some(bucket) = table.keys(bucket) else {
         return ConnectionRef::NONE.0;
     };
-    let wanted = ConnectionKeys::key(hash, 0);
     for pair in &bucket.pairs {
         let pair = load(pair);
         if pair == 0 {
-            break;
+            return ConnectionRef::NONE.0;
         }
         for key in [pair as u32, (pair >> 32) as u32] {
             if key ^ wanted < Connection::MOST {
@@ -250,7 +271,7 @@ extern "C" fn find_connection(scratch: *mut Translation, table: Table, refresh: 
             }
         }
     }
-    ConnectionRef::NONE.0
+    BUCKET_FULL
 }
 
 /// Returns the first connection whose key matches `hash`. The caller must still compare the tuples.
@@ -269,7 +290,7 @@ fn first_index(table: Table, hash: u32) -> Option<u32> {
     let bucket = table.keys(table.bucket(hash))?;
     for pair in bucket.pairs.iter().map(load) {
         if pair == 0 {
-            break;
+            return None;
         }
         for key in [pair as u32, (pair >> 32) as u32] {
             if key ^ wanted < Connection::MOST {
@@ -277,7 +298,9 @@ fn first_index(table: Table, hash: u32) -> Option<u32> {
             }
         }
     }
-    None
+    // The key may have overflowed into the next bucket. An arbitrary candidate fails the caller's
+    // comparison, which leads to a complete search.
+    Some(0)
 }
 
 /// Checks whether entry `number` is the live connection of [`Translation::wanted`], and if so

@@ -176,7 +176,7 @@ extern "C" fn propose_source_port(
 }
 
 /// Adds a key that maps the tuple [`Translation::wanted`] to one side of a new connection. Fails if
-/// the tuple's bucket is full.
+/// the tuple's bucket and the next one are full.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn link_connection(scratch: *mut Translation, found: i32) -> Status {
@@ -185,7 +185,7 @@ extern "C" fn link_connection(scratch: *mut Translation, found: i32) -> Status {
     };
     let hash = scratch.wanted.hash();
     let first = ConnectionRef(found).table().bucket(hash) * ConnectionKeys::WAYS;
-    for way in 0..ConnectionKeys::WAYS {
+    for way in 0..2 * ConnectionKeys::WAYS {
         if try_link(found, hash, first + way, scratch.now).is_ok() {
             return Status::Ok;
         }
