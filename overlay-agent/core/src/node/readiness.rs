@@ -240,7 +240,7 @@ mod tests {
             ..drain
         };
         assert!(!member.is_drain_obsolete(&key, &earlier), "not synced yet");
-        member.has_synced = true;
+        member.is_synced = true;
         assert!(member.is_drain_obsolete(&key, &earlier));
         assert!(!member.is_drain_obsolete(&key, &drain));
         member.detach(&network, &endpoint.name, NOW, rng).unwrap();
