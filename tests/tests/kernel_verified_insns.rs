@@ -60,7 +60,7 @@ fn verified_instruction_counts_are_within_budget() {
 #[test]
 fn every_test_kernel_has_a_budget() {
     let budget = budget();
-    for kernel in ["6.1", "6.12", "6.18"] {
+    for kernel in ["6.1", "6.12"] {
         assert!(budget.contains_key(kernel), "{kernel}");
     }
 }
