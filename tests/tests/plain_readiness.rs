@@ -172,7 +172,7 @@ impl Drop for HealthServer {
 
 #[test]
 fn only_backends_that_listen_receive_connections() -> Result<()> {
-    const CLOSED: &str = "unready: not_listening: not listening on 8080/tcp";
+    const CLOSED: &str = "unreachable: not_listening: not listening on 8080/tcp";
     let fixture = Fixture::start()?;
     fixture.wait_for("b", &format!("{CLOSED}, 8080/udp"))?;
     let _a = fixture.serve("a")?;
@@ -214,7 +214,7 @@ fn only_backends_that_listen_receive_connections() -> Result<()> {
     fixture.service("update web --all-ports")?;
     fixture.wait_for(
         "b",
-        "unready: not_listening: not listening on any port of the service",
+        "unreachable: not_listening: not listening on any port of the service",
     )?;
     let _other_port = listen("[::]:9000")?;
     fixture.wait_for("b", "ready")?;
@@ -237,7 +237,7 @@ fn only_backends_that_listen_receive_connections() -> Result<()> {
 
 #[test]
 fn health_checks_and_drains_survive_agent_restarts() -> Result<()> {
-    const FAILED: &str = "unready: health_check_failed: the health check";
+    const FAILED: &str = "unreachable: health_check_failed: the health check";
     const DRAINED: &str = "drained: drained: drained by an operator";
     let mut fixture = Fixture::start()?;
     let _servers = [fixture.serve("a")?, fixture.serve("b")?];
@@ -334,7 +334,7 @@ fn rolling_update_under_load_loses_no_request() -> Result<()> {
     let updated = [("a", "c"), ("b", "d")]
         .into_iter()
         .try_for_each(|(old, new)| {
-            const CLOSED: &str = "unready: not_listening: not listening on 8080/tcp, 8080/udp";
+            const CLOSED: &str = "unreachable: not_listening: not listening on 8080/tcp, 8080/udp";
             fixture.attach(new, &[])?;
             fixture.wait_for(new, CLOSED)?;
             servers.insert(new, fixture.serve(new)?);

@@ -42,22 +42,19 @@ pub enum BackendState {
     /// The backend or its node is drained. The backend receives new connections only if no backend
     /// is ready.
     Drained,
-    /// The backend's node does not reply to probes on the data path.
+    /// The backend's node does not reply to probes on the data path, or the backend's application
+    /// is starting, unhealthy or not listening.
     Unreachable,
-    /// The backend's application is starting, is unhealthy, or does not listen on a port of the
-    /// service.
-    Unready,
 }
 
 impl BackendState {
-    pub const ALL: [Self; 4] = [Self::Ready, Self::Drained, Self::Unreachable, Self::Unready];
+    pub const ALL: [Self; 3] = [Self::Ready, Self::Drained, Self::Unreachable];
 
     pub const fn name(self) -> &'static str {
         match self {
             Self::Ready => "ready",
             Self::Drained => "drained",
             Self::Unreachable => "unreachable",
-            Self::Unready => "unready",
         }
     }
 }

@@ -45,11 +45,11 @@ impl BackendReason {
         }
     }
 
+    /// Returns the state to report. Clients of the API reject a state that release 0.4 lacks.
     pub const fn state(self) -> BackendState {
         match self {
-            Self::Unreachable => BackendState::Unreachable,
             Self::Drained | Self::NodeDrained => BackendState::Drained,
-            _ => BackendState::Unready,
+            _ => BackendState::Unreachable,
         }
     }
 }
