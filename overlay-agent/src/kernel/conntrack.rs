@@ -153,10 +153,11 @@ pub(super) async fn flush_forwarded(ports: &[(PublishedPort, IpAddr)]) -> io::Re
             Some(v4) => <[u8; 4]>::try_from(v4).ok()?.into(),
             None => <[u8; 16]>::try_from(find(reply, 3)?).ok()?.into(),
         };
+        let destination = SocketAddr::new(destination_address(original)?, number);
         let mut ports = ports.iter();
         let is_match = find(protocol, 1)? == [libc::IPPROTO_TCP as u8]
             && status & DESTINATION_NAT != 0
-            && ports.any(|(port, to)| *to == server && port.host_ports().contains(number));
+            && ports.any(|(port, to)| *to == server && port.matches(destination));
         is_match.then(|| {
             Request::with_body(CT_DELETE, ACKNOWLEDGE, header)
                 .attribute(TUPLE_ORIGINAL, &[original])
@@ -190,6 +191,15 @@ fn find(bytes: &[u8], attribute_type: u16) -> Option<&[u8]> {
         .find_map(|(kind, value)| (kind == attribute_type & !NESTED).then_some(value))
 }
 
+fn destination_address(tuple: &[u8]) -> Option<IpAddr> {
+    let addresses = find(tuple, TUPLE_IP)?;
+    // `CTA_IP_V4_DST` is 2, and `CTA_IP_V6_DST` is 4.
+    Some(match find(addresses, 2) {
+        Some(octets) => IpAddr::from(<[u8; 4]>::try_from(octets).ok()?),
+        None => IpAddr::from(<[u8; 16]>::try_from(find(addresses, 4)?).ok()?),
+    })
+}
+
 fn delete_request_for_entry(
     entry: &[u8],
     is_stale: impl Fn(SocketAddr, bool) -> bool,
@@ -199,12 +209,7 @@ fn delete_request_for_entry(
     let protocol = find(original, TUPLE_PROTOCOL)?;
     let port = u16::from_be_bytes(find(protocol, 3)?.try_into().ok()?);
     let status = u32::from_be_bytes(find(entry, ATTRIBUTE_STATUS)?.try_into().ok()?);
-    let addresses = find(original, TUPLE_IP)?;
-    // `CTA_IP_V4_DST` is 2, and `CTA_IP_V6_DST` is 4.
-    let address = match find(addresses, 2) {
-        Some(octets) => IpAddr::from(<[u8; 4]>::try_from(octets).ok()?),
-        None => IpAddr::from(<[u8; 16]>::try_from(find(addresses, 4)?).ok()?),
-    };
+    let address = destination_address(original)?;
     let is_match = find(protocol, 1)? == [libc::IPPROTO_UDP as u8]
         && is_stale(
             SocketAddr::new(address, port),
