@@ -546,6 +546,8 @@ impl Reconciler {
         let cached_scope = &mut self.underlay_scope;
         let shaping = |known: &KernelSnapshot| known.underlay.shaping.clone();
         let shaping_before = self.known.as_ref().map(shaping);
+        let uplinks = |known: &KernelSnapshot| known.underlay.uplinks.clone();
+        let uplinks_before = self.known.as_ref().map(uplinks);
         let on_observed = |known: Option<&KernelSnapshot>, found: &KernelSnapshot| {
             let scope = UnderlayScope::from_desired(&desired);
             if let Some(known) = known {
@@ -567,6 +569,7 @@ impl Reconciler {
         if !first && !self.desired_changed {
             let underlay = self.known.as_ref().map(|known| &known.underlay);
             let shaping_changed = self.known.as_ref().map(shaping) != shaping_before;
+            let uplinks_changed = self.known.as_ref().map(uplinks) != uplinks_before;
             for step in &report.done {
                 let repaired = DriftEvent::Repaired(step.to_string());
                 emit(match step {
@@ -585,6 +588,9 @@ impl Reconciler {
                     }
                     Step::Config(_) if decided => DriftEvent::Routine(step.to_string()),
                     _ if shaping_changed && adapts_to_shaping(step) => {
+                        DriftEvent::Routine(step.to_string())
+                    }
+                    _ if uplinks_changed && adapts_to_uplinks(step) => {
                         DriftEvent::Routine(step.to_string())
                     }
                     _ => repaired,
@@ -740,6 +746,15 @@ fn adapts_to_shaping(step: &Step) -> bool {
         | Step::LocalPort(_)
         | Step::Endpoint(_)
         | Step::Flood(_) => true,
+        _ => false,
+    }
+}
+
+/// Whether a change of the host's default routes or source rules can cause this step.
+fn adapts_to_uplinks(step: &Step) -> bool {
+    match step {
+        Step::ReturnPaths(_) | Step::GatewayTable(_) => true,
+        Step::Sysctl(change) => change.key().ends_with("/src_valid_mark"),
         _ => false,
     }
 }
