@@ -23,6 +23,11 @@ pub const FALLBACK_PRIORITY: u32 = MAIN_PRIORITY - 1;
 /// The highest port that the kernel accepts in a rule (`fib_rule_port_range_valid`,
 /// include/net/fib_rules.h).
 const MAX_RULE_PORT: u16 = u16::MAX - 1;
+/// The default value of `net.ipv4.ip_local_port_range`.
+const EPHEMERAL_PORTS: RulePorts = (32_768, 60_999);
+/// A range with at most this many ephemeral ports is treated like single ports, which
+/// [`merge_ports`] may have joined. A client rarely gets one of so few ports.
+const MAX_SINGLE_PORTS: u16 = 4;
 
 /// The route for the replies from one address of an endpoint to external clients.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -90,7 +95,9 @@ impl ReplyRoute {
                 ..own(PORT_PRIORITY, table)
             };
             if protocol == Protocol::Udp {
-                chains.push(vec![specific_routes_rule(family), unbound(&bound)]);
+                for ports in without_ephemeral(ports) {
+                    chains.push(vec![specific_routes_rule(family), unbound(&bound, ports)]);
+                }
             }
             chains.push(vec![bound]);
         }
@@ -140,11 +147,23 @@ impl ReplyRoute {
     }
 }
 
+/// Returns the parts of a range that the container's own UDP clients do not use. A rule cannot
+/// distinguish those clients from a server on the wildcard address.
+fn without_ephemeral((first, last): RulePorts) -> Vec<RulePorts> {
+    let (low, high) = EPHEMERAL_PORTS;
+    if last.min(high).saturating_sub(first.max(low)) < MAX_SINGLE_PORTS {
+        return vec![(first, last)];
+    }
+    let parts = [(first, low - 1), (high + 1, last)].into_iter();
+    parts.filter(|(start, end)| start <= end).collect()
+}
+
 /// Returns the counterpart of `bound` for a UDP socket on the wildcard address. The kernel routes
 /// its datagrams before it selects their source address.
-fn unbound(bound: &RoutingRule) -> RoutingRule {
+fn unbound(bound: &RoutingRule, ports: RulePorts) -> RoutingRule {
     let mut rule = bound.clone();
     rule.priority = FALLBACK_PRIORITY;
+    rule.source_ports = Some(ports);
     match rule.family {
         Family::V4 => rule.source = Some(family::address_from_u128(Family::V4, 0).into()),
         Family::V6 => rule.selects_source = true,
@@ -169,6 +188,33 @@ mod tests {
         ]);
         let expected = [(Tcp, (80, 90)), (Tcp, (92, 92)), (Udp, (93, 65_534))];
         assert_eq!(merged, expected.into());
+    }
+
+    #[test]
+    fn rules_for_unbound_sockets_leave_out_ranges_of_ephemeral_ports() {
+        let unbound_ports = |ports: RulePorts| -> Vec<RulePorts> {
+            let route = ReplyRoute {
+                source: [10, 0, 9, 2].into(),
+                via: [10, 0, 9, 1].into(),
+                ports: [(Protocol::Udp, ports)].into(),
+                internal: BTreeSet::new(),
+            };
+            let rules = route.rules(7).concat();
+            assert_eq!(ReplyRoute::from_rules(route.via, 7, &rules), Some(route));
+            let fallbacks = rules.iter().filter(|it| it.priority == FALLBACK_PRIORITY);
+            fallbacks.filter_map(|it| it.source_ports).collect()
+        };
+        for kept in [
+            (51_820, 51_820),
+            (51_820, 51_821),
+            (10_000, 20_000),
+            (61_000, 62_000),
+        ] {
+            assert_eq!(unbound_ports(kept), [kept]);
+        }
+        assert!(unbound_ports((40_000, 40_100)).is_empty());
+        assert_eq!(unbound_ports((49_152, 65_534)), [(61_000, 65_534)]);
+        assert_eq!(unbound_ports((1, 65_534)), [(1, 32_767), (61_000, 65_534)]);
     }
 
     #[test]
