@@ -77,6 +77,16 @@ fn reserved_addresses(published: &PublishedPort, sockets: &[HostSocket]) -> BTre
     ports.into_keys().collect()
 }
 
+/// Returns the UDP `sockets` that occupy a wide range of consecutive ports at one address, as a
+/// reservation does.
+pub fn in_wide_udp_runs(sockets: &[HostSocket]) -> BTreeSet<HostSocket> {
+    let mut udp: Vec<_> = sockets.iter().copied().filter(|it| it.is_udp).collect();
+    udp.sort_unstable_by_key(|it| (it.address, it.port));
+    let runs = udp.chunk_by(|a, b| a.address == b.address && b.port - a.port <= 1);
+    let wide = runs.filter(|run| run[run.len() - 1].port - run[0].port >= MAX_NARROW_PORTS);
+    wide.flatten().copied().collect()
+}
+
 #[cfg(test)]
 mod tests {
     use std::net::SocketAddr;
@@ -115,6 +125,18 @@ mod tests {
             let kept = kept(&published.parse().unwrap(), &[socket(at, is_root)].into());
             assert_eq!(kept.len(), usize::from(is_kept), "{published} and {at}");
         }
+    }
+
+    #[test]
+    fn only_wide_runs_of_udp_sockets_count_as_reservations() {
+        let udp = |port: u16| HostSocket {
+            is_udp: true,
+            ..socket(&format!("0.0.0.0:{port}"), true)
+        };
+        let reserved: BTreeSet<_> = (32_000..=33_024).map(udp).collect();
+        let others = (40_000..41_024).chain([33_026]).map(udp);
+        let sockets: Vec<_> = others.chain(reserved.iter().copied()).collect();
+        assert_eq!(in_wide_udp_runs(&sockets), reserved);
     }
 
     #[test]

@@ -37,7 +37,8 @@ impl NodeMachine {
 
     /// Removes the UDP sockets on ephemeral ports that were not in the previous listing. Otherwise
     /// every DNS query of the host could change the firewall rules. While ports are published,
-    /// conntrack recognizes the replies to such short-lived sockets.
+    /// conntrack recognizes the replies to such short-lived sockets. A runtime's reservation of a
+    /// wide range stays, because it is only recognized if it is complete.
     pub(super) fn settled_sockets(
         &mut self,
         sockets: Option<&[HostSocket]>,
@@ -50,7 +51,9 @@ impl NodeMachine {
         let is_ephemeral = |it: &HostSocket| it.is_udp && it.port >= FIRST_EPHEMERAL_PORT;
         self.ephemeral_sockets = Some(sockets.iter().copied().filter(is_ephemeral).collect());
         if let Some(previous) = previous {
-            sockets.retain(|it| !is_ephemeral(it) || previous.contains(it));
+            let reserved = kept_sockets::in_wide_udp_runs(&sockets);
+            sockets
+                .retain(|it| !is_ephemeral(it) || previous.contains(it) || reserved.contains(it));
         }
         Some(sockets)
     }
