@@ -9,7 +9,8 @@ use super::{
     bpf::{MapsDigest, PinnedBpf},
     endpoint_link, firewall,
     host::{Host, HostError, map_sizes},
-    links, map_entries, neighbours, policy_routing, return_paths, sysctl, unreachable, xfrm,
+    links, map_entries, neighbours, policy_routing, return_paths, routing_rules, sysctl,
+    unreachable, xfrm,
 };
 
 /// Reads all of the overlay's kernel objects. Collections that grow with the cluster share their
@@ -22,7 +23,8 @@ pub async fn observe(host: &mut Host, known: &Objects) -> Result<Objects, HostEr
         .collect();
     let (policies, states) = xfrm::observe(&host.xfrm, &host.previous_xfrm, known).await?;
     let (firewall, flow_table) = firewall::observe(&host.firewall, host.features).await?;
-    let mark_rules = policy_routing::observe_rules(&host.rtnl).await?;
+    let rules = routing_rules::list_all(&host.rtnl).await?;
+    let mark_rules = policy_routing::observe_rules(&rules);
     let scan = std::mem::take(&mut host.namespace_scan);
     Ok(Objects {
         policies,
@@ -38,7 +40,7 @@ pub async fn observe(host: &mut Host, known: &Objects) -> Result<Objects, HostEr
         unreachable: unreachable::observe(host).await?,
         table_routes: policy_routing::observe_routes(&host.rtnl, &devices, &mark_rules).await?,
         mark_rules,
-        return_paths: return_paths::observe(&host.rtnl).await?,
+        return_paths: return_paths::observe(&host.rtnl, &rules).await?,
         sysctls: sysctl::observe(host.original_sysctls.read()?.keys().map(String::as_str))?,
         links: links::own_links(&devices)?,
         addresses: addresses::observe(&host.rtnl, &devices).await?,

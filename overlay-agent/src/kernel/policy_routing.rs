@@ -24,18 +24,13 @@ use super::{
     links::{self, LinkDevice},
     route_ownership::PROTOCOL,
     routes,
-    routing_rules::{self, address_family},
+    routing_rules::address_family,
     rtnl::{Handle, RtnlError, Tolerate as _},
 };
 
-/// Returns the routing rules that the agent added.
-pub(super) async fn observe_rules(handle: &Handle) -> Result<BTreeSet<MarkRule>, RtnlError> {
-    let mut found = BTreeSet::new();
-    for family in [Family::V4, Family::V6] {
-        let rules = routing_rules::list(handle, family).await?;
-        found.extend(rules.iter().filter_map(parse_rule));
-    }
-    Ok(found)
+/// Returns the rules in `listed` that [`apply_rule`] added.
+pub(super) fn observe_rules(listed: &[RuleMessage]) -> BTreeSet<MarkRule> {
+    listed.iter().filter_map(parse_rule).collect()
 }
 
 /// Returns the routes that the agent added to the tables of `rules`. Without such rules, the route

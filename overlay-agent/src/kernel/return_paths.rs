@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 
 use overlay_core::{address::family::Family, dataplane::objects::return_paths::ReturnPaths};
+use rtnetlink::packet_route::rule::RuleMessage;
 
 use super::{
     device_routes, routing_rules,
@@ -14,14 +15,16 @@ use super::{
 
 const FAMILIES: [Family; 2] = [Family::V4, Family::V6];
 
-pub(super) async fn observe(handle: &Handle) -> Result<Option<ReturnPaths>, RtnlError> {
-    let (mut rules, mut routes) = (Vec::new(), BTreeSet::new());
+/// `listed` contains the host's routing rules of both IP families.
+pub(super) async fn observe(
+    handle: &Handle,
+    listed: &[RuleMessage],
+) -> Result<Option<ReturnPaths>, RtnlError> {
+    let (rules, mut routes) = (routing_rules::parse_own(listed), BTreeSet::new());
     for family in FAMILIES {
-        let found = routing_rules::list_own(handle, family).await?;
-        if !found.is_empty() {
+        if rules.iter().any(|rule| rule.family == family) {
             routes.extend(device_routes::list(handle, family).await?);
         }
-        rules.extend(found);
     }
     Ok(ReturnPaths::new(rules, routes))
 }

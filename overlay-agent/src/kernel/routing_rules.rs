@@ -49,6 +49,13 @@ pub(super) async fn list(handle: &Handle, family: Family) -> Result<Vec<RuleMess
     }
 }
 
+/// Returns the rules of both IP families.
+pub(super) async fn list_all(handle: &Handle) -> Result<Vec<RuleMessage>, RtnlError> {
+    let mut rules = list(handle, Family::V4).await?;
+    rules.extend(list(handle, Family::V6).await?);
+    Ok(rules)
+}
+
 pub(super) fn is_own(rule: &RuleMessage) -> bool {
     rule.attributes.contains(&RuleAttribute::Protocol(PROTOCOL))
 }
@@ -59,12 +66,15 @@ pub(super) async fn list_own(
     handle: &Handle,
     family: Family,
 ) -> Result<Vec<RoutingRule>, RtnlError> {
-    let all = list(handle, family).await?;
+    Ok(parse_own(&list(handle, family).await?))
+}
+
+/// Like [`list_own`], but takes the rules from an existing listing.
+pub(super) fn parse_own(all: &[RuleMessage]) -> Vec<RoutingRule> {
     let own = all.iter().filter(|rule| is_own(rule));
     let own = own.filter_map(parse);
-    Ok(own
-        .filter(|it| it.mark.is_none() || it.input_device.is_some())
-        .collect())
+    own.filter(|it| it.mark.is_none() || it.input_device.is_some())
+        .collect()
 }
 
 /// Changes the rules from `installed` to `chains`. The rules of each chain end up in the order
