@@ -46,9 +46,27 @@ pub(super) fn chains(
         // Let the later chains of other software mark the connection first.
         format!(r#"ct mark {marks} oifname "ovlg*" {REQUEST} {FIRST_PACKET} ct mark set 0"#),
     ];
+    // The IPv6 reverse-path filter of firewalld has priority 10. The mark is removed right after
+    // it, so that later chains of other software still see an unmarked packet.
+    let for_ipv6_requests = |action: &str| -> Vec<String> {
+        let to_ipv6 = to_endpoints.iter().filter(|to| to.starts_with("ip6 "));
+        to_ipv6
+            .map(|to| format!("{to} {REQUEST} {action}"))
+            .collect()
+    };
     vec![
         ("mark_request", "", set("meta mark")),
         ("mark_connection", "", set("ct mark")),
+        (
+            "before_rp_filter",
+            "type filter hook prerouting priority 9;",
+            for_ipv6_requests("meta mark 0 jump mark_request"),
+        ),
+        (
+            "after_rp_filter",
+            "type filter hook prerouting priority 11;",
+            for_ipv6_requests(&format!("meta mark {marks} meta mark set 0")),
+        ),
         (
             "before_routing",
             "type filter hook prerouting priority 10000;",
