@@ -273,6 +273,26 @@ fn replies_leave_through_the_uplink_of_the_request() -> Result<()> {
     })?;
     host.ip("route delete prohibit 10.0.9.0/24 table 7")?;
 
+    // So does a wider reject route, and a later reject rule if the table has no matching route.
+    let check_blocked = || {
+        eventually(SETTLE_TIMEOUT, || {
+            let rules = host.ip("rule")?;
+            ensure!(!rules.contains("to 10.0.9.0/24"), "{rules}");
+            Ok(())
+        })?;
+        ensure!(observed_source(router, "198.19.2.1:8080", a).is_err());
+        anyhow::Ok(())
+    };
+    host.ip("route add prohibit 10.0.0.0/8 table 7")?;
+    check_blocked()?;
+    host.ip("route delete prohibit 10.0.0.0/8 table 7")?;
+    check_ports(router, (far[0].0, routers[0]), a)?;
+    host.ip("rule add from 198.19.2.0/24 prohibit pref 200")?;
+    change_routes("delete", "table 7")?;
+    check_blocked()?;
+    host.ip("rule delete pref 200")?;
+    change_routes("add", "table 7")?;
+
     // The routing mesh uses the same paths. Its backend has rules only while it is published.
     let backend = cluster.lab.netns("c")?;
     let without_service = backend.ip("rule")? + &backend.ip("-6 rule")?;
@@ -293,6 +313,10 @@ fn replies_leave_through_the_uplink_of_the_request() -> Result<()> {
     let firewall = "table inet admin {
         chain early { type filter hook prerouting priority -150;
             ip saddr 198.19.2.2 tcp dport 8080 ct mark set 5; ct mark 5 meta mark set 5; }
+        chain like_firewalld { type filter hook prerouting priority 10;
+            iifname second meta nfproto ipv6 tcp dport 80 fib saddr . mark . iif oif missing drop; }
+        chain unmarked { type filter hook prerouting priority 20;
+            iifname second meta nfproto ipv6 meta mark != 0 drop; }
         chain late { type filter hook postrouting priority 20000;
             ip saddr 198.19.2.2 tcp dport 80 ct mark != 5 drop; ct mark 5 meta mark != 5 drop;
             ct mark != 5 meta l4proto tcp meta mark != 0 drop; }
@@ -300,6 +324,7 @@ fn replies_leave_through_the_uplink_of_the_request() -> Result<()> {
     command::capture_with_input(host.command("nft").args(["-f", "-"]), firewall)?;
     check_ports(router, (far[0].0, routers[0]), a)?;
     check_ports(client, far[0], a)?;
+    check_ports(client, far[1], a)?;
     host.run("nft", "delete table inet admin")?;
 
     // An established connection keeps its uplink while another uplink appears.

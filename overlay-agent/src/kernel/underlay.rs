@@ -91,8 +91,7 @@ pub async fn gather(host: &mut Host, desired: &DataPlane) -> Result<UnderlayStat
         underlay.marked_routes = Some(resolve_peer_routes(&routes, desired, &underlay, mark).await);
     }
     for family in desired.routing.forwarded_families() {
-        let found =
-            uplinks::gather(&host.rtnl, &all, family, &desired.routing.gateway_subnets).await?;
+        let found = uplinks::gather(&host.rtnl, &all, family, &desired.routing).await?;
         underlay.uplinks.insert(family, found);
     }
     let can_steer = cpu_steering::is_possible(desired.settings.xdp, &underlay);

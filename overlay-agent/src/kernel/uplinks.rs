@@ -4,17 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
 use overlay_core::{
-    address::family::Family,
+    address::family::{Family, address_from_u128, nets_overlap},
     dataplane::{
         endpoint_name::GATEWAY_PREFIX,
         objects::routing_rule::{MAIN_TABLE, RoutingRule},
-        uplinks::{MAX_SOURCE_RULES, Uplinks},
+        routing::Routing,
+        uplinks::{MAX_SOURCE_RULES, RouteAction, SubnetRoute, Uplinks},
     },
 };
 use rtnetlink::packet_route::{
     RouteNetlinkMessage,
     route::{RouteAttribute, RouteFlags, RouteMessage, RouteType},
-    rule::{RuleAttribute, RuleMessage},
+    rule::{RuleAction, RuleAttribute, RuleMessage},
 };
 
 use super::{
@@ -29,13 +30,19 @@ pub(super) async fn gather(
     handle: &Handle,
     devices: &BTreeMap<String, LinkDevice>,
     family: Family,
-    gateway_subnets: &BTreeSet<IpNet>,
+    routing: &Routing,
 ) -> Result<Uplinks, HostError> {
     let mut rules = routing_rules::list(handle, family).await?;
     rules.retain(|rule| !routing_rules::is_own(rule));
     let source_rules = rules.iter().filter_map(source_rule).take(MAX_SOURCE_RULES);
+    let source_rules: Vec<_> = source_rules.collect();
+    // Skip the route dump if nothing depends on it, because a host may have a million routes.
+    if source_rules.is_empty() && !routing.publishes_ports() {
+        return Ok(Uplinks::default());
+    }
     let mut uplinks = Uplinks {
-        source_rules: source_rules.collect(),
+        source_rules,
+        reject_rules: rules.iter().filter_map(reject_rule).collect(),
         tested_marks: rules.iter().filter_map(tested_mark).collect(),
         ..Uplinks::default()
     };
@@ -45,6 +52,7 @@ pub(super) async fn gather(
         .map(|it| (it.index, &it.name))
         .collect();
     let tables: BTreeSet<_> = uplinks.source_rules.iter().map(|it| it.table).collect();
+    let subnets = &routing.gateway_subnets | &routing.cluster_subnets;
     let mut request = RouteMessage::default();
     request.header.address_family = routing_rules::address_family(family);
     let relevant = |object| {
@@ -60,16 +68,15 @@ pub(super) async fn gather(
             && header.address_family == routing_rules::address_family(family)
             && !header.flags.contains(RouteFlags::Cloned))
         .then(|| {
-            let to = routes::prefix(&route);
-            let subnet = to.and_then(|to| gateway_subnets.iter().find(|it| it.contains(&to)));
+            let subnet_route = subnet_route(&route, family, &subnets);
             let mut hops = routes::hops(&route);
             hops.retain(|_| header.kind == RouteType::Unicast);
-            (table, metric(&route), hops, subnet.copied())
+            (table, metric(&route), hops, subnet_route)
         })
     };
     let request = RouteNetlinkMessage::GetRoute(request);
-    for (table, metric, hops, subnet) in handle.dump("routes", request, relevant).await? {
-        uplinks.routed_subnets.extend(subnet.map(|it| (table, it)));
+    for (table, metric, hops, subnet_route) in handle.dump("routes", request, relevant).await? {
+        uplinks.subnet_routes.extend(subnet_route);
         let hops = hops.into_iter();
         let hops = hops.filter(|hop| names.contains_key(&hop.ifindex));
         match table {
@@ -87,6 +94,40 @@ pub(super) async fn gather(
         }
     }
     Ok(uplinks)
+}
+
+/// Returns the route if it overlaps one of `subnets` and is not in the main table.
+fn subnet_route(
+    route: &RouteMessage,
+    family: Family,
+    subnets: &BTreeSet<IpNet>,
+) -> Option<SubnetRoute> {
+    let to = routes::prefix(route).or_else(|| IpNet::new(address_from_u128(family, 0), 0).ok())?;
+    let table = routes::table(route);
+    let action = match route.header.kind {
+        RouteType::Unicast => RouteAction::Forward,
+        RouteType::Throw => RouteAction::Throw,
+        _ => RouteAction::Reject,
+    };
+    (table != MAIN_TABLE && subnets.iter().any(|it| nets_overlap(it, &to))).then(|| SubnetRoute {
+        table,
+        to,
+        metric: metric(route),
+        action,
+    })
+}
+
+/// Returns the selectors of a rule that rejects unmarked packets.
+fn reject_rule(message: &RuleMessage) -> Option<RoutingRule> {
+    if !matches!(
+        message.header.action,
+        RuleAction::Blackhole | RuleAction::Unreachable | RuleAction::Prohibit
+    ) {
+        return None;
+    }
+    let mut selectors = message.clone();
+    selectors.header.action = RuleAction::ToTable;
+    routing_rules::parse(&selectors).filter(|rule| rule.mark.is_none_or(|mark| mark == 0))
 }
 
 fn has_rp_filter(device: &str) -> Result<bool, SysctlError> {

@@ -196,11 +196,14 @@ struct UnderlayScope {
     /// Whether the `bandwidth` plugin may shape an endpoint, and whether it is certain to.
     shaping: [bool; 2],
     owned_subnets: BTreeSet<ipnet::IpNet>,
+    /// The subnets of all networks if this host publishes a port, and otherwise none.
+    publishable_subnets: BTreeSet<ipnet::IpNet>,
 }
 
 impl UnderlayScope {
     fn from_desired(desired: &DataPlane) -> Self {
         let chained = || desired.routing.chained.values();
+        let publishes = desired.routing.publishes_ports();
         Self {
             shaping: [
                 chained().any(|it| it.bandwidth),
@@ -210,6 +213,9 @@ impl UnderlayScope {
             encrypted: desired.networks.values().any(|network| network.encrypted),
             forwarded: desired.routing.forwarded_families(),
             gateway_subnets: desired.routing.gateway_subnets.clone(),
+            publishable_subnets: (desired.routing.cluster_subnets.iter().copied())
+                .filter(|_| publishes)
+                .collect(),
             owned_subnets: overlay_core::dataplane::compile::owned_egress::candidates(desired)
                 .map(|it| it.subnet)
                 .collect(),
@@ -224,6 +230,7 @@ impl UnderlayScope {
             && now.forwarded.is_subset(&self.forwarded)
             && now.gateway_subnets.is_subset(&self.gateway_subnets)
             && now.owned_subnets.is_subset(&self.owned_subnets)
+            && now.publishable_subnets.is_subset(&self.publishable_subnets)
     }
 }
 

@@ -209,6 +209,10 @@ impl Routing {
         self.gateways.iter().find(|gateway| gateway.vni == vni)
     }
 
+    pub fn publishes_ports(&self) -> bool {
+        self.gateways.iter().any(|it| !it.ports.is_empty())
+    }
+
     /// Returns the IP families in which the host must forward packets for its gateways.
     pub fn forwarded_families(&self) -> BTreeSet<Family> {
         let gateways = self.gateways.iter().filter(|gateway| gateway.forwards());

@@ -1,10 +1,14 @@
 //! The host's uplinks, and the administrator's routing rules that choose between them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
 
 use ipnet::IpNet;
 
 use super::objects::routing_rule::{RouteHop, RoutingRule};
+use crate::address::family::nets_overlap;
 
 /// Maximum number of source rules per IP family that the agent takes into account.
 pub const MAX_SOURCE_RULES: usize = 64;
@@ -19,16 +23,63 @@ pub struct Uplinks {
     pub source_rules: Vec<RoutingRule>,
     /// The next hops in the tables of `source_rules`, other than the main table.
     pub table_hops: BTreeMap<u32, BTreeSet<RouteHop>>,
-    /// The gateway subnets for which one of those tables has a route of its own, each with the
-    /// table.
-    pub routed_subnets: BTreeSet<(u32, IpNet)>,
+    /// The routes in those tables that overlap the subnet of an overlay network.
+    pub subnet_routes: BTreeSet<SubnetRoute>,
+    /// The selectors of the `prohibit`, `unreachable` and `blackhole` rules of other software.
+    pub reject_rules: Vec<RoutingRule>,
     /// The value and the mask of each packet mark that a rule of other software tests.
     pub tested_marks: BTreeSet<(u32, u32)>,
     /// The names of the uplinks on which `rp_filter` is in effect, keyed by ifindex.
     pub filtering_devices: BTreeMap<u32, String>,
 }
 
+/// A route in the table of a source rule.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct SubnetRoute {
+    pub table: u32,
+    pub to: IpNet,
+    pub metric: u32,
+    pub action: RouteAction,
+}
+
+/// What a route does with a packet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum RouteAction {
+    Reject,
+    /// Evaluation continues with the next rule.
+    Throw,
+    Forward,
+}
+
 impl Uplinks {
+    /// Whether the source rule `rule` forwards the packets for `subnet` along a route of its table,
+    /// and a rule placed just before it would not override a rejection.
+    pub fn diverts(&self, rule: &RoutingRule, subnet: IpNet) -> bool {
+        let rejects = |it: &&RoutingRule| self.action(it, subnet) == RouteAction::Reject;
+        let rejecting = self.source_rules.iter().filter(rejects);
+        let is_overridden = rejecting.chain(&self.reject_rules).any(|other| {
+            let sources = other.source.zip(rule.source);
+            (rule.priority.saturating_sub(1)..=rule.priority).contains(&other.priority)
+                && sources.is_none_or(|(first, second)| nets_overlap(&first, &second))
+                && (other.destination).is_none_or(|it| nets_overlap(&it, &subnet))
+        });
+        self.action(rule, subnet) == RouteAction::Forward && !is_overridden
+    }
+
+    /// Returns the action of the longest match for all of `subnet` in the table of `rule`.
+    fn action(&self, rule: &RoutingRule, subnet: IpNet) -> RouteAction {
+        let routes = self.subnet_routes.iter();
+        let best = routes
+            .filter(|it| it.table == rule.table && it.to.contains(&subnet))
+            .min_by_key(|it| (Reverse(it.to.prefix_len()), it.metric, it.action));
+        let applies = |it: &&SubnetRoute| {
+            it.action == RouteAction::Reject
+                || Some(u32::from(it.to.prefix_len())) > rule.suppress_prefix_length
+        };
+        best.filter(applies)
+            .map_or(RouteAction::Throw, |it| it.action)
+    }
+
     pub fn hops(&self) -> impl Iterator<Item = &RouteHop> {
         let defaults = self.default_routes.iter().map(|(_, hop)| hop);
         defaults.chain(self.table_hops.values().flatten())

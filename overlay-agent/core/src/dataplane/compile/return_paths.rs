@@ -144,7 +144,8 @@ fn take_mark(free: &mut Vec<u32>, seed: u32) -> Option<u32> {
 
 /// Returns the rules that keep packets for the gateways' subnets off the default routes of the
 /// source rules' tables. A source rule also matches the requests of the host itself and of the
-/// clients in its prefix, which would leave through the uplink unencrypted.
+/// clients in its prefix, which would leave through the uplink unencrypted. A table that rejects
+/// these packets or has no route for them gets no rule, so the administrator's policy applies.
 fn overlay_subnet_rules(routing: &Routing, family: Family, uplinks: &Uplinks) -> Vec<RoutingRule> {
     let gateways = routing.gateways.iter().filter(|it| it.forwards());
     let subnets = gateways.flat_map(|gateway| {
@@ -160,21 +161,20 @@ fn overlay_subnet_rules(routing: &Routing, family: Family, uplinks: &Uplinks) ->
             if rule.table == MAIN_TABLE
                 || rule.source.is_some_and(is_named)
                 || (rule.destination).is_some_and(|it| is_named(it) || !nets_overlap(&it, &subnet))
+                || !uplinks.diverts(rule, subnet)
             {
                 continue;
             }
             // A route to the subnet in the rule's table takes precedence. The table is not
             // consulted otherwise, because the gateway table's `fib` expression ignores
             // `suppress_prefixlength` for IPv6 on some kernels.
-            let mut routed = uplinks.routed_subnets.iter();
-            let has_route = routed.any(|(table, it)| *table == rule.table && it.contains(&subnet));
+            let mut routed = uplinks.subnet_routes.iter();
+            let has_route = routed.any(|it| it.table == rule.table && subnet.contains(&it.to));
             let tables = has_route.then_some(rule.table).into_iter();
-            rules.extend(tables.chain([MAIN_TABLE]).map(|table| {
-                RoutingRule {
-                    source: rule.source,
-                    ..RoutingRule::lookup(family, rule.priority.saturating_sub(1), table)
-                        .only_within(subnet)
-                }
+            rules.extend(tables.chain([MAIN_TABLE]).map(|table| RoutingRule {
+                priority: rule.priority.saturating_sub(1),
+                table,
+                ..rule.clone().only_within(subnet)
             }));
         }
     }
