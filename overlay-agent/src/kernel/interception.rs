@@ -1,7 +1,10 @@
 //! Detects network namespaces in which traffic can be served without a socket on its destination
 //! port. A missing listener says nothing about such a backend.
 
-use std::{fs, io};
+use std::{
+    fs::File,
+    io::{self, Read as _},
+};
 
 use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
 
@@ -31,6 +34,10 @@ const MAX_CHAINS: usize = 16;
 const LINK_INFO: u16 = 18;
 const INFO_KIND: u16 = 1;
 const LINK_HEADER_LEN: usize = 16;
+
+/// Maximum number of bytes that are read from the list of packet sockets. A container can open any
+/// number of them, and the kernel needs quadratic time to list them.
+const MAX_PACKET_TABLE_BYTES: u64 = 64 * 1024;
 
 /// Returns whether anything in the calling thread's network namespace may divert the traffic that
 /// arrives on the interface with index `interface`.
@@ -95,7 +102,12 @@ fn has_tap_device() -> io::Result<bool> {
 /// socket.
 fn has_packet_socket(interface: u32) -> io::Result<bool> {
     const ETH_P_ALL: &str = "0003";
-    let table = fs::read_to_string("/proc/thread-self/net/packet")?;
+    let mut file = File::open("/proc/thread-self/net/packet")?.take(MAX_PACKET_TABLE_BYTES);
+    let mut table = String::new();
+    file.read_to_string(&mut table)?;
+    if file.limit() == 0 {
+        return Err(io::ErrorKind::FileTooLarge.into());
+    }
     let interface = interface.to_string();
     Ok(table.lines().any(|line| {
         let protocol_and_interface = line.split_whitespace().skip(3).take(2);
