@@ -18,7 +18,7 @@ pub(super) const CONFIGURATION_LABEL: &str = "cni.configuration";
 pub(super) const DNS_LABEL: &str = "cni.dns";
 
 /// Returns whether only the agent may set the label `key`.
-pub(super) fn is_reserved(key: &str) -> bool {
+fn is_reserved(key: &str) -> bool {
     [
         CONTAINER_LABEL,
         CONFIGURATION_LABEL,
@@ -32,6 +32,12 @@ pub(super) fn is_reserved(key: &str) -> bool {
 const NAMESPACE_LABEL: &str = "kubernetes:namespace";
 const POD_LABEL: &str = "kubernetes:pod";
 const NAMESPACE_LABEL_PREFIX: &str = "namespace:";
+
+/// Returns whether a CNI call may request the label `key`. With Multus, a pod's author writes that
+/// request, and must not be able to forge the labels of the pod's namespace.
+pub(super) fn may_request(key: &str) -> bool {
+    !is_reserved(key) && !key.starts_with(NAMESPACE_LABEL_PREFIX)
+}
 
 /// Truncates a pod name to the maximum length of a label value.
 pub fn truncate_pod_name(pod: &str) -> &str {
@@ -84,6 +90,14 @@ mod tests {
     fn map(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
         let owned = pairs.iter().map(|&(key, value)| (key.into(), value.into()));
         owned.collect()
+    }
+
+    #[test]
+    fn cni_call_cannot_request_identity_or_namespace_labels() {
+        assert!(may_request("tier"));
+        for key in [DNS_LABEL, NAMESPACE_LABEL, "namespace:team"] {
+            assert!(!may_request(key), "{key}");
+        }
     }
 
     #[test]

@@ -277,7 +277,7 @@ impl AddRequest {
             namespace.flat_map(|namespace| labels::pod_identity_labels(namespace, &self.name));
         let requested = self.labels.iter().cloned();
         let requested = requested
-            .filter(|(key, value)| !labels::is_reserved(key) && check_label(key, value).is_ok());
+            .filter(|(key, value)| labels::may_request(key) && check_label(key, value).is_ok());
         let labels = pod_labels
             .chain(labels)
             .chain(dns::to_label(&self.dns.servers));
