@@ -78,7 +78,11 @@ impl Listeners {
                 // A missing module causes the same error as a missing socket, but also fails dumps.
                 let is_supported = &IS_SUPPORTED[usize::from(protocol == Protocol::Udp)];
                 if !is_supported.load(Ordering::Relaxed) {
-                    self.bound_ports(libc::AF_INET, protocol)?;
+                    if let Err(error) = self.bound_ports(libc::AF_INET, protocol)
+                        && error.kind() != io::ErrorKind::FileTooLarge
+                    {
+                        return Err(error);
+                    }
                     is_supported.store(true, Ordering::Relaxed);
                 }
                 Ok(false)

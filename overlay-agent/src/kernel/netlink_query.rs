@@ -18,20 +18,32 @@ const MAX_DATAGRAMS: usize = 32;
 #[derive(Debug)]
 pub struct QuerySocket {
     pub socket: Socket,
+    protocol: isize,
     buffer: Vec<u8>,
+    /// Whether the socket may still hold a part of the previous response.
+    is_unfinished: bool,
 }
 
 impl QuerySocket {
     pub fn open(protocol: isize) -> io::Result<Self> {
         Ok(Self {
             socket: Socket::new(protocol)?,
+            protocol,
             buffer: Vec::with_capacity(DATAGRAM_BYTES),
+            is_unfinished: false,
         })
     }
 
     /// Sends a request, and calls `visit` with the body of each message of the response. The kernel
     /// produces the response within the system calls, so this never waits.
+    ///
+    /// An oversized response fails with `FileTooLarge`. The next query then replaces the socket, so
+    /// the thread must still be in the same namespace.
     pub fn query(&mut self, mut request: Request, mut visit: impl FnMut(&[u8])) -> io::Result<()> {
+        if std::mem::replace(&mut self.is_unfinished, true) {
+            // Only closing the socket cancels a dump.
+            self.socket = Socket::new(self.protocol)?;
+        }
         let kernel = SocketAddr::new(0, 0);
         self.socket
             .send_to(request.bytes_with_sequence(0), &kernel, 0)?;
@@ -44,6 +56,7 @@ impl QuerySocket {
                     i32::from(message.kind),
                     libc::NLMSG_DONE | libc::NLMSG_ERROR
                 ) {
+                    self.is_unfinished = false;
                     return match message
                         .body
                         .first_chunk::<4>()
@@ -56,6 +69,7 @@ impl QuerySocket {
                 }
                 visit(message.body);
                 if message.flags & libc::NLM_F_MULTI as u16 == 0 {
+                    self.is_unfinished = false;
                     return Ok(());
                 }
             }

@@ -63,7 +63,8 @@ pub(super) struct ReadinessChecker {
     http_in_flight: BTreeSet<(EndpointKey, String)>,
     http_permits: Arc<Semaphore>,
     saved_revision: u64,
-    has_warned: bool,
+    /// The advice of the warnings that have been logged.
+    warned: BTreeSet<&'static str>,
 }
 
 impl ReadinessChecker {
@@ -77,7 +78,7 @@ impl ReadinessChecker {
             http_in_flight: BTreeSet::new(),
             http_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_HTTP_CHECKS)),
             saved_revision: 0,
-            has_warned: false,
+            warned: BTreeSet::new(),
         }
     }
 
@@ -172,7 +173,14 @@ impl ReadinessChecker {
             Ok(((closed, error), cache)) => {
                 watched.sockets = cache;
                 if let Some(error) = error {
-                    self.warn_once(&error);
+                    let advice = match error.kind() {
+                        ErrorKind::FileTooLarge => {
+                            "the backend has too many sockets to search, so list single ports in \
+                             the service"
+                        }
+                        _ => "check that the kernel modules tcp_diag and udp_diag are available",
+                    };
+                    self.warn_once(&error, advice);
                 }
                 return closed;
             }
@@ -180,7 +188,7 @@ impl ReadinessChecker {
             Err(NetnsError::NotStarted(_) | NetnsError::NotANetns { .. }) => false,
             Err(NetnsError::Open { error, .. }) if error.kind() == ErrorKind::NotFound => false,
             Err(error) => {
-                self.warn_once(&error);
+                self.warn_once(&error, "check that the agent can enter its namespace");
                 true
             }
         };
@@ -190,10 +198,9 @@ impl ReadinessChecker {
             .collect()
     }
 
-    fn warn_once(&mut self, error: &dyn std::error::Error) {
-        if !std::mem::replace(&mut self.has_warned, true) {
-            tracing::warn!(%error, "cannot list the sockets of a service backend, so its ports count as open; check \
-                 that the kernel modules tcp_diag and udp_diag are available");
+    fn warn_once(&mut self, error: &dyn std::error::Error, advice: &'static str) {
+        if self.warned.insert(advice) {
+            tracing::warn!(%error, "cannot list the sockets of a service backend, so its ports count as open; {advice}");
         }
     }
 
