@@ -13,26 +13,11 @@ use overlay_ebpf::{
         ndp,
     },
 };
-use rtnetlink::packet_route::{
-    RouteNetlinkMessage,
-    address::{AddressAttribute, AddressHeaderFlags, AddressMessage},
-};
 use rustix::net::{SendFlags, send};
 
 use super::{
-    netns::{Netns, NetnsError},
-    netns_worker::NetnsWorker,
-    packet_socket,
-    rtnl::{Handle, RtnlError},
+    address_query::assigned_addresses, netns::Netns, netns_worker::NetnsWorker, packet_socket,
 };
-
-#[derive(Debug, thiserror::Error)]
-pub enum AddressReadError {
-    #[error(transparent)]
-    Netns(#[from] NetnsError),
-    #[error(transparent)]
-    Netlink(#[from] RtnlError),
-}
 
 /// Returns the addresses of `interface` in `netns`, except those that failed duplicate address
 /// detection. No socket stays open, because a socket would keep the namespace alive.
@@ -40,32 +25,14 @@ pub async fn interface_addresses(
     worker: &NetnsWorker,
     netns: &NetnsRef,
     interface: &str,
-) -> Result<BTreeSet<IpAddr>, AddressReadError> {
-    let netns = Arc::new(Netns::open(netns)?);
-    let (runtime, interface) = (tokio::runtime::Handle::current(), interface.to_owned());
-    let open = move || {
-        let _context = runtime.enter();
-        (if_nametoindex(interface.as_str()).ok(), Handle::open())
+) -> io::Result<BTreeSet<IpAddr>> {
+    let netns = Arc::new(Netns::open(netns).map_err(io::Error::other)?);
+    let interface = interface.to_owned();
+    let read = move || match if_nametoindex(interface.as_str()) {
+        Ok(index) => assigned_addresses(index),
+        Err(_) => Ok(BTreeSet::new()),
     };
-    let (index, handle) = worker.run(&netns, open).await?;
-    let select = |object| match object {
-        RouteNetlinkMessage::NewAddress(AddressMessage {
-            header, attributes, ..
-        }) if Some(header.index) == index
-            && !header.flags.contains(AddressHeaderFlags::Dadfailed) =>
-        {
-            attributes
-                .into_iter()
-                .find_map(|attribute| match attribute {
-                    AddressAttribute::Address(address) => Some(address),
-                    _ => None,
-                })
-        }
-        _ => None,
-    };
-    let request = RouteNetlinkMessage::GetAddress(AddressMessage::default());
-    let found = handle?.dump("addresses", request, select).await?;
-    Ok(found.into_iter().collect())
+    worker.run(&netns, read).await.map_err(io::Error::other)?
 }
 
 /// An announcement of the new MAC address of `address`, for the endpoint behind `device`.

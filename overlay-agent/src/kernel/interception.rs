@@ -10,8 +10,8 @@ use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
 
 use super::{
     firewall::has_legacy_prerouting_rules,
-    netlink_query::{DUMP, QuerySocket},
-    xfrm::wire::{Request, attributes},
+    netlink_query::{DUMP, QuerySocket, attribute},
+    xfrm::wire::Request,
 };
 
 /// Message types and attributes from include/uapi/linux/netfilter/nf_tables.h.
@@ -50,11 +50,6 @@ pub fn may_intercept(interface: u32) -> bool {
         || has_legacy_prerouting_rules()
         || or_unknown(has_tap_device())
         || or_unknown(has_packet_socket(interface))
-}
-
-fn attribute(bytes: Option<&[u8]>, kind: u16) -> Option<&[u8]> {
-    let mut all = attributes(bytes?).map_while(Result::ok);
-    all.find_map(|(found, value)| (found == kind).then_some(value))
 }
 
 /// Detects DNAT, REDIRECT and TPROXY in nftables, as used by sidecar proxies and routers.

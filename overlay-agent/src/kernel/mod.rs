@@ -4,6 +4,7 @@
 //! [`execute`] applies changes to it.
 
 pub mod addresses;
+mod address_query;
 pub mod announcement_listener;
 mod attachments;
 pub mod bpf;

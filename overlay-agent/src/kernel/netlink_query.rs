@@ -4,7 +4,7 @@ use std::io;
 
 use netlink_sys::{Socket, SocketAddr};
 
-use super::xfrm::wire::{Request, messages};
+use super::xfrm::wire::{Request, attributes, messages};
 
 pub const DUMP: u16 = libc::NLM_F_DUMP as u16;
 
@@ -76,4 +76,10 @@ impl QuerySocket {
         }
         Err(io::ErrorKind::FileTooLarge.into())
     }
+}
+
+/// Returns the value of the first attribute of type `kind` in `bytes`.
+pub fn attribute(bytes: Option<&[u8]>, kind: u16) -> Option<&[u8]> {
+    let mut all = attributes(bytes?).map_while(Result::ok);
+    all.find_map(|(found, value)| (found == kind).then_some(value))
 }
