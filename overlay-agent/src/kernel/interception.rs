@@ -4,11 +4,13 @@
 use std::{
     fs::File,
     io::{self, Read as _},
+    net::IpAddr,
 };
 
 use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
 
 use super::{
+    address_query::assigned_addresses,
     firewall::has_legacy_prerouting_rules,
     netlink_query::{DUMP, QuerySocket, attribute},
     xfrm::wire::Request,
@@ -40,8 +42,8 @@ const LINK_HEADER_LEN: usize = 16;
 const MAX_PACKET_TABLE_BYTES: u64 = 64 * 1024;
 
 /// Returns whether anything in the calling thread's network namespace may divert the traffic that
-/// arrives on the interface with index `interface`.
-pub fn may_intercept(interface: u32) -> bool {
+/// arrives for `addresses` on the interface with index `interface`.
+pub fn may_intercept(interface: u32, addresses: &[IpAddr]) -> bool {
     // An oversized table can hide anything. Other errors mean that the kernel lacks the feature.
     let or_unknown = |result: io::Result<bool>| {
         result.unwrap_or_else(|error| error.kind() == io::ErrorKind::FileTooLarge)
@@ -49,7 +51,7 @@ pub fn may_intercept(interface: u32) -> bool {
     or_unknown(has_redirecting_rules())
         || has_legacy_prerouting_rules()
         || or_unknown(has_tap_device())
-        || or_unknown(has_packet_socket(interface))
+        || or_unknown(has_user_space_stack(interface, addresses))
 }
 
 /// Detects DNAT, REDIRECT and TPROXY in nftables, as used by sidecar proxies and routers.
@@ -95,6 +97,14 @@ fn has_tap_device() -> io::Result<bool> {
 
 /// Detects a network stack in user space, such as gVisor's, which reads all frames from a packet
 /// socket.
+///
+/// Such a stack removes its addresses from the interface, because the kernel would otherwise reset
+/// its connections. That distinguishes it from a capture and from the agent's own packet socket.
+fn has_user_space_stack(interface: u32, addresses: &[IpAddr]) -> io::Result<bool> {
+    let assigned = assigned_addresses(interface)?;
+    Ok(!addresses.iter().all(|it| assigned.contains(it)) && has_packet_socket(interface)?)
+}
+
 fn has_packet_socket(interface: u32) -> io::Result<bool> {
     const ETH_P_ALL: &str = "0003";
     let mut file = File::open("/proc/thread-self/net/packet")?.take(MAX_PACKET_TABLE_BYTES);

@@ -51,7 +51,7 @@ impl SocketCache {
         });
         let closed: Vec<_> = closed.collect();
         let is_any_closed = closed.iter().any(|faults| !faults.is_empty());
-        match is_any_closed && self.may_intercept(listeners.interface) {
+        match is_any_closed && self.may_intercept(listeners.interface, &backend.addresses) {
             true => (all_open(), last_error),
             false => (closed, last_error),
         }
@@ -78,10 +78,10 @@ impl SocketCache {
         Ok(open.is_some())
     }
 
-    fn may_intercept(&mut self, interface: u32) -> bool {
+    fn may_intercept(&mut self, interface: u32, addresses: &[IpAddr]) -> bool {
         self.interception
             .take_if(|(_, at)| at.elapsed() > INTERCEPTION_TTL);
-        let detect = || (may_intercept(interface), Instant::now());
+        let detect = || (may_intercept(interface, addresses), Instant::now());
         self.interception.get_or_insert_with(detect).0
     }
 }
