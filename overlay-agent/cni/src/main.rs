@@ -10,6 +10,7 @@ mod chain;
 mod files;
 mod nerdctl;
 mod podman;
+mod podman_arguments;
 
 use std::{
     collections::BTreeMap,

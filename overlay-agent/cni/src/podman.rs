@@ -16,7 +16,7 @@ use std::{
 
 use serde_json::Value;
 
-use crate::files;
+use crate::{files, podman_arguments};
 
 /// The argument with which the plugin runs itself in the background, and then calls the agent.
 pub const REPORT_COMMAND: &str = "report-dns";
@@ -27,33 +27,6 @@ pub const SERVERS_KEY: &str = "ovl/dnsServers";
 
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-
-/// The first words of the Podman commands that can set up a network.
-const SUBCOMMANDS: [&str; 12] = [
-    "build",
-    "container",
-    "image",
-    "init",
-    "kube",
-    "network",
-    "play",
-    "pod",
-    "restart",
-    "run",
-    "start",
-    "system",
-];
-/// Podman's global options that select its container database.
-const STORAGE_OPTIONS: [&str; 8] = [
-    "--db-backend",
-    "--imagestore",
-    "--module",
-    "--root",
-    "--runroot",
-    "--storage-driver",
-    "--storage-opt",
-    "--tmpdir",
-];
 
 /// Returns the executable and storage options of the Podman process that ran netavark. Returns
 /// `None` if there is no such process, or if its arguments show that the container has no servers.
@@ -66,25 +39,8 @@ pub fn command_to_inspect() -> Option<Vec<String>> {
         return None;
     }
     let arguments = files::read(&process.join("cmdline"))?;
-    let arguments: Vec<_> = arguments.split('\0').collect();
-    let position = arguments.iter().position(|it| SUBCOMMANDS.contains(it))?;
-    let (global, own) = arguments.split_at(position);
-    // `--pod` and `--requires` can start other containers, which have their own options.
-    let has_option = |prefix: &str| own.iter().any(|it| it.starts_with(prefix));
-    let may_have_servers = ["--dns", "--pod", "--requires"].into_iter().any(has_option);
-    if matches!(own, ["build" | "image", ..]) || (matches!(own, ["run", ..]) && !may_have_servers) {
-        return None;
-    }
     let mut command = vec![executable.to_str()?.to_owned()];
-    for (index, argument) in global.iter().enumerate() {
-        let (name, value) = match argument.split_once('=') {
-            Some(pair) => pair,
-            None => (*argument, arguments[index + 1]),
-        };
-        if STORAGE_OPTIONS.contains(&name) {
-            command.push(format!("{name}={value}"));
-        }
-    }
+    command.extend(podman_arguments::storage_options(&arguments)?);
     Some(command)
 }
 

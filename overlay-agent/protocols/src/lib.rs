@@ -5,6 +5,7 @@
 //!
 //! | Module | Protocol or format |
 //! |---|---|
+//! | [`announcement`] | Gratuitous ARP and unsolicited neighbour advertisements |
 //! | [`api`] | The local API |
 //! | [`cni`] | CNI and netavark plugin calls |
 //! | [`config`] | The agent's configuration file |
@@ -15,10 +16,12 @@
 //! | [`metrics`] | Content negotiation for metrics |
 //! | [`modprobe`] | `modprobe.d` files and the kernel command line |
 //! | [`overview`] | Cluster-wide queries between nodes |
+//! | [`proc_net`] | The socket tables in `/proc/net` |
 //!
 //! Every parser of external input is in this crate or in [`overlay_core`], so `tests/fuzz` builds without the agent.
 #![forbid(unsafe_code)]
 
+pub mod announcement;
 pub mod api;
 pub mod cni;
 pub mod config;
@@ -29,3 +32,4 @@ pub mod managers;
 pub mod metrics;
 pub mod modprobe;
 pub mod overview;
+pub mod proc_net;

@@ -5,11 +5,8 @@ use std::{collections::BTreeSet, io, net::IpAddr, os::fd::OwnedFd, sync::Arc};
 
 use nix::net::if_::if_nametoindex;
 use overlay_core::dataplane::desired::NetnsRef;
-use overlay_ebpf::packet::{
-    arp::Arp,
-    ethernet::{Ethernet, ether_type},
-    ndp::NeighbourAdvertisement,
-};
+use overlay_ebpf::packet::ethernet::ether_type;
+use overlay_protocols::announcement::announced_address;
 use socket2::{SockFilter, SockRef};
 
 use super::{netns::Netns, netns_worker::NetnsWorker, packet_socket};
@@ -75,15 +72,4 @@ impl AnnouncementListener {
         }
         announced
     }
-}
-
-/// Returns the address that `frame` announces. The frame must have passed [`FILTER`].
-fn announced_address(frame: &[u8]) -> Option<IpAddr> {
-    let (header, payload) = frame.split_first_chunk()?;
-    if Ethernet::parse(header).ether_type == ether_type::ARP {
-        let arp = Arp::parse(payload.first_chunk()?).ok()?;
-        return arp.is_gratuitous().then(|| arp.sender_ip.into());
-    }
-    let advertisement = NeighbourAdvertisement::parse(payload.get(40..)?.first_chunk()?).ok()?;
-    Some(advertisement.target.into())
 }

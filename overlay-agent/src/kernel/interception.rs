@@ -8,6 +8,7 @@ use std::{
 };
 
 use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
+use overlay_protocols::proc_net::has_socket_for_all_frames;
 
 use super::{
     address_query::assigned_addresses,
@@ -106,16 +107,11 @@ fn has_user_space_stack(interface: u32, addresses: &[IpAddr]) -> io::Result<bool
 }
 
 fn has_packet_socket(interface: u32) -> io::Result<bool> {
-    const ETH_P_ALL: &str = "0003";
     let mut file = File::open("/proc/thread-self/net/packet")?.take(MAX_PACKET_TABLE_BYTES);
     let mut table = String::new();
     file.read_to_string(&mut table)?;
     if file.limit() == 0 {
         return Err(io::ErrorKind::FileTooLarge.into());
     }
-    let interface = interface.to_string();
-    Ok(table.lines().any(|line| {
-        let protocol_and_interface = line.split_whitespace().skip(3).take(2);
-        protocol_and_interface.eq([ETH_P_ALL, interface.as_str()])
-    }))
+    Ok(has_socket_for_all_frames(&table, interface))
 }

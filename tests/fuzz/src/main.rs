@@ -32,6 +32,8 @@ mod gossip;
 mod gossip_engine;
 #[path = "../../../overlay-agent/protocols/tests/random_input/host_rules.rs"]
 mod host_rules;
+#[path = "../../../overlay-agent/protocols/tests/random_input/host_state.rs"]
+mod host_state;
 #[path = "../../../overlay-agent/core/tests/random_input/identity/targets.rs"]
 mod identity;
 #[path = "../../../overlay-agent/core/tests/random_input/log/targets.rs"]

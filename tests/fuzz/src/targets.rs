@@ -47,6 +47,7 @@ macro_rules! each_target {
                 log_view = log::view, 1_048_576;
             }
             protocols("overlay-protocols") {
+                announcement = host_state::announcement, 78;
                 api_request = api::any_request, 262_144;
                 cni_call = cni::call, 262_144;
                 config = config::config, 1_048_576;
@@ -59,6 +60,9 @@ macro_rules! each_target {
                 modprobe_rules = host_rules::modprobe_rules, 65_536;
                 nftables_listing = host_rules::nftables_listing, 65_536;
                 overview_message = overview::message, 65_536;
+                podman_command = host_state::podman_command, 65_536;
+                proc_packets = host_state::proc_packets, 65_536;
+                proc_socket = host_state::proc_socket, 1024;
                 published_port = cni::published_port, 1024;
                 resolv_conf = dns::resolv_conf, 65_536;
                 service_port = cni::service_port, 1024;

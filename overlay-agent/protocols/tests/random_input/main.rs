@@ -12,6 +12,7 @@ mod config;
 mod dns;
 mod docker;
 mod host_rules;
+mod host_state;
 mod managers;
 mod metrics;
 mod overview;
@@ -27,7 +28,11 @@ use self::harness::{
 const CORPUS: Corpus = Corpus("protocols");
 const MUTATIONS_PER_SEED: usize = 200;
 
-const TARGETS: [Target; 15] = [
+const TARGETS: [Target; 19] = [
+    ("announcement", host_state::announcement),
+    ("podman_command", host_state::podman_command),
+    ("proc_packets", host_state::proc_packets),
+    ("proc_socket", host_state::proc_socket),
     ("api_request", api::any_request),
     ("cni_call", cni::call),
     ("config", config::config),
@@ -54,6 +59,7 @@ fn generate_seeds() -> Vec<NamedInput> {
         dns::generate_seeds(),
         docker::generate_seeds(),
         host_rules::generate_seeds(),
+        host_state::generate_seeds(),
         managers::generate_seeds(),
         metrics::generate_seeds(),
         overview::generate_seeds(),
