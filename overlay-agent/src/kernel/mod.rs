@@ -3,8 +3,8 @@
 //! [`host::Host`] combines them for the reconciler: [`observe`] reads the kernel state, and
 //! [`execute`] applies changes to it.
 
-pub mod addresses;
 mod address_query;
+pub mod addresses;
 pub mod announcement_listener;
 mod attachments;
 pub mod bpf;

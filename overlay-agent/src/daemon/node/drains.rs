@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use overlay_core::{
-    cluster::rows::log::RowWrite,
+    cluster::{identity::Role, rows::log::RowWrite},
     replicated::command::Command,
     service::{drain::all_drains, row::ClusterService},
 };
@@ -24,6 +24,7 @@ pub(super) async fn prune_drains(
 ) {
     let mut obsolete = BTreeMap::new();
     loop {
+        wait_for_drains(&machine, &role).await;
         sleep(SCAN_INTERVAL).await;
         let before = std::mem::take(&mut obsolete);
         let leader = role.raft_manager().filter(|it| it.is_leader());
@@ -53,5 +54,34 @@ pub(super) async fn prune_drains(
         {
             tracing::debug!(%error, "failed to delete the drains of removed backends; retrying");
         }
+    }
+}
+
+/// Returns when this node is a manager and the cluster state has a drain.
+async fn wait_for_drains(machine: &SharedMachine, role: &ManagerRole) {
+    let mut views = machine.subscribe_views();
+    loop {
+        let is_manager = {
+            let view = views.borrow_and_update();
+            let own = view.peers.get(&view.node);
+            own.is_some_and(|it| it.role == Role::Manager)
+        };
+        let mut changes = None;
+        if let Some(manager) = role.raft_manager() {
+            changes.insert(manager.changes()).mark_unchanged();
+            if manager.with_log(|log| log.is_some_and(|it| !all_drains(it.rows()).is_empty())) {
+                return;
+            }
+        }
+        if let Some(mut changes) = changes {
+            tokio::select! {
+                _ = changes.changed() => {}
+                _ = views.changed() => {}
+            }
+        } else if !is_manager && views.changed().await.is_err() {
+            return;
+        }
+        // This limits the rate of scans, and gives a new manager time to start Raft.
+        sleep(SCAN_INTERVAL).await;
     }
 }

@@ -31,6 +31,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The pause per candidate, which limits the CPU time for a selector that matches many endpoints.
 const POLL_INTERVAL_PER_CANDIDATE: Duration = Duration::from_millis(5);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Interval between searches for a candidate, on a node that has only other endpoints in the
+/// networks with floating addresses. A new alias or label need not change the data plane.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
 /// The delay after which an announcement is repeated, in case a full queue has dropped it.
 const REPEAT_DELAY: Duration = Duration::from_millis(500);
 
@@ -42,6 +45,7 @@ type Listeners = BTreeMap<(Vni, MacAddr), (AnnouncementListener, BTreeSet<IpAddr
 /// node stops. Also reports the gratuitous ARP with which an endpoint takes an address back.
 pub(super) async fn watch_assignments(machine: Arc<SharedMachine>) {
     let mut views = machine.subscribe_views();
+    let mut outcomes = machine.outcomes();
     let (mut worker, mut reported) = (None, None);
     let mut listeners = Listeners::new();
     loop {
@@ -97,6 +101,19 @@ pub(super) async fn watch_assignments(machine: Arc<SharedMachine>) {
         }
         let count = u32::try_from(candidates.len()).unwrap_or(u32::MAX);
         sleep((POLL_INTERVAL_PER_CANDIDATE * count).clamp(POLL_INTERVAL, MAX_POLL_INTERVAL)).await;
+        if candidates.is_empty() {
+            worker = None;
+            let has_other_endpoints = machine.read(|machine| {
+                let all = machine.floating().all();
+                let mut endpoints = machine.endpoints().iter();
+                endpoints.any(|endpoint| all.iter().any(|it| it.network == endpoint.vni))
+            });
+            tokio::select! {
+                _ = views.changed() => {}
+                _ = outcomes.changed() => {}
+                () = sleep(SEARCH_INTERVAL), if has_other_endpoints => {}
+            }
+        }
     }
 }
 
