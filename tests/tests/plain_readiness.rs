@@ -17,7 +17,7 @@ use overlay_tests::{
     cluster::{Cluster, SETTLE_TIMEOUT, resolve},
     ensure_invariant,
     lab::{
-        Netns, NodeSpec, Spec, eventually,
+        Netns, NodeSpec, RawSocket, Spec, eventually,
         traffic::{Backend, Session, UdpClient},
     },
 };
@@ -228,6 +228,8 @@ fn only_backends_that_listen_receive_connections() -> Result<()> {
         &format!("table inet sidecar {{ chain inbound {{ {rule} }}; }}"),
     )?;
     fixture.wait_for("b", "ready")?;
+    // A capture does not serve the port.
+    let _capture = RawSocket::open(b, "eth0")?;
     b.run("nft", "flush table inet sidecar")?;
     fixture.wait_for("b", CLOSED)?;
     b.ip("link add link eth0 name guest type macvtap")
