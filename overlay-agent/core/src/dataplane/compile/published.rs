@@ -92,7 +92,11 @@ fn is_local(address: &AddressKey, maps: &MapEntries) -> bool {
             reserved: [0; 2],
         })
     });
-    matches!(endpoint, Some(EndpointEntry::Local { .. }))
+    // A shaped endpoint has the same kind of entry as a gateway.
+    matches!(
+        endpoint,
+        Some(EndpointEntry::Local { .. } | EndpointEntry::Gateway { .. })
+    )
 }
 
 /// Returns the keys for a backend's target ports, and for port 0, which stands for fragments.
@@ -157,6 +161,24 @@ mod tests {
     fn has_published_network(maps: &MapEntries) -> bool {
         let mut networks = maps.networks.values();
         networks.any(|it| it.flags & NetworkFlags::PUBLISHED != 0)
+    }
+
+    #[test]
+    fn shaped_backend_is_local() {
+        let mut maps = publish(80..81, true).objects.maps;
+        let backend = maps.published_ports.keys().next().unwrap().address;
+        let key = EndpointKey {
+            vni: backend.vni,
+            mac: maps.addresses.get(&backend).unwrap().mac,
+            reserved: [0; 2],
+        };
+        let Some(EndpointEntry::Local { device }) = maps.endpoints.get(&key).cloned() else {
+            panic!("the backend is not a local endpoint");
+        };
+        maps.endpoints = [(key, EndpointEntry::Gateway { device })]
+            .into_iter()
+            .collect();
+        assert!(is_local(&backend, &maps));
     }
 
     #[test]
