@@ -319,7 +319,7 @@ impl Connection {
 }
 
 /// Value of the `connection_keys` map: a hash bucket of keys that point into `connections`. Each
-/// connection has one key per direction. A key whose bucket is full goes into the next bucket.
+/// connection has one key per direction. A key whose bucket is full goes into a second bucket.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Pod, Zeroable)]
 pub struct ConnectionKeys {

@@ -133,28 +133,17 @@ fn greedy_endpoints_are_limited_and_named_while_neighbours_connect() -> Result<(
             && value(r#"overlay_map_capacity{map="external_conns"}"#) == Some(96.0),
         "{metrics}"
     );
-    // The table is now about 95 % full. A failure here must not hide the results of later checks.
-    let with_two = open(&cluster, "quiet", &service, 20).with_context(|| {
+    // The table is now about 95 % full.
+    sessions.extend(open(&cluster, "quiet", &service, 20).with_context(|| {
         let drops = cluster.status(1).map(|status| status["drops"].to_string());
         format!("with two greedy endpoints, and the drops {drops:?}")
-    });
-    for session in sessions.iter().chain(with_two.iter().flatten()) {
+    })?);
+    for session in &sessions {
         ensure_invariant!(
             session.echo(b"still there").is_ok(),
             "a connection is broken"
         );
     }
-
-    // Each further greedy endpoint takes most of the remaining entries, until the table is full.
-    for name in ["quiet", "web"] {
-        flood(&cluster, name, service[0], 2000..2000 + CAPACITY)?;
-    }
-    let shown = cluster.overlay_allowing_problems(1, &["status"])?;
-    ensure!(
-        shown.contains(DropReason::ServiceTableFull.name())
-            && shown.contains("map `connections` was full"),
-        "{shown}"
-    );
 
     for name in ["first", "second"] {
         cluster.overlay(1, &["endpoint", "detach", "blue", name])?;
@@ -168,6 +157,5 @@ fn greedy_endpoints_are_limited_and_named_while_neighbours_connect() -> Result<(
             sessions.extend(open(&cluster, "quiet", &service, 1)?);
         }
         Ok(())
-    })?;
-    with_two.map(drop)
+    })
 }

@@ -56,6 +56,12 @@ impl Table {
         scale(ConnectionKeys::length(self.capacity()), hash)
     }
 
+    /// Returns the index of the bucket for a key whose first bucket is full.
+    #[inline(always)]
+    fn overflow_bucket(self, hash: u32) -> u32 {
+        self.bucket(hash.rotate_left(16))
+    }
+
     #[inline(always)]
     fn keys(self, bucket: u32) -> Option<&'static mut ConnectionKeys> {
         match self {
@@ -234,14 +240,13 @@ extern "C" fn find_connection(scratch: *mut Translation, table: Table, refresh: 
     let hash = scratch.wanted.hash();
     let (bucket, key) = (table.bucket(hash), ConnectionKeys::key(hash, 0));
     match search_bucket(scratch, table, bucket, key, refresh) {
-        BUCKET_FULL => {
-            search_bucket(scratch, table, bucket + 1, key, refresh).max(ConnectionRef::NONE.0)
-        }
+        BUCKET_FULL => search_bucket(scratch, table, table.overflow_bucket(hash), key, refresh)
+            .max(ConnectionRef::NONE.0),
         found => found,
     }
 }
 
-/// Result of [`search_bucket`]: the key may have overflowed into the next bucket.
+/// Result of [`search_bucket`]: the key may be in its overflow bucket.
 const BUCKET_FULL: i32 = -2;
 
 /// Returns a [`ConnectionRef`], or [`BUCKET_FULL`]. `wanted` is the tuple's key for entry 0.
@@ -298,7 +303,7 @@ fn first_index(table: Table, hash: u32) -> Option<u32> {
             }
         }
     }
-    // The key may have overflowed into the next bucket. An arbitrary candidate fails the caller's
+    // The key may be in its overflow bucket. An arbitrary candidate fails the caller's
     // comparison, which leads to a complete search.
     Some(0)
 }

@@ -176,7 +176,7 @@ extern "C" fn propose_source_port(
 }
 
 /// Adds a key that maps the tuple [`Translation::wanted`] to one side of a new connection. Fails if
-/// the tuple's bucket and the next one are full.
+/// both of the tuple's buckets are full.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn link_connection(scratch: *mut Translation, found: i32) -> Status {
@@ -184,9 +184,14 @@ extern "C" fn link_connection(scratch: *mut Translation, found: i32) -> Status {
         return Status::Failed;
     };
     let hash = scratch.wanted.hash();
-    let first = ConnectionRef(found).table().bucket(hash) * ConnectionKeys::WAYS;
+    let table = ConnectionRef(found).table();
     for way in 0..2 * ConnectionKeys::WAYS {
-        if try_link(found, hash, first + way, scratch.now).is_ok() {
+        let bucket = match way < ConnectionKeys::WAYS {
+            true => table.bucket(hash),
+            false => table.overflow_bucket(hash),
+        };
+        let position = bucket * ConnectionKeys::WAYS + way % ConnectionKeys::WAYS;
+        if try_link(found, hash, position, scratch.now).is_ok() {
             return Status::Ok;
         }
     }

@@ -8,7 +8,7 @@
 
 use aya_ebpf::{bindings::__sk_buff, programs::TcContext};
 use overlay_ebpf::{
-    abi::{Address, DeviceFlags, FINISHED, Record, Side, Translation},
+    abi::{Address, DeviceFlags, FINISHED, GATEWAY_MAC, Record, Side, Translation},
     packet::{
         ethernet::ether_type,
         ip_protocol::TCP,
@@ -36,9 +36,12 @@ pub extern "C" fn may_collide(skb: *mut __sk_buff) -> Bool {
         return Bool::False;
     }
     let ctx = TcContext::new(skb);
-    // A translated connection outlives its destination's role as a backend.
+    if frame::words(&ctx, 0) == Some(&[u16::from_ne_bytes(GATEWAY_MAC)]) {
+        return Bool::False;
+    }
+    // A client's connections outlive their destination's role as a backend.
     Bool::from(
-        device_flags::get(ctx.ifindex()) & DeviceFlags::MOVED != 0
+        device_flags::get(ctx.ifindex()) & (DeviceFlags::CLIENT | DeviceFlags::INGRESS) != 0
             || cluster_ip::destination(&ctx)
                 .is_some_and(|it| it.reserved[0] == Address::BACKEND[0]),
     )

@@ -17,12 +17,12 @@ use overlay_ebpf::{
 use super::{
     lookup::{self, PortMatch},
     mac::mac_eq,
-    select::{self, Pick},
+    select::{self, Affinity, Pick},
 };
 use crate::programs::{
     connection_table::{self, ConnectionRef, Table},
-    device_flags, recent,
-    subprog::{Status, scratch_mut},
+    device_flags, maps, recent,
+    subprog::{Status, Unit, scratch_mut},
     words,
 };
 
@@ -78,6 +78,27 @@ extern "C" fn find_last_flow(scratch: *mut Translation, table: Table) -> i32 {
     }
 }
 
+/// Global function that records that the packet in the scratch entry has no connection, if it is a
+/// first fragment. Early fragments between the same addresses then stay unchanged.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn record_direct_fragment() -> Unit {
+    let Some(scratch) = maps::translation(0) else {
+        return Unit::Unit;
+    };
+    if !scratch.packet.has(Packet::FRAGMENT) || scratch.packet.has(Packet::LATER | Packet::ERROR) {
+        return Unit::Unit;
+    }
+    words::copy(&scratch.packet.tuple, &mut scratch.wanted);
+    (scratch.wanted.source_port, scratch.wanted.destination_port) = (0, 0);
+    recent::put(
+        recent::hash_wanted(scratch),
+        Table::Internal,
+        recent::FOREIGN,
+        scratch.now,
+    )
+}
+
 /// Chooses a backend for an early fragment from a client that has no flow to the service, and
 /// returns the [`Connection::FRAGMENT_HINT`] that records it.
 #[inline(always)]
@@ -103,7 +124,9 @@ extern "C" fn open_fragment_hint(scratch: *mut Translation) -> i32 {
     }
     let table = lookup::table_of_client(scratch);
     scratch.backend = Ip::of([black_box(0); 2]);
-    if select::pick_backend(scratch, table) == Pick::None {
+    if select::find_affinity_backend(scratch, table) != Affinity::Found
+        && select::pick_backend(scratch, table) == Pick::None
+    {
         return ConnectionRef::NONE.0;
     }
     scratch.hairpin = mac_eq(&scratch.client_mac, &scratch.backend_mac).into();

@@ -45,15 +45,15 @@ pub fn retries_after(previous: &Connection) -> u32 {
 /// Returns [`ConnectionFlags::MAY_RETRY`] if another backend may be tried after this attempt, which
 /// has the given `retries`.
 ///
-/// Only the first retry is quick. If the port is not declared on its own, it may well be closed on
-/// every backend. The client then gets only that retry, and never loses its session affinity.
+/// Only the first retry is quick, and the second takes a second. If the port is not declared on its
+/// own, it may well be closed on every backend. The client then gets only the quick retry.
 #[inline(always)]
 pub fn retry_flag(scratch: &Translation, port: PortMatch, retries: u32) -> u32 {
     let service = &scratch.service;
     let limit = match port {
         _ if service.list & Service::NONE_READY != 0 => 0,
-        PortMatch::Exact => ConnectionFlags::RETRIES / ConnectionFlags::RETRY,
-        _ => u32::from(service.affinity == 0),
+        PortMatch::Exact => 2,
+        _ => 1,
     };
     let retries = retries / ConnectionFlags::RETRY;
     match retries < limit && retries + 1 < service.backends {
@@ -113,15 +113,15 @@ pub extern "C" fn check_reply(skb: *mut __sk_buff, scratch: *mut Translation, fo
     }
     let is_refusal = flags & tcp::RST != 0;
     if is_refusal {
-        if !connection.has_flag(ConnectionFlags::MAY_RETRY) {
-            return Check::Translate;
-        }
         let hash = refusal_hash(
             &connection.backend,
             connection.device,
             connection.service_port,
         );
         recent::put(hash, found.table(), 1, scratch.now);
+        if !connection.has_flag(ConnectionFlags::MAY_RETRY) {
+            return Check::Translate;
+        }
     }
     let ctx = TcContext::new(skb);
     let is_changed = match scratch.packet.has(Packet::IPV6) {

@@ -151,11 +151,12 @@ pub fn from_backend(skb: *mut __sk_buff, device: u32) {
         _ => !Action(mesh_fast_path::fast_path_to_ingress(skb, device)).is_final(),
     };
     // These calls are not nested, because a call chain is limited to eight frames.
-    if needs_slow_path
-        && slow_path_from_backend(skb, device) == Reply::UnknownDatagram
-        && related::open_related_flow().is_ok()
-    {
-        slow_path_from_backend(skb, device);
+    if needs_slow_path && slow_path_from_backend(skb, device) == Reply::UnknownDatagram {
+        if related::open_related_flow().is_ok() {
+            slow_path_from_backend(skb, device);
+        } else {
+            fragment::record_direct_fragment();
+        }
     }
 }
 

@@ -75,11 +75,13 @@ extern "C" fn select_connection(scratch: *mut Translation, existing: i32) -> i32
     }
     flags |= handshake::retry_flag(scratch, port, flags);
     let table = lookup::table_of_client(scratch);
-    let has_affinity = scratch.service.affinity != 0;
-    let is_chosen = scratch.packet.has(Packet::REORDERED)
+    let affinity = match scratch.packet.has(Packet::REORDERED)
         && fragment::follow_earlier_fragments(scratch).is_ok()
-        || has_affinity && find_affinity_backend(scratch, table).is_ok();
-    if !is_chosen {
+    {
+        true => Affinity::Found,
+        false => find_affinity_backend(scratch, table),
+    };
+    if affinity != Affinity::Found {
         match pick_backend(scratch, table) {
             Pick::None => return ConnectionRef::rejected(DropReason::ServiceNoBackend).0,
             Pick::Refusing if flags & ConnectionFlags::RETRIES != 0 => {
@@ -87,7 +89,7 @@ extern "C" fn select_connection(scratch: *mut Translation, existing: i32) -> i32
             }
             Pick::Refusing | Pick::Usable => {}
         }
-        if has_affinity {
+        if affinity == Affinity::Missing {
             let affinity = connection_table::open(scratch, table, 0);
             if affinity.is_none() {
                 return affinity.0;
@@ -225,30 +227,49 @@ extern "C" fn load_backend(scratch: *mut Translation, position: u32) -> Status {
     find_backend_mac(scratch)
 }
 
+/// The result of [`find_affinity_backend`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+#[repr(i32)]
+pub enum Affinity {
+    /// The service has no session affinity, or the client's backend refuses this port. In the
+    /// latter case, the client keeps that backend for its other ports.
+    Unused = 0,
+    Found = 1,
+    /// The client has no backend yet. [`Translation::wanted`] is the key for a new affinity entry.
+    Missing = 2,
+}
+
 /// Session affinity: sets [`Translation::backend`] to the backend of the client's other
-/// connections. Fails if there is none, and leaves the key for a new affinity entry in
-/// [`Translation::wanted`].
+/// connections.
+#[inline(always)]
+pub fn find_affinity_backend(scratch: &mut Translation, table: Table) -> Affinity {
+    match scratch.service.affinity {
+        0 => Affinity::Unused,
+        _ => find_affinity_entry(scratch, table),
+    }
+}
+
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn find_affinity_backend(scratch: *mut Translation, table: Table) -> Status {
+extern "C" fn find_affinity_entry(scratch: *mut Translation, table: Table) -> Affinity {
     let Some(scratch) = scratch_mut(scratch) else {
-        return Status::Failed;
+        return Affinity::Unused;
     };
     scratch.wanted.source_port = 0;
     scratch.wanted.destination_port = 0;
     scratch.wanted.protocol = Connection::AFFINITY.into();
     let Some(affinity) = connection_table::find_in(table, scratch).connection() else {
-        return Status::Failed;
+        return Affinity::Missing;
     };
     words::copy(&affinity.backend, &mut scratch.backend);
-    if is_ready(scratch)
-        && !handshake::has_refused(scratch, table)
-        && find_backend_mac(scratch).is_ok()
-    {
-        return Status::Ok;
+    if !is_ready(scratch) || !find_backend_mac(scratch).is_ok() {
+        connection_table::free(affinity);
+        return Affinity::Missing;
     }
-    connection_table::free(affinity);
-    Status::Failed
+    match handshake::has_refused(scratch, table) {
+        true => Affinity::Unused,
+        false => Affinity::Found,
+    }
 }
 
 #[unsafe(no_mangle)]
