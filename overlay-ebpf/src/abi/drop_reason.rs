@@ -119,7 +119,7 @@ reasons! {
     ServiceTableFull = 40, "service connection table is full";
     /// The endpoint already holds its share of the table of connections to services, so its new connection was rejected with an error. Other endpoints are not affected. `overlay status` names the endpoint.
     ServiceQuota = 41, "endpoint has too many connections to services";
-    /// The client has so many connections to one port of a backend that no free source port was found. The new connection was rejected.
+    /// The client's other connections to the same port of a backend use all of its source ports. The new connection was rejected.
     ServicePortsExhausted = 42, "no free source port for a connection to a backend";
     /// The table of external clients' connections to published services (the BPF map `external_conns`) is full of established connections, so a new connection was rejected. Connections between endpoints are not affected.
     ExternalTableFull = 43, "connection table for external clients is full";

@@ -24,7 +24,7 @@ use super::{
 
 /// How long a source port stays with its owner, in ticks. This covers Linux's TIME_WAIT of 60 s.
 const OWNER_TICKS: u64 = 60;
-/// A value that is no [`ConnectionRef`] of an existing entry, and practically no [`owner`].
+/// A value that refers to no entry as a [`ConnectionRef`], and almost never equals an [`owner`].
 pub const FOREIGN: u32 = Record::MAX_VALUE;
 
 /// Returns the value that identifies the connections of a client that uses `tuple`.

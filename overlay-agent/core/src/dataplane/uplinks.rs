@@ -42,7 +42,7 @@ pub struct SubnetRoute {
     pub action: RouteAction,
 }
 
-/// What a route does with a packet.
+/// The effect of a route on a packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RouteAction {
     Reject,

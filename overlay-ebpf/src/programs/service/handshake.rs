@@ -81,7 +81,7 @@ pub fn has_refused(scratch: &Translation, table: Table) -> bool {
     }
 }
 
-/// What to do with a packet that has a connection's reply tuple.
+/// The handling of a packet that has a connection's reply tuple.
 #[derive(Clone, Copy, PartialEq, Eq)]
 #[repr(i32)]
 pub enum Check {

@@ -164,7 +164,7 @@ pub fn from_backend(skb: *mut __sk_buff, device: u32) {
 #[derive(Clone, Copy, PartialEq, Eq)]
 #[repr(i32)]
 enum Reply {
-    /// The frame is translated, or is no backend's reply.
+    /// The frame is translated, or is not a backend's reply.
     Done = 0,
     /// The frame is not TCP and belongs to no flow. It remains parsed in the scratch entry.
     UnknownDatagram = 1,
