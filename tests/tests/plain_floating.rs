@@ -7,22 +7,24 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
     cluster::{Cluster, SETTLE_TIMEOUT},
     ensure_invariant,
-    lab::{
-        Netns, NodeSpec, Spec,
-        command::{self, BackgroundProcess},
-        eventually,
-    },
+    lab::{Netns, NodeSpec, Spec, command::BackgroundProcess, eventually},
 };
+use rustix::process::{Pid, Signal, kill_process};
 
 use crate::plain_gateways::{SUBNETS, datagram_arrives};
 
 /// The floating addresses. VRRP uses multicast for the first two, and unicast for the third, whose
 /// network does not deliver multicast.
 const ADDRESSES: [&str; 3] = ["10.0.9.100", "fd00:9::100:0", "10.0.8.100"];
+
+fn send_signal(pid: u32, signal: Signal) -> Result<()> {
+    let pid = Pid::from_raw(pid.try_into()?).context("the process ID is 0")?;
+    Ok(kill_process(pid, signal)?)
+}
 
 /// A container that runs keepalived and a TCP server.
 struct Router {
@@ -70,24 +72,23 @@ impl Router {
     /// Stops keepalived, which resigns and removes the addresses.
     fn stop(&mut self) -> Result<()> {
         if let Some(process) = self.keepalived.take() {
-            command::run_args("kill", &format!("-TERM {}", process.pid()))?;
+            send_signal(process.pid(), Signal::TERM)?;
             process.wait(SETTLE_TIMEOUT)?;
         }
         Ok(())
     }
 
     /// Sends `signal` to the VRRP process.
-    fn signal(&self, signal: &str) -> Result<()> {
+    fn signal(&self, signal: Signal) -> Result<()> {
         let vrrp = fs::read_to_string(self.files.with_extension("vrrp"))?;
-        command::run_args("kill", &format!("-{signal} {}", vrrp.trim()))?;
-        Ok(())
+        send_signal(vrrp.trim().parse()?, signal)
     }
 
     /// Kills keepalived and its VRRP process. The addresses stay on the interfaces.
     fn kill(&mut self) -> Result<()> {
         if let Some(process) = &self.keepalived {
-            command::run_args("kill", &format!("-STOP {}", process.pid()))?;
-            self.signal("KILL")?;
+            send_signal(process.pid(), Signal::STOP)?;
+            self.signal(Signal::KILL)?;
         }
         self.keepalived = None;
         for extension in ["pid", "vrrp"] {
@@ -236,7 +237,7 @@ fn check_last_announcement_wins(
     backup: &mut Router,
     limit: Duration,
 ) -> Result<()> {
-    master.signal("STOP")?;
+    master.signal(Signal::STOP)?;
     let superseded = eventually(SETTLE_TIMEOUT, || {
         backup.check_holds(cluster)?;
         let status = cluster.overlay_allowing_problems(1, &["status"])?;
@@ -248,7 +249,7 @@ fn check_last_announcement_wins(
     std::thread::sleep(Duration::from_millis(300));
     let since = Instant::now();
     // keepalived finds the backup's advertisements in its socket, and responds with gratuitous ARP.
-    master.signal("CONT")?;
+    master.signal(Signal::CONT)?;
     superseded?;
     master.expect_takeover(cluster, "gratuitous ARP", since, limit)?;
     backup.start(cluster)?;
