@@ -143,7 +143,11 @@ fn every_cni_command_is_handled() -> Result<()> {
     )?;
     c.call_ok("ADD", NO_CONFIG)?;
     c.assert_fails("CHECK", &prev_result, 100, "unexpected addresses")?;
-    ensure!(resolve(inside, "web.")?.len() == 2);
+    eventually(SETTLE_TIMEOUT, || {
+        let addresses = resolve(inside, "web.")?;
+        ensure!(addresses.len() == 2, "{addresses:?}");
+        Ok(())
+    })?;
 
     a.assert_fails("GC", NO_CONFIG, 7, "valid-attachments")?;
     a.call_ok(

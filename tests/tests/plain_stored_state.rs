@@ -289,10 +289,11 @@ fn check_rows_services_and_gateways(stored: &StoredCluster) -> Result<()> {
     let (cluster, lab) = (&stored.cluster, &stored.cluster.lab);
     let open = cluster.json(2, &["network", "inspect", "open"])?;
     ensure!(open[0]["description"] == "with gateways", "{open}");
-    stored.wait_for_same_output("services", 1, &["service", "ls"])?;
     let (a, b, host) = (lab.netns("a")?, lab.netns("b")?, &lab.node(1)?.netns);
-    // Port 80 of the service `web` is forwarded to port 8080 of container a.
+    // Port 80 of the service `web` is forwarded to port 8080 of container a, which is ready only
+    // while it listens.
     let _backend = a.enter(|| TcpListener::bind("[::]:8080"))??;
+    stored.wait_for_same_output("services", 1, &["service", "ls"])?;
     let service = "10.7.7.128:80".parse()?;
     eventually(SETTLE_TIMEOUT, || {
         Ok(b.enter(|| TcpStream::connect_timeout(&service, Duration::from_secs(1)))??)
