@@ -8,10 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::{
     names::Labels,
-    rows::{
-        ManagerRowValue, RowFields, RowKey, RowReaders, RowSubject, RowValue,
-        log::{self, RowWrite, Rows},
-    },
+    rows::{ManagerRowValue, RowReaders, RowValue, log::Rows, network_row::NetworkRow},
 };
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -50,43 +47,7 @@ impl FloatingAttributes {
     }
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ClusterFloating {
-    pub network: Vni,
-    /// The name of the floating address, in lower case.
-    pub name: String,
-    pub attributes: FloatingAttributes,
-}
-
-impl ClusterFloating {
-    /// Returns `None` if the row does not describe a floating address.
-    pub fn from_row(key: &RowKey, fields: &RowFields) -> Option<Self> {
-        match key.of {
-            RowSubject::Network(network) if key.kind == FloatingAttributes::KIND => Some(Self {
-                network,
-                name: key.name.to_string(),
-                attributes: fields.read(),
-            }),
-            _ => None,
-        }
-    }
-
-    pub fn by_name(rows: &Rows, network: Vni, name: &str) -> Option<Self> {
-        let key = RowKey::new::<FloatingAttributes>(RowSubject::Network(network), name);
-        Self::from_row(&key, &rows.get(&key)?.fields)
-    }
-
-    pub fn to_row_write(&self, rows: &Rows) -> RowWrite {
-        let network = RowSubject::Network(self.network);
-        RowWrite::set(rows, network, &self.name, &self.attributes)
-    }
-
-    pub fn to_row_removal(&self, rows: &Rows) -> RowWrite {
-        let mut write = self.to_row_write(rows);
-        write.rows.values_mut().for_each(|row| *row = None);
-        write
-    }
-}
+pub type ClusterFloating = NetworkRow<FloatingAttributes>;
 
 /// Iterates over all floating addresses, sorted by network and name.
 pub fn all_floating(rows: &Rows) -> impl Iterator<Item = ClusterFloating> {
@@ -96,9 +57,7 @@ pub fn all_floating(rows: &Rows) -> impl Iterator<Item = ClusterFloating> {
 
 /// Iterates over the floating addresses in a network, each with its name.
 pub fn floating_addresses(rows: &Rows, network: Vni) -> impl Iterator<Item = (IpAddr, String)> {
-    let rows = log::for_subject(rows, RowSubject::Network(network));
-    let all = rows.filter_map(|(key, row)| ClusterFloating::from_row(key, &row.fields));
-    all.flat_map(|floating| {
+    ClusterFloating::in_network(rows, network).flat_map(|floating| {
         let addresses = floating.attributes.addresses.into_iter();
         addresses.map(move |address| (address, floating.name.clone()))
     })

@@ -14,10 +14,7 @@ use crate::{
     },
     cluster::{
         names::Labels,
-        rows::{
-            ManagerRowValue, RowKey, RowReaders, RowSubject, RowValue,
-            log::{self, RowWrite, Rows},
-        },
+        rows::{ManagerRowValue, RowReaders, RowValue, log::Rows, network_row::NetworkRow},
     },
 };
 
@@ -76,47 +73,7 @@ impl ManagerRowValue for ServiceAttributes {
     const READERS: RowReaders = RowReaders::Nodes;
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ClusterService {
-    pub network: Vni,
-    /// The service's name, in lower case.
-    pub name: String,
-    pub attributes: ServiceAttributes,
-}
-
-impl ClusterService {
-    pub fn key(network: Vni, name: &str) -> RowKey {
-        RowKey::new::<ServiceAttributes>(RowSubject::Network(network), name)
-    }
-
-    /// Decodes a service from a row. Returns `None` if the row does not describe a service.
-    pub(super) fn from_row(key: &RowKey, fields: &crate::cluster::rows::RowFields) -> Option<Self> {
-        match key.of {
-            RowSubject::Network(network) if key.kind == ServiceAttributes::KIND => Some(Self {
-                network,
-                name: key.name.to_string(),
-                attributes: fields.read(),
-            }),
-            _ => None,
-        }
-    }
-
-    pub fn by_name(rows: &Rows, network: Vni, name: &str) -> Option<Self> {
-        let (key, row) = rows.get_key_value(&Self::key(network, name))?;
-        Self::from_row(key, &row.fields)
-    }
-
-    pub fn to_row_write(&self, rows: &Rows) -> RowWrite {
-        let network = RowSubject::Network(self.network);
-        RowWrite::set(rows, network, &self.name, &self.attributes)
-    }
-
-    pub fn to_row_removal(&self, rows: &Rows) -> RowWrite {
-        let mut write = self.to_row_write(rows);
-        write.rows.values_mut().for_each(|row| *row = None);
-        write
-    }
-}
+pub type ClusterService = NetworkRow<ServiceAttributes>;
 
 /// Iterates over all services, sorted by network and name.
 pub fn all_services(rows: &Rows) -> impl Iterator<Item = ClusterService> {
@@ -126,9 +83,7 @@ pub fn all_services(rows: &Rows) -> impl Iterator<Item = ClusterService> {
 
 /// Iterates over the service addresses in a network, each with the name of its service.
 pub fn service_addresses(rows: &Rows, network: Vni) -> impl Iterator<Item = (IpAddr, String)> {
-    let rows = log::for_subject(rows, RowSubject::Network(network));
-    let services = rows.filter_map(|(key, row)| ClusterService::from_row(key, &row.fields));
-    services.flat_map(
+    ClusterService::in_network(rows, network).flat_map(
         |ClusterService {
              name, attributes, ..
          }| {

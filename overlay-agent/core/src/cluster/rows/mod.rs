@@ -14,6 +14,7 @@
 //! member runs such a release.
 
 pub mod log;
+pub mod network_row;
 
 use std::fmt;
 
