@@ -15,6 +15,7 @@ use crate::{
     cluster::{
         id::NodeId,
         member::{Availability, Contact, Role},
+        rows,
     },
     endpoint::{floating, owned},
     network::{
@@ -25,7 +26,7 @@ use crate::{
     replicated::{
         command::{Command, CommandOutcome},
         error::LogCommandError,
-        row_error::{RowWriteError, check_releases},
+        row_error::RowWriteError,
         state::ClusterState,
     },
     service,
@@ -97,9 +98,7 @@ pub fn prepare(
             prepare_set_contact(log, node, contact, observed.live_nodes.as_ref())
         }
         Command::WriteRows(write) => {
-            let members = log.member_list().iter().map(|(_, member)| member);
-            let members = members.filter(|member| member.is_present());
-            check_releases(members.map(|member| (&member.name, &member.contact.software)))?;
+            log.check_min_release(rows::MIN_RELEASE)?;
             owned::check_write(log, &write)?;
             floating::admission::check_write(log, &write)?;
             service::admission::check_write(log, &write).map_err(RowWriteError::from)?;

@@ -10,7 +10,7 @@ use super::{
     changes::{ChangeHistory, LogChange},
     command::{Command, CommandOutcome, Genesis},
     error::LogCommandError,
-    row_error::RowWriteError,
+    row_error::{self, RowWriteError},
 };
 use crate::{
     address::family::Family,
@@ -174,6 +174,14 @@ impl ClusterState {
 
     pub const fn member_list(&self) -> &MemberList {
         &self.member_list
+    }
+
+    /// Checks that every present member runs at least the release with this major and minor version.
+    pub fn check_min_release(&self, release: (u32, u32)) -> Result<(), RowWriteError> {
+        let members = self.member_list().iter().map(|(_, member)| member);
+        let members = members.filter(|member| member.is_present());
+        let releases = members.map(|member| (&member.name, &member.contact.software));
+        row_error::check_min_release(releases, release)
     }
 
     pub const fn tokens(&self) -> &Tokens {

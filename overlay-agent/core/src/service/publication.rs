@@ -122,7 +122,7 @@ pub fn check_services(
         for port in
             added.filter(|it| before.is_none_or(|old| !old.attributes.published.contains(it)))
         {
-            check_releases(log)?;
+            log.check_min_release(MIN_RELEASE)?;
             check_cluster_ports(log, port)?;
         }
         for other in &others {
@@ -131,21 +131,6 @@ pub fn check_services(
         others.push(service.clone());
     }
     Ok(())
-}
-
-fn check_releases(log: &ClusterState) -> Result<(), RowWriteError> {
-    let members = log.member_list().iter().map(|(_, member)| member);
-    let old = members.filter(|it| it.is_present() && !is_supported_by(&it.contact.software));
-    let names: Vec<_> = old.map(|member| member.name.as_str()).collect();
-    let (major, minor) = MIN_RELEASE;
-    match names.is_empty() {
-        true => Ok(()),
-        false => Err(RowWriteError::UpgradeRequired {
-            major,
-            minor,
-            names: names.join(", "),
-        }),
-    }
 }
 
 /// Rejects a single port that the overlay itself uses. A range is accepted, because each node

@@ -46,7 +46,7 @@ pub fn check_write(log: &ClusterState, write: &RowWrite) -> Result<(), RowWriteE
         let Ok(network) = log.networks().get(floating.network) else {
             continue;
         };
-        check_releases(log)?;
+        log.check_min_release(MIN_RELEASE)?;
         normalize_name(&floating.name)?;
         check_endpoints(&floating.attributes)?;
         admission::check_usable(network, &floating.attributes.addresses).map_err(floating_error)?;
@@ -73,21 +73,5 @@ pub fn floating_error(error: ServiceError) -> RowWriteError {
         }
         ServiceError::Exhausted(subnet) => FloatingError::Exhausted(subnet).into(),
         other => other.into(),
-    }
-}
-
-fn check_releases(log: &ClusterState) -> Result<(), RowWriteError> {
-    let members = log.member_list().iter().map(|(_, member)| member);
-    let old =
-        members.filter(|it| it.is_present() && it.contact.software.release() < Some(MIN_RELEASE));
-    let names: Vec<_> = old.map(|member| member.name.as_str()).collect();
-    let (major, minor) = MIN_RELEASE;
-    match names.is_empty() {
-        true => Ok(()),
-        false => Err(RowWriteError::UpgradeRequired {
-            major,
-            minor,
-            names: names.join(", "),
-        }),
     }
 }
