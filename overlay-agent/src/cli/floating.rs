@@ -2,12 +2,11 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use anyhow::anyhow;
 use clap::{ArgGroup, Subcommand};
 use overlay_core::{endpoint::floating::admission, network::floating::FloatingAttributes};
 
 use super::{
-    CliError, Context, Format, Outcome, filter_keys,
+    CliError, Context, Format, Outcome, by_name, filter_keys,
     listing::{ListOptions, format_labels, join_with_commas, to_json},
     table::{self, or_dash},
     values,
@@ -158,26 +157,15 @@ async fn find(context: &Context, selection: &Selection) -> Result<Vec<FloatingAd
     }
     let mut found: Vec<FloatingAddress> = Vec::new();
     for name in &selection.names {
-        let named: Vec<_> = all
-            .iter()
-            .filter(|it| it.name.eq_ignore_ascii_case(name))
-            .collect();
-        match named[..] {
-            [one] if found.contains(one) => {}
-            [one] => found.push(one.clone()),
-            [] => {
-                return Err(CliError::Runtime(anyhow!(
-                    "floating address {name} does not exist: run `overlay floating ls` to list the \
-                     floating addresses"
-                )));
-            }
-            _ => {
-                let networks = join_with_commas(named.iter().map(|it| &it.network));
-                return Err(CliError::Input(anyhow!(
-                    "floating address {name} exists in several networks ({networks}): select one \
-                     with --network"
-                )));
-            }
+        let one = by_name::select(
+            &all,
+            name,
+            |it| (&it.name, &it.network),
+            "floating address",
+            "run `overlay floating ls` to list the floating addresses",
+        )?;
+        if !found.contains(one) {
+            found.push(one.clone());
         }
     }
     Ok(found)

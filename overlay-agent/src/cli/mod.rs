@@ -4,6 +4,7 @@
 mod address;
 mod apply;
 mod backup;
+mod by_name;
 mod capture;
 mod clear;
 mod cluster_events;

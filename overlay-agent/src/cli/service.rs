@@ -16,7 +16,7 @@ use overlay_core::{
 };
 
 use super::{
-    CliError, Context, Format, Outcome, filter_keys,
+    CliError, Context, Format, Outcome, by_name, filter_keys,
     listing::{ListOptions, format_labels, join_with_commas, to_json},
     table, values,
 };
@@ -342,26 +342,16 @@ async fn find_services(
     };
     let mut found: Vec<Service> = Vec::new();
     for name in names {
-        let named: Vec<_> = all
-            .iter()
-            .filter(|it| it.name.eq_ignore_ascii_case(name))
-            .collect();
-        let service = match (&selector.network, &named[..]) {
-            (Some(network), _) => context.client.service(network, name).await?,
-            (None, [service]) => (*service).clone(),
-            (None, []) => {
-                let error = anyhow!(
-                    "service {name} does not exist: run `overlay service ls` to list the services"
-                );
-                return Err(CliError::Runtime(error));
-            }
-            (None, several) => {
-                let networks = join_with_commas(several.iter().map(|it| &it.network));
-                return Err(CliError::Input(anyhow!(
-                    "service {name} exists in several networks ({networks}): select one with \
-                     --network"
-                )));
-            }
+        let service = match &selector.network {
+            Some(network) => context.client.service(network, name).await?,
+            None => by_name::select(
+                &all,
+                name,
+                |it| (&it.name, &it.network),
+                "service",
+                "run `overlay service ls` to list the services",
+            )?
+            .clone(),
         };
         if !found.iter().any(|it| it.name == service.name) {
             found.push(service);
