@@ -24,7 +24,7 @@ use super::{
     links::{self, LinkDevice},
     route_ownership::PROTOCOL,
     routes,
-    routing_rules::address_family,
+    routing_rules::{address_family, is_own},
     rtnl::{Handle, RtnlError, Tolerate as _},
 };
 
@@ -137,13 +137,12 @@ fn rule_message(rule: &MarkRule) -> RuleMessage {
 
 /// Parses a rule that [`apply_rule`] added. Returns `None` for any other rule.
 fn parse_rule(message: &RuleMessage) -> Option<MarkRule> {
-    let attributes = &message.attributes;
-    if !attributes.contains(&RuleAttribute::Protocol(PROTOCOL)) {
+    if !is_own(message) {
         return None;
     }
     let (mut priority, mut mark, mut mask) = (0, 0, 0);
     let (mut table, mut suppress_length) = (u32::from(message.header.table), None);
-    for attribute in attributes {
+    for attribute in &message.attributes {
         match *attribute {
             RuleAttribute::Priority(value) => priority = value,
             RuleAttribute::FwMark(value) => mark = value,
@@ -193,27 +192,22 @@ fn parse_route(
     {
         return None;
     }
-    let mut address = match header.address_family {
+    let any = match header.address_family {
         AddressFamily::Inet => IpAddr::from(Ipv4Addr::UNSPECIFIED),
         AddressFamily::Inet6 => Ipv6Addr::UNSPECIFIED.into(),
         _ => return None,
     };
-    let ip = |address: &RouteAddress| match address {
-        RouteAddress::Inet(v4) => Some(IpAddr::from(*v4)),
-        RouteAddress::Inet6(v6) => Some(IpAddr::from(*v6)),
-        _ => None,
-    };
-    let (mut table, mut via, mut index) = (u32::from(header.table), None, None);
+    let to = routes::prefix(message).unwrap_or_else(|| IpNet::new_assert(any, 0));
+    let (mut via, mut index) = (None, None);
     for attribute in &message.attributes {
-        match attribute {
-            RouteAttribute::Table(value) => table = *value,
-            RouteAttribute::Destination(to) => address = ip(to)?,
-            RouteAttribute::Gateway(gateway) => via = ip(gateway),
-            RouteAttribute::Oif(value) => index = Some(*value),
+        match *attribute {
+            RouteAttribute::Gateway(RouteAddress::Inet(v4)) => via = Some(v4.into()),
+            RouteAttribute::Gateway(RouteAddress::Inet6(v6)) => via = Some(v6.into()),
+            RouteAttribute::Oif(value) => index = Some(value),
             _ => {}
         }
     }
-    let to = IpNet::new(address, header.destination_prefix_length).ok()?;
+    let table = routes::table(message);
     let device = devices.values().find(|it| Some(it.index) == index)?;
     let device = device.name.clone();
     (table != MAIN_TABLE).then_some((TableRoute { table, to }, TableNextHop { device, via }))
