@@ -325,7 +325,8 @@ fn rolling_update_under_load_loses_no_request() -> Result<()> {
             while !stop.load(Ordering::Relaxed) && started.elapsed() < 5 * SETTLE_TIMEOUT {
                 for &address in &addresses {
                     let _request = lock.lock();
-                    Session::open((address, 80).into())?.echo(b"request")?;
+                    let session = Session::open((address, 80).into());
+                    session.context(address)?.echo(b"request")?;
                     served.fetch_add(1, Ordering::Relaxed);
                 }
                 thread::sleep(Duration::from_millis(2));
@@ -350,7 +351,13 @@ fn rolling_update_under_load_loses_no_request() -> Result<()> {
         });
     stop.store(true, Ordering::Relaxed);
     let requests = client.join().expect("no panic")?;
-    ensure_invariant!(requests.is_ok(), "a request failed: {requests:?}");
+    ensure_invariant!(
+        requests.is_ok(),
+        "a request failed: {:?}\n{}{}",
+        requests.map_err(|error| format!("{error:#}")),
+        fixture.service("inspect web")?,
+        fixture.cluster.overlay(1, &["status"])?
+    );
     ensure!(
         served.load(Ordering::Relaxed) >= 20,
         "only {served:?} requests"

@@ -50,6 +50,7 @@ fn services_keep_ports_fragments_and_connections_intact() -> Result<()> {
     for (name, check) in named!(LabCheck:
         fragments::all_fragments_reach_one_of_several_backends,
         refusals::refused_connection_is_tried_on_another_backend,
+        refusals::retry_avoids_the_refusing_backend_after_all_have_refused,
         refusals::service_without_a_listener_refuses_quickly,
         udp::flows_stay_with_a_draining_backend,
     ) {

@@ -38,6 +38,25 @@ pub fn refused_connection_is_tried_on_another_backend(
     Ok(())
 }
 
+pub fn retry_avoids_the_refusing_backend_after_all_have_refused(
+    fixture: &Fixture,
+    paths: &[Path<'_>],
+) -> Result<()> {
+    for path in paths {
+        let port = if path.name == "near" { 81 } else { 82 };
+        let to = Service::Pair.at(path.family, port);
+        // This connection tries both backends, so both have recently refused.
+        let refused = fixture.client()?.enter(|| connect(0, to))?;
+        ensure!(refused.is_err(), "{to} accepted a connection");
+        let _listener = listen(&path.backend.netns, SocketAddr::new(path.own.ip(), port))?;
+        fixture
+            .client()?
+            .enter(|| (0..40).try_for_each(|_| connect(0, to).map(drop)))?
+            .with_context(|| path.to_string())?;
+    }
+    Ok(())
+}
+
 pub fn service_without_a_listener_refuses_quickly(fixture: &Fixture, _: &[Path<'_>]) -> Result<()> {
     let addresses = FAMILIES.into_iter().flat_map(|family| {
         [

@@ -32,7 +32,16 @@ const MAX_PICKS: u32 = 8;
 /// is opened.
 #[inline(always)]
 pub fn connection(scratch: &mut Translation, existing: ConnectionRef) -> ConnectionRef {
-    ConnectionRef(select_connection(scratch, existing.0))
+    let found = ConnectionRef(select_connection(scratch, existing.0));
+    if found.0 != ConnectionRef::rejected(DropReason::ServiceNoBackend).0
+        || scratch.service.backends == 0
+    {
+        return found;
+    }
+    // The service has backends, but its list is gone. The agent has therefore replaced the list
+    // since the service was looked up, and a second lookup finds the new list.
+    words::copy(&scratch.packet.tuple, &mut scratch.wanted);
+    ConnectionRef(select_connection(scratch, ConnectionRef::NONE.0))
 }
 
 #[unsafe(no_mangle)]
@@ -180,21 +189,34 @@ pub extern "C" fn pick_backend(scratch: *mut Translation, table: Table) -> Pick 
             1 | 2 => random_below(count),
             _ => first.wrapping_add(pick).checked_rem(count).unwrap_or(0),
         };
-        match try_backend(scratch, table, position) {
+        match try_backend(scratch, table, position, Bool::True) {
             Pick::Refusing => {}
             result => return result,
         }
     }
-    match load_backend(scratch, first).is_ok() {
-        true => Pick::Refusing,
-        false => Pick::None,
+    // Some of the backends may listen again, so any of them is a better choice than the one that
+    // has just refused this connection.
+    let second = first.wrapping_add(1).checked_rem(count).unwrap_or(0);
+    let result = match try_backend(scratch, table, first, Bool::False) {
+        Pick::Refusing => try_backend(scratch, table, second, Bool::False),
+        result => result,
+    };
+    match result {
+        Pick::None => Pick::None,
+        Pick::Usable | Pick::Refusing => Pick::Refusing,
     }
 }
 
-/// Sets [`Translation::backend`] to the backend at `position`, unless that is the current value.
+/// Sets [`Translation::backend`] to the backend at `position`, unless that is the current value. With
+/// `skips_refusing`, a backend that has recently refused a connection is skipped too.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn try_backend(scratch: *mut Translation, table: Table, position: u32) -> Pick {
+extern "C" fn try_backend(
+    scratch: *mut Translation,
+    table: Table,
+    position: u32,
+    skips_refusing: Bool,
+) -> Pick {
     let Some(scratch) = scratch_mut(scratch) else {
         return Pick::None;
     };
@@ -204,7 +226,8 @@ extern "C" fn try_backend(scratch: *mut Translation, table: Table, position: u32
     }
     let has_choice = scratch.service.backends > 1;
     if has_choice
-        && (previous.difference(&scratch.backend) == 0 || handshake::has_refused(scratch, table))
+        && (previous.difference(&scratch.backend) == 0
+            || (skips_refusing.is_true() && handshake::has_refused(scratch, table)))
     {
         scratch.backend = previous;
         return Pick::Refusing;
