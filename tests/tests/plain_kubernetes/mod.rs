@@ -139,6 +139,10 @@ fn check_rolling_restart_is_lossless(cluster: &Kubernetes) -> Result<()> {
         .filter_map(|line| line.split_once("seq=")?.1.split(' ').next());
     let mut echoes: Vec<usize> = echoes.map(str::parse).collect::<Result<_, _>>()?;
     echoes.sort_unstable();
+    // If SIGINT interrupts its output, ping prints that line twice. It marks real duplicates.
+    echoes.dedup();
+    let duplicate = output.lines().find(|line| line.contains("DUP!"));
+    ensure!(duplicate.is_none(), "an echo is duplicated: {duplicate:?}");
     let missing = echoes.iter().enumerate().find(|(at, number)| at != *number);
     ensure_invariant!(missing.is_none(), "an echo is lost: {missing:?}");
     ensure!(echoes.len() > 100, "{output}");
