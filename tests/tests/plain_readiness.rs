@@ -26,6 +26,9 @@ use serde_json::Value;
 
 use crate::plain_gateways::SUBNETS;
 
+/// The state of a backend of `web` that runs no server.
+const NOT_LISTENING: &str = "unreachable: not_listening: not listening on 8080/tcp, 8080/udp";
+
 /// A cluster with the service `web`. The manager, node 1, has the client and backend `a`. Node 2
 /// has backend `b`, and the containers `c` and `d`, which are not attached at first.
 struct Fixture {
@@ -53,6 +56,8 @@ impl Fixture {
         for name in ["a", "b"] {
             fixture.attach(name, &[])?;
             fixture.cluster.wait_for_ping("client", name, "blue")?;
+            // A later "ready" then results from a check of the test's server.
+            fixture.wait_for(name, NOT_LISTENING)?;
         }
         Ok(fixture)
     }
@@ -72,8 +77,12 @@ impl Fixture {
         self.cluster.lab.netns(name)
     }
 
+    /// Starts a server, and waits until its backend is ready. Traffic alone does not show that,
+    /// because a service without ready backends uses all of them, and does not retry refusals.
     fn serve(&self, name: &str) -> Result<Backend> {
-        Backend::start(self.netns(name)?, name)
+        let server = Backend::start(self.netns(name)?, name)?;
+        self.wait_for(name, "ready")?;
+        Ok(server)
     }
 
     /// Runs `overlay service` on the manager.
@@ -174,7 +183,6 @@ impl Drop for HealthServer {
 fn only_backends_that_listen_receive_connections() -> Result<()> {
     const CLOSED: &str = "unreachable: not_listening: not listening on 8080/tcp";
     let fixture = Fixture::start()?;
-    fixture.wait_for("b", &format!("{CLOSED}, 8080/udp"))?;
     let _a = fixture.serve("a")?;
     fixture.wait_for_traffic(&["a"])?;
     let listed = fixture.service("ls")?;
@@ -337,16 +345,14 @@ fn rolling_update_under_load_loses_no_request() -> Result<()> {
     let updated = [("a", "c"), ("b", "d")]
         .into_iter()
         .try_for_each(|(old, new)| {
-            const CLOSED: &str = "unreachable: not_listening: not listening on 8080/tcp, 8080/udp";
             fixture.attach(new, &[])?;
-            fixture.wait_for(new, CLOSED)?;
+            fixture.wait_for(new, NOT_LISTENING)?;
             servers.insert(new, fixture.serve(new)?);
-            fixture.wait_for(new, "ready")?;
             {
                 let _paused = between_requests.lock();
                 servers.remove(old);
             }
-            fixture.wait_for(old, CLOSED)?;
+            fixture.wait_for(old, NOT_LISTENING)?;
             fixture.detach(old)
         });
     stop.store(true, Ordering::Relaxed);
