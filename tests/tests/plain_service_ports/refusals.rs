@@ -10,13 +10,17 @@ use anyhow::{Context as _, Result, ensure};
 
 use super::fixture::{FAMILIES, Fixture, Path, STALL, Service, connect, listen};
 
+/// Returns the service port on which only this path's backend listens.
+fn own_port(path: &Path<'_>) -> u16 {
+    if path.name == "near" { 81 } else { 82 }
+}
+
 pub fn refused_connection_is_tried_on_another_backend(
     fixture: &Fixture,
     paths: &[Path<'_>],
 ) -> Result<()> {
     for path in paths {
-        // Only this path's backend listens on the port.
-        let port = if path.name == "near" { 81 } else { 82 };
+        let port = own_port(path);
         let _listener = listen(&path.backend.netns, SocketAddr::new(path.own.ip(), port))?;
         fixture
             .client()?
@@ -43,7 +47,7 @@ pub fn retry_avoids_the_refusing_backend_after_all_have_refused(
     paths: &[Path<'_>],
 ) -> Result<()> {
     for path in paths {
-        let port = if path.name == "near" { 81 } else { 82 };
+        let port = own_port(path);
         let to = Service::Pair.at(path.family, port);
         // This connection tries both backends, so both have recently refused.
         let refused = fixture.client()?.enter(|| connect(0, to))?;
