@@ -362,7 +362,7 @@ fn rolling_update_under_load_loses_no_request() -> Result<()> {
         "a request failed: {:?}\n{}{}",
         requests.map_err(|error| format!("{error:#}")),
         fixture.service("inspect web")?,
-        fixture.cluster.overlay(1, &["status"])?
+        fixture.cluster.overlay_allowing_problems(1, &["status"])?
     );
     ensure!(
         served.load(Ordering::Relaxed) >= 20,
