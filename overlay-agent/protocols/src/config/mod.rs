@@ -249,6 +249,12 @@ pub struct Kubernetes {
     /// Subnets from which pods get their addresses.
     #[serde(deserialize_with = "subnet::deserialize_list")]
     pub subnets: Vec<IpNet>,
+    /// MTU of the pod network in bytes. If unset, it is derived from the underlay.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub mtu: Option<u32>,
+    /// UDP port of the VXLAN tunnels between Nodes. If unset, a new cluster uses 4789.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub vxlan_port: Option<Port>,
     /// ClusterIP ranges, in addition to those that the Kubernetes API server reports.
     #[serde(deserialize_with = "subnet::deserialize_list")]
     pub service_subnets: Vec<IpNet>,
@@ -267,6 +273,8 @@ impl Default for Kubernetes {
             enabled: false,
             encrypted: true,
             subnets: Vec::new(),
+            mtu: None,
+            vxlan_port: None,
             service_subnets: Vec::new(),
             former_subnets: Vec::new(),
             external_members: Vec::new(),
@@ -343,7 +351,8 @@ impl Config {
     /// Returns a message for each setting that is syntactically valid but cannot work on any host.
     pub fn unusable_settings(&self) -> Vec<String> {
         let mut problems = Vec::new();
-        let vxlan = desired::DataPlaneSettings::default().port;
+        let default_port = desired::DataPlaneSettings::default().port;
+        let vxlan = self.kubernetes.vxlan_port.map_or(default_port, Port::get);
         if self.control.port.get() == vxlan {
             problems.push(format!(
                 "`control.port` is {vxlan}, which is the VXLAN port: choose another port"

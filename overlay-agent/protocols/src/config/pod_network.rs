@@ -58,7 +58,7 @@ pub fn create_request(
         encrypted: settings.encrypted,
         attachable: false,
         replicate: false,
-        mtu: None,
+        mtu: settings.mtu,
         subnets: subnets.collect(),
         rules: Vec::new(),
         labels: POD_CONNECTIVITY.add_to_labels(Labels::default())?,
@@ -74,6 +74,9 @@ pub fn settings_mismatch(settings: &Kubernetes, network: &Network) -> Option<&'s
         (false, true) => Some("is encrypted, but `kubernetes.encrypted` is false"),
         _ if !settings.subnets.iter().all(has) => {
             Some("is missing one of the subnets in `kubernetes.subnets`")
+        }
+        _ if settings.mtu.is_some() && settings.mtu != network.mtu => {
+            Some("has a different MTU than `kubernetes.mtu`")
         }
         _ if ConnectivityOptions::from_labels(&network.labels) != POD_CONNECTIVITY => {
             Some("was created without `--opt egress` or without `--opt dns=false`")

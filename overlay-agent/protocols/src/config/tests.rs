@@ -46,6 +46,11 @@ fn example_config_shows_every_setting_with_its_default() {
     );
     let expected = Config {
         name: Some(name),
+        kubernetes: Kubernetes {
+            mtu: Some(1400),
+            vxlan_port: Port::try_from(4789).ok(),
+            ..Kubernetes::default()
+        },
         metrics,
         ..Config::default()
     };

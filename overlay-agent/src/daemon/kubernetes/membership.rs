@@ -100,7 +100,7 @@ impl Controller {
                 autolock: false,
                 key_rotation_interval_seconds: None,
                 subnet_pools: Vec::new(),
-                vxlan_port: None,
+                vxlan_port: self.settings.vxlan_port.map(u16::from),
             });
             initialised
                 .await
