@@ -16,6 +16,7 @@ mod deny;
 mod dist;
 mod docker;
 mod fuzz;
+mod helm;
 mod image;
 mod ipsec;
 mod kubernetes;

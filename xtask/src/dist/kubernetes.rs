@@ -1,5 +1,5 @@
-//! Builds the container image and the manifest for Kubernetes. The image contains the packaged
-//! files and the tools that the agent runs.
+//! Builds the container image for Kubernetes. The image contains the packaged files and the
+//! tools that the agent runs.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -15,26 +15,27 @@ use crate::rootfs;
 use crate::target::Target;
 use crate::workspace::Workspace;
 
-const MANIFEST: &str = include_str!("overlay.yaml");
 /// The Debian suites on which the image can be based, oldest first, each with its glibc version.
 const SUITES: [(&str, [u32; 2]); 2] = [("bookworm", [2, 36]), ("trixie", [2, 41])];
 const PACKAGES: [&str; 5] = ["nftables", "iptables", "kmod", "ethtool", "libgcc-s1"];
 
-/// Writes the image archive and the manifest into `out`, and returns their paths.
+/// Returns the image name that is used without `--image`.
+pub fn default_image_name(release: &Release) -> String {
+    let tag = release.version.replace(['+', '~'], "-");
+    format!("localhost/overlay:{tag}")
+}
+
+/// Writes the archive of the image `name` into `out`, and returns its path.
 pub fn build(
     workspace: &Workspace,
     files: &InstallTree,
     target: Target,
     release: &Release,
-    name: Option<&str>,
+    name: &str,
     out: &Path,
-) -> Result<[PathBuf; 2]> {
-    let default_name = format!(
-        "localhost/overlay:{}",
-        release.version.replace(['+', '~'], "-")
-    );
+) -> Result<PathBuf> {
     let image = OciImage {
-        name: name.unwrap_or(&default_name),
+        name,
         architecture: target.debian_arch(),
         config: json!({"Entrypoint": ["overlay-agent"], "Cmd": ["run"], "Env": ["PATH=/usr/sbin:/usr/bin"]}),
         epoch: release.epoch,
@@ -66,10 +67,7 @@ pub fn build(
     ));
     image.pack(&root, &archive)?;
     fs::remove_dir_all(&root).with_context(|| format!("failed to remove {}", root.display()))?;
-    let manifest = out.join("overlay.yaml");
-    fs::write(&manifest, MANIFEST.replace("@IMAGE@", image.name))
-        .with_context(|| format!("failed to write {}", manifest.display()))?;
-    Ok([archive, manifest])
+    Ok(archive)
 }
 
 /// Validates the `--image` argument. The name must include a registry and a tag, because container

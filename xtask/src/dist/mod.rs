@@ -1,8 +1,9 @@
 //! `cargo xtask dist`: builds the release artifacts. These are a Debian package, a tarball with the
-//! same files, and a container image and manifest for Kubernetes.
+//! same files, and a container image, Helm chart and manifest for Kubernetes.
 
 mod archive;
 mod binaries;
+mod chart;
 mod crates;
 mod deb;
 mod kubernetes;
@@ -44,7 +45,7 @@ pub const TOOLS: &[tools::Tool] = &[
 ];
 
 const CHECKSUM_FILE: &str = "SHA256SUMS";
-const ARTIFACT_SUFFIXES: [&str; 4] = [".deb", ".tar.gz", ".oci.tar", ".yaml"];
+const ARTIFACT_SUFFIXES: [&str; 5] = [".deb", ".tar.gz", ".oci.tar", ".tgz", ".yaml"];
 
 /// Arguments of `dist`.
 #[derive(Debug, clap::Args)]
@@ -102,15 +103,22 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
     remove_old_artifacts(&out, target)?;
     let stage = workspace.cache_dir().join("dist");
     let mut artifacts = pack(&files, target, &release, compression, &stage, &out)?.to_vec();
-    let name = arguments.image.as_deref();
-    match kubernetes::build(workspace, &files, target, &release, name, &out) {
-        Ok(both) => artifacts.extend(both),
-        // The image is assembled from Debian packages, but the other artifacts can also be built on
-        // Ubuntu. So this failure is fatal only if `--image` was given.
-        Err(error) if name.is_none() => {
-            ui::warn(format_args!("skipping the Kubernetes image: {error:#}"))
+    let default_name = kubernetes::default_image_name(&release);
+    let name = arguments.image.as_ref().unwrap_or(&default_name);
+    let image = kubernetes::build(workspace, &files, target, &release, name, &out);
+    let chart = chart::package(workspace, &release, name, &out)?;
+    let manifest = chart::render_manifest(workspace, &chart);
+    artifacts.push(chart);
+    for (what, result) in [("the Kubernetes image", image), ("overlay.yaml", manifest)] {
+        match result {
+            Ok(file) => artifacts.push(file),
+            // The image needs Debian's packages and the manifest needs Helm, but the other artifacts
+            // need neither. So these failures are fatal only if `--image` was given.
+            Err(error) if arguments.image.is_none() => {
+                ui::warn(format_args!("skipping {what}: {error:#}"))
+            }
+            Err(error) => return Err(error.context(format!("failed to build {what}"))),
         }
-        Err(error) => return Err(error),
     }
     for file in artifacts {
         let size = fs::metadata(&file)?.len() as f64 / 1e6;
@@ -119,12 +127,15 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
     write_checksums(&out)
 }
 
-/// Builds only the Kubernetes image and manifest, for tests, from the existing binaries in
+/// Builds only the Kubernetes image, chart and manifest, for tests, from the existing binaries in
 /// `programs`.
 pub fn build_test_image(workspace: &Workspace, programs: &Path, out: &Path) -> Result<()> {
     let release = Release::for_tests(workspace);
     let files = collect_test_files(workspace, &release, programs, None)?;
-    kubernetes::build(workspace, &files, Target::native()?, &release, None, out).map(drop)
+    let name = kubernetes::default_image_name(&release);
+    kubernetes::build(workspace, &files, Target::native()?, &release, &name, out)?;
+    let chart = chart::package(workspace, &release, &name, out)?;
+    chart::render_manifest(workspace, &chart).map(drop)
 }
 
 /// Builds only the Debian package, for tests, from the existing binaries in `programs`.
@@ -201,6 +212,8 @@ fn remove_old_artifacts(out: &Path, target: Target) -> Result<()> {
         format!("_{}.deb", target.debian_arch()),
         format!("-{}-linux.tar.gz", target.linux_arch()),
         format!("-{}.oci.tar", target.linux_arch()),
+        ".tgz".to_owned(),
+        ".yaml".to_owned(),
     ];
     for package in list_artifacts(out)? {
         if suffixes.iter().any(|suffix| package.ends_with(suffix)) {

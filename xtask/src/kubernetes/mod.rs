@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result};
 
 use crate::atomic::create_dir_atomically;
 use crate::workspace::Workspace;
-use crate::{build, conda, dist, rootfs, ui};
+use crate::{build, conda, dist, helm, rootfs, ui};
 
 const NEWEST_VERSION: &str = "1.34.3";
 /// The Kubernetes version that the end-to-end [`suite`] runs against. It does not have the `v1`
@@ -59,6 +59,7 @@ pub fn fetch(workspace: &Workspace, with_suite: bool) -> Result<Vec<(&'static st
             "OVERLAY_KUBERNETES_NEWEST",
             fetch_programs(workspace, NEWEST_VERSION)?,
         ),
+        ("OVERLAY_KUBERNETES_HELM", helm::fetch(workspace)?),
     ];
     if with_suite {
         all.push((
@@ -70,7 +71,7 @@ pub fn fetch(workspace: &Workspace, with_suite: bool) -> Result<Vec<(&'static st
     Ok(all)
 }
 
-/// Like [`fetch`], but also builds this project's container image and manifest.
+/// Like [`fetch`], but also builds this project's container image, chart and manifest.
 pub fn prepare(workspace: &Workspace, with_suite: bool) -> Result<Vec<(&'static str, PathBuf)>> {
     let mut all = fetch(workspace, with_suite)?;
     build::plugin(workspace, false)?;

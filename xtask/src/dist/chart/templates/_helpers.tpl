@@ -1,0 +1,52 @@
+{{- /* Object names do not include the release name: a cluster has one pod network, and the agent knows these names. */ -}}
+
+{{- /* The image fields of a container. */ -}}
+{{- define "overlay.image" -}}
+{{- $image := .Values.image -}}
+{{- $version := $image.digest | empty | ternary (print ":" ($image.tag | default .Chart.AppVersion)) (print "@" $image.digest) -}}
+image: {{ print $image.repository $version | quote }}
+imagePullPolicy: {{ $image.pullPolicy }}
+{{- end -}}
+
+{{- /* The fields that the pods of all workloads share. */ -}}
+{{- define "overlay.podSpec" -}}
+priorityClassName: system-node-critical
+nodeSelector: {{- toYaml (.Values.nodeSelector | default dict) | nindent 2 }}
+{{- with .Values.imagePullSecrets }}
+imagePullSecrets: {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- end -}}
+
+{{- /*
+The host's CNI directories, as JSON. k3s points containerd at its own directories only while its built-in flannel is
+enabled. RKE2 always uses the standard directories.
+*/ -}}
+{{- define "overlay.cniDirectories" -}}
+{{- $bin := "/opt/cni/bin" -}}
+{{- $conf := "/etc/cni/net.d" -}}
+{{- if eq (.Values.preset | default "") "k3s-flannel" -}}
+{{- $bin = "/var/lib/rancher/k3s/data/cni" -}}
+{{- $conf = "/var/lib/rancher/k3s/agent/etc/cni/net.d" -}}
+{{- end -}}
+{{- dict "binDir" (.Values.cni.binDir | default $bin) "confDir" (.Values.cni.confDir | default $conf) | toJson -}}
+{{- end -}}
+
+{{- /*
+The pod subnets, as a TOML array. k3s and RKE2 embed kube-proxy's configuration, so the agent cannot read their pod
+subnet from the cluster.
+*/ -}}
+{{- define "overlay.subnets" -}}
+{{- $isRancher := has .Values.preset (list "k3s" "rke2") -}}
+{{- .Values.subnets | default ($isRancher | ternary (list "10.42.0.0/16") list) | toJson -}}
+{{- end -}}
+
+{{- /* The nested map `values` as TOML lines with dotted keys that start with `prefix`. Each line starts with a newline. */ -}}
+{{- define "overlay.dottedKeys" -}}
+{{- range $key, $value := .values -}}
+{{- if kindIs "map" $value -}}
+{{- include "overlay.dottedKeys" (dict "prefix" (print $.prefix $key ".") "values" $value) -}}
+{{- else }}
+{{ $.prefix }}{{ $key }} = {{ toJson $value }}
+{{- end -}}
+{{- end -}}
+{{- end -}}

@@ -1,0 +1,70 @@
+{{- $cni := include "overlay.cniDirectories" . | fromJson -}}
+{{- $annotations := deepCopy (.Values.podAnnotations | default dict) -}}
+{{- /* Agents read their configuration only at startup, so a change must replace the pods. */ -}}
+{{- if not .Values.plainManifest -}}
+{{- $_ := include (print .Template.BasePath "/settings.yaml") . | sha256sum | set $annotations "checksum/settings" -}}
+{{- end -}}
+apiVersion: apps/v1
+kind: DaemonSet
+metadata: { name: overlay, namespace: {{ quote .Release.Namespace }} }
+spec:
+  selector:
+    matchLabels: { app.kubernetes.io/name: overlay }
+  updateStrategy:
+    rollingUpdate: { maxUnavailable: {{ toJson .Values.maxUnavailable }} }
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/name: overlay
+        {{- with .Values.podLabels }}{{ toYaml . | nindent 8 }}{{ end }}
+      {{- with $annotations }}
+      annotations: {{- toYaml . | nindent 8 }}
+      {{- end }}
+    spec:
+      serviceAccountName: overlay
+      {{- include "overlay.podSpec" . | nindent 6 }}
+      tolerations: {{- toYaml (.Values.tolerations | default list) | nindent 8 }}
+      hostNetwork: true
+      # Some container runtimes identify a pod's network namespace by a process ID.
+      hostPID: true
+      containers:
+        - name: agent
+          {{- include "overlay.image" . | nindent 10 }}
+          env:
+            - name: OVERLAY_KUBERNETES_NODE
+              valueFrom: { fieldRef: { fieldPath: spec.nodeName } }
+          # The agent sets sysctls on the host and loads kernel modules.
+          securityContext: { privileged: true }
+          resources: {{- toYaml (.Values.resources | default dict) | nindent 12 }}
+          {{- if .Values.metrics.enabled }}
+          ports: [{ name: metrics, containerPort: {{ int .Values.ports.metrics }} }]
+          {{- end }}
+          # A rolling update proceeds to the next node when this agent sees the pod network. The failure threshold is
+          # high because the agent may have to wait a long time for a manager.
+          startupProbe:
+            exec: { command: [overlay, endpoint, ls, --quiet, pods] }
+            periodSeconds: 3
+            timeoutSeconds: 30
+            failureThreshold: 100000
+          terminationMessagePolicy: FallbackToLogsOnError
+          volumeMounts:
+            - { name: settings, mountPath: /etc/overlay, readOnly: true }
+            - { name: state, mountPath: /var/lib/overlay }
+            - { name: run, mountPath: /run/overlay }
+            - { name: pins, mountPath: /sys/fs/bpf, mountPropagation: Bidirectional }
+            - { name: namespaces, mountPath: /run/netns, mountPropagation: HostToContainer }
+            - { name: plugins, mountPath: /opt/cni/bin }
+            - { name: lists, mountPath: /etc/cni/net.d }
+            - { name: modules, mountPath: /usr/lib/modules, readOnly: true }
+            - { name: iptables-lock, mountPath: /run/xtables.lock }
+      volumes:
+        - { name: settings, configMap: { name: overlay } }
+        - { name: state, hostPath: { path: /var/lib/overlay, type: DirectoryOrCreate } }
+        - { name: run, hostPath: { path: /run/overlay, type: DirectoryOrCreate } }
+        - { name: pins, hostPath: { path: /sys/fs/bpf, type: Directory } }
+        - { name: namespaces, hostPath: { path: /run/netns, type: DirectoryOrCreate } }
+        # The directories in which the container runtime looks for CNI plugins and CNI configuration.
+        - { name: plugins, hostPath: { path: {{ toJson $cni.binDir }}, type: DirectoryOrCreate } }
+        - { name: lists, hostPath: { path: {{ toJson $cni.confDir }}, type: DirectoryOrCreate } }
+        - { name: modules, hostPath: { path: /lib/modules } }
+        - { name: iptables-lock, hostPath: { path: /run/xtables.lock, type: FileOrCreate } }

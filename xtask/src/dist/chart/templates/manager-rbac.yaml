@@ -1,0 +1,35 @@
+# The managers' service account. Only ovl-manager and ovl-bootstrap use it, and their pods do not run on workers.
+apiVersion: v1
+kind: ServiceAccount
+metadata: { name: ovl-manager, namespace: {{ quote .Release.Namespace }} }
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata: { name: ovl-manager, namespace: {{ quote .Release.Namespace }} }
+rules:
+  - { apiGroups: [""], resources: [secrets], resourceNames: [overlay], verbs: [get, update] }
+  - { apiGroups: [coordination.k8s.io], resources: [leases], resourceNames: [overlay], verbs: [get, update] }
+  # Needed to revoke this account's token on a Node that has become a worker.
+  - { apiGroups: [""], resources: [pods], verbs: [delete] }
+  - { apiGroups: [apps], resources: [deployments/scale], resourceNames: [ovl-bootstrap], verbs: [patch] }
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata: { name: ovl-manager, namespace: {{ quote .Release.Namespace }} }
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: ovl-manager }
+subjects: [{ kind: ServiceAccount, name: ovl-manager, namespace: {{ quote .Release.Namespace }} }]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata: { name: ovl-manager }
+rules:
+  # Needed to set the label overlay-role and the annotation overlay/member-id.
+  - { apiGroups: [""], resources: [nodes], verbs: [get, list, patch] }
+  # Needed to set the Node condition NetworkUnavailable.
+  - { apiGroups: [""], resources: [nodes/status], verbs: [patch] }
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata: { name: ovl-manager }
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: ovl-manager }
+subjects: [{ kind: ServiceAccount, name: ovl-manager, namespace: {{ quote .Release.Namespace }} }]

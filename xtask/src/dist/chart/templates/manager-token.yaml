@@ -1,0 +1,54 @@
+# Passes the managers' service account token to the agents on Nodes that are allowed to be managers. A kubelet cannot
+# set the labels that select these Nodes.
+apiVersion: apps/v1
+kind: DaemonSet
+metadata: { name: ovl-manager, namespace: {{ quote .Release.Namespace }} }
+spec:
+  selector:
+    matchLabels: { app.kubernetes.io/name: ovl-manager }
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/name: ovl-manager
+        {{- with .Values.podLabels }}{{ toYaml . | nindent 8 }}{{ end }}
+      {{- with .Values.podAnnotations }}
+      annotations: {{- toYaml . | nindent 8 }}
+      {{- end }}
+    spec:
+      serviceAccountName: ovl-manager
+      automountServiceAccountToken: false
+      {{- include "overlay.podSpec" . | nindent 6 }}
+      tolerations: {{- toYaml (.Values.tolerations | default list) | nindent 8 }}
+      hostNetwork: true
+      affinity:
+        nodeAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            nodeSelectorTerms:
+              - matchExpressions: [{ key: node-role.kubernetes.io/control-plane, operator: Exists }]
+              - matchExpressions: [{ key: node-role.kubernetes.io/master, operator: Exists }]
+              - matchExpressions: [{ key: node-restriction.kubernetes.io/overlay-role, operator: In, values: [manager] }]
+      containers:
+        - name: manager-token
+          {{- include "overlay.image" . | nindent 10 }}
+          args: [kubernetes, manager-token]
+          env:
+            - name: OVERLAY_KUBERNETES_NODE
+              valueFrom: { fieldRef: { fieldPath: spec.nodeName } }
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities: { drop: [ALL] }
+            readOnlyRootFilesystem: true
+          resources: {{- toYaml (.Values.helperResources | default dict) | nindent 12 }}
+          terminationMessagePolicy: FallbackToLogsOnError
+          volumeMounts:
+            - { name: account, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true }
+            - { name: handover, mountPath: /run/overlay/kubernetes }
+      volumes:
+        - { name: handover, hostPath: { path: /run/overlay/kubernetes, type: DirectoryOrCreate } }
+        # A projected token expires with its pod. The default token does so only on Kubernetes 1.21 and later.
+        - name: account
+          projected:
+            sources:
+              - serviceAccountToken: { path: token }
+              - configMap: { name: kube-root-ca.crt }
+              - downwardAPI: { items: [{ path: namespace, fieldRef: { fieldPath: metadata.namespace } }] }

@@ -1,0 +1,45 @@
+{{- /*
+A setting that has its default value stays a comment, unless the previous release knows it. During an upgrade, an
+agent of that release may restart with this ConfigMap, and it rejects unknown settings.
+*/ -}}
+apiVersion: v1
+kind: ConfigMap
+metadata: { name: overlay, namespace: {{ quote .Release.Namespace }} }
+data:
+  {{- if .Values.plainManifest }}
+  # Agents read this configuration only at startup. After a change, run:
+  #   kubectl -n {{ .Release.Namespace }} rollout restart daemonset/overlay
+  {{- end }}
+  overlay-agent.toml: |
+    dns.enabled = false
+    docker.enabled = false
+    {{- if ne .Values.logLevel "info" }}
+    log.level = {{ toJson .Values.logLevel }}
+    {{- end }}
+    {{- if ne (int .Values.ports.control) 7790 }}
+    control.port = {{ int .Values.ports.control }}
+    {{- end }}
+    {{- if .Values.metrics.enabled }}
+    {{- $address := .Values.metrics.address }}
+    metrics.listen = "{{ contains ":" $address | ternary (print "[" $address "]") $address }}:{{ int .Values.ports.metrics }}"
+    {{- end }}
+    {{- with include "overlay.dottedKeys" (dict "prefix" "" "values" .Values.extraConfig) }}
+    {{- trim . | nindent 4 }}
+    {{- end }}
+    [kubernetes]
+    enabled = true
+    # `encrypted`, `subnets`, `mtu` and `vxlan_port` cannot be changed after the installation. If `subnets` is empty, the
+    # agent uses the pod subnets from kubeadm's kube-proxy configuration. If there are none, it uses 10.244.0.0/16 and
+    # fd00:10:244::/64, for the address families that the nodes have.
+    encrypted = {{ .Values.encrypted }}
+    subnets = {{ include "overlay.subnets" . }}
+    # The MTU of pod interfaces. By default, it is derived from the nodes' interfaces.
+    {{ if .Values.mtu }}mtu = {{ int .Values.mtu }}{{ else }}# mtu = 1400{{ end }}
+    # The UDP port of unencrypted pod traffic.
+    {{ if eq (int .Values.ports.vxlan) 4789 }}# {{ end }}vxlan_port = {{ int .Values.ports.vxlan }}
+    # Service CIDRs (the ClusterIP ranges). Set them on Kubernetes versions before 1.33, which do not report them.
+    service_subnets = {{ .Values.serviceSubnets | default list | toJson }}
+    # Subnets of the previous pod network, while the cluster migrates from another CNI plugin.
+    former_subnets = {{ .Values.formerSubnets | default list | toJson }}
+    # Names of overlay members that are not Kubernetes Nodes. Any other member without a Node is evicted.
+    {{ if not .Values.externalMembers }}# {{ end }}external_members = {{ .Values.externalMembers | default list | toJson }}

@@ -1,0 +1,84 @@
+image:
+  repository: localhost/overlay
+  # The default is the chart's appVersion.
+  tag: ""
+  # A digest such as sha256:… takes precedence over the tag.
+  digest: ""
+  pullPolicy: IfNotPresent
+# For example: [{ name: registry-credentials }]
+imagePullSecrets: []
+
+# Selects the defaults of `cni` and `subnets` for a Kubernetes distribution:
+#   k3s           k3s with --flannel-backend=none
+#   k3s-flannel   k3s that still runs its built-in flannel, during a migration
+#   rke2          RKE2 with `cni: none`
+preset: ""
+
+# Whether pod traffic between Nodes is encrypted. You cannot change this after the installation.
+encrypted: true
+# Pods get their addresses from these subnets. You cannot change them after the installation. The default is
+# 10.42.0.0/16 with the presets k3s and rke2. Otherwise it is the pod subnets that kubeadm was given, or else
+# 10.244.0.0/16 and fd00:10:244::/64.
+subnets: []
+# Service CIDRs (the ClusterIP ranges). Set them on Kubernetes versions before 1.33, which do not report them.
+serviceSubnets: []
+# Subnets of the previous pod network, while the cluster migrates from another CNI plugin.
+formerSubnets: []
+# Names of overlay members that are not Kubernetes Nodes. Any other member without a Node is evicted.
+externalMembers: []
+# The MTU of pod interfaces. 0 derives it from the Nodes' interfaces. You cannot change this after the installation.
+mtu: 0
+
+ports:
+  # Control connections (TCP) and gossip (UDP). A Node keeps the port that it joined with.
+  control: 7790
+  # Unencrypted pod traffic (UDP). You cannot change this after the installation.
+  vxlan: 4789
+  # Prometheus metrics (TCP), if `metrics.enabled` is true.
+  metrics: 7791
+
+# The directories in which the container runtime looks for CNI plugins and CNI configuration. The defaults are
+# /opt/cni/bin and /etc/cni/net.d, unless the preset has others.
+cni:
+  binDir: ""
+  confDir: ""
+
+# error, warn, info, debug or trace, or levels per module such as "info,overlay_agent::daemon=debug".
+logLevel: info
+
+metrics:
+  # The agents serve metrics on the Node's network, without authentication.
+  enabled: false
+  # Use "::" if the Nodes' primary addresses are IPv6.
+  address: 0.0.0.0
+  # A PodMonitor for the Prometheus Operator, whose CRDs must be installed.
+  podMonitor:
+    enabled: false
+    # The default is Prometheus's global scrape interval.
+    interval: ""
+    # Labels that the Prometheus object's `podMonitorSelector` requires.
+    labels: {}
+
+# Resources of the agent.
+resources:
+  requests: { cpu: 50m, memory: 64Mi }
+# Resources of the helper pods ovl-manager and ovl-bootstrap.
+helperResources:
+  requests: { cpu: 1m, memory: 8Mi }
+
+# How many agents a rolling update replaces at a time, as a number or a percentage.
+maxUnavailable: 1
+# A Node without an agent cannot run pods on the overlay. Every control-plane Node needs an agent.
+nodeSelector: { kubernetes.io/os: linux }
+# Tolerations of the DaemonSets overlay and ovl-manager.
+tolerations: [{ operator: Exists }]
+podAnnotations: {}
+podLabels: {}
+
+# Further settings of overlay-agent.toml: `log.format` and the section `data_plane`. For example:
+#   data_plane: { xdp: "off", map_sizes: { connections: 500000 } }
+extraConfig: {}
+
+# Renders a manifest for `helm template` and `kubectl apply`, such as overlay.yaml. The manifest includes the
+# Namespace, and has no checksum that restarts the agents when the settings change.
+plainManifest: false
