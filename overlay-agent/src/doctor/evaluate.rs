@@ -205,7 +205,8 @@ fn check_program_order(findings: &Findings) -> Check {
 
 fn check_aes_gcm(findings: &Findings) -> Check {
     // Software implementations are recognizable by their driver names. Any other driver is assumed
-    // to be hardware-accelerated.
+    // to be hardware-accelerated. ARM CPUs without AES instructions use the last two.
+    const SOFTWARE_DRIVERS: [&str; 4] = ["generic", "(ctr(aes-lib", "aes-neon", "aes-arm64"];
     match &findings.aes_gcm {
         None if findings.ipsec_error.is_some() || findings.ipsec_skipped => {
             passed_check("AES-GCM", "not checked, because IPsec is not in use")
@@ -216,15 +217,13 @@ fn check_aes_gcm(findings: &Findings) -> Check {
             "/proc/crypto does not list rfc4106(gcm(aes)) yet",
             "no action is needed: the kernel loads the cipher when the first SA is installed",
         ),
-        Some(driver) if driver.contains("generic") || driver.contains("(ctr(aes-lib") => {
-            problem_check(
-                Verdict::Warn,
-                "AES-GCM",
-                format!("not hardware-accelerated ({driver})"),
-                "load the crypto module for this CPU (such as aesni_intel or ghash_ce), or use a CPU \
+        Some(driver) if SOFTWARE_DRIVERS.iter().any(|name| driver.contains(name)) => problem_check(
+            Verdict::Warn,
+            "AES-GCM",
+            format!("not hardware-accelerated ({driver})"),
+            "load the crypto module for this CPU (such as aesni_intel or ghash_ce), or use a CPU \
                  with AES instructions",
-            )
-        }
+        ),
         Some(driver) => passed_check("AES-GCM", format!("hardware-accelerated ({driver})")),
     }
 }
@@ -501,10 +500,8 @@ fn check_devices(findings: &Findings) -> Vec<Check> {
             problem_check(
                 Verdict::Warn,
                 "offloads",
-                format!(
-                    "{name}: not checked: the `ethtool` command is missing or returned no output"
-                ),
-                "install ethtool",
+                format!("{name}: not checked: the kernel did not report the device's offloads"),
+                format!("check them with `ethtool -k {name}`"),
             )
         } else if off.is_empty() {
             passed_check("offloads", format!("{name}: GRO, GSO and TSO are enabled"))
@@ -587,7 +584,7 @@ mod tests {
     #[test]
     fn each_host_problem_is_reported_with_a_remedy() {
         type Mutation = fn(&mut Findings);
-        let cases: [(&str, Verdict, Mutation); 26] = [
+        let cases: [(&str, Verdict, Mutation); 27] = [
             ("privileges", Verdict::Fail, |f| f.capabilities = 1 << 12),
             ("privileges", Verdict::Warn, |f| f.capabilities = 0),
             ("module", Verdict::Warn, |f| {
@@ -620,6 +617,9 @@ mod tests {
             }),
             ("AES-GCM", Verdict::Warn, |f| {
                 f.aes_gcm = Some("rfc4106(gcm_base(ctr(aes-generic),ghash-generic))".into());
+            }),
+            ("AES-GCM", Verdict::Warn, |f| {
+                f.aes_gcm = Some("rfc4106(gcm_base(ctr-aes-neonbs,ghash-neon))".into());
             }),
             ("XFRM", Verdict::Fail, |f| {
                 f.xfrm_conflicts.push((true, "policy".into()));

@@ -5,7 +5,6 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
     path::Path,
-    process::Command,
 };
 
 use overlay_core::{
@@ -219,34 +218,9 @@ async fn underlay_devices() -> BTreeMap<String, DoctorDevice> {
                     .join("device")
                     .exists(),
                 gro: ethtool::is_gro_enabled(name).ok(),
-                offloads: read_offloads(name),
+                offloads: ethtool::segmentation_offloads(name).unwrap_or_default(),
             };
             (name.clone(), found)
-        })
-        .collect()
-}
-
-/// Reads a device's segmentation offloads with `ethtool -k`. The result is empty if `ethtool` is
-/// missing.
-fn read_offloads(device: &str) -> BTreeMap<String, bool> {
-    let Ok(output) = Command::new("ethtool").args(["-k", device]).output() else {
-        return BTreeMap::new();
-    };
-    parse_offloads(&String::from_utf8_lossy(&output.stdout))
-}
-
-fn parse_offloads(text: &str) -> BTreeMap<String, bool> {
-    const OFFLOAD_FEATURES: [&str; 3] = [
-        "generic-segmentation-offload",
-        "tcp-segmentation-offload",
-        "tx-udp_tnl-segmentation",
-    ];
-    text.lines()
-        .filter_map(|line| {
-            let (name, value) = line.trim().split_once(':')?;
-            OFFLOAD_FEATURES
-                .contains(&name)
-                .then(|| (name.to_owned(), value.trim().starts_with("on")))
         })
         .collect()
 }
@@ -313,15 +287,5 @@ mod tests {
                       name         : rfc4106(gcm(aes))\ndriver       : rfc4106-gcm-aesni\npriority     : 400\n";
         assert_eq!(aes_gcm_driver(crypto).as_deref(), Some("rfc4106-gcm-aesni"));
         assert_eq!(aes_gcm_driver(""), None);
-    }
-
-    #[test]
-    fn offloads_are_read_from_ethtool() {
-        let text = "Features for eth0:\ntcp-segmentation-offload: on\n\ttx-tcp-segmentation: on\n\
-                    generic-segmentation-offload: off [fixed]\n";
-        let found = parse_offloads(text);
-        assert_eq!(found.len(), 2);
-        assert!(found["tcp-segmentation-offload"]);
-        assert!(!found["generic-segmentation-offload"]);
     }
 }

@@ -2,6 +2,7 @@
 //! does not expose these settings.
 
 use std::{
+    collections::BTreeMap,
     io,
     os::{fd::AsRawFd as _, unix::net::UnixDatagram},
 };
@@ -11,6 +12,7 @@ const ETHTOOL_GSTRINGS: u32 = 0x1b;
 const ETHTOOL_GGRO: u32 = 0x2b;
 const ETHTOOL_SGRO: u32 = 0x2c;
 const ETHTOOL_GSSET_INFO: u32 = 0x37;
+const ETHTOOL_GFEATURES: u32 = 0x3a;
 const ETHTOOL_SFEATURES: u32 = 0x3b;
 const ETH_SS_FEATURES: u32 = 4;
 /// Length of a feature name (`ETH_GSTRING_LEN`) in 32-bit words.
@@ -18,7 +20,15 @@ const FEATURE_NAME_WORDS: usize = 8;
 const SIOCETHTOOL: libc::Ioctl = 0x8946;
 
 /// Name prefixes of the features that let a device accept tunnelled GSO packets.
-const TUNNEL_FEATURE_PREFIXES: [&[u8]; 3] = [b"tx-gre-", b"tx-ipxip", b"tx-udp_tnl-"];
+const TUNNEL_FEATURE_PREFIXES: [&str; 3] = ["tx-gre-", "tx-ipxip", "tx-udp_tnl-"];
+
+/// The segmentation offloads that affect overlay traffic, as pairs of the kernel's feature name and
+/// the name that `ethtool -k` prints.
+const SEGMENTATION_OFFLOADS: [(&str, &str); 3] = [
+    ("tx-generic-segmentation", "generic-segmentation-offload"),
+    ("tx-tcp-segmentation", "tcp-segmentation-offload"),
+    ("tx-udp_tnl-segmentation", "tx-udp_tnl-segmentation"),
+];
 
 /// Returns the link speed in Mbit/s, or `None` if the driver does not report it.
 pub fn speed(device: &str) -> Option<u32> {
@@ -43,25 +53,33 @@ pub fn set_gro(device: &str, on: bool) -> io::Result<()> {
     value_ioctl(device, ETHTOOL_SGRO, u32::from(on)).map(|_| ())
 }
 
+/// Returns whether GSO, TSO and UDP tunnel segmentation are active on a device, keyed by their names
+/// in `ethtool -k`.
+pub fn segmentation_offloads(device: &str) -> io::Result<BTreeMap<String, bool>> {
+    let names = feature_names(device)?;
+    let blocks = names.len().div_ceil(32);
+    let mut features = vec![ETHTOOL_GFEATURES, blocks as u32];
+    features.resize(2 + 4 * blocks, 0);
+    // SAFETY: `features` is a `struct ethtool_gfeatures` that contains as many blocks as its size
+    // field specifies.
+    unsafe { ioctl(device, &mut features) }?;
+    let offloads = SEGMENTATION_OFFLOADS.iter().filter_map(|(feature, label)| {
+        let bit = names.iter().position(|name| name == feature)?;
+        // `active` is the third of a block's four words.
+        let active = features[2 + bit / 32 * 4 + 2];
+        Some(((*label).to_owned(), active & (1 << (bit % 32)) != 0))
+    });
+    Ok(offloads.collect())
+}
+
 /// Disables tunnel segmentation offloads, so that the kernel segments tunnelled GSO packets before
 /// they reach the device. The kernel cannot segment them once they are inside a second tunnel.
 pub fn disable_tunnel_offloads(device: &str) -> io::Result<()> {
-    let mut info = [ETHTOOL_GSSET_INFO, 0, 0, 0, 0];
-    info[2..4].copy_from_slice(&bytemuck::cast::<u64, [u32; 2]>(1 << ETH_SS_FEATURES));
-    // SAFETY: `info` is a `struct ethtool_sset_info` with space for the size of the single
-    // requested string set.
-    unsafe { ioctl(device, &mut info) }?;
-    let count = info[4];
-    let mut names = vec![ETHTOOL_GSTRINGS, ETH_SS_FEATURES, count];
-    names.resize(3 + FEATURE_NAME_WORDS * count as usize, 0);
-    // SAFETY: `names` is a `struct ethtool_gstrings` with space for all feature names. The number
-    // of features is a kernel constant.
-    unsafe { ioctl(device, &mut names) }?;
-    let blocks = count.div_ceil(32);
-    let mut features = vec![ETHTOOL_SFEATURES, blocks];
-    features.resize(2 + 2 * blocks as usize, 0);
-    for (bit, name) in names[3..].chunks(FEATURE_NAME_WORDS).enumerate() {
-        let name: &[u8] = bytemuck::cast_slice(name);
+    let names = feature_names(device)?;
+    let blocks = names.len().div_ceil(32);
+    let mut features = vec![ETHTOOL_SFEATURES, blocks as u32];
+    features.resize(2 + 2 * blocks, 0);
+    for (bit, name) in names.iter().enumerate() {
         if TUNNEL_FEATURE_PREFIXES
             .iter()
             .any(|tunnel| name.starts_with(tunnel))
@@ -74,6 +92,26 @@ pub fn disable_tunnel_offloads(device: &str) -> io::Result<()> {
     // SAFETY: `features` is a `struct ethtool_sfeatures` that contains as many blocks as its size
     // field specifies.
     unsafe { ioctl(device, &mut features) }
+}
+
+/// Returns the kernel's names of the device features, in the order of their bits.
+fn feature_names(device: &str) -> io::Result<Vec<String>> {
+    let mut info = [ETHTOOL_GSSET_INFO, 0, 0, 0, 0];
+    info[2..4].copy_from_slice(&bytemuck::cast::<u64, [u32; 2]>(1 << ETH_SS_FEATURES));
+    // SAFETY: `info` is a `struct ethtool_sset_info` with space for the size of the single
+    // requested string set.
+    unsafe { ioctl(device, &mut info) }?;
+    let count = info[4];
+    let mut names = vec![ETHTOOL_GSTRINGS, ETH_SS_FEATURES, count];
+    names.resize(3 + FEATURE_NAME_WORDS * count as usize, 0);
+    // SAFETY: `names` is a `struct ethtool_gstrings` with space for all feature names. The number
+    // of features is a kernel constant.
+    unsafe { ioctl(device, &mut names) }?;
+    let names = names[3..].chunks(FEATURE_NAME_WORDS).map(|name| {
+        let name = String::from_utf8_lossy(bytemuck::cast_slice(name));
+        name.trim_end_matches('\0').to_owned()
+    });
+    Ok(names.collect())
 }
 
 fn value_ioctl(device: &str, command: u32, data: u32) -> io::Result<u32> {
