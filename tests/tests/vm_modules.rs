@@ -277,3 +277,18 @@ fn offload_module_is_loaded_through_systemd_and_never_pulls_in_esp() -> Result<(
     ensure!(loaded == ["esp4_offload", "esp4"], "loaded: {loaded:?}");
     Ok(())
 }
+
+#[test]
+fn pod_without_modprobe_loads_the_offload_module_with_the_hosts_modprobe() -> Result<()> {
+    drop(BlockedModules::new(&ESP_MODULES)?);
+    command::run_args("modprobe", "esp4")?;
+    // Like the container image, the mount namespace has no modprobe.
+    let script = "mount -t tmpfs tmpfs /usr/sbin && exec \"$0\" modules";
+    let mut load = Command::new("unshare");
+    load.args(["--mount", "sh", "-c", script])
+        .arg(overlay_binary()?.with_file_name("overlay-agent"));
+    command::capture(&mut load, command::DEFAULT_TIMEOUT)?;
+    let loaded = loaded_esp_modules();
+    ensure!(loaded == ["esp4_offload", "esp4"], "loaded: {loaded:?}");
+    Ok(())
+}

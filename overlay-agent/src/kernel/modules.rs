@@ -10,6 +10,7 @@ use overlay_core::{address::family::Family, dataplane::underlay::ForbiddenModule
 use overlay_protocols::modprobe::Rule;
 
 mod host_rules;
+mod modprobe;
 pub mod offload;
 pub(super) mod support;
 

@@ -25,7 +25,7 @@ const DIRECTORIES: [&str; 5] = [
     "lib/modprobe.d",
 ];
 /// The host's root directory, for a pod that shares the host's PID namespace.
-const HOST_ROOT: &str = "/proc/1/root";
+pub const HOST_ROOT: &str = "/proc/1/root";
 /// Maximum number of bytes read from one file.
 const MAX_FILE_SIZE: u64 = 1 << 20;
 

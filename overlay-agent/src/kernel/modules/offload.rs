@@ -7,7 +7,7 @@ use overlay_core::address::family::Family;
 
 use super::{
     MODULES, Module, ModuleRole, built_in_modules, host_rules, is_loaded, is_modular,
-    kernel_release,
+    kernel_release, modprobe,
 };
 
 /// Loads the ESP offload module for each of `families`, if the family's ESP module is already in
@@ -29,12 +29,12 @@ pub fn load(families: &BTreeSet<Family>) {
         if is_forbidden || is_present(&offload) || !esp.is_in_kernel() {
             continue;
         }
-        run("modprobe", &["--quiet", "--use-blacklist", offload.name]);
+        run_modprobe("--use-blacklist", &offload);
         // The agent's systemd unit is not allowed to load modules, so delegate to systemd's
         // `modprobe@` service.
         if !is_loaded(&offload) && env::var_os("INVOCATION_ID").is_some() {
             let unit = format!("modprobe@{}.service", offload.name);
-            run("systemctl", &["--no-ask-password", "start", &unit]);
+            run(Command::new("systemctl").args(["--no-ask-password", "start", &unit]));
         }
     }
 }
@@ -46,17 +46,23 @@ pub fn unload_if_slow() {
         return;
     }
     for module in MODULES.iter().filter(|it| it.is_offload() && is_loaded(it)) {
-        run("modprobe", &["--quiet", "--remove", module.name]);
+        run_modprobe("--remove", module);
+    }
+}
+
+fn run_modprobe(option: &str, module: &Module) {
+    if let Some(mut command) = modprobe::command() {
+        run(command.args(["--quiet", option, module.name]));
     }
 }
 
 /// Runs a command and only logs a failure. Encrypted networks work without offload, and
 /// `overlay doctor` reports the missing module.
-fn run(program: &str, arguments: &[&str]) {
-    let mut command = Command::new(program);
-    let output = command.args(arguments).env_remove("NOTIFY_SOCKET").output();
+fn run(command: &mut Command) {
+    let output = command.env_remove("NOTIFY_SOCKET").output();
     if !output.is_ok_and(|output| output.status.success()) {
-        tracing::debug!(?arguments, "{program} failed");
+        let arguments: Vec<_> = command.get_args().collect();
+        tracing::debug!(?arguments, "{} failed", command.get_program().display());
     }
 }
 
