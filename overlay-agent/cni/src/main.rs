@@ -1,13 +1,15 @@
 //! `ovl`: the network plugin for CNI runtimes and for netavark.
 //!
 //! Most requests are forwarded to the agent, which interprets them. The plugin itself handles only
-//! the requests that need no agent, and the case that the agent is unavailable.
+//! the requests that need no agent, and the case that the agent is unavailable. Under the name
+//! `loopback`, the binary acts as [the standard plugin of that name](loopback).
 #![forbid(unsafe_code)]
 
 mod agent;
 mod bandwidth;
 mod chain;
 mod files;
+mod loopback;
 mod nerdctl;
 mod podman;
 mod podman_arguments;
@@ -76,6 +78,10 @@ fn main() -> ExitCode {
         call.environment.get("CNI_COMMAND").cloned(),
     );
     let result = match (subcommand.as_deref(), command) {
+        (_, None) if loopback::is_invoked() => {
+            eprintln!("{}, version {PLUGIN_VERSION}", loopback::DESCRIPTION);
+            return ExitCode::SUCCESS;
+        }
         (Some("info"), _) => Ok(json!({"version": PLUGIN_VERSION, "api_version": "1.0.0"})),
         (Some(subcommand @ ("create" | "setup" | "teardown" | podman::REPORT_COMMAND)), _) => {
             call.run_netavark(subcommand)
@@ -132,10 +138,14 @@ impl Invocation {
 
     fn run_cni(&mut self, command: &str) -> Result<Value, PluginError> {
         let read = self.read_input();
+        let versions = match loopback::is_invoked() {
+            true => loopback::supported_versions(),
+            false => SUPPORTED_CNI_VERSIONS.to_vec(),
+        };
         let required: &[&str] = match command {
             "VERSION" => {
                 return Ok(
-                    json!({"cniVersion": self.cni_version(), "supportedVersions": SUPPORTED_CNI_VERSIONS}),
+                    json!({"cniVersion": self.cni_version(), "supportedVersions": versions}),
                 );
             }
             "ADD" | "CHECK" => &["CNI_CONTAINERID", "CNI_IFNAME", "CNI_NETNS"],
@@ -158,15 +168,19 @@ impl Invocation {
                 format!("the environment variable {name} is missing"),
             ));
         }
-        if !SUPPORTED_CNI_VERSIONS.contains(&self.cni_version()) {
+        if !versions.contains(&self.cni_version()) {
             return Err(PluginError(
                 CniErrorCode::IncompatibleVersion,
                 format!(
                     "cniVersion {:?} is not supported; the supported versions are {}",
                     self.cni_version(),
-                    SUPPORTED_CNI_VERSIONS.join(", ")
+                    versions.join(", ")
                 ),
             ));
+        }
+        if loopback::is_invoked() {
+            let netns = self.environment.get("CNI_NETNS").map_or("", String::as_str);
+            return loopback::run(command, netns, self.cni_version(), &self.input);
         }
         let socket = &socket_path(&self.input).to_owned();
         let delegate = Delegate::new(&self.input);
