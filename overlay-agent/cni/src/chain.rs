@@ -14,7 +14,9 @@ use crate::{bandwidth, files};
 
 /// The key under which the agent receives the result.
 pub const AGENT_KEY: &str = "ovl/chain";
-const DEFAULT_CONFIG_DIR: &str = "/etc/cni/net.d";
+/// The conventional directory of configuration lists, and that of k3s.
+const DEFAULT_CONFIG_DIRS: [&str; 2] =
+    ["/etc/cni/net.d", "/var/lib/rancher/k3s/agent/etc/cni/net.d"];
 
 /// The entries of the other plugins in the configuration list.
 pub struct Chain {
@@ -75,10 +77,14 @@ pub fn find_plugin(name: &str) -> Option<PathBuf> {
 
 /// Returns the entries of every list on disk from which `configuration` could come.
 fn read_list(configuration: &Value) -> Option<Vec<Value>> {
-    let root = env::var_os("NETCONFPATH").map_or_else(|| DEFAULT_CONFIG_DIR.into(), PathBuf::from);
+    let roots = match env::var_os("NETCONFPATH") {
+        Some(root) => vec![PathBuf::from(root)],
+        None => DEFAULT_CONFIG_DIRS.map(PathBuf::from).to_vec(),
+    };
+    let entries = || roots.iter().flat_map(|root| files::list(root));
     // nerdctl keeps the lists of each containerd namespace in a subdirectory.
-    let nested = files::list(&root).flat_map(|path| files::list(&path));
-    let paths = files::list(&root).chain(nested);
+    let nested = entries().flat_map(|path| files::list(&path));
+    let paths = entries().chain(nested);
     let mut found: Option<Vec<Value>> = None;
     for path in paths.filter(|path| has_extension(path, "conflist")) {
         let Some(list) = read_json(&path).filter(|it| it["name"] == configuration["name"]) else {

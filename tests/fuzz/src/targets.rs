@@ -50,6 +50,7 @@ macro_rules! each_target {
                 announcement = host_state::announcement, 78;
                 api_request = api::any_request, 262_144;
                 cni_call = cni::call, 262_144;
+                cni_list = cni::list, 65_536;
                 config = config::config, 1_048_576;
                 dns_query = dns::query, 65_535;
                 dns_response = dns::response, 65_535;

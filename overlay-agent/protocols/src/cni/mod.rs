@@ -4,6 +4,7 @@
 pub mod dns;
 pub mod labels;
 mod netavark;
+pub mod pod_list;
 mod specification;
 mod unknown_keys;
 

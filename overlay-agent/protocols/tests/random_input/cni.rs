@@ -1,7 +1,9 @@
 //! Fuzz targets for CNI and netavark plugin calls, and for port specifications.
 
+use std::time::Duration;
+
 use overlay_core::address::{port::PublishedPort, service_port::ServicePort};
-use overlay_protocols::cni::{CniOperation, PluginCall};
+use overlay_protocols::cni::{CniOperation, PluginCall, pod_list::PodList};
 
 /// Parses a plugin call. The first line is the command, the second is `CNI_ARGS`, and the rest is standard input.
 pub fn call(bytes: &[u8]) -> bool {
@@ -34,6 +36,16 @@ pub fn call(bytes: &[u8]) -> bool {
     accepted
         .map_err(|error| assert!(!error.to_string().contains(char::is_control), "{error}"))
         .is_ok()
+}
+
+/// Checks that the agent leaves a configuration list alone once it has added its entry.
+pub fn list(bytes: &[u8]) -> bool {
+    let update = |content: &[u8]| {
+        PodList::new("/agent.sock".into()).update(Some(content), Duration::ZERO, |_| true)
+    };
+    update(bytes)
+        .map(|written| assert_eq!(update(written.as_bytes()), None))
+        .is_some()
 }
 
 /// Checks that a published port round-trips.
@@ -78,6 +90,7 @@ pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
         ),
     ];
     let calls = calls.map(|(head, input)| ("cni_call", format!("{head}\n{input}").into()));
+    let list = r#"{"name":"pods","plugins":[{"type":"ovl","capabilities":{"portMappings":true}},{"type":"istio-cni"}]}"#;
     let ports = [
         "8080:80",
         "[2001:db8::1]:53:5353/udp",
@@ -89,6 +102,7 @@ pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
         ["53:5353/udp", "1-65535", "100-109:200-209/udp"].map(|port| ("service_port", port.into()));
     calls
         .into_iter()
+        .chain([("cni_list", list.into())])
         .chain(ports)
         .chain(service_ports)
         .collect()

@@ -28,13 +28,14 @@ use self::harness::{
 const CORPUS: Corpus = Corpus("protocols");
 const MUTATIONS_PER_SEED: usize = 200;
 
-const TARGETS: [Target; 19] = [
+const TARGETS: [Target; 20] = [
     ("announcement", host_state::announcement),
     ("podman_command", host_state::podman_command),
     ("proc_packets", host_state::proc_packets),
     ("proc_socket", host_state::proc_socket),
     ("api_request", api::any_request),
     ("cni_call", cni::call),
+    ("cni_list", cni::list),
     ("config", config::config),
     ("dns_response", dns::response),
     ("dns_query", dns::query),

@@ -1,24 +1,18 @@
 //! Installs the CNI plugin and its configuration on this host, and copies pod labels to endpoints.
 
-use std::{collections::BTreeMap, fs, path::Path};
+use std::collections::BTreeMap;
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use k8s_openapi::api::core::v1::{Namespace, Pod};
 use kube::{Api, core::PartialObjectMeta};
 use overlay_core::{cluster::names::Labels, diagnostic::ProblemCode};
 use overlay_protocols::{cni::labels, config::pod_network};
-use serde_json::json;
 
 use super::{Controller, informer::Informer, problem_error};
 use crate::{
     api::{network::Network, status::Severity},
-    plugin,
+    plugin::pod_files::PodFiles,
 };
-
-const CNI_PLUGIN_PATH: &str = "/opt/cni/bin/ovl";
-/// The `00-` prefix gives this file priority, because container runtimes use the first CNI
-/// configuration in name order.
-const CNI_CONFLIST_PATH: &str = "/etc/cni/net.d/00-ovl.conflist";
 
 /// Caches the labels of pods or of namespaces.
 type LabelInformer = Informer<BTreeMap<String, String>>;
@@ -32,7 +26,7 @@ impl Controller {
         });
         let namespaces = Api::<PartialObjectMeta<Namespace>>::all(self.client.clone());
         let mut namespaces = Informer::start(namespaces, "", |it| it.metadata.labels);
-        let mut is_enabled = None;
+        let mut files = PodFiles::new(&self.socket);
         // The endpoints whose labels were correct at the last check. Reset when a pod or namespace
         // changes.
         let mut verified = None;
@@ -51,7 +45,7 @@ impl Controller {
                         .await?;
                     verified = (!changed).then_some(endpoints);
                 }
-                self.sync_cni_config(&network, &mut is_enabled).await?;
+                self.sync_cni_config(&network, &mut files).await?;
                 pods.check_health().and(namespaces.check_health())
             };
             self.report_and_sleep("pods", result.await).await;
@@ -60,11 +54,7 @@ impl Controller {
 
     /// Installs the CNI configuration once the pod network is usable on this host. Installation
     /// must be the last step, because it causes the kubelet to report the Node as ready.
-    async fn sync_cni_config(
-        &self,
-        network: &Network,
-        is_enabled: &mut Option<bool>,
-    ) -> Result<()> {
+    async fn sync_cni_config(&self, network: &Network, files: &mut PodFiles) -> Result<()> {
         if let Some(difference) = pod_network::settings_mismatch(&self.settings, network) {
             return Err(problem_error(
                 Severity::Error,
@@ -87,39 +77,7 @@ impl Controller {
         } else {
             return Ok(());
         };
-        // Reinstall missing files, because other pod networks clear these directories.
-        let is_missing = [CNI_PLUGIN_PATH, CNI_CONFLIST_PATH]
-            .iter()
-            .any(|it| !Path::new(it).exists());
-        if *is_enabled != Some(has_moved) || (has_moved && is_missing) {
-            let installed = self.install_cni(has_moved);
-            installed.with_context(|| {
-                format!("failed to write {CNI_PLUGIN_PATH} and {CNI_CONFLIST_PATH}")
-            })?;
-            *is_enabled = Some(has_moved);
-        }
-        Ok(())
-    }
-
-    fn install_cni(&self, is_enabled: bool) -> Result<()> {
-        plugin::write_atomically(CNI_PLUGIN_PATH.as_ref(), &plugin::read_binary()?, 0o755)?;
-        // With CNI version 1.1.0, runtimes would call `STATUS`, and the Node would become not ready
-        // whenever its agent is down.
-        let list = json!({
-            "cniVersion": "1.0.0",
-            "name": pod_network::POD_NETWORK_NAME,
-            "plugins": [{"type": "ovl", "socket": self.socket, "capabilities": {"bandwidth": true, "portMappings": true}}],
-        });
-        if is_enabled {
-            plugin::write_atomically(
-                CNI_CONFLIST_PATH.as_ref(),
-                format!("{list:#}\n").as_bytes(),
-                0o644,
-            )?;
-        } else if Path::new(CNI_CONFLIST_PATH).exists() {
-            fs::remove_file(CNI_CONFLIST_PATH)?;
-        }
-        Ok(())
+        files.sync(has_moved)
     }
 
     /// Gives each endpoint the labels of its pod and namespace. Returns whether any endpoint changed.
