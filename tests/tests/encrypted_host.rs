@@ -63,11 +63,6 @@ fn host_nat_conntrack_and_drop_policies_do_not_affect_the_underlay() -> Result<(
             netfilter::nft(&node.netns, drop)?;
         }
         lab.apply()?;
-        for node in &lab.nodes {
-            // systemd's udev rule sets `rp_filter` like this shortly after a device is created.
-            node.netns
-                .set_sysctl("net/ipv4/conf/ovl-in/rp_filter", "2")?;
-        }
         checks::traffic(&lab, "a", "b", NETWORK, Load::LIGHT)
             .with_context(|| format!("{family:?} underlay"))?;
         let passed = netfilter::underlay_bypasses_conntrack(&lab, family)?;

@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use crate::plain_gateways::{cluster, namespaces};
 
 /// A container for which the test invokes the CNI plugin as a runtime would.
-struct Container {
+pub struct Container {
     id: String,
     netns: PathBuf,
     configuration: Value,
@@ -37,7 +37,7 @@ impl Container {
         })
     }
 
-    fn from_lab(cluster: &Cluster, name: &str) -> Result<Self> {
+    pub fn from_lab(cluster: &Cluster, name: &str) -> Result<Self> {
         Self::new(
             cluster,
             cluster.lab.container(name)?.node,
@@ -74,7 +74,7 @@ impl Container {
         Ok(response)
     }
 
-    fn call_ok(&self, verb: &str, extra: &Value) -> Result<Value> {
+    pub fn call_ok(&self, verb: &str, extra: &Value) -> Result<Value> {
         let response = self.call(verb, extra)?;
         ensure!(response["code"].is_null(), "{verb}: {response}");
         Ok(response)

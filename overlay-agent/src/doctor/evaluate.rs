@@ -275,20 +275,11 @@ fn check_disable_xfrm(findings: &Findings) -> Check {
 }
 
 fn check_rp_filter(findings: &Findings) -> Check {
-    match findings.rp_filter_all {
-        1 => problem_check(
-            Verdict::Fail,
-            "rp_filter",
-            "net.ipv4.conf.all.rp_filter = 1 (strict) drops packets before they reach IPsec, so \
-             encrypted networks over IPv4 stay closed (their traffic is dropped)",
-            "set rp_filter per device instead and run `sysctl -w net.ipv4.conf.all.rp_filter=0`, \
-             or set it to 2 (loose)",
-        ),
-        value => passed_check(
-            "rp_filter",
-            format!("net.ipv4.conf.all.rp_filter = {value}"),
-        ),
-    }
+    let value = findings.rp_filter_all;
+    passed_check(
+        "rp_filter",
+        format!("net.ipv4.conf.all.rp_filter = {value}"),
+    )
 }
 
 fn check_firewall(findings: &Findings) -> Check {
@@ -630,7 +621,6 @@ mod tests {
             ("disable_xfrm", Verdict::Fail, |f| {
                 f.disable_xfrm.push("eth0".into());
             }),
-            ("rp_filter", Verdict::Fail, |f| f.rp_filter_all = 1),
             ("nft", Verdict::Fail, |f| f.nft = false),
             ("nft", Verdict::Fail, |f| {
                 f.firewall_error = Some("missing".into());
@@ -698,7 +688,7 @@ mod tests {
         findings.other_port_users.push("device flannel.1".into());
         assert_eq!(verdict(&findings, "port"), Verdict::Ok);
         let mut findings = healthy_findings();
-        findings.rp_filter_all = 2;
+        findings.rp_filter_all = 1;
         assert_eq!(verdict(&findings, "rp_filter"), Verdict::Ok);
     }
 }

@@ -33,6 +33,7 @@ mod leak_guard;
 mod pair;
 mod replies;
 mod routes;
+mod sysctls;
 mod upper;
 
 pub use pair::has_netkit;
@@ -80,20 +81,6 @@ pub enum EndpointLinkError {
         error: io::Error,
     },
 }
-
-/// The sysctls of the host-side device, as family, name and value under `net/FAMILY/conf/DEVICE`.
-///
-/// They keep container traffic out of the host's IP stack whenever `endpoint_tx` is not attached.
-/// The device has no addresses or routes, so strict reverse-path filtering rejects every source.
-const HOST_SIDE_SYSCTLS: [(&str, &str, &str); 7] = [
-    ("ipv6", "disable_ipv6", "1"),
-    ("ipv4", "forwarding", "0"),
-    ("ipv4", "rp_filter", "1"),
-    ("ipv4", "arp_ignore", "8"),
-    ("ipv4", "accept_local", "0"),
-    ("ipv4", "drop_unicast_in_l2_multicast", "1"),
-    ("ipv4", "drop_gratuitous_arp", "1"),
-];
 
 /// Returns this host's endpoint pairs, keyed by host-side device name.
 ///
@@ -295,7 +282,8 @@ fn build_endpoint_link(
                 mtu: device.mtu,
                 chained: ChainedPlugins::from_device_group(device.group),
                 has_upper_device: false,
-                altered: host_side_drift(device, device.mtu)?,
+                has_overwritten_sysctls: sysctls::differ(sysctls::HOST_SIDE, &device.name)?,
+                altered: host_side_drift(device, device.mtu),
                 implied_routes: Default::default(),
                 reply_routes: Default::default(),
             });
@@ -325,10 +313,9 @@ fn build_endpoint_link(
         true => mtu.max(device.mtu),
         false => mtu,
     };
-    let altered = match altered {
-        Some(altered) => Some(altered),
-        None => host_side_drift(device, mtu)?,
-    };
+    let altered = altered.or_else(|| host_side_drift(device, mtu));
+    let has_overwritten_sysctls = sysctls::differ(sysctls::HOST_SIDE, &device.name)?
+        || (netns == NetnsRef::Host && sysctls::differ(sysctls::GATEWAY, &interface)?);
     Ok(EndpointLink {
         netns,
         interface,
@@ -340,6 +327,7 @@ fn build_endpoint_link(
         mtu,
         chained,
         has_upper_device: false,
+        has_overwritten_sysctls,
         altered,
     })
 }
@@ -351,8 +339,9 @@ fn with_upper_device(
 ) -> Result<EndpointLink, EndpointLinkError> {
     if let Some(upper) = upper.filter(|it| it.is_upper_device()) {
         link.has_upper_device = true;
+        link.has_overwritten_sysctls |= sysctls::differ(sysctls::HOST_SIDE, &upper.name)?;
         if link.altered.is_none() {
-            link.altered = host_side_drift(upper, link.mtu)?;
+            link.altered = host_side_drift(upper, link.mtu);
         }
     }
     Ok(link)
@@ -369,37 +358,22 @@ fn unknown_endpoint_link(device: &LinkDevice, reason: String) -> EndpointLink {
         mtu: device.mtu,
         chained: ChainedPlugins::from_device_group(device.group),
         has_upper_device: false,
+        has_overwritten_sysctls: false,
         altered: Some(reason),
         implied_routes: Default::default(),
         reply_routes: Default::default(),
     }
 }
 
-fn host_side_drift(device: &LinkDevice, mtu: u32) -> Result<Option<String>, EndpointLinkError> {
+fn host_side_drift(device: &LinkDevice, mtu: u32) -> Option<String> {
     let name = &device.name;
     if !device.up {
-        return Ok(Some(format!("{name} is down")));
+        return Some(format!("{name} is down"));
     }
     if device.has_master {
-        return Ok(Some(format!("{name} was added to a bridge, bond or VRF")));
+        return Some(format!("{name} was added to a bridge, bond or VRF"));
     }
-    if device.mtu != mtu {
-        return Ok(Some(format!("{name} has MTU {}", device.mtu)));
-    }
-    for (path, value) in host_side_sysctls(name) {
-        if let Some(found) = sysctl::read(&path)?
-            && found != value
-        {
-            return Ok(Some(format!("{path} is {found}")));
-        }
-    }
-    Ok(None)
-}
-
-fn host_side_sysctls(device: &str) -> impl Iterator<Item = (String, &'static str)> {
-    HOST_SIDE_SYSCTLS
-        .into_iter()
-        .map(move |(family, name, value)| (format!("net/{family}/conf/{device}/{name}"), value))
+    (device.mtu != mtu).then(|| format!("{name} has MTU {}", device.mtu))
 }
 
 pub(super) async fn apply_change(
@@ -516,7 +490,7 @@ async fn configure_host_side(
     desired: &EndpointLink,
 ) -> Result<(), EndpointLinkError> {
     let name = &device.name;
-    harden_host_side(name)?;
+    sysctls::apply(sysctls::HOST_SIDE, name)?;
     let mut message = LinkUnspec::new_with_index(device.index)
         .nocontroller()
         .mtu(desired.mtu)
@@ -526,15 +500,6 @@ async fn configure_host_side(
     }
     links::change(handle, format!("configure device {name}"), message.build()).await?;
     upper::configure(handle, device, desired).await
-}
-
-fn harden_host_side(device: &str) -> Result<(), EndpointLinkError> {
-    for (path, value) in host_side_sysctls(device) {
-        if sysctl::read(&path)?.is_some() {
-            sysctl::write(&path, value)?;
-        }
-    }
-    Ok(())
 }
 
 async fn bring_up(handle: &Handle, device: &LinkDevice) -> Result<(), EndpointLinkError> {

@@ -56,7 +56,6 @@ pub async fn gather(host: &mut Host, desired: &DataPlane) -> Result<UnderlayStat
     let mut underlay = UnderlayState {
         features,
         forbidden_modules: support.forbidden,
-        rp_filter_all: read_sysctl_u8("net/ipv4/conf/all/rp_filter")?,
         accept_ra: devices_accepting_ra(host, &devices)?,
         not_forwarding: non_forwarding_devices(host, &candidates, desired)?,
         disable_xfrm: devices_with_disable_xfrm(&devices)?,

@@ -555,7 +555,9 @@ impl Reconciler {
         let shaping_before = self.known.as_ref().map(shaping);
         let uplinks = |known: &KernelSnapshot| known.underlay.uplinks.clone();
         let uplinks_before = self.known.as_ref().map(uplinks);
+        let mut endpoints_before = BTreeMap::<String, _>::new();
         let on_observed = |known: Option<&KernelSnapshot>, found: &KernelSnapshot| {
+            endpoints_before.clone_from(&found.objects.endpoints);
             let scope = UnderlayScope::from_desired(&desired);
             if let Some(known) = known {
                 emit_drift(known, cached_scope.is_some().then_some(&scope), found, emit);
@@ -599,6 +601,9 @@ impl Reconciler {
                     }
                     _ if uplinks_changed && adapts_to_uplinks(step) => {
                         DriftEvent::Routine(step.to_string())
+                    }
+                    _ if drift::restores_sysctls(step, &endpoints_before) => {
+                        DriftEvent::Routine(repaired.to_string())
                     }
                     _ => repaired,
                 });

@@ -36,6 +36,7 @@ fn endpoint(netns: NetnsRef) -> EndpointLink {
         mtu: 1420,
         chained: Default::default(),
         has_upper_device: false,
+        has_overwritten_sysctls: false,
         altered: None,
         implied_routes: Default::default(),
         reply_routes: Default::default(),

@@ -4,13 +4,19 @@
 //! The kernel is compared with the state in which the agent left it, not with the desired state.
 //! The agent's own changes and a new desired data plane therefore never cause an alarm.
 
-use std::{collections::BTreeSet, net::IpAddr, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    time::Duration,
+};
 
 use super::{
     objects::{
-        ObjectTable as _, Objects, address, attachment, endpoint_link, firewall, flow_table,
-        gateway, link, map_entry, neighbour, policy, policy_routing, return_paths, state, sysctl,
+        Change, EndpointLink, ObjectTable as _, Objects, address, attachment, endpoint_link,
+        firewall, flow_table, gateway, link, map_entry, neighbour, policy, policy_routing,
+        return_paths, state, sysctl,
     },
+    step::Step,
     underlay::UnderlayState,
 };
 
@@ -85,6 +91,17 @@ pub fn alarms(expected: &Objects, observed: &Objects, underlay: &UnderlayState) 
         was.sas.alarms(&now.sas, map_entry::sa_alarm),
     ]
     .concat()
+}
+
+/// Whether `step` only restores sysctls that the host overwrites routinely. `endpoints` are the
+/// pairs as they were observed before the step.
+pub fn restores_sysctls(step: &Step, endpoints: &BTreeMap<String, EndpointLink>) -> bool {
+    match step {
+        Step::Sysctl(Change::Set(path, _)) => sysctl::is_set_by_udev(path),
+        Step::EndpointLink(change) => (change.value().zip(endpoints.get(change.key())))
+            .is_some_and(|(desired, observed)| desired.eq_ignoring_sysctls(observed)),
+        _ => false,
+    }
 }
 
 /// Returns a message for each host device that was added or removed. This happens, for example,
@@ -278,6 +295,29 @@ mod tests {
             alarms(&kernel.objects, &kernel.objects),
             Vec::<String>::new()
         );
+    }
+
+    #[test]
+    fn sysctls_that_udev_overwrites_are_restored_without_an_alarm() {
+        let mut kernel = applied();
+        let expected = kernel.objects.clone();
+        let path = "net/ipv4/conf/ovl-in/rp_filter";
+        kernel.objects.sysctls.insert(path.into(), "1".into());
+        for link in kernel.objects.endpoints.values_mut() {
+            link.has_overwritten_sysctls = true;
+        }
+        assert_eq!(alarms_after(&expected, &kernel), [""; 0]);
+        let mut observed = kernel.objects.endpoints.clone();
+        let done = repair(&mut kernel).done;
+        assert_eq!(done.len(), 1 + observed.len(), "{done:?}");
+        assert!(done.iter().all(|step| restores_sysctls(step, &observed)));
+        assert_eq!(kernel.objects, expected);
+
+        // Overwritten sysctls do not hide another change of the same pair.
+        observed.first_entry().unwrap().get_mut().mtu -= 1;
+        assert!(!done.iter().all(|step| restores_sysctls(step, &observed)));
+        kernel.objects.endpoints = observed;
+        assert_eq!(alarms_after(&expected, &kernel).len(), 1);
     }
 
     #[test]

@@ -57,6 +57,7 @@ impl PathKind {
             mtu,
             chained: Default::default(),
             has_upper_device: false,
+            has_overwritten_sysctls: false,
             altered: None,
             implied_routes: Default::default(),
             reply_routes: Default::default(),

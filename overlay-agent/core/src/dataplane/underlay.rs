@@ -62,9 +62,6 @@ pub struct UnderlayState {
     /// The device that holds each local VTEP address, with its MTU. An address that is not assigned
     /// to any device has no entry.
     pub vteps: BTreeMap<IpAddr, VtepDevice>,
-    /// `net.ipv4.conf.all.rp_filter`. The kernel uses the larger of this value and that of the
-    /// device.
-    pub rp_filter_all: u8,
     /// Devices that accept router advertisements (`accept_ra` 1 or 2).
     pub accept_ra: BTreeSet<String>,
     /// Devices on which `disable_xfrm` is in effect, so that outgoing packets bypass all XFRM

@@ -58,7 +58,6 @@ super::code::codes! {
         // Problems on the underlay paths to peers
         PEER_ROUTE_MISSING = "peer_route_missing", Node, "This host has no route to the IP address of another node, so it cannot send container traffic to that node.";
         PEER_DEVICE_UNSUPPORTED = "peer_device_unsupported", Node, "The host's route to another node uses a network interface that cannot carry the overlay's packets.";
-        RP_FILTER_STRICT = "rp_filter_strict", Node, "The host's `rp_filter` sysctl is set to strict reverse-path filtering, which makes the kernel drop the overlay's encrypted traffic.";
         XFRM_DISABLED = "xfrm_disabled", Node, "The `disable_xfrm` sysctl turns off IPsec on the network interface through which this host reaches another node, so traffic to that node cannot be encrypted.";
         PATH_BLOCKED = "path_blocked", Node, "Another node does not respond to test packets sent through the tunnel. A firewall may be blocking VXLAN (unencrypted networks) or IPsec ESP (encrypted networks).";
         PATH_CLOSED = "path_closed", Node, "This node drops container traffic for another node instead of sending it, for example because the two nodes have no shared encryption keys.";

@@ -13,7 +13,7 @@ use rtnetlink::{
     packet_route::{address::AddressScope, link::LinkAttribute},
 };
 
-use super::{EndpointLinkError, leak_guard, replies, routes};
+use super::{EndpointLinkError, leak_guard, replies, routes, sysctls};
 use crate::kernel::{
     addresses, ethtool,
     links::{self, LinkDevice},
@@ -194,7 +194,7 @@ pub(super) async fn configure(
                 limit_gso(&handle, &device).await?;
             }
             if desired.netns == NetnsRef::Host {
-                harden_gateway_ipv6(interface)?;
+                sysctls::apply(sysctls::GATEWAY, interface)?;
             }
             let offloads = ethtool::set_gro(interface, true)
                 .and_then(|()| ethtool::disable_tunnel_offloads(interface));
@@ -223,18 +223,6 @@ fn container_mtu(device: &LinkDevice, host_side: &LinkDevice, desired: &Endpoint
         true => device.mtu,
         false => desired.mtu,
     }
-}
-
-/// Prevents endpoints from giving the host routes through router advertisements or redirects, and
-/// from disabling its addresses through duplicate address detection.
-fn harden_gateway_ipv6(gateway: &str) -> Result<(), EndpointLinkError> {
-    for name in ["accept_ra", "accept_redirects", "accept_dad"] {
-        let path = format!("net/ipv6/conf/{gateway}/{name}");
-        if sysctl::read(&path)?.is_some() {
-            sysctl::write(&path, "0")?;
-        }
-    }
-    Ok(())
 }
 
 fn exceeds_gso_limit(device: &LinkDevice) -> bool {

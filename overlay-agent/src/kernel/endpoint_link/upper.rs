@@ -7,7 +7,7 @@ use overlay_core::dataplane::{endpoint_name::upper_device_name, objects::Endpoin
 use rtnetlink::{LinkMacVlan, LinkUnspec, LinkVeth, packet_route::link::MacVlanMode};
 use tokio::sync::OnceCell;
 
-use super::{EndpointLinkError, bring_up, harden_host_side};
+use super::{EndpointLinkError, bring_up, sysctls};
 use crate::kernel::{
     links::{self, LinkDevice, LinkError},
     probe_thread::{run_on_thread, unshare_network},
@@ -37,7 +37,7 @@ pub(super) async fn configure(
             links::get(handle, &name).await?
         }
     };
-    harden_host_side(&name)?;
+    sysctls::apply(sysctls::HOST_SIDE, &name)?;
     // A macvlan leaves a copy of each multicast frame to its lower device. The firewall drops the
     // copies of IP packets, and this flag makes the kernel ignore those of ARP packets.
     let message = LinkUnspec::new_with_index(lower.index).arp(false).build();

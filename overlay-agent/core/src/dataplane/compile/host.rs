@@ -26,10 +26,8 @@ const DEVICE_MTU: u32 = 65535;
 
 /// The "IPv4 dummy address" (RFC 7600 section 4.8), which is assigned to [`REENTRY_DEVICE`].
 ///
-/// With loose reverse-path filtering, a device without an address drops all packets
-/// (`__fib_validate_source`, net/ipv4/fib_frontend.c). Turning `rp_filter` off on the device is not
-/// enough: the `all` setting also applies, and systemd's udev rule overwrites the value on every
-/// new device after the agent has set it.
+/// The device uses loose reverse-path filtering, which drops all packets on a device without an
+/// address (`__fib_validate_source`, net/ipv4/fib_frontend.c).
 const DUMMY_ADDRESS: std::net::Ipv4Addr = std::net::Ipv4Addr::new(192, 0, 0, 8);
 
 /// Adds the host's objects to `objects`. `observed` holds the objects that are currently in the
@@ -136,10 +134,14 @@ fn has_vtep_family(plan: &Plan<'_>, ipv4: bool) -> bool {
 /// IPv4 sysctls of [`REENTRY_DEVICE`]. The kernel decides on forwarding by the packet's input
 /// device (`IN_DEV_FORWARD` in `ip_route_input_slow`, net/ipv4/route.c), so the global forwarding
 /// switch is left unchanged.
+///
+/// The packets have a local source address, so strict reverse-path filtering would drop them. The
+/// kernel uses the higher of the device's `rp_filter` and `all/rp_filter`, so only 2 (loose) works
+/// on every host. The `reentry` program accepts only packets from `endpoint_tx`.
 pub const REENTRY_IPV4_SYSCTLS: [(&str, &str); 4] = [
     ("accept_local", "1"),
     ("forwarding", "1"),
-    ("rp_filter", "0"),
+    ("rp_filter", "2"),
     ("send_redirects", "0"),
 ];
 /// IPv6 sysctls of [`REENTRY_DEVICE`]. Unlike in IPv4, the per-device `forwarding` switch does not
@@ -246,6 +248,7 @@ fn compile_endpoints(plan: &Plan<'_>, objects: &mut Objects, problems: &mut Vec<
                 mtu,
                 chained: plan.desired.routing.chained_plugins(endpoint),
                 has_upper_device: shaping::has_upper_device(plan, endpoint),
+                has_overwritten_sysctls: false,
                 altered: None,
             },
         );

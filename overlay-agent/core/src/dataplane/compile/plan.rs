@@ -310,9 +310,7 @@ impl<'a> Plan<'a> {
         let mut may_transmit =
             encrypted && self.underlay.features.ipsec && encrypted_route.is_some();
         if encrypted && self.underlay.features.ipsec {
-            for (code, reason, remedy) in
-                self.encryption_obstacles(peer, local_vtep, encrypted_route)
-            {
+            for (code, reason, remedy) in self.encryption_obstacles(peer, encrypted_route) {
                 may_transmit = false;
                 problems.push(Problem::closing(code, subject(), reason, remedy));
             }
@@ -333,7 +331,6 @@ impl<'a> Plan<'a> {
     fn encryption_obstacles(
         &self,
         peer: &Peer,
-        local_vtep: IpAddr,
         route: Option<&UnderlayRoute>,
     ) -> Vec<(ProblemCode, String, String)> {
         let mut obstacles = Vec::new();
@@ -342,19 +339,6 @@ impl<'a> Plan<'a> {
                 ProblemCode::TRANSMIT_SLOT_MISSING,
                 "the peer has no transmit slot".to_owned(),
                 REMEDY_SET_SLOT.to_owned(),
-            ));
-        }
-        if local_vtep.is_ipv4() && self.underlay.rp_filter_all == 1 {
-            obstacles.push((
-                ProblemCode::RP_FILTER_STRICT,
-                "net.ipv4.conf.all.rp_filter = 1 (strict) drops packets that re-enter through \
-                 ovl-in, because the kernel uses the higher of the `all` value and the device's \
-                 own value"
-                    .to_owned(),
-                "enable strict filtering per device instead: run `sysctl -w \
-                 net.ipv4.conf.DEVICE.rp_filter=1` for each device, then `sysctl -w \
-                 net.ipv4.conf.all.rp_filter=0`; or set `all` to 2 (loose)"
-                    .to_owned(),
             ));
         }
         let mut devices = route.into_iter().flat_map(UnderlayRoute::devices);

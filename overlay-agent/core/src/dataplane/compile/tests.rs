@@ -294,12 +294,6 @@ fn peer_without_transmit_key_slot_is_closed_but_keeps_its_sas() {
 #[test]
 fn host_settings_that_break_or_bypass_ipsec_close_the_peers() {
     let desired = example();
-    let mut strict = underlay_state(&desired);
-    strict.rp_filter_all = 1;
-    let compiled = compile(&desired, &strict).unwrap();
-    assert_eq!(lanes(&compiled, 2), Some(0));
-    assert!(has_closing_problem(&compiled, "all.rp_filter = 1"));
-
     let mut bypass = underlay_state(&desired);
     bypass.disable_xfrm.insert("eth0".into());
     let compiled = compile(&desired, &bypass).unwrap();
@@ -324,15 +318,14 @@ fn host_settings_that_break_or_bypass_ipsec_close_the_peers() {
 }
 
 #[test]
-fn device_for_decrypted_packets_has_an_address_for_loose_rp_filter() {
+fn reentry_device_has_loose_rp_filter_and_the_address_that_it_requires() {
     let desired = example();
-    let mut underlay = underlay_state(&desired);
-    for filtering in [0, 2] {
-        underlay.rp_filter_all = filtering;
-        let compiled = compile(&desired, &underlay).unwrap();
-        assert_eq!(compiled.objects.addresses.len(), 1);
-        assert_eq!(lanes(&compiled, 2), Some(2));
-    }
+    let objects = compile(&desired, &underlay_state(&desired))
+        .unwrap()
+        .objects;
+    assert_eq!(objects.sysctls["net/ipv4/conf/ovl-in/rp_filter"], "2");
+    let devices = Vec::from_iter(objects.addresses.iter().map(|it| it.device.as_str()));
+    assert_eq!(devices, ["ovl-in"]);
 }
 
 #[test]

@@ -29,9 +29,23 @@ pub struct EndpointLink {
     /// Whether the host side has an [upper device](crate::dataplane::compile::shaping), on which
     /// `endpoint_tx` runs.
     pub has_upper_device: bool,
+    /// Whether the host has overwritten the hardening sysctls of the pair, as udev does on new
+    /// devices. The endpoint still works. Always `false` in desired objects.
+    pub has_overwritten_sysctls: bool,
     /// A description of how other software has changed the pair, or `None` if it is intact. Always
     /// `None` in desired objects. Setting the pair again repairs it.
     pub altered: Option<String>,
+}
+
+impl EndpointLink {
+    /// Whether the two pairs are equal, apart from [`Self::has_overwritten_sysctls`].
+    pub fn eq_ignoring_sysctls(&self, other: &Self) -> bool {
+        let with_same_sysctls = Self {
+            has_overwritten_sysctls: other.has_overwritten_sysctls,
+            ..self.clone()
+        };
+        with_same_sysctls == *other
+    }
 }
 
 impl fmt::Display for Change<String, EndpointLink> {
@@ -53,6 +67,7 @@ pub fn alarm(name: &String, drift: Drift<'_, EndpointLink>) -> Option<String> {
         // container.
         Drift::Removed(link) if matches!(link.netns, NetnsRef::Runtime(_)) => return None,
         Drift::Removed(link) => (link, String::new()),
+        Drift::Changed(link, now) if link.eq_ignoring_sysctls(now) => return None,
         Drift::Changed(link, now) if link.has_upper_device && !now.has_upper_device => {
             (link, ": its upper device was deleted".to_owned())
         }
