@@ -36,6 +36,7 @@ mod kernel_verified_insns;
 mod plain_addresses;
 mod plain_agent_binaries;
 mod plain_chained_cni;
+mod plain_child_processes;
 mod plain_cluster;
 mod plain_cni;
 mod plain_dns_start;

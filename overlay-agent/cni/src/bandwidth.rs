@@ -1,12 +1,9 @@
 //! Serves the capability `bandwidth`, which carries Kubernetes' bandwidth annotations, by running
 //! the standard plugin of that name. Containers without a limit do not depend on that plugin.
 
-use std::{
-    io::Write as _,
-    path::PathBuf,
-    process::{Command, Stdio},
-};
+use std::{path::PathBuf, process::Command, time::Duration};
 
+use overlay_process::Limits;
 use serde_json::{Value, json};
 
 use crate::{
@@ -16,6 +13,11 @@ use crate::{
 
 pub const PLUGIN: &str = "bandwidth";
 const DIRECTIONS: [&str; 2] = ["ingress", "egress"];
+
+const LIMITS: Limits = Limits {
+    timeout: Duration::from_secs(30),
+    stdout_bytes: 1 << 20,
+};
 
 /// Runtimes send a burst of at least this many bits to mean "unspecified". Taken literally, it
 /// would let a container exceed its rate for hundreds of megabytes.
@@ -87,30 +89,27 @@ impl Delegate {
             input["prevResult"] = result.clone();
             input["prevResult"]["cniVersion"] = input["cniVersion"].clone();
         }
-        let output = Command::new(&self.program)
-            .env("CNI_COMMAND", command)
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .spawn()
-            .and_then(|mut child| {
-                if let Some(mut stdin) = child.stdin.take() {
-                    stdin.write_all(input.to_string().as_bytes())?;
-                }
-                child.wait_with_output()
-            });
-        let reason = match output {
+        let mut plugin = Command::new(&self.program);
+        plugin.env("CNI_COMMAND", command);
+        let program = self.program.display();
+        let message = match overlay_process::run(&mut plugin, input.to_string().as_bytes(), LIMITS)
+        {
             Ok(output) if output.status.success() => return Ok(()),
             Ok(output) => {
                 let error: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
-                (error["msg"].as_str()).map_or_else(|| output.status.to_string(), str::to_owned)
+                let reason = error["msg"].as_str().filter(|it| !it.is_empty());
+                let reason = reason.map_or_else(|| output.failure_reason(), str::to_owned);
+                format!(
+                    "{program} failed to limit the container's bandwidth ({reason}): check that \
+                     the kernel has the modules sch_tbf, ifb, cls_u32 and act_mirred, or remove \
+                     the limit"
+                )
             }
-            Err(error) => error.to_string(),
+            Err(error) => format!(
+                "cannot limit the container's bandwidth, because {program} {error}: reinstall the \
+                 standard CNI plugins, or remove the limit"
+            ),
         };
-        let message = format!(
-            "{} failed to limit the container's bandwidth ({reason}): check that the kernel has \
-             the modules sch_tbf, ifb, cls_u32 and act_mirred, or remove the limit",
-            self.program.display()
-        );
         Err(PluginError(CniErrorCode::Rejected, message))
     }
 }

@@ -262,8 +262,10 @@ impl Invocation {
             }
             podman::REPORT_COMMAND => {
                 let container = self.input["container_id"].as_str().unwrap_or_default();
-                let servers = podman::inspect_servers(&self.arguments[1..], container);
-                self.input[podman::SERVERS_KEY] = servers.unwrap_or_default();
+                match podman::inspect_servers(&self.arguments[1..], container) {
+                    Ok(servers) => self.input[podman::SERVERS_KEY] = servers,
+                    Err(reason) => self.input[WARNINGS_KEY] = json!([reason]),
+                }
                 agent::send_with_retry(socket, &self.request_body(), AGENT_STARTUP_TIMEOUT)
             }
             "teardown" => Ok(self.detach(socket)),

@@ -10,10 +10,10 @@ use std::{
     os::unix::process::parent_id,
     path::Path,
     process::{Command, Stdio},
-    thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
+use overlay_process::Limits;
 use serde_json::Value;
 
 use crate::{files, podman_arguments};
@@ -25,8 +25,10 @@ pub const PENDING_KEY: &str = "ovl/dnsPending";
 /// The key under which the agent receives the servers.
 pub const SERVERS_KEY: &str = "ovl/dnsServers";
 
-const INSPECT_TIMEOUT: Duration = Duration::from_secs(30);
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
+const INSPECT_LIMITS: Limits = Limits {
+    timeout: Duration::from_secs(30),
+    stdout_bytes: 64 << 10,
+};
 
 /// Returns the executable and storage options of the Podman process that ran netavark. Returns
 /// `None` if there is no such process, or if its arguments show that the container has no servers.
@@ -44,7 +46,7 @@ pub fn command_to_inspect() -> Option<Vec<String>> {
     Some(command)
 }
 
-/// Starts the background process. `setup` is the input from netavark.
+/// Starts the background process, which has its own timeouts. `setup` is the input from netavark.
 pub fn start_report(podman: &[String], setup: &Value) -> io::Result<()> {
     // netavark and Podman wait until the plugin's output is closed, so it must not be inherited.
     let mut child = Command::new(env::current_exe()?)
@@ -58,29 +60,23 @@ pub fn start_report(podman: &[String], setup: &Value) -> io::Result<()> {
     stdin.map_or(Ok(()), |mut it| it.write_all(setup.to_string().as_bytes()))
 }
 
-/// Returns the list of the container's DNS servers, or `None` if Podman does not report it in time.
-pub fn inspect_servers(podman: &[String], container: &str) -> Option<Value> {
-    let (executable, options) = podman.split_first()?;
-    let mut child = Command::new(executable)
-        .args(options)
-        .args([
-            "container",
-            "inspect",
-            "--format={{json .HostConfig.Dns}}",
-            "--",
-            container,
-        ])
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .spawn()
-        .ok()?;
-    let started = Instant::now();
-    while child.try_wait().ok()?.is_none() {
-        if started.elapsed() > INSPECT_TIMEOUT {
-            child.kill().ok()?;
-            break;
-        }
-        thread::sleep(POLL_INTERVAL);
+/// Returns the list of the container's DNS servers, or the reason why Podman did not report it.
+pub fn inspect_servers(podman: &[String], container: &str) -> Result<Value, String> {
+    let (executable, options) = podman
+        .split_first()
+        .ok_or("the path of Podman is missing")?;
+    let mut command = Command::new(executable);
+    command.args(options).args([
+        "container",
+        "inspect",
+        "--format={{json .HostConfig.Dns}}",
+        "--",
+        container,
+    ]);
+    match overlay_process::run(&mut command, b"", INSPECT_LIMITS) {
+        Ok(output) if output.status.success() => serde_json::from_slice(&output.stdout)
+            .map_err(|error| format!("{executable} printed invalid JSON: {error}")),
+        Ok(output) => Err(format!("{executable} failed: {}", output.failure_reason())),
+        Err(error) => Err(format!("{executable} {error}")),
     }
-    serde_json::from_slice(&child.wait_with_output().ok()?.stdout).ok()
 }

@@ -79,8 +79,9 @@ pub enum CniOperation {
         network: String,
         unknown_keys: UnknownKeys,
     },
-    /// Reports the DNS servers that Podman has for a container. The list may be empty.
-    SetDnsServers(Attachment, Vec<IpAddr>),
+    /// Reports the DNS servers that Podman has for a container. The list may be empty. The
+    /// error is the reason why the plugin could not read them.
+    SetDnsServers(Attachment, Result<Vec<IpAddr>, String>),
 }
 
 /// Identifies an endpoint in the way that container runtimes do.

@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 
 use super::{
     AddRequest, AddResult, Attachment, CniOperation, PluginCall, PluginProtocol, UnknownKeys,
+    WARNINGS_KEY,
     dns::{DnsSettings, parse_servers},
     invalid_request, parse_published_port, strings,
 };
@@ -109,7 +110,10 @@ pub(super) fn parse_operation(call: &PluginCall) -> Result<CniOperation, ApiErro
         }))),
         [verb, ..] if verb == "teardown" => Ok(CniOperation::Delete(attachment)),
         [verb, ..] if verb == "report-dns" => {
-            let servers = parse_servers(strings(&input["ovl/dnsServers"]));
+            let servers = match strings(&input[WARNINGS_KEY]).next() {
+                Some(reason) => Err(reason.escape_debug().to_string()),
+                None => Ok(parse_servers(strings(&input["ovl/dnsServers"]))),
+            };
             Ok(CniOperation::SetDnsServers(attachment, servers))
         }
         _ => Err(invalid_request(

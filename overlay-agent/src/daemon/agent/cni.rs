@@ -94,6 +94,10 @@ impl CniHandler {
                 .await?;
             }
             CniOperation::SetDnsServers(attachment, servers) => {
+                let servers = servers.unwrap_or_else(|reason| {
+                    tracing::warn!(container = ?attachment.container, "cannot read the container's DNS servers, so `--dns` is ignored: {reason}");
+                    Vec::new()
+                });
                 self.set_dns_servers(&runtime, &attachment, &servers)
                     .await?
             }
