@@ -12,6 +12,7 @@
 //! | [`dns`] | DNS messages and `resolv.conf` |
 //! | [`docker`] | Docker's network and IPAM plugin calls |
 //! | [`firewall`] | nftables and iptables listings |
+//! | [`kubernetes_list`] | Responses to Kubernetes list requests |
 //! | [`managers`] | Raft messages between managers |
 //! | [`metrics`] | Content negotiation for metrics |
 //! | [`modprobe`] | `modprobe.d` files and the kernel command line |
@@ -28,6 +29,7 @@ pub mod config;
 pub mod dns;
 pub mod docker;
 pub mod firewall;
+pub mod kubernetes_list;
 pub mod managers;
 pub mod metrics;
 pub mod modprobe;

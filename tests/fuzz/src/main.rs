@@ -36,6 +36,8 @@ mod host_rules;
 mod host_state;
 #[path = "../../../overlay-agent/core/tests/random_input/identity/targets.rs"]
 mod identity;
+#[path = "../../../overlay-agent/protocols/tests/random_input/kubernetes.rs"]
+mod kubernetes;
 #[path = "../../../overlay-agent/core/tests/random_input/log/targets.rs"]
 mod log;
 #[path = "../../../overlay-agent/protocols/tests/random_input/managers.rs"]

@@ -56,6 +56,7 @@ macro_rules! each_target {
                 dns_response = dns::response, 65_535;
                 docker_call = docker::call, 1_048_576;
                 iptables_listing = host_rules::iptables_listing, 65_536;
+                kubernetes_list = kubernetes::list, 65_536;
                 manager_message = managers::message, 409_600;
                 metrics_accept = metrics::accept, 16_384;
                 modprobe_rules = host_rules::modprobe_rules, 65_536;

@@ -13,6 +13,7 @@ mod dns;
 mod docker;
 mod host_rules;
 mod host_state;
+mod kubernetes;
 mod managers;
 mod metrics;
 mod overview;
@@ -28,7 +29,7 @@ use self::harness::{
 const CORPUS: Corpus = Corpus("protocols");
 const MUTATIONS_PER_SEED: usize = 200;
 
-const TARGETS: [Target; 20] = [
+const TARGETS: [Target; 21] = [
     ("announcement", host_state::announcement),
     ("podman_command", host_state::podman_command),
     ("proc_packets", host_state::proc_packets),
@@ -41,6 +42,7 @@ const TARGETS: [Target; 20] = [
     ("dns_query", dns::query),
     ("docker_call", docker::call),
     ("iptables_listing", host_rules::iptables_listing),
+    ("kubernetes_list", kubernetes::list),
     ("manager_message", managers::message),
     ("metrics_accept", metrics::accept),
     ("modprobe_rules", host_rules::modprobe_rules),
@@ -61,6 +63,7 @@ fn generate_seeds() -> Vec<NamedInput> {
         docker::generate_seeds(),
         host_rules::generate_seeds(),
         host_state::generate_seeds(),
+        kubernetes::generate_seeds(),
         managers::generate_seeds(),
         metrics::generate_seeds(),
         overview::generate_seeds(),

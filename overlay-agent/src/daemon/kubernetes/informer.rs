@@ -1,42 +1,23 @@
 //! An informer that watches one kind of Kubernetes object and caches only the fields that the agent
 //! needs.
 
-use std::{
-    collections::BTreeMap,
-    error::Error,
-    fmt::Debug,
-    iter,
-    pin::pin,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeMap, error::Error, fmt::Debug, iter, sync::Arc};
 
-use futures_util::StreamExt as _;
-use kube::{
-    Api, Resource, ResourceExt as _,
-    runtime::{
-        WatchStreamExt as _,
-        watcher::{self, Event},
-    },
-};
+use kube::{Api, Resource};
 use overlay_core::kubernetes::NamespacedName;
 use serde::de::DeserializeOwned;
 use tokio::{sync::watch, task::JoinHandle};
 
-use super::api_server_error;
-
-/// Number of objects per list request. This limits how many complete objects are in memory at a
-/// time.
-const PAGE_SIZE: u32 = 50;
-/// The watch is restarted after this many seconds. A restart is the only way to detect an API
-/// server whose machine has died.
-const WATCH_TIMEOUT_SECONDS: u32 = 30;
-/// Time for which a watch error is reported. A recovered watch may produce no event, but a watch
-/// that is still broken fails again within this time.
-const ERROR_TTL: Duration = Duration::from_secs(65);
+use super::{
+    api_server_error,
+    reflector::{Reflector, Update},
+};
 
 /// A cache of Kubernetes objects that a background watch keeps up to date. Dropping the informer
 /// stops the watch.
+///
+/// The cache can lag behind etcd. Confirm its content with a consistent read before an action that
+/// cannot be undone.
 pub struct Informer<T> {
     cache: watch::Receiver<InformerCache<T>>,
     watch: JoinHandle<()>,
@@ -45,7 +26,7 @@ pub struct Informer<T> {
 struct InformerCache<T> {
     /// The cached objects. `None` until the initial list is complete.
     objects: Option<Arc<BTreeMap<NamespacedName, T>>>,
-    last_error: Option<(Instant, String)>,
+    last_error: Option<String>,
 }
 
 impl<T: Clone + PartialEq + Send + Sync + 'static> Informer<T> {
@@ -54,7 +35,7 @@ impl<T: Clone + PartialEq + Send + Sync + 'static> Informer<T> {
     pub fn start<K>(
         api: Api<K>,
         fields: &str,
-        transform: impl Fn(K) -> Option<T> + Send + 'static,
+        transform: impl Fn(K) -> Option<T> + Send + Sync + 'static,
     ) -> Self
     where
         K: Resource + Clone + DeserializeOwned + Debug + Send + 'static,
@@ -63,17 +44,9 @@ impl<T: Clone + PartialEq + Send + Sync + 'static> Informer<T> {
             objects: None,
             last_error: None,
         });
-        let config = watcher::Config::default()
-            .fields(fields)
-            .page_size(PAGE_SIZE);
-        let config = config.timeout(WATCH_TIMEOUT_SECONDS);
-        let watch = tokio::spawn(async move {
-            let mut events = pin!(watcher::watcher(api, config).default_backoff());
-            let mut listed = BTreeMap::new();
-            while let Some(event) = events.next().await {
-                sender.send_if_modified(|cache| cache.apply_event(event, &mut listed, &transform));
-            }
-        });
+        let watch = tokio::spawn(Reflector::new(api, fields, transform).run(move |update| {
+            sender.send_if_modified(|cache| cache.apply(update));
+        }));
         Self { cache, watch }
     }
 
@@ -98,11 +71,11 @@ impl<T: Clone + PartialEq + Send + Sync + 'static> Informer<T> {
         let _ended = self.cache.clone().changed().await;
     }
 
-    /// Returns an error if the watch failed recently, in which case the cache may be stale.
+    /// Returns an error if the watch has failed and not restarted, in which case the cache may be stale.
     pub fn check_health(&self) -> anyhow::Result<()> {
         match &self.cache.borrow().last_error {
-            Some((at, reason)) if at.elapsed() < ERROR_TTL => Err(api_server_error(reason)),
-            _ => Ok(()),
+            Some(reason) => Err(api_server_error(reason)),
+            None => Ok(()),
         }
     }
 }
@@ -114,38 +87,23 @@ impl<T> Drop for Informer<T> {
 }
 
 impl<T: Clone + PartialEq> InformerCache<T> {
-    /// Applies a watch event and returns whether the cached objects changed.
-    fn apply_event<K: Resource>(
-        &mut self,
-        event: watcher::Result<Event<K>>,
-        listed: &mut BTreeMap<NamespacedName, T>,
-        transform: &impl Fn(K) -> Option<T>,
-    ) -> bool {
-        let name = |object: &K| (object.namespace().unwrap_or_default(), object.name_any());
-        let (name, new) = match event {
-            // 410 Gone means that the watch's resource version has expired. The watcher lists all
-            // objects again.
-            Err(watcher::Error::WatchError(status)) if status.code == 410 => return false,
-            Err(error) => {
-                self.last_error = Some((Instant::now(), root_cause(&error)));
+    /// Applies an update and returns whether the cached objects changed.
+    fn apply(&mut self, update: Update<T>) -> bool {
+        let (name, new) = match update {
+            Update::Failed(error) => {
+                self.last_error = Some(root_cause(&error));
                 return false;
             }
-            Ok(Event::Init) => {
-                listed.clear();
+            Update::Watching => {
+                self.last_error = None;
                 return false;
             }
-            Ok(Event::InitApply(object)) => {
-                listed.extend(Some(name(&object)).zip(transform(object)));
-                return false;
-            }
-            Ok(Event::InitDone) => {
-                (self.objects, self.last_error) = (Some(Arc::new(std::mem::take(listed))), None);
+            Update::Listed(objects) => {
+                self.objects = Some(Arc::new(objects));
                 return true;
             }
-            Ok(Event::Apply(object)) => (name(&object), transform(object)),
-            Ok(Event::Delete(object)) => (name(&object), None),
+            Update::Changed(name, new) => (name, new),
         };
-        self.last_error = None;
         let Some(all) = self
             .objects
             .as_mut()

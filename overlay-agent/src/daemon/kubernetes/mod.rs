@@ -5,7 +5,8 @@
 //!
 //! | Module | Responsibility |
 //! |---|---|
-//! | [`informer`] | Watches and caches the objects of one kind |
+//! | [`reflector`] | Lists and watches the objects of one kind |
+//! | [`informer`] | Caches the objects that a reflector reports |
 //! | [`objects`] | Extracts the relevant fields from objects, without I/O |
 //! | [`join_secret`] | Reads and writes the join Secret and its Lease |
 //! | [`membership`] | Joins or creates the overlay cluster |
@@ -27,6 +28,7 @@ mod membership;
 mod node_sync;
 mod objects;
 mod pods;
+mod reflector;
 mod services;
 
 use std::{fmt::Display, path::PathBuf, sync::Arc, time::Duration};
@@ -123,8 +125,7 @@ impl Controller {
         let node_name = node_name.with_context(|| {
             format!("the environment variable {NODE_NAME_ENV} must be set to the name of this Node")
         })?;
-        let client = Client::try_default().await;
-        let client = client.context("cannot find the address of the Kubernetes API server")?;
+        let client = connect().await?;
         let selector = format!("metadata.name={node_name}");
         let nodes = Api::<Node>::all(client.clone());
         Ok(Self {
@@ -220,6 +221,16 @@ impl Controller {
             self.report_and_sleep("policies", result).await;
         }
     }
+}
+
+/// Returns a client that uses this pod's service account.
+async fn connect() -> anyhow::Result<Client> {
+    let mut config = kube::Config::infer().await.context(
+        "cannot find the address of the Kubernetes API server (the chart's value `apiServer` sets it)",
+    )?;
+    // Every caller retries. The client's own retries would hide the status code behind a timeout.
+    config.default_retry = false;
+    Ok(Client::try_from(config)?)
 }
 
 /// An error that carries a complete status problem, including its severity and remedy.

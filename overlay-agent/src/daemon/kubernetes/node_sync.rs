@@ -102,7 +102,9 @@ impl Controller {
             None => MembershipPlan::default(),
         };
         let mut result = sync.nodes.check_health();
-        if let Some((member, role)) = plan.role_change {
+        if let Some((member, role)) = plan.role_change
+            && self.is_node_current(&member.node, &nodes).await?
+        {
             let update = NodeUpdate {
                 role: Some(role),
                 ..NodeUpdate::default()
@@ -124,6 +126,13 @@ impl Controller {
             }
         }
         result
+    }
+
+    /// Returns whether the cached state of the Node `name` is still its state in etcd.
+    async fn is_node_current(&self, name: &str, cached: &Nodes<'_>) -> Result<bool> {
+        let nodes = Api::<Node>::all(self.client.clone());
+        let current = api_request(nodes.get(name)).await?;
+        Ok(current.as_ref().map(objects::parse_node).as_ref() == cached.get(name).copied())
     }
 
     /// Lists the members that must have a Kubernetes Node, in the order in which they joined.

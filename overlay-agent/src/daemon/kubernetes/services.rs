@@ -135,7 +135,9 @@ impl Controller {
         K: Resource<DynamicType = ()> + Clone + DeserializeOwned + std::fmt::Debug,
     {
         let api = Api::all(self.client.clone());
-        let listed = api_request(api.list_metadata(&ListParams::default().limit(1))).await?;
+        // The selector keeps the response small. A page size would bypass the watch cache.
+        let probe = ListParams::default().fields("metadata.name=kubernetes");
+        let listed = api_request(api.list_metadata(&probe.match_any())).await?;
         Ok(listed.map(|_| api))
     }
 
