@@ -39,18 +39,24 @@ use self::{
     agent::{Agent, AgentBackend, Options},
     api::{AccessPolicy, Socket},
     command::DaemonContext,
-    config::Config,
+    config::{Config, EndpointDevice},
     control::request_handler::JoinPolicy,
     dns::Dns,
     docker::DockerPlugin,
     metrics::MetricsCollector,
     service::{ServiceLifecycle, ServiceSignal},
 };
+use crate::kernel::endpoint_link;
 
 /// Runs the daemon until it receives SIGTERM or SIGINT.
 pub async fn run(mut context: DaemonContext) -> anyhow::Result<()> {
     let mut service = ServiceLifecycle::start().context("failed to install signal handlers")?;
     let config = context.config();
+    anyhow::ensure!(
+        config.endpoints.device != EndpointDevice::Netkit || endpoint_link::has_netkit().await,
+        "`endpoints.device` is \"netkit\", which needs Linux 6.14 or later with CONFIG_NETKIT: set \
+         it to \"auto\", or upgrade the kernel"
+    );
     let access = AccessPolicy::with_group(config.api.group.as_str())
         .context("failed to look up the API group")?;
     let socket = Socket::bind(&config.api.socket, &access)

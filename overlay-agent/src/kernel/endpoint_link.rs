@@ -380,20 +380,22 @@ pub(super) async fn apply_change(
     handle: &Handle,
     scan: &mut NamespaceScan,
     change: &Change<String, EndpointLink>,
+    veth_only: bool,
 ) -> Result<(), EndpointLinkError> {
     scan.invalidate(change.key());
     match change {
-        Change::Set(name, link) => create(handle, name, link).await,
+        Change::Set(name, link) => create(handle, name, link, veth_only).await,
         Change::Remove(name) => detach(handle, name).await,
     }
 }
 
 /// Creates the pair, or repairs an existing pair in place so that it matches `desired`. A new pair
-/// is deleted again if configuring it fails.
+/// is deleted again if configuring it fails. `veth_only` applies only to a new pair.
 pub async fn create(
     handle: &Handle,
     device: &str,
     desired: &EndpointLink,
+    veth_only: bool,
 ) -> Result<(), EndpointLinkError> {
     let alias = Alias {
         interface: desired.interface.clone(),
@@ -401,7 +403,7 @@ pub async fn create(
     };
     let alias = alias.to_string();
     if matches!(desired.netns, NetnsRef::Runtime(_)) {
-        return create_for_runtime(handle, device, &alias, desired).await;
+        return create_for_runtime(handle, device, &alias, desired, veth_only).await;
     }
     let netns = Netns::open(&desired.netns)?;
     if netns.id() == Netns::current()?.id() && desired.netns != NetnsRef::Host {
@@ -422,7 +424,7 @@ pub async fn create(
         }
         detach(handle, device).await?;
     }
-    pair::add(handle, device, Some(&netns), desired).await?;
+    pair::add(handle, device, Some(&netns), desired, veth_only).await?;
     let result = match links::get(handle, device).await {
         Ok(created) => configure_pair(handle, &created, &alias, &netns, desired).await,
         Err(error) => Err(error.into()),
@@ -457,16 +459,17 @@ async fn create_for_runtime(
     device: &str,
     alias: &str,
     desired: &EndpointLink,
+    veth_only: bool,
 ) -> Result<(), EndpointLinkError> {
     let existing = match find_host_side(handle, device).await? {
         Some(existing) => existing,
         None => {
-            pair::add(handle, device, None, desired).await?;
+            pair::add(handle, device, None, desired, veth_only).await?;
             links::get(handle, device).await?
         }
     };
     configure_host_side(handle, &existing, alias, desired).await?;
-    bring_up(handle, &existing).await
+    activate(handle, &existing, desired).await
 }
 
 /// Configures both sides of a pair. The host side comes up last, so the container cannot send
@@ -480,7 +483,7 @@ async fn configure_pair(
 ) -> Result<(), EndpointLinkError> {
     configure_host_side(handle, device, alias, desired).await?;
     container_side::configure(netns, device, desired).await?;
-    bring_up(handle, device).await
+    activate(handle, device, desired).await
 }
 
 async fn configure_host_side(
@@ -491,21 +494,26 @@ async fn configure_host_side(
 ) -> Result<(), EndpointLinkError> {
     let name = &device.name;
     sysctls::apply(sysctls::HOST_SIDE, name)?;
-    let mut message = LinkUnspec::new_with_index(device.index)
+    let message = LinkUnspec::new_with_index(device.index)
         .nocontroller()
         .mtu(desired.mtu)
         .append_extra_attribute(LinkAttribute::IfAlias(alias.to_owned()));
-    if ChainedPlugins::from_device_group(device.group) != desired.chained {
-        message = message.link_group(desired.chained.to_device_group());
-    }
     links::change(handle, format!("configure device {name}"), message.build()).await?;
     upper::configure(handle, device, desired).await
 }
 
-async fn bring_up(handle: &Handle, device: &LinkDevice) -> Result<(), EndpointLinkError> {
-    let up = LinkUnspec::new_with_index(device.index).up().build();
-    links::change(handle, format!("bring device {} up", device.name), up).await?;
-    Ok(())
+/// Brings the host side of a completely configured pair up, and stores its [`ChainedPlugins`].
+async fn activate(
+    handle: &Handle,
+    device: &LinkDevice,
+    desired: &EndpointLink,
+) -> Result<(), EndpointLinkError> {
+    let mut message = LinkUnspec::new_with_index(device.index).up();
+    if ChainedPlugins::from_device_group(device.group) != desired.chained {
+        message = message.link_group(desired.chained.to_device_group());
+    }
+    let action = format!("bring device {} up", device.name);
+    Ok(links::change(handle, action, message.build()).await?)
 }
 
 /// Deletes the pair, including the container's interface with its addresses and routes. Succeeds if

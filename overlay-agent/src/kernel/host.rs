@@ -130,6 +130,7 @@ pub struct Host {
     /// Whether an observation may change the host, for example by loading kernel modules. Set by
     /// [`Self::take_over`].
     pub(super) may_change_host: bool,
+    pub(super) veth_only: bool,
     pub(super) desired_sizes: MapSizes,
     /// Device names by ifindex at the last observation, used to delete the map entries of removed
     /// devices.
@@ -179,6 +180,7 @@ impl Host {
             features: None,
             module_support: SupportCache::default(),
             may_change_host: false,
+            veth_only: false,
             desired_sizes: settings.map_sizes,
             devices: BTreeMap::new(),
             xdp_rejections: XdpRejections::default(),
@@ -195,6 +197,12 @@ impl Host {
     /// rather than from a keys file.
     pub const fn use_epoch_ledger(&mut self) {
         self.ledger.use_epoch_files();
+    }
+
+    /// Sets whether new endpoints get veth pairs even if the kernel supports netkit. The BPF
+    /// programs stay configured for netkit, which existing endpoints may still use.
+    pub const fn set_veth_only(&mut self, veth_only: bool) {
+        self.veth_only = veth_only;
     }
 
     /// Notifies the ledger of used keys that the desired state contains no more SAs of the oldest

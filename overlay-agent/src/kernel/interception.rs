@@ -45,14 +45,20 @@ const MAX_PACKET_TABLE_BYTES: u64 = 64 * 1024;
 /// Returns whether anything in the calling thread's network namespace may divert the traffic that
 /// arrives for `addresses` on the interface with index `interface`.
 pub fn may_intercept(interface: u32, addresses: &[IpAddr]) -> bool {
-    // An oversized table can hide anything. Other errors mean that the kernel lacks the feature.
-    let or_unknown = |result: io::Result<bool>| {
-        result.unwrap_or_else(|error| error.kind() == io::ErrorKind::FileTooLarge)
-    };
     or_unknown(has_redirecting_rules())
         || has_legacy_prerouting_rules()
-        || or_unknown(has_tap_device())
-        || or_unknown(has_user_space_stack(interface, addresses))
+        || has_sandbox(interface, addresses)
+}
+
+/// Returns whether a virtual machine or a network stack in user space may serve `addresses` on the
+/// interface with index `interface`, in the calling thread's network namespace.
+pub fn has_sandbox(interface: u32, addresses: &[IpAddr]) -> bool {
+    or_unknown(has_tap_device()) || or_unknown(has_user_space_stack(interface, addresses))
+}
+
+/// An oversized table can hide anything. Other errors mean that the kernel lacks the feature.
+fn or_unknown(result: io::Result<bool>) -> bool {
+    result.unwrap_or_else(|error| error.kind() == io::ErrorKind::FileTooLarge)
 }
 
 /// Detects DNAT, REDIRECT and TPROXY in nftables, as used by sidecar proxies and routers.

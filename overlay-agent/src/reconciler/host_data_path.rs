@@ -101,12 +101,19 @@ pub struct HostDataPath {
     /// not be created.
     probes: Option<ProbeNetns>,
     times: PassTimes,
+    /// See [`Host::set_veth_only`].
+    veth_only: bool,
 }
 
 impl HostDataPath {
     /// Creates the data path without accessing the kernel. `initial` is an empty data plane with
     /// the expected settings.
-    pub fn new(directories: Directories, initial: DataPlane, probes: ProbeNetns) -> Self {
+    pub fn new(
+        directories: Directories,
+        initial: DataPlane,
+        probes: ProbeNetns,
+        veth_only: bool,
+    ) -> Self {
         let now = Instant::now();
         Self {
             directories,
@@ -128,6 +135,7 @@ impl HostDataPath {
             closed: BTreeMap::new(),
             probes: Some(probes),
             times: PassTimes::default(),
+            veth_only,
         }
     }
 
@@ -139,6 +147,7 @@ impl HostDataPath {
         )
         .map_err(|error| Message::from_display(&error))?;
         host.use_epoch_ledger();
+        host.set_veth_only(self.veth_only);
         Ok(host)
     }
 

@@ -231,7 +231,7 @@ async fn start(
     empty: DataPlane,
 ) -> (ReconcilerThread, mpsc::Receiver<ReconcilerEvent>) {
     let started = ReconcilerThread::start(move || {
-        HostDataPath::new(directories, empty, ProbeNetns::default())
+        HostDataPath::new(directories, empty, ProbeNetns::default(), false)
     })
     .await;
     let (reconciler, inherited, starter) = started.unwrap_or_else(|error| panic!("{error}"));

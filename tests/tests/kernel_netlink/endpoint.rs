@@ -44,13 +44,13 @@ fn endpoint(netns: NetnsRef) -> EndpointLink {
 }
 
 async fn create(handle: &Handle, desired: &EndpointLink) {
-    endpoint_link::create(handle, &device_name(), desired)
+    endpoint_link::create(handle, &device_name(), desired, false)
         .await
         .unwrap();
 }
 
 async fn create_error(handle: &Handle, desired: &EndpointLink) -> EndpointLinkError {
-    endpoint_link::create(handle, &device_name(), desired)
+    endpoint_link::create(handle, &device_name(), desired, false)
         .await
         .unwrap_err()
 }
@@ -258,7 +258,9 @@ fn routes_are_reconciled_and_foreign_routes_are_preserved() {
             [v4, v6].concat()
         };
         let (create, observe) = (
-            async |desired: &EndpointLink| endpoint_link::create(&handle, &device, desired).await,
+            async |desired: &EndpointLink| {
+                endpoint_link::create(&handle, &device, desired, false).await
+            },
             async || endpoint_link::observe(&handle).await.unwrap()[&device].clone(),
         );
         create(&desired).await.unwrap();

@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The standard CNI plugins that may run after `ovl` for an endpoint.
+/// The standard CNI plugins and other software that may run after `ovl` for an endpoint.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ChainedPlugins {
@@ -15,6 +15,9 @@ pub struct ChainedPlugins {
     pub portmap: bool,
     /// `tuning` may lower the MTU of the container's interface.
     pub tuning: bool,
+    /// A sandbox runtime may [take over](super::objects::EndpointLink::is_taken_over) the
+    /// container's interface.
+    pub sandbox: bool,
 }
 
 impl ChainedPlugins {
@@ -28,7 +31,13 @@ impl ChainedPlugins {
     /// Encodes the flags as the group (`IFLA_GROUP`) of the host-side device, so that they can be
     /// observed. The device's alias cannot hold them, because earlier releases must still parse it.
     pub fn to_device_group(self) -> u32 {
-        let flags = [self.bandwidth, self.egress_limit, self.portmap, self.tuning];
+        let flags = [
+            self.bandwidth,
+            self.egress_limit,
+            self.portmap,
+            self.tuning,
+            self.sandbox,
+        ];
         let bits = (0..).zip(flags).map(|(bit, set)| u32::from(set) << bit);
         match bits.sum::<u32>() {
             0 => 0,
@@ -44,6 +53,7 @@ impl ChainedPlugins {
             egress_limit: has(1),
             portmap: has(2),
             tuning: has(3),
+            sandbox: has(4),
         }
     }
 }
@@ -64,7 +74,7 @@ mod tests {
 
     #[test]
     fn chained_plugins_round_trip_through_the_device_group() {
-        for bits in 1..16 {
+        for bits in 1..32 {
             let group = ChainedPlugins::GROUP_BASE | bits;
             let plugins = ChainedPlugins::from_device_group(group);
             assert_eq!(plugins.to_device_group(), group);

@@ -238,11 +238,15 @@ impl Diff<'_> {
             .endpoints
             .entries_to_set(&self.current.endpoints)
         {
+            let current = self.current.endpoints.get(&name);
+            if current.is_some_and(|current| link.differs_only_by_takeover(current)) {
+                continue;
+            }
             // A container runtime moves and renames the existing device, so the pair must not be
             // recreated.
             let is_runtime_managed =
                 |link: &EndpointLink| matches!(link.netns, NetnsRef::Runtime(_));
-            let moved = self.current.endpoints.get(&name).is_some_and(|current| {
+            let moved = current.is_some_and(|current| {
                 (current.netns != link.netns || current.interface != link.interface)
                     && !is_runtime_managed(current)
                     && !is_runtime_managed(&link)

@@ -99,7 +99,7 @@ pub fn restores_sysctls(step: &Step, endpoints: &BTreeMap<String, EndpointLink>)
     match step {
         Step::Sysctl(Change::Set(path, _)) => sysctl::is_set_by_udev(path),
         Step::EndpointLink(change) => (change.value().zip(endpoints.get(change.key())))
-            .is_some_and(|(desired, observed)| desired.eq_ignoring_sysctls(observed)),
+            .is_some_and(|(desired, observed)| desired.is_intact_in(observed)),
         _ => false,
     }
 }

@@ -300,7 +300,11 @@ impl AddRequest {
                 owns: Vec::new(),
                 aliases,
                 container_ports,
-                chained: self.chained,
+                // Runtimes do not tell the plugin whether a container will run in a sandbox.
+                chained: ChainedPlugins {
+                    sandbox: true,
+                    ..self.chained
+                },
             },
             managed: self.namespace.is_some(),
         })

@@ -85,6 +85,7 @@ pub struct Config {
     pub api: Api,
     pub log: Log,
     pub data_plane: DataPlane,
+    pub endpoints: Endpoints,
     pub dns: Dns,
     pub docker: Docker,
     pub kubernetes: Kubernetes,
@@ -193,6 +194,25 @@ impl Default for DataPlane {
             map_sizes: defaults.map_sizes,
         }
     }
+}
+
+/// The `[endpoints]` section: the interfaces that connect containers to this host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct Endpoints {
+    /// The kind of device pair for new endpoints. Existing endpoints keep their devices.
+    pub device: EndpointDevice,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum EndpointDevice {
+    /// Uses netkit if the kernel supports it, and veth otherwise.
+    #[default]
+    Auto,
+    /// Like `Auto`, but the agent does not start unless the kernel supports netkit.
+    Netkit,
+    Veth,
 }
 
 /// The `[dns]` section: the DNS resolver inside containers.
@@ -402,6 +422,7 @@ impl Config {
             xdp: settings.xdp,
             event_sample: settings.event_sample,
             map_sizes: settings.map_sizes,
+            veth_only: self.endpoints.device == EndpointDevice::Veth,
         }
     }
 }

@@ -24,7 +24,7 @@ use super::{
 use crate::{
     api::{ApiError, Code, endpoint::Endpoint},
     daemon::{dns, node::NodeRuntime},
-    kernel::{endpoint_link, links, rtnl},
+    kernel::{endpoint_link, interception, links, netns::Netns, rtnl},
 };
 
 /// Subdirectory of the run directory in which the plugin saves the CNI `DEL` calls that it could
@@ -324,15 +324,28 @@ async fn cni_check(
     let link = endpoint_link::observe_one(&device)
         .await
         .map_err(|error| errors::internal(&error))?;
-    let Some(link) = link.filter(|link| {
-        endpoint
-            .addresses
-            .iter()
-            .all(|it| link.addresses.contains(it))
-    }) else {
-        return refuse("was deleted or has lost an address");
+    let Some(link) = link else {
+        return refuse("was deleted");
     };
+    let has_addresses = (endpoint.addresses.iter()).all(|it| link.addresses.contains(it));
+    if !has_addresses && !is_sandboxed(&endpoint).await {
+        return refuse("has lost an address");
+    }
     link.altered
         .or_else(|| Some(runtime.endpoint_problem(endpoint.vni, &device)?.to_string()))
         .map_or(Ok(()), |reason| refuse(&format!("has a problem: {reason}")))
+}
+
+/// Returns whether the container runs in a sandbox such as gVisor, which has its own network stack.
+async fn is_sandboxed(endpoint: &LocalEndpoint) -> bool {
+    let Ok(netns) = Netns::open(&endpoint.netns) else {
+        return false;
+    };
+    let interface = endpoint.interface.clone();
+    let addresses: Vec<_> = endpoint.addresses.iter().map(|(it, _)| *it).collect();
+    let detect = netns.run(move || async move {
+        let index = nix::net::if_::if_nametoindex(interface.as_str());
+        index.is_ok_and(|index| interception::has_sandbox(index, &addresses))
+    });
+    detect.await.unwrap_or(false)
 }

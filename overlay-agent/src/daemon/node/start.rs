@@ -189,9 +189,9 @@ impl NodeRuntime {
         attach::prune_exited_endpoints(&directories.run).await?;
         let initial = empty_data_plane(&setup)?;
         let probes = ProbeNetns::default();
-        let path_probes = probes.clone();
+        let (path_probes, veth_only) = (probes.clone(), setup.host.veth_only);
         Self::start_with_data_path(setup, members, upstream, manager, probes, move || {
-            HostDataPath::new(directories, initial, path_probes)
+            HostDataPath::new(directories, initial, path_probes, veth_only)
         })
         .await
     }

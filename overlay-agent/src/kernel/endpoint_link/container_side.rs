@@ -4,6 +4,7 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use ipnet::IpNet;
 use overlay_core::dataplane::{
+    chained::ChainedPlugins,
     desired::{NetnsRef, Route},
     objects::{EndpointLink, reply_route::ReplyRoute},
 };
@@ -159,6 +160,7 @@ async fn find_peer(
 }
 
 /// Configures the container side to match `desired`, and brings it and the loopback device up.
+/// The addresses and routes are left alone if a sandbox runtime has taken over the interface.
 pub(super) async fn configure(
     netns: &Netns,
     host_side: &LinkDevice,
@@ -182,9 +184,11 @@ pub(super) async fn configure(
             }
             let index = device.index;
             let mtu = container_mtu(&device, &host_side.device, &desired);
-            if device.mac != Some(desired.mac) || device.mtu != mtu {
+            let is_taken_over = is_taken_over(&handle, &device, &host_side, &desired).await?;
+            let mac = device.mac.filter(|_| is_taken_over).unwrap_or(desired.mac);
+            if device.mac != Some(mac) || device.mtu != mtu {
                 let message = LinkUnspec::new_with_index(index)
-                    .address(desired.mac.0.to_vec())
+                    .address(mac.0.to_vec())
                     .mtu(mtu)
                     .build();
                 let action = format!("set the MAC address and MTU of {interface} in {name}");
@@ -208,10 +212,29 @@ pub(super) async fn configure(
                 let up = LinkUnspec::new_with_index(index).up().build();
                 links::change(&handle, format!("bring {device} up in {name}"), up).await?;
             }
+            if is_taken_over {
+                return Ok(());
+            }
             set_addresses(&handle, index, &desired).await?;
             set_routes(&handle, index, &name, &desired).await
         })
         .await?
+}
+
+/// Applies [`EndpointLink::is_taken_over`] to the current addresses, because the takeover may be
+/// newer than the reconciler's last observation.
+async fn is_taken_over(
+    handle: &Handle,
+    device: &LinkDevice,
+    host_side: &HostSide,
+    desired: &EndpointLink,
+) -> Result<bool, EndpointLinkError> {
+    // The flag is set only after the addresses have been added for the first time.
+    let was_configured = ChainedPlugins::from_device_group(host_side.device.group).sandbox;
+    let keeps_addresses = device.up || desired.addresses.iter().any(|(it, _)| it.is_ipv4());
+    Ok(was_configured
+        && keeps_addresses
+        && desired.is_taken_over(&addresses::list_owned(handle, device.index).await?))
 }
 
 /// Returns the MTU for the container side `device`. A lower MTU that the `tuning` plugin has set is

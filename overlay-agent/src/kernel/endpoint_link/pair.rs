@@ -1,5 +1,5 @@
 //! Creates an endpoint's device pair: netkit if the kernel supports netkit headroom (Linux 6.14),
-//! otherwise veth. The CNI plugin `bandwidth` accepts only veth.
+//! otherwise veth. The CNI plugin `bandwidth` and Kata Containers accept only veth.
 //!
 //! A netkit device runs `endpoint_tx` in the container's transmit path, which saves a pass through
 //! a queue. The headroom avoids copying packets into larger buffers to add the outer headers.
@@ -33,6 +33,7 @@ pub(super) async fn add(
     device: &str,
     netns: Option<&Netns>,
     desired: &EndpointLink,
+    veth_only: bool,
 ) -> Result<(), EndpointLinkError> {
     let mut peer = LinkMessageBuilder::<LinkUnspec>::new()
         .name(desired.interface.as_str())
@@ -43,7 +44,7 @@ pub(super) async fn add(
     }
     let peer = peer.build();
     let location = || netns.map_or_else(|| "the host".to_owned(), ToString::to_string);
-    let (kind, data) = match !desired.chained.bandwidth && has_netkit().await {
+    let (kind, data) = match !veth_only && !desired.chained.bandwidth && has_netkit().await {
         true => (InfoKind::Netkit, netkit_info(peer)),
         false => (InfoKind::Veth, InfoData::Veth(InfoVeth::Peer(peer))),
     };
@@ -89,7 +90,7 @@ fn netkit_info(peer: LinkMessage) -> InfoData {
     ])
 }
 
-/// Returns whether endpoints use netkit devices. The kernel is probed once and the result is
+/// Returns whether endpoints can use netkit devices. The kernel is probed once and the result is
 /// cached.
 pub async fn has_netkit() -> bool {
     static SUPPORTED: OnceCell<bool> = OnceCell::const_new();

@@ -7,7 +7,7 @@ use overlay_core::dataplane::{endpoint_name::upper_device_name, objects::Endpoin
 use rtnetlink::{LinkMacVlan, LinkUnspec, LinkVeth, packet_route::link::MacVlanMode};
 use tokio::sync::OnceCell;
 
-use super::{EndpointLinkError, bring_up, sysctls};
+use super::{EndpointLinkError, sysctls};
 use crate::kernel::{
     links::{self, LinkDevice, LinkError},
     probe_thread::{run_on_thread, unshare_network},
@@ -48,7 +48,8 @@ pub(super) async fn configure(
         .allmulticast(true)
         .build();
     links::change(handle, format!("configure device {name}"), message).await?;
-    bring_up(handle, &device).await
+    let up = LinkUnspec::new_with_index(device.index).up().build();
+    Ok(links::change(handle, format!("bring device {name} up"), up).await?)
 }
 
 async fn add(handle: &Handle, name: &str, lower: u32) -> Result<(), LinkError> {

@@ -43,6 +43,10 @@ cni:
   binDir: ""
   confDir: ""
 
+endpoints:
+  # The kind of interface that new pods get: auto, netkit or veth. Kata Containers needs veth.
+  device: auto
+
 # error, warn, info, debug or trace, or levels per module such as "info,overlay_agent::daemon=debug".
 logLevel: info
 

@@ -38,13 +38,42 @@ pub struct EndpointLink {
 }
 
 impl EndpointLink {
-    /// Whether the two pairs are equal, apart from [`Self::has_overwritten_sysctls`].
-    pub fn eq_ignoring_sysctls(&self, other: &Self) -> bool {
+    /// Whether the observed pair `other` equals this pair, apart from the changes that are expected:
+    /// [overwritten sysctls](Self::has_overwritten_sysctls) and a [takeover](Self::is_taken_over).
+    pub fn is_intact_in(&self, other: &Self) -> bool {
         let with_same_sysctls = Self {
             has_overwritten_sysctls: other.has_overwritten_sysctls,
             ..self.clone()
         };
-        with_same_sysctls == *other
+        with_same_sysctls == *other || with_same_sysctls.differs_only_by_takeover(other)
+    }
+
+    /// Returns whether a sandbox runtime has taken over the interface, which now has the addresses
+    /// `found`.
+    ///
+    /// gVisor, and Kata Containers with macvtap, move the addresses into their own network stack.
+    /// If the interface got them back, the host's kernel would reset the sandbox's connections. The
+    /// missing address is the only sign that is present from the start. Only the first address
+    /// counts, which is the IPv4 address if there is one, because the kernel itself removes IPv6
+    /// addresses when an interface goes down.
+    pub fn is_taken_over(&self, found: &BTreeSet<(IpAddr, u8)>) -> bool {
+        let first = self.addresses.first();
+        self.chained.sandbox && first.is_none_or(|address| !found.contains(address))
+    }
+
+    /// Returns whether `found` differs from this pair only by what a sandbox runtime controls: the
+    /// interface's MAC address, IP addresses and routes.
+    pub fn differs_only_by_takeover(&self, found: &Self) -> bool {
+        self.is_taken_over(&found.addresses)
+            && *found
+                == Self {
+                    mac: found.mac,
+                    addresses: found.addresses.clone(),
+                    routes: found.routes.clone(),
+                    implied_routes: found.implied_routes.clone(),
+                    reply_routes: found.reply_routes.clone(),
+                    ..self.clone()
+                }
     }
 }
 
@@ -67,7 +96,7 @@ pub fn alarm(name: &String, drift: Drift<'_, EndpointLink>) -> Option<String> {
         // container.
         Drift::Removed(link) if matches!(link.netns, NetnsRef::Runtime(_)) => return None,
         Drift::Removed(link) => (link, String::new()),
-        Drift::Changed(link, now) if link.eq_ignoring_sysctls(now) => return None,
+        Drift::Changed(link, now) if link.is_intact_in(now) => return None,
         Drift::Changed(link, now) if link.has_upper_device && !now.has_upper_device => {
             (link, ": its upper device was deleted".to_owned())
         }

@@ -48,6 +48,8 @@ pub struct HostSettings {
     /// reports.
     pub event_sample: u32,
     pub map_sizes: MapSizes,
+    /// Whether new endpoints get veth pairs even if the kernel supports netkit.
+    pub veth_only: bool,
 }
 
 impl Default for HostSettings {
@@ -62,6 +64,7 @@ impl Default for HostSettings {
             xdp,
             event_sample,
             map_sizes,
+            veth_only: false,
         }
     }
 }

@@ -13,6 +13,9 @@ data:
   overlay-agent.toml: |
     dns.enabled = false
     docker.enabled = false
+    {{- $device := (.Values.endpoints | default dict).device | default "auto" }}
+    # The kind of interface that new pods get: auto, netkit or veth. Kata Containers needs veth.
+    {{ if eq $device "auto" }}# {{ end }}endpoints.device = {{ toJson $device }}
     {{- if ne .Values.logLevel "info" }}
     log.level = {{ toJson .Values.logLevel }}
     {{- end }}
