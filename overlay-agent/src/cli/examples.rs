@@ -3,7 +3,7 @@
 use clap::Command;
 
 /// The example command lines, without the leading `overlay`.
-const EXAMPLES: [&str; 73] = [
+const EXAMPLES: [&str; 74] = [
     "init --advertise 192.0.2.1",
     "join --token-file worker.token 192.0.2.1",
     "leave --yes",
@@ -63,6 +63,7 @@ const EXAMPLES: [&str; 73] = [
     "restore cluster.backup --key-file backup.key",
     "confirm-time",
     "doctor",
+    "uninstall --yes",
     "docker enable-swarm",
     "docker disable-swarm",
     "dataplane load --iface eth0",

@@ -46,6 +46,7 @@ mod terminal;
 mod tests;
 mod token;
 mod top;
+mod uninstall;
 mod values;
 mod verify;
 mod watch;
@@ -208,6 +209,12 @@ enum Command {
     Dataplane(DataplaneCommand),
     /// Check whether this host meets the requirements, and suggest a fix for each problem
     Doctor(FormatArguments),
+    /// Remove the overlay's interfaces, firewall rules, CNI files, keys and state from this host
+    ///
+    /// The host's containers lose their overlay interfaces. No reboot is needed. Requires root, and
+    /// the agent must be stopped. The command does not contact the cluster, and does not remove the
+    /// overlay's programs or the agent's configuration file.
+    Uninstall(uninstall::Arguments),
     /// Print a shell completion script
     Completions {
         /// Shell to generate the script for
@@ -363,8 +370,9 @@ fn is_broken_pipe(error: &anyhow::Error) -> bool {
 async fn run(arguments: Arguments) -> Result<Outcome, CliError> {
     let socket = arguments
         .socket
+        .clone()
         .unwrap_or_else(|| arguments.run_dir.join(SOCKET_NAME));
-    let context = Context {
+    let mut context = Context {
         client: ApiClient::new(socket.clone()),
         terminal: Terminal::from_stdio(),
     };
@@ -379,6 +387,15 @@ async fn run(arguments: Arguments) -> Result<Outcome, CliError> {
         Command::Docker(command) => docker::run(context, &directories, command).await,
         Command::Cni(command) => cni::run(context, &socket, command),
         Command::Capture(arguments) => capture::run(context, &directories, &arguments).await,
+        Command::Uninstall(options) => {
+            uninstall::run(
+                &mut context.terminal,
+                directories,
+                arguments.socket,
+                &options,
+            )
+            .await
+        }
         Command::Completions { shell } => {
             print!("{}", pages::dynamic_completions("overlay", shell)?);
             Ok(Outcome::Success)
@@ -428,6 +445,7 @@ async fn run_agent_command(mut context: Context, command: Command) -> Result<Out
         | Command::Docker(_)
         | Command::Cni(_)
         | Command::Capture(_)
+        | Command::Uninstall(_)
         | Command::Completions { .. }
         | Command::Man { .. } => Err(CliError::Runtime(anyhow!(
             "internal error: this command is not handled by the agent"

@@ -1,17 +1,22 @@
 //! Removes all of the overlay's objects from the kernel, regardless of their current state.
 
+use std::path::Path;
+
 use overlay_core::dataplane::{
     desired::{DataPlaneSettings, NetnsRef},
     reconcile::{self, ReconcileError, ReconcileReport},
 };
+use overlay_protocols::cni::Attachment;
+use sha2::{Digest as _, Sha512};
 
 use super::{
     bpf, dns_redirect,
     host::{Directories, Host, HostError},
+    links,
     netns::Netns,
-    shared_port,
+    rtnl, shared_port,
 };
-use crate::state::{StateError, last_desired::LastDesired};
+use crate::state::{StateError, endpoints, last_desired::LastDesired};
 
 /// An error that prevented the removal of the data plane.
 #[derive(Debug, thiserror::Error)]
@@ -56,6 +61,24 @@ pub async fn remove(
         shared_port::clear(&directories.state)?;
     }
     Ok(report)
+}
+
+/// Deletes the ifb devices that the CNI plugin `bandwidth` created for the stored endpoints. This
+/// is needed when `ovl` is uninstalled, because no `DEL` will then reach that plugin.
+pub async fn remove_bandwidth_queues(run_dir: &Path) -> Result<(), HostError> {
+    let handle = rtnl::Handle::open()?;
+    // A damaged file must not prevent the uninstallation. An unused ifb device has no effect.
+    let stored = endpoints::read(run_dir).unwrap_or_default();
+    for attachment in stored.iter().filter_map(Attachment::from_endpoint) {
+        // The plugin derives the name from the network's name and the container's ID.
+        let hash = Sha512::digest(attachment.configuration + &attachment.container);
+        let digits: String = hash[..6].iter().map(|it| format!("{it:02x}")).collect();
+        let device = links::find(&handle, &format!("bwp{digits}")).await?;
+        if let Some(device) = device.filter(links::LinkDevice::is_bandwidth_queue) {
+            links::delete(&handle, &device.name).await?;
+        }
+    }
+    Ok(())
 }
 
 /// Opens the host and takes over its BPF programs. Programs that cannot be taken over, for example

@@ -1,6 +1,7 @@
 //! Helpers for installing the `ovl` plugin binary and its configuration files for container
 //! runtimes.
 
+pub mod installed;
 pub mod pod_files;
 
 use std::{

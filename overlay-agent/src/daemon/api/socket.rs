@@ -18,6 +18,8 @@ use tokio::net::{UnixListener, UnixStream};
 
 use super::AccessPolicy;
 
+const LOCK_SUFFIX: &str = ".lock";
+
 /// An error that prevents the API socket from being created.
 #[derive(Debug, thiserror::Error)]
 pub enum SocketError {
@@ -77,7 +79,7 @@ impl Socket {
             name.push(suffix);
             directory.join(name)
         };
-        let lock = acquire_lock(&sibling(".lock"), path)?;
+        let lock = acquire_lock(&sibling(LOCK_SUFFIX), path)?;
         // Another agent can be listening without holding this lock, if it runs in another mount
         // namespace or its lock file was deleted.
         if UnixStream::connect(path).await.is_ok() {
@@ -115,6 +117,17 @@ impl Socket {
             listener,
             path: path.to_owned(),
             _lock: lock,
+        })
+    }
+
+    /// Removes the socket together with its lock file.
+    pub fn remove(self) -> Result<(), SocketError> {
+        let mut path = self.path.clone().into_os_string();
+        path.push(LOCK_SUFFIX);
+        fs::remove_file(&path).map_err(|source| SocketError::Io {
+            attempt: "remove",
+            path: path.into(),
+            source,
         })
     }
 

@@ -1,0 +1,264 @@
+//! `overlay uninstall`: removes the overlay's kernel objects, CNI files and state from this host.
+//!
+//! Each step can be repeated. The state is deleted last, because it describes the kernel objects.
+
+mod host_root;
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+use anyhow::{Context as _, Result, anyhow, bail};
+
+use self::host_root::HostRoot;
+use super::{CliError, Outcome, report, stop::StopSignal, terminal::Terminal};
+use crate::{
+    api::SOCKET_NAME,
+    daemon::{
+        api::{AccessPolicy, Socket, SocketError},
+        config::{self, Config},
+        docker::DRIVER,
+    },
+    kernel::{bpf::DEFAULT_PIN_ROOT, host::Directories, removal},
+    plugin::{self, installed},
+    state::{DEFAULT_RUN_DIR, DEFAULT_STATE_DIR, purge},
+};
+
+/// The plugin directories of most runtimes, of Debian's runtimes, and of current and older k3s.
+const BIN_DIRS: [&str; 5] = [
+    plugin::DEFAULT_BIN_DIR,
+    "/usr/lib/cni",
+    "/usr/lib/netavark",
+    "/var/lib/rancher/k3s/data/cni",
+    "/var/lib/rancher/k3s/data/current/bin",
+];
+const CONF_DIRS: [&str; 2] = [
+    plugin::DEFAULT_CONF_DIR,
+    "/var/lib/rancher/k3s/agent/etc/cni/net.d",
+];
+const PODMAN_NETWORKS_DIR: &str = "/etc/containers/networks";
+/// Lists the files of the Debian package, if it is installed.
+const PACKAGE_FILE_LIST: &str = "/var/lib/dpkg/info/overlay.list";
+
+const WARNING: &str = "This removes the overlay from this host: its containers lose their overlay \
+     interfaces, and the node's keys and cluster state are deleted.";
+
+#[derive(Debug, clap::Args)]
+pub struct Arguments {
+    /// Directory at which the host's root directory is mounted, if this command runs in a container.
+    /// All other paths are the host's paths
+    #[arg(long, value_name = "DIR", default_value = "/")]
+    root: PathBuf,
+    /// Directory of CNI plugins to clean, in addition to the standard directories and those of k3s
+    #[arg(long, value_name = "DIR")]
+    cni_bin_dir: Option<PathBuf>,
+    /// Directory of CNI configuration to clean, in addition to the standard directory and that of
+    /// k3s
+    #[arg(long, value_name = "DIR")]
+    cni_conf_dir: Option<PathBuf>,
+    /// Do not prompt for confirmation
+    #[arg(short, long)]
+    yes: bool,
+}
+
+/// `socket` is the value of `--socket`.
+pub async fn run(
+    terminal: &mut Terminal,
+    directories: Directories,
+    socket: Option<PathBuf>,
+    arguments: &Arguments,
+) -> Result<Outcome, CliError> {
+    if !rustix::process::geteuid().is_root() {
+        let message = "only root can remove the overlay from a host: run the command as root";
+        return Err(anyhow!(message).into());
+    }
+    let root = HostRoot::open(&arguments.root).map_err(CliError::Input)?;
+    let config = match root.find(config::DEFAULT_PATH)? {
+        Some(path) => config::load(Some(&path)).map_err(CliError::input)?,
+        None => Config::default(),
+    };
+    let (on_host, socket) = choose_paths(directories, socket, &config);
+    let socket = root.locate(&socket)?;
+    let lock = exclude_agent(&socket).await?;
+    terminal.confirm(arguments.yes, WARNING)?;
+
+    let stop = StopSignal::watch()?;
+    let directories = Directories {
+        pins: root.directory(&on_host.pins)?,
+        state: root.directory(&on_host.state)?,
+        run: root.directory(&on_host.run)?,
+    };
+    let mut files = FileRemover::new(terminal, &root)?;
+    // Without a configuration, the container runtime stops starting containers on the overlay.
+    let foreign = files.remove_configurations(arguments)?;
+    let report = removal::remove(&directories, || stop.is_requested()).await?;
+    if !report.is_complete() {
+        report::print(&report, false);
+        return Err(anyhow!(
+            "the overlay was only partly removed from the kernel: run the command again"
+        )
+        .into());
+    }
+    if !report.done.is_empty() {
+        files.print_removed("the data plane")?;
+    }
+    removal::remove_bandwidth_queues(&directories.run).await?;
+    files.remove_binaries(arguments, foreign.as_deref())?;
+    for extension in ["sock", "sock.lock"] {
+        let path = config.docker.plugins.join(format!("{DRIVER}.{extension}"));
+        files.remove(&root.locate(&path)?)?;
+    }
+    purge::purge_state(&directories.state)?;
+    purge::purge_run(&directories.run)?;
+    if let Some(lock) = lock {
+        lock.remove()?;
+    }
+    files.remove_directory(&on_host.state)?;
+    files.remove_directory(&on_host.run)?;
+    terminal.print_line("The overlay is removed from this host.")?;
+    Ok(Outcome::Success)
+}
+
+/// Returns the directories and the agent's socket. The agent's configuration applies unless an
+/// option selects another path than the default.
+fn choose_paths(
+    options: Directories,
+    socket: Option<PathBuf>,
+    config: &Config,
+) -> (Directories, PathBuf) {
+    let choose = |option: PathBuf, default: &Path, configured| match option == default {
+        true => configured,
+        false => option,
+    };
+    let configured = config::directories(config);
+    let socket = socket.unwrap_or_else(|| {
+        let default = Path::new(DEFAULT_RUN_DIR).join(SOCKET_NAME);
+        choose(
+            options.run.join(SOCKET_NAME),
+            &default,
+            config.api.socket.to_path_buf(),
+        )
+    });
+    let directories = Directories {
+        pins: choose(options.pins, Path::new(DEFAULT_PIN_ROOT), configured.pins),
+        state: choose(
+            options.state,
+            Path::new(DEFAULT_STATE_DIR),
+            configured.state,
+        ),
+        run: choose(options.run, Path::new(DEFAULT_RUN_DIR), configured.run),
+    };
+    (directories, socket)
+}
+
+/// Takes the agent's socket, which fails while an agent runs and keeps an agent from starting.
+/// Returns `None` if the socket's directory does not exist.
+async fn exclude_agent(socket: &Path) -> Result<Option<Socket>> {
+    if !socket.parent().is_some_and(Path::exists) {
+        return Ok(None);
+    }
+    let access = AccessPolicy {
+        owner: 0,
+        group: None,
+    };
+    match Socket::bind(socket, &access).await {
+        Err(SocketError::InUse(_)) => bail!(
+            "the agent is running and would set the overlay up again: stop it first, with \
+             `systemctl stop overlay-docker.socket overlay-agent`, or on Kubernetes with `helm \
+             uninstall`, and wait until it has exited"
+        ),
+        bound => Ok(Some(bound?)),
+    }
+}
+
+/// Removes files, and prints their paths.
+struct FileRemover<'a> {
+    terminal: &'a mut Terminal,
+    root: &'a HostRoot,
+    /// The files that belong to the Debian package. dpkg would not restore a deleted configuration
+    /// file when the package is installed again.
+    packaged: Vec<PathBuf>,
+}
+
+impl<'a> FileRemover<'a> {
+    fn new(terminal: &'a mut Terminal, root: &'a HostRoot) -> Result<Self> {
+        let list = root.find(PACKAGE_FILE_LIST)?.map(fs::read_to_string);
+        let list = list.transpose().context(PACKAGE_FILE_LIST)?;
+        let paths = list.iter().flat_map(|it| it.lines());
+        let packaged = paths
+            .map(|it| root.locate(Path::new(it)))
+            .collect::<Result<_>>()?;
+        Ok(Self {
+            terminal,
+            root,
+            packaged,
+        })
+    }
+
+    /// Returns a configuration of another network plugin, if there is one.
+    fn remove_configurations(&mut self, arguments: &Arguments) -> Result<Option<PathBuf>> {
+        let directories = CONF_DIRS.map(PathBuf::from).into_iter();
+        let directories = self
+            .root
+            .find_all(directories.chain(arguments.cni_conf_dir.clone()))?;
+        let podman = self.root.find(PODMAN_NETWORKS_DIR)?;
+        let found = installed::configurations(&directories, podman.as_deref())
+            .context("cannot list the CNI configuration")?;
+        found.own.iter().try_for_each(|path| self.remove(path))?;
+        Ok(found.foreign)
+    }
+
+    fn remove_binaries(&mut self, arguments: &Arguments, foreign: Option<&Path>) -> Result<()> {
+        let directories = BIN_DIRS.map(PathBuf::from).into_iter();
+        for directory in self
+            .root
+            .find_all(directories.chain(arguments.cni_bin_dir.clone()))?
+        {
+            for path in installed::binaries(&directory) {
+                self.remove(&path)?;
+            }
+            match (installed::own_loopback(&directory), foreign) {
+                (Some(loopback), Some(foreign)) => self.terminal.print_line(format_args!(
+                    "kept {}, because the pods of {} cannot start without it",
+                    loopback.display(),
+                    foreign.display()
+                ))?,
+                (Some(loopback), None) => self.remove(&loopback)?,
+                (None, _) => {}
+            }
+        }
+        Ok(())
+    }
+
+    fn remove(&mut self, path: &Path) -> Result<()> {
+        let is_removed = !self.packaged.iter().any(|it| it == path)
+            && plugin::remove_if_present(path)
+                .with_context(|| format!("cannot remove {}", path.display()))?;
+        if is_removed {
+            self.print_removed(path.display())?;
+        }
+        Ok(())
+    }
+
+    /// Removes a directory of the host if it is empty. A link or a mount point stays.
+    fn remove_directory(&mut self, on_host: &Path) -> Result<()> {
+        let path = self.root.locate(on_host)?;
+        if fs::remove_dir(&path).is_ok() {
+            return self.print_removed(path.display());
+        }
+        let entries = fs::read_dir(self.root.directory(on_host)?);
+        if let Some(entry) = entries.into_iter().flatten().flatten().next() {
+            self.terminal.print_line(format_args!(
+                "kept {}, because it contains other files, such as {}",
+                path.display(),
+                entry.file_name().display()
+            ))?;
+        }
+        Ok(())
+    }
+
+    fn print_removed(&mut self, what: impl std::fmt::Display) -> Result<()> {
+        Ok(self.terminal.print_line(format_args!("removed {what}"))?)
+    }
+}
