@@ -16,6 +16,7 @@
 //! | [`managers`] | Raft messages between managers |
 //! | [`metrics`] | Content negotiation for metrics |
 //! | [`modprobe`] | `modprobe.d` files and the kernel command line |
+//! | [`nftables`] | The netlink protocol of nftables |
 //! | [`overview`] | Cluster-wide queries between nodes |
 //! | [`proc_net`] | The socket tables in `/proc/net` |
 //!
@@ -33,5 +34,6 @@ pub mod kubernetes_list;
 pub mod managers;
 pub mod metrics;
 pub mod modprobe;
+pub mod nftables;
 pub mod overview;
 pub mod proc_net;

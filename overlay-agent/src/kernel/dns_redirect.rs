@@ -11,17 +11,14 @@
 
 use std::{io, net::SocketAddrV4};
 
+use overlay_core::address::family::Family as IpFamily;
+use overlay_protocols::nftables::{
+    BaseChain, Batch, Chain, CtKey, Expression, Family, Header, Hook, MetaKey, Position, Register,
+    RuleBuilder, Side, TCP, Table, TableId, UDP, Verdict,
+};
 use tokio::task::spawn_blocking;
 
-use super::{
-    conntrack,
-    nft_message::{
-        NETWORK_HEADER, NftSocket, TRANSPORT_HEADER, add_chain, add_rule, add_table, bitwise_and,
-        cmp_eq, cmp_neq, delete_table, drop_packet, expression, immediate, load_ct_reply_source,
-        load_meta, load_payload, u32_attribute,
-    },
-    xfrm::wire::Request,
-};
+use super::{conntrack, nftables::NftablesSocket};
 
 /// Log target. Users filter on this name, so it does not follow the module path.
 const LOG: &str = "overlay_agent::kernel::query_redirect";
@@ -33,11 +30,6 @@ const INPUT: &str = "input";
 /// Priority of the NAT chain. It runs before other DNAT chains at -100, because only the first
 /// translation applies.
 const PRIORITY: i32 = -110;
-/// Table flag that ties a table's lifetime to its netlink socket (Linux 5.12).
-const NFT_TABLE_F_OWNER: u32 = 2;
-/// `NF_INET_LOCAL_IN` and `NF_INET_LOCAL_OUT`.
-const LOCAL_IN: u32 = 1;
-const LOCAL_OUT: u32 = 3;
 
 /// Specifies which DNS server's queries are redirected, and where they are sent instead.
 #[derive(Debug, Clone, Copy)]
@@ -54,24 +46,30 @@ pub struct DnsRedirectSpec {
 /// redirection.
 #[derive(Debug)]
 pub struct DnsRedirect {
-    socket: NftSocket,
+    socket: NftablesSocket,
     spec: DnsRedirectSpec,
 }
 
 impl DnsRedirect {
     /// Creates both nftables tables in the calling thread's network namespace.
     pub fn install(spec: DnsRedirectSpec) -> io::Result<Self> {
-        let socket = NftSocket::open()?;
-        socket.commit(nxdomain_table(spec))?;
+        let socket = NftablesSocket::open()?;
+        socket
+            .commit(&nxdomain_table(spec))
+            .map_err(io::Error::other)?;
+        socket
+            .commit(&redirect_table(spec))
+            .map_err(io::Error::other)?;
         let redirect = Self { socket, spec };
-        redirect.socket.commit(redirect_table(spec))?;
         redirect.flush_conntrack();
         Ok(redirect)
     }
 
     /// Removes the redirection. Needs a tokio runtime.
     pub fn remove(self) {
-        if let Err(error) = self.socket.commit(vec![delete_table(REDIRECT_TABLE, true)]) {
+        let mut batch = Batch::default();
+        batch.delete_table(&TableId::new(Family::IPV4, REDIRECT_TABLE));
+        if let Err(error) = self.socket.commit(&batch) {
             tracing::debug!(target: LOG,
                 "failed to delete the nftables table {REDIRECT_TABLE}; the kernel will remove it \
                  later: {error}"
@@ -99,7 +97,7 @@ impl DnsRedirect {
             conntrack::flush_by_destination(original),
             conntrack::flush_by_reply_source(*udp.ip()),
         ] {
-            let _ = self.socket.send_and_ack(request.bytes_with_sequence(0));
+            let _ = self.socket.send(request.bytes_with_sequence(0));
         }
     }
 }
@@ -107,77 +105,73 @@ impl DnsRedirect {
 /// Like [`DnsRedirect::allow_nxdomain`], but for a table that a previous agent left in the calling
 /// thread's network namespace.
 pub fn allow_nxdomain_in_current_netns() -> io::Result<()> {
-    delete_nxdomain_table(&NftSocket::open()?)
+    delete_nxdomain_table(&NftablesSocket::open()?)
 }
 
-fn delete_nxdomain_table(socket: &NftSocket) -> io::Result<()> {
-    // Add the table first, because deleting a missing table is an error.
-    socket.commit(vec![
-        add_table(NXDOMAIN_TABLE, 0),
-        delete_table(NXDOMAIN_TABLE, true),
-    ])
+fn delete_nxdomain_table(socket: &NftablesSocket) -> io::Result<()> {
+    let mut batch = Batch::default();
+    batch.destroy_table(&TableId::new(Family::IPV4, NXDOMAIN_TABLE));
+    socket.commit(&batch).map_err(io::Error::other)
 }
 
-fn redirect_table(spec: DnsRedirectSpec) -> Vec<Request> {
-    vec![
-        add_table(REDIRECT_TABLE, NFT_TABLE_F_OWNER),
-        add_chain(REDIRECT_TABLE, OUTPUT, "nat", LOCAL_OUT, PRIORITY),
-        dnat_rule(spec, libc::IPPROTO_UDP, spec.udp, false),
-        dnat_rule(spec, libc::IPPROTO_TCP, spec.tcp, true),
-    ]
-}
-
-/// Builds the rule `meta mark != MARK meta l4proto PROTOCOL ip daddr ORIGINAL th dport ORIGINAL
-/// dnat to SERVER`.
-fn dnat_rule(spec: DnsRedirectSpec, protocol: i32, server: SocketAddrV4, last: bool) -> Request {
-    let expressions = [
-        load_meta(3),
-        cmp_neq(&spec.bypass_mark.to_ne_bytes()),
-        load_meta(16),
-        cmp_eq(&[protocol as u8]),
-        load_payload(NETWORK_HEADER, 16, 4),
-        cmp_eq(&spec.original.ip().octets()),
-        load_payload(TRANSPORT_HEADER, 2, 2),
-        cmp_eq(&spec.original.port().to_be_bytes()),
-        immediate(1, &server.ip().octets()),
-        immediate(2, &server.port().to_be_bytes()),
-        expression(
-            "nat",
-            &[
-                // The attributes are `NFT_NAT_DNAT`, the address family, and the registers that
-                // hold the address and the port.
-                u32_attribute(1, 1),
-                u32_attribute(2, libc::AF_INET as u32),
-                u32_attribute(3, 1),
-                u32_attribute(5, 2),
-            ],
-        ),
-    ];
-    add_rule(REDIRECT_TABLE, OUTPUT, &expressions, last)
+fn redirect_table(spec: DnsRedirectSpec) -> Batch {
+    let table = TableId::new(Family::IPV4, REDIRECT_TABLE);
+    let mut batch = Batch::default();
+    batch.add_table(&table, Table::OWNER);
+    let base = Some(BaseChain::new("nat", Hook::OUTPUT, PRIORITY));
+    batch.add_chain(
+        &table,
+        &Chain {
+            name: OUTPUT.into(),
+            base,
+        },
+    );
+    for (protocol, server) in [(UDP, spec.udp), (TCP, spec.tcp)] {
+        let rule = RuleBuilder::for_family(IpFamily::V4)
+            .meta(MetaKey::MARK)
+            .differs_from(spec.bypass_mark.to_ne_bytes())
+            .protocol(protocol)
+            .address_is(Side::Destination, (*spec.original.ip()).into())
+            .port(protocol, Side::Destination)
+            .equals(spec.original.port().to_be_bytes())
+            .dnat_to_port((*server.ip()).into(), server.port());
+        batch.add_rule(&table, &rule.build(OUTPUT), Position::Last);
+    }
+    batch
 }
 
 /// Builds the table that drops the original server's NXDOMAIN responses, except those sent to the
-/// agent. Its rule matches `meta l4proto udp ct reply saddr ORIGINAL ip daddr != AGENT`.
-fn nxdomain_table(spec: DnsRedirectSpec) -> Vec<Request> {
-    let expressions = [
-        load_meta(16),
-        cmp_eq(&[libc::IPPROTO_UDP as u8]),
-        load_ct_reply_source(),
-        cmp_eq(&spec.original.ip().octets()),
-        load_payload(NETWORK_HEADER, 16, 4),
-        cmp_neq(&spec.udp.ip().octets()),
+/// agent.
+fn nxdomain_table(spec: DnsRedirectSpec) -> Batch {
+    let rule = RuleBuilder::for_family(IpFamily::V4)
+        .protocol(UDP)
+        // The source of the reply tuple is the responder's real address, before NAT.
+        .then(Expression::Ct {
+            key: CtKey::SOURCE_IPV4,
+            direction: Some(1),
+            to: Register::FIRST,
+        })
+        .equals(spec.original.ip().octets())
+        .address(IpFamily::V4, Side::Destination)
+        .differs_from(spec.udp.ip().octets())
         // The DNS flags follow the 8-byte UDP header and the 2-byte message ID.
-        load_payload(TRANSPORT_HEADER, 10, 2),
-        bitwise_and(&[0x80, 0x0f]),
-        cmp_eq(&[0x80, 0x03]),
-        drop_packet(),
-    ];
-    vec![
-        // Replace any table that a previous agent left behind.
-        add_table(NXDOMAIN_TABLE, 0),
-        delete_table(NXDOMAIN_TABLE, false),
-        add_table(NXDOMAIN_TABLE, 0),
-        add_chain(NXDOMAIN_TABLE, INPUT, "filter", LOCAL_IN, 0),
-        add_rule(NXDOMAIN_TABLE, INPUT, &expressions, true),
-    ]
+        .payload(Header::TRANSPORT, 10, 2)
+        .and([0x80, 0x0f])
+        .equals([0x80, 0x03])
+        .verdict(Verdict::Drop);
+    let table = TableId::new(Family::IPV4, NXDOMAIN_TABLE);
+    let mut batch = Batch::default();
+    // Replace any table that a previous agent left behind.
+    batch.destroy_table(&table);
+    batch.add_table(&table, 0);
+    let base = Some(BaseChain::new("filter", Hook::INPUT, 0));
+    batch.add_chain(
+        &table,
+        &Chain {
+            name: INPUT.into(),
+            base,
+        },
+    );
+    batch.add_rule(&table, &rule.build(INPUT), Position::Last);
+    batch
 }

@@ -37,7 +37,7 @@ pub mod neighbours;
 mod netlink_query;
 pub mod netns;
 pub mod netns_worker;
-mod nft_message;
+pub mod nftables;
 pub mod observe;
 mod owned_subnets;
 pub mod packet_socket;

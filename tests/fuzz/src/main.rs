@@ -44,6 +44,8 @@ mod log;
 mod managers;
 #[path = "../../../overlay-agent/protocols/tests/random_input/metrics.rs"]
 mod metrics;
+#[path = "../../../overlay-agent/protocols/tests/random_input/nftables.rs"]
+mod nftables;
 #[path = "../../../overlay-agent/protocols/tests/random_input/overview.rs"]
 mod overview;
 #[path = "../../../overlay-agent/core/tests/random_input/rotation/targets.rs"]

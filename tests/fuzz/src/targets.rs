@@ -60,6 +60,7 @@ macro_rules! each_target {
                 manager_message = managers::message, 409_600;
                 metrics_accept = metrics::accept, 16_384;
                 modprobe_rules = host_rules::modprobe_rules, 65_536;
+                nftables_datagram = nftables::datagram, 32_768;
                 nftables_listing = host_rules::nftables_listing, 65_536;
                 overview_message = overview::message, 65_536;
                 podman_command = host_state::podman_command, 65_536;

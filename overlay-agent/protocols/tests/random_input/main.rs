@@ -16,6 +16,7 @@ mod host_state;
 mod kubernetes;
 mod managers;
 mod metrics;
+mod nftables;
 mod overview;
 
 use overlay_protocols::api::{cluster::JoinRequest, parse};
@@ -29,7 +30,7 @@ use self::harness::{
 const CORPUS: Corpus = Corpus("protocols");
 const MUTATIONS_PER_SEED: usize = 200;
 
-const TARGETS: [Target; 21] = [
+const TARGETS: [Target; 22] = [
     ("announcement", host_state::announcement),
     ("podman_command", host_state::podman_command),
     ("proc_packets", host_state::proc_packets),
@@ -46,6 +47,7 @@ const TARGETS: [Target; 21] = [
     ("manager_message", managers::message),
     ("metrics_accept", metrics::accept),
     ("modprobe_rules", host_rules::modprobe_rules),
+    ("nftables_datagram", nftables::datagram),
     ("nftables_listing", host_rules::nftables_listing),
     ("published_port", cni::published_port),
     ("resolv_conf", dns::resolv_conf),
@@ -66,6 +68,7 @@ fn generate_seeds() -> Vec<NamedInput> {
         kubernetes::generate_seeds(),
         managers::generate_seeds(),
         metrics::generate_seeds(),
+        nftables::generate_seeds(),
         overview::generate_seeds(),
     ];
     number_seeds(seeds.concat())

@@ -1,0 +1,58 @@
+//! Fuzz target for the kernel's nftables messages.
+
+use overlay_protocols::nftables::{
+    BaseChain, Batch, Chain, DataType, Decode, Element, Elements, Expression, Family, Flowtable,
+    Generation, Hook, NamedObject, Position, Register, ResponseBody, Rule, Set, SetReference,
+    Table, TableId, Verdict, responses,
+};
+
+/// Decodes each message as every kind of object. Returns whether the datagram has a chain.
+pub fn datagram(bytes: &[u8]) -> bool {
+    let mut has_chain = false;
+    for response in responses(bytes).flatten() {
+        let ResponseBody::Object(family, attributes) = response.body else {
+            continue;
+        };
+        Generation::decode(family, attributes);
+        Table::decode(family, attributes);
+        Rule::decode(family, attributes);
+        Set::decode(family, attributes);
+        Elements::decode(family, attributes);
+        NamedObject::decode(family, attributes);
+        Flowtable::decode(family, attributes);
+        has_chain |= <(TableId, Chain)>::decode(family, attributes).is_some();
+    }
+    has_chain
+}
+
+pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
+    let table = TableId::new(Family::INET, "t");
+    let chain = Chain {
+        name: "c".into(),
+        base: Some(BaseChain::new("filter", Hook::INPUT, -1)),
+    };
+    let set = Set {
+        name: String::new(),
+        flags: Set::ANONYMOUS | Set::CONSTANT,
+        key: DataType::PORT,
+        value: None,
+        elements: [Element::new([0, 80])].into(),
+    };
+    let lookup = Expression::Lookup {
+        from: Register::FIRST,
+        set: SetReference::Anonymous(Box::new(set)),
+        is_inverted: false,
+        to: None,
+    };
+    let rule = Rule {
+        chain: "c".into(),
+        handle: 0,
+        comment: Some("comment".into()),
+        expressions: vec![lookup, Expression::verdict(Verdict::Jump("d".into()))],
+    };
+    let mut batch = Batch::default();
+    batch.add_chain(&table, &chain);
+    batch.add_counter(&table, "n", (1, 2));
+    batch.add_rule(&table, &rule, Position::Last);
+    vec![("nftables_datagram", batch.encode())]
+}

@@ -1,0 +1,198 @@
+//! A blocking netlink socket for nftables.
+
+use std::{collections::BTreeSet, io, thread, time::Duration};
+
+use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_NETFILTER};
+use overlay_protocols::nftables::{
+    Batch, Decode, Element, Generation, Malformed, Query, ResponseBody, Set, TableId, responses,
+};
+use rustix::net::sockopt;
+
+use super::NftablesError;
+
+/// The kernel fills at most this many bytes per datagram of a dump (net/netlink/af_netlink.c).
+const DATAGRAM_BYTES: usize = 32 * 1024;
+/// Maximum number of datagrams in a response, which is enough for millions of chains.
+const MAX_DATAGRAMS: usize = 32 * 1024;
+/// The size in bytes up to which a datagram fits the default send buffer.
+const SMALL_DATAGRAM_BYTES: usize = 64 * 1024;
+/// Maximum number of attempts at a dump that concurrent changes interrupt.
+const MAX_ATTEMPTS: u32 = 20;
+/// The pause before each further attempt grows by this duration.
+const RETRY_STEP: Duration = Duration::from_millis(1);
+
+/// A socket in the network namespace of the thread that opened it.
+///
+/// The kernel queues each response during a system call on this socket, so no call waits for a
+/// message.
+#[derive(Debug)]
+pub struct NftablesSocket(Socket);
+
+impl NftablesSocket {
+    pub fn open() -> io::Result<Self> {
+        let mut socket = Socket::new(NETLINK_NETFILTER)?;
+        socket.bind_auto()?;
+        socket.connect(&SocketAddr::new(0, 0))?;
+        socket.set_ext_ack(true)?;
+        socket.set_cap_ack(true)?;
+        // Every message of a batch can fail. Only the first error matters, and it always fits.
+        socket.set_no_enobufs(true)?;
+        Ok(Self(socket))
+    }
+
+    /// Applies the batch in one transaction.
+    pub fn commit(&self, batch: &Batch) -> Result<(), NftablesError> {
+        if batch.is_empty() {
+            return Ok(());
+        }
+        self.send(&batch.encode())?;
+        let mut buffer = Vec::with_capacity(DATAGRAM_BYTES);
+        self.receive(&mut buffer)?;
+        // The kernel reports all errors before it acknowledges the last message.
+        let response = responses(&buffer).next().unwrap_or(Err(Malformed));
+        let response = response.map_err(invalid)?;
+        match response.body {
+            ResponseBody::Done if response.sequence == batch.last_sequence() => Ok(()),
+            ResponseBody::Error { errno, reason } => {
+                Err(rejected(batch.action(response.sequence), errno, reason))
+            }
+            _ => Err(invalid(Malformed)),
+        }
+    }
+
+    /// Sends a request, which may also be for another netfilter subsystem. The next request
+    /// discards the response.
+    pub fn send(&self, datagram: &[u8]) -> io::Result<()> {
+        self.discard_responses();
+        if datagram.len() > SMALL_DATAGRAM_BYTES {
+            // A transaction must be a single datagram. Exceeding `net.core.wmem_max` is not allowed
+            // in a user namespace.
+            sockopt::set_socket_send_buffer_size_force(&self.0, datagram.len())
+                .or_else(|_| sockopt::set_socket_send_buffer_size(&self.0, datagram.len()))?;
+        }
+        self.0.send(datagram, 0).map(drop)
+    }
+
+    pub fn generation(&self) -> Result<Generation, NftablesError> {
+        let generation = self.get(&Query::generation())?;
+        generation.ok_or_else(|| invalid(Malformed))
+    }
+
+    /// Returns the requested object, or `None` if it does not exist.
+    pub fn get<T: Decode>(&self, query: &Query<T>) -> Result<Option<T>, NftablesError> {
+        Ok(self.list(query)?.pop())
+    }
+
+    /// Returns the requested objects. A table, chain or set that does not exist has none.
+    pub fn list<T: Decode>(&self, query: &Query<T>) -> Result<Vec<T>, NftablesError> {
+        self.list_matching(query, |_| true)
+    }
+
+    /// Like [`Self::list`], but keeps only some objects in memory.
+    pub fn list_matching<T: Decode>(
+        &self,
+        query: &Query<T>,
+        keep: impl Fn(&T) -> bool,
+    ) -> Result<Vec<T>, NftablesError> {
+        retry(|| self.list_once(query, &keep))
+    }
+
+    /// Returns a set with its elements, or `None` if it does not exist.
+    pub fn set(&self, table: &TableId, name: &str) -> Result<Option<Set>, NftablesError> {
+        let Some(set) = self.get(&Query::set(table, name))? else {
+            return Ok(None);
+        };
+        let elements = self.elements(table, name)?;
+        Ok(Some(Set { elements, ..set }))
+    }
+
+    pub fn elements(&self, table: &TableId, set: &str) -> Result<BTreeSet<Element>, NftablesError> {
+        retry(|| {
+            let messages = self.list_once(&Query::elements(table, set), |_| true)?;
+            let count: usize = messages.iter().map(|it| it.0.len()).sum();
+            let elements: BTreeSet<_> = messages.into_iter().flat_map(|it| it.0).collect();
+            // The kernel resizes a hash table in the background. A dump during that time repeats
+            // some elements, and may skip as many others.
+            match elements.len() == count {
+                true => Ok(elements),
+                false => Err(NftablesError::Interrupted),
+            }
+        })
+    }
+
+    fn list_once<T: Decode>(
+        &self,
+        query: &Query<T>,
+        keep: impl Fn(&T) -> bool,
+    ) -> Result<Vec<T>, NftablesError> {
+        self.send(query.as_bytes())?;
+        let mut buffer = Vec::with_capacity(DATAGRAM_BYTES);
+        let mut objects = Vec::new();
+        for _ in 0..MAX_DATAGRAMS {
+            self.receive(&mut buffer)?;
+            for response in responses(&buffer) {
+                let response = response.map_err(invalid)?;
+                if response.is_interrupted {
+                    return Err(NftablesError::Interrupted);
+                }
+                match response.body {
+                    ResponseBody::Object(family, attributes) => {
+                        let object = T::decode(family, attributes).ok_or(Malformed);
+                        objects.extend(Some(object.map_err(invalid)?).filter(&keep));
+                    }
+                    ResponseBody::Done => {}
+                    ResponseBody::Error {
+                        errno: libc::ENOENT,
+                        ..
+                    } => objects.clear(),
+                    ResponseBody::Error { errno, reason } => {
+                        return Err(rejected("list the ruleset", errno, reason));
+                    }
+                }
+                if !response.has_more {
+                    return Ok(objects);
+                }
+            }
+        }
+        Err(io::Error::from(io::ErrorKind::FileTooLarge).into())
+    }
+
+    fn receive(&self, buffer: &mut Vec<u8>) -> io::Result<()> {
+        buffer.clear();
+        self.0.recv(buffer, libc::MSG_DONTWAIT).map(drop)
+    }
+
+    /// Discards the rest of the previous response. The kernel starts no dump before the previous one
+    /// has ended.
+    fn discard_responses(&self) {
+        let mut buffer = Vec::with_capacity(64);
+        for _ in 0..MAX_DATAGRAMS {
+            if self.receive(&mut buffer).is_err() {
+                break;
+            }
+        }
+    }
+}
+
+/// Repeats `read` while concurrent changes interrupt it.
+fn retry<T>(mut read: impl FnMut() -> Result<T, NftablesError>) -> Result<T, NftablesError> {
+    for attempt in 1..MAX_ATTEMPTS {
+        match read() {
+            Err(NftablesError::Interrupted) => thread::sleep(RETRY_STEP * attempt),
+            result => return result,
+        }
+    }
+    read()
+}
+
+fn rejected(action: &str, errno: i32, reason: Option<String>) -> NftablesError {
+    let action = match reason {
+        Some(reason) => format!("{action} ({reason})"),
+        None => action.to_owned(),
+    };
+    NftablesError::Rejected { action, errno }
+}
+
+fn invalid(error: Malformed) -> NftablesError {
+    io::Error::new(io::ErrorKind::InvalidData, error).into()
+}
