@@ -80,7 +80,7 @@ impl Container {
         Ok(response)
     }
 
-    fn assert_fails(&self, verb: &str, extra: &Value, code: u32, message: &str) -> Result<()> {
+    pub fn assert_fails(&self, verb: &str, extra: &Value, code: u32, message: &str) -> Result<()> {
         let response = self.call(verb, extra)?;
         ensure!(
             response["code"] == code && response["msg"].to_string().contains(message),
@@ -90,7 +90,7 @@ impl Container {
     }
 }
 
-const NO_CONFIG: &Value = &Value::Null;
+pub const NO_CONFIG: &Value = &Value::Null;
 
 #[test]
 fn every_cni_command_is_handled() -> Result<()> {

@@ -3,6 +3,7 @@
 pub mod checks;
 pub mod cluster_ips;
 mod measurements;
+mod node_files;
 mod nodes;
 pub mod security;
 
@@ -42,6 +43,8 @@ fn pod_network_installs_and_survives_component_outages() -> Result<()> {
         eventually(SETTLE_TIMEOUT, || {
             cluster.kubectl("label node node-3 node-role.kubernetes.io/control-plane=")
         })?;
+        // The agent must provide the plugin that this Node lacks.
+        cluster.host(2)?.shell("rm /opt/cni/bin/loopback")?;
         cluster.install(&[DISABLE_ENCRYPTION])?;
         check_pod_starts_without_manager(cluster)?;
         check_pod_network(cluster)?;

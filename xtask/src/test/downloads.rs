@@ -3,8 +3,9 @@
 use anyhow::Result;
 
 use super::packages::debian_rootfs;
+use crate::debian_program::PROMTOOL;
 use crate::workspace::Workspace;
-use crate::{conda, deno, docker, kubernetes, promtool, vm};
+use crate::{conda, deno, docker, kubernetes, vm};
 
 /// Downloads Debian's kernels, the Docker daemons and the other programs that tests run.
 pub fn fetch_for_tests(workspace: &Workspace) -> Result<()> {
@@ -13,7 +14,7 @@ pub fn fetch_for_tests(workspace: &Workspace) -> Result<()> {
     }
     docker::fetch(workspace)?;
     debian_rootfs(workspace)?;
-    promtool::fetch(workspace)?;
+    PROMTOOL.fetch(workspace)?;
     if conda::is_available() {
         deno::fetch(workspace)?;
         kubernetes::fetch(workspace, true)?;

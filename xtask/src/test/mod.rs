@@ -45,10 +45,9 @@ use self::stopwatch::Stopwatch;
 use self::summary::Summary;
 use self::targets::{Selection, TESTS_CRATE, TestTarget};
 use self::task::Task;
+use crate::debian_program::{PROMTOOL, RUNSC};
 use crate::workspace::Workspace;
-use crate::{
-    bpf, command, conda, deno, docker, kubernetes, previous_release, promtool, tools, ui, user, vm,
-};
+use crate::{bpf, command, conda, deno, docker, kubernetes, previous_release, tools, ui, user, vm};
 
 /// The test module that needs the BPF object with logging enabled.
 const LOG_MODULE: &str = "plain_log";
@@ -72,7 +71,9 @@ const PREVIOUS_RELEASE_MODULES: [&str; 5] = [
 /// The test module that installs the Debian package.
 const PACKAGE_MODULE: &str = "plain_package";
 /// The test modules that run the CNI plugin `ovl`.
-const CNI_MODULES: [&str; 4] = [
+const CNI_MODULES: [&str; 6] = [
+    "encrypted_uninstall",
+    SANDBOX_MODULE,
     "docker_and_cni",
     "plain_cni",
     CHAINED_CNI_MODULE,
@@ -80,6 +81,9 @@ const CNI_MODULES: [&str; 4] = [
 ];
 /// The test module that runs the standard CNI plugins, which are unpacked with the Docker daemons.
 const CHAINED_CNI_MODULE: &str = "plain_chained_cni";
+
+/// The test module whose long test runs gVisor.
+const SANDBOX_MODULE: &str = "plain_cni_runtimes";
 
 /// The test module that validates metrics with `promtool`.
 const METRICS_MODULE: &str = "plain_metrics";
@@ -386,7 +390,10 @@ fn prepare_context(
         )?);
     }
     if is_selected(&[METRICS_MODULE]) {
-        dependencies.push((promtool::PATH_ENV, promtool::fetch(workspace)?));
+        dependencies.push(PROMTOOL.fetch(workspace)?);
+    }
+    if arguments.long && is_selected(&[SANDBOX_MODULE]) {
+        dependencies.push(RUNSC.fetch(workspace)?);
     }
     if is_selected(&[WEB_UI_MODULE]) {
         tools::ensure(workspace, tools::BROWSER_TOOLS)?;
