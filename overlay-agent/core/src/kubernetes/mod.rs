@@ -1,12 +1,13 @@
 //! Decisions that are derived from Kubernetes objects: the overlay's [`members`] with their
-//! [`admission`] and [`evictions`], the [`services`] that the BPF programs handle, and an estimate
-//! of the [`service_cidr`].
+//! [`admission`] and [`evictions`], the [`services`] that the BPF programs handle, an estimate
+//! of the [`service_cidr`], and each agent's [`health`] with the resulting Node [`conditions`].
 //!
 //! The agent converts the objects to the plain structs of these modules, so this crate needs no
 //! Kubernetes library.
 
 pub mod admission;
 pub mod evictions;
+pub mod health;
 pub mod members;
 pub mod service_cidr;
 pub mod services;

@@ -197,6 +197,7 @@ impl NodeMachine {
             let _unpublished = self.publish_attributes(&endpoint, now);
         }
         if held_back {
+            self.withdraw_node_rows(now);
             // Releases without row support cannot read the tombstones of rows either.
             self.gossip.compact_tombstones(now);
         }

@@ -15,6 +15,7 @@ mod ingress;
 mod kept_sockets;
 mod keys;
 mod local_endpoints;
+mod node_rows;
 pub mod plan;
 mod readiness;
 mod recompute;

@@ -108,7 +108,8 @@ pub trait ManagerRowValue: RowValue {
     const READERS: RowReaders = RowReaders::Managers;
 }
 
-/// A row value that a node publishes about its own endpoints. Gossip distributes it to all members.
+/// A row value that a node publishes about itself or its own endpoints. Gossip distributes it to all
+/// members.
 pub trait NodeRowValue: RowValue {}
 
 /// Specifies which nodes may read a manager-written row.

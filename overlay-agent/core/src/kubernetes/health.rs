@@ -1,0 +1,295 @@
+//! Decides whether the pod network works on this Node.
+//!
+//! The result is the agent's [`Health`]. It answers the readiness probe of the agent's pod, and it
+//! reaches the leader through gossip. The leader turns it into the Node's
+//! [condition](super::conditions).
+
+use std::{collections::BTreeSet, time::Duration};
+
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    cluster::rows::{NodeRowValue, RowValue},
+    diagnostic::{Message, ProblemCode, Subject, SubjectKind},
+    text::visible::is_control,
+    time::Instant,
+};
+
+/// Time that a new agent gets to join the cluster and set up the pod network.
+pub const START_TIMEOUT: Duration = Duration::from_secs(120);
+/// Time for which a fault must persist before it is reported.
+const FAULT_DELAY: Duration = Duration::from_secs(15);
+/// Like [`FAULT_DELAY`], for a Node that reaches no peer. The peers get time to report their own
+/// faults first.
+const ISOLATION_DELAY: Duration = Duration::from_secs(30);
+
+/// Maximum sizes of the two parts of a message, in bytes of JSON. Both must fit in a gossip record.
+const MAX_CAUSE_BYTES: usize = 380;
+const MAX_REMEDY_BYTES: usize = 320;
+pub const MAX_MESSAGE_BYTES: usize = MAX_CAUSE_BYTES + MAX_REMEDY_BYTES + 10;
+const DEFAULT_REMEDY: &str = "run `overlay status` and `overlay doctor` in the agent's pod";
+
+/// Errors that stop every network of a host.
+const HOST_FAULTS: [ProblemCode; 5] = [
+    ProblemCode::AGENT_START_FAILED,
+    ProblemCode::NODE_REMOVED,
+    ProblemCode::VTEP_UNASSIGNED,
+    ProblemCode::DATA_PLANE_FAILED,
+    ProblemCode::KUBERNETES_NETWORK_FAILED,
+];
+/// Errors on this host that can close its paths to peers.
+const PATH_FAULTS: [ProblemCode; 5] = [
+    ProblemCode::RP_FILTER_STRICT,
+    ProblemCode::XFRM_DISABLED,
+    ProblemCode::IPV6_UNAVAILABLE,
+    ProblemCode::PEER_DEVICE_UNSUPPORTED,
+    ProblemCode::KERNEL_CHANGE_FAILED,
+];
+/// Problems which mean that the agent does not run as it was configured.
+const SETTING_FAULTS: [ProblemCode; 4] = [
+    ProblemCode::KUBERNETES_NETWORK_MISMATCH,
+    ProblemCode::KUBERNETES_CLUSTER_MISMATCH,
+    ProblemCode::MAP_SIZES_DIFFER,
+    ProblemCode::METRICS_UNAVAILABLE,
+];
+/// Problems that can explain a slow start, the most specific first.
+const START_OBSTACLES: [ProblemCode; 7] = [
+    ProblemCode::KUBERNETES_OBJECT_MISSING,
+    ProblemCode::KUBERNETES_NODE_ADDRESS_MISSING,
+    ProblemCode::KUBERNETES_MANAGER_TOKEN_MISSING,
+    ProblemCode::KUBERNETES_NO_LEADER,
+    ProblemCode::KUBERNETES_API_UNREACHABLE,
+    ProblemCode::KUBERNETES_SYNC_FAILED,
+    ProblemCode::KUBERNETES_CLUSTER_PENDING,
+];
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum HealthState {
+    Ready,
+    /// The agent's pod is not ready, which stops a rollout, but the Node can run pods.
+    NotReady,
+    /// The agent's pod is not ready, and the Node must not receive pods.
+    Unavailable,
+    /// A state of a newer release, or an unreadable report.
+    #[default]
+    #[serde(other)]
+    Unknown,
+}
+
+/// An agent's report about its own Node.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Health {
+    pub state: HealthState,
+    /// The cause and the remedy. Empty if the agent is ready.
+    pub message: String,
+    /// Whether the only evidence of a fault is that the Node reaches none of its peers.
+    pub is_isolated: bool,
+}
+
+impl RowValue for Health {
+    const KIND: &'static str = "kubernetes-health";
+}
+
+impl NodeRowValue for Health {}
+
+impl Health {
+    pub fn ready() -> Self {
+        Self {
+            state: HealthState::Ready,
+            ..Self::default()
+        }
+    }
+
+    pub fn faulty(state: HealthState, cause: &Message) -> Self {
+        let remedy = Some(cause.remedy()).filter(|it| !it.is_empty());
+        Self {
+            state,
+            message: format!(
+                "{}; remedy: {}",
+                bounded_line(cause.description(), MAX_CAUSE_BYTES),
+                bounded_line(remedy.unwrap_or(DEFAULT_REMEDY), MAX_REMEDY_BYTES)
+            ),
+            is_isolated: false,
+        }
+    }
+
+    /// Whether this report can explain why other Nodes do not reach the reporting Node.
+    pub fn has_own_fault(&self) -> bool {
+        self.state != HealthState::Ready && !self.is_isolated
+    }
+}
+
+/// Replaces control characters with spaces, and shortens `text` to `max_bytes` of JSON.
+pub(super) fn bounded_line(text: &str, max_bytes: usize) -> String {
+    let mut bytes = 0;
+    let fits = |character: &char| {
+        bytes += character.len_utf8() + usize::from(matches!(character, '"' | '\\'));
+        bytes <= max_bytes
+    };
+    let visible = text.chars().map(|it| if is_control(it) { ' ' } else { it });
+    visible.take_while(fits).collect()
+}
+
+/// One of the problems that `overlay status` lists.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NodeProblem {
+    pub code: ProblemCode,
+    pub subjects: Vec<Subject>,
+    /// Whether the problem is more serious than a warning.
+    pub is_error: bool,
+    pub message: Message,
+}
+
+/// The state of one prerequisite for running pods.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum Progress {
+    #[default]
+    Pending,
+    Done,
+    Failed(Message),
+}
+
+/// Everything that the agent's health depends on.
+#[derive(Debug, Clone, Default)]
+pub struct Observation {
+    pub problems: Vec<NodeProblem>,
+    /// Whether the kernel carries the pod network's traffic.
+    pub data_path: Progress,
+    /// Whether this agent process has checked its settings and installed the CNI plugin.
+    pub setup: Progress,
+    /// Whether the Node has the overlay's CNI configuration, possibly from an earlier agent.
+    pub has_cni_config: bool,
+    /// Whether the Node's new pods still use the former pod network of a migration.
+    pub uses_former_network: bool,
+    /// The names of the peers that are up and report no fault of their own. Empty if any peer
+    /// replies to this node's probes.
+    pub unreachable_peers: BTreeSet<String>,
+}
+
+/// The health that an observation indicates, and how long it must persist before it is reported.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Assessment {
+    health: Health,
+    delay: Duration,
+}
+
+impl Observation {
+    fn assess(&self) -> Assessment {
+        let fault = |stops_pods: bool, cause: &Message, delay| {
+            let state = match stops_pods && !self.uses_former_network {
+                true => HealthState::Unavailable,
+                false => HealthState::NotReady,
+            };
+            Assessment {
+                health: Health::faulty(state, cause),
+                delay,
+            }
+        };
+        if let Some(cause) = self.own_fault() {
+            return fault(true, cause, FAULT_DELAY);
+        }
+        if let Some(cause) = self.isolation() {
+            let mut assessment = fault(true, cause, ISOLATION_DELAY);
+            assessment.health.is_isolated = true;
+            return assessment;
+        }
+        let is_open = self.data_path == Progress::Done;
+        let stops_pods = !(is_open && self.has_cni_config);
+        if let Some(cause) = self.first_of(&SETTING_FAULTS) {
+            return fault(stops_pods, cause, FAULT_DELAY);
+        }
+        if !is_open || self.setup != Progress::Done {
+            let unexplained =
+                Message::from("the agent has not finished setting up the pod network");
+            let cause = self.first_of(&START_OBSTACLES).unwrap_or(&unexplained);
+            return fault(stops_pods, cause, START_TIMEOUT);
+        }
+        Assessment {
+            health: Health::ready(),
+            delay: Duration::ZERO,
+        }
+    }
+
+    /// Returns the fault on this host that keeps new pods from starting or from reaching other
+    /// Nodes.
+    fn own_fault(&self) -> Option<&Message> {
+        let failed =
+            [&self.data_path, &self.setup]
+                .into_iter()
+                .find_map(|progress| match progress {
+                    Progress::Failed(cause) => Some(cause),
+                    Progress::Pending | Progress::Done => None,
+                });
+        let closes_paths = |problem: &&NodeProblem| {
+            let mut subjects = problem.subjects.iter();
+            PATH_FAULTS.contains(&problem.code)
+                && !self.unreachable_peers.is_empty()
+                && subjects.all(|it| it.kind == SubjectKind::Node)
+        };
+        self.first_of(&HOST_FAULTS)
+            .or(failed)
+            .or_else(|| Some(&self.errors().find(closes_paths)?.message))
+    }
+
+    /// Returns the error that cuts this Node off from all of its peers, such as a firewall rule. One
+    /// unreachable peer is not enough, because the fault could be on either host.
+    fn isolation(&self) -> Option<&Message> {
+        let is_unreachable = |subject: &Subject| {
+            subject.kind == SubjectKind::Node && self.unreachable_peers.contains(&subject.name)
+        };
+        let subjects = self.errors().flat_map(|it| &it.subjects);
+        let peers: BTreeSet<_> = subjects.filter(|it| is_unreachable(it)).collect();
+        let mut errors = self.errors();
+        let first = errors.find(|it| it.subjects.iter().any(is_unreachable))?;
+        (peers.len() > 1).then_some(&first.message)
+    }
+
+    fn errors(&self) -> impl Iterator<Item = &NodeProblem> {
+        self.problems.iter().filter(|it| it.is_error)
+    }
+
+    /// Returns the message of the problem whose code comes first in `codes`.
+    fn first_of(&self, codes: &[ProblemCode]) -> Option<&Message> {
+        let find = |code: &ProblemCode| self.problems.iter().find(|it| it.code == *code);
+        codes.iter().find_map(find).map(|it| &it.message)
+    }
+}
+
+/// Turns a series of observations into the health to report. It ignores transient faults.
+#[derive(Debug, Default)]
+pub struct HealthTracker {
+    reported: Option<Health>,
+    /// The time of the first observation since the agent was last found ready.
+    unready_since: Option<Instant>,
+    /// The state and the delay of the latest assessment, and the time since which both have held.
+    candidate: Option<((HealthState, Duration), Instant)>,
+}
+
+impl HealthTracker {
+    /// Returns the health to report, or `None` while the agent is still starting.
+    pub fn update(&mut self, observation: &Observation, now: Instant) -> Option<&Health> {
+        let Assessment { health, mut delay } = observation.assess();
+        if self.reported.is_some() {
+            delay = delay.min(ISOLATION_DELAY);
+        }
+        let kind = (health.state, delay);
+        self.candidate.take_if(|(known, _)| *known != kind);
+        let (_, since) = *self.candidate.get_or_insert((kind, now));
+        // Faults that alternate restart each other's delay, so their total duration counts too.
+        let unready_since = *self.unready_since.get_or_insert(now);
+        if health.state == HealthState::Ready {
+            self.unready_since = None;
+        }
+        let was_faulty = (self.reported.as_ref()).is_some_and(|it| it.state != HealthState::Ready);
+        let is_overdue = !was_faulty && now.since(unready_since) >= START_TIMEOUT;
+        if now.since(since) >= delay || is_overdue {
+            self.reported = Some(health);
+        }
+        self.reported.as_ref()
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,178 @@
+use proptest::prelude::*;
+
+use super::{
+    HealthState::{NotReady, Ready, Unavailable},
+    *,
+};
+use crate::cluster::rows::RowFields;
+
+fn at(seconds: u64) -> Instant {
+    Instant::from_start(Duration::from_secs(seconds))
+}
+
+fn working() -> Observation {
+    Observation {
+        data_path: Progress::Done,
+        setup: Progress::Done,
+        has_cni_config: true,
+        ..Observation::default()
+    }
+}
+
+fn with_error(mut observation: Observation, code: &ProblemCode, peers: &[&str]) -> Observation {
+    observation.problems.push(NodeProblem {
+        code: code.clone(),
+        subjects: Subject::nodes(peers),
+        is_error: true,
+        message: Message::from(code.as_str()).with_remedy("repair it"),
+    });
+    observation
+}
+
+fn closed() -> Observation {
+    Observation {
+        data_path: Progress::Failed(Message::from("no ESP").with_remedy("load esp4")),
+        ..working()
+    }
+}
+
+fn cut_off_from(peers: &[&str]) -> Observation {
+    Observation {
+        unreachable_peers: peers.iter().map(ToString::to_string).collect(),
+        ..working()
+    }
+}
+
+fn state(observation: &Observation) -> HealthState {
+    observation.assess().health.state
+}
+
+#[test]
+fn faults_of_the_host_make_the_node_unavailable_with_cause_and_remedy() {
+    let health = closed().assess().health;
+    assert_eq!(
+        (health.state, health.message.as_str()),
+        (Unavailable, "no ESP; remedy: load esp4")
+    );
+    let read_only = Observation {
+        setup: Progress::Failed("read-only file system".into()),
+        ..working()
+    };
+    let health = read_only.assess().health;
+    assert_eq!(health.state, Unavailable);
+    assert!(health.message.ends_with(DEFAULT_REMEDY));
+    for code in &HOST_FAULTS {
+        assert_eq!(state(&with_error(working(), code, &[])), Unavailable);
+    }
+}
+
+#[test]
+fn outages_elsewhere_leave_a_working_node_ready() {
+    for code in [
+        ProblemCode::KUBERNETES_API_UNREACHABLE,
+        ProblemCode::KUBERNETES_NO_LEADER,
+        ProblemCode::KUBERNETES_SYNC_FAILED,
+        ProblemCode::MANAGERS_UNREACHABLE,
+        ProblemCode::NO_QUORUM,
+        ProblemCode::PATH_BLOCKED,
+        ProblemCode::PEER_ROUTE_MISSING,
+        ProblemCode::SA_MISSING,
+    ] {
+        assert_eq!(state(&with_error(working(), &code, &["a", "b"])), Ready);
+        let alone = with_error(cut_off_from(&["a"]), &code, &["a", "broken"]);
+        assert_eq!(state(&alone), Ready, "{code:?}");
+    }
+}
+
+#[test]
+fn node_that_reaches_no_peer_is_unavailable() {
+    let both = ["a", "b"];
+    let blocked = with_error(cut_off_from(&both), &ProblemCode::PATH_BLOCKED, &both);
+    let health = blocked.assess().health;
+    assert!(health.state == Unavailable && !health.has_own_fault());
+    for code in &PATH_FAULTS {
+        let strict = with_error(cut_off_from(&["a"]), code, &["a"]);
+        assert!(strict.assess().health.has_own_fault());
+        assert_eq!(state(&with_error(working(), code, &["a"])), Ready);
+    }
+    let mut one_pod = with_error(cut_off_from(&both), &ProblemCode::KERNEL_CHANGE_FAILED, &[]);
+    one_pod.problems[0].subjects = vec![Subject::endpoint("pods", "web")];
+    assert_eq!(state(&one_pod), Ready);
+}
+
+#[test]
+fn ineffective_setting_stops_the_rollout_but_not_the_pods() {
+    for code in &SETTING_FAULTS {
+        let mut observation = with_error(working(), code, &[]);
+        assert_eq!(state(&observation), NotReady);
+        observation.has_cni_config = false;
+        assert_eq!(state(&observation), Unavailable);
+    }
+}
+
+#[test]
+fn node_on_the_former_network_is_never_unavailable() {
+    for mut observation in [closed(), Observation::default()] {
+        observation.uses_former_network = true;
+        assert_eq!(state(&observation), NotReady);
+    }
+}
+
+#[test]
+fn slow_start_is_reported_only_after_the_timeout() {
+    let code = ProblemCode::KUBERNETES_API_UNREACHABLE;
+    let restarted = Observation {
+        setup: Progress::Pending,
+        ..working()
+    };
+    for (before, expected) in [(Observation::default(), Unavailable), (restarted, NotReady)] {
+        let (mut tracker, waiting) = (HealthTracker::default(), with_error(before, &code, &[]));
+        assert_eq!(tracker.update(&waiting, at(0)), None);
+        assert_eq!(tracker.update(&waiting, at(119)), None);
+        let health = tracker.update(&waiting, at(120)).unwrap();
+        assert!(health.state == expected && health.message.contains(code.as_str()));
+        assert_eq!(tracker.update(&working(), at(121)), Some(&Health::ready()));
+    }
+}
+
+#[test]
+fn transient_faults_are_ignored_and_recovery_is_immediate() {
+    let mut tracker = HealthTracker::default();
+    for (seconds, observation, expected) in [
+        (0, working(), Ready),
+        (500, closed(), Ready),
+        (514, closed(), Ready),
+        (515, working(), Ready),
+        (516, closed(), Ready),
+        (531, closed(), Unavailable),
+        (532, working(), Ready),
+    ] {
+        let health = tracker.update(&observation, at(seconds)).unwrap();
+        assert_eq!(health.state, expected, "at {seconds} s");
+    }
+}
+
+#[test]
+fn alternating_faults_are_reported_eventually() {
+    let mut tracker = HealthTracker::default();
+    let faults = [closed(), Observation::default()];
+    let reported = (0..200).zip(faults.iter().cycle());
+    let mut reported = reported.map(|(second, it)| tracker.update(it, at(second)).is_some());
+    assert_eq!(reported.position(|is_reported| is_reported), Some(120));
+}
+
+proptest! {
+    #[test]
+    fn any_message_fits_in_a_gossip_row_and_keeps_its_remedy(
+        cause in "[\"\\\\\n\u{202e}é😀a]{0,900}",
+        remedy in "[\"\\\\\u{1b}a]{0,900}",
+    ) {
+        let cause = Message::from(cause).with_remedy(format!("fix{remedy}"));
+        let health = Health::faulty(Unavailable, &cause);
+        prop_assert!(health.message.contains("; remedy: fix") && !health.message.contains(is_control));
+        prop_assert_eq!(&bounded_line(&health.message, MAX_MESSAGE_BYTES), &health.message);
+        let fields = RowFields::from_value(&health);
+        prop_assert!(fields.len() <= 768, "{}", fields.len());
+        prop_assert_eq!(fields.read::<Health>(), health);
+    }
+}
