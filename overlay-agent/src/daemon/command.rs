@@ -6,10 +6,10 @@ use clap::{CommandFactory as _, Parser, Subcommand};
 use overlay_core::address::family::Family;
 
 use super::{
-    config::{self, Config, DEFAULT_PATH, reload_remedy},
+    config::{self, Config, DEFAULT_PATH, DEFAULT_RUN_DIR, reload_remedy},
     integration::{self, HelperPod, Integration},
     logging::Logging,
-    restore_routes,
+    readiness_probe, restore_routes,
 };
 use crate::{arguments, kernel::modules::offload, memory, pages};
 
@@ -41,14 +41,26 @@ enum Command {
     ///
     /// Run this at boot, before the network comes up. It needs no running agent and no unlock key.
     RestoreRoutes(ConfigFileArgs),
-    /// Run one of the helper pods that overlay.yaml starts in Kubernetes
+    /// Run one of the helper pods or probes of a Kubernetes installation
     #[command(subcommand)]
-    Kubernetes(HelperPod),
+    Kubernetes(KubernetesCommand),
     /// Print a shell completion script
     Completions {
         /// Shell to generate the script for
         shell: clap_complete::Shell,
     },
+}
+
+#[derive(Debug, Subcommand)]
+enum KubernetesCommand {
+    #[command(flatten)]
+    HelperPod(HelperPod),
+    /// Check that the pod network works on this Node, and print the cause and the remedy if not
+    ///
+    /// This is the readiness probe of the agent's pod. It waits while the agent is starting.
+    Ready,
+    /// Wait until the agent's container can stop without failing a readiness probe
+    PreStop,
 }
 
 #[derive(Debug, clap::Args)]
@@ -125,14 +137,29 @@ fn dispatch(kubernetes: Option<Integration>) -> ExitCode {
                 EXIT_HOST_FAILURE
             })
         }
-        Command::Kubernetes(pod) => match kubernetes.map(|it| (it.run_helper_pod)(pod)) {
-            None => exec_kubernetes_binary(None),
-            Some(Ok(())) => ExitCode::SUCCESS,
-            Some(Err(error)) => {
-                eprintln!("overlay-agent: {error:#}");
-                ExitCode::from(EXIT_HOST_FAILURE)
+        Command::Kubernetes(KubernetesCommand::Ready) => {
+            match readiness_probe::probe(DEFAULT_RUN_DIR.as_ref()) {
+                Ok(()) => ExitCode::SUCCESS,
+                Err(fault) => {
+                    eprintln!("{fault}");
+                    ExitCode::from(EXIT_HOST_FAILURE)
+                }
             }
-        },
+        }
+        Command::Kubernetes(KubernetesCommand::PreStop) => {
+            readiness_probe::wait_until_safe_to_stop(DEFAULT_RUN_DIR.as_ref());
+            ExitCode::SUCCESS
+        }
+        Command::Kubernetes(KubernetesCommand::HelperPod(pod)) => {
+            match kubernetes.map(|it| (it.run_helper_pod)(pod)) {
+                None => exec_kubernetes_binary(None),
+                Some(Ok(())) => ExitCode::SUCCESS,
+                Some(Err(error)) => {
+                    eprintln!("overlay-agent: {error:#}");
+                    ExitCode::from(EXIT_HOST_FAILURE)
+                }
+            }
+        }
         Command::Completions { shell } => {
             print!("{}", pages::static_completions(definition(), shell));
             ExitCode::SUCCESS

@@ -22,6 +22,7 @@ pub mod metrics;
 pub mod node;
 #[cfg(test)]
 mod packaging;
+mod readiness_probe;
 pub mod renewal;
 mod restore_routes;
 pub mod service;

@@ -113,7 +113,8 @@ super::code::codes! {
         KUBERNETES_NO_LEADER = "kubernetes_no_leader", Node, "The overlay's managers (not the Kubernetes control plane) have not elected a leader, so the overlay's cluster state cannot change.";
         KUBERNETES_NODE_ADDRESS_MISSING = "kubernetes_node_address_missing", Node, "The Kubernetes Node object of this host lists no IP address that the agent can advertise to other nodes.";
         KUBERNETES_NETWORK_FAILED = "kubernetes_network_failed", Any, "The agent cannot create the overlay network for pods.";
-        KUBERNETES_NETWORK_MISMATCH = "kubernetes_network_mismatch", Any, "The existing pod network has different settings than the installation manifest `overlay.yaml` specifies.";
+        KUBERNETES_NETWORK_MISMATCH = "kubernetes_network_mismatch", Any, "A setting cannot take effect, because the pod network or the overlay cluster was created with another value.";
+        KUBERNETES_CNI_INSTALL_FAILED = "kubernetes_cni_install_failed", Node, "The agent cannot install its CNI plugin or the CNI configuration on this Kubernetes Node.";
         KUBERNETES_SERVICE_CIDR_UNKNOWN = "kubernetes_service_cidr_unknown", Node, "Kubernetes does not report its Service CIDR, so the agent estimates it. If the estimate is too wide, pods cannot reach other addresses in the estimated range. If it is too narrow, traffic to unassigned ClusterIPs outside it can leave the node unencrypted.";
         KUBERNETES_POLICIES_IGNORED = "kubernetes_policies_ignored", Any, "The Kubernetes cluster has NetworkPolicies, but the overlay does not enforce them. Every pod can reach every other pod.";
         KUBERNETES_SYNC_FAILED = "kubernetes_sync_failed", Any, "The agent failed to synchronize with Kubernetes for a reason that has no code of its own. The problem's message has the details.";

@@ -35,8 +35,17 @@ pub struct KubernetesNode {
     pub is_ready: bool,
     /// Whether the Node is cordoned or about to be deleted.
     pub is_leaving: bool,
-    /// Whether the condition `NetworkUnavailable` is true.
-    pub is_network_unavailable: bool,
+    /// Whether a migration has moved the Node's new pods from the former pod network to the overlay.
+    pub is_moved: bool,
+    pub network: NetworkCondition,
+}
+
+/// A Node's `NetworkUnavailable` condition.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct NetworkCondition {
+    pub is_unavailable: bool,
+    pub reason: String,
+    pub message: String,
 }
 
 /// A member's liveness according to gossip.
@@ -70,9 +79,6 @@ pub struct MembershipPlan<'a> {
     pub evictions: Vec<&'a MemberInfo>,
     /// New values of [`ROLE_LABEL`], by Node name.
     pub labels: Vec<(&'a str, Role)>,
-    /// The Nodes whose `NetworkUnavailable` condition should be cleared, because their member is
-    /// up.
-    pub available: Vec<&'a str>,
 }
 
 /// Derives the member name from a Node name. A Node name that contains dots or is too long for a
@@ -133,15 +139,11 @@ pub fn plan<'a>(
         };
         (kube_node.role != Some(role)).then_some((*name, role))
     });
-    let available = present
-        .iter()
-        .filter(|(name, member)| member.is_up() && nodes[**name].is_network_unavailable);
     orphans.retain(|it| !it.is_manager);
     MembershipPlan {
         role_change: next_role_change(members, &desired, nodes),
         evictions: orphans,
         labels: labels.collect(),
-        available: available.map(|(name, _)| *name).collect(),
     }
 }
 

@@ -6,6 +6,7 @@
 //! Kubernetes library.
 
 pub mod admission;
+pub mod conditions;
 pub mod evictions;
 pub mod health;
 pub mod members;

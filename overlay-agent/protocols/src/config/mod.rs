@@ -3,6 +3,7 @@
 //!
 //! Every setting has a default, which `docs/overlay-agent.toml` shows.
 
+pub mod mismatch;
 pub mod pod_network;
 mod reload;
 mod values;

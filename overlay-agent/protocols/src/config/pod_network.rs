@@ -9,7 +9,7 @@ use overlay_core::{
 };
 
 use super::Kubernetes;
-use crate::api::network::{Network, NetworkCreate, SubnetSpec};
+use crate::api::network::{NetworkCreate, SubnetSpec};
 
 pub const POD_NETWORK_NAME: &str = "pods";
 
@@ -22,30 +22,35 @@ const DEFAULT_POD_SUBNETS: [IpNet; 2] = [
     ),
 ];
 
-const POD_CONNECTIVITY: ConnectivityOptions = ConnectivityOptions {
+pub(super) const POD_CONNECTIVITY: ConnectivityOptions = ConnectivityOptions {
     egress: Some(true),
     internal: false,
     gateway: true,
     without_dns: true,
 };
 
-/// Builds the request that creates the pod network.
+/// Returns the subnets of a new pod network.
 ///
 /// The subnets come from `settings`, or else from kube-proxy's `proxy_subnets`. If both are empty,
 /// the defaults are used for the IP families of the addresses in `families`.
+pub fn subnets(settings: &Kubernetes, proxy_subnets: &[IpNet], families: &[IpAddr]) -> Vec<IpNet> {
+    let has_family = |subnet: &IpNet| {
+        let mut all = families.iter();
+        all.any(|address| address.is_ipv4() == subnet.addr().is_ipv4())
+    };
+    match (&settings.subnets[..], proxy_subnets) {
+        ([], []) => DEFAULT_POD_SUBNETS.into_iter().filter(has_family).collect(),
+        ([], configured) | (configured, _) => configured.to_vec(),
+    }
+}
+
+/// Builds the request that creates the pod network with the [`subnets`] for these arguments.
 pub fn create_request(
     settings: &Kubernetes,
     proxy_subnets: &[IpNet],
     families: &[IpAddr],
 ) -> Result<NetworkCreate, NameError> {
-    let has_family = |subnet: &IpNet| {
-        let mut all = families.iter();
-        all.any(|address| address.is_ipv4() == subnet.addr().is_ipv4())
-    };
-    let subnets = match (&settings.subnets[..], proxy_subnets) {
-        ([], []) => DEFAULT_POD_SUBNETS.into_iter().filter(has_family).collect(),
-        ([], configured) | (configured, _) => configured.to_vec(),
-    };
+    let subnets = subnets(settings, proxy_subnets, families);
     let subnets = subnets.into_iter().map(|subnet| SubnetSpec {
         subnet,
         gateway: None,
@@ -63,26 +68,6 @@ pub fn create_request(
         rules: Vec::new(),
         labels: POD_CONNECTIVITY.add_to_labels(Labels::default())?,
     })
-}
-
-/// Describes how the existing pod network differs from the settings, or returns `None` if it
-/// matches.
-pub fn settings_mismatch(settings: &Kubernetes, network: &Network) -> Option<&'static str> {
-    let has = |subnet: &IpNet| network.subnets.iter().any(|it| it.subnet == *subnet);
-    match (settings.encrypted, network.encrypted) {
-        (true, false) => Some("is not encrypted, but `kubernetes.encrypted` is true"),
-        (false, true) => Some("is encrypted, but `kubernetes.encrypted` is false"),
-        _ if !settings.subnets.iter().all(has) => {
-            Some("is missing one of the subnets in `kubernetes.subnets`")
-        }
-        _ if settings.mtu.is_some() && settings.mtu != network.mtu => {
-            Some("has a different MTU than `kubernetes.mtu`")
-        }
-        _ if ConnectivityOptions::from_labels(&network.labels) != POD_CONNECTIVITY => {
-            Some("was created without `--opt egress` or without `--opt dns=false`")
-        }
-        _ => None,
-    }
 }
 
 #[cfg(test)]

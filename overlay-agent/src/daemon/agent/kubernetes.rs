@@ -114,6 +114,12 @@ impl KubernetesHandle {
         by_name(&runtime, name).as_ref().map(Network::from)
     }
 
+    /// Returns the cluster's VXLAN port and this node's control port, if a node is running.
+    pub(in crate::daemon) fn ports(&self) -> Option<(u16, u16)> {
+        let runtime = self.current.runtime().ok()?;
+        Some((runtime.view().settings.port, runtime.contact.control.port()))
+    }
+
     /// Returns this node's peer index if its managers are unreachable or have no quorum. Returns
     /// `None` otherwise.
     pub(in crate::daemon) fn index_if_managers_lost(&self) -> Option<PeerIndex> {

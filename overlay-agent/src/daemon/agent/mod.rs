@@ -56,6 +56,7 @@ mod nodes;
 mod options;
 mod overview;
 mod paths;
+mod pod_health;
 mod problems;
 mod rejoin;
 mod resolvers;

@@ -3,8 +3,6 @@
 use std::time::Instant;
 
 use anyhow::{Context as _, Result};
-use k8s_openapi::api::core::v1::ConfigMap;
-use kube::Api;
 use overlay_core::{
     cluster::{id::ClusterId, identity::Role},
     diagnostic::ProblemCode,
@@ -13,9 +11,9 @@ use overlay_protocols::config::pod_network;
 use tokio::time::sleep;
 
 use super::{
-    Controller, POLL_INTERVAL, api_request,
+    Controller, POLL_INTERVAL,
     join_secret::{JoinSecret, LEASE_DURATION},
-    objects, problem_error,
+    problem_error,
 };
 use crate::{
     api::status::Severity,
@@ -89,15 +87,11 @@ impl Controller {
         let (None, Some(own)) = (self.pod_network(), self.local_node()) else {
             return Ok(());
         };
-        let maps = Api::<ConfigMap>::namespaced(self.client.clone(), "kube-system");
-        let proxy_subnets = api_request(maps.get("kube-proxy"))
-            .await?
-            .and_then(objects::pod_subnets);
-        let proxy_subnets = proxy_subnets.unwrap_or_default();
+        let proxy_subnets = self.read_proxy_subnets().await?;
         let request = pod_network::create_request(&self.settings, &proxy_subnets, &own.families)?;
         let created = self.api.create_network(request).await.map_err(|error| {
             let message = format!("failed to create the pod network: {}", error.message);
-            let remedy = "set different subnets in `kubernetes.subnets` in overlay.yaml";
+            let remedy = "correct the setting `subnets` or `mtu`, and roll out the agents again";
             problem_error(
                 Severity::Error,
                 ProblemCode::KUBERNETES_NETWORK_FAILED,

@@ -11,12 +11,9 @@ use std::{
 };
 
 use anyhow::{Context as _, Result};
-use k8s_openapi::{
-    api::{
-        apps::v1::Deployment,
-        core::v1::{Node, Pod},
-    },
-    jiff::Timestamp,
+use k8s_openapi::api::{
+    apps::v1::Deployment,
+    core::v1::{Node, Pod},
 };
 use kube::{
     Api, Client,
@@ -29,11 +26,7 @@ use overlay_core::{
 };
 use serde_json::{Value, json};
 
-use super::{
-    Controller, api_request,
-    objects::{MEMBER_ID_ANNOTATION, NETWORK_UNAVAILABLE},
-    problem_error,
-};
+use super::{Controller, api_request, objects::MEMBER_ID_ANNOTATION, problem_error};
 use crate::api::status::Severity;
 
 /// The token file, relative to the run directory.
@@ -108,23 +101,6 @@ impl ManagerClient {
     pub async fn set_member_id(&self, node: &str, id: NodeId) -> Result<()> {
         let metadata = json!({"annotations": {MEMBER_ID_ANNOTATION: id.to_string()}});
         self.patch_metadata(node, metadata).await
-    }
-
-    /// Clears the Node's `NetworkUnavailable` condition, which a cloud provider or a former pod
-    /// network may have set.
-    pub async fn set_network_available(&self, node: &str) -> Result<()> {
-        let now = format!("{:.0}", Timestamp::now());
-        let patch = Patch::Strategic(json!({"status": {"conditions": [{
-            "type": NETWORK_UNAVAILABLE,
-            "status": "False",
-            "reason": "OverlayIsUp",
-            "message": "see `overlay status` on this node",
-            "lastTransitionTime": now,
-            "lastHeartbeatTime": now,
-        }]}}));
-        let nodes = Api::<Node>::all(self.client.clone());
-        let patched = api_request(nodes.patch_status(node, &PatchParams::default(), &patch)).await;
-        patched.map(drop)
     }
 
     /// Deletes a pod without waiting for its kubelet, which revokes the pod's token.

@@ -15,10 +15,15 @@
 //! | [`admission`] | On a manager: checks that a joining host is the Node that it claims to be |
 //! | [`leader_tasks`] | On the leader: publishes the join Secret and creates the pod network |
 //! | [`node_sync`] | On the leader: keeps members, managers and labels consistent with the Nodes |
+//! | [`conditions`] | On the leader: writes each Node's `NetworkUnavailable` condition and Events |
+//! | [`health`] | Tracks whether the pod network works on this Node |
+//! | [`settings`] | Detects settings that cannot take effect |
 //! | [`pods`] | Installs the CNI plugin, and copies pod labels to endpoints |
 //! | [`services`] | Passes ClusterIP Services to the data plane |
 
 mod admission;
+mod conditions;
+mod health;
 mod helper_pod;
 mod informer;
 mod join_secret;
@@ -30,27 +35,38 @@ mod objects;
 mod pods;
 mod reflector;
 mod services;
+mod settings;
 
-use std::{fmt::Display, path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    fmt::Display,
+    path::PathBuf,
+    sync::{Arc, Mutex},
+    time::{Duration, Instant},
+};
 
 use anyhow::Context as _;
 use k8s_openapi::api::{core::v1::Node, networking::v1::NetworkPolicy};
 use kube::{Api, Client, core::PartialObjectMeta};
-use overlay_core::diagnostic::ProblemCode;
-use overlay_protocols::config::{Kubernetes, pod_network};
+use overlay_core::{
+    diagnostic::ProblemCode,
+    kubernetes::health::{Health, Progress},
+};
+use overlay_protocols::config::{Kubernetes, Port, pod_network};
 use tokio::{
+    sync::{OnceCell, watch},
     task::JoinHandle,
     time::{sleep, timeout},
 };
 
 use self::{
     admission::Admission, informer::Informer, manager_client::ManagerToken,
-    objects::LocalKubernetesNode,
+    objects::LocalKubernetesNode, settings::ClusterOrigin,
 };
 use super::{
     agent::{Agent, AgentBackend, KubernetesHandle},
     config::Config,
     integration::{HelperPod, Integration, PendingController},
+    readiness_probe,
 };
 use crate::api::{
     network::Network,
@@ -75,9 +91,16 @@ struct Controller {
     manager_token: ManagerToken,
     admission: Arc<Admission>,
     settings: Kubernetes,
+    control_port: Port,
     socket: PathBuf,
     node_name: String,
     local_node: Informer<LocalKubernetesNode>,
+    origin: OnceCell<ClusterOrigin>,
+    /// The result of the latest attempt to set up the pod network on this Node.
+    setup: Mutex<Progress>,
+    /// `None` while the agent is starting.
+    health: watch::Sender<Option<Health>>,
+    started: Instant,
 }
 
 /// The only entry point to this module. A binary that does not reference it does not link the
@@ -98,8 +121,15 @@ fn controller(config: &Config) -> Option<PendingController> {
 /// Spawns the controller, which runs until the returned task is aborted.
 fn start(agent: &Arc<Agent>, config: &Config, admission: Arc<Admission>) -> JoinHandle<()> {
     let (agent, config) = (agent.clone(), config.clone());
+    let (health, current_health) = watch::channel(None);
+    let run_directory = config.directories.run.to_path_buf();
+    let probes = async move {
+        if let Err(error) = readiness_probe::serve(&run_directory, current_health).await {
+            tracing::error!(%error, "cannot open the socket for the readiness probe");
+        }
+    };
     let run = async move {
-        match Controller::new(agent.clone(), config, admission).await {
+        match Controller::new(agent.clone(), config, admission, health.clone()).await {
             Ok(controller) => controller.run().await,
             Err(error) => {
                 let problem = problem(
@@ -108,11 +138,14 @@ fn start(agent: &Arc<Agent>, config: &Config, admission: Arc<Admission>) -> Join
                     &format!("{error:#}"),
                     "check the settings in overlay.yaml",
                 );
+                health.send_replace(Some(health::without_controller(&problem)));
                 agent.problems.set_problem("kubernetes", Some(problem));
             }
         }
     };
-    tokio::spawn(run)
+    tokio::spawn(async move {
+        tokio::join!(run, probes);
+    })
 }
 
 impl Controller {
@@ -120,6 +153,7 @@ impl Controller {
         agent: Arc<Agent>,
         config: Config,
         admission: Arc<Admission>,
+        health: watch::Sender<Option<Health>>,
     ) -> anyhow::Result<Self> {
         let node_name = std::env::var(NODE_NAME_ENV);
         let node_name = node_name.with_context(|| {
@@ -136,10 +170,15 @@ impl Controller {
             manager_token: ManagerToken::new(&config.directories.run),
             admission,
             settings: config.kubernetes,
+            control_port: config.control.port,
             socket: config.api.socket.to_path_buf(),
             agent: agent.kubernetes_handle(),
             client,
             node_name,
+            origin: OnceCell::new(),
+            setup: Mutex::default(),
+            health,
+            started: Instant::now(),
         })
     }
 
@@ -151,7 +190,13 @@ impl Controller {
             self.sync_pods(),
             self.sync_services(),
             self.warn_about_network_policies(),
+            self.track_health(),
+            self.report_health_without_leader(),
         );
+    }
+
+    fn now(&self) -> overlay_core::time::Instant {
+        overlay_core::time::Instant::from_start(self.started.elapsed())
     }
 
     /// Returns this host's Kubernetes Node, or `None` if it has not been listed yet or does not

@@ -3,7 +3,7 @@
 //!
 //! Only managers and the Nodes that hold the managers' token watch all Nodes.
 
-use std::{collections::BTreeMap, sync::Arc, time::Instant};
+use std::{collections::BTreeMap, sync::Arc};
 
 use anyhow::{Context as _, Result};
 use k8s_openapi::api::core::v1::{Node, Pod};
@@ -16,7 +16,7 @@ use overlay_core::{
     },
 };
 
-use super::{Controller, api_request, informer::Informer, objects};
+use super::{Controller, api_request, conditions::ConditionSync, informer::Informer, objects};
 use crate::{
     api::node::{NodeStatus, NodeUpdate},
     daemon::{agent::MembershipState, api::Backend as _},
@@ -31,8 +31,9 @@ struct NodeSync {
     nodes: Arc<Informer<KubernetesNode>>,
     /// The name of the Node on which each helper pod runs.
     helper_pods: Informer<String>,
+    /// Exists only on the leader.
+    conditions: Option<ConditionSync>,
     evictions: EvictionQueue,
-    started: Instant,
 }
 
 type Nodes<'a> = BTreeMap<&'a str, &'a KubernetesNode>;
@@ -76,8 +77,8 @@ impl Controller {
         NodeSync {
             nodes,
             helper_pods: Informer::start(pods, HELPER_POD_SELECTOR, |pod| pod.spec?.node_name),
+            conditions: None,
             evictions: EvictionQueue::default(),
-            started: Instant::now(),
         }
     }
 
@@ -89,6 +90,7 @@ impl Controller {
         token_holder: Option<NodeId>,
         voters: Option<&[NodeId]>,
     ) -> Result<()> {
+        sync.conditions.take_if(|_| voters.is_none());
         let Some(listed) = sync.nodes.snapshot() else {
             return sync.nodes.check_health();
         };
@@ -123,6 +125,10 @@ impl Controller {
             result = result.and(self.announce(id, &members, &nodes).await);
             if voters.is_some() {
                 result = result.and(self.update_nodes(sync, &plan, &nodes).await);
+                let conditions = sync
+                    .conditions
+                    .get_or_insert_with(|| self.start_condition_sync());
+                result = result.and(self.sync_conditions(conditions, &members, &nodes).await);
             }
         }
         result
@@ -170,7 +176,7 @@ impl Controller {
         let mut batch = Vec::new();
         for member in sync
             .evictions
-            .next_batch(sync.started.elapsed(), &candidates)
+            .next_batch(self.started.elapsed(), &candidates)
         {
             // Confirm the deletion with the API server, because the watch may lag and an eviction
             // cannot be undone.
@@ -213,7 +219,7 @@ impl Controller {
         Ok(())
     }
 
-    /// Sets the Node labels and conditions that `plan` lists, and deletes the helper pods on
+    /// Sets the Node labels that `plan` lists, and deletes the helper pods on
     /// workers to revoke their copy of the managers' token.
     async fn update_nodes(
         &self,
@@ -236,9 +242,6 @@ impl Controller {
         });
         for pod in misplaced.unwrap_or_default() {
             writer.revoke_pod(&pod).await?;
-        }
-        for node in plan.available.iter().take(MAX_PATCHES) {
-            writer.set_network_available(node).await?;
         }
         Ok(())
     }

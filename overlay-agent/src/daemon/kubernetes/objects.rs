@@ -13,7 +13,7 @@ use overlay_core::{
     address::port::Protocol,
     cluster::identity::Role,
     kubernetes::{
-        members::{KubernetesNode, ROLE_LABEL},
+        members::{KubernetesNode, NetworkCondition, ROLE_LABEL},
         services::{EndpointSliceInfo, ServiceInfo, SliceBackend},
     },
 };
@@ -42,7 +42,6 @@ pub struct LocalKubernetesNode {
     /// One sample address for each IP family that the Node's pods must have.
     pub families: Vec<IpAddr>,
     pub zone: Option<String>,
-    pub is_moved: bool,
 }
 
 impl LocalKubernetesNode {
@@ -68,10 +67,6 @@ impl LocalKubernetesNode {
             addresses,
             families,
             zone: node.labels().get("topology.kubernetes.io/zone").cloned(),
-            is_moved: node
-                .labels()
-                .get(MOVED_LABEL)
-                .is_some_and(|it| it != "false"),
         }
     }
 }
@@ -96,11 +91,21 @@ pub fn parse_node(node: &Node) -> KubernetesNode {
             addresses_of(node, "ExternalIP"),
         ]
         .concat(),
-        is_ready: has_condition(node, "Ready"),
+        is_ready: condition(node, "Ready").is_some_and(|it| it.status == "True"),
         is_leaving: node.spec.as_ref().and_then(|it| it.unschedulable) == Some(true)
             || node.metadata.deletion_timestamp.is_some()
             || taints.any(|it| SCALE_DOWN_TAINTS.contains(&it.key.as_str())),
-        is_network_unavailable: has_condition(node, NETWORK_UNAVAILABLE),
+        is_moved: node
+            .labels()
+            .get(MOVED_LABEL)
+            .is_some_and(|it| it != "false"),
+        network: condition(node, NETWORK_UNAVAILABLE)
+            .map(|it| NetworkCondition {
+                is_unavailable: it.status == "True",
+                reason: it.reason.clone().unwrap_or_default(),
+                message: it.message.clone().unwrap_or_default(),
+            })
+            .unwrap_or_default(),
     }
 }
 
@@ -113,12 +118,12 @@ fn addresses_of(node: &Node, kind: &str) -> Vec<IpAddr> {
     all.filter_map(|it| it.address.parse().ok()).collect()
 }
 
-fn has_condition(node: &Node, condition: &str) -> bool {
+fn condition<'a>(node: &'a Node, kind: &str) -> Option<&'a core::NodeCondition> {
     let mut all = node
         .status
         .iter()
         .flat_map(|it| it.conditions.iter().flatten());
-    all.any(|it| it.type_ == condition && it.status == "True")
+    all.find(|it| it.type_ == kind)
 }
 
 /// Returns `None` if the Service has no ClusterIP, or is assigned to a proxy other than kube-proxy.

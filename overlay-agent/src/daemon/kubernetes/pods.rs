@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use anyhow::Result;
 use k8s_openapi::api::core::v1::{Namespace, Pod};
 use kube::{Api, core::PartialObjectMeta};
-use overlay_core::{cluster::names::Labels, diagnostic::ProblemCode};
-use overlay_protocols::{cni::labels, config::pod_network};
+use overlay_core::{cluster::names::Labels, diagnostic::ProblemCode, kubernetes::health::Progress};
+use overlay_protocols::cni::labels;
 
 use super::{Controller, informer::Informer, problem_error};
 use crate::{
@@ -33,6 +33,7 @@ impl Controller {
         loop {
             let result = async {
                 let Some(network) = self.pod_network() else {
+                    self.record_setup(&Ok(false));
                     return Ok(());
                 };
                 if pods.take_changed() | namespaces.take_changed() {
@@ -45,7 +46,9 @@ impl Controller {
                         .await?;
                     verified = (!changed).then_some(endpoints);
                 }
-                self.sync_cni_config(&network, &mut files).await?;
+                let setup = self.sync_cni_config(&network, &mut files).await;
+                self.record_setup(&setup);
+                setup?;
                 pods.check_health().and(namespaces.check_health())
             };
             self.report_and_sleep("pods", result.await).await;
@@ -54,30 +57,37 @@ impl Controller {
 
     /// Installs the CNI configuration once the pod network is usable on this host. Installation
     /// must be the last step, because it causes the kubelet to report the Node as ready.
-    async fn sync_cni_config(&self, network: &Network, files: &mut PodFiles) -> Result<()> {
-        if let Some(difference) = pod_network::settings_mismatch(&self.settings, network) {
-            return Err(problem_error(
-                Severity::Error,
-                ProblemCode::KUBERNETES_NETWORK_MISMATCH,
-                &format!("network {} {difference}", network.name),
-                "a network cannot be changed after it is created; revert the setting, or \
-                 uninstall and reinstall the overlay",
-            ));
+    ///
+    /// Returns `false` if the installation has to wait.
+    async fn sync_cni_config(&self, network: &Network, files: &mut PodFiles) -> Result<bool> {
+        if !self.check_settings(network).await? {
+            return Ok(false);
         }
         // Every Node needs a gateway to reach pods through Services, even a Node that has no pods.
         self.agent.ensure_persistent_gateway(network.vni).await?;
         // Until the Service CIDR is known, pod traffic for ClusterIPs could leave the node unencrypted.
         if self.agent.cluster_ip_rules().is_none() {
-            return Ok(());
+            return Ok(false);
         }
         let has_moved = if self.settings.former_subnets.is_empty() {
             true
         } else if let Some(own) = self.local_node() {
-            own.is_moved
+            own.node.is_moved
         } else {
-            return Ok(());
+            return Ok(false);
         };
-        files.sync(has_moved)
+        if has_moved && self.agent.data_path(network.vni) != Progress::Done {
+            return Ok(false);
+        }
+        files.sync(has_moved).map(|()| true).map_err(|error| {
+            problem_error(
+                Severity::Error,
+                ProblemCode::KUBERNETES_CNI_INSTALL_FAILED,
+                &format!("failed to install the CNI plugin: {error:#}"),
+                "make the Node's CNI directories writable, or select other directories with the \
+                 chart's values `cni.binDir` and `cni.confDir`",
+            )
+        })
     }
 
     /// Gives each endpoint the labels of its pod and namespace. Returns whether any endpoint changed.

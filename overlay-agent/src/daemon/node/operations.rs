@@ -99,6 +99,10 @@ impl NodeRuntime {
         self.views.wait_for_view(predicate).await
     }
 
+    pub fn problem_message(&self, code: &ProblemCode) -> Option<Message> {
+        self.reporter.problem_message(code)
+    }
+
     pub fn set_problem(&self, code: ProblemCode, error: Option<Message>) {
         self.reporter.set_problem(code, error);
     }

@@ -201,7 +201,7 @@ proptest! {
         let kube_node = fixture.nodes.get_mut(&worker).unwrap();
         kube_node.agent = agent.map(|it| NodeId::from_bytes([it; 16]));
         (kube_node.is_ready, kube_node.is_leaving) = (is_ready, is_leaving);
-        kube_node.is_network_unavailable = is_unavailable;
+        kube_node.network.is_unavailable = is_unavailable;
         for _ in 0..10 {
             fixture.prove_agents();
             fixture.step();

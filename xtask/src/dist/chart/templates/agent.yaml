@@ -39,13 +39,16 @@ spec:
           {{- if .Values.metrics.enabled }}
           ports: [{ name: metrics, containerPort: {{ int .Values.ports.metrics }} }]
           {{- end }}
-          # A rolling update proceeds to the next node when this agent sees the pod network. The failure threshold is
-          # high because the agent may have to wait a long time for a manager.
-          startupProbe:
-            exec: { command: [overlay, endpoint, ls, --quiet, pods] }
-            periodSeconds: 3
-            timeoutSeconds: 30
-            failureThreshold: 100000
+          # A rolling update stops at the first Node whose pod network does not work, or on which a setting cannot take
+          # effect. The probe waits for up to 140 seconds while the agent starts, and ignores transient faults.
+          readinessProbe:
+            exec: { command: [overlay-agent, kubernetes, ready] }
+            periodSeconds: 10
+            timeoutSeconds: 150
+            failureThreshold: 1
+          # A probe that runs while the container stops would cause a Warning Event.
+          lifecycle:
+            preStop: { exec: { command: [overlay-agent, kubernetes, pre-stop] } }
           terminationMessagePolicy: FallbackToLogsOnError
           volumeMounts:
             - { name: settings, mountPath: /etc/overlay, readOnly: true }

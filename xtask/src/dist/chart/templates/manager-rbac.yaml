@@ -27,6 +27,8 @@ rules:
   - { apiGroups: [""], resources: [nodes], verbs: [get, list, patch] }
   # Needed to set the Node condition NetworkUnavailable.
   - { apiGroups: [""], resources: [nodes/status], verbs: [patch] }
+  # Needed to record an Event when that condition changes.
+  - { apiGroups: [""], resources: [events], verbs: [create, patch] }
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding

@@ -1,0 +1,197 @@
+//! Decides the `NetworkUnavailable` condition of each Node, and when to write it.
+//!
+//! The condition also records what the last Event said, so a new leader continues where the
+//! previous one stopped.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use super::{
+    health::{Health, HealthState, MAX_MESSAGE_BYTES, bounded_line},
+    members::{KubernetesNode, NetworkCondition},
+};
+use crate::{diagnostic::Message, time::Instant};
+
+/// Time for which an agent must be both unready and absent from gossip before it counts as down.
+const AGENT_DOWN_DELAY: Duration = Duration::from_secs(60);
+/// Minimum interval between two writes for one Node.
+const MIN_WRITE_INTERVAL: Duration = Duration::from_secs(5);
+/// Like [`MIN_WRITE_INTERVAL`], if only the message has changed.
+const MIN_REWORD_INTERVAL: Duration = Duration::from_secs(60);
+/// Interval at which a Warning Event is repeated. By default, Events expire after an hour.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(30 * 60);
+
+const UP: &str = "OverlayIsUp";
+const NOT_READY: &str = "OverlayAgentNotReady";
+const UNAVAILABLE: &str = "OverlayUnavailable";
+const AGENT_DOWN: &str = "OverlayAgentDown";
+
+impl NetworkCondition {
+    fn up() -> Self {
+        Self {
+            is_unavailable: false,
+            reason: UP.into(),
+            message: "the overlay's agent reports no fault that affects this Node's pods".into(),
+        }
+    }
+
+    /// Returns the condition for an agent's report, or `None` if the report's state is unknown. The
+    /// report may come from a worker, so its text is not trusted.
+    fn from_health(health: &Health) -> Option<Self> {
+        let reason = match health.state {
+            HealthState::Ready => return Some(Self::up()),
+            HealthState::NotReady => NOT_READY,
+            HealthState::Unavailable => UNAVAILABLE,
+            HealthState::Unknown => return None,
+        };
+        Some(Self {
+            is_unavailable: reason == UNAVAILABLE,
+            reason: reason.into(),
+            message: bounded_line(&health.message, MAX_MESSAGE_BYTES),
+        })
+    }
+
+    /// Whether the overlay wrote this condition to report a fault.
+    pub fn is_warning(&self) -> bool {
+        [NOT_READY, UNAVAILABLE, AGENT_DOWN].contains(&self.reason.as_str())
+    }
+}
+
+/// The status of an agent's pod.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct AgentPod {
+    pub is_ready: bool,
+    /// The kubelet's explanation of why the container is not running.
+    pub failure: Option<String>,
+}
+
+/// What is known about the agent of one Node.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct AgentEvidence<'a> {
+    /// Whether gossip shows that the agent is up.
+    pub is_up: bool,
+    /// The agent's latest report. Releases before 0.5 send none.
+    pub health: Option<&'a Health>,
+    pub pod: Option<&'a AgentPod>,
+}
+
+/// A write of a Node's condition.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ConditionUpdate {
+    pub node: String,
+    pub condition: NetworkCondition,
+    /// Whether the condition is new or changes its status.
+    pub is_transition: bool,
+    /// Whether to record an Event with the condition's reason and message.
+    pub has_event: bool,
+}
+
+/// Plans and rate-limits the writes of the Nodes' conditions.
+#[derive(Debug, Default)]
+pub struct ConditionPlanner {
+    is_migrating: bool,
+    last_write: BTreeMap<String, Instant>,
+    down_since: BTreeMap<String, Instant>,
+}
+
+impl ConditionPlanner {
+    /// `is_migrating` is set while the cluster migrates from another pod network.
+    pub fn new(is_migrating: bool) -> Self {
+        Self {
+            is_migrating,
+            ..Self::default()
+        }
+    }
+
+    /// Drops the timers of the Nodes that no longer exist.
+    pub fn retain_nodes(&mut self, exists: impl Fn(&str) -> bool) {
+        self.last_write.retain(|name, _| exists(name));
+        self.down_since.retain(|name, _| exists(name));
+    }
+
+    /// Returns the write that is due for the Node `name`. The caller must attempt it. If the
+    /// attempt fails, the write becomes due again.
+    pub fn plan(
+        &mut self,
+        name: &str,
+        node: &KubernetesNode,
+        agent: AgentEvidence<'_>,
+        now: Instant,
+    ) -> Option<ConditionUpdate> {
+        let actual = &node.network;
+        let uses_former_network = self.is_migrating && !node.is_moved;
+        let mut desired = self.desired(name, node, agent, now)?;
+        if uses_former_network {
+            // The former pod network may have set the condition, and must also clear it.
+            if actual.is_unavailable && !actual.is_warning() {
+                return None;
+            }
+            desired.is_unavailable = false;
+        }
+        let is_transition = desired.is_unavailable != actual.is_unavailable;
+        let has_event = desired.is_warning() || actual.is_warning();
+        let interval = if !is_transition && !has_event {
+            return None;
+        } else if is_transition || desired.reason != actual.reason {
+            MIN_WRITE_INTERVAL
+        } else if desired.message != actual.message {
+            MIN_REWORD_INTERVAL
+        } else {
+            REFRESH_INTERVAL
+        };
+        let last_write = self.last_write.get(name);
+        if last_write.is_some_and(|at| now.since(*at) < interval) {
+            return None;
+        }
+        self.last_write.insert(name.to_owned(), now);
+        Some(ConditionUpdate {
+            node: name.to_owned(),
+            condition: desired,
+            is_transition: is_transition || actual.reason.is_empty(),
+            has_event,
+        })
+    }
+
+    /// Returns the condition that the Node should have, or `None` if the evidence is inconclusive.
+    fn desired(
+        &mut self,
+        name: &str,
+        node: &KubernetesNode,
+        agent: AgentEvidence<'_>,
+        now: Instant,
+    ) -> Option<NetworkCondition> {
+        // Gossip alone does not prove that an agent is down, because the leader may be the one that
+        // is cut off. A Node that is not ready receives no pods anyway.
+        let stopped = agent
+            .pod
+            .filter(|pod| !pod.is_ready && !agent.is_up && node.is_ready);
+        let Some(pod) = stopped else {
+            self.down_since.remove(name);
+            let reported = agent.health.filter(|_| agent.is_up);
+            return reported
+                .and_then(NetworkCondition::from_health)
+                .or_else(|| agent.pod?.is_ready.then(NetworkCondition::up));
+        };
+        let since = *self.down_since.entry(name.to_owned()).or_insert(now);
+        // An agent with the managers' token writes its own, more specific, condition.
+        let is_explained = node.network.reason == UNAVAILABLE && pod.failure.is_none();
+        if now.since(since) < AGENT_DOWN_DELAY || is_explained {
+            return None;
+        }
+        let cause = match &pod.failure {
+            Some(failure) => format!("the overlay's agent is not running: {failure}"),
+            None => "the overlay's agent has not joined the overlay cluster".to_owned(),
+        };
+        let cause = Message::from(cause).with_remedy(
+            "see `kubectl describe` and `kubectl logs` for the agent's pod on this Node; if you \
+             have changed a setting or the image, revert the change",
+        );
+        Some(NetworkCondition {
+            is_unavailable: true,
+            reason: AGENT_DOWN.into(),
+            message: Health::faulty(HealthState::Unavailable, &cause).message,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,186 @@
+//! Finds the Kubernetes settings that cannot take effect, because they apply only when the cluster
+//! or the pod network is created. An empty `subnets` accepts the existing subnets.
+
+use std::collections::BTreeSet;
+
+use ipnet::IpNet;
+use overlay_core::{
+    dataplane::desired::DataPlaneSettings, diagnostic::Message,
+    network::connectivity::ConnectivityOptions,
+};
+
+use super::{Kubernetes, Port, pod_network::POD_CONNECTIVITY};
+use crate::api::{Time, network::Network};
+
+const REINSTALL: &str = "uninstall the overlay, clean every Node, and install it again (see \
+                         \"Uninstall\" in docs/kubernetes.md)";
+
+fn mismatch(cause: String, revert: &str) -> Message {
+    Message::from(cause).with_remedy(format!(
+        "{revert} and roll out the agents again; to change the value instead, {REINSTALL}"
+    ))
+}
+
+fn list(subnets: &BTreeSet<IpNet>) -> String {
+    Vec::from_iter(subnets.iter().map(IpNet::to_string)).join(", ")
+}
+
+/// Returns both lists as text if `network` does not have exactly the subnets in `desired`.
+fn differing_subnets(desired: &[IpNet], network: &Network) -> Option<(String, String)> {
+    let desired = BTreeSet::from_iter(desired.iter().copied());
+    let actual = BTreeSet::from_iter(network.subnets.iter().map(|it| it.subnet));
+    (!desired.is_empty() && desired != actual).then(|| (list(&desired), list(&actual)))
+}
+
+pub fn of_network(settings: &Kubernetes, network: &Network) -> Option<Message> {
+    if settings.encrypted != network.encrypted {
+        let traffic = match network.encrypted {
+            true => "still encrypted",
+            false => "NOT encrypted",
+        };
+        let cause = format!(
+            "`encrypted` is {}, but pod traffic is {traffic}, because the existing pod network \
+             cannot be changed",
+            settings.encrypted
+        );
+        let revert = format!("set `encrypted` to {}", network.encrypted);
+        return Some(mismatch(cause, &revert));
+    }
+    if let Some((desired, actual)) = differing_subnets(&settings.subnets, network) {
+        let cause = format!(
+            "`subnets` is {desired}, but the existing pod network has {actual} and cannot be changed"
+        );
+        return Some(mismatch(cause, &format!("set `subnets` to {actual}")));
+    }
+    if settings.mtu != network.mtu {
+        let show = |mtu: Option<u32>| mtu.map_or("automatic".into(), |it| it.to_string());
+        let (desired, actual) = (show(settings.mtu), show(network.mtu));
+        let cause = format!(
+            "`mtu` is {desired}, but the MTU of the existing pod network is {actual} and cannot be \
+             changed"
+        );
+        let revert = network.mtu.map(|mtu| format!("set `mtu` to {mtu}"));
+        return Some(mismatch(cause, revert.as_deref().unwrap_or("unset `mtu`")));
+    }
+    (ConnectivityOptions::from_labels(&network.labels) != POD_CONNECTIVITY).then(|| {
+        let cause =
+            "the pod network was created without `--opt egress` or without `--opt dns=false`";
+        Message::from(cause).with_remedy(REINSTALL)
+    })
+}
+
+pub fn of_vxlan_port(settings: &Kubernetes, actual: u16) -> Option<Message> {
+    let default = DataPlaneSettings::default().port;
+    let desired = settings.vxlan_port.map_or(default, Port::get);
+    (desired != actual).then(|| {
+        let cause = format!(
+            "the VXLAN port is set to {desired}, but the existing overlay cluster uses {actual} and \
+             cannot be changed"
+        );
+        mismatch(cause, &format!("set the VXLAN port to {actual}"))
+    })
+}
+
+pub fn of_control_port(desired: Port, actual: u16) -> Option<Message> {
+    let desired = desired.get();
+    (desired != actual).then(|| {
+        let cause = format!(
+            "the control port is set to {desired}, but this Node keeps the port {actual} with which \
+             it joined"
+        );
+        mismatch(cause, &format!("set the control port to {actual}"))
+    })
+}
+
+/// Reports a pod network that is older than its Kubernetes cluster, unless it has the subnets
+/// `chosen` that a new installation would get. A network that was created for this cluster is
+/// accepted with any subnets.
+pub fn of_rebuilt_cluster(
+    cluster_created: Time,
+    chosen: &[IpNet],
+    network: &Network,
+) -> Option<Message> {
+    let (chosen, actual) = differing_subnets(chosen, network)?;
+    (network.created < cluster_created).then(|| {
+        let cause = format!(
+            "this Kubernetes cluster has the pod subnets {chosen}, but /var/lib/overlay holds the \
+             pod network of an earlier cluster, which has {actual}"
+        );
+        mismatch(cause, &format!("set `subnets` to {actual}"))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use overlay_core::cluster::names::{Labels, NetworkName};
+    use overlay_ebpf::abi::Vni;
+
+    use super::*;
+    use crate::api::network::Subnet;
+
+    fn subnets(texts: &[&str]) -> Vec<IpNet> {
+        texts.iter().map(|it| it.parse().unwrap()).collect()
+    }
+
+    fn network() -> Network {
+        let subnet = |subnet: IpNet| Subnet {
+            subnet,
+            gateway: subnet.addr(),
+            ip_range: subnet,
+            block_prefix: 24,
+        };
+        let both = subnets(&["10.1.0.0/16", "fd00::/64"]);
+        Network {
+            name: NetworkName::new("pods").unwrap(),
+            vni: Vni::new(4097).unwrap(),
+            encrypted: true,
+            attachable: false,
+            replicate: false,
+            mtu: None,
+            subnets: both.into_iter().map(subnet).collect(),
+            rules: Vec::new(),
+            labels: POD_CONNECTIVITY.add_to_labels(Labels::default()).unwrap(),
+            created: Time::from_secs(1000),
+        }
+    }
+
+    #[test]
+    fn changed_settings_are_reported_with_the_value_to_restore() {
+        let check = |text: &str| {
+            let settings: Kubernetes = toml::from_str(text).unwrap();
+            of_network(&settings, &network()).or_else(|| of_vxlan_port(&settings, 4789))
+        };
+        for unchanged in [
+            "",
+            "vxlan_port = 4789",
+            "subnets = ['fd00::/64', '10.1.0.0/16']",
+        ] {
+            assert_eq!(check(unchanged), None, "{unchanged}");
+        }
+        for (changed, remedy) in [
+            ("encrypted = false", "set `encrypted` to true"),
+            ("subnets = ['10.1.0.0/16']", "to 10.1.0.0/16, fd00::/64"),
+            ("subnets = ['10.2.0.0/16', 'fd00::/64']", "to 10.1.0.0/16"),
+            ("mtu = 1300", "unset `mtu`"),
+            ("vxlan_port = 8472", "port to 4789"),
+        ] {
+            assert!(
+                check(changed).unwrap().remedy().contains(remedy),
+                "{changed}"
+            );
+        }
+        assert!(of_vxlan_port(&Kubernetes::default(), 8472).is_some());
+        assert_eq!(of_control_port(Port::DEFAULT, Port::DEFAULT.get()), None);
+        assert!(of_control_port(Port::DEFAULT, 9).is_some());
+    }
+
+    #[test]
+    fn other_subnets_are_rejected_only_in_a_rebuilt_cluster() {
+        let check = |created, chosen: &[&str]| {
+            of_rebuilt_cluster(Time::from_secs(created), &subnets(chosen), &network()).is_some()
+        };
+        assert!(check(2000, &["10.2.0.0/16"]));
+        assert!(!check(2000, &["10.1.0.0/16", "fd00::/64"]));
+        assert!(!check(1000, &["10.2.0.0/16"]));
+    }
+}

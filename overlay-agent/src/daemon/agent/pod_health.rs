@@ -1,0 +1,108 @@
+//! Collects the agent's state from which [`overlay_core::kubernetes::health`] derives its health,
+//! and exchanges the result through gossip.
+
+use std::collections::BTreeSet;
+
+use overlay_core::{
+    cluster::id::NodeId,
+    dataplane::endpoint_name::host_device_name,
+    diagnostic::{Message, ProblemCode},
+    kubernetes::health::{Health, NodeProblem, Progress},
+};
+use overlay_ebpf::abi::Vni;
+
+use super::{
+    current_node::HostState, errors, gateways::find_gateway, kubernetes::KubernetesHandle,
+};
+use crate::{
+    api::status::{Problem, Severity},
+    finding::Finding,
+};
+
+impl KubernetesHandle {
+    /// Returns the problems of this host that can affect pods. Unlike the status, this reads nothing
+    /// from the kernel.
+    pub(in crate::daemon) fn node_problems(&self) -> Vec<NodeProblem> {
+        let mut findings = Vec::new();
+        match self.current.state() {
+            HostState::Failed(reason) => findings.push(Finding::error(
+                ProblemCode::AGENT_START_FAILED,
+                errors::start_failed(&reason),
+            )),
+            HostState::Running(runtime) => {
+                if runtime.is_evicted() {
+                    let reason = runtime.status().eviction_reason;
+                    findings.extend(reason.map(|it| Finding::error(ProblemCode::NODE_REMOVED, it)));
+                }
+                let outcome = runtime.outcomes().borrow().clone();
+                findings.extend(outcome.problems.iter().cloned());
+                findings.extend(runtime.probing.problems().iter().map(Finding::from));
+            }
+            _ => {}
+        }
+        let all = findings.into_iter().map(Problem::from);
+        let all = all.chain(self.problems.external_problems());
+        all.map(|problem| NodeProblem {
+            code: problem.code,
+            subjects: problem.subjects,
+            is_error: problem.severity != Severity::Warning,
+            message: Message::from(problem.message).with_remedy(problem.remedy),
+        })
+        .collect()
+    }
+
+    /// Returns whether the kernel carries the traffic of network `vni`. The host's gateway is an
+    /// endpoint like a pod, so whatever would break a new pod also breaks the gateway.
+    pub(in crate::daemon) fn data_path(&self, vni: Vni) -> Progress {
+        let Ok(runtime) = self.current.runtime() else {
+            return Progress::Pending;
+        };
+        let Some(gateway) = find_gateway(&runtime, vni) else {
+            let problem = runtime.problem_message(&ProblemCode::GATEWAY_FAILED);
+            return problem.map_or(Progress::Pending, Progress::Failed);
+        };
+        let is_applied = runtime.outcomes().borrow().local_endpoints > 0;
+        match runtime.endpoint_problem(vni, &host_device_name(vni, gateway.mac)) {
+            Some(cause) => Progress::Failed(cause),
+            None if is_applied => Progress::Done,
+            None => Progress::Pending,
+        }
+    }
+
+    /// Returns the value of [`overlay_core::kubernetes::health::Observation::unreachable_peers`].
+    pub(in crate::daemon) fn unreachable_peers(&self) -> BTreeSet<String> {
+        let Ok(runtime) = self.current.runtime() else {
+            return BTreeSet::new();
+        };
+        let reports = runtime.probing.reports();
+        if reports.values().any(|it| it.reachable == Some(true)) {
+            return BTreeSet::new();
+        }
+        runtime.read(|machine| {
+            let up = machine.gossip().membership().up().iter();
+            let is_sound = |id: &&NodeId| {
+                let health = machine.node_row::<Health>(**id);
+                health.is_none_or(|it| !it.has_own_fault())
+            };
+            let peers = up.filter(is_sound);
+            let peers = peers.filter_map(|id| machine.view().peers.get(id));
+            peers.map(|peer| peer.name.to_string()).collect()
+        })
+    }
+
+    /// Returns the health that the member `node` has reported about itself.
+    pub(in crate::daemon) fn reported_health(&self, node: NodeId) -> Option<Health> {
+        let runtime = self.current.runtime().ok()?;
+        runtime.read(|machine| machine.node_row(node))
+    }
+
+    pub(in crate::daemon) fn publish_health(&self, health: &Health) {
+        if let Ok(runtime) = self.current.runtime()
+            && self.reported_health(runtime.view().node).as_ref() != Some(health)
+        {
+            // The caller repeats this call. Until then, the leader relies on the pod's readiness.
+            let _unpublished =
+                runtime.update(|machine, now, rng| machine.publish_node_row(health, now, rng));
+        }
+    }
+}

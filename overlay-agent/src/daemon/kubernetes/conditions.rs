@@ -1,0 +1,165 @@
+//! Writes the Nodes' `NetworkUnavailable` condition, and an Event for each change.
+//! [`overlay_core::kubernetes::conditions`] decides what to write.
+
+use std::collections::BTreeMap;
+
+use anyhow::Result;
+use k8s_openapi::{
+    api::core::v1::{Event, Node, Pod},
+    jiff::Timestamp,
+};
+use kube::{
+    Api,
+    api::{Patch, PatchParams},
+};
+use overlay_core::kubernetes::{
+    conditions::{AgentEvidence, AgentPod, ConditionPlanner, ConditionUpdate},
+    members::{self, KubernetesNode, MemberInfo},
+};
+use serde_json::json;
+
+use super::{
+    Controller, api_request, informer::Informer, manager_client::ManagerClient,
+    objects::NETWORK_UNAVAILABLE,
+};
+
+const AGENT_POD_SELECTOR: &str = "spec.serviceAccountName=overlay";
+/// Maximum number of Nodes written in one pass, so that a cluster-wide fault does not delay
+/// evictions.
+const MAX_UPDATES: usize = 25;
+/// Kubernetes keeps the Events of cluster-scoped objects in this namespace.
+const EVENT_NAMESPACE: &str = "default";
+const EVENT_SOURCE: &str = "overlay";
+/// Maximum number of characters that are cached from a container's termination message.
+const MAX_FAILURE_CHARS: usize = 400;
+
+/// The leader's state for maintaining the conditions of all Nodes.
+pub(super) struct ConditionSync {
+    /// The agents' pods, each with the name of its Node.
+    pods: Informer<(String, AgentPod)>,
+    planner: ConditionPlanner,
+}
+
+impl Controller {
+    pub(super) fn start_condition_sync(&self) -> ConditionSync {
+        let pods = Api::<Pod>::default_namespaced(self.client.clone());
+        ConditionSync {
+            pods: Informer::start(pods, AGENT_POD_SELECTOR, parse_agent_pod),
+            planner: ConditionPlanner::new(!self.settings.former_subnets.is_empty()),
+        }
+    }
+
+    pub(super) async fn sync_conditions(
+        &self,
+        sync: &mut ConditionSync,
+        members: &[MemberInfo],
+        nodes: &BTreeMap<&str, &KubernetesNode>,
+    ) -> Result<()> {
+        let Some(listed) = sync.pods.snapshot() else {
+            return sync.pods.check_health();
+        };
+        let pods = listed.values().map(|(node, pod)| (node.as_str(), pod));
+        let pods: BTreeMap<_, _> = pods.collect();
+        let up = members.iter().filter(|it| it.is_up());
+        let up: BTreeMap<_, _> = up.map(|it| (it.node.as_str(), it.id)).collect();
+        sync.planner.retain_nodes(|name| nodes.contains_key(name));
+        let mut updates = Vec::new();
+        for (name, node) in nodes {
+            let health = up.get(name).and_then(|id| self.agent.reported_health(*id));
+            let agent = AgentEvidence {
+                is_up: up.contains_key(name),
+                health: health.as_ref(),
+                pod: pods.get(name).copied(),
+            };
+            updates.extend(sync.planner.plan(name, node, agent, self.now()));
+            if updates.len() == MAX_UPDATES {
+                break;
+            }
+        }
+        self.write_conditions(updates).await
+    }
+
+    pub(super) async fn write_conditions(&self, updates: Vec<ConditionUpdate>) -> Result<()> {
+        for update in updates {
+            let writer = self.manager_client()?;
+            set_condition(&writer, &update).await?;
+            if update.has_event
+                && let Err(error) = record_event(&writer, &update).await
+            {
+                tracing::warn!(node = %update.node, "failed to record a Kubernetes Event: {error:#}");
+            }
+        }
+        Ok(())
+    }
+}
+
+async fn set_condition(writer: &ManagerClient, update: &ConditionUpdate) -> Result<()> {
+    let now = format!("{:.0}", Timestamp::now());
+    let mut condition = json!({
+        "type": NETWORK_UNAVAILABLE,
+        "status": if update.condition.is_unavailable { "True" } else { "False" },
+        "reason": update.condition.reason,
+        "message": update.condition.message,
+        "lastHeartbeatTime": now,
+    });
+    if update.is_transition {
+        condition["lastTransitionTime"] = now.into();
+    }
+    let patch = Patch::Strategic(json!({"status": {"conditions": [condition]}}));
+    let (nodes, parameters) = (
+        Api::<Node>::all(writer.client.clone()),
+        PatchParams::default(),
+    );
+    let patched = api_request(nodes.patch_status(&update.node, &parameters, &patch)).await;
+    patched.map(drop)
+}
+
+/// Creates or updates the Event for the update's Node and reason. A Node whose state flaps therefore
+/// has only one Event per reason.
+async fn record_event(writer: &ManagerClient, update: &ConditionUpdate) -> Result<()> {
+    let ConditionUpdate {
+        node, condition, ..
+    } = update;
+    let reason = condition.reason.to_ascii_lowercase();
+    let name = format!("{}.{reason}", members::member_name(node)?);
+    let now = format!("{:.0}", Timestamp::now());
+    let patch = Patch::Apply(json!({
+        "apiVersion": "v1",
+        "kind": "Event",
+        "metadata": {"name": name},
+        // Like the kubelet, use the Node's name as its UID. `kubectl describe node` searches for that.
+        "involvedObject": {"apiVersion": "v1", "kind": "Node", "name": node, "uid": node},
+        "type": if condition.is_warning() { "Warning" } else { "Normal" },
+        "reason": condition.reason,
+        "message": condition.message,
+        "source": {"component": EVENT_SOURCE},
+        "firstTimestamp": now,
+        "lastTimestamp": now,
+        "count": 1,
+    }));
+    let events = Api::<Event>::namespaced(writer.client.clone(), EVENT_NAMESPACE);
+    let parameters = PatchParams::apply(EVENT_SOURCE).force();
+    let applied = api_request(events.patch(&name, &parameters, &patch)).await;
+    applied.map(drop)
+}
+
+/// Returns the name of the pod's Node, and the pod's status.
+fn parse_agent_pod(pod: Pod) -> Option<(String, AgentPod)> {
+    let containers = pod.status.and_then(|it| it.container_statuses);
+    let agent = containers.into_iter().flatten().next().unwrap_or_default();
+    let state = agent.state.unwrap_or_default();
+    let exit = state
+        .terminated
+        .or_else(|| agent.last_state?.terminated)
+        .and_then(|it| it.message);
+    // The termination message is the end of the agent's log, whose last line is the fatal error.
+    let failure = exit
+        .or_else(|| state.waiting.and_then(|it| it.message.or(it.reason)))
+        .filter(|_| state.running.is_none());
+    let last_line = failure.as_deref().and_then(|it| it.lines().next_back());
+    let status = AgentPod {
+        is_ready: agent.ready,
+        failure: last_line.map(|it| it.chars().take(MAX_FAILURE_CHARS).collect()),
+    };
+    Some((pod.spec?.node_name?, status))
+}

@@ -1,0 +1,112 @@
+//! Keeps this agent's health up to date for the readiness probe and for the leader.
+//! [`overlay_core::kubernetes::health`] decides what the health is.
+
+use std::{path::Path, sync::PoisonError, time::Duration};
+
+use anyhow::Result;
+use overlay_core::{
+    diagnostic::{Message, ProblemCode},
+    kubernetes::{
+        conditions::{AgentEvidence, ConditionPlanner},
+        health::{Health, HealthState, HealthTracker, Observation, Progress},
+    },
+};
+use tokio::time::sleep;
+
+use super::{Controller, POLL_INTERVAL, ProblemError};
+use crate::{
+    api::{ApiError, Code, status::Problem},
+    daemon::agent::MembershipState,
+    plugin::{DEFAULT_CONF_DIR, POD_LIST},
+};
+
+/// Interval between health checks once the agent has started.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+impl Controller {
+    pub(super) async fn track_health(&self) {
+        let mut tracker = HealthTracker::default();
+        loop {
+            let health = tracker.update(&self.observe(), self.now()).cloned();
+            if let Some(health) = &health {
+                self.agent.publish_health(health);
+            }
+            let pause = health.as_ref().map_or(POLL_INTERVAL, |_| CHECK_INTERVAL);
+            self.health.send_replace(health);
+            sleep(pause).await;
+        }
+    }
+
+    fn observe(&self) -> Observation {
+        let setup = self.setup.lock().unwrap_or_else(PoisonError::into_inner);
+        let network = self.pod_network();
+        Observation {
+            problems: self.agent.node_problems(),
+            data_path: network.map_or(Progress::Pending, |it| self.agent.data_path(it.vni)),
+            setup: setup.clone(),
+            has_cni_config: Path::new(DEFAULT_CONF_DIR).join(POD_LIST).exists(),
+            uses_former_network: !self.settings.former_subnets.is_empty()
+                && self.local_node().is_none_or(|own| !own.node.is_moved),
+            unreachable_peers: self.agent.unreachable_peers(),
+        }
+    }
+
+    /// Records the result of setting up the pod network on this Node. `Ok(false)` means that the
+    /// setup is waiting for something.
+    pub(super) fn record_setup(&self, result: &Result<bool>) {
+        let progress = match result {
+            Ok(true) => Progress::Done,
+            Ok(false) => Progress::Pending,
+            Err(error) => setup_failure(error).map_or(Progress::Pending, Progress::Failed),
+        };
+        *self.setup.lock().unwrap_or_else(PoisonError::into_inner) = progress;
+    }
+
+    /// Writes this Node's condition while no leader can do so, if this Node has the managers' token.
+    pub(super) async fn report_health_without_leader(&self) {
+        let mut planner = ConditionPlanner::new(!self.settings.former_subnets.is_empty());
+        loop {
+            let has_leader = matches!(
+                self.agent.membership_state(),
+                MembershipState::Member { .. }
+            ) && self.agent.index_if_managers_lost().is_none();
+            let health = self.health.borrow().clone();
+            let agent = AgentEvidence {
+                is_up: true,
+                health: health.as_ref(),
+                pod: None,
+            };
+            let own = self.local_node().map(|own| own.node);
+            let update = own
+                .filter(|own| !has_leader && own.is_manager_eligible())
+                .filter(|_| self.manager_token.exists())
+                .and_then(|own| planner.plan(&self.node_name, &own, agent, self.now()));
+            let result = self.write_conditions(Vec::from_iter(update)).await;
+            self.report("own condition", result);
+            sleep(CHECK_INTERVAL).await;
+        }
+    }
+}
+
+/// Returns the health of an agent whose controller cannot start.
+pub(super) fn without_controller(problem: &Problem) -> Health {
+    Health::faulty(HealthState::NotReady, &message_of(problem))
+}
+
+fn message_of(problem: &Problem) -> Message {
+    Message::from(problem.message.as_str()).with_remedy(&problem.remedy)
+}
+
+/// Returns the cause of a failed setup, or `None` if the failure is not a fault of this host.
+fn setup_failure(error: &anyhow::Error) -> Option<Message> {
+    if let Some(ProblemError(problem)) = error.downcast_ref::<ProblemError>() {
+        let elsewhere = [
+            ProblemCode::KUBERNETES_API_UNREACHABLE,
+            ProblemCode::KUBERNETES_NETWORK_MISMATCH,
+        ];
+        return (!elsewhere.contains(&problem.code)).then(|| message_of(problem));
+    }
+    let code = error.downcast_ref::<ApiError>().map(|it| it.code);
+    let awaits_managers = matches!(code, Some(Code::Unavailable | Code::NoQuorum));
+    (!awaits_managers).then(|| Message::from_display(&format_args!("{error:#}")))
+}
