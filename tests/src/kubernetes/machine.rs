@@ -57,8 +57,10 @@ impl KubernetesHost {
         let mut shared = vec![
             (release.binaries_dir()?, "opt/kubernetes"),
             (dir_from_env("DIST")?, "opt/dist"),
+            (dir_from_env("HELM")?, "opt/helm"),
         ];
         shared.extend(dir_from_env("SUITE").map(|suite| (suite, "opt/suite")));
+        shared.extend(dir_from_env("PREVIOUS").map(|previous| (previous, "opt/previous")));
         fs::create_dir_all(directory)?;
         let host = Host::new(netns.name(), name, netns)?;
         host.enter(|| mount(&packages, &shared, directory))?;

@@ -4,10 +4,11 @@
 //! network. The other hosts run kubelet, kube-proxy and containerd, and their Nodes are called
 //! `node-2` and so on.
 //!
-//! `cargo xtask test kubernetes` provides the Kubernetes binaries, and the image and manifest of
-//! this release.
+//! `cargo xtask test kubernetes` provides the Kubernetes binaries, Helm, and the image, chart and
+//! manifest of this release.
 
 mod components;
+pub mod helm;
 mod machine;
 
 use std::{collections::BTreeMap, fs, path::PathBuf, thread, time::Duration};

@@ -2,18 +2,19 @@
 
 pub mod checks;
 pub mod cluster_ips;
+mod helm;
 mod measurements;
 mod node_files;
 mod nodes;
+pub mod rollout;
 pub mod security;
 
-use std::{fs, thread, time::Duration};
+use std::fs;
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
-    ensure_invariant,
     kubernetes::{Kubernetes, KubernetesRelease, SETTLE_TIMEOUT},
-    lab::{command::BackgroundProcess, eventually},
+    lab::eventually,
 };
 
 use self::checks::{
@@ -24,7 +25,7 @@ use self::checks::{
 pub const DISABLE_ENCRYPTION: (&str, &str) = ("encrypted = true", "encrypted = false");
 
 /// Returns the problem messages from `overlay status` on a Node, one per line.
-fn problems(cluster: &Kubernetes, node: u32) -> Result<String> {
+pub fn problems(cluster: &Kubernetes, node: u32) -> Result<String> {
     let status = cluster.overlay(node, "status")?;
     let all = status["problems"].as_array().context("no list")?.iter();
     Ok(Vec::from_iter(all.filter_map(|it| it["message"].as_str())).join("\n"))
@@ -118,45 +119,10 @@ fn check_unassigned_cluster_ip_dropped(cluster: &Kubernetes) -> Result<()> {
 }
 
 fn check_rolling_restart_is_lossless(cluster: &Kubernetes) -> Result<()> {
-    let (client, far) = (
-        wait_for_pod(cluster, "client", 2)?,
-        wait_for_pod(cluster, "web", 3)?,
-    );
-    let line = format!(
-        "ping -i 0.01 {} & while [ ! -e /done ]; do {WGET} {WEB_CLUSTER_IP}/cgi-bin/who || echo lost; done >/answers
-         kill -INT $!; wait; sort -u /answers",
-        far.addresses[0]
-    );
-    let exec = format!("kubectl exec {} -- sh -c '{line}'", client.name);
-    let traffic = BackgroundProcess::spawn(&mut cluster.host(1)?.command(&exec)?)?;
-    let before = [cluster.agent_pid(2)?, cluster.agent_pid(3)?];
-    eventually(SETTLE_TIMEOUT, || client.shell(cluster, "test -s /answers"))?;
-    cluster.kubectl("-n overlay-system rollout restart daemonset/overlay")?;
-    cluster.wait_for_rollout("-n overlay-system daemonset/overlay")?;
-    ensure!(before[0] != cluster.agent_pid(2)? && before[1] != cluster.agent_pid(3)?);
-    thread::sleep(Duration::from_secs(2));
-    client.shell(cluster, "touch /done")?;
-    let output = traffic.wait(SETTLE_TIMEOUT)?.stdout;
-    let echoes = output
-        .lines()
-        .filter_map(|line| line.split_once("seq=")?.1.split(' ').next());
-    let mut echoes: Vec<usize> = echoes.map(str::parse).collect::<Result<_, _>>()?;
-    echoes.sort_unstable();
-    // If SIGINT interrupts its output, ping prints that line twice. It marks real duplicates.
-    echoes.dedup();
-    let duplicate = output.lines().find(|line| line.contains("DUP!"));
-    ensure!(duplicate.is_none(), "an echo is duplicated: {duplicate:?}");
-    let missing = echoes.iter().enumerate().find(|(at, number)| at != *number);
-    ensure_invariant!(missing.is_none(), "an echo is lost: {missing:?}");
-    ensure!(echoes.len() > 100, "{output}");
-    let responses = output
-        .lines()
-        .filter(|line| line.starts_with('[') || *line == "lost");
-    ensure!(
-        responses.eq([format!("[::ffff:{}]", client.addresses[0])]),
-        "{output}"
-    );
-    Ok(())
+    rollout::check_rollout_is_lossless(cluster, || {
+        cluster.kubectl("-n overlay-system rollout restart daemonset/overlay")?;
+        cluster.wait_for_rollout("-n overlay-system daemonset/overlay")
+    })
 }
 
 /// Checks that services keep working while the API server is down, even if the agent restarts
@@ -211,7 +177,8 @@ fn check_api_server_outage(cluster: &mut Kubernetes) -> Result<()> {
     })
 }
 
-/// The cluster migrates from the stock bridge plugin with static routes between the hosts.
+/// The cluster migrates from the stock bridge plugin with static routes between the hosts. Helm
+/// installs the overlay, completes the migration with an upgrade, and uninstalls the overlay.
 #[test]
 fn running_cluster_migrates_node_by_node() -> Result<()> {
     Kubernetes::run(KubernetesRelease::Newest, 2, |cluster| {
@@ -253,15 +220,10 @@ fn running_cluster_migrates_node_by_node() -> Result<()> {
             anyhow::Ok(())
         };
         wait_for_pod(cluster, "web", 2).and(wait_for_pod(cluster, "web", 3))?;
-        let former = (
-            "former_subnets = []",
-            r#"former_subnets = ["10.244.0.0/16"]"#,
-        );
-        cluster.install(&[
-            DISABLE_ENCRYPTION,
-            former,
-            (" subnets = []", r#" subnets = ["10.42.0.0/16"]"#),
-        ])?;
+        helm::install(
+            cluster,
+            "formerSubnets={10.244.0.0/16},subnets={10.42.0.0/16}",
+        )?;
         check_connectivity(["10.244.", "10.244."])?;
         for (node, subnets) in [(2, ["10.42.", "10.244."]), (3, ["10.42.", "10.42."])] {
             cluster.kubectl(&format!("label node node-{node} overlay/moved=true"))?;
@@ -275,7 +237,9 @@ fn running_cluster_migrates_node_by_node() -> Result<()> {
             ))?;
             check_connectivity(subnets)?;
         }
-        Ok(())
+        helm::check_values(cluster)?;
+        helm::check_upgrade(cluster, "formerSubnets=null")?;
+        helm::check_uninstall(cluster)
     })
 }
 

@@ -9,6 +9,7 @@ mod deb;
 mod kubernetes;
 mod libraries;
 mod licences;
+pub mod previous_image;
 mod release;
 mod sbom;
 mod tree;

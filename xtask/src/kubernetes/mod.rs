@@ -4,7 +4,7 @@
 mod suite;
 
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
 
@@ -50,6 +50,8 @@ const NODE_PACKAGES: [&str; 17] = [
 /// Fetches the third-party files that the Kubernetes tests need. Returns each path with the
 /// environment variable that passes it to tests.
 pub fn fetch(workspace: &Workspace, with_suite: bool) -> Result<Vec<(&'static str, PathBuf)>> {
+    let mut helm = helm::fetch(workspace)?;
+    helm.pop();
     let mut all = vec![
         (
             "OVERLAY_KUBERNETES_ROOT",
@@ -59,7 +61,7 @@ pub fn fetch(workspace: &Workspace, with_suite: bool) -> Result<Vec<(&'static st
             "OVERLAY_KUBERNETES_NEWEST",
             fetch_programs(workspace, NEWEST_VERSION)?,
         ),
-        ("OVERLAY_KUBERNETES_HELM", helm::fetch(workspace)?),
+        ("OVERLAY_KUBERNETES_HELM", helm),
     ];
     if with_suite {
         all.push((
@@ -86,6 +88,16 @@ pub fn prepare(workspace: &Workspace, with_suite: bool) -> Result<Vec<(&'static 
     create_dir_atomically(&out, |out| dist::build_test_image(workspace, programs, out))?;
     all.push(("OVERLAY_KUBERNETES_DIST", out));
     Ok(all)
+}
+
+/// Builds the previous release's image and manifest. `overlay` is that release's binary.
+pub fn prepare_previous(workspace: &Workspace, overlay: &Path) -> Result<(&'static str, PathBuf)> {
+    let _timed = ui::timed("building the previous release's container image");
+    let out = workspace.cache_dir().join("kubernetes-previous");
+    create_dir_atomically(&out, |out| {
+        dist::previous_image::build(workspace, overlay, out)
+    })?;
+    Ok(("OVERLAY_KUBERNETES_PREVIOUS", out))
 }
 
 fn fetch_programs(workspace: &Workspace, version: &str) -> Result<PathBuf> {

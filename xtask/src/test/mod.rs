@@ -100,6 +100,8 @@ const DOCKER_KEYWORD: &str = "docker";
 /// Test modules whose names contain this word need Kubernetes.
 const KUBERNETES_KEYWORD: &str = "kubernetes";
 const KUBERNETES_SUITE_MODULE: &str = "plain_kubernetes_suite";
+/// The test module that needs the previous release's image. It has only `--long` tests.
+const KUBERNETES_UPGRADE_MODULE: &str = "plain_kubernetes_upgrade";
 
 /// The crate whose doctests are run.
 const DOCTEST_CRATE: &str = "overlay-ebpf";
@@ -270,7 +272,9 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
     let mut tasks = Vec::new();
     let mut listed = BTreeSet::new();
     for (target, binary) in targets.iter().zip(&binaries) {
-        if UPGRADE_MODULES.contains(&target.name.as_str()) && run.previous_binary.is_none() {
+        let is_upgrade = UPGRADE_MODULES.contains(&target.name.as_str())
+            || (run.long && target.name == KUBERNETES_UPGRADE_MODULE);
+        if is_upgrade && run.previous_binary.is_none() {
             skipped.add(SkipReason::PreviousRelease, &target.name);
             continue;
         }
@@ -367,7 +371,8 @@ fn prepare_context(
     if is_selected(&CNI_MODULES) {
         crate::build::plugin(workspace, false)?;
     }
-    let previous_binary = match is_selected(&PREVIOUS_RELEASE_MODULES) {
+    let needs_previous_image = arguments.long && is_selected(&[KUBERNETES_UPGRADE_MODULE]);
+    let previous_binary = match needs_previous_image || is_selected(&PREVIOUS_RELEASE_MODULES) {
         true => previous_release::build(workspace)?,
         false => None,
     };
@@ -388,6 +393,9 @@ fn prepare_context(
             workspace,
             is_selected(&[KUBERNETES_SUITE_MODULE]),
         )?);
+    }
+    if let Some(overlay) = previous_binary.as_deref().filter(|_| needs_previous_image) {
+        dependencies.push(kubernetes::prepare_previous(workspace, overlay)?);
     }
     if is_selected(&[METRICS_MODULE]) {
         dependencies.push(PROMTOOL.fetch(workspace)?);

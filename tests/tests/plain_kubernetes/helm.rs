@@ -1,0 +1,77 @@
+//! Installs, upgrades and uninstalls the overlay with Helm, in `kube-system` and with values that
+//! differ from the defaults.
+
+use anyhow::{Result, ensure};
+use overlay_tests::{
+    kubernetes::{Kubernetes, SETTLE_TIMEOUT, helm::CHART},
+    lab::eventually,
+};
+
+use super::{checks::wait_for_pod, rollout::check_rollout_is_lossless};
+
+const RELEASE: &str = "pod-network -n kube-system";
+const WAIT: &str = "--wait --timeout=280s";
+
+/// Installs the chart. `values` is an argument for `--set`.
+pub fn install(cluster: &Kubernetes, values: &str) -> Result<()> {
+    cluster.helm(&format!(
+        "install {RELEASE} {CHART} {WAIT} --set '{values}' \
+         --set encrypted=false,mtu=1300,ports.control=7800,ports.vxlan=8472"
+    ))?;
+    Ok(())
+}
+
+/// Checks that the values of [`install`] have taken effect.
+pub fn check_values(cluster: &Kubernetes) -> Result<()> {
+    for node in [2, 3] {
+        let link = wait_for_pod(cluster, "client", node)?.shell(cluster, "ip link show eth0")?;
+        ensure!(link.contains(" mtu 1300 "), "{link}");
+        let sockets = cluster.host(node)?.shell("ss -Hlntu")?;
+        let has = |port: &str| sockets.contains(&format!(":{port} "));
+        ensure!(
+            has("7800") && has("8472") && !has("7790") && !has("4789"),
+            "{sockets}"
+        );
+    }
+    Ok(())
+}
+
+/// Checks that an upgrade which changes only settings replaces the agents without loss. `values` is
+/// an argument for `--set`.
+pub fn check_upgrade(cluster: &Kubernetes, values: &str) -> Result<()> {
+    let secret = || cluster.get("-n kube-system secret/overlay");
+    let before = secret()?;
+    check_rollout_is_lossless(cluster, || {
+        let upgrade = format!("upgrade {RELEASE} {CHART} {WAIT} --reuse-values --set '{values}'");
+        cluster.helm(&format!("{upgrade} --set metrics.enabled=true"))?;
+        Ok(())
+    })?;
+    // The leader would refill an emptied Secret, but its resource version would change.
+    ensure!(secret()? == before, "the upgrade has changed the Secret");
+    let metrics = cluster
+        .host(1)?
+        .shell("curl -sSfm60 192.0.2.2:7791/metrics")?;
+    ensure!(metrics.contains("\noverlay_"), "{metrics}");
+    Ok(())
+}
+
+/// Checks that uninstalling removes all of the overlay's Kubernetes objects.
+pub fn check_uninstall(cluster: &Kubernetes) -> Result<()> {
+    let objects = || {
+        let all = cluster.kubectl(
+            "get -A -o name pods,daemonsets,deployments,configmaps,secrets,leases,serviceaccounts,\
+             roles,rolebindings,clusterroles,clusterrolebindings",
+        )?;
+        let own = all
+            .lines()
+            .filter(|it| it.contains("/overlay") || it.contains("/ovl-"));
+        anyhow::Ok(Vec::from_iter(own).join(" "))
+    };
+    ensure!(objects()?.contains("pod/overlay-"));
+    cluster.helm(&format!("uninstall {RELEASE} {WAIT}"))?;
+    eventually(SETTLE_TIMEOUT, || {
+        let remaining = objects()?;
+        ensure!(remaining.is_empty(), "these objects remain: {remaining}");
+        Ok(())
+    })
+}

@@ -1,0 +1,299 @@
+//! Tests the packaged Helm chart with the real Helm, without a cluster.
+
+use std::{fs, process::Command};
+
+use anyhow::{Context as _, Result, ensure};
+use overlay_tests::{
+    kubernetes::helm::{chart_path, offline_helm, offline_kubectl},
+    lab::{command, overlay_binary},
+};
+use serde_json::{Value, json};
+
+/// The objects that a chart renders.
+struct Objects(Vec<Value>);
+
+impl Objects {
+    /// Renders the chart with `values` and further Helm `arguments`.
+    fn render(values: &Value, arguments: &[&str]) -> Result<Self> {
+        let mut helm = offline_helm()?;
+        helm.args(["template", "any-name"]).arg(chart_path()?);
+        helm.arg("--values=-").args(arguments);
+        Self::parse(&command::capture_with_input(
+            &mut helm,
+            &values.to_string(),
+        )?)
+    }
+
+    /// Parses a manifest with kubectl, whose YAML parser decides what the API server receives.
+    fn parse(manifest: &str) -> Result<Self> {
+        let mut kubectl = offline_kubectl()?;
+        kubectl.args(["annotate", "--local", "-f", "-", "-o", "json", "absent-"]);
+        let text = command::capture_with_input(&mut kubectl, manifest)?;
+        let objects = serde_json::Deserializer::from_str(&text).into_iter();
+        Ok(Self(objects.collect::<Result<_, _>>()?))
+    }
+
+    fn find(&self, kind: &str, name: &str) -> Result<&Value> {
+        let mut all = self.0.iter();
+        let found = all.find(|it| it["kind"] == kind && it["metadata"]["name"] == name);
+        found.with_context(|| format!("the chart has no {kind} {name}"))
+    }
+
+    fn agent_pod(&self) -> Result<&Value> {
+        Ok(&self.find("DaemonSet", "overlay")?["spec"]["template"])
+    }
+
+    fn host_path(&self, volume: &str) -> Result<&Value> {
+        let volumes = self.agent_pod()?["spec"]["volumes"].as_array();
+        let found = volumes
+            .into_iter()
+            .flatten()
+            .find(|it| it["name"] == volume);
+        Ok(&found.with_context(|| format!("no volume {volume}"))?["hostPath"]["path"])
+    }
+
+    /// Checks that the agent accepts the configuration, and that it reads each of the `expected`
+    /// lines from it.
+    fn check_settings(&self, expected: &[&str]) -> Result<()> {
+        let text = self.find("ConfigMap", "overlay")?["data"]["overlay-agent.toml"].as_str();
+        let mut check = Command::new(overlay_binary()?.with_file_name("overlay-agent"));
+        check.args(["check-config", "--config", "/dev/stdin"]);
+        let settings = command::capture_with_input(&mut check, text.context("no settings")?)?;
+        for line in expected {
+            ensure!(
+                settings.lines().any(|it| it == *line),
+                "no `{line}` in:\n{settings}"
+            );
+        }
+        Ok(())
+    }
+}
+
+/// Text that would change the structure of a document if a template did not quote it.
+const AWKWARD_TEXT: &str = "/a: b, {c} #d \"e\" 'f' \\ {{ g }}";
+
+fn custom_values() -> Value {
+    json!({
+        "image": {"repository": "registry.example:5000/net/overlay", "tag": "1.10", "pullPolicy": "Always"},
+        "imagePullSecrets": [{"name": "no"}],
+        "encrypted": false,
+        "subnets": ["10.1.0.0/16", "fd00:1::/64"],
+        "serviceSubnets": ["10.2.0.0/16"],
+        "formerSubnets": ["10.3.0.0/16"],
+        "externalMembers": ["123"],
+        "mtu": 1300,
+        "ports": {"control": 7800, "vxlan": 8472, "metrics": 9100},
+        "cni": {"binDir": AWKWARD_TEXT, "confDir": "/conf"},
+        "logLevel": "warn,overlay_agent::daemon=debug",
+        "metrics": {"enabled": true, "address": "::", "podMonitor": {"enabled": true, "interval": "1m", "labels": {"release": "true"}}},
+        "resources": {"limits": {"memory": "1Gi"}},
+        "helperResources": {"limits": {"memory": "32Mi"}},
+        "maxUnavailable": "10%",
+        "nodeSelector": {"pool": "010"},
+        "tolerations": [{"key": "edge", "operator": "Exists"}],
+        "podAnnotations": {"note": format!("{AWKWARD_TEXT}\n---\nkind: Pod")},
+        "podLabels": {"team": "null"},
+        "extraConfig": {"log": {"format": "text"}, "data_plane": {"xdp": "off", "map_sizes": {"connections": 20_000_000}}},
+    })
+}
+
+#[test]
+fn chart_passes_strict_lint() -> Result<()> {
+    for values in [json!({}), custom_values()] {
+        let mut helm = offline_helm()?;
+        helm.args(["lint", "--strict", "--values=-"])
+            .arg(chart_path()?);
+        command::capture_with_input(&mut helm, &values.to_string())?;
+    }
+    Ok(())
+}
+
+#[test]
+fn manifest_is_the_default_chart_with_a_namespace() -> Result<()> {
+    let manifest = fs::read_to_string(chart_path()?.with_file_name("overlay.yaml"))?;
+    let manifest = Objects::parse(&manifest)?;
+    manifest.check_settings(&["encrypted = true", "subnets = []"])?;
+    let labels = &manifest.find("Namespace", "overlay-system")?["metadata"]["labels"];
+    ensure!(labels["pod-security.kubernetes.io/enforce"] == "privileged");
+
+    let chart = Objects::render(&json!({}), &["--namespace=overlay-system"])?;
+    ensure!(chart.0.len() + 1 == manifest.0.len());
+    for mut object in chart.0 {
+        let pod = object.pointer_mut("/spec/template/metadata");
+        if let Some(Value::Object(pod)) = pod {
+            pod.remove("annotations");
+        }
+        ensure!(manifest.0.contains(&object), "overlay.yaml lacks {object}");
+    }
+    Ok(())
+}
+
+#[test]
+fn values_reach_the_agent_and_the_workloads_unchanged() -> Result<()> {
+    let values = custom_values();
+    let objects = Objects::render(&values, &["--namespace=123"])?;
+    objects.check_settings(&[
+        "encrypted = false",
+        r#"subnets = ["10.1.0.0/16", "fd00:1::/64"]"#,
+        r#"service_subnets = ["10.2.0.0/16"]"#,
+        r#"former_subnets = ["10.3.0.0/16"]"#,
+        r#"external_members = ["123"]"#,
+        "mtu = 1300",
+        "port = 7800",
+        "vxlan_port = 8472",
+        r#"listen = "[::]:9100""#,
+        r#"level = "warn,overlay_agent::daemon=debug""#,
+        r#"format = "text""#,
+        r#"xdp = "off""#,
+        "connections = 20000000",
+    ])?;
+    ensure!(
+        objects.host_path("plugins")? == AWKWARD_TEXT && objects.host_path("lists")? == "/conf"
+    );
+    for (kind, name, memory) in [
+        ("DaemonSet", "overlay", "1Gi"),
+        ("DaemonSet", "ovl-manager", "32Mi"),
+        ("Deployment", "ovl-bootstrap", "32Mi"),
+    ] {
+        let workload = objects.find(kind, name)?;
+        ensure!(workload["metadata"]["namespace"] == "123");
+        for (path, expected) in [
+            (
+                "/metadata/annotations/note",
+                &values["podAnnotations"]["note"],
+            ),
+            ("/metadata/labels/team", &json!("null")),
+            ("/spec/nodeSelector/pool", &json!("010")),
+            ("/spec/imagePullSecrets", &values["imagePullSecrets"]),
+            (
+                "/spec/containers/0/image",
+                &json!("registry.example:5000/net/overlay:1.10"),
+            ),
+            ("/spec/containers/0/imagePullPolicy", &json!("Always")),
+            ("/spec/containers/0/resources/limits/memory", &json!(memory)),
+        ] {
+            let actual = workload["spec"]["template"].pointer(path);
+            ensure!(actual == Some(expected), "{name}{path} is {actual:?}");
+        }
+    }
+    let update = &objects.find("DaemonSet", "overlay")?["spec"]["updateStrategy"];
+    ensure!(update["rollingUpdate"]["maxUnavailable"] == "10%");
+    let agent = &objects.agent_pod()?["spec"];
+    ensure!(agent["tolerations"] == values["tolerations"]);
+    let (port, monitor) = (
+        &agent["containers"][0]["ports"][0],
+        objects.find("PodMonitor", "overlay")?,
+    );
+    ensure!(port["containerPort"] == 9100);
+    ensure!(monitor["spec"]["podMetricsEndpoints"][0]["port"] == port["name"]);
+    ensure!(monitor["metadata"]["labels"]["release"] == "true");
+    Ok(())
+}
+
+#[test]
+fn presets_select_defaults_that_values_override() -> Result<()> {
+    let k3s_lists = "/var/lib/rancher/k3s/agent/etc/cni/net.d";
+    for (values, plugins, lists, subnets) in [
+        (
+            "preset=k3s",
+            "/opt/cni/bin",
+            "/etc/cni/net.d",
+            r#"["10.42.0.0/16"]"#,
+        ),
+        (
+            "preset=rke2,subnets={10.9.0.0/16}",
+            "/opt/cni/bin",
+            "/etc/cni/net.d",
+            r#"["10.9.0.0/16"]"#,
+        ),
+        (
+            "preset=k3s-flannel",
+            "/var/lib/rancher/k3s/data/cni",
+            k3s_lists,
+            "[]",
+        ),
+        (
+            "preset=k3s-flannel,cni.binDir=/bin,subnets=null",
+            "/bin",
+            k3s_lists,
+            "[]",
+        ),
+    ] {
+        let objects = Objects::render(&json!({}), &["--set", values])?;
+        ensure!(objects.host_path("plugins")? == plugins, "{values}");
+        ensure!(objects.host_path("lists")? == lists, "{values}");
+        objects.check_settings(&[&format!("subnets = {subnets}")])?;
+    }
+    Ok(())
+}
+
+#[test]
+fn invalid_values_are_rejected_by_name() -> Result<()> {
+    for (values, expected) in [
+        // The schema reports all of its violations together.
+        (
+            json!({
+                "encryption": true, "encrypted": "false", "subnets": ["10.0.0.0"], "mtu": 20, "preset": "k4s",
+                "image": {"tag": 1.10, "digest": "latest"}, "ports": {"control": 65536, "gossip": 1},
+                "logLevel": "info\"\nname = \"x", "cni": {"binDir": "bin"}, "externalMembers": ["A"],
+                "metrics": {"address": "host"}, "resources": {"limit": {}}, "extraConfig": {"kubernetes": {}},
+            }),
+            "'encryption' /encrypted /subnets/0 /mtu /preset /image/tag /image/digest /ports/control 'gossip' \
+             /logLevel /cni/binDir /externalMembers/0 /metrics/address 'limit' 'kubernetes'",
+        ),
+        (json!({"encrypted": null}), "'encrypted'"),
+        (json!({"ports": {"vxlan": 7790}}), "ports.vxlan"),
+        (
+            json!({"ports": {"metrics": 7790}, "metrics": {"enabled": true}}),
+            "ports.metrics",
+        ),
+        (
+            json!({"metrics": {"podMonitor": {"enabled": true}}}),
+            "metrics.enabled=true",
+        ),
+        (json!({"formerSubnets": ["10.3.0.0/16"]}), "formerSubnets"),
+        (
+            json!({"podLabels": {"app.kubernetes.io/name": "x"}}),
+            "podLabels",
+        ),
+    ] {
+        let mut helm = offline_helm()?;
+        helm.args(["template", "--values=-"]).arg(chart_path()?);
+        let output = command::run_with_input(
+            &mut helm,
+            Some(&values.to_string()),
+            command::DEFAULT_TIMEOUT,
+        )?;
+        ensure!(!output.status.success(), "Helm accepts {values}");
+        for word in expected.split(' ') {
+            ensure!(
+                output.stderr.contains(word),
+                "no {word} in: {}",
+                output.stderr
+            );
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn chart_works_as_a_subchart_with_a_pinned_image() -> Result<()> {
+    let parent = std::env::temp_dir().join(format!("overlay-chart-{}", std::process::id()));
+    fs::create_dir_all(parent.join("charts"))?;
+    let dependency = json!({"name": "overlay", "version": ">=0.0.0-0", "alias": "cni", "condition": "cni.enabled"});
+    let chart = json!({"apiVersion": "v2", "name": "parent", "version": "1.0.0", "dependencies": [dependency]});
+    fs::write(parent.join("Chart.yaml"), chart.to_string())?;
+    fs::copy(chart_path()?, parent.join("charts/overlay.tgz"))?;
+    let digest = format!("sha256:{}", "0".repeat(64));
+    let mut helm = offline_helm()?;
+    helm.arg("template").arg(&parent);
+    helm.arg(format!(
+        "--set=global.site=a,cni.enabled=true,cni.image.digest={digest}"
+    ));
+    let manifest = command::capture(&mut helm, command::DEFAULT_TIMEOUT);
+    fs::remove_dir_all(&parent)?;
+    let objects = Objects::parse(&manifest?)?;
+    let image = &objects.agent_pod()?["spec"]["containers"][0]["image"];
+    ensure!(*image == format!("localhost/overlay@{digest}"), "{image}");
+    objects.check_settings(&["encrypted = true"])
+}

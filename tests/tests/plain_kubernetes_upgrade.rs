@@ -1,0 +1,91 @@
+//! Tests that a cluster which was installed from the previous release's manifest upgrades in place.
+
+use anyhow::{Result, ensure};
+use overlay_tests::{
+    kubernetes::{Kubernetes, KubernetesRelease, SETTLE_TIMEOUT, helm::CHART},
+    lab::eventually,
+};
+
+use crate::plain_kubernetes::{
+    DISABLE_ENCRYPTION,
+    checks::{PODS_MANIFEST, WGET, wait_for_output, wait_for_pod},
+    problems,
+    rollout::check_rollout_is_lossless,
+};
+
+const AGENTS: &str = "-n overlay-system daemonset/overlay";
+const RELEASE: &str = "overlay -n overlay-system";
+
+#[test]
+#[ignore = "builds the previous release's image: `cargo xtask test kubernetes_upgrade --long`"]
+fn previous_manifest_upgrades_with_kubectl_apply() -> Result<()> {
+    // Without a control-plane Node, the upgrade must also label the existing manager.
+    Kubernetes::run(KubernetesRelease::Newest, 2, |cluster| {
+        check_upgrade(cluster, || cluster.install(&[DISABLE_ENCRYPTION]))
+    })
+}
+
+/// The commands are those of `docs/upgrade.md`.
+#[test]
+#[ignore = "builds the previous release's image: `cargo xtask test kubernetes_upgrade --long`"]
+fn previous_manifest_upgrades_by_adoption_into_helm() -> Result<()> {
+    Kubernetes::run(KubernetesRelease::Newest, 2, |cluster| {
+        eventually(SETTLE_TIMEOUT, || {
+            cluster.kubectl("label node node-3 node-role.kubernetes.io/control-plane=")
+        })?;
+        let chart = format!("{RELEASE} {CHART} --set encrypted=false");
+        let helm = |arguments: String| cluster.helm(&format!("{arguments} --wait")).map(drop);
+        check_upgrade(cluster, || {
+            cluster.helm(&format!(
+                "template {chart} | kubectl apply --server-side --field-manager=helm --force-conflicts -f -"
+            ))?;
+            helm(format!("install {chart} --take-ownership"))
+        })?;
+        // Helm would report a conflict if kubectl still owned the field that this value changes.
+        check_rollout_is_lossless(cluster, || {
+            helm(format!("upgrade {chart} --set resources.requests.cpu=60m"))?;
+            helm(format!("rollback {RELEASE}"))
+        })
+    })
+}
+
+/// Installs the previous release with pods, and runs `upgrade` under traffic.
+fn check_upgrade(cluster: &Kubernetes, upgrade: impl FnOnce() -> Result<()>) -> Result<()> {
+    for node in [2, 3] {
+        let import = "ctr -n k8s.io images import /opt/previous/image.tar";
+        cluster.host(node)?.shell(import)?;
+    }
+    let manifest = cluster.host(1)?.shell("cat /opt/previous/overlay.yaml")?;
+    cluster.apply(&manifest.replace(DISABLE_ENCRYPTION.0, DISABLE_ENCRYPTION.1))?;
+    cluster.wait_for_rollout(AGENTS)?;
+    cluster.apply(PODS_MANIFEST)?;
+    let check_connectivity = || {
+        let far = wait_for_pod(cluster, "web", 3)?;
+        let client = wait_for_pod(cluster, "client", 2)?;
+        wait_for_output("from a pod", "pod of node-3", || {
+            client.shell(cluster, &format!("{WGET} {}", far.web_address()))
+        })
+    };
+    check_connectivity()?;
+    let identities = || {
+        wait_for_pod(cluster, "web", 2).and(wait_for_pod(cluster, "client", 3))?;
+        let pods = cluster.kubectl(
+            "get pods -o jsonpath='{range .items[*]}{.metadata.uid} {.status.podIPs} \
+             {.status.containerStatuses[*].containerID}{end}'",
+        )?;
+        let secret = cluster.get("-n overlay-system secret/overlay")?;
+        anyhow::Ok((pods, secret["data"]["cluster"].clone()))
+    };
+    let before = identities()?;
+
+    check_rollout_is_lossless(cluster, upgrade)?;
+    cluster.wait_for_rollout(AGENTS)?;
+    let after = identities()?;
+    ensure!(after == before, "{before:?} became {after:?}");
+    wait_for_output("status", "", || {
+        Ok(problems(cluster, 2)? + &problems(cluster, 3)?)
+    })?;
+    // The new agents must remove the old release's endpoints, and create new ones.
+    cluster.kubectl("delete pods -l app=web --grace-period=1")?;
+    check_connectivity()
+}
