@@ -386,7 +386,7 @@ impl<'a> Plan<'a> {
                     .to_owned(),
             ));
         }
-        if !local_vtep.is_ipv4() && !self.underlay.features.ipv6 {
+        if peer.vtep.is_ipv6() && !self.underlay.features.ipv6 {
             obstacles.push((
                 ProblemCode::IPV6_UNAVAILABLE,
                 "IPv6 is unavailable in this kernel".to_owned(),
