@@ -59,7 +59,14 @@ pub fn fetch_minimal(
     target: Target,
     packages: &[&str],
 ) -> Result<PathBuf> {
-    fetch(workspace, "packages", suite, target, packages, |_| Ok(()))
+    fetch(
+        workspace,
+        "packages",
+        suite,
+        target,
+        packages,
+        |_, _| Ok(()),
+    )
 }
 
 /// Like [`fetch_minimal`], but adds the directories, system files and container image that a test
@@ -71,17 +78,19 @@ pub fn fetch_test_host(workspace: &Workspace, suite: &str, packages: &[&str]) ->
         suite,
         Target::native()?,
         packages,
-        prepare_test_host,
+        |root, _| prepare_test_host(root),
     )
 }
 
-fn fetch(
+/// Returns the cache entry of this `kind` with `packages` and their dependencies. If the entry is
+/// new, `finish` gets its directory and the `.deb` files after they have been unpacked.
+pub fn fetch(
     workspace: &Workspace,
     kind: &str,
     suite: &str,
     target: Target,
     packages: &[&str],
-    finish: impl FnOnce(&Path) -> Result<()>,
+    finish: impl FnOnce(&Path, &[PathBuf]) -> Result<()>,
 ) -> Result<PathBuf> {
     let description = format!("{} from Debian {suite}", packages[0]);
     let cache_key = [&[RECIPE_VERSION, suite, target.debian_arch()], packages].concat();
@@ -92,16 +101,16 @@ fn fetch(
             fs::create_dir_all(root.join("usr").join(merged))?;
             symlink(Path::new("usr").join(merged), root.join(merged))?;
         }
-        for deb in mirror::download_all(suite, target.debian_arch(), packages, &download)? {
-            unpack_deb(&deb, root)
-                .with_context(|| format!("failed to unpack {}", deb.display()))?;
+        let debs = mirror::download_all(suite, target.debian_arch(), packages, &download)?;
+        for deb in &debs {
+            unpack_deb(deb, root).with_context(|| format!("failed to unpack {}", deb.display()))?;
         }
-        fs::remove_dir_all(&download)
-            .with_context(|| format!("failed to remove {}", download.display()))?;
         fs::create_dir_all(root.join("var"))?;
         let _ignored = fs::remove_dir(root.join("var/run"));
         symlink("/run", root.join("var/run"))?;
-        finish(root)
+        finish(root, &debs)?;
+        fs::remove_dir_all(&download)
+            .with_context(|| format!("failed to remove {}", download.display()))
     });
     root.with_context(|| format!("failed to fetch {description}"))
 }
@@ -177,7 +186,6 @@ fn build_busybox_image(root: &Path) -> Result<()> {
     }
     let image = OciImage {
         name: "docker.io/library/box:latest",
-        architecture: Target::native()?.debian_arch(),
         config: json!({
             "Cmd": ["sleep", "1000000000"],
             "Env": ["PATH=/bin"],
@@ -185,8 +193,9 @@ fn build_busybox_image(root: &Path) -> Result<()> {
             "StopSignal": "KILL",
         }),
         epoch: 0,
+        compressed: false,
     };
-    image.pack(&files, &root.join("box.tar"))?;
+    image.pack(&[(Target::native()?, &files)], &root.join("box.tar"))?;
     fs::remove_dir_all(&files)?;
     Ok(())
 }

@@ -1,15 +1,15 @@
 //! The CPU architectures for which packages can be built, and the cross-compilation setup for each.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Result, bail};
 
 use crate::workspace::Workspace;
 use crate::{command, tools, ui};
 
 /// A CPU architecture for which packages can be built.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
 pub enum Target {
     #[value(name = "x86_64", alias = "amd64", alias = "x86_64-unknown-linux-gnu")]
     X86_64,
@@ -82,9 +82,21 @@ impl Target {
         }
     }
 
-    /// If this target is not the native one, installs its cross toolchain and sets the linker on
-    /// `cargo`.
-    pub fn configure_cargo(self, workspace: &Workspace, cargo: &mut Command) -> Result<()> {
+    /// Returns the program name of a C toolchain tool, such as `strip`, for this target.
+    pub fn tool_name(self, tool: &str) -> Result<String> {
+        Ok(match self == Self::native()? {
+            true => tool.to_owned(),
+            false => format!("{}-linux-gnu-{tool}", self.linux_arch()),
+        })
+    }
+
+    /// If this target is not the native one, installs its cross toolchain and configures the cargo
+    /// `commands` for it. The commands must not have a subcommand yet.
+    pub fn configure_cargo<'a>(
+        self,
+        workspace: &Workspace,
+        commands: impl IntoIterator<Item = &'a mut Command>,
+    ) -> Result<()> {
         if self == Self::native()? {
             return Ok(());
         }
@@ -93,35 +105,50 @@ impl Target {
             Self::Aarch64 => (CROSS_AARCH64, "AARCH64"),
         };
         tools::ensure(workspace, tools)?;
-        self.ensure_rust_std()?;
-        cargo.env(
-            format!("CARGO_TARGET_{linker}_UNKNOWN_LINUX_GNU_LINKER"),
-            format!("{}-linux-gnu-gcc", self.linux_arch()),
-        );
+        let has_std = self.install_rust_std()?;
+        if !has_std {
+            let triple = self.triple();
+            if !rust_source_dir()?.join("library/std").is_dir() {
+                bail!(
+                    "neither the Rust standard library for {triple} nor its source is installed: \
+                     run `rustup target add {triple}`, or install your distribution's package \
+                     with the source of the standard library"
+                );
+            }
+            ui::note(format_args!(
+                "rustup cannot install {triple}, so its standard library is built from source"
+            ));
+        }
+        for cargo in commands {
+            cargo.env(
+                format!("CARGO_TARGET_{linker}_UNKNOWN_LINUX_GNU_LINKER"),
+                self.tool_name("gcc")?,
+            );
+            if !has_std {
+                // The variable allows the `-Z` flag on a stable compiler.
+                cargo.arg("-Zbuild-std").env("RUSTC_BOOTSTRAP", "1");
+            }
+        }
         Ok(())
     }
 
-    /// Installs the Rust standard library for this target with rustup, if it is missing.
-    fn ensure_rust_std(self) -> Result<()> {
+    /// Tries to install the Rust standard library for this target with rustup, if it is missing.
+    /// Returns whether the library is installed.
+    fn install_rust_std(self) -> Result<bool> {
         let triple = self.triple();
-        let is_installed = || -> Result<bool> {
-            let mut rustc = Command::new("rustc");
-            rustc.args(["--print", "target-libdir", "--target", triple]);
-            Ok(Path::new(command::capture(&mut rustc)?.trim()).is_dir())
-        };
-        if is_installed()? {
-            return Ok(());
+        let mut rustc = Command::new("rustc");
+        rustc.args(["--print", "target-libdir", "--target", triple]);
+        let directory = PathBuf::from(command::capture(&mut rustc)?.trim());
+        if !directory.is_dir() {
+            ui::step(format_args!("rustup target add {triple}"));
+            command::succeeds(Command::new("rustup").args(["target", "add", triple]));
         }
-        let remedy = format!(
-            "the Rust standard library for {triple} is not installed: run `rustup target add \
-             {triple}`, or install your distribution's package for that target"
-        );
-        ui::step(format_args!("rustup target add {triple}"));
-        let mut rustup = Command::new("rustup");
-        command::run(rustup.args(["target", "add", triple])).context(remedy.clone())?;
-        match is_installed()? {
-            true => Ok(()),
-            false => bail!(remedy),
-        }
+        Ok(directory.is_dir())
     }
+}
+
+/// Returns the directory of the `rust-src` component, which may not be installed.
+pub fn rust_source_dir() -> Result<PathBuf> {
+    let sysroot = command::capture(Command::new("rustc").args(["--print", "sysroot"]))?;
+    Ok(Path::new(sysroot.trim()).join("lib/rustlib/src/rust"))
 }

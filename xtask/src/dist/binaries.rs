@@ -7,24 +7,52 @@ use anyhow::{Context as _, Result};
 
 use super::tree::{KUBERNETES_AGENT, PLUGIN, PROGRAMS};
 use crate::atomic::create_dir_atomically;
-use crate::target::Target;
+use crate::target::{self, Target};
 use crate::workspace::Workspace;
 use crate::{bpf, build, command, ui};
 
 /// The cargo profile for packaged binaries, defined in the root `Cargo.toml`.
 const PROFILE: &str = "packed";
 
+/// The file names of all binaries.
+pub const ALL: [&str; 4] = [PROGRAMS[0], PROGRAMS[1], KUBERNETES_AGENT, PLUGIN];
+
 /// Builds size-optimised binaries without debug information, and returns their directory.
 pub fn build_optimised(workspace: &Workspace, target: Target) -> Result<PathBuf> {
+    build_for(workspace, target, PROFILE, None)
+}
+
+/// Builds debug binaries, and returns their directory. For this machine, they are the binaries of
+/// `cargo xtask build`.
+pub fn build_debug(workspace: &Workspace, target: Target) -> Result<PathBuf> {
+    if target != Target::native()? {
+        // xtask has the same profile. In a shared directory, each would rebuild the other's build
+        // dependencies if the standard library is built from source.
+        let directory = workspace.cache_dir().join("cross-build");
+        return build_for(workspace, target, "quick", Some(&directory));
+    }
+    let overlay = build::run(workspace, build::Options::default())?;
+    let directory = overlay.parent().map(Path::to_owned);
+    directory.context("the path of the binary has no parent directory")
+}
+
+/// Builds the binaries with a cargo profile, and returns their directory. `directory` replaces
+/// cargo's target and build directories.
+fn build_for(
+    workspace: &Workspace,
+    target: Target,
+    profile: &str,
+    directory: Option<&Path>,
+) -> Result<PathBuf> {
     let bpf_object = bpf::ensure_current(workspace)?;
     let _timed = ui::timed(format_args!(
-        "building optimised binaries for {}",
+        "building the binaries for {}",
         target.linux_arch()
     ));
     let options = [
         "--locked",
         "--profile",
-        PROFILE,
+        profile,
         "--target",
         target.triple(),
     ];
@@ -32,8 +60,7 @@ pub fn build_optimised(workspace: &Workspace, target: Target) -> Result<PathBuf>
         command::cargo_without_wrapper(),
         command::cargo_without_wrapper(),
     );
-    target.configure_cargo(workspace, &mut agent)?;
-    target.configure_cargo(workspace, &mut plugin)?;
+    target.configure_cargo(workspace, [&mut agent, &mut plugin])?;
     agent
         .args(["build", "--package=overlay-agent", "--bins"])
         .args(options);
@@ -49,29 +76,30 @@ pub fn build_optimised(workspace: &Workspace, target: Target) -> Result<PathBuf>
                 remap_path_flags(workspace)?.join("\x1f"),
             )
             .env_remove("RUSTFLAGS");
+        if let Some(directory) = directory {
+            cargo.envs(["CARGO_TARGET_DIR", "CARGO_BUILD_BUILD_DIR"].map(|it| (it, directory)));
+        }
         command::run(&mut cargo).context("failed to build the binaries for the package")?;
     }
-    Ok(workspace.target.join(target.triple()).join(PROFILE))
+    let directory = directory.unwrap_or(&workspace.target);
+    Ok(directory.join(target.triple()).join(profile))
 }
 
-/// Builds the same debug binaries as `cargo xtask build`, and returns their directory.
-pub fn build_debug(workspace: &Workspace) -> Result<PathBuf> {
-    let overlay = build::run(workspace, build::Options::default())?;
-    let directory = overlay.parent().map(Path::to_owned);
-    directory.context("the path of the binary has no parent directory")
-}
-
-/// Copies the native binaries from `programs` into xtask's cache without their debug information.
+/// Copies the binaries `names` from `programs` into xtask's cache without their debug information.
 /// Returns the directory of the copies.
-pub fn copy_stripped(workspace: &Workspace, programs: &Path) -> Result<PathBuf> {
-    let directory = workspace.cache_dir().join("stripped");
+pub fn copy_stripped(
+    workspace: &Workspace,
+    target: Target,
+    programs: &Path,
+    names: &[&str],
+) -> Result<PathBuf> {
+    let directory = workspace
+        .cache_dir()
+        .join(format!("stripped-{}", target.linux_arch()));
     create_dir_atomically(&directory, |directory| {
-        // The previous release has neither the CNI plugin nor the Kubernetes agent, so both are
-        // optional.
-        let optional = [PLUGIN, KUBERNETES_AGENT].into_iter();
-        let optional = optional.filter(|name| programs.join(name).exists());
-        for name in PROGRAMS.into_iter().chain(optional) {
-            let mut strip = Command::new("strip");
+        // The previous release may lack some binaries. Packing fails if a required one is missing.
+        for name in names.iter().filter(|name| programs.join(name).exists()) {
+            let mut strip = Command::new(target.tool_name("strip")?);
             strip
                 .arg("-o")
                 .arg(directory.join(name))
@@ -87,11 +115,13 @@ pub fn copy_stripped(workspace: &Workspace, programs: &Path) -> Result<PathBuf> 
 /// reproducible in any directory.
 fn remap_path_flags(workspace: &Workspace) -> Result<Vec<String>> {
     let crates = bpf::registry_source_dir(&workspace.root)?;
+    let library = target::rust_source_dir()?;
     // The order matters: if several prefixes match a path, rustc uses the last one.
     let names = [
         (&workspace.root, "/overlay"),
         (&workspace.build, "/build"),
         (&crates, "/crates"),
+        (&library, "/rust"),
     ];
     let flag =
         |(path, name): (&PathBuf, &str)| format!("--remap-path-prefix={}={name}", path.display());

@@ -1,23 +1,28 @@
-//! Builds the container image for Kubernetes. The image contains the packaged files and the
-//! tools that the agent runs.
+//! Builds the container image for Kubernetes, for one or several architectures.
 
 use std::fs;
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
 
-use super::tree::{InstallTree, KUBERNETES_AGENT, PROGRAMS};
-use super::{Release, libraries};
+use super::tree::{self, IMAGE_PROGRAMS};
+use super::{Compression, Release, base};
 use crate::atomic::create_dir_atomically;
 use crate::image::OciImage;
-use crate::rootfs;
 use crate::target::Target;
 use crate::workspace::Workspace;
 
-/// The Debian suites on which the image can be based, oldest first, each with its glibc version.
-const SUITES: [(&str, [u32; 2]); 2] = [("bookworm", [2, 36]), ("trixie", [2, 41])];
-const PACKAGES: [&str; 5] = ["nftables", "iptables", "kmod", "ethtool", "libgcc-s1"];
+/// The system files that no Debian package provides, as pairs of path and content.
+const SYSTEM_FILES: [(&str, &str); 3] = [
+    ("etc/group", "root:x:0:\n"),
+    ("etc/nsswitch.conf", "hosts: files dns\n"),
+    ("etc/passwd", "root:x:0:0::/:\n"),
+];
+
+/// Bottlerocket mounts its own `modprobe` into every container, in `/usr/local/sbin`.
+const ENVIRONMENT: [&str; 1] = ["PATH=/usr/local/sbin:/usr/sbin:/usr/bin"];
 
 /// Returns the image name that is used without `--image`.
 pub fn default_image_name(release: &Release) -> String {
@@ -25,49 +30,65 @@ pub fn default_image_name(release: &Release) -> String {
     format!("localhost/overlay:{tag}")
 }
 
-/// Writes the archive of the image `name` into `out`, and returns its path.
+/// Writes the archive of the image `name` into `out`, and returns its path. `builds` has the
+/// directory of the binaries for each architecture.
 pub fn build(
     workspace: &Workspace,
-    files: &InstallTree,
-    target: Target,
+    builds: &[(Target, PathBuf)],
     release: &Release,
     name: &str,
+    compression: Compression,
     out: &Path,
 ) -> Result<PathBuf> {
     let image = OciImage {
         name,
-        architecture: target.debian_arch(),
-        config: json!({"Entrypoint": ["overlay-agent"], "Cmd": ["run"], "Env": ["PATH=/usr/sbin:/usr/bin"]}),
+        config: json!({
+            "Entrypoint": ["overlay-agent"],
+            "Cmd": ["run"],
+            "Env": ENVIRONMENT,
+            "Labels": {"org.opencontainers.image.version": release.version},
+        }),
         epoch: release.epoch,
+        compressed: compression == Compression::Small,
     };
-    let root = workspace.cache_dir().join("image");
-    create_dir_atomically(&root, |root| {
-        files.write(root)?;
-        // Every agent in a pod needs the Kubernetes client, so the image contains only that build.
-        let bin = root.join("usr/bin");
-        fs::rename(bin.join(KUBERNETES_AGENT), bin.join("overlay-agent")).with_context(|| {
-            format!("failed to install {KUBERNETES_AGENT} as the image's agent")
+    let stage = workspace.cache_dir().join("image");
+    let mut roots = Vec::new();
+    for (target, programs) in builds {
+        let root = stage.join(target.linux_arch());
+        create_dir_atomically(&root, |root| {
+            write_root(workspace, *target, release, programs, root)
         })?;
-        fs::write(root.join("etc/passwd"), "root:x:0:0::/:\n")?;
-        fs::write(root.join("etc/group"), "root:x:0:\n")?;
-        let needed = libraries::required_glibc_version(&PROGRAMS.map(|it| bin.join(it)))?;
-        let suite = SUITES.iter().find(|(_, has)| needed[..] <= has[..]);
-        let (suite, _) = suite.context(
-            "no supported Debian release has a C library as new as the one on this machine",
-        )?;
-        rootfs::copy_tree(
-            &rootfs::fetch_minimal(workspace, suite, target, &PACKAGES)?,
-            root,
-        )
-    })?;
+        roots.push((*target, root));
+    }
+    let architectures: Vec<_> = builds.iter().map(|(it, _)| it.linux_arch()).collect();
     let archive = out.join(format!(
         "overlay-{}-{}.oci.tar",
         release.version,
-        target.linux_arch()
+        architectures.join("-")
     ));
-    image.pack(&root, &archive)?;
-    fs::remove_dir_all(&root).with_context(|| format!("failed to remove {}", root.display()))?;
+    image.pack(&roots, &archive)?;
+    fs::remove_dir_all(&stage).with_context(|| format!("failed to remove {}", stage.display()))?;
     Ok(archive)
+}
+
+fn write_root(
+    workspace: &Workspace,
+    target: Target,
+    release: &Release,
+    programs: &Path,
+    root: &Path,
+) -> Result<()> {
+    tree::collect_for_image(workspace, target, release, programs)?.write(root)?;
+    let installed = IMAGE_PROGRAMS.map(|(_, path)| root.join(path));
+    base::install(workspace, target, &installed, root)?;
+    for (path, text) in SYSTEM_FILES {
+        tree::write(&root.join(path), text.as_bytes())?;
+    }
+    // Under this name, the agent's binary is the command-line tool.
+    symlink("overlay-agent", root.join("usr/bin/overlay"))?;
+    // Container runtimes name network namespaces under both paths.
+    fs::create_dir(root.join("run"))?;
+    Ok(symlink("/run", root.join("var/run"))?)
 }
 
 /// Validates the `--image` argument. The name must include a registry and a tag, because container

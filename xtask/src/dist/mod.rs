@@ -2,6 +2,7 @@
 //! same files, and a container image, Helm chart and manifest for Kubernetes.
 
 mod archive;
+mod base;
 mod binaries;
 mod chart;
 mod crates;
@@ -14,13 +15,15 @@ mod release;
 mod sbom;
 mod tree;
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
 
+pub use self::binaries::build_debug;
 pub use self::release::Release;
-use self::tree::{InstallTree, Sources};
+use self::tree::{IMAGE_PROGRAMS, InstallTree, Sources};
 use crate::atomic::create_dir_atomically;
 use crate::target::Target;
 use crate::workspace::Workspace;
@@ -51,12 +54,12 @@ const ARTIFACT_SUFFIXES: [&str; 5] = [".deb", ".tar.gz", ".oci.tar", ".tgz", ".y
 /// Arguments of `dist`.
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
-    /// CPU architecture to build for [default: this machine's architecture]
-    #[arg(long, value_enum)]
-    target: Option<Target>,
-    /// Package the debug binaries from `cargo xtask build`. They build faster, but are large and
-    /// run slowly
-    #[arg(long, conflicts_with = "target")]
+    /// CPU architectures to build for, separated by commas. They share one multi-architecture image
+    /// [default: this machine's architecture]
+    #[arg(long, value_enum, value_delimiter = ',')]
+    target: Vec<Target>,
+    /// Package debug binaries. They build faster, but are large and run slowly
+    #[arg(long)]
     dev: bool,
     /// Image name that Kubernetes nodes use to pull the image [default: localhost/overlay:VERSION]
     #[arg(long, value_name = "REGISTRY/NAME:TAG", value_parser = kubernetes::parse_image_name)]
@@ -76,37 +79,47 @@ pub enum Compression {
 pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
     tools::ensure(workspace, TOOLS)?;
     let native = Target::native()?;
-    let target = arguments.target.unwrap_or(native);
+    let mut targets = BTreeSet::from_iter(arguments.target.iter().copied());
+    if targets.is_empty() {
+        targets.insert(native);
+    }
     let release = Release::from_git(workspace)?;
-    let (programs, compression) = if arguments.dev {
-        let programs = binaries::build_debug(workspace)?;
-        let programs = binaries::copy_stripped(workspace, &programs)?;
-        (programs, Compression::Fast)
-    } else {
-        (
-            binaries::build_optimised(workspace, target)?,
-            Compression::Small,
-        )
+    let mut builds = Vec::new();
+    for target in targets {
+        let programs = if arguments.dev {
+            let programs = build_debug(workspace, target)?;
+            binaries::copy_stripped(workspace, target, &programs, &binaries::ALL)?
+        } else {
+            binaries::build_optimised(workspace, target)?
+        };
+        builds.push((target, programs));
+    }
+    let native_programs = match builds.iter().find(|(target, _)| *target == native) {
+        Some((_, programs)) => programs.clone(),
+        None => build_debug(workspace, native)?,
     };
-    let native_programs = match target == native {
-        true => programs.clone(),
-        false => binaries::build_debug(workspace)?,
-    };
-    let sources = Sources {
-        programs: &programs,
-        native_programs: &native_programs,
-        configuration: None,
+    let compression = match arguments.dev {
+        true => Compression::Fast,
+        false => Compression::Small,
     };
     let _timed = ui::timed("packing");
-    let files = tree::collect(workspace, target, &release, sources)?;
     let out = workspace.target.join("dist");
     fs::create_dir_all(&out).with_context(|| format!("failed to create {}", out.display()))?;
-    remove_old_artifacts(&out, target)?;
     let stage = workspace.cache_dir().join("dist");
-    let mut artifacts = pack(&files, target, &release, compression, &stage, &out)?.to_vec();
+    let mut artifacts = Vec::new();
+    for (target, programs) in &builds {
+        let sources = Sources {
+            programs,
+            native_programs: &native_programs,
+            configuration: None,
+        };
+        let files = tree::collect(workspace, *target, &release, sources)?;
+        remove_old_artifacts(&out, *target)?;
+        artifacts.extend(pack(&files, *target, &release, compression, &stage, &out)?);
+    }
     let default_name = kubernetes::default_image_name(&release);
     let name = arguments.image.as_ref().unwrap_or(&default_name);
-    let image = kubernetes::build(workspace, &files, target, &release, name, &out);
+    let image = kubernetes::build(workspace, &builds, &release, name, compression, &out);
     let chart = chart::package(workspace, &release, name, &out)?;
     let manifest = chart::render_manifest(workspace, &chart);
     artifacts.push(chart);
@@ -130,13 +143,31 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
 
 /// Builds only the Kubernetes image, chart and manifest, for tests, from the existing binaries in
 /// `programs`.
-pub fn build_test_image(workspace: &Workspace, programs: &Path, out: &Path) -> Result<()> {
+pub fn build_test_dist(workspace: &Workspace, programs: &Path, out: &Path) -> Result<()> {
     let release = Release::for_tests(workspace);
-    let files = collect_test_files(workspace, &release, programs, None)?;
     let name = kubernetes::default_image_name(&release);
-    kubernetes::build(workspace, &files, Target::native()?, &release, &name, out)?;
+    build_test_image(workspace, Target::native()?, programs, out)?;
     let chart = chart::package(workspace, &release, &name, out)?;
     chart::render_manifest(workspace, &chart).map(drop)
+}
+
+/// Builds only the Kubernetes image, for tests, from the existing binaries in `programs`. Returns
+/// the path of its archive in `out`.
+pub fn build_test_image(
+    workspace: &Workspace,
+    target: Target,
+    programs: &Path,
+    out: &Path,
+) -> Result<PathBuf> {
+    tools::ensure(workspace, TOOLS)?;
+    let release = Release::for_tests(workspace);
+    let names = IMAGE_PROGRAMS.map(|(name, _)| name);
+    let programs = binaries::copy_stripped(workspace, target, programs, &names)?;
+    let (builds, name) = (
+        [(target, programs)],
+        kubernetes::default_image_name(&release),
+    );
+    kubernetes::build(workspace, &builds, &release, &name, Compression::Fast, out)
 }
 
 /// Builds only the Debian package, for tests, from the existing binaries in `programs`.
@@ -147,28 +178,20 @@ pub fn build_test_deb(
     configuration: Option<Vec<u8>>,
     out: &Path,
 ) -> Result<PathBuf> {
-    let files = collect_test_files(workspace, release, programs, configuration)?;
-    let stage = workspace.cache_dir().join("dist-for-tests");
-    create_dir_atomically(&stage, |stage| files.write(stage))?;
-    let deb = deb::build(&stage, Target::native()?, release, Compression::Fast, out)?;
-    fs::remove_dir_all(&stage).with_context(|| format!("failed to remove {}", stage.display()))?;
-    Ok(deb)
-}
-
-fn collect_test_files(
-    workspace: &Workspace,
-    release: &Release,
-    programs: &Path,
-    configuration: Option<Vec<u8>>,
-) -> Result<InstallTree> {
     tools::ensure(workspace, TOOLS)?;
-    let programs = binaries::copy_stripped(workspace, programs)?;
+    let native = Target::native()?;
+    let programs = binaries::copy_stripped(workspace, native, programs, &binaries::ALL)?;
     let sources = Sources {
         programs: &programs,
         native_programs: &programs,
         configuration,
     };
-    tree::collect(workspace, Target::native()?, release, sources)
+    let files = tree::collect(workspace, native, release, sources)?;
+    let stage = workspace.cache_dir().join("dist-for-tests");
+    create_dir_atomically(&stage, |stage| files.write(stage))?;
+    let deb = deb::build(&stage, native, release, Compression::Fast, out)?;
+    fs::remove_dir_all(&stage).with_context(|| format!("failed to remove {}", stage.display()))?;
+    Ok(deb)
 }
 
 /// Writes the Debian package and the tarball into `out`. `stage` is a temporary directory that is
@@ -206,13 +229,13 @@ fn list_artifacts(out: &Path) -> Result<Vec<String>> {
     Ok(packages)
 }
 
-/// Removes earlier artifacts for `target`, so that a pattern such as `overlay_*.deb` matches only
-/// the new package.
+/// Removes the earlier packages for `target` and the earlier Kubernetes artifacts, so that a pattern
+/// such as `overlay_*.deb` matches only the new file.
 fn remove_old_artifacts(out: &Path, target: Target) -> Result<()> {
     let suffixes = [
         format!("_{}.deb", target.debian_arch()),
         format!("-{}-linux.tar.gz", target.linux_arch()),
-        format!("-{}.oci.tar", target.linux_arch()),
+        ".oci.tar".to_owned(),
         ".tgz".to_owned(),
         ".yaml".to_owned(),
     ];

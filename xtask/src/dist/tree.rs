@@ -35,6 +35,13 @@ pub const PLUGIN_FILES: [(&str, &str); 2] = [
     ("docs/cni/ovl.json", "etc/containers/networks/ovl.json"),
 ];
 
+/// The binaries in the container image, as pairs of file name and installation path. Every agent in
+/// a pod needs the Kubernetes client, so the image contains only that build.
+pub const IMAGE_PROGRAMS: [(&str, &str); 2] = [
+    (KUBERNETES_AGENT, "usr/bin/overlay-agent"),
+    (PLUGIN, "usr/lib/cni/ovl"),
+];
+
 /// Files that are installed unchanged, as pairs of repository path and installation path. The paths
 /// must match `docs/install.md`.
 const STATIC_FILES: [(&str, &str); 7] = [
@@ -145,20 +152,25 @@ pub fn collect(
     }
     files.add_completions(native_programs)?;
     files.add_man_pages(workspace, native_programs)?;
-    let crates = crates::collect(workspace, target)?;
     files.add_docs(workspace, Path::new(DOCS_SOURCE_DIR))?;
-    files.add_file(
-        &format!("{DOCS_INSTALL_DIR}/copyright"),
-        copyright(workspace)?,
-    );
-    files.add_file(
-        &format!("{DOCS_INSTALL_DIR}/licences-of-crates.txt.gz"),
-        gzip(licences::render(&crates)?.as_bytes())?,
-    );
-    files.add_file(
-        &format!("{DOCS_INSTALL_DIR}/overlay.cdx.json"),
-        sbom::render(&crates, release)?,
-    );
+    files.add_licences_and_sbom(workspace, target, release)?;
+    Ok(files)
+}
+
+/// Collects the project's files in the container image: the agent, the CNI plugin that the agent
+/// installs on its Node, the licences and the SBOM.
+pub fn collect_for_image(
+    workspace: &Workspace,
+    target: Target,
+    release: &Release,
+    programs: &Path,
+) -> Result<InstallTree> {
+    let mut files = InstallTree::default();
+    for (name, destination) in IMAGE_PROGRAMS {
+        let program = Content::Program(programs.join(name));
+        files.0.insert(destination.to_owned(), program);
+    }
+    files.add_licences_and_sbom(workspace, target, release)?;
     Ok(files)
 }
 
@@ -171,6 +183,28 @@ impl InstallTree {
     pub fn add_program(&mut self, name: &str, source: PathBuf) {
         let destination = format!("usr/bin/{name}");
         self.0.insert(destination, Content::Program(source));
+    }
+
+    fn add_licences_and_sbom(
+        &mut self,
+        workspace: &Workspace,
+        target: Target,
+        release: &Release,
+    ) -> Result<()> {
+        let crates = crates::collect(workspace, target)?;
+        self.add_file(
+            &format!("{DOCS_INSTALL_DIR}/copyright"),
+            copyright(workspace)?,
+        );
+        self.add_file(
+            &format!("{DOCS_INSTALL_DIR}/licences-of-crates.txt.gz"),
+            gzip(licences::render(&crates)?.as_bytes())?,
+        );
+        self.add_file(
+            &format!("{DOCS_INSTALL_DIR}/overlay.cdx.json"),
+            sbom::render(&crates, release)?,
+        );
+        Ok(())
     }
 
     /// Recursively adds the files in `relative_dir`, a repository directory, to the installed

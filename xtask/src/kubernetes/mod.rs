@@ -85,7 +85,7 @@ pub fn prepare(workspace: &Workspace, with_suite: bool) -> Result<Vec<(&'static 
     let programs = overlay
         .parent()
         .context("the path of the binary has no parent directory")?;
-    create_dir_atomically(&out, |out| dist::build_test_image(workspace, programs, out))?;
+    create_dir_atomically(&out, |out| dist::build_test_dist(workspace, programs, out))?;
     all.push(("OVERLAY_KUBERNETES_DIST", out));
     Ok(all)
 }

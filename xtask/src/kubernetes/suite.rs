@@ -136,9 +136,9 @@ fn build_agnhost_image(source: &Path, files: &Path, archive: &Path) -> Result<()
     }
     let image = OciImage {
         name: "localhost/agnhost:2.21",
-        architecture: Target::native()?.debian_arch(),
         config: json!({"Entrypoint": ["/agnhost"], "Cmd": ["pause"], "Env": ["PATH=/usr/sbin:/usr/bin:/"]}),
         epoch: 0,
+        compressed: false,
     };
-    image.pack(files, archive)
+    image.pack(&[(Target::native()?, files)], archive)
 }
