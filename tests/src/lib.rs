@@ -9,6 +9,7 @@ pub mod demo;
 mod ensure_invariant;
 pub mod hostile;
 pub mod http;
+pub mod image;
 pub mod kubernetes;
 pub mod lab;
 mod log_tail;

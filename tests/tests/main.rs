@@ -1,6 +1,7 @@
 //! Integration tests that run the agent and the BPF programs as root on real kernels. The prefix of
 //! each module's name selects its test environment, as defined in `xtask/src/test/environments.rs`.
 
+mod arm64_image;
 mod counted_flannel;
 mod counted_mesh;
 mod counted_paths;
@@ -50,6 +51,7 @@ mod plain_frames;
 mod plain_gateways;
 mod plain_host;
 mod plain_host_address_changes;
+mod plain_image;
 mod plain_interop;
 mod plain_isolation;
 mod plain_kubernetes;

@@ -51,6 +51,25 @@ pub const QEMU_TOOLS: &[Tool] = &[
     },
 ];
 
+/// The tools needed to boot an arm64 guest that runs the container image.
+pub const ARM64_GUEST_TOOLS: &[Tool] = &[
+    Tool {
+        probe: &["qemu-system-aarch64"],
+        packages: &["qemu-system-arm"],
+        purpose: "emulates the arm64 guest",
+    },
+    Tool {
+        probe: &["cpio"],
+        packages: &["cpio"],
+        purpose: "packs the files of the arm64 guest",
+    },
+    Tool {
+        probe: &["depmod"],
+        packages: &["kmod"],
+        purpose: "indexes the kernel modules of the arm64 guest",
+    },
+];
+
 /// The tools needed to boot a guest in user-mode Linux.
 pub const USER_MODE_TOOLS: &[Tool] = &[
     Tool {
@@ -437,12 +456,13 @@ mod tests {
         for file in files {
             let text = fs::read_to_string(&file).expect("UTF-8");
             for program in invoked_programs(&text) {
-                let mut tools = NETWORK_TOOLS.iter().chain(BENCH_TOOLS).chain(BROWSER_TOOLS);
+                let lists = [NETWORK_TOOLS, BENCH_TOOLS, BROWSER_TOOLS, ARM64_GUEST_TOOLS];
+                let mut tools = lists.into_iter().flatten();
                 let known = tools.any(|tool| tool.probe.contains(&program))
                     || IGNORED_PROGRAMS.contains(&program);
                 assert!(
                     known,
-                    "{} runs `{program}`, which is missing from NETWORK_TOOLS, BENCH_TOOLS and BROWSER_TOOLS",
+                    "{} runs `{program}`, which is missing from the tool lists, such as NETWORK_TOOLS",
                     file.display()
                 );
                 seen += 1;

@@ -53,9 +53,7 @@ impl KubernetesRelease {
 
 /// Returns the directory that xtask passes in the variable `OVERLAY_KUBERNETES_<suffix>`.
 fn dir_from_env(suffix: &str) -> Result<PathBuf> {
-    let variable = format!("OVERLAY_KUBERNETES_{suffix}");
-    let path = std::env::var_os(&variable).map(PathBuf::from);
-    path.with_context(|| format!("{variable} is not set: `cargo xtask test kubernetes` does that"))
+    crate::image::path_from_env(&format!("OVERLAY_KUBERNETES_{suffix}"))
 }
 
 #[derive(Debug)]

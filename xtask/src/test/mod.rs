@@ -8,6 +8,7 @@ mod downloads;
 mod environments;
 mod history;
 mod host;
+mod images;
 #[cfg(test)]
 mod layers;
 mod order;
@@ -84,6 +85,11 @@ const CHAINED_CNI_MODULE: &str = "plain_chained_cni";
 
 /// The test module whose long test runs gVisor.
 const SANDBOX_MODULE: &str = "plain_cni_runtimes";
+
+/// The test module that inspects the container image.
+const IMAGE_MODULE: &str = "plain_image";
+/// The test module that runs the arm64 image in emulated guests. All of its tests need `--long`.
+const ARM64_MODULE: &str = "arm64_image";
 
 /// The test module that validates metrics with `promtool`.
 const METRICS_MODULE: &str = "plain_metrics";
@@ -396,6 +402,12 @@ fn prepare_context(
     }
     if let Some(overlay) = previous_binary.as_deref().filter(|_| needs_previous_image) {
         dependencies.push(kubernetes::prepare_previous(workspace, overlay)?);
+    }
+    if is_selected(&[IMAGE_MODULE]) {
+        dependencies.push(images::prepare_native(workspace)?);
+    }
+    if arguments.long && is_selected(&[ARM64_MODULE]) {
+        dependencies.extend(images::prepare_arm64(workspace)?);
     }
     if is_selected(&[METRICS_MODULE]) {
         dependencies.push(PROMTOOL.fetch(workspace)?);
