@@ -14,6 +14,7 @@ pub mod manager;
 pub mod membership;
 pub mod original_sysctls;
 pub mod private_file;
+pub mod provisional_address;
 pub mod purge;
 pub mod readiness;
 pub mod reservations;

@@ -3,8 +3,11 @@
 //! A node sends a join token and a certificate request. The manager responds with a certificate,
 //! the trusted roots and the node's first view of the cluster.
 
+use std::fmt;
+
 use overlay_ebpf::abi::PeerIndex;
 use serde::{Deserialize, Serialize};
+use zeroize::Zeroizing;
 
 use super::message::ControlMessage;
 use crate::{
@@ -91,15 +94,39 @@ impl JoinParams {
     }
 }
 
+/// A Kubernetes service account token, which proves on which Node the joining agent runs.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct IdentityToken(Zeroizing<String>);
+
+impl IdentityToken {
+    pub fn expose(&self) -> &str {
+        &self.0
+    }
+}
+
+impl From<String> for IdentityToken {
+    fn from(text: String) -> Self {
+        Self(Zeroizing::new(text))
+    }
+}
+
+impl fmt::Debug for IdentityToken {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("IdentityToken(…)")
+    }
+}
+
 /// The message that a joining node sends to a manager.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum JoinRequest {
     Join(Box<JoinParams>),
+    /// Sent only by a host whose Kubernetes Node has no address. Release 0.4 rejects this kind.
+    JoinWithIdentity(Box<JoinParams>, IdentityToken),
 }
 
 impl ControlMessage for JoinRequest {
     const NAME: &'static str = "join request";
-    const MAX_LEN_BY_KIND: &'static [usize] = &[16 * 1024];
+    const MAX_LEN_BY_KIND: &'static [usize] = &[16 * 1024, 24 * 1024];
 }
 
 /// The credentials and initial state that a node receives when its join is accepted.

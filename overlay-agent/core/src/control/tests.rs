@@ -628,6 +628,10 @@ fn assert_round_trip<M: ControlMessage + PartialEq + std::fmt::Debug>(message: &
 fn all_control_messages_round_trip() {
     let mut fixture = ControlFixture::new();
     assert_round_trip(&JoinRequest::Join(Box::new(fixture.join_params(2))));
+    let identity = "S3CR3T".to_owned().into();
+    let identified = JoinRequest::JoinWithIdentity(Box::new(fixture.join_params(2)), identity);
+    assert_round_trip(&identified);
+    assert!(!format!("{identified:?}").contains("S3CR3T"));
     let join = fixture.join_params(2);
     assert_round_trip(&JoinResponse::Joined(Box::new(complete_join(
         &mut fixture,

@@ -106,8 +106,8 @@ super::code::codes! {
         // Problems of the Kubernetes integration
         KUBERNETES_CONFIG_INVALID = "kubernetes_config_invalid", Node, "The agent cannot determine the name of its Kubernetes Node, or how to connect to the Kubernetes API server.";
         KUBERNETES_API_UNREACHABLE = "kubernetes_api_unreachable", Node, "A request from the agent to the Kubernetes API server failed.";
-        KUBERNETES_OBJECT_MISSING = "kubernetes_object_missing", Node, "A Kubernetes object that the installation manifest `overlay.yaml` creates does not exist.";
-        KUBERNETES_CLUSTER_PENDING = "kubernetes_cluster_pending", Node, "The agents form their own cluster inside Kubernetes, and no node has created that cluster yet. This node is waiting to join it.";
+        KUBERNETES_OBJECT_MISSING = "kubernetes_object_missing", Node, "The Kubernetes Secret or Lease named `overlay` does not exist, and the agent cannot create it.";
+        KUBERNETES_CLUSTER_PENDING = "kubernetes_cluster_pending", Node, "The agents form their own cluster inside Kubernetes, and no node has published a join token for that cluster yet. This node is waiting to join it.";
         KUBERNETES_CLUSTER_MISMATCH = "kubernetes_cluster_mismatch", Node, "The Kubernetes Secret with the join token belongs to a different overlay cluster than the one that this node has joined.";
         KUBERNETES_MANAGER_TOKEN_MISSING = "kubernetes_manager_token_missing", Node, "This node needs to write to the Kubernetes API, but no `ovl-manager` pod on the node has given it the token that permits writing.";
         KUBERNETES_NO_LEADER = "kubernetes_no_leader", Node, "The overlay's managers (not the Kubernetes control plane) have not elected a leader, so the overlay's cluster state cannot change.";

@@ -1,7 +1,8 @@
 //! Decides whether a host may join the overlay of a Kubernetes cluster.
 //!
 //! Every Node can read the join token, so the token does not identify a host. A host must also
-//! connect from an address of the Node whose name it claims.
+//! connect from an address of the Node whose name it claims. If that Node has no address yet,
+//! the host must instead present a token that Kubernetes issued for an agent on that Node.
 
 use std::net::IpAddr;
 
@@ -22,23 +23,32 @@ pub enum AdmissionError {
     )]
     WrongAddress { name: NodeName, from: IpAddr },
     #[error(
+        "{name} cannot join, because its Node has no address and the host has no valid identity token for that Node: \
+         apply this release's chart or overlay.yaml, or set kubelet's `--node-ip`"
+    )]
+    NoProof { name: NodeName },
+    #[error(
         "{name} cannot join as a manager, because the leader chooses the managers in Kubernetes: use the worker token"
     )]
     ManagerToken { name: NodeName },
 }
 
 /// Checks whether a host that connects from address `from` may join as the Node `name`. `kube_node`
-/// is that Node, if it exists.
+/// is that Node, if it exists. `has_identity` is whether the host has a valid token for that Node.
 pub fn check(
     name: &NodeName,
     role: Role,
     from: IpAddr,
+    has_identity: bool,
     kube_node: Option<&KubernetesNode>,
 ) -> Result<(), AdmissionError> {
     let (name, from) = (name.clone(), from.to_canonical());
     match kube_node {
         None => Err(AdmissionError::NoNode { name }),
-        Some(it) if !it.addresses.contains(&from) => {
+        Some(it) if it.addresses.is_empty() && !has_identity => {
+            Err(AdmissionError::NoProof { name })
+        }
+        Some(it) if !it.addresses.is_empty() && !it.addresses.contains(&from) => {
             Err(AdmissionError::WrongAddress { name, from })
         }
         Some(_) if role == Role::Manager => Err(AdmissionError::ManagerToken { name }),
@@ -51,14 +61,32 @@ mod tests {
     use super::*;
 
     #[test]
+    fn identity_token_replaces_the_address_only_for_a_node_without_addresses() {
+        let name = NodeName::new("node-1").unwrap();
+        let from = "192.0.2.2".parse().unwrap();
+        let join = |role, has_identity, node| check(&name, role, from, has_identity, node);
+        let uninitialized = KubernetesNode::default();
+        let elsewhere = KubernetesNode {
+            addresses: vec!["192.0.2.1".parse().unwrap()],
+            ..KubernetesNode::default()
+        };
+        assert_eq!(join(Role::Worker, true, Some(&uninitialized)), Ok(()));
+        assert!(join(Role::Worker, false, Some(&uninitialized)).is_err());
+        assert!(join(Role::Manager, true, Some(&uninitialized)).is_err());
+        assert!(join(Role::Worker, true, Some(&elsewhere)).is_err());
+        assert!(join(Role::Worker, true, None).is_err());
+    }
+
+    #[test]
     fn join_requires_matching_node_address_and_worker_role() {
         let name = NodeName::new("node-1").unwrap();
         let kube_node = KubernetesNode {
             addresses: vec!["192.0.2.1".parse().unwrap()],
             ..KubernetesNode::default()
         };
-        let join =
-            |role, from: &str, kube_node| check(&name, role, from.parse().unwrap(), kube_node);
+        let join = |role, from: &str, kube_node| {
+            check(&name, role, from.parse().unwrap(), false, kube_node)
+        };
         for own in ["192.0.2.1", "::ffff:192.0.2.1"] {
             assert_eq!(join(Role::Worker, own, Some(&kube_node)), Ok(()));
         }

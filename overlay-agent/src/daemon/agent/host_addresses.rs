@@ -43,21 +43,11 @@ pub async fn read(view: &ClusterView) -> Result<HostAddresses, InterfaceAddressE
         let towards = others
             .take(MAX_ROUTE_LOOKUPS)
             .find_map(|other| source_address_for(other).ok());
-        // The only node of a cluster has no peer to route to. It uses the source address of the
-        // default route, or else the host's only usable address.
+        // The only node of a cluster has no peer to route to.
         if towards.is_some() || view.peers.len() > 1 {
             return towards;
         }
-        let default = match v4 {
-            true => DEFAULT_ROUTE_TARGETS.0.into(),
-            false => DEFAULT_ROUTE_TARGETS.1.into(),
-        };
-        if let Ok(address) = source_address_for(default) {
-            return Some(address);
-        }
-        let usable = all.keys().copied();
-        let mut usable = usable.filter(|address| address.is_ipv4() == v4 && is_usable(*address));
-        usable.next().filter(|_| usable.next().is_none())
+        default_address(v4, all.keys().copied())
     };
     let source_addresses: Vteps = [true, false]
         .into_iter()
@@ -67,6 +57,27 @@ pub async fn read(view: &ClusterView) -> Result<HostAddresses, InterfaceAddressE
         all,
         source_addresses,
     })
+}
+
+/// Returns the [`default_address`] of each IP family.
+pub async fn default_addresses() -> Result<Vteps, InterfaceAddressError> {
+    let all = addresses::host_addresses(&Handle::open()?).await?;
+    let found = [true, false].map(|v4| default_address(v4, all.keys().copied()));
+    let found = found.into_iter().flatten();
+    Ok(found.filter(|it| is_usable(*it)).collect())
+}
+
+/// Returns the source address of the default route, or else the only usable address in `assigned`.
+fn default_address(v4: bool, assigned: impl Iterator<Item = IpAddr>) -> Option<IpAddr> {
+    let default = match v4 {
+        true => DEFAULT_ROUTE_TARGETS.0.into(),
+        false => DEFAULT_ROUTE_TARGETS.1.into(),
+    };
+    if let Ok(address) = source_address_for(default) {
+        return Some(address);
+    }
+    let mut usable = assigned.filter(|address| address.is_ipv4() == v4 && is_usable(*address));
+    usable.next().filter(|_| usable.next().is_none())
 }
 
 /// Converts advertised addresses to VTEPs. Fails if two addresses have the same IP family.

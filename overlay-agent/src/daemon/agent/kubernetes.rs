@@ -1,6 +1,7 @@
 //! The agent operations that the Kubernetes controller needs in addition to the API calls.
 
 use std::{
+    net::IpAddr,
     path::PathBuf,
     sync::Arc,
     time::{Duration, Instant},
@@ -9,6 +10,7 @@ use std::{
 use overlay_core::{
     cluster::{
         id::{ClusterId, NodeId},
+        member::Vteps,
         names::Labels,
     },
     dataplane::routing::{ClusterIpRules, KubernetesState},
@@ -19,6 +21,7 @@ use super::{
     current_node::{CurrentNode, HostState},
     errors,
     gateways::Gateways,
+    host_addresses,
     lookup::{by_name, network_name},
     manager_access::require_manager,
     nodes::NodeApi,
@@ -27,7 +30,7 @@ use super::{
 use crate::{
     api::{ApiError, network::Network, node::RemoveQuery},
     daemon::managers::status::VotingRole,
-    state::service_subnets,
+    state::{StateError, provisional_address, service_subnets},
 };
 
 /// Log target. Users filter on this name, so it does not follow the module path.
@@ -105,6 +108,29 @@ impl KubernetesHandle {
         };
         let evicted = nodes.remove_node(node.to_string(), RemoveQuery { force: true });
         evicted.await.map(drop)
+    }
+
+    /// Returns the addresses that this node advertises. The list is empty if no node is running.
+    pub(in crate::daemon) fn advertised_addresses(&self) -> Vec<IpAddr> {
+        let Ok(view) = self.current.runtime().map(|it| it.view()) else {
+            return Vec::new();
+        };
+        let own = view.peers.get(&view.node).into_iter();
+        own.flat_map(|it| it.contact.vteps.iter()).collect()
+    }
+
+    /// Returns the source addresses of this host's default routes.
+    pub(in crate::daemon) async fn default_addresses(&self) -> Result<Vteps, ApiError> {
+        let found = host_addresses::default_addresses().await;
+        found.map_err(|error| errors::internal(&error))
+    }
+
+    pub(in crate::daemon) fn is_address_provisional(&self) -> bool {
+        provisional_address::is_set(&self.state_directory)
+    }
+
+    pub(in crate::daemon) fn set_address_provisional(&self, value: bool) -> Result<(), StateError> {
+        provisional_address::set(&self.state_directory, value)
     }
 
     /// Returns the network called `name`, or `None` if the network is unknown or no node is

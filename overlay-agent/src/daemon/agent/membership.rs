@@ -45,7 +45,7 @@ use crate::{
     },
     daemon::{
         control::{
-            client::{self, ClientError},
+            client::{self, ClientError, JoinOrigin},
             limits::ClientLimits,
         },
         listeners::NodeSockets,
@@ -272,11 +272,16 @@ impl NodeLifecycle {
                 .unwrap_or(self.listen_address(contact.control));
             let sockets = NodeSockets::bind(listen).await;
             let sockets = sockets.map_err(|error| errors::from_listen(&error))?;
-            // A manager with a join policy checks the source address.
-            let source = self.options.join_policy.as_ref().and_then(|_| {
+            // A manager with a join policy checks the source address, or else an identity token.
+            let origin = self.options.join_policy.as_ref().map(|policy| {
                 let mut own = advertise.iter().copied();
-                own.find(|it| it.is_ipv4() == manager.is_ipv4())
+                let needs_identity = request.advertise.is_empty();
+                JoinOrigin {
+                    source: own.find(|it| it.is_ipv4() == manager.is_ipv4()),
+                    identity: needs_identity.then(|| policy.identity_token()).flatten(),
+                }
             });
+            let origin = origin.unwrap_or_default();
             let joiner = JoiningNode {
                 key,
                 name: request
@@ -286,7 +291,7 @@ impl NodeLifecycle {
                 contact,
                 labels: request.labels.clone(),
             };
-            match join_via_manager(source, manager, &request.token, &joiner, None).await? {
+            match join_via_manager(origin, manager, &request.token, &joiner, None).await? {
                 Ok(joined) => return Ok((sockets, joined)),
                 Err(error) => last_error = Some(error),
             }
@@ -344,6 +349,8 @@ impl NodeLifecycle {
         endpoints::remove(&self.options.directories.run)
             .map_err(|error| errors::internal(&error))?;
         crate::state::service_subnets::remove(&self.options.directories.state)
+            .map_err(|error| errors::internal(&error))?;
+        crate::state::provisional_address::set(&self.options.directories.state, false)
             .map_err(|error| errors::internal(&error))?;
         self.files()
             .clear()
@@ -424,7 +431,7 @@ async fn check_advertised(
 /// An error in the outer `Result` is final. After an error in the inner `Result`, the caller may
 /// try another manager.
 pub(super) async fn join_via_manager(
-    source: Option<IpAddr>,
+    origin: JoinOrigin,
     manager: SocketAddr,
     token: &SecretText,
     joiner: &JoiningNode<'_>,
@@ -436,7 +443,7 @@ pub(super) async fn join_via_manager(
             .map_err(|error| ApiError::bad_request(&error))?;
         let clock = Arc::new(DefaultTimeProvider);
         match client::join_from(
-            source,
+            origin.clone(),
             manager,
             join,
             cluster,

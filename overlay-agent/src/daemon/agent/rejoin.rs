@@ -18,7 +18,7 @@ use crate::{
         ApiError, Code,
         cluster::{JoinRequest, Membership},
     },
-    daemon::node::NodeRuntime,
+    daemon::{control::client::JoinOrigin, node::NodeRuntime},
 };
 
 impl NodeLifecycle {
@@ -46,8 +46,15 @@ impl NodeLifecycle {
         let mut last_error = None;
         let mut joined = None;
         for manager in &request.managers {
-            match join_via_manager(None, *manager, &request.token, &joiner, Some(view.cluster))
-                .await?
+            let origin = JoinOrigin::default();
+            match join_via_manager(
+                origin,
+                *manager,
+                &request.token,
+                &joiner,
+                Some(view.cluster),
+            )
+            .await?
             {
                 Ok(response) => {
                     joined = Some(response);

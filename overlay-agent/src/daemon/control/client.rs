@@ -19,7 +19,9 @@ use overlay_core::{
         },
     },
     control::{
-        join::{JoinAdmissionError, JoinGrant, JoinParams, JoinRequest, JoinResponse},
+        join::{
+            IdentityToken, JoinAdmissionError, JoinGrant, JoinParams, JoinRequest, JoinResponse,
+        },
         member::{MemberRequest, MemberRequestError, MemberResponse},
         renew::{CertificateRenewalError, RenewRequest, RenewResponse, RenewedCertificate},
         secrets::SecretsResponseError,
@@ -303,13 +305,20 @@ pub async fn join(
     clock: Arc<dyn TimeProvider>,
     limits: ClientLimits,
 ) -> Result<(CertificateIdentity, JoinGrant), ClientError> {
-    join_from(None, address, join, cluster, clock, limits).await
+    join_from(JoinOrigin::default(), address, join, cluster, clock, limits).await
 }
 
-/// Like [`join`], but connects from the local address `source`. If `source` is `None`, the routing
-/// table selects the source address.
+/// How a host proves its name to a manager that has a join policy.
+#[derive(Debug, Clone, Default)]
+pub struct JoinOrigin {
+    /// The local address of the connection. If it is `None`, the routing table selects one.
+    pub source: Option<IpAddr>,
+    pub identity: Option<IdentityToken>,
+}
+
+/// Like [`join`], but proves this host's name with `origin`.
 pub async fn join_from(
-    source: Option<IpAddr>,
+    JoinOrigin { source, identity }: JoinOrigin,
     address: SocketAddr,
     join: JoinParams,
     cluster: Option<ClusterId>,
@@ -330,7 +339,10 @@ pub async fn join_from(
             "the manager belongs to a different cluster than this node",
         ));
     }
-    let request = JoinRequest::Join(Box::new(join));
+    let request = match identity {
+        Some(identity) => JoinRequest::JoinWithIdentity(Box::new(join), identity),
+        None => JoinRequest::Join(Box::new(join)),
+    };
     let response = exchange(&mut stream, &request, address, limits).await?;
     shutdown_tls(&mut stream).await;
     let joined = match response {

@@ -15,7 +15,9 @@ use overlay_core::{
     },
     control::{
         handler::{Caller, CertificateGrant, ControlHandler, RequestDecision},
-        join::{JoinAdmissionError, JoinGrant, JoinParams, JoinRequest, JoinResponse},
+        join::{
+            IdentityToken, JoinAdmissionError, JoinGrant, JoinParams, JoinRequest, JoinResponse,
+        },
         member::{CommandProposalError, MemberRequest, MemberRequestError, MemberResponse},
         raft::{RaftRequest, RaftRequestError, RaftResponse},
         renew::{CertificateRenewalError, RenewRequest, RenewResponse, RenewedCertificate},
@@ -66,14 +68,18 @@ const WATCH_DEBOUNCE: Duration = Duration::from_millis(20);
 
 /// An additional admission check for hosts that join with a valid token and a new node key.
 pub trait JoinPolicy: std::fmt::Debug + Send + Sync {
+    /// Returns the token with which this host proves its name if its address cannot.
+    fn identity_token(&self) -> Option<IdentityToken>;
+
     /// Returns an error if the host connecting from the address `from` may not join. `name_holder`
     /// is the member that currently has the requested node name, if any.
-    fn check(
-        &self,
+    fn check<'a>(
+        &'a self,
         from: IpAddr,
-        join: &JoinParams,
+        join: &'a JoinParams,
+        identity: Option<&'a IdentityToken>,
         name_holder: Option<NodeId>,
-    ) -> Result<(), JoinAdmissionError>;
+    ) -> BoxFuture<'a, Result<(), JoinAdmissionError>>;
 }
 
 /// The node state and operations that [`RequestHandler`] depends on.
@@ -225,6 +231,7 @@ impl RequestHandler {
         &self,
         from: IpAddr,
         join: &JoinParams,
+        identity: Option<&IdentityToken>,
     ) -> Result<JoinGrant, JoinAdmissionError> {
         let accepted = self.decide(|handler| handler.check_join(join));
         // The join policy also checks a host whose name or address is taken, because that host may
@@ -243,7 +250,7 @@ impl RequestHandler {
         if let Some(policy) = self.join_policy.as_ref().filter(|_| is_new_host) {
             let holder =
                 self.decide(|handler| Some(*handler.log?.member_list().by_name(&join.name)?.0));
-            policy.check(from, join, holder)?;
+            policy.check(from, join, identity, holder).await?;
         }
         let accepted = accepted?;
         let mut changes = self.backend.changes();
@@ -428,8 +435,11 @@ fn to_join_error(rejection: CommandProposalError) -> JoinAdmissionError {
 impl ControlService for RequestHandler {
     fn join(&self, from: SocketAddr, request: JoinRequest) -> BoxFuture<'_, JoinResponse> {
         Box::pin(async move {
-            let JoinRequest::Join(join) = request;
-            match self.handle_join(from.ip(), &join).await {
+            let (join, identity) = match request {
+                JoinRequest::Join(join) => (join, None),
+                JoinRequest::JoinWithIdentity(join, identity) => (join, Some(identity)),
+            };
+            match self.handle_join(from.ip(), &join, identity.as_ref()).await {
                 Ok(joined) => {
                     let (name, index, role) = (&join.name, joined.index, joined.role);
                     tracing::info!(target: LOG, %from, %name, %index, %role, "node joined the cluster");

@@ -3,25 +3,35 @@
 
 use std::{
     collections::BTreeMap,
-    fmt,
+    fmt, fs,
     net::IpAddr,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant},
 };
 
+use anyhow::Context as _;
+use futures_util::future::BoxFuture;
+use k8s_openapi::api::{
+    authentication::v1::{TokenReview, TokenReviewSpec},
+    core::v1::Pod,
+};
+use kube::{Api, api::PostParams};
 use overlay_core::{
     cluster::{id::NodeId, names::NodeName},
-    control::join::{JoinAdmissionError, JoinParams},
+    control::join::{IdentityToken, JoinAdmissionError, JoinParams},
     kubernetes::{
         admission,
         members::{self, KubernetesNode},
     },
 };
-use overlay_protocols::config::Kubernetes;
 
-use super::informer::Informer;
-use crate::daemon::control::request_handler::JoinPolicy;
+use super::{api_request, informer::Informer, manager_client::ManagerToken};
+use crate::daemon::{config::Config, control::request_handler::JoinPolicy};
 
+/// Where the manifest mounts a token of the agent's pod that has [`IDENTITY_AUDIENCE`].
+const IDENTITY_TOKEN_PATH: &str = "/var/run/secrets/overlay/identity";
+/// The API server does not accept a token with this audience as a credential.
+const IDENTITY_AUDIENCE: &str = "overlay-join";
 /// Time for which a join attempt stays on record. A rejected agent retries within seconds.
 const ATTEMPT_LIFETIME: Duration = Duration::from_secs(15);
 
@@ -29,6 +39,7 @@ const ATTEMPT_LIFETIME: Duration = Duration::from_secs(15);
 /// loaded.
 pub struct Admission {
     external_members: Vec<NodeName>,
+    manager_token: ManagerToken,
     state: Mutex<State>,
 }
 
@@ -41,10 +52,11 @@ struct State {
 
 impl Admission {
     /// Returns `None` unless `kubernetes.enabled` is set.
-    pub fn new(settings: &Kubernetes) -> Option<Arc<Self>> {
-        settings.enabled.then(|| {
+    pub fn new(config: &Config) -> Option<Arc<Self>> {
+        config.kubernetes.enabled.then(|| {
             Arc::new(Self {
-                external_members: settings.external_members.clone(),
+                external_members: config.kubernetes.external_members.clone(),
+                manager_token: ManagerToken::new(&config.directories.run),
                 state: Mutex::default(),
             })
         })
@@ -65,34 +77,81 @@ impl Admission {
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
+
+    /// Returns the Node of the pod for which Kubernetes issued `token`. Returns `None` unless the
+    /// token is valid and the pod is in the overlay's namespace.
+    async fn node_of(&self, token: &IdentityToken) -> anyhow::Result<Option<String>> {
+        let client = self.manager_token.client()?;
+        let client = client.context("this manager does not have the managers' token")?;
+        let review = TokenReview {
+            spec: TokenReviewSpec {
+                audiences: Some(vec![IDENTITY_AUDIENCE.into()]),
+                token: Some(token.expose().into()),
+            },
+            ..TokenReview::default()
+        };
+        let reviews = Api::<TokenReview>::all(client.clone());
+        let review = api_request(reviews.create(&PostParams::default(), &review)).await?;
+        let Some((name, uid)) = review.and_then(authenticated_pod) else {
+            return Ok(None);
+        };
+        let pods = Api::<Pod>::default_namespaced(client);
+        let pod = api_request(pods.get(&name)).await?;
+        let pod = pod.filter(|it| it.metadata.uid.as_ref() == Some(&uid));
+        Ok(pod.and_then(|it| it.spec?.node_name))
+    }
+}
+
+/// Returns the name and the UID of the pod to which the reviewed token is bound.
+fn authenticated_pod(review: TokenReview) -> Option<(String, String)> {
+    let status = review.status.filter(|it| it.authenticated == Some(true))?;
+    let has_audience = status.audiences?.iter().any(|it| it == IDENTITY_AUDIENCE);
+    let extra = status.user?.extra.filter(|_| has_audience)?;
+    let field = |name: &str| {
+        let values = extra.get(&format!("authentication.kubernetes.io/{name}"))?;
+        values.first().cloned()
+    };
+    field("pod-name").zip(field("pod-uid"))
 }
 
 impl JoinPolicy for Admission {
-    fn check(
-        &self,
+    fn identity_token(&self) -> Option<IdentityToken> {
+        let token = fs::read_to_string(IDENTITY_TOKEN_PATH);
+        token.ok().map(IdentityToken::from)
+    }
+
+    fn check<'a>(
+        &'a self,
         from: IpAddr,
-        join: &JoinParams,
+        join: &'a JoinParams,
+        identity: Option<&'a IdentityToken>,
         name_holder: Option<NodeId>,
-    ) -> Result<(), JoinAdmissionError> {
-        if self.external_members.contains(&join.name) {
-            return Ok(());
-        }
-        let node = members::kubernetes_node_name(&join.name, &join.labels);
-        let mut state = self.state();
-        let checked = state.nodes.as_ref().and_then(|nodes| {
-            nodes.read(|all| {
-                let machine = all.get(&(String::new(), node.to_owned()));
-                admission::check(&join.name, join.token.role, from, machine)
-            })
-        });
-        let message = "this manager has not listed the Kubernetes Nodes yet";
-        checked
-            .ok_or_else(|| JoinAdmissionError::Unavailable(message.into()))?
-            .map_err(|error| JoinAdmissionError::InvalidCsr(error.to_string()))?;
-        let attempts = &mut state.attempts;
-        attempts.retain(|_, at| at.elapsed() < ATTEMPT_LIFETIME);
-        attempts.extend(name_holder.map(|member| (member, Instant::now())));
-        Ok(())
+    ) -> BoxFuture<'a, Result<(), JoinAdmissionError>> {
+        Box::pin(async move {
+            if self.external_members.contains(&join.name) {
+                return Ok(());
+            }
+            let name = members::kubernetes_node_name(&join.name, &join.labels);
+            let nodes = self.state().nodes.clone();
+            let key = (String::new(), name.to_owned());
+            let node = nodes.and_then(|it| it.read(|all| all.get(&key).cloned()));
+            let message = "this manager has not listed the Kubernetes Nodes yet";
+            let node = node.ok_or_else(|| JoinAdmissionError::Unavailable(message.into()))?;
+            let proven = match identity {
+                Some(token) => self.node_of(token).await.map_err(|error| {
+                    let message = format!("cannot verify the host's identity token: {error:#}");
+                    JoinAdmissionError::Unavailable(message)
+                })?,
+                None => None,
+            };
+            let is_proven = proven.as_deref() == Some(name);
+            admission::check(&join.name, join.token.role, from, is_proven, node.as_ref())
+                .map_err(|error| JoinAdmissionError::InvalidCsr(error.to_string()))?;
+            let attempts = &mut self.state().attempts;
+            attempts.retain(|_, at| at.elapsed() < ATTEMPT_LIFETIME);
+            attempts.extend(name_holder.map(|member| (member, Instant::now())));
+            Ok(())
+        })
     }
 }
 

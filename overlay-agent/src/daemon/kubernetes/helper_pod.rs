@@ -7,8 +7,8 @@ use std::{fs, path::Path, time::Duration};
 
 use anyhow::{Context as _, Result};
 use k8s_openapi::api::core::v1::Node;
-use kube::{Api, Client, api::ListParams};
-use overlay_core::{cluster::identity::Role, kubernetes::members::ROLE_LABEL};
+use kube::Api;
+use overlay_core::cluster::identity::Role;
 use tokio::{
     signal::unix::{SignalKind, signal},
     time::sleep,
@@ -16,9 +16,10 @@ use tokio::{
 use zeroize::Zeroizing;
 
 use super::{
-    NODE_NAME_ENV, RETRY_DELAY, api_request,
+    NODE_NAME_ENV, RETRY_DELAY, api_request, connect,
+    founding::find_manager_node,
     manager_client::{ManagerClient, TOKEN_FILE},
-    objects::{self, CONTROL_PLANE_LABELS},
+    objects,
 };
 use crate::{
     daemon::{config::Config, integration::HelperPod, logging::Logging},
@@ -80,8 +81,7 @@ async fn copy_token(path: &Path) -> Result<()> {
 }
 
 async fn bootstrap(node: &str) -> Result<()> {
-    let client = Client::try_default().await;
-    let client = client.context("cannot find the address of the Kubernetes API server")?;
+    let client = connect().await?;
     let writer = ManagerClient { client };
     loop {
         match label_first_manager(&writer, node).await {
@@ -95,28 +95,14 @@ async fn bootstrap(node: &str) -> Result<()> {
 }
 
 async fn label_first_manager(writer: &ManagerClient, node: &str) -> Result<()> {
-    let nodes = Api::<Node>::all(writer.client.clone());
-    for label in CONTROL_PLANE_LABELS {
-        if any_node_matches(&nodes, label).await? {
-            return writer.stop_bootstrap().await;
-        }
-    }
-    if any_node_matches(&nodes, &format!("{ROLE_LABEL}={}", Role::Manager)).await? {
+    if find_manager_node(&writer.client, |_| true).await?.is_some() {
         return Ok(());
     }
+    let nodes = Api::<Node>::all(writer.client.clone());
     let own = api_request(nodes.get(node)).await?;
     if own.is_some_and(|own| objects::parse_node(&own).role.is_none()) {
         writer.set_role_label(node, Role::Manager).await?;
         tracing::info!("labelled Node {node} as the first manager");
     }
     Ok(())
-}
-
-async fn any_node_matches(nodes: &Api<Node>, selector: &str) -> Result<bool> {
-    let selected = ListParams::default().labels(selector).match_any();
-    let found = api_request(nodes.list_metadata(&selected)).await?;
-    Ok(!found
-        .context("the Kubernetes API server did not return the list of Nodes")?
-        .items
-        .is_empty())
 }

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, error::Error, fmt::Debug, iter, sync::Arc};
 
-use kube::{Api, Resource};
+use kube::{Api, Resource, api::GetParams};
 use overlay_core::kubernetes::NamespacedName;
 use serde::de::DeserializeOwned;
 use tokio::{sync::watch, task::JoinHandle};
@@ -12,6 +12,24 @@ use super::{
     api_server_error,
     reflector::{Reflector, Update},
 };
+
+/// Where the API server reads an object.
+#[derive(Debug, Clone, Copy)]
+pub enum Consistency {
+    /// From its watch cache, which can lag. Requests that every agent makes must use this.
+    Cached,
+    /// From etcd.
+    Latest,
+}
+
+impl From<Consistency> for GetParams {
+    fn from(consistency: Consistency) -> Self {
+        match consistency {
+            Consistency::Cached => Self::any(),
+            Consistency::Latest => Self::default(),
+        }
+    }
+}
 
 /// A cache of Kubernetes objects that a background watch keeps up to date. Dropping the informer
 /// stops the watch.

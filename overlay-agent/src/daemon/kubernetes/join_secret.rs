@@ -1,10 +1,11 @@
 //! Reads and writes the Secret that holds the join token, and the Lease that selects the Secret's
 //! writer.
 //!
-//! The manifest creates both objects empty, so agents need no permission to create objects. All
-//! agents can read them, but writing requires the managers' token.
+//! All agents can read both objects, but writing requires the managers' token. A writer creates a
+//! missing object: Argo CD never applies a Lease, and deployment tools may delete the Secret.
 
 use std::{
+    fmt::Debug,
     net::SocketAddr,
     time::{Duration, Instant},
 };
@@ -16,14 +17,19 @@ use k8s_openapi::{
         coordination::v1::{Lease, LeaseSpec},
         core::v1::Secret,
     },
-    apimachinery::pkg::apis::meta::v1::MicroTime,
+    apimachinery::pkg::apis::meta::v1::{MicroTime, OwnerReference},
     jiff::Timestamp,
 };
-use kube::{Api, Client, Resource, api::PostParams, core::NamespaceResourceScope};
+use kube::{
+    Api, Client, Resource,
+    api::{Patch, PatchParams, PostParams},
+    core::NamespaceResourceScope,
+};
 use overlay_core::diagnostic::ProblemCode;
 use serde::de::DeserializeOwned;
+use serde_json::json;
 
-use super::{Controller, api_request, problem_error};
+use super::{Controller, api_request, informer::Consistency, problem_error};
 use crate::api::{SecretText, status::Severity};
 
 /// The name of both the Secret and the Lease, in the agents' namespace.
@@ -56,15 +62,18 @@ pub enum LeaseHolder {
 }
 
 impl LeaseObserver {
-    fn observe(&mut self, lease: &Lease) -> LeaseHolder {
-        let version = lease.metadata.resource_version.clone();
+    /// `lease` is `None` if the Lease does not exist.
+    fn observe(&mut self, lease: Option<&Lease>) -> LeaseHolder {
+        let version = lease.and_then(|it| it.metadata.resource_version.clone());
         let before = self.0.take_if(|(known, _)| *known != version);
         let (_, since) = self.0.get_or_insert((version, Instant::now()));
-        let renewed = lease.spec.as_ref().and_then(|it| it.renew_time.as_ref());
-        match (before, since.elapsed() > LEASE_DURATION) {
-            (Some(_), _) => LeaseHolder::Alive,
-            (None, true) => LeaseHolder::Expired(renewed.map(|it| it.0)),
-            (None, false) => LeaseHolder::Unknown,
+        let renewed = lease.and_then(|it| Some(it.spec.as_ref()?.renew_time.as_ref()?.0));
+        if before.is_some() && renewed.is_some() {
+            LeaseHolder::Alive
+        } else if since.elapsed() > LEASE_DURATION {
+            LeaseHolder::Expired(renewed)
+        } else {
+            LeaseHolder::Unknown
         }
     }
 }
@@ -84,12 +93,15 @@ impl JoinSecret {
 }
 
 impl Controller {
-    /// Reads the join Secret. Returns `None` while it is empty, which means that no cluster has
-    /// been created yet.
-    pub(super) async fn read_join_secret(&self) -> Result<Option<JoinSecret>> {
-        Ok(JoinSecret::from_secret(
-            &self.get_overlay_object::<Secret>(&self.client).await?.1,
-        ))
+    /// Reads the join Secret. Returns `None` if it is empty or missing.
+    pub(super) async fn read_join_secret(&self, from: Consistency) -> Result<Option<JoinSecret>> {
+        let secret = get::<Secret>(&self.client, from).await?;
+        Ok(secret.as_ref().and_then(JoinSecret::from_secret))
+    }
+
+    pub(super) async fn join_secret_creation_time(&self) -> Result<Option<Timestamp>> {
+        let secret = get::<Secret>(&self.client, Consistency::Latest).await?;
+        Ok(secret.and_then(|it| Some(it.metadata.creation_timestamp?.0)))
     }
 
     /// Writes `desired` to the Secret, unless the Secret belongs to another cluster. Returns the
@@ -98,97 +110,186 @@ impl Controller {
         &self,
         desired: &JoinSecret,
     ) -> Result<Option<JoinSecret>> {
-        let (api, mut secret) = self
-            .get_overlay_object::<Secret>(&self.manager_client()?.client)
-            .await?;
-        let found = JoinSecret::from_secret(&secret);
-        if found
-            .as_ref()
-            .is_some_and(|it| it == desired || it.cluster != desired.cluster)
-        {
-            return Ok(found);
-        }
-        let managers = Vec::from_iter(desired.managers.iter().map(ToString::to_string));
-        let fields = [
-            ("cluster", desired.cluster.as_str()),
-            ("token", desired.token.expose()),
-            ("managers", &managers.join(",")),
-        ];
-        let fields = fields.map(|(name, text)| (name.to_owned(), ByteString(text.into())));
-        secret.data = Some(fields.into());
-        let written =
-            api_request(api.replace(OBJECT_NAME, &PostParams::default(), &secret)).await?;
-        Ok(written.as_ref().and_then(JoinSecret::from_secret))
+        self.as_writer(|client| async move {
+            let mut secret = ensure_secret(&client).await?;
+            let found = JoinSecret::from_secret(&secret);
+            if found
+                .as_ref()
+                .is_some_and(|it| it == desired || it.cluster != desired.cluster)
+            {
+                return Ok(found);
+            }
+            let managers = Vec::from_iter(desired.managers.iter().map(ToString::to_string));
+            let fields = [
+                ("cluster", desired.cluster.as_str()),
+                ("token", desired.token.expose()),
+                ("managers", &managers.join(",")),
+            ];
+            let fields = fields.map(|(name, text)| (name.to_owned(), ByteString(text.into())));
+            secret.data = Some(fields.into());
+            let written = replace_secret(client, &secret).await?;
+            Ok(written.as_ref().and_then(JoinSecret::from_secret))
+        })
+        .await
     }
 
     /// Empties the Secret if its content still equals `stale`.
     pub(super) async fn clear_join_secret(&self, stale: &JoinSecret) -> Result<()> {
-        let (api, mut secret) = self
-            .get_overlay_object::<Secret>(&self.manager_client()?.client)
-            .await?;
-        if JoinSecret::from_secret(&secret).as_ref() == Some(stale) {
-            secret.data = None;
-            api_request(api.replace(OBJECT_NAME, &PostParams::default(), &secret)).await?;
-        }
-        Ok(())
+        self.as_writer(|client| async move {
+            let mut secret = ensure_secret(&client).await?;
+            if JoinSecret::from_secret(&secret).as_ref() == Some(stale) {
+                secret.data = None;
+                replace_secret(client, &secret).await?;
+            }
+            Ok(())
+        })
+        .await
     }
 
-    pub(super) async fn lease_holder(&self, observer: &mut LeaseObserver) -> Result<LeaseHolder> {
-        Ok(observer.observe(&self.get_overlay_object::<Lease>(&self.client).await?.1))
+    pub(super) async fn lease_holder(
+        &self,
+        observer: &mut LeaseObserver,
+        from: Consistency,
+    ) -> Result<LeaseHolder> {
+        Ok(observer.observe(get::<Lease>(&self.client, from).await?.as_ref()))
     }
 
     /// Acquires the Lease unless another Node holds it. Returns whether this host holds it
     /// afterward.
     pub(super) async fn try_acquire_lease(&self, observer: &mut LeaseObserver) -> Result<bool> {
-        let (api, lease) = self
-            .get_overlay_object::<Lease>(&self.manager_client()?.client)
-            .await?;
-        let is_expired = matches!(observer.observe(&lease), LeaseHolder::Expired(_));
-        let holder = lease
-            .spec
-            .as_ref()
-            .and_then(|it| it.holder_identity.as_ref());
-        let is_free = holder.is_none_or(|it| *it == self.node_name) || is_expired;
-        Ok(is_free && self.write_lease(&api, lease).await?)
+        self.as_writer(|client| async move {
+            let lease = ensure_lease(&client).await?;
+            let is_expired = matches!(observer.observe(Some(&lease)), LeaseHolder::Expired(_));
+            let holder = lease
+                .spec
+                .as_ref()
+                .and_then(|it| it.holder_identity.as_ref());
+            let is_free = holder.is_none_or(|it| *it == self.node_name) || is_expired;
+            Ok(is_free && self.write_lease(client, lease).await?)
+        })
+        .await
     }
 
-    /// Renews the Lease on behalf of the leader. Holding the Lease prevents another Node from
-    /// creating a second cluster if the Secret is emptied.
+    /// Renews the Lease, which shows the other agents that the cluster has a leader.
     pub(super) async fn renew_lease(&self) -> Result<()> {
-        let (api, lease) = self
-            .get_overlay_object(&self.manager_client()?.client)
-            .await?;
-        self.write_lease(&api, lease).await.map(drop)
+        self.as_writer(|client| async move {
+            let lease = ensure_lease(&client).await?;
+            self.write_lease(client, lease).await.map(drop)
+        })
+        .await
     }
 
-    async fn write_lease(&self, api: &Api<Lease>, mut lease: Lease) -> Result<bool> {
+    async fn write_lease(&self, client: Client, mut lease: Lease) -> Result<bool> {
         lease.spec = Some(LeaseSpec {
             holder_identity: Some(self.node_name.clone()),
             lease_duration_seconds: LEASE_DURATION.as_secs().try_into().ok(),
             renew_time: Some(MicroTime(Timestamp::now())),
             ..LeaseSpec::default()
         });
+        let api = Api::<Lease>::default_namespaced(client);
         let written = api_request(api.replace(OBJECT_NAME, &PostParams::default(), &lease)).await?;
         Ok(written.is_some())
     }
 
-    async fn get_overlay_object<K>(&self, client: &Client) -> Result<(Api<K>, K)>
+    /// Runs `write` with the managers' token. Without that token, it tries the agents' token, which
+    /// the manifest of release 0.4 allows to update both objects.
+    async fn as_writer<R, F>(&self, write: impl FnOnce(Client) -> F) -> Result<R>
     where
-        K: Resource<Scope = NamespaceResourceScope, DynamicType = ()>,
-        K: Clone + DeserializeOwned + std::fmt::Debug,
+        F: Future<Output = Result<R>>,
     {
-        let api = Api::<K>::default_namespaced(client.clone());
-        let object = api_request(api.get(OBJECT_NAME)).await?.ok_or_else(|| {
-            let (kind, namespace) = (K::kind(&()), self.client.default_namespace());
-            let message =
-                format!("{kind} {namespace}/{OBJECT_NAME} does not exist, so no node can join");
-            problem_error(
-                Severity::Error,
-                ProblemCode::KUBERNETES_OBJECT_MISSING,
-                &message,
-                "run `kubectl apply -f overlay.yaml`",
-            )
-        })?;
-        Ok((api, object))
+        match self.manager_client() {
+            Ok(manager) => write(manager.client).await,
+            Err(no_token) => write(self.client.clone()).await.or(Err(no_token)),
+        }
+    }
+}
+
+async fn replace_secret(client: Client, secret: &Secret) -> Result<Option<Secret>> {
+    let api = Api::<Secret>::default_namespaced(client);
+    api_request(api.replace(OBJECT_NAME, &PostParams::default(), secret)).await
+}
+
+async fn ensure_secret(client: &Client) -> Result<Secret> {
+    match get(client, Consistency::Latest).await? {
+        Some(secret) => Ok(secret),
+        None => create(client, None).await,
+    }
+}
+
+/// The Secret owns a new Lease, so that uninstalling the overlay deletes the Lease too.
+async fn ensure_lease(client: &Client) -> Result<Lease> {
+    if let Some(lease) = get(client, Consistency::Latest).await? {
+        return Ok(lease);
+    }
+    let owner = ensure_secret(client).await?.owner_ref(&());
+    create(client, owner).await
+}
+
+async fn get<K>(client: &Client, from: Consistency) -> Result<Option<K>>
+where
+    K: Resource<Scope = NamespaceResourceScope, DynamicType = ()>
+        + Clone
+        + DeserializeOwned
+        + Debug,
+{
+    let api = Api::<K>::default_namespaced(client.clone());
+    api_request(api.get_with(OBJECT_NAME, &from.into())).await
+}
+
+/// Creates an empty object, or returns the object that another agent has just created.
+///
+/// RBAC cannot restrict a POST request to one name. A server-side apply has the name in its URL, so
+/// it needs the permission `create` only for that name.
+async fn create<K>(client: &Client, owner: Option<OwnerReference>) -> Result<K>
+where
+    K: Resource<Scope = NamespaceResourceScope, DynamicType = ()>
+        + Clone
+        + DeserializeOwned
+        + Debug,
+{
+    let (kind, namespace) = (K::kind(&()), client.default_namespace());
+    let mut empty = json!({
+        "apiVersion": K::api_version(&()),
+        "kind": kind,
+        "metadata": {"name": OBJECT_NAME},
+    });
+    if let Some(owner) = owner {
+        empty["metadata"]["ownerReferences"] = json!([owner]);
+    }
+    let api = Api::<K>::default_namespaced(client.clone());
+    let (parameters, patch) = (PatchParams::apply("overlay-agent"), Patch::Apply(empty));
+    let reason = match api_request(api.patch(OBJECT_NAME, &parameters, &patch)).await {
+        Ok(Some(created)) => return Ok(created),
+        Ok(None) => "another client modified it concurrently".to_owned(),
+        Err(error) => error.to_string(),
+    };
+    Err(problem_error(
+        Severity::Error,
+        ProblemCode::KUBERNETES_OBJECT_MISSING,
+        &format!("failed to create the missing {kind} {namespace}/{OBJECT_NAME}: {reason}"),
+        "if this persists, apply this release's chart or overlay.yaml, which grants the permission",
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_renewal_shows_that_the_holder_is_alive() {
+        let lease = |version: &str, spec: serde_json::Value| {
+            let lease = json!({"metadata": {"resourceVersion": version}, "spec": spec});
+            serde_json::from_value::<Lease>(lease).ok()
+        };
+        let renewed = json!({"renewTime": "2026-01-01T00:00:00.000000Z"});
+        let mut observer = LeaseObserver::default();
+        for (lease, expected) in [
+            (lease("1", renewed.clone()), LeaseHolder::Unknown),
+            (None, LeaseHolder::Unknown),
+            (lease("2", json!({})), LeaseHolder::Unknown),
+            (lease("3", renewed), LeaseHolder::Alive),
+        ] {
+            assert_eq!(observer.observe(lease.as_ref()), expected, "{lease:?}");
+        }
     }
 }

@@ -88,7 +88,8 @@ impl Controller {
             return Ok(());
         };
         let proxy_subnets = self.read_proxy_subnets().await?;
-        let request = pod_network::create_request(&self.settings, &proxy_subnets, &own.families)?;
+        let families = self.pod_families(&own).await?;
+        let request = pod_network::create_request(&self.settings, &proxy_subnets, &families)?;
         let created = self.api.create_network(request).await.map_err(|error| {
             let message = format!("failed to create the pod network: {}", error.message);
             let remedy = "correct the setting `subnets` or `mtu`, and roll out the agents again";

@@ -11,10 +11,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result};
-use k8s_openapi::api::{
-    apps::v1::Deployment,
-    core::v1::{Node, Pod},
-};
+use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::{
     Api, Client,
     api::{DeleteParams, Patch, PatchParams},
@@ -52,7 +49,7 @@ impl ManagerToken {
     }
 
     /// Returns a client that uses the managers' token, or `None` if this Node has no token file.
-    fn client(&self) -> Result<Option<Client>> {
+    pub fn client(&self) -> Result<Option<Client>> {
         let Ok(modified) = fs::metadata(&self.path).and_then(|file| file.modified()) else {
             return Ok(None);
         };
@@ -97,9 +94,9 @@ impl ManagerClient {
     }
 
     /// Annotates the Node `node` with the member ID `id`. This proves to the leader that the member
-    /// is that Node's agent.
-    pub async fn set_member_id(&self, node: &str, id: NodeId) -> Result<()> {
-        let metadata = json!({"annotations": {MEMBER_ID_ANNOTATION: id.to_string()}});
+    /// is that Node's agent. `None` removes the annotation.
+    pub async fn set_member_id(&self, node: &str, id: Option<NodeId>) -> Result<()> {
+        let metadata = json!({"annotations": {MEMBER_ID_ANNOTATION: id.map(|it| it.to_string())}});
         self.patch_metadata(node, metadata).await
     }
 
@@ -108,18 +105,6 @@ impl ManagerClient {
         let pods = Api::<Pod>::default_namespaced(self.client.clone());
         let immediately = DeleteParams::default().grace_period(0);
         api_request(pods.delete(name, &immediately)).await.map(drop)
-    }
-
-    /// Scales the bootstrap Deployment to zero.
-    pub async fn stop_bootstrap(&self) -> Result<()> {
-        let deployments = Api::<Deployment>::default_namespaced(self.client.clone());
-        let (parameters, patch) = (
-            PatchParams::default(),
-            Patch::Merge(json!({"spec": {"replicas": 0}})),
-        );
-        let scaled =
-            api_request(deployments.patch_scale("ovl-bootstrap", &parameters, &patch)).await;
-        scaled.map(drop)
     }
 
     async fn patch_metadata(&self, node: &str, metadata: Value) -> Result<()> {

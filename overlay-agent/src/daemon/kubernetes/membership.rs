@@ -1,11 +1,8 @@
-//! Joins this host to the overlay cluster using the join Secret, or creates the cluster if none
-//! exists.
+//! Joins this host to the overlay cluster using the join Secret.
 
-use std::net::IpAddr;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
-use k8s_openapi::{api::core::v1::Node, jiff::Timestamp};
-use kube::{Api, api::ListParams};
 use overlay_core::{
     cluster::{
         id::ClusterId,
@@ -18,25 +15,36 @@ use overlay_ebpf::abi::PeerIndex;
 use tokio::time::sleep;
 
 use super::{
-    Controller, RETRY_DELAY, api_request,
+    Controller, RETRY_DELAY,
+    informer::Consistency,
     join_secret::{JoinSecret, LeaseHolder, LeaseObserver},
     objects::LocalKubernetesNode,
     problem_error,
 };
 use crate::{
     api::{
-        cluster::{InitRequest, JoinRequest, LeaveRequest},
+        cluster::{JoinRequest, LeaveRequest},
         status::Severity,
     },
     daemon::{agent::MembershipState, api::Backend as _},
 };
 
+/// Upper limit of the random delay that is added to the retries of a long failure.
+const MAX_BACKOFF: Duration = Duration::from_secs(15);
+
 impl Controller {
     pub(super) async fn sync_membership(&self) {
         let mut lease = LeaseObserver::default();
+        let mut last_success = Instant::now();
         loop {
             let result = self.reconcile_membership(&mut lease).await;
+            if result.is_ok() {
+                last_success = Instant::now();
+            }
+            // While the cluster has no leader, all agents poll the API server.
+            let backoff = MAX_BACKOFF.min(last_success.elapsed() / 10);
             self.report_and_sleep("membership", result).await;
+            sleep(backoff.mul_f64(rand::random())).await;
         }
     }
 
@@ -45,7 +53,7 @@ impl Controller {
             return self.local_node.check_health();
         };
         match self.agent.membership_state() {
-            MembershipState::NotMember => self.join_or_init(&own, lease).await,
+            MembershipState::NotMember => self.join_or_create(&own, lease).await,
             MembershipState::Stopped => Ok(()),
             // The Kubernetes Node was deleted, which evicted this member, and has been recreated.
             // Leave in order to join again.
@@ -53,60 +61,38 @@ impl Controller {
             MembershipState::Member { cluster, .. } => {
                 sleep(RETRY_DELAY).await;
                 if let Some(index) = self.agent.index_if_managers_lost() {
-                    return self.rediscover_managers(cluster, index, &own, lease).await;
+                    return self.rediscover_managers(cluster, index, lease).await;
                 }
                 *lease = LeaseObserver::default();
-                Ok(())
+                self.adopt_node_addresses(&own).await
             }
         }
     }
 
-    async fn join_or_init(
+    async fn join_or_create(
         &self,
         own: &LocalKubernetesNode,
         lease: &mut LeaseObserver,
     ) -> Result<()> {
-        if let Some(secret) = self.read_join_secret().await? {
-            let request = self.join_request(own, &secret)?;
-            let Err(error) = self.api.join(request).await else {
-                *lease = LeaseObserver::default();
-                return Ok(());
-            };
-            if let LeaseHolder::Expired(since) = self.lease_holder(lease).await? {
-                return match own.node.is_manager_eligible()
-                    && self.are_all_nodes_newer(since).await?
-                {
-                    true => self.clear_join_secret(&secret).await,
-                    false => Err(no_leader_error()),
-                };
-            }
+        let Some(secret) = self.read_join_secret(Consistency::Cached).await? else {
+            return self.try_create_cluster(own, lease).await;
+        };
+        let advertise = self.joining_addresses(own)?;
+        let request = JoinRequest {
+            advertise,
+            ..self.join_request(&secret)?
+        };
+        let Err(error) = self.api.join(request).await else {
+            *lease = LeaseObserver::default();
+            return Ok(());
+        };
+        let LeaseHolder::Expired(_) = self.lease_holder(lease, Consistency::Cached).await? else {
             return Err(error).context("failed to join the overlay cluster");
+        };
+        if own.node.is_manager_eligible() && self.clear_abandoned_cluster(&secret, lease).await? {
+            return Ok(());
         }
-        if !own.node.is_manager_eligible() {
-            return Err(problem_error(
-                Severity::Warning,
-                ProblemCode::KUBERNETES_CLUSTER_PENDING,
-                "no manager has created the overlay cluster yet",
-                "if this persists, check the pods in the namespace overlay-system",
-            ));
-        }
-        let (advertise, name, labels) = self.identity(own)?;
-        if self.try_acquire_lease(lease).await? && self.read_join_secret().await?.is_none() {
-            let initialised = self.api.init(InitRequest {
-                advertise,
-                listen: None,
-                name: Some(name),
-                labels,
-                autolock: false,
-                key_rotation_interval_seconds: None,
-                subnet_pools: Vec::new(),
-                vxlan_port: self.settings.vxlan_port.map(u16::from),
-            });
-            initialised
-                .await
-                .context("failed to create the overlay cluster")?;
-        }
-        Ok(())
+        Err(no_leader_error())
     }
 
     /// Handles a node that has lost its managers. If the Lease shows a live leader, the managers
@@ -115,21 +101,25 @@ impl Controller {
         &self,
         cluster: ClusterId,
         index: PeerIndex,
-        own: &LocalKubernetesNode,
         lease: &mut LeaseObserver,
     ) -> Result<()> {
-        let secret = match self.lease_holder(lease).await? {
+        let secret = match self.lease_holder(lease, Consistency::Cached).await? {
             LeaseHolder::Unknown => None,
             LeaseHolder::Expired(_) => return Err(no_leader_error()),
-            LeaseHolder::Alive => self.read_join_secret().await?,
+            LeaseHolder::Alive => self.read_join_secret(Consistency::Cached).await?,
         };
         let Some(secret) = secret else {
             return Ok(());
         };
         if secret.cluster != cluster.to_string() {
-            return self.leave().await;
+            // Leaving disconnects all pods, so the cached Secret is not sufficient.
+            let latest = self.read_join_secret(Consistency::Latest).await?;
+            return match latest.is_some_and(|it| it.cluster == secret.cluster) {
+                true => self.leave().await,
+                false => Ok(()),
+            };
         }
-        match self.api.join(self.join_request(own, &secret)?).await {
+        match self.api.join(self.join_request(&secret)?).await {
             // A new peer index means that this node had been removed from the cluster, so its
             // overlay IP addresses are invalid.
             Ok(joined) if joined.index != index => self.leave().await,
@@ -147,58 +137,25 @@ impl Controller {
         Ok(())
     }
 
-    fn identity(&self, own: &LocalKubernetesNode) -> Result<(Vec<IpAddr>, NodeName, Labels)> {
-        if own.addresses.is_empty() {
-            let message = format!("Kubernetes Node {} has no IP address", self.node_name);
-            return Err(problem_error(
-                Severity::Error,
-                ProblemCode::KUBERNETES_NODE_ADDRESS_MISSING,
-                &message,
-                "check kubelet's `--node-ip` option",
-            ));
-        }
+    /// Returns the name and the labels of this host's member.
+    pub(super) fn identity(&self) -> Result<(NodeName, Labels)> {
         let labels =
             Labels::new([(members::NODE_NAME_LABEL.into(), self.node_name.clone())].into());
         let labels = labels.context("the name of this Node is too long")?;
-        Ok((
-            own.addresses.clone(),
-            members::member_name(&self.node_name)?,
-            labels,
-        ))
+        Ok((members::member_name(&self.node_name)?, labels))
     }
 
-    fn join_request(&self, own: &LocalKubernetesNode, secret: &JoinSecret) -> Result<JoinRequest> {
-        let (advertise, name, labels) = self.identity(own)?;
+    /// Builds a request without addresses. A member that joins again keeps its addresses.
+    fn join_request(&self, secret: &JoinSecret) -> Result<JoinRequest> {
+        let (name, labels) = self.identity()?;
         Ok(JoinRequest {
             token: secret.token.clone(),
             managers: secret.managers.clone(),
-            advertise,
+            advertise: Vec::new(),
             listen: None,
             name: Some(name),
             labels,
         })
-    }
-
-    /// Returns whether every Kubernetes Node was created after `than`. If so, no member of the old
-    /// cluster remains, for example because an autoscaler removed all Nodes.
-    async fn are_all_nodes_newer(&self, than: Option<Timestamp>) -> Result<bool> {
-        let nodes = Api::<Node>::all(self.client.clone());
-        let mut page = ListParams::default().limit(20);
-        while let (Some(than), Some(found)) = (than, api_request(nodes.list_metadata(&page)).await?)
-        {
-            let mut created = found
-                .items
-                .iter()
-                .map(|it| it.metadata.creation_timestamp.as_ref());
-            if !created.all(|at| at.is_some_and(|at| at.0 > than)) {
-                break;
-            }
-            match found.metadata.continue_.filter(|it| !it.is_empty()) {
-                Some(token) => page = page.continue_token(&token),
-                None => return Ok(true),
-            }
-        }
-        Ok(false)
     }
 }
 

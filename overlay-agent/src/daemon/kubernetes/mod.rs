@@ -9,7 +9,9 @@
 //! | [`informer`] | Caches the objects that a reflector reports |
 //! | [`objects`] | Extracts the relevant fields from objects, without I/O |
 //! | [`join_secret`] | Reads and writes the join Secret and its Lease |
-//! | [`membership`] | Joins or creates the overlay cluster |
+//! | [`membership`] | Joins the overlay cluster |
+//! | [`founding`] | Creates the overlay cluster, unless one exists |
+//! | [`node_address`] | Chooses the addresses to advertise, even if the Node has none yet |
 //! | [`helper_pod`] | Delivers the managers' token to eligible Nodes, and picks the first manager |
 //! | [`manager_client`] | Writes with the managers' token, since the agents' token is read-only |
 //! | [`admission`] | On a manager: checks that a joining host is the Node that it claims to be |
@@ -23,6 +25,7 @@
 
 mod admission;
 mod conditions;
+mod founding;
 mod health;
 mod helper_pod;
 mod informer;
@@ -30,6 +33,7 @@ mod join_secret;
 mod leader_tasks;
 mod manager_client;
 mod membership;
+mod node_address;
 mod node_sync;
 mod objects;
 mod pods;
@@ -111,7 +115,7 @@ pub const INTEGRATION: Integration = Integration {
 };
 
 fn controller(config: &Config) -> Option<PendingController> {
-    let admission = Admission::new(&config.kubernetes)?;
+    let admission = Admission::new(config)?;
     Some(PendingController {
         join_policy: admission.clone(),
         start: Box::new(|agent, config| start(agent, config, admission)),

@@ -204,7 +204,7 @@ impl Controller {
         let writer = self.manager_client()?;
         let own = nodes.get(self.node_name.as_str());
         if own.is_some_and(|own| own.agent != Some(id)) {
-            writer.set_member_id(&self.node_name, id).await?;
+            writer.set_member_id(&self.node_name, Some(id)).await?;
         }
         let managers = members.iter().filter(|it| it.is_manager);
         let managers = Vec::from_iter(managers.map(|it| it.node.as_str()));

@@ -30,6 +30,8 @@ pub const MEMBER_ID_ANNOTATION: &str = "overlay/member-id";
 /// During a migration from another pod network, this label marks the Nodes whose new pods use the
 /// overlay.
 const MOVED_LABEL: &str = "overlay/moved";
+/// With an external cloud controller, the kubelet copies its `--node-ip` option to this annotation.
+const PROVIDED_IP_ANNOTATION: &str = "alpha.kubernetes.io/provided-node-ip";
 /// The taints with which autoscalers mark a Node that they are about to delete.
 const SCALE_DOWN_TAINTS: [&str; 2] = ["ToBeDeletedByClusterAutoscaler", "karpenter.sh/disrupted"];
 
@@ -48,7 +50,7 @@ impl LocalKubernetesNode {
     pub fn from_node(node: &Node) -> Self {
         let mut addresses = addresses_of(node, "InternalIP");
         if addresses.is_empty() {
-            addresses = addresses_of(node, "ExternalIP");
+            addresses = all_addresses(node);
         }
         // After `dedup`, the families alternate, so the first two entries are the first address of
         // each family.
@@ -86,11 +88,7 @@ pub fn parse_node(node: &Node) -> KubernetesNode {
             .annotations()
             .get(MEMBER_ID_ANNOTATION)
             .and_then(|it| it.parse().ok()),
-        addresses: [
-            addresses_of(node, "InternalIP"),
-            addresses_of(node, "ExternalIP"),
-        ]
-        .concat(),
+        addresses: all_addresses(node),
         is_ready: condition(node, "Ready").is_some_and(|it| it.status == "True"),
         is_leaving: node.spec.as_ref().and_then(|it| it.unschedulable) == Some(true)
             || node.metadata.deletion_timestamp.is_some()
@@ -106,6 +104,19 @@ pub fn parse_node(node: &Node) -> KubernetesNode {
                 message: it.message.clone().unwrap_or_default(),
             })
             .unwrap_or_default(),
+    }
+}
+
+fn all_addresses(node: &Node) -> Vec<IpAddr> {
+    let reported = ["InternalIP", "ExternalIP"].map(|kind| addresses_of(node, kind));
+    match (
+        reported.concat(),
+        node.annotations().get(PROVIDED_IP_ANNOTATION),
+    ) {
+        (reported, Some(provided)) if reported.is_empty() => {
+            provided.split(',').flat_map(str::parse::<IpAddr>).collect()
+        }
+        (reported, _) => reported,
     }
 }
 
@@ -313,6 +324,27 @@ mod tests {
         assert_eq!(format!("{:?}", node.addresses), "[192.0.2.1, 2001:db8::1]");
         assert_eq!(format!("{:?}", node.families), "[10.244.1.0]");
         assert!(node.node.is_control_plane && node.node.is_leaving && !node.node.is_ready);
+    }
+
+    #[test]
+    fn provided_node_ip_counts_only_until_the_node_has_an_address() {
+        let addresses = |status: &str| {
+            let annotations = format!("{{{PROVIDED_IP_ANNOTATION}: '192.0.2.1,2001:db8::1'}}");
+            let yaml = format!(
+                "{{metadata: {{annotations: {annotations}}}, status: {{addresses: [{status}]}}}}"
+            );
+            let own = LocalKubernetesNode::from_node(&object(&yaml));
+            assert_eq!(own.addresses, own.node.addresses);
+            format!("{:?}", own.addresses)
+        };
+        assert_eq!(
+            addresses("{type: Hostname, address: a}"),
+            "[192.0.2.1, 2001:db8::1]"
+        );
+        assert_eq!(
+            addresses("{type: ExternalIP, address: 192.0.2.9}"),
+            "[192.0.2.9]"
+        );
     }
 
     #[test]

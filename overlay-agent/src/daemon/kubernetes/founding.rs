@@ -1,0 +1,152 @@
+//! Creates the overlay cluster, unless one exists.
+//!
+//! An empty Secret does not prove that there is no cluster, because deployment tools replace and
+//! delete it. Two more checks prevent a second cluster. No other Node that may be a manager must
+//! have a member ID, and the Lease selects one of the agents that start together.
+
+use anyhow::{Context as _, Result};
+use k8s_openapi::{api::core::v1::Node, jiff::Timestamp};
+use kube::{Api, Client, ResourceExt as _, api::ListParams, core::PartialObjectMeta};
+use overlay_core::{
+    cluster::identity::Role, diagnostic::ProblemCode, kubernetes::members::ROLE_LABEL,
+};
+
+use super::{
+    Controller, api_request,
+    informer::Consistency,
+    join_secret::{JoinSecret, LeaseHolder, LeaseObserver},
+    objects::{CONTROL_PLANE_LABELS, LocalKubernetesNode, MEMBER_ID_ANNOTATION},
+    problem_error,
+};
+use crate::{
+    api::{cluster::InitRequest, status::Severity},
+    daemon::api::Backend as _,
+};
+
+impl Controller {
+    /// Handles an empty or missing Secret on a host that is not a member.
+    pub(super) async fn try_create_cluster(
+        &self,
+        own: &LocalKubernetesNode,
+        lease: &mut LeaseObserver,
+    ) -> Result<()> {
+        if !own.node.is_manager_eligible() {
+            let namespace = self.client.default_namespace();
+            return Err(problem_error(
+                Severity::Warning,
+                ProblemCode::KUBERNETES_CLUSTER_PENDING,
+                "no manager has published a join token yet",
+                &format!("if this persists, check the pods in the namespace {namespace}"),
+            ));
+        }
+        if own.node.agent.is_some() {
+            // This host has lost the state of that member, so other agents must not wait for it.
+            let writer = self.manager_client()?;
+            writer.set_member_id(&self.node_name, None).await?;
+        }
+        if let Some(node) = self.find_node_with_member_id().await? {
+            return Err(problem_error(
+                Severity::Warning,
+                ProblemCode::KUBERNETES_CLUSTER_PENDING,
+                &format!(
+                    "Node {node} belongs to an existing overlay cluster, whose leader has not \
+                     published a join token yet"
+                ),
+                "if this persists, start the manager nodes; if they are permanently lost, see \
+                 \"Failures and recovery\" in docs/kubernetes.md",
+            ));
+        }
+        let (name, labels) = self.identity()?;
+        let advertise = self.first_manager_addresses(own).await?;
+        if !self.try_acquire_lease(lease).await?
+            || self.read_join_secret(Consistency::Latest).await?.is_some()
+        {
+            return Ok(());
+        }
+        let created = self.api.init(InitRequest {
+            advertise,
+            listen: None,
+            name: Some(name),
+            labels,
+            autolock: false,
+            key_rotation_interval_seconds: None,
+            subnet_pools: Vec::new(),
+            vxlan_port: self.settings.vxlan_port.map(u16::from),
+        });
+        let created = created.await.map(drop);
+        created.context("failed to create the overlay cluster")
+    }
+
+    /// Empties the Secret if no member of its cluster remains, for example because an autoscaler
+    /// removed all Nodes. Returns whether the cluster is abandoned.
+    pub(super) async fn clear_abandoned_cluster(
+        &self,
+        secret: &JoinSecret,
+        lease: &mut LeaseObserver,
+    ) -> Result<bool> {
+        let last_alive = match self.lease_holder(lease, Consistency::Latest).await? {
+            LeaseHolder::Expired(Some(renewed)) => Some(renewed),
+            LeaseHolder::Expired(None) => self.join_secret_creation_time().await?,
+            LeaseHolder::Alive | LeaseHolder::Unknown => return Ok(false),
+        };
+        let is_abandoned = self.are_all_nodes_newer(last_alive).await?
+            && self.find_node_with_member_id().await?.is_none();
+        if is_abandoned {
+            self.clear_join_secret(secret).await?;
+        }
+        Ok(is_abandoned)
+    }
+
+    /// Returns the name of another Node that may hold a cluster's Raft log. Workers are ignored,
+    /// because their kubelets can forge the annotation.
+    async fn find_node_with_member_id(&self) -> Result<Option<String>> {
+        find_manager_node(&self.client, |node| {
+            node.name_any() != self.node_name
+                && node.annotations().contains_key(MEMBER_ID_ANNOTATION)
+        })
+        .await
+    }
+
+    /// Returns whether every Kubernetes Node was created after `than`.
+    async fn are_all_nodes_newer(&self, than: Option<Timestamp>) -> Result<bool> {
+        let nodes = Api::<Node>::all(self.client.clone());
+        let mut page = ListParams::default().limit(20);
+        while let (Some(than), Some(found)) = (than, api_request(nodes.list_metadata(&page)).await?)
+        {
+            let mut created = found
+                .items
+                .iter()
+                .map(|it| it.metadata.creation_timestamp.as_ref());
+            if !created.all(|at| at.is_some_and(|at| at.0 > than)) {
+                break;
+            }
+            match found.metadata.continue_.filter(|it| !it.is_empty()) {
+                Some(token) => page = page.continue_token(&token),
+                None => return Ok(true),
+            }
+        }
+        Ok(false)
+    }
+}
+
+/// Returns the name of a Node that may be a manager and satisfies `is_match`. The result `None` is
+/// confirmed in etcd.
+pub async fn find_manager_node(
+    client: &Client,
+    is_match: impl Fn(&PartialObjectMeta<Node>) -> bool,
+) -> Result<Option<String>> {
+    let nodes = Api::<Node>::all(client.clone());
+    let [control_plane, master] = CONTROL_PLANE_LABELS;
+    let labelled = format!("{ROLE_LABEL}={}", Role::Manager);
+    for parameters in [ListParams::default().match_any(), ListParams::default()] {
+        for selector in [control_plane, master, labelled.as_str()] {
+            let selected = parameters.clone().labels(selector);
+            let found = api_request(nodes.list_metadata(&selected)).await?;
+            let found = found.context("the Kubernetes API server did not list the Nodes")?;
+            if let Some(node) = found.items.iter().find(|it| is_match(it)) {
+                return Ok(Some(node.name_any()));
+            }
+        }
+    }
+    Ok(None)
+}

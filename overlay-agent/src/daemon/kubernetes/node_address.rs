@@ -1,0 +1,102 @@
+//! Chooses the addresses that this host advertises.
+//!
+//! With an external cloud controller, a Node has no address until that controller has run, and the
+//! controller may need the pod network. The agent then starts with a provisional address from the
+//! routing table, and changes to the Node's addresses when they appear.
+
+use std::{collections::BTreeSet, net::IpAddr};
+
+use anyhow::Result;
+use ipnet::IpNet;
+use k8s_openapi::api::networking::v1::ServiceCIDR;
+use kube::{Api, api::ListParams};
+use overlay_core::diagnostic::ProblemCode;
+
+use super::{
+    Controller, api_request,
+    objects::{self, LocalKubernetesNode},
+    problem_error,
+};
+use crate::{
+    api::{node::NodeUpdate, status::Severity},
+    daemon::api::Backend as _,
+};
+
+impl Controller {
+    /// Returns the addresses for a join request. Without any, the agent advertises its source
+    /// address toward the manager, and proves its Node with an identity token.
+    pub(super) fn joining_addresses(&self, own: &LocalKubernetesNode) -> Result<Vec<IpAddr>> {
+        let is_provisional = own.addresses.is_empty();
+        self.agent.set_address_provisional(is_provisional)?;
+        Ok(own.addresses.clone())
+    }
+
+    pub(super) async fn first_manager_addresses(
+        &self,
+        own: &LocalKubernetesNode,
+    ) -> Result<Vec<IpAddr>> {
+        let addresses = self.joining_addresses(own)?;
+        if !addresses.is_empty() {
+            return Ok(addresses);
+        }
+        // Every Node has the IP family of the API server's address.
+        let server = std::env::var("KUBERNETES_SERVICE_HOST").unwrap_or_default();
+        let candidates = self.agent.default_addresses().await?.iter();
+        let chosen = candidates.min_by_key(|it| it.is_ipv6() != server.contains(':'));
+        chosen.map(|it| vec![it]).ok_or_else(|| {
+            problem_error(
+                Severity::Error,
+                ProblemCode::KUBERNETES_NODE_ADDRESS_MISSING,
+                &format!(
+                    "Kubernetes Node {} has no IP address, and this host has no default route",
+                    self.node_name
+                ),
+                "set kubelet's `--node-ip` option",
+            )
+        })
+    }
+
+    /// Replaces a provisional address with the Node's addresses. This happens only once, so that a
+    /// later `overlay node update --advertise` stays in effect.
+    pub(super) async fn adopt_node_addresses(&self, own: &LocalKubernetesNode) -> Result<()> {
+        if own.addresses.is_empty() || !self.agent.is_address_provisional() {
+            return Ok(());
+        }
+        let advertised = BTreeSet::from_iter(self.agent.advertised_addresses());
+        if advertised != BTreeSet::from_iter(own.addresses.clone()) {
+            let update = NodeUpdate {
+                advertise: own.addresses.clone(),
+                ..NodeUpdate::default()
+            };
+            let updated = self.api.update_node("self".into(), update).await;
+            updated.map_err(|error| {
+                problem_error(
+                    Severity::Warning,
+                    ProblemCode::KUBERNETES_NODE_ADDRESS_MISSING,
+                    &format!(
+                        "this node keeps its provisional address instead of the address of its \
+                         Kubernetes Node ({})",
+                        error.message
+                    ),
+                    "if this persists, set kubelet's `--node-ip` option to an address of this host",
+                )
+            })?;
+        }
+        Ok(self.agent.set_address_provisional(false)?)
+    }
+
+    /// Returns one sample address for each IP family that pods must have.
+    pub(super) async fn pod_families(&self, own: &LocalKubernetesNode) -> Result<Vec<IpAddr>> {
+        if !own.families.is_empty() {
+            return Ok(own.families.clone());
+        }
+        let ranges = Api::<ServiceCIDR>::all(self.client.clone());
+        let ranges = api_request(ranges.list(&ListParams::default().match_any())).await?;
+        let ranges = ranges.into_iter().flat_map(|it| it.items);
+        let subnets = Vec::from_iter(ranges.filter_map(objects::service_subnets).flatten());
+        Ok(match subnets.is_empty() {
+            true => self.agent.advertised_addresses(),
+            false => subnets.iter().map(IpNet::addr).collect(),
+        })
+    }
+}
