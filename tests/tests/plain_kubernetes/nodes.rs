@@ -79,12 +79,6 @@ fn membership_tracks_nodes_and_survives_control_plane_replacement() -> Result<()
         cluster
             .kubectl("wait --for=condition=NetworkUnavailable=False node/node-4 --timeout=60s")?;
         security::check_worker_cannot_change_cluster(cluster, 4, 2)?;
-        wait_for_output("bootstrap pods", "0", || {
-            Ok(
-                cluster.get("-n overlay-system deployment/ovl-bootstrap")?["spec"]["replicas"]
-                    .to_string(),
-            )
-        })?;
         security::check_token_alone_is_insufficient(cluster, 4, 2)?;
 
         // With two control-plane Nodes, a worker is promoted as the third manager. The quorum then

@@ -47,6 +47,18 @@ endpoints:
   # The kind of interface that new pods get: auto, netkit or veth. Kata Containers needs veth.
   device: auto
 
+# The address of the Kubernetes API server. Set it if the Nodes cannot reach the ClusterIP of the Service `kubernetes`
+# before the pod network exists. The API server's certificate must include this name or IP address.
+apiServer:
+  host: ""
+  port: 6443
+
+# The Deployment ovl-bootstrap chooses the first manager while no Node is in the control plane or labelled as a manager.
+bootstrap:
+  enabled: true
+  # The pod runs on a manager's Node. It tolerates the usual control-plane taints, and these in addition.
+  tolerations: []
+
 # error, warn, info, debug or trace, or levels per module such as "info,overlay_agent::daemon=debug".
 logLevel: info
 

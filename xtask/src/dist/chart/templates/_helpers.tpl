@@ -17,6 +17,16 @@ imagePullSecrets: {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- end -}}
 
+{{- /* The environment variables that the containers of all workloads share. */ -}}
+{{- define "overlay.env" -}}
+- name: OVERLAY_KUBERNETES_NODE
+  valueFrom: { fieldRef: { fieldPath: spec.nodeName } }
+{{- if .Values.apiServer.host }}
+- { name: KUBERNETES_SERVICE_HOST, value: {{ quote .Values.apiServer.host }} }
+- { name: KUBERNETES_SERVICE_PORT, value: {{ int .Values.apiServer.port | quote }} }
+{{- end }}
+{{- end -}}
+
 {{- /*
 The host's CNI directories, as JSON. k3s points containerd at its own directories only while its built-in flannel is
 enabled. RKE2 always uses the standard directories.

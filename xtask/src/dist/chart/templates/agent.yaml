@@ -31,8 +31,7 @@ spec:
         - name: agent
           {{- include "overlay.image" . | nindent 10 }}
           env:
-            - name: OVERLAY_KUBERNETES_NODE
-              valueFrom: { fieldRef: { fieldPath: spec.nodeName } }
+            {{- include "overlay.env" . | nindent 12 }}
           # The agent sets sysctls on the host and loads kernel modules.
           securityContext: { privileged: true }
           resources: {{- toYaml (.Values.resources | default dict) | nindent 12 }}
@@ -52,6 +51,7 @@ spec:
           terminationMessagePolicy: FallbackToLogsOnError
           volumeMounts:
             - { name: settings, mountPath: /etc/overlay, readOnly: true }
+            - { name: identity, mountPath: /var/run/secrets/overlay, readOnly: true }
             - { name: state, mountPath: /var/lib/overlay }
             - { name: run, mountPath: /run/overlay }
             - { name: pins, mountPath: /sys/fs/bpf, mountPropagation: Bidirectional }
@@ -62,6 +62,10 @@ spec:
             - { name: iptables-lock, mountPath: /run/xtables.lock }
       volumes:
         - { name: settings, configMap: { name: overlay } }
+        # This token proves the agent's Node to a manager while the Node has no address. It grants no API access.
+        - name: identity
+          projected:
+            sources: [{ serviceAccountToken: { path: identity, audience: overlay-join } }]
         - { name: state, hostPath: { path: /var/lib/overlay, type: DirectoryOrCreate } }
         - { name: run, hostPath: { path: /run/overlay, type: DirectoryOrCreate } }
         - { name: pins, hostPath: { path: /sys/fs/bpf, type: Directory } }

@@ -1,10 +1,11 @@
-# Labels the first manager of a cluster that has no control-plane Nodes. The leader labels every other Node as a worker,
-# which keeps this pod off those Nodes. If the cluster has control-plane Nodes, the Deployment scales itself to zero,
-# so do not set `replicas`. Remove this Deployment if you label the managers yourself.
+{{- if .Values.bootstrap.enabled }}
+# Labels the first manager while no Node is in the control plane or labelled as a manager, for example after all Nodes
+# have been replaced. At other times the pod is idle. You can remove this Deployment if you label the managers yourself.
 apiVersion: apps/v1
 kind: Deployment
 metadata: { name: ovl-bootstrap, namespace: {{ quote .Release.Namespace }} }
 spec:
+  replicas: 1
   selector:
     matchLabels: { app.kubernetes.io/name: ovl-bootstrap }
   template:
@@ -23,12 +24,21 @@ spec:
       tolerations:
         - { key: node-role.kubernetes.io/control-plane, operator: Exists }
         - { key: node-role.kubernetes.io/master, operator: Exists }
+        - { key: node-role.kubernetes.io/etcd, operator: Exists }
         - { key: node.kubernetes.io/not-ready, operator: Exists }
         - { key: node.kubernetes.io/network-unavailable, operator: Exists }
         - { key: node.cloudprovider.kubernetes.io/uninitialized, operator: Exists }
         - { key: CriticalAddonsOnly, operator: Exists }
+        {{- with .Values.bootstrap.tolerations }}{{ toYaml . | nindent 8 }}{{ end }}
       hostNetwork: true
       affinity:
+        # Keeps the pod on a Node that already has the managers' token. The pod matches this selector itself, so the
+        # scheduler ignores the rule if no such Node exists.
+        podAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchExpressions: [{ key: app.kubernetes.io/name, operator: In, values: [ovl-manager, ovl-bootstrap] }]
         nodeAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
             nodeSelectorTerms:
@@ -47,8 +57,7 @@ spec:
           {{- include "overlay.image" . | nindent 10 }}
           args: [kubernetes, bootstrap]
           env:
-            - name: OVERLAY_KUBERNETES_NODE
-              valueFrom: { fieldRef: { fieldPath: spec.nodeName } }
+            {{- include "overlay.env" . | nindent 12 }}
           securityContext:
             allowPrivilegeEscalation: false
             capabilities: { drop: [ALL] }
@@ -64,3 +73,4 @@ spec:
               - serviceAccountToken: { path: token }
               - configMap: { name: kube-root-ca.crt }
               - downwardAPI: { items: [{ path: namespace, fieldRef: { fieldPath: metadata.namespace } }] }
+{{- end }}

@@ -7,11 +7,12 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata: { name: ovl-manager, namespace: {{ quote .Release.Namespace }} }
 rules:
-  - { apiGroups: [""], resources: [secrets], resourceNames: [overlay], verbs: [get, update] }
-  - { apiGroups: [coordination.k8s.io], resources: [leases], resourceNames: [overlay], verbs: [get, update] }
-  # Needed to revoke this account's token on a Node that has become a worker.
-  - { apiGroups: [""], resources: [pods], verbs: [delete] }
-  - { apiGroups: [apps], resources: [deployments/scale], resourceNames: [ovl-bootstrap], verbs: [patch] }
+  # With `resourceNames`, `create` allows only a server-side apply of that name.
+  - { apiGroups: [""], resources: [secrets], resourceNames: [overlay], verbs: [get, create, patch, update] }
+  - { apiGroups: [coordination.k8s.io], resources: [leases], resourceNames: [overlay], verbs: [get, create, patch, update] }
+  # Needed to find the Node of a joining agent's pod, and to revoke this account's token on a Node that has become a
+  # worker.
+  - { apiGroups: [""], resources: [pods], verbs: [get, delete] }
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
@@ -23,6 +24,8 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata: { name: ovl-manager }
 rules:
+  # Needed to verify the identity token of an agent whose Node has no address.
+  - { apiGroups: [authentication.k8s.io], resources: [tokenreviews], verbs: [create] }
   # Needed to set the label overlay-role and the annotation overlay/member-id.
   - { apiGroups: [""], resources: [nodes], verbs: [get, list, patch] }
   # Needed to set the Node condition NetworkUnavailable.

@@ -32,8 +32,7 @@ spec:
           {{- include "overlay.image" . | nindent 10 }}
           args: [kubernetes, manager-token]
           env:
-            - name: OVERLAY_KUBERNETES_NODE
-              valueFrom: { fieldRef: { fieldPath: spec.nodeName } }
+            {{- include "overlay.env" . | nindent 12 }}
           securityContext:
             allowPrivilegeEscalation: false
             capabilities: { drop: [ALL] }
