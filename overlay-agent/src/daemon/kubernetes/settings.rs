@@ -3,7 +3,10 @@
 use anyhow::Result;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace};
-use kube::{Api, api::ListParams};
+use kube::{
+    Api,
+    api::{GetParams, ListParams},
+};
 use overlay_core::diagnostic::ProblemCode;
 use overlay_protocols::config::{mismatch, pod_network};
 
@@ -60,7 +63,7 @@ impl Controller {
     /// Returns the pod subnets in kube-proxy's configuration, if it has any.
     pub(super) async fn read_proxy_subnets(&self) -> Result<Vec<IpNet>> {
         let maps = Api::<ConfigMap>::namespaced(self.client.clone(), "kube-system");
-        let map = api_request(maps.get("kube-proxy")).await?;
+        let map = api_request(maps.get_with("kube-proxy", &GetParams::any())).await?;
         Ok(map.and_then(objects::pod_subnets).unwrap_or_default())
     }
 }
