@@ -26,13 +26,13 @@ pub fn build(workspace: &Workspace, overlay: &Path, out: &Path) -> Result<()> {
     let programs = overlay
         .parent()
         .context("the path of the binary has no parent directory")?;
-    let programs = binaries::copy_stripped(workspace, programs)?;
+    let (root, target) = (out.join("root"), Target::native()?);
+    let programs = binaries::copy_stripped(workspace, target, programs, &binaries::ALL)?;
     let glibc = libraries::required_glibc_version(&PROGRAMS.map(|it| programs.join(it)))?;
     let suite = match glibc[..] <= BOOKWORM_GLIBC[..] {
         true => "bookworm",
         false => "trixie",
     };
-    let (root, target) = (out.join("root"), Target::native()?);
     let packages = rootfs::fetch_minimal(workspace, suite, target, &PACKAGES)?;
     rootfs::copy_tree(&packages, &root)?;
     rootfs::copy_tree(&programs, &root.join("usr/bin"))?;
@@ -42,11 +42,11 @@ pub fn build(workspace: &Workspace, overlay: &Path, out: &Path) -> Result<()> {
     fs::write(root.join("etc/group"), "root:x:0:\n")?;
     let image = OciImage {
         name: IMAGE_NAME,
-        architecture: target.debian_arch(),
         config: json!({"Entrypoint": ["overlay-agent"], "Cmd": ["run"], "Env": ["PATH=/usr/sbin:/usr/bin"]}),
         epoch: 0,
+        compressed: false,
     };
-    image.pack(&root, &out.join("image.tar"))?;
+    image.pack(&[(target, &root)], &out.join("image.tar"))?;
     fs::remove_dir_all(&root).with_context(|| format!("failed to remove {}", root.display()))?;
 
     let manifest = previous_release::read_file(workspace, "xtask/src/dist/overlay.yaml")?;
