@@ -38,8 +38,7 @@ const HOST_FAULTS: [ProblemCode; 5] = [
     ProblemCode::KUBERNETES_NETWORK_FAILED,
 ];
 /// Errors on this host that can close its paths to peers.
-const PATH_FAULTS: [ProblemCode; 5] = [
-    ProblemCode::RP_FILTER_STRICT,
+const PATH_FAULTS: [ProblemCode; 4] = [
     ProblemCode::XFRM_DISABLED,
     ProblemCode::IPV6_UNAVAILABLE,
     ProblemCode::PEER_DEVICE_UNSUPPORTED,
