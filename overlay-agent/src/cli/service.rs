@@ -1,12 +1,16 @@
 //! `overlay service`: manages services, which load-balance a virtual IP address and DNS name across
 //! endpoints.
 
-use std::{collections::BTreeMap, net::IpAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
 use anyhow::anyhow;
 use clap::{ArgGroup, Subcommand, ValueEnum};
 use overlay_core::{
     address::{port::PublishedPort, service_port::ServicePort},
+    dataplane::cluster_ips::DelegatedPort,
     service::{
         admission,
         backends::BackendState,
@@ -20,14 +24,17 @@ use super::{
     listing::{ListOptions, format_labels, join_with_commas, to_json},
     table, values,
 };
-use crate::api::service::{Service, ServiceCreate, ServiceUpdate};
+use crate::api::{
+    client::ClientError,
+    service::{Service, ServiceCreate, ServiceUpdate},
+};
 
 #[derive(Debug, Subcommand)]
 pub enum ServiceCommand {
     /// Create a service that load-balances one address across endpoints selected by name or by
     /// labels
     Create(CreateArguments),
-    /// List services
+    /// List services, including the ClusterIPs of Kubernetes Services
     #[command(visible_alias = "list")]
     Ls(ListOptions),
     /// Show services, their backends, and the number of connections from this node to each backend
@@ -108,7 +115,7 @@ struct NetworkSelector {
 
 #[derive(Debug, clap::Args)]
 pub struct InspectArguments {
-    /// Names of the services to inspect
+    /// Names of the services to inspect. Write NAMESPACE/NAME for a Kubernetes Service
     #[arg(required = true, value_name = "SERVICE")]
     services: Vec<String>,
     #[command(flatten)]
@@ -235,7 +242,7 @@ pub async fn run(context: &mut Context, command: ServiceCommand) -> Result<Outco
                 .or(arguments.publish_on_all.then(Default::default));
             update.publish_add = arguments.publish_add;
             update.publish_remove = arguments.publish_rm;
-            for it in find_services(context, &[arguments.service], &arguments.place).await? {
+            for it in find_writable(context, &[arguments.service], &arguments.place).await? {
                 let client = &context.client;
                 client
                     .update_service(&it.network, &it.name, &update)
@@ -246,7 +253,7 @@ pub async fn run(context: &mut Context, command: ServiceCommand) -> Result<Outco
         ServiceCommand::Drain(arguments) => set_drained(context, arguments, true).await?,
         ServiceCommand::Activate(arguments) => set_drained(context, arguments, false).await?,
         ServiceCommand::Rm(arguments) => {
-            let found = find_services(context, &arguments.services, &arguments.place).await?;
+            let found = find_writable(context, &arguments.services, &arguments.place).await?;
             let names = arguments.services.join(", ");
             let warning =
                 format!("This will remove {names} and terminate the existing connections.");
@@ -317,7 +324,7 @@ async fn set_drained(
         true => update.drain.clone_from(&arguments.endpoints),
         false => update.activate.clone_from(&arguments.endpoints),
     }
-    for it in find_services(context, &[arguments.service], &arguments.place).await? {
+    for it in find_writable(context, &[arguments.service], &arguments.place).await? {
         let client = &context.client;
         client
             .update_service(&it.network, &it.name, &update)
@@ -327,6 +334,20 @@ async fn set_drained(
         context.terminal.print_line(backend)?;
     }
     Ok(())
+}
+
+/// Like [`find_services`], but fails if Kubernetes manages one of the services. The command then
+/// changes none of them, and a worker reports this cause instead of its role.
+async fn find_writable(
+    context: &Context,
+    names: &[String],
+    selector: &NetworkSelector,
+) -> Result<Vec<Service>, CliError> {
+    let found = find_services(context, names, selector).await?;
+    match found.iter().find_map(|it| it.kubernetes.as_ref()) {
+        Some(service) => Err(ClientError::Refused(service.read_only_error()).into()),
+        None => Ok(found),
+    }
 }
 
 /// Looks up services by name, skipping duplicates. Fails if a name is unknown, or if it exists in
@@ -367,35 +388,86 @@ async fn ls(context: &mut Context, listing: &ListOptions) -> Result<Outcome, Cli
         filters.matches("name", |part| it.name.contains(part))
             && filters.matches("network", |network| it.network == network)
     });
-    listing.print(
-        context,
-        &services,
-        |it| it.name.clone(),
-        [
-            "NAME",
-            "NETWORK",
-            "ADDRESSES",
-            "PORTS",
-            "READY",
-            "PUBLISHED",
-            "NOT READY",
-        ],
-        |it| {
-            let ready = it
-                .backends
+    let name = |it: &Service| it.name.clone();
+    let headers = [
+        "NAME",
+        "NETWORK",
+        "ADDRESSES",
+        "PORTS",
+        "READY",
+        "PUBLISHED",
+        "NOT READY",
+    ];
+    if services.iter().all(|it| it.kubernetes.is_none()) {
+        return listing.print(context, &services, name, headers, list_row);
+    }
+    let row = |it: &Service| with_handler_column(list_row(it), format_handlers(it));
+    let headers = with_handler_column(headers, "HANDLED BY");
+    listing.print(context, &services, name, headers, row)
+}
+
+fn list_row(service: &Service) -> [String; 7] {
+    let backends = &service.backends;
+    let ready = backends.iter().filter(|it| it.state == BackendState::Ready);
+    [
+        service.name.clone(),
+        service.network.clone(),
+        join_with_commas(&service.addresses),
+        format_ports(service),
+        format!("{}/{}", ready.count(), backends.len()),
+        format_published(service),
+        summarize_reasons(service),
+    ]
+}
+
+/// Inserts `handler` before the last column, which is often empty.
+fn with_handler_column<T>(row: [T; 7], handler: T) -> [T; 8] {
+    let [name, network, addresses, ports, ready, published, not_ready] = row;
+    [
+        name, network, addresses, ports, ready, published, handler, not_ready,
+    ]
+}
+
+fn delegated_ports(service: &Service) -> &[DelegatedPort] {
+    service
+        .kubernetes
+        .as_ref()
+        .map_or(&[], |it| &it.delegated_ports)
+}
+
+/// Names the software that load-balances the service, as in `overlay; 9:9/sctp: kube-proxy (SCTP)`.
+fn format_handlers(service: &Service) -> String {
+    let delegated = delegated_ports(service);
+    let mut by_reason = BTreeMap::<_, BTreeSet<String>>::new();
+    for port in delegated {
+        by_reason
+            .entry(port.reason)
+            .or_default()
+            .insert(port.to_string());
+    }
+    let is_delegated = |address: &IpAddr, port: &ServicePort| {
+        let mut same_port = delegated.iter().filter(|it| it.port == port.port);
+        same_port.any(|it| {
+            it.address == *address
+                && it
+                    .to_service_port()
+                    .is_some_and(|it| it.protocol == port.protocol)
+        })
+    };
+    let uses_overlay = delegated.is_empty()
+        || (service.addresses.iter()).any(|address| {
+            service
+                .ports
                 .iter()
-                .filter(|it| it.state == BackendState::Ready);
-            [
-                it.name.clone(),
-                it.network.clone(),
-                join_with_commas(&it.addresses),
-                format_ports(it),
-                format!("{}/{}", ready.count(), it.backends.len()),
-                format_published(it),
-                summarize_reasons(it),
-            ]
-        },
-    )
+                .any(|port| !is_delegated(address, port))
+        });
+    let is_mixed = usize::from(uses_overlay) + by_reason.len() > 1;
+    let others = by_reason.iter().map(|(reason, ports)| match is_mixed {
+        true => format!("{}: {reason}", join_with_commas(ports)),
+        false => reason.to_string(),
+    });
+    let overlay = uses_overlay.then(|| "overlay".to_owned());
+    Vec::from_iter(overlay.into_iter().chain(others)).join("; ")
 }
 
 /// Counts the backends that are not ready by their reason, as in `1 drained, 2 not listening`.
@@ -411,10 +483,13 @@ fn summarize_reasons(service: &Service) -> String {
 }
 
 fn format_ports(service: &Service) -> String {
-    match service.ports.is_empty() {
-        true => "all".into(),
-        false => join_with_commas(&service.ports),
+    if service.kubernetes.is_none() && service.ports.is_empty() {
+        return "all".into();
     }
+    let sctp = delegated_ports(service).iter();
+    let sctp = sctp.filter(|it| it.to_service_port().is_none());
+    let sctp: BTreeSet<_> = sctp.map(ToString::to_string).collect();
+    join_with_commas(service.ports.iter().map(ToString::to_string).chain(sctp))
 }
 
 fn format_published(service: &Service) -> String {
@@ -428,6 +503,7 @@ fn format_published(service: &Service) -> String {
 
 fn render_service(service: &Service) -> String {
     let backends = match service.selector.is_empty() {
+        _ if service.kubernetes.is_some() => "the Kubernetes Service's endpoints".into(),
         true => format!("endpoints named {}", service.name),
         false => format!("endpoints with labels {}", format_labels(&service.selector)),
     };
@@ -445,7 +521,9 @@ fn render_service(service: &Service) -> String {
         ("Affinity:", affinity.into()),
         ("Health check:", service.health.to_string()),
     ];
-    let head = head.map(|(name, value)| format!("{name:<14}{value}\n"));
+    let handlers = (service.kubernetes.as_ref()).map(|_| ("Handled by:", format_handlers(service)));
+    let head = head.into_iter().chain(handlers);
+    let head = Vec::from_iter(head.map(|(name, value)| format!("{name:<14}{value}\n")));
     let rows = service.backends.iter().map(|it| {
         [
             it.endpoint.clone(),

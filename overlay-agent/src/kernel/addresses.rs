@@ -106,6 +106,16 @@ pub(super) async fn all_addresses(
     Ok(list_all(handle).await?.into_iter().map(|it| it.address))
 }
 
+/// Returns the addresses of the devices whose ifindex satisfies `is_selected`.
+pub(super) async fn on_devices(
+    handle: &Handle,
+    is_selected: impl Fn(u32) -> bool,
+) -> Result<BTreeSet<IpAddr>, InterfaceAddressError> {
+    let found = list_all(handle).await?.into_iter();
+    let selected = found.filter(|it| is_selected(it.index));
+    Ok(selected.map(|it| it.address).collect())
+}
+
 /// Maps each of `addresses` to the device that it is assigned to. Addresses that the host does not
 /// have are omitted.
 pub async fn vtep_devices(

@@ -29,6 +29,10 @@ use super::{
 /// Log target. Users filter on this name, so it does not follow the module path.
 const LOG: &str = "overlay_agent::kernel::facts";
 
+/// The devices to which kube-proxy and kube-router assign every ClusterIP in IPVS mode. No process
+/// listens on those addresses.
+const IPVS_DEVICES: [&str; 2] = ["kube-ipvs0", "kube-dummy-if"];
+
 pub async fn gather(host: &mut Host, desired: &DataPlane) -> Result<UnderlayState, HostError> {
     let mut features = match host.features {
         Some(features) => features,
@@ -80,6 +84,9 @@ pub async fn gather(host: &mut Host, desired: &DataPlane) -> Result<UnderlayStat
         missing_endpoints: endpoints_without_netns(&all, desired),
         ..UnderlayState::default()
     };
+    if desired.routing.kubernetes.is_some() {
+        underlay.local_addresses = local_addresses(host, &all).await?;
+    }
     shaping::gather(&all, desired, host.may_change_host, &mut underlay).await?;
     let routes = RouteResolver::new(&host.rtnl, &all);
     underlay.routes = resolve_peer_routes(&routes, desired, &underlay, None).await;
@@ -119,6 +126,15 @@ pub async fn gather(host: &mut Host, desired: &DataPlane) -> Result<UnderlayStat
             udp_sockets::bound_to(port).map_err(|source| HostError::UdpSockets { source })?;
     }
     Ok(underlay)
+}
+
+/// Computes [`UnderlayState::local_addresses`].
+async fn local_addresses(
+    host: &Host,
+    devices: &BTreeMap<String, LinkDevice>,
+) -> Result<BTreeSet<IpAddr>, HostError> {
+    let ipvs = IPVS_DEVICES.map(|name| devices.get(name).map(|device| device.index));
+    Ok(addresses::on_devices(&host.rtnl, |index| !ipvs.contains(&Some(index))).await?)
 }
 
 /// Resolves the route to each peer's VTEP for packets with `mark`. Unreachable peers are omitted.

@@ -191,6 +191,7 @@ impl Kernel for InterruptibleKernel<'_> {
 struct UnderlayScope {
     vteps: BTreeSet<IpAddr>,
     encrypted: bool,
+    has_cluster_ips: bool,
     forwarded: BTreeSet<Family>,
     gateway_subnets: BTreeSet<ipnet::IpNet>,
     /// Whether the `bandwidth` plugin may shape an endpoint, and whether it is certain to.
@@ -211,6 +212,7 @@ impl UnderlayScope {
             ],
             vteps: desired.peers.values().map(|peer| peer.vtep).collect(),
             encrypted: desired.networks.values().any(|network| network.encrypted),
+            has_cluster_ips: desired.routing.kubernetes.is_some(),
             forwarded: desired.routing.forwarded_families(),
             gateway_subnets: desired.routing.gateway_subnets.clone(),
             publishable_subnets: (desired.routing.cluster_subnets.iter().copied())
@@ -226,6 +228,7 @@ impl UnderlayScope {
         let now = Self::from_desired(desired);
         now.vteps.is_subset(&self.vteps)
             && (self.encrypted || !now.encrypted)
+            && (self.has_cluster_ips || !now.has_cluster_ips)
             && (now.shaping.into_iter().zip(self.shaping)).all(|(now, known)| known || !now)
             && now.forwarded.is_subset(&self.forwarded)
             && now.gateway_subnets.is_subset(&self.gateway_subnets)
@@ -310,6 +313,12 @@ impl Reconciler {
     /// then.
     pub fn known_objects(&self) -> Option<&Objects> {
         self.known.as_ref().map(|known| &known.objects)
+    }
+
+    /// Returns [`UnderlayState::local_addresses`] as of the last observation.
+    pub fn local_addresses(&self) -> BTreeSet<IpAddr> {
+        let known = self.known.as_ref();
+        known.map_or_else(BTreeSet::new, |it| it.underlay.local_addresses.clone())
     }
 
     pub const fn problems(&self) -> &BTreeSet<Finding> {
@@ -555,6 +564,10 @@ impl Reconciler {
         let shaping_before = self.known.as_ref().map(shaping);
         let uplinks = |known: &KernelSnapshot| known.underlay.uplinks.clone();
         let uplinks_before = self.known.as_ref().map(uplinks);
+        let addresses_before = self
+            .known
+            .as_ref()
+            .map(|it| it.underlay.local_addresses.clone());
         let mut endpoints_before = BTreeMap::<String, _>::new();
         let on_observed = |known: Option<&KernelSnapshot>, found: &KernelSnapshot| {
             endpoints_before.clone_from(&found.objects.endpoints);
@@ -579,6 +592,8 @@ impl Reconciler {
             let underlay = self.known.as_ref().map(|known| &known.underlay);
             let shaping_changed = self.known.as_ref().map(shaping) != shaping_before;
             let uplinks_changed = self.known.as_ref().map(uplinks) != uplinks_before;
+            let addresses_changed =
+                underlay.map(|it| &it.local_addresses) != addresses_before.as_ref();
             for step in &report.done {
                 let repaired = DriftEvent::Repaired(step.to_string());
                 emit(match step {
@@ -596,6 +611,9 @@ impl Reconciler {
                         DriftEvent::Routine(step.to_string())
                     }
                     Step::Config(_) if decided => DriftEvent::Routine(step.to_string()),
+                    Step::Service(_) | Step::Backend(_) if addresses_changed => {
+                        DriftEvent::Routine(step.to_string())
+                    }
                     _ if shaping_changed && adapts_to_shaping(step) => {
                         DriftEvent::Routine(step.to_string())
                     }

@@ -374,6 +374,7 @@ impl HostDataPath {
                 .known_objects()
                 .map(probes::peers_without_keys)
                 .unwrap_or_default(),
+            local_addresses: reconciler.local_addresses(),
             times: Box::new(self.times),
             maps: reconciler
                 .known_objects()

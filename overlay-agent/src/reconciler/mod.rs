@@ -13,6 +13,7 @@ mod tests;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     thread,
     time::Duration,
@@ -79,6 +80,8 @@ pub struct ApplyOutcome {
     pub paths: BTreeMap<PathId, u32>,
     /// The peers that have no live outbound SA.
     pub keyless_peers: BTreeSet<PeerIndex>,
+    /// The host's own addresses, which take precedence over equal ClusterIPs.
+    pub local_addresses: BTreeSet<IpAddr>,
     /// Cumulative timing statistics of all reconciler passes.
     pub times: Box<PassTimes>,
     pub maps: Vec<MapUsage>,

@@ -3,6 +3,7 @@
 pub mod checks;
 pub mod cluster_ips;
 mod helm;
+mod host_cluster_ips;
 mod measurements;
 mod node_files;
 mod nodes;
@@ -48,7 +49,13 @@ fn pod_network_installs_and_survives_component_outages() -> Result<()> {
         cluster.host(2)?.shell("rm /opt/cni/bin/loopback")?;
         cluster.install(&[DISABLE_ENCRYPTION])?;
         check_pod_starts_without_manager(cluster)?;
+        // Some node images enable strict reverse-path filtering.
+        for node in [2, 3] {
+            (cluster.lab.node(node)?.netns).set_sysctl("net/ipv4/conf/all/rp_filter", "1")?;
+        }
         check_pod_network(cluster)?;
+        host_cluster_ips::check_listing(cluster)?;
+        host_cluster_ips::check_node_local_dns(cluster)?;
         // Installing again changes nothing.
         cluster.install(&[DISABLE_ENCRYPTION])?;
         wait_for_output("status", "", || {

@@ -16,6 +16,7 @@
 pub mod admit;
 pub mod batch;
 pub mod chained;
+pub mod cluster_ips;
 pub mod compile;
 pub mod copy_on_write;
 pub mod cpu_steering;

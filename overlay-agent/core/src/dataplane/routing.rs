@@ -11,8 +11,8 @@ use overlay_ebpf::abi::{MacAddr, Vni};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    chained::ChainedPlugins, copy_on_write::CopyOnWrite, desired::LocalEndpoint,
-    endpoint_name::host_device_name,
+    chained::ChainedPlugins, cluster_ips::ServiceDetails, copy_on_write::CopyOnWrite,
+    desired::LocalEndpoint, endpoint_name::host_device_name,
 };
 use crate::{
     address::{
@@ -55,8 +55,13 @@ pub struct KubernetesState {
     #[serde(rename = "passage")]
     pub cluster_ip_rules: ClusterIpRules,
     /// The ClusterIP services, whose addresses are outside the network's subnets. Traffic to an
-    /// undeclared port, or to a service that does not fit in the BPF maps, is passed to the host.
+    /// undeclared port, to an address of the host, or to a service that does not fit in the BPF
+    /// maps is passed to the host. Entries with the same name, and within those entries with the
+    /// same address, are adjacent.
     pub services: CopyOnWrite<Vec<DesiredService>>,
+    /// The details of each service that has any, keyed by its name.
+    #[serde(default)]
+    pub details: CopyOnWrite<BTreeMap<String, ServiceDetails>>,
 }
 
 /// Extra rules for the gateway of a Kubernetes pod network, behind which other software such as

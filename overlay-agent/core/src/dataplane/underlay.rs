@@ -62,6 +62,9 @@ pub struct UnderlayState {
     /// The device that holds each local VTEP address, with its MTU. An address that is not assigned
     /// to any device has no entry.
     pub vteps: BTreeMap<IpAddr, VtepDevice>,
+    /// The host's own addresses, which take precedence over equal ClusterIPs. Empty if the data
+    /// plane has no Kubernetes state.
+    pub local_addresses: BTreeSet<IpAddr>,
     /// Devices that accept router advertisements (`accept_ra` 1 or 2).
     pub accept_ra: BTreeSet<String>,
     /// Devices on which `disable_xfrm` is in effect, so that outgoing packets bypass all XFRM

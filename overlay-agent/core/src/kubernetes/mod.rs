@@ -11,6 +11,7 @@ pub mod evictions;
 pub mod health;
 pub mod members;
 pub mod service_cidr;
+pub mod service_listing;
 pub mod services;
 
 /// The namespace and the name of a Kubernetes object.

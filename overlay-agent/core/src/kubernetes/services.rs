@@ -13,7 +13,12 @@ use overlay_ebpf::abi::Vni;
 use super::NamespacedName;
 use crate::{
     address::{port::Protocol, service_port::ServicePort},
-    dataplane::routing::{BackendReadiness, DesiredService},
+    dataplane::{
+        cluster_ips::{
+            BackendCondition, DelegatedPort, DelegationReason, PortProtocol, ServiceDetails,
+        },
+        routing::{BackendReadiness, DesiredService},
+    },
 };
 
 /// The relevant fields of a Kubernetes Service that has a ClusterIP.
@@ -22,6 +27,8 @@ pub struct ServiceInfo {
     pub addresses: Vec<IpAddr>,
     /// The name, protocol and number of each TCP or UDP port.
     pub ports: Vec<(String, Protocol, NonZeroU16)>,
+    /// The name and number of each SCTP port.
+    pub sctp_ports: Vec<(String, NonZeroU16)>,
     /// The session affinity timeout in seconds, or 0 if the Service has no affinity.
     pub affinity_seconds: u32,
     /// Whether clients may reach only the backends on their own node
@@ -38,26 +45,38 @@ pub struct EndpointSliceInfo {
     pub backends: Vec<SliceBackend>,
 }
 
-/// A backend in an EndpointSlice that is serving traffic.
+/// A backend in an EndpointSlice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SliceBackend {
     pub address: IpAddr,
-    /// Whether the backend is ready. If not, it is terminating but still serving.
     pub is_ready: bool,
+    /// Whether the backend passes its readiness probe. A backend that serves but is not ready is
+    /// terminating. The opposite case results from `publishNotReadyAddresses`.
+    pub is_serving: bool,
     pub is_local: bool,
     /// Whether the backend's topology hints include this node (index 0) and this node's zone (index
     /// 1). An element is `None` if the backend has no hints of that kind.
     pub hints: [Option<bool>; 2],
 }
 
+impl SliceBackend {
+    const fn condition(&self) -> BackendCondition {
+        match (self.is_ready, self.is_serving) {
+            (true, _) => BackendCondition::Ready,
+            (false, true) => BackendCondition::Terminating,
+            (false, false) => BackendCondition::NotReady,
+        }
+    }
+}
+
 /// Converts Kubernetes Services and their EndpointSlices to the data plane's services for network
-/// `vni`, whose subnets are `subnets`.
+/// `vni`, whose subnets are `subnets`. Also returns the details of each Service that has any.
 pub fn cluster_ip_services<'a>(
     vni: Vni,
     subnets: &[IpNet],
     services: &BTreeMap<NamespacedName, ServiceInfo>,
     slices: impl Iterator<Item = &'a EndpointSliceInfo>,
-) -> Vec<DesiredService> {
+) -> (Vec<DesiredService>, BTreeMap<String, ServiceDetails>) {
     let mut slices_by_service: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for slice in slices {
         slices_by_service
@@ -66,54 +85,87 @@ pub fn cluster_ip_services<'a>(
             .push(slice);
     }
     let is_inside = |address: &IpAddr| subnets.iter().any(|subnet| subnet.contains(address));
-    let mut desired = Vec::new();
+    let (mut desired, mut all_details) = (Vec::new(), BTreeMap::new());
     for (name, service) in services {
         let slices = slices_by_service.remove(name).unwrap_or_default();
+        let name = format!("{}/{}", name.0, name.1);
+        let mut details = ServiceDetails::default();
         for &address in service.addresses.iter().filter(|it| !is_inside(it)) {
-            let mut by_backends: BTreeMap<BackendLists, Vec<ServicePort>> = BTreeMap::new();
-            for (port_name, protocol, port) in &service.ports {
-                let all = backends_for_port(&slices, port_name, address);
-                let chosen = select_backends(service, all.clone());
-                let target = chosen.first().map_or(*port, |(_, target)| *target);
-                // The BPF programs can forward only to overlay endpoints, and support only one
-                // target port per service port. Other ports are left to kube-proxy.
-                if chosen
-                    .iter()
-                    .all(|(it, port)| is_inside(&it.address) && *port == target)
-                {
-                    let others = all.iter().filter(|(it, _)| is_inside(&it.address));
-                    let backends = BackendLists::new(&chosen, others);
-                    by_backends.entry(backends).or_default().push(ServicePort {
-                        port: *port,
-                        protocol: *protocol,
-                        target,
-                        count: NonZeroU16::MIN,
-                    });
-                }
-            }
-            if by_backends.is_empty() {
-                // Keep an entry without ports, so that the connections that the BPF programs
-                // already track continue to work.
-                by_backends.insert(BackendLists::default(), Vec::new());
-            }
-            let each = by_backends.into_iter();
-            desired.extend(each.map(|(backends, ports)| DesiredService {
+            let delegated = &mut details.delegated_ports;
+            let groups = group_ports(service, &slices, address, is_inside, delegated);
+            desired.extend(groups.into_iter().map(|(backends, ports)| DesiredService {
                 vni,
-                name: format!("{}/{}", name.0, name.1),
+                name: name.clone(),
                 addresses: vec![address],
                 ports,
                 affinity_seconds: service.affinity_seconds,
                 readiness: BackendReadiness {
                     draining: backends.draining,
                     not_ready: backends.unused,
-                    none_ready: false,
+                    none_ready: backends.none_serving,
                 },
                 published: Vec::new(),
                 backends: backends.chosen,
             }));
         }
+        let is_delegated = !details.delegated_ports.is_empty();
+        let backends = slices.iter().flat_map(|slice| &slice.backends);
+        let notable = backends.filter(|it| is_delegated || !it.is_ready || !is_inside(&it.address));
+        details.backends = notable.map(|it| (it.address, it.condition())).collect();
+        if details != ServiceDetails::default() {
+            all_details.insert(name, details);
+        }
     }
-    desired
+    (desired, all_details)
+}
+
+/// Groups the ports of one ClusterIP by their backends. Adds the ports that the BPF programs cannot
+/// load-balance to `delegated` instead.
+fn group_ports(
+    service: &ServiceInfo,
+    slices: &[&EndpointSliceInfo],
+    address: IpAddr,
+    is_inside: impl Fn(&IpAddr) -> bool,
+    delegated: &mut Vec<DelegatedPort>,
+) -> BTreeMap<BackendLists, Vec<ServicePort>> {
+    let mut groups: BTreeMap<BackendLists, Vec<ServicePort>> = BTreeMap::new();
+    for (port_name, protocol, port) in &service.ports {
+        let all = backends_for_port(slices, port_name, address);
+        let chosen = select_backends(service, all.clone());
+        let port = ServicePort {
+            port: *port,
+            protocol: *protocol,
+            target: chosen.first().map_or(*port, |(_, target)| *target),
+            count: NonZeroU16::MIN,
+        };
+        let reason = if chosen.iter().any(|(it, _)| !is_inside(&it.address)) {
+            DelegationReason::ExternalBackend
+        } else if chosen.iter().any(|(_, target)| *target != port.target) {
+            DelegationReason::SeveralTargets
+        } else {
+            let others = all.iter().filter(|(it, _)| is_inside(&it.address));
+            let backends = BackendLists::new(&chosen, others);
+            groups.entry(backends).or_default().push(port);
+            continue;
+        };
+        delegated.push(DelegatedPort::new(address, port, reason));
+    }
+    for (port_name, port) in &service.sctp_ports {
+        let backends = backends_for_port(slices, port_name, address);
+        delegated.push(DelegatedPort {
+            address,
+            port: *port,
+            protocol: PortProtocol::Sctp,
+            target: backends.first().map_or(*port, |(_, target)| *target),
+            reason: DelegationReason::Sctp,
+        });
+    }
+    if groups.is_empty() {
+        // Keep an entry without ports, so that the connections that the BPF programs already track
+        // continue to work.
+        groups.insert(BackendLists::default(), Vec::new());
+    }
+    groups
 }
 
 /// A backend and the port on which it listens.
@@ -127,12 +179,15 @@ struct BackendLists {
     draining: Vec<IpAddr>,
     /// The ready backends that the traffic policy or the topology hints exclude.
     unused: Vec<IpAddr>,
+    /// Whether all chosen backends fail their readiness probes.
+    none_serving: bool,
 }
 
 impl BackendLists {
     fn new<'a>(chosen: &[BackendTarget], all: impl Iterator<Item = &'a BackendTarget>) -> Self {
         let mut lists = Self {
             chosen: chosen.iter().map(|(it, _)| it.address).collect(),
+            none_serving: !chosen.is_empty() && chosen.iter().all(|(it, _)| !it.is_serving),
             ..Self::default()
         };
         // A pod can briefly appear in two EndpointSlices.
@@ -156,8 +211,10 @@ fn backends_for_port(
         let (_, target) = slice.ports.iter().find(|(name, _)| name == port)?;
         Some(slice.backends.iter().map(|backend| (*backend, *target)))
     });
-    let is_of_family = |(it, _): &BackendTarget| it.address.is_ipv4() == family.is_ipv4();
-    per_slice.flatten().filter(is_of_family).collect()
+    let is_usable = |(it, _): &BackendTarget| {
+        it.address.is_ipv4() == family.is_ipv4() && (it.is_ready || it.is_serving)
+    };
+    per_slice.flatten().filter(is_usable).collect()
 }
 
 /// Returns the backends that should receive new connections, following kube-proxy's rules for
@@ -196,6 +253,7 @@ mod tests {
         SliceBackend {
             address: address.parse().unwrap(),
             is_ready: true,
+            is_serving: true,
             is_local: false,
             hints: [None; 2],
         }
@@ -213,6 +271,7 @@ mod tests {
                 ("http".into(), Protocol::Tcp, port_number(80)),
                 ("dns".into(), Protocol::Udp, port_number(53)),
             ],
+            sctp_ports: Vec::new(),
             affinity_seconds: 0,
             has_local_traffic_policy,
         };
@@ -225,11 +284,12 @@ mod tests {
             });
         let slices: Vec<_> = slices.collect();
         let (vni, subnets) = (Vni::new(4097).unwrap(), ["10.0.0.0/24".parse().unwrap()]);
-        let all = cluster_ip_services(vni, &subnets, &[(name, service)].into(), slices.iter());
+        let (all, _) = cluster_ip_services(vni, &subnets, &[(name, service)].into(), slices.iter());
         let text = |it: &DesiredService| {
             let ports: Vec<_> = it.ports.iter().map(ToString::to_string).collect();
             let text = format!("{} {:?}", ports.join(" "), it.backends);
             match &it.readiness.draining[..] {
+                [] if it.readiness.none_ready => format!("{text} none ready"),
                 [] => text,
                 draining => format!("{text} draining {draining:?}"),
             }
@@ -265,6 +325,10 @@ mod tests {
             is_ready: false,
             ..it
         };
+        let failing = |it| SliceBackend {
+            is_serving: false,
+            ..it
+        };
         let here = |it| SliceBackend {
             is_local: true,
             ..it
@@ -280,6 +344,13 @@ mod tests {
             ),
             (true, [terminating(here(a)), b], "[10.0.0.1]"),
             (true, [a, b], "[]"),
+            (false, [failing(terminating(a)), b], "[10.0.0.2]"),
+            (false, [failing(a), b], "[10.0.0.1, 10.0.0.2]"),
+            (
+                false,
+                [failing(a), failing(b)],
+                "[10.0.0.1, 10.0.0.2] none ready",
+            ),
             (
                 false,
                 [hinted(a, [yes, no]), hinted(b, [no, yes])],

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use overlay_core::{
     address::{port::PublishedPort, service_port::ServicePort},
     cluster::names::Labels,
+    dataplane::cluster_ips::DelegatedPort,
     network::networks::ClusterNetwork,
     service::{
         backends::BackendState,
@@ -16,6 +17,8 @@ use overlay_core::{
 };
 use overlay_ebpf::abi::Vni;
 use serde::{Deserialize, Serialize};
+
+use super::{ApiError, Code};
 
 /// Request body of `POST /v1/services`. The response is a [`Service`].
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -95,6 +98,33 @@ pub struct Service {
     #[serde(default)]
     pub health: HealthCheck,
     pub backends: Vec<ServiceBackend>,
+    /// Present if the service is the ClusterIP of a Kubernetes Service. `name` then has the form
+    /// `NAMESPACE/NAME`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub kubernetes: Option<KubernetesService>,
+}
+
+/// The Kubernetes Service behind a [`Service`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KubernetesService {
+    pub namespace: String,
+    pub name: String,
+    /// The ports that the node which served the request leaves to kube-proxy or to a local process.
+    pub delegated_ports: Vec<DelegatedPort>,
+}
+
+impl KubernetesService {
+    /// Returns the error for a request that would change this Service.
+    pub fn read_only_error(&self) -> ApiError {
+        let Self {
+            namespace, name, ..
+        } = self;
+        ApiError::new(
+            Code::Conflict,
+            format!("cannot change service {namespace}/{name}, because Kubernetes manages it"),
+            format!("use kubectl instead, such as `kubectl -n {namespace} edit service {name}`"),
+        )
+    }
 }
 
 impl Service {
@@ -113,6 +143,7 @@ impl Service {
             publish_on: attributes.publish_on.clone(),
             health: attributes.health.clone(),
             backends: Vec::new(),
+            kubernetes: None,
         }
     }
 }

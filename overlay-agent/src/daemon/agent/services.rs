@@ -67,9 +67,10 @@ impl ServiceApi {
 
     pub(super) fn services(&self) -> Result<Vec<Service>, ApiError> {
         let runtime = self.current.runtime()?;
-        let counts = runtime.count_connections();
-        let mut all =
-            runtime.services(&counts.map_err(|error| errors::internal(&error))?, |_| true);
+        let counts = count_connections(&runtime)?;
+        let mut all = runtime.services(&counts, |_| true);
+        let cluster_ips = runtime.cluster_ip_services(&counts, |_| true);
+        all.extend(cluster_ips.map_err(|error| errors::internal(&error))?);
         // A manager also lists the services of networks that it may not host.
         let (view, networks) = (runtime.view(), visible_networks(&runtime));
         if networks.len() > view.networks.len() {
@@ -84,6 +85,12 @@ impl ServiceApi {
 
     pub(super) fn service(&self, network: String, name: String) -> Result<Service, ApiError> {
         let runtime = self.current.runtime()?;
+        if is_kubernetes_name(&name) {
+            let counts = count_connections(&runtime)?;
+            if let Some(service) = find_cluster_ip(&runtime, &counts, &network, &name)? {
+                return Ok(service);
+            }
+        }
         let (network, service) = find_service(&runtime, &visible_rows(&runtime), &network, &name)?;
         describe_service(&runtime, &network, &service)
     }
@@ -305,12 +312,37 @@ pub(super) fn check_declared_ports(
     }
 }
 
+/// Whether `name` has the form `NAMESPACE/NAME`, which no service of the overlay can have.
+fn is_kubernetes_name(name: &str) -> bool {
+    name.contains('/')
+}
+
+fn find_cluster_ip(
+    runtime: &NodeRuntime,
+    counts: &ConnectionCounts,
+    network: &str,
+    name: &str,
+) -> Result<Option<Service>, ApiError> {
+    let vni = find_network(runtime, network)?.vni;
+    let found = runtime.cluster_ip_services(counts, |it| it.eq_ignore_ascii_case(name));
+    let mut found = found.map_err(|error| errors::internal(&error))?;
+    Ok(found.pop().filter(|it| it.vni == vni))
+}
+
+/// Finds one of the overlay's own services. Fails for a Kubernetes Service, which is read-only.
 fn find_service(
     runtime: &NodeRuntime,
     rows: &Rows,
     network: &str,
     name: &str,
 ) -> Result<(ClusterNetwork, ClusterService), ApiError> {
+    if is_kubernetes_name(name)
+        && let Some(service) =
+            find_cluster_ip(runtime, &ConnectionCounts::default(), network, name)?
+        && let Some(kubernetes) = service.kubernetes
+    {
+        return Err(kubernetes.read_only_error());
+    }
     let network = find_network(runtime, network)?;
     match ClusterService::by_name(rows, network.vni, &name.to_ascii_lowercase()) {
         Some(service) => Ok((network, service)),
@@ -370,10 +402,13 @@ fn describe_service(
     network: &ClusterNetwork,
     service: &ClusterService,
 ) -> Result<Service, ApiError> {
-    let counts = runtime
-        .count_connections()
-        .map_err(|error| errors::internal(&error))?;
+    let counts = count_connections(runtime)?;
     Ok(with_backends(runtime, network, service, &counts))
+}
+
+fn count_connections(runtime: &NodeRuntime) -> Result<ConnectionCounts, ApiError> {
+    let counts = runtime.count_connections();
+    counts.map_err(|error| errors::internal(&error))
 }
 
 fn with_backends(

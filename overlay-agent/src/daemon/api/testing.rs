@@ -171,6 +171,7 @@ pub fn service() -> Service {
         publish_on: Default::default(),
         health: Default::default(),
         backends: vec![serde_json::from_str(backend).expect("a backend")],
+        kubernetes: None,
     }
 }
 

@@ -149,17 +149,23 @@ pub fn parse_service(service: core::Service) -> Option<ServiceInfo> {
     let spec = service.spec?;
     let addresses = spec.cluster_ips.unwrap_or(Vec::from_iter(spec.cluster_ip));
     let addresses = Vec::from_iter(addresses.iter().filter_map(|it| it.parse::<IpAddr>().ok()));
-    let ports = spec.ports.into_iter().flatten().filter_map(|it| {
-        let protocol = Protocol::named(it.protocol.as_deref().unwrap_or("TCP"))?;
-        let (name, port) = named_port(it.name, it.port)?;
-        Some((name, protocol, port))
-    });
+    let (mut ports, mut sctp_ports) = (Vec::new(), Vec::new());
+    for port in spec.ports.into_iter().flatten() {
+        let Some((name, number)) = named_port(port.name, port.port) else {
+            continue;
+        };
+        match port.protocol.as_deref().unwrap_or("TCP") {
+            "SCTP" => sctp_ports.push((name, number)),
+            other => ports.extend(Protocol::named(other).map(|protocol| (name, protocol, number))),
+        }
+    }
     let seconds = spec
         .session_affinity_config
         .and_then(|it| it.client_ip?.timeout_seconds);
     (!addresses.is_empty()).then(|| ServiceInfo {
         addresses,
-        ports: ports.collect(),
+        ports,
+        sctp_ports,
         affinity_seconds: match spec.session_affinity.as_deref() {
             Some("ClientIP") => seconds.unwrap_or(DEFAULT_AFFINITY_SECONDS).unsigned_abs(),
             _ => 0,
@@ -177,7 +183,7 @@ fn named_port(name: Option<String>, port: i32) -> Option<(String, NonZeroU16)> {
     ))
 }
 
-/// Extracts the ready and draining backends of an EndpointSlice. Locality and topology hints are
+/// Extracts the backends of an EndpointSlice. Locality and topology hints are
 /// evaluated for the Node `node` in `zone`.
 pub fn parse_endpoint_slice(
     slice: EndpointSlice,
@@ -188,13 +194,14 @@ pub fn parse_endpoint_slice(
     let backend = |endpoint: &Endpoint| {
         let conditions = endpoint.conditions.clone().unwrap_or_default();
         let is_ready = conditions.ready != Some(false);
-        let drains = conditions.serving != Some(false) && conditions.terminating == Some(true);
+        let may_serve = is_ready || conditions.terminating == Some(true);
         let hints = endpoint.hints.as_ref();
         let nodes = hints.and_then(|it| it.for_nodes.as_ref());
         let zones = hints.and_then(|it| it.for_zones.as_ref());
-        (is_ready || drains).then_some(SliceBackend {
+        Some(SliceBackend {
             address: endpoint.addresses.first()?.parse().ok()?,
             is_ready,
+            is_serving: may_serve && conditions.serving != Some(false),
             is_local: endpoint.node_name.as_deref() == Some(node),
             hints: [
                 nodes.map(|all| all.iter().any(|it| it.name == node)),
@@ -218,10 +225,14 @@ pub fn parse_endpoints(endpoints: Endpoints, node: &str) -> Option<Vec<EndpointS
     let slices = endpoints.subsets?.into_iter().map(|subset| {
         let ports = subset.ports.into_iter().flatten();
         let ports = ports.filter_map(|it| named_port(it.name, it.port));
-        let backends = subset.addresses.into_iter().flatten().filter_map(|it| {
+        let ready = subset.addresses.into_iter().flatten().map(|it| (it, true));
+        let not_ready = subset.not_ready_addresses.into_iter().flatten();
+        let all = ready.chain(not_ready.map(|it| (it, false)));
+        let backends = all.filter_map(|(it, is_ready)| {
             Some(SliceBackend {
                 address: it.ip.parse().ok()?,
-                is_ready: true,
+                is_ready,
+                is_serving: is_ready,
                 is_local: it.node_name.as_deref() == Some(node),
                 hints: [None; 2],
             })
@@ -266,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn endpoint_slice_yields_ready_and_draining_backends_with_ready_as_default() {
+    fn endpoint_slice_yields_backends_with_ready_as_default() {
         let yaml = "
             metadata: {name: web-1, namespace: shop, labels: {kubernetes.io/service-name: web}}
             addressType: IPv4
@@ -283,19 +294,27 @@ mod tests {
         assert_eq!(read.service, ("shop".into(), "web".into()));
         assert_eq!(format!("{:?}", read.ports), r#"[("http", 8080), ("", 53)]"#);
         let backends = read.backends.iter();
-        let backends =
-            backends.map(|it| (it.address.to_string(), it.is_ready, it.is_local, it.hints));
+        let backends = backends.map(|it| {
+            (
+                it.address.to_string(),
+                [it.is_ready, it.is_serving],
+                it.is_local,
+                it.hints,
+            )
+        });
         assert_eq!(
             Vec::from_iter(backends),
             [
-                ("10.0.0.1".into(), true, true, [None, Some(true)]),
-                ("10.0.0.2".into(), false, false, [Some(false), None]),
+                ("10.0.0.1".into(), [true, true], true, [None, Some(true)]),
+                ("10.0.0.2".into(), [false, true], false, [Some(false), None]),
+                ("10.0.0.3".into(), [false, false], false, [None; 2]),
+                ("10.0.0.4".into(), [false, false], false, [None; 2]),
             ]
         );
     }
 
     #[test]
-    fn service_requires_cluster_ip_and_keeps_tcp_and_udp_ports() {
+    fn service_requires_cluster_ip_and_separates_sctp_ports() {
         for none in [
             "spec: {clusterIP: None, clusterIPs: [None]}",
             "spec: {type: ExternalName}",
@@ -308,6 +327,7 @@ mod tests {
         ));
         let read = read.unwrap();
         assert_eq!((read.ports.len(), read.affinity_seconds), (1, 10_800));
+        assert_eq!(format!("{:?}", read.sctp_ports), r#"[("", 9)]"#);
     }
 
     #[test]

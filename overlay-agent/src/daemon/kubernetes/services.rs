@@ -149,7 +149,7 @@ impl Controller {
         informers: &ServiceInformers,
     ) -> Option<KubernetesState> {
         let subnets = Vec::from_iter(network.subnets.iter().map(|it| it.subnet));
-        let services = informers.services.read(|all| {
+        let (services, details) = informers.services.read(|all| {
             let slices = &informers.slices;
             slices.read(|it| {
                 services::cluster_ip_services(network.vni, &subnets, all, it.values().flatten())
@@ -173,6 +173,7 @@ impl Controller {
                 former_subnets: aggregate(&self.settings.former_subnets),
             },
             services: services.into(),
+            details: details.into(),
         })
     }
 

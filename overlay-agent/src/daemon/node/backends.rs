@@ -41,6 +41,8 @@ use crate::{
     kernel::bpf::{BpfError, OpenConnections, PinnedBpf},
 };
 
+mod cluster_ips;
+
 /// Timeout for a liveness check's TLS connection to a peer's agent. If it expires, a plain TCP
 /// connection is tried for [`HOST_CONNECT_TIMEOUT`]. Both attempts finish before the path would be
 /// declared unreachable.
@@ -115,9 +117,9 @@ impl BackendMonitor {
     }
 
     /// Counts the connections of each backend. This reads both BPF connection tables, unless
-    /// the node knows no services.
+    /// the node knows neither services nor ClusterIPs.
     pub fn count_connections(&self) -> Result<ConnectionCounts, BpfError> {
-        if self.machine.read(|machine| machine.services().is_empty()) {
+        if (self.machine).read(|it| it.services().is_empty() && it.kubernetes_state().is_none()) {
             return Ok(ConnectionCounts::default());
         }
         let Some(pinned) = PinnedBpf::open(&self.pins)? else {
@@ -328,11 +330,17 @@ impl BackendMonitor {
         if !had_any && before.is_some() {
             return Ok(());
         }
-        let backends = new.values();
-        let live_keys: BTreeSet<_> = backends
+        self.delete_stale_counters(now)
+    }
+
+    /// Deletes the connection counters that belong neither to `services` nor to a ClusterIP.
+    fn delete_stale_counters(&self, services: &[Service]) -> Result<(), BpfError> {
+        let live_keys: BTreeSet<_> = index_backends(services)
+            .into_values()
             .flat_map(|(service, it)| {
                 backend_stats_keys(service.vni, &service.addresses, &it.addresses)
             })
+            .chain(self.cluster_ip_stats_keys())
             .collect();
         let pinned = PinnedBpf::open(&self.pins)?;
         pinned.map_or(Ok(()), |mut pinned| pinned.retain_backend_stats(&live_keys))

@@ -208,6 +208,14 @@ impl NodeRuntime {
         self.backends.services(counts, filter)
     }
 
+    pub fn cluster_ip_services(
+        &self,
+        counts: &ConnectionCounts,
+        filter: impl Fn(&str) -> bool,
+    ) -> Result<Vec<Service>, BpfError> {
+        self.backends.cluster_ip_services(counts, filter)
+    }
+
     pub async fn query_overview(
         &self,
         live: bool,

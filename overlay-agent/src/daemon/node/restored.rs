@@ -122,6 +122,7 @@ pub fn restore_service_cidrs(directories: &Directories) -> Option<KubernetesStat
     Some(KubernetesState {
         cluster_ip_rules,
         services: Default::default(),
+        details: Default::default(),
     })
 }
 

@@ -75,7 +75,12 @@ pub fn compile_reusing(
     maps::compile(&plan, &observed.maps, &mut objects);
     routing::compile(&plan, &mut objects);
     owned_egress::compile(&plan, &mut objects, &mut problems);
-    services::compile(&desired.routing, &mut objects.maps, &mut problems);
+    services::compile(
+        &desired.routing,
+        &underlay.local_addresses,
+        &mut objects.maps,
+        &mut problems,
+    );
     published::compile(desired, &mut objects.maps, &mut problems);
     problems.extend(host_policy::problems(desired, underlay));
     objects.maps.config = Some(config_entry(desired, underlay, &objects));

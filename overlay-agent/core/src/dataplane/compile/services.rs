@@ -12,10 +12,12 @@ use overlay_ebpf::{
 
 use super::backend_list::BackendList;
 use crate::{
+    address::port::Protocol,
     dataplane::{
+        cluster_ips::PortProtocol,
         objects::MapEntries,
         problem::{Problem, ProblemSubject},
-        routing::{DesiredService, Routing},
+        routing::{DesiredService, KubernetesState, Routing},
         step::{mapped_ip, to_mapped_bytes},
     },
     diagnostic::ProblemCode,
@@ -135,29 +137,63 @@ impl ServiceTables {
 
     /// Adds ClusterIP services. Returns the names of the services that did not fit in the BPF maps.
     /// Their traffic is left to the host's own NAT rules.
+    ///
+    /// A ClusterIP in `local_addresses` gets no entries, so that its traffic reaches the process
+    /// that listens on the host, such as NodeLocal DNSCache.
     fn add_cluster_ip_services<'a>(
         &mut self,
-        services: &'a [DesiredService],
+        state: &'a KubernetesState,
+        local_addresses: &BTreeSet<IpAddr>,
         maps: &mut MapEntries,
     ) -> BTreeSet<&'a str> {
-        let mut skipped = BTreeSet::new();
-        for service in services {
-            if !enable_services(service.vni, maps) {
-                continue;
-            }
-            for &address in &service.addresses {
-                let backends = self.backends(service, address, maps);
-                if self.has_room_for(&backends)
-                    && self.entries.len() + service.ports.len() <= MAX_CLUSTER_IP_ENTRIES
-                {
+        let (mut skipped, mut hints) = (BTreeSet::new(), Vec::new());
+        for parts in state.services.chunk_by(|a, b| a.addresses == b.addresses) {
+            for service in parts {
+                if !enable_services(service.vni, maps) {
+                    continue;
+                }
+                let addresses = service.addresses.iter();
+                for &address in addresses.filter(|it| !local_addresses.contains(it)) {
+                    let backends = self.backends(service, address, maps);
+                    if !self.has_room_for(&backends)
+                        || self.entries.len() + service.ports.len() > MAX_CLUSTER_IP_ENTRIES
+                    {
+                        skipped.insert(service.name.as_str());
+                        continue;
+                    }
                     self.insert(service, address, backends, declared_ports(service));
-                } else {
-                    skipped.insert(service.name.as_str());
+                    if has_all_udp_ports(service, parts, state) {
+                        hints.extend(self.entries.last().copied().map(to_fragment_hint));
+                    }
                 }
             }
         }
+        // Ports take precedence over hints, because reordered fragments are rare.
+        hints.truncate(MAX_CLUSTER_IP_ENTRIES.saturating_sub(self.entries.len()));
+        self.entries.extend(hints);
         skipped
     }
+}
+
+/// Whether the backends of `service` receive every UDP datagram for its address, whatever the port.
+/// `parts` are all services with that address.
+fn has_all_udp_ports(
+    service: &DesiredService,
+    parts: &[DesiredService],
+    state: &KubernetesState,
+) -> bool {
+    let has_udp = |it: &DesiredService| it.ports.iter().any(|it| it.protocol == Protocol::Udp);
+    let details = || state.details.get(&service.name).into_iter();
+    has_udp(service)
+        && parts.iter().filter(|it| has_udp(it)).count() == 1
+        && (details().flat_map(|it| &it.delegated_ports)).all(|it| it.protocol != PortProtocol::Udp)
+}
+
+/// Converts the entry of a port to the entry for `ping`. The BPF programs also use that entry for a
+/// fragment that overtakes the first fragment, because such a fragment has no ports.
+fn to_fragment_hint((mut key, mut value): (ServiceKey, Service)) -> (ServiceKey, Service) {
+    (key.protocol, key.port, value.target_port) = (ICMP.into(), 0, 0);
+    (key, value)
 }
 
 /// Enables the service lookup in a network. Returns `false` if the network has no entry in `maps`.
@@ -171,11 +207,19 @@ fn enable_services(vni: abi::Vni, maps: &mut MapEntries) -> bool {
 
 /// Adds the service and backend entries to `maps`, which must already contain the networks and
 /// endpoint addresses.
-pub fn compile(routing: &Routing, maps: &mut MapEntries, problems: &mut Vec<Problem>) {
+pub fn compile(
+    routing: &Routing,
+    local_addresses: &BTreeSet<IpAddr>,
+    maps: &mut MapEntries,
+    problems: &mut Vec<Problem>,
+) {
     let mut build = |keeps_draining| {
         let mut tables = ServiceTables::new(keeps_draining);
         let truncated = tables.add_overlay_services(&routing.services, maps);
-        let skipped = tables.add_cluster_ip_services(routing.cluster_ip_services(), maps);
+        let skipped = match &routing.kubernetes {
+            Some(state) => tables.add_cluster_ip_services(state, local_addresses, maps),
+            None => BTreeSet::new(),
+        };
         (tables, truncated, skipped)
     };
     let (mut tables, mut truncated, mut skipped) = build(true);
@@ -259,10 +303,11 @@ mod tests {
 
     use super::*;
     use crate::dataplane::{
+        cluster_ips::{DelegatedPort, DelegationReason, ServiceDetails},
         compile::compile,
         diff::diff,
         objects::{Change, Objects},
-        routing::{BackendReadiness, ClusterIpRules, KubernetesState},
+        routing::{BackendReadiness, ClusterIpRules},
         step::{Step, to_mapped_bytes},
         testing::{example, underlay_state},
     };
@@ -288,6 +333,76 @@ mod tests {
         compile(&desired, &underlay_state(&desired))
             .unwrap()
             .objects
+    }
+
+    fn kubernetes_state(services: Vec<DesiredService>) -> KubernetesState {
+        KubernetesState {
+            cluster_ip_rules: ClusterIpRules {
+                vni: services[0].vni,
+                service_subnets: BTreeSet::new(),
+                estimated_service_subnets: BTreeSet::new(),
+                former_subnets: BTreeSet::new(),
+            },
+            services: services.into(),
+            details: Default::default(),
+        }
+    }
+
+    const CLUSTER_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 96, 0, 10));
+
+    /// Compiles [`CLUSTER_IP`] with one group of backends per element of `ports`, and returns the
+    /// protocol and port of each map entry.
+    fn cluster_ip_entries(ports: &[&str], delegated: &[&str], local: &[IpAddr]) -> Vec<(u8, u16)> {
+        let mut maps = objects(0).maps;
+        let vni = maps.services.keys().next().unwrap().vni;
+        let parts = ports.iter().map(|ports| DesiredService {
+            vni: abi::Vni::new(vni).unwrap(),
+            name: "kube-system/kube-dns".into(),
+            addresses: vec![CLUSTER_IP],
+            ports: ports.split(' ').map(|it| it.parse().unwrap()).collect(),
+            affinity_seconds: 0,
+            readiness: Default::default(),
+            published: Vec::new(),
+            backends: Vec::new(),
+        });
+        let mut state = kubernetes_state(parts.collect());
+        let reason = DelegationReason::ExternalBackend;
+        let delegated = delegated.iter();
+        let details = ServiceDetails {
+            delegated_ports: delegated
+                .map(|it| DelegatedPort::new(CLUSTER_IP, it.parse().unwrap(), reason))
+                .collect(),
+            backends: Vec::new(),
+        };
+        state.details.insert("kube-system/kube-dns".into(), details);
+        let routing = Routing {
+            kubernetes: Some(state),
+            ..Routing::default()
+        };
+        let local = local.iter().copied().collect();
+        super::compile(&routing, &local, &mut maps, &mut Vec::new());
+        // Established connections need the address entry.
+        assert_eq!(address_entries(&routing).count(), 1);
+        let keys = maps.services.keys();
+        keys.map(|it| (it.protocol as u8, it.port)).collect()
+    }
+
+    #[test]
+    fn cluster_ip_that_the_host_holds_is_not_load_balanced() {
+        let entries = |local| cluster_ip_entries(&["53 53/udp"], &[], &[local]);
+        assert_eq!(entries([169, 254, 20, 10].into()).len(), 3);
+        assert_eq!(entries(CLUSTER_IP), []);
+    }
+
+    #[test]
+    fn cluster_ip_has_a_fragment_hint_only_if_all_udp_ports_share_their_backends() {
+        let has_hint = |ports: &[&str], delegated: &[&str]| {
+            cluster_ip_entries(ports, delegated, &[]).contains(&(ICMP, 0))
+        };
+        assert!(has_hint(&["53/udp 54/udp", "80"], &["443"]));
+        assert!(!has_hint(&["80"], &[]));
+        assert!(!has_hint(&["53/udp", "54/udp"], &[]));
+        assert!(!has_hint(&["53/udp"], &["54/udp"]));
     }
 
     #[test]
@@ -424,7 +539,7 @@ mod tests {
             services: services.to_vec().into(),
             ..Routing::default()
         };
-        super::compile(&routing, &mut maps, &mut problems);
+        super::compile(&routing, &BTreeSet::new(), &mut maps, &mut problems);
         assert_eq!(maps.backends.len(), MAX_BACKENDS);
         assert!(problems[0].reason.contains("including s2"), "{problems:?}");
 
@@ -432,7 +547,7 @@ mod tests {
         let mut draining = services[0].clone();
         draining.readiness.draining = draining.backends.split_off(1);
         routing.services = vec![draining, services[1].clone()].into();
-        super::compile(&routing, &mut maps, &mut problems);
+        super::compile(&routing, &BTreeSet::new(), &mut maps, &mut problems);
         assert_eq!((maps.backends.len(), problems.len()), (20_001, 1));
 
         // A ClusterIP service whose backends do not fit in the map is not truncated. All its
@@ -442,16 +557,8 @@ mod tests {
             ..service
         });
         routing.services = Default::default();
-        routing.kubernetes = Some(KubernetesState {
-            cluster_ip_rules: ClusterIpRules {
-                vni: cluster_ip[0].vni,
-                service_subnets: BTreeSet::new(),
-                estimated_service_subnets: BTreeSet::new(),
-                former_subnets: BTreeSet::new(),
-            },
-            services: cluster_ip.to_vec().into(),
-        });
-        super::compile(&routing, &mut maps, &mut problems);
+        routing.kubernetes = Some(kubernetes_state(cluster_ip.to_vec()));
+        super::compile(&routing, &BTreeSet::new(), &mut maps, &mut problems);
         assert_eq!((maps.services.len(), maps.backends.len()), (1, 20_000));
         assert!(problems[1].reason.contains("including s2"), "{problems:?}");
     }

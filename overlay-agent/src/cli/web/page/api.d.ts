@@ -127,5 +127,6 @@ export type Service = {
   addresses: string[];
   ports: string[];
   published?: string[];
+  kubernetes?: { namespace: string; name: string };
   backends: { endpoint: string; node: string; state: string }[];
 };

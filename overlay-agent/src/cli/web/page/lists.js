@@ -157,7 +157,7 @@ export const LISTS = {
     headers: ["Service", "Network", "Addresses", "Ports", "Published", "Ready", "Backends"],
     order: 0,
     empty: "No services yet. To create one, run: overlay service create",
-    rows: inventory.services.map(({ name, network, addresses, ports, published, backends }) => {
+    rows: inventory.services.map(({ name, network, addresses, ports, published, backends, kubernetes }) => {
       const ready = backends.filter((backend) => backend.state === "ready").length;
       const tone = !ready ? "bad" : ready < backends.length ? "warning" : "good";
       const listed = backends.slice(0, 6).map((backend) => `${backend.endpoint} on ${backend.node}`);
@@ -167,7 +167,7 @@ export const LISTS = {
           name,
           network,
           addresses.join(", "),
-          ports.join(", ") || "all",
+          ports.join(", ") || (kubernetes ? "SCTP only" : "all"),
           published?.join(", ") || "none",
           { text: `${ready} of ${backends.length}`, tone },
           listed.join(", ") + (backends.length > listed.length ? ", …" : ""),

@@ -1,0 +1,115 @@
+//! The parts of a Kubernetes Service that the BPF maps do not hold: the ports that are delegated to
+//! the host, and the condition of the backends.
+
+use std::{fmt, net::IpAddr, num::NonZeroU16};
+
+use serde::{Deserialize, Serialize};
+
+use crate::address::{port::Protocol, service_port::ServicePort};
+
+/// What the [`DesiredService`](super::routing::DesiredService)s of a Kubernetes Service omit.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ServiceDetails {
+    pub delegated_ports: Vec<DelegatedPort>,
+    /// The backends that are not ready, or that the BPF programs may not use.
+    pub backends: Vec<(IpAddr, BackendCondition)>,
+}
+
+/// A ClusterIP port whose traffic the BPF programs pass to the host instead of load-balancing it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DelegatedPort {
+    pub address: IpAddr,
+    pub port: NonZeroU16,
+    pub protocol: PortProtocol,
+    /// The port of the first backend.
+    pub target: NonZeroU16,
+    pub reason: DelegationReason,
+}
+
+/// The protocol of a Kubernetes Service port.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum PortProtocol {
+    Tcp,
+    Udp,
+    Sctp,
+}
+
+/// Why the BPF programs do not load-balance a ClusterIP port.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum DelegationReason {
+    Sctp,
+    /// A backend is not an overlay endpoint, such as a `hostNetwork` pod.
+    ExternalBackend,
+    /// The backends listen on different ports.
+    SeveralTargets,
+    MapsFull,
+    /// The ClusterIP is assigned to an interface of this host, as NodeLocal DNSCache does.
+    LocalAddress,
+}
+
+/// The condition of a backend of a Kubernetes Service.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum BackendCondition {
+    Ready,
+    /// The backend is ready, but the traffic policy or the topology hints exclude it on this node.
+    Excluded,
+    /// The backend is terminating, but still serves.
+    Terminating,
+    NotReady,
+}
+
+impl DelegatedPort {
+    pub const fn new(address: IpAddr, port: ServicePort, reason: DelegationReason) -> Self {
+        Self {
+            address,
+            port: port.port,
+            protocol: match port.protocol {
+                Protocol::Tcp => PortProtocol::Tcp,
+                Protocol::Udp => PortProtocol::Udp,
+            },
+            target: port.target,
+            reason,
+        }
+    }
+
+    /// Returns `None` for SCTP, which a [`ServicePort`] cannot express.
+    pub const fn to_service_port(&self) -> Option<ServicePort> {
+        let protocol = match self.protocol {
+            PortProtocol::Tcp => Protocol::Tcp,
+            PortProtocol::Udp => Protocol::Udp,
+            PortProtocol::Sctp => return None,
+        };
+        Some(ServicePort {
+            port: self.port,
+            protocol,
+            target: self.target,
+            count: NonZeroU16::MIN,
+        })
+    }
+}
+
+impl fmt::Display for DelegatedPort {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.to_service_port() {
+            Some(port) => write!(f, "{port}"),
+            None => write!(f, "{}:{}/sctp", self.port, self.target),
+        }
+    }
+}
+
+/// Names the handler of the port, followed by the reason.
+impl fmt::Display for DelegationReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Sctp => "kube-proxy (SCTP)",
+            Self::ExternalBackend => "kube-proxy (backend outside the overlay)",
+            Self::SeveralTargets => "kube-proxy (different target ports)",
+            Self::MapsFull => "kube-proxy (BPF maps are full)",
+            Self::LocalAddress => "this host (local address)",
+        })
+    }
+}

@@ -1,0 +1,197 @@
+//! Reassembles Kubernetes Services from the desired data plane, for `overlay service ls`. The data
+//! plane is stored on the host, so the listing also works while the API server is unavailable.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
+
+use crate::{
+    address::service_port::ServicePort,
+    dataplane::{
+        cluster_ips::{BackendCondition, DelegatedPort, DelegationReason},
+        routing::{DesiredService, KubernetesState},
+    },
+};
+
+/// A Kubernetes Service as this node handles it.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ListedService<'a> {
+    /// `NAMESPACE/NAME`.
+    pub name: &'a str,
+    pub addresses: Vec<IpAddr>,
+    /// The TCP and UDP ports, including the delegated ones.
+    pub ports: BTreeSet<ServicePort>,
+    pub has_affinity: bool,
+    pub delegated_ports: Vec<DelegatedPort>,
+    pub backends: BTreeMap<IpAddr, BackendCondition>,
+}
+
+/// Lists the Services in `state`. `local_addresses` are the host's own addresses, and `fits` returns
+/// whether a port has room in the BPF maps.
+pub fn list<'a>(
+    state: &'a KubernetesState,
+    local_addresses: &BTreeSet<IpAddr>,
+    fits: impl Fn(IpAddr, &ServicePort) -> bool,
+) -> impl Iterator<Item = ListedService<'a>> {
+    let by_name = state.services.chunk_by(|a, b| a.name == b.name);
+    by_name.map(move |parts| {
+        let mut listed = ListedService::default();
+        for part in parts {
+            listed.add(part, |address, port| {
+                !local_addresses.contains(&address) && fits(address, port)
+            });
+        }
+        if let Some(details) = state.details.get(listed.name) {
+            let delegated = details.delegated_ports.iter();
+            (listed.ports).extend(delegated.filter_map(DelegatedPort::to_service_port));
+            listed.delegated_ports.extend(&details.delegated_ports);
+            listed.backends.extend(details.backends.iter().copied());
+        }
+        for port in &mut listed.delegated_ports {
+            if local_addresses.contains(&port.address) {
+                port.reason = DelegationReason::LocalAddress;
+            }
+        }
+        listed
+    })
+}
+
+impl<'a> ListedService<'a> {
+    fn add(
+        &mut self,
+        part: &'a DesiredService,
+        is_installed: impl Fn(IpAddr, &ServicePort) -> bool,
+    ) {
+        self.name = &part.name;
+        self.has_affinity = part.affinity_seconds > 0;
+        self.ports.extend(&part.ports);
+        for &address in &part.addresses {
+            if !self.addresses.contains(&address) {
+                self.addresses.push(address);
+            }
+            let missing = part.ports.iter().filter(|it| !is_installed(address, it));
+            self.delegated_ports.extend(
+                missing.map(|port| DelegatedPort::new(address, *port, DelegationReason::MapsFull)),
+            );
+        }
+        for (backends, condition) in [
+            (&part.backends, BackendCondition::Ready),
+            (&part.readiness.not_ready, BackendCondition::Excluded),
+            (&part.readiness.draining, BackendCondition::Terminating),
+        ] {
+            for &backend in backends {
+                let known = self.backends.entry(backend).or_insert(condition);
+                *known = condition.min(*known);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{net::Ipv4Addr, num::NonZeroU16};
+
+    use super::*;
+    use crate::{
+        address::port::Protocol,
+        dataplane::{routing::ClusterIpRules, testing::vni},
+        kubernetes::services::{EndpointSliceInfo, ServiceInfo, SliceBackend, cluster_ip_services},
+    };
+
+    const fn port(number: u16) -> NonZeroU16 {
+        NonZeroU16::new(number).unwrap()
+    }
+
+    /// Builds `count` Services from 10.96.0.0 on. Their UDP port has a backend outside the overlay.
+    fn state(count: u32) -> KubernetesState {
+        let backend = |address: [u8; 4], is_ready, is_serving| SliceBackend {
+            address: address.into(),
+            is_ready,
+            is_serving,
+            is_local: false,
+            hints: [None; 2],
+        };
+        let pods = [
+            backend([10, 0, 0, 1], true, true),
+            backend([10, 0, 0, 2], false, true),
+            backend([10, 0, 0, 3], false, false),
+        ];
+        let host = [backend([192, 0, 2, 1], true, true)];
+        let (mut services, mut slices) = (BTreeMap::new(), Vec::new());
+        for number in 0..count {
+            let name = ("shop".to_owned(), format!("web-{number:05}"));
+            for (port_name, backends) in [("http", &pods[..]), ("dns", &host[..])] {
+                slices.push(EndpointSliceInfo {
+                    service: name.clone(),
+                    ports: vec![(port_name.into(), port(8080))],
+                    backends: backends.to_vec(),
+                });
+            }
+            let service = ServiceInfo {
+                addresses: vec![Ipv4Addr::from_bits(0x0a60_0000 + number).into()],
+                ports: vec![
+                    ("http".into(), Protocol::Tcp, port(80)),
+                    ("dns".into(), Protocol::Udp, port(53)),
+                ],
+                sctp_ports: vec![("signal".into(), port(9))],
+                affinity_seconds: 0,
+                has_local_traffic_policy: false,
+            };
+            services.insert(name, service);
+        }
+        let subnets = ["10.0.0.0/24".parse().unwrap()];
+        let (services, details) =
+            cluster_ip_services(vni(4097), &subnets, &services, slices.iter());
+        KubernetesState {
+            cluster_ip_rules: ClusterIpRules {
+                vni: vni(4097),
+                service_subnets: BTreeSet::new(),
+                estimated_service_subnets: BTreeSet::new(),
+                former_subnets: BTreeSet::new(),
+            },
+            services: services.into(),
+            details: details.into(),
+        }
+    }
+
+    fn delegated(service: &ListedService<'_>) -> Vec<(u16, DelegationReason)> {
+        let ports = service.delegated_ports.iter();
+        ports.map(|it| (it.port.get(), it.reason)).collect()
+    }
+
+    #[test]
+    fn listing_has_every_port_and_backend_of_a_service() {
+        let (state, no_addresses) = (state(1), BTreeSet::new());
+        let listed = list(&state, &no_addresses, |_, _| true).next().unwrap();
+        assert_eq!(listed.name, "shop/web-00000");
+        let ports = Vec::from_iter(listed.ports.iter().map(ToString::to_string));
+        assert_eq!(ports, ["53:8080/udp", "80:8080/tcp"]);
+        assert_eq!(
+            delegated(&listed),
+            [
+                (53, DelegationReason::ExternalBackend),
+                (9, DelegationReason::Sctp)
+            ]
+        );
+        assert_eq!(
+            format!("{:?}", listed.backends),
+            "{10.0.0.1: Ready, 10.0.0.2: Terminating, 10.0.0.3: NotReady, 192.0.2.1: Ready}"
+        );
+    }
+
+    #[test]
+    fn local_address_and_full_maps_are_reported_among_10_000_services() {
+        let state = state(10_000);
+        let local = BTreeSet::from([IpAddr::from([10, 96, 0, 1])]);
+        let fits = |address: IpAddr, _: &ServicePort| address != IpAddr::from([10, 96, 0, 2]);
+        let listed = Vec::from_iter(list(&state, &local, fits));
+        assert_eq!(listed.len(), 10_000);
+        assert_eq!(delegated(&listed[0]).len(), 2);
+        assert_eq!(
+            delegated(&listed[1]),
+            [80, 53, 9].map(|port| (port, DelegationReason::LocalAddress))
+        );
+        assert_eq!(delegated(&listed[2])[0], (80, DelegationReason::MapsFull));
+    }
+}

@@ -1,0 +1,227 @@
+//! Describes Kubernetes Services in the API's terms, and deletes the connection counters of their
+//! removed backends.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap, HashSet},
+    net::IpAddr,
+    sync::Arc,
+    time::Duration,
+};
+
+use overlay_core::{
+    address::service_port::ServicePort,
+    cluster::id::NodeId,
+    dataplane::{cluster_ips::BackendCondition, routing::KubernetesState, step::mapped_ip},
+    diagnostic::ProblemCode,
+    kubernetes::service_listing::{self, ListedService},
+    node::NodeMachine,
+    service::{backends::BackendState, row::Affinity, selection::BackendReason},
+};
+use overlay_ebpf::abi::{BackendStatsKey, ServiceKey, Vni};
+use tokio::{task::spawn_blocking, time::sleep};
+
+use super::{BackendMonitor, ConnectionCounts};
+use crate::{
+    api::service::{KubernetesService, Service, ServiceBackend},
+    kernel::bpf::{BpfError, PinnedBpf},
+};
+
+/// Interval between deletions of the counters of removed pods.
+const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The names of the node and of the endpoint that have an address. A node's own address has no
+/// endpoint name.
+type Owners = HashMap<IpAddr, (String, String)>;
+
+impl BackendMonitor {
+    /// Describes the Kubernetes Services whose `NAMESPACE/NAME` matches `filter`.
+    pub fn cluster_ip_services(
+        &self,
+        counts: &ConnectionCounts,
+        filter: impl Fn(&str) -> bool,
+    ) -> Result<Vec<Service>, BpfError> {
+        let Some(state) = self.kubernetes_state() else {
+            return Ok(Vec::new());
+        };
+        let (view, outcome) = (self.machine.view(), self.machine.outcome());
+        let vni = state.cluster_ip_rules.vni;
+        let Some(network) = view.networks.get(&vni) else {
+            return Ok(Vec::new());
+        };
+        let is_full =
+            (outcome.problems.iter()).any(|it| it.code == ProblemCode::SERVICE_PORTS_FULL);
+        let installed = is_full.then(|| self.installed_ports()).transpose()?;
+        let fits = |address: IpAddr, port: &ServicePort| {
+            let key = ServiceKey {
+                address: mapped_ip(address),
+                vni: vni.get(),
+                port: port.port.get(),
+                protocol: port.protocol.number().into(),
+            };
+            installed.as_ref().is_none_or(|all| all.contains(&key))
+        };
+        let listed = service_listing::list(&state, &outcome.local_addresses, fits);
+        let listed = Vec::from_iter(listed.filter(|it| filter(it.name)));
+        let backends = listed.iter().flat_map(|it| it.backends.keys().copied());
+        let backends: HashSet<_> = backends.collect();
+        let owners = self
+            .machine
+            .read(|machine| find_owners(machine, vni, &backends));
+        let describe = |service: ListedService<'_>| {
+            let (namespace, name) = service.name.split_once('/').unwrap_or_default();
+            Service {
+                backends: describe_backends(&service, vni, &owners, counts),
+                name: service.name.to_owned(),
+                network: network.name.to_string(),
+                vni,
+                addresses: service.addresses,
+                ports: service.ports.into_iter().collect(),
+                selector: Default::default(),
+                affinity: match service.has_affinity {
+                    true => Affinity::Client,
+                    false => Affinity::None,
+                },
+                published: Vec::new(),
+                publish_on: Default::default(),
+                health: Default::default(),
+                kubernetes: Some(KubernetesService {
+                    namespace: namespace.to_owned(),
+                    name: name.to_owned(),
+                    delegated_ports: service.delegated_ports,
+                }),
+            }
+        };
+        Ok(listed.into_iter().map(describe).collect())
+    }
+
+    fn kubernetes_state(&self) -> Option<KubernetesState> {
+        self.machine
+            .read(|machine| machine.kubernetes_state().cloned())
+    }
+
+    fn installed_ports(&self) -> Result<BTreeSet<ServiceKey>, BpfError> {
+        let pinned = PinnedBpf::open(&self.pins)?;
+        match pinned
+            .as_ref()
+            .and_then(|it| it.maps().service_maps.as_ref())
+        {
+            Some(maps) => Ok(maps.services.read()?.into_keys().collect()),
+            None => Ok(BTreeSet::new()),
+        }
+    }
+
+    /// Returns the counter key of every backend of a Kubernetes Service.
+    pub(super) fn cluster_ip_stats_keys(&self) -> Vec<BackendStatsKey> {
+        let state = self.kubernetes_state();
+        let mut keys = Vec::new();
+        for service in state.iter().flat_map(|it| it.services.iter()) {
+            for &address in &service.addresses {
+                keys.extend(service.all_backends().map(|backend| BackendStatsKey {
+                    service: mapped_ip(address),
+                    backend: mapped_ip(backend),
+                    vni: service.vni.get().into(),
+                }));
+            }
+        }
+        keys
+    }
+
+    /// Deletes the counters of removed pods, which would otherwise fill their map, until the node
+    /// stops.
+    pub(in crate::daemon::node) async fn prune_cluster_ip_counters(self: Arc<Self>) {
+        loop {
+            sleep(PRUNE_INTERVAL).await;
+            let is_due = |it: &NodeMachine| it.is_synced() && it.kubernetes_state().is_some();
+            if !self.machine.read(is_due) {
+                continue;
+            }
+            let monitor = self.clone();
+            let pruned = spawn_blocking(move || {
+                let services = monitor.services(&ConnectionCounts::default(), |_| true);
+                monitor.delete_stale_counters(&services)
+            });
+            if let Ok(Err(error)) = pruned.await {
+                tracing::warn!(%error, "failed to delete the connection counters of removed pods");
+            }
+        }
+    }
+}
+
+fn find_owners(machine: &NodeMachine, vni: Vni, addresses: &HashSet<IpAddr>) -> Owners {
+    let view = machine.view();
+    let mut owners = Owners::new();
+    let mut add = |address: IpAddr, node: NodeId, endpoint: &str| {
+        if addresses.contains(&address)
+            && let Some(peer) = view.peers.get(&node)
+        {
+            owners.insert(address, (peer.name.to_string(), endpoint.to_owned()));
+        }
+    };
+    for (node, peer) in &view.peers {
+        for address in peer.contact.vteps.iter() {
+            add(address, *node, "");
+        }
+    }
+    let remote = machine.accepted_endpoints().endpoints();
+    for (node, endpoint) in remote.filter(|(_, it)| it.vni == vni) {
+        for address in &endpoint.ips {
+            add(*address, *node, &endpoint.name);
+        }
+    }
+    for endpoint in machine.endpoints().iter().filter(|it| it.vni == vni) {
+        for (address, _) in &endpoint.addresses {
+            add(*address, view.node, &endpoint.name);
+        }
+    }
+    owners
+}
+
+/// Merges the IPv4 and IPv6 address of each pod into one backend. A backend that is not an endpoint
+/// is named after its address.
+fn describe_backends(
+    service: &ListedService<'_>,
+    vni: Vni,
+    owners: &Owners,
+    counts: &ConnectionCounts,
+) -> Vec<ServiceBackend> {
+    let mut by_owner: BTreeMap<(String, String), (Vec<IpAddr>, BackendCondition)> = BTreeMap::new();
+    for (&address, &condition) in &service.backends {
+        let (node, mut endpoint) = owners.get(&address).cloned().unwrap_or_default();
+        if endpoint.is_empty() {
+            endpoint = address.to_string();
+        }
+        let merged = by_owner.entry((node, endpoint));
+        merged.or_insert((Vec::new(), condition)).0.push(address);
+    }
+    let mut backends = Vec::new();
+    for ((node, endpoint), (addresses, condition)) in by_owner {
+        let (reason, message) = explain(condition);
+        backends.push(ServiceBackend {
+            connections: counts.for_backend(vni, &service.addresses, &addresses),
+            endpoint,
+            node,
+            addresses,
+            state: reason.map_or(BackendState::Ready, BackendReason::state),
+            reason,
+            message: message.map(str::to_owned),
+        });
+    }
+    backends
+}
+
+const fn explain(condition: BackendCondition) -> (Option<BackendReason>, Option<&'static str>) {
+    match condition {
+        BackendCondition::Ready => (None, None),
+        BackendCondition::Excluded => (
+            None,
+            Some("the traffic policy or the topology hints exclude the pod on this node"),
+        ),
+        BackendCondition::Terminating => {
+            (Some(BackendReason::Drained), Some("the pod is terminating"))
+        }
+        BackendCondition::NotReady => (
+            Some(BackendReason::Unhealthy),
+            Some("Kubernetes reports that the pod is not ready"),
+        ),
+    }
+}
