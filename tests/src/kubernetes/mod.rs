@@ -216,12 +216,16 @@ impl Kubernetes {
         .map(drop)
     }
 
-    /// Applies this release's manifest with the text replacements in `changes`, and waits until its
-    /// pods are ready.
-    pub fn install(&self, changes: &[(&str, &str)]) -> Result<()> {
+    /// Applies this release's manifest with the text replacements in `changes`.
+    pub fn apply_manifest(&self, changes: &[(&str, &str)]) -> Result<()> {
         let manifest = fs::read_to_string(dir_from_env("DIST")?.join("overlay.yaml"))?;
         let change = |text: String, &(old, new): &(&str, &str)| text.replace(old, new);
-        self.apply(&changes.iter().fold(manifest, change))?;
+        self.apply(&changes.iter().fold(manifest, change))
+    }
+
+    /// Like [`Self::apply_manifest`], but also waits until the agents are ready.
+    pub fn install(&self, changes: &[(&str, &str)]) -> Result<()> {
+        self.apply_manifest(changes)?;
         self.wait_for_rollout("-n overlay-system daemonset/overlay")
     }
 

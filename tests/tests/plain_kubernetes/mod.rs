@@ -2,6 +2,7 @@
 
 pub mod checks;
 pub mod cluster_ips;
+mod health;
 mod helm;
 mod host_cluster_ips;
 mod measurements;
