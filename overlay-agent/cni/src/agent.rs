@@ -53,7 +53,7 @@ fn send_once(socket: &Path, call: &Value) -> Result<Value, PluginError> {
                 CniErrorCode::TryAgainLater,
                 format!(
                     "the overlay agent is not responding at {socket}: start the agent (`systemctl \
-                     start overlay-agent`), or check its pod in the overlay-system namespace"
+                     start overlay-agent`), or check this Node's pod of the DaemonSet overlay"
                 ),
             ),
         }

@@ -14,7 +14,7 @@ use crate::cluster::{identity::Role, names::NodeName};
 pub enum AdmissionError {
     #[error(
         "{name} cannot join, because Kubernetes has no Node for it: register the Node, or add the host to \
-         `kubernetes.external_members` in overlay.yaml"
+         the chart's value `externalMembers` or to `external_members` in overlay.yaml"
     )]
     NoNode { name: NodeName },
     #[error(

@@ -73,7 +73,7 @@ impl Controller {
                 ProblemCode::KUBERNETES_MANAGER_TOKEN_MISSING,
                 "this node cannot write to the Kubernetes API, because no ovl-manager pod has given it the managers' token",
                 &format!(
-                    "apply this release's overlay.yaml; if no ovl-manager pod starts on this \
+                    "apply this release's chart or overlay.yaml; if no ovl-manager pod starts on this \
                      node, run `kubectl label --overwrite node {} {ROLE_LABEL}=manager`",
                     self.node_name
                 ),

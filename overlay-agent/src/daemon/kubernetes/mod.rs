@@ -140,7 +140,7 @@ fn start(agent: &Arc<Agent>, config: &Config, admission: Arc<Admission>) -> Join
                     Severity::Error,
                     ProblemCode::KUBERNETES_CONFIG_INVALID,
                     &format!("{error:#}"),
-                    "check the settings in overlay.yaml",
+                    "check the chart's values or the settings in overlay.yaml",
                 );
                 health.send_replace(Some(health::without_controller(&problem)));
                 agent.problems.set_problem("kubernetes", Some(problem));
@@ -312,7 +312,7 @@ fn api_server_error(reason: &dyn Display) -> anyhow::Error {
         ProblemCode::KUBERNETES_API_UNREACHABLE,
         &format!("a request to the Kubernetes API server failed ({reason})"),
         "pods can still use the Services that are already known; if the API server is running, \
-         check kube-proxy and the RBAC roles in overlay.yaml",
+         check kube-proxy and the overlay's RBAC roles",
     )
 }
 

@@ -83,7 +83,7 @@ impl Controller {
                              Services in the estimated range {subnets}, which may be wider than \
                              the actual CIDR"
                         ),
-                        "set `kubernetes.service_subnets` in overlay.yaml",
+                        "set the chart's value `serviceSubnets`, or `service_subnets` in overlay.yaml",
                     )));
                 }
             }
