@@ -1,6 +1,6 @@
 //! Tests that a cluster which was installed from the previous release's manifest upgrades in place.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
     kubernetes::{Kubernetes, KubernetesRelease, SETTLE_TIMEOUT, helm::CHART},
     lab::eventually,
@@ -41,9 +41,15 @@ fn previous_manifest_upgrades_by_adoption_into_helm() -> Result<()> {
             ))?;
             helm(format!("install {chart} --take-ownership"))
         })?;
-        // Helm would report a conflict if kubectl still owned the field that this value changes.
         check_rollout_is_lossless(cluster, || {
+            // Helm would report a conflict if kubectl still owned the field that this value changes.
             helm(format!("upgrade {chart} --set resources.requests.cpu=60m"))?;
+            let error = helm(format!("upgrade {chart} --set mtu=1300 --timeout=30s")).err();
+            let error = format!(
+                "{:#}",
+                error.context("the MTU of the pod network has changed")?
+            );
+            ensure!(error.contains("not ready"), "{error}");
             helm(format!("rollback {RELEASE}"))
         })
     })

@@ -16,7 +16,7 @@ const WAIT: &str = "--wait --timeout=280s";
 pub fn install(cluster: &Kubernetes, values: &str) -> Result<()> {
     cluster.helm(&format!(
         "install {RELEASE} {CHART} {WAIT} --set '{values}' \
-         --set encrypted=false,mtu=1300,ports.control=7800,ports.vxlan=8472"
+         --set encrypted=false,mtu=1300,ports.control=7800,ports.vxlan=8472,metrics.enabled=true"
     ))?;
     Ok(())
 }
@@ -33,25 +33,27 @@ pub fn check_values(cluster: &Kubernetes) -> Result<()> {
             "{sockets}"
         );
     }
-    Ok(())
-}
-
-/// Checks that an upgrade which changes only settings replaces the agents without loss. `values` is
-/// an argument for `--set`.
-pub fn check_upgrade(cluster: &Kubernetes, values: &str) -> Result<()> {
-    let secret = || cluster.get("-n kube-system secret/overlay");
-    let before = secret()?;
-    check_rollout_is_lossless(cluster, || {
-        let upgrade = format!("upgrade {RELEASE} {CHART} {WAIT} --reuse-values --set '{values}'");
-        cluster.helm(&format!("{upgrade} --set metrics.enabled=true"))?;
-        Ok(())
-    })?;
-    // The leader would refill an emptied Secret, but its resource version would change.
-    ensure!(secret()? == before, "the upgrade has changed the Secret");
     let metrics = cluster
         .host(1)?
         .shell("curl -sSfm60 192.0.2.2:7791/metrics")?;
     ensure!(metrics.contains("\noverlay_"), "{metrics}");
+    Ok(())
+}
+
+/// Checks that an upgrade which only empties `formerSubnets` replaces the agents without loss.
+pub fn check_upgrade(cluster: &Kubernetes) -> Result<()> {
+    let secret = || cluster.get("-n kube-system secret/overlay");
+    let before = secret()?;
+    check_rollout_is_lossless(cluster, || {
+        let values = "--reuse-values --set formerSubnets=null";
+        cluster
+            .helm(&format!("upgrade {RELEASE} {CHART} {WAIT} {values}"))
+            .map(drop)
+    })?;
+    // The leader would refill an emptied Secret, but its resource version would change.
+    ensure!(secret()? == before, "the upgrade has changed the Secret");
+    let settings = cluster.kubectl("-n kube-system get configmap/overlay -o jsonpath={.data}")?;
+    ensure!(settings.contains("former_subnets = []"), "{settings}");
     Ok(())
 }
 

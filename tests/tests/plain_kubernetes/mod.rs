@@ -246,7 +246,7 @@ fn running_cluster_migrates_node_by_node() -> Result<()> {
             check_connectivity(subnets)?;
         }
         helm::check_values(cluster)?;
-        helm::check_upgrade(cluster, "formerSubnets=null")?;
+        helm::check_upgrade(cluster)?;
         helm::check_uninstall(cluster)
     })
 }
