@@ -2,19 +2,18 @@
 //! chains (chains of other software) that could drop it. [`overlay_core::firewall::placement`]
 //! decides where those rules go.
 //!
-//! All nftables changes are first attempted in one transaction. If that fails, the overlay's tables
-//! and each foreign chain get separate transactions, so that an unwritable foreign chain cannot
-//! block the overlay's tables.
+//! The overlay's tables and each foreign chain get separate transactions, so that an unwritable
+//! foreign chain cannot block the overlay's tables.
 //!
-//! The desired and the observed tables are compared in nft's JSON format, so any modification by
-//! other software is detected.
+//! The agent reads its tables back from the kernel and compares them with the desired objects, so
+//! any modification by other software is detected.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex, PoisonError},
 };
 
-use futures_util::future::{join5, try_join_all};
+use futures_util::future::try_join_all;
 use overlay_core::{
     dataplane::{
         objects::{Firewall, FlowTable, ForeignChain, OwnedTable, REENTRY_DEVICE},
@@ -22,6 +21,7 @@ use overlay_core::{
     },
     diagnostic::REMEDY,
 };
+use overlay_protocols::nftables::{Family, Query, TableId};
 use serde_json::Value;
 
 use self::foreign_rules::ForeignRules;
@@ -29,20 +29,26 @@ pub use self::legacy_size::{
     TableSize, has_prerouting_rules as has_legacy_prerouting_rules,
     table_sizes as legacy_table_sizes,
 };
-use self::listed::Tables;
+use self::{
+    listed::Tables,
+    own::{OwnSnapshot, OwnTables},
+};
+use super::nftables::{Nftables, NftablesError, NftablesSocket, replace_tables};
 
+mod address_sets;
 mod command;
+mod conditions;
 mod esp;
 pub mod flows;
 mod foreign;
 mod foreign_rules;
 pub mod gateway;
 mod gateway_rules;
-mod generation;
 mod legacy;
 mod legacy_size;
 mod listed;
 mod nft;
+mod own;
 mod owned_rules;
 mod published_rules;
 mod table;
@@ -50,6 +56,8 @@ mod uplink_rules;
 
 #[derive(Debug, thiserror::Error)]
 pub enum FirewallError {
+    #[error(transparent)]
+    Nftables(#[from] NftablesError),
     /// The `nft` command is not installed. Encrypted networks stay closed without it.
     #[error(
         "the `nft` command is missing{REMEDY}install nftables; until then, encrypted networks \
@@ -133,14 +141,6 @@ struct AcceptRuleState {
 /// The parts of the nftables ruleset that are relevant to the overlay, as listed by `nft`.
 #[derive(Debug)]
 struct RulesetSnapshot {
-    /// The listing of `inet overlay`, if the table exists.
-    table: Option<Vec<Value>>,
-    /// The listing of `inet overlay_esp`, which marks ESP from peers, if the table exists.
-    esp: Option<Vec<Value>>,
-    /// The listing of `inet overlay_flows`, which holds the flowtable, if the table exists.
-    flows: Option<Vec<Value>>,
-    /// The digest of `inet overlay_gateway`, if the table exists.
-    gateway: Option<[u8; 32]>,
     /// The writable foreign base chains that overlay traffic traverses.
     foreign: BTreeSet<ForeignChain>,
     /// The foreign base chains that overlay traffic traverses, but that only their table's owner
@@ -183,48 +183,20 @@ impl RulesetSnapshot {
             let name = chain.name();
             let rules = foreign_rules::list_chain(&name).await?;
             Ok::<_, FirewallError>((name, rules))
-        }));
-        let list_own = async |name| match table::is_listed(&chains, name) {
-            true => nft::list_table(name).await,
-            false => Ok(None),
-        };
-        let (table, esp, flows) = (
-            list_own(table::NAME),
-            list_own(esp::NAME),
-            list_own(flows::NAME),
-        );
-        let (foreign, table, esp, flows, gateway) =
-            join5(foreign, table, esp, flows, list_own(gateway::NAME)).await;
+        }))
+        .await;
         let mut rules = Tables::new();
         for (name, chain) in foreign? {
             let table = rules.entry((name.family, name.table)).or_default();
             table.chains.insert(name.chain, chain);
         }
         Ok(Self {
-            table: table?,
-            esp: esp?,
-            flows: flows?,
-            gateway: gateway?.as_deref().map(gateway::digest),
             foreign: traversed,
             read_only,
             dormant,
             rules: Mutex::new(rules),
             owned,
         })
-    }
-
-    /// Returns the state of the overlay's own tables, without the accept rules in foreign chains.
-    /// Returns `None` if `inet overlay` does not exist.
-    fn own_tables(&self) -> Option<Firewall> {
-        let mut firewall = table::parse_listing(self.table.as_deref()?);
-        if let Some(listing) = &self.esp {
-            let (peers, difference) = esp::parse_listing(listing);
-            let altered = difference
-                .map(|difference| format!("the nftables table inet overlay_esp {difference}"));
-            firewall.esp_from = peers;
-            firewall.altered = firewall.altered.or(altered);
-        }
-        Some(firewall)
     }
 }
 
@@ -233,11 +205,19 @@ impl RulesetSnapshot {
 /// `nft` runs again only when the ruleset's generation has changed, because running it costs more
 /// than the rest of a kernel scan.
 #[derive(Debug, Default)]
-pub struct FirewallView(Mutex<Option<(u32, Arc<RulesetSnapshot>)>>);
+pub struct FirewallView {
+    own: OwnTables,
+    foreign: Mutex<Option<(u32, Arc<RulesetSnapshot>)>>,
+}
 
 impl FirewallView {
+    async fn generation(&self) -> Option<u32> {
+        let generation = self.own.nftables.run(NftablesSocket::generation).await;
+        generation.ok().map(|it| it.0)
+    }
+
     async fn snapshot(&self) -> Result<Arc<RulesetSnapshot>, FirewallError> {
-        let generation = generation::current();
+        let generation = self.generation().await;
         let cached = self.cache().clone();
         if let Some((cached_generation, snapshot)) = cached
             && Some(cached_generation) == generation
@@ -246,30 +226,26 @@ impl FirewallView {
         }
         let snapshot = Arc::new(RulesetSnapshot::read().await?);
         // Cache the snapshot only if the ruleset did not change between the `nft` invocations.
-        let unchanged = generation.filter(|_| generation::current() == generation);
+        let current = self.generation().await;
+        let unchanged = generation.filter(|_| current == generation);
         *self.cache() = unchanged.map(|generation| (generation, snapshot.clone()));
         Ok(snapshot)
     }
 
     fn cache(&self) -> std::sync::MutexGuard<'_, Option<(u32, Arc<RulesetSnapshot>)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.foreign.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the overlay's installed firewall state, or `None` if no part of it is installed.
     pub async fn observe(&self) -> Result<Option<Firewall>, FirewallError> {
         let snapshot = self.snapshot().await?;
         let accepts = read_accept_rules(&snapshot, &BTreeSet::new()).await?;
-        Ok(observed_firewall(&snapshot, &accepts))
+        Ok(observed_firewall(&*self.own.snapshot().await?, &accepts))
     }
 
     /// Returns the state of the table `inet overlay_flows`, or `None` if it does not exist.
     pub async fn flow_table(&self) -> Result<Option<FlowTable>, FirewallError> {
-        Ok(self
-            .snapshot()
-            .await?
-            .flows
-            .as_deref()
-            .map(flows::parse_listing))
+        Ok(self.own.snapshot().await?.flow_table())
     }
 
     /// Returns the writable foreign chains that overlay traffic traverses, in both nftables and
@@ -288,82 +264,36 @@ impl FirewallView {
         Ok(self.snapshot().await?.owned.clone())
     }
 
-    /// Returns whether the `nft` command runs and can communicate with the kernel.
+    /// Returns whether the kernel has nftables, and this process may use it.
     pub async fn is_nft_available(&self) -> bool {
-        // If `nft` works and only the snapshot fails, the next caller that needs the snapshot
-        // reports the error.
-        self.snapshot().await.is_ok() || is_nft_available().await
+        self.own.nftables.is_available().await
     }
 
     /// Updates the firewall to match `desired`.
     ///
-    /// The overlay's table is replaced in one transaction, so its drop rules are never absent. The
+    /// The overlay's table changes in one transaction, so its drop rules are never absent. The
     /// table stays installed even if adding an accept rule fails.
     pub async fn apply(&self, desired: &Firewall) -> Result<(), FirewallError> {
-        let snapshot = self.snapshot().await?;
-        let accepts = read_accept_rules(&snapshot, &desired.accepts).await?;
-        if observed_firewall(&snapshot, &accepts).as_ref() == Some(desired) {
-            return Ok(());
-        }
-        let tables_only = Firewall {
-            accepts: BTreeSet::new(),
-            ..desired.clone()
-        };
-        let is_installed =
-            |snapshot: &RulesetSnapshot| snapshot.own_tables() == Some(tables_only.clone());
-        let mut tables = Vec::new();
-        if !is_installed(&snapshot) {
-            tables.extend(table::replace_commands(desired));
-            tables.extend(esp::replace_commands(&desired.esp_from));
-        }
-        let action = "install the overlay's firewall rules";
-        apply_changes(action, tables, &desired.accepts, &accepts).await?;
-        let snapshot = self.snapshot().await?;
-        if is_installed(&snapshot) {
-            return Ok(());
-        }
-        let reason = snapshot.own_tables().and_then(|tables| tables.altered);
-        Err(FirewallError::NotApplied(reason.unwrap_or_else(|| {
-            "another program is changing the rules at the same time".to_owned()
-        })))
+        self.own.install_firewall(Some(desired)).await?;
+        self.sync_accept_rules(&desired.accepts).await
     }
 
     /// Removes the overlay's tables and its accept rules in foreign chains. Succeeds if they do not
     /// exist.
     pub async fn remove(&self) -> Result<(), FirewallError> {
-        let snapshot = self.snapshot().await?;
-        let mut tables = Vec::new();
-        if snapshot.table.is_some() || snapshot.esp.is_some() {
-            tables.extend(table::remove_commands());
-            tables.extend(esp::replace_commands(&BTreeSet::new()));
-        }
-        let action = "remove the overlay's firewall rules";
-        let accepts = read_accept_rules(&snapshot, &BTreeSet::new()).await?;
-        apply_changes(action, tables, &BTreeSet::new(), &accepts).await
+        self.own.install_firewall(None).await?;
+        self.sync_accept_rules(&BTreeSet::new()).await
     }
-}
 
-/// Runs the commands in `tables`, and updates the accept rules so that exactly the chains in
-/// `desired` have them. `found` is the current state of the accept rules.
-async fn apply_changes(
-    action: &str,
-    tables: Vec<Value>,
-    desired: &BTreeSet<ForeignChain>,
-    found: &BTreeMap<ForeignChain, AcceptRuleState>,
-) -> Result<(), FirewallError> {
-    let accepts = accept_commands(desired, found);
-    let combined = [&tables]
-        .into_iter()
-        .chain(accepts.values())
-        .flatten()
-        .cloned()
-        .collect();
-    let mut result = Ok(());
-    if accepts.is_empty() || nft::apply(action, combined).await.is_err() {
-        nft::apply(action, tables).await?;
-        result = apply_accepts_per_chain(accepts).await;
+    /// Updates the accept rules so that exactly the chains in `desired` have them.
+    async fn sync_accept_rules(
+        &self,
+        desired: &BTreeSet<ForeignChain>,
+    ) -> Result<(), FirewallError> {
+        let found = read_accept_rules(&self.snapshot().await?, desired).await?;
+        let result = apply_accepts_per_chain(accept_commands(desired, &found)).await;
+        result.and(legacy::sync_accept_rules(desired, &found).await)
     }
-    result.and(legacy::sync_accept_rules(desired, found).await)
 }
 
 fn writable_chains(snapshot: &RulesetSnapshot) -> Result<BTreeSet<ForeignChain>, FirewallError> {
@@ -375,7 +305,7 @@ fn writable_chains(snapshot: &RulesetSnapshot) -> Result<BTreeSet<ForeignChain>,
 /// Combines the overlay's tables and accept rules into the observed state. Returns `None` if none
 /// of them is installed.
 fn observed_firewall(
-    snapshot: &RulesetSnapshot,
+    own: &OwnSnapshot,
     accepts: &BTreeMap<ForeignChain, AcceptRuleState>,
 ) -> Option<Firewall> {
     let installed = accepts
@@ -383,7 +313,7 @@ fn observed_firewall(
         .filter(|it| !accepts[it].installed.is_empty());
     let (in_force, displaced): (BTreeSet<_>, BTreeSet<_>) =
         installed.cloned().partition(|it| accepts[it].in_place);
-    let tables = snapshot.own_tables().or_else(|| {
+    let tables = own.firewall().or_else(|| {
         (!in_force.is_empty() || !displaced.is_empty()).then(|| Firewall {
             altered: Some("the nftables table inet overlay is missing".to_owned()),
             ..Firewall::default()
@@ -397,7 +327,7 @@ fn observed_firewall(
 }
 
 /// Returns the state of the overlay's firewall and flowtable. Both are `None` on a host without
-/// `nft`.
+/// nftables.
 pub(super) async fn observe(
     view: &FirewallView,
     features: Option<KernelFeatures>,
@@ -405,11 +335,7 @@ pub(super) async fn observe(
     if !has_nft(view, features).await {
         return Ok((None, None));
     }
-    match view.observe().await {
-        // `nft` was uninstalled after the check above.
-        Err(FirewallError::NftMissing) => Ok((None, None)),
-        observed => Ok((observed?, view.flow_table().await?)),
-    }
+    Ok((view.observe().await?, view.flow_table().await?))
 }
 
 async fn has_nft(view: &FirewallView, features: Option<KernelFeatures>) -> bool {
@@ -429,9 +355,9 @@ pub async fn remove() -> Result<(), FirewallError> {
     FirewallView::default().remove().await
 }
 
-/// Like [`FirewallView::is_nft_available`], but always runs `nft`.
+/// Calls [`FirewallView::is_nft_available`] without keeping a socket.
 pub async fn is_nft_available() -> bool {
-    nft::is_available().await
+    Nftables::default().is_available().await
 }
 
 /// Returns, for each nftables chain, the commands that leave accept rules in exactly the chains of
@@ -480,29 +406,32 @@ async fn apply_accepts_per_chain(
 
 /// Installs the table `inet overlay_flows` with its flowtable, replacing any table of that name.
 pub async fn set_flow_table() -> Result<(), FirewallError> {
-    nft::apply(
-        "create the flowtable",
-        flows::replace_commands(REENTRY_DEVICE),
-    )
-    .await
+    replace_flow_table(Some(REENTRY_DEVICE)).await
 }
 
-/// Tests whether the kernel and `nft` support the flowtable, by installing it on the loopback
-/// device. The calling thread must be in a temporary network namespace.
+/// Tests whether the kernel supports the flowtable, by installing it on the loopback device. The
+/// calling thread must be in a temporary network namespace.
 pub async fn probe_flow_table() -> Result<(), FirewallError> {
-    nft::apply("create the flowtable", flows::replace_commands("lo")).await
+    replace_flow_table(Some("lo")).await
 }
 
 /// Removes the table `inet overlay_flows`. Succeeds if it does not exist.
 pub async fn remove_flow_table() -> Result<(), FirewallError> {
-    nft::apply("remove the flowtable", flows::remove_commands()).await
+    replace_flow_table(None).await
+}
+
+/// Replaces the whole table, which also discards the flows that altered rules may have cached.
+async fn replace_flow_table(device: Option<&str>) -> Result<(), FirewallError> {
+    let batch = replace_tables(&[(flows::NAME, device.map(flows::contents))]);
+    Ok(Nftables::default().commit(batch).await?)
 }
 
 /// Returns the drop counters of `inet overlay`, or `None` if the table does not exist.
 pub async fn counters() -> Result<Option<FirewallCounters>, FirewallError> {
-    Ok(nft::list_table(table::NAME)
-        .await?
-        .and_then(|listing| table::parse_counters(&listing)))
+    let query = Query::objects(&TableId::new(Family::INET, table::NAME));
+    let nftables = Nftables::default();
+    let objects = nftables.run(move |socket| socket.list(&query)).await?;
+    Ok(table::parse_counters(&objects))
 }
 
 /// Returns the state of each accept rule that is installed or in `desired`.

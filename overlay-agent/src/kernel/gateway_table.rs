@@ -1,4 +1,4 @@
-//! Replaces the gateways' firewall table, records it in the run directory, and deletes the
+//! Updates the gateways' firewall table, records it in the run directory, and deletes the
 //! conntrack entries that become stale.
 
 use std::{collections::BTreeSet, io, net::IpAddr};
@@ -17,18 +17,18 @@ use crate::state::gateways;
 /// Log target. Users filter on this name, so it does not follow the module path.
 const LOG: &str = "overlay_agent::kernel::firewall::gateway";
 
-/// Replaces the gateway table in one transaction. Established connections are unaffected, because
+/// Updates the gateway table in one transaction. Established connections are unaffected, because
 /// conntrack keeps their NAT state.
 pub(super) async fn apply(host: &Host, desired: Option<&GatewayTable>) -> Result<(), HostError> {
-    let before = gateways::read_table(&host.directories.run).map(|applied| applied.table);
+    let before = gateways::read_table(&host.directories.run);
     let owned = before.iter().flat_map(|table| &table.owned_egress);
     let ended = owned.filter(|it| desired.is_none_or(|table| !table.owned_egress.contains(*it)));
     let ended: Vec<_> = ended.map(|(_, subnet)| *subnet).collect();
     // Flush twice, because the old table admits new connections until it is replaced.
     flush_owned_egress(&ended).await;
-    let applied = firewall::gateway::replace(desired).await?;
+    firewall::gateway::install(&host.firewall, desired).await?;
     flush_owned_egress(&ended).await;
-    gateways::save_table(&host.directories.run, applied.as_ref())?;
+    gateways::save_table(&host.directories.run, desired)?;
     // If the table is unchanged, it is being reinstalled after other software removed it, so flush
     // all its UDP ports.
     let replaced = before.as_ref().filter(|before| Some(*before) != desired);

@@ -11,24 +11,23 @@ use super::{StateError, atomic_file};
 const TABLE_FILE: &str = "gateway-table.json";
 const ROUTES_MARKER_FILE: &str = "unreachable-routes";
 
+/// The content of [`TABLE_FILE`].
 #[derive(Debug, Serialize, Deserialize)]
-pub struct AppliedGatewayTable {
-    pub table: GatewayTable,
-    /// The SHA-256 of the table's `nft` listing right after it was installed.
-    pub digest: [u8; 32],
+struct TableRecord<T> {
+    table: T,
 }
 
 /// Reads the last installed gateway table. Returns `None` if the file is missing or damaged, which
 /// causes the table to be reinstalled.
-pub fn read_table(run_dir: &Path) -> Option<AppliedGatewayTable> {
-    atomic_file::read_json(&run_dir.join(TABLE_FILE), "")
-        .ok()
-        .flatten()
+pub fn read_table(run_dir: &Path) -> Option<GatewayTable> {
+    let record: TableRecord<GatewayTable> =
+        atomic_file::read_json(&run_dir.join(TABLE_FILE), "").ok()??;
+    Some(record.table)
 }
 
-pub fn save_table(run_dir: &Path, applied: Option<&AppliedGatewayTable>) -> Result<(), StateError> {
-    match applied {
-        Some(applied) => atomic_file::replace_json(&run_dir.join(TABLE_FILE), applied),
+pub fn save_table(run_dir: &Path, table: Option<&GatewayTable>) -> Result<(), StateError> {
+    match table {
+        Some(table) => atomic_file::replace_json(&run_dir.join(TABLE_FILE), &TableRecord { table }),
         None => atomic_file::remove(&run_dir.join(TABLE_FILE)),
     }
 }

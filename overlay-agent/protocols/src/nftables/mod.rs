@@ -9,6 +9,7 @@
 mod attribute;
 mod batch;
 mod builder;
+mod contents;
 mod expression;
 mod message;
 mod object;
@@ -20,6 +21,7 @@ mod tests;
 pub use self::{
     batch::{Batch, Position},
     builder::{RuleBuilder, Side, TCP, UDP, octets},
+    contents::TableContents,
     expression::{
         Comparison, CtKey, Expression, Extension, Header, MetaKey, Register, SetReference, Verdict,
     },

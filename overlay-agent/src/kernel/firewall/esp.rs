@@ -6,57 +6,49 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use overlay_core::firewall::accept::ESP_MARK;
-use serde_json::{Value, json};
+use overlay_core::{address::family::Family, firewall::accept::ESP_MARK};
+use overlay_protocols::nftables::{Hook, Side, TableContents};
 
-use super::table::{ESP, TableBuilder, difference, match_eq, set_elements};
+use super::{
+    address_sets::AddressSets,
+    conditions::{Conditions as _, filter, rule},
+    table::ESP,
+};
 
 pub(super) const NAME: &str = "overlay_esp";
-const PEERS4: &str = "peers4";
-const PEERS6: &str = "peers6";
-const INPUT: &str = "input";
+const PEERS: AddressSets = AddressSets([(Family::V4, "peers4"), (Family::V6, "peers6")]);
 
-const TABLE: TableBuilder = TableBuilder(NAME);
-
-/// Returns the commands that replace the table. If `peers` is empty, they only delete the table.
-pub(super) fn replace_commands(peers: &BTreeSet<IpAddr>) -> Vec<Value> {
-    TABLE.replace_commands(objects(peers))
-}
-
-/// Returns the peers in a listing of the table, and a description of any deviation from the
-/// expected rules.
-pub(super) fn parse_listing(listing: &[Value]) -> (BTreeSet<IpAddr>, Option<String>) {
-    let peers = set_elements(listing, [PEERS4, PEERS6]);
-    let difference = difference(listing, &objects(&peers));
-    (peers, difference)
-}
-
-fn objects(peers: &BTreeSet<IpAddr>) -> Vec<Value> {
+/// Returns the table's objects, or `None` if there are no peers and the table is not needed.
+pub(super) fn contents(peers: &BTreeSet<IpAddr>) -> Option<TableContents> {
     if peers.is_empty() {
-        return Vec::new();
+        return None;
     }
-    let mut objects = vec![
-        TABLE.table(),
-        TABLE.set(PEERS4, peers),
-        TABLE.set(PEERS6, peers),
-        TABLE.chain("filter", INPUT, -300),
-    ];
-    for (family, peers) in [("ip", PEERS4), ("ip6", PEERS6)] {
-        let source = json!({ "payload": { "protocol": family, "field": "saddr" } });
-        let mark = || json!({ "meta": { "key": "mark" } });
-        objects.push(TABLE.rule(
-            INPUT,
-            "ESP from peers",
-            vec![
-                match_eq(json!({ "meta": { "key": "l4proto" } }), json!(ESP)),
-                match_eq(source, json!(format!("@{peers}"))),
-                // Preserve an existing mark, which another IPsec daemon may use to select its SA.
-                match_eq(mark(), json!(0)),
-                json!({ "mangle": { "key": mark(), "value": ESP_MARK } }),
-            ],
-        ));
-    }
-    objects
+    let mut table = TableContents::default();
+    PEERS.add_to(&mut table, peers);
+    let rules = PEERS.0.map(|(family, peers)| {
+        let from_peer = rule()
+            .protocol(ESP)
+            .address(family, Side::Source)
+            .in_set(peers);
+        // Preserve an existing mark, which another IPsec daemon may use to select its SA.
+        from_peer
+            .mark(0)
+            .set_mark(ESP_MARK)
+            .comment("ESP from peers")
+    });
+    table.add_chain("input", filter(Hook::INPUT, -300), rules);
+    Some(table)
+}
+
+/// Returns the peers in the installed table, and a description of any deviation from the expected
+/// rules.
+pub(super) fn parse(table: &TableContents) -> (BTreeSet<IpAddr>, Option<String>) {
+    let peers = PEERS.addresses(table);
+    let difference = match contents(&peers) {
+        Some(expected) => table.difference(&expected),
+        None => Some("has no peers".to_owned()),
+    };
+    (peers, difference)
 }
 
 #[cfg(test)]
@@ -68,16 +60,12 @@ mod tests {
         let peers: BTreeSet<IpAddr> = ["10.0.0.2", "2001:db8::2"]
             .map(|peer| peer.parse().unwrap())
             .into();
-        let mut listing = objects(&peers);
-        assert_eq!(parse_listing(&listing), (peers.clone(), None));
-        listing.pop();
-        let (found, difference) = parse_listing(&listing);
+        let mut table = contents(&peers).unwrap();
+        assert_eq!(parse(&table), (peers.clone(), None));
+        table.chains[0].1.pop();
+        let (found, difference) = parse(&table);
         assert_eq!(found, peers);
-        assert!(difference.unwrap().contains("is missing rule"));
-        assert_eq!(
-            replace_commands(&BTreeSet::new()).len(),
-            2,
-            "the table is only added and deleted"
-        );
+        assert!(difference.unwrap().contains("is missing a rule"));
+        assert_eq!(contents(&BTreeSet::new()), None);
     }
 }

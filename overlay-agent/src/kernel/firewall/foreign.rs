@@ -13,7 +13,7 @@ use overlay_core::{
 use overlay_protocols::firewall::nftables;
 use serde_json::{Value, json};
 
-use super::{AcceptRuleState, esp, flows, gateway, nft::family_name, table};
+use super::{AcceptRuleState, nft::family_name, own};
 
 /// Returns the foreign base chains of type `filter` at the hooks that overlay traffic traverses.
 pub(super) fn filter_chains(listing: &[Value]) -> BTreeSet<ForeignChain> {
@@ -45,10 +45,7 @@ pub(super) fn filter_chains(listing: &[Value]) -> BTreeSet<ForeignChain> {
 }
 
 fn is_own_table(family: &Value, table: &Value) -> bool {
-    family == table::FAMILY
-        && [table::NAME, esp::NAME, flows::NAME, gateway::NAME]
-            .iter()
-            .any(|name| table == name)
+    family == "inet" && own::NAMES.iter().any(|name| table == name)
 }
 
 /// Returns the family and name of each foreign table that has flags, such as `owner`. The flags

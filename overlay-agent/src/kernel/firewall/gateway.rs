@@ -1,20 +1,20 @@
 //! Installs and observes the table `inet overlay_gateway`.
 //!
-//! Each nft release lists this table's rules differently. Changes are therefore detected by
-//! comparing the listing with a digest taken right after the installation.
+//! The gateways' state cannot be reconstructed from their rules. It is recorded in the run
+//! directory, and counts as installed while the kernel has exactly the rules that follow from it.
 
 use std::path::Path;
 
 use overlay_core::dataplane::{objects::GatewayTable, underlay::KernelFeatures};
-use serde_json::Value;
-use sha2::{Digest as _, Sha256};
 
-use super::{FirewallError, FirewallView, gateway_rules, has_nft, nft, table};
-use crate::state::gateways::{self, AppliedGatewayTable};
+use super::{FirewallError, FirewallView, gateway_rules, has_nft};
+use crate::state::gateways;
 
 pub(super) const NAME: &str = "overlay_gateway";
 
-pub(in crate::kernel) async fn observe(
+/// Returns the installed state, which is empty if the table was altered. Returns `None` if the
+/// table does not exist.
+pub async fn observe(
     view: &FirewallView,
     features: Option<KernelFeatures>,
     run: &Path,
@@ -22,36 +22,15 @@ pub(in crate::kernel) async fn observe(
     if !has_nft(view, features).await {
         return Ok(None);
     }
-    let snapshot = match view.snapshot().await {
-        Err(FirewallError::NftMissing) => return Ok(None),
-        snapshot => snapshot?,
-    };
-    Ok(snapshot.gateway.map(|digest| {
-        let applied = gateways::read_table(run).filter(|applied| applied.digest == digest);
-        applied.map(|applied| applied.table).unwrap_or_default()
-    }))
+    let snapshot = view.own.snapshot().await?;
+    Ok(snapshot.gateway_table(|| gateways::read_table(run)))
 }
 
-pub(super) fn digest(listing: &[Value]) -> [u8; 32] {
-    Sha256::digest(table::canonical_form(listing).concat()).into()
-}
-
-/// Installs `wanted`, or deletes the table if `wanted` is `None`. Returns the installed table with
-/// the digest of its listing.
-pub(in crate::kernel) async fn replace(
+/// Installs `desired`, or deletes the table if `desired` is `None`.
+pub async fn install(
+    view: &FirewallView,
     desired: Option<&GatewayTable>,
-) -> Result<Option<AppliedGatewayTable>, FirewallError> {
-    let mut script = format!("add table inet {NAME}\ndelete table inet {NAME}\n");
-    if let Some(desired) = desired {
-        script += &format!(
-            "table inet {NAME} {{\n{}}}\n",
-            gateway_rules::render_chains(desired)
-        );
-    }
-    nft::run_script("install the gateway firewall rules", &script).await?;
-    let set = desired.cloned().zip(nft::list_table(NAME).await?);
-    Ok(set.map(|(table, listing)| AppliedGatewayTable {
-        table,
-        digest: digest(&listing),
-    }))
+) -> Result<(), FirewallError> {
+    let contents = desired.map(gateway_rules::contents);
+    view.own.install(vec![(NAME, contents)]).await
 }

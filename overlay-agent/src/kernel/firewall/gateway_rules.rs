@@ -1,9 +1,11 @@
-//! Renders the gateways' firewall rules in nft's text syntax. Only numbers and addresses are
-//! interpolated, so no escaping is needed.
+//! Defines the contents of the table `inet overlay_gateway`.
 
-use std::{collections::BTreeSet, net::IpAddr};
+use std::{
+    collections::BTreeSet,
+    net::{Ipv4Addr, Ipv6Addr},
+};
 
-use ipnet::IpNet;
+use ipnet::{IpNet, Ipv4Net};
 use overlay_core::{
     address::family::Family,
     dataplane::{
@@ -13,89 +15,73 @@ use overlay_core::{
     },
     firewall::accept::REPLY_MARK,
 };
+use overlay_protocols::nftables::{
+    CtKey, Expression, Hook, MetaKey, RuleBuilder,
+    Side::{self, Destination, Source},
+    TableContents, UDP, Verdict,
+};
 
-use super::{owned_rules, published_rules, uplink_rules};
+use super::{
+    conditions::{Conditions as _, DNAT, any_gateway, filter, nat, rule, with_subnets},
+    owned_rules, published_rules, uplink_rules,
+};
 
-const FROM_GATEWAY: &str = r#"iifname "ovlg*""#;
-const TO_GATEWAY: &str = r#"oifname "ovlg*""#;
+const FROM_ENDPOINTS: &str = "from_endpoints";
+const PUBLISHED: &str = "published";
+/// The loopback device has this index in every network namespace.
+const LOOPBACK_INDEX: u32 = 1;
+/// The bits of `ct state established,related,new`.
+const TRACKED_STATES: u32 = 0b1110;
 
-/// Renders the body of the table, without the enclosing braces.
-pub(super) fn render_chains(table: &GatewayTable) -> String {
-    let mut text = published_rules::render_maps(table);
-    let mut chain = |name: &str, hook: &str, rules: Vec<String>| {
-        text += &format!("chain {name} {{\n{hook}\n{}\n}}\n", rules.join("\n"));
-    };
-    chain("from_endpoints", "", endpoint_ingress_rules(table));
-    chain(
+pub(super) fn contents(table: &GatewayTable) -> TableContents {
+    let mut contents = TableContents::default();
+    contents.add_chain(FROM_ENDPOINTS, None, endpoint_ingress_rules(table));
+    contents.add_chain(
         "prerouting",
-        "type filter hook prerouting priority -310;",
+        filter(Hook::PREROUTING, -310),
         prerouting_rules(table),
     );
-    chain(
-        "forward",
-        "type filter hook forward priority -10;",
-        forward_rules(table),
-    );
+    contents.add_chain("forward", filter(Hook::FORWARD, -10), forward_rules(table));
     let subnets = table.gateways.iter();
     let subnets = subnets.flat_map(|it| gateway_subnets(table, it)).collect();
-    let to_endpoints: Vec<_> = match_subnets("daddr", &subnets).collect();
-    for (name, hook, rules) in uplink_rules::chains(table, &to_endpoints) {
-        chain(name, hook, rules);
-    }
-    for (name, hook, rules) in owned_rules::chains(table) {
-        chain(name, hook, rules);
-    }
+    uplink_rules::add_chains(&mut contents, table, &subnets);
+    owned_rules::add_chains(&mut contents, table);
     if table.marks_replies {
         // Do not overwrite a mark that other software has set. The overlay's accept rules then do
         // not match the reply, so a catch-all rule in the host's firewall may drop it.
-        chain(
-            "mark_replies",
-            "type filter hook forward priority -400;",
-            vec![format!(
-                "{FROM_GATEWAY} ct direction reply meta mark 0 meta mark set {REPLY_MARK}"
-            )],
-        );
-        chain(
-            "unmark_replies",
-            "type filter hook forward priority 10000;",
-            vec![format!(
-                "{FROM_GATEWAY} meta mark {REPLY_MARK} meta mark set 0"
-            )],
-        );
+        let mark = from_gateways().reply().mark(0).set_mark(REPLY_MARK);
+        contents.add_chain("mark_replies", filter(Hook::FORWARD, -400), [mark]);
+        let unmark = from_gateways().mark(REPLY_MARK).set_mark(0);
+        contents.add_chain("unmark_replies", filter(Hook::FORWARD, 10000), [unmark]);
     }
+    published_rules::add_maps(&mut contents, table);
     if (table.gateways.iter()).any(|it| it.forwards() || it.ingress.is_exclusive) {
-        chain("published", "", published_rules::render_rules(table));
-        let local = || "fib daddr type local jump published".to_owned();
-        chain(
-            "from_others",
-            "type nat hook prerouting priority -101;",
-            vec![local()],
-        );
-        chain(
-            "from_host",
-            "type nat hook output priority -101;",
-            vec!["ip6 daddr ::1 return".into(), local()],
-        );
-        chain(
+        contents.add_chain(PUBLISHED, None, published_rules::rules(table));
+        let local = || {
+            rule()
+                .local(Destination)
+                .verdict(Verdict::Jump(PUBLISHED.into()))
+        };
+        contents.add_chain("from_others", nat(Hook::PREROUTING, -101), [local()]);
+        let localhost = rule().address_is(Destination, Ipv6Addr::LOCALHOST.into());
+        let rules = [localhost.verdict(Verdict::Return), local()];
+        contents.add_chain("from_host", nat(Hook::OUTPUT, -101), rules);
+        contents.add_chain(
             "postrouting",
-            "type nat hook postrouting priority 99;",
+            nat(Hook::POSTROUTING, 99),
             postrouting_rules(table),
         );
     }
-    text
+    contents
 }
 
-fn prerouting_rules(table: &GatewayTable) -> Vec<String> {
-    let mut rules = vec![format!("{FROM_GATEWAY} goto from_endpoints")];
-    if table.has_portmap
-        || table
-            .gateways
-            .iter()
-            .any(|gateway| !gateway.ports.is_empty())
-    {
+fn prerouting_rules(table: &GatewayTable) -> Vec<RuleBuilder> {
+    let mut rules = vec![from_gateways().verdict(Verdict::Goto(FROM_ENDPOINTS.into()))];
+    if table.has_portmap || table.gateways.iter().any(|it| !it.ports.is_empty()) {
         // Drop external packets to loopback addresses here, because after DNAT the kernel would not
         // recognize them as martians.
-        rules.push("iif != lo ip daddr 127.0.0.0/8 drop".into());
+        let external = not_loopback_device(rule(), MetaKey::IIF);
+        rules.push(loopback_address(external, Destination).discard());
     }
     // Drop cleartext packets from other interfaces that spoof an endpoint's address or are
     // addressed to a gateway's subnet. A host with an ingress-only gateway may use that subnet
@@ -105,12 +91,12 @@ fn prerouting_rules(table: &GatewayTable) -> Vec<String> {
         .flat_map(|it| gateway_subnets(table, it))
         .collect();
     if let Some((cluster_ip, _)) = cluster_ip_rules(table) {
-        rules.extend(
-            match_subnets("saddr", &cluster_ip.former_subnets).map(|it| format!("{it} accept")),
-        );
+        rules.extend(accept_subnets(rule(), Source, &cluster_ip.former_subnets));
     }
-    let either = match_subnets("saddr", &own).chain(match_subnets("daddr", &own));
-    rules.extend(either.map(|own| format!("{own} iif != lo drop")));
+    for side in [Source, Destination] {
+        let own = with_subnets(rule(), side, &own).into_iter();
+        rules.extend(own.map(|own| not_loopback_device(own, MetaKey::IIF).discard()));
+    }
     rules
 }
 
@@ -134,144 +120,172 @@ fn cluster_ip_rules(table: &GatewayTable) -> Option<(&ClusterIpRules, &Gateway)>
     Some((cluster_ip, gateway))
 }
 
-fn endpoint_ingress_rules(table: &GatewayTable) -> Vec<String> {
+fn endpoint_ingress_rules(table: &GatewayTable) -> Vec<RuleBuilder> {
     let mut rules = vec![
         // Clear the packet mark. Otherwise a packet from an endpoint could carry the mark that
         // identifies ESP from peers, and bypass the host's firewall.
-        "meta mark set 0".into(),
-        "ip daddr 127.0.0.0/8 drop".into(),
+        rule().set_mark(0),
+        loopback_address(rule(), Destination).discard(),
         // Once masqueraded to the host's address, a packet to the VXLAN port could inject a frame
         // into any overlay network.
-        format!("udp dport {} drop", table.port),
+        rule()
+            .port(UDP, Destination)
+            .equals(table.port.to_be_bytes())
+            .discard(),
     ];
     for gateway in &table.gateways {
         // Only the BPF programs can give a packet a service's address as its source. Such a packet
         // is a reply to the host or its clients, so it needs no route lookup.
         let services = gateway.ingress.service_addresses.iter().copied();
-        let (from, services) = (match_iif(gateway), services.map(IpNet::from).collect());
-        rules.extend(match_subnets("saddr", &services).map(|it| format!("{from} {it} accept")));
+        let services = services.map(IpNet::from).collect();
+        rules.extend(accept_subnets(from(gateway), Source, &services));
         if gateway.ingress.is_exclusive {
-            rules.push(format!("{from} drop"));
+            rules.push(from(gateway).discard());
         }
     }
     rules.extend(owned_rules::reverse_path_exemptions(table));
     // Reverse-path check: an endpoint that is the router for a subnet must not spoof addresses that
     // the host routes through another interface.
-    rules.push("fib saddr . iif oif missing drop".into());
+    rules.push(rule().without_reverse_path().discard());
     rules
 }
 
-fn forward_rules(table: &GatewayTable) -> Vec<String> {
+fn forward_rules(table: &GatewayTable) -> Vec<RuleBuilder> {
     let mut rules = Vec::new();
     if table.gateways.iter().any(Gateway::forwards) {
-        rules.extend([
-            format!("{TO_GATEWAY} ct direction reply accept"),
-            format!("{TO_GATEWAY} ct status dnat accept"),
-        ]);
+        rules.push(to_gateways().reply().accept());
+        rules.push(to_gateways().with_status(DNAT).accept());
     }
     if let Some((cluster_ip, gateway)) = cluster_ip_rules(table) {
-        let (from, to) = (match_iif(gateway), match_oif(gateway));
-        let former = match_subnets("saddr", &cluster_ip.former_subnets);
-        rules.extend(former.map(|former| format!("{to} {former} accept")));
-        let services = match_subnets("daddr", &cluster_ip.service_subnets);
-        rules.extend(services.map(|services| format!("{from} {services} drop")));
+        rules.extend(accept_subnets(
+            to(gateway),
+            Source,
+            &cluster_ip.former_subnets,
+        ));
+        rules.extend(drop_subnets(
+            from(gateway),
+            Destination,
+            &cluster_ip.service_subnets,
+        ));
         // Exempt packets that were DNATed, because the estimated Service CIDRs may be too wide and
         // include the address of a kube-proxy backend.
-        let estimated = match_subnets("daddr", &cluster_ip.estimated_service_subnets);
-        rules.extend(estimated.map(|it| format!("{from} {it} ct status & dnat == 0 drop")));
+        let estimated = &cluster_ip.estimated_service_subnets;
+        let estimated = with_subnets(from(gateway), Destination, estimated).into_iter();
+        rules.extend(estimated.map(|it| it.without_status(DNAT).discard()));
     }
-    rules.push(format!("{TO_GATEWAY} drop"));
-    rules.extend(
-        match_subnets("daddr", &table.cluster_subnets)
-            .map(|inside| format!("{FROM_GATEWAY} {inside} drop")),
-    );
+    rules.push(to_gateways().discard());
+    rules.extend(drop_subnets(
+        from_gateways(),
+        Destination,
+        &table.cluster_subnets,
+    ));
     for gateway in table.gateways.iter().filter(|gateway| gateway.forwards()) {
-        let from = match_iif(gateway);
-        rules.extend(
-            match_subnets("daddr", &gateway.granted).map(|owned| format!("{from} {owned} drop")),
-        );
+        rules.extend(drop_subnets(from(gateway), Destination, &gateway.granted));
         rules.push(match gateway.egress {
             // Accept only tracked packets, because untracked packets would leave without being
             // masqueraded.
-            true => format!("{from} ct state new,established,related accept"),
-            false => format!("{from} ct direction reply accept"),
+            true => {
+                let state = from(gateway)
+                    .ct(CtKey::STATE)
+                    .and(TRACKED_STATES.to_ne_bytes());
+                state.differs_from([0; 4]).accept()
+            }
+            false => from(gateway).reply().accept(),
         });
     }
-    rules.push(format!("{FROM_GATEWAY} drop"));
+    rules.push(from_gateways().discard());
     for (family, index) in &table.forwarding_devices {
-        let opened = format!("{} iif {index}", match_family(*family));
+        let index = index.to_ne_bytes();
+        let opened = rule().family(*family).meta(MetaKey::IIF).equals(index);
         // With `br_netfilter`, bridged packets also traverse the forward hook and must stay
         // allowed.
-        rules.push(format!(
-            r#"{opened} oif {index} meta iifkind "bridge" accept"#
-        ));
-        rules.push(format!("{opened} drop"));
+        let kind = opened
+            .clone()
+            .meta(MetaKey::OIF)
+            .equals(index)
+            .meta(MetaKey::IIFKIND);
+        rules.push(kind.equals(RuleBuilder::name("bridge")).accept());
+        rules.push(opened.discard());
     }
     rules
 }
 
-fn postrouting_rules(table: &GatewayTable) -> Vec<String> {
+fn postrouting_rules(table: &GatewayTable) -> Vec<RuleBuilder> {
+    let masquerade = |start: RuleBuilder| start.then(Expression::Masquerade);
     let mut rules = Vec::new();
     // An ingress-only gateway accepts only connections to published ports, and only from outside
     // its network. A NAT chain sees only the first packet, so the other packets pay nothing.
     for gateway in table.gateways.iter().filter(|it| it.ingress.is_exclusive) {
-        let (to, own) = (match_oif(gateway), gateway_subnets(table, gateway));
-        rules.push(format!("{to} ct status & dnat == 0 drop"));
-        rules.extend(match_subnets("saddr", &own).map(|own| format!("{to} {own} drop")));
+        rules.push(to(gateway).without_status(DNAT).discard());
+        rules.extend(drop_subnets(
+            to(gateway),
+            Source,
+            &gateway_subnets(table, gateway),
+        ));
     }
     // Masquerade packets from loopback and from endpoints, because their replies would otherwise
     // not return through the host.
-    rules.extend([
-        format!("{TO_GATEWAY} ip saddr 127.0.0.0/8 masquerade"),
-        format!("{FROM_GATEWAY} {TO_GATEWAY} masquerade"),
-    ]);
+    rules.push(masquerade(loopback_address(to_gateways(), Source)));
+    rules.push(masquerade(from_gateways().output(&any_gateway())));
     if let Some((cluster_ip, gateway)) = cluster_ip_rules(table) {
         // Drop packets that the host or a `hostNetwork` pod sends to a ClusterIP that kube-proxy
         // has not translated.
-        let services = match_subnets("daddr", &cluster_ip.service_subnets);
-        rules.extend(services.map(|services| format!("oif != lo {services} drop")));
+        let leaving = not_loopback_device(rule(), MetaKey::OIF);
+        rules.extend(drop_subnets(
+            leaving,
+            Destination,
+            &cluster_ip.service_subnets,
+        ));
         // The host selects its source address before the service address is translated. Masquerade
         // such packets, because other nodes reject sources outside the network.
-        let (to, own) = (match_oif(gateway), gateway_subnets(table, gateway));
-        let others = match_subnets("saddr !=", &own);
-        rules.extend(others.map(|other| format!("{to} {other} fib saddr type local masquerade")));
-        let former = match_subnets("saddr", &cluster_ip.former_subnets);
-        rules.extend(former.map(|former| format!("{to} {former} masquerade")));
+        let own = with_subnets(to(gateway), Source, &gateway_subnets(table, gateway));
+        rules.extend(
+            own.into_iter()
+                .map(|own| masquerade(own.negated().local(Source))),
+        );
+        let former = with_subnets(to(gateway), Source, &cluster_ip.former_subnets);
+        rules.extend(former.into_iter().map(masquerade));
     }
     let egress_gateways = table.gateways.iter().filter(|gateway| gateway.egress);
-    rules.extend(egress_gateways.map(|gateway| format!("{} masquerade", match_iif(gateway))));
+    rules.extend(egress_gateways.map(|gateway| masquerade(from(gateway))));
     rules
 }
 
-pub(super) fn match_iif(gateway: &Gateway) -> String {
-    format!(r#"iifname "{}""#, gateway_name(gateway.vni))
+fn from_gateways() -> RuleBuilder {
+    rule().input(&any_gateway())
 }
 
-fn match_oif(gateway: &Gateway) -> String {
-    format!(r#"oifname "{}""#, gateway_name(gateway.vni))
+fn to_gateways() -> RuleBuilder {
+    rule().output(&any_gateway())
 }
 
-/// Renders one match expression per address family that tests `field` against the subnets.
-pub(super) fn match_subnets(
-    field: &str,
-    subnets: &BTreeSet<IpNet>,
-) -> impl Iterator<Item = String> {
-    ["ip", "ip6"].into_iter().filter_map(move |ip| {
-        let subnets = subnets
-            .iter()
-            .filter(|subnet| ip_keyword(subnet.addr()) == ip);
-        let subnets: Vec<_> = subnets.map(IpNet::to_string).collect();
-        (!subnets.is_empty()).then(|| format!("{ip} {field} {{ {} }}", subnets.join(", ")))
-    })
+fn from(gateway: &Gateway) -> RuleBuilder {
+    rule().input(&gateway_name(gateway.vni))
 }
 
-pub(super) const fn ip_keyword(address: IpAddr) -> &'static str {
-    if address.is_ipv4() { "ip" } else { "ip6" }
+fn to(gateway: &Gateway) -> RuleBuilder {
+    rule().output(&gateway_name(gateway.vni))
 }
 
-pub(super) const fn match_family(family: Family) -> &'static str {
-    match family {
-        Family::V4 => "meta nfproto ipv4",
-        Family::V6 => "meta nfproto ipv6",
-    }
+fn not_loopback_device(start: RuleBuilder, device: MetaKey) -> RuleBuilder {
+    start
+        .meta(device)
+        .differs_from(LOOPBACK_INDEX.to_ne_bytes())
+}
+
+fn loopback_address(start: RuleBuilder, side: Side) -> RuleBuilder {
+    let loopback = Ipv4Net::new_assert(Ipv4Addr::new(127, 0, 0, 0), 8);
+    start
+        .address(Family::V4, side)
+        .in_subnets(&[loopback.into()])
+}
+
+fn accept_subnets(start: RuleBuilder, side: Side, subnets: &BTreeSet<IpNet>) -> Vec<RuleBuilder> {
+    let rules = with_subnets(start, side, subnets).into_iter();
+    rules.map(RuleBuilder::accept).collect()
+}
+
+fn drop_subnets(start: RuleBuilder, side: Side, subnets: &BTreeSet<IpNet>) -> Vec<RuleBuilder> {
+    let rules = with_subnets(start, side, subnets).into_iter();
+    rules.map(RuleBuilder::discard).collect()
 }

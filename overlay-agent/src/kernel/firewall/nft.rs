@@ -8,7 +8,6 @@ use serde_json::{Value, json};
 use super::{
     FirewallError,
     command::{self, CommandOutput},
-    table,
 };
 
 const NFT: &str = "nft";
@@ -21,23 +20,6 @@ pub(super) fn family_name(family: ChainFamily) -> Option<&'static str> {
         ChainFamily::Inet => Some("inet"),
         ChainFamily::LegacyIp | ChainFamily::LegacyIp6 => None,
     }
-}
-
-/// Returns whether `nft` runs and can communicate with the kernel.
-pub(super) async fn is_available() -> bool {
-    run(&["list", "tables"], b"")
-        .await
-        .is_ok_and(|output| output.success)
-}
-
-/// Lists the objects of one of the overlay's `inet` tables. Returns `None` if the table does not
-/// exist.
-pub(super) async fn list_table(name: &str) -> Result<Option<Vec<Value>>, FirewallError> {
-    let output = run(&["-j", "list", "table", table::FAMILY, name], b"").await?;
-    if !output.success && is_missing(&output) {
-        return Ok(None);
-    }
-    parse_objects(output, "list the overlay's table").map(Some)
 }
 
 /// Lists all tables and their base chains.
@@ -80,11 +62,6 @@ pub(super) async fn apply(action: &str, commands: Vec<Value>) -> Result<(), Fire
     let script = json!({ "nftables": commands }).to_string();
     let output = run(&["-j", "-f", "-"], script.as_bytes()).await?;
     check_success(&output, action)
-}
-
-/// Executes a script in nft's text syntax as one transaction.
-pub(super) async fn run_script(action: &str, script: &str) -> Result<(), FirewallError> {
-    check_success(&run(&["-f", "-"], script.as_bytes()).await?, action)
 }
 
 async fn run(arguments: &[&str], input: &[u8]) -> Result<CommandOutput, FirewallError> {

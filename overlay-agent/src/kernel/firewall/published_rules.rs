@@ -1,8 +1,8 @@
-//! Renders the DNAT rules of published ports. A range of ports needs one rule.
+//! Defines the DNAT rules of published ports. A range of ports needs one rule.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::{IpAddr, SocketAddr},
+    net::IpAddr,
 };
 
 use overlay_core::{
@@ -13,34 +13,43 @@ use overlay_core::{
     },
     dataplane::objects::GatewayTable,
 };
+use overlay_protocols::nftables::{
+    DataType, Element, Expression, Header, Register, RuleBuilder, Set, SetReference,
+    Side::Destination, TableContents, Value, Verdict,
+};
 
-use super::gateway_rules::{ip_keyword, match_family};
+use super::conditions::rule;
 
 /// The addresses of systemd-resolved. A port 53 that is published on all addresses never includes
 /// them, so that the resolver can also start while the agent is down.
-const STUB_RESOLVERS: &str = "{ 127.0.0.53, 127.0.0.54 }";
+const STUB_RESOLVERS: [[u8; 4]; 2] = [[127, 0, 0, 53], [127, 0, 0, 54]];
 const DNS_PORT: u16 = 53;
+/// The offset of the flags in a TCP header, and two of those flags.
+const TCP_FLAGS_OFFSET: u32 = 13;
+const SYN: u8 = 0x02;
+const ACK: u8 = 0x10;
 
-/// Renders one map for each range whose host ports differ from its endpoint ports. nftables cannot
+/// Adds one map for each range whose host ports differ from its endpoint ports. nftables cannot
 /// add an offset to a port, and DNAT to a port range picks an arbitrary port of that range.
-pub(super) fn render_maps(table: &GatewayTable) -> String {
+pub(super) fn add_maps(contents: &mut TableContents, table: &GatewayTable) {
     let ports = table.gateways.iter().flat_map(|gateway| &gateway.ports);
-    let mut names = BTreeSet::new();
-    let mut text = String::new();
     for (port, _) in ports.filter(|(port, _)| is_shifted_range(port)) {
         let name = map_name(port);
-        if names.insert(name.clone()) {
-            let elements = port.singles();
-            let elements: Vec<_> = elements
-                .map(|it| format!("{} : {}", it.host, it.endpoint))
-                .collect();
-            text += &format!(
-                "map {name} {{\ntype inet_service : inet_service\nelements = {{ {} }}\n}}\n",
-                elements.join(", ")
-            );
+        if contents.sets.contains_key(&name) {
+            continue;
         }
+        let elements = port.singles().map(|it| Element {
+            value: Some(Value::Bytes(it.endpoint.get().to_be_bytes().into())),
+            ..Element::new(it.host.get().to_be_bytes())
+        });
+        contents.add_set(Set {
+            name,
+            flags: Set::MAP,
+            key: DataType::PORT,
+            value: Some(DataType::PORT),
+            elements: elements.collect(),
+        });
     }
-    text
 }
 
 fn is_shifted_range(port: &PublishedPort) -> bool {
@@ -53,14 +62,14 @@ fn map_name(port: &PublishedPort) -> String {
     format!("ports_{}_{last}_to_{}", port.host, port.endpoint)
 }
 
-pub(super) fn render_rules(table: &GatewayTable) -> Vec<String> {
+pub(super) fn rules(table: &GatewayTable) -> Vec<RuleBuilder> {
     let gateways = || table.gateways.iter();
     let dnat_rules = |for_services: bool| {
         gateways().flat_map(move |gateway| {
             let services = &gateway.ingress.service_addresses;
             let ports = gateway.ports.iter();
             let ports = ports.filter(move |(_, to)| services.contains(to) == for_services);
-            ports.map(|(port, to)| render_rule(port, *to))
+            ports.map(|(port, to)| dnat_rule(port, *to))
         })
     };
     // The first match wins, so a service never takes a port from an endpoint or a process.
@@ -73,8 +82,8 @@ pub(super) fn render_rules(table: &GatewayTable) -> Vec<String> {
     rules
 }
 
-/// Renders the rules that exempt `sockets` from the later rules, one per address and protocol.
-fn socket_rules<'a>(sockets: impl Iterator<Item = &'a HostSocket>) -> Vec<String> {
+/// Returns the rules that exempt `sockets` from the later rules, one per address and protocol.
+fn socket_rules<'a>(sockets: impl Iterator<Item = &'a HostSocket>) -> Vec<RuleBuilder> {
     let mut groups: BTreeMap<_, BTreeSet<u16>> = BTreeMap::new();
     for socket in sockets {
         let ports = groups.entry((socket.address, socket.protocol()));
@@ -82,35 +91,57 @@ fn socket_rules<'a>(sockets: impl Iterator<Item = &'a HostSocket>) -> Vec<String
     }
     let rules = groups.into_iter().map(|((address, protocol), ports)| {
         let at = match address {
-            IpAddr::V4(any) if any.is_unspecified() => match_family(Family::V4).into(),
-            IpAddr::V6(any) if any.is_unspecified() => String::new(),
-            address => format!("{} daddr {address}", ip_keyword(address)),
+            IpAddr::V4(any) if any.is_unspecified() => rule().family(Family::V4),
+            IpAddr::V6(any) if any.is_unspecified() => rule(),
+            address => rule().address_is(Destination, address),
         };
-        let ports: Vec<_> = ports.iter().map(u16::to_string).collect();
-        format!("{at} {protocol} dport {{ {} }} return", ports.join(", "))
+        let ports = ports.into_iter().map(u16::to_be_bytes);
+        let to_port = at
+            .port(protocol.number(), Destination)
+            .one_of(DataType::PORT, ports);
+        to_port.verdict(Verdict::Return)
     });
     rules.collect()
 }
 
-fn render_rule(port: &PublishedPort, to: IpAddr) -> String {
-    let (ip, protocol, ports) = (ip_keyword(to), port.protocol, port.host_ports());
+fn dnat_rule(port: &PublishedPort, to: IpAddr) -> RuleBuilder {
+    let (family, ports) = (Family::from_address(to), port.host_ports());
     let at = match port.only_at() {
-        Some(at) => format!("{ip} daddr {at}"),
-        None if to.is_ipv4() && ports.contains(DNS_PORT) => format!("ip daddr != {STUB_RESOLVERS}"),
-        None => match_family(Family::from_address(to)).into(),
+        Some(at) => rule().family(family).address_is(Destination, at),
+        None if to.is_ipv4() && ports.contains(DNS_PORT) => {
+            let address = rule().address(family, Destination);
+            address
+                .one_of(DataType::IPV4_ADDRESS, STUB_RESOLVERS)
+                .negated()
+        }
+        None => rule().family(family),
     };
-    let mut rule = format!("{at} {protocol} dport {ports}");
-    if protocol == Protocol::Tcp && !ports.is_single() {
+    let loaded = at.port(port.protocol.number(), Destination);
+    let mut matched = loaded.between(ports.first().get(), ports.last().get());
+    if ports.is_single() {
+        return matched.dnat_to_port(to, port.endpoint.get());
+    }
+    if port.protocol == Protocol::Tcp {
         // A range can contain the source port of a connection that the host opened before conntrack
         // was active. The next reply would look like the first packet of an incoming connection.
-        rule += " tcp flags & (syn | ack) == syn";
+        let flags = matched.payload(Header::TRANSPORT, TCP_FLAGS_OFFSET, 1);
+        matched = flags.and([SYN | ACK]).equals([SYN]);
     }
-    let destination = if ports.is_single() {
-        SocketAddr::new(to, port.endpoint.get()).to_string()
-    } else if is_shifted_range(port) {
-        format!("{to} : {protocol} dport map @{}", map_name(port))
-    } else {
-        to.to_string()
+    if !is_shifted_range(port) {
+        return matched.dnat(to, Vec::new());
+    }
+    let register = Register::SECOND;
+    let host_port = Expression::Payload {
+        header: Header::TRANSPORT,
+        offset: 2,
+        len: 2,
+        to: register,
     };
-    format!("{rule} dnat {ip} to {destination}")
+    let endpoint_port = Expression::Lookup {
+        from: register,
+        set: SetReference::Named(map_name(port)),
+        is_inverted: false,
+        to: Some(register),
+    };
+    matched.dnat(to, vec![host_port, endpoint_port])
 }

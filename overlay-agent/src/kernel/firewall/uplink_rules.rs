@@ -1,107 +1,132 @@
-//! Renders the chains of the gateway table that mark published connections by their uplink.
+//! Defines the chains of the gateway table that mark published connections by their uplink.
 //!
 //! A forwarded packet has the mark only while the kernel routes it. A packet or a connection that
 //! other software has marked keeps that mark.
 
 use std::collections::BTreeSet;
 
+use ipnet::IpNet;
 use overlay_core::{
     address::family::Family,
     dataplane::objects::{GatewayTable, return_paths::UplinkMark},
 };
+use overlay_protocols::nftables::{
+    CtKey, DataType, Expression, Hook, MetaKey, Register, RuleBuilder, Side, TableContents, Verdict,
+};
 
-const REQUEST: &str = "ct direction original ct status dnat";
-const FIRST_PACKET: &str = "ct status & confirmed == 0";
+use super::conditions::{
+    CONFIRMED, Conditions as _, DNAT, any_gateway, filter, reroute, rule, with_subnets,
+};
 
-/// Returns the name, the hook and the rules of each chain. `to_endpoints` are expressions that
-/// together match the packets for the gateways' subnets.
-pub(super) fn chains(
+const MARK_REQUEST: &str = "mark_request";
+const MARK_CONNECTION: &str = "mark_connection";
+/// The IP protocol numbers of ICMP and ICMPv6.
+const ICMP: [[u8; 1]; 2] = [[1], [58]];
+
+/// `subnets` are the gateways' subnets.
+pub(super) fn add_chains(
+    contents: &mut TableContents,
     table: &GatewayTable,
-    to_endpoints: &[String],
-) -> Vec<(&'static str, &'static str, Vec<String>)> {
+    subnets: &BTreeSet<IpNet>,
+) {
     let uplinks = &table.uplink_marks;
     if uplinks.is_empty() {
-        return Vec::new();
+        return;
     }
-    let marks: BTreeSet<_> = uplinks.iter().map(|it| it.mark.to_string()).collect();
-    let marks = format!("{{ {} }}", Vec::from_iter(marks).join(", "));
-    let set = |key: &str| {
-        let rule = |it: &UplinkMark| format!("{} {key} set {} return", match_uplink(it), it.mark);
-        uplinks.iter().map(rule).collect()
+    let gateways = any_gateway();
+    let marks = || uplinks.iter().map(|it| it.mark.to_ne_bytes());
+    let packet_marked = |it: RuleBuilder| it.meta(MetaKey::MARK).one_of(DataType::MARK, marks());
+    let connection_marked = |it: RuleBuilder| it.ct(CtKey::MARK).one_of(DataType::MARK, marks());
+    let mark_reply = |start: RuleBuilder| {
+        let unmarked = connection_marked(start.reply()).mark(0);
+        unmarked.ct(CtKey::MARK).set_meta(MetaKey::MARK)
     };
-    let mark_reply =
-        format!("ct direction reply ct mark {marks} meta mark 0 meta mark set ct mark");
-    let mut before_routing = vec![format!(r#"iifname "ovlg*" {mark_reply}"#)];
-    for to in to_endpoints {
-        before_routing.extend([
-            // A request needs the mark only for the reverse-path check.
-            format!("{to} {REQUEST} meta mark 0 jump mark_request"),
-            // The first packet may already cause an ICMP error, before the forward hook.
-            format!("{to} {REQUEST} {FIRST_PACKET} ct mark 0 jump mark_connection"),
-        ]);
-    }
-    let after_routing = vec![
-        format!(r#"meta mark {marks} oifname "ovlg*" {REQUEST} meta mark set 0"#),
-        format!(r#"meta mark {marks} iifname "ovlg*" ct mark {marks} meta mark set 0"#),
-        // Let the later chains of other software mark the connection first.
-        format!(r#"ct mark {marks} oifname "ovlg*" {REQUEST} {FIRST_PACKET} ct mark set 0"#),
-    ];
+
+    let loaded = || {
+        uplinks
+            .iter()
+            .map(|it| match_uplink(it).constant(it.mark.to_ne_bytes()))
+    };
+    let rules = loaded().map(|it| it.set_meta(MetaKey::MARK).verdict(Verdict::Return));
+    contents.add_chain(MARK_REQUEST, None, rules);
+    let rules = loaded().map(|it| it.set_ct(CtKey::MARK).verdict(Verdict::Return));
+    contents.add_chain(MARK_CONNECTION, None, rules);
+
     // The IPv6 reverse-path filter of firewalld has priority 10. The mark is removed right after
     // it, so that later chains of other software still see an unmarked packet.
-    let for_ipv6_requests = |action: &str| -> Vec<String> {
-        let to_ipv6 = to_endpoints.iter().filter(|to| to.starts_with("ip6 "));
-        to_ipv6
-            .map(|to| format!("{to} {REQUEST} {action}"))
-            .collect()
+    let ipv6 = subnets
+        .iter()
+        .copied()
+        .filter(|it| it.addr().is_ipv6())
+        .collect();
+    let ipv6_requests = || {
+        with_subnets(rule(), Side::Destination, &ipv6)
+            .into_iter()
+            .map(request)
     };
-    vec![
-        ("mark_request", "", set("meta mark")),
-        ("mark_connection", "", set("ct mark")),
-        (
-            "before_rp_filter",
-            "type filter hook prerouting priority 9;",
-            for_ipv6_requests("meta mark 0 jump mark_request"),
-        ),
-        (
-            "after_rp_filter",
-            "type filter hook prerouting priority 11;",
-            for_ipv6_requests(&format!("meta mark {marks} meta mark set 0")),
-        ),
-        (
-            "before_routing",
-            "type filter hook prerouting priority 10000;",
-            before_routing,
-        ),
-        (
-            "after_routing",
-            "type filter hook forward priority -410;",
-            after_routing,
-        ),
-        (
-            "record_uplink",
-            "type filter hook postrouting priority 10000;",
-            vec![format!(
-                r#"oifname "ovlg*" {REQUEST} ct mark 0 jump mark_connection"#
-            )],
-        ),
-        (
-            "route_errors",
-            "type route hook output priority 10000;",
-            vec![format!("meta l4proto {{ 1, 58 }} {mark_reply}")],
-        ),
-    ]
+    let rules = ipv6_requests().map(mark_request);
+    contents.add_chain("before_rp_filter", filter(Hook::PREROUTING, 9), rules);
+    let rules = ipv6_requests().map(|it| packet_marked(it).set_mark(0));
+    contents.add_chain("after_rp_filter", filter(Hook::PREROUTING, 11), rules);
+
+    let mut rules = vec![mark_reply(rule().input(&gateways))];
+    for to_endpoint in with_subnets(rule(), Side::Destination, subnets) {
+        // A request needs the mark only for the reverse-path check.
+        rules.push(mark_request(request(to_endpoint.clone())));
+        // The first packet may already cause an ICMP error, before the forward hook.
+        rules.push(mark_connection(
+            request(to_endpoint).without_status(CONFIRMED),
+        ));
+    }
+    contents.add_chain("before_routing", filter(Hook::PREROUTING, 10000), rules);
+
+    let first_packet =
+        request(connection_marked(rule()).output(&gateways)).without_status(CONFIRMED);
+    let rules = [
+        request(packet_marked(rule()).output(&gateways)).set_mark(0),
+        connection_marked(packet_marked(rule()).input(&gateways)).set_mark(0),
+        // Let the later chains of other software mark the connection first.
+        first_packet.constant([0; 4]).set_ct(CtKey::MARK),
+    ];
+    contents.add_chain("after_routing", filter(Hook::FORWARD, -410), rules);
+
+    let rules = [mark_connection(request(rule().output(&gateways)))];
+    contents.add_chain("record_uplink", filter(Hook::POSTROUTING, 10000), rules);
+
+    let icmp = rule()
+        .meta(MetaKey::L4PROTO)
+        .one_of(DataType::PROTOCOL, ICMP);
+    contents.add_chain("route_errors", reroute(10000), [mark_reply(icmp)]);
 }
 
-fn match_uplink(uplink: &UplinkMark) -> String {
-    let (family, ip) = match uplink.family {
-        Family::V4 => ("ipv4", "ip"),
-        Family::V6 => ("ipv6", "ip6"),
+/// Matches the packets from the client of a published port.
+fn request(start: RuleBuilder) -> RuleBuilder {
+    start.original().with_status(DNAT)
+}
+
+fn mark_request(start: RuleBuilder) -> RuleBuilder {
+    start.mark(0).verdict(Verdict::Jump(MARK_REQUEST.into()))
+}
+
+fn mark_connection(start: RuleBuilder) -> RuleBuilder {
+    let unmarked = start.ct(CtKey::MARK).equals([0; 4]);
+    unmarked.verdict(Verdict::Jump(MARK_CONNECTION.into()))
+}
+
+fn match_uplink(uplink: &UplinkMark) -> RuleBuilder {
+    let device = rule().family(uplink.family).meta(MetaKey::IIF);
+    let device = device.equals(uplink.ifindex.to_ne_bytes());
+    let Some(addresses) = uplink.addresses else {
+        return device;
     };
-    let addresses = uplink.addresses;
-    let addresses = addresses.map(|it| format!(" ct original {ip} daddr {it}"));
-    format!(
-        "meta nfproto {family} iif {}{}",
-        uplink.ifindex,
-        addresses.unwrap_or_default()
-    )
+    let key = match uplink.family {
+        Family::V4 => CtKey::DESTINATION_IPV4,
+        Family::V6 => CtKey::DESTINATION_IPV6,
+    };
+    let original_destination = Expression::Ct {
+        key,
+        direction: Some(0),
+        to: Register::FIRST,
+    };
+    device.then(original_destination).in_subnets(&[addresses])
 }

@@ -8,6 +8,7 @@
 //! tokio's blocking threads.
 
 mod socket;
+mod tables;
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -15,7 +16,10 @@ use overlay_core::diagnostic::REMEDY;
 use overlay_protocols::nftables::Batch;
 use tokio::{runtime::Handle, sync::Mutex, task::spawn_blocking, time::timeout};
 
-pub use self::socket::NftablesSocket;
+pub use self::{
+    socket::NftablesSocket,
+    tables::{DesiredTable, TableSnapshot, replace_tables},
+};
 
 /// Maximum duration of one [`Nftables::run`]. A full resync of kube-proxy in a large cluster blocks
 /// other transactions for several seconds.
@@ -87,6 +91,26 @@ impl Nftables {
         };
         let result = timeout(TIMEOUT, run).await;
         result.unwrap_or(Err(NftablesError::Timeout))
+    }
+
+    /// Returns `false` if the kernel has no nftables, or if this process may not use it. Other
+    /// errors can be temporary, so they do not count.
+    pub async fn is_available(&self) -> bool {
+        let errno = match self.run(NftablesSocket::generation).await {
+            Err(NftablesError::Socket(error)) => error.raw_os_error(),
+            Err(error) => error.errno(),
+            Ok(_) => None,
+        };
+        !matches!(
+            errno,
+            Some(
+                libc::EPROTONOSUPPORT
+                    | libc::EINVAL
+                    | libc::EOPNOTSUPP
+                    | libc::EPERM
+                    | libc::EACCES
+            )
+        )
     }
 
     /// Applies the batch in one transaction.

@@ -94,7 +94,17 @@ impl NftablesSocket {
         query: &Query<T>,
         keep: impl Fn(&T) -> bool,
     ) -> Result<Vec<T>, NftablesError> {
-        retry(|| self.list_once(query, &keep))
+        retry(|| self.list_once(query, &keep, false))
+    }
+
+    /// Like [`Self::list`], for the rules, sets or elements of one table. The kernel resumes such a
+    /// dump at a position within that table, so changes to other tables cannot disturb it. The
+    /// caller must tolerate an inconsistent result if the table itself changes.
+    pub fn list_despite_changes<T: Decode>(
+        &self,
+        query: &Query<T>,
+    ) -> Result<Vec<T>, NftablesError> {
+        self.list_once(query, |_| true, true)
     }
 
     /// Returns a set with its elements, or `None` if it does not exist.
@@ -108,7 +118,7 @@ impl NftablesSocket {
 
     pub fn elements(&self, table: &TableId, set: &str) -> Result<BTreeSet<Element>, NftablesError> {
         retry(|| {
-            let messages = self.list_once(&Query::elements(table, set), |_| true)?;
+            let messages = self.list_despite_changes(&Query::elements(table, set))?;
             let count: usize = messages.iter().map(|it| it.0.len()).sum();
             let elements: BTreeSet<_> = messages.into_iter().flat_map(|it| it.0).collect();
             // The kernel resizes a hash table in the background. A dump during that time repeats
@@ -124,6 +134,7 @@ impl NftablesSocket {
         &self,
         query: &Query<T>,
         keep: impl Fn(&T) -> bool,
+        ignores_changes: bool,
     ) -> Result<Vec<T>, NftablesError> {
         self.send(query.as_bytes())?;
         let mut buffer = Vec::with_capacity(DATAGRAM_BYTES);
@@ -132,7 +143,7 @@ impl NftablesSocket {
             self.receive(&mut buffer)?;
             for response in responses(&buffer) {
                 let response = response.map_err(invalid)?;
-                if response.is_interrupted {
+                if response.is_interrupted && !ignores_changes {
                     return Err(NftablesError::Interrupted);
                 }
                 match response.body {

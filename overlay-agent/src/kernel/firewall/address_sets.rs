@@ -1,0 +1,45 @@
+//! Pairs of named sets that together hold addresses of both IP families.
+
+use std::{collections::BTreeSet, net::IpAddr};
+
+use overlay_core::address::family::Family;
+use overlay_protocols::nftables::{DataType, Element, Set, TableContents, octets};
+
+/// The IP family and name of each set.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct AddressSets(pub(super) [(Family, &'static str); 2]);
+
+impl AddressSets {
+    pub(super) fn add_to(self, table: &mut TableContents, addresses: &BTreeSet<IpAddr>) {
+        for (family, name) in self.0 {
+            let addresses = addresses
+                .iter()
+                .filter(|it| Family::from_address(**it) == family);
+            table.add_set(Set {
+                name: name.to_owned(),
+                flags: 0,
+                key: match family {
+                    Family::V4 => DataType::IPV4_ADDRESS,
+                    Family::V6 => DataType::IPV6_ADDRESS,
+                },
+                value: None,
+                elements: addresses.map(|it| Element::new(octets(*it))).collect(),
+            });
+        }
+    }
+
+    pub(super) fn addresses(self, table: &TableContents) -> BTreeSet<IpAddr> {
+        let sets = self
+            .0
+            .into_iter()
+            .filter_map(|(_, name)| table.sets.get(name));
+        let keys = sets
+            .flat_map(|set| &set.elements)
+            .map(|it| it.key.as_slice());
+        keys.filter_map(|key| match <[u8; 4]>::try_from(key) {
+            Ok(octets) => Some(IpAddr::from(octets)),
+            Err(_) => <[u8; 16]>::try_from(key).ok().map(IpAddr::from),
+        })
+        .collect()
+    }
+}

@@ -1,0 +1,159 @@
+//! Conditions and statements that several of the overlay's tables use. Each comment gives `nft`'s
+//! syntax.
+
+use std::collections::BTreeSet;
+
+use ipnet::IpNet;
+use overlay_core::{address::family::Family, dataplane::endpoint_name::GATEWAY_PREFIX};
+use overlay_protocols::nftables::{
+    BaseChain, CtKey, Expression, Hook, MetaKey, Register, RuleBuilder, Side, Verdict,
+};
+
+/// `IPS_CONFIRMED` and `IPS_DST_NAT`.
+pub(super) const CONFIRMED: u32 = 1 << 3;
+pub(super) const DNAT: u32 = 1 << 5;
+/// `RTN_LOCAL`.
+pub(super) const LOCAL: u32 = 2;
+
+pub(super) fn rule() -> RuleBuilder {
+    RuleBuilder::default()
+}
+
+pub(super) fn filter(hook: Hook, priority: i32) -> Option<BaseChain> {
+    Some(BaseChain::new("filter", hook, priority))
+}
+
+pub(super) fn nat(hook: Hook, priority: i32) -> Option<BaseChain> {
+    Some(BaseChain::new("nat", hook, priority))
+}
+
+/// Returns an output chain after which the kernel routes a packet again if its mark has changed.
+pub(super) fn reroute(priority: i32) -> Option<BaseChain> {
+    Some(BaseChain::new("route", Hook::OUTPUT, priority))
+}
+
+/// Returns the pattern that matches the name of every gateway device.
+pub(super) fn any_gateway() -> String {
+    format!("{GATEWAY_PREFIX}*")
+}
+
+/// Returns `start`, followed by `ip saddr { … }` or its like, once for each IP family in `subnets`.
+pub(super) fn with_subnets(
+    start: RuleBuilder,
+    side: Side,
+    subnets: &BTreeSet<IpNet>,
+) -> Vec<RuleBuilder> {
+    let rules = [Family::V4, Family::V6].into_iter().filter_map(|family| {
+        let subnets = subnets
+            .iter()
+            .filter(|it| Family::from_address(it.addr()) == family);
+        let subnets: Vec<_> = subnets.copied().collect();
+        (!subnets.is_empty()).then(|| start.clone().address(family, side).in_subnets(&subnets))
+    });
+    rules.collect()
+}
+
+pub(super) trait Conditions: Sized {
+    fn accept(self) -> Self;
+    fn discard(self) -> Self;
+    /// `ct direction reply`
+    fn reply(self) -> Self;
+    /// `ct direction original`
+    fn original(self) -> Self;
+    /// `ct status FLAG`
+    fn with_status(self, flag: u32) -> Self;
+    /// `ct status & FLAG == 0`
+    fn without_status(self, flag: u32) -> Self;
+    /// `meta mark MARK`
+    fn mark(self, mark: u32) -> Self;
+    /// `meta mark set MARK`
+    fn set_mark(self, mark: u32) -> Self;
+    /// `rt ipsec exists` or `rt ipsec missing`
+    fn will_be_encrypted(self, expected: bool) -> Self;
+    /// Loads `fib saddr type` or `fib daddr type`.
+    fn address_type(self, side: Side) -> Self;
+    /// `fib saddr type local` or `fib daddr type local`
+    fn local(self, side: Side) -> Self;
+    /// `fib saddr . iif oif missing`
+    fn without_reverse_path(self) -> Self;
+}
+
+/// `NFTA_FIB_F_*` and `NFT_FIB_RESULT_*`.
+const FIB_SOURCE: u32 = 1;
+const FIB_DESTINATION: u32 = 1 << 1;
+const FIB_INPUT_DEVICE: u32 = 1 << 3;
+const FIB_PRESENT: u32 = 1 << 5;
+const FIB_RESULT_DEVICE: u32 = 1;
+const FIB_RESULT_TYPE: u32 = 3;
+/// `NFT_RT_XFRM`.
+const ROUTE_HAS_XFRM: u32 = 4;
+
+impl Conditions for RuleBuilder {
+    fn accept(self) -> Self {
+        self.verdict(Verdict::Accept)
+    }
+
+    fn discard(self) -> Self {
+        self.verdict(Verdict::Drop)
+    }
+
+    fn reply(self) -> Self {
+        self.ct(CtKey::DIRECTION).equals([1])
+    }
+
+    fn original(self) -> Self {
+        self.ct(CtKey::DIRECTION).equals([0])
+    }
+
+    fn with_status(self, flag: u32) -> Self {
+        self.without_status(flag).negated()
+    }
+
+    fn without_status(self, flag: u32) -> Self {
+        self.ct(CtKey::STATUS)
+            .and(flag.to_ne_bytes())
+            .equals([0; 4])
+    }
+
+    fn mark(self, mark: u32) -> Self {
+        self.meta(MetaKey::MARK).equals(mark.to_ne_bytes())
+    }
+
+    fn set_mark(self, mark: u32) -> Self {
+        self.constant(mark.to_ne_bytes()).set_meta(MetaKey::MARK)
+    }
+
+    fn will_be_encrypted(self, expected: bool) -> Self {
+        let load = Expression::Route {
+            key: ROUTE_HAS_XFRM,
+            to: Register::FIRST,
+        };
+        self.then(load).equals([u8::from(expected)])
+    }
+
+    fn address_type(self, side: Side) -> Self {
+        let flags = match side {
+            Side::Source => FIB_SOURCE,
+            Side::Destination => FIB_DESTINATION,
+        };
+        self.then(Expression::Fib {
+            flags,
+            result: FIB_RESULT_TYPE,
+            to: Register::FIRST,
+        })
+    }
+
+    fn local(self, side: Side) -> Self {
+        self.address_type(side).equals(LOCAL.to_ne_bytes())
+    }
+
+    fn without_reverse_path(self) -> Self {
+        let flags = FIB_SOURCE | FIB_INPUT_DEVICE | FIB_PRESENT;
+        let load = Expression::Fib {
+            flags,
+            result: FIB_RESULT_DEVICE,
+            to: Register::FIRST,
+        };
+        self.then(load).equals([0; 4])
+    }
+}

@@ -1,0 +1,156 @@
+//! Reads and installs the overlay's own nftables tables.
+
+use std::{
+    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    time::{Duration, Instant},
+};
+
+use overlay_core::dataplane::objects::{Firewall, FlowTable, GatewayTable};
+use overlay_protocols::nftables::TableContents;
+
+use super::{FirewallError, esp, flows, gateway, gateway_rules, table};
+use crate::kernel::nftables::{
+    DesiredTable, Nftables, NftablesError, NftablesSocket, TableSnapshot, replace_tables,
+};
+
+/// The names of the overlay's tables, which all have the family `inet`.
+pub(super) const NAMES: [&str; 4] = [table::NAME, esp::NAME, flows::NAME, gateway::NAME];
+
+/// Maximum age of a cached snapshot. The kernel applies a few changes, such as a chain's policy,
+/// shortly after it has announced the new generation, and a snapshot can fall in between.
+const CACHE_LIFETIME: Duration = Duration::from_secs(5);
+
+/// The overlay's tables at one moment.
+#[derive(Debug)]
+pub(super) struct OwnSnapshot {
+    read: TableSnapshot,
+    read_at: Instant,
+    /// A gateway state that the tables are known to match.
+    gateway: OnceLock<GatewayTable>,
+}
+
+impl OwnSnapshot {
+    fn read(socket: &NftablesSocket) -> Result<Arc<Self>, NftablesError> {
+        Ok(Arc::new(Self {
+            read: TableSnapshot::read(socket, &NAMES)?,
+            read_at: Instant::now(),
+            gateway: OnceLock::new(),
+        }))
+    }
+
+    /// Returns `cached` if the ruleset has not changed since, and a new snapshot otherwise.
+    fn refresh(
+        socket: &NftablesSocket,
+        cached: Option<Arc<Self>>,
+    ) -> Result<Arc<Self>, NftablesError> {
+        let generation = socket.generation()?;
+        let cached = cached
+            .filter(|it| it.read.generation == generation && it.read_at.elapsed() < CACHE_LIFETIME);
+        cached.map_or_else(|| Self::read(socket), Ok)
+    }
+
+    fn table(&self, name: &str) -> Option<&TableContents> {
+        self.read.tables.get(name)
+    }
+
+    /// Returns the state of `inet overlay` and `inet overlay_esp`, without the accept rules in
+    /// foreign chains. Returns `None` if `inet overlay` does not exist.
+    pub(super) fn firewall(&self) -> Option<Firewall> {
+        let mut firewall = table::parse(self.table(table::NAME)?);
+        if let Some(contents) = self.table(esp::NAME) {
+            let (peers, difference) = esp::parse(contents);
+            let altered = difference.map(|it| format!("the nftables table inet overlay_esp {it}"));
+            firewall.esp_from = peers;
+            firewall.altered = firewall.altered.or(altered);
+        }
+        Some(firewall)
+    }
+
+    pub(super) fn flow_table(&self) -> Option<FlowTable> {
+        self.table(flows::NAME).map(flows::parse)
+    }
+
+    /// Returns the state that `recorded` provides if `inet overlay_gateway` has exactly its rules,
+    /// an empty state if the table has other rules, and `None` if the table does not exist.
+    pub(super) fn gateway_table(
+        &self,
+        recorded: impl FnOnce() -> Option<GatewayTable>,
+    ) -> Option<GatewayTable> {
+        let installed = self.table(gateway::NAME)?;
+        let is_installed = |recorded: &GatewayTable| {
+            self.gateway.get() == Some(recorded)
+                || installed
+                    .difference(&gateway_rules::contents(recorded))
+                    .is_none()
+        };
+        let Some(recorded) = recorded().filter(is_installed) else {
+            return Some(GatewayTable::default());
+        };
+        self.gateway.get_or_init(|| recorded.clone());
+        Some(recorded)
+    }
+}
+
+/// The overlay's tables in one network namespace. They are read again only when the ruleset's
+/// generation has changed.
+#[derive(Debug, Default)]
+pub(super) struct OwnTables {
+    pub(super) nftables: Nftables,
+    cache: Mutex<Option<Arc<OwnSnapshot>>>,
+}
+
+impl OwnTables {
+    pub(super) async fn snapshot(&self) -> Result<Arc<OwnSnapshot>, FirewallError> {
+        let cached = self.cache().take();
+        let refresh = move |socket: &NftablesSocket| OwnSnapshot::refresh(socket, cached);
+        let snapshot = self.nftables.run(refresh).await?;
+        *self.cache() = Some(snapshot.clone());
+        Ok(snapshot)
+    }
+
+    /// Changes the tables in one transaction, so that no packet meets a mix of old and new rules,
+    /// and then checks the result.
+    pub(super) async fn install(&self, desired: Vec<DesiredTable>) -> Result<(), FirewallError> {
+        let cached = self.cache().take();
+        let install = move |socket: &NftablesSocket| {
+            let mut snapshot = OwnSnapshot::refresh(socket, cached)?;
+            if snapshot.read.difference(&desired).is_none() {
+                return Ok((snapshot, None));
+            }
+            // The update fails if any program has changed the ruleset since the snapshot.
+            let is_updated = socket.commit(&snapshot.read.update(&desired)).is_ok();
+            if is_updated {
+                snapshot = OwnSnapshot::read(socket)?;
+                if snapshot.read.difference(&desired).is_none() {
+                    return Ok((snapshot, None));
+                }
+            }
+            socket.commit(&replace_tables(&desired))?;
+            snapshot = OwnSnapshot::read(socket)?;
+            let difference = snapshot.read.difference(&desired);
+            Ok((snapshot, difference))
+        };
+        let (snapshot, difference) = self.nftables.run(install).await?;
+        *self.cache() = Some(snapshot);
+        difference.map_or(Ok(()), |it| Err(FirewallError::NotApplied(it)))
+    }
+
+    /// Installs `inet overlay` and `inet overlay_esp`, or removes them if `desired` is `None`.
+    pub(super) async fn install_firewall(
+        &self,
+        desired: Option<&Firewall>,
+    ) -> Result<(), FirewallError> {
+        self.install(vec![
+            (table::NAME, desired.map(table::contents)),
+            (
+                esp::NAME,
+                desired.and_then(|it| esp::contents(&it.esp_from)),
+            ),
+        ])
+        .await
+    }
+
+    fn cache(&self) -> MutexGuard<'_, Option<Arc<OwnSnapshot>>> {
+        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
