@@ -1,13 +1,19 @@
 //! Loads the ESP offload modules, the only modules used by the overlay that the kernel does not
 //! load on demand.
 
-use std::{collections::BTreeSet, env, process::Command};
+use std::{collections::BTreeSet, env, process::Command, time::Duration};
 
 use overlay_core::address::family::Family;
+use overlay_process::{Limits, RunError};
 
 use super::{
     MODULES, Module, ModuleRole, built_in_modules, host_rules, is_loaded, is_modular,
     kernel_release, modprobe,
+};
+
+const LIMITS: Limits = Limits {
+    timeout: Duration::from_secs(30),
+    stdout_bytes: 64 << 10,
 };
 
 /// Loads the ESP offload module for each of `families`, if the family's ESP module is already in
@@ -59,10 +65,16 @@ fn run_modprobe(option: &str, module: &Module) {
 /// Runs a command and only logs a failure. Encrypted networks work without offload, and
 /// `overlay doctor` reports the missing module.
 fn run(command: &mut Command) {
-    let output = command.env_remove("NOTIFY_SOCKET").output();
-    if !output.is_ok_and(|output| output.status.success()) {
-        let arguments: Vec<_> = command.get_args().collect();
-        tracing::debug!(?arguments, "{} failed", command.get_program().display());
+    let result = overlay_process::run(command.env_remove("NOTIFY_SOCKET"), b"", LIMITS);
+    let program = command.get_program().display();
+    let arguments: Vec<_> = command.get_args().collect();
+    match result {
+        Ok(output) if output.status.success() => {}
+        Ok(output) => tracing::debug!(?arguments, "{program} failed: {}", output.failure_reason()),
+        Err(error @ (RunError::NotInstalled | RunError::Io(_))) => {
+            tracing::debug!(?arguments, "{program} {error}");
+        }
+        Err(error) => tracing::warn!(?arguments, "{program} {error}"),
     }
 }
 
