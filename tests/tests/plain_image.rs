@@ -17,7 +17,7 @@ use overlay_tests::{
 };
 
 const OWN_PROGRAMS: [&str; 2] = ["usr/bin/overlay-agent", "usr/lib/cni/ovl"];
-const DEBIAN_PROGRAMS: &[&str] = &["usr/sbin/nft", "usr/sbin/xtables-legacy-multi"];
+const DEBIAN_PROGRAMS: &[&str] = &["usr/sbin/xtables-legacy-multi"];
 const STATUS_DIRECTORY: &str = "var/lib/dpkg/status.d";
 
 /// The files that no Debian package provides, apart from the programs and the package metadata.
@@ -132,8 +132,13 @@ fn check_iptables_lists_foreign_rules(image: &UnpackedImage, netns: &Netns) -> R
         command::capture_with_input(restore.arg("-w"), FOREIGN_RULES)?;
         let accept = "-w -I FORWARD -m mark --mark 1 -m comment --comment own -j ACCEPT";
         run(image, netns, &format!("{program} {accept}"))?;
-        let listed = run(image, netns, &format!("{program} -w -S"))?;
-        let expected = netns.run(program, "-w -S")?;
+        // The comments hold the time of the listing.
+        let rules = |listing: String| {
+            let lines = listing.lines().filter(|line| !line.starts_with('#'));
+            lines.collect::<Vec<_>>().join("\n")
+        };
+        let listed = rules(run(image, netns, &format!("{program}-save -t filter"))?);
+        let expected = rules(netns.run(&format!("{program}-save"), "-t filter")?);
         ensure!(
             listed == expected && listed.matches("-A ").count() == 5,
             "{listed}\n{expected}"

@@ -13,11 +13,15 @@ use overlay_tests::{
     lab::{NodeSpec, Spec},
 };
 
-/// All external commands that the agent may run to configure the data plane.
-const PROGRAMS: [&str; 4] = ["nft", "modprobe", "iptables-legacy", "ip6tables-legacy"];
-const NFT_LIST_ALL: &str = "nft -j list tables; list chains";
-const NFT_LIST_OVERLAY: &str = "nft -j list table inet overlay";
-const NFT_APPLY: &str = "nft -j -f -";
+/// The external commands that can configure a data plane.
+const PROGRAMS: [&str; 6] = [
+    "nft",
+    "modprobe",
+    "iptables-legacy",
+    "iptables-legacy-save",
+    "ip6tables-legacy",
+    "ip6tables-legacy-save",
+];
 
 /// A directory of wrapper scripts that record each invocation of [`PROGRAMS`].
 struct Recorder {
@@ -58,16 +62,6 @@ impl Recorder {
     }
 }
 
-/// Returns whether `runs` equals `expected`. One extra listing of the overlay's table is tolerated,
-/// because the agent samples its firewall counters one second after it starts.
-fn runs_match(runs: &[&String], expected: &[&str]) -> bool {
-    let without = |sample| {
-        let (before, after) = (&runs[..sample], &runs[sample + 1..]);
-        runs[sample] == NFT_LIST_OVERLAY && [before, after].concat() == expected
-    };
-    runs == expected || (0..runs.len()).any(without)
-}
-
 fn search_path() -> String {
     let path = env::var("PATH").unwrap_or_default();
     format!("{path}:/usr/sbin:/sbin")
@@ -82,7 +76,7 @@ fn find_program(program: &str) -> Option<PathBuf> {
 }
 
 #[test]
-fn agent_start_runs_nft_four_times_and_endpoint_attach_runs_no_command() -> Result<()> {
+fn agent_start_runs_at_most_modprobe_and_endpoint_attach_runs_no_command() -> Result<()> {
     let containers = ["a", "b", "c"];
     let node = containers
         .iter()
@@ -97,33 +91,20 @@ fn agent_start_runs_nft_four_times_and_endpoint_attach_runs_no_command() -> Resu
     let [first, others @ ..] = containers;
     cluster.attach(first, "green", &[])?;
     let runs = recorder.take_runs()?;
-    let (modprobe, nft): (Vec<_>, Vec<_>) =
-        runs.iter().partition(|run| run.starts_with("modprobe"));
-    ensure!(
-        runs_match(
-            &nft,
-            &[NFT_LIST_ALL, NFT_APPLY, NFT_LIST_ALL, NFT_LIST_OVERLAY]
-        ),
-        "{runs:#?}"
-    );
-    ensure!(modprobe.len() <= 1, "{runs:#?}");
+    let is_modprobe = |run: &String| run.starts_with("modprobe");
+    ensure!(runs.len() <= 1 && runs.iter().all(is_modprobe), "{runs:#?}");
 
     for container in others {
         cluster.attach(container, "green", &[])?;
     }
     let runs = recorder.take_runs()?;
-    ensure!(runs_match(&Vec::from_iter(&runs), &[]), "{runs:#?}");
+    ensure!(runs.is_empty(), "{runs:#?}");
 
     let agent = cluster.agent_mut(1)?;
     agent.stop()?;
     agent.start()?;
     cluster.overlay(1, &["endpoint", "detach", "green", first])?;
     let runs = recorder.take_runs()?;
-    let nft = runs.iter().filter(|run| !run.starts_with("modprobe"));
-    let nft: Vec<_> = nft.collect();
-    ensure!(
-        runs_match(&nft, &[NFT_LIST_ALL, NFT_LIST_OVERLAY]),
-        "after a restart: {runs:#?}"
-    );
+    ensure!(runs.iter().all(is_modprobe), "after a restart: {runs:#?}");
     Ok(())
 }

@@ -68,6 +68,7 @@ pub async fn run(directories: Directories, arguments: &Arguments) -> Result<Outc
                 }
                 next_scan_at = Instant::now() + next_poll_delay(scan_started.elapsed());
             }
+            () = watch.reconciler.host().firewall_changed() => scheduler.notified(start.elapsed()),
             notification = monitor.changed() => {
                 tracing::debug!(origin = %notification?, "received a change notification from the kernel");
                 scheduler.notified(start.elapsed());

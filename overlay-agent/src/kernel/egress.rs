@@ -1,4 +1,4 @@
-//! Determines whether the host's firewall allows traffic through the overlay's gateways.
+//! Determines whether the host's firewall allows tunnel traffic, and traffic through the gateways.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -10,6 +10,7 @@ use overlay_core::{
     },
     firewall::egress::EgressPath,
 };
+use overlay_ebpf::abi::Vni;
 
 use super::{
     firewall::{FirewallError, FirewallView},
@@ -21,21 +22,42 @@ use super::{
 const EXTERNAL_ADDRESS_V4: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 201);
 const EXTERNAL_ADDRESS_V6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0xfffe, 0, 0, 0, 0, 1);
 
-/// Sets [`UnderlayState::gateway_accepts`] and [`UnderlayState::egress_blocks`].
+/// Sets the fields of `underlay` that describe other software's firewall rules.
 pub(super) async fn gather(
     firewall: &FirewallView,
     routes: &RouteResolver<'_>,
     desired: &DataPlane,
     underlay: &mut UnderlayState,
 ) -> Result<(), FirewallError> {
-    let routing = &desired.routing;
-    if routing.forwarded_families().is_empty() {
-        return Ok(());
+    let forwards = !desired.routing.forwarded_families().is_empty();
+    let (vnis, paths): (Vec<_>, Vec<_>) = match forwards {
+        true => egress_paths(routes, desired).await.into_iter().unzip(),
+        false => Default::default(),
+    };
+    firewall.foreign.set_egress_paths(&paths);
+    let foreign = firewall.foreign.state().await?;
+    underlay.foreign_chains = foreign.chains;
+    underlay.owned_tables = foreign.owned_tables;
+    if forwards {
+        underlay.gateway_accepts = foreign.gateway_accepts;
     }
-    let mut rules = firewall.foreign_rules().await?;
-    underlay.gateway_accepts = rules.gateway_accepts().await;
+    for (vni, path) in vnis.into_iter().zip(&paths) {
+        let drops = foreign.egress_drops.iter().filter(|it| it.path == *path);
+        underlay.egress_blocks.extend(drops.map(|it| EgressBlock {
+            vni,
+            subnet: path.subnet,
+            chain: it.chain.clone(),
+            by_policy: it.by_policy,
+        }));
+    }
+    Ok(())
+}
+
+async fn egress_paths(routes: &RouteResolver<'_>, desired: &DataPlane) -> Vec<(Vni, EgressPath)> {
+    let routing = &desired.routing;
     let uplink_v4 = routes.egress_device(EXTERNAL_ADDRESS_V4.into()).await;
     let uplink_v6 = routes.egress_device(EXTERNAL_ADDRESS_V6.into()).await;
+    let mut paths = Vec::new();
     for gateway in routing.gateways.iter().filter(|gateway| gateway.egress) {
         for subnet in &routing.cluster_subnets {
             if !gateway.addresses.iter().any(|it| subnet.contains(it)) {
@@ -49,15 +71,8 @@ pub(super) async fn gather(
                     IpAddr::V6(_) => uplink_v6.clone(),
                 },
             };
-            for (chain, by_policy) in rules.blocking_chains(&path).await {
-                underlay.egress_blocks.push(EgressBlock {
-                    vni: gateway.vni,
-                    subnet: *subnet,
-                    chain,
-                    by_policy,
-                });
-            }
+            paths.push((gateway.vni, path));
         }
     }
-    Ok(())
+    paths
 }

@@ -8,12 +8,8 @@
 //! The agent reads its tables back from the kernel and compares them with the desired objects, so
 //! any modification by other software is detected.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, PoisonError},
-};
+use std::{collections::BTreeSet, sync::Arc};
 
-use futures_util::future::try_join_all;
 use overlay_core::{
     dataplane::{
         objects::{Firewall, FlowTable, ForeignChain, OwnedTable, REENTRY_DEVICE},
@@ -21,33 +17,23 @@ use overlay_core::{
     },
     diagnostic::REMEDY,
 };
+use overlay_process::RunError;
 use overlay_protocols::nftables::{Family, Query, TableId};
-use serde_json::Value;
 
-use self::foreign_rules::ForeignRules;
-pub use self::legacy_size::{
-    TableSize, has_prerouting_rules as has_legacy_prerouting_rules,
-    table_sizes as legacy_table_sizes,
-};
+pub use self::foreign::has_prerouting_rules as has_legacy_prerouting_rules;
 use self::{
-    listed::Tables,
+    foreign::{ForeignFirewalls, ForeignState},
     own::{OwnSnapshot, OwnTables},
 };
-use super::nftables::{Nftables, NftablesError, NftablesSocket, replace_tables};
+use super::nftables::{Nftables, NftablesError, replace_tables};
 
 mod address_sets;
-mod command;
 mod conditions;
 mod esp;
 pub mod flows;
 mod foreign;
-mod foreign_rules;
 pub mod gateway;
 mod gateway_rules;
-mod legacy;
-mod legacy_size;
-mod listed;
-mod nft;
 mod own;
 mod owned_rules;
 mod published_rules;
@@ -58,32 +44,21 @@ mod uplink_rules;
 pub enum FirewallError {
     #[error(transparent)]
     Nftables(#[from] NftablesError),
-    /// The `nft` command is not installed. Encrypted networks stay closed without it.
-    #[error(
-        "the `nft` command is missing{REMEDY}install nftables; until then, encrypted networks \
-         stay closed (their traffic is dropped)"
-    )]
-    NftMissing,
     #[error(
         "legacy iptables rules are active, but the `{0}` command that is needed to allow overlay \
          traffic through them is missing{REMEDY}install iptables"
     )]
     IptablesMissing(&'static str),
-    #[error("cannot run `{program}`: {error}")]
+    #[error("`{program}` {error}{REMEDY}check that `{program}` works on this host")]
     Run {
         program: &'static str,
-        error: std::io::Error,
+        error: RunError,
     },
     #[error("`{program}` failed to {action}: {stderr}{}", hint(.stderr))]
     CommandFailed {
         program: &'static str,
         action: String,
         stderr: String,
-    },
-    #[error("cannot parse the output of `{program}`: {reason}")]
-    InvalidOutput {
-        program: &'static str,
-        reason: String,
     },
     #[error("cannot read {path}: {error}")]
     Read {
@@ -93,6 +68,16 @@ pub enum FirewallError {
     /// The rules that were read back differ from the rules that were just installed.
     #[error("the firewall rules differ from the rules that were just installed: {0}")]
     NotApplied(String),
+    #[error(
+        "the thread that follows the host's {firewall} rules {reason}{REMEDY}check the agent's log"
+    )]
+    Worker {
+        firewall: &'static str,
+        reason: String,
+    },
+    /// An error of such a thread, which several callers can receive.
+    #[error(transparent)]
+    Shared(Arc<Self>),
 }
 
 /// An nftables counter. The byte count includes the IP header.
@@ -116,131 +101,33 @@ pub struct FirewallCounters {
 }
 
 fn hint(stderr: &str) -> &'static str {
-    if stderr.contains("Operation not permitted") {
-        " (this requires root, or CAP_NET_ADMIN in this network namespace; a table that is owned \
-         by another daemon can only be changed by that daemon)"
+    if stderr.contains("xtables lock") {
+        " (another program holds /run/xtables.lock; the agent retries)"
+    } else if stderr.contains("Operation not permitted") || stderr.contains("Permission denied") {
+        " (this requires root, or CAP_NET_ADMIN and CAP_NET_RAW in this network namespace)"
     } else {
         ""
     }
 }
 
-/// The state of one kind of accept rule in a foreign chain. Indices refer to the chain's full rule
-/// list.
-#[derive(Debug, Clone, PartialEq, Eq)]
-struct AcceptRuleState {
-    /// Whether the rule is installed exactly once and at the correct position.
-    in_place: bool,
-    /// The indices of the installed copies.
-    installed: Vec<usize>,
-    /// The index at which the rule belongs, or `None` if the chain does not need the rule.
-    position: Option<usize>,
-    /// The nftables handle of each rule of the chain.
-    handles: Vec<Option<u64>>,
-}
-
-/// The parts of the nftables ruleset that are relevant to the overlay, as listed by `nft`.
-#[derive(Debug)]
-struct RulesetSnapshot {
-    /// The writable foreign base chains that overlay traffic traverses.
-    foreign: BTreeSet<ForeignChain>,
-    /// The foreign base chains that overlay traffic traverses, but that only their table's owner
-    /// process can change.
-    read_only: BTreeSet<ForeignChain>,
-    /// The chains in `foreign` and `read_only` whose table is disabled by the `dormant` flag.
-    dormant: BTreeSet<ForeignChain>,
-    /// Cached rules of the chains in `foreign`, and of any further chains that were listed on
-    /// demand.
-    rules: Mutex<Tables>,
-    /// Tables with the `owner` flag that may drop overlay traffic. The agent cannot change them.
-    owned: BTreeSet<OwnedTable>,
-}
-
-impl RulesetSnapshot {
-    /// Lists the ruleset with one concurrent `nft` process per table or chain. A single process
-    /// cannot do this: given several commands, nft 1.0.6 lists only the table named in the last
-    /// one.
-    async fn read() -> Result<Self, FirewallError> {
-        let chains = nft::list_chains().await?;
-        let mut traversed = foreign::filter_chains(&chains);
-        let mut owned = BTreeSet::new();
-        let (mut read_only, mut dormant) = (BTreeSet::new(), BTreeSet::new());
-        for (family, name) in foreign::tables_with_flags(&chains) {
-            let table = nft::show_table(&family, &name).await?;
-            let inside = |chain: &ForeignChain| {
-                chain.table == name && nft::family_name(chain.family) == Some(family.as_str())
-            };
-            if foreign::has_flag(&table, "dormant") {
-                dormant.extend(traversed.iter().filter(|chain| inside(chain)).cloned());
-            }
-            if foreign::has_flag(&table, "owner") {
-                let (in_table, others) = traversed.into_iter().partition(inside);
-                owned.extend(foreign::blocking_owned_table(&name, &table, &in_table));
-                read_only.extend(in_table);
-                traversed = others;
-            }
-        }
-        let foreign = try_join_all(traversed.iter().map(async |chain| {
-            let name = chain.name();
-            let rules = foreign_rules::list_chain(&name).await?;
-            Ok::<_, FirewallError>((name, rules))
-        }))
-        .await;
-        let mut rules = Tables::new();
-        for (name, chain) in foreign? {
-            let table = rules.entry((name.family, name.table)).or_default();
-            table.chains.insert(name.chain, chain);
-        }
-        Ok(Self {
-            foreign: traversed,
-            read_only,
-            dormant,
-            rules: Mutex::new(rules),
-            owned,
-        })
-    }
-}
-
 /// A cached view of one network namespace's firewall. Use it only from threads in that namespace.
-///
-/// `nft` runs again only when the ruleset's generation has changed, because running it costs more
-/// than the rest of a kernel scan.
 #[derive(Debug, Default)]
 pub struct FirewallView {
     own: OwnTables,
-    foreign: Mutex<Option<(u32, Arc<RulesetSnapshot>)>>,
+    pub(super) foreign: ForeignFirewalls,
 }
 
 impl FirewallView {
-    async fn generation(&self) -> Option<u32> {
-        let generation = self.own.nftables.run(NftablesSocket::generation).await;
-        generation.ok().map(|it| it.0)
-    }
-
-    async fn snapshot(&self) -> Result<Arc<RulesetSnapshot>, FirewallError> {
-        let generation = self.generation().await;
-        let cached = self.cache().clone();
-        if let Some((cached_generation, snapshot)) = cached
-            && Some(cached_generation) == generation
-        {
-            return Ok(snapshot);
-        }
-        let snapshot = Arc::new(RulesetSnapshot::read().await?);
-        // Cache the snapshot only if the ruleset did not change between the `nft` invocations.
-        let current = self.generation().await;
-        let unchanged = generation.filter(|_| current == generation);
-        *self.cache() = unchanged.map(|generation| (generation, snapshot.clone()));
-        Ok(snapshot)
-    }
-
-    fn cache(&self) -> std::sync::MutexGuard<'_, Option<(u32, Arc<RulesetSnapshot>)>> {
-        self.foreign.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Waits until the overlay's tables or the relevant rules of other software may have changed.
+    /// Changes are detected from the first observation on. Cancel-safe.
+    pub async fn changed(&self) {
+        self.foreign.changed().await;
     }
 
     /// Returns the overlay's installed firewall state, or `None` if no part of it is installed.
     pub async fn observe(&self) -> Result<Option<Firewall>, FirewallError> {
-        let snapshot = self.snapshot().await?;
-        let accepts = read_accept_rules(&snapshot, &BTreeSet::new()).await?;
-        Ok(observed_firewall(&*self.own.snapshot().await?, &accepts))
+        let foreign = self.foreign.state().await?;
+        Ok(observed_firewall(&*self.own.snapshot().await?, foreign))
     }
 
     /// Returns the state of the table `inet overlay_flows`, or `None` if it does not exist.
@@ -251,17 +138,13 @@ impl FirewallView {
     /// Returns the writable foreign chains that overlay traffic traverses, in both nftables and
     /// legacy iptables.
     pub async fn foreign_chains(&self) -> Result<BTreeSet<ForeignChain>, FirewallError> {
-        writable_chains(&*self.snapshot().await?)
-    }
-
-    pub(super) async fn foreign_rules(&self) -> Result<ForeignRules, FirewallError> {
-        ForeignRules::list(self.snapshot().await?).await
+        Ok(self.foreign.state().await?.chains)
     }
 
     /// Returns the tables that may drop overlay traffic and that only their owner process can
     /// change.
     pub async fn owned_tables(&self) -> Result<BTreeSet<OwnedTable>, FirewallError> {
-        Ok(self.snapshot().await?.owned.clone())
+        Ok(self.foreign.state().await?.owned_tables)
     }
 
     /// Returns whether the kernel has nftables, and this process may use it.
@@ -275,52 +158,31 @@ impl FirewallView {
     /// table stays installed even if adding an accept rule fails.
     pub async fn apply(&self, desired: &Firewall) -> Result<(), FirewallError> {
         self.own.install_firewall(Some(desired)).await?;
-        self.sync_accept_rules(&desired.accepts).await
+        self.foreign.set_accepts(&desired.accepts).await
     }
 
     /// Removes the overlay's tables and its accept rules in foreign chains. Succeeds if they do not
     /// exist.
     pub async fn remove(&self) -> Result<(), FirewallError> {
         self.own.install_firewall(None).await?;
-        self.sync_accept_rules(&BTreeSet::new()).await
+        self.foreign.remove_accepts().await
     }
-
-    /// Updates the accept rules so that exactly the chains in `desired` have them.
-    async fn sync_accept_rules(
-        &self,
-        desired: &BTreeSet<ForeignChain>,
-    ) -> Result<(), FirewallError> {
-        let found = read_accept_rules(&self.snapshot().await?, desired).await?;
-        let result = apply_accepts_per_chain(accept_commands(desired, &found)).await;
-        result.and(legacy::sync_accept_rules(desired, &found).await)
-    }
-}
-
-fn writable_chains(snapshot: &RulesetSnapshot) -> Result<BTreeSet<ForeignChain>, FirewallError> {
-    let mut chains = legacy::chains()?;
-    chains.extend(snapshot.foreign.iter().cloned());
-    Ok(chains)
 }
 
 /// Combines the overlay's tables and accept rules into the observed state. Returns `None` if none
 /// of them is installed.
-fn observed_firewall(
-    own: &OwnSnapshot,
-    accepts: &BTreeMap<ForeignChain, AcceptRuleState>,
-) -> Option<Firewall> {
-    let installed = accepts
-        .keys()
-        .filter(|it| !accepts[it].installed.is_empty());
-    let (in_force, displaced): (BTreeSet<_>, BTreeSet<_>) =
-        installed.cloned().partition(|it| accepts[it].in_place);
+fn observed_firewall(own: &OwnSnapshot, foreign: ForeignState) -> Option<Firewall> {
+    let ForeignState {
+        accepts, displaced, ..
+    } = foreign;
     let tables = own.firewall().or_else(|| {
-        (!in_force.is_empty() || !displaced.is_empty()).then(|| Firewall {
+        (!accepts.is_empty() || !displaced.is_empty()).then(|| Firewall {
             altered: Some("the nftables table inet overlay is missing".to_owned()),
             ..Firewall::default()
         })
     })?;
     Some(Firewall {
-        accepts: in_force,
+        accepts,
         displaced,
         ..tables
     })
@@ -360,50 +222,6 @@ pub async fn is_nft_available() -> bool {
     Nftables::default().is_available().await
 }
 
-/// Returns, for each nftables chain, the commands that leave accept rules in exactly the chains of
-/// `desired`.
-fn accept_commands<'a>(
-    desired: &BTreeSet<ForeignChain>,
-    found: &'a BTreeMap<ForeignChain, AcceptRuleState>,
-) -> BTreeMap<&'a ForeignChain, Vec<Value>> {
-    let mut all = BTreeMap::new();
-    for (chain, accept) in found {
-        let desired = desired.contains(chain);
-        if accept.in_place && desired {
-            continue;
-        }
-        let mut commands =
-            Vec::from_iter(foreign::insert_command(chain, accept).filter(|_| desired));
-        commands.extend(foreign::remove_commands(chain, accept));
-        if !commands.is_empty() {
-            all.insert(chain, commands);
-        }
-    }
-    all
-}
-
-/// Updates each chain in a separate transaction. Continues after a failure, and returns the first
-/// error.
-async fn apply_accepts_per_chain(
-    commands: BTreeMap<&ForeignChain, Vec<Value>>,
-) -> Result<(), FirewallError> {
-    let mut result = Ok(());
-    for (chain, commands) in commands {
-        let action = format!(
-            "allow overlay traffic in chain {} of table {}",
-            chain.chain, chain.table
-        );
-        match nft::apply(&action, commands).await {
-            // The chain was deleted in the meantime, for example by a firewall reload, so it needs
-            // no accept rule.
-            Err(FirewallError::CommandFailed { stderr, .. })
-                if nft::is_not_found_error(&stderr) => {}
-            applied => result = result.and(applied),
-        }
-    }
-    result
-}
-
 /// Installs the table `inet overlay_flows` with its flowtable, replacing any table of that name.
 pub async fn set_flow_table() -> Result<(), FirewallError> {
     replace_flow_table(Some(REENTRY_DEVICE)).await
@@ -432,13 +250,4 @@ pub async fn counters() -> Result<Option<FirewallCounters>, FirewallError> {
     let nftables = Nftables::default();
     let objects = nftables.run(move |socket| socket.list(&query)).await?;
     Ok(table::parse_counters(&objects))
-}
-
-/// Returns the state of each accept rule that is installed or in `desired`.
-async fn read_accept_rules(
-    snapshot: &Arc<RulesetSnapshot>,
-    desired: &BTreeSet<ForeignChain>,
-) -> Result<BTreeMap<ForeignChain, AcceptRuleState>, FirewallError> {
-    let mut rules = ForeignRules::list(snapshot.clone()).await?;
-    Ok(rules.accepts(desired).await)
 }

@@ -205,6 +205,17 @@ impl Host {
         self.veth_only = veth_only;
     }
 
+    /// Stops waiting for other software's firewall rules to be read or repaired, so that a large or
+    /// locked ruleset cannot delay an endpoint. [`Self::firewall_changed`] announces the results.
+    pub const fn follow_firewalls_in_background(&mut self) {
+        self.firewall.foreign.stop_waiting();
+    }
+
+    /// See [`firewall::FirewallView::changed`].
+    pub async fn firewall_changed(&self) {
+        self.firewall.changed().await;
+    }
+
     /// Notifies the ledger of used keys that the desired state contains no more SAs of the oldest
     /// epoch.
     pub fn retire_epoch(&self) -> Result<(), HostError> {

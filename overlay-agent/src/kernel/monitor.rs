@@ -1,4 +1,5 @@
-//! Subscribes to the kernel's change notifications from rtnetlink, XFRM and nftables.
+//! Subscribes to the kernel's change notifications from rtnetlink and XFRM. The firewall follows
+//! nftables itself, because most changes there are irrelevant.
 //!
 //! A notification only triggers a full observation of the kernel, which also covers any lost
 //! notifications. Reading the message header is therefore sufficient. This also keeps the SA keys
@@ -11,7 +12,7 @@ use std::{fmt, io};
 
 use netlink_sys::{
     AsyncSocket as _, AsyncSocketExt as _, TokioSocket,
-    protocols::{NETLINK_NETFILTER, NETLINK_ROUTE, NETLINK_XFRM},
+    protocols::{NETLINK_ROUTE, NETLINK_XFRM},
 };
 
 use super::neighbours;
@@ -44,16 +45,12 @@ const ROUTE_GROUPS: [(u32, &str); 11] = [
 /// The XFRM multicast groups to join (`XFRMNLGRP_*`, include/uapi/linux/xfrm.h).
 const XFRM_GROUPS: [(u32, &str); 4] = [(1, "ACQUIRE"), (2, "EXPIRE"), (3, "SA"), (4, "POLICY")];
 
-/// The nfnetlink multicast groups to join (`NFNLGRP_*`, include/uapi/linux/netfilter/nfnetlink.h).
-const NETFILTER_GROUPS: [(u32, &str); 1] = [(7, "NFTABLES")];
-
 /// The kernel subsystem that reported a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChangeSource {
     /// A link, address, route, rule, neighbour, TC filter or netconf setting changed.
     Route,
     Xfrm,
-    Nftables,
     /// The receive buffer overflowed, so notifications were lost.
     Overrun,
 }
@@ -63,7 +60,6 @@ impl fmt::Display for ChangeSource {
         f.write_str(match self {
             Self::Route => "rtnetlink",
             Self::Xfrm => "XFRM",
-            Self::Nftables => "nftables",
             Self::Overrun => "netlink buffer overrun",
         })
     }
@@ -96,47 +92,23 @@ pub enum MonitorError {
 pub struct NetlinkMonitor {
     route: GroupListener<NEIGHBOUR_LEN>,
     xfrm: GroupListener<HEADER_LEN>,
-    /// `None` if the nfnetlink subscription failed, for example on a kernel without nftables.
-    netfilter: Option<GroupListener<HEADER_LEN>>,
 }
 
 impl NetlinkMonitor {
     /// Joins the multicast groups. All later changes are reported by [`Self::changed`].
     pub fn open() -> Result<Self, MonitorError> {
-        let netfilter =
-            GroupListener::<HEADER_LEN>::open("netfilter", NETLINK_NETFILTER, &NETFILTER_GROUPS);
-        let netfilter = match netfilter {
-            Ok(listener) => Some(listener),
-            Err(error) => {
-                tracing::warn!(%error, "cannot monitor nftables; firewall changes are detected only by the periodic \
-                     scan");
-                None
-            }
-        };
         Ok(Self {
             route: GroupListener::open("rtnetlink", NETLINK_ROUTE, &ROUTE_GROUPS)?,
             xfrm: GroupListener::open("XFRM", NETLINK_XFRM, &XFRM_GROUPS)?,
-            netfilter,
         })
     }
 
     /// Waits for the next notification. Cancel-safe.
     pub async fn changed(&mut self) -> Result<ChangeSource, MonitorError> {
-        let Self {
-            route,
-            xfrm,
-            netfilter,
-        } = self;
-        let netfilter = async {
-            match netfilter {
-                Some(listener) => listener.receive().await,
-                None => std::future::pending().await,
-            }
-        };
+        let Self { route, xfrm } = self;
         let (notification, origin) = tokio::select! {
             notification = route.receive() => (notification?, ChangeSource::Route),
             notification = xfrm.receive() => (notification?, ChangeSource::Xfrm),
-            notification = netfilter => (notification?, ChangeSource::Nftables),
         };
         Ok(match notification {
             Notification::Message(kind) => {

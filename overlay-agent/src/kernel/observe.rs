@@ -53,13 +53,12 @@ pub async fn observe(host: &mut Host, known: &Objects) -> Result<Objects, HostEr
 }
 
 /// Kernel state that must be polled because it has no change notifications: sysctls, attached BPF
-/// programs, map entries and legacy iptables rules.
+/// programs and map entries.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PolledState {
     sysctls: BTreeMap<String, String>,
     attachments: BTreeSet<Attachment>,
     maps: Option<MapsDigest>,
-    legacy_iptables: Vec<firewall::TableSize>,
 }
 
 /// Reads the polled state, for comparison with the previous poll. This is cheap enough to run
@@ -74,6 +73,5 @@ pub async fn polled_state(host: &Host) -> Result<PolledState, HostError> {
             None => Default::default(),
         },
         maps: pinned.map(PinnedBpf::digest_maps).transpose()?,
-        legacy_iptables: firewall::legacy_table_sizes(),
     })
 }

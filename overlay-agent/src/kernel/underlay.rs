@@ -103,10 +103,8 @@ pub async fn gather(host: &mut Host, desired: &DataPlane) -> Result<UnderlayStat
     let can_steer = cpu_steering::is_possible(desired.settings.xdp, &underlay);
     underlay.steering = cpu_load::update_steering(host, can_steer);
     if features.nft {
-        underlay.foreign_chains = host.firewall.foreign_chains().await?;
         let routes = RouteResolver::new(&host.rtnl, &all);
         egress::gather(&host.firewall, &routes, desired, &mut underlay).await?;
-        underlay.owned_tables = host.firewall.owned_tables().await?;
     }
     if desired.networks.values().any(|network| network.encrypted) {
         underlay.xfrm_conflicts = host

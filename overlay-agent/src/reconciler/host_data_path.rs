@@ -147,6 +147,7 @@ impl HostDataPath {
         )
         .map_err(|error| Message::from_display(&error))?;
         host.use_epoch_ledger();
+        host.follow_firewalls_in_background();
         host.set_veth_only(self.veth_only);
         Ok(host)
     }
@@ -642,6 +643,12 @@ impl DataPath for HostDataPath {
                     None => pending().await,
                 }
             };
+            let firewall = async {
+                match &self.reconciler {
+                    Some(reconciler) => reconciler.host().firewall_changed().await,
+                    None => pending().await,
+                }
+            };
             tokio::select! {
                 // Poll the timers before the monitor, so that a flood of notifications cannot delay
                 // the check.
@@ -664,6 +671,7 @@ impl DataPath for HostDataPath {
                     }
                 } => self.save_desired_or_warn(),
                 () = tokio::time::sleep_until(at(release_at)) => self.release_memory(),
+                () = firewall => self.scheduler.notified(self.start.elapsed()),
                 notification = monitor => match notification {
                     Ok(origin) => {
                         tracing::trace!(target: LOG, %origin, "received a change notification from the kernel");

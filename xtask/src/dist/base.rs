@@ -16,13 +16,14 @@ use crate::{command, rootfs};
 
 /// The Debian suites on which the image can be based, oldest first, each with its glibc version.
 const SUITES: [(&str, [u32; 2]); 2] = [("bookworm", [2, 36]), ("trixie", [2, 41])];
-const PACKAGES: [&str; 4] = ["iptables", "nftables", "base-files", "libgcc-s1"];
+const PACKAGES: [&str; 3] = ["iptables", "base-files", "libgcc-s1"];
 
 /// The files that the image needs, apart from shared libraries and iptables extensions.
 const FILES: &[&str] = &[
     "usr/sbin/iptables-legacy",
     "usr/sbin/ip6tables-legacy",
-    "usr/sbin/nft",
+    "usr/sbin/iptables-legacy-save",
+    "usr/sbin/ip6tables-legacy-save",
     // iptables reads the names of IP protocols from this file.
     "etc/protocols",
     // The agent reads the host's module lists through this link.

@@ -187,7 +187,7 @@ impl Trace<'_> {
                 (*family == Family::from_address(self.path.subnet.addr())).into()
             }
             Condition::State(states) => states.iter().any(|it| it == state).into(),
-            Condition::Mark(_) | Condition::Unknown => Matches::Some,
+            Condition::Mark(_) | Condition::Protocol(_) | Condition::Unknown => Matches::Some,
             Condition::Not(condition) => match self.matches(condition) {
                 Matches::None => Matches::All,
                 Matches::Some => Matches::Some,

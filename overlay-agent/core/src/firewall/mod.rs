@@ -2,8 +2,8 @@
 //! belong.
 //!
 //! `overlay_protocols::firewall` parses nftables and iptables listings into a [`Table`] of
-//! [`Chain`]s. [`placement`] and [`egress`] work only on this model, independently of the listing
-//! format.
+//! [`Chain`]s. [`placement`], [`egress`] and [`owned`] work only on this model, independently of the
+//! listing format.
 
 use std::{collections::BTreeMap, net::IpAddr, ops::RangeInclusive};
 
@@ -11,6 +11,7 @@ use crate::address::family::Family;
 
 pub mod accept;
 pub mod egress;
+pub mod owned;
 pub mod placement;
 
 /// The chains of one firewall table that have been listed so far.
@@ -82,6 +83,8 @@ pub enum Condition {
     /// Matches any of these conntrack states, which are written in lower case.
     State(Vec<String>),
     Mark(u32),
+    /// Matches any of these IP protocol numbers.
+    Protocol(Vec<u8>),
     Not(Box<Self>),
     /// A condition that this model does not describe, such as a port or a named set.
     Unknown,

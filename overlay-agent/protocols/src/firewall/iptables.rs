@@ -1,13 +1,13 @@
-//! Parses the output of `iptables -S`, and writes rules as iptables arguments.
+//! Parses the output of `iptables-save`, and writes rules as iptables arguments.
+
+use std::{net::IpAddr, ops::RangeInclusive};
 
 use overlay_core::{
     dataplane::objects::AcceptedTraffic,
     firewall::{Chain, Condition, Rule, Table, Verdict, accept},
 };
 
-use super::parse_address_range;
-
-/// Parses the listing of a table or of one chain. Lines that are neither a policy nor a rule are skipped.
+/// Parses the listing of one table. Lines that are neither a policy nor a rule are skipped.
 pub fn parse(listing: &str) -> Table {
     let mut table = Table {
         complete: true,
@@ -15,17 +15,21 @@ pub fn parse(listing: &str) -> Table {
     };
     let words = tokenize(listing);
     for line in &words {
-        let [command, name, rest @ ..] = line.as_slice() else {
-            continue;
+        let (name, rest, is_rule) = match line.as_slice() {
+            [command, name, rest @ ..] if command == "-A" => (name.as_str(), rest, true),
+            [header, rest @ ..] if header.starts_with(':') => (&header[1..], rest, false),
+            _ => continue,
         };
-        let chain = table.chains.entry(name.clone()).or_insert_with(|| Chain {
-            is_forward_hook: name == "FORWARD",
-            ..Chain::default()
-        });
-        match command.as_str() {
-            "-P" => chain.policy_drops = rest == ["DROP"],
-            "-A" => chain.rules.push(parse_rule(rest)),
-            _ => {}
+        let chain = table
+            .chains
+            .entry(name.to_owned())
+            .or_insert_with(|| Chain {
+                is_forward_hook: name == "FORWARD",
+                ..Chain::default()
+            });
+        match is_rule {
+            true => chain.rules.push(parse_rule(rest)),
+            false => chain.policy_drops = rest.first().is_some_and(|policy| policy == "DROP"),
         }
     }
     table
@@ -137,4 +141,12 @@ fn parse_states(list: &str) -> Option<Condition> {
 fn parse_mark(value: &str) -> Option<Condition> {
     let mark = u32::from_str_radix(value.strip_prefix("0x")?, 16);
     mark.ok().map(Condition::Mark)
+}
+
+/// Parses an address or a prefix in CIDR notation.
+fn parse_address_range(text: &str) -> Option<RangeInclusive<IpAddr>> {
+    match text.parse::<ipnet::IpNet>() {
+        Ok(prefix) => Some(prefix.network()..=prefix.broadcast()),
+        Err(_) => text.parse().ok().map(|address| address..=address),
+    }
 }

@@ -1,9 +1,9 @@
-//! Tests the firewall parsers together with the rule placement and drop detection that use their
+//! Tests the iptables parser together with the rule placement and drop detection that use its
 //! output.
 
 use overlay_core::{
     dataplane::objects::AcceptedTraffic::{
-        self, Esp, FromGateway, Reentered, ReplyFromGateway, ToGateway,
+        Esp, FromGateway, Reentered, ReplyFromGateway, ToGateway,
     },
     firewall::{
         egress::{EgressPath, find_drop},
@@ -11,15 +11,14 @@ use overlay_core::{
         *,
     },
 };
-use serde_json::{Value, json};
 
-use super::{iptables, nftables};
+use super::iptables;
 
 /// Builds a filter table whose `FORWARD` chain has the given policy. Each rule is
 /// `CHAIN ARGUMENTS`. The name of an `AcceptedTraffic` variant expands to the arguments of the
 /// agent's accept rule.
 fn table(policy: &str, rules: &[&str]) -> Table {
-    let mut listing = format!("-P FORWARD {policy}\n");
+    let mut listing = format!("*filter\n:FORWARD {policy} [0:0]\n");
     for rule in rules {
         let mut rule = (*rule).to_owned();
         for traffic in [ReplyFromGateway, FromGateway, ToGateway, Reentered, Esp] {
@@ -214,63 +213,4 @@ fn search_for_firewall_drop_rule_needs_only_chains_on_the_egress_path() {
     table.complete = false;
     let found = find_drop(&table, "FORWARD", &path(), true);
     assert_eq!(found, Err(UnlistedChain("needed".into())));
-}
-
-fn nft_listing(rules: &[Value]) -> Vec<Value> {
-    let header = json!({ "chain": { "hook": "forward", "policy": "accept" } });
-    let rules = rules.iter().zip(1..);
-    let rules = rules.map(|(expr, handle)| json!({ "rule": { "handle": handle, "expr": expr } }));
-    [header].into_iter().chain(rules).collect()
-}
-
-#[test]
-fn nftables_sets_and_verdict_maps_are_evaluated() {
-    let source = |protocol: &str, op: &str, right: Value| {
-        let left = json!({ "payload": { "protocol": protocol, "field": "saddr" } });
-        json!([{ "match": { "op": op, "left": left, "right": right } }, { "reject": null }])
-    };
-    let prefix = json!({ "prefix": { "addr": "10.7.0.0", "len": 16 } });
-    let map = |name: &str| {
-        let data = json!({ "set": [["lo", { "accept": null }], [name, { "drop": null }]] });
-        json!([{ "vmap": { "key": { "meta": { "key": "iifname" } }, "data": data } }])
-    };
-    for (rule, blocks) in [
-        (
-            source("ip", "==", json!({ "set": ["192.0.2.1", prefix] })),
-            true,
-        ),
-        (
-            source("ip", "==", json!({ "range": ["10.0.0.0", "10.9.0.0"] })),
-            true,
-        ),
-        (source("ip", "==", json!("@named")), false),
-        (source("ip6", "!=", json!("2001:db8::1")), false),
-        (map("ovlg*"), true),
-        (map("eth9"), false),
-    ] {
-        let chain = nftables::parse(&nft_listing(std::slice::from_ref(&rule)));
-        let table = Table {
-            chains: [("FORWARD".to_owned(), chain)].into(),
-            complete: true,
-        };
-        assert_eq!(blocking_chain(&table).is_some(), blocks, "{rule}");
-    }
-}
-
-#[test]
-fn own_rule_is_recognized_after_iptables_restore() {
-    let mut statements = nftables::accept_statements(FromGateway);
-    statements.insert(1, json!({ "xt": { "type": "match", "name": "comment" } }));
-    let listing = nft_listing(&[json!(statements)]);
-    assert!(nftables::hides_iptables_matches(&listing));
-    let own_rule = |listed: &[&str]| -> Option<AcceptedTraffic> {
-        let mut chain = nftables::parse(&listing);
-        nftables::add_iptables_matches(&mut chain, &table("DROP", listed).chains["FORWARD"]);
-        assert_eq!(chain.rules[0].handle, Some(1));
-        chain.rules[0].as_agent_rule()
-    };
-    assert_eq!(own_rule(&["FORWARD FromGateway"]), Some(FromGateway));
-    // The chain has changed between the two listings.
-    assert_eq!(own_rule(&["FORWARD ToGateway"]), None);
-    assert_eq!(own_rule(&["FORWARD FromGateway", "FORWARD -j a"]), None);
 }

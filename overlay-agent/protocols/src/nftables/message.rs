@@ -23,6 +23,7 @@ pub(super) mod kind {
     pub const DELETE_TABLE: u16 = NFTABLES | 2;
     pub const NEW_CHAIN: u16 = NFTABLES | 3;
     pub const GET_CHAIN: u16 = NFTABLES | 4;
+    pub const DELETE_CHAIN: u16 = NFTABLES | 5;
     pub const NEW_RULE: u16 = NFTABLES | 6;
     pub const GET_RULE: u16 = NFTABLES | 7;
     pub const DELETE_RULE: u16 = NFTABLES | 8;
@@ -32,11 +33,15 @@ pub(super) mod kind {
     pub const NEW_ELEMENTS: u16 = NFTABLES | 12;
     pub const GET_ELEMENTS: u16 = NFTABLES | 13;
     pub const DELETE_ELEMENTS: u16 = NFTABLES | 14;
+    pub const NEW_GENERATION: u16 = NFTABLES | 15;
     pub const GET_GENERATION: u16 = NFTABLES | 16;
     pub const NEW_OBJECT: u16 = NFTABLES | 18;
     pub const GET_OBJECT: u16 = NFTABLES | 19;
     pub const NEW_FLOWTABLE: u16 = NFTABLES | 22;
     pub const GET_FLOWTABLE: u16 = NFTABLES | 23;
+    pub const DESTROY_TABLE: u16 = NFTABLES | 26;
+    pub const DESTROY_CHAIN: u16 = NFTABLES | 27;
+    pub const DESTROY_RULE: u16 = NFTABLES | 28;
 }
 
 /// Message flags (`NLM_F_*`, include/uapi/linux/netlink.h).
@@ -85,6 +90,7 @@ pub struct Malformed;
 /// One message from the kernel.
 #[derive(Debug, Clone)]
 pub struct Response<'a> {
+    pub(super) kind: u16,
     /// The sequence number of the request.
     pub sequence: u32,
     /// Whether more messages follow in response to the same request.
@@ -146,6 +152,7 @@ fn parse(bytes: &[u8]) -> Option<(Response<'_>, &[u8])> {
         _ => ResponseBody::Object(Family(start[0]), Attributes(rest)),
     };
     let response = Response {
+        kind: message_kind,
         sequence: u32::from_ne_bytes(*bytes[8..].first_chunk()?),
         has_more: flags & flag::MULTIPART != 0 && matches!(body, ResponseBody::Object(..)),
         is_interrupted: flags & flag::DUMP_INTERRUPTED != 0,

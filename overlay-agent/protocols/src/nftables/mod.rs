@@ -12,6 +12,7 @@ mod builder;
 mod contents;
 mod expression;
 mod message;
+mod notification;
 mod object;
 mod query;
 mod set;
@@ -26,6 +27,7 @@ pub use self::{
         Comparison, CtKey, Expression, Extension, Header, MetaKey, Register, SetReference, Verdict,
     },
     message::{Malformed, Response, ResponseBody, responses},
+    notification::{Notification, Subject, notifications},
     object::{BaseChain, Chain, Family, Flowtable, Hook, NamedObject, Rule, Table, TableId},
     query::{Decode, Generation, Query},
     set::{DataType, Element, Elements, Set, Value},

@@ -1,5 +1,7 @@
 //! Fuzz targets for the host's firewall listings and modprobe rules.
 
+use std::collections::BTreeSet;
+
 use overlay_core::{
     dataplane::objects::AcceptedTraffic,
     firewall::{
@@ -11,22 +13,85 @@ use overlay_core::{
 use overlay_protocols::{
     firewall::{iptables, nftables},
     modprobe,
+    nftables::{self as wire, Decode as _},
 };
-use serde_json::{Value, json};
 
 pub fn iptables_listing(bytes: &[u8]) -> bool {
     check_decisions(iptables::parse(&String::from_utf8_lossy(bytes)))
 }
 
+/// Treats the messages in `bytes` as the rules of the chain `FORWARD`, and as the elements of every
+/// set that the rules use.
 pub fn nftables_listing(bytes: &[u8]) -> bool {
-    let Ok(listing) = serde_json::from_slice::<Vec<Value>>(bytes) else {
-        return false;
+    let (mut rules, mut elements) = (Vec::new(), BTreeSet::new());
+    for response in wire::responses(bytes).flatten() {
+        if let wire::ResponseBody::Object(family, attributes) = response.body {
+            let rule = wire::Rule::decode(family, attributes);
+            rules.extend(rule.filter(|rule| !rule.expressions.is_empty()));
+            let decoded = wire::Elements::decode(family, attributes);
+            elements.extend(decoded.into_iter().flat_map(|it| it.0));
+        }
+    }
+    wire::notifications(bytes).for_each(drop);
+    let base = wire::BaseChain {
+        policy_drops: true,
+        ..wire::BaseChain::new("filter", wire::Hook::FORWARD, 0)
     };
-    nftables::hides_iptables_matches(&listing);
+    let mut sets = SameElements(elements);
+    let chain = nftables::parse(wire::Family::IPV4, Some(&base), &rules, &mut sets);
     check_decisions(Table {
-        chains: [("FORWARD".to_owned(), nftables::parse(&listing))].into(),
+        chains: [("FORWARD".to_owned(), chain)].into(),
         complete: true,
     })
+}
+
+struct SameElements(BTreeSet<wire::Element>);
+
+impl nftables::Resolver for SameElements {
+    fn set(&mut self, _: &str) -> Option<wire::Set> {
+        Some(interval_set(self.0.clone()))
+    }
+
+    fn interface_name(&mut self, index: u32) -> Option<String> {
+        Some(format!("ovlg{index}"))
+    }
+}
+
+fn interval_set(elements: BTreeSet<wire::Element>) -> wire::Set {
+    wire::Set {
+        name: String::new(),
+        flags: wire::Set::INTERVAL,
+        key: wire::DataType::IPV4_ADDRESS,
+        value: None,
+        elements,
+    }
+}
+
+fn nftables_seed() -> Vec<u8> {
+    let end = wire::Element {
+        is_member: false,
+        ..wire::Element::new([10, 8, 0, 0])
+    };
+    let set = interval_set([wire::Element::new([10, 7, 0, 0]), end].into());
+    let traffic = AcceptedTraffic::ReplyFromGateway;
+    let mut rule = nftables::accept_rule("FORWARD", traffic, nftables::MarkSyntax::Xtables);
+    let source = wire::Expression::Payload {
+        header: wire::Header::NETWORK,
+        offset: 12,
+        len: 4,
+        to: wire::Register::FIRST,
+    };
+    let lookup = wire::Expression::Lookup {
+        from: wire::Register::FIRST,
+        set: wire::SetReference::Anonymous(Box::new(set)),
+        is_inverted: false,
+        to: None,
+    };
+    rule.expressions.splice(..0, [source, lookup]);
+    let mut batch = wire::Batch::default();
+    let table = wire::TableId::new(wire::Family::IPV4, "filter");
+    batch.add_rule(&table, &rule, wire::Position::Last);
+    batch.encode()
 }
 
 /// Inserts the agent's accept rules at their computed positions, and checks that they then count as
@@ -76,22 +141,14 @@ pub fn modprobe_rules(bytes: &[u8]) -> bool {
 }
 
 pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
-    let iptables = "-P FORWARD DROP\n-N DOCKER-USER\n-A FORWARD -j DOCKER-USER\n\
+    let iptables = ":FORWARD DROP [0:0]\n:DOCKER-USER - [0:0]\n-A FORWARD -j DOCKER-USER\n\
         -A FORWARD -m conntrack --ctstate INVALID -m comment --comment \"a \\\"b\" -j DROP\n\
         -A FORWARD -g last\n-A DOCKER-USER -s 10.7.0.0/25 ! -o eth+ -j RETURN\n-A last -j REJECT\n";
-    let source = json!({ "payload": { "protocol": "ip", "field": "saddr" } });
-    let set = json!({ "set": [{ "prefix": { "addr": "10.7.0.0", "len": 16 } }, "192.0.2.1"] });
-    let map = json!({ "set": [["new", { "jump": { "target": "a" } }]] });
-    let nftables = json!([
-        { "chain": { "hook": "forward", "policy": "drop" } },
-        { "rule": { "expr": [{ "vmap": { "key": { "ct": { "key": "state" } }, "data": map } }] } },
-        { "rule": { "expr": [{ "match": { "op": "==", "left": source, "right": set } }, { "drop": null }] } },
-    ]);
     let modprobe =
         "alias a-* off\nblacklist rxrpc\ninstall esp[46] \\\n/bin/false\nmodule_blacklist=a,b\n";
     vec![
         ("iptables_listing", iptables.into()),
-        ("nftables_listing", nftables.to_string().into()),
+        ("nftables_listing", nftables_seed()),
         ("modprobe_rules", modprobe.into()),
     ]
 }

@@ -6,7 +6,7 @@ use std::{
 };
 
 use overlay_core::dataplane::objects::{Firewall, FlowTable, GatewayTable};
-use overlay_protocols::nftables::TableContents;
+use overlay_protocols::nftables::{Family, TableContents};
 
 use super::{FirewallError, esp, flows, gateway, gateway_rules, table};
 use crate::kernel::nftables::{
@@ -14,7 +14,11 @@ use crate::kernel::nftables::{
 };
 
 /// The names of the overlay's tables, which all have the family `inet`.
-pub(super) const NAMES: [&str; 4] = [table::NAME, esp::NAME, flows::NAME, gateway::NAME];
+const NAMES: [&str; 4] = [table::NAME, esp::NAME, flows::NAME, gateway::NAME];
+
+pub(super) fn is_own_table(family: Family, name: &str) -> bool {
+    family == Family::INET && NAMES.contains(&name)
+}
 
 /// Maximum age of a cached snapshot. The kernel applies a few changes, such as a chain's policy,
 /// shortly after it has announced the new generation, and a snapshot can fall in between.

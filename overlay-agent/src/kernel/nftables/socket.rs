@@ -136,32 +136,45 @@ impl NftablesSocket {
         keep: impl Fn(&T) -> bool,
         ignores_changes: bool,
     ) -> Result<Vec<T>, NftablesError> {
+        let mut objects = Vec::new();
+        let collect = |object| objects.extend(Some(object).filter(&keep));
+        match self.visit(query, collect)? || ignores_changes {
+            true => Ok(objects),
+            false => Err(NftablesError::Interrupted),
+        }
+    }
+
+    /// Calls `visit` with each requested object. Returns `false` if the ruleset changed meanwhile,
+    /// so that objects may have been skipped or repeated.
+    pub fn visit<T: Decode>(
+        &self,
+        query: &Query<T>,
+        mut visit: impl FnMut(T),
+    ) -> Result<bool, NftablesError> {
         self.send(query.as_bytes())?;
         let mut buffer = Vec::with_capacity(DATAGRAM_BYTES);
-        let mut objects = Vec::new();
-        for _ in 0..MAX_DATAGRAMS {
+        let mut is_consistent = true;
+        for datagram in 0..MAX_DATAGRAMS {
             self.receive(&mut buffer)?;
             for response in responses(&buffer) {
                 let response = response.map_err(invalid)?;
-                if response.is_interrupted && !ignores_changes {
-                    return Err(NftablesError::Interrupted);
-                }
+                is_consistent &= !response.is_interrupted;
                 match response.body {
                     ResponseBody::Object(family, attributes) => {
-                        let object = T::decode(family, attributes).ok_or(Malformed);
-                        objects.extend(Some(object.map_err(invalid)?).filter(&keep));
+                        visit(T::decode(family, attributes).ok_or_else(|| invalid(Malformed))?);
                     }
                     ResponseBody::Done => {}
+                    // After the first datagram, this means that the object has just been deleted.
                     ResponseBody::Error {
                         errno: libc::ENOENT,
                         ..
-                    } => objects.clear(),
+                    } => is_consistent &= datagram == 0,
                     ResponseBody::Error { errno, reason } => {
                         return Err(rejected("list the ruleset", errno, reason));
                     }
                 }
                 if !response.has_more {
-                    return Ok(objects);
+                    return Ok(is_consistent);
                 }
             }
         }

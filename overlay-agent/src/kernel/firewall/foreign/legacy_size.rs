@@ -6,7 +6,18 @@ use std::os::fd::AsRawFd as _;
 use overlay_core::dataplane::objects::ChainFamily;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
 
-use super::legacy;
+/// The file that lists each family's active tables. It is checked first, because listing an inactive
+/// table with iptables would activate it.
+pub(super) const FAMILIES: [(ChainFamily, &str); 2] = [
+    (
+        ChainFamily::LegacyIp,
+        "/proc/thread-self/net/ip_tables_names",
+    ),
+    (
+        ChainFamily::LegacyIp6,
+        "/proc/thread-self/net/ip6_tables_names",
+    ),
+];
 
 /// `IPT_SO_GET_INFO` and `IP6T_SO_GET_INFO` (include/uapi/linux/netfilter_ipv4/ip_tables.h).
 const GET_INFO: libc::c_int = 64;
@@ -14,16 +25,7 @@ const GET_INFO: libc::c_int = 64;
 /// A raw `struct ipt_getinfo`: a table's name, the offsets of its built-in chains, its number of
 /// rules and its size. The value changes when a rule is added or deleted, but does not depend on
 /// packet counters.
-pub type TableSize = [u32; 21];
-
-/// Returns the size information of the active tables that have a `FORWARD` chain, in the calling
-/// thread's network namespace.
-pub fn table_sizes() -> Vec<TableSize> {
-    let chains = legacy::chains().unwrap_or_default().into_iter();
-    let forward = chains.filter(|chain| chain.chain == "FORWARD");
-    let sizes = forward.filter_map(|chain| table_size(chain.family, &chain.table));
-    sizes.collect()
-}
+pub(super) type TableSize = [u32; 21];
 
 /// Returns whether an active `nat` or `mangle` table in the calling thread's network namespace has
 /// rules in its `PREROUTING` chain.
@@ -31,7 +33,7 @@ pub fn has_prerouting_rules() -> bool {
     // The indices of the offsets of the chain's first rule and of its policy.
     const FIRST_RULE: usize = 9;
     const POLICY: usize = 14;
-    legacy::FAMILIES.into_iter().any(|(family, _, path)| {
+    FAMILIES.into_iter().any(|(family, path)| {
         let active = std::fs::read_to_string(path).unwrap_or_default();
         let tables = active.lines().filter(|it| ["nat", "mangle"].contains(it));
         let mut sizes = tables.filter_map(|table| table_size(family, table));
@@ -39,7 +41,7 @@ pub fn has_prerouting_rules() -> bool {
     })
 }
 
-fn table_size(family: ChainFamily, table: &str) -> Option<TableSize> {
+pub(super) fn table_size(family: ChainFamily, table: &str) -> Option<TableSize> {
     let (family, level) = match family {
         ChainFamily::LegacyIp6 => (AddressFamily::INET6, libc::IPPROTO_IPV6),
         _ => (AddressFamily::INET, libc::IPPROTO_IP),

@@ -1,0 +1,67 @@
+//! The notifications that the kernel multicasts for each changed object (`NFNLGRP_NFTABLES`).
+
+use std::borrow::Cow;
+
+use super::{
+    attribute::Attributes,
+    message::{Malformed, ResponseBody, kind, responses},
+    object::{Chain, Family},
+    query::Decode as _,
+};
+
+/// A change to one object. A single transaction can cause 100,000 of them, so the names are
+/// borrowed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Notification<'a> {
+    pub family: Family,
+    pub table: Cow<'a, str>,
+    pub subject: Subject<'a>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Subject<'a> {
+    Table,
+    /// A base chain was created or changed.
+    BaseChain(Chain),
+    /// Any other change to the chain with this name, or to one of its rules.
+    Chain(Cow<'a, str>),
+    /// A set, an element, a stateful object or a flowtable.
+    Other,
+}
+
+/// Returns the notifications in a datagram.
+pub fn notifications(datagram: &[u8]) -> impl Iterator<Item = Result<Notification<'_>, Malformed>> {
+    responses(datagram).filter_map(|response| match response {
+        Ok(response) => match response.body {
+            ResponseBody::Object(..) if response.kind == kind::NEW_GENERATION => None,
+            ResponseBody::Object(family, attributes) => {
+                Some(decode(response.kind, family, attributes).ok_or(Malformed))
+            }
+            ResponseBody::Done | ResponseBody::Error { .. } => None,
+        },
+        Err(error) => Some(Err(error)),
+    })
+}
+
+fn decode(message: u16, family: Family, attributes: Attributes<'_>) -> Option<Notification<'_>> {
+    let name = |kind| {
+        let bytes = attributes.bytes(kind)?;
+        Some(String::from_utf8_lossy(
+            bytes.strip_suffix(b"\0").unwrap_or(bytes),
+        ))
+    };
+    let subject = match message {
+        kind::NEW_TABLE | kind::DELETE_TABLE | kind::DESTROY_TABLE => Subject::Table,
+        kind::NEW_CHAIN if attributes.bytes(4).is_some() => {
+            Subject::BaseChain(Chain::decode(family, attributes)?)
+        }
+        kind::NEW_CHAIN | kind::DELETE_CHAIN | kind::DESTROY_CHAIN => Subject::Chain(name(3)?),
+        kind::NEW_RULE | kind::DELETE_RULE | kind::DESTROY_RULE => Subject::Chain(name(2)?),
+        _ => Subject::Other,
+    };
+    Some(Notification {
+        family,
+        table: name(1)?,
+        subject,
+    })
+}

@@ -1,0 +1,90 @@
+//! Knows the base chains of other software without listing all chains after each change.
+//!
+//! The kernel cannot list only base chains, or only the chains of one table. A full list takes time
+//! quadratic in the number of chains (`nf_tables_dump_chains`, net/netfilter/nf_tables_api.c). It is
+//! therefore read once, and again only after notifications were lost.
+
+use std::collections::BTreeSet;
+
+use overlay_core::dataplane::objects::AcceptedTraffic;
+use overlay_protocols::nftables::{Chain, Family, Hook, Query, TableId};
+
+use crate::kernel::{
+    firewall::own::is_own_table,
+    nftables::{NftablesError, NftablesSocket},
+};
+
+const FAMILIES: [Family; 3] = [Family::INET, Family::IPV4, Family::IPV6];
+/// Maximum number of consecutive dumps of one family while other programs change the ruleset.
+const MAX_DUMPS: usize = 3;
+
+/// Returns the tunnel traffic that a chain can drop.
+fn filtered_traffic(table: &TableId, chain: &Chain) -> Option<AcceptedTraffic> {
+    // nat chains do not see untracked packets.
+    let base = chain.base.as_ref().filter(|base| base.kind == "filter")?;
+    match base.hook {
+        _ if !FAMILIES.contains(&table.family) || is_own_table(table.family, &table.name) => None,
+        Hook::PREROUTING | Hook::FORWARD => Some(AcceptedTraffic::Reentered),
+        Hook::INPUT => Some(AcceptedTraffic::Esp),
+        _ => None,
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct BaseChains {
+    /// The table and name of each known base chain. It may have been deleted or renamed since.
+    candidates: BTreeSet<(TableId, String)>,
+    is_complete: bool,
+}
+
+impl BaseChains {
+    /// Records a new or changed chain. Returns whether tunnel traffic traverses it.
+    pub(super) fn insert(&mut self, table: TableId, chain: Chain) -> bool {
+        let is_traversed = filtered_traffic(&table, &chain).is_some();
+        if is_traversed {
+            self.candidates.insert((table, chain.name));
+        }
+        is_traversed
+    }
+
+    pub(super) const fn on_notifications_lost(&mut self) {
+        self.is_complete = false;
+    }
+
+    /// Returns the table, name and traffic of each base chain that tunnel traffic traverses.
+    pub(super) fn list(
+        &mut self,
+        socket: &NftablesSocket,
+    ) -> Result<Vec<(TableId, String, AcceptedTraffic)>, NftablesError> {
+        if !self.is_complete {
+            self.dump(socket)?;
+        }
+        let mut found = Vec::new();
+        for (table, name) in &self.candidates {
+            let chain = socket.get(&Query::chain(table, name))?;
+            let traffic = chain.and_then(|chain| filtered_traffic(table, &chain));
+            found.extend(traffic.map(|traffic| (table.clone(), name.clone(), traffic)));
+        }
+        let names = found.iter().cloned().map(|(table, name, _)| (table, name));
+        self.candidates = names.collect();
+        Ok(found)
+    }
+
+    /// A dump skips a few chains if earlier chains are deleted while it runs. Waiting for an
+    /// undisturbed dump could take for ever beside kube-proxy, so the disturbed ones are combined.
+    fn dump(&mut self, socket: &NftablesSocket) -> Result<(), NftablesError> {
+        tracing::debug!("listing all nftables chains");
+        for family in FAMILIES {
+            for _ in 0..MAX_DUMPS {
+                let is_consistent = socket.visit(&Query::chains(family), |(table, chain)| {
+                    self.insert(table, chain);
+                })?;
+                if is_consistent {
+                    break;
+                }
+            }
+        }
+        self.is_complete = true;
+        Ok(())
+    }
+}

@@ -1,0 +1,102 @@
+//! Follows other software's firewall rules, and maintains the overlay's accept rules among them.
+//!
+//! This work can be slow for reasons outside the agent's control: kube-proxy creates a chain for
+//! each backend, and holds the lock of legacy iptables for seconds. It therefore runs on two
+//! [`worker`] threads, for [`nftables`] and for [`legacy`] iptables. The reconciler only reads their
+//! latest [`ForeignState`].
+
+mod base_chains;
+mod legacy;
+mod legacy_size;
+mod nftables;
+mod rule_cache;
+mod state;
+mod worker;
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use overlay_core::{
+    dataplane::objects::{ChainFamily, ForeignChain},
+    firewall::egress::EgressPath,
+};
+use tokio::sync::Notify;
+
+use self::{
+    legacy::LegacyIptables,
+    nftables::ForeignNftables,
+    worker::{Wait, Worker},
+};
+pub use self::{legacy_size::has_prerouting_rules, state::ForeignState};
+use super::FirewallError;
+
+/// The firewalls of other software. The workers start on first use, in the network namespace of the
+/// calling thread, and exit when this value is dropped.
+#[derive(Debug)]
+pub(in crate::kernel) struct ForeignFirewalls {
+    nftables: Worker,
+    legacy: Worker,
+    changed: Arc<Notify>,
+    wait: Wait,
+}
+
+impl Default for ForeignFirewalls {
+    fn default() -> Self {
+        let changed = Arc::new(Notify::new());
+        Self {
+            nftables: Worker::new::<ForeignNftables>("nftables", changed.clone()),
+            legacy: Worker::new::<LegacyIptables>("iptables", changed.clone()),
+            changed,
+            wait: Wait::UntilDone,
+        }
+    }
+}
+
+impl ForeignFirewalls {
+    /// Makes later calls use the latest known state instead of waiting for the workers.
+    pub(in crate::kernel) const fn stop_waiting(&mut self) {
+        self.wait = Wait::OnlyIfNeeded;
+    }
+
+    /// Waits until the state has changed, or until any process has changed one of the overlay's own
+    /// tables. Cancel-safe.
+    pub(in crate::kernel) async fn changed(&self) {
+        self.changed.notified().await;
+    }
+
+    /// Selects the paths for [`ForeignState::egress_drops`].
+    pub(in crate::kernel) fn set_egress_paths(&self, paths: &[EgressPath]) {
+        self.nftables.set_egress_paths(paths);
+        self.legacy.set_egress_paths(paths);
+    }
+
+    pub(in crate::kernel) async fn state(&self) -> Result<ForeignState, FirewallError> {
+        let (nftables, legacy) =
+            tokio::join!(self.nftables.state(self.wait), self.legacy.state(self.wait));
+        Ok(nftables?.merged(legacy?))
+    }
+
+    /// Leaves accept rules in exactly the chains of `desired`. A chain that cannot be changed does
+    /// not affect the others.
+    pub(in crate::kernel) async fn set_accepts(
+        &self,
+        desired: &BTreeSet<ForeignChain>,
+    ) -> Result<(), FirewallError> {
+        let (legacy, nftables) = desired.iter().cloned().partition(|chain| {
+            matches!(chain.family, ChainFamily::LegacyIp | ChainFamily::LegacyIp6)
+        });
+        let (nftables, legacy) = tokio::join!(
+            self.nftables.set_accepts(nftables, self.wait),
+            self.legacy.set_accepts(legacy, self.wait)
+        );
+        nftables.and(legacy)
+    }
+
+    /// Removes all accept rules, and always waits for the result.
+    pub(in crate::kernel) async fn remove_accepts(&self) -> Result<(), FirewallError> {
+        let (nftables, legacy) = tokio::join!(
+            self.nftables.set_accepts(BTreeSet::new(), Wait::UntilDone),
+            self.legacy.set_accepts(BTreeSet::new(), Wait::UntilDone)
+        );
+        nftables.and(legacy)
+    }
+}
