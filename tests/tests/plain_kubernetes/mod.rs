@@ -10,6 +10,7 @@ mod node_files;
 mod nodes;
 pub mod rollout;
 pub mod security;
+mod startup;
 
 use std::fs;
 

@@ -9,7 +9,7 @@ use overlay_tests::{
 use super::{
     DISABLE_ENCRYPTION,
     checks::{PODS_MANIFEST, WGET, wait_for_output, wait_for_pod},
-    problems, security,
+    problems, security, startup,
 };
 
 /// Waits until the agent on `node` lists exactly the members in `expected`, such as `"2m 3 4?"`.
@@ -79,6 +79,12 @@ fn membership_tracks_nodes_and_survives_control_plane_replacement() -> Result<()
         cluster
             .kubectl("wait --for=condition=NetworkUnavailable=False node/node-4 --timeout=60s")?;
         security::check_worker_cannot_change_cluster(cluster, 4, 2)?;
+        startup::check_bootstrap_runs_on(cluster, "overlay-system", 2)?;
+        startup::check_objects_are_restored(
+            cluster,
+            "overlay-system",
+            "delete lease,secret overlay",
+        )?;
         security::check_token_alone_is_insufficient(cluster, 4, 2)?;
 
         // With two control-plane Nodes, a worker is promoted as the third manager. The quorum then
@@ -188,7 +194,6 @@ fn loss_of_only_manager_is_reported_and_cluster_is_recreated_on_request() -> Res
             Ok(())
         })?;
         cluster.kubectl("-n overlay-system delete secret overlay")?;
-        cluster.install(&[DISABLE_ENCRYPTION])?;
         wait_for_members(cluster, 2, "2m 3")?;
         check_pod_reachable(cluster, 3, 2).map(drop)
     })

@@ -149,8 +149,24 @@ fn join(
     host: u32,
     manager: u8,
     token: &str,
-    (name, number): (&str, u8),
+    member: (&str, u8),
 ) -> Result<()> {
+    join_with_identity(cluster, host, manager, token, member, None)
+}
+
+/// Like [`join`], but also presents the service account token `identity`.
+pub fn join_with_identity(
+    cluster: &Kubernetes,
+    host: u32,
+    manager: u8,
+    token: &str,
+    (name, number): (&str, u8),
+    identity: Option<String>,
+) -> Result<()> {
+    let origin = client::JoinOrigin {
+        source: None,
+        identity: identity.map(Into::into),
+    };
     let control = SocketAddr::from(([203, 0, 113, number], DEFAULT_PORT));
     let key = NodeKey::generate(&mut rand::rng());
     let joiner = JoiningNode {
@@ -168,7 +184,7 @@ fn join(
     let manager = SocketAddr::from(([192, 0, 2, manager], DEFAULT_PORT));
     cluster.lab.node(host)?.netns.block_on(async || {
         let clock = Arc::new(DefaultTimeProvider);
-        client::join(manager, join, None, clock, ClientLimits::default()).await?;
+        client::join_from(origin, manager, join, None, clock, ClientLimits::default()).await?;
         Ok(())
     })
 }
