@@ -109,7 +109,7 @@ pub fn check_node_local_dns(cluster: &Kubernetes) -> Result<()> {
         wait_for_pod(cluster, "client", 2)?,
         &cluster.lab.node(2)?.netns,
     );
-    // Bridges stand in for dummy devices, which some test kernels lack.
+    // The test uses bridges, because some test kernels lack dummy devices.
     node.ip("link add kube-ipvs0 type bridge")?;
     node.ip(&format!("address add {WEB_CLUSTER_IP}/32 dev kube-ipvs0"))?;
     node.ip("link add nodelocaldns type bridge")?;

@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::address::{port::Protocol, service_port::ServicePort};
 
-/// What the [`DesiredService`](super::routing::DesiredService)s of a Kubernetes Service omit.
+/// The ports and backends of a Kubernetes Service that its
+/// [`DesiredService`](super::routing::DesiredService)s omit.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ServiceDetails {
