@@ -91,10 +91,9 @@ fn start_containers(cluster: &mut Cluster) -> Result<(Container, Value, String)>
     let create = [
         "service",
         "create",
-        "db",
+        "b",
         "--network=blue",
         "--ip=10.0.9.100",
-        "--endpoint=b",
         "--port=81:80",
     ];
     cluster.overlay(1, &create)?;
