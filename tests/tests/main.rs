@@ -65,6 +65,7 @@ mod plain_log;
 mod plain_managers;
 mod plain_mesh;
 mod plain_metrics;
+mod plain_nftables;
 mod plain_observability;
 mod plain_owned_egress;
 mod plain_package;

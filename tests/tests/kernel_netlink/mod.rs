@@ -6,7 +6,7 @@ mod endpoint;
 mod firewall;
 mod forwarding;
 mod links;
-mod namespace;
+pub mod namespace;
 mod resolver;
 mod resolver_with_embedded_dns;
 mod routes;

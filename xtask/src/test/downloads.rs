@@ -1,11 +1,14 @@
 //! Downloads the kernels and programs that the tests need.
 
+use std::path::PathBuf;
+
 use anyhow::Result;
 
 use super::packages::debian_rootfs;
 use crate::debian_program::PROMTOOL;
+use crate::target::Target;
 use crate::workspace::Workspace;
-use crate::{conda, deno, docker, kubernetes, vm};
+use crate::{conda, deno, docker, kubernetes, rootfs, vm};
 
 /// Downloads Debian's kernels, the Docker daemons and the other programs that tests run.
 pub fn fetch_for_tests(workspace: &Workspace) -> Result<()> {
@@ -15,9 +18,20 @@ pub fn fetch_for_tests(workspace: &Workspace) -> Result<()> {
     docker::fetch(workspace)?;
     debian_rootfs(workspace)?;
     PROMTOOL.fetch(workspace)?;
+    newer_nft(workspace)?;
     if conda::is_available() {
         deno::fetch(workspace)?;
         kubernetes::fetch(workspace, true)?;
     }
     Ok(())
+}
+
+/// Returns a root file system with the `nft` of Debian 13.
+pub(super) fn newer_nft(workspace: &Workspace) -> Result<PathBuf> {
+    rootfs::fetch_minimal(
+        workspace,
+        "trixie",
+        Target::native()?,
+        &["nftables", "netbase"],
+    )
 }

@@ -67,7 +67,12 @@ pub struct KernelMatrix<'a> {
 
 /// The tests that also run on the oldest kernel, as pairs of module and test name. On that kernel,
 /// the BPF programs use different helpers to process frames.
-const OLDEST_KERNEL_TESTS: [(&str, &str); 3] = [
+const OLDEST_KERNEL_TESTS: [(&str, &str); 4] = [
+    // Unlike some hosts, the guest has flowtables.
+    (
+        "plain_nftables",
+        "tables_equal_those_of_nft_and_survive_save_and_restore",
+    ),
     // Without TCX, `endpoint_tx` needs a qdisc at the position of the `bandwidth` plugin's.
     (
         "plain_chained_cni",

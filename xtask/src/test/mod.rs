@@ -94,6 +94,9 @@ const ARM64_MODULE: &str = "arm64_image";
 /// The test module that validates metrics with `promtool`.
 const METRICS_MODULE: &str = "plain_metrics";
 
+/// The test module that needs a newer `nft` than Debian 12 has.
+const NFTABLES_MODULE: &str = "plain_nftables";
+
 /// The test module for the web UI, which runs a browser and lints the scripts.
 const WEB_UI_MODULE: &str = "plain_web";
 
@@ -408,6 +411,9 @@ fn prepare_context(
     }
     if arguments.long && is_selected(&[ARM64_MODULE]) {
         dependencies.extend(images::prepare_arm64(workspace)?);
+    }
+    if is_selected(&[NFTABLES_MODULE]) {
+        dependencies.push(("OVERLAY_NEWER_NFT", downloads::newer_nft(workspace)?));
     }
     if is_selected(&[METRICS_MODULE]) {
         dependencies.push(PROMTOOL.fetch(workspace)?);

@@ -69,6 +69,21 @@ impl TableContents {
                     };
                     rule.expressions.extend(limits.map(compare));
                 }
+                // Newer releases of `nft` test only one byte of the result of `fib … missing`.
+                Expression::Compare {
+                    from,
+                    comparison,
+                    value,
+                } if value == [0]
+                    && matches!(rule.expressions.last(), Some(Expression::Fib { .. })) =>
+                {
+                    let value = vec![0; 4];
+                    rule.expressions.push(Expression::Compare {
+                        from,
+                        comparison,
+                        value,
+                    });
+                }
                 other => rule.expressions.push(other),
             }
         }

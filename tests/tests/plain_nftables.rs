@@ -1,0 +1,358 @@
+//! Checks the overlay's own nftables tables, which the agent writes over netlink, against the real
+//! `nft` of several releases.
+
+use std::{
+    env, fs,
+    net::{IpAddr, Ipv4Addr, UdpSocket},
+    path::PathBuf,
+    process::{self, Command},
+    sync::atomic::{AtomicU32, Ordering},
+};
+
+use overlay_agent::{
+    kernel::{
+        firewall::{self, FirewallView, gateway},
+        nftables::{NftablesError, NftablesSocket},
+    },
+    state::gateways,
+};
+use overlay_core::dataplane::objects::{
+    Firewall, FlowTable, GatewayTable, PacketMark, SharedFirewall,
+};
+use overlay_protocols::nftables::{Batch, Chain, Family, Position, RuleBuilder, TableId, Verdict};
+
+use crate::kernel_netlink::namespace::{command, in_new_netns};
+
+const GATEWAY: &str = include_str!("../fixtures/nftables/gateway.json");
+const RULESET: &str = include_str!("../fixtures/nftables/ruleset.nft");
+const FLOWS: &str = include_str!("../fixtures/nftables/flows.nft");
+
+/// The `nft` program in a root file system.
+struct Nft(PathBuf);
+
+impl Nft {
+    fn of_this_machine() -> Self {
+        Self("/".into())
+    }
+
+    /// Returns nft 1.1.3 or later, whose sets crash nft 1.0.6.
+    fn newer() -> Self {
+        let root = env::var_os("OVERLAY_NEWER_NFT");
+        Self(root.expect("run `cargo xtask test plain_nftables`").into())
+    }
+
+    /// Runs a script, which must cause neither an error nor a warning.
+    fn run(&self, script: &str) -> String {
+        let mut nft = Command::new("chroot");
+        let output = nft
+            .arg(&self.0)
+            .args(["/usr/sbin/nft", script])
+            .output()
+            .unwrap();
+        let errors = String::from_utf8_lossy(&output.stderr);
+        assert!(
+            output.status.success() && errors.is_empty(),
+            "{}: {errors}",
+            output.status
+        );
+        String::from_utf8(output.stdout).unwrap()
+    }
+
+    /// Lists the ruleset without the sizes of maps, which only the agent declares.
+    fn listing(&self) -> String {
+        let listing = self.run("list ruleset");
+        let lines = listing
+            .lines()
+            .filter(|line| !line.trim().starts_with("size "));
+        Vec::from_iter(lines).join("\n")
+    }
+}
+
+/// The agent's state and its view of the calling thread's network namespace.
+struct Tables {
+    view: FirewallView,
+    run: PathBuf,
+    firewall: Firewall,
+    gateway: GatewayTable,
+    has_flowtable: bool,
+}
+
+impl Tables {
+    /// Returns the state whose rules are in [`RULESET`].
+    fn new() -> Self {
+        static NEXT: AtomicU32 = AtomicU32::new(0);
+        let number = NEXT.fetch_add(1, Ordering::Relaxed);
+        let run = env::temp_dir().join(format!("overlay-nftables-{}-{number}", process::id()));
+        fs::create_dir_all(&run).unwrap();
+        let addresses = |texts: [&str; 2]| texts.map(|it| it.parse::<IpAddr>().unwrap()).into();
+        let mark = PacketMark {
+            value: 0x6000_00a7,
+            mask: 0xf000_00ff,
+        };
+        Self {
+            view: FirewallView::default(),
+            run,
+            firewall: Firewall {
+                port: 4789,
+                esp_in_udp_port: Some(4500),
+                local_vteps: addresses(["192.0.2.1", "2001:db8::1"]),
+                esp_from: addresses(["192.0.2.2", "192.0.2.3"]),
+                shared: Some(SharedFirewall {
+                    mark,
+                    encrypted: true,
+                }),
+                guards_endpoints: true,
+                ..Firewall::default()
+            },
+            gateway: serde_json::from_str(GATEWAY).unwrap(),
+            has_flowtable: false,
+        }
+    }
+
+    async fn install(&self) {
+        self.view.apply(&self.firewall).await.unwrap();
+        gateway::install(&self.view, Some(&self.gateway))
+            .await
+            .unwrap();
+        gateways::save_table(&self.run, Some(&self.gateway)).unwrap();
+    }
+
+    async fn is_gateway_intact(&self) -> bool {
+        let observed = gateway::observe(&self.view, None, &self.run).await.unwrap();
+        observed.as_ref() == Some(&self.gateway)
+    }
+
+    async fn assert_intact(&self, situation: &str) {
+        let observed = self.view.observe().await.unwrap();
+        assert_eq!(observed.as_ref(), Some(&self.firewall), "{situation}");
+        assert!(self.is_gateway_intact().await, "{situation}");
+        let expected = self.has_flowtable.then_some(FlowTable::Installed);
+        assert_eq!(
+            self.view.flow_table().await.unwrap(),
+            expected,
+            "{situation}"
+        );
+    }
+
+    fn publish(&mut self, index: usize, port: &str) {
+        let port = (port.parse().unwrap(), IpAddr::from([10, 7, 0, 9]));
+        self.gateway.gateways[0].ports.insert(index, port);
+    }
+}
+
+impl Drop for Tables {
+    fn drop(&mut self) {
+        let _ignored = fs::remove_dir_all(&self.run);
+    }
+}
+
+fn generation() -> u32 {
+    NftablesSocket::open().unwrap().generation().unwrap().0
+}
+
+fn check_against(nft: Nft) {
+    in_new_netns(|| async move {
+        command("ip link add ovl-in type veth peer name ovl-hop");
+        let mut tables = Tables::new();
+        tables.install().await;
+        // Some kernels have no flowtables. The table exists exactly if `nft` can create it below.
+        tables.has_flowtable = firewall::set_flow_table().await.is_ok();
+        tables.assert_intact("as installed").await;
+        let (listing, saved) = (nft.listing(), nft.run("list ruleset"));
+        serde_json::from_str::<serde_json::Value>(&command("nft -j list ruleset")).unwrap();
+
+        nft.run(&format!("flush ruleset\n{saved}"));
+        tables
+            .assert_intact("after saving and restoring the ruleset")
+            .await;
+
+        let flows = if tables.has_flowtable { FLOWS } else { "" };
+        nft.run(&format!("flush ruleset\n{RULESET}{flows}"));
+        for (ours, expected) in listing.lines().zip(nft.listing().lines()) {
+            assert_eq!(ours, expected);
+        }
+        // An upgraded agent finds tables that `nft` created, and leaves them as they are.
+        tables.assert_intact("as nft installs the rules").await;
+        let before = generation();
+        tables.install().await;
+        assert_eq!(generation(), before);
+
+        if !tables.has_flowtable {
+            let output = Command::new("nft").arg(FLOWS).output().unwrap();
+            assert!(
+                !output.status.success(),
+                "only the agent cannot create a flowtable"
+            );
+        }
+    });
+}
+
+#[test]
+fn tables_equal_those_of_nft_and_survive_save_and_restore() {
+    check_against(Nft::of_this_machine());
+}
+
+#[test]
+fn newer_nft_saves_and_restores_the_tables() {
+    check_against(Nft::newer());
+}
+
+#[test]
+fn sets_of_a_newer_nft_do_not_disturb_the_agent_or_iptables() {
+    in_new_netns(|| async {
+        Nft::newer().run(
+            "table inet firewall {
+                set admins { type ipv4_addr; elements = { 192.0.2.254 }; }
+                set pairs { typeof ip saddr . tcp dport; flags interval; }
+                chain input { type filter hook input priority 0; ip saddr @admins accept; }
+            }",
+        );
+        let mut tables = Tables::new();
+        tables.firewall.accepts = tables.view.foreign_chains().await.unwrap();
+        assert_eq!(tables.firewall.accepts.len(), 1);
+        tables.install().await;
+        tables.assert_intact("beside the sets").await;
+        command("iptables-nft -S");
+        command("ip6tables-nft -t nat -S");
+    });
+}
+
+#[test]
+fn changes_to_the_gateway_table_are_detected_and_repaired() {
+    in_new_netns(|| async {
+        let (nft, tables) = (Nft::of_this_machine(), Tables::new());
+        tables.install().await;
+        let intact = nft.listing();
+        for change in [
+            "flush chain inet overlay_gateway forward",
+            "insert rule inet overlay_gateway forward accept",
+            "add rule inet overlay_gateway published ip saddr { 1.1.1.1, 2.2.2.2 } log",
+            "add chain inet overlay_gateway forward { policy drop; }",
+            "add chain inet overlay_gateway mine",
+            "add set inet overlay_gateway mine { type ipv4_addr; }",
+            "add quota inet overlay_gateway mine 1 mbytes",
+            "delete element inet overlay_gateway ports_9000_9002_to_100 { 9001 }",
+            "add table inet overlay_gateway { flags dormant; }",
+            "flush table inet overlay_gateway",
+            "delete table inet overlay_gateway",
+        ] {
+            nft.run(change);
+            assert!(!tables.is_gateway_intact().await, "{change}");
+            tables.install().await;
+            assert_eq!(nft.listing(), intact, "{change}");
+        }
+        // These edits leave the number and the kinds of all objects the same.
+        for (from, to) in [
+            ("172.22.1.1/32", "172.22.1.2/32"),
+            ("9001 : 101", "9001 : 22"),
+            ("\"ovlg7\" masquerade", "\"ovlg7\" masquerade random"),
+            ("priority -310", "priority 310"),
+        ] {
+            nft.run(&format!("flush ruleset\n{}", RULESET.replace(from, to)));
+            assert!(!tables.is_gateway_intact().await, "{to}");
+            tables.install().await;
+            assert_eq!(nft.listing(), intact, "{to}");
+        }
+    });
+}
+
+#[test]
+fn update_changes_only_what_differs_and_keeps_the_counters() {
+    in_new_netns(|| async {
+        command("ip link set lo up");
+        let mut tables = Tables::new();
+        tables.firewall.shared = None;
+        tables.install().await;
+        let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+        socket.send_to(b"inject", "127.0.0.1:4789").unwrap_err();
+
+        // A rule that is written again gets a new handle.
+        let rules = || command("nft -a list table inet overlay_gateway");
+        let before = rules();
+        tables.publish(0, "1000:80");
+        tables.publish(4, "1001:80");
+        tables.publish(9, "2000-2009:3000-3009");
+        tables.firewall.esp_from.insert([192, 0, 2, 4].into());
+        tables.firewall.esp_from.pop_first();
+        tables.firewall.guards_endpoints = false;
+        tables.install().await;
+        tables.assert_intact("after adding ports").await;
+        let after = rules();
+        assert_eq!(after.matches("10.7.0.9").count(), 3, "{after}");
+        assert_eq!(before.lines().find(|line| !after.contains(line)), None);
+
+        tables.gateway = serde_json::from_str(GATEWAY).unwrap();
+        tables.install().await;
+        assert_eq!(rules(), before);
+        let counters = firewall::counters().await.unwrap().unwrap();
+        assert_eq!(counters.local_injection.packets, 1);
+    });
+}
+
+#[test]
+fn large_tables_are_installed_while_other_tables_change() {
+    in_new_netns(|| async {
+        let mut tables = Tables::new();
+        let peers = (0..5000).map(|host| IpAddr::from(Ipv4Addr::from_bits(0x0a00_0000 + host)));
+        tables.firewall.esp_from = peers.collect();
+        tables.publish(0, "10000-29999:20000-39999");
+        for port in 1000..2024 {
+            tables.publish(0, &format!("{port}:80"));
+        }
+        // The thread inherits this network namespace, and ends when the channel closes.
+        let (stop, stopped) = std::sync::mpsc::channel::<()>();
+        let changer = std::thread::spawn(move || {
+            let socket = NftablesSocket::open().unwrap();
+            let pause = std::time::Duration::from_millis(20);
+            while stopped.recv_timeout(pause) == Err(std::sync::mpsc::RecvTimeoutError::Timeout) {
+                let mut batch = Batch::default();
+                batch.destroy_table(&TableId::new(Family::IPV4, "busy"));
+                socket.commit(&batch).unwrap();
+            }
+        });
+        tables.install().await;
+        tables.publish(500, "999:80");
+        tables.install().await;
+        tables.assert_intact("with many ports and peers").await;
+        drop(stop);
+        changer.join().unwrap();
+    });
+}
+
+#[test]
+fn rejected_batch_changes_nothing_and_names_the_first_failure() {
+    in_new_netns(|| async {
+        let (socket, table) = (
+            NftablesSocket::open().unwrap(),
+            TableId::new(Family::INET, "t"),
+        );
+        let mut batch = Batch::default();
+        batch.add_table(&table, 0);
+        batch.add_chain(
+            &table,
+            &Chain {
+                name: "c".into(),
+                base: None,
+            },
+        );
+        let accept = RuleBuilder::default().verdict(Verdict::Accept);
+        // The errors do not all fit the socket's receive buffer.
+        for number in 0..3000 {
+            let rule = accept.clone().build(&format!("missing{number}"));
+            batch.add_rule(&table, &rule, Position::Last);
+        }
+        batch.add_rule(&table, &accept.build("c"), Position::Last);
+        let error: NftablesError = socket.commit(&batch).unwrap_err();
+        assert!(error.is_not_found(), "{error}");
+        assert!(
+            error.to_string().contains("chain missing0 of table inet t"),
+            "{error}"
+        );
+        assert_eq!(command("nft list ruleset"), "");
+
+        let mut batch = Batch::default();
+        batch.add_table(&table, 0);
+        socket.commit(&batch).unwrap();
+        assert_eq!(command("nft list tables"), "table inet t\n");
+    });
+}
