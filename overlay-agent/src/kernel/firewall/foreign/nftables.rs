@@ -5,7 +5,9 @@
 
 use std::{collections::BTreeSet, io, sync::Arc};
 
-use netlink_sys::{Socket, protocols::NETLINK_NETFILTER};
+use netlink_sys::{
+    AsyncSocket as _, AsyncSocketExt as _, Socket, TokioSocket, protocols::NETLINK_NETFILTER,
+};
 use overlay_core::{
     dataplane::objects::{ChainFamily, ForeignChain},
     firewall::{Table, UnlistedChain, owned, placement},
@@ -15,7 +17,7 @@ use overlay_protocols::{
     nftables::{self as wire, Batch, Family, Position, Query, Subject, TableId, notifications},
 };
 use rustix::net::sockopt;
-use tokio::{io::unix::AsyncFd, sync::Notify};
+use tokio::sync::Notify;
 
 use super::{
     base_chains::BaseChains,
@@ -52,7 +54,7 @@ fn table_of(chain: &ForeignChain) -> TableId {
 
 pub(super) struct ForeignNftables {
     socket: NftablesSocket,
-    subscription: AsyncFd<Socket>,
+    subscription: TokioSocket,
     known: KnownRuleset,
 }
 
@@ -64,22 +66,20 @@ struct KnownRuleset {
 }
 
 impl KnownRuleset {
-    /// Applies the queued notifications. Returns whether any of them can affect the state.
-    fn receive(&mut self, subscription: &Socket) -> bool {
+    /// Applies the queued notifications.
+    fn catch_up(&mut self, subscription: &Socket) {
         let mut buffer = Vec::with_capacity(DATAGRAM_BYTES);
-        let mut is_relevant = false;
         for _ in 0..MAX_DATAGRAMS {
             buffer.clear();
-            is_relevant |= match subscription.recv(&mut buffer, libc::MSG_DONTWAIT) {
+            match subscription.recv(&mut buffer, libc::MSG_DONTWAIT) {
                 Ok(_) => self.apply(&buffer),
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return is_relevant,
-                // `ENOBUFS` reports an overflow. The kernel resumes once the queue is empty.
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return,
                 Err(_) => self.on_notifications_lost(),
             };
         }
-        true
     }
 
+    /// Returns whether any notification in the datagram can affect the state.
     fn apply(&mut self, datagram: &[u8]) -> bool {
         let mut is_relevant = false;
         for change in notifications(datagram) {
@@ -99,6 +99,7 @@ impl KnownRuleset {
         is_relevant
     }
 
+    /// Handles an overflow (`ENOBUFS`). The kernel sends notifications again once the queue is empty.
     fn on_notifications_lost(&mut self) -> bool {
         self.own_tables_changed.notify_one();
         self.base_chains.on_notifications_lost();
@@ -107,14 +108,15 @@ impl KnownRuleset {
     }
 }
 
-fn subscribe() -> io::Result<AsyncFd<Socket>> {
-    let mut socket = Socket::new(NETLINK_NETFILTER)?;
+fn subscribe() -> io::Result<TokioSocket> {
+    let mut subscription = TokioSocket::new(NETLINK_NETFILTER)?;
+    let socket = subscription.socket_mut();
     socket.bind_auto()?;
     // Exceeding `net.core.rmem_max` is not allowed in a user namespace.
-    sockopt::set_socket_recv_buffer_size_force(&socket, RECEIVE_BUFFER_BYTES)
-        .or_else(|_| sockopt::set_socket_recv_buffer_size(&socket, RECEIVE_BUFFER_BYTES))?;
+    sockopt::set_socket_recv_buffer_size_force(&*socket, RECEIVE_BUFFER_BYTES)
+        .or_else(|_| sockopt::set_socket_recv_buffer_size(&*socket, RECEIVE_BUFFER_BYTES))?;
     socket.add_membership(NOTIFICATION_GROUP)?;
-    AsyncFd::with_interest(socket, tokio::io::Interest::READABLE)
+    Ok(subscription)
 }
 
 impl ForeignNftables {
@@ -184,12 +186,16 @@ impl Backend for ForeignNftables {
     }
 
     async fn changed(&mut self) {
-        // Waiting fails only while the runtime shuts down.
-        while let Ok(mut ready) = self.subscription.readable().await {
-            if self.known.receive(ready.get_inner()) {
+        let mut buffer = Vec::with_capacity(DATAGRAM_BYTES);
+        loop {
+            buffer.clear();
+            let is_relevant = match self.subscription.recv(&mut buffer).await {
+                Ok(()) => self.known.apply(&buffer),
+                Err(_) => self.known.on_notifications_lost(),
+            };
+            if is_relevant {
                 return;
             }
-            ready.clear_ready();
         }
     }
 
@@ -198,7 +204,7 @@ impl Backend for ForeignNftables {
     }
 
     fn overview(&mut self) -> Result<Overview, FirewallError> {
-        self.known.receive(self.subscription.get_ref());
+        self.known.catch_up(self.subscription.socket_ref());
         let bases = self.known.base_chains.list(&self.socket)?;
         let mut overview = Overview::default();
         for id in BTreeSet::from_iter(bases.iter().map(|(id, ..)| id)) {
