@@ -64,6 +64,8 @@ impl<T: Decode> Decode for (TableId, T) {
 pub struct Table {
     pub id: TableId,
     pub flags: u32,
+    /// The number of chains, sets, stateful objects and flowtables.
+    pub object_count: u32,
 }
 
 impl Table {
@@ -78,6 +80,7 @@ impl Decode for Table {
         Some(Self {
             id: TableId::decode(family, attributes)?,
             flags: attributes.u32(2).unwrap_or(0),
+            object_count: attributes.u32(3).unwrap_or(0),
         })
     }
 }

@@ -34,9 +34,9 @@ pub(super) struct OwnSnapshot {
 }
 
 impl OwnSnapshot {
-    fn read(socket: &NftablesSocket) -> Result<Arc<Self>, NftablesError> {
+    fn read(socket: &NftablesSocket, earlier: Option<&Self>) -> Result<Arc<Self>, NftablesError> {
         Ok(Arc::new(Self {
-            read: TableSnapshot::read(socket, &NAMES)?,
+            read: TableSnapshot::read(socket, &NAMES, earlier.map(|it| &it.read))?,
             read_at: Instant::now(),
             gateway: OnceLock::new(),
         }))
@@ -48,9 +48,14 @@ impl OwnSnapshot {
         cached: Option<Arc<Self>>,
     ) -> Result<Arc<Self>, NftablesError> {
         let generation = socket.generation()?;
-        let cached = cached
-            .filter(|it| it.read.generation == generation && it.read_at.elapsed() < CACHE_LIFETIME);
-        cached.map_or_else(|| Self::read(socket), Ok)
+        match cached {
+            Some(it)
+                if it.read.generation == generation && it.read_at.elapsed() < CACHE_LIFETIME =>
+            {
+                Ok(it)
+            }
+            earlier => Self::read(socket, earlier.as_deref()),
+        }
     }
 
     fn table(&self, name: &str) -> Option<&TableContents> {
@@ -124,13 +129,13 @@ impl OwnTables {
             // The update fails if any program has changed the ruleset since the snapshot.
             let is_updated = socket.commit(&snapshot.read.update(&desired)).is_ok();
             if is_updated {
-                snapshot = OwnSnapshot::read(socket)?;
+                snapshot = OwnSnapshot::read(socket, Some(&snapshot))?;
                 if snapshot.read.difference(&desired).is_none() {
                     return Ok((snapshot, None));
                 }
             }
             socket.commit(&replace_tables(&desired))?;
-            snapshot = OwnSnapshot::read(socket)?;
+            snapshot = OwnSnapshot::read(socket, Some(&snapshot))?;
             let difference = snapshot.read.difference(&desired);
             Ok((snapshot, difference))
         };

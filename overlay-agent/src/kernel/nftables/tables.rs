@@ -1,8 +1,10 @@
 //! Reads and installs whole tables of the family `inet`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use overlay_protocols::nftables::{Batch, Family, Generation, Query, Set, TableContents, TableId};
+use overlay_protocols::nftables::{
+    Batch, Chain, Family, Generation, Query, Set, TableContents, TableId,
+};
 
 use super::{NftablesError, NftablesSocket};
 
@@ -18,16 +20,22 @@ pub struct TableSnapshot {
 }
 
 impl TableSnapshot {
-    /// Reads the tables with these names, and nothing else except the headers of `inet` chains.
-    pub fn read(socket: &NftablesSocket, names: &[&'static str]) -> Result<Self, NftablesError> {
-        let mut snapshot = Self::read_once(socket, names)?;
+    /// Reads the tables with these names. An `earlier` snapshot makes it cheaper to find their
+    /// chains.
+    pub fn read(
+        socket: &NftablesSocket,
+        names: &[&'static str],
+        earlier: Option<&Self>,
+    ) -> Result<Self, NftablesError> {
+        let mut snapshot = Self::read_once(socket, names, earlier)?;
         for _ in 1..MAX_ATTEMPTS {
             if socket.generation()? == snapshot.generation {
                 break;
             }
             // The transaction may have changed these tables between two queries. If it changed only
             // other tables, a second read has the same result.
-            let previous = std::mem::replace(&mut snapshot, Self::read_once(socket, names)?);
+            let next = Self::read_once(socket, names, Some(&snapshot))?;
+            let previous = std::mem::replace(&mut snapshot, next);
             if previous.tables == snapshot.tables {
                 break;
             }
@@ -35,33 +43,40 @@ impl TableSnapshot {
         Ok(snapshot)
     }
 
-    fn read_once(socket: &NftablesSocket, names: &[&'static str]) -> Result<Self, NftablesError> {
+    fn read_once(
+        socket: &NftablesSocket,
+        names: &[&'static str],
+        earlier: Option<&Self>,
+    ) -> Result<Self, NftablesError> {
         let generation = socket.generation()?;
-        let chains = socket.list_matching(&Query::chains(Family::INET), |(table, _)| {
-            names.contains(&table.name.as_str())
-        })?;
         let mut tables = BTreeMap::new();
         for name in names {
             let id = TableId::new(Family::INET, name);
             let Some(table) = socket.get(&Query::table(&id))? else {
                 continue;
             };
-            let chains = chains.iter().filter(|(table, _)| *table == id);
             let objects = socket.list(&Query::objects(&id))?;
+            let flowtables = socket.list(&Query::flowtables(&id))?;
+            let sets = socket.list_despite_changes(&Query::sets(&id))?;
+            let rules = socket.list_despite_changes(&Query::rules(&id, None))?;
+            let others = objects.len() + flowtables.len() + sets.len();
+            let count = (table.object_count as usize).checked_sub(others);
+            let known = earlier.and_then(|it| it.tables.get(name)).into_iter();
+            let known = known.flat_map(|it| &it.chains).map(|it| it.0.name.as_str());
+            let likely = known.chain(rules.iter().map(|rule| rule.chain.as_str()));
+            let chains = read_chains(socket, &id, likely.collect(), count)?.into_iter();
             let mut contents = TableContents {
                 flags: table.flags,
-                chains: chains
-                    .map(|(_, chain)| (chain.clone(), Vec::new()))
-                    .collect(),
+                chains: chains.map(|chain| (chain, Vec::new())).collect(),
                 sets: BTreeMap::new(),
                 counters: objects.into_iter().map(|object| object.name).collect(),
-                flowtables: socket.list(&Query::flowtables(&id))?,
+                flowtables,
             };
-            for set in socket.list_despite_changes(&Query::sets(&id))? {
+            for set in sets {
                 let elements = socket.elements(&id, &set.name)?;
                 contents.add_set(Set { elements, ..set });
             }
-            for rule in socket.list_despite_changes(&Query::rules(&id, None))? {
+            for rule in rules {
                 contents.add_decoded_rule(rule);
             }
             tables.insert(*name, contents);
@@ -114,4 +129,27 @@ pub fn replace_tables(desired: &[DesiredTable]) -> Batch {
         }
     }
     batch
+}
+
+/// Returns the chains of a table that has `count` of them, sorted by name.
+///
+/// The kernel can list only the chains of a whole family, of which other software may have tens of
+/// thousands. That list is needed only if the `likely` names do not account for all chains.
+fn read_chains(
+    socket: &NftablesSocket,
+    table: &TableId,
+    likely: BTreeSet<&str>,
+    count: Option<usize>,
+) -> Result<Vec<Chain>, NftablesError> {
+    let mut chains = Vec::new();
+    for name in likely {
+        chains.extend(socket.get(&Query::chain(table, name))?);
+    }
+    if Some(chains.len()) != count {
+        tracing::debug!("listing all nftables chains to find those of table {table}");
+        let listed = socket.list_matching(&Query::chains(table.family), |it| it.0 == *table)?;
+        chains = listed.into_iter().map(|(_, chain)| chain).collect();
+        chains.sort_by(|one, other| one.name.cmp(&other.name));
+    }
+    Ok(chains)
 }
