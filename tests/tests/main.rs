@@ -59,6 +59,7 @@ mod plain_kubernetes_chart;
 mod plain_kubernetes_suite;
 mod plain_kubernetes_upgrade;
 mod plain_lab;
+mod plain_large_ruleset;
 mod plain_layer3;
 mod plain_lifecycle;
 mod plain_log;

@@ -4,7 +4,7 @@
 use std::{
     fs,
     io::{Write as _, stdout},
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::Command,
     thread,
     time::{Duration, Instant},
@@ -24,17 +24,25 @@ pub struct Container {
     id: String,
     netns: PathBuf,
     configuration: Value,
+    /// The value of `CNI_PATH`.
+    plugins: Option<PathBuf>,
 }
 
 impl Container {
-    fn new(cluster: &Cluster, node: u32, id: &str, netns: &Netns) -> Result<Self> {
+    pub fn new(cluster: &Cluster, node: u32, id: &str, netns: &Netns) -> Result<Self> {
         let socket = cluster.agent(node)?.socket();
         let configuration = json!({"cniVersion": "1.1.0", "name": "pods", "type": "ovl", "network": "blue", "socket": socket});
         Ok(Self {
             id: id.to_owned(),
             netns: netns.path(),
             configuration,
+            plugins: None,
         })
+    }
+
+    pub fn with_plugins_in(self, directory: &Path) -> Self {
+        let plugins = Some(directory.to_owned());
+        Self { plugins, ..self }
     }
 
     pub fn from_lab(cluster: &Cluster, name: &str) -> Result<Self> {
@@ -63,6 +71,7 @@ impl Container {
                 "IgnoreUnknown=1;K8S_POD_NAMESPACE=shop;K8S_POD_NAME=web",
             ),
         ]);
+        plugin.envs(self.plugins.iter().map(|path| ("CNI_PATH", path)));
         let output =
             command::run_with_input(&mut plugin, Some(&input.to_string()), COMMAND_TIMEOUT)?;
         let response: Value = serde_json::from_str(&output.stdout).unwrap_or_default();

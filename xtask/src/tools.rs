@@ -225,6 +225,7 @@ pub const NETWORK_TOOLS: &[Tool] = &[
             "ip6tables-legacy-restore",
             "iptables-nft-restore",
             "ip6tables-legacy",
+            "iptables-legacy-restore",
             "iptables-nft-save",
             "iptables-legacy-save",
             "ip6tables-legacy-save",

@@ -39,6 +39,7 @@ pub(crate) mod keyring;
 pub(crate) mod kill;
 mod netns;
 mod node;
+pub mod proxy_rules;
 mod raw_socket;
 mod spec;
 mod stock;

@@ -20,7 +20,7 @@ use overlay_core::dataplane::objects::{
 
 use super::namespace::{Namespace, command, in_new_netns, try_command};
 
-fn nft(script: &str) {
+pub fn nft(script: &str) {
     let mut child = Command::new("nft")
         .args(["-f", "-"])
         .stdin(Stdio::piped())
@@ -35,7 +35,7 @@ fn nft(script: &str) {
     assert!(child.wait().unwrap().success(), "{script}");
 }
 
-fn desired_firewall(vteps: &[&str]) -> Firewall {
+pub fn desired_firewall(vteps: &[&str]) -> Firewall {
     Firewall {
         port: 4789,
         local_vteps: vteps.iter().map(|vtep| vtep.parse().unwrap()).collect(),
@@ -342,6 +342,15 @@ fn table_owned_by_another_process_is_reported_and_overlay_table_is_installed() {
         assert!(error.contains("Operation not permitted"), "{error}");
         desired.accepts.clear();
         assert_eq!(view.observe().await.unwrap(), Some(desired));
+
+        // The remedy for firewalld leads to a rule like this one.
+        let remedy = b"insert rule inet firewalld passing iifname { eth9, ovl-in } accept\n";
+        input.write_all(remedy).unwrap();
+        while !view.owned_tables().await.unwrap().is_empty() {
+            retries_left -= 1;
+            assert!(retries_left > 0, "the table is still reported");
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
         drop(input);
         owner.wait().unwrap();
     });

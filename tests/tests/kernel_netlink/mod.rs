@@ -4,6 +4,7 @@
 
 mod endpoint;
 mod firewall;
+mod foreign_rules;
 mod forwarding;
 mod links;
 pub mod namespace;

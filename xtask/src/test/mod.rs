@@ -72,7 +72,9 @@ const PREVIOUS_RELEASE_MODULES: [&str; 5] = [
 /// The test module that installs the Debian package.
 const PACKAGE_MODULE: &str = "plain_package";
 /// The test modules that run the CNI plugin `ovl`.
-const CNI_MODULES: [&str; 6] = [
+const CNI_MODULES: [&str; 8] = [
+    "plain_child_processes",
+    "plain_large_ruleset",
     "encrypted_uninstall",
     SANDBOX_MODULE,
     "docker_and_cni",
