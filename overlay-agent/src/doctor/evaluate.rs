@@ -287,9 +287,9 @@ fn check_firewall(findings: &Findings) -> Check {
         _ if !findings.nft => problem_check(
             Verdict::Fail,
             "nft",
-            "the `nft` command is missing or failed, so encrypted networks stay closed (their \
+            "the kernel's nftables is not available, so encrypted networks stay closed (their \
              traffic is dropped)",
-            "install nftables (Debian: `apt install nftables`) and run as root",
+            "run as root, on a kernel with the module nf_tables",
         ),
         Some(error) => problem_check(
             Verdict::Fail,
@@ -298,7 +298,7 @@ fn check_firewall(findings: &Findings) -> Check {
             "the agent restores the rules within a second; if the problem persists, check the \
              agent's log to find out what is changing them",
         ),
-        None => passed_check("nft", "the `nft` command works"),
+        None => passed_check("nft", "the kernel has nftables"),
     }
 }
 
@@ -307,8 +307,8 @@ fn check_flow_table(findings: &Findings) -> Check {
         _ if !findings.nft => problem_check(
             Verdict::Warn,
             "flowtable",
-            "not checked: the `nft` command is missing or failed",
-            "install nftables (Debian: `apt install nftables`) and run as root",
+            "not checked: the kernel's nftables is not available",
+            "run as root, on a kernel with the module nf_tables",
         ),
         Some(error) => problem_check(
             Verdict::Warn,

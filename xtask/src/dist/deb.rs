@@ -19,9 +19,11 @@ const MAINTAINER_SCRIPTS: [(&str, &str); 3] = [
     ("postrm", include_str!("debian/postrm")),
 ];
 
-/// Dependencies other than shared libraries. Encrypted networks need `nft` (nftables), and the
-/// maintainer scripts need `groupadd` (passwd).
-const EXTRA_DEPENDS: [&str; 2] = ["nftables", "passwd"];
+/// Dependencies other than shared libraries. The maintainer scripts need `groupadd` (passwd).
+const EXTRA_DEPENDS: [&str; 1] = ["passwd"];
+/// `nft` shows the overlay's firewall rules. Release 0.4 depended on it, and the suggestion keeps
+/// `apt autoremove` from removing a firewall that the administrator has configured since.
+const SUGGESTS: &str = "nftables";
 
 const DESCRIPTION: &str = "encrypted overlay network for containers
  Connects containers on different hosts to a shared layer-2 network. An eBPF
@@ -103,7 +105,7 @@ fn control(stage: &Path, target: Target, release: &Release) -> Result<String> {
         .context("failed to parse the output of `du`")?;
     Ok(format!(
         "Package: overlay\nVersion: {}\nArchitecture: {}\nMaintainer: {MAINTAINER}\nInstalled-Size: {size}\n\
-         Depends: {}\nSection: net\nPriority: optional\nDescription: {DESCRIPTION}\n",
+         Depends: {}\nSuggests: {SUGGESTS}\nSection: net\nPriority: optional\nDescription: {DESCRIPTION}\n",
         release.version,
         target.debian_arch(),
         depends.join(", "),

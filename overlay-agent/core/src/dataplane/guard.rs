@@ -307,8 +307,8 @@ fn block_reason(objects: &Objects, step: &Step) -> Option<String> {
                 .flat_map(|table| &table.gateways);
             let is_installed = gateways.any(|gateway| gateway_name(gateway.vni) == link.interface);
             (!is_installed).then(|| {
-                "a gateway needs the nftables table inet overlay_gateway, which requires `nft` \
-                 and a kernel with NAT support"
+                "a gateway needs the nftables table inet overlay_gateway, which requires a \
+                 kernel with nftables and NAT support"
                     .into()
             })
         }

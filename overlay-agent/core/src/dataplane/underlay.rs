@@ -70,7 +70,7 @@ pub struct UnderlayState {
     /// Devices on which `disable_xfrm` is in effect, so that outgoing packets bypass all XFRM
     /// policies.
     pub disable_xfrm: BTreeSet<String>,
-    /// Whether the kernel or `nft` recently rejected the [`FlowTable`](super::objects::FlowTable).
+    /// Whether the kernel recently rejected the [`FlowTable`](super::objects::FlowTable).
     pub flow_table_rejected: bool,
     /// Whether XDP should steer received ESP packets across CPUs, and why.
     pub steering: SteeringState,
@@ -239,6 +239,6 @@ pub struct KernelFeatures {
     /// Whether `net.ipv6.conf.DEV.force_forwarding` exists (Linux 6.17), so that global IPv6
     /// forwarding is not needed.
     pub force_forwarding: bool,
-    /// Whether the `nft` command exists, which is needed to install the firewall rules.
+    /// Whether the kernel has nftables, which the firewall rules need.
     pub nft: bool,
 }

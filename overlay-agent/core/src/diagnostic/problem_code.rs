@@ -45,7 +45,7 @@ super::code::codes! {
         XFRM_CONFLICT = "xfrm_conflict", Node, "Other software on this host, such as a VPN, has IPsec (XFRM) policies or keys that interfere with the overlay's traffic.";
         ESP_PORT_SHARED = "esp_port_shared", Node, "Other software on this host uses the UDP port that the `esp_in_udp_port` setting selects for the overlay's encrypted traffic.";
         MARK_SHARED = "mark_shared", Node, "The overlay and other software use the same bits of the firewall mark (fwmark) on packets, so that software may overwrite the overlay's marks.";
-        NFT_MISSING = "nft_missing", Node, "The `nft` command (nftables) is not installed, so processes on this host can inject packets into unencrypted networks.";
+        NFT_MISSING = "nft_missing", Node, "The kernel has no nftables (module nf_tables), so processes on this host can inject packets into unencrypted networks.";
         FIREWALL_TABLE_OWNED = "firewall_table_owned", Node, "Other software has an nftables firewall table that can drop the overlay's packets. Only that software can change the table, so the agent cannot add an exception.";
         MODULE_FORBIDDEN = "module_forbidden", Node, "The host's configuration forbids loading a kernel module that every overlay network needs.";
         IPV6_UNAVAILABLE = "ipv6_unavailable", Node, "Another node receives tunnel traffic at an IPv6 address, but IPv6 is disabled in this host's kernel, so this node cannot send encrypted traffic to it.";
@@ -69,7 +69,7 @@ super::code::codes! {
         NETWORK_IPSEC_UNAVAILABLE = "network_ipsec_unavailable", Subjects, "This node drops the traffic of an encrypted network, because its kernel lacks IPsec support.";
         NETWORK_MODULE_FORBIDDEN = "network_module_forbidden", Subjects, "An encrypted network cannot work on this node, because the host's configuration forbids loading a kernel module that IPsec needs.";
         NETWORK_EGRESS_BLOCKED = "network_egress_blocked", Subjects, "The host's firewall blocks outbound traffic (egress) from all containers of a network to destinations outside the overlay.";
-        NETWORK_NFT_MISSING = "network_nft_missing", Subjects, "This node drops the traffic of an encrypted network, because the `nft` command (nftables) is not installed.";
+        NETWORK_NFT_MISSING = "network_nft_missing", Subjects, "This node drops the traffic of an encrypted network, because the kernel has no nftables (module nf_tables).";
         NETWORK_XFRM_CONFLICT = "network_xfrm_conflict", Subjects, "This node drops the traffic of an encrypted network, because IPsec (XFRM) policies of other software would let that traffic bypass the overlay's encryption.";
         NETWORK_FLOOD_LIMIT = "network_flood_limit", Subjects, "This node drops the traffic of a network, because each broadcast would have to be copied to more destinations than the data plane supports.";
         NETWORK_MTU_INVALID = "network_mtu_invalid", Subjects, "This node drops the traffic of a network, because the network's MTU cannot be determined, is too small, or is too large for the network between the hosts.";
@@ -80,7 +80,7 @@ super::code::codes! {
         ENDPOINT_NETNS_MISSING = "endpoint_netns_missing", Subjects, "The network namespace of an endpoint (a container's network interface) does not exist, for example because the container has exited.";
         ENDPOINT_IPV6_DISABLED = "endpoint_ipv6_disabled", Subjects, "A container's interface has no IPv6, because its MTU is below the 1280 bytes that IPv6 requires.";
         ENDPOINT_PORT_UNPUBLISHED = "endpoint_port_unpublished", Subjects, "A Podman or containerd container requests a published port, but none of its networks can publish it.";
-        ENDPOINT_SHAPING_UNAVAILABLE = "endpoint_shaping_unavailable", Subjects, "A limit on the rate at which a container sends cannot take effect, because the host lacks the kernel module macvlan or the `nft` command.";
+        ENDPOINT_SHAPING_UNAVAILABLE = "endpoint_shaping_unavailable", Subjects, "A limit on the rate at which a container sends cannot take effect, because the host lacks the kernel module macvlan or nf_tables.";
         ENDPOINT_REJECTED = "endpoint_rejected", Subjects, "Another node announced a container interface (endpoint) with an IP or MAC address that is invalid or that the announcing node is not allowed to use. This node ignores that endpoint.";
         SERVICE_BACKENDS_FULL = "service_backends_full", Any, "The kernel table (BPF map) of service backends is full, so on this node some services send connections to only some of their backends, or to none.";
         PUBLISHED_PORT_IN_USE = "published_port_in_use", Subjects, "A process or an endpoint on this node uses a port that a service publishes. The process or endpoint keeps the port, so clients cannot reach the service there.";

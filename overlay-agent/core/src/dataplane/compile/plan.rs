@@ -183,9 +183,9 @@ impl<'a> Plan<'a> {
             problems.push(Problem::warning(
                 ProblemCode::NFT_MISSING,
                 ProblemSubject::Node,
-                "the `nft` command is missing, so local processes can inject packets into \
+                "the kernel has no nftables, so local processes can inject packets into \
                  unencrypted networks",
-                "install nftables (Debian: `apt install nftables`)",
+                "load the kernel module nf_tables, and restart the agent",
             ));
         }
         for table in underlay.owned_tables.iter().filter(|_| plan.ipsec) {
@@ -469,10 +469,10 @@ impl<'a> Plan<'a> {
             open = false;
             close(
                 ProblemCode::NETWORK_NFT_MISSING,
-                "the network is encrypted, but the `nft` command is missing, so the agent cannot \
+                "the network is encrypted, but the kernel has no nftables, so the agent cannot \
                  prevent local processes from injecting packets"
                     .into(),
-                "install nftables (Debian: `apt install nftables`)",
+                "load the kernel module nf_tables, and restart the agent",
             );
         }
         if network.replicate {

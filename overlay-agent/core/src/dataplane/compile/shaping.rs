@@ -73,8 +73,8 @@ pub(super) fn problem(plan: &Plan<'_>, endpoint: &LocalEndpoint) -> Option<Probl
             ProblemCode::ENDPOINT_SHAPING_UNAVAILABLE,
             ProblemSubject::endpoint(plan.desired, endpoint),
             "the rate at which the endpoint sends cannot be limited, because this host lacks the \
-             kernel module macvlan or the `nft` command",
-            "allow the module or install nftables, and restart the agent",
+             kernel module macvlan or nf_tables",
+            "allow both modules, and restart the agent",
         )
     })
 }

@@ -249,7 +249,7 @@ fn missing_firewall_tool_closes_encrypted_networks() {
             .contains_key(&encrypted_network_key())
     );
     assert_eq!(compiled.objects.firewall, None);
-    assert!(has_closing_problem(&compiled, "`nft` command is missing"));
+    assert!(has_closing_problem(&compiled, "the kernel has no nftables"));
 }
 
 #[test]

@@ -169,7 +169,7 @@ impl OverviewSampler {
     }
 
     /// Refreshes the cached kernel drop counters in the background. Responses do not wait for these
-    /// counters, because `nft` takes seconds on a host with a large ruleset.
+    /// counters, so a slow kernel cannot delay them.
     async fn poll_kernel_drops(&self) -> Infallible {
         loop {
             let read = status::read_kernel_drops().await;
