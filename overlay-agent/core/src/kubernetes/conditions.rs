@@ -64,7 +64,7 @@ pub struct AgentPod {
     pub failure: Option<String>,
 }
 
-/// What is known about the agent of one Node.
+/// The evidence about the agent of one Node, from gossip and from Kubernetes.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct AgentEvidence<'a> {
     /// Whether gossip shows that the agent is up.
