@@ -1,19 +1,14 @@
 //! Tests what container runtimes need apart from an ordinary interface: the plugin `loopback`,
 //! sandboxes with their own network stack, and veth devices.
 
-use std::{
-    fs, io::Read as _, net::TcpListener, os::unix::fs::symlink, path::PathBuf, process::Command,
-    time::Duration,
-};
+use std::{fs, os::unix::fs::symlink, path::PathBuf, process::Command};
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_agent::kernel::endpoint_link;
 use overlay_tests::{
     cluster::{COMMAND_TIMEOUT, Cluster, SETTLE_TIMEOUT},
     lab::{
-        Lab, Netns, RawSocket,
-        command::{self, BackgroundProcess},
-        eventually, overlay_binary,
+        Lab, Netns, RawSocket, command, eventually, overlay_binary,
         traffic::{transfer, wait_for_source},
     },
 };
@@ -24,7 +19,7 @@ use crate::{
     plain_gateways::{cluster, namespaces},
 };
 
-const ADDRESS: &str = "10.0.9.2";
+pub const ADDRESS: &str = "10.0.9.2";
 
 #[test]
 fn plugin_acts_as_loopback_under_that_name() -> Result<()> {
@@ -80,7 +75,7 @@ fn plugin_acts_as_loopback_under_that_name() -> Result<()> {
 
 /// Adds container `a` with the host port 8080, and container `b` behind a service. Returns `a`, its
 /// CNI result, and the service's address and port.
-fn start_containers(cluster: &mut Cluster) -> Result<(Container, Value, String)> {
+pub fn start_containers(cluster: &mut Cluster) -> Result<(Container, Value, String)> {
     let a = Container::from_lab(cluster, "a")?;
     let ports = json!([{"hostPort": 8080, "containerPort": 80}]);
     let result = a.call_ok(
@@ -100,7 +95,7 @@ fn start_containers(cluster: &mut Cluster) -> Result<(Container, Value, String)>
     Ok((a, result, "10.0.9.100:81".into()))
 }
 
-fn addresses(netns: &Netns) -> Result<String> {
+pub fn addresses(netns: &Netns) -> Result<String> {
     netns.ip("-o address show dev eth0 scope global")
 }
 
@@ -223,81 +218,4 @@ fn device_setting_applies_only_to_new_endpoints() -> Result<()> {
     ensure!(has_netkit || cluster.agent(1)?.log_text().contains("Linux 6.14"));
     ensure!(describe(&cluster, "c")?.contains(" veth "));
     Ok(())
-}
-
-#[test]
-#[ignore = "needs gVisor; run with --long"]
-fn gvisor_container_keeps_its_network() -> Result<()> {
-    let runsc = std::env::var_os("OVERLAY_RUNSC").context("OVERLAY_RUNSC is not set")?;
-    let mut cluster = cluster(&["--opt=egress", "--opt=dns=false"])?;
-    let (a, result, service) = start_containers(&mut cluster)?;
-    let bundle = cluster.lab.directory().join("bundle");
-    fs::create_dir(&bundle)?;
-    // The container serves iperf3, and keeps connecting to the service.
-    let client = format!("echo hello >/dev/tcp/{}", service.replace(':', "/"));
-    let script =
-        format!("iperf3 -s -p 80 & while sleep 0.2; do timeout 2 bash -c '{client}'; done");
-    let namespaces_of_container = json!([
-        {"type": "network", "path": cluster.lab.netns("a")?.path()},
-        {"type": "mount"},
-        {"type": "pid"},
-    ]);
-    let capabilities = ["CAP_NET_BIND_SERVICE"];
-    let spec = json!({
-        "ociVersion": "1.0.0",
-        "root": {"path": "/", "readonly": true},
-        "mounts": [{"destination": "/tmp", "type": "tmpfs", "source": "tmpfs"}],
-        "process": {
-            "args": ["bash", "-c", script],
-            "env": ["PATH=/usr/bin:/bin"],
-            "cwd": "/",
-            "capabilities": {"bounding": capabilities, "effective": capabilities, "permitted": capabilities},
-        },
-        "linux": {"namespaces": namespaces_of_container},
-    });
-    fs::write(bundle.join("config.json"), spec.to_string())?;
-    // The PID namespace ends the sandbox when the test ends.
-    let mut command = cluster.lab.node(1)?.netns.command("unshare");
-    command
-        .args(["--pid", "--kill-child", "--mount-proc"])
-        .arg(runsc);
-    command.arg("--root").arg(bundle.join("state"));
-    command
-        .args(["--ignore-cgroups", "run", "--bundle"])
-        .arg(&bundle)
-        .arg("a");
-    let sandbox = BackgroundProcess::spawn(&mut command)?;
-
-    let check = |cluster: &Cluster| {
-        let [pod, b, _, outside] = namespaces(cluster)?;
-        let listener = b.enter(|| TcpListener::bind("0.0.0.0:80"))??;
-        listener.set_nonblocking(true)?;
-        eventually(SETTLE_TIMEOUT, || {
-            let (mut stream, source) = listener.accept()?;
-            stream.set_read_timeout(Some(Duration::from_secs(5)))?;
-            let mut text = String::new();
-            stream.read_to_string(&mut text)?;
-            ensure!(text == "hello\n" && source.ip().to_string() == ADDRESS);
-            Ok(())
-        })?;
-        for (client, server) in [(b, "10.0.9.2 -p 80"), (outside, "198.18.1.1 -p 8080")] {
-            for direction in ["", " --reverse"] {
-                let arguments = format!("-c {server} --bytes 8M{direction}");
-                eventually(SETTLE_TIMEOUT, || client.run("iperf3", &arguments))?;
-            }
-        }
-        a.call_ok("CHECK", &json!({"prevResult": result}))?;
-        eventually(SETTLE_TIMEOUT, || {
-            cluster.overlay(1, &["dataplane", "show"])
-        })?;
-        ensure!(!addresses(pod)?.contains(ADDRESS));
-        Ok(())
-    };
-    let checked = check(&cluster).and_then(|()| {
-        cluster.agent_mut(1)?.stop()?;
-        cluster.agent_mut(1)?.start()?;
-        cluster.wait_until_healthy()?;
-        check(&cluster)
-    });
-    checked.with_context(|| format!("{:?}", sandbox.kill()))
 }

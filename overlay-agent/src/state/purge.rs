@@ -14,6 +14,7 @@ const STATE_ENTRIES: &[&str] = &[
     DELETED_MEMBERSHIP,
     "engine-endpoints.json",
     "engine-networks.json",
+    "provisional-address",
     "service-subnets.json",
     "shared-ports",
     "unreachable-routes",
@@ -33,6 +34,7 @@ const RUN_ENTRIES: &[&str] = &[
     "gone",
     "kubernetes/manager-token",
     "readiness.json",
+    "readiness.sock",
     "sysctls.json",
     "unreachable-routes",
 ];

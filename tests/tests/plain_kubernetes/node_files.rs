@@ -12,6 +12,8 @@ use serde_json::{Value, json};
 use super::{DISABLE_ENCRYPTION, bridge_config, checks::wait_for_pod};
 
 const LIST: &str = "/etc/cni/net.d/00-ovl.conflist";
+const REMOVE_CONDITION: &str =
+    r#"{"status":{"conditions":[{"type":"NetworkUnavailable","$patch":"delete"}]}}"#;
 
 /// Node 2 has no plugin `loopback`. Node 3 has its plugins behind an absolute link, as k3s does.
 #[test]
@@ -40,6 +42,9 @@ fn node_files_survive_other_writers_and_are_uninstalled() -> Result<()> {
         for node in [2, 3] {
             let output = uninstall(cluster, node, &image)?;
             ensure!(output.contains("The overlay is removed"), "{output}");
+            cluster.kubectl(&format!(
+                "patch node node-{node} --subresource=status -p '{REMOVE_CONDITION}'"
+            ))?;
             let left = cluster.host(node)?.shell(
                 "(ip link; ip rule; ip route show table all; nft list ruleset; iptables-save; ip6tables-save
                   find /etc/cni /opt/cni/bin/ /var/lib /run /sys/fs/bpf -maxdepth 2) 2>&1 |
@@ -120,7 +125,7 @@ fn read_list(cluster: &Kubernetes, node: u32) -> Result<Value> {
     )?)?)
 }
 
-/// The plugin `tuning` stands in for the plugin of a service mesh.
+/// The plugin `tuning` takes the place of the plugin of a service mesh.
 fn check_chained_plugin_stays(cluster: &Kubernetes) -> Result<()> {
     let host = cluster.host(2)?;
     let mut list = eventually(SETTLE_TIMEOUT, || read_list(cluster, 2))?;

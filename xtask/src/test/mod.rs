@@ -72,7 +72,8 @@ const PREVIOUS_RELEASE_MODULES: [&str; 5] = [
 /// The test module that installs the Debian package.
 const PACKAGE_MODULE: &str = "plain_package";
 /// The test modules that run the CNI plugin `ovl`.
-const CNI_MODULES: [&str; 8] = [
+const CNI_MODULES: [&str; 9] = [
+    "plain_cni_runtimes",
     "plain_child_processes",
     "plain_large_ruleset",
     "encrypted_uninstall",
@@ -86,7 +87,7 @@ const CNI_MODULES: [&str; 8] = [
 const CHAINED_CNI_MODULE: &str = "plain_chained_cni";
 
 /// The test module whose long test runs gVisor.
-const SANDBOX_MODULE: &str = "plain_cni_runtimes";
+const SANDBOX_MODULE: &str = "vm_gvisor";
 
 /// The test module that inspects the container image.
 const IMAGE_MODULE: &str = "plain_image";

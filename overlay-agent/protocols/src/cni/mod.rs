@@ -300,7 +300,7 @@ impl AddRequest {
                 owns: Vec::new(),
                 aliases,
                 container_ports,
-                // Runtimes do not tell the plugin whether a container will run in a sandbox.
+                // Runtimes do not report whether a container will run in a sandbox.
                 chained: ChainedPlugins {
                     sandbox: true,
                     ..self.chained
