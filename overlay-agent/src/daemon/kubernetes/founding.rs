@@ -1,8 +1,8 @@
 //! Creates the overlay cluster, unless one exists.
 //!
-//! An empty Secret does not prove that there is no cluster, because deployment tools replace and
-//! delete it. Two more checks prevent a second cluster. No other Node that may be a manager must
-//! have a member ID, and the Lease selects one of the agents that start together.
+//! A cluster can exist although the Secret is empty, because deployment tools replace and delete
+//! the Secret. Two more checks prevent a second cluster. The other Nodes that may be managers must
+//! not have a member ID, and the Lease selects one of the agents that start together.
 
 use anyhow::{Context as _, Result};
 use k8s_openapi::{api::core::v1::Node, jiff::Timestamp};

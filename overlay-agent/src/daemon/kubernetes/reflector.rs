@@ -1,8 +1,8 @@
 //! Lists and then watches one kind of Kubernetes object, using the API server's watch cache.
 //!
 //! The API server reads a list from etcd unless the request has a resource version and no page
-//! size. `kube`'s watcher can send such a request, but it then holds all decoded objects in memory,
-//! and it may replace newer objects with older ones when it lists again.
+//! size. `kube`'s watcher can send such a request, but that watcher holds all decoded objects in
+//! memory, and its second list can be older than its first.
 
 use std::{
     collections::BTreeMap,
