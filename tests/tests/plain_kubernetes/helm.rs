@@ -45,7 +45,7 @@ pub fn check_upgrade(cluster: &Kubernetes) -> Result<()> {
     let secret = || cluster.get("-n kube-system secret/overlay");
     let before = secret()?;
     check_rollout_is_lossless(cluster, || {
-        let values = "--reuse-values --set formerSubnets=null";
+        let values = "--reuse-values --set-json 'formerSubnets=[]'";
         cluster
             .helm(&format!("upgrade {RELEASE} {CHART} {WAIT} {values}"))
             .map(drop)
