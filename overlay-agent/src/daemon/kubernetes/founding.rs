@@ -53,7 +53,7 @@ impl Controller {
                      published a join token yet"
                 ),
                 "if this persists, start the manager nodes; if they are permanently lost, see \
-                 \"Failures and recovery\" in docs/kubernetes.md",
+                 \"Failures and recovery\" in docs/kubernetes-operation.md",
             ));
         }
         let (name, labels) = self.identity()?;

@@ -165,6 +165,6 @@ fn no_leader_error() -> anyhow::Error {
         ProblemCode::KUBERNETES_NO_LEADER,
         "the overlay cluster has no leader",
         "start the manager nodes; if they are permanently lost, see \"Failures and recovery\" in \
-         docs/kubernetes.md",
+         docs/kubernetes-operation.md",
     )
 }
