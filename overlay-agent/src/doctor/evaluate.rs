@@ -575,7 +575,7 @@ mod tests {
     #[test]
     fn each_host_problem_is_reported_with_a_remedy() {
         type Mutation = fn(&mut Findings);
-        let cases: [(&str, Verdict, Mutation); 27] = [
+        let cases: [(&str, Verdict, Mutation); 26] = [
             ("privileges", Verdict::Fail, |f| f.capabilities = 1 << 12),
             ("privileges", Verdict::Warn, |f| f.capabilities = 0),
             ("module", Verdict::Warn, |f| {
