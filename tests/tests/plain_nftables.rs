@@ -245,7 +245,7 @@ fn changes_to_the_gateway_table_are_detected_and_repaired() {
         for (from, to) in [
             ("172.22.1.1/32", "172.22.1.2/32"),
             ("9001 : 101", "9001 : 22"),
-            ("\"ovlg7\" masquerade", "\"ovlg7\" masquerade random"),
+            ("\"ovlg5007\" masquerade", "\"ovlg5007\" masquerade random"),
             ("priority -310", "priority 310"),
         ] {
             nft.run(&format!("flush ruleset\n{}", RULESET.replace(from, to)));

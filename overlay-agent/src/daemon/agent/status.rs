@@ -104,7 +104,7 @@ impl StatusReporter {
         Ok(status)
     }
 
-    /// Builds the status without querying the kernel. Uses the given kernel
+    /// Builds the status without querying nftables or XFRM. Uses the given kernel
     /// drop counters, and does not list the other software that uses the VXLAN port.
     pub(super) async fn build_status(&self, kernel: DropCounts) -> Status {
         self.assemble(kernel, KernelDrops::Cached).await
