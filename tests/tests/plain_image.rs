@@ -17,7 +17,7 @@ use overlay_tests::{
 };
 
 const OWN_PROGRAMS: [&str; 2] = ["usr/bin/overlay-agent", "usr/lib/cni/ovl"];
-const DEBIAN_PROGRAMS: &[&str] = &["usr/sbin/xtables-legacy-multi"];
+const IPTABLES: &str = "usr/sbin/xtables-legacy-multi";
 const STATUS_DIRECTORY: &str = "var/lib/dpkg/status.d";
 
 /// The files that no Debian package provides, apart from the programs and the package metadata.
@@ -33,9 +33,9 @@ const OWN_FILES: [&str; 6] = [
 /// Maximum size in bytes of all files except the project's programs. Debian pads each arm64 library
 /// to 64 KiB.
 const MAX_BASE_SIZE: u64 = if cfg!(target_arch = "aarch64") {
-    17_000_000
+    14_000_000
 } else {
-    9_000_000
+    7_000_000
 };
 
 /// Rules of the kinds that kube-proxy and host firewalls create.
@@ -79,7 +79,7 @@ fn check_files(image: &UnpackedImage) -> Result<()> {
             base_size += metadata.len();
         }
     }
-    let expected = BTreeSet::from_iter(OWN_PROGRAMS.iter().chain(DEBIAN_PROGRAMS).copied());
+    let expected = BTreeSet::from_iter(OWN_PROGRAMS.into_iter().chain([IPTABLES]));
     ensure!(programs == expected, "{programs:?}");
     println!("the image has {base_size} bytes apart from the project's programs");
     ensure!(base_size <= MAX_BASE_SIZE, "{base_size} bytes:\n{listing}");

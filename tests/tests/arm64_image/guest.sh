@@ -8,6 +8,7 @@ mount -t proc proc /proc
 mount -t sysfs sysfs /sys
 mount -t devtmpfs devtmpfs /dev
 mount -t tmpfs tmpfs /run
+hostname guest
 
 # The shell would prefer busybox's own `ip`.
 ip() { /usr/sbin/ip "$@"; }
