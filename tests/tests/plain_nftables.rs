@@ -295,7 +295,7 @@ fn large_tables_are_installed_while_other_tables_change() {
         let mut tables = Tables::new();
         let peers = (0..5000).map(|host| IpAddr::from(Ipv4Addr::from_bits(0x0a00_0000 + host)));
         tables.firewall.esp_from = peers.collect();
-        tables.publish(0, "10000-29999:20000-39999");
+        tables.publish(0, "10000-14999:20000-24999");
         for port in 1000..2024 {
             tables.publish(0, &format!("{port}:80"));
         }

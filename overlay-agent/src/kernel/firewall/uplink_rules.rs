@@ -114,11 +114,15 @@ fn mark_connection(start: RuleBuilder) -> RuleBuilder {
 }
 
 fn match_uplink(uplink: &UplinkMark) -> RuleBuilder {
-    let device = rule().family(uplink.family).meta(MetaKey::IIF);
-    let device = device.equals(uplink.ifindex.to_ne_bytes());
-    let Some(addresses) = uplink.addresses else {
-        return device;
+    let from_device = |start: RuleBuilder| {
+        start
+            .meta(MetaKey::IIF)
+            .equals(uplink.ifindex.to_ne_bytes())
     };
+    let Some(addresses) = uplink.addresses else {
+        return from_device(rule().family(uplink.family));
+    };
+    // Each key matches only connections of its IP family.
     let key = match uplink.family {
         Family::V4 => CtKey::DESTINATION_IPV4,
         Family::V6 => CtKey::DESTINATION_IPV6,
@@ -128,5 +132,7 @@ fn match_uplink(uplink: &UplinkMark) -> RuleBuilder {
         direction: Some(0),
         to: Register::FIRST,
     };
-    device.then(original_destination).in_subnets(&[addresses])
+    from_device(rule())
+        .then(original_destination)
+        .in_subnets(&[addresses])
 }
