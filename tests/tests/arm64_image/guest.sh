@@ -9,6 +9,8 @@ mount -t sysfs sysfs /sys
 mount -t devtmpfs devtmpfs /dev
 mount -t tmpfs tmpfs /run
 hostname guest
+# tcpdump looks up the user that it runs as.
+echo root:x:0:0::/: > /etc/passwd
 
 # The shell would prefer busybox's own `ip`.
 ip() { /usr/sbin/ip "$@"; }
