@@ -78,9 +78,9 @@ fn write_root(
     programs: &Path,
     root: &Path,
 ) -> Result<()> {
+    let binaries = IMAGE_PROGRAMS.map(|(name, _)| programs.join(name));
+    base::install(workspace, target, &binaries, root)?;
     tree::collect_for_image(workspace, target, release, programs)?.write(root)?;
-    let installed = IMAGE_PROGRAMS.map(|(_, path)| root.join(path));
-    base::install(workspace, target, &installed, root)?;
     for (path, text) in SYSTEM_FILES {
         tree::write(&root.join(path), text.as_bytes())?;
     }
