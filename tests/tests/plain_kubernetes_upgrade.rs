@@ -89,7 +89,9 @@ fn check_upgrade(cluster: &Kubernetes, upgrade: impl FnOnce() -> Result<()>) -> 
     let after = identities()?;
     ensure!(after == before, "{before:?} became {after:?}");
     wait_for_output("status", "", || {
-        Ok(problems(cluster, 2)? + &problems(cluster, 3)?)
+        // Without a control-plane Node, both Nodes are managers.
+        let expected = "a cluster with two managers loses quorum when either one is down";
+        Ok((problems(cluster, 2)? + &problems(cluster, 3)?).replace(expected, ""))
     })?;
     // The new agents must remove the old release's endpoints, and create new ones.
     cluster.kubectl("delete pods -l app=web --grace-period=1")?;
