@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 
 use super::{Netns, command};
 
-const TIMEOUT: Duration = Duration::from_secs(600);
+const TIMEOUT: Duration = Duration::from_secs(180);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ProxyMode {
@@ -65,15 +65,18 @@ impl ProxyRules {
 
     /// `change` is the changed service and its removed backend, or `None` for the first sync.
     fn sync(&self, netns: &Netns, change: Option<(usize, u32)>) -> Result<()> {
-        let (program, arguments, input) = match self.mode {
-            ProxyMode::IptablesNft => ("iptables-nft-restore", "-n", self.iptables(change)?),
-            ProxyMode::IptablesLegacy => {
-                ("iptables-legacy-restore", "-n -w", self.iptables(change)?)
-            }
-            ProxyMode::Nftables => ("nft", "-f -", self.nftables(change)?),
+        let (program, input) = match self.mode {
+            ProxyMode::IptablesNft => ("iptables-nft-restore", self.iptables(change)?),
+            ProxyMode::IptablesLegacy => ("iptables-legacy-restore", self.iptables(change)?),
+            ProxyMode::Nftables => ("nft", self.nftables(change)?),
         };
         let mut restore = netns.command(program);
-        restore.args(arguments.split(' '));
+        match (self.mode, change) {
+            (ProxyMode::Nftables, _) => restore.args(["-f", "-"]),
+            // With `--noflush`, iptables-nft needs minutes to create this many chains.
+            (_, None) => restore.arg("-w"),
+            (_, Some(_)) => restore.args(["-w", "--noflush"]),
+        };
         restore.env("XTABLES_LOCKFILE", &self.lock_file);
         let output = command::run_with_input(&mut restore, Some(&input), TIMEOUT)?;
         ensure!(output.status.success(), "{program}: {}", output.stderr);
