@@ -5,20 +5,24 @@ use std::{fs, io::Read as _, net::TcpListener, time::Duration};
 use anyhow::{Context as _, Result, bail, ensure};
 use overlay_tests::{
     cluster::{Cluster, SETTLE_TIMEOUT},
-    lab::{command::BackgroundProcess, eventually},
+    lab::{NodeSpec, Spec, command::BackgroundProcess, eventually},
 };
 use serde_json::json;
 
 use crate::{
     plain_cni_runtimes::{ADDRESS, addresses, start_containers},
-    plain_gateways::{cluster, namespaces},
+    plain_gateways::namespaces,
 };
 
 #[test]
 #[ignore = "needs gVisor; run with --long"]
 fn gvisor_container_keeps_its_network() -> Result<()> {
     let runsc = std::env::var_os("OVERLAY_RUNSC").context("OVERLAY_RUNSC is not set")?;
-    let mut cluster = cluster(&["--opt=egress", "--opt=dns=false"])?;
+    // One node suffices, and the emulated CPU is slow.
+    let node = NodeSpec::new().container("a", &[]).container("b", &[]);
+    let mut cluster = Cluster::up(Spec::new().routed().node(node))?;
+    let options = ["--subnet=10.0.9.0/24", "--opt=egress", "--opt=dns=false"];
+    cluster.create_network("blue", &options)?;
     let (a, result, service) = start_containers(&mut cluster)?;
     let bundle = cluster.lab.directory().join("bundle");
     fs::create_dir(&bundle)?;
@@ -78,7 +82,7 @@ fn gvisor_container_keeps_its_network() -> Result<()> {
         })?;
         for (client, server) in [(b, "10.0.9.2 -p 80"), (outside, "198.18.1.1 -p 8080")] {
             for direction in ["", " --reverse"] {
-                let arguments = format!("-c {server} --bytes 2M{direction}");
+                let arguments = format!("-c {server} --bytes 1M{direction}");
                 eventually(SETTLE_TIMEOUT, || client.run("iperf3", &arguments))?;
             }
         }
