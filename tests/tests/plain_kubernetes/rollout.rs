@@ -40,6 +40,10 @@ pub fn check_rollout_is_lossless(
         .filter_map(|line| line.split_once("seq=")?.1.split(' ').next());
     let mut echoes: Vec<usize> = echoes.map(str::parse).collect::<Result<_, _>>()?;
     echoes.sort_unstable();
+    // If SIGINT interrupts its output, ping prints that line twice. It marks real duplicates.
+    echoes.dedup();
+    let duplicate = output.lines().find(|line| line.contains("DUP!"));
+    ensure!(duplicate.is_none(), "an echo is duplicated: {duplicate:?}");
     let missing = echoes.iter().enumerate().find(|(at, number)| at != *number);
     ensure_invariant!(missing.is_none(), "an echo is lost: {missing:?}");
     ensure!(echoes.len() > 100, "{output}");
