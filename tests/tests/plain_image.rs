@@ -20,11 +20,14 @@ const OWN_PROGRAMS: [&str; 2] = ["usr/bin/overlay-agent", "usr/lib/cni/ovl"];
 const IPTABLES: &str = "usr/sbin/xtables-legacy-multi";
 const STATUS_DIRECTORY: &str = "var/lib/dpkg/status.d";
 
-/// The files that no Debian package provides, apart from the programs and the package metadata.
-const OWN_FILES: [&str; 6] = [
+/// The files that no package's file list has, apart from the programs and the package metadata.
+/// Debian does not list configuration files.
+const UNLISTED_FILES: [&str; 8] = [
+    "etc/debian_version",
     "etc/group",
     "etc/nsswitch.conf",
     "etc/passwd",
+    "etc/protocols",
     "usr/share/doc/overlay/copyright",
     "usr/share/doc/overlay/licences-of-crates.txt.gz",
     "usr/share/doc/overlay/overlay.cdx.json",
@@ -101,7 +104,7 @@ fn check_files(image: &UnpackedImage) -> Result<()> {
         }
     }
     unowned.retain(|file| !file.starts_with(STATUS_DIRECTORY) && !OWN_PROGRAMS.contains(file));
-    ensure!(unowned == OWN_FILES.into(), "{unowned:?}");
+    ensure!(unowned == UNLISTED_FILES.into(), "{unowned:?}");
     let release = fs::read_to_string(root.join("etc/os-release"))?;
     ensure!(release.contains("ID=debian"), "{release}");
     Ok(())

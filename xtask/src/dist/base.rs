@@ -24,8 +24,10 @@ const FILES: &[&str] = &[
     "usr/sbin/ip6tables-legacy",
     "usr/sbin/iptables-legacy-save",
     "usr/sbin/ip6tables-legacy-save",
-    // iptables reads the names of IP protocols from this file.
+    // iptables reads the names of IP protocols from this file. Debian's file lists omit
+    // configuration files, so its package is found only through the copyright file.
     "etc/protocols",
+    "usr/share/doc/netbase/copyright",
     // The agent reads the host's module lists through this link.
     "lib",
     // Vulnerability scanners identify the distribution by these two files.
