@@ -62,7 +62,7 @@ fn one_cluster_starts_on_uninitialized_nodes_and_survives_deployment_tools() -> 
         cluster.apply(
             "{apiVersion: v1, kind: Pod, metadata: {name: cloud, labels: {app: cloud}}, spec: {nodeName: node-3, \
              containers: [{name: box, image: 'box:latest', imagePullPolicy: Never, \
-             command: [sh, -c, 'echo cloud >/tmp/index.html; exec httpd -f -p 8080 -h /tmp']}]}}",
+             command: [sh, -c, 'mkdir -p /www; cd /www; echo cloud >index.html; exec httpd -f -p 8080']}]}}",
         )?;
         check_pod_reachable_from(cluster, 2)?;
         for node in [2, 3] {
@@ -81,7 +81,6 @@ fn one_cluster_starts_on_uninitialized_nodes_and_survives_deployment_tools() -> 
         for change in ["delete lease overlay", "replace --force -f /tmp/empty.yaml"] {
             check_objects_are_restored(cluster, "first", change)?;
         }
-        check_reads_use_the_watch_cache(cluster)?;
         check_permissions_of_release_0_4_suffice(cluster)?;
 
         // Only a new control-plane Node runs an agent at first. It must wait for the old cluster.
@@ -102,7 +101,8 @@ fn one_cluster_starts_on_uninitialized_nodes_and_survives_deployment_tools() -> 
         cluster.kubectl("label --overwrite nodes --all started=yes")?;
         wait_for_members(cluster, 4, "2m 3m 4m")?;
         ensure!(cluster.overlay(4, "status")?["cluster"] == id);
-        check_pod_reachable_from(cluster, 4)
+        check_pod_reachable_from(cluster, 4)?;
+        check_reads_use_the_watch_cache(cluster)
     })
 }
 
@@ -221,7 +221,7 @@ fn check_managers_create_only_their_objects(cluster: &Kubernetes) -> Result<()> 
 }
 
 /// The API server reads from etcd if a request has no resource version or has a page size. Only the
-/// manager may send such requests, to confirm that no cluster exists.
+/// manager may send such requests, to confirm that no cluster exists and before it writes.
 fn check_reads_use_the_watch_cache(cluster: &Kubernetes) -> Result<()> {
     let log = fs::read_to_string(cluster.host(1)?.path("/tmp/audit"))?;
     let events = Vec::from_iter(log.lines().flat_map(serde_json::from_str::<Value>));
@@ -229,7 +229,7 @@ fn check_reads_use_the_watch_cache(cluster: &Kubernetes) -> Result<()> {
     for event in &events {
         let uri = event["requestURI"].as_str().context("no URI")?;
         if !uri.contains("resourceVersion=") || uri.contains("limit=") {
-            let is_confirmation = uri.contains("/secrets/overlay") || uri.contains("labelSelector");
+            let is_confirmation = uri.ends_with("/overlay") || uri.contains("labelSelector");
             ensure!(
                 is_confirmation && event["sourceIPs"][0] == "192.0.2.2",
                 "{event}"
