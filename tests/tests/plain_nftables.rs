@@ -257,6 +257,35 @@ fn changes_to_the_gateway_table_are_detected_and_repaired() {
 }
 
 #[test]
+fn empty_chains_are_found_beside_any_number_of_anonymous_sets() {
+    in_new_netns(|| async {
+        let mut tables = Tables::new();
+        let mut gateway = tables.gateway.gateways.swap_remove(0);
+        // Without ports, the chain `published` is empty.
+        gateway.ports.clear();
+        gateway.kept_sockets.clear();
+        gateway.granted.clear();
+        tables.gateway = GatewayTable {
+            gateways: vec![gateway],
+            ..GatewayTable::default()
+        };
+        // Two subnets of one IP family need an anonymous set.
+        for subnets in [
+            ["172.20.0.0/24", "172.22.0.0/24"],
+            ["fd20::/64", "fd22::/64"],
+        ] {
+            let subnets = subnets.map(|it| it.parse::<ipnet::IpNet>().unwrap());
+            tables.gateway.gateways[0].granted.extend(subnets);
+            tables.install().await;
+            Nft::of_this_machine().run(
+                "add chain inet overlay_gateway mine { type filter hook input priority 0; policy drop; }",
+            );
+            assert!(!tables.is_gateway_intact().await, "{subnets:?}");
+        }
+    });
+}
+
+#[test]
 fn update_changes_only_what_differs_and_keeps_the_counters() {
     in_new_netns(|| async {
         command("ip link set lo up");

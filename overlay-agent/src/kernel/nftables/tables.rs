@@ -59,7 +59,9 @@ impl TableSnapshot {
             let flowtables = socket.list(&Query::flowtables(&id))?;
             let sets = socket.list_despite_changes(&Query::sets(&id))?;
             let rules = socket.list_despite_changes(&Query::rules(&id, None))?;
-            let others = objects.len() + flowtables.len() + sets.len();
+            // The kernel's count leaves out anonymous sets.
+            let named_sets = sets.iter().filter(|set| set.flags & Set::ANONYMOUS == 0);
+            let others = objects.len() + flowtables.len() + named_sets.count();
             let count = (table.object_count as usize).checked_sub(others);
             let known = earlier.and_then(|it| it.tables.get(name)).into_iter();
             let known = known.flat_map(|it| &it.chains).map(|it| it.0.name.as_str());
