@@ -244,7 +244,7 @@ fn beside_changes<T>(
     })
 }
 
-/// Prints the figures of one mode, and returns the highest p99 without the kernel's lock.
+/// Prints the results of one mode, and returns the highest p99 without the kernel's lock.
 fn measure(mode: ProxyMode) -> Result<Duration> {
     const IDLE: Duration = Duration::from_secs(20);
     let mut cluster = node()?;

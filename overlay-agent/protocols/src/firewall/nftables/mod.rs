@@ -58,7 +58,7 @@ fn parse_rule(
         comment: source.comment.clone(),
         ..Rule::default()
     };
-    // nft and iptables test a register right after they load it, so one load is remembered.
+    // nft and iptables test a register right after they load it, so only the last load matters.
     let mut load: Option<Load> = None;
     for expression in &source.expressions {
         let loaded = |register: &Register| load.as_ref().filter(|it| it.register == *register);
