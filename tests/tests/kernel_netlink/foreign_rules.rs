@@ -54,7 +54,10 @@ fn assert_translated(table: &TableId, cases: &[(&str, &str)]) {
 #[test]
 fn rules_of_nft_are_translated() {
     const CASES: &[(&str, &str)] = &[
-        ("counter log reject with icmpx admin-prohibited", "[] Drop"),
+        (
+            "counter log group 1 reject with icmpx admin-prohibited",
+            "[] Drop",
+        ),
         ("meta mark set meta mark | 1 accept", "[] Accept"),
         (
             "iifname \"ovlg*\" oifname != eth0 goto d",
@@ -137,7 +140,7 @@ fn rules_of_nft_are_translated() {
 fn rules_of_iptables_nft_are_translated() {
     const CASES: &[(&str, &str)] = &[
         ("-m comment --comment last -j REJECT", "[] Drop"),
-        ("-j LOG", "[] Continue"),
+        ("-j MARK --set-mark 1", "[] Continue"),
         (
             "-i ovlg+ ! -o docker0 -j d",
             "[InputInterface([ovlg*]), Not(OutputInterface([docker0]))] Jump(d)",
