@@ -52,18 +52,27 @@ fn start(cluster: &mut Cluster) -> Result<()> {
     cluster.attach("a", "blue", &[]).map(drop)
 }
 
-/// Returns the CPU time of the agent's live threads whose names start with `prefix`.
-fn cpu_time(cluster: &Cluster, prefix: &str) -> Result<Duration> {
-    let mut total = Duration::ZERO;
+/// Returns the CPU time of the agent's thread that follows nftables.
+fn nftables_cpu_time(cluster: &Cluster) -> Result<Duration> {
     for task in fs::read_dir(format!("/proc/{}/task", cluster.agent(1)?.pid()?))? {
         let task = task?.path();
-        let read = |file| fs::read_to_string(task.join(file)).unwrap_or_default();
-        if read("comm").starts_with(prefix) {
-            let nanoseconds = read("schedstat").split(' ').next().map(str::parse);
-            total += Duration::from_nanos(nanoseconds.and_then(Result::ok).unwrap_or(0));
+        if fs::read_to_string(task.join("comm")).is_ok_and(|name| name == "nftables\n") {
+            let times = fs::read_to_string(task.join("schedstat"))?;
+            let nanoseconds = times.split(' ').next().unwrap_or_default();
+            return Ok(Duration::from_nanos(nanoseconds.parse()?));
         }
     }
-    Ok(total)
+    bail!("the agent has no thread named nftables")
+}
+
+/// Returns the CPU time of the agent and of its exited child processes.
+fn cpu_time(cluster: &Cluster) -> Result<Duration> {
+    const CLOCK_TICK: Duration = Duration::from_millis(10);
+    let stat = fs::read_to_string(format!("/proc/{}/stat", cluster.agent(1)?.pid()?))?;
+    let (_, fields) = stat.rsplit_once(") ").context("no process name")?;
+    // The fields are `utime`, `stime`, `cutime` and `cstime`.
+    let ticks = fields.split(' ').skip(11).take(4).map(str::parse::<u32>);
+    Ok(CLOCK_TICK * ticks.sum::<Result<u32, _>>()?)
 }
 
 /// Returns the number of the reconciler's full checks.
@@ -86,17 +95,17 @@ fn kube_proxy_changes_cause_no_check_and_no_listing_of_all_chains() -> Result<()
     ];
     start(&mut cluster)?;
     let host = &cluster.lab.nodes[0].netns;
-    let first_listing = cpu_time(&cluster, "nftables")?;
+    let first_listing = nftables_cpu_time(&cluster)?;
     // New devices cause checks for a few seconds, so a round may have to be repeated.
     eventually(SETTLE_TIMEOUT, || {
-        let (checks, cpu) = (check_count(&cluster)?, cpu_time(&cluster, "nftables")?);
+        let (checks, cpu) = (check_count(&cluster)?, nftables_cpu_time(&cluster)?);
         for change in 0..CHANGES {
             proxies[change as usize % 2].replace_backend(host)?;
             // A longer pause than the reconciler's debounce delay, so that checks cannot merge.
             thread::sleep(Duration::from_millis(120));
         }
         let checks = check_count(&cluster)? - checks;
-        let cpu = cpu_time(&cluster, "nftables")? - cpu;
+        let cpu = nftables_cpu_time(&cluster)? - cpu;
         println!("{checks} checks, and {cpu:?} of CPU time after {first_listing:?} at the start");
         ensure!(checks < u64::from(CHANGES / 3), "{checks} checks");
         ensure!(cpu < first_listing * (CHANGES / 4), "{cpu:?} of CPU time");
@@ -280,13 +289,13 @@ fn measure(mode: ProxyMode) -> Result<Duration> {
     }
 
     let (cpu, _) = beside_changes(&mut rules, host, || {
-        let before = cpu_time(&cluster, "")?;
+        let before = cpu_time(&cluster)?;
         thread::sleep(IDLE);
-        Ok(cpu_time(&cluster, "")?.saturating_sub(before))
+        Ok(cpu_time(&cluster)? - before)
     })?;
-    let before = cpu_time(&cluster, "")?;
+    let before = cpu_time(&cluster)?;
     thread::sleep(IDLE);
-    let quiet = cpu_time(&cluster, "")?.saturating_sub(before);
+    let quiet = cpu_time(&cluster)? - before;
     let pid = cluster.agent(1)?.pid()?;
     let (rss, peak) = (
         process_memory::kib(pid, "VmRSS")?,
