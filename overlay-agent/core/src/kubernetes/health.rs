@@ -22,6 +22,9 @@ const FAULT_DELAY: Duration = Duration::from_secs(15);
 /// Like [`FAULT_DELAY`], for a Node that reaches no peer. The peers get time to report their own
 /// faults first.
 const ISOLATION_DELAY: Duration = Duration::from_secs(30);
+/// Time for which a new agent waits for a peer to reply to its probes before it reports that it is
+/// ready. The probes need less than this to find the paths blocked.
+const FIRST_REPLY_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// Maximum sizes of the two parts of a message, in bytes of JSON. Both must fit in a gossip record.
 const MAX_CAUSE_BYTES: usize = 380;
@@ -272,13 +275,15 @@ impl HealthTracker {
         let Assessment { health, mut delay } = observation.assess();
         if self.reported.is_some() {
             delay = delay.min(ISOLATION_DELAY);
+        } else if health.state == HealthState::Ready && observation.unreachable_peers.len() > 1 {
+            delay = FIRST_REPLY_TIMEOUT;
         }
         let kind = (health.state, delay);
         self.candidate.take_if(|(known, _)| *known != kind);
         let (_, since) = *self.candidate.get_or_insert((kind, now));
         // Faults that alternate restart each other's delay, so their total duration counts too.
         let unready_since = *self.unready_since.get_or_insert(now);
-        if health.state == HealthState::Ready {
+        if health.state == HealthState::Ready && delay.is_zero() {
             self.unready_since = None;
         }
         let was_faulty = (self.reported.as_ref()).is_some_and(|it| it.state != HealthState::Ready);

@@ -136,6 +136,24 @@ fn slow_start_is_reported_only_after_the_timeout() {
 }
 
 #[test]
+fn new_agent_waits_for_the_first_reply_of_a_peer() {
+    let both = ["a", "b"];
+    let silent = cut_off_from(&both);
+    let blocked = with_error(silent.clone(), &ProblemCode::PATH_BLOCKED, &both);
+    let first_report = |later: &Observation| {
+        let mut tracker = HealthTracker::default();
+        (0..200).find_map(|second| {
+            let observation = if second < 17 { &silent } else { later };
+            Some((second, tracker.update(observation, at(second))?.state))
+        })
+    };
+    assert_eq!(first_report(&working()), Some((17, Ready)));
+    assert_eq!(first_report(&cut_off_from(&["a"])), Some((17, Ready)));
+    assert_eq!(first_report(&blocked), Some((47, Unavailable)));
+    assert_eq!(first_report(&silent), Some((45, Ready)));
+}
+
+#[test]
 fn transient_faults_are_ignored_and_recovery_is_immediate() {
     let mut tracker = HealthTracker::default();
     for (seconds, observation, expected) in [
