@@ -35,6 +35,8 @@ pub const TICK_INTERVAL: Duration = Duration::from_secs(1);
 pub const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time between two calls of [`Prober::update_counters`].
 pub const COUNTER_POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// The time after which a reply or a received frame no longer shows that the node reaches a peer.
+const MAX_SILENCE: Duration = Duration::from_secs(30);
 
 /// The budget for this node's probes, in bytes per second on the wire. Total probe traffic is four
 /// times as much, because of the replies and the peers' own probes.
@@ -103,6 +105,8 @@ pub struct Prober {
     small_budget: ByteBudget,
     large_budget: ByteBudget,
     last_tick: Option<Instant>,
+    /// When the latest reply arrived, on any path.
+    last_reply: Option<Instant>,
 }
 
 /// A token bucket that limits the bytes sent as probes.
@@ -122,6 +126,7 @@ impl Default for Prober {
             small_budget: ByteBudget::full(SMALL_BURST_BYTES),
             large_budget: ByteBudget::full(LARGE_BURST_BYTES),
             last_tick: None,
+            last_reply: None,
         }
     }
 }
@@ -292,6 +297,9 @@ impl Prober {
     /// Processes an echo reply. A reply that matches no pending probe on `path` only marks the path
     /// as reachable. A reply on an unknown path is ignored.
     pub fn handle_reply(&mut self, now: Instant, path: PathId, sequence: u16) {
+        if self.paths.contains_key(&path) {
+            self.last_reply = Some(now);
+        }
         let is_same_path = |sent: &SentProbe| sent.probe.path == path;
         match self.in_flight.get(&sequence).copied().filter(is_same_path) {
             Some(SentProbe { probe, at }) => {
@@ -315,6 +323,17 @@ impl Prober {
 
     pub fn reports(&self) -> impl Iterator<Item = (PathId, PathReport)> + '_ {
         self.paths.iter().map(|(id, path)| (*id, path.report()))
+    }
+
+    /// Whether any path works. In a large cluster, a path's result can be minutes old, so it counts
+    /// only with a recent reply on any path. Recent frames from the path's peer count too, because
+    /// many suspect paths can use up the budget for probes.
+    pub fn reaches_any_peer(&self, now: Instant) -> bool {
+        let is_recent = |at: Option<Instant>| at.is_some_and(|at| now.since(at) <= MAX_SILENCE);
+        self.reports().any(|(path, report)| {
+            let received = self.peers.get(&path.peer).and_then(|it| it.last_received);
+            report.reachable == Some(true) && (is_recent(self.last_reply) || is_recent(received))
+        })
     }
 
     /// Whether frames from the peer still arrive on a path whose probes get no replies. If so, only

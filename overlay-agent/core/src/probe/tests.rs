@@ -309,3 +309,21 @@ proptest! {
         prop_assert!(sim.bytes <= max, "{} bytes", sim.bytes);
     }
 }
+
+#[test]
+fn isolation_is_noticed_before_every_path_is_found_blocked() {
+    let mut sim = Simulation::new(100, &[PathKind::Plain]);
+    assert!(!sim.prober.reaches_any_peer(sim.now()));
+    sim.run(300);
+    assert!(sim.prober.reaches_any_peer(sim.now()));
+    for link in sim.links.values_mut() {
+        link.blocked = true;
+    }
+    sim.run(40);
+    assert!(
+        sim.prober
+            .reports()
+            .any(|(_, it)| it.reachable == Some(true))
+    );
+    assert!(!sim.prober.reaches_any_peer(sim.now()));
+}

@@ -74,8 +74,7 @@ impl KubernetesHandle {
         let Ok(runtime) = self.current.runtime() else {
             return BTreeSet::new();
         };
-        let reports = runtime.probing.reports();
-        if reports.values().any(|it| it.reachable == Some(true)) {
+        if runtime.probing.reaches_any_peer() {
             return BTreeSet::new();
         }
         runtime.read(|machine| {

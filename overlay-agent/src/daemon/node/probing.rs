@@ -93,6 +93,12 @@ impl Probing {
         self.prober().reports().collect()
     }
 
+    /// Returns whether the path to any peer works.
+    pub fn reaches_any_peer(&self) -> bool {
+        let now = self.machine.clock.now();
+        self.prober().reaches_any_peer(now)
+    }
+
     /// Returns the current problems on the paths to nodes that are up.
     pub fn problems(&self) -> BTreeSet<PathProblem> {
         let problems = self.problems.lock();
