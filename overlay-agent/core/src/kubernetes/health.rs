@@ -25,6 +25,9 @@ const ISOLATION_DELAY: Duration = Duration::from_secs(30);
 /// Time for which a new agent waits for a peer to reply to its probes before it reports that it is
 /// ready. The probes need less than this to find the paths blocked.
 const FIRST_REPLY_TIMEOUT: Duration = Duration::from_secs(45);
+/// Minimum interval between two reports of the same isolation. Its message changes with each path
+/// that is found blocked, and gossip sends every report to all nodes.
+const ISOLATION_REWORD_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Maximum sizes of the two parts of a message, in bytes of JSON. Both must fit in a gossip record.
 const MAX_CAUSE_BYTES: usize = 380;
@@ -263,6 +266,8 @@ impl Observation {
 #[derive(Debug, Default)]
 pub struct HealthTracker {
     reported: Option<Health>,
+    /// The time at which `reported` was last set.
+    reported_at: Instant,
     /// The time of the first observation since the agent was last found ready.
     unready_since: Option<Instant>,
     /// The state and the delay of the latest assessment, and the time since which both have held.
@@ -288,8 +293,12 @@ impl HealthTracker {
         }
         let was_faulty = (self.reported.as_ref()).is_some_and(|it| it.state != HealthState::Ready);
         let is_overdue = !was_faulty && now.since(unready_since) >= START_TIMEOUT;
-        if now.since(since) >= delay || is_overdue {
+        let is_same_isolation = (self.reported.as_ref())
+            .is_some_and(|it| it.is_isolated && health.is_isolated && it.state == health.state);
+        let is_held = is_same_isolation && now.since(self.reported_at) < ISOLATION_REWORD_INTERVAL;
+        if !is_held && (now.since(since) >= delay || is_overdue) {
             self.reported = Some(health);
+            self.reported_at = now;
         }
         self.reported.as_ref()
     }

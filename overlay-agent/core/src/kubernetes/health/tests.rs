@@ -171,6 +171,21 @@ fn transient_faults_are_ignored_and_recovery_is_immediate() {
 }
 
 #[test]
+fn isolation_is_reworded_only_every_few_minutes() {
+    let both = ["a", "b"];
+    let mut blocked = with_error(cut_off_from(&both), &ProblemCode::PATH_BLOCKED, &both);
+    let mut tracker = HealthTracker::default();
+    let mut messages = BTreeSet::new();
+    for second in 0..400 {
+        blocked.problems[0].message = Message::from(format!("{second} nodes"));
+        let health = tracker.update(&blocked, at(second));
+        messages.extend(health.map(|it| it.message.clone()));
+    }
+    assert_eq!(messages.len(), 2);
+    assert_eq!(tracker.update(&working(), at(400)), Some(&Health::ready()));
+}
+
+#[test]
 fn alternating_faults_are_reported_eventually() {
     let mut tracker = HealthTracker::default();
     let faults = [closed(), Observation::default()];
