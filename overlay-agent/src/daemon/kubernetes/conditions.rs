@@ -10,7 +10,7 @@ use k8s_openapi::{
 };
 use kube::{
     Api,
-    api::{Patch, PatchParams},
+    api::{ListParams, Patch, PatchParams},
 };
 use overlay_core::kubernetes::{
     conditions::{AgentEvidence, AgentPod, ConditionPlanner, ConditionUpdate},
@@ -47,6 +47,16 @@ impl Controller {
             pods: Informer::start(pods, AGENT_POD_SELECTOR, parse_agent_pod),
             planner: ConditionPlanner::new(!self.settings.former_subnets.is_empty()),
         }
+    }
+
+    /// Returns whether the agent's pod on any other Node is ready.
+    pub(super) async fn is_other_agent_ready(&self) -> Result<bool> {
+        let pods = Api::<Pod>::default_namespaced(self.client.clone());
+        let selected = ListParams::default().fields(AGENT_POD_SELECTOR);
+        let listed = api_request(pods.list(&selected)).await?;
+        let pods = listed.into_iter().flat_map(|it| it.items);
+        let mut agents = pods.filter_map(parse_agent_pod);
+        Ok(agents.any(|(node, pod)| pod.is_ready && node != self.node_name))
     }
 
     pub(super) async fn sync_conditions(

@@ -84,13 +84,18 @@ impl Controller {
         secret: &JoinSecret,
         lease: &mut LeaseObserver,
     ) -> Result<bool> {
-        let last_alive = match self.lease_holder(lease, Consistency::Latest).await? {
-            LeaseHolder::Expired(Some(renewed)) => Some(renewed),
-            LeaseHolder::Expired(None) => self.join_secret_creation_time().await?,
-            LeaseHolder::Alive | LeaseHolder::Unknown => return Ok(false),
+        let LeaseHolder::Expired(renewed) = self.lease_holder(lease, Consistency::Latest).await?
+        else {
+            return Ok(false);
         };
+        let last_alive = match renewed {
+            Some(_) => renewed,
+            None => self.join_secret_creation_time().await?,
+        };
+        // A leader that runs 0.4 neither restores a deleted Lease nor annotates its Node.
         let is_abandoned = self.are_all_nodes_newer(last_alive).await?
-            && self.find_node_with_member_id().await?.is_none();
+            && self.find_node_with_member_id().await?.is_none()
+            && (renewed.is_some() || !self.is_other_agent_ready().await?);
         if is_abandoned {
             self.clear_join_secret(secret).await?;
         }
