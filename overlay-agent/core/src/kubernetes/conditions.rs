@@ -173,7 +173,9 @@ impl ConditionPlanner {
         };
         let since = *self.down_since.entry(name.to_owned()).or_insert(now);
         // An agent with the managers' token writes its own, more specific, condition.
-        let is_explained = node.network.reason == UNAVAILABLE && pod.failure.is_none();
+        let reason = &node.network.reason;
+        let is_own = reason == UNAVAILABLE || (reason == NOT_READY && node.is_manager_eligible());
+        let is_explained = is_own && pod.failure.is_none();
         if now.since(since) < AGENT_DOWN_DELAY || is_explained {
             return None;
         }

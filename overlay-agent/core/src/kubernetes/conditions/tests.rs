@@ -125,6 +125,18 @@ fn node_that_has_not_migrated_keeps_its_status() {
     assert_eq!(fixture.step(110), "true OverlayAgentDown event");
 }
 
+#[test]
+fn leader_keeps_the_condition_that_an_unjoined_manager_wrote() {
+    for (is_control_plane, expected) in [(true, ""), (false, "false OverlayAgentDown event")] {
+        let mut fixture = Fixture::new(true);
+        fixture.node.is_control_plane = is_control_plane;
+        fixture.report(HealthState::NotReady, "cannot join");
+        assert_eq!(fixture.step(0), "false OverlayAgentNotReady event");
+        fixture.is_up = false;
+        assert_eq!(fixture.step(1) + &fixture.step(100), expected);
+    }
+}
+
 proptest! {
     #[test]
     fn reports_of_a_worker_are_bounded_and_rate_limited(
