@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use anyhow::Result;
+use futures_util::future::join_all;
 use k8s_openapi::{
     api::core::v1::{Event, Node, Pod},
     jiff::Timestamp,
@@ -89,18 +90,26 @@ impl Controller {
         self.write_conditions(updates).await
     }
 
+    /// Attempts every update, and returns the first error. The writes are concurrent, so that their
+    /// timeouts do not add up.
     pub(super) async fn write_conditions(&self, updates: Vec<ConditionUpdate>) -> Result<()> {
-        for update in updates {
-            let writer = self.manager_client()?;
-            set_condition(&writer, &update).await?;
-            if update.has_event
-                && let Err(error) = record_event(&writer, &update).await
-            {
-                tracing::warn!(node = %update.node, "failed to record a Kubernetes Event: {error:#}");
-            }
+        if updates.is_empty() {
+            return Ok(());
         }
-        Ok(())
+        let writer = self.manager_client()?;
+        let writes: Vec<_> = updates.iter().map(|it| write_update(&writer, it)).collect();
+        join_all(writes).await.into_iter().collect()
     }
+}
+
+async fn write_update(writer: &ManagerClient, update: &ConditionUpdate) -> Result<()> {
+    set_condition(writer, update).await?;
+    if update.has_event
+        && let Err(error) = record_event(writer, update).await
+    {
+        tracing::warn!(node = %update.node, "failed to record a Kubernetes Event: {error:#}");
+    }
+    Ok(())
 }
 
 async fn set_condition(writer: &ManagerClient, update: &ConditionUpdate) -> Result<()> {
