@@ -137,7 +137,8 @@ impl JoinPolicy for Admission {
             let node = nodes.and_then(|it| it.read(|all| all.get(&key).cloned()));
             let message = "this manager has not listed the Kubernetes Nodes yet";
             let node = node.ok_or_else(|| JoinAdmissionError::Unavailable(message.into()))?;
-            let proven = match identity {
+            let needs_proof = node.as_ref().is_some_and(|it| it.addresses.is_empty());
+            let proven = match identity.filter(|_| needs_proof) {
                 Some(token) => self.node_of(token).await.map_err(|error| {
                     let message = format!("cannot verify the host's identity token: {error:#}");
                     JoinAdmissionError::Unavailable(message)
