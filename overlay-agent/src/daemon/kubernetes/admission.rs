@@ -39,7 +39,7 @@ const ATTEMPT_LIFETIME: Duration = Duration::from_secs(15);
 /// loaded.
 pub struct Admission {
     external_members: Vec<NodeName>,
-    manager_token: ManagerToken,
+    pub(super) manager_token: ManagerToken,
     state: Mutex<State>,
 }
 

@@ -45,8 +45,7 @@ impl Controller {
             data_path: network.map_or(Progress::Pending, |it| self.agent.data_path(it.vni)),
             setup: setup.clone(),
             has_cni_config: Path::new(DEFAULT_CONF_DIR).join(POD_LIST).exists(),
-            uses_former_network: !self.settings.former_subnets.is_empty()
-                && self.local_node().is_none_or(|own| !own.node.is_moved),
+            uses_former_network: self.has_moved() != Some(true),
             unreachable_peers: self.agent.unreachable_peers(),
         }
     }
@@ -79,7 +78,7 @@ impl Controller {
             let own = self.local_node().map(|own| own.node);
             let update = own
                 .filter(|own| !has_leader && own.is_manager_eligible())
-                .filter(|_| self.manager_token.exists())
+                .filter(|_| self.admission.manager_token.exists())
                 .and_then(|own| planner.plan(&self.node_name, &own, agent, self.now()));
             let result = self.write_conditions(Vec::from_iter(update)).await;
             self.report("own condition", result);

@@ -65,7 +65,7 @@ impl ManagerToken {
 
 impl Controller {
     pub(super) fn manager_client(&self) -> Result<ManagerClient> {
-        let client = self.manager_token.client();
+        let client = self.admission.manager_token.client();
         let client = client.context("failed to load the managers' Kubernetes token")?;
         client.map(|client| ManagerClient { client }).ok_or_else(|| {
             problem_error(

@@ -63,8 +63,7 @@ use tokio::{
 };
 
 use self::{
-    admission::Admission, informer::Informer, manager_client::ManagerToken,
-    objects::LocalKubernetesNode, settings::ClusterOrigin,
+    admission::Admission, informer::Informer, objects::LocalKubernetesNode, settings::ClusterOrigin,
 };
 use super::{
     agent::{Agent, AgentBackend, KubernetesHandle},
@@ -92,7 +91,6 @@ struct Controller {
     api: AgentBackend,
     /// A Kubernetes client that uses the agents' read-only token.
     client: Client,
-    manager_token: ManagerToken,
     admission: Arc<Admission>,
     settings: Kubernetes,
     control_port: Port,
@@ -171,7 +169,6 @@ impl Controller {
                 Some(LocalKubernetesNode::from_node(&node_name))
             }),
             api: AgentBackend(agent.clone()),
-            manager_token: ManagerToken::new(&config.directories.run),
             admission,
             settings: config.kubernetes,
             control_port: config.control.port,
@@ -207,6 +204,15 @@ impl Controller {
     /// exist.
     fn local_node(&self) -> Option<LocalKubernetesNode> {
         self.local_node.read(|all| all.values().next().cloned())?
+    }
+
+    /// Returns whether this Node's new pods use the overlay rather than the former pod network of a
+    /// migration, or `None` if that is not known yet.
+    fn has_moved(&self) -> Option<bool> {
+        if self.settings.former_subnets.is_empty() {
+            return Some(true);
+        }
+        self.local_node().map(|own| own.node.is_moved)
     }
 
     /// Returns the pod network, or `None` until this host has joined and has learned of the

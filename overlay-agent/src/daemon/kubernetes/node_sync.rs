@@ -42,7 +42,7 @@ impl Controller {
     pub(super) async fn sync_nodes(&self) {
         let mut sync = None;
         loop {
-            let has_token = self.manager_token.exists()
+            let has_token = self.admission.manager_token.exists()
                 && self
                     .local_node()
                     .is_some_and(|own| own.node.is_manager_eligible());

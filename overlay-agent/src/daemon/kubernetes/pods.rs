@@ -69,11 +69,7 @@ impl Controller {
         if self.agent.cluster_ip_rules().is_none() {
             return Ok(false);
         }
-        let has_moved = if self.settings.former_subnets.is_empty() {
-            true
-        } else if let Some(own) = self.local_node() {
-            own.node.is_moved
-        } else {
+        let Some(has_moved) = self.has_moved() else {
             return Ok(false);
         };
         if has_moved && self.agent.data_path(network.vni) != Progress::Done {
