@@ -17,6 +17,36 @@ imagePullSecrets: {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- end -}}
 
+{{- /* The labels and annotations of the helper pod `name`. */ -}}
+{{- define "overlay.helperMetadata" -}}
+labels:
+  app.kubernetes.io/name: {{ .name }}
+  {{- with .Values.podLabels }}{{ toYaml . | nindent 2 }}{{ end }}
+{{- with .Values.podAnnotations }}
+annotations: {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- end -}}
+
+{{- /* The fields that the containers of the helper pods share. */ -}}
+{{- define "overlay.helperContainer" -}}
+securityContext:
+  allowPrivilegeEscalation: false
+  capabilities: { drop: [ALL] }
+  readOnlyRootFilesystem: true
+resources: {{- toYaml (.Values.helperResources | default dict) | nindent 2 }}
+terminationMessagePolicy: FallbackToLogsOnError
+{{- end -}}
+
+{{- /* The volume with a helper pod's service account token. */ -}}
+{{- define "overlay.accountVolume" -}}
+- name: account
+  projected:
+    sources:
+      - serviceAccountToken: { path: token }
+      - configMap: { name: kube-root-ca.crt }
+      - downwardAPI: { items: [{ path: namespace, fieldRef: { fieldPath: metadata.namespace } }] }
+{{- end -}}
+
 {{- /* The environment variables that the containers of all workloads share. */ -}}
 {{- define "overlay.env" -}}
 - name: OVERLAY_KUBERNETES_NODE

@@ -10,12 +10,7 @@ spec:
     matchLabels: { app.kubernetes.io/name: ovl-bootstrap }
   template:
     metadata:
-      labels:
-        app.kubernetes.io/name: ovl-bootstrap
-        {{- with .Values.podLabels }}{{ toYaml . | nindent 8 }}{{ end }}
-      {{- with .Values.podAnnotations }}
-      annotations: {{- toYaml . | nindent 8 }}
-      {{- end }}
+      {{- include "overlay.helperMetadata" (dict "name" "ovl-bootstrap" "Values" .Values) | nindent 6 }}
     spec:
       serviceAccountName: ovl-manager
       automountServiceAccountToken: false
@@ -58,19 +53,9 @@ spec:
           args: [kubernetes, bootstrap]
           env:
             {{- include "overlay.env" . | nindent 12 }}
-          securityContext:
-            allowPrivilegeEscalation: false
-            capabilities: { drop: [ALL] }
-            readOnlyRootFilesystem: true
-          resources: {{- toYaml (.Values.helperResources | default dict) | nindent 12 }}
-          terminationMessagePolicy: FallbackToLogsOnError
+          {{- include "overlay.helperContainer" . | nindent 10 }}
           volumeMounts:
             - { name: account, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true }
       volumes:
-        - name: account
-          projected:
-            sources:
-              - serviceAccountToken: { path: token }
-              - configMap: { name: kube-root-ca.crt }
-              - downwardAPI: { items: [{ path: namespace, fieldRef: { fieldPath: metadata.namespace } }] }
+        {{- include "overlay.accountVolume" . | nindent 8 }}
 {{- end }}

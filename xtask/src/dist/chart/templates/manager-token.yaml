@@ -8,12 +8,7 @@ spec:
     matchLabels: { app.kubernetes.io/name: ovl-manager }
   template:
     metadata:
-      labels:
-        app.kubernetes.io/name: ovl-manager
-        {{- with .Values.podLabels }}{{ toYaml . | nindent 8 }}{{ end }}
-      {{- with .Values.podAnnotations }}
-      annotations: {{- toYaml . | nindent 8 }}
-      {{- end }}
+      {{- include "overlay.helperMetadata" (dict "name" "ovl-manager" "Values" .Values) | nindent 6 }}
     spec:
       serviceAccountName: ovl-manager
       automountServiceAccountToken: false
@@ -33,21 +28,11 @@ spec:
           args: [kubernetes, manager-token]
           env:
             {{- include "overlay.env" . | nindent 12 }}
-          securityContext:
-            allowPrivilegeEscalation: false
-            capabilities: { drop: [ALL] }
-            readOnlyRootFilesystem: true
-          resources: {{- toYaml (.Values.helperResources | default dict) | nindent 12 }}
-          terminationMessagePolicy: FallbackToLogsOnError
+          {{- include "overlay.helperContainer" . | nindent 10 }}
           volumeMounts:
             - { name: account, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true }
             - { name: handover, mountPath: /run/overlay/kubernetes }
       volumes:
         - { name: handover, hostPath: { path: /run/overlay/kubernetes, type: DirectoryOrCreate } }
         # A projected token expires with its pod. The default token does so only on Kubernetes 1.21 and later.
-        - name: account
-          projected:
-            sources:
-              - serviceAccountToken: { path: token }
-              - configMap: { name: kube-root-ca.crt }
-              - downwardAPI: { items: [{ path: namespace, fieldRef: { fieldPath: metadata.namespace } }] }
+        {{- include "overlay.accountVolume" . | nindent 8 }}
