@@ -19,7 +19,7 @@ use crate::{
     plain_gateways::{cluster, namespaces},
 };
 
-pub const ADDRESS: &str = "10.0.9.2";
+const ADDRESS: &str = "10.0.9.2";
 
 #[test]
 fn plugin_acts_as_loopback_under_that_name() -> Result<()> {
@@ -75,7 +75,7 @@ fn plugin_acts_as_loopback_under_that_name() -> Result<()> {
 
 /// Adds container `a` with the host port 8080, and container `b` behind a service. Returns `a`, its
 /// CNI result, and the service's address and port.
-pub fn start_containers(cluster: &mut Cluster) -> Result<(Container, Value, String)> {
+fn start_containers(cluster: &mut Cluster) -> Result<(Container, Value, String)> {
     let a = Container::from_lab(cluster, "a")?;
     let ports = json!([{"hostPort": 8080, "containerPort": 80}]);
     let result = a.call_ok(
@@ -95,7 +95,7 @@ pub fn start_containers(cluster: &mut Cluster) -> Result<(Container, Value, Stri
     Ok((a, result, "10.0.9.100:81".into()))
 }
 
-pub fn addresses(netns: &Netns) -> Result<String> {
+fn addresses(netns: &Netns) -> Result<String> {
     netns.ip("-o address show dev eth0 scope global")
 }
 

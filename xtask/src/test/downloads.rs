@@ -5,10 +5,9 @@ use std::path::PathBuf;
 use anyhow::Result;
 
 use super::packages::debian_rootfs;
-use crate::debian_program::PROMTOOL;
 use crate::target::Target;
 use crate::workspace::Workspace;
-use crate::{conda, deno, docker, kubernetes, rootfs, vm};
+use crate::{conda, deno, docker, kubernetes, promtool, rootfs, vm};
 
 /// Downloads Debian's kernels, the Docker daemons and the other programs that tests run.
 pub fn fetch_for_tests(workspace: &Workspace) -> Result<()> {
@@ -17,7 +16,7 @@ pub fn fetch_for_tests(workspace: &Workspace) -> Result<()> {
     }
     docker::fetch(workspace)?;
     debian_rootfs(workspace)?;
-    PROMTOOL.fetch(workspace)?;
+    promtool::fetch(workspace)?;
     newer_nft(workspace)?;
     if conda::is_available() {
         deno::fetch(workspace)?;

@@ -193,8 +193,6 @@ fn preferred(
         "vm_netkit" | "encrypted_kubernetes" => {
             return vec![TestEnvironment::Guest(flavour, Kernel::Newest)];
         }
-        // On Linux 6.12, Debian's `runsc` takes every network namespace for the host's.
-        "vm_gvisor" => return Vec::from_iter(oldest.map(guest(Flavour::Debian))),
         // This module needs QEMU, because user-mode Linux has only one CPU and no NIC.
         "vm_cpu_steering" => return Vec::from_iter(newest.map(guest(Flavour::Debian))),
         _ => {}

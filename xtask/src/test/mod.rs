@@ -46,9 +46,10 @@ use self::stopwatch::Stopwatch;
 use self::summary::Summary;
 use self::targets::{Selection, TESTS_CRATE, TestTarget};
 use self::task::Task;
-use crate::debian_program::{PROMTOOL, RUNSC};
 use crate::workspace::Workspace;
-use crate::{bpf, command, conda, deno, docker, kubernetes, previous_release, tools, ui, user, vm};
+use crate::{
+    bpf, command, conda, deno, docker, kubernetes, previous_release, promtool, tools, ui, user, vm,
+};
 
 /// The test module that needs the BPF object with logging enabled.
 const LOG_MODULE: &str = "plain_log";
@@ -72,12 +73,11 @@ const PREVIOUS_RELEASE_MODULES: [&str; 5] = [
 /// The test module that installs the Debian package.
 const PACKAGE_MODULE: &str = "plain_package";
 /// The test modules that run the CNI plugin `ovl`.
-const CNI_MODULES: [&str; 9] = [
+const CNI_MODULES: [&str; 8] = [
     "plain_cni_runtimes",
     "plain_child_processes",
     "plain_large_ruleset",
     "encrypted_uninstall",
-    SANDBOX_MODULE,
     "docker_and_cni",
     "plain_cni",
     CHAINED_CNI_MODULE,
@@ -85,9 +85,6 @@ const CNI_MODULES: [&str; 9] = [
 ];
 /// The test module that runs the standard CNI plugins, which are unpacked with the Docker daemons.
 const CHAINED_CNI_MODULE: &str = "plain_chained_cni";
-
-/// The test module whose long test runs gVisor.
-const SANDBOX_MODULE: &str = "vm_gvisor";
 
 /// The test module that inspects the container image.
 const IMAGE_MODULE: &str = "plain_image";
@@ -419,10 +416,7 @@ fn prepare_context(
         dependencies.push(("OVERLAY_NEWER_NFT", downloads::newer_nft(workspace)?));
     }
     if is_selected(&[METRICS_MODULE]) {
-        dependencies.push(PROMTOOL.fetch(workspace)?);
-    }
-    if arguments.long && is_selected(&[SANDBOX_MODULE]) {
-        dependencies.push(RUNSC.fetch(workspace)?);
+        dependencies.push((promtool::PATH_ENV, promtool::fetch(workspace)?));
     }
     if is_selected(&[WEB_UI_MODULE]) {
         tools::ensure(workspace, tools::BROWSER_TOOLS)?;
