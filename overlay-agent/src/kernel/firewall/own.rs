@@ -23,6 +23,9 @@ pub(super) fn is_own_table(family: Family, name: &str) -> bool {
 /// Maximum age of a cached snapshot. The kernel applies a few changes, such as a chain's policy,
 /// shortly after it has announced the new generation, and a snapshot can fall in between.
 const CACHE_LIFETIME: Duration = Duration::from_secs(5);
+/// Maximum number of attempts at an update that other transactions overtake. The tables are then
+/// replaced, which takes longer and resets their counters.
+const MAX_UPDATES: usize = 3;
 
 /// The overlay's tables at one moment.
 #[derive(Debug)]
@@ -126,12 +129,15 @@ impl OwnTables {
             if snapshot.read.difference(&desired).is_none() {
                 return Ok((snapshot, None));
             }
-            // The update fails if any program has changed the ruleset since the snapshot.
-            let is_updated = socket.commit(&snapshot.read.update(&desired)).is_ok();
-            if is_updated {
+            for _ in 0..MAX_UPDATES {
+                let result = socket.commit(&snapshot.read.update(&desired));
                 snapshot = OwnSnapshot::read(socket, Some(&snapshot))?;
                 if snapshot.read.difference(&desired).is_none() {
                     return Ok((snapshot, None));
+                }
+                // `ERESTART` means that a program has changed any table since the snapshot.
+                if result.err().and_then(|error| error.errno()) != Some(libc::ERESTART) {
+                    break;
                 }
             }
             socket.commit(&replace_tables(&desired))?;
