@@ -9,6 +9,15 @@ use super::{StateError, atomic_file};
 /// The directory with the node's identity and keys, and its name during the deletion.
 const MEMBERSHIP: &str = "cluster";
 const DELETED_MEMBERSHIP: &str = "cluster.deleted";
+/// The entries by which that directory is recognized, because other software also uses its name.
+const MEMBERSHIP_MARKERS: [&str; 6] = [
+    "copies",
+    "generation",
+    "manager",
+    "node.crt",
+    "node.key",
+    "node.new",
+];
 
 const STATE_ENTRIES: &[&str] = &[
     DELETED_MEMBERSHIP,
@@ -43,11 +52,16 @@ pub fn purge_state(state_dir: &Path) -> Result<(), StateError> {
     // The identity disappears first and atomically. An agent that found it without the record of
     // used keys could install a key a second time.
     let membership = state_dir.join(MEMBERSHIP);
-    if membership.exists() {
+    if MEMBERSHIP_MARKERS
+        .iter()
+        .any(|name| membership.join(name).exists())
+    {
         let deleted = state_dir.join(DELETED_MEMBERSHIP);
         remove(&deleted)?;
         fs::rename(&membership, &deleted).map_err(StateError::io("rename", &membership))?;
         atomic_file::sync_parent_dir(&deleted)?;
+    } else {
+        let _absent_or_not_empty = fs::remove_dir(&membership);
     }
     remove_entries(state_dir, STATE_ENTRIES)
 }
@@ -78,5 +92,21 @@ fn remove(path: &Path) -> Result<(), StateError> {
     match removed {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed.map_err(StateError::io("remove", path)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cluster_directory_of_other_software_is_kept() {
+        let directory = tempfile::tempdir().unwrap();
+        let membership = directory.path().join(MEMBERSHIP);
+        for (name, is_kept) in [("cluster.conf", true), ("node.key", false)] {
+            atomic_file::replace(&membership.join(name), b"").unwrap();
+            purge_state(directory.path()).unwrap();
+            assert_eq!(membership.exists(), is_kept, "{name}");
+        }
     }
 }
