@@ -73,10 +73,13 @@ const PREVIOUS_RELEASE_MODULES: [&str; 5] = [
 /// The test module that installs the Debian package.
 const PACKAGE_MODULE: &str = "plain_package";
 /// The test modules that run the CNI plugin `ovl`.
-const CNI_MODULES: [&str; 8] = [
+const CNI_MODULES: [&str; 11] = [
     "plain_cni_runtimes",
     "plain_child_processes",
     "plain_large_ruleset",
+    "plain_port_ranges",
+    "plain_replies",
+    "plain_sysctls",
     "encrypted_uninstall",
     "docker_and_cni",
     "plain_cni",
