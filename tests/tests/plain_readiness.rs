@@ -240,6 +240,18 @@ fn only_backends_that_listen_receive_connections() -> Result<()> {
     let _capture = RawSocket::open(b, "eth0")?;
     b.run("nft", "flush table inet sidecar")?;
     fixture.wait_for("b", CLOSED)?;
+    let chains = "chain divert { tcp dport 8080 tproxy to :9000; }; \
+                  chain mangle { type filter hook prerouting priority -150; jump divert; };";
+    match b.run("nft", &format!("table inet sidecar {{ {chains} }}")) {
+        Ok(_) => {
+            fixture.wait_for("b", "ready")?;
+            b.run("nft", "flush table inet sidecar")?;
+            fixture.wait_for("b", CLOSED)?;
+        }
+        // The kernel was built without TPROXY.
+        Err(error) if format!("{error:#}").contains("No such file or directory") => {}
+        Err(error) => return Err(error),
+    }
     b.ip("link add link eth0 name guest type macvtap")
         .or_else(|_| b.ip("tuntap add guest mode tap"))?;
     fixture.wait_for("b", "ready")

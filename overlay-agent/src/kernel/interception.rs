@@ -7,29 +7,20 @@ use std::{
     net::IpAddr,
 };
 
-use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
-use overlay_protocols::proc_net::has_socket_for_all_frames;
+use netlink_sys::protocols::NETLINK_ROUTE;
+use overlay_protocols::{
+    nftables::{Expression, Family, Hook, Query, Rule},
+    proc_net::has_socket_for_all_frames,
+};
 
 use super::{
     address_query::assigned_addresses,
     firewall::has_legacy_prerouting_rules,
-    netlink_query::{DUMP, QuerySocket, attribute},
+    netlink_query::{DUMP, MAX_DATAGRAMS, QuerySocket, attribute},
+    nftables::{NftablesError, NftablesSocket},
     xfrm::wire::Request,
 };
 
-/// Message types and attributes from include/uapi/linux/netfilter/nf_tables.h.
-const NFT_GET_CHAIN: u16 = 10 << 8 | 4;
-const NFT_GET_RULE: u16 = 10 << 8 | 7;
-const CHAIN_TABLE: u16 = 1;
-const CHAIN_NAME: u16 = 3;
-const CHAIN_HOOK: u16 = 4;
-const CHAIN_TYPE: u16 = 7;
-const HOOK_NUMBER: u16 = 1;
-const RULE_TABLE: u16 = 1;
-const RULE_CHAIN: u16 = 2;
-const PREROUTING: &[u8] = &[0; 4];
-/// The size of `struct nfgenmsg`, whose first byte is the table's family.
-const NFT_HEADER_LEN: usize = 4;
 /// Maximum number of prerouting chains whose rules are read.
 const MAX_CHAINS: usize = 16;
 
@@ -45,9 +36,11 @@ const MAX_PACKET_TABLE_BYTES: u64 = 64 * 1024;
 /// Returns whether anything in the calling thread's network namespace may divert the traffic that
 /// arrives for `addresses` on the interface with index `interface`.
 pub fn may_intercept(interface: u32, addresses: &[IpAddr]) -> bool {
-    or_unknown(has_redirecting_rules())
-        || has_legacy_prerouting_rules()
-        || has_sandbox(interface, addresses)
+    let has_rules = has_redirecting_rules().or_else(|error| match error {
+        NftablesError::Socket(error) => Err(error),
+        _ => Ok(false),
+    });
+    or_unknown(has_rules) || has_legacy_prerouting_rules() || has_sandbox(interface, addresses)
 }
 
 /// Returns whether a virtual machine or a network stack in user space may serve `addresses` on the
@@ -62,33 +55,31 @@ fn or_unknown(result: io::Result<bool>) -> bool {
 }
 
 /// Detects DNAT, REDIRECT and TPROXY in nftables, as used by sidecar proxies and routers.
-fn has_redirecting_rules() -> io::Result<bool> {
-    let mut socket = QuerySocket::open(NETLINK_NETFILTER)?;
-    let mut rule_dumps = Vec::new();
-    let chains = Request::with_body(NFT_GET_CHAIN, DUMP, &[0; NFT_HEADER_LEN]);
-    socket.query(chains, |chain| {
-        let field = |kind| attribute(chain.get(NFT_HEADER_LEN..), kind);
-        if attribute(field(CHAIN_HOOK), HOOK_NUMBER) == Some(PREROUTING)
-            && let (Some(table), Some(name)) = (field(CHAIN_TABLE), field(CHAIN_NAME))
-            && rule_dumps.len() < MAX_CHAINS
+fn has_redirecting_rules() -> Result<bool, NftablesError> {
+    let socket = NftablesSocket::open()?.with_max_datagrams(MAX_DATAGRAMS);
+    let mut rule_queries = Vec::new();
+    socket.visit(&Query::chains(Family::ANY), |(table, chain)| {
+        if let Some(base) = chain.base.filter(|base| base.hook == Hook::PREROUTING)
+            && rule_queries.len() < MAX_CHAINS
         {
-            let rules = Request::with_body(NFT_GET_RULE, DUMP, &[chain[0], 0, 0, 0]);
-            let rules = rules.attribute(RULE_TABLE, &[table]);
             // A TPROXY rule can be in any chain of the table that a prerouting chain jumps to.
-            rule_dumps.push(match field(CHAIN_TYPE) {
-                Some(b"nat\0") => (true, rules.attribute(RULE_CHAIN, &[name])),
-                _ => (false, rules),
-            });
+            let is_nat = base.kind == "nat";
+            let only_chain = is_nat.then_some(chain.name.as_str());
+            rule_queries.push((is_nat, Query::rules(&table, only_chain)));
         }
     })?;
-    let is_tproxy = |name: &[u8]| name.eq_ignore_ascii_case(b"tproxy\0");
     let mut found = false;
-    for (is_nat, rules) in rule_dumps {
-        socket.query(rules, |rule| {
-            found |= is_nat || rule.windows(b"tproxy\0".len()).any(is_tproxy);
-        })?;
+    for (is_nat, query) in rule_queries {
+        socket.visit(&query, |rule| found |= is_nat || has_tproxy(&rule))?;
     }
     Ok(found)
+}
+
+fn has_tproxy(rule: &Rule) -> bool {
+    rule.expressions.iter().any(|expression| match expression {
+        Expression::Target(target) => target.name == "TPROXY",
+        other => other.name() == "tproxy",
+    })
 }
 
 /// Detects a virtual machine, as used by Kata Containers.

@@ -12,7 +12,7 @@ pub const DUMP: u16 = libc::NLM_F_DUMP as u16;
 const DATAGRAM_BYTES: usize = 32 * 1024;
 /// Maximum number of datagrams in a response. A container controls the size of its tables, and must
 /// not be able to stall the agent.
-const MAX_DATAGRAMS: usize = 32;
+pub const MAX_DATAGRAMS: usize = 32;
 
 /// A netlink socket in the network namespace of the thread that opened it.
 #[derive(Debug)]

@@ -26,7 +26,10 @@ const RETRY_STEP: Duration = Duration::from_millis(1);
 /// The kernel queues each response during a system call on this socket, so no call waits for a
 /// message.
 #[derive(Debug)]
-pub struct NftablesSocket(Socket);
+pub struct NftablesSocket {
+    socket: Socket,
+    max_datagrams: usize,
+}
 
 impl NftablesSocket {
     pub fn open() -> io::Result<Self> {
@@ -37,7 +40,18 @@ impl NftablesSocket {
         socket.set_cap_ack(true)?;
         // Every message of a batch can fail. Only the first error matters, and it always fits.
         socket.set_no_enobufs(true)?;
-        Ok(Self(socket))
+        Ok(Self {
+            socket,
+            max_datagrams: MAX_DATAGRAMS,
+        })
+    }
+
+    /// Makes a query fail with `FileTooLarge` if its response has more datagrams than this.
+    pub fn with_max_datagrams(self, max_datagrams: usize) -> Self {
+        Self {
+            max_datagrams,
+            ..self
+        }
     }
 
     /// Applies the batch in one transaction.
@@ -67,10 +81,10 @@ impl NftablesSocket {
         if datagram.len() > SMALL_DATAGRAM_BYTES {
             // A transaction must be a single datagram. Exceeding `net.core.wmem_max` is not allowed
             // in a user namespace.
-            sockopt::set_socket_send_buffer_size_force(&self.0, datagram.len())
-                .or_else(|_| sockopt::set_socket_send_buffer_size(&self.0, datagram.len()))?;
+            sockopt::set_socket_send_buffer_size_force(&self.socket, datagram.len())
+                .or_else(|_| sockopt::set_socket_send_buffer_size(&self.socket, datagram.len()))?;
         }
-        self.0.send(datagram, 0).map(drop)
+        self.socket.send(datagram, 0).map(drop)
     }
 
     pub fn generation(&self) -> Result<Generation, NftablesError> {
@@ -154,7 +168,7 @@ impl NftablesSocket {
         self.send(query.as_bytes())?;
         let mut buffer = Vec::with_capacity(DATAGRAM_BYTES);
         let mut is_consistent = true;
-        for datagram in 0..MAX_DATAGRAMS {
+        for datagram in 0..self.max_datagrams {
             self.receive(&mut buffer)?;
             for response in responses(&buffer) {
                 let response = response.map_err(invalid)?;
@@ -183,7 +197,7 @@ impl NftablesSocket {
 
     fn receive(&self, buffer: &mut Vec<u8>) -> io::Result<()> {
         buffer.clear();
-        self.0.recv(buffer, libc::MSG_DONTWAIT).map(drop)
+        self.socket.recv(buffer, libc::MSG_DONTWAIT).map(drop)
     }
 
     /// Discards the rest of the previous response. The kernel starts no dump before the previous one
