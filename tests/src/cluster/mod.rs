@@ -308,7 +308,9 @@ impl Cluster {
         message: &str,
     ) -> Result<()> {
         let node = self.lab.container(container)?.node;
-        let before = self.endpoint_names(node)?;
+        // Gossip can deliver remote endpoints at any time.
+        let is_local = |endpoint: &Value| endpoint["local"] == true;
+        let before = self.matching_endpoint_names(node, is_local)?;
         let error = self
             .attach(container, network, extra_args)
             .err()
@@ -318,7 +320,7 @@ impl Cluster {
             "{extra_args:?}: {error:#}"
         );
         ensure!(
-            self.endpoint_names(node)? == before,
+            self.matching_endpoint_names(node, is_local)? == before,
             "{extra_args:?} leaves an endpoint"
         );
         ensure!(
@@ -330,9 +332,14 @@ impl Cluster {
 
     /// Returns the names of a node's endpoints, in the order in which the API lists them.
     pub fn endpoint_names(&self, node: u32) -> Result<Vec<String>> {
+        self.matching_endpoint_names(node, |_| true)
+    }
+
+    fn matching_endpoint_names(&self, node: u32, keep: fn(&Value) -> bool) -> Result<Vec<String>> {
         let all: Vec<Value> = serde_json::from_str(&self.agent(node)?.get_ok("/v1/endpoints")?)?;
         Ok(all
             .iter()
+            .filter(|it| keep(it))
             .filter_map(|it| it["name"].as_str().map(str::to_owned))
             .collect())
     }
