@@ -18,7 +18,7 @@ use overlay_tests::{
         eventually, overlay_binary,
     },
 };
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 
 const K3S_DATA: &str = "var/lib/rancher/k3s/data";
 const K3S_LISTS: &str = "var/lib/rancher/k3s/agent/etc/cni/net.d";
@@ -183,8 +183,7 @@ fn uninstall_removes_everything_of_the_overlay_and_nothing_else() -> Result<()> 
         ensure!(!root.0.join("etc/cni/net.d/99-blue.conflist").exists());
         Ok(())
     })?;
-    let pid = Pid::from_raw(interrupted.pid().try_into()?).context("no PID")?;
-    kill_process(pid, Signal::INT)?;
+    command::send_signal(interrupted.pid(), Signal::INT)?;
     interrupted.wait(COMMAND_TIMEOUT)?;
     let output = root.uninstall(&cluster, "--yes")?;
     ensure!(output.status.success(), "{output:?}");

@@ -7,24 +7,23 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
 use overlay_tests::{
     cluster::{Cluster, SETTLE_TIMEOUT},
     ensure_invariant,
-    lab::{Netns, NodeSpec, Spec, command::BackgroundProcess, eventually},
+    lab::{
+        Netns, NodeSpec, Spec,
+        command::{BackgroundProcess, send_signal},
+        eventually,
+    },
 };
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 
 use crate::plain_gateways::{SUBNETS, datagram_arrives};
 
 /// The floating addresses. VRRP uses multicast for the first two, and unicast for the third, whose
 /// network does not deliver multicast.
 const ADDRESSES: [&str; 3] = ["10.0.9.100", "fd00:9::100:0", "10.0.8.100"];
-
-fn send_signal(pid: u32, signal: Signal) -> Result<()> {
-    let pid = Pid::from_raw(pid.try_into()?).context("the process ID is 0")?;
-    Ok(kill_process(pid, signal)?)
-}
 
 /// A container that runs keepalived and a TCP server.
 struct Router {

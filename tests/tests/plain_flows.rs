@@ -29,7 +29,7 @@ use overlay_tests::{
         traffic::{Backend, PacedFlow, Session, UdpClient, UdpSink},
     },
 };
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::plain_services::ServiceFixture;
@@ -81,8 +81,7 @@ fn dump_map(cluster: &Cluster, node: u32, map: &str) -> Result<Vec<Value>> {
 }
 
 fn interrupt(running: BackgroundProcess) -> Result<command::Output> {
-    let process = Pid::from_raw(running.pid().try_into()?).context("no process")?;
-    kill_process(process, Signal::INT)?;
+    command::send_signal(running.pid(), Signal::INT)?;
     running.wait(COMMAND_TIMEOUT)
 }
 

@@ -13,11 +13,12 @@ use overlay_ebpf::abi::DropReason;
 use overlay_tests::{
     cluster::{Cluster, SETTLE_TIMEOUT, spec_with_containers},
     lab::{
-        command::{BackgroundProcess, DEFAULT_TIMEOUT},
+        command::{BackgroundProcess, DEFAULT_TIMEOUT, send_signal},
         eventually,
     },
 };
 use pcap_file::pcapng::{Block, PcapNgReader};
+use rustix::process::Signal;
 use serde_json::Value;
 
 const SUBNET: [&str; 2] = ["--subnet", "10.0.9.0/24"];
@@ -156,10 +157,7 @@ fn capture_contains_both_directions_and_drop_reasons() -> Result<()> {
         status == 1 && reason.contains("another"),
         "{status}: {reason}"
     );
-    rustix::process::kill_process(
-        rustix::process::Pid::from_raw(capture.pid() as i32).context("no process")?,
-        rustix::process::Signal::INT,
-    )?;
+    send_signal(capture.pid(), Signal::INT)?;
     let finished = capture.wait(DEFAULT_TIMEOUT)?;
     ensure!(finished.status.success(), "{}", finished.stderr);
     ensure!(

@@ -9,12 +9,19 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, bail};
+use rustix::process::{Pid, Signal, kill_process};
 
 use super::kill::kill;
 
 /// Time limit for commands that only read or change kernel state. It is generous to allow for
 /// emulated machines.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Sends a signal to a process that the test has started.
+pub fn send_signal(pid: u32, signal: Signal) -> Result<()> {
+    let pid = Pid::from_raw(pid.try_into()?).context("the process ID is 0")?;
+    Ok(kill_process(pid, signal)?)
+}
 
 /// The exit status and captured output of a command.
 #[derive(Debug, Clone)]

@@ -19,7 +19,7 @@ use overlay_tests::{
         traffic::{PacedFlow, Session},
     },
 };
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 
 use super::{UI_TIMEOUT, WebProcess, assert_layout_ok, selector_for};
 use crate::plain_services::ServiceFixture;
@@ -62,8 +62,7 @@ fn web_ui_shows_container_traffic_and_cluster_events() -> Result<()> {
     check_keyboard_navigation(&browser)?;
     check_live_updates(&browser, cluster)?;
 
-    let process = Pid::from_raw(web.process.id().try_into()?).context("no process")?;
-    kill_process(process, Signal::INT)?;
+    command::send_signal(web.process.id(), Signal::INT)?;
     ensure!(
         web.process.wait()?.success(),
         "Ctrl-C must exit with status 0"
