@@ -168,8 +168,8 @@ pub struct Observation {
     pub has_cni_config: bool,
     /// Whether the Node's new pods still use the former pod network of a migration.
     pub uses_former_network: bool,
-    /// The names of the peers that are up and report no fault of their own. Empty if any peer
-    /// replies to this node's probes.
+    /// The names of the peers that respond to gossip or over TCP, and report no fault of their own.
+    /// Empty if any peer replies to this node's probes.
     pub unreachable_peers: BTreeSet<String>,
 }
 
@@ -193,7 +193,9 @@ impl Observation {
             }
         };
         if let Some(cause) = self.own_fault() {
-            return fault(true, cause, FAULT_DELAY);
+            // The user may have changed a setting to cure the fault, and must learn that it failed.
+            let mismatch = self.first_of(&[ProblemCode::KUBERNETES_NETWORK_MISMATCH]);
+            return fault(true, mismatch.unwrap_or(cause), FAULT_DELAY);
         }
         if let Some(cause) = self.isolation() {
             let mut assessment = fault(true, cause, ISOLATION_DELAY);

@@ -111,6 +111,13 @@ fn ineffective_setting_stops_the_rollout_but_not_the_pods() {
 }
 
 #[test]
+fn closed_network_does_not_hide_an_ineffective_setting() {
+    let code = ProblemCode::KUBERNETES_NETWORK_MISMATCH;
+    let health = with_error(closed(), &code, &[]).assess().health;
+    assert!(health.state == Unavailable && health.message.starts_with(code.as_str()));
+}
+
+#[test]
 fn node_on_the_former_network_is_never_unavailable() {
     for mut observation in [closed(), Observation::default()] {
         observation.uses_former_network = true;
