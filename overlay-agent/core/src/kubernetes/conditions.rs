@@ -11,7 +11,8 @@ use super::{
 };
 use crate::{diagnostic::Message, time::Instant};
 
-/// Time for which an agent must be both unready and absent from gossip before it counts as down.
+/// Time for which an agent must be absent from gossip before it counts as down. It exceeds the time
+/// after which Kubernetes marks a stopped host as not ready.
 const AGENT_DOWN_DELAY: Duration = Duration::from_secs(60);
 /// Minimum interval between two writes for one Node.
 const MIN_WRITE_INTERVAL: Duration = Duration::from_secs(5);
@@ -69,6 +70,8 @@ pub struct AgentPod {
 pub struct AgentEvidence<'a> {
     /// Whether gossip shows that the agent is up.
     pub is_up: bool,
+    /// Whether gossip shows that more than half of all members are up.
+    pub is_majority_up: bool,
     /// The agent's latest report. Releases before 0.5 send none.
     pub health: Option<&'a Health>,
     pub pod: Option<&'a AgentPod>,
@@ -159,17 +162,18 @@ impl ConditionPlanner {
         agent: AgentEvidence<'_>,
         now: Instant,
     ) -> Option<NetworkCondition> {
-        // Gossip alone does not prove that an agent is down, because the leader may be the one that
-        // is cut off. A Node that is not ready receives no pods anyway.
-        let stopped = agent
-            .pod
-            .filter(|pod| !pod.is_ready && !agent.is_up && node.is_ready);
+        // Without a majority, the leader may be the one that is cut off. A Node that is not ready
+        // receives no pods anyway.
+        let is_confirmed = |pod: &&AgentPod| !pod.is_ready || agent.is_majority_up;
+        let stopped = (agent.pod.filter(is_confirmed)).filter(|_| !agent.is_up && node.is_ready);
         let Some(pod) = stopped else {
             self.down_since.remove(name);
             let reported = agent.health.filter(|_| agent.is_up);
+            // The readiness of an absent agent's pod does not show that a fault has ended.
+            let may_clear = agent.is_up || !node.network.is_warning();
             return reported
                 .and_then(NetworkCondition::from_health)
-                .or_else(|| agent.pod?.is_ready.then(NetworkCondition::up));
+                .or_else(|| (agent.pod?.is_ready && may_clear).then(NetworkCondition::up));
         };
         let since = *self.down_since.entry(name.to_owned()).or_insert(now);
         // An agent with the managers' token writes its own, more specific, condition.
@@ -179,20 +183,31 @@ impl ConditionPlanner {
         if now.since(since) < AGENT_DOWN_DELAY || is_explained {
             return None;
         }
-        let cause = match &pod.failure {
-            Some(failure) => format!("the overlay's agent is not running: {failure}"),
-            None => "the overlay's agent has not joined the overlay cluster".to_owned(),
-        };
-        let cause = Message::from(cause).with_remedy(
-            "see `kubectl describe` and `kubectl logs` for the agent's pod on this Node; if you \
-             have changed a setting or the image, revert the change",
-        );
+        let cause = agent_down_cause(pod);
         Some(NetworkCondition {
             is_unavailable: true,
             reason: AGENT_DOWN.into(),
             message: Health::faulty(HealthState::Unavailable, &cause).message,
         })
     }
+}
+
+fn agent_down_cause(pod: &AgentPod) -> Message {
+    let cause = match &pod.failure {
+        Some(failure) => format!("the overlay's agent is not running: {failure}"),
+        None if pod.is_ready => {
+            let cause = "the overlay's leader cannot reach this Node's agent";
+            return Message::from(cause).with_remedy(
+                "allow the overlay's control port (7790 by default) between all Nodes, for TCP and \
+                 UDP",
+            );
+        }
+        None => "the overlay's agent is not connected to the overlay cluster".to_owned(),
+    };
+    Message::from(cause).with_remedy(
+        "see `kubectl describe` and `kubectl logs` for the agent's pod on this Node; if you have \
+         changed a setting or the image, revert the change",
+    )
 }
 
 #[cfg(test)]

@@ -1,6 +1,9 @@
 //! Builds status messages for nodes that gossip reports as down but that are reachable over TCP.
 
-use std::{collections::BTreeMap, net::SocketAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+};
 
 use overlay_core::{
     cluster::id::NodeId,
@@ -23,9 +26,9 @@ pub fn down_reason(gossip: &GossipStatus, node: &NodeId, control: SocketAddr) ->
 }
 
 /// Reports the nodes that are reachable only over TCP, as one problem per control port.
-pub fn problems(gossip: &GossipStatus, view: &ClusterView) -> Vec<Problem> {
+pub fn problems(tcp_reachable: &BTreeSet<NodeId>, view: &ClusterView) -> Vec<Problem> {
     let mut ports: BTreeMap<u16, Vec<&str>> = BTreeMap::new();
-    for node in &gossip.tcp_reachable {
+    for node in tcp_reachable {
         if let Some(peer) = view.peers.get(node) {
             let names = ports.entry(peer.contact.control.port()).or_default();
             names.push(peer.name.as_str());
@@ -73,7 +76,7 @@ mod tests {
             overflowed: 0,
         };
         let control = view.peers[&id(2)].contact.control;
-        assert_eq!(problems(&gossip, &view), []);
+        assert_eq!(problems(&gossip.tcp_reachable, &view), []);
         assert_eq!(down_reason(&gossip, &id(2), control), None);
 
         gossip.tcp_reachable = [id(2)].into();
@@ -82,14 +85,14 @@ mod tests {
         let reason = format!("responds {text}: allow this UDP port in both directions");
         assert_eq!(down_reason(&gossip, &id(2), control), Some(reason));
         let name = |n| view.peers[&id(n)].name.as_str();
-        let [problem] = &problems(&gossip, &view)[..] else {
+        let [problem] = &problems(&gossip.tcp_reachable, &view)[..] else {
             panic!("one problem");
         };
         assert_eq!(problem.message, format!("{} responds {text}", name(2)));
         assert_eq!(problem.remedy, "allow this UDP port in both directions");
 
         gossip.tcp_reachable = [id(2), id(3)].into();
-        let [problem] = &problems(&gossip, &view)[..] else {
+        let [problem] = &problems(&gossip.tcp_reachable, &view)[..] else {
             panic!("one problem");
         };
         let both = format!("{}, {} respond {text}", name(2), name(3));

@@ -12,7 +12,8 @@ use overlay_core::{
 use overlay_ebpf::abi::Vni;
 
 use super::{
-    current_node::HostState, errors, gateways::find_gateway, kubernetes::KubernetesHandle,
+    current_node::HostState, errors, gateways::find_gateway, gossip_unreachable,
+    kubernetes::KubernetesHandle,
 };
 use crate::{
     api::status::{Problem, Severity},
@@ -24,6 +25,7 @@ impl KubernetesHandle {
     /// from the kernel.
     pub(in crate::daemon) fn node_problems(&self) -> Vec<NodeProblem> {
         let mut findings = Vec::new();
+        let mut problems = self.problems.external_problems();
         match self.current.state() {
             HostState::Failed(reason) => findings.push(Finding::error(
                 ProblemCode::AGENT_START_FAILED,
@@ -37,11 +39,15 @@ impl KubernetesHandle {
                 let outcome = runtime.outcomes().borrow().clone();
                 findings.extend(outcome.problems.iter().cloned());
                 findings.extend(runtime.probing.problems().iter().map(Finding::from));
+                let tcp_reachable = runtime.tcp_reachable_peers();
+                problems.extend(gossip_unreachable::problems(
+                    &tcp_reachable,
+                    &runtime.view(),
+                ));
             }
             _ => {}
         }
-        let all = findings.into_iter().map(Problem::from);
-        let all = all.chain(self.problems.external_problems());
+        let all = findings.into_iter().map(Problem::from).chain(problems);
         all.map(|problem| NodeProblem {
             code: problem.code,
             subjects: problem.subjects,
@@ -77,13 +83,14 @@ impl KubernetesHandle {
         if runtime.probing.reaches_any_peer() {
             return BTreeSet::new();
         }
+        let tcp_reachable = runtime.tcp_reachable_peers();
         runtime.read(|machine| {
-            let up = machine.gossip().membership().up().iter();
+            let alive = machine.gossip().membership().up().union(&tcp_reachable);
             let is_sound = |id: &&NodeId| {
                 let health = machine.node_row::<Health>(**id);
                 health.is_none_or(|it| !it.has_own_fault())
             };
-            let peers = up.filter(is_sound);
+            let peers = alive.filter(is_sound);
             let peers = peers.filter_map(|id| machine.view().peers.get(id));
             peers.map(|peer| peer.name.to_string()).collect()
         })

@@ -193,7 +193,10 @@ impl StatusReporter {
         status.epoch = Some(epoch_status(&view));
         let managers = managers_status(&runtime, &view, &node);
         problems.extend(no_quorum_problem(&runtime, &node, &managers));
-        problems.extend(gossip_unreachable::problems(&node.gossip, &view));
+        problems.extend(gossip_unreachable::problems(
+            &node.gossip.tcp_reachable,
+            &view,
+        ));
         problems.extend(runtime.read(super::floating_conflicts::problems));
         status.managers = Some(managers);
         status.nodes = node_counts(&view, &node);

@@ -24,7 +24,7 @@ use super::{
     objects::NETWORK_UNAVAILABLE,
 };
 
-const AGENT_POD_SELECTOR: &str = "spec.serviceAccountName=overlay";
+pub(super) const AGENT_POD_SELECTOR: &str = "spec.serviceAccountName=overlay";
 /// Maximum number of Nodes written in one pass, so that a cluster-wide fault does not delay
 /// evictions.
 const MAX_UPDATES: usize = 25;
@@ -79,6 +79,7 @@ impl Controller {
             let health = up.get(name).and_then(|id| self.agent.reported_health(*id));
             let agent = AgentEvidence {
                 is_up: up.contains_key(name),
+                is_majority_up: 2 * up.len() > members.len(),
                 health: health.as_ref(),
                 pod: pods.get(name).copied(),
             };
@@ -102,7 +103,7 @@ impl Controller {
     }
 }
 
-async fn write_update(writer: &ManagerClient, update: &ConditionUpdate) -> Result<()> {
+pub(super) async fn write_update(writer: &ManagerClient, update: &ConditionUpdate) -> Result<()> {
     set_condition(writer, update).await?;
     if update.has_event
         && let Err(error) = record_event(writer, update).await
@@ -163,7 +164,7 @@ async fn record_event(writer: &ManagerClient, update: &ConditionUpdate) -> Resul
 }
 
 /// Returns the name of the pod's Node, and the pod's status.
-fn parse_agent_pod(pod: Pod) -> Option<(String, AgentPod)> {
+pub(super) fn parse_agent_pod(pod: Pod) -> Option<(String, AgentPod)> {
     let containers = pod.status.and_then(|it| it.container_statuses);
     let agent = containers.into_iter().flatten().next().unwrap_or_default();
     let state = agent.state.unwrap_or_default();

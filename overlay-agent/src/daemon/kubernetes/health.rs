@@ -73,7 +73,7 @@ impl Controller {
             let agent = AgentEvidence {
                 is_up: true,
                 health: health.as_ref(),
-                pod: None,
+                ..AgentEvidence::default()
             };
             let own = self.local_node().map(|own| own.node);
             let update = own

@@ -95,6 +95,11 @@ impl NodeRuntime {
             .inspect(|machine, state| self.build_status(machine, state, &outcome))
     }
 
+    /// Returns [`GossipStatus::tcp_reachable`] without building the whole status.
+    pub fn tcp_reachable_peers(&self) -> BTreeSet<NodeId> {
+        self.peers.reachable_over_tcp()
+    }
+
     fn build_status(
         &self,
         machine: &NodeMachine,

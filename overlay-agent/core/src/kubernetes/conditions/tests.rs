@@ -8,6 +8,7 @@ struct Fixture {
     planner: ConditionPlanner,
     node: KubernetesNode,
     is_up: bool,
+    is_majority_up: bool,
     health: Option<Health>,
     pod: Option<AgentPod>,
 }
@@ -21,6 +22,7 @@ impl Fixture {
                 ..KubernetesNode::default()
             },
             is_up: true,
+            is_majority_up: false,
             health: Some(Health::ready()),
             pod: Some(AgentPod::default()),
         }
@@ -42,6 +44,7 @@ impl Fixture {
     fn step(&mut self, seconds: u64) -> String {
         let agent = AgentEvidence {
             is_up: self.is_up,
+            is_majority_up: self.is_majority_up,
             health: self.health.as_ref(),
             pod: self.pod.as_ref(),
         };
@@ -110,6 +113,20 @@ fn agent_is_down_only_if_gossip_and_its_pod_agree_for_a_minute() {
     assert!(fixture.node.network.message.contains("unknown setting"));
     fixture.is_up = true;
     assert_eq!(fixture.step(70), "false OverlayIsUp event");
+}
+
+#[test]
+fn ready_agent_is_down_if_it_is_absent_while_the_majority_is_up() {
+    let mut fixture = Fixture::new(false);
+    (fixture.is_up, fixture.is_majority_up) = (false, true);
+    fixture.pod.as_mut().unwrap().is_ready = true;
+    assert_eq!(fixture.step(0) + &fixture.step(59), "");
+    assert_eq!(fixture.step(60), "true OverlayAgentDown event");
+    assert!(fixture.node.network.message.contains("control port"));
+    fixture.node.is_ready = false;
+    assert_eq!(fixture.step(70), "");
+    fixture.is_up = true;
+    assert_eq!(fixture.step(80), "false OverlayIsUp event");
 }
 
 #[test]
