@@ -44,6 +44,18 @@ pub fn load(explicit_path: Option<&Path>) -> Result<Config, LoadError> {
     }
 }
 
+/// Returns whether the file at [`DEFAULT_PATH`] may set `kubernetes.former_subnets`. Unlike
+/// [`load`], this tolerates invalid settings.
+pub fn may_be_migrating() -> bool {
+    let text = text_file::read(Path::new(DEFAULT_PATH), CONFIG_FILE).ok();
+    let table = text.and_then(|text| text.parse::<toml::Table>().ok());
+    table.is_none_or(|table| {
+        let section = table.get("kubernetes");
+        let subnets = section.and_then(|it| it.get("former_subnets"));
+        subnets.is_some_and(|it| it.as_array().is_none_or(|all| !all.is_empty()))
+    })
+}
+
 /// Returns the configured node name, or else the first label of the hostname.
 pub fn node_name(config: &Config) -> Result<NodeName, ConfigError> {
     let system = rustix::system::uname();

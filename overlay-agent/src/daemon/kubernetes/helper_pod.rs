@@ -6,6 +6,7 @@
 use std::{fs, path::Path, time::Duration};
 
 use anyhow::{Context as _, Result};
+use futures_util::{TryFutureExt as _, future::try_join};
 use k8s_openapi::api::core::v1::Node;
 use kube::Api;
 use overlay_core::cluster::identity::Role;
@@ -17,6 +18,7 @@ use zeroize::Zeroizing;
 
 use super::{
     NODE_NAME_ENV, RETRY_DELAY, api_request, connect,
+    crash_report::report_crashes,
     founding::find_manager_node,
     manager_client::{ManagerClient, TOKEN_FILE},
     objects,
@@ -36,7 +38,7 @@ impl HelperPod {
     pub fn run(self) -> Result<()> {
         let node = std::env::var(NODE_NAME_ENV).with_context(|| {
             format!(
-                "this command runs only in the pods defined in overlay.yaml, which set \
+                "this command runs only in the pods of the Helm chart or of overlay.yaml, which set \
                  {NODE_NAME_ENV}"
             )
         })?;
@@ -47,7 +49,8 @@ impl HelperPod {
             match self {
                 Self::ManagerToken => {
                     let path = config.directories.run.join(TOKEN_FILE);
-                    let result = until_signal(copy_token(&path)).await;
+                    let work = try_join(copy_token(&path), report_crashes(&node));
+                    let result = until_signal(work.map_ok(drop)).await;
                     atomic_file::remove(&path)?;
                     result
                 }
@@ -70,7 +73,7 @@ async fn until_signal(work: impl Future<Output = Result<()>>) -> Result<()> {
 async fn copy_token(path: &Path) -> Result<()> {
     loop {
         let token = fs::read(POD_TOKEN_PATH).map(Zeroizing::new).with_context(|| {
-            format!("cannot read {POD_TOKEN_PATH}; start this pod from overlay.yaml, which mounts it")
+            format!("cannot read {POD_TOKEN_PATH}; install this pod with the Helm chart or overlay.yaml")
         })?;
         if fs::read(path).map(Zeroizing::new).ok().as_ref() != Some(&token) {
             atomic_file::replace(path, &token)?;

@@ -25,6 +25,7 @@
 
 mod admission;
 mod conditions;
+mod crash_report;
 mod founding;
 mod health;
 mod helper_pod;

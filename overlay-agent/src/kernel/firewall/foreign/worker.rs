@@ -196,7 +196,7 @@ fn serve<B: Backend>(
         .build();
     match runtime {
         Ok(runtime) => runtime.block_on(run::<B>(requests, reports, changed)),
-        Err(error) => tracing::error!(%error, "cannot follow the host's firewall"),
+        Err(error) => tracing::error!(%error, "cannot monitor the host's firewall"),
     }
 }
 

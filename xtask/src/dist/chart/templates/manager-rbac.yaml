@@ -10,9 +10,9 @@ rules:
   # With `resourceNames`, `create` allows only a server-side apply of that name.
   - { apiGroups: [""], resources: [secrets], resourceNames: [overlay], verbs: [get, create, patch, update] }
   - { apiGroups: [coordination.k8s.io], resources: [leases], resourceNames: [overlay], verbs: [get, create, patch, update] }
-  # Needed to find the Node of a joining agent's pod, and to revoke this account's token on a Node that has become a
-  # worker.
-  - { apiGroups: [""], resources: [pods], verbs: [get, delete] }
+  # Needed to find the Node of a joining agent's pod, to detect a crashing agent, and to revoke this account's token on a
+  # Node that has become a worker.
+  - { apiGroups: [""], resources: [pods], verbs: [get, list, delete] }
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

@@ -1,5 +1,5 @@
 # Passes the managers' service account token to the agents on Nodes that are allowed to be managers. A kubelet cannot
-# set the labels that select these Nodes.
+# set the labels that select these Nodes. The pod also sets its Node's condition if the agent keeps crashing.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata: { name: ovl-manager, namespace: {{ quote .Release.Namespace }} }
@@ -32,7 +32,9 @@ spec:
           volumeMounts:
             - { name: account, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true }
             - { name: handover, mountPath: /run/overlay/kubernetes }
+            - { name: settings, mountPath: /etc/overlay, readOnly: true }
       volumes:
+        - { name: settings, configMap: { name: overlay } }
         - { name: handover, hostPath: { path: /run/overlay/kubernetes, type: DirectoryOrCreate } }
         # A projected token expires with its pod. The default token does so only on Kubernetes 1.21 and later.
         {{- include "overlay.accountVolume" . | nindent 8 }}
