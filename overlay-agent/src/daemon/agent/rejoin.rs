@@ -46,7 +46,13 @@ impl NodeLifecycle {
         let mut last_error = None;
         let mut joined = None;
         for manager in &request.managers {
-            let origin = JoinOrigin::default();
+            // If this node was evicted while it was offline, the manager checks it like a new host.
+            let policy = self.options.join_policy.as_ref();
+            let policy = policy.filter(|_| request.advertise.is_empty());
+            let origin = JoinOrigin {
+                source: None,
+                identity: policy.and_then(|it| it.identity_token()),
+            };
             match join_via_manager(
                 origin,
                 *manager,

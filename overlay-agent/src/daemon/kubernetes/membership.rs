@@ -1,6 +1,9 @@
 //! Joins this host to the overlay cluster using the join Secret.
 
-use std::time::{Duration, Instant};
+use std::{
+    net::IpAddr,
+    time::{Duration, Instant},
+};
 
 use anyhow::{Context as _, Result};
 use overlay_core::{
@@ -61,7 +64,7 @@ impl Controller {
             MembershipState::Member { cluster, .. } => {
                 sleep(RETRY_DELAY).await;
                 if let Some(index) = self.agent.index_if_managers_lost() {
-                    return self.rediscover_managers(cluster, index, lease).await;
+                    return self.rediscover_managers(&own, cluster, index, lease).await;
                 }
                 *lease = LeaseObserver::default();
                 self.adopt_node_addresses(&own).await
@@ -77,11 +80,7 @@ impl Controller {
         let Some(secret) = self.read_join_secret(Consistency::Cached).await? else {
             return self.try_create_cluster(own, lease).await;
         };
-        let advertise = self.joining_addresses(own)?;
-        let request = JoinRequest {
-            advertise,
-            ..self.join_request(&secret)?
-        };
+        let request = self.join_request(&secret, self.joining_addresses(own)?)?;
         let Err(error) = self.api.join(request).await else {
             *lease = LeaseObserver::default();
             return Ok(());
@@ -99,6 +98,7 @@ impl Controller {
     /// changed or this node was removed while it was offline, so it joins again using the Secret.
     async fn rediscover_managers(
         &self,
+        own: &LocalKubernetesNode,
         cluster: ClusterId,
         index: PeerIndex,
         lease: &mut LeaseObserver,
@@ -119,7 +119,8 @@ impl Controller {
                 false => Ok(()),
             };
         }
-        match self.api.join(self.join_request(&secret)?).await {
+        let request = self.join_request(&secret, own.addresses.clone())?;
+        match self.api.join(request).await {
             // A new peer index means that this node had been removed from the cluster, so its
             // overlay IP addresses are invalid.
             Ok(joined) if joined.index != index => self.leave().await,
@@ -145,13 +146,14 @@ impl Controller {
         Ok((members::member_name(&self.node_name)?, labels))
     }
 
-    /// Builds a request without addresses. A member that joins again keeps its addresses.
-    fn join_request(&self, secret: &JoinSecret) -> Result<JoinRequest> {
+    /// If `advertise` is empty, the agent sends its identity token. A member that joins again keeps
+    /// its addresses in any case.
+    fn join_request(&self, secret: &JoinSecret, advertise: Vec<IpAddr>) -> Result<JoinRequest> {
         let (name, labels) = self.identity()?;
         Ok(JoinRequest {
             token: secret.token.clone(),
             managers: secret.managers.clone(),
-            advertise: Vec::new(),
+            advertise,
             listen: None,
             name: Some(name),
             labels,
