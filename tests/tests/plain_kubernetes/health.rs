@@ -34,6 +34,7 @@ fn kubectl_shows_faults_and_ineffective_settings() -> Result<()> {
         ensure!(warnings.is_empty(), "{}", cluster.kubectl("get events -A")?);
         check_changed_encryption_stops_rollout(cluster)?;
         check_faults_are_reported_and_cleared(cluster)?;
+        check_crash_of_only_manager(cluster)?;
         disk = cluster.power_off(2)?;
         Ok(())
     })?;
@@ -45,8 +46,24 @@ fn kubectl_shows_faults_and_ineffective_settings() -> Result<()> {
     })
 }
 
+#[test]
+#[ignore = "its own cluster: `cargo xtask test plain_kubernetes::health --long`"]
+fn kubectl_shows_an_oversized_mtu_and_a_blocked_control_port() -> Result<()> {
+    Kubernetes::run(KubernetesRelease::Newest, 3, |cluster| {
+        label_as_control_plane(cluster, 2)?;
+        check_oversized_mtu_can_be_corrected(cluster)?;
+        check_cut_off_worker(cluster)
+    })
+}
+
 fn restart_agents(cluster: &Kubernetes) -> Result<String> {
     cluster.kubectl(&format!("rollout restart {AGENTS}"))
+}
+
+fn replace_agent(cluster: &Kubernetes, node: u32) -> Result<String> {
+    cluster.kubectl(&format!(
+        "delete {AGENT_PODS} --field-selector spec.nodeName=node-{node}"
+    ))
 }
 
 fn text(value: &Value) -> &str {
@@ -132,25 +149,61 @@ fn check_changed_encryption_stops_rollout(cluster: &Kubernetes) -> Result<()> {
 /// Breaks both Nodes: the only manager cannot install its plugin, and the worker's agent exits
 /// because of an invalid setting.
 fn check_faults_are_reported_and_cleared(cluster: &Kubernetes) -> Result<()> {
-    let replace_agent = |node: u32| {
-        cluster.kubectl(&format!(
-            "delete {AGENT_PODS} --field-selector spec.nodeName=node-{node}"
-        ))
-    };
     let manager = cluster.host(2)?;
     manager.shell("until mkdir /opt/cni/bin/ovl; do rm /opt/cni/bin/ovl; done")?;
-    replace_agent(2)?;
+    replace_agent(cluster, 2)?;
     wait_for_state(cluster, 2, "OverlayUnavailable", "/opt/cni/bin/ovl")?;
 
     cluster.apply_manifest(&[("encrypted = true", "encrypted = 7")])?;
-    replace_agent(3)?;
+    replace_agent(cluster, 3)?;
     wait_for_state(cluster, 3, "OverlayAgentDown", "`encrypted`")?;
 
     cluster.apply_manifest(&[DISABLE_ENCRYPTION])?;
-    replace_agent(3)?;
+    replace_agent(cluster, 3)?;
     manager.shell("rmdir /opt/cni/bin/ovl")?;
     wait_for_state(cluster, 2, "OverlayIsUp", "")?;
     wait_for_state(cluster, 3, "OverlayIsUp", "")
+}
+
+fn check_crash_of_only_manager(cluster: &Kubernetes) -> Result<()> {
+    cluster.apply_manifest(&[("encrypted = true", "encrypted = 7")])?;
+    replace_agent(cluster, 2)?;
+    wait_for_state(cluster, 2, "OverlayAgentDown", "`encrypted`")?;
+    cluster.apply_manifest(&[DISABLE_ENCRYPTION])?;
+    replace_agent(cluster, 2)?;
+    wait_for_state(cluster, 2, "OverlayIsUp", "")
+}
+
+/// Installs the overlay with the MTU of the underlay, which leaves no room for the encapsulation.
+fn check_oversized_mtu_can_be_corrected(cluster: &Kubernetes) -> Result<()> {
+    cluster.apply_manifest(&[DISABLE_ENCRYPTION, ("# mtu = 1400", "mtu = 1500")])?;
+    wait_for_state(cluster, 2, "OverlayUnavailable", "mtu = 1500 is too large")?;
+    cluster.apply_manifest(&[DISABLE_ENCRYPTION])?;
+    restart_agents(cluster)?;
+    cluster.wait_for_rollout(AGENTS)?;
+    wait_for_state(cluster, 2, "OverlayIsUp", "")
+}
+
+/// Blocks all ports of the overlay on a worker, which still reaches the API server.
+fn check_cut_off_worker(cluster: &Kubernetes) -> Result<()> {
+    let set_rules = |action: &str| {
+        cluster.host(4)?.shell(&format!(
+            "for tool in iptables ip6tables; do for chain in INPUT OUTPUT; do for p in tcp udp; do
+               $tool -w {action} $chain -p $p -m multiport --ports 7790,4789 -j DROP
+             done; done; done"
+        ))
+    };
+    let wait_for_reason = |reason: &str| {
+        eventually(SETTLE_TIMEOUT, || {
+            let conditions = cluster.get("node node-4")?["status"]["conditions"].to_string();
+            ensure!(conditions.contains(reason), "{conditions}");
+            Ok(())
+        })
+    };
+    set_rules("-I")?;
+    wait_for_reason("OverlayAgentDown")?;
+    set_rules("-D")?;
+    wait_for_state(cluster, 4, "OverlayIsUp", "")
 }
 
 /// Gives a new Kubernetes cluster another pod subnet, and a Node with the old cluster's state.

@@ -1,13 +1,14 @@
 //! Reads this host's IP addresses and validates the addresses that its node advertises.
 
 use std::{
+    collections::BTreeMap,
     io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
 };
 
 use overlay_core::{
-    address::subnet::special_use, cluster::member::Vteps, node::relocation::HostAddresses,
-    replicated::view::ClusterView,
+    address::subnet::special_use, cluster::member::Vteps, dataplane::underlay::VtepDevice,
+    node::relocation::HostAddresses, replicated::view::ClusterView,
 };
 
 use super::errors;
@@ -15,6 +16,7 @@ use crate::{
     api::{ApiError, Code},
     kernel::{
         addresses::{self, InterfaceAddressError},
+        links,
         rtnl::Handle,
     },
 };
@@ -112,6 +114,15 @@ pub async fn check_assigned(advertised: &[IpAddr]) -> Result<(), ApiError> {
             all => format!("advertise one of this host's addresses: {}", all.join(", ")),
         },
     ))
+}
+
+/// Returns the device that has each of `addresses`. Omits the addresses that this host lacks.
+pub async fn devices_with(addresses: &[IpAddr]) -> Result<BTreeMap<IpAddr, VtepDevice>, ApiError> {
+    let handle = Handle::open().map_err(|error| errors::internal(&error))?;
+    let devices = links::list(&handle).await;
+    let devices = devices.map_err(|error| errors::internal(&error))?;
+    let found = addresses::vtep_devices(&handle, &devices, addresses).await;
+    found.map_err(|error| errors::internal(&error))
 }
 
 fn is_usable(address: IpAddr) -> bool {

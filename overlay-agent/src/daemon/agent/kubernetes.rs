@@ -13,9 +13,15 @@ use overlay_core::{
         member::Vteps,
         names::Labels,
     },
-    dataplane::routing::{ClusterIpRules, KubernetesState},
+    dataplane::{
+        mtu,
+        routing::{ClusterIpRules, KubernetesState},
+    },
 };
-use overlay_ebpf::abi::{PeerIndex, Vni};
+use overlay_ebpf::{
+    abi::{PeerIndex, Vni},
+    packet::mtu::Encapsulation,
+};
 
 use super::{
     current_node::{CurrentNode, HostState},
@@ -123,6 +129,30 @@ impl KubernetesHandle {
     pub(in crate::daemon) async fn default_addresses(&self) -> Result<Vteps, ApiError> {
         let found = host_addresses::default_addresses().await;
         found.map_err(|error| errors::internal(&error))
+    }
+
+    /// Fails if this host's underlay devices cannot carry a network with the MTU `requested`.
+    pub(in crate::daemon) async fn check_mtu(
+        &self,
+        requested: Option<u32>,
+        encrypted: bool,
+    ) -> Result<(), ApiError> {
+        let view = self.current.runtime()?.view();
+        let (Some(own), Some(_)) = (view.peers.get(&view.node), requested) else {
+            return Ok(());
+        };
+        let devices =
+            host_addresses::devices_with(&Vec::from_iter(own.contact.vteps.iter())).await?;
+        let paths = devices.iter().map(|(address, device)| mtu::Path {
+            to: &device.device,
+            family: mtu::family(*address),
+            outer_mtu: device.mtu,
+        });
+        // A peer may use either IP family, so the MTU is wrong only if it fits neither.
+        let fit =
+            paths.map(|path| mtu::network_mtu([path], Encapsulation::new(encrypted, 0), requested));
+        let fit = fit.reduce(Result::or).transpose();
+        fit.map(drop).map_err(|error| ApiError::bad_request(&error))
     }
 
     pub(in crate::daemon) fn is_address_provisional(&self) -> bool {

@@ -90,7 +90,12 @@ impl Controller {
         let proxy_subnets = self.read_proxy_subnets().await?;
         let families = self.pod_families(&own).await?;
         let request = pod_network::create_request(&self.settings, &proxy_subnets, &families)?;
-        let created = self.api.create_network(request).await.map_err(|error| {
+        let create = async {
+            // The MTU cannot be changed later, so reject a value that would close the network.
+            self.agent.check_mtu(request.mtu, request.encrypted).await?;
+            self.api.create_network(request).await
+        };
+        let created = create.await.map_err(|error| {
             let message = format!("failed to create the pod network: {}", error.message);
             let remedy = "correct the setting `subnets` or `mtu`, and roll out the agents again";
             problem_error(
