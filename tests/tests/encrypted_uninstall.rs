@@ -48,7 +48,7 @@ impl Root {
         let [agent, pins] = [&state, node.pins()].map(|it| it.parent().unwrap_or(it).display());
         let name = node.pins().file_name().context("no name")?.display();
         let script = format!(
-            "mkdir -p agent bpf; mount --bind {agent} agent; mount --bind {pins} bpf
+            "mkdir -p agent bpf proc/sys; mount --bind {agent} agent; mount --bind {pins} bpf
              exec \"$0\" uninstall --root . --state-dir /agent/state --run-dir /agent/run \
              --pin-dir /bpf/{name} --cni-bin-dir /custom {arguments}"
         );
@@ -117,6 +117,30 @@ fn check_needs_root(directory: &Path) -> Result<()> {
     Ok(())
 }
 
+/// The agent must be stopped, so that only the wrong path keeps the command from running.
+fn check_wrong_paths_are_rejected(cluster: &Cluster, root: &Root) -> Result<()> {
+    let check = |output: Output, expected: &str| {
+        let is_rejected = output.status.code() == Some(2) && output.stderr.contains(expected);
+        ensure!(is_rejected, "{output:?}");
+        Ok(())
+    };
+    let output = root.uninstall(cluster, "--yes --cni-conf-dir /mistyped")?;
+    check(output, "no directory /mistyped")?;
+
+    root.write("etc/overlay-image", "")?;
+    check(root.uninstall(cluster, "--yes")?, "not the host's root")?;
+    fs::remove_file(root.0.join("etc/overlay-image"))?;
+
+    let mut command = cluster.lab.node(1)?.netns.command(overlay_binary()?);
+    command
+        .args(["uninstall", "--yes", "--root"])
+        .arg(root.0.join("etc"));
+    check(
+        command::run(&mut command, COMMAND_TIMEOUT)?,
+        "not the host's root",
+    )
+}
+
 #[test]
 fn uninstall_removes_everything_of_the_overlay_and_nothing_else() -> Result<()> {
     let node = |name| NodeSpec::new().container(name, &[]);
@@ -156,6 +180,7 @@ fn uninstall_removes_everything_of_the_overlay_and_nothing_else() -> Result<()> 
     let output = root.uninstall(&cluster, "--yes")?;
     ensure!(output.stderr.contains("the agent is running"), "{output:?}");
     cluster.agent_mut(1)?.kill()?;
+    check_wrong_paths_are_rejected(&cluster, &root)?;
     let output = root.uninstall(&cluster, "")?;
     ensure!(
         output.status.code() == Some(2) && output.stderr.contains("--yes"),

@@ -22,10 +22,11 @@ const STATUS_DIRECTORY: &str = "var/lib/dpkg/status.d";
 
 /// The files that no package's file list has, apart from the programs and the package metadata.
 /// Debian does not list configuration files.
-const UNLISTED_FILES: [&str; 8] = [
+const UNLISTED_FILES: [&str; 9] = [
     "etc/debian_version",
     "etc/group",
     "etc/nsswitch.conf",
+    "etc/overlay-image",
     "etc/passwd",
     "etc/protocols",
     "usr/share/doc/overlay/copyright",

@@ -15,9 +15,11 @@ use crate::target::Target;
 use crate::workspace::Workspace;
 
 /// The system files that no Debian package provides, as pairs of path and content.
-const SYSTEM_FILES: [(&str, &str); 3] = [
+const SYSTEM_FILES: [(&str, &str); 4] = [
     ("etc/group", "root:x:0:\n"),
     ("etc/nsswitch.conf", "hosts: files dns\n"),
+    // Lets `overlay uninstall` tell the container's root directory from the host's.
+    ("etc/overlay-image", ""),
     ("etc/passwd", "root:x:0:0::/:\n"),
 ];
 

@@ -9,7 +9,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use anyhow::{Context as _, Result, anyhow, bail};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 
 use self::host_root::HostRoot;
 use super::{CliError, Outcome, report, stop::StopSignal, terminal::Terminal};
@@ -40,6 +40,8 @@ const CONF_DIRS: [&str; 2] = [
 const PODMAN_NETWORKS_DIR: &str = "/etc/containers/networks";
 /// Lists the files of the Debian package, if it is installed.
 const PACKAGE_FILE_LIST: &str = "/var/lib/dpkg/info/overlay.list";
+/// Exists only in the overlay's container image.
+const IMAGE_MARKER: &str = "/etc/overlay-image";
 
 const WARNING: &str = "This removes the overlay from this host: its containers lose their overlay \
      interfaces, and the node's keys and cluster state are deleted.";
@@ -74,6 +76,7 @@ pub async fn run(
         return Err(anyhow!(message).into());
     }
     let root = HostRoot::open(&arguments.root).map_err(CliError::Input)?;
+    check_paths(&root, arguments).map_err(CliError::Input)?;
     let config = match root.find(config::DEFAULT_PATH)? {
         Some(path) => config::load(Some(&path)).map_err(CliError::input)?,
         None => Config::default(),
@@ -118,6 +121,24 @@ pub async fn run(
     files.remove_directory(&on_host.run)?;
     terminal.print_line("The overlay is removed from this host.")?;
     Ok(Outcome::Success)
+}
+
+/// Rejects paths with which the command would miss a running agent or leave files behind.
+fn check_paths(root: &HostRoot, arguments: &Arguments) -> Result<()> {
+    ensure!(
+        root.find("/proc/sys")?.is_some() && root.find(IMAGE_MARKER)?.is_none(),
+        "{} is not the host's root directory: in a container, mount the host's root directory with \
+         its submounts, and pass it as --root (`kubectl debug node/NODE` mounts it at /host)",
+        arguments.root.display()
+    );
+    for directory in arguments.cni_bin_dir.iter().chain(&arguments.cni_conf_dir) {
+        ensure!(
+            root.find(directory)?.is_some_and(|it| it.is_dir()),
+            "the host has no directory {}: specify the path on the host, without the prefix of --root",
+            directory.display()
+        );
+    }
+    Ok(())
 }
 
 /// Returns the directories and the agent's socket. The agent's configuration applies unless an
