@@ -49,7 +49,8 @@ pub const TOOLS: &[tools::Tool] = &[
 ];
 
 const CHECKSUM_FILE: &str = "SHA256SUMS";
-const ARTIFACT_SUFFIXES: [&str; 5] = [".deb", ".tar.gz", ".oci.tar", ".tgz", ".yaml"];
+const ARTIFACT_SUFFIXES: [&str; 5] = [".deb", ".tar.gz", ".oci.tar", ".tgz", MANIFEST];
+const MANIFEST: &str = "overlay.yaml";
 
 /// Arguments of `dist`.
 #[derive(Debug, clap::Args)]
@@ -123,7 +124,7 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
     let chart = chart::package(workspace, &release, name, &out)?;
     let manifest = chart::render_manifest(workspace, &chart);
     artifacts.push(chart);
-    for (what, result) in [("the Kubernetes image", image), ("overlay.yaml", manifest)] {
+    for (what, result) in [("the Kubernetes image", image), (MANIFEST, manifest)] {
         match result {
             Ok(file) => artifacts.push(file),
             // The image needs Debian's packages and the manifest needs Helm, but the other artifacts
@@ -229,18 +230,17 @@ fn list_artifacts(out: &Path) -> Result<Vec<String>> {
     Ok(packages)
 }
 
-/// Removes the earlier packages for `target` and the earlier Kubernetes artifacts, so that a pattern
-/// such as `overlay_*.deb` matches only the new file.
+/// Removes the earlier packages and images for `target`, the chart and the manifest, so that a
+/// pattern such as `overlay_*.deb` matches only the new file.
 fn remove_old_artifacts(out: &Path, target: Target) -> Result<()> {
     let suffixes = [
         format!("_{}.deb", target.debian_arch()),
         format!("-{}-linux.tar.gz", target.linux_arch()),
-        ".oci.tar".to_owned(),
         ".tgz".to_owned(),
-        ".yaml".to_owned(),
     ];
     for package in list_artifacts(out)? {
-        if suffixes.iter().any(|suffix| package.ends_with(suffix)) {
+        let is_image = package.ends_with(".oci.tar") && package.contains(target.linux_arch());
+        if is_image || package == MANIFEST || suffixes.iter().any(|it| package.ends_with(it)) {
             let package = out.join(package);
             fs::remove_file(&package)
                 .with_context(|| format!("failed to remove {}", package.display()))?;
@@ -284,6 +284,30 @@ mod tests {
         let bytes = packages.map(|package| fs::read(package).expect("a package"));
         fs::remove_dir_all(&directory).expect("the directory is removed");
         bytes
+    }
+
+    #[test]
+    fn other_architectures_and_files_of_the_user_are_kept() {
+        let out = std::env::temp_dir().join(format!("overlay-old-{}", std::process::id()));
+        fs::create_dir_all(&out).expect("a directory");
+        let kept = [
+            "overlay-1-x86_64.oci.tar",
+            "overlay-values.yaml",
+            "overlay_1_amd64.deb",
+        ];
+        let old = [
+            "overlay-1-x86_64-aarch64.oci.tar",
+            "overlay-1.tgz",
+            "overlay_1_arm64.deb",
+            MANIFEST,
+        ];
+        for name in kept.iter().chain(&old) {
+            fs::write(out.join(name), "").expect("a file");
+        }
+        remove_old_artifacts(&out, Target::Aarch64).expect("removes");
+        assert!(kept.iter().all(|name| out.join(name).exists()));
+        assert!(!old.iter().any(|name| out.join(name).exists()));
+        fs::remove_dir_all(&out).expect("the directory is removed");
     }
 
     #[test]
