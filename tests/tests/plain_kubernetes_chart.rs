@@ -241,6 +241,10 @@ fn invalid_values_are_rejected_by_name() -> Result<()> {
             "'encryption' /encrypted /subnets/0 /mtu /preset /image/tag /image/digest /ports/control 'gossip' \
              /logLevel /cni/binDir /externalMembers/0 /metrics/address 'limit' 'kubernetes'",
         ),
+        (
+            json!({"subnets": ["10.0.0.0/33", "10.256.0.0/16", "fd00::/129"]}),
+            "/subnets/0 /subnets/1 /subnets/2",
+        ),
         (json!({"encrypted": null}), "'encrypted'"),
         (json!({"ports": {"vxlan": 7790}}), "ports.vxlan"),
         (
