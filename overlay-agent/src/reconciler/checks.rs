@@ -20,7 +20,7 @@ use overlay_core::{
         drift::{self, CheckOutcome, CheckScheduler},
         endpoint_name::host_device_name,
         key_id::KeyId,
-        objects::{Change, Objects, Program},
+        objects::{Objects, Program},
         path::PathKind,
         problem::ProblemSubject,
         reconcile::{self, Kernel, KernelSnapshot, ReconcileError, ReconcileReport},
@@ -597,10 +597,10 @@ impl Reconciler {
             for step in &report.done {
                 let repaired = DriftEvent::Repaired(step.to_string());
                 emit(match step {
-                    Step::Attachment(Change::Set(attachment, ()))
-                        if attachment.program == Program::UnderlayAudit
+                    Step::Attachment(change)
+                        if change.key().program == Program::UnderlayAudit
                             && !underlay.is_some_and(|underlay| {
-                                underlay.is_underlay_device(&attachment.device)
+                                underlay.is_underlay_device(&change.key().device)
                             }) =>
                     {
                         DriftEvent::Routine(repaired.to_string())
