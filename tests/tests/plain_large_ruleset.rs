@@ -29,6 +29,9 @@ use serde_json::{Value, json};
 
 use crate::{plain_cni::Container, plain_gateways::SUBNETS};
 
+/// The number of operations that the benchmark times for each case.
+const SAMPLES: u32 = 300;
+
 /// Creates one node whose agent has not started.
 fn node() -> Result<Cluster> {
     let node = NodeSpec::new().dual().container("a", &[]);
@@ -215,7 +218,20 @@ fn add_containers(cluster: &Cluster, config: &Value) -> Result<Vec<Range<Instant
         container.call_ok("DEL", &Value::Null)?;
         Ok(period)
     };
-    (0..300).map(add).collect()
+    (0..SAMPLES).map(add).collect()
+}
+
+/// Creates and deletes veth pairs with `ip`, which is the least that any CNI plugin must do. Returns
+/// the duration of each creation.
+fn add_bare_devices(host: &Netns) -> Result<Vec<Duration>> {
+    let add = |_| {
+        let started = Instant::now();
+        host.ip("link add bare type veth peer name bare-peer")?;
+        let duration = started.elapsed();
+        host.ip("link delete bare")?;
+        Ok(duration)
+    };
+    (0..SAMPLES).map(add).collect()
 }
 
 fn overlap(one: &Range<Instant>, other: &Range<Instant>) -> Range<Instant> {
@@ -287,6 +303,10 @@ fn measure(mode: ProxyMode) -> Result<Duration> {
         )?;
         worst = worst.max(own[1]);
     }
+
+    let (bare, _) = beside_changes(&mut rules, host, || add_bare_devices(host))?;
+    let bare = percentiles(bare.into_iter());
+    writeln!(out, "{mode:?}: `ip link add` alone: {bare:.0?}")?;
 
     let (cpu, _) = beside_changes(&mut rules, host, || {
         let before = cpu_time(&cluster)?;
