@@ -85,8 +85,8 @@ fn build_for(
     Ok(directory.join(target.triple()).join(profile))
 }
 
-/// Copies the binaries `names` from `programs` into xtask's cache without their debug information.
-/// Returns the directory of the copies.
+/// Copies the binaries `names` from `programs` into xtask's cache without their symbols and debug
+/// information. Returns the directory of the copies.
 pub fn copy_stripped(
     workspace: &Workspace,
     target: Target,

@@ -39,7 +39,7 @@ pub const TOOLS: &[tools::Tool] = &[
     tools::Tool {
         probe: &["strip"],
         packages: &["binutils"],
-        purpose: "strips debug information from the binaries",
+        purpose: "strips symbols and debug information from the binaries",
     },
     tools::Tool {
         probe: &["gzip"],
@@ -87,12 +87,12 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
     let release = Release::from_git(workspace)?;
     let mut builds = Vec::new();
     for target in targets {
-        let programs = if arguments.dev {
-            let programs = build_debug(workspace, target)?;
-            binaries::copy_stripped(workspace, target, &programs, &binaries::ALL)?
-        } else {
-            binaries::build_optimised(workspace, target)?
+        let programs = match arguments.dev {
+            true => build_debug(workspace, target)?,
+            false => binaries::build_optimised(workspace, target)?,
         };
+        // Cargo ignores a profile's `strip` for a package that has its own profile settings.
+        let programs = binaries::copy_stripped(workspace, target, &programs, &binaries::ALL)?;
         builds.push((target, programs));
     }
     let native_programs = match builds.iter().find(|(target, _)| *target == native) {
