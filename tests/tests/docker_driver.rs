@@ -269,10 +269,7 @@ fn invalid_requests_are_rejected_before_a_container_starts() -> Result<()> {
     if doctor.lines().any(fails) {
         let (_, text) =
             hosts.docker_expect_failure(2, &["run", "--network=secret", "box", "true"])?;
-        ensure!(
-            text.contains("IPsec is unavailable in this kernel"),
-            "{text}"
-        );
+        ensure!(text.contains("this kernel cannot do IPsec"), "{text}");
     }
 
     // `docker run` cannot use a network that is not attachable.

@@ -73,8 +73,8 @@ fn assert_reports_missing_ipsec(applied: &ApplyOutput) -> Result<()> {
     ensure!(
         applied.status == 1
             && applied.stderr.contains(
-                "network blue (VNI 4096): closed: the network is encrypted, but IPsec is \
-                 unavailable in this kernel"
+                "network blue (VNI 4096): closed: the network is encrypted, but this kernel \
+                 cannot do IPsec"
             )
             && applied.stderr.contains("remedy: ")
             && applied.stderr.contains(MODPROBE_CONF),

@@ -27,7 +27,7 @@ use crate::{
 };
 
 /// The text that `overlay status` prints for an encrypted network if the kernel lacks IPsec.
-const NO_IPSEC: &str = "IPsec is unavailable in this kernel";
+const NO_IPSEC: &str = "this kernel cannot do IPsec";
 /// The message sent on the encrypted network, which must never appear in a capture.
 /// [`PUBLIC_MESSAGE`] is sent on the unencrypted network and must appear.
 const SECRET_MESSAGE: &[u8] = b"the launch code is 0451";

@@ -218,7 +218,7 @@ fn check_rebuilt_cluster(cluster: &mut Kubernetes, disk: &[u8]) -> Result<()> {
 
 /// Installs an encrypted pod network, which is closed on every Node if the kernel lacks IPsec.
 fn check_kernel_without_ipsec(cluster: &Kubernetes) -> Result<()> {
-    const CAUSE: &str = "IPsec is unavailable in this kernel";
+    const CAUSE: &str = "this kernel cannot do IPsec";
     label_as_control_plane(cluster, 2)?;
     cluster.apply_manifest(&[])?;
     let has_ipsec = eventually(SETTLE_TIMEOUT, || {

@@ -18,7 +18,7 @@ use crate::workspace::Workspace;
 const SYSTEM_FILES: [(&str, &str); 4] = [
     ("etc/group", "root:x:0:\n"),
     ("etc/nsswitch.conf", "hosts: files dns\n"),
-    // Lets `overlay uninstall` tell the container's root directory from the host's.
+    // Lets `overlay uninstall` distinguish the container's root directory from the host's.
     ("etc/overlay-image", ""),
     ("etc/passwd", "root:x:0:0::/:\n"),
 ];

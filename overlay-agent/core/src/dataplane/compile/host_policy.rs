@@ -34,7 +34,7 @@ pub(super) fn ipsec_forbidden_reason(underlay: &UnderlayState) -> Option<(String
     (!modules.is_empty()).then(|| {
         (
             format!(
-                "the network is encrypted, but IPsec is unavailable in this kernel: {}",
+                "the network is encrypted, but this kernel cannot do IPsec: {}",
                 modules.join(", and ")
             ),
             "find out why the module is forbidden, update the kernel if it has a vulnerability, and then remove the rule",

@@ -458,7 +458,7 @@ impl<'a> Plan<'a> {
             open = false;
             close(
                 ProblemCode::NETWORK_IPSEC_UNAVAILABLE,
-                "the network is encrypted, but IPsec is unavailable in this kernel (ESP with \
+                "the network is encrypted, but this kernel cannot do IPsec (ESP with \
                  AES-GCM and XFRM interfaces are required)"
                     .into(),
                 "run `overlay doctor` to see what is missing; load the modules esp4, esp6 and \

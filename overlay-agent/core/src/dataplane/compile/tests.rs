@@ -180,7 +180,7 @@ fn kernel_without_esp_keeps_encrypted_networks_closed_and_plain_ones_open() {
     assert_eq!(compiled.objects.maps.networks.len(), 1);
     assert!(compiled.objects.states.is_empty());
     assert_eq!(lanes(&compiled, 2), Some(0));
-    assert!(has_closing_problem(&compiled, "IPsec is unavailable"));
+    assert!(has_closing_problem(&compiled, "cannot do IPsec"));
     // The barriers are installed even without IPsec support.
     assert_eq!(compiled.objects.policies.len(), 1);
     assert_eq!(attached(&compiled, Program::UnderlayAudit).len(), 2);
