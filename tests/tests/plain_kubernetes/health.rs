@@ -184,11 +184,12 @@ fn check_oversized_mtu_can_be_corrected(cluster: &Kubernetes) -> Result<()> {
     wait_for_state(cluster, 2, "OverlayIsUp", "")
 }
 
-/// Blocks all ports of the overlay on a worker, which still reaches the API server.
+/// Blocks the overlay's ports on a worker, which still reaches the API server. The first round
+/// blocks only UDP, and the second one also blocks TCP.
 fn check_cut_off_worker(cluster: &Kubernetes) -> Result<()> {
-    let set_rules = |action: &str| {
+    let set_rules = |action: &str, protocols: &str| {
         cluster.host(4)?.shell(&format!(
-            "for tool in iptables ip6tables; do for chain in INPUT OUTPUT; do for p in tcp udp; do
+            "for tool in iptables ip6tables; do for chain in INPUT OUTPUT; do for p in {protocols}; do
                $tool -w {action} $chain -p $p -m multiport --ports 7790,4789 -j DROP
              done; done; done"
         ))
@@ -200,9 +201,15 @@ fn check_cut_off_worker(cluster: &Kubernetes) -> Result<()> {
             Ok(())
         })
     };
-    set_rules("-I")?;
+    set_rules("-I", "udp")?;
+    wait_for_probe_output(cluster, "but not on UDP")?;
+    wait_for_state(cluster, 4, "OverlayAgentDown", "")?;
+    set_rules("-D", "udp")?;
+    wait_for_state(cluster, 4, "OverlayIsUp", "")?;
+
+    set_rules("-I", "tcp udp")?;
     wait_for_reason("OverlayAgentDown")?;
-    set_rules("-D")?;
+    set_rules("-D", "tcp udp")?;
     wait_for_state(cluster, 4, "OverlayIsUp", "")
 }
 

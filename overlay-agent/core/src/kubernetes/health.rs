@@ -169,7 +169,7 @@ pub struct Observation {
     /// Whether the Node's new pods still use the former pod network of a migration.
     pub uses_former_network: bool,
     /// The names of the peers that respond to gossip or over TCP, and report no fault of their own.
-    /// Empty if any peer replies to this node's probes.
+    /// Empty if both the probes and the gossip of this node reach a peer.
     pub unreachable_peers: BTreeSet<String>,
 }
 

@@ -80,12 +80,16 @@ impl KubernetesHandle {
         let Ok(runtime) = self.current.runtime() else {
             return BTreeSet::new();
         };
-        if runtime.probing.reaches_any_peer() {
-            return BTreeSet::new();
-        }
+        let replies_to_probes = runtime.probing.reaches_any_peer();
         let tcp_reachable = runtime.tcp_reachable_peers();
         runtime.read(|machine| {
-            let alive = machine.gossip().membership().up().union(&tcp_reachable);
+            let up = machine.gossip().membership().up();
+            // Probes use the data path, so they also succeed if a firewall blocks only gossip.
+            let is_gossip_blocked = up.is_empty() && !tcp_reachable.is_empty();
+            if replies_to_probes && !is_gossip_blocked {
+                return BTreeSet::new();
+            }
+            let alive = up.union(&tcp_reachable);
             let is_sound = |id: &&NodeId| {
                 let health = machine.node_row::<Health>(**id);
                 health.is_none_or(|it| !it.has_own_fault())
