@@ -8,8 +8,8 @@
 //! The modules form layers. Outside its tests, a module imports only modules that are listed before
 //! it:
 //!
-//! 1. [`diagnostic`], [`secret`], [`time`], [`text`], [`address`]: value types, parsing, and the
-//!    codes of problems and events.
+//! 1. [`diagnostic`], [`secret`], [`time`], [`text`], [`address`], [`shared_map`]: value types,
+//!    parsing, collections, and the codes of problems and events.
 //! 2. [`cluster`]: node identity, the member list, gossip, rows, and the feature-independent parts
 //!    of the Raft log.
 //! 3. [`key`], [`network`]: the features whose state has its own Raft commands.
@@ -48,5 +48,6 @@ pub mod probe;
 pub mod replicated;
 pub mod secret;
 pub mod service;
+pub mod shared_map;
 pub mod text;
 pub mod time;

@@ -12,7 +12,15 @@ use self::imports::Imports;
 
 /// The modules of `overlay-core` that `cluster::log` and `cluster::rows` may import. The list must
 /// not include feature modules, such as `endpoint` or `service`.
-const BASE_MODULES: [&str; 6] = ["address", "cluster", "diagnostic", "secret", "text", "time"];
+const BASE_MODULES: [&str; 7] = [
+    "address",
+    "cluster",
+    "diagnostic",
+    "secret",
+    "shared_map",
+    "text",
+    "time",
+];
 
 /// Maps each submodule of one module to the sibling modules that it imports.
 type Graph<'a> = BTreeMap<&'a str, BTreeSet<&'a str>>;

@@ -1,0 +1,82 @@
+use std::{
+    cell::Cell,
+    collections::{BTreeMap, BTreeSet},
+};
+
+use proptest::prelude::*;
+
+use super::*;
+
+type Model = BTreeMap<u8, u8>;
+
+fn to_model(map: &SharedMap<u8, u8>) -> Model {
+    map.iter().map(|(key, value)| (*key, *value)).collect()
+}
+
+fn assert_diff(old: &(SharedMap<u8, u8>, Model), new: &(SharedMap<u8, u8>, Model)) {
+    let keys: BTreeSet<_> = old.1.keys().chain(new.1.keys()).collect();
+    let expected = keys.into_iter().map(|key| Difference {
+        key,
+        old: old.1.get(key),
+        new: new.1.get(key),
+    });
+    let expected: Vec<_> = expected.filter(|it| it.old != it.new).collect();
+    assert_eq!(old.0.diff(&new.0).collect::<Vec<_>>(), expected);
+}
+
+proptest! {
+    #[test]
+    fn behaves_like_a_btree_map_and_leaves_clones_unchanged(
+        initial in prop::collection::vec((0..48_u8, 0..3_u8), 0..60),
+        changes in prop::collection::vec((0..48_u8, prop::option::weighted(0.5, 0..3_u8)), 0..120),
+        (first, last) in (0..24_u8, 24..48_u8),
+    ) {
+        let mut now: (SharedMap<_, _>, Model) =
+            (initial.iter().copied().collect(), initial.into_iter().collect());
+        let start = now.clone();
+        for (key, value) in changes {
+            let before = now.clone();
+            let (map, model) = &mut now;
+            match value {
+                Some(value) => assert_eq!(map.insert(key, value), model.insert(key, value)),
+                None => assert_eq!(map.remove(&key), model.remove(&key)),
+            }
+            assert!(map.iter().eq(model.iter()));
+            assert_eq!((map.len(), map.get(&key)), (model.len(), model.get(&key)));
+            assert!(map.range(first..last).eq(model.range(first..last)));
+            assert!(map.range(first..=last).eq(model.range(first..=last)));
+            assert!(map.group(2, |key| key / 8).eq(model.range(16..24)));
+            assert!(map.chunks.iter().all(|it| (1..=CHUNK).contains(&it.len())));
+            assert_eq!(to_model(&before.0), before.1);
+            assert_diff(&before, &now);
+            assert_diff(&now, &start);
+        }
+        let bytes = postcard::to_allocvec(&now.0).unwrap();
+        assert_eq!(bytes, postcard::to_allocvec(&now.1).unwrap());
+        let mut updated = start.0;
+        updated.update_to(&postcard::from_bytes(&bytes).unwrap());
+        assert_eq!(to_model(&updated), now.1);
+    }
+}
+
+#[test]
+fn diff_compares_only_the_entries_of_modified_chunks() {
+    #[derive(Clone)]
+    struct Counted<'a>(&'a Cell<usize>);
+    impl PartialEq for Counted<'_> {
+        fn eq(&self, _: &Self) -> bool {
+            self.0.set(self.0.get() + 1);
+            true
+        }
+    }
+
+    let comparisons = Cell::new(0);
+    let entries = (0..1000).map(|key| (key * 2, Counted(&comparisons)));
+    let old: SharedMap<_, _> = entries.collect();
+    let mut new = old.clone();
+    new.insert(501, Counted(&comparisons));
+    new.remove(&1500);
+    let changed: Vec<_> = old.diff(&new).map(|it| *it.key).collect();
+    assert_eq!(changed, [501, 1500]);
+    assert!(comparisons.get() <= 2 * CHUNK, "{}", comparisons.get());
+}
