@@ -58,9 +58,15 @@ const fn comparison(
 }
 
 use Metric::{Rate, Time};
-use Setting::{NullNewest, PlainNewest};
+use Setting::{AesGcmNewest, NullNewest, PlainNewest};
 
 const COMPARISONS: &[Comparison] = &[
+    comparison(AesGcmNewest, "udp-64", Rate, "docker"),
+    comparison(AesGcmNewest, "udp-64", Rate, "kernel"),
+    comparison(AesGcmNewest, "tcp-1", Rate, "docker"),
+    comparison(AesGcmNewest, "tcp-1", Rate, "kernel"),
+    comparison(AesGcmNewest, "connections", Rate, "docker"),
+    comparison(AesGcmNewest, "connections", Rate, "kernel"),
     comparison(NullNewest, "udp-64", Rate, "docker"),
     comparison(NullNewest, "udp-64", Rate, "kernel"),
     comparison(NullNewest, "udp-64", Rate, "docker").against_cleartext(),

@@ -34,12 +34,14 @@ pub enum Setting {
     NullJumbo,
     /// AES-256-GCM and WireGuard in a VM, in counted instructions
     AesGcmCounted,
+    /// Like aes-gcm-counted, on Debian's newest kernel
+    AesGcmNewest,
     /// AES-256-GCM and WireGuard in an emulated VM, in wall-clock time
     AesGcmWall,
 }
 
 impl Setting {
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 10] = [
         Self::PlainHere,
         Self::PlainCounted,
         Self::NullCounted,
@@ -48,6 +50,7 @@ impl Setting {
         Self::PlainJumbo,
         Self::NullJumbo,
         Self::AesGcmCounted,
+        Self::AesGcmNewest,
         Self::AesGcmWall,
     ];
 
@@ -62,6 +65,7 @@ impl Setting {
             Self::PlainJumbo => "plain-jumbo",
             Self::NullJumbo => "null-jumbo",
             Self::AesGcmCounted => "aes-gcm-counted",
+            Self::AesGcmNewest => "aes-gcm-newest",
             Self::AesGcmWall => "aes-gcm-wall",
         }
     }
@@ -77,6 +81,7 @@ impl Setting {
             Self::PlainJumbo => "Unencrypted, underlay MTU 9000, counted instructions",
             Self::NullJumbo => "ESP with the null cipher, underlay MTU 9000, counted instructions",
             Self::AesGcmCounted => "Encrypted with AES-256-GCM, counted instructions",
+            Self::AesGcmNewest => "Encrypted with AES-256-GCM, newest kernel, counted instructions",
             Self::AesGcmWall => "Encrypted with AES-256-GCM, wall-clock time in an emulator",
         }
     }
@@ -86,7 +91,7 @@ impl Setting {
         match self {
             Self::PlainHere | Self::PlainCounted | Self::PlainNewest | Self::PlainJumbo => "plain",
             Self::NullCounted | Self::NullNewest | Self::NullJumbo => "null",
-            Self::AesGcmCounted | Self::AesGcmWall => "aes-gcm",
+            Self::AesGcmCounted | Self::AesGcmNewest | Self::AesGcmWall => "aes-gcm",
         }
     }
 
@@ -101,6 +106,7 @@ impl Setting {
         match self {
             Self::PlainNewest => Some(Self::PlainCounted),
             Self::NullNewest => Some(Self::NullCounted),
+            Self::AesGcmNewest => Some(Self::AesGcmCounted),
             _ => None,
         }
     }
