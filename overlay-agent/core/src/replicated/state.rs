@@ -483,7 +483,7 @@ impl ClusterState {
     /// epochs, so its addresses become free only after those epochs have retired.
     fn release_node_resources(&mut self, node: &NodeId) -> CommandOutcome {
         self.blocks.close_node_blocks(node, self.epochs.newest());
-        rows::remove_node_rows(&mut self.rows, *node);
+        rows::remove_subject(&mut self.rows, RowSubject::Node(*node));
         self.record_change(LogChange::Blocks(*node));
         self.record_change(LogChange::Member(*node))
     }
@@ -532,7 +532,7 @@ impl ClusterState {
         }
         self.blocks.remove_network(vni);
         self.networks.remove(vni, had_blocks, self.epochs.newest());
-        rows::remove_network_rows(&mut self.rows, vni);
+        rows::remove_subject(&mut self.rows, RowSubject::Network(vni));
         self.record_change(LogChange::Network(vni));
     }
 

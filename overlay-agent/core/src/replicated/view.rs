@@ -30,6 +30,7 @@ use crate::{
     diagnostic::REMEDY,
     key::epochs::{RotationPhase, RotationPolicy},
     network::networks::ClusterNetwork,
+    shared_map::SharedMap,
     time::Timestamp,
 };
 
@@ -106,12 +107,12 @@ pub struct ClusterView {
     pub node: NodeId,
     pub labels: Labels,
     /// All current members, including this node.
-    pub peers: BTreeMap<NodeId, ViewPeer>,
+    pub peers: SharedMap<NodeId, ViewPeer>,
     /// The networks that this node may host endpoints of.
     pub networks: BTreeMap<Vni, ClusterNetwork>,
     /// The address blocks that each node holds in the visible networks. The addresses of remote
     /// endpoints are validated against them.
-    pub leases: BTreeMap<NodeId, Leases>,
+    pub leases: SharedMap<NodeId, Leases>,
     pub epochs: EpochsView,
     pub settings: ClusterSettings,
     /// The node-readable rows whose subject is visible to this node. They are serialized
@@ -329,7 +330,7 @@ impl ClusterState {
                 .filter_map(|(id, member)| Some((*id, ViewPeer::from_member(member)?)))
                 .collect(),
             networks,
-            leases,
+            leases: leases.into_iter().collect(),
             epochs: self.epochs_view(),
             settings: self.settings().clone(),
             rows: self.readable_rows(member, self.rows().iter()).collect(),
@@ -457,7 +458,7 @@ impl ClusterView {
                 known,
             }),
             ViewUpdate::Full(view) => {
-                *self = *view;
+                self.replace(*view);
                 Ok(())
             }
             ViewUpdate::Delta(delta) if delta.from != known => Err(ViewUpdateError::Gap {
@@ -490,6 +491,20 @@ impl ClusterView {
         }
     }
 
+    /// Replaces this view. Unchanged entries stay shared with earlier clones, so that a comparison
+    /// with such a clone visits only the changes.
+    fn replace(&mut self, view: Self) {
+        self.peers.update_to(&view.peers);
+        self.leases.update_to(&view.leases);
+        self.rows.update_to(&view.rows);
+        *self = Self {
+            peers: self.peers.clone(),
+            leases: self.leases.clone(),
+            rows: self.rows.clone(),
+            ..view
+        };
+    }
+
     fn apply_delta(&mut self, delta: ViewDelta) {
         let ViewDelta {
             from: _,
@@ -508,36 +523,33 @@ impl ClusterView {
         if let Some(trust) = trust {
             self.trust = trust;
         }
-        self.rows.retain(|key, _| match &key.of {
-            RowSubject::Node(node) => !peers.contains_key(node),
-            RowSubject::Network(vni) => !networks.contains_key(vni),
-            RowSubject::Cluster | RowSubject::Endpoint { .. } => true,
-        });
-        apply_map_changes(&mut self.peers, peers);
-        apply_map_changes(&mut self.networks, networks);
-        let leases = leases
-            .into_iter()
-            .map(|(node, leases)| (node, (!leases.is_empty()).then_some(leases)));
-        apply_map_changes(&mut self.leases, leases.collect());
+        // A delta repeats all rows of a changed node or network.
+        let subjects = peers.keys().copied().map(RowSubject::Node);
+        let subjects = subjects.chain(networks.keys().copied().map(RowSubject::Network));
+        let known = subjects.flat_map(|subject| rows::log::for_subject(&self.rows, subject));
+        let removed = known.filter(|(key, _)| !rows.contains_key(*key));
+        let removed: Vec<_> = removed.map(|(key, _)| (key.clone(), None)).collect();
+        for (key, row) in removed.into_iter().chain(rows) {
+            self.rows.set(key, row);
+        }
+        for (node, peer) in peers {
+            self.peers.set(node, peer);
+        }
+        for (vni, network) in networks {
+            match network {
+                Some(network) => self.networks.insert(vni, network),
+                None => self.networks.remove(&vni),
+            };
+        }
+        for (node, leases) in leases {
+            self.leases
+                .set(node, (!leases.is_empty()).then_some(leases));
+        }
         if let Some(epochs) = epochs {
             self.epochs = epochs;
         }
         if let Some(settings) = settings {
             self.settings = settings;
-        }
-        apply_map_changes(&mut self.rows, rows);
-    }
-}
-
-fn apply_map_changes<K: Ord, V>(map: &mut BTreeMap<K, V>, changes: BTreeMap<K, Option<V>>) {
-    for (key, value) in changes {
-        match value {
-            Some(value) => {
-                map.insert(key, value);
-            }
-            None => {
-                map.remove(&key);
-            }
         }
     }
 }

@@ -115,7 +115,7 @@ mod tests {
     fn identical_drops_merge_into_one_event_with_names_and_wall_time() {
         let view = testing::view();
         let (vni, network) = view.networks.first_key_value().unwrap();
-        let (_, peer) = view.peers.last_key_value().unwrap();
+        let peer = view.peers.values().last().unwrap();
         let packet = DroppedPacket {
             time: 5_000_000_000,
             reason: DropReason::ALL[0],

@@ -467,7 +467,8 @@ mod tests {
         let before = testing::view();
         assert_eq!(view_events(&before, &before), []);
         let mut now = before.clone();
-        let (removed, _) = now.peers.pop_last().unwrap();
+        let removed = *now.peers.keys().last().unwrap();
+        now.peers.remove(&removed);
         now.networks.pop_first();
         let seen = view_events(&before, &now);
         assert!(

@@ -6,11 +6,10 @@
 use std::collections::BTreeMap;
 
 use compact_str::CompactString;
-use overlay_ebpf::abi::Vni;
 use serde::{Deserialize, Serialize};
 
 use super::{ManagerRowValue, RowFields, RowKey, RowReaders, RowSubject};
-use crate::{cluster::id::NodeId, text::visible::is_control};
+use crate::{shared_map::SharedMap, text::visible::is_control};
 
 /// Maximum number of manager-written rows in a cluster.
 pub const MAX_ROWS: usize = 8192;
@@ -27,7 +26,7 @@ pub struct Row {
     pub fields: RowFields,
 }
 
-pub type Rows = BTreeMap<RowKey, Row>;
+pub type Rows = SharedMap<RowKey, Row>;
 
 /// A set of row changes that is applied atomically.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -144,13 +143,7 @@ pub fn write(
 
 /// Iterates over all rows that belong to `subject`.
 pub fn for_subject(rows: &Rows, subject: RowSubject) -> impl Iterator<Item = (&RowKey, &Row)> {
-    let first = RowKey {
-        of: subject,
-        kind: CompactString::default(),
-        name: CompactString::default(),
-    };
-    rows.range(first..)
-        .take_while(move |(key, _)| key.of == subject)
+    rows.group(subject, |key| key.of)
 }
 
 /// Checks the invariants that [`write()`] maintains, and returns a description of the first
@@ -172,14 +165,12 @@ pub fn find_inconsistency(
     invalid.or_else(|| (rows.len() > MAX_ROWS).then(|| "there are too many records".into()))
 }
 
-/// Removes the rows of a deleted network.
-pub fn remove_network_rows(rows: &mut Rows, vni: Vni) {
-    rows.retain(|key, _| key.of != RowSubject::Network(vni));
-}
-
-/// Removes the rows of a node that has been removed from the cluster.
-pub fn remove_node_rows(rows: &mut Rows, node: NodeId) {
-    rows.retain(|key, _| key.of != RowSubject::Node(node));
+/// Removes all rows that belong to `subject`.
+pub fn remove_subject(rows: &mut Rows, subject: RowSubject) {
+    let keys = for_subject(rows, subject).map(|(key, _)| key.clone());
+    for key in keys.collect::<Vec<_>>() {
+        rows.remove(&key);
+    }
 }
 
 #[cfg(test)]

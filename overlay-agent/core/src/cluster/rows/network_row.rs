@@ -34,7 +34,8 @@ impl<A: ManagerRowValue> NetworkRow<A> {
     }
 
     pub fn by_name(rows: &Rows, network: Vni, name: &str) -> Option<Self> {
-        let (key, row) = rows.get_key_value(&Self::key(network, name))?;
+        let key = &Self::key(network, name);
+        let row = rows.get(key)?;
         Self::from_row(key, &row.fields)
     }
 

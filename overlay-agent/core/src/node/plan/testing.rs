@@ -126,7 +126,7 @@ pub fn view() -> ClusterView {
             policy: RotationPolicy::default(),
         },
         settings: ClusterSettings::default(),
-        rows: BTreeMap::new(),
+        rows: Default::default(),
     }
 }
 
