@@ -35,6 +35,7 @@ pub mod probes;
 pub mod problem;
 pub mod reconcile;
 pub mod routing;
+pub mod service_table;
 pub mod steering_state;
 pub mod step;
 pub mod testing;

@@ -11,14 +11,18 @@ use overlay_ebpf::abi::{MacAddr, Vni};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    chained::ChainedPlugins, cluster_ips::ServiceDetails, copy_on_write::CopyOnWrite,
-    desired::LocalEndpoint, endpoint_name::host_device_name,
+    chained::ChainedPlugins,
+    cluster_ips::ServiceDetails,
+    desired::LocalEndpoint,
+    endpoint_name::host_device_name,
+    service_table::{ServiceId, ServiceTable},
 };
 use crate::{
     address::{
         family::Family, host_socket::HostSocket, port::PublishedPort, service_port::ServicePort,
     },
     cluster::id::NodeId,
+    shared_map::SharedMap,
 };
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,7 +43,7 @@ pub struct Routing {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub floating: Vec<FloatingClaim>,
     #[serde(default)]
-    pub services: CopyOnWrite<Vec<DesiredService>>,
+    pub services: ServiceTable,
     #[serde(default)]
     #[serde(rename = "orchestration")]
     pub kubernetes: Option<KubernetesState>,
@@ -56,12 +60,11 @@ pub struct KubernetesState {
     pub cluster_ip_rules: ClusterIpRules,
     /// The ClusterIP services, whose addresses are outside the network's subnets. Traffic to an
     /// undeclared port, to an address of the host, or to a service that does not fit in the BPF
-    /// maps is passed to the host. Entries with the same name, and within those entries with the
-    /// same address, are adjacent.
-    pub services: CopyOnWrite<Vec<DesiredService>>,
+    /// maps is passed to the host.
+    pub services: ServiceTable,
     /// The details of each service that has any, keyed by its name.
     #[serde(default)]
-    pub details: CopyOnWrite<BTreeMap<String, ServiceDetails>>,
+    pub details: SharedMap<String, ServiceDetails>,
 }
 
 /// Extra rules for the gateway of a Kubernetes pod network, behind which other software such as
@@ -117,6 +120,10 @@ pub struct BackendReadiness {
 }
 
 impl DesiredService {
+    pub fn id(&self) -> ServiceId {
+        (self.vni, self.name.as_str().into())
+    }
+
     /// Returns the addresses of all backends, whether or not they are ready.
     pub fn all_backends(&self) -> impl Iterator<Item = IpAddr> {
         let BackendReadiness {
@@ -206,8 +213,8 @@ impl Routing {
         *self == Self::default()
     }
 
-    pub fn cluster_ip_services(&self) -> &[DesiredService] {
-        self.kubernetes.as_ref().map_or(&[], |it| &it.services)
+    pub fn cluster_ip_services(&self) -> impl Iterator<Item = &DesiredService> {
+        self.kubernetes.iter().flat_map(|it| it.services.iter())
     }
 
     pub fn gateway(&self, vni: Vni) -> Option<&Gateway> {

@@ -64,6 +64,11 @@ impl AcceptedEndpoints {
             .flat_map(|(owner, endpoints)| endpoints.iter().map(move |endpoint| (owner, endpoint)))
     }
 
+    /// Returns the endpoints of one node, sorted by VNI and MAC address.
+    pub fn endpoints_of(&self, owner: &NodeId) -> &[EndpointRecord] {
+        self.owners.get(owner).map_or(&[], |it| it.as_slice())
+    }
+
     pub const fn len(&self) -> usize {
         self.count
     }

@@ -34,8 +34,7 @@ pub fn list<'a>(
     local_addresses: &BTreeSet<IpAddr>,
     fits: impl Fn(IpAddr, &ServicePort) -> bool,
 ) -> impl Iterator<Item = ListedService<'a>> {
-    let by_name = state.services.chunk_by(|a, b| a.name == b.name);
-    by_name.map(move |parts| {
+    state.services.by_service().map(move |parts| {
         let mut listed = ListedService::default();
         for part in parts {
             listed.add(part, |address, port| {
@@ -151,7 +150,7 @@ mod tests {
                 former_subnets: BTreeSet::new(),
             },
             services: services.into(),
-            details: details.into(),
+            details: details.into_iter().collect(),
         }
     }
 

@@ -48,12 +48,7 @@ use crate::{
         id::{EpochName, Generation, NodeId},
         identity::Role,
     },
-    dataplane::{
-        copy_on_write::CopyOnWrite,
-        desired,
-        path::PathKind,
-        routing::{DesiredService, KubernetesState},
-    },
+    dataplane::{desired, path::PathKind, routing::KubernetesState, service_table::ServiceTable},
     diagnostic::REMEDY,
     endpoint::{
         aliases::{Alias, LocalAliases},
@@ -107,7 +102,7 @@ pub struct NodeMachine {
     unreachable_claim_paths: BTreeSet<PathId>,
     services: ServiceBackends,
     readiness: LocalReadiness,
-    desired_services: CopyOnWrite<Vec<DesiredService>>,
+    desired_services: ServiceTable,
     port_check: ingress::PortCheck,
     /// The host's sockets at the last time that the agent listed them.
     host_sockets: BTreeSet<HostSocket>,
@@ -231,7 +226,7 @@ impl NodeMachine {
             unreachable_claim_paths: BTreeSet::new(),
             services,
             readiness: LocalReadiness::default(),
-            desired_services: CopyOnWrite::default(),
+            desired_services: ServiceTable::default(),
             port_check: ingress::PortCheck::default(),
             host_sockets: BTreeSet::new(),
             ephemeral_sockets: None,

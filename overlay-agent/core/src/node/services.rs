@@ -9,10 +9,10 @@ use std::{
 use overlay_ebpf::abi::{MacAddr, Vni};
 use rand::CryptoRng;
 
-use super::NodeMachine;
+use super::{NodeMachine, attributes::attributes_from_row};
 use crate::{
-    cluster::id::NodeId,
-    dataplane::routing::KubernetesState,
+    cluster::{gossip::record::RecordBody, id::NodeId},
+    dataplane::{routing::KubernetesState, service_table::ServiceTable},
     endpoint::row::EndpointAttributes,
     probe::PathId,
     service::{
@@ -92,6 +92,52 @@ impl NodeMachine {
         self.endpoints.iter().map(|endpoint| endpoint.vni).collect()
     }
 
+    /// Selects service backends among the accepted endpoints of the remote node `owner`, whose rows
+    /// it reads from gossip. Must be called whenever the accepted endpoints or the rows of `owner`
+    /// have changed, including when the node has been removed.
+    pub fn select_backends_of(&mut self, owner: NodeId) {
+        if self.services.is_empty() {
+            return;
+        }
+        let mut attributes: BTreeMap<_, EndpointAttributes> = BTreeMap::new();
+        let mut readiness: BTreeMap<_, EndpointReadiness> = BTreeMap::new();
+        for signed in self.gossip.store().records_of(owner) {
+            let Some(RecordBody::Row(row)) = signed.record().content.into_body() else {
+                continue;
+            };
+            if let Some((endpoint, part)) = EndpointReadiness::from_row(&row) {
+                readiness.entry(endpoint).or_default().merge(part);
+            } else if let Some((vni, mac, part)) = attributes_from_row(&row) {
+                let known = attributes.entry((vni, mac)).or_default();
+                *known = std::mem::take(known).merge(part);
+            }
+        }
+        let endpoints = self.accepted.endpoints_of(&owner).iter();
+        let candidates = endpoints.map(|endpoint| {
+            let key = (endpoint.vni, endpoint.mac);
+            let attributes = attributes.get(&key);
+            let names = attributes.into_iter().flat_map(|it| &it.names);
+            let is_pending = !self.has_synced || endpoint.name.is_empty();
+            BackendCandidate {
+                network: endpoint.vni,
+                backend: Backend {
+                    node: owner,
+                    mac: endpoint.mac,
+                    name: endpoint.name.clone(),
+                    addresses: endpoint.ips.clone(),
+                    readiness: readiness.remove(&key).map(Arc::new),
+                },
+                aliases: names.map(String::as_str).collect(),
+                labels: attributes
+                    .map(EndpointAttributes::labels)
+                    .unwrap_or_default(),
+                pending: (is_pending, is_pending),
+            }
+        });
+        self.services.select_remote_of(owner, candidates);
+        self.backends_changed = true;
+    }
+
     /// Selects service backends among the accepted remote endpoints. `attributes` holds the
     /// endpoints' gossiped labels and aliases, and `readiness` their gossiped readiness.
     pub(super) fn select_remote_backends(
@@ -166,8 +212,9 @@ impl NodeMachine {
         let desired = self
             .services
             .desired_services(&self.view, &self.hosted_networks());
-        if desired != *self.desired_services {
-            self.desired_services = desired.into();
+        let desired = ServiceTable::from(desired);
+        if desired != self.desired_services {
+            self.desired_services.update_to(&desired);
             self.plan_changed = true;
         }
     }

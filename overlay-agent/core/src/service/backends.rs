@@ -175,6 +175,20 @@ impl ServiceBackends {
         self.remote = self.select_backends(candidates);
     }
 
+    /// Replaces the backends on the remote node `node`.
+    pub fn select_remote_of<'a>(
+        &mut self,
+        node: NodeId,
+        candidates: impl Iterator<Item = BackendCandidate<'a>>,
+    ) {
+        let selected = self.select_backends(candidates);
+        for (backends, new) in self.remote.iter_mut().zip(selected) {
+            let start = backends.partition_point(|it| it.node < node);
+            let end = backends.partition_point(|it| it.node <= node);
+            backends.splice(start..end, new);
+        }
+    }
+
     fn select_backends<'a>(
         &self,
         candidates: impl Iterator<Item = BackendCandidate<'a>>,

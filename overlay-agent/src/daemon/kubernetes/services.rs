@@ -173,7 +173,7 @@ impl Controller {
                 former_subnets: aggregate(&self.settings.former_subnets),
             },
             services: services.into(),
-            details: details.into(),
+            details: details.into_iter().collect(),
         })
     }
 

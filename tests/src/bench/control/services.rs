@@ -71,10 +71,10 @@ pub fn measure(count: u32) -> Result<()> {
 async fn time_backend_removals(node: &Node, mut desired: DataPlane) -> Result<Vec<Duration>> {
     let mut reconciler = start_reconciler(node.directories(), desired.clone()).await?;
     let mut durations = Vec::new();
-    for number in 0..MAX_CHANGES.min(desired.routing.services.len()) {
-        let mut services = desired.routing.services.to_vec();
-        services[number].backends.pop();
-        desired.routing.services = services.into();
+    let initial = desired.routing.services.clone();
+    for mut service in initial.iter().take(MAX_CHANGES).cloned() {
+        service.backends.pop();
+        desired.routing.services.set(service.id(), vec![service]);
         durations.push(time_incremental_apply(&mut reconciler, &desired).await?);
     }
     Ok(durations)

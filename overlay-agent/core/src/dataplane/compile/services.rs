@@ -18,6 +18,7 @@ use crate::{
         objects::MapEntries,
         problem::{Problem, ProblemSubject},
         routing::{DesiredService, KubernetesState, Routing},
+        service_table::ServiceTable,
         step::{mapped_ip, to_mapped_bytes},
     },
     diagnostic::ProblemCode,
@@ -114,11 +115,11 @@ impl ServiceTables {
     /// truncated to fit.
     fn add_overlay_services<'a>(
         &mut self,
-        services: &'a [DesiredService],
+        services: &'a ServiceTable,
         maps: &mut MapEntries,
     ) -> BTreeSet<&'a str> {
         let mut truncated = BTreeSet::new();
-        for service in services {
+        for service in services.iter() {
             if !enable_services(service.vni, maps) {
                 continue;
             }
@@ -147,7 +148,8 @@ impl ServiceTables {
         maps: &mut MapEntries,
     ) -> BTreeSet<&'a str> {
         let (mut skipped, mut hints) = (BTreeSet::new(), Vec::new());
-        for parts in state.services.chunk_by(|a, b| a.addresses == b.addresses) {
+        let services = state.services.by_service();
+        for parts in services.flat_map(|it| it.chunk_by(|a, b| a.addresses == b.addresses)) {
             for service in parts {
                 if !enable_services(service.vni, maps) {
                     continue;
