@@ -301,10 +301,10 @@ fn exchange_messages(
                 mut data_plane,
             } => {
                 let mut all = BTreeSet::new();
-                for (index, peer) in &mut data_plane.peers {
+                for peer in data_plane.peers.values_mut() {
                     for sa in &mut peer.sas {
                         let (direction, slot) = (sa.direction, sa.slot);
-                        all.insert((*index, SlotKey { direction, slot }, sa.lane));
+                        all.insert((peer.index, SlotKey { direction, slot }, sa.lane));
                         sa.keying = Keying::Adopted;
                     }
                 }

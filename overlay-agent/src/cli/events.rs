@@ -109,10 +109,12 @@ impl NameTable {
         };
         let desired = last.desired()?;
         let networks = desired.networks.into_values();
-        let peers = desired.peers.into_values();
+        let peers = desired.peers.values();
         Ok(Self {
             networks: networks.map(|n| (n.vni.get(), n.name)).collect(),
-            peers: peers.map(|peer| (peer.index.get(), peer.name)).collect(),
+            peers: peers
+                .map(|peer| (peer.index.get(), peer.name.clone()))
+                .collect(),
         })
     }
 

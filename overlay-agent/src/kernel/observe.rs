@@ -44,7 +44,10 @@ pub async fn observe(host: &mut Host, known: &Objects) -> Result<Objects, HostEr
         sysctls: sysctl::observe(host.original_sysctls.read()?.keys().map(String::as_str))?,
         links: links::own_links(&devices)?,
         addresses: addresses::observe(&host.rtnl, &devices).await?,
-        neighbours: neighbours::observe(&host.rtnl, &devices).await?.into(),
+        neighbours: neighbours::observe(&host.rtnl, &devices)
+            .await?
+            .into_iter()
+            .collect(),
         endpoints: endpoint_link::observe_with_scan(&devices, scan).await?,
         attachments: attachments::observe(host)?,
         programs: (host.programs.pinned()).map(|pinned| map_sizes(pinned, &host.desired_sizes)),

@@ -11,11 +11,11 @@ use netlink_packet_xfrm::{UserPolicyDefault, constants as nl};
 use netlink_sys::protocols::NETLINK_XFRM;
 use overlay_core::{
     dataplane::{
-        copy_on_write::CopyOnWrite,
         desired::{DataPlaneSettings, Keying},
         objects::{Objects, Policy, PolicyAction, PolicyKey, StateKey, StateMode, XfrmState},
     },
     diagnostic::REMEDY,
+    shared_map::SharedMap,
 };
 use tokio::sync::Mutex;
 
@@ -34,8 +34,8 @@ pub(super) mod socket;
 mod states;
 pub(super) mod wire;
 
-type Policies = CopyOnWrite<BTreeMap<PolicyKey, Policy>>;
-type States = CopyOnWrite<BTreeMap<StateKey, XfrmState>>;
+type Policies = SharedMap<PolicyKey, Policy>;
+type States = SharedMap<StateKey, XfrmState>;
 
 /// The values that distinguish the overlay's XFRM objects from those of other software.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -147,12 +147,11 @@ fn sort_and_dedup<K: Ord, V>(mut all: Vec<(K, V)>, on_duplicate: impl Fn(&mut V)
     all
 }
 
-/// Returns a clone of `known` if it equals the sorted entries in `all`. Otherwise builds a new map
-/// in bulk, which packs the B-tree's nodes densely.
+/// Returns a clone of `known` if it equals the sorted entries in `all`. Otherwise builds a new map.
 fn reuse_if_equal<K: Ord, V: PartialEq>(
-    known: &CopyOnWrite<BTreeMap<K, V>>,
+    known: &SharedMap<K, V>,
     all: Vec<(K, V)>,
-) -> CopyOnWrite<BTreeMap<K, V>> {
+) -> SharedMap<K, V> {
     if known.iter().eq(all.iter().map(|(key, value)| (key, value))) {
         return known.clone();
     }
@@ -392,10 +391,14 @@ pub(super) async fn observe(
         // If an object matches both the current and the earlier settings, keep the version that was
         // read with the current settings.
         for (key, policy) in previous.observe_policies().await? {
-            policies.entry(key).or_insert(policy);
+            if !policies.contains_key(&key) {
+                policies.insert(key, policy);
+            }
         }
         for (key, state) in previous.observe_states().await? {
-            states.entry(key).or_insert(state);
+            if !states.contains_key(&key) {
+                states.insert(key, state);
+            }
         }
     }
     Ok((policies, states))

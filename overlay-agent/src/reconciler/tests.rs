@@ -152,7 +152,7 @@ impl ReconcilerFixture {
         let desired = desired(peers);
         let empty = DataPlane {
             networks: BTreeMap::new(),
-            peers: BTreeMap::new(),
+            peers: Default::default(),
             ..desired.clone()
         };
         let (reconciler, events) = start(directories.clone(), empty).await;

@@ -123,7 +123,7 @@ fn accept_ra_is_not_forced_on_devices_that_already_forwarded() {
             },
             settings: DataPlaneSettings::default(),
             networks: BTreeMap::new(),
-            peers: BTreeMap::new(),
+            peers: Default::default(),
             local_endpoints: Vec::new(),
             remote_endpoints: Default::default(),
             probes: BTreeMap::new(),

@@ -15,10 +15,11 @@ use ipnet::IpNet;
 use overlay_ebpf::abi::{Epoch, Lane, MacAddr, MarkLayout, PeerIndex, Slot, Spi, Vni};
 use serde::{Deserialize, Serialize};
 
-use super::{
-    chained::ChainedPlugins, copy_on_write::CopyOnWrite, path::PathKind, routing::Routing,
+use super::{chained::ChainedPlugins, path::PathKind, routing::Routing};
+use crate::{
+    address::port::PublishedPort,
+    shared_map::{SharedMap, SharedSet},
 };
-use crate::address::port::PublishedPort;
 pub use crate::{
     cluster::{gossip::record::Addresses, names::Labels},
     key::rotation::{Direction, Keying, Transmit},
@@ -30,9 +31,9 @@ pub struct DataPlane {
     pub node: LocalNode,
     pub settings: DataPlaneSettings,
     pub networks: BTreeMap<Vni, DesiredNetwork>,
-    pub peers: BTreeMap<PeerIndex, Peer>,
+    pub peers: SharedMap<PeerIndex, Peer>,
     pub local_endpoints: Vec<LocalEndpoint>,
-    pub remote_endpoints: CopyOnWrite<Vec<RemoteEndpoint>>,
+    pub remote_endpoints: SharedSet<RemoteEndpoint>,
     pub routing: Routing,
     /// For each kind of path, the network namespace in which this node sends and replies to probes.
     /// A kind without an entry is not probed. See [`super::probes`].
@@ -278,8 +279,8 @@ pub enum NetnsRef {
     Host,
 }
 
-/// An endpoint on a peer.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// An endpoint on a peer. Endpoints are ordered by network and then by peer.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RemoteEndpoint {
     pub vni: Vni,
     pub peer: PeerIndex,

@@ -266,7 +266,7 @@ impl Diff<'_> {
     fn set_security_associations(&mut self) {
         // Write the `sas` map first, because `decrypted_rx` drops packets from an SA that has no
         // entry there.
-        self.set(Step::Sa, |it| &*it.maps.sas);
+        self.set(Step::Sa, |it| &it.maps.sas);
         let mut new: Vec<_> = self
             .desired
             .states
@@ -277,26 +277,26 @@ impl Diff<'_> {
         // Install inbound SAs before outbound SAs.
         new.sort_by_key(|(key, state)| (state.mode == StateMode::Transport, *key));
         self.set_all(Step::State, new);
-        self.set(Step::Policy, |it| &*it.policies);
+        self.set(Step::Policy, |it| &it.policies);
     }
 
     fn set_maps(&mut self) {
         self.set(Step::Config, |it| &it.maps.config);
-        self.set(Step::Vtep, |it| &*it.maps.vteps);
-        self.set(Step::Membership, |it| &*it.maps.memberships);
-        self.set(Step::Endpoint, |it| &*it.maps.endpoints);
-        self.set(Step::Address, |it| &*it.maps.addresses);
+        self.set(Step::Vtep, |it| &it.maps.vteps);
+        self.set(Step::Membership, |it| &it.maps.memberships);
+        self.set(Step::Endpoint, |it| &it.maps.endpoints);
+        self.set(Step::Address, |it| &it.maps.addresses);
         self.set(Step::Prefix, |it| &it.maps.prefixes);
         self.set(Step::PublishedPort, |it| &it.maps.published_ports);
-        self.set(Step::Backend, |it| &*it.maps.backends);
-        self.set(Step::Flood, |it| &*it.maps.flood_lists);
-        self.set(Step::Neighbour, |it| &*it.neighbours);
+        self.set(Step::Backend, |it| &it.maps.backends);
+        self.set(Step::Flood, |it| &it.maps.flood_lists);
+        self.set(Step::Neighbour, |it| &it.neighbours);
     }
 
     fn open_traffic(&mut self) {
         self.set(Step::Network, |it| &it.maps.networks);
-        self.set(Step::Peer, |it| &*it.maps.peers);
-        self.set(Step::Service, |it| &*it.maps.services);
+        self.set(Step::Peer, |it| &it.maps.peers);
+        self.set(Step::Service, |it| &it.maps.services);
         self.set(Step::ServiceRange, |it| &it.maps.service_ranges);
         self.set(Step::LocalPort, |it| &it.maps.local_ports);
     }
@@ -308,16 +308,16 @@ impl Diff<'_> {
         // Remove from the end, so that a flood list never has a gap.
         floods.reverse();
         self.remove_all(Step::Flood, floods);
-        self.remove(Step::Service, |it| &*it.maps.services);
+        self.remove(Step::Service, |it| &it.maps.services);
         self.remove(Step::ServiceRange, |it| &it.maps.service_ranges);
-        self.remove(Step::Backend, |it| &*it.maps.backends);
+        self.remove(Step::Backend, |it| &it.maps.backends);
         self.remove(Step::PublishedPort, |it| &it.maps.published_ports);
         self.remove(Step::Prefix, |it| &it.maps.prefixes);
-        self.remove(Step::Address, |it| &*it.maps.addresses);
-        self.remove(Step::Endpoint, |it| &*it.maps.endpoints);
-        self.remove(Step::Membership, |it| &*it.maps.memberships);
-        self.remove(Step::Vtep, |it| &*it.maps.vteps);
-        self.remove(Step::Neighbour, |it| &*it.neighbours);
+        self.remove(Step::Address, |it| &it.maps.addresses);
+        self.remove(Step::Endpoint, |it| &it.maps.endpoints);
+        self.remove(Step::Membership, |it| &it.maps.memberships);
+        self.remove(Step::Vtep, |it| &it.maps.vteps);
+        self.remove(Step::Neighbour, |it| &it.neighbours);
     }
 
     fn remove_security_associations(&mut self) {
@@ -327,7 +327,7 @@ impl Diff<'_> {
         let mut states = self.desired.states.keys_to_remove(&self.current.states);
         states.sort_by_key(|key| self.current.states[key].mode != StateMode::Transport);
         self.remove_all(Step::State, states);
-        self.remove(Step::Sa, |it| &*it.maps.sas);
+        self.remove(Step::Sa, |it| &it.maps.sas);
     }
 
     fn remove_host_objects(&mut self) {
@@ -386,7 +386,7 @@ impl Diff<'_> {
         self.remove(Step::ReturnPaths, |it| &it.return_paths);
         self.remove(Step::Unreachable, |it| &it.unreachable);
         self.remove(Step::Config, |it| &it.maps.config);
-        self.remove(Step::Policy, |it| &*it.policies);
+        self.remove(Step::Policy, |it| &it.policies);
         self.remove(Step::Programs, |it| &it.programs);
     }
 }

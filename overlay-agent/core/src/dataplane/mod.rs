@@ -10,7 +10,7 @@
 //! 6. [`reconcile`] executes the steps in [`batch`]es.
 //! 7. [`drift`] detects later changes by other software.
 //!
-//! Tables that grow with the cluster are shared through [`copy_on_write`]. The hidden endpoints
+//! Tables that grow with the cluster are [`shared_map`](crate::shared_map)s. The hidden endpoints
 //! that monitor the data path are defined in [`probes`].
 
 pub mod admit;

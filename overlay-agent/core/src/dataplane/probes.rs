@@ -242,7 +242,7 @@ mod tests {
     #[test]
     fn a_node_without_peers_has_no_endpoint_for_probes() {
         let alone = |desired| DataPlane {
-            peers: BTreeMap::new(),
+            peers: Default::default(),
             remote_endpoints: Default::default(),
             ..desired
         };

@@ -13,8 +13,7 @@ use std::{
 use overlay_ebpf::abi::{Epoch, Lane, MacAddr, PeerIndex, Slot, Vni};
 
 use super::{
-    copy_on_write::CopyOnWrite, desired::*, guard, key_id::KeyId, objects::*, reconcile::Kernel,
-    step::Step, underlay::*,
+    desired::*, guard, key_id::KeyId, objects::*, reconcile::Kernel, step::Step, underlay::*,
 };
 use crate::secret::KeyMaterial;
 
@@ -125,8 +124,12 @@ pub fn remote(number: u32, peer: u32, host: u8) -> RemoteEndpoint {
     }
 }
 
-pub fn remotes(desired: &mut DataPlane) -> &mut Vec<RemoteEndpoint> {
-    &mut desired.remote_endpoints
+/// Modifies the first remote endpoint of `desired`.
+pub fn change_first_remote(desired: &mut DataPlane, change: impl FnOnce(&mut RemoteEndpoint)) {
+    let mut endpoint = desired.remote_endpoints.iter().next().unwrap().clone();
+    desired.remote_endpoints.remove(&endpoint);
+    change(&mut endpoint);
+    desired.remote_endpoints.insert(endpoint);
 }
 
 /// Returns the data plane of node 1, with one encrypted and one plain network. Peer 2 shares both
@@ -146,11 +149,9 @@ pub fn example() -> DataPlane {
             .map(|peer| (peer.index, peer))
             .into(),
         local_endpoints: vec![local(4096, 1), local(4097, 2)],
-        remote_endpoints: CopyOnWrite::new(vec![
-            remote(4096, 2, 1),
-            remote(4097, 2, 2),
-            remote(4097, 3, 3),
-        ]),
+        remote_endpoints: [remote(4096, 2, 1), remote(4097, 2, 2), remote(4097, 3, 3)]
+            .into_iter()
+            .collect(),
         probes: BTreeMap::new(),
         path_mtus: BTreeMap::new(),
         routing: Default::default(),

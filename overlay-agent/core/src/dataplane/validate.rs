@@ -1,6 +1,7 @@
 //! Checks a desired data plane for internal consistency, independently of the host's state.
 
 use std::{
+    cell::LazyCell,
     collections::{BTreeMap, BTreeSet},
     fmt,
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
@@ -537,17 +538,7 @@ fn all_endpoints(desired: &DataPlane) -> impl Iterator<Item = AnyEndpoint<'_>> {
     local.chain(desired.remote_endpoints.iter().map(AnyEndpoint::Remote))
 }
 
-impl<'a> AnyEndpoint<'a> {
-    /// Returns the endpoint at `position` in the order of [`all_endpoints`].
-    fn from_position(desired: &'a DataPlane, position: u32) -> Self {
-        let local = &desired.local_endpoints;
-        let position = position as usize;
-        match local.get(position) {
-            Some(local) => Self::Local(local),
-            None => Self::Remote(&desired.remote_endpoints[position - local.len()]),
-        }
-    }
-
+impl AnyEndpoint<'_> {
     fn mac(self) -> (Vni, MacAddr) {
         match self {
             Self::Local(local) => (local.vni, local.mac),
@@ -586,7 +577,8 @@ fn find_duplicates<'a, K: Ord + Copy>(
         [(key, first), (other, second)] if key == other => Some((key, first, second)),
         _ => None,
     });
-    let endpoint = |position| AnyEndpoint::from_position(desired, position);
+    let endpoints = LazyCell::new(|| all_endpoints(desired).collect::<Vec<_>>());
+    let endpoint = |position: u32| endpoints[position as usize];
     pairs
         .map(|(key, first, second)| (key, endpoint(first), endpoint(second)))
         .collect()
@@ -620,6 +612,17 @@ fn check_mac_and_addresses(endpoint: AnyEndpoint<'_>, errors: &mut Vec<Validatio
                 address,
             });
         }
+    }
+}
+
+/// Returns the error for a remote endpoint that is listed twice.
+pub(super) fn repeated_endpoint_error(endpoint: &RemoteEndpoint) -> ValidationError {
+    let name = AnyEndpoint::Remote(endpoint).to_string();
+    ValidationError::DuplicateMac {
+        vni: endpoint.vni,
+        mac: endpoint.mac,
+        first: name.clone(),
+        second: name,
     }
 }
 

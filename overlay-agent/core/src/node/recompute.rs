@@ -125,7 +125,7 @@ impl NodeMachine {
             node: self.local_node.clone(),
             settings: plan::data_plane_settings(&self.view.settings, &self.host),
             networks: BTreeMap::new(),
-            peers: BTreeMap::new(),
+            peers: Default::default(),
             local_endpoints: Vec::new(),
             remote_endpoints: Default::default(),
             probes: BTreeMap::new(),

@@ -5,7 +5,7 @@ use std::{
     path::Path,
 };
 
-use overlay_core::dataplane::{copy_on_write::CopyOnWrite, objects::Change};
+use overlay_core::{dataplane::objects::Change, shared_map::SharedMap};
 use overlay_ebpf::abi::{
     self, ABI_VERSION, Address, AddressKey, Config, Endpoint, EndpointKey, FloodKey, FloodTarget,
     LocalPort, LocalPortKey, Membership, MembershipKey, Network, NetworkKey, Peer, PeerKey,
@@ -240,9 +240,9 @@ impl PeerMap {
     /// Reads all peers. See [`Table::read_reusing`].
     pub fn read_reusing<W: PartialEq>(
         &self,
-        known: &CopyOnWrite<BTreeMap<PeerKey, W>>,
+        known: &SharedMap<PeerKey, W>,
         convert: impl Fn(Peer) -> W,
-    ) -> Result<CopyOnWrite<BTreeMap<PeerKey, W>>, BpfError> {
+    ) -> Result<SharedMap<PeerKey, W>, BpfError> {
         self.peers.read_reusing(known, convert)
     }
 

@@ -14,7 +14,7 @@ use std::{
 
 use aya::maps::{HashMap, Map, MapData, MapError};
 use bytemuck::{CheckedBitPattern, NoUninit};
-use overlay_core::dataplane::{copy_on_write::CopyOnWrite, objects::Change};
+use overlay_core::{dataplane::objects::Change, shared_map::SharedMap};
 
 use super::{error::BpfError, grace::GraceCookie, sys};
 
@@ -205,9 +205,9 @@ where
     /// returns a clone that shares the memory of `known`.
     pub fn read_reusing<W: PartialEq>(
         &self,
-        known: &CopyOnWrite<BTreeMap<K, W>>,
+        known: &SharedMap<K, W>,
         convert: impl Fn(V) -> W,
-    ) -> Result<CopyOnWrite<BTreeMap<K, W>>, BpfError> {
+    ) -> Result<SharedMap<K, W>, BpfError> {
         let (mut same, mut entries) = (0, 0);
         self.for_each(|key, value| {
             let (key, value) = self.decode_entry(key, value)?;

@@ -32,11 +32,9 @@ pub fn measure(count: u32) -> Result<()> {
     let node = lab.node(1)?;
     let mut desired = initial_state::data_plane(&lab, PEER_COUNT, false)?;
     let endpoints = (0..count * BACKENDS_PER_SERVICE).map(remote_endpoint);
-    desired.remote_endpoints = endpoints.collect::<Result<_>>()?;
-    let services = desired
-        .remote_endpoints
-        .chunks(BACKENDS_PER_SERVICE as usize)
-        .zip(0_u32..);
+    let endpoints = endpoints.collect::<Result<Vec<_>>>()?;
+    desired.remote_endpoints = endpoints.iter().cloned().collect();
+    let services = endpoints.chunks(BACKENDS_PER_SERVICE as usize).zip(0_u32..);
     let services = services.map(|(backends, number)| {
         let [_, b, c, d] = number.to_be_bytes();
         Ok(DesiredService {

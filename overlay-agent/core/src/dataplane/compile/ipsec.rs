@@ -1,8 +1,6 @@
 //! Compiles the IPsec objects: block policies, SAs, and the XFRM policies that select the outbound
 //! SAs.
 
-use std::collections::BTreeMap;
-
 use overlay_ebpf::abi::{self, SaDirection};
 
 use super::{
@@ -20,6 +18,7 @@ use crate::{
         problem::{Problem, ProblemSubject, REMEDY_ADD_KEYS},
     },
     diagnostic::ProblemCode,
+    shared_map::SharedMap,
 };
 
 /// Size of the anti-replay window in packets. It is large enough for the reordering that occurs
@@ -90,7 +89,7 @@ struct SaPlan<'a> {
     peer: &'a PeerPlan<'a>,
     sa: &'a SecurityAssociation,
     key: StateKey,
-    observed: &'a BTreeMap<StateKey, XfrmState>,
+    observed: &'a SharedMap<StateKey, XfrmState>,
 }
 
 impl<'a> SaPlan<'a> {
@@ -98,7 +97,7 @@ impl<'a> SaPlan<'a> {
         plan: &'a Plan<'a>,
         peer: &'a PeerPlan<'a>,
         sa: &'a SecurityAssociation,
-        observed: &'a BTreeMap<StateKey, XfrmState>,
+        observed: &'a SharedMap<StateKey, XfrmState>,
     ) -> Self {
         let (own, other) = (peer.local_vtep, peer.peer.vtep);
         let (source, destination) = match sa.direction {

@@ -21,12 +21,11 @@ pub mod shaping;
 pub use ipsec::REPLAY_WINDOW;
 pub use maps::TX_CLOSED;
 
-use std::{borrow::Cow, collections::BTreeMap};
+use std::borrow::Cow;
 
 use overlay_ebpf::abi::ConfigFlags;
 
 use super::{
-    copy_on_write::CopyOnWrite,
     desired::{DataPlane, XdpMode},
     endpoint_name::host_device_name,
     objects::{ConfigEntry, Objects},
@@ -34,7 +33,7 @@ use super::{
     underlay::UnderlayState,
     validate::{self, ValidationError},
 };
-use crate::diagnostic::ProblemCode;
+use crate::{diagnostic::ProblemCode, shared_map::SharedMap};
 
 /// The kernel objects that implement a desired data plane, and the problems found while deriving
 /// them.
@@ -95,10 +94,10 @@ pub fn compile_reusing(
 /// Collects `entries` into a map, or returns a shared reference to `observed` if it has exactly
 /// those entries. The keys must be distinct. `size_hint` is the approximate number of entries.
 fn reuse_if_equal<K: Ord, V: PartialEq, I: Iterator<Item = (K, V)>>(
-    observed: &CopyOnWrite<BTreeMap<K, V>>,
+    observed: &SharedMap<K, V>,
     size_hint: usize,
     entries: impl Fn() -> I,
-) -> CopyOnWrite<BTreeMap<K, V>> {
+) -> SharedMap<K, V> {
     let mut count = 0;
     let is_unchanged = |(key, value)| {
         count += 1;
@@ -107,8 +106,6 @@ fn reuse_if_equal<K: Ord, V: PartialEq, I: Iterator<Item = (K, V)>>(
     if entries().all(is_unchanged) && count == observed.len() {
         return observed.clone();
     }
-    // A `BTreeMap` that is built in bulk has full nodes. Inserting the entries one by one would
-    // leave the nodes half empty.
     let mut all = Vec::with_capacity(size_hint);
     all.extend(entries());
     all.into_iter().collect()

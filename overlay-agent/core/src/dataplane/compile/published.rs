@@ -140,7 +140,7 @@ mod tests {
     /// which is either local and draining, or remote.
     fn publish(ports: impl Iterator<Item = u16>, is_local: bool) -> Compiled {
         let mut desired = example();
-        let remote = desired.remote_endpoints[0].clone();
+        let remote = desired.remote_endpoints.iter().next().unwrap().clone();
         let mut local = desired.local_endpoints.iter();
         let local = local.find(|it| it.vni == remote.vni).unwrap().addresses[0].0;
         let mut service = DesiredService {

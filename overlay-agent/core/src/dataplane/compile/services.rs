@@ -318,7 +318,7 @@ mod tests {
     /// endpoints of a network, plus one address that no endpoint has.
     fn objects(backends: usize) -> Objects {
         let mut desired = example();
-        let vni = desired.remote_endpoints[0].vni;
+        let vni = desired.remote_endpoints.iter().next().unwrap().vni;
         let remote = desired.remote_endpoints.iter().filter(|it| it.vni == vni);
         let addresses = remote.take(backends).map(|it| it.addresses[0]);
         let service = DesiredService {
@@ -411,7 +411,7 @@ mod tests {
     fn service_port_range_compiles_to_aligned_blocks_with_an_offset() {
         let mut desired = example();
         let service = DesiredService {
-            vni: desired.remote_endpoints[0].vni,
+            vni: desired.remote_endpoints.iter().next().unwrap().vni,
             name: "web".into(),
             addresses: vec![Ipv4Addr::new(10, 99, 0, 1).into()],
             ports: ["80", "200-209:100-109", "1-65535/udp"]
@@ -475,7 +475,7 @@ mod tests {
     #[test]
     fn readiness_changes_the_list_id_and_every_backend_is_flagged() {
         let mut desired = example();
-        let remote = desired.remote_endpoints[0].clone();
+        let remote = desired.remote_endpoints.iter().next().unwrap().clone();
         let (vni, backend) = (remote.vni, remote.addresses[0]);
         let mut ids = BTreeSet::new();
         for state in ["ready", "last resort", "draining", "not ready"] {

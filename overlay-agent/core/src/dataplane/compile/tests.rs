@@ -425,7 +425,7 @@ fn mtu_limit_caps_derived_but_not_manual_mtu() {
 fn flood_lists_have_no_gaps_and_start_with_local_endpoints() {
     let mut desired = example();
     desired.networks.get_mut(&vni(4097)).unwrap().replicate = true;
-    remotes(&mut desired).push(remote(4097, 3, 9));
+    desired.remote_endpoints.insert(remote(4097, 3, 9));
     let compiled = compiled(&desired);
     let list: Vec<&EndpointEntry> = compiled.objects.maps.flood_lists.values().collect();
     assert!(matches!(list[0], EndpointEntry::Local { .. }));
@@ -785,7 +785,7 @@ fn invalid_data_planes_are_rejected_with_specific_errors() {
         ("already used by this node", |d| {
             let mut peer = d.peers.remove(&index(3)).unwrap();
             peer.index = index(1);
-            remotes(d).retain(|e| e.peer != index(3));
+            d.remote_endpoints.retain(|e| e.peer != index(3));
             d.peers.insert(index(1), peer);
         }),
         ("a unique address", |d| {
@@ -801,15 +801,18 @@ fn invalid_data_planes_are_rejected_with_specific_errors() {
             d.node.vteps[0] = "127.0.0.1".parse().unwrap()
         }),
         ("belongs to endpoint local4096-1 and to", |d| {
-            remotes(d)[0].mac = d.local_endpoints[0].mac;
+            let mac = d.local_endpoints[0].mac;
+            change_first_remote(d, |it| it.mac = mac);
         }),
         ("address 10.0.0.1 belongs to", |d| {
-            remotes(d)[0].addresses = ["10.0.0.1".parse().unwrap()].into();
+            change_first_remote(d, |it| it.addresses = ["10.0.0.1".parse().unwrap()].into());
         }),
         ("there is no network with VNI 5000", |d| {
-            remotes(d)[0].vni = vni(5000)
+            change_first_remote(d, |it| it.vni = vni(5000))
         }),
-        ("there is no peer 9", |d| remotes(d)[0].peer = index(9)),
+        ("there is no peer 9", |d| {
+            change_first_remote(d, |it| it.peer = index(9))
+        }),
         ("no outbound SA for lane 1", |d| {
             d.peers
                 .get_mut(&index(2))
@@ -910,12 +913,12 @@ fn recompiling_the_data_plane_reuses_unchanged_large_bpf_map_contents() {
     assert!(closed.addresses.ptr_eq(&before.addresses));
 
     let address = "10.0.0.77".parse().unwrap();
-    remotes(&mut desired)[0].addresses = [address].into();
+    change_first_remote(&mut desired, |it| it.addresses = [address].into());
     let moved = again(&desired).maps;
     assert!(moved.endpoints.ptr_eq(&before.endpoints));
     assert_ne!(moved.addresses, before.addresses);
 
-    remotes(&mut desired).pop();
+    desired.remote_endpoints.remove(&remote(4097, 3, 3));
     let removed = again(&desired).maps;
     assert_ne!(removed.endpoints, before.endpoints);
 

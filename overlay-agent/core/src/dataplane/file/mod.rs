@@ -18,11 +18,17 @@ pub use self::{
     schema::{File, MapSizes, SettingsSection, XdpMode},
     serialize::{DataPlaneAsFile, LazySeq},
 };
-use super::desired::{
-    DataPlane, DesiredNetwork, Direction, Keying, LocalEndpoint, LocalNode, Peer, RemoteEndpoint,
-    Route, SecurityAssociation,
+use super::{
+    desired::{
+        DataPlane, DesiredNetwork, Direction, Keying, LocalEndpoint, LocalNode, Peer,
+        RemoteEndpoint, Route, SecurityAssociation,
+    },
+    validate::{ValidationError, repeated_endpoint_error},
 };
-use crate::text::parse_error;
+use crate::{
+    shared_map::{SharedMap, SharedSet},
+    text::parse_error,
+};
 
 /// Why a data-plane file cannot be parsed or converted to a [`DataPlane`].
 #[derive(Debug, thiserror::Error)]
@@ -60,6 +66,9 @@ pub enum FileError {
          0.0.0.0/0 or ::/0, or add `via`"
     )]
     NoFamily(String),
+    /// A remote endpoint is listed twice, which a [`DataPlane`] cannot represent.
+    #[error(transparent)]
+    RepeatedEndpoint(ValidationError),
 }
 
 /// The syntax of a data-plane file.
@@ -131,7 +140,7 @@ impl File {
                     name: name.to_owned(),
                 })
         };
-        let mut peers: BTreeMap<PeerIndex, Peer> = BTreeMap::new();
+        let mut peers = SharedMap::new();
         for peer in &self.peers {
             let index = peer.index.0;
             let converted = Peer {
@@ -187,20 +196,22 @@ impl File {
                 })
             })
             .collect::<Result<_, FileError>>()?;
-        let remote_endpoints = self
-            .remote_endpoints
-            .iter()
-            .map(|endpoint| {
-                let describe = || format!("remote endpoint on peer {}", endpoint.peer.0);
-                Ok(RemoteEndpoint {
-                    vni: find(&endpoint.network, &describe)?,
-                    peer: endpoint.peer.0,
-                    mac: mac_or_default(endpoint.mac, endpoint.addresses.iter().copied())
-                        .ok_or_else(|| FileError::NoMac(describe()))?,
-                    addresses: endpoint.addresses.iter().copied().collect(),
-                })
-            })
-            .collect::<Result<Vec<_>, FileError>>()?;
+        let mut remote_endpoints = SharedSet::default();
+        for endpoint in &self.remote_endpoints {
+            let describe = || format!("remote endpoint on peer {}", endpoint.peer.0);
+            let endpoint = RemoteEndpoint {
+                vni: find(&endpoint.network, &describe)?,
+                peer: endpoint.peer.0,
+                mac: mac_or_default(endpoint.mac, endpoint.addresses.iter().copied())
+                    .ok_or_else(|| FileError::NoMac(describe()))?,
+                addresses: endpoint.addresses.iter().copied().collect(),
+            };
+            if !remote_endpoints.insert(endpoint.clone()) {
+                return Err(FileError::RepeatedEndpoint(repeated_endpoint_error(
+                    &endpoint,
+                )));
+            }
+        }
         Ok(DataPlane {
             node: LocalNode {
                 index: own,
@@ -211,7 +222,7 @@ impl File {
             networks,
             peers,
             local_endpoints,
-            remote_endpoints: remote_endpoints.into(),
+            remote_endpoints,
             probes: BTreeMap::new(),
             path_mtus: BTreeMap::new(),
             routing: Default::default(),

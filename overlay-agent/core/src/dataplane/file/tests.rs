@@ -183,3 +183,11 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn remote_endpoint_that_is_listed_twice_is_rejected() {
+    let mut file = File::parse(EXAMPLE, Format::Toml).unwrap();
+    file.remote_endpoints.push(file.remote_endpoints[0].clone());
+    let error = file.to_data_plane(&[]).unwrap_err().to_string();
+    assert!(error.contains("belongs to remote endpoint"), "{error}");
+}

@@ -5,6 +5,8 @@ use std::{
     fmt, ptr,
 };
 
+use crate::shared_map::{SharedMap, SharedSet};
+
 /// A change to the kernel object with key `K`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change<K, V = ()> {
@@ -148,6 +150,65 @@ impl<K: Ord + Clone> ObjectTable for BTreeSet<K> {
             Change::Set(key, ()) => self.insert(key.clone()),
             Change::Remove(key) => self.remove(key),
         };
+    }
+}
+
+impl<K: Ord + Clone, V: PartialEq + Clone> ObjectTable for SharedMap<K, V> {
+    type Key = K;
+    type Value = V;
+
+    fn value(&self, key: &K) -> Option<&V> {
+        self.get(key)
+    }
+
+    fn entries(&self) -> impl Iterator<Item = (&K, &V)> {
+        self.iter()
+    }
+
+    fn apply(&mut self, change: &Change<K, V>) {
+        self.set(change.key().clone(), change.value().cloned());
+    }
+
+    fn entries_to_set(&self, current: &Self) -> Vec<(K, V)> {
+        let changed = current.diff(self);
+        changed
+            .filter_map(|it| Some((it.key.clone(), it.new?.clone())))
+            .collect()
+    }
+
+    fn keys_to_remove(&self, current: &Self) -> Vec<K> {
+        let removed = current.diff(self).filter(|it| it.new.is_none());
+        removed.map(|it| it.key.clone()).collect()
+    }
+}
+
+impl<K: Ord + Clone> ObjectTable for SharedSet<K> {
+    type Key = K;
+    type Value = ();
+
+    fn value(&self, key: &K) -> Option<&()> {
+        self.contains(key).then_some(&())
+    }
+
+    fn entries(&self) -> impl Iterator<Item = (&K, &())> {
+        self.iter().map(|key| (key, &()))
+    }
+
+    fn apply(&mut self, change: &Change<K>) {
+        match change {
+            Change::Set(key, ()) => self.insert(key.clone()),
+            Change::Remove(key) => self.remove(key),
+        };
+    }
+
+    fn entries_to_set(&self, current: &Self) -> Vec<(K, ())> {
+        let added = current.diff(self).filter(|(_, is_added)| *is_added);
+        added.map(|(key, _)| (key.clone(), ())).collect()
+    }
+
+    fn keys_to_remove(&self, current: &Self) -> Vec<K> {
+        let removed = current.diff(self).filter(|(_, is_added)| !is_added);
+        removed.map(|(key, _)| key.clone()).collect()
     }
 }
 

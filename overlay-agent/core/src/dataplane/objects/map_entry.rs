@@ -5,10 +5,10 @@ use std::{collections::BTreeMap, fmt};
 use overlay_ebpf::abi::{self, SaDirection};
 
 use super::{Change, Drift};
-use crate::dataplane::{copy_on_write::CopyOnWrite, step::from_mapped_bytes};
+use crate::{dataplane::step::from_mapped_bytes, shared_map::SharedMap};
 
 /// The entries of the BPF maps. Entries refer to devices by name, and the executor resolves the
-/// ifindex when it runs a step. The maps that grow with the cluster are [`CopyOnWrite`].
+/// ifindex when it runs a step. The maps that grow with the cluster are [`SharedMap`]s.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MapEntries {
     /// The global configuration: UDP ports, packet mark and flags. The executor adds the ifindexes
@@ -17,18 +17,18 @@ pub struct MapEntries {
     pub networks: BTreeMap<abi::NetworkKey, abi::Network>,
     /// The VNI and MAC address of each local endpoint, keyed by the name of its host-side device.
     pub local_ports: BTreeMap<String, abi::LocalPort>,
-    pub endpoints: CopyOnWrite<BTreeMap<abi::EndpointKey, EndpointEntry>>,
-    pub addresses: CopyOnWrite<BTreeMap<abi::AddressKey, abi::Address>>,
+    pub endpoints: SharedMap<abi::EndpointKey, EndpointEntry>,
+    pub addresses: SharedMap<abi::AddressKey, abi::Address>,
     pub prefixes: BTreeMap<abi::PrefixKey, abi::Address>,
-    pub services: CopyOnWrite<BTreeMap<abi::ServiceKey, abi::Service>>,
-    pub backends: CopyOnWrite<BTreeMap<abi::BackendKey, abi::Ip>>,
+    pub services: SharedMap<abi::ServiceKey, abi::Service>,
+    pub backends: SharedMap<abi::BackendKey, abi::Ip>,
     pub service_ranges: BTreeMap<abi::PortRangeKey, abi::Service>,
     pub published_ports: BTreeMap<abi::PortRangeKey, u32>,
-    pub peers: CopyOnWrite<BTreeMap<abi::PeerKey, PeerEntry>>,
-    pub vteps: CopyOnWrite<BTreeMap<abi::VtepKey, abi::Vtep>>,
-    pub memberships: CopyOnWrite<BTreeMap<abi::MembershipKey, abi::Membership>>,
-    pub flood_lists: CopyOnWrite<BTreeMap<abi::FloodKey, EndpointEntry>>,
-    pub sas: CopyOnWrite<BTreeMap<abi::SecurityAssociationKey, abi::SecurityAssociation>>,
+    pub peers: SharedMap<abi::PeerKey, PeerEntry>,
+    pub vteps: SharedMap<abi::VtepKey, abi::Vtep>,
+    pub memberships: SharedMap<abi::MembershipKey, abi::Membership>,
+    pub flood_lists: SharedMap<abi::FloodKey, EndpointEntry>,
+    pub sas: SharedMap<abi::SecurityAssociationKey, abi::SecurityAssociation>,
 }
 
 /// [`abi::Config`] without the fields that the executor fills in, such as ifindexes.

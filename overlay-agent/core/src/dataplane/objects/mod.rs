@@ -12,7 +12,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{copy_on_write::CopyOnWrite, desired::MapSizes};
+use super::desired::MapSizes;
+use crate::shared_map::{SharedMap, SharedSet};
 
 pub mod address;
 pub mod attachment;
@@ -57,7 +58,7 @@ pub use self::{
 };
 
 /// All kernel objects that the agent manages. The tables that grow with the cluster are
-/// [`CopyOnWrite`].
+/// [`SharedMap`]s.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Objects {
     /// The BPF map sizes, or `None` if the BPF programs and maps are not loaded and pinned.
@@ -74,9 +75,9 @@ pub struct Objects {
     pub links: BTreeMap<String, Link>,
     /// The addresses of the agent's devices.
     pub addresses: BTreeSet<DeviceAddress>,
-    pub policies: CopyOnWrite<BTreeMap<PolicyKey, Policy>>,
-    pub states: CopyOnWrite<BTreeMap<StateKey, XfrmState>>,
-    pub neighbours: CopyOnWrite<BTreeSet<Neighbour>>,
+    pub policies: SharedMap<PolicyKey, Policy>,
+    pub states: SharedMap<StateKey, XfrmState>,
+    pub neighbours: SharedSet<Neighbour>,
     pub endpoints: BTreeMap<String, EndpointLink>,
     /// The BPF programs and the devices to which they are attached.
     pub attachments: BTreeSet<Attachment>,

@@ -1,10 +1,11 @@
 //! Outbound XFRM policies, which either encrypt or block overlay traffic.
 
-use std::{collections::BTreeMap, fmt, net::IpAddr};
+use std::{fmt, net::IpAddr};
 
 use overlay_ebpf::abi::Spi;
 
 use super::{Change, Drift};
+use crate::shared_map::SharedMap;
 
 /// The selector and mark that identify an XFRM policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -22,7 +23,7 @@ pub struct PolicyKey {
 
 /// Returns the XFRM policies from `source` to `destination`, for all key slots and SA lanes.
 pub fn policies_between(
-    policies: &BTreeMap<PolicyKey, Policy>,
+    policies: &SharedMap<PolicyKey, Policy>,
     source: IpAddr,
     destination: IpAddr,
 ) -> impl Iterator<Item = (&PolicyKey, &Policy)> {

@@ -165,7 +165,7 @@ fn attach_and_detach_steps_do_not_depend_on_endpoint_count() {
         let mut desired = example();
         for host in 100..100 + others {
             desired.local_endpoints.push(local(4096, host));
-            remotes(&mut desired).push(remote(4097, 3, host));
+            desired.remote_endpoints.insert(remote(4097, 3, host));
         }
         let mut kernel = SimulatedKernel::default();
         apply(&mut kernel, &desired);
@@ -272,7 +272,9 @@ fn underlay_device_keeps_its_audit_bpf_program_while_its_link_layer_changes() {
     desired
         .local_endpoints
         .retain(|endpoint| endpoint.vni == vni(4096));
-    remotes(&mut desired).retain(|endpoint| endpoint.vni == vni(4096));
+    desired
+        .remote_endpoints
+        .retain(|endpoint| endpoint.vni == vni(4096));
     let mut kernel = SimulatedKernel::default();
     apply(&mut kernel, &desired);
     kernel.log.clear();

@@ -27,7 +27,6 @@ use crate::{
         member::Vteps,
     },
     dataplane::{
-        copy_on_write::CopyOnWrite,
         desired::{
             self, DataPlane, DataPlaneSettings, LocalEndpoint, MapSizes, Peer, RemoteEndpoint,
             SecurityAssociation, XdpMode,
@@ -38,6 +37,7 @@ use crate::{
     key::rotation::{self, PeerSas},
     network::networks::ClusterNetwork,
     replicated::view::{ClusterView, ViewPeer},
+    shared_map::SharedSet,
 };
 
 /// Settings of the data plane that each host chooses for itself.
@@ -89,7 +89,7 @@ pub struct PeerTopology {
     /// For each peer, its VTEP and the networks that it shares with this node. The VTEP is `None`
     /// if the two nodes have no IP family in common.
     peers: BTreeMap<NodeId, (Option<IpAddr>, BTreeSet<Vni>)>,
-    endpoints: CopyOnWrite<Vec<RemoteEndpoint>>,
+    endpoints: SharedSet<RemoteEndpoint>,
 }
 
 impl PeerTopology {
@@ -109,7 +109,7 @@ impl PeerTopology {
             })
             .collect();
         let has_vtep = |owner| matches!(peers.get(owner), Some((Some(_), _)));
-        let mut endpoints: Vec<_> = remote
+        let endpoints = remote
             .endpoints()
             .filter(|(owner, endpoint)| hosted.contains(&endpoint.vni) && has_vtep(owner))
             .filter_map(|(owner, endpoint)| {
@@ -121,13 +121,7 @@ impl PeerTopology {
                 })
             })
             .collect();
-        // Release the spare capacity, because endpoints account for most of an agent's memory in a
-        // large cluster.
-        endpoints.shrink_to_fit();
-        Self {
-            peers,
-            endpoints: endpoints.into(),
-        }
+        Self { peers, endpoints }
     }
 
     /// Returns the kinds of network (plain or encrypted) that `node` shares with this node.

@@ -21,6 +21,7 @@ use crate::{
     },
     network::connectivity::ConnectivityOptions,
     replicated::view::ClusterView,
+    shared_map::SharedSet,
 };
 
 /// Builds the routing part of the desired data plane. Every endpoint in `local` must belong to a
@@ -28,7 +29,7 @@ use crate::{
 pub fn desired_routing(
     view: &ClusterView,
     local: &[LocalEndpoint],
-    remote: &[RemoteEndpoint],
+    remote: &SharedSet<RemoteEndpoint>,
 ) -> Routing {
     let mut grants: Vec<_> = owned::grants(&view.rows).collect();
     // Ignore a grant that overlaps a network, which can happen if the network was created after the
@@ -108,7 +109,7 @@ fn active_owned_subnets(
     view: &ClusterView,
     grants: &[(NodeId, SubnetGrant)],
     local: &[LocalEndpoint],
-    remote: &[RemoteEndpoint],
+    remote: &SharedSet<RemoteEndpoint>,
 ) -> Vec<OwnedSubnet> {
     if grants.is_empty() {
         return Vec::new();
