@@ -13,6 +13,8 @@ use overlay_tests::{
 enum Verb {
     /// Run traffic loads over this project and the setups it is compared with
     Traffic(bench::TrafficOptions),
+    /// Compare same-host traffic, egress and published ports with Docker's bridge network
+    Bridge(bench::BridgeOptions),
     /// Measure the cost of each BPF program for one packet
     Programs(bench::ProgramsOptions),
     /// Measure the cost per packet as the BPF maps grow
@@ -26,6 +28,7 @@ fn main() -> ExitCode {
     supervise::run_in_child("bench", OnInterrupt::KillChild, || {
         match verb {
             Verb::Traffic(options) => bench::run_traffic(&options)?,
+            Verb::Bridge(options) => bench::run_bridge(&options)?,
             Verb::Programs(options) => bench::run_programs(&options)?,
             Verb::Growth(options) => bench::run_growth(&options)?,
             Verb::Control(options) => bench::run_control(&options)?,

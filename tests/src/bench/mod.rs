@@ -5,6 +5,7 @@
 //! links. A [`Load`] runs between the two containers. Each [`Sample`] is printed as a JSON line on
 //! standard output, and xtask aggregates the samples.
 
+mod bridge;
 mod cipher;
 mod competitor;
 mod control;
@@ -15,12 +16,13 @@ mod sample;
 mod traffic;
 
 pub use self::{
+    bridge::{BridgeOptions, run_bridge},
     cipher::Cipher,
     competitor::Competitor,
     control::{ControlOptions, run_control, start_reconciler},
     load::{Load, LoadPath, Measurement},
     programs::{GrowthOptions, ProgramsOptions, path_costs, run_growth, run_programs},
-    rig::{MeshRig, Rig, WIRE_MTU, balancer},
+    rig::{HostPath, HostRig, MeshRig, Rig, WIRE_MTU, balancer},
     sample::Sample,
     traffic::{TrafficOptions, run_traffic},
 };

@@ -6,10 +6,10 @@ use serde_json::json;
 
 /// The result of running one traffic load once over one of the compared network setups.
 #[derive(Debug, Clone)]
-pub struct Sample {
+pub struct Sample<'a> {
     pub cipher: &'static str,
     pub competitor: &'static str,
-    pub load: &'static str,
+    pub load: &'a str,
     pub round: u32,
     /// The main result, which is compared between competitors.
     pub value: f64,
@@ -17,9 +17,14 @@ pub struct Sample {
     pub details: BTreeMap<&'static str, f64>,
 }
 
-impl Sample {
-    /// Prints the sample as one JSON line, so that a reader of the pipe receives it immediately.
+impl Sample<'_> {
+    /// Prints the sample as one JSON line, so that a reader of the pipe receives it immediately. A
+    /// progress line goes to standard error.
     pub fn print(&self) {
+        eprintln!(
+            "{} {} {} {}: {:.0}",
+            self.cipher, self.load, self.competitor, self.round, self.value
+        );
         let line = json!({
             "cipher": self.cipher,
             "competitor": self.competitor,

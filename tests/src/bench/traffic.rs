@@ -78,13 +78,6 @@ pub fn run_traffic(options: &TrafficOptions) -> Result<()> {
                 let measurement = load.run(&rig.load_path()?, duration).with_context(|| {
                     format!("the load {} failed on {}", load.name(), competitor.name())
                 })?;
-                eprintln!(
-                    "{} {} {} {round}: {:.0}",
-                    cipher.name(),
-                    load.name(),
-                    competitor.name(),
-                    measurement.value
-                );
                 Sample {
                     cipher: cipher.name(),
                     competitor: competitor.name(),

@@ -48,9 +48,8 @@ impl Collector<'_> {
         }
         let (counted, wall): (Vec<Setting>, Vec<Setting>) =
             in_vm.into_iter().partition(|s| s.is_counted());
-        let (newest, counted): (Vec<Setting>, Vec<Setting>) = counted
-            .into_iter()
-            .partition(|s| s.stable_counterpart().is_some());
+        let (newest, counted): (Vec<Setting>, Vec<Setting>) =
+            counted.into_iter().partition(|s| s.uses_newest_kernel());
         let (repeat, default_kernel) = (self.plan.repeat, self.plan.kernel);
         let passes: [(&[Setting], &[Detail], vm::Kernel, bool); 5] = [
             (&counted, &self.plan.details, default_kernel, true),
@@ -237,13 +236,19 @@ impl Collector<'_> {
         } else {
             (rounds, duration)
         };
+        let timing = [
+            format!("--rounds={rounds}"),
+            format!("--duration={duration}"),
+        ];
+        if setting == Setting::BridgeNewest {
+            return [[self.program(), "bridge".to_owned()], timing].concat();
+        }
         let mut argv = vec![
             self.program(),
             "traffic".to_owned(),
             format!("--cipher={}", setting.cipher()),
-            format!("--rounds={rounds}"),
-            format!("--duration={duration}"),
         ];
+        argv.extend(timing);
         if setting.wire_mtu() != 1500 {
             argv.push(format!("--wire-mtu={}", setting.wire_mtu()));
         }

@@ -160,8 +160,7 @@ impl BenchPlan {
                 Vec::new()
             } else if only.is_empty() {
                 let all = Setting::ALL.into_iter();
-                let is_slow =
-                    |it: &Setting| *it == Setting::AesGcmWall || it.stable_counterpart().is_some();
+                let is_slow = |it: &Setting| *it == Setting::AesGcmWall || it.uses_newest_kernel();
                 all.filter(|setting| !(*quick && is_slow(setting)))
                     .collect()
             } else {

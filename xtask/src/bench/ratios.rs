@@ -58,7 +58,7 @@ const fn comparison(
 }
 
 use Metric::{Rate, Time};
-use Setting::{AesGcmNewest, NullNewest, PlainNewest};
+use Setting::{AesGcmNewest, BridgeNewest, NullNewest, PlainNewest};
 
 const COMPARISONS: &[Comparison] = &[
     comparison(AesGcmNewest, "udp-64", Rate, "docker"),
@@ -80,6 +80,12 @@ const COMPARISONS: &[Comparison] = &[
     comparison(PlainNewest, "udp-64", Rate, "kernel"),
     comparison(PlainNewest, "udp-round-trip", Time, "docker"),
     comparison(PlainNewest, "udp-round-trip", Time, "kernel"),
+    comparison(BridgeNewest, "same-host/udp-64", Rate, "docker"),
+    comparison(BridgeNewest, "same-host/connections", Rate, "docker"),
+    comparison(BridgeNewest, "egress/udp-64", Rate, "docker"),
+    comparison(BridgeNewest, "egress/connections", Rate, "docker"),
+    comparison(BridgeNewest, "published/udp-64", Rate, "docker"),
+    comparison(BridgeNewest, "published/connections", Rate, "docker"),
 ];
 
 /// Computes every selected ratio for which `results` contains both measurements.

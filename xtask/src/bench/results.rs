@@ -22,7 +22,7 @@ pub struct BenchResults {
     pub failures: Vec<String>,
 }
 
-/// The samples from one run of `overlay-bench traffic` in one setting.
+/// The samples from one run of `overlay-bench` in one setting.
 #[derive(Debug, serde::Serialize, serde::Deserialize)]
 pub struct BenchRun {
     pub setting: Setting,

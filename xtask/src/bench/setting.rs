@@ -38,10 +38,13 @@ pub enum Setting {
     AesGcmNewest,
     /// AES-256-GCM and WireGuard in an emulated VM, in wall-clock time
     AesGcmWall,
+    /// Same-host traffic, egress and a published port against Docker's bridge network, on
+    /// Debian's newest kernel, in counted instructions. Ignores --loads and --competitors
+    BridgeNewest,
 }
 
 impl Setting {
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 11] = [
         Self::PlainHere,
         Self::PlainCounted,
         Self::NullCounted,
@@ -52,6 +55,7 @@ impl Setting {
         Self::AesGcmCounted,
         Self::AesGcmNewest,
         Self::AesGcmWall,
+        Self::BridgeNewest,
     ];
 
     /// Returns the name that identifies the setting in result files and on the command line.
@@ -67,6 +71,7 @@ impl Setting {
             Self::AesGcmCounted => "aes-gcm-counted",
             Self::AesGcmNewest => "aes-gcm-newest",
             Self::AesGcmWall => "aes-gcm-wall",
+            Self::BridgeNewest => "bridge-newest",
         }
     }
 
@@ -83,13 +88,18 @@ impl Setting {
             Self::AesGcmCounted => "Encrypted with AES-256-GCM, counted instructions",
             Self::AesGcmNewest => "Encrypted with AES-256-GCM, newest kernel, counted instructions",
             Self::AesGcmWall => "Encrypted with AES-256-GCM, wall-clock time in an emulator",
+            Self::BridgeNewest => "Paths without a tunnel, newest kernel, counted instructions",
         }
     }
 
     /// Returns the value for the `--cipher` option of `overlay-bench`.
     pub fn cipher(self) -> &'static str {
         match self {
-            Self::PlainHere | Self::PlainCounted | Self::PlainNewest | Self::PlainJumbo => "plain",
+            Self::PlainHere
+            | Self::PlainCounted
+            | Self::PlainNewest
+            | Self::PlainJumbo
+            | Self::BridgeNewest => "plain",
             Self::NullCounted | Self::NullNewest | Self::NullJumbo => "null",
             Self::AesGcmCounted | Self::AesGcmNewest | Self::AesGcmWall => "aes-gcm",
         }
@@ -98,6 +108,10 @@ impl Setting {
     /// Whether the setting runs in a VM whose clock is derived from the instruction count.
     pub fn is_counted(self) -> bool {
         !matches!(self, Self::PlainHere | Self::AesGcmWall)
+    }
+
+    pub fn uses_newest_kernel(self) -> bool {
+        self == Self::BridgeNewest || self.stable_counterpart().is_some()
     }
 
     /// For a setting that uses the newest kernel, returns the equivalent setting on the default VM

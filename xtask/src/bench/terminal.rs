@@ -85,9 +85,9 @@ pub fn rows(run: &BenchRun) -> Vec<Vec<String>> {
 }
 
 /// Returns the display unit for a load, and the divisor that converts a measured value to that
-/// unit.
+/// unit. The name of the load may start with a path, as in `egress/udp-64`.
 pub fn unit(load: &str) -> (&'static str, f64) {
-    match load {
+    match load.split_once('/').map_or(load, |(_, load)| load) {
         "tcp-1" | "tcp-8" | "big-tcp" => ("Mbit/s", 1e6),
         "udp-64" | "udp-1400" => ("kpacket/s", 1e3),
         "connections" => ("1/s", 1.0),

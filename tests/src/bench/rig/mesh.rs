@@ -9,7 +9,7 @@ use std::{
 use anyhow::{Result, ensure};
 
 use super::{
-    WIRE_MTU,
+    PUBLISHED_PORT, WIRE_MTU,
     pair::{CONTAINER_IPS, HostPair},
     swarm,
 };
@@ -24,8 +24,6 @@ use crate::{
     },
 };
 
-/// The port that the ingress host publishes, for TCP and UDP.
-pub(super) const PUBLISHED_PORT: u16 = 8000;
 const NETWORK: &str = "net";
 const BACKEND: &str = "backend";
 /// Time for the agents to report the backend as ready, before they are stopped.

@@ -5,6 +5,9 @@
 //! of at most 1,514 bytes, with checksums computed.
 
 pub mod balancer;
+mod docker_bridge;
+mod host;
+mod iptables;
 mod mesh;
 mod overlay;
 mod pair;
@@ -17,8 +20,11 @@ use std::{net::IpAddr, time::Duration};
 use anyhow::{Result, bail};
 use overlay_agent::kernel::bpf::CountedFlows;
 
-pub use self::mesh::MeshRig;
 use self::pair::HostPair;
+pub use self::{
+    host::{HostPath, HostRig},
+    mesh::MeshRig,
+};
 use super::{Cipher, Competitor, LoadPath, cipher::Sa};
 use crate::lab::{Lab, Netns, WIRE, eventually, traffic::Ping, unique_prefix};
 
@@ -26,6 +32,8 @@ use crate::lab::{Lab, Netns, WIRE, eventually, traffic::Ping, unique_prefix};
 pub const WIRE_MTU: u32 = 1500;
 const VNI: u32 = 4097;
 const PORT: u16 = 4789;
+/// The port that a host publishes, for TCP and UDP.
+const PUBLISHED_PORT: u16 = 8000;
 /// Bytes added by VXLAN encapsulation: the outer IPv4, UDP and VXLAN headers and the inner Ethernet
 /// header.
 const VXLAN_OVERHEAD: u32 = 50;

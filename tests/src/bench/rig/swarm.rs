@@ -13,13 +13,14 @@
 use anyhow::Result;
 
 use super::{
-    mesh::PUBLISHED_PORT,
+    PUBLISHED_PORT,
+    iptables::{for_each_protocol, restore_rules},
     pair::{CONTAINER_IPS, HostPair},
     stock,
 };
 use crate::{
     bench::{Cipher, load::BACKEND_PORT},
-    lab::{Netns, command::capture_with_input},
+    lab::Netns,
 };
 
 const GATEWAY_BRIDGE: &str = "docker_gwbridge";
@@ -148,17 +149,4 @@ fn configure_backend(backend: &Netns) -> Result<()> {
         backend,
         &format!("*nat\n{redirect}\nCOMMIT\n*filter\n{accept}\n{block}\nCOMMIT"),
     )
-}
-
-/// Returns `rules` for TCP and for UDP, with the word `PROTOCOL` replaced.
-fn for_each_protocol(rules: &str) -> String {
-    ["tcp", "udp"]
-        .map(|protocol| rules.replace("PROTOCOL", protocol))
-        .join("\n")
-}
-
-fn restore_rules(netns: &Netns, rules: &str) -> Result<()> {
-    let lines: Vec<_> = rules.lines().map(str::trim).collect();
-    let input = lines.join("\n") + "\n";
-    capture_with_input(&mut netns.command("iptables-restore"), &input).map(drop)
 }

@@ -1,0 +1,84 @@
+//! Reproduces the data path of a user-defined bridge network in Docker 29 with default settings.
+//!
+//! The rules follow `drivers/bridge/internal/iptabler` in moby's libnetwork. Docker gets its best
+//! case: the host has no other network than `docker0`, and the containers lack the NAT rules of
+//! Docker's DNS server, which would make them track connections too.
+
+use anyhow::Result;
+
+use super::{
+    PUBLISHED_PORT,
+    iptables::{for_each_protocol, restore_rules},
+    pair::{CONTAINER_IPS, HostPair},
+};
+use crate::bench::load::BACKEND_PORT;
+
+const BRIDGE: &str = "br-0123456789ab";
+const SUBNET: &str = "10.64.0.0/16";
+const GATEWAY: &str = "10.64.0.1";
+
+/// Connects both containers of `pair` to a bridge on its first host, and publishes a port of the
+/// second container.
+pub(super) fn install(pair: &HostPair) -> Result<()> {
+    let host = &pair.hosts[0];
+    host.ip(&format!("link add {BRIDGE} up type bridge"))?;
+    host.ip(&format!("addr add {GATEWAY}/16 dev {BRIDGE}"))?;
+    host.set_sysctl("net/ipv4/ip_forward", "1")?;
+    // Docker needs `br_netfilter` only with `icc=false` or without its userland proxy.
+    let _not_loaded = host.set_sysctl("net/bridge/bridge-nf-call-iptables", "0");
+    for (side, address) in CONTAINER_IPS.into_iter().enumerate() {
+        pair.attach_container(host, side, pair.wire_mtu, &format!("{address}/16"))?;
+        // The next container needs the name `c0`. Older kernels rename only devices that are down.
+        host.ip("link set c0 down")?;
+        host.ip(&format!("link set c0 name veth{side} master {BRIDGE} up"))?;
+        pair.containers[side].ip(&format!("route add default via {GATEWAY}"))?;
+    }
+    restore_rules(host, &rules())
+}
+
+fn rules() -> String {
+    let [client, server] = CONTAINER_IPS;
+    let dnat = for_each_protocol(&format!(
+        "-A DOCKER ! -i {BRIDGE} -p PROTOCOL --dport {PUBLISHED_PORT} -j DNAT --to-destination {server}:{BACKEND_PORT}"
+    ));
+    let accept = for_each_protocol(&format!(
+        "-A DOCKER -d {server} ! -i {BRIDGE} -o {BRIDGE} -p PROTOCOL --dport {BACKEND_PORT} -j ACCEPT"
+    ));
+    format!(
+        "*raw
+         -A PREROUTING -d {client} ! -i {BRIDGE} -j DROP
+         -A PREROUTING -d {server} ! -i {BRIDGE} -j DROP
+         COMMIT
+         *nat
+         :DOCKER -
+         -A PREROUTING -m addrtype --dst-type LOCAL -j DOCKER
+         -A OUTPUT ! -d 127.0.0.0/8 -m addrtype --dst-type LOCAL -j DOCKER
+         -A POSTROUTING -s {SUBNET} ! -o {BRIDGE} -j MASQUERADE
+         -A POSTROUTING -s 172.17.0.0/16 ! -o docker0 -j MASQUERADE
+         {dnat}
+         COMMIT
+         *filter
+         :FORWARD DROP
+         :DOCKER -
+         :DOCKER-BRIDGE -
+         :DOCKER-CT -
+         :DOCKER-FORWARD -
+         :DOCKER-INTERNAL -
+         :DOCKER-USER -
+         -A FORWARD -j DOCKER-USER
+         -A FORWARD -j DOCKER-FORWARD
+         {accept}
+         -A DOCKER ! -i docker0 -o docker0 -j DROP
+         -A DOCKER ! -i {BRIDGE} -o {BRIDGE} -j DROP
+         -A DOCKER-BRIDGE -o docker0 -j DOCKER
+         -A DOCKER-BRIDGE -o {BRIDGE} -j DOCKER
+         -A DOCKER-CT -o docker0 -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT
+         -A DOCKER-CT -o {BRIDGE} -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT
+         -A DOCKER-FORWARD -j DOCKER-CT
+         -A DOCKER-FORWARD -j DOCKER-INTERNAL
+         -A DOCKER-FORWARD -j DOCKER-BRIDGE
+         -A DOCKER-FORWARD -i docker0 -j ACCEPT
+         -A DOCKER-FORWARD -i {BRIDGE} -j ACCEPT
+         COMMIT"
+    )
+}
