@@ -55,6 +55,7 @@ use overlay_core::{
         state::LogState,
         view::{ClusterView, ViewUpdate},
     },
+    shared_map::SharedSet,
     time::{Instant, Timestamp},
 };
 use overlay_ebpf::abi::{MacAddr, Vni};
@@ -300,7 +301,7 @@ fn exchange_messages(
                 attempt,
                 mut data_plane,
             } => {
-                let mut all = BTreeSet::new();
+                let mut all = SharedSet::default();
                 for peer in data_plane.peers.values_mut() {
                     for sa in &mut peer.sas {
                         let (direction, slot) = (sa.direction, sa.slot);

@@ -14,6 +14,7 @@ use overlay_core::{
     },
     key::rotation::{AdoptedSa, Direction, SaUsage, SlotKey, Transmit},
     node::InstalledSa,
+    shared_map::SharedSet,
 };
 use overlay_ebpf::abi::{
     Epoch, Lane, PeerIndex, SaDirection, SecurityAssociation, SecurityAssociationKey, Slot,
@@ -28,7 +29,7 @@ use crate::kernel::xfrm;
 pub fn list_installed(
     objects: &Objects,
     vteps: &BTreeMap<PeerIndex, IpAddr>,
-) -> BTreeSet<InstalledSa> {
+) -> SharedSet<InstalledSa> {
     let index = SaIndex::new(objects, vteps);
     objects
         .maps
@@ -194,7 +195,7 @@ mod tests {
         kernel.objects
     }
 
-    fn desired_sas(desired: &DataPlane) -> BTreeSet<InstalledSa> {
+    fn desired_sas(desired: &DataPlane) -> SharedSet<InstalledSa> {
         let sas = |(peer, config): (&PeerIndex, &overlay_core::dataplane::desired::Peer)| {
             let peer = *peer;
             let name = move |sa: &overlay_core::dataplane::desired::SecurityAssociation| {
@@ -222,7 +223,7 @@ mod tests {
         objects.states.remove(&lost);
         let remaining = list_installed(&objects, &BTreeMap::new());
         assert_eq!(remaining.len(), all.len() - 1);
-        assert!(remaining.is_subset(&all));
+        assert!(remaining.iter().all(|sa| all.contains(sa)));
     }
 
     #[test]

@@ -28,6 +28,7 @@ use overlay_core::{
     diagnostic::Message,
     key::rotation::{AdoptedSa, SaUsage, SlotKey, Transmit},
     node::InstalledSa,
+    shared_map::SharedSet,
 };
 use overlay_ebpf::abi::{PeerIndex, Vni};
 use tokio::sync::{Notify, oneshot, watch};
@@ -62,7 +63,7 @@ pub struct InheritedState {
 pub struct ApplyOutcome {
     /// The number of the newest attempt that this outcome reflects, or 0 before the first attempt.
     pub attempt: u64,
-    pub installed_sas: BTreeSet<InstalledSa>,
+    pub installed_sas: SharedSet<InstalledSa>,
     pub local_endpoints: usize,
     pub remote_endpoints: usize,
     /// The problems that keep the kernel from matching the desired data plane.

@@ -15,6 +15,7 @@ use overlay_core::{
     dataplane::desired::{DataPlane, Keying, Peer},
     key::rotation::{AdoptedSa, Direction, SlotKey, Transmit},
     node::InstalledSa,
+    shared_map::SharedSet,
     time::Instant,
 };
 use overlay_ebpf::abi::{Epoch, Lane, PeerIndex, Vni};
@@ -121,7 +122,7 @@ impl Kernel {
         (sent, changes)
     }
 
-    pub fn installed_sas(&self) -> BTreeSet<InstalledSa> {
+    pub fn installed_sas(&self) -> SharedSet<InstalledSa> {
         let peers = self.peers.iter();
         let installed = peers.flat_map(|(peer, state)| {
             state.slots.iter().flat_map(move |(key, slot)| {

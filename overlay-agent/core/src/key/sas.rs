@@ -6,11 +6,12 @@
 //! applies even if the slot was never installed, because the state machine waits for a removal
 //! event for every slot that it has emitted.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use overlay_ebpf::abi::{Lane, PeerIndex};
+use overlay_ebpf::abi::{Lane, PeerIndex, Slot};
 
-use super::rotation::{KernelEvent, Keying, PeerSas, Sa, SlotKey};
+use super::rotation::{Direction, KernelEvent, Keying, PeerSas, Sa, SlotKey};
+use crate::shared_map::{SharedMap, SharedSet};
 
 /// Identifies an SA that is installed in the kernel.
 pub type InstalledSa = (PeerIndex, SlotKey, Lane);
@@ -27,26 +28,31 @@ enum InstallState {
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct SaTracker {
-    desired: BTreeMap<PeerIndex, PeerSas>,
+    desired: SharedMap<PeerIndex, PeerSas>,
     slots: BTreeMap<(PeerIndex, SlotKey), InstallState>,
-    /// For each peer, the number of the first installation attempt that includes its current
-    /// desired SAs.
-    first_attempt: BTreeMap<PeerIndex, u64>,
+    /// The peers whose desired or installed SAs have changed since they were last compared. Each has
+    /// the number of the first installation attempt that includes its current desired SAs.
+    changed: BTreeMap<PeerIndex, u64>,
+    /// The SAs that were in the kernel after the latest attempt.
+    installed: SharedSet<InstalledSa>,
     attempt: u64,
 }
 
 impl SaTracker {
     /// Returns the SAs that the kernel should have for each peer.
-    pub const fn desired(&self) -> &BTreeMap<PeerIndex, PeerSas> {
+    ///
+    /// [`Self::finish_attempt`] drops the keys from this map. A caller that keeps a clone must then
+    /// replace the clone, so that the keys leave memory.
+    pub const fn desired(&self) -> &SharedMap<PeerIndex, PeerSas> {
         &self.desired
     }
 
     /// Replaces the desired SAs of a peer. Keys that are still waiting to be installed are carried
     /// over.
     pub fn set_desired(&mut self, peer: PeerIndex, mut sas: PeerSas) {
-        let before = self.desired.remove(&peer).unwrap_or_default();
+        let before = self.desired.get(&peer).map_or(&[][..], |it| &it.sas);
         for sa in &mut sas.sas {
-            let previous = before.sas.iter().find(|old| is_same_sa(old, sa));
+            let previous = before.iter().find(|old| is_same_sa(old, sa));
             if let (Keying::Adopted, Some(old)) = (&sa.keying, previous) {
                 sa.keying = old.keying.clone();
             }
@@ -58,7 +64,7 @@ impl SaTracker {
             };
             self.slots.entry((peer, slot_key(sa))).or_insert(state);
         }
-        self.first_attempt.insert(peer, self.attempt + 1);
+        self.changed.insert(peer, self.attempt + 1);
         self.desired.insert(peer, sas);
     }
 
@@ -75,59 +81,67 @@ impl SaTracker {
     pub fn finish_attempt(
         &mut self,
         attempt: u64,
-        installed: &BTreeSet<InstalledSa>,
+        installed: &SharedSet<InstalledSa>,
     ) -> Vec<(PeerIndex, SlotKey, KernelEvent)> {
+        for ((peer, ..), _) in self.installed.diff(installed) {
+            self.changed.entry(*peer).or_insert(attempt);
+        }
+        self.installed = installed.clone();
         let mut events = Vec::new();
-        let slots: Vec<_> = self
-            .slots
-            .iter()
-            .map(|(key, state)| (*key, *state))
-            .collect();
-        for ((peer, slot), state) in slots {
-            if self
-                .first_attempt
-                .get(&peer)
-                .is_none_or(|since| *since > attempt)
-            {
+        for (peer, first_attempt) in std::mem::take(&mut self.changed) {
+            if first_attempt > attempt {
+                self.changed.insert(peer, first_attempt);
                 continue;
             }
-            let lanes = self.lanes(peer, slot);
-            let is_installed = |lane: &Lane| installed.contains(&(peer, slot, *lane));
-            let event = if lanes.is_empty() {
-                let is_removed = !installed
-                    .iter()
-                    .any(|(of, at, _)| (*of, *at) == (peer, slot));
-                is_removed.then_some(KernelEvent::Removed)
-            } else {
-                match (state, lanes.iter().all(is_installed)) {
-                    (InstallState::Pending, true) => Some(KernelEvent::Installed),
-                    (InstallState::Pending, false) => Some(KernelEvent::Failed),
-                    (InstallState::Installed, false) => Some(KernelEvent::Lost),
-                    (InstallState::Installed, true) | (InstallState::Broken, _) => None,
-                }
-            };
-            let Some(event) = event else { continue };
-            match event {
-                KernelEvent::Removed => {
-                    self.slots.remove(&(peer, slot));
-                }
-                KernelEvent::Installed => {
-                    self.slots.insert((peer, slot), InstallState::Installed);
-                }
-                KernelEvent::Failed | KernelEvent::Lost => {
-                    self.slots.insert((peer, slot), InstallState::Broken);
+            for (slot, state) in self.slots_of(peer).collect::<Vec<_>>() {
+                if let Some(event) = self.event(peer, slot, state) {
+                    self.record(peer, slot, event);
+                    events.push((peer, slot, event));
                 }
             }
-            self.drop_keys(peer, slot);
-            events.push((peer, slot, event));
+            if self.slots_of(peer).next().is_none() {
+                self.desired.remove(&peer);
+            }
         }
-        let known: BTreeSet<_> = self.slots.keys().map(|(peer, _)| *peer).collect();
-        self.desired
-            .retain(|peer, sas| known.contains(peer) || !sas.sas.is_empty());
-        let desired = &self.desired;
-        self.first_attempt
-            .retain(|peer, _| desired.contains_key(peer));
         events
+    }
+
+    fn slots_of(&self, peer: PeerIndex) -> impl Iterator<Item = (SlotKey, InstallState)> {
+        let first = SlotKey {
+            direction: Direction::In,
+            slot: Slot::new(0),
+        };
+        let slots = self.slots.range((peer, first)..);
+        slots.map_while(move |((of, slot), state)| (*of == peer).then_some((*slot, *state)))
+    }
+
+    /// Returns the event that the installed SAs imply for a slot, unless it has been reported.
+    fn event(&self, peer: PeerIndex, slot: SlotKey, state: InstallState) -> Option<KernelEvent> {
+        let lanes = self.lanes(peer, slot);
+        if lanes.is_empty() {
+            let mut remaining = self.installed.group((peer, slot), |sa| (sa.0, sa.1));
+            return remaining.next().is_none().then_some(KernelEvent::Removed);
+        }
+        let is_installed = |lane: &Lane| self.installed.contains(&(peer, slot, *lane));
+        match (state, lanes.iter().all(is_installed)) {
+            (InstallState::Pending, true) => Some(KernelEvent::Installed),
+            (InstallState::Pending, false) => Some(KernelEvent::Failed),
+            (InstallState::Installed, false) => Some(KernelEvent::Lost),
+            (InstallState::Installed, true) | (InstallState::Broken, _) => None,
+        }
+    }
+
+    fn record(&mut self, peer: PeerIndex, slot: SlotKey, event: KernelEvent) {
+        let state = match event {
+            KernelEvent::Removed => {
+                self.slots.remove(&(peer, slot));
+                return;
+            }
+            KernelEvent::Installed => InstallState::Installed,
+            KernelEvent::Failed | KernelEvent::Lost => InstallState::Broken,
+        };
+        self.slots.insert((peer, slot), state);
+        self.drop_keys(peer, slot);
     }
 
     fn lanes(&self, peer: PeerIndex, slot: SlotKey) -> Vec<Lane> {
@@ -164,10 +178,10 @@ fn is_same_sa(a: &Sa, b: &Sa) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use overlay_ebpf::abi::{Epoch, Slot};
+    use overlay_ebpf::abi::Epoch;
 
     use super::*;
-    use crate::{cluster::id::Generation, key::rotation::Direction, secret::KeyMaterial};
+    use crate::{cluster::id::Generation, secret::KeyMaterial};
 
     fn peer() -> PeerIndex {
         PeerIndex::new(2).unwrap()
@@ -208,7 +222,7 @@ mod tests {
         }
     }
 
-    fn installed(slots: &[(u8, u8)]) -> BTreeSet<InstalledSa> {
+    fn installed(slots: &[(u8, u8)]) -> SharedSet<InstalledSa> {
         slots
             .iter()
             .map(|&(number, of)| (peer(), slot(number), lane(of)))

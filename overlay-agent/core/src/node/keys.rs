@@ -1,6 +1,6 @@
 //! Connects the key rotation to the cluster view, gossip and the SAs in the kernel.
 
-use std::{collections::BTreeSet, net::SocketAddr};
+use std::collections::BTreeSet;
 
 use overlay_ebpf::abi::PeerIndex;
 use rand::CryptoRng;
@@ -16,6 +16,7 @@ use crate::{
         sas::InstalledSa,
         schedule::EpochSecrets,
     },
+    shared_map::SharedSet,
     time::Instant,
 };
 
@@ -56,7 +57,7 @@ impl NodeMachine {
     pub fn handle_applied(
         &mut self,
         attempt: u64,
-        installed: &BTreeSet<InstalledSa>,
+        installed: &SharedSet<InstalledSa>,
         now: Instant,
         rng: &mut impl CryptoRng,
     ) {
@@ -136,11 +137,11 @@ impl NodeMachine {
                     self.sas.set_desired(peer, sas);
                     self.plan_changed = true;
                 }
-                rotation::RotationAction::Send { peer, message } => {
-                    if let Some((peer, address)) = self.peer_by_index(peer) {
+                rotation::RotationAction::Send { message, .. } => {
+                    if let Some(peer) = self.view.peers.get(&message.to) {
                         self.actions.push(NodeAction::Acknowledge {
-                            peer,
-                            address,
+                            peer: message.to,
+                            address: peer.contact.control,
                             message,
                         });
                     }
@@ -171,14 +172,5 @@ impl NodeMachine {
                 self.handle_gossip_actions(actions, now);
             }
         }
-    }
-
-    fn peer_by_index(&self, index: PeerIndex) -> Option<(NodeId, SocketAddr)> {
-        let (id, peer) = self
-            .view
-            .peers
-            .iter()
-            .find(|(_, peer)| peer.index == index)?;
-        Some((*id, peer.contact.control))
     }
 }

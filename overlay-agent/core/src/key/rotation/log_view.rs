@@ -7,6 +7,7 @@ use overlay_ebpf::abi::PeerIndex;
 use crate::{
     cluster::id::{EpochName, NodeId},
     key::epochs::RotationPhase,
+    shared_map::SharedMap,
 };
 
 /// The role of a live epoch in the key rotation. Variants are ordered by increasing preference for
@@ -40,7 +41,7 @@ pub struct LogView {
     pub epochs: BTreeMap<EpochName, EpochRole>,
     /// Whether this node is still in the member list.
     pub is_member: bool,
-    pub peers: BTreeMap<PeerIndex, RotationMember>,
+    pub peers: SharedMap<PeerIndex, RotationMember>,
 }
 
 impl LogView {

@@ -12,7 +12,7 @@ use super::{
     alarms::Alarms,
     digest::{LagReason, RotationDigest},
     epochs::{EpochKeyMaterial, LiveEpoch, LiveEpochs},
-    log_view::{EpochRole, LogView},
+    log_view::{EpochRole, LogView, RotationMember},
     peer::{PeerContext, PeerRotation},
     sa::{AdoptedSa, Direction, KernelEvent, PeerSas, SlotKey, Transmit},
     settings::RotationSettings,
@@ -20,6 +20,7 @@ use super::{
 use crate::{
     cluster::id::{ClusterId, EpochName, Generation, NodeId},
     key::schedule::{EphemeralKey, EphemeralRecord, EpochSecrets, SecretsMismatchError},
+    shared_map::SharedMap,
     time::Instant,
 };
 
@@ -99,6 +100,8 @@ pub struct Rotation {
     /// Whether the rotation is halted until the agent restarts. This happens if the node was
     /// removed, or if its generation has been used before.
     stopped: bool,
+    /// The peers in the latest view.
+    members: SharedMap<PeerIndex, RotationMember>,
     nodes: BTreeMap<NodeId, PeerIndex>,
     peers: BTreeMap<PeerIndex, PeerRotation>,
     counter: u64,
@@ -130,6 +133,7 @@ impl Rotation {
             revision: None,
             newest: None,
             stopped: false,
+            members: SharedMap::new(),
             nodes: BTreeMap::new(),
             peers: BTreeMap::new(),
             counter: 0,
@@ -179,12 +183,15 @@ impl Rotation {
         if self.stopped || self.revision.is_some_and(|known| view.revision <= known) {
             return;
         }
-        self.revision = Some(view.revision);
+        let is_first = self.revision.replace(view.revision).is_none();
         if !view.is_member {
             self.handle_eviction();
             return;
         }
         let epochs_changed = self.sync_epochs(view);
+        if is_first {
+            self.drop_unlisted_peers(view);
+        }
         self.sync_peers(view, rng);
         self.digest.dirty = true;
         if epochs_changed {
@@ -200,6 +207,7 @@ impl Rotation {
         self.stopped = true;
         self.alarms.raise(Alarm::Evicted);
         self.epochs.live.clear();
+        self.members.clear();
         self.nodes.clear();
         self.pending_pulls.clear();
         self.pending_publishes.clear();
@@ -278,26 +286,28 @@ impl Rotation {
             .map(|(name, epoch)| (*name, epoch.role))
     }
 
-    fn sync_peers(&mut self, view: &LogView, rng: &mut impl CryptoRng) {
-        self.nodes = view
-            .peers
-            .iter()
-            .map(|(index, member)| (member.node, *index))
-            .collect();
-        let removed: Vec<_> = self
-            .peers
-            .values()
-            .filter(|peer| !peer.removed && !view.peers.contains_key(&peer.index))
-            .map(|peer| peer.index)
-            .collect();
-        for peer in removed {
+    /// Releases the adopted SAs of the peers that the first view does not list.
+    fn drop_unlisted_peers(&mut self, view: &LogView) {
+        let adopted = self.peers.keys().copied();
+        let unlisted = adopted.filter(|index| !view.peers.contains_key(index));
+        for peer in unlisted.collect::<Vec<_>>() {
             self.update_peer(peer, 0, |peer, ctx| peer.leave(ctx));
         }
-        for (index, member) in &view.peers {
-            let known = self.peers.get(index);
-            if known.is_none_or(|peer| peer.removed || peer.node.is_none()) {
+    }
+
+    fn sync_peers(&mut self, view: &LogView, rng: &mut impl CryptoRng) {
+        let before = std::mem::replace(&mut self.members, view.peers.clone());
+        for change in before.diff(&view.peers) {
+            if let Some(member) = change.old {
+                self.nodes.remove(&member.node);
+                self.update_peer(*change.key, 0, |peer, ctx| peer.leave(ctx));
+            }
+        }
+        for change in before.diff(&view.peers) {
+            if let Some(member) = change.new {
+                self.nodes.insert(member.node, *change.key);
                 let first_slot = rng.next_u32().to_le_bytes()[0];
-                self.update_peer(*index, first_slot, |peer, ctx| {
+                self.update_peer(*change.key, first_slot, |peer, ctx| {
                     peer.join(member.node, ctx);
                 });
             }
@@ -663,12 +673,10 @@ impl Rotation {
             now: self.now,
         };
         work(peer, &mut context);
-        if let Some(at) = peer.deadline() {
-            self.deadlines.insert((at, index));
-        }
         if peer.removed && peer.slots.is_empty() && !peer.has_sa_changes() {
             self.peers.remove(&index);
-            self.deadlines.retain(|(_, owner)| *owner != index);
+        } else if let Some(at) = peer.deadline() {
+            self.deadlines.insert((at, index));
         }
     }
 }

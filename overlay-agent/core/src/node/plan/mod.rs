@@ -37,7 +37,7 @@ use crate::{
     key::rotation::{self, PeerSas},
     network::networks::ClusterNetwork,
     replicated::view::{ClusterView, ViewPeer},
-    shared_map::SharedSet,
+    shared_map::{SharedMap, SharedSet},
 };
 
 /// Settings of the data plane that each host chooses for itself.
@@ -153,7 +153,7 @@ pub fn data_plane(
     host: &HostSettings,
     local: &[LocalEndpoint],
     topology: &PeerTopology,
-    sas: &BTreeMap<PeerIndex, PeerSas>,
+    sas: &SharedMap<PeerIndex, PeerSas>,
 ) -> Result<DataPlane, PlanError> {
     let node = view
         .peers

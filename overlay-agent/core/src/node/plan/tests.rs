@@ -1,6 +1,6 @@
 //! Tests for validating remote endpoints and deriving the desired data plane from a view.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use overlay_ebpf::abi::{Epoch, Lane, MacAddr, Slot};
 use proptest::prelude::*;
@@ -104,7 +104,7 @@ fn build_data_plane(
     host: &HostSettings,
     local: &[LocalEndpoint],
     remote: &AcceptedEndpoints,
-    sas: &BTreeMap<PeerIndex, PeerSas>,
+    sas: &SharedMap<PeerIndex, PeerSas>,
 ) -> Result<DataPlane, PlanError> {
     data_plane(
         view,
@@ -222,7 +222,7 @@ fn endpoints_of_non_member_are_dropped() {
         &HostSettings::default(),
         &[local(BLUE, 1)],
         &accepted,
-        &BTreeMap::new(),
+        &SharedMap::new(),
     )
     .unwrap();
     assert!(plan.peers.is_empty() && plan.remote_endpoints.is_empty());
@@ -233,7 +233,7 @@ fn endpoints_of_non_member_are_dropped() {
             &HostSettings::default(),
             &[],
             &accepted,
-            &BTreeMap::new()
+            &SharedMap::new()
         ),
         Err(PlanError::NotAMember(id(1)))
     );
@@ -268,7 +268,7 @@ fn cluster_and_host_settings_are_combined() {
         &host,
         &local,
         &AcceptedEndpoints::default(),
-        &BTreeMap::new(),
+        &SharedMap::new(),
     )
     .unwrap();
     assert_eq!(
