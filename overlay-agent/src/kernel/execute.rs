@@ -142,7 +142,7 @@ fn into_host_results(results: Vec<Result<(), xfrm::XfrmError>>) -> Vec<Result<()
 }
 
 /// Installs SAs, after durably recording their keys in the ledger of used keys.
-async fn install(host: &Host, states: &[(StateKey, &XfrmState)]) -> Vec<Result<(), HostError>> {
+async fn install(host: &mut Host, states: &[(StateKey, &XfrmState)]) -> Vec<Result<(), HostError>> {
     let keys = states.iter().filter_map(|(_, state)| match &state.keying {
         Keying::Keyed(material) => Some(KeyId::from_material(material)),
         Keying::Adopted => None,

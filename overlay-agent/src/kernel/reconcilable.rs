@@ -1,10 +1,11 @@
 //! Implements [`Kernel`] for [`Host`], so that the reconciler can observe and change this host.
 
-use std::collections::BTreeSet;
-
-use overlay_core::dataplane::{
-    desired::DataPlane, key_id::KeyId, objects::Objects, reconcile::Kernel, step::Step,
-    underlay::UnderlayState,
+use overlay_core::{
+    dataplane::{
+        desired::DataPlane, key_id::KeyId, objects::Objects, reconcile::Kernel, step::Step,
+        underlay::UnderlayState,
+    },
+    shared_map::SharedSet,
 };
 
 use super::{
@@ -28,7 +29,7 @@ impl Kernel for Host {
         observe::observe(self, known).await
     }
 
-    fn used_keys(&mut self) -> Result<BTreeSet<KeyId>, HostError> {
+    fn used_keys(&mut self) -> Result<SharedSet<KeyId>, HostError> {
         Ok(self.ledger.read()?)
     }
 

@@ -29,6 +29,7 @@ use overlay_core::{
         underlay::UnderlayState,
     },
     diagnostic::{LABELLED_REMEDY, ProblemCode},
+    shared_map::SharedSet,
 };
 use overlay_ebpf::abi::PeerIndex;
 
@@ -159,7 +160,7 @@ impl Kernel for InterruptibleKernel<'_> {
         Self::unless_superseded(&mut self.superseded, self.host.observe_reusing(known)).await
     }
 
-    fn used_keys(&mut self) -> Result<BTreeSet<KeyId>, CheckError> {
+    fn used_keys(&mut self) -> Result<SharedSet<KeyId>, CheckError> {
         Ok(self.host.used_keys()?)
     }
 

@@ -10,14 +10,13 @@
 //! large cluster from growing indefinitely.
 
 use std::{
-    collections::BTreeSet,
     fs::{self, File, OpenOptions},
     io::{self, Read as _, Seek as _, SeekFrom, Write as _},
-    os::unix::fs::OpenOptionsExt as _,
+    os::unix::fs::{MetadataExt as _, OpenOptionsExt as _},
     path::{Path, PathBuf},
 };
 
-use overlay_core::dataplane::key_id::KeyId;
+use overlay_core::{dataplane::key_id::KeyId, shared_map::SharedSet};
 
 use super::{StateError, atomic_file};
 
@@ -26,6 +25,7 @@ const PERMANENT_FILE: &str = "used-keys";
 /// renames it to [`PREVIOUS_EPOCH_FILE`].
 const RECENT_EPOCH_FILE: &str = "used-keys-of-epochs";
 const PREVIOUS_EPOCH_FILE: &str = "used-keys-of-epochs-before";
+const FILES: [&str; 3] = [PERMANENT_FILE, PREVIOUS_EPOCH_FILE, RECENT_EPOCH_FILE];
 /// Length of a line in bytes: 16 hexadecimal digits and a newline.
 const LINE_LEN: usize = 17;
 
@@ -38,7 +38,12 @@ pub struct UsedKeys {
     directory: PathBuf,
     /// The file in which new keys are recorded.
     active_file: &'static str,
+    /// The keys in the files, and the versions of the files that contained them.
+    cache: Option<(FileVersions, SharedSet<KeyId>)>,
 }
+
+/// The inode, size and change time of each of [`FILES`], or `None` for a missing file.
+type FileVersions = Vec<Option<(u64, u64, i64, i64)>>;
 
 impl UsedKeys {
     /// Opens the ledger. New keys are recorded permanently unless [`Self::use_epoch_files`] is
@@ -47,6 +52,7 @@ impl UsedKeys {
         Self {
             directory: state_dir.to_owned(),
             active_file: PERMANENT_FILE,
+            cache: None,
         }
     }
 
@@ -55,15 +61,37 @@ impl UsedKeys {
         self.active_file = RECENT_EPOCH_FILE;
     }
 
-    /// Reads all key IDs in the ledger. Missing files count as empty.
-    pub fn read(&self) -> Result<BTreeSet<KeyId>, StateError> {
-        let mut keys = BTreeSet::new();
-        for name in [PERMANENT_FILE, PREVIOUS_EPOCH_FILE, RECENT_EPOCH_FILE] {
+    /// Returns all key IDs in the ledger. Missing files count as empty. The files are parsed only if
+    /// something other than [`Self::append`] has changed them.
+    pub fn read(&mut self) -> Result<SharedSet<KeyId>, StateError> {
+        let versions = self.file_versions()?;
+        if let Some((cached, keys)) = &self.cache
+            && *cached == versions
+        {
+            return Ok(keys.clone());
+        }
+        self.cache = None;
+        let mut keys = Vec::new();
+        for name in FILES {
             let path = self.directory.join(name);
             let text = atomic_file::read(&path)?.unwrap_or_default();
             keys.append(&mut parse(&path, &text)?);
         }
+        let keys: SharedSet<_> = keys.into_iter().collect();
+        self.cache = Some((versions, keys.clone()));
         Ok(keys)
+    }
+
+    fn file_versions(&self) -> Result<FileVersions, StateError> {
+        let version = |name: &&str| {
+            let path = self.directory.join(name);
+            match fs::metadata(&path) {
+                Ok(it) => Ok(Some((it.ino(), it.size(), it.ctime(), it.ctime_nsec()))),
+                Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+                Err(error) => Err(StateError::io("read", &path)(error)),
+            }
+        };
+        FILES.iter().map(version).collect()
     }
 
     /// Discards the epoch keys that were recorded before the previous call. Call this when the last
@@ -79,11 +107,26 @@ impl UsedKeys {
     }
 
     /// Durably records keys. If this fails, any subset of the keys may have been recorded.
-    pub fn append(&self, keys: impl IntoIterator<Item = KeyId>) -> Result<(), StateError> {
-        let lines: String = keys.into_iter().map(|key| format!("{key}\n")).collect();
-        if lines.is_empty() {
+    pub fn append(&mut self, keys: impl IntoIterator<Item = KeyId>) -> Result<(), StateError> {
+        let keys: Vec<_> = keys.into_iter().collect();
+        if keys.is_empty() {
             return Ok(());
         }
+        let before = self.file_versions()?;
+        let cache = self
+            .cache
+            .take()
+            .filter(|(versions, _)| *versions == before);
+        self.write(&keys)?;
+        if let Some((_, mut known)) = cache {
+            known.extend(keys);
+            self.cache = Some((self.file_versions()?, known));
+        }
+        Ok(())
+    }
+
+    fn write(&self, keys: &[KeyId]) -> Result<(), StateError> {
+        let lines: String = keys.iter().map(|key| format!("{key}\n")).collect();
         atomic_file::create_directory(&self.directory)?;
         let path = self.directory.join(self.active_file);
         let mut file = OpenOptions::new()
@@ -101,7 +144,7 @@ impl UsedKeys {
     }
 }
 
-fn parse(path: &Path, text: &str) -> Result<BTreeSet<KeyId>, StateError> {
+fn parse(path: &Path, text: &str) -> Result<Vec<KeyId>, StateError> {
     let (complete, _torn) = split_partial_line(text);
     complete
         .lines()
@@ -139,13 +182,13 @@ mod tests {
     #[test]
     fn used_key_ledger_keeps_key_ids_and_discards_partial_line() {
         let directory = Directory::new();
-        let ledger = UsedKeys::new(&directory.path().join("deep/er"));
+        let mut ledger = UsedKeys::new(&directory.path().join("deep/er"));
         let path = directory.path().join("deep/er").join(PERMANENT_FILE);
         assert!(ledger.read().unwrap().is_empty());
         ledger.append([]).unwrap();
         assert!(!path.exists());
         ledger.append([KeyId([1; 8]), KeyId([2; 8])]).unwrap();
-        let keys: BTreeSet<KeyId> = [KeyId([1; 8]), KeyId([2; 8])].into();
+        let keys: SharedSet<KeyId> = [KeyId([1; 8]), KeyId([2; 8])].into_iter().collect();
         assert_eq!(ledger.read().unwrap(), keys);
 
         let mut text = fs::read_to_string(&path).unwrap();
@@ -157,9 +200,27 @@ mod tests {
     }
 
     #[test]
+    fn used_key_ledger_is_parsed_again_only_after_another_writer_changed_it() {
+        let directory = Directory::new();
+        let mut ledger = UsedKeys::new(directory.path());
+        assert!(ledger.read().unwrap().is_empty());
+        ledger.append([KeyId([1; 8])]).unwrap();
+        let cached = ledger.cache.clone().unwrap().1;
+        assert!(cached.contains(&KeyId([1; 8])));
+        assert!(ledger.read().unwrap().ptr_eq(&cached));
+
+        let mut other = UsedKeys::new(directory.path());
+        other.append([KeyId([2; 8])]).unwrap();
+        assert_eq!(ledger.read().unwrap().len(), 2);
+        other.append([KeyId([3; 8])]).unwrap();
+        ledger.append([KeyId([4; 8])]).unwrap();
+        assert_eq!(ledger.read().unwrap().len(), 4);
+    }
+
+    #[test]
     fn unreadable_used_key_ledger_is_an_error() {
         let directory = Directory::new();
-        let ledger = UsedKeys::new(directory.path());
+        let mut ledger = UsedKeys::new(directory.path());
         let path = directory.path().join(PERMANENT_FILE);
         fs::write(&path, "not a key\n").unwrap();
         let error = ledger.read().unwrap_err().to_string();
@@ -176,25 +237,25 @@ mod tests {
         let directory = Directory::new();
         let mut ledger = UsedKeys::new(directory.path());
         let key = |number: u8| KeyId([number; 8]);
-        let known = |ledger: &UsedKeys| -> Vec<u8> {
+        let known = |ledger: &mut UsedKeys| -> Vec<u8> {
             let keys = ledger.read().unwrap();
-            keys.into_iter().map(|KeyId(bytes)| bytes[0]).collect()
+            keys.iter().map(|KeyId(bytes)| bytes[0]).collect()
         };
         // Record a permanent key, as for a keys file.
         ledger.append([key(9)]).unwrap();
         ledger.use_epoch_files();
         ledger.retire_epoch().unwrap();
         ledger.append([key(1)]).unwrap();
-        assert_eq!(known(&ledger), [1, 9]);
+        assert_eq!(known(&mut ledger), [1, 9]);
         for number in 1..5 {
             // The next epoch's keys are recorded before the current epoch is retired.
             ledger.append([key(number + 1)]).unwrap();
-            assert!(known(&ledger).contains(&number));
+            assert!(known(&mut ledger).contains(&number));
             ledger.retire_epoch().unwrap();
-            assert!(known(&ledger).contains(&(number + 1)));
+            assert!(known(&mut ledger).contains(&(number + 1)));
         }
         // Retiring again without new keys must keep the current epoch's keys.
         ledger.retire_epoch().unwrap();
-        assert_eq!(known(&ledger), [5, 9]);
+        assert_eq!(known(&mut ledger), [5, 9]);
     }
 }

@@ -9,8 +9,6 @@
 //!
 //! An SA that is already in the kernel is never modified, even if the desired state differs.
 
-use std::collections::BTreeSet;
-
 use overlay_ebpf::abi::{self, PeerIndex};
 
 use super::{
@@ -20,7 +18,7 @@ use super::{
     objects::{Objects, PolicyAction, StateKey, StateMode, XfrmState, policies_between},
     problem::{Problem, ProblemSubject, REMEDY_NEW_SLOT, REMEDY_OR_CLEAR},
 };
-use crate::diagnostic::ProblemCode;
+use crate::{diagnostic::ProblemCode, shared_map::SharedSet};
 
 /// Removes the SAs that are unsafe to install from `compiled`, and reports a problem for each of
 /// them. Encrypted traffic to a peer is blocked if it would use a removed SA. `used` holds the ID
@@ -29,7 +27,7 @@ pub fn admit(
     compiled: &mut Compiled,
     desired: &DataPlane,
     observed: &Objects,
-    used: &BTreeSet<KeyId>,
+    used: &SharedSet<KeyId>,
 ) {
     keep_loaded_map_sizes(compiled, observed);
     let keys: Vec<StateKey> = compiled.objects.states.keys().copied().collect();
@@ -150,7 +148,7 @@ fn check_new_sa(
     desired: &XfrmState,
     desired_entry: &abi::SecurityAssociation,
     outbound: bool,
-    used: &BTreeSet<KeyId>,
+    used: &SharedSet<KeyId>,
 ) -> Option<Rejection> {
     let key_id = KeyId(desired_entry.key_id);
     match desired.keying {

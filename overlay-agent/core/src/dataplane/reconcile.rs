@@ -1,8 +1,6 @@
 //! The reconciler, which brings the kernel in line with the desired data plane. It repeats observe,
 //! compile, diff and execute until no difference remains.
 
-use std::collections::BTreeSet;
-
 use super::{
     admit::admit,
     batch,
@@ -17,7 +15,7 @@ use super::{
     underlay::UnderlayState,
     validate::ValidationError,
 };
-use crate::diagnostic::Message;
+use crate::{diagnostic::Message, shared_map::SharedSet};
 
 /// The `tracing` target of this module. Users refer to it in the `log.level` setting, so it must
 /// not change.
@@ -49,7 +47,7 @@ pub trait Kernel {
     }
 
     /// Returns the IDs of all keys that were ever installed on this node.
-    fn used_keys(&mut self) -> Result<BTreeSet<KeyId>, Self::Error>;
+    fn used_keys(&mut self) -> Result<SharedSet<KeyId>, Self::Error>;
 
     /// Whether the container runtime has released the endpoint with this host-side device. The
     /// container keeps running without the endpoint, so the reconciler must skip the endpoint's
@@ -93,7 +91,7 @@ pub fn plan(
     desired: &DataPlane,
     underlay: &UnderlayState,
     observed: &Objects,
-    used: &BTreeSet<KeyId>,
+    used: &SharedSet<KeyId>,
 ) -> Result<ReconcilePlan, Vec<ValidationError>> {
     let mut compiled: Compiled = compile_reusing(desired, underlay, observed)?;
     admit(&mut compiled, desired, observed, used);
@@ -298,7 +296,7 @@ pub async fn apply_incremental<K: Kernel>(
     let used = if sas.any(|sa| matches!(sa.keying, Keying::Keyed(_))) {
         kernel.used_keys().map_err(ReconcileError::Kernel)?
     } else {
-        BTreeSet::new()
+        SharedSet::default()
     };
     let plan = plan(desired, underlay, current, &used).map_err(ReconcileError::Invalid)?;
     let mut report = ReconcileReport::default();

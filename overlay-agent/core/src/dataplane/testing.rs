@@ -15,7 +15,7 @@ use overlay_ebpf::abi::{Epoch, Lane, MacAddr, PeerIndex, Slot, Vni};
 use super::{
     desired::*, guard, key_id::KeyId, objects::*, reconcile::Kernel, step::Step, underlay::*,
 };
-use crate::secret::KeyMaterial;
+use crate::{secret::KeyMaterial, shared_map::SharedSet};
 
 #[cfg(test)]
 pub use self::strategies::any_data_plane;
@@ -215,7 +215,7 @@ pub fn expect_ready<T>(future: impl Future<Output = T>) -> T {
 /// failures.
 pub struct SimulatedKernel {
     pub objects: Objects,
-    pub used_keys: BTreeSet<KeyId>,
+    pub used_keys: SharedSet<KeyId>,
     pub underlay: Option<UnderlayState>,
     /// The zero-based numbers of the steps that fail, counted since the kernel was created.
     pub failing: BTreeSet<usize>,
@@ -239,7 +239,7 @@ impl Default for SimulatedKernel {
     fn default() -> Self {
         Self {
             objects: Objects::default(),
-            used_keys: BTreeSet::new(),
+            used_keys: SharedSet::default(),
             underlay: None,
             failing: BTreeSet::new(),
             killed_at: usize::MAX,
@@ -280,7 +280,7 @@ impl Kernel for SimulatedKernel {
         Ok(observed)
     }
 
-    fn used_keys(&mut self) -> Result<BTreeSet<KeyId>, InjectedFailure> {
+    fn used_keys(&mut self) -> Result<SharedSet<KeyId>, InjectedFailure> {
         Ok(self.used_keys.clone())
     }
 

@@ -1,7 +1,5 @@
 //! Tests of the reconciler against a simulated kernel, including crashes and failing steps.
 
-use std::collections::BTreeSet;
-
 use overlay_ebpf::abi::{self, NetworkFlags};
 use proptest::prelude::*;
 
@@ -43,7 +41,7 @@ impl Kernel for ContestedKernel {
         self.0.observe().await
     }
 
-    fn used_keys(&mut self) -> Result<BTreeSet<KeyId>, Self::Error> {
+    fn used_keys(&mut self) -> Result<SharedSet<KeyId>, Self::Error> {
         self.0.used_keys()
     }
 
@@ -77,7 +75,7 @@ impl Kernel for ReleasingKernel {
         self.0.observe().await
     }
 
-    fn used_keys(&mut self) -> Result<BTreeSet<KeyId>, Self::Error> {
+    fn used_keys(&mut self) -> Result<SharedSet<KeyId>, Self::Error> {
         self.0.used_keys()
     }
 
@@ -445,7 +443,7 @@ fn failed_sa_keeps_peer_closed_while_other_steps_continue() {
         &example(),
         &underlay_state(&example()),
         &Objects::default(),
-        &BTreeSet::new(),
+        &SharedSet::default(),
     )
     .unwrap()
     .steps;
@@ -596,7 +594,7 @@ fn printed_reconcile_plan_contains_no_key_material() {
         &example(),
         &underlay_state(&example()),
         &Objects::default(),
-        &BTreeSet::new(),
+        &SharedSet::default(),
     )
     .unwrap();
     let printed = format!(
