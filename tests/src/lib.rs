@@ -13,6 +13,7 @@ pub mod image;
 pub mod kubernetes;
 pub mod lab;
 mod log_tail;
+pub mod process_cpu;
 pub mod process_memory;
 pub mod supervise;
 pub mod testrun;

@@ -136,7 +136,7 @@ fn network_name(number: u32) -> String {
 
 /// Builds a request to attach `netns` to network `number`. The interface is named after the
 /// network, so that one namespace can join several networks.
-fn attach_request(number: u32, name: &str, netns: &Netns) -> EndpointAttach {
+pub fn attach_request(number: u32, name: &str, netns: &Netns) -> EndpointAttach {
     EndpointAttach {
         network: network_name(number),
         name: Some(name.to_owned()),

@@ -2,7 +2,6 @@
 //! over existing state after a restart, and memory use.
 
 mod attach;
-mod fake_nodes;
 mod initial_state;
 mod members;
 mod percentiles;
@@ -50,7 +49,7 @@ pub struct ControlOptions {
     /// Numbers of existing local endpoints at which to measure attach and detach
     #[arg(long, value_delimiter = ',', num_args = 0.., default_values_t = [1, 100, 1000])]
     pub local: Vec<u32>,
-    /// Number of attach and detach operations to measure for each --local value
+    /// Number of attach and detach operations to measure for each --local and --members value
     #[arg(long, default_value_t = 200)]
     pub attaches: u32,
     /// Numbers of remote endpoints to install in one update, spread over 1,000 peers
@@ -65,16 +64,11 @@ pub struct ControlOptions {
     /// Number of lanes (SAs per peer and direction) for --rotate
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u8).range(1..=16))]
     pub lanes: u8,
-    /// Numbers of simulated nodes, each of which announces 50 endpoints by gossip
+    /// Numbers of simulated nodes that join a real manager and a real worker
     #[arg(long, value_delimiter = ',', num_args = 0.., default_values_t = [1000])]
     pub members: Vec<u32>,
-    /// Use encrypted networks for --members. On a kernel without ESP, the networks stay closed and
-    /// everything except the SAs is installed
-    #[arg(long)]
-    pub encrypted: bool,
-    /// Give the endpoints of --members the labels of Kubernetes pods
-    #[arg(long)]
-    pub pods: bool,
+    #[command(flatten)]
+    pub cluster: members::MemberOptions,
     /// Number of rounds for --remote and --rotate
     #[arg(long, default_value_t = 5)]
     pub rounds: u32,
@@ -98,7 +92,7 @@ pub fn run_control(options: &ControlOptions) -> Result<()> {
         rotation::measure(count, options.lanes, options.rounds)?;
     }
     for &count in &options.members {
-        members::measure(count, options.encrypted, options.pods)?;
+        members::measure(count, options.attaches, &options.cluster)?;
     }
     for &count in &options.endpoints {
         let mut lab = build_lab(false)?;

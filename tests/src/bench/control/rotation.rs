@@ -26,11 +26,8 @@ use serde_json::{Map, Value, json};
 use super::{initial_state, percentiles};
 use crate::{
     lab::{Lab, keyring},
-    process_memory,
+    process_cpu, process_memory,
 };
-
-/// Length of one clock tick in `/proc/PID/stat`, which is 1 / `USER_HZ`.
-const CLOCK_TICK: Duration = Duration::from_millis(10);
 
 /// Installs SAs for `peers` peers with `lanes` lanes in each direction, and rotates them `rounds`
 /// times.
@@ -80,17 +77,6 @@ impl MemoryUsage {
             peak: kib("VmHWM")?,
         })
     }
-}
-
-/// Returns the user and system CPU time of this process.
-fn cpu_times() -> Result<(Duration, Duration)> {
-    let stat = fs::read_to_string("/proc/self/stat").context("read /proc/self/stat")?;
-    // Skip the process name, which may contain spaces and parentheses.
-    let rest = stat.rsplit_once(") ").context("/proc/self/stat")?.1;
-    let mut ticks = rest.split(' ').skip(11).map(str::parse::<u32>);
-    let mut next =
-        || -> Result<Duration> { Ok(CLOCK_TICK * ticks.next().context("utime, stime")??) };
-    Ok((next()?, next()?))
 }
 
 impl PhaseStats {
@@ -215,7 +201,7 @@ impl Bench {
         let next = desired.clone();
         // Reset the peak resident set size, so that it covers only this phase.
         fs::write("/proc/self/clear_refs", "5").context("write /proc/self/clear_refs")?;
-        let (user, system) = cpu_times()?;
+        let (user, system) = process_cpu::times("self")?;
         let started = Instant::now();
         if sas > 0 {
             self.reconciler.set_desired(next);
@@ -238,7 +224,7 @@ impl Bench {
             ensure!(done == 0, "the check ran {done} steps, expected none");
         }
         let elapsed = started.elapsed();
-        let after = cpu_times()?;
+        let after = process_cpu::times("self")?;
         let phase = self.phases.entry(label).or_default();
         phase.total.push(elapsed);
         phase.plan.push(planned);
