@@ -247,6 +247,12 @@ impl Prober {
             .iter()
             .filter_map(|(id, path)| Some((path.urgency(now)?, path.next_probe_at(), *id)))
             .collect();
+        // In a large cluster nearly all paths are due, but the budget allows only a few probes.
+        let most = (SMALL_BURST_BYTES / SMALL_PROBE_SIZE) as usize;
+        if due.len() > most {
+            due.select_nth_unstable(most);
+            due.truncate(most);
+        }
         due.sort_unstable();
         let mut probes = Vec::new();
         for (urgency, _, path) in due {
@@ -323,6 +329,12 @@ impl Prober {
 
     pub fn reports(&self) -> impl Iterator<Item = (PathId, PathReport)> + '_ {
         self.paths.iter().map(|(id, path)| (*id, path.report()))
+    }
+
+    /// Returns the results of the paths that are unreachable or have a reduced MTU.
+    pub fn faulty_reports(&self) -> impl Iterator<Item = (PathId, PathReport)> + '_ {
+        let faulty = self.paths.iter().filter(|(_, path)| path.is_faulty());
+        faulty.map(|(id, path)| (*id, path.report()))
     }
 
     /// Whether any path works. In a large cluster, a path's result can be minutes old, so it counts

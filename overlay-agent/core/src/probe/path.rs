@@ -279,6 +279,12 @@ impl PathState {
         self.outage.map(|(since, _)| since)
     }
 
+    /// Whether the path is unreachable or has a reduced MTU.
+    pub fn is_faulty(&self) -> bool {
+        let search = &self.mtu_search;
+        self.reachable == Some(false) || search.found.is_some_and(|mtu| mtu < search.endpoint_mtu)
+    }
+
     pub fn report(&self) -> PathReport {
         let recent = self.lost
             & u16::MAX

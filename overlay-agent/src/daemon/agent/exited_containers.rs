@@ -41,6 +41,9 @@ impl NamespaceWatcher {
                     let outcome = outcomes.borrow_and_update();
                     (outcome.missing_netns.clone(), outcome.moved.clone())
                 };
+                if missing.is_empty() && moved.is_empty() {
+                    continue;
+                }
                 for endpoint in node.endpoints() {
                     if let Some(process) = moved.get(&host_device(&endpoint)) {
                         let netns = NetnsRef::Pid(*process);

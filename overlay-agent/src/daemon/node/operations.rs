@@ -258,8 +258,8 @@ impl NodeRuntime {
 
     /// Returns the nodes that are up, and the data paths on which probes are failing.
     pub fn reachability(&self) -> (BTreeSet<NodeId>, BTreeSet<PathId>) {
-        let failing = self.probing.reports().into_iter();
-        let failing = failing.filter(|(_, report)| report.reachable == Some(false));
+        let failing = self.probing.faulty_paths().into_iter();
+        let failing = failing.filter(|(_, (report, _))| report.reachable == Some(false));
         (self.live_nodes(), failing.map(|(path, _)| path).collect())
     }
 }

@@ -28,7 +28,7 @@ use tokio::{
 use super::{events::NodeEventKind, machine::SharedMachine, reporter::Reporter};
 use crate::{
     finding::Finding,
-    kernel::{bpf::PinnedBpf, probe_netns::ProbeNetns},
+    kernel::{bpf, probe_netns::ProbeNetns},
     reconciler::ApplyOutcome,
 };
 
@@ -233,11 +233,8 @@ impl Probing {
     /// Passes the BPF programs' per-peer counts of sent and received packets to the prober.
     async fn read_frame_counters(&self) {
         let pins = self.pins.clone();
-        let read = tokio::task::spawn_blocking(move || match PinnedBpf::open(&pins) {
-            Ok(Some(pinned)) => pinned.peer_stats().unwrap_or_default(),
-            // Ignore errors here, because the components that depend on the BPF maps report them.
-            Ok(None) | Err(_) => BTreeMap::new(),
-        });
+        // Ignore errors here, because the components that depend on the BPF maps report them.
+        let read = tokio::task::spawn_blocking(move || bpf::peer_stats(&pins).unwrap_or_default());
         let stats = read.await.unwrap_or_default();
         let traffic = stats.into_iter().filter_map(|(key, stats)| {
             let traffic = TrafficCounters {
@@ -252,10 +249,11 @@ impl Probing {
 
     /// Publishes the reduced path MTUs, and emits events for new and resolved path problems.
     fn emit_path_problems(&self) {
-        let reports = self.reports().into_iter();
-        let reduced_mtus = reports.filter_map(|(path, report)| Some((path, report.reduced_mtu()?)));
+        let faulty = self.faulty_paths();
+        let reports = faulty.iter();
+        let reduced_mtus = reports.filter_map(|(path, (it, _))| Some((*path, it.reduced_mtu()?)));
         self.netns.set_reduced_mtus(reduced_mtus.collect());
-        let now = self.path_problems();
+        let now = self.diagnose_paths(&faulty);
         let mut known = self.problems.lock();
         let known = known.as_deref_mut();
         let before = match known {
@@ -274,19 +272,15 @@ impl Probing {
         }
     }
 
-    /// Diagnoses the paths that are unreachable or have a reduced MTU. Paths to nodes that gossip
-    /// does not report as up are skipped, because such paths are expected to fail.
-    fn path_problems(&self) -> BTreeSet<PathProblem> {
+    /// Returns the paths that are unreachable or have a reduced MTU, each with its report and with
+    /// whether frames from the peer still arrive.
+    pub(super) fn faulty_paths(&self) -> BTreeMap<PathId, (PathReport, bool)> {
         let now = self.machine.clock.now();
         let prober = self.prober();
-        let faulty = prober.reports().filter(|(_, report)| {
-            report.reachable == Some(false) || report.reduced_mtu().is_some()
-        });
-        let faulty: BTreeMap<_, _> = faulty
+        let faulty = prober.faulty_reports();
+        faulty
             .map(|(path, report)| (path, (report, prober.receives_from_peer(now, path))))
-            .collect();
-        drop(prober);
-        self.diagnose_paths(&faulty)
+            .collect()
     }
 
     /// Diagnoses `path` on the assumption that it is unreachable, for use after a failed ping.
@@ -302,6 +296,8 @@ impl Probing {
             .pop_first()
     }
 
+    /// Finds the causes of faulty paths. Paths to nodes that gossip does not report as up are
+    /// skipped, because such paths are expected to fail.
     fn diagnose_paths(
         &self,
         faulty: &BTreeMap<PathId, (PathReport, bool)>,
@@ -312,14 +308,14 @@ impl Probing {
         self.machine.read(|machine| {
             let view = machine.view();
             let up = machine.gossip().membership().up();
-            let peers = view.peers.iter().filter(|(node, _)| up.contains(node));
-            let observed = peers.flat_map(|(_, peer)| {
+            let observed = view.peers.iter().flat_map(|(node, peer)| {
                 PathKind::ALL.into_iter().filter_map(move |kind| {
                     let path = PathId {
                         peer: peer.index,
                         kind,
                     };
-                    let (report, receives_from_peer) = *faulty.get(&path)?;
+                    let (report, receives_from_peer) =
+                        *faulty.get(&path).filter(|_| up.contains(node))?;
                     Some(ObservedPath {
                         name: peer.name.as_str(),
                         kind,

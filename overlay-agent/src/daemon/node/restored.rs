@@ -62,16 +62,14 @@ fn endpoints_from_maps(pins: &Path) -> Result<Option<Vec<(u32, EndpointRecord)>>
     let Some(pinned) = PinnedBpf::open(pins)? else {
         return Ok(None);
     };
-    let maps = pinned.observe_maps()?;
+    let maps = pinned.maps();
     let mut addresses: BTreeMap<_, Addresses> = BTreeMap::new();
-    for (key, value) in &maps.addresses {
+    for (key, value) in maps.addresses.read()? {
         let ips = addresses.entry((key.vni, value.mac)).or_default();
         ips.push(from_mapped_bytes(&key.address));
     }
-    let remote = maps
-        .endpoints
-        .iter()
-        .filter(|(_, entry)| entry.location == Location::Remote);
+    let entries = maps.endpoints.read()?.into_iter();
+    let remote = entries.filter(|(_, entry)| entry.location == Location::Remote);
     let endpoints = remote.filter_map(|(key, entry)| {
         let endpoint = EndpointRecord {
             vni: Vni::new(key.vni).ok()?,

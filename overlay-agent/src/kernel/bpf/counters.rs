@@ -1,14 +1,14 @@
 //! Reads the per-CPU drop and peer counters, and sums them over all CPUs.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, io, os::fd::AsFd as _, path::Path};
 
-use aya::maps::{Map, MapData, MapError, PerCpuHashMap, PerCpuValues};
+use aya::maps::{IterableMap as _, Map, MapData, MapError, PerCpuHashMap, PerCpuValues};
 use overlay_ebpf::abi::{CounterKey, Direction, DropReason, PacketCount, PeerKey, PeerStats, map};
 
 use super::{
     error::BpfError,
     pin_root::PinRoot,
-    table::{from_array, to_array},
+    table::{for_each_entry, from_array, to_array},
 };
 
 const PEER_KEY_SIZE: usize = size_of::<PeerKey>();
@@ -44,6 +44,12 @@ impl DropCounters {
     }
 }
 
+/// Returns the frames and bytes exchanged with each peer of the data plane pinned at `root`. Unlike
+/// [`super::PinnedBpf::peer_stats`], this opens only one map.
+pub fn peer_stats(root: &Path) -> Result<BTreeMap<PeerKey, PeerStats>, BpfError> {
+    PeerCounters::open(&PinRoot::new(root))?.read()
+}
+
 /// The `peer_stats` map: frames and bytes exchanged with each peer.
 #[derive(Debug)]
 pub(super) struct PeerCounters {
@@ -56,7 +62,7 @@ impl PeerCounters {
     }
 
     pub(super) fn read(&self) -> Result<BTreeMap<PeerKey, PeerStats>, BpfError> {
-        let mut peers = BTreeMap::new();
+        let mut peers = Vec::new();
         self.data.for_each(|key, values| {
             let peer: PeerKey = from_array(map::PEER_STATS, "key", key, key)?;
             let mut sum = PeerStats::default();
@@ -67,10 +73,10 @@ impl PeerCounters {
                 sum.rx_packets += stats.rx_packets;
                 sum.rx_bytes += stats.rx_bytes;
             }
-            peers.insert(peer, sum);
+            peers.push((peer, sum));
             Ok(())
         })?;
-        Ok(peers)
+        Ok(peers.into_iter().collect())
     }
 
     /// Creates zeroed counters for a peer. Existing counters are left unchanged.
@@ -81,6 +87,11 @@ impl PeerCounters {
     pub(super) fn delete(&mut self, key: &PeerKey) -> Result<(), BpfError> {
         self.data.delete(&to_array(key))
     }
+}
+
+fn possible_cpus() -> Result<usize, BpfError> {
+    aya::util::nr_cpus()
+        .map_err(|(path, error)| BpfError::io("read the number of CPUs from", path)(error))
 }
 
 /// A per-CPU hash map with keys of `KS` bytes and values of `VS` bytes.
@@ -117,25 +128,16 @@ impl<const KS: usize, const VS: usize> PerCpu<KS, VS> {
 
     fn for_each(
         &self,
-        mut visit: impl FnMut(&[u8; KS], &[[u8; VS]]) -> Result<(), BpfError>,
+        visit: impl FnMut(&[u8; KS], &[[u8; VS]]) -> Result<(), BpfError>,
     ) -> Result<(), BpfError> {
-        let limit = 4 * self.capacity as usize + 64;
-        for (position, entry) in self.map.iter().enumerate() {
-            if position >= limit {
-                return Err(BpfError::ConcurrentModification(self.name));
-            }
-            let (key, values) = entry.map_err(|source| self.map_error("read", source))?;
-            visit(&key, &values)?;
-        }
-        Ok(())
+        let failed = |source: io::Error| self.map_error("read", source.into());
+        for_each_entry(self.map.map().fd().as_fd(), possible_cpus()?, failed, visit)
     }
 
     fn create(&mut self, key: [u8; KS], setting: &'static str) -> Result<(), BpfError> {
         /// Update flag that leaves an existing entry unchanged (include/uapi/linux/bpf.h).
         const BPF_NOEXIST: u64 = 1;
-        let cpus = aya::util::nr_cpus()
-            .map_err(|(path, error)| BpfError::io("read the number of CPUs from", path)(error))?;
-        let zero = PerCpuValues::try_from(vec![[0; VS]; cpus])
+        let zero = PerCpuValues::try_from(vec![[0; VS]; possible_cpus()?])
             .map_err(|source| self.map_error("prepare a value for", source.into()))?;
         match self.map.insert(key, zero, BPF_NOEXIST) {
             Ok(()) => Ok(()),

@@ -60,6 +60,7 @@ pub use self::{
     clear::clear,
     connection_usage::OpenConnections,
     counted_flows::CountedFlows,
+    counters::peer_stats,
     error::{BpfError, ForeignProgram},
     events::{DropEvents, RingBufReader, enable_capture, monotonic_now},
     grace::start_grace_period,

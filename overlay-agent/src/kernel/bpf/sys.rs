@@ -342,7 +342,8 @@ pub(super) struct Batch {
 }
 
 /// Reads a batch of entries from an array or hash map, starting at `cursor`. Hash buckets are read
-/// whole, and the call fails with `ENOSPC` if the first bucket does not fit into the buffers.
+/// whole, and the call fails with `ENOSPC` if the first bucket does not fit into the buffers. An
+/// entry of a per-CPU hash map fills one element of `values` for each possible CPU.
 pub(super) fn batch_read<const KS: usize, const VS: usize>(
     map: BorrowedFd<'_>,
     cursor: Option<u32>,
@@ -363,13 +364,17 @@ pub(super) fn batch_read<const KS: usize, const VS: usize>(
     }
     let mut info = MapInfo::zeroed();
     object_info(map, &mut info)?;
-    let kinds = [
-        bpf_map_type::BPF_MAP_TYPE_HASH,
-        bpf_map_type::BPF_MAP_TYPE_ARRAY,
-    ];
-    if !kinds.iter().any(|kind| info.kind == *kind as u32)
-        || (info.key_size as usize, info.value_size as usize) != (KS, VS)
-    {
+    let is = |kind: bpf_map_type| info.kind == kind as u32;
+    let values_per_entry =
+        if is(bpf_map_type::BPF_MAP_TYPE_HASH) || is(bpf_map_type::BPF_MAP_TYPE_ARRAY) {
+            1
+        } else if is(bpf_map_type::BPF_MAP_TYPE_PERCPU_HASH) && VS.is_multiple_of(8) {
+            // The kernel pads each CPU's value to a multiple of eight bytes.
+            aya::util::nr_cpus().map_err(|(_, error)| error)?
+        } else {
+            return Err(io::ErrorKind::InvalidInput.into());
+        };
+    if (info.key_size as usize, info.value_size as usize) != (KS, VS) {
         return Err(io::ErrorKind::InvalidInput.into());
     }
     let mut next = 0u32;
@@ -380,7 +385,7 @@ pub(super) fn batch_read<const KS: usize, const VS: usize>(
         out_batch: std::ptr::from_mut(&mut next) as u64,
         keys: keys.as_mut_ptr() as u64,
         values: values.as_mut_ptr() as u64,
-        count: keys.len().min(values.len()) as u32,
+        count: keys.len().min(values.len() / values_per_entry) as u32,
         map_fd: fd_number(map),
         ..Attr::zeroed()
     };

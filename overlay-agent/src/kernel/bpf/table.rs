@@ -18,7 +18,7 @@ use overlay_core::{dataplane::objects::Change, shared_map::SharedMap};
 
 use super::{error::BpfError, grace::GraceCookie, sys};
 
-/// Number of entries read per system call.
+/// Number of values read per system call.
 const BATCH_SIZE: usize = 1024;
 
 /// A hash map with keys `K` of `KS` bytes and values `V` of `VS` bytes.
@@ -249,28 +249,7 @@ where
         mut visit: impl FnMut(&[u8; KS], &[u8; VS]) -> Result<(), BpfError>,
     ) -> Result<(), BpfError> {
         let failed = |source: io::Error| self.map_error("read", source.into());
-        let mut keys = vec![[0; KS]; BATCH_SIZE];
-        let mut values = vec![[0; VS]; BATCH_SIZE];
-        let mut cursor = None;
-        loop {
-            let batch = match sys::batch_read(self.fd.as_fd(), cursor, &mut keys, &mut values) {
-                Err(error) if error.raw_os_error() == Some(libc::ENOSPC) => {
-                    // A hash bucket has more entries than the buffers hold. Retry with larger
-                    // buffers.
-                    keys.resize(2 * keys.len(), [0; KS]);
-                    values.resize(2 * values.len(), [0; VS]);
-                    continue;
-                }
-                batch => batch.map_err(failed)?,
-            };
-            for (key, value) in keys.iter().zip(&values).take(batch.entries) {
-                visit(key, value)?;
-            }
-            cursor = batch.next;
-            if cursor.is_none() {
-                return Ok(());
-            }
-        }
+        for_each_entry(self.fd(), 1, failed, |key, values| visit(key, &values[0]))
     }
 
     fn map_error(&self, attempt: &'static str, source: MapError) -> BpfError {
@@ -278,6 +257,38 @@ where
             attempt,
             map: self.name,
             source,
+        }
+    }
+}
+
+/// Reads a hash map in batches, and calls `visit` with each key and its `values_per_entry` values.
+/// That number is 1, or the number of possible CPUs for a per-CPU map.
+pub(super) fn for_each_entry<const KS: usize, const VS: usize>(
+    map: BorrowedFd<'_>,
+    values_per_entry: usize,
+    failed: impl Fn(io::Error) -> BpfError,
+    mut visit: impl FnMut(&[u8; KS], &[[u8; VS]]) -> Result<(), BpfError>,
+) -> Result<(), BpfError> {
+    let mut keys = vec![[0; KS]; BATCH_SIZE.div_ceil(values_per_entry)];
+    let mut values = vec![[0; VS]; keys.len() * values_per_entry];
+    let mut cursor = None;
+    loop {
+        let batch = match sys::batch_read(map, cursor, &mut keys, &mut values) {
+            Err(error) if error.raw_os_error() == Some(libc::ENOSPC) => {
+                // A hash bucket has more entries than the buffers hold. Retry with larger buffers.
+                keys.resize(2 * keys.len(), [0; KS]);
+                values.resize(2 * values.len(), [0; VS]);
+                continue;
+            }
+            batch => batch.map_err(&failed)?,
+        };
+        let entries = keys.iter().zip(values.chunks_exact(values_per_entry));
+        for (key, values) in entries.take(batch.entries) {
+            visit(key, values)?;
+        }
+        cursor = batch.next;
+        if cursor.is_none() {
+            return Ok(());
         }
     }
 }
