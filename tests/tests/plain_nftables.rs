@@ -96,7 +96,10 @@ impl Tables {
                 port: 4789,
                 esp_in_udp_port: Some(4500),
                 local_vteps: addresses(["192.0.2.1", "2001:db8::1"]),
-                esp_from: addresses(["192.0.2.2", "192.0.2.3"]),
+                esp_from: [2, 3]
+                    .map(|host| IpAddr::from([192, 0, 2, host]))
+                    .into_iter()
+                    .collect(),
                 shared: Some(SharedFirewall {
                     mark,
                     encrypted: true,
@@ -302,7 +305,10 @@ fn update_changes_only_what_differs_and_keeps_the_counters() {
         tables.publish(4, "1001:80");
         tables.publish(9, "2000-2009:3000-3009");
         tables.firewall.esp_from.insert([192, 0, 2, 4].into());
-        tables.firewall.esp_from.pop_first();
+        tables
+            .firewall
+            .esp_from
+            .remove(&IpAddr::from([192, 0, 2, 2]));
         tables.firewall.guards_endpoints = false;
         tables.install().await;
         tables.assert_intact("after adding ports").await;

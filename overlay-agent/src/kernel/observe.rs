@@ -48,8 +48,11 @@ pub async fn observe(host: &mut Host, known: &Objects) -> Result<Objects, HostEr
             .await?
             .into_iter()
             .collect(),
-        endpoints: endpoint_link::observe_with_scan(&devices, scan).await?,
-        attachments: attachments::observe(host)?,
+        endpoints: endpoint_link::observe_with_scan(&devices, scan)
+            .await?
+            .into_iter()
+            .collect(),
+        attachments: attachments::observe(host)?.into_iter().collect(),
         programs: (host.programs.pinned()).map(|pinned| map_sizes(pinned, &host.desired_sizes)),
         maps: map_entries::observe(host, &known.maps, &devices)?,
     })

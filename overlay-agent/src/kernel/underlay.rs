@@ -6,7 +6,6 @@ use std::{
     net::IpAddr,
 };
 
-use overlay_core::address::family::Family;
 use overlay_core::dataplane::{
     compile::routing::forwarding_sysctl,
     cpu_steering,
@@ -14,6 +13,7 @@ use overlay_core::dataplane::{
     endpoint_name::host_device_name,
     underlay::{UnderlayRoute, UnderlayState, XfrmConflict},
 };
+use overlay_core::{address::family::Family, shared_map::SharedMap};
 
 use super::{
     addresses, cpu_load, egress, features,
@@ -141,8 +141,8 @@ async fn resolve_peer_routes(
     desired: &DataPlane,
     underlay: &UnderlayState,
     mark: Option<u32>,
-) -> BTreeMap<IpAddr, UnderlayRoute> {
-    let mut found = BTreeMap::new();
+) -> SharedMap<IpAddr, UnderlayRoute> {
+    let mut found = SharedMap::new();
     for peer in desired.peers.values() {
         let local = desired
             .node

@@ -29,7 +29,7 @@ use overlay_core::{
         underlay::UnderlayState,
     },
     diagnostic::{LABELLED_REMEDY, ProblemCode},
-    shared_map::SharedSet,
+    shared_map::{SharedMap, SharedSet},
 };
 use overlay_ebpf::abi::PeerIndex;
 
@@ -569,7 +569,7 @@ impl Reconciler {
             .known
             .as_ref()
             .map(|it| it.underlay.local_addresses.clone());
-        let mut endpoints_before = BTreeMap::<String, _>::new();
+        let mut endpoints_before = SharedMap::new();
         let on_observed = |known: Option<&KernelSnapshot>, found: &KernelSnapshot| {
             endpoints_before.clone_from(&found.objects.endpoints);
             let scope = UnderlayScope::from_desired(&desired);

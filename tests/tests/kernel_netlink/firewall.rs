@@ -373,7 +373,7 @@ fn only_esp_from_peers_passes_a_default_drop_input_chain() {
         }");
         let mut desired = desired_firewall(&["10.0.0.1"]);
         desired.accepts = view.foreign_chains().await.unwrap();
-        desired.esp_from = BTreeSet::from(["10.0.0.2".parse().unwrap()]);
+        desired.esp_from.insert("10.0.0.2".parse().unwrap());
         firewall::apply(&desired).await.unwrap();
         assert_eq!(view.observe().await.unwrap(), Some(desired));
         let accepted = || {

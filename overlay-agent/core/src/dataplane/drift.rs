@@ -4,11 +4,7 @@
 //! The kernel is compared with the state in which the agent left it, not with the desired state.
 //! The agent's own changes and a new desired data plane therefore never cause an alarm.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
-    time::Duration,
-};
+use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
 use super::{
     objects::{
@@ -19,6 +15,7 @@ use super::{
     step::Step,
     underlay::UnderlayState,
 };
+use crate::shared_map::SharedMap;
 
 /// Returns a message for each difference between the objects as the agent left them and as they are
 /// observed.
@@ -95,7 +92,7 @@ pub fn alarms(expected: &Objects, observed: &Objects, underlay: &UnderlayState) 
 
 /// Whether `step` only restores sysctls that the host overwrites routinely. `endpoints` are the
 /// pairs as they were observed before the step.
-pub fn restores_sysctls(step: &Step, endpoints: &BTreeMap<String, EndpointLink>) -> bool {
+pub fn restores_sysctls(step: &Step, endpoints: &SharedMap<String, EndpointLink>) -> bool {
     match step {
         Step::Sysctl(Change::Set(path, _)) => sysctl::is_set_by_udev(path),
         Step::EndpointLink(change) => (change.value().zip(endpoints.get(change.key())))
@@ -314,7 +311,7 @@ mod tests {
         assert_eq!(kernel.objects, expected);
 
         // Overwritten sysctls do not hide another change of the same pair.
-        observed.first_entry().unwrap().get_mut().mtu -= 1;
+        observed.values_mut().next().unwrap().mtu -= 1;
         assert!(!done.iter().all(|step| restores_sysctls(step, &observed)));
         kernel.objects.endpoints = observed;
         assert_eq!(alarms_after(&expected, &kernel).len(), 1);

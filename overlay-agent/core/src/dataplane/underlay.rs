@@ -18,6 +18,7 @@ use super::{
 };
 use crate::{
     address::{family::Family, subnet::RouteConflict},
+    shared_map::SharedMap,
     text::visible,
 };
 
@@ -26,10 +27,10 @@ use crate::{
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct UnderlayState {
     /// Route to each peer's VTEP.
-    pub routes: BTreeMap<IpAddr, UnderlayRoute>,
+    pub routes: SharedMap<IpAddr, UnderlayRoute>,
     /// The route to each peer's VTEP for encrypted packets, which carry the overlay's mark. `None`
     /// if no routing rule on this host matches on marks.
-    pub marked_routes: Option<BTreeMap<IpAddr, UnderlayRoute>>,
+    pub marked_routes: Option<SharedMap<IpAddr, UnderlayRoute>>,
     /// The devices that could carry underlay traffic: all except loopback, the agent's own devices
     /// and endpoint devices.
     pub devices: BTreeSet<String>,

@@ -72,7 +72,7 @@ impl OwnSnapshot {
         if let Some(contents) = self.table(esp::NAME) {
             let (peers, difference) = esp::parse(contents);
             let altered = difference.map(|it| format!("the nftables table inet overlay_esp {it}"));
-            firewall.esp_from = peers;
+            firewall.esp_from = peers.into_iter().collect();
             firewall.altered = firewall.altered.or(altered);
         }
         Some(firewall)
@@ -159,7 +159,7 @@ impl OwnTables {
             (table::NAME, desired.map(table::contents)),
             (
                 esp::NAME,
-                desired.and_then(|it| esp::contents(&it.esp_from)),
+                desired.and_then(|it| esp::contents(&it.esp_from.iter().copied().collect())),
             ),
         ])
         .await

@@ -1,6 +1,6 @@
 //! Tests for compiling desired data planes into kernel objects.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use overlay_ebpf::abi::{self, ConfigFlags, NetworkFlags, VtepRole, network::FLOOD_TARGETS_MAX};
 
@@ -342,11 +342,11 @@ fn esp_from_peers_is_marked_when_a_foreign_firewall_chain_filters_input() {
         let firewall = compile(&desired, &underlay).unwrap().objects.firewall;
         firewall.unwrap().esp_from
     };
-    assert_eq!(chain(AcceptedTraffic::Reentered), BTreeSet::new());
+    assert!(chain(AcceptedTraffic::Reentered).is_empty());
     // Node 3 is not listed, because it shares only a plain network.
     assert_eq!(
         chain(AcceptedTraffic::Esp),
-        ["192.0.2.2".parse().unwrap()].into()
+        ["192.0.2.2".parse().unwrap()].into_iter().collect()
     );
 }
 
@@ -396,7 +396,7 @@ fn endpoint_ipv6_routes_are_dropped_when_mtu_is_too_small() {
     endpoint.routes = vec![to("10.9.0.1"), to("fd00:9::")];
     let routes = |desired: &DataPlane| {
         let endpoints = compiled(desired).objects.endpoints;
-        let mut routes = endpoints.into_values().flat_map(|link| link.routes);
+        let mut routes = endpoints.values().flat_map(|link| link.routes.clone());
         (routes.next(), routes.next(), routes.next())
     };
     assert_eq!(
@@ -641,7 +641,7 @@ fn encrypted_packets_follow_the_routes_for_their_mark() {
     assert_eq!(lanes(&compile(&desired, &underlay).unwrap(), 2), Some(0));
 
     underlay.disable_xfrm.clear();
-    underlay.marked_routes = Some(BTreeMap::new());
+    underlay.marked_routes = Some(Default::default());
     let compiled = compile(&desired, &underlay).unwrap();
     assert_eq!(lanes(&compiled, 2), Some(0));
     assert!(has_closing_problem(

@@ -4,7 +4,7 @@
 use std::{collections::BTreeSet, fmt, net::IpAddr};
 
 use super::{Change, Drift, REENTRY_DEVICE};
-use crate::text::visible;
+use crate::{shared_map::SharedSet, text::visible};
 
 /// The nftables table `inet overlay`, plus the accept rules in foreign chains that could otherwise
 /// drop overlay packets.
@@ -21,7 +21,7 @@ pub struct Firewall {
     pub shared: Option<SharedFirewall>,
     /// The VTEPs of the peers whose ESP packets are marked, so that the [`AcceptedTraffic::Esp`]
     /// accept rules match them. Empty if there is no such rule.
-    pub esp_from: BTreeSet<IpAddr>,
+    pub esp_from: SharedSet<IpAddr>,
     /// The foreign chains that get a rule to accept overlay packets. These rules are needed because
     /// an accept in the agent's own chain does not override a drop in another chain.
     /// [`AcceptedTraffic`] determines each rule's position.

@@ -16,7 +16,7 @@ pub struct MapEntries {
     pub config: Option<ConfigEntry>,
     pub networks: BTreeMap<abi::NetworkKey, abi::Network>,
     /// The VNI and MAC address of each local endpoint, keyed by the name of its host-side device.
-    pub local_ports: BTreeMap<String, abi::LocalPort>,
+    pub local_ports: SharedMap<String, abi::LocalPort>,
     pub endpoints: SharedMap<abi::EndpointKey, EndpointEntry>,
     pub addresses: SharedMap<abi::AddressKey, abi::Address>,
     pub prefixes: BTreeMap<abi::PrefixKey, abi::Address>,

@@ -57,7 +57,8 @@ pub use self::{
     state::{Encap, StateKey, StateMode, XfrmState},
 };
 
-/// All kernel objects that the agent manages. The tables that grow with the cluster are
+/// All kernel objects that the agent manages. The tables that grow with the cluster or
+/// with the number of local endpoints are
 /// [`SharedMap`]s.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Objects {
@@ -78,8 +79,8 @@ pub struct Objects {
     pub policies: SharedMap<PolicyKey, Policy>,
     pub states: SharedMap<StateKey, XfrmState>,
     pub neighbours: SharedSet<Neighbour>,
-    pub endpoints: BTreeMap<String, EndpointLink>,
+    pub endpoints: SharedMap<String, EndpointLink>,
     /// The BPF programs and the devices to which they are attached.
-    pub attachments: BTreeSet<Attachment>,
+    pub attachments: SharedSet<Attachment>,
     pub maps: MapEntries,
 }
