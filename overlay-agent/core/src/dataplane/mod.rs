@@ -35,7 +35,6 @@ pub mod probes;
 pub mod problem;
 pub mod reconcile;
 pub mod routing;
-pub mod service_table;
 pub mod steering_state;
 pub mod step;
 pub mod testing;

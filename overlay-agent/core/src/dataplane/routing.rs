@@ -1,6 +1,8 @@
 //! The parts of the desired data plane that go beyond layer-2 forwarding: gateways, published
 //! ports, owned subnets and services.
 
+pub mod service_table;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
@@ -10,12 +12,10 @@ use ipnet::IpNet;
 use overlay_ebpf::abi::{MacAddr, Vni};
 use serde::{Deserialize, Serialize};
 
+use self::service_table::{NetworkAddress, ServiceId, ServiceTable};
 use super::{
-    chained::ChainedPlugins,
-    cluster_ips::ServiceDetails,
-    desired::LocalEndpoint,
+    chained::ChainedPlugins, cluster_ips::ServiceDetails, desired::LocalEndpoint,
     endpoint_name::host_device_name,
-    service_table::{ServiceId, ServiceTable},
 };
 use crate::{
     address::{
@@ -213,8 +213,30 @@ impl Routing {
         *self == Self::default()
     }
 
-    pub fn cluster_ip_services(&self) -> impl Iterator<Item = &DesiredService> {
-        self.kubernetes.iter().flat_map(|it| it.services.iter())
+    /// Iterates over the table of the overlay's own services and that of the ClusterIP services.
+    pub fn service_tables(&self) -> impl Iterator<Item = &ServiceTable> {
+        std::iter::once(&self.services).chain(self.kubernetes.iter().map(|it| &it.services))
+    }
+
+    pub fn is_service_address(&self, address: NetworkAddress) -> bool {
+        let mut tables = self.service_tables();
+        tables.any(|table| table.at(address).next().is_some())
+    }
+
+    /// Whether a service lists `address` as a backend, whether or not the backend is ready.
+    pub fn is_backend(&self, address: NetworkAddress) -> bool {
+        let mut tables = self.service_tables();
+        tables.any(|table| table.fronting(address).next().is_some())
+    }
+
+    /// Returns the addresses for which [`Self::is_service_address`] or [`Self::is_backend`] may
+    /// differ in `new`.
+    pub fn changed_service_addresses(&self, new: &Self) -> BTreeSet<NetworkAddress> {
+        let empty = ServiceTable::default();
+        let [old_ips, new_ips] =
+            [self, new].map(|it| it.kubernetes.as_ref().map_or(&empty, |it| &it.services));
+        let own = self.services.changed_addresses(&new.services);
+        own.chain(old_ips.changed_addresses(new_ips)).collect()
     }
 
     pub fn gateway(&self, vni: Vni) -> Option<&Gateway> {

@@ -48,7 +48,11 @@ use crate::{
         id::{EpochName, Generation, NodeId},
         identity::Role,
     },
-    dataplane::{desired, path::PathKind, routing::KubernetesState, service_table::ServiceTable},
+    dataplane::{
+        desired,
+        path::PathKind,
+        routing::{KubernetesState, service_table::ServiceTable},
+    },
     diagnostic::REMEDY,
     endpoint::{
         aliases::{Alias, LocalAliases},

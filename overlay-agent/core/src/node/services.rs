@@ -12,7 +12,7 @@ use rand::CryptoRng;
 use super::{NodeMachine, attributes::attributes_from_row};
 use crate::{
     cluster::{gossip::record::RecordBody, id::NodeId},
-    dataplane::{routing::KubernetesState, service_table::ServiceTable},
+    dataplane::routing::{KubernetesState, service_table::ServiceTable},
     endpoint::row::EndpointAttributes,
     probe::PathId,
     service::{

@@ -2,10 +2,13 @@
 
 use std::net::IpAddr;
 
-use overlay_ebpf::abi::{AddressKey, BackendKey, Ip, Service};
+use overlay_ebpf::abi::{Address, AddressKey, BackendKey, Ip, Service};
 use sha2::{Digest as _, Sha256};
 
-use crate::dataplane::{objects::MapEntries, routing::DesiredService, step::mapped_ip};
+use crate::{
+    dataplane::{routing::DesiredService, step::mapped_ip},
+    shared_map::SharedMap,
+};
 
 /// The backends of one service address. Both lists are sorted in the order that the BPF programs'
 /// search requires.
@@ -18,16 +21,20 @@ pub struct BackendList {
 }
 
 impl BackendList {
-    /// Selects the service's backends that are in the IP family of `address` and that this node can
-    /// reach.
-    pub fn new(service: &DesiredService, address: IpAddr, maps: &MapEntries) -> Self {
+    /// Selects the service's backends that are in the IP family of `address` and that have an
+    /// entry in `addresses`, which means that this node can reach them.
+    pub fn new(
+        service: &DesiredService,
+        address: IpAddr,
+        addresses: &SharedMap<AddressKey, Address>,
+    ) -> Self {
         let reachable = |backends: &[IpAddr]| {
             let backends = backends.iter().copied();
             let of_family = backends.filter(|backend| backend.is_ipv4() == address.is_ipv4());
             let mut backends: Vec<_> = of_family.map(mapped_ip).collect();
             backends.retain(|backend| {
                 let (vni, address) = (service.vni.get(), backend.bytes);
-                maps.addresses.contains_key(&AddressKey { vni, address })
+                addresses.contains_key(&AddressKey { vni, address })
             });
             backends.sort_unstable_by_key(|backend| *backend.words());
             backends.dedup();
@@ -64,9 +71,9 @@ impl BackendList {
     }
 
     /// Returns the list's entries in the `backends` map. `id` must be [`Self::id`].
-    pub fn into_entries(self, id: u64) -> impl Iterator<Item = (BackendKey, Ip)> {
+    pub fn entries(&self, id: u64) -> impl Iterator<Item = (BackendKey, Ip)> {
         let keys = |list: u64| (0..).map(move |position| BackendKey { list, position });
-        let draining = keys(id | Service::DRAINING).zip(self.draining);
-        keys(id).zip(self.active).chain(draining)
+        let draining = keys(id | Service::DRAINING).zip(self.draining.iter().copied());
+        keys(id).zip(self.active.iter().copied()).chain(draining)
     }
 }

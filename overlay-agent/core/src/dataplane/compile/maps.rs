@@ -1,9 +1,6 @@
 //! Compiles the BPF map entries for networks, endpoints, addresses, peers and flood lists.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
-};
+use std::{collections::BTreeMap, net::IpAddr};
 
 use overlay_ebpf::abi::{self, MacAddr, NetworkFlags, PeerIndex, Vni, VtepRole};
 
@@ -28,10 +25,7 @@ pub fn compile(plan: &Plan<'_>, observed: &MapEntries, objects: &mut Objects) {
     compile_local_ports(plan, maps);
     let size_hint = plan.desired.local_endpoints.len() + plan.desired.remote_endpoints.len();
     maps.endpoints = reuse_if_equal(&observed.endpoints, size_hint, || endpoint_entries(plan));
-    let backends = services::backend_addresses(&plan.desired.routing);
-    maps.addresses = reuse_if_equal(&observed.addresses, size_hint, || {
-        address_entries(plan, &backends)
-    });
+    maps.addresses = reuse_if_equal(&observed.addresses, size_hint, || address_entries(plan));
     compile_memberships(plan, maps);
     compile_flood_lists(plan, maps);
     compile_vteps(plan, maps);
@@ -140,10 +134,7 @@ fn probe_endpoints(plan: &Plan<'_>) -> impl Iterator<Item = (PathKind, PeerIndex
     })
 }
 
-fn address_entries(
-    plan: &Plan<'_>,
-    backends: &BTreeSet<(Vni, IpAddr)>,
-) -> impl Iterator<Item = (abi::AddressKey, abi::Address)> {
+fn address_entries(plan: &Plan<'_>) -> impl Iterator<Item = (abi::AddressKey, abi::Address)> {
     let local = plan.desired.local_endpoints.iter().flat_map(|endpoint| {
         let addresses = routing::interface_addresses(&plan.desired.routing, endpoint);
         addresses.map(|(ip, _)| (endpoint.vni, endpoint.mac, ip))
@@ -176,7 +167,7 @@ fn address_entries(
             };
             let address = abi::Address {
                 mac: mac.0,
-                reserved: match backends.contains(&(vni, ip)) {
+                reserved: match plan.desired.routing.is_backend((vni, ip)) {
                     true => abi::Address::BACKEND,
                     false => [0; 2],
                 },

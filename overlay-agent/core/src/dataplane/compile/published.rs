@@ -6,9 +6,7 @@ use std::{
 };
 
 use ipnet::IpNet;
-use overlay_ebpf::abi::{
-    AddressKey, EndpointKey, MacAddr, NetworkFlags, NetworkKey, PortRangeKey, Vni,
-};
+use overlay_ebpf::abi::{AddressKey, EndpointKey, MacAddr, NetworkFlags, NetworkKey, PortRangeKey};
 
 use super::routing::prefix_entry;
 use crate::{
@@ -35,17 +33,21 @@ const LOCAL_SCOPES: [IpNet; 2] = [
 /// Adds the entries for the published services to `maps`, which must already contain the networks,
 /// endpoints, addresses and prefixes.
 pub fn compile(desired: &DataPlane, maps: &mut MapEntries, problems: &mut Vec<Problem>) {
-    let (mut networks, mut incomplete) = (BTreeSet::new(), BTreeSet::new());
-    for service in desired.routing.services.iter() {
-        if service.published.is_empty() {
+    let services = &desired.routing.services;
+    let mut incomplete = BTreeSet::new();
+    for endpoint in &desired.local_endpoints {
+        if !services.publishes_in(endpoint.vni) {
             continue;
         }
-        networks.insert(service.vni);
-        if !open_backend_ports(service, maps) {
-            incomplete.insert(service.name.as_str());
+        reserve_internal_sources(endpoint, maps);
+        for &(backend, _) in &endpoint.addresses {
+            for service in services.published_with((endpoint.vni, backend)) {
+                if !open_backend_ports(service, backend, maps) {
+                    incomplete.insert(service.name.as_str());
+                }
+            }
         }
     }
-    reserve_internal_sources(&networks, &desired.local_endpoints, maps);
     if let Some(first) = incomplete.first() {
         problems.push(Problem::warning(
             ProblemCode::PUBLISHED_PORTS_FULL,
@@ -60,28 +62,23 @@ pub fn compile(desired: &DataPlane, maps: &mut MapEntries, problems: &mut Vec<Pr
     }
 }
 
-/// Opens the published ports of the service's local backends. Returns `false` if the entries of a
-/// backend did not fit.
-fn open_backend_ports(service: &DesiredService, maps: &mut MapEntries) -> bool {
-    let vni = service.vni.get();
-    let mut is_complete = true;
-    for backend in service.all_backends() {
-        let address = to_mapped_bytes(backend);
-        let backend = AddressKey { vni, address };
-        if !is_local(&backend, maps) {
-            continue;
-        }
-        let mut keys: BTreeSet<_> = port_keys(service, backend).collect();
-        keys.retain(|key| !maps.published_ports.contains_key(key));
-        if maps.published_ports.len() + keys.len() > MAX_ENTRIES {
-            is_complete = false;
-        } else if let Some(network) = maps.networks.get_mut(&NetworkKey { vni }) {
-            network.flags |= NetworkFlags::PUBLISHED;
-            maps.published_ports
-                .extend(keys.into_iter().map(|key| (key, 0)));
-        }
+/// Opens the service's published ports on a local backend. Returns `false` if the entries do not
+/// fit.
+fn open_backend_ports(service: &DesiredService, backend: IpAddr, maps: &mut MapEntries) -> bool {
+    let (vni, address) = (service.vni.get(), to_mapped_bytes(backend));
+    let backend = AddressKey { vni, address };
+    if !is_local(&backend, maps) {
+        return true;
     }
-    is_complete
+    let mut keys: BTreeSet<_> = port_keys(service, backend).collect();
+    keys.retain(|key| !maps.published_ports.contains_key(key));
+    let fits = maps.published_ports.len() + keys.len() <= MAX_ENTRIES;
+    if fits && let Some(network) = maps.networks.get_mut(&NetworkKey { vni }) {
+        network.flags |= NetworkFlags::PUBLISHED;
+        maps.published_ports
+            .extend(keys.into_iter().map(|key| (key, 0)));
+    }
+    fits
 }
 
 fn is_local(address: &AddressKey, maps: &MapEntries) -> bool {
@@ -109,19 +106,13 @@ fn port_keys(service: &DesiredService, backend: AddressKey) -> impl Iterator<Ite
     })
 }
 
-/// Assigns the subnets of `networks` and the [`LOCAL_SCOPES`] to the all-zero MAC, which no
+/// Assigns the subnets of `endpoint` and the [`LOCAL_SCOPES`] to the all-zero MAC, which no
 /// endpoint has. The BPF programs would otherwise accept an unassigned address of these subnets as
 /// an external client's, and the backend would take that client for a neighbour.
-fn reserve_internal_sources(
-    networks: &BTreeSet<Vni>,
-    endpoints: &[LocalEndpoint],
-    maps: &mut MapEntries,
-) {
-    for endpoint in endpoints.iter().filter(|it| networks.contains(&it.vni)) {
-        for subnet in endpoint.subnets().chain(LOCAL_SCOPES) {
-            let (key, unowned) = prefix_entry(endpoint.vni, subnet, MacAddr([0; 6]));
-            maps.prefixes.entry(key).or_insert(unowned);
-        }
+fn reserve_internal_sources(endpoint: &LocalEndpoint, maps: &mut MapEntries) {
+    for subnet in endpoint.subnets().chain(LOCAL_SCOPES) {
+        let (key, unowned) = prefix_entry(endpoint.vni, subnet, MacAddr([0; 6]));
+        maps.prefixes.entry(key).or_insert(unowned);
     }
 }
 

@@ -1,18 +1,13 @@
 //! Determines which local endpoints serve external clients, and so need a [`ReplyRoute`].
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
-};
-
-use overlay_ebpf::abi::Vni;
+use std::{collections::BTreeSet, net::IpAddr};
 
 use crate::{
     address::{port::Protocol, port_range::PortRange},
     dataplane::{
         desired::LocalEndpoint,
         objects::reply_route::{ReplyRoute, merge_ports},
-        routing::{DesiredService, Routing},
+        routing::Routing,
     },
 };
 
@@ -20,30 +15,11 @@ use crate::{
 /// services.
 pub(super) struct ReplyRoutes<'a> {
     routing: &'a Routing,
-    /// The published services of each local backend address.
-    services: BTreeMap<(Vni, IpAddr), Vec<&'a DesiredService>>,
 }
 
 impl<'a> ReplyRoutes<'a> {
-    pub(super) fn new(routing: &'a Routing, local: &[LocalEndpoint]) -> Self {
-        let mut services: BTreeMap<(Vni, IpAddr), Vec<&DesiredService>> = BTreeMap::new();
-        for service in routing.services.iter() {
-            if service.published.is_empty() {
-                continue;
-            }
-            if services.is_empty() {
-                for endpoint in local {
-                    let addresses = endpoint.addresses.iter();
-                    services.extend(addresses.map(|(it, _)| ((endpoint.vni, *it), Vec::new())));
-                }
-            }
-            for backend in service.all_backends() {
-                if let Some(known) = services.get_mut(&(service.vni, backend)) {
-                    known.push(service);
-                }
-            }
-        }
-        Self { routing, services }
+    pub(super) const fn new(routing: &'a Routing) -> Self {
+        Self { routing }
     }
 
     pub(super) fn of(&self, endpoint: &LocalEndpoint) -> BTreeSet<ReplyRoute> {
@@ -54,8 +30,8 @@ impl<'a> ReplyRoutes<'a> {
     }
 
     fn for_address(&self, endpoint: &LocalEndpoint, source: IpAddr) -> Option<ReplyRoute> {
-        let services = self.services.get(&(endpoint.vni, source));
-        let services = services.into_iter().flatten();
+        let services = Vec::from_iter(self.routing.services.published_with((endpoint.vni, source)));
+        let services = services.iter();
         let rule_ports = |protocol: Protocol, range: PortRange| {
             (protocol, (range.first().get(), range.last().get()))
         };
@@ -92,7 +68,10 @@ impl<'a> ReplyRoutes<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::dataplane::{routing::BackendReadiness, testing};
+    use crate::dataplane::{
+        routing::{BackendReadiness, DesiredService},
+        testing,
+    };
 
     #[test]
     fn only_backends_of_published_services_get_a_reply_route() {
@@ -117,7 +96,7 @@ mod tests {
                 services: vec![service].into(),
                 ..Routing::default()
             };
-            let routes = ReplyRoutes::new(&routing, &local);
+            let routes = ReplyRoutes::new(&routing);
             local.each_ref().map(|it| Vec::from_iter(routes.of(it)))
         };
         assert_eq!(routes(&[]), [[], []]);

@@ -1,0 +1,121 @@
+//! The values on which the map entries of services depend, and the services that a change affects.
+
+use std::{collections::BTreeSet, net::IpAddr};
+
+use overlay_ebpf::abi::{self, AddressKey, Vni};
+
+use super::part::Part;
+use crate::{
+    dataplane::{
+        compile::backend_list::BackendList,
+        objects::MapEntries,
+        routing::{
+            KubernetesState, Routing,
+            service_table::{NetworkAddress, ServiceTable, addresses_of},
+        },
+        step::from_mapped_bytes,
+    },
+    shared_map::SharedMap,
+};
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Inputs {
+    services: ServiceTable,
+    kubernetes: Option<KubernetesState>,
+    /// The networks that have an entry in the `networks` map.
+    networks: BTreeSet<u32>,
+    /// The `addresses` map, which has an entry for every backend that this node can reach.
+    addresses: SharedMap<AddressKey, abi::Address>,
+    /// The host's own addresses.
+    local_addresses: BTreeSet<IpAddr>,
+}
+
+impl Inputs {
+    pub fn new(routing: &Routing, local_addresses: &BTreeSet<IpAddr>, maps: &MapEntries) -> Self {
+        Self {
+            services: routing.services.clone(),
+            kubernetes: routing.kubernetes.clone(),
+            networks: maps.networks.keys().map(|key| key.vni).collect(),
+            addresses: maps.addresses.clone(),
+            local_addresses: local_addresses.clone(),
+        }
+    }
+
+    /// Iterates over the tables of services, each with the value for [`Part::kubernetes`].
+    fn tables(&self) -> impl Iterator<Item = (&ServiceTable, Option<&KubernetesState>)> {
+        let cluster_ips = self.kubernetes.iter().map(|it| (&it.services, Some(it)));
+        std::iter::once((&self.services, None)).chain(cluster_ips)
+    }
+
+    /// Whether a part gets map entries. A ClusterIP that the host holds gets none, so that its
+    /// traffic reaches the process that listens on the host, such as NodeLocal DNSCache.
+    fn is_served(&self, part: &Part<'_>) -> bool {
+        self.networks.contains(&part.service.vni.get())
+            && !(part.kubernetes.is_some() && self.local_addresses.contains(&part.address))
+    }
+
+    /// Iterates over all parts, starting with those of the overlay's own services.
+    pub fn parts(&self) -> impl Iterator<Item = Part<'_>> {
+        let services = (self.tables())
+            .flat_map(|(table, kubernetes)| table.iter().map(move |it| (it, kubernetes)));
+        let parts = services.flat_map(|(service, kubernetes)| {
+            service.addresses.iter().map(move |&address| Part {
+                service,
+                address,
+                kubernetes,
+            })
+        });
+        parts.filter(|part| self.is_served(part))
+    }
+
+    /// Iterates over the parts that have one address, in the order of [`Self::parts`].
+    pub fn parts_at(&self, (vni, address): NetworkAddress) -> impl Iterator<Item = Part<'_>> {
+        let parts = self.tables().flat_map(move |(table, kubernetes)| {
+            table.at((vni, address)).map(move |service| Part {
+                service,
+                address,
+                kubernetes,
+            })
+        });
+        parts.filter(|part| self.is_served(part))
+    }
+
+    pub fn backends(&self, part: Part<'_>) -> BackendList {
+        BackendList::new(part.service, part.address, &self.addresses)
+    }
+
+    /// Returns the service addresses whose entries may differ in `new`, or `None` if any may.
+    pub fn affected(&self, new: &Self) -> Option<BTreeSet<NetworkAddress>> {
+        let network = |it: &Self| it.kubernetes.as_ref().map(|it| it.cluster_ip_rules.vni);
+        if self.networks != new.networks || network(self) != network(new) {
+            return None;
+        }
+        let mut affected = BTreeSet::new();
+        for ((before, _), (after, _)) in self.tables().zip(new.tables()) {
+            for id in before.changed(after) {
+                affected.extend(addresses_of(before.get(id)).chain(addresses_of(after.get(id))));
+            }
+        }
+        if let Some((before, after)) = self.kubernetes.as_ref().zip(new.kubernetes.as_ref()) {
+            let vni = after.cluster_ip_rules.vni;
+            for details in before.details.diff(&after.details) {
+                let id = (vni, details.key.as_str().into());
+                affected.extend(addresses_of(after.services.get(&id)));
+            }
+            let local = (self.local_addresses).symmetric_difference(&new.local_addresses);
+            affected.extend(local.map(|address| (vni, *address)));
+        }
+        if new.tables().all(|(table, _)| table.is_empty()) {
+            return Some(affected);
+        }
+        for entry in self.addresses.diff(&new.addresses) {
+            if entry.old.is_some() != entry.new.is_some()
+                && let Ok(vni) = Vni::new(entry.key.vni)
+            {
+                let backend = (vni, from_mapped_bytes(&entry.key.address));
+                affected.extend(new.tables().flat_map(|(table, _)| table.fronting(backend)));
+            }
+        }
+        Some(affected)
+    }
+}

@@ -1,0 +1,96 @@
+//! Adds the parts of services to the maps `services`, `service_ranges` and `backends`, and removes
+//! them again.
+
+use overlay_ebpf::abi::{BackendKey, Service, ServiceKey};
+
+use super::part::Part;
+use crate::{
+    dataplane::{compile::backend_list::BackendList, objects::MapEntries},
+    shared_map::SharedMap,
+};
+
+/// Maximum number of backends in one list. It bounds the binary search in the BPF programs.
+pub const MAX_LIST_LEN: usize = BackendKey::MOST / 2;
+
+/// The maximum numbers of desired entries in the maps.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Limits {
+    /// ClusterIP services are added only up to this number of entries in `services`. The leader
+    /// limits the overlay's own services.
+    pub ports: usize,
+    pub backends: usize,
+}
+
+pub struct Tables<'a> {
+    pub maps: &'a mut MapEntries,
+    /// The number of parts that use each backend list. Parts with the same backends share a list.
+    pub list_users: &'a mut SharedMap<u64, u32>,
+    pub limits: Limits,
+}
+
+impl Tables<'_> {
+    /// Returns the length of the longest list that can still be added.
+    pub fn room(&self) -> usize {
+        let free = (self.limits.backends).saturating_sub(self.maps.backends.len());
+        free.min(MAX_LIST_LEN)
+    }
+
+    fn has_room_for<'k>(&self, keys: impl Iterator<Item = &'k ServiceKey>) -> bool {
+        let services = &self.maps.services;
+        services.len() + keys.filter(|it| !services.contains_key(*it)).count() <= self.limits.ports
+    }
+
+    /// Adds a part, except for its fragment hint. Returns the value that refers to `list`, or `None`
+    /// if the part does not fit.
+    pub fn add(&mut self, part: Part<'_>, list: &BackendList) -> Option<Service> {
+        let (value, ports) = (part.value(list), part.ports());
+        let users = self.list_users.get(&value.list).copied().unwrap_or(0);
+        if (users == 0 && list.entry_count() > self.room())
+            || (part.kubernetes.is_some() && !self.has_room_for(ports.keys()))
+        {
+            return None;
+        }
+        self.list_users.insert(value.list, users + 1);
+        if users == 0 {
+            self.maps.backends.extend(list.entries(value.list));
+        }
+        let with_target = |target_port| Service {
+            target_port,
+            ..value
+        };
+        for (key, target) in ports {
+            self.maps.services.insert(key, with_target(target));
+        }
+        for (key, offset) in part.ranges() {
+            self.maps.service_ranges.insert(key, with_target(offset));
+        }
+        Some(value)
+    }
+
+    /// Adds a [fragment hint](Part::fragment_hint). Returns whether it fits.
+    pub fn add_hint(&mut self, key: ServiceKey, value: Service) -> bool {
+        let fits = self.has_room_for([&key].into_iter());
+        if fits {
+            self.maps.services.insert(key, value);
+        }
+        fits
+    }
+
+    /// Removes a part that was added with `list`, including its fragment hint.
+    pub fn remove(&mut self, part: Part<'_>, list: &BackendList) {
+        for key in part.ports().into_keys().chain(part.fragment_hint()) {
+            self.maps.services.remove(&key);
+        }
+        for (key, _) in part.ranges() {
+            self.maps.service_ranges.remove(&key);
+        }
+        let id = list.id();
+        if let Some(users @ 2..) = self.list_users.remove(&id) {
+            self.list_users.insert(id, users - 1);
+            return;
+        }
+        for (key, _) in list.entries(id) {
+            self.maps.backends.remove(&key);
+        }
+    }
+}

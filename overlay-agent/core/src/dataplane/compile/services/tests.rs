@@ -1,0 +1,460 @@
+
+use std::net::Ipv4Addr;
+
+use overlay_ebpf::{
+    abi::Service,
+    packet::ip_protocol::{ICMP, TCP},
+};
+use proptest::prelude::*;
+
+use super::*;
+use crate::dataplane::{
+    cluster_ips::{DelegatedPort, DelegationReason, ServiceDetails},
+    compile::compile,
+    diff::diff,
+    objects::{Change, Objects},
+    routing::{BackendReadiness, ClusterIpRules, DesiredService, KubernetesState},
+    step::{Step, to_mapped_bytes},
+    testing::{example, underlay_state},
+};
+
+/// Compiles a data plane with one service. Its backends are the first `backends` remote
+/// endpoints of a network, plus one address that no endpoint has.
+fn objects(backends: usize) -> Objects {
+    let mut desired = example();
+    let vni = desired.remote_endpoints.iter().next().unwrap().vni;
+    let remote = desired.remote_endpoints.iter().filter(|it| it.vni == vni);
+    let addresses = remote.take(backends).map(|it| it.addresses[0]);
+    let service = DesiredService {
+        vni,
+        name: "web".into(),
+        addresses: vec![Ipv4Addr::new(10, 99, 0, 1).into()],
+        ports: vec!["80:8080".parse().unwrap()],
+        affinity_seconds: 0,
+        readiness: Default::default(),
+        published: Vec::new(),
+        backends: addresses.chain([[10, 99, 0, 2].into()]).collect(),
+    };
+    desired.routing.services = vec![service].into();
+    compile(&desired, &underlay_state(&desired))
+        .unwrap()
+        .objects
+}
+
+fn kubernetes_state(services: Vec<DesiredService>) -> KubernetesState {
+    KubernetesState {
+        cluster_ip_rules: ClusterIpRules {
+            vni: services[0].vni,
+            service_subnets: BTreeSet::new(),
+            estimated_service_subnets: BTreeSet::new(),
+            former_subnets: BTreeSet::new(),
+        },
+        services: services.into(),
+        details: Default::default(),
+    }
+}
+
+const CLUSTER_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 96, 0, 10));
+
+/// Compiles [`CLUSTER_IP`] with one group of backends per element of `ports`, and returns the
+/// protocol and port of each map entry.
+fn cluster_ip_entries(ports: &[&str], delegated: &[&str], local: &[IpAddr]) -> Vec<(u8, u16)> {
+    let mut maps = objects(0).maps;
+    let vni = maps.services.keys().next().unwrap().vni;
+    let parts = ports.iter().map(|ports| DesiredService {
+        vni: abi::Vni::new(vni).unwrap(),
+        name: "kube-system/kube-dns".into(),
+        addresses: vec![CLUSTER_IP],
+        ports: ports.split(' ').map(|it| it.parse().unwrap()).collect(),
+        affinity_seconds: 0,
+        readiness: Default::default(),
+        published: Vec::new(),
+        backends: Vec::new(),
+    });
+    let mut state = kubernetes_state(parts.collect());
+    let reason = DelegationReason::ExternalBackend;
+    let delegated = delegated.iter();
+    let details = ServiceDetails {
+        delegated_ports: delegated
+            .map(|it| DelegatedPort::new(CLUSTER_IP, it.parse().unwrap(), reason))
+            .collect(),
+        backends: Vec::new(),
+    };
+    state.details.insert("kube-system/kube-dns".into(), details);
+    let routing = Routing {
+        kubernetes: Some(state),
+        ..Routing::default()
+    };
+    let local = local.iter().copied().collect();
+    super::compile(&routing, &local, &mut maps, &mut Vec::new());
+    // Established connections need the address entry.
+    assert_eq!(address_entries(&routing).count(), 1);
+    let keys = maps.services.keys();
+    keys.map(|it| (it.protocol as u8, it.port)).collect()
+}
+
+#[test]
+fn cluster_ip_that_the_host_holds_is_not_load_balanced() {
+    let entries = |local| cluster_ip_entries(&["53 53/udp"], &[], &[local]);
+    assert_eq!(entries([169, 254, 20, 10].into()).len(), 3);
+    assert_eq!(entries(CLUSTER_IP), []);
+}
+
+#[test]
+fn cluster_ip_has_a_fragment_hint_only_if_all_udp_ports_share_their_backends() {
+    let has_hint = |ports: &[&str], delegated: &[&str]| {
+        cluster_ip_entries(ports, delegated, &[]).contains(&(ICMP, 0))
+    };
+    assert!(has_hint(&["53/udp 54/udp", "80"], &["443"]));
+    assert!(!has_hint(&["80"], &[]));
+    assert!(!has_hint(&["53/udp", "54/udp"], &[]));
+    assert!(!has_hint(&["53/udp"], &["54/udp"]));
+}
+
+#[test]
+fn service_port_range_compiles_to_aligned_blocks_with_an_offset() {
+    let mut desired = example();
+    let service = DesiredService {
+        vni: desired.remote_endpoints.iter().next().unwrap().vni,
+        name: "web".into(),
+        addresses: vec![Ipv4Addr::new(10, 99, 0, 1).into()],
+        ports: ["80", "200-209:100-109", "1-65535/udp"]
+            .map(|it| it.parse().unwrap())
+            .into(),
+        affinity_seconds: 0,
+        readiness: Default::default(),
+        published: Vec::new(),
+        backends: Vec::new(),
+    };
+    desired.routing.services = vec![service].into();
+    let maps = compile(&desired, &underlay_state(&desired))
+        .unwrap()
+        .objects
+        .maps;
+    let ports: BTreeSet<_> = maps
+        .services
+        .keys()
+        .map(|it| (it.protocol, it.port))
+        .collect();
+    assert_eq!(ports, [(ICMP.into(), 0), (TCP.into(), 80)].into());
+    let tcp = maps
+        .service_ranges
+        .iter()
+        .filter(|(key, _)| key.protocol == u16::from(TCP));
+    let targets = tcp.map(|(key, it)| u16::from_be_bytes(key.port).wrapping_add(it.target_port));
+    assert_eq!(targets.collect::<BTreeSet<_>>(), [100, 108].into());
+    assert_eq!(maps.service_ranges.len(), 2 + 16);
+}
+
+#[test]
+fn service_backend_lists_are_complete_after_every_reconcile_step() {
+    let mut current = Objects::default();
+    for count in [1, 0, 1] {
+        let desired = objects(count);
+        assert_eq!(desired.maps.backends.len(), count);
+        for step in diff(&desired, &current) {
+            if let Step::Backend(Change::Set(key, _)) = &step {
+                assert!(
+                    !current.maps.backends.contains_key(key),
+                    "an existing backend list was modified"
+                );
+            }
+            current.apply(&step);
+            for (key, service) in &current.maps.services {
+                let network = current.maps.networks[&abi::NetworkKey { vni: key.vni }];
+                assert_ne!(network.flags & NetworkFlags::SERVICES, 0, "{step}");
+                let listed = current
+                    .maps
+                    .backends
+                    .keys()
+                    .filter(|it| it.list == service.list);
+                assert_eq!(listed.count(), service.backends as usize, "{step}");
+            }
+        }
+        assert_eq!(current.maps, desired.maps);
+    }
+}
+
+#[test]
+fn readiness_changes_the_list_id_and_every_backend_is_flagged() {
+    let mut desired = example();
+    let remote = desired.remote_endpoints.iter().next().unwrap().clone();
+    let (vni, backend) = (remote.vni, remote.addresses[0]);
+    let mut ids = BTreeSet::new();
+    for state in ["ready", "last resort", "draining", "not ready"] {
+        let only_if = |is: bool| Vec::from_iter(is.then_some(backend));
+        let service = DesiredService {
+            vni,
+            name: "web".into(),
+            addresses: vec![Ipv4Addr::new(10, 99, 0, 1).into()],
+            ports: Vec::new(),
+            affinity_seconds: 0,
+            backends: only_if(matches!(state, "ready" | "last resort")),
+            readiness: BackendReadiness {
+                draining: only_if(state == "draining"),
+                not_ready: only_if(state == "not ready"),
+                none_ready: state == "last resort",
+            },
+            published: Vec::new(),
+        };
+        desired.routing.services = vec![service].into();
+        let compiled = compile(&desired, &underlay_state(&desired)).unwrap();
+        let maps = compiled.objects.maps;
+        let id = maps.services.values().next().unwrap().list;
+        assert!(ids.insert(id), "{state}");
+        assert_eq!(id & Service::DRAINING, 0);
+        assert_eq!(id & Service::NONE_READY != 0, state == "last resort");
+        let lists: Vec<_> = maps.backends.keys().map(|key| key.list).collect();
+        match state {
+            "draining" => assert_eq!(lists, [id | Service::DRAINING]),
+            "not ready" => assert!(lists.is_empty()),
+            _ => assert_eq!(lists, [id]),
+        }
+        let flagged = maps.addresses.iter();
+        let flagged = flagged.filter(|(_, it)| it.reserved == abi::Address::BACKEND);
+        let flagged: Vec<_> = flagged.map(|(key, _)| key.address).collect();
+        assert_eq!(flagged, [to_mapped_bytes(backend)], "{state}");
+    }
+}
+
+#[test]
+fn backends_exceeding_map_capacity_are_dropped_and_reported() {
+    let (mut maps, limits) = (
+        objects(0).maps,
+        Limits {
+            backends: 32,
+            ..LIMITS
+        },
+    );
+    let vni = maps.services.keys().next().unwrap().vni;
+    let service = |number: u32| {
+        let backends = (0..20).map(|n| Ipv4Addr::from_bits(number << 24 | n).into());
+        DesiredService {
+            vni: abi::Vni::new(vni).unwrap(),
+            name: format!("s{number}"),
+            addresses: vec![Ipv4Addr::from_bits(number).into()],
+            ports: Vec::new(),
+            affinity_seconds: 0,
+            readiness: Default::default(),
+            published: Vec::new(),
+            backends: backends.collect(),
+        }
+    };
+    let (services, mut problems) = ([service(1), service(2)], Vec::new());
+    let any = *maps.addresses.values().next().unwrap();
+    for address in services.iter().flat_map(|it| &it.backends) {
+        let address = to_mapped_bytes(*address);
+        maps.addresses.insert(abi::AddressKey { vni, address }, any);
+    }
+    let mut routing = Routing {
+        services: services.to_vec().into(),
+        ..Routing::default()
+    };
+    compile_within(limits, &routing, &mut maps, &mut problems);
+    assert_eq!(maps.backends.len(), 32);
+    assert!(problems[0].reason.contains("including s2"), "{problems:?}");
+
+    // The draining backends of one service give way to the active backends of another.
+    let mut draining = services[0].clone();
+    draining.readiness.draining = draining.backends.split_off(1);
+    routing.services = vec![draining, services[1].clone()].into();
+    compile_within(limits, &routing, &mut maps, &mut problems);
+    assert_eq!((maps.backends.len(), problems.len()), (21, 1));
+
+    // A ClusterIP service whose backends do not fit in the map is not truncated. All its
+    // traffic is left to the host's NAT rules.
+    let cluster_ip = services.map(|service| DesiredService {
+        ports: vec!["80".parse().unwrap()],
+        ..service
+    });
+    routing.services = Default::default();
+    routing.kubernetes = Some(kubernetes_state(cluster_ip.to_vec()));
+    compile_within(limits, &routing, &mut maps, &mut problems);
+    assert_eq!((maps.services.len(), maps.backends.len()), (1, 20));
+    assert!(problems[1].reason.contains("including s2"), "{problems:?}");
+}
+
+fn compile_within(
+    limits: Limits,
+    routing: &Routing,
+    maps: &mut MapEntries,
+    problems: &mut Vec<Problem>,
+) {
+    ServiceState::default().update_within(limits, routing, &BTreeSet::new(), maps, problems);
+}
+
+/// One part of a service: its address, its ports, its active backends and its draining backends.
+type PartSpec = (u8, usize, BTreeSet<u8>, BTreeSet<u8>);
+
+#[derive(Debug, Clone)]
+enum Event {
+    Service {
+        is_cluster_ip: bool,
+        name: u8,
+        parts: Vec<PartSpec>,
+    },
+    ToggleEndpoint(u8),
+    ToggleLocalAddress(u8),
+    ToggleDelegatedPort(u8),
+}
+
+fn events() -> impl Strategy<Value = Vec<Event>> {
+    let backends = |max| prop::collection::btree_set(0..5_u8, 0..max);
+    let parts = prop::collection::vec((0..5_u8, 0..5_usize, backends(4_usize), backends(2)), 0..3);
+    let service =
+        (any::<bool>(), 0..3_u8, parts).prop_map(|(is_cluster_ip, name, parts)| Event::Service {
+            is_cluster_ip,
+            name,
+            parts,
+        });
+    let event = prop_oneof![
+        4 => service,
+        3 => (0..5_u8).prop_map(Event::ToggleEndpoint),
+        1 => (0..5_u8).prop_map(Event::ToggleLocalAddress),
+        1 => (0..3_u8).prop_map(Event::ToggleDelegatedPort),
+    ];
+    prop::collection::vec(event, 1..40)
+}
+
+fn service_ip(number: u8) -> IpAddr {
+    [10, 96, 0, number].into()
+}
+
+fn backend_ip(number: u8) -> IpAddr {
+    [10, 77, 0, number].into()
+}
+
+fn part(vni: Vni, name: u8, (address, ports, active, draining): PartSpec) -> DesiredService {
+    let ports = ["", "80", "53/udp", "80:81 54/udp", "200-209"][ports].split_whitespace();
+    DesiredService {
+        vni,
+        name: name.to_string(),
+        addresses: vec![service_ip(address)],
+        ports: ports.map(|it| it.parse().unwrap()).collect(),
+        affinity_seconds: 0,
+        backends: active.into_iter().map(backend_ip).collect(),
+        readiness: BackendReadiness {
+            draining: draining.into_iter().map(backend_ip).collect(),
+            ..BackendReadiness::default()
+        },
+        published: Vec::new(),
+    }
+}
+
+fn apply(event: Event, routing: &mut Routing, local: &mut BTreeSet<IpAddr>, maps: &mut MapEntries) {
+    let kubernetes = routing.kubernetes.as_mut().unwrap();
+    let vni = kubernetes.cluster_ip_rules.vni;
+    match event {
+        Event::Service {
+            is_cluster_ip,
+            name,
+            parts,
+        } => {
+            let table = match is_cluster_ip {
+                true => &mut kubernetes.services,
+                false => &mut routing.services,
+            };
+            let parts = parts.into_iter().map(|it| part(vni, name, it));
+            table.set((vni, name.to_string().into()), parts.collect());
+        }
+        Event::ToggleEndpoint(number) => {
+            let key = abi::AddressKey {
+                vni: vni.get(),
+                address: to_mapped_bytes(backend_ip(number)),
+            };
+            if maps.addresses.remove(&key).is_none() {
+                maps.addresses.insert(
+                    key,
+                    abi::Address {
+                        mac: [2; 6],
+                        reserved: [0; 2],
+                    },
+                );
+            }
+        }
+        Event::ToggleLocalAddress(number) => {
+            if !local.remove(&service_ip(number)) {
+                local.insert(service_ip(number));
+            }
+        }
+        Event::ToggleDelegatedPort(name) => {
+            let port = DelegatedPort::new(
+                CLUSTER_IP,
+                "9/udp".parse().unwrap(),
+                DelegationReason::SeveralTargets,
+            );
+            if kubernetes.details.remove(&name.to_string()).is_none() {
+                let details = ServiceDetails {
+                    delegated_ports: vec![port],
+                    backends: Vec::new(),
+                };
+                kubernetes.details.insert(name.to_string(), details);
+            }
+        }
+    }
+}
+
+proptest! {
+    #[test]
+    fn incremental_service_compilation_equals_a_full_one(events in events(), is_tight: bool) {
+        let limits = if is_tight { Limits { ports: 8, backends: 5 } } else { LIMITS };
+        let mut maps = objects(0).maps;
+        let vni = Vni::new(maps.services.keys().next().unwrap().vni).unwrap();
+        let first = part(vni, 0, (0, 1, [0].into(), [1].into()));
+        let mut routing = Routing { kubernetes: Some(kubernetes_state(vec![first])), ..Routing::default() };
+        let (mut state, mut local) = (ServiceState::default(), BTreeSet::new());
+        for event in events {
+            let before = routing.clone();
+            apply(event, &mut routing, &mut local, &mut maps);
+            let (mut problems, mut expected_problems) = (Vec::new(), Vec::new());
+            state.update_within(limits, &routing, &local, &mut maps, &mut problems);
+
+            // A stored copy has indexes that are built from scratch.
+            let stored: Routing = serde_json::from_str(&serde_json::to_string(&routing).unwrap()).unwrap();
+            let mut expected = MapEntries {
+                networks: maps.networks.clone(),
+                addresses: maps.addresses.clone(),
+                ..MapEntries::default()
+            };
+            let mut full = ServiceState::default();
+            full.update_within(limits, &stored, &local, &mut expected, &mut expected_problems);
+            prop_assert_eq!(&maps.services, &expected.services);
+            prop_assert_eq!(&maps.service_ranges, &expected.service_ranges);
+            prop_assert_eq!(&maps.backends, &expected.backends);
+            prop_assert_eq!((&state, problems), (&full, expected_problems));
+
+            let changed = before.changed_service_addresses(&routing);
+            for address in (0..5).flat_map(|it| [(vni, service_ip(it)), (vni, backend_ip(it))]) {
+                let roles = |it: &Routing| (it.is_service_address(address), it.is_backend(address));
+                prop_assert_eq!(roles(&routing), roles(&stored));
+                prop_assert!(roles(&routing) == roles(&before) || changed.contains(&address));
+            }
+        }
+    }
+}
+
+#[test]
+fn one_changed_endpoint_or_service_affects_only_its_service_addresses() {
+    let mut maps = objects(0).maps;
+    let vni = Vni::new(maps.services.keys().next().unwrap().vni).unwrap();
+    let parts = (0..200).map(|it| part(vni, it, (it, 1, [it / 2].into(), BTreeSet::new())));
+    let mut routing = Routing {
+        kubernetes: Some(kubernetes_state(parts.collect())),
+        ..Routing::default()
+    };
+    let mut local = BTreeSet::new();
+    let before = Inputs::new(&routing, &local, &maps);
+    let removal = Event::Service {
+        is_cluster_ip: true,
+        name: 99,
+        parts: Vec::new(),
+    };
+    for event in [Event::ToggleEndpoint(7), removal] {
+        apply(event, &mut routing, &mut local, &mut maps);
+    }
+    let affected = before.affected(&Inputs::new(&routing, &local, &maps));
+    assert_eq!(
+        affected,
+        Some([14, 15, 99].map(|it| (vni, service_ip(it))).into())
+    );
+}
