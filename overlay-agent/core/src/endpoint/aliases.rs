@@ -20,6 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use compact_str::CompactString;
 use overlay_ebpf::abi::{MacAddr, Vni};
 
+use super::owner_table::{Indexed, LookupKey, OwnerTable};
 use crate::cluster::gossip::record::{
     Addresses, EndpointRecord, MAX_NAME_LEN, RecordKey, is_dns_label,
 };
@@ -47,6 +48,17 @@ pub struct Alias {
     pub vni: Vni,
     pub name: CompactString,
     pub addresses: Addresses,
+}
+
+/// The aliases that other nodes have published.
+pub type RemoteAliases = OwnerTable<Alias>;
+
+impl Indexed for Alias {
+    fn lookup_keys(&self) -> impl Iterator<Item = LookupKey<'_>> {
+        let addresses = self.addresses.iter();
+        let addresses = addresses.map(|it| LookupKey::Address(self.vni, *it));
+        addresses.chain([LookupKey::Name(self.vni, &self.name)])
+    }
 }
 
 impl Alias {

@@ -12,122 +12,187 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fmt, mem,
+    fmt,
     net::IpAddr,
 };
 
 use overlay_ebpf::abi::{MacAddr, Vni};
 
-use super::attach::leases::is_leased;
-use super::gateway::{is_gateway_of, placeholder_address};
+use super::{
+    attach::leases::is_leased,
+    gateway::{is_gateway_of, placeholder_address},
+    owner_table::{Indexed, LookupKey, OwnerTable},
+};
 use crate::{
     cluster::{gossip::record::EndpointRecord, id::NodeId},
-    dataplane::copy_on_write::CopyOnWrite,
     replicated::view::ClusterView,
 };
 
 /// The accepted endpoints of other nodes.
-///
-/// If a node's endpoints have not changed, its list is shared with the previous value, because
-/// these lists account for much of an agent's memory in a large cluster.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct AcceptedEndpoints {
-    /// The endpoints of each node, sorted by [`endpoint_key`].
-    owners: BTreeMap<NodeId, CopyOnWrite<Vec<EndpointRecord>>>,
-    /// The total number of endpoints.
-    count: usize,
+pub type AcceptedEndpoints = OwnerTable<EndpointRecord>;
+
+impl Indexed for EndpointRecord {
+    fn lookup_keys(&self) -> impl Iterator<Item = LookupKey<'_>> {
+        let addresses = self.ips.iter().map(|it| LookupKey::Address(self.vni, *it));
+        let name = (!self.name.is_empty()).then(|| LookupKey::Name(self.vni, &self.name));
+        let mac = LookupKey::Mac(self.vni, self.mac);
+        addresses.chain(name).chain([mac])
+    }
 }
 
 /// Returns the key that identifies an endpoint among the endpoints of its node.
-fn endpoint_key(endpoint: &EndpointRecord) -> (Vni, MacAddr) {
+pub const fn endpoint_key(endpoint: &EndpointRecord) -> (Vni, MacAddr) {
     (endpoint.vni, endpoint.mac)
+}
+
+fn find(endpoints: &[EndpointRecord], key: (Vni, MacAddr)) -> Option<&EndpointRecord> {
+    endpoints.get(endpoints.binary_search_by_key(&key, endpoint_key).ok()?)
+}
+
+/// Sorts the endpoints of one node. Of two with the same key, the first is kept.
+fn sorted(mut endpoints: Vec<EndpointRecord>) -> Vec<EndpointRecord> {
+    endpoints.sort_by_key(endpoint_key);
+    endpoints.dedup_by_key(|endpoint| endpoint_key(endpoint));
+    endpoints
+}
+
+fn group_by_owner(
+    endpoints: impl IntoIterator<Item = (NodeId, EndpointRecord)>,
+) -> BTreeMap<NodeId, Vec<EndpointRecord>> {
+    let mut owners: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for (owner, endpoint) in endpoints {
+        owners.entry(owner).or_default().push(endpoint);
+    }
+    owners
 }
 
 impl AcceptedEndpoints {
     /// Builds the set from the endpoints that the previous agent process accepted.
-    pub fn from_restored(endpoints: &[(NodeId, EndpointRecord)]) -> Self {
-        let mut owners: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for (owner, endpoint) in endpoints {
-            owners.entry(*owner).or_default().push(endpoint.clone());
-        }
+    pub fn from_restored(endpoints: Vec<(NodeId, EndpointRecord)>) -> Self {
         let mut accepted = Self::default();
-        for (owner, endpoints) in owners {
-            accepted.add(owner, endpoints, &Self::default());
+        for (owner, endpoints) in group_by_owner(endpoints) {
+            accepted.set(owner, sorted(endpoints));
         }
         accepted
     }
 
     /// Iterates over all endpoints, sorted by owner, VNI and MAC address.
     pub fn endpoints(&self) -> impl Iterator<Item = (&NodeId, &EndpointRecord)> {
-        self.owners
-            .iter()
-            .flat_map(|(owner, endpoints)| endpoints.iter().map(move |endpoint| (owner, endpoint)))
+        self.iter()
     }
 
     /// Returns the endpoints of one node, sorted by VNI and MAC address.
     pub fn endpoints_of(&self, owner: &NodeId) -> &[EndpointRecord] {
-        self.owners.get(owner).map_or(&[], |it| it.as_slice())
-    }
-
-    pub const fn len(&self) -> usize {
-        self.count
-    }
-
-    pub fn is_empty(&self) -> bool {
-        self.owners.is_empty()
+        self.items_of(owner)
     }
 
     /// Returns the endpoint of node `owner` with the given VNI and MAC address.
     pub fn get(&self, owner: &NodeId, key: (Vni, MacAddr)) -> Option<&EndpointRecord> {
-        let endpoints = self.owners.get(owner)?;
-        let found = endpoints.binary_search_by_key(&key, endpoint_key).ok()?;
-        endpoints.get(found)
+        find(self.items_of(owner), key)
     }
 
-    /// Whether this set already contains the endpoint with `address` among its addresses.
-    fn has_address(&self, owner: &NodeId, endpoint: &EndpointRecord, address: IpAddr) -> bool {
-        let known = self.get(owner, endpoint_key(endpoint));
-        known.is_some_and(|known| known.ips.contains(&address))
+    /// Iterates over the nodes that have an endpoint with the given VNI and MAC address. Outside a
+    /// validation, there is at most one.
+    pub fn holders(&self, key: (Vni, MacAddr)) -> impl Iterator<Item = NodeId> {
+        let candidates = self.candidates(LookupKey::Mac(key.0, key.1));
+        candidates.filter_map(move |(owner, endpoints)| find(endpoints, key).map(|_| *owner))
     }
 
-    /// Adds endpoints of one owner. If the resulting list equals the owner's list in `previous`,
-    /// the two share one allocation.
-    fn add(&mut self, owner: NodeId, mut endpoints: Vec<EndpointRecord>, previous: &Self) {
-        if endpoints.is_empty() {
-            return;
+    /// Returns the endpoint that has `address` in network `vni`, and its node.
+    pub fn by_address(&self, vni: Vni, address: IpAddr) -> Option<(&NodeId, &EndpointRecord)> {
+        let mut candidates = self.candidates(LookupKey::Address(vni, address));
+        candidates.find_map(|(owner, endpoints)| {
+            let has_address = |it: &&EndpointRecord| it.vni == vni && it.ips.contains(&address);
+            Some((owner, endpoints.iter().find(has_address)?))
+        })
+    }
+
+    /// Replaces the endpoints of `owners` with the valid ones among those that they have
+    /// `announced`, and returns the rejected ones. `local_macs` holds the MAC addresses of this
+    /// node's endpoints.
+    ///
+    /// `owners` must include every node that competes with one of them for a MAC address. The result
+    /// is then the same as that of validating all nodes.
+    ///
+    /// This node's own records are skipped. Records of non-members and of unknown networks are
+    /// skipped instead of rejected, because a record can arrive before the Raft log entry that makes
+    /// it valid. If one owner has two records for the same VNI and MAC address, the first is used.
+    pub fn revalidate(
+        &mut self,
+        view: &ClusterView,
+        local_macs: &BTreeSet<(Vni, MacAddr)>,
+        owners: &BTreeSet<NodeId>,
+        mut announced: impl FnMut(NodeId) -> Vec<EndpointRecord>,
+    ) -> Vec<RejectedEndpoint> {
+        let lists = self.lists().clone();
+        let previous = |owner: &NodeId, key: (Vni, MacAddr)| find(lists.get(owner)?, key);
+        let mut rejected = Vec::new();
+        for &owner in owners {
+            let mut endpoints = sorted(announced(owner));
+            let is_other_member = owner != view.node && view.peers.contains_key(&owner);
+            endpoints.retain(|it| is_other_member && view.networks.contains_key(&it.vni));
+            endpoints.retain_mut(|endpoint| {
+                let (vni, mac) = endpoint_key(endpoint);
+                if is_gateway_of(view, &owner, mac)
+                    && endpoint.ips[..] == [placeholder_address(mac)]
+                {
+                    endpoint.ips.clear();
+                }
+                let Err(reason) =
+                    check_endpoint(view, &owner, endpoint, previous(&owner, (vni, mac)))
+                else {
+                    return true;
+                };
+                rejected.push(RejectedEndpoint {
+                    owner,
+                    vni,
+                    mac,
+                    reason,
+                });
+                false
+            });
+            self.set(owner, endpoints);
         }
-        if let Some(others) = self.owners.get(&owner) {
-            self.count -= others.len();
-            endpoints.splice(0..0, others.iter().cloned());
-        }
-        endpoints.sort_by_key(endpoint_key);
-        endpoints.dedup_by_key(|endpoint| endpoint_key(endpoint));
-        let same = previous
-            .owners
-            .get(&owner)
-            .filter(|known| ***known == endpoints);
-        let list = same.cloned().unwrap_or_else(|| {
-            endpoints.shrink_to_fit();
-            endpoints.into()
-        });
-        self.count += list.len();
-        self.owners.insert(owner, list);
-    }
 
-    fn remove(&mut self, owner: &NodeId, key: (Vni, MacAddr)) {
-        if let Some(endpoints) = self.owners.get_mut(owner) {
-            let previous = endpoints.len();
-            endpoints.retain(|endpoint| endpoint_key(endpoint) != key);
-            self.count -= previous - endpoints.len();
-            if endpoints.is_empty() {
-                self.owners.remove(owner);
+        let mut losers = Vec::new();
+        for &owner in owners {
+            for endpoint in self.items_of(&owner) {
+                let key = endpoint_key(endpoint);
+                let rank = |claimant: &NodeId| {
+                    let default = self.get(claimant, key).is_some_and(has_default_mac);
+                    let held = previous(claimant, key).is_some();
+                    (!default, !held, view.peers.get(claimant).map(|it| it.index))
+                };
+                let winner = self.holders(key).filter(|_| !local_macs.contains(&key));
+                let winner = winner.reduce(|a, b| std::cmp::min_by_key(a, b, rank));
+                let holder = winner.unwrap_or(view.node);
+                if holder != owner {
+                    // A rejected endpoint loses its right to an unleased address.
+                    let fault = check_endpoint(view, &owner, endpoint, None).err();
+                    losers.push(RejectedEndpoint {
+                        owner,
+                        vni: key.0,
+                        mac: key.1,
+                        reason: fault.unwrap_or(RejectionReason::MacTaken(holder)),
+                    });
+                }
             }
         }
+        for lost in losers.chunk_by(|a, b| a.owner == b.owner) {
+            let mut endpoints = self.items_of(&lost[0].owner).to_vec();
+            endpoints.retain(|it| {
+                let found = lost.binary_search_by_key(&endpoint_key(it), RejectedEndpoint::key);
+                found.is_err()
+            });
+            self.set(lost[0].owner, endpoints);
+        }
+        rejected.extend(losers);
+        rejected
     }
 }
 
 /// An endpoint that another node has published and this node does not accept.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RejectedEndpoint {
     pub owner: NodeId,
     pub vni: Vni,
@@ -135,8 +200,14 @@ pub struct RejectedEndpoint {
     pub reason: RejectionReason,
 }
 
+impl RejectedEndpoint {
+    pub const fn key(&self) -> (Vni, MacAddr) {
+        (self.vni, self.mac)
+    }
+}
+
 /// Why a remote endpoint was rejected.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RejectionReason {
     /// The address is not in a block that is leased to the owner. Either the owner has returned the
     /// block, or it is claiming another node's address.
@@ -176,110 +247,55 @@ impl fmt::Display for RejectedEndpoint {
     }
 }
 
-/// Validates the endpoints that other nodes have announced, and returns the accepted and the
-/// rejected ones.
-///
-/// `previous` is the result of the previous call, and `local_macs` holds the MAC addresses of this
-/// node's endpoints. This node's own records are skipped. Records of non-members and of unknown
-/// networks are skipped instead of rejected, because a record can arrive before the Raft log entry
-/// that makes it valid. If one owner has two records for the same VNI and MAC address, the first is
-/// used.
+/// Validates the endpoints of all nodes, and returns the accepted and the rejected ones. `previous`
+/// is the result of the previous call. See [`AcceptedEndpoints::revalidate`].
+#[cfg(test)]
 pub fn validate_claims(
     view: &ClusterView,
     previous: &AcceptedEndpoints,
     local_macs: &BTreeSet<(Vni, MacAddr)>,
     announced: impl IntoIterator<Item = (NodeId, EndpointRecord)>,
 ) -> (AcceptedEndpoints, Vec<RejectedEndpoint>) {
-    let mut rejected = Vec::new();
-    let mut accepted = AcceptedEndpoints::default();
-    // The records of one owner are usually adjacent, so they are collected and added together.
-    let mut claimed: (NodeId, Vec<EndpointRecord>) = (view.node, Vec::new());
-    for (owner, mut endpoint) in announced {
-        if owner == view.node || !view.peers.contains_key(&owner) {
-            continue;
-        }
-        let (vni, mac) = (endpoint.vni, endpoint.mac);
-        let Some(network) = view.networks.get(&vni) else {
-            continue;
-        };
-        if endpoint.ips[..] == [placeholder_address(mac)] && is_gateway_of(view, &owner, mac) {
-            endpoint.ips.clear();
-        }
-        let bad_mac = !mac.is_for_endpoints();
-        let bad_address = endpoint.ips.iter().copied().find_map(|address| {
-            let usable = network
-                .subnets
-                .values()
-                .any(|subnet| subnet.is_usable(address));
-            match usable {
-                false => Some(RejectionReason::NotUsable(address)),
-                true if view.is_leased_to(&owner, vni, address) => None,
-                // The address is temporarily unleased, because its block is being split or the
-                // managers were restored from a backup. The owner will claim it again.
-                true if previous.has_address(&owner, &endpoint, address)
-                    && !is_leased(view, vni, address) =>
-                {
-                    None
-                }
-                true => Some(RejectionReason::NotLeased(address)),
-            }
-        });
-        if let Some(reason) = bad_address.or(bad_mac.then_some(RejectionReason::BadMac)) {
-            rejected.push(RejectedEndpoint {
-                owner,
-                vni,
-                mac,
-                reason,
-            });
-            continue;
-        }
-        if claimed.0 != owner {
-            let (owner, endpoints) = mem::replace(&mut claimed, (owner, Vec::new()));
-            accepted.add(owner, endpoints, previous);
-        }
-        claimed.1.push(endpoint);
-    }
-    let (owner, endpoints) = claimed;
-    accepted.add(owner, endpoints, previous);
-
-    let mut claims = Vec::with_capacity(accepted.len());
-    claims.extend(
-        accepted
-            .endpoints()
-            .map(|(owner, endpoint)| (endpoint_key(endpoint), owner)),
-    );
-    claims.sort_unstable();
-    let index = |owner: &NodeId| view.peers.get(owner).map(|peer| peer.index);
-    let mut lost = Vec::new();
-    for claimants in claims.chunk_by(|one, other| one.0 == other.0) {
-        let key = claimants[0].0;
-        let is_local = local_macs.contains(&key);
-        if claimants.len() == 1 && !is_local {
-            continue;
-        }
-        let owners = claimants.iter().map(|(_, owner)| **owner);
-        let winner = owners.clone().filter(|_| !is_local).min_by_key(|owner| {
-            let default = accepted.get(owner, key).is_some_and(has_default_mac);
-            let held = previous.get(owner, key).is_some();
-            (!default, !held, index(owner))
-        });
-        let holder = winner.unwrap_or(view.node);
-        lost.extend(
-            owners
-                .filter(|owner| *owner != holder)
-                .map(|owner| RejectedEndpoint {
-                    owner,
-                    vni: key.0,
-                    mac: key.1,
-                    reason: RejectionReason::MacTaken(holder),
-                }),
-        );
-    }
-    for rejected in &lost {
-        accepted.remove(&rejected.owner, (rejected.vni, rejected.mac));
-    }
-    rejected.extend(lost);
+    let mut announced = group_by_owner(announced);
+    let owners = announced.keys().chain(previous.lists().keys());
+    let owners = owners.copied().collect();
+    let mut accepted = previous.clone();
+    let announced = |owner: NodeId| announced.remove(&owner).unwrap_or_default();
+    let rejected = accepted.revalidate(view, local_macs, &owners, announced);
     (accepted, rejected)
+}
+
+/// Checks the addresses of an endpoint in a known network. `previous` is the endpoint as it was last
+/// accepted. It does not affect the reason for a rejection, so the next check gives the same reason.
+fn check_endpoint(
+    view: &ClusterView,
+    owner: &NodeId,
+    endpoint: &EndpointRecord,
+    previous: Option<&EndpointRecord>,
+) -> Result<(), RejectionReason> {
+    let subnets = &view.networks[&endpoint.vni].subnets;
+    let address_faults = endpoint.ips.iter().filter_map(|&address| {
+        match subnets.values().any(|subnet| subnet.is_usable(address)) {
+            false => Some(RejectionReason::NotUsable(address)),
+            true if view.is_leased_to(owner, endpoint.vni, address) => None,
+            true => Some(RejectionReason::NotLeased(address)),
+        }
+    });
+    let mac_fault = (!endpoint.mac.is_for_endpoints()).then_some(RejectionReason::BadMac);
+    let faults: Vec<_> = address_faults.chain(mac_fault).collect();
+    // An address is temporarily unleased if its block is being split or the managers were restored
+    // from a backup. The owner will claim it again.
+    let is_temporary = |fault: &RejectionReason| match fault {
+        RejectionReason::NotLeased(address) => {
+            previous.is_some_and(|it| it.ips.contains(address))
+                && !is_leased(view, endpoint.vni, *address)
+        }
+        _ => false,
+    };
+    match faults.iter().all(is_temporary) {
+        true => Ok(()),
+        false => Err(faults[0]),
+    }
 }
 
 /// Whether the endpoint's MAC address is derived from one of its IPv4 addresses.

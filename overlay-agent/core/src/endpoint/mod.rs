@@ -7,5 +7,6 @@ pub mod claims;
 pub mod floating;
 pub mod gateway;
 pub mod owned;
+pub mod owner_table;
 pub mod pending_rejections;
 pub mod row;

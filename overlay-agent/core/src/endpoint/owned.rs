@@ -72,7 +72,8 @@ pub fn check_subnet<'a>(
     Ok(())
 }
 
-fn grant_node(key: &RowKey) -> Option<NodeId> {
+/// Returns the node that holds the grant in a row, or `None` if the row is of another kind.
+pub fn grant_node(key: &RowKey) -> Option<NodeId> {
     match key.of {
         RowSubject::Node(node) if key.kind == OwnedSubnetAttributes::KIND => Some(node),
         _ => None,

@@ -3,83 +3,93 @@
 //! Some reports are delayed, because a gossip record can arrive shortly before the view update that
 //! makes it valid.
 
-use std::time::Duration;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use overlay_ebpf::abi::{MacAddr, Vni};
 
-use super::claims::{RejectedEndpoint, RejectionReason};
-use crate::time::Instant;
+use super::{
+    claims::{RejectedEndpoint, RejectionReason},
+    owner_table::{Indexed, LookupKey, OwnerTable, missing_from},
+};
+use crate::{cluster::id::NodeId, time::Instant};
 
 /// How long an endpoint must stay rejected for an unleased address before the rejection is
 /// reported.
 const GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
-pub struct PendingRejections(Vec<PendingRejection>);
-
-#[derive(Debug)]
-struct PendingRejection {
-    rejected: RejectedEndpoint,
-    since: Instant,
-    reported: bool,
+pub struct PendingRejections {
+    all: OwnerTable<RejectedEndpoint>,
+    /// The time at which each unreported rejection should be reported.
+    unreported: BTreeMap<RejectedEndpoint, Instant>,
+    /// The entries of `unreported`, sorted by time.
+    queue: BTreeSet<(Instant, RejectedEndpoint)>,
 }
 
-impl PendingRejection {
-    /// Returns the time at which the rejection should be reported.
-    fn report_at(&self) -> Instant {
-        match self.rejected.reason {
-            RejectionReason::NotLeased(_) => self.since + GRACE_PERIOD,
-            _ => self.since,
-        }
+impl Indexed for RejectedEndpoint {
+    fn lookup_keys(&self) -> impl Iterator<Item = LookupKey<'_>> {
+        [LookupKey::Mac(self.vni, self.mac)].into_iter()
     }
 }
 
 impl PendingRejections {
-    /// Replaces the set of rejected endpoints. A rejection that was already known keeps its start
-    /// time.
-    pub fn set(&mut self, rejected: Vec<RejectedEndpoint>, now: Instant) {
-        let mut before = std::mem::take(&mut self.0);
-        let rejections = rejected.into_iter().map(|rejected| {
-            let known = before.iter().position(|it| it.rejected == rejected);
-            known.map_or(
-                PendingRejection {
-                    rejected,
-                    since: now,
-                    reported: false,
-                },
-                |at| before.swap_remove(at),
-            )
-        });
-        self.0 = rejections.collect();
+    /// Replaces the rejected endpoints of `owner`. A rejection that was already known keeps its
+    /// start time.
+    pub fn set(&mut self, owner: NodeId, mut rejected: Vec<RejectedEndpoint>, now: Instant) {
+        rejected.sort_unstable();
+        let known = self.all.items_of(&owner);
+        for ended in missing_from(&rejected, known) {
+            if let Some(at) = self.unreported.remove(ended) {
+                self.queue.remove(&(at, ended.clone()));
+            }
+        }
+        for new in missing_from(known, &rejected) {
+            let at = match new.reason {
+                RejectionReason::NotLeased(_) => now + GRACE_PERIOD,
+                _ => now,
+            };
+            self.unreported.insert(new.clone(), at);
+            self.queue.insert((at, new.clone()));
+        }
+        self.all.set(owner, rejected);
     }
 
     /// Returns the rejections that are due to be reported. Each rejection is returned only once.
     pub fn take_due(&mut self, now: Instant) -> Vec<RejectedEndpoint> {
-        let due = self
-            .0
-            .iter_mut()
-            .filter(|pending| !pending.reported && pending.report_at() <= now);
-        due.map(|pending| {
-            pending.reported = true;
-            pending.rejected.clone()
-        })
-        .collect()
+        let mut due = Vec::new();
+        while self.deadline().is_some_and(|at| at <= now)
+            && let Some((_, rejected)) = self.queue.pop_first()
+        {
+            self.unreported.remove(&rejected);
+            due.push(rejected);
+        }
+        due
     }
 
     /// Returns the time at which the next report is due.
     pub fn deadline(&self) -> Option<Instant> {
-        let unreported = self.0.iter().filter(|pending| !pending.reported);
-        unreported.map(PendingRejection::report_at).min()
+        self.queue.first().map(|(at, _)| *at)
+    }
+
+    /// Iterates over all rejections, whether they have been reported or not.
+    pub fn all(&self) -> impl Iterator<Item = &RejectedEndpoint> {
+        self.all.iter().map(|(_, rejected)| rejected)
     }
 
     pub fn reported(&self) -> impl Iterator<Item = &RejectedEndpoint> {
-        let reported = self.0.iter().filter(|pending| pending.reported);
-        reported.map(|pending| &pending.rejected)
+        self.all().filter(|it| !self.unreported.contains_key(*it))
     }
 
-    pub fn contains(&self, vni: Vni, mac: MacAddr) -> bool {
-        let mut all = self.0.iter();
-        all.any(|pending| (pending.rejected.vni, pending.rejected.mac) == (vni, mac))
+    /// Iterates over the nodes that have a rejected endpoint with the given VNI and MAC address.
+    pub fn claimants(&self, key: (Vni, MacAddr)) -> impl Iterator<Item = NodeId> {
+        let candidates = self.all.candidates(LookupKey::Mac(key.0, key.1));
+        candidates.filter_map(move |(owner, rejected)| {
+            let found = rejected.binary_search_by_key(&key, RejectedEndpoint::key);
+            found.ok().map(|_| *owner)
+        })
     }
 }
 
@@ -104,9 +114,9 @@ mod tests {
     #[test]
     fn rejected_endpoints_are_reported_only_if_persistent_and_only_once() {
         let mut rejections = PendingRejections::default();
-        rejections.set(vec![rejected(1), rejected(2)], at(0));
+        rejections.set(id(2), vec![rejected(1), rejected(2)], at(0));
         assert_eq!(rejections.take_due(at(1)), []);
-        rejections.set(vec![rejected(2), rejected(3)], at(2));
+        rejections.set(id(2), vec![rejected(2), rejected(3)], at(2));
         assert_eq!(rejections.deadline(), Some(at(10)));
         assert_eq!(rejections.take_due(at(10)), [rejected(2)]);
         assert_eq!(rejections.reported().collect::<Vec<_>>(), [&rejected(2)]);
@@ -115,12 +125,12 @@ mod tests {
             (rejections.take_due(at(30)), rejections.deadline()),
             (vec![], None)
         );
-        assert!(rejections.contains(vni(BLUE), rejected(3).mac));
+        assert!(rejections.claimants(rejected(3).key()).eq([id(2)]));
         let duplicate_mac = RejectedEndpoint {
             reason: RejectionReason::MacTaken(id(1)),
             ..rejected(4)
         };
-        rejections.set(vec![duplicate_mac.clone()], at(40));
+        rejections.set(id(2), vec![duplicate_mac.clone()], at(40));
         assert_eq!(rejections.take_due(at(40)), [duplicate_mac]);
     }
 }

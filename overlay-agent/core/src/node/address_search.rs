@@ -4,17 +4,12 @@
 //! of its own endpoints released recently. As a last resort, it requests an address from a node
 //! that has spare ones.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::SocketAddr,
-};
-
-use overlay_ebpf::abi::Vni;
+use std::{collections::BTreeSet, net::SocketAddr};
 
 use crate::{
     address::family::Family,
     cluster::id::NodeId,
-    network::blocks::{AddressReleaseRequest, BlockError, block_size},
+    network::blocks::{AddressReleaseRequest, BlockError},
     node::NodeMachine,
     replicated::command::Command,
 };
@@ -55,7 +50,11 @@ impl AddressSearch {
         command: &Command,
         error: &BlockError,
     ) -> SearchStep {
-        let (holders, request) = match (command, error) {
+        let candidate = |node: NodeId| {
+            let at = machine.live_peer_address(&node)?;
+            (!self.declined.contains(&node)).then_some((node, at))
+        };
+        let (next, request) = match (command, error) {
             (
                 Command::LeaseBlock {
                     network, family, ..
@@ -71,10 +70,8 @@ impl AddressSearch {
                     family: *family,
                     address: None,
                 };
-                (
-                    machine.nodes_with_spare_addresses(*network, *family),
-                    request,
-                )
+                let mut holders = machine.spare_addresses.holders(*network, *family);
+                (holders.find_map(candidate), request)
             }
             (Command::ClaimBlock { network, block, .. }, BlockError::Taken { holder, .. }) => {
                 let request = AddressReleaseRequest {
@@ -82,16 +79,12 @@ impl AddressSearch {
                     family: Family::from_address(block.addr()),
                     address: Some(block.addr()),
                 };
-                (vec![*holder], request)
+                (candidate(*holder), request)
             }
             // This node has returned a block, but its view does not reflect that yet.
             (_, BlockError::Unknown { .. }) => return SearchStep::WaitForView,
             _ => return SearchStep::Exhausted,
         };
-        let mut holders = holders
-            .into_iter()
-            .filter(|node| !self.declined.contains(node));
-        let next = holders.find_map(|node| Some((node, machine.live_peer_address(&node)?)));
         match next.filter(|_| self.declined.len() < MAX_QUERIED_NODES) {
             Some((node, at)) => SearchStep::QueryNode { node, at, request },
             None => SearchStep::Exhausted,
@@ -118,34 +111,5 @@ impl NodeMachine {
             .filter(|_| *node != self.view().node)?;
         let is_up = self.gossip().membership().is_up(*node);
         is_up.then_some(peer.contact.control)
-    }
-
-    /// Returns the nodes that have leased more addresses than their endpoints use, sorted by
-    /// descending number of spare addresses.
-    fn nodes_with_spare_addresses(&self, vni: Vni, family: Family) -> Vec<NodeId> {
-        let mut used: BTreeMap<&NodeId, u128> = BTreeMap::new();
-        for (node, endpoint) in self
-            .accepted_endpoints()
-            .endpoints()
-            .filter(|(_, it)| it.vni == vni)
-        {
-            let of_family = endpoint
-                .ips
-                .iter()
-                .filter(|ip| Family::from_address(**ip) == family);
-            *used.entry(node).or_default() += of_family.count() as u128;
-        }
-        let leases = self.view().leases.iter();
-        let mut holders: Vec<_> = leases
-            .filter_map(|(node, leases)| {
-                let blocks = leases.get(&vni)?.iter();
-                let blocks = blocks.filter(|block| Family::from_address(block.addr()) == family);
-                let held: u128 = blocks.map(block_size).sum();
-                let spare = held.saturating_sub(used.get(node).copied().unwrap_or(0));
-                (spare > 0).then_some((spare, *node))
-            })
-            .collect();
-        holders.sort_unstable_by(|one, other| other.cmp(one));
-        holders.into_iter().map(|(_, node)| node).collect()
     }
 }

@@ -22,7 +22,6 @@ use crate::{
         aliases::{ALIAS_VNI, Alias, is_valid_alias},
         row::EndpointAttributes,
     },
-    replicated::view::peers_without_support,
     time::Instant,
 };
 
@@ -183,9 +182,7 @@ impl NodeMachine {
     /// Republishes the attributes of all endpoints when the gossip format must change. That happens
     /// when the first member without row support joins, and when the last such member is upgraded.
     pub(super) fn sync_attribute_format(&mut self, now: Instant) {
-        let held_back = peers_without_support(self.view.peers.values())
-            .next()
-            .is_some();
+        let held_back = !self.members.without_rows.is_empty();
         if held_back == self.rows_suspended {
             return;
         }
@@ -246,11 +243,8 @@ impl NodeMachine {
     /// hosts the endpoint.
     pub fn aliases(&self) -> impl Iterator<Item = (NodeId, &Alias)> {
         let own = self.aliases.iter().map(|alias| (self.view.node, alias));
-        own.chain(
-            self.remote_aliases
-                .iter()
-                .map(|(node, alias)| (*node, alias)),
-        )
+        let remote = self.remote_aliases.iter();
+        own.chain(remote.map(|(node, alias)| (*node, alias)))
     }
 }
 

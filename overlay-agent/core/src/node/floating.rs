@@ -7,7 +7,10 @@ use rand::CryptoRng;
 
 use super::NodeMachine;
 use crate::{
-    cluster::gossip::record::{RecordBody, RecordKey},
+    cluster::{
+        gossip::record::{RecordBody, RecordKey},
+        id::NodeId,
+    },
     dataplane::{desired::NetnsRef, routing::FloatingClaim},
     endpoint::floating::claims::{self, Assignment, FloatingClaims},
     probe::{PathId, PathKind},
@@ -122,8 +125,13 @@ impl NodeMachine {
         }
     }
 
-    /// Keeps the `announced` claims whose endpoints are accepted and may take the address.
-    pub(super) fn validate_floating_claims(&mut self, mut announced: Vec<FloatingClaim>) {
+    /// Replaces the claims of `owners` with the `announced` ones whose endpoints are accepted and may
+    /// take the address.
+    pub(super) fn validate_floating_claims(
+        &mut self,
+        owners: &BTreeSet<NodeId>,
+        mut announced: Vec<FloatingClaim>,
+    ) {
         let endpoint = |it: &FloatingClaim| self.accepted.get(&it.node, (it.vni, it.mac));
         announced.retain(|claim| {
             let floating = self.floating.attributes(claim.vni, claim.address);
@@ -143,7 +151,8 @@ impl NodeMachine {
             self.restored.is_some() && !is_known && !is_withdrawn && endpoint(claim).is_some()
         });
         announced.extend(restored);
-        self.floating.remote = announced;
+        self.floating.remote.retain(|it| !owners.contains(&it.node));
+        self.floating.remote.extend(announced);
     }
 
     /// Returns all claims, sorted by network and address. The holder is first among the claims to

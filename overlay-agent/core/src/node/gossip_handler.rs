@@ -15,7 +15,6 @@ use crate::{
             record::{NodeRecord, RecordBody, RecordKey},
         },
         id::NodeId,
-        identity::Role,
     },
     time::Instant,
 };
@@ -109,9 +108,8 @@ impl NodeMachine {
         now: Instant,
         rng: &mut impl CryptoRng,
     ) {
-        if sync.is_some() && !self.has_synced {
-            self.has_synced = true;
-            self.schedule_validation(now);
+        if sync.is_some() {
+            self.set_has_synced(now);
         }
         let actions = self.gossip.finish_sync(now, peer, sync);
         self.handle_gossip_actions(actions, now);
@@ -152,7 +150,9 @@ impl NodeMachine {
             // Ignore this node's own records. The methods that change local endpoints already
             // update the derived state.
             RecordKey::Endpoint { .. } | RecordKey::Row(_) if owner == self.view.node => {}
-            RecordKey::Endpoint { .. } | RecordKey::Row(_) => self.schedule_validation(now),
+            RecordKey::Endpoint { .. } | RecordKey::Row(_) => {
+                self.validation.schedule([owner], now)
+            }
             RecordKey::Ephemeral { .. } => {
                 if let Some(RecordBody::Ephemeral(record)) = self.gossip.store().get(owner, &key) {
                     // The key rotation rejects the record of a node that shares no encrypted
@@ -161,23 +161,26 @@ impl NodeMachine {
                     let _unpaired = self.rotation.handle_record(owner, &record, now);
                 }
             }
-            // A manager's address has changed. Pull the view, which may be available only at the
-            // new address.
-            RecordKey::Node if self.moved_managers().any(|(manager, _)| manager == owner) => {
-                self.actions.push(NodeAction::PullView);
+            RecordKey::Node => {
+                if self.restored_owners.contains(&owner) {
+                    self.validation.schedule([owner], now);
+                }
+                // A manager's address has changed. Pull the view, which may be available only at
+                // the new address.
+                if self.moved_managers().any(|(manager, _)| manager == owner) {
+                    self.actions.push(NodeAction::PullView);
+                }
             }
-            RecordKey::Node | RecordKey::Floor => {}
+            RecordKey::Floor => {}
         }
     }
 
     /// Returns the managers whose gossiped control address differs from the address in the view,
     /// each with its gossiped address.
     pub fn moved_managers(&self) -> impl Iterator<Item = (NodeId, SocketAddr)> {
-        let managers = self.view.peers.iter();
-        let managers = managers.filter(|(_, peer)| peer.role == Role::Manager);
-        managers.filter_map(|(node, peer)| {
+        self.members.managers.iter().filter_map(|node| {
             let control = self.gossip.store().node_record(*node)?.1.control;
-            (control != peer.contact.control).then_some((*node, control))
+            (control != self.control_address(node)?).then_some((*node, control))
         })
     }
 

@@ -227,19 +227,15 @@ impl NodeMachine {
         Ok(())
     }
 
-    /// Updates the derived state after a local endpoint was attached or detached. Remote endpoints
-    /// are revalidated only if one of them has the same MAC address, because validation is slow in
-    /// a large cluster.
+    /// Updates the derived state after a local endpoint was attached or detached. The nodes that
+    /// claim the same MAC address are validated again.
     fn on_local_endpoint_changed(&mut self, endpoint: &LocalEndpoint) {
         for (address, _) in &endpoint.addresses {
             self.services.remove_restored(endpoint.vni, *address);
         }
-        let key = (endpoint.vni, endpoint.mac);
-        let accepted = |(_, endpoint): (_, &EndpointRecord)| (endpoint.vni, endpoint.mac) == key;
-        if self.accepted.endpoints().any(accepted)
-            || self.rejections.contains(endpoint.vni, endpoint.mac)
-        {
-            self.request_validation();
+        let rivals: Vec<_> = self.mac_claimants((endpoint.vni, endpoint.mac)).collect();
+        if !rivals.is_empty() {
+            self.validation.request(rivals);
         }
         self.topology_changed = true;
     }

@@ -15,7 +15,9 @@ mod ingress;
 mod kept_sockets;
 mod keys;
 mod local_endpoints;
+mod members;
 mod node_rows;
+mod pending_validation;
 pub mod plan;
 mod readiness;
 mod recompute;
@@ -23,30 +25,32 @@ pub mod relocation;
 mod remote_endpoints;
 mod restore;
 mod services;
+mod spare_addresses;
 mod view_updates;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
-use ed25519_dalek::{SigningKey, VerifyingKey};
+use ed25519_dalek::SigningKey;
 use overlay_ebpf::abi::PeerIndex;
 
-use self::plan::{HostSettings, PeerTopology};
 pub use self::{
     action::NodeAction,
     floating::FloatingCandidate,
     local_endpoints::{NodeAttachError, NodeDetachError},
     readiness::LocalBackend,
 };
+use self::{
+    members::{MemberSummary, Members},
+    pending_validation::PendingValidation,
+    plan::{HostSettings, PeerTopology, Planner},
+    spare_addresses::SpareAddresses,
+};
 pub use crate::key::sas::{InstalledSa, SaTracker};
 use crate::{
     address::host_socket::HostSocket,
     cluster::{
-        gossip::{self, engine::Gossip, envelope::BootNonce, record::EndpointRecord},
+        gossip::{self, engine::Gossip, envelope::BootNonce},
         id::{EpochName, Generation, NodeId},
-        identity::Role,
     },
     dataplane::{
         desired,
@@ -55,7 +59,7 @@ use crate::{
     },
     diagnostic::REMEDY,
     endpoint::{
-        aliases::{Alias, LocalAliases},
+        aliases::{LocalAliases, RemoteAliases},
         attach::LocalEndpoints,
         claims::AcceptedEndpoints,
         floating::claims::FloatingClaims,
@@ -84,13 +88,12 @@ pub struct NodeMachineConfig {
     pub rotation: rotation::RotationSettings,
 }
 
-type MemberKeys = Arc<BTreeMap<NodeId, VerifyingKey>>;
-
 /// The sans-I/O state machine of one cluster node.
 pub struct NodeMachine {
     view: ClusterView,
+    members: MemberSummary,
     host: HostSettings,
-    gossip: Gossip<MemberKeys>,
+    gossip: Gossip<Members>,
     rotation: Rotation,
     /// The gossip secrets that this node has fetched for the live epochs.
     secrets: BTreeMap<EpochName, Secret>,
@@ -99,8 +102,12 @@ pub struct NodeMachine {
     /// Whether publishing rows is suspended because a member runs a release that cannot read them.
     rows_suspended: bool,
     accepted: AcceptedEndpoints,
-    remote_aliases: Vec<(NodeId, Alias)>,
+    /// The nodes that have an accepted endpoint with an address whose lease has ended.
+    unleased_owners: BTreeSet<NodeId>,
+    remote_aliases: RemoteAliases,
+    spare_addresses: SpareAddresses,
     topology: PeerTopology,
+    planner: Planner,
     floating: FloatingClaims,
     /// The paths that fail their health checks, for ranking the claims to floating addresses.
     unreachable_claim_paths: BTreeSet<PathId>,
@@ -118,9 +125,9 @@ pub struct NodeMachine {
     backends_changed: bool,
     /// The remote endpoints that the previous agent process accepted, and the time at which they
     /// expire.
-    restored: Option<(Vec<(NodeId, EndpointRecord)>, Instant)>,
-    /// Whether the last validation used a restored endpoint, because its record has not arrived.
-    uses_restored: bool,
+    restored: Option<(AcceptedEndpoints, Instant)>,
+    /// The members for which a restored endpoint is in use, because its record has not arrived.
+    restored_owners: BTreeSet<NodeId>,
     /// Whether an anti-entropy exchange has succeeded since the agent started, or the node has been
     /// the only member.
     has_synced: bool,
@@ -136,11 +143,7 @@ pub struct NodeMachine {
     local_node: desired::LocalNode,
     /// A counter that numbers the cluster views that are passed to the key rotation.
     revision: u64,
-    /// Whether endpoint records have changed since they were last validated.
-    claims_changed: bool,
-    /// When the changed records are due for validation, or `None` to validate immediately. Changes
-    /// from other nodes are delayed, because they arrive in bursts.
-    claims_due: Option<Instant>,
+    validation: PendingValidation,
     /// Whether the nodes that share a network with this one may have changed.
     topology_changed: bool,
     /// Whether the key rotation needs a new cluster view, because the shared networks or the key
@@ -188,19 +191,16 @@ impl NodeMachine {
             index: own.index,
             generation,
         };
-        let managers = view
-            .peers
-            .iter()
-            .filter(|(_, peer)| peer.role == Role::Manager)
-            .map(|(id, _)| *id)
-            .collect();
+        let mut members = MemberSummary::default();
+        let mut validation = PendingValidation::default();
+        validation.request(members.update(&view.peers));
         let gossip = gossip::engine::GossipSettings {
             cluster: view.cluster,
             key,
             generation,
             boot,
             seed,
-            managers,
+            managers: members.managers.iter().copied().collect(),
         };
         let mut rotation = Rotation::new(rotation, identity, now);
         if let Some(newest_epoch) = newest_epoch {
@@ -215,17 +215,21 @@ impl NodeMachine {
         Ok(Self {
             local_node: plan::local_node(own),
             host,
-            gossip: Gossip::new(now, gossip, member_keys(&view)),
+            gossip: Gossip::new(now, gossip, view.peers.clone()),
             rotation,
             view,
+            members,
             secrets: BTreeMap::new(),
             endpoints,
             aliases: LocalAliases::default(),
             // No rows are published until `announce` has checked the members' releases.
             rows_suspended: true,
             accepted: AcceptedEndpoints::default(),
-            remote_aliases: Vec::new(),
+            unleased_owners: BTreeSet::new(),
+            remote_aliases: RemoteAliases::default(),
+            spare_addresses: SpareAddresses::default(),
             topology: PeerTopology::default(),
+            planner: Planner::default(),
             floating,
             unreachable_claim_paths: BTreeSet::new(),
             services,
@@ -237,17 +241,16 @@ impl NodeMachine {
             kubernetes: None,
             backends_changed: false,
             restored: None,
-            uses_restored: false,
+            restored_owners: BTreeSet::new(),
             has_synced: false,
             is_synced: false,
             rejections: PendingRejections::default(),
             sas: SaTracker::default(),
             paired: BTreeSet::new(),
             revision: 0,
-            claims_changed: true,
-            claims_due: None,
+            validation,
             topology_changed: false,
-            pairs_changed: false,
+            pairs_changed: true,
             plan_changed: true,
             actions: Vec::new(),
         })
@@ -270,21 +273,12 @@ impl NodeMachine {
         &self.rotation
     }
 
-    pub const fn gossip(&self) -> &Gossip<MemberKeys> {
+    pub const fn gossip(&self) -> &Gossip<Members> {
         &self.gossip
     }
 
     /// Returns the kinds of network (plain or encrypted) that `node` shares with this node.
     pub fn shared_path_kinds(&self, node: &NodeId) -> BTreeSet<PathKind> {
-        self.topology.shared_path_kinds(node, &self.view)
+        self.topology.shared_path_kinds(node)
     }
-}
-
-fn member_keys(view: &ClusterView) -> MemberKeys {
-    let members = view.peers.iter();
-    Arc::new(
-        members
-            .map(|(id, peer)| (*id, *peer.key.verifying_key()))
-            .collect(),
-    )
 }

@@ -6,7 +6,7 @@ use rand::CryptoRng;
 
 use super::{
     NodeAction, NodeMachine,
-    plan::{self, HostSettings, PeerTopology},
+    plan::{self, HostSettings},
 };
 use crate::{
     dataplane::{desired::DataPlane, routing::KubernetesState},
@@ -33,15 +33,7 @@ impl NodeMachine {
             self.handle_gossip_actions(actions, now);
         }
         self.rotation.handle_timeout(now);
-        if self
-            .restored
-            .as_ref()
-            .is_some_and(|(_, until)| *until <= now)
-        {
-            self.restored = None;
-            self.services.restore(Default::default());
-            self.request_validation();
-        }
+        self.expire_restored(now);
         self.recompute(now, rng);
     }
 
@@ -53,7 +45,7 @@ impl NodeMachine {
         let rejections = self.rejections.deadline();
         [
             self.rotation.deadline(),
-            self.claims_due,
+            self.validation.deadline(),
             restored,
             rejections,
         ]
@@ -65,19 +57,21 @@ impl NodeMachine {
     /// Recomputes the derived state whose inputs have changed, and queues a new data plane if
     /// necessary.
     pub(super) fn recompute(&mut self, now: Instant, rng: &mut impl CryptoRng) {
-        if self.claims_changed && self.claims_due.is_none_or(|due| due <= now) {
-            self.claims_changed = false;
-            self.claims_due = None;
-            self.validate_remote_endpoints(now);
+        if let Some(owners) = self.validation.take_due(now) {
+            self.validate_remote_endpoints(owners, now);
             self.topology_changed = true;
         }
+        self.spare_addresses.update(&self.view, &self.accepted);
         self.update_synced();
         let rejections = self.rejections.take_due(now).into_iter();
         self.actions
             .extend(rejections.map(NodeAction::ReportRejected));
         if std::mem::take(&mut self.topology_changed) {
-            self.topology = PeerTopology::new(&self.view, &self.endpoints.to_vec(), &self.accepted);
-            self.pairs_changed = true;
+            let peers = self.topology.peers().clone();
+            self.topology
+                .update(&self.view, self.endpoints.iter(), &self.accepted);
+            self.pairs_changed |= !peers.ptr_eq(self.topology.peers());
+            self.plan_changed = true;
             self.backends_changed = true;
         }
         if std::mem::take(&mut self.backends_changed) {
@@ -88,14 +82,13 @@ impl NodeMachine {
             self.plan_changed = true;
         }
         self.handle_rotation_actions(now);
+        // Update the peers even without a new data plane, so that they keep no installed key.
+        self.planner.set_peers(&self.topology, self.sas.desired());
         if std::mem::take(&mut self.plan_changed) {
-            let data_plane = plan::data_plane(
-                &self.view,
-                &self.host,
-                &self.endpoints.to_vec(),
-                &self.topology,
-                self.sas.desired(),
-            );
+            let (view, local) = (&self.view, self.endpoints.to_vec());
+            let data_plane = self
+                .planner
+                .data_plane(view, &self.host, local, &self.topology);
             let data_plane = data_plane.map(|mut data_plane| {
                 data_plane.routing.services = self.desired_services.clone();
                 self.add_kept_sockets(&mut data_plane.routing.gateways);
@@ -133,7 +126,7 @@ impl NodeMachine {
             // Processes on the host may keep sending to container addresses, so the `unreachable`
             // routes stay until the node leaves the cluster.
             routing: crate::dataplane::routing::Routing {
-                gateway_subnets: plan::routing::gateway_subnets(&self.view),
+                gateway_subnets: plan::subnets::gateway_subnets(&self.view),
                 ..Default::default()
             },
         }

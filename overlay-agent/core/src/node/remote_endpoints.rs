@@ -1,30 +1,29 @@
-//! Decides when to validate the endpoints that other nodes publish, and validates them.
+//! Validates the endpoints that other nodes publish.
+//!
+//! The unit of validation is a node: a change of its records, leases or membership validates all its
+//! endpoints again. Two rules involve other nodes. The nodes that claim the same MAC address are
+//! validated together, and a new lease affects the nodes that still use its addresses.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeSet, net::IpAddr};
+
+use overlay_ebpf::abi::{MacAddr, Vni};
 
 use super::{NodeMachine, attributes};
 use crate::{
     cluster::{
-        gossip::record::{RecordBody, RecordKey},
+        gossip::record::{EndpointRecord, RecordBody, RecordKey},
         id::NodeId,
-        identity::Role,
     },
+    dataplane::routing::FloatingClaim,
     endpoint::{
         aliases::Alias,
-        claims::{self, AcceptedEndpoints, RejectedEndpoint},
+        claims::{AcceptedEndpoints, RejectedEndpoint, endpoint_key},
         floating,
-        row::EndpointAttributes,
     },
-    service::readiness::EndpointReadiness,
+    replicated::view::Leases,
+    shared_map::SharedMap,
     time::Instant,
 };
-
-/// The delay from the first change of a remote endpoint record until all such records are
-/// validated. It coalesces bursts of changes.
-const VALIDATION_DELAY: Duration = Duration::from_millis(20);
-/// The amount added to [`VALIDATION_DELAY`] for each accepted endpoint, because validation takes
-/// longer with more endpoints.
-const VALIDATION_DELAY_PER_ENDPOINT: Duration = Duration::from_micros(2);
 
 impl NodeMachine {
     /// Whether [`Self::accepted_endpoints`] reflects everything that other nodes had published when
@@ -35,7 +34,10 @@ impl NodeMachine {
 
     /// Sets [`Self::is_synced`] once all records have arrived and have been validated.
     pub(super) fn update_synced(&mut self) {
-        if self.is_synced || self.claims_changed || self.uses_restored {
+        if self.is_synced
+            || self.validation.deadline().is_some()
+            || !self.restored_owners.is_empty()
+        {
             return;
         }
         if self.gossip.is_caught_up() || self.holds_all_leases() {
@@ -49,9 +51,7 @@ impl NodeMachine {
     /// can know this, because the view of any other node may be outdated.
     fn holds_all_leases(&self) -> bool {
         let is_local = |node: &NodeId| *node == self.view.node;
-        let mut peers = self.view.peers.iter();
-        peers.all(|(node, peer)| (peer.role == Role::Manager) == is_local(node))
-            && self.view.leases.keys().all(is_local)
+        self.members.managers.iter().eq([&self.view.node]) && self.view.leases.keys().all(is_local)
     }
 
     pub const fn accepted_endpoints(&self) -> &AcceptedEndpoints {
@@ -63,92 +63,132 @@ impl NodeMachine {
         self.rejections.reported()
     }
 
+    /// Requests the validation of all nodes, which is slow in a large cluster.
     pub(super) fn request_validation(&mut self) {
-        self.claims_changed = true;
-        self.claims_due = None;
+        let owners = self.view.peers.keys().chain(self.accepted.lists().keys());
+        self.validation.request(owners.copied());
     }
 
-    /// Schedules a delayed validation of the remote endpoints, unless one is already pending. The
-    /// delay coalesces bursts of changes.
-    pub(super) fn schedule_validation(&mut self, now: Instant) {
-        if !self.claims_changed {
-            self.claims_changed = true;
-            let known = u32::try_from(self.accepted.len()).unwrap_or(u32::MAX);
-            self.claims_due = Some(now + VALIDATION_DELAY + VALIDATION_DELAY_PER_ENDPOINT * known);
+    /// Schedules the validation of the nodes that are affected by the difference between `old` and
+    /// the leases in the view.
+    pub(super) fn on_leases_changed(&mut self, old: &SharedMap<NodeId, Leases>, now: Instant) {
+        for change in old.diff(&self.view.leases) {
+            let holder = change.key;
+            let users = self.unleased_owners.iter().filter(|owner| {
+                let mut addresses = addresses(self.accepted.endpoints_of(owner));
+                addresses.any(|(vni, address)| self.view.is_leased_to(holder, vni, address))
+            });
+            self.validation
+                .schedule(users.chain([holder]).copied(), now);
         }
     }
 
-    /// Validates all remote endpoints in the gossip store, and updates the accepted endpoints,
-    /// aliases and service backends.
-    pub(super) fn validate_remote_endpoints(&mut self, now: Instant) {
-        let own = self.endpoints.iter().map(|of| (of.vni, of.mac)).collect();
-        let local_id = self.view.node;
-        let store = self.gossip.store();
-        let restored = self.restored.iter().flat_map(|(endpoints, _)| endpoints);
-        let restored = restored.filter(|(owner, endpoint)| {
-            let (vni, mac) = (endpoint.vni, endpoint.mac);
-            let known = self.has_synced && store.get(*owner, &RecordKey::Node).is_some();
-            !known
-                && store
-                    .get(*owner, &RecordKey::Endpoint { vni, mac })
-                    .is_none()
-        });
-        let is_member = |(owner, _): &(NodeId, _)| self.view.peers.contains_key(owner);
-        self.uses_restored = restored.clone().any(is_member);
-        let mut aliases = Vec::new();
-        let mut rows = Vec::new();
-        let announced = store
-            .live_records()
-            .filter_map(|(owner, body)| match body {
-                RecordBody::Row(row) if owner != local_id => {
-                    rows.push((owner, row));
-                    None
-                }
-                RecordBody::Endpoint(endpoint) if owner != local_id => {
-                    aliases.extend(Alias::from_record(&endpoint).map(|alias| (owner, alias)));
-                    Some((owner, endpoint))
-                }
-                _ => None,
-            })
-            .chain(restored.cloned());
-        let (accepted, rejected) =
-            claims::validate_claims(&self.view, &self.accepted, &own, announced);
-        let floating = rows
-            .iter()
-            .filter_map(|(owner, row)| floating::claims::from_row(*owner, row));
-        let floating = floating.collect();
-        let mut for_services: BTreeMap<_, EndpointAttributes> = BTreeMap::new();
-        let mut readiness: BTreeMap<_, EndpointReadiness> = BTreeMap::new();
-        for (owner, row) in rows {
-            if let Some(((vni, mac), part)) = EndpointReadiness::from_row(&row) {
-                readiness.entry((owner, vni, mac)).or_default().merge(part);
+    /// Iterates over the nodes that have announced an accepted or rejected endpoint with the given
+    /// VNI and MAC address.
+    pub(super) fn mac_claimants(&self, key: (Vni, MacAddr)) -> impl Iterator<Item = NodeId> {
+        let holders = self.accepted.holders(key);
+        holders.chain(self.rejections.claimants(key))
+    }
+
+    /// Validates the endpoints of `owners`, and updates everything that is derived from their
+    /// records.
+    pub(super) fn validate_remote_endpoints(&mut self, mut owners: BTreeSet<NodeId>, now: Instant) {
+        if self.restored.is_some() {
+            // Gossip reports no change for the tombstone that withdraws a restored claim.
+            owners.extend(self.floating.restored.iter().map(|claim| claim.node));
+        }
+        self.add_mac_rivals(&mut owners);
+        owners.remove(&self.view.node);
+        let local_macs = self.endpoints.iter().map(|it| (it.vni, it.mac)).collect();
+        let mut accepted = std::mem::take(&mut self.accepted);
+        let announced = |owner: NodeId| self.announced_endpoints(owner).collect::<Vec<_>>();
+        let mut rejected = accepted.revalidate(&self.view, &local_macs, &owners, announced);
+        self.accepted = accepted;
+
+        let mut count = rejected.len();
+        let mut floating = Vec::new();
+        rejected.sort_unstable();
+        for &owner in owners.iter().rev() {
+            let own = rejected.split_off(rejected.partition_point(|it| it.owner < owner));
+            self.rejections.set(owner, own, now);
+            self.update_exceptions(owner);
+            floating.extend(self.read_rows(owner));
+            self.select_backends_of(owner);
+            count += self.accepted.endpoints_of(&owner).len();
+        }
+        self.validate_floating_claims(&owners, floating);
+        self.validation.finish(count, now);
+    }
+
+    /// Adds the nodes that compete with one of `owners` for a MAC address, and then their rivals.
+    fn add_mac_rivals(&self, owners: &mut BTreeSet<NodeId>) {
+        let mut queue: Vec<_> = owners.iter().copied().collect();
+        while let Some(owner) = queue.pop() {
+            let announced = self.announced_endpoints(owner).map(|it| endpoint_key(&it));
+            let held = self.accepted.endpoints_of(&owner).iter().map(endpoint_key);
+            for key in announced.chain(held).collect::<BTreeSet<_>>() {
+                queue.extend(self.mac_claimants(key).filter(|it| owners.insert(*it)));
             }
-            let Some((vni, mac, announced)) = attributes::attributes_from_row(&row) else {
+        }
+    }
+
+    /// Iterates over the endpoint records of `owner`, and the restored endpoints that replace those
+    /// that have not arrived.
+    fn announced_endpoints(&self, owner: NodeId) -> impl Iterator<Item = EndpointRecord> {
+        let restored = self.restored_endpoints(owner).cloned();
+        self.gossiped_endpoints(owner).chain(restored)
+    }
+
+    fn gossiped_endpoints(&self, owner: NodeId) -> impl Iterator<Item = EndpointRecord> {
+        let is_endpoint = |key: &RecordKey| matches!(key, RecordKey::Endpoint { .. });
+        let bodies = self.gossip.store().bodies_of(owner, is_endpoint);
+        bodies.filter_map(|body| match body {
+            RecordBody::Endpoint(endpoint) => Some(endpoint),
+            _ => None,
+        })
+    }
+
+    /// Records whether `owner` uses a restored endpoint or an address whose lease has ended.
+    fn update_exceptions(&mut self, owner: NodeId) {
+        self.restored_owners.remove(&owner);
+        if self.view.peers.contains_key(&owner) && self.restored_endpoints(owner).next().is_some() {
+            self.restored_owners.insert(owner);
+        }
+        self.unleased_owners.remove(&owner);
+        let mut addresses = addresses(self.accepted.endpoints_of(&owner));
+        if addresses.any(|(vni, address)| !self.view.is_leased_to(&owner, vni, address)) {
+            self.unleased_owners.insert(owner);
+        }
+    }
+
+    /// Updates the aliases of `owner`, and returns its unchecked claims to floating addresses.
+    fn read_rows(&mut self, owner: NodeId) -> Vec<FloatingClaim> {
+        let legacy = self.gossiped_endpoints(owner);
+        let mut aliases: Vec<_> = legacy.filter_map(|it| Alias::from_record(&it)).collect();
+        let mut claims = Vec::new();
+        let is_row = |key: &RecordKey| matches!(key, RecordKey::Row(_));
+        for body in self.gossip.store().bodies_of(owner, is_row) {
+            let RecordBody::Row(row) = body else {
                 continue;
             };
-            if let Some(endpoint) = accepted.get(&owner, (vni, mac)) {
-                aliases.extend(
-                    attributes::aliases_from_attributes(endpoint, &announced)
-                        .map(|alias| (owner, alias)),
-                );
-            }
-            if self.services.has_network(vni) {
-                let known = for_services.entry((owner, vni, mac)).or_default();
-                *known = std::mem::take(known).merge(announced);
+            claims.extend(floating::claims::from_row(owner, &row));
+            if let Some((vni, mac, announced)) = attributes::attributes_from_row(&row)
+                && let Some(endpoint) = self.accepted.get(&owner, (vni, mac))
+            {
+                aliases.extend(attributes::aliases_from_attributes(endpoint, &announced));
             }
         }
         // A node may publish aliases only for addresses that are leased to it.
-        aliases.retain(|(owner, alias)| {
+        aliases.retain(|alias| {
             let mut addresses = alias.addresses.iter();
-            addresses.all(|address| self.view.is_leased_to(owner, alias.vni, *address))
+            addresses.all(|address| self.view.is_leased_to(&owner, alias.vni, *address))
         });
-        // During an upgrade, an alias may be published both as a row and as a legacy record.
-        aliases.sort_unstable();
-        aliases.dedup();
-        self.remote_aliases = aliases;
-        self.accepted = accepted;
-        self.validate_floating_claims(floating);
-        self.rejections.set(rejected, now);
-        self.select_remote_backends(&for_services, readiness);
+        self.remote_aliases.set(owner, aliases);
+        claims
     }
+}
+
+fn addresses(endpoints: &[EndpointRecord]) -> impl Iterator<Item = (Vni, IpAddr)> {
+    let endpoints = endpoints.iter();
+    endpoints.flat_map(|endpoint| endpoint.ips.iter().map(|ip| (endpoint.vni, *ip)))
 }

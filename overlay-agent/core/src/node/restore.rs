@@ -7,7 +7,10 @@ use overlay_ebpf::abi::PeerIndex;
 use super::NodeMachine;
 use crate::{
     cluster::{
-        gossip::{engine::PublishError, record::EndpointRecord},
+        gossip::{
+            engine::PublishError,
+            record::{EndpointRecord, RecordKey},
+        },
         id::NodeId,
     },
     dataplane::{desired::LocalEndpoint, validate::ValidationError},
@@ -65,7 +68,48 @@ impl NodeMachine {
             let is_own = |ip: &_| self.floating.attributes(endpoint.vni, *ip).is_none();
             endpoint.ips = endpoint.ips.iter().copied().filter(is_own).collect();
         }
-        self.accepted = AcceptedEndpoints::from_restored(&endpoints);
-        self.restored = Some((endpoints, now + RESTORED_ENDPOINTS_TTL));
+        self.accepted = AcceptedEndpoints::from_restored(endpoints);
+        self.restored = Some((self.accepted.clone(), now + RESTORED_ENDPOINTS_TTL));
+        self.request_validation();
+    }
+
+    /// Iterates over the restored endpoints of `owner` whose records may still arrive.
+    pub(super) fn restored_endpoints(
+        &self,
+        owner: NodeId,
+    ) -> impl Iterator<Item = &EndpointRecord> {
+        let store = self.gossip.store();
+        let is_known = || self.has_synced && store.get(owner, &RecordKey::Node).is_some();
+        let restored = self.restored.as_ref().filter(|_| !is_known());
+        let endpoints = restored.map_or(&[][..], |(all, _)| all.endpoints_of(&owner));
+        endpoints.iter().filter(move |it| {
+            let (vni, mac) = (it.vni, it.mac);
+            let record = store.get(owner, &RecordKey::Endpoint { vni, mac });
+            record.is_none()
+        })
+    }
+
+    /// Records that an anti-entropy exchange has succeeded, or that none is needed. The restored
+    /// state then no longer applies to the nodes whose records have arrived.
+    pub(super) fn set_has_synced(&mut self, now: Instant) {
+        if !std::mem::replace(&mut self.has_synced, true) {
+            let owners = self.restored.iter().flat_map(|_| self.view.peers.keys());
+            self.validation.schedule(owners.copied(), now);
+        }
+    }
+
+    /// Drops the restored endpoints, backends and floating claims if they have expired.
+    pub(super) fn expire_restored(&mut self, now: Instant) {
+        if self.restored.take_if(|(_, until)| *until <= now).is_none() {
+            return;
+        }
+        self.services.restore(Default::default());
+        // An endpoint without a name counts as restored when backends are selected.
+        let endpoints = self.accepted.endpoints();
+        let pending = endpoints.filter(|(_, it)| !self.has_synced || it.name.is_empty());
+        let claimants = self.floating.restored.iter().map(|claim| &claim.node);
+        let owners = pending.map(|(owner, _)| owner).chain(claimants);
+        self.validation
+            .request(owners.chain(&self.restored_owners).copied());
     }
 }

@@ -6,7 +6,7 @@ use std::{
     sync::Arc,
 };
 
-use overlay_ebpf::abi::{MacAddr, Vni};
+use overlay_ebpf::abi::Vni;
 use rand::CryptoRng;
 
 use super::{NodeMachine, attributes::attributes_from_row};
@@ -136,45 +136,6 @@ impl NodeMachine {
         });
         self.services.select_remote_of(owner, candidates);
         self.backends_changed = true;
-    }
-
-    /// Selects service backends among the accepted remote endpoints. `attributes` holds the
-    /// endpoints' gossiped labels and aliases, and `readiness` their gossiped readiness.
-    pub(super) fn select_remote_backends(
-        &mut self,
-        attributes: &BTreeMap<(NodeId, Vni, MacAddr), EndpointAttributes>,
-        mut readiness: BTreeMap<(NodeId, Vni, MacAddr), EndpointReadiness>,
-    ) {
-        let networks = self.view.networks.keys().copied();
-        let networks: BTreeSet<_> = networks
-            .filter(|it| self.services.has_network(*it))
-            .collect();
-        let endpoints = self.accepted.endpoints();
-        let endpoints = endpoints.filter(|(_, endpoint)| networks.contains(&endpoint.vni));
-        let candidates = endpoints.map(|(node, endpoint)| {
-            let key = (*node, endpoint.vni, endpoint.mac);
-            let attributes = attributes.get(&key);
-            let names = attributes
-                .into_iter()
-                .flat_map(|attributes| &attributes.names);
-            let is_pending = !self.has_synced || endpoint.name.is_empty();
-            BackendCandidate {
-                network: endpoint.vni,
-                backend: Backend {
-                    node: *node,
-                    mac: endpoint.mac,
-                    name: endpoint.name.clone(),
-                    addresses: endpoint.ips.clone(),
-                    readiness: readiness.remove(&key).map(Arc::new),
-                },
-                aliases: names.map(String::as_str).collect(),
-                labels: attributes
-                    .map(EndpointAttributes::labels)
-                    .unwrap_or_default(),
-                pending: (is_pending, is_pending),
-            }
-        });
-        self.services.select_remote(candidates);
     }
 
     /// Selects service backends among the local endpoints, and recomputes the desired services for

@@ -2,8 +2,10 @@
 
 use rand::CryptoRng;
 
-use super::{NodeMachine, member_keys, plan};
+use super::{NodeMachine, plan};
 use crate::{
+    cluster::rows::RowValue as _,
+    network::floating::FloatingAttributes,
     replicated::view::{ViewUpdate, ViewUpdateError},
     time::Instant,
 };
@@ -17,20 +19,26 @@ impl NodeMachine {
         rng: &mut impl CryptoRng,
     ) -> Result<(), ViewUpdateError> {
         let members_changed = update.affects_members_or_networks();
-        let leases_changed = update.affects_leases();
         let rows_changed = update.affects_rows();
+        let networks = members_changed.then(|| self.view.networks.clone());
+        let (leases, rows) = (self.view.leases.clone(), self.view.rows.clone());
         self.view.apply(update)?;
+        self.on_leases_changed(&leases, now);
         if members_changed {
             self.sync_members(now);
-        } else if leases_changed {
+        } else if !leases.ptr_eq(&self.view.leases) {
             self.endpoints.sync_with_view(&self.view, now);
-            self.schedule_validation(now);
+        }
+        if networks.is_some_and(|networks| networks != self.view.networks) {
+            self.request_validation();
         }
         if rows_changed && self.services.sync_with_view(&self.view) {
             self.readiness.on_services_changed();
             self.request_validation();
         }
-        if (rows_changed || members_changed) && self.floating.sync_with_rows(&self.view.rows) {
+        let floating_changed =
+            (rows.diff(&self.view.rows)).any(|it| it.key.kind == FloatingAttributes::KIND);
+        if floating_changed && self.floating.sync_with_rows(&self.view.rows) {
             self.request_validation();
         }
         self.sync_epochs();
@@ -51,14 +59,19 @@ impl NodeMachine {
     pub(super) fn sync_with_view(&mut self, now: Instant, rng: &mut impl CryptoRng) {
         self.sync_members(now);
         self.sync_epochs();
+        self.pairs_changed = true;
         self.recompute(now, rng);
     }
 
     /// Updates the state that depends on the view's members, networks and leases.
     pub(super) fn sync_members(&mut self, now: Instant) {
-        let actions = self.gossip.set_member_list(now, member_keys(&self.view));
+        self.validation
+            .request(self.members.update(&self.view.peers));
+        let actions = self.gossip.set_member_list(now, self.view.peers.clone());
         self.handle_gossip_actions(actions, now);
-        self.has_synced |= self.gossip.is_caught_up();
+        if self.gossip.is_caught_up() {
+            self.set_has_synced(now);
+        }
         self.endpoints.sync_with_view(&self.view, now);
         if let Some(own) = self.view.peers.get(&self.view.node) {
             self.local_node = plan::local_node(own);
@@ -67,6 +80,5 @@ impl NodeMachine {
         // its record anyway.
         let _unpublished = self.publish_node(now);
         self.sync_attribute_format(now);
-        self.request_validation();
     }
 }

@@ -208,14 +208,6 @@ impl ViewUpdate {
             Self::Delta(delta) => !(delta.rows.is_empty() && delta.networks.is_empty()),
         }
     }
-
-    /// Whether the update changes the address blocks that are leased to nodes.
-    pub fn affects_leases(&self) -> bool {
-        match self {
-            Self::Full(_) => true,
-            Self::Delta(delta) => !delta.leases.is_empty(),
-        }
-    }
 }
 
 /// Why a node rejects a view update.

@@ -21,6 +21,12 @@ pub trait MemberKeyLookup {
     fn is_empty(&self) -> bool {
         self.members().next().is_none()
     }
+
+    /// Returns the members of this list that are not in `new`.
+    fn missing_from(&self, new: &Self) -> Vec<NodeId> {
+        let members = self.members();
+        members.filter(|it| new.public_key(*it).is_none()).collect()
+    }
 }
 
 impl MemberKeyLookup for BTreeMap<NodeId, VerifyingKey> {

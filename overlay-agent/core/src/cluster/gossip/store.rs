@@ -238,25 +238,13 @@ impl RecordStore {
         RecordChange { owner: name, keys }
     }
 
-    /// Drops all records of owners that are not in `member_list`, and returns the keys of the live
-    /// records among them.
-    pub fn retain_members(&mut self, member_list: &impl MemberKeyLookup) -> Vec<RecordChange> {
-        self.owners
-            .extract_if(.., |owner, _| member_list.public_key(*owner).is_none())
-            .map(|(name, owner)| {
-                self.record_count -= owner.records.len();
-                let live = |stored: &StoredRecord| stored.signed.record().content.body().is_some();
-                RecordChange {
-                    owner: name,
-                    keys: owner
-                        .records
-                        .iter()
-                        .filter(|(_, stored)| live(stored))
-                        .map(|(key, _)| *key)
-                        .collect(),
-                }
-            })
-            .collect()
+    /// Drops all records of `owner`, and returns the keys of the live records among them.
+    pub fn remove_owner(&mut self, owner: NodeId) -> Vec<RecordKey> {
+        let records = self.owners.remove(&owner).unwrap_or_default().records;
+        self.record_count -= records.len();
+        let records = records.into_iter();
+        let live = records.filter(|(_, stored)| stored.signed.record().content.body().is_some());
+        live.map(|(key, _)| key).collect()
     }
 
     /// Returns the signed record for a key, even if it is a tombstone or a floor.
@@ -300,6 +288,19 @@ impl RecordStore {
             .get(&owner)
             .into_iter()
             .flat_map(|owner| owner.entries().map(|stored| &stored.signed))
+    }
+
+    /// Iterates over one owner's live records whose keys pass `filter`. Only these are decoded.
+    pub fn bodies_of(
+        &self,
+        owner: NodeId,
+        filter: fn(&RecordKey) -> bool,
+    ) -> impl Iterator<Item = RecordBody> {
+        let records = self.owners.get(&owner).into_iter();
+        let records = records.flat_map(|owner| &owner.records);
+        records
+            .filter(move |(key, _)| filter(key))
+            .filter_map(|(_, stored)| stored.signed.record().content.into_body())
     }
 
     /// Returns the number of records, including tombstones and floors.
@@ -551,11 +552,7 @@ mod tests {
         store
             .apply(signed(1, endpoint(1)), &member_list())
             .expect("new");
-        let mut members = member_list();
-        members.remove(&id(1));
-        let changes = store.retain_members(&members);
-        assert_eq!(changes.len(), 1);
-        assert_eq!(changes[0].keys, [endpoint(1).key()]);
+        assert_eq!(store.remove_owner(id(1)), [endpoint(1).key()]);
         assert_eq!((store.len(), store.digest(id(1))), (0, 0));
     }
 

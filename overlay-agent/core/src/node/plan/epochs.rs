@@ -1,6 +1,6 @@
 //! Extracts the parts of the cluster view that the key rotation needs.
 
-use super::{PeerTopology, pairs};
+use super::topology::PeerTopology;
 use crate::{
     key::rotation::{LogView, RotationMember},
     replicated::view::ClusterView,
@@ -12,18 +12,13 @@ use crate::{
 /// `revision` must increase with every call. The cluster state's revision cannot be used, because
 /// the shared networks can change without a Raft log entry.
 pub fn log_view(view: &ClusterView, revision: u64, topology: &PeerTopology) -> LogView {
-    let encrypted = topology
-        .peers
-        .iter()
-        .filter(|(_, (_, networks))| pairs::any_encrypted(networks, &view.networks));
+    let encrypted = topology.peers().iter().filter(|(_, it)| it.is_encrypted);
     LogView {
         revision,
         epochs: LogView::roles(view.epochs.current, view.epochs.phase),
         is_member: view.peers.contains_key(&view.node),
         peers: encrypted
-            .filter_map(|(node, _)| {
-                Some((view.peers.get(node)?.index, RotationMember { node: *node }))
-            })
+            .map(|(index, peer)| (*index, RotationMember { node: peer.node }))
             .collect(),
     }
 }

@@ -1,12 +1,8 @@
 //! Derives the gateways, published ports and owned subnets of this node's data plane.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
-};
+use std::{collections::BTreeSet, net::IpAddr};
 
-use ipnet::IpNet;
-
+use super::subnets::RoutedSubnets;
 use crate::{
     address::{coalesce::coalesce, subnet::Subnet},
     cluster::id::NodeId,
@@ -15,10 +11,7 @@ use crate::{
         endpoint_name::host_device_name,
         routing::{Gateway, Ingress, OwnedSubnet, Routing},
     },
-    endpoint::{
-        gateway::hidden_vtep,
-        owned::{self, SubnetGrant},
-    },
+    endpoint::owned::SubnetGrant,
     network::connectivity::ConnectivityOptions,
     replicated::view::ClusterView,
     shared_map::SharedSet,
@@ -26,28 +19,26 @@ use crate::{
 
 /// Builds the routing part of the desired data plane. Every endpoint in `local` must belong to a
 /// network in `view`.
-pub fn desired_routing(
+pub(super) fn desired_routing(
     view: &ClusterView,
+    subnets: &RoutedSubnets,
     local: &[LocalEndpoint],
     remote: &SharedSet<RemoteEndpoint>,
 ) -> Routing {
-    let mut grants: Vec<_> = owned::grants(&view.rows).collect();
-    // Ignore a grant that overlaps a network, which can happen if the network was created after the
-    // grant.
-    grants.retain(|(_, grant)| owned::check_subnet(grant.subnet, view.networks.values()).is_ok());
+    let grants = &subnets.grants;
     let gateways = local.iter().filter(|endpoint| endpoint.is_gateway());
     let gateways: Vec<_> = gateways
-        .map(|own| desired_gateway(view, own, local, &grants))
+        .map(|own| desired_gateway(view, own, local, grants))
         .collect();
     let networks = view.networks.values().filter(|_| !gateways.is_empty());
     Routing {
-        gateway_subnets: gateway_subnets(view),
+        gateway_subnets: subnets.gateway_subnets.clone(),
         cluster_subnets: networks
             .flat_map(|it| it.subnets.values())
             .map(Subnet::net)
             .collect(),
         gateways,
-        owned: active_owned_subnets(view, &grants, local, remote),
+        owned: active_owned_subnets(view, grants, local, remote),
         // `NodeMachine` fills in the following fields from its cached values.
         services: Default::default(),
         floating: Vec::new(),
@@ -56,17 +47,6 @@ pub fn desired_routing(
             .map(|it| (host_device_name(it.vni, it.mac), it.exposed.chained))
             .collect(),
     }
-}
-
-/// The subnets of the networks with gateways, except those that contain a node's address.
-pub fn gateway_subnets(view: &ClusterView) -> BTreeSet<IpNet> {
-    let networks = view.networks.values();
-    networks
-        .filter(|it| ConnectivityOptions::from_labels(&it.labels).gateway)
-        .flat_map(|it| it.subnets.values())
-        .filter(|it| hidden_vtep(view, it).is_none())
-        .map(Subnet::net)
-        .collect()
 }
 
 fn desired_gateway(
@@ -111,18 +91,6 @@ fn active_owned_subnets(
     local: &[LocalEndpoint],
     remote: &SharedSet<RemoteEndpoint>,
 ) -> Vec<OwnedSubnet> {
-    if grants.is_empty() {
-        return Vec::new();
-    }
-    let mut owners: BTreeMap<_, _> = grants
-        .iter()
-        .map(|(_, it)| ((it.network, it.mac), None))
-        .collect();
-    for endpoint in remote {
-        if let Some(owner) = owners.get_mut(&(endpoint.vni, endpoint.mac)) {
-            *owner = Some(endpoint);
-        }
-    }
     let owned = |(node, grant): &(NodeId, SubnetGrant)| {
         let &SubnetGrant {
             network: vni,
@@ -141,7 +109,8 @@ fn active_owned_subnets(
                 .find(has_same_family)?
         } else {
             let peer = view.peers.get(node)?.index;
-            let owner = owners[&(vni, mac)].filter(|it| it.peer == peer)?;
+            let mut owners = remote.group((vni, peer, mac), |it| (it.vni, it.peer, it.mac));
+            let owner = owners.next()?;
             owner.addresses.iter().copied().find(has_same_family)?
         };
         Some(OwnedSubnet {

@@ -1,19 +1,22 @@
 //! Tests for validating remote endpoints and deriving the desired data plane from a view.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, net::IpAddr};
 
 use overlay_ebpf::abi::{Epoch, Lane, MacAddr, Slot};
 use proptest::prelude::*;
 
-use super::{testing::*, *};
+use super::{testing::*, topology::common_vtep, *};
 use crate::{
     cluster::{
         gossip::record::EndpointRecord,
         id::{EpochName, Generation},
+        member::Vteps,
     },
     dataplane::desired::NetnsRef,
-    endpoint::claims::{self, RejectedEndpoint, RejectionReason, validate_claims},
-    key::epochs::RotationPhase,
+    endpoint::claims::{
+        self, AcceptedEndpoints, RejectedEndpoint, RejectionReason, validate_claims,
+    },
+    key::{epochs::RotationPhase, rotation},
     secret::KeyMaterial,
 };
 
@@ -106,13 +109,10 @@ fn build_data_plane(
     remote: &AcceptedEndpoints,
     sas: &SharedMap<PeerIndex, PeerSas>,
 ) -> Result<DataPlane, PlanError> {
-    data_plane(
-        view,
-        host,
-        local,
-        &PeerTopology::new(view, local, remote),
-        sas,
-    )
+    let topology = PeerTopology::new(view, local, remote);
+    let mut planner = Planner::default();
+    planner.set_peers(&topology, sas);
+    planner.data_plane(view, host, local.to_vec(), &topology)
 }
 
 fn plan(local: &[LocalEndpoint], records: &[(NodeId, EndpointRecord)]) -> DataPlane {

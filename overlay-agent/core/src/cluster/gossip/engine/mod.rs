@@ -264,14 +264,10 @@ impl<R: MemberKeyLookup> Gossip<R> {
     /// the new list.
     pub fn set_member_list(&mut self, now: Instant, member_list: R) -> Vec<GossipAction> {
         let mut actions = Vec::new();
-        let removed: Vec<_> = self
-            .member_list
-            .members()
-            .filter(|node| member_list.public_key(*node).is_none())
-            .collect();
+        let removed = self.member_list.missing_from(&member_list);
         self.departed
             .retain(|_, since| now.since(*since) < DEPARTED_RETENTION);
-        for node in removed {
+        for &node in &removed {
             if self.departed.len() < MAX_DEPARTED {
                 self.departed.insert(node, now);
             }
@@ -286,9 +282,8 @@ impl<R: MemberKeyLookup> Gossip<R> {
             self.apply_effects(now, effects, &mut actions);
         }
         self.member_list = member_list;
-        for change in self.store.retain_members(&self.member_list) {
-            let owner = change.owner;
-            let keys = change.keys.into_iter();
+        for owner in removed {
+            let keys = self.store.remove_owner(owner).into_iter();
             actions.extend(keys.map(|key| GossipAction::RecordChanged { owner, key }));
         }
         self.membership.resize(self.member_list.len());

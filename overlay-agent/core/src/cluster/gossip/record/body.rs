@@ -72,7 +72,7 @@ pub struct NodeRecord {
 pub type Addresses = SmallVec<[IpAddr; 1]>;
 
 /// The record that announces an endpoint, which is a container's interface in a network.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct EndpointRecord {
     pub vni: Vni,
     pub mac: MacAddr,

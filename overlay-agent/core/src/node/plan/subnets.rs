@@ -1,0 +1,72 @@
+//! Caches the subnets in the view that routing needs, because finding them scans all members and
+//! rows.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use ipnet::IpNet;
+use overlay_ebpf::abi::Vni;
+
+use crate::{
+    address::subnet::Subnet,
+    cluster::{id::NodeId, rows::log::Rows},
+    endpoint::{
+        gateway::hidden_vtep,
+        owned::{self, SubnetGrant},
+    },
+    network::{connectivity::ConnectivityOptions, networks::ClusterNetwork},
+    replicated::view::{ClusterView, ViewPeer},
+    shared_map::SharedMap,
+};
+
+#[derive(Debug, Default)]
+pub(super) struct RoutedSubnets {
+    networks: BTreeMap<Vni, ClusterNetwork>,
+    members: SharedMap<NodeId, ViewPeer>,
+    rows: Rows,
+    /// The result of [`gateway_subnets`].
+    pub gateway_subnets: BTreeSet<IpNet>,
+    /// The valid subnet grants, each with the node that holds it.
+    pub grants: Vec<(NodeId, SubnetGrant)>,
+}
+
+impl RoutedSubnets {
+    pub fn update(&mut self, view: &ClusterView) {
+        let networks_changed = self.networks != view.networks;
+        if networks_changed {
+            self.networks.clone_from(&view.networks);
+        }
+        let is_inside_network = |peer: &ViewPeer| {
+            let mut subnets = view.networks.values().flat_map(|it| it.subnets.values());
+            subnets.any(|it| peer.contact.vteps.iter().any(|ip| it.net().contains(&ip)))
+        };
+        let members = std::mem::replace(&mut self.members, view.peers.clone());
+        let mut changed = members.diff(&view.peers);
+        if networks_changed
+            || changed.any(|it| it.old.into_iter().chain(it.new).any(is_inside_network))
+        {
+            self.gateway_subnets = gateway_subnets(view);
+        }
+        let rows = std::mem::replace(&mut self.rows, view.rows.clone());
+        let mut changed = rows.diff(&view.rows);
+        if networks_changed || changed.any(|it| owned::grant_node(it.key).is_some()) {
+            // Ignore a grant that overlaps a network, which can happen if the network was created
+            // after the grant.
+            let is_valid = |grant: &SubnetGrant| {
+                owned::check_subnet(grant.subnet, view.networks.values()).is_ok()
+            };
+            let grants = owned::grants(&view.rows);
+            self.grants = grants.filter(|(_, grant)| is_valid(grant)).collect();
+        }
+    }
+}
+
+/// The subnets of the networks with gateways, except those that contain a node's address.
+pub fn gateway_subnets(view: &ClusterView) -> BTreeSet<IpNet> {
+    let networks = view.networks.values();
+    networks
+        .filter(|it| ConnectivityOptions::from_labels(&it.labels).gateway)
+        .flat_map(|it| it.subnets.values())
+        .filter(|it| hidden_vtep(view, it).is_none())
+        .map(Subnet::net)
+        .collect()
+}

@@ -1,0 +1,179 @@
+//! Determines which nodes share a network with this node, and which of their endpoints it needs.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
+
+use overlay_ebpf::abi::{PeerIndex, Vni};
+
+use crate::{
+    cluster::{gossip::record::EndpointRecord, id::NodeId, member::Vteps, names::NodeName},
+    dataplane::{
+        desired::{LocalEndpoint, RemoteEndpoint},
+        path::PathKind,
+    },
+    endpoint::{
+        claims::AcceptedEndpoints,
+        gateway::has_network,
+        owner_table::{OwnerLists, missing_from},
+    },
+    replicated::view::{ClusterView, ViewPeer},
+    shared_map::{SharedMap, SharedSet},
+};
+
+/// A node that has an endpoint in a network in which this node has one too.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TopologyPeer {
+    pub node: NodeId,
+    pub name: NodeName,
+    /// `None` if the two nodes have no IP family in common.
+    pub vtep: Option<IpAddr>,
+    pub networks: BTreeSet<Vni>,
+    /// Whether any of `networks` is encrypted.
+    pub is_encrypted: bool,
+}
+
+/// The nodes that share a network with this node, and their endpoints in those networks.
+#[derive(Debug, Clone, Default)]
+pub struct PeerTopology {
+    inputs: Inputs,
+    peers: SharedMap<PeerIndex, TopologyPeer>,
+    endpoints: SharedSet<RemoteEndpoint>,
+}
+
+/// Everything that the topology depends on.
+#[derive(Debug, Clone, Default)]
+struct Inputs {
+    /// This node's VTEPs.
+    vteps: Vteps,
+    /// Whether each network with a local endpoint is encrypted. Empty if this node is not a member.
+    hosted: BTreeMap<Vni, bool>,
+    members: SharedMap<NodeId, ViewPeer>,
+    endpoints: OwnerLists<EndpointRecord>,
+}
+
+impl Inputs {
+    /// Returns the entry of `node` in the topology, and its sorted endpoints.
+    fn derive(&self, node: NodeId) -> Option<(PeerIndex, TopologyPeer, Vec<RemoteEndpoint>)> {
+        let member = self.members.get(&node)?;
+        let endpoints = self.endpoints.get(&node)?.iter();
+        let endpoints = endpoints.filter(|it| self.hosted.contains_key(&it.vni));
+        let networks: BTreeSet<_> = endpoints.clone().map(|it| it.vni).collect();
+        if networks.is_empty() {
+            return None;
+        }
+        let vtep = common_vtep(&self.vteps, &member.contact.vteps);
+        let reachable = endpoints.filter(|_| vtep.is_some());
+        let endpoints = reachable.map(|it| RemoteEndpoint {
+            vni: it.vni,
+            peer: member.index,
+            mac: it.mac,
+            addresses: it.ips.clone(),
+        });
+        let peer = TopologyPeer {
+            node,
+            name: member.name.clone(),
+            vtep,
+            is_encrypted: networks.iter().any(|vni| self.hosted[vni]),
+            networks,
+        };
+        Some((member.index, peer, endpoints.collect()))
+    }
+
+    /// Returns the nodes whose part of the topology may differ between these inputs and `new`.
+    fn changed_nodes(&self, new: &Self) -> BTreeSet<NodeId> {
+        let members = self.members.diff(&new.members).map(|it| *it.key);
+        let owners = self.endpoints.diff(&new.endpoints).map(|it| *it.key);
+        let mut nodes: BTreeSet<_> = members.chain(owners).collect();
+        for vni in self.hosted.keys().chain(new.hosted.keys()) {
+            if self.vteps != new.vteps || self.hosted.get(vni) != new.hosted.get(vni) {
+                let owners = new.endpoints.iter();
+                let in_network =
+                    owners.filter(|(_, all)| all.binary_search_by_key(vni, |it| it.vni).is_ok());
+                nodes.extend(in_network.map(|(node, _)| *node));
+            }
+        }
+        nodes
+    }
+}
+
+impl PeerTopology {
+    /// Computes the topology for the node that owns `view` and has the endpoints `local`. The
+    /// result is empty if that node is not a member.
+    pub fn new(view: &ClusterView, local: &[LocalEndpoint], remote: &AcceptedEndpoints) -> Self {
+        let mut topology = Self::default();
+        topology.update(view, local, remote);
+        topology
+    }
+
+    /// Makes the topology equal to the result of [`Self::new`]. It visits only the nodes that have
+    /// changed, unless this node's networks or VTEPs have changed.
+    pub fn update<'a>(
+        &mut self,
+        view: &ClusterView,
+        local: impl IntoIterator<Item = &'a LocalEndpoint>,
+        remote: &AcceptedEndpoints,
+    ) {
+        let own = view.peers.get(&view.node);
+        let local = local.into_iter();
+        let local = local.filter(|it| own.is_some() && has_network(view, it));
+        let hosted = local.map(|it| (it.vni, view.networks[&it.vni].encrypted));
+        let new = Inputs {
+            vteps: own.map(|own| own.contact.vteps).unwrap_or_default(),
+            hosted: hosted.collect(),
+            members: view.peers.clone(),
+            endpoints: remote.lists().clone(),
+        };
+        let old = std::mem::replace(&mut self.inputs, new);
+        let nodes = old.changed_nodes(&self.inputs);
+        // A node can take over the peer index of another, so all removals must come first.
+        for &node in &nodes {
+            let Some((index, _, endpoints)) = old.derive(node) else {
+                continue;
+            };
+            let kept = self.inputs.derive(node).filter(|(new, ..)| *new == index);
+            if kept.is_none() {
+                self.peers.remove(&index);
+            }
+            let kept = kept.map(|(.., endpoints)| endpoints).unwrap_or_default();
+            for endpoint in missing_from(&kept, &endpoints) {
+                self.endpoints.remove(endpoint);
+            }
+        }
+        for node in nodes {
+            if let Some((index, peer, endpoints)) = self.inputs.derive(node) {
+                self.peers.set(index, Some(peer));
+                self.endpoints.extend(endpoints);
+            }
+        }
+    }
+
+    /// Returns the peers. An endpoint change that leaves the shared networks as they are does not
+    /// modify the map.
+    pub const fn peers(&self) -> &SharedMap<PeerIndex, TopologyPeer> {
+        &self.peers
+    }
+
+    /// Returns the endpoints of the peers that have a VTEP, in the shared networks.
+    pub const fn endpoints(&self) -> &SharedSet<RemoteEndpoint> {
+        &self.endpoints
+    }
+
+    /// Returns the kinds of network (plain or encrypted) that `node` shares with this node.
+    pub fn shared_path_kinds(&self, node: &NodeId) -> BTreeSet<PathKind> {
+        let member = self.inputs.members.get(node);
+        let peer = member.and_then(|member| self.peers.get(&member.index));
+        let networks = peer.into_iter().flat_map(|peer| &peer.networks);
+        networks
+            .map(|vni| PathKind::from_encrypted(self.inputs.hosted[vni]))
+            .collect()
+    }
+}
+
+/// The peer's VTEP in an address family that both nodes have. IPv4 is preferred, because ESP over
+/// IPv4 keeps GSO.
+pub(super) fn common_vtep(local: &Vteps, remote: &Vteps) -> Option<IpAddr> {
+    let v4 = local.v4.and(remote.v4).map(IpAddr::from);
+    v4.or(local.v6.and(remote.v6).map(IpAddr::from))
+}
