@@ -14,6 +14,7 @@ use super::{
     epochs::{EpochKeyMaterial, LiveEpoch, LiveEpochs},
     log_view::{EpochRole, LogView, RotationMember},
     peer::{PeerContext, PeerRotation},
+    progress::Progress,
     sa::{AdoptedSa, Direction, KernelEvent, PeerSas, SlotKey, Transmit},
     settings::RotationSettings,
 };
@@ -104,6 +105,7 @@ pub struct Rotation {
     members: SharedMap<PeerIndex, RotationMember>,
     nodes: BTreeMap<NodeId, PeerIndex>,
     peers: BTreeMap<PeerIndex, PeerRotation>,
+    progress: Progress,
     counter: u64,
     alarms: Alarms,
     pending_pulls: BTreeSet<EpochName>,
@@ -136,6 +138,7 @@ impl Rotation {
             members: SharedMap::new(),
             nodes: BTreeMap::new(),
             peers: BTreeMap::new(),
+            progress: Progress::default(),
             counter: 0,
             alarms: Alarms::default(),
             pending_pulls: BTreeSet::new(),
@@ -544,7 +547,7 @@ impl Rotation {
         let target = self.epochs.target();
         self.peers
             .values()
-            .filter(|peer| !peer.removed && peer.node.is_some())
+            .filter(|peer| peer.is_listed())
             .map(move |peer| {
                 let lag = target.and_then(|name| peer.lag(name, self.identity.generation));
                 let sends = peer.transmit().zip(peer.transmit_since());
@@ -588,35 +591,15 @@ impl Rotation {
 
     fn build_digest(&self) -> Option<RotationDigest> {
         let epoch = self.epochs.target()?;
-        let (mut peers, mut ready, mut laggards) = (0, 0, Vec::new());
-        for (index, _, lag) in self.peers() {
-            peers += 1;
-            match lag {
-                None => ready += 1,
-                Some(lag) if laggards.len() <= RotationDigest::MAX_LAGGARDS => {
-                    laggards.push((index, lag))
-                }
-                Some(_) => {}
-            }
-        }
-        if laggards.len() > RotationDigest::MAX_LAGGARDS {
-            laggards.clear();
-        }
-        let oldest = self
-            .peers
-            .values()
-            .flat_map(|peer| peer.slots.iter())
-            .map(|state| state.epoch)
-            .min();
         Some(RotationDigest {
             generation: self.identity.generation,
             sequence: 0,
             epoch,
             has_secrets: self.local_record(epoch).is_some(),
-            peers,
-            ready,
-            laggards,
-            oldest,
+            peers: self.progress.peers(),
+            ready: self.progress.ready(),
+            laggards: self.progress.laggards(),
+            oldest: self.progress.oldest_epoch(),
             exhausted: self.exhausted,
         })
     }
@@ -641,7 +624,7 @@ impl Rotation {
     }
 
     /// Calls `work` with a peer's state and the shared context. Afterwards, updates the peer's
-    /// timer, and drops a removed peer that has no SAs left.
+    /// timer and the progress, and drops a removed peer that has no SAs left.
     fn with_peer_context(
         &mut self,
         index: PeerIndex,
@@ -654,6 +637,7 @@ impl Rotation {
         if let Some(at) = peer.deadline() {
             self.deadlines.remove(&(at, index));
         }
+        self.progress.remove(peer);
         let RotationIdentity {
             cluster,
             node,
@@ -673,6 +657,9 @@ impl Rotation {
             now: self.now,
         };
         work(peer, &mut context);
+        let target = self.epochs.target();
+        let lag = target.and_then(|name| peer.lag(name, generation));
+        self.progress.add(peer, lag);
         if peer.removed && peer.slots.is_empty() && !peer.has_sa_changes() {
             self.peers.remove(&index);
         } else if let Some(at) = peer.deadline() {

@@ -44,6 +44,7 @@ mod epochs;
 mod log_view;
 mod machine;
 mod peer;
+mod progress;
 mod sa;
 pub mod schedule;
 mod settings;

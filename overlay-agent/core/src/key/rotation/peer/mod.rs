@@ -310,6 +310,11 @@ impl PeerRotation {
         self.outbox.dirty = true;
     }
 
+    /// Returns whether the cluster state lists the peer.
+    pub const fn is_listed(&self) -> bool {
+        !self.removed && self.node.is_some()
+    }
+
     /// Returns whether [`Self::take_sas`] has a change to emit.
     pub fn has_sa_changes(&self) -> bool {
         self.sas_changed
