@@ -23,7 +23,8 @@ use overlay_core::{
 use overlay_ebpf::abi::{Epoch, PeerIndex, Vni};
 
 use super::{
-    ApplyOutcome, DataPath, InheritedState, PendingChanges, ReconcilerEvent, installed_sas,
+    ApplyOutcome, DataPath, InheritedState, PendingChanges, ReconcilerEvent,
+    installed_sas::{self, InstalledSas},
     map_usage::map_usage,
     pass_times::{PassKind, PassTimes},
 };
@@ -94,6 +95,7 @@ pub struct HostDataPath {
     previous_settings: Vec<DataPlaneSettings>,
     /// The oldest epoch among the SAs of the last desired state.
     oldest_epoch: Option<Epoch>,
+    installed_sas: InstalledSas,
     problem: Option<Message>,
     /// The networks whose traffic this host drops after the last pass, each with the reason.
     closed: BTreeMap<Vni, Message>,
@@ -131,6 +133,7 @@ impl HostDataPath {
             may_have_stale_objects: true,
             previous_settings: Vec::new(),
             oldest_epoch: None,
+            installed_sas: InstalledSas::default(),
             problem: None,
             closed: BTreeMap::new(),
             probes: Some(probes),
@@ -345,16 +348,11 @@ impl HostDataPath {
             return ApplyOutcome::default();
         };
         let desired = reconciler.desired();
-        let vteps: BTreeMap<_, _> = desired
-            .peers
-            .values()
-            .map(|peer| (peer.index, peer.vtep))
-            .collect();
         let mut outcome = ApplyOutcome {
             attempt: 0,
             installed_sas: reconciler
                 .known_objects()
-                .map(|objects| installed_sas::list_installed(objects, &vteps))
+                .map(|objects| self.installed_sas.update(objects, desired))
                 .unwrap_or_default(),
             local_endpoints: desired.local_endpoints.len(),
             remote_endpoints: desired.remote_endpoints.len(),

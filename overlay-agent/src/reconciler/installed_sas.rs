@@ -9,44 +9,127 @@ use std::{
 use overlay_core::{
     cluster::id::Generation,
     dataplane::{
-        objects::{Objects, StateKey, StateMode},
-        step::from_mapped_bytes,
+        desired::DataPlane,
+        objects::{Objects, StateKey, StateMode, XfrmState},
+        step::{from_mapped_bytes, to_mapped_bytes},
     },
     key::rotation::{AdoptedSa, Direction, SaUsage, SlotKey, Transmit},
     node::InstalledSa,
-    shared_map::SharedSet,
+    shared_map::{SharedMap, SharedSet},
 };
 use overlay_ebpf::abi::{
-    Epoch, Lane, PeerIndex, SaDirection, SecurityAssociation, SecurityAssociationKey, Slot,
-    VtepRole,
+    Epoch, Lane, PeerIndex, SaDirection, SecurityAssociation, SecurityAssociationKey, Slot, Spi,
+    Vtep, VtepKey, VtepRole,
 };
 
 use super::InheritedSas;
 use crate::kernel::xfrm;
 
-/// Lists the installed SAs in `objects`. `vteps` supplements the peer addresses from the `vteps`
-/// BPF map.
-pub fn list_installed(
-    objects: &Objects,
-    vteps: &BTreeMap<PeerIndex, IpAddr>,
-) -> SharedSet<InstalledSa> {
-    let index = SaIndex::new(objects, vteps);
-    objects
-        .maps
-        .sas
-        .iter()
-        .filter_map(|(key, sa)| {
-            index.find_state(key, sa)?;
-            let sa = parse_entry(sa)?;
-            Some((sa.0, slot_key(&sa.1), sa.1.lane))
-        })
+/// The installed SAs, with the kernel tables from which they were last derived.
+#[derive(Default)]
+pub struct InstalledSas {
+    installed: SharedSet<InstalledSa>,
+    entries: SharedMap<SecurityAssociationKey, SecurityAssociation>,
+    states: SharedMap<StateKey, XfrmState>,
+    vteps: SharedMap<VtepKey, Vtep>,
+}
+
+impl InstalledSas {
+    /// Returns the installed SAs in `objects`. This examines only the SAs that have changed since
+    /// the previous call, unless one of them is incomplete or has an unknown address.
+    pub fn update(&mut self, objects: &Objects, desired: &DataPlane) -> SharedSet<InstalledSa> {
+        if self.apply_changes(objects, desired).is_none() {
+            self.installed.update_to(&list_installed(objects, desired));
+        }
+        self.entries = objects.maps.sas.clone();
+        self.vteps = objects.maps.vteps.clone();
+        self.states = objects.states.clone();
+        self.installed.clone()
+    }
+
+    /// Returns `None` if a change needs a search of all SAs.
+    fn apply_changes(&mut self, objects: &Objects, desired: &DataPlane) -> Option<()> {
+        let entries = &objects.maps.sas;
+        let mut changed: BTreeSet<_> = self.entries.diff(entries).map(|it| *it.key).collect();
+        for state in self.states.diff(&objects.states) {
+            let address = to_mapped_bytes(state.key.destination);
+            let vteps = [&objects.maps.vteps, &self.vteps];
+            let receivers = vteps.map(|vteps| vteps.get(&VtepKey { address }));
+            receivers.iter().find(|vtep| vtep.is_some())?;
+            changed.extend(
+                receivers
+                    .into_iter()
+                    .flatten()
+                    .map(|vtep| SecurityAssociationKey {
+                        spi: state.key.spi.get(),
+                        receiver: vtep.peer,
+                    }),
+            );
+        }
+        for sa in changed
+            .iter()
+            .filter_map(|key| installed_sa(self.entries.get(key)?))
+        {
+            self.installed.remove(&sa);
+        }
+        for (key, sa) in changed
+            .iter()
+            .filter_map(|key| Some((key, entries.get(key)?)))
+        {
+            find_desired_state(objects, desired, key, sa)?;
+            self.installed.extend(installed_sa(sa));
+        }
+        Some(())
+    }
+}
+
+/// Finds the XFRM state for an entry of the `sas` map between the desired addresses of both nodes.
+fn find_desired_state<'a>(
+    objects: &'a Objects,
+    desired: &DataPlane,
+    key: &SecurityAssociationKey,
+    sa: &SecurityAssociation,
+) -> Option<&'a XfrmState> {
+    let spi = Spi::new(key.spi).ok()?;
+    let remote = desired.peers.get(&PeerIndex::new(sa.peer).ok()?)?.vtep;
+    desired.node.vteps.iter().find_map(|&local| {
+        let (source, destination) = match sa.direction {
+            SaDirection::Out => (local, remote),
+            SaDirection::In => (remote, local),
+        };
+        let state = objects.states.get(&StateKey {
+            source,
+            destination,
+            spi,
+        });
+        state.filter(|state| direction(state.mode) == Some(sa.direction))
+    })
+}
+
+/// Lists the installed SAs in `objects`. The addresses of the desired peers supplement those in the
+/// `vteps` BPF map.
+fn list_installed(objects: &Objects, desired: &DataPlane) -> SharedSet<InstalledSa> {
+    let known = desired
+        .peers
+        .values()
+        .map(|peer| (peer.index.get(), peer.vtep));
+    let index = SaIndex::new(objects, known);
+    let entries = objects.maps.sas.iter();
+    entries
+        .filter(|(key, sa)| index.find_state(key, sa).is_some())
+        .filter_map(|(_, sa)| installed_sa(sa))
         .collect()
+}
+
+fn installed_sa(entry: &SecurityAssociation) -> Option<InstalledSa> {
+    let (peer, sa) = parse_entry(entry)?;
+    Some((peer, slot_key(&sa), sa.lane))
 }
 
 /// Lists the SAs that a previous agent left in the kernel, with the key epoch and key slot that the
 /// previous agent used for sending to each peer.
 pub fn list_adoptable(objects: &Objects) -> InheritedSas {
-    let index = SaIndex::new(objects, &BTreeMap::new());
+    let index = SaIndex::new(objects, []);
     let mut adoptable = InheritedSas::new();
     for (key, sa) in &objects.maps.sas {
         if index.find_state(key, sa).is_some()
@@ -76,7 +159,7 @@ pub fn usage(
     objects: &Objects,
     used: &BTreeMap<StateKey, xfrm::Usage>,
 ) -> BTreeMap<(PeerIndex, SlotKey), SaUsage> {
-    let index = SaIndex::new(objects, &BTreeMap::new());
+    let index = SaIndex::new(objects, []);
     let mut out: BTreeMap<(PeerIndex, SlotKey), SaUsage> = BTreeMap::new();
     for (key, sa) in &objects.maps.sas {
         let (Some(state), Some((peer, sa))) = (index.find_state(key, sa), parse_entry(sa)) else {
@@ -123,32 +206,45 @@ fn parse_entry(sa: &SecurityAssociation) -> Option<(PeerIndex, AdoptedSa)> {
     Some((PeerIndex::new(sa.peer).ok()?, adopted))
 }
 
+/// Returns the direction of the SAs that have this mode.
+const fn direction(mode: StateMode) -> Option<SaDirection> {
+    match mode {
+        StateMode::Transport => Some(SaDirection::Out),
+        StateMode::Beet { .. } => Some(SaDirection::In),
+        StateMode::Other => None,
+    }
+}
+
 /// An index of the XFRM states by SPI and of the VTEPs by peer.
 struct SaIndex<'a> {
-    states: BTreeMap<u32, Vec<(&'a StateKey, StateMode)>>,
-    vteps: BTreeMap<u32, BTreeSet<IpAddr>>,
+    /// The states with their directions, sorted by SPI and then by the peer's address.
+    states: Vec<(SaDirection, &'a StateKey)>,
+    /// The peer indices with their addresses, sorted.
+    vteps: Vec<(u32, IpAddr)>,
 }
 
 impl<'a> SaIndex<'a> {
-    fn new(objects: &'a Objects, known: &BTreeMap<PeerIndex, IpAddr>) -> Self {
-        let mut states: BTreeMap<u32, Vec<_>> = BTreeMap::new();
-        for (key, state) in &objects.states {
-            states
-                .entry(key.spi.get())
-                .or_default()
-                .push((key, state.mode));
-        }
-        let mut vteps: BTreeMap<u32, BTreeSet<IpAddr>> = BTreeMap::new();
-        for (key, vtep) in &objects.maps.vteps {
-            if vtep.role == VtepRole::Remote {
-                let peer_vteps = vteps.entry(vtep.peer).or_default();
-                peer_vteps.insert(from_mapped_bytes(&key.address));
-            }
-        }
-        for (peer, vtep) in known {
-            vteps.entry(peer.get()).or_default().insert(*vtep);
-        }
+    fn new(objects: &'a Objects, known: impl IntoIterator<Item = (u32, IpAddr)>) -> Self {
+        let states = objects.states.iter();
+        let states = states.filter_map(|(key, state)| Some((direction(state.mode)?, key)));
+        let mut states: Vec<_> = states.collect();
+        states.sort_unstable_by_key(Self::sort_key);
+        let vteps = objects.maps.vteps.iter();
+        let mut vteps: Vec<_> = vteps
+            .filter(|(_, vtep)| vtep.role == VtepRole::Remote)
+            .map(|(key, vtep)| (vtep.peer, from_mapped_bytes(&key.address)))
+            .chain(known)
+            .collect();
+        vteps.sort_unstable();
         Self { states, vteps }
+    }
+
+    /// Returns a state's SPI, whether the state is outbound, and the peer's address.
+    fn sort_key((direction, key): &(SaDirection, &StateKey)) -> (u32, bool, Option<IpAddr>) {
+        match direction {
+            SaDirection::Out => (key.spi.get(), true, Some(key.destination)),
+            SaDirection::In => (key.spi.get(), false, Some(key.source)),
+        }
     }
 
     /// Finds the XFRM state for an entry of the `sas` map. A sender uses the same SPI for all
@@ -159,26 +255,29 @@ impl<'a> SaIndex<'a> {
         key: &SecurityAssociationKey,
         sa: &SecurityAssociation,
     ) -> Option<&'a StateKey> {
-        let states = self.states.get(&key.spi)?;
-        let vteps = self.vteps.get(&sa.peer);
-        let is_match = |(state, mode): &&(&StateKey, StateMode)| match sa.direction {
-            SaDirection::Out => {
-                *mode == StateMode::Transport
-                    && vteps.is_none_or(|vteps| vteps.contains(&state.destination))
-            }
-            SaDirection::In => {
-                matches!(mode, StateMode::Beet { .. })
-                    && vteps.is_none_or(|vteps| vteps.contains(&state.source))
-            }
+        let is_outbound = sa.direction == SaDirection::Out;
+        let find = |address: Option<IpAddr>| {
+            let wanted = (key.spi, is_outbound, address);
+            let at = self
+                .states
+                .partition_point(|it| Self::sort_key(it) < wanted);
+            let state = self.states.get(at)?;
+            let found = Self::sort_key(state);
+            (found == (key.spi, is_outbound, address.or(found.2))).then_some(state.1)
         };
-        states.iter().find(is_match).map(|(state, _)| *state)
+        let first = self.vteps.partition_point(|(peer, _)| *peer < sa.peer);
+        let vteps = self.vteps[first..].iter();
+        let mut vteps = vteps.take_while(|(peer, _)| *peer == sa.peer).peekable();
+        match vteps.peek() {
+            Some(_) => vteps.find_map(|(_, address)| find(Some(*address))),
+            None => find(None),
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use overlay_core::dataplane::{
-        desired::DataPlane,
         reconcile::reconcile,
         testing::{SimulatedKernel, example},
     };
@@ -213,7 +312,8 @@ mod tests {
         let mut objects = applied(&desired);
         let all = desired_sas(&desired);
         assert!(!all.is_empty());
-        assert_eq!(list_installed(&objects, &BTreeMap::new()), all);
+        let mut installed = InstalledSas::default();
+        assert_eq!(installed.update(&objects, &desired), all);
         let again = list_adoptable(&objects);
         for (peer, (sas, transmit)) in &again {
             assert_eq!(sas.len(), desired.peers[peer].sas.len());
@@ -221,9 +321,26 @@ mod tests {
         }
         let lost = *objects.states.keys().next().unwrap();
         objects.states.remove(&lost);
-        let remaining = list_installed(&objects, &BTreeMap::new());
+        let remaining = installed.update(&objects, &desired);
         assert_eq!(remaining.len(), all.len() - 1);
         assert!(remaining.iter().all(|sa| all.contains(sa)));
+    }
+
+    #[test]
+    fn sas_of_a_changed_peer_are_found_without_a_full_search() {
+        let full = example();
+        let mut peers = full.peers.values();
+        let index = peers.find(|peer| !peer.sas.is_empty()).unwrap().index;
+        let mut keyless = full.clone();
+        let peer = keyless.peers.get_mut(&index).unwrap();
+        (peer.sas, peer.transmit) = (Vec::new(), None);
+        let mut installed = InstalledSas::default();
+        for desired in [&keyless, &full, &keyless] {
+            let objects = applied(desired);
+            assert_eq!(installed.apply_changes(&objects, desired), Some(()));
+            assert_eq!(installed.installed, desired_sas(desired));
+            installed.update(&objects, desired);
+        }
     }
 
     #[test]
