@@ -17,8 +17,8 @@ use rtnetlink::{
     packet_route::{
         RouteNetlinkMessage,
         neighbour::{
-            NeighbourAddress, NeighbourAttribute, NeighbourExtFlags, NeighbourMessage,
-            NeighbourState,
+            NeighbourAddress, NeighbourAttribute, NeighbourExtFlags, NeighbourFlags,
+            NeighbourMessage, NeighbourState,
         },
         route::RouteProtocol,
     },
@@ -111,7 +111,11 @@ pub async fn add(handle: &Handle, neighbour: &Neighbour) -> Result<(), Neighbour
     } else {
         let managed = NeighbourAttribute::ExtFlags(NeighbourExtFlags::Managed);
         request.message_mut().attributes.push(managed);
-        request.state(NeighbourState::None)
+        // Without this flag, the entry counts toward `gc_thresh3`. That limit is 1,024 by default and
+        // covers all namespaces, so a large cluster would leave no room for the containers' entries.
+        request
+            .flags(NeighbourFlags::ExtLearned)
+            .state(NeighbourState::None)
     };
     let protocol = NeighbourAttribute::Protocol(RouteProtocol::Other(PROTOCOL));
     request.message_mut().attributes.push(protocol);

@@ -220,6 +220,8 @@ fn managed_neighbours_resolve_and_foreign_entries_are_preserved() {
         }
         let output = json("ip -j neigh show 10.0.0.2 dev up0");
         assert!(output[0].get("managed").is_some(), "{output}");
+        // This flag exempts the entry from the size limit of the kernel's neighbour table.
+        assert!(output[0].get("extern_learn").is_some(), "{output}");
 
         for neighbour in &desired {
             neighbours::remove(&handle, neighbour).await.unwrap();
