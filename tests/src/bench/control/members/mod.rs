@@ -96,7 +96,7 @@ pub enum Phase {
     Services,
     /// The latency of metrics scrapes
     Scrape,
-    /// Time and memory use of a key rotation. Requires --encrypted and ESP
+    /// CPU time, memory use and packet loss of a key rotation. Requires --encrypted and ESP
     Rotation,
     /// The time from the worker's start to its first attach
     Restart,

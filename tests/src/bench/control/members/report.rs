@@ -35,6 +35,12 @@ impl Stopwatch {
         })
     }
 
+    /// Returns the worker's CPU time since the start.
+    pub fn worker_cpu(&self) -> Result<Duration> {
+        let (pid, before) = self.processes[1];
+        Ok(cpu_time(pid)? - before)
+    }
+
     /// Returns the times since the start. A share of 100 percent is one CPU.
     pub fn columns(&self) -> Result<Columns> {
         let elapsed = self.started.elapsed();

@@ -1,6 +1,9 @@
 //! Lets the fake nodes take part in key rotations.
 
-use std::{fs, thread};
+use std::{
+    fs, thread,
+    time::{Duration, Instant},
+};
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_core::{
@@ -14,18 +17,20 @@ use overlay_ebpf::abi::Slot;
 use serde_json::json;
 
 use super::{
-    AGENT_NODES, Bench, MANAGER, Phase, SETTLE_DELAY,
+    AGENT_NODES, Bench, MANAGER, NETWORK, WORKER,
     fake_node::{FakeNode, GENERATION, LANES, random_ephemeral_key},
-    records,
     report::Stopwatch,
 };
 use crate::{
     cluster::{
         SETTLE_TIMEOUT,
-        malicious_member::{decode_ephemerals, encode_pull, exchange_sync},
+        malicious_member::{decode_ephemerals, encode_pull, encode_push, exchange_sync},
     },
     lab::eventually,
 };
+
+/// Time limit for the activation of an epoch and the removal of the previous epoch's SAs.
+const RETIREMENT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Makes all fake nodes acknowledge the agents' SAs. Returns `false` if the kernel has no ESP.
 pub fn acknowledge_first_epoch(bench: &Bench<'_>) -> Result<bool> {
@@ -37,41 +42,139 @@ pub fn acknowledge_first_epoch(bench: &Bench<'_>) -> Result<bool> {
     let policy = ["keys", "policy", "--grace", "2h", "--deadline", "2h"];
     bench.cluster.overlay(MANAGER, &policy)?;
     let stopwatch = Stopwatch::start(&bench.cluster)?;
-    acknowledge_all(bench)?;
+    for node in AGENT_NODES {
+        acknowledge_all(bench, node)?;
+    }
     wait_for_sas(bench, 1)?;
     bench.print("acknowledgements", stopwatch.columns()?);
     Ok(true)
 }
 
-/// Rotates the keys and acknowledges the next epoch. Prints the time and the memory use.
+/// Runs a complete key rotation under traffic between the two agents' containers, and fails if a
+/// packet is lost. Prints the time of each step, the memory use, and the worker's CPU time per peer.
+///
+/// The worker gets each key and each acknowledgement only after it has installed the SAs for the
+/// previous one. It therefore cannot save work by batching them.
 pub fn measure(bench: &mut Bench<'_>) -> Result<()> {
+    bench.cluster.wait_for_ping("b", "a", NETWORK)?;
+    let (_echo, stream) = bench.cluster.start_stream("b", "a", NETWORK)?;
     for node in AGENT_NODES {
         // Reset the peak resident set size (see `clear_refs` in proc(5)).
         let peak = format!("/proc/{}/clear_refs", bench.cluster.agent(node)?.pid()?);
         fs::write(&peak, "5").with_context(|| peak)?;
     }
+    let stable = sa_count(bench, WORKER)?;
+    let mut worker_cpu = Duration::ZERO;
+    let mut finish_step = |bench: &Bench<'_>, step, stopwatch: Stopwatch| {
+        worker_cpu += stopwatch.worker_cpu()?;
+        bench.print(step, stopwatch.columns()?);
+        anyhow::Ok(())
+    };
+
     let stopwatch = Stopwatch::start(&bench.cluster)?;
     bench.cluster.overlay(MANAGER, &["keys", "rotate"])?;
-    let keys = advance_epoch(bench)?;
-    records::push_to_agents(bench, &keys)?;
-    acknowledge_all(bench)?;
-    wait_for_sas(bench, 2)?;
-    bench.print("rotation", stopwatch.columns()?);
-    if bench.options.phases.contains(&Phase::Memory) {
-        thread::sleep(SETTLE_DELAY);
+    advance_epoch(bench)?;
+    let mut expected = stable + 2 * inbound_lanes(bench);
+    wait_for_worker(bench, expected)?;
+    for node in &bench.nodes {
+        bench.block_on(async || publish_key(node).await)?;
+        expected += inbound_lanes(bench);
+        wait_for_worker(bench, expected)?;
     }
+    finish_step(bench, "rotation: keys", stopwatch)?;
+
+    let live = fetch_ephemeral_keys(bench, WORKER)?;
+    let stopwatch = Stopwatch::start(&bench.cluster)?;
+    for node in &bench.nodes {
+        bench.block_on(async || acknowledge(node, WORKER, &live).await)?;
+        expected += u32::from(LANES);
+        wait_for_worker(bench, expected)?;
+    }
+    finish_step(bench, "rotation: acknowledgements", stopwatch)?;
+
+    // The manager activates the epoch when it has the acknowledgements too.
+    let stopwatch = Stopwatch::start(&bench.cluster)?;
+    acknowledge_all(bench, MANAGER)?;
+    wait_for_sas(bench, 2)?;
+    print_memory(bench, "rotating")?;
+    let expected = sas_per_epoch(bench);
+    let policy = ["keys", "policy", "--grace", "10s"];
+    bench.cluster.overlay(MANAGER, &policy)?;
+    eventually(RETIREMENT_TIMEOUT, || {
+        let installed = sa_count(bench, WORKER)?;
+        ensure!(
+            installed == expected,
+            "the worker has {installed} SAs, expected {expected}"
+        );
+        Ok(())
+    })?;
+    finish_step(bench, "rotation: switch and retirement", stopwatch)?;
+    print_memory(bench, "rotated")?;
+
+    let traffic = stream.stop()?;
+    let per_peer = (worker_cpu / bench.count.max(1)).as_micros() as u64;
+    let columns = vec![
+        ("worker_cpu_us_per_peer", json!(per_peer)),
+        (
+            "sas_per_peer",
+            json!(inbound_lanes(bench) + u32::from(LANES)),
+        ),
+        ("sent", json!(traffic.sent)),
+        ("lost", json!(traffic.lost.len())),
+    ];
+    bench.print("rotation", columns);
+    traffic.expect_no_loss().map(drop)
+}
+
+fn print_memory(bench: &Bench<'_>, phase: &str) -> Result<()> {
     for node in AGENT_NODES {
         let mut columns = bench.memory_columns(node)?;
         columns.push(("sas", json!(sa_count(bench, node)?)));
-        bench.print("rotating", columns);
+        bench.print(phase, columns);
     }
+    Ok(())
+}
+
+/// Returns the number of inbound SAs that an agent installs per peer and epoch.
+fn inbound_lanes(bench: &Bench<'_>) -> u32 {
+    let peers = bench.count as usize + 1;
+    RotationSettings::default().inbound_lanes(peers).into()
+}
+
+/// Returns the number of SAs that an agent installs per epoch, including those for the other agent.
+fn sas_per_epoch(bench: &Bench<'_>) -> u32 {
+    let inbound = inbound_lanes(bench);
+    bench.count * (inbound + u32::from(LANES)) + 2 * inbound
+}
+
+/// Waits until the worker has `expected` SAs. This runs twice per peer, so it polls more often than
+/// [`eventually`].
+fn wait_for_worker(bench: &Bench<'_>, expected: u32) -> Result<()> {
+    let started = Instant::now();
+    loop {
+        thread::sleep(Duration::from_millis(5));
+        let installed = sa_count(bench, WORKER)?;
+        if installed >= expected {
+            return Ok(());
+        }
+        ensure!(
+            started.elapsed() < SETTLE_TIMEOUT,
+            "the worker has {installed} SAs, expected {expected}"
+        );
+    }
+}
+
+/// Sends the newest ephemeral key of `node` to the worker, which passes it on by gossip.
+async fn publish_key(node: &FakeNode) -> Result<()> {
+    let mut connection = node.credentials.connect(WORKER).await?;
+    exchange_sync(&mut connection, encode_push(&[node.newest_key_record()?])).await?;
+    connection.close().await;
     Ok(())
 }
 
 /// Waits until each agent has installed the SAs of `epochs` epochs for all fake nodes.
 fn wait_for_sas(bench: &Bench<'_>, epochs: u32) -> Result<()> {
-    let inbound = RotationSettings::default().inbound_lanes(bench.count as usize + 1);
-    let expected = bench.count * u32::from(inbound + LANES) * epochs;
+    let expected = sas_per_epoch(bench) * epochs;
     for node in AGENT_NODES {
         eventually(SETTLE_TIMEOUT, || {
             let installed = sa_count(bench, node)?;
@@ -94,8 +197,8 @@ fn sa_count(bench: &Bench<'_>, node: u32) -> Result<u32> {
 }
 
 /// Waits for the manager to start a key rotation, and generates each fake node's ephemeral key for
-/// the new epoch. Returns the signed records of these keys.
-fn advance_epoch(bench: &mut Bench<'_>) -> Result<Vec<Vec<u8>>> {
+/// the new epoch.
+fn advance_epoch(bench: &mut Bench<'_>) -> Result<()> {
     let known = bench.manager.view.epochs.current;
     let next = eventually(SETTLE_TIMEOUT, || {
         let newest = fetch_ephemeral_keys(bench, MANAGER)?.pop();
@@ -105,8 +208,7 @@ fn advance_epoch(bench: &mut Bench<'_>) -> Result<Vec<Vec<u8>>> {
     for node in &mut bench.nodes {
         node.ephemerals.push(random_ephemeral_key(next));
     }
-    let nodes = bench.nodes.iter();
-    nodes.map(FakeNode::newest_key_record).collect()
+    Ok(())
 }
 
 /// Fetches the ephemeral keys that an agent publishes, oldest epoch first.
@@ -128,22 +230,19 @@ fn fetch_ephemeral_keys(bench: &Bench<'_>, node: u32) -> Result<Vec<EphemeralRec
     Ok(keys)
 }
 
-/// Sends an acknowledgement from every fake node to every agent, stating that the fake node can
-/// receive in all epochs that it knows.
-fn acknowledge_all(bench: &Bench<'_>) -> Result<()> {
-    for node in AGENT_NODES {
-        let live = fetch_ephemeral_keys(bench, node)?;
-        bench.block_on(async || {
-            for sender in &bench.nodes {
-                let number = sender.number;
-                acknowledge(sender, node, &live).await.with_context(|| {
-                    format!("failed to send a message from member {number} to node {node}")
-                })?;
-            }
-            Ok(())
-        })?;
-    }
-    Ok(())
+/// Sends an acknowledgement from every fake node to the agent of `node`, stating that the fake node
+/// can receive in all epochs that it knows.
+fn acknowledge_all(bench: &Bench<'_>, node: u32) -> Result<()> {
+    let live = fetch_ephemeral_keys(bench, node)?;
+    bench.block_on(async || {
+        for sender in &bench.nodes {
+            let number = sender.number;
+            acknowledge(sender, node, &live).await.with_context(|| {
+                format!("failed to send a message from member {number} to node {node}")
+            })?;
+        }
+        Ok(())
+    })
 }
 
 /// Reports to the agent of `node` that `sender` has installed SAs for the agent's ephemeral keys in
