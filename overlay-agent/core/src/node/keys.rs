@@ -101,18 +101,14 @@ impl NodeMachine {
         let view = epochs::log_view(&self.view, self.revision, &self.topology);
         self.rotation.handle_log_view(&view, now, rng);
         self.withdraw_expired_keys(now);
-        let paired: BTreeSet<_> = view.peers.keys().copied().collect();
-        for (index, member) in &view.peers {
-            if self.paired.contains(index) {
-                continue;
-            }
+        for member in self.paired.diff(&view.peers).filter_map(|it| it.new) {
             for signed in self.gossip.store().records_of(member.node) {
                 if let Some(RecordBody::Ephemeral(record)) = signed.record().content.body() {
                     let _known = self.rotation.handle_record(member.node, record, now);
                 }
             }
         }
-        self.paired = paired;
+        self.paired = view.peers;
     }
 
     /// Executes the key rotation's pending actions, or forwards them to the caller as

@@ -70,6 +70,7 @@ use crate::{
     replicated::view::ClusterView,
     secret::Secret,
     service::{backends::ServiceBackends, local_readiness::LocalReadiness},
+    shared_map::SharedMap,
     time::Instant,
 };
 
@@ -137,7 +138,7 @@ pub struct NodeMachine {
     sas: SaTracker,
     /// The peers that the key rotation already knows. When a peer is added, its ephemeral key
     /// records are replayed from the gossip store, because they may have arrived earlier.
-    paired: BTreeSet<PeerIndex>,
+    paired: SharedMap<PeerIndex, rotation::RotationMember>,
     /// This node's identity and addresses from the last view that listed it. They remain available
     /// after the node is removed.
     local_node: desired::LocalNode,
@@ -246,7 +247,7 @@ impl NodeMachine {
             is_synced: false,
             rejections: PendingRejections::default(),
             sas: SaTracker::default(),
-            paired: BTreeSet::new(),
+            paired: SharedMap::new(),
             revision: 0,
             validation,
             topology_changed: false,

@@ -1,10 +1,7 @@
 //! Extracts the parts of the cluster view that the key rotation needs.
 
 use super::topology::PeerTopology;
-use crate::{
-    key::rotation::{LogView, RotationMember},
-    replicated::view::ClusterView,
-};
+use crate::{key::rotation::LogView, replicated::view::ClusterView};
 
 /// Builds the key rotation's view, whose peers are the nodes that share an encrypted network with
 /// this node.
@@ -12,13 +9,10 @@ use crate::{
 /// `revision` must increase with every call. The cluster state's revision cannot be used, because
 /// the shared networks can change without a Raft log entry.
 pub fn log_view(view: &ClusterView, revision: u64, topology: &PeerTopology) -> LogView {
-    let encrypted = topology.peers().iter().filter(|(_, it)| it.is_encrypted);
     LogView {
         revision,
         epochs: LogView::roles(view.epochs.current, view.epochs.phase),
         is_member: view.peers.contains_key(&view.node),
-        peers: encrypted
-            .map(|(index, peer)| (*index, RotationMember { node: peer.node }))
-            .collect(),
+        peers: topology.encrypted_peers().clone(),
     }
 }

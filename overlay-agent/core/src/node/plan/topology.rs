@@ -18,6 +18,7 @@ use crate::{
         gateway::has_network,
         owner_table::{OwnerLists, missing_from},
     },
+    key::rotation::RotationMember,
     replicated::view::{ClusterView, ViewPeer},
     shared_map::{SharedMap, SharedSet},
 };
@@ -25,7 +26,6 @@ use crate::{
 /// A node that has an endpoint in a network in which this node has one too.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TopologyPeer {
-    pub node: NodeId,
     pub name: NodeName,
     /// `None` if the two nodes have no IP family in common.
     pub vtep: Option<IpAddr>,
@@ -39,6 +39,7 @@ pub struct TopologyPeer {
 pub struct PeerTopology {
     inputs: Inputs,
     peers: SharedMap<PeerIndex, TopologyPeer>,
+    encrypted_peers: SharedMap<PeerIndex, RotationMember>,
     endpoints: SharedSet<RemoteEndpoint>,
 }
 
@@ -72,7 +73,6 @@ impl Inputs {
             addresses: it.ips.clone(),
         });
         let peer = TopologyPeer {
-            node,
             name: member.name.clone(),
             vtep,
             is_encrypted: networks.iter().any(|vni| self.hosted[vni]),
@@ -135,6 +135,7 @@ impl PeerTopology {
             let kept = self.inputs.derive(node).filter(|(new, ..)| *new == index);
             if kept.is_none() {
                 self.peers.remove(&index);
+                self.encrypted_peers.remove(&index);
             }
             let kept = kept.map(|(.., endpoints)| endpoints).unwrap_or_default();
             for endpoint in missing_from(&kept, &endpoints) {
@@ -143,6 +144,8 @@ impl PeerTopology {
         }
         for node in nodes {
             if let Some((index, peer, endpoints)) = self.inputs.derive(node) {
+                let member = peer.is_encrypted.then_some(RotationMember { node });
+                self.encrypted_peers.set(index, member);
                 self.peers.set(index, Some(peer));
                 self.endpoints.extend(endpoints);
             }
@@ -153,6 +156,11 @@ impl PeerTopology {
     /// modify the map.
     pub const fn peers(&self) -> &SharedMap<PeerIndex, TopologyPeer> {
         &self.peers
+    }
+
+    /// Returns the peers that share an encrypted network with this node.
+    pub const fn encrypted_peers(&self) -> &SharedMap<PeerIndex, RotationMember> {
+        &self.encrypted_peers
     }
 
     /// Returns the endpoints of the peers that have a VTEP, in the shared networks.
