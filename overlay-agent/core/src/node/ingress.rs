@@ -43,7 +43,7 @@ impl PortCheck {
 impl NodeMachine {
     /// Iterates over the services that publish ports on this node.
     pub fn published_services(&self) -> impl Iterator<Item = &ClusterService> {
-        let services = self.services.iter().map(|(service, _)| service);
+        let services = self.services.index().published();
         services.filter(|it| it.attributes.is_published_on(&self.view.labels))
     }
 

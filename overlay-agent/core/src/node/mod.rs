@@ -52,11 +52,7 @@ use crate::{
         gossip::{self, engine::Gossip, envelope::BootNonce},
         id::{EpochName, Generation, NodeId},
     },
-    dataplane::{
-        desired,
-        path::PathKind,
-        routing::{KubernetesState, service_table::ServiceTable},
-    },
+    dataplane::{desired, path::PathKind, routing::KubernetesState},
     diagnostic::REMEDY,
     endpoint::{
         aliases::{LocalAliases, RemoteAliases},
@@ -114,7 +110,6 @@ pub struct NodeMachine {
     unreachable_claim_paths: BTreeSet<PathId>,
     services: ServiceBackends,
     readiness: LocalReadiness,
-    desired_services: ServiceTable,
     port_check: ingress::PortCheck,
     /// The host's sockets at the last time that the agent listed them.
     host_sockets: BTreeSet<HostSocket>,
@@ -235,7 +230,6 @@ impl NodeMachine {
             unreachable_claim_paths: BTreeSet::new(),
             services,
             readiness: LocalReadiness::default(),
-            desired_services: ServiceTable::default(),
             port_check: ingress::PortCheck::default(),
             host_sockets: BTreeSet::new(),
             ephemeral_sockets: None,

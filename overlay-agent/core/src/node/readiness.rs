@@ -60,7 +60,7 @@ impl NodeMachine {
     /// Returns the local endpoints that are backends of at least one service.
     pub fn local_backends(&self) -> Vec<LocalBackend> {
         let mut services: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for (service, backend) in self.services.local_backends() {
+        for (service, backend) in self.services.backends_on(self.view.node) {
             let of_backend = services.entry((service.network, backend.mac));
             of_backend.or_default().push(service.clone());
         }
@@ -113,14 +113,15 @@ impl NodeMachine {
 
     /// Updates the readiness of the selected local backends, and publishes the changes.
     pub(super) fn sync_readiness(&mut self, now: Instant, rng: &mut impl CryptoRng) {
-        for endpoint in self.readiness.sync(&self.services, rng) {
+        for endpoint in self.readiness.sync(&self.services, self.view.node, rng) {
             // Ignore a failure: other nodes then count the backend as ready.
             let _unpublished = self.publish_readiness(endpoint, now);
             // The agent reports and stores a change after the next attempt to apply the data plane.
             self.plan_changed = true;
         }
-        self.services
-            .set_local_readiness(|endpoint| self.readiness.get(endpoint).cloned());
+        self.services.set_readiness_on(self.view.node, |endpoint| {
+            self.readiness.get(endpoint).cloned()
+        });
     }
 
     /// Publishes an endpoint's readiness as rows. Withdraws the rows instead if the endpoint is
@@ -165,9 +166,8 @@ impl NodeMachine {
     pub fn drain_candidates(&self, service: &ClusterService) -> Vec<Backend> {
         let vni = service.network;
         if self.view.networks.contains_key(&vni) {
-            let all = self.services.iter();
-            let same = all.filter(|(it, _)| (it.network, &it.name) == (vni, &service.name));
-            return same.flat_map(|(_, backends)| backends).cloned().collect();
+            let found = self.services.get(&service.id());
+            return found.map_or_else(Vec::new, |(_, backends)| backends.to_vec());
         }
         let records = self.gossip.store().live_records();
         let endpoints = records.filter_map(|(node, body)| match body {

@@ -90,7 +90,7 @@ impl NodeMachine {
                 .planner
                 .data_plane(view, &self.host, local, &self.topology);
             let data_plane = data_plane.map(|mut data_plane| {
-                data_plane.routing.services = self.desired_services.clone();
+                data_plane.routing.services = self.services.desired().clone();
                 self.add_kept_sockets(&mut data_plane.routing.gateways);
                 self.add_service_ports(&mut data_plane.routing.gateways);
                 data_plane.routing.floating = self.hosted_floating_claims();

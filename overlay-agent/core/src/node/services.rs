@@ -12,7 +12,7 @@ use rand::CryptoRng;
 use super::{NodeMachine, attributes::attributes_from_row};
 use crate::{
     cluster::{gossip::record::RecordBody, id::NodeId},
-    dataplane::routing::{KubernetesState, service_table::ServiceTable},
+    dataplane::routing::KubernetesState,
     endpoint::row::EndpointAttributes,
     probe::PathId,
     service::{
@@ -58,15 +58,8 @@ impl NodeMachine {
     /// hosts, and to the nodes that compete for a floating address.
     pub fn backend_paths(&self) -> BTreeSet<PathId> {
         let hosted = self.hosted_networks();
-        let services = self.services.iter();
-        let here = services.filter(|(service, _)| hosted.contains(&service.network));
-        here.flat_map(|(service, backends)| {
-            backends.filter_map(|backend| {
-                ServiceBackends::backend_path(&self.view, service.network, backend)
-            })
-        })
-        .chain(self.contested_claim_paths())
-        .collect()
+        let paths = self.services.paths(&self.view, &hosted);
+        paths.chain(self.contested_claim_paths()).collect()
     }
 
     /// Whether [`Self::backend_paths`] can contain a path.
@@ -83,7 +76,7 @@ impl NodeMachine {
         rng: &mut impl CryptoRng,
     ) {
         self.set_unreachable_claim_paths(&paths);
-        self.backends_changed |= self.services.set_unreachable(paths);
+        self.backends_changed |= self.services.set_unreachable(&self.view, paths);
         self.recompute(now, rng);
     }
 
@@ -134,13 +127,19 @@ impl NodeMachine {
                 pending: (is_pending, is_pending),
             }
         });
-        self.services.select_remote_of(owner, candidates);
+        self.services.select_on(owner, candidates);
         self.backends_changed = true;
     }
 
-    /// Selects service backends among the local endpoints, and recomputes the desired services for
-    /// the data plane.
+    /// Selects the backends of changed services and those on this node, and updates the desired
+    /// services for the data plane.
     pub(super) fn sync_backends(&mut self, now: Instant, rng: &mut impl CryptoRng) {
+        for node in self.services.take_stale_nodes() {
+            if node != self.view.node {
+                self.select_backends_of(node);
+            }
+        }
+        self.backends_changed = false;
         if !self.services.is_empty() {
             let mut aliases: BTreeMap<_, Vec<_>> = BTreeMap::new();
             for alias in self.aliases.iter() {
@@ -158,7 +157,7 @@ impl NodeMachine {
                         mac: endpoint.mac,
                         name: endpoint.name.as_str().into(),
                         addresses: addresses.collect(),
-                        readiness: None,
+                        readiness: self.readiness.get((endpoint.vni, endpoint.mac)).cloned(),
                     },
                     // Aliases may still be pending, because they are queried from the container
                     // runtime after startup.
@@ -167,16 +166,11 @@ impl NodeMachine {
                     labels: endpoint.labels.clone(),
                 }
             });
-            self.services.select_local(candidates);
+            self.services.select_on(self.view.node, candidates);
         }
         self.sync_readiness(now, rng);
-        let desired = self
-            .services
-            .desired_services(&self.view, &self.hosted_networks());
-        let desired = ServiceTable::from(desired);
-        if desired != self.desired_services {
-            self.desired_services.update_to(&desired);
-            self.plan_changed = true;
-        }
+        let hosted = self.hosted_networks();
+        // The agent also follows the services of other networks, and does so after each data plane.
+        self.plan_changed |= self.services.update_desired(&self.view, &hosted);
     }
 }

@@ -34,7 +34,7 @@ impl NodeMachine {
         }
         if rows_changed && self.services.sync_with_view(&self.view) {
             self.readiness.on_services_changed();
-            self.request_validation();
+            self.backends_changed = true;
         }
         let floating_changed =
             (rows.diff(&self.view.rows)).any(|it| it.key.kind == FloatingAttributes::KIND);

@@ -6,7 +6,7 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use ipnet::IpNet;
-use overlay_ebpf::abi::{AddressKey, ServiceKey, Vni};
+use overlay_ebpf::abi::{ServiceKey, Vni};
 
 use super::row::{self, ClusterService, ServiceAttributes};
 use crate::{
@@ -45,17 +45,6 @@ impl ServiceAttributes {
             }
         }
         Ok(())
-    }
-
-    /// Returns an upper bound for the service's number of entries in the BPF maps `services` and
-    /// `service_ranges`. Both count against the capacity of `services`, which is the smaller map.
-    fn max_map_entries(&self) -> usize {
-        let any = AddressKey {
-            vni: 0,
-            address: [0; 16],
-        };
-        let blocks = self.ports.iter().flat_map(|port| port.range_keys(any));
-        self.addresses.len() * (blocks.count().max(2) + 1)
     }
 }
 
@@ -139,7 +128,7 @@ pub fn check_write(log: &ClusterState, write: &RowWrite) -> Result<(), ServiceEr
     }
     let entries: usize = others
         .iter()
-        .map(|it| it.attributes.max_map_entries())
+        .map(|it| it.attributes.max_map_entries().total)
         .sum();
     (entries <= ServiceKey::MOST)
         .then_some(())
@@ -198,7 +187,7 @@ mod tests {
         );
         let adjacent = service(&["1-65534", "65535:1", "1-65535/udp"]);
         assert_eq!(adjacent.check_ports(), Ok(()));
-        assert_eq!(adjacent.max_map_entries(), 30 + 1 + 16 + 1);
+        assert_eq!(adjacent.max_map_entries().total, 30 + 1 + 16 + 1);
     }
 
     #[test]

@@ -1,8 +1,15 @@
-//! Selects the endpoints that are the backends of each service.
+//! Selects the endpoints that are the backends of each service, and derives the data plane's
+//! services from them. A change costs work only for the services that it affects.
+
+mod matching;
+mod selected;
+#[cfg(test)]
+mod tests;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
+    ops::{Deref, Range},
     sync::Arc,
 };
 
@@ -10,17 +17,22 @@ use compact_str::CompactString;
 use overlay_ebpf::abi::{MacAddr, Vni};
 use serde::{Deserialize, Serialize};
 
+pub use self::selected::SelectedBackends;
+use self::{
+    matching::{Query, Selectors, Term},
+    selected::Entry,
+};
 use super::{
-    drain::{self, Drain, DrainKey},
     readiness::{EndpointKey, EndpointReadiness},
-    row::{self, ClusterService},
-    selection::{self, AssessedBackend},
+    row::ClusterService,
+    selection,
 };
 use crate::{
-    cluster::{gossip::record::Addresses, id::NodeId, member::Availability, names::Labels},
-    dataplane::routing::DesiredService,
+    cluster::{gossip::record::Addresses, id::NodeId, names::Labels},
+    dataplane::routing::service_table::{ServiceId, ServiceTable},
     probe::{PathId, PathKind},
-    replicated::view::ClusterView,
+    replicated::view::{ClusterView, ViewPeer},
+    shared_map::SharedMap,
 };
 
 /// An endpoint that a service has selected as a backend.
@@ -74,52 +86,155 @@ pub struct BackendCandidate<'a> {
 /// this agent started.
 pub type RestoredBackends = BTreeMap<(Vni, IpAddr), Vec<IpAddr>>;
 
-/// The services in a node's view, with their selected backends.
+/// Keeps the [`SelectedBackends`] and the data plane's services up to date.
 #[derive(Debug, Default)]
 pub struct ServiceBackends {
-    /// All services, sorted by network and name.
-    all: Vec<ClusterService>,
-    /// The local backends of each service, indexed like `all`. `remote` holds the backends on other
-    /// nodes in the same way.
-    local: Vec<Vec<Backend>>,
-    remote: Vec<Vec<Backend>>,
+    selected: SelectedBackends,
+    selectors: Selectors,
+    /// The nodes that have endpoints in a network with services.
+    nodes: BTreeMap<NodeId, NodeEntry>,
     restored: RestoredBackends,
-    unreachable: BTreeSet<PathId>,
-    drains: BTreeMap<DrainKey, Drain>,
+    /// The nodes whose backends must be selected again, because a service has changed.
+    stale_nodes: BTreeSet<NodeId>,
+    /// The services whose entries in `desired` may be outdated.
+    stale_services: BTreeSet<ServiceId>,
+    /// The most recent [`Entry::revision`].
+    revision: u64,
+    desired: ServiceTable,
+    /// The members and the hosted networks for which `desired` was computed. Each network has the
+    /// kind of its data paths.
+    peers: SharedMap<NodeId, ViewPeer>,
+    hosted: BTreeMap<Vni, Option<PathKind>>,
+}
+
+#[derive(Debug)]
+struct NodeEntry {
+    /// The sorted terms of the node's endpoints.
+    terms: Box<[Term]>,
+    /// The services that have a backend on the node, sorted by network and name. Their attributes
+    /// may be outdated.
+    services: Box<[Arc<ClusterService>]>,
+}
+
+impl Deref for ServiceBackends {
+    type Target = SelectedBackends;
+
+    fn deref(&self) -> &SelectedBackends {
+        &self.selected
+    }
+}
+
+/// Returns the data path to `node` in a network, or `None` for the local node.
+fn path_to(view: &ClusterView, network: Vni, node: NodeId) -> Option<PathId> {
+    Some(PathId {
+        peer: view.peers.get(&node).filter(|_| node != view.node)?.index,
+        kind: path_kind(view, network)?,
+    })
+}
+
+fn path_kind(view: &ClusterView, network: Vni) -> Option<PathKind> {
+    let network = view.networks.get(&network)?;
+    Some(PathKind::from_encrypted(network.encrypted))
+}
+
+/// Returns the positions of one node's backends in a list that is sorted by node.
+fn range_of(node: NodeId, backends: &[Backend]) -> Range<usize> {
+    backends.partition_point(|it| it.node < node)..backends.partition_point(|it| it.node <= node)
 }
 
 impl ServiceBackends {
     /// Updates the services and drains from `view`. Returns whether they have changed, in which case
-    /// the caller must select the backends again.
+    /// the caller must select the backends of the [stale nodes](Self::take_stale_nodes) again.
     pub fn sync_with_view(&mut self, view: &ClusterView) -> bool {
-        let all: Vec<_> = row::all_services(&view.rows).collect();
-        let old_drains = std::mem::replace(&mut self.drains, drain::all_drains(&view.rows));
-        if all == self.all {
-            return old_drains != self.drains;
+        let before = self.selected.index.clone();
+        let changes = self.selected.index.update(&view.rows);
+        let mut networks = changes.services.iter().map(|(id, _)| id.0);
+        // The nodes have no terms for a network that had no services.
+        let affects_all_nodes = networks.any(|it| !before.has_network(it));
+        if affects_all_nodes {
+            self.stale_nodes.extend(view.peers.keys());
         }
-        let before = std::mem::replace(&mut self.all, all);
-        for old in before
-            .iter()
-            .filter(|_| !self.restored.is_empty())
-            .collect::<Vec<_>>()
-        {
-            let now = self.index_by_name(old.network, &old.name);
-            if now.is_none_or(|now| self.all[now].attributes.selector != old.attributes.selector) {
+        for (id, old) in &changes.services {
+            let new = self.selected.index.get(id).cloned();
+            if let Some(new) = new.as_deref().filter(|_| !affects_all_nodes) {
+                let query = Query::new(new);
+                let nodes = self.nodes.iter();
+                let nodes = nodes.filter(|(_, it)| query.may_match(&it.terms));
+                self.stale_nodes.extend(nodes.map(|(node, _)| *node));
+            }
+            self.replace_service(id, old.as_deref(), new);
+        }
+        for id in &changes.drains {
+            self.invalidate(id);
+        }
+        if self.is_empty() {
+            self.nodes.clear();
+        }
+        !changes.services.is_empty() || !changes.drains.is_empty()
+    }
+
+    fn replace_service(
+        &mut self,
+        id: &ServiceId,
+        old: Option<&ClusterService>,
+        new: Option<Arc<ClusterService>>,
+    ) {
+        if let Some(old) = old {
+            self.selectors.remove(old);
+            if (new.as_ref()).is_none_or(|it| it.attributes.selector != old.attributes.selector) {
                 for services in self.restored.values_mut() {
                     services.retain(|address| !old.attributes.addresses.contains(address));
                 }
             }
         }
-        self.local = vec![Vec::new(); self.all.len()];
-        self.remote.clone_from(&self.local);
-        true
+        let backends = self.selected.entries.remove(id).map(|it| it.backends);
+        let backends = backends.unwrap_or_default();
+        self.stale_nodes.extend(backends.iter().map(|it| it.node));
+        if let Some(service) = new {
+            self.selectors.insert(&service);
+            let entry = Entry {
+                revision: 0,
+                service,
+                backends,
+            };
+            self.selected.entries.insert(id.clone(), entry);
+        }
+        self.invalidate(id);
+    }
+
+    /// Records that a service, its backends or their states have changed.
+    fn invalidate(&mut self, id: &ServiceId) {
+        self.revision += 1;
+        if let Some(entry) = self.selected.entries.get_mut(id) {
+            entry.revision = self.revision;
+        }
+        self.stale_services.insert(id.clone());
+    }
+
+    fn invalidate_node(&mut self, node: &NodeId) {
+        for id in self.services_on(node) {
+            self.invalidate(&id);
+        }
+    }
+
+    fn services_on(&self, node: &NodeId) -> Vec<ServiceId> {
+        let services = self.nodes.get(node).into_iter().flat_map(|it| &it.services);
+        services.map(|it| it.id()).collect()
+    }
+
+    /// Returns the nodes whose backends the caller must select again.
+    pub fn take_stale_nodes(&mut self) -> BTreeSet<NodeId> {
+        std::mem::take(&mut self.stale_nodes)
     }
 
     /// Sets the backends that were restored from the previous agent process. An endpoint stays a
     /// backend of its restored services while its attributes are
     /// [pending](BackendCandidate::pending).
     pub fn restore(&mut self, restored: RestoredBackends) {
-        self.restored = restored;
+        if self.restored != restored {
+            self.restored = restored;
+            self.stale_nodes.extend(self.nodes.keys());
+        }
     }
 
     /// Removes the restored entry for an address, so that a new endpoint that reuses the address
@@ -128,348 +243,146 @@ impl ServiceBackends {
         self.restored.remove(&(network, address));
     }
 
-    pub fn is_empty(&self) -> bool {
-        self.all.is_empty()
+    /// Iterates over the backends on `node`, once for each of their services.
+    pub fn backends_on(&self, node: NodeId) -> impl Iterator<Item = (&ClusterService, &Backend)> {
+        let ids = self.services_on(&node).into_iter();
+        ids.filter_map(|id| self.get(&id))
+            .flat_map(move |(service, backends)| {
+                let backends = backends[range_of(node, backends)].iter();
+                backends.map(move |it| (service, it))
+            })
     }
 
-    pub fn has_network(&self, network: Vni) -> bool {
-        let first = self.all.partition_point(|it| it.network < network);
-        self.all.get(first).is_some_and(|it| it.network == network)
-    }
-
-    fn index_by_name(&self, network: Vni, name: &str) -> Option<usize> {
-        let name = name.bytes().map(|byte| byte.to_ascii_lowercase());
-        let compare = |it: &ClusterService| {
-            let by_name = || it.name.bytes().cmp(name.clone());
-            it.network.cmp(&network).then_with(by_name)
-        };
-        self.all.binary_search_by(compare).ok()
-    }
-
-    pub fn service(&self, network: Vni, name: &str) -> Option<&ClusterService> {
-        Some(&self.all[self.index_by_name(network, name)?])
-    }
-
-    /// Iterates over the backends on this node, once for each of their services.
-    pub fn local_backends(&self) -> impl Iterator<Item = (&ClusterService, &Backend)> {
-        let services = self.all.iter().zip(&self.local);
-        services.flat_map(|(service, backends)| backends.iter().map(move |it| (service, it)))
-    }
-
-    pub fn set_local_readiness(
+    /// Replaces the readiness of the backends on `node`.
+    pub fn set_readiness_on(
         &mut self,
+        node: NodeId,
         readiness: impl Fn(EndpointKey) -> Option<Arc<EndpointReadiness>>,
     ) {
-        for (service, backends) in self.all.iter().zip(&mut self.local) {
-            for backend in backends {
-                backend.readiness = readiness((service.network, backend.mac));
-            }
+        for id in self.services_on(&node) {
+            let all = self.get(&id).map_or(&[][..], |(_, backends)| backends);
+            let updated = all[range_of(node, all)].iter().map(|it| Backend {
+                readiness: readiness((id.0, it.mac)),
+                ..it.clone()
+            });
+            let updated = updated.collect();
+            self.set_backends(&id, node, updated);
         }
     }
 
-    pub fn select_local<'a>(&mut self, candidates: impl Iterator<Item = BackendCandidate<'a>>) {
-        self.local = self.select_backends(candidates);
-    }
-
-    pub fn select_remote<'a>(&mut self, candidates: impl Iterator<Item = BackendCandidate<'a>>) {
-        self.remote = self.select_backends(candidates);
-    }
-
-    /// Replaces the backends on the remote node `node`.
-    pub fn select_remote_of<'a>(
+    /// Replaces the backends on `node`, which may be the local node. `candidates` are all its
+    /// endpoints.
+    pub fn select_on<'a>(
         &mut self,
         node: NodeId,
         candidates: impl Iterator<Item = BackendCandidate<'a>>,
     ) {
-        let selected = self.select_backends(candidates);
-        for (backends, new) in self.remote.iter_mut().zip(selected) {
-            let start = backends.partition_point(|it| it.node < node);
-            let end = backends.partition_point(|it| it.node <= node);
-            backends.splice(start..end, new);
+        self.stale_nodes.remove(&node);
+        let (index, mut terms) = (self.selected.index.clone(), BTreeSet::new());
+        let earlier = self.services_on(&node).into_iter();
+        let mut selected: BTreeMap<_, _> = earlier.map(|id| (id, Vec::new())).collect();
+        for candidate in candidates.filter(|it| index.has_network(it.network)) {
+            let matching = self
+                .selectors
+                .matching(&candidate, &index, &self.restored, &mut terms);
+            for service in matching {
+                let backends = selected.entry(service.id()).or_default();
+                backends.push(candidate.backend.clone());
+            }
         }
+        let mut services = Vec::new();
+        for (id, backends) in selected {
+            services.extend(index.get(&id).filter(|_| !backends.is_empty()).cloned());
+            self.set_backends(&id, node, backends);
+        }
+        let entry = NodeEntry {
+            terms: terms.into_iter().collect(),
+            services: services.into(),
+        };
+        match entry.terms.is_empty() {
+            true => self.nodes.remove(&node),
+            false => self.nodes.insert(node, entry),
+        };
     }
 
-    fn select_backends<'a>(
-        &self,
-        candidates: impl Iterator<Item = BackendCandidate<'a>>,
-    ) -> Vec<Vec<Backend>> {
-        let mut by_label: BTreeMap<_, Vec<usize>> = BTreeMap::new();
-        let mut by_address = BTreeMap::new();
-        for (
-            number,
-            ClusterService {
-                network,
-                attributes,
-                ..
-            },
-        ) in self.all.iter().enumerate()
+    /// Replaces the backends that one service has on one node.
+    fn set_backends(&mut self, id: &ServiceId, node: NodeId, new: Vec<Backend>) {
+        let differs = |(_, all): (_, &[Backend])| all[range_of(node, all)] != new[..];
+        if self.get(id).is_some_and(differs)
+            && let Some(entry) = self.selected.entries.get_mut(id)
         {
-            if let Some(first) = attributes.selector.iter().next() {
-                by_label.entry((*network, first)).or_default().push(number);
-            }
-            by_address.extend(
-                attributes
-                    .addresses
-                    .iter()
-                    .map(|it| ((*network, *it), number)),
-            );
+            let range = range_of(node, &entry.backends);
+            let backends = Arc::make_mut(&mut entry.backends);
+            backends.reserve_exact(new.len().saturating_sub(range.len()));
+            backends.splice(range, new);
+            backends.shrink_to_fit();
+            self.invalidate(id);
         }
-        let selector = |number: usize| &self.all[number].attributes.selector;
-        let mut selected = vec![Vec::new(); self.all.len()];
-        for candidate in candidates {
-            let BackendCandidate {
-                network,
-                backend,
-                aliases,
-                labels,
-                pending: (names_pending, labels_pending),
-            } = candidate;
-            let names = aliases.into_iter().chain([backend.name.as_str()]);
-            let named = names.filter_map(|name| self.index_by_name(network, name));
-            let mut matching: Vec<_> = named.filter(|it| selector(*it).is_empty()).collect();
-            for label in labels.iter() {
-                let partial_matches = by_label.get(&(network, label)).into_iter().flatten();
-                matching.extend(partial_matches.filter(|it| {
-                    let mut required = selector(**it).iter();
-                    required.all(|(key, value)| labels.get(key) == Some(value))
-                }));
-            }
-            let addresses = backend.addresses.iter();
-            let restored = addresses.filter_map(|it| self.restored.get(&(network, *it)));
-            let restored = restored
-                .flatten()
-                .filter_map(|it| by_address.get(&(network, *it)));
-            matching.extend(restored.filter(|it| match selector(**it).is_empty() {
-                true => names_pending,
-                false => labels_pending,
-            }));
-            matching.sort_unstable();
-            matching.dedup();
-            for number in matching {
-                selected[number].push(backend.clone());
-            }
-        }
-        selected
     }
 
     /// Replaces the set of unreachable paths. Returns whether the set has changed.
-    pub fn set_unreachable(&mut self, unreachable: BTreeSet<PathId>) -> bool {
-        std::mem::replace(&mut self.unreachable, unreachable) != self.unreachable
-    }
-
-    /// Iterates over the services, each with its local and remote backends.
-    pub fn iter(
-        &self,
-    ) -> impl Iterator<Item = (&ClusterService, impl Iterator<Item = &Backend> + Clone)> {
-        let backends = self.local.iter().zip(&self.remote);
-        let backends = backends.map(|(own, others)| own.iter().chain(others));
-        self.all.iter().zip(backends)
-    }
-
-    /// Returns the data path to the backend's node, or `None` for a local backend.
-    pub fn backend_path(view: &ClusterView, network: Vni, backend: &Backend) -> Option<PathId> {
-        let peer = view.peers.get(&backend.node);
-        Some(PathId {
-            peer: peer.filter(|_| backend.node != view.node)?.index,
-            kind: PathKind::from_encrypted(view.networks.get(&network)?.encrypted),
-        })
-    }
-
-    /// Combines each backend of `service` with its node's state, its drain and its readiness.
-    pub fn assess<'a>(
-        &self,
-        view: &ClusterView,
-        service: &ClusterService,
-        backends: impl Iterator<Item = &'a Backend>,
-    ) -> Vec<AssessedBackend<'a>> {
-        let assess = |backend: &'a Backend| {
-            let path = || Self::backend_path(view, service.network, backend);
-            let drain = || {
-                self.drains.get(&DrainKey {
-                    network: service.network,
-                    mac: backend.mac,
-                    service: service.name.clone(),
-                })
-            };
-            let (peer, readiness) = (view.peers.get(&backend.node), backend.readiness.as_deref());
-            AssessedBackend {
-                backend,
-                is_unreachable: !self.unreachable.is_empty()
-                    && path().is_some_and(|path| self.unreachable.contains(&path)),
-                is_drained: !self.drains.is_empty()
-                    && drain().is_some_and(|drain| drain.matches(&Drain::of(backend))),
-                is_node_drained: peer.is_some_and(|it| it.availability == Availability::Drain),
-                runtime: readiness.map(|it| it.runtime).unwrap_or_default(),
-                faults: readiness.and_then(|it| it.faults.get(&service.name)),
+    pub fn set_unreachable(&mut self, view: &ClusterView, unreachable: BTreeSet<PathId>) -> bool {
+        let changed = self.unreachable.symmetric_difference(&unreachable);
+        let changed: BTreeSet<_> = changed.map(|path| path.peer).collect();
+        self.selected.unreachable = Arc::new(unreachable);
+        for (node, peer) in &view.peers {
+            if changed.contains(&peer.index) {
+                self.invalidate_node(node);
             }
-        };
-        backends.map(assess).collect()
+        }
+        !changed.is_empty()
     }
 
-    /// Returns the data plane's services for the `hosted` networks, each with the backends that
-    /// should receive new connections.
-    pub fn desired_services(
+    /// Iterates over the data paths to the remote backends in the `hosted` networks.
+    pub fn paths(
         &self,
         view: &ClusterView,
         hosted: &BTreeSet<Vni>,
-    ) -> Vec<DesiredService> {
-        let here = self.iter().filter(|(it, _)| hosted.contains(&it.network));
-        let desired = here.flat_map(|(service, backends)| {
-            selection::desired_services(service, &self.assess(view, service, backends))
-        });
-        desired.collect()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::{
-        cluster::rows::log,
-        node::plan::testing::{self, BLUE, id, ip, vni},
-        service::row::ServiceAttributes,
-    };
-
-    fn labels(pairs: &[(&str, &str)]) -> Labels {
-        let pairs = pairs
-            .iter()
-            .map(|(key, value)| (key.to_string(), value.to_string()));
-        Labels::new(pairs.collect()).unwrap()
+    ) -> impl Iterator<Item = PathId> {
+        self.nodes.iter().flat_map(move |(node, entry)| {
+            let has_backend = |network: &&Vni| {
+                let found = (entry.services).binary_search_by_key(*network, |it| it.network);
+                found.is_ok()
+            };
+            let networks = hosted.iter().filter(has_backend);
+            networks.filter_map(move |network| path_to(view, *network, *node))
+        })
     }
 
-    fn write(view: &mut ClusterView, name: &str, number: u8, selector: &[(&str, &str)]) {
-        let service = ClusterService {
-            network: vni(BLUE),
-            name: name.into(),
-            attributes: ServiceAttributes {
-                addresses: vec![ip(BLUE, 200, number)],
-                selector: labels(selector),
-                ..ServiceAttributes::default()
-            },
-        };
-        let write = service.to_row_write(&view.rows);
-        log::write(&mut view.rows, 1, write, |_| true).unwrap();
+    /// Returns the data plane's services as of the last call to [`Self::update_desired`].
+    pub const fn desired(&self) -> &ServiceTable {
+        &self.desired
     }
 
-    /// Returns a candidate for the single endpoint of `node`.
-    fn candidate(node: u8, name: &str) -> BackendCandidate<'static> {
-        BackendCandidate {
-            network: vni(BLUE),
-            backend: Backend {
-                node: id(node),
-                mac: MacAddr([node; 6]),
-                readiness: None,
-                name: name.into(),
-                addresses: [ip(BLUE, node, 9)].into_iter().collect(),
-            },
-            aliases: Vec::new(),
-            labels: Labels::default(),
-            pending: (false, false),
+    /// Updates the data plane's services for the `hosted` networks, each with the backends that
+    /// should receive new connections. Returns whether any service has changed since the last call,
+    /// even in another network.
+    pub fn update_desired(&mut self, view: &ClusterView, hosted: &BTreeSet<Vni>) -> bool {
+        self.follow_view(view, hosted);
+        let has_changed = !self.stale_services.is_empty();
+        for id in std::mem::take(&mut self.stale_services) {
+            let found = self.selected.get(&id).filter(|_| hosted.contains(&id.0));
+            let parts = found.map(|(service, backends)| {
+                selection::desired_services(service, &self.assess(view, service, backends))
+            });
+            self.desired.set(id, parts.unwrap_or_default());
         }
+        has_changed
     }
 
-    /// Returns, for each service, the nodes whose backends receive new connections.
-    fn nodes(services: &ServiceBackends, view: &ClusterView) -> Vec<Vec<u8>> {
-        let node = |address: &IpAddr| (1..=5).find(|node| ip(BLUE, *node, 9) == *address).unwrap();
-        let desired = services.desired_services(view, &[vni(BLUE)].into());
-        let backend_nodes = |it: &DesiredService| it.backends.iter().map(node).collect();
-        desired.iter().map(backend_nodes).collect()
-    }
-
-    #[test]
-    fn service_selects_endpoints_by_name_or_all_selector_labels() {
-        let mut view = testing::view();
-        write(&mut view, "api", 1, &[("app", "api"), ("tier", "front")]);
-        write(&mut view, "web", 2, &[]);
-        let mut services = ServiceBackends::default();
-        assert!(services.sync_with_view(&view) && !services.sync_with_view(&view));
-        let with = |node, name, pairs: &[_]| BackendCandidate {
-            labels: labels(pairs),
-            ..candidate(node, name)
-        };
-        let candidates = [
-            with(2, "Web", &[("app", "api")]),
-            with(3, "api", &[]),
-            with(4, "x", &[("app", "api"), ("a", "b"), ("tier", "front")]),
-            BackendCandidate {
-                aliases: vec!["web", "api"],
-                ..candidate(5, "web")
-            },
-        ];
-        services.select_remote(candidates.into_iter());
-        assert_eq!(nodes(&services, &view), [vec![4], vec![2, 5]]);
-    }
-
-    #[test]
-    fn drained_backends_are_last_resort_and_unreachable_ones_unused() {
-        let mut view = testing::view();
-        write(&mut view, "web", 1, &[]);
-        let mut services = ServiceBackends::default();
-        services.sync_with_view(&view);
-        let candidates = || [2, 3].map(|node| candidate(node, "web"));
-        services.select_remote(candidates().into_iter());
-        let paths = candidates()
-            .map(|it| ServiceBackends::backend_path(&view, it.network, &it.backend).unwrap());
-        view.peers.get_mut(&id(2)).unwrap().availability = Availability::Drain;
-        assert_eq!(nodes(&services, &view), [[3]]);
-        assert!(services.set_unreachable([paths[1]].into()));
-        assert_eq!(nodes(&services, &view), [[2]]);
-        assert!(services.set_unreachable(paths.into()) && !services.set_unreachable(paths.into()));
-        assert_eq!(nodes(&services, &view), [[0; 0]]);
-    }
-
-    #[test]
-    fn drain_applies_to_one_service_and_one_instance_of_an_endpoint() {
-        let mut view = testing::view();
-        write(&mut view, "api", 1, &[]);
-        write(&mut view, "web", 2, &[]);
-        let candidates = |instance| {
-            let readiness = Arc::new(EndpointReadiness {
-                instance,
-                ..EndpointReadiness::default()
-            });
-            let mut both = [2, 3].map(|node| BackendCandidate {
-                aliases: vec!["api"],
-                ..candidate(node, "web")
-            });
-            both[0].backend.readiness = Some(readiness);
-            both
-        };
-        let drained = &candidates(7)[0].backend;
-        let key = DrainKey {
-            network: vni(BLUE),
-            mac: drained.mac,
-            service: "web".into(),
-        };
-        let mut change = log::RowWrite::default();
-        key.add_to_write(Some(Drain::of(drained)), &view.rows, &mut change);
-        log::write(&mut view.rows, 2, change, |_| true).unwrap();
-        let mut services = ServiceBackends::default();
-        services.sync_with_view(&view);
-        services.select_remote(candidates(7).into_iter());
-        assert_eq!(nodes(&services, &view), [vec![2, 3], vec![3]]);
-        services.select_remote(candidates(8).into_iter());
-        assert_eq!(nodes(&services, &view), [[2, 3], [2, 3]]);
-    }
-
-    #[test]
-    fn restored_service_backend_is_kept_until_its_endpoint_attributes_arrive() {
-        let mut view = testing::view();
-        write(&mut view, "web", 1, &[]);
-        let mut services = ServiceBackends::default();
-        services.sync_with_view(&view);
-        let behind = |node| ((vni(BLUE), ip(BLUE, node, 9)), vec![ip(BLUE, 200, 1)]);
-        services.restore([2, 3].map(behind).into());
-        let pending = |node| BackendCandidate {
-            pending: (true, true),
-            ..candidate(node, "")
-        };
-        let candidates = || [pending(2), candidate(3, "db"), pending(4)].into_iter();
-        services.select_remote(candidates());
-        assert_eq!(nodes(&services, &view), [[2]]);
-        write(&mut view, "web", 1, &[("app", "web")]);
-        services.sync_with_view(&view);
-        services.select_remote(candidates());
-        assert_eq!(nodes(&services, &view), [[0; 0]]);
+    /// Invalidates the services that a change of the members or of the hosted networks affects.
+    fn follow_view(&mut self, view: &ClusterView, hosted: &BTreeSet<Vni>) {
+        let peers = std::mem::replace(&mut self.peers, view.peers.clone());
+        for peer in peers.diff(&view.peers) {
+            self.invalidate_node(peer.key);
+        }
+        let new = hosted.iter().map(|it| (*it, path_kind(view, *it)));
+        let old = std::mem::replace(&mut self.hosted, new.collect());
+        let networks = old.keys().chain(hosted);
+        let changed = networks.filter(|it| old.get(*it) != self.hosted.get(*it));
+        let services = changed.flat_map(|it| self.index.in_network(*it));
+        for id in services.cloned().collect::<Vec<_>>() {
+            self.invalidate(&id);
+        }
     }
 }

@@ -62,7 +62,7 @@ impl DrainKey {
         RowKey::new::<Drain>(RowSubject::Network(self.network), &name)
     }
 
-    fn from_row_key(key: &RowKey) -> Option<Self> {
+    pub(super) fn from_row_key(key: &RowKey) -> Option<Self> {
         let RowSubject::Network(network) = key.of else {
             return None;
         };

@@ -13,7 +13,7 @@ use super::{
     http_check::HttpFailure,
     readiness::{EndpointKey, EndpointReadiness, Fault, RuntimeHealth},
 };
-use crate::time::Instant;
+use crate::{cluster::id::NodeId, time::Instant};
 
 /// The result of a check, with the backend and the service that it concerns.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -110,10 +110,11 @@ impl LocalReadiness {
     pub fn sync(
         &mut self,
         services: &ServiceBackends,
+        node: NodeId,
         rng: &mut impl CryptoRng,
     ) -> BTreeSet<EndpointKey> {
         let mut changed = std::mem::take(&mut self.changed);
-        for (service, backend) in services.local_backends() {
+        for (service, backend) in services.backends_on(node) {
             let endpoint = (service.network, backend.mac);
             let tracked = self.endpoints.entry(endpoint).or_default();
             if tracked.services.contains_key(&service.name) {

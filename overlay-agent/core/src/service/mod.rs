@@ -4,6 +4,7 @@
 //! | Module | Purpose |
 //! |---|---|
 //! | [`row`] | the representation of a service in the cluster state |
+//! | [`index`] | the decoded services and drains of a table of rows |
 //! | [`admission`] | address allocation and validation on the leader |
 //! | [`backends`] | the endpoints that each service selects as its backends |
 //! | [`readiness`] | the faults that a node publishes for its backends |
@@ -23,6 +24,7 @@ pub mod declared;
 pub mod drain;
 pub mod health;
 pub mod http_check;
+pub mod index;
 pub mod local_readiness;
 mod port_fields;
 pub mod publication;

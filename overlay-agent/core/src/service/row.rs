@@ -1,9 +1,13 @@
 //! The representation of a service in the cluster state: a row whose subject is the service's
 //! network and whose name is the service's name.
 
-use std::{collections::BTreeSet, net::IpAddr};
+use std::{
+    collections::BTreeSet,
+    net::IpAddr,
+    ops::{Add, Sub},
+};
 
-use overlay_ebpf::abi::Vni;
+use overlay_ebpf::abi::{AddressKey, Vni};
 use serde::{Deserialize, Serialize};
 
 use super::http_check::{HealthCheck, HttpCheck};
@@ -14,8 +18,12 @@ use crate::{
     },
     cluster::{
         names::Labels,
-        rows::{ManagerRowValue, RowReaders, RowValue, log::Rows, network_row::NetworkRow},
+        rows::{
+            ManagerRowValue, RowKey, RowReaders, RowSubject, RowValue, log::Rows,
+            network_row::NetworkRow,
+        },
     },
+    dataplane::routing::service_table::ServiceId,
 };
 
 /// The network label that lists the services to create together with the network, separated by
@@ -53,6 +61,52 @@ impl ServiceAttributes {
         let port = check.port.or(first.map(|it| it.target));
         Some((check, port.map_or(80, u16::from)))
     }
+
+    /// Returns an upper bound for the service's number of BPF map entries.
+    pub fn max_map_entries(&self) -> MapEntryCount {
+        let any = AddressKey {
+            vni: 0,
+            address: [0; 16],
+        };
+        let ranges = self.ports.iter().filter(|it| !it.ports().is_single());
+        let singles = self.ports.len() - ranges.clone().count();
+        let blocks = ranges.flat_map(|port| port.range_keys(any)).count();
+        MapEntryCount {
+            total: self.addresses.len() * ((singles + blocks).max(2) + 1),
+            ranges: self.addresses.len() * blocks,
+        }
+    }
+}
+
+/// A number of entries in the BPF maps `services` and `service_ranges`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct MapEntryCount {
+    /// The entries in both maps.
+    pub total: usize,
+    /// The entries in `service_ranges`.
+    pub ranges: usize,
+}
+
+impl Add for MapEntryCount {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        Self {
+            total: self.total + other.total,
+            ranges: self.ranges + other.ranges,
+        }
+    }
+}
+
+impl Sub for MapEntryCount {
+    type Output = Self;
+
+    fn sub(self, other: Self) -> Self {
+        Self {
+            total: self.total - other.total,
+            ranges: self.ranges - other.ranges,
+        }
+    }
 }
 
 /// The session affinity of a service, which determines the connections that share a backend.
@@ -74,6 +128,22 @@ impl ManagerRowValue for ServiceAttributes {
 }
 
 pub type ClusterService = NetworkRow<ServiceAttributes>;
+
+impl ClusterService {
+    pub fn id(&self) -> ServiceId {
+        (self.network, self.name.as_str().into())
+    }
+
+    /// Returns the service that a row describes, or `None` if the row is of another kind.
+    pub fn id_of_row(key: &RowKey) -> Option<ServiceId> {
+        match key.of {
+            RowSubject::Network(network) if key.kind == ServiceAttributes::KIND => {
+                Some((network, key.name.clone()))
+            }
+            _ => None,
+        }
+    }
+}
 
 /// Iterates over all services, sorted by network and name.
 pub fn all_services(rows: &Rows) -> impl Iterator<Item = ClusterService> {

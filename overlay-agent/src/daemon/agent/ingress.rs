@@ -142,10 +142,7 @@ fn port_conflict(machine: &NodeMachine, service: &ClusterService) -> Option<Find
 }
 
 fn outdated_nodes(machine: &NodeMachine) -> Option<Finding> {
-    let mut services = machine.services().iter();
-    if services.all(|(service, _)| service.attributes.published.is_empty()) {
-        return None;
-    }
+    machine.services().index().published().next()?;
     let peers = machine.view().peers.values();
     let outdated = peers.filter(|peer| !publication::is_supported_by(&peer.contact.software));
     let names: Vec<_> = outdated.map(|peer| peer.name.as_str()).collect();

@@ -84,15 +84,12 @@ impl ServiceTable {
         })
     }
 
-    /// Replaces the parts of a service, or removes the service if `parts` is empty. Returns whether
-    /// the table has changed.
-    pub fn set(&mut self, id: ServiceId, mut parts: Vec<DesiredService>) -> bool {
-        let is_changed = self.get(&id) != parts.as_slice();
-        if is_changed {
+    /// Replaces the parts of a service, or removes the service if `parts` is empty.
+    pub fn set(&mut self, id: ServiceId, mut parts: Vec<DesiredService>) {
+        if self.get(&id) != parts.as_slice() {
             parts.shrink_to_fit();
             self.replace(id, (!parts.is_empty()).then(|| Arc::new(parts)));
         }
-        is_changed
     }
 
     fn replace(&mut self, id: ServiceId, parts: Option<Parts>) {

@@ -1,0 +1,110 @@
+//! The services with their backends, as a value that is cheap to clone and to compare.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use overlay_ebpf::abi::Vni;
+
+use super::Backend;
+use crate::{
+    cluster::member::Availability,
+    dataplane::routing::service_table::{NetworkAddress, ServiceId},
+    probe::PathId,
+    replicated::view::ClusterView,
+    service::{
+        drain::{Drain, DrainKey},
+        index::ServiceIndex,
+        row::ClusterService,
+        selection::AssessedBackend,
+    },
+    shared_map::SharedMap,
+};
+
+/// The services in a node's view, with their selected backends. A clone is a snapshot.
+#[derive(Debug, Clone, Default)]
+pub struct SelectedBackends {
+    pub(super) index: ServiceIndex,
+    pub(super) entries: SharedMap<ServiceId, Entry>,
+    pub(super) unreachable: Arc<BTreeSet<PathId>>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Entry {
+    /// Changes whenever the result of [`SelectedBackends::assess`] may change.
+    pub revision: u64,
+    pub service: Arc<ClusterService>,
+    /// Sorted by node.
+    pub backends: Arc<Vec<Backend>>,
+}
+
+impl SelectedBackends {
+    pub const fn index(&self) -> &ServiceIndex {
+        &self.index
+    }
+
+    pub const fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    pub fn has_network(&self, network: Vni) -> bool {
+        self.index.has_network(network)
+    }
+
+    pub fn service(&self, network: Vni, name: &str) -> Option<&ClusterService> {
+        let id = (network, name.to_ascii_lowercase().into());
+        self.index.get(&id).map(Arc::as_ref)
+    }
+
+    pub fn get(&self, id: &ServiceId) -> Option<(&ClusterService, &[Backend])> {
+        let entry = self.entries.get(id)?;
+        Some((&entry.service, &entry.backends))
+    }
+
+    /// Iterates over the services, each with its local and remote backends.
+    pub fn iter(&self) -> impl Iterator<Item = (&ClusterService, std::slice::Iter<'_, Backend>)> {
+        let entries = self.entries.values();
+        entries.map(|it| (&*it.service, it.backends.iter()))
+    }
+
+    /// Iterates over the services whose attributes, backends or backend states may differ in `new`.
+    pub fn changed<'a>(&'a self, new: &'a Self) -> impl Iterator<Item = &'a ServiceId> {
+        self.entries.diff(&new.entries).map(|it| it.key)
+    }
+
+    /// Iterates over the backends of the service that has `address`.
+    pub fn behind(&self, address: NetworkAddress) -> impl Iterator<Item = &Backend> {
+        let services = self.index.at(address).filter_map(|it| self.get(&it.id()));
+        services.flat_map(|(_, backends)| backends)
+    }
+
+    /// Combines each backend of `service` with its node's state, its drain and its readiness.
+    pub fn assess<'a>(
+        &self,
+        view: &ClusterView,
+        service: &ClusterService,
+        backends: impl IntoIterator<Item = &'a Backend>,
+    ) -> Vec<AssessedBackend<'a>> {
+        let drains = self.index.drains();
+        let assess = |backend: &'a Backend| {
+            let path = || super::path_to(view, service.network, backend.node);
+            let drain = || {
+                drains.get(&DrainKey {
+                    network: service.network,
+                    mac: backend.mac,
+                    service: service.name.clone(),
+                })
+            };
+            let (peer, readiness) = (view.peers.get(&backend.node), backend.readiness.as_deref());
+            AssessedBackend {
+                backend,
+                is_unreachable: !self.unreachable.is_empty()
+                    && path().is_some_and(|path| self.unreachable.contains(&path)),
+                is_drained: !drains.is_empty()
+                    && drain().is_some_and(|drain| drain.matches(&Drain::of(backend))),
+                is_node_drained: peer.is_some_and(|it| it.availability == Availability::Drain),
+                runtime: readiness.map(|it| it.runtime).unwrap_or_default(),
+                faults: readiness.and_then(|it| it.faults.get(&service.name)),
+            }
+        };
+        backends.into_iter().map(assess).collect()
+    }
+}

@@ -1,0 +1,362 @@
+
+use proptest::prelude::*;
+
+use super::*;
+use crate::{
+    cluster::{member::Availability, rows::log},
+    dataplane::routing::DesiredService,
+    node::plan::testing::{self, BLUE, id, ip, vni},
+    service::{
+        drain::{Drain, DrainKey},
+        row::ServiceAttributes,
+    },
+};
+
+fn labels(pairs: &[(&str, &str)]) -> Labels {
+    let pairs = pairs
+        .iter()
+        .map(|(key, value)| (key.to_string(), value.to_string()));
+    Labels::new(pairs.collect()).unwrap()
+}
+
+fn write(view: &mut ClusterView, name: &str, number: u8, selector: &[(&str, &str)]) {
+    let service = ClusterService {
+        network: vni(BLUE),
+        name: name.into(),
+        attributes: ServiceAttributes {
+            addresses: vec![ip(BLUE, 200, number)],
+            selector: labels(selector),
+            ..ServiceAttributes::default()
+        },
+    };
+    let write = service.to_row_write(&view.rows);
+    log::write(&mut view.rows, 1, write, |_| true).unwrap();
+}
+
+/// Returns a candidate for the single endpoint of `node`.
+fn candidate(node: u8, name: &str) -> BackendCandidate<'static> {
+    BackendCandidate {
+        network: vni(BLUE),
+        backend: Backend {
+            node: id(node),
+            mac: MacAddr([node; 6]),
+            readiness: None,
+            name: name.into(),
+            addresses: [ip(BLUE, node, 9)].into_iter().collect(),
+        },
+        aliases: Vec::new(),
+        labels: Labels::default(),
+        pending: (false, false),
+    }
+}
+
+/// Returns, for each service, the nodes whose backends receive new connections.
+fn nodes(services: &mut ServiceBackends, view: &ClusterView) -> Vec<Vec<u8>> {
+    let node = |address: &IpAddr| (1..=5).find(|node| ip(BLUE, *node, 9) == *address).unwrap();
+    services.update_desired(view, &[vni(BLUE)].into());
+    let backend_nodes = |it: &DesiredService| it.backends.iter().map(node).collect();
+    services.desired().iter().map(backend_nodes).collect()
+}
+
+#[test]
+fn service_selects_endpoints_by_name_or_all_selector_labels() {
+    let mut view = testing::view();
+    write(&mut view, "api", 1, &[("app", "api"), ("tier", "front")]);
+    write(&mut view, "web", 2, &[]);
+    let mut services = ServiceBackends::default();
+    assert!(services.sync_with_view(&view) && !services.sync_with_view(&view));
+    let with = |node, name, pairs: &[_]| BackendCandidate {
+        labels: labels(pairs),
+        ..candidate(node, name)
+    };
+    let candidates = [
+        with(2, "Web", &[("app", "api")]),
+        with(3, "api", &[]),
+        with(4, "x", &[("app", "api"), ("a", "b"), ("tier", "front")]),
+        BackendCandidate {
+            aliases: vec!["web", "api"],
+            ..candidate(5, "web")
+        },
+    ];
+    select(&mut services, candidates);
+    assert_eq!(nodes(&mut services, &view), [vec![4], vec![2, 5]]);
+}
+
+#[test]
+fn drained_backends_are_last_resort_and_unreachable_ones_unused() {
+    let mut view = testing::view();
+    write(&mut view, "web", 1, &[]);
+    let mut services = ServiceBackends::default();
+    services.sync_with_view(&view);
+    let candidates = || [2, 3].map(|node| candidate(node, "web"));
+    select(&mut services, candidates());
+    let paths = candidates().map(|it| path_to(&view, it.network, it.backend.node).unwrap());
+    view.peers.get_mut(&id(2)).unwrap().availability = Availability::Drain;
+    assert_eq!(nodes(&mut services, &view), [[3]]);
+    assert!(services.set_unreachable(&view, [paths[1]].into()));
+    assert_eq!(nodes(&mut services, &view), [[2]]);
+    assert!(
+        services.set_unreachable(&view, paths.into())
+            && !services.set_unreachable(&view, paths.into())
+    );
+    assert_eq!(nodes(&mut services, &view), [[0; 0]]);
+}
+
+#[test]
+fn drain_applies_to_one_service_and_one_instance_of_an_endpoint() {
+    let mut view = testing::view();
+    write(&mut view, "api", 1, &[]);
+    write(&mut view, "web", 2, &[]);
+    let candidates = |instance| {
+        let readiness = Arc::new(EndpointReadiness {
+            instance,
+            ..EndpointReadiness::default()
+        });
+        let mut both = [2, 3].map(|node| BackendCandidate {
+            aliases: vec!["api"],
+            ..candidate(node, "web")
+        });
+        both[0].backend.readiness = Some(readiness);
+        both
+    };
+    let drained = &candidates(7)[0].backend;
+    let key = DrainKey {
+        network: vni(BLUE),
+        mac: drained.mac,
+        service: "web".into(),
+    };
+    let mut change = log::RowWrite::default();
+    key.add_to_write(Some(Drain::of(drained)), &view.rows, &mut change);
+    log::write(&mut view.rows, 2, change, |_| true).unwrap();
+    let mut services = ServiceBackends::default();
+    services.sync_with_view(&view);
+    select(&mut services, candidates(7));
+    assert_eq!(nodes(&mut services, &view), [vec![2, 3], vec![3]]);
+    select(&mut services, candidates(8));
+    assert_eq!(nodes(&mut services, &view), [[2, 3], [2, 3]]);
+}
+
+#[test]
+fn restored_service_backend_is_kept_until_its_endpoint_attributes_arrive() {
+    let mut view = testing::view();
+    write(&mut view, "web", 1, &[]);
+    let mut services = ServiceBackends::default();
+    services.sync_with_view(&view);
+    let behind = |node| ((vni(BLUE), ip(BLUE, node, 9)), vec![ip(BLUE, 200, 1)]);
+    services.restore([2, 3].map(behind).into());
+    let pending = |node| BackendCandidate {
+        pending: (true, true),
+        ..candidate(node, "")
+    };
+    let candidates = || [pending(2), candidate(3, "db"), pending(4)].into_iter();
+    select(&mut services, candidates());
+    assert_eq!(nodes(&mut services, &view), [[2]]);
+    write(&mut view, "web", 1, &[("app", "web")]);
+    services.sync_with_view(&view);
+    select(&mut services, candidates());
+    assert_eq!(nodes(&mut services, &view), [[0; 0]]);
+}
+
+/// Selects the backends of nodes that have one endpoint each.
+fn select(
+    services: &mut ServiceBackends,
+    candidates: impl IntoIterator<Item = BackendCandidate<'static>>,
+) {
+    for candidate in candidates {
+        services.select_on(candidate.backend.node, std::iter::once(candidate));
+    }
+}
+
+const NAMES: [&str; 3] = ["api", "db", "web"];
+const LABELS: [&[(&str, &str)]; 4] = [&[], &[("a", "1")], &[("a", "1"), ("b", "1")], &[("b", "1")]];
+
+/// The indexes of an endpoint's name and labels, and whether it is healthy.
+type EndpointSpec = (usize, usize, bool);
+
+#[derive(Debug, Clone)]
+enum Event {
+    /// Sets a service's selector, or removes the service.
+    Service(usize, Option<usize>),
+    Endpoints(u8, Vec<EndpointSpec>),
+    ToggleDrain(usize, u8),
+    ToggleNodeDrain(u8),
+    TogglePath(u8),
+    ToggleHosted,
+}
+
+/// The inputs of the selection.
+struct World {
+    view: ClusterView,
+    endpoints: BTreeMap<u8, Vec<EndpointSpec>>,
+    unreachable: BTreeSet<PathId>,
+    hosted: BTreeSet<Vni>,
+}
+
+impl World {
+    fn new() -> Self {
+        Self {
+            view: testing::view(),
+            endpoints: BTreeMap::new(),
+            unreachable: BTreeSet::new(),
+            hosted: [vni(BLUE)].into(),
+        }
+    }
+
+    fn candidates(&self, node: u8) -> impl Iterator<Item = BackendCandidate<'static>> {
+        let endpoints = self.endpoints.get(&node).into_iter().flatten();
+        (0..)
+            .zip(endpoints)
+            .map(move |(number, &(name, pairs, is_healthy))| {
+                let mut candidate = candidate(node, NAMES[name]);
+                candidate.labels = labels(LABELS[pairs]);
+                candidate.backend.addresses = [ip(BLUE, node, 9 + number)].into_iter().collect();
+                candidate.backend.readiness = (!is_healthy).then(|| {
+                    Arc::new(EndpointReadiness {
+                        runtime: crate::service::readiness::RuntimeHealth::Unhealthy,
+                        ..EndpointReadiness::default()
+                    })
+                });
+                candidate
+            })
+    }
+
+    /// Applies an event, and passes it on like the node does. Returns the number of nodes whose
+    /// backends were selected again.
+    fn apply(&mut self, event: Event, services: &mut ServiceBackends) -> usize {
+        let view = &mut self.view;
+        match event {
+            Event::Service(name, Some(pairs)) => {
+                write(view, NAMES[name], name as u8, LABELS[pairs])
+            }
+            Event::Service(name, None) => {
+                view.rows
+                    .remove(&ClusterService::key(vni(BLUE), NAMES[name]));
+            }
+            Event::Endpoints(node, endpoints) => {
+                self.endpoints.insert(node, endpoints);
+                services.select_on(id(node), self.candidates(node));
+            }
+            Event::ToggleDrain(name, node) => {
+                let backend = candidate(node, "").backend;
+                let key = DrainKey {
+                    network: vni(BLUE),
+                    mac: backend.mac,
+                    service: NAMES[name].into(),
+                };
+                let drain = (!view.rows.contains_key(&key.row_key())).then(|| Drain::of(&backend));
+                let mut change = log::RowWrite::default();
+                key.add_to_write(drain, &view.rows, &mut change);
+                log::write(&mut view.rows, 2, change, |_| true).unwrap();
+            }
+            Event::ToggleNodeDrain(node) => {
+                let peer = view.peers.get_mut(&id(node)).unwrap();
+                peer.availability = match peer.availability {
+                    Availability::Drain => Availability::Active,
+                    _ => Availability::Drain,
+                };
+            }
+            Event::TogglePath(node) => {
+                let path = path_to(view, vni(BLUE), id(node)).into_iter().collect();
+                self.unreachable = &self.unreachable ^ &path;
+                services.set_unreachable(view, self.unreachable.clone());
+            }
+            Event::ToggleHosted => self.hosted = &self.hosted ^ &BTreeSet::from([vni(BLUE)]),
+        }
+        services.sync_with_view(&self.view);
+        let stale = services.take_stale_nodes();
+        for node in (1..=3).filter(|it| stale.contains(&id(*it))) {
+            services.select_on(id(node), self.candidates(node));
+        }
+        services.update_desired(&self.view, &self.hosted);
+        stale.len()
+    }
+
+    /// Compares every service with every endpoint.
+    fn expected_backends(&self) -> Vec<(ClusterService, Vec<Backend>)> {
+        let select = |service: ClusterService| {
+            let selector = &service.attributes.selector;
+            let candidates = (1..=3).flat_map(|node| self.candidates(node));
+            let matching = candidates.filter(|it| match selector.is_empty() {
+                true => it.backend.name == service.name,
+                false => (selector.iter()).all(|(key, value)| it.labels.get(key) == Some(value)),
+            });
+            let mut backends: Vec<_> = matching.map(|it| it.backend).collect();
+            backends.sort_by_key(|it| it.node);
+            (service, backends)
+        };
+        crate::service::row::all_services(&self.view.rows)
+            .map(select)
+            .collect()
+    }
+}
+
+fn events() -> impl Strategy<Value = Vec<Event>> {
+    let endpoints = prop::collection::vec((0..3_usize, 0..4_usize, any::<bool>()), 0..4);
+    let event = prop_oneof![
+        4 => (0..3_usize, prop::option::weighted(0.7, 0..4_usize)).prop_map(|(name, pairs)| Event::Service(name, pairs)),
+        4 => (1..=3_u8, endpoints).prop_map(|(node, all)| Event::Endpoints(node, all)),
+        1 => (0..3_usize, 1..=3_u8).prop_map(|(name, node)| Event::ToggleDrain(name, node)),
+        1 => (1..=3_u8).prop_map(Event::ToggleNodeDrain),
+        1 => (1..=3_u8).prop_map(Event::TogglePath),
+        1 => Just(Event::ToggleHosted),
+    ];
+    prop::collection::vec(event, 1..30)
+}
+
+proptest! {
+    #[test]
+    fn incremental_backend_selection_equals_a_full_one(events in events()) {
+        let (mut world, mut services) = (World::new(), ServiceBackends::default());
+        for event in events {
+            let (snapshot, desired) = (services.selected.clone(), services.desired().clone());
+            world.apply(event, &mut services);
+            let expected = world.expected_backends();
+            let found = services.iter().map(|(it, backends)| (it.clone(), backends.as_slice().to_vec()));
+            prop_assert_eq!(&found.collect::<Vec<_>>(), &expected);
+
+            let mut full = ServiceBackends::default();
+            full.sync_with_view(&world.view);
+            full.set_unreachable(&world.view, world.unreachable.clone());
+            let hosted = || expected.iter().filter(|_| !world.hosted.is_empty());
+            let parts = hosted().flat_map(|(service, backends)| {
+                selection::desired_services(service, &full.assess(&world.view, service, backends))
+            });
+            prop_assert_eq!(services.desired(), &parts.collect::<ServiceTable>());
+            let backends = hosted().flat_map(|(_, backends)| backends);
+            let paths = backends.filter_map(|it| path_to(&world.view, vni(BLUE), it.node));
+            let found = BTreeSet::from_iter(services.paths(&world.view, &world.hosted));
+            prop_assert_eq!(found, BTreeSet::from_iter(paths));
+            for changed in desired.changed(services.desired()) {
+                prop_assert!(snapshot.changed(&services).any(|it| it == changed));
+            }
+        }
+    }
+}
+
+#[test]
+fn one_change_affects_only_its_nodes_and_services() {
+    let (mut world, mut services) = (World::new(), ServiceBackends::default());
+    for event in [
+        Event::Service(0, Some(0)),
+        Event::Endpoints(2, vec![(0, 0, true), (1, 0, true)]),
+        Event::Endpoints(3, vec![(0, 0, true), (2, 1, true)]),
+    ] {
+        world.apply(event, &mut services);
+    }
+    for (event, nodes, changed) in [
+        (Event::Service(1, Some(0)), 1, &["db"][..]),
+        (Event::Service(2, Some(1)), 1, &["web"]),
+        (
+            Event::Endpoints(2, vec![(0, 0, true), (1, 0, false)]),
+            0,
+            &["db"],
+        ),
+        (Event::TogglePath(3), 0, &["api", "web"]),
+        (Event::ToggleDrain(1, 2), 0, &["db"]),
+    ] {
+        let before = services.selected.clone();
+        assert_eq!(world.apply(event, &mut services), nodes);
+        let names = before.changed(&services).map(|id| id.1.as_str());
+        assert_eq!(names.collect::<Vec<_>>(), changed);
+    }
+}
