@@ -192,3 +192,6 @@ fn addresses(endpoints: &[EndpointRecord]) -> impl Iterator<Item = (Vni, IpAddr)
     let endpoints = endpoints.iter();
     endpoints.flat_map(|endpoint| endpoint.ips.iter().map(|ip| (endpoint.vni, *ip)))
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,565 @@
+//! Checks that incremental updates give the same result as a full computation, and that they visit
+//! only the nodes that have changed.
+
+use std::time::Duration;
+
+use ed25519_dalek::SigningKey;
+use ipnet::IpNet;
+use proptest::prelude::*;
+use rand::{SeedableRng as _, rngs::StdRng};
+
+use super::*;
+use crate::{
+    address::family::Family,
+    cluster::{
+        gossip::{
+            anti_entropy::request_with_records,
+            envelope::BootNonce,
+            record::{NodeRecord, Record, RecordContent, RecordVersion, SignedRecord},
+        },
+        id::Generation,
+        member::Vteps,
+        names::Labels,
+        rows::log::{self, RowWrite},
+    },
+    dataplane::desired::{DataPlane, LocalEndpoint, NetnsRef},
+    endpoint::{
+        aliases::{LocalAliases, RemoteAliases},
+        attach::EndpointRequest,
+        claims::validate_claims,
+        owned,
+        row::EndpointAttributes,
+    },
+    network::floating::{ClusterFloating, FloatingAttributes},
+    node::{
+        NodeAction,
+        attributes::tests::{NOW, endpoint, machine, view},
+        plan::testing::{BLUE, CLUSTER, GREEN, id, index, ip, leases, network, vni},
+    },
+    replicated::view::{ClusterView, ViewUpdate},
+    service::{
+        backends::Backend,
+        row::{ClusterService, ServiceAttributes},
+    },
+};
+
+/// An endpoint of node `node`, with an address from the original block of node `block`.
+#[derive(Debug, Clone, Copy)]
+struct Sample {
+    node: u8,
+    network: u32,
+    block: u8,
+    mac: MacAddr,
+}
+
+impl Sample {
+    fn honest(node: u8, network: u32) -> Self {
+        let mac = MacAddr([2, 0x42, 10, u8::from(network == GREEN), node, 1]);
+        Self {
+            node,
+            network,
+            block: node,
+            mac,
+        }
+    }
+
+    fn record(self) -> EndpointRecord {
+        EndpointRecord {
+            vni: vni(self.network),
+            mac: self.mac,
+            ips: [ip(self.network, self.block, 1)].into(),
+            name: "app".into(),
+        }
+    }
+
+    fn local(self) -> LocalEndpoint {
+        let name = format!("c{}-{}-{}", self.network, self.mac.0[4], self.mac.0[5]);
+        LocalEndpoint {
+            vni: vni(self.network),
+            mac: self.mac,
+            netns: NetnsRef::Name(name.clone()),
+            name,
+            ..endpoint()
+        }
+    }
+
+    fn floating_address(self) -> IpAddr {
+        ip(self.network, 200, 1)
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+enum RecordKind {
+    Node,
+    Endpoint,
+    Attributes,
+    LegacyAlias,
+    FloatingClaim,
+}
+
+/// A change of the view, of the local endpoints or of the restored state. It takes its arguments
+/// from a [`Sample`].
+#[derive(Debug, Clone, Copy)]
+enum Event {
+    None,
+    ToggleMember,
+    SwapIndexes,
+    MoveVtep,
+    EndLeases,
+    TakeLeases,
+    ToggleNetwork,
+    ToggleService,
+    ToggleFloating,
+    ToggleGrant,
+    ToggleLocal,
+    FinishSync,
+    ExpireRestored,
+}
+
+/// Everything that the node derives from remote records.
+#[derive(Debug, PartialEq)]
+struct Derived {
+    accepted: AcceptedEndpoints,
+    rejected: Vec<RejectedEndpoint>,
+    aliases: RemoteAliases,
+    exceptions: [BTreeSet<NodeId>; 2],
+    floating: Vec<FloatingClaim>,
+    backends: Vec<(String, Vec<Backend>)>,
+    spare: Vec<NodeId>,
+    data_plane: Option<DataPlane>,
+}
+
+struct Fixture {
+    node: NodeMachine,
+    now: Instant,
+    rng: StdRng,
+    counter: u64,
+    data_plane: Option<DataPlane>,
+}
+
+impl Fixture {
+    fn new(restored: &[Sample]) -> Self {
+        let mut view = view(5);
+        let gateway = Labels::new([("overlay.gateway".into(), "true".into())].into()).unwrap();
+        view.networks.get_mut(&vni(BLUE)).unwrap().labels = gateway;
+        let mut fixture = Self {
+            node: machine(view),
+            now: NOW,
+            rng: StdRng::seed_from_u64(3),
+            counter: 0,
+            data_plane: None,
+        };
+        let restored = restored.iter().map(|it| {
+            let name = Default::default();
+            (
+                id(it.node),
+                EndpointRecord {
+                    name,
+                    ..it.record()
+                },
+            )
+        });
+        fixture
+            .node
+            .restore_remote_endpoints(restored.collect(), NOW);
+        fixture.settle();
+        fixture
+    }
+
+    /// Publishes or withdraws a record of another node.
+    fn gossip(&mut self, sample: Sample, kind: RecordKind, is_live: bool) {
+        let (owner, record) = (id(sample.node), sample.record());
+        let names = ["web".to_owned()].into();
+        let body = match kind {
+            RecordKind::Node => RecordBody::Node(NodeRecord {
+                vteps: vec![[192, 0, 2, sample.node].into()],
+                control: ([192, 0, 2, sample.node], 7946).into(),
+                software: "0.5.0".into(),
+                boot: BootNonce::from_bytes([sample.node; 16]),
+            }),
+            RecordKind::Endpoint => RecordBody::Endpoint(record),
+            RecordKind::Attributes => {
+                let attributes = EndpointAttributes::new(endpoint().labels, names);
+                RecordBody::Row(
+                    attributes
+                        .into_rows(record.vni, record.mac, "names")
+                        .remove(0),
+                )
+            }
+            RecordKind::LegacyAlias => {
+                let mut changes = LocalAliases::default().set(record.vni, "", &record.ips, &names);
+                RecordBody::Endpoint(changes.published.remove(0))
+            }
+            RecordKind::FloatingClaim => {
+                RecordBody::Row(floating::claims::to_row(&FloatingClaim {
+                    vni: record.vni,
+                    address: sample.floating_address(),
+                    node: owner,
+                    mac: record.mac,
+                    term: 1,
+                }))
+            }
+        };
+        self.counter += 1;
+        let record = Record {
+            owner,
+            version: RecordVersion {
+                generation: Generation(1),
+                counter: self.counter,
+            },
+            content: match is_live || matches!(kind, RecordKind::Node) {
+                true => RecordContent::Live(body),
+                false => RecordContent::Deleted(body.key()),
+            },
+        };
+        let key = SigningKey::from_bytes(&[sample.node; 32]);
+        let signed = SignedRecord::new(record, CLUSTER, &key).unwrap();
+        let request = request_with_records(vec![signed.bytes().to_vec()]);
+        let response = self
+            .node
+            .respond_to_sync(owner, &request, self.now, &mut self.rng);
+        assert_eq!(response.is_ok(), self.node.view.peers.contains_key(&owner));
+    }
+
+    fn apply(&mut self, event: Event, sample: Sample) {
+        match event {
+            Event::None => {}
+            Event::ToggleLocal => self.toggle_local(sample.local()),
+            Event::FinishSync => self.node.set_has_synced(self.now),
+            Event::ExpireRestored => self.now = self.now + Duration::from_secs(60),
+            _ => {
+                let mut view = self.node.view.clone();
+                view.version.revision += 1;
+                change_view(&mut view, event, sample);
+                let update = ViewUpdate::Full(Box::new(view));
+                self.node
+                    .update_view(update, self.now, &mut self.rng)
+                    .unwrap();
+            }
+        }
+    }
+
+    fn toggle_local(&mut self, local: LocalEndpoint) {
+        let (now, rng) = (self.now, &mut self.rng);
+        if self
+            .node
+            .detach(&local.vni.get().to_string(), &local.name, now, rng)
+            .is_ok()
+        {
+            return;
+        }
+        let request = EndpointRequest {
+            network: format!("net-{}", local.vni.get()),
+            name: local.name,
+            netns: local.netns,
+            interface: local.interface,
+            mac: Some(local.mac),
+            addresses: Vec::new(),
+            all_addresses: false,
+            routes: Vec::new(),
+            labels: local.labels,
+            exposed: local.exposed,
+            managed: true,
+        };
+        let attached = self.node.attach(request, true, now, rng);
+        assert_eq!(
+            attached.is_ok(),
+            self.node.view.networks.contains_key(&local.vni)
+        );
+    }
+
+    /// Runs the pending validation, and returns the derived state.
+    fn settle(&mut self) -> Derived {
+        self.now = self.now + Duration::from_secs(1);
+        self.node.advance(self.now, &mut self.rng);
+        self.derived()
+    }
+
+    fn derived(&mut self) -> Derived {
+        for action in self.node.take_actions() {
+            if let NodeAction::Apply { data_plane, .. } = action {
+                self.data_plane = Some(*data_plane);
+            }
+        }
+        let node = &self.node;
+        let services = node.services.iter();
+        let backends = services.map(|(it, all)| (it.name.clone(), all.cloned().collect()));
+        Derived {
+            accepted: node.accepted.clone(),
+            rejected: node.rejections.all().cloned().collect(),
+            aliases: node.remote_aliases.clone(),
+            exceptions: [node.unleased_owners.clone(), node.restored_owners.clone()],
+            floating: node.floating_claims(),
+            backends: backends.collect(),
+            spare: node
+                .spare_addresses
+                .holders(vni(BLUE), Family::V4)
+                .collect(),
+            data_plane: self.data_plane.clone(),
+        }
+    }
+
+    /// Discards the derived state and computes it again. Only the accepted endpoints stay, because
+    /// they are an input of the validation.
+    fn recompute_all(&mut self) -> Derived {
+        let node = &mut self.node;
+        node.rejections = Default::default();
+        node.remote_aliases = Default::default();
+        node.unleased_owners.clear();
+        node.restored_owners.clear();
+        node.floating = Default::default();
+        node.floating.sync_with_rows(&node.view.rows);
+        node.spare_addresses = Default::default();
+        node.topology = Default::default();
+        node.planner = Default::default();
+        node.validation.request((1..=5).map(id));
+        node.recompute(self.now, &mut self.rng);
+        self.derived()
+    }
+}
+
+fn change_view(view: &mut ClusterView, event: Event, sample: Sample) {
+    let (node, other, network_id) = (id(sample.node), id(sample.block), vni(sample.network));
+    let toggle_row = |view: &mut ClusterView, mut write: RowWrite| {
+        for (key, row) in &mut write.rows {
+            row.take_if(|_| view.rows.contains_key(key));
+        }
+        log::write(&mut view.rows, 1, write, |_| true).unwrap();
+    };
+    match event {
+        Event::ToggleMember => {
+            if view.peers.remove(&node).is_none() {
+                let mut peer = self::view(5).peers[&node].clone();
+                let mut free = (2..=5).map(index);
+                let is_free = |it: &_| view.peers.values().all(|peer| peer.index != *it);
+                peer.index = free.find(is_free).unwrap();
+                view.peers.insert(node, peer);
+            }
+        }
+        Event::SwapIndexes => {
+            if let [Some(a), Some(b)] = [node, other].map(|it| Some(view.peers.get(&it)?.index)) {
+                view.peers.get_mut(&node).unwrap().index = b;
+                view.peers.get_mut(&other).unwrap().index = a;
+            }
+        }
+        Event::MoveVtep => {
+            // The VTEP moves out of the common IP family, into a network, or within the underlay.
+            let vtep: IpAddr = match sample.block {
+                2 => [0x2001, 0xdb8, 0, 0, 0, 0, 0, sample.node.into()].into(),
+                3 => ip(BLUE, 100, sample.node),
+                _ => [192, 0, sample.block, sample.node].into(),
+            };
+            let node = if sample.network == GREEN {
+                view.node
+            } else {
+                node
+            };
+            if let Some(peer) = view.peers.get_mut(&node) {
+                peer.contact.vteps = Vteps::from_iter([vtep]);
+            }
+        }
+        Event::EndLeases => drop(view.leases.remove(&node)),
+        Event::TakeLeases => {
+            let blocks = leases(sample.block);
+            view.leases.retain(|_, held| *held != blocks);
+            view.leases.insert(node, blocks);
+        }
+        Event::ToggleNetwork => {
+            if view.networks.remove(&vni(GREEN)).is_none() {
+                view.networks
+                    .insert(vni(GREEN), network(GREEN, sample.block < 4));
+            }
+        }
+        Event::ToggleService => {
+            let service = ClusterService {
+                network: network_id,
+                name: if sample.block < 4 { "web" } else { "app" }.into(),
+                attributes: ServiceAttributes {
+                    addresses: vec![ip(sample.network, 201, sample.block)],
+                    ..ServiceAttributes::default()
+                },
+            };
+            let write = service.to_row_write(&view.rows);
+            toggle_row(view, write);
+        }
+        Event::ToggleFloating => {
+            let floating = ClusterFloating {
+                network: network_id,
+                name: "vip".into(),
+                attributes: FloatingAttributes {
+                    addresses: vec![sample.floating_address()],
+                    endpoints: ["app".to_owned()].into(),
+                    ..FloatingAttributes::default()
+                },
+            };
+            let write = floating.to_row_write(&view.rows);
+            toggle_row(view, write);
+        }
+        Event::ToggleGrant => {
+            let mut owner = sample.local();
+            owner.exposed.owns = vec![IpNet::new_assert([172, 20, sample.node, 0].into(), 24)];
+            let of_owner = ClusterView {
+                node,
+                ..view.clone()
+            };
+            let write = owned::pending_write(&of_owner, [&owner].into_iter());
+            if let Some(write) = write.or_else(|| owned::pending_write(&of_owner, [].into_iter())) {
+                log::write(&mut view.rows, 1, write, |_| true).unwrap();
+            }
+        }
+        Event::None | Event::ToggleLocal | Event::FinishSync | Event::ExpireRestored => {}
+    }
+}
+
+fn any_sample() -> impl Strategy<Value = Sample> {
+    let network = prop_oneof![3 => Just(BLUE), 1 => Just(GREEN)];
+    (2..=5_u8, network, 2..=5_u8, 0..8_u8).prop_map(|(node, network, other, variant)| {
+        let honest = Sample::honest(node, network);
+        let mac = match variant {
+            0 => Sample::honest(other, network).mac,
+            1..=4 => MacAddr([2, 9, 9, 9, 9, variant % 2]),
+            _ => honest.mac,
+        };
+        let block = if variant % 3 == 1 { other } else { node };
+        Sample {
+            block,
+            mac,
+            ..honest
+        }
+    })
+}
+
+fn any_record_change() -> impl Strategy<Value = (Sample, RecordKind, bool)> {
+    let kind = prop_oneof![
+        1 => Just(RecordKind::Node),
+        6 => Just(RecordKind::Endpoint),
+        2 => Just(RecordKind::Attributes),
+        1 => Just(RecordKind::LegacyAlias),
+        2 => Just(RecordKind::FloatingClaim),
+    ];
+    (any_sample(), kind, prop::bool::weighted(0.7))
+}
+
+fn any_event() -> impl Strategy<Value = (Event, Sample)> {
+    let rare = vec![
+        Event::ToggleMember,
+        Event::SwapIndexes,
+        Event::MoveVtep,
+        Event::ToggleNetwork,
+        Event::ToggleService,
+        Event::ToggleFloating,
+        Event::ToggleGrant,
+        Event::FinishSync,
+    ];
+    let event = prop_oneof![
+        8 => Just(Event::None),
+        16 => prop::sample::select(rare),
+        4 => Just(Event::EndLeases),
+        6 => Just(Event::TakeLeases),
+        6 => Just(Event::ToggleLocal),
+        1 => Just(Event::ExpireRestored),
+    ];
+    let sample = (any_sample(), 2..=5_u8).prop_map(|(sample, block)| Sample { block, ..sample });
+    (event, sample)
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(128))]
+
+    #[test]
+    fn incremental_updates_end_in_the_same_state_as_a_full_computation(
+        restored in prop::collection::vec(any_sample(), 0..6),
+        steps in prop::collection::vec(
+            (prop::collection::vec(any_record_change(), 0..4), any_event()),
+            1..40,
+        ),
+    ) {
+        let mut fixture = Fixture::new(&restored);
+        for (changes, (event, sample)) in steps {
+            let previous = fixture.node.accepted.clone();
+            let had_restored = fixture.node.restored.is_some();
+            for (sample, kind, is_live) in changes {
+                fixture.gossip(sample, kind, is_live);
+            }
+            fixture.apply(event, sample);
+            let incremental = fixture.settle();
+
+            // The expiry causes a second validation in this step, whose history differs.
+            let node = &fixture.node;
+            if had_restored == node.restored.is_some() {
+                let all = (2..=5).map(id).flat_map(|owner| {
+                    node.announced_endpoints(owner).map(move |it| (owner, it))
+                });
+                let local = node.endpoints.iter().map(|it| (it.vni, it.mac)).collect();
+                let (accepted, mut rejected) = validate_claims(&node.view, &previous, &local, all);
+                rejected.sort();
+                prop_assert_eq!(&incremental.accepted, &accepted);
+                prop_assert_eq!(&incremental.rejected, &rejected);
+            }
+            prop_assert_eq!(incremental, fixture.recompute_all());
+        }
+    }
+}
+
+/// Returns a node that shares a network with the nodes 2 to 4.
+fn node_with_three_peers() -> Fixture {
+    let mut fixture = Fixture::new(&[]);
+    fixture.apply(Event::ToggleLocal, Sample::honest(1, BLUE));
+    fixture.apply(Event::FinishSync, Sample::honest(1, BLUE));
+    for node in 2..=4 {
+        fixture.gossip(Sample::honest(node, BLUE), RecordKind::Endpoint, true);
+    }
+    assert_eq!(fixture.settle().data_plane.unwrap().peers.len(), 3);
+    fixture
+}
+
+#[test]
+fn common_changes_do_not_validate_unrelated_nodes() {
+    let mut fixture = node_with_three_peers();
+    // A validation of node 4 would bring its endpoint back.
+    fixture.node.accepted.set(id(4), Vec::new());
+    let second = |node| Sample {
+        mac: MacAddr([2, 9, 9, 9, 9, 9]),
+        ..Sample::honest(node, BLUE)
+    };
+    fixture.gossip(second(2), RecordKind::Endpoint, true);
+    fixture.gossip(second(3), RecordKind::Endpoint, true);
+    for (event, sample) in [
+        (Event::ToggleLocal, second(1)),
+        (Event::ToggleLocal, second(1)),
+        (Event::ToggleMember, second(5)),
+        (Event::ToggleMember, second(5)),
+        (Event::EndLeases, second(3)),
+        (Event::TakeLeases, second(3)),
+    ] {
+        fixture.apply(event, sample);
+        let accepted = fixture.settle().accepted;
+        assert_eq!(accepted.endpoints_of(&id(4)), [], "{event:?}");
+    }
+    assert_eq!(
+        fixture.recompute_all().accepted.endpoints_of(&id(4)).len(),
+        1
+    );
+}
+
+#[test]
+fn endpoint_in_an_already_shared_network_leaves_the_peers_untouched() {
+    let mut fixture = node_with_three_peers();
+    let before = fixture.settle().data_plane.unwrap();
+    let peers = fixture.node.topology.peers().clone();
+    let second = Sample {
+        mac: MacAddr([2, 9, 9, 9, 9, 9]),
+        ..Sample::honest(2, BLUE)
+    };
+    fixture.gossip(second, RecordKind::Endpoint, true);
+    let after = fixture.settle().data_plane.unwrap();
+    assert_eq!(
+        before
+            .remote_endpoints
+            .diff(&after.remote_endpoints)
+            .count(),
+        1
+    );
+    assert!(peers.ptr_eq(fixture.node.topology.peers()));
+    assert!(before.peers.ptr_eq(&after.peers));
+}
