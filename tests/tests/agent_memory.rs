@@ -205,14 +205,7 @@ fn ingest_records(machine: &mut NodeMachine, records: &[Vec<u8>]) -> Result<Reta
         });
     let desired = plans.next_back().context("no desired state was produced")?;
     let objects = compile_objects(&desired)?;
-    let names = DnsNames::build(
-        machine.view(),
-        machine.endpoints().iter(),
-        machine.accepted_endpoints(),
-        machine.aliases(),
-        machine.services(),
-        |node, _| machine.gossip().membership().up().contains(node),
-    );
+    let names = DnsNames::new(machine, Default::default());
     Ok(RetainedState {
         desired,
         objects,

@@ -19,7 +19,7 @@ use crate::{
     },
     dataplane::desired::LocalEndpoint,
     endpoint::{
-        aliases::{ALIAS_VNI, Alias, is_valid_alias},
+        aliases::{ALIAS_VNI, Alias, RemoteAliases, is_valid_alias},
         row::EndpointAttributes,
     },
     time::Instant,
@@ -239,12 +239,13 @@ impl NodeMachine {
         parts.fold(EndpointAttributes::default(), EndpointAttributes::merge)
     }
 
-    /// Iterates over the DNS aliases of all local and remote endpoints, each with the node that
-    /// hosts the endpoint.
-    pub fn aliases(&self) -> impl Iterator<Item = (NodeId, &Alias)> {
-        let own = self.aliases.iter().map(|alias| (self.view.node, alias));
-        let remote = self.remote_aliases.iter();
-        own.chain(remote.map(|(node, alias)| (*node, alias)))
+    /// Iterates over the DNS aliases of this node's endpoints.
+    pub fn local_aliases(&self) -> impl Iterator<Item = &Alias> {
+        self.aliases.iter()
+    }
+
+    pub const fn remote_aliases(&self) -> &RemoteAliases {
+        &self.remote_aliases
     }
 }
 

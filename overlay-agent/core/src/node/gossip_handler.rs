@@ -130,8 +130,12 @@ impl NodeMachine {
                 GossipAction::RecordChanged { owner, key } => {
                     self.on_record_changed(owner, key, now)
                 }
-                // Only the status output needs member liveness, and it queries gossip directly.
-                GossipAction::MemberHint { .. } => {}
+                GossipAction::MemberHint { node, up: true } => {
+                    self.up_nodes.insert(node);
+                }
+                GossipAction::MemberHint { node, up: false } => {
+                    self.up_nodes.remove(&node);
+                }
                 GossipAction::EpochHint { .. } => self.actions.push(NodeAction::PullView),
                 GossipAction::RequestSync { peer } => {
                     if let Some(address) = self.control_address(&peer) {

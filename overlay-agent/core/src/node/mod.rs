@@ -66,7 +66,7 @@ use crate::{
     replicated::view::ClusterView,
     secret::Secret,
     service::{backends::ServiceBackends, local_readiness::LocalReadiness},
-    shared_map::SharedMap,
+    shared_map::{SharedMap, SharedSet},
     time::Instant,
 };
 
@@ -91,6 +91,8 @@ pub struct NodeMachine {
     members: MemberSummary,
     host: HostSettings,
     gossip: Gossip<Members>,
+    /// The other nodes that gossip reports as up.
+    up_nodes: SharedSet<NodeId>,
     rotation: Rotation,
     /// The gossip secrets that this node has fetched for the live epochs.
     secrets: BTreeMap<EpochName, Secret>,
@@ -215,6 +217,7 @@ impl NodeMachine {
             rotation,
             view,
             members,
+            up_nodes: SharedSet::default(),
             secrets: BTreeMap::new(),
             endpoints,
             aliases: LocalAliases::default(),
@@ -270,6 +273,11 @@ impl NodeMachine {
 
     pub const fn gossip(&self) -> &Gossip<Members> {
         &self.gossip
+    }
+
+    /// Returns the other nodes that gossip reports as up, as a set that is cheap to clone.
+    pub const fn up_nodes(&self) -> &SharedSet<NodeId> {
+        &self.up_nodes
     }
 
     /// Returns the kinds of network (plain or encrypted) that `node` shares with this node.

@@ -401,6 +401,7 @@ fn reverse_lookup_address(name: &Name) -> Option<IpAddr> {
 /// Builds the name for a PTR record, such as `web.my-network.`. Falls back to `web.` if the
 /// network's name is not a valid DNS name.
 fn ptr_target(label: &str, network: &str) -> Option<Name> {
+    let label = label.to_ascii_lowercase();
     let label = [label.as_bytes()];
     let parts = label
         .into_iter()

@@ -1,14 +1,16 @@
 //! Runs a DNS resolver in each container, and keeps the DNS names that it serves up to date.
 
-use std::{net::IpAddr, path::Path, sync::Arc};
+use std::{collections::BTreeSet, net::IpAddr, path::Path, sync::Arc};
 
 use overlay_core::{
     dataplane::desired::{LocalEndpoint, NetnsRef},
+    dns_names::DnsNames,
     network::connectivity::ConnectivityOptions,
+    probe::PathId,
 };
 use overlay_ebpf::abi::Vni;
 use overlay_protocols::cni::dns::servers_of;
-use tokio::{runtime::Handle, time::Instant};
+use tokio::{runtime::Handle, sync::watch, time::Instant};
 
 use super::current_node::CurrentNode;
 use crate::{
@@ -26,9 +28,6 @@ const LOG: &str = "overlay_agent::daemon::agent::endpoints";
 /// Interval between checks for changes in the reachability of other nodes.
 const REACHABILITY_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_secs(1);
 
-/// Maximum pause between consecutive updates of the DNS names.
-const MAX_DNS_UPDATE_DELAY: std::time::Duration = std::time::Duration::from_millis(100);
-
 /// Maximum time for which a new container's forwarded queries wait for its DNS servers. It is below
 /// the five seconds after which clients retry.
 const DNS_SERVERS_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(4);
@@ -38,11 +37,17 @@ pub struct Resolvers {
     current: Arc<CurrentNode>,
     /// `None` if DNS is disabled in the configuration.
     dns: Option<Arc<Dns>>,
+    /// The data paths on which probes were failing at the last poll.
+    failing_paths: watch::Sender<Arc<BTreeSet<PathId>>>,
 }
 
 impl Resolvers {
     pub(super) fn new(current: Arc<CurrentNode>, dns: Option<Arc<Dns>>) -> Self {
-        Self { current, dns }
+        Self {
+            current,
+            dns,
+            failing_paths: watch::Sender::default(),
+        }
     }
 
     /// Spawns a task that starts the resolvers of existing endpoints, and then keeps the DNS names
@@ -178,31 +183,26 @@ impl Resolvers {
 
     async fn sync_dns_names(&self, runtime: &NodeRuntime) {
         let mut outcomes = runtime.outcomes();
-        let mut reachability = runtime.reachability();
+        let mut poll = tokio::time::interval(REACHABILITY_POLL_INTERVAL);
+        poll.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             tokio::select! {
                 changed = outcomes.changed() => if changed.is_err() { return },
                 // Reachability affects DNS responses: the endpoints of unreachable nodes are listed
                 // last.
-                () = tokio::time::sleep(REACHABILITY_POLL_INTERVAL) => {
-                    let now = runtime.reachability();
-                    if now == reachability {
-                        continue;
-                    }
-                    reachability = now;
+                _ = poll.tick() => {
+                    self.failing_paths.send_replace(Arc::new(runtime.probing.failing_paths()));
                 }
             }
-            let started = std::time::Instant::now();
             self.update_dns_names(runtime);
-            // Pause so that one update covers a burst of changes. Slower updates lead to longer
-            // pauses.
-            tokio::time::sleep(MAX_DNS_UPDATE_DELAY.min(started.elapsed() * 20)).await;
         }
     }
 
     pub(super) fn update_dns_names(&self, runtime: &NodeRuntime) {
         if let Some(dns) = &self.dns {
-            dns.update(runtime.dns_names());
+            let failing_paths = self.failing_paths.borrow().clone();
+            // The state machine's lock prevents older names from replacing newer ones.
+            runtime.read(|machine| dns.update(DnsNames::new(machine, failing_paths)));
         }
     }
 

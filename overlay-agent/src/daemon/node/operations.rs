@@ -38,8 +38,7 @@ use super::{
     upstream::UpstreamError,
 };
 use crate::{
-    api::service::Service, daemon::dns::names::DnsNames, kernel::bpf::BpfError,
-    reconciler::ApplyOutcome, state::StateError,
+    api::service::Service, kernel::bpf::BpfError, reconciler::ApplyOutcome, state::StateError,
 };
 
 /// Access to the state machine, the cluster view and the manager role.
@@ -226,40 +225,5 @@ impl NodeRuntime {
 
     pub fn last_seen(&self, node: &NodeId) -> Option<Timestamp> {
         self.overview.last_seen(node)
-    }
-
-    /// Builds the DNS names for the networks in which this node has endpoints.
-    pub fn dns_names(&self) -> DnsNames {
-        self.read(|machine| {
-            let mut names = DnsNames::build(
-                machine.view(),
-                machine.endpoints().iter(),
-                machine.accepted_endpoints(),
-                machine.aliases(),
-                machine.services(),
-                |node, kind| self.can_reach(machine, node, kind),
-            );
-            names.incomplete = !machine.is_synced();
-            names
-        })
-    }
-
-    /// Returns whether the containers on `node` appear reachable: gossip reports the node as up,
-    /// and probes on the path are not failing.
-    fn can_reach(&self, machine: &NodeMachine, node: &NodeId, kind: PathKind) -> bool {
-        let failing = |path| {
-            let report = self.probing.report(path);
-            report.is_some_and(|report| report.reachable == Some(false))
-        };
-        let peer = machine.view().peers.get(node).map(|peer| peer.index);
-        machine.gossip().membership().up().contains(node)
-            && peer.is_none_or(|peer| !failing(PathId { peer, kind }))
-    }
-
-    /// Returns the nodes that are up, and the data paths on which probes are failing.
-    pub fn reachability(&self) -> (BTreeSet<NodeId>, BTreeSet<PathId>) {
-        let failing = self.probing.faulty_paths().into_iter();
-        let failing = failing.filter(|(_, (report, _))| report.reachable == Some(false));
-        (self.live_nodes(), failing.map(|(path, _)| path).collect())
     }
 }

@@ -93,6 +93,14 @@ impl Probing {
         self.prober().reports().collect()
     }
 
+    /// Returns the paths on which probes get no replies.
+    pub fn failing_paths(&self) -> BTreeSet<PathId> {
+        let prober = self.prober();
+        let faulty = prober.faulty_reports();
+        let failing = faulty.filter(|(_, report)| report.reachable == Some(false));
+        failing.map(|(path, _)| path).collect()
+    }
+
     /// Returns whether the path to any peer works.
     pub fn reaches_any_peer(&self) -> bool {
         let now = self.machine.clock.now();

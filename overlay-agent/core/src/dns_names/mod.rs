@@ -10,112 +10,54 @@
 //! Endpoints on nodes that are unreachable by gossip or over the data path are returned only if the
 //! name has no other endpoints, because their host may be down or behind a firewall.
 
-use std::{collections::BTreeMap, net::IpAddr};
+mod cluster;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    sync::Arc,
+};
 
 use ipnet::IpNet;
 use overlay_ebpf::abi::Vni;
 
+use self::cluster::ClusterNames;
 use crate::{
-    cluster::id::NodeId,
     dataplane::{desired::LocalEndpoint, path::PathKind},
-    endpoint::{aliases::Alias, claims::AcceptedEndpoints},
+    endpoint::aliases::Alias,
+    node::NodeMachine,
+    probe::PathId,
     replicated::view::ClusterView,
-    service::backends::ServiceBackends,
+    service::backends::SelectedBackends,
 };
 
 /// Maximum length of a DNS label in bytes (RFC 1035 section 2.3.4).
 const MAX_LABEL_LEN: usize = 63;
+/// Maximum length of a DNS name in bytes (RFC 1035 section 2.3.4).
+const MAX_NAME_LEN: usize = 255;
 
 /// The forward and reverse DNS records of all networks that have local endpoints.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct DnsNames {
     networks: BTreeMap<Vni, NetworkZone>,
+    cluster: ClusterNames,
     /// Whether names from other nodes may still be missing. While this is set, the DNS server must
     /// not respond that a name does not exist.
     pub incomplete: bool,
 }
 
-/// The names of one network, in lower case. A network can have tens of thousands of names, so they
-/// are packed into three allocations.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+/// One network, and the names of its local endpoints in lower case.
+#[derive(Debug, Clone, Default)]
 struct NetworkZone {
     name: String,
     subnets: Vec<IpNet>,
-    /// All names, concatenated. Each [`NameEntry`] refers to a range of this string.
-    text: String,
-    /// The entries for forward lookups, sorted by name and without duplicates.
-    by_label: Vec<NameEntry>,
-    /// The entries for reverse lookups, sorted by address, with one entry per address.
-    by_address: Vec<NameEntry>,
+    is_encrypted: bool,
+    by_name: BTreeMap<String, NameAddresses>,
+    /// If an address has several names, this is the name that was added last.
+    by_address: BTreeMap<IpAddr, String>,
 }
 
-/// Associates one IP address with one name.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct NameEntry {
-    /// The byte offset of the name in [`NetworkZone::text`].
-    start: u32,
-    length: u8,
-    /// Whether the node that hosts this address is unreachable.
-    unreachable: bool,
-    /// Whether the address is a service's virtual IP.
-    is_service: bool,
-    address: IpAddr,
-}
-
-impl NameEntry {
-    fn label<'a>(&self, text: &'a str) -> &'a str {
-        let start = self.start as usize;
-        &text[start..start + usize::from(self.length)]
-    }
-}
-
-impl NetworkZone {
-    fn sort(&mut self) {
-        let text = &self.text;
-        self.by_address.clone_from(&self.by_label);
-        // If an address has several names, the name added last wins. Reverse the list, because the
-        // deduplication keeps the first entry.
-        self.by_address.reverse();
-        self.by_address.sort_by_key(|named| named.address);
-        self.by_address.dedup_by_key(|named| named.address);
-        let key = |named: &NameEntry| {
-            (
-                named.label(text),
-                !named.is_service,
-                named.unreachable,
-                named.address,
-            )
-        };
-        self.by_label
-            .sort_by(|one, other| key(one).cmp(&key(other)));
-        self.by_label.dedup_by(|one, other| key(one) == key(other));
-        self.text.shrink_to_fit();
-        self.by_label.shrink_to_fit();
-        self.by_address.shrink_to_fit();
-    }
-
-    fn lookup(&self, label: &str) -> &[NameEntry] {
-        let first = self
-            .by_label
-            .partition_point(|named| named.label(&self.text) < label);
-        let rest = &self.by_label[first..];
-        let count = rest.partition_point(|named| named.label(&self.text) == label);
-        let all = &rest[..count];
-        match all.partition_point(|named| named.is_service) {
-            0 => all,
-            service_count => &all[..service_count],
-        }
-    }
-
-    fn reverse_lookup(&self, address: IpAddr) -> Option<&str> {
-        let at = self
-            .by_address
-            .binary_search_by_key(&address, |named| named.address);
-        Some(self.by_address[at.ok()?].label(&self.text))
-    }
-}
-
-/// Collects networks and names, and then sorts them into a [`DnsNames`].
+/// Collects networks and names for a [`DnsNames`].
 #[derive(Debug, Default)]
 pub struct DnsNamesBuilder(DnsNames);
 
@@ -139,49 +81,19 @@ impl DnsNamesBuilder {
         unreachable: bool,
         addresses: impl IntoIterator<Item = IpAddr>,
     ) {
-        self.insert(vni, label, unreachable, false, addresses);
-    }
-
-    /// Adds a service's virtual IPs under its name. They shadow any endpoints that have the same
-    /// name.
-    pub fn add_service(&mut self, vni: Vni, label: &str, addresses: &[IpAddr]) {
-        self.insert(vni, label, false, true, addresses.iter().copied());
-    }
-
-    fn insert(
-        &mut self,
-        vni: Vni,
-        label: &str,
-        unreachable: bool,
-        is_service: bool,
-        addresses: impl IntoIterator<Item = IpAddr>,
-    ) {
-        let Some(network) = self.0.networks.get_mut(&vni) else {
+        let network = self.0.networks.get_mut(&vni);
+        let Some(network) = network.filter(|_| is_valid_name(label)) else {
             return;
         };
-        let Some(length) = valid_name_len(label) else {
-            return;
-        };
-        let Ok(start) = u32::try_from(network.text.len()) else {
-            return;
-        };
-        network
-            .text
-            .extend(label.chars().map(|c| c.to_ascii_lowercase()));
-        let named = |address| NameEntry {
-            start,
-            length,
-            unreachable,
-            is_service,
-            address,
-        };
-        network.by_label.extend(addresses.into_iter().map(named));
-    }
-
-    pub fn build(mut self) -> DnsNames {
-        for network in self.0.networks.values_mut() {
-            network.sort();
+        let name = label.to_ascii_lowercase();
+        let named = network.by_name.entry(name.clone()).or_default();
+        for address in addresses {
+            named.add(unreachable, [address]);
+            network.by_address.insert(address, name.clone());
         }
+    }
+
+    pub fn build(self) -> DnsNames {
         self.0
     }
 }
@@ -192,6 +104,15 @@ pub struct NameAddresses {
     pub reachable: Vec<IpAddr>,
     /// The addresses of endpoints on unreachable nodes.
     pub unreachable: Vec<IpAddr>,
+}
+
+impl NameAddresses {
+    fn add(&mut self, unreachable: bool, addresses: impl IntoIterator<Item = IpAddr>) {
+        match unreachable {
+            true => self.unreachable.extend(addresses),
+            false => self.reachable.extend(addresses),
+        }
+    }
 }
 
 /// The result of a forward or reverse DNS lookup.
@@ -205,79 +126,42 @@ pub enum NameLookup<T> {
 }
 
 impl DnsNames {
-    /// Builds the DNS records for the networks in `view` that have local endpoints.
+    /// Returns the current DNS records for the networks in which `machine` has endpoints. The cost
+    /// depends only on the number of local endpoints.
     ///
-    /// `is_reachable` returns whether a remote node is reachable both by gossip and over the given
-    /// kind of data path.
-    pub fn build<'a>(
-        view: &ClusterView,
-        local: impl IntoIterator<Item = &'a LocalEndpoint>,
-        remote: &AcceptedEndpoints,
-        aliases: impl IntoIterator<Item = (NodeId, &'a Alias)>,
-        services: &ServiceBackends,
-        is_reachable: impl Fn(&NodeId, PathKind) -> bool,
-    ) -> Self {
-        let mut names = DnsNamesBuilder::default();
-        let local: Vec<_> = local.into_iter().collect();
-        for endpoint in &local {
-            let Some(network) = view.networks.get(&endpoint.vni) else {
-                continue;
-            };
-            if !names.0.networks.contains_key(&endpoint.vni) {
-                let subnets = network.subnets.values().map(|subnet| subnet.net());
-                names.add_network(endpoint.vni, network.name.as_str(), subnets);
-            }
+    /// `failing_paths` holds the data paths on which probes are failing.
+    pub fn new(machine: &NodeMachine, failing_paths: Arc<BTreeSet<PathId>>) -> Self {
+        let view = machine.view();
+        Self {
+            networks: local_zones(view, machine.endpoints().iter(), machine.local_aliases()),
+            cluster: ClusterNames {
+                endpoints: machine.accepted_endpoints().clone(),
+                aliases: machine.remote_aliases().clone(),
+                services: SelectedBackends::clone(machine.services()),
+                local_node: Some(view.node),
+                members: view.peers.clone(),
+                up: machine.up_nodes().clone(),
+                failing_paths,
+            },
+            incomplete: !machine.is_synced(),
         }
-        // Add services and aliases before endpoints. The name added last wins in reverse lookups,
-        // so an address resolves to its endpoint's own name.
-        for (service, backends) in services.iter() {
-            let Some(network) = view.networks.get(&service.network) else {
-                continue;
-            };
-            names.add_service(network.vni, &service.name, &service.attributes.addresses);
-            let (tasks, kind) = (
-                format!("tasks.{}", service.name),
-                PathKind::from_encrypted(network.encrypted),
-            );
-            for backend in backends {
-                let unreachable = backend.node != view.node && !is_reachable(&backend.node, kind);
-                names.add_addresses(
-                    network.vni,
-                    &tasks,
-                    unreachable,
-                    backend.addresses.iter().copied(),
-                );
-            }
+    }
+
+    /// Returns the addresses of the lower-case `name` in one network, or `None` if it has none.
+    fn find(&self, vni: Vni, zone: &NetworkZone, name: &str) -> Option<NameAddresses> {
+        let mut found = NameAddresses::default();
+        let service = self.cluster.service_addresses(vni, name);
+        found.reachable.extend(service);
+        if service.is_empty() {
+            found = zone.by_name.get(name).cloned().unwrap_or_default();
+            let kind = PathKind::from_encrypted(zone.is_encrypted);
+            self.cluster.add_addresses(vni, kind, name, &mut found);
         }
-        for (node, alias) in aliases {
-            let Some(network) = view.networks.get(&alias.vni) else {
-                continue;
-            };
-            let unreachable = node != view.node
-                && !is_reachable(&node, PathKind::from_encrypted(network.encrypted));
-            let addresses = alias.addresses.iter().copied();
-            names.add_addresses(alias.vni, &alias.name, unreachable, addresses);
+        for addresses in [&mut found.reachable, &mut found.unreachable] {
+            addresses.sort_unstable();
+            addresses.dedup();
         }
-        for endpoint in local {
-            let addresses = endpoint.addresses.iter().map(|(address, _)| *address);
-            names.add_addresses(endpoint.vni, &endpoint.name, false, addresses);
-        }
-        // Endpoints are grouped by node, so cache the latest reachability result.
-        let mut cached = None;
-        for (node, endpoint) in remote.endpoints() {
-            let Some(network) = view.networks.get(&endpoint.vni) else {
-                continue;
-            };
-            let path = (node, PathKind::from_encrypted(network.encrypted));
-            let unreachable = match cached {
-                Some((cached_path, unreachable)) if cached_path == path => unreachable,
-                _ => !is_reachable(path.0, path.1),
-            };
-            cached = Some((path, unreachable));
-            let addresses = endpoint.ips.iter().copied();
-            names.add_addresses(endpoint.vni, &endpoint.name, unreachable, addresses);
-        }
-        names.build()
+        (found != NameAddresses::default()).then_some(found)
     }
 
     /// Resolves a name, given as its DNS labels, for a client that is attached to the networks in
@@ -295,30 +179,17 @@ impl DnsNames {
         let label = join_labels(&[first]);
         // An alias may contain dots, so try the full name before interpreting it as `NAME.NETWORK`.
         let full_name = join_labels(&[&[first], rest.as_slice()].concat());
-        let networks = scope.iter().filter_map(|vni| self.networks.get(vni));
-        let found = networks.clone().find_map(|network| {
-            let addresses = network.lookup(full_name.as_deref()?);
-            (!addresses.is_empty()).then_some(addresses)
-        });
+        let networks = scope
+            .iter()
+            .filter_map(|vni| self.networks.get_key_value(vni));
+        let found =
+            (networks.clone()).find_map(|(vni, zone)| self.find(*vni, zone, full_name.as_deref()?));
         let qualified_lookup = || {
-            let mut named = networks.filter(|network| name_equals_labels(&network.name, &rest));
-            named.find_map(|network| {
-                let addresses = network.lookup(label.as_deref()?);
-                (!addresses.is_empty()).then_some(addresses)
-            })
+            let mut named = networks.filter(|(_, zone)| name_equals_labels(&zone.name, &rest));
+            named.find_map(|(vni, zone)| self.find(*vni, zone, label.as_deref()?))
         };
-        let found = found.or_else(qualified_lookup);
-        match found {
-            Some(named) => {
-                let (unreachable, reachable): (Vec<&NameEntry>, _) =
-                    named.iter().partition(|named| named.unreachable);
-                let addresses =
-                    |named: Vec<&NameEntry>| named.iter().map(|it| it.address).collect();
-                NameLookup::Found(NameAddresses {
-                    reachable: addresses(reachable),
-                    unreachable: addresses(unreachable),
-                })
-            }
+        match found.or_else(qualified_lookup) {
+            Some(addresses) => NameLookup::Found(addresses),
             // Never forward single-label names. While an endpoint is down, an upstream response
             // could otherwise redirect its traffic out of the overlay.
             None if rest.is_empty() => NameLookup::NotFound,
@@ -327,12 +198,15 @@ impl DnsNames {
     }
 
     /// Returns the name and the network name for an IP address, for a client that is attached to
-    /// the networks in `scope`.
+    /// the networks in `scope`. The name may contain upper-case letters.
     pub fn reverse_lookup(&self, scope: &[Vni], address: IpAddr) -> NameLookup<(&str, &str)> {
-        let networks = scope.iter().filter_map(|vni| self.networks.get(vni));
+        let networks = scope
+            .iter()
+            .filter_map(|vni| self.networks.get_key_value(vni));
         let mut within = false;
-        for network in networks {
-            if let Some(label) = network.reverse_lookup(address) {
+        for (vni, network) in networks {
+            let local = network.by_address.get(&address).map(String::as_str);
+            if let Some(label) = local.or_else(|| self.cluster.name_of(*vni, address)) {
                 return NameLookup::Found((label, &network.name));
             }
             within |= network
@@ -347,6 +221,38 @@ impl DnsNames {
     }
 }
 
+/// Builds the zones of the networks in `view` that have one of the `local` endpoints.
+fn local_zones<'a>(
+    view: &ClusterView,
+    local: impl IntoIterator<Item = &'a LocalEndpoint>,
+    aliases: impl IntoIterator<Item = &'a Alias>,
+) -> BTreeMap<Vni, NetworkZone> {
+    let local: Vec<_> = local.into_iter().collect();
+    let hosted: BTreeSet<_> = local.iter().map(|endpoint| endpoint.vni).collect();
+    let mut names = DnsNamesBuilder::default();
+    for network in hosted.iter().filter_map(|vni| view.networks.get(vni)) {
+        let subnets = network.subnets.values().map(|subnet| subnet.net());
+        names.add_network(network.vni, network.name.as_str(), subnets);
+        names
+            .0
+            .networks
+            .entry(network.vni)
+            .or_default()
+            .is_encrypted = network.encrypted;
+    }
+    // The name added last wins in reverse lookups, so an address resolves to its endpoint's own
+    // name.
+    for alias in aliases {
+        let addresses = alias.addresses.iter().copied();
+        names.add_addresses(alias.vni, &alias.name, false, addresses);
+    }
+    for endpoint in local {
+        let addresses = endpoint.addresses.iter().map(|(address, _)| *address);
+        names.add_addresses(endpoint.vni, &endpoint.name, false, addresses);
+    }
+    names.0.networks
+}
+
 /// Returns whether `label` has 1 to 63 letters, digits, hyphens or underscores, the characters
 /// allowed in endpoint names.
 fn is_label(label: &[u8]) -> bool {
@@ -354,14 +260,8 @@ fn is_label(label: &[u8]) -> bool {
     (1..=MAX_LABEL_LEN).contains(&label.len()) && label.iter().all(inner)
 }
 
-/// Returns the length of `name` if it has at most 255 bytes and all its dot-separated labels are
-/// valid.
-fn valid_name_len(name: &str) -> Option<u8> {
-    let mut labels = name.split('.');
-    let length = u8::try_from(name.len()).ok()?;
-    labels
-        .all(|label| is_label(label.as_bytes()))
-        .then_some(length)
+fn is_valid_name(name: &str) -> bool {
+    name.len() <= MAX_NAME_LEN && name.split('.').all(|label| is_label(label.as_bytes()))
 }
 
 /// Joins DNS labels into a lower-case, dot-separated name. Returns `None` if any label is invalid.
@@ -394,13 +294,15 @@ fn name_equals_labels(name: &str, labels: &[&[u8]]) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
-
     use crate::{
-        cluster::gossip::record::EndpointRecord,
+        cluster::{gossip::record::EndpointRecord, rows::log},
         dataplane::desired::NetnsRef,
-        endpoint::claims,
-        node::plan::testing::{BLUE, GREEN, id, ip, view, vni},
+        endpoint::claims::{self, AcceptedEndpoints},
+        node::plan::testing::{BLUE, GREEN, id, index, ip, view, vni},
+        service::{
+            backends::{Backend, BackendCandidate, ServiceBackends},
+            row::{ClusterService, ServiceAttributes},
+        },
     };
     use overlay_ebpf::abi::MacAddr;
 
@@ -441,14 +343,16 @@ mod tests {
             announced,
         );
         assert_eq!(rejected, []);
-        DnsNames::build(
-            &view,
-            local,
-            &accepted,
-            [],
-            &ServiceBackends::default(),
-            |_, _| true,
-        )
+        DnsNames {
+            networks: local_zones(&view, local, []),
+            cluster: ClusterNames {
+                endpoints: accepted,
+                up: view.peers.keys().copied().collect(),
+                members: view.peers,
+                ..ClusterNames::default()
+            },
+            incomplete: false,
+        }
     }
 
     fn find(names: &DnsNames, scope: &[u32], name: &str) -> NameLookup<Vec<IpAddr>> {
@@ -497,37 +401,84 @@ mod tests {
             (2, remote(BLUE, "web", 2, 1)),
             (3, remote(BLUE, "web", 3, 1)),
         ];
-        let view = view();
-        let (accepted, _) = claims::validate_claims(
-            &view,
-            &AcceptedEndpoints::default(),
-            &BTreeSet::new(),
-            announced
-                .iter()
-                .map(|(n, endpoint)| (id(*n), endpoint.clone())),
-        );
-        let found = |up: &[u8]| {
-            let is_reachable = |node: &NodeId, kind| {
-                assert_eq!(kind, PathKind::Encrypted);
-                up.iter().any(|n| id(*n) == *node)
-            };
-            let names = DnsNames::build(
-                &view,
-                &[local(BLUE, "db", 1)],
-                &accepted,
-                [],
-                &ServiceBackends::default(),
-                is_reachable,
-            );
+        let found = |up: &[u8], failing: Option<PathKind>| {
+            let mut names = names(&[local(BLUE, "db", 1)], &announced);
+            names.cluster.up = up.iter().copied().map(id).collect();
+            let peer = index(3);
+            let failing = failing.map(|kind| PathId { peer, kind });
+            names.cluster.failing_paths = Arc::new(failing.into_iter().collect());
             match names.lookup(&[vni(BLUE)], [b"web".as_slice()]) {
                 NameLookup::Found(service) => (service.reachable, service.unreachable),
                 other => panic!("{other:?}"),
             }
         };
         let [two, three] = [ip(BLUE, 2, 1), ip(BLUE, 3, 1)];
-        assert_eq!(found(&[2, 3]), (vec![two, three], vec![]));
-        assert_eq!(found(&[3]), (vec![three], vec![two]));
-        assert_eq!(found(&[]), (vec![], vec![two, three]));
+        assert_eq!(
+            found(&[2, 3], Some(PathKind::from_encrypted(false))),
+            (vec![two, three], vec![])
+        );
+        assert_eq!(found(&[3], None), (vec![three], vec![two]));
+        assert_eq!(found(&[], None), (vec![], vec![two, three]));
+        assert_eq!(
+            found(&[2, 3], Some(PathKind::Encrypted)),
+            (vec![two], vec![three])
+        );
+    }
+
+    #[test]
+    fn remote_alias_resolves_and_names_an_address_without_an_endpoint() {
+        let mut names = names(&[local(BLUE, "web", 1)], &[(2, remote(BLUE, "db", 2, 1))]);
+        let alias = |host| Alias {
+            vni: vni(BLUE),
+            name: "Web".into(),
+            addresses: [ip(BLUE, 2, host)].into(),
+        };
+        names.cluster.aliases.set(id(2), vec![alias(1), alias(2)]);
+        let all = vec![ip(BLUE, 1, 1), ip(BLUE, 2, 1), ip(BLUE, 2, 2)];
+        assert_eq!(find(&names, &[BLUE], "web"), NameLookup::Found(all));
+        let name_of = |host| names.cluster.name_of(vni(BLUE), ip(BLUE, 2, host));
+        assert_eq!([1, 2, 3].map(name_of), [Some("db"), Some("Web"), None]);
+    }
+
+    #[test]
+    fn service_shadows_endpoints_and_lists_its_backends_as_tasks() {
+        let (endpoint, address) = (remote(BLUE, "web", 2, 1), ip(BLUE, 200, 1));
+        let mut view = view();
+        let service = ClusterService {
+            network: vni(BLUE),
+            name: "web".into(),
+            attributes: ServiceAttributes {
+                addresses: vec![address],
+                ..ServiceAttributes::default()
+            },
+        };
+        let write = service.to_row_write(&view.rows);
+        log::write(&mut view.rows, 1, write, |_| true).unwrap();
+        let mut services = ServiceBackends::default();
+        services.sync_with_view(&view);
+        let candidate = BackendCandidate {
+            network: vni(BLUE),
+            backend: Backend {
+                node: id(2),
+                mac: endpoint.mac,
+                name: endpoint.name.clone(),
+                addresses: endpoint.ips.clone(),
+                readiness: None,
+            },
+            aliases: Vec::new(),
+            labels: Default::default(),
+            pending: (false, false),
+        };
+        services.select_on(id(2), [candidate].into_iter());
+        let mut names = names(&[local(BLUE, "web", 1)], &[(2, endpoint)]);
+        names.cluster.services = SelectedBackends::clone(&services);
+        assert_eq!(
+            find(&names, &[BLUE], "WEB"),
+            NameLookup::Found(vec![address])
+        );
+        let backends = NameLookup::Found(vec![ip(BLUE, 2, 1)]);
+        assert_eq!(find(&names, &[BLUE], "tasks.web"), backends);
+        assert_eq!(names.cluster.name_of(vni(BLUE), address), Some("web"));
     }
 
     #[test]
@@ -670,7 +621,7 @@ mod tests {
             names.add_addresses(vni(BLUE), label, false, [ip(BLUE, 1, 1)]);
         }
         let network = &names.build().networks[&vni(BLUE)];
-        assert!(network.by_label.is_empty() && network.text.is_empty());
+        assert!(network.by_name.is_empty() && network.by_address.is_empty());
     }
 
     #[test]
