@@ -3,20 +3,19 @@
 //! A worker uses its newest cluster view, which lists the current members. A manager uses the full
 //! cluster state, which also lists the nodes that left or were evicted. Unknown nodes are rejected.
 
-use std::{
-    collections::HashMap,
-    sync::{Arc, PoisonError, RwLock},
-};
+use std::sync::{Arc, PoisonError, RwLock};
 
 use overlay_core::{
     cluster::{
         id::{ClusterId, NodeId},
         identity::{Role, revocation::MemberStatus, trust::TrustBundle},
+        member_list::MemberList,
     },
     replicated::{
         state::ClusterState,
-        view::{ClusterView, ViewVersion},
+        view::{ClusterView, ViewPeer, ViewVersion},
     },
+    shared_map::SharedMap,
 };
 
 use super::tls::TrustSource;
@@ -25,11 +24,23 @@ use super::tls::TrustSource;
 #[derive(Debug)]
 struct MemberSnapshot {
     version: ViewVersion,
-    /// Whether the snapshot comes from a manager's full cluster state. Such a snapshot is more
-    /// complete than one from a view of the same version, and takes precedence.
-    from_log: bool,
     trust: Arc<TrustBundle>,
-    statuses: HashMap<NodeId, MemberStatus>,
+    members: Members,
+}
+
+/// A table that shares its entries with the view or the cluster state from which it was taken.
+#[derive(Debug)]
+enum Members {
+    FromView(SharedMap<NodeId, ViewPeer>),
+    FromLog(MemberList),
+}
+
+impl MemberSnapshot {
+    /// A snapshot of a manager's full cluster state is more complete than one from a view of the
+    /// same version, and takes precedence.
+    const fn precedence(&self) -> (ViewVersion, bool) {
+        (self.version, matches!(self.members, Members::FromLog(_)))
+    }
 }
 
 /// This node's latest known list of cluster members and trusted root CAs.
@@ -89,7 +100,7 @@ impl LiveMembers {
             .snapshot
             .write()
             .unwrap_or_else(PoisonError::into_inner);
-        let newer = (next.version, next.from_log) >= (snapshot.version, snapshot.from_log);
+        let newer = next.precedence() >= snapshot.precedence();
         if newer {
             *snapshot = next;
         }
@@ -107,35 +118,29 @@ impl TrustSource for LiveMembers {
     }
 
     fn member_status(&self, node: NodeId) -> MemberStatus {
-        self.read(|snapshot| snapshot.statuses.get(&node).copied())
-            .unwrap_or(MemberStatus::Unknown)
+        self.read(|snapshot| match &snapshot.members {
+            Members::FromLog(members) => members.member_status(&node),
+            Members::FromView(peers) => match peers.get(&node) {
+                Some(&ViewPeer { role, joined, .. }) => MemberStatus::Member { role, joined },
+                None => MemberStatus::Unknown,
+            },
+        })
     }
 }
 
 fn snapshot_from_view(view: &ClusterView) -> MemberSnapshot {
-    let status = |(node, peer): (&NodeId, &overlay_core::replicated::view::ViewPeer)| {
-        let (role, joined) = (peer.role, peer.joined);
-        (*node, MemberStatus::Member { role, joined })
-    };
     MemberSnapshot {
         version: view.version,
-        from_log: false,
         trust: Arc::new(view.trust.clone()),
-        statuses: view.peers.iter().map(status).collect(),
+        members: Members::FromView(view.peers.clone()),
     }
 }
 
 fn snapshot_from_log(log: &ClusterState) -> MemberSnapshot {
-    let member_list = log.member_list();
-    let members = member_list.iter().map(|(node, _)| node);
     MemberSnapshot {
         version: log.version(),
-        from_log: true,
         trust: Arc::new(log.trust().clone()),
-        statuses: members
-            .chain(member_list.evicted().keys())
-            .map(|node| (*node, member_list.member_status(node)))
-            .collect(),
+        members: Members::FromLog(log.member_list().clone()),
     }
 }
 

@@ -20,7 +20,7 @@ use overlay_core::{
         },
     },
     endpoint::attach::reservation::Reservation,
-    replicated::view::{ClusterView, ViewUpdate},
+    replicated::view::{ClusterView, ViewDelta, ViewUpdate},
 };
 
 use super::{StateError, atomic_file, copies::BackupCopies, private_file, reservations};
@@ -32,6 +32,8 @@ const ROOTS: &str = "roots";
 const GENERATION: &str = "generation";
 const EPOCH: &str = "epoch";
 const VIEW: &str = "view";
+/// The changes since [`VIEW`] was written. This file exists only as a checksummed copy.
+const VIEW_CHANGES: &str = "view-changes";
 const LISTEN: &str = "listen";
 const RESERVATIONS: &str = "reservations.json";
 
@@ -164,7 +166,7 @@ impl MembershipFiles {
         ];
         match (certificate, trust, view) {
             (Some(certificate), Some(trust), Some(view)) => Ok(Some(StoredMembership {
-                view: self.pick_newest_view(view)?,
+                view: self.apply_view_changes(self.pick_newest_view(view)?)?,
                 key,
                 certificate: certificate.to_vec(),
                 trust,
@@ -195,6 +197,16 @@ impl MembershipFiles {
         })
     }
 
+    /// Applies the stored changes to `view`. They are ignored if they are damaged or belong to
+    /// another version of the view, because the managers can send them again.
+    fn apply_view_changes(&self, mut view: ClusterView) -> Result<ClusterView, StateError> {
+        let stored = self.copies.read(view.node, VIEW_CHANGES)?;
+        if let Some(Ok(delta @ ViewUpdate::Delta(_))) = stored.map(|it| ViewUpdate::decode(&it)) {
+            let _outdated = view.apply(delta);
+        }
+        Ok(view)
+    }
+
     /// Saves a DER-encoded certificate in PEM format.
     pub fn save_certificate(&self, certificate: &[u8]) -> Result<(), StateError> {
         let text = pem::encode(CERTIFICATE, certificate);
@@ -208,7 +220,14 @@ impl MembershipFiles {
 
     pub fn save_view(&self, view: &ClusterView) -> Result<(), StateError> {
         let bytes = ViewUpdate::Full(Box::new(view.clone())).encode();
-        self.save_with_copy(VIEW, &bytes)
+        self.save_with_copy(VIEW, &bytes)?;
+        self.copies.remove(VIEW_CHANGES)
+    }
+
+    /// Saves all changes of the view of `node` since the last call of [`Self::save_view`].
+    pub fn save_view_changes(&self, node: NodeId, delta: ViewDelta) -> Result<(), StateError> {
+        let bytes = ViewUpdate::Delta(Box::new(delta)).encode();
+        self.copies.write(node, VIEW_CHANGES, &bytes)
     }
 
     /// Returns the address on which to listen for other nodes, if the operator has configured one.
@@ -281,6 +300,7 @@ impl MembershipFiles {
     pub fn clear(&self) -> Result<(), StateError> {
         for name in [
             VIEW,
+            VIEW_CHANGES,
             EPOCH,
             ROOTS,
             CERTIFICATE_FILE,
@@ -367,6 +387,39 @@ mod tests {
         assert_eq!(loaded.key.node_id(), stored.key.node_id());
         assert_eq!(loaded.certificate, stored.certificate);
         assert_eq!((loaded.trust, loaded.view), (stored.trust, stored.view));
+    }
+
+    #[test]
+    fn view_changes_apply_only_to_the_view_that_they_follow() {
+        let directory = Directory::new();
+        let (files, stored) = write_membership(&directory);
+        let mut later = stored.view.clone();
+        later.version.revision += 1;
+        later.peers.remove(&testing::id(2));
+        let delta = ViewDelta {
+            from: stored.view.version,
+            to: later.version,
+            time: later.time,
+            trust: None,
+            peers: [(testing::id(2), None)].into(),
+            networks: Default::default(),
+            leases: Default::default(),
+            epochs: None,
+            settings: None,
+            rows: Default::default(),
+        };
+        let load = || files.load().unwrap().unwrap().view;
+        files.save_view_changes(later.node, delta.clone()).unwrap();
+        assert_eq!(load(), later);
+        files.save_view(&stored.view).unwrap();
+        assert_eq!(load(), stored.view);
+
+        // Release 0.4 writes a view without removing the changes.
+        let mut newest = stored.view;
+        newest.version.revision += 2;
+        files.save_view(&newest).unwrap();
+        files.save_view_changes(later.node, delta).unwrap();
+        assert_eq!(load(), newest);
     }
 
     #[test]

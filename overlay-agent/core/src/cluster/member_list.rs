@@ -8,8 +8,9 @@ use std::{
 use overlay_ebpf::abi::PeerIndex;
 use serde::{Deserialize, Serialize};
 
-use super::member::{
-    Availability, ClusterMember, Contact, ContactError, MemberKey, Presence, Role,
+use super::{
+    member::{Availability, ClusterMember, Contact, ContactError, MemberKey, Presence, Role},
+    member_index::{MemberIndex, UniqueValue},
 };
 pub use crate::cluster::identity::revocation::MemberStatus;
 use crate::{
@@ -18,6 +19,7 @@ use crate::{
         names::{Labels, NodeName},
     },
     diagnostic::REMEDY,
+    shared_map::SharedMap,
     time::Timestamp,
 };
 
@@ -137,22 +139,48 @@ pub enum Admission {
     Again,
 }
 
-/// The cluster's members and evicted nodes, keyed by node id.
+/// The cluster's members and evicted nodes, keyed by node id. A clone shares its entries.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "StoredMemberList")]
 pub struct MemberList {
-    members: BTreeMap<NodeId, ClusterMember>,
-    evicted: BTreeMap<NodeId, EvictedNode>,
+    members: SharedMap<NodeId, ClusterMember>,
+    evicted: SharedMap<NodeId, EvictedNode>,
     /// The index for the next new member. It exceeds [`PeerIndex::MAX`] once all indices have been
     /// assigned.
     next_index: u32,
+    #[serde(skip)]
+    lookup: MemberIndex,
+}
+
+#[derive(Deserialize)]
+struct StoredMemberList {
+    members: SharedMap<NodeId, ClusterMember>,
+    evicted: SharedMap<NodeId, EvictedNode>,
+    next_index: u32,
+}
+
+impl From<StoredMemberList> for MemberList {
+    fn from(stored: StoredMemberList) -> Self {
+        let mut lookup = MemberIndex::default();
+        for (node, member) in &stored.members {
+            lookup.add(*node, member);
+        }
+        Self {
+            members: stored.members,
+            evicted: stored.evicted,
+            next_index: stored.next_index,
+            lookup,
+        }
+    }
 }
 
 impl Default for MemberList {
     fn default() -> Self {
         Self {
-            members: BTreeMap::new(),
-            evicted: BTreeMap::new(),
+            members: SharedMap::new(),
+            evicted: SharedMap::new(),
             next_index: 1,
+            lookup: MemberIndex::default(),
         }
     }
 }
@@ -181,18 +209,18 @@ impl MemberList {
         self.members.is_empty()
     }
 
-    pub const fn evicted(&self) -> &BTreeMap<NodeId, EvictedNode> {
+    pub const fn evicted(&self) -> &SharedMap<NodeId, EvictedNode> {
         &self.evicted
     }
 
     pub fn by_name(&self, name: &NodeName) -> Option<(&NodeId, &ClusterMember)> {
-        self.members.iter().find(|(_, member)| member.name == *name)
+        let node = self.lookup.holder(&UniqueValue::Name(name.clone()))?;
+        Some((node, self.members.get(node)?))
     }
 
     pub fn managers(&self) -> impl Iterator<Item = (&NodeId, &ClusterMember)> {
-        self.members
-            .iter()
-            .filter(|(_, member)| member.is_manager())
+        let managers = self.lookup.managers();
+        managers.filter_map(|node| Some((node, self.members.get(node)?)))
     }
 
     /// Returns the node's status, which determines whether its certificates are accepted.
@@ -284,7 +312,7 @@ impl MemberList {
     ) -> Result<(PeerIndex, Admission), MemberListError> {
         let admission = self.check_join(&candidate, role)?;
         let node = candidate.key.id();
-        if let Some(member) = self.members.get_mut(&node) {
+        if let Some(mut member) = self.take(&node) {
             member.contact = candidate.contact;
             if admission == Admission::Back {
                 member.role = role;
@@ -293,13 +321,15 @@ impl MemberList {
                 member.labels = candidate.labels;
                 member.joined = now;
             }
-            return Ok((member.index, admission));
+            let index = member.index;
+            self.put(node, member);
+            return Ok((index, admission));
         }
         let index =
             PeerIndex::new(self.next_index).map_err(|_| MemberListError::IndicesExhausted)?;
         self.next_index += 1;
         if let Some(left) = self.former_member_named(&candidate.name) {
-            self.members.remove(&left);
+            self.take(&left);
         }
         let member = ClusterMember {
             index,
@@ -312,18 +342,18 @@ impl MemberList {
             labels: candidate.labels,
             joined: now,
         };
-        self.members.insert(node, member);
+        self.put(node, member);
         Ok((index, admission))
     }
 
     /// Checks that `contact` is valid and does not use an address of another current member.
     pub fn check_contact(&self, node: &NodeId, contact: &Contact) -> Result<(), MemberListError> {
         contact.check()?;
-        for (_, other) in self
-            .members
-            .iter()
-            .filter(|(id, other)| *id != node && other.is_present())
-        {
+        let values = contact.vteps.iter().map(UniqueValue::Vtep);
+        let values = values.chain([UniqueValue::Control(contact.control)]);
+        let holders = values.filter_map(|value| self.lookup.holder(&value));
+        let first = holders.filter(|holder| *holder != node).min();
+        if let Some(other) = first.and_then(|holder| self.members.get(holder)) {
             // VTEP addresses must be unique. Control addresses may share an IP address if their
             // ports differ.
             if let Some(address) = contact
@@ -336,12 +366,10 @@ impl MemberList {
                     holder: other.name.clone(),
                 });
             }
-            if contact.control == other.contact.control {
-                return Err(MemberListError::ControlTaken {
-                    address: contact.control,
-                    holder: other.name.clone(),
-                });
-            }
+            return Err(MemberListError::ControlTaken {
+                address: contact.control,
+                holder: other.name.clone(),
+            });
         }
         Ok(())
     }
@@ -367,15 +395,13 @@ impl MemberList {
 
     pub fn set_contact(&mut self, node: &NodeId, contact: Contact) -> Result<(), MemberListError> {
         self.check_contact(node, &contact)?;
-        self.present_member_mut(node)?.contact = contact;
-        Ok(())
+        self.modify(node, |member| member.contact = contact)
     }
 
     pub fn rename(&mut self, node: &NodeId, name: NodeName) -> Result<(), MemberListError> {
         self.member(node)?;
         self.check_name(node, &name)?;
-        self.present_member_mut(node)?.name = name;
-        Ok(())
+        self.modify(node, |member| member.name = name)
     }
 
     pub fn set_role(&mut self, node: &NodeId, role: Role) -> Result<(), MemberListError> {
@@ -383,8 +409,7 @@ impl MemberList {
         if role == Role::Worker {
             self.check_not_last_manager(node)?;
         }
-        self.present_member_mut(node)?.role = role;
-        Ok(())
+        self.modify(node, |member| member.role = role)
     }
 
     pub fn set_availability(
@@ -392,20 +417,17 @@ impl MemberList {
         node: &NodeId,
         availability: Availability,
     ) -> Result<(), MemberListError> {
-        self.present_member_mut(node)?.availability = availability;
-        Ok(())
+        self.modify(node, |member| member.availability = availability)
     }
 
     pub fn set_labels(&mut self, node: &NodeId, labels: Labels) -> Result<(), MemberListError> {
-        self.present_member_mut(node)?.labels = labels;
-        Ok(())
+        self.modify(node, |member| member.labels = labels)
     }
 
     pub fn leave(&mut self, now: Timestamp, node: &NodeId) -> Result<(), MemberListError> {
         self.present_member(node)?;
         self.check_not_last_manager(node)?;
-        self.present_member_mut(node)?.presence = Presence::Left { at: now };
-        Ok(())
+        self.modify(node, |member| member.presence = Presence::Left { at: now })
     }
 
     /// Removes a member. The member must have left, or `down` must indicate that the managers
@@ -418,7 +440,7 @@ impl MemberList {
             });
         }
         self.check_not_last_manager(node)?;
-        self.members.remove(node);
+        self.take(node);
         Ok(())
     }
 
@@ -431,7 +453,7 @@ impl MemberList {
     /// Removes a member, even a running one, and permanently bans its key.
     pub fn evict(&mut self, now: Timestamp, node: &NodeId) -> Result<PeerIndex, MemberListError> {
         self.check_evict(node)?;
-        let Some(member) = self.members.remove(node) else {
+        let Some(member) = self.take(node) else {
             return Err(MemberListError::Unknown(*node));
         };
         let evicted = EvictedNode {
@@ -462,11 +484,28 @@ impl MemberList {
         }
     }
 
-    fn present_member_mut(&mut self, node: &NodeId) -> Result<&mut ClusterMember, MemberListError> {
+    /// Changes the entry of a member that has not left.
+    fn modify(
+        &mut self,
+        node: &NodeId,
+        change: impl FnOnce(&mut ClusterMember),
+    ) -> Result<(), MemberListError> {
         self.present_member(node)?;
-        self.members
-            .get_mut(node)
-            .ok_or(MemberListError::Unknown(*node))
+        let mut member = self.take(node).ok_or(MemberListError::Unknown(*node))?;
+        change(&mut member);
+        self.put(*node, member);
+        Ok(())
+    }
+
+    fn take(&mut self, node: &NodeId) -> Option<ClusterMember> {
+        let member = self.members.remove(node)?;
+        self.lookup.remove(node, &member);
+        Some(member)
+    }
+
+    fn put(&mut self, node: NodeId, member: ClusterMember) {
+        self.lookup.add(node, &member);
+        self.members.insert(node, member);
     }
 
     /// Checks the member list's invariants, and returns a description of the first violation. A

@@ -7,6 +7,7 @@ pub mod id;
 pub mod identity;
 pub mod log;
 pub mod member;
+mod member_index;
 pub mod member_list;
 pub mod names;
 pub mod rows;

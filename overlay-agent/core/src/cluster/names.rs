@@ -61,7 +61,7 @@ macro_rules! text {
     ($(#[$doc:meta])* $name:ident, $error:ident, $is:expr) => {
         $(#[$doc])*
         #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-        #[serde(try_from = "String", into = "String")]
+        #[serde(try_from = "String")]
         pub struct $name(String);
 
         impl $name {

@@ -111,9 +111,9 @@ pub enum RequestDecision {
     ReleaseAddress(AddressReleaseRequest),
     /// Respond to the JSON-encoded overview request with this node's status.
     Overview(Vec<u8>),
-    /// The requester already has this version of its view. Wait until the cluster state is newer,
-    /// and then handle the request again. If the wait times out, respond as if the request were a
-    /// [`MemberRequest::PullView`] with this version.
+    /// The requester has this version of its view. Wait while [`ControlHandler::must_wait`] holds,
+    /// or until a timeout. Then respond as if the request were a [`MemberRequest::PullView`] with
+    /// this version.
     Wait(ViewVersion),
 }
 
@@ -281,17 +281,15 @@ impl<'a> ControlHandler<'a> {
                 })?;
                 Ok(RequestDecision::Propose { command, forwarded })
             }
-            MemberRequest::WatchView { have } => {
-                let log = log?;
-                if log.version() == have {
-                    return Ok(RequestDecision::Wait(have));
-                }
-                let update = log
-                    .view_update(&caller.node, Some(have))
-                    .map_err(MemberRequestError::MemberList)?;
-                Ok(RequestDecision::Respond(MemberResponse::View(update)))
-            }
+            MemberRequest::WatchView { have } => log.map(|_| RequestDecision::Wait(have)),
         }
+    }
+
+    /// Whether a member's long poll must keep waiting, because the member's view is current.
+    pub fn must_wait(&self, caller: Caller, have: ViewVersion) -> bool {
+        let is_member = |log: &ClusterState| log.peers().contains_key(&caller.node);
+        self.log
+            .is_some_and(|log| log.version() == have && is_member(log))
     }
 
     fn acknowledge(

@@ -6,6 +6,7 @@
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
+use zeroize::Zeroizing;
 
 use super::{
     message::ControlMessage,
@@ -18,6 +19,7 @@ use crate::{
     cluster::{
         gossip::anti_entropy,
         id::{ClusterId, EpochName, NodeId},
+        log::wire,
         member_list::MemberListError,
     },
     diagnostic::{self, REMEDY},
@@ -125,6 +127,11 @@ impl ControlMessage for MemberResponse {
         64 * 1024,
         4 * 1024 * 1024,
     ];
+
+    #[inline(never)]
+    fn to_bytes(&self) -> Zeroizing<Vec<u8>> {
+        wire::encode(Self::VERSION, self)
+    }
 
     fn validate(&self) -> Result<(), &'static str> {
         match self {

@@ -24,6 +24,13 @@ pub trait ControlMessage: Serialize + DeserializeOwned {
     /// indexed by enum variant.
     const MAX_LEN_BY_KIND: &'static [usize];
 
+    /// Returns the version byte and the serialized message. A message that can be large overrides
+    /// this method, so that its serialization is compiled in this crate. The agent's crate is
+    /// optimized for size.
+    fn to_bytes(&self) -> Zeroizing<Vec<u8>> {
+        wire::encode(Self::VERSION, self)
+    }
+
     /// Checks the constraints that deserialization does not enforce, such as limits on list
     /// lengths.
     fn validate(&self) -> Result<(), &'static str> {
@@ -88,7 +95,7 @@ pub fn max_len<M: ControlMessage>(
 
 /// Encodes a message. The result is zeroized on drop, because it may contain secrets.
 pub fn encode<M: ControlMessage>(message: &M) -> Result<Zeroizing<Vec<u8>>, MessageError> {
-    let bytes = wire::encode(M::VERSION, message);
+    let bytes = message.to_bytes();
     check_len::<M>(&bytes)?;
     Ok(bytes)
 }

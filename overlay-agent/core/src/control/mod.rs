@@ -24,6 +24,7 @@ pub mod member;
 pub mod message;
 mod nested;
 pub mod new_cluster;
+pub mod pacing;
 pub mod permission;
 pub mod prepare;
 pub mod raft;

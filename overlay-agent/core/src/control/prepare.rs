@@ -163,7 +163,6 @@ fn prepare_lease(
             blocks,
         }));
     }
-    let members = log.member_list().iter().filter(|(_, it)| it.is_present());
     let services = service::row::service_addresses(log.rows(), vni).map(|(address, _)| address);
     let floating = floating_addresses(log.rows(), vni).map(|(address, _)| address);
     let used = used
@@ -174,7 +173,7 @@ fn prepare_lease(
         .collect();
     let chosen = log
         .blocks()
-        .choose_next_block(network, family, &blocks, members.count(), &used);
+        .choose_next_block(network, family, &blocks, log.peers().len(), &used);
     match chosen {
         Some(block) => Ok(PreparedCommand::Write(vec![Command::ClaimBlock {
             network: vni,

@@ -5,6 +5,7 @@
 //! that it may know has retired, because it could send packets from those addresses until then.
 
 mod allocate;
+mod holdings;
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -20,8 +21,11 @@ use crate::{
     cluster::{id::NodeId, names::NetworkName},
     diagnostic::REMEDY,
     network::networks::ClusterNetwork,
+    shared_map::SharedMap,
 };
 pub use allocate::block_size;
+use holdings::Holdings;
+pub use holdings::Leases;
 
 /// A request from one node to another to give up an unused address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -152,12 +156,6 @@ struct SubnetBlocks {
 }
 
 impl SubnetBlocks {
-    fn held_by(&self, node: &NodeId) -> impl Iterator<Item = &Lease> {
-        self.leases
-            .values()
-            .filter(move |lease| lease.node == *node && lease.closing.is_none())
-    }
-
     /// Returns the highest lease that overlaps the address range `first..=last`.
     fn overlapping_lease(&self, first: u128, last: u128) -> Option<&Lease> {
         let (_, lease) = self.leases.range(..=last).next_back()?;
@@ -212,8 +210,28 @@ pub fn has_usable_address(subnet: &Subnet, first: u128, last: u128) -> bool {
 
 /// The leased address blocks of all networks.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(from = "NetworkBlocks")]
 pub struct AddressBlocks {
-    networks: BTreeMap<Vni, BTreeMap<Family, SubnetBlocks>>,
+    networks: NetworkBlocks,
+    #[serde(skip)]
+    holdings: Holdings,
+}
+
+type NetworkBlocks = BTreeMap<Vni, BTreeMap<Family, SubnetBlocks>>;
+
+impl From<NetworkBlocks> for AddressBlocks {
+    fn from(networks: NetworkBlocks) -> Self {
+        let mut blocks = Self {
+            networks,
+            holdings: Holdings::default(),
+        };
+        let mut holdings = Holdings::default();
+        for (vni, node, block) in blocks.held() {
+            holdings.add(node, vni, block);
+        }
+        blocks.holdings = holdings;
+        blocks
+    }
 }
 
 impl AddressBlocks {
@@ -250,7 +268,7 @@ impl AddressBlocks {
         };
         let blocks = self.subnet_blocks_mut(network.vni, family);
         blocks.cursor = bounds(&block).1.saturating_add(1);
-        blocks.insert(block, *node);
+        self.insert(network.vni, block, *node);
         held.push(block);
         held.sort_unstable();
         Ok(held)
@@ -368,10 +386,9 @@ impl AddressBlocks {
                 });
             }
         }
-        let held = subnet_blocks.map_or(0, |blocks| blocks.held_by(node).count());
+        let held = self.held_in(network.vni, family, node).len();
         self.check_limits(network, held)?;
-        self.subnet_blocks_mut(network.vni, family)
-            .insert(block, *node);
+        self.insert(network.vni, block, *node);
         Ok(block)
     }
 
@@ -395,6 +412,7 @@ impl AddressBlocks {
         match leases {
             Some(leases) => {
                 leases.remove(&first);
+                self.holdings.retain(node, network.vni, |it| *it != block);
                 Ok(())
             }
             None => Err(BlockError::NotHeld {
@@ -408,6 +426,7 @@ impl AddressBlocks {
     /// Marks the blocks of a departed node as unavailable until `epoch` has retired. Returns the
     /// VNIs of the affected networks.
     pub fn close_node_blocks(&mut self, node: &NodeId, epoch: u32) -> Vec<Vni> {
+        self.holdings.0.remove(node);
         let mut affected = Vec::new();
         for (vni, families) in &mut self.networks {
             let mut any = false;
@@ -460,6 +479,9 @@ impl AddressBlocks {
 
     /// Removes all leases of a network.
     pub fn remove_network(&mut self, vni: Vni) {
+        for node in self.holders(vni) {
+            self.holdings.retain(&node, vni, |_| false);
+        }
         self.networks.remove(&vni);
     }
 
@@ -474,27 +496,34 @@ impl AddressBlocks {
         })
     }
 
+    /// Returns the blocks of every node that holds any.
+    pub const fn by_holder(&self) -> &SharedMap<NodeId, Leases> {
+        &self.holdings.0
+    }
+
     /// Returns the blocks that a node holds, grouped by network.
-    pub fn held_by(&self, node: &NodeId) -> BTreeMap<Vni, Vec<IpNet>> {
-        self.networks
-            .iter()
-            .map(|(vni, families)| {
-                let held = families
-                    .values()
-                    .flat_map(|blocks| blocks.held_by(node))
-                    .map(|lease| lease.block)
-                    .collect::<Vec<_>>();
-                (*vni, held)
-            })
-            .filter(|(_, held)| !held.is_empty())
-            .collect()
+    pub fn held_by(&self, node: &NodeId) -> Leases {
+        self.by_holder().get(node).cloned().unwrap_or_default()
     }
 
     /// The blocks that a node holds in one network and family.
     pub fn held_in(&self, vni: Vni, family: Family, node: &NodeId) -> Vec<IpNet> {
-        let blocks = self.subnet_blocks(vni, family).into_iter();
-        let held = blocks.flat_map(|blocks| blocks.held_by(node));
-        held.map(|lease| lease.block).collect()
+        let held = self.holdings.of(node, vni).iter().copied();
+        held.filter(|block| Family::from_address(block.addr()) == family)
+            .collect()
+    }
+
+    fn insert(&mut self, vni: Vni, block: IpNet, node: NodeId) {
+        let lease = Lease {
+            block,
+            node,
+            closing: None,
+        };
+        let blocks = self.subnet_blocks_mut(vni, Family::from_address(block.addr()));
+        blocks
+            .leases
+            .insert(address_to_u128(block.network()), lease);
+        self.holdings.add(node, vni, block);
     }
 
     fn subnet_blocks(&self, vni: Vni, family: Family) -> Option<&SubnetBlocks> {
@@ -572,17 +601,6 @@ impl AddressBlocks {
             }
         }
         None
-    }
-}
-
-impl SubnetBlocks {
-    fn insert(&mut self, block: IpNet, node: NodeId) {
-        let lease = Lease {
-            block,
-            node,
-            closing: None,
-        };
-        self.leases.insert(address_to_u128(block.network()), lease);
     }
 }
 

@@ -38,6 +38,7 @@ pub mod row_error;
 pub mod snapshot;
 pub mod state;
 pub mod view;
+mod view_changes;
 
 #[cfg(test)]
 pub(crate) mod fixtures;

@@ -4,13 +4,14 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use overlay_ebpf::abi::Vni;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use super::{
     changes::{ChangeHistory, LogChange},
     command::{Command, CommandOutcome, Genesis},
     error::LogCommandError,
     row_error::{self, RowWriteError},
+    view::ViewPeer,
 };
 use crate::{
     address::family::Family,
@@ -37,13 +38,32 @@ use crate::{
         blocks::AddressBlocks,
         networks::{ClusterNetwork, NetworkRequest, Networks},
     },
+    shared_map::SharedMap,
     time::Timestamp,
 };
 
 /// The state that the managers replicate. It is empty until a cluster is initialised.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct LogState {
+    #[serde(deserialize_with = "deserialize_cluster")]
     cluster: Option<Box<ClusterState>>,
+}
+
+fn deserialize_cluster<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<Box<ClusterState>>, D::Error> {
+    let mut cluster = Option::<Box<ClusterState>>::deserialize(deserializer)?;
+    if let Some(cluster) = &mut cluster {
+        cluster.peers = view_peers(&cluster.member_list);
+    }
+    Ok(cluster)
+}
+
+fn view_peers(members: &MemberList) -> SharedMap<NodeId, ViewPeer> {
+    let members = members.iter();
+    members
+        .filter_map(|(node, member)| Some((*node, ViewPeer::from_member(member)?)))
+        .collect()
 }
 
 impl LogState {
@@ -108,6 +128,9 @@ pub struct ClusterState {
     /// encoding that older releases can read.
     #[serde(skip)]
     rows: Rows,
+    /// The current members as views list them. All views share this table.
+    #[serde(skip)]
+    peers: SharedMap<NodeId, ViewPeer>,
 }
 
 impl ClusterState {
@@ -138,6 +161,7 @@ impl ClusterState {
             revision: 1,
             time: at,
             authorities,
+            peers: view_peers(&member_list),
             member_list,
             tokens,
             networks: Networks::default(),
@@ -174,6 +198,11 @@ impl ClusterState {
 
     pub const fn member_list(&self) -> &MemberList {
         &self.member_list
+    }
+
+    /// Returns the members that have not left.
+    pub const fn peers(&self) -> &SharedMap<NodeId, ViewPeer> {
+        &self.peers
     }
 
     /// Checks that every present member runs at least the release with this major and minor version.
@@ -401,6 +430,10 @@ impl ClusterState {
     }
 
     fn record_change(&mut self, change: LogChange) -> CommandOutcome {
+        if let LogChange::Member(node) = change {
+            let member = self.member_list.get(&node);
+            self.peers.set(node, member.and_then(ViewPeer::from_member));
+        }
         self.changes.record(self.revision + 1, change);
         CommandOutcome::Done
     }

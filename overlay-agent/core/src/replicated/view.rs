@@ -6,11 +6,11 @@
 
 use std::{collections::BTreeMap, fmt, net::IpAddr};
 
-use ipnet::IpNet;
 use overlay_ebpf::abi::{PeerIndex, Vni};
 use serde::{Deserialize, Serialize, Serializer};
 
 use super::{changes::LogChange, state::ClusterState};
+pub use crate::network::blocks::Leases;
 use crate::{
     cluster::{
         id::{ClusterId, EpochName, NodeId},
@@ -62,7 +62,7 @@ pub struct ViewPeer {
 }
 
 impl ViewPeer {
-    fn from_member(member: &ClusterMember) -> Option<Self> {
+    pub(super) fn from_member(member: &ClusterMember) -> Option<Self> {
         member.is_present().then(|| Self {
             index: member.index,
             name: member.name.clone(),
@@ -120,9 +120,6 @@ pub struct ClusterView {
     #[serde(skip)]
     pub rows: Rows,
 }
-
-/// Address blocks of one node, by network.
-pub type Leases = BTreeMap<Vni, Vec<IpNet>>;
 
 /// The changes between two versions of a view. A `None` value in a map means that the entry was
 /// removed.
@@ -302,12 +299,23 @@ impl ClusterState {
             .filter(|network| network.may_host(&member.labels).is_ok())
             .map(|network| (network.vni, network.clone()))
             .collect();
-        let mut leases: BTreeMap<NodeId, Leases> = BTreeMap::new();
-        for (vni, holder, block) in self.blocks().held() {
-            if networks.contains_key(&vni) {
-                let held = leases.entry(holder).or_default();
-                held.entry(vni).or_default().push(block);
-            }
+        let mut leases = self.blocks().by_holder().clone();
+        if networks.len() < self.networks().iter().count() {
+            let visible = leases.iter().filter_map(|(holder, held)| {
+                let mut held = held.clone();
+                held.retain(|vni, _| networks.contains_key(vni));
+                (!held.is_empty()).then_some((*holder, held))
+            });
+            leases = visible.collect();
+        }
+        let mut rows = Rows::new();
+        if rows::supported_by(&member.contact.software) {
+            rows = self.rows().clone();
+            rows.retain(|key, row| {
+                let is_hidden =
+                    matches!(key.of, RowSubject::Network(vni) if !networks.contains_key(&vni));
+                row.readers == RowReaders::Nodes && !is_hidden
+            });
         }
         ClusterView {
             cluster: self.id(),
@@ -316,16 +324,12 @@ impl ClusterState {
             trust: self.trust().clone(),
             node: *node,
             labels: member.labels.clone(),
-            peers: self
-                .member_list()
-                .iter()
-                .filter_map(|(id, member)| Some((*id, ViewPeer::from_member(member)?)))
-                .collect(),
+            peers: self.peers().clone(),
             networks,
-            leases: leases.into_iter().collect(),
+            leases,
             epochs: self.epochs_view(),
             settings: self.settings().clone(),
-            rows: self.readable_rows(member, self.rows().iter()).collect(),
+            rows,
         }
     }
 
@@ -383,7 +387,7 @@ impl ClusterState {
             match change {
                 LogChange::Member(id) if id == *node => return None,
                 LogChange::Member(id) => {
-                    let peer = self.member_list().get(&id).and_then(ViewPeer::from_member);
+                    let peer = self.peers().get(&id).cloned();
                     delta.peers.insert(id, peer);
                     add_rows_of(&mut delta, RowSubject::Node(id));
                 }
@@ -550,8 +554,8 @@ impl ViewUpdate {
     /// The format version that [`Self::encode`] writes.
     pub const VERSION: u8 = 1;
     /// Maximum size of an encoded update in bytes. The view of a cluster that reaches every limit
-    /// takes about 85 MiB.
-    pub const MAX_LEN: usize = 96 * 1024 * 1024;
+    /// takes about 120 MiB.
+    pub const MAX_LEN: usize = 128 * 1024 * 1024;
 
     /// Encodes the update as [`Self::VERSION`] followed by its postcard serialization.
     pub fn encode(&self) -> Vec<u8> {

@@ -3,7 +3,7 @@
 
 use std::{
     net::{IpAddr, SocketAddr},
-    sync::Arc,
+    sync::{Arc, Mutex, PoisonError},
     time::{Duration, Instant},
 };
 
@@ -19,6 +19,7 @@ use overlay_core::{
             IdentityToken, JoinAdmissionError, JoinGrant, JoinParams, JoinRequest, JoinResponse,
         },
         member::{CommandProposalError, MemberRequest, MemberRequestError, MemberResponse},
+        pacing::ResponsePacer,
         raft::{RaftRequest, RaftRequestError, RaftResponse},
         renew::{CertificateRenewalError, RenewRequest, RenewResponse, RenewedCertificate},
     },
@@ -142,6 +143,8 @@ pub struct RequestHandler {
     /// Forwards commands to the leader.
     client: ControlClient,
     join_policy: Option<Arc<dyn JoinPolicy>>,
+    pacer: Mutex<ResponsePacer>,
+    started: Instant,
 }
 
 impl RequestHandler {
@@ -160,6 +163,8 @@ impl RequestHandler {
             backend,
             client,
             join_policy,
+            pacer: Mutex::default(),
+            started: Instant::now(),
         })
     }
 
@@ -305,28 +310,34 @@ impl RequestHandler {
     /// change.
     async fn watch_view(&self, caller: Caller, have: ViewVersion) -> MemberResponse {
         let mut changes = self.backend.changes();
-        let decide = || {
-            self.decide(|handler| {
-                handler.handle_member_request(caller, MemberRequest::WatchView { have })
-            })
-        };
-        let update = async {
-            loop {
-                changes.mark_unchanged();
-                match decide() {
-                    RequestDecision::Respond(response) => return response,
-                    _ => match timeout(LOG_POLL_INTERVAL, changes.changed()).await {
-                        Ok(Err(_)) => return self.pull_view(caller, have),
-                        Ok(Ok(())) => sleep(WATCH_DEBOUNCE).await,
-                        Err(_) => {}
-                    },
+        let must_wait = || self.decide(|handler| handler.must_wait(caller, have));
+        let changed = async {
+            changes.mark_unchanged();
+            while must_wait() {
+                match timeout(LOG_POLL_INTERVAL, changes.changed()).await {
+                    Ok(Err(_)) => return,
+                    Ok(Ok(())) => sleep(WATCH_DEBOUNCE).await,
+                    Err(_) => {}
                 }
+                changes.mark_unchanged();
+            }
+            let delay = self.response_delay(caller);
+            if !delay.is_zero() {
+                sleep(delay).await;
             }
         };
-        match timeout(LONG_POLL_TIMEOUT, update).await {
-            Ok(response) => response,
-            Err(_) => self.pull_view(caller, have),
+        let _unchanged = timeout(LONG_POLL_TIMEOUT, changed).await;
+        self.pull_view(caller, have)
+    }
+
+    /// Returns how long the response to a long poll must wait for its turn. This node's own view is
+    /// never delayed, because its API requests wait for it.
+    fn response_delay(&self, caller: Caller) -> Duration {
+        if caller.node == self.local_id {
+            return Duration::ZERO;
         }
+        let mut pacer = self.pacer.lock().unwrap_or_else(PoisonError::into_inner);
+        pacer.reserve(self.started.elapsed())
     }
 
     fn pull_view(&self, caller: Caller, have: ViewVersion) -> MemberResponse {

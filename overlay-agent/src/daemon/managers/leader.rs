@@ -60,11 +60,10 @@ impl Inner {
         // The most recent error, kept so that a repeated failure is logged only once.
         let mut last_error = String::new();
         loop {
-            self.wait_for_work(&mut changes, async {
-                self.digests.received.notified().await;
-                sleep(DIGEST_DEBOUNCE).await;
-            })
-            .await;
+            self.wait_for_work(&mut changes, self.digests.received.notified())
+                .await;
+            // A decision visits every member, so it must not follow each command of a burst.
+            sleep(DIGEST_DEBOUNCE).await;
             if self.is_established_leader() {
                 self.compare_clocks().await;
             }

@@ -1,7 +1,7 @@
 //! Defines the events that a node reports to the operator, and stores and broadcasts them.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::VecDeque,
     fmt,
     net::IpAddr,
     sync::{Mutex, MutexGuard, PoisonError},
@@ -321,24 +321,19 @@ impl NodeEvents {
 /// epochs.
 pub fn view_events(before: &ClusterView, now: &ClusterView) -> Vec<NodeEventKind> {
     let mut out = Vec::new();
-    let names = |view: &ClusterView| -> BTreeMap<NodeId, String> {
-        let peers = view.peers.iter();
-        peers
-            .map(|(id, peer)| (*id, peer.name.to_string()))
-            .collect()
-    };
-    let (old, new) = (names(before), names(now));
-    for (node, name) in new.iter().filter(|(id, _)| !old.contains_key(id)) {
-        out.push(NodeEventKind::NodeJoined {
-            node: *node,
-            name: name.clone(),
-        });
-    }
-    for (node, name) in old.iter().filter(|(id, _)| !new.contains_key(id)) {
-        out.push(NodeEventKind::NodeRemoved {
-            node: *node,
-            name: name.clone(),
-        });
+    for change in before.peers.diff(&now.peers) {
+        let node = *change.key;
+        match (change.old, change.new) {
+            (None, Some(peer)) => {
+                let name = peer.name.to_string();
+                out.push(NodeEventKind::NodeJoined { node, name });
+            }
+            (Some(peer), None) => {
+                let name = peer.name.to_string();
+                out.push(NodeEventKind::NodeRemoved { node, name });
+            }
+            _ => {}
+        }
     }
     // Skip Docker networks that still have a placeholder name. They are reported once their real
     // name is known.
@@ -394,15 +389,15 @@ fn service_events(before: &ClusterView, now: &ClusterView) -> Vec<NodeEventKind>
             });
         }
     };
-    for (key, row) in &now.rows {
-        match before.rows.get(key) {
-            None => emit(ServiceAction::Create, now, key),
-            Some(old) if old.fields != row.fields => emit(ServiceAction::Update, now, key),
-            Some(_) => {}
+    for change in before.rows.diff(&now.rows) {
+        match (change.old, change.new) {
+            (None, _) => emit(ServiceAction::Create, now, change.key),
+            (_, None) => emit(ServiceAction::Remove, before, change.key),
+            (Some(old), Some(new)) if old.fields != new.fields => {
+                emit(ServiceAction::Update, now, change.key);
+            }
+            _ => {}
         }
-    }
-    for key in before.rows.keys().filter(|key| !now.rows.contains_key(key)) {
-        emit(ServiceAction::Remove, before, key);
     }
     out
 }

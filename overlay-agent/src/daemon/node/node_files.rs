@@ -2,7 +2,6 @@
 //! the generation (the number of this agent run), the endpoints and the address reservations.
 
 use std::{
-    collections::BTreeSet,
     path::PathBuf,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
@@ -18,7 +17,6 @@ use overlay_core::{
     endpoint::attach::reservation::Reservation,
     replicated::view::ClusterView,
 };
-use overlay_ebpf::abi::Vni;
 use tokio::time::sleep;
 
 use super::{action_queues::ActionQueues, machine::SharedMachine, reporter::Reporter};
@@ -39,8 +37,8 @@ pub struct NodeFiles {
     run: PathBuf,
     /// The version of the endpoint list that is on disk.
     endpoints_version: Mutex<u64>,
-    /// The networks in the view that this node last wrote to disk. Empty before the first write.
-    saved_networks: Mutex<BTreeSet<Vni>>,
+    /// The view that this node last wrote to disk in full.
+    saved_view: Mutex<Option<ClusterView>>,
 }
 
 impl NodeFiles {
@@ -49,7 +47,7 @@ impl NodeFiles {
             membership: Mutex::new(membership),
             run,
             endpoints_version: Mutex::new(0),
-            saved_networks: Mutex::default(),
+            saved_view: Mutex::default(),
         }
     }
 
@@ -57,11 +55,30 @@ impl NodeFiles {
     /// can be fetched from the managers again if its write is lost.
     pub fn save_view(&self, view: &ClusterView) -> Result<(), StateError> {
         self.with_membership(|files| {
+            // After a failed write, it is unknown which view is on disk.
+            *self.saved_view() = None;
             files.save_epoch(view.epochs.current)?;
             files.save_view(view)?;
-            *self.saved_networks() = view.networks.keys().copied().collect();
+            *self.saved_view() = Some(view.clone());
             Ok(())
         })
+    }
+
+    /// Saves only the changes since the view was last written in full, if they are a small part of
+    /// a large view. Otherwise saves the whole view.
+    fn save_view_or_changes(&self, view: &ClusterView) -> Result<(), StateError> {
+        let is_saved = self.with_membership(|files| {
+            let base = self.saved_view().clone();
+            match base.and_then(|base| view.small_delta_from(&base)) {
+                Some(delta) => files.save_view_changes(view.node, delta).map(|()| true),
+                None => Ok(false),
+            }
+        })?;
+        if is_saved {
+            Ok(())
+        } else {
+            self.save_view(view)
+        }
     }
 
     /// Saves the view if the stored view lacks the network of one of `endpoints`. Otherwise, the
@@ -72,9 +89,14 @@ impl NodeFiles {
         view: &ClusterView,
     ) -> Result<(), StateError> {
         let is_saved = {
-            let saved = self.saved_networks();
+            let saved = self.saved_view();
+            let has = |vni| {
+                saved
+                    .as_ref()
+                    .is_some_and(|it| it.networks.contains_key(&vni))
+            };
             let mut networks = endpoints.iter().map(|endpoint| endpoint.vni);
-            networks.all(|vni| saved.contains(&vni) || !view.networks.contains_key(&vni))
+            networks.all(|vni| has(vni) || !view.networks.contains_key(&vni))
         };
         if is_saved {
             Ok(())
@@ -83,8 +105,8 @@ impl NodeFiles {
         }
     }
 
-    fn saved_networks(&self) -> MutexGuard<'_, BTreeSet<Vni>> {
-        self.saved_networks
+    fn saved_view(&self) -> MutexGuard<'_, Option<ClusterView>> {
+        self.saved_view
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
     }
@@ -168,6 +190,13 @@ impl StateWriter {
         }
     }
 
+    /// Like [`Self::persist_state`], but writes the whole view. Release 0.4 does not read the file
+    /// with the view's changes, and may be the next one to start.
+    pub(super) async fn persist_at_shutdown(self: &Arc<Self>) {
+        *self.files.saved_view() = None;
+        self.persist_state().await;
+    }
+
     /// Writes any unsaved generation (the number of this agent run), the view and the reservations
     /// to disk. A failure is reported as a status problem.
     pub(super) async fn persist_state(self: &Arc<Self>) {
@@ -179,7 +208,7 @@ impl StateWriter {
             }
             let view = writer.machine.view();
             if view.peers.contains_key(&view.node) {
-                writer.files.save_view(&view)?;
+                writer.files.save_view_or_changes(&view)?;
                 // A new view can end reservations, because deleting a network releases its
                 // addresses.
                 writer.write_reservations()?;

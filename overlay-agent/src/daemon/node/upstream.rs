@@ -197,8 +197,9 @@ impl Upstream {
         let mut managers: VecDeque<_> = known.filter_map(|(node, _)| is_manager(node)).collect();
         let mut new: Vec<_> = view
             .peers
-            .keys()
-            .filter_map(is_manager)
+            .iter()
+            .filter(|(_, peer)| peer.role == Role::Manager)
+            .filter_map(|(node, _)| is_manager(node))
             .filter(|manager| !managers.contains(manager))
             .collect();
         // Start at an offset derived from this node's ID, to spread the nodes across the managers.
