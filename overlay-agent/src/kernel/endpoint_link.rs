@@ -86,7 +86,7 @@ pub enum EndpointLinkError {
 ///
 /// If a pair has drifted or cannot be inspected, [`EndpointLink::altered`] gives the reason.
 pub async fn observe(handle: &Handle) -> Result<BTreeMap<String, EndpointLink>, EndpointLinkError> {
-    observe_with_scan(&links::list(handle).await?, NamespaceScan::default()).await
+    observe_with_scan(&links::list(handle).await?, &mut NamespaceScan::default()).await
 }
 
 /// Returns the endpoint pair whose host side is named `device`, if it exists.
@@ -101,23 +101,22 @@ pub async fn observe_one(device: &str) -> Result<Option<EndpointLink>, EndpointL
 }
 
 /// Like [`observe`], but examines only `devices`, and reuses the results in `scan` instead of
-/// entering those namespaces again.
+/// entering those namespaces again. The new results are added to `scan`.
 pub async fn observe_with_scan(
     devices: &BTreeMap<String, LinkDevice>,
-    mut scan: NamespaceScan,
+    scan: &mut NamespaceScan,
 ) -> Result<BTreeMap<String, EndpointLink>, EndpointLinkError> {
     let mut endpoints = BTreeMap::new();
     for (name, device) in devices {
         if is_endpoint(device) {
-            let inside = match scan.take(device) {
-                Some(inside) => inside,
-                None => inspect_peer(device).await?,
-            };
+            let inside = scan.inspect(device).await?;
             let upper = devices.get(&endpoint_name::upper_device_name(name));
             let link = with_upper_device(build_endpoint_link(device, inside)?, upper)?;
             endpoints.insert(name.clone(), link);
         }
     }
+    scan.pending = None;
+    scan.results.retain(|name, _| endpoints.contains_key(name));
     Ok(endpoints)
 }
 
@@ -129,12 +128,36 @@ pub struct NamespaceScan {
     /// The host-side devices whose peers have not been inspected yet. `None` until the devices are
     /// listed.
     pending: Option<Vec<LinkDevice>>,
+    /// The device whose result [`Self::expire`] has discarded last.
+    last_expired: String,
 }
 
 impl NamespaceScan {
-    fn take(&mut self, device: &LinkDevice) -> Option<PeerInspection> {
-        let (previous, inside) = self.results.remove(&device.name)?;
-        is_same_device(&previous, device).then_some(inside)
+    /// Returns the cached result for the peer of `device`, or inspects the peer.
+    async fn inspect(&mut self, device: &LinkDevice) -> Result<PeerInspection, EndpointLinkError> {
+        if let Some((previous, inside)) = self.results.get(&device.name)
+            && is_same_device(previous, device)
+        {
+            return Ok(inside.clone());
+        }
+        self.invalidate(&device.name);
+        let inside = inspect_peer(device).await?;
+        if inside.is_healthy() {
+            (self.results).insert(device.name.clone(), (device.clone(), inside.clone()));
+        }
+        Ok(inside)
+    }
+
+    /// Discards the next `count` results in rotation, so that their namespaces are inspected again.
+    pub(super) fn expire(&mut self, count: usize) {
+        for _ in 0..count {
+            let later = self.results.keys().find(|it| **it > self.last_expired);
+            let Some(name) = later.or_else(|| self.results.keys().next()) else {
+                return;
+            };
+            self.last_expired = name.clone();
+            self.results.remove(&self.last_expired);
+        }
     }
 
     /// Discards the cached result for an endpoint that is being changed.
@@ -160,7 +183,8 @@ pub async fn scan_namespaces(
         Some(pending) => pending,
         pending => {
             let devices = links::list(handle).await?.into_values();
-            pending.insert(devices.filter(is_endpoint).collect())
+            let is_new = |it: &LinkDevice| !scan.results.contains_key(&it.name);
+            pending.insert(devices.filter(is_endpoint).filter(is_new).collect())
         }
     };
     for _ in 0..limit {
@@ -171,8 +195,7 @@ pub async fn scan_namespaces(
         let Some(device) = pending.pop() else {
             break;
         };
-        // Cache only healthy results, so that drift is checked again before it is reported.
-        if matches!(&inside, PeerInspection::Present(_, inside) if inside.altered.is_none()) {
+        if inside.is_healthy() {
             scan.results.insert(device.name.clone(), (device, inside));
         }
     }
@@ -231,13 +254,20 @@ fn is_endpoint(device: &LinkDevice) -> bool {
 }
 
 /// The result of inspecting the container side of a pair.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 enum PeerInspection {
     Incomplete,
     /// A container runtime moves and configures the container side, so it is not inspected.
     RuntimeManaged(Alias, MacAddr),
     Unreachable(Alias, String),
     Present(Alias, ContainerSide),
+}
+
+impl PeerInspection {
+    /// Only healthy results are cached, so that drift is checked again before it is reported.
+    const fn is_healthy(&self) -> bool {
+        matches!(self, Self::Present(_, inside) if inside.altered.is_none())
+    }
 }
 
 async fn inspect_peer(device: &LinkDevice) -> Result<PeerInspection, EndpointLinkError> {

@@ -10,11 +10,15 @@ use std::{
     time::{Duration, Instant},
 };
 
-use overlay_core::dataplane::{
-    objects::{FlowTable, Objects, PeerEntry},
-    step::from_mapped_bytes,
+use overlay_core::{
+    dataplane::{
+        audit::FLOW_LEASE_RENEWAL_INTERVAL,
+        objects::{FlowTable, Objects, PeerEntry},
+        step::from_mapped_bytes,
+    },
+    shared_map::SharedMap,
 };
-use overlay_ebpf::packet::flow::lane_port;
+use overlay_ebpf::{abi::PeerKey, packet::flow::lane_port};
 
 use super::{
     bpf,
@@ -26,6 +30,8 @@ use super::{
 /// Must be shorter than the lifetime of an idle conntrack entry, which is 90 s with default kernel
 /// settings (`flow_offload_fixup_ct`, net/netfilter/nf_flow_table_core.c).
 const LEASE_DURATION: Duration = Duration::from_secs(60);
+// A renewal may have to wait for other audits.
+const _: () = assert!(FLOW_LEASE_RENEWAL_INTERVAL.as_secs() + 15 <= LEASE_DURATION.as_secs());
 
 /// Returns the UDP flows from this node to a peer, one for each SA lane of the current key slot.
 fn peer_flows(peer: &PeerEntry, port: u16) -> impl Iterator<Item = Flow> {
@@ -35,6 +41,36 @@ fn peer_flows(peer: &PeerEntry, port: u16) -> impl Iterator<Item = Flow> {
         source: (source, lane_port(slot | lane)),
         destination: (destination, port),
     })
+}
+
+/// Returns the VXLAN port if the flowtable is installed.
+fn offloaded_port(objects: &Objects) -> Option<u16> {
+    let config = objects.maps.config.as_ref()?;
+    (objects.flow_table == Some(FlowTable::Installed)).then_some(config.port)
+}
+
+/// Creates or refreshes the conntrack entries for `peers`. Returns whether that succeeded.
+async fn create_entries(peers: impl Iterator<Item = &PeerEntry>, port: u16) -> bool {
+    let created = conntrack::create_entries(peers.flat_map(|peer| peer_flows(peer, port))).await;
+    created.inspect_err(|error| tracing::debug!(%error, "failed to create conntrack entries; encrypted traffic bypasses the flowtable"))
+        .is_ok()
+}
+
+/// Proof that the conntrack entries of some peers were refreshed, and last until `expiry`.
+pub struct LeaseRenewal {
+    peers: SharedMap<PeerKey, PeerEntry>,
+    expiry: Duration,
+}
+
+impl LeaseRenewal {
+    /// Refreshes the conntrack entries for the peers in `objects`. Returns `None` if the flowtable
+    /// is not installed or the refresh fails.
+    pub async fn prepare(objects: &Objects) -> Option<Self> {
+        let (port, peers) = (offloaded_port(objects)?, objects.maps.peers.clone());
+        let expiry = bpf::monotonic_now() + LEASE_DURATION;
+        let is_refreshed = create_entries(peers.values(), port).await;
+        is_refreshed.then_some(Self { peers, expiry })
+    }
 }
 
 impl Host {
@@ -47,20 +83,31 @@ impl Host {
     /// Refreshes the conntrack entries for the peers in `objects`, the installed kernel state, and
     /// extends the lease. Revokes the lease if the flowtable is not installed or the refresh fails.
     pub async fn renew_flow_lease(&mut self, objects: &Objects) {
-        let (Some(FlowTable::Installed), Some(config)) =
-            (&objects.flow_table, &objects.maps.config)
-        else {
+        let renewal = LeaseRenewal::prepare(objects).await;
+        self.finish_flow_lease_renewal(renewal, objects).await;
+    }
+
+    /// Extends the lease, or revokes it if `renewal` is `None`. `objects` is the installed kernel
+    /// state, which may have changed since the renewal was prepared.
+    pub async fn finish_flow_lease_renewal(
+        &mut self,
+        renewal: Option<LeaseRenewal>,
+        objects: &Objects,
+    ) {
+        let (Some(renewal), Some(port)) = (renewal, offloaded_port(objects)) else {
             return self.revoke_flow_lease();
         };
-        let peers = objects.maps.peers.values();
-        let expiry = bpf::monotonic_now() + LEASE_DURATION;
-        match conntrack::create_entries(peers.flat_map(|peer| peer_flows(peer, config.port))).await
-        {
-            Ok(()) => self.set_flow_lease(expiry),
-            Err(error) => {
-                tracing::debug!(%error, "failed to create conntrack entries; encrypted traffic bypasses the flowtable");
-                self.revoke_flow_lease();
-            }
+        let changed = renewal.peers.diff(&objects.maps.peers);
+        match create_entries(changed.filter_map(|it| it.new), port).await {
+            true => self.set_flow_lease(renewal.expiry),
+            false => self.revoke_flow_lease(),
+        }
+    }
+
+    /// Revokes the lease if the flowtable is not installed.
+    pub fn revoke_unusable_flow_lease(&mut self, objects: &Objects) {
+        if offloaded_port(objects).is_none() {
+            self.revoke_flow_lease();
         }
     }
 
@@ -70,14 +117,7 @@ impl Host {
         &mut self,
         peers: impl Iterator<Item = &PeerEntry>,
     ) {
-        if !self.flow_lease.leased {
-            return;
-        }
-        let port = self.port;
-        if let Err(error) =
-            conntrack::create_entries(peers.flat_map(|peer| peer_flows(peer, port))).await
-        {
-            tracing::debug!(%error, "failed to create conntrack entries; encrypted traffic bypasses the flowtable");
+        if self.flow_lease.leased && !create_entries(peers, self.port).await {
             self.revoke_flow_lease();
         }
     }

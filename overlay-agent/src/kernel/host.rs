@@ -320,6 +320,11 @@ impl Host {
         Ok(endpoint_link::scan_namespaces(&self.rtnl, &mut self.namespace_scan, limit).await?)
     }
 
+    /// Makes the next observation inspect `count` of the cached namespaces again.
+    pub fn expire_namespace_scan(&mut self, count: usize) {
+        self.namespace_scan.expire(count);
+    }
+
     /// Removes pins that cannot be taken over, and detaches their programs.
     pub fn remove_pins(&mut self) -> Result<(), HostError> {
         self.programs = BpfAccess::None;

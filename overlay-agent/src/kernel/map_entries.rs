@@ -1,7 +1,7 @@
 //! Translates between BPF map entries, which identify devices by ifindex, and the reconciler's
 //! entries, which identify devices by name.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, convert::identity};
 
 use overlay_core::dataplane::objects::{
     Change, ConfigEntry, EndpointEntry, HOP_DEVICE, MapEntries, PeerEntry, REENTRY_DEVICE,
@@ -13,77 +13,147 @@ use overlay_ebpf::abi::{
 };
 
 use super::{
+    bpf::{BpfError, Maps},
     host::{Host, HostError},
     links::{self, LinkDevice},
 };
 
-/// Reads all map entries. Large maps that are unchanged share their memory with `known`.
+/// Reads the map entries. The large maps are taken from `known` unless `read_large` is set.
 pub(super) fn observe(
     host: &Host,
     known: &MapEntries,
     devices: &BTreeMap<String, LinkDevice>,
+    read_large: bool,
 ) -> Result<MapEntries, HostError> {
     let Some(pinned) = host.programs.pinned() else {
         return Ok(MapEntries::default());
     };
     let maps = pinned.maps();
     let own = OwnDevices::from_devices(devices);
-    // A deleted device is named `#IFINDEX`, which cannot collide with the overlay's device names.
-    let name = |index: u32| match host.devices.get(&index) {
-        Some(name) => name.clone(),
-        None => format!("#{index}"),
-    };
-    let peer = |value: Peer| PeerEntry {
-        tx: value.tx,
-        vtep: value.vtep,
-        local_vtep: value.local_vtep,
-        underlay_device: name(value.underlay_ifindex),
-        underlay_mtu: value.underlay_mtu,
-    };
-    let entry = |location, ifindex, peer| match location {
-        Location::Local if peer == Endpoint::GATEWAY => EndpointEntry::Gateway {
-            device: name(ifindex),
-        },
-        Location::Local => EndpointEntry::Local {
-            device: name(ifindex),
-        },
-        Location::Remote => EndpointEntry::Remote { peer },
-    };
-    let endpoint = |value: Endpoint| entry(value.location, value.ifindex, value.peer);
-    let flooded = |value: FloodTarget| entry(value.location, value.ifindex, value.peer);
-    let (services, backends) = match &maps.service_maps {
-        Some(maps) => (
-            maps.services.read_reusing(&known.services, |value| value)?,
-            maps.backends.read_reusing(&known.backends, |value| value)?,
-        ),
-        None => Default::default(),
-    };
-    Ok(MapEntries {
+    let large = LargeMaps::new(maps, &host.devices);
+    let ports = maps.local_ports.read()?.into_iter();
+    let ports = ports.map(|(key, value)| (large.name(key.ifindex), value));
+    let mut entries = MapEntries {
         config: maps.config.get()?.and_then(|config| own.to_entry(&config)),
         networks: maps.networks.read()?,
-        local_ports: maps
-            .local_ports
-            .read()?
-            .into_iter()
-            .map(|(key, value)| (name(key.ifindex), value))
-            .collect(),
-        endpoints: maps.endpoints.read_reusing(&known.endpoints, endpoint)?,
-        addresses: maps
-            .addresses
-            .read_reusing(&known.addresses, |value| value)?,
+        local_ports: ports.collect(),
         prefixes: maps.prefixes.read()?,
-        services,
-        backends,
         service_ranges: maps.service_ranges.read()?,
         published_ports: maps.published_ports.read()?,
-        peers: maps.peers.read_reusing(&known.peers, peer)?,
-        vteps: maps.vteps.read_reusing(&known.vteps, |value| value)?,
-        memberships: maps
+        ..known.clone()
+    };
+    // If an endpoint's device was deleted, the large maps still hold its ifindex.
+    if read_large || entries.local_ports != known.local_ports {
+        large.read_all(&mut entries)?;
+    }
+    Ok(entries)
+}
+
+/// Reads the maps that grow with the cluster.
+pub(super) struct LargeMaps<'a> {
+    maps: &'a Maps,
+    devices: &'a BTreeMap<u32, String>,
+}
+
+impl<'a> LargeMaps<'a> {
+    /// `devices` holds the device names by ifindex.
+    pub(super) const fn new(maps: &'a Maps, devices: &'a BTreeMap<u32, String>) -> Self {
+        Self { maps, devices }
+    }
+
+    /// Replaces the tables `peers` and `vteps` in `entries` with the kernel's.
+    pub(super) fn read_peers(&self, entries: &mut MapEntries) -> Result<(), BpfError> {
+        let peers = self.maps.peers.table();
+        entries.peers = peers.read_reusing(&entries.peers, |it| self.peer(it))?;
+        entries.vteps = self.maps.vteps.read_reusing(&entries.vteps, identity)?;
+        Ok(())
+    }
+
+    /// Replaces all large tables in `entries` with the kernel's.
+    pub(super) fn read_all(&self, entries: &mut MapEntries) -> Result<(), BpfError> {
+        self.read_peers(entries)?;
+        let maps = self.maps;
+        entries.endpoints =
+            (maps.endpoints).read_reusing(&entries.endpoints, |it| self.endpoint(it))?;
+        entries.addresses = maps.addresses.read_reusing(&entries.addresses, identity)?;
+        entries.memberships = maps
             .memberships
-            .read_reusing(&known.memberships, |value| value)?,
-        flood_lists: maps.flood_lists.read_reusing(&known.flood_lists, flooded)?,
-        sas: maps.sas.read_reusing(&known.sas, |value| value)?,
-    })
+            .read_reusing(&entries.memberships, identity)?;
+        entries.flood_lists =
+            (maps.flood_lists).read_reusing(&entries.flood_lists, |it| self.target(it))?;
+        entries.sas = maps.sas.read_reusing(&entries.sas, identity)?;
+        (entries.services, entries.backends) = match &maps.service_maps {
+            Some(maps) => (
+                maps.services.read_reusing(&entries.services, identity)?,
+                maps.backends.read_reusing(&entries.backends, identity)?,
+            ),
+            None => Default::default(),
+        };
+        Ok(())
+    }
+
+    /// Applies [`Table::differs`](super::bpf::Table::differs) to each map.
+    pub(super) fn differ(&self, all: [&MapEntries; 3]) -> Result<bool, BpfError> {
+        let maps = self.maps;
+        let services_differ = match &maps.service_maps {
+            Some(maps) => {
+                maps.services
+                    .differs(all.map(|it| &it.services), identity)?
+                    || maps
+                        .backends
+                        .differs(all.map(|it| &it.backends), identity)?
+            }
+            None => false,
+        };
+        Ok(services_differ
+            || (maps.peers.table()).differs(all.map(|it| &it.peers), |it| self.peer(it))?
+            || maps.vteps.differs(all.map(|it| &it.vteps), identity)?
+            || (maps.endpoints).differs(all.map(|it| &it.endpoints), |it| self.endpoint(it))?
+            || maps
+                .addresses
+                .differs(all.map(|it| &it.addresses), identity)?
+            || (maps.memberships).differs(all.map(|it| &it.memberships), identity)?
+            || (maps.flood_lists).differs(all.map(|it| &it.flood_lists), |it| self.target(it))?
+            || maps.sas.differs(all.map(|it| &it.sas), identity)?)
+    }
+
+    /// A deleted device is named `#IFINDEX`, which cannot collide with the overlay's device names.
+    fn name(&self, index: u32) -> String {
+        match self.devices.get(&index) {
+            Some(name) => name.clone(),
+            None => format!("#{index}"),
+        }
+    }
+
+    fn peer(&self, value: Peer) -> PeerEntry {
+        PeerEntry {
+            tx: value.tx,
+            vtep: value.vtep,
+            local_vtep: value.local_vtep,
+            underlay_device: self.name(value.underlay_ifindex),
+            underlay_mtu: value.underlay_mtu,
+        }
+    }
+
+    fn endpoint(&self, value: Endpoint) -> EndpointEntry {
+        self.entry(value.location, value.ifindex, value.peer)
+    }
+
+    fn target(&self, value: FloodTarget) -> EndpointEntry {
+        self.entry(value.location, value.ifindex, value.peer)
+    }
+
+    fn entry(&self, location: Location, ifindex: u32, peer: u32) -> EndpointEntry {
+        match location {
+            Location::Local if peer == Endpoint::GATEWAY => EndpointEntry::Gateway {
+                device: self.name(ifindex),
+            },
+            Location::Local => EndpointEntry::Local {
+                device: self.name(ifindex),
+            },
+            Location::Remote => EndpointEntry::Remote { peer },
+        }
+    }
 }
 
 /// The ifindexes and MAC address of the overlay's own devices, as stored in the `config` map.

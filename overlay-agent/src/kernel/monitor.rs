@@ -1,7 +1,7 @@
 //! Subscribes to the kernel's change notifications from rtnetlink and XFRM. The firewall follows
 //! nftables itself, because most changes there are irrelevant.
 //!
-//! A notification only triggers a full observation of the kernel, which also covers any lost
+//! A notification only triggers an observation of the kernel, which also covers any lost
 //! notifications. Reading the message header is therefore sufficient. This also keeps the SA keys
 //! in XFRM notifications out of this process.
 //!
@@ -103,6 +103,11 @@ impl NetlinkMonitor {
         })
     }
 
+    /// Ignores the XFRM changes that the socket with this netlink port ID requests.
+    pub const fn ignore_xfrm_requests_from(&mut self, port: u32) {
+        self.xfrm.ignored_port = Some(port);
+    }
+
     /// Waits for the next notification. Cancel-safe.
     pub async fn changed(&mut self) -> Result<ChangeSource, MonitorError> {
         let Self { route, xfrm } = self;
@@ -131,6 +136,7 @@ enum Notification {
 struct GroupListener<const ROOM: usize> {
     family: &'static str,
     socket: TokioSocket,
+    ignored_port: Option<u32>,
 }
 
 impl<const ROOM: usize> GroupListener<ROOM> {
@@ -154,7 +160,11 @@ impl<const ROOM: usize> GroupListener<ROOM> {
                     error,
                 })?;
         }
-        Ok(Self { family, socket })
+        Ok(Self {
+            family,
+            socket,
+            ignored_port: None,
+        })
     }
 
     async fn receive(&mut self) -> Result<Notification, MonitorError> {
@@ -166,6 +176,10 @@ impl<const ROOM: usize> GroupListener<ROOM> {
                 Ok(()) => {
                     let read = ROOM - free.len();
                     let kind = u16::from_ne_bytes([message[4], message[5]]);
+                    let port = [message[12], message[13], message[14], message[15]];
+                    if self.ignored_port == Some(u32::from_ne_bytes(port)) {
+                        continue;
+                    }
                     if !NEIGHBOUR_MESSAGES.contains(&kind)
                         || ROOM < NEIGHBOUR_LEN
                         || neighbours::is_own_entry_deleted(&message[..read])

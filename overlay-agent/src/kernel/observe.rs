@@ -2,30 +2,48 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use overlay_core::dataplane::objects::{Attachment, Objects};
+use overlay_core::dataplane::{
+    audit::CheckScope,
+    objects::{Attachment, Objects},
+};
 
 use super::{
     addresses, attachments,
-    bpf::{MapsDigest, PinnedBpf},
+    bpf::SmallMaps,
     endpoint_link, firewall,
     host::{Host, HostError, map_sizes},
     links, map_entries, neighbours, policy_routing, return_paths, routing_rules, sysctl,
     unreachable, xfrm,
 };
 
-/// Reads all of the overlay's kernel objects. Collections that grow with the cluster share their
-/// memory with `known` if they are unchanged.
-pub async fn observe(host: &mut Host, known: &Objects) -> Result<Objects, HostError> {
+/// Reads the overlay's kernel objects, and takes those outside `scope` from `known`. Collections
+/// that grow with the cluster share their memory with `known` if they are unchanged.
+pub async fn observe(
+    host: &mut Host,
+    known: &Objects,
+    scope: CheckScope,
+) -> Result<Objects, HostError> {
     let devices = links::list(&host.rtnl).await?;
     host.devices = devices
         .values()
         .map(|device| (device.index, device.name.clone()))
         .collect();
-    let (policies, states) = xfrm::observe(&host.xfrm, &host.previous_xfrm, known).await?;
+    let (policies, states) = match scope.xfrm {
+        true => xfrm::observe(&host.xfrm, &host.previous_xfrm, known).await?,
+        false => (known.policies.clone(), known.states.clone()),
+    };
+    let mut neighbours = known.neighbours.clone();
+    if scope.routes {
+        let found = neighbours::observe(&host.rtnl, &devices).await?;
+        neighbours.update_to(&found.into_iter().collect());
+    }
     let (firewall, flow_table) = firewall::observe(&host.firewall, host.features).await?;
     let rules = routing_rules::list_all(&host.rtnl).await?;
     let mark_rules = policy_routing::observe_rules(&rules);
-    let scan = std::mem::take(&mut host.namespace_scan);
+    let endpoints = endpoint_link::observe_with_scan(&devices, &mut host.namespace_scan).await?;
+    if scope.containers {
+        host.namespace_scan = Default::default();
+    }
     Ok(Objects {
         policies,
         states,
@@ -44,27 +62,21 @@ pub async fn observe(host: &mut Host, known: &Objects) -> Result<Objects, HostEr
         sysctls: sysctl::observe(host.original_sysctls.read()?.keys().map(String::as_str))?,
         links: links::own_links(&devices)?,
         addresses: addresses::observe(&host.rtnl, &devices).await?,
-        neighbours: neighbours::observe(&host.rtnl, &devices)
-            .await?
-            .into_iter()
-            .collect(),
-        endpoints: endpoint_link::observe_with_scan(&devices, scan)
-            .await?
-            .into_iter()
-            .collect(),
+        neighbours,
+        endpoints: endpoints.into_iter().collect(),
         attachments: attachments::observe(host)?.into_iter().collect(),
         programs: (host.programs.pinned()).map(|pinned| map_sizes(pinned, &host.desired_sizes)),
-        maps: map_entries::observe(host, &known.maps, &devices)?,
+        maps: map_entries::observe(host, &known.maps, &devices, scope.maps)?,
     })
 }
 
 /// Kernel state that must be polled because it has no change notifications: sysctls, attached BPF
-/// programs and map entries.
+/// programs and the small maps.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PolledState {
     sysctls: BTreeMap<String, String>,
     attachments: BTreeSet<Attachment>,
-    maps: Option<MapsDigest>,
+    maps: Option<SmallMaps>,
 }
 
 /// Reads the polled state, for comparison with the previous poll. This is cheap enough to run
@@ -78,6 +90,6 @@ pub async fn polled_state(host: &Host) -> Result<PolledState, HostError> {
             Some(pinned) => pinned.observe_attachments_async().await?,
             None => Default::default(),
         },
-        maps: pinned.map(PinnedBpf::digest_maps).transpose()?,
+        maps: pinned.map(|it| it.maps().read_small()).transpose()?,
     })
 }

@@ -9,8 +9,20 @@ where
     T: Send + 'static,
     F: Future<Output = T>,
 {
+    run_on_named_thread("probe", work).await
+}
+
+/// Like [`run_on_thread`], but the thread gets `name`.
+pub(crate) async fn run_on_named_thread<T, F>(
+    name: &'static str,
+    work: impl FnOnce() -> F + Send + 'static,
+) -> io::Result<T>
+where
+    T: Send + 'static,
+    F: Future<Output = T>,
+{
     let (sender, receiver) = tokio::sync::oneshot::channel();
-    thread::Builder::new().name("probe".into()).spawn(move || {
+    thread::Builder::new().name(name.into()).spawn(move || {
         let result = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
@@ -19,9 +31,9 @@ where
         let _ = sender.send(result);
     })?;
     receiver.await.unwrap_or_else(|_| {
-        Err(io::Error::other(
-            "the kernel feature probe exited without a result",
-        ))
+        Err(io::Error::other(format!(
+            "the {name} thread exited without a result"
+        )))
     })
 }
 

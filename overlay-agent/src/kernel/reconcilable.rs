@@ -2,8 +2,8 @@
 
 use overlay_core::{
     dataplane::{
-        desired::DataPlane, key_id::KeyId, objects::Objects, reconcile::Kernel, step::Step,
-        underlay::UnderlayState,
+        audit::CheckScope, desired::DataPlane, key_id::KeyId, objects::Objects, reconcile::Kernel,
+        step::Step, underlay::UnderlayState,
     },
     shared_map::SharedSet,
 };
@@ -22,11 +22,11 @@ impl Kernel for Host {
     }
 
     async fn observe(&mut self) -> Result<Objects, HostError> {
-        observe::observe(self, &Objects::default()).await
+        observe::observe(self, &Objects::default(), CheckScope::ALL).await
     }
 
     async fn observe_reusing(&mut self, known: &Objects) -> Result<Objects, HostError> {
-        observe::observe(self, known).await
+        observe::observe(self, known, CheckScope::ALL).await
     }
 
     fn used_keys(&mut self) -> Result<SharedSet<KeyId>, HostError> {

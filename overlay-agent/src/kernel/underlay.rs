@@ -7,6 +7,7 @@ use std::{
 };
 
 use overlay_core::dataplane::{
+    audit::CheckScope,
     compile::routing::forwarding_sysctl,
     cpu_steering,
     desired::{DataPlane, NetnsRef},
@@ -22,8 +23,8 @@ use super::{
     netns::Netns,
     owned_subnets, route_conflicts,
     routes::{self, RouteResolver},
-    shaping, shared_port, sysctl, udp_sockets, unreachable, uplinks,
-    xfrm::ConflictSeverity,
+    rtnl, shaping, shared_port, sysctl, udp_sockets, unreachable, uplinks,
+    xfrm::{self, ConflictSeverity},
 };
 
 /// Log target. Users filter on this name, so it does not follow the module path.
@@ -34,6 +35,16 @@ const LOG: &str = "overlay_agent::kernel::facts";
 const IPVS_DEVICES: [&str; 2] = ["kube-ipvs0", "kube-dummy-if"];
 
 pub async fn gather(host: &mut Host, desired: &DataPlane) -> Result<UnderlayState, HostError> {
+    gather_within(host, desired, None, CheckScope::ALL).await
+}
+
+/// Like [`gather`], but takes the routes and XFRM conflicts from `known` if they are outside `scope`.
+pub async fn gather_within(
+    host: &mut Host,
+    desired: &DataPlane,
+    known: Option<&UnderlayState>,
+    scope: CheckScope,
+) -> Result<UnderlayState, HostError> {
     let mut features = match host.features {
         Some(features) => features,
         None => *host.features.insert(features::probe(&host.firewall).await),
@@ -89,13 +100,14 @@ pub async fn gather(host: &mut Host, desired: &DataPlane) -> Result<UnderlayStat
     }
     shaping::gather(&all, desired, host.may_change_host, &mut underlay).await?;
     let routes = RouteResolver::new(&host.rtnl, &all);
-    underlay.routes = resolve_peer_routes(&routes, desired, &underlay, None).await;
-    if desired.networks.values().any(|network| network.encrypted)
-        && routes::has_fwmark_rules(&host.rtnl).await?
-    {
-        let mark = Some(desired.settings.mark.value);
-        underlay.marked_routes = Some(resolve_peer_routes(&routes, desired, &underlay, mark).await);
+    let mut refresh = scope.routes;
+    if let Some(known) = known {
+        underlay.routes = known.routes.clone();
+        underlay.marked_routes = known.marked_routes.clone();
+        let mut deleted = known.devices.difference(&underlay.devices);
+        refresh |= known.vteps != underlay.vteps || deleted.any(|it| known.is_underlay_device(it));
     }
+    update_peer_routes(&host.rtnl, &routes, desired, &mut underlay, refresh).await?;
     for family in desired.routing.forwarded_families() {
         let found = uplinks::gather(&host.rtnl, &all, family, &desired.routing).await?;
         underlay.uplinks.insert(family, found);
@@ -106,19 +118,10 @@ pub async fn gather(host: &mut Host, desired: &DataPlane) -> Result<UnderlayStat
         let routes = RouteResolver::new(&host.rtnl, &all);
         egress::gather(&host.firewall, &routes, desired, &mut underlay).await?;
     }
-    if desired.networks.values().any(|network| network.encrypted) {
-        underlay.xfrm_conflicts = host
-            .xfrm
-            .find_conflicts(&desired.node.vteps)
-            .await?
-            .into_iter()
-            .map(|foreign| XfrmConflict {
-                leaks_cleartext: foreign.severity == ConflictSeverity::LeaksCleartext,
-                object: foreign.object,
-                effect: foreign.effect.to_owned(),
-            })
-            .collect();
-    }
+    underlay.xfrm_conflicts = match known {
+        Some(known) if !scope.xfrm && is_encrypted(desired) => known.xfrm_conflicts.clone(),
+        _ => xfrm_conflicts(&host.xfrm, desired).await?,
+    };
     if let Some(port) = desired.settings.esp_in_udp_port {
         underlay.esp_in_udp_sockets =
             udp_sockets::bound_to(port).map_err(|source| HostError::UdpSockets { source })?;
@@ -135,33 +138,80 @@ async fn local_addresses(
     Ok(addresses::on_devices(&host.rtnl, |index| !ipvs.contains(&Some(index))).await?)
 }
 
-/// Resolves the route to each peer's VTEP for packets with `mark`. Unreachable peers are omitted.
+fn is_encrypted(desired: &DataPlane) -> bool {
+    desired.networks.values().any(|network| network.encrypted)
+}
+
+/// Computes [`UnderlayState::xfrm_conflicts`].
+pub(super) async fn xfrm_conflicts(
+    handle: &xfrm::Handle,
+    desired: &DataPlane,
+) -> Result<Vec<XfrmConflict>, HostError> {
+    if !is_encrypted(desired) {
+        return Ok(Vec::new());
+    }
+    let found = handle.find_conflicts(&desired.node.vteps).await?;
+    let conflicts = found.into_iter().map(|foreign| XfrmConflict {
+        leaks_cleartext: foreign.severity == ConflictSeverity::LeaksCleartext,
+        object: foreign.object,
+        effect: foreign.effect.to_owned(),
+    });
+    Ok(conflicts.collect())
+}
+
+/// Updates the plain and the marked routes to the peers. The routes that `underlay` already has are
+/// looked up again only if `refresh` is set.
+pub(super) async fn update_peer_routes(
+    handle: &rtnl::Handle,
+    routes: &RouteResolver<'_>,
+    desired: &DataPlane,
+    underlay: &mut UnderlayState,
+    refresh: bool,
+) -> Result<(), HostError> {
+    let mut local = desired.node.vteps.clone();
+    local.retain(|vtep| underlay.vteps.contains_key(vtep));
+    resolve_peer_routes(routes, desired, &local, None, &mut underlay.routes, refresh).await;
+    if is_encrypted(desired) && routes::has_fwmark_rules(handle).await? {
+        let mark = Some(desired.settings.mark.value);
+        let marked = underlay.marked_routes.get_or_insert_default();
+        resolve_peer_routes(routes, desired, &local, mark, marked, refresh).await;
+    } else {
+        underlay.marked_routes = None;
+    }
+    Ok(())
+}
+
+/// Resolves the route to each peer's VTEP for packets with `mark`, from one of the `local` VTEPs.
+/// Unreachable and former peers are removed from `found`.
 async fn resolve_peer_routes(
     routes: &RouteResolver<'_>,
     desired: &DataPlane,
-    underlay: &UnderlayState,
+    local: &[IpAddr],
     mark: Option<u32>,
-) -> SharedMap<IpAddr, UnderlayRoute> {
-    let mut found = SharedMap::new();
+    found: &mut SharedMap<IpAddr, UnderlayRoute>,
+    refresh: bool,
+) {
+    let mut reachable = 0;
     for peer in desired.peers.values() {
-        let local = desired
-            .node
-            .vteps
-            .iter()
-            .find(|vtep| vtep.is_ipv4() == peer.vtep.is_ipv4());
-        let Some(&local) = local.filter(|local| underlay.vteps.contains_key(local)) else {
+        if !refresh && found.contains_key(&peer.vtep) {
+            reachable += 1;
             continue;
-        };
-        match routes.resolve(peer.vtep, local, mark).await {
-            Ok(route) => {
-                found.insert(peer.vtep, route);
-            }
-            Err(error) => {
-                tracing::warn!(target: LOG, peer = %peer.name, %error, "no underlay route to the peer")
-            }
         }
+        let route = match local.iter().find(|it| it.is_ipv4() == peer.vtep.is_ipv4()) {
+            Some(&local) => {
+                let route = routes.resolve(peer.vtep, local, mark).await;
+                route.inspect_err(|error| tracing::warn!(target: LOG, peer = %peer.name, %error, "no underlay route to the peer"))
+                    .ok()
+            }
+            None => None,
+        };
+        reachable += usize::from(route.is_some());
+        found.set(peer.vtep, route);
     }
-    found
+    if found.len() > reachable {
+        let vteps: BTreeSet<_> = desired.peers.values().map(|peer| peer.vtep).collect();
+        found.retain(|vtep, _| vteps.contains(vtep));
+    }
 }
 
 /// Computes [`UnderlayState::missing_endpoints`]: the endpoints that have neither a device nor an

@@ -162,16 +162,24 @@ fn reuse_if_equal<K: Ord, V: PartialEq>(
 #[derive(Debug)]
 pub struct Handle {
     ownership: Ownership,
+    port: u32,
     socket: Mutex<NetlinkSocket>,
 }
 
 impl Handle {
     /// Opens a connection in the calling thread's namespace; needs a tokio runtime.
     pub fn open(ownership: Ownership) -> Result<Self, XfrmError> {
+        let socket = NetlinkSocket::open(NETLINK_XFRM).map_err(XfrmError::Open)?;
         Ok(Self {
             ownership,
-            socket: Mutex::new(NetlinkSocket::open(NETLINK_XFRM).map_err(XfrmError::Open)?),
+            port: socket.port,
+            socket: Mutex::new(socket),
         })
+    }
+
+    /// Returns the netlink port ID that identifies this connection's changes in notifications.
+    pub const fn port(&self) -> u32 {
+        self.port
     }
 
     /// Returns the overlay's outbound policies.

@@ -2,6 +2,8 @@
 //! changes to the desired state incrementally, and runs full checks that report and repair drift
 //! caused by other software.
 
+mod scoped;
+
 use std::{
     borrow::Cow,
     cell::OnceCell,
@@ -16,6 +18,7 @@ use futures_util::FutureExt as _;
 use overlay_core::{
     address::family::Family,
     dataplane::{
+        audit::CheckScope,
         desired::{DataPlane, Keying, LocalEndpoint, NetnsRef},
         drift::{self, CheckOutcome, CheckScheduler},
         endpoint_name::host_device_name,
@@ -33,6 +36,8 @@ use overlay_core::{
 };
 use overlay_ebpf::abi::PeerIndex;
 
+use self::scoped::Suspicions;
+pub use self::scoped::changes_host_objects;
 use crate::{
     finding::Finding,
     kernel::{
@@ -41,6 +46,7 @@ use crate::{
         links,
         netns::{Netns, NetnsId},
         observe::{self, PolledState},
+        underlay,
     },
 };
 
@@ -111,6 +117,9 @@ pub enum CheckError {
 /// first step.
 struct InterruptibleKernel<'a> {
     host: &'a mut Host,
+    scope: CheckScope,
+    /// The source of the underlay state that is outside `scope`.
+    previous: Option<UnderlayState>,
     endpoints: &'a [LocalEndpoint],
     /// `endpoints` indexed by host-side device name, built on first use.
     by_device: OnceCell<BTreeMap<String, &'a LocalEndpoint>>,
@@ -149,7 +158,11 @@ impl Kernel for InterruptibleKernel<'_> {
     type Error = CheckError;
 
     async fn underlay_state(&mut self, desired: &DataPlane) -> Result<UnderlayState, CheckError> {
-        Self::unless_superseded(&mut self.superseded, self.host.underlay_state(desired)).await
+        let previous = self.previous.as_ref();
+        let gather = underlay::gather_within(self.host, desired, previous, self.scope);
+        let underlay = Self::unless_superseded(&mut self.superseded, gather).await?;
+        self.previous = Some(underlay.clone());
+        Ok(underlay)
     }
 
     async fn observe(&mut self) -> Result<Objects, CheckError> {
@@ -157,7 +170,8 @@ impl Kernel for InterruptibleKernel<'_> {
     }
 
     async fn observe_reusing(&mut self, known: &Objects) -> Result<Objects, CheckError> {
-        Self::unless_superseded(&mut self.superseded, self.host.observe_reusing(known)).await
+        let observe = observe::observe(self.host, known, self.scope);
+        Self::unless_superseded(&mut self.superseded, observe).await
     }
 
     fn used_keys(&mut self) -> Result<SharedSet<KeyId>, CheckError> {
@@ -267,6 +281,8 @@ pub struct Reconciler {
     /// For each endpoint whose namespace reference has become invalid, the PID of a process in that
     /// namespace. Keyed by host-side device name.
     moved: BTreeMap<String, u32>,
+    /// `None` unless the caller runs audits. Every check then reads everything.
+    suspicions: Option<Suspicions>,
 }
 
 impl Reconciler {
@@ -286,6 +302,7 @@ impl Reconciler {
             steering_decision: None,
             missing_netns: BTreeSet::new(),
             moved: BTreeMap::new(),
+            suspicions: None,
         }
     }
 
@@ -299,6 +316,7 @@ impl Reconciler {
         self.desired = desired;
         self.consistent = false;
         self.desired_changed = true;
+        self.suspect(CheckScope::ALL);
         Ok(())
     }
 
@@ -384,12 +402,13 @@ impl Reconciler {
         self.desired.probes = probes;
     }
 
-    /// Sets the probed path MTU of each peer, which the next check applies to container traffic.
-    pub fn set_path_mtus(&mut self, path_mtus: BTreeMap<PeerIndex, u32>) {
-        if self.desired.path_mtus != path_mtus {
-            self.desired_changed = true;
-            self.desired.path_mtus = path_mtus;
-        }
+    /// Sets the probed path MTU of each peer, which the next pass applies to container traffic.
+    /// Returns whether any of them has changed.
+    pub fn set_path_mtus(&mut self, path_mtus: BTreeMap<PeerIndex, u32>) -> bool {
+        let has_changed = self.desired.path_mtus != path_mtus;
+        self.desired_changed |= has_changed;
+        self.desired.path_mtus = path_mtus;
+        has_changed
     }
 
     /// Removes endpoints from `missing_netns` if their namespace exists again or they have left the
@@ -452,13 +471,13 @@ impl Reconciler {
                 .map_err(ReconcileError::Kernel)?;
             *cached_scope = UnderlayScope::from_desired(&desired);
         }
-        // The steps of this pass would look like drift to the next poll.
-        self.polled = None;
+        let polled = self.polled.take();
         self.consistent = false;
         let report =
             reconcile::apply_incremental(&mut self.host, &desired, underlay, objects, stop).await?;
         self.consistent = report.failed.is_empty() && !report.interrupted;
         self.desired_changed = false;
+        self.after_incremental(polled, &report);
         self.emit_problem_changes(&report, emit);
         Ok(Some(report))
     }
@@ -515,7 +534,7 @@ impl Reconciler {
         }
     }
 
-    /// Observes the whole kernel state, reports drift, and repairs it.
+    /// Observes the kernel state, reports drift, and repairs it.
     ///
     /// `superseded` cancels the check until the first step is executed. After that, the check only
     /// skips the endpoints for which `is_releasing` returns `true`.
@@ -536,6 +555,9 @@ impl Reconciler {
         )
         .await
         .map_err(ReconcileError::Kernel)?;
+        if self.missing_netns != missing {
+            self.suspect(CheckScope::default());
+        }
         self.missing_netns = missing;
         self.moved.retain(|device, _| unresolved.contains(device));
         for device in unresolved {
@@ -551,10 +573,27 @@ impl Reconciler {
         )
         .await
         .map_err(ReconcileError::Kernel)?;
+        let unchanged = self.check_unchanged(&polled, &mut superseded).await;
+        if let Some(report) = unchanged.map_err(ReconcileError::Kernel)? {
+            return Ok(report);
+        }
         let desired = without_endpoints(&self.desired, &self.missing_netns);
         let first = !self.has_checked;
+        let mut scope = self.scope();
+        // The known underlay state has XFRM conflicts only if a network was encrypted.
+        scope.xfrm |= !first
+            && self
+                .known_objects()
+                .is_some_and(|it| it.policies.is_empty())
+            && desired.networks.values().any(|network| network.encrypted);
         let mut interruptible = InterruptibleKernel {
             host: &mut self.host,
+            scope,
+            previous: self
+                .known
+                .as_ref()
+                .filter(|_| !first)
+                .map(|it| it.underlay.clone()),
             endpoints: &desired.local_endpoints,
             by_device: OnceCell::new(),
             is_releasing: &is_releasing,
@@ -631,9 +670,7 @@ impl Reconciler {
         if report.done.is_empty() {
             self.polled = Some(polled);
         }
-        if let Some(known) = &self.known {
-            self.host.renew_flow_lease(&known.objects).await;
-        }
+        self.after_check(&report).await;
         self.consistent = report.failed.is_empty() && !report.interrupted;
         self.desired_changed = false;
         self.emit_problem_changes(&report, emit);
@@ -652,6 +689,9 @@ impl Reconciler {
             // Trigger a check, which then reports the error.
             Err(_) => true,
         };
+        let maps_differ = |known: &Objects| self.host.large_maps_differ(&known.maps);
+        let known = self.known_objects().filter(|_| !self.is_audited());
+        let differs = differs || known.is_some_and(|known| maps_differ(known).unwrap_or(true));
         let unresolved = self.find_unresolved_endpoints().await;
         differs || unresolved.is_ok_and(|(missing, _)| missing != self.missing_netns)
     }

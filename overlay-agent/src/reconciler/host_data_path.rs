@@ -1,6 +1,8 @@
 //! The [`DataPath`] implementation for the real kernel. It schedules the [`Reconciler`]'s
 //! incremental passes, full checks and polls.
 
+mod periodic;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     future::pending,
@@ -9,6 +11,8 @@ use std::{
 
 use overlay_core::{
     dataplane::{
+        audit::{self, Audit},
+        check_priority::CheckPriority,
         desired::{DataPlane, DataPlaneSettings, NetnsRef},
         drift::CheckScheduler,
         endpoint_name::host_device_name,
@@ -22,8 +26,11 @@ use overlay_core::{
 };
 use overlay_ebpf::abi::{Epoch, PeerIndex, Vni};
 
+use self::periodic::MemoryRelease;
 use super::{
     ApplyOutcome, DataPath, InheritedState, PendingChanges, ReconcilerEvent,
+    auditor::Auditor,
+    desired_saver::{self, DesiredSaver},
     installed_sas::{self, InstalledSas},
     map_usage::map_usage,
     pass_times::{PassKind, PassTimes},
@@ -36,38 +43,12 @@ use crate::{
         monitor::NetlinkMonitor,
         probe_netns::ProbeNetns,
     },
-    memory,
-    reconciler::checks::{CheckError, DriftEvent, Reconciler, next_poll_delay},
+    reconciler::checks::{CheckError, DriftEvent, Reconciler, changes_host_objects},
     state::last_desired::{DesiredRecord, LastDesired},
 };
 
 /// Log target. Users filter on this name, so it does not follow the module path.
 const LOG: &str = "overlay_agent::daemon::node::applier::path";
-
-/// New desired state cancels a running check, unless the last completed check is older than this.
-/// In that case, the check scans a batch of endpoint namespaces between changes, and then finishes
-/// without interruption.
-const CHECK_STALE_AFTER: Duration = Duration::from_secs(10);
-/// Minimum number of endpoint namespaces that a check inspects between two changes once
-/// [`CHECK_STALE_AFTER`] has passed. This takes about ten milliseconds.
-const MIN_SCAN_BATCH: usize = 8;
-/// Delay between applying a change and the next check, because endpoints are often attached in
-/// quick succession. The delay is skipped if the last completed check is older than
-/// [`CHECK_STALE_AFTER`].
-const CHECK_DEBOUNCE: Duration = Duration::from_millis(250);
-/// If the last completed check is older than this, a whole check runs without interruption, and
-/// changes wait for it.
-const CHECK_OVERDUE_AFTER: Duration = Duration::from_secs(30);
-/// Delay between a change and saving the desired state to the file that `overlay dataplane show`
-/// reads.
-const SAVE_DELAY: Duration = Duration::from_millis(500);
-/// Delay between processing a data plane and returning the freed heap memory to the OS. Further
-/// work does not extend the delay.
-const MEMORY_RELEASE_DELAY: Duration = Duration::from_secs(1);
-/// Maximum interval between heap trims, because other parts of the agent also free memory.
-const MEMORY_RELEASE_INTERVAL: Duration = Duration::from_secs(10);
-/// Interval between reads of the SAs' traffic counters.
-const SA_USAGE_INTERVAL: Duration = Duration::from_secs(20);
 
 /// The [`DataPath`] that applies the desired state to this host's kernel.
 pub struct HostDataPath {
@@ -79,16 +60,12 @@ pub struct HostDataPath {
     monitor: Option<NetlinkMonitor>,
     start: Instant,
     scheduler: CheckScheduler,
+    priority: CheckPriority,
+    auditor: Auditor,
     next_poll: Instant,
-    next_usage_read: Instant,
-    /// Time at which the last completed check finished.
-    last_check: Instant,
-    /// Time at which the last change was applied.
-    last_apply: Instant,
-    /// Time of the first unsaved change to the desired state, or `None` if the saved file is up to
-    /// date.
-    dirty_since: Option<Instant>,
-    next_memory_release: Instant,
+    was_poll_cancelled: bool,
+    saver: DesiredSaver,
+    memory: MemoryRelease,
     /// Whether objects created under earlier settings may still be in the kernel.
     may_have_stale_objects: bool,
     /// All data plane settings under which objects may have been created in the kernel.
@@ -118,18 +95,18 @@ impl HostDataPath {
     ) -> Self {
         let now = Instant::now();
         Self {
+            saver: DesiredSaver::new(directories.run.clone()),
             directories,
             initial,
             reconciler: None,
             monitor: None,
             start: now,
             scheduler: CheckScheduler::new(Duration::ZERO),
+            priority: CheckPriority::default(),
+            auditor: Auditor::new(now),
             next_poll: now,
-            next_usage_read: now,
-            last_check: now,
-            last_apply: now,
-            dirty_since: None,
-            next_memory_release: now + MEMORY_RELEASE_INTERVAL,
+            was_poll_cancelled: false,
+            memory: MemoryRelease::new(now),
             may_have_stale_objects: true,
             previous_settings: Vec::new(),
             oldest_epoch: None,
@@ -163,7 +140,10 @@ impl HostDataPath {
             Some(reconciler) if reconciler.desired().settings == desired.settings => None,
             _ => Some(self.open_host(&desired)?),
         };
-        let first = self.dirty_since.is_none() && self.may_have_stale_objects;
+        let has_new_settings = !self.previous_settings.contains(&desired.settings);
+        // A restarted agent takes the claims from the file, so they must not be outdated.
+        let has_new_claims = (self.reconciler.as_ref())
+            .is_some_and(|it| it.desired().routing.floating != desired.routing.floating);
         match (&mut self.reconciler, reopened) {
             (Some(reconciler), None) => reconciler.set_desired(desired),
             (Some(reconciler), Some(host)) => {
@@ -177,12 +157,15 @@ impl HostDataPath {
                 return Err("the agent has not taken control of the kernel's data plane".into());
             }
         }
-        if first {
+        if has_new_settings {
             // Save before the first step, because `overlay dataplane clear` needs the saved
             // settings to find the overlay's objects.
             return self.save_desired();
         }
-        self.dirty_since.get_or_insert_with(Instant::now);
+        match has_new_claims {
+            true => self.saver.schedule(0),
+            false => self.schedule_save(),
+        }
         Ok(())
     }
 
@@ -206,14 +189,12 @@ impl HostDataPath {
         probes::path_mtus(desired, &reduced_mtus.unwrap_or_default())
     }
 
-    fn sync_path_mtus(&mut self) {
+    /// Passes the probed path MTUs to the reconciler. Returns whether they have changed.
+    fn sync_path_mtus(&mut self) -> bool {
         let desired = self.reconciler.as_ref().map(Reconciler::desired);
-        let Some(path_mtus) = desired.map(|desired| self.path_mtus(desired)) else {
-            return;
-        };
-        if let Some(reconciler) = &mut self.reconciler {
-            reconciler.set_path_mtus(path_mtus);
-        }
+        let path_mtus = desired.map(|desired| self.path_mtus(desired));
+        (self.reconciler.as_mut().zip(path_mtus))
+            .is_some_and(|(reconciler, path_mtus)| reconciler.set_path_mtus(path_mtus))
     }
 
     /// Returns the probe endpoints that the desired data plane needs but does not have yet.
@@ -275,17 +256,12 @@ impl HostDataPath {
 
     /// Saves the desired data plane, without its keys, to the run directory.
     fn save_desired(&mut self) -> Result<(), Message> {
-        self.dirty_since = None;
-        self.schedule_memory_release();
+        self.saver.stop();
+        self.memory.schedule();
         let Some(reconciler) = &self.reconciler else {
             return Ok(());
         };
-        let desired = reconciler.desired();
-        let record = if self.may_have_stale_objects {
-            DesiredRecord::new(desired, &self.previous_settings)
-        } else {
-            DesiredRecord::settled(desired)
-        };
+        let record = DesiredRecord::new(reconciler.desired(), &self.previous_settings);
         record
             .write(&self.directories.run)
             .map_err(|error| Message::from_display(&error))?;
@@ -293,22 +269,15 @@ impl HostDataPath {
         Ok(())
     }
 
-    fn schedule_memory_release(&mut self) {
-        self.next_memory_release = self
-            .next_memory_release
-            .min(Instant::now() + MEMORY_RELEASE_DELAY);
-    }
-
-    fn release_memory(&mut self) {
-        self.next_memory_release = Instant::now() + MEMORY_RELEASE_INTERVAL;
-        memory::trim_heap();
-    }
-
-    fn save_desired_or_warn(&mut self) {
-        if let Err(error) = self.save_desired() {
-            tracing::warn!(target: LOG, %error, "failed to save the desired state; `overlay dataplane show` will use an outdated \
-                 one");
+    fn save_desired_in_background(&mut self) {
+        if let Some(reconciler) = &self.reconciler {
+            (self.saver).save_in_background(reconciler.desired(), &self.previous_settings);
         }
+    }
+
+    fn schedule_save(&mut self) {
+        let objects = self.reconciler.as_ref().and_then(Reconciler::known_objects);
+        self.saver.schedule(objects.map_or(0, audit::map_entries));
     }
 
     /// Erases from the desired state the SA keys that the kernel has installed or rejected. If the
@@ -464,11 +433,13 @@ impl HostDataPath {
             Ok(Some(report)) if report.failed.is_empty() => {
                 self.problem = None;
                 self.erase_keys();
-                if !report.done.is_empty() {
+                self.auditor.on_incremental_pass();
+                self.renew_lease_if_needed(&report);
+                if changes_host_objects(&report) {
                     // Schedule a check to verify these steps once no change is pending.
                     self.scheduler.notified(self.start.elapsed());
+                    self.priority.on_local_change(self.start.elapsed());
                 }
-                self.last_apply = Instant::now();
                 bpf::start_grace_period();
                 tracing::debug!(target: LOG, took = ?started.elapsed(), steps = report.done.len(), "applied the desired state incrementally");
                 return self.build_outcome(Some(&report));
@@ -483,14 +454,24 @@ impl HostDataPath {
         result.unwrap_or_default()
     }
 
+    /// Renews the flow lease without delay if a pass has installed the flowtable.
+    fn renew_lease_if_needed(&mut self, report: &ReconcileReport) {
+        if (report.done.iter()).any(|step| matches!(step, Step::FlowTable(_))) {
+            self.auditor.request(Audit::FlowLease);
+        }
+    }
+
     async fn run_check(
         &mut self,
         superseded: impl Future<Output = ()>,
         changes: &PendingChanges,
         emit: &mut dyn FnMut(ReconcilerEvent),
     ) -> Option<ApplyOutcome> {
-        // Release freed memory first, because the check allocates its own copies of the data plane.
-        self.release_memory();
+        if !self.is_audited() {
+            // Release freed memory first, because the check allocates its own copies of the data
+            // plane.
+            self.memory.release(false);
+        }
         let reconciler = self.reconciler.as_mut()?;
         let started = Instant::now();
         let mut drift = |drift: DriftEvent| {
@@ -512,14 +493,17 @@ impl HostDataPath {
         }
         match result {
             Ok(report) => {
-                self.last_check = Instant::now();
+                (self.priority).on_check_finished(self.start.elapsed(), started.elapsed());
+                self.renew_lease_if_needed(&report);
                 self.disable_probes_on_failure(&report);
-                self.schedule_memory_release();
+                self.memory.schedule();
                 self.problem = None;
                 self.erase_keys();
                 if self.may_have_stale_objects && report.failed.is_empty() && !report.interrupted {
                     self.may_have_stale_objects = false;
-                    self.dirty_since.get_or_insert_with(Instant::now);
+                    let settings = self.reconciler.as_ref().map(|it| &it.desired().settings);
+                    self.previous_settings = Vec::from_iter(settings.cloned());
+                    self.schedule_save();
                 }
                 Some(self.build_outcome(Some(&report)))
             }
@@ -528,28 +512,6 @@ impl HostDataPath {
                 tracing::error!(target: LOG, "failed to check the data plane; retrying: {error:#}");
                 self.problem = Some(Message::from_display(&error));
                 Some(self.build_outcome(None))
-            }
-        }
-    }
-
-    async fn emit_sa_usage(&mut self, emit: &mut dyn FnMut(ReconcilerEvent)) {
-        self.next_usage_read = Instant::now() + SA_USAGE_INTERVAL;
-        let Some((reconciler, objects)) = self
-            .reconciler
-            .as_ref()
-            .and_then(|reconciler| Some((reconciler, reconciler.known_objects()?)))
-        else {
-            return;
-        };
-        if objects.states.is_empty() {
-            return;
-        }
-        match reconciler.host().xfrm().state_usage().await {
-            Ok(usage) => emit(ReconcilerEvent::Usage(installed_sas::usage(
-                objects, &usage,
-            ))),
-            Err(error) => {
-                tracing::warn!(target: LOG, %error, "failed to read the traffic counters of the SAs")
             }
         }
     }
@@ -588,6 +550,7 @@ impl DataPath for HostDataPath {
             .map_err(|error| Message::from_display(&error))?;
         host.preload_programs(initial.settings.map_sizes);
         let reconciler = self.reconciler.insert(Reconciler::new(host, initial));
+        reconciler.rely_on_audits();
         let objects = reconciler
             .observe_initial()
             .await
@@ -605,7 +568,7 @@ impl DataPath for HostDataPath {
         changes: &PendingChanges,
         emit: &mut dyn FnMut(ReconcilerEvent),
     ) -> ApplyOutcome {
-        self.schedule_memory_release();
+        self.memory.schedule();
         // Add probe endpoints that were already missing before this change, so that a continuous
         // stream of changes cannot delay them.
         let lacked_probes = !self.missing_probes().is_empty();
@@ -621,67 +584,8 @@ impl DataPath for HostDataPath {
     }
 
     async fn wait_for_work(&mut self) {
-        if !self.missing_probes().is_empty() {
-            return;
-        }
-        let at = tokio::time::Instant::from_std;
-        loop {
-            let next = self.dirty_since.map(|since| since + SAVE_DELAY);
-            let quiet = if self.last_check.elapsed() > CHECK_STALE_AFTER {
-                self.last_apply
-            } else {
-                self.last_apply + CHECK_DEBOUNCE
-            };
-            let check_at = quiet.max(self.start + self.scheduler.next_check_at());
-            let poll_at = quiet.max(self.next_poll);
-            let release_at = self.next_memory_release;
-            let monitor = async {
-                match &mut self.monitor {
-                    Some(monitor) => monitor.changed().await,
-                    None => pending().await,
-                }
-            };
-            let firewall = async {
-                match &self.reconciler {
-                    Some(reconciler) => reconciler.host().firewall_changed().await,
-                    None => pending().await,
-                }
-            };
-            tokio::select! {
-                // Poll the timers before the monitor, so that a flood of notifications cannot delay
-                // the check.
-                biased;
-                () = tokio::time::sleep_until(at(check_at)) => return,
-                () = tokio::time::sleep_until(at(self.next_usage_read)) => return,
-                () = tokio::time::sleep_until(at(poll_at)) => {
-                    let started = Instant::now();
-                    if let Some(reconciler) = &self.reconciler
-                        && reconciler.has_polled_drift().await
-                    {
-                        self.scheduler.on_drift_found(self.start.elapsed());
-                    }
-                    self.next_poll = Instant::now() + next_poll_delay(started.elapsed());
-                }
-                () = async {
-                    match next {
-                        Some(next) => tokio::time::sleep_until(at(next)).await,
-                        None => pending().await,
-                    }
-                } => self.save_desired_or_warn(),
-                () = tokio::time::sleep_until(at(release_at)) => self.release_memory(),
-                () = firewall => self.scheduler.notified(self.start.elapsed()),
-                notification = monitor => match notification {
-                    Ok(origin) => {
-                        tracing::trace!(target: LOG, %origin, "received a change notification from the kernel");
-                        self.scheduler.notified(self.start.elapsed());
-                    }
-                    Err(error) => {
-                        tracing::error!(target: LOG, %error, "kernel change monitoring failed; changes are detected only by the \
-                             periodic scan");
-                        self.monitor = None;
-                    }
-                },
-            }
+        if self.missing_probes().is_empty() {
+            self.wait_until_due().await;
         }
     }
 
@@ -694,40 +598,11 @@ impl DataPath for HostDataPath {
             self.add_probes().await;
             return Some(self.apply_or_check(changes, emit).await);
         }
-        if self.next_usage_read <= Instant::now() {
-            self.emit_sa_usage(emit).await;
-        }
-        if self.scheduler.next_check_at() > self.start.elapsed() {
-            return None;
-        }
-        self.sync_path_mtus();
-        let since_check = self.last_check.elapsed();
-        if since_check < CHECK_OVERDUE_AFTER
-            && let Some(reconciler) = &mut self.reconciler
-        {
-            let min_endpoints = if since_check > CHECK_STALE_AFTER {
-                MIN_SCAN_BATCH
-            } else {
-                0
-            };
-            // If the scan fails, continue with the check, which reports the error.
-            if let Ok(false) = reconciler
-                .scan_namespaces(changes.superseded(), min_endpoints)
-                .await
-            {
-                self.scheduler.notified(self.start.elapsed());
-                return None;
-            }
-        }
-        if since_check > CHECK_STALE_AFTER {
-            self.run_check(pending(), changes, emit).await
-        } else {
-            self.run_check(changes.superseded(), changes, emit).await
-        }
+        self.run_due_work(changes, emit).await
     }
 
     async fn clear(&mut self) -> Result<(), String> {
-        self.dirty_since = None;
+        self.saver.stop();
         let desired = match &self.reconciler {
             Some(reconciler) => reconciler.desired().clone(),
             None => self.initial.clone(),
@@ -750,8 +625,10 @@ impl DataPath for HostDataPath {
     }
 
     async fn shutdown(&mut self) {
-        if self.dirty_since.is_some() {
-            self.save_desired_or_warn();
+        if self.saver.stop()
+            && let Err(error) = self.save_desired()
+        {
+            desired_saver::warn(&error);
         }
     }
 }

@@ -3,7 +3,9 @@
 //! The reconciler runs on a dedicated thread, because its steps are blocking system calls and
 //! network namespaces are per thread.
 
+mod auditor;
 pub mod checks;
+mod desired_saver;
 pub mod host_data_path;
 pub mod installed_sas;
 pub mod map_usage;
@@ -19,6 +21,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::FutureExt as _;
 use overlay_core::{
     dataplane::{
         desired::{DataPlane, LocalEndpoint},
@@ -329,6 +332,18 @@ async fn run(
                     attempt,
                     ..outcome
                 }));
+                // A continuous stream of changes must not starve the checks. Yielding lets the
+                // runtime collect the kernel's notifications.
+                tokio::task::yield_now().await;
+                if !changes.is_closed()
+                    && path.wait_for_work().now_or_never().is_some()
+                    && let Some(outcome) = path.check(changes, &mut emit).await
+                {
+                    emit(ReconcilerEvent::Outcome(ApplyOutcome {
+                        attempt,
+                        ..outcome
+                    }));
+                }
             }
             None => tokio::select! {
                 biased;

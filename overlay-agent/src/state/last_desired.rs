@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize, Serializer, ser::SerializeStruct as _};
 use super::{StateError, atomic_file};
 
 const FILE_NAME: &str = "desired.json";
+const MAX_INDENTED_ENDPOINTS: usize = 4096;
 const REMEDY: &str = "remove the file and apply the data plane again";
 
 /// The last applied data plane, as read from its file. The SAs have key IDs instead of keys.
@@ -103,7 +104,12 @@ impl<'a> DesiredRecord<'a> {
 
     pub fn write(&self, run_dir: &Path) -> Result<(), StateError> {
         atomic_file::replace_with(&path(run_dir), |file| {
-            serde_json::to_writer_pretty(file, self).map_err(Into::into)
+            // The run directory is in memory, and indentation doubles the size of the file.
+            let written = match self.desired.remote_endpoints.len() > MAX_INDENTED_ENDPOINTS {
+                true => serde_json::to_writer(file, self),
+                false => serde_json::to_writer_pretty(file, self),
+            };
+            written.map_err(Into::into)
         })
     }
 }

@@ -8,14 +8,16 @@
 //! 4. [`admit`] removes the SAs that would reuse a key.
 //! 5. [`diff`] computes the ordered [`step`]s, which obey the safety rules in [`guard`].
 //! 6. [`reconcile`] executes the steps in [`batch`]es.
-//! 7. [`drift`] detects later changes by other software.
+//! 7. [`drift`] detects later changes by other software, with the help of [`audit`]s.
 //!
 //! Tables that grow with the cluster are [`shared_map`](crate::shared_map)s. The hidden endpoints
 //! that monitor the data path are defined in [`probes`].
 
 pub mod admit;
+pub mod audit;
 pub mod batch;
 pub mod chained;
+pub mod check_priority;
 pub mod cluster_ips;
 pub mod compile;
 pub mod copy_on_write;

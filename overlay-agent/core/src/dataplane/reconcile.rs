@@ -172,7 +172,7 @@ const MAX_PASSES: usize = 3;
 
 /// The kernel objects and underlay state as last observed, updated with the steps executed since
 /// then.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct KernelSnapshot {
     pub objects: Objects,
     pub underlay: UnderlayState,

@@ -5,7 +5,7 @@ use std::{
     path::Path,
 };
 
-use overlay_core::{dataplane::objects::Change, shared_map::SharedMap};
+use overlay_core::dataplane::objects::Change;
 use overlay_ebpf::abi::{
     self, ABI_VERSION, Address, AddressKey, Config, Endpoint, EndpointKey, FloodKey, FloodTarget,
     LocalPort, LocalPortKey, Membership, MembershipKey, Network, NetworkKey, Peer, PeerKey,
@@ -24,7 +24,7 @@ use super::{
     pinned_table::{open_table, table},
     services::ServiceMaps,
     single::SingleEntryMap,
-    table::{Table, TableDigest, from_array, to_array},
+    table::{Table, from_array, to_array},
     trie::{LENGTH_SIZE, Trie, trie},
 };
 
@@ -51,15 +51,15 @@ pub struct Maps {
     backend_flags: BackendFlagWriter,
 }
 
-/// A digest of all maps' contents, for detecting changes without keeping a copy.
+/// The contents of the maps that do not grow with the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct MapsDigest {
+pub struct SmallMaps {
     config: Option<Config>,
+    local_ports: BTreeMap<LocalPortKey, LocalPort>,
+    networks: BTreeMap<NetworkKey, Network>,
     prefixes: BTreeMap<PrefixKey, Address>,
     service_ranges: BTreeMap<PortRangeKey, Service>,
     published_ports: BTreeMap<PortRangeKey, u32>,
-    tables: [TableDigest; 9],
-    service_maps: Option<[TableDigest; 2]>,
 }
 
 /// A snapshot of the maps' contents. Devices appear as raw ifindexes.
@@ -125,23 +125,24 @@ impl Maps {
         })
     }
 
-    /// Computes a digest of the maps without keeping a copy of the large tables.
-    pub fn digest(&self) -> Result<MapsDigest, BpfError> {
+    /// Reads the maps that do not grow with the cluster.
+    pub fn read_small(&self) -> Result<SmallMaps, BpfError> {
         let Self {
             config,
             local_ports,
             networks,
-            addresses,
             prefixes,
-            endpoints,
-            peers,
-            flood_lists,
-            sas,
-            vteps,
-            memberships,
-            service_maps,
             service_ranges,
             published_ports,
+            // `map_entries::LargeMaps` reads these maps.
+            addresses: _,
+            endpoints: _,
+            peers: _,
+            flood_lists: _,
+            sas: _,
+            vteps: _,
+            memberships: _,
+            service_maps: _,
             // These maps have no desired state of their own. The flow lease expires by itself, and
             // the number of CPUs for ESP steering is part of `config`.
             flow_lease: _,
@@ -149,26 +150,13 @@ impl Maps {
             external_connections: _,
             backend_flags: _,
         } = self;
-        Ok(MapsDigest {
+        Ok(SmallMaps {
             config: config.get()?,
+            local_ports: local_ports.read()?,
+            networks: networks.read()?,
             prefixes: prefixes.read()?,
             service_ranges: service_ranges.read()?,
             published_ports: published_ports.read()?,
-            tables: [
-                local_ports.digest()?,
-                networks.digest()?,
-                addresses.digest()?,
-                endpoints.digest()?,
-                peers.digest()?,
-                flood_lists.digest()?,
-                sas.digest()?,
-                vteps.digest()?,
-                memberships.digest()?,
-            ],
-            service_maps: match service_maps {
-                Some(maps) => Some([maps.services.digest()?, maps.backends.digest()?]),
-                None => None,
-            },
         })
     }
 
@@ -237,18 +225,9 @@ impl PeerMap {
         Ok(existed)
     }
 
-    /// Reads all peers. See [`Table::read_reusing`].
-    pub fn read_reusing<W: PartialEq>(
-        &self,
-        known: &SharedMap<PeerKey, W>,
-        convert: impl Fn(Peer) -> W,
-    ) -> Result<SharedMap<PeerKey, W>, BpfError> {
-        self.peers.read_reusing(known, convert)
-    }
-
-    /// Computes a digest of all peers. See [`Table::digest`].
-    pub fn digest(&self) -> Result<TableDigest, BpfError> {
-        self.peers.digest()
+    /// Returns read access to the peers, without their counters.
+    pub const fn table(&self) -> &table!(PeerKey => Peer) {
+        &self.peers
     }
 
     pub(super) fn stats(&self) -> Result<BTreeMap<PeerKey, PeerStats>, BpfError> {

@@ -65,7 +65,7 @@ pub use self::{
     events::{DropEvents, RingBufReader, enable_capture, monotonic_now},
     grace::start_grace_period,
     loader::{Loader, PreloadedPrograms},
-    maps::{ConfigMap, Maps, MapsDigest, ObservedMaps, PeerMap, peer_underlay_ifindexes},
+    maps::{ConfigMap, Maps, ObservedMaps, PeerMap, SmallMaps, peer_underlay_ifindexes},
     netlink::NetlinkError,
     pinned::PinnedBpf,
     probe::{attach_redirect_peer_probe, is_jit_enabled, supports_decap_l3, supports_tcx},

@@ -20,7 +20,7 @@ use super::{
     error::{BpfError, ForeignProgram},
     events::DropEvents,
     hook::{self, Hook, PROGRAMS, XdpMode},
-    maps::{Maps, MapsDigest, ObservedMaps},
+    maps::{Maps, ObservedMaps},
     netlink::Netlink,
     pin_root::{self, PinRoot},
     sys::{self, LinkInfo},
@@ -140,11 +140,6 @@ impl PinnedBpf {
     /// Reads a snapshot of the maps, excluding counters.
     pub fn observe_maps(&self) -> Result<ObservedMaps, BpfError> {
         self.maps.observe()
-    }
-
-    /// Computes a digest of the maps' entries, for change detection.
-    pub fn digest_maps(&self) -> Result<MapsDigest, BpfError> {
-        self.maps.digest()
     }
 
     /// Returns the packets and bytes dropped since the data plane was loaded, by reason and

@@ -6,7 +6,6 @@
 use std::{
     collections::BTreeMap,
     fmt::Write as _,
-    hash::{DefaultHasher, Hasher as _},
     io,
     marker::PhantomData,
     os::fd::{AsFd as _, BorrowedFd, OwnedFd},
@@ -33,28 +32,6 @@ pub struct Table<K, V, const KS: usize, const VS: usize> {
     /// A duplicate descriptor of `map`, for the batch reads that aya does not offer.
     fd: OwnedFd,
     types: PhantomData<fn() -> (K, V)>,
-}
-
-/// An order-independent digest of a map's entries. It detects writes by other software without
-/// keeping a copy of tens of thousands of entries.
-///
-/// The hash is not cryptographic, because a process with write access to the map gains nothing from
-/// a collision.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct TableDigest {
-    entries: u64,
-    /// The wrapping sum of the hashes of all entries.
-    sum: u64,
-}
-
-impl TableDigest {
-    fn add(&mut self, key: &[u8], value: &[u8]) {
-        let mut hash = DefaultHasher::new();
-        hash.write(key);
-        hash.write(value);
-        self.entries += 1;
-        self.sum = self.sum.wrapping_add(hash.finish());
-    }
 }
 
 /// Whether a new entry could reuse memory that a BPF program is still reading. See
@@ -201,30 +178,51 @@ where
         Ok(entries.into_iter().collect())
     }
 
-    /// Reads all entries and maps their values with `convert`. If the result equals `known`,
-    /// returns a clone that shares the memory of `known`.
-    pub fn read_reusing<W: PartialEq>(
+    /// Reads all entries and maps their values with `convert`. The result shares the unchanged
+    /// entries with `known`.
+    pub fn read_reusing<W: Clone + PartialEq>(
         &self,
         known: &SharedMap<K, W>,
         convert: impl Fn(V) -> W,
     ) -> Result<SharedMap<K, W>, BpfError> {
-        let (mut same, mut entries) = (0, 0);
+        let (mut present, mut changed) = (Vec::with_capacity(known.len()), Vec::new());
         self.for_each(|key, value| {
             let (key, value) = self.decode_entry(key, value)?;
-            entries += 1;
-            same += usize::from(known.get(&key) == Some(&convert(value)));
+            let (before, value) = (known.get(&key), convert(value));
+            present.extend(before.map(|_| key));
+            if before != Some(&value) {
+                changed.push((key, value));
+            }
             Ok(())
         })?;
-        if same == entries && same == known.len() {
-            return Ok(known.clone());
+        if present.is_empty() {
+            return Ok(changed.into_iter().collect());
         }
-        let mut all = Vec::with_capacity(entries);
-        self.for_each(|key, value| {
-            let (key, value) = self.decode_entry(key, value)?;
-            all.push((key, convert(value)));
-            Ok(())
-        })?;
-        Ok(all.into_iter().collect())
+        let mut entries = known.clone();
+        if present.len() < known.len() {
+            present.sort_unstable();
+            let mut present = present.iter().peekable();
+            entries.retain(|key, _| present.next_if_eq(&key).is_some());
+        }
+        entries.extend(changed);
+        Ok(entries)
+    }
+
+    /// Looks up the keys whose entries differ between `before` and `observed`, and returns whether
+    /// any of them differs from `now`.
+    pub fn differs<W: PartialEq>(
+        &self,
+        [before, observed, now]: [&SharedMap<K, W>; 3],
+        convert: impl Fn(V) -> W,
+    ) -> Result<bool, BpfError> {
+        for suspect in before.diff(observed) {
+            let expected = now.get(suspect.key);
+            if suspect.new != expected && self.get(suspect.key)?.map(&convert).as_ref() != expected
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     fn decode_entry(&self, key: &[u8; KS], value: &[u8; VS]) -> Result<(K, V), BpfError> {
@@ -232,16 +230,6 @@ where
             from_array(self.name, "key", key, key)?,
             from_array(self.name, "value", key, value)?,
         ))
-    }
-
-    /// Computes a digest of all entries without storing them.
-    pub fn digest(&self) -> Result<TableDigest, BpfError> {
-        let mut digest = TableDigest::default();
-        self.for_each(|key, value| {
-            digest.add(key, value);
-            Ok(())
-        })?;
-        Ok(digest)
     }
 
     fn for_each(
@@ -332,21 +320,6 @@ mod tests {
     use overlay_ebpf::abi::{Vtep, VtepRole};
 
     use super::*;
-
-    #[test]
-    fn bpf_map_digest_is_independent_of_entry_order() {
-        let digest_of = |entries: &[(u8, u8)]| {
-            let mut digest = TableDigest::default();
-            for (key, value) in entries {
-                digest.add(&[*key], &[*value]);
-            }
-            digest
-        };
-        assert_eq!(digest_of(&[(1, 2), (3, 4)]), digest_of(&[(3, 4), (1, 2)]));
-        for other in [&[(1, 2)][..], &[(1, 4), (3, 2)], &[(1, 2), (3, 5)], &[]] {
-            assert_ne!(digest_of(&[(1, 2), (3, 4)]), digest_of(other));
-        }
-    }
 
     #[test]
     fn invalid_enum_in_bpf_map_is_reported_with_map_name_and_key() {

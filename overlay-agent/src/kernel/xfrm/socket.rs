@@ -34,6 +34,8 @@ const NLMSGERR_ATTR_MSG: u16 = 1;
 
 pub(in crate::kernel) struct NetlinkSocket {
     socket: TokioSocket,
+    /// The netlink port ID, which the kernel copies into the notifications that a request causes.
+    pub(super) port: u32,
     sequence: u32,
 }
 
@@ -78,7 +80,7 @@ impl NetlinkSocket {
     /// Opens a socket for a netlink family, such as `NETLINK_XFRM`.
     pub(in crate::kernel) fn open(family: isize) -> io::Result<Self> {
         let mut socket = TokioSocket::new(family)?;
-        socket.socket_mut().bind_auto()?;
+        let port = socket.socket_mut().bind_auto()?.port_number();
         socket.socket_ref().connect(&SocketAddr::new(0, 0))?;
         // Without `NETLINK_CAP_ACK`, an error response would echo the whole request, including the
         // key.
@@ -86,6 +88,7 @@ impl NetlinkSocket {
         socket.socket_ref().set_ext_ack(true)?;
         Ok(Self {
             socket,
+            port,
             sequence: 0,
         })
     }

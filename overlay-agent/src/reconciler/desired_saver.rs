@@ -1,0 +1,83 @@
+//! Saves the desired data plane to the run directory without delaying changes.
+
+use std::{
+    path::PathBuf,
+    thread::{self, JoinHandle},
+    time::{Duration, Instant},
+};
+
+use overlay_core::dataplane::desired::{DataPlane, DataPlaneSettings};
+
+use crate::state::last_desired::DesiredRecord;
+
+/// Log target. Users filter on this name, so it does not follow the module path.
+const LOG: &str = "overlay_agent::daemon::node::applier::path";
+
+/// Minimum and maximum delay between a change and the start of the write.
+const MIN_DELAY: Duration = Duration::from_millis(500);
+const MAX_DELAY: Duration = Duration::from_secs(15);
+/// The delay per BPF map entry. It is about 50 times the time needed to write the entry's source.
+const DELAY_PER_ENTRY: Duration = Duration::from_micros(32);
+
+/// Writes the file that `overlay dataplane show` and a restarted agent read.
+pub struct DesiredSaver {
+    directory: PathBuf,
+    /// When the next write is due, or `None` if no change is unsaved.
+    due_at: Option<Instant>,
+    writer: Option<JoinHandle<()>>,
+}
+
+impl DesiredSaver {
+    pub const fn new(directory: PathBuf) -> Self {
+        Self {
+            directory,
+            due_at: None,
+            writer: None,
+        }
+    }
+
+    pub const fn due_at(&self) -> Option<Instant> {
+        self.due_at
+    }
+
+    /// Schedules a write after a change. The delay grows with `entries`, the number of map entries.
+    pub fn schedule(&mut self, entries: usize) {
+        let delay = DELAY_PER_ENTRY * u32::try_from(entries).unwrap_or(u32::MAX);
+        let at = Instant::now() + delay.clamp(MIN_DELAY, MAX_DELAY);
+        self.due_at = Some(self.due_at.map_or(at, |due| due.min(at)));
+    }
+
+    /// Starts a write on another thread. Postpones it if the previous write is still running.
+    /// `previous` is the argument of [`DesiredRecord::new`].
+    pub fn save_in_background(&mut self, desired: &DataPlane, previous: &[DataPlaneSettings]) {
+        self.due_at = Some(Instant::now() + MIN_DELAY);
+        if self.writer.as_ref().is_some_and(|it| !it.is_finished()) {
+            return;
+        }
+        let (desired, previous) = (desired.clone(), previous.to_vec());
+        let directory = self.directory.clone();
+        let writer = thread::Builder::new().name("save".into()).spawn(move || {
+            if let Err(error) = DesiredRecord::new(&desired, &previous).write(&directory) {
+                warn(&error);
+            }
+        });
+        match writer {
+            Ok(writer) => (self.writer, self.due_at) = (Some(writer), None),
+            Err(error) => warn(&error),
+        }
+    }
+
+    /// Waits for a running write and cancels a scheduled one, so that the caller can replace or
+    /// remove the file. Returns whether a write was scheduled.
+    pub fn stop(&mut self) -> bool {
+        if let Some(writer) = self.writer.take() {
+            let _panicked = writer.join();
+        }
+        self.due_at.take().is_some()
+    }
+}
+
+pub fn warn(error: &dyn std::fmt::Display) {
+    tracing::warn!(target: LOG, %error, "failed to save the desired state; `overlay dataplane show` will use an outdated \
+         one");
+}
