@@ -65,7 +65,7 @@ pub struct CountedFlow {
     /// The service address to which the client connected, or all zeros. It is set only on the
     /// client's host.
     pub service: Ip,
-    /// Time of the last packet, in nanoseconds of `CLOCK_MONOTONIC`.
+    /// Time of the last packet, in nanoseconds of `CLOCK_MONOTONIC`. It may lag by one timer tick.
     pub seen: u64,
     /// Node index of the remote host, or 0 if the flow has no remote host or that host is not known
     /// yet.
@@ -181,6 +181,7 @@ const fn seq_before(one: u32, other: u32) -> bool {
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Pod, Zeroable)]
 pub struct CountedPacket {
+    /// Unused. It keeps the layout of the pinned map.
     pub headers: [u16; MAX_HEADERS_LEN / 2],
     pub segment: Segment,
     pub key: CountedFlowKey,

@@ -19,6 +19,10 @@ pub const FLOWS: usize = 1 << 10;
 /// Number of entries per CPU in `next_hops`.
 pub const NEXT_HOPS: usize = 1 << 8;
 
+/// The bit that is flipped in a cache entry's `generation` while flow monitoring counts the frames
+/// that use the entry. Other flows then need no separate test for monitoring.
+pub const COUNTED_GENERATION: u64 = 1 << 62;
+
 /// Value of `sent_flows`: the cached forwarding decision for frames from a local endpoint to one
 /// destination MAC address.
 #[repr(C)]

@@ -38,7 +38,7 @@ pub use endpoint::{
     Address, AddressKey, Endpoint, EndpointKey, LocalPort, LocalPortKey, Location, PrefixKey,
 };
 pub use event::{DropEvent, DroppedPacket, SNAP_LEN, Watch};
-pub use flow_cache::{FLOWS, NEXT_HOPS, NextHop, ReceivedFlow, SentFlow};
+pub use flow_cache::{COUNTED_GENERATION, FLOWS, NEXT_HOPS, NextHop, ReceivedFlow, SentFlow};
 pub use flow_lease::FlowLease;
 pub use ids::{Epoch, IdError, Lane, MacAddr, ParseMacAddrError, PeerIndex, Slot, Spi, Vni};
 pub use network::{

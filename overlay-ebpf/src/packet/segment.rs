@@ -10,9 +10,20 @@ use super::{
     tuple::{Packet, Transport},
 };
 
-/// Number of bytes read from the start of a frame. It is a power of two so that the verifier can
-/// bound accesses.
+/// An upper bound on the number of bytes that are read from the start of a frame.
 pub const MAX_HEADERS_LEN: usize = 128;
+
+/// The headers of a frame, as 16-bit words in memory order.
+pub trait Headers {
+    /// Returns the `N` words at the byte offset `offset`, or `None` if the frame ends before them.
+    fn words<const N: usize>(&self, offset: usize) -> Option<&[u16; N]>;
+}
+
+impl<const WORDS: usize> Headers for [u16; WORDS] {
+    fn words<const N: usize>(&self, offset: usize) -> Option<&[u16; N]> {
+        self.get(offset / 2..)?.first_chunk()
+    }
+}
 
 /// The fields of an IP packet that flow monitoring uses. Both ports are 0 if the packet has none,
 /// as in a non-first fragment or an ICMP error.
@@ -31,50 +42,53 @@ pub struct Segment {
 }
 
 impl Segment {
-    /// Parses a frame of `length` bytes from its first 16-bit words in memory order. Returns
-    /// `false` if the frame is not an IP packet.
+    /// Parses a frame of `length` bytes. Returns `false` if the frame is not an IP packet.
     #[inline(always)]
-    pub fn read(&mut self, frame: &[u16; MAX_HEADERS_LEN / 2], length: u32) -> bool {
+    pub fn read(&mut self, frame: &impl Headers, length: u32) -> bool {
         self.packet.flags = 0;
-        match u16::from_be(frame[6]) {
+        let ether_type = frame.words(12).map_or(0, |&[it]| u16::from_be(it));
+        match ether_type {
             ether_type::IPV4 if length >= 14 + 20 => {
-                let has_no_options = self.packet.read_ipv4(words_at::<7, _>(frame));
+                let Some(header) = frame.words(14) else {
+                    return false;
+                };
+                let has_no_options = self.packet.read_ipv4(header);
                 self.packet.set_ports(0, 0);
                 if has_no_options && !self.packet.has(Packet::LATER) {
-                    let stated = u32::from(u16::from_be(frame[8]));
-                    self.read_transport(
-                        words_at::<17, _>(frame),
-                        payload_len(stated, 20, length - 14 - 20),
-                    );
+                    let stated = u32::from(u16::from_be(header[1]));
+                    self.read_transport(frame, 14 + 20, payload_len(stated, 20, length - 14 - 20));
                 }
                 true
             }
             ether_type::IPV6 if length >= 14 + 40 => {
-                let is_valid = self.packet.read_ipv6(words_at::<7, _>(frame));
-                self.packet.set_ports(0, 0);
-                let stated = u32::from(u16::from_be(frame[9]));
-                // Restore the protocol. `set_ports` replaced ICMPv6 with ICMP, but `read_transport`
-                // must distinguish the two.
-                self.packet.tuple.protocol = frame[10].to_ne_bytes()[0].into();
-                self.read_transport(
-                    words_at::<27, _>(frame),
-                    payload_len(stated, 0, length - 14 - 40),
-                );
+                let Some(header) = frame.words(14) else {
+                    return false;
+                };
+                let is_valid = self.packet.read_ipv6(header);
+                let stated = u32::from(u16::from_be(header[2]));
+                self.read_transport(frame, 14 + 40, payload_len(stated, 0, length - 14 - 40));
                 is_valid
             }
             _ => false,
         }
     }
 
+    /// Parses the transport header at `offset`, where `length` bytes of IP payload begin.
     #[inline(always)]
-    fn read_transport(&mut self, header: &[u16; tcp::HEADER_LEN / 2], length: u32) {
-        let &[a, b, s0, s1, a0, a1, offset_flags, ..] = header;
-        if length < 8 || self.packet.read_transport(&[a, b, s0, s1]) != Transport::Ports {
+    fn read_transport(&mut self, frame: &impl Headers, offset: usize, length: u32) {
+        let first = frame.words(offset).filter(|_| length >= 8);
+        if first.is_none_or(|first| self.packet.read_transport(first) != Transport::Ports) {
             return self.packet.set_ports(0, 0);
         }
+        if self.packet.tuple.protocol != u64::from(TCP) {
+            return;
+        }
+        let Some(&[_, _, s0, s1, a0, a1, offset_flags]) = frame.words(offset) else {
+            return;
+        };
         let [offset, flags] = offset_flags.to_ne_bytes();
         let header = u32::from(offset >> 4) * 4;
-        if self.packet.tuple.protocol != u64::from(TCP) || length < header.max(20) {
+        if length < header.max(tcp::HEADER_LEN as u32) {
             return;
         }
         let number = |high, low| u32::from(u16::from_be(high)) << 16 | u32::from(u16::from_be(low));
@@ -95,12 +109,6 @@ fn payload_len(stated: u32, header_len: u32, available: u32) -> u32 {
         .wrapping_sub(header_len + 1)
         .saturating_add(1)
         .min(available)
-}
-
-#[inline(always)]
-fn words_at<const AT: usize, const N: usize>(frame: &[u16; MAX_HEADERS_LEN / 2]) -> &[u16; N] {
-    const { assert!(AT + N <= MAX_HEADERS_LEN / 2) };
-    frame[AT..].first_chunk().unwrap_or(const { &[0; N] })
 }
 
 #[cfg(test)]

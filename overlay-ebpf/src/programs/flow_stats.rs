@@ -1,24 +1,19 @@
 //! Per-flow traffic statistics, which are collected only while flow monitoring is on.
 //!
-//! This module is called only on a flow cache miss. While monitoring is on, lookup results are not
-//! cached, so every frame is counted. While it is off, cached flows never reach this code.
+//! Flows that are resolved while monitoring is on get a marked flow cache entry
+//! ([`COUNTED_GENERATION`](overlay_ebpf::abi::COUNTED_GENERATION)). Other cached flows never reach
+//! this code.
 
-use core::hint::black_box;
-
-use aya_ebpf::{
-    bindings::__sk_buff,
-    helpers::{bpf_ktime_get_ns, bpf_skb_load_bytes},
-    programs::TcContext,
-};
+use aya_ebpf::{bindings::__sk_buff, helpers::bpf_ktime_get_ns, programs::TcContext};
 use overlay_ebpf::{
     abi::{CountedFlow, DropReason, FlowEnd, LocalPortKey, Vni},
-    packet::{segment::MAX_HEADERS_LEN, tcp},
+    packet::{segment::Headers, tcp},
 };
 
 use super::{
     atomic::add,
     connection_table,
-    frame::SkBuffFields as _,
+    frame::{self, SkBuffFields as _},
     maps,
     outer::{self, Outer},
     report::Drop,
@@ -51,7 +46,7 @@ const UNATTRIBUTABLE_REASONS: u64 = 1 << DropReason::CleartextEncryptedVni as u3
 /// host. Returns whether flow monitoring is on.
 #[inline(always)]
 pub fn count_sent(ctx: &TcContext, vni: u32, peer: u32) -> bool {
-    maps::is_counting() && count_frame(ctx.skb.skb, vni, peer, 0).is_true()
+    count_frame(ctx.skb.skb, vni, peer, 0).is_true()
 }
 
 /// Counts a frame from an endpoint that failed validation.
@@ -78,8 +73,9 @@ pub fn count_too_big(skb: *mut __sk_buff) {
 }
 
 /// Counts the inner frame of a packet from a peer. `reason` is set if the frame is dropped.
+/// Returns whether flow monitoring is on.
 #[inline(always)]
-pub fn count_received(ctx: &TcContext, outer: &Outer, reason: Option<DropReason>) {
+pub fn count_received(ctx: &TcContext, outer: &Outer, reason: Option<DropReason>) -> bool {
     let offset = if outer.ipv6 {
         outer::V6_LEN
     } else {
@@ -87,9 +83,7 @@ pub fn count_received(ctx: &TcContext, outer: &Outer, reason: Option<DropReason>
     };
     let outcome = reason.map_or(0, |reason| reason as u32) | RECEIVED;
     let vni_offset = outer.vni | (offset as u32) << 24;
-    if maps::is_counting() {
-        count_frame(ctx.skb.skb, vni_offset, outer.peer, outcome);
-    }
+    count_frame(ctx.skb.skb, vni_offset, outer.peer, outcome).is_true()
 }
 
 /// Global function that counts one frame. Returns whether flow monitoring is on.
@@ -99,15 +93,16 @@ pub fn count_received(ctx: &TcContext, outer: &Outer, reason: Option<DropReason>
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn count_frame(skb: *mut __sk_buff, vni_offset: u32, peer: u32, outcome: u32) -> Bool {
-    if skb.is_null() || !maps::is_counting() {
+    let (false, Some(now)) = (skb.is_null(), maps::counting_time()) else {
         return Bool::False;
-    }
+    };
     if UNATTRIBUTABLE_REASONS >> (outcome & 63) & 1 != 0 {
         return Bool::True;
     }
     let sender = parse_counted_packet(skb, vni_offset);
     if sender as i32 >= 0 {
-        update_flow_counters(skb, (vni_offset >> 24) << 1 | sender as u32, peer, outcome);
+        let offset_sender = (vni_offset >> 24) << 1 | sender as u32;
+        update_flow_counters(skb, offset_sender, peer, outcome, now);
     }
     Bool::True
 }
@@ -120,6 +115,19 @@ enum Sender {
     None = -1,
     First = 0,
     Second = 1,
+}
+
+/// The frame that starts at `offset` in a packet. Its headers must be in the linear part.
+struct FrameAt<'a> {
+    ctx: &'a TcContext,
+    offset: usize,
+}
+
+impl Headers for FrameAt<'_> {
+    #[inline(always)]
+    fn words<const N: usize>(&self, offset: usize) -> Option<&[u16; N]> {
+        frame::words(self.ctx, self.offset + offset)
+    }
 }
 
 /// Global function that parses the frame into the `counted_packet` scratch entry.
@@ -140,22 +148,11 @@ extern "C" fn parse_counted_packet(skb: *mut __sk_buff, vni_offset: u32) -> Send
     if vni < Vni::MIN || ctx.len() <= offset {
         return Sender::None;
     }
-    let length = ctx.len() - offset;
-    // The mask proves to the verifier that the length is not 0. Before Linux 6.2, it cannot infer
-    // that from a comparison.
-    let load_len =
-        (black_box(length.min(MAX_HEADERS_LEN as u32) - 1) & (MAX_HEADERS_LEN as u32 - 1)) + 1;
-    // SAFETY: `load_len` is at most the size of `scratch.headers`. The context pointer comes from
-    // the kernel.
-    let failed = unsafe {
-        bpf_skb_load_bytes(
-            skb.cast(),
-            offset,
-            scratch.headers.as_mut_ptr().cast(),
-            load_len,
-        )
+    let frame = FrameAt {
+        ctx: &ctx,
+        offset: offset as usize,
     };
-    if failed != 0 || !scratch.segment.read(&scratch.headers, length) {
+    if !scratch.segment.read(&frame, ctx.len() - offset) {
         return Sender::None;
     }
     scratch.segment.packet.tuple.device = ifindex;
@@ -174,6 +171,7 @@ extern "C" fn update_flow_counters(
     offset_sender: u32,
     peer: u32,
     outcome: u32,
+    now: u64,
 ) -> Unit {
     let (false, Some(scratch)) = (skb.is_null(), maps::counted_packet(0)) else {
         return Unit::Unit;
@@ -194,8 +192,7 @@ extern "C" fn update_flow_counters(
     if flow.seen == 0 {
         flow.ends[offset_sender as usize & 1].flags = FlowEnd::FIRST;
     }
-    // SAFETY: the helper has no preconditions.
-    flow.seen = unsafe { bpf_ktime_get_ns() };
+    flow.seen = now;
     if peer != 0 {
         flow.peer = peer;
     }
@@ -217,9 +214,10 @@ extern "C" fn update_flow_counters(
         add(&mut end.packets, packets.wrapping_neg());
         add(&mut end.bytes, bytes.wrapping_neg());
     }
-    if reason == 0 {
+    let is_new_sender = outcome & RECEIVED == 0 && !end.has(FlowEnd::LOCAL);
+    if reason == 0 && (is_new_sender || scratch.segment.packet.flags != 0) {
         track_flow_state(flow, offset_sender, packets, outcome);
-    } else if outcome & RECEIVED == 0 {
+    } else if is_new_sender {
         end.flags |= FlowEnd::LOCAL;
     }
     Unit::Unit
@@ -243,7 +241,8 @@ extern "C" fn track_flow_state(
     let flags = segment.packet.flags as u8;
     let is_first = outcome & RECEIVED == 0 && !flow.ends[sender].has(FlowEnd::LOCAL);
     if flags != 0 {
-        let now = flow.seen;
+        // SAFETY: the helper has no preconditions.
+        let now = unsafe { bpf_ktime_get_ns() };
         flow.ends[sender ^ 1].receive(segment, now);
         if flow.ends[sender].send(segment, now) {
             add(&mut flow.ends[sender].retransmits, packets);

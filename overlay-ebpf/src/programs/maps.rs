@@ -242,13 +242,19 @@ macro_rules! counted_entry {
 counted_entry!(counted_flow, COUNTED_FLOWS);
 counted_entry!(counted_pair, COUNTED_PAIRS);
 
+/// Returns the time of the last timer tick in nanoseconds, or `None` if flow monitoring is off.
+#[inline(always)]
+pub fn counting_time() -> Option<u64> {
+    let counting = COUNTING.get(0).filter(|counting| counting.until != 0)?;
+    // SAFETY: the helper has no preconditions.
+    let now = unsafe { bpf_ktime_get_coarse_ns() };
+    (counting.until > now).then_some(now)
+}
+
 /// Whether flow monitoring is on.
 #[inline(always)]
 pub fn is_counting() -> bool {
-    COUNTING.get(0).is_some_and(|counting| {
-        // SAFETY: the helper has no preconditions.
-        counting.until != 0 && counting.until > unsafe { bpf_ktime_get_coarse_ns() }
-    })
+    counting_time().is_some()
 }
 
 /// Number of entries in `connections`. The read is volatile because the loader overwrites the

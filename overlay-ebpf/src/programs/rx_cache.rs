@@ -5,7 +5,7 @@
 
 use aya_ebpf::programs::TcContext;
 use overlay_ebpf::{
-    abi::{Config, DropReason, FLOWS, ReceivedFlow},
+    abi::{COUNTED_GENERATION, Config, DropReason, FLOWS, ReceivedFlow},
     packet::{
         flow_key::{self, FlowKey},
         outer as headers,
@@ -54,20 +54,25 @@ fn try_lookup(ctx: &TcContext, config: &Config, path: Path, spi: u32) -> Option<
     };
     let generation = maps::generation();
     let flow = maps::received_flow(key.slot(FLOWS))?;
+    let mark = flow.generation ^ generation;
     if generation != 0
-        && flow.generation == generation
+        && mark & !COUNTED_GENERATION == 0
         && flow.key == key
         && flow.vteps == vteps
         && flow.spi == spi
     {
         let &[high, low] = ctx.bytes::<2>(outer::V4_LEN + 12)?;
+        let outer = Outer {
+            ipv6: false,
+            dscp_ecn: outer.dscp_ecn,
+            peer: flow.peer,
+            vni: outer.vni,
+        };
+        if mark != 0 && !flow_stats::count_received(ctx, &outer, None) {
+            flow.generation = generation;
+        }
         return Some(CacheLookup::Hit(
-            Outer {
-                ipv6: false,
-                dscp_ecn: outer.dscp_ecn,
-                peer: flow.peer,
-                vni: outer.vni,
-            },
+            outer,
             Delivery {
                 peer: flow.peer,
                 target: Target::Endpoint {
@@ -81,9 +86,6 @@ fn try_lookup(ctx: &TcContext, config: &Config, path: Path, spi: u32) -> Option<
     flow.key = key;
     flow.vteps = vteps;
     flow.spi = spi;
-    // While flow monitoring is on, every frame must reach `resolve` to be counted. An entry with
-    // generation 0 never matches.
-    let generation = if maps::is_counting() { 0 } else { generation };
     Some(CacheLookup::Miss(Some(CacheEntry { flow, generation })))
 }
 
@@ -100,13 +102,16 @@ pub fn resolve(
         flow_stats::count_received(ctx, outer, Some(*reason));
     })?;
 
+    let is_counted = flow_stats::count_received(ctx, outer, None);
     if let Some(CacheEntry { flow, generation }) = entry
         && let Target::Endpoint { ifindex } = delivery.target
     {
         flow.peer = delivery.peer;
         flow.ifindex = ifindex;
-        flow.generation = generation;
+        flow.generation = match is_counted {
+            true => generation ^ COUNTED_GENERATION,
+            false => generation,
+        };
     }
-    flow_stats::count_received(ctx, outer, None);
     Ok(delivery)
 }

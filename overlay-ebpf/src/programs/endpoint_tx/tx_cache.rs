@@ -6,8 +6,8 @@ use core::ops::ControlFlow;
 use aya_ebpf::{bindings::__sk_buff, programs::TcContext};
 use overlay_ebpf::{
     abi::{
-        Direction, DropReason, EndpointKey, FLOWS, LocalPortKey, Location, MacAddr, NetworkFlags,
-        NetworkKey, PeerKey, SentFlow,
+        COUNTED_GENERATION, Direction, DropReason, EndpointKey, FLOWS, LocalPortKey, Location,
+        MacAddr, NetworkFlags, NetworkKey, PeerKey, SentFlow,
     },
     packet::{
         ethernet::{Ethernet, ether_type},
@@ -37,6 +37,8 @@ impl Resolution {
     const CACHEABLE: Self = Self(-1);
     /// The cache entry is filled in, but is valid for this frame only.
     const UNCACHEABLE: Self = Self(-2);
+    /// Like [`Self::CACHEABLE`], but flow monitoring must count each frame.
+    const COUNTED: Self = Self(-3);
 }
 
 /// Flag in [`SentFlow::ifindex`]: the destination endpoint's network has services, so the frame may
@@ -67,13 +69,20 @@ pub fn lookup(ctx: &TcContext) -> Result<ControlFlow<i32, &'static SentFlow>, Dr
     if is_same_flow && flow.generation == generation {
         return Ok(ControlFlow::Continue(flow));
     }
-    if !(is_same_flow && flow.generation == !generation) {
+    let unmarked = stored_generation(flow, generation);
+    if is_same_flow && flow.generation == unmarked ^ COUNTED_GENERATION {
+        if !flow_stats::count_sent(ctx, flow.vni, flow.peer_index) {
+            flow.generation = unmarked;
+        }
+    } else if !(is_same_flow && flow.generation == unmarked) {
         flow.generation = 0;
         flow.key = key;
-        match Resolution(resolve_flow(ctx.skb.skb, slot)) {
-            Resolution::CACHEABLE if generation == 0 => {}
-            Resolution::CACHEABLE if flow.reserved != 0 => flow.generation = !generation,
-            Resolution::CACHEABLE => flow.generation = generation,
+        let resolution = Resolution(resolve_flow(ctx.skb.skb, slot));
+        let unmarked = stored_generation(flow, generation);
+        match resolution {
+            Resolution::CACHEABLE | Resolution::COUNTED if generation == 0 => {}
+            Resolution::CACHEABLE => flow.generation = unmarked,
+            Resolution::COUNTED => flow.generation = unmarked ^ COUNTED_GENERATION,
             Resolution::UNCACHEABLE => {}
             Resolution(verdict) => return Ok(ControlFlow::Break(verdict)),
         }
@@ -82,6 +91,15 @@ pub fn lookup(ctx: &TcContext) -> Result<ControlFlow<i32, &'static SentFlow>, Dr
         service::direct::track(ctx.skb.skb, &mut flow.reserved);
     }
     Ok(ControlFlow::Continue(flow))
+}
+
+/// Returns the `generation` that a valid entry for `flow` holds while flow monitoring is off.
+#[inline(always)]
+const fn stored_generation(flow: &SentFlow, generation: u64) -> u64 {
+    match flow.reserved {
+        0 => generation,
+        _ => !generation,
+    }
 }
 
 #[inline(always)]
@@ -112,10 +130,12 @@ extern "C" fn resolve_flow(skb: *mut __sk_buff, slot: u32) -> i32 {
     }
     let ctx = TcContext::new(skb);
     match resolve(&ctx, flow) {
-        Ok(Resolution::CACHEABLE | Resolution::UNCACHEABLE)
-            if flow_stats::count_sent(&ctx, flow.vni, flow.peer_index) =>
-        {
-            Resolution::UNCACHEABLE.0
+        Ok(resolution @ (Resolution::CACHEABLE | Resolution::UNCACHEABLE)) => {
+            let is_counted = flow_stats::count_sent(&ctx, flow.vni, flow.peer_index);
+            match is_counted && resolution == Resolution::CACHEABLE {
+                true => Resolution::COUNTED.0,
+                false => resolution.0,
+            }
         }
         Ok(resolution) => resolution.0,
         Err(drop) => {
