@@ -154,6 +154,17 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
         Some(&mut self.chunk_mut(chunk)[entry].1)
     }
 
+    /// Returns the value for `key`, after inserting the default value if the key is missing.
+    pub fn get_or_default(&mut self, key: K) -> &mut V
+    where
+        V: Default,
+    {
+        if !self.contains_key(&key) {
+            self.insert(key.clone(), V::default());
+        }
+        self.get_mut(&key).expect("the key was inserted")
+    }
+
     /// Iterates over the values for modification. This copies every shared chunk, so prefer
     /// [`Self::get_mut`] if only a few values change.
     pub fn values_mut(&mut self) -> impl Iterator<Item = &mut V> {

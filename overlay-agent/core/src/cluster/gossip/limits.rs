@@ -18,8 +18,8 @@ pub struct Rate {
     pub burst: u32,
 }
 
-/// Rate limit for the datagrams from one source address. A busy node sends about 20 datagrams per
-/// second in total.
+/// Rate limit for the datagrams from one source address. A busy node sends up to 85 datagrams per
+/// second to one member.
 pub const PER_SOURCE_RATE: Rate = Rate {
     per_second: 200,
     burst: 400,
@@ -43,11 +43,11 @@ pub const HINT_RATE: Rate = Rate {
     burst: 4,
 };
 
-/// Rate limit for the anti-entropy requests of one member. Syncing 50,000 endpoints takes about 300
-/// requests.
+/// Rate limit for the anti-entropy requests of one member. Syncing 150,000 endpoints with labels
+/// takes about 2,000 requests.
 pub const SYNC_REQUEST_RATE: Rate = Rate {
     per_second: 50,
-    burst: 500,
+    burst: 2500,
 };
 
 #[derive(Debug, Clone)]

@@ -20,7 +20,7 @@
 //! Tombstones never expire by age. A node that was offline for longer than the expiry time would
 //! reintroduce the deleted record.
 
-use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use sha2::{Digest as _, Sha256};
 
@@ -30,14 +30,18 @@ use super::{
         NodeRecord, Record, RecordBody, RecordContent, RecordKey, RecordVersion, SignedRecord,
     },
 };
-use crate::cluster::id::{ClusterId, NodeId};
+use crate::{
+    cluster::id::{ClusterId, NodeId},
+    shared_map::SharedMap,
+};
 
 /// Maximum number of records per owner, including tombstones. This is sized for about 1,000
 /// endpoints per node, each with one or two rows.
 pub const MAX_RECORDS_PER_OWNER: usize = 8192;
 /// Limit on the total number of records. Once it is reached, only owners with fewer than
-/// [`GUARANTEED_RECORDS_PER_OWNER`] records can add more.
-pub const MAX_RECORDS: usize = 1 << 18;
+/// [`GUARANTEED_RECORDS_PER_OWNER`] records can add more. This is sized for 150,000 endpoints with
+/// up to three rows each, and their tombstones.
+pub const MAX_RECORDS: usize = 1 << 20;
 /// Number of records that each member may store even when the store is full.
 pub const GUARANTEED_RECORDS_PER_OWNER: usize = 64;
 
@@ -82,7 +86,7 @@ pub struct RecordChange {
     pub keys: Vec<RecordKey>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 struct OwnerRecords {
     /// The records, sorted by key. A vector uses less memory than a B-tree, whose nodes are half
     /// empty. This matters because most owners have only a few dozen records, while the store has
@@ -112,7 +116,7 @@ impl OwnerRecords {
     }
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct StoredRecord {
     signed: SignedRecord,
     /// The result of [`RecordKey::sync_position`], cached because it requires a SHA-256 hash.
@@ -126,18 +130,19 @@ pub struct PositionedRecord<'a> {
     pub signed: &'a SignedRecord,
 }
 
-#[derive(Debug)]
+/// The verified records of all members. Clones share the records of unchanged owners.
+#[derive(Debug, Clone)]
 pub struct RecordStore {
     cluster: ClusterId,
-    owners: BTreeMap<NodeId, OwnerRecords>,
+    owners: SharedMap<NodeId, Arc<OwnerRecords>>,
     record_count: usize,
 }
 
 impl RecordStore {
-    pub const fn new(cluster: ClusterId) -> Self {
+    pub fn new(cluster: ClusterId) -> Self {
         Self {
             cluster,
-            owners: BTreeMap::new(),
+            owners: SharedMap::new(),
             record_count: 0,
         }
     }
@@ -187,7 +192,7 @@ impl RecordStore {
             content,
         } = record;
         let key = content.key();
-        let owner = self.owners.entry(name).or_default();
+        let owner = Arc::make_mut(self.owners.get_or_default(name));
         owner.newest = owner.newest.max(version);
         owner.digest ^= signed.hash();
         owner.tombstones += usize::from(matches!(content, RecordContent::Deleted(_)));
@@ -240,7 +245,8 @@ impl RecordStore {
 
     /// Drops all records of `owner`, and returns the keys of the live records among them.
     pub fn remove_owner(&mut self, owner: NodeId) -> Vec<RecordKey> {
-        let records = self.owners.remove(&owner).unwrap_or_default().records;
+        let removed = self.owners.remove(&owner).unwrap_or_default();
+        let records = Arc::unwrap_or_clone(removed).records;
         self.record_count -= records.len();
         let records = records.into_iter();
         let live = records.filter(|(_, stored)| stored.signed.record().content.body().is_some());
@@ -376,7 +382,7 @@ impl RecordStore {
             .owners
             .get(&owner)
             .into_iter()
-            .flat_map(OwnerRecords::entries)
+            .flat_map(|owner| owner.entries())
             .map(|stored| PositionedRecord {
                 position: stored.position,
                 signed: &stored.signed,
@@ -389,7 +395,7 @@ impl RecordStore {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
+    use std::collections::{BTreeMap, BTreeSet};
 
     use ed25519_dalek::{SigningKey, VerifyingKey};
     use overlay_ebpf::abi::{MacAddr, Vni};

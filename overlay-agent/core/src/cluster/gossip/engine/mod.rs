@@ -225,6 +225,27 @@ impl<R: MemberKeyLookup> Gossip<R> {
         }
     }
 
+    /// Replaces the store of a new node with one that already holds every member's records,
+    /// including this node's. A simulation of thousands of nodes needs this, because it has neither
+    /// the time nor the memory for a separate copy per node.
+    pub fn preload(&mut self, now: Instant, store: RecordStore) {
+        self.store = store;
+        self.counter = self.store.newest_version(self.local_node).counter + 1;
+        (self.catch_up, self.timers.synced) = (None, true);
+        self.timers.idle_syncs = u32::MAX;
+        self.timers.next_sync = now
+            + self
+                .timers
+                .sync_interval()
+                .mul_f64(rand::RngExt::random(&mut self.rng));
+        for node in self.member_list.members() {
+            if let Some((version, record)) = self.store.node_record(node) {
+                *self.addresses.entry(record.control.ip()).or_default() += 1;
+                self.membership.add_member(now, node, version.generation);
+            }
+        }
+    }
+
     pub const fn id(&self) -> NodeId {
         self.local_node
     }
@@ -391,7 +412,7 @@ impl<R: MemberKeyLookup> Gossip<R> {
     }
 
     /// Applies a record received from another node. If `rebroadcast` is set and the record is new,
-    /// it is also queued for forwarding, provided that the broadcast queue has room.
+    /// it is also queued for forwarding.
     fn apply_record(
         &mut self,
         now: Instant,
@@ -405,7 +426,9 @@ impl<R: MemberKeyLookup> Gossip<R> {
             return self.handle_own_record(now, &signed, actions);
         }
         let address = |store: &RecordStore| Some(store.node_record(owner)?.1.control.ip());
-        let before = address(&self.store);
+        // A floor record can drop the node record.
+        let may_move = matches!(key, RecordKey::Node | RecordKey::Floor);
+        let before = may_move.then(|| address(&self.store)).flatten();
         let change = match self.store.apply(signed, &self.member_list) {
             Ok(change) => change,
             Err(RecordStoreError::AlreadyKnown | RecordStoreError::BelowFloor) => {
@@ -427,7 +450,7 @@ impl<R: MemberKeyLookup> Gossip<R> {
                 return RecordOutcome::Ignored;
             }
         };
-        let after = address(&self.store);
+        let after = may_move.then(|| address(&self.store)).flatten();
         if before != after {
             if let Some(before) = before {
                 self.release_address(before);
@@ -436,14 +459,14 @@ impl<R: MemberKeyLookup> Gossip<R> {
                 *self.addresses.entry(after).or_default() += 1;
             }
         }
-        if let (RecordKey::Node, Some((version, _))) = (key, self.store.node_record(owner)) {
+        if key == RecordKey::Node
+            && let Some((version, _)) = self.store.node_record(owner)
+        {
             let effects = self.membership.add_member(now, owner, version.generation);
             self.apply_effects(now, effects, actions);
         }
-        if rebroadcast
-            && let Some(signed) = self.store.get_signed(owner, &key)
-            && self.membership.broadcast(signed)
-        {
+        if rebroadcast && let Some(signed) = self.store.get_signed(owner, &key) {
+            self.membership.broadcast(signed);
             self.timers.schedule_gossip(now);
         }
         let keys = change.keys.into_iter();

@@ -7,6 +7,7 @@ use crate::{
     cluster::{
         gossip::{
             member_keys::MemberKeyLookup,
+            membership::MAX_BROADCASTS,
             record::{
                 Record, RecordBody, RecordContent, RecordError, RecordKey, RecordVersion,
                 SignedRecord,
@@ -138,7 +139,7 @@ impl<R: MemberKeyLookup> Gossip<R> {
         let change = self.store.apply(signed, &self.member_list)?;
         self.counter += 1;
         self.unsent.insert(key);
-        self.queue_unsent_records();
+        self.queue_unsent_records(0);
         self.timers.schedule_gossip(now);
         let owner = self.local_node;
         let keys = change.keys.into_iter();
@@ -167,15 +168,17 @@ impl<R: MemberKeyLookup> Gossip<R> {
         below
     }
 
-    /// Moves this node's unsent records into the broadcast queue until the queue is full. The node
-    /// record goes first, followed by the endpoints.
-    pub(super) fn queue_unsent_records(&mut self) {
-        while let Some(key) = self.unsent.first().copied() {
-            let signed = self.store.get_signed(self.local_node, &key);
-            if signed.is_some_and(|signed| !self.membership.broadcast(signed)) {
-                break;
+    /// Moves this node's unsent records into the broadcast queue. The node record goes first,
+    /// followed by the endpoints.
+    ///
+    /// Only `at_least` records are added once the queue is half full. A burst would otherwise evict
+    /// its own records before they are sent.
+    pub(super) fn queue_unsent_records(&mut self, at_least: usize) {
+        let room = (MAX_BROADCASTS / 2).saturating_sub(self.membership.record_backlog());
+        for key in std::iter::from_fn(|| self.unsent.pop_first()).take(room.max(at_least)) {
+            if let Some(signed) = self.store.get_signed(self.local_node, &key) {
+                self.membership.broadcast(signed);
             }
-            self.unsent.pop_first();
         }
     }
 

@@ -8,6 +8,7 @@ use crate::{
             anti_entropy::{self, SyncError, SyncInitiator},
             limits::{SYNC_REQUEST_RATE, TokenBucket},
             member_keys::MemberKeyLookup,
+            membership::MAX_BROADCASTS,
             record::SignedRecord,
         },
         id::NodeId,
@@ -160,12 +161,17 @@ impl<R: MemberKeyLookup> Gossip<R> {
     /// Returns whether a record received through anti-entropy should also be gossiped to other
     /// nodes.
     ///
-    /// A record that comes directly from its owner is always forwarded, because other nodes
+    /// A record that comes directly from its owner is forwarded if the queue has room, because other nodes
     /// probably lack it too. Other records are forwarded only while the broadcast queue is short,
     /// because a node that catches up after an outage receives many records that all other nodes
     /// already have.
     fn should_rebroadcast(&self, peer: NodeId, owner: NodeId) -> bool {
         const MAX_BACKLOG: usize = 32;
-        peer == owner || self.membership.record_backlog() < MAX_BACKLOG
+        let limit = if peer == owner {
+            MAX_BROADCASTS
+        } else {
+            MAX_BACKLOG
+        };
+        self.membership.record_backlog() < limit
     }
 }

@@ -25,6 +25,9 @@ const MIN_GOSSIP_INTERVAL: Duration = Duration::from_millis(50);
 /// If the queue holds more updates than this, they are sent without waiting for the next periodic
 /// gossip round. The value is more than fits into two datagrams.
 const BACKLOG_THRESHOLD: usize = 64;
+/// The number of this node's records that enter the broadcast queue with each batch, even if other
+/// nodes' records keep the queue full.
+const MIN_OWN_RECORDS_PER_BATCH: usize = 8;
 /// How long to wait for the new node record of a restarted member before fetching it through
 /// anti-entropy.
 const MISSING_RECORD_TIMEOUT: Duration = Duration::from_secs(2);
@@ -157,7 +160,7 @@ impl<R: MemberKeyLookup> Gossip<R> {
         self.apply_effects(now, effects, &mut actions);
         if take_if_due(&mut self.timers.next_gossip, |at| *at, now).is_some() {
             self.timers.last_gossip = now;
-            self.queue_unsent_records();
+            self.queue_unsent_records(MIN_OWN_RECORDS_PER_BATCH);
             let effects = self.membership.gossip(now);
             self.apply_effects(now, effects, &mut actions);
         }

@@ -23,9 +23,14 @@ use crate::{
     time::Instant,
 };
 
-/// Maximum number of records in the broadcast queue. Records that do not fit are delivered by
-/// anti-entropy.
+/// Maximum number of records in the broadcast queue. A further record evicts the oldest one, which
+/// has usually been sent the most often. Anti-entropy repairs the resulting misses.
 pub const MAX_BROADCASTS: usize = 256;
+/// The number of queued records for which [`GossipMembership::gossip`] adds a round of datagrams.
+const RECORDS_PER_ROUND: usize = 16;
+/// Maximum number of rounds per call of [`GossipMembership::gossip`]. It limits a node's traffic
+/// while many endpoints change.
+const MAX_ROUNDS: usize = 4;
 
 /// Maximum amount by which a third party's update may raise a member's rejoin counter. The limit
 /// does not apply to datagrams from the member itself.
@@ -109,7 +114,7 @@ impl GossipMembership {
                 config(nodes),
                 rng,
                 FocaCodec,
-                RecordBroadcastHandler,
+                RecordBroadcastHandler::default(),
             ),
             timers: BTreeMap::new(),
             sequence: 0,
@@ -288,18 +293,21 @@ impl GossipMembership {
         effects
     }
 
-    /// Queues a record for broadcast. Returns `false` if the queue is full.
-    pub fn broadcast(&mut self, record: &SignedRecord) -> bool {
-        self.foca.custom_broadcast_backlog() < MAX_BROADCASTS
-            && self.foca.add_broadcast(record.bytes()).is_ok()
+    /// Queues a record for broadcast, and evicts the oldest record if the queue is full.
+    pub fn broadcast(&mut self, record: &SignedRecord) {
+        let queued = self.foca.add_broadcast(record.bytes());
+        debug_assert!(queued.is_ok(), "a record fits into a datagram");
     }
 
     /// Immediately sends the queued records and updates to a few members, without waiting for the
-    /// next periodic round.
+    /// next periodic round. A longer queue is sent to more members.
     pub fn gossip(&mut self, now: Instant) -> MembershipEffects {
         let mut effects = MembershipEffects::default();
-        if self.backlog() > 0 {
-            self.with_foca(now, &mut effects, |foca, runtime| foca.gossip(runtime));
+        let rounds = self.record_backlog().div_ceil(RECORDS_PER_ROUND);
+        for _ in 0..rounds.clamp(1, MAX_ROUNDS) {
+            if self.backlog() > 0 {
+                self.with_foca(now, &mut effects, |foca, runtime| foca.gossip(runtime));
+            }
         }
         effects
     }
@@ -378,17 +386,25 @@ impl GossipMembership {
 
 /// Lets foca broadcast gossip records. It does not check signatures, because records reach foca
 /// only through [`GossipMembership::broadcast`], after they were verified.
-struct RecordBroadcastHandler;
+#[derive(Default)]
+struct RecordBroadcastHandler {
+    /// The number of records that were ever queued.
+    queued: u64,
+}
 
 struct BroadcastKey {
     owner: NodeId,
     key: RecordKey,
     version: RecordVersion,
+    /// The position of the record among all records that were ever queued.
+    sequence: u64,
 }
 
 impl Invalidates for BroadcastKey {
     fn invalidates(&self, other: &Self) -> bool {
-        (self.owner, self.key) == (other.owner, other.key) && self.version >= other.version
+        let is_same_record = (self.owner, self.key) == (other.owner, other.key);
+        is_same_record && self.version >= other.version
+            || self.sequence >= other.sequence + MAX_BROADCASTS as u64
     }
 }
 
@@ -403,7 +419,9 @@ impl BroadcastHandler<GossipIdentity> for RecordBroadcastHandler {
     ) -> Result<Option<BroadcastKey>, RecordError> {
         let signed = SignedRecord::decode(data)?;
         let record = signed.record();
+        self.queued += 1;
         Ok(Some(BroadcastKey {
+            sequence: self.queued,
             owner: record.owner,
             key: record.content.key(),
             version: record.version,
