@@ -3,18 +3,25 @@
 //!
 //! ```sh
 //! cargo run --release -p overlay-simulation --example sim -- \
-//!     [rotation] --sizes 3,25,100 --seed 1 --format table
+//!     [rotation|churn] --sizes 3,25,100 --seed 1 --format table
 //! ```
 
 use std::{env, process::ExitCode};
 
-use overlay_simulation::{GossipReport, RotationReport};
+use overlay_simulation::{ChurnReport, ChurnSettings, GossipReport, RotationReport, seconds};
 
-const USAGE: &str =
-    "usage: sim [rotation] [--sizes N,N,…] [--seed N] [--loss FRACTION] [--format table|json]";
+const USAGE: &str = "usage: sim [rotation|churn] [--sizes N,N,…] [--seed N] [--loss FRACTION] \
+                     [--format table|json]";
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Scenario {
+    Gossip,
+    Rotation,
+    Churn,
+}
 
 struct Options {
-    rotation: bool,
+    scenario: Scenario,
     sizes: Vec<usize>,
     seed: u64,
     loss: f64,
@@ -23,7 +30,7 @@ struct Options {
 
 fn parse_options() -> Option<Options> {
     let mut options = Options {
-        rotation: false,
+        scenario: Scenario::Gossip,
         sizes: vec![3, 25, 100, 500],
         seed: 1,
         loss: 0.01,
@@ -31,8 +38,13 @@ fn parse_options() -> Option<Options> {
     };
     let mut args = env::args().skip(1);
     while let Some(name) = args.next() {
-        if name == "rotation" {
-            options.rotation = true;
+        let scenario = match name.as_str() {
+            "rotation" => Some(Scenario::Rotation),
+            "churn" => Some(Scenario::Churn),
+            _ => None,
+        };
+        if let Some(scenario) = scenario {
+            options.scenario = scenario;
             continue;
         }
         let value = args.next()?;
@@ -54,12 +66,12 @@ fn parse_options() -> Option<Options> {
             _ => return None,
         }
     }
-    (!(options.rotation && options.json)).then_some(options)
+    (options.scenario == Scenario::Gossip || !options.json).then_some(options)
 }
 
 fn main() -> ExitCode {
     let Some(Options {
-        rotation,
+        scenario,
         sizes,
         seed,
         loss,
@@ -70,25 +82,34 @@ fn main() -> ExitCode {
         return ExitCode::from(2);
     };
     let mut reports = Vec::new();
-    match rotation {
-        true => println!("{}", RotationReport::TABLE_HEADER),
-        false if !json => println!("{}", GossipReport::TABLE_HEADER),
-        false => {}
+    match scenario {
+        Scenario::Gossip if json => {}
+        Scenario::Gossip => println!("{}", GossipReport::TABLE_HEADER),
+        Scenario::Rotation => println!("{}", RotationReport::TABLE_HEADER),
+        Scenario::Churn => println!("{}", ChurnReport::TABLE_HEADER),
     }
     for size in sizes {
         eprintln!("simulating {size} nodes …");
-        if rotation {
-            println!(
-                "{}",
+        let row = match scenario {
+            Scenario::Gossip if json => {
+                reports.push(overlay_simulation::measure_gossip(size, seed, loss).to_json());
+                continue;
+            }
+            Scenario::Gossip => overlay_simulation::measure_gossip(size, seed, loss).table_row(),
+            Scenario::Rotation => {
                 overlay_simulation::measure_rotation(size, seed, loss).table_row()
-            );
-            continue;
-        }
-        let report = overlay_simulation::measure_gossip(size, seed, loss);
-        match json {
-            true => reports.push(report.to_json()),
-            false => println!("{}", report.table_row()),
-        }
+            }
+            Scenario::Churn => overlay_simulation::measure_churn(ChurnSettings {
+                nodes: size,
+                endpoints_per_node: 30,
+                changes_per_second: 100,
+                duration: seconds(3),
+                seed,
+                loss,
+            })
+            .table_row(),
+        };
+        println!("{row}");
     }
     if json {
         println!("{}", serde_json::Value::from(reports));

@@ -15,6 +15,7 @@
 //! endpoints.
 
 mod check;
+mod churn;
 mod conditions;
 mod host;
 pub mod kernel;
@@ -28,6 +29,7 @@ mod simulation;
 mod wire;
 
 pub use check::FrameVerdict;
+pub use churn::{ChurnReport, ChurnSettings, measure_churn};
 pub use conditions::{NetworkConditions, ms, seconds};
 pub use host::{Host, Traffic};
 pub use leases::container_request;

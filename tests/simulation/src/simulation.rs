@@ -49,7 +49,7 @@ use crate::{
 
 const START_TIME: Timestamp = Timestamp::from_secs(1_800_000_000);
 /// Size of the IPv4 and UDP headers of a datagram, in bytes.
-const UDP_IPV4_OVERHEAD: u64 = 28;
+pub(crate) const UDP_IPV4_OVERHEAD: u64 = 28;
 /// Interval at which an agent checks whether its leases need to change.
 const LEASE_POLL_INTERVAL: Duration = seconds(5);
 

@@ -12,7 +12,7 @@ use crate::{
 
 /// Bytes that one side sends to open a mutual-TLS connection, including its certificate, its
 /// signature and TCP overhead. They are counted only for the initiator.
-const HANDSHAKE_BYTES: u64 = 2500;
+pub(crate) const HANDSHAKE_BYTES: u64 = 2500;
 /// Time after which a connection attempt to an unreachable peer fails.
 const CONNECT_TIMEOUT: Duration = seconds(3);
 /// Maximum number of sent datagrams that are stored for later replay.

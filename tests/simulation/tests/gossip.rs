@@ -83,7 +83,23 @@ fn tombstones_stay_bounded_under_churn() {
     }
 }
 
-/// Exercises the Raft log and gossip at the maximum supported cluster size.
+/// The changes exceed what a node can retransmit in full, so its broadcast queue overflows.
+#[test]
+fn hundred_changes_per_second_reach_all_nodes_with_bounded_traffic() {
+    let report = overlay_simulation::measure_churn(overlay_simulation::ChurnSettings {
+        nodes: 40,
+        endpoints_per_node: 10,
+        changes_per_second: 100,
+        duration: seconds(4),
+        seed: 1,
+        loss: 0.01,
+    });
+    let [_, p99, worst] = report.delays;
+    assert!(p99 < ms(500) && worst < seconds(5), "{report:?}");
+    assert!(report.busy_bytes_per_second < 700_000.0, "{report:?}");
+}
+
+/// Exercises the Raft log and gossip in a large cluster.
 #[test]
 fn endpoint_reaches_thousand_nodes_within_seconds() {
     let hosts = 1000;
