@@ -12,6 +12,7 @@ pub mod health;
 pub mod members;
 pub mod service_cidr;
 pub mod service_listing;
+pub mod service_tracker;
 pub mod services;
 
 /// The namespace and the name of a Kubernetes object.

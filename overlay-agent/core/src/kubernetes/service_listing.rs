@@ -95,7 +95,10 @@ mod tests {
     use crate::{
         address::port::Protocol,
         dataplane::{routing::ClusterIpRules, testing::vni},
-        kubernetes::services::{EndpointSliceInfo, ServiceInfo, SliceBackend, cluster_ip_services},
+        kubernetes::{
+            service_tracker::{ServiceTracker, Services, Slices},
+            services::{EndpointSliceInfo, ServiceInfo, SliceBackend},
+        },
     };
 
     const fn port(number: u16) -> NonZeroU16 {
@@ -117,15 +120,16 @@ mod tests {
             backend([10, 0, 0, 3], false, false),
         ];
         let host = [backend([192, 0, 2, 1], true, true)];
-        let (mut services, mut slices) = (BTreeMap::new(), Vec::new());
+        let (mut services, mut slices) = (Services::new(), Slices::new());
         for number in 0..count {
             let name = ("shop".to_owned(), format!("web-{number:05}"));
             for (port_name, backends) in [("http", &pods[..]), ("dns", &host[..])] {
-                slices.push(EndpointSliceInfo {
+                let slice = EndpointSliceInfo {
                     service: name.clone(),
                     ports: vec![(port_name.into(), port(8080))],
                     backends: backends.to_vec(),
-                });
+                };
+                slices.insert((name.1.clone(), port_name.to_owned()), vec![slice]);
             }
             let service = ServiceInfo {
                 addresses: vec![Ipv4Addr::from_bits(0x0a60_0000 + number).into()],
@@ -139,19 +143,14 @@ mod tests {
             };
             services.insert(name, service);
         }
-        let subnets = ["10.0.0.0/24".parse().unwrap()];
-        let (services, details) =
-            cluster_ip_services(vni(4097), &subnets, &services, slices.iter());
-        KubernetesState {
-            cluster_ip_rules: ClusterIpRules {
-                vni: vni(4097),
-                service_subnets: BTreeSet::new(),
-                estimated_service_subnets: BTreeSet::new(),
-                former_subnets: BTreeSet::new(),
-            },
-            services: services.into(),
-            details: details.into_iter().collect(),
-        }
+        let mut tracker = ServiceTracker::new(vni(4097), vec!["10.0.0.0/24".parse().unwrap()]);
+        tracker.update(&services, &slices);
+        tracker.state(ClusterIpRules {
+            vni: vni(4097),
+            service_subnets: BTreeSet::new(),
+            estimated_service_subnets: BTreeSet::new(),
+            former_subnets: BTreeSet::new(),
+        })
     }
 
     fn delegated(service: &ListedService<'_>) -> Vec<(u16, DelegationReason)> {

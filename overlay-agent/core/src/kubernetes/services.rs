@@ -69,54 +69,40 @@ impl SliceBackend {
     }
 }
 
-/// Converts Kubernetes Services and their EndpointSlices to the data plane's services for network
-/// `vni`, whose subnets are `subnets`. Also returns the details of each Service that has any.
-pub fn cluster_ip_services<'a>(
+/// Converts the Service called `name` and its EndpointSlices to the data plane's services for
+/// network `vni`, whose subnets are `subnets`.
+pub(super) fn convert_service(
     vni: Vni,
     subnets: &[IpNet],
-    services: &BTreeMap<NamespacedName, ServiceInfo>,
-    slices: impl Iterator<Item = &'a EndpointSliceInfo>,
-) -> (Vec<DesiredService>, BTreeMap<String, ServiceDetails>) {
-    let mut slices_by_service: BTreeMap<_, Vec<_>> = BTreeMap::new();
-    for slice in slices {
-        slices_by_service
-            .entry(&slice.service)
-            .or_default()
-            .push(slice);
-    }
+    name: &str,
+    service: &ServiceInfo,
+    slices: &[&EndpointSliceInfo],
+) -> (Vec<DesiredService>, ServiceDetails) {
     let is_inside = |address: &IpAddr| subnets.iter().any(|subnet| subnet.contains(address));
-    let (mut desired, mut all_details) = (Vec::new(), BTreeMap::new());
-    for (name, service) in services {
-        let slices = slices_by_service.remove(name).unwrap_or_default();
-        let name = format!("{}/{}", name.0, name.1);
-        let mut details = ServiceDetails::default();
-        for &address in service.addresses.iter().filter(|it| !is_inside(it)) {
-            let delegated = &mut details.delegated_ports;
-            let groups = group_ports(service, &slices, address, is_inside, delegated);
-            desired.extend(groups.into_iter().map(|(backends, ports)| DesiredService {
-                vni,
-                name: name.clone(),
-                addresses: vec![address],
-                ports,
-                affinity_seconds: service.affinity_seconds,
-                readiness: BackendReadiness {
-                    draining: backends.draining,
-                    not_ready: backends.unused,
-                    none_ready: backends.none_serving,
-                },
-                published: Vec::new(),
-                backends: backends.chosen,
-            }));
-        }
-        let is_delegated = !details.delegated_ports.is_empty();
-        let backends = slices.iter().flat_map(|slice| &slice.backends);
-        let notable = backends.filter(|it| is_delegated || !it.is_ready || !is_inside(&it.address));
-        details.backends = notable.map(|it| (it.address, it.condition())).collect();
-        if details != ServiceDetails::default() {
-            all_details.insert(name, details);
-        }
+    let (mut desired, mut details) = (Vec::new(), ServiceDetails::default());
+    for &address in service.addresses.iter().filter(|it| !is_inside(it)) {
+        let delegated = &mut details.delegated_ports;
+        let groups = group_ports(service, slices, address, is_inside, delegated);
+        desired.extend(groups.into_iter().map(|(backends, ports)| DesiredService {
+            vni,
+            name: name.to_owned(),
+            addresses: vec![address],
+            ports,
+            affinity_seconds: service.affinity_seconds,
+            readiness: BackendReadiness {
+                draining: backends.draining,
+                not_ready: backends.unused,
+                none_ready: backends.none_serving,
+            },
+            published: Vec::new(),
+            backends: backends.chosen,
+        }));
     }
-    (desired, all_details)
+    let is_delegated = !details.delegated_ports.is_empty();
+    let backends = slices.iter().flat_map(|slice| &slice.backends);
+    let notable = backends.filter(|it| is_delegated || !it.is_ready || !is_inside(&it.address));
+    details.backends = notable.map(|it| (it.address, it.condition())).collect();
+    (desired, details)
 }
 
 /// Groups the ports of one ClusterIP by their backends. Adds the ports that the BPF programs cannot
@@ -284,7 +270,13 @@ mod tests {
             });
         let slices: Vec<_> = slices.collect();
         let (vni, subnets) = (Vni::new(4097).unwrap(), ["10.0.0.0/24".parse().unwrap()]);
-        let (all, _) = cluster_ip_services(vni, &subnets, &[(name, service)].into(), slices.iter());
+        let (all, _) = convert_service(
+            vni,
+            &subnets,
+            "shop/web",
+            &service,
+            &Vec::from_iter(&slices),
+        );
         let text = |it: &DesiredService| {
             let ports: Vec<_> = it.ports.iter().map(ToString::to_string).collect();
             let text = format!("{} {:?}", ports.join(" "), it.backends);

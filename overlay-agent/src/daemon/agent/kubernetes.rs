@@ -189,8 +189,11 @@ impl KubernetesHandle {
     }
 
     pub(in crate::daemon) fn set_kubernetes_state(&self, desired: &KubernetesState) {
+        // An equal state that was restored from a file is replaced too, which frees its memory.
+        let is_current =
+            |it: &KubernetesState| it.services.ptr_eq(&desired.services) && it == desired;
         if let Ok(runtime) = self.current.runtime()
-            && runtime.read(|machine| machine.kubernetes_state() != Some(desired))
+            && !runtime.read(|machine| machine.kubernetes_state().is_some_and(is_current))
         {
             runtime.update(|machine, now, rng| {
                 machine.set_kubernetes_state(desired.clone(), now, rng)

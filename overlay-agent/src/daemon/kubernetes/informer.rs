@@ -1,10 +1,10 @@
 //! An informer that watches one kind of Kubernetes object and caches only the fields that the agent
 //! needs.
 
-use std::{collections::BTreeMap, error::Error, fmt::Debug, iter, sync::Arc};
+use std::{error::Error, fmt::Debug, iter};
 
 use kube::{Api, Resource, api::GetParams};
-use overlay_core::kubernetes::NamespacedName;
+use overlay_core::{kubernetes::NamespacedName, shared_map::SharedMap};
 use serde::de::DeserializeOwned;
 use tokio::{sync::watch, task::JoinHandle};
 
@@ -43,7 +43,7 @@ pub struct Informer<T> {
 
 struct InformerCache<T> {
     /// The cached objects. `None` until the initial list is complete.
-    objects: Option<Arc<BTreeMap<NamespacedName, T>>>,
+    objects: Option<SharedMap<NamespacedName, T>>,
     last_error: Option<String>,
 }
 
@@ -69,13 +69,12 @@ impl<T: Clone + PartialEq + Send + Sync + 'static> Informer<T> {
     }
 
     /// Calls `read` with the cached objects. Returns `None` until the initial list is complete.
-    pub fn read<R>(&self, read: impl FnOnce(&BTreeMap<NamespacedName, T>) -> R) -> Option<R> {
-        self.cache.borrow().objects.as_deref().map(read)
+    pub fn read<R>(&self, read: impl FnOnce(&SharedMap<NamespacedName, T>) -> R) -> Option<R> {
+        self.cache.borrow().objects.as_ref().map(read)
     }
 
-    /// Returns a snapshot of the cached objects, or `None` until the initial list is complete. The
-    /// map is copied only if it changes while a snapshot is held.
-    pub fn snapshot(&self) -> Option<Arc<BTreeMap<NamespacedName, T>>> {
+    /// Returns a snapshot of the cached objects, or `None` until the initial list is complete.
+    pub fn snapshot(&self) -> Option<SharedMap<NamespacedName, T>> {
         self.cache.borrow().objects.clone()
     }
 
@@ -117,24 +116,12 @@ impl<T: Clone + PartialEq> InformerCache<T> {
                 return false;
             }
             Update::Listed(objects) => {
-                self.objects = Some(Arc::new(objects));
+                self.objects = Some(objects.into_iter().collect());
                 return true;
             }
             Update::Changed(name, new) => (name, new),
         };
-        let Some(all) = self
-            .objects
-            .as_mut()
-            .filter(|it| it.get(&name) != new.as_ref())
-        else {
-            return false;
-        };
-        let all = Arc::make_mut(all);
-        match new {
-            Some(new) => all.insert(name, new),
-            None => all.remove(&name),
-        };
-        true
+        self.objects.as_mut().is_some_and(|all| all.set(name, new))
     }
 }
 

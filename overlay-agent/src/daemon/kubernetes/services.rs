@@ -15,7 +15,8 @@ use overlay_core::{
     diagnostic::ProblemCode,
     kubernetes::{
         service_cidr::ServiceCidrEvidence,
-        services::{self, EndpointSliceInfo, ServiceInfo},
+        service_tracker::ServiceTracker,
+        services::{EndpointSliceInfo, ServiceInfo},
     },
 };
 use serde::de::DeserializeOwned;
@@ -35,6 +36,14 @@ struct ServiceInformers {
     subnets: Option<Informer<Vec<IpNet>>>,
 }
 
+/// The ClusterIP state that was derived for a pod network.
+struct TrackedServices {
+    network: Network,
+    tracker: ServiceTracker,
+    /// `None` if the rules must be computed again.
+    rules: Option<ClusterIpRules>,
+}
+
 impl Controller {
     pub(super) async fn sync_services(&self) {
         loop {
@@ -52,28 +61,37 @@ impl Controller {
     /// Syncs Services until the Node's zone differs from `zone`. A cloud provider may set the zone
     /// after the agent has started.
     async fn sync_services_in_zone(&self, zone: Option<String>, mut informers: ServiceInformers) {
-        let mut desired: Option<(Network, KubernetesState)> = None;
+        let mut tracked: Option<TrackedServices> = None;
         while self.local_node().is_none_or(|own| own.zone == zone) {
             let started = Instant::now();
-            let has_changed = informers.services.take_changed()
-                | informers.slices.take_changed()
-                | informers
-                    .subnets
-                    .as_mut()
-                    .is_some_and(Informer::take_changed);
             let network = self.pod_network();
-            if has_changed || desired.as_ref().map(|(known, _)| known) != network.as_ref() {
-                desired =
-                    network.and_then(|it| Some((it.clone(), self.desired_state(&it, &informers)?)));
+            if tracked.as_ref().map(|it| &it.network) != network.as_ref() {
+                tracked = network.map(|network| {
+                    let subnets = network.subnets.iter().map(|it| it.subnet).collect();
+                    TrackedServices {
+                        tracker: ServiceTracker::new(network.vni, subnets),
+                        network,
+                        rules: None,
+                    }
+                });
+            }
+            informers.slices.take_changed();
+            let subnets = informers.subnets.as_mut();
+            if (informers.services.take_changed() | subnets.is_some_and(Informer::take_changed))
+                && let Some(tracked) = &mut tracked
+            {
+                tracked.rules = None;
             }
             let mut checked = informers
                 .services
                 .check_health()
                 .and(informers.slices.check_health());
-            if let Some((network, desired)) = &desired {
-                self.agent.set_kubernetes_state(desired);
+            if let Some(tracked) = &mut tracked
+                && let Some(desired) = self.desired_state(tracked, &informers)
+            {
+                self.agent.set_kubernetes_state(&desired);
                 let estimated = &desired.cluster_ip_rules.estimated_service_subnets;
-                if network.encrypted && !estimated.is_empty() {
+                if tracked.network.encrypted && !estimated.is_empty() {
                     let subnets = Vec::from_iter(estimated.iter().map(IpNet::to_string)).join(", ");
                     checked = checked.and(Err(problem_error(
                         Severity::Warning,
@@ -145,16 +163,22 @@ impl Controller {
     /// completed their initial list, so that the kernel keeps its existing state until then.
     fn desired_state(
         &self,
-        network: &Network,
+        tracked: &mut TrackedServices,
         informers: &ServiceInformers,
     ) -> Option<KubernetesState> {
-        let subnets = Vec::from_iter(network.subnets.iter().map(|it| it.subnet));
-        let (services, details) = informers.services.read(|all| {
-            let slices = &informers.slices;
-            slices.read(|it| {
-                services::cluster_ip_services(network.vni, &subnets, all, it.values().flatten())
-            })
-        })??;
+        let (services, slices) = (informers.services.snapshot()?, informers.slices.snapshot()?);
+        if tracked.rules.is_none() {
+            tracked.rules = self.cluster_ip_rules(&tracked.network, informers);
+        }
+        tracked.tracker.update(&services, &slices);
+        Some(tracked.tracker.state(tracked.rules.clone()?))
+    }
+
+    fn cluster_ip_rules(
+        &self,
+        network: &Network,
+        informers: &ServiceInformers,
+    ) -> Option<ClusterIpRules> {
         let mut service_subnets = self.settings.service_subnets.clone();
         let mut estimated = Vec::new();
         match &informers.subnets {
@@ -165,15 +189,11 @@ impl Controller {
         }
         // Merge the subnets, because nftables rejects a set with overlapping elements.
         let aggregate = |subnets| IpNet::aggregate(subnets).into_iter().collect();
-        Some(KubernetesState {
-            cluster_ip_rules: ClusterIpRules {
-                vni: network.vni,
-                service_subnets: aggregate(&service_subnets),
-                estimated_service_subnets: aggregate(&estimated),
-                former_subnets: aggregate(&self.settings.former_subnets),
-            },
-            services: services.into(),
-            details: details.into_iter().collect(),
+        Some(ClusterIpRules {
+            vni: network.vni,
+            service_subnets: aggregate(&service_subnets),
+            estimated_service_subnets: aggregate(&estimated),
+            former_subnets: aggregate(&self.settings.former_subnets),
         })
     }
 

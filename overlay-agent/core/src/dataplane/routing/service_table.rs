@@ -39,6 +39,11 @@ impl ServiceTable {
         self.services.is_empty()
     }
 
+    /// Whether one table is an unmodified clone of the other.
+    pub fn ptr_eq(&self, other: &Self) -> bool {
+        self.services.ptr_eq(&other.services)
+    }
+
     /// Iterates over the parts of all services.
     pub fn iter(&self) -> impl Iterator<Item = &DesiredService> + Clone {
         self.by_service().flatten()
