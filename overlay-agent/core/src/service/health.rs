@@ -73,9 +73,8 @@ pub struct HealthChecker {
 }
 
 impl HealthChecker {
-    /// Starts the next round. `paths` maps each path to check to whether it is closed because it
-    /// has no keys.
-    pub fn next_round(&mut self, paths: &BTreeMap<PathId, bool>) -> HealthCheckRound {
+    /// Sets the paths to check, each with whether it is closed because it has no keys.
+    pub fn set_paths(&mut self, paths: &BTreeMap<PathId, bool>) {
         self.paths.retain(|id, _| paths.contains_key(id));
         for (id, is_closed) in paths {
             let path = self.paths.entry(*id).or_default();
@@ -87,6 +86,9 @@ impl HealthChecker {
             }
             path.is_closed = *is_closed;
         }
+    }
+
+    pub fn next_round(&mut self) -> HealthCheckRound {
         let count = self.paths.len().max(1);
         let first = self.cursor % count;
         self.cursor = first + MAX_PATHS_PER_ROUND;
@@ -153,6 +155,13 @@ mod tests {
         (1..=count).map(|peer| (path(peer), false)).collect()
     }
 
+    impl HealthChecker {
+        fn round_over(&mut self, paths: &BTreeMap<PathId, bool>) -> HealthCheckRound {
+            self.set_paths(paths);
+            self.next_round()
+        }
+    }
+
     /// Runs up to `rounds` rounds in which probes get no reply and connection attempts end with
     /// `outcome`. Returns the round in which the path becomes unreachable.
     fn rounds_until_unreachable(
@@ -161,7 +170,7 @@ mod tests {
         outcome: ConnectOutcome,
     ) -> Option<u32> {
         (1..=rounds).find(|_| {
-            for peer in health.next_round(&paths(1)).connects {
+            for peer in health.round_over(&paths(1)).connects {
                 health.handle_connect_outcome(peer, outcome);
             }
             !health.unreachable_paths().is_empty()
@@ -170,7 +179,7 @@ mod tests {
 
     fn healthy_checker() -> HealthChecker {
         let mut health = HealthChecker::default();
-        for path in health.next_round(&paths(1)).probes {
+        for path in health.round_over(&paths(1)).probes {
             health.handle_reply(path);
         }
         health
@@ -181,7 +190,7 @@ mod tests {
         for outcome in [ConnectOutcome::NoResponse, ConnectOutcome::AgentUp] {
             let mut health = healthy_checker();
             assert_eq!(rounds_until_unreachable(&mut health, 9, outcome), Some(4));
-            let round = health.next_round(&paths(1));
+            let round = health.round_over(&paths(1));
             assert_eq!((round.probes.len(), round.connects.len()), (1, 0));
             health.handle_reply(round.probes[0]);
             assert!(health.unreachable_paths().is_empty());
@@ -198,7 +207,7 @@ mod tests {
         closed.values_mut().for_each(|is_closed| *is_closed = true);
         for _ in 0..4 {
             assert!(health.unreachable_paths().is_empty());
-            assert_eq!(health.next_round(&closed), HealthCheckRound::default());
+            assert_eq!(health.round_over(&closed), HealthCheckRound::default());
             health.handle_connect_outcome(PeerIndex::new(1).unwrap(), ConnectOutcome::HostOnly);
         }
         assert!(health.unreachable_paths().iter().eq(closed.keys()));
@@ -209,7 +218,7 @@ mod tests {
         let (mut health, mut closed) = (HealthChecker::default(), paths(1));
         closed.values_mut().for_each(|is_closed| *is_closed = true);
         for _ in 0..rounds {
-            health.next_round(&closed);
+            health.round_over(&closed);
         }
         health
     }
@@ -226,7 +235,7 @@ mod tests {
     #[test]
     fn path_stays_unreachable_after_getting_keys_until_a_reply_arrives() {
         let mut health = closed_for(MAX_UNANSWERED_ROUNDS + 1);
-        let round = health.next_round(&paths(1));
+        let round = health.round_over(&paths(1));
         assert_eq!(health.unreachable_paths().len(), 1);
         health.handle_reply(round.probes[0]);
         assert!(health.unreachable_paths().is_empty());
@@ -260,7 +269,7 @@ mod tests {
         let (mut health, all) = (HealthChecker::default(), paths(1000));
         let lost = *all.keys().last().unwrap();
         for _ in 0..7 {
-            let round = health.next_round(&all);
+            let round = health.round_over(&all);
             assert!(round.probes.len() <= MAX_PATHS_PER_ROUND + PROBES_AFTER_MISS);
             let answers = round.probes.into_iter().filter(|path| *path != lost);
             answers.for_each(|path| health.handle_reply(path));

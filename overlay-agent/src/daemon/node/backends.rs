@@ -14,9 +14,11 @@ use futures_util::FutureExt as _;
 use overlay_core::{
     cluster::id::NodeId,
     dataplane::step::mapped_ip,
-    probe::{PathKind, SMALL_PROBE_SIZE, TICK_INTERVAL},
+    node::NodeMachine,
+    probe::{PathId, PathKind, SMALL_PROBE_SIZE, TICK_INTERVAL},
+    replicated::view::ClusterView,
     service::{
-        backends::BackendState,
+        backends::{Backend, BackendState, SelectedBackends},
         health::{ConnectOutcome, HealthChecker},
         row::ClusterService,
         selection::{AssessedBackend, BackendReason, BackendStatus, statuses},
@@ -25,12 +27,11 @@ use overlay_core::{
 use overlay_ebpf::abi::{BackendStatsKey, PeerIndex, Vni};
 use tokio::{
     net::{TcpStream, UdpSocket},
-    task::{JoinSet, spawn_blocking},
+    task::JoinSet,
     time::{MissedTickBehavior, interval, sleep, timeout},
 };
 
 use super::{
-    events::{BackendChange, NodeEventKind},
     machine::SharedMachine,
     probing::{Probing, receive_reply, send_probe},
     reporter::Reporter,
@@ -41,6 +42,7 @@ use crate::{
     kernel::bpf::{BpfError, OpenConnections, PinnedBpf},
 };
 
+mod changes;
 mod cluster_ips;
 
 /// Timeout for a liveness check's TLS connection to a peer's agent. If it expires, a plain TCP
@@ -48,10 +50,6 @@ mod cluster_ips;
 /// declared unreachable.
 const AGENT_CONNECT_TIMEOUT: Duration = Duration::from_millis(900);
 const HOST_CONNECT_TIMEOUT: Duration = Duration::from_millis(600);
-/// Minimum interval between checks for added, removed or changed backends.
-const MIN_EVENT_INTERVAL: Duration = Duration::from_secs(1);
-/// The state that an event reports for a removed backend.
-const GONE: &str = "gone";
 
 /// The numbers of open and total connections per service backend, read from the BPF maps.
 #[derive(Debug, Default)]
@@ -119,7 +117,7 @@ impl BackendMonitor {
     /// Counts the connections of each backend. This reads both BPF connection tables, unless
     /// the node knows neither services nor ClusterIPs.
     pub fn count_connections(&self) -> Result<ConnectionCounts, BpfError> {
-        if (self.machine).read(|it| it.services().is_empty() && it.kubernetes_state().is_none()) {
+        if !self.machine.read(has_services) {
             return Ok(ConnectionCounts::default());
         }
         let Some(pinned) = PinnedBpf::open(&self.pins)? else {
@@ -142,35 +140,17 @@ impl BackendMonitor {
         counts: &ConnectionCounts,
         filter: impl Fn(&ClusterService) -> bool,
     ) -> Vec<Service> {
-        self.machine.read(|machine| {
-            let (view, services) = (machine.view(), machine.services());
-            let all = services.iter().filter(|(service, _)| filter(service));
-            let all = all.filter_map(|(service, backends)| {
-                let (vni, own) = (service.network, &service.attributes.addresses);
-                let backends = services.assess(view, service, backends);
-                let backend = |(assessed, status): (&AssessedBackend<'_>, BackendStatus)| {
-                    let it = assessed.backend;
-                    Some(ServiceBackend {
-                        endpoint: it.name.to_string(),
-                        node: view.peers.get(&it.node)?.name.to_string(),
-                        addresses: it.addresses.to_vec(),
-                        state: status
-                            .reason
-                            .map_or(BackendState::Ready, BackendReason::state),
-                        reason: status.reason,
-                        message: status.message,
-                        connections: counts.for_backend(vni, own, &it.addresses),
-                    })
-                };
-                let mut described = Service::of(service, view.networks.get(&vni)?);
-                let backends = backends.iter().zip(statuses(service, &backends));
-                described.backends = backends.filter_map(backend).collect();
-                let order = |it: &ServiceBackend| (it.node.clone(), it.endpoint.clone());
-                described.backends.sort_by_cached_key(order);
-                Some(described)
-            });
-            all.collect()
-        })
+        let (selected, view) = self.snapshot();
+        let matching = selected.iter().filter(|(service, _)| filter(service));
+        let described = matching.filter_map(|(service, backends)| {
+            describe_service(&selected, &view, service, backends.as_slice(), counts)
+        });
+        described.collect()
+    }
+
+    /// Returns the backends and the view, for use without the state machine's lock.
+    fn snapshot(&self) -> (SelectedBackends, ClusterView) {
+        (self.machine).read(|it| (SelectedBackends::clone(it.services()), it.view().clone()))
     }
 
     /// Probes the paths to the nodes that host backends, until the node stops.
@@ -194,6 +174,8 @@ impl BackendMonitor {
     async fn exchange_backend_probes(self: &Arc<Self>, socket: &UdpSocket) {
         let (mut health, mut calls) = (HealthChecker::default(), JoinSet::new());
         let mut unreachable = BTreeSet::new();
+        let mut outcomes = self.machine.outcomes();
+        outcomes.mark_changed();
         let mut ticks = interval(TICK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -208,12 +190,11 @@ impl BackendMonitor {
                 }
                 Some(Ok((peer, liveness))) = calls.join_next() => health.handle_connect_outcome(peer, liveness),
                 _ = ticks.tick() => {
-                    let outcome = self.machine.outcome();
-                    let paths = self.machine.read(|machine| machine.backend_paths()).into_iter().filter_map(|path| {
-                        let is_closed = path.kind == PathKind::Encrypted && outcome.keyless_peers.contains(&path.peer);
-                        (is_closed || outcome.paths.contains_key(&path)).then_some((path, is_closed))
-                    });
-                    let round = health.next_round(&paths.collect());
+                    // Every change of the backends is followed by an outcome.
+                    if outcomes.borrow_and_update().has_changed() {
+                        health.set_paths(&self.paths_to_check());
+                    }
+                    let round = health.next_round();
                     for (number, path) in round.probes.into_iter().enumerate() {
                         send_probe(socket, path, number as u16, SMALL_PROBE_SIZE).await;
                         // Drain replies while sending, because the socket's buffer holds only about
@@ -239,6 +220,18 @@ impl BackendMonitor {
         }
     }
 
+    /// Returns the paths to the backends, each with whether it is closed because it has no keys.
+    fn paths_to_check(&self) -> BTreeMap<PathId, bool> {
+        let outcome = self.machine.outcome();
+        let paths = self.machine.read(NodeMachine::backend_paths).into_iter();
+        let paths = paths.filter_map(|path| {
+            let is_closed =
+                path.kind == PathKind::Encrypted && outcome.keyless_peers.contains(&path.peer);
+            (is_closed || outcome.paths.contains_key(&path)).then_some((path, is_closed))
+        });
+        paths.collect()
+    }
+
     async fn check_peer_liveness(
         self: Arc<Self>,
         id: NodeId,
@@ -262,102 +255,39 @@ impl BackendMonitor {
             false => (peer, ConnectOutcome::NoResponse),
         }
     }
-
-    /// Emits events for backends that are added, are removed or change state. Also deletes the
-    /// connection counters of removed backends.
-    pub(super) async fn watch_backends(self: Arc<Self>) {
-        let mut outcomes = self.machine.outcomes();
-        let mut previous: Option<Vec<Service>> = None;
-        while outcomes.changed().await.is_ok() {
-            if !self.machine.read(|machine| machine.is_synced()) {
-                continue;
-            }
-            let now = self.services(&ConnectionCounts::default(), |_| true);
-            if previous.as_ref().unwrap_or(&Vec::new()) != &now {
-                let (monitor, before, after) = (self.clone(), previous.take(), now.clone());
-                let result =
-                    spawn_blocking(move || monitor.emit_backend_changes(before.as_deref(), &after));
-                if let Ok(Err(error)) = result.await {
-                    tracing::warn!(%error, "failed to emit events for service backend changes");
-                }
-            }
-            previous = Some(now);
-            sleep(MIN_EVENT_INTERVAL).await;
-        }
-    }
-
-    /// Emits an event for each backend that differs between `before` and `now`, and deletes stale
-    /// counters. `before` is `None` at startup, when no events are emitted.
-    fn emit_backend_changes(
-        &self,
-        before: Option<&[Service]>,
-        now: &[Service],
-    ) -> Result<(), BpfError> {
-        let (old, new) = (index_backends(before.unwrap_or(now)), index_backends(now));
-        let removed = old.iter().filter(|(key, _)| !new.contains_key(key));
-        let removed = removed.map(|(_, (service, backend))| (*service, *backend, GONE));
-        let mut changes: Vec<_> = removed.collect();
-        // New backends have no connections, so the counters are read only if an existing backend
-        // changed.
-        let mut had_any = !changes.is_empty();
-        for (key, &(service, backend)) in &new {
-            let previous = old.get(key).map(|(_, old)| (old.state, old.reason));
-            if previous != Some((backend.state, backend.reason)) {
-                had_any |= previous.is_some();
-                changes.push((service, backend, backend.state.name()));
-            }
-        }
-        let counts = match had_any {
-            true => self.count_connections()?,
-            false => ConnectionCounts::default(),
-        };
-        for (service, backend, state) in changes {
-            self.reporter
-                .emit(NodeEventKind::Backend(Box::new(BackendChange {
-                    service: service.name.clone(),
-                    network: service.network.clone(),
-                    endpoint: backend.endpoint.clone(),
-                    node: backend.node.clone(),
-                    state,
-                    reason: backend.reason.filter(|_| state != GONE),
-                    connections: counts.for_backend(
-                        service.vni,
-                        &service.addresses,
-                        &backend.addresses,
-                    ),
-                })));
-        }
-        if !had_any && before.is_some() {
-            return Ok(());
-        }
-        self.delete_stale_counters(now)
-    }
-
-    /// Deletes the connection counters that belong neither to `services` nor to a ClusterIP.
-    fn delete_stale_counters(&self, services: &[Service]) -> Result<(), BpfError> {
-        let live_keys: BTreeSet<_> = index_backends(services)
-            .into_values()
-            .flat_map(|(service, it)| {
-                backend_stats_keys(service.vni, &service.addresses, &it.addresses)
-            })
-            .chain(self.cluster_ip_stats_keys())
-            .collect();
-        let pinned = PinnedBpf::open(&self.pins)?;
-        pinned.map_or(Ok(()), |mut pinned| pinned.retain_backend_stats(&live_keys))
-    }
 }
 
-type BackendId<'a> = (Vni, &'a str, &'a [IpAddr]);
+fn has_services(machine: &NodeMachine) -> bool {
+    !machine.services().is_empty() || machine.kubernetes_state().is_some()
+}
 
-fn index_backends(services: &[Service]) -> BTreeMap<BackendId<'_>, (&Service, &ServiceBackend)> {
-    let all = services.iter().flat_map(|service| {
-        let backends = service.backends.iter();
-        backends.map(move |it| {
-            (
-                (service.vni, service.name.as_str(), &it.addresses[..]),
-                (service, it),
-            )
+/// Describes a service with its backends. Returns `None` if `view` lacks the service's network.
+fn describe_service(
+    selected: &SelectedBackends,
+    view: &ClusterView,
+    service: &ClusterService,
+    backends: &[Backend],
+    counts: &ConnectionCounts,
+) -> Option<Service> {
+    let (vni, own) = (service.network, &service.attributes.addresses);
+    let backends = selected.assess(view, service, backends);
+    let backend = |(assessed, status): (&AssessedBackend<'_>, BackendStatus)| {
+        let it = assessed.backend;
+        Some(ServiceBackend {
+            endpoint: it.name.to_string(),
+            node: view.peers.get(&it.node)?.name.to_string(),
+            addresses: it.addresses.to_vec(),
+            state: status
+                .reason
+                .map_or(BackendState::Ready, BackendReason::state),
+            reason: status.reason,
+            message: status.message,
+            connections: counts.for_backend(vni, own, &it.addresses),
         })
-    });
-    all.collect()
+    };
+    let mut described = Service::of(service, view.networks.get(&vni)?);
+    let backends = backends.iter().zip(statuses(service, &backends));
+    described.backends = backends.filter_map(backend).collect();
+    (described.backends).sort_by(|a, b| (&a.node, &a.endpoint).cmp(&(&b.node, &b.endpoint)));
+    Some(described)
 }

@@ -409,7 +409,7 @@ impl NodeRuntime {
         self.spawn(self.probing.clone().run_probes());
         self.spawn(self.backends.clone().probe_backends());
         self.spawn(self.backends.clone().watch_backends());
-        self.spawn(self.backends.clone().prune_cluster_ip_counters());
+        self.spawn(self.backends.clone().prune_counters());
         self.spawn(prune_drains(
             self.machine.clone(),
             self.manager.clone(),

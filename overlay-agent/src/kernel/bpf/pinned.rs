@@ -153,21 +153,14 @@ impl PinnedBpf {
         self.maps.peers.stats()
     }
 
-    /// Deletes the counters of backends that are not in `active`. The counters do not affect
-    /// forwarding, so the flow caches stay valid.
-    pub fn retain_backend_stats(
-        &mut self,
-        active: &BTreeSet<BackendStatsKey>,
-    ) -> Result<(), BpfError> {
+    /// Deletes counters of backends. The counters do not affect forwarding, so the flow caches stay
+    /// valid.
+    pub fn delete_backend_stats(&mut self, keys: &[BackendStatsKey]) -> Result<(), BpfError> {
         let Some(maps) = &mut self.maps.service_maps else {
             return Ok(());
         };
-        let mut stale = maps
-            .stats
-            .read()?
-            .into_keys()
-            .filter(|key| !active.contains(key));
-        stale.try_for_each(|key| maps.stats.delete(&key).map(drop))
+        keys.iter()
+            .try_for_each(|key| maps.stats.delete(key).map(drop))
     }
 
     /// Opens the stream of sampled drop events. Must be called within a tokio runtime.

@@ -1,11 +1,8 @@
-//! Describes Kubernetes Services in the API's terms, and deletes the connection counters of their
-//! removed backends.
+//! Describes Kubernetes Services in the API's terms.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, HashSet},
     net::IpAddr,
-    sync::Arc,
-    time::Duration,
 };
 
 use overlay_core::{
@@ -17,17 +14,13 @@ use overlay_core::{
     node::NodeMachine,
     service::{backends::BackendState, row::Affinity, selection::BackendReason},
 };
-use overlay_ebpf::abi::{BackendStatsKey, ServiceKey, Vni};
-use tokio::{task::spawn_blocking, time::sleep};
+use overlay_ebpf::abi::{ServiceKey, Vni};
 
 use super::{BackendMonitor, ConnectionCounts};
 use crate::{
     api::service::{KubernetesService, Service, ServiceBackend},
     kernel::bpf::{BpfError, PinnedBpf},
 };
-
-/// Interval between deletions of the counters of removed pods.
-const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The names of the node and of the endpoint that have an address. A node's own address has no
 /// endpoint name.
@@ -94,7 +87,7 @@ impl BackendMonitor {
         Ok(listed.into_iter().map(describe).collect())
     }
 
-    fn kubernetes_state(&self) -> Option<KubernetesState> {
+    pub(super) fn kubernetes_state(&self) -> Option<KubernetesState> {
         self.machine
             .read(|machine| machine.kubernetes_state().cloned())
     }
@@ -107,42 +100,6 @@ impl BackendMonitor {
         {
             Some(maps) => Ok(maps.services.read()?.into_keys().collect()),
             None => Ok(BTreeSet::new()),
-        }
-    }
-
-    /// Returns the counter key of every backend of a Kubernetes Service.
-    pub(super) fn cluster_ip_stats_keys(&self) -> Vec<BackendStatsKey> {
-        let state = self.kubernetes_state();
-        let mut keys = Vec::new();
-        for service in state.iter().flat_map(|it| it.services.iter()) {
-            for &address in &service.addresses {
-                keys.extend(service.all_backends().map(|backend| BackendStatsKey {
-                    service: mapped_ip(address),
-                    backend: mapped_ip(backend),
-                    vni: service.vni.get().into(),
-                }));
-            }
-        }
-        keys
-    }
-
-    /// Deletes the counters of removed pods, which would otherwise fill their map, until the node
-    /// stops.
-    pub(in crate::daemon::node) async fn prune_cluster_ip_counters(self: Arc<Self>) {
-        loop {
-            sleep(PRUNE_INTERVAL).await;
-            let is_due = |it: &NodeMachine| it.is_synced() && it.kubernetes_state().is_some();
-            if !self.machine.read(is_due) {
-                continue;
-            }
-            let monitor = self.clone();
-            let pruned = spawn_blocking(move || {
-                let services = monitor.services(&ConnectionCounts::default(), |_| true);
-                monitor.delete_stale_counters(&services)
-            });
-            if let Ok(Err(error)) = pruned.await {
-                tracing::warn!(%error, "failed to delete the connection counters of removed pods");
-            }
         }
     }
 }
