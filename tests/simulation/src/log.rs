@@ -293,7 +293,7 @@ impl Simulation {
         };
         let observed = GossipObservations {
             used_addresses,
-            live_nodes: None,
+            ..GossipObservations::default()
         };
         let rejected = |error| Err(ProposalError::Rejected(Box::new(error)));
         let prepared = match prepare(self.cluster(), proposal.command.clone(), &observed) {

@@ -29,7 +29,7 @@ use crate::{
         row_error::RowWriteError,
         state::ClusterState,
     },
-    service,
+    service::{self, index::ServiceIndex},
 };
 
 /// The action that the leader must take for a proposed command.
@@ -60,7 +60,7 @@ impl<R: Into<LogCommandError>> From<R> for PrepareError {
     }
 }
 
-/// Information from gossip that the leader uses in addition to the cluster state.
+/// Information, mostly from gossip, that the leader uses in addition to the cluster state.
 #[derive(Debug, Clone, Default)]
 pub struct GossipObservations {
     /// The IP addresses that endpoints use in the command's network. The leader avoids these
@@ -69,6 +69,8 @@ pub struct GossipObservations {
     /// The nodes that gossip considers up. `None` while the leader has no reliable liveness
     /// information.
     pub live_nodes: Option<BTreeSet<NodeId>>,
+    /// The index of a recent version of the rows. It only saves the work of decoding every service.
+    pub services: ServiceIndex,
 }
 
 /// Validates `command` against the cluster state, and returns the commands to append in its place.
@@ -84,13 +86,15 @@ pub fn prepare(
             node,
             family,
             known,
-        } => return prepare_lease(log, network, &node, family, known, &observed.used_addresses),
+        } => return prepare_lease(log, network, &node, family, known, observed),
         Command::ClaimBlock {
             network,
             node,
             block,
         } => {
-            service::admission::check_block(log, network, block).map_err(RowWriteError::from)?;
+            let services = observed.services.for_rows(log.rows());
+            service::admission::check_block(log, &services, network, block)
+                .map_err(RowWriteError::from)?;
             prepare_claim(log, network, node, block)
         }
         Command::Leave { node } => prepare_leave(log, node),
@@ -101,8 +105,9 @@ pub fn prepare(
             log.check_min_release(rows::MIN_RELEASE)?;
             owned::check_write(log, &write)?;
             floating::admission::check_write(log, &write)?;
-            service::admission::check_write(log, &write).map_err(RowWriteError::from)?;
-            service::publication::check_write(log, &write)?;
+            let services = observed.services.for_rows(log.rows());
+            service::admission::check_write(log, &services, &write)?;
+            service::publication::check_write(log, &services, &write)?;
             vec![Command::WriteRows(write)]
         }
         Command::CreateNetwork(request) => {
@@ -151,7 +156,7 @@ fn prepare_lease(
     node: &NodeId,
     family: Family,
     known: u32,
-    used: &BTreeSet<IpAddr>,
+    observed: &GossipObservations,
 ) -> Result<PreparedCommand, PrepareError> {
     let network = log.check_may_lease(vni, node)?;
     let blocks = log.blocks().held_in(vni, family, node);
@@ -163,12 +168,13 @@ fn prepare_lease(
             blocks,
         }));
     }
-    let services = service::row::service_addresses(log.rows(), vni).map(|(address, _)| address);
+    let services = observed.services.for_rows(log.rows());
     let floating = floating_addresses(log.rows(), vni).map(|(address, _)| address);
-    let used = used
+    let used = observed
+        .used_addresses
         .iter()
         .copied()
-        .chain(services)
+        .chain(services.addresses(vni))
         .chain(floating)
         .collect();
     let chosen = log

@@ -36,7 +36,7 @@ use crate::{
         pool::{AddressPool, PoolError},
     },
     replicated::{command::Command, view::ClusterView},
-    service,
+    service::{self, index::ServiceIndex},
     time::Instant,
 };
 
@@ -186,9 +186,15 @@ pub struct LocalEndpoints {
     pools: BTreeMap<(Vni, Family), AddressPool>,
     endpoints: BTreeMap<(Vni, String), LocalEndpoint>,
     reservations: BTreeMap<(Vni, IpAddr), Reservation>,
+    /// The index of a recent view's services. It only saves the work of decoding every service.
+    services: ServiceIndex,
 }
 
 impl LocalEndpoints {
+    pub fn set_service_index(&mut self, services: &ServiceIndex) {
+        self.services = services.clone();
+    }
+
     pub fn iter(&self) -> impl Iterator<Item = &LocalEndpoint> {
         self.endpoints.values()
     }
@@ -324,7 +330,7 @@ impl LocalEndpoints {
         self.check_request(network, &request)?;
         self.select_container_ports(network, &mut request);
         self.check_ports(network, &request)?;
-        exposed::check_service_ports(view, &request.exposed.ports)?;
+        exposed::check_service_ports(view, &self.services, &request.exposed.ports)?;
         self.check_owned(network, &request)?;
         let mut allocated = Vec::new();
         let options = (&request, reuse_quarantined);

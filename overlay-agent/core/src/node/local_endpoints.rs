@@ -167,12 +167,22 @@ impl NodeMachine {
 
     /// Returns the addresses of all local and remote endpoints in a network.
     pub fn used_addresses(&self, network: Vni) -> BTreeSet<IpAddr> {
-        let own = self.endpoints.iter().filter(|it| it.vni == network);
+        self.endpoint_addresses(network).collect()
+    }
+
+    /// Whether a local or remote endpoint in a network has one of `addresses`.
+    pub fn uses_any(&self, network: Vni, addresses: &[IpAddr]) -> bool {
+        let mut used = self.endpoint_addresses(network);
+        used.any(|it| addresses.contains(&it))
+    }
+
+    fn endpoint_addresses(&self, network: Vni) -> impl Iterator<Item = IpAddr> {
+        let own = self.endpoints.iter().filter(move |it| it.vni == network);
         let own = own.flat_map(|endpoint| endpoint.addresses.iter().map(|(ip, _)| *ip));
         let others = self.accepted.endpoints();
-        let others = others.filter(|(_, endpoint)| endpoint.vni == network);
+        let others = others.filter(move |(_, endpoint)| endpoint.vni == network);
         let others = others.flat_map(|(_, endpoint)| endpoint.ips.iter().copied());
-        own.chain(others).collect()
+        own.chain(others)
     }
 
     /// Returns the command for the next due change of this node's leases, if any. See

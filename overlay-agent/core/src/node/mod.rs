@@ -210,6 +210,7 @@ impl NodeMachine {
         endpoints.sync_with_view(&view, now);
         let mut services = ServiceBackends::default();
         services.sync_with_view(&view);
+        endpoints.set_service_index(services.index());
         Ok(Self {
             local_node: plan::local_node(own),
             host,

@@ -33,6 +33,7 @@ impl NodeMachine {
             self.request_validation();
         }
         if rows_changed && self.services.sync_with_view(&self.view) {
+            self.endpoints.set_service_index(self.services.index());
             self.readiness.on_services_changed();
             self.backends_changed = true;
         }

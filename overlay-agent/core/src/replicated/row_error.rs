@@ -8,7 +8,7 @@
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use overlay_ebpf::abi::ServiceKey;
+use overlay_ebpf::abi::PortRangeKey;
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -17,7 +17,7 @@ use crate::{
         names::{NodeName, SoftwareVersion},
         rows::{
             self, RowKey, RowSubject,
-            log::{MAX_ROWS, MAX_VALUE_LEN, RowStoreError},
+            log::{MAX_ROWS, MAX_TOTAL_LEN, MAX_VALUE_LEN, RowStoreError},
         },
     },
     diagnostic::REMEDY,
@@ -27,6 +27,11 @@ use crate::{
 pub const MAX_OWNED_SUBNETS: usize = 256;
 /// Maximum number of ports per service. A range counts as one.
 pub const MAX_PORTS: usize = 64;
+/// Maximum number of BPF map entries of all services.
+pub const MAX_SERVICE_ENTRIES: usize = 1 << 18;
+/// Maximum number of those entries that belong to port ranges. It is half the capacity of their map,
+/// because new entries are written before the old ones are removed.
+pub const MAX_SERVICE_RANGES: usize = PortRangeKey::MOST / 2;
 
 /// Why the managers reject a row write.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
@@ -46,8 +51,9 @@ pub enum RowWriteError {
     #[error("{key} is too large: {len} bytes, and the limit is {MAX_VALUE_LEN}{REMEDY}shorten it")]
     TooLong { key: Box<RowKey>, len: usize },
     #[error(
-        "the cluster state has reached its limit of {MAX_ROWS} records{REMEDY}remove objects \
-         that you do not need, such as services"
+        "the cluster state has reached its limit of {MAX_ROWS} records or {} MiB{REMEDY}remove \
+         objects that you do not need, such as services",
+        MAX_TOTAL_LEN >> 20
     )]
     Full,
     #[error(
@@ -142,9 +148,9 @@ pub enum ServiceError {
     )]
     Exhausted(IpNet),
     #[error(
-        "the cluster's services would exceed the combined limit of {} addresses and \
-         ports{REMEDY}remove services or ports",
-        ServiceKey::MOST
+        "the cluster's services would exceed the combined limit of {MAX_SERVICE_ENTRIES} \
+         addresses and ports, of which port ranges may take {MAX_SERVICE_RANGES}{REMEDY}remove \
+         services or ports"
     )]
     Full,
     #[error(

@@ -419,6 +419,11 @@ impl ClusterState {
             }
 
             Command::WriteRows(write) => {
+                // An older manager rejects this write, so every manager must reject it.
+                let added = write.added_to(&self.rows);
+                if added > 0 && self.rows.len() + added > rows::SMALL_TABLE_ROWS {
+                    self.check_min_release(rows::LARGE_TABLES_RELEASE)?;
+                }
                 let exists = subject_exists(&self.member_list, &self.networks);
                 let written = rows::write(&mut self.rows, self.revision + 1, write, exists);
                 for (key, node_readable) in written.map_err(RowWriteError::from)? {

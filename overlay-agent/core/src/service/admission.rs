@@ -2,22 +2,33 @@
 //!
 //! A service's addresses are never leased to a node. The leader rejects both a service address
 //! inside a leased block and a block that contains a service address.
+//!
+//! A `services` argument must be the index of the rows in `log`.
 
-use std::{collections::BTreeSet, net::IpAddr};
+use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 
 use ipnet::IpNet;
 use overlay_ebpf::abi::{ServiceKey, Vni};
 
-use super::row::{self, ClusterService, ServiceAttributes};
+use super::{
+    index::ServiceIndex,
+    row::{ClusterService, ServiceAttributes},
+};
 use crate::{
     address::family::Family,
-    cluster::{gossip::record::is_dns_label, names::sanitize_for_error, rows::log::RowWrite},
+    cluster::{
+        gossip::record::is_dns_label,
+        names::sanitize_for_error,
+        rows::log::{LARGE_TABLES_RELEASE, Row, RowWrite},
+    },
     network::{
         floating::{floating_addresses, floating_by_address},
         networks::ClusterNetwork,
     },
     replicated::{
-        row_error::{MAX_PORTS, ServiceError},
+        row_error::{
+            MAX_PORTS, MAX_SERVICE_ENTRIES, MAX_SERVICE_RANGES, RowWriteError, ServiceError,
+        },
         state::ClusterState,
     },
 };
@@ -52,12 +63,13 @@ impl ServiceAttributes {
 /// if there is one, and otherwise a free address. `used` holds the addresses of existing endpoints.
 pub fn allocate_addresses(
     log: &ClusterState,
+    services: &ServiceIndex,
     network: &ClusterNetwork,
     requested: &[IpAddr],
     mut used: BTreeSet<IpAddr>,
 ) -> Result<Vec<IpAddr>, ServiceError> {
     check_usable(network, requested)?;
-    used.extend(row::service_addresses(log.rows(), network.vni).map(|(address, _)| address));
+    used.extend(services.addresses(network.vni));
     used.extend(floating_addresses(log.rows(), network.vni).map(|(address, _)| address));
     let of_family = network.subnets.iter().map(|(family, subnet)| {
         let requested = requested
@@ -90,21 +102,24 @@ pub(crate) fn check_usable(
 }
 
 /// Validates the services in a row write before the leader proposes it. Checks their names, ports
-/// and addresses, and the capacity of the `services` BPF map.
-pub fn check_write(log: &ClusterState, write: &RowWrite) -> Result<(), ServiceError> {
-    let written = write.rows.iter();
-    let written = written.filter_map(|(key, row)| ClusterService::from_row(key, &row.as_ref()?.1));
-    let mut written = written.peekable();
-    if written.peek().is_none() {
-        return Ok(());
+/// and addresses, and the limits of the BPF maps.
+pub fn check_write(
+    log: &ClusterState,
+    services: &ServiceIndex,
+    write: &RowWrite,
+) -> Result<(), RowWriteError> {
+    let mut rows = log.rows().clone();
+    for (key, row) in &write.rows {
+        let row = row.clone().map(|(readers, fields)| Row {
+            version: 0,
+            readers,
+            fields,
+        });
+        rows.set(key.clone(), row);
     }
-    let mut others: Vec<_> = row::all_services(log.rows()).collect();
-    others.retain(|it| {
-        !write
-            .rows
-            .contains_key(&ClusterService::key(it.network, &it.name))
-    });
-    for service in written {
+    let after = services.for_rows(&rows);
+    let written = write.rows.keys().filter_map(ClusterService::id_of_row);
+    for service in written.filter_map(|id| after.get(&id)) {
         // Skip an unknown network here, because the state machine rejects the write later.
         let Ok(network) = log.networks().get(service.network) else {
             continue;
@@ -113,26 +128,23 @@ pub fn check_write(log: &ClusterState, write: &RowWrite) -> Result<(), ServiceEr
         service.attributes.check_ports()?;
         check_usable(network, &service.attributes.addresses)?;
         for &address in &service.attributes.addresses {
-            let mut same_network = others.iter().filter(|it| it.network == service.network);
-            if let Some(other) = same_network.find(|it| it.attributes.addresses.contains(&address))
-            {
-                let service = other.name.clone();
-                return Err(ServiceError::Taken { address, service });
-            }
+            let holders = after.at((service.network, address));
+            check_not_taken(holders.filter(|it| it.name != service.name), address)?;
             if let Some(name) = floating_by_address(log.rows(), service.network, address) {
-                return Err(ServiceError::Floating { address, name });
+                return Err(ServiceError::Floating { address, name }.into());
             }
             check_not_leased(log, service.network, address)?;
         }
-        others.push(service);
     }
-    let entries: usize = others
-        .iter()
-        .map(|it| it.attributes.max_map_entries().total)
-        .sum();
-    (entries <= ServiceKey::MOST)
-        .then_some(())
-        .ok_or(ServiceError::Full)
+    let (before, after) = (services.map_entries(), after.map_entries());
+    if after.total > MAX_SERVICE_ENTRIES || after.ranges > MAX_SERVICE_RANGES {
+        return Err(ServiceError::Full.into());
+    }
+    if after.total > before.total.max(ServiceKey::MOST) {
+        // Older releases cannot enlarge the `services` map.
+        log.check_min_release(LARGE_TABLES_RELEASE)?;
+    }
+    Ok(())
 }
 
 pub(crate) fn check_not_leased(
@@ -153,14 +165,30 @@ pub(crate) fn check_not_leased(
 }
 
 /// Checks that a block that a node claims contains no service address or floating address.
-pub fn check_block(log: &ClusterState, network: Vni, block: IpNet) -> Result<(), ServiceError> {
+pub fn check_block(
+    log: &ClusterState,
+    services: &ServiceIndex,
+    network: Vni,
+    block: IpNet,
+) -> Result<(), ServiceError> {
     let mut floating = floating_addresses(log.rows(), network);
     if let Some((address, name)) = floating.find(|(address, _)| block.contains(address)) {
         return Err(ServiceError::Floating { address, name });
     }
-    let mut addresses = row::service_addresses(log.rows(), network);
-    let within = addresses.find(|(address, _)| block.contains(address));
-    within.map_or(Ok(()), |(address, service)| {
+    let mut addresses = services.addresses(network);
+    let within = addresses.find(|address| block.contains(address));
+    within.map_or(Ok(()), |address| {
+        check_not_taken(services.at((network, address)), address)
+    })
+}
+
+/// Fails if there is any service in `holders`.
+fn check_not_taken<'a>(
+    mut holders: impl Iterator<Item = &'a Arc<ClusterService>>,
+    address: IpAddr,
+) -> Result<(), ServiceError> {
+    holders.next().map_or(Ok(()), |holder| {
+        let service = holder.name.clone();
         Err(ServiceError::Taken { address, service })
     })
 }

@@ -3,7 +3,10 @@
 
 use std::collections::BTreeSet;
 
-use super::row::{self, ClusterService, ServiceAttributes};
+use super::{
+    index::ServiceIndex,
+    row::{ClusterService, ServiceAttributes},
+};
 use crate::{
     address::{
         port::{Protocol, PublishedPort},
@@ -92,16 +95,21 @@ impl ServiceAttributes {
 }
 
 /// Validates the published ports of the services in a row write.
-pub fn check_write(log: &ClusterState, write: &RowWrite) -> Result<(), RowWriteError> {
+pub fn check_write(
+    log: &ClusterState,
+    index: &ServiceIndex,
+    write: &RowWrite,
+) -> Result<(), RowWriteError> {
     let written = write.rows.iter();
     let written = written.filter_map(|(key, row)| ClusterService::from_row(key, &row.as_ref()?.1));
-    check_services(log, &written.collect::<Vec<_>>())
+    check_services(log, index, &written.collect::<Vec<_>>())
 }
 
 /// Validates the published ports of new or changed `services` against each other, the cluster's
-/// other services, and the ports and releases of the nodes.
+/// other services, and the ports and releases of the nodes. `index` must be that of the rows in `log`.
 pub fn check_services(
     log: &ClusterState,
+    index: &ServiceIndex,
     services: &[ClusterService],
 ) -> Result<(), RowWriteError> {
     if services.iter().all(|it| it.attributes.published.is_empty()) {
@@ -110,8 +118,8 @@ pub fn check_services(
     let is_same = |one: &ClusterService, other: &ClusterService| {
         (one.network, &one.name) == (other.network, &other.name)
     };
-    let (replaced, mut others): (Vec<_>, Vec<_>) = row::all_services(log.rows())
-        .filter(|it| !it.attributes.published.is_empty())
+    let (replaced, mut others): (Vec<_>, Vec<_>) = index
+        .published()
         .partition(|it| services.iter().any(|new| is_same(it, new)));
     for service in services {
         service.attributes.check_published()?;
@@ -128,7 +136,7 @@ pub fn check_services(
         for other in &others {
             check_conflict(log, service, other)?;
         }
-        others.push(service.clone());
+        others.push(service);
     }
     Ok(())
 }

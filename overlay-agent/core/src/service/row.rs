@@ -151,19 +151,9 @@ pub fn all_services(rows: &Rows) -> impl Iterator<Item = ClusterService> {
         .filter_map(|(key, row)| ClusterService::from_row(key, &row.fields))
 }
 
-/// Iterates over the service addresses in a network, each with the name of its service.
-pub fn service_addresses(rows: &Rows, network: Vni) -> impl Iterator<Item = (IpAddr, String)> {
-    ClusterService::in_network(rows, network).flat_map(
-        |ClusterService {
-             name, attributes, ..
-         }| {
-            let addresses = attributes.addresses.into_iter();
-            addresses.map(move |address| (address, name.clone()))
-        },
-    )
-}
-
 /// Returns the name of the service that has `address` in `network`, if any.
 pub fn service_by_address(rows: &Rows, network: Vni, address: IpAddr) -> Option<String> {
-    service_addresses(rows, network).find_map(|(own, name)| (own == address).then_some(name))
+    let mut services = ClusterService::in_network(rows, network);
+    let found = services.find(|it| it.attributes.addresses.contains(&address));
+    found.map(|it| it.name)
 }

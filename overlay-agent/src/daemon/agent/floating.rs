@@ -88,7 +88,9 @@ impl FloatingApi {
                         "choose another name, or remove it with `overlay floating rm`",
                     ));
                 }
-                let addresses = allocate_addresses(log, &network, &request.addresses, used.clone());
+                let services = manager.service_index(log);
+                let addresses =
+                    allocate_addresses(log, &services, &network, &request.addresses, used.clone());
                 floating.attributes.addresses =
                     addresses.map_err(|it| row_error(admission::floating_error(it)))?;
                 let write = floating.to_row_write(log.rows());

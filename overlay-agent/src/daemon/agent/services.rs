@@ -1,6 +1,6 @@
 //! API handlers that list, create, update and remove services.
 
-use std::{net::Ipv4Addr, slice, sync::Arc};
+use std::{collections::BTreeSet, net::Ipv4Addr, slice, sync::Arc};
 
 use overlay_core::{
     cluster::{
@@ -118,7 +118,7 @@ impl ServiceApi {
         };
         check_published(&runtime, slice::from_ref(&service))?;
         let _guard = self.service_address_lock.lock().await;
-        let mut used = runtime.read(|machine| machine.used_addresses(network.vni));
+        let mut used = BTreeSet::new();
         for attempt in 1.. {
             let write = manager.with_log(|log| {
                 let log = log.ok_or_else(ApiError::not_member)?;
@@ -132,11 +132,24 @@ impl ServiceApi {
                         "use `overlay service update` to change it",
                     ));
                 }
-                let addresses =
-                    admission::allocate_addresses(log, &network, &request.addresses, used.clone());
+                let (services, requested) = (manager.service_index(log), &request.addresses);
+                let addresses = admission::allocate_addresses(
+                    log,
+                    &services,
+                    &network,
+                    requested,
+                    used.clone(),
+                );
                 service.attributes.addresses = addresses.map_err(service_error)?;
                 Ok(service.to_row_write(log.rows()))
             })?;
+            // An endpoint has an address outside the leased blocks only after a backup was restored.
+            // Collecting the addresses of all endpoints is too slow to do for every service.
+            let chosen = &service.attributes.addresses;
+            if attempt == 1 && runtime.read(|machine| machine.uses_any(network.vni, chosen)) {
+                used = runtime.read(|machine| machine.used_addresses(network.vni));
+                continue;
+            }
             check_rows_supported(&runtime)?;
             let Err(error) = runtime.upstream.propose(Command::WriteRows(write)).await else {
                 break;
@@ -274,8 +287,10 @@ impl ServiceApi {
 /// Validates the published ports of `services` on this manager. The leader validates them too, but
 /// it may run a release without the routing mesh.
 fn check_published(runtime: &NodeRuntime, services: &[ClusterService]) -> Result<(), ApiError> {
-    require_manager(runtime)?.with_log(|log| {
-        publication::check_services(log.ok_or_else(ApiError::not_member)?, services)
+    let manager = require_manager(runtime)?;
+    manager.with_log(|log| {
+        let log = log.ok_or_else(ApiError::not_member)?;
+        publication::check_services(log, &manager.service_index(log), services)
             .map_err(|error| errors::from_proposal(&CommandProposalError::Log(error.into())))
     })
 }

@@ -42,6 +42,7 @@ use overlay_core::{
     diagnostic::{LABELLED_REMEDY, ProblemCode, REMEDY, Subject},
     key::rotation::{RotationDigest, schedule::ScheduleInput, status::ClusterRotationStatus},
     replicated::state::{ClusterState, LogState},
+    service::index::ServiceIndex,
 };
 pub use overlay_protocols::managers::address;
 use overlay_protocols::managers::wire;
@@ -90,6 +91,8 @@ struct Inner {
     /// Serializes the commands that are prepared from the current cluster state, so that each one
     /// sees the effect of the previous one.
     prepare_lock: Mutex<()>,
+    /// The services as of the last call to [`Self::service_index`].
+    services: std::sync::Mutex<ServiceIndex>,
     /// Held during a batch of evictions. The leader does not start a key rotation meanwhile.
     eviction_lock: Mutex<()>,
     /// Held shared while appending to the Raft log, and exclusively during a leadership transfer.
@@ -103,6 +106,11 @@ impl RaftManager {
     /// applied meanwhile, so `read` must be quick.
     pub fn with_log<T>(&self, read: impl FnOnce(Option<&ClusterState>) -> T) -> T {
         self.0.with_log(read)
+    }
+
+    /// Returns the index of the services in `log`.
+    pub fn service_index(&self, log: &ClusterState) -> ServiceIndex {
+        self.0.service_index(log)
     }
 
     /// Returns a copy of the whole replicated state, for a backup.
@@ -199,6 +207,12 @@ impl RaftManager {
 }
 
 impl Inner {
+    fn service_index(&self, log: &ClusterState) -> ServiceIndex {
+        let mut index = (self.services.lock()).unwrap_or_else(std::sync::PoisonError::into_inner);
+        index.update(log.rows());
+        index.clone()
+    }
+
     fn with_log<T>(&self, read: impl FnOnce(Option<&ClusterState>) -> T) -> T {
         self.reader.with(|state| read(state.cluster()))
     }

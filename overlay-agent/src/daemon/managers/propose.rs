@@ -1,7 +1,5 @@
 //! Proposes commands to the Raft log, including the voter changes that must precede some of them.
 
-use std::collections::BTreeSet;
-
 use futures_util::future::join_all;
 use openraft::error::{ClientWriteError, RaftError};
 use overlay_core::{
@@ -100,21 +98,24 @@ impl Inner {
         }
         let _guard = self.prepare_lock.lock().await;
         let liveness = &self.setup.liveness;
-        let observed = match &command {
+        let mut observed = match &command {
             Command::LeaseBlock { network, .. } => GossipObservations {
                 used_addresses: liveness.used_addresses(*network),
-                live_nodes: None,
+                ..GossipObservations::default()
             },
             Command::SetContact { .. } => GossipObservations {
-                used_addresses: BTreeSet::new(),
                 live_nodes: liveness.alive(),
+                ..GossipObservations::default()
             },
             _ => GossipObservations::default(),
         };
         let mut attempts = 0;
         loop {
             attempts += 1;
-            let prepared = self.with_log(|log| Some(prepare(log?, command.clone(), &observed)));
+            let prepared = self.with_log(|log| {
+                observed.services = self.service_index(log?);
+                Some(prepare(log?, command.clone(), &observed))
+            });
             let written = match prepared {
                 None => return self.write(command).await,
                 Some(Ok(PreparedCommand::AlreadyApplied(outcome))) => return Ok(outcome),

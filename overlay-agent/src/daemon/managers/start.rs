@@ -118,6 +118,7 @@ async fn start(setup: ManagerSetup) -> Result<RaftManager, RaftManagerError> {
         tasks: std::sync::Mutex::new(JoinSet::new()),
         voter_change_lock: Mutex::new(()),
         prepare_lock: Mutex::new(()),
+        services: Default::default(),
         eviction_lock: Mutex::new(()),
         write_gate: RwLock::new(()),
     });

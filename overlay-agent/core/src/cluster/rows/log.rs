@@ -12,7 +12,15 @@ use super::{ManagerRowValue, RowFields, RowKey, RowReaders, RowSubject};
 use crate::{shared_map::SharedMap, text::visible::is_control};
 
 /// Maximum number of manager-written rows in a cluster.
-pub const MAX_ROWS: usize = 8192;
+pub const MAX_ROWS: usize = 65_536;
+/// The maximum number of rows in releases before [`LARGE_TABLES_RELEASE`].
+pub const SMALL_TABLE_ROWS: usize = 8192;
+/// The first release that supports more than [`SMALL_TABLE_ROWS`] rows, and that can enlarge its BPF
+/// maps.
+pub const LARGE_TABLES_RELEASE: (u32, u32) = (0, 5);
+/// Maximum size in bytes of a table with more than [`SMALL_TABLE_ROWS`] rows. A smaller table can
+/// reach the same size, so views, snapshots and backups have room for it.
+pub const MAX_TOTAL_LEN: usize = SMALL_TABLE_ROWS * MAX_VALUE_LEN;
 /// Maximum length of a row's JSON value, in bytes.
 pub const MAX_VALUE_LEN: usize = 4096;
 /// Maximum length of a row's kind or name, in bytes.
@@ -58,6 +66,33 @@ impl RowWrite {
             rows: [(key, Some((T::READERS, fields)))].into(),
         }
     }
+
+    /// Returns the number of rows that this write adds to `rows`.
+    pub fn added_to(&self, rows: &Rows) -> usize {
+        let written = self.rows.iter();
+        let added = written.filter(|(key, row)| row.is_some() && !rows.contains_key(*key));
+        added.count()
+    }
+
+    /// Whether this write enlarges `rows` beyond [`MAX_TOTAL_LEN`].
+    fn exceeds_total_len(&self, rows: &Rows) -> bool {
+        /// An upper bound for the encoded subject, version and readers of a row.
+        const OVERHEAD: usize = 40;
+        let len = |key: &RowKey, fields: &RowFields| {
+            OVERHEAD + key.kind.len() + key.name.len() + fields.len()
+        };
+        let (mut added, mut removed) = (0, 0);
+        for (key, row) in &self.rows {
+            added += row.as_ref().map_or(0, |(_, fields)| len(key, fields));
+            removed += rows.get(key).map_or(0, |row| len(key, &row.fields));
+        }
+        let total = || {
+            rows.iter()
+                .map(|(key, row)| len(key, &row.fields))
+                .sum::<usize>()
+        };
+        added > removed && total() + added - removed > MAX_TOTAL_LEN
+    }
 }
 
 /// Reads the row of kind `T` with the given subject and name. Returns the default value if the row
@@ -78,7 +113,7 @@ pub enum RowStoreError {
     Malformed(Box<RowKey>),
     /// The value of the row has `len` bytes, which is more than [`MAX_VALUE_LEN`].
     TooLong { key: Box<RowKey>, len: usize },
-    /// The write would exceed [`MAX_ROWS`].
+    /// The write would exceed [`MAX_ROWS`] or [`MAX_TOTAL_LEN`].
     Full,
 }
 
@@ -117,9 +152,8 @@ pub fn write(
             return Err(RowStoreError::TooLong { key, len });
         }
     }
-    let added = write.rows.iter();
-    let added = added.filter(|(key, row)| row.is_some() && !rows.contains_key(*key));
-    if rows.len() + added.count() > MAX_ROWS {
+    let count = rows.len() + write.added_to(rows);
+    if count > MAX_ROWS || (count > SMALL_TABLE_ROWS && write.exceeds_total_len(rows)) {
         return Err(RowStoreError::Full);
     }
     let changed = write.rows.into_iter().map(|(key, row)| {
@@ -246,10 +280,23 @@ mod tests {
         let error = write(&mut rows, 1, long, |_| true).expect_err("too long");
         let message = RowWriteError::from(error).to_string();
         assert!(message.contains("shorten"), "{message}");
-        for n in 0..MAX_ROWS {
-            let change = RowWrite::set(&rows, RowSubject::Cluster, &n.to_string(), &text_value(""));
-            write(&mut rows, 1, change, |_| true).expect("has room");
-        }
+        let fill = |count: usize, text: &str| -> Rows {
+            let row = Row {
+                version: 1,
+                readers: Text::READERS,
+                fields: RowFields::from_value(&text_value(text)),
+            };
+            let key = |n: usize| RowKey::new::<Text>(RowSubject::Cluster, &format!("{n:05}"));
+            (0..count).map(|n| (key(n), row.clone())).collect()
+        };
+        let change = RowWrite::set(&rows, RowSubject::Cluster, "fits", &text_value(""));
+        write(&mut fill(MAX_ROWS - 1, ""), 1, change, |_| true).expect("has room");
+        let mut large = fill(SMALL_TABLE_ROWS, &"x".repeat(MAX_VALUE_LEN - 16));
+        assert_eq!(
+            write_error(&mut large, "one more", true),
+            RowStoreError::Full
+        );
+        rows = fill(MAX_ROWS, "");
         assert_eq!(
             write_error(&mut rows, "one more", true),
             RowStoreError::Full

@@ -5,7 +5,7 @@ use overlay_ebpf::abi::Vni;
 
 use super::{
     ManagerRowValue, RowFields, RowKey, RowSubject,
-    log::{self, RowWrite, Rows},
+    log::{RowWrite, Rows},
 };
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -41,8 +41,9 @@ impl<A: ManagerRowValue> NetworkRow<A> {
 
     /// Iterates over the objects of one network, sorted by name.
     pub fn in_network(rows: &Rows, network: Vni) -> impl Iterator<Item = Self> {
-        let rows = log::for_subject(rows, RowSubject::Network(network));
-        rows.filter_map(|(key, row)| Self::from_row(key, &row.fields))
+        let rows = rows.range(Self::key(network, "")..);
+        let rows = rows.take_while(move |(key, _)| key.of == RowSubject::Network(network));
+        rows.map_while(|(key, row)| Self::from_row(key, &row.fields))
     }
 
     pub fn to_row_write(&self, rows: &Rows) -> RowWrite {

@@ -45,7 +45,7 @@ fn propose(
     let used = used.iter().map(|text| text.parse().expect("an address"));
     let observed = GossipObservations {
         used_addresses: used.collect(),
-        live_nodes: None,
+        ..GossipObservations::default()
     };
     let log = state.cluster().expect("a cluster");
     match prepare(log, command, &observed)? {

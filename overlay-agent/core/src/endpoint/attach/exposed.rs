@@ -16,7 +16,7 @@ use crate::{
         row_error::{MAX_OWNED_SUBNETS, OwnedSubnetError},
         view::ClusterView,
     },
-    service::row::all_services,
+    service::index::ServiceIndex,
 };
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -118,12 +118,16 @@ impl LocalEndpoints {
 /// Checks that no service publishes one of `ports` on this node.
 pub(super) fn check_service_ports(
     view: &ClusterView,
+    services: &ServiceIndex,
     ports: &[PublishedPort],
 ) -> Result<(), ExposureError> {
     if ports.is_empty() {
         return Ok(());
     }
-    for service in all_services(&view.rows).filter(|it| it.attributes.is_published_on(&view.labels))
+    let services = services.for_rows(&view.rows);
+    for service in services
+        .published()
+        .filter(|it| it.attributes.is_published_on(&view.labels))
     {
         for &other in &service.attributes.published {
             if let Some(&port) = ports.iter().find(|port| port.overlaps(&other)) {
