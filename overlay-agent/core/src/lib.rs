@@ -35,6 +35,7 @@ extern crate self as overlay_core;
 pub mod address;
 pub mod cluster;
 pub mod control;
+pub mod counts;
 pub mod dataplane;
 pub mod diagnostic;
 pub mod dns_names;

@@ -49,8 +49,15 @@ pub async fn run(directories: Directories, arguments: &Arguments) -> Result<Outc
     DesiredRecord::new(&desired, &previous_settings).write(&directories.run)?;
     let mut known = None;
     let stopped = || stop.is_requested();
-    let applied =
-        reconcile::reconcile_from(&mut host, &desired, &mut known, stopped, |_, _| {}).await;
+    let applied = reconcile::reconcile_from(
+        &mut host,
+        &desired,
+        &mut known,
+        &mut Default::default(),
+        stopped,
+        |_, _| {},
+    )
+    .await;
     if let Some(known) = &known {
         host.renew_flow_lease(&known.objects).await;
     }

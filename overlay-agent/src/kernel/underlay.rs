@@ -1,6 +1,8 @@
 //! Gathers the [`UnderlayState`]: the host's devices, routes, sysctls and kernel features that the
 //! data plane depends on.
 
+mod new_peers;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
@@ -16,6 +18,7 @@ use overlay_core::dataplane::{
 };
 use overlay_core::{address::family::Family, shared_map::SharedMap};
 
+pub use self::new_peers::add_routes;
 use super::{
     addresses, cpu_load, egress, features,
     host::{Host, HostError},

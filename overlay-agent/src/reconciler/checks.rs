@@ -19,14 +19,15 @@ use overlay_core::{
     address::family::Family,
     dataplane::{
         audit::CheckScope,
-        desired::{DataPlane, Keying, LocalEndpoint, NetnsRef},
+        desired::{DataPlane, LocalEndpoint, NetnsRef},
         drift::{self, CheckOutcome, CheckScheduler},
         endpoint_name::host_device_name,
         key_id::KeyId,
         objects::{Objects, Program},
         path::PathKind,
+        peer_usage::PeerUsage,
         problem::ProblemSubject,
-        reconcile::{self, Kernel, KernelSnapshot, ReconcileError, ReconcileReport},
+        reconcile::{self, Kernel, KernelSnapshot, Planner, ReconcileError, ReconcileReport},
         steering_state::SteeringDecision,
         step::Step,
         underlay::UnderlayState,
@@ -46,7 +47,7 @@ use crate::{
         links,
         netns::{Netns, NetnsId},
         observe::{self, PolledState},
-        underlay,
+        underlay::{self, add_routes},
     },
 };
 
@@ -201,10 +202,10 @@ impl Kernel for InterruptibleKernel<'_> {
     }
 }
 
-/// The parts of a desired data plane that determine which [`UnderlayState`] is gathered.
+/// The parts of a desired data plane that determine which [`UnderlayState`] is gathered, apart from
+/// the routes to the peers.
 #[derive(Debug, PartialEq, Eq)]
 struct UnderlayScope {
-    vteps: BTreeSet<IpAddr>,
     encrypted: bool,
     has_cluster_ips: bool,
     forwarded: BTreeSet<Family>,
@@ -225,7 +226,6 @@ impl UnderlayScope {
                 chained().any(|it| it.bandwidth),
                 chained().any(|it| it.egress_limit),
             ],
-            vteps: desired.peers.values().map(|peer| peer.vtep).collect(),
             encrypted: desired.networks.values().any(|network| network.encrypted),
             has_cluster_ips: desired.routing.kubernetes.is_some(),
             forwarded: desired.routing.forwarded_families(),
@@ -241,8 +241,7 @@ impl UnderlayScope {
 
     fn covers(&self, desired: &DataPlane) -> bool {
         let now = Self::from_desired(desired);
-        now.vteps.is_subset(&self.vteps)
-            && (self.encrypted || !now.encrypted)
+        (self.encrypted || !now.encrypted)
             && (self.has_cluster_ips || !now.has_cluster_ips)
             && (now.shaping.into_iter().zip(self.shaping)).all(|(now, known)| known || !now)
             && now.forwarded.is_subset(&self.forwarded)
@@ -256,9 +255,13 @@ impl UnderlayScope {
 pub struct Reconciler {
     host: Host,
     desired: DataPlane,
+    peer_usage: PeerUsage,
+    /// The peers that are new or have moved since their routes were last resolved.
+    unrouted: BTreeSet<PeerIndex>,
     namespaces: BTreeMap<String, NetnsId>,
     /// The kernel state after the last pass.
     known: Option<KernelSnapshot>,
+    planner: Planner,
     /// The scope for which the underlay state in `known` was gathered, or `None` if it has not been
     /// gathered yet.
     underlay_scope: Option<UnderlayScope>,
@@ -289,10 +292,13 @@ impl Reconciler {
     /// Creates a reconciler. [`Host::take_over`] must already have been called on `host`.
     pub fn new(host: Host, desired: DataPlane) -> Self {
         Self {
+            peer_usage: PeerUsage::new(&desired.peers),
+            unrouted: BTreeSet::new(),
             namespaces: process_namespaces(&desired),
             host,
             desired,
             known: None,
+            planner: Planner::default(),
             underlay_scope: None,
             consistent: false,
             has_checked: false,
@@ -313,7 +319,7 @@ impl Reconciler {
         drop(std::mem::replace(&mut self.host, host));
         self.host.take_over()?;
         self.namespaces = process_namespaces(&desired);
-        self.desired = desired;
+        self.replace_desired(desired);
         self.consistent = false;
         self.desired_changed = true;
         self.suspect(CheckScope::ALL);
@@ -326,6 +332,10 @@ impl Reconciler {
 
     pub const fn desired(&self) -> &DataPlane {
         &self.desired
+    }
+
+    pub const fn peer_usage(&self) -> &PeerUsage {
+        &self.peer_usage
     }
 
     /// Returns the kernel objects from the last observation, updated by the steps executed since
@@ -370,6 +380,26 @@ impl Reconciler {
     /// Replaces the desired data plane. Its settings must be unchanged. Use [`Self::reopen`] if
     /// they differ.
     pub fn set_desired(&mut self, desired: DataPlane) {
+        if desired.local_endpoints != self.desired.local_endpoints {
+            self.track_namespaces(&desired);
+        }
+        self.consistent &= desired.node == self.desired.node;
+        self.desired_changed = true;
+        self.replace_desired(desired);
+        self.prune_missing_netns();
+        self.prune_shaping();
+    }
+
+    fn replace_desired(&mut self, desired: DataPlane) {
+        // The compiler keeps a copy of the previous peers, which must not outlive their keys.
+        self.erase_keys();
+        let moved = self.peer_usage.update(&self.desired.peers, &desired.peers);
+        self.unrouted.extend(moved);
+        self.desired = desired;
+    }
+
+    /// Records the namespace ID of each endpoint of `desired` that refers to its namespace by PID.
+    fn track_namespaces(&mut self, desired: &DataPlane) {
         let before: BTreeMap<String, &NetnsRef> = self
             .desired
             .local_endpoints
@@ -388,11 +418,6 @@ impl Reconciler {
             namespaces.extend(id.map(|id| (device, id)));
         }
         self.namespaces = namespaces;
-        self.consistent &= desired.node == self.desired.node;
-        self.desired_changed = true;
-        self.desired = desired;
-        self.prune_missing_netns();
-        self.prune_shaping();
     }
 
     /// Sets the namespaces of the desired probe endpoints. The next pass creates these endpoints
@@ -440,10 +465,7 @@ impl Reconciler {
     /// Erases the SA keys from the desired state. Call this once the kernel has installed or
     /// rejected each SA.
     pub fn erase_keys(&mut self) {
-        let peers = self.desired.peers.values_mut();
-        for sa in peers.flat_map(|peer| &mut peer.sas) {
-            sa.keying = Keying::Adopted;
-        }
+        self.planner.compiler.erase_keys(&mut self.desired.peers);
     }
 
     /// Applies the desired data plane by comparing it with the cached kernel state, which avoids a
@@ -457,24 +479,28 @@ impl Reconciler {
         if !self.consistent {
             return Ok(None);
         }
-        let (Some(KernelSnapshot { objects, underlay }), Some(cached_scope)) =
-            (&mut self.known, &mut self.underlay_scope)
-        else {
+        let (Some(known), Some(cached_scope)) = (&mut self.known, &mut self.underlay_scope) else {
             return Ok(None);
         };
         let desired = without_endpoints(&self.desired, &self.missing_netns);
-        if !cached_scope.covers(&desired) {
-            *underlay = self
+        let is_covered = cached_scope.covers(&desired)
+            && add_routes(&self.host, &desired, &self.unrouted, &mut known.underlay)
+                .await
+                .map_err(ReconcileError::Kernel)?;
+        if !is_covered {
+            known.underlay = self
                 .host
                 .underlay_state(&desired)
                 .await
                 .map_err(ReconcileError::Kernel)?;
             *cached_scope = UnderlayScope::from_desired(&desired);
         }
+        self.unrouted.clear();
         let polled = self.polled.take();
         self.consistent = false;
         let report =
-            reconcile::apply_incremental(&mut self.host, &desired, underlay, objects, stop).await?;
+            reconcile::apply_incremental(&mut self.host, &desired, known, &mut self.planner, stop)
+                .await?;
         self.consistent = report.failed.is_empty() && !report.interrupted;
         self.desired_changed = false;
         self.after_incremental(polled, &report);
@@ -577,6 +603,10 @@ impl Reconciler {
         if let Some(report) = unchanged.map_err(ReconcileError::Kernel)? {
             return Ok(report);
         }
+        if !self.is_audited() {
+            // No audit verifies the incremental results, so this check compiles everything.
+            self.planner = Planner::default();
+        }
         let desired = without_endpoints(&self.desired, &self.missing_netns);
         let first = !self.has_checked;
         let mut scope = self.scope();
@@ -611,15 +641,27 @@ impl Reconciler {
         let mut endpoints_before = SharedMap::new();
         let on_observed = |known: Option<&KernelSnapshot>, found: &KernelSnapshot| {
             endpoints_before.clone_from(&found.objects.endpoints);
-            let scope = UnderlayScope::from_desired(&desired);
             if let Some(known) = known {
-                emit_drift(known, cached_scope.is_some().then_some(&scope), found, emit);
+                emit_drift(
+                    known,
+                    cached_scope.is_some().then_some(&*desired),
+                    found,
+                    emit,
+                );
             }
-            *cached_scope = Some(scope);
+            *cached_scope = Some(UnderlayScope::from_desired(&desired));
+            self.unrouted.clear();
         };
-        let known = &mut self.known;
-        let outcome =
-            reconcile::reconcile_from(&mut interruptible, &desired, known, stop, on_observed).await;
+        let (known, planner) = (&mut self.known, &mut self.planner);
+        let outcome = reconcile::reconcile_from(
+            &mut interruptible,
+            &desired,
+            known,
+            planner,
+            stop,
+            on_observed,
+        )
+        .await;
         let report = match outcome {
             Ok(report) => report,
             Err(error) => {
@@ -768,6 +810,7 @@ impl Reconciler {
             self.desired
                 .local_endpoints
                 .iter()
+                .take_while(|_| !self.missing_netns.is_empty())
                 .filter(|endpoint| self.missing_netns.contains(&endpoint_device(endpoint)))
                 .map(to_finding),
         );
@@ -783,20 +826,21 @@ impl Reconciler {
     }
 }
 
-/// Emits an event for each change that other software made between `known` and `found`. `scope` is
-/// the scope of the underlay state in `found`, or `None` if `known` has no underlay state to
+/// Emits an event for each change that other software made between `known` and `found`. `desired`
+/// is the data plane for which `found` was observed, or `None` if `known` has no underlay state to
 /// compare with.
 fn emit_drift(
     known: &KernelSnapshot,
-    scope: Option<&UnderlayScope>,
+    desired: Option<&DataPlane>,
     found: &KernelSnapshot,
     emit: &mut dyn FnMut(DriftEvent),
 ) {
-    if let Some(scope) = scope {
+    if let Some(desired) = desired {
+        let vteps = desired.peers.values().map(|peer| peer.vtep).collect();
         for change in drift::device_changes(&known.underlay, &found.underlay) {
             emit(DriftEvent::Routine(format!("underlay: {change}")));
         }
-        for change in drift::underlay_changes(&known.underlay, &found.underlay, &scope.vteps) {
+        for change in drift::underlay_changes(&known.underlay, &found.underlay, &vteps) {
             emit(DriftEvent::Underlay(change));
         }
         for conflict in drift::new_conflicts(&known.underlay, &found.underlay) {

@@ -17,7 +17,7 @@ use overlay_core::{
         drift::CheckScheduler,
         endpoint_name::host_device_name,
         path::PathKind,
-        probes,
+        probes::{self, InstalledPaths},
         problem::ProblemSubject,
         reconcile::{self, FailureCause, ReconcileError, ReconcileReport, StepFailure},
         step::Step,
@@ -73,6 +73,7 @@ pub struct HostDataPath {
     /// The oldest epoch among the SAs of the last desired state.
     oldest_epoch: Option<Epoch>,
     installed_sas: InstalledSas,
+    installed_paths: InstalledPaths,
     problem: Option<Message>,
     /// The networks whose traffic this host drops after the last pass, each with the reason.
     closed: BTreeMap<Vni, Message>,
@@ -111,6 +112,7 @@ impl HostDataPath {
             previous_settings: Vec::new(),
             oldest_epoch: None,
             installed_sas: InstalledSas::default(),
+            installed_paths: InstalledPaths::default(),
             problem: None,
             closed: BTreeMap::new(),
             probes: Some(probes),
@@ -205,7 +207,7 @@ impl HostDataPath {
             return BTreeSet::new();
         };
         let desired = reconciler.desired();
-        let mut missing = probes::shared_path_kinds(desired);
+        let mut missing = reconciler.peer_usage().path_kinds(desired);
         missing.retain(|kind| !desired.probes.contains_key(kind));
         missing
     }
@@ -287,7 +289,7 @@ impl HostDataPath {
             return;
         };
         reconciler.erase_keys();
-        let oldest = oldest_epoch(reconciler.desired());
+        let oldest = reconciler.peer_usage().oldest_epoch();
         if oldest.is_none() || oldest == self.oldest_epoch {
             return;
         }
@@ -317,6 +319,9 @@ impl HostDataPath {
             return ApplyOutcome::default();
         };
         let desired = reconciler.desired();
+        if let Some(objects) = reconciler.known_objects() {
+            self.installed_paths.update(objects, desired.node.index);
+        }
         let mut outcome = ApplyOutcome {
             attempt: 0,
             installed_sas: reconciler
@@ -334,14 +339,8 @@ impl HostDataPath {
             missing_netns: reconciler.endpoints_without_netns().clone(),
             moved: reconciler.moved_endpoints().clone(),
             closed: self.closed.clone(),
-            paths: reconciler
-                .known_objects()
-                .map(|objects| probes::probeable_paths(objects, desired.node.index))
-                .unwrap_or_default(),
-            keyless_peers: reconciler
-                .known_objects()
-                .map(probes::peers_without_keys)
-                .unwrap_or_default(),
+            paths: self.installed_paths.mtus.clone(),
+            keyless_peers: self.installed_paths.keyless_peers.clone(),
             local_addresses: reconciler.local_addresses(),
             times: Box::new(self.times),
             maps: reconciler
@@ -523,12 +522,6 @@ fn step_subject(desired: &DataPlane, step: &Step) -> Option<Subject> {
     let mut endpoints = desired.local_endpoints.iter();
     let endpoint = endpoints.find(|it| host_device_name(it.vni, it.mac) == device)?;
     ProblemSubject::endpoint(desired, endpoint).subject()
-}
-
-/// Returns the oldest epoch among the desired SAs.
-fn oldest_epoch(desired: &DataPlane) -> Option<Epoch> {
-    let sas = desired.peers.values().flat_map(|peer| &peer.sas);
-    sas.map(|sa| sa.epoch).min()
 }
 
 impl DataPath for HostDataPath {

@@ -31,7 +31,7 @@ use overlay_core::{
     diagnostic::Message,
     key::rotation::{AdoptedSa, SaUsage, SlotKey, Transmit},
     node::InstalledSa,
-    shared_map::SharedSet,
+    shared_map::{SharedMap, SharedSet},
 };
 use overlay_ebpf::abi::{PeerIndex, Vni};
 use tokio::sync::{Notify, oneshot, watch};
@@ -81,9 +81,9 @@ pub struct ApplyOutcome {
     /// The networks whose traffic this host drops, each with the reason.
     pub closed: BTreeMap<Vni, Message>,
     /// The paths to peers that can be probed, each with the MTU of the containers that use it.
-    pub paths: BTreeMap<PathId, u32>,
+    pub paths: SharedMap<PathId, u32>,
     /// The peers that have no live outbound SA.
-    pub keyless_peers: BTreeSet<PeerIndex>,
+    pub keyless_peers: SharedSet<PeerIndex>,
     /// The host's own addresses, which take precedence over equal ClusterIPs.
     pub local_addresses: BTreeSet<IpAddr>,
     /// Cumulative timing statistics of all reconciler passes.

@@ -359,11 +359,7 @@ fn second_reconcile_pass_creates_probe_endpoints_on_idle_and_busy_node() {
             let containers = Containers::new(2);
             fixture.desired.local_endpoints = vec![containers.endpoint(0)];
             let (first, _) = fixture.apply();
-            assert_eq!(
-                first.paths,
-                BTreeMap::new(),
-                "the first attach waited for probes"
-            );
+            assert!(first.paths.is_empty(), "the first attach waited for probes");
             let second = if is_busy {
                 fixture.desired.local_endpoints.push(containers.endpoint(1));
                 fixture.apply().0

@@ -29,7 +29,6 @@ pub fn admit(
     observed: &Objects,
     used: &SharedSet<KeyId>,
 ) {
-    keep_loaded_map_sizes(compiled, observed);
     let keys: Vec<StateKey> = compiled.objects.states.keys().copied().collect();
     for key in keys {
         let desired_state = compiled.objects.states[&key].clone();
@@ -240,7 +239,7 @@ fn reject_sa(
 
 /// Keeps the sizes of the loaded BPF maps, and warns if the desired sizes differ. A map cannot be
 /// resized while BPF programs use it.
-fn keep_loaded_map_sizes(compiled: &mut Compiled, observed: &Objects) {
+pub fn keep_loaded_map_sizes(compiled: &mut Compiled, observed: &Objects) {
     if let (Some(desired), Some(loaded)) = (compiled.objects.programs, observed.programs)
         && desired != loaded
     {

@@ -43,6 +43,13 @@ pub struct DataPlane {
     pub path_mtus: BTreeMap<PeerIndex, u32>,
 }
 
+impl DataPlane {
+    /// Iterates over the endpoints that a peer hosts in one network.
+    pub fn endpoints_on(&self, vni: Vni, peer: PeerIndex) -> impl Iterator<Item = &RemoteEndpoint> {
+        (self.remote_endpoints).group((vni, peer), |it| (it.vni, it.peer))
+    }
+}
+
 /// The identity and the addresses of this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LocalNode {
@@ -145,6 +152,19 @@ pub struct Peer {
     pub transmit: Option<Transmit>,
     /// The inbound and outbound SAs for this peer.
     pub sas: Vec<SecurityAssociation>,
+}
+
+impl Peer {
+    /// Whether any SA carries its key.
+    pub fn has_keys(&self) -> bool {
+        (self.sas.iter()).any(|sa| matches!(sa.keying, Keying::Keyed(_)))
+    }
+
+    pub fn erase_keys(&mut self) {
+        for sa in &mut self.sas {
+            sa.keying = Keying::Adopted;
+        }
+    }
 }
 
 /// A desired IPsec SA between this node and a peer.

@@ -28,16 +28,23 @@ use super::{
     },
     step::Step,
 };
+use crate::shared_map::SharedMap;
 
 /// Returns the steps that turn `observed` into `desired`. The list is empty if the two are equal.
 pub fn diff(desired: &Objects, observed: &Objects) -> Vec<Step> {
+    diff_from(desired, observed, false)
+}
+
+/// Like [`diff`]. If `is_safe`, the caller knows that `observed` has no [`guard::violations`], so the
+/// unchanged peers are not checked.
+pub(super) fn diff_from(desired: &Objects, observed: &Objects, is_safe: bool) -> Vec<Step> {
     let mut diff = Diff {
         desired,
         current: observed.clone(),
         steps: Vec::new(),
     };
     diff.load_programs();
-    diff.close_traffic();
+    diff.close_traffic(is_safe);
     diff.set_barriers();
     diff.set_host_objects();
     diff.set_endpoints();
@@ -61,8 +68,8 @@ struct Diff<'a> {
 
 impl Diff<'_> {
     fn emit(&mut self, step: Step) {
-        // Do not track changes to the large tables, because the first write would copy the whole
-        // table. Tracking is unnecessary: a new entry is desired and so is never removed, and
+        // Do not track changes to the large tables, because each write would copy a chunk.
+        // Tracking is unnecessary: a new entry is desired and so is never removed, and
         // obsolete entries are looked up only once.
         let is_tracked = !matches!(
             step,
@@ -121,10 +128,15 @@ impl Diff<'_> {
         }
     }
 
-    fn close_traffic(&mut self) {
+    fn close_traffic(&mut self, is_safe: bool) {
         let close_all = self.changes_shared_config();
         let peers = self.current.maps.peers.clone();
-        for (&key, entry) in &peers {
+        let (desired, none) = (self.desired, SharedMap::new());
+        let unaffected = match is_safe && !close_all {
+            true => &desired.maps.peers,
+            false => &none,
+        };
+        for (key, entry) in (peers.diff(unaffected)).filter_map(|it| Some((*it.key, it.old?))) {
             let Some(desired) = self.desired.maps.peers.get(&key) else {
                 self.emit(Step::Peer(Change::Remove(key)));
                 continue;
@@ -142,7 +154,7 @@ impl Diff<'_> {
                 self.emit(Step::Peer(Change::Set(key, closed)));
             }
         }
-        let barrier = guard::encrypted_network_block_reason(&self.current).is_some();
+        let barrier = !is_safe && guard::encrypted_network_block_reason(&self.current).is_some();
         for (key, network) in self.current.maps.networks.clone() {
             let encrypted = network.flags & NetworkFlags::ENCRYPTED != 0;
             let stays =
@@ -267,13 +279,8 @@ impl Diff<'_> {
         // Write the `sas` map first, because `decrypted_rx` drops packets from an SA that has no
         // entry there.
         self.set(Step::Sa, |it| &it.maps.sas);
-        let mut new: Vec<_> = self
-            .desired
-            .states
-            .iter()
-            .filter(|(key, _)| !self.current.states.contains_key(key))
-            .map(|(key, state)| (*key, state.clone()))
-            .collect();
+        let mut new = self.desired.states.entries_to_set(&self.current.states);
+        new.retain(|(key, _)| !self.current.states.contains_key(key));
         // Install inbound SAs before outbound SAs.
         new.sort_by_key(|(key, state)| (state.mode == StateMode::Transport, *key));
         self.set_all(Step::State, new);

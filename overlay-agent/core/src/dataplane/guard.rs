@@ -5,7 +5,7 @@
 //! step, against the steps that have actually succeeded, so that a failed step leaves everything
 //! that depends on it closed.
 
-use std::{cell::OnceCell, collections::BTreeMap, net::IpAddr};
+use std::{collections::BTreeMap, net::IpAddr, slice};
 
 use overlay_ebpf::abi::{NetworkFlags, PeerKey, Spi, VtepRole};
 
@@ -18,7 +18,7 @@ use super::{
         PolicyAction, PolicyKey, Program, REENTRY_DEVICE, StateKey, StateMode, XFRM_DEVICE,
         policies_between,
     },
-    step::{Step, from_mapped_bytes},
+    step::{Step, from_mapped_bytes, to_mapped_bytes},
 };
 
 /// Returns the key of the XFRM block policy for a local VTEP (barrier 2).
@@ -232,21 +232,38 @@ pub fn violations(objects: &Objects) -> Vec<String> {
 
 /// Returns why `step` is unsafe given the kernel state `objects`, or `None` if it may be executed.
 pub fn step_block_reason(objects: &Objects, step: &Step) -> Option<String> {
-    StepGuard::new(objects).block_reason(step)
+    StepGuard::new(objects, slice::from_ref(step)).block_reason(step)
 }
 
-/// Checks many steps against one kernel state, reusing an index of the open peers.
+/// Checks a batch of steps against one kernel state.
 pub struct StepGuard<'a> {
     objects: &'a Objects,
-    /// The open peers, indexed by their VTEP address. The index is built on first use.
-    open_peers: OnceCell<BTreeMap<IpAddr, Vec<(&'a PeerKey, &'a PeerEntry)>>>,
+    /// The open peers at each VTEP address to which the batch removes a policy.
+    open_peers: BTreeMap<[u8; 16], Vec<(&'a PeerKey, &'a PeerEntry)>>,
 }
 
 impl<'a> StepGuard<'a> {
-    pub const fn new(objects: &'a Objects) -> Self {
+    /// Creates a guard that can check only the steps in `batch`.
+    pub fn new(objects: &'a Objects, batch: &[Step]) -> Self {
+        let destinations = batch.iter().filter_map(|step| match step {
+            Step::Policy(Change::Remove(key)) => key.destination,
+            _ => None,
+        });
+        let mut open_peers: BTreeMap<_, Vec<_>> = destinations
+            .map(|vtep| (to_mapped_bytes(vtep), Vec::new()))
+            .collect();
+        if !open_peers.is_empty() {
+            // The `vteps` map cannot serve as an index, because it may disagree with `peers` after
+            // a failed step.
+            for (key, entry) in objects.maps.peers.iter().filter(|it| it.1.tx.lanes > 0) {
+                if let Some(peers) = open_peers.get_mut(&entry.vtep) {
+                    peers.push((key, entry));
+                }
+            }
+        }
         Self {
             objects,
-            open_peers: OnceCell::new(),
+            open_peers,
         }
     }
 
@@ -258,29 +275,13 @@ impl<'a> StepGuard<'a> {
         }
     }
 
-    /// Returns the open peers whose VTEP address is `vtep`.
-    fn open_peers_at(&self, vtep: IpAddr) -> &[(&'a PeerKey, &'a PeerEntry)] {
-        let open = self.open_peers.get_or_init(|| {
-            let mut open: BTreeMap<_, Vec<_>> = BTreeMap::new();
-            for (key, entry) in &self.objects.maps.peers {
-                if entry.tx.lanes > 0 {
-                    open.entry(from_mapped_bytes(&entry.vtep))
-                        .or_default()
-                        .push((key, entry));
-                }
-            }
-            open
-        });
-        open.get(&vtep).map_or(&[], Vec::as_slice)
-    }
-
     fn policy_in_use_reason(&self, key: &PolicyKey) -> Option<String> {
         let objects = self.objects;
         let config = objects.maps.config?;
         let Some(destination) = key.destination else {
             return lost_block_policy_reason(objects, objects.firewall.as_ref(), Some(key));
         };
-        self.open_peers_at(destination)
+        self.open_peers[&to_mapped_bytes(destination)]
             .iter()
             .find(|(_, entry)| {
                 from_mapped_bytes(&entry.local_vtep) == key.source

@@ -33,6 +33,7 @@ pub mod key_id;
 pub mod mtu;
 pub mod objects;
 pub mod path;
+pub mod peer_usage;
 pub mod probes;
 pub mod problem;
 pub mod reconcile;

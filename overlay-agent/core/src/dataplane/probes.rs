@@ -23,9 +23,10 @@ use overlay_ebpf::{
 use super::{
     desired::{DataPlane, NetnsRef, Route},
     mtu,
-    objects::{EndpointEntry, EndpointLink, Objects},
+    objects::{EndpointEntry, EndpointLink, Objects, PeerEntry},
     path::{NODE_INDEX_BITS, PathId, PathKind},
 };
+use crate::shared_map::{SharedMap, SharedSet};
 
 impl PathKind {
     /// Returns the device pair, address and routes of node `own`'s probe endpoint.
@@ -65,53 +66,60 @@ impl PathKind {
     }
 }
 
-/// Returns the kinds of network (plain or encrypted) that this node shares with at least one peer.
-pub fn shared_path_kinds(desired: &DataPlane) -> BTreeSet<PathKind> {
-    let networks = desired.peers.values().flat_map(|peer| &peer.networks);
-    let networks = networks.filter_map(|vni| desired.networks.get(vni));
-    networks
-        .map(|network| PathKind::from_encrypted(network.encrypted))
-        .collect()
+/// The paths that the installed objects allow this node to probe.
+#[derive(Debug, Default)]
+pub struct InstalledPaths {
+    /// The paths that can be probed, each with the largest probe size in bytes.
+    pub mtus: SharedMap<PathId, u32>,
+    /// The peers to which this node cannot send encrypted traffic.
+    pub keyless_peers: SharedSet<PeerIndex>,
+    /// The objects from which the paths were derived. The MTUs are in the order of
+    /// [`PathKind::ALL`].
+    endpoint_mtus: [Option<u32>; 2],
+    endpoints: SharedMap<abi::EndpointKey, EndpointEntry>,
+    peers: SharedMap<abi::PeerKey, PeerEntry>,
 }
 
-/// Returns the paths that node `own` can probe with the installed `objects`, each with the largest
-/// probe size in bytes.
-pub fn probeable_paths(objects: &Objects, own: PeerIndex) -> BTreeMap<PathId, u32> {
-    let mut paths = BTreeMap::new();
-    for kind in PathKind::ALL {
-        let Some(endpoint) = objects.endpoints.get(&kind.device(own)) else {
-            continue;
-        };
-        let first = |vni| abi::EndpointKey {
-            vni,
-            mac: [0; 6],
-            reserved: [0; 2],
-        };
-        let vni = kind.vni().get();
-        let endpoints = objects.maps.endpoints.range(first(vni)..first(vni + 1));
-        for (_, endpoint_entry) in endpoints {
-            let &EndpointEntry::Remote { peer } = endpoint_entry else {
-                continue;
-            };
-            // An encrypted path can be probed only while the peer has a usable outbound SA.
-            let entry = objects.maps.peers.get(&abi::PeerKey { peer });
-            let is_open = entry.is_some_and(|entry| kind == PathKind::Plain || entry.tx.lanes > 0);
-            if let Ok(peer) = PeerIndex::new(peer)
-                && is_open
-            {
-                paths.insert(PathId { peer, kind }, endpoint.mtu);
+impl InstalledPaths {
+    /// Derives the paths of node `own` from `objects`. Only the changed peers are examined.
+    pub fn update(&mut self, objects: &Objects, own: PeerIndex) {
+        let link_mtu = |kind: PathKind| Some(objects.endpoints.get(&kind.device(own))?.mtu);
+        let endpoint_mtus = PathKind::ALL.map(link_mtu);
+        let maps = &objects.maps;
+        let mut changed = Vec::from_iter(self.peers.diff(&maps.peers).map(|it| it.key.peer));
+        let endpoints = self.endpoints.diff(&maps.endpoints);
+        for entry in endpoints.take_while(|it| it.key.vni < Vni::MIN) {
+            for entry in entry.old.into_iter().chain(entry.new) {
+                if let EndpointEntry::Remote { peer } = entry {
+                    changed.push(*peer);
+                }
             }
         }
+        if endpoint_mtus != self.endpoint_mtus {
+            changed.extend(maps.peers.keys().map(|key| key.peer));
+        }
+        for peer in changed.into_iter().filter_map(|it| PeerIndex::new(it).ok()) {
+            let entry = maps.peers.get(&abi::PeerKey { peer: peer.get() });
+            let has_keys = entry.map(|entry| entry.tx.lanes > 0);
+            self.keyless_peers.set(peer, has_keys == Some(false));
+            for (kind, mtu) in PathKind::ALL.into_iter().zip(endpoint_mtus) {
+                let key = abi::EndpointKey {
+                    vni: kind.vni().get(),
+                    mac: kind.mac(peer).0,
+                    reserved: [0; 2],
+                };
+                // An encrypted path can be probed only while the peer has a usable outbound SA.
+                let is_open = has_keys.is_some_and(|has_keys| has_keys || kind == PathKind::Plain)
+                    && maps.endpoints.get(&key)
+                        == Some(&EndpointEntry::Remote { peer: peer.get() });
+                self.mtus
+                    .set(PathId { peer, kind }, mtu.filter(|_| is_open));
+            }
+        }
+        self.endpoint_mtus = endpoint_mtus;
+        self.endpoints = maps.endpoints.clone();
+        self.peers = maps.peers.clone();
     }
-    paths
-}
-
-/// Returns the peers to which this node cannot send encrypted traffic.
-pub fn peers_without_keys(objects: &Objects) -> BTreeSet<PeerIndex> {
-    let peers = objects.maps.peers.iter().filter(|(_, it)| it.tx.lanes == 0);
-    peers
-        .filter_map(|(key, _)| PeerIndex::new(key.peer).ok())
-        .collect()
 }
 
 /// Converts the reduced inner MTUs that probes have measured into the largest outer packet size for
@@ -221,9 +229,10 @@ mod tests {
             (endpoints(PathKind::Plain), endpoints(PathKind::Encrypted)),
             (3, 2)
         );
-        let found = probeable_paths(&objects, index(1)).into_iter();
-        let found: Vec<_> = found
-            .map(|(path, mtu)| (path.peer.get(), path.kind, mtu))
+        let mut paths = InstalledPaths::default();
+        paths.update(&objects, index(1));
+        let found: Vec<_> = (paths.mtus.iter())
+            .map(|(path, mtu)| (path.peer.get(), path.kind, *mtu))
             .collect();
         assert_eq!(
             found,

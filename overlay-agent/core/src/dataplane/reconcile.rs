@@ -2,11 +2,10 @@
 //! compile, diff and execute until no difference remains.
 
 use super::{
-    admit::admit,
     batch,
-    compile::{Compiled, TX_CLOSED, compile_reusing},
-    desired::{DataPlane, Keying},
-    diff::diff,
+    compile::{Compiled, Compiler, KernelState, TX_CLOSED},
+    desired::DataPlane,
+    diff::{diff, diff_from},
     guard::{self, StepGuard},
     key_id::KeyId,
     objects::{Change, Objects, PeerEntry},
@@ -93,20 +92,14 @@ pub fn plan(
     observed: &Objects,
     used: &SharedSet<KeyId>,
 ) -> Result<ReconcilePlan, Vec<ValidationError>> {
-    let mut compiled: Compiled = compile_reusing(desired, underlay, observed)?;
-    admit(&mut compiled, desired, observed, used);
-    let Compiled {
-        mut objects,
-        problems,
-    } = compiled;
-    if objects.maps.sas == observed.maps.sas {
-        objects.maps.sas = observed.maps.sas.clone();
-    }
-    let mut steps = diff(&objects, observed);
-    steps.shrink_to_fit();
+    let kernel = KernelState {
+        observed,
+        used_keys: Some(used),
+    };
+    let Compiled { objects, problems } = Compiler::default().compile(desired, underlay, kernel)?;
     Ok(ReconcilePlan {
+        steps: diff(&objects, observed),
         desired: objects,
-        steps,
         problems,
     })
 }
@@ -178,6 +171,65 @@ pub struct KernelSnapshot {
     pub underlay: UnderlayState,
 }
 
+/// What one pass leaves for the next, so that planning costs work only for what has changed.
+#[derive(Debug, Default)]
+pub struct Planner {
+    pub compiler: Compiler,
+    /// The objects after the previous pass, if all its steps succeeded. They obey the safety rules.
+    safe: Option<Objects>,
+}
+
+impl Planner {
+    /// Returns the same result as [`plan`], except that the desired objects have no keys.
+    fn plan<K: Kernel>(
+        &mut self,
+        kernel: &mut K,
+        desired: &DataPlane,
+        known: &KernelSnapshot,
+    ) -> Result<ReconcilePlan, ReconcileError<K::Error>> {
+        let is_safe = self.safe.take().is_some_and(|safe| safe == known.objects);
+        let used = kernel.used_keys().map_err(ReconcileError::Kernel)?;
+        let state = KernelState {
+            observed: &known.objects,
+            used_keys: Some(&used),
+        };
+        let compiled = self.compiler.compile(desired, &known.underlay, state);
+        let Compiled {
+            mut objects,
+            problems,
+        } = compiled.map_err(ReconcileError::Invalid)?;
+        let mut steps = diff_from(&objects, &known.objects, is_safe);
+        steps.shrink_to_fit();
+        // Without this reference, the compiler erases the keys in place.
+        objects.states.clear();
+        objects.states = self.compiler.erase_planned_keys(&steps);
+        Ok(ReconcilePlan {
+            desired: objects,
+            steps,
+            problems,
+        })
+    }
+
+    /// Executes a plan that was computed from `current`, and updates `current`. Returns whether the
+    /// plan had any steps.
+    async fn execute<K: Kernel>(
+        &mut self,
+        kernel: &mut K,
+        current: &mut Objects,
+        plan: ReconcilePlan,
+        report: &mut ReconcileReport,
+        should_stop: &mut impl FnMut() -> bool,
+    ) -> bool {
+        let has_steps = !plan.steps.is_empty();
+        report.problems = plan.problems;
+        execute_all(kernel, current, plan.steps, report, should_stop).await;
+        current.share_equal_tables(&plan.desired);
+        let has_succeeded = report.failed.is_empty() && !report.interrupted;
+        self.safe = has_succeeded.then(|| current.clone());
+        has_steps
+    }
+}
+
 /// Brings the kernel in line with `desired`. `should_stop` is called before every [`batch`] of
 /// steps, and interrupts the reconciliation if it returns `true`.
 pub async fn reconcile<K: Kernel>(
@@ -185,10 +237,11 @@ pub async fn reconcile<K: Kernel>(
     desired: &DataPlane,
     should_stop: impl FnMut() -> bool,
 ) -> Result<ReconcileReport, ReconcileError<K::Error>> {
-    reconcile_from(kernel, desired, &mut None, should_stop, |_, _| {}).await
+    let planner = &mut Planner::default();
+    reconcile_from(kernel, desired, &mut None, planner, should_stop, |_, _| {}).await
 }
 
-/// Like [`reconcile`], but keeps the snapshot `known` up to date.
+/// Like [`reconcile`], but keeps the snapshot `known` and the `planner` up to date.
 ///
 /// `on_observed` is called once with the previous snapshot and the newly observed one, before
 /// `known` is replaced and before any step is executed.
@@ -196,6 +249,7 @@ pub async fn reconcile_from<K: Kernel>(
     kernel: &mut K,
     desired: &DataPlane,
     known: &mut Option<KernelSnapshot>,
+    planner: &mut Planner,
     mut should_stop: impl FnMut() -> bool,
     on_observed: impl FnOnce(Option<&KernelSnapshot>, &KernelSnapshot),
 ) -> Result<ReconcileReport, ReconcileError<K::Error>> {
@@ -217,16 +271,23 @@ pub async fn reconcile_from<K: Kernel>(
         }
         // Drop the previous snapshot here, because keeping both would use too much memory in a
         // large cluster.
-        let KernelSnapshot { objects, underlay } = known.insert(observed);
-        let used = kernel.used_keys().map_err(ReconcileError::Kernel)?;
-        let plan = plan(desired, underlay, objects, &used).map_err(ReconcileError::Invalid)?;
+        let known = known.insert(observed);
+        let plan = planner.plan(kernel, desired, known)?;
         report.failed.clear();
         if pass == MAX_PASSES {
             report.problems = plan.problems;
             report.unsettled = plan.steps;
             break;
         }
-        let is_equal = !execute_plan(kernel, objects, plan, &mut report, &mut should_stop).await;
+        let is_equal = !planner
+            .execute(
+                kernel,
+                &mut known.objects,
+                plan,
+                &mut report,
+                &mut should_stop,
+            )
+            .await;
         // Failed steps are reported but not retried. If all steps succeeded, another pass verifies
         // them.
         if is_equal || !report.failed.is_empty() || report.interrupted {
@@ -236,71 +297,29 @@ pub async fn reconcile_from<K: Kernel>(
     Ok(report)
 }
 
-/// Executes a plan that was computed from `current`, and updates `current`. Returns whether the
-/// plan had any steps.
-async fn execute_plan<K: Kernel>(
-    kernel: &mut K,
-    current: &mut Objects,
-    plan: ReconcilePlan,
-    report: &mut ReconcileReport,
-    should_stop: &mut impl FnMut() -> bool,
-) -> bool {
-    let ReconcilePlan {
-        desired,
-        steps,
-        problems,
-    } = plan;
-    report.problems = problems;
-    if steps.is_empty() {
-        return false;
-    }
-    // Drop all desired objects except the `endpoints` and `addresses` maps. Holding all desired and
-    // current objects together would use too much memory in a large cluster.
-    let endpoints = desired.maps.endpoints.clone();
-    let addresses = desired.maps.addresses.clone();
-    drop(desired);
-    execute_all(kernel, current, steps, report, should_stop).await;
-    discard_keys(current);
-    // Replace each map with the equal desired map, which is more compact: a B-tree that grew one
-    // entry at a time is half empty.
-    if current.maps.endpoints == endpoints {
-        current.maps.endpoints = endpoints;
-    }
-    if current.maps.addresses == addresses {
-        current.maps.addresses = addresses;
-    }
-    true
-}
-
-/// Drops the key material from `objects`. It is not needed once the SAs are installed.
-fn discard_keys(objects: &mut Objects) {
-    for state in objects.states.values_mut() {
-        state.keying = Keying::Adopted;
-    }
-}
-
-/// Applies `desired` without reading the kernel state first. `current` is the state after the
-/// previous pass, and is updated by this pass. `underlay` is the most recently observed underlay
-/// state.
+/// Applies `desired` without reading the kernel state first. `known` is the state after the previous
+/// pass, and is updated by this pass. The work is proportional to the change since then.
 ///
 /// Changes that other software has made since the last observation are not detected. After a
 /// failure, the next pass must observe the kernel.
 pub async fn apply_incremental<K: Kernel>(
     kernel: &mut K,
     desired: &DataPlane,
-    underlay: &UnderlayState,
-    current: &mut Objects,
+    known: &mut KernelSnapshot,
+    planner: &mut Planner,
     mut should_stop: impl FnMut() -> bool,
 ) -> Result<ReconcileReport, ReconcileError<K::Error>> {
-    let mut sas = desired.peers.values().flat_map(|peer| &peer.sas);
-    let used = if sas.any(|sa| matches!(sa.keying, Keying::Keyed(_))) {
-        kernel.used_keys().map_err(ReconcileError::Kernel)?
-    } else {
-        SharedSet::default()
-    };
-    let plan = plan(desired, underlay, current, &used).map_err(ReconcileError::Invalid)?;
+    let plan = planner.plan(kernel, desired, known)?;
     let mut report = ReconcileReport::default();
-    execute_plan(kernel, current, plan, &mut report, &mut should_stop).await;
+    planner
+        .execute(
+            kernel,
+            &mut known.objects,
+            plan,
+            &mut report,
+            &mut should_stop,
+        )
+        .await;
     Ok(report)
 }
 
@@ -354,7 +373,8 @@ async fn execute_all<K: Kernel>(
             return;
         }
         let length = batch::next_batch_len(steps.as_slice());
-        let mut batch = filter_allowed_steps(current, steps.by_ref().take(length), report);
+        let mut batch =
+            filter_allowed_steps(current, steps.by_ref().take(length).collect(), report);
         batch.retain(|step| {
             let is_released = step
                 .endpoint_device()
@@ -369,6 +389,7 @@ async fn execute_all<K: Kernel>(
                 Ok(()) => {
                     tracing::debug!(target: LOG, %step, "reconcile step completed");
                     current.apply(&step);
+                    current.erase_key(&step);
                     report.done.push(step);
                 }
                 // The step is only an optimization. Its failure appears in the next observed
@@ -393,10 +414,10 @@ async fn execute_all<K: Kernel>(
 /// peer.
 fn filter_allowed_steps(
     current: &Objects,
-    batch: impl Iterator<Item = Step>,
+    batch: Vec<Step>,
     report: &mut ReconcileReport,
 ) -> Vec<Step> {
-    let guard = StepGuard::new(current);
+    let guard = StepGuard::new(current, &batch);
     let mut allowed = Vec::new();
     for step in batch {
         let Some(reason) = guard.block_reason(&step) else {

@@ -5,7 +5,7 @@ use std::{fmt, net::IpAddr};
 use overlay_ebpf::abi;
 
 use super::{
-    desired::{MapSizes, NetnsRef},
+    desired::{Keying, MapSizes, NetnsRef},
     endpoint_name::{lower_device_name, upper_device_name},
     objects::{
         Attachment, Change, ConfigEntry, DeviceAddress, EndpointEntry, EndpointLink, Firewall,
@@ -112,6 +112,15 @@ impl Objects {
             _ => {}
         }
         self.change(step);
+    }
+
+    /// Drops the key material of the SA that `step` installs. It is not needed afterwards.
+    pub fn erase_key(&mut self, step: &Step) {
+        if let Step::State(Change::Set(key, _)) = step
+            && let Some(state) = self.states.get_mut(key)
+        {
+            state.keying = Keying::Adopted;
+        }
     }
 }
 

@@ -1,5 +1,7 @@
 //! Checks a desired data plane for internal consistency, independently of the host's state.
 
+mod change;
+
 use std::{
     cell::LazyCell,
     collections::{BTreeMap, BTreeSet},
@@ -9,10 +11,11 @@ use std::{
 
 use overlay_ebpf::abi::{Connection, Lane, MacAddr, PeerIndex, Slot, Vni};
 
+pub(super) use self::change::{Claim, is_valid_change};
 use super::{
     desired::{
         DataPlane, DataPlaneSettings, Direction, Keying, LocalEndpoint, NetnsRef, Peer,
-        RemoteEndpoint, Route,
+        RemoteEndpoint, Route, SecurityAssociation,
     },
     key_id::KeyId,
     problem::{Problem, ProblemSubject},
@@ -226,8 +229,8 @@ pub fn validate(desired: &DataPlane) -> Result<(), Vec<ValidationError>> {
     check_settings(&desired.settings, &mut errors);
     check_node(desired, &mut errors);
     check_networks(desired, &mut errors);
-    check_peers(desired, &mut errors);
-    check_keys(desired, &mut errors);
+    check_peers(desired, desired.peers.iter(), &mut errors);
+    check_keys(desired.peers.values(), &mut errors);
     check_endpoints(desired, &mut errors);
     if errors.is_empty() {
         Ok(())
@@ -372,14 +375,18 @@ fn check_networks(desired: &DataPlane, errors: &mut Vec<ValidationError>) {
     }
 }
 
-fn check_peers(desired: &DataPlane, errors: &mut Vec<ValidationError>) {
+fn check_peers<'a>(
+    desired: &DataPlane,
+    peers: impl Iterator<Item = (&'a PeerIndex, &'a Peer)>,
+    errors: &mut Vec<ValidationError>,
+) {
     let mut vteps: BTreeMap<IpAddr, &str> = desired
         .node
         .vteps
         .iter()
         .map(|&vtep| (vtep, "this node"))
         .collect();
-    for (&key, peer) in &desired.peers {
+    for (&key, peer) in peers {
         if key != peer.index {
             errors.push(ValidationError::PeerKey {
                 name: peer.name.clone(),
@@ -487,26 +494,26 @@ fn check_slots(peer: &Peer, errors: &mut Vec<ValidationError>) {
     }
 }
 
-fn check_keys(desired: &DataPlane, errors: &mut Vec<ValidationError>) {
-    let mut seen: BTreeMap<KeyId, String> = BTreeMap::new();
-    for peer in desired.peers.values() {
+fn check_keys<'a>(peers: impl Iterator<Item = &'a Peer>, errors: &mut Vec<ValidationError>) {
+    let describe = |(peer, sa): (&Peer, &SecurityAssociation)| {
+        let direction = direction_name(sa.direction);
+        format!(
+            "{direction} slot {} lane {} with {}",
+            sa.slot, sa.lane, peer.name
+        )
+    };
+    let mut seen = BTreeMap::new();
+    for peer in peers {
         for sa in &peer.sas {
             let Keying::Keyed(material) = &sa.keying else {
                 continue;
             };
             let key_id = KeyId::from_material(material);
-            let second = format!(
-                "{} slot {} lane {} with {}",
-                direction_name(sa.direction),
-                sa.slot,
-                sa.lane,
-                peer.name
-            );
-            if let Some(first) = seen.insert(key_id, second.clone()) {
+            if let Some(first) = seen.insert(key_id, (peer, sa)) {
                 errors.push(ValidationError::KeyUsedTwice {
                     key_id,
-                    first,
-                    second,
+                    first: describe(first),
+                    second: describe((peer, sa)),
                 });
             }
         }
@@ -695,23 +702,35 @@ fn check_local_endpoints(endpoints: &[LocalEndpoint], errors: &mut Vec<Validatio
 }
 
 fn check_endpoints(desired: &DataPlane, errors: &mut Vec<ValidationError>) {
+    check_local_networks(desired, errors);
+    check_local_endpoints(&desired.local_endpoints, errors);
+    for remote in &desired.remote_endpoints {
+        check_remote_endpoint(desired, remote, errors);
+    }
+    check_duplicates(desired, errors);
+}
+
+fn check_local_networks(desired: &DataPlane, errors: &mut Vec<ValidationError>) {
     for local in &desired.local_endpoints {
         check_network_exists(desired, local.vni, AnyEndpoint::Local(local), errors);
     }
-    check_local_endpoints(&desired.local_endpoints, errors);
-    for remote in desired.remote_endpoints.iter() {
-        let endpoint = AnyEndpoint::Remote(remote);
-        check_network_exists(desired, remote.vni, endpoint, errors);
-        if !desired.peers.contains_key(&remote.peer) {
-            errors.push(ValidationError::UnknownPeer {
-                vni: remote.vni,
-                mac: remote.mac,
-                peer: remote.peer,
-            });
-        }
-        check_mac_and_addresses(endpoint, errors);
+}
+
+fn check_remote_endpoint(
+    desired: &DataPlane,
+    remote: &RemoteEndpoint,
+    errors: &mut Vec<ValidationError>,
+) {
+    let endpoint = AnyEndpoint::Remote(remote);
+    check_network_exists(desired, remote.vni, endpoint, errors);
+    if !desired.peers.contains_key(&remote.peer) {
+        errors.push(ValidationError::UnknownPeer {
+            vni: remote.vni,
+            mac: remote.mac,
+            peer: remote.peer,
+        });
     }
-    check_duplicates(desired, errors);
+    check_mac_and_addresses(endpoint, errors);
 }
 
 /// The route destinations in each network namespace, each with a description of the route or

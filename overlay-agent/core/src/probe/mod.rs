@@ -26,7 +26,7 @@ use overlay_ebpf::{
 pub use self::path::{PathReport, SMALL_PROBE_SIZE};
 use self::path::{PathState, TICK_TOLERANCE, Urgency};
 pub use crate::dataplane::path::{PathId, PathKind};
-use crate::time::Instant;
+use crate::{shared_map::SharedMap, time::Instant};
 
 /// The time between two calls of [`Prober::advance`].
 pub const TICK_INTERVAL: Duration = Duration::from_secs(1);
@@ -98,6 +98,8 @@ struct SentProbe {
 #[derive(Debug)]
 pub struct Prober {
     paths: BTreeMap<PathId, PathState>,
+    /// The argument of the last call to [`Self::set_paths`].
+    endpoint_mtus: SharedMap<PathId, u32>,
     peers: BTreeMap<PeerIndex, PeerActivity>,
     /// The probes that are awaiting a reply, keyed by sequence number.
     in_flight: BTreeMap<u16, SentProbe>,
@@ -120,6 +122,7 @@ impl Default for Prober {
     fn default() -> Self {
         Self {
             paths: BTreeMap::new(),
+            endpoint_mtus: SharedMap::new(),
             peers: BTreeMap::new(),
             in_flight: BTreeMap::new(),
             sequence: 0,
@@ -159,26 +162,27 @@ impl ByteBudget {
 impl Prober {
     /// Replaces the set of paths to probe. Each path maps to the MTU of its endpoints in bytes.
     /// Paths that were already being probed keep their state.
-    pub fn set_paths(&mut self, now: Instant, paths: &BTreeMap<PathId, u32>) {
-        self.paths.retain(|path, _| paths.contains_key(path));
-        self.in_flight
-            .retain(|_, sent| paths.contains_key(&sent.probe.path));
-        for (path, mtu) in paths {
-            let known = self.paths.entry(*path);
-            known
-                .or_insert_with(|| PathState::new(now, *mtu))
-                .set_endpoint_mtu(now, *mtu);
-        }
-        let peers = paths
-            .keys()
-            .map(|path| (path.peer, PeerActivity::default()));
-        let mut peers: BTreeMap<_, _> = peers.collect();
-        for (peer, activity) in &mut peers {
-            if let Some(known) = self.peers.get(peer) {
-                *activity = *known;
+    pub fn set_paths(&mut self, now: Instant, paths: &SharedMap<PathId, u32>) {
+        let old = std::mem::replace(&mut self.endpoint_mtus, paths.clone());
+        let mut has_removed = false;
+        for change in old.diff(paths) {
+            let path = *change.key;
+            if let Some(&mtu) = change.new {
+                (self.paths.entry(path))
+                    .or_insert_with(|| PathState::new(now, mtu))
+                    .set_endpoint_mtu(now, mtu);
+                self.peers.entry(path.peer).or_default();
+                continue;
+            }
+            has_removed = true;
+            self.paths.remove(&path);
+            if paths.group(path.peer, |it| it.peer).next().is_none() {
+                self.peers.remove(&path.peer);
             }
         }
-        self.peers = peers;
+        if has_removed {
+            (self.in_flight).retain(|_, sent| paths.contains_key(&sent.probe.path));
+        }
     }
 
     /// Whether there are no paths to probe.

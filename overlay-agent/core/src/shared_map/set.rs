@@ -62,6 +62,11 @@ impl<T: Ord + Clone> SharedSet<T> {
         self.0.remove(item).is_some()
     }
 
+    /// Inserts or removes the item. Returns whether the set has changed.
+    pub fn set(&mut self, item: T, is_member: bool) -> bool {
+        self.0.set(item, is_member.then_some(()))
+    }
+
     pub fn retain(&mut self, mut keep: impl FnMut(&T) -> bool) {
         self.0.retain(|item, ()| keep(item));
     }

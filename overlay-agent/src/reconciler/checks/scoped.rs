@@ -7,7 +7,7 @@ use overlay_core::dataplane::{
     audit::{self, CheckScope},
     desired::DataPlane,
     problem::Problem,
-    reconcile::{KernelSnapshot, ReconcileReport},
+    reconcile::{KernelSnapshot, Planner, ReconcileReport},
 };
 
 use super::{CheckError, InterruptibleKernel, Reconciler, without_endpoints};
@@ -44,6 +44,7 @@ impl Reconciler {
         if let Some(suspicions) = &mut self.suspicions {
             suspicions.unread |= scope;
             suspicions.settled = None;
+            self.planner = Planner::default();
         }
     }
 

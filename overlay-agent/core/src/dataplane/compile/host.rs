@@ -1,7 +1,7 @@
 //! Compiles the host's objects: devices, sysctls, firewall rules, neighbour entries, endpoint
 //! devices and BPF program attachments.
 
-use std::{collections::BTreeSet, net::IpAddr};
+use std::collections::BTreeSet;
 
 use overlay_ebpf::packet::mtu::MIN_INNER_MTU_IPV6;
 
@@ -11,8 +11,8 @@ use crate::{
         desired::{NetnsRef, Route, XdpMode, datagrams_if_id},
         endpoint_name::{host_device_name, upper_device_name},
         objects::{
-            AcceptedTraffic, Attachment, DATAGRAM_DEVICE, DeviceAddress, EndpointLink, Firewall,
-            FlowTable, GRO_DEVICE, HOP_DEVICE, Link, Neighbour, Objects, Program, REENTRY_DEVICE,
+            Attachment, DATAGRAM_DEVICE, DeviceAddress, EndpointLink, Firewall, FlowTable,
+            GRO_DEVICE, HOP_DEVICE, Link, Neighbour, Objects, Program, REENTRY_DEVICE,
             SHARED_GRO_DEVICE, XFRM_DEVICE,
         },
         problem::{Problem, ProblemSubject},
@@ -59,17 +59,13 @@ fn compile_firewall(plan: &Plan<'_>) -> Firewall {
     if !plan.desired.routing.forwarded_families().is_empty() {
         accepts.extend(plan.underlay.gateway_accepts.iter().cloned());
     }
-    let filters_esp = accepts
-        .iter()
-        .any(|chain| chain.traffic == AcceptedTraffic::Esp);
-    let peers = plan.peers.values();
-    let peers = peers.filter(|peer| filters_esp && peer.encrypted);
     Firewall {
         port: plan.desired.settings.port,
         esp_in_udp_port: plan.desired.settings.esp_in_udp_port,
         local_vteps: plan.desired.node.vteps.iter().copied().collect(),
-        shared: plan.shared_firewall(),
-        esp_from: peers.map(|peer| peer.peer.vtep).collect(),
+        shared: plan.shared_firewall,
+        // The compiler adds the peers, because they change independently of the other fields.
+        esp_from: Default::default(),
         accepts,
         guards_endpoints: (plan.desired.local_endpoints.iter())
             .any(|endpoint| shaping::has_upper_device(plan, endpoint)),
@@ -176,19 +172,14 @@ fn compile_sysctls(plan: &Plan<'_>, objects: &mut Objects) {
 }
 
 fn compile_neighbours(plan: &Plan<'_>, objects: &mut Objects) {
-    for peer in plan.peers.values().filter(|peer| peer.plain) {
-        let next_hops = peer.plain_route.map(|route| &route.next_hops);
-        for next_hop in next_hops.into_iter().flatten() {
-            objects.neighbours.insert(next_hop.clone());
-            // By default, the kernel evicts neighbour entries when the device loses its carrier.
-            // Nothing would restore them while the agent is down.
-            let (family, setting) = match next_hop.address {
-                IpAddr::V4(_) => ("ipv4", "arp_evict_nocarrier"),
-                IpAddr::V6(_) => ("ipv6", "ndisc_evict_nocarrier"),
-            };
-            let path = format!("net/{family}/conf/{}/{setting}", next_hop.device);
-            objects.sysctls.insert(path, "0".into());
-        }
+    for (device, is_ipv4) in &plan.peers.next_hop_devices {
+        // By default, the kernel evicts neighbour entries when the device loses its carrier. Nothing
+        // would restore them while the agent is down.
+        let path = match is_ipv4 {
+            true => format!("net/ipv4/conf/{device}/arp_evict_nocarrier"),
+            false => format!("net/ipv6/conf/{device}/ndisc_evict_nocarrier"),
+        };
+        objects.sysctls.insert(path, "0".into());
     }
     if objects.flow_table.is_some() {
         // Since Linux 7.2, a flowtable accepts a flow only if the reverse path can be resolved
@@ -298,11 +289,9 @@ fn compile_attachments(
         };
         attach(audit, device);
     }
-    let peers = plan.peers.values();
-    let routes = peers.flat_map(|peer| peer.plain_route.into_iter().chain(peer.encrypted_route));
     let vteps = plan.desired.node.vteps.iter();
-    let underlay: BTreeSet<&str> = routes
-        .flat_map(|route| route.devices())
+    let underlay: BTreeSet<&str> = (plan.peers.devices.iter())
+        .map(String::as_str)
         .chain(
             vteps
                 .filter_map(|vtep| plan.underlay.vteps.get(vtep))

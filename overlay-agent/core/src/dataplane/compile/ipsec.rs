@@ -3,13 +3,10 @@
 
 use overlay_ebpf::abi::{self, SaDirection};
 
-use super::{
-    plan::{PeerPlan, Plan},
-    reuse_if_equal,
-};
+use super::{inputs::Inputs, peer_plan::PeerPlan};
 use crate::{
     dataplane::{
-        desired::{Direction, Keying, SecurityAssociation, datagrams_if_id},
+        desired::{DataPlane, Direction, Keying, SecurityAssociation, datagrams_if_id},
         guard::{block_policy_key, marked_block_policy_key},
         key_id::KeyId,
         objects::{
@@ -25,57 +22,52 @@ use crate::{
 /// when several CPUs send on one SA.
 pub const REPLAY_WINDOW: u32 = 1024;
 
-/// Adds the IPsec objects to `objects`. To save memory, a collection of objects that equals its
-/// counterpart in `observed` shares that allocation.
+/// Returns the SAs that this node needs for a peer.
+pub fn desired_sas<'a>(inputs: Inputs<'_>, peer: &PeerPlan<'a>) -> &'a [SecurityAssociation] {
+    match peer.encrypted && inputs.has_ipsec() {
+        true => &peer.peer.sas,
+        false => &[],
+    }
+}
+
+/// Adds the SAs of one peer to `objects`, with their policies and map entries.
 pub fn compile(
-    plan: &Plan<'_>,
+    inputs: Inputs<'_>,
+    peer: &PeerPlan<'_>,
     observed: &Objects,
     objects: &mut Objects,
     problems: &mut Vec<Problem>,
 ) {
-    let peers = || {
-        let peers = plan.peers.values();
-        peers.filter(|peer| plan.ipsec && peer.encrypted)
-    };
-    for peer in peers() {
-        if peer.peer.sas.is_empty() && peer.peer.transmit.is_none() {
-            problems.push(Problem::warning(
-                ProblemCode::SA_MISSING,
-                ProblemSubject::Peer(peer.peer.index, peer.peer.name.clone()),
-                "the peer shares an encrypted network with this node but has no SA, so this node \
-                 cannot receive encrypted traffic from the peer",
-                REMEDY_ADD_KEYS,
-            ));
-        }
+    let is_unkeyed = peer.peer.sas.is_empty() && peer.peer.transmit.is_none();
+    if is_unkeyed && peer.encrypted && inputs.has_ipsec() {
+        problems.push(Problem::warning(
+            ProblemCode::SA_MISSING,
+            ProblemSubject::Peer(peer.peer.index, peer.peer.name.clone()),
+            "the peer shares an encrypted network with this node but has no SA, so this node \
+             cannot receive encrypted traffic from the peer",
+            REMEDY_ADD_KEYS,
+        ));
     }
-    let sas = || {
-        peers().flat_map(move |peer| {
-            let sas = peer.peer.sas.iter();
-            sas.map(move |sa| SaPlan::new(plan, peer, sa, &observed.states))
-        })
-    };
-    let size_hint = sas().count();
-    objects.policies = reuse_if_equal(&observed.policies, size_hint, || {
-        block_policies(plan).chain(sas().filter_map(|sa| sa.policy()))
-    });
-    objects.states = reuse_if_equal(&observed.states, size_hint, || sas().map(|sa| sa.state()));
-    objects.maps.sas = reuse_if_equal(&observed.maps.sas, size_hint, || {
-        sas().map(|sa| sa.map_entry())
-    });
+    for sa in desired_sas(inputs, peer) {
+        let sa = SaPlan::new(inputs.desired, peer, sa, &observed.states);
+        objects.policies.extend(sa.policy());
+        objects.states.extend([sa.state()]);
+        objects.maps.sas.extend([sa.map_entry()]);
+    }
 }
 
 /// Returns the XFRM block policy of each local VTEP (barrier 2), which drops overlay packets that
 /// no encrypting policy matches.
-fn block_policies(plan: &Plan<'_>) -> impl Iterator<Item = (PolicyKey, Policy)> {
-    let settings = &plan.desired.settings;
+pub fn block_policies(inputs: Inputs<'_>) -> impl Iterator<Item = (PolicyKey, Policy)> {
+    let settings = &inputs.desired.settings;
     let block = Policy {
         priority: settings.block_priority,
         action: PolicyAction::Block,
     };
-    let vteps = plan.desired.node.vteps.iter();
-    let shared = plan.shared_firewall();
+    let vteps = inputs.desired.node.vteps.iter();
+    let shared = inputs.shared_firewall();
     vteps
-        .filter(|_| plan.encrypted_desired)
+        .filter(move |_| inputs.has_encrypted_network())
         .map(move |&vtep| match shared {
             Some(shared) => marked_block_policy_key(vtep, settings.port, shared.mark),
             None => block_policy_key(vtep, settings.port),
@@ -85,7 +77,7 @@ fn block_policies(plan: &Plan<'_>) -> impl Iterator<Item = (PolicyKey, Policy)> 
 
 /// A desired SA, with the context needed to derive its XFRM state, XFRM policy and BPF map entry.
 struct SaPlan<'a> {
-    plan: &'a Plan<'a>,
+    desired: &'a DataPlane,
     peer: &'a PeerPlan<'a>,
     sa: &'a SecurityAssociation,
     key: StateKey,
@@ -94,7 +86,7 @@ struct SaPlan<'a> {
 
 impl<'a> SaPlan<'a> {
     fn new(
-        plan: &'a Plan<'a>,
+        desired: &'a DataPlane,
         peer: &'a PeerPlan<'a>,
         sa: &'a SecurityAssociation,
         observed: &'a SharedMap<StateKey, XfrmState>,
@@ -107,10 +99,10 @@ impl<'a> SaPlan<'a> {
         let key = StateKey {
             source,
             destination,
-            spi: sa.spi(plan.desired.node.index, peer.peer.index),
+            spi: sa.spi(desired.node.index, peer.peer.index),
         };
         Self {
-            plan,
+            desired,
             peer,
             sa,
             key,
@@ -119,7 +111,7 @@ impl<'a> SaPlan<'a> {
     }
 
     fn state(&self) -> (StateKey, XfrmState) {
-        let settings = &self.plan.desired.settings;
+        let settings = &self.desired.settings;
         let (mode, encap) = match self.sa.direction {
             Direction::Out => {
                 let port = settings.esp_in_udp_port;
@@ -146,7 +138,7 @@ impl<'a> SaPlan<'a> {
 
     /// Returns the `if_id` of the xfrm interface on which an inbound SA delivers decrypted packets.
     fn if_id(&self) -> u32 {
-        let settings = &self.plan.desired.settings;
+        let settings = &self.desired.settings;
         let observed = self.observed.get(&self.key).map(|state| state.mode);
         // Release 0.3 uses one xfrm interface for all SA lanes. An SA that was installed by that
         // release keeps its interface, because installed SAs are never modified.
@@ -162,7 +154,7 @@ impl<'a> SaPlan<'a> {
 
     fn map_entry(&self) -> (abi::SecurityAssociationKey, abi::SecurityAssociation) {
         let Self { sa, .. } = self;
-        let (own, other) = (self.plan.desired.node.index, self.peer.peer.index);
+        let (own, other) = (self.desired.node.index, self.peer.peer.index);
         let (receiver, direction) = match sa.direction {
             Direction::Out => (other, SaDirection::Out),
             Direction::In => (own, SaDirection::In),
@@ -193,7 +185,7 @@ impl<'a> SaPlan<'a> {
 
     /// Returns the XFRM policy that selects this SA, or `None` for an inbound SA.
     fn policy(&self) -> Option<(PolicyKey, Policy)> {
-        let settings = &self.plan.desired.settings;
+        let settings = &self.desired.settings;
         let key = PolicyKey {
             source: self.key.source,
             destination: Some(self.key.destination),

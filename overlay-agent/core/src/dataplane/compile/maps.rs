@@ -1,43 +1,57 @@
-//! Compiles the BPF map entries for networks, endpoints, addresses, peers and flood lists.
+//! Defines the BPF map entries for networks, endpoints, addresses, peers and flood lists.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
 use overlay_ebpf::abi::{self, MacAddr, NetworkFlags, PeerIndex, Vni, VtepRole};
 
 use super::{
-    plan::{FloodDestination, PeerPlan, Plan, ProbeNetwork},
-    reuse_if_equal, routing, services, shaping,
+    peer_plan::PeerPlan,
+    plan::{FloodDestination, Plan},
+    routing, shaping,
 };
 use crate::dataplane::{
-    desired::{MapSizes, RemoteEndpoint},
-    objects::{EndpointEntry, MapEntries, Objects, PeerEntry},
+    desired::{DataPlane, MapSizes},
+    objects::{EndpointEntry, MapEntries, PeerEntry},
     path::PathKind,
-    routing::floating_holders,
+    routing::{Routing, floating_holders},
     step::to_mapped_bytes,
     validate::ValidationError,
 };
 
-/// Adds the BPF map entries to `objects`. A large map that equals its counterpart in `observed`
-/// shares that allocation.
-pub fn compile(plan: &Plan<'_>, observed: &MapEntries, objects: &mut Objects) {
-    let maps = &mut objects.maps;
+/// Adds the entries for the networks, the local endpoints and the floating addresses.
+pub fn compile_local(plan: &Plan<'_>, maps: &mut MapEntries) {
     compile_networks(plan, maps);
-    compile_local_ports(plan, maps);
-    let size_hint = plan.desired.local_endpoints.len() + plan.desired.remote_endpoints.len();
-    maps.endpoints = reuse_if_equal(&observed.endpoints, size_hint, || endpoint_entries(plan));
-    maps.addresses = reuse_if_equal(&observed.addresses, size_hint, || address_entries(plan));
-    compile_memberships(plan, maps);
     compile_flood_lists(plan, maps);
-    compile_vteps(plan, maps);
-    for peer in plan.peers.values() {
-        let measured = plan.desired.path_mtus.get(&peer.peer.index);
-        if let Some(entry) = peer_entry(peer, measured.copied()) {
-            let key = abi::PeerKey {
-                peer: peer.peer.index.get(),
-            };
-            maps.peers.insert(key, entry);
-        }
+    let desired = plan.desired;
+    let address = |vni, ip, mac| address_entry(&desired.routing, vni, ip, mac);
+    // An endpoint's own address overwrites an equal floating address.
+    let floating = floating_holders(&desired.routing.floating);
+    (maps.addresses).extend(floating.map(|it| address(it.vni, it.address, it.mac)));
+    for endpoint in &desired.local_endpoints {
+        let (vni, mac) = (endpoint.vni, endpoint.mac);
+        let device = shaping::port_device(plan, endpoint);
+        maps.local_ports.insert(device, local_port(vni, mac));
+        let entry = shaping::endpoint_entry(plan, endpoint);
+        maps.endpoints.insert(endpoint_key(vni, mac), entry);
+        let addresses = routing::interface_addresses(&desired.routing, endpoint);
+        (maps.addresses).extend(addresses.map(|(ip, _)| address(vni, ip, mac)));
     }
+    let own = desired.node.index;
+    for path in plan.probes.iter().map(|network| network.path) {
+        let (vni, mac, device) = (path.vni(), path.mac(own), path.device(own));
+        (maps.local_ports).insert(device.clone(), local_port(vni, mac));
+        (maps.endpoints).insert(endpoint_key(vni, mac), EndpointEntry::Local { device });
+        let owners = [(mac, path.address(own)), path.next_hop()];
+        (maps.addresses).extend(owners.map(|(mac, ip)| address(vni, ip.into(), mac)));
+    }
+}
+
+/// Adds the entries of one peer to the maps `peers` and `vteps`.
+pub fn compile_peer(desired: &DataPlane, plan: &PeerPlan<'_>, maps: &mut MapEntries) {
+    let index = plan.peer.index;
+    (maps.vteps).extend([vtep_entry(plan.peer.vtep, VtepRole::Remote, index)]);
+    let entry = peer_entry(plan, desired.path_mtus.get(&index).copied());
+    maps.peers.set(abi::PeerKey { peer: index.get() }, entry);
 }
 
 fn compile_networks(plan: &Plan<'_>, maps: &mut MapEntries) {
@@ -67,7 +81,7 @@ fn compile_networks(plan: &Plan<'_>, maps: &mut MapEntries) {
     }
 }
 
-fn endpoint_key(vni: Vni, mac: MacAddr) -> abi::EndpointKey {
+pub fn endpoint_key(vni: Vni, mac: MacAddr) -> abi::EndpointKey {
     abi::EndpointKey {
         vni: vni.get(),
         mac: mac.0,
@@ -75,120 +89,36 @@ fn endpoint_key(vni: Vni, mac: MacAddr) -> abi::EndpointKey {
     }
 }
 
-fn compile_local_ports(plan: &Plan<'_>, maps: &mut MapEntries) {
-    for endpoint in &plan.desired.local_endpoints {
-        let port = abi::LocalPort {
-            vni: endpoint.vni.get(),
-            mac: endpoint.mac.0,
-            reserved: [0; 2],
-        };
-        let device = shaping::port_device(plan, endpoint);
-        maps.local_ports.insert(device, port);
-    }
-    let own = plan.desired.node.index;
-    for ProbeNetwork { path, .. } in &plan.probes {
-        let port = abi::LocalPort {
-            vni: path.vni().get(),
-            mac: path.mac(own).0,
-            reserved: [0; 2],
-        };
-        maps.local_ports.insert(path.device(own), port);
+fn local_port(vni: Vni, mac: MacAddr) -> abi::LocalPort {
+    abi::LocalPort {
+        vni: vni.get(),
+        mac: mac.0,
+        reserved: [0; 2],
     }
 }
 
-/// The remote endpoints that this node can send to.
-fn reachable_endpoints<'a>(plan: &'a Plan<'_>) -> impl Iterator<Item = &'a RemoteEndpoint> {
-    let all = plan.desired.remote_endpoints.iter();
-    all.filter(|endpoint| plan.can_reach(endpoint))
-}
-
-fn endpoint_entries(plan: &Plan<'_>) -> impl Iterator<Item = (abi::EndpointKey, EndpointEntry)> {
-    let local = plan.desired.local_endpoints.iter().map(|endpoint| {
-        let entry = shaping::endpoint_entry(plan, endpoint);
-        (endpoint_key(endpoint.vni, endpoint.mac), entry)
-    });
-    let remote = reachable_endpoints(plan).map(|endpoint| {
-        let peer = endpoint.peer.get();
-        let entry = EndpointEntry::Remote { peer };
-        (endpoint_key(endpoint.vni, endpoint.mac), entry)
-    });
-    let own = plan.desired.node.index;
-    let probes = probe_endpoints(plan).map(move |(path, node)| {
-        let entry = match node == own {
-            true => EndpointEntry::Local {
-                device: path.device(own),
-            },
-            false => EndpointEntry::Remote { peer: node.get() },
-        };
-        (endpoint_key(path.vni(), path.mac(node)), entry)
-    });
-    local.chain(remote).chain(probes)
-}
-
-/// Returns the nodes that have an endpoint in each probe network, including this node.
-fn probe_endpoints(plan: &Plan<'_>) -> impl Iterator<Item = (PathKind, PeerIndex)> {
-    let own = plan.desired.node.index;
-    plan.probes.iter().flat_map(move |network| {
-        let nodes = network.peers.iter().copied().chain([own]);
-        nodes.map(|node| (network.path, node))
-    })
-}
-
-fn address_entries(plan: &Plan<'_>) -> impl Iterator<Item = (abi::AddressKey, abi::Address)> {
-    let local = plan.desired.local_endpoints.iter().flat_map(|endpoint| {
-        let addresses = routing::interface_addresses(&plan.desired.routing, endpoint);
-        addresses.map(|(ip, _)| (endpoint.vni, endpoint.mac, ip))
-    });
-    let remote = reachable_endpoints(plan).flat_map(|endpoint| {
-        let addresses = endpoint.addresses.iter();
-        addresses.map(|ip| (endpoint.vni, endpoint.mac, *ip))
-    });
-    let probes =
-        probe_endpoints(plan).map(|(path, node)| (path.vni(), path.mac(node), path.address(node)));
-    let next_hops = plan.probes.iter().map(|network| {
-        let (mac, address) = network.path.next_hop();
-        (network.path.vni(), mac, address)
-    });
-    let probes = probes.chain(next_hops);
-    let probes = probes.map(|(vni, mac, address)| (vni, mac, IpAddr::from(address)));
-    // After a backup is restored, an endpoint may have the same address as a service. The services
-    // come first, so that the endpoint's entry overwrites the service's.
-    let services = services::address_entries(&plan.desired.routing);
-    let floating = floating_holders(&plan.desired.routing.floating);
-    services
-        .chain(floating.map(|it| (it.vni, it.mac, it.address)))
-        .chain(local)
-        .chain(remote)
-        .chain(probes)
-        .map(|(vni, mac, ip)| {
-            let key = abi::AddressKey {
-                vni: vni.get(),
-                address: to_mapped_bytes(ip),
-            };
-            let address = abi::Address {
-                mac: mac.0,
-                reserved: match plan.desired.routing.is_backend((vni, ip)) {
-                    true => abi::Address::BACKEND,
-                    false => [0; 2],
-                },
-            };
-            (key, address)
-        })
-}
-
-fn compile_memberships(plan: &Plan<'_>, maps: &mut MapEntries) {
-    let mut counts: BTreeMap<abi::MembershipKey, u32> = BTreeMap::new();
-    for endpoint in reachable_endpoints(plan) {
-        let key = abi::MembershipKey {
-            vni: endpoint.vni.get(),
-            peer: endpoint.peer.get(),
-        };
-        *counts.entry(key).or_default() += 1;
+pub fn address_key(vni: Vni, ip: IpAddr) -> abi::AddressKey {
+    abi::AddressKey {
+        vni: vni.get(),
+        address: to_mapped_bytes(ip),
     }
-    let counts = counts.into_iter();
-    maps.memberships = counts
-        .map(|(key, endpoints)| (key, abi::Membership { endpoints }))
-        .collect();
+}
+
+/// Builds the entry of the `addresses` BPF map that resolves `ip` to `mac`.
+pub fn address_entry(
+    routing: &Routing,
+    vni: Vni,
+    ip: IpAddr,
+    mac: MacAddr,
+) -> (abi::AddressKey, abi::Address) {
+    let address = abi::Address {
+        mac: mac.0,
+        reserved: match routing.is_backend((vni, ip)) {
+            true => abi::Address::BACKEND,
+            false => [0; 2],
+        },
+    };
+    (address_key(vni, ip), address)
 }
 
 fn compile_flood_lists(plan: &Plan<'_>, maps: &mut MapEntries) {
@@ -209,26 +139,15 @@ fn compile_flood_lists(plan: &Plan<'_>, maps: &mut MapEntries) {
     }
 }
 
-fn compile_vteps(plan: &Plan<'_>, maps: &mut MapEntries) {
-    let own = plan.desired.node.index.get();
-    let local = plan
-        .desired
-        .node
-        .vteps
-        .iter()
-        .map(|&vtep| (vtep, VtepRole::Local, own));
-    let remote = plan
-        .peers
-        .values()
-        .map(|peer| (peer.peer.vtep, VtepRole::Remote, peer.peer.index.get()));
-    for (ip, role, peer) in local.chain(remote) {
-        maps.vteps.insert(
-            abi::VtepKey {
-                address: to_mapped_bytes(ip),
-            },
-            abi::Vtep { role, peer },
-        );
+pub fn vtep_key(address: IpAddr) -> abi::VtepKey {
+    abi::VtepKey {
+        address: to_mapped_bytes(address),
     }
+}
+
+pub fn vtep_entry(address: IpAddr, role: VtepRole, node: PeerIndex) -> (abi::VtepKey, abi::Vtep) {
+    let peer = node.get();
+    (vtep_key(address), abi::Vtep { role, peer })
 }
 
 /// Builds a peer's entry in the `peers` BPF map. Returns `None` if there is no route to the peer.
@@ -269,7 +188,11 @@ pub const TX_CLOSED: abi::TxState = abi::TxState {
 };
 
 /// Returns an error for each BPF map that is too small for its entries.
-pub fn capacity_errors(maps: &MapEntries, sizes: &MapSizes) -> Vec<ValidationError> {
+pub fn capacity_errors(
+    maps: &MapEntries,
+    sa_count: usize,
+    sizes: &MapSizes,
+) -> Vec<ValidationError> {
     let used: BTreeMap<&str, (usize, u32)> = [
         ("networks", (maps.networks.len(), sizes.networks)),
         ("local_ports", (maps.local_ports.len(), sizes.local_ports)),
@@ -280,7 +203,7 @@ pub fn capacity_errors(maps: &MapEntries, sizes: &MapSizes) -> Vec<ValidationErr
         ("peers (map vteps)", (maps.vteps.len(), sizes.peers)),
         ("memberships", (maps.memberships.len(), sizes.memberships)),
         ("flood_lists", (maps.flood_lists.len(), sizes.flood_lists)),
-        ("sas", (maps.sas.len(), sizes.sas)),
+        ("sas", (sa_count, sizes.sas)),
     ]
     .into();
     used.into_iter()

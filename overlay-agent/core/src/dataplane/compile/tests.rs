@@ -21,10 +21,23 @@ use crate::{
         underlay::XfrmConflict,
         validate::ValidationError,
     },
+    diagnostic::ProblemCode,
 };
 
 fn compiled(desired: &DataPlane) -> Compiled {
     compile(desired, &underlay_state(desired)).unwrap()
+}
+
+fn compile_for(
+    desired: &DataPlane,
+    underlay: &UnderlayState,
+    observed: &Objects,
+) -> Result<Compiled, Vec<ValidationError>> {
+    let kernel = KernelState {
+        observed,
+        used_keys: None,
+    };
+    Compiler::default().compile(desired, underlay, kernel)
 }
 
 fn encrypted_network_key() -> abi::NetworkKey {
@@ -523,7 +536,7 @@ fn xdp_attachment_follows_xdp_mode() {
     let mut desired = example();
     let underlay = underlay_state(&desired);
     let compiled = |desired: &DataPlane, observed: &Objects| {
-        let compiled = compile_reusing(desired, &underlay, observed).unwrap();
+        let compiled = compile_for(desired, &underlay, observed).unwrap();
         let flags = compiled.objects.maps.config.unwrap().flags;
         assert_eq!(
             !attached(&compiled, Native).is_empty(),
@@ -566,7 +579,7 @@ fn auto_mode_attaches_xdp_only_for_steering_on_hitless_drivers() {
             .hitless_xdp
             .extend(hitless.then(|| "eth0".to_owned()));
         underlay.steering.cpus = requested;
-        let compiled = compile_reusing(&desired, &underlay, &observed).unwrap();
+        let compiled = compile_for(&desired, &underlay, &observed).unwrap();
         let config = compiled.objects.maps.config.unwrap();
         assert_eq!(
             (config.steering_cpus, config.flags & ConfigFlags::XDP_DECAP),
@@ -887,44 +900,4 @@ fn invalid_data_planes_are_rejected_with_specific_errors() {
             "{expected}: {texts:?}"
         );
     }
-}
-
-#[test]
-fn recompiling_the_data_plane_reuses_unchanged_large_bpf_map_contents() {
-    let mut desired = example();
-    let underlay = underlay_state(&desired);
-    let observed = compile(&desired, &underlay).unwrap().objects;
-    let before = &observed.maps;
-    let again = |desired: &DataPlane| {
-        let maps = compile_reusing(desired, &underlay, &observed).unwrap();
-        let alone = compile(desired, &underlay).unwrap();
-        assert_eq!(maps, alone);
-        maps.objects
-    };
-    for peer in desired.peers.values_mut() {
-        peer.transmit = None;
-    }
-    let closed = again(&desired);
-    assert!(closed.states.ptr_eq(&observed.states));
-    assert!(closed.policies.ptr_eq(&observed.policies));
-    let closed = closed.maps;
-    assert_ne!(closed.peers, before.peers);
-    assert!(closed.endpoints.ptr_eq(&before.endpoints));
-    assert!(closed.addresses.ptr_eq(&before.addresses));
-
-    let address = "10.0.0.77".parse().unwrap();
-    change_first_remote(&mut desired, |it| it.addresses = [address].into());
-    let moved = again(&desired).maps;
-    assert!(moved.endpoints.ptr_eq(&before.endpoints));
-    assert_ne!(moved.addresses, before.addresses);
-
-    desired.remote_endpoints.remove(&remote(4097, 3, 3));
-    let removed = again(&desired).maps;
-    assert_ne!(removed.endpoints, before.endpoints);
-
-    let peer = desired.peers.values_mut().find(|peer| !peer.sas.is_empty());
-    let lost = peer.unwrap().sas.pop().unwrap();
-    let less = again(&desired);
-    assert_eq!(less.states.len(), observed.states.len() - 1, "{lost:?}");
-    assert_eq!(less.maps.sas.len(), before.sas.len() - 1);
 }

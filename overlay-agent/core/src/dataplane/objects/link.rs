@@ -1,6 +1,6 @@
 //! The network devices that the agent creates for its own use.
 
-use std::fmt;
+use std::{cmp::Ordering, fmt};
 
 use super::{Change, Drift, FlowTable, Objects};
 
@@ -85,7 +85,12 @@ impl Objects {
     pub(in crate::dataplane) fn remove_device_dependents(&mut self, device: &str) {
         self.attachments.retain(|a| a.device != device);
         self.addresses.retain(|a| a.device != device);
-        self.neighbours.retain(|n| n.device != device);
+        let neighbours = self
+            .neighbours
+            .group(Ordering::Equal, |it| it.device.as_str().cmp(device));
+        for neighbour in neighbours.cloned().collect::<Vec<_>>() {
+            self.neighbours.remove(&neighbour);
+        }
         if [HOP_DEVICE, REENTRY_DEVICE, XFRM_DEVICE].contains(&device) {
             self.maps.config = None;
         }

@@ -84,3 +84,26 @@ pub struct Objects {
     pub attachments: SharedSet<Attachment>,
     pub maps: MapEntries,
 }
+
+impl Objects {
+    /// Replaces each shared table with its counterpart in `other` if the two are equal. This saves
+    /// memory, and lets later comparisons skip the table.
+    pub fn share_equal_tables(&mut self, other: &Self) {
+        macro_rules! share {
+            ($($($table:ident).+),+) => {
+                $(if self.$($table).+ == other.$($table).+ {
+                    self.$($table).+ = other.$($table).+.clone();
+                })+
+            };
+        }
+        share!(policies, states, neighbours, endpoints, attachments);
+        share!(maps.local_ports, maps.endpoints, maps.addresses);
+        share!(maps.services, maps.backends, maps.flood_lists);
+        share!(maps.peers, maps.vteps, maps.memberships, maps.sas);
+        if let Some((own, other)) = self.firewall.as_mut().zip(other.firewall.as_ref())
+            && own.esp_from == other.esp_from
+        {
+            own.esp_from = other.esp_from.clone();
+        }
+    }
+}

@@ -167,9 +167,14 @@ fn attach_and_detach_steps_do_not_depend_on_endpoint_count() {
         }
         let mut kernel = SimulatedKernel::default();
         apply(&mut kernel, &desired);
-        let (underlay, mut left) = (underlay_state(&desired), kernel.objects.clone());
+        let mut known = KernelSnapshot {
+            objects: kernel.objects.clone(),
+            underlay: underlay_state(&desired),
+        };
+        let mut planner = Planner::default();
         let mut apply_changes = |desired: &DataPlane| -> Vec<String> {
-            let report = apply_incremental(&mut kernel, desired, &underlay, &mut left, || false);
+            let report =
+                apply_incremental(&mut kernel, desired, &mut known, &mut planner, || false);
             let done = expect_ready(report).unwrap().done;
             done.iter().map(ToString::to_string).collect()
         };

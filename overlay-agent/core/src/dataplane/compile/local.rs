@@ -1,0 +1,182 @@
+//! Compiles the objects whose number does not grow with the cluster: those of the host, the networks
+//! and the local endpoints. They are always compiled together.
+
+use std::{borrow::Cow, collections::BTreeSet};
+
+use overlay_ebpf::abi::ConfigFlags;
+
+use super::{
+    host, host_policy,
+    inputs::Inputs,
+    maps, owned_egress,
+    peer_summary::PeerSummary,
+    plan::{Plan, report_node_problems},
+    published, routing,
+};
+use crate::{
+    dataplane::{
+        desired::{DataPlane, XdpMode},
+        endpoint_name::host_device_name,
+        objects::{Attachment, ConfigEntry, Objects, Program},
+        path::PathKind,
+        problem::{Problem, ProblemSubject},
+        routing::Routing,
+        underlay::UnderlayState,
+        validate::{self, Claim},
+    },
+    diagnostic::ProblemCode,
+};
+
+#[derive(Debug, Default)]
+pub struct Local {
+    pub objects: Objects,
+    /// The problems of the whole node, which are reported before those of the peers.
+    pub node_problems: Vec<Problem>,
+    pub problems: Vec<Problem>,
+    /// The kinds of path that have a probe network.
+    pub probes: Vec<PathKind>,
+    /// The addresses of the local endpoints, including those that are not configured.
+    pub claims: BTreeSet<Claim>,
+    /// The summary from which the objects were compiled.
+    pub peers: PeerSummary,
+    /// The native XDP attachments that were in the kernel.
+    native_xdp: Vec<Attachment>,
+}
+
+impl Local {
+    pub fn compile(inputs: Inputs<'_>, peers: PeerSummary, observed: &Objects) -> Self {
+        let underlay = inputs.underlay;
+        let claims = Claim::of_local(&inputs.desired.local_endpoints).collect();
+        let mut node_problems = validate::mark_warnings(&inputs.desired.settings);
+        let present = without_missing_endpoints(inputs.desired, underlay, &mut node_problems);
+        let desired = present.as_ref();
+        report_node_problems(inputs, &mut node_problems);
+        let mut problems = Vec::new();
+        let plan = Plan::new(Inputs { desired, underlay }, &peers, &mut problems);
+        let mut objects = Objects {
+            programs: Some(desired.settings.map_sizes),
+            ..Objects::default()
+        };
+        host::compile(&plan, observed, &mut objects, &mut problems);
+        maps::compile_local(&plan, &mut objects.maps);
+        routing::compile(&plan, &mut objects);
+        owned_egress::compile(&plan, &mut objects, &mut problems);
+        published::compile(desired, &mut objects.maps, &mut problems);
+        problems.extend(host_policy::problems(desired, underlay));
+        objects.maps.config = Some(config_entry(desired, underlay, &objects));
+        Self {
+            objects,
+            node_problems,
+            problems,
+            probes: plan.probes.iter().map(|it| it.path).collect(),
+            claims,
+            peers,
+            native_xdp: native_xdp(observed).cloned().collect(),
+        }
+    }
+
+    /// Whether the objects that were compiled from `old` are also those of `new`, provided that the
+    /// summary of the peers is unchanged.
+    pub fn is_current(&self, old: Inputs<'_>, new: Inputs<'_>, observed: &Objects) -> bool {
+        old.desired.local_endpoints == new.desired.local_endpoints
+            && old.desired.probes == new.desired.probes
+            && old.underlay.shaping == new.underlay.shaping
+            && native_xdp(observed).eq(&self.native_xdp)
+            && self.has_same_routing(&old.desired.routing, &new.desired.routing)
+    }
+
+    fn has_same_routing(&self, old: &Routing, new: &Routing) -> bool {
+        let Routing {
+            gateways,
+            gateway_subnets,
+            cluster_subnets,
+            owned,
+            floating,
+            services,
+            kubernetes,
+            chained,
+        } = old;
+        // Of all services, only the published ones affect the objects of local endpoints.
+        let changed = services.changed(&new.services);
+        let parts = changed.flat_map(|id| services.get(id).iter().chain(new.services.get(id)));
+        let mut published = parts.filter(|part| !part.published.is_empty());
+        let affects_endpoints = published.any(|part| {
+            let is_local = |ip| self.claims.contains(&Claim::Address(part.vni, ip));
+            services.publishes_in(part.vni) != new.services.publishes_in(part.vni)
+                || part.all_backends().any(is_local)
+        });
+        let [rules, new_rules] =
+            [kubernetes, &new.kubernetes].map(|it| it.as_ref().map(|it| &it.cluster_ip_rules));
+        !affects_endpoints
+            && rules == new_rules
+            && *gateways == new.gateways
+            && *gateway_subnets == new.gateway_subnets
+            && *cluster_subnets == new.cluster_subnets
+            && *owned == new.owned
+            && *floating == new.floating
+            && *chained == new.chained
+    }
+}
+
+fn native_xdp(objects: &Objects) -> impl Iterator<Item = &Attachment> {
+    (objects.attachments).group(Program::UnderlayRxXdpNative, |it| it.program)
+}
+
+/// Returns the data plane without the endpoints whose network namespace has been deleted, so that
+/// their kernel objects are removed. Reports a problem for each such endpoint.
+fn without_missing_endpoints<'a>(
+    desired: &'a DataPlane,
+    underlay: &UnderlayState,
+    problems: &mut Vec<Problem>,
+) -> Cow<'a, DataPlane> {
+    if underlay.missing_endpoints.is_empty() {
+        return Cow::Borrowed(desired);
+    }
+    let mut present = desired.clone();
+    present.local_endpoints.retain(|endpoint| {
+        let is_missing = underlay
+            .missing_endpoints
+            .contains(&host_device_name(endpoint.vni, endpoint.mac));
+        if is_missing {
+            problems.push(Problem::closing(
+                ProblemCode::ENDPOINT_NETNS_MISSING,
+                ProblemSubject::endpoint(desired, endpoint),
+                "its network namespace does not exist, so the endpoint is not configured in the \
+                 kernel",
+                "create the namespace and apply again, or remove the endpoint",
+            ));
+        }
+        !is_missing
+    });
+    Cow::Owned(present)
+}
+
+fn config_entry(desired: &DataPlane, underlay: &UnderlayState, objects: &Objects) -> ConfigEntry {
+    let settings = &desired.settings;
+    let native = native_xdp(objects).next().is_some();
+    let mut flags = 0;
+    if underlay.features.redirect_peer {
+        flags |= ConfigFlags::REDIRECT_PEER;
+    }
+    if underlay.features.decap_l3 {
+        flags |= ConfigFlags::DECAP_L3;
+    }
+    let only_steers = settings.xdp == XdpMode::Auto && underlay.steering.cpus > 0;
+    if underlay.features.netkit {
+        flags |= ConfigFlags::NETKIT;
+    } else if native && !only_steers {
+        flags |= ConfigFlags::XDP_DECAP;
+    }
+    if underlay.shared_port.is_some() {
+        flags |= ConfigFlags::SHARED_PORT;
+    }
+    ConfigEntry {
+        node: desired.node.index.get(),
+        flags,
+        event_sample: settings.event_sample,
+        mark: settings.mark,
+        port: settings.port,
+        esp_in_udp_port: settings.esp_in_udp_port.unwrap_or(0),
+        steering_cpus: if native { underlay.steering.cpus } else { 0 },
+    }
+}

@@ -1,0 +1,91 @@
+//! Tracks which key epochs and networks the peers of a data plane use.
+
+use std::collections::BTreeSet;
+
+use overlay_ebpf::abi::{Epoch, PeerIndex, Vni};
+
+use super::{
+    desired::{DataPlane, Peer},
+    path::PathKind,
+};
+use crate::{counts::Counts, shared_map::SharedMap};
+
+/// The epochs and networks that at least one peer uses.
+#[derive(Debug, Default)]
+pub struct PeerUsage {
+    epochs: Counts<Epoch>,
+    networks: Counts<Vni>,
+}
+
+impl PeerUsage {
+    pub fn new(peers: &SharedMap<PeerIndex, Peer>) -> Self {
+        let mut usage = Self::default();
+        peers.values().for_each(|peer| usage.count(peer, true));
+        usage
+    }
+
+    /// Replaces the peers `old` with `new`. Returns the peers that are new or have another VTEP.
+    pub fn update(
+        &mut self,
+        old: &SharedMap<PeerIndex, Peer>,
+        new: &SharedMap<PeerIndex, Peer>,
+    ) -> Vec<PeerIndex> {
+        let mut moved = Vec::new();
+        for peer in old.diff(new) {
+            peer.new.into_iter().for_each(|it| self.count(it, true));
+            peer.old.into_iter().for_each(|it| self.count(it, false));
+            let [before, after] = [peer.old, peer.new].map(|it| it.map(|peer| peer.vtep));
+            moved.extend((after.is_some() && after != before).then_some(*peer.key));
+        }
+        moved
+    }
+
+    fn count(&mut self, peer: &Peer, is_added: bool) {
+        for sa in &peer.sas {
+            self.epochs.count(sa.epoch, is_added);
+        }
+        for vni in &peer.networks {
+            self.networks.count(*vni, is_added);
+        }
+    }
+
+    /// Returns the oldest epoch among the desired SAs.
+    pub fn oldest_epoch(&self) -> Option<Epoch> {
+        self.epochs.values().next().copied()
+    }
+
+    /// Returns the kinds of network (plain or encrypted) that this node shares with any peer.
+    pub fn path_kinds(&self, desired: &DataPlane) -> BTreeSet<PathKind> {
+        let networks = self.networks.values();
+        let networks = networks.filter_map(|vni| desired.networks.get(vni));
+        networks
+            .map(|network| PathKind::from_encrypted(network.encrypted))
+            .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::dataplane::testing::any_data_plane;
+
+    proptest! {
+        #[test]
+        fn updated_usage_describes_the_new_peers(old in any_data_plane(), new in any_data_plane()) {
+            let mut usage = PeerUsage::new(&old.peers);
+            let moved = usage.update(&old.peers, &new.peers);
+            let peers = || new.peers.values();
+            let epochs = peers().flat_map(|peer| &peer.sas).map(|sa| sa.epoch);
+            prop_assert_eq!(usage.oldest_epoch(), epochs.min());
+            let networks = peers().flat_map(|peer| &peer.networks);
+            let kinds = networks.map(|vni| PathKind::from_encrypted(new.networks[vni].encrypted));
+            prop_assert_eq!(usage.path_kinds(&new), kinds.collect::<BTreeSet<_>>());
+            for peer in peers() {
+                let stays = old.peers.get(&peer.index).is_some_and(|it| it.vtep == peer.vtep);
+                prop_assert_eq!(moved.contains(&peer.index), !stays);
+            }
+        }
+    }
+}

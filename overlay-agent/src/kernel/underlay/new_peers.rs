@@ -1,0 +1,75 @@
+//! Adds the routes to new peers to an [`UnderlayState`], without gathering the rest again.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
+
+use overlay_core::dataplane::{
+    desired::DataPlane,
+    underlay::{UnderlayRoute, UnderlayState},
+};
+use overlay_ebpf::abi::PeerIndex;
+
+use super::LOG;
+use crate::kernel::{
+    host::{Host, HostError},
+    links,
+    routes::RouteResolver,
+};
+
+/// Resolves the routes to `peers`. Returns `false` if a route uses a device that `underlay` does not
+/// describe, in which case the caller must gather the whole state.
+pub async fn add_routes(
+    host: &Host,
+    desired: &DataPlane,
+    peers: &BTreeSet<PeerIndex>,
+    underlay: &mut UnderlayState,
+) -> Result<bool, HostError> {
+    if peers.is_empty() {
+        return Ok(true);
+    }
+    // Most routes use the device of a local VTEP. Listing all devices is slow on a host with many
+    // containers.
+    let (mut devices, mut has_all_devices) = (BTreeMap::new(), false);
+    for vtep in underlay.vteps.values() {
+        let device = links::find(&host.rtnl, &vtep.device).await?;
+        devices.extend(device.map(|it| (it.name.clone(), it)));
+    }
+    let marked = (underlay.marked_routes.is_some()).then_some(Some(desired.settings.mark.value));
+    for peer in peers.iter().filter_map(|index| desired.peers.get(index)) {
+        let Some(local) = local_vtep(desired, underlay, peer.vtep) else {
+            continue;
+        };
+        for mark in [None].into_iter().chain(marked) {
+            let routes = RouteResolver::new(&host.rtnl, &devices);
+            let mut route = routes.resolve(peer.vtep, local, mark).await;
+            if route.is_err() && !has_all_devices {
+                (devices, has_all_devices) = (links::list(&host.rtnl).await?, true);
+                let routes = RouteResolver::new(&host.rtnl, &devices);
+                route = routes.resolve(peer.vtep, local, mark).await;
+            }
+            if let Err(error) = &route {
+                tracing::warn!(target: LOG, peer = %peer.name, %error, "no underlay route to the peer");
+            }
+            let is_described =
+                |route: &UnderlayRoute| route.devices().all(|it| underlay.devices.contains(it));
+            if !route.iter().all(is_described) {
+                return Ok(false);
+            }
+            let routes = match &mut underlay.marked_routes {
+                Some(routes) if mark.is_some() => routes,
+                _ => &mut underlay.routes,
+            };
+            routes.set(peer.vtep, route.ok());
+        }
+    }
+    Ok(true)
+}
+
+/// Returns the local VTEP from which packets to `remote` are sent, if a device has that address.
+fn local_vtep(desired: &DataPlane, underlay: &UnderlayState, remote: IpAddr) -> Option<IpAddr> {
+    let mut vteps = desired.node.vteps.iter().copied();
+    let local = vteps.find(|vtep| vtep.is_ipv4() == remote.is_ipv4());
+    local.filter(|local| underlay.vteps.contains_key(local))
+}
