@@ -47,6 +47,8 @@ const SIZES: MapSizes = MapSizes {
     connections: 64,
     external_connections: 64,
     sas: 64,
+    services: 64,
+    backends: 64,
     events: 4096,
 };
 

@@ -244,8 +244,11 @@ impl Host {
         }
     }
 
-    /// Loads and pins the BPF programs, with maps of the given sizes.
+    /// Loads and pins the BPF programs with maps of the given sizes, or enlarges the loaded maps.
     pub(super) fn load_programs(&mut self, sizes: &MapSizes) -> Result<(), BpfError> {
+        if let BpfAccess::Owned(bpf) = &mut self.programs {
+            return bpf.enlarge_maps(sizes);
+        }
         let preloaded = self.preload.take();
         // Ignore a failed preload: the load below fails in the same way and reports the error.
         let preloaded = preloaded.and_then(|load| load.join().ok()?.ok());
@@ -346,6 +349,10 @@ pub(super) fn map_sizes(pinned: &PinnedBpf, desired: &MapSizes) -> MapSizes {
         memberships: maps.memberships.capacity(),
         flood_lists: maps.flood_lists.capacity(),
         sas: maps.sas.capacity(),
+        services: (maps.service_maps.as_ref())
+            .map_or(desired.services, |it| it.services.capacity()),
+        backends: (maps.service_maps.as_ref())
+            .map_or(desired.backends, |it| it.backends.capacity()),
         connections: maps
             .service_maps
             .as_ref()

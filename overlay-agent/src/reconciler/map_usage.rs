@@ -2,7 +2,7 @@
 //! maps.
 
 use overlay_core::dataplane::objects::Objects;
-use overlay_ebpf::abi::{BackendKey, ServiceKey, map};
+use overlay_ebpf::abi::map;
 
 /// The number of entries in a BPF map, and the map's capacity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,12 +29,8 @@ pub fn map_usage(objects: &Objects) -> Vec<MapUsage> {
         (map::MEMBERSHIPS, maps.memberships.len(), sizes.memberships),
         (map::FLOOD_LISTS, maps.flood_lists.len(), sizes.flood_lists),
         (map::SAS, maps.sas.len(), sizes.sas),
-        (map::SERVICES, maps.services.len(), ServiceKey::MOST as u32),
-        (
-            map::BACKENDS,
-            maps.backends.len(),
-            BackendKey::MOST as u32 / 2,
-        ),
+        (map::SERVICES, maps.services.len(), sizes.services),
+        (map::BACKENDS, maps.backends.len(), sizes.backends / 2),
     ]
     .map(|(map, entries, capacity)| MapUsage {
         map,

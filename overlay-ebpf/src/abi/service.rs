@@ -77,7 +77,7 @@ impl Service {
 }
 
 impl ServiceKey {
-    /// Maximum number of entries in `services`.
+    /// The initial size of `services`. The agent enlarges the map when necessary.
     pub const MOST: usize = 16_384;
 }
 
@@ -94,8 +94,8 @@ pub struct BackendKey {
 }
 
 impl BackendKey {
-    /// Maximum number of entries in `backends`. The agent uses at most half of them, because it
-    /// writes new lists before it deletes the old lists.
+    /// The initial size of `backends`, and twice the length of the longest list. The agent enlarges
+    /// the map when necessary.
     pub const MOST: usize = 65_536;
 }
 

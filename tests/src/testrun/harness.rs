@@ -44,6 +44,8 @@ const MAP_SIZES: MapSizes = MapSizes {
     memberships: 16,
     flood_lists: 128,
     sas: 16,
+    services: 16_384,
+    backends: 65_536,
     connections: 64,
     external_connections: 64,
     events: 1 << 16,

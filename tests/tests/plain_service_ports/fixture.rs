@@ -17,7 +17,7 @@ use overlay_tests::{
 use rustix::net::{AddressFamily, SocketType, sockopt};
 
 pub const NETWORK: &str = "blue";
-const VNI: u32 = 4097;
+pub const VNI: u32 = 4097;
 pub const FAMILIES: [Family; 2] = [Family::V4, Family::V6];
 /// The port on which `near` and `far` serve TCP and UDP.
 pub const SERVER_PORT: u16 = 8080;
@@ -93,6 +93,11 @@ impl Fixture {
 
     /// Takes over a node's data plane and installs the services.
     pub fn apply(&self, node: u32, far: Readiness) -> Result<()> {
+        self.apply_with(node, far, Vec::new())
+    }
+
+    /// Like [`Self::apply`], but installs `others` too.
+    pub fn apply_with(&self, node: u32, far: Readiness, others: Vec<DesiredService>) -> Result<()> {
         let service = |service: Service, backends: &[&str]| {
             let ports = ["80:8080", "80:8080/udp", "81", "82"].into_iter();
             let has_ports = !matches!(service, Service::NearAllPorts | Service::FarAllPorts);
@@ -122,7 +127,7 @@ impl Fixture {
         list.extend(self.addresses(&["far"])?);
         let node = self.lab.node(node)?;
         let mut desired = node.data_plane(&self.lab.keyring)?;
-        desired.routing.services = vec![
+        let services = [
             service(Service::Near, &["near"])?,
             service(Service::NearAllPorts, &["near"])?,
             service(Service::Far, &["far"])?,
@@ -131,8 +136,8 @@ impl Fixture {
             service(Service::Trio, &["near", "far", "spare"])?,
             service(Service::NoneReady, &["near", "far", "spare"])?,
             rolling,
-        ]
-        .into();
+        ];
+        desired.routing.services = services.into_iter().chain(others).collect();
         node.netns.block_on(async || {
             start_reconciler(node.directories(), desired)
                 .await

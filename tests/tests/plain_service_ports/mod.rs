@@ -5,6 +5,7 @@
 
 mod fixture;
 mod fragments;
+mod growth;
 mod quota;
 mod refusals;
 mod tcp;
@@ -61,6 +62,7 @@ fn services_keep_ports_fragments_and_connections_intact() -> Result<()> {
     // These checks come last, because they reload the programs and fill the table.
     for (name, check) in named!(LabCheck:
         tcp::connections_of_release_0_4_survive_a_takeover,
+        growth::maps_grow_without_losing_a_packet_or_connection,
         udp::source_port_exhaustion_has_its_own_drop_reason,
     ) {
         paths.iter().for_each(Path::discard_pending);

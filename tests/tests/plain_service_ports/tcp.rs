@@ -21,13 +21,13 @@ const CLOSED_LIFETIME: Duration = Duration::from_millis(5500);
 const REUSED_PORTS: u16 = 8;
 
 /// Both ends of a connection.
-struct Connection {
+pub struct Connection {
     client: TcpStream,
     server: TcpStream,
 }
 
 impl Connection {
-    fn open(path: &Path<'_>, port: u16, to: SocketAddr) -> Result<Self> {
+    pub fn open(path: &Path<'_>, port: u16, to: SocketAddr) -> Result<Self> {
         let client = path.client.netns.enter(|| connect(port, to))??;
         let (server, _) = path.listener.accept().context("accept")?;
         let connection = Self { client, server };
@@ -37,7 +37,7 @@ impl Connection {
 
     /// Sends a message in each direction. The server sends first, so that its packet cannot benefit
     /// from state that a packet of the client has just refreshed.
-    fn exchange(&self) -> Result<()> {
+    pub fn exchange(&self) -> Result<()> {
         let name = format!(
             "{:?} to {:?}",
             self.client.local_addr(),

@@ -8,7 +8,7 @@ use overlay_ebpf::abi::DropReason;
 use super::fixture::{Fixture, Path, Readiness, Service, bind_udp, receive, receive_at_any};
 
 /// Sends a datagram to `to`, and returns the source address with which `receiver` gets it.
-fn deliver(sender: &UdpSocket, to: SocketAddr, receiver: &UdpSocket) -> Result<SocketAddr> {
+pub fn deliver(sender: &UdpSocket, to: SocketAddr, receiver: &UdpSocket) -> Result<SocketAddr> {
     let text = format!("from {} to {to}", sender.local_addr()?);
     sender.send_to(text.as_bytes(), to)?;
     let (payload, from) = receive(receiver).with_context(|| text.clone())?;

@@ -237,13 +237,15 @@ fn reject_sa(
     });
 }
 
-/// Keeps the sizes of the loaded BPF maps, and warns if the desired sizes differ. A map cannot be
-/// resized while BPF programs use it.
-pub fn keep_loaded_map_sizes(compiled: &mut Compiled, observed: &Objects) {
-    if let (Some(desired), Some(loaded)) = (compiled.objects.programs, observed.programs)
-        && desired != loaded
-    {
-        compiled.objects.programs = Some(loaded);
+/// Replaces the configured sizes of the BPF maps with those that the maps need and can get. Warns if
+/// a setting differs from the size of a loaded map that cannot grow.
+pub fn choose_map_sizes(compiled: &mut Compiled, observed: &Objects) {
+    let Some(configured) = compiled.objects.programs else {
+        return;
+    };
+    let planned = configured.plan(&compiled.objects.maps, observed.programs);
+    compiled.objects.programs = Some(planned.possible);
+    if planned.required != planned.possible {
         compiled.problems.push(Problem::warning(
             ProblemCode::MAP_SIZES_DIFFER,
             ProblemSubject::Node,

@@ -112,6 +112,10 @@ pub struct MapSizes {
     pub memberships: u32,
     pub flood_lists: u32,
     pub sas: u32,
+    /// Capacity of the `services` map. It has no setting.
+    pub services: u32,
+    /// Capacity of the `backends` map, and twice that of `backend_stats`. It has no setting.
+    pub backends: u32,
     /// Capacity of the `connections` map. It also determines the capacity of `connection_keys`.
     pub connections: u32,
     /// Capacity of the `external_conns` map. It also determines the capacity of `external_keys`.
@@ -344,6 +348,8 @@ impl Default for MapSizes {
             memberships: 131_072,
             flood_lists: 131_072,
             sas: 131_072,
+            services: overlay_ebpf::abi::ServiceKey::MOST as u32,
+            backends: overlay_ebpf::abi::BackendKey::MOST as u32,
             connections: 100_000,
             external_connections: 65_536,
             events: 262_144,

@@ -123,9 +123,7 @@ impl Diff<'_> {
     }
 
     fn load_programs(&mut self) {
-        if self.current.programs.is_none() {
-            self.set(Step::Programs, |it| &it.programs);
-        }
+        self.set(Step::Programs, |it| &it.programs);
     }
 
     fn close_traffic(&mut self, is_safe: bool) {

@@ -30,6 +30,7 @@ pub mod endpoint_name;
 pub mod file;
 pub mod guard;
 pub mod key_id;
+pub mod map_growth;
 pub mod mtu;
 pub mod objects;
 pub mod path;

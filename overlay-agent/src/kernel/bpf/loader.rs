@@ -185,12 +185,12 @@ fn invalidate_flow_caches(pins: &PinRoot) -> Result<(), BpfError> {
     Ok(())
 }
 
-fn parse(object: &[u8]) -> Result<Object, BpfError> {
+pub(super) fn parse(object: &[u8]) -> Result<Object, BpfError> {
     Object::parse(object).map_err(|error| BpfError::Object(error.to_string()))
 }
 
 /// Loads the programs, reusing the pinned maps named in `pinned`.
-fn load_with_pinned_maps<'a>(
+pub(super) fn load_with_pinned_maps<'a>(
     bytes: &[u8],
     specs: &'a [MapSpec],
     pins: &PinRoot,
@@ -234,7 +234,7 @@ fn pin_all(ebpf: &Ebpf, pins: &PinRoot, pinned: &[&'static str]) -> Result<(), B
 }
 
 /// Returns the object's SHA-256 in hexadecimal, which identifies the object in the pin directory.
-fn object_digest(object: &[u8]) -> String {
+pub(super) fn object_digest(object: &[u8]) -> String {
     Sha256::digest(object)
         .iter()
         .map(|byte| format!("{byte:02x}"))
@@ -278,7 +278,7 @@ fn pin_maps(ebpf: &Ebpf, pins: &PinRoot, pinned: &[&str]) -> Result<(), BpfError
 
 /// Pins the programs, atomically replacing each older pin. If all pinned programs are identical to
 /// the new ones, the old pins are kept, so that taking over the data plane has no visible effect.
-fn pin_programs(ebpf: &Ebpf, pins: &PinRoot) -> Result<(), BpfError> {
+pub(super) fn pin_programs(ebpf: &Ebpf, pins: &PinRoot) -> Result<(), BpfError> {
     let mut programs = Vec::new();
     let mut same = true;
     for name in PROGRAMS {

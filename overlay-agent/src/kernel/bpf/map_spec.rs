@@ -142,6 +142,9 @@ pub(super) fn specs(object: &Object, sizes: &MapSizes) -> Result<Vec<MapSpec>, B
                 max_entries: match size {
                     Some((_, size)) => size,
                     None if name == map::PROCESSORS => cpus,
+                    None if name == map::SERVICES => sizes.services,
+                    None if name == map::BACKENDS => sizes.backends,
+                    None if name == map::BACKEND_STATS => sizes.backends / 2,
                     None if name == map::CONNECTION_KEYS => {
                         abi::ConnectionKeys::length(sizes.connections)
                     }
@@ -184,8 +187,10 @@ impl MapSpec {
             ("max_entries", info.max_entries(), self.max_entries),
             ("flags", info.map_flags(), self.flags),
         ];
+        // These maps grow without a setting, so any size is valid.
+        let has_any_size = [map::SERVICES, map::BACKENDS, map::BACKEND_STATS].contains(&self.name);
         for (property, found, expected) in properties {
-            if found != expected {
+            if found != expected && !(has_any_size && property == "max_entries") {
                 return Err(BpfError::MapMismatch {
                     map: self.name,
                     property,
@@ -234,8 +239,7 @@ mod tests {
                 map::FRAGMENTS,
                 // This map's size is derived from the `connections` setting.
                 map::CONNECTION_KEYS,
-                // The managers reject services beyond this map's capacity, and backends that do not
-                // fit are reported.
+                // The maps of services grow as needed.
                 map::SERVICES,
                 map::BACKENDS,
                 map::BACKEND_STATS,

@@ -25,6 +25,7 @@ mod events;
 mod flow_lease;
 mod generation;
 mod grace;
+mod growth;
 mod hook;
 mod instruction;
 mod loader;

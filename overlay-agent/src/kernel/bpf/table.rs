@@ -249,6 +249,33 @@ where
     }
 }
 
+/// A [`Table`] of any key and value type, as the source for a larger map.
+pub(super) trait CopyEntries {
+    fn capacity(&self) -> u32;
+
+    /// Writes all entries to `target`, which no BPF program may be using yet.
+    fn copy_entries(&self, target: &mut Map) -> Result<(), BpfError>;
+}
+
+impl<K, V, const KS: usize, const VS: usize> CopyEntries for Table<K, V, KS, VS>
+where
+    K: NoUninit + CheckedBitPattern + Ord,
+    V: NoUninit + CheckedBitPattern,
+{
+    fn capacity(&self) -> u32 {
+        self.capacity
+    }
+
+    fn copy_entries(&self, target: &mut Map) -> Result<(), BpfError> {
+        let failed = |source: MapError| self.map_error("enlarge", source);
+        let mut target = HashMap::<_, [u8; KS], [u8; VS]>::try_from(target).map_err(failed)?;
+        let unreadable = |source: io::Error| failed(source.into());
+        for_each_entry::<KS, VS>(self.fd(), 1, unreadable, |key, values| {
+            target.insert(*key, values[0], 0).map_err(failed)
+        })
+    }
+}
+
 /// Reads a hash map in batches, and calls `visit` with each key and its `values_per_entry` values.
 /// That number is 1, or the number of possible CPUs for a per-CPU map.
 pub(super) fn for_each_entry<const KS: usize, const VS: usize>(

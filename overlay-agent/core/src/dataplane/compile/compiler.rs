@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     dataplane::{
-        admit::keep_loaded_map_sizes,
+        admit::choose_map_sizes,
         desired::{DataPlane, Peer},
         objects::{AcceptedTraffic, MapEntries, Objects, StateKey, XfrmState},
         path::PathKind,
@@ -256,14 +256,14 @@ impl State {
         problems.extend_from_slice(&local.problems);
         let (routing, maps) = (&self.desired.routing, &mut self.objects.maps);
         (self.services).update(routing, &self.underlay.local_addresses, maps, &mut problems);
-        let sizes = &self.desired.settings.map_sizes;
+        let sizes = &self.desired.settings.map_sizes.limits();
         let errors = maps::capacity_errors(maps, self.peers.sa_count, sizes);
         if !errors.is_empty() {
             return Err(errors);
         }
         let objects = self.objects.clone();
         let mut compiled = Compiled { objects, problems };
-        keep_loaded_map_sizes(&mut compiled, observed);
+        choose_map_sizes(&mut compiled, observed);
         let rejected = peers.flat_map(|it| &it.rejected_sas);
         compiled.problems.extend(rejected.cloned());
         Ok(compiled)

@@ -24,9 +24,10 @@ use crate::{
     shared_map::SharedMap,
 };
 
+/// The maps grow as needed. These limits bound the memory that services can take.
 const LIMITS: Limits = Limits {
-    ports: abi::ServiceKey::MOST / 4 * 3,
-    backends: abi::BackendKey::MOST / 2,
+    ports: 1 << 18,
+    backends: 1 << 20,
 };
 
 /// What [`ServiceState::update`] needs to know about the previous compilation.

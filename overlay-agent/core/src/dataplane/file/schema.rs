@@ -459,6 +459,7 @@ impl From<SettingsSection> for desired::DataPlaneSettings {
                 connections,
                 external_connections,
                 events,
+                ..desired::MapSizes::default()
             },
         }
     }

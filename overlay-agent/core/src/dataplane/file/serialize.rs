@@ -160,6 +160,8 @@ impl From<desired::MapSizes> for MapSizes {
             connections,
             external_connections,
             events,
+            services: _,
+            backends: _,
         } = sizes;
         Self {
             networks,

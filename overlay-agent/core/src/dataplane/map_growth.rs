@@ -1,0 +1,145 @@
+//! Decides when the BPF maps that follow the size of the cluster are enlarged.
+//!
+//! A hash map allocates 16 bytes for each entry that it could hold, so the maps start small. A map
+//! whose size the administrator has changed from the default keeps that size.
+
+use super::{desired::MapSizes, objects::MapEntries};
+
+/// The size beyond which no map grows.
+const MAX_SIZE: u32 = 1 << 22;
+
+impl MapSizes {
+    /// Returns the sizes of the maps that can grow.
+    const fn growable(&mut self) -> [&mut u32; 7] {
+        [
+            &mut self.endpoints,
+            &mut self.addresses,
+            &mut self.memberships,
+            &mut self.flood_lists,
+            &mut self.sas,
+            &mut self.services,
+            &mut self.backends,
+        ]
+    }
+
+    /// Returns whether each size in [`Self::growable`] has its default value.
+    fn may_grow(mut self) -> [bool; 7] {
+        let mut defaults = Self::default();
+        let (own, defaults) = (self.growable(), defaults.growable());
+        std::array::from_fn(|position| own[position] == defaults[position])
+    }
+
+    /// Returns the largest sizes that these settings allow.
+    pub fn limits(mut self) -> Self {
+        let may_grow = self.may_grow();
+        for (size, may_grow) in self.growable().into_iter().zip(may_grow) {
+            if may_grow {
+                *size = MAX_SIZE;
+            }
+        }
+        self
+    }
+
+    /// Returns the sizes that these settings require for `maps`, and the sizes that the maps can get
+    /// without interrupting traffic. Maps never shrink.
+    pub fn plan(self, maps: &MapEntries, loaded: Option<Self>) -> PlannedSizes {
+        let needed = [
+            maps.endpoints.len(),
+            maps.addresses.len(),
+            maps.memberships.len(),
+            maps.flood_lists.len(),
+            maps.sas.len(),
+            maps.services.len(),
+            // A change can write every backend list again before it removes the old lists.
+            maps.backends.len() * 2,
+        ];
+        let (mut required, mut possible) = (self, loaded.unwrap_or(self));
+        let sizes = required.growable().into_iter().zip(possible.growable());
+        for (((required, possible), needed), may_grow) in sizes.zip(needed).zip(self.may_grow()) {
+            if may_grow {
+                *required = size_for(needed, (*required).max(*possible));
+                *possible = *required;
+            }
+        }
+        PlannedSizes { required, possible }
+    }
+}
+
+/// The result of [`MapSizes::plan`]. The sizes differ if a setting has changed since the maps were
+/// loaded.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PlannedSizes {
+    pub required: MapSizes,
+    pub possible: MapSizes,
+}
+
+/// Doubles `size` until a quarter of the map stays free, because new entries are written before old
+/// ones are removed.
+fn size_for(entries: usize, mut size: u32) -> u32 {
+    while size < MAX_SIZE && entries > size as usize / 4 * 3 {
+        size = MAX_SIZE.min(size * 2);
+    }
+    size
+}
+
+#[cfg(test)]
+mod tests {
+    use overlay_ebpf::abi::{BackendKey, Ip};
+
+    use super::*;
+
+    fn with_backends(count: u64) -> MapEntries {
+        let entry = |position| (BackendKey { list: 0, position }, Ip { bytes: [0; 16] });
+        MapEntries {
+            backends: (0..count).map(entry).collect(),
+            ..MapEntries::default()
+        }
+    }
+
+    #[test]
+    fn default_sized_map_grows_before_it_is_full_and_never_shrinks() {
+        let default = MapSizes::default();
+        let plan = |count, loaded| default.plan(&with_backends(count), loaded);
+        assert_eq!(plan(24_576, Some(default)).possible, default);
+        let grown = MapSizes {
+            backends: 1 << 17,
+            ..default
+        };
+        for planned in [
+            plan(24_577, Some(default)),
+            plan(24_577, None),
+            plan(0, Some(grown)),
+        ] {
+            assert_eq!((planned.required, planned.possible), (grown, grown));
+        }
+        assert_eq!(size_for(usize::MAX, 100_000), MAX_SIZE);
+    }
+
+    #[test]
+    fn configured_map_size_is_kept_while_other_maps_grow() {
+        let default = MapSizes::default();
+        let configured = MapSizes {
+            sas: 64,
+            peers: 16,
+            ..default
+        };
+        assert_eq!(configured.limits().sas, 64);
+        assert_eq!(configured.limits().endpoints, MAX_SIZE);
+        let backends = 1 << 17;
+        let planned = configured.plan(&with_backends(30_000), Some(default));
+        assert_eq!(
+            planned.required,
+            MapSizes {
+                backends,
+                ..configured
+            }
+        );
+        assert_eq!(
+            planned.possible,
+            MapSizes {
+                backends,
+                ..default
+            }
+        );
+    }
+}
