@@ -286,9 +286,9 @@ impl Simulation {
             return Err(ProposalError::Undecided);
         };
         let used_addresses = match (&proposal.command, &self.hosts[leader].machine) {
-            (Command::LeaseBlock { network, .. }, Some(machine)) => {
-                machine.used_addresses(*network)
-            }
+            (Command::LeaseBlock { network, .. }, Some(machine)) => machine
+                .address_use()
+                .possibly_unleased(self.cluster(), *network),
             _ => BTreeSet::new(),
         };
         let observed = GossipObservations {

@@ -7,6 +7,7 @@
 
 mod action;
 pub mod address_search;
+mod address_use;
 mod attributes;
 mod floating;
 mod gossip_handler;
@@ -35,6 +36,7 @@ use overlay_ebpf::abi::PeerIndex;
 
 pub use self::{
     action::NodeAction,
+    address_use::AddressUse,
     floating::FloatingCandidate,
     local_endpoints::{NodeAttachError, NodeDetachError},
     readiness::LocalBackend,

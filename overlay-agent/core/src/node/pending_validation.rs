@@ -33,6 +33,10 @@ impl PendingValidation {
         self.due.get_or_insert(due);
     }
 
+    pub const fn owners(&self) -> &BTreeSet<NodeId> {
+        &self.owners
+    }
+
     pub const fn deadline(&self) -> Option<Instant> {
         self.due
     }

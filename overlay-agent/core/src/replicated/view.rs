@@ -4,7 +4,11 @@
 //! version. The manager responds with the changes since that version, or with the full view if
 //! those changes have been pruned.
 
-use std::{collections::BTreeMap, fmt, net::IpAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    net::IpAddr,
+};
 
 use overlay_ebpf::abi::{PeerIndex, Vni};
 use serde::{Deserialize, Serialize, Serializer};
@@ -270,6 +274,25 @@ impl ClusterState {
         })
     }
 
+    /// Returns the nodes whose leases have changed since version `from`. Returns `None` if those
+    /// changes have been pruned, or if `from` is not an earlier version of this state.
+    pub fn lease_changes_since(&self, from: ViewVersion) -> Option<BTreeSet<NodeId>> {
+        let changes = self.changes_since(from)?.into_iter();
+        let holders = changes.filter_map(|change| match change {
+            LogChange::Blocks(node) => Some(node),
+            _ => None,
+        });
+        Some(holders.collect())
+    }
+
+    fn changes_since(&self, from: ViewVersion) -> Option<BTreeSet<LogChange>> {
+        let to = self.version();
+        if from.incarnation != to.incarnation || from.revision > to.revision {
+            return None;
+        }
+        self.changes().after(from.revision)
+    }
+
     /// Whether the member may see rows with this subject, and runs a release that can read rows.
     fn can_see(&self, member: &ClusterMember, subject: &RowSubject) -> bool {
         let is_visible = match subject {
@@ -360,11 +383,7 @@ impl ClusterState {
     /// needed if the node's own member entry has changed, because its labels determine which
     /// networks it sees.
     fn delta(&self, node: &NodeId, member: &ClusterMember, from: ViewVersion) -> Option<ViewDelta> {
-        let to = self.version();
-        if from.incarnation != to.incarnation || from.revision > to.revision {
-            return None;
-        }
-        let changes = self.changes().after(from.revision)?;
+        let (to, changes) = (self.version(), self.changes_since(from)?);
         let mut delta = ViewDelta {
             from,
             to,

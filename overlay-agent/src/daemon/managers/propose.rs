@@ -100,7 +100,11 @@ impl Inner {
         let liveness = &self.setup.liveness;
         let mut observed = match &command {
             Command::LeaseBlock { network, .. } => GossipObservations {
-                used_addresses: liveness.used_addresses(*network),
+                used_addresses: (liveness.address_use())
+                    .and_then(|used| {
+                        self.with_log(|log| Some(used.possibly_unleased(log?, *network)))
+                    })
+                    .unwrap_or_default(),
                 ..GossipObservations::default()
             },
             Command::SetContact { .. } => GossipObservations {

@@ -1,16 +1,9 @@
 //! Configuration and dependencies that a node supplies to start its Raft manager.
 
-use std::{
-    collections::BTreeSet,
-    fmt,
-    net::{IpAddr, SocketAddr},
-    path::PathBuf,
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeSet, fmt, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
-use overlay_core::{cluster::id::NodeId, time::Timestamp};
-use overlay_ebpf::abi::{PeerIndex, Vni};
+use overlay_core::{cluster::id::NodeId, node::AddressUse, time::Timestamp};
+use overlay_ebpf::abi::PeerIndex;
 use rand::{SeedableRng as _, rngs::StdRng};
 use zeroize::Zeroizing;
 
@@ -44,8 +37,8 @@ pub trait Liveness: Send + Sync + 'static {
     /// until the old epoch is retired.
     fn alive(&self) -> Option<BTreeSet<NodeId>>;
 
-    /// Returns the addresses that endpoints currently use in `network`.
-    fn used_addresses(&self, network: Vni) -> BTreeSet<IpAddr>;
+    /// Returns the addresses that endpoints currently use, or `None` if the node is not running.
+    fn address_use(&self) -> Option<AddressUse>;
 }
 
 /// Supplies the random number generators from which key epoch secrets are generated.

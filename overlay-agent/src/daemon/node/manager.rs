@@ -5,7 +5,6 @@
 
 use std::{
     collections::BTreeSet,
-    net::IpAddr,
     sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak},
     time::{Duration, Instant},
 };
@@ -32,13 +31,13 @@ use overlay_core::{
     diagnostic::Message,
     key::rotation::{Acknowledgement, RotationDigest},
     network::blocks::AddressReleaseRequest,
+    node::AddressUse,
     replicated::{
         command::{Command, CommandOutcome, Genesis},
         state::{ClusterState, LogState},
         view::{ClusterView, ViewUpdate},
     },
 };
-use overlay_ebpf::abi::Vni;
 use tokio::sync::watch;
 
 use super::{error::StartError, machine::SharedMachine};
@@ -331,13 +330,8 @@ impl Liveness for ManagerRole {
         Some(node.machine().live_nodes())
     }
 
-    fn used_addresses(&self, network: Vni) -> BTreeSet<IpAddr> {
-        let node = self.runtime();
-        node.map(|node| {
-            node.machine()
-                .read(|machine| machine.used_addresses(network))
-        })
-        .unwrap_or_default()
+    fn address_use(&self) -> Option<AddressUse> {
+        Some(self.runtime()?.machine().read(|it| it.address_use()))
     }
 }
 

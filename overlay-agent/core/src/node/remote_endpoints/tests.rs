@@ -25,7 +25,7 @@ use crate::{
     dataplane::desired::{DataPlane, LocalEndpoint, NetnsRef},
     endpoint::{
         aliases::{LocalAliases, RemoteAliases},
-        attach::EndpointRequest,
+        attach::{EndpointRequest, leases::is_leased},
         claims::validate_claims,
         owned,
         row::EndpointAttributes,
@@ -463,6 +463,15 @@ fn any_event() -> impl Strategy<Value = (Event, Sample)> {
     (event, sample)
 }
 
+fn assert_unleased_addresses_are_listed(node: &NodeMachine) {
+    let listed = node
+        .address_use()
+        .addresses(vni(BLUE), Some(BTreeSet::new()));
+    for address in node.used_addresses(vni(BLUE)).difference(&listed) {
+        assert!(is_leased(&node.view, vni(BLUE), *address), "{address}");
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
 
@@ -482,7 +491,9 @@ proptest! {
                 fixture.gossip(sample, kind, is_live);
             }
             fixture.apply(event, sample);
+            assert_unleased_addresses_are_listed(&fixture.node);
             let incremental = fixture.settle();
+            assert_unleased_addresses_are_listed(&fixture.node);
 
             // The expiry causes a second validation in this step, whose history differs.
             let node = &fixture.node;

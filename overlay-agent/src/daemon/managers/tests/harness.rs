@@ -3,7 +3,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::{IpAddr, Ipv4Addr, SocketAddr},
+    net::{Ipv4Addr, SocketAddr},
     sync::{
         Arc, RwLock,
         atomic::{AtomicU64, Ordering},
@@ -41,13 +41,14 @@ use overlay_core::{
         rotation::{Acknowledgement, RotationDigest},
         schedule::EpochSecrets,
     },
+    node::AddressUse,
     replicated::{
         command::{Command, CommandOutcome, Genesis},
         state::ClusterState,
     },
     time::Timestamp,
 };
-use overlay_ebpf::abi::{PeerIndex, Vni};
+use overlay_ebpf::abi::PeerIndex;
 use rand::{SeedableRng as _, rngs::StdRng};
 use rustls::{pki_types::UnixTime, time_provider::TimeProvider};
 use tokio::{
@@ -193,8 +194,8 @@ impl Liveness for FakeLiveness {
         self.0.read().unwrap().clone()
     }
 
-    fn used_addresses(&self, _: Vni) -> BTreeSet<IpAddr> {
-        BTreeSet::new()
+    fn address_use(&self) -> Option<AddressUse> {
+        None
     }
 }
 
