@@ -161,16 +161,22 @@ impl SyncInitiator {
             self.done = true;
             return Ok(None);
         }
+        self.check_rounds()?;
         self.rounds += 1;
-        if self.rounds > MAX_ROUNDS {
-            return Err(SyncError::TooManyRounds);
-        }
         let request = if self.buckets.is_empty() {
             self.versions_request(store)
         } else {
             self.owners_request(store)
         };
         Ok(Some(encode(&request)))
+    }
+
+    /// Fails if the exchange may send no further request.
+    pub const fn check_rounds(&self) -> Result<(), SyncError> {
+        match self.rounds < MAX_ROUNDS {
+            true => Ok(()),
+            false => Err(SyncError::TooManyRounds),
+        }
     }
 
     fn owners_request(&mut self, store: &RecordStore) -> SyncRequest {

@@ -60,6 +60,8 @@ impl<R: MemberKeyLookup> Gossip<R> {
         response: &[u8],
     ) -> Result<(Option<Vec<u8>>, Vec<GossipAction>), SyncError> {
         let mut actions = Vec::new();
+        // Fail before records are stored, because an error would drop the actions that report them.
+        sync.initiator.check_rounds()?;
         let progress = sync.initiator.receive(response, &self.store)?;
         self.extend_catch_up(now);
         sync.down.extend(progress.down);
