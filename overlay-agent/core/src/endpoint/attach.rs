@@ -36,7 +36,7 @@ use crate::{
         pool::{AddressPool, PoolError},
     },
     replicated::{command::Command, view::ClusterView},
-    service::{self, index::ServiceIndex},
+    service::index::ServiceIndex,
     time::Instant,
 };
 
@@ -197,6 +197,11 @@ impl LocalEndpoints {
 
     pub fn iter(&self) -> impl Iterator<Item = &LocalEndpoint> {
         self.endpoints.values()
+    }
+
+    /// Returns the index of the services in `view`.
+    pub(super) fn service_index(&self, view: &ClusterView) -> ServiceIndex {
+        self.services.for_rows(&view.rows)
     }
 
     pub fn to_vec(&self) -> Vec<LocalEndpoint> {
@@ -506,8 +511,9 @@ impl LocalEndpoints {
                 None if reuse_quarantined => pool.allocate_or_reuse(now),
                 None => pool.allocate(now),
             };
-            let address = address
-                .map_err(|reason| to_endpoint_error(view, network, *family, subnet, reason))?;
+            let address = address.map_err(|reason| {
+                to_endpoint_error(view, &self.services, network, *family, subnet, reason)
+            })?;
             allocated.push((address, subnet.net().prefix_len()));
         }
         Ok(())
@@ -536,6 +542,7 @@ pub fn to_dns_label(container: &str) -> String {
 /// result includes the command that requests it.
 fn to_endpoint_error(
     view: &ClusterView,
+    services: &ServiceIndex,
     network: &ClusterNetwork,
     family: Family,
     subnet: &Subnet,
@@ -545,9 +552,9 @@ fn to_endpoint_error(
         PoolError::Empty { .. } => lease_block_command(view, network.vni, family),
         PoolError::NotLeased { address, .. } if subnet.is_usable(*address) => {
             let address = *address;
-            if let Some(service) =
-                service::row::service_by_address(&view.rows, network.vni, address)
-            {
+            let services = services.for_rows(&view.rows);
+            if let Some(service) = services.at((network.vni, address)).next() {
+                let service = service.name.clone();
                 return EndpointError::Service { address, service };
             }
             if let Some(name) = floating_by_address(&view.rows, network.vni, address) {

@@ -23,7 +23,6 @@ use crate::{
         connectivity::ConnectivityOptions, floating::floating_by_address, networks::ClusterNetwork,
     },
     replicated::view::ClusterView,
-    service::row::service_by_address,
 };
 
 /// The owner string of the address reservations that keep a host's gateway in place even when the
@@ -125,7 +124,7 @@ impl LocalEndpoints {
         network: &ClusterNetwork,
     ) -> Option<EndpointRequest> {
         let own = view.peers.get(&view.node)?;
-        let vni = network.vni;
+        let (vni, services) = (network.vni, self.service_index(view));
         let address = |subnet: &Subnet| {
             let reserved = self
                 .reserved_gateway_addresses(vni)
@@ -138,7 +137,7 @@ impl LocalEndpoints {
                 let is_leased_here = view.is_leased_to(&view.node, vni, address) && !is_reserved;
                 let is_free = || {
                     !is_leased(view, vni, address)
-                        && service_by_address(&view.rows, vni, address).is_none()
+                        && services.at((vni, address)).next().is_none()
                         && floating_by_address(&view.rows, vni, address).is_none()
                 };
                 (is_leased_here || is_free()).then_some(address)

@@ -122,8 +122,9 @@ impl LocalEndpoints {
                 })
             }
         };
-        let address =
-            reserved.map_err(|reason| to_endpoint_error(view, network, family, subnet, reason))?;
+        let address = reserved.map_err(|reason| {
+            to_endpoint_error(view, &self.services, network, family, subnet, reason)
+        })?;
         let reservation = Reservation {
             vni: network.vni,
             address,
