@@ -167,22 +167,15 @@ impl NodeMachine {
 
     /// Returns the addresses of all local and remote endpoints in a network.
     pub fn used_addresses(&self, network: Vni) -> BTreeSet<IpAddr> {
-        self.endpoint_addresses(network).collect()
+        self.address_use().addresses(network, None)
     }
 
     /// Whether a local or remote endpoint in a network has one of `addresses`.
     pub fn uses_any(&self, network: Vni, addresses: &[IpAddr]) -> bool {
-        let mut used = self.endpoint_addresses(network);
-        used.any(|it| addresses.contains(&it))
-    }
-
-    fn endpoint_addresses(&self, network: Vni) -> impl Iterator<Item = IpAddr> {
-        let own = self.endpoints.iter().filter(move |it| it.vni == network);
-        let own = own.flat_map(|endpoint| endpoint.addresses.iter().map(|(ip, _)| *ip));
-        let others = self.accepted.endpoints();
-        let others = others.filter(move |(_, endpoint)| endpoint.vni == network);
-        let others = others.flat_map(|(_, endpoint)| endpoint.ips.iter().copied());
-        own.chain(others)
+        let own = self.endpoints.iter().filter(|it| it.vni == network);
+        let mut own = own.flat_map(|endpoint| &endpoint.addresses);
+        let is_remote = |address: &IpAddr| self.accepted.by_address(network, *address).is_some();
+        own.any(|(address, _)| addresses.contains(address)) || addresses.iter().any(is_remote)
     }
 
     /// Returns the command for the next due change of this node's leases, if any. See
