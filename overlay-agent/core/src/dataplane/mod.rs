@@ -20,7 +20,6 @@ pub mod chained;
 pub mod check_priority;
 pub mod cluster_ips;
 pub mod compile;
-pub mod copy_on_write;
 pub mod cpu_steering;
 pub mod desired;
 pub mod diff;
