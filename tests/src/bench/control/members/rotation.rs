@@ -61,7 +61,10 @@ pub fn measure(bench: &mut Bench<'_>) -> Result<()> {
     for node in AGENT_NODES {
         // Reset the peak resident set size (see `clear_refs` in proc(5)).
         let peak = format!("/proc/{}/clear_refs", bench.cluster.agent(node)?.pid()?);
-        fs::write(&peak, "5").with_context(|| peak)?;
+        // User-mode Linux lacks the file. The peak then covers the agent's whole run.
+        if fs::exists(&peak)? {
+            fs::write(&peak, "5").with_context(|| peak)?;
+        }
     }
     let stable = sa_count(bench, WORKER)?;
     let mut worker_cpu = Duration::ZERO;
