@@ -6,7 +6,7 @@
 
 use std::os::fd::{AsFd as _, AsRawFd as _};
 
-use overlay_core::dataplane::objects::EndpointLink;
+use overlay_core::dataplane::{desired::NetnsRef, objects::EndpointLink};
 use rtnetlink::{
     LinkMessageBuilder, LinkUnspec,
     packet_route::link::{
@@ -44,8 +44,14 @@ pub(super) async fn add(
     }
     let peer = peer.build();
     let location = || netns.map_or_else(|| "the host".to_owned(), ToString::to_string);
+    // The host would copy most packets that it forwards into a gateway to provide the headroom.
+    // Packets for local endpoints need none.
+    let headroom = match desired.netns {
+        NetnsRef::Host => 0,
+        _ => HEADROOM,
+    };
     let (kind, data) = match !veth_only && !desired.chained.bandwidth && has_netkit().await {
-        true => (InfoKind::Netkit, netkit_info(peer)),
+        true => (InfoKind::Netkit, netkit_info(peer, headroom)),
         false => (InfoKind::Veth, InfoData::Veth(InfoVeth::Peer(peer))),
     };
     let message = LinkMessageBuilder::<LinkUnspec>::new_with_info_kind(kind)
@@ -80,12 +86,12 @@ pub(super) async fn add(
 
 /// Builds the netkit attributes. Traffic from the container is dropped while no BPF program is
 /// attached, and traffic to the container passes.
-fn netkit_info(peer: LinkMessage) -> InfoData {
+fn netkit_info(peer: LinkMessage, headroom: u16) -> InfoData {
     InfoData::Netkit(vec![
         InfoNetkit::Mode(NetkitMode::L2),
         InfoNetkit::Policy(NetkitPolicy::Pass),
         InfoNetkit::PeerPolicy(NetkitPolicy::Drop),
-        InfoNetkit::Headroom(HEADROOM),
+        InfoNetkit::Headroom(headroom),
         InfoNetkit::Peer(peer),
     ])
 }
@@ -115,7 +121,7 @@ async fn probe_netkit_headroom() -> Result<u16, LinkError> {
     let handle = Handle::open()?;
     let peer = LinkMessageBuilder::<LinkUnspec>::new().build();
     let message = LinkMessageBuilder::<LinkUnspec>::new_with_info_kind(InfoKind::Netkit)
-        .set_info_data(netkit_info(peer))
+        .set_info_data(netkit_info(peer, HEADROOM))
         .name(DEVICE)
         .build();
     links::add(&handle, DEVICE, message).await?;
