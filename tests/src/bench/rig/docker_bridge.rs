@@ -9,35 +9,36 @@ use anyhow::Result;
 use super::{
     PUBLISHED_PORT,
     iptables::{for_each_protocol, restore_rules},
-    pair::{CONTAINER_IPS, HostPair},
 };
-use crate::bench::load::BACKEND_PORT;
+use crate::{bench::load::BACKEND_PORT, lab::Netns};
 
 const BRIDGE: &str = "br-0123456789ab";
 const SUBNET: &str = "10.64.0.0/16";
 const GATEWAY: &str = "10.64.0.1";
+pub(super) const CONTAINER_IPS: [&str; 3] = ["10.64.0.2", "10.64.0.3", "10.64.0.4"];
 
-/// Connects both containers of `pair` to a bridge on its first host, and publishes a port of the
-/// second container.
-pub(super) fn install(pair: &HostPair) -> Result<()> {
-    let host = &pair.hosts[0];
+/// Connects the containers to a bridge on `host`, and publishes a port of the last container.
+pub(super) fn install(host: &Netns, containers: [&Netns; 3]) -> Result<()> {
     host.ip(&format!("link add {BRIDGE} up type bridge"))?;
     host.ip(&format!("addr add {GATEWAY}/16 dev {BRIDGE}"))?;
     host.set_sysctl("net/ipv4/ip_forward", "1")?;
     // Docker needs `br_netfilter` only with `icc=false` or without its userland proxy.
     let _not_loaded = host.set_sysctl("net/bridge/bridge-nf-call-iptables", "0");
-    for (side, address) in CONTAINER_IPS.into_iter().enumerate() {
-        pair.attach_container(host, side, pair.wire_mtu, &format!("{address}/16"))?;
-        // The next container needs the name `c0`. Older kernels rename only devices that are down.
-        host.ip("link set c0 down")?;
-        host.ip(&format!("link set c0 name veth{side} master {BRIDGE} up"))?;
-        pair.containers[side].ip(&format!("route add default via {GATEWAY}"))?;
+    for (container, address) in containers.into_iter().zip(CONTAINER_IPS) {
+        host.ip(&format!(
+            "link add master {BRIDGE} up type veth peer name eth0 netns {}",
+            container.name()
+        ))?;
+        container.set_sysctl("net/ipv6/conf/eth0/disable_ipv6", "1")?;
+        container.ip("link set eth0 up")?;
+        container.ip(&format!("addr add {address}/16 dev eth0"))?;
+        container.ip(&format!("route add default via {GATEWAY}"))?;
     }
     restore_rules(host, &rules())
 }
 
 fn rules() -> String {
-    let [client, server] = CONTAINER_IPS;
+    let [first, second, server] = CONTAINER_IPS;
     let dnat = for_each_protocol(&format!(
         "-A DOCKER ! -i {BRIDGE} -p PROTOCOL --dport {PUBLISHED_PORT} -j DNAT --to-destination {server}:{BACKEND_PORT}"
     ));
@@ -46,7 +47,8 @@ fn rules() -> String {
     ));
     format!(
         "*raw
-         -A PREROUTING -d {client} ! -i {BRIDGE} -j DROP
+         -A PREROUTING -d {first} ! -i {BRIDGE} -j DROP
+         -A PREROUTING -d {second} ! -i {BRIDGE} -j DROP
          -A PREROUTING -d {server} ! -i {BRIDGE} -j DROP
          COMMIT
          *nat

@@ -1,4 +1,4 @@
-//! The topology of the bridge benchmark: one host with two containers, and an external host.
+//! The topology of the bridge benchmark: one host with three containers, and an external host.
 //!
 //! The external host is on the link that would also carry the tunnel, as on a host with one NIC.
 //! Its packets therefore pass the BPF programs of the underlay device.
@@ -8,8 +8,9 @@ use std::net::IpAddr;
 use anyhow::{Result, ensure};
 
 use super::{
-    PUBLISHED_PORT, WIRE_MTU, docker_bridge,
-    pair::{CONTAINER_IPS, HOST_IPS, HostPair},
+    PUBLISHED_PORT, WIRE_MTU,
+    docker_bridge::{self, CONTAINER_IPS},
+    pair::{HOST_IPS, HostPair},
 };
 use crate::{
     bench::{Competitor, LoadPath, load::BACKEND_PORT},
@@ -22,7 +23,8 @@ use crate::{
 };
 
 const NETWORK: &str = "net";
-const CONTAINERS: [&str; 2] = ["client", "server"];
+/// Only the last container has a published port.
+const CONTAINERS: [&str; 3] = ["client", "server", "published"];
 
 /// A packet path that crosses no tunnel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -54,7 +56,7 @@ pub struct HostRig {
     setup: HostSetup,
     /// The addresses of the containers' host and of the external host.
     host_ips: [IpAddr; 2],
-    container_ips: [IpAddr; 2],
+    container_ips: [IpAddr; 3],
 }
 
 #[derive(Debug)]
@@ -67,10 +69,11 @@ impl HostRig {
     /// Builds this project's network with a real agent. The agent is then killed, so that its
     /// timers do not count as work of the data path.
     pub fn ours() -> Result<Self> {
-        let [client, server] = CONTAINERS;
+        let [client, server, published] = CONTAINERS;
         let host = NodeSpec::new()
             .container(client, &[])
-            .container(server, &[]);
+            .container(server, &[])
+            .container(published, &[]);
         let spec = Spec::new().cabled().mtu(WIRE_MTU);
         // Node 2 is the external host, and runs no agent.
         let mut cluster = Cluster::new(spec.node(host).node(NodeSpec::new()))?;
@@ -78,14 +81,16 @@ impl HostRig {
         cluster.init(1, &[])?;
         cluster.create_network(NETWORK, &["--subnet=10.64.0.0/16", "--opt=egress"])?;
         cluster.attach(client, NETWORK, &[])?;
+        cluster.attach(server, NETWORK, &[])?;
         let [tcp, udp] =
             ["tcp", "udp"].map(|it| format!("--publish={PUBLISHED_PORT}:{BACKEND_PORT}/{it}"));
-        cluster.attach(server, NETWORK, &[&tcp, &udp])?;
+        cluster.attach(published, NETWORK, &[&tcp, &udp])?;
         let mut rig = Self {
             host_ips: [cluster.address(1)?, cluster.address(2)?],
             container_ips: [
                 cluster.lab.ip(client, NETWORK)?,
                 cluster.lab.ip(server, NETWORK)?,
+                cluster.lab.ip(published, NETWORK)?,
             ],
             setup: HostSetup::Ours(Box::new(cluster)),
         };
@@ -99,11 +104,15 @@ impl HostRig {
     /// Builds a copy of Docker's bridge network.
     pub fn docker() -> Result<Self> {
         let pair = HostPair::new(&unique_prefix(), "b", WIRE_MTU)?;
-        docker_bridge::install(&pair)?;
+        docker_bridge::install(&pair.hosts[0], docker_containers(&pair))?;
         let rig = Self {
             setup: HostSetup::Docker(Box::new(pair)),
             host_ips: [HOST_IPS[0].parse()?, HOST_IPS[1].parse()?],
-            container_ips: [CONTAINER_IPS[0].parse()?, CONTAINER_IPS[1].parse()?],
+            container_ips: [
+                CONTAINER_IPS[0].parse()?,
+                CONTAINER_IPS[1].parse()?,
+                CONTAINER_IPS[2].parse()?,
+            ],
         };
         rig.wait_for_connectivity()?;
         Ok(rig)
@@ -118,12 +127,13 @@ impl HostRig {
 
     /// Returns the client and the server of `path`.
     pub fn load_path(&self, path: HostPath) -> Result<LoadPath<'_>> {
-        let [first, second, external] = self.namespaces()?;
-        let ([host_ip, external_ip], [_, second_ip]) = (self.host_ips, self.container_ips);
+        let ([first, second, third], external) = self.namespaces()?;
+        let ([host_ip, external_ip], [_, second_ip, third_ip]) =
+            (self.host_ips, self.container_ips);
         let (client, server, address) = match path {
             HostPath::SameHost => (first, second, second_ip),
             HostPath::Egress => (first, external, external_ip),
-            HostPath::Published => (external, second, second_ip),
+            HostPath::Published => (external, third, third_ip),
         };
         Ok(LoadPath {
             client,
@@ -133,15 +143,14 @@ impl HostRig {
         })
     }
 
-    /// Returns the namespaces of the two containers and of the external host.
-    fn namespaces(&self) -> Result<[&Netns; 3]> {
+    /// Returns the namespaces of the containers and of the external host.
+    fn namespaces(&self) -> Result<([&Netns; 3], &Netns)> {
         Ok(match &self.setup {
-            HostSetup::Ours(cluster) => [
-                cluster.lab.netns(CONTAINERS[0])?,
-                cluster.lab.netns(CONTAINERS[1])?,
-                &cluster.lab.node(2)?.netns,
-            ],
-            HostSetup::Docker(pair) => [&pair.containers[0], &pair.containers[1], &pair.hosts[1]],
+            HostSetup::Ours(cluster) => {
+                let [first, second, third] = CONTAINERS.map(|it| cluster.lab.netns(it));
+                ([first?, second?, third?], &cluster.lab.node(2)?.netns)
+            }
+            HostSetup::Docker(pair) => (docker_containers(pair), &pair.hosts[1]),
         })
     }
 
@@ -160,4 +169,9 @@ impl HostRig {
         }
         Ok(())
     }
+}
+
+/// A bridge network has no sandbox, so that namespace serves as the third container.
+fn docker_containers(pair: &HostPair) -> [&Netns; 3] {
+    [&pair.containers[0], &pair.containers[1], &pair.sandboxes[0]]
 }
