@@ -17,7 +17,7 @@ use overlay_agent::{
     state::gateways,
 };
 use overlay_core::dataplane::objects::{
-    Firewall, FlowTable, GatewayTable, PacketMark, SharedFirewall,
+    Firewall, FirewallLayout, FlowTable, GatewayTable, PacketMark, SharedFirewall,
 };
 use overlay_protocols::nftables::{Batch, Chain, Family, Position, RuleBuilder, TableId, Verdict};
 
@@ -25,6 +25,7 @@ use crate::kernel_netlink::namespace::{command, in_new_netns};
 
 const GATEWAY: &str = include_str!("../fixtures/nftables/gateway.json");
 const RULESET: &str = include_str!("../fixtures/nftables/ruleset.nft");
+const PREROUTING_0_4: &str = include_str!("../fixtures/nftables/prerouting-0.4.nft");
 const FLOWS: &str = include_str!("../fixtures/nftables/flows.nft");
 
 /// The `nft` program in a root file system.
@@ -174,7 +175,7 @@ fn check_against(nft: Nft) {
         for (ours, expected) in listing.lines().zip(nft.listing().lines()) {
             assert_eq!(ours, expected);
         }
-        // An upgraded agent finds tables that `nft` created, and leaves them as they are.
+        // The agent recognizes tables that `nft` created, and leaves them as they are.
         tables.assert_intact("as nft installs the rules").await;
         let before = generation();
         tables.install().await;
@@ -193,6 +194,31 @@ fn check_against(nft: Nft) {
 #[test]
 fn tables_equal_those_of_nft_and_survive_save_and_restore() {
     check_against(Nft::of_this_machine());
+}
+
+#[test]
+fn table_of_release_0_4_is_recognized_and_updated_in_place() {
+    in_new_netns(|| async {
+        let (nft, tables) = (Nft::of_this_machine(), Tables::new());
+        tables.install().await;
+        nft.run(PREROUTING_0_4);
+        let earlier = Firewall {
+            layout: FirewallLayout::V0_4,
+            ..tables.firewall.clone()
+        };
+        assert_eq!(tables.view.observe().await.unwrap(), Some(earlier));
+        // A replaced table would get a new handle.
+        let heading = || {
+            command("nft -a list table inet overlay")
+                .lines()
+                .next()
+                .map(String::from)
+        };
+        let before = heading();
+        tables.install().await;
+        tables.assert_intact("after the upgrade").await;
+        assert_eq!(heading(), before);
+    });
 }
 
 #[test]

@@ -150,11 +150,13 @@ fn endpoint_ingress_rules(table: &GatewayTable) -> Vec<RuleBuilder> {
     rules
 }
 
+/// Comparing a device name costs more than the other conditions, so the rules that most packets pass
+/// without a match compare the name last.
 fn forward_rules(table: &GatewayTable) -> Vec<RuleBuilder> {
     let mut rules = Vec::new();
     if table.gateways.iter().any(Gateway::forwards) {
-        rules.push(to_gateways().reply().accept());
-        rules.push(to_gateways().with_status(DNAT).accept());
+        rules.push(rule().reply().output(&any_gateway()).accept());
+        rules.push(rule().with_status(DNAT).output(&any_gateway()).accept());
     }
     if let Some((cluster_ip, gateway)) = cluster_ip_rules(table) {
         rules.extend(accept_subnets(
@@ -174,11 +176,8 @@ fn forward_rules(table: &GatewayTable) -> Vec<RuleBuilder> {
         rules.extend(estimated.map(|it| it.without_status(DNAT).discard()));
     }
     rules.push(to_gateways().discard());
-    rules.extend(drop_subnets(
-        from_gateways(),
-        Destination,
-        &table.cluster_subnets,
-    ));
+    let to_cluster = with_subnets(rule(), Destination, &table.cluster_subnets).into_iter();
+    rules.extend(to_cluster.map(|it| it.input(&any_gateway()).discard()));
     for gateway in table.gateways.iter().filter(|gateway| gateway.forwards()) {
         rules.extend(drop_subnets(from(gateway), Destination, &gateway.granted));
         rules.push(match gateway.egress {

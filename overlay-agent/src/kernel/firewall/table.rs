@@ -5,8 +5,8 @@ use overlay_core::{
     dataplane::{
         endpoint_name::ENDPOINT_PREFIX,
         objects::{
-            DATAGRAM_DEVICE, Firewall, GRO_DEVICE, HOP_DEVICE, PacketMark, REENTRY_DEVICE,
-            SHARED_GRO_DEVICE, SharedFirewall, XFRM_DEVICE,
+            DATAGRAM_DEVICE, Firewall, FirewallLayout, GRO_DEVICE, HOP_DEVICE, PacketMark,
+            REENTRY_DEVICE, SHARED_GRO_DEVICE, SharedFirewall, XFRM_DEVICE,
         },
     },
 };
@@ -26,6 +26,8 @@ const STRAY: &str = "stray";
 const CLEARTEXT: &str = "cleartext";
 const VTEPS: AddressSets = AddressSets([(Family::V4, "vteps4"), (Family::V6, "vteps6")]);
 const FORWARD: &str = "forward";
+/// Matches the name of every device in [`stray_rules`], but no endpoint or gateway.
+const DEVICE_PATTERN: &str = "ovl-*";
 
 /// The chains use the `raw` priority, so they run before conntrack at −200.
 const PRIORITY: i32 = -300;
@@ -40,8 +42,7 @@ const ENDPOINT_COMMENT: &str = "shaped endpoints must not reach the host";
 /// The IP protocol number of ESP.
 pub(super) const ESP: u8 = 50;
 
-/// Returns the table's objects. With [`Firewall::is_v0_3_layout`], returns the objects of release
-/// 0.3.
+/// Returns the table's objects, arranged as [`Firewall::layout`] specifies.
 ///
 /// An upgraded agent must recognize the previous release's table. It would treat an unknown table
 /// as altered, and close the encrypted networks until it has installed its own.
@@ -71,31 +72,61 @@ pub(super) fn contents(firewall: &Firewall) -> TableContents {
     table
 }
 
+/// Every packet that the host receives or forwards passes these rules. Comparing a device name and
+/// looking up a set are their most expensive steps, so other traffic meets as few as possible.
 fn prerouting_rules(firewall: &Firewall) -> Vec<RuleBuilder> {
     let mut rules = esp_rules(firewall, Side::Destination, RECEIVED_ESP_COMMENT);
+    // An upper device takes every frame from its lower device, but leaves it a copy of each
+    // multicast frame. The copies are expected, so they are not counted as stray packets.
+    let from_endpoint = rule().input(&format!("{ENDPOINT_PREFIX}*")).discard();
+    let guard = (firewall.guards_endpoints).then(|| from_endpoint.comment(ENDPOINT_COMMENT));
+    if firewall.layout == FirewallLayout::Current {
+        rules.extend(guard);
+        rules.extend(untracked_vxlan_rules(firewall));
+        rules.push(rule().input(DEVICE_PATTERN).negated().accept());
+        rules.extend(stray_rules(firewall));
+    } else {
+        rules.extend(stray_rules(firewall));
+        rules.extend(guard);
+        rules.extend(untracked_vxlan_rules(firewall));
+    }
+    rules
+}
+
+/// The BPF programs on these devices consume every packet. While a program is not attached, for
+/// example during startup or shutdown, an outsider's VXLAN payload would otherwise reach the host's
+/// IP stack.
+fn stray_rules(firewall: &Firewall) -> impl Iterator<Item = RuleBuilder> {
     let mut devices = vec![GRO_DEVICE, HOP_DEVICE, XFRM_DEVICE];
-    devices.extend((!firewall.is_v0_3_layout).then_some(DATAGRAM_DEVICE));
+    devices.extend((firewall.layout != FirewallLayout::V0_3).then_some(DATAGRAM_DEVICE));
     devices.extend(firewall.shared.map(|_| SHARED_GRO_DEVICE));
-    // The BPF programs on these devices consume every packet. While a program is not attached, for
-    // example during startup or shutdown, an outsider's VXLAN payload would otherwise reach the
-    // host's IP stack.
-    for device in devices {
+    devices.into_iter().map(|device| {
         let stray = count_and_drop(rule().input(device), STRAY);
-        rules.push(stray.comment("devices of the overlay hand nothing to the host"));
-    }
-    if firewall.guards_endpoints {
-        // An upper device takes every frame from its lower device, but leaves it a copy of each
-        // multicast frame. The copies are expected, so they are not counted as stray packets.
-        let from_endpoint = rule().input(&format!("{ENDPOINT_PREFIX}*"));
-        rules.push(from_endpoint.discard().comment(ENDPOINT_COMMENT));
-    }
+        stray.comment("devices of the overlay hand nothing to the host")
+    })
+}
+
+fn untracked_vxlan_rules(firewall: &Firewall) -> Vec<RuleBuilder> {
+    let mut rules = Vec::new();
+    let is_current = firewall.layout == FirewallLayout::Current;
     for (family, vteps) in VTEPS.0 {
-        let vtep = |side| rule().address(family, side).in_set(vteps);
-        let vxlan = |side| to_port(vtep(side), firewall.port).then(Expression::NoTrack);
+        let mut local_vteps = firewall.local_vteps.iter();
+        if is_current && !local_vteps.any(|it| Family::from_address(*it) == family) {
+            continue;
+        }
+        let vtep = |start: RuleBuilder, side| start.address(family, side).in_set(vteps);
+        let vxlan = |side| {
+            let matched = match is_current {
+                true => vtep(to_port(rule(), firewall.port), side),
+                false => to_port(vtep(rule(), side), firewall.port),
+            };
+            matched.then(Expression::NoTrack)
+        };
         rules.push(vxlan(Side::Source).comment("re-entered packets"));
         rules.push(vxlan(Side::Destination).comment("received VXLAN"));
-        if firewall.is_v0_3_layout {
-            rules.push(untracked_esp(vtep(Side::Destination)).comment(RECEIVED_ESP_COMMENT));
+        if firewall.layout == FirewallLayout::V0_3 {
+            let esp = untracked_esp(vtep(rule(), Side::Destination));
+            rules.push(esp.comment(RECEIVED_ESP_COMMENT));
         }
     }
     rules
@@ -116,7 +147,7 @@ fn output_rules(firewall: &Firewall) -> Vec<RuleBuilder> {
     }
     for (family, vteps) in VTEPS.0 {
         let from_vtep = || rule().address(family, Side::Source).in_set(vteps);
-        if firewall.is_v0_3_layout {
+        if firewall.layout == FirewallLayout::V0_3 {
             rules.push(untracked_esp(from_vtep()).comment(SENT_ESP_COMMENT));
         }
         // XFRM's own output also traverses this hook, so injection by local processes cannot be
@@ -132,7 +163,7 @@ fn output_rules(firewall: &Firewall) -> Vec<RuleBuilder> {
 
 /// Returns the first rules of a chain. ESP is most of the traffic, and no other rule applies to it.
 fn esp_rules(firewall: &Firewall, side: Side, comment: &str) -> Vec<RuleBuilder> {
-    if firewall.is_v0_3_layout {
+    if firewall.layout == FirewallLayout::V0_3 {
         return Vec::new();
     }
     let vteps = firewall.local_vteps.iter();
@@ -176,13 +207,19 @@ pub(super) fn parse(table: &TableContents) -> Firewall {
         guards_endpoints: find(ENDPOINT_COMMENT).is_some(),
         ..Firewall::default()
     };
-    if let Some(found) = table.difference(&contents(&firewall)) {
-        firewall.is_v0_3_layout = true;
-        if table.difference(&contents(&firewall)).is_some() {
-            firewall.is_v0_3_layout = false;
-            firewall.altered = Some(format!("the nftables table inet overlay {found}"));
+    let Some(found) = table.difference(&contents(&firewall)) else {
+        return firewall;
+    };
+    for layout in [FirewallLayout::V0_4, FirewallLayout::V0_3] {
+        let earlier = Firewall {
+            layout,
+            ..firewall.clone()
+        };
+        if table.difference(&contents(&earlier)).is_none() {
+            return earlier;
         }
     }
+    firewall.altered = Some(format!("the nftables table inet overlay {found}"));
     firewall
 }
 
@@ -274,12 +311,28 @@ mod tests {
     }
 
     #[test]
-    fn firewall_table_from_release_0_3_is_recognized() {
-        let firewall = Firewall {
-            is_v0_3_layout: true,
-            ..firewall()
-        };
-        assert_eq!(parse(&contents(&firewall)), firewall);
+    fn firewall_tables_from_earlier_releases_are_recognized() {
+        for layout in [FirewallLayout::V0_4, FirewallLayout::V0_3] {
+            let firewall = Firewall {
+                layout,
+                ..firewall()
+            };
+            assert_eq!(parse(&contents(&firewall)), firewall);
+        }
+    }
+
+    #[test]
+    fn device_pattern_matches_every_device_with_a_stray_rule() {
+        let prefix = DEVICE_PATTERN.trim_end_matches('*');
+        for device in [
+            GRO_DEVICE,
+            HOP_DEVICE,
+            XFRM_DEVICE,
+            DATAGRAM_DEVICE,
+            SHARED_GRO_DEVICE,
+        ] {
+            assert!(device.starts_with(prefix), "{device}");
+        }
     }
 
     fn alteration(change: impl FnOnce(&mut TableContents)) -> String {

@@ -11,8 +11,8 @@ use crate::{
         desired::{NetnsRef, Route, XdpMode, datagrams_if_id},
         endpoint_name::{host_device_name, upper_device_name},
         objects::{
-            Attachment, DATAGRAM_DEVICE, DeviceAddress, EndpointLink, Firewall, FlowTable,
-            GRO_DEVICE, HOP_DEVICE, Link, Neighbour, Objects, Program, REENTRY_DEVICE,
+            Attachment, DATAGRAM_DEVICE, DeviceAddress, EndpointLink, Firewall, FirewallLayout,
+            FlowTable, GRO_DEVICE, HOP_DEVICE, Link, Neighbour, Objects, Program, REENTRY_DEVICE,
             SHARED_GRO_DEVICE, XFRM_DEVICE,
         },
         problem::{Problem, ProblemSubject},
@@ -69,7 +69,7 @@ fn compile_firewall(plan: &Plan<'_>) -> Firewall {
         accepts,
         guards_endpoints: (plan.desired.local_endpoints.iter())
             .any(|endpoint| shaping::has_upper_device(plan, endpoint)),
-        is_v0_3_layout: false,
+        layout: FirewallLayout::Current,
         altered: None,
         displaced: BTreeSet::new(),
     }

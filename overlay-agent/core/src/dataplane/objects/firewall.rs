@@ -29,9 +29,8 @@ pub struct Firewall {
     /// Whether the table drops the packets that reach the host's IP stack from an endpoint's
     /// host-side device. Only an endpoint with an upper device needs this rule.
     pub guards_endpoints: bool,
-    /// Whether the table has the layout that release 0.3 installs, which is equally safe but
-    /// slower. Always `false` in desired objects.
-    pub is_v0_3_layout: bool,
+    /// Always [`FirewallLayout::Current`] in desired objects.
+    pub layout: FirewallLayout,
     /// A description of how other software has changed the table, or `None` if it is intact. Always
     /// `None` in desired objects. An altered table counts as missing until the firewall is applied
     /// again.
@@ -39,6 +38,16 @@ pub struct Firewall {
     /// Accept rules that are installed at the wrong position in their chain. Always empty in
     /// desired objects.
     pub displaced: BTreeSet<ForeignChain>,
+}
+
+/// The arrangement of the rules in `inet overlay`. The layouts of earlier releases are equally safe,
+/// but slower.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum FirewallLayout {
+    #[default]
+    Current,
+    V0_4,
+    V0_3,
 }
 
 impl Firewall {

@@ -40,8 +40,8 @@ pub use self::{
     change::{Change, Drift, ObjectTable},
     endpoint_link::EndpointLink,
     firewall::{
-        AcceptedTraffic, ChainFamily, ChainName, Firewall, ForeignChain, OwnedTable, PacketMark,
-        SharedFirewall,
+        AcceptedTraffic, ChainFamily, ChainName, Firewall, FirewallLayout, ForeignChain,
+        OwnedTable, PacketMark, SharedFirewall,
     },
     flow_table::FlowTable,
     gateway::{GatewayTable, UnreachableRoute, UnreachableState},
