@@ -22,6 +22,7 @@ pub mod cli;
 mod clock;
 pub mod daemon;
 pub mod doctor;
+pub mod file_limit;
 pub mod finding;
 mod http_server;
 pub mod kernel;

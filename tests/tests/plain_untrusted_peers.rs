@@ -876,6 +876,8 @@ fn incompatible_protocol_version_is_reported_on_both_sides() -> Result<()> {
     let listener = wire.enter(|| TcpListener::bind(elsewhere))??;
     let message = thread::scope(|scope| -> Result<String> {
         let manager = scope.spawn(move || -> Result<()> {
+            // An overloaded manager closes a connection at once. The node must try again.
+            drop(listener.accept()?);
             let (mut stream, _) = listener.accept()?;
             let mut header = [0; 5];
             stream.read_exact(&mut header)?;

@@ -209,6 +209,9 @@ fn run(path: Option<PathBuf>, config: Config, kubernetes: Option<Integration>) -
         Ok(logging) => logging,
         Err(error) => return fail(&error),
     };
+    if let Err(error) = crate::file_limit::raise() {
+        tracing::warn!(%error, "failed to raise the limit of open files; a manager needs one for each node");
+    }
     let runtime = match tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()

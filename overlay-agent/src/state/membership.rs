@@ -414,7 +414,7 @@ mod tests {
         files.save_view(&stored.view).unwrap();
         assert_eq!(load(), stored.view);
 
-        // Release 0.4 writes a view without removing the changes.
+        // The agent may exit after it writes a view and before it removes the changes.
         let mut newest = stored.view;
         newest.version.revision += 2;
         files.save_view(&newest).unwrap();

@@ -6,6 +6,7 @@
 
 mod allocate;
 mod holdings;
+mod runs;
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -26,6 +27,7 @@ use crate::{
 pub use allocate::block_size;
 use holdings::Holdings;
 pub use holdings::Leases;
+use runs::Runs;
 
 /// A request from one node to another to give up an unused address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -153,6 +155,8 @@ struct SubnetBlocks {
     /// The address at which the search for a free block starts, so that a returned block is not
     /// leased again immediately.
     cursor: u128,
+    #[serde(skip)]
+    runs: Runs,
 }
 
 impl SubnetBlocks {
@@ -220,7 +224,12 @@ pub struct AddressBlocks {
 type NetworkBlocks = BTreeMap<Vni, BTreeMap<Family, SubnetBlocks>>;
 
 impl From<NetworkBlocks> for AddressBlocks {
-    fn from(networks: NetworkBlocks) -> Self {
+    fn from(mut networks: NetworkBlocks) -> Self {
+        for blocks in networks.values_mut().flat_map(BTreeMap::values_mut) {
+            for lease in blocks.leases.values() {
+                blocks.runs.add(bounds(&lease.block));
+            }
+        }
         let mut blocks = Self {
             networks,
             holdings: Holdings::default(),
@@ -403,15 +412,15 @@ impl AddressBlocks {
         let first = address_to_u128(block.network());
         let is_held =
             |lease: &Lease| lease.block == block && lease.node == *node && lease.closing.is_none();
-        let leases = self
+        let blocks = self
             .networks
             .get_mut(&network.vni)
             .and_then(|families| families.get_mut(&family))
-            .map(|blocks| &mut blocks.leases)
-            .filter(|leases| leases.get(&first).is_some_and(is_held));
-        match leases {
-            Some(leases) => {
-                leases.remove(&first);
+            .filter(|blocks| blocks.leases.get(&first).is_some_and(is_held));
+        match blocks {
+            Some(blocks) => {
+                blocks.leases.remove(&first);
+                blocks.runs.remove(bounds(&block));
                 self.holdings.retain(node, network.vni, |it| *it != block);
                 Ok(())
             }
@@ -449,9 +458,13 @@ impl AddressBlocks {
     /// that is still live.
     pub fn free_retired(&mut self, oldest: u32) {
         for blocks in self.networks.values_mut().flat_map(BTreeMap::values_mut) {
-            blocks
-                .leases
-                .retain(|_, lease| lease.closing.is_none_or(|epoch| epoch >= oldest));
+            blocks.leases.retain(|_, lease| {
+                let is_kept = lease.closing.is_none_or(|epoch| epoch >= oldest);
+                if !is_kept {
+                    blocks.runs.remove(bounds(&lease.block));
+                }
+                is_kept
+            });
         }
     }
 
@@ -523,6 +536,7 @@ impl AddressBlocks {
         blocks
             .leases
             .insert(address_to_u128(block.network()), lease);
+        blocks.runs.add(bounds(&block));
         self.holdings.add(node, vni, block);
     }
 

@@ -14,7 +14,7 @@ const VERSION: u8 = 1;
 /// The format version of a snapshot that includes rows.
 const VERSION_WITH_ROWS: u8 = 2;
 
-/// Maximum size of a snapshot in bytes. A state that reaches every limit takes about 205 MiB.
+/// Maximum size of a snapshot in bytes. A state that reaches every limit takes about 170 MiB.
 pub const MAX_LEN: usize = 256 * 1024 * 1024;
 
 impl LogState {

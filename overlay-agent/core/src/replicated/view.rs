@@ -573,8 +573,8 @@ impl ViewUpdate {
     /// The format version that [`Self::encode`] writes.
     pub const VERSION: u8 = 1;
     /// Maximum size of an encoded update in bytes. The view of a cluster that reaches every limit
-    /// takes about 120 MiB.
-    pub const MAX_LEN: usize = 128 * 1024 * 1024;
+    /// takes about 85 MiB.
+    pub const MAX_LEN: usize = 96 * 1024 * 1024;
 
     /// Encodes the update as [`Self::VERSION`] followed by its postcard serialization.
     pub fn encode(&self) -> Vec<u8> {

@@ -49,7 +49,7 @@ use crate::{
             limits::ClientLimits,
         },
         listeners::NodeSockets,
-        node::{ManagerStart, ManagerState, NodeRuntime},
+        node::{ManagerStart, ManagerState, NodeRuntime, clock::Backoff},
     },
     kernel::removal,
     state::{
@@ -70,6 +70,10 @@ const FIRST_VNI: Vni = match Vni::new(1 << 20) {
 /// Maximum number of join requests sent to a manager that is busy or has no leader.
 const MAX_JOIN_ATTEMPTS: u32 = 4;
 const JOIN_RETRY_DELAY: Duration = Duration::from_secs(2);
+/// Backoff for a manager that has too many connections, because many hosts join at the same time.
+/// The attempts take 40 s on average, in which a manager can admit thousands of hosts.
+const OVERLOAD_BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(8));
+const MAX_OVERLOAD_RETRIES: u32 = 10;
 
 impl NodeLifecycle {
     /// Returns an error if this host already belongs to a cluster.
@@ -437,7 +441,7 @@ pub(super) async fn join_via_manager(
     joiner: &JoiningNode<'_>,
     cluster: Option<ClusterId>,
 ) -> Result<Result<JoinGrant, ClientError>, ApiError> {
-    let mut attempt = 1;
+    let (mut attempt, mut backoff) = (1, OVERLOAD_BACKOFF);
     loop {
         let join = JoinParams::new(token.expose(), joiner.clone(), now()?)
             .map_err(|error| ApiError::bad_request(&error))?;
@@ -460,6 +464,10 @@ pub(super) async fn join_via_manager(
                 tracing::info!(%manager, %error, "the manager rejected the join request temporarily; retrying");
                 tokio::time::sleep(JOIN_RETRY_DELAY).await;
                 attempt += 1;
+            }
+            Err(error) if error.is_overload() && backoff.failures() < MAX_OVERLOAD_RETRIES => {
+                tracing::info!(%manager, %error, "the manager closed the connection; retrying");
+                tokio::time::sleep(backoff.next_delay()).await;
             }
             Err(error) => {
                 tracing::warn!(%manager, %error, "failed to join through this manager");

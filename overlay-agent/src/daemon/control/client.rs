@@ -136,6 +136,16 @@ pub enum ClientError {
     Tls(#[from] rustls::Error),
 }
 
+impl ClientError {
+    /// Whether the server closed the connection during the TLS handshake without an alert. A server
+    /// does that when it has reached its limit of unauthenticated connections.
+    pub fn is_overload(&self) -> bool {
+        use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+        matches!(self, Self::Handshake { error, .. }
+            if matches!(error.kind(), BrokenPipe | ConnectionReset | UnexpectedEof))
+    }
+}
+
 /// How long to wait for a pending TLS alert after a write to the connection has failed.
 const ALERT_READ_TIMEOUT: Duration = Duration::from_secs(1);
 

@@ -368,6 +368,9 @@ impl ControlServer {
                 response = self.with_timeout(handle(caller, request)) => response?,
             };
             frame::send(stream, &response, transfer).await?;
+            // The connection is idle only from now on. Without this, every long poll would be
+            // followed by a second verification of the certificate.
+            recheck.reset();
         }
     }
 

@@ -160,11 +160,15 @@ pub fn manager_to_remove(log: &ClusterState, command: &Command) -> Option<(NodeI
 
 /// Returns the managers in the member list that can read the Raft log, keyed by Raft ID. Once the
 /// cluster state has contained rows (extensible key-value entries), managers whose release cannot
-/// decode rows are excluded.
+/// decode rows are excluded. So are those whose release cannot hold the current number of rows.
 pub fn eligible_managers(log: &ClusterState) -> BTreeMap<u64, ManagerAddress> {
+    let is_large = log.rows().len() > rows::log::SMALL_TABLE_ROWS;
     let managers = log.member_list().managers();
     managers
         .filter(|(_, member)| rows::supported_by(&member.contact.software) || !log.has_had_rows())
+        .filter(|(_, member)| {
+            !is_large || member.contact.software.release() >= Some(rows::log::LARGE_TABLES_RELEASE)
+        })
         .map(|(node, member)| {
             let address = ManagerAddress {
                 node: *node,

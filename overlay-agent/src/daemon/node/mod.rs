@@ -203,7 +203,7 @@ impl NodeRuntime {
         }
         tasks.shutdown().await;
         reconciler.stop().await;
-        self.writer.persist_at_shutdown().await;
+        self.writer.persist_state().await;
     }
 
     fn tasks(&self) -> MutexGuard<'_, JoinSet<()>> {

@@ -190,13 +190,6 @@ impl StateWriter {
         }
     }
 
-    /// Like [`Self::persist_state`], but writes the whole view. Release 0.4 does not read the file
-    /// with the view's changes, and may be the next one to start.
-    pub(super) async fn persist_at_shutdown(self: &Arc<Self>) {
-        *self.files.saved_view() = None;
-        self.persist_state().await;
-    }
-
     /// Writes any unsaved generation (the number of this agent run), the view and the reservations
     /// to disk. A failure is reported as a status problem.
     pub(super) async fn persist_state(self: &Arc<Self>) {

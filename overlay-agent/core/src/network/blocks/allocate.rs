@@ -123,12 +123,11 @@ impl SubnetBlocks {
         (first, last): (u128, u128),
         used: &BTreeSet<IpAddr>,
     ) -> Vec<(u128, u128)> {
-        let leased = self.leases.values().map(|lease| bounds(&lease.block));
         let used = used
             .iter()
             .filter(|address| Family::from_address(**address) == family)
             .map(|address| (address_to_u128(*address), address_to_u128(*address)));
-        let mut taken: Vec<_> = leased.chain(used).collect();
+        let mut taken: Vec<_> = self.runs.iter().chain(used).collect();
         taken.sort_unstable();
         let mut gaps = Vec::new();
         let mut next = Some(first);
@@ -189,6 +188,26 @@ mod tests {
         assert_eq!(all.len(), 253);
         assert!(all.iter().all(|block| block.prefix_len() == 32));
         assert_eq!(lease(&mut many, &network, 0, 253), None, "no block is left");
+    }
+
+    #[test]
+    fn one_network_holds_30_endpoints_on_each_of_5000_nodes() {
+        let network = network_with_subnet("10.0.0.0/14");
+        let mut blocks = AddressBlocks::default();
+        for n in 0..5000 {
+            let mut addresses = 0;
+            while addresses < 30 {
+                let block = lease(&mut blocks, &network, n, 5000).expect("there is room");
+                addresses += block_size(&block);
+            }
+        }
+        let leases = blocks.count(network.vni);
+        assert!(leases < AddressBlocks::MAX / 4, "{leases} blocks");
+        // The search for the next block visits each run once.
+        let subnet = blocks
+            .subnet_blocks(network.vni, Family::V4)
+            .expect("leases");
+        assert!(subnet.runs.iter().count() < 10);
     }
 
     #[test]

@@ -116,7 +116,6 @@ struct Bench<'a> {
 
 /// Joins `count` fake nodes, and prints a JSON line for each measurement.
 pub fn measure(count: u32, attaches: u32, options: &MemberOptions) -> Result<()> {
-    watchers::raise_file_limit()?;
     let mut bench = Bench::start(count, options)?;
     let is_selected = |phase| options.phases.contains(&phase);
     if is_selected(Phase::Memory) {

@@ -10,7 +10,6 @@ use std::{
 
 use anyhow::{Context as _, Result};
 use overlay_core::replicated::view::ViewVersion;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::json;
 use tokio::{
     runtime::Builder,
@@ -40,15 +39,9 @@ struct Shared {
     failures: AtomicU64,
 }
 
-/// Lets this process and the agents that it starts open a connection for each fake node.
-pub fn raise_file_limit() -> Result<()> {
-    let maximum = getrlimit(Resource::Nofile).maximum;
-    let current = maximum;
-    setrlimit(Resource::Nofile, Rlimit { current, maximum }).context("raise the limit of files")
-}
-
 impl Watchers {
     pub fn start(bench: &Bench<'_>) -> Result<Self> {
+        overlay_agent::file_limit::raise().context("raise the limit of open files")?;
         let (added, mut receiver) = mpsc::unbounded_channel();
         let shared = Arc::new(Shared {
             handshakes: Semaphore::new(MAX_HANDSHAKES),
