@@ -435,4 +435,6 @@ fn filter_allowed_steps(
 }
 
 #[cfg(test)]
+mod incremental_tests;
+#[cfg(test)]
 mod tests;

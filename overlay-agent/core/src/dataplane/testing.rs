@@ -1,5 +1,6 @@
 //! Test fixtures: sample data planes and a simulated in-memory kernel.
 
+pub mod large;
 #[cfg(test)]
 mod strategies;
 

@@ -26,6 +26,12 @@ const CHUNK: usize = if cfg!(test) { 4 } else { 128 };
 /// The number of entries by which a chunk's allocation grows. Doubling would waste too much memory.
 const GROWTH: usize = 8;
 
+#[cfg(test)]
+thread_local! {
+    /// The number of lookups plus the number of iterated entries. Tests use it to measure work.
+    pub(crate) static VISITS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
+}
+
 type Chunk<K, V> = Arc<Vec<(K, V)>>;
 /// The index of a chunk, and the index of an entry in that chunk.
 type Position = (usize, usize);
@@ -81,6 +87,8 @@ impl<K, V> SharedMap<K, V> {
 
     /// Returns the position of the first entry whose key is not `is_before` the wanted one.
     fn partition_point(&self, is_before: impl Fn(&K) -> bool) -> Position {
+        #[cfg(test)]
+        VISITS.set(VISITS.get() + 1);
         let ends_before = |chunk: &Chunk<K, V>| chunk.last().is_some_and(|it| is_before(&it.0));
         let chunk = self.chunks.partition_point(ends_before);
         let entries = self.chunks.get(chunk);
@@ -302,6 +310,8 @@ impl<'a, K, V> Iterator for Iter<'a, K, V> {
             false => (chunk + 1, 0),
         };
         let (key, value) = &entries[entry];
+        #[cfg(test)]
+        VISITS.set(VISITS.get() + 1);
         Some((key, value))
     }
 }
