@@ -4,7 +4,8 @@
 //!
 //! 1. The [`desired`] data plane comes from the cluster state or from a [`file`](mod@file).
 //! 2. [`validate`] checks it for contradictions.
-//! 3. [`compile`] combines it with the [`underlay`] state to derive the kernel [`objects`].
+//! 3. [`compile`] combines it with the [`underlay`] state to derive the kernel [`objects`]. It
+//!    recompiles only the objects whose inputs have changed.
 //! 4. [`admit`] removes the SAs that would reuse a key.
 //! 5. [`diff`] computes the ordered [`step`]s, which obey the safety rules in [`guard`].
 //! 6. [`reconcile`] executes the steps in [`batch`]es.

@@ -5,6 +5,7 @@ mod attach;
 mod initial_state;
 mod members;
 mod percentiles;
+mod planning;
 mod remote;
 mod rotation;
 mod services;
@@ -58,6 +59,9 @@ pub struct ControlOptions {
     /// Numbers of services, with ten remote backends each, at which to measure a backend change
     #[arg(long, value_delimiter = ',')]
     pub services: Vec<u32>,
+    /// Numbers of peers at which to measure the CPU time of planning one change, without a kernel
+    #[arg(long, value_delimiter = ',')]
+    pub planning: Vec<u32>,
     /// Numbers of peers at which to measure a key rotation. Requires ESP
     #[arg(long, value_delimiter = ',')]
     pub rotate: Vec<u32>,
@@ -87,6 +91,9 @@ pub fn run_control(options: &ControlOptions) -> Result<()> {
     }
     for &count in &options.services {
         services::measure(count)?;
+    }
+    for &count in &options.planning {
+        planning::measure(count);
     }
     for &count in &options.rotate {
         rotation::measure(count, options.lanes, options.rounds)?;

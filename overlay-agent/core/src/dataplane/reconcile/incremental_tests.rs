@@ -128,7 +128,7 @@ impl Edit {
                 let claim = FloatingClaim {
                     vni,
                     address: address(other),
-                    node: NodeId::from_bytes([1; NodeId::LEN]),
+                    node: NodeId::from_bytes([1; 16]),
                     mac: mac(host),
                     term: 1,
                 };
@@ -295,7 +295,11 @@ fn work_of_a_pass_does_not_grow_with_the_cluster() {
         let removes_policies = ["peer retires its old SAs", "peer leaves"].contains(&event.name);
         let scan = if removes_policies { 400 } else { 0 };
         // The chunks that a change touches can have different sizes.
-        assert!(large < small + scan + 100, "{}: {small}, {large}", event.name);
+        assert!(
+            large < small + scan + 100,
+            "{}: {small}, {large}",
+            event.name
+        );
     }
 }
 
@@ -304,6 +308,10 @@ fn work_of_a_remote_change_does_not_grow_with_the_local_endpoints() {
     let (few, many) = (work_per_event(20, 2), work_per_event(20, 200));
     for ((event, few), many) in EVENTS.iter().zip(few).zip(many) {
         let is_local = event.name.starts_with("local");
-        assert!(is_local || many < few + 100, "{}: {few}, {many}", event.name);
+        assert!(
+            is_local || many < few + 100,
+            "{}: {few}, {many}",
+            event.name
+        );
     }
 }

@@ -177,7 +177,12 @@ impl LargeCluster {
         let (known, planner, kernel) = (&mut self.known, &mut self.planner, &mut AcceptingKernel);
         let pass = apply_incremental(kernel, &self.desired, known, planner, || false);
         let report = expect_ready(pass).unwrap();
-        assert!(report.is_complete(), "{:?} {:?}", report.failed, report.problems);
+        assert!(
+            report.is_complete(),
+            "{:?} {:?}",
+            report.failed,
+            report.problems
+        );
         planner.compiler.erase_keys(&mut self.desired.peers);
         report.done.len()
     }
