@@ -19,15 +19,17 @@ use overlay_core::{
 };
 use tokio::sync::Mutex;
 
+use self::{
+    dumped::Dumped,
+    socket::{NetlinkRequestError, NetlinkSocket},
+    wire::Request,
+};
 pub use self::{
     foreign::{ConflictSeverity, ForeignXfrmObject},
     states::Usage,
 };
-use self::{
-    socket::{NetlinkRequestError, NetlinkSocket},
-    wire::Request,
-};
 
+mod dumped;
 mod foreign;
 mod policies;
 pub(super) mod socket;
@@ -133,31 +135,6 @@ fn hint(errno: &io::Error) -> &'static str {
     }
 }
 
-/// Sorts entries by key and keeps only the first entry of each key. Calls `on_duplicate` on the
-/// kept value for each discarded duplicate.
-fn sort_and_dedup<K: Ord, V>(mut all: Vec<(K, V)>, on_duplicate: impl Fn(&mut V)) -> Vec<(K, V)> {
-    all.sort_by(|(one, _), (other, _)| one.cmp(other));
-    all.dedup_by(|other, one| {
-        let is_duplicate = one.0 == other.0;
-        if is_duplicate {
-            on_duplicate(&mut one.1);
-        }
-        is_duplicate
-    });
-    all
-}
-
-/// Returns a clone of `known` if it equals the sorted entries in `all`. Otherwise builds a new map.
-fn reuse_if_equal<K: Ord, V: PartialEq>(
-    known: &SharedMap<K, V>,
-    all: Vec<(K, V)>,
-) -> SharedMap<K, V> {
-    if known.iter().eq(all.iter().map(|(key, value)| (key, value))) {
-        return known.clone();
-    }
-    all.into_iter().collect()
-}
-
 /// A connection to the XFRM database of the network namespace in which it was opened.
 #[derive(Debug)]
 pub struct Handle {
@@ -184,49 +161,57 @@ impl Handle {
 
     /// Returns the overlay's outbound policies.
     pub async fn observe_policies(&self) -> Result<BTreeMap<PolicyKey, Policy>, XfrmError> {
-        Ok(self.own_policies().await?.into_iter().collect())
+        let all = self.observe_policies_reusing(&Policies::new()).await?;
+        Ok(all.iter().map(|(key, policy)| (*key, *policy)).collect())
     }
 
     /// Returns the overlay's SAs, without their keys. Larval SAs, which have no key yet, are
     /// omitted, because they are either replaced by an installed SA or expire.
     pub async fn observe_states(&self) -> Result<BTreeMap<StateKey, XfrmState>, XfrmError> {
-        Ok(self.own_states().await?.into_iter().collect())
+        let all = self.observe_states_reusing(&States::new()).await?;
+        Ok(all
+            .iter()
+            .map(|(key, state)| (*key, state.clone()))
+            .collect())
     }
 
-    /// Like [`Self::observe_policies`], but shares the memory of `known` if the policies are
-    /// unchanged.
+    /// Like [`Self::observe_policies`], but shares the unchanged policies with `known`.
     pub async fn observe_policies_reusing(&self, known: &Policies) -> Result<Policies, XfrmError> {
-        Ok(reuse_if_equal(known, self.own_policies().await?))
-    }
-
-    /// Like [`Self::observe_states`], but shares the memory of `known` if the SAs are unchanged.
-    pub async fn observe_states_reusing(&self, known: &States) -> Result<States, XfrmError> {
-        Ok(reuse_if_equal(known, self.own_states().await?))
-    }
-
-    async fn own_policies(&self) -> Result<Vec<(PolicyKey, Policy)>, XfrmError> {
-        let owned = self
-            .dump_policies(|found| found.to_own_policy(&self.ownership))
-            .await?;
-        Ok(sort_and_dedup(owned, |duplicate| {
+        let own = |found: policies::KernelPolicy| {
+            Some(Dumped::new(known, found.to_own_policy(&self.ownership)?))
+        };
+        let all = self.dump_policies(own).await?;
+        Ok(dumped::into_table(known, all, |duplicate| {
             duplicate.action = PolicyAction::Other
         }))
     }
 
-    async fn own_states(&self) -> Result<Vec<(StateKey, XfrmState)>, XfrmError> {
-        let owned = self
-            .dump_states(|found| found.to_own_state(&self.ownership))
-            .await?;
-        Ok(sort_and_dedup(owned, |duplicate| {
+    /// Like [`Self::observe_states`], but shares the unchanged SAs with `known`.
+    pub async fn observe_states_reusing(&self, known: &States) -> Result<States, XfrmError> {
+        let own = |found: states::KernelSa| {
+            Some(Dumped::new(known, found.to_own_state(&self.ownership)?))
+        };
+        let all = self.dump_states(own).await?;
+        Ok(dumped::into_table(known, all, |duplicate| {
             duplicate.mode = StateMode::Other
         }))
     }
 
     /// Returns the usage counters of the overlay's SAs.
     pub async fn state_usage(&self) -> Result<BTreeMap<StateKey, Usage>, XfrmError> {
-        let usage =
-            |found: states::KernelSa| Some((found.to_own_state(&self.ownership)?.0, found.usage));
-        Ok(self.dump_states(usage).await?.into_iter().collect())
+        let all = self
+            .map_state_usage(|key, usage| Some((key, usage)))
+            .await?;
+        Ok(all.into_iter().collect())
+    }
+
+    /// Passes the usage counters of each of the overlay's SAs through `filter_map`.
+    pub async fn map_state_usage<T>(
+        &self,
+        filter_map: impl Fn(StateKey, Usage) -> Option<T>,
+    ) -> Result<Vec<T>, XfrmError> {
+        self.dump_states(|found| filter_map(found.to_own_state(&self.ownership)?.0, found.usage))
+            .await
     }
 
     /// Returns other software's XFRM policies and SAs that can affect overlay traffic.

@@ -185,9 +185,10 @@ impl Auditor {
             Audit::SaUsage => {
                 let ownership = xfrm::Ownership::from_settings(&reconciler.desired().settings);
                 spawn(async move || {
-                    let counters = xfrm::Handle::open(ownership)?.state_usage().await?;
-                    let usage = installed_sas::usage(&known.objects, &counters);
-                    Ok(AuditResult::Usage(usage))
+                    let by_slot = |key, used| installed_sas::slot_usage(&known.objects, key, used);
+                    let handle = xfrm::Handle::open(ownership)?;
+                    let lanes = handle.map_state_usage(by_slot).await?;
+                    Ok(AuditResult::Usage(installed_sas::total_usage(lanes)))
                 })
             }
         })

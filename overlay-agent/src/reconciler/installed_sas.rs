@@ -25,6 +25,8 @@ use overlay_ebpf::abi::{
 use super::InheritedSas;
 use crate::kernel::xfrm;
 
+type SlotUsage = ((PeerIndex, SlotKey), SaUsage);
+
 /// The installed SAs, with the kernel tables from which they were last derived.
 #[derive(Default)]
 pub struct InstalledSas {
@@ -153,33 +155,36 @@ pub fn list_adoptable(objects: &Objects) -> InheritedSas {
     adoptable
 }
 
+/// Returns the peer and key slot of an installed SA, and the counters that apply to its direction.
+pub fn slot_usage(objects: &Objects, key: StateKey, used: xfrm::Usage) -> Option<SlotUsage> {
+    let address = to_mapped_bytes(key.destination);
+    let receiver = objects.maps.vteps.get(&VtepKey { address })?.peer;
+    let spi = key.spi.get();
+    let entry = objects
+        .maps
+        .sas
+        .get(&SecurityAssociationKey { spi, receiver })?;
+    let (peer, slot, _) = installed_sa(entry)?;
+    let sequence = match slot.direction {
+        Direction::Out => used.sent_sequence,
+        Direction::In => used.received_sequence,
+    };
+    let bytes = used.bytes;
+    Some(((peer, slot), SaUsage { sequence, bytes }))
+}
+
 /// Aggregates the SA counters per peer and key slot. The result has the total bytes and the highest
 /// sequence number of the slot's parallel SAs (lanes).
-pub fn usage(
-    objects: &Objects,
-    used: &BTreeMap<StateKey, xfrm::Usage>,
-) -> BTreeMap<(PeerIndex, SlotKey), SaUsage> {
-    let index = SaIndex::new(objects, []);
-    let mut out: BTreeMap<(PeerIndex, SlotKey), SaUsage> = BTreeMap::new();
-    for (key, sa) in &objects.maps.sas {
-        let (Some(state), Some((peer, sa))) = (index.find_state(key, sa), parse_entry(sa)) else {
-            continue;
+pub fn total_usage(lanes: Vec<SlotUsage>) -> BTreeMap<(PeerIndex, SlotKey), SaUsage> {
+    let mut totals = BTreeMap::new();
+    for (slot, lane) in lanes {
+        let add = |total: &mut SaUsage| {
+            total.sequence = total.sequence.max(lane.sequence);
+            total.bytes = total.bytes.saturating_add(lane.bytes);
         };
-        let Some(used) = used.get(state) else {
-            continue;
-        };
-        let slot = out.entry((peer, slot_key(&sa))).or_insert(SaUsage {
-            sequence: 0,
-            bytes: 0,
-        });
-        let sequence = match sa.direction {
-            Direction::Out => used.sent_sequence,
-            Direction::In => used.received_sequence,
-        };
-        slot.sequence = slot.sequence.max(sequence);
-        slot.bytes = slot.bytes.saturating_add(used.bytes);
+        totals.entry(slot).and_modify(add).or_insert(lane);
     }
-    out
+    totals
 }
 
 fn slot_key(sa: &AdoptedSa) -> SlotKey {
@@ -347,19 +352,19 @@ mod tests {
     fn sa_usage_is_aggregated_per_key_slot() {
         let desired = example();
         let objects = applied(&desired);
-        let used: BTreeMap<_, _> = objects
+        let lanes = objects
             .states
             .keys()
-            .map(|key| {
+            .filter_map(|key| {
                 let used = xfrm::Usage {
                     bytes: 10,
                     sent_sequence: 3,
                     ..xfrm::Usage::default()
                 };
-                (*key, used)
+                slot_usage(&objects, *key, used)
             })
             .collect();
-        let usage = usage(&objects, &used);
+        let usage = total_usage(lanes);
         for ((peer, slot), usage) in &usage {
             let sas = desired.peers[peer].sas.iter();
             let lanes = sas
