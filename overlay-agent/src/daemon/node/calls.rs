@@ -85,6 +85,8 @@ impl PeerCallQueue {
         if entry.calls.contains(&call) {
             return None;
         }
+        // A new key epoch queues one call for every peer at once.
+        entry.calls.reserve_exact(1);
         entry.calls.push_back(call);
         let dropped = (entry.calls.len() > MAX_QUEUED_CALLS)
             .then(|| entry.calls.pop_front())
@@ -153,7 +155,7 @@ impl PeerCallQueue {
         } else {
             let pause = entry.backoff.next_delay();
             entry.not_before = Some(Instant::now() + pause);
-            return entry.calls.drain(..).collect();
+            return std::mem::take(&mut entry.calls).into();
         }
         if !entry.calls.is_empty() {
             state.ready.push_back(peer);
