@@ -35,11 +35,16 @@ const MEMORY_RELEASE_FACTOR: u32 = 200;
 /// Memory is released after this many delays even without work, because other parts of the agent
 /// also free memory.
 const IDLE_MEMORY_RELEASE_DELAYS: u32 = 10;
+/// The time after which the BPF programs are loaded, and the data that only the start reads is
+/// released.
+const STARTUP_TIME: Duration = Duration::from_secs(10);
 
 /// Schedules the release of free heap memory.
 pub(super) struct MemoryRelease {
     due_at: Instant,
     delay: Duration,
+    /// When the agent has finished starting, or `None` once the data of the start is released.
+    started_at: Option<Instant>,
 }
 
 impl MemoryRelease {
@@ -47,6 +52,7 @@ impl MemoryRelease {
         Self {
             due_at: now + MEMORY_RELEASE_DELAY * IDLE_MEMORY_RELEASE_DELAYS,
             delay: MEMORY_RELEASE_DELAY,
+            started_at: Some(now + STARTUP_TIME),
         }
     }
 
@@ -56,6 +62,9 @@ impl MemoryRelease {
 
     pub(super) fn release(&mut self, is_large: bool) {
         let started = Instant::now();
+        if self.started_at.take_if(|at| *at <= started).is_some() {
+            memory::release_startup_data();
+        }
         memory::trim_heap();
         self.delay = match is_large {
             true => (started.elapsed() * MEMORY_RELEASE_FACTOR)
