@@ -181,9 +181,46 @@ pub fn eligible_managers(log: &ClusterState) -> BTreeMap<u64, ManagerAddress> {
 
 #[cfg(test)]
 mod tests {
+    use overlay_core::cluster::{
+        identity::Role,
+        rows::{
+            RowKey, RowSubject,
+            log::{RowWrite, SMALL_TABLE_ROWS},
+        },
+    };
     use proptest::{collection::btree_set, prelude::*};
 
     use super::*;
+    use crate::daemon::testing;
+
+    #[test]
+    fn manager_of_release_0_4_is_not_eligible_in_a_cluster_with_many_rows() {
+        let mut state = testing::initial_state();
+        testing::join(&mut state, 2);
+        let (node, role) = (testing::node(2), Role::Manager);
+        testing::apply(&mut state, Command::SetRole { node, role });
+        let mut eligible_with = |count: usize, software: &str| {
+            let mut write = RowWrite::default();
+            for number in state.cluster().unwrap().rows().len()..count {
+                let key = RowKey {
+                    of: RowSubject::Cluster,
+                    kind: "test".into(),
+                    name: number.to_string().into(),
+                };
+                write.expected_versions.insert(key.clone(), 0);
+                write.rows.insert(key, Some(Default::default()));
+            }
+            testing::apply(&mut state, Command::WriteRows(write));
+            let mut contact = state.cluster().unwrap().peers()[&node].contact.clone();
+            contact.software = software.parse().unwrap();
+            testing::apply(&mut state, Command::SetContact { node, contact });
+            eligible_managers(state.cluster().unwrap()).len()
+        };
+        assert_eq!(eligible_with(SMALL_TABLE_ROWS, "0.4.0"), 2);
+        assert_eq!(eligible_with(SMALL_TABLE_ROWS, "0.5.0"), 2);
+        assert_eq!(eligible_with(SMALL_TABLE_ROWS + 1, "0.5.0"), 2);
+        assert_eq!(eligible_with(SMALL_TABLE_ROWS + 1, "0.4.0"), 1);
+    }
 
     fn address(n: u64) -> ManagerAddress {
         let n = u8::try_from(n).expect("a byte");
