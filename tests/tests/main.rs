@@ -37,6 +37,7 @@ mod kernel_programs;
 mod kernel_verified_insns;
 mod plain_addresses;
 mod plain_agent_binaries;
+mod plain_audits;
 mod plain_chained_cni;
 mod plain_child_processes;
 mod plain_cluster;

@@ -1,7 +1,10 @@
 //! Reads the kernel tables that grow with the cluster, on a thread that does not own the [`Host`].
 //! See [`overlay_core::dataplane::audit`].
 
-use std::{collections::BTreeMap, path::PathBuf};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
+};
 
 use overlay_core::dataplane::{desired::DataPlane, objects::MapEntries, reconcile::KernelSnapshot};
 
@@ -50,6 +53,15 @@ pub async fn read_xfrm(desired: &DataPlane, state: &mut KernelSnapshot) -> Resul
         xfrm::observe(&handle, &[], &state.objects).await?;
     state.underlay.xfrm_conflicts = underlay::xfrm_conflicts(&handle, desired).await?;
     Ok(())
+}
+
+/// Removes the routes to former peers from `state`, so that their absence is no difference.
+pub fn drop_former_routes(desired: &DataPlane, state: &mut KernelSnapshot) {
+    let vteps: BTreeSet<_> = desired.peers.values().map(|peer| peer.vtep).collect();
+    let marked = state.underlay.marked_routes.as_mut();
+    for routes in marked.into_iter().chain([&mut state.underlay.routes]) {
+        routes.retain(|vtep, _| vteps.contains(vtep));
+    }
 }
 
 /// Reads the routes to the peers and the neighbour entries into `state`.

@@ -35,6 +35,7 @@ mod map_entries;
 pub mod modules;
 pub mod monitor;
 pub mod neighbours;
+mod netlink_filter;
 mod netlink_query;
 pub mod netns;
 pub mod netns_worker;

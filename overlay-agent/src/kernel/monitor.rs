@@ -5,17 +5,21 @@
 //! notifications. Reading the message header is therefore sufficient. This also keeps the SA keys
 //! in XFRM notifications out of this process.
 //!
-//! Neighbour notifications are the exception. They are very frequent, so they are parsed, and only
-//! the deletion of one of the agent's entries is reported.
+//! Neighbour notifications are the exception. They are very frequent, so the kernel filters out all
+//! but the deletions, and only the deletion of one of the agent's entries is reported.
 
-use std::{fmt, io};
+use std::{fmt, io, os::fd::AsFd as _};
 
 use netlink_sys::{
     AsyncSocket as _, AsyncSocketExt as _, TokioSocket,
     protocols::{NETLINK_ROUTE, NETLINK_XFRM},
 };
+use overlay_core::dataplane::endpoint_name::ENDPOINT_PREFIX;
 
-use super::neighbours;
+use super::{
+    neighbours,
+    netlink_filter::{self, HeaderField},
+};
 
 /// Size of `struct nlmsghdr` in bytes (include/uapi/linux/netlink.h).
 const HEADER_LEN: usize = 16;
@@ -48,8 +52,10 @@ const XFRM_GROUPS: [(u32, &str); 4] = [(1, "ACQUIRE"), (2, "EXPIRE"), (3, "SA"),
 /// The kernel subsystem that reported a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChangeSource {
-    /// A link, address, route, rule, neighbour, TC filter or netconf setting changed.
+    /// A link, address, route, rule or neighbour changed.
     Route,
+    /// An endpoint's device, a TC filter or a netconf setting changed.
+    Device,
     Xfrm,
     /// The receive buffer overflowed, so notifications were lost.
     Overrun,
@@ -58,7 +64,7 @@ pub enum ChangeSource {
 impl fmt::Display for ChangeSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Route => "rtnetlink",
+            Self::Route | Self::Device => "rtnetlink",
             Self::Xfrm => "XFRM",
             Self::Overrun => "netlink buffer overrun",
         })
@@ -97,15 +103,17 @@ pub struct NetlinkMonitor {
 impl NetlinkMonitor {
     /// Joins the multicast groups. All later changes are reported by [`Self::changed`].
     pub fn open() -> Result<Self, MonitorError> {
+        let route = GroupListener::open("rtnetlink", NETLINK_ROUTE, &ROUTE_GROUPS)?;
+        route.drop_messages(HeaderField::Type(libc::RTM_NEWNEIGH));
         Ok(Self {
-            route: GroupListener::open("rtnetlink", NETLINK_ROUTE, &ROUTE_GROUPS)?,
+            route,
             xfrm: GroupListener::open("XFRM", NETLINK_XFRM, &XFRM_GROUPS)?,
         })
     }
 
-    /// Ignores the XFRM changes that the socket with this netlink port ID requests.
-    pub const fn ignore_xfrm_requests_from(&mut self, port: u32) {
-        self.xfrm.ignored_port = Some(port);
+    /// Ignores the XFRM changes that the socket with this netlink port ID requests from now on.
+    pub fn ignore_xfrm_requests_from(&self, port: u32) {
+        self.xfrm.drop_messages(HeaderField::Port(port));
     }
 
     /// Waits for the next notification. Cancel-safe.
@@ -120,6 +128,7 @@ impl NetlinkMonitor {
                 tracing::trace!(%origin, kind, "received a netlink notification");
                 origin
             }
+            Notification::Device => ChangeSource::Device,
             Notification::Overrun => ChangeSource::Overrun,
         })
     }
@@ -129,6 +138,7 @@ impl NetlinkMonitor {
 enum Notification {
     /// A message with this `nlmsg_type` was received.
     Message(u16),
+    Device,
     Overrun,
 }
 
@@ -136,7 +146,6 @@ enum Notification {
 struct GroupListener<const ROOM: usize> {
     family: &'static str,
     socket: TokioSocket,
-    ignored_port: Option<u32>,
 }
 
 impl<const ROOM: usize> GroupListener<ROOM> {
@@ -160,11 +169,14 @@ impl<const ROOM: usize> GroupListener<ROOM> {
                     error,
                 })?;
         }
-        Ok(Self {
-            family,
-            socket,
-            ignored_port: None,
-        })
+        Ok(Self { family, socket })
+    }
+
+    /// Makes the kernel discard the matching messages. Failure only causes unnecessary work.
+    fn drop_messages(&self, field: HeaderField) {
+        if let Err(error) = netlink_filter::drop_matching(self.socket.socket_ref().as_fd(), field) {
+            tracing::debug!(%error, family = self.family, "failed to filter netlink notifications");
+        }
     }
 
     async fn receive(&mut self) -> Result<Notification, MonitorError> {
@@ -176,12 +188,11 @@ impl<const ROOM: usize> GroupListener<ROOM> {
                 Ok(()) => {
                     let read = ROOM - free.len();
                     let kind = u16::from_ne_bytes([message[4], message[5]]);
-                    let port = [message[12], message[13], message[14], message[15]];
-                    if self.ignored_port == Some(u32::from_ne_bytes(port)) {
-                        continue;
-                    }
-                    if !NEIGHBOUR_MESSAGES.contains(&kind)
-                        || ROOM < NEIGHBOUR_LEN
+                    if ROOM < NEIGHBOUR_LEN {
+                        return Ok(Notification::Message(kind));
+                    } else if concerns_only_a_device(kind, &message[..read]) {
+                        return Ok(Notification::Device);
+                    } else if !NEIGHBOUR_MESSAGES.contains(&kind)
                         || neighbours::is_own_entry_deleted(&message[..read])
                     {
                         return Ok(Notification::Message(kind));
@@ -198,5 +209,20 @@ impl<const ROOM: usize> GroupListener<ROOM> {
                 }
             }
         }
+    }
+}
+
+/// Whether an rtnetlink notification concerns an endpoint's device, traffic control or a netconf
+/// setting. The routes to the peers depend on none of these.
+fn concerns_only_a_device(kind: u16, message: &[u8]) -> bool {
+    /// The kernel puts `IFLA_IFNAME` first, after `struct ifinfomsg` (`rtnl_fill_ifinfo`).
+    const NAME_OFFSET: usize = HEADER_LEN + 16 + 4;
+    /// `RTM_NEWNETCONF` and `RTM_DELNETCONF`.
+    const NETCONF_MESSAGES: [u16; 2] = [80, 81];
+    match kind {
+        libc::RTM_NEWLINK | libc::RTM_DELLINK => (message.get(NAME_OFFSET..))
+            .is_some_and(|name| name.starts_with(ENDPOINT_PREFIX.as_bytes())),
+        libc::RTM_NEWQDISC..=libc::RTM_DELTFILTER => true,
+        _ => NETCONF_MESSAGES.contains(&kind),
     }
 }

@@ -21,7 +21,7 @@ use tokio::task::JoinHandle;
 
 use super::{checks::Reconciler, installed_sas};
 use crate::kernel::{
-    audit::{MapReader, read_routes, read_xfrm},
+    audit::{MapReader, drop_former_routes, read_routes, read_xfrm},
     flow_lease::LeaseRenewal,
     host::HostError,
     probe_thread::run_on_named_thread,
@@ -155,6 +155,8 @@ impl Auditor {
             Audit::Xfrm | Audit::Routes => {
                 let desired = reconciler.desired().clone();
                 spawn(async move || {
+                    let mut known = known;
+                    drop_former_routes(&desired, &mut known);
                     let mut observed = known.clone();
                     match audit {
                         Audit::Xfrm => read_xfrm(&desired, &mut observed).await?,

@@ -37,7 +37,6 @@ use overlay_core::{
 };
 use overlay_ebpf::abi::PeerIndex;
 
-use self::scoped::Suspicions;
 pub use self::scoped::changes_host_objects;
 use crate::{
     finding::Finding,
@@ -284,8 +283,9 @@ pub struct Reconciler {
     /// For each endpoint whose namespace reference has become invalid, the PID of a process in that
     /// namespace. Keyed by host-side device name.
     moved: BTreeMap<String, u32>,
-    /// `None` unless the caller runs audits. Every check then reads everything.
-    suspicions: Option<Suspicions>,
+    /// What the next check of a large cluster reads in addition to the host's own objects. `None` if
+    /// the caller runs no audits, so that every check reads everything.
+    suspected: Option<CheckScope>,
 }
 
 impl Reconciler {
@@ -308,7 +308,7 @@ impl Reconciler {
             steering_decision: None,
             missing_netns: BTreeSet::new(),
             moved: BTreeMap::new(),
-            suspicions: None,
+            suspected: None,
         }
     }
 
@@ -581,9 +581,6 @@ impl Reconciler {
         )
         .await
         .map_err(ReconcileError::Kernel)?;
-        if self.missing_netns != missing {
-            self.suspect(CheckScope::default());
-        }
         self.missing_netns = missing;
         self.moved.retain(|device, _| unresolved.contains(device));
         for device in unresolved {
@@ -599,10 +596,6 @@ impl Reconciler {
         )
         .await
         .map_err(ReconcileError::Kernel)?;
-        let unchanged = self.check_unchanged(&polled, &mut superseded).await;
-        if let Some(report) = unchanged.map_err(ReconcileError::Kernel)? {
-            return Ok(report);
-        }
         if !self.is_audited() {
             // No audit verifies the incremental results, so this check compiles everything.
             self.planner = Planner::default();
@@ -836,7 +829,10 @@ fn emit_drift(
     emit: &mut dyn FnMut(DriftEvent),
 ) {
     if let Some(desired) = desired {
-        let vteps = desired.peers.values().map(|peer| peer.vtep).collect();
+        let mut vteps = BTreeSet::new();
+        if known.underlay.routes != found.underlay.routes {
+            vteps = desired.peers.values().map(|peer| peer.vtep).collect();
+        }
         for change in drift::device_changes(&known.underlay, &found.underlay) {
             emit(DriftEvent::Routine(format!("underlay: {change}")));
         }

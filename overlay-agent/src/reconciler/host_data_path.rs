@@ -131,6 +131,9 @@ impl HostDataPath {
         host.use_epoch_ledger();
         host.follow_firewalls_in_background();
         host.set_veth_only(self.veth_only);
+        if let Some(monitor) = &self.monitor {
+            monitor.ignore_xfrm_requests_from(host.xfrm().port());
+        }
         Ok(host)
     }
 

@@ -8,7 +8,7 @@
 mod bridge;
 mod cipher;
 mod competitor;
-mod control;
+pub mod control;
 mod load;
 mod programs;
 mod rig;

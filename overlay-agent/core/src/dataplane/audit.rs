@@ -190,7 +190,7 @@ pub struct AuditScheduler([AuditTimer; Audit::ALL.len()]);
 impl Default for AuditScheduler {
     fn default() -> Self {
         /// A starting agent has just read the kernel, and needs the CPU for its first requests.
-        const FIRST_DELAY: Duration = Duration::from_secs(10);
+        const FIRST_DELAY: Duration = Duration::from_secs(5);
         let timer = AuditTimer {
             due: FIRST_DELAY,
             not_before: Duration::ZERO,

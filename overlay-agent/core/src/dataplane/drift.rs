@@ -128,13 +128,10 @@ pub fn underlay_changes(
             "device {device}, which uses the same UDP port, {drift}"
         ))
     });
-    let routes = before.routes.keys().chain(now.routes.keys());
-    for vtep in routes.collect::<BTreeSet<_>>() {
-        let (old, new) = (before.routes.get(vtep), now.routes.get(vtep));
-        if old == new || !queried.contains(vtep) {
-            continue;
-        }
-        out.push(match new {
+    let routes = before.routes.diff(&now.routes);
+    for change in routes.filter(|it| queried.contains(it.key)) {
+        let vtep = change.key;
+        out.push(match change.new {
             None => format!("the route to {vtep} was removed"),
             Some(route) => {
                 let hops = route.next_hops.iter();

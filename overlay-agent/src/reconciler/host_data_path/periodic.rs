@@ -102,11 +102,10 @@ impl HostDataPath {
                 return pending().await;
             };
             let monitor = async {
-                let Some(monitor) = &mut self.monitor else {
-                    return pending().await;
-                };
-                monitor.ignore_xfrm_requests_from(host.xfrm().port());
-                monitor.changed().await
+                match &mut self.monitor {
+                    Some(monitor) => monitor.changed().await,
+                    None => pending().await,
+                }
             };
             let notification = tokio::select! {
                 biased;
@@ -130,10 +129,10 @@ impl HostDataPath {
     fn on_notification(&mut self, origin: ChangeSource) {
         tracing::trace!(target: LOG, %origin, "received a change notification from the kernel");
         self.scheduler.notified(self.start.elapsed());
-        if origin != ChangeSource::Xfrm {
+        if matches!(origin, ChangeSource::Route | ChangeSource::Overrun) {
             self.auditor.request(Audit::Routes);
         }
-        if origin != ChangeSource::Route {
+        if matches!(origin, ChangeSource::Xfrm | ChangeSource::Overrun) {
             self.auditor.request(Audit::Xfrm);
         }
     }

@@ -2,7 +2,7 @@
 //! over existing state after a restart, and memory use.
 
 mod attach;
-mod initial_state;
+pub mod initial_state;
 mod members;
 mod percentiles;
 mod planning;
