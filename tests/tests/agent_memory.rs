@@ -39,7 +39,7 @@ use overlay_core::{
         objects::{Neighbour, Objects},
         underlay::{KernelFeatures, UnderlayRoute, UnderlayState, VtepDevice},
     },
-    endpoint::attach,
+    endpoint::{attach, row::EndpointAttributes},
     key::{
         epochs::{NewEpoch, RotationPolicy, RotationReason},
         rotation::{self, KernelEvent, Keying, LogView, Rotation, RotationIdentity, Sa, SlotKey},
@@ -67,6 +67,8 @@ const PEER_COUNT: u32 = 200;
 const ENDPOINTS_PER_PEER: u32 = 50;
 /// Memory budget per remote endpoint: 7% above the measured 486 bytes.
 const ENDPOINT_BUDGET_BYTES: usize = 520;
+/// Memory budget per remote endpoint with the labels of a Kubernetes pod.
+const POD_BUDGET_BYTES: usize = 1_100;
 
 /// Memory budget per peer with one endpoint and 16 SAs (2 key epochs, 2 directions, 4 SA lanes): 7%
 /// above the measured 9,003 bytes.
@@ -81,11 +83,31 @@ const TIME: Timestamp = Timestamp::from_secs(1_800_000_000);
 
 #[test]
 fn memory_per_remote_endpoint_is_within_budget() -> Result<()> {
+    check_endpoint_budget(&Labels::default(), ENDPOINT_BUDGET_BYTES)
+}
+
+#[test]
+fn memory_per_remote_pod_is_within_budget() -> Result<()> {
+    let labels = [
+        ("app.kubernetes.io/instance", "shop-frontend"),
+        ("app.kubernetes.io/name", "frontend"),
+        ("cni.configuration", "pods"),
+        ("cni.container", &"c".repeat(64)),
+        ("kubernetes:namespace", "production"),
+        ("kubernetes:pod", "shop-frontend-7d4b9c8f6d-x2k9q"),
+        ("namespace:kubernetes.io/metadata.name", "production"),
+        ("pod-template-hash", "7d4b9c8f6d"),
+    ];
+    let labels = Labels::new(labels.map(|(key, it)| (key.into(), it.into())).into())?;
+    check_endpoint_budget(&labels, POD_BUDGET_BYTES)
+}
+
+fn check_endpoint_budget(labels: &Labels, budget: usize) -> Result<()> {
     let _guard = MEASUREMENT_LOCK
         .lock()
         .unwrap_or_else(PoisonError::into_inner);
     let mut cluster = LogFixture::new(false)?;
-    let records = cluster.join_peers(ENDPOINTS_PER_PEER)?;
+    let records = cluster.join_peers(ENDPOINTS_PER_PEER, labels)?;
     let view = cluster.view()?;
     drop(cluster);
 
@@ -97,11 +119,7 @@ fn memory_per_remote_endpoint_is_within_budget() -> Result<()> {
     ensure!(retained.objects.maps.endpoints.len() > endpoints);
     let bytes_each = growth / endpoints;
     println!("{bytes_each} bytes for each of {endpoints} endpoints");
-    assert_within_budget(
-        bytes_each,
-        ENDPOINT_BUDGET_BYTES,
-        "endpoint of another node",
-    )
+    assert_within_budget(bytes_each, budget, "endpoint of another node")
 }
 
 #[test]
@@ -110,7 +128,7 @@ fn memory_per_peer_during_rotation_is_within_budget() -> Result<()> {
         .lock()
         .unwrap_or_else(PoisonError::into_inner);
     let mut cluster = LogFixture::new(true)?;
-    let records = cluster.join_peers(1)?;
+    let records = cluster.join_peers(1, &Labels::default())?;
     let staged = cluster.stage_epoch()?;
     let view = cluster.view()?;
     let secrets = [view.epochs.current, staged];
@@ -191,7 +209,7 @@ fn ingest_records(machine: &mut NodeMachine, records: &[Vec<u8>]) -> Result<Reta
     };
     machine.attach(request, false, now, &mut rng)?;
     let sender = key(2).node_id();
-    for records in records.chunks(MAX_RECORDS_PER_MESSAGE) {
+    for records in records.chunks(MAX_RECORDS_PER_MESSAGE / 2) {
         machine.respond_to_sync(sender, &encode_push(records), now, &mut rng)?;
         now = now + Duration::from_secs(1);
         machine.advance(now, &mut rng);
@@ -421,7 +439,7 @@ impl LogFixture {
 
     /// Joins all remote nodes to the cluster, and returns their signed gossip records. Each node
     /// announces itself and `endpoints` endpoints.
-    fn join_peers(&mut self, endpoints: u32) -> Result<Vec<Vec<u8>>> {
+    fn join_peers(&mut self, endpoints: u32, labels: &Labels) -> Result<Vec<Vec<u8>>> {
         for number in 2..=PEER_COUNT + 1 {
             self.join(number)?;
         }
@@ -431,7 +449,7 @@ impl LogFixture {
         let id = self.state.cluster().context("a cluster")?.id();
         (2..=PEER_COUNT + 1)
             .zip(&blocks[1..])
-            .flat_map(|(number, block)| record_bodies(number, self.vni, *block, endpoints))
+            .flat_map(|(number, block)| record_bodies(number, self.vni, *block, endpoints, labels))
             .map(|(number, counter, body)| sign_record(&key(number), id, counter, body))
             .collect()
     }
@@ -500,9 +518,15 @@ fn new_machine(view: ClusterView) -> Result<NodeMachine> {
     )?)
 }
 
-/// Returns the node record and `count` endpoint records of node `number`, each as (node number,
+/// Returns the node record and the records of `count` endpoints of node `number`, each as (node number,
 /// version counter, body).
-fn record_bodies(number: u32, vni: Vni, block: IpNet, count: u32) -> Vec<(u32, u64, RecordBody)> {
+fn record_bodies(
+    number: u32,
+    vni: Vni,
+    block: IpNet,
+    count: u32,
+    labels: &Labels,
+) -> Vec<(u32, u64, RecordBody)> {
     let node = RecordBody::Node(NodeRecord {
         vteps: vec![address(number).ip()],
         control: address(number),
@@ -510,16 +534,20 @@ fn record_bodies(number: u32, vni: Vni, block: IpNet, count: u32) -> Vec<(u32, u
         boot: BootNonce::from_bytes([1; 16]),
     });
     let endpoints = (1..).zip(block.hosts().skip(1).take(count as usize));
-    let endpoints = endpoints.map(|(n, address)| {
-        RecordBody::Endpoint(EndpointRecord {
-            vni,
-            mac: match address {
-                IpAddr::V4(v4) => MacAddr::from_ipv4(v4.octets()),
-                IpAddr::V6(_) => MacAddr([2, 0, 0, 0, 0, 1]),
-            },
-            ips: [address].into(),
-            name: format!("web-{number}-{n}").into(),
-        })
+    let endpoints = endpoints.flat_map(|(n, address)| {
+        let mac = match address {
+            IpAddr::V4(v4) => MacAddr::from_ipv4(v4.octets()),
+            IpAddr::V6(_) => MacAddr([2, 0, 0, 0, 0, 1]),
+        };
+        let attributes = EndpointAttributes::new(labels.clone(), Default::default());
+        let rows = attributes.into_rows(vni, mac, "labels").into_iter();
+        rows.map(RecordBody::Row)
+            .chain([RecordBody::Endpoint(EndpointRecord {
+                vni,
+                mac,
+                ips: [address].into(),
+                name: format!("web-{number}-{n}").into(),
+            })])
     });
     let all = std::iter::once(node).chain(endpoints);
     (1..)

@@ -456,3 +456,50 @@ fn node_with_few_peers_receives_on_twice_as_many_parallel_sas() {
     let lanes = |from: usize, to| pair.nodes[from].transmit(index(to)).map(|it| it.lanes);
     assert_eq!((lanes(0, 1), lanes(1, 0)), (Some(4), Some(2)));
 }
+
+#[test]
+fn digest_follows_peers_that_become_ready_join_and_leave() {
+    let totals = |pair: &Pair| {
+        let digest = pair.nodes[0].build_digest().expect("an epoch is live");
+        let oldest = digest.oldest.map(Epoch::get);
+        (digest.peers, digest.ready, digest.laggards.len(), oldest)
+    };
+    let list_peers = |pair: &mut Pair, count: usize| {
+        pair.revision += 1;
+        let member = |node: usize| RotationMember {
+            node: match node {
+                1 => id(1),
+                _ => NodeId::from_bytes((node as u128).to_be_bytes()),
+            },
+        };
+        let view = LogView {
+            revision: pair.revision,
+            epochs: pair.epochs.clone(),
+            is_member: true,
+            peers: (1..=count).map(|it| (index(it), member(it))).collect(),
+        };
+        pair.nodes[0].handle_log_view(&view, pair.now, &mut pair.rng);
+    };
+    let mut pair = Pair::new();
+    assert_eq!(totals(&pair), (1, 0, 1, Some(1)));
+    pair.run();
+    assert_eq!(totals(&pair), (1, 1, 0, Some(1)));
+
+    let most = RotationDigest::MAX_LAGGARDS;
+    list_peers(&mut pair, most + 2);
+    assert_eq!(totals(&pair), (most as u32 + 2, 1, 0, Some(1)));
+    list_peers(&mut pair, most + 1);
+    assert_eq!(totals(&pair), (most as u32 + 1, 1, most, Some(1)));
+
+    pair.add_epoch(2, EpochRole::Staged);
+    list_peers(&mut pair, 1);
+    assert_eq!(totals(&pair), (1, 0, 1, Some(1)), "the target has changed");
+
+    list_peers(&mut pair, 0);
+    assert_eq!(totals(&pair), (0, 0, 0, Some(1)), "the SAs are installed");
+    let slots = pair.nodes[0].peers[&index(1)].slots.iter();
+    for key in slots.map(|state| state.key).collect::<Vec<_>>() {
+        pair.report(0, key, KernelEvent::Removed);
+    }
+    assert_eq!(totals(&pair), (0, 0, 0, None));
+}
