@@ -1,14 +1,13 @@
 //! Tests with a malicious member that has the cluster's gossip key and its own signing key. At
 //! worst, it may disturb which nodes are considered up.
 
-use std::{collections::BTreeMap, sync::Arc};
-
-use ed25519_dalek::{Signer as _, SigningKey, VerifyingKey};
+use ed25519_dalek::{Signer as _, SigningKey};
 use foca::{Header, Member, Message as Kind, State};
 use overlay_core::cluster::{
     gossip::{
         engine::Gossip,
         envelope::{BootNonce, EnvelopeSealer},
+        member_keys::MemberKeyLookup,
         membership::{GossipIdentity, Message},
         record::{
             EndpointRecord, NodeRecord, Record, RecordBody, RecordContent, RecordKey,
@@ -22,8 +21,6 @@ use overlay_ebpf::abi::{MacAddr, Vni};
 use overlay_simulation::{NetworkConditions, Simulation, container_request, ms, seconds};
 
 use crate::gossip::start_plain_cluster;
-
-type Members = Arc<BTreeMap<NodeId, VerifyingKey>>;
 
 const ATTACKER: usize = 5;
 const VICTIM: usize = 1;
@@ -152,7 +149,7 @@ fn forged_records(sim: &Simulation) -> Vec<Vec<u8>> {
     .collect()
 }
 
-fn gossip_of(sim: &Simulation, host: usize) -> &Gossip<Members> {
+fn gossip_of(sim: &Simulation, host: usize) -> &Gossip<impl MemberKeyLookup> {
     sim.hosts[host].machine.as_ref().expect("runs").gossip()
 }
 
