@@ -101,7 +101,8 @@ fn main() -> ExitCode {
             }
             Scenario::Churn => overlay_simulation::measure_churn(ChurnSettings {
                 nodes: size,
-                endpoints_per_node: 30,
+                // Even a tiny cluster needs 150 pods that can stop.
+                endpoints_per_node: 150_u32.div_ceil(size as u32).max(30),
                 changes_per_second: 100,
                 duration: seconds(3),
                 seed,

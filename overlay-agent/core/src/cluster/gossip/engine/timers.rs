@@ -11,6 +11,7 @@ use crate::{
         gossip::{
             envelope::BootNonce,
             member_keys::MemberKeyLookup,
+            membership::MAX_BROADCASTS,
             record::{RecordContent, RecordVersion},
         },
         id::NodeId,
@@ -25,6 +26,8 @@ const MIN_GOSSIP_INTERVAL: Duration = Duration::from_millis(50);
 /// If the queue holds more updates than this, they are sent without waiting for the next periodic
 /// gossip round. The value is more than fits into two datagrams.
 const BACKLOG_THRESHOLD: usize = 64;
+/// The number of queued records above which the queue is about to evict records.
+const NEARLY_FULL: usize = MAX_BROADCASTS * 3 / 4;
 /// The number of this node's records that enter the broadcast queue with each batch, even if other
 /// nodes' records keep the queue full.
 const MIN_OWN_RECORDS_PER_BATCH: usize = 8;
@@ -160,6 +163,12 @@ impl<R: MemberKeyLookup> Gossip<R> {
         self.apply_effects(now, effects, &mut actions);
         if take_if_due(&mut self.timers.next_gossip, |at| *at, now).is_some() {
             self.timers.last_gossip = now;
+            // A full queue evicts records before their last transmission. The other nodes' queues
+            // are full too, so this node may have missed a record.
+            if self.membership.record_backlog() > NEARLY_FULL {
+                let soon = now + self.jittered(MIN_SYNC_INTERVAL);
+                self.timers.schedule_sync(soon, None);
+            }
             self.queue_unsent_records(MIN_OWN_RECORDS_PER_BATCH);
             let effects = self.membership.gossip(now);
             self.apply_effects(now, effects, &mut actions);
