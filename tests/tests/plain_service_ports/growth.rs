@@ -67,8 +67,8 @@ pub fn maps_grow_without_losing_a_packet_or_connection(
     let open = |path: &Path<'_>| Connection::open(path, 54_500, path.services[0]);
     let connections: Vec<_> = paths.iter().map(open).collect::<Result<_>>()?;
     let mut flows = Vec::new();
-    for path in paths {
-        flows.push((path.udp_client(54_500)?, path.services[0], &path.server));
+    for (port, path) in (54_500..).zip(paths) {
+        flows.push((path.udp_client(port)?, path.services[0], &path.server));
     }
     let is_done = AtomicBool::new(false);
     let send = || -> Result<()> {

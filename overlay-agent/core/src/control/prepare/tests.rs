@@ -273,14 +273,6 @@ fn commands_independent_of_cluster_state_enter_the_raft_log_unchanged() {
 #[test]
 fn service_ports_are_published_only_if_every_node_has_the_routing_mesh() {
     let mut state = state(2, "10.0.9.0/24");
-    let set_release = |state: &mut LogState, n, release| {
-        let contact = Contact {
-            software: SoftwareVersion::new(release).expect("a version"),
-            ..contact(n)
-        };
-        let node = node(n);
-        apply(state, 0, Command::SetContact { node, contact });
-    };
     let publish = |state: &mut LogState, ports: &[&str]| {
         let service = ClusterService {
             network: vni(),
@@ -303,4 +295,64 @@ fn service_ports_are_published_only_if_every_node_has_the_routing_mesh() {
     publish(&mut state, &["8000:80", "8001:80"]).expect("all nodes are upgraded");
     set_release(&mut state, 2, "0.4.0");
     publish(&mut state, &["8000:80"]).expect("a port can be removed after a rollback");
+}
+
+/// Returns a cluster whose second node runs release 0.4.
+fn mixed_cluster() -> LogState {
+    let mut state = state(2, "10.0.0.0/16");
+    set_release(&mut state, 1, "0.5.0");
+    set_release(&mut state, 2, "0.4.0");
+    state
+}
+
+fn set_release(state: &mut LogState, n: u8, release: &str) {
+    let contact = Contact {
+        software: SoftwareVersion::new(release).expect("a version"),
+        ..contact(n)
+    };
+    let node = node(n);
+    apply(state, 0, Command::SetContact { node, contact });
+}
+
+/// Returns a command that creates the services with these numbers, each with `ports` ports.
+fn create_services(numbers: std::ops::Range<u32>, ports: u16) -> Command {
+    let ports = (1..=ports).map(|port| port.to_string().parse().expect("a port"));
+    let (ports, mut write) = (BTreeSet::from_iter(ports), rows::log::RowWrite::default());
+    for number in numbers {
+        let service = ClusterService {
+            network: vni(),
+            name: format!("s{number}"),
+            attributes: ServiceAttributes {
+                addresses: vec![std::net::Ipv4Addr::from_bits(0x0a00_0100 + number).into()],
+                ports: ports.clone(),
+                ..ServiceAttributes::default()
+            },
+        };
+        let one = service.to_row_write(&Default::default());
+        write.expected_versions.extend(one.expected_versions);
+        write.rows.extend(one.rows);
+    }
+    Command::WriteRows(write)
+}
+
+#[test]
+fn more_service_ports_than_release_0_4_supports_need_an_upgraded_cluster() {
+    let mut state = mixed_cluster();
+    propose(&mut state, create_services(0..256, 63), &[]).expect("16,384 entries");
+    let rejected = propose(&mut state, create_services(256..257, 1), &[]).expect_err("too many");
+    assert!(rejected.error.to_string().contains("needs release 0.5"));
+    set_release(&mut state, 2, "0.5.0");
+    propose(&mut state, create_services(256..257, 1), &[]).expect("an upgraded cluster");
+}
+
+#[test]
+fn every_manager_rejects_more_rows_than_release_0_4_supports_until_the_upgrade() {
+    // The commands are not prepared, because a leader with release 0.4 appends them unchecked.
+    let mut state = mixed_cluster();
+    apply(&mut state, 0, create_services(0..8192, 0));
+    let more = create_services(8192..8193, 0);
+    let rejected = state.apply(now(0), more.clone()).expect_err("too many");
+    assert!(rejected.to_string().contains("needs release 0.5"));
+    set_release(&mut state, 2, "0.5.0");
+    apply(&mut state, 0, more);
 }
