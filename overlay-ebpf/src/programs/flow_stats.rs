@@ -143,7 +143,8 @@ extern "C" fn parse_counted_packet(skb: *mut __sk_buff, vni_offset: u32) -> Send
         0 => maps::local_port(&LocalPortKey { ifindex }).map_or(0, |port| port.vni),
         vni => vni,
     };
-    let offset = vni_offset >> 24;
+    // The mask proves to the verifier that the offset is even. User-mode Linux requires that.
+    let offset = vni_offset >> 24 & !1;
     // VNIs below `Vni::MIN` belong to probes, which are not counted.
     if vni < Vni::MIN || ctx.len() <= offset {
         return Sender::None;
