@@ -24,7 +24,11 @@ use crate::kernel::{
 };
 
 /// Headroom in bytes for the VXLAN, ESP and IPv6 headers, plus the underlay device's own headers.
-const HEADROOM: u16 = 192;
+///
+/// TCP ignores this setting and reserves a fixed `MAX_TCP_HEADER`, which can be as low as 256 bytes
+/// and includes its own headers. With a larger value here, `ip_finish_output2` would copy the
+/// headers of every TCP packet to a new buffer.
+const HEADROOM: u16 = 128;
 
 /// Creates both sides in one request, with the container side directly in `netns`. The container's
 /// interface name then never appears on the host, and a failure leaves no device behind.
