@@ -47,6 +47,38 @@ const DONT_FRAGMENT: u16 = 0x4000;
 const MORE_FRAGMENTS: u16 = 0x2000;
 const FRAGMENT_OFFSET: u16 = 0x1fff;
 
+/// The common case of an IPv4 header: no options, not a fragment, and a total length of at least
+/// the header's. It is parsed from words, with a third of the BPF instructions of [`Ipv4::parse`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Unfragmented {
+    /// The type-of-service byte, which combines DSCP and ECN.
+    pub tos: u8,
+    pub total_len: u16,
+    pub protocol: u8,
+}
+
+impl Unfragmented {
+    /// Parses a header from 16-bit words in memory order. Returns `None` for any other header,
+    /// whether valid or not.
+    #[inline(always)]
+    pub const fn parse(header: &[u16; HEADER_LEN / 2]) -> Option<Self> {
+        let &[version_tos, total_len, _, fragment, ttl_protocol, ..] = header;
+        let [version_ihl, tos] = version_tos.to_ne_bytes();
+        let total_len = u16::from_be(total_len);
+        if version_ihl != 0x45
+            || fragment & (MORE_FRAGMENTS | FRAGMENT_OFFSET).to_be() != 0
+            || total_len < HEADER_LEN as u16
+        {
+            return None;
+        }
+        Some(Self {
+            tos,
+            total_len,
+            protocol: ttl_protocol.to_ne_bytes()[1],
+        })
+    }
+}
+
 impl Ipv4 {
     /// Parses the fixed part of the header. Use [`checksum_ok`] to verify the checksum.
     #[inline(always)]

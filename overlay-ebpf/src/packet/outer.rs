@@ -5,13 +5,8 @@
 //! bytes that encapsulation changes.
 
 use super::{
-    bytes,
     ethernet::{self, ether_type},
-    ip_protocol,
-    ipv4::{self, Ipv4},
-    ipv6,
-    udp::{self, Udp},
-    vxlan,
+    ip_protocol, ipv4, ipv6, udp, vxlan,
 };
 
 /// Number of bytes that encapsulation over IPv4 adds: Ethernet 14, IPv4 20, UDP 8 and VXLAN 8.
@@ -112,36 +107,52 @@ pub struct ReceivedV4 {
 }
 
 /// Parses the common case: a well-formed, unfragmented VXLAN packet to UDP `port` without IPv4
-/// options. `length` is the packet's length including its Ethernet header.
+/// options. `headers` are 16-bit words in memory order, and `length` is the packet's length
+/// including its Ethernet header.
 ///
 /// The caller must still validate the addresses and the VNI. Returns `None` for any other packet,
 /// whether valid or not.
 #[inline(always)]
 pub fn parse_fast_path_v4(
-    headers: &[u8; OVERHEAD_V4],
+    headers: &[u16; OVERHEAD_V4 / 2],
     port: u16,
     length: u32,
 ) -> Option<ReceivedV4> {
     // Check first the fields that rule out most of the host's other traffic.
-    if bytes::byte::<23, _>(headers) != ip_protocol::UDP
-        || bytes::be16::<36, _>(headers) != port
-        || bytes::be16::<12, _>(headers) != ether_type::IPV4
+    let &[
+        _,
+        _,
+        _,
+        _,
+        _,
+        _,
+        kind,
+        ref ip @ ..,
+        _,
+        destination_port,
+        udp_len,
+        _,
+        flags,
+        _,
+        vni_high,
+        vni_low,
+    ] = headers;
+    if u16::from_be(destination_port) != port || kind != ether_type::IPV4.to_be() {
+        return None;
+    }
+    let ip = ipv4::Unfragmented::parse(ip)?;
+    let [flags, _] = flags.to_ne_bytes();
+    let vni = u32::from(u16::from_be(vni_high)) << 8 | u32::from(vni_low.to_ne_bytes()[0]);
+    if ip.protocol != ip_protocol::UDP
+        || u32::from(ip.total_len) + ethernet::HEADER_LEN as u32 > length
+        || u32::from(u16::from_be(udp_len)) + ipv4::HEADER_LEN as u32 != u32::from(ip.total_len)
+        || flags & vxlan::FLAG_VNI == 0
+        || vni == 0
     {
         return None;
     }
-    let ip = Ipv4::parse(&bytes::read::<14, 20, _>(headers)).ok()?;
-    if ip.has_options() || ip.is_fragment() {
-        return None;
-    }
-    let udp = Udp::parse(&bytes::read::<34, 8, _>(headers));
-    if u32::from(ip.total_len) + ethernet::HEADER_LEN as u32 > length
-        || u32::from(udp.length) + ipv4::HEADER_LEN as u32 != u32::from(ip.total_len)
-    {
-        return None;
-    }
-    let vni = vxlan::parse(&bytes::read::<42, 8, _>(headers)).ok()?;
     Some(ReceivedV4 {
-        dscp_ecn: ip.tos(),
+        dscp_ecn: ip.tos,
         vni,
     })
 }

@@ -27,16 +27,14 @@ pub fn decrypted_rx(ctx: &TcContext) -> Result<i32, Drop> {
     maps::count_decrypted(ctx.len());
     let spi = spi(ctx);
     frame::make_linear(ctx, outer::MAX_LEN);
+    // Clear the mark that the firewall sets on ESP from peers.
+    ctx.set_mark(0);
     let cached = match spi {
         Some(spi) => rx_cache::lookup(ctx, config, Path::Ipsec, spi),
         None => CacheLookup::Miss(None),
     };
-    // Clear the mark that the firewall sets on ESP from peers.
-    ctx.set_mark(0);
     let entry = match cached {
-        CacheLookup::Hit(outer, delivery) => {
-            return Ok(deliver::frame(ctx, &outer, &delivery, direction));
-        }
+        CacheLookup::Hit(result) => return Ok(deliver::finish(ctx, result, true)),
         CacheLookup::Miss(entry) => entry,
     };
     let outer = match outer::classify(ctx, config, ctx.len()).map_err(drop)? {

@@ -49,6 +49,12 @@ pub fn frame(ctx: &TcContext, outer: &Outer, delivery: &Delivery, direction: Dir
         ifindex,
         u32::from(delivery.ether_type) | u32::from(outer.ipv6) << 16 | u32::from(from_ipsec) << 17,
     );
+    finish(ctx, verdict, from_ipsec)
+}
+
+/// Turns the result of [`to_endpoints`] into the TC verdict.
+#[inline(always)]
+pub fn finish(ctx: &TcContext, verdict: i32, from_ipsec: bool) -> i32 {
     if verdict >= 0 {
         return verdict;
     }
@@ -57,12 +63,8 @@ pub fn frame(ctx: &TcContext, outer: &Outer, delivery: &Delivery, direction: Dir
     deliver_with_flags(ctx.skb.skb, verdict as u32, from_ipsec.into())
 }
 
-/// Global function that decapsulates and delivers a frame. Its arguments are packed into integers,
-/// because it takes no pointer other than the context.
-///
-/// An `ifindex` of 0 means all local endpoints. Returns a TC verdict or, if `ifindex` has
-/// [`delivery_flags`], the flagged `ifindex`, which is negative. The caller then finishes the
-/// delivery.
+/// Global function that calls [`to_endpoints`]. Its arguments are packed into integers, because it
+/// takes no pointer other than the context.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn deliver(
@@ -72,24 +74,39 @@ extern "C" fn deliver(
     ifindex: u32,
     ether_type_flags: u32,
 ) -> i32 {
-    let Some(config) = maps::config() else {
-        return TC_DROP;
-    };
     if skb.is_null() {
         return TC_DROP;
     }
-    let ctx = TcContext::new(skb);
     let outer = Outer {
         ipv6: ether_type_flags & 1 << 16 != 0,
         dscp_ecn: (vni_dscp_ecn >> 24) as u8,
         peer,
         vni: vni_dscp_ecn & 0xff_ffff,
     };
-    let ethertype = ether_type_flags as u16;
+    let from_ipsec = ether_type_flags & 1 << 17 != 0;
+    to_endpoints(skb, &outer, ifindex, ether_type_flags as u16, from_ipsec)
+}
+
+/// Decapsulates and delivers a frame.
+///
+/// An `ifindex` of 0 means all local endpoints. Returns a TC verdict or, if `ifindex` has
+/// [`delivery_flags`], the flagged `ifindex`, which is negative. The caller then calls [`finish`].
+#[inline(always)]
+pub fn to_endpoints(
+    skb: *mut __sk_buff,
+    outer: &Outer,
+    ifindex: u32,
+    ethertype: u16,
+    from_ipsec: bool,
+) -> i32 {
+    let Some(config) = maps::config() else {
+        return TC_DROP;
+    };
+    let ctx = TcContext::new(skb);
     let delivered = if outer.ipv6 {
-        decapsulate::<{ outer::V6_LEN }>(&ctx, config, &outer, ethertype)
+        decapsulate::<{ outer::V6_LEN }>(&ctx, config, outer, ethertype)
     } else {
-        decapsulate::<{ outer::V4_LEN }>(&ctx, config, &outer, ethertype)
+        decapsulate::<{ outer::V4_LEN }>(&ctx, config, outer, ethertype)
     };
     let delivered = delivered.and_then(|protocol_matches| match ifindex as i32 {
         1.. => Ok(redirect_to_endpoint(
@@ -107,11 +124,11 @@ extern "C" fn deliver(
         _ => Ok((ifindex | delivery_flags::WRONG_PROTOCOL) as i32),
     });
     delivered.unwrap_or_else(|reason| {
-        let direction = match ether_type_flags & 1 << 17 {
-            0 => Direction::FromUnderlay,
-            _ => Direction::FromIpsec,
+        let direction = match from_ipsec {
+            true => Direction::FromIpsec,
+            false => Direction::FromUnderlay,
         };
-        report::dropped(&ctx, &outer.drop(reason, direction))
+        report::dropped(&TcContext::new(skb), &outer.drop(reason, direction))
     })
 }
 

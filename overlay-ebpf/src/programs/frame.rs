@@ -56,7 +56,8 @@ impl Frame for XdpContext {
 /// part.
 #[inline(always)]
 pub fn make_linear(ctx: &TcContext, length: usize) {
-    if ctx.data() + length > ctx.data_end() {
+    // The second test avoids the helper call for short packets, such as TCP acknowledgments.
+    if ctx.data() + length > ctx.data_end() && ctx.data_end() - ctx.data() != ctx.len() as usize {
         let pull_len = (ctx.len() as usize).min(length);
         // On failure, the linear part is unchanged, and later reads fail their own bounds checks.
         let _ = ctx.pull_data(pull_len as u32);

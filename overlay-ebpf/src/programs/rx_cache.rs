@@ -3,18 +3,18 @@
 //!
 //! Only unicast frames with an outer IPv4 header are cached. All others are resolved every time.
 
-use aya_ebpf::programs::TcContext;
+use aya_ebpf::{bindings::__sk_buff, programs::TcContext};
 use overlay_ebpf::{
     abi::{COUNTED_GENERATION, Config, DropReason, FLOWS, ReceivedFlow},
     packet::{
+        ethernet::ether_type,
         flow_key::{self, FlowKey},
         outer as headers,
     },
 };
 
 use super::{
-    flow_stats,
-    frame::{self, Frame as _},
+    deliver, flow_stats, frame,
     inner::{self, Delivery, Path, Target},
     maps,
     outer::{self, Outer},
@@ -27,13 +27,15 @@ pub struct CacheEntry {
 }
 
 pub enum CacheLookup {
-    Hit(Outer, Delivery),
+    /// The flow is cached, and the frame has been decapsulated. Holds the argument for
+    /// [`deliver::finish`].
+    Hit(i32),
     /// The flow is not cached. Holds `None` if the packet cannot be cached.
     Miss(Option<CacheEntry>),
 }
 
-/// Looks up the packet's flow in the cache. `spi` identifies the SA that decrypted the packet, and
-/// is 0 for cleartext.
+/// Looks up the packet's flow in the cache, and delivers the frame if the flow is cached. `spi`
+/// identifies the SA that decrypted the packet, and is 0 for cleartext.
 #[inline(always)]
 pub fn lookup(ctx: &TcContext, config: &Config, path: Path, spi: u32) -> CacheLookup {
     match try_lookup(ctx, config, path, spi) {
@@ -44,49 +46,99 @@ pub fn lookup(ctx: &TcContext, config: &Config, path: Path, spi: u32) -> CacheLo
 
 #[inline(always)]
 fn try_lookup(ctx: &TcContext, config: &Config, path: Path, spi: u32) -> Option<CacheLookup> {
-    let outer = headers::parse_fast_path_v4(ctx.bytes(0)?, config.port, ctx.len())?;
-    let vteps = flow_key::pack_words(*frame::words(ctx, 14 + 12)?);
+    let outer = headers::parse_fast_path_v4(frame::words(ctx, 0)?, config.port, ctx.len())?;
     frame::make_linear(ctx, inner::MAX_HEADERS_LEN);
-    let vni_and_path = outer.vni | (path as u32) << 24;
-    let key = match FlowKey::ipv4(frame::words(ctx, outer::V4_LEN)?, vni_and_path) {
-        Some(key) => key,
-        None => FlowKey::ipv6(frame::words(ctx, outer::V4_LEN)?, vni_and_path)?,
-    };
-    let generation = maps::generation();
-    let flow = maps::received_flow(key.slot(FLOWS))?;
-    let mark = flow.generation ^ generation;
-    if generation != 0
-        && mark & !COUNTED_GENERATION == 0
-        && flow.key == key
-        && flow.vteps == vteps
-        && flow.spi == spi
-    {
-        let &[high, low] = ctx.bytes::<2>(outer::V4_LEN + 12)?;
-        let outer = Outer {
-            ipv6: false,
-            dscp_ecn: outer.dscp_ecn,
-            peer: flow.peer,
-            vni: outer.vni,
-        };
-        if mark != 0 && !flow_stats::count_received(ctx, &outer, None) {
-            flow.generation = generation;
-        }
-        return Some(CacheLookup::Hit(
-            outer,
-            Delivery {
-                peer: flow.peer,
-                target: Target::Endpoint {
-                    ifindex: flow.ifindex,
-                },
-                ether_type: u16::from_be_bytes([high, low]),
-            },
-        ));
+    let origin = outer.vni | (path as u32) << 24;
+    let delivered = deliver_cached(ctx.skb.skb, origin, spi, outer.dscp_ecn.into());
+    if delivered != NOT_CACHED {
+        return Some(CacheLookup::Hit(delivered));
     }
+    let key = ipv4_key(ctx, origin).or_else(|| ipv6_key(ctx, origin))?;
+    let generation = maps::generation();
+    let flow = entry(&key, spi)?;
     flow.generation = 0;
     flow.key = key;
-    flow.vteps = vteps;
+    flow.vteps = vteps(ctx)?;
     flow.spi = spi;
     Some(CacheLookup::Miss(Some(CacheEntry { flow, generation })))
+}
+
+#[inline(always)]
+fn ipv4_key(ctx: &TcContext, origin: u32) -> Option<FlowKey> {
+    FlowKey::ipv4(frame::words(ctx, outer::V4_LEN)?, origin)
+}
+
+#[inline(always)]
+fn ipv6_key(ctx: &TcContext, origin: u32) -> Option<FlowKey> {
+    FlowKey::ipv6(frame::words(ctx, outer::V4_LEN)?, origin)
+}
+
+/// Returns the outer source and destination addresses.
+#[inline(always)]
+fn vteps(ctx: &TcContext) -> Option<u64> {
+    Some(flow_key::pack_words(*frame::words(ctx, 14 + 12)?))
+}
+
+/// Returns the cache entry for a flow. The connections between two endpoints have the same key but
+/// use different lanes, so each lane's SPI selects its own entry.
+#[inline(always)]
+fn entry(key: &FlowKey, spi: u32) -> Option<&'static mut ReceivedFlow> {
+    maps::received_flow((key.slot(FLOWS) ^ spi) % FLOWS as u32)
+}
+
+/// Result of [`deliver_cached`] for a frame that it left unchanged. No ifindex has all bits set.
+const NOT_CACHED: i32 = -1;
+
+/// Global function that delivers a frame if its flow is cached. `origin` holds the VNI and, in its
+/// highest byte, the [`Path`]. Returns [`NOT_CACHED`] or the result of [`deliver::to_endpoints`].
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn deliver_cached(skb: *mut __sk_buff, origin: u32, spi: u32, dscp_ecn: u32) -> i32 {
+    if skb.is_null() {
+        return NOT_CACHED;
+    }
+    let (ctx, dscp_ecn) = (TcContext::new(skb), dscp_ecn as u8);
+    // Each address family gets its own copy of the code, from which LLVM omits the other cases.
+    if let Some(key) = ipv4_key(&ctx, origin) {
+        return deliver_flow(&ctx, &key, ether_type::IPV4, origin, spi, dscp_ecn);
+    }
+    match ipv6_key(&ctx, origin) {
+        Some(key) => deliver_flow(&ctx, &key, ether_type::IPV6, origin, spi, dscp_ecn),
+        None => NOT_CACHED,
+    }
+}
+
+#[inline(always)]
+fn deliver_flow(
+    ctx: &TcContext,
+    key: &FlowKey,
+    ethertype: u16,
+    origin: u32,
+    spi: u32,
+    dscp_ecn: u8,
+) -> i32 {
+    let Some(flow) = entry(key, spi) else {
+        return NOT_CACHED;
+    };
+    if flow.key != *key || flow.spi != spi || vteps(ctx) != Some(flow.vteps) {
+        return NOT_CACHED;
+    }
+    let generation = maps::generation();
+    let mark = flow.generation ^ generation;
+    if generation == 0 || mark & !COUNTED_GENERATION != 0 {
+        return NOT_CACHED;
+    }
+    let outer = Outer {
+        ipv6: false,
+        dscp_ecn,
+        peer: flow.peer,
+        vni: origin & 0xff_ffff,
+    };
+    if mark != 0 && !flow_stats::count_received(ctx, &outer, None) {
+        flow.generation = generation;
+    }
+    let from_ipsec = origin >> 24 == Path::Ipsec as u32;
+    deliver::to_endpoints(ctx.skb.skb, &outer, flow.ifindex, ethertype, from_ipsec)
 }
 
 /// Validates and resolves the inner frame in the maps, caches the result in `entry`, and counts the

@@ -33,9 +33,7 @@ pub fn underlay_rx(ctx: &TcContext) -> Result<i32, Drop> {
     ethernet_header::restore(ctx, config);
     let direction = Direction::FromUnderlay;
     let entry = match rx_cache::lookup(ctx, config, Path::Plain, 0) {
-        CacheLookup::Hit(outer, delivery) => {
-            return Ok(deliver::frame(ctx, &outer, &delivery, direction));
-        }
+        CacheLookup::Hit(result) => return Ok(deliver::finish(ctx, result, false)),
         CacheLookup::Miss(entry) => entry,
     };
     let drop = |reason| Drop::new(reason, direction);

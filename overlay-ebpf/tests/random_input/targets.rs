@@ -164,6 +164,7 @@ fn check_outer(frame: &[u8]) -> Option<()> {
 fn check_fast_path(frame: &[u8]) {
     const PORT: u16 = 4789;
     let found = field(frame, 0)
+        .map(bytemuck::cast::<[u8; outer::OVERHEAD_V4], _>)
         .and_then(|headers| outer::parse_fast_path_v4(&headers, PORT, frame.len() as u32))
         .map(|headers| (headers.dscp_ecn, headers.vni));
     let parse_fully = || {

@@ -67,15 +67,15 @@ pub fn select_egress(
     peer: &Peer,
     flow: &InnerFlow,
 ) -> Result<Egress, DropReason> {
-    let length = flow.outer_len(config, peer);
+    let length = || flow.outer_len(config, peer);
     let can_shrink = flow.can_shrink();
     // Probes, whose VNIs are below `Vni::MIN`, may exceed the known MTU. That is how they detect
     // that the path MTU has grown.
-    if can_shrink && u32::from(length) > peer.underlay_mtu && flow.vni >= Vni::MIN {
+    if can_shrink && u32::from(length()) > peer.underlay_mtu && flow.vni >= Vni::MIN {
         return Err(DropReason::FrameTooBig);
     }
     if !flow.encrypted {
-        let length = if can_shrink { length } else { FITS_ANY_PATH };
+        let length = if can_shrink { length() } else { FITS_ANY_PATH };
         let egress = next_hop::lookup(ctx, config, peer, length).map_err(RouteError::reason)?;
         ctx.set_mark(0);
         ctx.set_tc_index(origin::PLAIN);
@@ -83,7 +83,7 @@ pub fn select_egress(
     }
     let mut identification = 0;
     if flow.packet_len > MAX_UNCHECKED_LEN
-        && let Err(RouteError::TooBig { .. }) = next_hop::lookup(ctx, config, peer, length)
+        && let Err(RouteError::TooBig { .. }) = next_hop::lookup(ctx, config, peer, length())
     {
         if can_shrink {
             return Err(DropReason::FrameTooBig);
@@ -124,14 +124,17 @@ pub fn select_egress(
 }
 
 /// Inserts space for the outer headers in front of the frame.
+///
+/// With `keep_offloads`, the kernel also records the offsets of the inner headers, which
+/// segmentation and a NIC's checksum offload need. That is possible only for IP frames.
 #[inline(always)]
-pub fn make_room(ctx: &TcContext, ipv6: bool, inner_ip: bool) -> Result<(), DropReason> {
+pub fn make_room(ctx: &TcContext, ipv6: bool, keep_offloads: bool) -> Result<(), DropReason> {
     let room = if ipv6 {
         outer::OVERHEAD_V6
     } else {
         outer::OVERHEAD_V4
     } as u32;
-    if inner_ip {
+    if keep_offloads {
         let family = if ipv6 {
             BPF_F_ADJ_ROOM_ENCAP_L3_IPV6
         } else {
@@ -162,8 +165,7 @@ pub fn make_room(ctx: &TcContext, ipv6: bool, inner_ip: bool) -> Result<(), Drop
     if ctx.gso_size() != 0 {
         return Err(DropReason::EncapFailed);
     }
-    // `adjust_room` also rejects Ethertypes other than IP. Such frames use neither GSO nor checksum
-    // offload, so it is enough to prepend bytes.
+    // Without offloads, it is enough to prepend bytes.
     // SAFETY: the context pointer is the one that the kernel passed to this program.
     if unsafe { bpf_skb_change_head(ctx.skb.skb, room, 0) } == 0 {
         Ok(())
@@ -183,6 +185,45 @@ pub fn write(
     flow: &InnerFlow,
     egress: &Egress,
 ) -> bool {
+    let headers = outer_headers(ctx, config, flow, egress);
+    if words::has_ipv4_vtep(peer) {
+        return write_ipv4(ctx, peer, &headers);
+    }
+    let (source, destination) = vteps(peer);
+    store_words(ctx, 0, outer::v6_words(&headers))
+        && store_words(ctx, outer::V6_ADDRESSES_OFFSET, *source)
+        && store_words(ctx, outer::V6_ADDRESSES_OFFSET + 16, *destination)
+        && store_words(ctx, outer::V6_UDP_OFFSET, headers.udp_vxlan())
+}
+
+/// Writes the outer headers for a peer with an IPv4 VTEP. Returns `false` if the packet has no
+/// space for them.
+#[inline(always)]
+pub fn write_ipv4(ctx: &TcContext, peer: &Peer, headers: &OuterHeaders) -> bool {
+    let (&[.., s0, s1], &[.., d0, d1]) = vteps(peer);
+    store_words(ctx, 0, outer::v4_words(headers, [s0, s1], [d0, d1]))
+}
+
+/// Returns the outer source and destination addresses as 16-bit words in memory order.
+#[inline(always)]
+fn vteps(peer: &Peer) -> (&[u16; 8], &[u16; 8]) {
+    // SAFETY: both addresses have 16 bytes and are at even offsets in the map value.
+    unsafe {
+        (
+            &*(&raw const peer.local_vtep).cast(),
+            &*(&raw const peer.vtep).cast(),
+        )
+    }
+}
+
+/// Returns the variable fields of the outer headers. [`select_egress`] must have marked the packet.
+#[inline(always)]
+pub fn outer_headers(
+    ctx: &TcContext,
+    config: &Config,
+    flow: &InnerFlow,
+    egress: &Egress,
+) -> OuterHeaders {
     // With a single source port per SA, one entry of the flowtable behind `ovl-in` matches the
     // packets of all inner flows.
     let source_port = if flow.encrypted && maps::has_flow_lease() {
@@ -190,7 +231,7 @@ pub fn write(
     } else {
         flow::source_port(flow.hash)
     };
-    let headers = OuterHeaders {
+    OuterHeaders {
         macs: egress.macs,
         dscp_ecn: ecn::outer_from_inner(flow.dscp_ecn),
         source_port,
@@ -201,17 +242,5 @@ pub fn write(
         inner_len: flow.frame_len as u16,
         identification: (egress.flags_and_identification >> 16) as u16,
         flow_label: flow::flow_label(flow.hash),
-    };
-    // SAFETY: `local_vtep` has 16 bytes and is at an even offset in the map value.
-    let source = unsafe { &*(&raw const peer.local_vtep).cast::<[u16; 8]>() };
-    // SAFETY: `vtep` has 16 bytes and is at an even offset in the map value.
-    let destination = unsafe { &*(&raw const peer.vtep).cast::<[u16; 8]>() };
-    if words::has_ipv4_vtep(peer) {
-        let (&[.., s0, s1], &[.., d0, d1]) = (source, destination);
-        return store_words(ctx, 0, outer::v4_words(&headers, [s0, s1], [d0, d1]));
     }
-    store_words(ctx, 0, outer::v6_words(&headers))
-        && store_words(ctx, outer::V6_ADDRESSES_OFFSET, *source)
-        && store_words(ctx, outer::V6_ADDRESSES_OFFSET + 16, *destination)
-        && store_words(ctx, outer::V6_UDP_OFFSET, headers.udp_vxlan())
 }

@@ -7,14 +7,14 @@ use overlay_ebpf::{
     packet::{
         ethernet::ether_type,
         flow, ip_protocol,
-        ipv4::Ipv4,
+        ipv4::{Ipv4, Unfragmented},
         ipv6::Ipv6,
         mtu::{self, Encapsulation, Family},
     },
 };
 
 use crate::programs::{
-    frame::{Frame as _, SkBuffFields as _},
+    frame::{self, Frame as _, SkBuffFields as _},
     words,
 };
 
@@ -128,7 +128,7 @@ pub fn parse(ctx: &TcContext, vni: u32, network: &Network) -> Result<InnerFlow, 
                 vni,
                 encrypted,
                 frame_len: l3_len + 14,
-                hash: flow::hash_v6(ip.source, ip.destination, ip.next_header, ports),
+                hash: hash_ipv6(header, ports),
                 dscp_ecn: ip.traffic_class,
                 ip_version: 6,
                 packet_len: segment_len(ctx, l3, 40, ip.next_header, l3_len),
@@ -144,6 +144,46 @@ pub fn parse(ctx: &TcContext, vni: u32, network: &Network) -> Result<InnerFlow, 
             packet_len: l3_len,
         }),
     }
+}
+
+/// Like [`parse`], for the most common frames only: valid, unfragmented TCP or UDP in IPv4 without
+/// options. Returns `None` for any other frame.
+#[inline(always)]
+pub fn parse_common(ctx: &TcContext, vni: u32, network: &Network) -> Option<InnerFlow> {
+    // The words from the EtherType to the ports.
+    let &[kind, ref header @ .., p0, p1]: &[u16; 13] = frame::words(ctx, 12)?;
+    if kind != ether_type::IPV4.to_be() {
+        return None;
+    }
+    let ip = Unfragmented::parse(header)?;
+    let l3_len = ctx.len() - 14;
+    if !matches!(ip.protocol, ip_protocol::TCP | ip_protocol::UDP)
+        || u32::from(ip.total_len) > l3_len
+    {
+        return None;
+    }
+    let &[.., s0, s1, d0, d1] = header;
+    let join = |high, low| u32::from(u16::from_be(high)) << 16 | u32::from(u16::from_be(low));
+    let (source, destination) = (join(s0, s1).to_be_bytes(), join(d0, d1).to_be_bytes());
+    Some(InnerFlow {
+        vni,
+        encrypted: network.flags & NetworkFlags::ENCRYPTED != 0,
+        frame_len: l3_len + 14,
+        hash: flow::hash_v4(source, destination, ip.protocol, join(p0, p1)),
+        dscp_ecn: ip.tos,
+        ip_version: 4,
+        packet_len: segment_len(ctx, 14, 20, ip.protocol, l3_len),
+    })
+}
+
+/// Returns the flow hash of an IPv6 packet with a valid header.
+///
+/// Not inlined, because the addresses would enlarge the stack frame of `endpoint_tx`.
+#[inline(never)]
+fn hash_ipv6(header: &[u8; 40], ports: u32) -> u32 {
+    Ipv6::parse(header).map_or(0, |ip| {
+        flow::hash_v6(ip.source, ip.destination, ip.next_header, ports)
+    })
 }
 
 /// Returns the TCP or UDP source and destination ports as one big-endian word, or 0 if the packet

@@ -2,11 +2,11 @@
 //! device, or at TC ingress of its host-side veth.
 //!
 //! [`tx_cache`] replies to ARP and ND, and validates the source once per flow. The frame then goes
-//! to a local endpoint, to a peer ([`encapsulate`]), or to all endpoints if it is multicast and the
-//! network has replication enabled ([`replicate`]).
+//! to a local endpoint, to a peer ([`fast_path`] or [`encapsulate`]), or to all endpoints if it is
+//! multicast and the network has replication enabled ([`replicate`]).
 
 mod encapsulate;
-
+mod fast_path;
 mod inner_flow;
 mod jumbo;
 mod neighbour;
@@ -46,6 +46,11 @@ pub fn endpoint_tx(ctx: &TcContext) -> Result<i32, Drop> {
         ControlFlow::Break(verdict) => return Ok(verdict),
         ControlFlow::Continue(target) => target,
     };
+    if target.peer_index != 0
+        && let Some(verdict) = fast_path::send(ctx, target)
+    {
+        return Ok(verdict);
+    }
     let drop = |reason| Drop {
         vni: target.vni,
         peer: target.peer_index,

@@ -56,27 +56,21 @@ pub fn lookup(ctx: &TcContext) -> Result<ControlFlow<i32, &'static SentFlow>, Dr
             return Ok(ControlFlow::Break(action.0));
         }
     }
-    let (key, generation) = match key(ctx) {
-        Some(key) => (key, maps::generation()),
-        None => (FlowKey::NONE, 0),
-    };
-    let slot = key.slot(FLOWS);
-    let flow = maps::sent_flow(slot).ok_or(Drop::new(
+    let (slot, flow, generation) = find_entry(ctx).ok_or(Drop::new(
         DropReason::NotConfigured,
         Direction::FromEndpoint,
     ))?;
-    let is_same_flow = generation != 0 && flow.key == key;
-    if is_same_flow && flow.generation == generation {
+    let is_cacheable = generation != 0;
+    if is_cacheable && flow.generation == generation {
         return Ok(ControlFlow::Continue(flow));
     }
     let unmarked = stored_generation(flow, generation);
-    if is_same_flow && flow.generation == unmarked ^ COUNTED_GENERATION {
+    if is_cacheable && flow.generation == unmarked ^ COUNTED_GENERATION {
         if !flow_stats::count_sent(ctx, flow.vni, flow.peer_index) {
             flow.generation = unmarked;
         }
-    } else if !(is_same_flow && flow.generation == unmarked) {
+    } else if !(is_cacheable && flow.generation == unmarked) {
         flow.generation = 0;
-        flow.key = key;
         let resolution = Resolution(resolve_flow(ctx.skb.skb, slot));
         let unmarked = stored_generation(flow, generation);
         match resolution {
@@ -102,16 +96,35 @@ const fn stored_generation(flow: &SentFlow, generation: u64) -> u64 {
     }
 }
 
+/// Returns the index of the frame's cache entry, the entry, and the current generation. The
+/// generation is 0 if the frame cannot be cached.
 #[inline(always)]
-fn key(ctx: &TcContext) -> Option<FlowKey> {
-    if ctx.has_vlan_tag() {
-        return None;
+fn find_entry(ctx: &TcContext) -> Option<(u32, &'static mut SentFlow, u64)> {
+    let (is_untagged, ifindex) = (!ctx.has_vlan_tag(), ctx.ifindex());
+    let ipv4 = frame::words(ctx, 0).filter(|_| is_untagged);
+    let (slot, flow) = match ipv4.and_then(|headers| FlowKey::ipv4(headers, ifindex)) {
+        Some(key) => claim(key)?,
+        None => {
+            let ipv6 = frame::words(ctx, 0).filter(|_| is_untagged);
+            match ipv6.and_then(|headers| FlowKey::ipv6(headers, ifindex)) {
+                Some(key) => claim(key)?,
+                None => return claim(FlowKey::NONE).map(|(slot, flow)| (slot, flow, 0)),
+            }
+        }
+    };
+    Some((slot, flow, maps::generation()))
+}
+
+/// Returns the index and the cache entry for `key`. Another flow that has the entry is evicted.
+#[inline(always)]
+fn claim(key: FlowKey) -> Option<(u32, &'static mut SentFlow)> {
+    let slot = key.slot(FLOWS);
+    let flow = maps::sent_flow(slot)?;
+    if flow.key != key {
+        flow.generation = 0;
+        flow.key = key;
     }
-    let ifindex = ctx.ifindex();
-    match frame::words(ctx, 0).and_then(|headers| FlowKey::ipv4(headers, ifindex)) {
-        None => frame::words(ctx, 0).and_then(|headers| FlowKey::ipv6(headers, ifindex)),
-        key => key,
-    }
+    Some((slot, flow))
 }
 
 /// Resolves the frame in the maps, and stores the result in entry `slot` of `sent_flows`. Returns a
