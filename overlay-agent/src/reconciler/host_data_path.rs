@@ -20,6 +20,7 @@ use overlay_core::{
         probes::{self, InstalledPaths},
         problem::ProblemSubject,
         reconcile::{self, FailureCause, ReconcileError, ReconcileReport, StepFailure},
+        routing::Routing,
         step::Step,
     },
     diagnostic::{Message, ProblemCode, REMEDY, Subject},
@@ -44,7 +45,7 @@ use crate::{
         probe_netns::ProbeNetns,
     },
     reconciler::checks::{CheckError, DriftEvent, Reconciler, changes_host_objects},
-    state::last_desired::{DesiredRecord, LastDesired},
+    state::last_desired::{DesiredRecord, DesiredSummary, LastDesired},
 };
 
 /// Log target. Users filter on this name, so it does not follow the module path.
@@ -531,15 +532,17 @@ impl DataPath for HostDataPath {
     async fn take_over(&mut self) -> Result<InheritedState, Message> {
         // The monitor opens before the first observation, so that it reports every later change.
         self.monitor = Some(NetlinkMonitor::open().map_err(|error| Message::from_display(&error))?);
-        let last = LastDesired::read(&self.directories.run)
+        let last = DesiredSummary::read(&self.directories.run)
             .map_err(|error| Message::from_display(&error))?;
-        self.previous_settings = last.as_ref().map(LastDesired::settings).unwrap_or_default();
-        let floating = last
-            .iter()
-            .flat_map(LastDesired::floating_claims)
-            .copied()
-            .collect();
-        let kubernetes = last.and_then(LastDesired::into_kubernetes_state);
+        self.previous_settings = last
+            .as_ref()
+            .map(DesiredSummary::settings)
+            .unwrap_or_default();
+        let Routing {
+            floating,
+            kubernetes,
+            ..
+        } = last.map(|it| it.routing).unwrap_or_default();
         let initial = self.initial.clone();
         let mut host = self.open_host(&initial)?;
         host.take_over()

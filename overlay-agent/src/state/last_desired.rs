@@ -7,7 +7,7 @@ use overlay_core::dataplane::{
     desired::{self, DataPlane, Direction, Keying, SecurityAssociation},
     file::{DataPlaneAsFile, File, FileError, LazySeq, SettingsSection},
     key_id::KeyId,
-    routing::{FloatingClaim, KubernetesState, Routing},
+    routing::Routing,
 };
 use overlay_ebpf::abi::{Epoch, Lane, PeerIndex, Slot};
 use serde::{Deserialize, Serialize, Serializer, ser::SerializeStruct as _};
@@ -31,6 +31,42 @@ pub struct LastDesired {
     /// Omitted from the file if empty, so that release 0.3 can still read it.
     #[serde(default)]
     routing: Routing,
+}
+
+/// The parts of [`LastDesired`] that a starting agent needs. Reading them skips the peers, SAs and
+/// endpoints, which the agent finds in the kernel.
+#[derive(Debug, Deserialize)]
+pub struct DesiredSummary {
+    file: FileSummary,
+    #[serde(default)]
+    before: Vec<SettingsSection>,
+    #[serde(default)]
+    pub routing: Routing,
+}
+
+#[derive(Debug, Deserialize)]
+struct FileSummary {
+    #[serde(default)]
+    settings: SettingsSection,
+}
+
+impl DesiredSummary {
+    pub fn read(run_dir: &Path) -> Result<Option<Self>, StateError> {
+        atomic_file::read_json(&path(run_dir), REMEDY)
+    }
+
+    /// See [`LastDesired::settings`].
+    pub fn settings(&self) -> Vec<desired::DataPlaneSettings> {
+        all_settings(&self.file.settings, &self.before)
+    }
+}
+
+fn all_settings(
+    current: &SettingsSection,
+    before: &[SettingsSection],
+) -> Vec<desired::DataPlaneSettings> {
+    let all = std::iter::once(current).chain(before);
+    all.map(|settings| settings.clone().into()).collect()
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -140,10 +176,7 @@ impl LastDesired {
     /// Returns all settings whose objects may be in the kernel, starting with this data plane's
     /// settings.
     pub fn settings(&self) -> Vec<desired::DataPlaneSettings> {
-        std::iter::once(&self.file.settings)
-            .chain(&self.before)
-            .map(|settings| settings.clone().into())
-            .collect()
+        all_settings(&self.file.settings, &self.before)
     }
 
     /// Reconstructs the data plane. The file does not contain the SAs' keys, so the SAs are marked
@@ -175,14 +208,6 @@ impl LastDesired {
 
     pub fn read(run_dir: &Path) -> Result<Option<Self>, StateError> {
         atomic_file::read_json(&path(run_dir), REMEDY)
-    }
-
-    pub fn floating_claims(&self) -> &[FloatingClaim] {
-        &self.routing.floating
-    }
-
-    pub fn into_kubernetes_state(self) -> Option<KubernetesState> {
-        self.routing.kubernetes
     }
 
     pub fn remove(run_dir: &Path) -> Result<(), StateError> {
@@ -234,6 +259,8 @@ mod tests {
         let restored = LastDesired::read(directory.path()).unwrap().unwrap();
         assert_eq!(restored.settings(), settings);
         assert_eq!(settings.len(), 2);
+        let summary = DesiredSummary::read(directory.path()).unwrap().unwrap();
+        assert_eq!(summary.settings(), settings);
         for peer in desired.peers.values_mut() {
             for sa in &mut peer.sas {
                 sa.keying = Keying::Adopted;

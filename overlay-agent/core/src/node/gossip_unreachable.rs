@@ -50,14 +50,17 @@ impl GossipUnreachable {
     ) -> Vec<NodeId> {
         let members = u32::try_from(members).unwrap_or(u32::MAX);
         let interval = INTERVAL_PER_MEMBER.saturating_mul(members);
-        let mut before = std::mem::take(&mut self.nodes);
-        for node in down {
-            let state = before.remove(&node).unwrap_or_else(|| CheckState {
-                last_check: now,
-                next_check: now + interval.mul_f64(rng.random()),
-                successes: 0,
-            });
-            self.nodes.insert(node, state);
+        let down = Vec::from_iter(down);
+        if !self.nodes.keys().eq(&down) {
+            let mut before = std::mem::take(&mut self.nodes);
+            for node in down {
+                let state = before.remove(&node).unwrap_or_else(|| CheckState {
+                    last_check: now,
+                    next_check: now + interval.mul_f64(rng.random()),
+                    successes: 0,
+                });
+                self.nodes.insert(node, state);
+            }
         }
         let waiting = self
             .nodes

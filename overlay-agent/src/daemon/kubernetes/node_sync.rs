@@ -3,7 +3,7 @@
 //!
 //! Only managers and the Nodes that hold the managers' token watch all Nodes.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use anyhow::{Context as _, Result};
 use k8s_openapi::api::core::v1::{Node, Pod};
@@ -15,8 +15,11 @@ use overlay_core::{
         members::{self, KubernetesNode, MemberInfo, MemberStatus, MembershipPlan},
     },
 };
+use tokio::time::sleep;
 
-use super::{Controller, api_request, conditions::ConditionSync, informer::Informer, objects};
+use super::{
+    Controller, POLL_INTERVAL, api_request, conditions::ConditionSync, informer::Informer, objects,
+};
 use crate::{
     api::node::{NodeStatus, NodeUpdate},
     daemon::{agent::MembershipState, api::Backend as _},
@@ -26,6 +29,9 @@ use crate::{
 const HELPER_POD_SELECTOR: &str = "spec.serviceAccountName=ovl-manager";
 /// Maximum number of Nodes patched in one pass, so that labelling a large cluster does not delay evictions.
 const MAX_PATCHES: usize = 50;
+/// A pass visits every Node and member. While no Node changes, the pause between two passes
+/// therefore grows by this much per Node.
+const IDLE_PAUSE_PER_NODE: Duration = Duration::from_millis(2);
 
 struct NodeSync {
     nodes: Arc<Informer<KubernetesNode>>,
@@ -46,6 +52,7 @@ impl Controller {
                 && self
                     .local_node()
                     .is_some_and(|own| own.node.is_manager_eligible());
+            let before = sync.as_ref().and_then(|it: &NodeSync| it.nodes.snapshot());
             let result = match self.agent.membership_state() {
                 MembershipState::Member {
                     id,
@@ -63,7 +70,17 @@ impl Controller {
                     Ok(())
                 }
             };
+            let has_succeeded = result.is_ok();
             self.report_and_sleep("nodes", result).await;
+            if let (true, Some(sync), Some(before)) = (has_succeeded, &sync, before) {
+                let pause = IDLE_PAUSE_PER_NODE.as_millis() * before.len() as u128;
+                for _ in 1..pause / POLL_INTERVAL.as_millis() {
+                    if sync.nodes.read(|now| now.ptr_eq(&before)) != Some(true) {
+                        break;
+                    }
+                    sleep(POLL_INTERVAL).await;
+                }
+            }
         }
     }
 

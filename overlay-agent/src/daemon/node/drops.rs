@@ -68,8 +68,15 @@ fn aggregate(
     now: (Timestamp, Duration),
 ) -> Vec<(DropSummary, Timestamp)> {
     let mut found: BTreeMap<DropSummary, (u64, u32)> = BTreeMap::new();
+    // Finding a peer by its index visits all members, and most drops concern only a few peers.
+    let mut peers = BTreeMap::new();
     for packet in packets {
-        let dropped = describe(&packet, view);
+        let peer = peers.entry(packet.peer).or_insert_with(|| {
+            let mut all = view.peers.values().take_while(|_| packet.peer != 0);
+            let peer = all.find(|peer| peer.index.get() == packet.peer);
+            peer.map(|peer| peer.name.to_string())
+        });
+        let dropped = describe(&packet, view, peer.clone());
         let (_, count) = found.entry(dropped).or_insert((packet.time, 0));
         *count += 1;
     }
@@ -85,11 +92,9 @@ fn aggregate(
     events.collect()
 }
 
-fn describe(packet: &DroppedPacket, view: &ClusterView) -> DropSummary {
+fn describe(packet: &DroppedPacket, view: &ClusterView, peer: Option<String>) -> DropSummary {
     let networks = &view.networks;
     let network = networks.iter().find(|(vni, _)| vni.get() == packet.vni);
-    let mut peers = view.peers.values();
-    let peer = peers.find(|peer| peer.index.get() == packet.peer && packet.peer != 0);
     let flow = match dropped::inner_frame(packet, view.settings.port) {
         Some(frame) => Flow::from_frame(frame, false),
         None => Flow::from_frame(dropped::captured_bytes(packet), packet.bare != 0),
@@ -98,7 +103,7 @@ fn describe(packet: &DroppedPacket, view: &ClusterView) -> DropSummary {
         reason: packet.reason,
         direction: packet.direction,
         network: network.map(|(_, network)| network.name.to_string()),
-        peer: peer.map(|peer| peer.name.to_string()),
+        peer,
         flow,
         packets: 0,
     }
