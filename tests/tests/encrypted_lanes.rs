@@ -11,16 +11,19 @@ use overlay_tests::{
     },
 };
 
-/// Runs `work`, and returns whether node 2 received packets on its xfrm interface with GRO and on
-/// its xfrm interface without GRO.
-fn interfaces_used(lab: &Lab, work: impl FnOnce() -> Result<()>) -> Result<(bool, bool)> {
+/// Upper limit for the length of an encapsulated SYN, in bytes.
+const MAX_SYN_LEN: usize = 160;
+
+/// Runs `work`, and returns the length of the longest packet that node 2 received on its xfrm
+/// interface with GRO and on its xfrm interface without GRO.
+fn longest_packets(lab: &Lab, work: impl FnOnce() -> Result<()>) -> Result<(usize, usize)> {
     let netns = &lab.node(2)?.netns;
     let capture = |device: &str| Capture::start(netns, &[device.to_owned()], Direction::Received);
     let (with, without) = (capture(XFRM_DEVICE)?, capture(DATAGRAM_DEVICE)?);
     work()?;
     Ok((
-        with.stop()?.max_frame_len() > 0,
-        without.stop()?.max_frame_len() > 0,
+        with.stop()?.max_frame_len(),
+        without.stop()?.max_frame_len(),
     ))
 }
 
@@ -41,12 +44,13 @@ fn only_tcp_goes_through_gro_after_decryption() -> Result<()> {
         features.contains("generic-receive-offload: off"),
         "{features}"
     );
-    ensure!(interfaces_used(&lab, || lab.wait_for_ping("a", "b", "blue"))? == (false, true));
-    ensure!(
-        interfaces_used(&lab, || checks::segments_are_coalesced(
-            &lab, "a", "b", "blue"
-        ))? == (true, false)
-    );
+    let ping = longest_packets(&lab, || lab.wait_for_ping("a", "b", "blue"))?;
+    ensure!(matches!(ping, (0, 1..)), "{ping:?}");
+    // Of a TCP connection, only the SYN bypasses GRO.
+    let tcp = longest_packets(&lab, || {
+        checks::segments_are_coalesced(&lab, "a", "b", "blue")
+    })?;
+    ensure!(matches!(tcp, (1.., 1..=MAX_SYN_LEN)), "{tcp:?}");
     Ok(())
 }
 

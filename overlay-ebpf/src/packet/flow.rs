@@ -9,7 +9,7 @@
 //! Only the first fragment of a datagram contains ports, so callers must pass 0 as the ports of
 //! every fragment.
 
-use super::ip_protocol;
+use super::{ip_protocol, tcp};
 
 /// Lowest port of the dynamic range (RFC 6335 section 6), which RFC 7348 section 5 recommends.
 pub const FIRST_SOURCE_PORT: u16 = 49152;
@@ -115,6 +115,16 @@ pub const fn lane(hash: u32, lanes: u8) -> u8 {
     let count = rest / 8 * 4 + if rest % 8 < 4 { rest % 8 } else { 4 };
     let number = ((hash & 0x3_ffff) * count) >> 18;
     first + (number / 4 * 8 + number % 4) as u8
+}
+
+/// Adjusts a TCP flow's hash for a segment with these flags, so that [`lane`] sends a SYN or SYN-ACK
+/// on a lane without GRO.
+///
+/// GRO never merges such a segment. The change of lanes reorders nothing, because the sender waits
+/// for the reply before it sends the next segment.
+#[inline(always)]
+pub const fn for_tcp_segment(hash: u32, flags: u8) -> u32 {
+    hash & !((flags & tcp::SYN != 0) as u32 * TCP_BIT)
 }
 
 /// The initial hash state: 2^64 divided by the golden ratio. Any odd constant with well-mixed bits
@@ -239,6 +249,18 @@ mod tests {
                 assert_eq!(lane(hash, 8) < 4, protocol == ip_protocol::TCP);
             }
             assert!(lane(hash_ethernet(&[protocol; 14]), 8) >= 4);
+        }
+    }
+
+    #[test]
+    fn only_syn_segments_leave_the_lane_of_their_connection() {
+        let hash = hash_v4([10; 4], [11; 4], ip_protocol::TCP, 5);
+        for flags in 0..=u8::MAX {
+            let lane = lane(for_tcp_segment(hash, flags), 8);
+            match flags & tcp::SYN {
+                0 => assert_eq!(lane, super::lane(hash, 8)),
+                _ => assert_ne!(lane & DATAGRAM_LANE_BIT, 0),
+            }
         }
     }
 

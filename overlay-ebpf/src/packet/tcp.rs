@@ -4,6 +4,8 @@
 pub const HEADER_LEN: usize = 20;
 /// Byte offset of the acknowledgement number, which the header length and the flags follow.
 pub const ACKNOWLEDGEMENT_OFFSET: usize = 8;
+/// Byte offset of the flags in the TCP header.
+pub const FLAGS_OFFSET: usize = 13;
 /// Byte offset of the checksum field in the TCP header.
 pub const CHECKSUM_OFFSET: usize = 16;
 

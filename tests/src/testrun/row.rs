@@ -29,7 +29,7 @@ impl Verdict {
     }
 }
 
-/// An expected increase of a peer's counters in the `peer_stats` map.
+/// An expected increase of a peer's counters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PeerTraffic {
     Sent { peer: u32, bytes: u64 },

@@ -2,8 +2,8 @@
 //! to a peer.
 
 use overlay_ebpf::{
-    abi::{NetworkFlags, PeerKey, ids::mapped},
-    packet::flow,
+    abi::{IndexedPeerStats, NetworkFlags, PeerKey, ids::mapped},
+    packet::{flow, tcp},
 };
 use overlay_tests::testrun::{
     Row,
@@ -113,11 +113,57 @@ pub fn rows() -> Vec<Row> {
         }
     }
     rows.extend(lane_rows());
+    rows.extend(syn_rows());
+    rows.push(shared_counter_index_row());
     rows.extend(local_delivery_rows());
     rows.extend(stale_mac_rows());
     rows.extend(unreachable_peer_rows());
     rows.extend(literal_byte_rows());
     rows
+}
+
+/// With eight lanes, a SYN uses a lane without GRO, and the other segments use a lane with GRO.
+fn syn_rows() -> Vec<Row> {
+    let mut rows = Vec::new();
+    for (segment, ip_len) in [(tcp4(A, C, 7, 9, 0), 20), (tcp6(A, C, 7, 9, 0), 40)] {
+        for flags in [tcp::SYN, tcp::SYN | tcp::ACK, tcp::ACK, tcp::FIN | tcp::ACK] {
+            let mut inner = segment.clone();
+            inner.frame[14 + ip_len + tcp::FLAGS_OFFSET] = flags;
+            let mark = xfrm_mark(SLOT4, 8, flow::for_tcp_segment(inner.hash, flags));
+            rows.push(
+                tx(
+                    format!("{} with flags {flags:#x}", inner.name),
+                    &inner.frame,
+                )
+                .on_device(device::ENCRYPTED_A)
+                .with_maps(|fixture| fixture.update_peer(PEER4, |peer| peer.tx.lanes = 8))
+                .redirects(outer4(TO_STACK, ENCRYPTED, &inner))
+                .leaves_marked(mark, ORIGIN_ENCRYPT)
+                .sent(PEER4, inner.frame.len()),
+            );
+        }
+    }
+    rows
+}
+
+fn shared_counter_index_row() -> Row {
+    let other = PEER4 + IndexedPeerStats::ENTRIES as u32;
+    let inner = udp4(A, C, &Ipv4Fields::default(), 7, 9, 30);
+    tx(
+        "peers with the same index in peer_counters are counted separately",
+        &inner.frame,
+    )
+    .with_maps(|fixture| {
+        let peer = fixture.maps.peers[&PeerKey { peer: PEER4 }];
+        fixture.maps.peers.insert(PeerKey { peer: other }, peer);
+        let endpoints = fixture.maps.endpoints.values_mut();
+        for endpoint in endpoints.filter(|endpoint| endpoint.peer == PEER4) {
+            endpoint.peer = other;
+        }
+    })
+    .redirects(outer4(TO_NIC4, PLAIN, &inner))
+    .leaves_marked(0, ORIGIN_PLAINTEXT)
+    .sent(other, inner.frame.len())
 }
 
 fn lane_rows() -> Vec<Row> {

@@ -10,6 +10,7 @@ use overlay_ebpf::{
         ipv4::{Ipv4, Unfragmented},
         ipv6::Ipv6,
         mtu::{self, Encapsulation, Family},
+        tcp,
     },
 };
 
@@ -107,11 +108,13 @@ pub fn parse(ctx: &TcContext, vni: u32, network: &Network) -> Result<InnerFlow, 
             } else {
                 ports(ctx, l3 + 20, ip.protocol)
             };
+            let hash = flow::hash_v4(ip.source, ip.destination, ip.protocol, ports);
+            let selects_lane = encrypted && ports != 0;
             Ok(InnerFlow {
                 vni,
                 encrypted,
                 frame_len: l3_len + 14,
-                hash: flow::hash_v4(ip.source, ip.destination, ip.protocol, ports),
+                hash: lane_hash(ctx, l3 + 20, ip.protocol, selects_lane, hash),
                 dscp_ecn: ip.dscp << 2 | ip.ecn,
                 ip_version: 4,
                 packet_len: segment_len(ctx, l3, 20, ip.protocol, l3_len),
@@ -124,11 +127,12 @@ pub fn parse(ctx: &TcContext, vni: u32, network: &Network) -> Result<InnerFlow, 
                 return Err(DropReason::TooShort);
             }
             let ports = ports(ctx, l3 + 40, ip.next_header);
+            let hash = hash_ipv6(header, ports);
             Ok(InnerFlow {
                 vni,
                 encrypted,
                 frame_len: l3_len + 14,
-                hash: hash_ipv6(header, ports),
+                hash: lane_hash(ctx, l3 + 40, ip.next_header, encrypted, hash),
                 dscp_ecn: ip.traffic_class,
                 ip_version: 6,
                 packet_len: segment_len(ctx, l3, 40, ip.next_header, l3_len),
@@ -165,11 +169,13 @@ pub fn parse_common(ctx: &TcContext, vni: u32, network: &Network) -> Option<Inne
     let &[.., s0, s1, d0, d1] = header;
     let join = |high, low| u32::from(u16::from_be(high)) << 16 | u32::from(u16::from_be(low));
     let (source, destination) = (join(s0, s1).to_be_bytes(), join(d0, d1).to_be_bytes());
+    let hash = flow::hash_v4(source, destination, ip.protocol, join(p0, p1));
+    let encrypted = network.flags & NetworkFlags::ENCRYPTED != 0;
     Some(InnerFlow {
         vni,
-        encrypted: network.flags & NetworkFlags::ENCRYPTED != 0,
+        encrypted,
         frame_len: l3_len + 14,
-        hash: flow::hash_v4(source, destination, ip.protocol, join(p0, p1)),
+        hash: lane_hash(ctx, 14 + 20, ip.protocol, encrypted, hash),
         dscp_ecn: ip.tos,
         ip_version: 4,
         packet_len: segment_len(ctx, 14, 20, ip.protocol, l3_len),
@@ -184,6 +190,19 @@ fn hash_ipv6(header: &[u8; 40], ports: u32) -> u32 {
     Ipv6::parse(header).map_or(0, |ip| {
         flow::hash_v6(ip.source, ip.destination, ip.next_header, ports)
     })
+}
+
+/// Applies [`flow::for_tcp_segment`] to `hash` if the packet has a TCP header at `l4` and
+/// `selects_lane` is set. Otherwise the hash selects the underlay path, which must not change.
+#[inline(always)]
+fn lane_hash(ctx: &TcContext, l4: usize, protocol: u8, selects_lane: bool, hash: u32) -> u32 {
+    if protocol != ip_protocol::TCP || !selects_lane {
+        return hash;
+    }
+    match ctx.bytes::<1>(l4 + tcp::FLAGS_OFFSET) {
+        Some(&[flags]) => flow::for_tcp_segment(hash, flags),
+        None => hash,
+    }
 }
 
 /// Returns the TCP or UDP source and destination ports as one big-endian word, or 0 if the packet
