@@ -92,7 +92,11 @@ fn check_services(bench: &Bench<'_>, node: u32) -> Result<()> {
     let found = (counts.len(), counts.values().sum::<usize>());
     let expected = (
         bench.options.member_services as usize,
-        bench.endpoint_count() as usize,
+        match bench.options.encrypted {
+            // The fake nodes cannot reply to encrypted health checks, so no backend stays reachable.
+            true => 0,
+            false => bench.endpoint_count() as usize,
+        },
     );
     ensure!(
         found == expected,

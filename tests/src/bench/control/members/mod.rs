@@ -2,7 +2,8 @@
 //!
 //! A fake node runs no agent. Its join, leases, signed records and acknowledgements reach the agents
 //! through the normal protocols, but it never responds to them. The agents therefore consider it
-//! down: they send it no gossip and no probes, and their attempts to connect to it fail.
+//! down: they send it no gossip, and their attempts to connect to it fail. Only the health checks of
+//! service backends get replies.
 
 mod attach;
 mod changes;
@@ -10,6 +11,7 @@ mod credentials;
 mod fake_node;
 mod join;
 mod kernel_maps;
+mod probe_replies;
 mod records;
 mod report;
 mod rotation;
@@ -26,7 +28,10 @@ use anyhow::{Context as _, Result, ensure};
 use overlay_ebpf::abi::Vni;
 use serde_json::json;
 
-use self::{credentials::Credentials, fake_node::FakeNode, report::Stopwatch, watchers::Watchers};
+use self::{
+    credentials::Credentials, fake_node::FakeNode, probe_replies::ProbeReplies, report::Stopwatch,
+    watchers::Watchers,
+};
 use super::percentiles;
 use crate::{
     cluster::Cluster,
@@ -127,6 +132,9 @@ pub fn measure(count: u32, attaches: u32, options: &MemberOptions) -> Result<()>
     if options.phases.is_empty() {
         return Ok(());
     }
+    let has_services = options.member_services > 0;
+    let replies = has_services.then(|| ProbeReplies::start(&bench.cluster.lab));
+    let _replies = replies.transpose()?;
     bench.fill()?;
     let has_sas = options.encrypted && rotation::acknowledge_first_epoch(&bench)?;
     let can_attach = has_sas || !options.encrypted;
