@@ -374,8 +374,8 @@ mod tests {
                 "{report:?}"
             );
             // Only a missing outbound SA prevents sending to the peer.
-            let mut peers = kernel.objects.maps.peers.values();
-            assert_eq!(peers.all(|peer| peer.tx.lanes == 0), outbound);
+            let peers = &kernel.objects.maps.peers;
+            assert_eq!(peers.values().all(|peer| peer.tx.lanes == 0), outbound);
             assert_eq!(repair(&mut kernel).done, []);
         }
     }
@@ -432,7 +432,8 @@ mod tests {
     fn underlay_changes_are_reported() {
         let before = underlay_state(&example());
         let mut without_route = before.clone();
-        let (vtep, _) = without_route.routes.pop_first().unwrap();
+        let vtep = *before.routes.keys().next().unwrap();
+        without_route.routes.remove(&vtep);
         let messages = underlay_changes(&before, &without_route, &route_destinations(&before));
         assert_eq!(messages, [format!("the route to {vtep} was removed")]);
         // This node has stopped sending to the peer, so the peer's route was not looked up.

@@ -21,7 +21,6 @@ use crate::{
         underlay::XfrmConflict,
         validate::ValidationError,
     },
-    diagnostic::ProblemCode,
 };
 
 fn compiled(desired: &DataPlane) -> Compiled {
