@@ -21,7 +21,7 @@ use crate::{
             token::{JoinToken, TokenHash, TokenParseError},
             trust::{RootDigest, TrustBundle},
         },
-        log::{tokens::JoinTokenError, wire},
+        log::tokens::JoinTokenError,
         member::{Contact, ContactError},
         names::{Labels, NodeName},
     },
@@ -153,11 +153,6 @@ pub enum JoinResponse {
 impl ControlMessage for JoinResponse {
     const NAME: &'static str = "join response";
     const MAX_LEN_BY_KIND: &'static [usize] = &[ViewUpdate::MAX_LEN + 64 * 1024, 64 * 1024];
-
-    #[inline(never)]
-    fn to_bytes(&self) -> Zeroizing<Vec<u8>> {
-        wire::encode(Self::VERSION, self)
-    }
 }
 
 /// The reason why a manager rejected a join.

@@ -18,6 +18,7 @@
 //! checks on the leader before a command is appended. [`new_cluster`] creates the first entry of
 //! the Raft log.
 
+pub mod grant_encoder;
 pub mod handler;
 pub mod join;
 pub mod member;

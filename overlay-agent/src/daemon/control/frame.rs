@@ -51,7 +51,15 @@ pub async fn send<M: ControlMessage>(
     message: &M,
     transfer: TransferTimeout,
 ) -> Result<(), FrameError> {
-    let body = message::encode(message)?;
+    send_encoded::<M>(stream, &message::encode(message)?, transfer).await
+}
+
+/// Like [`send`], but for a message of type `M` that is already encoded.
+pub async fn send_encoded<M: ControlMessage>(
+    stream: &mut (impl AsyncWrite + Unpin),
+    body: &[u8],
+    transfer: TransferTimeout,
+) -> Result<(), FrameError> {
     let len = u32::try_from(body.len()).map_err(|_| MessageError::TooLong {
         what: M::NAME,
         len: body.len(),
@@ -60,7 +68,7 @@ pub async fn send<M: ControlMessage>(
     let time = transfer.for_len(body.len());
     timeout(time, async {
         stream.write_all(&len.to_be_bytes()).await?;
-        stream.write_all(&body).await?;
+        stream.write_all(body).await?;
         stream.flush().await
     })
     .await

@@ -16,8 +16,9 @@ use futures_util::future::BoxFuture;
 use overlay_core::{
     cluster::id::NodeId,
     control::{
+        grant_encoder::GrantEncoder,
         handler::Caller,
-        join::{JoinRequest, JoinResponse},
+        join::{JoinGrant, JoinRequest, JoinResponse},
         member::{MemberRequest, MemberResponse},
         message::ControlMessage,
         raft::{RaftRequest, RaftResponse},
@@ -90,6 +91,7 @@ pub struct ControlServer {
     unauthenticated: Arc<ConnectionPermits<IpAddr>>,
     members: Arc<ConnectionPermits<NodeId>>,
     managers: Arc<ConnectionPermits<NodeId>>,
+    grants: Mutex<GrantEncoder>,
     /// When the last warning about a peer with an incompatible release was logged. These warnings
     /// are rate-limited, because any unauthenticated peer can trigger them.
     last_warning: Mutex<Option<Instant>>,
@@ -116,6 +118,7 @@ impl ControlServer {
             ),
             members: ConnectionPermits::new(limits.members, limits.per_member),
             managers: ConnectionPermits::new(limits.managers, limits.per_manager),
+            grants: Mutex::default(),
             last_warning: Mutex::new(None),
             tls,
             service: handler,
@@ -303,10 +306,20 @@ impl ControlServer {
         // A joining client is not authenticated yet, so it gets a shorter idle timeout than a
         // member.
         if let Some(request) = frame::receive(stream, transfer.base, transfer).await? {
-            let response = self.with_timeout(self.service.join(from, request)).await?;
-            frame::send(stream, &response, transfer).await?;
+            match self.with_timeout(self.service.join(from, request)).await? {
+                JoinResponse::Joined(grant) => {
+                    let encoded = self.encode_grant(&grant);
+                    frame::send_encoded::<JoinResponse>(stream, &encoded, transfer).await?;
+                }
+                rejection => frame::send(stream, &rejection, transfer).await?,
+            }
         }
         Ok(())
+    }
+
+    fn encode_grant(&self, grant: &JoinGrant) -> Vec<u8> {
+        let mut encoder = self.grants.lock().unwrap_or_else(PoisonError::into_inner);
+        encoder.encode(grant)
     }
 
     async fn serve_renewal(
