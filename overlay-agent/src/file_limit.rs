@@ -2,7 +2,7 @@
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// The same limit as in the systemd unit.
+/// The number of open files that the agent asks for. The systemd unit sets the same limit.
 const WANTED: u64 = 65_536;
 
 /// Raises the soft limit of open files as far as needed and allowed. A manager keeps a connection
