@@ -2,6 +2,8 @@
 //!
 //! The steps are those of [`encapsulate::to_peer`], including barrier 1. They are compiled into one
 //! function for this case, so that LLVM omits the other cases and keeps more values in registers.
+//!
+//! Such frames for a local endpoint only need the check in [`fits`].
 
 use aya_ebpf::{bindings::__sk_buff, helpers::bpf_redirect, programs::TcContext};
 use overlay_ebpf::abi::{Direction, DropReason, SentFlow};
@@ -25,6 +27,14 @@ use crate::programs::{
 #[inline(always)]
 pub fn send(ctx: &TcContext, target: &SentFlow) -> Option<i32> {
     OptionalVerdict(send_common_frame(ctx.skb.skb, target)).get()
+}
+
+/// Whether the frame is of the most common kind, is valid, and fits the network's MTU. A local
+/// endpoint can receive such a frame without the flow hash that the general path computes.
+#[inline(always)]
+pub fn fits(ctx: &TcContext, target: &SentFlow) -> bool {
+    inner_flow::parse_common(ctx, target.vni, &target.network)
+        .is_some_and(|flow| flow.packet_len <= target.network.mtu)
 }
 
 /// Global function behind [`send`]. Returns an [`OptionalVerdict`].

@@ -33,6 +33,7 @@ use super::{
 };
 use inner_flow::{InnerFlow, family};
 use next_hop::RouteError;
+pub use tx_cache::is_cached_without_services;
 
 /// Number of bytes that the program reads from a frame: the Ethernet header, an IPv6 header, and
 /// the start of a TCP, UDP or ICMPv6 header.
@@ -50,6 +51,10 @@ pub fn endpoint_tx(ctx: &TcContext) -> Result<i32, Drop> {
         && let Some(verdict) = fast_path::send(ctx, target)
     {
         return Ok(verdict);
+    }
+    if target.ifindex as i32 > 0 && fast_path::fits(ctx, target) {
+        // SAFETY: the helper has no preconditions.
+        return Ok(unsafe { bpf_redirect(target.ifindex, 0) } as i32);
     }
     let drop = |reason| Drop {
         vni: target.vni,

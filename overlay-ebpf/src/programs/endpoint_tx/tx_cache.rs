@@ -96,6 +96,18 @@ const fn stored_generation(flow: &SentFlow, generation: u64) -> u64 {
     }
 }
 
+/// Whether the cache shows that the network of this IPv4 frame has no services.
+#[inline(always)]
+pub fn is_cached_without_services(ctx: &TcContext) -> bool {
+    let key = frame::words(ctx, 0).and_then(|headers| FlowKey::ipv4(headers, ctx.ifindex()));
+    let flow = key.and_then(|key| maps::sent_flow(key.slot(FLOWS)).filter(|flow| flow.key == key));
+    flow.is_some_and(|flow| {
+        flow.network.flags & NetworkFlags::SERVICES == 0
+            && flow.generation != 0
+            && flow.generation == maps::generation()
+    })
+}
+
 /// Returns the index of the frame's cache entry, the entry, and the current generation. The
 /// generation is 0 if the frame cannot be cached.
 #[inline(always)]

@@ -14,7 +14,7 @@ use super::{
     parse::L3,
 };
 use crate::programs::{
-    device_flags,
+    device_flags, endpoint_tx,
     frame::{self, Frame as _, SkBuffFields as _},
     maps,
     subprog::Bool,
@@ -30,9 +30,17 @@ pub extern "C" fn is_destination(skb: *mut __sk_buff) -> Bool {
         return Bool::False;
     }
     let ctx = TcContext::new(skb);
+    let flags = device_flags::get(ctx.ifindex());
+    // The flow cache is cheaper than the two hash lookups. An endpoint with flags has used services,
+    // so the cache would rarely help.
+    if flags & (DeviceFlags::CLIENT | DeviceFlags::INGRESS | DeviceFlags::PUBLISHED) == 0
+        && endpoint_tx::is_cached_without_services(&ctx)
+    {
+        return Bool::False;
+    }
     match destination(&ctx) {
         Some(owner) => Bool::from(owner.mac == SERVICE_MAC),
-        None => Bool::from(device_flags::get(ctx.ifindex()) & DeviceFlags::PUBLISHED != 0),
+        None => Bool::from(flags & DeviceFlags::PUBLISHED != 0),
     }
 }
 
