@@ -2,6 +2,7 @@
 //! each module's name selects its test environment, as defined in `xtask/src/test/environments.rs`.
 
 mod arm64_image;
+mod counted_bridge;
 mod counted_flannel;
 mod counted_mesh;
 mod counted_paths;

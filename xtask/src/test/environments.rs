@@ -190,7 +190,7 @@ fn preferred(
     let guest = |flavour| move |kernel| TestEnvironment::Guest(flavour, kernel);
     match name {
         // Only the newest kernel has netkit, and system calls that are fast enough for Kubernetes.
-        "vm_netkit" | "encrypted_kubernetes" => {
+        "vm_netkit" | "counted_bridge" | "encrypted_kubernetes" => {
             return vec![TestEnvironment::Guest(flavour, Kernel::Newest)];
         }
         // This module needs QEMU, because user-mode Linux has only one CPU and no NIC.
