@@ -55,7 +55,7 @@ pub async fn read_xfrm(desired: &DataPlane, state: &mut KernelSnapshot) -> Resul
     Ok(())
 }
 
-/// Removes the routes to former peers from `state`, so that their absence is no difference.
+/// Removes the routes to former peers from `state`, so that an audit does not report them as drift.
 pub fn drop_former_routes(desired: &DataPlane, state: &mut KernelSnapshot) {
     let vteps: BTreeSet<_> = desired.peers.values().map(|peer| peer.vtep).collect();
     let marked = state.underlay.marked_routes.as_mut();

@@ -33,7 +33,7 @@ const LOG: &str = "overlay_agent::daemon::node::applier::path";
 
 type SaUsages = BTreeMap<(PeerIndex, SlotKey), SaUsage>;
 
-/// What the audit thread returns.
+/// The result of the audit thread.
 enum AuditResult {
     Nothing,
     /// The known state at the start of the audit, and a copy with the observed tables.
@@ -46,7 +46,7 @@ enum AuditResult {
 
 type Finished = io::Result<(Result<AuditResult, HostError>, Duration)>;
 
-/// What the caller has to do after an audit.
+/// A result of an audit that the caller must act on.
 pub enum AuditOutcome {
     /// The audit has found a difference, so a check is due.
     Drift,

@@ -12,7 +12,7 @@ const QUIET_PERIOD: Duration = Duration::from_millis(250);
 /// A check that was cancelled may delay changes after this multiple of the last check's duration.
 const PAUSE_FACTOR: u32 = 20;
 
-/// What has priority during a check.
+/// The priority of a check relative to new desired state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Priority {
     /// New desired state cancels the check.
