@@ -30,7 +30,7 @@ const LIMITS: Limits = Limits {
     backends: 1 << 20,
 };
 
-/// What [`ServiceState::update`] needs to know about the previous compilation.
+/// The inputs and reference counts that [`ServiceState::update`] keeps between compilations.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ServiceState {
     /// `None` if some entries were omitted, because any change can then make room for them.
