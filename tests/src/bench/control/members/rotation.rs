@@ -54,7 +54,7 @@ pub fn acknowledge_first_epoch(bench: &Bench<'_>) -> Result<bool> {
 /// packet is lost. Prints the time of each step, the memory use, and the worker's CPU time per peer.
 ///
 /// The worker gets each key and each acknowledgement only after it has installed the SAs for the
-/// previous one. It therefore cannot save work by batching them.
+/// previous message. The worker therefore cannot save work by batching.
 pub fn measure(bench: &mut Bench<'_>) -> Result<()> {
     bench.cluster.wait_for_ping("b", "a", NETWORK)?;
     let (_echo, stream) = bench.cluster.start_stream("b", "a", NETWORK)?;
