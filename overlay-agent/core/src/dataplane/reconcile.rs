@@ -171,7 +171,7 @@ pub struct KernelSnapshot {
     pub underlay: UnderlayState,
 }
 
-/// What one pass leaves for the next, so that planning costs work only for what has changed.
+/// Keeps the results of the previous pass, so that the next pass plans only the changes.
 #[derive(Debug, Default)]
 pub struct Planner {
     pub compiler: Compiler,

@@ -124,6 +124,15 @@ impl UnderlayState {
         }
     }
 
+    /// Returns a copy with the routes of `other`, so that the remaining fields can be compared.
+    pub fn with_routes_of(&self, other: &Self) -> Self {
+        Self {
+            routes: other.routes.clone(),
+            marked_routes: other.marked_routes.clone(),
+            ..self.clone()
+        }
+    }
+
     /// Whether packets on the device lack an Ethernet header.
     pub fn lacks_ethernet(&self, device: &str) -> bool {
         self.layer3.contains(device) || self.unsupported_link_layers.contains_key(device)

@@ -270,16 +270,25 @@ impl State {
     }
 }
 
-/// Whether the underlay states differ at most in their routes and in the shaping of endpoints.
+/// Whether the underlay states agree in everything that the peers' objects depend on, except for the
+/// routes. The fields that are listed here affect only single peers or the [`Local`] objects.
 fn has_same_host(old: &UnderlayState, new: &UnderlayState) -> bool {
-    let with_old_routes = || UnderlayState {
-        routes: old.routes.clone(),
-        marked_routes: old.marked_routes.clone(),
+    let without_local_changes = || UnderlayState {
+        devices: old.devices.clone(),
+        accept_ra: old.accept_ra.clone(),
+        not_forwarding: old.not_forwarding.clone(),
+        foreign_chains: old.foreign_chains.clone(),
+        gateway_accepts: old.gateway_accepts.clone(),
+        local_addresses: old.local_addresses.clone(),
+        route_conflicts: old.route_conflicts.clone(),
+        missing_endpoints: old.missing_endpoints.clone(),
         shaping: old.shaping.clone(),
-        ..new.clone()
+        steering: old.steering,
+        ..new.with_routes_of(old)
     };
     old == new
-        || (old.marked_routes.is_some() == new.marked_routes.is_some() && *old == with_old_routes())
+        || (old.marked_routes.is_some() == new.marked_routes.is_some()
+            && *old == without_local_changes())
 }
 
 /// Replaces the [`Local`] objects `old` in `objects` with `new`, except for the entries of the maps

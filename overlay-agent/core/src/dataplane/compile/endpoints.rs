@@ -20,7 +20,7 @@ use crate::{
     shared_map::SharedSet,
 };
 
-/// What the compiler remembers about the remote endpoints, in addition to their map entries.
+/// The compiler's state for the remote endpoints, in addition to their map entries.
 #[derive(Debug, Default)]
 pub struct Endpoints {
     /// The peers whose endpoints in unencrypted networks are unreachable and have no entries.

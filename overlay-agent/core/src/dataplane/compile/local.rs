@@ -80,7 +80,8 @@ impl Local {
     pub fn is_current(&self, old: Inputs<'_>, new: Inputs<'_>, observed: &Objects) -> bool {
         old.desired.local_endpoints == new.desired.local_endpoints
             && old.desired.probes == new.desired.probes
-            && old.underlay.shaping == new.underlay.shaping
+            && (old.underlay == new.underlay
+                || *old.underlay == new.underlay.with_routes_of(old.underlay))
             && native_xdp(observed).eq(&self.native_xdp)
             && self.has_same_routing(&old.desired.routing, &new.desired.routing)
     }
@@ -96,7 +97,7 @@ impl Local {
             kubernetes,
             chained,
         } = old;
-        // Of all services, only the published ones affect the objects of local endpoints.
+        // Only published services affect the objects of local endpoints.
         let changed = services.changed(&new.services);
         let parts = changed.flat_map(|id| services.get(id).iter().chain(new.services.get(id)));
         let mut published = parts.filter(|part| !part.published.is_empty());

@@ -79,7 +79,7 @@ impl<'a> PeerPlan<'a> {
 }
 
 impl<'a> Inputs<'a> {
-    /// Returns `None` if there is no such peer.
+    /// Returns `None` if the data plane has no peer with this index.
     pub fn plan_peer(self, index: PeerIndex, problems: &mut Vec<Problem>) -> Option<PeerPlan<'a>> {
         let peer = self.desired.peers.get(&index)?;
         let subject = || ProblemSubject::Peer(peer.index, peer.name.clone());

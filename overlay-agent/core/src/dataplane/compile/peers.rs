@@ -23,7 +23,7 @@ use crate::{
     shared_map::{SharedMap, SharedSet},
 };
 
-/// What the compiler remembers about the peers, in addition to their objects.
+/// The compiler's state for the peers, in addition to their objects.
 #[derive(Debug, Default)]
 pub struct Peers {
     pub summary: SummaryCounts,

@@ -176,7 +176,13 @@ impl Edit {
                 };
                 underlay.shaping = [(device, shaping)].into();
             }
-            24 => underlay.missing_endpoints = [device].into(),
+            24 => match choice {
+                0..4 => underlay.missing_endpoints = [device].into(),
+                4..6 => _ = underlay.devices.insert(format!("veth{host}")),
+                6..8 => underlay.disable_xfrm = [format!("eth{}", host % 3)].into(),
+                8..10 => underlay.foreign_chains.clear(),
+                _ => underlay.local_addresses = [address(host)].into(),
+            },
             _ => {}
         }
     }

@@ -31,7 +31,7 @@ pub struct Event {
     pub change: fn(&mut DataPlane),
 }
 
-/// The common changes. They must be applied in order, and together they undo each other.
+/// The common changes. Applying all events in order restores the initial data plane.
 pub const EVENTS: [Event; 11] = [
     Event {
         name: "peer joins",
