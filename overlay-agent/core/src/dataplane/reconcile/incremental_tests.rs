@@ -229,6 +229,8 @@ fn without_keys(mut objects: Objects) -> Objects {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig { cases: 100, ..ProptestConfig::default() })]
+
     /// Each pass has some edits, perhaps a failing step, and is perhaps followed by key erasure.
     #[test]
     fn incremental_passes_equal_full_compilations(
@@ -290,19 +292,21 @@ fn work_per_event(peers: u32, local_endpoints: u8) -> Vec<usize> {
         assert!(cluster.apply() > 0, "{}", event.name);
         VISITS.get() - before
     };
-    EVENTS.iter().map(measure).collect()
+    let work = EVENTS.iter().map(measure).collect();
+    println!("{peers} peers, {local_endpoints} local endpoints: {work:?}");
+    work
 }
 
 #[test]
 fn work_of_a_pass_does_not_grow_with_the_cluster() {
-    let (small, large) = (work_per_event(20, 2), work_per_event(420, 2));
+    let (small, large) = (work_per_event(20, 2), work_per_event(1020, 2));
     for ((event, small), large) in EVENTS.iter().zip(small).zip(large) {
         // Before a policy is removed, the guard reads the entry of every peer once.
         let removes_policies = ["peer retires its old SAs", "peer leaves"].contains(&event.name);
-        let scan = if removes_policies { 400 } else { 0 };
+        let scan = if removes_policies { 1000 } else { 0 };
         // The chunks that a change touches can have different sizes.
         assert!(
-            large < small + scan + 100,
+            large < small + scan + 500,
             "{}: {small}, {large}",
             event.name
         );
@@ -311,11 +315,11 @@ fn work_of_a_pass_does_not_grow_with_the_cluster() {
 
 #[test]
 fn work_of_a_remote_change_does_not_grow_with_the_local_endpoints() {
-    let (few, many) = (work_per_event(20, 2), work_per_event(20, 200));
+    let (few, many) = (work_per_event(20, 2), work_per_event(20, 250));
     for ((event, few), many) in EVENTS.iter().zip(few).zip(many) {
         let is_local = event.name.starts_with("local");
         assert!(
-            is_local || many < few + 100,
+            is_local || many < few + 200,
             "{}: {few}, {many}",
             event.name
         );

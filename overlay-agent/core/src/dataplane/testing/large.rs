@@ -32,7 +32,7 @@ pub struct Event {
 }
 
 /// The common changes. Applying all events in order restores the initial data plane.
-pub const EVENTS: [Event; 11] = [
+pub const EVENTS: [Event; 13] = [
     Event {
         name: "peer joins",
         change: |it| set_peer(it, &[0], 0),
@@ -46,12 +46,20 @@ pub const EVENTS: [Event; 11] = [
         change: |it| set_service(it, 2, &[2, NEWCOMER]),
     },
     Event {
-        name: "backend's endpoint disappears",
+        name: "service loses a backend",
+        change: |it| set_service(it, 2, &[2]),
+    },
+    Event {
+        name: "remote endpoint disappears",
         change: |it| _ = it.remote_endpoints.remove(&endpoint(NEWCOMER, 0)),
     },
     Event {
-        name: "service loses a backend",
-        change: |it| set_service(it, 2, &[2]),
+        name: "backend's endpoint disappears",
+        change: |it| _ = it.remote_endpoints.remove(&endpoint(2, 0)),
+    },
+    Event {
+        name: "backend's endpoint returns",
+        change: |it| _ = it.remote_endpoints.insert(endpoint(2, 0)),
     },
     Event {
         name: "local endpoint is attached",
