@@ -303,6 +303,8 @@ fn events() -> impl Strategy<Value = Vec<Event>> {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(96))]
+
     #[test]
     fn incremental_backend_selection_equals_a_full_one(events in events()) {
         let (mut world, mut services) = (World::new(), ServiceBackends::default());

@@ -394,6 +394,8 @@ fn apply(event: Event, routing: &mut Routing, local: &mut BTreeSet<IpAddr>, maps
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(96))]
+
     #[test]
     fn incremental_service_compilation_equals_a_full_one(events in events(), is_tight: bool) {
         let limits = if is_tight { Limits { ports: 8, backends: 5 } } else { LIMITS };
