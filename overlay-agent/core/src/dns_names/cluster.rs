@@ -40,7 +40,7 @@ impl ClusterNames {
             || (self.up.contains(node) && !self.members.get(node).is_some_and(is_failing))
     }
 
-    /// Returns the virtual addresses of the service `name`, or none if there is no such service.
+    /// Returns the virtual addresses of the service `name`. An unknown service has none.
     pub fn service_addresses(&self, vni: Vni, name: &str) -> &[IpAddr] {
         let service = self.services.service(vni, name);
         service.map_or(&[], |it| it.attributes.addresses.as_slice())

@@ -107,8 +107,8 @@ impl AcceptedEndpoints {
         })
     }
 
-    /// Replaces the endpoints of `owners` with the valid ones among those that they have
-    /// `announced`, and returns the rejected ones. `local_macs` holds the MAC addresses of this
+    /// Replaces the endpoints of `owners` with their valid `announced` endpoints, and
+    /// returns the rejected endpoints. `local_macs` holds the MAC addresses of this
     /// node's endpoints.
     ///
     /// `owners` must include every node that competes with one of them for a MAC address. The result

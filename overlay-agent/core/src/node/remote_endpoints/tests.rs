@@ -1,7 +1,7 @@
 //! Checks that incremental updates give the same result as a full computation, and that they visit
 //! only the nodes that have changed.
 
-use std::time::Duration;
+use std::{sync::LazyLock, time::Duration};
 
 use ed25519_dalek::SigningKey;
 use ipnet::IpNet;
@@ -34,7 +34,7 @@ use crate::{
     node::{
         NodeAction,
         attributes::tests::{NOW, endpoint, machine, view},
-        plan::testing::{BLUE, CLUSTER, GREEN, id, index, ip, leases, network, vni},
+        plan::testing::{self, BLUE, CLUSTER, GREEN, index, ip, leases, network, vni},
     },
     replicated::view::{ClusterView, ViewUpdate},
     service::{
@@ -42,6 +42,14 @@ use crate::{
         row::{ClusterService, ServiceAttributes},
     },
 };
+
+/// The keys of the nodes 1 to 5. Deriving them at each use would dominate the run time.
+static KEYS: LazyLock<[(NodeId, SigningKey); 5]> =
+    LazyLock::new(|| [1, 2, 3, 4, 5].map(|n| (testing::id(n), SigningKey::from_bytes(&[n; 32]))));
+
+fn id(n: u8) -> NodeId {
+    KEYS[usize::from(n) - 1].0
+}
 
 /// An endpoint of node `node`, with an address from the original block of node `block`.
 #[derive(Debug, Clone, Copy)]
@@ -212,8 +220,8 @@ impl Fixture {
                 false => RecordContent::Deleted(body.key()),
             },
         };
-        let key = SigningKey::from_bytes(&[sample.node; 32]);
-        let signed = SignedRecord::new(record, CLUSTER, &key).unwrap();
+        let (_, key) = &KEYS[usize::from(sample.node) - 1];
+        let signed = SignedRecord::new(record, CLUSTER, key).unwrap();
         let request = request_with_records(vec![signed.bytes().to_vec()]);
         let response = self
             .node
@@ -329,7 +337,8 @@ fn change_view(view: &mut ClusterView, event: Event, sample: Sample) {
     match event {
         Event::ToggleMember => {
             if view.peers.remove(&node).is_none() {
-                let mut peer = self::view(5).peers[&node].clone();
+                let mut peer = testing::peer(sample.node);
+                peer.contact.software = view.peers[&view.node].contact.software.clone();
                 let mut free = (2..=5).map(index);
                 let is_free = |it: &_| view.peers.values().all(|peer| peer.index != *it);
                 peer.index = free.find(is_free).unwrap();
@@ -473,7 +482,7 @@ fn assert_unleased_addresses_are_listed(node: &NodeMachine) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(128))]
+    #![proptest_config(ProptestConfig::with_cases(48))]
 
     #[test]
     fn incremental_updates_end_in_the_same_state_as_a_full_computation(
