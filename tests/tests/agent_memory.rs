@@ -151,6 +151,10 @@ fn memory_per_peer_during_rotation_is_within_budget() -> Result<()> {
         let now = start + Duration::from_secs(60 + u64::from(round));
         exchange_messages(&mut machine, &mut peers, &mut retained, now, &mut rng)?;
     }
+    // The next data plane has no keys, and shares its peers with the state machine.
+    let now = start + Duration::from_secs(61 + u64::from(ROUNDS));
+    machine.set_host_settings(HostSettings::default(), now, &mut rng);
+    exchange_messages(&mut machine, &mut peers, &mut retained, now, &mut rng)?;
     drop(peers);
     let sas = retained.desired.peers.values().map(|peer| peer.sas.len());
     ensure!(sas.eq((0..PEER_COUNT).map(|_| 16)), "some SAs are missing");
@@ -310,14 +314,13 @@ fn exchange_messages(
             }
             NodeAction::Apply {
                 attempt,
-                mut data_plane,
+                data_plane,
             } => {
                 let mut all = SharedSet::default();
-                for peer in data_plane.peers.values_mut() {
-                    for sa in &mut peer.sas {
+                for peer in data_plane.peers.values() {
+                    for sa in &peer.sas {
                         let (direction, slot) = (sa.direction, sa.slot);
                         all.insert((peer.index, SlotKey { direction, slot }, sa.lane));
-                        sa.keying = Keying::Adopted;
                     }
                 }
                 machine.handle_applied(attempt, &all, now, rng);
