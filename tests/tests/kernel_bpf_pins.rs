@@ -338,7 +338,6 @@ fn bpf_pins_of_release_0_2_are_opened_and_taken_over() {
             map::FLOW_LEASE,
             map::GENERATION,
             map::NEXT_HOPS,
-            map::PEER_COUNTERS,
             map::RECEIVED_FLOWS,
             map::SAMPLES,
             map::SENT_FLOWS,

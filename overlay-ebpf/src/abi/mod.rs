@@ -50,7 +50,7 @@ pub use port_range::PortRangeKey;
 pub use recent::{RecentTuples, Record};
 pub use security_association::{SaDirection, SecurityAssociation, SecurityAssociationKey};
 pub use service::{BackendKey, BackendStatsKey, GATEWAY_MAC, Ip, SERVICE_MAC, Service, ServiceKey};
-pub use stats::{CounterKey, IndexedPeerStats, PacketCount, PeerStats};
+pub use stats::{CounterKey, PacketCount, PeerStats};
 #[allow(deprecated)]
 pub use {event::SHOWN, ids::NoMacAddr};
 
@@ -73,7 +73,6 @@ pub mod map {
     pub const SAS: &str = "sas";
     pub const DROPS: &str = "drops";
     pub const PEER_STATS: &str = "peer_stats";
-    pub const PEER_COUNTERS: &str = "peer_counters";
     pub const EVENTS: &str = "events";
     pub const SAMPLES: &str = "samples";
     pub const WATCH: &str = "watch";
@@ -106,7 +105,7 @@ pub mod map {
     pub const PUBLISHED_PORTS: &str = "published_ports";
 
     /// The names of all maps in the BPF object, in the order in which a packet's path uses them.
-    pub const ALL: [&str; 44] = [
+    pub const ALL: [&str; 43] = [
         CONFIG,
         GENERATION,
         SENT_FLOWS,
@@ -142,7 +141,6 @@ pub mod map {
         MEMBERSHIPS,
         DROPS,
         PEER_STATS,
-        PEER_COUNTERS,
         EVENTS,
         SAMPLES,
         WATCH,

@@ -120,8 +120,8 @@ pub const fn lane(hash: u32, lanes: u8) -> u8 {
 /// Adjusts a TCP flow's hash for a segment with these flags, so that [`lane`] sends a SYN or SYN-ACK
 /// on a lane without GRO.
 ///
-/// GRO never merges such a segment. The change of lanes reorders nothing, because the sender waits
-/// for the reply before it sends the next segment.
+/// GRO never merges such a segment. Without TCP Fast Open, the change of lanes reorders nothing,
+/// because the sender waits for the reply before it sends the next segment.
 #[inline(always)]
 pub const fn for_tcp_segment(hash: u32, flags: u8) -> u32 {
     hash & !((flags & tcp::SYN != 0) as u32 * TCP_BIT)

@@ -16,11 +16,11 @@ use aya_ebpf::{
 use overlay_ebpf::abi::{
     ABI_VERSION, Address, AddressKey, BackendKey, BackendStatsKey, Config, Connection,
     ConnectionKeys, CountedFlow, CountedFlowKey, CountedPacket, CounterKey, Counting, DeviceFlags,
-    Endpoint, EndpointKey, FLOWS, FRAGMENTS, FloodKey, FloodTarget, FlowLease, GATEWAY_MAC,
-    IndexedPeerStats, Ip, LocalPort, LocalPortKey, Membership, MembershipKey, NEXT_HOPS, Network,
-    NetworkKey, NextHop, PacketCount, Peer, PeerKey, PeerStats, PortRangeKey, PrefixKey, Quota,
-    ReceivedFlow, RecentTuples, SERVICE_MAC, SecurityAssociation, SecurityAssociationKey, SentFlow,
-    Service, ServiceKey, TotalUsage, Translation, Vtep, VtepKey, Watch,
+    Endpoint, EndpointKey, FLOWS, FRAGMENTS, FloodKey, FloodTarget, FlowLease, GATEWAY_MAC, Ip,
+    LocalPort, LocalPortKey, Membership, MembershipKey, NEXT_HOPS, Network, NetworkKey, NextHop,
+    PacketCount, Peer, PeerKey, PeerStats, PortRangeKey, PrefixKey, Quota, ReceivedFlow,
+    RecentTuples, SERVICE_MAC, SecurityAssociation, SecurityAssociationKey, SentFlow, Service,
+    ServiceKey, TotalUsage, Translation, Vtep, VtepKey, Watch,
 };
 
 /// Map flag: allocate memory as entries are added, not for the maximum size in advance.
@@ -109,9 +109,6 @@ static MEMBERSHIPS: HashMap<MembershipKey, Membership, 64, NO_PREALLOC> = HashMa
 static DROPS: PerCpuHashMap<CounterKey, PacketCount, 512> = PerCpuHashMap::new();
 #[btf_map(name = "peer_stats")]
 static PEER_STATS: PerCpuHashMap<PeerKey, PeerStats, 64, NO_PREALLOC> = PerCpuHashMap::new();
-#[btf_map(name = "peer_counters")]
-static PEER_COUNTERS: PerCpuArray<IndexedPeerStats, { IndexedPeerStats::ENTRIES }> =
-    PerCpuArray::new();
 /// Sampled drop events. The ring buffers have no value type, because libbpf rejects one that does.
 #[btf_map(name = "events")]
 pub static EVENTS: RingBuf<(), 4096> = RingBuf::new();
@@ -404,23 +401,10 @@ pub fn count_drop(key: &CounterKey, bytes: u64) {
     }
 }
 
-/// Returns this CPU's counters for a peer. The array costs a tenth of a lookup in the hash map.
-#[inline(always)]
-fn peer_stats(peer: u32) -> Option<*mut PeerStats> {
-    let entry = PEER_COUNTERS.get_ptr_mut(IndexedPeerStats::index(peer))?;
-    // SAFETY: the pointer refers to this CPU's value in the map.
-    unsafe {
-        if (*entry).peer == peer {
-            return Some(&raw mut (*entry).stats);
-        }
-    }
-    PEER_STATS.get_ptr_mut(PeerKey { peer })
-}
-
 /// Counts a frame sent to a peer.
 #[inline(always)]
 pub fn count_tx(peer: u32, bytes: u32) {
-    if let Some(stats) = peer_stats(peer) {
+    if let Some(stats) = PEER_STATS.get_ptr_mut(PeerKey { peer }) {
         // SAFETY: the value belongs to this CPU, and BPF programs do not preempt each other.
         unsafe {
             (*stats).tx_packets += 1;
@@ -452,7 +436,7 @@ pub fn count_decrypted(bytes: u32) {
 /// Counts a frame accepted from a peer.
 #[inline(always)]
 pub fn count_rx(peer: u32, bytes: u32) {
-    if let Some(stats) = peer_stats(peer) {
+    if let Some(stats) = PEER_STATS.get_ptr_mut(PeerKey { peer }) {
         // SAFETY: the value belongs to this CPU, and BPF programs do not preempt each other.
         unsafe {
             (*stats).rx_packets += 1;

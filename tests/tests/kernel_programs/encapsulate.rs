@@ -2,7 +2,7 @@
 //! to a peer.
 
 use overlay_ebpf::{
-    abi::{IndexedPeerStats, NetworkFlags, PeerKey, ids::mapped},
+    abi::{NetworkFlags, PeerKey, ids::mapped},
     packet::{flow, tcp},
 };
 use overlay_tests::testrun::{
@@ -114,7 +114,6 @@ pub fn rows() -> Vec<Row> {
     }
     rows.extend(lane_rows());
     rows.extend(syn_rows());
-    rows.push(shared_counter_index_row());
     rows.extend(local_delivery_rows());
     rows.extend(stale_mac_rows());
     rows.extend(unreachable_peer_rows());
@@ -144,26 +143,6 @@ fn syn_rows() -> Vec<Row> {
         }
     }
     rows
-}
-
-fn shared_counter_index_row() -> Row {
-    let other = PEER4 + IndexedPeerStats::ENTRIES as u32;
-    let inner = udp4(A, C, &Ipv4Fields::default(), 7, 9, 30);
-    tx(
-        "peers with the same index in peer_counters are counted separately",
-        &inner.frame,
-    )
-    .with_maps(|fixture| {
-        let peer = fixture.maps.peers[&PeerKey { peer: PEER4 }];
-        fixture.maps.peers.insert(PeerKey { peer: other }, peer);
-        let endpoints = fixture.maps.endpoints.values_mut();
-        for endpoint in endpoints.filter(|endpoint| endpoint.peer == PEER4) {
-            endpoint.peer = other;
-        }
-    })
-    .redirects(outer4(TO_NIC4, PLAIN, &inner))
-    .leaves_marked(0, ORIGIN_PLAINTEXT)
-    .sent(other, inner.frame.len())
 }
 
 fn lane_rows() -> Vec<Row> {

@@ -7,7 +7,6 @@ use overlay_ebpf::abi::{CounterKey, Direction, DropReason, PacketCount, PeerKey,
 
 use super::{
     error::BpfError,
-    indexed_counters::IndexedCounters,
     pin_root::PinRoot,
     table::{for_each_entry, from_array, to_array},
 };
@@ -46,25 +45,20 @@ impl DropCounters {
 }
 
 /// Returns the frames and bytes exchanged with each peer of the data plane pinned at `root`. Unlike
-/// [`super::PinnedBpf::peer_stats`], this opens only the maps with the counters.
+/// [`super::PinnedBpf::peer_stats`], this opens only one map.
 pub fn peer_stats(root: &Path) -> Result<BTreeMap<PeerKey, PeerStats>, BpfError> {
     PeerCounters::open(&PinRoot::new(root))?.read()
 }
 
-/// The maps `peer_stats` and `peer_counters`: frames and bytes exchanged with each peer.
+/// The `peer_stats` map: frames and bytes exchanged with each peer.
 #[derive(Debug)]
 pub(super) struct PeerCounters {
     data: PerCpu<PEER_KEY_SIZE, PEER_STATS_SIZE>,
-    /// `None` if the data plane was loaded by a release before 0.5.
-    indexed: Option<IndexedCounters>,
 }
 
 impl PeerCounters {
     pub(super) fn open(pins: &PinRoot) -> Result<Self, BpfError> {
-        Ok(Self {
-            data: PerCpu::open(pins, map::PEER_STATS)?,
-            indexed: IndexedCounters::open(pins)?,
-        })
+        PerCpu::open(pins, map::PEER_STATS).map(|data| Self { data })
     }
 
     pub(super) fn read(&self) -> Result<BTreeMap<PeerKey, PeerStats>, BpfError> {
@@ -73,44 +67,29 @@ impl PeerCounters {
             let peer: PeerKey = from_array(map::PEER_STATS, "key", key, key)?;
             let mut sum = PeerStats::default();
             for value in values {
-                add(&mut sum, &from_array(map::PEER_STATS, "value", key, value)?);
+                let stats: PeerStats = from_array(map::PEER_STATS, "value", key, value)?;
+                sum.tx_packets += stats.tx_packets;
+                sum.tx_bytes += stats.tx_bytes;
+                sum.rx_packets += stats.rx_packets;
+                sum.rx_bytes += stats.rx_bytes;
             }
             peers.push((peer, sum));
             Ok(())
         })?;
-        let mut peers: BTreeMap<_, _> = peers.into_iter().collect();
-        if let Some(indexed) = &self.indexed {
-            indexed.for_each(|entry| {
-                if let Some(sum) = peers.get_mut(&PeerKey { peer: entry.peer }) {
-                    add(sum, &entry.stats);
-                }
-            })?;
-        }
-        Ok(peers)
+        Ok(peers.into_iter().collect())
     }
 
     /// Creates zeroed counters for a peer. Existing counters are left unchanged.
     pub(super) fn create(&mut self, key: &PeerKey) -> Result<(), BpfError> {
-        self.data.create(to_array(key), "peers")?;
-        (self.indexed.as_mut()).map_or(Ok(()), |indexed| indexed.assign(key.peer))
+        self.data.create(to_array(key), "peers")
     }
 
     pub(super) fn delete(&mut self, key: &PeerKey) -> Result<(), BpfError> {
-        if let Some(indexed) = &mut self.indexed {
-            indexed.release(key.peer)?;
-        }
         self.data.delete(&to_array(key))
     }
 }
 
-fn add(sum: &mut PeerStats, stats: &PeerStats) {
-    sum.tx_packets += stats.tx_packets;
-    sum.tx_bytes += stats.tx_bytes;
-    sum.rx_packets += stats.rx_packets;
-    sum.rx_bytes += stats.rx_bytes;
-}
-
-pub(super) fn possible_cpus() -> Result<usize, BpfError> {
+fn possible_cpus() -> Result<usize, BpfError> {
     aya::util::nr_cpus()
         .map_err(|(path, error)| BpfError::io("read the number of CPUs from", path)(error))
 }

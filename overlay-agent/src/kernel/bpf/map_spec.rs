@@ -56,7 +56,6 @@ fn abi_shape(name: &str) -> (bpf_map_type, usize, usize) {
         map::MEMBERSHIPS => hash::<abi::MembershipKey, abi::Membership>(),
         map::DROPS => per_cpu::<abi::CounterKey, abi::PacketCount>(),
         map::PEER_STATS => per_cpu::<abi::PeerKey, abi::PeerStats>(),
-        map::PEER_COUNTERS => cache::<abi::IndexedPeerStats>(),
         map::FLOW_LEASE => (ARRAY, size_of::<u32>(), size_of::<abi::FlowLease>()),
         map::EVENTS | map::SAMPLES | map::CAPTURED => (RINGBUF, 0, 0),
         map::WATCH => (ARRAY, size_of::<u32>(), size_of::<abi::Watch>()),
@@ -261,8 +260,6 @@ mod tests {
                 map::DECRYPTED,
                 map::RECEIVED_FLOWS,
                 map::DROPS,
-                // A peer without an entry in this map is counted in `peer_stats`.
-                map::PEER_COUNTERS,
                 map::SAMPLES,
                 map::WATCH,
                 map::CAPTURED,

@@ -27,7 +27,6 @@ mod generation;
 mod grace;
 mod growth;
 mod hook;
-mod indexed_counters;
 mod instruction;
 mod loader;
 mod lock;

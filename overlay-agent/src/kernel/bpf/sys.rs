@@ -343,7 +343,7 @@ pub(super) struct Batch {
 
 /// Reads a batch of entries from an array or hash map, starting at `cursor`. Hash buckets are read
 /// whole, and the call fails with `ENOSPC` if the first bucket does not fit into the buffers. An
-/// entry of a per-CPU map fills one element of `values` for each possible CPU.
+/// entry of a per-CPU hash map fills one element of `values` for each possible CPU.
 pub(super) fn batch_read<const KS: usize, const VS: usize>(
     map: BorrowedFd<'_>,
     cursor: Option<u32>,
@@ -368,10 +368,7 @@ pub(super) fn batch_read<const KS: usize, const VS: usize>(
     let values_per_entry =
         if is(bpf_map_type::BPF_MAP_TYPE_HASH) || is(bpf_map_type::BPF_MAP_TYPE_ARRAY) {
             1
-        } else if (is(bpf_map_type::BPF_MAP_TYPE_PERCPU_HASH)
-            || is(bpf_map_type::BPF_MAP_TYPE_PERCPU_ARRAY))
-            && VS.is_multiple_of(8)
-        {
+        } else if is(bpf_map_type::BPF_MAP_TYPE_PERCPU_HASH) && VS.is_multiple_of(8) {
             // The kernel pads each CPU's value to a multiple of eight bytes.
             aya::util::nr_cpus().map_err(|(_, error)| error)?
         } else {
