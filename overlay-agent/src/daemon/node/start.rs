@@ -79,8 +79,11 @@ use crate::{
     },
 };
 
-/// Maximum time that a starting node waits for the managers to send the current cluster view.
-const VIEW_REFRESH_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum time that a starting worker waits for the managers to send the current cluster view.
+/// Containers cannot attach during this time.
+const WORKER_REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
+/// A starting manager waits longer, because it may first need an election and replay its Raft log.
+const MANAGER_REFRESH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of worker tasks that send queued calls to peers. Each worker serves one peer at a time.
 const CALL_WORKERS: usize = 16;
 /// Interval between passes that close idle connections to peers.
@@ -462,9 +465,13 @@ fn empty_data_plane(setup: &NodeSetup) -> Result<DataPlane, StartError> {
 /// Updates the stored view from the managers, because the previous agent may have configured the
 /// kernel from a newer view. Leaves `view` unchanged if no manager responds in time.
 async fn refresh_view(view: &mut ClusterView, upstream: &Upstream) {
+    let limit = match view.peers.get(&view.node).map(|own| own.role) {
+        Some(Role::Manager) => MANAGER_REFRESH_TIMEOUT,
+        _ => WORKER_REFRESH_TIMEOUT,
+    };
     let started = std::time::Instant::now();
-    while started.elapsed() < VIEW_REFRESH_TIMEOUT {
-        let remaining = VIEW_REFRESH_TIMEOUT.saturating_sub(started.elapsed());
+    while started.elapsed() < limit {
+        let remaining = limit.saturating_sub(started.elapsed());
         let have = Some(view.version);
         let pulled = async {
             // A starting local manager may not have applied its whole Raft log yet, so its view
