@@ -164,8 +164,9 @@ impl<R: MemberKeyLookup> Gossip<R> {
         if take_if_due(&mut self.timers.next_gossip, |at| *at, now).is_some() {
             self.timers.last_gossip = now;
             // A full queue evicts records before their last transmission. The other nodes' queues
-            // are full too, so this node may have missed a record.
-            if self.membership.record_backlog() > NEARLY_FULL {
+            // are full too, so this node may have missed a record. An isolated node keeps backing
+            // off, because its queue stays full until a member returns.
+            if self.membership.record_backlog() > NEARLY_FULL && !self.membership.up().is_empty() {
                 let soon = now + self.jittered(MIN_SYNC_INTERVAL);
                 self.timers.schedule_sync(soon, None);
             }
