@@ -76,7 +76,7 @@ impl ViewSync {
         self.handle_update(update).await
     }
 
-    /// Applies a view update from the managers. Fetches the full view if a delta does not start at
+    /// Applies a view update from the managers. Fetches another update if a delta does not start at
     /// this node's version.
     async fn handle_update(
         &self,
@@ -93,12 +93,16 @@ impl ViewSync {
         };
         let time = self.reporter.wall_time();
         *self.managers_last_seen() = Some(time);
-        let result = match self.apply_update(update) {
-            Err(ViewUpdateError::Gap { .. }) => {
-                self.apply_update(self.upstream.pull_view(None).await?)
-            }
-            result => result,
-        };
+        let mut result = self.apply_update(update);
+        // A gap usually means that a fetch has overtaken a delayed long poll. That is common while
+        // a manager is busy, so the full view is the last resort.
+        for wants_delta in [true, true, false] {
+            let Err(ViewUpdateError::Gap { known, .. }) = result else {
+                break;
+            };
+            let have = wants_delta.then_some(known);
+            result = self.apply_update(self.upstream.pull_view(have).await?);
+        }
         result.map_err(|error| {
             // The manager is lagging or belongs to another cluster, so use a different manager next
             // time.
