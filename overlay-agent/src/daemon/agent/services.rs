@@ -118,7 +118,7 @@ impl ServiceApi {
         };
         check_published(&runtime, slice::from_ref(&service))?;
         let _guard = self.service_address_lock.lock().await;
-        let mut used = BTreeSet::new();
+        let (mut used, mut has_endpoint_addresses) = (BTreeSet::new(), false);
         for attempt in 1.. {
             let write = manager.with_log(|log| {
                 let log = log.ok_or_else(ApiError::not_member)?;
@@ -146,8 +146,9 @@ impl ServiceApi {
             // An endpoint has an address outside the leased blocks only after a backup was restored.
             // Collecting the addresses of all endpoints is too slow to do for every service.
             let chosen = &service.attributes.addresses;
-            if attempt == 1 && runtime.read(|machine| machine.uses_any(network.vni, chosen)) {
-                used = runtime.read(|machine| machine.used_addresses(network.vni));
+            if !has_endpoint_addresses && runtime.read(|it| it.uses_any(network.vni, chosen)) {
+                used.extend(runtime.read(|machine| machine.used_addresses(network.vni)));
+                has_endpoint_addresses = true;
                 continue;
             }
             check_rows_supported(&runtime)?;
