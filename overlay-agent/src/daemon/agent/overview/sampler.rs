@@ -11,6 +11,7 @@ use std::{
 };
 
 use overlay_core::probe::{PathId, PathKind};
+use overlay_ebpf::abi::Vni;
 use overlay_protocols::overview::{
     flow_counters::{AddressOwner, AddressOwners, FlowSnapshot},
     flows, per_second, traffic,
@@ -316,7 +317,7 @@ impl FlowCounter {
         let addresses_in_use = counts.addresses();
         self.owners
             .retain(|address, _| addresses_in_use.contains(address));
-        let mut note = |vni: overlay_ebpf::abi::Vni, address, owner: &dyn Fn() -> AddressOwner| {
+        let mut note = |vni: Vni, address, owner: &dyn Fn() -> AddressOwner| {
             if addresses_in_use.contains(&(vni.get(), address)) {
                 self.owners.insert((vni.get(), address), owner());
             }
@@ -326,9 +327,12 @@ impl FlowCounter {
                 name: name.to_owned(),
                 node,
             };
-            for (node, other) in machine.accepted_endpoints().endpoints() {
-                for address in &other.ips {
-                    note(other.vni, *address, &|| endpoint(&other.name, *node));
+            let remote = machine.accepted_endpoints();
+            for &(vni, address) in &addresses_in_use {
+                if let Ok(vni) = Vni::new(vni)
+                    && let Some((node, other)) = remote.by_address(vni, address)
+                {
+                    note(vni, address, &|| endpoint(&other.name, *node));
                 }
             }
             for own in machine.endpoints().iter() {
