@@ -30,6 +30,8 @@ impl BackendMonitor {
     /// Follows the backends until the node stops. The backends that exist at startup cause no events.
     pub(in crate::daemon::node) async fn watch_backends(self: Arc<Self>) {
         let mut outcomes = self.machine.outcomes();
+        // The node may be synced already, and the first change must not become the baseline.
+        outcomes.mark_changed();
         let mut previous: Option<Arc<Snapshot>> = None;
         while outcomes.changed().await.is_ok() {
             if !self.machine.read(NodeMachine::is_synced) {
