@@ -63,6 +63,7 @@ impl<R: MemberKeyLookup> Gossip<R> {
         // Fail before records are stored, because an error would drop the actions that report them.
         sync.initiator.check_rounds()?;
         let progress = sync.initiator.receive(response, &self.store)?;
+        self.timers.last_sync_response = now;
         self.extend_catch_up(now);
         sync.down.extend(progress.down);
         sync.has_new_records |=

@@ -350,7 +350,7 @@ fn sync_is_members_only_and_rate_limited_per_member() {
         .expect_err("the peer is not a member");
     assert_eq!(error, SyncError::NotMember(non_member));
     let mut count_accepted = |peer| {
-        (0..1000)
+        (0..SYNC_REQUEST_RATE.burst + 10)
             .filter(|_| one.handle_sync_request(at(0), peer, &request).is_ok())
             .count()
     };

@@ -48,6 +48,7 @@ pub(super) struct GossipTimers {
     next_gossip: Option<Instant>,
     last_gossip: Instant,
     pub next_sync: Instant,
+    pub last_sync_response: Instant,
     /// The peer for the next anti-entropy exchange. If `None`, a random peer is chosen.
     pub sync_peer: Option<NodeId>,
     /// Members that went down and have not come back.
@@ -70,6 +71,7 @@ impl GossipTimers {
             next_gossip: None,
             last_gossip: now,
             next_sync: now,
+            last_sync_response: now,
             sync_peer: None,
             down: BTreeSet::new(),
             synced: false,
@@ -163,13 +165,7 @@ impl<R: MemberKeyLookup> Gossip<R> {
         self.apply_effects(now, effects, &mut actions);
         if take_if_due(&mut self.timers.next_gossip, |at| *at, now).is_some() {
             self.timers.last_gossip = now;
-            // A full queue evicts records before their last transmission. The other nodes' queues
-            // are full too, so this node may have missed a record. An isolated node keeps backing
-            // off, because its queue stays full until a member returns.
-            if self.membership.record_backlog() > NEARLY_FULL && !self.membership.up().is_empty() {
-                let soon = now + self.jittered(MIN_SYNC_INTERVAL);
-                self.timers.schedule_sync(soon, None);
-            }
+            self.schedule_sync_if_overflowing(now);
             self.queue_unsent_records(MIN_OWN_RECORDS_PER_BATCH);
             let effects = self.membership.gossip(now);
             self.apply_effects(now, effects, &mut actions);
@@ -210,6 +206,18 @@ impl<R: MemberKeyLookup> Gossip<R> {
             actions.extend(peer.map(|peer| GossipAction::RequestSync { peer }));
         }
         actions
+    }
+
+    /// Schedules an anti-entropy exchange if the broadcast queue evicts records before their last
+    /// transmission. The other nodes' queues are then full too, so this node may have missed a record.
+    fn schedule_sync_if_overflowing(&mut self, now: Instant) {
+        // The queue of an isolated node stays full until a member returns.
+        let is_isolated = self.membership.up().is_empty();
+        let is_syncing = now.since(self.timers.last_sync_response) < MIN_SYNC_INTERVAL / 2;
+        if self.membership.record_backlog() > NEARLY_FULL && !is_isolated && !is_syncing {
+            let soon = now + self.jittered(MIN_SYNC_INTERVAL);
+            self.timers.schedule_sync(soon, self.timers.sync_peer);
+        }
     }
 
     /// Multiplies `duration` by a random factor between 0.5 and 1.5, so that nodes that started
