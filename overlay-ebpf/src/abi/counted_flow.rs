@@ -44,15 +44,27 @@ impl CountedFlowKey {
     /// packet.
     #[inline(always)]
     pub fn set(&mut self, tuple: &Tuple, vni: u32) -> usize {
-        let (&[a, b], &[c, d]) = (tuple.source.words(), tuple.destination.words());
-        let sender = usize::from(if a == c { b > d } else { a > c });
-        self.addresses[sender & 1] = Ip::of([a, b]);
-        self.addresses[!sender & 1] = Ip::of([c, d]);
-        self.ports[sender & 1] = tuple.source_port;
-        self.ports[!sender & 1] = tuple.destination_port;
-        self.vni = vni;
-        self.protocol = tuple.protocol;
+        let sender;
+        (*self, sender) = Self::of(tuple, vni);
         sender
+    }
+
+    /// Returns the key for a packet's tuple, and the index of the end that sent the packet.
+    #[inline(always)]
+    pub fn of(tuple: &Tuple, vni: u32) -> (Self, usize) {
+        let (&[a, b], &[c, d]) = (tuple.source.words(), tuple.destination.words());
+        let (source, destination) = (tuple.source_port, tuple.destination_port);
+        let (words, ports, sender) = match if a == c { b > d } else { a > c } {
+            false => ([a, b, c, d], [source, destination], 0),
+            true => ([c, d, a, b], [destination, source], 1),
+        };
+        let key = Self {
+            addresses: [Ip::of([words[0], words[1]]), Ip::of([words[2], words[3]])],
+            ports,
+            vni,
+            protocol: tuple.protocol,
+        };
+        (key, sender)
     }
 }
 

@@ -5,9 +5,9 @@ use bytemuck::{Pod, Zeroable};
 
 use super::{
     ethernet::ether_type,
-    ip_protocol::TCP,
+    ip_protocol::{TCP, UDP},
     tcp::{self, FIN, SYN},
-    tuple::{Packet, Transport},
+    tuple::{Packet, Transport, Tuple},
 };
 
 /// An upper bound on the number of bytes that are read from the start of a frame.
@@ -99,6 +99,34 @@ impl Segment {
     }
 }
 
+/// Returns the tuple of an unfragmented UDP datagram in IPv4 without options, or `None` for any
+/// other frame. `headers` runs from the Ethernet header to the end of the UDP header.
+#[inline(always)]
+pub fn datagram_tuple(headers: &[u16; (14 + 20 + 8) / 2]) -> Option<Tuple> {
+    let &[
+        _,
+        _,
+        _,
+        _,
+        _,
+        _,
+        kind,
+        ref ip @ ..,
+        source,
+        destination,
+        _,
+        _,
+    ] = headers;
+    let mut packet = Packet::zeroed();
+    let is_datagram = kind == ether_type::IPV4.to_be()
+        && packet.read_ipv4(ip)
+        && packet.tuple.protocol == u64::from(UDP)
+        && !packet.has(Packet::FRAGMENT)
+        && u16::from_be(ip[1]) >= 20 + 8;
+    packet.set_ports(u16::from_be(source), u16::from_be(destination));
+    is_datagram.then_some(packet.tuple)
+}
+
 /// Returns the IP payload length: the IP header's length field, `stated`, minus the `header_len`
 /// bytes that it includes, capped at `available`. The frame length alone is not enough, because
 /// Ethernet pads short frames. In a GSO packet above 64 KiB, `stated` is 0, and the result is
@@ -117,7 +145,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::packet::ip_protocol::{ICMP, UDP};
+    use crate::packet::ip_protocol::ICMP;
 
     fn read(frame: &[u8]) -> Option<Segment> {
         // Fill the buffer with stale data, as an earlier frame would have left it.
@@ -153,6 +181,21 @@ mod tests {
             prop_assert_eq!(ports(&segment), (TCP, 40_000, 80));
             prop_assert_eq!((segment.sequence, segment.acknowledged), (sequence, acknowledged));
             prop_assert_eq!(segment.numbers, data as u32 + u32::from(fin));
+        }
+
+        #[test]
+        fn datagram_shortcut_agrees_with_the_full_parser(changes in prop::collection::vec((0..42_usize, any::<u8>()), 0..3)) {
+            let mut frame = Vec::new();
+            ip(false).udp(5, 53).write(&mut frame, &[0; 20]).unwrap();
+            for &(offset, value) in &changes {
+                frame[offset] = value;
+            }
+            let shortcut = datagram_tuple(&bytemuck::pod_read_unaligned(&frame[..42]));
+            prop_assert!(shortcut.is_some() || !changes.is_empty());
+            if shortcut.is_some() {
+                let full = read(&frame).map(|it| Tuple { device: 0, ..it.packet.tuple });
+                prop_assert_eq!(shortcut, full);
+            }
         }
 
         #[test]

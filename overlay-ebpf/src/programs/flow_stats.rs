@@ -6,8 +6,11 @@
 
 use aya_ebpf::{bindings::__sk_buff, helpers::bpf_ktime_get_ns, programs::TcContext};
 use overlay_ebpf::{
-    abi::{CountedFlow, DropReason, FlowEnd, LocalPortKey, Vni},
-    packet::{segment::Headers, tcp},
+    abi::{CountedFlow, CountedFlowKey, DropReason, FlowEnd, LocalPortKey, Vni},
+    packet::{
+        segment::{self, Headers},
+        tcp,
+    },
 };
 
 use super::{
@@ -46,7 +49,8 @@ const UNATTRIBUTABLE_REASONS: u64 = 1 << DropReason::CleartextEncryptedVni as u3
 /// host. Returns whether flow monitoring is on.
 #[inline(always)]
 pub fn count_sent(ctx: &TcContext, vni: u32, peer: u32) -> bool {
-    count_frame(ctx.skb.skb, vni, peer, 0).is_true()
+    count_known_datagram(ctx.skb.skb, vni, peer).is_true()
+        || count_frame(ctx.skb.skb, vni, peer, 0).is_true()
 }
 
 /// Counts a frame from an endpoint that failed validation.
@@ -83,7 +87,47 @@ pub fn count_received(ctx: &TcContext, outer: &Outer, reason: Option<DropReason>
     };
     let outcome = reason.map_or(0, |reason| reason as u32) | RECEIVED;
     let vni_offset = outer.vni | (offset as u32) << 24;
-    count_frame(ctx.skb.skb, vni_offset, outer.peer, outcome).is_true()
+    reason.is_none() && count_known_datagram(ctx.skb.skb, vni_offset, outer.peer).is_true()
+        || count_frame(ctx.skb.skb, vni_offset, outer.peer, outcome).is_true()
+}
+
+/// Global function that counts a forwarded UDP datagram in IPv4, if [`count_frame`] has already
+/// counted one from the same sender. Returns whether it did so. Small datagrams have the highest
+/// packet rates, and need only their counters updated.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn count_known_datagram(skb: *mut __sk_buff, vni_offset: u32, peer: u32) -> Bool {
+    if skb.is_null() {
+        return Bool::False;
+    }
+    let ctx = TcContext::new(skb);
+    let offset = frame_offset(vni_offset);
+    let tuple = frame::words(&ctx, offset as usize).and_then(segment::datagram_tuple);
+    let Some(tuple) = tuple else {
+        return Bool::False;
+    };
+    let (key, sender) = CountedFlowKey::of(&tuple, vni_offset & 0xff_ffff);
+    let Some(now) = maps::counting_time() else {
+        return Bool::False;
+    };
+    let Some(flow) = maps::known_flow(&key).filter(|flow| flow.peer == peer) else {
+        return Bool::False;
+    };
+    let end = &mut flow.ends[sender & 1];
+    if end.packets == 0 || (offset == 0 && !end.has(FlowEnd::LOCAL)) {
+        return Bool::False;
+    }
+    add(&mut end.packets, u64::from(ctx.gso_segs().max(1)));
+    add(&mut end.bytes, u64::from(ctx.len().wrapping_sub(offset)));
+    flow.seen = now;
+    Bool::True
+}
+
+/// Returns the frame's offset in the packet. See [`count_frame`] for `vni_offset`.
+#[inline(always)]
+const fn frame_offset(vni_offset: u32) -> u32 {
+    // The mask proves to the verifier that the offset is even. User-mode Linux requires that.
+    vni_offset >> 24 & !1
 }
 
 /// Global function that counts one frame. Returns whether flow monitoring is on.
@@ -143,8 +187,7 @@ extern "C" fn parse_counted_packet(skb: *mut __sk_buff, vni_offset: u32) -> Send
         0 => maps::local_port(&LocalPortKey { ifindex }).map_or(0, |port| port.vni),
         vni => vni,
     };
-    // The mask proves to the verifier that the offset is even. User-mode Linux requires that.
-    let offset = vni_offset >> 24 & !1;
+    let offset = frame_offset(vni_offset);
     // VNIs below `Vni::MIN` belong to probes, which are not counted.
     if vni < Vni::MIN || ctx.len() <= offset {
         return Sender::None;

@@ -242,6 +242,15 @@ macro_rules! counted_entry {
 counted_entry!(counted_flow, COUNTED_FLOWS);
 counted_entry!(counted_pair, COUNTED_PAIRS);
 
+/// Returns the counters for `key` in `counted_flows` if they exist.
+#[inline(always)]
+pub fn known_flow(key: &CountedFlowKey) -> Option<&'static mut CountedFlow> {
+    // SAFETY: see `counted_entry`.
+    COUNTED_FLOWS
+        .get_ptr_mut(key)
+        .map(|entry| unsafe { &mut *entry })
+}
+
 /// Returns the time of the last timer tick in nanoseconds, or `None` if flow monitoring is off.
 #[inline(always)]
 pub fn counting_time() -> Option<u64> {
