@@ -69,6 +69,9 @@ impl NodeMachine {
 
     /// Passes the kernel's usage counters for the SAs of a key slot to the key rotation.
     pub fn handle_usage(&mut self, peer: PeerIndex, slot: SlotKey, usage: SaUsage) {
+        if let Some(limit) = self.view.settings.hard_byte_limit {
+            self.rotation.lower_byte_limit(limit);
+        }
         self.rotation.handle_usage(peer, slot, usage);
     }
 

@@ -434,6 +434,12 @@ impl Rotation {
         }
     }
 
+    /// Lowers [`RotationSettings::byte_limit`] to half of `hard_limit`, the number of bytes after
+    /// which the kernel expires a new SA. It never rises, because installed SAs keep their limit.
+    pub fn lower_byte_limit(&mut self, hard_limit: u64) {
+        self.settings.byte_limit = self.settings.byte_limit.min(hard_limit / 2);
+    }
+
     /// Processes the kernel's counters for an SA. If a soft limit has been reached, the next digest
     /// requests a key rotation.
     pub fn handle_usage(&mut self, peer: PeerIndex, slot: SlotKey, usage: SaUsage) {

@@ -503,3 +503,21 @@ fn digest_follows_peers_that_become_ready_join_and_leave() {
     }
     assert_eq!(totals(&pair), (0, 0, 0, None));
 }
+
+#[test]
+fn rotation_is_requested_at_half_of_the_lowest_hard_byte_limit() {
+    let mut pair = Pair::new();
+    pair.run();
+    let node = &mut pair.nodes[0];
+    let key = SlotKey {
+        direction: Direction::Out,
+        slot: node.transmit(index(1)).expect("open").slot,
+    };
+    node.lower_byte_limit(1 << 36);
+    node.lower_byte_limit(1 << 46);
+    for (bytes, expected) in [((1 << 35) - 1, None), (1 << 35, Some(1))] {
+        node.handle_usage(index(1), key, SaUsage { sequence: 0, bytes });
+        let digest = node.build_digest().expect("an epoch is live");
+        assert_eq!(digest.exhausted.map(Epoch::get), expected);
+    }
+}
