@@ -133,6 +133,33 @@ pub async fn add(handle: &Handle, neighbour: &Neighbour) -> Result<(), Neighbour
     Ok(())
 }
 
+/// Sets `NTF_EXT_LEARNED` on the agent's managed entries that lack it. Release 0.4 added its entries
+/// without that flag, so they count toward `gc_thresh3`.
+pub async fn exempt_inherited(handle: &Handle) -> Result<(), NeighbourError> {
+    let request = RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default());
+    let without_flag = |object| {
+        let RouteNetlinkMessage::NewNeighbour(message) = object else {
+            return None;
+        };
+        let header = &message.header;
+        let is_exempt = header.state == NeighbourState::Permanent
+            || header.flags.contains(NeighbourFlags::ExtLearned);
+        let entry = NeighbourEntry::from_message(&message).filter(|_| !is_exempt)?;
+        Some((header.ifindex, entry.address))
+    };
+    let entries: Vec<(u32, IpAddr)> = handle.dump("neighbours", request, without_flag).await?;
+    if entries.is_empty() {
+        return Ok(());
+    }
+    for device in links::list(handle).await?.into_values() {
+        for &(_, address) in entries.iter().filter(|(index, _)| *index == device.index) {
+            let device = device.name.clone();
+            add(handle, &Neighbour { device, address }).await?;
+        }
+    }
+    Ok(())
+}
+
 /// Removes a neighbour entry. Succeeds if the entry or its device does not exist.
 pub async fn remove(handle: &Handle, neighbour: &Neighbour) -> Result<(), NeighbourError> {
     let Some(device) = links::find(handle, &neighbour.device).await? else {

@@ -42,6 +42,7 @@ use crate::{
         bpf,
         host::{Directories, Host},
         monitor::NetlinkMonitor,
+        neighbours,
         probe_netns::ProbeNetns,
     },
     reconciler::checks::{CheckError, DriftEvent, Reconciler, changes_host_objects},
@@ -548,6 +549,9 @@ impl DataPath for HostDataPath {
         host.take_over()
             .map_err(|error| Message::from_display(&error))?;
         host.preload_programs(initial.settings.map_sizes);
+        if let Err(error) = neighbours::exempt_inherited(host.rtnl()).await {
+            tracing::warn!(target: LOG, %error, "failed to update the neighbor entries of an earlier release; they still count toward gc_thresh3");
+        }
         let reconciler = self.reconciler.insert(Reconciler::new(host, initial));
         reconciler.rely_on_audits();
         let objects = reconciler

@@ -223,6 +223,19 @@ fn managed_neighbours_resolve_and_foreign_entries_are_preserved() {
         // This flag exempts the entry from the size limit of the kernel's neighbour table.
         assert!(output[0].get("extern_learn").is_some(), "{output}");
 
+        // Release 0.4 added its entries without that flag.
+        let protocol = neighbours::PROTOCOL;
+        command(&format!(
+            "ip neigh replace 10.0.0.2 dev up0 managed proto {protocol}"
+        ));
+        let is_exempt = |address: &str| {
+            let output = json(&format!("ip -j neigh show {address} dev up0"));
+            output[0].get("extern_learn").is_some()
+        };
+        assert!(!is_exempt("10.0.0.2"));
+        neighbours::exempt_inherited(&handle).await.unwrap();
+        assert!(is_exempt("10.0.0.2") && !is_exempt("10.0.0.77"));
+
         for neighbour in &desired {
             neighbours::remove(&handle, neighbour).await.unwrap();
             neighbours::remove(&handle, neighbour).await.unwrap();
