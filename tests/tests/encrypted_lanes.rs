@@ -46,7 +46,7 @@ fn only_tcp_goes_through_gro_after_decryption() -> Result<()> {
     );
     let ping = longest_packets(&lab, || lab.wait_for_ping("a", "b", "blue"))?;
     ensure!(matches!(ping, (0, 1..)), "{ping:?}");
-    // Of a TCP connection, only the SYN bypasses GRO.
+    // The SYN is the only TCP segment that bypasses GRO.
     let tcp = longest_packets(&lab, || {
         checks::segments_are_coalesced(&lab, "a", "b", "blue")
     })?;

@@ -283,7 +283,7 @@ pub struct Reconciler {
     /// For each endpoint whose namespace reference has become invalid, the PID of a process in that
     /// namespace. Keyed by host-side device name.
     moved: BTreeMap<String, u32>,
-    /// What the next check of a large cluster reads in addition to the host's own objects. `None` if
+    /// The tables that a large cluster's next check reads besides the host's own objects. `None` if
     /// the caller runs no audits, so that every check reads everything.
     suspected: Option<CheckScope>,
 }

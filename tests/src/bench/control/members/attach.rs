@@ -51,8 +51,8 @@ pub fn measure(bench: &Bench<'_>, count: u32) -> Result<()> {
     Ok(())
 }
 
-/// Restarts the worker. Measures the time from its start until an attach succeeds, and until it has
-/// fetched all remote endpoints again.
+/// Restarts the worker. Measures the time from its start until an attach succeeds, and checks that
+/// it has restored all remote endpoints.
 pub fn measure_restart(bench: &mut Bench<'_>) -> Result<()> {
     let request = request(bench, "first", 0)?;
     let agent = bench.cluster.agent_mut(WORKER)?;
@@ -69,17 +69,11 @@ pub fn measure_restart(bench: &mut Bench<'_>) -> Result<()> {
         client.detach(NETWORK, "first").await?;
         Ok(attached)
     })?;
-    let mut columns = vec![("first_attach_seconds", seconds(attached))];
-    let synced = eventually(SETTLE_TIMEOUT, || {
+    bench.print("restart", vec![("first_attach_seconds", seconds(attached))]);
+    eventually(SETTLE_TIMEOUT, || {
         let endpoints = &bench.cluster.status(WORKER)?["endpoints"];
         let known = endpoints["remote"].as_u64().unwrap_or_default();
         ensure!(known >= u64::from(bench.endpoint_count()), "{endpoints}");
-        Ok(started.elapsed())
-    });
-    if let Ok(synced) = &synced {
-        columns.push(("all_records_seconds", seconds(*synced)));
-    }
-    columns.extend(bench.memory_columns(WORKER)?);
-    bench.print("restart", columns);
-    synced.map(drop)
+        Ok(())
+    })
 }

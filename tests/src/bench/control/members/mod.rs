@@ -69,7 +69,7 @@ pub struct MemberOptions {
     /// Let every node of --members long-poll the manager for changes, as an agent does
     #[arg(long)]
     pub watch: bool,
-    /// What to measure after the nodes of --members have joined. Without a value, the benchmark
+    /// The measurements that follow the joins of --members. Without a value, the benchmark
     /// ends after the joins
     #[arg(
         long,
