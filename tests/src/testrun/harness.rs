@@ -237,6 +237,7 @@ impl Harness {
         self.flow_counters
             .disable()
             .map_err(|error| error.to_string())?;
+        checked.map_err(|mismatches| format!("    while flows are counted:\n{mismatches}"))?;
         let ends = flows.values().flat_map(|flow| flow.ends);
         let sums = ends.fold((0, 0), |sums, end| {
             (sums.0 + end.packets, sums.1 + end.dropped)
@@ -253,7 +254,7 @@ impl Harness {
         if !ok {
             return Err(format!("    forwarded and dropped are {sums:?}\n"));
         }
-        checked.map_err(|mismatches| format!("    while flows are counted:\n{mismatches}"))
+        Ok(())
     }
 
     /// Selects the network whose drops are captured. `None` turns capturing off.
