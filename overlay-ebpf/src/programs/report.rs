@@ -52,7 +52,7 @@ pub fn dropped_skb(ctx: &TcContext, drop: Drop, verdict: i32) -> i32 {
 
 /// Like [`dropped_skb`], for nested functions that have little stack left. Returns [`TC_DROP`].
 ///
-/// Not inlined, because it needs a lot of stack with the `aya-log` feature.
+/// Not inlined, so that later calls can reuse its stack space.
 #[inline(never)]
 pub fn dropped(ctx: &TcContext, drop: &Drop) -> i32 {
     dropped_skb(ctx, *drop, TC_DROP)
@@ -74,7 +74,12 @@ fn count_skb(ctx: &TcContext, drop: Drop, ethernet: &[u8; 14], layout: u32) {
         export_skb(ctx, &drop, outputs | layout);
     }
     #[cfg(feature = "aya-log")]
-    log(ctx, &drop);
+    log_drop(
+        drop.reason as u32,
+        drop.direction as u32,
+        drop.vni,
+        drop.peer,
+    );
 }
 
 /// Reports the drop of an XDP buffer, and returns `verdict`.
@@ -87,21 +92,30 @@ pub fn dropped_xdp(ctx: &XdpContext, drop: Drop, verdict: u32) -> u32 {
         export_xdp(ctx, &drop, outputs);
     }
     #[cfg(feature = "aya-log")]
-    log(ctx, &drop);
-    verdict
-}
-
-#[cfg(feature = "aya-log")]
-#[inline(always)]
-fn log<C: aya_ebpf::EbpfContext>(ctx: &C, drop: &Drop) {
-    aya_log_ebpf::info!(
-        ctx,
-        "drop reason={} direction={} vni={} peer={}",
+    log_drop(
         drop.reason as u32,
         drop.direction as u32,
         drop.vni,
-        drop.peer
+        drop.peer,
     );
+    verdict
+}
+
+/// Global function that logs a drop. The verifier would otherwise check the log's copy loops again
+/// for every path that leads to a drop.
+#[cfg(feature = "aya-log")]
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn log_drop(reason: u32, direction: u32, vni: u32, peer: u32) -> super::subprog::Unit {
+    aya_log_ebpf::info!(
+        (),
+        "drop reason={} direction={} vni={} peer={}",
+        reason,
+        direction,
+        vni,
+        peer
+    );
+    super::subprog::Unit::Unit
 }
 
 /// Counts the drop of a packet that is replaced by a reply, and so never gets a drop verdict. Emits
