@@ -67,15 +67,15 @@ pub fn select_egress(
     peer: &Peer,
     flow: &InnerFlow,
 ) -> Result<Egress, DropReason> {
-    let length = || flow.outer_len(config, peer);
+    let length = flow.outer_len(config, peer);
     let can_shrink = flow.can_shrink();
     // Probes, whose VNIs are below `Vni::MIN`, may exceed the known MTU. That is how they detect
     // that the path MTU has grown.
-    if can_shrink && u32::from(length()) > peer.underlay_mtu && flow.vni >= Vni::MIN {
+    if can_shrink && u32::from(length) > peer.underlay_mtu && flow.vni >= Vni::MIN {
         return Err(DropReason::FrameTooBig);
     }
     if !flow.encrypted {
-        let length = if can_shrink { length() } else { FITS_ANY_PATH };
+        let length = if can_shrink { length } else { FITS_ANY_PATH };
         let egress = next_hop::lookup(ctx, config, peer, length).map_err(RouteError::reason)?;
         ctx.set_mark(0);
         ctx.set_tc_index(origin::PLAIN);
@@ -83,7 +83,7 @@ pub fn select_egress(
     }
     let mut identification = 0;
     if flow.packet_len > MAX_UNCHECKED_LEN
-        && let Err(RouteError::TooBig { .. }) = next_hop::lookup(ctx, config, peer, length())
+        && let Err(RouteError::TooBig { .. }) = next_hop::lookup(ctx, config, peer, length)
     {
         if can_shrink {
             return Err(DropReason::FrameTooBig);
