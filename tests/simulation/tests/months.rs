@@ -114,7 +114,9 @@ impl ChurnScenario {
                 self.members.insert(new);
             }
             191 => self.sim.reserve(host, None, "somebody"),
-            192..=194 => {
+            // A crash of the leader can cost the quorum. After a week without one, the cluster
+            // would need an operator to confirm the time.
+            192..=194 if self.has_quorum_without(host) => {
                 let hours = self.sim.rng.random_range(6..120);
                 self.sim.skip_time(seconds(hours * 3600));
                 self.hours_skipped += hours;
