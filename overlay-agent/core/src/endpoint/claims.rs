@@ -22,6 +22,7 @@ use super::{
     attach::leases::is_leased,
     gateway::{is_gateway_of, placeholder_address},
     owner_table::{Indexed, LookupKey, OwnerTable},
+    scope::{Scope, Scopes},
 };
 use crate::{
     cluster::{gossip::record::EndpointRecord, id::NodeId},
@@ -107,12 +108,12 @@ impl AcceptedEndpoints {
         })
     }
 
-    /// Replaces the endpoints of `owners` with their valid `announced` endpoints, and
-    /// returns the rejected endpoints. `local_macs` holds the MAC addresses of this
-    /// node's endpoints.
+    /// Replaces the endpoints in `scopes` with the valid ones that `announced` returns for each
+    /// scope, and returns the rejected ones. `local_macs` holds the MAC addresses of this node's
+    /// endpoints.
     ///
-    /// `owners` must include every node that competes with one of them for a MAC address. The result
-    /// is then the same as that of validating all nodes.
+    /// A MAC address that is in one scope must be in the scope of every node that competes for it.
+    /// The result is then the same as that of validating all endpoints.
     ///
     /// This node's own records are skipped. Records of non-members and of unknown networks are
     /// skipped instead of rejected, because a record can arrive before the Raft log entry that makes
@@ -121,14 +122,14 @@ impl AcceptedEndpoints {
         &mut self,
         view: &ClusterView,
         local_macs: &BTreeSet<(Vni, MacAddr)>,
-        owners: &BTreeSet<NodeId>,
-        mut announced: impl FnMut(NodeId) -> Vec<EndpointRecord>,
+        scopes: &Scopes,
+        mut announced: impl FnMut(NodeId, &Scope) -> Vec<EndpointRecord>,
     ) -> Vec<RejectedEndpoint> {
         let lists = self.lists().clone();
         let previous = |owner: &NodeId, key: (Vni, MacAddr)| find(lists.get(owner)?, key);
         let mut rejected = Vec::new();
-        for &owner in owners {
-            let mut endpoints = sorted(announced(owner));
+        for (&owner, scope) in scopes {
+            let mut endpoints = sorted(announced(owner, scope));
             let is_other_member = owner != view.node && view.peers.contains_key(&owner);
             endpoints.retain(|it| is_other_member && view.networks.contains_key(&it.vni));
             endpoints.retain_mut(|endpoint| {
@@ -151,12 +152,16 @@ impl AcceptedEndpoints {
                 });
                 false
             });
+            let known = self.items_of(&owner).iter();
+            let kept = known.filter(|it| !scope.contains(endpoint_key(it)));
+            endpoints.extend(kept.cloned());
             self.set(owner, endpoints);
         }
 
         let mut losers = Vec::new();
-        for &owner in owners {
-            for endpoint in self.items_of(&owner) {
+        for (&owner, scope) in scopes {
+            let endpoints = self.items_of(&owner).iter();
+            for endpoint in endpoints.filter(|it| scope.contains(endpoint_key(it))) {
                 let key = endpoint_key(endpoint);
                 let rank = |claimant: &NodeId| {
                     let default = self.get(claimant, key).is_some_and(has_default_mac);
@@ -258,10 +263,10 @@ pub fn validate_claims(
 ) -> (AcceptedEndpoints, Vec<RejectedEndpoint>) {
     let mut announced = group_by_owner(announced);
     let owners = announced.keys().chain(previous.lists().keys());
-    let owners = owners.copied().collect();
+    let scopes: Scopes = owners.map(|it| (*it, Scope::All)).collect();
     let mut accepted = previous.clone();
-    let announced = |owner: NodeId| announced.remove(&owner).unwrap_or_default();
-    let rejected = accepted.revalidate(view, local_macs, &owners, announced);
+    let announced = |owner: NodeId, _: &Scope| announced.remove(&owner).unwrap_or_default();
+    let rejected = accepted.revalidate(view, local_macs, &scopes, announced);
     (accepted, rejected)
 }
 

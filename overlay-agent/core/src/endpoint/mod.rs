@@ -10,3 +10,4 @@ pub mod owned;
 pub mod owner_table;
 pub mod pending_rejections;
 pub mod row;
+pub mod scope;

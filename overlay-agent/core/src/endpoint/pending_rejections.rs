@@ -79,6 +79,11 @@ impl PendingRejections {
         self.all.iter().map(|(_, rejected)| rejected)
     }
 
+    /// Returns the rejected endpoints of one node.
+    pub fn of_owner(&self, owner: &NodeId) -> &[RejectedEndpoint] {
+        self.all.items_of(owner)
+    }
+
     pub fn reported(&self) -> impl Iterator<Item = &RejectedEndpoint> {
         self.all().filter(|it| !self.unreported.contains_key(*it))
     }

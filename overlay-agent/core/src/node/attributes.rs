@@ -28,8 +28,8 @@ use crate::{
 /// The row group for an endpoint's labels. Labels and aliases are in separate groups, because
 /// labels are known when the agent starts, whereas aliases are known only after the container
 /// runtime has reported them.
-const LABELS_GROUP: &str = "labels";
-const NAMES_GROUP: &str = "names";
+pub(super) const LABELS_GROUP: &str = "labels";
+pub(super) const NAMES_GROUP: &str = "names";
 
 impl NodeMachine {
     /// Replaces an endpoint's DNS aliases and publishes the change.

@@ -155,7 +155,7 @@ impl NodeMachine {
             // update the derived state.
             RecordKey::Endpoint { .. } | RecordKey::Row(_) if owner == self.view.node => {}
             RecordKey::Endpoint { .. } | RecordKey::Row(_) => {
-                self.validation.schedule([owner], now)
+                self.validation.schedule_record(owner, key, now)
             }
             RecordKey::Ephemeral { .. } => {
                 if let Some(RecordBody::Ephemeral(record)) = self.gossip.store().get(owner, &key) {

@@ -57,8 +57,8 @@ impl NodeMachine {
     /// Recomputes the derived state whose inputs have changed, and queues a new data plane if
     /// necessary.
     pub(super) fn recompute(&mut self, now: Instant, rng: &mut impl CryptoRng) {
-        if let Some(owners) = self.validation.take_due(now) {
-            self.validate_remote_endpoints(owners, now);
+        if let Some(changes) = self.validation.take_due(now) {
+            self.validate_remote_endpoints(changes, now);
             self.topology_changed = true;
         }
         self.spare_addresses.update(&self.view, &self.accepted);

@@ -1,24 +1,27 @@
 //! Validates the endpoints that other nodes publish.
 //!
-//! The unit of validation is a node: a change of its records, leases or membership validates all its
-//! endpoints again. Two rules involve other nodes. The nodes that claim the same MAC address are
-//! validated together, and a new lease affects the nodes that still use its addresses.
+//! A changed record validates its endpoint again, and a change of a node's leases or membership
+//! validates all its endpoints. Two rules involve other nodes. The endpoints that claim the same MAC
+//! address are validated together, and a new lease affects the nodes that still use its addresses.
+
+mod scopes;
 
 use std::{collections::BTreeSet, net::IpAddr};
 
 use overlay_ebpf::abi::{MacAddr, Vni};
 
-use super::{NodeMachine, attributes};
+use super::{NodeMachine, attributes, pending_validation::Changes};
 use crate::{
     cluster::{
         gossip::record::{EndpointRecord, RecordBody, RecordKey},
         id::NodeId,
+        rows::{NodeRow, RowSubject},
     },
-    dataplane::routing::FloatingClaim,
     endpoint::{
-        aliases::Alias,
+        aliases::{ALIAS_VNI, Alias},
         claims::{AcceptedEndpoints, RejectedEndpoint, endpoint_key},
         floating,
+        scope::Scope,
     },
     replicated::view::Leases,
     shared_map::SharedMap,
@@ -90,62 +93,71 @@ impl NodeMachine {
         holders.chain(self.rejections.claimants(key))
     }
 
-    /// Validates the endpoints of `owners`, and updates everything that is derived from their
-    /// records.
-    pub(super) fn validate_remote_endpoints(&mut self, mut owners: BTreeSet<NodeId>, now: Instant) {
-        if self.restored.is_some() {
-            // Gossip reports no change for the tombstone that withdraws a restored claim.
-            owners.extend(self.floating.restored.iter().map(|claim| claim.node));
-        }
-        self.add_mac_rivals(&mut owners);
-        owners.remove(&self.view.node);
+    /// Validates the endpoints that `changes` affect, and updates everything that is derived from
+    /// their records.
+    pub(super) fn validate_remote_endpoints(&mut self, changes: Changes, now: Instant) {
+        let scopes = self.scopes_of(changes);
         let local_macs = self.endpoints.iter().map(|it| (it.vni, it.mac)).collect();
+        let previous = self.accepted.lists().clone();
         let mut accepted = std::mem::take(&mut self.accepted);
-        let announced = |owner: NodeId| self.announced_endpoints(owner).collect::<Vec<_>>();
-        let mut rejected = accepted.revalidate(&self.view, &local_macs, &owners, announced);
+        let announced = |owner: NodeId, scope: &Scope| self.announced_endpoints(owner, scope);
+        let mut rejected = accepted.revalidate(&self.view, &local_macs, &scopes, announced);
         self.accepted = accepted;
 
-        let mut count = rejected.len();
-        let mut floating = Vec::new();
+        let mut count = 0;
+        let mut claims = Vec::new();
         rejected.sort_unstable();
-        for &owner in owners.iter().rev() {
-            let own = rejected.split_off(rejected.partition_point(|it| it.owner < owner));
+        for (&owner, scope) in scopes.iter().rev() {
+            let mut own = rejected.split_off(rejected.partition_point(|it| it.owner < owner));
+            let known = self.rejections.of_owner(&owner).iter();
+            own.extend(known.filter(|it| !scope.contains(it.key())).cloned());
+            count += own.len() + self.accepted.endpoints_of(&owner).len();
             self.rejections.set(owner, own, now);
             self.update_exceptions(owner);
-            floating.extend(self.read_rows(owner));
-            self.select_backends_of(owner);
-            count += self.accepted.endpoints_of(&owner).len();
+
+            let rows = self.gossiped_rows(owner);
+            claims.extend((rows.iter()).filter_map(|row| floating::claims::from_row(owner, row)));
+            let before = previous.get(&owner).map_or(&[][..], |it| it.as_slice());
+            self.update_aliases(owner, scope, before, &rows);
+            self.select_backends_of(owner, scope, &rows);
         }
-        self.validate_floating_claims(&owners, floating);
+        self.validate_floating_claims(&scopes.into_keys().collect(), claims);
         self.validation.finish(count, now);
     }
 
-    /// Adds the nodes that compete with one of `owners` for a MAC address, and then their rivals.
-    fn add_mac_rivals(&self, owners: &mut BTreeSet<NodeId>) {
-        let mut queue: Vec<_> = owners.iter().copied().collect();
-        while let Some(owner) = queue.pop() {
-            let announced = self.announced_endpoints(owner).map(|it| endpoint_key(&it));
-            let held = self.accepted.endpoints_of(&owner).iter().map(endpoint_key);
-            for key in announced.chain(held).collect::<BTreeSet<_>>() {
-                queue.extend(self.mac_claimants(key).filter(|it| owners.insert(*it)));
+    /// Returns the endpoint records of `owner` in `scope`, and the restored endpoints that replace
+    /// those that have not arrived.
+    fn announced_endpoints(&self, owner: NodeId, scope: &Scope) -> Vec<EndpointRecord> {
+        let store = self.gossip.store();
+        let mut endpoints: Vec<_> = match scope {
+            Scope::All => {
+                let is_endpoint = |key: &RecordKey| matches!(key, RecordKey::Endpoint { .. });
+                let bodies = store.bodies_of(owner, is_endpoint);
+                bodies.filter_map(into_endpoint).collect()
             }
-        }
+            Scope::Only(keys) => {
+                let keys = keys
+                    .iter()
+                    .map(|&(vni, mac)| RecordKey::Endpoint { vni, mac });
+                let bodies = keys.filter_map(|key| store.get(owner, &key));
+                bodies.filter_map(into_endpoint).collect()
+            }
+        };
+        let restored = self.restored_endpoints(owner);
+        let restored = restored.filter(|it| scope.contains(endpoint_key(it)));
+        endpoints.extend(restored.cloned());
+        endpoints
     }
 
-    /// Iterates over the endpoint records of `owner`, and the restored endpoints that replace those
-    /// that have not arrived.
-    fn announced_endpoints(&self, owner: NodeId) -> impl Iterator<Item = EndpointRecord> {
-        let restored = self.restored_endpoints(owner).cloned();
-        self.gossiped_endpoints(owner).chain(restored)
-    }
-
-    fn gossiped_endpoints(&self, owner: NodeId) -> impl Iterator<Item = EndpointRecord> {
-        let is_endpoint = |key: &RecordKey| matches!(key, RecordKey::Endpoint { .. });
-        let bodies = self.gossip.store().bodies_of(owner, is_endpoint);
-        bodies.filter_map(|body| match body {
-            RecordBody::Endpoint(endpoint) => Some(endpoint),
+    /// Returns the rows of `owner`. Their values are not parsed, which is the expensive part.
+    pub(super) fn gossiped_rows(&self, owner: NodeId) -> Vec<NodeRow> {
+        let is_row = |key: &RecordKey| matches!(key, RecordKey::Row(_));
+        let bodies = self.gossip.store().bodies_of(owner, is_row);
+        let rows = bodies.filter_map(|body| match body {
+            RecordBody::Row(row) => Some(row),
             _ => None,
-        })
+        });
+        rows.collect()
     }
 
     /// Records whether `owner` uses a restored endpoint or an address whose lease has ended.
@@ -161,21 +173,35 @@ impl NodeMachine {
         }
     }
 
-    /// Updates the aliases of `owner`, and returns its unchecked claims to floating addresses.
-    fn read_rows(&mut self, owner: NodeId) -> Vec<FloatingClaim> {
-        let legacy = self.gossiped_endpoints(owner);
-        let mut aliases: Vec<_> = legacy.filter_map(|it| Alias::from_record(&it)).collect();
-        let mut claims = Vec::new();
-        let is_row = |key: &RecordKey| matches!(key, RecordKey::Row(_));
-        for body in self.gossip.store().bodies_of(owner, is_row) {
-            let RecordBody::Row(row) = body else {
-                continue;
-            };
-            claims.extend(floating::claims::from_row(owner, &row));
-            if let Some((vni, mac, announced)) = attributes::attributes_from_row(&row)
-                && let Some(endpoint) = self.accepted.get(&owner, (vni, mac))
+    /// Updates the aliases of the endpoints of `owner` in `scope`. `before` holds the endpoints that
+    /// were accepted before the validation.
+    fn update_aliases(
+        &mut self,
+        owner: NodeId,
+        scope: &Scope,
+        before: &[EndpointRecord],
+        rows: &[NodeRow],
+    ) {
+        // An alias identifies its endpoint only by its addresses, which several endpoints can have.
+        let endpoints = before.iter().chain(self.accepted.endpoints_of(&owner));
+        let covered = endpoints.filter(|it| scope.contains(endpoint_key(it)));
+        let stale: BTreeSet<_> = covered.map(|it| (it.vni, &it.ips)).collect();
+        let is_legacy =
+            |key: &RecordKey| matches!(key, RecordKey::Endpoint { vni, .. } if *vni == ALIAS_VNI);
+        let legacy = self.gossip.store().bodies_of(owner, is_legacy);
+        let legacy = legacy.filter_map(|body| Alias::from_record(&into_endpoint(body)?));
+        let mut aliases: Vec<_> = legacy.collect();
+        let endpoints = self.accepted.endpoints_of(&owner);
+        for row in rows {
+            if let RowSubject::Endpoint { vni, mac } = row.key.of
+                && let Ok(at) = endpoints.binary_search_by_key(&(vni, mac), endpoint_key)
+                && stale.contains(&(vni, &endpoints[at].ips))
+                && let Some((_, _, announced)) = attributes::attributes_from_row(row)
             {
-                aliases.extend(attributes::aliases_from_attributes(endpoint, &announced));
+                aliases.extend(attributes::aliases_from_attributes(
+                    &endpoints[at],
+                    &announced,
+                ));
             }
         }
         // A node may publish aliases only for addresses that are leased to it.
@@ -183,8 +209,19 @@ impl NodeMachine {
             let mut addresses = alias.addresses.iter();
             addresses.all(|address| self.view.is_leased_to(&owner, alias.vni, *address))
         });
+        if *scope != Scope::All {
+            let known = self.remote_aliases.items_of(&owner).iter();
+            let kept = known.filter(|it| !stale.contains(&(it.vni, &it.addresses)));
+            aliases.extend(kept.cloned());
+        }
         self.remote_aliases.set(owner, aliases);
-        claims
+    }
+}
+
+fn into_endpoint(body: RecordBody) -> Option<EndpointRecord> {
+    match body {
+        RecordBody::Endpoint(endpoint) => Some(endpoint),
+        _ => None,
     }
 }
 

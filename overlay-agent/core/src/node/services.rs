@@ -11,9 +11,12 @@ use rand::CryptoRng;
 
 use super::{NodeMachine, attributes::attributes_from_row};
 use crate::{
-    cluster::{gossip::record::RecordBody, id::NodeId},
+    cluster::{
+        id::NodeId,
+        rows::{NodeRow, RowSubject},
+    },
     dataplane::routing::KubernetesState,
-    endpoint::row::EndpointAttributes,
+    endpoint::{claims::endpoint_key, row::EndpointAttributes, scope::Scope},
     probe::PathId,
     service::{
         backends::{Backend, BackendCandidate, RestoredBackends, ServiceBackends},
@@ -85,27 +88,29 @@ impl NodeMachine {
         self.endpoints.iter().map(|endpoint| endpoint.vni).collect()
     }
 
-    /// Selects service backends among the accepted endpoints of the remote node `owner`, whose rows
-    /// it reads from gossip. Must be called whenever the accepted endpoints or the rows of `owner`
-    /// have changed, including when the node has been removed.
-    pub fn select_backends_of(&mut self, owner: NodeId) {
+    /// Selects service backends among the accepted endpoints in `scope` of the remote node `owner`.
+    /// Must be called whenever the accepted endpoints or the `rows` of `owner` have changed,
+    /// including when the node has been removed.
+    pub(super) fn select_backends_of(&mut self, owner: NodeId, scope: &Scope, rows: &[NodeRow]) {
         if self.services.is_empty() {
             return;
         }
         let mut attributes: BTreeMap<_, EndpointAttributes> = BTreeMap::new();
         let mut readiness: BTreeMap<_, EndpointReadiness> = BTreeMap::new();
-        for signed in self.gossip.store().records_of(owner) {
-            let Some(RecordBody::Row(row)) = signed.record().content.into_body() else {
-                continue;
-            };
-            if let Some((endpoint, part)) = EndpointReadiness::from_row(&row) {
+        let is_covered = |row: &&NodeRow| match row.key.of {
+            RowSubject::Endpoint { vni, mac } => scope.contains((vni, mac)),
+            _ => false,
+        };
+        for row in rows.iter().filter(is_covered) {
+            if let Some((endpoint, part)) = EndpointReadiness::from_row(row) {
                 readiness.entry(endpoint).or_default().merge(part);
-            } else if let Some((vni, mac, part)) = attributes_from_row(&row) {
+            } else if let Some((vni, mac, part)) = attributes_from_row(row) {
                 let known = attributes.entry((vni, mac)).or_default();
                 *known = std::mem::take(known).merge(part);
             }
         }
         let endpoints = self.accepted.endpoints_of(&owner).iter();
+        let endpoints = endpoints.filter(|it| scope.contains(endpoint_key(it)));
         let candidates = endpoints.map(|endpoint| {
             let key = (endpoint.vni, endpoint.mac);
             let attributes = attributes.get(&key);
@@ -127,7 +132,7 @@ impl NodeMachine {
                 pending: (is_pending, is_pending),
             }
         });
-        self.services.select_on(owner, candidates);
+        self.services.select_among(owner, scope.keys(), candidates);
         self.backends_changed = true;
     }
 
@@ -136,7 +141,8 @@ impl NodeMachine {
     pub(super) fn sync_backends(&mut self, now: Instant, rng: &mut impl CryptoRng) {
         for node in self.services.take_stale_nodes() {
             if node != self.view.node {
-                self.select_backends_of(node);
+                let rows = self.gossiped_rows(node);
+                self.select_backends_of(node, &Scope::All, &rows);
             }
         }
         self.backends_changed = false;

@@ -107,12 +107,18 @@ pub struct ServiceBackends {
     hosted: BTreeMap<Vni, Option<PathKind>>,
 }
 
-#[derive(Debug)]
+/// The number of terms that a node may always gain before all its backends are selected again.
+const MIN_SPARE_TERMS: usize = 16;
+
+#[derive(Debug, Default)]
 struct NodeEntry {
-    /// The sorted terms of the node's endpoints.
+    /// The sorted terms of the node's endpoints. Only a selection among all endpoints removes the
+    /// terms that are no longer used.
     terms: Box<[Term]>,
-    /// The services that have a backend on the node, sorted by network and name. Their attributes
-    /// may be outdated.
+    /// The number of terms after the last selection among all endpoints.
+    used_terms: usize,
+    /// The services that have a backend on the node, sorted by network. Their attributes may be
+    /// outdated.
     services: Box<[Arc<ClusterService>]>,
 }
 
@@ -277,10 +283,20 @@ impl ServiceBackends {
         node: NodeId,
         candidates: impl Iterator<Item = BackendCandidate<'a>>,
     ) {
-        self.stale_nodes.remove(&node);
+        self.select_among(node, None, candidates);
+    }
+
+    /// Replaces the backends that are among the `covered` endpoints of `node`, or among all if it is
+    /// `None`. `candidates` are the covered endpoints that exist, sorted by MAC address within each
+    /// network. The node may become [stale](Self::take_stale_nodes).
+    pub fn select_among<'a>(
+        &mut self,
+        node: NodeId,
+        covered: Option<&BTreeSet<EndpointKey>>,
+        candidates: impl Iterator<Item = BackendCandidate<'a>>,
+    ) {
         let (index, mut terms) = (self.selected.index.clone(), BTreeSet::new());
-        let earlier = self.services_on(&node).into_iter();
-        let mut selected: BTreeMap<_, _> = earlier.map(|id| (id, Vec::new())).collect();
+        let mut selected: BTreeMap<ServiceId, Vec<Backend>> = BTreeMap::new();
         for candidate in candidates.filter(|it| index.has_network(it.network)) {
             let matching = self
                 .selectors
@@ -290,19 +306,52 @@ impl ServiceBackends {
                 backends.push(candidate.backend.clone());
             }
         }
+        let earlier = self.nodes.remove(&node).unwrap_or_default();
         let mut services = Vec::new();
+        for service in earlier.services.into_vec() {
+            let id = service.id();
+            let Some(covered) = covered else {
+                selected.entry(id).or_default();
+                continue;
+            };
+            let all = self.get(&id).map_or(&[][..], |(_, backends)| backends);
+            let own = &all[range_of(node, all)];
+            let is_covered = |it: &Backend| covered.contains(&(service.network, it.mac));
+            if selected.contains_key(&id) || own.iter().any(is_covered) {
+                let backends = selected.entry(id).or_default();
+                backends.extend(own.iter().filter(|it| !is_covered(it)).cloned());
+                backends.sort_by_key(|it| it.mac);
+            } else {
+                services.push(service);
+            }
+        }
         for (id, backends) in selected {
             services.extend(index.get(&id).filter(|_| !backends.is_empty()).cloned());
             self.set_backends(&id, node, backends);
         }
-        let entry = NodeEntry {
-            terms: terms.into_iter().collect(),
-            services: services.into(),
-        };
-        match entry.terms.is_empty() {
-            true => self.nodes.remove(&node),
-            false => self.nodes.insert(node, entry),
-        };
+        services.sort_by_key(|it| it.network);
+
+        let mut terms = Vec::from_iter(terms);
+        let mut used_terms = terms.len();
+        if covered.is_none() {
+            self.stale_nodes.remove(&node);
+        } else {
+            used_terms = earlier.used_terms;
+            terms.extend_from_slice(&earlier.terms);
+            terms.sort();
+            terms.dedup();
+            if terms.len() > used_terms + MIN_SPARE_TERMS.max(used_terms / 2) {
+                self.stale_nodes.insert(node);
+            }
+        }
+        if !terms.is_empty() {
+            let entry = NodeEntry {
+                terms: terms.into(),
+                used_terms,
+                services: services.into(),
+            };
+            self.nodes.insert(node, entry);
+        }
     }
 
     /// Replaces the backends that one service has on one node.

@@ -22,7 +22,10 @@ use crate::{
         names::Labels,
         rows::log::{self, RowWrite},
     },
-    dataplane::desired::{DataPlane, LocalEndpoint, NetnsRef},
+    dataplane::{
+        desired::{DataPlane, LocalEndpoint, NetnsRef},
+        routing::FloatingClaim,
+    },
     endpoint::{
         aliases::{LocalAliases, RemoteAliases},
         attach::{EndpointRequest, leases::is_leased},
@@ -36,9 +39,11 @@ use crate::{
         attributes::tests::{NOW, endpoint, machine, view},
         plan::testing::{self, BLUE, CLUSTER, GREEN, index, ip, leases, network, vni},
     },
+    probe::PathId,
     replicated::view::{ClusterView, ViewUpdate},
     service::{
         backends::Backend,
+        readiness::EndpointReadiness,
         row::{ClusterService, ServiceAttributes},
     },
 };
@@ -101,6 +106,7 @@ enum RecordKind {
     Node,
     Endpoint,
     Attributes,
+    Readiness,
     LegacyAlias,
     FloatingClaim,
 }
@@ -133,6 +139,7 @@ struct Derived {
     exceptions: [BTreeSet<NodeId>; 2],
     floating: Vec<FloatingClaim>,
     backends: Vec<(String, Vec<Backend>)>,
+    backend_paths: BTreeSet<PathId>,
     spare: Vec<NodeId>,
     data_plane: Option<DataPlane>,
 }
@@ -193,6 +200,13 @@ impl Fixture {
                         .into_rows(record.vni, record.mac, "names")
                         .remove(0),
                 )
+            }
+            RecordKind::Readiness => {
+                let readiness = EndpointReadiness {
+                    instance: self.counter,
+                    ..EndpointReadiness::default()
+                };
+                RecordBody::Row(readiness.to_rows(endpoint_key(&record)).remove(0))
             }
             RecordKind::LegacyAlias => {
                 let mut changes = LocalAliases::default().set(record.vni, "", &record.ips, &names);
@@ -299,6 +313,7 @@ impl Fixture {
             exceptions: [node.unleased_owners.clone(), node.restored_owners.clone()],
             floating: node.floating_claims(),
             backends: backends.collect(),
+            backend_paths: node.backend_paths(),
             spare: node
                 .spare_addresses
                 .holders(vni(BLUE), Family::V4)
@@ -443,6 +458,7 @@ fn any_record_change() -> impl Strategy<Value = (Sample, RecordKind, bool)> {
         1 => Just(RecordKind::Node),
         6 => Just(RecordKind::Endpoint),
         2 => Just(RecordKind::Attributes),
+        1 => Just(RecordKind::Readiness),
         1 => Just(RecordKind::LegacyAlias),
         2 => Just(RecordKind::FloatingClaim),
     ];
@@ -487,12 +503,18 @@ proptest! {
     #[test]
     fn incremental_updates_end_in_the_same_state_as_a_full_computation(
         restored in prop::collection::vec(any_sample(), 0..6),
+        has_services in any::<bool>(),
         steps in prop::collection::vec(
             (prop::collection::vec(any_record_change(), 0..4), any_event()),
             1..40,
         ),
     ) {
         let mut fixture = Fixture::new(&restored);
+        if has_services {
+            for block in [2, 4] {
+                fixture.apply(Event::ToggleService, Sample::honest(block, BLUE));
+            }
+        }
         for (changes, (event, sample)) in steps {
             let previous = fixture.node.accepted.clone();
             let had_restored = fixture.node.restored.is_some();
@@ -508,7 +530,8 @@ proptest! {
             let node = &fixture.node;
             if had_restored == node.restored.is_some() {
                 let all = (2..=5).map(id).flat_map(|owner| {
-                    node.announced_endpoints(owner).map(move |it| (owner, it))
+                    let announced = node.announced_endpoints(owner, &Scope::All);
+                    announced.into_iter().map(move |it| (owner, it))
                 });
                 let local = node.endpoints.iter().map(|it| (it.vni, it.mac)).collect();
                 let (accepted, mut rejected) = validate_claims(&node.view, &previous, &local, all);
@@ -560,6 +583,30 @@ fn common_changes_do_not_validate_unrelated_nodes() {
         fixture.recompute_all().accepted.endpoints_of(&id(4)).len(),
         1
     );
+}
+
+#[test]
+fn changed_records_do_not_validate_other_endpoints_of_their_owner() {
+    let mut fixture = node_with_three_peers();
+    // A validation of all endpoints of node 2 would bring its first endpoint back.
+    fixture.node.accepted.set(id(2), Vec::new());
+    let second = Sample {
+        mac: MacAddr([2, 9, 9, 9, 9, 9]),
+        ..Sample::honest(2, BLUE)
+    };
+    for is_live in [true, false] {
+        for kind in [
+            RecordKind::Attributes,
+            RecordKind::Readiness,
+            RecordKind::Endpoint,
+        ] {
+            fixture.gossip(second, kind, is_live);
+        }
+        let derived = fixture.settle();
+        let expected = Vec::from_iter(is_live.then(|| second.record()));
+        assert_eq!(derived.accepted.endpoints_of(&id(2)), expected);
+        assert_eq!(derived.aliases.len(), expected.len());
+    }
 }
 
 #[test]

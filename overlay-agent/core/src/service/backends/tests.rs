@@ -156,6 +156,27 @@ fn restored_service_backend_is_kept_until_its_endpoint_attributes_arrive() {
     assert_eq!(nodes(&mut services, &view), [[0; 0]]);
 }
 
+#[test]
+fn terms_of_replaced_endpoints_do_not_accumulate() {
+    let mut view = testing::view();
+    write(&mut view, "web", 1, &[]);
+    let mut services = ServiceBackends::default();
+    services.sync_with_view(&view);
+    select(&mut services, [candidate(2, "web")]);
+    let covered = BTreeSet::from([(vni(BLUE), MacAddr([2; 6]))]);
+    let mut full_selections = 0;
+    for number in 0..100 {
+        let renamed = || candidate(2, &format!("web-{number}"));
+        services.select_among(id(2), Some(&covered), std::iter::once(renamed()));
+        if services.take_stale_nodes().contains(&id(2)) {
+            select(&mut services, [renamed()]);
+            full_selections += 1;
+        }
+        assert!(services.nodes[&id(2)].terms.len() <= 1 + MIN_SPARE_TERMS);
+    }
+    assert_eq!(full_selections, 100 / (1 + MIN_SPARE_TERMS));
+}
+
 /// Selects the backends of nodes that have one endpoint each.
 fn select(
     services: &mut ServiceBackends,

@@ -1,0 +1,101 @@
+//! Finds the endpoints that a validation must cover.
+
+use std::collections::BTreeSet;
+
+use overlay_ebpf::abi::{MacAddr, Vni};
+
+use crate::{
+    cluster::{
+        gossip::record::{RecordBody, RecordKey},
+        id::NodeId,
+        rows::RowSubject,
+    },
+    endpoint::{
+        aliases::ALIAS_VNI,
+        claims::endpoint_key,
+        row::EndpointAttributes,
+        scope::{Scope, Scopes},
+    },
+    node::{
+        NodeMachine,
+        attributes::{LABELS_GROUP, NAMES_GROUP},
+        pending_validation::Changes,
+    },
+    service::readiness::EndpointReadiness,
+};
+
+impl NodeMachine {
+    /// Returns the endpoints that `changes` affect, and those that compete with them for a MAC
+    /// address.
+    pub(super) fn scopes_of(&self, changes: Changes) -> Scopes {
+        let Changes {
+            mut owners,
+            records,
+        } = changes;
+        if self.restored.is_some() {
+            // Gossip reports no change for the tombstone that withdraws a restored claim.
+            owners.extend(self.floating.restored.iter().map(|claim| claim.node));
+        }
+        let mut scopes: Scopes = owners.into_iter().map(|it| (it, Scope::All)).collect();
+        for (owner, keys) in records {
+            let scope = || self.scope_of_records(owner, keys);
+            scopes.entry(owner).or_insert_with(scope);
+        }
+        scopes.remove(&self.view.node);
+
+        let mut rivals = Vec::new();
+        for (&owner, scope) in &scopes {
+            let announced = self.announced_endpoints(owner, scope);
+            let endpoints = announced.iter().chain(self.accepted.endpoints_of(&owner));
+            let keys = endpoints.map(endpoint_key).filter(|it| scope.contains(*it));
+            for key in keys.collect::<BTreeSet<_>>() {
+                let others = self.mac_claimants(key).filter(|it| *it != owner);
+                rivals.extend(others.map(|rival| (rival, key)));
+            }
+        }
+        for (rival, key) in rivals {
+            let scope = scopes.entry(rival).or_insert(Scope::Only(BTreeSet::new()));
+            scope.insert(key);
+        }
+        scopes
+    }
+
+    /// Returns the endpoints that the changed records of `owner` describe.
+    fn scope_of_records(&self, owner: NodeId, keys: BTreeSet<RecordKey>) -> Scope {
+        let (mut endpoints, mut deleted_rows) = (BTreeSet::new(), Vec::new());
+        for key in keys {
+            match key {
+                RecordKey::Endpoint { vni, mac } if vni != ALIAS_VNI => {
+                    endpoints.insert((vni, mac));
+                }
+                RecordKey::Row(hash) => match self.gossip.store().get(owner, &key) {
+                    Some(RecordBody::Row(row)) => {
+                        if let RowSubject::Endpoint { vni, mac } = row.key.of {
+                            endpoints.insert((vni, mac));
+                        }
+                    }
+                    _ => deleted_rows.push(hash),
+                },
+                _ => return Scope::All,
+            }
+        }
+        // A tombstone has only the hash of a row's key. Rows are usually deleted together with their
+        // endpoint, so the hash is compared with the keys of the changed endpoints' rows.
+        if !deleted_rows.is_empty() {
+            let usual: Vec<_> = endpoints.iter().copied().flat_map(usual_rows).collect();
+            if !deleted_rows.iter().all(|it| usual.contains(it)) {
+                return Scope::All;
+            }
+        }
+        Scope::Only(endpoints)
+    }
+}
+
+/// Returns the key hashes of the rows that an endpoint has unless its attributes are large.
+fn usual_rows((vni, mac): (Vni, MacAddr)) -> [[u8; 16]; 3] {
+    [
+        EndpointAttributes::key(vni, mac, LABELS_GROUP, 0).hash(),
+        EndpointAttributes::key(vni, mac, NAMES_GROUP, 0).hash(),
+        EndpointReadiness::key((vni, mac), 0).hash(),
+    ]
+}
