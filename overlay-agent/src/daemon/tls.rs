@@ -38,7 +38,7 @@ use rustls::{
 
 pub use self::{
     identity::{TlsIdentity, TlsIdentityError},
-    peer::{PeerError, TlsPeer, verify_join_manager, verify_peer},
+    peer::{ConnectedPeer, PeerError, TlsPeer, verify_join_manager, verify_peer},
 };
 
 /// Supplies the current trusted roots and member statuses. Every TLS handshake queries it.

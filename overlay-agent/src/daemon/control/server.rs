@@ -25,7 +25,7 @@ use overlay_core::{
         renew::{RenewRequest, RenewResponse},
     },
 };
-use rustls::{ServerConfig, pki_types::CertificateDer, server::Acceptor};
+use rustls::{ServerConfig, server::Acceptor};
 use tokio::{
     io::AsyncWriteExt as _,
     net::{TcpListener, TcpStream},
@@ -41,7 +41,7 @@ use super::{
     keepalive,
     limits::ServerLimits,
 };
-use crate::daemon::tls::{self, AlpnError, AlpnService, PeerError, Tls};
+use crate::daemon::tls::{AlpnError, AlpnService, ConnectedPeer, PeerError, Tls};
 
 /// Handles the requests that the control server receives. A handler's future is cancelled if it
 /// does not complete within [`ServerLimits::handler_timeout`].
@@ -208,35 +208,28 @@ impl ControlServer {
                 result.map_err(|_| ConnectionError::HandshakeTimeout(limit))??
             }
         };
-        let certificates = stream.get_ref().1.peer_certificates().map(|chain| {
-            chain
-                .iter()
-                .map(|der| der.clone().into_owned())
-                .collect::<Vec<_>>()
-        });
+        let mut peer = ConnectedPeer::new(stream.get_ref().1.peer_certificates(), service);
         match service {
             AlpnService::Join => self.serve_join(&mut stream, from).await?,
             AlpnService::Renew => {
-                let caller = self.authenticate(certificates.as_deref(), service)?;
+                let caller = self.authenticate(&mut peer)?;
                 self.serve_renewal(&mut stream, caller).await?;
             }
             AlpnService::Member => {
-                let caller = self.authenticate(certificates.as_deref(), service)?;
+                let caller = self.authenticate(&mut peer)?;
                 let _permit = self.members.try_acquire(caller.node)?;
                 drop(unauthenticated_permit);
                 let handle = |caller, request| self.service.member(caller, request);
                 let is_long_poll = |request: &_| matches!(request, MemberRequest::WatchView { .. });
-                let chain = certificates.as_deref();
-                self.serve_requests(&mut stream, chain, service, handle, is_long_poll, stop)
+                self.serve_requests(&mut stream, &mut peer, handle, is_long_poll, stop)
                     .await?;
             }
             AlpnService::Raft => {
-                let caller = self.authenticate(certificates.as_deref(), service)?;
+                let caller = self.authenticate(&mut peer)?;
                 let _permit = self.managers.try_acquire(caller.node)?;
                 drop(unauthenticated_permit);
                 let handle = |caller, request| self.service.raft(caller, request);
-                let chain = certificates.as_deref();
-                self.serve_requests(&mut stream, chain, service, handle, |_| false, stop)
+                self.serve_requests(&mut stream, &mut peer, handle, |_| false, stop)
                     .await?;
             }
         }
@@ -287,13 +280,9 @@ impl ControlServer {
     }
 
     /// Verifies the peer's certificate against the current member list and returns its identity.
-    fn authenticate(
-        &self,
-        certificates: Option<&[CertificateDer<'_>]>,
-        service: AlpnService,
-    ) -> Result<Caller, ConnectionError> {
+    fn authenticate(&self, peer: &mut ConnectedPeer) -> Result<Caller, ConnectionError> {
         let now = self.tls.now().ok_or(ConnectionError::NoClock)?;
-        let peer = tls::verify_peer(certificates, service, &**self.tls.members(), now)?;
+        let peer = peer.verify(&**self.tls.members(), now)?;
         Ok(Caller::from(&peer.identity))
     }
 
@@ -341,8 +330,7 @@ impl ControlServer {
     async fn serve_requests<'a, Q: ControlMessage, A: ControlMessage>(
         &'a self,
         stream: &mut TlsStream<TcpStream>,
-        certificates: Option<&[CertificateDer<'_>]>,
-        service: AlpnService,
+        peer: &mut ConnectedPeer,
         handle: impl Fn(Caller, Q) -> BoxFuture<'a, A>,
         is_long_poll: impl Fn(&Q) -> bool,
         stop: watch::Receiver<bool>,
@@ -364,7 +352,7 @@ impl ControlServer {
                         () = &mut stopped => return Ok(()),
                         request = &mut request => break request?,
                         _ = recheck.tick() => {
-                            self.authenticate(certificates, service)?;
+                            self.authenticate(peer)?;
                         }
                     }
                 }
@@ -372,7 +360,7 @@ impl ControlServer {
             let Some(request) = request else {
                 return Ok(());
             };
-            let caller = self.authenticate(certificates, service)?;
+            let caller = self.authenticate(peer)?;
             // A long poll is cancelled at shutdown, so that it does not delay the shutdown.
             let is_long_poll = is_long_poll(&request);
             let response = tokio::select! {

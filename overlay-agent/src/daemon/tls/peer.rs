@@ -71,6 +71,46 @@ pub fn verify_peer(
     verify_certificate(certificate, service, members, now)
 }
 
+/// The peer of a connection that is verified for every request.
+#[derive(Debug)]
+pub struct ConnectedPeer {
+    certificate: Option<CertificateDer<'static>>,
+    service: AlpnService,
+    /// The identity in `certificate`, once its signature has been verified.
+    identity: Option<CertificateIdentity>,
+}
+
+impl ConnectedPeer {
+    pub fn new(certificates: Option<&[CertificateDer<'_>]>, service: AlpnService) -> Self {
+        let certificate = certificates.and_then(<[_]>::first);
+        Self {
+            certificate: certificate.map(|der| der.clone().into_owned()),
+            service,
+            identity: None,
+        }
+    }
+
+    /// Returns the same result as [`verify_peer`]. Every call checks the trusted roots, the time and
+    /// the member list, but a valid certificate is parsed and its signature is verified only once.
+    pub fn verify(
+        &mut self,
+        members: &dyn TrustSource,
+        now: Timestamp,
+    ) -> Result<TlsPeer, PeerError> {
+        // A renewal has the opposite condition: it requires an expired certificate.
+        if self.service != AlpnService::Renew
+            && let Some(identity) = &self.identity
+            && identity.is_still_valid(&members.trust(), now)
+        {
+            return admit(identity.clone(), self.service, members);
+        }
+        let certificate = self.certificate.as_ref().ok_or(PeerError::NoCertificate)?;
+        let peer = verify_certificate(certificate, self.service, members, now)?;
+        self.identity = Some(peer.identity.clone());
+        Ok(peer)
+    }
+}
+
 /// Verifies the manager's certificate chain during a join, against the root CA that the join token
 /// pins. Returns that root CA as a trust bundle, and the manager's identity.
 pub fn verify_join_manager(
@@ -101,6 +141,15 @@ fn verify_certificate(
         AlpnService::Renew => certificate::verify_for_renewal(certificate, &trust, now)?,
         AlpnService::Join => return Err(PeerError::NoCertificate),
     };
+    admit(identity, service, members)
+}
+
+/// Checks that the member list allows the holder of a valid certificate to use `service`.
+fn admit(
+    identity: CertificateIdentity,
+    service: AlpnService,
+    members: &dyn TrustSource,
+) -> Result<TlsPeer, PeerError> {
     let admission = revocation::admit(&identity, &|node| members.member_status(node))?;
     if service == AlpnService::Raft && admission.role != Role::Manager {
         return Err(PeerError::NotManager {

@@ -431,6 +431,41 @@ fn evicted_or_unknown_node_is_rejected_by_both_sides() {
 }
 
 #[test]
+fn repeated_verification_of_a_connection_equals_a_full_one() {
+    let cluster = TlsTestCluster::new(CLUSTER, 1);
+    let [a, b] = [1, 2].map(|seed| cluster.join(seed, Role::Manager));
+    let mut client = a.client(AlpnService::Raft, &b, NOW);
+    let mut server = b.server(AlpnService::Raft, NOW);
+    assert_eq!(handshake(&mut client, &mut server), (Ok(()), Ok(())));
+    let certificates = server.peer_certificates();
+    let mut peer = ConnectedPeer::new(certificates, AlpnService::Raft);
+    let mut is_accepted = |now: Timestamp| {
+        let result = peer.verify(&*cluster, now);
+        let full = verify_peer(certificates, AlpnService::Raft, &*cluster, now);
+        assert_eq!(result, full);
+        result.is_ok()
+    };
+    assert!(is_accepted(NOW));
+    assert!(is_accepted(NOW.saturating_add(DAY)));
+    assert!(!is_accepted(NOW.saturating_add(91 * DAY)));
+    assert!(!is_accepted(NOW.saturating_sub(DAY)));
+    for status in [
+        MemberStatus::Evicted,
+        MemberStatus::Left,
+        MemberStatus::Unknown,
+        member(Role::Worker),
+    ] {
+        cluster.set_member_status(a.id, status);
+        assert!(!is_accepted(NOW));
+    }
+    cluster.set_member_status(a.id, member(Role::Manager));
+    assert!(is_accepted(NOW));
+    let other_root = authority(CLUSTER, 7).root().clone();
+    cluster.change_trust(|trust| *trust = TrustBundle::new(other_root));
+    assert!(!is_accepted(NOW));
+}
+
+#[test]
 fn departed_node_and_stale_certificate_are_rejected_by_both_sides() {
     let cluster = TlsTestCluster::new(CLUSTER, 1);
     let [a, b] = [1, 2].map(|seed| cluster.join(seed, Role::Worker));

@@ -75,6 +75,16 @@ impl CertificateIdentity {
         }
     }
 
+    /// Whether [`verify`] would still accept the certificate from which this identity was read. This
+    /// checks only what can change: the trusted roots and the time.
+    pub fn is_still_valid(&self, trust: &TrustBundle, now: Timestamp) -> bool {
+        let mut roots = trust.roots().iter();
+        let root = roots.find(|root| root.digest() == self.issuer);
+        trust.cluster() == self.cluster
+            && root.is_some_and(|root| check_time(root, self.not_before, now).is_ok())
+            && !self.is_expired(now)
+    }
+
     fn is_expired(&self, now: Timestamp) -> bool {
         now > self.not_after.saturating_add(CLOCK_TOLERANCE)
     }
@@ -195,18 +205,7 @@ fn verify_ignoring_expiry(
         return Err(CertificateError::NodeIdMismatch { named, actual });
     }
     let role = certificate.role()?;
-    for begins in [root.not_before(), certificate.not_before] {
-        if now.saturating_add(CLOCK_TOLERANCE) < begins {
-            return Err(CertificateError::NotYetValid { begins, now });
-        }
-    }
-    if now > root.not_after().saturating_add(CLOCK_TOLERANCE) {
-        return Err(CertificateError::RootExpired {
-            root: digest,
-            ended: root.not_after(),
-            now,
-        });
-    }
+    check_time(root, certificate.not_before, now)?;
     Ok(CertificateIdentity {
         node: actual,
         role,
@@ -216,4 +215,25 @@ fn verify_ignoring_expiry(
         not_before: certificate.not_before,
         not_after: certificate.not_after,
     })
+}
+
+/// Checks that `root` is valid at `now`, and that a certificate's validity period has begun.
+fn check_time(
+    root: &RootCertificate,
+    not_before: Timestamp,
+    now: Timestamp,
+) -> Result<(), CertificateError> {
+    for begins in [root.not_before(), not_before] {
+        if now.saturating_add(CLOCK_TOLERANCE) < begins {
+            return Err(CertificateError::NotYetValid { begins, now });
+        }
+    }
+    if now > root.not_after().saturating_add(CLOCK_TOLERANCE) {
+        return Err(CertificateError::RootExpired {
+            root: root.digest(),
+            ended: root.not_after(),
+            now,
+        });
+    }
+    Ok(())
 }
