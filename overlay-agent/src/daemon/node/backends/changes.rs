@@ -4,15 +4,20 @@
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
 
 use overlay_core::{
-    dataplane::step::from_mapped_bytes, node::NodeMachine, replicated::view::ClusterView,
-    service::backends::SelectedBackends,
+    dataplane::{routing::service_table::ServiceId, step::from_mapped_bytes},
+    node::NodeMachine,
+    replicated::view::ClusterView,
+    service::{
+        backends::{Backend, BackendState, SelectedBackends},
+        row::ClusterService,
+        selection::{BackendReason, statuses},
+    },
 };
 use overlay_ebpf::abi::{BackendStatsKey, Vni};
 use tokio::{task::spawn_blocking, time::sleep};
 
-use super::{BackendMonitor, ConnectionCounts, backend_stats_keys, describe_service};
+use super::{BackendMonitor, ConnectionCounts, backend_stats_keys};
 use crate::{
-    api::service::{Service, ServiceBackend},
     daemon::node::events::{BackendChange, NodeEventKind},
     kernel::bpf::{BpfError, PinnedBpf},
 };
@@ -53,47 +58,38 @@ impl BackendMonitor {
     }
 
     fn emit_backend_changes(&self, before: &Snapshot, now: &Snapshot) -> Result<(), BpfError> {
-        let no_counts = ConnectionCounts::default();
-        let [old, new] = [before, now].map(|(selected, view)| {
-            let changed = before.0.changed(&now.0).filter_map(|id| selected.get(id));
-            let described = changed.filter_map(|(service, backends)| {
-                describe_service(selected, view, service, backends, &no_counts)
-            });
-            described.collect::<Vec<_>>()
-        });
-        let (old, new) = (index_backends(&old), index_backends(&new));
-        let removed = old.iter().filter(|(key, _)| !new.contains_key(key));
-        let removed = removed.map(|(_, (service, backend))| (*service, *backend, GONE));
-        let mut changes: Vec<_> = removed.collect();
-        let keys = |service: &Service, backend: &ServiceBackend| {
-            Vec::from_iter(backend_stats_keys(
-                service.vni,
-                &service.addresses,
-                &backend.addresses,
-            ))
-        };
-        let removed_keys = Vec::from_iter(changes.iter().flat_map(|it| keys(it.0, it.1)));
-        let mut existing_keys = removed_keys.clone();
-        for (key, &(service, backend)) in &new {
-            let previous = old.get(key).map(|(_, old)| (old.state, old.reason));
-            if previous != Some((backend.state, backend.reason)) {
-                existing_keys.extend(previous.into_iter().flat_map(|_| keys(service, backend)));
-                changes.push((service, backend, backend.state.name()));
+        let mut removed: Vec<ObservedBackend<'_>> = Vec::new();
+        let mut changed = Vec::new();
+        let mut existing_keys: Vec<BackendStatsKey> = Vec::new();
+        for id in before.0.changed(&now.0) {
+            let mut old = observe(before, id);
+            for (addresses, new) in observe(now, id) {
+                match old.remove(addresses) {
+                    Some(previous) if previous.reason == new.reason => continue,
+                    Some(_) => existing_keys.extend(new.stats_keys()),
+                    None => {}
+                }
+                let state = new.reason.map_or(BackendState::Ready, BackendReason::state);
+                changed.push((new, state.name()));
             }
+            removed.extend(old.into_values());
         }
+        let removed_keys = Vec::from_iter(removed.iter().flat_map(|it| it.stats_keys()));
+        existing_keys.extend_from_slice(&removed_keys);
         let counts = self.count_and_delete(&existing_keys, &removed_keys)?;
-        for (service, backend, state) in changes {
+        for (it, state) in removed.into_iter().map(|it| (it, GONE)).chain(changed) {
+            let (service, backend) = (it.service, it.backend);
             self.reporter
                 .emit(NodeEventKind::Backend(Box::new(BackendChange {
                     service: service.name.clone(),
-                    network: service.network.clone(),
-                    endpoint: backend.endpoint.clone(),
-                    node: backend.node.clone(),
+                    network: it.view.networks[&service.network].name.to_string(),
+                    endpoint: backend.name.to_string(),
+                    node: it.view.peers[&backend.node].name.to_string(),
                     state,
-                    reason: backend.reason.filter(|_| state != GONE),
+                    reason: it.reason.filter(|_| state != GONE),
                     connections: counts.for_backend(
-                        service.vni,
-                        &service.addresses,
+                        service.network,
+                        &service.attributes.addresses,
                         &backend.addresses,
                     ),
                 })));
@@ -174,17 +170,44 @@ impl BackendMonitor {
     }
 }
 
-type BackendId<'a> = (Vni, &'a str, &'a [IpAddr]);
+/// A backend in a snapshot. `view` contains the backend's node and the service's network.
+struct ObservedBackend<'a> {
+    view: &'a ClusterView,
+    service: &'a ClusterService,
+    backend: &'a Backend,
+    /// `None` if the backend is ready.
+    reason: Option<BackendReason>,
+}
 
-fn index_backends(services: &[Service]) -> BTreeMap<BackendId<'_>, (&Service, &ServiceBackend)> {
-    let all = services.iter().flat_map(|service| {
-        let backends = service.backends.iter();
-        backends.map(move |it| {
-            (
-                (service.vni, service.name.as_str(), &it.addresses[..]),
-                (service, it),
-            )
-        })
+impl ObservedBackend<'_> {
+    fn stats_keys(&self) -> Vec<BackendStatsKey> {
+        let (vni, own) = (self.service.network, &self.service.attributes.addresses);
+        backend_stats_keys(vni, own, &self.backend.addresses).collect()
+    }
+}
+
+/// Returns the backends of one service by their addresses.
+fn observe<'a>(
+    snapshot: &'a Snapshot,
+    id: &ServiceId,
+) -> BTreeMap<&'a [IpAddr], ObservedBackend<'a>> {
+    let (selected, view) = snapshot;
+    let found = selected
+        .get(id)
+        .filter(|_| view.networks.contains_key(&id.0));
+    let Some((service, backends)) = found else {
+        return BTreeMap::new();
+    };
+    let assessed = selected.assess(view, service, backends);
+    let all = backends.iter().zip(statuses(service, &assessed));
+    let on_members = all.filter(|(backend, _)| view.peers.contains_key(&backend.node));
+    let observed = on_members.map(|(backend, status)| ObservedBackend {
+        view,
+        service,
+        backend,
+        reason: status.reason,
     });
-    all.collect()
+    observed
+        .map(|it| (it.backend.addresses.as_slice(), it))
+        .collect()
 }
