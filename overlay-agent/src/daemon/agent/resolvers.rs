@@ -202,7 +202,10 @@ impl Resolvers {
         if let Some(dns) = &self.dns {
             let failing_paths = self.failing_paths.borrow().clone();
             // The state machine's lock prevents older names from replacing newer ones.
-            runtime.read(|machine| dns.update(DnsNames::new(machine, failing_paths)));
+            let previous =
+                runtime.read(|machine| dns.update(DnsNames::new(machine, failing_paths)));
+            // Freeing the last reference to large tables is slow, so it happens without the lock.
+            drop(previous);
         }
     }
 

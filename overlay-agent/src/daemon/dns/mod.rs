@@ -207,9 +207,9 @@ impl Dns {
             .set_resolvers(ResolvConf::read().resolvers(&self.configured));
     }
 
-    /// Replaces the name table that all resolvers use.
-    pub fn update(&self, names: DnsNames) {
-        *lock(&self.shared.names) = Arc::new(names);
+    /// Replaces the name table that all resolvers use, and returns the previous one.
+    pub fn update(&self, names: DnsNames) -> Arc<DnsNames> {
+        std::mem::replace(&mut *lock(&self.shared.names), Arc::new(names))
     }
 
     /// Lets an endpoint's container resolve the names of the endpoint's network, and starts a
