@@ -27,7 +27,8 @@ use sha2::{Digest as _, Sha256};
 use super::{
     member_keys::MemberKeyLookup,
     record::{
-        NodeRecord, Record, RecordBody, RecordContent, RecordKey, RecordVersion, SignedRecord,
+        Dictionary, NodeRecord, PackedRecord, Record, RecordBody, RecordContent, RecordKey,
+        RecordVersion, SignedRecord, StoredRecord,
     },
 };
 use crate::{
@@ -91,7 +92,8 @@ struct OwnerRecords {
     /// The records, sorted by key. A vector uses less memory than a B-tree, whose nodes are half
     /// empty. This matters because most owners have only a few dozen records, while the store has
     /// tens of thousands.
-    records: Vec<(RecordKey, StoredRecord)>,
+    records: Vec<PackedRecord>,
+    dictionary: Dictionary,
     /// The XOR of the hashes of all of this owner's records.
     digest: u128,
     floor: RecordVersion,
@@ -103,31 +105,18 @@ impl OwnerRecords {
     /// Returns the index of the record with this key, or `Err` with the index at which to insert
     /// it.
     fn find(&self, key: &RecordKey) -> Result<usize, usize> {
-        self.records.binary_search_by(|(at, _)| at.cmp(key))
+        self.records.binary_search_by(|it| it.key().cmp(key))
     }
 
-    fn get(&self, key: &RecordKey) -> Option<&StoredRecord> {
+    fn get(&self, owner: NodeId, key: &RecordKey) -> Option<StoredRecord<'_>> {
         let at = self.find(key).ok()?;
-        Some(&self.records[at].1)
+        Some(self.records[at].open(owner, &self.dictionary))
     }
 
-    fn entries(&self) -> impl Iterator<Item = &StoredRecord> {
-        self.records.iter().map(|(_, stored)| stored)
+    fn entries(&self, owner: NodeId) -> impl Iterator<Item = StoredRecord<'_>> {
+        let records = self.records.iter();
+        records.map(move |packed| packed.open(owner, &self.dictionary))
     }
-}
-
-#[derive(Debug, Clone)]
-struct StoredRecord {
-    signed: SignedRecord,
-    /// The result of [`RecordKey::sync_position`], cached because it requires a SHA-256 hash.
-    position: u64,
-}
-
-/// A record together with its position in the anti-entropy order.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct PositionedRecord<'a> {
-    pub position: u64,
-    pub signed: &'a SignedRecord,
 }
 
 /// The verified records of all members. Clones share the records of unchanged owners.
@@ -161,14 +150,14 @@ impl RecordStore {
             .public_key(owner)
             .ok_or(RecordStoreError::NotMember(owner))?;
         let known = self.owners.get(&owner);
-        let stored = known.and_then(|known| known.get(&key));
+        let stored = known.and_then(|known| known.get(owner, &key));
         if let Some(known) = known
             && version < known.floor
             && key != RecordKey::Floor
         {
             return Err(RecordStoreError::BelowFloor);
         }
-        if stored.is_some_and(|stored| !signed.supersedes(&stored.signed)) {
+        if stored.is_some_and(|stored| !stored.is_superseded_by(&signed)) {
             return Err(RecordStoreError::AlreadyKnown);
         }
         let count = known.map_or(0, |known| known.records.len());
@@ -196,6 +185,7 @@ impl RecordStore {
         owner.newest = owner.newest.max(version);
         owner.digest ^= signed.hash();
         owner.tombstones += usize::from(matches!(content, RecordContent::Deleted(_)));
+        let packed = PackedRecord::new(&signed, key, &mut owner.dictionary);
         let mut keys = Vec::new();
         match owner.find(&key) {
             Err(at) => {
@@ -203,10 +193,7 @@ impl RecordStore {
                 if owner.records.len() == owner.records.capacity() {
                     owner.records.reserve_exact(4 + owner.records.len() / 8);
                 }
-                let position = key.sync_position();
-                owner
-                    .records
-                    .insert(at, (key, StoredRecord { signed, position }));
+                owner.records.insert(at, packed);
                 self.record_count += 1;
                 // Report a change only for a live record. A tombstone for an unknown key changes no
                 // content.
@@ -215,7 +202,8 @@ impl RecordStore {
                 }
             }
             Ok(at) => {
-                let old = std::mem::replace(&mut owner.records[at].1.signed, signed);
+                let old = std::mem::replace(&mut owner.records[at], packed);
+                let old = old.open(name, &owner.dictionary).signed();
                 owner.digest ^= old.hash();
                 let old = old.record().content;
                 owner.tombstones -= usize::from(matches!(old, RecordContent::Deleted(_)));
@@ -228,15 +216,15 @@ impl RecordStore {
             // Never lower the floor (the owner's minimum valid record version). Only a malicious
             // owner would sign a lower floor.
             owner.floor = owner.floor.max(floor);
-            let is_below_floor = |stored: &mut StoredRecord| stored.signed.version() < floor;
-            for (key, stored) in owner.records.extract_if(.., |(key, stored)| {
-                *key != RecordKey::Floor && is_below_floor(stored)
-            }) {
-                owner.digest ^= stored.signed.hash();
+            let is_below_floor =
+                |it: &mut PackedRecord| *it.key() != RecordKey::Floor && it.version() < floor;
+            for packed in owner.records.extract_if(.., is_below_floor) {
+                let signed = packed.open(name, &owner.dictionary).signed();
+                owner.digest ^= signed.hash();
                 self.record_count -= 1;
-                match stored.signed.record().content {
+                match signed.record().content {
                     RecordContent::Deleted(_) => owner.tombstones -= 1,
-                    _ => keys.push(key),
+                    _ => keys.push(*packed.key()),
                 }
             }
         }
@@ -246,33 +234,35 @@ impl RecordStore {
     /// Drops all records of `owner`, and returns the keys of the live records among them.
     pub fn remove_owner(&mut self, owner: NodeId) -> Vec<RecordKey> {
         let removed = self.owners.remove(&owner).unwrap_or_default();
-        let records = Arc::unwrap_or_clone(removed).records;
-        self.record_count -= records.len();
-        let records = records.into_iter();
-        let live = records.filter(|(_, stored)| stored.signed.record().content.body().is_some());
-        live.map(|(key, _)| key).collect()
+        self.record_count -= removed.records.len();
+        let records = removed.entries(owner);
+        let live = records.filter(|stored| stored.record().content.body().is_some());
+        live.map(StoredRecord::key).collect()
+    }
+
+    fn stored(&self, owner: NodeId, key: &RecordKey) -> Option<StoredRecord<'_>> {
+        self.owners.get(&owner)?.get(owner, key)
     }
 
     /// Returns the signed record for a key, even if it is a tombstone or a floor.
-    pub fn get_signed(&self, owner: NodeId, key: &RecordKey) -> Option<&SignedRecord> {
-        let stored = self.owners.get(&owner)?.get(key)?;
-        Some(&stored.signed)
+    pub fn get_signed(&self, owner: NodeId, key: &RecordKey) -> Option<SignedRecord> {
+        self.stored(owner, key).map(StoredRecord::signed)
     }
 
     /// Returns the body of the record for a key, or `None` if the record is missing or deleted.
     pub fn get(&self, owner: NodeId, key: &RecordKey) -> Option<RecordBody> {
-        self.get_signed(owner, key)?.record().content.into_body()
+        self.stored(owner, key)?.record().content.into_body()
     }
 
     /// Returns whether the store has any record for the key, including a tombstone.
     pub fn contains(&self, owner: NodeId, key: &RecordKey) -> bool {
-        self.get_signed(owner, key).is_some()
+        self.stored(owner, key).is_some()
     }
 
     /// Returns the owner's node record and its version. The version's generation identifies the
     /// owner's current agent run.
     pub fn node_record(&self, owner: NodeId) -> Option<(RecordVersion, NodeRecord)> {
-        let record = self.get_signed(owner, &RecordKey::Node)?.record();
+        let record = self.stored(owner, &RecordKey::Node)?.record();
         match record.content.into_body()? {
             RecordBody::Node(node) => Some((record.version, node)),
             RecordBody::Endpoint(_) | RecordBody::Ephemeral(_) | RecordBody::Row(_) => None,
@@ -283,17 +273,15 @@ impl RecordStore {
     pub fn live_records(&self) -> impl Iterator<Item = (NodeId, RecordBody)> {
         self.owners.iter().flat_map(|(name, owner)| {
             owner
-                .entries()
-                .filter_map(|stored| Some((*name, stored.signed.record().content.into_body()?)))
+                .entries(*name)
+                .filter_map(|stored| Some((*name, stored.record().content.into_body()?)))
         })
     }
 
     /// Iterates over one owner's records, including tombstones and the floor.
-    pub fn records_of(&self, owner: NodeId) -> impl Iterator<Item = &SignedRecord> {
-        self.owners
-            .get(&owner)
-            .into_iter()
-            .flat_map(|owner| owner.entries().map(|stored| &stored.signed))
+    pub fn records_of(&self, owner: NodeId) -> impl Iterator<Item = StoredRecord<'_>> {
+        let known = self.owners.get(&owner).into_iter();
+        known.flat_map(move |known| known.entries(owner))
     }
 
     /// Iterates over one owner's live records whose keys pass `filter`. Only these are decoded.
@@ -302,11 +290,9 @@ impl RecordStore {
         owner: NodeId,
         filter: fn(&RecordKey) -> bool,
     ) -> impl Iterator<Item = RecordBody> {
-        let records = self.owners.get(&owner).into_iter();
-        let records = records.flat_map(|owner| &owner.records);
-        records
-            .filter(move |(key, _)| filter(key))
-            .filter_map(|(_, stored)| stored.signed.record().content.into_body())
+        self.records_of(owner)
+            .filter(move |stored| filter(&stored.key()))
+            .filter_map(|stored| stored.record().content.into_body())
     }
 
     /// Returns the number of records, including tombstones and floors.
@@ -377,18 +363,9 @@ impl RecordStore {
     }
 
     /// Returns an owner's records, sorted by sync position.
-    pub fn records_by_position(&self, owner: NodeId) -> Vec<PositionedRecord<'_>> {
-        let mut list: Vec<_> = self
-            .owners
-            .get(&owner)
-            .into_iter()
-            .flat_map(|owner| owner.entries())
-            .map(|stored| PositionedRecord {
-                position: stored.position,
-                signed: &stored.signed,
-            })
-            .collect();
-        list.sort_by_key(|listed| listed.position);
+    pub fn records_by_position(&self, owner: NodeId) -> Vec<StoredRecord<'_>> {
+        let mut list: Vec<_> = self.records_of(owner).collect();
+        list.sort_by_key(|stored| stored.position());
         list
     }
 }
@@ -402,7 +379,10 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::cluster::{gossip::record::EndpointRecord, id::Generation};
+    use crate::{
+        cluster::{gossip::record::EndpointRecord, id::Generation},
+        endpoint::row::EndpointAttributes,
+    };
 
     const CLUSTER: ClusterId = ClusterId::from_bytes([7; 16]);
 
@@ -592,6 +572,38 @@ mod tests {
     }
 
     proptest! {
+        /// Rows are written, replaced and deleted while the owner's dictionary grows.
+        #[test]
+        fn store_returns_exactly_the_bytes_that_the_owner_signed(
+            steps in prop::collection::vec((0u64..6, 0u8..5, "[ab]{0,300}"), 1..20),
+        ) {
+            let mut store = RecordStore::new(CLUSTER);
+            let mut newest = BTreeMap::new();
+            for (counter, (n, operation, name)) in (120u64..).zip(steps) {
+                let attributes = EndpointAttributes::new(Default::default(), [name].into());
+                let mut rows = attributes.into_rows(Vni::new(4096).expect("a VNI"), mac(n), "names");
+                let row = RecordBody::Row(rows.remove(0));
+                let content = match operation {
+                    0 => endpoint(n),
+                    1 => RecordContent::Deleted(row.key()),
+                    _ => RecordContent::Live(row),
+                };
+                let (key, written) = (content.key(), signed(counter, content));
+                store.insert(written.clone(), written.record());
+                newest.insert(key, written);
+            }
+            prop_assert_eq!(store.records_of(id(1)).count(), newest.len());
+            for stored in store.records_of(id(1)) {
+                let written = &newest[&stored.key()];
+                prop_assert_eq!(&stored.signed(), written);
+                prop_assert_eq!(stored.record(), written.record());
+                prop_assert_eq!(u128::from(stored.tag()), written.hash() >> 96);
+                prop_assert!(!stored.is_superseded_by(written));
+            }
+            let digest = newest.values().fold(0, |digest, it| digest ^ it.hash());
+            prop_assert_eq!(store.digest(id(1)), digest);
+        }
+
         /// Two stores receive one owner's writes in different orders and with duplicates. Both must
         /// end up with the owner's state once they have received every write.
         #[test]

@@ -230,8 +230,7 @@ pub fn generate_seeds() -> Vec<(String, Vec<u8>)> {
         .records_of(id(1))
         .next()
         .expect("has some")
-        .bytes()
-        .to_vec();
+        .bytes();
 
     let identity = |n| [&id(n).as_bytes()[..], &[0; 12]].concat();
     let incarnation = [0; 2];

@@ -204,9 +204,10 @@ impl SyncInitiator {
         while size < BATCH_BYTES
             && let Some((owner, position)) = self.requested_by_peer.pop_front()
         {
-            if let Some(signed) = index.get(owner, position) {
-                size += signed.bytes().len();
-                records.push(signed.bytes().to_vec());
+            if let Some(stored) = index.get(owner, position) {
+                let bytes = stored.bytes();
+                size += bytes.len();
+                records.push(bytes);
             }
         }
         let mut listings = Vec::new();
@@ -224,19 +225,19 @@ impl SyncInitiator {
             let mut rest = index
                 .records_from(range.owner, range.from)
                 .iter()
-                .take_while(|listed| listed.position <= range.to);
+                .take_while(|listed| listed.position() <= range.to);
             let entries: Vec<_> = rest
                 .by_ref()
                 .take(room)
-                .map(|listed| ListingEntry::new(listed.position, listed.signed))
+                .map(|listed| ListingEntry::new(*listed))
                 .collect();
             room -= entries.len();
             if let Some(next) = rest.next() {
                 self.ranges.push_front(OwnerRange {
-                    from: next.position,
+                    from: next.position(),
                     ..range
                 });
-                range.to = next.position - 1;
+                range.to = next.position() - 1;
             }
             listings.push(Listing {
                 owner: range.owner,

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::cluster::{
     gossip::{
-        record::{MAX_RECORD_LEN, RecordVersion, SignedRecord},
+        record::{MAX_RECORD_LEN, RecordVersion, SignedRecord, StoredRecord},
         store::{BUCKETS, RecordStore},
     },
     id::NodeId,
@@ -122,11 +122,11 @@ pub(super) struct ListingEntry {
 }
 
 impl ListingEntry {
-    pub fn new(position: u64, signed: &SignedRecord) -> Self {
+    pub fn new(stored: StoredRecord<'_>) -> Self {
         Self {
-            position,
-            version: signed.version(),
-            tag: (signed.hash() >> 96) as u32,
+            position: stored.position(),
+            version: stored.version(),
+            tag: stored.tag(),
         }
     }
 }

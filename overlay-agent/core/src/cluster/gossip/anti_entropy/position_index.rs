@@ -3,10 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::cluster::{
-    gossip::{
-        record::SignedRecord,
-        store::{PositionedRecord, RecordStore},
-    },
+    gossip::{record::StoredRecord, store::RecordStore},
     id::NodeId,
 };
 
@@ -15,7 +12,7 @@ use crate::cluster::{
 /// once.
 pub struct PositionIndex<'a> {
     store: &'a RecordStore,
-    owners: BTreeMap<NodeId, Vec<PositionedRecord<'a>>>,
+    owners: BTreeMap<NodeId, Vec<StoredRecord<'a>>>,
 }
 
 impl<'a> PositionIndex<'a> {
@@ -27,17 +24,17 @@ impl<'a> PositionIndex<'a> {
     }
 
     /// Returns the owner's records whose sync position is `from` or higher, in ascending order.
-    pub fn records_from(&mut self, owner: NodeId, from: u64) -> &[PositionedRecord<'a>] {
+    pub fn records_from(&mut self, owner: NodeId, from: u64) -> &[StoredRecord<'a>] {
         let list = self
             .owners
             .entry(owner)
             .or_insert_with(|| self.store.records_by_position(owner));
-        &list[list.partition_point(|listed| listed.position < from)..]
+        &list[list.partition_point(|listed| listed.position() < from)..]
     }
 
     /// Returns the owner's record at exactly this sync position.
-    pub fn get(&mut self, owner: NodeId, position: u64) -> Option<&'a SignedRecord> {
+    pub fn get(&mut self, owner: NodeId, position: u64) -> Option<StoredRecord<'a>> {
         let first = self.records_from(owner, position).first()?;
-        (first.position == position).then_some(first.signed)
+        (first.position() == position).then_some(*first)
     }
 }

@@ -10,7 +10,7 @@ use super::position_index::PositionIndex;
 use crate::cluster::{
     gossip::{
         member_keys::MemberKeyLookup,
-        record::{RecordKey, SignedRecord},
+        record::{RecordKey, SignedRecord, StoredRecord},
         store::RecordStore,
     },
     id::NodeId,
@@ -122,11 +122,11 @@ fn build_delta(
         let owner = listing.owner;
         let floor = store.floor(owner);
         let known = member_list.public_key(owner).is_some();
-        let local: BTreeMap<u64, &SignedRecord> = index
+        let local: BTreeMap<u64, StoredRecord<'_>> = index
             .records_from(owner, listing.from)
             .iter()
-            .take_while(|listed| listed.position <= listing.to)
-            .map(|listed| (listed.position, listed.signed))
+            .take_while(|listed| listed.position() <= listing.to)
+            .map(|listed| (listed.position(), *listed))
             .collect();
         let remote: BTreeMap<u64, ListingEntry> = listing
             .entries
@@ -146,7 +146,7 @@ fn build_delta(
             let (local, remote) = (local.get(&position), remote.get(&position));
             let order = match (local, remote) {
                 (Some(local), Some(remote)) => {
-                    let local = ListingEntry::new(position, local);
+                    let local = ListingEntry::new(*local);
                     if local.version == remote.version && local.tag == remote.tag {
                         continue;
                     }
@@ -157,8 +157,9 @@ fn build_delta(
             if order.is_ge()
                 && let Some(local) = local
             {
-                size += local.bytes().len() + 2;
-                records.push(local.bytes().to_vec());
+                let bytes = local.bytes();
+                size += bytes.len() + 2;
+                records.push(bytes);
             }
             if order.is_le()
                 && let Some(remote) = remote

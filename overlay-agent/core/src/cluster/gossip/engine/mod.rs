@@ -466,7 +466,7 @@ impl<R: MemberKeyLookup> Gossip<R> {
             self.apply_effects(now, effects, actions);
         }
         if rebroadcast && let Some(signed) = self.store.get_signed(owner, &key) {
-            self.membership.broadcast(signed);
+            self.membership.broadcast(&signed);
             self.timers.schedule_gossip(now);
         }
         let keys = change.keys.into_iter();

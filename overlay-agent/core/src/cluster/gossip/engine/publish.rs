@@ -177,7 +177,7 @@ impl<R: MemberKeyLookup> Gossip<R> {
         let room = (MAX_BROADCASTS / 2).saturating_sub(self.membership.record_backlog());
         for key in std::iter::from_fn(|| self.unsent.pop_first()).take(room.max(at_least)) {
             if let Some(signed) = self.store.get_signed(self.local_node, &key) {
-                self.membership.broadcast(signed);
+                self.membership.broadcast(&signed);
             }
         }
     }

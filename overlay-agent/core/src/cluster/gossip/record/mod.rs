@@ -13,10 +13,15 @@
 //! guarantees that equal records have equal hashes.
 
 mod body;
+mod dictionary;
+mod packed;
 mod signed;
 
 pub use body::{
     Addresses, EndpointRecord, MAX_ADDRESSES, MAX_NAME_LEN, MAX_SOFTWARE_LEN, NodeRecord, Record,
     RecordBody, RecordContent, RecordKey, RecordValidationError, RecordVersion, is_dns_label,
 };
+pub(super) use dictionary::Dictionary;
+pub(super) use packed::PackedRecord;
+pub use packed::StoredRecord;
 pub use signed::{MAX_RECORD_LEN, RecordError, SignedRecord, enable_verification_cache};

@@ -15,7 +15,7 @@ use crate::{
 /// together with a SWIM message.
 pub const MAX_RECORD_LEN: usize = 1024;
 
-const VERSION: u8 = 1;
+pub(super) const VERSION: u8 = 1;
 const SIGNATURE_LABEL: &[u8] = b"overlay gossip record v1";
 
 /// An error from creating or decoding a signed record.
@@ -43,10 +43,8 @@ pub enum RecordError {
 
 /// A gossip record with its owner's signature.
 ///
-/// The record stays encoded to save memory, because a node holds tens of thousands of records and
-/// reads only a few at a time. Decoding validates everything except the signature.
-/// [`SignedRecord::verify`] is a separate step, so that it can be skipped for the majority of
-/// received records, which are already known.
+/// Decoding validates everything except the signature. [`SignedRecord::verify`] is a separate step,
+/// so that it can be skipped for the majority of received records, which are already known.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SignedRecord {
     /// The version byte, the body and the signature.
@@ -56,7 +54,7 @@ pub struct SignedRecord {
 
 /// Panic message for decoding a [`SignedRecord`]. The panic is unreachable, because the bytes are
 /// validated at construction.
-const ALREADY_VALIDATED: &str = "the bytes were read when the record was made";
+pub(super) const ALREADY_VALIDATED: &str = "the bytes were read when the record was made";
 
 /// The cluster id and hash of each record whose signature has been verified.
 type VerificationCache = HashSet<(ClusterId, [u8; 16])>;
@@ -139,7 +137,7 @@ impl SignedRecord {
         })
     }
 
-    fn from_validated_bytes(bytes: &[u8]) -> Self {
+    pub(super) fn from_validated_bytes(bytes: &[u8]) -> Self {
         let digest: [u8; 32] = Sha256::digest(bytes).into();
         let mut hash = [0; 16];
         hash.copy_from_slice(&digest[..16]);
