@@ -68,7 +68,7 @@ impl ServiceApi {
     pub(super) fn services(&self) -> Result<Vec<Service>, ApiError> {
         let runtime = self.current.runtime()?;
         let counts = count_connections(&runtime)?;
-        let mut all = runtime.services(&counts, |_| true);
+        let mut all: Vec<Service> = runtime.services(&counts, |_| true);
         let cluster_ips = runtime.cluster_ip_services(&counts, |_| true);
         all.extend(cluster_ips.map_err(|error| errors::internal(&error))?);
         // A manager also lists the services of networks that it may not host.
@@ -434,7 +434,7 @@ fn with_backends(
     counts: &ConnectionCounts,
 ) -> Service {
     let is_same = |it: &ClusterService| (it.network, &it.name) == (service.network, &service.name);
-    let seen = runtime.services(counts, is_same).pop();
+    let seen: Option<Service> = runtime.services(counts, is_same).pop();
     Service {
         backends: seen.map(|seen| seen.backends).unwrap_or_default(),
         ..Service::of(service, network)

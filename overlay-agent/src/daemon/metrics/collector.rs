@@ -22,7 +22,6 @@ use super::{merge, readings::*, server::MetricsSource, totals::MonotonicTotals};
 use crate::{
     api::{
         Time,
-        service::Service,
         status::{Drop, Layer, Severity, State, Status},
     },
     daemon::{
@@ -164,7 +163,7 @@ impl MetricsSource for MetricsCollector {
 }
 
 /// Returns the services of the networks in which this node has endpoints, with connection counts.
-async fn service_readings(runtime: Arc<NodeRuntime>) -> (Vec<Service>, ConnectionCounts) {
+async fn service_readings(runtime: Arc<NodeRuntime>) -> (Vec<ServiceReading>, ConnectionCounts) {
     let read = tokio::task::spawn_blocking(move || {
         let counters = runtime.count_connections().unwrap_or_else(|error| {
             tracing::warn!(target: LOG, %error, "failed to count service connections; the metrics are incomplete");

@@ -2,7 +2,12 @@
 
 use std::time::Duration;
 
-use crate::{api::service::Service, reconciler::pass_times::PassTimes};
+use overlay_core::service::backends::BackendState;
+
+use crate::{
+    api::service::{Service, ServiceBackend},
+    reconciler::pass_times::PassTimes,
+};
 
 /// The values of one scrape. A value that is `None` is omitted from the output.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -28,7 +33,7 @@ pub struct NodeReadings {
     pub role: &'static str,
     pub peers: Vec<PeerReading>,
     pub networks: Vec<NetworkReading>,
-    pub services: Vec<Service>,
+    pub services: Vec<ServiceReading>,
     pub keys: KeyReadings,
     pub reconciler: ReconcilerReadings,
     /// Number of cluster nodes in each state.
@@ -110,6 +115,37 @@ pub struct NetworkReading {
     pub endpoints: u64,
     /// Total traffic of the network's local endpoints, including endpoints that have been detached.
     pub traffic: Traffic,
+}
+
+/// Metric values for a service of a network that has endpoints on this node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ServiceReading {
+    pub name: String,
+    pub network: String,
+    /// Number of backends in each state.
+    pub states: [(BackendState, u64); BackendState::ALL.len()],
+    /// The backends that have had connections from this node.
+    pub used: Vec<ServiceBackend>,
+}
+
+impl From<Service> for ServiceReading {
+    fn from(service: Service) -> Self {
+        let mut backends = service.backends;
+        let states = BackendState::ALL.map(|state| {
+            let matching = backends.iter().filter(|it| it.state == state);
+            (state, matching.count() as u64)
+        });
+        // After an agent restart, a backend has no endpoint name until its node announces it. Skip
+        // such backends, because their labels would not be unique.
+        backends.retain(|it| it.connections.total > 0 && !it.endpoint.is_empty());
+        backends.shrink_to_fit();
+        Self {
+            name: service.name,
+            network: service.network,
+            states,
+            used: backends,
+        }
+    }
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -1,7 +1,5 @@
 //! Converts [`Readings`] into labelled samples, grouped by metric family.
 
-use overlay_core::service::backends::BackendState;
-
 use super::{
     families::{self as f, MetricFamily},
     readings::{NodeReadings, PeerReading, Readings},
@@ -256,21 +254,15 @@ impl<'a> Builder<'a> {
 
     fn add_services(&mut self, node: &'a NodeReadings) {
         let states = node.services.iter().flat_map(|service| {
-            BackendState::ALL.map(|state| {
-                let backends = service.backends.iter().filter(|it| it.state == state);
+            service.states.map(|(state, count)| {
                 let labels = [&service.network, &service.name, state.name()];
-                (labels, gauge(backends.count() as u64))
+                (labels, gauge(count))
             })
         });
         self.add_all(&f::SERVICE_BACKENDS, states);
         let used = || {
             node.services.iter().flat_map(|service| {
-                let backends = service.backends.iter();
-                // After an agent restart, a backend has no endpoint name until its node announces
-                // it. Skip such backends, because their labels would not be unique.
-                let used =
-                    backends.filter(|it| it.connections.total > 0 && !it.endpoint.is_empty());
-                used.map(|it| {
+                service.used.iter().map(|it| {
                     let labels = [&service.network, &service.name, &it.endpoint, &it.node];
                     (labels.map(String::as_str), it.connections)
                 })

@@ -49,7 +49,7 @@ fn full_readings(peers: usize) -> Readings {
             endpoints: 2,
             traffic,
         }],
-        services: vec![crate::daemon::api::testing::service()],
+        services: vec![crate::daemon::api::testing::service().into()],
         keys: KeyReadings {
             lagging: vec!["node-1".into()],
             ..KeyReadings::default()
@@ -180,6 +180,19 @@ fn label_values_are_escaped() {
     let text = encode_metrics(with_network_name("a\"} 1\n\\x"), TextFormat::Prometheus).unwrap();
     let line = r#"overlay_network_encrypted{network="a\"} 1\n\\x"} 1"#;
     assert!(text.contains(line), "{text}");
+}
+
+#[test]
+fn scrape_counts_all_backends_but_keeps_only_those_with_connections() {
+    let mut service = crate::daemon::api::testing::service();
+    let used = service.backends[0].clone();
+    let (mut idle, mut unnamed) = (used.clone(), used.clone());
+    idle.connections.total = 0;
+    unnamed.endpoint.clear();
+    service.backends.extend([idle, unnamed]);
+    let reading = ServiceReading::from(service);
+    assert_eq!(reading.states.map(|(_, count)| count), [3, 0, 0]);
+    assert_eq!(reading.used, [used]);
 }
 
 proptest! {

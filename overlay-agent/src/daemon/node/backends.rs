@@ -134,18 +134,19 @@ impl BackendMonitor {
     }
 
     /// Describes the services that match `filter`, with their backends. Only networks that this
-    /// node may host are included.
-    pub fn services(
+    /// node may host are included. Each description is converted to `T` at once, so that a caller
+    /// that needs only a summary never holds the descriptions of all backends.
+    pub fn services<T: From<Service>>(
         &self,
         counts: &ConnectionCounts,
         filter: impl Fn(&ClusterService) -> bool,
-    ) -> Vec<Service> {
+    ) -> Vec<T> {
         let (selected, view) = self.snapshot();
         let matching = selected.iter().filter(|(service, _)| filter(service));
         let described = matching.filter_map(|(service, backends)| {
             describe_service(&selected, &view, service, backends.as_slice(), counts)
         });
-        described.collect()
+        described.map(T::from).collect()
     }
 
     /// Returns the backends and the view, for use without the state machine's lock.

@@ -199,11 +199,11 @@ impl NodeRuntime {
         self.backends.count_connections()
     }
 
-    pub fn services(
+    pub fn services<T: From<Service>>(
         &self,
         counts: &ConnectionCounts,
         filter: impl Fn(&ClusterService) -> bool,
-    ) -> Vec<Service> {
+    ) -> Vec<T> {
         self.backends.services(counts, filter)
     }
 
