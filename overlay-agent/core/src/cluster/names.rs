@@ -168,12 +168,14 @@ fn is_version(text: &str) -> bool {
 }
 
 /// The key-value labels of a node or network, validated for number, length and characters.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+///
+/// The labels are a list sorted by key, because a B-tree takes over 500 bytes even for one label.
+#[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(
     try_from = "BTreeMap<String, String>",
     into = "BTreeMap<String, String>"
 )]
-pub struct Labels(BTreeMap<String, String>);
+pub struct Labels(Box<[(String, String)]>);
 
 impl Labels {
     /// Maximum number of labels per node or network.
@@ -190,7 +192,7 @@ impl Labels {
         for (key, value) in &labels {
             check_label(key, value)?;
         }
-        Ok(Self(labels))
+        Ok(Self(labels.into_iter().collect()))
     }
 
     pub fn is_empty(&self) -> bool {
@@ -198,13 +200,21 @@ impl Labels {
     }
 
     pub fn get(&self, key: &str) -> Option<&str> {
-        self.0.get(key).map(String::as_str)
+        let at = self.0.binary_search_by(|(it, _)| it.as_str().cmp(key));
+        Some(self.0[at.ok()?].1.as_str())
     }
 
     pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
         self.0
             .iter()
             .map(|(key, value)| (key.as_str(), value.as_str()))
+    }
+}
+
+impl fmt::Debug for Labels {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let map: BTreeMap<_, _> = self.iter().collect();
+        f.debug_tuple("Labels").field(&map).finish()
     }
 }
 
@@ -233,7 +243,7 @@ impl TryFrom<BTreeMap<String, String>> for Labels {
 
 impl From<Labels> for BTreeMap<String, String> {
     fn from(labels: Labels) -> Self {
-        labels.0
+        labels.0.into_vec().into_iter().collect()
     }
 }
 
@@ -278,7 +288,9 @@ mod tests {
                     .collect(),
             )
         };
-        assert!(labels(&[("zone", "a b"), ("com.example/x", "")]).is_ok());
+        let valid = labels(&[("zone", "a b"), ("com.example/x", "")]).expect("valid");
+        let values = ["zone", "com.example/x", "rack"].map(|key| valid.get(key));
+        assert_eq!(values, [Some("a b"), Some(""), None]);
         assert!(labels(&[("", "a")]).is_err());
         assert!(labels(&[("a=b", "a")]).is_err());
         assert!(labels(&[("a!", "a")]).is_err());
