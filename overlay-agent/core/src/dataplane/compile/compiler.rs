@@ -185,7 +185,8 @@ impl State {
         let (desired, underlay) = (&self.desired, &self.underlay);
         let (old, objects) = (Inputs { desired, underlay }, &mut self.objects);
         self.peers.update(old, new, affected, kernel, objects);
-        if self.local.is_none() {
+        let is_full = self.local.is_none();
+        if is_full {
             // Free the second copy of the SAs before the entries of the endpoints are built.
             objects.share_equal_tables(kernel.observed);
         }
@@ -216,6 +217,10 @@ impl State {
             let peers = peers.filter(|_| local.probes.contains(&kind));
             let peers = peers.cloned().unwrap_or_default();
             self.endpoints.set_probed(new.desired, kind, peers, maps);
+        }
+        if is_full {
+            // Likewise, free the entries of the endpoints before those of the services are built.
+            objects.share_equal_tables(kernel.observed);
         }
         self.remember(new, is_current);
         let compiled = self.finish(&local, kernel.observed);
@@ -317,4 +322,27 @@ fn replace_local_objects(old: &Objects, new: &Objects, objects: &mut Objects) {
         },
         ..new.clone()
     };
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::dataplane::{
+        compile::compile,
+        testing::{example, underlay_state},
+    };
+
+    #[test]
+    fn full_compilation_keeps_no_second_copy_of_unchanged_endpoint_entries() {
+        let (desired, underlay) = (example(), underlay_state(&example()));
+        let observed = compile(&desired, &underlay).unwrap().objects;
+        let kernel = KernelState {
+            observed: &observed,
+            used_keys: None,
+        };
+        let compiled = Compiler::default().compile(&desired, &underlay, kernel);
+        let maps = compiled.unwrap().objects.maps;
+        assert!(maps.endpoints.ptr_eq(&observed.maps.endpoints));
+        assert!(maps.addresses.ptr_eq(&observed.maps.addresses));
+    }
 }
