@@ -1,8 +1,8 @@
 //! Finds the differences between two [`SharedMap`]s without visiting the chunks that they share.
 
-use std::{cmp::Ordering, iter, sync::Arc};
+use std::{cmp::Ordering, iter};
 
-use super::{Chunk, Iter, SharedMap};
+use super::{Iter, SharedMap};
 
 /// An entry that was added, removed or changed.
 #[derive(Debug, PartialEq, Eq)]
@@ -17,8 +17,8 @@ pub struct Difference<'a, K, V> {
 impl<K: Ord, V: PartialEq> SharedMap<K, V> {
     /// Iterates over the entries that differ between this map and `new`, in key order.
     ///
-    /// If one map was derived from the other, this compares one pointer per chunk, and the entries
-    /// of the modified chunks. Unrelated maps are compared entry by entry.
+    /// If one map was derived from the other, this compares pointers, and the entries of the
+    /// modified chunks. Unrelated maps are compared entry by entry.
     pub fn diff<'a>(&'a self, new: &'a Self) -> impl Iterator<Item = Difference<'a, K, V>> {
         let is_same = self.ptr_eq(new);
         let (mut old, mut new) = (self.iter(), new.iter());
@@ -34,18 +34,12 @@ fn next_difference<'a, K: Ord, V: PartialEq>(
     new: &mut Iter<'a, K, V>,
 ) -> Option<Difference<'a, K, V>> {
     loop {
-        if let (Some(first), Some(second)) = (old.whole_chunk(), new.whole_chunk())
-            && Arc::ptr_eq(first, second)
-        {
-            old.next.0 += 1;
-            new.next.0 += 1;
-            continue;
-        }
-        let (key, order) = match (old.clone().next(), new.clone().next()) {
+        old.skip_shared(new);
+        let (key, order) = match (old.peek_key(), new.peek_key()) {
             (None, None) => return None,
-            (Some((key, _)), None) => (key, Ordering::Less),
-            (None, Some((key, _))) => (key, Ordering::Greater),
-            (Some((first, _)), Some((second, _))) => match first.cmp(second) {
+            (Some(key), None) => (key, Ordering::Less),
+            (None, Some(key)) => (key, Ordering::Greater),
+            (Some(first), Some(second)) => match first.cmp(second) {
                 Ordering::Greater => (second, Ordering::Greater),
                 order => (first, order),
             },
@@ -58,13 +52,5 @@ fn next_difference<'a, K: Ord, V: PartialEq>(
         if old != new {
             return Some(Difference { key, old, new });
         }
-    }
-}
-
-impl<'a, K, V> Iter<'a, K, V> {
-    /// Returns the next chunk if the iterator is at its start.
-    fn whole_chunk(&self) -> Option<&'a Chunk<K, V>> {
-        let (chunk, entry) = self.next;
-        self.chunks.get(chunk).filter(|_| entry == 0)
     }
 }

@@ -3,8 +3,12 @@
 //! A clone shares its entries with the original, and a change copies only the chunk that it
 //! touches. Each stage between a gossip record and the kernel can therefore pass on a complete
 //! table, while the next stage finds the changed entries with [`SharedMap::diff`].
+//!
+//! The chunks are grouped into sections. With a single list of chunks, the first change after a
+//! clone would update thousands of reference counts in a large table.
 
 mod diff;
+mod iter;
 mod set;
 #[cfg(test)]
 mod tests;
@@ -18,13 +22,17 @@ use std::{
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, ser::SerializeMap as _};
 
-pub use self::{diff::Difference, set::SharedSet};
+pub use self::{diff::Difference, iter::Iter, set::SharedSet};
 
 /// The largest number of entries in a chunk. Tests use small chunks, so that small tables have
 /// several of them.
 const CHUNK: usize = if cfg!(test) { 4 } else { 128 };
+/// The largest number of chunks in a section.
+const SECTION: usize = if cfg!(test) { 4 } else { 64 };
 /// The number of entries by which a chunk's allocation grows. Doubling would waste too much memory.
 const GROWTH: usize = 8;
+/// The number of entries that [`SharedMap::group`] scans before it searches for a group's end.
+const SMALL_GROUP: usize = 8;
 
 #[cfg(test)]
 thread_local! {
@@ -33,20 +41,22 @@ thread_local! {
 }
 
 type Chunk<K, V> = Arc<Vec<(K, V)>>;
-/// The index of a chunk, and the index of an entry in that chunk.
-type Position = (usize, usize);
+type Section<K, V> = Arc<Vec<Chunk<K, V>>>;
+/// The indices of a section, of a chunk in that section, and of an entry in that chunk. The end of
+/// the map is the start of the section after the last one.
+type Position = (usize, usize, usize);
 
 /// A sorted map whose clones share unchanged entries. Its methods work like those of `BTreeMap`.
 pub struct SharedMap<K, V> {
-    /// The entries in key order. No chunk is empty.
-    chunks: Arc<Vec<Chunk<K, V>>>,
+    /// The entries in key order. No section or chunk is empty.
+    sections: Arc<Vec<Section<K, V>>>,
     len: usize,
 }
 
 impl<K, V> SharedMap<K, V> {
     pub fn new() -> Self {
         Self {
-            chunks: Arc::default(),
+            sections: Arc::default(),
             len: 0,
         }
     }
@@ -65,11 +75,11 @@ impl<K, V> SharedMap<K, V> {
 
     /// Whether one map is an unmodified clone of the other.
     pub fn ptr_eq(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.chunks, &other.chunks)
+        Arc::ptr_eq(&self.sections, &other.sections)
     }
 
     pub fn iter(&self) -> Iter<'_, K, V> {
-        self.iter_between((0, 0), (self.chunks.len(), 0))
+        self.iter_between((0, 0, 0), (self.sections.len(), 0, 0))
     }
 
     pub fn keys(&self) -> impl Iterator<Item = &K> + Clone {
@@ -81,19 +91,27 @@ impl<K, V> SharedMap<K, V> {
     }
 
     fn iter_between(&self, next: Position, end: Position) -> Iter<'_, K, V> {
-        let chunks = self.chunks.as_slice();
-        Iter { chunks, next, end }
+        Iter::new(self.sections.as_slice(), next, end)
+    }
+
+    /// Returns the entry at a position, or `None` at the end of the map.
+    fn entry_at(&self, (section, chunk, entry): Position) -> Option<&(K, V)> {
+        Some(&self.sections.get(section)?[chunk][entry])
     }
 
     /// Returns the position of the first entry whose key is not `is_before` the wanted one.
     fn partition_point(&self, is_before: impl Fn(&K) -> bool) -> Position {
         #[cfg(test)]
         VISITS.set(VISITS.get() + 1);
-        let ends_before = |chunk: &Chunk<K, V>| chunk.last().is_some_and(|it| is_before(&it.0));
-        let chunk = self.chunks.partition_point(ends_before);
-        let entries = self.chunks.get(chunk);
-        let entry = entries.map_or(0, |it| it.partition_point(|(key, _)| is_before(key)));
-        (chunk, entry)
+        let ends_before = |chunk: &Chunk<K, V>| is_before(&chunk[chunk.len() - 1].0);
+        let section = (self.sections).partition_point(|it| ends_before(&it[it.len() - 1]));
+        let Some(chunks) = self.sections.get(section) else {
+            return (section, 0, 0);
+        };
+        // The last chunk is known not to end before the key.
+        let chunk = chunks[..chunks.len() - 1].partition_point(ends_before);
+        let entry = chunks[chunk].partition_point(|(key, _)| is_before(key));
+        (section, chunk, entry)
     }
 
     /// Returns the position of `key`, or else the position at which it belongs.
@@ -101,10 +119,10 @@ impl<K, V> SharedMap<K, V> {
     where
         K: Borrow<Q>,
     {
-        let (chunk, entry) = self.partition_point(|it| it.borrow() < key);
-        match self.chunks.get(chunk) {
-            Some(entries) if entries[entry].0.borrow() == key => Ok((chunk, entry)),
-            _ => Err((chunk, entry)),
+        let position = self.partition_point(|it| it.borrow() < key);
+        match self.entry_at(position) {
+            Some(entry) if entry.0.borrow() == key => Ok(position),
+            _ => Err(position),
         }
     }
 
@@ -112,8 +130,7 @@ impl<K, V> SharedMap<K, V> {
     where
         K: Borrow<Q>,
     {
-        let (chunk, entry) = self.search(key).ok()?;
-        Some(&self.chunks[chunk][entry].1)
+        Some(&self.entry_at(self.search(key).ok()?)?.1)
     }
 
     pub fn contains_key<Q: Ord + ?Sized>(&self, key: &Q) -> bool
@@ -144,22 +161,36 @@ impl<K, V> SharedMap<K, V> {
     /// agree with the order of their results, as it does for the first fields of a key.
     pub fn group<G: Ord>(&self, wanted: G, locate: impl Fn(&K) -> G) -> Iter<'_, K, V> {
         let start = self.partition_point(|key| locate(key) < wanted);
-        let end = self.partition_point(|key| locate(key) <= wanted);
+        let is_member = |entry: &(K, V)| locate(&entry.0) == wanted;
+        if !self.entry_at(start).is_some_and(is_member) {
+            return self.iter_between(start, start);
+        }
+        // Most groups are small and end in the same chunk, which saves the second search.
+        let (section, chunk, entry) = start;
+        let rest = &self.sections[section][chunk][entry..];
+        let end = match rest.iter().take(SMALL_GROUP).position(|it| !is_member(it)) {
+            Some(len) => (section, chunk, entry + len),
+            None => self.partition_point(|key| locate(key) <= wanted),
+        };
         self.iter_between(start, end)
     }
 }
 
 impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
-    fn chunk_mut(&mut self, chunk: usize) -> &mut Vec<(K, V)> {
-        Arc::make_mut(&mut Arc::make_mut(&mut self.chunks)[chunk])
+    fn section_mut(&mut self, section: usize) -> &mut Vec<Chunk<K, V>> {
+        Arc::make_mut(&mut Arc::make_mut(&mut self.sections)[section])
+    }
+
+    fn value_mut(&mut self, (section, chunk, entry): Position) -> &mut V {
+        &mut Arc::make_mut(&mut self.section_mut(section)[chunk])[entry].1
     }
 
     pub fn get_mut<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<&mut V>
     where
         K: Borrow<Q>,
     {
-        let (chunk, entry) = self.search(key).ok()?;
-        Some(&mut self.chunk_mut(chunk)[entry].1)
+        let position = self.search(key).ok()?;
+        Some(self.value_mut(position))
     }
 
     /// Returns the value for `key`, after inserting the default value if the key is missing.
@@ -176,84 +207,62 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
     /// Iterates over the values for modification. This copies every shared chunk, so prefer
     /// [`Self::get_mut`] if only a few values change.
     pub fn values_mut(&mut self) -> impl Iterator<Item = &mut V> {
-        let chunks = Arc::make_mut(&mut self.chunks).iter_mut();
+        let sections = Arc::make_mut(&mut self.sections).iter_mut();
+        let chunks = sections.flat_map(|section| Arc::make_mut(section).iter_mut());
         chunks.flat_map(|chunk| Arc::make_mut(chunk).iter_mut().map(|(_, value)| value))
     }
 
     pub fn insert(&mut self, key: K, value: V) -> Option<V> {
-        let (chunk, entry) = match self.search(&key) {
-            Ok((chunk, entry)) => {
-                let known = &mut self.chunk_mut(chunk)[entry].1;
-                return Some(std::mem::replace(known, value));
+        match self.search(&key) {
+            Ok(position) => Some(std::mem::replace(self.value_mut(position), value)),
+            Err(position) => {
+                self.insert_at(position, key, value);
+                None
             }
-            Err(position) => self.make_room(position),
-        };
-        let entries = self.chunk_mut(chunk);
+        }
+    }
+
+    fn insert_at(&mut self, (mut section, mut chunk, entry): Position, key: K, value: V) {
+        let sections = Arc::make_mut(&mut self.sections);
+        if sections.is_empty() {
+            *sections = vec![Arc::default()];
+        } else if section == sections.len() {
+            section -= 1;
+            chunk = sections[section].len();
+        }
+        let chunks = Arc::make_mut(&mut sections[section]);
+        let (chunk, entry) = make_room(chunks, chunk, entry);
+        let entries = Arc::make_mut(&mut chunks[chunk]);
         if entries.len() == entries.capacity() {
             entries.reserve_exact(GROWTH);
         }
         entries.insert(entry, (key, value));
+        if chunks.len() > SECTION {
+            split(sections, section);
+        }
         self.len += 1;
-        None
-    }
-
-    /// Returns a position that is equivalent to the given one, in a chunk that is not full.
-    fn make_room(&mut self, (chunk, entry): Position) -> Position {
-        let chunks = Arc::make_mut(&mut self.chunks);
-        if chunk == chunks.len() {
-            // Keys that arrive in order fill one chunk after another.
-            return match chunks.last() {
-                Some(last) if last.len() < CHUNK => (chunk - 1, last.len()),
-                _ => {
-                    chunks.push(Arc::default());
-                    (chunk, 0)
-                }
-            };
-        }
-        if chunks[chunk].len() < CHUNK {
-            return (chunk, entry);
-        }
-        let first = Arc::make_mut(&mut chunks[chunk]);
-        let second = first.split_off(CHUNK / 2);
-        first.shrink_to_fit();
-        chunks.insert(chunk + 1, Arc::new(second));
-        match entry.checked_sub(CHUNK / 2) {
-            Some(entry) => (chunk + 1, entry),
-            None => (chunk, entry),
-        }
     }
 
     pub fn remove<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<V>
     where
         K: Borrow<Q>,
     {
-        let (chunk, entry) = self.search(key).ok()?;
-        let entries = self.chunk_mut(chunk);
+        let position = self.search(key).ok()?;
+        Some(self.remove_at(position))
+    }
+
+    fn remove_at(&mut self, (section, chunk, entry): Position) -> V {
+        let sections = Arc::make_mut(&mut self.sections);
+        let chunks = Arc::make_mut(&mut sections[section]);
+        let entries = Arc::make_mut(&mut chunks[chunk]);
         let (_, value) = entries.remove(entry);
         if entries.capacity() > entries.len() + 2 * GROWTH {
             entries.shrink_to_fit();
         }
+        merge_if_small(chunks, chunk, CHUNK);
+        merge_if_small(sections, section, SECTION);
         self.len -= 1;
-        self.merge_if_small(chunk);
-        Some(value)
-    }
-
-    /// Removes the chunk if it is empty, and merges it with a neighbor if both are small. This keeps
-    /// the number of chunks proportional to the number of entries.
-    fn merge_if_small(&mut self, chunk: usize) {
-        let chunks = Arc::make_mut(&mut self.chunks);
-        if chunks[chunk].is_empty() {
-            chunks.remove(chunk);
-            return;
-        }
-        let is_small_pair = |first: &usize| {
-            let second = chunks.get(first + 1);
-            second.is_some_and(|second| chunks[*first].len() + second.len() <= CHUNK / 2)
-        };
-        if let Some(first) = (chunk.saturating_sub(1)..=chunk).find(is_small_pair) {
-            let second = Arc::unwrap_or_clone(chunks.remove(first + 1));
-            Arc::make_mut(&mut chunks[first]).extend(second);
-        }
+        value
     }
 
     /// Removes the entries that `keep` rejects. Chunks without such an entry stay shared.
@@ -265,17 +274,82 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
     }
 }
 
+/// Returns the indices of a chunk that is not full and of an entry in it, which are equivalent to
+/// the given ones.
+fn make_room<T: Clone>(
+    chunks: &mut Vec<Arc<Vec<T>>>,
+    chunk: usize,
+    entry: usize,
+) -> (usize, usize) {
+    if chunk == chunks.len() {
+        // Keys that arrive in order fill one chunk after another.
+        return match chunks.last() {
+            Some(last) if last.len() < CHUNK => (chunk - 1, last.len()),
+            _ => {
+                chunks.push(Arc::default());
+                (chunk, 0)
+            }
+        };
+    }
+    if chunks[chunk].len() < CHUNK {
+        return (chunk, entry);
+    }
+    split(chunks, chunk);
+    match entry.checked_sub(chunks[chunk].len()) {
+        Some(entry) => (chunk + 1, entry),
+        None => (chunk, entry),
+    }
+}
+
+/// Splits a chunk or a section in half.
+fn split<T: Clone>(parts: &mut Vec<Arc<Vec<T>>>, index: usize) {
+    let middle = parts[index].len() / 2;
+    let first = Arc::make_mut(&mut parts[index]);
+    let second = first.split_off(middle);
+    first.shrink_to_fit();
+    parts.insert(index + 1, Arc::new(second));
+}
+
+/// Removes a chunk or a section if it is empty, and merges it with a neighbor if both are small. This
+/// keeps the number of parts proportional to the number of entries.
+fn merge_if_small<T: Clone>(parts: &mut Vec<Arc<Vec<T>>>, index: usize, max_len: usize) {
+    if parts[index].is_empty() {
+        parts.remove(index);
+        return;
+    }
+    let is_small_pair = |first: &usize| {
+        let second = parts.get(first + 1);
+        second.is_some_and(|second| parts[*first].len() + second.len() <= max_len / 2)
+    };
+    if let Some(first) = (index.saturating_sub(1)..=index).find(is_small_pair) {
+        let second = Arc::unwrap_or_clone(parts.remove(first + 1));
+        Arc::make_mut(&mut parts[first]).extend(second);
+    }
+}
+
+/// Divides `items` into chunks or sections of `max_len` items. The last one can be shorter.
+fn divide<T>(items: Vec<T>, max_len: usize) -> Vec<Arc<Vec<T>>> {
+    let count = items.len().div_ceil(max_len);
+    let mut items = items.into_iter();
+    let parts = (0..count).map(|_| items.by_ref().take(max_len).collect::<Vec<_>>());
+    parts.map(Arc::new).collect()
+}
+
 impl<K: Ord + Clone, V: Clone + PartialEq> SharedMap<K, V> {
     /// Inserts `value`, or removes the entry if `value` is `None`. Copies nothing if the entry is
     /// already as requested. Returns whether the map has changed.
     pub fn set(&mut self, key: K, value: Option<V>) -> bool {
-        if self.get(&key) == value.as_ref() {
+        let found = self.search(&key);
+        let known = found.ok().and_then(|position| self.entry_at(position));
+        if known.map(|(_, known)| known) == value.as_ref() {
             return false;
         }
-        match value {
-            Some(value) => self.insert(key, value),
-            None => self.remove(&key),
-        };
+        match (found, value) {
+            (Ok(position), Some(value)) => *self.value_mut(position) = value,
+            (Ok(position), None) => drop(self.remove_at(position)),
+            (Err(position), Some(value)) => self.insert_at(position, key, value),
+            (Err(_), None) => {}
+        }
         true
     }
 
@@ -286,39 +360,6 @@ impl<K: Ord + Clone, V: Clone + PartialEq> SharedMap<K, V> {
         for Difference { key, new, .. } in old.diff(new) {
             self.set(key.clone(), new.cloned());
         }
-    }
-}
-
-/// An iterator over the entries of a [`SharedMap`], in key order.
-pub struct Iter<'a, K, V> {
-    chunks: &'a [Chunk<K, V>],
-    next: Position,
-    end: Position,
-}
-
-impl<'a, K, V> Iterator for Iter<'a, K, V> {
-    type Item = (&'a K, &'a V);
-
-    fn next(&mut self) -> Option<Self::Item> {
-        if self.next >= self.end {
-            return None;
-        }
-        let (chunk, entry) = self.next;
-        let entries = &self.chunks[chunk];
-        self.next = match entry + 1 < entries.len() {
-            true => (chunk, entry + 1),
-            false => (chunk + 1, 0),
-        };
-        let (key, value) = &entries[entry];
-        #[cfg(test)]
-        VISITS.set(VISITS.get() + 1);
-        Some((key, value))
-    }
-}
-
-impl<K, V> Clone for Iter<'_, K, V> {
-    fn clone(&self) -> Self {
-        Self { ..*self }
     }
 }
 
@@ -340,7 +381,7 @@ impl<K, V> Default for SharedMap<K, V> {
 impl<K, V> Clone for SharedMap<K, V> {
     fn clone(&self) -> Self {
         Self {
-            chunks: self.chunks.clone(),
+            sections: self.sections.clone(),
             len: self.len,
         }
     }
@@ -380,12 +421,9 @@ impl<K: Ord, V> FromIterator<(K, V)> for SharedMap<K, V> {
             }
             is_same_key
         });
-        let len = entries.len();
-        let mut entries = entries.into_iter();
-        let chunks = (0..len.div_ceil(CHUNK)).map(|_| entries.by_ref().take(CHUNK).collect());
         Self {
-            chunks: Arc::new(chunks.map(Arc::new).collect()),
-            len,
+            len: entries.len(),
+            sections: Arc::new(divide(divide(entries, CHUNK), SECTION)),
         }
     }
 }

@@ -30,6 +30,7 @@ proptest! {
         initial in prop::collection::vec((0..48_u8, 0..3_u8), 0..60),
         changes in prop::collection::vec((0..48_u8, prop::option::weighted(0.5, 0..3_u8)), 0..120),
         (first, last) in (0..24_u8, 24..48_u8),
+        uses_set: bool,
     ) {
         let mut now: (SharedMap<_, _>, Model) =
             (initial.iter().copied().collect(), initial.into_iter().collect());
@@ -38,6 +39,14 @@ proptest! {
             let before = now.clone();
             let (map, model) = &mut now;
             match value {
+                _ if uses_set => {
+                    let known = match value {
+                        Some(value) => model.insert(key, value),
+                        None => model.remove(&key),
+                    };
+                    assert_eq!(map.set(key, value), known != value);
+                    assert_eq!(map.ptr_eq(&before.0), known == value);
+                }
                 Some(value) => assert_eq!(map.insert(key, value), model.insert(key, value)),
                 None => assert_eq!(map.remove(&key), model.remove(&key)),
             }
@@ -46,7 +55,11 @@ proptest! {
             assert!(map.range(first..last).eq(model.range(first..last)));
             assert!(map.range(first..=last).eq(model.range(first..=last)));
             assert!(map.group(2, |key| key / 8).eq(model.range(16..24)));
-            assert!(map.chunks.iter().all(|it| (1..=CHUNK).contains(&it.len())));
+            assert!(map.group(key / 2, |key| key / 2).eq(model.range((key & !1)..=(key | 1))));
+            for section in map.sections.iter() {
+                assert!((1..=SECTION).contains(&section.len()));
+                assert!(section.iter().all(|it| (1..=CHUNK).contains(&it.len())));
+            }
             assert_eq!(to_model(&before.0), before.1);
             assert_diff(&before, &now);
             assert_diff(&now, &start);
@@ -79,4 +92,20 @@ fn diff_compares_only_the_entries_of_modified_chunks() {
     let changed: Vec<_> = old.diff(&new).map(|it| *it.key).collect();
     assert_eq!(changed, [501, 1500]);
     assert!(comparisons.get() <= 2 * CHUNK, "{}", comparisons.get());
+}
+
+#[test]
+fn change_after_a_clone_leaves_the_chunks_of_other_sections_untouched() {
+    let mut old = SharedMap::new();
+    old.extend((0..1000).map(|key| (key * 2, ())));
+    let mut new = old.clone();
+    new.insert(501, ());
+    let chunks = old.sections.iter().flat_map(|section| section.iter());
+    let counted_twice = chunks.filter(|it| Arc::strong_count(it) > 1).count();
+    assert!(counted_twice < SECTION, "{counted_twice}");
+    for key in 0..2000 {
+        new.remove(&key);
+    }
+    assert!(new.sections.is_empty());
+    assert!(old.keys().copied().eq((0..2000).step_by(2)));
 }
