@@ -185,24 +185,28 @@ where
         known: &SharedMap<K, W>,
         convert: impl Fn(V) -> W,
     ) -> Result<SharedMap<K, W>, BpfError> {
-        let (mut present, mut changed) = (Vec::with_capacity(known.len()), Vec::new());
+        // The kernel returns the keys in random order, in which searching a large sorted map is slow.
+        let mut unseen: std::collections::HashMap<&[u8; KS], &W> =
+            std::collections::HashMap::with_capacity(known.len());
+        for (key, value) in known {
+            unseen.insert(bytemuck::cast_ref(key), value);
+        }
+        let mut changed = Vec::new();
         self.for_each(|key, value| {
+            let before = unseen.remove(key);
             let (key, value) = self.decode_entry(key, value)?;
-            let (before, value) = (known.get(&key), convert(value));
-            present.extend(before.map(|_| key));
+            let value = convert(value);
             if before != Some(&value) {
                 changed.push((key, value));
             }
             Ok(())
         })?;
-        if present.is_empty() {
+        if unseen.len() == known.len() {
             return Ok(changed.into_iter().collect());
         }
         let mut entries = known.clone();
-        if present.len() < known.len() {
-            present.sort_unstable();
-            let mut present = present.iter().peekable();
-            entries.retain(|key, _| present.next_if_eq(&key).is_some());
+        for key in unseen.into_keys() {
+            entries.remove(&from_array::<K>(self.name, "key", key, key)?);
         }
         entries.extend(changed);
         Ok(entries)
