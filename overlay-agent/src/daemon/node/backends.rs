@@ -205,7 +205,9 @@ impl BackendMonitor {
                         }
                     }
                     let view = self.machine.view();
-                    for (id, peer) in view.peers.iter().filter(|(_, it)| round.connects.contains(&it.index)) {
+                    let peers = view.peers.iter().filter(|(_, it)| round.connects.contains(&it.index));
+                    // The limit ends the scan early, and skips it in a round without connections.
+                    for (id, peer) in peers.take(round.connects.len()) {
                         calls.spawn(self.clone().check_peer_liveness(*id, peer.index, peer.contact.control));
                     }
                     let now = health.unreachable_paths();

@@ -2,7 +2,7 @@
 //! from them.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     io,
     net::SocketAddr,
     sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
@@ -54,8 +54,7 @@ pub struct OverviewFanout {
     client: ControlClient,
     reporter: Arc<Reporter>,
     nodes: Mutex<BTreeMap<NodeId, QueryState>>,
-    /// The time at which gossip last reported each node as up.
-    last_up: Mutex<BTreeMap<NodeId, Timestamp>>,
+    last_up: Mutex<LastUp>,
     handler: OnceLock<OverviewHandler>,
 }
 
@@ -68,6 +67,39 @@ struct QueryState {
     /// Whether a background retry is in progress after a failed query.
     is_retrying: bool,
     last_response: Option<Timestamp>,
+}
+
+/// The time at which gossip last reported each node as up.
+#[derive(Default)]
+struct LastUp {
+    /// The nodes that were up in the latest report, and the time of that report.
+    latest: Option<(BTreeSet<NodeId>, Timestamp)>,
+    /// The members that were up only in an earlier report.
+    earlier: BTreeMap<NodeId, Timestamp>,
+}
+
+impl LastUp {
+    fn get(&self, node: &NodeId) -> Option<Timestamp> {
+        match &self.latest {
+            Some((up, time)) if up.contains(node) => Some(*time),
+            _ => self.earlier.get(node).copied(),
+        }
+    }
+
+    fn record(
+        &mut self,
+        up: BTreeSet<NodeId>,
+        time: Timestamp,
+        is_member: impl Fn(&NodeId) -> bool,
+    ) {
+        if let Some((before, at)) = &self.latest {
+            self.earlier
+                .extend(before.difference(&up).map(|node| (*node, *at)));
+        }
+        self.earlier
+            .retain(|node, _| is_member(node) && !up.contains(node));
+        self.latest = Some((up, time));
+    }
 }
 
 impl OverviewFanout {
@@ -100,7 +132,7 @@ impl OverviewFanout {
         handler(caller, request).await
     }
 
-    fn last_up(&self) -> MutexGuard<'_, BTreeMap<NodeId, Timestamp>> {
+    fn last_up(&self) -> MutexGuard<'_, LastUp> {
         self.last_up.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -207,7 +239,7 @@ impl OverviewFanout {
     /// `None` if neither has happened since this node started.
     pub fn last_seen(&self, node: &NodeId) -> Option<Timestamp> {
         let last_response = self.nodes().get(node).and_then(|it| it.last_response);
-        let up = self.last_up().get(node).copied();
+        let up = self.last_up().get(node);
         // Gossip reports a failed node as up for a while, so prefer the last response unless
         // gossip's time is much later.
         let is_later = |up: &Timestamp| {
@@ -223,10 +255,8 @@ impl OverviewFanout {
         let now_up = self
             .machine
             .read(|machine| machine.gossip().membership().up().clone());
-        let mut up = self.last_up();
-        up.extend(now_up.into_iter().map(|node| (node, time)));
-        up.retain(|node, _| view.peers.contains_key(node));
-        drop(up);
+        self.last_up()
+            .record(now_up, time, |node| view.peers.contains_key(node));
         self.nodes().retain(|node, state| {
             if state.finished.is_some_and(|at| at.elapsed() > IDLE_TIMEOUT) {
                 (state.connection, state.error) = (None, None);
@@ -245,5 +275,23 @@ impl OverviewError {
             },
             other => Self::Failed(other.to_string()),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn down_node_keeps_the_time_when_it_was_last_up_until_it_leaves() {
+        let [first, second] = [1, 2].map(|number| NodeId::from_bytes([number; 16]));
+        let (mut last_up, at) = (LastUp::default(), Timestamp::from_secs);
+        last_up.record([first, second].into(), at(5), |_| true);
+        last_up.record([first].into(), at(10), |_| true);
+        last_up.record([first].into(), at(15), |_| true);
+        assert_eq!(last_up.get(&first), Some(at(15)));
+        assert_eq!(last_up.get(&second), Some(at(5)));
+        last_up.record([first].into(), at(20), |node| *node == first);
+        assert_eq!(last_up.get(&second), None);
     }
 }

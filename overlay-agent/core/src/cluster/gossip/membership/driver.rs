@@ -362,10 +362,12 @@ impl GossipMembership {
 
     /// Returns the known members that are considered down.
     pub fn down(&self) -> impl Iterator<Item = NodeId> {
-        self.identities
-            .keys()
-            .copied()
-            .filter(|node| !self.up.contains(node))
+        // Both collections are sorted, so one pass replaces a search for each member.
+        let mut up = self.up.iter().copied().peekable();
+        self.identities.keys().copied().filter(move |node| {
+            while up.next_if(|it| it < node).is_some() {}
+            up.next_if_eq(node).is_none()
+        })
     }
 
     /// Returns the number of membership updates and records that are queued for sending.
