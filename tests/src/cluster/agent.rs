@@ -46,6 +46,9 @@ pub struct Agent {
 /// Docker daemon.
 const DOCKER_DISABLED_CONFIG: &str = "[docker]\nenabled = false\n";
 
+/// The log level for tests, which shows every change to the kernel.
+const DEBUG_LOG_CONFIG: &str = "level = \"overlay_agent=debug,warn\"\n";
+
 /// A running agent process, which is killed when dropped.
 #[derive(Debug)]
 struct Process(Child);
@@ -86,7 +89,7 @@ impl Agent {
             "name = \"{}\"\n\
              [directories]\nstate = \"{}\"\nrun = \"{}\"\npins = \"{}\"\n\
              [api]\nsocket = \"{}\"\n\
-             [log]\nformat = \"text\"\nlevel = \"overlay_agent=debug,warn\"\n\
+             [log]\nformat = \"text\"\n{DEBUG_LOG_CONFIG}\
              [data_plane]\nxdp = \"off\"\nevent_sample = 1\n",
             super::node_name(self.node),
             self.state_dir().display(),
@@ -111,6 +114,13 @@ impl Agent {
             fs::write(self.config_path(), text).context("write a configuration")?;
         }
         Ok(())
+    }
+
+    /// Makes the agent log as it does in production, from its next start.
+    pub fn use_default_log_level(&self) -> Result<()> {
+        let text = fs::read_to_string(self.config_path()).context("read a configuration")?;
+        let text = text.replace(DEBUG_LOG_CONFIG, "");
+        fs::write(self.config_path(), text).context("write a configuration")
     }
 
     pub fn config_path(&self) -> PathBuf {

@@ -183,6 +183,7 @@ impl<'a> Bench<'a> {
             let agent = cluster.agent_mut(node)?;
             agent.stop()?;
             agent.enable_metrics()?;
+            agent.use_default_log_level()?;
             agent.start()?;
         }
         let mut arguments = vec!["--subnet", SUBNET];
