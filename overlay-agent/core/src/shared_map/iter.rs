@@ -26,7 +26,7 @@ impl<'a, K, V> Iter<'a, K, V> {
 
     /// Returns the next key without entering its chunk, which can then still be skipped.
     pub(super) fn peek_key(&self) -> Option<&'a K> {
-        let following = || self.next_chunk().map(|it| &it[self.next.2]);
+        let following = || self.upcoming_chunk().map(|it| &it[self.next.2]);
         self.entries.first().or_else(following).map(|(key, _)| key)
     }
 
@@ -36,7 +36,7 @@ impl<'a, K, V> Iter<'a, K, V> {
         if !self.entries.is_empty() || !other.entries.is_empty() {
             return;
         }
-        while let (Some(own), Some(others)) = (self.next_chunk(), other.next_chunk())
+        while let (Some(own), Some(others)) = (self.upcoming_chunk(), other.upcoming_chunk())
             && Arc::ptr_eq(own, others)
         {
             if Arc::ptr_eq(&self.sections[self.next.0], &other.sections[other.next.0]) {
@@ -49,7 +49,7 @@ impl<'a, K, V> Iter<'a, K, V> {
         }
     }
 
-    fn next_chunk(&self) -> Option<&'a Chunk<K, V>> {
+    fn upcoming_chunk(&self) -> Option<&'a Chunk<K, V>> {
         let (sections, (section, chunk, _)) = (self.sections, self.next);
         if self.next >= self.end {
             return None;
@@ -71,7 +71,7 @@ impl<'a, K, V> Iterator for Iter<'a, K, V> {
 
     fn next(&mut self) -> Option<Self::Item> {
         if self.entries.is_empty() {
-            let entries = self.next_chunk()?;
+            let entries = self.upcoming_chunk()?;
             let is_last = (self.next.0, self.next.1) == (self.end.0, self.end.1);
             let end = if is_last { self.end.2 } else { entries.len() };
             self.entries = &entries[self.next.2..end];
