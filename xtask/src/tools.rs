@@ -78,6 +78,11 @@ pub const USER_MODE_TOOLS: &[Tool] = &[
         purpose: "unpacks the user-mode kernels",
     },
     Tool {
+        probe: &["perl"],
+        packages: &["perl-base"],
+        purpose: "initializes the guest's random number generator",
+    },
+    Tool {
         probe: &["unshare"],
         packages: &["util-linux"],
         purpose: "stops all of a guest's processes when the guest exits",

@@ -28,6 +28,12 @@ if [ -d /sys/class/virtio-ports ]; then
         esac
     done
 else
+    # User-mode Linux 6.1 gets a random seed from the host, but does not count it as entropy, even
+    # with random.trust_bootloader=on. getrandom(2) would then block for minutes in an idle guest.
+    # The ioctl is RNDADDTOENTCNT.
+    perl -e 'my $bits = pack "i", 256;
+        open(my $pool, "<", "/dev/random") or die "xtask: cannot open /dev/random: $!\n";
+        ioctl($pool, 0x40045201, $bits) or die "xtask: cannot credit the random seed: $!\n"' || exit
     # In user-mode Linux the channels are terminals. Give commands pipes instead, because some
     # programs write colour codes to a terminal.
     ln -s /proc/self/fd/0 /dev/stdin

@@ -55,8 +55,6 @@ pub fn start(
         .args(["root=/dev/root", "rootfstype=hostfs", "rootflags=/", "ro"])
         // Panic on an oops, so that tests do not continue on a corrupted kernel.
         .args(["quiet", "panic=-1", "oops=panic", "con=null"])
-        // Trust the random seed from the host. Otherwise Linux 6.1 waits half a minute for entropy.
-        .arg("random.trust_bootloader=on")
         .arg(format!("con0=null,fd:{}", console_guest.as_raw_fd()))
         .arg(format!("con1=fd:{},null", channels.commands.as_raw_fd()))
         .arg(format!("con2=null,fd:{}", channels.out.as_raw_fd()))
