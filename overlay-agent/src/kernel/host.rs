@@ -15,7 +15,9 @@ use super::{
     flow_state::FlowLeaseState,
     links,
     modules::support::SupportCache,
-    neighbours, route_conflicts, routes, rtnl, sysctl,
+    neighbours, route_conflicts, routes, rtnl,
+    stored_routes::RouteFile,
+    sysctl,
     xdp_rejections::XdpRejections,
     xfrm,
 };
@@ -143,6 +145,7 @@ pub struct Host {
     pub(super) port: u16,
     /// The cached routing table scan, or `None` before the first scan.
     pub(super) route_scan: Option<route_conflicts::RouteScan>,
+    pub(super) route_file: RouteFile,
     /// The results that [`Self::scan_namespaces`] has collected so far.
     pub(super) namespace_scan: endpoint_link::NamespaceScan,
 }
@@ -188,6 +191,7 @@ impl Host {
             cpu_steering: None,
             port: settings.port,
             route_scan: None,
+            route_file: RouteFile::default(),
             namespace_scan: endpoint_link::NamespaceScan::default(),
             directories,
         })

@@ -58,6 +58,7 @@ pub mod rtnl;
 mod shaping;
 pub mod shared_port;
 pub mod socket_drops;
+mod stored_routes;
 pub mod sysctl;
 mod sysctl_overrides;
 mod udp_sockets;

@@ -24,7 +24,7 @@ use super::{
     routes::{self, destination, family},
     rtnl::{Handle, RtnlError, Tolerate as _},
 };
-use crate::state::{self, gateways};
+use crate::state::gateways;
 
 /// Lists the overlay's installed `unreachable` routes, each with its route protocol.
 async fn list_installed(handle: &Handle) -> Result<BTreeMap<IpNet, RouteProtocol>, RtnlError> {
@@ -44,18 +44,15 @@ async fn list_installed(handle: &Handle) -> Result<BTreeMap<IpNet, RouteProtocol
     Ok(found)
 }
 
-/// Reads the stored routes, treating an unreadable file as empty. Such a file must not stop the
-/// data plane, and the step that rewrites it reports any error.
-fn read_stored(host: &Host) -> BTreeMap<IpNet, Option<IpNet>> {
-    let stored = state::unreachable::read(&host.directories.state);
-    stored.unwrap_or_default().routes
+async fn read_stored(host: &Host) -> BTreeMap<IpNet, Option<IpNet>> {
+    host.route_file.read(&host.directories.state).await
 }
 
 /// Observes the routes that are installed, stored, or both.
 pub(super) async fn observe(
     host: &Host,
 ) -> Result<BTreeMap<UnreachableRoute, UnreachableState>, HostError> {
-    let stored = read_stored(host);
+    let stored = read_stored(host).await;
     // Skip the route dump if the agent has neither stored `unreachable` routes nor installed any
     // since boot. The dump can be slow, because a host may have a million routes.
     if stored.is_empty() && !gateways::has_routes(&host.directories.run) {
@@ -78,7 +75,7 @@ pub(super) async fn fallbacks(
     devices: &BTreeMap<String, LinkDevice>,
     desired: &DataPlane,
 ) -> Result<Fallbacks, HostError> {
-    let stored = read_stored(host).into_iter();
+    let stored = read_stored(host).await.into_iter();
     let stored: Fallbacks = stored
         .filter_map(|(to, through)| Some((to, through?)))
         .collect();
@@ -128,7 +125,7 @@ pub(super) async fn apply_changes(
         Ok(installed) => installed,
         Err(error) => return fail_all(error.into()),
     };
-    let (run, mut stored) = (&host.directories.run, read_stored(host));
+    let (run, mut stored) = (&host.directories.run, read_stored(host).await);
     let marked = gateways::set_has_routes(run, true);
     let mut results = Vec::new();
     for change in changes {
@@ -143,7 +140,10 @@ pub(super) async fn apply_changes(
         }
         results.push(result.map_err(HostError::from));
     }
-    let written = state::unreachable::write(&host.directories.state, &stored).and(marked);
+    let written = host
+        .route_file
+        .write(&host.directories.state, stored)
+        .and(marked);
     let written = written.and_then(|()| match installed.is_empty() {
         true => gateways::set_has_routes(run, false),
         false => Ok(()),

@@ -1,0 +1,109 @@
+//! Reads the file of `unreachable` routes while an administrator may be saving it.
+//!
+//! The file is the only record of fallback routes, and deleting a line unblocks that subnet. Many
+//! editors truncate or rename a file before they write it, which briefly looks like the deletion of
+//! all lines.
+
+use std::{
+    collections::BTreeMap,
+    path::Path,
+    sync::{Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use ipnet::IpNet;
+
+use crate::state::{StateError, unreachable};
+
+/// Time for an editor to finish saving before missing lines count as deleted.
+const SAVE_DELAY: Duration = Duration::from_secs(2);
+
+type Routes = BTreeMap<IpNet, Option<IpNet>>;
+
+/// The routes that the file held when it was last read or written.
+#[derive(Debug, Default)]
+pub(super) struct RouteFile(Mutex<Routes>);
+
+impl RouteFile {
+    /// Returns the stored routes. If a route is missing since the last access, the file is read
+    /// again after [`SAVE_DELAY`].
+    pub(super) async fn read(&self, state_dir: &Path) -> Routes {
+        let mut routes = self.read_now(state_dir);
+        if !self.known().keys().all(|to| routes.contains_key(to)) {
+            tokio::time::sleep(SAVE_DELAY).await;
+            routes = self.read_now(state_dir);
+        }
+        self.known().clone_from(&routes);
+        routes
+    }
+
+    /// An unreadable file counts as unchanged, so that it neither stops the data plane nor unblocks
+    /// a subnet.
+    fn read_now(&self, state_dir: &Path) -> Routes {
+        unreachable::read(state_dir).map_or_else(|_| self.known().clone(), |file| file.routes)
+    }
+
+    pub(super) fn write(&self, state_dir: &Path, routes: Routes) -> Result<(), StateError> {
+        unreachable::write(state_dir, &routes)?;
+        *self.known() = routes;
+        Ok(())
+    }
+
+    fn known(&self) -> MutexGuard<'_, Routes> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+    use crate::state::atomic_file::testing::Directory;
+
+    const KEPT: &str = "fd00:20::/64 10.0.9.0/24\n";
+
+    async fn file_with_two_routes(state: &Path) -> (RouteFile, Routes) {
+        let text = format!("10.20.0.0/24 10.0.9.0/24\n{KEPT}");
+        fs::write(unreachable::path(state), text).unwrap();
+        let file = RouteFile::default();
+        let routes = file.read(state).await;
+        assert_eq!(routes.len(), 2);
+        (file, routes)
+    }
+
+    #[tokio::test]
+    async fn file_that_is_being_saved_loses_only_the_deleted_line() {
+        let truncate = |path: &Path| fs::write(path, "").unwrap();
+        let rename = |path: &Path| fs::rename(path, path.with_extension("bak")).unwrap();
+        for start_saving in [truncate, rename] {
+            let directory = Directory::new();
+            let (state, path) = (directory.path(), unreachable::path(directory.path()));
+            let (file, _) = file_with_two_routes(state).await;
+            start_saving(&path);
+            let finish_saving = async { fs::write(&path, KEPT).unwrap() };
+            let (routes, ()) = tokio::join!(biased; file.read(state), finish_saving);
+            let subnets: Vec<_> = routes.keys().map(ToString::to_string).collect();
+            assert_eq!(subnets, ["fd00:20::/64"]);
+        }
+    }
+
+    #[tokio::test]
+    async fn unreadable_file_keeps_its_routes() {
+        let directory = Directory::new();
+        let (state, path) = (directory.path(), unreachable::path(directory.path()));
+        let (file, routes) = file_with_two_routes(state).await;
+        fs::remove_file(&path).unwrap();
+        fs::create_dir(&path).unwrap();
+        assert_eq!(file.read(state).await, routes);
+    }
+
+    #[tokio::test]
+    async fn own_deletions_cause_no_delay() {
+        let directory = Directory::new();
+        let (file, _) = file_with_two_routes(directory.path()).await;
+        file.write(directory.path(), Routes::new()).unwrap();
+        let read = tokio::time::timeout(Duration::ZERO, file.read(directory.path()));
+        assert_eq!(read.await, Ok(Routes::new()));
+    }
+}
