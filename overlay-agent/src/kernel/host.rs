@@ -364,5 +364,6 @@ pub(super) fn map_sizes(pinned: &PinnedBpf, desired: &MapSizes) -> MapSizes {
         external_connections: (maps.external_connections.as_ref())
             .map_or(desired.external_connections, |table| table.capacity()),
         events: desired.events,
+        explicit_defaults: desired.explicit_defaults,
     }
 }

@@ -49,6 +49,7 @@ const MAP_SIZES: MapSizes = MapSizes {
     connections: 64,
     external_connections: 64,
     events: 1 << 16,
+    explicit_defaults: [false; 5],
 };
 
 /// The devices on which frames are captured when a test case expects cloned frames. Each is the

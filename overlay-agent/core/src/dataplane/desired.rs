@@ -123,6 +123,9 @@ pub struct MapSizes {
     /// Size of the `events` ring buffer in bytes. It must be a power of two and a multiple of the
     /// page size.
     pub events: u32,
+    /// Whether `endpoints`, `addresses`, `memberships`, `flood_lists` and `sas`, in this order, are
+    /// explicitly set to their default values. Such a map does not grow.
+    pub explicit_defaults: [bool; 5],
 }
 
 /// An overlay network, as the data plane needs to know it.
@@ -353,6 +356,7 @@ impl Default for MapSizes {
             connections: 100_000,
             external_connections: 65_536,
             events: 262_144,
+            explicit_defaults: [false; 5],
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Decides when the BPF maps that follow the size of the cluster are enlarged.
 //!
 //! A hash map allocates 16 bytes for each entry that it could hold, so the maps start small. A map
-//! whose size the administrator has changed from the default keeps that size.
+//! whose size the administrator has set keeps that size.
 
 use super::{desired::MapSizes, objects::MapEntries};
 
@@ -22,11 +22,34 @@ impl MapSizes {
         ]
     }
 
-    /// Returns whether each size in [`Self::growable`] has its default value.
+    /// Returns whether each map in [`Self::growable`] has no configured size.
     fn may_grow(mut self) -> [bool; 7] {
-        let mut defaults = Self::default();
+        let (mut defaults, explicit) = (Self::default(), self.explicit_defaults);
         let (own, defaults) = (self.growable(), defaults.growable());
-        std::array::from_fn(|position| own[position] == defaults[position])
+        std::array::from_fn(|position| {
+            own[position] == defaults[position] && explicit.get(position) != Some(&true)
+        })
+    }
+
+    /// Returns the settings for the maps in [`Self::explicit_defaults`]. A map that may grow has
+    /// none.
+    pub(super) fn optional_settings(mut self) -> [Option<u32>; 5] {
+        let may_grow = self.may_grow();
+        let sizes = self.growable();
+        std::array::from_fn(|position| (!may_grow[position]).then_some(*sizes[position]))
+    }
+
+    /// Returns the default sizes with `settings` applied. See [`Self::optional_settings`].
+    pub(super) fn from_optional_settings(settings: [Option<u32>; 5]) -> Self {
+        let mut sizes = Self::default();
+        let mut explicit = [false; 5];
+        let all = sizes.growable().into_iter().zip(&mut explicit);
+        for ((size, is_explicit_default), setting) in all.zip(settings) {
+            *is_explicit_default = setting == Some(*size);
+            *size = setting.unwrap_or(*size);
+        }
+        sizes.explicit_defaults = explicit;
+        sizes
     }
 
     /// Returns the largest sizes that these settings allow.
@@ -54,6 +77,8 @@ impl MapSizes {
             maps.backends.len() * 2,
         ];
         let (mut required, mut possible) = (self, loaded.unwrap_or(self));
+        // Only a difference in size requires new maps.
+        required.explicit_defaults = possible.explicit_defaults;
         let sizes = required.growable().into_iter().zip(possible.growable());
         for (((required, possible), needed), may_grow) in sizes.zip(needed).zip(self.may_grow()) {
             if may_grow {
@@ -113,6 +138,25 @@ mod tests {
             assert_eq!((planned.required, planned.possible), (grown, grown));
         }
         assert_eq!(size_for(usize::MAX, 100_000), MAX_SIZE);
+    }
+
+    #[test]
+    fn map_that_is_explicitly_set_to_its_default_size_does_not_grow() {
+        let default = MapSizes::default();
+        let settings = [Some(default.endpoints), None, Some(64), None, None];
+        let configured = MapSizes::from_optional_settings(settings);
+        assert_eq!(configured.optional_settings(), settings);
+        let limits = configured.limits();
+        assert_eq!(
+            (limits.endpoints, limits.addresses, limits.memberships),
+            (default.endpoints, MAX_SIZE, 64)
+        );
+        let loaded = MapSizes {
+            memberships: 64,
+            ..default
+        };
+        let planned = configured.plan(&MapEntries::default(), Some(loaded));
+        assert_eq!((planned.required, planned.possible), (loaded, loaded));
     }
 
     #[test]

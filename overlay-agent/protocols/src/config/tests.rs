@@ -44,8 +44,17 @@ fn example_config_shows_every_setting_with_its_default() {
         metrics.listen.is_some(),
         "the example lacks `metrics.listen`"
     );
+    let sizes = desired::MapSizes {
+        explicit_defaults: [true; 5],
+        ..desired::MapSizes::default()
+    };
+    assert_eq!(shown.host_settings().map_sizes, sizes);
     let expected = Config {
         name: Some(name),
+        data_plane: DataPlane {
+            map_sizes: sizes.into(),
+            ..DataPlane::default()
+        },
         kubernetes: Kubernetes {
             mtu: Some(1400),
             vxlan_port: Port::try_from(4789).ok(),

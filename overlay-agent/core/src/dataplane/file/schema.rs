@@ -75,17 +75,23 @@ pub enum XdpMode {
     Off,
 }
 
+/// The sizes of the BPF maps. A map whose size is `None` grows as needed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct MapSizes {
     pub networks: u32,
     pub local_ports: u32,
-    pub endpoints: u32,
-    pub addresses: u32,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub endpoints: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub addresses: Option<u32>,
     pub peers: u32,
-    pub memberships: u32,
-    pub flood_lists: u32,
-    pub sas: u32,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub memberships: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub flood_lists: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sas: Option<u32>,
     /// The capacity of the `connections` BPF map. The default value is not serialized, so that
     /// release 0.3 can still read the file.
     #[serde(skip_serializing_if = "is_default_connections")]
@@ -435,6 +441,7 @@ impl From<SettingsSection> for desired::DataPlaneSettings {
             external_connections,
             events,
         } = settings.map_sizes;
+        let optional = [endpoints, addresses, memberships, flood_lists, sas];
         let Mark { value, mask, shift } = settings.mark;
         Self {
             port: settings.port,
@@ -450,16 +457,11 @@ impl From<SettingsSection> for desired::DataPlaneSettings {
             map_sizes: desired::MapSizes {
                 networks,
                 local_ports,
-                endpoints,
-                addresses,
                 peers,
-                memberships,
-                flood_lists,
-                sas,
                 connections,
                 external_connections,
                 events,
-                ..desired::MapSizes::default()
+                ..desired::MapSizes::from_optional_settings(optional)
             },
         }
     }

@@ -151,18 +151,13 @@ impl From<desired::MapSizes> for MapSizes {
         let desired::MapSizes {
             networks,
             local_ports,
-            endpoints,
-            addresses,
             peers,
-            memberships,
-            flood_lists,
-            sas,
             connections,
             external_connections,
             events,
-            services: _,
-            backends: _,
+            ..
         } = sizes;
+        let [endpoints, addresses, memberships, flood_lists, sas] = sizes.optional_settings();
         Self {
             networks,
             local_ports,
