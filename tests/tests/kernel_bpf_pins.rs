@@ -995,8 +995,25 @@ fn generation_counter_advances_on_every_map_change_and_program_load() {
         let failed = generation();
         assert!(failed > changed);
         drop(bpf);
-        drop(fixture.load(TcHook::Auto));
+        let mut bpf = fixture.load(TcHook::Auto);
         assert!(generation() > failed);
+
+        // A link pin that cannot be opened prevents the switch to the programs with larger maps.
+        let attachments = [attach_point(Program::UnderlayRx, "veth0")];
+        attach_all(&mut bpf, &attachments);
+        let name = format!("{}-999", program::ENDPOINT_TX);
+        let obstacle = fixture.pin_dir("links").join(name);
+        fs::create_dir_all(&obstacle).unwrap();
+        let larger = MapSizes {
+            endpoints: 128,
+            ..SIZES
+        };
+        bpf.enlarge_maps(&larger).unwrap_err();
+        fs::remove_dir(&obstacle).unwrap();
+        assert_eq!(bpf.observe_attachments().unwrap(), BTreeSet::new());
+        let outdated = generation();
+        attach_all(&mut bpf, &attachments);
+        assert!(generation() > outdated);
     });
 }
 

@@ -40,7 +40,7 @@ impl Bpf {
     /// [`BpfError::ForeignXdp`] if other software's XDP program is attached to the device. That
     /// program stays attached.
     pub fn attach(&mut self, attachment: &Attachment, ifindex: u32) -> Result<(), BpfError> {
-        match hook::for_program(attachment.program) {
+        let attached = match hook::for_program(attachment.program) {
             Hook::Xdp(mode) => self.attach_xdp(attachment, ifindex, mode),
             hook if self.tcx => self.attach_tcx(attachment, ifindex, hook),
             _ => clsact::attach(
@@ -50,7 +50,13 @@ impl Bpf {
                 &attachment.device,
                 self.fd(hook::name(attachment.program))?,
             ),
+        };
+        attached?;
+        if self.may_run_old_programs {
+            // The replaced program has cached entries of the old maps under the current generation.
+            self.generation.advance()?;
         }
+        Ok(())
     }
 
     fn attach_tcx(

@@ -57,7 +57,11 @@ impl Bpf {
         pins.set_object(Some(&loader::object_digest(bytes)))?;
         self.pinned = PinnedBpf::from_pins(pins)?;
         // If this fails, the next observation finds the outdated attachments and replaces them.
-        self.update_attachments()
+        let switched = self.update_attachments();
+        self.may_run_old_programs = switched.is_err();
+        // An earlier switch may have failed, after which old programs cached outdated entries.
+        let advanced = self.generation.advance();
+        switched.and(advanced)
     }
 }
 

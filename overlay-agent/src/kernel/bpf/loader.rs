@@ -161,6 +161,7 @@ impl<'a> Loader<'a> {
             generation: GenerationMap::open(&pins)?,
             pinned: PinnedBpf::from_pins(pins)?,
             tcx,
+            may_run_old_programs: false,
             lock,
         };
         bpf.update_attachments()?;

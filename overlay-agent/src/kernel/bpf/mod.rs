@@ -85,6 +85,8 @@ pub struct Bpf {
     generation: GenerationMap,
     /// Whether TC programs are attached with TCX rather than clsact.
     tcx: bool,
+    /// Whether [`Self::enlarge_maps`] may have left programs attached that read the replaced maps.
+    may_run_old_programs: bool,
     lock: PinLock,
 }
 
