@@ -27,7 +27,7 @@ use crate::{
         names::{Labels, NodeName},
         rows::{
             RowSubject,
-            log::{self as rows, Rows},
+            log::{self as rows, RowStore, Rows},
         },
     },
     key::{
@@ -93,7 +93,7 @@ impl LogState {
 
     pub(super) fn with_rows(mut self, rows: Rows) -> Self {
         if let Some(cluster) = &mut self.cluster {
-            cluster.rows = rows;
+            cluster.rows = RowStore::new(rows);
         }
         self
     }
@@ -127,7 +127,7 @@ pub struct ClusterState {
     /// The rows are serialized separately in the snapshot, so that a state without rows keeps the
     /// encoding that older releases can read.
     #[serde(skip)]
-    rows: Rows,
+    rows: RowStore,
     /// The current members as views list them. All views share this table.
     #[serde(skip)]
     peers: SharedMap<NodeId, ViewPeer>,
@@ -169,7 +169,7 @@ impl ClusterState {
             epochs,
             settings,
             changes: ChangeHistory::default(),
-            rows: Rows::new(),
+            rows: RowStore::default(),
         };
         let outcome = CommandOutcome::Joined {
             node,
@@ -234,13 +234,13 @@ impl ClusterState {
     }
 
     pub const fn rows(&self) -> &Rows {
-        &self.rows
+        self.rows.rows()
     }
 
     /// Whether the state contains rows or row changes, which releases without row support cannot
     /// read.
     pub fn has_had_rows(&self) -> bool {
-        !self.rows.is_empty() || self.changes.has_row_changes()
+        !self.rows().is_empty() || self.changes.has_row_changes()
     }
 
     pub(super) const fn changes(&self) -> &ChangeHistory {
@@ -420,12 +420,12 @@ impl ClusterState {
 
             Command::WriteRows(write) => {
                 // An older manager rejects this write, so every manager must reject it.
-                let added = write.added_to(&self.rows);
-                if added > 0 && self.rows.len() + added > rows::SMALL_TABLE_ROWS {
+                let added = write.added_to(self.rows());
+                if added > 0 && self.rows().len() + added > rows::SMALL_TABLE_ROWS {
                     self.check_min_release(rows::LARGE_TABLES_RELEASE)?;
                 }
                 let exists = subject_exists(&self.member_list, &self.networks);
-                let written = rows::write(&mut self.rows, self.revision + 1, write, exists);
+                let written = self.rows.write(self.revision + 1, write, exists);
                 for (key, node_readable) in written.map_err(RowWriteError::from)? {
                     self.record_change(LogChange::Row { key, node_readable });
                 }
@@ -521,7 +521,7 @@ impl ClusterState {
     /// epochs, so its addresses become free only after those epochs have retired.
     fn release_node_resources(&mut self, node: &NodeId) -> CommandOutcome {
         self.blocks.close_node_blocks(node, self.epochs.newest());
-        rows::remove_subject(&mut self.rows, RowSubject::Node(*node));
+        self.rows.remove_subject(RowSubject::Node(*node));
         self.record_change(LogChange::Blocks(*node));
         self.record_change(LogChange::Member(*node))
     }
@@ -570,7 +570,7 @@ impl ClusterState {
         }
         self.blocks.remove_network(vni);
         self.networks.remove(vni, had_blocks, self.epochs.newest());
-        rows::remove_subject(&mut self.rows, RowSubject::Network(vni));
+        self.rows.remove_subject(RowSubject::Network(vni));
         self.record_change(LogChange::Network(vni));
     }
 
@@ -685,7 +685,7 @@ impl ClusterState {
             .or_else(|| self.changes.find_inconsistency(self.revision))
             .or_else(|| {
                 rows::find_inconsistency(
-                    &self.rows,
+                    self.rows(),
                     self.revision,
                     subject_exists(&self.member_list, networks),
                 )

@@ -73,25 +73,67 @@ impl RowWrite {
         let added = written.filter(|(key, row)| row.is_some() && !rows.contains_key(*key));
         added.count()
     }
+}
 
-    /// Whether this write enlarges `rows` beyond [`MAX_TOTAL_LEN`].
-    fn exceeds_total_len(&self, rows: &Rows) -> bool {
-        /// An upper bound for the encoded subject, version and readers of a row.
-        const OVERHEAD: usize = 40;
-        let len = |key: &RowKey, fields: &RowFields| {
-            OVERHEAD + key.kind.len() + key.name.len() + fields.len()
-        };
-        let (mut added, mut removed) = (0, 0);
-        for (key, row) in &self.rows {
-            added += row.as_ref().map_or(0, |(_, fields)| len(key, fields));
-            removed += rows.get(key).map_or(0, |row| len(key, &row.fields));
+/// Returns the number of bytes that a row counts toward [`MAX_TOTAL_LEN`].
+fn row_len(key: &RowKey, fields: &RowFields) -> usize {
+    /// An upper bound for the encoded subject, version and readers of a row.
+    const OVERHEAD: usize = 40;
+    OVERHEAD + key.kind.len() + key.name.len() + fields.len()
+}
+
+fn total_len<'a>(rows: impl Iterator<Item = (&'a RowKey, &'a Row)>) -> usize {
+    rows.map(|(key, row)| row_len(key, &row.fields)).sum()
+}
+
+/// The rows of the cluster state with their total size, so that a write need not visit every row.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct RowStore {
+    rows: Rows,
+    total_len: usize,
+}
+
+impl RowStore {
+    pub fn new(rows: Rows) -> Self {
+        let total_len = total_len(rows.iter());
+        Self { rows, total_len }
+    }
+
+    pub const fn rows(&self) -> &Rows {
+        &self.rows
+    }
+
+    /// Like [`write()`], but also enforces [`MAX_TOTAL_LEN`].
+    pub fn write(
+        &mut self,
+        version: u64,
+        change: RowWrite,
+        exists: impl Fn(&RowSubject) -> bool,
+    ) -> Result<Vec<(RowKey, bool)>, RowStoreError> {
+        let mut len = self.total_len;
+        for (key, row) in &change.rows {
+            len += row.as_ref().map_or(0, |(_, fields)| row_len(key, fields));
+            len -= self
+                .rows
+                .get(key)
+                .map_or(0, |row| row_len(key, &row.fields));
         }
-        let total = || {
-            rows.iter()
-                .map(|(key, row)| len(key, &row.fields))
-                .sum::<usize>()
-        };
-        added > removed && total() + added - removed > MAX_TOTAL_LEN
+        let count = self.rows.len() + change.added_to(&self.rows);
+        if count > SMALL_TABLE_ROWS && len > self.total_len.max(MAX_TOTAL_LEN) {
+            return Err(RowStoreError::Full);
+        }
+        let keys = write(&mut self.rows, version, change, exists)?;
+        self.total_len = len;
+        Ok(keys)
+    }
+
+    /// Removes all rows that belong to `subject`.
+    pub fn remove_subject(&mut self, subject: RowSubject) {
+        self.total_len -= total_len(for_subject(&self.rows, subject));
+        let keys = for_subject(&self.rows, subject).map(|(key, _)| key.clone());
+        for key in keys.collect::<Vec<_>>() {
+            self.rows.remove(&key);
+        }
     }
 }
 
@@ -152,8 +194,7 @@ pub fn write(
             return Err(RowStoreError::TooLong { key, len });
         }
     }
-    let count = rows.len() + write.added_to(rows);
-    if count > MAX_ROWS || (count > SMALL_TABLE_ROWS && write.exceeds_total_len(rows)) {
+    if rows.len() + write.added_to(rows) > MAX_ROWS {
         return Err(RowStoreError::Full);
     }
     let changed = write.rows.into_iter().map(|(key, row)| {
@@ -197,14 +238,6 @@ pub fn find_inconsistency(
     let invalid = rows.iter().find(|row| !is_valid(row));
     let invalid = invalid.map(|(key, _)| format!("{key:?} is not a valid record"));
     invalid.or_else(|| (rows.len() > MAX_ROWS).then(|| "there are too many records".into()))
-}
-
-/// Removes all rows that belong to `subject`.
-pub fn remove_subject(rows: &mut Rows, subject: RowSubject) {
-    let keys = for_subject(rows, subject).map(|(key, _)| key.clone());
-    for key in keys.collect::<Vec<_>>() {
-        rows.remove(&key);
-    }
 }
 
 #[cfg(test)]
@@ -251,6 +284,30 @@ mod tests {
     }
 
     #[test]
+    fn total_size_of_the_rows_follows_every_change() {
+        let mut store = RowStore::default();
+        let network = RowSubject::Network(overlay_ebpf::abi::Vni::new(4096).expect("a VNI"));
+        for (subject, name, text) in [
+            (RowSubject::Cluster, "a", Some("first")),
+            (network, "a", Some("other")),
+            (RowSubject::Cluster, "a", Some("a longer text")),
+            (RowSubject::Cluster, "b", Some("")),
+            (RowSubject::Cluster, "a", None),
+        ] {
+            let value = text_value(text.unwrap_or_default());
+            let mut change = RowWrite::set(store.rows(), subject, name, &value);
+            if text.is_none() {
+                change.rows.values_mut().for_each(|row| *row = None);
+            }
+            store.write(1, change, |_| true).expect("a valid write");
+            assert_eq!(store, RowStore::new(store.rows().clone()));
+        }
+        store.remove_subject(network);
+        assert_eq!(store.rows().len(), 1);
+        assert_eq!(store, RowStore::new(store.rows().clone()));
+    }
+
+    #[test]
     fn replicated_rows_are_readable_only_by_managers_by_default() {
         let write = RowWrite::set(&Rows::new(), RowSubject::Cluster, "", &text_value(""));
         let readers = write.rows.into_values().flatten().map(|(of, _)| of);
@@ -260,16 +317,18 @@ mod tests {
     #[test]
     fn invalid_writes_to_replicated_rows_change_nothing() {
         let mut rows = Rows::new();
-        let write_error = |rows: &mut Rows, text: &str, exists| {
+        let write_error = |rows: &Rows, text: &str, exists| {
             let change = RowWrite::set(rows, RowSubject::Cluster, text, &text_value(text));
-            let before = rows.clone();
-            let error = write(rows, 1, change, |_| exists).expect_err("must be rejected");
-            assert_eq!(*rows, before);
+            let mut store = RowStore::new(rows.clone());
+            let error = store
+                .write(1, change, |_| exists)
+                .expect_err("must be rejected");
+            assert_eq!(store, RowStore::new(rows.clone()));
             error
         };
-        let error = write_error(&mut rows, "a", false);
+        let error = write_error(&rows, "a", false);
         assert_eq!(error, RowStoreError::UnknownSubject(RowSubject::Cluster));
-        let error = write_error(&mut rows, "\u{7}", true);
+        let error = write_error(&rows, "\u{7}", true);
         assert!(matches!(error, RowStoreError::Malformed(_)), "{error:?}");
         let long = RowWrite::set(
             &rows,
@@ -291,15 +350,9 @@ mod tests {
         };
         let change = RowWrite::set(&rows, RowSubject::Cluster, "fits", &text_value(""));
         write(&mut fill(MAX_ROWS - 1, ""), 1, change, |_| true).expect("has room");
-        let mut large = fill(SMALL_TABLE_ROWS, &"x".repeat(MAX_VALUE_LEN - 16));
-        assert_eq!(
-            write_error(&mut large, "one more", true),
-            RowStoreError::Full
-        );
+        let large = fill(SMALL_TABLE_ROWS, &"x".repeat(MAX_VALUE_LEN - 16));
+        assert_eq!(write_error(&large, "one more", true), RowStoreError::Full);
         rows = fill(MAX_ROWS, "");
-        assert_eq!(
-            write_error(&mut rows, "one more", true),
-            RowStoreError::Full
-        );
+        assert_eq!(write_error(&rows, "one more", true), RowStoreError::Full);
     }
 }
