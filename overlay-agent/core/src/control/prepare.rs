@@ -104,8 +104,8 @@ pub fn prepare(
         Command::WriteRows(write) => {
             log.check_min_release(rows::MIN_RELEASE)?;
             owned::check_write(log, &write)?;
-            floating::admission::check_write(log, &write)?;
             let services = observed.services.for_rows(log.rows());
+            floating::admission::check_write(log, &services, &write)?;
             service::admission::check_write(log, &services, &write)?;
             service::publication::check_write(log, &services, &write)?;
             vec![Command::WriteRows(write)]
@@ -174,12 +174,12 @@ fn prepare_lease(
         .used_addresses
         .iter()
         .copied()
-        .chain(services.addresses(vni))
         .chain(floating)
         .collect();
+    let (members, reserved) = (log.peers().len(), services.address_runs(vni, family));
     let chosen = log
         .blocks()
-        .choose_next_block(network, family, &blocks, log.peers().len(), &used);
+        .choose_next_block(network, family, &blocks, members, &used, &reserved);
     match chosen {
         Some(block) => Ok(PreparedCommand::Write(vec![Command::ClaimBlock {
             network: vni,

@@ -69,15 +69,15 @@ pub fn allocate_addresses(
     mut used: BTreeSet<IpAddr>,
 ) -> Result<Vec<IpAddr>, ServiceError> {
     check_usable(network, requested)?;
-    used.extend(services.addresses(network.vni));
     used.extend(floating_addresses(log.rows(), network.vni).map(|(address, _)| address));
     let of_family = network.subnets.iter().map(|(family, subnet)| {
         let requested = requested
             .iter()
             .find(|it| Family::from_address(**it) == *family);
         let free = || {
+            let reserved = services.address_runs(network.vni, *family);
             log.blocks()
-                .choose_service_address(network.vni, subnet, &used)
+                .choose_service_address(network.vni, subnet, &used, &reserved)
         };
         let address = requested.copied().or_else(free);
         address.ok_or(ServiceError::Exhausted(subnet.range()))
@@ -175,8 +175,7 @@ pub fn check_block(
     if let Some((address, name)) = floating.find(|(address, _)| block.contains(address)) {
         return Err(ServiceError::Floating { address, name });
     }
-    let mut addresses = services.addresses(network);
-    let within = addresses.find(|address| block.contains(address));
+    let within = services.first_address_in(network, block);
     within.map_or(Ok(()), |address| {
         check_not_taken(services.at((network, address)), address)
     })

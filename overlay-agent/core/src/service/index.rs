@@ -1,9 +1,10 @@
 //! The services and drains in a table of rows, decoded and indexed. An update decodes only the rows
 //! that have changed.
 
-use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
+use std::{cmp::Ordering, collections::BTreeSet, net::IpAddr, sync::Arc};
 
 use compact_str::CompactString;
+use ipnet::IpNet;
 use overlay_ebpf::abi::Vni;
 
 use super::{
@@ -11,6 +12,7 @@ use super::{
     row::{ClusterService, MapEntryCount},
 };
 use crate::{
+    address::family::{Family, address_to_u128},
     cluster::rows::log::{Row, Rows},
     dataplane::routing::service_table::{NetworkAddress, ServiceId},
     shared_map::{SharedMap, SharedSet},
@@ -22,6 +24,8 @@ pub struct ServiceIndex {
     rows: Rows,
     services: SharedMap<ServiceId, Arc<ClusterService>>,
     by_address: SharedSet<(NetworkAddress, CompactString)>,
+    /// The first address of each run of consecutive service addresses, and the address after it.
+    run_edges: SharedSet<(Vni, Family, u128)>,
     /// The services that have published ports.
     published: SharedSet<ServiceId>,
     drains: SharedMap<DrainKey, Drain>,
@@ -71,22 +75,46 @@ impl ServiceIndex {
 
     /// Adds or replaces a service, or removes it if `new` is `None`.
     fn replace(&mut self, id: &ServiceId, new: Option<ClusterService>) {
-        let entry = |address: &IpAddr| ((id.0, *address), id.1.clone());
         if let Some(old) = self.services.remove(id) {
             for address in &old.attributes.addresses {
-                self.by_address.remove(&entry(address));
+                self.set_address(id, *address, false);
             }
             self.published.remove(id);
             self.map_entries = self.map_entries - old.attributes.max_map_entries();
         }
         if let Some(new) = new {
-            let addresses = new.attributes.addresses.iter();
-            self.by_address.extend(addresses.map(entry));
+            for address in &new.attributes.addresses {
+                self.set_address(id, *address, true);
+            }
             if !new.attributes.published.is_empty() {
                 self.published.insert(id.clone());
             }
             self.map_entries = self.map_entries + new.attributes.max_map_entries();
             self.services.insert(id.clone(), Arc::new(new));
+        }
+    }
+
+    /// Records whether the service `id` has `address`.
+    fn set_address(&mut self, id: &ServiceId, address: IpAddr, has_address: bool) {
+        let key = (id.0, address);
+        let is_used = |index: &Self| index.by_address.group(key, |it| it.0).next().is_some();
+        let was_used = is_used(self);
+        let entry = (key, id.1.clone());
+        if has_address {
+            self.by_address.insert(entry);
+        } else {
+            self.by_address.remove(&entry);
+        }
+        if is_used(self) == was_used {
+            return;
+        }
+        // An edge lies between a used and an unused address, so both adjacent edges toggle.
+        let number = address_to_u128(address);
+        for number in std::iter::once(number).chain(number.checked_add(1)) {
+            let edge = (id.0, Family::from_address(address), number);
+            if !self.run_edges.remove(&edge) {
+                self.run_edges.insert(edge);
+            }
         }
     }
 
@@ -112,10 +140,30 @@ impl ServiceIndex {
         names.filter_map(move |(_, name)| self.get(&(address.0, name.clone())))
     }
 
-    /// Iterates over the service addresses in a network, in ascending order.
-    pub fn addresses(&self, network: Vni) -> impl Iterator<Item = IpAddr> {
-        let entries = self.by_address.group(network, |it| it.0.0);
-        entries.map(|((_, address), _)| *address)
+    /// Returns the lowest service address in `block`.
+    pub fn first_address_in(&self, network: Vni, block: IpNet) -> Option<IpAddr> {
+        let first = block.network();
+        let position = |address: IpAddr| match block.contains(&address) {
+            true => Ordering::Equal,
+            false => address.cmp(&first),
+        };
+        let wanted = (network, Ordering::Equal);
+        let mut entries = self
+            .by_address
+            .group(wanted, |it| (it.0.0, position(it.0.1)));
+        entries.next().map(|((_, address), _)| *address)
+    }
+
+    /// Returns the first and the last address of each run of consecutive service addresses. The
+    /// allocator assigns adjacent addresses, so there are usually few runs.
+    pub fn address_runs(&self, network: Vni, family: Family) -> Vec<(u128, u128)> {
+        let edges = self.run_edges.group((network, family), |it| (it.0, it.1));
+        let mut edges = edges.map(|it| it.2);
+        let mut runs = Vec::new();
+        while let Some(first) = edges.next() {
+            runs.push((first, edges.next().map_or(u128::MAX, |after| after - 1)));
+        }
+        runs
     }
 
     /// Iterates over the services that have published ports, sorted by network and name.
@@ -131,5 +179,49 @@ impl ServiceIndex {
     /// Returns an upper bound for the number of BPF map entries of all services.
     pub const fn map_entries(&self) -> MapEntryCount {
         self.map_entries
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::{address::family::address_from_u128, service::row::ServiceAttributes};
+
+    proptest! {
+        #[test]
+        fn address_lookups_agree_with_a_scan_of_all_services(
+            changes in prop::collection::vec((0_u8..8, prop::option::of(0_u128..8)), 0..32),
+            base in prop::sample::select(vec![0, u128::MAX - 7]),
+        ) {
+            let network = Vni::new(4096).unwrap();
+            let address = |number| address_from_u128(Family::V6, number);
+            let (mut index, mut numbers) = (ServiceIndex::default(), BTreeMap::new());
+            for (name, offset) in changes {
+                let number = offset.map(|it| base + it);
+                let service = number.map(|number| ClusterService {
+                    network,
+                    name: name.to_string(),
+                    attributes: ServiceAttributes {
+                        addresses: vec![IpAddr::from([10, 0, 0, name]), address(number)],
+                        ..ServiceAttributes::default()
+                    },
+                });
+                index.replace(&(network, name.to_string().into()), service);
+                numbers.insert(name, number);
+
+                let used: BTreeSet<u128> = numbers.values().flatten().copied().collect();
+                let used = Vec::from_iter(used);
+                let runs = used.chunk_by(|a, b| b - a == 1);
+                let runs = Vec::from_iter(runs.map(|run| (run[0], run[run.len() - 1])));
+                prop_assert_eq!(index.address_runs(network, Family::V6), runs);
+                let block = IpNet::new_assert(address(base + 2), 127);
+                let first = used.iter().copied().map(address).find(|it| block.contains(it));
+                prop_assert_eq!(index.first_address_in(network, block), first);
+            }
+        }
     }
 }

@@ -7,7 +7,7 @@ use std::{
     ops::{Add, Sub},
 };
 
-use overlay_ebpf::abi::{AddressKey, Vni};
+use overlay_ebpf::abi::AddressKey;
 use serde::{Deserialize, Serialize};
 
 use super::http_check::{HealthCheck, HttpCheck};
@@ -149,11 +149,4 @@ impl ClusterService {
 pub fn all_services(rows: &Rows) -> impl Iterator<Item = ClusterService> {
     rows.iter()
         .filter_map(|(key, row)| ClusterService::from_row(key, &row.fields))
-}
-
-/// Returns the name of the service that has `address` in `network`, if any.
-pub fn service_by_address(rows: &Rows, network: Vni, address: IpAddr) -> Option<String> {
-    let mut services = ClusterService::in_network(rows, network);
-    let found = services.find(|it| it.attributes.addresses.contains(&address));
-    found.map(|it| it.name)
 }

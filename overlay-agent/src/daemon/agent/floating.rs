@@ -95,7 +95,7 @@ impl FloatingApi {
                     addresses.map_err(|it| row_error(admission::floating_error(it)))?;
                 let write = floating.to_row_write(log.rows());
                 // A leader that runs release 0.4 would store the row without checking it.
-                admission::check_write(log, &write).map_err(row_error)?;
+                admission::check_write(log, &services, &write).map_err(row_error)?;
                 Ok(write)
             })?;
             let Err(error) = runtime.upstream.propose(Command::WriteRows(write)).await else {

@@ -9,7 +9,7 @@ use crate::{
         row_error::{FloatingError, RowWriteError, ServiceError},
         state::ClusterState,
     },
-    service::{admission, row::service_by_address},
+    service::{admission, index::ServiceIndex},
 };
 
 /// The first release whose nodes deliver packets to a floating address, and whose managers keep it
@@ -36,8 +36,13 @@ pub fn check_endpoints(attributes: &FloatingAttributes) -> Result<(), FloatingEr
     }
 }
 
-/// Validates the floating addresses in a row write before the leader proposes it.
-pub fn check_write(log: &ClusterState, write: &RowWrite) -> Result<(), RowWriteError> {
+/// Validates the floating addresses in a row write before the leader proposes it. `services` must
+/// be the index of the rows in `log`.
+pub fn check_write(
+    log: &ClusterState,
+    services: &ServiceIndex,
+    write: &RowWrite,
+) -> Result<(), RowWriteError> {
     let written = write.rows.iter();
     for floating in
         written.filter_map(|(key, row)| ClusterFloating::from_row(key, &row.as_ref()?.1))
@@ -51,7 +56,8 @@ pub fn check_write(log: &ClusterState, write: &RowWrite) -> Result<(), RowWriteE
         check_endpoints(&floating.attributes)?;
         admission::check_usable(network, &floating.attributes.addresses).map_err(floating_error)?;
         for &address in &floating.attributes.addresses {
-            if let Some(service) = service_by_address(log.rows(), network.vni, address) {
+            if let Some(service) = services.at((network.vni, address)).next() {
+                let service = service.name.clone();
                 return Err(ServiceError::Taken { address, service }.into());
             }
             if let Some(name) = floating_by_address(log.rows(), network.vni, address)

@@ -32,8 +32,8 @@ impl AddressBlocks {
     ///
     /// Blocks are large while most of the network is free, and shrink to a single address as it
     /// fills up. The block is taken from the longest free range, so that recently returned
-    /// addresses are reused late. It never contains an address in `used`, even if that address is
-    /// not leased.
+    /// addresses are reused late. It never contains an address in `used` or in the inclusive
+    /// ranges `reserved`, even if that address is not leased.
     pub fn choose_next_block(
         &self,
         network: &ClusterNetwork,
@@ -41,12 +41,13 @@ impl AddressBlocks {
         held: &[IpNet],
         members: usize,
         used: &BTreeSet<IpAddr>,
+        reserved: &[(u128, u128)],
     ) -> Option<IpNet> {
         let subnet = network.subnets.get(&family)?;
         let empty = SubnetBlocks::default();
         let blocks = self.subnet_blocks(network.vni, family).unwrap_or(&empty);
         let (first, last) = bounds(&subnet.range());
-        let gaps = blocks.free_ranges(family, (first, last), used);
+        let gaps = blocks.free_ranges(family, (first, last), used, reserved);
         let free: u128 = gaps.iter().map(|(first, last)| last - first + 1).sum();
         let members = u128::try_from(members).unwrap_or(u128::MAX).max(1);
         let held: u128 = held.iter().map(block_size).sum();
@@ -75,7 +76,7 @@ impl AddressBlocks {
         })
     }
 
-    /// Chooses a service address that is neither leased nor in `used`.
+    /// Chooses a service address that is not leased, and is neither in `used` nor in `reserved`.
     ///
     /// Users tend to choose the first addresses for containers, and gateways take the last ones.
     /// Service addresses are therefore allocated downwards, starting below the gateways' range.
@@ -84,6 +85,7 @@ impl AddressBlocks {
         vni: Vni,
         subnet: &Subnet,
         used: &BTreeSet<IpAddr>,
+        reserved: &[(u128, u128)],
     ) -> Option<IpAddr> {
         let (family, empty) = (subnet.family(), SubnetBlocks::default());
         let blocks = self.subnet_blocks(vni, family).unwrap_or(&empty);
@@ -91,7 +93,7 @@ impl AddressBlocks {
         let top = last - ((last - first) / 8).min(MAX_GATEWAY_ADDRESSES);
         [top, last].into_iter().find_map(|last| {
             let gaps = blocks
-                .free_ranges(family, (first, last), used)
+                .free_ranges(family, (first, last), used, reserved)
                 .into_iter()
                 .rev();
             let numbers = gaps.flat_map(|(first, last)| (first..=last).rev());
@@ -115,19 +117,21 @@ pub fn block_size(block: &IpNet) -> u128 {
 }
 
 impl SubnetBlocks {
-    /// Returns the inclusive address ranges within `first..=last` that are neither leased nor in
-    /// `used`.
+    /// Returns the inclusive address ranges within `first..=last` that are not leased, and are
+    /// neither in `used` nor in `reserved`.
     fn free_ranges(
         &self,
         family: Family,
         (first, last): (u128, u128),
         used: &BTreeSet<IpAddr>,
+        reserved: &[(u128, u128)],
     ) -> Vec<(u128, u128)> {
         let used = used
             .iter()
             .filter(|address| Family::from_address(**address) == family)
             .map(|address| (address_to_u128(*address), address_to_u128(*address)));
         let mut taken: Vec<_> = self.runs.iter().chain(used).collect();
+        taken.extend_from_slice(reserved);
         taken.sort_unstable();
         let mut gaps = Vec::new();
         let mut next = Some(first);
@@ -170,7 +174,7 @@ mod tests {
     ) -> Option<IpNet> {
         let held = held(blocks, network.vni, n);
         let block =
-            blocks.choose_next_block(network, Family::V4, &held, members, &BTreeSet::new())?;
+            blocks.choose_next_block(network, Family::V4, &held, members, &BTreeSet::new(), &[])?;
         let claimed = blocks.claim(network, &node(n), block);
         assert_eq!(claimed, Ok(block), "the chosen block must be free");
         Some(block)
@@ -234,7 +238,7 @@ mod tests {
             .expect("the node holds the block");
         let used = BTreeSet::from(["10.0.9.9".parse().expect("an address")]);
         let mut later = Vec::new();
-        while let Some(block) = blocks.choose_next_block(&network, Family::V4, &[], 9, &used) {
+        while let Some(block) = blocks.choose_next_block(&network, Family::V4, &[], 9, &used, &[]) {
             blocks
                 .claim(&network, &node(2), block)
                 .expect("the block is free");
