@@ -6,7 +6,6 @@ use ipnet::IpNet;
 use overlay_core::{
     address::subnet,
     cluster::id::NodeId,
-    endpoint::gateway,
     network::{
         networks::{ClusterNetwork, NetworkError, NetworkRequest},
         row::NetworkAttributes,
@@ -206,7 +205,7 @@ impl NetworkApi {
         let runtime = self.current.runtime()?;
         let manager = require_manager(&runtime)?;
         let network = find_network(&runtime, &name_or_vni)?;
-        let endpoints = count_endpoints(&runtime, network.vni);
+        let endpoints = runtime.endpoint_counts().remove(&network.vni).unwrap_or(0);
         let held = manager.with_log(|log| log.map(|log| log.blocks().count(network.vni)));
         let mut discard = held.unwrap_or(0);
         let mut attempts = 0;
@@ -249,11 +248,12 @@ impl NetworkApi {
                     .iter()
                     .all(|(key, value)| network.labels.get(key) == Some(value))
         };
+        let counts = runtime.endpoint_counts();
         let candidates: Vec<Vni> = known
             .values()
             .filter(is_selected)
             .map(|network| network.vni)
-            .filter(|vni| count_endpoints(&runtime, *vni) == 0)
+            .filter(|vni| !counts.contains_key(vni))
             .collect();
         if candidates.is_empty() {
             return Ok(Pruned::default());
@@ -276,17 +276,6 @@ impl NetworkApi {
 
 /// Maximum number of attempts to remove a network while nodes are releasing its address blocks.
 const MAX_REMOVE_ATTEMPTS: u32 = 5;
-
-/// Counts the known endpoints of a network on all nodes. Gateways are excluded, because they are
-/// removed together with their network.
-fn count_endpoints(runtime: &NodeRuntime, vni: Vni) -> u32 {
-    let endpoints = runtime.cluster_endpoints();
-    let view = runtime.view();
-    let matching = endpoints
-        .iter()
-        .filter(|(node, it)| it.vni == vni && !gateway::is_gateway_of(&view, node, it.mac));
-    u32::try_from(matching.count()).unwrap_or(u32::MAX)
-}
 
 fn blocks_by_node(log: &ClusterState, vni: Vni) -> BTreeMap<NodeId, Vec<IpNet>> {
     let mut blocks: BTreeMap<_, Vec<_>> = BTreeMap::new();

@@ -18,7 +18,7 @@ use overlay_core::{
     },
     dataplane::desired::LocalEndpoint,
     diagnostic::Message,
-    endpoint::{aliases::ALIAS_VNI, attach::reservation::Reservation},
+    endpoint::{aliases::ALIAS_VNI, attach::reservation::Reservation, gateway::is_gateway_of},
     key::rotation::{SaUsage, SlotKey},
     node::{NodeAction, NodeMachine},
     replicated::view::ClusterView,
@@ -357,20 +357,40 @@ impl SharedMachine {
     /// Returns the accepted endpoints of all nodes, including this node. A local endpoint is
     /// included only after it has been announced through gossip.
     pub fn cluster_endpoints(&self) -> Vec<(NodeId, EndpointRecord)> {
+        let mut endpoints = Vec::new();
+        self.for_each_cluster_endpoint(|_, node, it| endpoints.push((*node, it.clone())));
+        endpoints
+    }
+
+    /// Counts the [`Self::cluster_endpoints`] of each network that has any. Gateways are excluded,
+    /// because they are removed together with their network.
+    pub fn endpoint_counts(&self) -> BTreeMap<Vni, u32> {
+        let mut counts = BTreeMap::<Vni, u32>::new();
+        self.for_each_cluster_endpoint(|view, node, endpoint| {
+            if !is_gateway_of(view, node, endpoint.mac) {
+                *counts.entry(endpoint.vni).or_default() += 1;
+            }
+        });
+        counts
+    }
+
+    fn for_each_cluster_endpoint(
+        &self,
+        mut visit: impl FnMut(&ClusterView, &NodeId, &EndpointRecord),
+    ) {
         self.read(|machine| {
-            let own = machine.view().node;
-            let others = machine.accepted_endpoints().endpoints();
-            let local = machine.gossip().store().records_of(own);
-            let local = local.filter_map(|signed| match signed.record().content.into_body() {
-                Some(RecordBody::Endpoint(endpoint)) if endpoint.vni != ALIAS_VNI => {
-                    Some((own, endpoint))
+            let view = machine.view();
+            for signed in machine.gossip().store().records_of(view.node) {
+                if let Some(RecordBody::Endpoint(endpoint)) = signed.record().content.into_body()
+                    && endpoint.vni != ALIAS_VNI
+                {
+                    visit(view, &view.node, &endpoint);
                 }
-                _ => None,
-            });
-            local
-                .chain(others.map(|(node, endpoint)| (*node, endpoint.clone())))
-                .collect()
-        })
+            }
+            for (node, endpoint) in machine.accepted_endpoints().endpoints() {
+                visit(view, node, endpoint);
+            }
+        });
     }
 
     /// Returns the reason why the endpoint with the host device `device` cannot carry traffic: its

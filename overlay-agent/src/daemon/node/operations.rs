@@ -74,6 +74,10 @@ impl NodeRuntime {
         self.machine.cluster_endpoints()
     }
 
+    pub fn endpoint_counts(&self) -> BTreeMap<Vni, u32> {
+        self.machine.endpoint_counts()
+    }
+
     pub fn endpoint_problem(&self, vni: Vni, device: &str) -> Option<Message> {
         self.machine.endpoint_problem(vni, device)
     }
