@@ -27,15 +27,19 @@ impl BackupCopies {
         }
     }
 
+    pub fn path(&self, name: &str) -> PathBuf {
+        self.directory.join(name)
+    }
+
     pub fn write(&self, node: NodeId, name: &str, content: &[u8]) -> Result<(), StateError> {
         let copy = [&checksum(node, name, content)[..], content].concat();
-        atomic_file::replace(&self.directory.join(name), &copy)
+        atomic_file::replace(&self.path(name), &copy)
     }
 
     /// Reads the copy of a file. Returns `None` if the copy is missing, damaged, or belongs to
     /// another node.
     pub fn read(&self, node: NodeId, name: &str) -> Result<Option<Zeroizing<Vec<u8>>>, StateError> {
-        let copy = private_file::read(&self.directory.join(name))?;
+        let copy = private_file::read(&self.path(name))?;
         Ok(copy.and_then(|copy| {
             let (sum, content) = copy.split_first_chunk::<CHECKSUM_LEN>()?;
             (*sum == checksum(node, name, content)).then(|| Zeroizing::new(content.to_vec()))
@@ -43,7 +47,7 @@ impl BackupCopies {
     }
 
     pub fn remove(&self, name: &str) -> Result<(), StateError> {
-        atomic_file::remove(&self.directory.join(name))
+        atomic_file::remove(&self.path(name))
     }
 }
 

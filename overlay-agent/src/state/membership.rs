@@ -201,8 +201,14 @@ impl MembershipFiles {
     /// another version of the view, because the managers can send them again.
     fn apply_view_changes(&self, mut view: ClusterView) -> Result<ClusterView, StateError> {
         let stored = self.copies.read(view.node, VIEW_CHANGES)?;
+        let path = self.copies.path(VIEW_CHANGES);
         if let Some(Ok(delta @ ViewUpdate::Delta(_))) = stored.map(|it| ViewUpdate::decode(&it)) {
             let _outdated = view.apply(delta);
+        } else if path.exists() {
+            tracing::warn!(
+                path = %path.display(),
+                "a state file is damaged; using older cluster state until a manager responds"
+            );
         }
         Ok(view)
     }
@@ -420,6 +426,30 @@ mod tests {
         files.save_view(&newest).unwrap();
         files.save_view_changes(later.node, delta).unwrap();
         assert_eq!(load(), newest);
+    }
+
+    #[test]
+    fn damaged_view_changes_are_ignored_with_a_warning() {
+        let directory = Directory::new();
+        let (files, stored) = write_membership(&directory);
+        let log_path = directory.path().join("log");
+        let log_of_load = || {
+            let log = fs::File::create(&log_path).unwrap();
+            let subscriber = tracing_subscriber::fmt().with_writer(log).finish();
+            let loaded = tracing::subscriber::with_default(subscriber, || files.load());
+            assert_eq!(loaded.unwrap().unwrap().view, stored.view);
+            fs::read_to_string(&log_path).unwrap()
+        };
+        assert!(!log_of_load().contains(VIEW_CHANGES));
+
+        // The content does not decode, although the checksum is correct.
+        let node = stored.view.node;
+        files.copies.write(node, VIEW_CHANGES, &[0xff]).unwrap();
+        assert!(log_of_load().contains(VIEW_CHANGES));
+
+        // The checksum is wrong.
+        fs::write(files.copies.path(VIEW_CHANGES), [0; 64]).unwrap();
+        assert!(log_of_load().contains(VIEW_CHANGES));
     }
 
     #[test]
