@@ -476,7 +476,7 @@ async fn refresh_view(view: &mut ClusterView, upstream: &Upstream) {
         let pulled = async {
             // A starting local manager may not have applied its whole Raft log yet, so its view
             // could be older than the kernel's state. Query another manager in that case.
-            match upstream.is_current() {
+            match upstream.has_current_manager() {
                 true => upstream.pull_view(have).await,
                 false => upstream.pull_view_from_remote(have).await,
             }
@@ -486,6 +486,8 @@ async fn refresh_view(view: &mut ClusterView, upstream: &Upstream) {
                 if view.apply(update).is_ok() {
                     return;
                 }
+                // The manager is lagging, so try a different manager first.
+                upstream.rotate_managers();
             }
             Ok(Err(UpstreamError::Removed(_))) => return,
             Ok(Err(error)) => {

@@ -740,21 +740,57 @@ fn attach_persists_the_network_of_the_endpoint() {
     });
 }
 
+/// Returns a separate [`Upstream`] with the identity of a worker. It knows no manager yet.
+fn worker_upstream(host: &NodeTestHost, limits: ClientLimits) -> Upstream {
+    let files = MembershipFiles::new(&host.directory.path().join("state"));
+    let stored = files.load().unwrap().unwrap();
+    let own = TlsIdentity::new(stored.key, &stored.certificate).unwrap();
+    let known = Arc::new(LiveMembers::new(&stored.view));
+    let tls = Tls::new(Arc::new(own), known, Arc::new(FixedClock(NOW)));
+    let client = ControlClient::new(tls, limits).unwrap();
+    let node = host.key.node_id();
+    let handler = RequestHandler::new(node, TestBackend::new(None), client.clone());
+    Upstream::new(node, client, handler)
+}
+
+#[test]
+fn unresponsive_manager_does_not_block_the_view_of_a_starting_node() {
+    in_namespace(async {
+        let mut cluster = NodeTestCluster::new(2).await;
+        let limits = ClientLimits {
+            handshake_timeout: 2 * TEST_TIMEOUT,
+            ..ClientLimits::default()
+        };
+        let upstream = worker_upstream(cluster.host(2), limits);
+        let mut view = cluster.log.view(cluster.host(2).key.node_id());
+        let working = cluster.host(1).key.node_id();
+        let manager = view.peers.remove(&working).unwrap();
+
+        // The kernel accepts connections for this listener, but no TLS handshake follows.
+        let listener = std::net::TcpListener::bind(address(200)).unwrap();
+        let mut unresponsive = manager.clone();
+        unresponsive.contact.control = listener.local_addr().unwrap();
+        view.peers.insert(NodeId::from_bytes([9; 16]), unresponsive);
+        // A manager that is known earlier is tried first.
+        upstream.update_managers(&view);
+        view.peers.insert(working, manager);
+        upstream.update_managers(&view);
+
+        let pulled = tokio::time::timeout(TEST_TIMEOUT, upstream.pull_view_from_remote(None));
+        pulled.await.expect("the second manager is tried").unwrap();
+        for number in 1..=2 {
+            cluster.stop(number).await;
+        }
+    });
+}
+
 #[test]
 fn command_proposal_never_reuses_an_idle_manager_connection() {
     in_namespace(async {
         let mut cluster = NodeTestCluster::new(2).await;
-        let host = cluster.host(2);
-        let files = MembershipFiles::new(&host.directory.path().join("state"));
-        let stored = files.load().unwrap().unwrap();
-        let own = TlsIdentity::new(stored.key, &stored.certificate).unwrap();
-        let known = Arc::new(LiveMembers::new(&stored.view));
-        let tls = Tls::new(Arc::new(own), known, Arc::new(FixedClock(NOW)));
-        let client = ControlClient::new(tls, ClientLimits::default()).unwrap();
-        let node = host.key.node_id();
-        let handler = RequestHandler::new(node, TestBackend::new(None), client.clone());
-        let upstream = Upstream::new(node, client, handler);
-        upstream.update_managers(&stored.view);
+        let node = cluster.host(2).key.node_id();
+        let upstream = worker_upstream(cluster.host(2), ClientLimits::default());
+        upstream.update_managers(&cluster.log.view(node));
         upstream.pull_view(None).await.unwrap();
         cluster.stop(1).await;
         let left = upstream.propose(Command::Leave { node }).await;

@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use futures_util::future::select_ok;
+use futures_util::{StreamExt as _, future::select_ok, stream::FuturesUnordered};
 use overlay_core::{
     cluster::{
         id::{EpochName, NodeId},
@@ -45,6 +45,8 @@ const MAX_IDLE_CONNECTIONS: usize = 3;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time that the client waits for a long poll in addition to the server's [`LONG_POLL_TIMEOUT`].
 const LONG_POLL_MARGIN: Duration = Duration::from_secs(4);
+/// Time after which [`Upstream::pull_view_from_remote`] also sends its request to the next manager.
+const NEXT_MANAGER_DELAY: Duration = Duration::from_millis(500);
 /// Timeout for a request to the manager on this host.
 const LOCAL_TIMEOUT: Duration = Duration::from_secs(30);
 /// A placeholder address that represents the manager on this host in error messages.
@@ -230,9 +232,9 @@ impl Upstream {
         }
     }
 
-    /// Returns whether the manager on this host is up to date, or `true` if no manager runs here.
-    pub fn is_current(&self) -> bool {
-        self.handler.is_current().unwrap_or(true)
+    /// Returns whether a manager runs on this host and is up to date.
+    pub fn has_current_manager(&self) -> bool {
+        self.handler.is_current() == Some(true)
     }
 
     /// Fetches the changes to the view since version `have`, or the full view if `have` is `None`.
@@ -240,19 +242,36 @@ impl Upstream {
         expect_update(self.request(MemberRequest::PullView { have }).await?)
     }
 
-    /// Like [`Self::pull_view`], but skips the manager on this host.
+    /// Like [`Self::pull_view`], but skips the manager on this host, and does not wait for an
+    /// unresponsive manager to time out. Earlier requests keep running while the next manager is
+    /// tried, and the first response wins.
     pub async fn pull_view_from_remote(
         &self,
         have: Option<ViewVersion>,
     ) -> Result<ViewUpdate, UpstreamError> {
-        let managers = self.state().managers.clone();
-        match self
-            .request_remote(&managers, &MemberRequest::PullView { have })
-            .await
-        {
-            Attempts::Response(response) => expect_update(*response),
-            Attempts::Failed(error) => Err(error),
-            Attempts::Exhausted(tried) => Err(UpstreamError::Unreachable(tried)),
+        let request = &MemberRequest::PullView { have };
+        let mut untried = self.state().managers.clone();
+        let mut running = FuturesUnordered::new();
+        let mut tried = Vec::new();
+        loop {
+            if let Some((node, address)) = untried.pop_front() {
+                running.push(async move {
+                    let attempt = self.try_manager(node, address, request).await;
+                    (node, address, attempt)
+                });
+            }
+            let Ok(finished) = timeout(NEXT_MANAGER_DELAY, running.next()).await else {
+                continue;
+            };
+            match finished {
+                Some((node, _, Attempt::Response(response))) => {
+                    self.prefer(node);
+                    return expect_update(response);
+                }
+                Some((_, _, Attempt::Failed(error))) => return Err(error),
+                Some((_, address, Attempt::TryNext(reason))) => tried.push((address, reason)),
+                None => return Err(UpstreamError::Unreachable(tried)),
+            }
         }
     }
 
