@@ -79,11 +79,11 @@ use crate::{
     },
 };
 
-/// Maximum time that a starting worker waits for the managers to send the current cluster view.
+/// Maximum time that a starting node waits for the managers to send the current cluster view.
 /// Containers cannot attach during this time.
-const WORKER_REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
-/// A starting manager waits longer, because it may first need an election and replay its Raft log.
-const MANAGER_REFRESH_TIMEOUT: Duration = Duration::from_secs(5);
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
+/// A cluster's only manager waits longer, because it must first elect itself and replay its Raft log.
+const SOLE_MANAGER_REFRESH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of worker tasks that send queued calls to peers. Each worker serves one peer at a time.
 const CALL_WORKERS: usize = 16;
 /// Interval between passes that close idle connections to peers.
@@ -465,10 +465,7 @@ fn empty_data_plane(setup: &NodeSetup) -> Result<DataPlane, StartError> {
 /// Updates the stored view from the managers, because the previous agent may have configured the
 /// kernel from a newer view. Leaves `view` unchanged if no manager responds in time.
 async fn refresh_view(view: &mut ClusterView, upstream: &Upstream) {
-    let limit = match view.peers.get(&view.node).map(|own| own.role) {
-        Some(Role::Manager) => MANAGER_REFRESH_TIMEOUT,
-        _ => WORKER_REFRESH_TIMEOUT,
-    };
+    let limit = refresh_timeout(view);
     let started = std::time::Instant::now();
     while started.elapsed() < limit {
         let remaining = limit.saturating_sub(started.elapsed());
@@ -502,4 +499,35 @@ async fn refresh_view(view: &mut ClusterView, upstream: &Upstream) {
         "the managers are unreachable or have no quorum; this node starts with its stored \
          cluster state"
     );
+}
+
+/// Returns the time limit of [`refresh_view`]. One of several managers gains nothing by waiting for
+/// an election: a quorum needs another manager, which can send the view without an election.
+fn refresh_timeout(view: &ClusterView) -> Duration {
+    let managers = view.peers.iter().filter(|(_, it)| it.role == Role::Manager);
+    match managers.map(|(node, _)| *node).eq([view.node]) {
+        true => SOLE_MANAGER_REFRESH_TIMEOUT,
+        false => REFRESH_TIMEOUT,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use overlay_core::node::plan::testing::{id, view};
+
+    use super::*;
+
+    #[test]
+    fn only_a_sole_manager_waits_for_its_election() {
+        let with_managers = |managers: &[u8]| {
+            let mut view = view();
+            for number in managers {
+                view.peers.get_mut(&id(*number)).unwrap().role = Role::Manager;
+            }
+            refresh_timeout(&view)
+        };
+        assert_eq!(with_managers(&[1]), SOLE_MANAGER_REFRESH_TIMEOUT);
+        assert_eq!(with_managers(&[2]), REFRESH_TIMEOUT);
+        assert_eq!(with_managers(&[1, 2, 3]), REFRESH_TIMEOUT);
+    }
 }
