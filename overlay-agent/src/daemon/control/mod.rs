@@ -7,6 +7,7 @@
 //! | [`limits`], [`connection_permits`] | Timeouts and connection limits |
 //! | [`server`] | Accepts connections, authenticates peers and dispatches to a [`server::ControlService`] |
 //! | [`request_handler`] | The node's [`server::ControlService`], which applies [`overlay_core::control::handler`] |
+//! | [`poll_pacer`] | Limits the rate of responses to long polls |
 //! | [`keepalive`] | Detects dead peers with TCP keepalive |
 //! | [`client`] | Connects to a node by its ID and validates its responses |
 //! | [`raft`] | Client for Raft RPCs between managers |
@@ -19,6 +20,7 @@ pub mod connection_permits;
 pub mod frame;
 mod keepalive;
 pub mod limits;
+mod poll_pacer;
 pub mod raft;
 pub mod request_handler;
 pub mod server;

@@ -3,7 +3,7 @@
 
 use std::{
     net::{IpAddr, SocketAddr},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -19,7 +19,6 @@ use overlay_core::{
             IdentityToken, JoinAdmissionError, JoinGrant, JoinParams, JoinRequest, JoinResponse,
         },
         member::{CommandProposalError, MemberRequest, MemberRequestError, MemberResponse},
-        pacing::ResponsePacer,
         raft::{RaftRequest, RaftRequestError, RaftResponse},
         renew::{CertificateRenewalError, RenewRequest, RenewResponse, RenewedCertificate},
     },
@@ -40,6 +39,7 @@ use tokio::{
 
 use super::{
     client::{ClientError, ControlClient},
+    poll_pacer::PollPacer,
     server::ControlService,
 };
 
@@ -143,8 +143,7 @@ pub struct RequestHandler {
     /// Forwards commands to the leader.
     client: ControlClient,
     join_policy: Option<Arc<dyn JoinPolicy>>,
-    pacer: Mutex<ResponsePacer>,
-    started: Instant,
+    pacer: PollPacer,
 }
 
 impl RequestHandler {
@@ -163,8 +162,7 @@ impl RequestHandler {
             backend,
             client,
             join_policy,
-            pacer: Mutex::default(),
-            started: Instant::now(),
+            pacer: PollPacer::default(),
         })
     }
 
@@ -310,10 +308,9 @@ impl RequestHandler {
     /// change.
     async fn watch_view(&self, caller: Caller, have: ViewVersion) -> MemberResponse {
         let mut changes = self.backend.changes();
-        let must_wait = || self.decide(|handler| handler.must_wait(caller, have));
         let changed = async {
             changes.mark_unchanged();
-            while must_wait() {
+            while self.must_wait(caller, have) {
                 match timeout(LOG_POLL_INTERVAL, changes.changed()).await {
                     Ok(Err(_)) => return,
                     Ok(Ok(())) => sleep(WATCH_DEBOUNCE).await,
@@ -321,23 +318,25 @@ impl RequestHandler {
                 }
                 changes.mark_unchanged();
             }
-            let delay = self.response_delay(caller);
-            if !delay.is_zero() {
-                sleep(delay).await;
+            // This node's own view is never delayed, because its API requests wait for the view. Its
+            // long poll therefore also observes an eviction while all other responses are delayed.
+            if caller.node != self.local_id {
+                self.pacer.wait_for_turn(have).await;
             }
         };
         let _unchanged = timeout(LONG_POLL_TIMEOUT, changed).await;
         self.pull_view(caller, have)
     }
 
-    /// Returns how long the response to a long poll must wait for its turn. This node's own view is
-    /// never delayed, because its API requests wait for it.
-    fn response_delay(&self, caller: Caller) -> Duration {
-        if caller.node == self.local_id {
-            return Duration::ZERO;
-        }
-        let mut pacer = self.pacer.lock().unwrap_or_else(PoisonError::into_inner);
-        pacer.reserve(self.started.elapsed())
+    /// Returns whether a long poll must keep waiting for a change, and reports evictions to the pacer.
+    fn must_wait(&self, caller: Caller, have: ViewVersion) -> bool {
+        self.decide(|handler| {
+            if let Some(log) = handler.log {
+                let evicted = log.member_list().evicted().len();
+                self.pacer.observe_evictions(evicted, log.version());
+            }
+            handler.must_wait(caller, have)
+        })
     }
 
     fn pull_view(&self, caller: Caller, have: ViewVersion) -> MemberResponse {

@@ -1,0 +1,93 @@
+//! Delays the responses to long polls as [`ResponsePacer`] decides, unless a response reports an
+//! eviction. A node keeps exchanging traffic with an evicted node until that response arrives.
+
+use std::{
+    sync::{Mutex, PoisonError},
+    time::{Duration, Instant},
+};
+
+use overlay_core::{control::pacing::ResponsePacer, replicated::view::ViewVersion};
+use tokio::{sync::watch, time::timeout};
+
+pub struct PollPacer {
+    pacer: Mutex<ResponsePacer>,
+    started: Instant,
+    evictions: watch::Sender<Evictions>,
+}
+
+#[derive(Default)]
+struct Evictions {
+    count: usize,
+    /// The version of the cluster state in which the latest eviction was first observed.
+    observed_in: Option<ViewVersion>,
+}
+
+impl Default for PollPacer {
+    fn default() -> Self {
+        Self {
+            pacer: Mutex::default(),
+            started: Instant::now(),
+            evictions: watch::Sender::new(Evictions::default()),
+        }
+    }
+}
+
+impl PollPacer {
+    /// Records the number of evicted nodes in the cluster state at `version`. A new eviction ends
+    /// the delay of all responses to older views.
+    pub fn observe_evictions(&self, count: usize, version: ViewVersion) {
+        self.evictions.send_if_modified(|known| {
+            let is_new = count != known.count;
+            if is_new {
+                (known.count, known.observed_in) = (count, Some(version));
+            }
+            is_new
+        });
+    }
+
+    /// Waits until the response to a node whose view has the version `have` may be sent.
+    pub async fn wait_for_turn(&self, have: ViewVersion) {
+        let delay = self.reserve(self.started.elapsed());
+        if delay.is_zero() {
+            return;
+        }
+        let mut evictions = self.evictions.subscribe();
+        let lacks_eviction = |known: &Evictions| known.observed_in.is_some_and(|it| have < it);
+        drop(timeout(delay, evictions.wait_for(lacks_eviction)).await);
+    }
+
+    fn reserve(&self, now: Duration) -> Duration {
+        let mut pacer = self.pacer.lock().unwrap_or_else(PoisonError::into_inner);
+        pacer.reserve(now)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn eviction_ends_the_delay_only_for_views_that_lack_it() {
+        let version = |revision: u64| ViewVersion {
+            incarnation: 0,
+            revision,
+        };
+        let pacer = PollPacer::default();
+        // A reservation in the future gives the next responses the longest delay.
+        pacer.reserve(Duration::from_secs(3600));
+        pacer.observe_evictions(0, version(6));
+        let mut waiting = pin!(pacer.wait_for_turn(version(5)));
+        assert!(waiting.as_mut().now_or_never().is_none());
+
+        pacer.observe_evictions(1, version(7));
+        assert!(waiting.now_or_never().is_some());
+        assert!(pacer.wait_for_turn(version(6)).now_or_never().is_some());
+
+        pacer.observe_evictions(1, version(8));
+        assert!(pacer.wait_for_turn(version(7)).now_or_never().is_none());
+    }
+}
