@@ -238,11 +238,9 @@ impl<R: MemberKeyLookup> Gossip<R> {
                 .timers
                 .sync_interval()
                 .mul_f64(rand::RngExt::random(&mut self.rng));
-        for node in self.member_list.members() {
-            if let Some((version, record)) = self.store.node_record(node) {
-                *self.addresses.entry(record.control.ip()).or_default() += 1;
-                self.membership.add_member(now, node, version.generation);
-            }
+        let members: Vec<_> = self.member_list.members().collect();
+        for node in members {
+            self.track_node_record(now, node, RecordKey::Node, None);
         }
     }
 
@@ -425,10 +423,10 @@ impl<R: MemberKeyLookup> Gossip<R> {
         if owner == self.local_node {
             return self.handle_own_record(now, &signed, actions);
         }
-        let address = |store: &RecordStore| Some(store.node_record(owner)?.1.control.ip());
         // A floor record can drop the node record.
         let may_move = matches!(key, RecordKey::Node | RecordKey::Floor);
-        let before = may_move.then(|| address(&self.store)).flatten();
+        let before = may_move.then(|| self.store.node_record(owner)).flatten();
+        let before = before.map(|(_, record)| record.control.ip());
         let change = match self.store.apply(signed, &self.member_list) {
             Ok(change) => change,
             Err(RecordStoreError::AlreadyKnown | RecordStoreError::BelowFloor) => {
@@ -450,19 +448,7 @@ impl<R: MemberKeyLookup> Gossip<R> {
                 return RecordOutcome::Ignored;
             }
         };
-        let after = may_move.then(|| address(&self.store)).flatten();
-        if before != after {
-            if let Some(before) = before {
-                self.release_address(before);
-            }
-            if let Some(after) = after {
-                *self.addresses.entry(after).or_default() += 1;
-            }
-        }
-        if key == RecordKey::Node
-            && let Some((version, _)) = self.store.node_record(owner)
-        {
-            let effects = self.membership.add_member(now, owner, version.generation);
+        if may_move && let Some(effects) = self.track_node_record(now, owner, key, before) {
             self.apply_effects(now, effects, actions);
         }
         if rebroadcast && let Some(signed) = self.store.get_signed(owner, &key) {
@@ -472,6 +458,24 @@ impl<R: MemberKeyLookup> Gossip<R> {
         let keys = change.keys.into_iter();
         actions.extend(keys.map(|key| GossipAction::RecordChanged { owner, key }));
         RecordOutcome::New
+    }
+
+    /// Updates the members' addresses after the record `changed` of `owner` was stored. `before` is
+    /// the owner's previous address. A node record also adds its owner to the membership protocol.
+    fn track_node_record(
+        &mut self,
+        now: Instant,
+        owner: NodeId,
+        changed: RecordKey,
+        before: Option<IpAddr>,
+    ) -> Option<MembershipEffects> {
+        if let Some(before) = before {
+            self.release_address(before);
+        }
+        let (version, record) = self.store.node_record(owner)?;
+        *self.addresses.entry(record.control.ip()).or_default() += 1;
+        (changed == RecordKey::Node)
+            .then(|| self.membership.add_member(now, owner, version.generation))
     }
 
     /// Returns whether `node` may have been a member until recently. This is true of every node
