@@ -48,7 +48,7 @@ use overlay_core::{
     network::networks::NetworkRequest,
     node::{
         NodeAction, NodeMachine, NodeMachineConfig,
-        plan::{HostSettings, PeerTopology, epochs},
+        plan::{HostSettings, PeerTopology, epochs, testing::pod_labels},
     },
     replicated::{
         command::{Command, CommandOutcome},
@@ -88,18 +88,10 @@ fn memory_per_remote_endpoint_is_within_budget() -> Result<()> {
 
 #[test]
 fn memory_per_remote_pod_is_within_budget() -> Result<()> {
-    let labels = [
-        ("app.kubernetes.io/instance", "shop-frontend"),
-        ("app.kubernetes.io/name", "frontend"),
-        ("cni.configuration", "pods"),
-        ("cni.container", &"c".repeat(64)),
-        ("kubernetes:namespace", "production"),
-        ("kubernetes:pod", "shop-frontend-7d4b9c8f6d-x2k9q"),
-        ("namespace:kubernetes.io/metadata.name", "production"),
-        ("pod-template-hash", "7d4b9c8f6d"),
-    ];
-    let labels = Labels::new(labels.map(|(key, it)| (key.into(), it.into())).into())?;
-    check_endpoint_budget(&labels, POD_BUDGET_BYTES)
+    let mut labels = pod_labels("shop-frontend-7d4b9c8f6d-x2k9q");
+    let namespace_key = "namespace:kubernetes.io/metadata.name";
+    labels.insert(namespace_key.into(), "production".into());
+    check_endpoint_budget(&Labels::new(labels)?, POD_BUDGET_BYTES)
 }
 
 fn check_endpoint_budget(labels: &Labels, budget: usize) -> Result<()> {

@@ -14,6 +14,7 @@ use overlay_core::{
         names::Labels,
     },
     endpoint::row::EndpointAttributes,
+    node::plan::testing::pod_labels,
     time::Instant,
 };
 use overlay_ebpf::abi::{MacAddr, Vni};
@@ -84,17 +85,7 @@ fn pod_records(node: usize, number: u32) -> Vec<RecordBody> {
     let [_, _, block, host] = number.to_be_bytes();
     let mac = MacAddr([2, 0, high, low, block, host]);
     let name = format!("shop-frontend-7d4b9c8f6d-{number:05}");
-    let labels = [
-        ("app.kubernetes.io/instance", "shop-frontend"),
-        ("app.kubernetes.io/name", "frontend"),
-        ("cni.configuration", "pods"),
-        ("cni.container", &"c".repeat(64)),
-        ("kubernetes:namespace", "production"),
-        ("kubernetes:pod", &name),
-        ("pod-template-hash", "7d4b9c8f6d"),
-    ];
-    let labels = labels.map(|(key, value)| (key.into(), value.into()));
-    let labels = Labels::new(labels.into()).expect("valid labels");
+    let labels = Labels::new(pod_labels(&name)).expect("valid labels");
     let rows = EndpointAttributes::new(labels, Default::default()).into_rows(vni, mac, "labels");
     let endpoint = RecordBody::Endpoint(EndpointRecord {
         vni,

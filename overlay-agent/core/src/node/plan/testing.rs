@@ -142,3 +142,19 @@ pub fn leases(n: u8) -> BTreeMap<Vni, Vec<IpNet>> {
         .map(|number| (vni(number), vec![IpNet::new_assert(ip(number, n, 0), 24)]))
         .into()
 }
+
+/// Returns labels like those of the pod `name` of a Kubernetes Deployment, without the labels of its
+/// namespace.
+pub fn pod_labels(name: &str) -> BTreeMap<String, String> {
+    let container = "c".repeat(64);
+    let labels = [
+        ("app.kubernetes.io/instance", "shop-frontend"),
+        ("app.kubernetes.io/name", "frontend"),
+        ("cni.configuration", "pods"),
+        ("cni.container", container.as_str()),
+        ("kubernetes:namespace", "production"),
+        ("kubernetes:pod", name),
+        ("pod-template-hash", "7d4b9c8f6d"),
+    ];
+    BTreeMap::from(labels.map(|(key, value)| (key.to_owned(), value.to_owned())))
+}
