@@ -29,8 +29,8 @@ pub const MAX_OWNED_SUBNETS: usize = 256;
 pub const MAX_PORTS: usize = 64;
 /// Maximum number of BPF map entries of all services.
 pub const MAX_SERVICE_ENTRIES: usize = 1 << 18;
-/// Maximum number of those entries that belong to port ranges. It is half the capacity of their map,
-/// because new entries are written before the old ones are removed.
+/// Maximum number of BPF map entries for the port ranges of all services. The limit is half the map's
+/// capacity, because new entries are written before old entries are removed.
 pub const MAX_SERVICE_RANGES: usize = PortRangeKey::MOST / 2;
 
 /// Why the managers reject a row write.

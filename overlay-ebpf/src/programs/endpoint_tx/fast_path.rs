@@ -1,7 +1,7 @@
 //! Encapsulation of the most common frames: TCP or UDP in IPv4, for a peer with an IPv4 VTEP.
 //!
-//! The steps are those of [`encapsulate::to_peer`], including barrier 1. They are compiled into one
-//! function for this case, so that LLVM omits the other cases and keeps more values in registers.
+//! This path repeats the steps of [`encapsulate::to_peer`], including barrier 1, in one specialized
+//! function, so that LLVM omits the other cases and keeps more values in registers.
 //!
 //! Such frames for a local endpoint only need the check in [`fits`].
 

@@ -76,7 +76,7 @@ impl SelectedBackends {
         services.flat_map(|(_, backends)| backends)
     }
 
-    /// Combines each backend of `service` with its node's state, its drain and its readiness.
+    /// Adds the node state, the drain and the readiness to each backend of `service`.
     pub fn assess<'a>(
         &self,
         view: &ClusterView,

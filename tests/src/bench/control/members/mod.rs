@@ -1,9 +1,9 @@
 //! Measures a real manager and a real worker in a large cluster whose other nodes are fake.
 //!
 //! A fake node runs no agent. Its join, leases, signed records and acknowledgements reach the agents
-//! through the normal protocols, but it never responds to them. The agents therefore consider it
-//! down: they send it no gossip, and their attempts to connect to it fail. Only the health checks of
-//! service backends get replies.
+//! through the normal protocols, but a fake node never responds. The agents therefore consider every
+//! fake node down and send no gossip there, and connections to a fake node fail. Only the health
+//! checks of service backends get replies.
 
 mod attach;
 mod changes;

@@ -282,7 +282,7 @@ fn compile_within(
     ServiceState::default().update_within(limits, routing, &BTreeSet::new(), maps, problems);
 }
 
-/// One part of a service: its address, its ports, its active backends and its draining backends.
+/// The address, ports, active backends and draining backends of one part of a service.
 type PartSpec = (u8, usize, BTreeSet<u8>, BTreeSet<u8>);
 
 #[derive(Debug, Clone)]
