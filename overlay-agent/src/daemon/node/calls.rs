@@ -4,6 +4,10 @@
 //! Each peer has a short queue. A fixed pool of worker tasks serves the peers in turn, so that a
 //! thousand peers do not need a thousand concurrent connections. Calls to an unreachable peer are
 //! dropped during a backoff period. The protocols retransmit lost calls.
+//!
+//! A call to a failed host occupies a worker task until the connection attempt times out. Peers
+//! whose last call succeeded are therefore served first, or a few hundred failed hosts would delay
+//! the key rotation with all other peers by minutes.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -52,9 +56,33 @@ pub struct PeerCallQueue {
 #[derive(Default)]
 struct State {
     peers: BTreeMap<NodeId, PeerCalls>,
-    /// The peers that have queued calls and are waiting for a worker task, in arrival order.
-    ready: VecDeque<NodeId>,
+    ready: WaitingPeers,
     idle: BTreeMap<NodeId, (ControlConnection, Instant)>,
+}
+
+/// The peers that have queued calls and are waiting for a worker task, in arrival order.
+#[derive(Default)]
+struct WaitingPeers {
+    /// The peers whose last call succeeded.
+    reached: VecDeque<NodeId>,
+    others: VecDeque<NodeId>,
+}
+
+impl WaitingPeers {
+    fn push(&mut self, peer: NodeId, was_reached: bool) {
+        match was_reached {
+            true => self.reached.push_back(peer),
+            false => self.others.push_back(peer),
+        }
+    }
+
+    fn pop(&mut self) -> Option<NodeId> {
+        self.reached.pop_front().or_else(|| self.others.pop_front())
+    }
+
+    fn is_empty(&self) -> bool {
+        self.reached.is_empty() && self.others.is_empty()
+    }
 }
 
 struct PeerCalls {
@@ -62,6 +90,8 @@ struct PeerCalls {
     calls: VecDeque<PeerCall>,
     /// Whether a worker task is sending calls to this peer.
     busy: bool,
+    /// Whether the last batch of calls reached this peer.
+    was_reached: bool,
     backoff: Backoff,
     not_before: Option<Instant>,
 }
@@ -75,6 +105,7 @@ impl PeerCallQueue {
             address,
             calls: VecDeque::new(),
             busy: false,
+            was_reached: false,
             backoff: RETRY_BACKOFF,
             not_before: None,
         });
@@ -92,7 +123,8 @@ impl PeerCallQueue {
             .then(|| entry.calls.pop_front())
             .flatten();
         if !entry.busy && entry.calls.len() == 1 {
-            state.ready.push_back(peer);
+            let was_reached = entry.was_reached;
+            state.ready.push(peer, was_reached);
             self.ready.notify_one();
         }
         dropped
@@ -114,7 +146,7 @@ impl PeerCallQueue {
         state
             .idle
             .retain(|_, (_, since)| since.elapsed() < IDLE_TIMEOUT);
-        let peer = state.ready.pop_front()?;
+        let peer = state.ready.pop()?;
         // `Notify` stores at most one permit, so wake another worker if more peers are waiting.
         if !state.ready.is_empty() {
             self.ready.notify_one();
@@ -149,6 +181,7 @@ impl PeerCallQueue {
             return Vec::new();
         };
         entry.busy = false;
+        entry.was_reached = reached;
         if reached {
             entry.backoff.reset();
             entry.not_before = None;
@@ -158,7 +191,7 @@ impl PeerCallQueue {
             return std::mem::take(&mut entry.calls).into();
         }
         if !entry.calls.is_empty() {
-            state.ready.push_back(peer);
+            state.ready.push(peer, true);
             self.ready.notify_one();
         }
         Vec::new()
@@ -223,6 +256,22 @@ mod tests {
         );
         assert_eq!(calls.finish_batch(peer(1), None, true), []);
         assert_eq!(calls.try_next_batch().unwrap().peer, peer(1));
+    }
+
+    #[test]
+    fn reachable_peer_is_served_before_failed_and_untried_peers() {
+        let calls = PeerCallQueue::default();
+        for (number, reached) in [(1, false), (3, true)] {
+            calls.push(peer(number), address(number), PeerCall::Sync);
+            calls.try_next_batch().unwrap();
+            calls.finish_batch(peer(number), None, reached);
+        }
+        calls.end_backoff(peer(1));
+        for number in [1, 2, 3] {
+            calls.push(peer(number), address(number), PeerCall::Sync);
+        }
+        let order = std::iter::from_fn(|| calls.try_next_batch()).map(|batch| batch.peer);
+        assert_eq!(order.collect::<Vec<_>>(), [3, 1, 2].map(peer));
     }
 
     #[test]
