@@ -335,6 +335,15 @@ pub fn decode_ephemerals(response: &[u8]) -> Result<Vec<EphemeralRecord>> {
 
 /// Extracts the record bodies from a response to [`encode_pull`].
 pub fn decode_bodies(response: &[u8]) -> Result<Vec<RecordBody>> {
+    let mut found = Vec::new();
+    for bytes in decode_records(response)? {
+        found.extend(SignedRecord::decode(&bytes)?.record().content.into_body());
+    }
+    Ok(found)
+}
+
+/// Extracts the signed records from a response to [`encode_pull`].
+pub fn decode_records(response: &[u8]) -> Result<Vec<Vec<u8>>> {
     const DELTA: u8 = 3;
     let (head, _): ((u8, u8, Vec<Vec<u8>>), _) = postcard::take_from_bytes(response)?;
     let (version, kind, records) = head;
@@ -342,11 +351,7 @@ pub fn decode_bodies(response: &[u8]) -> Result<Vec<RecordBody>> {
         (version, kind) == (1, DELTA),
         "expected records, got kind {kind}"
     );
-    let mut found = Vec::new();
-    for bytes in records {
-        found.extend(SignedRecord::decode(&bytes)?.record().content.into_body());
-    }
-    Ok(found)
+    Ok(records)
 }
 
 /// A claim in a gossip datagram that a member is up or down.

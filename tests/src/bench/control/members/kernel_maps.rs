@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use anyhow::{Result, ensure};
 use aya::maps::{HashMap, Map, MapData};
 use overlay_ebpf::abi::{
-    BackendKey, Endpoint, EndpointKey, MacAddr, Service, ServiceKey, Vni, map,
+    BackendKey, Endpoint, EndpointKey, MacAddr, Peer, PeerKey, Service, ServiceKey, Vni, map,
 };
 
 use super::{AGENT_NODES, Bench};
@@ -45,6 +45,23 @@ impl EndpointMap {
         };
         self.map.get(&bytemuck::cast(key), 0).is_ok()
     }
+}
+
+/// Fails unless the kernel of `node` encrypts the traffic to every peer with SAs of `epoch`.
+pub fn check_transmit_epoch(bench: &Bench<'_>, node: u32, epoch: u32) -> Result<()> {
+    let peers: RawMap<{ size_of::<PeerKey>() }, { size_of::<Peer>() }> =
+        open(bench, node, map::PEERS)?;
+    let mut found = 0;
+    for entry in peers.iter() {
+        let peer: Peer = bytemuck::pod_read_unaligned(&entry?.1);
+        found += u32::from(peer.tx.lanes > 0 && peer.tx.epoch == epoch);
+    }
+    let expected = bench.count + 1;
+    ensure!(
+        found == expected,
+        "node {node} sends with epoch {epoch} to {found} of {expected} peers"
+    );
+    Ok(())
 }
 
 /// Waits until both kernels hold every endpoint, every service and every backend.

@@ -1,9 +1,9 @@
 //! Measures a real manager and a real worker in a large cluster whose other nodes are fake.
 //!
 //! A fake node runs no agent. Its join, leases, signed records and acknowledgements reach the agents
-//! through the normal protocols, but a fake node never responds. The agents therefore consider every
-//! fake node down and send no gossip there, and connections to a fake node fail. Only the health
-//! checks of service backends get replies.
+//! through the normal protocols, but a fake node never responds. Only the health checks of service
+//! backends get replies. An agent detects about one failed node per second, so it considers most
+//! fake nodes of a large cluster up, and sends most of its gossip to them.
 
 mod attach;
 mod changes;
@@ -15,6 +15,7 @@ mod probe_replies;
 mod records;
 mod report;
 mod rotation;
+mod sa_counter;
 mod services;
 mod undecoded;
 mod watchers;

@@ -7,6 +7,7 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_core::{
+    cluster::id::EpochName,
     control::member::{MemberRequest, MemberResponse},
     key::{
         rotation::{Acknowledgement, EpochState, MessageId, RotationSettings, StagedSas},
@@ -19,22 +20,28 @@ use serde_json::json;
 use super::{
     AGENT_NODES, Bench, MANAGER, NETWORK, WORKER,
     fake_node::{FakeNode, GENERATION, LANES, random_ephemeral_key},
+    kernel_maps::check_transmit_epoch,
     report::Stopwatch,
+    sa_counter::SaCounter,
 };
 use crate::{
     cluster::{
         SETTLE_TIMEOUT,
-        malicious_member::{decode_ephemerals, encode_pull, encode_push, exchange_sync},
+        malicious_member::{
+            decode_ephemerals, decode_records, encode_pull, encode_push, exchange_sync,
+        },
     },
     lab::eventually,
 };
 
-/// Time limit for the activation of an epoch and the removal of the previous epoch's SAs.
-const RETIREMENT_TIMEOUT: Duration = Duration::from_secs(600);
+/// The time per fake node by which each wait may exceed [`SETTLE_TIMEOUT`].
+const TIMEOUT_PER_PEER: Duration = Duration::from_millis(250);
+/// Interval between two reads of an SA count. The benchmark waits for a count twice per peer.
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Makes all fake nodes acknowledge the agents' SAs. Returns `false` if the kernel has no ESP.
 pub fn acknowledge_first_epoch(bench: &Bench<'_>) -> Result<bool> {
-    if sa_count(bench, MANAGER)? == 0 {
+    if sa_counter(bench, MANAGER)?.count()? == 0 {
         bench.print("no SAs: this kernel has no ESP", Vec::new());
         return Ok(false);
     }
@@ -45,7 +52,9 @@ pub fn acknowledge_first_epoch(bench: &Bench<'_>) -> Result<bool> {
     for node in AGENT_NODES {
         acknowledge_all(bench, node)?;
     }
-    wait_for_sas(bench, 1)?;
+    // The number of SAs is unknown here, because an agent doubles the inbound SA lanes of the peers
+    // that it learns of while the cluster still looks small.
+    wait_for_transmit_epoch(bench, bench.manager.view.epochs.current)?;
     bench.print("acknowledgements", stopwatch.columns()?);
     Ok(true)
 }
@@ -66,7 +75,8 @@ pub fn measure(bench: &mut Bench<'_>) -> Result<()> {
             fs::write(&peak, "5").with_context(|| peak)?;
         }
     }
-    let stable = sa_count(bench, WORKER)?;
+    let (manager, worker) = (sa_counter(bench, MANAGER)?, sa_counter(bench, WORKER)?);
+    let (manager_before, worker_before) = (manager.count()?, worker.count()?);
     let mut worker_cpu = Duration::ZERO;
     let mut finish_step = |bench: &Bench<'_>, step, stopwatch: Stopwatch| {
         worker_cpu += stopwatch.worker_cpu()?;
@@ -76,13 +86,16 @@ pub fn measure(bench: &mut Bench<'_>) -> Result<()> {
 
     let stopwatch = Stopwatch::start(&bench.cluster)?;
     bench.cluster.overlay(MANAGER, &["keys", "rotate"])?;
-    advance_epoch(bench)?;
-    let mut expected = stable + 2 * inbound_lanes(bench);
-    wait_for_worker(bench, expected)?;
+    let epoch = advance_epoch(bench)?;
+    relay_records(bench, MANAGER, WORKER)?;
+    relay_records(bench, WORKER, MANAGER)?;
+    let mut expected = worker_before + 2 * inbound_lanes(bench);
+    wait_for_sas(bench, &worker, expected).context("the agents did not exchange their keys")?;
     for node in &bench.nodes {
         bench.block_on(async || publish_key(node).await)?;
         expected += inbound_lanes(bench);
-        wait_for_worker(bench, expected)?;
+        wait_for_sas(bench, &worker, expected)
+            .with_context(|| format!("the worker ignored the key of member {}", node.number))?;
     }
     finish_step(bench, "rotation: keys", stopwatch)?;
 
@@ -91,20 +104,26 @@ pub fn measure(bench: &mut Bench<'_>) -> Result<()> {
     for node in &bench.nodes {
         bench.block_on(async || acknowledge(node, WORKER, &live).await)?;
         expected += u32::from(LANES);
-        wait_for_worker(bench, expected)?;
+        wait_for_sas(bench, &worker, expected)
+            .with_context(|| format!("the worker ignored a message of member {}", node.number))?;
     }
     finish_step(bench, "rotation: acknowledgements", stopwatch)?;
 
-    // The manager activates the epoch when it has the acknowledgements too.
     let stopwatch = Stopwatch::start(&bench.cluster)?;
     acknowledge_all(bench, MANAGER)?;
-    wait_for_sas(bench, 2)?;
+    wait_for_sas(bench, &manager, manager_before + sas_per_epoch(bench))
+        .context("the manager did not install the new epoch")?;
     print_memory(bench, "rotating")?;
-    let expected = sas_per_epoch(bench);
+    // The fake nodes send no progress reports. While the manager considers one of them up, only the
+    // deadline activates the epoch.
+    let policy = ["keys", "policy", "--deadline", "2s"];
+    bench.cluster.overlay(MANAGER, &policy)?;
+    wait_for_transmit_epoch(bench, epoch)?;
     let policy = ["keys", "policy", "--grace", "10s"];
     bench.cluster.overlay(MANAGER, &policy)?;
-    eventually(RETIREMENT_TIMEOUT, || {
-        let installed = sa_count(bench, WORKER)?;
+    let expected = sas_per_epoch(bench);
+    eventually(timeout(bench), || {
+        let installed = worker.count()?;
         ensure!(
             installed == expected,
             "the worker has {installed} SAs, expected {expected}"
@@ -132,7 +151,7 @@ pub fn measure(bench: &mut Bench<'_>) -> Result<()> {
 fn print_memory(bench: &Bench<'_>, phase: &str) -> Result<()> {
     for node in AGENT_NODES {
         let mut columns = bench.memory_columns(node)?;
-        columns.push(("sas", json!(sa_count(bench, node)?)));
+        columns.push(("sas", json!(sa_counter(bench, node)?.count()?)));
         bench.print(phase, columns);
     }
     Ok(())
@@ -144,30 +163,50 @@ fn inbound_lanes(bench: &Bench<'_>) -> u32 {
     RotationSettings::default().inbound_lanes(peers).into()
 }
 
-/// Returns the number of SAs that an agent installs per epoch, including those for the other agent.
+/// Returns the number of SAs that an agent installs for a new epoch, including those for the other
+/// agent.
 fn sas_per_epoch(bench: &Bench<'_>) -> u32 {
     let inbound = inbound_lanes(bench);
     bench.count * (inbound + u32::from(LANES)) + 2 * inbound
 }
 
-/// Waits until the worker has `expected` SAs. This runs twice per peer, so it polls more often than
-/// [`eventually`].
-fn wait_for_worker(bench: &Bench<'_>, expected: u32) -> Result<()> {
+/// Returns the time limit of each wait. One wait can cover work for all peers.
+fn timeout(bench: &Bench<'_>) -> Duration {
+    SETTLE_TIMEOUT + TIMEOUT_PER_PEER * bench.count
+}
+
+fn sa_counter(bench: &Bench<'_>, node: u32) -> Result<SaCounter> {
+    SaCounter::open(&bench.cluster.lab.node(node)?.netns)
+}
+
+/// Waits until a kernel has at least `expected` SAs. This polls more often than [`eventually`].
+fn wait_for_sas(bench: &Bench<'_>, counter: &SaCounter, expected: u32) -> Result<()> {
     let started = Instant::now();
     loop {
-        thread::sleep(Duration::from_millis(5));
-        let installed = sa_count(bench, WORKER)?;
+        thread::sleep(POLL_INTERVAL);
+        let installed = counter.count()?;
         if installed >= expected {
             return Ok(());
         }
         ensure!(
-            started.elapsed() < SETTLE_TIMEOUT,
-            "the worker has {installed} SAs, expected {expected}"
+            started.elapsed() < timeout(bench),
+            "the kernel has {installed} SAs, expected {expected}"
         );
     }
 }
 
-/// Sends the newest ephemeral key of `node` to the worker, which passes it on by gossip.
+/// Waits until both agents send to all their peers with the SAs of `epoch`.
+fn wait_for_transmit_epoch(bench: &Bench<'_>, epoch: EpochName) -> Result<()> {
+    for node in AGENT_NODES {
+        eventually(timeout(bench), || {
+            check_transmit_epoch(bench, node, epoch.number)
+        })?;
+    }
+    Ok(())
+}
+
+/// Sends the newest ephemeral key of `node` to the worker. The manager learns the key from the
+/// acknowledgement of `node`.
 async fn publish_key(node: &FakeNode) -> Result<()> {
     let mut connection = node.credentials.connect(WORKER).await?;
     exchange_sync(&mut connection, encode_push(&[node.newest_key_record()?])).await?;
@@ -175,62 +214,53 @@ async fn publish_key(node: &FakeNode) -> Result<()> {
     Ok(())
 }
 
-/// Waits until each agent has installed the SAs of `epochs` epochs for all fake nodes.
-fn wait_for_sas(bench: &Bench<'_>, epochs: u32) -> Result<()> {
-    let expected = sas_per_epoch(bench) * epochs;
+/// Waits until both agents have published a key for a new epoch, and generates each fake node's
+/// ephemeral key for that epoch. Returns the epoch.
+fn advance_epoch(bench: &mut Bench<'_>) -> Result<EpochName> {
+    let known = bench.manager.view.epochs.current;
+    let mut next = known;
     for node in AGENT_NODES {
-        eventually(SETTLE_TIMEOUT, || {
-            let installed = sa_count(bench, node)?;
-            ensure!(
-                installed >= expected,
-                "node {node} has {installed} SAs, expected {expected}"
-            );
-            Ok(())
+        next = eventually(timeout(bench), || {
+            let newest = fetch_ephemeral_keys(bench, node)?.pop();
+            let newest = newest.map(|key| key.epoch).filter(|epoch| *epoch > known);
+            newest.with_context(|| format!("node {node} has no key for an epoch after {known:?}"))
         })?;
     }
-    Ok(())
-}
-
-/// Returns the number of SAs installed in a node's network namespace.
-fn sa_count(bench: &Bench<'_>, node: u32) -> Result<u32> {
-    let output = bench.cluster.lab.node(node)?.netns.ip("xfrm state count")?;
-    let count = output.split_whitespace().last();
-    let count = count.and_then(|count| count.parse().ok());
-    count.with_context(|| format!("unexpected output from `ip xfrm state count`: {output:?}"))
-}
-
-/// Waits for the manager to start a key rotation, and generates each fake node's ephemeral key for
-/// the new epoch.
-fn advance_epoch(bench: &mut Bench<'_>) -> Result<()> {
-    let known = bench.manager.view.epochs.current;
-    let next = eventually(SETTLE_TIMEOUT, || {
-        let newest = fetch_ephemeral_keys(bench, MANAGER)?.pop();
-        let next = newest.map(|key| key.epoch).filter(|epoch| *epoch > known);
-        next.with_context(|| format!("the manager has no key for an epoch after {known:?}"))
-    })?;
     for node in &mut bench.nodes {
         node.ephemerals.push(random_ephemeral_key(next));
     }
-    Ok(())
+    Ok(next)
+}
+
+/// Forwards the records of one agent to the other, as the members of a real cluster do. An agent
+/// gossips a record to about 16 random members, which rarely include the other agent.
+fn relay_records(bench: &Bench<'_>, from: u32, to: u32) -> Result<()> {
+    let records = decode_records(&pull_own_records(bench, from)?)?;
+    sync(bench, to, encode_push(&records)).map(drop)
 }
 
 /// Fetches the ephemeral keys that an agent publishes, oldest epoch first.
 fn fetch_ephemeral_keys(bench: &Bench<'_>, node: u32) -> Result<Vec<EphemeralRecord>> {
-    let relay = &bench
-        .nodes
-        .last()
-        .context("no node has joined")?
-        .credentials;
-    let (id, _) = relay.agent(node)?;
-    let response = bench.block_on(async || {
-        let mut connection = relay.connect(node).await?;
-        let response = exchange_sync(&mut connection, encode_pull(id)).await?;
-        connection.close().await;
-        Ok(response)
-    })?;
-    let mut keys = decode_ephemerals(&response)?;
+    let mut keys = decode_ephemerals(&pull_own_records(bench, node)?)?;
     keys.sort_by_key(|record| record.epoch);
     Ok(keys)
+}
+
+/// Requests the records that an agent publishes, and returns the encoded response.
+fn pull_own_records(bench: &Bench<'_>, node: u32) -> Result<Vec<u8>> {
+    let (id, _) = bench.manager.agent(node)?;
+    sync(bench, node, encode_pull(id))
+}
+
+/// Sends an anti-entropy message from a fake node to an agent, and returns the response.
+fn sync(bench: &Bench<'_>, node: u32, message: Vec<u8>) -> Result<Vec<u8>> {
+    let relay = bench.nodes.last().context("no node has joined")?;
+    bench.block_on(async move || {
+        let mut connection = relay.credentials.connect(node).await?;
+        let response = exchange_sync(&mut connection, message).await?;
+        connection.close().await;
+        Ok(response)
+    })
 }
 
 /// Sends an acknowledgement from every fake node to the agent of `node`, stating that the fake node
