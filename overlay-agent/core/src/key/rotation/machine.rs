@@ -104,7 +104,8 @@ pub struct Rotation {
     /// The peers in the latest view.
     members: SharedMap<PeerIndex, RotationMember>,
     nodes: BTreeMap<NodeId, PeerIndex>,
-    peers: BTreeMap<PeerIndex, PeerRotation>,
+    /// The values are boxed, because nearly half of the entries in a B-tree node are unused.
+    peers: BTreeMap<PeerIndex, Box<PeerRotation>>,
     progress: Progress,
     counter: u64,
     alarms: Alarms,
@@ -495,7 +496,7 @@ impl Rotation {
         }
         while let Some(index) = self.dirty_peers.first().copied() {
             let now = self.now;
-            if let Some(sas) = self.peers.get_mut(&index).and_then(PeerRotation::take_sas) {
+            if let Some(sas) = self.peers.get_mut(&index).and_then(|peer| peer.take_sas()) {
                 return Some(RotationAction::Apply { peer: index, sas });
             }
             let mut message = None;
@@ -620,7 +621,7 @@ impl Rotation {
     ) {
         self.peers
             .entry(index)
-            .or_insert_with(|| PeerRotation::new(index, first_slot));
+            .or_insert_with(|| Box::new(PeerRotation::new(index, first_slot)));
         self.with_peer_context(index, |peer, ctx| {
             input(peer, ctx);
             peer.reconcile(ctx);
@@ -637,7 +638,7 @@ impl Rotation {
         work: impl FnOnce(&mut PeerRotation, &mut PeerContext<'_>),
     ) {
         let inbound_lanes = self.settings.inbound_lanes(self.peers.len());
-        let Some(peer) = self.peers.get_mut(&index) else {
+        let Some(peer) = self.peers.get_mut(&index).map(Box::as_mut) else {
             return;
         };
         if let Some(at) = peer.deadline() {

@@ -81,7 +81,8 @@ impl SlotState {
     }
 }
 
-/// The inbound and outbound key slots of one peer.
+/// The inbound and outbound key slots of one peer. The list has no spare capacity, because a peer
+/// needs only two slots between rotations.
 #[derive(Debug, Default)]
 pub(crate) struct Slots(Vec<SlotState>);
 
@@ -130,6 +131,7 @@ impl Slots {
         let before = self.0.len();
         self.0
             .retain(|state| state.key != key || !state.is_released());
+        self.0.shrink_to_fit();
         self.0.len() < before
     }
 
@@ -162,6 +164,7 @@ impl Slots {
 
     pub fn push(&mut self, state: SlotState) {
         debug_assert!(self.get(state.key).is_none(), "the slot is free");
+        self.0.reserve_exact(1);
         self.0.push(state);
     }
 
@@ -230,6 +233,17 @@ mod tests {
             slots.next_free_inbound(Slot::new(255), &peer_slots),
             Slot::new(2)
         );
+    }
+
+    #[test]
+    fn key_slot_table_has_no_spare_capacity() {
+        let mut slots = Slots::default();
+        (0..3).for_each(|slot| slots.push(state(Direction::In, slot)));
+        assert_eq!(slots.0.capacity(), 3);
+        slots.0[0].release();
+        let key = slots.0[0].key;
+        assert!(slots.confirm_removal(key));
+        assert_eq!(slots.0.capacity(), 2);
     }
 
     #[test]

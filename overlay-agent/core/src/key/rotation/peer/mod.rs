@@ -501,6 +501,8 @@ impl PeerRotation {
                 }
             }
         }
+        // The list is kept for every peer until its SAs change again.
+        sas.shrink_to_fit();
         Some(PeerSas {
             transmit: self.transmit(),
             sas,
