@@ -1,9 +1,9 @@
 //! Queues the key rotation acknowledgements and the gossip anti-entropy exchanges that a node sends
 //! over control connections.
 //!
-//! Each peer has a short queue. A fixed pool of worker tasks serves the peers in turn, so that a
-//! thousand peers do not need a thousand concurrent connections. Calls to an unreachable peer are
-//! dropped during a backoff period. The protocols retransmit lost calls.
+//! Each peer has at most one queued call of each kind. A fixed pool of worker tasks serves the
+//! peers in turn, so that a thousand peers do not need a thousand concurrent connections. Calls to
+//! an unreachable peer are dropped during a backoff period. The protocols retransmit lost calls.
 //!
 //! A call to a failed host occupies a worker task until the connection attempt times out. Peers
 //! whose last call succeeded are therefore served first, or a few hundred failed hosts would delay
@@ -11,6 +11,7 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
+    mem::discriminant,
     net::SocketAddr,
     sync::{Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant},
@@ -22,8 +23,6 @@ use tokio::sync::Notify;
 use super::clock::Backoff;
 use crate::daemon::control::client::ControlConnection;
 
-/// Maximum number of queued calls per peer. A further call evicts the oldest one.
-const MAX_QUEUED_CALLS: usize = 8;
 /// Maximum number of idle connections that are kept for reuse, each for up to [`IDLE_TIMEOUT`].
 /// Both limits are small, because peers also limit the connections that they accept.
 const MAX_IDLE_CONNECTIONS: usize = 64;
@@ -97,8 +96,8 @@ struct PeerCalls {
 }
 
 impl PeerCallQueue {
-    /// Queues a call, unless an equal call is already queued. Returns the call that was dropped, if
-    /// any: the oldest call if the queue was full, or `call` itself if the peer is in backoff.
+    /// Queues a call, or returns it if the peer is in backoff. The call replaces a queued call of
+    /// the same kind, because an acknowledgement repeats everything that earlier ones have reported.
     pub fn push(&self, peer: NodeId, address: SocketAddr, call: PeerCall) -> Option<PeerCall> {
         let mut state = self.state();
         let entry = state.peers.entry(peer).or_insert_with(|| PeerCalls {
@@ -113,21 +112,24 @@ impl PeerCallQueue {
         if entry.not_before.is_some_and(|until| Instant::now() < until) {
             return Some(call);
         }
-        if entry.calls.contains(&call) {
+        let kind = discriminant(&call);
+        if let Some(queued) = entry
+            .calls
+            .iter_mut()
+            .find(|it| discriminant(&**it) == kind)
+        {
+            *queued = call;
             return None;
         }
         // A new key epoch queues one call for every peer at once.
         entry.calls.reserve_exact(1);
         entry.calls.push_back(call);
-        let dropped = (entry.calls.len() > MAX_QUEUED_CALLS)
-            .then(|| entry.calls.pop_front())
-            .flatten();
         if !entry.busy && entry.calls.len() == 1 {
             let was_reached = entry.was_reached;
             state.ready.push(peer, was_reached);
             self.ready.notify_one();
         }
-        dropped
+        None
     }
 
     /// Waits for a peer with queued calls, and takes those calls. The worker must call
@@ -223,6 +225,9 @@ impl PeerCallQueue {
 
 #[cfg(test)]
 mod tests {
+    use overlay_core::cluster::id::{ClusterId, Generation};
+    use overlay_ebpf::abi::PeerIndex;
+
     use super::*;
 
     fn peer(number: u8) -> NodeId {
@@ -256,6 +261,31 @@ mod tests {
         );
         assert_eq!(calls.finish_batch(peer(1), None, true), []);
         assert_eq!(calls.try_next_batch().unwrap().peer, peer(1));
+    }
+
+    #[test]
+    fn acknowledgement_replaces_the_queued_one() {
+        let message = |sequence| {
+            PeerCall::Acknowledge(Acknowledgement {
+                cluster: ClusterId::from_bytes([0; 16]),
+                from: peer(2),
+                to: peer(1),
+                index: PeerIndex::new(2).unwrap(),
+                generation: Generation(1),
+                sequence,
+                seen: None,
+                wants_reply: true,
+                epochs: Vec::new(),
+                outbound_slots: Vec::new(),
+                transmit: None,
+            })
+        };
+        let calls = PeerCallQueue::default();
+        for call in [message(1), PeerCall::Sync, message(2)] {
+            assert_eq!(calls.push(peer(1), address(1), call), None);
+        }
+        let batch = calls.try_next_batch().unwrap();
+        assert_eq!(batch.calls, [message(2), PeerCall::Sync]);
     }
 
     #[test]

@@ -144,13 +144,9 @@ impl SharedMachine {
                 address,
                 message,
             } => {
-                let dropped = self
-                    .queues
-                    .calls
-                    .push(peer, address, PeerCall::Acknowledge(message));
-                if dropped == Some(PeerCall::Sync) {
-                    self.record_dropped_sync(peer);
-                }
+                // The key rotation retransmits a dropped acknowledgement.
+                let call = PeerCall::Acknowledge(message);
+                let _dropped = self.queues.calls.push(peer, address, call);
             }
             NodeAction::PullView => self.queues.pull_requested.notify_one(),
             NodeAction::PullSecrets(name) => {
