@@ -9,6 +9,9 @@
 //! | literal length (1) | copy length (1) | copy offset (2) | literal bytes … |
 //! +--------------------+-----------------+-----------------+-----------------+
 //! ```
+//!
+//! A literal that consists of lowercase hexadecimal digits, such as a container ID, has two digits
+//! in each byte. The highest bit of the offset is then set.
 
 /// Maximum size of a dictionary in bytes. It bounds the memory that deleted rows leave behind.
 const MAX_LEN: usize = 2048;
@@ -19,6 +22,9 @@ const MIN_COPY_LEN: usize = 8;
 const MAX_RUN_LEN: usize = u8::MAX as usize;
 /// The table that finds copies has 2 to the power of this many slots.
 const SLOT_BITS: u32 = 12;
+/// The bit of the copy offset that marks a hexadecimal literal.
+const HEX_FLAG: u16 = 1 << 15;
+const HEX_DIGITS: [u8; 16] = *b"0123456789abcdef";
 
 /// Samples of earlier inputs. Bytes are only ever appended, so earlier output stays valid.
 #[derive(Debug, Clone, Default)]
@@ -42,11 +48,17 @@ impl Dictionary {
         while let Some((&[literal_len, copy_len, low, high], rest)) =
             pieces.split_first_chunk::<4>()
         {
-            let (literal, rest) = rest.split_at(usize::from(literal_len));
-            let offset = usize::from(u16::from_le_bytes([low, high]));
-            output.extend_from_slice(literal);
+            let (len, offset) = (usize::from(literal_len), u16::from_le_bytes([low, high]));
+            if offset & HEX_FLAG == 0 {
+                output.extend_from_slice(&rest[..len]);
+                pieces = &rest[len..];
+            } else {
+                let value = |at: usize| (rest[at / 2] >> (at % 2 * 4)) & 0xf;
+                output.extend((0..len).map(|at| HEX_DIGITS[usize::from(value(at))]));
+                pieces = &rest[len.div_ceil(2)..];
+            }
+            let offset = usize::from(offset & !HEX_FLAG);
             output.extend_from_slice(&self.0[offset..offset + usize::from(copy_len)]);
-            pieces = rest;
         }
     }
 
@@ -58,8 +70,8 @@ impl Dictionary {
         let mut pieces = Vec::with_capacity(input.len());
         let (mut start, mut at) = (0, 0);
         while at < input.len() {
-            let offset = offsets[slot(&input[at..])];
-            let pairs = input[at..].iter().zip(&self.0[usize::from(offset)..]);
+            let mut offset = usize::from(offsets[slot(&input[at..])]);
+            let pairs = input[at..].iter().zip(&self.0[offset..]);
             let mut copy_len = pairs.take(MAX_RUN_LEN).take_while(|(a, b)| a == b).count();
             if copy_len < MIN_COPY_LEN {
                 copy_len = 0;
@@ -67,14 +79,43 @@ impl Dictionary {
                 if at - start < MAX_RUN_LEN && at < input.len() {
                     continue;
                 }
+            } else {
+                // A collision in the table can hide the start of a copy.
+                let before = input[start..at].iter().rev();
+                let pairs = before.zip(self.0[..offset].iter().rev());
+                let pairs = pairs.take(MAX_RUN_LEN - copy_len);
+                let missed = pairs.take_while(|(a, b)| a == b).count();
+                (at, offset, copy_len) = (at - missed, offset - missed, copy_len + missed);
             }
-            pieces.extend([(at - start) as u8, copy_len as u8]);
-            pieces.extend(offset.to_le_bytes());
-            pieces.extend_from_slice(&input[start..at]);
+            push_piece(
+                &mut pieces,
+                &input[start..at],
+                offset as u16,
+                copy_len as u8,
+            );
             at += copy_len;
             start = at;
         }
         pieces
+    }
+}
+
+fn push_piece(pieces: &mut Vec<u8>, literal: &[u8], offset: u16, copy_len: u8) {
+    pieces.extend([literal.len() as u8, copy_len]);
+    if literal
+        .iter()
+        .all(|it| matches!(it, b'0'..=b'9' | b'a'..=b'f'))
+    {
+        let value = |digit: u8| match digit {
+            b'0'..=b'9' => digit - b'0',
+            _ => digit - b'a' + 10,
+        };
+        let pack = |pair: &[u8]| pair.iter().rfold(0u8, |byte, it| (byte << 4) | value(*it));
+        pieces.extend((offset | HEX_FLAG).to_le_bytes());
+        pieces.extend(literal.chunks(2).map(pack));
+    } else {
+        pieces.extend(offset.to_le_bytes());
+        pieces.extend_from_slice(literal);
     }
 }
 
@@ -113,11 +154,30 @@ mod tests {
         assert!(2 * compressed < original, "{compressed} of {original}");
     }
 
+    #[test]
+    fn hexadecimal_ids_of_any_length_shrink_to_half() {
+        let row = |id: &str| format!("cni.container={id},kubernetes:namespace=production");
+        let mut dictionary = Dictionary::default();
+        dictionary.compress(row(&"_".repeat(64)).as_bytes());
+        let digits = "0123456789abcdef".repeat(4);
+        for len in 1..=digits.len() {
+            let input = row(&digits[..len]);
+            let pieces = dictionary.compress(input.as_bytes());
+            assert_eq!(pieces.len(), 2 * 4 + len.div_ceil(2), "{input}");
+            let mut output = Vec::new();
+            dictionary.expand(&pieces, &mut output);
+            assert_eq!(output, input.as_bytes());
+        }
+    }
+
     proptest! {
         /// The inputs are built from a few fragments, so that they contain copies of all lengths.
         #[test]
         fn compressed_rows_expand_to_their_input_after_the_dictionary_has_grown(
-            fragments in vec(vec(any::<u8>(), 0..300), 1..12),
+            fragments in vec(
+                prop_oneof![vec(any::<u8>(), 0..300), "[0-9a-f]{0,300}".prop_map(String::into_bytes)],
+                1..12,
+            ),
             choices in vec(vec(any::<Index>(), 0..4), 1..16),
         ) {
             let mut dictionary = Dictionary::default();
