@@ -137,7 +137,7 @@ impl AcceptedEndpoints {
                 if is_gateway_of(view, &owner, mac)
                     && endpoint.ips[..] == [placeholder_address(mac)]
                 {
-                    endpoint.ips.clear();
+                    endpoint.ips = Default::default();
                 }
                 let Err(reason) =
                     check_endpoint(view, &owner, endpoint, previous(&owner, (vni, mac)))

@@ -51,7 +51,7 @@ pub(super) fn list_endpoints(
                 node: peer.map_or_else(|| node.to_string(), |peer| peer.name.to_string()),
                 local: false,
                 mac: endpoint.mac,
-                addresses: endpoint.ips.into_vec(),
+                addresses: endpoint.ips.to_vec(),
                 netns: None,
                 interface: None,
                 labels: attributes

@@ -63,18 +63,22 @@ fn endpoints_from_maps(pins: &Path) -> Result<Option<Vec<(u32, EndpointRecord)>>
         return Ok(None);
     };
     let maps = pinned.maps();
-    let mut addresses: BTreeMap<_, Addresses> = BTreeMap::new();
+    let mut addresses = Vec::new();
     for (key, value) in maps.addresses.read()? {
-        let ips = addresses.entry((key.vni, value.mac)).or_default();
-        ips.push(from_mapped_bytes(&key.address));
+        addresses.push(((key.vni, value.mac), from_mapped_bytes(&key.address)));
     }
+    addresses.sort_by_key(|it| it.0);
+    let addresses_of = |owner: (u32, [u8; 6])| -> Addresses {
+        let rest = addresses[addresses.partition_point(|it| it.0 < owner)..].iter();
+        rest.take_while(|it| it.0 == owner).map(|it| it.1).collect()
+    };
     let entries = maps.endpoints.read()?.into_iter();
     let remote = entries.filter(|(_, entry)| entry.location == Location::Remote);
     let endpoints = remote.filter_map(|(key, entry)| {
         let endpoint = EndpointRecord {
             vni: Vni::new(key.vni).ok()?,
             mac: MacAddr(key.mac),
-            ips: addresses.remove(&(key.vni, key.mac)).unwrap_or_default(),
+            ips: addresses_of((key.vni, key.mac)),
             // The BPF maps do not store endpoint names.
             name: Default::default(),
         };

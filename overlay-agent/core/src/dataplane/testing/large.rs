@@ -120,7 +120,7 @@ fn endpoint(peer: u32, number: u32) -> RemoteEndpoint {
 
 /// Sets a service whose backends are the first endpoints of `peers`.
 fn set_service(desired: &mut DataPlane, number: u32, peers: &[u32]) {
-    let backends = peers.iter().flat_map(|it| endpoint(*it, 0).addresses);
+    let backends = peers.iter().map(|it| endpoint(*it, 0).addresses[0]);
     let service = DesiredService {
         vni: vni(NETWORK),
         name: format!("service{number}"),

@@ -9,8 +9,8 @@ use compact_str::CompactString;
 use overlay_ebpf::abi::{Lane, MacAddr, Vni};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
-use smallvec::SmallVec;
 
+use super::Addresses;
 use crate::cluster::{
     ephemeral::EphemeralRecord,
     gossip::envelope::BootNonce,
@@ -67,9 +67,6 @@ pub struct NodeRecord {
     /// The boot nonce from which the key of the node's datagrams is derived.
     pub boot: BootNonce,
 }
-
-/// The IP addresses of an endpoint. The usual case of a single address needs no heap allocation.
-pub type Addresses = SmallVec<[IpAddr; 1]>;
 
 /// The record that announces an endpoint, which is a container's interface in a network.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -12,14 +12,16 @@
 //! record from one cluster is invalid in another. Non-canonical encodings are rejected, which
 //! guarantees that equal records have equal hashes.
 
+mod addresses;
 mod body;
 mod dictionary;
 mod packed;
 mod signed;
 
+pub use addresses::Addresses;
 pub use body::{
-    Addresses, EndpointRecord, MAX_ADDRESSES, MAX_NAME_LEN, MAX_SOFTWARE_LEN, NodeRecord, Record,
-    RecordBody, RecordContent, RecordKey, RecordValidationError, RecordVersion, is_dns_label,
+    EndpointRecord, MAX_ADDRESSES, MAX_NAME_LEN, MAX_SOFTWARE_LEN, NodeRecord, Record, RecordBody,
+    RecordContent, RecordKey, RecordValidationError, RecordVersion, is_dns_label,
 };
 pub(super) use dictionary::Dictionary;
 pub(super) use packed::PackedRecord;
