@@ -146,10 +146,10 @@ impl<'a> LargeMaps<'a> {
     fn entry(&self, location: Location, ifindex: u32, peer: u32) -> EndpointEntry {
         match location {
             Location::Local if peer == Endpoint::GATEWAY => EndpointEntry::Gateway {
-                device: self.name(ifindex),
+                device: self.name(ifindex).into(),
             },
             Location::Local => EndpointEntry::Local {
-                device: self.name(ifindex),
+                device: self.name(ifindex).into(),
             },
             Location::Remote => EndpointEntry::Remote { peer },
         }

@@ -40,6 +40,7 @@ pub fn compile_local(plan: &Plan<'_>, maps: &mut MapEntries) {
     for path in plan.probes.iter().map(|network| network.path) {
         let (vni, mac, device) = (path.vni(), path.mac(own), path.device(own));
         (maps.local_ports).insert(device.clone(), local_port(vni, mac));
+        let device = device.into();
         (maps.endpoints).insert(endpoint_key(vni, mac), EndpointEntry::Local { device });
         let owners = [(mac, path.address(own)), path.next_hop()];
         (maps.addresses).extend(owners.map(|(mac, ip)| address(vni, ip.into(), mac)));
@@ -126,7 +127,7 @@ fn compile_flood_lists(plan: &Plan<'_>, maps: &mut MapEntries) {
         for (position, target) in (0..).zip(targets) {
             let entry = match *target {
                 FloodDestination::Local(endpoint) => EndpointEntry::Local {
-                    device: shaping::port_device(plan, endpoint),
+                    device: shaping::port_device(plan, endpoint).into(),
                 },
                 FloodDestination::Peer(index) => EndpointEntry::Remote { peer: index.get() },
             };

@@ -58,6 +58,7 @@ pub(super) fn port_device(plan: &Plan<'_>, endpoint: &LocalEndpoint) -> String {
 pub(super) fn endpoint_entry(plan: &Plan<'_>, endpoint: &LocalEndpoint) -> EndpointEntry {
     let device = port_device(plan, endpoint);
     let has_qdisc = (plan.underlay.shaping.get(&device)).is_some_and(|it| it.to_container);
+    let device = device.into();
     match endpoint.is_gateway() || has_qdisc || has_upper_device(plan, endpoint) {
         true => EndpointEntry::Gateway { device },
         false => EndpointEntry::Local { device },

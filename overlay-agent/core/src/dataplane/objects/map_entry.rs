@@ -1,6 +1,6 @@
 //! The contents of the BPF maps, and their formatting in steps and drift alarms.
 
-use std::{collections::BTreeMap, fmt};
+use std::{collections::BTreeMap, fmt, sync::Arc};
 
 use overlay_ebpf::abi::{self, SaDirection};
 
@@ -46,20 +46,23 @@ pub struct ConfigEntry {
 }
 
 /// [`abi::Endpoint`] and [`abi::FloodTarget`] with the name of the device instead of its index.
+/// The name is behind a thin pointer, which keeps the far more numerous remote entries small.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EndpointEntry {
     Local {
-        device: String,
+        device: Arc<String>,
     },
     /// A local endpoint that gets its frames through the device's transmit path: a gateway, or an
     /// endpoint whose traffic is shaped.
     Gateway {
-        device: String,
+        device: Arc<String>,
     },
     Remote {
         peer: u32,
     },
 }
+
+const _: () = assert!(size_of::<EndpointEntry>() <= 16);
 
 /// [`abi::Peer`] with the name of the device instead of its index.
 #[derive(Debug, Clone, PartialEq, Eq)]
