@@ -1,11 +1,14 @@
 //! The services of a desired data plane, in a table that is cheap to clone and to compare.
 
+mod backend_index;
+
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 
 use compact_str::CompactString;
 use overlay_ebpf::abi::Vni;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+use self::backend_index::{BackendIndex, Pair};
 use super::DesiredService;
 use crate::shared_map::{SharedMap, SharedSet};
 
@@ -23,8 +26,7 @@ pub struct ServiceTable {
     services: SharedMap<ServiceId, Parts>,
     /// The addresses of the services, each with the name of its service.
     by_address: SharedSet<(NetworkAddress, CompactString)>,
-    /// The addresses of the backends, each with the address of a service that lists it.
-    by_backend: SharedSet<(NetworkAddress, IpAddr)>,
+    by_backend: BackendIndex,
     /// The services that have published ports.
     published: SharedSet<ServiceId>,
 }
@@ -77,8 +79,8 @@ impl ServiceTable {
 
     /// Iterates over the addresses of the services that list `backend`, whether or not it is ready.
     pub fn fronting(&self, backend: NetworkAddress) -> impl Iterator<Item = NetworkAddress> {
-        let services = self.by_backend.group(backend, |it| it.0);
-        services.map(move |(_, address)| (backend.0, *address))
+        let services = self.by_backend.services_of(backend);
+        services.map(move |address| (backend.0, address))
     }
 
     /// Iterates over the parts that have published ports and list `backend`.
@@ -116,17 +118,13 @@ impl ServiceTable {
         }
         self.services.set(id, parts);
         let after = self.backend_pairs(&affected);
-        for pair in before.difference(&after) {
-            self.by_backend.remove(pair);
+        for pair in before.symmetric_difference(&after) {
+            self.by_backend.set(*pair, after.contains(pair));
         }
-        self.by_backend.extend(after.difference(&before).copied());
     }
 
     /// Returns the items that `by_backend` must have for the given service addresses.
-    fn backend_pairs(
-        &self,
-        addresses: &BTreeSet<NetworkAddress>,
-    ) -> BTreeSet<(NetworkAddress, IpAddr)> {
+    fn backend_pairs(&self, addresses: &BTreeSet<NetworkAddress>) -> BTreeSet<Pair> {
         let pairs = addresses.iter().flat_map(|&(vni, address)| {
             let backends = self.at((vni, address)).flat_map(|it| it.all_backends());
             backends.map(move |backend| ((vni, backend), address))
@@ -151,7 +149,7 @@ impl ServiceTable {
     /// address or as a backend. An address can occur several times.
     pub fn changed_addresses<'a>(&'a self, new: &'a Self) -> impl Iterator<Item = NetworkAddress> {
         let own = self.by_address.diff(&new.by_address).map(|(it, _)| it.0);
-        own.chain(self.by_backend.diff(&new.by_backend).map(|(it, _)| it.0))
+        own.chain(self.by_backend.changed(&new.by_backend))
     }
 }
 
@@ -175,18 +173,20 @@ impl FromIterator<DesiredService> for ServiceTable {
         parts.sort_by(|a, b| (a.vni, &a.name).cmp(&(b.vni, &b.name)));
         let services = parts.chunk_by(|a, b| (a.vni, &a.name) == (b.vni, &b.name));
         let services = services.map(|parts| (parts[0].id(), Arc::new(parts.to_vec())));
-        let (mut by_address, mut by_backend) = (Vec::new(), Vec::new());
+        let (mut by_address, mut by_backend) = (Vec::new(), BackendIndex::default());
         for part in &parts {
             for &address in &part.addresses {
                 by_address.push(((part.vni, address), part.id().1));
-                by_backend.extend(part.all_backends().map(|it| ((part.vni, it), address)));
+                for backend in part.all_backends() {
+                    by_backend.set(((part.vni, backend), address), true);
+                }
             }
         }
         let published = parts.iter().filter(|part| !part.published.is_empty());
         Self {
             services: services.collect(),
             by_address: by_address.into_iter().collect(),
-            by_backend: by_backend.into_iter().collect(),
+            by_backend,
             published: published.map(DesiredService::id).collect(),
         }
     }
