@@ -21,7 +21,8 @@ pub enum LookupKey<'a> {
 }
 
 impl LookupKey<'_> {
-    fn digest(self) -> u32 {
+    /// Returns a 32-bit hash, in halves so that an entry of the index needs no padding.
+    fn digest(self) -> Digest {
         let mut hasher = DefaultHasher::new();
         match self {
             Self::Mac(vni, mac) => (vni, mac).hash(&mut hasher),
@@ -29,9 +30,11 @@ impl LookupKey<'_> {
             Self::Name(vni, name) => (vni, name.to_ascii_lowercase()).hash(&mut hasher),
         }
         let [a, b, c, d, ..] = hasher.finish().to_le_bytes();
-        u32::from_le_bytes([a, b, c, d])
+        (u16::from_le_bytes([a, b]), u16::from_le_bytes([c, d]))
     }
 }
+
+type Digest = (u16, u16);
 
 /// An item of an [`OwnerTable`].
 pub trait Indexed: Ord {
@@ -47,14 +50,15 @@ pub struct OwnerTable<T> {
     lists: OwnerLists<T>,
     /// The number of items for each digest of a key and prefix of an owner's ID. Complete keys and
     /// IDs would need several times the memory. A collision, even a crafted one, only adds a node
-    /// to the [candidates](Self::candidates).
-    index: SharedMap<(u32, u32), u32>,
+    /// to the [candidates](Self::candidates). So does a count that has reached the maximum, where it
+    /// stays.
+    index: SharedMap<(Digest, u16), u16>,
     len: usize,
 }
 
-fn id_prefix(owner: &NodeId) -> u32 {
-    let [a, b, c, d, ..] = *owner.as_bytes();
-    u32::from_be_bytes([a, b, c, d])
+fn id_prefix(owner: &NodeId) -> u16 {
+    let [a, b, ..] = *owner.as_bytes();
+    u16::from_be_bytes([a, b])
 }
 
 impl<T: Indexed> OwnerTable<T> {
@@ -104,12 +108,18 @@ impl<T: Indexed> OwnerTable<T> {
         let entry = |key: LookupKey<'_>| (key.digest(), id_prefix(&owner));
         for key in missing_from(&items, &old).flat_map(T::lookup_keys) {
             let entry = entry(key);
-            let count = self.index.get(&entry).map(|count| count - 1);
+            let count = self.index.get(&entry).map(|count| match *count {
+                u16::MAX => u16::MAX,
+                count => count - 1,
+            });
             self.index.set(entry, count.filter(|count| *count > 0));
         }
         for key in missing_from(&old, &items).flat_map(T::lookup_keys) {
             let entry = entry(key);
-            let count = self.index.get(&entry).map_or(1, |count| count + 1);
+            let count = self
+                .index
+                .get(&entry)
+                .map_or(1, |count| count.saturating_add(1));
             self.index.insert(entry, count);
         }
         self.len = self.len - old.len() + items.len();
@@ -157,6 +167,23 @@ mod tests {
         let mut id = [n / 2; 16];
         id[15] = n;
         NodeId::from_bytes(id)
+    }
+
+    /// An item that has the same key as many times as its value specifies.
+    impl Indexed for usize {
+        fn lookup_keys(&self) -> impl Iterator<Item = LookupKey<'_>> {
+            std::iter::repeat_n(LookupKey::Name(vni(BLUE), "web"), *self)
+        }
+    }
+
+    #[test]
+    fn owner_that_overflows_a_count_does_not_hide_another_owner() {
+        let mut table = OwnerTable::<usize>::default();
+        table.set(owner(0), vec![1]);
+        table.set(owner(1), vec![usize::from(u16::MAX)]);
+        table.set(owner(1), Vec::new());
+        let found = table.candidates(LookupKey::Name(vni(BLUE), "web"));
+        assert_eq!(Vec::from_iter(found.map(|(it, _)| *it)), [owner(0)]);
     }
 
     proptest! {
