@@ -30,7 +30,7 @@ const CHUNK: usize = if cfg!(test) { 4 } else { 128 };
 /// The largest number of chunks in a section.
 const SECTION: usize = if cfg!(test) { 4 } else { 64 };
 /// The number of entries by which a chunk's allocation grows. Doubling would waste too much memory.
-const GROWTH: usize = 8;
+const GROWTH: usize = 4;
 /// The number of entries that [`SharedMap::group`] scans before it searches for a group's end.
 const SMALL_GROUP: usize = 8;
 
@@ -232,11 +232,7 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
         }
         let chunks = Arc::make_mut(&mut sections[section]);
         let (chunk, entry) = make_room(chunks, chunk, entry);
-        let entries = Arc::make_mut(&mut chunks[chunk]);
-        if entries.len() == entries.capacity() {
-            entries.reserve_exact(GROWTH);
-        }
-        entries.insert(entry, (key, value));
+        reserve_one(&mut chunks[chunk]).insert(entry, (key, value));
         if chunks.len() > SECTION {
             split(sections, section);
         }
@@ -299,6 +295,22 @@ fn make_room<T: Clone>(
         Some(entry) => (chunk + 1, entry),
         None => (chunk, entry),
     }
+}
+
+/// Returns the entries of a chunk for modification, with capacity for one more.
+fn reserve_one<T: Clone>(chunk: &mut Arc<Vec<T>>) -> &mut Vec<T> {
+    if Arc::strong_count(chunk) > 1 {
+        // The chunk is usually shared again before its next change, so spare capacity would never
+        // be used.
+        let mut copy = Vec::with_capacity(chunk.len() + 1);
+        copy.extend_from_slice(chunk.as_slice());
+        *chunk = Arc::new(copy);
+    }
+    let entries = Arc::make_mut(chunk);
+    if entries.len() == entries.capacity() {
+        entries.reserve_exact(GROWTH);
+    }
+    entries
 }
 
 /// Splits a chunk or a section in half.

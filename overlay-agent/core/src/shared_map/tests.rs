@@ -109,3 +109,11 @@ fn change_after_a_clone_leaves_the_chunks_of_other_sections_untouched() {
     assert!(new.sections.is_empty());
     assert!(old.keys().copied().eq((0..2000).step_by(2)));
 }
+
+#[test]
+fn insertion_into_a_shared_chunk_leaves_no_spare_capacity() {
+    let old = SharedMap::from([(1, ()), (3, ())]);
+    let mut new = old.clone();
+    new.insert(2, ());
+    assert_eq!((old.len(), new.sections[0][0].capacity()), (2, 3));
+}
