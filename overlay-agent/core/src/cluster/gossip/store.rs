@@ -27,8 +27,8 @@ use sha2::{Digest as _, Sha256};
 use super::{
     member_keys::MemberKeyLookup,
     record::{
-        Dictionary, NodeRecord, PackedRecord, Record, RecordBody, RecordContent, RecordKey,
-        RecordVersion, SignedRecord, StoredRecord,
+        NodeRecord, PackedRecords, Record, RecordBody, RecordContent, RecordKey, RecordVersion,
+        SignedRecord, StoredRecord,
     },
 };
 use crate::{
@@ -89,34 +89,12 @@ pub struct RecordChange {
 
 #[derive(Debug, Clone, Default)]
 struct OwnerRecords {
-    /// The records, sorted by key. A vector uses less memory than a B-tree, whose nodes are half
-    /// empty. This matters because most owners have only a few dozen records, while the store has
-    /// tens of thousands.
-    records: Vec<PackedRecord>,
-    dictionary: Dictionary,
+    records: PackedRecords,
     /// The XOR of the hashes of all of this owner's records.
     digest: u128,
     floor: RecordVersion,
     newest: RecordVersion,
     tombstones: usize,
-}
-
-impl OwnerRecords {
-    /// Returns the index of the record with this key, or `Err` with the index at which to insert
-    /// it.
-    fn find(&self, key: &RecordKey) -> Result<usize, usize> {
-        self.records.binary_search_by(|it| it.key().cmp(key))
-    }
-
-    fn get(&self, owner: NodeId, key: &RecordKey) -> Option<StoredRecord<'_>> {
-        let at = self.find(key).ok()?;
-        Some(self.records[at].open(owner, &self.dictionary))
-    }
-
-    fn entries(&self, owner: NodeId) -> impl Iterator<Item = StoredRecord<'_>> {
-        let records = self.records.iter();
-        records.map(move |packed| packed.open(owner, &self.dictionary))
-    }
 }
 
 /// The verified records of all members. Clones share the records of unchanged owners.
@@ -150,7 +128,7 @@ impl RecordStore {
             .public_key(owner)
             .ok_or(RecordStoreError::NotMember(owner))?;
         let known = self.owners.get(&owner);
-        let stored = known.and_then(|known| known.get(owner, &key));
+        let stored = known.and_then(|known| known.records.get(owner, &key));
         if let Some(known) = known
             && version < known.floor
             && key != RecordKey::Floor
@@ -185,15 +163,9 @@ impl RecordStore {
         owner.newest = owner.newest.max(version);
         owner.digest ^= signed.hash();
         owner.tombstones += usize::from(matches!(content, RecordContent::Deleted(_)));
-        let packed = PackedRecord::new(&signed, key, &mut owner.dictionary);
         let mut keys = Vec::new();
-        match owner.find(&key) {
-            Err(at) => {
-                // Grow the vector by an eighth, because the default doubling would waste memory.
-                if owner.records.len() == owner.records.capacity() {
-                    owner.records.reserve_exact(4 + owner.records.len() / 8);
-                }
-                owner.records.insert(at, packed);
+        match owner.records.insert(&signed, key) {
+            None => {
                 self.record_count += 1;
                 // Report a change only for a live record. A tombstone for an unknown key changes no
                 // content.
@@ -201,9 +173,7 @@ impl RecordStore {
                     keys.push(key);
                 }
             }
-            Ok(at) => {
-                let old = std::mem::replace(&mut owner.records[at], packed);
-                let old = old.open(name, &owner.dictionary).signed();
+            Some(old) => {
                 owner.digest ^= old.hash();
                 let old = old.record().content;
                 owner.tombstones -= usize::from(matches!(old, RecordContent::Deleted(_)));
@@ -216,17 +186,19 @@ impl RecordStore {
             // Never lower the floor (the owner's minimum valid record version). Only a malicious
             // owner would sign a lower floor.
             owner.floor = owner.floor.max(floor);
-            let is_below_floor =
-                |it: &mut PackedRecord| *it.key() != RecordKey::Floor && it.version() < floor;
-            for packed in owner.records.extract_if(.., is_below_floor) {
-                let signed = packed.open(name, &owner.dictionary).signed();
+            owner.records.retain(name, |stored| {
+                if stored.key() == RecordKey::Floor || stored.version() >= floor {
+                    return true;
+                }
+                let signed = stored.signed();
                 owner.digest ^= signed.hash();
                 self.record_count -= 1;
                 match signed.record().content {
                     RecordContent::Deleted(_) => owner.tombstones -= 1,
-                    _ => keys.push(*packed.key()),
+                    _ => keys.push(stored.key()),
                 }
-            }
+                false
+            });
         }
         RecordChange { owner: name, keys }
     }
@@ -235,13 +207,13 @@ impl RecordStore {
     pub fn remove_owner(&mut self, owner: NodeId) -> Vec<RecordKey> {
         let removed = self.owners.remove(&owner).unwrap_or_default();
         self.record_count -= removed.records.len();
-        let records = removed.entries(owner);
+        let records = removed.records.iter(owner);
         let live = records.filter(|stored| stored.record().content.body().is_some());
         live.map(StoredRecord::key).collect()
     }
 
     fn stored(&self, owner: NodeId, key: &RecordKey) -> Option<StoredRecord<'_>> {
-        self.owners.get(&owner)?.get(owner, key)
+        self.owners.get(&owner)?.records.get(owner, key)
     }
 
     /// Returns the signed record for a key, even if it is a tombstone or a floor.
@@ -273,7 +245,8 @@ impl RecordStore {
     pub fn live_records(&self) -> impl Iterator<Item = (NodeId, RecordBody)> {
         self.owners.iter().flat_map(|(name, owner)| {
             owner
-                .entries(*name)
+                .records
+                .iter(*name)
                 .filter_map(|stored| Some((*name, stored.record().content.into_body()?)))
         })
     }
@@ -281,7 +254,7 @@ impl RecordStore {
     /// Iterates over one owner's records, including tombstones and the floor.
     pub fn records_of(&self, owner: NodeId) -> impl Iterator<Item = StoredRecord<'_>> {
         let known = self.owners.get(&owner).into_iter();
-        known.flat_map(move |known| known.entries(owner))
+        known.flat_map(move |known| known.records.iter(owner))
     }
 
     /// Iterates over one owner's live records whose keys pass `filter`. Only these are decoded.
@@ -572,10 +545,12 @@ mod tests {
     }
 
     proptest! {
-        /// Rows are written, replaced and deleted while the owner's dictionary grows.
+        /// Rows are written, replaced and deleted while the owner's dictionary grows. A floor then
+        /// removes the older records.
         #[test]
         fn store_returns_exactly_the_bytes_that_the_owner_signed(
             steps in prop::collection::vec((0u64..6, 0u8..5, "[ab]{0,300}"), 1..20),
+            floor in prop::option::of(120u64..140),
         ) {
             let mut store = RecordStore::new(CLUSTER);
             let mut newest = BTreeMap::new();
@@ -592,12 +567,19 @@ mod tests {
                 store.insert(written.clone(), written.record());
                 newest.insert(key, written);
             }
+            if let Some(floor) = floor.map(version) {
+                let written = signed(140, RecordContent::Floor(floor));
+                store.insert(written.clone(), written.record());
+                newest.retain(|_, it| it.version() >= floor);
+                newest.insert(RecordKey::Floor, written);
+            }
             prop_assert_eq!(store.records_of(id(1)).count(), newest.len());
             for stored in store.records_of(id(1)) {
                 let written = &newest[&stored.key()];
                 prop_assert_eq!(&stored.signed(), written);
                 prop_assert_eq!(stored.record(), written.record());
                 prop_assert_eq!(u128::from(stored.tag()), written.hash() >> 96);
+                prop_assert_eq!(stored.position(), stored.key().sync_position());
                 prop_assert!(!stored.is_superseded_by(written));
             }
             let digest = newest.values().fold(0, |digest, it| digest ^ it.hash());

@@ -23,7 +23,7 @@ pub use body::{
     EndpointRecord, MAX_ADDRESSES, MAX_NAME_LEN, MAX_SOFTWARE_LEN, NodeRecord, Record, RecordBody,
     RecordContent, RecordKey, RecordValidationError, RecordVersion, is_dns_label,
 };
-pub(super) use dictionary::Dictionary;
-pub(super) use packed::PackedRecord;
+use dictionary::Dictionary;
+pub(super) use packed::PackedRecords;
 pub use packed::StoredRecord;
 pub use signed::{MAX_RECORD_LEN, RecordError, SignedRecord, enable_verification_cache};
