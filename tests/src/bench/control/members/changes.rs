@@ -14,7 +14,10 @@ use overlay_core::cluster::gossip::record::RecordContent;
 use overlay_ebpf::abi::MacAddr;
 use tokio::time::sleep_until;
 
-use super::{Bench, WORKER, kernel_maps::EndpointMap, percentiles, report::Stopwatch};
+use super::{
+    Bench, WORKER, kernel_maps::EndpointMap, percentiles, records::push_to_agents,
+    report::Stopwatch,
+};
 use crate::cluster::{
     SETTLE_TIMEOUT,
     malicious_member::{encode_push, exchange_sync},
@@ -27,7 +30,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 struct Change {
     mac: MacAddr,
-    /// The anti-entropy message with the change's records.
+    records: Vec<Vec<u8>>,
+    /// The anti-entropy message with these records.
     message: Vec<u8>,
 }
 
@@ -52,7 +56,10 @@ pub fn measure(bench: &Bench<'_>) -> Result<()> {
     let mut columns = stopwatch.columns()?;
     columns.extend(percentiles::columns(&mut latencies));
     bench.print("remote changes", columns);
-    Ok(())
+    // The worker gossips mostly to fake nodes, so the manager may have received only a deletion.
+    let [_, (creations, _)] = halves;
+    let records = creations.into_iter().flat_map(|change| change.records);
+    push_to_agents(bench, &Vec::from_iter(records))
 }
 
 /// Returns the changes of one half. Successive changes belong to different nodes.
@@ -68,9 +75,11 @@ fn changes(bench: &Bench<'_>, is_creation: bool) -> Result<Vec<Change>> {
             true => owner.sign(counter, RecordContent::Live(body)),
             false => owner.sign(counter, RecordContent::Deleted(body.key())),
         });
+        let records = records.collect::<Result<Vec<_>>>()?;
         Ok(Change {
             mac: owner.mac(endpoint),
-            message: encode_push(&records.collect::<Result<Vec<_>>>()?),
+            message: encode_push(&records),
+            records,
         })
     };
     (0..count.min(bench.endpoint_count()) as usize)
