@@ -98,7 +98,7 @@ pub fn remove(path: &Path) -> Result<(), StateError> {
 }
 
 #[cfg(test)]
-pub(super) mod testing {
+pub(crate) mod testing {
     use std::{
         path::{Path, PathBuf},
         sync::atomic::{AtomicU32, Ordering},
