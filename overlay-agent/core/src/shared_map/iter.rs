@@ -6,7 +6,7 @@ use super::{Chunk, Position, Section};
 
 /// An iterator over the entries of a [`SharedMap`](super::SharedMap), in key order.
 pub struct Iter<'a, K, V> {
-    sections: &'a [Section<K, V>],
+    sections: &'a [(K, Section<K, V>)],
     /// The remaining entries of the current chunk.
     entries: &'a [(K, V)],
     /// The position that follows `entries`.
@@ -15,7 +15,7 @@ pub struct Iter<'a, K, V> {
 }
 
 impl<'a, K, V> Iter<'a, K, V> {
-    pub(super) fn new(sections: &'a [Section<K, V>], next: Position, end: Position) -> Self {
+    pub(super) fn new(sections: &'a [(K, Section<K, V>)], next: Position, end: Position) -> Self {
         Self {
             sections,
             entries: &[],
@@ -36,15 +36,20 @@ impl<'a, K, V> Iter<'a, K, V> {
         if !self.entries.is_empty() || !other.entries.is_empty() {
             return;
         }
-        while let (Some(own), Some(others)) = (self.upcoming_chunk(), other.upcoming_chunk())
-            && Arc::ptr_eq(own, others)
-        {
-            if Arc::ptr_eq(&self.sections[self.next.0], &other.sections[other.next.0]) {
+        while self.next < self.end && other.next < other.end {
+            let (own, others) = (
+                &self.sections[self.next.0].1,
+                &other.sections[other.next.0].1,
+            );
+            // The pointers suffice to skip a section. Reading it would cost a cache miss.
+            if Arc::ptr_eq(own, others) && self.next.1 == other.next.1 {
                 self.next = (self.next.0 + 1, 0, 0);
                 other.next = (other.next.0 + 1, 0, 0);
-            } else {
+            } else if Arc::ptr_eq(&own[self.next.1].1, &others[other.next.1].1) {
                 self.skip_chunk();
                 other.skip_chunk();
+            } else {
+                break;
             }
         }
     }
@@ -54,12 +59,12 @@ impl<'a, K, V> Iter<'a, K, V> {
         if self.next >= self.end {
             return None;
         }
-        Some(&sections[section][chunk])
+        Some(&sections[section].1[chunk].1)
     }
 
     fn skip_chunk(&mut self) {
         let (section, chunk, _) = self.next;
-        self.next = match chunk + 1 < self.sections[section].len() {
+        self.next = match chunk + 1 < self.sections[section].1.len() {
             true => (section, chunk + 1, 0),
             false => (section + 1, 0, 0),
         };

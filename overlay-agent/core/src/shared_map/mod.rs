@@ -5,7 +5,8 @@
 //! table, while the next stage finds the changed entries with [`SharedMap::diff`].
 //!
 //! The chunks are grouped into sections. With a single list of chunks, the first change after a
-//! clone would update thousands of reference counts in a large table.
+//! clone would update thousands of reference counts in a large table. Each pointer to a chunk or
+//! a section has a copy of its last key beside it, so a search follows only one pointer per level.
 
 mod diff;
 mod iter;
@@ -40,8 +41,12 @@ thread_local! {
     pub(crate) static VISITS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
 }
 
-type Chunk<K, V> = Arc<Vec<(K, V)>>;
-type Section<K, V> = Arc<Vec<Chunk<K, V>>>;
+/// Items that are sorted by key.
+type List<K, T> = Arc<Vec<(K, T)>>;
+/// A chunk or a section, with its last key.
+type Part<K, T> = (K, List<K, T>);
+type Chunk<K, V> = List<K, V>;
+type Section<K, V> = List<K, Chunk<K, V>>;
 /// The indices of a section, of a chunk in that section, and of an entry in that chunk. The end of
 /// the map is the start of the section after the last one.
 type Position = (usize, usize, usize);
@@ -49,7 +54,7 @@ type Position = (usize, usize, usize);
 /// A sorted map whose clones share unchanged entries. Its methods work like those of `BTreeMap`.
 pub struct SharedMap<K, V> {
     /// The entries in key order. No section or chunk is empty.
-    sections: Arc<Vec<Section<K, V>>>,
+    sections: List<K, Section<K, V>>,
     len: usize,
 }
 
@@ -96,21 +101,20 @@ impl<K, V> SharedMap<K, V> {
 
     /// Returns the entry at a position, or `None` at the end of the map.
     fn entry_at(&self, (section, chunk, entry): Position) -> Option<&(K, V)> {
-        Some(&self.sections.get(section)?[chunk][entry])
+        Some(&self.sections.get(section)?.1[chunk].1[entry])
     }
 
     /// Returns the position of the first entry whose key is not `is_before` the wanted one.
     fn partition_point(&self, is_before: impl Fn(&K) -> bool) -> Position {
         #[cfg(test)]
         VISITS.set(VISITS.get() + 1);
-        let ends_before = |chunk: &Chunk<K, V>| is_before(&chunk[chunk.len() - 1].0);
-        let section = (self.sections).partition_point(|it| ends_before(&it[it.len() - 1]));
-        let Some(chunks) = self.sections.get(section) else {
+        let section = self.sections.partition_point(|(last, _)| is_before(last));
+        let Some((_, chunks)) = self.sections.get(section) else {
             return (section, 0, 0);
         };
         // The last chunk is known not to end before the key.
-        let chunk = chunks[..chunks.len() - 1].partition_point(ends_before);
-        let entry = chunks[chunk].partition_point(|(key, _)| is_before(key));
+        let chunk = chunks[..chunks.len() - 1].partition_point(|(last, _)| is_before(last));
+        let entry = chunks[chunk].1.partition_point(|(key, _)| is_before(key));
         (section, chunk, entry)
     }
 
@@ -167,7 +171,7 @@ impl<K, V> SharedMap<K, V> {
         }
         // Most groups are small and end in the same chunk, which saves the second search.
         let (section, chunk, entry) = start;
-        let rest = &self.sections[section][chunk][entry..];
+        let rest = &self.sections[section].1[chunk].1[entry..];
         let end = match rest.iter().take(SMALL_GROUP).position(|it| !is_member(it)) {
             Some(len) => (section, chunk, entry + len),
             None => self.partition_point(|key| locate(key) <= wanted),
@@ -177,12 +181,12 @@ impl<K, V> SharedMap<K, V> {
 }
 
 impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
-    fn section_mut(&mut self, section: usize) -> &mut Vec<Chunk<K, V>> {
-        Arc::make_mut(&mut Arc::make_mut(&mut self.sections)[section])
+    fn section_mut(&mut self, section: usize) -> &mut Vec<Part<K, V>> {
+        Arc::make_mut(&mut Arc::make_mut(&mut self.sections)[section].1)
     }
 
     fn value_mut(&mut self, (section, chunk, entry): Position) -> &mut V {
-        &mut Arc::make_mut(&mut self.section_mut(section)[chunk])[entry].1
+        &mut Arc::make_mut(&mut self.section_mut(section)[chunk].1)[entry].1
     }
 
     pub fn get_mut<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<&mut V>
@@ -208,8 +212,8 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
     /// [`Self::get_mut`] if only a few values change.
     pub fn values_mut(&mut self) -> impl Iterator<Item = &mut V> {
         let sections = Arc::make_mut(&mut self.sections).iter_mut();
-        let chunks = sections.flat_map(|section| Arc::make_mut(section).iter_mut());
-        chunks.flat_map(|chunk| Arc::make_mut(chunk).iter_mut().map(|(_, value)| value))
+        let chunks = sections.flat_map(|(_, section)| Arc::make_mut(section).iter_mut());
+        chunks.flat_map(|(_, chunk)| Arc::make_mut(chunk).iter_mut().map(|(_, value)| value))
     }
 
     pub fn insert(&mut self, key: K, value: V) -> Option<V> {
@@ -225,15 +229,17 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
     fn insert_at(&mut self, (mut section, mut chunk, entry): Position, key: K, value: V) {
         let sections = Arc::make_mut(&mut self.sections);
         if sections.is_empty() {
-            *sections = vec![Arc::default()];
+            *sections = vec![(key.clone(), Arc::default())];
         } else if section == sections.len() {
             section -= 1;
-            chunk = sections[section].len();
+            chunk = sections[section].1.len();
         }
-        let chunks = Arc::make_mut(&mut sections[section]);
-        let (chunk, entry) = make_room(chunks, chunk, entry);
-        reserve_one(&mut chunks[chunk]).insert(entry, (key, value));
-        if chunks.len() > SECTION {
+        let chunks = Arc::make_mut(&mut sections[section].1);
+        let (chunk, entry) = make_room(chunks, (chunk, entry), &key, CHUNK);
+        reserve_one(&mut chunks[chunk].1).insert(entry, (key, value));
+        update_last_key(&mut chunks[chunk]);
+        update_last_key(&mut sections[section]);
+        if sections[section].1.len() > SECTION {
             split(sections, section);
         }
         self.len += 1;
@@ -249,14 +255,14 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
 
     fn remove_at(&mut self, (section, chunk, entry): Position) -> V {
         let sections = Arc::make_mut(&mut self.sections);
-        let chunks = Arc::make_mut(&mut sections[section]);
-        let entries = Arc::make_mut(&mut chunks[chunk]);
+        let chunks = Arc::make_mut(&mut sections[section].1);
+        let entries = Arc::make_mut(&mut chunks[chunk].1);
         let (_, value) = entries.remove(entry);
         if entries.capacity() > entries.len() + 2 * GROWTH {
             entries.shrink_to_fit();
         }
-        merge_if_small(chunks, chunk, CHUNK);
-        merge_if_small(sections, section, SECTION);
+        after_removal(chunks, chunk, CHUNK);
+        after_removal(sections, section, SECTION);
         self.len -= 1;
         value
     }
@@ -270,28 +276,29 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
     }
 }
 
-/// Returns the indices of a chunk that is not full and of an entry in it, which are equivalent to
+/// Returns the indices of a chunk with room for `key` and of an entry in it, which are equivalent to
 /// the given ones.
-fn make_room<T: Clone>(
-    chunks: &mut Vec<Arc<Vec<T>>>,
-    chunk: usize,
-    entry: usize,
+fn make_room<K: Ord + Clone, V: Clone>(
+    chunks: &mut Vec<Part<K, V>>,
+    (chunk, entry): (usize, usize),
+    key: &K,
+    max_len: usize,
 ) -> (usize, usize) {
     if chunk == chunks.len() {
         // Keys that arrive in order fill one chunk after another.
         return match chunks.last() {
-            Some(last) if last.len() < CHUNK => (chunk - 1, last.len()),
+            Some((_, last)) if last.len() < max_len => (chunk - 1, last.len()),
             _ => {
-                chunks.push(Arc::default());
+                chunks.push((key.clone(), Arc::default()));
                 (chunk, 0)
             }
         };
     }
-    if chunks[chunk].len() < CHUNK {
+    if chunks[chunk].1.len() < max_len {
         return (chunk, entry);
     }
     split(chunks, chunk);
-    match entry.checked_sub(chunks[chunk].len()) {
+    match entry.checked_sub(chunks[chunk].1.len()) {
         Some(entry) => (chunk + 1, entry),
         None => (chunk, entry),
     }
@@ -313,38 +320,59 @@ fn reserve_one<T: Clone>(chunk: &mut Arc<Vec<T>>) -> &mut Vec<T> {
     entries
 }
 
-/// Splits a chunk or a section in half.
-fn split<T: Clone>(parts: &mut Vec<Arc<Vec<T>>>, index: usize) {
-    let middle = parts[index].len() / 2;
-    let first = Arc::make_mut(&mut parts[index]);
-    let second = first.split_off(middle);
-    first.shrink_to_fit();
-    parts.insert(index + 1, Arc::new(second));
+/// Returns a chunk or a section with the given items, of which there must be at least one.
+fn new_part<K: Clone, T>(items: Vec<(K, T)>) -> Part<K, T> {
+    (items[items.len() - 1].0.clone(), Arc::new(items))
 }
 
-/// Removes a chunk or a section if it is empty, and merges it with a neighbor if both are small. This
-/// keeps the number of parts proportional to the number of entries.
-fn merge_if_small<T: Clone>(parts: &mut Vec<Arc<Vec<T>>>, index: usize, max_len: usize) {
-    if parts[index].is_empty() {
+/// Corrects the last key of a chunk or a section whose items have changed.
+fn update_last_key<K: Ord + Clone, T>((last, items): &mut Part<K, T>) {
+    if let Some((key, _)) = items.last()
+        && *key != *last
+    {
+        last.clone_from(key);
+    }
+}
+
+/// Splits a chunk or a section in half.
+fn split<K: Ord + Clone, T: Clone>(parts: &mut Vec<Part<K, T>>, index: usize) {
+    let middle = parts[index].1.len() / 2;
+    let first = Arc::make_mut(&mut parts[index].1);
+    let second = first.split_off(middle);
+    first.shrink_to_fit();
+    update_last_key(&mut parts[index]);
+    parts.insert(index + 1, new_part(second));
+}
+
+/// Updates a chunk or a section that has lost an item. Removes it if it is empty, and merges it with
+/// a neighbor if both are small. This keeps the number of parts proportional to the number of entries.
+fn after_removal<K: Ord + Clone, T: Clone>(
+    parts: &mut Vec<Part<K, T>>,
+    index: usize,
+    max_len: usize,
+) {
+    if parts[index].1.is_empty() {
         parts.remove(index);
         return;
     }
+    update_last_key(&mut parts[index]);
     let is_small_pair = |first: &usize| {
         let second = parts.get(first + 1);
-        second.is_some_and(|second| parts[*first].len() + second.len() <= max_len / 2)
+        second.is_some_and(|(_, second)| parts[*first].1.len() + second.len() <= max_len / 2)
     };
     if let Some(first) = (index.saturating_sub(1)..=index).find(is_small_pair) {
-        let second = Arc::unwrap_or_clone(parts.remove(first + 1));
-        Arc::make_mut(&mut parts[first]).extend(second);
+        let (last, second) = parts.remove(first + 1);
+        parts[first].0 = last;
+        Arc::make_mut(&mut parts[first].1).extend(Arc::unwrap_or_clone(second));
     }
 }
 
 /// Divides `items` into chunks or sections of `max_len` items. The last one can be shorter.
-fn divide<T>(items: Vec<T>, max_len: usize) -> Vec<Arc<Vec<T>>> {
+fn divide<K: Clone, T>(items: Vec<(K, T)>, max_len: usize) -> Vec<Part<K, T>> {
     let count = items.len().div_ceil(max_len);
     let mut items = items.into_iter();
     let parts = (0..count).map(|_| items.by_ref().take(max_len).collect::<Vec<_>>());
-    parts.map(Arc::new).collect()
+    parts.map(new_part).collect()
 }
 
 impl<K: Ord + Clone, V: Clone + PartialEq> SharedMap<K, V> {
@@ -422,7 +450,7 @@ impl<K: Borrow<Q>, Q: Ord + ?Sized, V> Index<&Q> for SharedMap<K, V> {
 }
 
 /// If a key occurs more than once, its last value is kept.
-impl<K: Ord, V> FromIterator<(K, V)> for SharedMap<K, V> {
+impl<K: Ord + Clone, V> FromIterator<(K, V)> for SharedMap<K, V> {
     fn from_iter<I: IntoIterator<Item = (K, V)>>(entries: I) -> Self {
         let mut entries: Vec<_> = entries.into_iter().collect();
         entries.sort_by(|a, b| a.0.cmp(&b.0));
@@ -440,7 +468,7 @@ impl<K: Ord, V> FromIterator<(K, V)> for SharedMap<K, V> {
     }
 }
 
-impl<K: Ord, V, const N: usize> From<[(K, V); N]> for SharedMap<K, V> {
+impl<K: Ord + Clone, V, const N: usize> From<[(K, V); N]> for SharedMap<K, V> {
     fn from(entries: [(K, V); N]) -> Self {
         entries.into_iter().collect()
     }
@@ -466,7 +494,9 @@ impl<K: Serialize, V: Serialize> Serialize for SharedMap<K, V> {
     }
 }
 
-impl<'de, K: Deserialize<'de> + Ord, V: Deserialize<'de>> Deserialize<'de> for SharedMap<K, V> {
+impl<'de, K: Deserialize<'de> + Ord + Clone, V: Deserialize<'de>> Deserialize<'de>
+    for SharedMap<K, V>
+{
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let entries = std::collections::BTreeMap::<K, V>::deserialize(deserializer)?;
         Ok(entries.into_iter().collect())

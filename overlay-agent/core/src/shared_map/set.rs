@@ -118,7 +118,7 @@ impl<T: fmt::Debug> fmt::Debug for SharedSet<T> {
     }
 }
 
-impl<T: Ord> FromIterator<T> for SharedSet<T> {
+impl<T: Ord + Clone> FromIterator<T> for SharedSet<T> {
     fn from_iter<I: IntoIterator<Item = T>>(items: I) -> Self {
         Self(items.into_iter().map(|item| (item, ())).collect())
     }

@@ -56,9 +56,13 @@ proptest! {
             assert!(map.range(first..=last).eq(model.range(first..=last)));
             assert!(map.group(2, |key| key / 8).eq(model.range(16..24)));
             assert!(map.group(key / 2, |key| key / 2).eq(model.range((key & !1)..=(key | 1))));
-            for section in map.sections.iter() {
+            for (last, section) in map.sections.iter() {
                 assert!((1..=SECTION).contains(&section.len()));
-                assert!(section.iter().all(|it| (1..=CHUNK).contains(&it.len())));
+                assert_eq!(*last, section[section.len() - 1].0);
+                for (last, chunk) in section.iter() {
+                    assert!((1..=CHUNK).contains(&chunk.len()));
+                    assert_eq!(*last, chunk[chunk.len() - 1].0);
+                }
             }
             assert_eq!(to_model(&before.0), before.1);
             assert_diff(&before, &now);
@@ -100,8 +104,8 @@ fn change_after_a_clone_leaves_the_chunks_of_other_sections_untouched() {
     old.extend((0..1000).map(|key| (key * 2, ())));
     let mut new = old.clone();
     new.insert(501, ());
-    let chunks = old.sections.iter().flat_map(|section| section.iter());
-    let counted_twice = chunks.filter(|it| Arc::strong_count(it) > 1).count();
+    let chunks = old.sections.iter().flat_map(|(_, section)| section.iter());
+    let counted_twice = chunks.filter(|it| Arc::strong_count(&it.1) > 1).count();
     assert!(counted_twice < SECTION, "{counted_twice}");
     for key in 0..2000 {
         new.remove(&key);
@@ -115,5 +119,5 @@ fn insertion_into_a_shared_chunk_leaves_no_spare_capacity() {
     let old = SharedMap::from([(1, ()), (3, ())]);
     let mut new = old.clone();
     new.insert(2, ());
-    assert_eq!((old.len(), new.sections[0][0].capacity()), (2, 3));
+    assert_eq!((old.len(), new.sections[0].1[0].1.capacity()), (2, 3));
 }
