@@ -25,11 +25,13 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, ser::SerializeMap 
 
 pub use self::{diff::Difference, iter::Iter, set::SharedSet};
 
-/// The largest number of entries in a chunk. Tests use small chunks, so that small tables have
-/// several of them.
+/// The usual limit for the number of entries in a chunk. Tests use small chunks, so that small tables
+/// have several of them.
 const CHUNK: usize = if cfg!(test) { 4 } else { 128 };
 /// The largest number of chunks in a section.
-const SECTION: usize = if cfg!(test) { 4 } else { 64 };
+const SECTION: usize = if cfg!(test) { 4 } else { 32 };
+/// The largest number of entries at which a map can afford the memory for shorter chunks.
+const SMALL_MAP: usize = 16_384;
 /// The number of entries by which a chunk's allocation grows. Doubling would waste too much memory.
 const GROWTH: usize = 4;
 /// The number of entries that [`SharedMap::group`] scans before it searches for a group's end.
@@ -93,6 +95,21 @@ impl<K, V> SharedMap<K, V> {
 
     pub fn values(&self) -> impl Iterator<Item = &V> + Clone {
         self.iter().map(|(_, value)| value)
+    }
+
+    /// Returns the number of entries at which a chunk is full, in a map of `len` entries.
+    ///
+    /// Copying or freeing a list costs a cache miss for each pointer in it. Chunks are therefore
+    /// short if their entries own memory. Tiny entries get long chunks, which need fewer pointers.
+    const fn chunk_len(len: usize) -> usize {
+        if cfg!(test) {
+            return CHUNK;
+        }
+        match std::mem::needs_drop::<(K, V)>() {
+            true if len <= SMALL_MAP => CHUNK / 4,
+            false if size_of::<(K, V)>() <= size_of::<u64>() => CHUNK * 4,
+            _ => CHUNK,
+        }
     }
 
     fn iter_between(&self, next: Position, end: Position) -> Iter<'_, K, V> {
@@ -235,7 +252,7 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
             chunk = sections[section].1.len();
         }
         let chunks = Arc::make_mut(&mut sections[section].1);
-        let (chunk, entry) = make_room(chunks, (chunk, entry), &key, CHUNK);
+        let (chunk, entry) = make_room(chunks, (chunk, entry), &key, Self::chunk_len(self.len));
         reserve_one(&mut chunks[chunk].1).insert(entry, (key, value));
         update_last_key(&mut chunks[chunk]);
         update_last_key(&mut sections[section]);
@@ -261,7 +278,7 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
         if entries.capacity() > entries.len() + 2 * GROWTH {
             entries.shrink_to_fit();
         }
-        after_removal(chunks, chunk, CHUNK);
+        after_removal(chunks, chunk, Self::chunk_len(self.len));
         after_removal(sections, section, SECTION);
         self.len -= 1;
         value
@@ -461,9 +478,10 @@ impl<K: Ord + Clone, V> FromIterator<(K, V)> for SharedMap<K, V> {
             }
             is_same_key
         });
+        let len = entries.len();
         Self {
-            len: entries.len(),
-            sections: Arc::new(divide(divide(entries, CHUNK), SECTION)),
+            len,
+            sections: Arc::new(divide(divide(entries, Self::chunk_len(len)), SECTION)),
         }
     }
 }
