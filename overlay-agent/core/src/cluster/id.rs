@@ -1,6 +1,6 @@
 //! Identifiers of clusters, nodes, epochs and agent runs.
 
-use std::{fmt, str::FromStr};
+use std::{cmp::Ordering, fmt, str::FromStr};
 
 use data_encoding::HEXLOWER;
 use ed25519_dalek::VerifyingKey;
@@ -19,7 +19,7 @@ pub struct IdError {
 macro_rules! id {
     ($(#[$doc:meta])* $name:ident, $what:literal) => {
         $(#[$doc])*
-        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+        #[derive(Clone, Copy, PartialEq, Eq, Hash)]
         pub struct $name([u8; 16]);
 
         impl $name {
@@ -29,6 +29,22 @@ macro_rules! id {
 
             pub const fn as_bytes(&self) -> &[u8; 16] {
                 &self.0
+            }
+        }
+
+        /// The order is that of the bytes. Comparing them as integers avoids a call to `memcmp` in
+        /// each step of a search.
+        impl Ord for $name {
+            #[inline]
+            fn cmp(&self, other: &Self) -> Ordering {
+                u128::from_be_bytes(self.0).cmp(&u128::from_be_bytes(other.0))
+            }
+        }
+
+        impl PartialOrd for $name {
+            #[inline]
+            fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+                Some(self.cmp(other))
             }
         }
 
@@ -164,6 +180,17 @@ mod tests {
         let bytes = postcard::to_stdvec(&id).expect("encodes");
         assert_eq!(bytes.len(), 16);
         assert_eq!(postcard::from_bytes(&bytes), Ok(id));
+    }
+
+    #[test]
+    fn ids_are_ordered_like_their_bytes() {
+        let ids = [
+            b"0000000000000001",
+            b"0000000100000000",
+            b"1000000000000000",
+        ];
+        let [first, second, third] = ids.map(|it| NodeId::from_bytes(*it));
+        assert!(first < second && second < third);
     }
 
     #[test]
