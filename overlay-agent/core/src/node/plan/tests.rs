@@ -205,6 +205,20 @@ fn unchanged_endpoint_lists_are_reused() {
 }
 
 #[test]
+fn topology_does_not_look_up_the_unchanged_endpoints_of_a_node() {
+    use crate::shared_map::VISITS;
+
+    let (view, local) = (view(), [local(BLUE, 9)]);
+    let records: Vec<_> = (10..70).map(|host| announced(BLUE, 2, host)).collect();
+    let (before, after) = (accept(&records[1..]), accept(&records));
+    let mut topology = topology::PeerTopology::new(&view, &local, &before);
+    let visits = VISITS.get();
+    topology.update(&view, &local, &after);
+    assert!(VISITS.get() - visits < 30);
+    assert_eq!(topology.endpoints().len(), records.len());
+}
+
+#[test]
 fn network_without_local_endpoint_adds_no_peer() {
     let plan = plan(&[local(GREEN, 1)], &[announced(BLUE, 2, 1)]);
     assert!(plan.peers.is_empty() && plan.remote_endpoints.is_empty());

@@ -127,29 +127,42 @@ impl PeerTopology {
         };
         let old = std::mem::replace(&mut self.inputs, new);
         let nodes = old.changed_nodes(&self.inputs);
-        // A node can take over the peer index of another, so all removals must come first.
-        for &node in &nodes {
-            let Some((index, _, endpoints)) = old.derive(node) else {
+        // A node can take over the peer index of another, so all removals must come before the nodes
+        // that have a new index.
+        let mut added = Vec::new();
+        for node in nodes {
+            let Some((index, _, before)) = old.derive(node) else {
+                added.push(node);
                 continue;
             };
             let kept = self.inputs.derive(node).filter(|(new, ..)| *new == index);
-            if kept.is_none() {
+            let after = if let Some((_, peer, after)) = kept {
+                self.set_peer(index, node, peer);
+                after
+            } else {
                 self.peers.remove(&index);
                 self.encrypted_peers.remove(&index);
-            }
-            let kept = kept.map(|(.., endpoints)| endpoints).unwrap_or_default();
-            for endpoint in missing_from(&kept, &endpoints) {
+                added.push(node);
+                Vec::new()
+            };
+            for endpoint in missing_from(&after, &before) {
                 self.endpoints.remove(endpoint);
             }
+            self.endpoints
+                .extend(missing_from(&before, &after).cloned());
         }
-        for node in nodes {
+        for node in added {
             if let Some((index, peer, endpoints)) = self.inputs.derive(node) {
-                let member = peer.is_encrypted.then_some(RotationMember { node });
-                self.encrypted_peers.set(index, member);
-                self.peers.set(index, Some(peer));
+                self.set_peer(index, node, peer);
                 self.endpoints.extend(endpoints);
             }
         }
+    }
+
+    fn set_peer(&mut self, index: PeerIndex, node: NodeId, peer: TopologyPeer) {
+        let member = peer.is_encrypted.then_some(RotationMember { node });
+        self.encrypted_peers.set(index, member);
+        self.peers.set(index, Some(peer));
     }
 
     /// Returns the peers. An endpoint change that leaves the shared networks as they are does not
