@@ -167,8 +167,8 @@ impl NodeMachine {
             self.restored_owners.insert(owner);
         }
         self.unleased_owners.remove(&owner);
-        let mut addresses = addresses(self.accepted.endpoints_of(&owner));
-        if addresses.any(|(vni, address)| !self.view.is_leased_to(&owner, vni, address)) {
+        let endpoints = self.accepted.endpoints_of(&owner);
+        if !self.view.are_leased_to(&owner, addresses(endpoints)) {
             self.unleased_owners.insert(owner);
         }
     }

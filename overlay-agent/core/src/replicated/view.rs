@@ -451,10 +451,20 @@ impl ClusterView {
 
     /// Whether `address` in `network` is in a block that is leased to `holder`.
     pub fn is_leased_to(&self, holder: &NodeId, network: Vni, address: IpAddr) -> bool {
-        self.leases
-            .get(holder)
-            .and_then(|leases| leases.get(&network))
-            .is_some_and(|blocks| blocks.iter().any(|block| block.contains(&address)))
+        self.are_leased_to(holder, [(network, address)])
+    }
+
+    /// Whether all `addresses` are in blocks that are leased to `holder`.
+    pub fn are_leased_to(
+        &self,
+        holder: &NodeId,
+        addresses: impl IntoIterator<Item = (Vni, IpAddr)>,
+    ) -> bool {
+        let leases = self.leases.get(holder);
+        addresses.into_iter().all(|(network, address)| {
+            let blocks = leases.and_then(|leases| leases.get(&network));
+            blocks.is_some_and(|blocks| blocks.iter().any(|block| block.contains(&address)))
+        })
     }
 
     /// Applies an update. A rejected update changes nothing.
