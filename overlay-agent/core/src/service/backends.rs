@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 pub use self::selected::SelectedBackends;
 use self::{
     matching::{Query, Selectors, Term},
-    selected::Entry,
+    selected::{Entry, is_drained},
 };
 use super::{
     readiness::{EndpointKey, EndpointReadiness},
@@ -105,6 +105,8 @@ pub struct ServiceBackends {
     /// kind of its data paths.
     peers: SharedMap<NodeId, ViewPeer>,
     hosted: BTreeMap<Vni, Option<PathKind>>,
+    /// The drained nodes among `peers`. This saves a search of all members for each backend.
+    drained_nodes: BTreeSet<NodeId>,
 }
 
 /// The number of terms that a node may always gain before all its backends are selected again.
@@ -412,7 +414,9 @@ impl ServiceBackends {
         for id in std::mem::take(&mut self.stale_services) {
             let found = self.selected.get(&id).filter(|_| hosted.contains(&id.0));
             let parts = found.map(|(service, backends)| {
-                selection::desired_services(service, &self.assess(view, service, backends))
+                let is_node_drained = |node: &NodeId| self.drained_nodes.contains(node);
+                let assessed = self.assess_with(view, service, backends, is_node_drained);
+                selection::desired_services(service, &assessed)
             });
             self.desired.set(id, parts.unwrap_or_default());
         }
@@ -424,6 +428,10 @@ impl ServiceBackends {
         let peers = std::mem::replace(&mut self.peers, view.peers.clone());
         for peer in peers.diff(&view.peers) {
             self.invalidate_node(peer.key);
+            match peer.new.is_some_and(is_drained) {
+                true => self.drained_nodes.insert(*peer.key),
+                false => self.drained_nodes.remove(peer.key),
+            };
         }
         let new = hosted.iter().map(|it| (*it, path_kind(view, *it)));
         let old = std::mem::replace(&mut self.hosted, new.collect());

@@ -6,10 +6,10 @@ use overlay_ebpf::abi::Vni;
 
 use super::Backend;
 use crate::{
-    cluster::member::Availability,
+    cluster::{id::NodeId, member::Availability},
     dataplane::routing::service_table::{NetworkAddress, ServiceId},
     probe::PathId,
-    replicated::view::ClusterView,
+    replicated::view::{ClusterView, ViewPeer},
     service::{
         drain::{Drain, DrainKey},
         index::ServiceIndex,
@@ -34,6 +34,10 @@ pub(super) struct Entry {
     pub service: Arc<ClusterService>,
     /// Sorted by node.
     pub backends: Arc<Vec<Backend>>,
+}
+
+pub(super) fn is_drained(peer: &ViewPeer) -> bool {
+    peer.availability == Availability::Drain
 }
 
 impl SelectedBackends {
@@ -83,6 +87,18 @@ impl SelectedBackends {
         service: &ClusterService,
         backends: impl IntoIterator<Item = &'a Backend>,
     ) -> Vec<AssessedBackend<'a>> {
+        let is_node_drained = |node: &NodeId| view.peers.get(node).is_some_and(is_drained);
+        self.assess_with(view, service, backends, is_node_drained)
+    }
+
+    /// Like [`Self::assess`], for a caller that knows which nodes are drained.
+    pub(super) fn assess_with<'a>(
+        &self,
+        view: &ClusterView,
+        service: &ClusterService,
+        backends: impl IntoIterator<Item = &'a Backend>,
+        is_node_drained: impl Fn(&NodeId) -> bool,
+    ) -> Vec<AssessedBackend<'a>> {
         let drains = self.index.drains();
         let assess = |backend: &'a Backend| {
             let path = || super::path_to(view, service.network, backend.node);
@@ -93,14 +109,14 @@ impl SelectedBackends {
                     service: service.name.clone(),
                 })
             };
-            let (peer, readiness) = (view.peers.get(&backend.node), backend.readiness.as_deref());
+            let readiness = backend.readiness.as_deref();
             AssessedBackend {
                 backend,
                 is_unreachable: !self.unreachable.is_empty()
                     && path().is_some_and(|path| self.unreachable.contains(&path)),
                 is_drained: !drains.is_empty()
                     && drain().is_some_and(|drain| drain.matches(&Drain::of(backend))),
-                is_node_drained: peer.is_some_and(|it| it.availability == Availability::Drain),
+                is_node_drained: is_node_drained(&backend.node),
                 runtime: readiness.map(|it| it.runtime).unwrap_or_default(),
                 faults: readiness.and_then(|it| it.faults.get(&service.name)),
             }
