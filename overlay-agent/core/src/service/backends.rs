@@ -122,6 +122,14 @@ struct NodeEntry {
     /// The services that have a backend on the node, sorted by network. Their attributes may be
     /// outdated.
     services: Box<[Arc<ClusterService>]>,
+    /// For each of `services`, the [`mac_filter`] of its backends on the node.
+    mac_filters: Box<[u16]>,
+}
+
+/// Returns a Bloom filter of `macs`. Two sets whose filters share no bit have no address in common.
+fn mac_filter(macs: impl Iterator<Item = MacAddr>) -> u16 {
+    let hashes = macs.map(|mac| mac.0.into_iter().fold(0, u8::wrapping_add));
+    hashes.fold(0, |filter, hash| filter | (1 << (hash % 16)))
 }
 
 impl Deref for ServiceBackends {
@@ -309,8 +317,25 @@ impl ServiceBackends {
             }
         }
         let earlier = self.nodes.remove(&node).unwrap_or_default();
-        let mut services = Vec::new();
-        for service in earlier.services.into_vec() {
+        // The loop must visit the services that have a covered backend. It visits all services if the
+        // list may be outdated, or if one that has selected a candidate is already in the list.
+        let is_listed = |id: &ServiceId| {
+            let found = self.get(id);
+            found.is_some_and(|(_, all)| !range_of(node, all).is_empty())
+        };
+        let wanted = match covered {
+            Some(keys) if !self.stale_nodes.contains(&node) && !selected.keys().any(is_listed) => {
+                mac_filter(keys.iter().map(|(_, mac)| *mac))
+            }
+            _ => u16::MAX,
+        };
+        let mut services: Vec<(Arc<ClusterService>, u16)> = Vec::new();
+        let listed = earlier.services.into_vec().into_iter();
+        for (service, filter) in listed.zip(earlier.mac_filters) {
+            if filter & wanted == 0 {
+                services.push((service, filter));
+                continue;
+            }
             let id = service.id();
             let Some(covered) = covered else {
                 selected.entry(id).or_default();
@@ -324,14 +349,17 @@ impl ServiceBackends {
                 backends.extend(own.iter().filter(|it| !is_covered(it)).cloned());
                 backends.sort_by_key(|it| it.mac);
             } else {
-                services.push(service);
+                services.push((service, filter));
             }
         }
         for (id, backends) in selected {
-            services.extend(index.get(&id).filter(|_| !backends.is_empty()).cloned());
+            if let Some(service) = index.get(&id).filter(|_| !backends.is_empty()) {
+                let at = services.partition_point(|(it, _)| it.network <= service.network);
+                let filter = mac_filter(backends.iter().map(|it| it.mac));
+                services.insert(at, (service.clone(), filter));
+            }
             self.set_backends(&id, node, backends);
         }
-        services.sort_by_key(|it| it.network);
 
         let mut terms = Vec::from_iter(terms);
         let mut used_terms = terms.len();
@@ -347,10 +375,12 @@ impl ServiceBackends {
             }
         }
         if !terms.is_empty() {
+            let (services, mac_filters): (Vec<_>, Vec<_>) = services.into_iter().unzip();
             let entry = NodeEntry {
                 terms: terms.into(),
                 used_terms,
                 services: services.into(),
+                mac_filters: mac_filters.into(),
             };
             self.nodes.insert(node, entry);
         }

@@ -177,6 +177,34 @@ fn terms_of_replaced_endpoints_do_not_accumulate() {
     assert_eq!(full_selections, 100 / (1 + MIN_SPARE_TERMS));
 }
 
+#[test]
+fn changed_endpoint_does_not_look_up_every_service_of_its_node() {
+    use crate::shared_map::VISITS;
+
+    let name = |number: u8| format!("web-{number}");
+    let endpoint = |number: u8, service: u8| {
+        let mut endpoint = candidate(2, &name(service));
+        endpoint.backend.mac = MacAddr([2, 0, 0, 0, 0, number]);
+        endpoint
+    };
+    let mut view = testing::view();
+    for number in 1..=64 {
+        write(&mut view, &name(number), number, &[]);
+    }
+    let mut services = ServiceBackends::default();
+    services.sync_with_view(&view);
+    services.select_on(id(2), (1..=64).map(|it| endpoint(it, it)));
+    let covered = BTreeSet::from([(vni(BLUE), endpoint(7, 7).backend.mac)]);
+    // The endpoint leaves, returns, and then joins the service of another endpoint.
+    for (service, max_visits) in [(None, 32), (Some(7), 32), (Some(8), 128)] {
+        let (changed, visits) = (service.map(|it| endpoint(7, it)), VISITS.get());
+        services.select_among(id(2), Some(&covered), changed.into_iter());
+        assert!(VISITS.get() - visits < max_visits);
+        let backends = services.backends_on(id(2)).count();
+        assert_eq!(backends, 63 + usize::from(service.is_some()));
+    }
+}
+
 /// Selects the backends of nodes that have one endpoint each.
 fn select(
     services: &mut ServiceBackends,
