@@ -2,13 +2,10 @@
 
 use std::net::IpAddr;
 
-use overlay_ebpf::abi::{Address, AddressKey, BackendKey, Ip, Service};
+use overlay_ebpf::abi::{AddressKey, BackendKey, Ip, Service};
 use sha2::{Digest as _, Sha256};
 
-use crate::{
-    dataplane::{routing::DesiredService, step::mapped_ip},
-    shared_map::SharedMap,
-};
+use crate::dataplane::{routing::DesiredService, step::mapped_ip};
 
 /// The backends of one service address. Both lists are sorted in the order that the BPF programs'
 /// search requires.
@@ -21,12 +18,12 @@ pub struct BackendList {
 }
 
 impl BackendList {
-    /// Selects the service's backends that are in the IP family of `address` and that have an
-    /// entry in `addresses`, which means that this node can reach them.
+    /// Selects the service's backends that are in the IP family of `address` and that this node
+    /// can reach.
     pub fn new(
         service: &DesiredService,
         address: IpAddr,
-        addresses: &SharedMap<AddressKey, Address>,
+        is_reachable: impl Fn(&AddressKey) -> bool,
     ) -> Self {
         let reachable = |backends: &[IpAddr]| {
             let backends = backends.iter().copied();
@@ -34,7 +31,7 @@ impl BackendList {
             let mut backends: Vec<_> = of_family.map(mapped_ip).collect();
             backends.retain(|backend| {
                 let (vni, address) = (service.vni.get(), backend.bytes);
-                addresses.contains_key(&AddressKey { vni, address })
+                is_reachable(&AddressKey { vni, address })
             });
             backends.sort_unstable_by_key(|backend| *backend.words());
             backends.dedup();

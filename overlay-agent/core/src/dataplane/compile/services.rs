@@ -102,14 +102,26 @@ fn flag_networks(routing: &Routing, maps: &mut MapEntries) {
 
 /// Returns `None` if the caller must recompile all services.
 fn recompile_affected(old: &Inputs, new: &Inputs, tables: &mut Tables<'_>) -> Option<()> {
-    let affected = old.affected(new)?;
-    for part in affected.iter().flat_map(|it| old.parts_at(*it)) {
-        tables.remove(part, &old.backends(part));
+    let toggled = old.toggled_addresses(new);
+    let affected = old.affected(new, &toggled)?;
+    // All removals come first, because they can make room for the additions.
+    let mut still_reachable = Vec::with_capacity(affected.len());
+    for address in &affected {
+        let parts: Vec<_> = old.parts_at(*address).collect();
+        // The installed lists contain only backends that were reachable in `old`.
+        let mut reachable = tables.active_backends(&parts);
+        for part in parts {
+            tables.remove(part, &old.backends(part, &reachable));
+        }
+        reachable.retain(|it| toggled.binary_search(it).is_err());
+        still_reachable.push(reachable);
     }
-    for part in affected.iter().flat_map(|it| new.parts_at(*it)) {
-        let value = tables.add(part, &new.backends(part))?;
-        let hint = part.fragment_hint();
-        hint.map_or(Some(()), |key| tables.add_hint(key, value).then_some(()))?;
+    for (address, reachable) in affected.into_iter().zip(still_reachable) {
+        for part in new.parts_at(address) {
+            let value = tables.add(part, &new.backends(part, &reachable))?;
+            let hint = part.fragment_hint();
+            hint.map_or(Some(()), |key| tables.add_hint(key, value).then_some(()))?;
+        }
     }
     // The overlay's own services displace ClusterIP services.
     (tables.maps.services.len() <= tables.limits.ports).then_some(())
@@ -151,7 +163,7 @@ fn fill<'a>(inputs: &'a Inputs, tables: &mut Tables<'_>, keeps_draining: bool) -
     tables.list_users.clear();
     let (mut omitted, mut hints) = (Omitted::default(), Vec::new());
     for part in inputs.parts() {
-        let mut list = inputs.backends(part);
+        let mut list = inputs.backends(part, &[]);
         if !keeps_draining {
             list.draining.clear();
         }

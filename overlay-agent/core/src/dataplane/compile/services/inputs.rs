@@ -80,12 +80,28 @@ impl Inputs {
         parts.filter(|part| self.is_served(part))
     }
 
-    pub fn backends(&self, part: Part<'_>) -> BackendList {
-        BackendList::new(part.service, part.address, &self.addresses)
+    /// Returns the reachable backends of a part. `reachable` is a sorted list of addresses that are
+    /// known to be reachable, which saves their lookups in the much larger `addresses` map.
+    pub fn backends(&self, part: Part<'_>, reachable: &[AddressKey]) -> BackendList {
+        BackendList::new(part.service, part.address, |key| {
+            reachable.binary_search(key).is_ok() || self.addresses.contains_key(key)
+        })
+    }
+
+    /// Returns the sorted addresses that are reachable in only one of the two inputs, or none if
+    /// `new` has no services.
+    pub fn toggled_addresses(&self, new: &Self) -> Vec<AddressKey> {
+        if new.tables().all(|(table, _)| table.is_empty()) {
+            return Vec::new();
+        }
+        let changed = self.addresses.diff(&new.addresses);
+        let toggled = changed.filter(|it| it.old.is_some() != it.new.is_some());
+        toggled.map(|it| *it.key).collect()
     }
 
     /// Returns the service addresses whose entries may differ in `new`, or `None` if any may.
-    pub fn affected(&self, new: &Self) -> Option<BTreeSet<NetworkAddress>> {
+    /// `toggled` must be the result of [`Self::toggled_addresses`].
+    pub fn affected(&self, new: &Self, toggled: &[AddressKey]) -> Option<BTreeSet<NetworkAddress>> {
         let network = |it: &Self| it.kubernetes.as_ref().map(|it| it.cluster_ip_rules.vni);
         if self.networks != new.networks || network(self) != network(new) {
             return None;
@@ -105,14 +121,9 @@ impl Inputs {
             let local = (self.local_addresses).symmetric_difference(&new.local_addresses);
             affected.extend(local.map(|address| (vni, *address)));
         }
-        if new.tables().all(|(table, _)| table.is_empty()) {
-            return Some(affected);
-        }
-        for entry in self.addresses.diff(&new.addresses) {
-            if entry.old.is_some() != entry.new.is_some()
-                && let Ok(vni) = Vni::new(entry.key.vni)
-            {
-                let backend = (vni, from_mapped_bytes(&entry.key.address));
+        for key in toggled {
+            if let Ok(vni) = Vni::new(key.vni) {
+                let backend = (vni, from_mapped_bytes(&key.address));
                 affected.extend(new.tables().flat_map(|(table, _)| table.fronting(backend)));
             }
         }

@@ -1,7 +1,7 @@
 //! Adds the parts of services to the maps `services`, `service_ranges` and `backends`, and removes
 //! them again.
 
-use overlay_ebpf::abi::{BackendKey, Service, ServiceKey};
+use overlay_ebpf::abi::{AddressKey, BackendKey, Service, ServiceKey};
 
 use super::part::Part;
 use crate::{
@@ -38,6 +38,23 @@ impl Tables<'_> {
     fn has_room_for<'k>(&self, keys: impl Iterator<Item = &'k ServiceKey>) -> bool {
         let services = &self.maps.services;
         services.len() + keys.filter(|it| !services.contains_key(*it)).count() <= self.limits.ports
+    }
+
+    /// Returns the sorted addresses in the active backend lists to which the first ports of `parts`
+    /// refer.
+    pub fn active_backends(&self, parts: &[Part<'_>]) -> Vec<AddressKey> {
+        let mut addresses = Vec::new();
+        for key in parts.iter().filter_map(|it| it.ports().into_keys().next()) {
+            if let Some(service) = self.maps.services.get(&key) {
+                let list = self.maps.backends.group(service.list, |it| it.list);
+                addresses.extend(list.map(|(_, backend)| AddressKey {
+                    vni: key.vni,
+                    address: backend.bytes,
+                }));
+            }
+        }
+        addresses.sort_unstable();
+        addresses
     }
 
     /// Adds a part, except for its fragment hint. Returns the value that refers to `list`, or `None`

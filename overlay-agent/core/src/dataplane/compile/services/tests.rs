@@ -453,9 +453,47 @@ fn one_changed_endpoint_or_service_affects_only_its_service_addresses() {
     for event in [Event::ToggleEndpoint(7), removal] {
         apply(event, &mut routing, &mut local, &mut maps);
     }
-    let affected = before.affected(&Inputs::new(&routing, &local, &maps));
+    let after = Inputs::new(&routing, &local, &maps);
+    let affected = before.affected(&after, &before.toggled_addresses(&after));
     assert_eq!(
         affected,
         Some([14, 15, 99].map(|it| (vni, service_ip(it))).into())
     );
+}
+
+#[test]
+fn unchanged_backends_are_not_looked_up_again() {
+    let work = |backends: u8| {
+        let mut maps = objects(0).maps;
+        let vni = Vni::new(maps.services.keys().next().unwrap().vni).unwrap();
+        let service = part(vni, 0, (0, 1, (0..backends).collect(), BTreeSet::new()));
+        let mut routing = Routing {
+            kubernetes: Some(kubernetes_state(vec![service])),
+            ..Routing::default()
+        };
+        let mut local = BTreeSet::new();
+        for number in 0..backends {
+            apply(
+                Event::ToggleEndpoint(number),
+                &mut routing,
+                &mut local,
+                &mut maps,
+            );
+        }
+        let mut state = super::compile(&routing, &local, &mut maps, &mut Vec::new());
+        let listed = maps.backends.len();
+        apply(
+            Event::ToggleEndpoint(0),
+            &mut routing,
+            &mut local,
+            &mut maps,
+        );
+        let before = crate::shared_map::VISITS.get();
+        state.update(&routing, &local, &mut maps, &mut Vec::new());
+        assert_eq!(maps.backends.len(), listed - 1);
+        crate::shared_map::VISITS.get() - before
+    };
+    // Each backend is read from the old list, removed from it, and added to the new list.
+    let (few, many) = (work(20), work(220));
+    assert!(many < few + 200 * 3 + 100, "{few}, {many}");
 }
