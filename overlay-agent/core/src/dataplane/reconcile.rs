@@ -1,6 +1,8 @@
 //! The reconciler, which brings the kernel in line with the desired data plane. It repeats observe,
 //! compile, diff and execute until no difference remains.
 
+use std::collections::VecDeque;
+
 use super::{
     batch,
     compile::{Compiled, Compiler, KernelState, TX_CLOSED},
@@ -365,16 +367,19 @@ async fn execute_all<K: Kernel>(
     report: &mut ReconcileReport,
     should_stop: &mut impl FnMut() -> bool,
 ) {
-    report.done.reserve_exact(steps.len());
-    let mut steps = steps.into_iter();
-    while !steps.as_slice().is_empty() {
+    // The queue holds the pending steps, followed by the completed ones. A second list would double
+    // the memory of a large plan.
+    let mut pending = steps.len();
+    let mut queue = VecDeque::from(steps);
+    while pending > 0 {
         if should_stop() {
             report.interrupted = true;
-            return;
+            break;
         }
-        let length = batch::next_batch_len(steps.as_slice());
-        let mut batch =
-            filter_allowed_steps(current, steps.by_ref().take(length).collect(), report);
+        let (front, _) = queue.as_slices();
+        let length = batch::next_batch_len(&front[..pending.min(front.len())]);
+        pending -= length;
+        let mut batch = filter_allowed_steps(current, queue.drain(..length).collect(), report);
         batch.retain(|step| {
             let is_released = step
                 .endpoint_device()
@@ -390,7 +395,7 @@ async fn execute_all<K: Kernel>(
                     tracing::debug!(target: LOG, %step, "reconcile step completed");
                     current.apply(&step);
                     current.erase_key(&step);
-                    report.done.push(step);
+                    queue.push_back(step);
                 }
                 // The step is only an optimization. Its failure appears in the next observed
                 // underlay state, so the next compilation takes it into account.
@@ -406,6 +411,11 @@ async fn execute_all<K: Kernel>(
                 }
             }
         }
+    }
+    queue.drain(..pending);
+    match report.done.is_empty() {
+        true => report.done = queue.into(),
+        false => report.done.extend(queue),
     }
 }
 

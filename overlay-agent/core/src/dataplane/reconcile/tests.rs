@@ -637,3 +637,34 @@ fn foreign_vxlan_on_the_port_never_closes_peers() {
     let closed = |step: &&Step| step.to_string() == "write peers[2]: no encrypted transmission";
     assert_eq!(kernel.log.iter().find(closed), None);
 }
+
+#[test]
+fn report_lists_the_completed_steps_in_the_memory_of_the_plan() {
+    for allowed_batches in [0, 7, usize::MAX] {
+        let (mut kernel, desired) = (SimulatedKernel::default(), example());
+        let (mut current, mut report) = (Objects::default(), ReconcileReport::default());
+        let plan = plan(
+            &desired,
+            &underlay_state(&desired),
+            &current,
+            &kernel.used_keys,
+        )
+        .unwrap();
+        let (memory, mut batches) = (plan.steps.as_ptr(), 0);
+        let mut should_stop = || {
+            batches += 1;
+            batches > allowed_batches
+        };
+        let mut planner = Planner::default();
+        expect_ready(planner.execute(
+            &mut kernel,
+            &mut current,
+            plan,
+            &mut report,
+            &mut should_stop,
+        ));
+        assert_eq!(report.interrupted, allowed_batches != usize::MAX);
+        assert_eq!(report.done, kernel.log);
+        assert_eq!(report.done.as_ptr(), memory);
+    }
+}
