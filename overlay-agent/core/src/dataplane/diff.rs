@@ -61,7 +61,7 @@ pub(super) fn diff_from(desired: &Objects, observed: &Objects, is_safe: bool) ->
 struct Diff<'a> {
     desired: &'a Objects,
     /// The kernel's objects after the steps emitted so far. The large tables (SAs, endpoints,
-    /// addresses and services) keep their observed contents: see [`Self::emit`].
+    /// addresses, memberships and services) keep their observed contents: see [`Self::emit`].
     current: Objects,
     steps: Vec<Step>,
 }
@@ -71,16 +71,8 @@ impl Diff<'_> {
         // Do not track changes to the large tables, because each write would copy a chunk.
         // Tracking is unnecessary: a new entry is desired and so is never removed, and
         // obsolete entries are looked up only once.
-        let is_tracked = !matches!(
-            step,
-            Step::State(_)
-                | Step::Sa(_)
-                | Step::Endpoint(_)
-                | Step::Address(_)
-                | Step::Service(_)
-                | Step::Backend(_)
-        );
-        if is_tracked {
+        let is_large = step.is_forwarding_entry() || matches!(step, Step::State(_) | Step::Sa(_));
+        if !is_large {
             self.current.apply(&step);
         }
         self.steps.push(step);

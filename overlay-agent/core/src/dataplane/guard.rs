@@ -4,6 +4,9 @@
 //! The step order from `diff` already satisfies these rules. They are checked again before every
 //! step, against the steps that have actually succeeded, so that a failed step leaves everything
 //! that depends on it closed.
+//!
+//! No rule may read the maps `endpoints`, `addresses`, `memberships`, `services` and `backends`,
+//! because the reconciler updates its copies of them only at the end of a pass.
 
 use std::{collections::BTreeMap, net::IpAddr, slice};
 

@@ -224,9 +224,19 @@ impl Planner {
     ) -> bool {
         let has_steps = !plan.steps.is_empty();
         report.problems = plan.problems;
+        let earlier = report.done.len();
         execute_all(kernel, current, plan.steps, report, should_stop).await;
-        current.share_equal_tables(&plan.desired);
         let has_succeeded = report.failed.is_empty() && !report.interrupted;
+        if has_succeeded {
+            // Applying the steps would repeat the compiler's changes on a second copy.
+            current.adopt_forwarding_entries(&plan.desired);
+        } else {
+            let done = report.done[earlier..].iter();
+            for step in done.filter(|it| it.is_forwarding_entry()) {
+                current.apply(step);
+            }
+        }
+        current.share_equal_tables(&plan.desired);
         self.safe = has_succeeded.then(|| current.clone());
         has_steps
     }
@@ -360,6 +370,8 @@ fn closed_peer_fallback(current: &Objects, step: &Step) -> Option<Step> {
 
 /// Executes the steps in order and in batches. If a step fails, the steps that depend on it are
 /// skipped, which leaves their traffic blocked. Independent steps are still executed.
+///
+/// Updates `current`, except for the [forwarding entries](Step::is_forwarding_entry).
 async fn execute_all<K: Kernel>(
     kernel: &mut K,
     current: &mut Objects,
@@ -393,8 +405,10 @@ async fn execute_all<K: Kernel>(
             match result {
                 Ok(()) => {
                     tracing::debug!(target: LOG, %step, "reconcile step completed");
-                    current.apply(&step);
-                    current.erase_key(&step);
+                    if !step.is_forwarding_entry() {
+                        current.apply(&step);
+                        current.erase_key(&step);
+                    }
                     queue.push_back(step);
                 }
                 // The step is only an optimization. Its failure appears in the next observed

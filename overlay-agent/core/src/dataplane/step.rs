@@ -114,6 +114,16 @@ impl Objects {
         self.change(step);
     }
 
+    /// Takes the tables that [forwarding steps](Step::is_forwarding_entry) change from `other`.
+    pub(super) fn adopt_forwarding_entries(&mut self, other: &Self) {
+        let (own, other) = (&mut self.maps, &other.maps);
+        own.endpoints = other.endpoints.clone();
+        own.addresses = other.addresses.clone();
+        own.memberships = other.memberships.clone();
+        own.services = other.services.clone();
+        own.backends = other.backends.clone();
+    }
+
     /// Drops the key material of the SA that `step` installs. It is not needed afterwards.
     pub fn erase_key(&mut self, step: &Step) {
         if let Step::State(Change::Set(key, _)) = step
@@ -125,6 +135,19 @@ impl Objects {
 }
 
 impl Step {
+    /// Whether the step changes an entry of a large map that no [safety rule](super::guard) and no
+    /// other step depends on. The modelled objects need not reflect it until the end of a pass.
+    pub(super) const fn is_forwarding_entry(&self) -> bool {
+        matches!(
+            self,
+            Self::Endpoint(_)
+                | Self::Address(_)
+                | Self::Membership(_)
+                | Self::Service(_)
+                | Self::Backend(_)
+        )
+    }
+
     /// Whether the step is only an optimization, so that traffic still flows if it fails.
     pub const fn is_optional(&self) -> bool {
         match self {

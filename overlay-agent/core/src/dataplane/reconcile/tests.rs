@@ -8,7 +8,7 @@ use crate::dataplane::{
     compile::compile,
     desired::{Direction, Keying},
     objects::{GRO_DEVICE, Program, SHARED_GRO_DEVICE, StateMode},
-    testing::*,
+    testing::{large::AcceptingKernel, *},
     underlay::SharedPort,
 };
 
@@ -666,5 +666,26 @@ fn report_lists_the_completed_steps_in_the_memory_of_the_plan() {
         assert_eq!(report.interrupted, allowed_batches != usize::MAX);
         assert_eq!(report.done, kernel.log);
         assert_eq!(report.done.as_ptr(), memory);
+        assert_eq!(current.maps, kernel.objects.maps);
     }
+}
+
+#[test]
+fn successful_pass_does_not_apply_forwarding_entries_to_a_second_copy() {
+    let (mut kernel, mut current) = (AcceptingKernel, Objects::default());
+    let mut desired = Objects::default();
+    for position in 0..500 {
+        let key = abi::BackendKey { list: 1, position };
+        (desired.maps.backends).insert(key, abi::Ip { bytes: [1; 16] });
+    }
+    let plan = ReconcilePlan {
+        steps: diff(&desired, &current),
+        desired: desired.clone(),
+        problems: Vec::new(),
+    };
+    let (mut planner, mut report) = (Planner::default(), ReconcileReport::default());
+    let before = crate::shared_map::VISITS.get();
+    expect_ready(planner.execute(&mut kernel, &mut current, plan, &mut report, &mut || false));
+    assert!(crate::shared_map::VISITS.get() - before < 100);
+    assert_eq!((report.done.len(), current), (500, desired));
 }

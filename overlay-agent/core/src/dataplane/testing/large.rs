@@ -197,7 +197,7 @@ impl LargeCluster {
 }
 
 /// A kernel that accepts every step and does no work.
-struct AcceptingKernel;
+pub(crate) struct AcceptingKernel;
 
 impl Kernel for AcceptingKernel {
     type Error = Infallible;
