@@ -126,6 +126,9 @@ pub async fn execute_batch(host: &mut Host, steps: &[Step]) -> Vec<Result<(), Ho
         if let Some(batch) = all!(steps, Step::Peer(Change::Set(key, entry)) => (key, entry)) {
             return map_entries::put_peers(host, &batch).await;
         }
+        if let Some(batch) = all!(steps, Step::Backend(change) => change) {
+            return map_entries::apply_backends(host, batch);
+        }
         if let Some(batch) = all!(steps, Step::Unreachable(change) => change) {
             return unreachable::apply_changes(host, &batch).await;
         }

@@ -65,10 +65,10 @@ pub enum HostError {
     )]
     LedgerNotWritten,
     #[error(
-        "the BPF programs may still use the old peer entry; see the error for the first peer in \
+        "the BPF programs may still use the old map entry; see the error for the first entry in \
          this batch"
     )]
-    StalePeerCache,
+    StaleFlowCache,
     #[error(
         "the BPF programs are not loaded: either loading them failed, or the data plane was \
          opened read-only"

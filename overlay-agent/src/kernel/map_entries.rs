@@ -8,8 +8,8 @@ use overlay_core::dataplane::objects::{
     XFRM_DEVICE,
 };
 use overlay_ebpf::abi::{
-    self, Config, Endpoint, EndpointKey, FloodKey, FloodTarget, LocalPort, LocalPortKey, Location,
-    Peer, PeerKey,
+    self, BackendKey, Config, Endpoint, EndpointKey, FloodKey, FloodTarget, Ip, LocalPort,
+    LocalPortKey, Location, Peer, PeerKey,
 };
 
 use super::{
@@ -307,17 +307,40 @@ pub(super) async fn put_peers(
     for (key, entry) in peers {
         new.push((key, resolve_peer(host, entry, &mut devices).await));
     }
-    let mut results = Vec::with_capacity(peers.len());
+    change_each(host, new, |maps, (key, entry)| {
+        Ok(maps.peers.put(key, &entry?)?)
+    })
+}
+
+/// Applies all changes, then invalidates the flow caches once. Returns one result per change, in
+/// order.
+pub(super) fn apply_backends(
+    host: &mut Host,
+    changes: Vec<&Change<BackendKey, Ip>>,
+) -> Vec<Result<(), HostError>> {
+    change_each(host, changes, |maps, change| {
+        Ok(maps.service_maps_mut()?.backends.apply_change(change)?)
+    })
+}
+
+/// Calls `change` for each item within one [`Host::change_maps`]. If that call fails, all items fail.
+fn change_each<T>(
+    host: &mut Host,
+    items: Vec<T>,
+    change: impl Fn(&mut Maps, T) -> Result<(), HostError>,
+) -> Vec<Result<(), HostError>> {
+    let count = items.len();
+    let mut results = Vec::with_capacity(count);
     let batch_result = host.change_maps(|maps| {
-        for (key, entry) in new {
-            results.push(entry.and_then(|entry| Ok(maps.peers.put(key, &entry)?)));
+        for item in items {
+            results.push(change(maps, item));
         }
         Ok(())
     });
     if let Err(error) = batch_result {
         results.clear();
         results.push(Err(error));
-        results.resize_with(peers.len(), || Err(HostError::StalePeerCache));
+        results.resize_with(count, || Err(HostError::StaleFlowCache));
     }
     results
 }

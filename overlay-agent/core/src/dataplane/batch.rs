@@ -10,7 +10,7 @@ use std::{
     mem::{Discriminant, discriminant},
 };
 
-use overlay_ebpf::abi::PeerKey;
+use overlay_ebpf::abi::{BackendKey, PeerKey};
 
 use super::{
     objects::{Change, PolicyKey, StateKey, UnreachableRoute},
@@ -28,6 +28,7 @@ enum ObjectKey {
     State(StateKey),
     Peer(PeerKey),
     Route(UnreachableRoute),
+    Backend(BackendKey),
 }
 
 /// Returns the step's batch kind (object type, and whether it sets or removes) and the object that
@@ -41,6 +42,7 @@ fn batch_kind(step: &Step) -> Option<((Discriminant<Step>, bool), ObjectKey)> {
         Step::Policy(change) => (change.value().is_some(), ObjectKey::Policy(*change.key())),
         Step::State(change) => (change.value().is_some(), ObjectKey::State(*change.key())),
         Step::Unreachable(change) => (change.value().is_some(), ObjectKey::Route(*change.key())),
+        Step::Backend(change) => (change.value().is_some(), ObjectKey::Backend(*change.key())),
         // Only peer writes are batched. Removing a peer frees memory, so it is executed separately.
         Step::Peer(Change::Set(key, _)) => (true, ObjectKey::Peer(*key)),
         _ => return None,
@@ -142,6 +144,19 @@ mod tests {
         let step = Step::Peer(Change::Set(key, compiled.maps.peers[&key].clone()));
         assert_eq!(next_batch_len(&[step.clone(), step.clone()]), 1);
         assert_eq!(next_batch_len(&[]), 0);
+    }
+
+    #[test]
+    fn replacing_a_backend_list_takes_two_batches() {
+        let [old, new] = [1, 2].map(|list| {
+            let mut objects = Objects::default();
+            let backend = overlay_ebpf::abi::Ip { bytes: [1; 16] };
+            let entries = (0..15).map(|position| (BackendKey { list, position }, backend));
+            objects.maps.backends.extend(entries);
+            objects
+        });
+        let lengths: Vec<_> = batches(diff(&new, &old)).iter().map(Vec::len).collect();
+        assert_eq!(lengths, [15, 15]);
     }
 
     proptest! {
