@@ -7,7 +7,7 @@ use std::{
 };
 
 use overlay_ebpf::abi::{Epoch, MacAddr, MarkLayout, ParseMacAddrError, PeerIndex, Slot, Vni};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, Serializer, ser::Error as _};
 
 use crate::dataplane::desired::{self, NetnsRef};
 
@@ -227,8 +227,8 @@ impl From<VniNumber> for u32 {
 }
 
 /// A MAC address, written as `02:42:0a:00:00:01`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(try_from = "String")]
 pub struct Mac(pub MacAddr);
 
 impl FromStr for Mac {
@@ -249,9 +249,17 @@ impl TryFrom<String> for Mac {
     }
 }
 
-impl From<Mac> for String {
-    fn from(mac: Mac) -> Self {
-        mac.0.to_string()
+/// Bypasses `Display`, which is slow for the number of endpoints in a large cluster.
+impl Serialize for Mac {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        const DIGITS: &[u8; 16] = b"0123456789abcdef";
+        let Self(MacAddr(bytes)) = *self;
+        let mut text = [b':'; 17];
+        for (field, byte) in text.chunks_mut(3).zip(bytes) {
+            field[0] = DIGITS[usize::from(byte >> 4)];
+            field[1] = DIGITS[usize::from(byte & 0xf)];
+        }
+        serializer.serialize_str(std::str::from_utf8(&text).map_err(S::Error::custom)?)
     }
 }
 

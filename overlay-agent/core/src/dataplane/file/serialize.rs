@@ -1,14 +1,13 @@
 //! Serializes a desired data plane in the format of the data-plane file. SAs are omitted.
 
-use std::collections::BTreeMap;
+use std::{borrow::Cow, collections::BTreeMap, net::IpAddr};
 
 use overlay_ebpf::abi::Vni;
 use serde::{Serialize, Serializer, ser::SerializeStruct as _};
 
 use super::schema::{
     Destination, EndpointSection, Mac, MapSizes, Mark, Netns, NetworkSection, NodeIndex,
-    NodeSection, PeerSection, Prefix, RemoteEndpoint, Route, SettingsSection, Transmit, VniNumber,
-    XdpMode,
+    NodeSection, PeerSection, Prefix, Route, SettingsSection, Transmit, VniNumber, XdpMode,
 };
 use crate::dataplane::desired::{self, DataPlane};
 
@@ -20,7 +19,7 @@ pub struct DataPlaneAsFile<'a>(pub &'a DataPlane);
 impl Serialize for DataPlaneAsFile<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let Self(desired) = self;
-        let name = |vni: &Vni| network_name(&desired.networks, *vni);
+        let name = |vni: &Vni| network_name(&desired.networks, *vni).into_owned();
         let node = NodeSection {
             index: NodeIndex(desired.node.index),
             name: desired.node.name.clone(),
@@ -48,11 +47,11 @@ impl Serialize for DataPlaneAsFile<'_> {
         let remote_endpoints = desired
             .remote_endpoints
             .iter()
-            .map(|endpoint| RemoteEndpoint {
-                network: name(&endpoint.vni),
+            .map(|endpoint| RemoteEndpointRef {
+                network: network_name(&desired.networks, endpoint.vni),
                 peer: NodeIndex(endpoint.peer),
-                mac: Some(Mac(endpoint.mac)),
-                addresses: endpoint.addresses.to_vec(),
+                mac: Mac(endpoint.mac),
+                addresses: &endpoint.addresses,
             });
         let mut file = serializer.serialize_struct("File", 6)?;
         file.serialize_field("node", &node)?;
@@ -66,6 +65,15 @@ impl Serialize for DataPlaneAsFile<'_> {
     }
 }
 
+/// A borrowed [`RemoteEndpoint`](super::schema::RemoteEndpoint).
+#[derive(Serialize)]
+struct RemoteEndpointRef<'a> {
+    network: Cow<'a, str>,
+    peer: NodeIndex,
+    mac: Mac,
+    addresses: &'a [IpAddr],
+}
+
 /// Serializes an iterator as a sequence without collecting it first.
 pub struct LazySeq<I>(pub I);
 
@@ -77,13 +85,14 @@ impl<I: Iterator<Item: Serialize> + Clone> Serialize for LazySeq<I> {
 
 /// Returns the network's name. An unknown network is written as its VNI, which is rejected when the
 /// file is read.
-fn network_name(networks: &BTreeMap<Vni, desired::DesiredNetwork>, vni: Vni) -> String {
-    networks
-        .get(&vni)
-        .map_or_else(|| vni.to_string(), |network| network.name.clone())
+fn network_name(networks: &BTreeMap<Vni, desired::DesiredNetwork>, vni: Vni) -> Cow<'_, str> {
+    match networks.get(&vni) {
+        Some(network) => Cow::Borrowed(network.name.as_str()),
+        None => Cow::Owned(vni.to_string()),
+    }
 }
 
-pub fn prefix((ip, prefix_length): (std::net::IpAddr, u8)) -> Prefix {
+pub fn prefix((ip, prefix_length): (IpAddr, u8)) -> Prefix {
     Prefix { ip, prefix_length }
 }
 
@@ -182,6 +191,12 @@ mod tests {
     use crate::dataplane::{file::File, testing::any_data_plane};
 
     proptest! {
+        #[test]
+        fn mac_address_is_serialized_as_it_is_displayed(bytes: [u8; 6]) {
+            let mac = overlay_ebpf::abi::MacAddr(bytes);
+            prop_assert_eq!(serde_json::to_value(Mac(mac)).unwrap(), mac.to_string());
+        }
+
         #[test]
         fn data_plane_round_trips_through_file_except_sas(desired in any_data_plane()) {
             let text = serde_json::to_string(&DataPlaneAsFile(&desired)).unwrap();
