@@ -18,12 +18,16 @@ const MIN_DELAY: Duration = Duration::from_millis(500);
 const MAX_DELAY: Duration = Duration::from_secs(15);
 /// The delay per BPF map entry. It is about 50 times the time needed to write the entry's source.
 const DELAY_PER_ENTRY: Duration = Duration::from_micros(32);
+/// The factor by which continuous changes can extend the delay of [`DesiredSaver::schedule_lazily`].
+const LAZY_FACTOR: u32 = 4;
 
 /// Writes the file that `overlay dataplane show` and a restarted agent read.
 pub struct DesiredSaver {
     directory: PathBuf,
     /// When the next write is due, or `None` if no change is unsaved.
     due_at: Option<Instant>,
+    /// The time beyond which further changes cannot postpone the write.
+    deadline: Option<Instant>,
     writer: Option<JoinHandle<()>>,
 }
 
@@ -32,6 +36,7 @@ impl DesiredSaver {
         Self {
             directory,
             due_at: None,
+            deadline: None,
             writer: None,
         }
     }
@@ -42,9 +47,21 @@ impl DesiredSaver {
 
     /// Schedules a write after a change. The delay grows with `entries`, the number of map entries.
     pub fn schedule(&mut self, entries: usize) {
+        self.schedule_at(Instant::now(), entries, 1);
+    }
+
+    /// Like [`Self::schedule`], but further lazy changes postpone the write up to a limit.
+    pub fn schedule_lazily(&mut self, entries: usize) {
+        self.schedule_at(Instant::now(), entries, LAZY_FACTOR);
+    }
+
+    fn schedule_at(&mut self, now: Instant, entries: usize, max_factor: u32) {
         let delay = DELAY_PER_ENTRY * u32::try_from(entries).unwrap_or(u32::MAX);
-        let at = Instant::now() + delay.clamp(MIN_DELAY, MAX_DELAY);
-        self.due_at = Some(self.due_at.map_or(at, |due| due.min(at)));
+        let after = |factor: u32| now + (delay * factor).clamp(MIN_DELAY, MAX_DELAY * factor);
+        let latest = after(max_factor);
+        let deadline = self.deadline.map_or(latest, |it| it.min(latest));
+        self.deadline = Some(deadline);
+        self.due_at = Some(deadline.min(after(1)));
     }
 
     /// Starts a write on another thread. Postpones it if the previous write is still running.
@@ -62,7 +79,7 @@ impl DesiredSaver {
             }
         });
         match writer {
-            Ok(writer) => (self.writer, self.due_at) = (Some(writer), None),
+            Ok(writer) => (self.writer, self.due_at, self.deadline) = (Some(writer), None, None),
             Err(error) => warn(&error),
         }
     }
@@ -73,6 +90,7 @@ impl DesiredSaver {
         if let Some(writer) = self.writer.take() {
             let _panicked = writer.join();
         }
+        self.deadline = None;
         self.due_at.take().is_some()
     }
 }
@@ -80,4 +98,28 @@ impl DesiredSaver {
 pub fn warn(error: &dyn std::fmt::Display) {
     tracing::warn!(target: LOG, %error, "failed to save the desired state; `overlay dataplane show` will use an outdated \
          one");
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the milliseconds from the start until the write, after changes at the given seconds.
+    fn due_after(entries: usize, changes: &[(u64, u32)]) -> u128 {
+        let (mut saver, start) = (DesiredSaver::new(PathBuf::new()), Instant::now());
+        for &(second, factor) in changes {
+            saver.schedule_at(start + Duration::from_secs(second), entries, factor);
+        }
+        (saver.due_at().unwrap() - start).as_millis()
+    }
+
+    #[test]
+    fn only_lazy_changes_in_a_large_cluster_postpone_the_write() {
+        let (large, lazy) = (1_000_000, |second: u64| (second, LAZY_FACTOR));
+        assert_eq!(due_after(large, &[lazy(0)]), 15_000);
+        assert_eq!(due_after(large, &[0, 10].map(lazy)), 25_000);
+        assert_eq!(due_after(large, &[0, 14, 28, 42, 56].map(lazy)), 60_000);
+        assert_eq!(due_after(large, &[lazy(0), (5, 1), lazy(14)]), 20_000);
+        assert_eq!(due_after(100, &[0, 1].map(lazy)), 500);
+    }
 }

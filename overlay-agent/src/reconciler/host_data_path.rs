@@ -151,6 +151,9 @@ impl HostDataPath {
         // A restarted agent takes the claims from the file, so they must not be outdated.
         let has_new_claims = (self.reconciler.as_ref())
             .is_some_and(|it| it.desired().routing.floating != desired.routing.floating);
+        // It also uses the stored ClusterIP services, whereas it finds the endpoints in the kernel.
+        let has_new_cluster_ips = (self.reconciler.as_ref())
+            .is_some_and(|it| it.desired().routing.kubernetes != desired.routing.kubernetes);
         match (&mut self.reconciler, reopened) {
             (Some(reconciler), None) => reconciler.set_desired(desired),
             (Some(reconciler), Some(host)) => {
@@ -169,9 +172,13 @@ impl HostDataPath {
             // settings to find the overlay's objects.
             return self.save_desired();
         }
-        match has_new_claims {
-            true => self.saver.schedule(0),
-            false => self.schedule_save(),
+        let entries = self.map_entries();
+        if has_new_claims {
+            self.saver.schedule(0);
+        } else if has_new_cluster_ips {
+            self.saver.schedule(entries);
+        } else {
+            self.saver.schedule_lazily(entries);
         }
         Ok(())
     }
@@ -282,9 +289,9 @@ impl HostDataPath {
         }
     }
 
-    fn schedule_save(&mut self) {
+    fn map_entries(&self) -> usize {
         let objects = self.reconciler.as_ref().and_then(Reconciler::known_objects);
-        self.saver.schedule(objects.map_or(0, audit::map_entries));
+        objects.map_or(0, audit::map_entries)
     }
 
     /// Erases from the desired state the SA keys that the kernel has installed or rejected. If the
@@ -507,7 +514,7 @@ impl HostDataPath {
                     self.may_have_stale_objects = false;
                     let settings = self.reconciler.as_ref().map(|it| &it.desired().settings);
                     self.previous_settings = Vec::from_iter(settings.cloned());
-                    self.schedule_save();
+                    self.saver.schedule(self.map_entries());
                 }
                 Some(self.build_outcome(Some(&report)))
             }
