@@ -13,6 +13,7 @@ pub mod cause;
 pub mod echo;
 mod path;
 pub mod quick;
+mod table;
 #[cfg(test)]
 mod tests;
 
@@ -24,7 +25,10 @@ use overlay_ebpf::{
 };
 
 pub use self::path::{PathReport, SMALL_PROBE_SIZE};
-use self::path::{PathState, TICK_TOLERANCE, Urgency};
+use self::{
+    path::{PathState, TICK_TOLERANCE, Urgency},
+    table::PathTable,
+};
 pub use crate::dataplane::path::{PathId, PathKind};
 use crate::{shared_map::SharedMap, time::Instant};
 
@@ -97,7 +101,7 @@ struct SentProbe {
 /// Schedules a node's probes and tracks the state of each path.
 #[derive(Debug)]
 pub struct Prober {
-    paths: BTreeMap<PathId, PathState>,
+    paths: PathTable,
     /// The argument of the last call to [`Self::set_paths`].
     endpoint_mtus: SharedMap<PathId, u32>,
     peers: BTreeMap<PeerIndex, PeerActivity>,
@@ -121,7 +125,7 @@ struct ByteBudget {
 impl Default for Prober {
     fn default() -> Self {
         Self {
-            paths: BTreeMap::new(),
+            paths: PathTable::default(),
             endpoint_mtus: SharedMap::new(),
             peers: BTreeMap::new(),
             in_flight: BTreeMap::new(),
@@ -168,14 +172,13 @@ impl Prober {
         for change in old.diff(paths) {
             let path = *change.key;
             if let Some(&mtu) = change.new {
-                (self.paths.entry(path))
-                    .or_insert_with(|| PathState::new(now, mtu))
-                    .set_endpoint_mtu(now, mtu);
+                self.paths.add(path, PathState::new(now, mtu));
+                self.paths.update(path, |it| it.set_endpoint_mtu(now, mtu));
                 self.peers.entry(path.peer).or_default();
                 continue;
             }
             has_removed = true;
-            self.paths.remove(&path);
+            self.paths.remove(path);
             if paths.group(path.peer, |it| it.peer).next().is_none() {
                 self.peers.remove(&path.peer);
             }
@@ -187,7 +190,7 @@ impl Prober {
 
     /// Whether there are no paths to probe.
     pub fn is_idle(&self) -> bool {
-        self.paths.is_empty()
+        self.paths.states().is_empty()
     }
 
     /// Updates the frame counters of each peer. If containers have sent to a peer but nothing was
@@ -213,9 +216,8 @@ impl Prober {
                 && before != TrafficCounters::default()
             {
                 for kind in PathKind::ALL {
-                    if let Some(path) = self.paths.get_mut(&PathId { peer, kind }) {
-                        path.mark_suspect(now);
-                    }
+                    self.paths
+                        .update(PathId { peer, kind }, |it| it.mark_suspect(now));
                 }
             }
         }
@@ -230,15 +232,14 @@ impl Prober {
             .map(|(sequence, _)| *sequence)
             .collect();
         for sequence in expired {
-            if let Some(SentProbe { probe, at }) = self.in_flight.remove(&sequence)
-                && let Some(path) = self.paths.get_mut(&probe.path)
-            {
-                path.on_timeout(now, at, probe.size);
+            if let Some(SentProbe { probe, at }) = self.in_flight.remove(&sequence) {
+                self.paths
+                    .update(probe.path, |it| it.on_timeout(now, at, probe.size));
             }
         }
         let elapsed = self.last_tick.map_or(Duration::ZERO, |at| now.since(at));
         self.last_tick = Some(now);
-        let paths = u32::try_from(self.paths.len()).unwrap_or(u32::MAX);
+        let paths = u32::try_from(self.paths.states().len()).unwrap_or(u32::MAX);
         // A small cluster needs less of the budget for small probes. The remainder speeds up path
         // MTU discovery.
         let small = SMALL_BYTE_RATE.min(paths.saturating_mul(15));
@@ -246,20 +247,8 @@ impl Prober {
         let large = (TOTAL_BYTE_RATE - small).max(MTU_SEARCH_BYTE_RATE / paths.max(1));
         self.large_budget.refill(large, elapsed);
 
-        let mut due: Vec<(Urgency, Instant, PathId)> = self
-            .paths
-            .iter()
-            .filter_map(|(id, path)| Some((path.urgency(now)?, path.next_probe_at(), *id)))
-            .collect();
-        // In a large cluster nearly all paths are due, but the budget allows only a few probes.
-        let most = (SMALL_BURST_BYTES / SMALL_PROBE_SIZE) as usize;
-        if due.len() > most {
-            due.select_nth_unstable(most);
-            due.truncate(most);
-        }
-        due.sort_unstable();
         let mut probes = Vec::new();
-        for (urgency, _, path) in due {
+        while let Some((urgency, path)) = self.paths.due_small_probe(now) {
             let probe = self.next_probe(path, SMALL_PROBE_SIZE);
             // Routine probes must leave half of the burst capacity for suspect paths.
             let reserve = match urgency {
@@ -272,9 +261,7 @@ impl Prober {
             self.record_sent(now, probe);
             probes.push(probe);
         }
-        let large = self.paths.iter();
-        let large = large.filter_map(|(id, path)| Some((path.due_mtu_probe(now)?, *id)));
-        if let Some(((.., size), path)) = large.min() {
+        if let Some((path, size)) = self.paths.due_mtu_probe(now) {
             let probe = self.next_probe(path, size);
             if self.large_budget.try_consume(probe.wire_size(), 0) {
                 self.record_sent(now, probe);
@@ -296,9 +283,8 @@ impl Prober {
         self.sequence = probe.sequence;
         self.in_flight
             .insert(probe.sequence, SentProbe { probe, at: now });
-        if let Some(path) = self.paths.get_mut(&probe.path) {
-            path.on_sent(now, probe.size);
-        }
+        self.paths
+            .update(probe.path, |it| it.on_sent(now, probe.size));
         if let Some(activity) = self.peers.get_mut(&probe.path.peer) {
             activity.probes_sent += 1;
         }
@@ -307,38 +293,35 @@ impl Prober {
     /// Processes an echo reply. A reply that matches no pending probe on `path` only marks the path
     /// as reachable. A reply on an unknown path is ignored.
     pub fn handle_reply(&mut self, now: Instant, path: PathId, sequence: u16) {
-        if self.paths.contains_key(&path) {
+        if self.paths.states().contains_key(&path) {
             self.last_reply = Some(now);
         }
         let is_same_path = |sent: &SentProbe| sent.probe.path == path;
         match self.in_flight.get(&sequence).copied().filter(is_same_path) {
             Some(SentProbe { probe, at }) => {
                 self.in_flight.remove(&sequence);
-                if let Some(path) = self.paths.get_mut(&path) {
-                    path.on_reply(now, at, probe.size);
-                }
+                self.paths
+                    .update(path, |it| it.on_reply(now, at, probe.size));
             }
-            None => {
-                if let Some(path) = self.paths.get_mut(&path) {
-                    path.mark_reachable(now);
-                }
-            }
+            None => self.paths.update(path, |it| it.mark_reachable(now)),
         }
     }
 
     /// Returns the probe results for a path, or `None` if the path is not being probed.
     pub fn report(&self, path: PathId) -> Option<PathReport> {
-        self.paths.get(&path).map(PathState::report)
+        self.paths.states().get(&path).map(PathState::report)
     }
 
     pub fn reports(&self) -> impl Iterator<Item = (PathId, PathReport)> + '_ {
-        self.paths.iter().map(|(id, path)| (*id, path.report()))
+        self.paths
+            .states()
+            .iter()
+            .map(|(id, path)| (*id, path.report()))
     }
 
     /// Returns the results of the paths that are unreachable or have a reduced MTU.
     pub fn faulty_reports(&self) -> impl Iterator<Item = (PathId, PathReport)> + '_ {
-        let faulty = self.paths.iter().filter(|(_, path)| path.is_faulty());
-        faulty.map(|(id, path)| (*id, path.report()))
+        self.paths.faulty().map(|(id, path)| (id, path.report()))
     }
 
     /// Whether any path works. In a large cluster, a path's result can be minutes old, so it counts
@@ -364,7 +347,11 @@ impl Prober {
         if other.is_some_and(|other| other.reachable == Some(true)) {
             return false;
         }
-        let since = self.paths.get(&path).and_then(PathState::outage_start);
+        let since = self
+            .paths
+            .states()
+            .get(&path)
+            .and_then(PathState::outage_start);
         let activity = self
             .peers
             .get(&path.peer)

@@ -178,9 +178,9 @@ impl PathState {
         self.next_probe_at
     }
 
-    /// Returns the priority of the path's next small probe, or `None` if no probe is due.
-    pub fn urgency(&self, now: Instant) -> Option<Urgency> {
-        (self.next_probe_at <= now + TICK_TOLERANCE).then_some(match self.reachable {
+    /// Returns the priority of the path's next small probe.
+    pub fn urgency(&self) -> Urgency {
+        match self.reachable {
             Some(false) => Urgency::Regular,
             _ if self.outage.is_some() || self.suspect => {
                 let missed = self.outage.map_or(0, |(_, missed)| missed);
@@ -190,12 +190,12 @@ impl PathState {
             }
             None => Urgency::New,
             Some(true) => Urgency::Regular,
-        })
+        }
     }
 
-    /// Returns the MTU probe that is due, as a sort key: whether it can wait for other paths, when
-    /// it became due, and its size. Returns `None` while small probes are being lost.
-    pub fn due_mtu_probe(&self, now: Instant) -> Option<(bool, Instant, u32)> {
+    /// Returns the next MTU probe: whether it can wait for other paths, when it is due, and its
+    /// size. Returns `None` while small probes are being lost.
+    pub fn next_mtu_probe(&self) -> Option<(bool, Instant, u32)> {
         let is_reachable = self.reachable == Some(true) && self.outage.is_none();
         let search = &self.mtu_search;
         // Rechecks of paths with the full MTU have low priority, because in a large cluster some of
@@ -203,8 +203,7 @@ impl PathState {
         let can_wait = search.found == Some(search.endpoint_mtu)
             && search.losses == 0
             && search.smallest_lost > search.endpoint_mtu;
-        (is_reachable && search.next_probe_at <= now + TICK_TOLERANCE)
-            .then(|| (can_wait, search.next_probe_at, search.probe_size()))
+        is_reachable.then(|| (can_wait, search.next_probe_at, search.probe_size()))
     }
 
     /// Probes the path immediately and with priority. Called when containers send to the peer but
