@@ -40,6 +40,7 @@ pub use self::{
     floating::FloatingCandidate,
     local_endpoints::{NodeAttachError, NodeDetachError},
     readiness::LocalBackend,
+    services::BackendPathInputs,
 };
 use self::{
     members::{MemberSummary, Members},

@@ -18,12 +18,24 @@ use crate::{
     dataplane::routing::KubernetesState,
     endpoint::{claims::endpoint_key, row::EndpointAttributes, scope::Scope},
     probe::PathId,
+    replicated::view::ViewVersion,
     service::{
         backends::{Backend, BackendCandidate, RestoredBackends, ServiceBackends},
         readiness::EndpointReadiness,
     },
     time::Instant,
 };
+
+/// A cheap summary of the inputs of [`NodeMachine::backend_paths`]. Equal summaries yield equal
+/// paths.
+#[derive(Debug, PartialEq, Eq)]
+pub struct BackendPathInputs {
+    view: ViewVersion,
+    revision: u64,
+    hosted: BTreeSet<Vni>,
+    /// The paths to the nodes that compete for a floating address.
+    pub contested: BTreeSet<PathId>,
+}
 
 impl NodeMachine {
     pub const fn services(&self) -> &ServiceBackends {
@@ -63,6 +75,15 @@ impl NodeMachine {
         let hosted = self.hosted_networks();
         let paths = self.services.paths(&self.view, &hosted);
         paths.chain(self.contested_claim_paths()).collect()
+    }
+
+    pub fn backend_path_inputs(&self) -> BackendPathInputs {
+        BackendPathInputs {
+            view: self.view.version,
+            revision: self.services.paths_revision(),
+            hosted: self.hosted_networks(),
+            contested: self.contested_claim_paths(),
+        }
     }
 
     /// Whether [`Self::backend_paths`] can contain a path.

@@ -194,12 +194,13 @@ impl Prober {
     }
 
     /// Updates the frame counters of each peer. If containers have sent to a peer but nothing was
-    /// received from it, the peer is probed immediately.
+    /// received from it, the peer is probed immediately. Returns those peers.
     pub fn update_counters(
         &mut self,
         now: Instant,
         traffic: impl IntoIterator<Item = (PeerIndex, TrafficCounters)>,
-    ) {
+    ) -> Vec<PeerIndex> {
+        let mut unresponsive = Vec::new();
         for (peer, traffic) in traffic {
             let Some(activity) = self.peers.get_mut(&peer) else {
                 continue;
@@ -215,12 +216,14 @@ impl Prober {
             if traffic.sent.saturating_sub(before.sent) > probes
                 && before != TrafficCounters::default()
             {
+                unresponsive.push(peer);
                 for kind in PathKind::ALL {
                     self.paths
                         .update(PathId { peer, kind }, |it| it.mark_suspect(now));
                 }
             }
         }
+        unresponsive
     }
 
     /// Expires the probes that have timed out, and returns the probes to send now.

@@ -327,3 +327,16 @@ fn isolation_is_noticed_before_every_path_is_found_blocked() {
     );
     assert!(!sim.prober.reaches_any_peer(sim.now()));
 }
+
+#[test]
+fn peer_that_stops_responding_to_traffic_is_reported() {
+    let mut sim = Simulation::new(1, &[PathKind::Plain]);
+    let now = sim.now();
+    let mut update = |sent, received| {
+        let counters = TrafficCounters { sent, received };
+        sim.prober.update_counters(now, [(index(2), counters)])
+    };
+    assert!(update(5, 5).is_empty());
+    assert!(update(5, 5).is_empty());
+    assert_eq!(update(9, 5), [index(2)]);
+}

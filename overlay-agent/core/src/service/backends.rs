@@ -93,6 +93,8 @@ pub struct ServiceBackends {
     selectors: Selectors,
     /// The nodes that have endpoints in a network with services.
     nodes: BTreeMap<NodeId, NodeEntry>,
+    /// Counts how often a node has gained its first or lost its last backend in a network.
+    paths_revision: u64,
     restored: RestoredBackends,
     /// The nodes whose backends must be selected again, because a service has changed.
     stale_nodes: BTreeSet<NodeId>,
@@ -316,6 +318,7 @@ impl ServiceBackends {
                 backends.push(candidate.backend.clone());
             }
         }
+        let earlier_networks = self.networks_with_backends(node);
         let earlier = self.nodes.remove(&node).unwrap_or_default();
         // The loop must visit the services that have a covered backend. It visits all services if the
         // list may be outdated, or if one that has selected a candidate is already in the list.
@@ -384,6 +387,18 @@ impl ServiceBackends {
             };
             self.nodes.insert(node, entry);
         }
+        self.paths_revision += u64::from(self.networks_with_backends(node) != earlier_networks);
+    }
+
+    fn networks_with_backends(&self, node: NodeId) -> Vec<Vni> {
+        let services = self.nodes.get(&node).map_or(&[][..], |it| &it.services[..]);
+        let by_network = services.chunk_by(|a, b| a.network == b.network);
+        by_network.map(|it| it[0].network).collect()
+    }
+
+    /// Returns a number that changes whenever [`Self::paths`] changes for the same arguments.
+    pub const fn paths_revision(&self) -> u64 {
+        self.paths_revision
     }
 
     /// Replaces the backends that one service has on one node.

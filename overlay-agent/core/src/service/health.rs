@@ -5,15 +5,25 @@
 //! node stops replying, the checker therefore also opens a TCP connection to its agent's port.
 //! "Connection refused" shows that the host is still up.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Bound,
+};
 
 use overlay_ebpf::abi::PeerIndex;
 
-use crate::probe::PathId;
+use crate::probe::{PathId, PathKind};
 
-/// Maximum number of paths probed in one round. If there are more paths, they take turns. A path
-/// that has missed a reply is probed in every round.
+/// Maximum number of paths that take their turn in one round. A path that has missed a reply is
+/// probed in every round.
 const MAX_PATHS_PER_ROUND: usize = 256;
+/// With more paths than this, the number of turns per round falls towards [`MIN_PATHS_PER_ROUND`].
+/// A full cycle then takes too long to find failures quickly, so the checker saves CPU time and
+/// relies on [`HealthChecker::prioritize`].
+const MAX_PATHS_AT_FULL_RATE: usize = 1024;
+const MIN_PATHS_PER_ROUND: usize = 64;
+/// Maximum number of unreachable paths that get an extra turn in one round.
+const MAX_RECOVERY_PROBES: usize = 16;
 /// A path is unreachable after more than this many rounds without a reply.
 const MAX_UNANSWERED_ROUNDS: u8 = 3;
 /// The number of probes per round after a missed reply, so that a congested path is not mistaken
@@ -68,8 +78,29 @@ impl PathHealth {
 #[derive(Debug, Default)]
 pub struct HealthChecker {
     paths: BTreeMap<PathId, PathHealth>,
-    /// The position in `paths` at which the next round starts.
-    cursor: usize,
+    /// Contains every path that is closed or awaits a reply, so that a round need not visit the
+    /// other paths.
+    watched: BTreeSet<PathId>,
+    /// The paths to probe without waiting for their turn.
+    prioritized: BTreeSet<PathId>,
+    /// The last path that had its turn.
+    cursor: Option<PathId>,
+    /// The last unreachable path that had an extra turn.
+    recovery_cursor: Option<PathId>,
+}
+
+/// Returns up to `count` of the keys that follow `cursor`, wrapping around, and advances `cursor`.
+fn take_turns<V>(
+    paths: &BTreeMap<PathId, V>,
+    cursor: &mut Option<PathId>,
+    count: usize,
+) -> Vec<PathId> {
+    let start = cursor.map_or(Bound::Unbounded, Bound::Excluded);
+    let wrapped = paths.range((start, Bound::Unbounded)).chain(paths);
+    let ids = wrapped.map(|(id, _)| *id);
+    let turns: Vec<_> = ids.take(count.min(paths.len())).collect();
+    *cursor = turns.last().copied();
+    turns
 }
 
 impl HealthChecker {
@@ -85,23 +116,56 @@ impl HealthChecker {
                 path.unanswered = 0;
             }
             path.is_closed = *is_closed;
+            self.watched.extend(is_closed.then_some(*id));
         }
     }
 
+    /// Probes the paths to `peer` without waiting for their turn.
+    pub fn prioritize(&mut self, peer: PeerIndex) {
+        let ids = PathKind::ALL.into_iter().map(|kind| PathId { peer, kind });
+        self.prioritized
+            .extend(ids.filter(|id| self.paths.contains_key(id)));
+    }
+
+    /// Selects the paths that the next round probes or finds closed.
+    fn select_paths(&mut self) -> BTreeSet<PathId> {
+        let (mut selected, mut unreachable) = (BTreeSet::new(), BTreeMap::new());
+        self.watched.retain(|id| match self.paths.get(id) {
+            Some(path) if path.is_closed || path.is_suspect() => {
+                selected.insert(*id);
+                true
+            }
+            Some(path) if path.is_unreachable() => {
+                unreachable.insert(*id, ());
+                true
+            }
+            _ => false,
+        });
+        let turns = (MAX_PATHS_PER_ROUND * MAX_PATHS_AT_FULL_RATE / self.paths.len().max(1))
+            .clamp(MIN_PATHS_PER_ROUND, MAX_PATHS_PER_ROUND);
+        selected.extend(take_turns(&self.paths, &mut self.cursor, turns));
+        selected.extend(take_turns(
+            &unreachable,
+            &mut self.recovery_cursor,
+            MAX_RECOVERY_PROBES,
+        ));
+        let prioritized = std::iter::from_fn(|| self.prioritized.pop_first());
+        selected.extend(prioritized.take(MAX_PATHS_PER_ROUND));
+        selected
+    }
+
     pub fn next_round(&mut self) -> HealthCheckRound {
-        let count = self.paths.len().max(1);
-        let first = self.cursor % count;
-        self.cursor = first + MAX_PATHS_PER_ROUND;
         let mut round = HealthCheckRound::default();
-        for (position, (id, path)) in self.paths.iter_mut().enumerate() {
+        for id in self.select_paths() {
+            let Some(path) = self.paths.get_mut(&id) else {
+                continue;
+            };
+            self.watched.insert(id);
             if path.is_closed {
                 path.unanswered = path.unanswered.saturating_add(1);
                 continue;
             }
             let is_suspect = path.is_suspect();
-            if !is_suspect && (position + count - first) % count >= MAX_PATHS_PER_ROUND {
-                continue;
-            }
             match path.grace_rounds.checked_sub(1) {
                 Some(left) => path.grace_rounds = left,
                 None => path.unanswered = path.unanswered.saturating_add(1),
@@ -111,7 +175,7 @@ impl HealthChecker {
                 && round.connects.len() < MAX_CONNECTS_PER_ROUND;
             round.connects.extend(is_urgent.then_some(id.peer));
             let probes = if is_urgent { PROBES_AFTER_MISS } else { 1 };
-            round.probes.extend(std::iter::repeat_n(*id, probes));
+            round.probes.extend(std::iter::repeat_n(id, probes));
         }
         round
     }
@@ -119,12 +183,18 @@ impl HealthChecker {
     pub fn handle_reply(&mut self, id: PathId) {
         if let Some(path) = self.paths.get_mut(&id) {
             (path.unanswered, path.is_agent_down, path.grace_rounds) = (0, false, 0);
+            if !path.is_closed {
+                self.watched.remove(&id);
+            }
         }
     }
 
     pub fn handle_connect_outcome(&mut self, peer: PeerIndex, outcome: ConnectOutcome) {
-        let paths = self.paths.iter_mut();
-        for (_, path) in paths.filter(|(id, path)| id.peer == peer && path.is_suspect()) {
+        for kind in PathKind::ALL {
+            let path = self.paths.get_mut(&PathId { peer, kind });
+            let Some(path) = path.filter(|it| it.is_suspect()) else {
+                continue;
+            };
             match outcome {
                 ConnectOutcome::HostOnly => (path.unanswered, path.is_agent_down) = (0, true),
                 ConnectOutcome::AgentUp if path.is_agent_down => {
@@ -137,15 +207,18 @@ impl HealthChecker {
     }
 
     pub fn unreachable_paths(&self) -> BTreeSet<PathId> {
-        let unreachable = self.paths.iter().filter(|(_, path)| path.is_unreachable());
-        unreachable.map(|(id, _)| *id).collect()
+        let is_unreachable = |id: &PathId| self.paths.get(id).is_some_and(|it| it.is_unreachable());
+        self.watched
+            .iter()
+            .copied()
+            .filter(is_unreachable)
+            .collect()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::probe::PathKind;
 
     fn paths(count: u32) -> BTreeMap<PathId, bool> {
         let path = |peer| PathId {
@@ -275,5 +348,41 @@ mod tests {
             answers.for_each(|path| health.handle_reply(path));
         }
         assert_eq!(health.unreachable_paths(), [lost].into());
+    }
+
+    /// Runs a round in which all paths except `lost` reply. Returns the probed paths.
+    fn round_without(health: &mut HealthChecker, lost: Option<PathId>) -> Vec<PathId> {
+        let probes = health.next_round().probes;
+        for path in probes.iter().filter(|path| Some(**path) != lost) {
+            health.handle_reply(*path);
+        }
+        probes
+    }
+
+    #[test]
+    fn five_thousand_paths_take_turns_at_the_minimum_rate() {
+        let (mut health, mut probed) = (HealthChecker::default(), BTreeSet::new());
+        health.set_paths(&paths(5000));
+        for _ in 0..79 {
+            let probes = round_without(&mut health, None);
+            assert_eq!(probes.len(), MIN_PATHS_PER_ROUND);
+            assert!(health.watched.is_empty());
+            probed.extend(probes);
+        }
+        assert_eq!(probed.len(), 5000);
+    }
+
+    #[test]
+    fn prioritized_path_fails_and_recovers_without_waiting_for_its_turn() {
+        let (mut health, all) = (HealthChecker::default(), paths(5000));
+        let lost = *all.keys().last().unwrap();
+        health.set_paths(&all);
+        health.prioritize(lost.peer);
+        for _ in 0..=MAX_UNANSWERED_ROUNDS {
+            round_without(&mut health, Some(lost));
+        }
+        assert_eq!(health.unreachable_paths(), [lost].into());
+        round_without(&mut health, None);
+        assert!(health.unreachable_paths().is_empty());
     }
 }

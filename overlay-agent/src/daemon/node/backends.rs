@@ -40,6 +40,7 @@ use crate::{
     api::service::{Connections, Service, ServiceBackend},
     daemon::control::client::{ClientError, ControlClient},
     kernel::bpf::{BpfError, OpenConnections, PinnedBpf},
+    reconciler::ApplyOutcome,
 };
 
 mod changes;
@@ -174,7 +175,8 @@ impl BackendMonitor {
     /// Sends health probes and processes their replies. Returns when no services remain.
     async fn exchange_backend_probes(self: &Arc<Self>, socket: &UdpSocket) {
         let (mut health, mut calls) = (HealthChecker::default(), JoinSet::new());
-        let mut unreachable = BTreeSet::new();
+        let (mut unreachable, mut contested) = (BTreeSet::new(), BTreeSet::<PathId>::new());
+        let mut known_inputs = None;
         let mut outcomes = self.machine.outcomes();
         outcomes.mark_changed();
         let mut ticks = interval(TICK_INTERVAL);
@@ -193,7 +195,18 @@ impl BackendMonitor {
                 _ = ticks.tick() => {
                     // Every change of the backends is followed by an outcome.
                     if outcomes.borrow_and_update().has_changed() {
-                        health.set_paths(&self.paths_to_check());
+                        let outcome = self.machine.outcome();
+                        let backends = self.machine.read(NodeMachine::backend_path_inputs);
+                        contested.clone_from(&backends.contested);
+                        let inputs = Some((backends, outcome.paths.clone(), outcome.keyless_peers.clone()));
+                        if inputs != known_inputs {
+                            health.set_paths(&self.paths_to_check(&outcome));
+                        }
+                        known_inputs = inputs;
+                    }
+                    let unresponsive = self.probing.take_unresponsive_peers();
+                    for peer in contested.iter().map(|path| path.peer).chain(unresponsive) {
+                        health.prioritize(peer);
                     }
                     let round = health.next_round();
                     for (number, path) in round.probes.into_iter().enumerate() {
@@ -224,8 +237,7 @@ impl BackendMonitor {
     }
 
     /// Returns the paths to the backends, each with whether it is closed because it has no keys.
-    fn paths_to_check(&self) -> BTreeMap<PathId, bool> {
-        let outcome = self.machine.outcome();
+    fn paths_to_check(&self, outcome: &ApplyOutcome) -> BTreeMap<PathId, bool> {
         let paths = self.machine.read(NodeMachine::backend_paths).into_iter();
         let paths = paths.filter_map(|path| {
             let is_closed =

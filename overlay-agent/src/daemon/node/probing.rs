@@ -52,6 +52,7 @@ pub struct Probing {
     pins: PathBuf,
     prober: Mutex<Prober>,
     problems: Mutex<BTreeSet<PathProblem>>,
+    unresponsive_peers: Mutex<Vec<PeerIndex>>,
 }
 
 /// The result of a ping on one path to a peer.
@@ -80,6 +81,7 @@ impl Probing {
             pins,
             prober: Mutex::default(),
             problems: Mutex::default(),
+            unresponsive_peers: Mutex::default(),
         }
     }
 
@@ -111,6 +113,16 @@ impl Probing {
     pub fn problems(&self) -> BTreeSet<PathProblem> {
         let problems = self.problems.lock();
         problems.unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Takes the peers that, at the latest poll of the counters, had not responded to traffic.
+    pub(super) fn take_unresponsive_peers(&self) -> Vec<PeerIndex> {
+        std::mem::take(&mut *self.unresponsive_peers())
+    }
+
+    fn unresponsive_peers(&self) -> MutexGuard<'_, Vec<PeerIndex>> {
+        let peers = self.unresponsive_peers.lock();
+        peers.unwrap_or_else(PoisonError::into_inner)
     }
 
     fn prober(&self) -> MutexGuard<'_, Prober> {
@@ -252,7 +264,8 @@ impl Probing {
             Some((PeerIndex::new(key.peer).ok()?, traffic))
         });
         let now = self.machine.clock.now();
-        self.prober().update_counters(now, traffic);
+        let unresponsive = self.prober().update_counters(now, traffic);
+        *self.unresponsive_peers() = unresponsive;
     }
 
     /// Publishes the reduced path MTUs, and emits events for new and resolved path problems.
