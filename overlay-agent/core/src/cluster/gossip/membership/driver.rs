@@ -61,6 +61,8 @@ pub struct GossipMembership {
     /// The newest identity of each member.
     identities: BTreeMap<NodeId, GossipIdentity>,
     up: BTreeSet<NodeId>,
+    /// The members in `identities` that are not in `up`.
+    down: BTreeSet<NodeId>,
     /// Rate-limits this node's re-announcements to members that had declared it down.
     reannounce_limit: TokenBucket,
 }
@@ -69,7 +71,9 @@ struct FocaRuntime<'a> {
     now: Instant,
     timers: &'a mut Timers,
     sequence: &'a mut u64,
+    identities: &'a BTreeMap<NodeId, GossipIdentity>,
     up: &'a mut BTreeSet<NodeId>,
+    down: &'a mut BTreeSet<NodeId>,
     effects: &'a mut MembershipEffects,
 }
 
@@ -78,11 +82,15 @@ impl Runtime<GossipIdentity> for FocaRuntime<'_> {
         match notification {
             Notification::MemberUp(id) => {
                 if self.up.insert(id.node) {
+                    self.down.remove(&id.node);
                     self.effects.hints.push(LivenessHint::Up(id.node));
                 }
             }
             Notification::MemberDown(id) => {
                 if self.up.remove(&id.node) {
+                    if self.identities.contains_key(&id.node) {
+                        self.down.insert(id.node);
+                    }
                     self.effects.hints.push(LivenessHint::Down(id.node));
                 }
             }
@@ -120,6 +128,7 @@ impl GossipMembership {
             sequence: 0,
             identities: BTreeMap::new(),
             up: BTreeSet::new(),
+            down: BTreeSet::new(),
             reannounce_limit: TokenBucket::full(HINT_RATE, now),
         }
     }
@@ -141,7 +150,9 @@ impl GossipMembership {
             now,
             timers: &mut self.timers,
             sequence: &mut self.sequence,
+            identities: &self.identities,
             up: &mut self.up,
+            down: &mut self.down,
             effects,
         };
         call(&mut self.foca, &mut runtime).is_ok()
@@ -163,6 +174,9 @@ impl GossipMembership {
         let newer = |known: &GossipIdentity| identity.win_addr_conflict(known);
         if node != self.foca.identity().node && self.identities.get(&node).is_none_or(newer) {
             self.identities.insert(node, identity);
+            if !self.up.contains(&node) {
+                self.down.insert(node);
+            }
             let member = std::iter::once(Member::alive(identity));
             self.with_foca(now, &mut effects, |foca, runtime| {
                 foca.apply_many(member, false, runtime)
@@ -230,6 +244,9 @@ impl GossipMembership {
 
     fn update_identity(&mut self, identity: GossipIdentity) {
         if identity.node != self.foca.identity().node {
+            if !self.up.contains(&identity.node) {
+                self.down.insert(identity.node);
+            }
             let known = self.identities.entry(identity.node).or_insert(identity);
             if identity.win_addr_conflict(known) {
                 *known = identity;
@@ -256,6 +273,7 @@ impl GossipMembership {
     pub fn remove(&mut self, now: Instant, node: NodeId) -> MembershipEffects {
         let mut effects = MembershipEffects::default();
         if let Some(identity) = self.identities.remove(&node) {
+            self.down.remove(&node);
             let member = std::iter::once(Member::down(identity));
             self.with_foca(now, &mut effects, |foca, runtime| {
                 foca.apply_many(member, false, runtime)
@@ -362,12 +380,7 @@ impl GossipMembership {
 
     /// Returns the known members that are considered down.
     pub fn down(&self) -> impl Iterator<Item = NodeId> {
-        // Both collections are sorted, so one pass replaces a search for each member.
-        let mut up = self.up.iter().copied().peekable();
-        self.identities.keys().copied().filter(move |node| {
-            while up.next_if(|it| it < node).is_some() {}
-            up.next_if_eq(node).is_none()
-        })
+        self.down.iter().copied()
     }
 
     /// Returns the number of membership updates and records that are queued for sending.
