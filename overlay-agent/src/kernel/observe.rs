@@ -74,6 +74,8 @@ pub async fn observe(
 /// programs and the small maps.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PolledState {
+    /// The sysctls that the agent has changed, including those that no longer exist.
+    sysctl_names: Vec<String>,
     sysctls: BTreeMap<String, String>,
     attachments: BTreeSet<Attachment>,
     maps: Option<SmallMaps>,
@@ -81,11 +83,20 @@ pub struct PolledState {
 
 /// Reads the polled state, for comparison with the previous poll. This is cheap enough to run
 /// several times per second. It yields every few milliseconds so that the caller can cancel it.
-pub async fn polled_state(host: &Host) -> Result<PolledState, HostError> {
-    let saved = host.original_sysctls.read()?;
+///
+/// Only the agent's own steps change the list of sysctls, so a poll takes it from `previous`.
+pub async fn polled_state(
+    host: &Host,
+    previous: Option<&PolledState>,
+) -> Result<PolledState, HostError> {
+    let sysctl_names: Vec<String> = match previous {
+        Some(previous) => previous.sysctl_names.clone(),
+        None => host.original_sysctls.read()?.into_keys().collect(),
+    };
     let pinned = host.programs.pinned();
     Ok(PolledState {
-        sysctls: sysctl::observe(saved.keys().map(String::as_str))?,
+        sysctls: sysctl::observe(sysctl_names.iter().map(String::as_str))?,
+        sysctl_names,
         attachments: match pinned {
             Some(pinned) => pinned.observe_attachments_async().await?,
             None => Default::default(),

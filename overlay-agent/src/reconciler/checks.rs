@@ -592,7 +592,7 @@ impl Reconciler {
         }
         let polled = InterruptibleKernel::unless_superseded(
             &mut superseded,
-            observe::polled_state(&self.host),
+            observe::polled_state(&self.host, None),
         )
         .await
         .map_err(ReconcileError::Kernel)?;
@@ -719,7 +719,7 @@ impl Reconciler {
         let Some(known) = &self.polled else {
             return false;
         };
-        let differs = match observe::polled_state(&self.host).await {
+        let differs = match observe::polled_state(&self.host, Some(known)).await {
             Ok(now) => now != *known,
             // Trigger a check, which then reports the error.
             Err(_) => true,

@@ -7,8 +7,11 @@ use std::{
 };
 
 use overlay_core::{
-    address::subnet::special_use, cluster::member::Vteps, dataplane::underlay::VtepDevice,
-    node::relocation::HostAddresses, replicated::view::ClusterView,
+    address::subnet::special_use,
+    cluster::member::{Contact, Vteps},
+    dataplane::underlay::VtepDevice,
+    node::relocation::HostAddresses,
+    replicated::view::ClusterView,
 };
 
 use super::errors;
@@ -35,6 +38,27 @@ const DEFAULT_ROUTE_TARGETS: (Ipv4Addr, Ipv6Addr) = (
 /// Reads all of this host's addresses, and the source addresses that it uses to reach the other
 /// nodes in `view`.
 pub async fn read(view: &ClusterView) -> Result<HostAddresses, InterfaceAddressError> {
+    read_families(view, |_| true).await
+}
+
+/// Like [`read`], but omits the source address of an IP family that `own` does not use. The search
+/// for a family that no node uses visits all peers, which is too slow for a periodic poll.
+pub async fn read_for_contact(
+    view: &ClusterView,
+    own: &Contact,
+) -> Result<HostAddresses, InterfaceAddressError> {
+    let is_used = |v4: bool| {
+        let mut addresses = own.vteps.iter().chain([own.control.ip()]);
+        own.is_placeholder(&view.node) || addresses.any(|it| it.is_ipv4() == v4)
+    };
+    read_families(view, is_used).await
+}
+
+/// `is_needed` selects the families of the source addresses. Its argument is `true` for IPv4.
+async fn read_families(
+    view: &ClusterView,
+    is_needed: impl Fn(bool) -> bool,
+) -> Result<HostAddresses, InterfaceAddressError> {
     let all = addresses::host_addresses(&Handle::open()?).await?;
     let others = || {
         let others = view.peers.iter().filter(|(id, _)| **id != view.node);
@@ -53,6 +77,7 @@ pub async fn read(view: &ClusterView) -> Result<HostAddresses, InterfaceAddressE
     };
     let source_addresses: Vteps = [true, false]
         .into_iter()
+        .filter(|v4| is_needed(*v4))
         .filter_map(source_for_family)
         .collect();
     Ok(HostAddresses {

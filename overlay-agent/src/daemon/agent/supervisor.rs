@@ -87,7 +87,7 @@ impl NodeLifecycle {
         let Some(own) = view.peers.get(&view.node) else {
             return;
         };
-        let host = match host_addresses::read(&view).await {
+        let host = match host_addresses::read_for_contact(&view, &own.contact).await {
             Ok(host) => host,
             Err(error) => {
                 tracing::debug!(target: LOG, %error, "failed to read this host's addresses");
