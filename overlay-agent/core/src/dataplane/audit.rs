@@ -158,7 +158,7 @@ impl Audit {
         const MAX_BYTE_RATE: u64 = 100_000_000_000;
         let (factor, min, max) = match self {
             Self::FlowLease => return FLOW_LEASE_RENEWAL_INTERVAL,
-            Self::Peers => (1000, 1, 5),
+            Self::Peers => (3000, 1, 15),
             Self::Maps => (1000, 1, 300),
             // Notifications announce most changes of these parts.
             Self::Xfrm | Self::Routes => (4000, 10, 1800),
@@ -286,7 +286,7 @@ mod tests {
     #[test]
     fn audits_of_idle_large_cluster_stay_within_their_cpu_budget() {
         let (_, share) = simulate(None);
-        assert!(share < 0.006, "{share}");
+        assert!(share < 0.005, "{share}");
     }
 
     #[test]
@@ -295,7 +295,7 @@ mod tests {
         assert!(share < 0.21, "{share}");
         let gap = |audit: Audit| longest_gap(&starts[audit as usize]).as_secs();
         assert!(gap(Audit::Xfrm) < 5);
-        assert!(gap(Audit::Peers) < 7);
+        assert!(gap(Audit::Peers) < 17);
         assert!(gap(Audit::FlowLease) < 45);
         assert!(gap(Audit::Maps) < 305 && gap(Audit::SaUsage) < 305);
         assert!(gap(Audit::Plan) < 1805 && gap(Audit::Routes) < 1805);
