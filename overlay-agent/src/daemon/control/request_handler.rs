@@ -56,6 +56,9 @@ pub const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a long poll re-reads the cluster state without a change notification. A node that has
 /// been demoted from manager sends no notifications.
 const LOG_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// In a cluster with more members, a long poll re-reads the state only at [`LONG_POLL_TIMEOUT`],
+/// because every member has a long poll open.
+const MAX_MEMBERS_FOR_LOG_POLL: usize = 256;
 
 /// How long a proposal is retried while the managers elect a new leader.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -308,10 +311,15 @@ impl RequestHandler {
     /// change.
     async fn watch_view(&self, caller: Caller, have: ViewVersion) -> MemberResponse {
         let mut changes = self.backend.changes();
+        let members = self.decide(|handler| handler.log.map_or(0, |log| log.member_list().len()));
+        let interval = match members > MAX_MEMBERS_FOR_LOG_POLL {
+            true => LONG_POLL_TIMEOUT * 2,
+            false => LOG_POLL_INTERVAL,
+        };
         let changed = async {
             changes.mark_unchanged();
             while self.must_wait(caller, have) {
-                match timeout(LOG_POLL_INTERVAL, changes.changed()).await {
+                match timeout(interval, changes.changed()).await {
                     Ok(Err(_)) => return,
                     Ok(Ok(())) => sleep(WATCH_DEBOUNCE).await,
                     Err(_) => {}

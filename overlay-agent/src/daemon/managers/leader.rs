@@ -41,16 +41,17 @@ impl Inner {
         let _ = stop.wait_for(|stop| *stop).await;
     }
 
-    /// Waits until the cluster state changes, `other` completes, or one tick has passed.
+    /// Waits until the cluster state changes, `other` completes, or one tick has passed. Returns
+    /// `false` in the last case.
     async fn wait_for_work(
         &self,
         changes: &mut watch::Receiver<u64>,
         other: impl Future<Output = ()>,
-    ) {
+    ) -> bool {
         tokio::select! {
-            _ = changes.changed() => {}
-            () = other => {}
-            () = sleep(self.setup.timing.tick) => {}
+            _ = changes.changed() => true,
+            () = other => true,
+            () = sleep(self.setup.timing.tick) => false,
         }
     }
 
@@ -59,16 +60,20 @@ impl Inner {
         let mut changes = self.reader.changes();
         // The most recent error, kept so that a repeated failure is logged only once.
         let mut last_error = String::new();
+        // Whether the last decision was to wait, and the state and digests are unchanged since.
+        let mut is_waiting = false;
         loop {
-            self.wait_for_work(&mut changes, self.digests.received.notified())
-                .await;
-            // A decision visits every member, so it must not follow each command of a burst.
-            sleep(DIGEST_DEBOUNCE).await;
+            let digest = self.digests.received.notified();
+            if self.wait_for_work(&mut changes, digest).await {
+                is_waiting = false;
+                // A decision visits every member, so it must not follow each command of a burst.
+                sleep(DIGEST_DEBOUNCE).await;
+            }
             if self.is_established_leader() {
                 self.compare_clocks().await;
             }
             while self.is_established_leader()
-                && let Some(command) = self.next_rotation_command()
+                && let Some(command) = self.next_rotation_command(&mut is_waiting)
             {
                 if matches!(command, Command::StageEpoch { .. })
                     && self.eviction_lock.try_lock().is_err()
@@ -95,8 +100,14 @@ impl Inner {
         }
     }
 
-    fn next_rotation_command(&self) -> Option<Command> {
+    fn next_rotation_command(&self, is_waiting: &mut bool) -> Option<Command> {
         let clock = self.now()?;
+        // Liveness changes without a notification, but matters only during a rotation.
+        let is_idle =
+            |log: &ClusterState| schedule::is_between_rotations(log.epochs(), log.now(clock));
+        if *is_waiting && self.with_log(|log| log.is_some_and(is_idle)) {
+            return None;
+        }
         let alive = self.setup.liveness.alive();
         let step = self.with_log(|log| {
             let log = log?;
@@ -111,6 +122,7 @@ impl Inner {
                 })
             }))
         })?;
+        *is_waiting = matches!(step, RotationStep::Wait { .. });
         match step {
             RotationStep::Stage(reason) => match self.stage_epoch_command(reason) {
                 Ok(command) => Some(command),

@@ -72,6 +72,15 @@ pub fn next_step(input: &ScheduleInput<'_>) -> RotationStep {
     }
 }
 
+/// Returns whether no rotation is in progress or due. Only a new digest can then make [`next_step`]
+/// return a step.
+pub fn is_between_rotations(epochs: &Epochs, now: Timestamp) -> bool {
+    matches!(
+        (epochs.phase(), epochs.due_action(now)),
+        (RotationPhase::Stable, EpochAction::Wait { .. })
+    )
+}
+
 /// Returns whether any node reports that an SA of the current epoch is approaching its packet or
 /// byte limit.
 fn is_exhausted(input: &ScheduleInput<'_>) -> bool {
