@@ -1,6 +1,5 @@
 //! Background tasks of a manager. The leader drives key rotation and changes the set of Raft
-//! voters. Followers forward the nodes' key rotation progress reports (digests) to the leader, and
-//! every manager purges the secrets of retired key epochs.
+//! voters. Followers forward the nodes' key rotation progress reports (digests) to the leader.
 //!
 //! The leader's tasks check for work after each change of the cluster state and on each tick.
 
@@ -205,6 +204,7 @@ impl Inner {
                 (ChangeMembers::ReplaceAllVoters(last), true)
             }
             VoterStep::AddLearner(id, address) => {
+                self.prepare_snapshot_for_learner().await?;
                 let nodes = [(*id, address.to_raft())].into();
                 (ChangeMembers::AddNodes(nodes), true)
             }
@@ -281,27 +281,6 @@ impl Inner {
                 }
             }
         }
-    }
-
-    /// Triggers a Raft snapshot whenever a key epoch is retired. The snapshot purges the Raft log,
-    /// whose entries still contain that epoch's secrets. This task runs on every manager.
-    pub(super) async fn purge_retired_secrets(self: Arc<Self>) {
-        let mut changes = self.reader.changes();
-        let mut oldest = self.oldest_epoch();
-        while changes.changed().await.is_ok() {
-            let now = self.oldest_epoch();
-            if now != oldest {
-                oldest = now;
-                if let Err(error) = self.raft.trigger().snapshot().await {
-                    tracing::warn!(%error, "failed to trigger a Raft snapshot; the secrets of a retired epoch \
-                         remain in the Raft log");
-                }
-            }
-        }
-    }
-
-    fn oldest_epoch(&self) -> Option<u32> {
-        self.with_log(|log| log.map(|log| log.epochs().oldest()))
     }
 }
 

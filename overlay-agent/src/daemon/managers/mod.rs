@@ -27,6 +27,7 @@ mod network;
 mod propose;
 mod serve;
 mod setup;
+mod snapshots;
 mod start;
 pub mod status;
 pub mod voters;

@@ -364,11 +364,5 @@ async fn commit_restore(
         let role = Role::Worker;
         inner.write(Command::SetRole { node, role }).await?;
     }
-    // Build a new snapshot, so that managers promoted later receive one from the new incarnation.
-    inner
-        .raft
-        .trigger()
-        .snapshot()
-        .await
-        .map_err(|error| RaftManagerError::Raft(error.to_string()))
+    Ok(())
 }
