@@ -3,7 +3,7 @@
 use std::{path::PathBuf, process::ExitCode};
 
 use clap::{CommandFactory as _, Parser, Subcommand};
-use overlay_core::address::family::Family;
+use overlay_core::{address::family::Family, dataplane::desired::MapSizes};
 
 use super::{
     config::{self, Config, DEFAULT_PATH, DEFAULT_RUN_DIR, reload_remedy},
@@ -187,7 +187,7 @@ fn check_config(config: &Config) -> ExitCode {
     for (setting, when) in config.join_only_settings() {
         eprintln!("overlay-agent: `{setting}`: {when}");
     }
-    match toml::to_string(config) {
+    match effective_config(config) {
         Ok(text) => {
             print!("{text}");
             ExitCode::SUCCESS
@@ -197,6 +197,18 @@ fn check_config(config: &Config) -> ExitCode {
             ExitCode::from(EXIT_HOST_FAILURE)
         }
     }
+}
+
+/// Returns the output of `check-config`. It includes the initial size of each map that grows,
+/// because scripts expect every size to be listed.
+fn effective_config(config: &Config) -> Result<String, toml::ser::Error> {
+    let sizes = MapSizes {
+        explicit_defaults: [true; 5],
+        ..config.host_settings().map_sizes
+    };
+    let mut shown = config.clone();
+    shown.data_plane.map_sizes = sizes.into();
+    toml::to_string(&shown)
 }
 
 fn run(path: Option<PathBuf>, config: Config, kubernetes: Option<Integration>) -> ExitCode {
@@ -322,6 +334,17 @@ mod tests {
         fs::remove_file(&path).unwrap();
         assert!(!context.reload());
         assert_eq!(*context.config(), before);
+    }
+
+    #[test]
+    fn check_config_lists_the_sizes_of_maps_that_grow() {
+        let mut config = Config::default();
+        config.data_plane.map_sizes.sas = Some(64);
+        let text = effective_config(&config).unwrap();
+        let expected = "[data_plane.map_sizes]\nnetworks = 4096\nlocal_ports = 4096\n\
+                        endpoints = 131072\naddresses = 262144\npeers = 16384\n\
+                        memberships = 131072\nflood_lists = 131072\nsas = 64\nevents = 262144\n";
+        assert!(text.contains(expected), "{text}");
     }
 
     #[test]
