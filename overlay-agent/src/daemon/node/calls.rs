@@ -7,7 +7,8 @@
 //!
 //! A call to a failed host occupies a worker task until the connection attempt times out. Peers
 //! whose last call succeeded are therefore served first, or a few hundred failed hosts would delay
-//! the key rotation with all other peers by minutes.
+//! the key rotation with all other peers by minutes. One worker task is reserved for the remaining
+//! peers, so that a busy node still calls a peer that is new or has recovered.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -65,6 +66,8 @@ struct WaitingPeers {
     /// The peers whose last call succeeded.
     reached: VecDeque<NodeId>,
     others: VecDeque<NodeId>,
+    /// The peer from `others` that the reserved worker task is serving.
+    reserved_for: Option<NodeId>,
 }
 
 impl WaitingPeers {
@@ -76,6 +79,10 @@ impl WaitingPeers {
     }
 
     fn pop(&mut self) -> Option<NodeId> {
+        if self.reserved_for.is_none() && !self.others.is_empty() {
+            self.reserved_for = self.others.pop_front();
+            return self.reserved_for;
+        }
         self.reached.pop_front().or_else(|| self.others.pop_front())
     }
 
@@ -178,6 +185,9 @@ impl PeerCallQueue {
             && state.idle.len() < MAX_IDLE_CONNECTIONS
         {
             state.idle.insert(peer, (connection, Instant::now()));
+        }
+        if state.ready.reserved_for == Some(peer) {
+            state.ready.reserved_for = None;
         }
         let Some(entry) = state.peers.get_mut(&peer) else {
             return Vec::new();
@@ -289,19 +299,21 @@ mod tests {
     }
 
     #[test]
-    fn reachable_peer_is_served_before_failed_and_untried_peers() {
+    fn failed_and_untried_peers_get_one_worker_while_reachable_peers_wait() {
         let calls = PeerCallQueue::default();
-        for (number, reached) in [(1, false), (3, true)] {
+        for (number, reached) in [(1, false), (3, true), (4, true)] {
             calls.push(peer(number), address(number), PeerCall::Sync);
             calls.try_next_batch().unwrap();
             calls.finish_batch(peer(number), None, reached);
         }
         calls.end_backoff(peer(1));
-        for number in [1, 2, 3] {
+        for number in [1, 2, 3, 4] {
             calls.push(peer(number), address(number), PeerCall::Sync);
         }
-        let order = std::iter::from_fn(|| calls.try_next_batch()).map(|batch| batch.peer);
-        assert_eq!(order.collect::<Vec<_>>(), [3, 1, 2].map(peer));
+        let next = || calls.try_next_batch().unwrap().peer;
+        assert_eq!([next(), next()], [1, 3].map(peer));
+        calls.finish_batch(peer(1), None, false);
+        assert_eq!([next(), next()], [2, 4].map(peer));
     }
 
     #[test]
