@@ -196,13 +196,18 @@ impl BackendMonitor {
                     // Every change of the backends is followed by an outcome.
                     if outcomes.borrow_and_update().has_changed() {
                         let outcome = self.machine.outcome();
-                        let backends = self.machine.read(NodeMachine::backend_path_inputs);
-                        contested.clone_from(&backends.contested);
-                        let inputs = Some((backends, outcome.paths.clone(), outcome.keyless_peers.clone()));
-                        if inputs != known_inputs {
-                            health.set_paths(&self.paths_to_check(&outcome));
+                        let changed = self.machine.read(|machine| {
+                            let backends = machine.backend_path_inputs();
+                            contested.clone_from(&backends.contested);
+                            let keyless = outcome.keyless_peers.clone();
+                            let inputs = Some((backends, outcome.paths.clone(), keyless));
+                            let paths = (inputs != known_inputs).then(|| machine.backend_paths());
+                            known_inputs = inputs;
+                            paths
+                        });
+                        if let Some(paths) = changed {
+                            health.set_paths(&Self::paths_to_check(paths, &outcome));
                         }
-                        known_inputs = inputs;
                     }
                     let unresponsive = self.probing.take_unresponsive_peers();
                     for peer in contested.iter().map(|path| path.peer).chain(unresponsive) {
@@ -237,9 +242,8 @@ impl BackendMonitor {
     }
 
     /// Returns the paths to the backends, each with whether it is closed because it has no keys.
-    fn paths_to_check(&self, outcome: &ApplyOutcome) -> BTreeMap<PathId, bool> {
-        let paths = self.machine.read(NodeMachine::backend_paths).into_iter();
-        let paths = paths.filter_map(|path| {
+    fn paths_to_check(paths: BTreeSet<PathId>, outcome: &ApplyOutcome) -> BTreeMap<PathId, bool> {
+        let paths = paths.into_iter().filter_map(|path| {
             let is_closed =
                 path.kind == PathKind::Encrypted && outcome.keyless_peers.contains(&path.peer);
             (is_closed || outcome.paths.contains_key(&path)).then_some((path, is_closed))
