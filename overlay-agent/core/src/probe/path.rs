@@ -193,8 +193,8 @@ impl PathState {
         }
     }
 
-    /// Returns the next MTU probe: whether it can wait for other paths, when it is due, and its
-    /// size. Returns `None` while small probes are being lost.
+    /// Returns whether the next MTU probe can wait for other paths, the probe's due time, and the
+    /// probe's size. Returns `None` while small probes are being lost.
     pub fn next_mtu_probe(&self) -> Option<(bool, Instant, u32)> {
         let is_reachable = self.reachable == Some(true) && self.outage.is_none();
         let search = &self.mtu_search;

@@ -5,8 +5,8 @@
 //! table, while the next stage finds the changed entries with [`SharedMap::diff`].
 //!
 //! The chunks are grouped into sections. With a single list of chunks, the first change after a
-//! clone would update thousands of reference counts in a large table. Each pointer to a chunk or
-//! a section has a copy of its last key beside it, so a search follows only one pointer per level.
+//! clone would update thousands of reference counts in a large table. The last key of each chunk or
+//! section is copied beside the pointer, so a search follows only one pointer per level.
 
 mod diff;
 mod iter;
@@ -361,8 +361,8 @@ fn split<K: Ord + Clone, T: Clone>(parts: &mut Vec<Part<K, T>>, index: usize) {
     parts.insert(index + 1, new_part(second));
 }
 
-/// Updates a chunk or a section that has lost an item. Removes it if it is empty, and merges it with
-/// a neighbor if both are small. This keeps the number of parts proportional to the number of entries.
+/// Updates a chunk or a section that has lost an item. An empty part is removed, and small neighbors
+/// are merged. This keeps the number of parts proportional to the number of entries.
 fn after_removal<K: Ord + Clone, T: Clone>(
     parts: &mut Vec<Part<K, T>>,
     index: usize,
