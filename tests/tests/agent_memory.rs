@@ -65,13 +65,14 @@ use rand::{SeedableRng as _, rngs::StdRng};
 /// Number of simulated remote nodes.
 const PEER_COUNT: u32 = 200;
 const ENDPOINTS_PER_PEER: u32 = 50;
-/// Memory budget per remote endpoint: 7% above the measured 486 bytes.
-const ENDPOINT_BUDGET_BYTES: usize = 520;
-/// Memory budget per remote endpoint with the labels of a Kubernetes pod.
-const POD_BUDGET_BYTES: usize = 1_100;
+/// Memory budget per remote endpoint: 7% above the measured 378 bytes.
+const ENDPOINT_BUDGET_BYTES: usize = 405;
+/// Memory budget per remote endpoint with the labels of a Kubernetes pod: 7% above the measured 503
+/// bytes.
+const POD_BUDGET_BYTES: usize = 540;
 
-/// Memory budget per peer with one endpoint and 16 SAs (2 key epochs, 2 directions, 4 SA lanes): 7%
-/// above the measured 9,003 bytes.
+/// Memory budget per peer with one endpoint and 16 SAs (2 key epochs, 2 directions, 4 SA lanes): 5%
+/// above the measured 9,148 bytes.
 const PEER_BUDGET_BYTES: usize = 9_600;
 /// Number of message exchanges to simulate. A key rotation needs fewer than this.
 const ROUNDS: u32 = 20;
