@@ -99,12 +99,7 @@ impl ServiceIndex {
         let key = (id.0, address);
         let is_used = |index: &Self| index.by_address.group(key, |it| it.0).next().is_some();
         let was_used = is_used(self);
-        let entry = (key, id.1.clone());
-        if has_address {
-            self.by_address.insert(entry);
-        } else {
-            self.by_address.remove(&entry);
-        }
+        self.by_address.set((key, id.1.clone()), has_address);
         if is_used(self) == was_used {
             return;
         }
