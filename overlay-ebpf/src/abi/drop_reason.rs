@@ -123,6 +123,12 @@ reasons! {
     ServicePortsExhausted = 42, "no free source port for a connection to a backend";
     /// The table of external clients' connections to published services (the BPF map `external_conns`) is full of established connections, so a new connection was rejected. Connections between endpoints are not affected.
     ExternalTableFull = 43, "connection table for external clients is full";
+    /// The network policies of the connection's destination do not allow the connection. `overlay policy explain` names the policies.
+    PolicyIngress = 44, "denied by an ingress policy";
+    /// The network policies of the connection's source do not allow the connection. `overlay policy explain` names the policies.
+    PolicyEgress = 45, "denied by an egress policy";
+    /// The table of connections that network policies allow (the BPF map `policy_conns`) is full of active connections, so a new connection was dropped. Existing connections are not affected.
+    PolicyTableFull = 46, "connection table for network policies is full";
 }
 
 /// The point in a packet's path at which it was dropped.

@@ -20,6 +20,8 @@ pub mod flow_lease;
 pub mod ids;
 pub mod network;
 pub mod peer;
+pub mod policy;
+pub mod policy_tracking;
 pub mod port_range;
 pub mod recent;
 pub mod security_association;
@@ -46,6 +48,14 @@ pub use network::{
     NetworkKey,
 };
 pub use peer::{Peer, PeerKey, TxState, Vtep, VtepKey, VtepRole};
+pub use policy::{
+    MAX_POLICY_BLOCKS, PolicyClassKey, PolicyPeer, PolicyRule, PolicyRuleKey, PolicyState,
+    PolicyTarget,
+};
+pub use policy_tracking::{
+    POLICY_BUCKETS, POLICY_FRAGMENTS, PolicyBucket, PolicyConnection, PolicyDenialKey,
+    PolicyPacket, PolicyPorts,
+};
 pub use port_range::PortRangeKey;
 pub use recent::{RecentTuples, Record};
 pub use security_association::{SaDirection, SecurityAssociation, SecurityAssociationKey};
@@ -103,9 +113,20 @@ pub mod map {
     pub const EXTERNAL_KEYS: &str = "external_keys";
     pub const SERVICE_RANGES: &str = "service_ranges";
     pub const PUBLISHED_PORTS: &str = "published_ports";
+    pub const POLICY_STATE: &str = "policy_state";
+    pub const POLICY_TARGETS: &str = "policy_targets";
+    pub const POLICY_PEERS: &str = "policy_peers";
+    pub const POLICY_BLOCKS: &str = "policy_blocks";
+    pub const POLICY_CLASSES: &str = "policy_classes";
+    pub const POLICY_RULES: &str = "policy_rules";
+    pub const POLICY_CONNS: &str = "policy_conns";
+    pub const POLICY_PORTS: &str = "policy_ports";
+    pub const POLICY_FRAGS: &str = "policy_frags";
+    pub const POLICY_DENIALS: &str = "policy_denials";
+    pub const POLICY_PACKET: &str = "policy_packet";
 
     /// The names of all maps in the BPF object, in the order in which a packet's path uses them.
-    pub const ALL: [&str; 43] = [
+    pub const ALL: [&str; 54] = [
         CONFIG,
         GENERATION,
         SENT_FLOWS,
@@ -129,6 +150,17 @@ pub mod map {
         ADDRESSES,
         PREFIXES,
         ENDPOINTS,
+        POLICY_STATE,
+        POLICY_TARGETS,
+        POLICY_PEERS,
+        POLICY_BLOCKS,
+        POLICY_CLASSES,
+        POLICY_RULES,
+        POLICY_CONNS,
+        POLICY_PORTS,
+        POLICY_FRAGS,
+        POLICY_DENIALS,
+        POLICY_PACKET,
         PEERS,
         NEXT_HOPS,
         FLOOD_LISTS,

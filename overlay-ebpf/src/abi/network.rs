@@ -37,6 +37,9 @@ impl NetworkFlags {
     /// A local endpoint is a backend of a published service, so a peer's gateway may send frames
     /// from external addresses to the ports in `published_ports`.
     pub const PUBLISHED: u32 = 1 << 3;
+    /// A policy selects a local endpoint of the network. Without this flag, the BPF programs ignore
+    /// the network's entries in `policy_targets`.
+    pub const POLICIES: u32 = 1 << 4;
 }
 
 /// Key of `memberships`: a peer that hosts endpoints of a network.

@@ -13,7 +13,7 @@
 //! | [`flow_key`]: flow cache key; [`ipv4`], [`ipv6`], [`flow`]: flow hash | [`esp`], [`vxlan`]: the tunnel headers |
 //! | [`mod@tuple`], [`tcp`]: service connections | [`segment`]: flow monitoring |
 //! | [`mtu`], [`icmp`]: size check and ICMP errors | [`ecn`]: congestion marks of the outer header |
-//! | [`ecn`], [`outer`]: encapsulation | |
+//! | [`ecn`], [`outer`]: encapsulation | [`policy_tuple`]: network policies, in both directions |
 
 pub mod arp;
 pub mod bytes;
@@ -33,6 +33,7 @@ pub mod ipv6;
 pub mod mtu;
 pub mod ndp;
 pub mod outer;
+pub mod policy_tuple;
 pub mod segment;
 pub mod tcp;
 pub mod tuple;

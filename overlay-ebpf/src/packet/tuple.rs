@@ -222,7 +222,7 @@ impl Packet {
 
 /// Packs four 16-bit words into a `u64` that has the same memory layout.
 #[inline(always)]
-const fn pack_native([a, b, c, d]: [u16; 4]) -> u64 {
+pub(super) const fn pack_native([a, b, c, d]: [u16; 4]) -> u64 {
     super::flow_key::pack_words(if cfg!(target_endian = "little") {
         [a, b, c, d]
     } else {

@@ -1,0 +1,192 @@
+//! The maps that the BPF programs write while they enforce [network policies](super::policy).
+
+use bytemuck::{Pod, Zeroable};
+
+use super::{EndpointKey, Ip, PolicyRuleKey, PolicyTarget, PrefixKey};
+use crate::packet::{ip_protocol::TCP, policy_tuple::PolicyTuple, tcp};
+
+/// Name of the global constant that holds the number of entries in `policy_conns`.
+pub const POLICY_BUCKETS: &str = "POLICY_BUCKETS";
+
+/// Value of `policy_conns`: the connections whose fingerprints select this entry.
+#[repr(C)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Pod, Zeroable)]
+pub struct PolicyBucket {
+    pub connections: [PolicyConnection; Self::WAYS],
+}
+
+impl PolicyBucket {
+    pub const WAYS: usize = 16;
+
+    /// Returns the number of buckets for a table of `connections` entries.
+    pub const fn count(connections: u32) -> u32 {
+        connections.div_ceil(Self::WAYS as u32)
+    }
+}
+
+/// A connection of an endpoint that a policy selects.
+#[repr(C)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Pod, Zeroable)]
+pub struct PolicyConnection {
+    /// A keyed hash of the endpoint's device, the addresses, the ports and the protocol.
+    pub fingerprint: u64,
+    /// The tick at which the entry expires. A tick is 2³⁰ ns of `CLOCK_MONOTONIC`.
+    pub expires: u32,
+    /// The lower half of the [revision](super::PolicyState::revision) that last allowed the
+    /// connection.
+    pub revision: u32,
+    /// The destination MAC that was last accepted for the endpoint's packets.
+    pub next_hop: [u16; 3],
+    /// A bitwise OR of [`Self::INBOUND`], [`Self::FROM_HOST`] and [`Self::HOST_ONLY`].
+    pub flags: u8,
+    /// The progress of the handshake and of the shutdown.
+    pub state: u8,
+}
+
+impl PolicyConnection {
+    /// The remote end opened the connection.
+    pub const INBOUND: u8 = 1;
+    /// A process of this host opened the connection.
+    pub const FROM_HOST: u8 = 2;
+    /// The connection is allowed only because it leads to this host.
+    pub const HOST_ONLY: u8 = 4;
+
+    const REPLIED: u8 = 1;
+    const ESTABLISHED: u8 = 2;
+    const CLIENT_FIN: u8 = 4;
+    const SERVER_FIN: u8 = 8;
+
+    /// Timeouts in ticks. A full bucket evicts the entry that expires first, so closed connections
+    /// must have the shortest timeout.
+    const CLOSED_TIMEOUT: u32 = 10;
+    const OPENING_TIMEOUT: u32 = 60;
+    const DATAGRAM_TIMEOUT: u32 = 180;
+    const HALF_CLOSED_TIMEOUT: u32 = 3_600;
+    const ESTABLISHED_TIMEOUT: u32 = 30 * 86_400;
+    /// An established TCP connection cannot be evicted until it has been idle for this long.
+    const PROTECTED_TICKS: u32 = 900;
+
+    /// Records a packet, and extends the entry's lifetime.
+    #[inline(always)]
+    pub const fn observe(&mut self, protocol: u8, tcp_flags: u8, is_reply: bool, now: u32) {
+        let mut state = self.state;
+        if is_reply {
+            state |= Self::REPLIED;
+        } else if state & Self::REPLIED != 0 {
+            state |= Self::ESTABLISHED;
+        }
+        if tcp_flags & tcp::FIN != 0 {
+            state |= Self::CLIENT_FIN << is_reply as u8;
+        }
+        let both = Self::CLIENT_FIN | Self::SERVER_FIN;
+        // A reset leaves no trace in the state, so the next packet undoes a forged one.
+        let timeout = if tcp_flags & tcp::RST != 0 || state & both == both {
+            Self::CLOSED_TIMEOUT
+        } else if protocol != TCP && state & Self::REPLIED != 0 {
+            Self::DATAGRAM_TIMEOUT
+        } else if state & Self::ESTABLISHED == 0 {
+            Self::OPENING_TIMEOUT
+        } else if state & both != 0 {
+            Self::HALF_CLOSED_TIMEOUT
+        } else {
+            Self::ESTABLISHED_TIMEOUT
+        };
+        // Unconditional stores would move the cache line between the CPUs of the two directions.
+        if state != self.state || now + timeout != self.expires {
+            self.state = state;
+            self.expires = now + timeout;
+        }
+    }
+
+    /// Whether a new connection may replace this entry.
+    #[inline(always)]
+    pub const fn is_evictable(&self, now: u32) -> bool {
+        self.expires < now + Self::ESTABLISHED_TIMEOUT - Self::PROTECTED_TICKS
+    }
+}
+
+/// Value of `policy_ports`: TCP ports that endpoints used while no policy selected them. When a
+/// policy selects such an endpoint, the ports show which end opened each of its connections.
+#[repr(C)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Pod, Zeroable)]
+pub struct PolicyPorts {
+    /// Each record is 0 or a result of [`Self::record`].
+    pub records: [u64; 4],
+}
+
+impl PolicyPorts {
+    /// Number of entries in `policy_ports`.
+    pub const BUCKETS: usize = 1 << 13;
+
+    /// Returns the record for a server's port. `is_server` tells whether the endpoint behind
+    /// `device` accepted a connection at `port`, or opened one to it.
+    #[inline(always)]
+    pub const fn record(device: u32, port: u16, is_server: bool) -> u64 {
+        (device as u64) << 32 | (is_server as u64) << 16 | port as u64
+    }
+
+    #[inline(always)]
+    pub const fn bucket(record: u64) -> u32 {
+        (record.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> (64 - Self::BUCKETS.ilog2())) as u32
+    }
+}
+
+/// Number of entries in `policy_frags`. Each holds the fingerprint of a datagram whose first
+/// fragment was allowed, with the tick of that fragment in its lowest 8 bits.
+pub const POLICY_FRAGMENTS: usize = 1 << 13;
+
+/// Key of `policy_denials`: a kind of connection that the policies of a local endpoint deny. The
+/// value is a `u64`, which counts dropped packets or, in audit mode, connections.
+///
+/// The BPF programs add entries, and the agent removes them.
+#[repr(C)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Pod, Zeroable)]
+pub struct PolicyDenialKey {
+    /// The local endpoint's address. Both addresses are `::` for a frame that is not IP.
+    pub local: Ip,
+    pub remote: Ip,
+    /// The local endpoint.
+    pub endpoint: EndpointKey,
+    /// The connection's destination port, or 0 if it has none.
+    pub port: u16,
+    /// IP protocol number.
+    pub protocol: u8,
+    /// A bitwise OR of [`Self::INGRESS`] and [`Self::AUDIT`].
+    pub flags: u8,
+}
+
+impl PolicyDenialKey {
+    /// The ingress rules denied a connection to the endpoint. Without this flag, the egress rules
+    /// denied a connection from it.
+    pub const INGRESS: u8 = 1;
+    /// The endpoint is in audit mode, so the packets passed.
+    pub const AUDIT: u8 = 2;
+    /// Capacity of `policy_denials`.
+    pub const CAPACITY: usize = 8_192;
+}
+
+/// Value of `policy_packet`: scratch space for checking one packet.
+#[repr(C)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Pod, Zeroable)]
+pub struct PolicyPacket {
+    pub tuple: PolicyTuple,
+    pub target: PolicyTarget,
+    pub denial: PolicyDenialKey,
+    pub fingerprint: u64,
+    /// The best rule so far: its order in the upper bits, and its action in the lowest bit.
+    pub best_rule: u64,
+    pub rule_key: PolicyRuleKey,
+    /// The key of the remote address.
+    pub peer_key: PrefixKey,
+    pub device: u32,
+    pub bucket: u32,
+    pub now: u32,
+    pub revision: u32,
+    /// The frame's destination MAC.
+    pub next_hop: [u16; 3],
+    /// The packet's direction and origin: [`PolicyConnection::INBOUND`] and
+    /// [`PolicyConnection::FROM_HOST`].
+    pub flags: u8,
+    /// Whether the remote address has the flag [`OWN_NODE`](super::PolicyPeer::OWN_NODE).
+    pub is_own_node: u8,
+}
