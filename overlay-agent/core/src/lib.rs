@@ -15,8 +15,8 @@
 //! 3. [`key`], [`network`]: the features whose state has its own Raft commands.
 //! 4. [`replicated`]: the Raft state machine, which combines layers 2 and 3, and each node's view
 //!    of its state.
-//! 5. [`dataplane`], [`probe`]: the steps that bring the kernel to a desired state, and the probes
-//!    of the data path.
+//! 5. [`policy`], [`dataplane`], [`probe`]: network policies, the steps that bring the kernel to a
+//!    desired state, and the probes of the data path.
 //! 6. [`service`], [`endpoint`]: the features that read the replicated state and store their own
 //!    state in rows.
 //! 7. [`control`]: requests between nodes. The leader runs the features' checks here before it
@@ -45,6 +45,7 @@ pub mod key;
 pub mod kubernetes;
 pub mod network;
 pub mod node;
+pub mod policy;
 pub mod probe;
 pub mod replicated;
 pub mod secret;

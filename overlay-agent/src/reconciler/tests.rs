@@ -132,6 +132,7 @@ fn desired(peers: u8) -> DataPlane {
         remote_endpoints: Default::default(),
         probes: BTreeMap::new(),
         path_mtus: BTreeMap::new(),
+        policies: Default::default(),
         routing: Default::default(),
     }
 }

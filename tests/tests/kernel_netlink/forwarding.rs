@@ -128,6 +128,7 @@ fn accept_ra_is_not_forced_on_devices_that_already_forwarded() {
             remote_endpoints: Default::default(),
             probes: BTreeMap::new(),
             path_mtus: BTreeMap::new(),
+            policies: Default::default(),
             routing: Default::default(),
         };
         let accepting = ["asked0".to_owned(), "host0".to_owned()].into();

@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use super::{chained::ChainedPlugins, path::PathKind, routing::Routing};
 use crate::{
     address::port::PublishedPort,
+    policy::{EndpointIdentity, PolicySet},
     shared_map::{SharedMap, SharedSet},
 };
 pub use crate::{
@@ -35,6 +36,7 @@ pub struct DataPlane {
     pub local_endpoints: Vec<LocalEndpoint>,
     pub remote_endpoints: SharedSet<RemoteEndpoint>,
     pub routing: Routing,
+    pub policies: PolicySet,
     /// For each kind of path, the network namespace in which this node sends and replies to probes.
     /// A kind without an entry is not probed. See [`super::probes`].
     pub probes: BTreeMap<PathKind, NetnsRef>,
@@ -236,6 +238,9 @@ pub struct Exposure {
     /// The CNI plugins that may publish the endpoint's ports or configure its devices.
     #[serde(skip_serializing_if = "ChainedPlugins::is_empty")]
     pub chained: ChainedPlugins,
+    /// The attributes by which network policies select the endpoint.
+    #[serde(skip_serializing_if = "EndpointIdentity::is_from_labels")]
+    pub identity: EndpointIdentity,
 }
 
 /// The ports that a runtime requests for a container, in each of the container's networks.

@@ -155,6 +155,7 @@ pub fn example() -> DataPlane {
             .collect(),
         probes: BTreeMap::new(),
         path_mtus: BTreeMap::new(),
+        policies: Default::default(),
         routing: Default::default(),
     }
 }

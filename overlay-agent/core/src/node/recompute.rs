@@ -123,6 +123,7 @@ impl NodeMachine {
             remote_endpoints: Default::default(),
             probes: BTreeMap::new(),
             path_mtus: BTreeMap::new(),
+            policies: Default::default(),
             // Processes on the host may keep sending to container addresses, so the `unreachable`
             // routes stay until the node leaves the cluster.
             routing: crate::dataplane::routing::Routing {

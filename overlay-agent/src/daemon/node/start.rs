@@ -458,6 +458,7 @@ fn empty_data_plane(setup: &NodeSetup) -> Result<DataPlane, StartError> {
         remote_endpoints: Default::default(),
         probes: Default::default(),
         path_mtus: Default::default(),
+        policies: Default::default(),
         routing: Default::default(),
     })
 }

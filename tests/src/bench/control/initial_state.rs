@@ -48,6 +48,7 @@ pub fn data_plane(lab: &Lab, peers: u32, encrypted: bool) -> Result<DataPlane> {
         remote_endpoints: Default::default(),
         probes: Default::default(),
         path_mtus: Default::default(),
+        policies: Default::default(),
         routing: Default::default(),
     })
 }

@@ -225,6 +225,7 @@ impl File {
             remote_endpoints,
             probes: BTreeMap::new(),
             path_mtus: BTreeMap::new(),
+            policies: Default::default(),
             routing: Default::default(),
         })
     }

@@ -207,6 +207,7 @@ mod tests {
             let mut without = DataPlane {
                 probes: BTreeMap::new(),
                 path_mtus: BTreeMap::new(),
+                policies: Default::default(),
                 ..desired
             };
             for peer in without.peers.values_mut() {

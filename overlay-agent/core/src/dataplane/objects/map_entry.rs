@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fmt, sync::Arc};
 
 use overlay_ebpf::abi::{self, SaDirection};
 
-use super::{Change, Drift};
+use super::{Change, Drift, PolicyEntries};
 use crate::{dataplane::step::from_mapped_bytes, shared_map::SharedMap};
 
 /// The entries of the BPF maps. Entries refer to devices by name, and the executor resolves the
@@ -29,6 +29,7 @@ pub struct MapEntries {
     pub memberships: SharedMap<abi::MembershipKey, abi::Membership>,
     pub flood_lists: SharedMap<abi::FloodKey, EndpointEntry>,
     pub sas: SharedMap<abi::SecurityAssociationKey, abi::SecurityAssociation>,
+    pub policy: PolicyEntries,
 }
 
 /// [`abi::Config`] without the fields that the executor fills in, such as ifindexes.

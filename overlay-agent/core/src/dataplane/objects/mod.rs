@@ -26,6 +26,7 @@ pub mod link;
 pub mod map_entry;
 pub mod neighbour;
 pub mod policy;
+mod policy_entries;
 pub mod policy_routing;
 mod programs;
 pub mod reply_route;
@@ -52,6 +53,7 @@ pub use self::{
     map_entry::{ConfigEntry, EndpointEntry, MapEntries, PeerEntry},
     neighbour::Neighbour,
     policy::{Policy, PolicyAction, PolicyKey, policies_between},
+    policy_entries::PolicyEntries,
     policy_routing::{MarkAction, MarkRule, TableNextHop, TableRoute},
     return_paths::ReturnPaths,
     state::{Encap, StateKey, StateMode, XfrmState},

@@ -124,6 +124,7 @@ impl Planner {
             // The agent fills in the probe settings, because it owns the probe namespace.
             probes: BTreeMap::new(),
             path_mtus: BTreeMap::new(),
+            policies: Default::default(),
         })
     }
 }

@@ -1,0 +1,26 @@
+//! Network policies: which connections the endpoints may open and accept.
+//!
+//! The semantics are those of Kubernetes' NetworkPolicy, for pods and for all other endpoints.
+//!
+//! - [`spec`] and [`selector`] define a validated policy.
+//! - [`identity`] holds the attributes by which a policy selects an endpoint.
+//! - [`set`] combines the policies, identities and modes that one node enforces.
+//! - [`evaluate`] decides a single connection, and names the policies behind the result.
+//!
+//! [`crate::dataplane::compile`] turns a [`PolicySet`] into the entries of the BPF maps.
+
+pub mod evaluate;
+pub mod identity;
+pub mod selector;
+pub mod set;
+pub mod spec;
+
+pub use self::{
+    identity::{EndpointIdentity, Identity, LabelSet, NamedPort},
+    selector::{LabelSelector, Operator, Requirement},
+    set::{PolicyId, PolicyMode, PolicyModes, PolicySet, PolicySource},
+    spec::{
+        IpBlock, NetworkPolicy, PolicyDirection, PolicyPeer, PolicyPort, PolicyProtocol,
+        PolicyRule, PortMatch,
+    },
+};

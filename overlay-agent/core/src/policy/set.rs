@@ -1,0 +1,117 @@
+//! The policies that one node enforces, and everything that their selectors are matched against.
+
+use std::{borrow::Cow, collections::BTreeMap, fmt, sync::Arc};
+
+use compact_str::CompactString;
+use overlay_ebpf::abi::{MacAddr, Vni};
+use serde::{Deserialize, Serialize};
+
+use super::{Identity, LabelSet, NetworkPolicy, identity::NAMESPACE_NAME_LABEL};
+use crate::shared_map::SharedMap;
+
+/// Identifies a policy. Policies are ordered by namespace.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct PolicyId {
+    pub namespace: CompactString,
+    pub name: CompactString,
+    /// The only network to which the policy applies. If `None`, it applies to every network.
+    pub network: Option<Vni>,
+    pub source: PolicySource,
+}
+
+impl PolicyId {
+    pub fn applies_to(&self, vni: Vni) -> bool {
+        self.network.is_none_or(|it| it == vni)
+    }
+}
+
+impl fmt::Display for PolicyId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.namespace, self.name)
+    }
+}
+
+/// Where a policy is stored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum PolicySource {
+    /// In the Raft log, by `overlay policy apply`.
+    Cluster,
+    /// In the Kubernetes API server.
+    Kubernetes,
+}
+
+/// What happens to a connection that the policies deny.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum PolicyMode {
+    /// The connection's packets are dropped and reported.
+    #[default]
+    Enforce,
+    /// The connection is only reported.
+    Audit,
+}
+
+impl fmt::Display for PolicyMode {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Enforce => "enforce",
+            Self::Audit => "audit",
+        })
+    }
+}
+
+/// The configured modes. Each key has a network and a namespace, and `None` stands for all.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct PolicyModes(pub BTreeMap<(Option<Vni>, Option<CompactString>), PolicyMode>);
+
+impl PolicyModes {
+    /// Returns the mode of an endpoint. A namespace's mode takes precedence over a network's.
+    /// `namespace` is `None` if the endpoint's identity is unknown.
+    pub fn of(&self, vni: Vni, namespace: Option<&str>) -> PolicyMode {
+        let namespace = namespace.map(CompactString::from);
+        let keys = [
+            (Some(vni), namespace.clone()),
+            (None, namespace),
+            (Some(vni), None),
+            (None, None),
+        ];
+        let mode = keys.iter().find_map(|key| self.0.get(key));
+        mode.copied().unwrap_or_default()
+    }
+}
+
+/// The input of policy enforcement on one node. Clones are cheap.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct PolicySet {
+    pub policies: SharedMap<PolicyId, Arc<NetworkPolicy>>,
+    /// The labels of the Kubernetes namespaces. Read them with [`Self::namespace_labels`].
+    pub namespaces: SharedMap<CompactString, Arc<LabelSet>>,
+    /// The identities of the local and remote endpoints. It may be empty while there is no policy.
+    ///
+    /// An endpoint without an entry has an unknown identity, which no selector matches. If it is
+    /// local and not a gateway, it is isolated in every direction that a policy of its network
+    /// isolates, and no rule applies to it.
+    pub identities: SharedMap<(Vni, MacAddr), Arc<Identity>>,
+    pub modes: PolicyModes,
+}
+
+impl PolicySet {
+    /// Returns a namespace's labels. A namespace without an entry has only its name as a label.
+    pub fn namespace_labels(&self, namespace: &str) -> Cow<'_, LabelSet> {
+        match self.namespaces.get(namespace) {
+            Some(labels) => Cow::Borrowed(labels),
+            None => Cow::Owned(LabelSet::new([(NAMESPACE_NAME_LABEL, namespace)])),
+        }
+    }
+
+    /// Iterates over the policies that select an endpoint with this identity in network `vni`.
+    pub fn selecting<'a>(
+        &'a self,
+        vni: Vni,
+        identity: &'a Identity,
+    ) -> impl Iterator<Item = (&'a PolicyId, &'a Arc<NetworkPolicy>)> {
+        let all = (self.policies).group(identity.namespace.clone(), |id| id.namespace.clone());
+        all.filter(move |(id, it)| id.applies_to(vni) && it.endpoints.matches(&identity.labels))
+    }
+}
