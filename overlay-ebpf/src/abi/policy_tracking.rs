@@ -12,7 +12,7 @@ pub const POLICY_BUCKETS: &str = "POLICY_BUCKETS";
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Pod, Zeroable)]
 pub struct PolicyBucket {
-    pub connections: [PolicyConnection; Self::WAYS],
+    pub connections: [PolicyConnection; PolicyBucket::WAYS],
 }
 
 impl PolicyBucket {
@@ -35,7 +35,7 @@ pub struct PolicyConnection {
     /// The lower half of the [revision](super::PolicyState::revision) that last allowed the
     /// connection.
     pub revision: u32,
-    /// The destination MAC that was last accepted for the endpoint's packets.
+    /// The destination MAC with which the endpoint's packets pass without further checks.
     pub next_hop: [u16; 3],
     /// A bitwise OR of [`Self::INBOUND`], [`Self::FROM_HOST`] and [`Self::HOST_ONLY`].
     pub flags: u8,
@@ -132,7 +132,7 @@ impl PolicyPorts {
 }
 
 /// Number of entries in `policy_frags`. Each holds the fingerprint of a datagram whose first
-/// fragment was allowed, with the tick of that fragment in its lowest 8 bits.
+/// fragment was allowed, with the tick of that fragment in its lowest 16 bits.
 pub const POLICY_FRAGMENTS: usize = 1 << 13;
 
 /// Key of `policy_denials`: a kind of connection that the policies of a local endpoint deny. The
@@ -179,10 +179,13 @@ pub struct PolicyPacket {
     /// The key of the remote address.
     pub peer_key: PrefixKey,
     pub device: u32,
+    /// The connection's bucket in `policy_conns`, and its position in the bucket.
     pub bucket: u32,
+    pub way: u32,
+    pub reserved: u32,
     pub now: u32,
     pub revision: u32,
-    /// The frame's destination MAC.
+    /// The MAC of the frame's other end.
     pub next_hop: [u16; 3],
     /// The packet's direction and origin: [`PolicyConnection::INBOUND`] and
     /// [`PolicyConnection::FROM_HOST`].

@@ -80,6 +80,17 @@ impl PolicyTuple {
     pub const NOT_IP: u32 = 32;
     /// The packet is an ICMP echo reply.
     pub const ECHO_REPLY: u32 = 64;
+    /// The frame has a multicast destination MAC. The caller sets this flag.
+    pub const MULTICAST: u32 = 128;
+    /// The remote address does not identify the frame's other end. The caller sets this flag.
+    pub const UNVERIFIED_PEER: u32 = 256;
+    /// The forms of packets that neither open nor continue a connection.
+    pub const UNTRACKED: u32 = Self::LATER_FRAGMENT
+        | Self::ERROR
+        | Self::NEIGHBOUR
+        | Self::NOT_IP
+        | Self::MULTICAST
+        | Self::UNVERIFIED_PEER;
 
     #[inline(always)]
     pub const fn has(&self, form: u32) -> bool {

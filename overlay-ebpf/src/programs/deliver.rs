@@ -13,18 +13,21 @@ use aya_ebpf::{
     programs::TcContext,
 };
 use overlay_ebpf::{
-    abi::{Config, ConfigFlags, Direction, DropReason, FLOOD_TARGETS_MAX, FloodKey, Location},
+    abi::{
+        Config, ConfigFlags, Direction, DropReason, FLOOD_TARGETS_MAX, FloodKey, LocalPortKey,
+        Location,
+    },
     packet::{checksum, ecn, ethernet::ether_type},
 };
 
 use super::{
-    TC_DROP,
+    TC_DROP, flow_stats,
     frame::{Frame as _, SkBuffFields as _, copy_ethernet, store},
     inner::{Delivery, Target, delivery_flags},
     maps, origin,
     outer::{self, Outer},
-    report, service,
-    subprog::{Bool, Replication},
+    policy, report, service,
+    subprog::Bool,
 };
 
 /// Minimum length of an Ethernet frame, without the frame check sequence.
@@ -39,7 +42,7 @@ const MIN_IP_FRAME_LEN: u32 = 14 + 20;
 pub fn frame(ctx: &TcContext, outer: &Outer, delivery: &Delivery, direction: Direction) -> i32 {
     let ifindex = match delivery.target {
         Target::Endpoint { ifindex } => ifindex,
-        Target::Flood => 0,
+        Target::Flood => delivery_flags::ANY,
     };
     let from_ipsec = matches!(direction, Direction::FromIpsec);
     let verdict = deliver(
@@ -49,6 +52,9 @@ pub fn frame(ctx: &TcContext, outer: &Outer, delivery: &Delivery, direction: Dir
         ifindex,
         u32::from(delivery.ether_type) | u32::from(outer.ipv6) << 16 | u32::from(from_ipsec) << 17,
     );
+    if verdict < 0 && ifindex == delivery_flags::ANY {
+        return flood(ctx.skb.skb, outer.vni, outer.peer, from_ipsec.into());
+    }
     finish(ctx, verdict, from_ipsec)
 }
 
@@ -89,8 +95,8 @@ extern "C" fn deliver(
 
 /// Decapsulates and delivers a frame.
 ///
-/// An `ifindex` of 0 means all local endpoints. Returns a TC verdict or, if `ifindex` has
-/// [`delivery_flags`], the flagged `ifindex`, which is negative. The caller then calls [`finish`].
+/// Returns a TC verdict or, if `ifindex` has [`delivery_flags`], the flagged `ifindex`, which is
+/// negative. The caller then delivers the decapsulated frame with [`finish`] or [`flood`].
 #[inline(always)]
 pub fn to_endpoints(
     skb: *mut __sk_buff,
@@ -108,27 +114,14 @@ pub fn to_endpoints(
     } else {
         decapsulate::<{ outer::V4_LEN }>(&ctx, config, outer, ethertype)
     };
-    let delivered = delivered.and_then(|protocol_matches| match ifindex as i32 {
-        1.. => Ok(redirect_to_endpoint(
-            &ctx,
-            config,
-            ifindex,
-            protocol_matches,
-        )),
-        0 if flood(skb, outer.vni) != Replication::Complete => {
-            Err(DropReason::MulticastReplicationFailed)
-        }
-        // The endpoints have received clones. Discarding the original is not counted as a drop.
-        0 => Ok(TC_DROP),
-        _ if protocol_matches => Ok(ifindex as i32),
-        _ => Ok((ifindex | delivery_flags::WRONG_PROTOCOL) as i32),
+    let delivered = delivered.map(|protocol_matches| match ifindex as i32 {
+        0.. => redirect_to_endpoint(&ctx, config, ifindex, protocol_matches),
+        _ if protocol_matches => ifindex as i32,
+        _ => (ifindex | delivery_flags::WRONG_PROTOCOL) as i32,
     });
     delivered.unwrap_or_else(|reason| {
-        let direction = match from_ipsec {
-            true => Direction::FromIpsec,
-            false => Direction::FromUnderlay,
-        };
-        report::dropped(&TcContext::new(skb), &outer.drop(reason, direction))
+        let drop = outer.drop(reason, direction(from_ipsec));
+        report::dropped(&TcContext::new(skb), &drop)
     })
 }
 
@@ -240,13 +233,14 @@ extern "C" fn deliver_with_flags(skb: *mut __sk_buff, bits: u32, from_ipsec: Boo
         return TC_DROP;
     };
     let (ctx, ifindex) = (TcContext::new(skb), bits & !delivery_flags::ALL);
+    if bits & delivery_flags::POLICY != 0
+        && let Err(reason) = policy::check_received(&ctx, ifindex)
+    {
+        return drop_decapsulated(skb, ifindex, reason, from_ipsec);
+    }
     if bits & delivery_flags::EXTERNAL != 0 {
         if let Err(reason) = service::from_external(skb, ifindex) {
-            let direction = match from_ipsec.is_true() {
-                true => Direction::FromIpsec,
-                false => Direction::FromUnderlay,
-            };
-            return report::dropped(&ctx, &report::Drop::new(reason, direction));
+            return drop_decapsulated(skb, ifindex, reason, from_ipsec);
         }
     } else if bits & delivery_flags::CLIENT != 0 {
         service::from_backend(skb, ifindex);
@@ -255,6 +249,36 @@ extern "C" fn deliver_with_flags(skb: *mut __sk_buff, bits: u32, from_ipsec: Boo
     match bits & delivery_flags::GATEWAY {
         0 => redirect_to_endpoint(&ctx, config, ifindex, protocol_matches),
         _ => redirect_via_transmit(&ctx, config, ifindex, protocol_matches),
+    }
+}
+
+/// Global function that reports the drop of a decapsulated frame for the endpoint behind `ifindex`.
+/// Returns the TC verdict.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn drop_decapsulated(
+    skb: *mut __sk_buff,
+    ifindex: u32,
+    reason: DropReason,
+    from_ipsec: Bool,
+) -> i32 {
+    if skb.is_null() {
+        return TC_DROP;
+    }
+    let drop = report::Drop {
+        vni: maps::local_port(&LocalPortKey { ifindex }).map_or(0, |port| port.vni),
+        ..report::Drop::new(reason, direction(from_ipsec.is_true()))
+    };
+    let ctx = TcContext::new(skb);
+    flow_stats::count_delivery_failure(&ctx, &drop);
+    report::dropped(&ctx, &drop)
+}
+
+#[inline(always)]
+const fn direction(from_ipsec: bool) -> Direction {
+    match from_ipsec {
+        true => Direction::FromIpsec,
+        false => Direction::FromUnderlay,
     }
 }
 
@@ -296,16 +320,19 @@ fn redirect_via_transmit(
     unsafe { bpf_redirect(ifindex, 0) as i32 }
 }
 
-/// Sends a clone of a decapsulated frame to every local endpoint of the network.
+/// Sends a clone of a decapsulated frame to every local endpoint of the network whose policies
+/// allow it. Returns the TC verdict.
 ///
 /// This is a global function, so that the verifier checks the loop only once.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn flood(skb: *mut __sk_buff, vni: u32) -> Replication {
+extern "C" fn flood(skb: *mut __sk_buff, vni: u32, peer: u32, from_ipsec: Bool) -> i32 {
     if skb.is_null() {
-        return Replication::Incomplete;
+        return TC_DROP;
     }
     let ctx = TcContext::new(skb);
+    let has_policies = policy::is_used_in(vni);
+    let direction = direction(from_ipsec.is_true());
     let mut failed = false;
     for position in 0..FLOOD_TARGETS_MAX {
         let Some(target) = maps::flood_target(&FloodKey { vni, position }) else {
@@ -314,9 +341,17 @@ extern "C" fn flood(skb: *mut __sk_buff, vni: u32) -> Replication {
         if target.location != Location::Local {
             break;
         }
+        if has_policies && policy::denies_clone(&ctx, target.ifindex, direction) {
+            continue;
+        }
         failed |= ctx.clone_redirect(target.ifindex, 0).is_err();
     }
-    Replication::incomplete_if(failed)
+    if !failed {
+        // The endpoints have received clones. Discarding the original is not counted as a drop.
+        return TC_DROP;
+    }
+    let drop = report::Drop::new(DropReason::MulticastReplicationFailed, direction);
+    report::dropped(&ctx, &report::Drop { vni, peer, ..drop })
 }
 
 /// Returns the new ECN field for the inner IP header, or `None` if the field does not change (RFC

@@ -69,6 +69,13 @@ pub fn count_send_failure(ctx: &TcContext, drop: &Drop) {
     }
 }
 
+/// Counts the drop of a decapsulated frame that [`count_received`] has already counted as forwarded.
+#[inline(always)]
+pub fn count_delivery_failure(ctx: &TcContext, drop: &Drop) {
+    let outcome = drop.reason as u32 | ALREADY_COUNTED | RECEIVED;
+    count_frame(ctx.skb.skb, drop.vni, 0, outcome);
+}
+
 /// Counts the drop of an oversized frame that [`count_sent`] has already counted as forwarded. Must
 /// be called before the frame is turned into an ICMP error.
 #[inline(always)]

@@ -15,6 +15,7 @@ use super::{
     frame::Frame,
     maps,
     outer::{self, Outer},
+    policy,
 };
 
 /// Number of bytes that validation reads from a packet: the outer headers, and the inner headers up
@@ -61,7 +62,9 @@ pub mod delivery_flags {
     /// The sending gateway does not own the frame's source address. The frame must be dropped
     /// unless it comes from an external client of a published service.
     pub const EXTERNAL: u32 = 1 << 27;
-    pub const ALL: u32 = ANY | GATEWAY | CLIENT | WRONG_PROTOCOL | EXTERNAL;
+    /// A network policy selects the endpoint.
+    pub const POLICY: u32 = 1 << 26;
+    pub const ALL: u32 = ANY | GATEWAY | CLIENT | WRONG_PROTOCOL | EXTERNAL | POLICY;
 }
 
 /// Calls [`check`] with the offsets for the packet's outer address family.
@@ -130,11 +133,12 @@ pub fn check<F: Frame, const INNER: usize, const L3: usize>(
         }
         Target::Flood
     } else {
-        match maps::endpoint(&EndpointKey {
+        let key = EndpointKey {
             vni,
             mac: ethernet.destination,
             reserved: [0; 2],
-        }) {
+        };
+        match maps::endpoint(&key) {
             Some(endpoint) if endpoint.location == Location::Local => {
                 // The flags are computed without branches, because the verifier would check the
                 // rest of the program again for each branch.
@@ -143,8 +147,10 @@ pub fn check<F: Frame, const INNER: usize, const L3: usize>(
                 let services = network.flags / NetworkFlags::SERVICES % 2;
                 let client =
                     services.wrapping_neg() & (delivery_flags::ANY | delivery_flags::CLIENT);
+                let selected = u32::from(policy::selects(&key, network.flags))
+                    * (delivery_flags::ANY | delivery_flags::POLICY);
                 Target::Endpoint {
-                    ifindex: endpoint.ifindex | gateway | client | external,
+                    ifindex: endpoint.ifindex | gateway | client | external | selected,
                 }
             }
             _ => return Err(DropReason::DestinationNotLocal),

@@ -17,8 +17,10 @@ use overlay_ebpf::abi::{
     ABI_VERSION, Address, AddressKey, BackendKey, BackendStatsKey, Config, Connection,
     ConnectionKeys, CountedFlow, CountedFlowKey, CountedPacket, CounterKey, Counting, DeviceFlags,
     Endpoint, EndpointKey, FLOWS, FRAGMENTS, FloodKey, FloodTarget, FlowLease, GATEWAY_MAC, Ip,
-    LocalPort, LocalPortKey, Membership, MembershipKey, NEXT_HOPS, Network, NetworkKey, NextHop,
-    PacketCount, Peer, PeerKey, PeerStats, PortRangeKey, PrefixKey, Quota, ReceivedFlow,
+    LocalPort, LocalPortKey, MAX_POLICY_BLOCKS, Membership, MembershipKey, NEXT_HOPS, Network,
+    NetworkKey, NextHop, POLICY_FRAGMENTS, PacketCount, Peer, PeerKey, PeerStats, PolicyBucket,
+    PolicyClassKey, PolicyDenialKey, PolicyPacket, PolicyPeer, PolicyPorts, PolicyRule,
+    PolicyRuleKey, PolicyState, PolicyTarget, PortRangeKey, PrefixKey, Quota, ReceivedFlow,
     RecentTuples, SERVICE_MAC, SecurityAssociation, SecurityAssociationKey, SentFlow, Service,
     ServiceKey, TotalUsage, Translation, Vtep, VtepKey, Watch,
 };
@@ -84,6 +86,45 @@ static PREFIXES: LpmTrie<AddressKey, Address, { PrefixKey::MOST }> = LpmTrie::ne
 
 #[btf_map(name = "endpoints")]
 static ENDPOINTS: HashMap<EndpointKey, Endpoint, 64, NO_PREALLOC> = HashMap::new();
+#[btf_map(name = "policy_state")]
+static POLICY_STATE: Array<PolicyState, 1> = Array::new();
+#[btf_map(name = "policy_targets")]
+static POLICY_TARGETS: HashMap<EndpointKey, PolicyTarget, 64, NO_PREALLOC> = HashMap::new();
+#[btf_map(name = "policy_peers")]
+static POLICY_PEERS: HashMap<
+    AddressKey,
+    PolicyPeer,
+    { PolicyPeer::INITIAL_CAPACITY },
+    NO_PREALLOC,
+> = HashMap::new();
+/// The value is a `u64`, which a trie stores with an alignment of 4 bytes.
+#[btf_map(name = "policy_blocks")]
+static POLICY_BLOCKS: LpmTrie<AddressKey, [u32; 2], MAX_POLICY_BLOCKS> = LpmTrie::new();
+#[btf_map(name = "policy_classes")]
+static POLICY_CLASSES: HashMap<
+    PolicyClassKey,
+    u64,
+    { PolicyClassKey::INITIAL_CAPACITY },
+    NO_PREALLOC,
+> = HashMap::new();
+/// The key of `policy_rules` without its prefix length.
+type RulePrefix = [u32; size_of::<PolicyRuleKey>() / 4 - 1];
+#[btf_map(name = "policy_rules")]
+static POLICY_RULES: LpmTrie<RulePrefix, PolicyRule, { PolicyRuleKey::CAPACITY }> = LpmTrie::new();
+#[btf_map(name = "policy_conns")]
+static POLICY_CONNS: Array<PolicyBucket, 64> = Array::new();
+/// Number of entries in `policy_conns`. The loader overwrites it when it sets the map's size.
+#[unsafe(no_mangle)]
+static POLICY_BUCKETS: u32 = 64;
+#[btf_map(name = "policy_ports")]
+static POLICY_PORTS: Array<PolicyPorts, { PolicyPorts::BUCKETS }> = Array::new();
+#[btf_map(name = "policy_frags")]
+static POLICY_FRAGS: Array<u64, POLICY_FRAGMENTS> = Array::new();
+#[btf_map(name = "policy_denials")]
+static POLICY_DENIALS: HashMap<PolicyDenialKey, u64, { PolicyDenialKey::CAPACITY }, NO_PREALLOC> =
+    HashMap::new();
+#[btf_map(name = "policy_packet")]
+static POLICY_PACKET: PerCpuArray<PolicyPacket, 1> = PerCpuArray::new();
 #[btf_map(name = "peers")]
 static PEERS: HashMap<PeerKey, Peer, 64, NO_PREALLOC> = HashMap::new();
 #[btf_map(name = "next_hops")]
@@ -186,6 +227,7 @@ per_cpu_entry!(sent_flow, SENT_FLOWS, SentFlow);
 per_cpu_entry!(received_flow, RECEIVED_FLOWS, ReceivedFlow);
 per_cpu_entry!(next_hop, NEXT_HOP_CACHE, NextHop);
 per_cpu_entry!(translation, TRANSLATION, Translation);
+per_cpu_entry!(policy_packet, POLICY_PACKET, PolicyPacket);
 per_cpu_entry!(counted_packet, COUNTED_PACKET, CountedPacket);
 
 macro_rules! shared_entry {
@@ -207,6 +249,9 @@ shared_entry!(external_connection, EXTERNAL_CONNS, Connection);
 shared_entry!(device_flags, DEVICE_FLAGS, u64);
 shared_entry!(total_usage, TOTAL_USAGE, TotalUsage);
 shared_entry!(recent_tuples, RECENT_TUPLES, RecentTuples);
+shared_entry!(policy_bucket, POLICY_CONNS, PolicyBucket);
+shared_entry!(policy_ports, POLICY_PORTS, PolicyPorts);
+shared_entry!(policy_fragment, POLICY_FRAGS, u64);
 shared_entry!(counting, COUNTING, Counting);
 
 /// Returns a pointer to the value of `$key` in a hash map, after inserting `$initial` if the key is
@@ -345,6 +390,49 @@ lookup!(flood_target, FLOOD_LISTS, FloodKey => FloodTarget);
 lookup!(security_association, SAS, SecurityAssociationKey => SecurityAssociation);
 lookup!(vtep, VTEPS, VtepKey => Vtep);
 lookup!(membership, MEMBERSHIPS, MembershipKey => Membership);
+lookup!(policy_target, POLICY_TARGETS, EndpointKey => PolicyTarget);
+lookup!(policy_peer, POLICY_PEERS, AddressKey => PolicyPeer);
+lookup!(policy_selector, POLICY_CLASSES, PolicyClassKey => u64);
+
+#[inline(always)]
+pub fn policy_state() -> Option<&'static PolicyState> {
+    POLICY_STATE.get(0)
+}
+
+/// Returns the class of the longest prefix in `policy_blocks` that contains the key's address.
+#[inline(always)]
+pub fn policy_block(key: &PrefixKey) -> Option<u64> {
+    (POLICY_BLOCKS.get(prefix_key(key))).map(|&halves| bytemuck::cast(halves))
+}
+
+#[inline(always)]
+pub fn policy_rule(key: &PolicyRuleKey) -> Option<&'static PolicyRule> {
+    // SAFETY: both types consist of a `u32` and a `RulePrefix` without padding, and `Key` needs no
+    // alignment.
+    POLICY_RULES.get(unsafe { &*ptr::from_ref(key).cast::<Key<_>>() })
+}
+
+/// Number of entries in `policy_conns`.
+#[inline(always)]
+pub fn policy_bucket_count() -> u32 {
+    // SAFETY: the pointer comes from a reference, so it is valid and aligned.
+    unsafe { ptr::read_volatile(&POLICY_BUCKETS) }
+}
+
+/// Returns the counter of a kind of denial, and creates it on first use. Returns `None` if the map
+/// is full.
+#[inline(always)]
+pub fn policy_denial(key: &PolicyDenialKey) -> Option<&'static mut u64> {
+    // SAFETY: other CPUs also write this entry, always atomically.
+    get_or_insert!(POLICY_DENIALS, key, 0).map(|count| unsafe { &mut *count })
+}
+
+#[inline(always)]
+fn prefix_key(key: &PrefixKey) -> &Key<AddressKey> {
+    // SAFETY: both types consist of a `u32` and an `AddressKey` without padding, and `Key` needs no
+    // alignment.
+    unsafe { &*ptr::from_ref(key).cast() }
+}
 
 /// Returns the endpoint that may use an address as its source: the address's owner, or else the
 /// owner of the longest matching prefix.
@@ -354,11 +442,14 @@ lookup!(membership, MEMBERSHIPS, MembershipKey => Membership);
 #[inline(always)]
 pub fn source_owner(first: AddressKey) -> Option<&'static Address> {
     let length = PrefixKey::WHOLE;
-    let key = PrefixKey { length, first };
+    owner(&PrefixKey { length, first })
+}
+
+/// Like [`source_owner`], for a key that has the length [`PrefixKey::WHOLE`].
+#[inline(always)]
+pub fn owner(key: &PrefixKey) -> Option<&'static Address> {
     let owner = address(&key.first).filter(|owner| owner.mac != SERVICE_MAC);
-    // SAFETY: `PrefixKey` and `Key` both consist of a `u32` and an `AddressKey` without padding,
-    // and `Key` needs no alignment.
-    owner.or_else(|| PREFIXES.get(unsafe { &*(&raw const key).cast::<Key<_>>() }))
+    owner.or_else(|| PREFIXES.get(prefix_key(key)))
 }
 
 /// Whether an address is outside the network: no endpoint or service has it, and it is not in a
@@ -368,8 +459,7 @@ pub fn is_external(key: &PrefixKey) -> bool {
     if address(&key.first).is_some() {
         return false;
     }
-    // SAFETY: the layouts are equal, as in `source_owner`.
-    let owner = PREFIXES.get(unsafe { &*ptr::from_ref(key).cast::<Key<_>>() });
+    let owner = PREFIXES.get(prefix_key(key));
     owner.is_none_or(|owner| [owner.mac[0], owner.mac[1]] == GATEWAY_MAC)
 }
 

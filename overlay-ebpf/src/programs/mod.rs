@@ -10,6 +10,7 @@
 //! - [`deliver`] passes a received frame to a local endpoint.
 //! - [`service`] load-balances connections, which it tracks in [`connection_table`], [`recent`]
 //!   and [`device_flags`].
+//! - [`policy`] enforces network policies.
 //! - [`report`] counts drops, and [`flow_stats`] counts traffic per flow.
 //!
 //! [`subprog`] explains the verifier's constraints on function calls.
@@ -28,6 +29,7 @@ mod icmp_error;
 pub mod inner;
 pub mod maps;
 pub mod outer;
+mod policy;
 mod recent;
 pub mod reentry;
 pub mod report;

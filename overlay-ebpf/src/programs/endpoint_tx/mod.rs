@@ -1,8 +1,8 @@
 //! The program that handles every frame that a container sends. It runs on the endpoint's netkit
 //! device, or at TC ingress of its host-side veth.
 //!
-//! [`tx_cache`] replies to ARP and ND, and validates the source once per flow. The frame then goes
-//! to a local endpoint, to a peer ([`fast_path`] or [`encapsulate`]), or to all endpoints if it is
+//! [`tx_cache`] replies to ARP and ND, and validates the source once per flow. If the network
+//! policies allow the frame, it then goes to a local endpoint, to a peer ([`fast_path`] or [`encapsulate`]), or to all endpoints if it is
 //! multicast and the network has replication enabled ([`replicate`]).
 
 mod encapsulate;
@@ -19,14 +19,14 @@ use core::ops::ControlFlow;
 
 use aya_ebpf::{bindings::__sk_buff, helpers::bpf_redirect, programs::TcContext};
 use overlay_ebpf::{
-    abi::{Config, ConfigFlags, Direction, DropReason, Network, NetworkFlags, Peer},
+    abi::{Config, ConfigFlags, Direction, DropReason, Network, NetworkFlags, Peer, SentFlow},
     packet::mtu,
 };
 
 use super::{
     TC_DROP, flow_stats,
     frame::{self, SkBuffFields as _},
-    icmp_error, maps,
+    icmp_error, maps, policy,
     report::{self, Drop},
     service,
     subprog::OptionalVerdict,
@@ -34,6 +34,7 @@ use super::{
 use inner_flow::{InnerFlow, family};
 use next_hop::RouteError;
 pub use tx_cache::is_cached_without_services;
+use tx_cache::{RECEIVER_SELECTED, SENDER_SELECTED};
 
 /// Number of bytes that the program reads from a frame: the Ethernet header, an IPv6 header, and
 /// the start of a TCP, UDP or ICMPv6 header.
@@ -47,6 +48,15 @@ pub fn endpoint_tx(ctx: &TcContext) -> Result<i32, Drop> {
         ControlFlow::Break(verdict) => return Ok(verdict),
         ControlFlow::Continue(target) => target,
     };
+    if target.network.flags & (SENDER_SELECTED | RECEIVER_SELECTED) == 0 {
+        policy::ports::record_handshake(ctx);
+    } else {
+        check_policies(ctx, target).map_err(|reason| Drop {
+            vni: target.vni,
+            peer: target.peer_index,
+            ..drop(reason)
+        })?;
+    }
     if target.peer_index != 0
         && let Some(verdict) = fast_path::send(ctx, target)
     {
@@ -97,6 +107,19 @@ pub fn endpoint_tx(ctx: &TcContext) -> Result<i32, Drop> {
     };
     maps::count_tx(target.peer_index, length);
     Ok(verdict)
+}
+
+/// Applies the sender's policies, and those of a local destination.
+#[inline(always)]
+fn check_policies(ctx: &TcContext, target: &SentFlow) -> Result<(), DropReason> {
+    match target.network.flags & SENDER_SELECTED {
+        0 => policy::ports::record_handshake(ctx),
+        _ => policy::check_sent(ctx)?,
+    }
+    match target.network.flags & RECEIVER_SELECTED {
+        0 => Ok(()),
+        _ => policy::check_local(ctx, target.ifindex & !tx_cache::SERVICE_CLIENT),
+    }
 }
 
 /// Replaces the frame with an ICMP "packet too big" error for `mtu`, and sends it to the container.

@@ -3,12 +3,21 @@
 
 use aya_ebpf::{bindings::__sk_buff, helpers::bpf_skb_change_head, programs::TcContext};
 use overlay_ebpf::{
-    abi::{DropReason, FLOOD_TARGETS_MAX, FloodKey, Location, NetworkFlags, NetworkKey, PeerKey},
+    abi::{
+        Direction, DropReason, FLOOD_TARGETS_MAX, FloodKey, Location, NetworkFlags, NetworkKey,
+        PeerKey,
+    },
     packet::outer::{OVERHEAD_V4, OVERHEAD_V6},
 };
 
 use super::{encapsulate, inner_flow::InnerFlow};
-use crate::programs::{TC_DROP, frame::SkBuffFields as _, maps, subprog::Replication, words};
+use crate::programs::{
+    TC_DROP,
+    frame::SkBuffFields as _,
+    maps, policy,
+    subprog::{Bool, Replication},
+    words,
+};
 
 const V4: u32 = OVERHEAD_V4 as u32;
 const V6: u32 = OVERHEAD_V6 as u32;
@@ -46,6 +55,9 @@ extern "C" fn replicate(skb: *mut __sk_buff, vni: u32, hash: u32, packed: u32) -
     let mut state = CloneState::unpack(packed);
     for position in 0..FLOOD_TARGETS_MAX {
         state.position = position;
+        if is_denied_at(skb, vni, position).is_true() {
+            continue;
+        }
         match replicate_to(skb, vni, hash, state.pack()) {
             END => break,
             grown if grown >= 0 => state.room = grown as u32,
@@ -56,6 +68,22 @@ extern "C" fn replicate(skb: *mut __sk_buff, vni: u32, hash: u32, packed: u32) -
         }
     }
     Replication::incomplete_if(failed)
+}
+
+/// Global function that checks whether the target at `position` is a local endpoint whose policies
+/// deny the frame. It is separate from [`replicate_to`], which has no stack left.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn is_denied_at(skb: *mut __sk_buff, vni: u32, position: u32) -> Bool {
+    if skb.is_null() || !policy::is_used_in(vni) {
+        return Bool::False;
+    }
+    let ctx = TcContext::new(skb);
+    let Some(target) = maps::flood_target(&FloodKey { vni, position }) else {
+        return Bool::False;
+    };
+    let is_receiver = target.location == Location::Local && target.ifindex != ctx.ifindex();
+    Bool::from(is_receiver && policy::denies_clone(&ctx, target.ifindex, Direction::FromEndpoint))
 }
 
 /// The state of the replication loop and the frame's IP fields. It is packed into one integer,

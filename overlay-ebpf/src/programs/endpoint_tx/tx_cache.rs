@@ -22,7 +22,7 @@ use super::{
 use crate::programs::{
     TC_DROP, anti_spoof, flow_stats,
     frame::{self, Frame as _, SkBuffFields as _},
-    maps,
+    maps, policy,
     report::{self, Drop},
     service, words,
 };
@@ -44,6 +44,12 @@ impl Resolution {
 /// Flag in [`SentFlow::ifindex`]: the destination endpoint's network has services, so the frame may
 /// be a backend's reply that needs reverse translation.
 pub const SERVICE_CLIENT: u32 = 1 << 31;
+
+/// Flag in the cached copy of [`Network::flags`](overlay_ebpf::abi::Network::flags): a policy
+/// selects the sender.
+pub const SENDER_SELECTED: u32 = 1 << 30;
+/// Like [`SENDER_SELECTED`], for a local destination.
+pub const RECEIVER_SELECTED: u32 = 1 << 29;
 
 /// Translates the frame if it is for a service, and returns the cache entry that describes its
 /// destination. Returns `Break` with the TC verdict if the frame has already been handled.
@@ -156,6 +162,9 @@ extern "C" fn resolve_flow(skb: *mut __sk_buff, slot: u32) -> i32 {
     let ctx = TcContext::new(skb);
     match resolve(&ctx, flow) {
         Ok(resolution @ (Resolution::CACHEABLE | Resolution::UNCACHEABLE)) => {
+            if flow.network.flags & NetworkFlags::POLICIES != 0 {
+                flow.network.flags |= selected_ends(skb, flow.vni, flow.ifindex);
+            }
             let is_counted = flow_stats::count_sent(&ctx, flow.vni, flow.peer_index);
             match is_counted && resolution == Resolution::CACHEABLE {
                 true => Resolution::COUNTED.0,
@@ -168,6 +177,26 @@ extern "C" fn resolve_flow(skb: *mut __sk_buff, slot: u32) -> i32 {
             report::dropped(&ctx, &drop)
         }
     }
+}
+
+/// Global function that returns [`SENDER_SELECTED`] and [`RECEIVER_SELECTED`] as they apply to a
+/// validated frame. `ifindex` is 0 unless the destination is a local endpoint.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn selected_ends(skb: *mut __sk_buff, vni: u32, ifindex: u32) -> u32 {
+    if skb.is_null() {
+        return SENDER_SELECTED;
+    }
+    let ctx = TcContext::new(skb);
+    let is_selected = |offset| {
+        ctx.bytes(offset).is_none_or(|&mac| {
+            let reserved = [0; 2];
+            policy::selects(&EndpointKey { vni, mac, reserved }, NetworkFlags::POLICIES)
+        })
+    };
+    let sender = u32::from(is_selected(6)) * SENDER_SELECTED;
+    let receiver = u32::from(ifindex != 0 && is_selected(0)) * RECEIVER_SELECTED;
+    sender | receiver
 }
 
 #[inline(always)]

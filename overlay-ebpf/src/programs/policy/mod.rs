@@ -1,0 +1,194 @@
+//! Enforcement of [network policies](overlay_ebpf::abi::policy) for the endpoints that a policy
+//! selects. The flow caches mark the frames of those endpoints, so other frames never get here.
+//!
+//! A frame is checked with the addresses and ports that it has between the two endpoints: after
+//! service translation when it is sent, and before reverse translation when it is received.
+//!
+//! 1. [`parse`] extracts the packet's tuple.
+//! 2. [`table`] finds its connection. Most packets pass at this point.
+//! 3. [`connection`] opens a connection, or evaluates it again after the policies have changed.
+//! 4. [`rules`] looks up the rules, and [`denial`] records a denial.
+//!
+//! [`fragment`] passes a first fragment's verdict on to the later ones. [`ports`] tells the
+//! direction of connections that are older than the endpoint's first policy.
+
+mod connection;
+mod denial;
+mod fragment;
+mod parse;
+pub mod ports;
+mod rules;
+mod table;
+
+use aya_ebpf::{bindings::__sk_buff, programs::TcContext};
+use overlay_ebpf::{
+    abi::{
+        Direction, DropReason, EndpointKey, GATEWAY_MAC, NetworkFlags, NetworkKey,
+        PolicyConnection as Flags, PolicyPacket,
+    },
+    packet::{policy_tuple::PolicyTuple, tcp},
+};
+
+use self::{rules::Target, table::Way};
+use super::{
+    connection_table,
+    frame::{self, SkBuffFields as _},
+    maps,
+    report::{self, Drop},
+};
+
+/// Checks a frame that an endpoint sends.
+#[inline(always)]
+pub fn check_sent(ctx: &TcContext) -> Result<(), DropReason> {
+    check_policy(ctx.skb.skb, ctx.ifindex(), 0).into_result()
+}
+
+/// Checks a decapsulated frame for the endpoint behind `device`.
+#[inline(always)]
+pub fn check_received(ctx: &TcContext, device: u32) -> Result<(), DropReason> {
+    check_policy(ctx.skb.skb, device, Flags::INBOUND.into()).into_result()
+}
+
+/// Checks a frame that a local endpoint or the gateway sends to the endpoint behind `device`.
+#[inline(always)]
+pub fn check_local(ctx: &TcContext, device: u32) -> Result<(), DropReason> {
+    // A forwarded packet may have the gateway's address after masquerading, but it has no socket.
+    let is_from_host =
+        frame::words(ctx, 6) == Some(&[u16::from_ne_bytes(GATEWAY_MAC)]) && ctx.is_from_socket();
+    let flags = Flags::INBOUND | u8::from(is_from_host) * Flags::FROM_HOST;
+    check_policy(ctx.skb.skb, device, flags.into()).into_result()
+}
+
+/// Checks a multicast frame for one of its receivers, and counts a denial as a drop.
+#[inline(always)]
+pub fn denies_clone(ctx: &TcContext, device: u32, direction: Direction) -> bool {
+    let result = match direction {
+        Direction::FromEndpoint => check_local(ctx, device),
+        _ => check_received(ctx, device),
+    };
+    if result.is_err() {
+        report::count(&Drop::new(DropReason::PolicyIngress, direction), ctx.len());
+    }
+    result.is_err()
+}
+
+/// Whether a policy selects the local endpoint `key`, whose network has `network_flags`.
+#[inline(always)]
+pub fn selects(key: &EndpointKey, network_flags: u32) -> bool {
+    network_flags & NetworkFlags::POLICIES != 0 && maps::policy_target(key).is_some()
+}
+
+/// Whether a policy selects any local endpoint of the network.
+#[inline(always)]
+pub fn is_used_in(vni: u32) -> bool {
+    maps::network(&NetworkKey { vni }).is_none_or(|it| it.flags & NetworkFlags::POLICIES != 0)
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+#[repr(i32)]
+enum Verdict {
+    Pass = 0,
+    DenyIngress = 1,
+    DenyEgress = 2,
+    TableFull = 3,
+}
+
+impl Verdict {
+    /// The denial of a packet or connection with these [`Flags`].
+    #[inline(always)]
+    const fn deny(flags: u8) -> Self {
+        match flags & Flags::INBOUND {
+            0 => Self::DenyEgress,
+            _ => Self::DenyIngress,
+        }
+    }
+
+    #[inline(always)]
+    const fn into_result(self) -> Result<(), DropReason> {
+        match self as i32 {
+            0 => Ok(()),
+            1 => Err(DropReason::PolicyIngress),
+            2 => Err(DropReason::PolicyEgress),
+            _ => Err(DropReason::PolicyTableFull),
+        }
+    }
+}
+
+/// Global function that checks a frame of the endpoint behind `device`. `flags` becomes
+/// [`PolicyPacket::flags`].
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn check_policy(skb: *mut __sk_buff, device: u32, flags: u32) -> Verdict {
+    let flags = flags as u8;
+    let (false, Some(packet), Some(state)) =
+        (skb.is_null(), maps::policy_packet(0), maps::policy_state())
+    else {
+        return Verdict::deny(flags);
+    };
+    packet.device = device;
+    packet.flags = flags;
+    // The revision is read before the rules, so an outdated result never gets the new revision.
+    packet.revision = super::atomic::load(&state.revision) as u32;
+    packet.now = connection_table::now() as u32;
+    if !parse::frame(&TcContext::new(skb), packet) {
+        return Verdict::deny(packet.flags);
+    }
+    if !packet.tuple.has(PolicyTuple::UNTRACKED) {
+        let way = table::find(packet);
+        if pass_known(packet, way) {
+            return Verdict::Pass;
+        }
+    }
+    slow_path(skb, packet)
+}
+
+/// Records the packet if its connection is allowed under the current revision and needs no further
+/// checks.
+#[inline(always)]
+fn pass_known(packet: &PolicyPacket, way: Way) -> bool {
+    let Some(entry) = table::live_entry(packet, way) else {
+        return false;
+    };
+    let ([a, b, c], [x, y, z]) = (entry.next_hop, packet.next_hop);
+    let is_usual = entry.revision == packet.revision
+        && entry.flags & !Flags::INBOUND == 0
+        && !tcp::is_initial_syn(packet.tuple.flags)
+        && !packet.tuple.has(PolicyTuple::FIRST_FRAGMENT)
+        && (packet.flags & Flags::INBOUND != 0 || (a ^ x) | (b ^ y) | (c ^ z) == 0);
+    if is_usual {
+        table::observe(packet, entry);
+    }
+    is_usual
+}
+
+#[inline(always)]
+fn slow_path(skb: *mut __sk_buff, packet: &mut PolicyPacket) -> Verdict {
+    if packet.tuple.has(PolicyTuple::NEIGHBOUR)
+        || packet.tuple.has(PolicyTuple::LATER_FRAGMENT) && fragment::is_allowed(packet).is_true()
+    {
+        return Verdict::Pass;
+    }
+    match rules::load_target() {
+        Target::Unknown => return Verdict::deny(packet.flags),
+        Target::NotSelected => return Verdict::Pass,
+        Target::Selected => {}
+    }
+    let is_trackable =
+        packet.tuple.form & (PolicyTuple::MULTICAST | PolicyTuple::UNVERIFIED_PEER) == 0;
+    if is_trackable && packet.tuple.has(PolicyTuple::ERROR) {
+        if parse::quote(skb, packet) && connection::pass_error(skb, packet) {
+            return Verdict::Pass;
+        }
+        // Restore the error's own tuple.
+        parse::any_frame(skb, packet);
+    }
+    let verdict = if !is_trackable || packet.tuple.has(PolicyTuple::UNTRACKED) {
+        connection::check_untracked(skb)
+    } else {
+        connection::check(skb, packet)
+    };
+    if packet.tuple.has(PolicyTuple::FIRST_FRAGMENT) {
+        fragment::record(packet, (verdict == Verdict::Pass).into());
+    }
+    verdict
+}

@@ -1,0 +1,128 @@
+//! Finds out which end opened a connection that is older than its endpoint's first policy.
+//!
+//! Tracking the connections of all endpoints would slow down those that no policy selects. Such an
+//! endpoint only leaves a record of each server port in the SYNs and SYN-ACKs that it sends. An
+//! endpoint that has been selected from its start has no records.
+
+use aya_ebpf::{bindings::__sk_buff, helpers::bpf_get_prandom_u32, programs::TcContext};
+use overlay_ebpf::{
+    abi::{PolicyConnection as Flags, PolicyPacket, PolicyPorts},
+    packet::{ethernet::ether_type, ip_protocol::TCP, policy_tuple::PolicyTuple, tcp},
+};
+
+use crate::programs::{
+    atomic::{load, store},
+    frame::{self, Frame as _, SkBuffFields as _},
+    maps,
+    subprog::{Unit, scratch_mut},
+};
+
+/// The start of Linux's default range of ephemeral ports.
+const FIRST_EPHEMERAL_PORT: u64 = 32_768;
+
+/// Records the server's port if an endpoint that no policy selects sends a SYN or a SYN-ACK.
+#[inline(always)]
+pub fn record_handshake(ctx: &TcContext) {
+    const V4_FLAGS: usize = 14 + 20 + tcp::FLAGS_OFFSET;
+    let Some(headers) = ctx.bytes::<{ V4_FLAGS + 1 }>(0) else {
+        return;
+    };
+    // The second byte of the Ethertype is enough to rule out nearly all frames.
+    let is_candidate = match headers[13] == ether_type::IPV4 as u8 {
+        true => headers[14 + 9] == TCP && headers[V4_FLAGS] & tcp::SYN != 0,
+        false => {
+            let flags = ctx.bytes::<1>(V4_FLAGS + 20);
+            headers[14 + 6] == TCP && flags.is_some_and(|it| it[0] & tcp::SYN != 0)
+        }
+    };
+    if is_candidate {
+        record_policy_port(ctx.skb.skb);
+    }
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn record_policy_port(skb: *mut __sk_buff) -> Unit {
+    if !skb.is_null() {
+        record(&TcContext::new(skb));
+    }
+    Unit::Unit
+}
+
+#[inline(always)]
+fn record(ctx: &TcContext) -> Option<()> {
+    let &[kind, first, _, _, fragment] = frame::words(ctx, 12)?;
+    let is_simple_ipv4 = first.to_ne_bytes()[0] == 0x45 && fragment & 0x1fff_u16.to_be() == 0;
+    let &[source, destination, _, _, _, _, flags] = match u16::from_be(kind) {
+        ether_type::IPV4 if is_simple_ipv4 => frame::words(ctx, 14 + 20)?,
+        ether_type::IPV6 => frame::words(ctx, 14 + 40)?,
+        _ => return None,
+    };
+    let is_server = flags.to_ne_bytes()[1] & tcp::ACK != 0;
+    let port = u16::from_be(if is_server { source } else { destination });
+    let record = PolicyPorts::record(ctx.ifindex(), port, is_server);
+    let records = &mut maps::policy_ports(PolicyPorts::bucket(record))?.records;
+    for slot in records.iter_mut() {
+        match load(slot) {
+            0 => {
+                store(slot, record);
+                return Some(());
+            }
+            stored if stored == record => return Some(()),
+            _ => {}
+        }
+    }
+    // SAFETY: the helper has no preconditions.
+    let victim = unsafe { bpf_get_prandom_u32() } as usize % records.len();
+    store(&mut records[victim], record);
+    Some(())
+}
+
+#[inline(always)]
+fn is_recorded(packet: &PolicyPacket, end: usize) -> bool {
+    let port = packet.tuple.ends[end].port as u16;
+    let record = PolicyPorts::record(packet.device, port, end == PolicyTuple::LOCAL);
+    let bucket = maps::policy_ports(PolicyPorts::bucket(record));
+    bucket.is_some_and(|bucket| bucket.records.iter().any(|it| load(it) == record))
+}
+
+/// The end that opened a packet's connection.
+#[derive(Clone, Copy)]
+#[repr(i32)]
+pub enum Opener {
+    Sender = 0,
+    Receiver = 1,
+    /// There is no record, but the packet goes from a server's port to an ephemeral port.
+    ProbablyReceiver = 2,
+}
+
+/// Global function that finds the opener of an unknown connection from a packet in its middle.
+#[unsafe(export_name = "find_connection_opener")]
+#[inline(never)]
+pub extern "C" fn opener(packet: *mut PolicyPacket) -> Opener {
+    let Some(packet) = scratch_mut(packet) else {
+        return Opener::Sender;
+    };
+    let is_inbound = packet.flags & Flags::INBOUND != 0;
+    let known = |is_opened_by_remote: bool| match is_opened_by_remote == is_inbound {
+        true => Opener::Sender,
+        false => Opener::Receiver,
+    };
+    if packet.tuple.protocol == TCP {
+        if is_recorded(packet, PolicyTuple::LOCAL) {
+            return known(true);
+        }
+        if is_recorded(packet, PolicyTuple::REMOTE) {
+            return known(false);
+        }
+    }
+    let [local, remote] = &packet.tuple.ends;
+    let (from, to) = match is_inbound {
+        true => (remote.port, local.port),
+        false => (local.port, remote.port),
+    };
+    match from < FIRST_EPHEMERAL_PORT && to >= FIRST_EPHEMERAL_PORT {
+        true => Opener::ProbablyReceiver,
+        false => Opener::Sender,
+    }
+}

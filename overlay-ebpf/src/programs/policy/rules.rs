@@ -1,0 +1,182 @@
+//! Looks up the rules for the packet in the `policy_packet` scratch entry.
+
+use overlay_ebpf::{
+    abi::{
+        GATEWAY_MAC, Ip, LocalPortKey, PolicyClassKey, PolicyConnection as Flags, PolicyPacket,
+        PolicyPeer, PolicyRule, PolicyRuleKey, PolicyTarget, PrefixKey,
+    },
+    packet::policy_tuple::PolicyTuple,
+};
+
+use crate::programs::{
+    anti_spoof, maps,
+    subprog::{Bool, Unit},
+    words,
+};
+
+#[derive(Clone, Copy)]
+#[repr(i32)]
+pub enum Target {
+    /// The device belongs to no endpoint, or the agent has not initialized `policy_state`.
+    Unknown = 0,
+    NotSelected = 1,
+    Selected = 2,
+}
+
+/// Global function that loads the local endpoint's rule sets and prepares the keys. It sets
+/// [`PolicyTuple::UNVERIFIED_PEER`] if the remote address says nothing about the frame's receiver.
+#[unsafe(export_name = "load_policy_target")]
+#[inline(never)]
+pub extern "C" fn load_target() -> Target {
+    let Some(packet) = maps::policy_packet(0) else {
+        return Target::Unknown;
+    };
+    let ifindex = packet.device;
+    let Some(port) = maps::local_port(&LocalPortKey { ifindex }) else {
+        return Target::Unknown;
+    };
+    packet.denial.endpoint.vni = port.vni;
+    let [a, b, c, d, e, f] = port.mac;
+    packet.denial.endpoint.mac = [a, b, c, d, e, f];
+    packet.peer_key.length = PrefixKey::WHOLE;
+    packet.peer_key.first.vni = port.vni;
+    let Some(target) = maps::policy_target(&packet.denial.endpoint) else {
+        return Target::NotSelected;
+    };
+    words::copy(target, &mut packet.target);
+    let is_verified = match packet.flags & Flags::INBOUND {
+        _ if packet.tuple.has(PolicyTuple::NOT_IP) => false,
+        0 => packet.target.egress == PolicyTarget::NOT_ISOLATED || is_next_hop_valid().is_true(),
+        _ => true,
+    };
+    packet.tuple.form |= u32::from(!is_verified) * PolicyTuple::UNVERIFIED_PEER;
+    match maps::policy_state().is_some_and(|state| state.revision != 0) {
+        true => Target::Selected,
+        false => Target::Unknown,
+    }
+}
+
+/// Global function that checks whether a sent frame's destination MAC leads to its destination IP
+/// address. Delivery follows the MAC, so an endpoint could otherwise name an allowed address and
+/// reach any other endpoint.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn is_next_hop_valid() -> Bool {
+    let Some(packet) = maps::policy_packet(0) else {
+        return Bool::False;
+    };
+    set_peer_key(packet);
+    let address = &packet.tuple.ends[PolicyTuple::REMOTE].address;
+    if packet.tuple.has(PolicyTuple::MULTICAST) {
+        return Bool::from(is_group(address, packet.tuple.has(PolicyTuple::IPV6)));
+    }
+    let [[a, b], [c, d], [e, f]] = packet.next_hop.map(u16::to_ne_bytes);
+    let mac = [a, b, c, d, e, f];
+    Bool::from(
+        [a, b] == GATEWAY_MAC
+            || anti_spoof::is_own_link_local(&address.bytes, mac)
+            || maps::owner(&packet.peer_key).is_some_and(|owner| owner.mac == mac),
+    )
+}
+
+/// Whether an address is a multicast address or the IPv4 broadcast address.
+#[inline(always)]
+const fn is_group(address: &Ip, is_ipv6: bool) -> bool {
+    match is_ipv6 {
+        true => address.bytes[0] == 0xff,
+        false => address.bytes[12] >= 224,
+    }
+}
+
+#[inline(always)]
+fn set_peer_key(packet: &mut PolicyPacket) {
+    let from: &[u32; 4] = bytemuck::cast_ref(&packet.tuple.ends[PolicyTuple::REMOTE].address);
+    let to: &mut [u32; 6] = bytemuck::cast_mut(&mut packet.peer_key);
+    [to[2], to[3], to[4], to[5]] = *from;
+}
+
+/// Evaluates the packet's connection, whose direction and origin are in `flags`. Returns the
+/// connection's new flags, or `None` if it is denied.
+#[inline(always)]
+pub fn evaluate(flags: u8) -> Option<u8> {
+    u8::try_from(evaluate_policy_rules(flags.into())).ok()
+}
+
+const DENIED: i32 = -1;
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn evaluate_policy_rules(flags: u32) -> i32 {
+    let Some(packet) = maps::policy_packet(0) else {
+        return DENIED;
+    };
+    let flags = flags as u8 & !Flags::HOST_ONLY;
+    let (rule_set, server) = match flags & Flags::INBOUND {
+        0 => (packet.target.egress, PolicyTuple::REMOTE),
+        _ => (packet.target.ingress, PolicyTuple::LOCAL),
+    };
+    if rule_set == PolicyTarget::NOT_ISOLATED || flags & Flags::FROM_HOST != 0 {
+        return flags.into();
+    }
+    packet.rule_key.length = PolicyRuleKey::WHOLE;
+    packet.rule_key.rule_set = PolicyRuleKey::id(rule_set);
+    packet.rule_key.protocol = packet.tuple.protocol;
+    packet.rule_key.port = (packet.tuple.ends[server].port as u16).to_be_bytes();
+    packet.best_rule = u64::MAX << 1 | u64::from(PolicyRule::DENY);
+    packet.is_own_node = 0;
+    match_policy_selector(PolicyRuleKey::ANY_PEER);
+    if !packet.tuple.has(PolicyTuple::UNVERIFIED_PEER) {
+        set_peer_key(packet);
+        if let Some(peer) = maps::policy_peer(&packet.peer_key.first) {
+            packet.is_own_node = (peer.flags & PolicyPeer::OWN_NODE) as u8;
+            match_class(peer.class);
+        }
+        if let Some(class) = maps::policy_block(&packet.peer_key) {
+            match_class(class);
+        }
+    }
+    if packet.best_rule & 1 == u64::from(PolicyRule::ALLOW) {
+        flags.into()
+    } else if flags & Flags::INBOUND == 0 && packet.is_own_node != 0 {
+        Flags::HOST_ONLY.into()
+    } else {
+        DENIED
+    }
+}
+
+#[inline(always)]
+fn match_class(class: u64) {
+    for position in 0..PolicyClassKey::MAX_SELECTORS {
+        if !match_policy_class_at(class, position).is_true() {
+            break;
+        }
+    }
+}
+
+/// Global function that matches one selector of a class. Returns false past the end of the class.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn match_policy_class_at(class: u64, position: u64) -> Bool {
+    let selector = maps::policy_selector(&PolicyClassKey { class, position });
+    Bool::from(selector.inspect(|it| match_selector(**it)).is_some())
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn match_policy_selector(selector: u64) -> Unit {
+    match_selector(selector);
+    Unit::Unit
+}
+
+/// Updates [`PolicyPacket::best_rule`] with the selector's rule for the packet.
+#[inline(always)]
+fn match_selector(selector: u64) {
+    let Some(packet) = maps::policy_packet(0) else {
+        return;
+    };
+    packet.rule_key.selector = PolicyRuleKey::id(selector);
+    if let Some(rule) = maps::policy_rule(&packet.rule_key) {
+        let ranked = u64::from(rule.order) << 1 | u64::from(rule.action == PolicyRule::ALLOW);
+        packet.best_rule = packet.best_rule.min(ranked);
+    }
+}

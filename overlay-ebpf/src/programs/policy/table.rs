@@ -1,0 +1,161 @@
+//! The table of allowed connections, which all CPUs share without a lock.
+//!
+//! An entry holds a keyed fingerprint instead of the connection's tuple. The tuple is not needed,
+//! because a connection is only evaluated when one of its packets is at hand.
+
+use overlay_ebpf::{
+    abi::{Ip, PolicyBucket, PolicyConnection, PolicyPacket, PolicyState},
+    packet::{flow, policy_tuple::PolicyTuple},
+};
+
+use crate::programs::{
+    atomic::{compare_and_swap, load},
+    maps,
+    subprog::scratch_mut,
+};
+
+const WAYS: usize = PolicyBucket::WAYS;
+
+/// The position of an entry in the bucket [`PolicyPacket::bucket`], or [`Self::NONE`].
+#[derive(Clone, Copy)]
+pub struct Way(pub u32);
+
+impl Way {
+    pub const NONE: Self = Self(WAYS as u32);
+}
+
+/// Returns a multilinear hash of the tuple's addresses and two more words. Without the multipliers,
+/// a sender cannot find two inputs with the same hash.
+#[inline(always)]
+pub fn fingerprint(state: &PolicyState, tuple: &PolicyTuple, [first, second]: [u64; 2]) -> u64 {
+    let key = &state.multipliers;
+    let term = |n: usize, word: u64| {
+        (word.wrapping_mul(key[2 * n])).wrapping_add((word >> 32).wrapping_mul(key[2 * n + 1]))
+    };
+    let address = |n: usize, address: &Ip| {
+        let &[high, low] = address.words();
+        term(n, high).wrapping_add(term(n + 1, low))
+    };
+    address(0, &tuple.ends[0].address)
+        .wrapping_add(address(2, &tuple.ends[1].address))
+        .wrapping_add(term(4, first))
+        .wrapping_add(term(5, second))
+}
+
+/// Finds the entry with the packet's fingerprint, even if it has expired.
+#[inline(always)]
+pub fn find(packet: &mut PolicyPacket) -> Way {
+    Way(find_policy_connection(packet))
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn find_policy_connection(packet: *mut PolicyPacket) -> u32 {
+    let (Some(packet), Some(state)) = (scratch_mut(packet), maps::policy_state()) else {
+        return Way::NONE.0;
+    };
+    let [local, remote] = &packet.tuple.ends;
+    let ports = local.port | remote.port << 16 | u64::from(packet.device) << 32;
+    let wanted = fingerprint(state, &packet.tuple, [ports, packet.tuple.protocol.into()]);
+    packet.fingerprint = wanted;
+    // Consecutive ports give evenly spaced fingerprints, which could crowd into a few buckets.
+    let hash = u64::from(flow::mix(wanted, 0));
+    packet.bucket = ((hash * u64::from(maps::policy_bucket_count())) >> 32) as u32;
+    packet.way = Way::NONE.0;
+    let Some(bucket) = maps::policy_bucket(packet.bucket) else {
+        return Way::NONE.0;
+    };
+    let is_match = |entry: &PolicyConnection| load(&entry.fingerprint) == wanted;
+    if let Some(way) = bucket.connections.iter().position(is_match) {
+        packet.way = way as u32;
+    }
+    packet.way
+}
+
+#[inline(always)]
+fn entry(packet: &PolicyPacket, way: Way) -> Option<&'static mut PolicyConnection> {
+    let bucket = maps::policy_bucket(packet.bucket)?;
+    let is_found = way.0 < Way::NONE.0;
+    // The mask bounds the index for the verifier, which may lose the result of the comparison.
+    is_found.then(|| &mut bucket.connections[core::hint::black_box(way.0) as usize % WAYS])
+}
+
+#[inline(always)]
+pub fn live_entry(packet: &PolicyPacket, way: Way) -> Option<&'static mut PolicyConnection> {
+    entry(packet, way).filter(|entry| entry.expires > packet.now)
+}
+
+#[inline(always)]
+pub fn observe(packet: &PolicyPacket, entry: &mut PolicyConnection) {
+    let is_reply = (packet.flags ^ entry.flags) & PolicyConnection::INBOUND != 0;
+    let tuple = &packet.tuple;
+    entry.observe(tuple.protocol, tuple.flags, is_reply, packet.now);
+}
+
+/// Stores a new connection with these flags, in place of any entry that [`find`] has found. Returns
+/// `false` if the bucket is full.
+#[inline(always)]
+pub fn insert(packet: &mut PolicyPacket, flags: u8) -> bool {
+    // A claim also fails if another CPU takes the same entry first.
+    for _ in 0..3 {
+        if packet.way >= Way::NONE.0 {
+            packet.way = claim_policy_connection(packet);
+        }
+    }
+    let Some(entry) = entry(packet, Way(packet.way)) else {
+        return false;
+    };
+    entry.flags = flags;
+    entry.state = 0;
+    confirm(packet, entry);
+    observe(packet, entry);
+    true
+}
+
+/// Marks the entry as allowed for the packet's revision and next hop.
+#[inline(always)]
+pub fn confirm(packet: &PolicyPacket, entry: &mut PolicyConnection) {
+    let [a, b, c] = packet.next_hop;
+    entry.next_hop = [a, b, c];
+    entry.revision = packet.revision;
+}
+
+/// Global function that takes the first expired entry, or else evicts the one that expires first.
+/// Returns a [`Way`].
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn claim_policy_connection(packet: *mut PolicyPacket) -> u32 {
+    let Some(packet) = scratch_mut(packet) else {
+        return Way::NONE.0;
+    };
+    let way = oldest_policy_connection(packet.bucket, packet.now);
+    let Some(entry) = entry(packet, Way(way)) else {
+        return Way::NONE.0;
+    };
+    let old = load(&entry.fingerprint);
+    if !entry.is_evictable(packet.now)
+        || !compare_and_swap(&mut entry.fingerprint, old, packet.fingerprint)
+    {
+        return Way::NONE.0;
+    }
+    way
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn oldest_policy_connection(bucket: u32, now: u32) -> u32 {
+    let Some(bucket) = maps::policy_bucket(bucket) else {
+        return Way::NONE.0;
+    };
+    let mut oldest = u64::MAX;
+    for (way, entry) in bucket.connections.iter().enumerate() {
+        // SAFETY: the pointer comes from a reference. The volatile read keeps LLVM from loading all
+        // entries first, which would exceed the stack.
+        let expires = unsafe { (&raw const entry.expires).read_volatile() };
+        if expires <= now {
+            return way as u32;
+        }
+        oldest = core::hint::black_box(oldest).min(u64::from(expires) * WAYS as u64 + way as u64);
+    }
+    (oldest % WAYS as u64) as u32
+}
