@@ -128,6 +128,28 @@ fn abi_page_lists_key_and_value_sizes() {
             size_of::<abi::PeerKey>(),
             size_of::<abi::PeerStats>(),
         ),
+        ("policy_state", 4, size_of::<abi::PolicyState>()),
+        (
+            "policy_targets",
+            size_of::<abi::EndpointKey>(),
+            size_of::<abi::PolicyTarget>(),
+        ),
+        (
+            "policy_peers",
+            size_of::<abi::AddressKey>(),
+            size_of::<abi::PolicyPeer>(),
+        ),
+        ("policy_blocks", size_of::<abi::PrefixKey>(), 8),
+        ("policy_classes", size_of::<abi::PolicyClassKey>(), 8),
+        (
+            "policy_rules",
+            size_of::<abi::PolicyRuleKey>(),
+            size_of::<abi::PolicyRule>(),
+        ),
+        ("policy_conns", 4, size_of::<abi::PolicyBucket>()),
+        ("policy_ports", 4, size_of::<abi::PolicyPorts>()),
+        ("policy_denials", size_of::<abi::PolicyDenialKey>(), 8),
+        ("policy_packet", 4, size_of::<abi::PolicyPacket>()),
     ] {
         let row = page
             .lines()

@@ -26,10 +26,10 @@ use overlay_agent::{
 };
 use overlay_core::dataplane::{
     desired::MapSizes,
-    objects::{Attachment, Change, Program},
+    objects::{Attachment, Change, PolicyEntries, Program},
 };
 use overlay_ebpf::abi::{
-    ABI_VERSION, Address, AddressKey, Config, Direction, DropReason, MarkLayout, Network,
+    self, ABI_VERSION, Address, AddressKey, Config, Direction, DropReason, MarkLayout, Network,
     NetworkKey, Peer, PeerKey, PeerStats, TxState, Vtep, VtepKey, VtepRole, map, program,
 };
 
@@ -46,6 +46,9 @@ const SIZES: MapSizes = MapSizes {
     flood_lists: 64,
     connections: 64,
     external_connections: 64,
+    policy_peers: 64,
+    policy_classes: 64,
+    policy_connections: 64,
     sas: 64,
     services: 64,
     backends: 64,
@@ -334,7 +337,8 @@ fn bpf_reload_keeps_map_entries_programs_and_attachments() {
 fn bpf_pins_of_release_0_2_are_opened_and_taken_over() {
     with_fixture("older", |fixture| {
         drop(fixture.load(TcHook::Auto));
-        for later in [
+        let policy_maps = map::ALL.into_iter().filter(|it| it.starts_with("policy_"));
+        for later in policy_maps.chain([
             map::CAPTURED,
             map::FLOW_LEASE,
             map::GENERATION,
@@ -343,7 +347,7 @@ fn bpf_pins_of_release_0_2_are_opened_and_taken_over() {
             map::SAMPLES,
             map::SENT_FLOWS,
             map::WATCH,
-        ] {
+        ]) {
             fs::remove_file(fixture.pin_dir("maps").join(later)).unwrap();
         }
         assert!(PinnedBpf::open(&fixture.root).unwrap().is_some());
@@ -1063,6 +1067,154 @@ fn invalid_entry_error_includes_map_name_and_key() {
     });
 }
 
+/// Returns how often this thread has slept. Each grace period puts the thread to sleep, whereas a
+/// busy machine only preempts it.
+fn sleeps() -> u64 {
+    let status = fs::read_to_string("/proc/thread-self/status").unwrap();
+    let mut lines = status.lines();
+    let count = lines.find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"));
+    count.unwrap().trim().parse().unwrap()
+}
+
+/// Returns `count` entries for each policy map. `id` is part of every value.
+fn policy_entries(count: u8, id: u64) -> PolicyEntries {
+    let mut entries = PolicyEntries::default();
+    for number in 0..count {
+        let (vni, mac, reserved) = (4096, [number; 6], [0; 2]);
+        let target = abi::PolicyTarget {
+            ingress: id,
+            egress: id + 1,
+            flags: id & 1,
+        };
+        (entries.targets).insert(abi::EndpointKey { vni, mac, reserved }, target);
+        let address = [number; 16];
+        let (first, class, flags) = (AddressKey { vni, address }, id, id & 1);
+        entries
+            .peers
+            .insert(first, abi::PolicyPeer { class, flags });
+        let length = abi::PrefixKey::WHOLE;
+        entries.blocks.insert(abi::PrefixKey { length, first }, id);
+        let position = number.into();
+        (entries.classes).insert(abi::PolicyClassKey { class, position }, id);
+        let key = abi::PolicyRuleKey {
+            length: abi::PolicyRuleKey::WHOLE,
+            rule_set: abi::PolicyRuleKey::id(id),
+            selector: [0; 2],
+            reserved: 0,
+            protocol: 6,
+            port: [0, number],
+        };
+        let (order, action) = (0, abi::PolicyRule::ALLOW);
+        entries.rules.insert(key, abi::PolicyRule { order, action });
+    }
+    entries
+}
+
+fn write_policies(bpf: &mut Bpf, entries: &PolicyEntries) {
+    bpf.change_maps(|maps| maps.policy_mut()?.write_all(entries))
+        .unwrap();
+}
+
+fn read_policies(bpf: &Bpf) -> PolicyEntries {
+    let maps = bpf.maps().policy.as_ref().unwrap();
+    let mut entries = PolicyEntries::default();
+    maps.read_large(&mut entries).unwrap();
+    entries.targets = maps.targets.read().unwrap();
+    entries
+}
+
+#[test]
+fn policy_revision_advances_on_every_load_and_keeps_its_multipliers() {
+    with_fixture("revision", |fixture| {
+        let state = |bpf: &Bpf| bpf.maps().policy.as_ref().unwrap().state().unwrap();
+        let mut bpf = fixture.load(TcHook::Auto);
+        let seeded = state(&bpf);
+        assert_eq!(seeded.revision, 1);
+        assert!(seeded.multipliers.iter().all(|it| it & 1 == 1));
+        assert_eq!(BTreeSet::from(seeded.multipliers).len(), 16);
+
+        let maps = bpf.policy_maps_mut().unwrap();
+        assert!(!maps.has_stale_revision().unwrap());
+        let address = [7; 16];
+        let removal = Change::Remove(AddressKey { vni: 4096, address });
+        maps.apply_peer(&removal).unwrap();
+        assert!(maps.has_stale_revision().unwrap());
+        assert_eq!(state(&bpf), seeded);
+        drop(bpf);
+
+        let mut bpf = fixture.load(TcHook::Auto);
+        assert_eq!(state(&bpf).revision, 2);
+        write_policies(&mut bpf, &policy_entries(3, 10));
+        assert_eq!(state(&bpf).revision, 3);
+        assert_eq!(state(&bpf).multipliers, seeded.multipliers);
+        assert!(!bpf.policy_maps_mut().unwrap().has_stale_revision().unwrap());
+    });
+}
+
+#[test]
+fn policy_maps_grow_and_keep_their_entries() {
+    with_fixture("policy-growth", |fixture| {
+        let mut bpf = fixture.load(TcHook::Auto);
+        let entries = policy_entries(8, 10);
+        write_policies(&mut bpf, &entries);
+        let larger = MapSizes {
+            policy_peers: 128,
+            policy_classes: 256,
+            ..SIZES
+        };
+        bpf.enlarge_maps(&larger).unwrap();
+        drop(bpf);
+        let mut bpf = fixture.load(TcHook::Auto);
+        assert_eq!(read_policies(&bpf), entries);
+        let maps = bpf.policy_maps_mut().unwrap();
+        assert_eq!((maps.peers.capacity(), maps.classes.capacity()), (128, 256));
+        assert_eq!(maps.connection_capacity(50), 50);
+        assert_eq!(maps.connection_capacity(1000), 64);
+        let fewer = policy_entries(2, 11);
+        write_policies(&mut bpf, &fewer);
+        assert_eq!(read_policies(&bpf), fewer);
+    });
+}
+
+#[test]
+fn policy_audit_reports_only_entries_that_still_differ() {
+    with_fixture("policy-audit", |fixture| {
+        let mut bpf = fixture.load(TcHook::Auto);
+        let (few, many) = (policy_entries(1, 10), policy_entries(2, 10));
+        let (mut more_peers, mut more_rules) = (few.clone(), few.clone());
+        more_peers.peers = many.peers;
+        more_rules.rules = many.rules;
+        for more in [&more_peers, &more_rules] {
+            for (known, observed) in [(&few, more), (more, &few)] {
+                for (kernel, is_drift) in [(observed, true), (known, false)] {
+                    write_policies(&mut bpf, kernel);
+                    let maps = bpf.policy_maps_mut().unwrap();
+                    assert_eq!(maps.differ([known, observed, known]).unwrap(), is_drift);
+                }
+            }
+        }
+    });
+}
+
+#[test]
+fn policy_peers_and_targets_change_without_waiting_for_grace_periods() {
+    with_fixture("policy-words", |fixture| {
+        const ROUNDS: u64 = 200;
+        let mut bpf = fixture.load(TcHook::Auto);
+        let mut entries = policy_entries(1, 10);
+        write_policies(&mut bpf, &entries);
+        let before = sleeps();
+        for round in 0..ROUNDS {
+            let changed = policy_entries(1, u64::MAX - 1 - round);
+            (entries.peers, entries.targets) = (changed.peers, changed.targets);
+            write_policies(&mut bpf, &entries);
+            assert_eq!(read_policies(&bpf), entries);
+        }
+        let slept = sleeps() - before;
+        assert!(slept < ROUNDS / 5, "the thread slept {slept} times");
+    });
+}
+
 #[test]
 fn backend_flags_change_without_waiting_for_grace_periods() {
     with_fixture("flags", |fixture| {
@@ -1071,13 +1223,6 @@ fn backend_flags_change_without_waiting_for_grace_periods() {
         let key = AddressKey {
             vni: 4096,
             address: [7; 16],
-        };
-        // Each grace period puts the thread to sleep, whereas a busy machine only preempts it.
-        let sleeps = || -> u64 {
-            let status = std::fs::read_to_string("/proc/thread-self/status").unwrap();
-            let mut lines = status.lines();
-            let count = lines.find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"));
-            count.unwrap().trim().parse().unwrap()
         };
         let before = sleeps();
         for round in 0..ROUNDS {

@@ -25,6 +25,7 @@ use crate::{
         host::{Directories, Host},
         xfrm::Usage,
     },
+    reconciler::map_usage::map_usage,
     state::last_desired::LastDesired,
 };
 
@@ -37,6 +38,8 @@ struct DataPlaneReport {
     peers: Vec<PeerInfo>,
     security_associations: Vec<SaInfo>,
     endpoints: Vec<EndpointInfo>,
+    /// The usage of the BPF maps that hold the network policies.
+    policy_maps: Vec<MapInfo>,
     attachments: Vec<AttachmentInfo>,
     /// Packets dropped by the BPF programs.
     drops: Vec<DropInfo>,
@@ -104,6 +107,13 @@ struct EndpointInfo {
     /// `local DEVICE`, `gateway DEVICE` or `peer INDEX`.
     location: String,
     altered: Option<String>,
+}
+
+#[derive(Debug, Serialize)]
+struct MapInfo {
+    map: &'static str,
+    entries: usize,
+    capacity: u32,
 }
 
 #[derive(Debug, Serialize)]
@@ -200,6 +210,15 @@ async fn build_report(
         peers,
         security_associations: collect_sas(&observed, &usage),
         endpoints: collect_endpoints(&observed),
+        policy_maps: map_usage(&observed)
+            .into_iter()
+            .filter(|usage| usage.map.starts_with("policy_"))
+            .map(|usage| MapInfo {
+                map: usage.map,
+                entries: usage.entries,
+                capacity: usage.capacity,
+            })
+            .collect(),
         attachments: observed
             .attachments
             .iter()
@@ -448,6 +467,15 @@ fn render(report: &DataPlaneReport) -> String {
             ]
         }),
     );
+    if report.policy_maps.iter().any(|it| it.entries > 0) {
+        text += &table::render_titled(
+            "Network policies",
+            ["MAP", "ENTRIES", "CAPACITY"],
+            &rows(&report.policy_maps, |m| {
+                [m.map.into(), m.entries.to_string(), m.capacity.to_string()]
+            }),
+        );
+    }
     text += &table::render_titled(
         "Programs",
         ["PROGRAM", "DEVICE"],

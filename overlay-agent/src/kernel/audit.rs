@@ -39,10 +39,11 @@ impl MapReader {
             return Ok(());
         };
         let maps = LargeMaps::new(pinned.maps(), &self.devices);
-        match all {
-            true => Ok(maps.read_all(entries)?),
-            false => Ok(maps.read_peers(entries)?),
+        if !all {
+            return Ok(maps.read_peers(entries)?);
         }
+        maps.read_all(entries)?;
+        Ok(maps.read_policies(entries)?)
     }
 }
 
@@ -96,7 +97,7 @@ impl Host {
         Ok(differs(&devices.map(|it| (it.index, it.name)).collect())?)
     }
 
-    /// Returns whether the large BPF maps differ from `known`.
+    /// Returns whether the large BPF maps differ from `known`. It ignores the network policies.
     pub fn large_maps_differ(&self, known: &MapEntries) -> Result<bool, HostError> {
         let Some(pinned) = self.pinned() else {
             return Ok(false);

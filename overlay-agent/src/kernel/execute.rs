@@ -84,6 +84,14 @@ pub async fn execute(host: &mut Host, step: &Step) -> Result<(), HostError> {
             host.change_maps(|maps| maps.memberships.apply_change(change))?
         }
         Step::Sa(change) => host.change_maps(|maps| maps.sas.apply_change(change))?,
+        Step::PolicyTarget(change) => {
+            host.change_maps(|maps| maps.policy_mut()?.apply_target(change))?
+        }
+        Step::PolicyPeer(change) => host.policy_maps_mut()?.apply_peer(change)?,
+        Step::PolicyBlock(change) => host.policy_maps_mut()?.apply_block(change)?,
+        Step::PolicyClass(change) => host.policy_maps_mut()?.apply_class(change)?,
+        Step::PolicyRule(change) => host.policy_maps_mut()?.apply_rule(change)?,
+        Step::PolicyRevision(_) => host.policy_maps_mut()?.advance_revision()?,
     }
     Ok(())
 }

@@ -10,7 +10,7 @@ use overlay_core::dataplane::{
 
 use super::{
     addresses,
-    bpf::{self, Bpf, BpfError, Maps, PinnedBpf},
+    bpf::{self, Bpf, BpfError, Maps, PinnedBpf, PolicyMaps},
     endpoint_link, firewall,
     flow_state::FlowLeaseState,
     links,
@@ -287,6 +287,11 @@ impl Host {
         Ok(self.bpf_mut()?.change_maps(change)?)
     }
 
+    /// See [`Bpf::policy_maps_mut`].
+    pub(super) fn policy_maps_mut(&mut self) -> Result<&mut PolicyMaps, HostError> {
+        Ok(self.bpf_mut()?.policy_maps_mut()?)
+    }
+
     /// Returns a device's ifindex, or [`HostError::NoDevice`] if the device does not exist.
     pub(super) async fn ifindex(&self, device: &str) -> Result<u32, HostError> {
         let found = links::find(&self.rtnl, device).await?;
@@ -340,10 +345,11 @@ impl Host {
 }
 
 /// Returns the sizes of the loaded maps. The size of `events` cannot be read, and the data planes of
-/// older releases lack `connections` (0.3) or `external_conns` (0.4), so these sizes are taken from
-/// `desired`.
+/// older releases lack `connections` (0.3) or `external_conns` and the policy maps (0.4), so these
+/// sizes are taken from `desired`.
 pub(super) fn map_sizes(pinned: &PinnedBpf, desired: &MapSizes) -> MapSizes {
     let maps = pinned.maps();
+    let policy = maps.policy.as_ref();
     MapSizes {
         networks: maps.networks.capacity(),
         local_ports: maps.local_ports.capacity(),
@@ -363,6 +369,11 @@ pub(super) fn map_sizes(pinned: &PinnedBpf, desired: &MapSizes) -> MapSizes {
             .map_or(desired.connections, |maps| maps.capacity()),
         external_connections: (maps.external_connections.as_ref())
             .map_or(desired.external_connections, |table| table.capacity()),
+        policy_peers: policy.map_or(desired.policy_peers, |it| it.peers.capacity()),
+        policy_classes: policy.map_or(desired.policy_classes, |it| it.classes.capacity()),
+        policy_connections: policy.map_or(desired.policy_connections, |it| {
+            it.connection_capacity(desired.policy_connections)
+        }),
         events: desired.events,
         explicit_defaults: desired.explicit_defaults,
     }

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, convert::identity};
 
 use overlay_core::dataplane::objects::{
     Change, ConfigEntry, EndpointEntry, HOP_DEVICE, MapEntries, PeerEntry, REENTRY_DEVICE,
-    XFRM_DEVICE,
+    StaleRevision, XFRM_DEVICE,
 };
 use overlay_ebpf::abi::{
     self, BackendKey, Config, Endpoint, EndpointKey, FloodKey, FloodTarget, Ip, LocalPort,
@@ -46,6 +46,13 @@ pub(super) fn observe(
     if read_large || entries.local_ports != known.local_ports {
         large.read_all(&mut entries)?;
     }
+    if read_large {
+        large.read_policies(&mut entries)?;
+    }
+    if let Some(policy) = &maps.policy {
+        entries.policy.targets = policy.targets.read()?;
+        entries.stale_revision = policy.has_stale_revision()?.then_some(StaleRevision);
+    }
     Ok(entries)
 }
 
@@ -69,7 +76,17 @@ impl<'a> LargeMaps<'a> {
         Ok(())
     }
 
-    /// Replaces all large tables in `entries` with the kernel's.
+    /// Replaces the large tables of the network policies in `entries` with the kernel's. Two of them
+    /// are tries, which take two system calls per entry and are too slow for a poll.
+    pub(super) fn read_policies(&self, entries: &mut MapEntries) -> Result<(), BpfError> {
+        match &self.maps.policy {
+            Some(maps) => maps.read_large(&mut entries.policy),
+            None => Ok(()),
+        }
+    }
+
+    /// Replaces all large tables in `entries` with the kernel's, except for those of
+    /// [`Self::read_policies`].
     pub(super) fn read_all(&self, entries: &mut MapEntries) -> Result<(), BpfError> {
         self.read_peers(entries)?;
         let maps = self.maps;
@@ -105,7 +122,12 @@ impl<'a> LargeMaps<'a> {
             }
             None => false,
         };
+        let policies_differ = match &maps.policy {
+            Some(maps) => maps.differ(all.map(|it| &it.policy))?,
+            None => false,
+        };
         Ok(services_differ
+            || policies_differ
             || (maps.peers.table()).differs(all.map(|it| &it.peers), |it| self.peer(it))?
             || maps.vteps.differs(all.map(|it| &it.vteps), identity)?
             || (maps.endpoints).differs(all.map(|it| &it.endpoints), |it| self.endpoint(it))?

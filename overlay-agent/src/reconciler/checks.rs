@@ -686,7 +686,12 @@ impl Reconciler {
                         DriftEvent::Routine(step.to_string())
                     }
                     Step::Config(_) if decided => DriftEvent::Routine(step.to_string()),
-                    Step::Service(_) | Step::Backend(_) if addresses_changed => {
+                    Step::Service(_)
+                    | Step::Backend(_)
+                    | Step::PolicyPeer(_)
+                    | Step::PolicyRevision(_)
+                        if addresses_changed =>
+                    {
                         DriftEvent::Routine(step.to_string())
                     }
                     _ if shaping_changed && adapts_to_shaping(step) => {

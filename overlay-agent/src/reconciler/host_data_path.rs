@@ -25,7 +25,7 @@ use overlay_core::{
     },
     diagnostic::{Message, ProblemCode, REMEDY, Subject},
 };
-use overlay_ebpf::abi::{Epoch, PeerIndex, Vni};
+use overlay_ebpf::abi::{Epoch, MacAddr, PeerIndex, Vni};
 
 use self::periodic::MemoryRelease;
 use super::{
@@ -377,7 +377,7 @@ impl HostDataPath {
                     .iter()
                     .filter(|it| affects_ports && !it.exposed.ports.is_empty());
                 let published = published.map(|it| host_device_name(it.vni, it.mac));
-                for device in published.chain(failure.step.endpoint_device().map(str::to_owned)) {
+                for device in published.chain(affected_device(&failure.step)) {
                     outcome
                         .failed_endpoints
                         .entry(device)
@@ -528,9 +528,20 @@ impl HostDataPath {
     }
 }
 
+/// Returns the host-side device of the endpoint that a step configures, if any.
+fn affected_device(step: &Step) -> Option<String> {
+    match step {
+        Step::PolicyTarget(change) => {
+            let key = change.key();
+            Some(host_device_name(Vni::new(key.vni).ok()?, MacAddr(key.mac)))
+        }
+        step => step.endpoint_device().map(str::to_owned),
+    }
+}
+
 /// Returns the problem subject for the endpoint that a step configures, if any.
 fn step_subject(desired: &DataPlane, step: &Step) -> Option<Subject> {
-    let device = step.endpoint_device()?;
+    let device = affected_device(step)?;
     let mut endpoints = desired.local_endpoints.iter();
     let endpoint = endpoints.find(|it| host_device_name(it.vni, it.mac) == device)?;
     ProblemSubject::endpoint(desired, endpoint).subject()

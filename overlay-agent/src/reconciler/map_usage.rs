@@ -2,7 +2,7 @@
 //! maps.
 
 use overlay_core::dataplane::objects::Objects;
-use overlay_ebpf::abi::map;
+use overlay_ebpf::abi::{MAX_POLICY_BLOCKS, PolicyRuleKey, map};
 
 /// The number of entries in a BPF map, and the map's capacity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -18,7 +18,8 @@ pub fn map_usage(objects: &Objects) -> Vec<MapUsage> {
     let Some(sizes) = objects.programs else {
         return Vec::new();
     };
-    let maps = &objects.maps;
+    let (maps, policy) = (&objects.maps, &objects.maps.policy);
+    let (blocks, rules) = (MAX_POLICY_BLOCKS as u32, PolicyRuleKey::CAPACITY as u32);
     [
         (map::NETWORKS, maps.networks.len(), sizes.networks),
         (map::LOCAL_PORTS, maps.local_ports.len(), sizes.local_ports),
@@ -31,6 +32,15 @@ pub fn map_usage(objects: &Objects) -> Vec<MapUsage> {
         (map::SAS, maps.sas.len(), sizes.sas),
         (map::SERVICES, maps.services.len(), sizes.services),
         (map::BACKENDS, maps.backends.len(), sizes.backends / 2),
+        (map::POLICY_TARGETS, policy.targets.len(), sizes.local_ports),
+        (map::POLICY_PEERS, policy.peers.len(), sizes.policy_peers),
+        (map::POLICY_BLOCKS, policy.blocks.len(), blocks),
+        (
+            map::POLICY_CLASSES,
+            policy.classes.len(),
+            sizes.policy_classes,
+        ),
+        (map::POLICY_RULES, policy.rules.len(), rules),
     ]
     .map(|(map, entries, capacity)| MapUsage {
         map,

@@ -48,6 +48,9 @@ const MAP_SIZES: MapSizes = MapSizes {
     backends: 65_536,
     connections: 64,
     external_connections: 64,
+    policy_peers: 32_768,
+    policy_classes: 32_768,
+    policy_connections: 4096,
     events: 1 << 16,
     explicit_defaults: [false; 5],
 };

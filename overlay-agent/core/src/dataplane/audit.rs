@@ -26,6 +26,10 @@ pub fn map_entries(objects: &Objects) -> usize {
         maps.memberships.len(),
         maps.flood_lists.len(),
         maps.sas.len(),
+        maps.policy.peers.len(),
+        maps.policy.blocks.len(),
+        maps.policy.classes.len(),
+        maps.policy.rules.len(),
     ];
     lengths.into_iter().sum()
 }
@@ -72,6 +76,11 @@ impl CheckScope {
                     | Step::Membership(_)
                     | Step::Flood(_)
                     | Step::Sa(_)
+                    | Step::PolicyPeer(_)
+                    | Step::PolicyBlock(_)
+                    | Step::PolicyClass(_)
+                    | Step::PolicyRule(_)
+                    | Step::PolicyRevision(_)
             ),
             xfrm: matches!(step, Step::State(_) | Step::Policy(_)),
             routes: matches!(step, Step::Neighbour(_)),

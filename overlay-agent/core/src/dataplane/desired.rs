@@ -122,6 +122,12 @@ pub struct MapSizes {
     pub connections: u32,
     /// Capacity of the `external_conns` map. It also determines the capacity of `external_keys`.
     pub external_connections: u32,
+    /// Capacity of the `policy_peers` map. It has no setting.
+    pub policy_peers: u32,
+    /// Capacity of the `policy_classes` map. It has no setting.
+    pub policy_classes: u32,
+    /// Number of connections in the `policy_conns` map, which rounds it up to whole buckets.
+    pub policy_connections: u32,
     /// Size of the `events` ring buffer in bytes. It must be a power of two and a multiple of the
     /// page size.
     pub events: u32,
@@ -360,6 +366,9 @@ impl Default for MapSizes {
             backends: overlay_ebpf::abi::BackendKey::MOST as u32,
             connections: 100_000,
             external_connections: 65_536,
+            policy_peers: overlay_ebpf::abi::PolicyPeer::INITIAL_CAPACITY as u32,
+            policy_classes: overlay_ebpf::abi::PolicyClassKey::INITIAL_CAPACITY as u32,
+            policy_connections: 262_144,
             events: 262_144,
             explicit_defaults: [false; 5],
         }

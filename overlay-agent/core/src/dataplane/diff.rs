@@ -13,6 +13,11 @@
 //! 4. **Open** networks, then peers, services and local ports. A single write switches a peer to
 //!    its new slot.
 //! 5. **Remove** obsolete objects in the reverse order. The barriers are removed last.
+//!
+//! The maps of network policies are written before the endpoints' map entries, and cleaned up after
+//! them. The submodule `network_policies` defines that order.
+
+mod network_policies;
 
 use std::collections::BTreeSet;
 
@@ -61,7 +66,8 @@ pub(super) fn diff_from(desired: &Objects, observed: &Objects, is_safe: bool) ->
 struct Diff<'a> {
     desired: &'a Objects,
     /// The kernel's objects after the steps emitted so far. The large tables (SAs, endpoints,
-    /// addresses, memberships and services) keep their observed contents: see [`Self::emit`].
+    /// addresses, memberships, services and network policies) keep their observed contents: see
+    /// [`Self::emit`].
     current: Objects,
     steps: Vec<Step>,
 }
@@ -72,8 +78,9 @@ impl Diff<'_> {
         // Tracking is unnecessary: a new entry is desired and so is never removed, and
         // obsolete entries are looked up only once.
         let is_large = step.is_forwarding_entry() || matches!(step, Step::State(_) | Step::Sa(_));
-        if !is_large {
-            self.current.apply(&step);
+        match is_large {
+            true => self.current.update_revision(&step),
+            false => self.current.apply(&step),
         }
         self.steps.push(step);
     }
@@ -281,6 +288,7 @@ impl Diff<'_> {
         self.set(Step::Config, |it| &it.maps.config);
         self.set(Step::Vtep, |it| &it.maps.vteps);
         self.set(Step::Membership, |it| &it.maps.memberships);
+        self.set_network_policies();
         self.set(Step::Endpoint, |it| &it.maps.endpoints);
         self.set(Step::Address, |it| &it.maps.addresses);
         self.set(Step::Prefix, |it| &it.maps.prefixes);
@@ -291,7 +299,7 @@ impl Diff<'_> {
     }
 
     fn open_traffic(&mut self) {
-        self.set(Step::Network, |it| &it.maps.networks);
+        self.open_networks();
         self.set(Step::Peer, |it| &it.maps.peers);
         self.set(Step::Service, |it| &it.maps.services);
         self.set(Step::ServiceRange, |it| &it.maps.service_ranges);
@@ -312,6 +320,7 @@ impl Diff<'_> {
         self.remove(Step::Prefix, |it| &it.maps.prefixes);
         self.remove(Step::Address, |it| &it.maps.addresses);
         self.remove(Step::Endpoint, |it| &it.maps.endpoints);
+        self.remove_network_policies();
         self.remove(Step::Membership, |it| &it.maps.memberships);
         self.remove(Step::Vtep, |it| &it.maps.vteps);
         self.remove(Step::Neighbour, |it| &it.neighbours);

@@ -86,6 +86,11 @@ pub fn alarms(expected: &Objects, observed: &Objects, underlay: &UnderlayState) 
         was.memberships.alarms(&now.memberships, map_entry::alarm),
         was.flood_lists.alarms(&now.flood_lists, map_entry::alarm),
         was.sas.alarms(&now.sas, map_entry::sa_alarm),
+        (was.policy.targets).alarms(&now.policy.targets, map_entry::alarm),
+        (was.policy.peers).alarms(&now.policy.peers, map_entry::alarm),
+        (was.policy.blocks).alarms(&now.policy.blocks, map_entry::alarm),
+        (was.policy.classes).alarms(&now.policy.classes, map_entry::alarm),
+        (was.policy.rules).alarms(&now.policy.rules, map_entry::alarm),
     ]
     .concat()
 }

@@ -5,13 +5,17 @@
 //! step, against the steps that have actually succeeded, so that a failed step leaves everything
 //! that depends on it closed.
 //!
-//! No rule may read the maps `endpoints`, `addresses`, `memberships`, `services` and `backends`,
-//! because the reconciler updates its copies of them only at the end of a pass.
+//! No rule may read the maps `endpoints`, `addresses`, `memberships`, `services` and `backends`, or
+//! a policy map other than `policy_targets`, because the reconciler updates its copies of them only
+//! at the end of a pass. The [`PolicyGuard`] therefore tracks the failed steps of a pass instead.
+
+mod network_policies;
 
 use std::{collections::BTreeMap, net::IpAddr, slice};
 
 use overlay_ebpf::abi::{NetworkFlags, PeerKey, Spi, VtepRole};
 
+pub use self::network_policies::PolicyGuard;
 use super::{
     compile::routing::is_foreign_forwarding_sysctl,
     desired::NetnsRef,

@@ -10,7 +10,7 @@ const MAX_SIZE: u32 = 1 << 22;
 
 impl MapSizes {
     /// Returns the sizes of the maps that can grow.
-    const fn growable(&mut self) -> [&mut u32; 7] {
+    const fn growable(&mut self) -> [&mut u32; 9] {
         [
             &mut self.endpoints,
             &mut self.addresses,
@@ -19,11 +19,13 @@ impl MapSizes {
             &mut self.sas,
             &mut self.services,
             &mut self.backends,
+            &mut self.policy_peers,
+            &mut self.policy_classes,
         ]
     }
 
     /// Returns whether each map in [`Self::growable`] has no configured size.
-    fn may_grow(mut self) -> [bool; 7] {
+    fn may_grow(mut self) -> [bool; 9] {
         let (mut defaults, explicit) = (Self::default(), self.explicit_defaults);
         let (own, defaults) = (self.growable(), defaults.growable());
         std::array::from_fn(|position| {
@@ -75,6 +77,9 @@ impl MapSizes {
             maps.services.len(),
             // A change can write every backend list again before it removes the old lists.
             maps.backends.len() * 2,
+            // A new policy can replace all entries, so these maps stay at most half full.
+            maps.policy.peers.len() * 3 / 2,
+            maps.policy.classes.len() * 3 / 2,
         ];
         let (mut required, mut possible) = (self, loaded.unwrap_or(self));
         // Only a difference in size requires new maps.
@@ -109,7 +114,7 @@ fn size_for(entries: usize, mut size: u32) -> u32 {
 
 #[cfg(test)]
 mod tests {
-    use overlay_ebpf::abi::{BackendKey, Ip};
+    use overlay_ebpf::abi::{AddressKey, BackendKey, Ip, PolicyClassKey, PolicyPeer};
 
     use super::*;
 
@@ -138,6 +143,23 @@ mod tests {
             assert_eq!((planned.required, planned.possible), (grown, grown));
         }
         assert_eq!(size_for(usize::MAX, 100_000), MAX_SIZE);
+    }
+
+    #[test]
+    fn policy_maps_grow_when_they_are_more_than_half_full() {
+        let default = MapSizes::default();
+        let plan = |peers: u32, selectors: u64| {
+            let mut maps = MapEntries::default();
+            let (address, peer) = ([0; 16], PolicyPeer { class: 1, flags: 0 });
+            let peers = (0..peers).map(|vni| (AddressKey { vni, address }, peer));
+            maps.policy.peers = peers.collect();
+            let classes = (0..selectors).map(|class| (PolicyClassKey { class, position: 0 }, 1));
+            maps.policy.classes = classes.collect();
+            let sizes = default.plan(&maps, Some(default)).possible;
+            (sizes.policy_peers, sizes.policy_classes)
+        };
+        assert_eq!(plan(16_384, 16_385), (32_768, 65_536));
+        assert_eq!(plan(16_385, 16_384), (65_536, 32_768));
     }
 
     #[test]

@@ -8,9 +8,9 @@ use super::{
     compile::{Compiled, Compiler, KernelState, TX_CLOSED},
     desired::DataPlane,
     diff::{diff, diff_from},
-    guard::{self, StepGuard},
+    guard::{self, PolicyGuard, StepGuard},
     key_id::KeyId,
-    objects::{Change, Objects, PeerEntry},
+    objects::{Change, MapEntries, Objects, PeerEntry},
     problem::Problem,
     step::Step,
     underlay::UnderlayState,
@@ -225,7 +225,8 @@ impl Planner {
         let has_steps = !plan.steps.is_empty();
         report.problems = plan.problems;
         let earlier = report.done.len();
-        execute_all(kernel, current, plan.steps, report, should_stop).await;
+        let desired = &plan.desired.maps;
+        execute_all(kernel, current, desired, plan.steps, report, should_stop).await;
         let has_succeeded = report.failed.is_empty() && !report.interrupted;
         if has_succeeded {
             // Applying the steps would repeat the compiler's changes on a second copy.
@@ -233,7 +234,7 @@ impl Planner {
         } else {
             let done = report.done[earlier..].iter();
             for step in done.filter(|it| it.is_forwarding_entry()) {
-                current.apply(step);
+                current.change(step);
             }
         }
         current.share_equal_tables(&plan.desired);
@@ -342,8 +343,17 @@ pub async fn clear<K: Kernel>(
 ) -> Result<ReconcileReport, ReconcileError<K::Error>> {
     let mut report = ReconcileReport::default();
     let mut observed = kernel.observe().await.map_err(ReconcileError::Kernel)?;
-    let steps = diff(&Objects::default(), &observed);
-    execute_all(kernel, &mut observed, steps, &mut report, &mut should_stop).await;
+    let desired = Objects::default();
+    let steps = diff(&desired, &observed);
+    execute_all(
+        kernel,
+        &mut observed,
+        &desired.maps,
+        steps,
+        &mut report,
+        &mut should_stop,
+    )
+    .await;
     Ok(report)
 }
 
@@ -375,6 +385,7 @@ fn closed_peer_fallback(current: &Objects, step: &Step) -> Option<Step> {
 async fn execute_all<K: Kernel>(
     kernel: &mut K,
     current: &mut Objects,
+    desired: &MapEntries,
     steps: Vec<Step>,
     report: &mut ReconcileReport,
     should_stop: &mut impl FnMut() -> bool,
@@ -383,15 +394,24 @@ async fn execute_all<K: Kernel>(
     // the memory of a large plan.
     let mut pending = steps.len();
     let mut queue = VecDeque::from(steps);
+    let mut policies = PolicyGuard::new(desired);
     while pending > 0 {
         if should_stop() {
             report.interrupted = true;
-            break;
+            if current.maps.stale_revision.is_none() {
+                break;
+            }
+            // Open connections must not keep verdicts that the policy maps no longer give.
+            queue.drain(..pending);
+            queue.push_front(Step::PolicyRevision(Change::Remove(())));
+            pending = 1;
         }
         let (front, _) = queue.as_slices();
         let length = batch::next_batch_len(&front[..pending.min(front.len())]);
         pending -= length;
-        let mut batch = filter_allowed_steps(current, queue.drain(..length).collect(), report);
+        let earlier_failures = report.failed.len();
+        let batch = queue.drain(..length).collect();
+        let mut batch = filter_allowed_steps(current, &policies, batch, report);
         batch.retain(|step| {
             let is_released = step
                 .endpoint_device()
@@ -405,7 +425,9 @@ async fn execute_all<K: Kernel>(
             match result {
                 Ok(()) => {
                     tracing::debug!(target: LOG, %step, "reconcile step completed");
-                    if !step.is_forwarding_entry() {
+                    if step.is_forwarding_entry() {
+                        current.update_revision(&step);
+                    } else {
                         current.apply(&step);
                         current.erase_key(&step);
                     }
@@ -425,6 +447,9 @@ async fn execute_all<K: Kernel>(
                 }
             }
         }
+        for failure in &report.failed[earlier_failures..] {
+            policies.on_failure(&current.maps, &failure.step);
+        }
     }
     queue.drain(..pending);
     match report.done.is_empty() {
@@ -435,21 +460,28 @@ async fn execute_all<K: Kernel>(
 
 /// Returns the steps of a batch that satisfy the safety rules. Each blocked step is recorded in
 /// `report`. A blocked peer update may be replaced by a step that stops encrypted traffic to the
-/// peer.
+/// peer, and a blocked update of a policy target by a step that denies the endpoint's connections.
 fn filter_allowed_steps(
     current: &Objects,
+    policies: &PolicyGuard<'_>,
     batch: Vec<Step>,
     report: &mut ReconcileReport,
 ) -> Vec<Step> {
     let guard = StepGuard::new(current, &batch);
     let mut allowed = Vec::new();
     for step in batch {
-        let Some(reason) = guard.block_reason(&step) else {
+        let policy_reason = || {
+            policies
+                .block_reason(&current.maps, &step)
+                .map(String::from)
+        };
+        let Some(reason) = guard.block_reason(&step).or_else(policy_reason) else {
             allowed.push(step);
             continue;
         };
         tracing::warn!(target: LOG, %step, why = %reason, "reconcile step was blocked by a safety check");
         allowed.extend(closed_peer_fallback(current, &step));
+        allowed.extend(policies.fallback(&current.maps, &step));
         report.failed.push(StepFailure {
             step,
             cause: FailureCause::Blocked(reason.into()),
@@ -460,5 +492,7 @@ fn filter_allowed_steps(
 
 #[cfg(test)]
 mod incremental_tests;
+#[cfg(test)]
+mod policy_tests;
 #[cfg(test)]
 mod tests;

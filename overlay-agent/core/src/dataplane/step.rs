@@ -10,8 +10,8 @@ use super::{
     objects::{
         Attachment, Change, ConfigEntry, DeviceAddress, EndpointEntry, EndpointLink, Firewall,
         FlowTable, GatewayTable, Link, MapEntries, MarkRule, Neighbour, ObjectTable as _, Objects,
-        PeerEntry, Policy, PolicyKey, ReturnPaths, StateKey, TableNextHop, TableRoute,
-        UnreachableRoute, UnreachableState, XfrmState,
+        PeerEntry, Policy, PolicyKey, ReturnPaths, StaleRevision, StateKey, TableNextHop,
+        TableRoute, UnreachableRoute, UnreachableState, XfrmState,
     },
 };
 
@@ -36,7 +36,8 @@ macro_rules! kinds {
         }
 
         impl Objects {
-            fn change(&mut self, step: &Step) {
+            /// Updates only the object that `step` changes, without any side effects.
+            pub(super) fn change(&mut self, step: &Step) {
                 match step {
                     $(Step::$kind(change) => self.$($objects).+.apply(change),)+
                 }
@@ -82,6 +83,13 @@ kinds! {
     Membership(Change<abi::MembershipKey, abi::Membership>) in maps.memberships,
     Flood(Change<abi::FloodKey, EndpointEntry>) in maps.flood_lists,
     Sa(Change<abi::SecurityAssociationKey, abi::SecurityAssociation>) in maps.sas,
+    PolicyTarget(Change<abi::EndpointKey, abi::PolicyTarget>) in maps.policy.targets,
+    PolicyPeer(Change<abi::AddressKey, abi::PolicyPeer>) in maps.policy.peers,
+    PolicyBlock(Change<abi::PrefixKey, u64>) in maps.policy.blocks,
+    PolicyClass(Change<abi::PolicyClassKey, u64>) in maps.policy.classes,
+    PolicyRule(Change<abi::PolicyRuleKey, abi::PolicyRule>) in maps.policy.rules,
+    /// Advances the revision of the network policies, so that open connections are evaluated again.
+    PolicyRevision(Change<(), StaleRevision>) in maps.stale_revision,
 }
 
 impl Objects {
@@ -111,7 +119,15 @@ impl Objects {
             }
             _ => {}
         }
+        self.update_revision(step);
         self.change(step);
+    }
+
+    /// Marks the revision as stale if `step` changes a map of the network policies.
+    pub(super) fn update_revision(&mut self, step: &Step) {
+        if step.changes_network_policies() {
+            self.maps.stale_revision = Some(StaleRevision);
+        }
     }
 
     /// Takes the tables that [forwarding steps](Step::is_forwarding_entry) change from `other`.
@@ -122,6 +138,10 @@ impl Objects {
         own.memberships = other.memberships.clone();
         own.services = other.services.clone();
         own.backends = other.backends.clone();
+        own.policy.peers = other.policy.peers.clone();
+        own.policy.blocks = other.policy.blocks.clone();
+        own.policy.classes = other.policy.classes.clone();
+        own.policy.rules = other.policy.rules.clone();
     }
 
     /// Drops the key material of the SA that `step` installs. It is not needed afterwards.
@@ -145,6 +165,22 @@ impl Step {
                 | Self::Membership(_)
                 | Self::Service(_)
                 | Self::Backend(_)
+                | Self::PolicyPeer(_)
+                | Self::PolicyBlock(_)
+                | Self::PolicyClass(_)
+                | Self::PolicyRule(_)
+        )
+    }
+
+    /// Whether the step changes an entry of the [`PolicyEntries`](super::objects::PolicyEntries).
+    pub const fn changes_network_policies(&self) -> bool {
+        matches!(
+            self,
+            Self::PolicyTarget(_)
+                | Self::PolicyPeer(_)
+                | Self::PolicyBlock(_)
+                | Self::PolicyClass(_)
+                | Self::PolicyRule(_)
         )
     }
 

@@ -2,6 +2,8 @@
 
 pub mod large;
 #[cfg(test)]
+mod policies;
+#[cfg(test)]
 mod strategies;
 
 use std::{
@@ -19,7 +21,10 @@ use super::{
 use crate::{secret::KeyMaterial, shared_map::SharedSet};
 
 #[cfg(test)]
-pub use self::strategies::any_data_plane;
+pub use self::{
+    policies::{identity, policy},
+    strategies::any_data_plane,
+};
 
 pub fn index(index: u32) -> PeerIndex {
     PeerIndex::new(index).unwrap()

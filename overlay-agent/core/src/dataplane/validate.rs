@@ -287,6 +287,7 @@ fn check_settings(settings: &DataPlaneSettings, errors: &mut Vec<ValidationError
     for (name, size) in [
         ("connections", sizes.connections),
         ("external_connections", sizes.external_connections),
+        ("policy_connections", sizes.policy_connections),
     ] {
         if size > Connection::MOST {
             reject(format!(
@@ -306,6 +307,7 @@ fn check_settings(settings: &DataPlaneSettings, errors: &mut Vec<ValidationError
         ("sas", sizes.sas),
         ("connections", sizes.connections),
         ("external_connections", sizes.external_connections),
+        ("policy_connections", sizes.policy_connections),
     ] {
         if size == 0 {
             reject(format!(

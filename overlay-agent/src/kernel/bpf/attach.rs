@@ -55,6 +55,8 @@ impl Bpf {
         if self.may_run_old_programs {
             // The replaced program has cached entries of the old maps under the current generation.
             self.generation.advance()?;
+            // It has also allowed connections under the current revision.
+            self.policy_maps_mut()?.advance_revision()?;
         }
         Ok(())
     }

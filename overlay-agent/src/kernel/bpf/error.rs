@@ -196,6 +196,17 @@ pub enum BpfError {
         setting: &'static str,
     },
 
+    /// A map of the network policies is full, and has no setting for its size.
+    #[error(
+        "BPF map `{map}` is full{REMEDY}remove or simplify the network policies that select this \
+         host's endpoints"
+    )]
+    PolicyMapFull { map: &'static str },
+
+    /// The kernel provided no random numbers.
+    #[error("cannot get random numbers for the BPF map `policy_state`: {0}")]
+    Random(getrandom::Error),
+
     /// A map operation failed.
     #[error("cannot {attempt} BPF map `{map}`: {}", format_error_chain(source))]
     Map {

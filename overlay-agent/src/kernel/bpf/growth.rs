@@ -61,7 +61,8 @@ impl Bpf {
         self.may_run_old_programs = switched.is_err();
         // An earlier switch may have failed, after which old programs cached outdated entries.
         let advanced = self.generation.advance();
-        switched.and(advanced)
+        let revised = self.policy_maps_mut()?.advance_revision();
+        switched.and(advanced).and(revised)
     }
 }
 
@@ -73,6 +74,10 @@ fn growable(maps: &Maps) -> Vec<(&'static str, &dyn CopyEntries)> {
         (map::FLOOD_LISTS, &maps.flood_lists),
         (map::SAS, &maps.sas),
     ];
+    if let Some(maps) = &maps.policy {
+        tables.push((map::POLICY_PEERS, &maps.peers));
+        tables.push((map::POLICY_CLASSES, &maps.classes));
+    }
     if let Some(maps) = &maps.service_maps {
         tables.push((map::SERVICES, &maps.services));
         tables.push((map::BACKENDS, &maps.backends));

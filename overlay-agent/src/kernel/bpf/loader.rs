@@ -14,7 +14,7 @@ use aya::{
 };
 use aya_obj::Object;
 use overlay_core::dataplane::desired::MapSizes;
-use overlay_ebpf::abi::{CONNECTIONS_LENGTH, EXTERNAL_LENGTH, map};
+use overlay_ebpf::abi::{CONNECTIONS_LENGTH, EXTERNAL_LENGTH, POLICY_BUCKETS, map};
 use sha2::{Digest as _, Sha256};
 
 use super::{
@@ -164,6 +164,9 @@ impl<'a> Loader<'a> {
             may_run_old_programs: false,
             lock,
         };
+        // New maps need their first revision before a program uses them. In existing maps, the last
+        // process may have changed the policies and exited before it advanced the revision.
+        bpf.policy_maps_mut()?.advance_revision()?;
         bpf.update_attachments()?;
         // Invalidate the flow caches. Programs of another version may have run until this point,
         // and the forwarding decisions that they cached may follow different rules.
@@ -220,6 +223,8 @@ fn load_and_verify<'a>(
             loader.override_global(CONNECTIONS_LENGTH, &spec.max_entries, true);
         } else if spec.name == map::EXTERNAL_CONNS {
             loader.override_global(EXTERNAL_LENGTH, &spec.max_entries, false);
+        } else if spec.name == map::POLICY_CONNS {
+            loader.override_global(POLICY_BUCKETS, &spec.max_entries, true);
         }
     }
     let mut ebpf = loader.load(bytes).map_err(BpfError::Load)?;

@@ -90,6 +90,21 @@ fn abi_shape(name: &str) -> (bpf_map_type, usize, usize) {
         map::COUNTING => (ARRAY, size_of::<u32>(), size_of::<abi::Counting>()),
         map::COUNTED_PACKET => cache::<abi::CountedPacket>(),
         map::COUNTED_FLOWS | map::COUNTED_PAIRS => hash::<abi::CountedFlowKey, abi::CountedFlow>(),
+        map::POLICY_STATE => (ARRAY, size_of::<u32>(), size_of::<abi::PolicyState>()),
+        map::POLICY_TARGETS => hash::<abi::EndpointKey, abi::PolicyTarget>(),
+        map::POLICY_PEERS => hash::<abi::AddressKey, abi::PolicyPeer>(),
+        map::POLICY_BLOCKS => (LPM_TRIE, size_of::<abi::PrefixKey>(), size_of::<u64>()),
+        map::POLICY_CLASSES => hash::<abi::PolicyClassKey, u64>(),
+        map::POLICY_RULES => (
+            LPM_TRIE,
+            size_of::<abi::PolicyRuleKey>(),
+            size_of::<abi::PolicyRule>(),
+        ),
+        map::POLICY_CONNS => (ARRAY, size_of::<u32>(), size_of::<abi::PolicyBucket>()),
+        map::POLICY_PORTS => (ARRAY, size_of::<u32>(), size_of::<abi::PolicyPorts>()),
+        map::POLICY_FRAGS => (ARRAY, size_of::<u32>(), size_of::<u64>()),
+        map::POLICY_DENIALS => hash::<abi::PolicyDenialKey, u64>(),
+        map::POLICY_PACKET => cache::<abi::PolicyPacket>(),
         _ => unreachable!("{name} is not in map::ALL"),
     }
 }
@@ -99,7 +114,7 @@ fn abi_shape(name: &str) -> (bpf_map_type, usize, usize) {
 pub(super) fn size_setting(name: &str, sizes: &MapSizes) -> Option<(&'static str, u32)> {
     Some(match name {
         map::NETWORKS => ("networks", sizes.networks),
-        map::LOCAL_PORTS => ("local_ports", sizes.local_ports),
+        map::LOCAL_PORTS | map::POLICY_TARGETS => ("local_ports", sizes.local_ports),
         map::ENDPOINTS => ("endpoints", sizes.endpoints),
         map::ADDRESSES => ("addresses", sizes.addresses),
         map::PEERS | map::VTEPS | map::PEER_STATS => ("peers", sizes.peers),
@@ -108,6 +123,10 @@ pub(super) fn size_setting(name: &str, sizes: &MapSizes) -> Option<(&'static str
         map::SAS => ("sas", sizes.sas),
         map::CONNECTIONS => ("connections", sizes.connections),
         map::EXTERNAL_CONNS => ("external_connections", sizes.external_connections),
+        map::POLICY_CONNS => (
+            "policy_connections",
+            abi::PolicyBucket::count(sizes.policy_connections),
+        ),
         map::EVENTS => ("events", ring_size(sizes.events)),
         _ => return None,
     })
@@ -145,6 +164,8 @@ pub(super) fn specs(object: &Object, sizes: &MapSizes) -> Result<Vec<MapSpec>, B
                     None if name == map::SERVICES => sizes.services,
                     None if name == map::BACKENDS => sizes.backends,
                     None if name == map::BACKEND_STATS => sizes.backends / 2,
+                    None if name == map::POLICY_PEERS => sizes.policy_peers,
+                    None if name == map::POLICY_CLASSES => sizes.policy_classes,
                     None if name == map::CONNECTION_KEYS => {
                         abi::ConnectionKeys::length(sizes.connections)
                     }
@@ -188,7 +209,14 @@ impl MapSpec {
             ("flags", info.map_flags(), self.flags),
         ];
         // These maps grow without a setting, so any size is valid.
-        let has_any_size = [map::SERVICES, map::BACKENDS, map::BACKEND_STATS].contains(&self.name);
+        let has_any_size = [
+            map::SERVICES,
+            map::BACKENDS,
+            map::BACKEND_STATS,
+            map::POLICY_PEERS,
+            map::POLICY_CLASSES,
+        ]
+        .contains(&self.name);
         for (property, found, expected) in properties {
             if found != expected && !(has_any_size && property == "max_entries") {
                 return Err(BpfError::MapMismatch {
@@ -198,7 +226,11 @@ impl MapSpec {
                     expected: format_property(property, expected),
                     remedy: match (property, self.setting) {
                         ("max_entries", Some(setting)) => {
-                            format!("set `map_sizes.{setting}` to {found}")
+                            let size = match self.name {
+                                map::POLICY_CONNS => found * abi::PolicyBucket::WAYS as u32,
+                                _ => found,
+                            };
+                            format!("set `map_sizes.{setting}` to {size}")
                         }
                         _ => "use the agent version that loaded the map".to_owned(),
                     },
@@ -254,6 +286,17 @@ mod tests {
                 map::PUBLISHED_PORTS,
                 // The cluster state cannot hold enough prefixes to fill this map.
                 map::PREFIXES,
+                map::POLICY_STATE,
+                // `policy_peers` and `policy_classes` grow as needed. Rules that do not fit in the
+                // two tries are reported.
+                map::POLICY_PEERS,
+                map::POLICY_BLOCKS,
+                map::POLICY_CLASSES,
+                map::POLICY_RULES,
+                map::POLICY_PORTS,
+                map::POLICY_FRAGS,
+                map::POLICY_DENIALS,
+                map::POLICY_PACKET,
                 map::NEXT_HOPS,
                 map::FLOW_LEASE,
                 map::PROCESSORS,

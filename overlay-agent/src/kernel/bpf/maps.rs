@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    mem::offset_of,
     path::Path,
 };
 
@@ -9,19 +10,20 @@ use overlay_core::dataplane::objects::Change;
 use overlay_ebpf::abi::{
     self, ABI_VERSION, Address, AddressKey, Config, Endpoint, EndpointKey, FloodKey, FloodTarget,
     LocalPort, LocalPortKey, Membership, MembershipKey, Network, NetworkKey, Peer, PeerKey,
-    PeerStats, PortRangeKey, PrefixKey, SecurityAssociation, SecurityAssociationKey, Service, Vtep,
-    VtepKey, map,
+    PeerStats, PolicyTarget, PortRangeKey, PrefixKey, SecurityAssociation, SecurityAssociationKey,
+    Service, Vtep, VtepKey, map,
 };
 
 use super::{
-    backend_flag::BackendFlagWriter,
     connection_table::ConnectionTable,
     counters::PeerCounters,
     cpus::CpuMaps,
     error::BpfError,
     flow_lease::FlowLeaseMap,
+    in_place::InPlaceWriter,
     pin_root::PinRoot,
     pinned_table::{open_table, table},
+    policies::PolicyMaps,
     services::ServiceMaps,
     single::SingleEntryMap,
     table::{Table, from_array, to_array},
@@ -48,7 +50,8 @@ pub struct Maps {
     pub service_ranges: trie!(PortRangeKey => Service),
     pub published_ports: trie!(PortRangeKey => u32),
     pub external_connections: Option<ConnectionTable>,
-    backend_flags: BackendFlagWriter,
+    pub policy: Option<PolicyMaps>,
+    backend_flags: InPlaceWriter,
 }
 
 /// The contents of the maps that do not grow with the cluster.
@@ -60,6 +63,8 @@ pub struct SmallMaps {
     prefixes: BTreeMap<PrefixKey, Address>,
     service_ranges: BTreeMap<PortRangeKey, Service>,
     published_ports: BTreeMap<PortRangeKey, u32>,
+    policy_targets: BTreeMap<EndpointKey, PolicyTarget>,
+    has_stale_revision: bool,
 }
 
 /// A snapshot of the maps' contents. Devices appear as raw ifindexes.
@@ -105,7 +110,8 @@ impl Maps {
             service_ranges: Trie::open(pins, map::SERVICE_RANGES)?,
             published_ports: Trie::open(pins, map::PUBLISHED_PORTS)?,
             external_connections: ConnectionTable::open(pins, map::EXTERNAL_CONNS)?,
-            backend_flags: BackendFlagWriter::default(),
+            policy: PolicyMaps::open(pins)?,
+            backend_flags: InPlaceWriter::new(offset_of!(Address, reserved)),
         })
     }
 
@@ -134,6 +140,7 @@ impl Maps {
             prefixes,
             service_ranges,
             published_ports,
+            policy,
             // `map_entries::LargeMaps` reads these maps.
             addresses: _,
             endpoints: _,
@@ -150,6 +157,10 @@ impl Maps {
             external_connections: _,
             backend_flags: _,
         } = self;
+        let (policy_targets, has_stale_revision) = match policy {
+            Some(maps) => (maps.targets.read()?, maps.has_stale_revision()?),
+            None => (BTreeMap::new(), false),
+        };
         Ok(SmallMaps {
             config: config.get()?,
             local_ports: local_ports.read()?,
@@ -157,6 +168,8 @@ impl Maps {
             prefixes: prefixes.read()?,
             service_ranges: service_ranges.read()?,
             published_ports: published_ports.read()?,
+            policy_targets,
+            has_stale_revision,
         })
     }
 
@@ -165,7 +178,11 @@ impl Maps {
     pub fn apply_address(&mut self, change: &Change<AddressKey, Address>) -> Result<(), BpfError> {
         if let Change::Set(key, desired) = change
             && (self.addresses.get(key)?).is_some_and(|current| current.mac == desired.mac)
-            && self.backend_flags.write(self.addresses.fd(), key, desired)
+            && self.backend_flags.write(
+                self.addresses.fd(),
+                bytemuck::bytes_of(key),
+                &desired.reserved,
+            )
         {
             return Ok(());
         }
@@ -178,6 +195,14 @@ impl Maps {
         self.service_maps.as_mut().ok_or(BpfError::Missing {
             kind: "map",
             name: map::SERVICES,
+        })
+    }
+
+    /// Returns the maps of network policies for writing. See [`Self::service_maps_mut`].
+    pub fn policy_mut(&mut self) -> Result<&mut PolicyMaps, BpfError> {
+        self.policy.as_mut().ok_or(BpfError::Missing {
+            kind: "map",
+            name: map::POLICY_STATE,
         })
     }
 }
@@ -297,7 +322,7 @@ fn can_update_in_place(current: &Config, desired: &Config) -> bool {
 }
 
 const _: () = assert!(
-    abi::map::ALL.len() == 43,
+    abi::map::ALL.len() == 54,
     "a new map needs a field in `Maps`, unless programs alone write it"
 );
 

@@ -11,7 +11,6 @@
 //! Minimum kernel version: 6.1.
 
 mod attach;
-mod backend_flag;
 mod clear;
 mod clsact;
 mod connection_table;
@@ -27,6 +26,7 @@ mod generation;
 mod grace;
 mod growth;
 mod hook;
+mod in_place;
 mod instruction;
 mod loader;
 mod lock;
@@ -38,6 +38,7 @@ mod netlink;
 mod pin_root;
 mod pinned;
 mod pinned_table;
+mod policies;
 mod probe;
 mod qdiscs;
 mod services;
@@ -69,6 +70,7 @@ pub use self::{
     maps::{ConfigMap, Maps, ObservedMaps, PeerMap, SmallMaps, peer_underlay_ifindexes},
     netlink::NetlinkError,
     pinned::PinnedBpf,
+    policies::PolicyMaps,
     probe::{attach_redirect_peer_probe, is_jit_enabled, supports_decap_l3, supports_tcx},
     qdiscs::configured_qdiscs,
     table::Table,
@@ -119,6 +121,12 @@ impl Bpf {
         let changed = changed?;
         advanced?;
         Ok(changed)
+    }
+
+    /// Returns write access to the maps of network policies, without invalidating the flow caches.
+    /// The caches depend only on `policy_targets`, which needs [`Self::change_maps`].
+    pub fn policy_maps_mut(&mut self) -> Result<&mut PolicyMaps, BpfError> {
+        self.pinned.maps.policy_mut()
     }
 
     /// Returns whether TC programs are attached with TCX rather than clsact.

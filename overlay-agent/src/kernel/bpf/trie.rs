@@ -1,11 +1,10 @@
-//! Typed access to the longest-prefix-match tries `prefixes`, `service_ranges` and
-//! `published_ports`.
+//! Typed access to the longest-prefix-match tries, such as `prefixes` and `policy_rules`.
 
 use std::{collections::BTreeMap, fmt, marker::PhantomData};
 
 use aya::maps::{LpmTrie, Map, MapData, MapError, lpm_trie::Key};
 use bytemuck::Pod;
-use overlay_core::dataplane::objects::Change;
+use overlay_core::{dataplane::objects::Change, shared_map::SharedMap};
 
 use super::{error::BpfError, pin_root::PinRoot, single::map_error, table::to_array};
 
@@ -54,24 +53,79 @@ impl<K: Pod + Ord, V: Pod, const KS: usize, const VS: usize> Trie<K, V, KS, VS> 
     }
 
     pub fn read(&self) -> Result<BTreeMap<K, V>, BpfError> {
-        let entries = self.map.iter().flat_map(LpmTrie::iter).map(|entry| {
+        self.entries().collect()
+    }
+
+    /// Reads all entries. The result shares the unchanged entries with `known`.
+    pub fn read_reusing(&self, known: &SharedMap<K, V>) -> Result<SharedMap<K, V>, BpfError>
+    where
+        V: PartialEq,
+    {
+        let found: SharedMap<K, V> = self.entries().collect::<Result<_, _>>()?;
+        if known.is_empty() {
+            return Ok(found);
+        }
+        let mut entries = known.clone();
+        entries.update_to(&found);
+        Ok(entries)
+    }
+
+    /// Like [`Table::differs`](super::Table::differs). A trie has no exact lookup, so a shorter
+    /// prefix with the same value can be mistaken for the entry.
+    pub fn differs(&self, [before, observed, now]: [&SharedMap<K, V>; 3]) -> Result<bool, BpfError>
+    where
+        V: PartialEq,
+    {
+        for suspect in before.diff(observed) {
+            let expected = now.get(suspect.key);
+            if suspect.new == expected {
+                continue;
+            }
+            let found = self.longest_match(suspect.key)?;
+            let differs = match expected {
+                Some(_) => found.as_ref() != expected,
+                None => found.as_ref() == suspect.new,
+            };
+            if differs {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    fn longest_match(&self, key: &K) -> Result<Option<V>, BpfError> {
+        let Some(trie) = &self.map else {
+            return Ok(None);
+        };
+        match trie.get(&Self::encode(key), 0) {
+            Ok(value) => Ok(Some(bytemuck::pod_read_unaligned(&value))),
+            Err(MapError::KeyNotFound) => Ok(None),
+            Err(error) => Err(map_error("look up an entry in", self.name)(error)),
+        }
+    }
+
+    fn encode(key: &K) -> Key<[u8; KS]> {
+        let (length, bytes) = bytemuck::bytes_of(key).split_at(LENGTH_SIZE);
+        let mut data = [0; KS];
+        data.copy_from_slice(bytes);
+        Key::new(bytemuck::pod_read_unaligned(length), data)
+    }
+
+    fn entries(&self) -> impl Iterator<Item = Result<(K, V), BpfError>> {
+        self.map.iter().flat_map(LpmTrie::iter).map(move |entry| {
             let (prefix, value) = entry.map_err(map_error("read", self.name))?;
             let mut key = K::zeroed();
             let (length, data) = bytemuck::bytes_of_mut(&mut key).split_at_mut(LENGTH_SIZE);
             length.copy_from_slice(&prefix.prefix_len().to_ne_bytes());
             data.copy_from_slice(&prefix.data());
             Ok((key, bytemuck::pod_read_unaligned(&value)))
-        });
-        entries.collect()
+        })
     }
 
     pub fn apply_change(&mut self, change: &Change<K, V>) -> Result<(), BpfError> {
         let name = self.name;
         let trie = (self.map.as_mut()).ok_or(BpfError::Missing { kind: "map", name })?;
-        let (length, bytes) = bytemuck::bytes_of(change.key()).split_at(LENGTH_SIZE);
-        let mut data = [0; KS];
-        data.copy_from_slice(bytes);
-        let key = Key::new(bytemuck::pod_read_unaligned(length), data);
+        let key = Self::encode(change.key());
         let result = match change.value() {
             Some(value) => trie.insert(&key, to_array::<V, VS>(value), 0),
             None => trie.remove(&key),

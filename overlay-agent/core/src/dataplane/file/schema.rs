@@ -100,6 +100,10 @@ pub struct MapSizes {
     /// release 0.4 can still read the file.
     #[serde(skip_serializing_if = "is_default_external_connections")]
     pub external_connections: u32,
+    /// The number of connections in the `policy_conns` BPF map. The default value is not
+    /// serialized, so that release 0.4 can still read the file.
+    #[serde(skip_serializing_if = "is_default_policy_connections")]
+    pub policy_connections: u32,
     pub events: u32,
 }
 
@@ -109,6 +113,10 @@ fn is_default_connections(connections: &u32) -> bool {
 
 fn is_default_external_connections(connections: &u32) -> bool {
     *connections == desired::MapSizes::default().external_connections
+}
+
+fn is_default_policy_connections(connections: &u32) -> bool {
+    *connections == desired::MapSizes::default().policy_connections
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -447,6 +455,7 @@ impl From<SettingsSection> for desired::DataPlaneSettings {
             sas,
             connections,
             external_connections,
+            policy_connections,
             events,
         } = settings.map_sizes;
         let optional = [endpoints, addresses, memberships, flood_lists, sas];
@@ -468,6 +477,7 @@ impl From<SettingsSection> for desired::DataPlaneSettings {
                 peers,
                 connections,
                 external_connections,
+                policy_connections,
                 events,
                 ..desired::MapSizes::from_optional_settings(optional)
             },

@@ -163,6 +163,7 @@ impl From<desired::MapSizes> for MapSizes {
             peers,
             connections,
             external_connections,
+            policy_connections,
             events,
             ..
         } = sizes;
@@ -178,6 +179,7 @@ impl From<desired::MapSizes> for MapSizes {
             sas,
             connections,
             external_connections,
+            policy_connections,
             events,
         }
     }

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fmt, sync::Arc};
 
 use overlay_ebpf::abi::{self, SaDirection};
 
-use super::{Change, Drift, PolicyEntries};
+use super::{Change, Drift, PolicyEntries, StaleRevision};
 use crate::{dataplane::step::from_mapped_bytes, shared_map::SharedMap};
 
 /// The entries of the BPF maps. Entries refer to devices by name, and the executor resolves the
@@ -30,6 +30,7 @@ pub struct MapEntries {
     pub flood_lists: SharedMap<abi::FloodKey, EndpointEntry>,
     pub sas: SharedMap<abi::SecurityAssociationKey, abi::SecurityAssociation>,
     pub policy: PolicyEntries,
+    pub stale_revision: Option<StaleRevision>,
 }
 
 /// [`abi::Config`] without the fields that the executor fills in, such as ifindexes.
@@ -126,6 +127,30 @@ entries! {
     abi::MembershipKey => abi::Membership: |it| format!("memberships[{} peer {}]", it.vni, it.peer);
     abi::FloodKey => EndpointEntry: |it| format!("flood_lists[{} {}]", it.vni, it.position);
     abi::SecurityAssociationKey => abi::SecurityAssociation: |it| format!("sas[{:#010x}]", it.spi);
+    abi::EndpointKey => abi::PolicyTarget: |it| format!("policy_targets[{} {}]", it.vni, abi::MacAddr(it.mac));
+    abi::AddressKey => abi::PolicyPeer: |it| format!("policy_peers[{} {}]", it.vni, from_mapped_bytes(&it.address));
+    abi::PrefixKey => u64: |it| format!("policy_blocks[{}]", format_prefix(it));
+    abi::PolicyClassKey => u64: |it| format!("policy_classes[{:#018x} {}]", it.class, it.position);
+    abi::PolicyRuleKey => abi::PolicyRule: |it| format!("policy_rules[{}]", format_rule_key(it));
+}
+
+fn format_prefix(key: &abi::PrefixKey) -> String {
+    let address = from_mapped_bytes(&key.first.address);
+    let width: u32 = if address.is_ipv4() { 32 } else { 128 };
+    let length = width.saturating_sub(abi::PrefixKey::WHOLE.saturating_sub(key.length));
+    format!("{} {address}/{length}", key.first.vni)
+}
+
+fn format_rule_key(key: &abi::PolicyRuleKey) -> String {
+    let id = |[high, low]: [u32; 2]| format!("{high:#010x}{low:08x}");
+    let ids = format!("{} selector {}", id(key.rule_set), id(key.selector));
+    if key.length < abi::PolicyRuleKey::ALL_PORTS {
+        return ids;
+    }
+    let free_bits = abi::PolicyRuleKey::WHOLE.saturating_sub(key.length);
+    let first = u32::from(u16::from_be_bytes(key.port));
+    let last = first | ((1 << free_bits) - 1);
+    format!("{ids} protocol {} ports {first}-{last}", key.protocol)
 }
 
 fn format_port_range(key: &abi::PortRangeKey) -> String {

@@ -27,6 +27,7 @@ pub mod map_entry;
 pub mod neighbour;
 pub mod policy;
 mod policy_entries;
+mod policy_revision;
 pub mod policy_routing;
 mod programs;
 pub mod reply_route;
@@ -54,6 +55,7 @@ pub use self::{
     neighbour::Neighbour,
     policy::{Policy, PolicyAction, PolicyKey, policies_between},
     policy_entries::PolicyEntries,
+    policy_revision::StaleRevision,
     policy_routing::{MarkAction, MarkRule, TableNextHop, TableRoute},
     return_paths::ReturnPaths,
     state::{Encap, StateKey, StateMode, XfrmState},
@@ -102,6 +104,8 @@ impl Objects {
         share!(maps.local_ports, maps.endpoints, maps.addresses);
         share!(maps.services, maps.backends, maps.flood_lists);
         share!(maps.peers, maps.vteps, maps.memberships, maps.sas);
+        share!(maps.policy.peers, maps.policy.blocks);
+        share!(maps.policy.classes, maps.policy.rules);
         if let Some((own, other)) = self.firewall.as_mut().zip(other.firewall.as_ref())
             && own.esp_from == other.esp_from
         {

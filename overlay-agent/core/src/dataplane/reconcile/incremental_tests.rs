@@ -37,7 +37,7 @@ struct Edit {
 }
 
 fn any_edit() -> impl Strategy<Value = Edit> {
-    let numbers = (0_u8..26, 2_u32..6, 4096_u32..4099, 1_u8..6, 0_u8..12);
+    let numbers = (0_u8..30, 2_u32..6, 4096_u32..4099, 1_u8..6, 0_u8..12);
     numbers.prop_map(|(kind, peer, network, host, choice)| Edit {
         kind,
         peer,
@@ -147,6 +147,15 @@ impl Edit {
             18 => {
                 let sizes = &mut desired.settings.map_sizes;
                 (sizes.sas, sizes.endpoints) = if choice < 4 { (16, 12) } else { (99, 99) };
+            }
+            26 | 27 => {
+                let (id, policy) = policy(host % 3, choice);
+                let policy = (choice < 10).then(|| policy.into());
+                desired.policies.policies.set(id, policy);
+            }
+            28 | 29 => {
+                let identity = (choice < 10).then(|| identity(choice).into());
+                desired.policies.identities.set((vni, mac(host)), identity);
             }
             _ => {}
         }

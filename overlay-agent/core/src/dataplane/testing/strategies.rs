@@ -4,10 +4,13 @@ use std::collections::BTreeSet;
 
 use proptest::prelude::*;
 
-use super::{example, index, key, local, network, peer, remote, route, vni};
-use crate::dataplane::{
-    desired::{DataPlane, Keying, NetnsRef, Peer},
-    path::PathKind,
+use super::{example, identity, index, key, local, network, peer, policy, remote, route, vni};
+use crate::{
+    dataplane::{
+        desired::{DataPlane, Keying, NetnsRef, Peer},
+        path::PathKind,
+    },
+    policy::PolicyMode,
 };
 
 prop_compose! {
@@ -53,6 +56,11 @@ prop_compose! {
         if_id in prop_oneof![9 => Just(7_u32), 1 => Just(8)],
         shift in prop_oneof![9 => Just(16_u32), 1 => Just(8)],
         probes in proptest::collection::btree_set(proptest::sample::select(&PathKind::ALL[..]), 0..3),
+        policies in (
+            proptest::collection::btree_map(0_u8..3, 0_u8..12, 0..3),
+            proptest::collection::vec(0_u8..3, 0..8),
+            proptest::option::weighted(0.2, 4096_u32..4099),
+        ),
     ) -> DataPlane {
         let mut desired = example();
         desired.settings.port = port;
@@ -99,6 +107,16 @@ prop_compose! {
         desired.remote_endpoints = remotes.collect();
         let netns = NetnsRef::Name("probes".into());
         desired.probes = probes.into_iter().map(|path| (path, netns.clone())).collect();
+        let (policies, identities, audited) = policies;
+        let policies = policies.into_iter().map(|(number, variant)| policy(number, variant));
+        desired.policies.policies = policies.map(|(id, it)| (id, it.into())).collect();
+        // The remaining endpoints have an unknown identity.
+        let locals = desired.local_endpoints.iter().map(|it| (it.vni, it.mac));
+        let endpoints = locals.chain(desired.remote_endpoints.iter().map(|it| (it.vni, it.mac)));
+        let identities = identities.into_iter().map(|number| identity(number).into());
+        desired.policies.identities = endpoints.zip(identities).collect();
+        let audited = audited.map(|number| ((Some(vni(number)), None), PolicyMode::Audit));
+        desired.policies.modes.0.extend(audited);
         desired
     }
 }

@@ -1,0 +1,18 @@
+//! The revision of the network policies, which makes the BPF programs evaluate open connections
+//! again.
+
+use std::fmt;
+
+use super::Change;
+
+/// Exists while the policy maps have changes that the
+/// [revision](overlay_ebpf::abi::PolicyState::revision) does not cover yet. This object is never
+/// desired, and removing it advances the revision.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct StaleRevision;
+
+impl fmt::Display for Change<(), StaleRevision> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("advance the revision in policy_state")
+    }
+}
