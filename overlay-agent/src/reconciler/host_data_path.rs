@@ -154,6 +154,12 @@ impl HostDataPath {
         // It also uses the stored ClusterIP services, whereas it finds the endpoints in the kernel.
         let has_new_cluster_ips = (self.reconciler.as_ref())
             .is_some_and(|it| it.desired().routing.kubernetes != desired.routing.kubernetes);
+        // It enforces the stored policies until it has received the current ones.
+        let old = self.reconciler.as_ref().map(|it| &it.desired().policies);
+        let new = &desired.policies;
+        let has_new_rules =
+            old.is_some_and(|old| old.policies != new.policies || old.modes != new.modes);
+        let has_new_labels = old.is_some_and(|old| old != new);
         match (&mut self.reconciler, reopened) {
             (Some(reconciler), None) => reconciler.set_desired(desired),
             (Some(reconciler), Some(host)) => {
@@ -173,9 +179,9 @@ impl HostDataPath {
             return self.save_desired();
         }
         let entries = self.map_entries();
-        if has_new_claims {
+        if has_new_claims || has_new_rules {
             self.saver.schedule(0);
-        } else if has_new_cluster_ips {
+        } else if has_new_cluster_ips || has_new_labels {
             self.saver.schedule(entries);
         } else {
             self.saver.schedule_lazily(entries);

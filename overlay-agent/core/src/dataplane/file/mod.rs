@@ -3,6 +3,7 @@
 //! The file contains no secrets. Its `keys` field gives the path of a separate [`keys`] file.
 
 pub mod keys;
+mod policies;
 pub mod schema;
 mod serialize;
 
@@ -66,6 +67,10 @@ pub enum FileError {
          0.0.0.0/0 or ::/0, or add `via`"
     )]
     NoFamily(String),
+    #[error("{0} is listed twice: remove one entry")]
+    RepeatedEntry(String),
+    #[error("policy {name}: {mistake}")]
+    InvalidPolicy { name: String, mistake: String },
     /// A remote endpoint is listed twice, which a [`DataPlane`] cannot represent.
     #[error(transparent)]
     RepeatedEndpoint(ValidationError),
@@ -106,6 +111,17 @@ fn redact_keys(message: &str) -> &str {
 
 impl File {
     pub fn parse(text: &str, format: Format) -> Result<Self, FileError> {
+        let file = Self::parse_syntax(text, format)?;
+        for policy in &file.policies {
+            if let Some(mistake) = policies::find_mistake(policy) {
+                let name = format!("{}/{}", policy.namespace, policy.name);
+                return Err(FileError::InvalidPolicy { name, mistake });
+            }
+        }
+        Ok(file)
+    }
+
+    fn parse_syntax(text: &str, format: Format) -> Result<Self, FileError> {
         match format {
             Format::Toml => toml::from_str(text).map_err(|error: toml::de::Error| {
                 let at = error.span().map_or(0, |span| span.start.min(text.len()));
@@ -225,7 +241,7 @@ impl File {
             remote_endpoints,
             probes: BTreeMap::new(),
             path_mtus: BTreeMap::new(),
-            policies: Default::default(),
+            policies: policies::to_policy_set(self).map_err(FileError::RepeatedEntry)?,
             routing: Default::default(),
         })
     }

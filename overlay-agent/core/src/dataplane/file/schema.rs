@@ -1,15 +1,23 @@
 //! The serde schema of the data-plane file. An unknown field is rejected with its line number.
 
 use std::{
+    collections::BTreeMap,
     net::{IpAddr, Ipv6Addr},
     path::PathBuf,
     str::FromStr,
 };
 
+use compact_str::CompactString;
 use overlay_ebpf::abi::{Epoch, MacAddr, MarkLayout, ParseMacAddrError, PeerIndex, Slot, Vni};
 use serde::{Deserialize, Serialize, Serializer, ser::Error as _};
 
-use crate::dataplane::desired::{self, NetnsRef};
+use crate::{
+    dataplane::desired::{self, NetnsRef},
+    policy::{
+        LabelSelector, LabelSet, NamedPort, PolicyMode, PolicyRule, PolicySource,
+        identity::DEFAULT_NAMESPACE,
+    },
+};
 
 /// The contents of a data-plane file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,6 +38,17 @@ pub struct File {
     pub endpoints: Vec<EndpointSection>,
     #[serde(default)]
     pub remote_endpoints: Vec<RemoteEndpoint>,
+    /// This section and the following ones are omitted if empty, so that release 0.4 can still read
+    /// the file.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub policies: Vec<PolicySection>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub identities: Vec<IdentitySection>,
+    /// The labels of each namespace.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub namespaces: BTreeMap<CompactString, LabelSet>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub policy_modes: Vec<PolicyModeSection>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -194,6 +213,57 @@ pub struct RemoteEndpoint {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mac: Option<Mac>,
     pub addresses: Vec<IpAddr>,
+}
+
+/// A network policy. It refers to its network by VNI, because this node may not have that network.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PolicySection {
+    #[serde(default = "default_namespace")]
+    pub namespace: CompactString,
+    pub name: CompactString,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub vni: Option<VniNumber>,
+    #[serde(default = "cluster")]
+    pub source: PolicySource,
+    #[serde(default)]
+    pub endpoints: LabelSelector,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ingress: Option<Vec<PolicyRule>>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub egress: Option<Vec<PolicyRule>>,
+}
+
+fn default_namespace() -> CompactString {
+    DEFAULT_NAMESPACE.into()
+}
+
+fn cluster() -> PolicySource {
+    PolicySource::Cluster
+}
+
+/// An identity, and all endpoints of one network that have it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct IdentitySection {
+    pub vni: VniNumber,
+    #[serde(default = "default_namespace")]
+    pub namespace: CompactString,
+    #[serde(default, skip_serializing_if = "LabelSet::is_empty")]
+    pub labels: LabelSet,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ports: Vec<NamedPort>,
+    pub macs: Vec<Mac>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PolicyModeSection {
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub vni: Option<VniNumber>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub namespace: Option<CompactString>,
+    pub mode: PolicyMode,
 }
 
 /// A node index, written as a number and range-checked on deserialization.

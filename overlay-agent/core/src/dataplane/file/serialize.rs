@@ -61,6 +61,7 @@ impl Serialize for DataPlaneAsFile<'_> {
         file.serialize_field("peers", &LazySeq(peers))?;
         file.serialize_field("endpoints", &LazySeq(endpoints))?;
         file.serialize_field("remote_endpoints", &LazySeq(remote_endpoints))?;
+        super::policies::serialize(&desired.policies, &mut file)?;
         file.end()
     }
 }
@@ -209,7 +210,6 @@ mod tests {
             let mut without = DataPlane {
                 probes: BTreeMap::new(),
                 path_mtus: BTreeMap::new(),
-                policies: Default::default(),
                 ..desired
             };
             for peer in without.peers.values_mut() {

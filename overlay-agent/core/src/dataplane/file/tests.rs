@@ -3,7 +3,13 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::dataplane::{testing, validate};
+use crate::{
+    dataplane::{testing, validate},
+    policy::{
+        Identity, LabelSelector, LabelSet, NamedPort, PolicyId, PolicyMode, PolicyProtocol,
+        PolicySource,
+    },
+};
 
 const EXAMPLE: &str = include_str!("../../../../../docs/examples/node-1.toml");
 
@@ -151,6 +157,108 @@ fn data_plane_file_errors_include_line_and_remedy() {
     assert!(names.contains("rename one"));
 }
 
+/// Returns the example of the manual's section on network policies.
+fn policy_example() -> &'static str {
+    const PAGE: &str = include_str!("../../../../../docs/reference/data-plane-file.md");
+    let (_, section) = PAGE.split_once("### Network policies").unwrap();
+    let (_, code) = section.split_once("```toml\n").unwrap();
+    code.split_once("```").unwrap().0
+}
+
+fn with_policies(sections: &str) -> DataPlane {
+    let file = File::parse(&format!("{EXAMPLE}\n{sections}"), Format::Toml).unwrap();
+    file.to_data_plane(&[]).unwrap()
+}
+
+#[test]
+fn documented_policy_selects_only_the_database() {
+    let set = with_policies(policy_example()).policies;
+    let selecting = |((vni, _), identity): (&(Vni, MacAddr), &std::sync::Arc<Identity>)| {
+        set.selecting(*vni, identity).count()
+    };
+    let counts: Vec<_> = set.identities.iter().map(selecting).collect();
+    assert_eq!(counts, [1, 0, 0]);
+    let policy = set.policies.values().next().unwrap();
+    assert_eq!(policy.ingress.as_ref().unwrap()[0].peers.len(), 2);
+    assert_eq!(policy.egress, None);
+}
+
+#[test]
+fn mistakes_in_policies_are_rejected() {
+    for (right, wrong, message) in [
+        ("policies.ingress", "policies.ingres", "`ingres`"),
+        (
+            "[5432, 5432]",
+            "[5432, 80]",
+            "policy default/web-to-db: [5432, 80]",
+        ),
+        ("10.9.0.0/16", "10.9.0.1/16", "write 10.9.0.0/16"),
+        ("10.9.1.0/24", "10.8.1.0/24", "is outside 10.9.0.0/16"),
+        (
+            "00:03",
+            "00:01",
+            "02:42:0a:01:00:01 in VNI 4096 is listed twice",
+        ),
+    ] {
+        let found = error(&policy_example().replace(right, wrong));
+        assert!(found.contains(message), "{found}");
+    }
+    for section in [
+        "[[policies]]\nname = \"a\"\n",
+        "[[policy_modes]]\nmode = \"audit\"\n",
+    ] {
+        assert!(error(&section.repeat(2)).contains("listed twice"));
+    }
+}
+
+#[test]
+fn selector_matches_a_label_of_the_file_that_is_stored_as_a_hash() {
+    let set = with_policies("[namespaces.shop]\nteam = \"red and blue\"\n").policies;
+    let selector = LabelSelector::from_labels([("team", "red and blue")]);
+    assert!(selector.matches(&set.namespace_labels("shop")));
+}
+
+#[test]
+fn policies_round_trip_with_each_identity_written_once() {
+    let mut desired = testing::example();
+    let write = |desired: &DataPlane| serde_json::to_string(&DataPlaneAsFile(desired)).unwrap();
+    let without = write(&desired);
+    for section in [
+        "policies",
+        "identities",
+        "namespaces",
+        "policy_modes",
+        "policy_connections",
+    ] {
+        assert!(!without.contains(section), "{section}");
+    }
+
+    let (set, elsewhere) = (&mut desired.policies, Some(testing::vni(9999)));
+    let (id, policy) = testing::policy(1, 4);
+    let id = PolicyId {
+        network: elsewhere,
+        source: PolicySource::Kubernetes,
+        ..id
+    };
+    set.policies.insert(id, policy.into());
+    let mut identity = Identity::from_labels([("role", "replica"), ("note", "# is hashed")]);
+    identity.ports.push(NamedPort {
+        name: "http".into(),
+        protocol: PolicyProtocol::Tcp,
+        port: 8080,
+    });
+    for host in 0..100 {
+        let key = (testing::vni(4096), MacAddr::from_ipv4([10, 0, 1, host]));
+        set.identities.insert(key, identity.clone().into());
+    }
+    (set.namespaces).insert("shop".into(), LabelSet::new([("team", "red")]).into());
+    (set.modes.0).insert((elsewhere, Some("shop".into())), PolicyMode::Audit);
+    let text = write(&desired);
+    assert_eq!(text.matches("\"replica\"").count(), 1);
+    let file = File::parse(&text, Format::Json).unwrap();
+    assert_eq!(file.to_data_plane(&[]).unwrap().policies, desired.policies);
+}
+
 #[test]
 fn network_is_encrypted_by_default() {
     let text =
@@ -168,7 +276,7 @@ proptest! {
 
     #[test]
     fn data_plane_file_parser_never_panics_on_a_damaged_example_file(at in 0_usize..4000, garbage in "\\PC{0,4}", cut in 0_usize..8) {
-        let chars: Vec<char> = EXAMPLE.chars().collect();
+        let chars: Vec<char> = EXAMPLE.chars().chain(policy_example().chars()).collect();
         let at = at.min(chars.len());
         let text: String = chars[..at]
             .iter()
