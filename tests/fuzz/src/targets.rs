@@ -23,6 +23,7 @@ macro_rules! each_target {
             gossip("overlay-core") {
                 gossip_engine = gossip_engine::malicious_member, 65_536;
                 gossip_envelope = gossip::envelope, 1400;
+                gossip_identity = gossip::identity, 65_536;
                 gossip_payload = gossip::payload, 1400;
                 gossip_record = gossip::record, 1024;
                 gossip_sync_request = gossip::sync_request, 262_144;

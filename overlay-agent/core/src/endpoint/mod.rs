@@ -6,6 +6,7 @@ pub mod attach;
 pub mod claims;
 pub mod floating;
 pub mod gateway;
+pub mod identity_row;
 pub mod owned;
 pub mod owner_table;
 pub mod pending_rejections;

@@ -16,17 +16,23 @@ use overlay_core::{
             store::RecordStore,
         },
         id::{ClusterId, EpochName, Generation, NodeId},
+        rows::{NodeRow, RowKey},
     },
-    endpoint::row::EndpointAttributes,
+    endpoint::{
+        identity_row::{self, Assembly},
+        row::EndpointAttributes,
+    },
     key::schedule::{EphemeralRecord, PublicKey},
+    policy::{Identity, NamedPort, PolicyProtocol},
     secret::Secret,
 };
 use overlay_ebpf::abi::{MacAddr, Vni};
 
 use crate::harness::Target;
 
-pub const TARGETS: [Target; 5] = [
+pub const TARGETS: [Target; 6] = [
     ("gossip_envelope", envelope),
+    ("gossip_identity", identity),
     ("gossip_payload", payload),
     ("gossip_record", record),
     ("gossip_sync_request", sync_request),
@@ -204,6 +210,70 @@ pub fn sync_response(bytes: &[u8]) -> bool {
     accepted
 }
 
+fn named_endpoint(name: &str) -> EndpointRecord {
+    EndpointRecord {
+        vni: Vni::new(4096).expect("a VNI"),
+        mac: MacAddr([2; 6]),
+        ips: [[10, 0, 0, 1].into()].into(),
+        name: name.into(),
+    }
+}
+
+/// Checks the reassembly of an identity from its rows. Each line is the value of one row.
+pub fn identity(bytes: &[u8]) -> bool {
+    let Ok(input) = std::str::from_utf8(bytes) else {
+        return false;
+    };
+    // The fuzzer cannot compute a digest, so each string of the input also goes to the parser.
+    for parsed in input.split('"').take(64).filter_map(identity_row::parse) {
+        check_identity(parsed);
+    }
+    let lookup = |key: RowKey| {
+        let line = input.split('\n').nth(key.name.parse().ok()?)?;
+        let fields = serde_json::from_value(line.into()).expect("a value is any text");
+        Some(NodeRow { key, fields })
+    };
+    let Assembly::Complete(assembled) = identity_row::assemble(&named_endpoint("web"), lookup)
+    else {
+        return false;
+    };
+    let of_other = identity_row::assemble(&named_endpoint("db"), lookup);
+    assert_eq!(of_other, Assembly::Incomplete);
+    check_identity(assembled);
+    true
+}
+
+fn check_identity(parsed: Identity) {
+    let labels = parsed.labels.iter().flat_map(|(key, value)| [key, value]);
+    let names = parsed.ports.iter().map(|port| port.name.as_str());
+    for text in labels.chain(names).chain([parsed.namespace.as_str()]) {
+        assert!(text.bytes().all(|byte| byte.is_ascii_graphic()), "{text:?}");
+    }
+    let endpoint = named_endpoint("web");
+    let rows = identity_row::to_rows(&parsed, &endpoint).expect("a parsed identity is valid");
+    let lookup = |key: RowKey| rows.iter().find(|row| row.key == key).cloned();
+    assert_eq!(
+        identity_row::assemble(&endpoint, lookup),
+        Assembly::Complete(parsed)
+    );
+}
+
+/// Returns the input of [`identity`] for an identity of two rows.
+fn identity_seed() -> Vec<u8> {
+    let mut sample = Identity::from_labels((0..13).map(|n| (format!("l{n:02}"), "v".repeat(60))));
+    sample.ports.push(NamedPort {
+        name: "http".into(),
+        protocol: PolicyProtocol::Tcp,
+        port: 80,
+    });
+    let rows = identity_row::to_rows(&sample, &named_endpoint("web")).expect("a valid identity");
+    let lines = rows.iter().map(|row| {
+        let value = serde_json::to_value(&row.fields).expect("a value is text");
+        value.as_str().expect("a value is text").to_owned()
+    });
+    Vec::from_iter(lines).join("\n").into_bytes()
+}
+
 /// Returns valid messages in the current encoding, each with its file name.
 pub fn generate_seeds() -> Vec<(String, Vec<u8>)> {
     let node = RecordContent::Live(RecordBody::Node(NodeRecord {
@@ -254,6 +324,7 @@ pub fn generate_seeds() -> Vec<(String, Vec<u8>)> {
 
     let mut seeds = vec![
         ("gossip_envelope".to_owned(), datagram),
+        ("gossip_identity".to_owned(), identity_seed()),
         ("gossip_payload".to_owned(), payload),
         (
             "gossip_record_deleted".to_owned(),
