@@ -37,7 +37,7 @@ use crate::{
 };
 
 /// Maximum number of records per owner, including tombstones. This is sized for about 1,000
-/// endpoints per node, each with one or two rows.
+/// endpoints per node, each with two or three rows.
 pub const MAX_RECORDS_PER_OWNER: usize = 8192;
 /// Limit on the total number of records. Once it is reached, only owners with fewer than
 /// [`GUARANTEED_RECORDS_PER_OWNER`] records can add more. This is sized for 150,000 endpoints with
@@ -275,6 +275,12 @@ impl RecordStore {
 
     pub const fn is_empty(&self) -> bool {
         self.record_count == 0
+    }
+
+    /// Returns the number of records that count toward an owner's quota.
+    pub fn record_count_of(&self, owner: NodeId) -> usize {
+        let known = self.owners.get(&owner);
+        known.map_or(0, |known| known.records.len())
     }
 
     pub fn tombstone_count(&self, owner: NodeId) -> usize {

@@ -12,7 +12,7 @@ use crate::{
                 Record, RecordBody, RecordContent, RecordError, RecordKey, RecordVersion,
                 SignedRecord,
             },
-            store::RecordStoreError,
+            store::{MAX_RECORDS_PER_OWNER, RecordStoreError},
         },
         id::Generation,
     },
@@ -26,7 +26,7 @@ use crate::{
 /// next anti-entropy exchange.
 const FLOOR_DELAY: Duration = Duration::from_secs(30);
 /// Minimum number of tombstones that triggers compaction. There must also be at least as many
-/// tombstones as live records.
+/// tombstones as live records, unless they fill half of the quota that the live records leave.
 const COMPACTION_THRESHOLD: usize = 64;
 
 /// An error from publishing or withdrawing one of this node's records.
@@ -80,8 +80,9 @@ impl<R: MemberKeyLookup> Gossip<R> {
         }
         let actions = self.write_record(now, RecordContent::Deleted(key))?;
         let tombstones = self.store.tombstone_count(self.local_node);
-        let live = self.store.records_of(self.local_node).count() - tombstones;
-        if tombstones >= COMPACTION_THRESHOLD.max(live) {
+        let live = self.store.record_count_of(self.local_node) - tombstones;
+        let room = MAX_RECORDS_PER_OWNER.saturating_sub(live);
+        if tombstones >= COMPACTION_THRESHOLD.max(live.min(room / 2)) {
             self.compact_tombstones(now);
         }
         Ok(actions)

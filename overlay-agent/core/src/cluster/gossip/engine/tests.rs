@@ -6,11 +6,16 @@ use ed25519_dalek::VerifyingKey;
 use overlay_ebpf::abi::{MacAddr, Vni};
 
 use super::*;
-use crate::cluster::gossip::{
-    anti_entropy::SyncError,
-    envelope::EnvelopeHeader,
-    limits::{PER_SOURCE_RATE, SYNC_REQUEST_RATE},
-    record::{EndpointRecord, NodeRecord, RecordBody},
+use crate::{
+    cluster::gossip::{
+        anti_entropy::SyncError,
+        envelope::EnvelopeHeader,
+        limits::{PER_SOURCE_RATE, SYNC_REQUEST_RATE},
+        record::{EndpointRecord, NodeRecord, RecordBody},
+        store::MAX_RECORDS_PER_OWNER,
+    },
+    endpoint::identity_row,
+    policy::Identity,
 };
 
 const CLUSTER: ClusterId = ClusterId::from_bytes([7; 16]);
@@ -159,6 +164,51 @@ fn node_syncs_first_and_then_gossips() {
     let counters = two.counters();
     assert_eq!(counters.received, sent.len() as u64);
     assert_eq!(counters.replayed, sent.len() as u64);
+}
+
+#[test]
+fn records_that_each_fill_a_datagram_arrive_within_half_a_second() {
+    let (mut one, mut two) = (start_node(1, 1), start_node(2, 1));
+    exchange(&mut one, &mut two, at(10));
+    let RecordBody::Endpoint(record) = endpoint(1) else {
+        unreachable!("the body is an endpoint");
+    };
+    let identity = Identity::from_labels((0..60).map(|n| (format!("{n:0100}"), "v".repeat(63))));
+    let rows = identity_row::to_rows(&identity, &record).expect("rows");
+    assert_eq!(rows.len(), 12);
+    let bodies = Vec::from_iter(rows.into_iter().map(RecordBody::Row));
+    for body in &bodies {
+        one.publish(at(20), body.clone()).expect("valid");
+    }
+    for datagram in datagrams(run_until(&mut one, at(520))) {
+        two.handle_datagram(at(520), address(1), &datagram);
+    }
+    for body in &bodies {
+        assert!(two.store().contains(id(1), &body.key()));
+    }
+}
+
+#[test]
+fn tombstones_are_compacted_before_they_exhaust_the_quota() {
+    let mut one = start_node(1, 1);
+    let numbered = |n: usize| {
+        let [.., high, low] = n.to_be_bytes();
+        RecordBody::Endpoint(EndpointRecord {
+            vni: Vni::new(4096).expect("a VNI"),
+            mac: MacAddr([2, 0, 0, 0, high, low]),
+            ips: [IpAddr::from([10, 0, high, low])].into(),
+            name: Default::default(),
+        })
+    };
+    let count = MAX_RECORDS_PER_OWNER - 100;
+    for n in 0..count {
+        one.publish(at(0), numbered(n)).expect("within the quota");
+    }
+    for n in 0..200 {
+        assert!(!one.timers.has_pending_floor() || n > 64);
+        one.withdraw(at(0), numbered(n).key()).expect("withdrawn");
+    }
+    assert!(one.timers.has_pending_floor());
 }
 
 /// Fires all timers that are due up to `millis`, and returns the peers of the requested exchanges.

@@ -173,7 +173,10 @@ impl<R: MemberKeyLookup> Gossip<R> {
         // Send again soon if this node's records are waiting for queue space, or if the queue is
         // long. They would otherwise wait for anti-entropy or for foca's periodic round. The queue
         // grows long when a partition heals, because every member then gets a new SWIM identity.
-        if !self.unsent.is_empty() || self.membership.backlog() > BACKLOG_THRESHOLD {
+        if !self.unsent.is_empty()
+            || self.membership.backlog() > BACKLOG_THRESHOLD
+            || self.membership.needs_extra_rounds()
+        {
             self.timers.schedule_gossip(now);
         }
         if let Some((_, below)) = take_if_due(&mut self.timers.pending_floor, |(at, _)| *at, now)

@@ -15,6 +15,7 @@ use super::{GossipIdentity, Message, config, wire::FocaCodec};
 use crate::{
     cluster::{
         gossip::{
+            envelope::MAX_PAYLOAD_LEN,
             limits::{HINT_RATE, TokenBucket},
             record::{RecordError, RecordKey, RecordVersion, SignedRecord},
         },
@@ -31,6 +32,9 @@ const RECORDS_PER_ROUND: usize = 16;
 /// Maximum number of rounds per call of [`GossipMembership::gossip`]. It limits a node's traffic
 /// while many endpoints change.
 const MAX_ROUNDS: usize = 4;
+/// The number of rounds that a record adds if it needs a datagram of its own. A round has three
+/// datagrams, and a record is transmitted about twelve times.
+const ROUNDS_PER_LARGE_RECORD: usize = 4;
 
 /// Maximum amount by which a third party's update may raise a member's rejoin counter. The limit
 /// does not apply to datagrams from the member itself.
@@ -65,6 +69,8 @@ pub struct GossipMembership {
     down: BTreeSet<NodeId>,
     /// Rate-limits this node's re-announcements to members that had declared it down.
     reannounce_limit: TokenBucket,
+    /// The rounds that large records still need, in addition to those for the queue's length.
+    extra_rounds: usize,
 }
 
 struct FocaRuntime<'a> {
@@ -130,6 +136,7 @@ impl GossipMembership {
             up: BTreeSet::new(),
             down: BTreeSet::new(),
             reannounce_limit: TokenBucket::full(HINT_RATE, now),
+            extra_rounds: 0,
         }
     }
 
@@ -315,13 +322,24 @@ impl GossipMembership {
     pub fn broadcast(&mut self, record: &SignedRecord) {
         let queued = self.foca.add_broadcast(record.bytes());
         debug_assert!(queued.is_ok(), "a record fits into a datagram");
+        if record.bytes().len() > MAX_PAYLOAD_LEN / 2 {
+            self.extra_rounds += ROUNDS_PER_LARGE_RECORD;
+        }
+    }
+
+    /// Whether large records are queued that the periodic rounds would take seconds to send.
+    pub const fn needs_extra_rounds(&self) -> bool {
+        self.extra_rounds > 0
     }
 
     /// Immediately sends the queued records and updates to a few members, without waiting for the
     /// next periodic round. A longer queue is sent to more members.
     pub fn gossip(&mut self, now: Instant) -> MembershipEffects {
         let mut effects = MembershipEffects::default();
-        let rounds = self.record_backlog().div_ceil(RECORDS_PER_ROUND);
+        let queued = self.record_backlog();
+        let extra = self.extra_rounds.min(queued * ROUNDS_PER_LARGE_RECORD);
+        self.extra_rounds = extra.saturating_sub(MAX_ROUNDS);
+        let rounds = queued.div_ceil(RECORDS_PER_ROUND).max(extra);
         for _ in 0..rounds.clamp(1, MAX_ROUNDS) {
             if self.backlog() > 0 {
                 self.with_foca(now, &mut effects, |foca, runtime| foca.gossip(runtime));
