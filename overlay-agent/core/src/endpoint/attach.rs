@@ -35,6 +35,7 @@ use crate::{
         networks::{AttachPolicyError, ClusterNetwork},
         pool::{AddressPool, PoolError},
     },
+    policy::{EndpointIdentity, Identity},
     replicated::{command::Command, view::ClusterView},
     service::index::ServiceIndex,
     time::Instant,
@@ -398,6 +399,23 @@ impl LocalEndpoints {
     pub fn relabel(&mut self, vni: Vni, name: &str, labels: Labels) -> Option<&LocalEndpoint> {
         let endpoint = self.endpoints.get_mut(&(vni, name.to_owned()))?;
         endpoint.labels = labels;
+        Some(endpoint)
+    }
+
+    /// Sets an endpoint's identity. Returns `None` if the endpoint already has it, does not exist,
+    /// or is a gateway.
+    pub fn set_identity(
+        &mut self,
+        vni: Vni,
+        name: &str,
+        identity: Identity,
+    ) -> Option<&LocalEndpoint> {
+        let endpoint = self.endpoints.get_mut(&(vni, name.to_owned()))?;
+        let identity = EndpointIdentity::Known(identity);
+        if endpoint.is_gateway() || endpoint.exposed.identity == identity {
+            return None;
+        }
+        endpoint.exposed.identity = identity;
         Some(endpoint)
     }
 

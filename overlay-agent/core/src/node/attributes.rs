@@ -57,6 +57,7 @@ impl NodeMachine {
         rng: &mut impl CryptoRng,
     ) -> Result<(), PublishError> {
         if let Some(endpoint) = self.endpoints.relabel(vni, endpoint, labels).cloned() {
+            self.on_local_identity_changed(&endpoint);
             self.publish_attributes(&endpoint, now)?;
             self.backends_changed = true;
             self.recompute(now, rng);
@@ -121,13 +122,14 @@ impl NodeMachine {
         Ok(())
     }
 
-    /// Publishes an endpoint's labels, aliases and readiness as rows. While any member cannot read
-    /// rows, withdraws them instead.
+    /// Publishes an endpoint's identity, labels, aliases and readiness as rows. While any member
+    /// cannot read rows, withdraws them instead.
     pub(super) fn publish_attributes(
         &mut self,
         endpoint: &LocalEndpoint,
         now: Instant,
     ) -> Result<(), PublishError> {
+        self.publish_identity(endpoint, now);
         let mut attributes = [
             (LABELS_GROUP, EndpointAttributes::default()),
             (NAMES_GROUP, EndpointAttributes::default()),
@@ -363,7 +365,7 @@ pub(super) mod tests {
         let (names, rows) = published(&member);
         assert_eq!(
             (names.len(), rows.len()),
-            (1, 2),
+            (1, 3),
             "the legacy record must stay while the rows propagate"
         );
         let attributes = member

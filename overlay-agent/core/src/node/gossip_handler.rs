@@ -154,8 +154,12 @@ impl NodeMachine {
             // Ignore this node's own records. The methods that change local endpoints already
             // update the derived state.
             RecordKey::Endpoint { .. } | RecordKey::Row(_) if owner == self.view.node => {}
-            RecordKey::Endpoint { .. } | RecordKey::Row(_) => {
-                self.validation.schedule_record(owner, key, now)
+            RecordKey::Endpoint { .. } => self.validation.schedule_record(owner, key, now),
+            RecordKey::Row(_) => {
+                let is_identity = self.on_identity_row_changed(owner, &key, now);
+                if !is_identity {
+                    self.validation.schedule_record(owner, key, now);
+                }
             }
             RecordKey::Ephemeral { .. } => {
                 if let Some(RecordBody::Ephemeral(record)) = self.gossip.store().get(owner, &key) {

@@ -98,6 +98,7 @@ impl NodeMachine {
         let withdrawn = self.gossip.withdraw(now, key);
         self.on_local_endpoint_changed(&endpoint);
         self.readiness.detach((endpoint.vni, endpoint.mac));
+        self.withdraw_identity((endpoint.vni, endpoint.mac), 0, now);
         let actions = withdrawn?;
         self.handle_gossip_actions(actions, now);
         self.publish_aliases(endpoint.vni, name, &BTreeSet::new(), now)?;
@@ -138,6 +139,8 @@ impl NodeMachine {
             return Ok(from == to);
         };
         self.aliases.rename(vni, from, to);
+        // An identity's rows are bound to the endpoint's name.
+        self.publish_identity(&endpoint, now);
         self.publish_endpoint(&endpoint, now)?;
         self.plan_changed = true;
         self.backends_changed = true;
@@ -212,19 +215,7 @@ impl NodeMachine {
         endpoint: &LocalEndpoint,
         now: Instant,
     ) -> Result<(), PublishError> {
-        let placeholder = endpoint.is_ingress_only();
-        let placeholder = placeholder.then(|| placeholder_address(endpoint.mac));
-        let body = RecordBody::Endpoint(EndpointRecord {
-            vni: endpoint.vni,
-            mac: endpoint.mac,
-            ips: endpoint
-                .addresses
-                .iter()
-                .map(|(ip, _)| *ip)
-                .chain(placeholder)
-                .collect(),
-            name: endpoint.name.as_str().into(),
-        });
+        let body = RecordBody::Endpoint(endpoint_record(endpoint));
         let actions = self.gossip.publish(now, body)?;
         self.handle_gossip_actions(actions, now);
         Ok(())
@@ -240,6 +231,20 @@ impl NodeMachine {
         if !rivals.is_empty() {
             self.validation.request(rivals);
         }
+        self.on_local_identity_changed(endpoint);
         self.topology_changed = true;
+    }
+}
+
+/// Returns the gossip record that announces a local endpoint.
+pub(super) fn endpoint_record(endpoint: &LocalEndpoint) -> EndpointRecord {
+    let placeholder = endpoint.is_ingress_only();
+    let placeholder = placeholder.then(|| placeholder_address(endpoint.mac));
+    let addresses = endpoint.addresses.iter().map(|(ip, _)| *ip);
+    EndpointRecord {
+        vni: endpoint.vni,
+        mac: endpoint.mac,
+        ips: addresses.chain(placeholder).collect(),
+        name: endpoint.name.as_str().into(),
     }
 }

@@ -20,6 +20,7 @@ mod members;
 mod node_rows;
 mod pending_validation;
 pub mod plan;
+mod policies;
 mod readiness;
 mod recompute;
 pub mod relocation;
@@ -39,6 +40,7 @@ pub use self::{
     address_use::AddressUse,
     floating::FloatingCandidate,
     local_endpoints::{NodeAttachError, NodeDetachError},
+    policies::{IdentityPublishError, KubernetesPolicies, PolicyEndpoint},
     readiness::LocalBackend,
     services::BackendPathInputs,
 };
@@ -46,6 +48,7 @@ use self::{
     members::{MemberSummary, Members},
     pending_validation::PendingValidation,
     plan::{HostSettings, PeerTopology, Planner},
+    policies::PolicyTracker,
     spare_addresses::SpareAddresses,
 };
 pub use crate::key::sas::{InstalledSa, SaTracker};
@@ -121,6 +124,7 @@ pub struct NodeMachine {
     /// The UDP sockets on ephemeral ports in the previous listing. `None` if there is no recent one.
     ephemeral_sockets: Option<BTreeSet<HostSocket>>,
     kubernetes: Option<KubernetesState>,
+    policies: PolicyTracker,
     /// Whether the local service backends, or the set of backends that receive new connections, may
     /// have changed.
     backends_changed: bool,
@@ -241,6 +245,7 @@ impl NodeMachine {
             host_sockets: BTreeSet::new(),
             ephemeral_sockets: None,
             kubernetes: None,
+            policies: PolicyTracker::default(),
             backends_changed: false,
             restored: None,
             restored_owners: BTreeSet::new(),

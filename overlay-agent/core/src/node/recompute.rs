@@ -34,6 +34,7 @@ impl NodeMachine {
         }
         self.rotation.handle_timeout(now);
         self.expire_restored(now);
+        self.advance_policies(now);
         self.recompute(now, rng);
     }
 
@@ -46,6 +47,7 @@ impl NodeMachine {
         [
             self.rotation.deadline(),
             self.validation.deadline(),
+            self.policies.deadline(),
             restored,
             rejections,
         ]
@@ -85,11 +87,13 @@ impl NodeMachine {
         // Update the peers even without a new data plane, so that they keep no installed key.
         self.planner.set_peers(&self.topology, self.sas.desired());
         if std::mem::take(&mut self.plan_changed) {
+            let policies = self.update_policies(now);
             let (view, local) = (&self.view, self.endpoints.to_vec());
             let data_plane = self
                 .planner
                 .data_plane(view, &self.host, local, &self.topology);
             let data_plane = data_plane.map(|mut data_plane| {
+                data_plane.policies = policies;
                 data_plane.routing.services = self.services.desired().clone();
                 self.add_kept_sockets(&mut data_plane.routing.gateways);
                 self.add_service_ports(&mut data_plane.routing.gateways);

@@ -21,7 +21,7 @@ use crate::{
 
 /// How long after startup the agent may keep using the remote endpoints that the previous agent
 /// process accepted.
-const RESTORED_ENDPOINTS_TTL: Duration = Duration::from_secs(60);
+pub(super) const RESTORED_ENDPOINTS_TTL: Duration = Duration::from_secs(60);
 
 impl NodeMachine {
     /// Takes over the SAs that the previous agent process left in the kernel. Must be called before

@@ -13,6 +13,7 @@ use crate::{
     endpoint::{
         aliases::ALIAS_VNI,
         claims::endpoint_key,
+        identity_row,
         row::EndpointAttributes,
         scope::{Scope, Scopes},
     },
@@ -92,10 +93,11 @@ impl NodeMachine {
 }
 
 /// Returns the key hashes of the rows that an endpoint has unless its attributes are large.
-fn usual_rows((vni, mac): (Vni, MacAddr)) -> [[u8; 16]; 3] {
+fn usual_rows((vni, mac): (Vni, MacAddr)) -> [[u8; 16]; 4] {
     [
         EndpointAttributes::key(vni, mac, LABELS_GROUP, 0).hash(),
         EndpointAttributes::key(vni, mac, NAMES_GROUP, 0).hash(),
         EndpointReadiness::key((vni, mac), 0).hash(),
+        identity_row::row_key((vni, mac), 0).hash(),
     ]
 }

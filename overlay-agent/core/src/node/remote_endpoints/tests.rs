@@ -30,7 +30,7 @@ use crate::{
         aliases::{LocalAliases, RemoteAliases},
         attach::{EndpointRequest, leases::is_leased},
         claims::validate_claims,
-        owned,
+        identity_row, owned,
         row::EndpointAttributes,
     },
     network::floating::{ClusterFloating, FloatingAttributes},
@@ -38,7 +38,9 @@ use crate::{
         NodeAction,
         attributes::tests::{NOW, endpoint, machine, view},
         plan::testing::{self, BLUE, CLUSTER, GREEN, index, ip, leases, network, vni},
+        policies::tests::{identity, kubernetes_policies, policy_id},
     },
+    policy::{NetworkPolicy, PolicySet, PolicySource, row::PolicyWrite},
     probe::PathId,
     replicated::view::{ClusterView, ViewUpdate},
     service::{
@@ -109,6 +111,11 @@ enum RecordKind {
     Readiness,
     LegacyAlias,
     FloatingClaim,
+    /// One row of an identity that has this many labels.
+    Identity {
+        labels: usize,
+        part: usize,
+    },
 }
 
 /// A change of the view, of the local endpoints or of the restored state. It takes its arguments
@@ -126,6 +133,9 @@ enum Event {
     ToggleFloating,
     ToggleGrant,
     ToggleLocal,
+    RelabelLocal,
+    TogglePolicy,
+    SetKubernetesPolicies,
     FinishSync,
     ExpireRestored,
 }
@@ -212,6 +222,10 @@ impl Fixture {
                 let mut changes = LocalAliases::default().set(record.vni, "", &record.ips, &names);
                 RecordBody::Endpoint(changes.published.remove(0))
             }
+            RecordKind::Identity { labels, part } => {
+                let mut rows = identity_row::to_rows(&identity("app", labels), &record).unwrap();
+                RecordBody::Row(rows.remove(part.min(rows.len() - 1)))
+            }
             RecordKind::FloatingClaim => {
                 RecordBody::Row(floating::claims::to_row(&FloatingClaim {
                     vni: record.vni,
@@ -247,6 +261,19 @@ impl Fixture {
         match event {
             Event::None => {}
             Event::ToggleLocal => self.toggle_local(sample.local()),
+            Event::RelabelLocal => {
+                let (local, now, rng) = (sample.local(), self.now, &mut self.rng);
+                let labels = [("block".to_owned(), sample.block.to_string())];
+                let labels = Labels::new(labels.into()).unwrap();
+                self.node
+                    .relabel(local.vni, &local.name, labels, now, rng)
+                    .unwrap();
+            }
+            Event::SetKubernetesPolicies => {
+                let policies = kubernetes_policies(usize::from(sample.block) - 2);
+                self.node
+                    .set_kubernetes_policies(policies, self.now, &mut self.rng);
+            }
             Event::FinishSync => self.node.set_has_synced(self.now),
             Event::ExpireRestored => self.now = self.now + Duration::from_secs(60),
             _ => {
@@ -335,6 +362,7 @@ impl Fixture {
         node.spare_addresses = Default::default();
         node.topology = Default::default();
         node.planner = Default::default();
+        node.discard_policy_set();
         node.validation.request((1..=5).map(id));
         node.recompute(self.now, &mut self.rng);
         self.derived()
@@ -431,7 +459,24 @@ fn change_view(view: &mut ClusterView, event: Event, sample: Sample) {
                 log::write(&mut view.rows, 1, write, |_| true).unwrap();
             }
         }
-        Event::None | Event::ToggleLocal | Event::FinishSync | Event::ExpireRestored => {}
+        Event::TogglePolicy => {
+            let mut write = PolicyWrite::new(&view.rows);
+            let id = policy_id("stored", PolicySource::Cluster);
+            match sample.block < 4 {
+                true => write.set_policy(&id, &NetworkPolicy::default()).unwrap(),
+                false => write.remove_policy(&id),
+            };
+            let write = write.finish();
+            if !write.rows.is_empty() {
+                log::write(&mut view.rows, 1, write, |_| true).unwrap();
+            }
+        }
+        Event::None
+        | Event::ToggleLocal
+        | Event::RelabelLocal
+        | Event::SetKubernetesPolicies
+        | Event::FinishSync
+        | Event::ExpireRestored => {}
     }
 }
 
@@ -461,6 +506,8 @@ fn any_record_change() -> impl Strategy<Value = (Sample, RecordKind, bool)> {
         1 => Just(RecordKind::Readiness),
         1 => Just(RecordKind::LegacyAlias),
         2 => Just(RecordKind::FloatingClaim),
+        6 => (prop::sample::select(vec![0, 1, 8_usize]), 0..2_usize)
+            .prop_map(|(labels, part)| RecordKind::Identity { labels, part }),
     ];
     (any_sample(), kind, prop::bool::weighted(0.7))
 }
@@ -474,11 +521,14 @@ fn any_event() -> impl Strategy<Value = (Event, Sample)> {
         Event::ToggleService,
         Event::ToggleFloating,
         Event::ToggleGrant,
+        Event::RelabelLocal,
+        Event::TogglePolicy,
+        Event::SetKubernetesPolicies,
         Event::FinishSync,
     ];
     let event = prop_oneof![
         8 => Just(Event::None),
-        16 => prop::sample::select(rare),
+        22 => prop::sample::select(rare),
         4 => Just(Event::EndLeases),
         6 => Just(Event::TakeLeases),
         6 => Just(Event::ToggleLocal),
@@ -497,6 +547,33 @@ fn assert_unleased_addresses_are_listed(node: &NodeMachine) {
     }
 }
 
+/// Checks the identities of the data plane against the rows, without the node's own bookkeeping.
+/// `previous` holds the state before the last changes.
+fn assert_identities_follow_rows(node: &NodeMachine, previous: &(AcceptedEndpoints, PolicySet)) {
+    let (set, hosted) = (node.policy_set(), node.hosted_networks());
+    if set.policies.is_empty() {
+        assert!(set.identities.is_empty());
+        return;
+    }
+    let mut count = node.endpoints.iter().count();
+    for (owner, record) in node.accepted.endpoints() {
+        let (key, rows) = (endpoint_key(record), node.gossiped_rows(*owner));
+        let known = set.identities.get(&key).map(|it| &**it);
+        count += usize::from(known.is_some());
+        match identity_row::assemble(record, |key| rows.iter().find(|it| it.key == key).cloned()) {
+            _ if !hosted.contains(&record.vni) => assert_eq!(known, None),
+            identity_row::Assembly::Complete(identity) => assert_eq!(known, Some(&identity)),
+            identity_row::Assembly::Missing => assert_eq!(known, None),
+            identity_row::Assembly::Incomplete => {
+                let is_same = previous.0.get(owner, key) == Some(record);
+                let before = previous.1.identities.get(&key).filter(|_| is_same);
+                assert_eq!(known, before.map(|it| &**it));
+            }
+        }
+    }
+    assert_eq!(set.identities.len(), count);
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
@@ -504,6 +581,7 @@ proptest! {
     fn incremental_updates_end_in_the_same_state_as_a_full_computation(
         restored in prop::collection::vec(any_sample(), 0..6),
         has_services in any::<bool>(),
+        has_policies in any::<bool>(),
         steps in prop::collection::vec(
             (prop::collection::vec(any_record_change(), 0..4), any_event()),
             1..40,
@@ -515,7 +593,12 @@ proptest! {
                 fixture.apply(Event::ToggleService, Sample::honest(block, BLUE));
             }
         }
+        if has_policies {
+            fixture.apply(Event::TogglePolicy, Sample::honest(2, BLUE));
+            fixture.apply(Event::ToggleLocal, Sample::honest(1, BLUE));
+        }
         for (changes, (event, sample)) in steps {
+            let previous_set = fixture.node.policy_set().clone();
             let previous = fixture.node.accepted.clone();
             let had_restored = fixture.node.restored.is_some();
             for (sample, kind, is_live) in changes {
@@ -538,6 +621,7 @@ proptest! {
                 rejected.sort();
                 prop_assert_eq!(&incremental.accepted, &accepted);
                 prop_assert_eq!(&incremental.rejected, &rejected);
+                assert_identities_follow_rows(node, &(previous, previous_set));
             }
             prop_assert_eq!(incremental, fixture.recompute_all());
         }
@@ -598,6 +682,7 @@ fn changed_records_do_not_validate_other_endpoints_of_their_owner() {
         for kind in [
             RecordKind::Attributes,
             RecordKind::Readiness,
+            RecordKind::Identity { labels: 1, part: 0 },
             RecordKind::Endpoint,
         ] {
             fixture.gossip(second, kind, is_live);

@@ -1,0 +1,248 @@
+//! Tracks the identities of the local and remote endpoints in the networks that this node hosts.
+//!
+//! The table is empty while no policy exists. Afterwards, it reads only the rows of the endpoints
+//! that were marked as outdated.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use overlay_ebpf::abi::{MacAddr, Vni};
+
+use super::publish::local_identity;
+use crate::{
+    cluster::{
+        gossip::record::{EndpointRecord, RecordBody, RecordKey},
+        id::NodeId,
+    },
+    endpoint::{
+        claims::endpoint_key,
+        gateway::is_gateway_of,
+        identity_row::{self, Assembly},
+        owner_table::{OwnerLists, missing_from},
+        scope::Scope,
+    },
+    node::{NodeMachine, restore::RESTORED_ENDPOINTS_TTL},
+    policy::Identity,
+    shared_map::SharedMap,
+    time::Instant,
+};
+
+/// How long restored identities stay after all endpoint records have arrived. The rows of a node
+/// that has also just started can arrive later than its endpoint records.
+const RESTORED_GRACE_PERIOD: Duration = Duration::from_secs(5);
+/// Minimum number of interned identities at which the unused ones are freed.
+const MIN_SWEEP_LEN: usize = 64;
+
+type Key = (Vni, MacAddr);
+
+#[derive(Debug, Default)]
+pub(super) struct IdentityTable {
+    known: SharedMap<Key, Arc<Identity>>,
+    /// The networks that `known` covers.
+    hosted: BTreeSet<Vni>,
+    /// The accepted endpoints at the last update.
+    endpoints: OwnerLists<EndpointRecord>,
+    outdated: BTreeSet<Key>,
+    /// The endpoints whose identity comes from the previous agent process.
+    restored: BTreeSet<Key>,
+    restored_until: Option<Instant>,
+    /// One allocation for each distinct identity, which the replicas of a workload share.
+    interned: BTreeSet<Arc<Identity>>,
+    /// The size of `interned` at which its unused entries are freed.
+    sweep_at: usize,
+}
+
+impl IdentityTable {
+    pub(super) fn restored(identities: &SharedMap<Key, Arc<Identity>>, now: Instant) -> Self {
+        let mut table = Self::default();
+        for (key, identity) in identities {
+            let identity = table.intern(Identity::clone(identity));
+            table.known.insert(*key, identity);
+            table.restored.insert(*key);
+            table.outdated.insert(*key);
+        }
+        table.restored_until = Some(now + RESTORED_ENDPOINTS_TTL);
+        table
+    }
+
+    pub(super) const fn deadline(&self) -> Option<Instant> {
+        self.restored_until
+    }
+
+    /// Whether the table has the identities of network `vni`.
+    pub(super) fn covers(&self, vni: Vni) -> bool {
+        self.hosted.contains(&vni)
+    }
+
+    /// Makes the next update read an endpoint's identity again.
+    fn mark(&mut self, key: Key) {
+        if self.covers(key.0) {
+            self.outdated.insert(key);
+        }
+    }
+
+    #[cfg(test)]
+    pub(super) fn mark_all(&mut self) {
+        self.hosted.clear();
+        self.outdated.extend(self.known.keys().copied());
+    }
+
+    /// Removes an identity, so that a later endpoint with the same key cannot inherit it.
+    pub(super) fn remove(&mut self, key: Key) {
+        self.known.remove(&key);
+        self.restored.remove(&key);
+        self.mark(key);
+    }
+
+    /// Removes the restored identities if they have expired. Returns whether any was left.
+    pub(super) fn expire_restored(&mut self, now: Instant) -> bool {
+        if self.restored_until.take_if(|until| *until <= now).is_none() {
+            return false;
+        }
+        let expired = std::mem::take(&mut self.restored);
+        for key in &expired {
+            self.remove(*key);
+        }
+        !expired.is_empty()
+    }
+
+    /// Removes the identities of the remote endpoints whose records were withdrawn or replaced.
+    fn set_endpoints(&mut self, endpoints: &OwnerLists<EndpointRecord>) {
+        let old = std::mem::replace(&mut self.endpoints, endpoints.clone());
+        for change in old.diff(endpoints) {
+            let before = change.old.map_or(&[][..], |it| it.as_slice());
+            let after = change.new.map_or(&[][..], |it| it.as_slice());
+            for removed in missing_from(after, before) {
+                // A restored endpoint has no name, so its own record also differs from it.
+                let key = endpoint_key(removed);
+                let is_own_record = |new: &EndpointRecord| {
+                    endpoint_key(new) == key && new.ips.iter().all(|ip| removed.ips.contains(ip))
+                };
+                if !removed.name.is_empty() || !after.iter().any(is_own_record) {
+                    self.remove(key);
+                }
+            }
+        }
+    }
+
+    fn intern(&mut self, identity: Identity) -> Arc<Identity> {
+        if let Some(shared) = self.interned.get(&identity) {
+            return shared.clone();
+        }
+        if self.interned.len() >= self.sweep_at {
+            self.interned.retain(|it| Arc::strong_count(it) > 1);
+            self.sweep_at = MIN_SWEEP_LEN.max(2 * self.interned.len());
+        }
+        let shared = Arc::new(identity);
+        self.interned.insert(shared.clone());
+        shared
+    }
+
+    fn set(&mut self, key: Key, identity: Option<Identity>) {
+        let identity = identity.map(|it| self.intern(it));
+        self.known.set(key, identity);
+        self.restored.remove(&key);
+    }
+}
+
+impl NodeMachine {
+    /// Handles a changed record of another node if it is an identity row, and returns whether it is
+    /// one. Such a row does not make the node validate any endpoint.
+    pub(in crate::node) fn on_identity_row_changed(
+        &mut self,
+        owner: NodeId,
+        key: &RecordKey,
+        now: Instant,
+    ) -> bool {
+        let Some(RecordBody::Row(row)) = self.gossip.store().get(owner, key) else {
+            return false;
+        };
+        let Some(endpoint) = identity_row::subject_of(&row.key) else {
+            return false;
+        };
+        // An endpoint that is accepted later is marked by its validation.
+        let table = &mut self.policies.identities;
+        if table.covers(endpoint.0) && self.accepted.get(&owner, endpoint).is_some() {
+            table.mark(endpoint);
+            self.validation.schedule([], now);
+        }
+        true
+    }
+
+    /// Marks the identities of the endpoints that a validation has accepted.
+    pub(in crate::node) fn mark_identities_of(&mut self, owner: NodeId, scope: &Scope) {
+        let keys = self.accepted.endpoints_of(&owner).iter().map(endpoint_key);
+        for key in keys.filter(|key| scope.contains(*key)) {
+            self.policies.identities.mark(key);
+        }
+    }
+
+    /// Brings the identities of the policy set up to date.
+    pub(super) fn update_identities(&mut self, now: Instant) {
+        let mut table = std::mem::take(&mut self.policies.identities);
+        table.set_endpoints(self.accepted.lists());
+        let hosted = self.hosted_networks();
+        if hosted != table.hosted {
+            let local = self.endpoints.iter().map(|it| (it.vni, it.mac));
+            let remote = self.accepted.endpoints().map(|(_, it)| endpoint_key(it));
+            let is_new = |(vni, _): &Key| hosted.contains(vni) && !table.hosted.contains(vni);
+            table.outdated.extend(local.chain(remote).filter(is_new));
+            table.known.retain(|(vni, _), _| hosted.contains(vni));
+            table.hosted = hosted;
+        }
+        self.read_outdated_identities(&mut table);
+        let latest = self.is_synced.then(|| now + RESTORED_GRACE_PERIOD);
+        let until = table.restored_until.filter(|_| !table.restored.is_empty());
+        table.restored_until = until.map(|until| until.min(latest.unwrap_or(until)));
+        self.policies.set.identities = table.known.clone();
+        self.policies.identities = table;
+    }
+
+    fn read_outdated_identities(&self, table: &mut IdentityTable) {
+        let outdated = std::mem::take(&mut table.outdated);
+        let local = self.endpoints.iter().map(|it| ((it.vni, it.mac), it));
+        let local: BTreeMap<_, _> = local.filter(|(key, _)| outdated.contains(key)).collect();
+        for key in outdated {
+            if let Some(endpoint) = local.get(&key) {
+                table.set(key, local_identity(endpoint));
+                continue;
+            }
+            let Some((owner, record)) = self.remote_endpoint(key).filter(|_| table.covers(key.0))
+            else {
+                table.set(key, None);
+                continue;
+            };
+            let first_row = || RecordKey::Row(identity_row::row_key(key, 0).hash());
+            let has_arrived = || self.gossip.store().contains(owner, &first_row());
+            match self.gossiped_identity(owner, record) {
+                Assembly::Complete(identity) => table.set(key, Some(identity)),
+                Assembly::Incomplete => {}
+                Assembly::Missing if table.restored.contains(&key) && !has_arrived() => {}
+                Assembly::Missing => table.set(key, None),
+            }
+        }
+    }
+
+    /// Returns the accepted endpoint with this key, and its node.
+    pub(super) fn remote_endpoint(&self, key: Key) -> Option<(NodeId, &EndpointRecord)> {
+        let owner = self.accepted.holders(key).next()?;
+        Some((owner, self.accepted.get(&owner, key)?))
+    }
+
+    /// Reads the identity of an accepted endpoint from the rows of its own node.
+    pub(super) fn gossiped_identity(&self, owner: NodeId, record: &EndpointRecord) -> Assembly {
+        if is_gateway_of(&self.view, &owner, record.mac) {
+            return Assembly::Missing;
+        }
+        identity_row::assemble(record, |key| {
+            let key = RecordKey::Row(key.hash());
+            match self.gossip.store().get(owner, &key)? {
+                RecordBody::Row(row) => Some(row),
+                _ => None,
+            }
+        })
+    }
+}

@@ -1,0 +1,127 @@
+//! Finds local and remote endpoints together with their identities.
+
+use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
+
+use overlay_ebpf::abi::{MacAddr, Vni};
+
+use super::publish::local_identity;
+use crate::{
+    cluster::id::NodeId,
+    dataplane::desired::LocalEndpoint,
+    endpoint::{gateway::is_gateway_of, identity_row::Assembly, owner_table::LookupKey},
+    node::NodeMachine,
+    policy::Identity,
+};
+
+/// A local or remote endpoint, as policies see it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PolicyEndpoint {
+    pub vni: Vni,
+    pub mac: MacAddr,
+    /// Empty for a remote endpoint whose record has not arrived since the agent started.
+    pub name: String,
+    pub node: NodeId,
+    pub addresses: Vec<IpAddr>,
+    pub is_gateway: bool,
+    /// `None` for a gateway, and if the identity is unknown.
+    pub identity: Option<Arc<Identity>>,
+}
+
+impl NodeMachine {
+    /// Returns the identity of a local or remote endpoint, even if no policy exists.
+    pub fn identity(&self, vni: Vni, mac: MacAddr) -> Option<Arc<Identity>> {
+        if self.policies.identities.covers(vni) {
+            return self.policies.set.identities.get(&(vni, mac)).cloned();
+        }
+        if let Some(endpoint) = self.local_endpoint_by_mac(vni, mac) {
+            return local_identity(endpoint).map(Arc::new);
+        }
+        let (owner, record) = self.remote_endpoint((vni, mac))?;
+        match self.gossiped_identity(owner, record) {
+            Assembly::Complete(identity) => Some(Arc::new(identity)),
+            Assembly::Incomplete | Assembly::Missing => None,
+        }
+    }
+
+    /// Returns the endpoint that has `address`, as its own or as a floating address.
+    pub fn endpoint_by_address(&self, vni: Vni, address: IpAddr) -> Option<PolicyEndpoint> {
+        let holder = || {
+            let mut claims = self.floating_claims().into_iter();
+            Some(
+                claims
+                    .find(|it| it.vni == vni && it.address == address)?
+                    .mac,
+            )
+        };
+        self.policy_endpoint(vni, self.mac_of(vni, address).or_else(holder)?)
+    }
+
+    /// Returns the endpoints that have `name` as their name or as an alias, sorted by MAC address.
+    /// Letter case is ignored, as in DNS.
+    pub fn endpoints_by_name(&self, vni: Vni, name: &str) -> Vec<PolicyEndpoint> {
+        let is_match = |network: Vni, it: &str| network == vni && it.eq_ignore_ascii_case(name);
+        let key = LookupKey::Name(vni, name);
+        let mut macs = BTreeSet::new();
+        let local = self.endpoints.iter();
+        macs.extend(
+            local
+                .filter(|it| is_match(it.vni, &it.name))
+                .map(|it| it.mac),
+        );
+        let remote = self.accepted.candidates(key).flat_map(|(_, all)| all);
+        macs.extend(
+            remote
+                .filter(|it| is_match(it.vni, &it.name))
+                .map(|it| it.mac),
+        );
+        let remote_aliases = self.remote_aliases.candidates(key).flat_map(|(_, all)| all);
+        let aliases = self.aliases.iter().chain(remote_aliases);
+        let aliases = aliases.filter(|it| is_match(it.vni, &it.name));
+        macs.extend(aliases.filter_map(|it| self.mac_of(vni, *it.addresses.first()?)));
+        let endpoints = macs.into_iter().map(|mac| self.policy_endpoint(vni, mac));
+        endpoints.flatten().collect()
+    }
+
+    fn local_endpoint_by_mac(&self, vni: Vni, mac: MacAddr) -> Option<&LocalEndpoint> {
+        self.endpoints
+            .iter()
+            .find(|it| (it.vni, it.mac) == (vni, mac))
+    }
+
+    /// Returns the MAC address of the endpoint that has `address` as its own.
+    fn mac_of(&self, vni: Vni, address: IpAddr) -> Option<MacAddr> {
+        let mut local = self.endpoints.iter().filter(|it| it.vni == vni);
+        let local = local.find(|it| it.addresses.iter().any(|(own, _)| *own == address));
+        let remote = || Some(self.accepted.by_address(vni, address)?.1.mac);
+        local.map(|it| it.mac).or_else(remote)
+    }
+
+    fn policy_endpoint(&self, vni: Vni, mac: MacAddr) -> Option<PolicyEndpoint> {
+        let identity = self.identity(vni, mac);
+        if let Some(local) = self.local_endpoint_by_mac(vni, mac) {
+            return Some(PolicyEndpoint {
+                vni,
+                mac,
+                name: local.name.clone(),
+                node: self.view.node,
+                addresses: local
+                    .addresses
+                    .iter()
+                    .map(|(address, _)| *address)
+                    .collect(),
+                is_gateway: local.is_gateway(),
+                identity,
+            });
+        }
+        let (node, record) = self.remote_endpoint((vni, mac))?;
+        Some(PolicyEndpoint {
+            vni,
+            mac,
+            name: record.name.to_string(),
+            node,
+            addresses: record.ips.to_vec(),
+            is_gateway: is_gateway_of(&self.view, &node, mac),
+            identity,
+        })
+    }
+}

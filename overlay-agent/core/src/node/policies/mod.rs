@@ -1,0 +1,180 @@
+//! Builds the [`PolicySet`] of the data plane from the Raft log, Kubernetes and gossip.
+//!
+//! - [`publish`] gossips the identities of this node's endpoints.
+//! - [`identities`] tracks the identities that the policies are matched against.
+//! - [`lookup`] finds endpoints for commands and reports.
+
+mod identities;
+mod lookup;
+mod publish;
+
+use std::sync::Arc;
+
+use compact_str::CompactString;
+use overlay_ebpf::abi::Vni;
+use rand::CryptoRng;
+
+use self::{identities::IdentityTable, publish::UnpublishedIdentities};
+pub use self::{lookup::PolicyEndpoint, publish::IdentityPublishError};
+use super::NodeMachine;
+use crate::{
+    cluster::id::NodeId,
+    policy::{
+        LabelSet, NetworkPolicy, PolicyId, PolicyMode, PolicyModes, PolicySet, PolicySource,
+        row::{MIN_RELEASE, StoredPolicies},
+    },
+    shared_map::SharedMap,
+    time::Instant,
+};
+
+type Policies = SharedMap<PolicyId, Arc<NetworkPolicy>>;
+
+/// The NetworkPolicies and the namespaces of a Kubernetes cluster.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct KubernetesPolicies {
+    /// The pod network.
+    pub vni: Vni,
+    pub policies: SharedMap<PolicyId, Arc<NetworkPolicy>>,
+    pub namespaces: SharedMap<CompactString, Arc<LabelSet>>,
+}
+
+/// The inputs of the [`PolicySet`], and its latest value.
+#[derive(Debug, Default)]
+pub(super) struct PolicyTracker {
+    set: PolicySet,
+    stored: StoredPolicies,
+    kubernetes: Policies,
+    namespaces: SharedMap<CompactString, Arc<LabelSet>>,
+    pod_network: Option<Vni>,
+    /// The stored policies and those of Kubernetes, as they were last merged into `set`.
+    merged: [Policies; 2],
+    identities: IdentityTable,
+    unpublished: UnpublishedIdentities,
+}
+
+impl PolicyTracker {
+    /// Returns the time at which [`NodeMachine::advance_policies`] has work to do.
+    pub(super) fn deadline(&self) -> Option<Instant> {
+        let deadlines = [self.identities.deadline(), self.unpublished.deadline()];
+        deadlines.into_iter().flatten().min()
+    }
+
+    fn merge_policies(&mut self) {
+        let sources = [self.stored.policies().clone(), self.kubernetes.clone()];
+        for (old, new) in self.merged.iter().zip(&sources) {
+            for change in old.diff(new) {
+                let policy = change.new.cloned();
+                self.set.policies.set(change.key.clone(), policy);
+            }
+        }
+        self.merged = sources;
+    }
+}
+
+/// Adds the default mode of the pod network to the stored modes. A pod network without a stored mode
+/// was created by a release that ignored NetworkPolicies, so enforcing them could cut off traffic.
+fn effective_modes(stored: &PolicyModes, pod_network: Option<Vni>) -> PolicyModes {
+    let mut modes = stored.clone();
+    if pod_network.is_some() && !modes.0.contains_key(&(None, None)) {
+        let mode = modes.0.entry((pod_network, None));
+        mode.or_insert(PolicyMode::Audit);
+    }
+    modes
+}
+
+impl NodeMachine {
+    /// Returns the policies and modes that this node applies. The set has identities only while it
+    /// has a policy, and only for the networks in which this node has endpoints.
+    pub const fn policy_set(&self) -> &PolicySet {
+        &self.policies.set
+    }
+
+    /// Whether any policy applies to network `vni`.
+    pub fn has_policies(&self, vni: Vni) -> bool {
+        let mut ids = self.policies.set.policies.keys();
+        ids.any(|id| id.applies_to(vni))
+    }
+
+    /// Returns the members whose release neither enforces policies nor publishes identities.
+    pub fn nodes_without_policies(&self) -> Vec<NodeId> {
+        let members = self.view.peers.iter();
+        let outdated = members.filter(|(_, peer)| {
+            let release = peer.contact.software.release();
+            release.is_none_or(|release| release < MIN_RELEASE)
+        });
+        outdated.map(|(node, _)| *node).collect()
+    }
+
+    /// Replaces the policies and namespaces of Kubernetes, including restored ones.
+    pub fn set_kubernetes_policies(
+        &mut self,
+        new: KubernetesPolicies,
+        now: Instant,
+        rng: &mut impl CryptoRng,
+    ) {
+        let tracker = &mut self.policies;
+        self.plan_changed |= tracker.pod_network != Some(new.vni)
+            || tracker.kubernetes != new.policies
+            || tracker.namespaces != new.namespaces;
+        tracker.pod_network = Some(new.vni);
+        tracker.kubernetes = new.policies;
+        tracker.namespaces = new.namespaces;
+        self.recompute(now, rng);
+    }
+
+    /// Restores the parts of the previous agent process's policy set that are not in the stored
+    /// view. Must be called before [`Self::announce`].
+    ///
+    /// The policies and namespaces of Kubernetes stay until the API server has been read. Remote
+    /// identities stay until gossip replaces them, and at most as long as the restored endpoints.
+    pub fn restore_policies(&mut self, restored: PolicySet, now: Instant) {
+        let tracker = &mut self.policies;
+        tracker.kubernetes = restored.policies;
+        tracker
+            .kubernetes
+            .retain(|id, _| id.source == PolicySource::Kubernetes);
+        tracker.pod_network = tracker.kubernetes.keys().find_map(|id| id.network);
+        tracker.namespaces = restored.namespaces;
+        tracker.identities = IdentityTable::restored(&restored.identities, now);
+        self.plan_changed = true;
+    }
+
+    /// Runs the timers that have expired at `now`.
+    pub(super) fn advance_policies(&mut self, now: Instant) {
+        self.plan_changed |= self.policies.identities.expire_restored(now);
+        self.retry_unpublished_identities(now);
+    }
+
+    /// Applies the changes of all inputs, and returns the policy set for the data plane. That set is
+    /// empty while there is no policy.
+    pub(super) fn update_policies(&mut self, now: Instant) -> PolicySet {
+        let of_services = self.kubernetes.as_ref().map(|it| it.cluster_ip_rules.vni);
+        let tracker = &mut self.policies;
+        tracker.stored.sync_with_view(&self.view);
+        tracker.merge_policies();
+        tracker.set.namespaces = tracker.namespaces.clone();
+        let pod_network = tracker.pod_network.or(of_services);
+        tracker.set.modes = effective_modes(tracker.stored.modes(), pod_network);
+        if tracker.set.policies.is_empty() {
+            tracker.identities = IdentityTable::default();
+            tracker.set.identities.clear();
+            return PolicySet::default();
+        }
+        self.update_identities(now);
+        self.policies.set.clone()
+    }
+
+    /// Discards the policy set, so that the next data plane computes it from all inputs. Remote
+    /// identities stay, because they are an input while the rows of a new version are incomplete.
+    #[cfg(test)]
+    pub(super) fn discard_policy_set(&mut self) {
+        let tracker = &mut self.policies;
+        tracker.set = PolicySet::default();
+        tracker.stored = StoredPolicies::default();
+        tracker.merged = Default::default();
+        tracker.identities.mark_all();
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests;
