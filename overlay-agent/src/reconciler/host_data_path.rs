@@ -563,6 +563,11 @@ impl DataPath for HostDataPath {
             .as_ref()
             .map(DesiredSummary::settings)
             .unwrap_or_default();
+        // A failure stops the start, because the first pass would otherwise remove the rules.
+        let policies = last
+            .as_ref()
+            .map(|it| it.read_policies(&self.directories.run));
+        let policies = (policies.transpose()).map_err(|error| Message::from_display(&error))?;
         let Routing {
             floating,
             kubernetes,
@@ -586,6 +591,7 @@ impl DataPath for HostDataPath {
             sas: installed_sas::list_adoptable(objects),
             floating,
             kubernetes,
+            policies: policies.unwrap_or_default(),
         })
     }
 

@@ -31,6 +31,7 @@ use overlay_core::{
     diagnostic::Message,
     key::rotation::{AdoptedSa, SaUsage, SlotKey, Transmit},
     node::InstalledSa,
+    policy::PolicySet,
     shared_map::{SharedMap, SharedSet},
 };
 use overlay_ebpf::abi::{PeerIndex, Vni};
@@ -58,6 +59,8 @@ pub struct InheritedState {
     pub kubernetes: Option<KubernetesState>,
     /// The claims to floating addresses in the last stored data plane.
     pub floating: Vec<FloatingClaim>,
+    /// The policies, namespaces and identities of the last stored data plane.
+    pub policies: PolicySet,
 }
 
 /// The state of the kernel's data plane after an attempt to apply the desired state, or after a

@@ -109,7 +109,10 @@ pub fn remove(run_dir: &Path) -> Result<(), StateError> {
 
 #[cfg(test)]
 mod tests {
-    use overlay_core::dataplane::testing;
+    use overlay_core::{
+        dataplane::testing,
+        policy::{EndpointIdentity, Identity},
+    };
 
     use super::*;
     use crate::state::atomic_file::testing::Directory;
@@ -122,6 +125,9 @@ mod tests {
         endpoints[0].routes = vec![testing::route(4096, Some(3)), testing::route(4097, None)];
         endpoints[1].netns = desired::NetnsRef::Pid(7);
         endpoints[1].labels = Labels::new([("a".into(), "b".into())].into()).unwrap();
+        endpoints[0].exposed.identity = EndpointIdentity::Pending;
+        let identity = Identity::from_labels([("app", "db"), ("note", "stored as a hash")]);
+        endpoints[1].exposed.identity = EndpointIdentity::Known(identity);
         write(directory.path(), endpoints.iter()).unwrap();
         assert_eq!(read(directory.path()).unwrap(), endpoints);
         std::fs::write(directory.path().join(FILE_NAME), "[{}]").unwrap();

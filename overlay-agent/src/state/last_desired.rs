@@ -3,14 +3,17 @@
 
 use std::path::{Path, PathBuf};
 
-use overlay_core::dataplane::{
-    desired::{self, DataPlane, Direction, Keying, SecurityAssociation},
-    file::{DataPlaneAsFile, File, FileError, LazySeq, SettingsSection},
-    key_id::KeyId,
-    routing::Routing,
+use overlay_core::{
+    dataplane::{
+        desired::{self, DataPlane, Direction, Keying, SecurityAssociation},
+        file::{DataPlaneAsFile, File, FileError, LazySeq, SettingsSection},
+        key_id::KeyId,
+        routing::Routing,
+    },
+    policy::PolicySet,
 };
 use overlay_ebpf::abi::{Epoch, Lane, PeerIndex, Slot};
-use serde::{Deserialize, Serialize, Serializer, ser::SerializeStruct as _};
+use serde::{Deserialize, Serialize, Serializer, de::IgnoredAny, ser::SerializeStruct as _};
 
 use super::{StateError, atomic_file};
 
@@ -48,11 +51,27 @@ pub struct DesiredSummary {
 struct FileSummary {
     #[serde(default)]
     settings: SettingsSection,
+    #[serde(default)]
+    policies: Vec<IgnoredAny>,
 }
 
 impl DesiredSummary {
     pub fn read(run_dir: &Path) -> Result<Option<Self>, StateError> {
         atomic_file::read_json(&path(run_dir), REMEDY)
+    }
+
+    /// Reads the policy set from the same file. The whole file is parsed only if it has a policy.
+    pub fn read_policies(&self, run_dir: &Path) -> Result<PolicySet, StateError> {
+        if self.file.policies.is_empty() {
+            return Ok(PolicySet::default());
+        }
+        let Some(last) = LastDesired::read(run_dir)? else {
+            return Ok(PolicySet::default());
+        };
+        match last.file.to_data_plane(&[]) {
+            Ok(desired) => Ok(desired.policies),
+            Err(error) => Err(StateError::content(&path(run_dir), error, REMEDY)),
+        }
     }
 
     /// See [`LastDesired::settings`].
@@ -224,6 +243,36 @@ mod tests {
 
     use super::*;
     use crate::state::atomic_file::testing::Directory;
+
+    #[test]
+    fn starting_agent_reads_the_stored_policy_set() {
+        use overlay_core::policy::{Identity, PolicyId, PolicySource};
+
+        let text = include_str!("../../../docs/examples/node-1.toml");
+        let file = File::parse(text, Format::Toml).unwrap();
+        let mut desired = file.to_data_plane(&[]).unwrap();
+        let endpoint = testing::local(4096, 1);
+        let id = PolicyId {
+            namespace: "shop".into(),
+            name: "isolate".into(),
+            network: Some(endpoint.vni),
+            source: PolicySource::Kubernetes,
+        };
+        let identity = Identity::from_labels([("app", "db")]);
+        let set = &mut desired.policies;
+        set.policies.insert(id, Default::default());
+        set.identities
+            .insert((endpoint.vni, endpoint.mac), identity.into());
+        let directory = Directory::new();
+        DesiredRecord::settled(&desired)
+            .write(directory.path())
+            .unwrap();
+        let summary = DesiredSummary::read(directory.path()).unwrap().unwrap();
+        assert_eq!(
+            summary.read_policies(directory.path()).unwrap(),
+            desired.policies
+        );
+    }
 
     #[test]
     fn last_desired_state_round_trips_without_key_material() {

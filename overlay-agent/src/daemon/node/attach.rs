@@ -15,6 +15,7 @@ use overlay_core::{
         self,
         reservation::{Reservation, ReservationRequest},
     },
+    policy::Identity,
 };
 use overlay_ebpf::abi::Vni;
 use tokio::time::timeout;
@@ -279,6 +280,22 @@ impl EndpointAttacher {
             tracing::warn!(target: LOG, %error, endpoint, "failed to publish all of an endpoint's labels to the other nodes");
         }
         self.writer.persist_endpoints().await
+    }
+
+    /// Replaces the identity by which policies select the endpoint, and persists it if it has changed.
+    pub async fn set_identity(
+        &self,
+        vni: Vni,
+        endpoint: &str,
+        identity: Identity,
+    ) -> Result<(), StateError> {
+        let has_changed = self
+            .machine
+            .update(|machine, now, rng| machine.set_identity(vni, endpoint, identity, now, rng));
+        match has_changed {
+            true => self.writer.persist_endpoints().await,
+            false => Ok(()),
+        }
     }
 
     /// Replaces the endpoint's DNS aliases with `names`.

@@ -20,6 +20,7 @@ use overlay_core::{
         reservation::{Reservation, ReservationRequest},
     },
     node::NodeMachine,
+    policy::Identity,
     probe::{PathId, PathKind, PathReport, cause::PathProblem},
     replicated::view::ClusterView,
     service::row::ClusterService,
@@ -166,6 +167,15 @@ impl NodeRuntime {
         labels: Labels,
     ) -> Result<(), StateError> {
         self.attacher.relabel(vni, endpoint, labels).await
+    }
+
+    pub async fn set_identity(
+        &self,
+        vni: Vni,
+        endpoint: &str,
+        identity: Identity,
+    ) -> Result<(), StateError> {
+        self.attacher.set_identity(vni, endpoint, identity).await
     }
 
     pub fn set_aliases(&self, vni: Vni, endpoint: &str, names: &BTreeSet<String>) {

@@ -13,7 +13,8 @@ use overlay_core::{
         gossip::record::{Addresses, EndpointRecord},
         id::NodeId,
     },
-    dataplane::{routing::KubernetesState, step::from_mapped_bytes},
+    dataplane::{desired::LocalEndpoint, routing::KubernetesState, step::from_mapped_bytes},
+    policy::EndpointIdentity,
     replicated::view::ClusterView,
     service::backends::RestoredBackends,
 };
@@ -25,6 +26,7 @@ use crate::{
         host::Directories,
     },
     state::{
+        docker_ids::{self, StoredDockerEndpoint},
         last_desired::LastDesired,
         readiness::{self, StoredReadiness},
     },
@@ -113,6 +115,24 @@ fn endpoints_from_disk(run: &Path) -> Vec<(u32, EndpointRecord)> {
         .collect()
 }
 
+/// Marks the identities of the Docker endpoints from an earlier release as pending. That release did
+/// not store the labels of their containers, so their own labels are incomplete.
+pub fn await_container_labels(endpoints: &mut [LocalEndpoint], state: &Path) {
+    // The Docker driver reports a file that cannot be read.
+    let path = state.join(docker_ids::ENDPOINTS_FILE);
+    let stored = docker_ids::read::<StoredDockerEndpoint>(&path).unwrap_or_default();
+    for endpoint in endpoints {
+        let addresses = Vec::from_iter(endpoint.addresses.iter().map(|(address, _)| *address));
+        let is_same = |it: &StoredDockerEndpoint| {
+            (it.vni, &it.name) == (endpoint.vni, &endpoint.name)
+                && it.addresses.iter().all(|ip| addresses.contains(ip))
+        };
+        if endpoint.exposed.identity.is_from_labels() && stored.values().any(is_same) {
+            endpoint.exposed.identity = EndpointIdentity::Pending;
+        }
+    }
+}
+
 /// Rebuilds the Kubernetes state from the Service CIDRs on disk. No other part of that state
 /// survives a reboot.
 pub fn restore_service_cidrs(directories: &Directories) -> Option<KubernetesState> {
@@ -171,4 +191,44 @@ fn backends_from_maps(pins: &Path) -> Result<RestoredBackends, BpfError> {
         }
     }
     Ok(restored)
+}
+
+#[cfg(test)]
+mod tests {
+    use overlay_core::{dataplane::testing, policy::Identity};
+
+    use super::*;
+    use crate::state::atomic_file::testing::Directory;
+
+    #[test]
+    fn only_docker_endpoints_without_an_identity_become_pending() {
+        let known = EndpointIdentity::Known(Identity::from_labels([("app", "db")]));
+        let mut endpoints = [1, 2, 3].map(|n| testing::local(4096, n));
+        endpoints[1].exposed.identity = known.clone();
+        let of_docker = endpoints[..2].iter().map(|endpoint| {
+            let stored = StoredDockerEndpoint {
+                cluster: String::new(),
+                network: String::new(),
+                vni: endpoint.vni,
+                name: endpoint.name.clone(),
+                addresses: endpoint.addresses.iter().map(|(ip, _)| *ip).collect(),
+                restarts: false,
+            };
+            (endpoint.name.clone(), stored)
+        });
+        let of_docker: BTreeMap<_, _> = of_docker.collect();
+        let directory = Directory::new();
+        let path = directory.path().join(docker_ids::ENDPOINTS_FILE);
+        docker_ids::write(&path, &of_docker).unwrap();
+
+        await_container_labels(&mut endpoints, directory.path());
+        assert_eq!(
+            endpoints.map(|it| it.exposed.identity),
+            [
+                EndpointIdentity::Pending,
+                known,
+                EndpointIdentity::FromLabels
+            ]
+        );
+    }
 }

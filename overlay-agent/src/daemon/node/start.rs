@@ -51,7 +51,8 @@ use super::{
     readiness::ReadinessChecker,
     reporter::Reporter,
     restored::{
-        LOG, restore_backends, restore_readiness, restore_remote_endpoints, restore_service_cidrs,
+        LOG, await_container_labels, restore_backends, restore_readiness, restore_remote_endpoints,
+        restore_service_cidrs,
     },
     role::RoleController,
     stop_signal::StopSignal,
@@ -225,7 +226,8 @@ impl NodeRuntime {
         let membership = MembershipFiles::new(&directories.state);
         let newest_epoch = membership.newest_epoch()?;
         let generation = membership.next_generation()?;
-        let stored_endpoints = endpoints::read(&directories.run)?;
+        let mut stored_endpoints = endpoints::read(&directories.run)?;
+        await_container_labels(&mut stored_endpoints, &directories.state);
         let accepted = restore_remote_endpoints(&directories, &stored.view);
         let backends = restore_backends(&directories.pins);
         let (reconciler, inherited, starter) = ReconcilerThread::start(path)
@@ -259,6 +261,7 @@ impl NodeRuntime {
         }
         member.adopt_reservations(membership.reservations()?, clock.now());
         member.restore_remote_endpoints(accepted, clock.now());
+        member.restore_policies(inherited.policies, clock.now());
         member.restore_backends(backends);
         member.restore_floating_claims(inherited.floating, clock.now());
         if member.publishes_ports() {

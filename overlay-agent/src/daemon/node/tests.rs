@@ -189,6 +189,7 @@ impl DataPath for FakeDataPath {
             sas: found,
             kubernetes: None,
             floating: Vec::new(),
+            policies: Default::default(),
         })
     }
 
