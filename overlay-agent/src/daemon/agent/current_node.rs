@@ -1,11 +1,13 @@
 //! Tracks whether this host runs a node, and provides access to the running node.
 
 use std::{
-    sync::{Arc, PoisonError, RwLock},
+    sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock},
     time::Duration,
 };
 
-use overlay_core::{cluster::member::Availability, replicated::view::ClusterView};
+use overlay_core::{
+    cluster::member::Availability, node::KubernetesPolicies, replicated::view::ClusterView,
+};
 use tokio::time::sleep;
 
 use super::{errors, host_addresses};
@@ -34,12 +36,15 @@ pub(super) enum HostState {
 /// The node that this host runs, if any. Only [`NodeLifecycle`](super::lifecycle::NodeLifecycle) replaces it.
 pub struct CurrentNode {
     state: RwLock<HostState>,
+    /// The latest policies of Kubernetes. A node receives them before it accepts any request.
+    kubernetes_policies: Mutex<Option<KubernetesPolicies>>,
 }
 
 impl CurrentNode {
     pub(super) fn new() -> Self {
         Self {
             state: RwLock::new(HostState::NotMember),
+            kubernetes_policies: Mutex::default(),
         }
     }
 
@@ -49,7 +54,26 @@ impl CurrentNode {
     }
 
     pub(super) fn set_state(&self, state: HostState) {
+        // The lock stays held, so that a concurrent change of the policies finds the new node.
+        let policies = self.kubernetes_policies();
+        if let (HostState::Running(runtime), Some(policies)) = (&state, policies.clone()) {
+            runtime.update(|machine, now, rng| machine.set_kubernetes_policies(policies, now, rng));
+        }
         *self.state.write().unwrap_or_else(PoisonError::into_inner) = state;
+    }
+
+    /// Passes the policies of Kubernetes to the running node, and to every later one.
+    pub(super) fn set_kubernetes_policies(&self, policies: KubernetesPolicies) {
+        let mut latest = self.kubernetes_policies();
+        *latest = Some(policies.clone());
+        if let HostState::Running(runtime) = self.state() {
+            runtime.update(|machine, now, rng| machine.set_kubernetes_policies(policies, now, rng));
+        }
+    }
+
+    fn kubernetes_policies(&self) -> MutexGuard<'_, Option<KubernetesPolicies>> {
+        let policies = self.kubernetes_policies.lock();
+        policies.unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the running node, or an API error that explains why no node is running.

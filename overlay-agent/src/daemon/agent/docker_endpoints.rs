@@ -16,11 +16,12 @@ use ipnet::IpNet;
 use overlay_core::{
     cluster::{id::NodeId, identity::Role, names::Labels},
     dataplane::{
-        desired::{LocalEndpoint, NetnsRef},
+        desired::{Exposure, LocalEndpoint, NetnsRef},
         endpoint_name::{host_device_name, pending_device_name},
     },
     endpoint::attach,
     network::{connectivity::ConnectivityOptions, networks::ClusterNetwork},
+    policy::EndpointIdentity,
     replicated::view::ClusterView,
 };
 use overlay_ebpf::abi::{MacAddr, Vni};
@@ -219,7 +220,10 @@ impl DockerHandle {
             routes: Vec::new(),
             labels: request.labels,
             managed: request.managed,
-            exposed: Default::default(),
+            exposed: Exposure {
+                identity: EndpointIdentity::Pending,
+                ..Exposure::default()
+            },
         };
         let attached = runtime.attach(request).await;
         let endpoint = attached.map_err(|error| errors::attach_error(&error))?;

@@ -43,6 +43,7 @@ mod gossip_unreachable;
 mod handlers;
 mod host_addresses;
 mod host_ports;
+mod identities;
 mod ingress;
 mod keys;
 mod kubernetes;

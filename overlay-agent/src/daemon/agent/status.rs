@@ -198,6 +198,7 @@ impl StatusReporter {
             &view,
         ));
         problems.extend(runtime.read(super::floating_conflicts::problems));
+        problems.extend(runtime.read(super::identities::problems));
         status.managers = Some(managers);
         status.nodes = node_counts(&view, &node);
         status.endpoints = Endpoints {

@@ -120,6 +120,8 @@ struct ContainerSummary {
     /// The container's names. Docker prefixes each with a slash.
     #[serde(default, deserialize_with = "or_default")]
     names: BTreeSet<String>,
+    #[serde(default, deserialize_with = "or_default")]
+    labels: BTreeMap<String, String>,
     /// A summary such as `Up 5 seconds (health: starting)`.
     #[serde(default)]
     status: String,
@@ -360,14 +362,28 @@ impl DockerClient {
         self.list_containers(filters).await.map(ids)
     }
 
-    /// Returns the names of the networks that the named container is connected to. This uses the
-    /// container list, which does not block while Docker is starting the container.
+    /// Returns the names of the networks that the named container is connected to.
     pub async fn container_networks(&self, container: &str) -> Result<BTreeSet<String>> {
-        let name = format!("/{}", container.trim_start_matches('/'));
-        let mut all = self.list_containers("").await?.into_iter();
-        let found = all.find(|listed| listed.names.contains(&name));
+        let found = self.find_container(container).await?;
         let networks = found.map(|listed| listed.network_settings.networks);
         Ok(networks.unwrap_or_default().into_keys().collect())
+    }
+
+    /// Returns all labels of the named container, or `None` if Docker does not list it.
+    pub async fn container_labels(
+        &self,
+        container: &str,
+    ) -> Result<Option<BTreeMap<String, String>>> {
+        Ok(self.find_container(container).await?.map(|it| it.labels))
+    }
+
+    /// Finds a container by its name. This uses the container list, which does not block while
+    /// Docker is starting the container.
+    async fn find_container(&self, container: &str) -> Result<Option<ContainerSummary>> {
+        let container = container.trim_start_matches('/');
+        let name = format!("/{container}");
+        let all = self.list_containers(&name_filter(container)).await?;
+        Ok(all.into_iter().find(|listed| listed.names.contains(&name)))
     }
 
     /// Returns the health of the running containers, once for each of their endpoint IDs.
@@ -549,6 +565,17 @@ impl DockerClient {
     }
 }
 
+/// Returns the query that limits a container list to the names that contain `name`. It is empty if
+/// `name` would need escapes, which Docker's own rules for names exclude.
+fn name_filter(name: &str) -> String {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
+    match name.bytes().all(is_plain) {
+        // The URL encoding of `{"name":["NAME"]}`.
+        true => format!("&filters=%7B%22name%22%3A%5B%22{name}%22%5D%7D"),
+        false => String::new(),
+    }
+}
+
 fn ids(all: Vec<ContainerSummary>) -> Vec<String> {
     all.into_iter().map(|listed| listed.id).collect()
 }
@@ -594,6 +621,16 @@ mod tests {
         let container: ContainerDetails = serde_json::from_str(&text).unwrap();
         let names = container.names_in(&container.network_settings.networks["blue"]);
         assert!(names.contains("4f07aa00bb11"), "{names:?}");
+    }
+
+    #[test]
+    fn container_list_has_labels_and_is_filtered_only_by_plain_names() {
+        let text = r#"[{"Id":"1","Names":["/db"],"Labels":{"com.docker.compose.service":"db"}},{"Id":"2","Labels":null}]"#;
+        let listed: Vec<ContainerSummary> = serde_json::from_str(text).unwrap();
+        assert_eq!(listed[0].labels["com.docker.compose.service"], "db");
+        assert!(listed[1].labels.is_empty());
+        assert!(name_filter("shop_db-1.a").contains("%22shop_db-1.a%22"));
+        assert_eq!(name_filter("db&all=0"), "");
     }
 
     #[test]

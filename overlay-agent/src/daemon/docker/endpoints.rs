@@ -131,14 +131,14 @@ impl Driver {
     }
 
     /// Looks up the local endpoint for a Docker endpoint ID, under the lock that prevents a rename.
-    async fn endpoint(&self, id: &DockerId) -> Result<Option<LocalEndpoint>, ApiError> {
+    pub(super) async fn endpoint(&self, id: &DockerId) -> Result<Option<LocalEndpoint>, ApiError> {
         let _guard = self.ids.endpoint_lock(id).lock().await;
         self.endpoint_locked(id)
     }
 
     /// Like [`Self::endpoint`], for callers that already hold
     /// [`super::id_store::DockerIdStore::endpoint_lock`].
-    fn endpoint_locked(&self, id: &DockerId) -> Result<Option<LocalEndpoint>, ApiError> {
+    pub(super) fn endpoint_locked(&self, id: &DockerId) -> Result<Option<LocalEndpoint>, ApiError> {
         match self.ids.endpoint(id) {
             Some(stored) => self.agent.find_local_endpoint(stored.vni, &stored.name),
             None => Ok(None),
@@ -169,6 +169,9 @@ impl Driver {
         }
         let interface = pending_device_name(endpoint.vni, endpoint.mac);
         self.ids.left_endpoints().remove(id);
+        if self.agent.has_policies(endpoint.vni) {
+            self.identify_before_start(&join.ids).await;
+        }
         let (driver, at) = (self.clone(), join.ids.clone());
         let sandbox = sandbox_path(&join.sandbox);
         tokio::spawn(async move { driver.track_container_start(at, sandbox).await });
@@ -272,15 +275,20 @@ impl Driver {
         }
     }
 
-    /// Renames the endpoint after its container. The name comes from the network inspection, which
-    /// Docker serves even while the container is starting.
-    async fn name_from_container(&self, at: &EndpointRef) {
+    /// Gives the endpoint its container's name and labels. The name comes from the network
+    /// inspection, which Docker serves even while the container is starting.
+    pub(super) async fn name_from_container(&self, at: &EndpointRef) {
         let Ok(network) = self.docker.network(&at.network).await else {
             return;
         };
-        if let Some((_, container)) = network.container(&at.endpoint)
-            && !self.rename(&at.endpoint, &container.name).await
-        {
+        let Some((_, container)) = network.container(&at.endpoint) else {
+            return;
+        };
+        // The rename comes first, because it makes other nodes read the identity again.
+        let is_named = self.rename(&at.endpoint, &container.name).await;
+        self.identify_if_pending(&at.endpoint, &container.name)
+            .await;
+        if !is_named {
             // The name is held by the endpoint of a container that has since been renamed, so
             // update all names.
             self.sync_endpoint_names(&network).await;
@@ -361,8 +369,8 @@ impl Driver {
         self.health_outdated.notify_one();
     }
 
-    /// Copies the container's name, DNS aliases, health and restart policy from Docker to the
-    /// endpoint. Returns `false` if Docker does not report the container.
+    /// Copies the container's name, labels, DNS aliases, health and restart policy from Docker to
+    /// the endpoint. Returns `false` if Docker does not report the container.
     async fn sync_aliases(&self, at: &EndpointRef) -> bool {
         let Some((container, names)) = self.inspect_container(at).await else {
             return false;
@@ -373,6 +381,8 @@ impl Driver {
             self.health_outdated.notify_one();
         }
         self.rename(&at.endpoint, container.name.trim_start_matches('/'))
+            .await;
+        self.set_container_labels(&at.endpoint, &container.config.labels)
             .await;
         let _guard = self.ids.endpoint_lock(&at.endpoint).lock().await;
         if let Some(stored) = self.ids.endpoint(&at.endpoint) {

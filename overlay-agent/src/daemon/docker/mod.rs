@@ -10,6 +10,7 @@
 //! | [`translate`] | Converts between Docker networks and cluster networks, without I/O |
 //! | [`addresses`] | Assigns container addresses (IPAM) |
 //! | [`endpoints`] | Creates endpoints and tracks their interfaces into containers |
+//! | [`identities`] | Gives endpoints the labels of their containers, for network policies |
 //! | [`resync`] | Resumes endpoints after an agent restart, and removes orphaned ones |
 //! | [`restarts`] | Starts containers that failed because the driver was unavailable |
 //! | [`renames`] | Applies `docker rename` to endpoints |
@@ -21,6 +22,7 @@ pub mod client;
 mod endpoints;
 mod health;
 mod id_store;
+mod identities;
 mod network_sync;
 mod networks;
 mod renames;

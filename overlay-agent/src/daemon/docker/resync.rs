@@ -186,6 +186,7 @@ impl Driver {
             match self.docker.network(&network).await {
                 Ok(found) => {
                     self.sync_endpoint_names(&found).await;
+                    self.identify_pending_endpoints(&found).await;
                     orphans
                         .interfaces
                         .extend(self.disconnected_containers(&found));
