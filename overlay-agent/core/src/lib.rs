@@ -22,8 +22,8 @@
 //! 7. [`control`]: requests between nodes. The leader runs the features' checks here before it
 //!    appends a command.
 //! 8. [`node`]: the state machine of one node, which computes its desired data plane.
-//! 9. [`dns_names`], [`firewall`], [`kubernetes`]: the logic for the agent's integrations. No other
-//!    module imports them.
+//! 9. [`denial`], [`dns_names`], [`firewall`], [`kubernetes`]: the reports of denied connections, and
+//!    the logic for the agent's integrations. No other module imports them.
 //!
 //! The tests in `xtask/src/test/layers.rs` reject import cycles.
 #![forbid(unsafe_code)]
@@ -37,6 +37,7 @@ pub mod cluster;
 pub mod control;
 pub mod counts;
 pub mod dataplane;
+pub mod denial;
 pub mod diagnostic;
 pub mod dns_names;
 pub mod endpoint;

@@ -1,0 +1,307 @@
+//! Finds the names of a denied connection's ends, and of the policies that isolate its local end.
+
+use std::{cell::OnceCell, collections::BTreeMap, net::IpAddr, sync::Arc};
+
+use overlay_ebpf::abi::{MacAddr, Vni};
+
+use super::{Denial, DenialCause, DeniedEnd, batch::DenialKey};
+use crate::{
+    cluster::id::NodeId,
+    node::NodeMachine,
+    policy::{
+        Identity, PolicyDirection, PolicyMode, PolicySet,
+        identity::{DEFAULT_NAMESPACE, is_hashed},
+    },
+    replicated::view::ClusterView,
+};
+
+/// The labels that name an endpoint's application, in order of preference.
+const WORKLOAD_LABELS: [&str; 4] = [
+    "app.kubernetes.io/name",
+    "app",
+    "k8s-app",
+    "com.docker.compose.service",
+];
+/// The workload of an address that belongs to no known endpoint, node or service.
+const UNKNOWN_WORKLOAD: &str = "(unknown)";
+
+/// The object to which an address belongs.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Owner {
+    Endpoint {
+        name: String,
+        mac: MacAddr,
+    },
+    /// The address is that of a node's gateway or of the node itself.
+    Node(NodeId),
+    Service(String),
+}
+
+/// A copy of the node's state that is needed to name denials. It is used without the node's lock.
+#[derive(Debug, Clone)]
+pub struct DenialResolver {
+    pub view: Arc<ClusterView>,
+    pub policies: PolicySet,
+    /// The Kubernetes pod network, whose endpoints are always named with their namespace.
+    pub pod_network: Option<Vni>,
+    /// The names of the local endpoints other than gateways.
+    pub local: BTreeMap<(Vni, MacAddr), String>,
+    /// The results of [`Self::look_up`].
+    pub owners: BTreeMap<(Vni, IpAddr), Owner>,
+    /// The addresses of all nodes. They are indexed only if an address has no other owner.
+    nodes: OnceCell<BTreeMap<IpAddr, NodeId>>,
+}
+
+impl DenialResolver {
+    /// Returns a resolver that knows no endpoints.
+    pub fn new(view: Arc<ClusterView>, policies: PolicySet) -> Self {
+        Self {
+            view,
+            policies,
+            pod_network: None,
+            local: BTreeMap::new(),
+            owners: BTreeMap::new(),
+            nodes: OnceCell::new(),
+        }
+    }
+
+    /// Copies the policies and the names of the local endpoints.
+    pub fn from_machine(machine: &NodeMachine, view: Arc<ClusterView>) -> Self {
+        let local = machine.endpoints().iter().filter(|it| !it.is_gateway());
+        Self {
+            pod_network: machine.kubernetes_state().map(|it| it.cluster_ip_rules.vni),
+            local: local
+                .map(|it| ((it.vni, it.mac), it.name.clone()))
+                .collect(),
+            ..Self::new(view, machine.policy_set().clone())
+        }
+    }
+
+    /// Records the endpoints, gateways and ClusterIP services that have these addresses.
+    pub fn look_up(&mut self, machine: &NodeMachine, addresses: &[(Vni, IpAddr)]) {
+        for &(vni, address) in addresses {
+            let owner = match machine.endpoint_by_address(vni, address) {
+                Some(it) if it.is_gateway => Some(Owner::Node(it.node)),
+                Some(it) => Some(Owner::Endpoint {
+                    name: it.name,
+                    mac: it.mac,
+                }),
+                None => machine.kubernetes_state().and_then(|state| {
+                    let service = state.services.at((vni, address)).next()?;
+                    Some(Owner::Service(service.name.clone()))
+                }),
+            };
+            self.owners.extend(owner.map(|it| ((vni, address), it)));
+        }
+    }
+
+    pub fn owner(&self, vni: Vni, address: IpAddr) -> Option<Owner> {
+        let node = || {
+            self.node_addresses()
+                .get(&address)
+                .copied()
+                .map(Owner::Node)
+        };
+        self.owners.get(&(vni, address)).cloned().or_else(node)
+    }
+
+    fn node_addresses(&self) -> &BTreeMap<IpAddr, NodeId> {
+        self.nodes.get_or_init(|| {
+            let mut nodes = BTreeMap::new();
+            for (id, peer) in &self.view.peers {
+                let addresses = peer.contact.vteps.iter().chain([peer.contact.control.ip()]);
+                nodes.extend(addresses.map(|address| (address, *id)));
+            }
+            nodes
+        })
+    }
+
+    pub fn identity(&self, vni: Vni, mac: MacAddr) -> Option<&Identity> {
+        self.policies.identities.get(&(vni, mac)).map(Arc::as_ref)
+    }
+
+    /// Returns the mode of a local endpoint.
+    pub fn mode(&self, vni: Vni, mac: MacAddr) -> PolicyMode {
+        let namespace = self.identity(vni, mac).map(|it| it.namespace.as_str());
+        self.policies.modes.of(vni, namespace)
+    }
+
+    /// Whether the policies isolate a local endpoint in this direction.
+    pub fn is_isolated(&self, vni: Vni, mac: MacAddr, direction: PolicyDirection) -> bool {
+        match self.identity(vni, mac) {
+            Some(identity) => {
+                let mut selecting = self.policies.selecting(vni, identity);
+                selecting.any(|(_, it)| it.rules(direction).is_some())
+            }
+            None => {
+                let mut all = self.policies.policies.iter();
+                all.any(|(id, it)| id.applies_to(vni) && it.rules(direction).is_some())
+            }
+        }
+    }
+
+    /// Returns the reason why a local endpoint is isolated in this direction.
+    pub fn cause(&self, vni: Vni, mac: MacAddr, direction: PolicyDirection) -> DenialCause {
+        if !self.local.contains_key(&(vni, mac)) || !self.is_isolated(vni, mac, direction) {
+            return DenialCause::Outdated;
+        }
+        let Some(identity) = self.identity(vni, mac) else {
+            return DenialCause::UnknownIdentity;
+        };
+        let selecting = self.policies.selecting(vni, identity);
+        let isolating = selecting.filter(|(_, it)| it.rules(direction).is_some());
+        let mut names: Vec<String> = isolating.map(|(id, _)| id.to_string()).collect();
+        // Policies for different networks or from different sources can have the same name.
+        names.dedup();
+        DenialCause::Policies(names)
+    }
+
+    /// Names a denial, given its [cause](Self::cause). Returns `None` if its network no longer exists.
+    pub fn resolve(&self, (pair, target): DenialKey, cause: DenialCause) -> Option<Denial> {
+        let (vni, mac) = (pair.vni, pair.mac);
+        let network = self.view.networks.get(&vni)?.name.to_string();
+        // The local address may be link-local, multicast, or in a subnet that the endpoint routes.
+        let name = self.local.get(&(vni, mac)).cloned();
+        let local = self.end(
+            vni,
+            pair.local,
+            name.map(|name| Owner::Endpoint { name, mac }),
+        );
+        let remote = self.end(vni, pair.remote, self.owner(vni, pair.remote));
+        let (source, destination) = match pair.direction {
+            PolicyDirection::Ingress => (remote, local),
+            PolicyDirection::Egress => (local, remote),
+        };
+        Some(Denial {
+            vni,
+            network,
+            source,
+            destination,
+            target,
+            direction: pair.direction,
+            mode: pair.mode(),
+            cause,
+        })
+    }
+
+    fn end(&self, vni: Vni, address: IpAddr, owner: Option<Owner>) -> DeniedEnd {
+        let (name, endpoint, workload) = match owner {
+            Some(Owner::Endpoint { name, mac }) if !name.is_empty() => {
+                let identity = self.identity(vni, mac);
+                let namespace = identity.map(|it| it.namespace.as_str());
+                let qualify = |name: &str| match namespace {
+                    Some(it) if it != DEFAULT_NAMESPACE || self.pod_network == Some(vni) => {
+                        format!("{it}/{name}")
+                    }
+                    _ => name.to_owned(),
+                };
+                let workload = identity.and_then(application).map(qualify);
+                (Some(qualify(&name)), Some(name), workload)
+            }
+            Some(Owner::Node(node)) => {
+                let name = self.view.peers.get(&node).map(|it| it.name.to_string());
+                (name, None, None)
+            }
+            Some(Owner::Service(name)) => (Some(name), None, None),
+            Some(Owner::Endpoint { .. }) | None => (None, None, None),
+        };
+        let workload = workload.or_else(|| name.clone());
+        DeniedEnd {
+            address,
+            name,
+            endpoint,
+            workload: workload.unwrap_or_else(|| UNKNOWN_WORKLOAD.to_owned()),
+        }
+    }
+}
+
+fn application(identity: &Identity) -> Option<&str> {
+    let mut values = WORKLOAD_LABELS
+        .iter()
+        .filter_map(|it| identity.labels.get(it));
+    values.find(|it| !it.is_empty() && !is_hashed(it))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{
+        super::{
+            batch::decode_key,
+            testing::{self, DB_MAC, WEB, WEB_MAC, map_key},
+        },
+        *,
+    };
+    use crate::{
+        node::plan::testing::{BLUE, id, vni},
+        policy::identity::NAMESPACE_LABEL,
+    };
+
+    fn denial_from(resolver: &DenialResolver, remote: IpAddr) -> Option<Denial> {
+        let (mut pair, target) = decode_key(&map_key(5432)).unwrap();
+        pair.remote = remote;
+        resolver.resolve((pair, target), DenialCause::Outdated)
+    }
+
+    #[test]
+    fn remote_end_is_named_as_endpoint_gateway_node_service_or_address() {
+        let mut resolver = testing::resolver();
+        let address = |text: &str| text.parse::<IpAddr>().unwrap();
+        resolver.owners.extend([
+            ((vni(BLUE), address("10.0.3.1")), Owner::Node(id(3))),
+            (
+                (vni(BLUE), address("10.96.0.1")),
+                Owner::Service("api".into()),
+            ),
+        ]);
+        for (remote, name, workload) in [
+            ("10.0.2.2", "web", "frontend"),
+            ("10.0.3.1", "node-3", "node-3"),
+            ("192.0.2.4", "node-4", "node-4"),
+            ("10.96.0.1", "api", "api"),
+            ("198.51.100.7", "198.51.100.7", UNKNOWN_WORKLOAD),
+        ] {
+            let denial = denial_from(&resolver, address(remote)).unwrap();
+            assert_eq!(denial.source.to_string(), name);
+            assert_eq!(denial.source.workload, workload);
+            assert_eq!(denial.destination.to_string(), "db");
+        }
+    }
+
+    #[test]
+    fn pods_and_endpoints_outside_the_default_namespace_are_named_with_their_namespace() {
+        let mut resolver = testing::resolver();
+        let identity = Arc::new(Identity::from_labels([(NAMESPACE_LABEL, "shop")]));
+        (resolver.policies.identities).insert((vni(BLUE), WEB_MAC), identity);
+        let source = denial_from(&resolver, WEB).unwrap().source;
+        assert_eq!(source.to_string(), "shop/web");
+        assert_eq!(source.workload, "shop/web");
+        assert_eq!(source.endpoint.as_deref(), Some("web"));
+        resolver.pod_network = Some(vni(BLUE));
+        let destination = denial_from(&resolver, WEB).unwrap().destination;
+        assert_eq!(destination.to_string(), "default/db");
+    }
+
+    #[test]
+    fn cause_distinguishes_policies_unknown_labels_and_removed_objects() {
+        let mut resolver = testing::resolver();
+        let ingress = |it: &DenialResolver| it.cause(vni(BLUE), DB_MAC, PolicyDirection::Ingress);
+        let policies = DenialCause::Policies(vec!["default/db".into()]);
+        assert_eq!(ingress(&resolver), policies);
+        let egress = resolver.cause(vni(BLUE), DB_MAC, PolicyDirection::Egress);
+        assert_eq!(egress, DenialCause::Outdated);
+        resolver.policies.identities.clear();
+        assert_eq!(ingress(&resolver), DenialCause::UnknownIdentity);
+        assert!(!resolver.is_isolated(vni(BLUE), DB_MAC, PolicyDirection::Egress));
+        resolver.local.clear();
+        assert_eq!(ingress(&resolver), DenialCause::Outdated);
+    }
+
+    #[test]
+    fn denial_in_a_removed_network_is_not_named() {
+        let mut resolver = testing::resolver();
+        Arc::make_mut(&mut resolver.view)
+            .networks
+            .remove(&vni(BLUE));
+        assert_eq!(denial_from(&resolver, WEB), None);
+    }
+}
