@@ -127,6 +127,14 @@ groups:
           summary: BPF map {{ $labels.map }} on {{ $labels.instance }} is {{ $value | humanizePercentage }} full.
           remedy: Increase the size of the map in `[data_plane.map_sizes]`, as described under "Larger maps" in docs/reference/configuration.md. The procedure interrupts the host's overlay traffic for a few seconds.
 
+      - alert: OverlayPolicyTableFull
+        expr: sum by (instance) (increase(overlay_dropped_packets_total{reason="PolicyTableFull"}[10m])) > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} dropped new connections that the network policies allow, because its connection table was full."
+          remedy: Increase `data_plane.map_sizes.policy_connections`, as described under "Larger maps" in docs/reference/configuration.md, or make the clients reuse their connections. Established connections are not affected.
+
       - alert: OverlayClock
         expr: abs(overlay_time_seconds - timestamp(overlay_time_seconds)) > 60
         for: 5m

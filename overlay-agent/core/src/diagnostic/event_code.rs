@@ -29,5 +29,7 @@ super::code::codes! {
         KERNEL_STATE_CHANGED = "kernel_state_changed", Any, "Other software changed the overlay's network configuration in the kernel, such as interfaces, routes or IPsec policies, or added conflicting configuration.";
         KERNEL_STATE_REPAIRED = "kernel_state_repaired", Any, "The agent restored a part of the overlay's network configuration in the kernel that had been changed or deleted.";
         PACKETS_DROPPED = "packets_dropped", Any, "The overlay dropped packets on this node. The event's `name` field contains the drop reason.";
+        POLICY_DENIED = "policy_denied", Subjects, "The network policies of a container on this node denied a connection, or would have denied it in audit mode. The event's attributes name both ends, the policies and the mode.";
+        POLICY_DENIALS_OMITTED = "policy_denials_omitted", Node, "Network policies denied too many different connections to report each of them, for example during a port scan.";
     }
 }

@@ -19,7 +19,7 @@ string_enum! {
         Service = "service",
         /// A change of key epochs or IPsec SAs.
         Keys = "keys",
-        /// A sample of the packets that the data plane dropped.
+        /// A sample of the packets that the data plane dropped, or a denial by a network policy.
         Drop = "drop",
         /// A condition that needs an operator's intervention.
         Alarm = "alarm",

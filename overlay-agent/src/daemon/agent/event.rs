@@ -2,7 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use overlay_core::diagnostic::{EventCode, Subject};
+use overlay_core::{
+    denial::drop_reason,
+    diagnostic::{EventCode, Subject},
+    policy::PolicyMode,
+};
 
 use crate::{
     api::{
@@ -110,6 +114,42 @@ pub(super) fn to_api(event: NodeEvent) -> Event {
             }
             (Kind::Drop, "sample", reason.name().into())
         }
+        NodeEventKind::Denied { denial, count } => {
+            attribute("text", denial.to_string());
+            attribute("network", denial.network.clone());
+            attribute("source", denial.source.to_string());
+            attribute("source_address", denial.source.address.to_string());
+            attribute("destination", denial.destination.to_string());
+            attribute(
+                "destination_address",
+                denial.destination.address.to_string(),
+            );
+            attribute("protocol", denial.target.to_string());
+            attribute("direction", denial.direction.to_string());
+            attribute("mode", denial.mode.to_string());
+            attribute("count", count.to_string());
+            if let Some(endpoint) = &denial.local().endpoint {
+                attribute("endpoint", endpoint.clone());
+            }
+            let policies = denial.reported_policies();
+            if !policies.is_empty() {
+                attribute("policy", policies.join(","));
+            }
+            let action = match denial.mode {
+                PolicyMode::Enforce => "deny",
+                PolicyMode::Audit => "audit",
+            };
+            (
+                Kind::Drop,
+                action,
+                drop_reason(denial.direction).name().into(),
+            )
+        }
+        NodeEventKind::DenialsOmitted(omitted) => {
+            attribute("text", NodeEventKind::DenialsOmitted(omitted).to_string());
+            attribute("count", omitted.count.to_string());
+            (Kind::Drop, "omit", "denials".into())
+        }
     };
     Event {
         sequence: event.number,
@@ -183,5 +223,13 @@ fn classify(kind: &NodeEventKind) -> (EventCode, Vec<Subject>) {
             let peer = dropped.peer.iter().map(Subject::node);
             (EventCode::PACKETS_DROPPED, network.chain(peer).collect())
         }
+        NodeEventKind::Denied { denial, .. } => {
+            let ends = [&denial.source, &denial.destination].into_iter();
+            let endpoints = ends.filter_map(|end| end.endpoint.as_ref());
+            let mut subjects = vec![Subject::network(&denial.network)];
+            subjects.extend(endpoints.map(|name| Subject::endpoint(&denial.network, name)));
+            (EventCode::POLICY_DENIED, subjects)
+        }
+        NodeEventKind::DenialsOmitted(_) => (EventCode::POLICY_DENIALS_OMITTED, Vec::new()),
     }
 }

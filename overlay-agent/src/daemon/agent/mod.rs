@@ -58,6 +58,7 @@ mod options;
 mod overview;
 mod paths;
 mod pod_health;
+mod policy_shortages;
 mod problems;
 mod rejoin;
 mod resolvers;

@@ -189,6 +189,7 @@ impl StatusReporter {
             Ok(shortages) => problems.extend(shortages),
             Err(error) => problems.push(unreadable_counters(&error)),
         }
+        problems.extend(super::policy_shortages::problem(&status.drops));
         status.encryption = encryption_status(&runtime, &view, &node, &status.drops);
         status.epoch = Some(epoch_status(&view));
         let managers = managers_status(&runtime, &view, &node);

@@ -126,6 +126,7 @@ impl MetricsCollector {
             let (services, connections) = service_readings(runtime.clone()).await;
             let mut node = node_readings(&runtime, &status, counters, scrape);
             node.services = services;
+            node.policies = policy_readings(runtime.clone()).await;
             node.reconciler.maps.extend(connections.tables);
             readings.node = Some(node);
         }
@@ -176,6 +177,15 @@ async fn service_readings(runtime: Arc<NodeRuntime>) -> (Vec<ServiceReading>, Co
     read.await.unwrap_or_default()
 }
 
+/// Runs on the blocking pool, because each local endpoint is compared with its namespace's policies.
+async fn policy_readings(runtime: Arc<NodeRuntime>) -> PolicyReadings {
+    let read = tokio::task::spawn_blocking(move || {
+        let denials = &runtime.denials;
+        PolicyReadings::new(&denials.resolver(BTreeSet::new()), denials.totals())
+    });
+    read.await.unwrap_or_default()
+}
+
 fn decrypted_readings(counters: &[PacketCount]) -> Vec<DecryptedReading> {
     let counters = counters.iter().enumerate();
     // Skip idle CPUs: a virtual machine can have hundreds of possible CPUs that are never online.
@@ -215,6 +225,7 @@ fn node_readings(
         peers: peer_readings(runtime, &view, &node, &counters.peers, scrape),
         networks: network_readings(runtime, &view, &outcome.closed, counters.endpoints, scrape),
         services: Vec::new(),
+        policies: PolicyReadings::default(),
         keys: key_readings(runtime, &view, raft.as_ref()),
         reconciler: ReconcilerReadings {
             times: *outcome.times,

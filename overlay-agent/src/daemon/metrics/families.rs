@@ -125,6 +125,15 @@ families! {
     DROPPED: Counter "overlay_dropped" "packets" ["layer", "reason", "direction"]
         "Dropped packets, by the drop reasons that `overlay status` shows.";
 
+    POLICIES: Gauge "overlay_policies" "" []
+        "Number of network policies that this node has received.";
+    POLICY_ISOLATED: Gauge "overlay_policy_isolated_endpoints" "" ["direction", "mode"]
+        "Number of container interfaces (endpoints) on this node that network policies isolate. \
+         Absent while there are no policies.";
+    POLICY_DENIALS: Counter "overlay_policy_denials" "" ["network", "direction", "mode", "policy", "source", "destination"]
+        "Packets that the network policies of this node's containers dropped (mode `enforce`), or \
+         connections that they would have denied (mode `audit`). Absent until the first denial.";
+
     EPOCH: Gauge "overlay_epoch" "" []
         "Version number (epoch) of the encryption keys that traffic currently uses. It increases \
          with each key rotation.";

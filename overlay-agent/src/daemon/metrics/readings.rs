@@ -2,7 +2,11 @@
 
 use std::time::Duration;
 
-use overlay_core::service::backends::BackendState;
+use overlay_core::{
+    denial::{resolver::DenialResolver, totals::DenialSeries},
+    policy::{PolicyDirection, PolicyMode},
+    service::backends::BackendState,
+};
 
 use crate::{
     api::service::{Service, ServiceBackend},
@@ -34,6 +38,7 @@ pub struct NodeReadings {
     pub peers: Vec<PeerReading>,
     pub networks: Vec<NetworkReading>,
     pub services: Vec<ServiceReading>,
+    pub policies: PolicyReadings,
     pub keys: KeyReadings,
     pub reconciler: ReconcilerReadings,
     /// Number of cluster nodes in each state.
@@ -144,6 +149,37 @@ impl From<Service> for ServiceReading {
             network: service.network,
             states,
             used: backends,
+        }
+    }
+}
+
+/// Metric values for the network policies.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct PolicyReadings {
+    pub policies: u64,
+    /// Number of isolated local endpoints for each direction and mode.
+    pub isolated: Vec<([String; 2], u64)>,
+    pub denials: Vec<(DenialSeries, u64)>,
+}
+
+impl PolicyReadings {
+    pub fn new(resolver: &DenialResolver, denials: Vec<(DenialSeries, u64)>) -> Self {
+        let policies = resolver.policies.policies.len() as u64;
+        let mut isolated = Vec::new();
+        let directions = [PolicyDirection::Ingress, PolicyDirection::Egress];
+        for direction in directions.into_iter().filter(|_| policies > 0) {
+            for mode in [PolicyMode::Enforce, PolicyMode::Audit] {
+                let endpoints = resolver.local.keys().filter(|&&(vni, mac)| {
+                    resolver.mode(vni, mac) == mode && resolver.is_isolated(vni, mac, direction)
+                });
+                let labels = [direction.to_string(), mode.to_string()];
+                isolated.push((labels, endpoints.count() as u64));
+            }
+        }
+        Self {
+            policies,
+            isolated,
+            denials,
         }
     }
 }

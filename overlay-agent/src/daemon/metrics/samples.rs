@@ -2,7 +2,7 @@
 
 use super::{
     families::{self as f, MetricFamily},
-    readings::{NodeReadings, PeerReading, Readings},
+    readings::{NodeReadings, PeerReading, PolicyReadings, Readings},
 };
 use crate::reconciler::pass_times::DurationHistogram;
 
@@ -118,6 +118,7 @@ impl<'a> Builder<'a> {
         self.add_peers(&node.peers);
         self.add_networks(node);
         self.add_services(node);
+        self.add_policies(&node.policies);
         self.add_keys(node);
         let times = &node.reconciler.times;
         let passes = [("follow", times.incremental), ("check", times.check)];
@@ -276,6 +277,27 @@ impl<'a> Builder<'a> {
             &f::SERVICE_OPEN,
             used().map(|(labels, it)| (labels, gauge(it.open))),
         );
+    }
+
+    fn add_policies(&mut self, readings: &'a PolicyReadings) {
+        self.add_one(&f::POLICIES, [], gauge(readings.policies));
+        let isolated = readings.isolated.iter();
+        self.add_all(
+            &f::POLICY_ISOLATED,
+            isolated.map(|(labels, count)| (labels.each_ref().map(String::as_str), gauge(*count))),
+        );
+        let denials = readings.denials.iter().map(|(it, total)| {
+            let labels = [
+                &it.network,
+                &it.direction,
+                &it.mode,
+                &it.policy,
+                &it.source,
+                &it.destination,
+            ];
+            (labels.map(String::as_str), Value::Counter(*total))
+        });
+        self.add_all(&f::POLICY_DENIALS, denials);
     }
 
     fn add_keys(&mut self, node: &'a NodeReadings) {

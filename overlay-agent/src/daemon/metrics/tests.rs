@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
+use overlay_core::denial::{self, totals::DenialSeries};
 use proptest::prelude::*;
 use rustix::time::{ClockId, clock_gettime};
 
@@ -38,6 +39,14 @@ fn full_readings(peers: usize) -> Readings {
         }),
         paths: vec![path("plain"), path("encrypted")],
     };
+    let denied = DenialSeries {
+        network: "blue".into(),
+        direction: "ingress".into(),
+        mode: "audit".into(),
+        policy: "default/db".into(),
+        source: "web".into(),
+        destination: "db".into(),
+    };
     let node = NodeReadings {
         name: "node-0".into(),
         role: "manager",
@@ -50,6 +59,11 @@ fn full_readings(peers: usize) -> Readings {
             traffic,
         }],
         services: vec![crate::daemon::api::testing::service().into()],
+        policies: PolicyReadings {
+            policies: 1,
+            isolated: vec![(["ingress", "audit"].map(String::from), 1)],
+            denials: vec![(denied, 5)],
+        },
         keys: KeyReadings {
             lagging: vec!["node-1".into()],
             ..KeyReadings::default()
@@ -127,6 +141,7 @@ fn output_matches_openmetrics_and_prometheus_formats() {
         "overlay_reconciler_pass_seconds_bucket{le=\"0.05\",pass=\"check\"} 0",
         "overlay_reconciler_pass_seconds_bucket{le=\"0.1\",pass=\"check\"} 1",
         "overlay_reconciler_pass_seconds_bucket{le=\"+Inf\",pass=\"check\"} 1",
+        "overlay_policy_denials_total{network=\"blue\",direction=\"ingress\",mode=\"audit\",policy=\"default/db\",source=\"web\",destination=\"db\"} 5",
         "overlay_reconciler_pass_seconds_sum{pass=\"check\"} 0.07",
     ] {
         assert!(
@@ -138,6 +153,17 @@ fn output_matches_openmetrics_and_prometheus_formats() {
     let plain = encode_metrics(full_readings(1), TextFormat::Prometheus).unwrap();
     let counter = "# TYPE overlay_peer_sent_bytes_total counter\n";
     assert!(plain.contains(counter) && !plain.contains("EOF"), "{plain}");
+}
+
+#[test]
+fn isolated_endpoints_are_counted_by_direction_and_mode() {
+    let mut resolver = denial::testing::resolver();
+    let isolated = PolicyReadings::new(&resolver, Vec::new()).isolated;
+    let nonzero: Vec<_> = isolated.into_iter().filter(|it| it.1 > 0).collect();
+    assert_eq!(nonzero, [(["ingress", "enforce"].map(String::from), 1)]);
+    resolver.policies.policies.clear();
+    let readings = PolicyReadings::new(&resolver, Vec::new());
+    assert_eq!(readings, PolicyReadings::default());
 }
 
 #[test]

@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 
 use overlay_core::{
     dataplane::dropped::{self, Flow},
+    denial::denying_direction,
     replicated::view::ClusterView,
     time::Timestamp,
 };
@@ -70,7 +71,8 @@ fn aggregate(
     let mut found: BTreeMap<DropSummary, (u64, u32)> = BTreeMap::new();
     // Finding a peer by its index visits all members, and most drops concern only a few peers.
     let mut peers = BTreeMap::new();
-    for packet in packets {
+    // Denials have their own events, which name the ends and the policies.
+    for packet in packets.filter(|it| denying_direction(it.reason).is_none()) {
         let peer = peers.entry(packet.peer).or_insert_with(|| {
             let mut all = view.peers.values().take_while(|_| packet.peer != 0);
             let peer = all.find(|peer| peer.index.get() == packet.peer);
@@ -144,7 +146,11 @@ mod tests {
             ..packet
         };
         let now = (Timestamp::from_secs(100), Duration::from_secs(10));
-        let events = aggregate([packet, again, other].into_iter(), &view, now);
+        let denied = DroppedPacket {
+            reason: DropReason::PolicyIngress,
+            ..packet
+        };
+        let events = aggregate([packet, again, denied, other].into_iter(), &view, now);
         let [(first, first_time), (second, second_time)] = &events[..] else {
             panic!("{events:?}");
         };

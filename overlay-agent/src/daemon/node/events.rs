@@ -13,6 +13,7 @@ use overlay_core::{
         rows::{RowKey, RowSubject, RowValue as _},
     },
     dataplane::dropped::Flow,
+    denial::{Denial, throttle::OmittedDenials},
     diagnostic::Message,
     key::epochs::RotationPhase,
     network::networks::ClusterNetwork,
@@ -26,8 +27,8 @@ use tokio::sync::broadcast;
 
 use crate::{api::service::Connections, finding::Finding};
 
-/// Number of events kept for subscribers that connect late or read slowly. Packet-drop events have
-/// a separate history of the same size, so that a flood of them cannot evict other events.
+/// Number of events kept for subscribers that connect late or read slowly. Packet drops and policy
+/// denials each have a separate history of the same size, so that a flood cannot evict other events.
 const HISTORY_CAPACITY: usize = 512;
 
 /// A timestamped event. `number` starts at 1 each time the node starts and has no gaps, so a
@@ -110,6 +111,13 @@ pub enum NodeEventKind {
     Resolved(Finding),
     /// The BPF programs dropped packets. One event summarizes similar sampled packets.
     Dropped(Box<DropSummary>),
+    /// Network policies denied `count` packets, or would have denied `count` connections.
+    Denied {
+        denial: Box<Denial>,
+        count: u64,
+    },
+    /// There were too many different denials to report each of them.
+    DenialsOmitted(OmittedDenials),
 }
 
 /// The kind of change that a [`NodeEventKind::Service`] event reports.
@@ -167,7 +175,9 @@ impl NodeEventKind {
             Self::EndpointAttached { .. }
             | Self::EndpointDetached { .. }
             | Self::Backend(_)
-            | Self::Dropped(_) => {
+            | Self::Dropped(_)
+            | Self::Denied { .. }
+            | Self::DenialsOmitted(_) => {
                 tracing::debug!("{self}");
             }
             _ => tracing::info!("{self}"),
@@ -195,6 +205,7 @@ impl NodeEventKind {
             Self::Problem(_) => "problem",
             Self::Resolved(_) => "solved",
             Self::Dropped(_) => "dropped",
+            Self::Denied { .. } | Self::DenialsOmitted(_) => "denied",
         }
     }
 }
@@ -242,6 +253,14 @@ impl fmt::Display for NodeEventKind {
             Self::Problem(text) => write!(f, "problem: {text}"),
             Self::Resolved(text) => write!(f, "resolved: {text}"),
             Self::Dropped(dropped) => write!(f, "dropped: {}", dropped.reason.text()),
+            Self::Denied { denial, .. } => write!(f, "{denial}"),
+            Self::DenialsOmitted(omitted) if omitted.was_map_full => f.write_str(
+                "too many different connections were denied to record all of them, so events and \
+                 the metric of denials are incomplete",
+            ),
+            Self::DenialsOmitted(_) => {
+                f.write_str("too many different connections were denied to report each of them")
+            }
         }
     }
 }
@@ -259,6 +278,7 @@ struct EventHistory {
     last_number: u64,
     events: VecDeque<NodeEvent>,
     drops: VecDeque<NodeEvent>,
+    denials: VecDeque<NodeEvent>,
 }
 
 impl Default for NodeEvents {
@@ -278,6 +298,7 @@ impl NodeEvents {
         let event = NodeEvent { number, time, kind };
         let events = match event.kind {
             NodeEventKind::Dropped(_) => &mut history.drops,
+            NodeEventKind::Denied { .. } | NodeEventKind::DenialsOmitted(_) => &mut history.denials,
             _ => &mut history.events,
         };
         if events.len() == HISTORY_CAPACITY {
@@ -295,21 +316,22 @@ impl NodeEvents {
             .events
             .iter()
             .chain(&history.drops)
+            .chain(&history.denials)
             .cloned()
             .collect();
         events.sort_by_key(|event| event.number);
         (events, self.sender.subscribe())
     }
 
-    /// Returns up to `limit` of the latest events, newest first, excluding packet-drop events.
+    /// Returns up to `limit` of the latest events, newest first, excluding packet-drop events. At
+    /// most a quarter of `limit` are policy denials.
     pub fn newest(&self, limit: usize) -> Vec<NodeEvent> {
-        self.history()
-            .events
-            .iter()
-            .rev()
-            .take(limit)
-            .cloned()
-            .collect()
+        let history = self.history();
+        let denials = history.denials.iter().rev().take(limit / 4);
+        let others = history.events.iter().rev().take(limit);
+        let mut events: Vec<_> = others.chain(denials).collect();
+        events.sort_by_key(|event| std::cmp::Reverse(event.number));
+        events.into_iter().take(limit).cloned().collect()
     }
 
     fn history(&self) -> MutexGuard<'_, EventHistory> {
@@ -455,6 +477,27 @@ mod tests {
         assert_eq!((&history[0].kind, history[0].number), (&problem(0), 1));
         assert_eq!(history.last().map(|event| &event.kind), Some(&problem(1)));
         assert!(history.is_sorted_by_key(|event| event.number));
+    }
+
+    #[test]
+    fn denial_flood_neither_evicts_nor_hides_other_events() {
+        let events = NodeEvents::default();
+        let denied = NodeEventKind::Denied {
+            denial: Box::new(overlay_core::denial::testing::denial()),
+            count: 1,
+        };
+        events.push(TIME, problem(0));
+        for _ in 0..2 * HISTORY_CAPACITY {
+            events.push(TIME, denied.clone());
+        }
+        let (history, _) = events.subscribe();
+        assert_eq!(history.len(), HISTORY_CAPACITY + 1);
+        let newest = |limit| Vec::from_iter(events.newest(limit).into_iter().map(|it| it.kind));
+        assert_eq!(newest(8), [denied.clone(), denied, problem(0)]);
+        for _ in 0..8 {
+            events.push(TIME, problem(1));
+        }
+        assert_eq!(newest(8), vec![problem(1); 8]);
     }
 
     #[test]

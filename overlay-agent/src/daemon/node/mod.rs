@@ -29,6 +29,7 @@
 //! | [`readiness`], [`drains`] | Check the local backends, and delete the drains of removed ones |
 //! | [`floating`] | Watches floating addresses, and announces their holders |
 //! | [`drops`] | Reports samples of dropped packets |
+//! | [`denials`] | Reports the connections that network policies deny |
 //!
 //! [`crate::reconciler`] applies the node's data plane to the kernel.
 
@@ -38,6 +39,7 @@ mod backends;
 mod calls;
 pub mod clock;
 mod datagrams;
+mod denials;
 mod drains;
 mod drops;
 mod error;
@@ -94,6 +96,7 @@ use self::{
 pub use self::{
     attach::provisional_name,
     backends::ConnectionCounts,
+    denials::DenialMonitor,
     error::{AttachError, DetachError, LeaveError, ReleaseError, StartError},
     events::{DropSummary, NodeEvent, NodeEventKind, ServiceAction},
     manager::{ManagerRole, ManagerStart, ManagerState},
@@ -124,6 +127,7 @@ pub struct NodeRuntime {
     pub events: Arc<NodeEvents>,
     pub probing: Arc<Probing>,
     pub overview: Arc<OverviewFanout>,
+    pub denials: Arc<DenialMonitor>,
     machine: Arc<SharedMachine>,
     reporter: Arc<Reporter>,
     gossip: Arc<GossipLoop>,

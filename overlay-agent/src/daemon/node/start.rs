@@ -33,6 +33,7 @@ use super::{
     calls::PeerCallQueue,
     clock::MonotonicClock,
     datagrams::GossipLoop,
+    denials::DenialMonitor,
     drains::prune_drains,
     drops::DropSampler,
     error::StartError,
@@ -333,6 +334,7 @@ impl NodeRuntime {
             pins.clone(),
         ));
         let drops = DropSampler::new(machine.clone(), reporter.clone(), pins.clone());
+        let denials = DenialMonitor::new(machine.clone(), reporter.clone(), pins.clone());
         let node = Arc::new(Self {
             key: stored.key,
             contact,
@@ -369,6 +371,7 @@ impl NodeRuntime {
                 client,
                 reporter.clone(),
             )),
+            denials: Arc::new(denials),
             manager,
             upstream,
             events,
@@ -425,6 +428,7 @@ impl NodeRuntime {
         self.spawn(floating::watch_assignments(self.machine.clone()));
         self.spawn(floating::announce_holders(self.machine.clone()));
         self.spawn(drops.emit_drop_events());
+        self.spawn(self.denials.clone().report_denials());
         for _ in 0..CALL_WORKERS {
             self.spawn(self.peers.clone().run_call_worker());
         }

@@ -39,6 +39,7 @@ mod pin_root;
 mod pinned;
 mod pinned_table;
 mod policies;
+mod policy_denials;
 mod probe;
 mod qdiscs;
 mod services;
@@ -71,6 +72,7 @@ pub use self::{
     netlink::NetlinkError,
     pinned::PinnedBpf,
     policies::PolicyMaps,
+    policy_denials::PolicyDenials,
     probe::{attach_redirect_peer_probe, is_jit_enabled, supports_decap_l3, supports_tcx},
     qdiscs::configured_qdiscs,
     table::Table,

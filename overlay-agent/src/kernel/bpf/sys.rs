@@ -117,6 +117,43 @@ fn object_info<I: Pod>(object: BorrowedFd<'_>, info: &mut I) -> io::Result<()> {
     unsafe { bpf(bpf_cmd::BPF_OBJ_GET_INFO_BY_FD, &mut attr) }.map(drop)
 }
 
+/// Removes an entry from a hash map and returns its value, in one step
+/// (`BPF_MAP_LOOKUP_AND_DELETE_ELEM`). Returns `None` if the map has no such entry.
+pub(super) fn take_entry<const KS: usize, const VS: usize>(
+    map: BorrowedFd<'_>,
+    key: &[u8; KS],
+) -> io::Result<Option<[u8; VS]>> {
+    #[repr(C)]
+    #[derive(Clone, Copy, Pod, Zeroable)]
+    struct Attr {
+        map_fd: u32,
+        padding: u32,
+        key: u64,
+        value: u64,
+    }
+    let mut info = MapInfo::zeroed();
+    object_info(map, &mut info)?;
+    if info.kind != bpf_map_type::BPF_MAP_TYPE_HASH as u32
+        || (info.key_size as usize, info.value_size as usize) != (KS, VS)
+    {
+        return Err(io::ErrorKind::InvalidInput.into());
+    }
+    let mut value = [0_u8; VS];
+    let mut attr = Attr {
+        map_fd: fd_number(map),
+        padding: 0,
+        key: key.as_ptr() as u64,
+        value: value.as_mut_ptr() as u64,
+    };
+    // SAFETY: `key` is readable and `value` is writable for the sizes that were checked against the
+    // map above. Both outlive the call.
+    match unsafe { bpf(bpf_cmd::BPF_MAP_LOOKUP_AND_DELETE_ELEM, &mut attr) } {
+        Ok(_) => Ok(Some(value)),
+        Err(error) if error.raw_os_error() == Some(libc::ENOENT) => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
 /// Returns whether the program was JIT-compiled rather than being interpreted.
 pub(super) fn is_jited(program: BorrowedFd<'_>) -> io::Result<bool> {
     #[repr(C)]

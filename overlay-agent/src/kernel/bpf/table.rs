@@ -152,6 +152,16 @@ where
             .map_err(|source| self.map_error("delete from", source))
     }
 
+    /// Deletes an entry and returns its final value, or `None` if the map has no such entry.
+    pub fn take(&mut self, key: &K) -> Result<Option<V>, BpfError> {
+        let key: [u8; KS] = to_array(key);
+        let value = sys::take_entry::<KS, VS>(self.fd(), &key)
+            .map_err(|source| self.map_error("delete from", source.into()))?;
+        self.record_free();
+        let decoded = value.map(|value| from_array(self.name, "value", &key, &value));
+        decoded.transpose()
+    }
+
     /// Applies a change with [`Self::put`] or [`Self::delete`].
     pub fn apply_change(&mut self, change: &Change<K, V>) -> Result<(), BpfError> {
         match change {

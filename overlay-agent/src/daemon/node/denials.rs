@@ -1,0 +1,177 @@
+//! Reads the denials of network policies from the kernel, and turns them into events and metrics.
+//! [`overlay_core::denial`] makes the decisions.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    path::PathBuf,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use overlay_core::denial::{
+    batch::{DenialBatch, DenialKey, decode_key},
+    counts::{DenialCounts, Increments},
+    resolver::DenialResolver,
+    throttle::DenialThrottle,
+    totals::{DenialSeries, DenialTotals},
+};
+use overlay_ebpf::abi::Vni;
+use tokio::{task::spawn_blocking, time::sleep};
+
+use super::{events::NodeEventKind, machine::SharedMachine, reporter::Reporter};
+use crate::kernel::bpf::{self, BpfError, PolicyDenials};
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum number of addresses that are looked up without releasing the state machine's lock.
+const LOOKUPS_PER_LOCK: usize = 256;
+
+/// Reports the connections that the policies of the local endpoints deny.
+pub struct DenialMonitor {
+    machine: Arc<SharedMachine>,
+    reporter: Arc<Reporter>,
+    pins: PathBuf,
+    state: Mutex<DenialState>,
+}
+
+#[derive(Default)]
+struct DenialState {
+    /// `None` until the entries from before the agent's start have been read.
+    counts: Option<DenialCounts>,
+    throttle: DenialThrottle,
+    totals: DenialTotals,
+}
+
+impl DenialState {
+    /// Whether nothing is left to report or to remove.
+    fn is_idle(&self) -> bool {
+        self.counts.as_ref().is_some_and(DenialCounts::is_empty)
+            && self.throttle.is_empty()
+            && self.totals.is_empty()
+    }
+}
+
+impl DenialMonitor {
+    pub(super) fn new(machine: Arc<SharedMachine>, reporter: Arc<Reporter>, pins: PathBuf) -> Self {
+        Self {
+            machine,
+            reporter,
+            pins,
+            state: Mutex::default(),
+        }
+    }
+
+    pub(super) async fn report_denials(self: Arc<Self>) {
+        let mut has_failed = false;
+        loop {
+            if self.has_policies() || !self.state().is_idle() {
+                let monitor = self.clone();
+                // The task fails only if the agent is shutting down.
+                let result = spawn_blocking(move || monitor.poll()).await;
+                let error = result.ok().and_then(Result::err);
+                if let Some(error) = error.as_ref().filter(|_| !has_failed) {
+                    tracing::warn!(%error, "failed to read the denials of network policies; events and metrics are incomplete");
+                }
+                has_failed = error.is_some();
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    pub fn has_policies(&self) -> bool {
+        (self.machine).read(|machine| !machine.policy_set().policies.is_empty())
+    }
+
+    /// Returns the number of denials in each time series.
+    pub fn totals(&self) -> Vec<(DenialSeries, u64)> {
+        self.state().totals.to_vec()
+    }
+
+    /// Returns the denials that the BPF programs have recorded recently.
+    pub fn recent(&self) -> BTreeSet<DenialKey> {
+        let state = self.state();
+        let keys = state.counts.iter().flat_map(DenialCounts::keys);
+        keys.filter_map(decode_key).collect()
+    }
+
+    /// Returns a resolver that knows the local endpoints and the owners of `addresses`.
+    pub fn resolver(&self, addresses: BTreeSet<(Vni, IpAddr)>) -> DenialResolver {
+        let view = self.machine.view();
+        let mut resolver = (self.machine).read(|it| DenialResolver::from_machine(it, view));
+        for addresses in Vec::from_iter(addresses).chunks(LOOKUPS_PER_LOCK) {
+            self.machine.read(|it| resolver.look_up(it, addresses));
+        }
+        resolver
+    }
+
+    /// Reads the map once. This blocks for some milliseconds if the map is full.
+    fn poll(&self) -> Result<(), BpfError> {
+        let now = bpf::monotonic_now();
+        // Open the map for each reading, because the data plane may have been recreated.
+        let mut map = PolicyDenials::open(&self.pins)?;
+        let reading = map.as_ref().map(PolicyDenials::read).transpose()?;
+        let reading = reading.unwrap_or_default();
+        let mut state = self.state();
+        let Some(counts) = &mut state.counts else {
+            state.counts = Some(DenialCounts::with_baseline(reading, now));
+            return Ok(());
+        };
+        let mut failure = None;
+        let increments = counts.update(reading, now, |key| {
+            map.as_mut()?.take(key).unwrap_or_else(|error| {
+                failure = Some(error);
+                None
+            })
+        });
+        state.totals.expire(now);
+        if !increments.counts.is_empty() {
+            self.record(&mut state, &increments, now);
+        }
+        self.emit_events(&mut state.throttle, now);
+        failure.map_or(Ok(()), Err)
+    }
+
+    fn record(&self, state: &mut DenialState, increments: &Increments, now: Duration) {
+        if increments.was_full {
+            state.throttle.note_full_map();
+        }
+        let DenialBatch { named, unnamed } = DenialBatch::new(&increments.counts);
+        let remote = named.iter().map(|((pair, _), _)| (pair.vni, pair.remote));
+        let resolver = self.resolver(remote.collect());
+        // Finding a cause visits all policies of a namespace.
+        let mut causes = BTreeMap::new();
+        for (key @ (pair, _), count) in named {
+            let cause = causes
+                .entry((pair.vni, pair.mac, pair.direction))
+                .or_insert_with(|| resolver.cause(pair.vni, pair.mac, pair.direction));
+            let denial = resolver.resolve(key, cause.clone());
+            state.totals.add(&pair, denial.as_ref(), count, now);
+            if let Some(denial) = denial {
+                state.throttle.add(key, denial, count, now);
+            }
+        }
+        for ((pair, _), count) in unnamed {
+            state.totals.add(&pair, None, count, now);
+            state.throttle.omit(count);
+        }
+    }
+
+    fn emit_events(&self, throttle: &mut DenialThrottle, now: Duration) {
+        let view = self.machine.view();
+        for (denial, count) in throttle.take_due(now) {
+            // A removed network stays hidden from a worker only in events that precede its removal.
+            let network = view.networks.get(&denial.vni);
+            if network.is_some_and(|it| it.name.as_str() == denial.network) {
+                let denial = Box::new(denial);
+                self.reporter.emit(NodeEventKind::Denied { denial, count });
+            }
+        }
+        if let Some(omitted) = throttle.take_omitted(now) {
+            self.reporter.emit(NodeEventKind::DenialsOmitted(omitted));
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, DenialState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
