@@ -170,6 +170,10 @@ fn matches_filters(filters: &Filters, event: &Event) -> bool {
                 .attributes
                 .get("protocol")
                 .is_some_and(|is| is == value || is.split(' ').next() == Some(value)),
+            "source" | "destination" => has(key, value) || has(&format!("{key}_address"), value),
+            "policy" => event.attributes.get("policy").is_some_and(|all| {
+                (all.split(',')).any(|policy| filter_keys::matches_policy(policy, value))
+            }),
             attribute => has(attribute, value),
         })
     })
@@ -199,6 +203,26 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn denial_event_is_found_by_name_address_or_policy() {
+        let event = json!({
+            "sequence": 1, "time": "2023-11-14T22:13:20Z", "kind": "drop", "action": "deny", "name": "PolicyIngress",
+            "attributes": {"source": "web", "source_address": "10.0.0.2", "policy": "shop/all,shop/db"},
+        });
+        let event: Event = serde_json::from_value(event).unwrap();
+        for (key, value, expected) in [
+            ("source", "web", true),
+            ("source", "10.0.0.2", true),
+            ("destination", "10.0.0.2", false),
+            ("policy", "shop/db", true),
+            ("policy", "db", true),
+            ("policy", "other/db", false),
+        ] {
+            let filters = Filters::new(vec![(key.to_owned(), value.to_owned())]);
+            assert_eq!(matches_filters(&filters, &event), expected, "{key}={value}");
+        }
+    }
 
     #[test]
     fn host_and_container_filters_match_event_subject_or_attribute() {

@@ -37,6 +37,7 @@ pub const EVENTS: FilterKeys = FilterKeys {
         "source",
         "destination",
         "protocol",
+        "policy",
     ],
     aliases: &[("container", "endpoint"), ("host", "node")],
 };
@@ -52,6 +53,8 @@ pub const FLOWS: FilterKeys = FilterKeys {
         "port",
         "verdict",
         "encryption",
+        "denial",
+        "policy",
     ],
     aliases: &[("container", "name"), ("host", "node"), ("peer", "node")],
 };
@@ -101,6 +104,15 @@ const COMMANDS: [(&str, FilterKeys); 10] = [
     ("overlay peers", PEERS),
     ("overlay service ls", SERVICES),
 ];
+
+/// Whether the value of a `policy` filter matches `policy`, which has the form `NAMESPACE/NAME`. A
+/// value without a namespace matches in every namespace.
+pub fn matches_policy(policy: &str, value: &str) -> bool {
+    policy == value
+        || policy
+            .split_once('/')
+            .is_some_and(|(_, name)| name == value)
+}
 
 impl FilterKeys {
     /// Returns the canonical key for `given`, or `None` if `given` is neither a key nor an alias.

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
 use anyhow::anyhow;
-use overlay_core::text::visible;
+use overlay_core::{policy::PolicyMode, text::visible};
 use overlay_protocols::overview::flows::{FlowId, flow_id, sort_key};
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep_until};
@@ -43,6 +43,35 @@ pub struct Arguments {
 struct CollectedFlows {
     flows: BTreeMap<FlowId, Flow>,
     problems: Vec<Problem>,
+}
+
+/// The filters on a flow's denial. The CLI applies them, because agents before release 0.5 reject a
+/// request with an unknown filter.
+struct DenialFilters {
+    modes: Vec<PolicyMode>,
+    policies: Vec<String>,
+}
+
+impl DenialFilters {
+    fn new(given: &Filters) -> Result<Self, CliError> {
+        let given = given.resolve(filter_keys::FLOWS)?;
+        let policies = given.values("policy").map(str::to_owned).collect();
+        Ok(Self {
+            modes: parse_enum_filter(&given, "denial", "enforce, audit")?,
+            policies,
+        })
+    }
+
+    fn matches(&self, flow: &Flow) -> bool {
+        let Some(denial) = &flow.denial else {
+            return self.modes.is_empty() && self.policies.is_empty();
+        };
+        let is_listed = |value: &String| {
+            (denial.policies.iter()).any(|policy| filter_keys::matches_policy(policy, value))
+        };
+        (self.modes.is_empty() || self.modes.contains(&denial.mode))
+            && (self.policies.is_empty() || self.policies.iter().any(is_listed))
+    }
 }
 
 pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome, CliError> {
@@ -93,9 +122,10 @@ async fn poll_flows(
     // `None` until the first successful response. Errors before that are fatal, even with
     // `--follow`.
     let mut is_agent_down: Option<bool> = None;
+    let denials = DenialFilters::new(&arguments.filters)?;
     loop {
         let requested_at = Instant::now();
-        let response = match (client.flows(filters).await, is_agent_down) {
+        let mut response = match (client.flows(filters).await, is_agent_down) {
             (Ok(response), _) => response,
             (Err(error), Some(was_down))
                 if arguments.follow && error.code() != Some(Code::NotMember) =>
@@ -112,6 +142,7 @@ async fn poll_flows(
             (Err(error), _) => return Err(error.into()),
         };
         is_agent_down = Some(false);
+        response.flows.retain(|flow| denials.matches(flow));
         // A response may be up to one poll interval old, so poll for one extra interval.
         let is_last = !arguments.follow
             && (requested_at - started).saturating_sub(POLL_INTERVAL) >= arguments.duration;
@@ -152,7 +183,7 @@ fn print_changes(
     before: &BTreeMap<FlowId, Flow>,
     now: &[Flow],
 ) -> Result<(), CliError> {
-    let state = |flow: &Flow| (flow.verdict, flow.closed);
+    let state = |flow: &Flow| (flow.verdict, flow.closed, flow.denial.is_some());
     let time = crate::clock::now();
     for flow in now {
         if before.get(&flow_id(flow)).map(state) == Some(state(flow)) {
@@ -234,26 +265,38 @@ fn flow_row(flow: &Flow) -> [String; 11] {
         (Some(name), port) => format!("{name}:{port}"),
         (None, port) => SocketAddr::new(address, port).to_string(),
     };
-    let party = |party: &FlowParty, port| socket(party.name.as_ref(), party.address, port);
+    // The names in a denial include the namespace, and also cover nodes.
+    let denial = flow.denial.as_ref();
+    let source = denial.and_then(|it| it.source.as_ref());
+    let destination = denial.and_then(|it| it.destination.as_ref());
     let sum = |count: fn(&FlowParty) -> u64| count(client).saturating_add(count(server));
     let has_retransmits = client.retransmits.or(server.retransmits).is_some();
-    let verdict = match &flow.drop {
+    let enforced = denial.filter(|it| it.mode == PolicyMode::Enforce);
+    let mut verdict = match &flow.drop {
         Some(drop) => format!(
             "{}: {} on {}, {}",
             flow.verdict.name(),
             sum(|it| it.dropped),
-            drop.node,
-            drop.text
+            enforced.map_or(&drop.node, |it| &it.node),
+            enforced.map_or(&drop.text, |it| &it.text)
         ),
         None if flow.closed => format!("{}, closed", flow.verdict.name()),
         None => flow.verdict.name().to_owned(),
     };
+    if let Some(audited) = denial.filter(|it| it.mode == PolicyMode::Audit) {
+        verdict += &format!(", {}", audited.text);
+    }
     [
-        party(
-            client,
+        socket(
+            source.or(client.name.as_ref()),
+            client.address,
             service.map_or(client.port, |service| service.client_port),
         ),
-        party(server, server.port),
+        socket(
+            destination.or(server.name.as_ref()),
+            server.address,
+            server.port,
+        ),
         table::or_dash(service.map(|it| socket(it.name.as_ref(), it.address, it.port))),
         flow.protocol.clone(),
         flow.network.clone(),
@@ -271,7 +314,65 @@ fn flow_row(flow: &Flow) -> [String; 11] {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
+
+    fn denied_flow(mode: &str, text: &str) -> Flow {
+        let dropped = u64::from(mode == "enforce");
+        let party = |address: &str, port: u16| {
+            json!({
+                "address": address, "port": port, "packets": 0, "bytes": 0, "dropped": dropped,
+                "bytes_per_second": 0, "dropped_per_second": 0,
+            })
+        };
+        let drop =
+            json!({"reason": "PolicyIngress", "text": "denied by an ingress policy", "node": "n2"});
+        let (verdict, drop) = match dropped {
+            0 => ("forwarded", None),
+            _ => ("dropped", Some(drop)),
+        };
+        let flow = json!({
+            "network": "blue", "protocol": "tcp", "client": party("10.0.0.2", 4000), "server": party("10.0.0.3", 5432),
+            "guessed": false, "encryption": "plain", "closed": false, "verdict": verdict, "drop": drop,
+            "denial": {
+                "mode": mode, "direction": "ingress", "source": "shop/web", "destination": "shop/db",
+                "policies": ["shop/db"], "text": text, "node": "n2",
+            },
+        });
+        serde_json::from_value(flow).unwrap()
+    }
+
+    #[test]
+    fn denied_flow_shows_both_ends_and_the_policy() {
+        let row = flow_row(&denied_flow("enforce", "denied by shop/db"));
+        assert_eq!(row[..2], ["shop/web:4000", "shop/db:5432"]);
+        assert_eq!(row[10], "dropped: 2 on n2, denied by shop/db");
+        let row = flow_row(&denied_flow("audit", "would be denied by shop/db"));
+        assert_eq!(row[10], "forwarded, would be denied by shop/db");
+    }
+
+    #[test]
+    fn denial_filters_select_flows_by_mode_and_policy() {
+        let parse = |key: &str, value: &str| {
+            DenialFilters::new(&Filters::new(vec![(key.to_owned(), value.to_owned())]))
+        };
+        let audited = denied_flow("audit", "would be denied");
+        let mut allowed = audited.clone();
+        allowed.denial = None;
+        for (key, value, expected) in [
+            ("denial", "audit", [true, false]),
+            ("denial", "enforce", [false, false]),
+            ("policy", "db", [true, false]),
+            ("policy", "other/db", [false, false]),
+            ("port", "5432", [true, true]),
+        ] {
+            let filters = parse(key, value).unwrap();
+            let matches = [&audited, &allowed].map(|flow| filters.matches(flow));
+            assert_eq!(matches, expected, "{key}={value}");
+        }
+        assert!(parse("denial", "yes").is_err());
+    }
 
     #[test]
     fn flow_filter_aliases_are_resolved_before_the_request_is_sent() {

@@ -3,6 +3,7 @@
 
 use std::net::IpAddr;
 
+use overlay_core::policy::{PolicyDirection, PolicyMode};
 use serde::{Deserialize, Serialize};
 
 use super::status::Problem;
@@ -32,7 +33,8 @@ pub struct FlowFilters {
     pub encryption: Vec<FlowEncryption>,
 }
 
-/// The flows of all hosts. Flows with drops come first, then the rest by descending byte rate.
+/// The flows of all hosts. Flows with drops or denials come first, then the rest by descending byte
+/// rate.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Flows {
     pub flows: Vec<Flow>,
@@ -84,6 +86,9 @@ pub struct Flow {
     /// Reason and location of the flow's most recent packet drop.
     #[serde(default)]
     pub drop: Option<FlowDrop>,
+    /// The network policies that deny the flow, or would deny it in audit mode.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub denial: Option<FlowDenial>,
     /// Whether either end has started to close the TCP connection.
     pub closed: bool,
 }
@@ -133,6 +138,30 @@ pub struct FlowDrop {
     /// Human-readable explanation of `reason`.
     pub text: String,
     /// Name of the node that dropped the packet.
+    pub node: String,
+}
+
+/// The result of the network policies that do not allow a flow.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FlowDenial {
+    /// In audit mode, the flow's packets are forwarded.
+    pub mode: PolicyMode,
+    /// `egress` for the client's policies, or `ingress` for the server's.
+    pub direction: PolicyDirection,
+    /// The name of the client's endpoint, node or service, if known. The name of a pod has the form
+    /// `NAMESPACE/NAME`.
+    #[serde(default)]
+    pub source: Option<String>,
+    /// The name of the server, in the same form as `source`.
+    #[serde(default)]
+    pub destination: Option<String>,
+    /// Up to 16 of the policies that isolate the endpoint, each as `NAMESPACE/NAME`. Empty if the
+    /// endpoint's labels are not known yet.
+    #[serde(default)]
+    pub policies: Vec<String>,
+    /// Human-readable result and cause.
+    pub text: String,
+    /// Name of the node that applied the policies.
     pub node: String,
 }
 

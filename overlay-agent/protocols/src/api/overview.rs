@@ -147,6 +147,9 @@ pub struct Traffic {
     pub drops: Vec<Drop>,
     /// The flows in which packets were dropped.
     pub dropped: Vec<Flow>,
+    /// The flows without drops that network policies in audit mode would deny.
+    #[serde(default)]
+    pub audited: Vec<Flow>,
     /// Packets per second that the BPF programs could not count because the flow table was full.
     pub missed_per_second: u64,
 }

@@ -136,6 +136,7 @@ impl FlowResolver<'_> {
                 text: reason.text().into(),
                 node: here.clone(),
             }),
+            denial: None,
             closed: counted.ends.iter().any(|end| end.has(FlowEnd::CLOSED)),
             client,
             server,

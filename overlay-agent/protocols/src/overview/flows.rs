@@ -8,9 +8,10 @@ use std::{
     net::IpAddr,
 };
 
+use overlay_core::policy::{PolicyDirection, PolicyMode};
 use overlay_ebpf::abi::Connection;
 
-use crate::api::flow::{Flow, FlowFilters, FlowParty, Verdict};
+use crate::api::flow::{Flow, FlowDenial, FlowFilters, FlowParty, Verdict};
 
 impl FlowFilters {
     /// Maximum total number of filter values. It bounds the cost, because each value is compared
@@ -53,7 +54,7 @@ impl FlowFilters {
         let texts = [&self.name, &self.destination, &self.service, &self.protocol];
         let may_name_service = !self.port.is_empty() || texts.iter().any(|it| !it.is_empty());
         chosen.extend(others.into_iter().filter(|flow| {
-            let has_drops = flow.verdict != Verdict::Forwarded;
+            let has_drops = flow.verdict != Verdict::Forwarded || flow.denial.is_some();
             if self.matches_ignoring_verdict(flow) {
                 return has_drops || may_name_service && flow.service.is_some();
             }
@@ -129,12 +130,15 @@ pub(super) const fn flow_verdict(client: &FlowParty, server: &FlowParty) -> Verd
     }
 }
 
-/// Returns a key that sorts flows with drops first, then by descending byte rate, then by
+/// Returns a key that sorts flows with drops first, then audited flows, and then the others. Drops
+/// that a policy intends follow all other drops. Ties are sorted by descending byte rate, then by
 /// descending total bytes.
 pub fn sort_key(flow: &Flow) -> impl Ord + use<> {
     let bytes = flow.client.bytes.saturating_add(flow.server.bytes);
     let has_drops = flow.verdict != Verdict::Forwarded;
-    Reverse((has_drops, flow.bytes_per_second(), bytes))
+    let is_denied = flow.denial.is_some();
+    let rank = (has_drops, has_drops != is_denied);
+    Reverse((rank, flow.bytes_per_second(), bytes))
 }
 
 /// Identifies a connection regardless of which host reported it: the network, the protocol, and
@@ -148,14 +152,17 @@ pub fn flow_id(flow: &Flow) -> FlowId {
 }
 
 /// Validates a flow that `host` reported. The flow is accepted only if one of its ends is on that
-/// host, or if that host dropped it. Any drop is attributed to `host`, so a host cannot blame
-/// another.
+/// host, or if that host dropped it. Any drop or denial is attributed to `host`, so a host cannot
+/// blame another.
 pub fn validate_reported_flow(host: &str, mut flow: Flow) -> Option<Flow> {
     let is_end = [&flow.client, &flow.server]
         .iter()
         .any(|end| end.node.as_deref() == Some(host));
     if let Some(drop) = &mut flow.drop {
         host.clone_into(&mut drop.node);
+    }
+    if let Some(denial) = &mut flow.denial {
+        host.clone_into(&mut denial.node);
     }
     (is_end || flow.verdict == Verdict::Dropped && flow.drop.is_some()).then_some(flow)
 }
@@ -187,6 +194,8 @@ fn merge_into(known: &mut Flow, mut reported: Flow, host: &str) {
             &mut reported
         };
         mem::swap(&mut swapped.client, &mut swapped.server);
+        // The denial was derived from the wrong roles.
+        swapped.denial = None;
     }
     for (known, mut received) in [
         (&mut known.client, reported.client),
@@ -205,6 +214,14 @@ fn merge_into(known: &mut Flow, mut reported: Flow, host: &str) {
     }
     known.service = known.service.take().or(reported.service);
     known.drop = known.drop.take().or(reported.drop);
+    // Prefer the denial that stops the packets, and then the one that they meet first.
+    let denials = known.denial.take().into_iter().chain(reported.denial);
+    known.denial = denials.min_by_key(|it: &FlowDenial| {
+        (
+            it.mode == PolicyMode::Audit,
+            it.direction == PolicyDirection::Ingress,
+        )
+    });
     known.closed |= reported.closed;
     known.guessed &= reported.guessed;
     known.verdict = flow_verdict(&known.client, &known.server);
@@ -284,6 +301,48 @@ mod tests {
                 chosen.into_iter().map(|flow| (host.as_str(), flow))
             });
         assert!(filters.matches(&merge(reported)[0]));
+    }
+
+    fn with_denial(flow: &Flow, mode: PolicyMode, direction: PolicyDirection) -> Flow {
+        let denial = FlowDenial {
+            mode,
+            direction,
+            source: None,
+            destination: None,
+            policies: vec!["default/db".into()],
+            text: "denied".into(),
+            node: "a-third".into(),
+        };
+        Flow {
+            denial: Some(denial),
+            ..flow.clone()
+        }
+    }
+
+    #[test]
+    fn merged_flow_has_the_enforced_denial_of_the_host_that_reported_it() {
+        let [flow, _] = both_ends();
+        let hosts = [&flow.client, &flow.server].map(|end| end.node.clone().unwrap());
+        let hosts = hosts.each_ref().map(String::as_str);
+        let audited = with_denial(&flow, PolicyMode::Audit, PolicyDirection::Egress);
+        let enforced = with_denial(&flow, PolicyMode::Enforce, PolicyDirection::Ingress);
+        let enforced = validate_reported_flow(hosts[1], enforced).unwrap();
+        for at_client in [flow, audited] {
+            let denial = merged([at_client, enforced.clone()], hosts).denial.unwrap();
+            assert_eq!(denial.mode, PolicyMode::Enforce);
+            assert_eq!(denial.node, hosts[1]);
+        }
+    }
+
+    #[test]
+    fn faults_are_sorted_before_denials_and_audited_flows() {
+        let [forwarded, _] = both_ends();
+        let mut fault = forwarded.clone();
+        fault.verdict = Verdict::Dropped;
+        let denied = with_denial(&fault, PolicyMode::Enforce, PolicyDirection::Ingress);
+        let audited = with_denial(&forwarded, PolicyMode::Audit, PolicyDirection::Ingress);
+        let keys = [&fault, &denied, &audited, &forwarded].map(sort_key);
+        assert!(keys.is_sorted_by(|one, other| one < other));
     }
 
     #[test]

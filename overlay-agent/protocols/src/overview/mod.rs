@@ -5,6 +5,7 @@
 //! fields.
 
 pub mod flow_counters;
+pub mod flow_denials;
 pub mod flows;
 pub mod load;
 #[cfg(test)]

@@ -176,6 +176,9 @@ fn build_traffic(
     let has_drops = |flow: &&Flow| flow.verdict != Verdict::Forwarded;
     let dropped = sampled.flows.iter().take_while(has_drops);
     let dropped = dropped.filter(|flow| visibility.shows_network(&flow.network));
+    let audited = sampled.flows.iter().skip_while(has_drops);
+    let audited = audited.take_while(|flow| flow.denial.is_some());
+    let audited = audited.filter(|flow| visibility.shows_network(&flow.network));
     let links = build_links(runtime, status, sampled, limit);
     let other_links = sampled.links.len() - links.len();
     let sent = |kind| {
@@ -192,6 +195,7 @@ fn build_traffic(
         other_links,
         other_containers: containers.count(),
         dropped: dropped.take(limit.min(MAX_REPORT_ITEMS)).cloned().collect(),
+        audited: audited.take(limit.min(MAX_REPORT_ITEMS)).cloned().collect(),
         missed_per_second: sampled.missed_per_second,
     }
 }
@@ -324,6 +328,21 @@ mod tests {
             NodeEventKind::Underlay { text: text() },
         ];
         assert_eq!(seen_by_worker(&view, events), [1, 4]);
+    }
+
+    #[test]
+    fn worker_sees_denials_only_in_networks_that_are_not_hidden() {
+        let denied = || NodeEventKind::Denied {
+            denial: Box::new(overlay_core::denial::testing::denial()),
+            count: 1,
+        };
+        for (constrained, expected) in [(BLUE, 0), (GREEN, 1)] {
+            let mut view = testing::view();
+            let network = view.networks.get_mut(&vni(constrained)).unwrap();
+            network.rules.push("node.zone==a".parse().unwrap());
+            view.leases.remove(&id(2));
+            assert_eq!(seen_by_worker(&view, [denied()]).len(), expected);
+        }
     }
 
     #[test]

@@ -14,7 +14,7 @@ use overlay_core::probe::{PathId, PathKind};
 use overlay_ebpf::abi::Vni;
 use overlay_protocols::overview::{
     flow_counters::{AddressOwner, AddressOwners, FlowSnapshot},
-    flows, per_second, traffic,
+    flow_denials, flows, per_second, traffic,
 };
 use tokio::{
     sync::{Notify, watch},
@@ -364,8 +364,12 @@ fn build_traffic_sample(
     mut flows: Vec<Flow>,
     missed_per_second: u64,
 ) -> TrafficSample {
+    let (view, denials) = (runtime.view(), &runtime.denials);
+    if denials.has_policies() {
+        let resolver = denials.resolver(flow_denials::addresses(&flows, &view));
+        flow_denials::add_denials(&mut flows, &resolver, &denials.recent());
+    }
     flows.sort_by_cached_key(flows::sort_key);
-    let view = runtime.view();
     let own = view.own_name();
     let rates = traffic::sum_by_peer(&flows, &own);
     let mut links = Vec::new();
