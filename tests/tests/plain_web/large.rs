@@ -42,7 +42,10 @@ fn web_ui_cluster_map_is_readable_from_2_to_1000_hosts_on_any_screen() -> Result
             browser.save_screenshot(&format!("{hosts}-{name}"))?;
         }
         match hosts {
-            2 => check_names_are_escaped(&browser)?,
+            2 => {
+                check_denials_are_shown(&browser)?;
+                check_names_are_escaped(&browser)?;
+            }
             3 => check_states_have_distinct_styles(&browser, &["encrypted", "plain"])?,
             30 => check_states_have_distinct_styles(&browser, &["encrypted", "plain", "blocked"])?,
             1000 => check_navigation_with_a_thousand_hosts(&browser)?,
@@ -57,6 +60,26 @@ fn web_ui_cluster_map_is_readable_from_2_to_1000_hosts_on_any_screen() -> Result
 fn is_dark(browser: &Browser) -> Result<bool> {
     let red = "+getComputedStyle(document.documentElement).backgroundColor.match(/\\d+/)[0]";
     Ok(browser.evaluate(red, &[])?.as_u64() < Some(128))
+}
+
+fn check_denials_are_shown(browser: &Browser) -> Result<()> {
+    let source = mock_agent::MALICIOUS_NAME.replace('\u{202e}', "\\u202e");
+    let (denied, audited) = (mock_agent::DENIED, mock_agent::AUDITED);
+    let event = format!("{source} to shop/db (tcp 5432) {denied}");
+    browser.wait_for_text("#details", &[&event], UI_TIMEOUT)?;
+    browser.click("a[href='#drops']")?;
+    let flow = format!("{source} → shop/db, tcp 5432");
+    browser.wait_for_text("tbody", &[&flow, denied, audited], UI_TIMEOUT)?;
+    browser.click("tbody tr button")?;
+    browser.wait_for_text("#details", &[&flow, audited, &event], UI_TIMEOUT)?;
+    ensure!(
+        browser.texts("b")?.is_empty(),
+        "a name was rendered as HTML"
+    );
+    browser.press(ESCAPE)?;
+    browser.click("a[href='#map']")?;
+    browser.wait_for_text("#map", &[], UI_TIMEOUT)?;
+    Ok(())
 }
 
 fn check_names_are_escaped(browser: &Browser) -> Result<()> {

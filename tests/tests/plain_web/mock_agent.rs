@@ -25,6 +25,9 @@ const ZONES: [&str; 8] = [
 /// A container name with HTML markup and a bidirectional override, as Docker or a malicious member
 /// could supply. A container on the second host uses it.
 pub const MALICIOUS_NAME: &str = "<b onclick=alert(1)>\u{202e}gpj";
+/// The verdicts of two flows on the second host of the two-host cluster.
+pub const DENIED: &str = "denied by ingress policy shop/db";
+pub const AUDITED: &str = "would be denied by ingress policy shop/cache";
 
 /// Traffic between two containers: each container as (host, index on that host), and the bytes per
 /// second that each sends.
@@ -68,6 +71,33 @@ fn problem(severity: &str, message: &str, remedy: &str) -> Value {
 
 fn rates(sent: u64, received: u64) -> Value {
     json!({"sent_bytes": sent, "received_bytes": received, "retransmits": sent / 40_000_000, "dropped": 0})
+}
+
+/// Adds a denied flow, an audited flow and a denial event to a host's report.
+fn add_denials(report: &mut Value) {
+    let flow = |mode: &str, text: &str, port: u16| {
+        let party = |address: &str, port: u16| {
+            json!({
+                "node": "node-2", "address": address, "port": port, "packets": 0, "bytes": 0,
+                "dropped": u64::from(mode == "enforce"), "bytes_per_second": 0, "dropped_per_second": 0,
+            })
+        };
+        json!({
+            "network": "shop", "protocol": "tcp", "client": party("10.0.0.18", 40_000), "server": party("10.0.0.19", port),
+            "guessed": false, "encryption": "local", "verdict": "forwarded", "closed": false,
+            "denial": {"mode": mode, "direction": "ingress", "source": MALICIOUS_NAME, "destination": "shop/db", "text": text, "node": "node-2"},
+        })
+    };
+    let mut denied = flow("enforce", DENIED, 5432);
+    denied["verdict"] = json!("dropped");
+    denied["drop"] =
+        json!({"reason": "PolicyIngress", "text": "denied by an ingress policy", "node": "node-2"});
+    report["traffic"]["dropped"] = json!([denied]);
+    report["traffic"]["audited"] = json!([flow("audit", AUDITED, 6379)]);
+    report["events"] = json!([{
+        "sequence": 4, "time": TIME, "kind": "drop", "action": "deny", "name": "PolicyIngress",
+        "attributes": {"text": format!("{MALICIOUS_NAME} to shop/db (tcp 5432) {DENIED}")},
+    }]);
 }
 
 impl MockCluster {
@@ -177,7 +207,7 @@ impl MockCluster {
         let (traffic, [sent, received]) = self.traffic(host);
         let is_full = self.hosts > 3 && host == 0;
         let event = |sequence, time, kind, action, name| json!({"sequence": sequence, "time": time, "kind": kind, "action": action, "name": name});
-        let report = json!({
+        let mut report = json!({
             "state": "member", "epoch": 42, "endpoints": container_count(host), "plain_networks": 0, "peers": 2, "open": 2, "problems": [],
             "events": [
                 event(3, "2026-03-02T06:11:39Z", "keys", "retire", "41"),
@@ -195,6 +225,9 @@ impl MockCluster {
                 },
             },
         });
+        if (self.hosts, host) == (2, 1) {
+            add_denials(&mut report);
+        }
         let address = format!("198.18.{}.{}", host / 250, host % 250 + 1);
         let lost = problem(
             "error",

@@ -56,6 +56,7 @@ export type Traffic = {
   other_containers: number;
   drops: Drop[];
   dropped: Flow[];
+  audited?: Flow[];
   missed_per_second: number;
 };
 
@@ -106,7 +107,10 @@ export type Flow = {
   server: Party;
   service: { name: string | null } | null;
   drop: { reason: string; text: string; node: string } | null;
+  denial?: Denial;
 };
+
+export type Denial = { mode: string; source: string | null; destination: string | null; text: string };
 
 export type Inventory = { networks: Network[]; endpoints: Endpoint[]; services: Service[] };
 export type Network = { name: string; vni: number; encrypted: boolean; subnets: { subnet: string }[]; labels: Labels };

@@ -9,7 +9,7 @@
 import { blockedPathProblems, id, sortByRate } from "./cluster.js";
 import { h } from "./dom.js";
 import * as format from "./format.js";
-import { formatLatency, formatPercent, formatRate, NONE, pluralize, stateName } from "./format.js";
+import { flaggedFlows, formatLatency, formatPercent, formatRate, NONE, pluralize, stateName } from "./format.js";
 
 /** Maximum number of items shown in each list of the details panel. */
 const MAX_LIST_ITEMS = 8;
@@ -174,7 +174,7 @@ function hostPanel({ overview }, host) {
         listItem(it.id, it.name, it.rate ? formatRate(it.rate) : "idle", it.network)
       ),
     ),
-    report?.traffic && dropSection(report.traffic.dropped, report.traffic.drops),
+    report?.traffic && dropSection(flaggedFlows(report.traffic), report.traffic.drops),
     eventSection(report?.events ?? []),
   ];
 }
@@ -227,7 +227,7 @@ function linePanel({ overview }, line) {
         listItem(it.container.id, `${it.container.name} ↔ ${it.name}`, formatRate(it.rate))
       ),
     ),
-    dropSection(ends.flatMap((end) => end.report?.traffic?.dropped ?? []).filter(isBetween), []),
+    dropSection(ends.flatMap((end) => flaggedFlows(end.report?.traffic)).filter(isBetween), []),
     eventSection(ends.flatMap((end, number) => end.report?.events.filter((event) => isRelevant(event, number)) ?? [])),
   ];
 }
@@ -252,7 +252,7 @@ function bundlePanel({ overview, omitted }, { ends, state, lines, rate: total })
       Keys: lines.some((line) => line.network === "encrypted") ? format.describeKeys(overview) : "none",
     }),
     section("Paths", sortByRate(lines).map((line) => lineItem(line))),
-    dropSection(hosts.flatMap((host) => host.report?.traffic?.dropped ?? []).filter(isBetween), []),
+    dropSection(hosts.flatMap((host) => flaggedFlows(host.report?.traffic)).filter(isBetween), []),
     eventSection([...new Map(all.map((event) => [deduplicationKey(event), event])).values()]),
   ];
 }
@@ -285,7 +285,7 @@ function containerPanel({ overview, inventory }, { name, network, host, endpoint
     line.network === kind && line.ends.some((end) => end !== host && partners.some((it) => it.node === end.name))
   );
   const isOwn = (/** @type {api.Party} */ party) => party.node === host.name && (party.name ?? party.address) === name;
-  const dropped = host.report?.traffic?.dropped.filter((it) =>
+  const dropped = flaggedFlows(host.report?.traffic).filter((it) =>
     it.network === network && [it.client, it.server].some(isOwn)
   );
   const partner = (/** @type {api.Partner} */ it) =>
@@ -315,7 +315,7 @@ function containerPanel({ overview, inventory }, { name, network, host, endpoint
     }),
     section("Talks to", partners.map(partner), traffic?.other_partners),
     section("Paths used", lines.map((line) => lineItem(line, host))),
-    dropSection(dropped ?? [], []),
+    dropSection(dropped, []),
     eventSection(host.report?.events.filter((it) => it.name === name || it.attributes.endpoint === name) ?? []),
   ];
 }
@@ -412,7 +412,12 @@ function lineItem(line, from) {
 function dropSection(flows, counted) {
   const items = [
     ...flows.map((it) =>
-      listItem(null, it.drop?.text, pluralize(it.client.dropped + it.server.dropped, "packet"), format.describeFlow(it))
+      listItem(
+        null,
+        format.describeVerdict(it),
+        it.drop ? pluralize(it.client.dropped + it.server.dropped, "packet") : "audit",
+        format.describeFlow(it),
+      )
     ),
     ...counted.map((it) =>
       listItem(
@@ -428,7 +433,7 @@ function dropSection(flows, counted) {
 
 /** @param {api.Event[]} all */
 function eventSection(all) {
-  const newest = all.toSorted((a, b) => Date.parse(b.time) - Date.parse(a.time)).slice(0, MAX_LIST_ITEMS);
+  const newest = format.newestEvents(all).slice(0, MAX_LIST_ITEMS);
   const items = newest.map((event) => eventItem(event.time, format.describeEvent(event), "neutral"));
   return section("Recent events", items.length ? items : [h("li", { class: "faint" }, "None.")]);
 }
@@ -456,5 +461,13 @@ function isAboutNode({ kind, name, subjects = [] }, node) {
  * @param {api.Event} event
  */
 function deduplicationKey({ kind, action, name, attributes }) {
-  return JSON.stringify([kind, action, name, attributes.network, attributes.endpoint, attributes.state]);
+  return JSON.stringify([
+    kind,
+    action,
+    name,
+    attributes.network,
+    attributes.endpoint,
+    attributes.state,
+    attributes.text,
+  ]);
 }

@@ -1,10 +1,11 @@
-// The activity feed: the local host's events, and the changes between two consecutive snapshots of the cluster.
+// The activity feed: the local host's events, the latest policy denials of all hosts, and the changes between two
+// consecutive snapshots of the cluster.
 
 /** @import { Cluster } from "./cluster.js" */
 
-import { describeEvent, pluralize, stateName } from "./format.js";
+import { describeEvent, isDenial, MAX_DENIALS, newestEvents, pluralize, stateName } from "./format.js";
 
-/** @typedef {{ id?: string, time: string, text: string, tone: "good" | "bad" | "neutral" }} FeedItem */
+/** @typedef {{ id?: string, time: string, text: string, tone: "good" | "bad" | "neutral", isDenial?: boolean }} FeedItem */
 
 const MAX_FEED_ITEMS = 40;
 /** If more hosts or paths than this change in the same way, the feed shows only their number. */
@@ -17,16 +18,19 @@ const MAX_LISTED_CHANGES = 3;
  * @returns {FeedItem[]}
  */
 export function updateFeed(feed, before, now) {
-  const seen = new Set([...localEvents(before).map(id), ...feed.map((item) => item.id)]);
-  const fresh = localEvents(now).filter((event) => !seen.has(id(event)));
+  const seen = new Set([...feedEvents(before).map(id), ...feed.map((item) => item.id)]);
+  const fresh = feedEvents(now).filter((event) => !seen.has(id(event)));
   /** @type {FeedItem[]} */
   const items = fresh.map((event) => ({
     id: id(event),
     time: event.time,
     text: describeEvent(event),
     tone: event.kind === "alarm" || event.action === "problem" ? "bad" : "neutral",
+    isDenial: isDenial(event),
   }));
-  return [...before ? stateChanges(before, now) : [], ...items, ...feed].slice(0, MAX_FEED_ITEMS);
+  let denials = 0;
+  const all = [...before ? stateChanges(before, now) : [], ...items, ...feed];
+  return all.filter((item) => !item.isDenial || denials++ < MAX_DENIALS).slice(0, MAX_FEED_ITEMS);
 }
 
 /** @param {{ sequence: number, time: string }} event */
@@ -35,8 +39,11 @@ function id({ sequence, time }) {
 }
 
 /** @param {Cluster | undefined} cluster */
-function localEvents(cluster) {
-  return cluster?.hosts.get(cluster.overview.node)?.report?.events ?? [];
+function feedEvents(cluster) {
+  const events = [...cluster?.hosts.values() ?? []].flatMap(({ name, report }) =>
+    report?.events.filter((event) => name === cluster?.overview.node || isDenial(event)) ?? []
+  );
+  return newestEvents(events);
 }
 
 /**

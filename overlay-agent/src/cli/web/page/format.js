@@ -3,6 +3,8 @@
 /** @import * as api from "./api.d.ts" */
 
 export const NONE = "–";
+/** Maximum number of policy denials in a list of events. */
+export const MAX_DENIALS = 3;
 
 /** Compares names in natural order, so that node-2 sorts before node-10. */
 export const compareNames = new Intl.Collator("en", { numeric: true }).compare;
@@ -93,9 +95,46 @@ export function describeDropLocation(direction) {
 }
 
 /** @param {api.Flow} flow */
-export function describeFlow({ client, server, service, protocol }) {
+export function describeFlow({ client, server, service, protocol, denial }) {
   const port = server.port && protocol !== "icmp" ? ` ${server.port}` : "";
-  return `${client.name ?? client.address} → ${server.name ?? service?.name ?? server.address}, ${protocol}${port}`;
+  const source = denial?.source ?? client.name ?? client.address;
+  const destination = denial?.destination ?? server.name ?? service?.name ?? server.address;
+  return `${source} → ${destination}, ${protocol}${port}`;
+}
+
+/**
+ * Returns the reason why a flow's packets are dropped, or would be dropped outside audit mode.
+ * @param {api.Flow} flow
+ */
+export function describeVerdict({ drop, denial }) {
+  return denial?.mode === "enforce" ? denial.text : [drop?.text, denial?.text].filter(Boolean).join("; ");
+}
+
+/**
+ * Returns a host's flows that have drops or that a policy in audit mode would deny.
+ * @param {api.Traffic | null | undefined} traffic
+ */
+export function flaggedFlows(traffic) {
+  return [...traffic?.dropped ?? [], ...traffic?.audited ?? []];
+}
+
+/**
+ * Returns the events, newest first, with only the latest policy denials. A port scan would otherwise displace all other
+ * events.
+ * @param {api.Event[]} events
+ */
+export function newestEvents(events) {
+  let denials = 0;
+  const sorted = events.toSorted((a, b) => Date.parse(b.time) - Date.parse(a.time));
+  return sorted.filter((event) => !isDenial(event) || denials++ < MAX_DENIALS);
+}
+
+/**
+ * Returns whether the event reports policy denials. Hosts send no other events of the kind `drop` to the web UI.
+ * @param {api.Event} event
+ */
+export function isDenial({ kind }) {
+  return kind === "drop";
 }
 
 /** @param {api.Event} event */
@@ -116,6 +155,9 @@ export function describeEvent({ kind, action, name, attributes }) {
     "service remove": `Service ${name} was removed`,
     "service backend": `Backend ${attributes.endpoint} of service ${name} is ${attributes.state}`,
     "alarm evicted": `This host was evicted: ${attributes.reason}`,
+    "drop deny": attributes.text,
+    "drop audit": attributes.text,
+    "drop omit": attributes.text,
     "agent solved": `Resolved: ${name}`,
   };
   return descriptions[`${kind} ${action}`] ?? (["agent", "alarm"].includes(kind) ? name : `${kind} ${action} ${name}`);

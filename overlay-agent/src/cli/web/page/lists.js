@@ -8,6 +8,8 @@ import {
   compareNames,
   describeDropLocation,
   describeFlow,
+  describeVerdict,
+  flaggedFlows,
   formatLabels,
   formatPercent,
   formatRate,
@@ -181,16 +183,16 @@ export const LISTS = {
     order: 3,
     empty: "No packets were dropped in the last hour.",
     rows: [...hosts.values()].flatMap((host) => [
-      ...(host.report?.traffic?.dropped ?? []).map((flow) => ({
+      ...flaggedFlows(host.report?.traffic).map((flow) => ({
         key: id(host.name, describeFlow(flow), String(flow.client.port)),
         select: host.id,
         cells: [
           host.name,
-          flow.drop?.text ?? "",
+          describeVerdict(flow),
           `${describeFlow(flow)} in ${flow.network}`,
           numericCell(flow.client.dropped + flow.server.dropped, number),
           "while monitoring",
-          flow.drop?.reason ?? "",
+          flow.drop?.reason ?? (flow.denial ? "audit mode" : ""),
         ],
       })),
       ...(host.report?.traffic?.drops ?? []).map(({ reason, direction, text, lately, packets }) => ({
