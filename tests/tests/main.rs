@@ -72,6 +72,7 @@ mod plain_nftables;
 mod plain_observability;
 mod plain_owned_egress;
 mod plain_package;
+mod plain_policy_denials;
 mod plain_port_ranges;
 mod plain_probes;
 mod plain_readiness;
