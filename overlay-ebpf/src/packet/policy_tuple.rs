@@ -52,6 +52,8 @@ pub struct PolicyTuple {
     pub identification: u32,
     /// Offset of the next header to parse.
     offset: u32,
+    /// Offset of the end of the IP packet. Ethernet padding may follow it.
+    end: u32,
     /// A bitwise OR of [`Self::IPV6`] and the constants that follow it.
     pub form: u32,
     /// The protocol number in the IP header or the last extension header.
@@ -60,7 +62,7 @@ pub struct PolicyTuple {
     pub flags: u8,
     /// The protocol number that all fragments of the datagram carry.
     pub fragment_protocol: u8,
-    reserved: u8,
+    reserved: [u8; 5],
 }
 
 impl PolicyTuple {
@@ -179,12 +181,13 @@ impl PolicyTuple {
 
     #[inline(always)]
     fn read_ipv4(&mut self, frame: &impl FrameBytes, sender: usize) -> bool {
-        let Some(&[first, _, id, fragment, ttl_protocol, _, s0, s1, d0, d1]) =
+        let Some(&[first, length, id, fragment, ttl_protocol, _, s0, s1, d0, d1]) =
             self.load(frame, self.offset)
         else {
             return false;
         };
         let [version_length, _] = first.to_ne_bytes();
+        self.end = self.offset + u32::from(u16::from_be(length));
         self.offset += u32::from(version_length & 15) * 4;
         self.protocol = ttl_protocol.to_ne_bytes()[1];
         self.fragment_protocol = self.protocol;
@@ -201,6 +204,7 @@ impl PolicyTuple {
             return false;
         }
         self.offset += 40;
+        self.end = self.offset + u32::from(u16::from_be(self.header[2]));
         self.form = Self::IPV6;
         self.protocol = self.header[3].to_ne_bytes()[0];
         let words: &[u64; 5] = bytemuck::cast_ref(&self.header);
@@ -252,11 +256,12 @@ impl PolicyTuple {
         }
         // The buffer still holds the fixed header if the packet has no extension header.
         let hop_limit = self.header[3].to_ne_bytes()[1];
-        let is_complete = match is_quote || !matches!(self.protocol, TCP | SCTP) {
-            true => self.load::<4>(frame, self.offset).is_some(),
-            false => self.load::<7>(frame, self.offset).is_some(),
+        let (is_loaded, length) = match is_quote || !matches!(self.protocol, TCP | SCTP) {
+            true => (self.load::<4>(frame, self.offset).is_some(), 8),
+            false => (self.load::<7>(frame, self.offset).is_some(), 14),
         };
-        if !is_complete {
+        // Reassembly replaces a fragment's padding, so a header must not extend into it.
+        if !is_loaded || self.has(Self::FIRST_FRAGMENT) && self.offset + length > self.end {
             self.protocol = UNKNOWN_PROTOCOL;
         } else if is_icmp {
             self.read_icmp(sender, hop_limit);
@@ -274,6 +279,9 @@ impl PolicyTuple {
     #[inline(always)]
     fn read_icmp(&mut self, sender: usize, hop_limit: u8) {
         let (kind, identifier) = (self.header[0].to_ne_bytes()[0], self.header[2]);
+        // A gateway would forward a message for any other destination.
+        let destination = self.ends[!sender & 1].address.bytes;
+        let is_on_link = destination[0] == 0xff || ndp::is_link_local(destination);
         let is_whole = !self.has(Self::FIRST_FRAGMENT);
         match (self.has(Self::IPV6), kind) {
             (false, 8) | (true, icmpv6_type::ECHO_REQUEST) => self.set_ports(sender, identifier, 0),
@@ -284,7 +292,7 @@ impl PolicyTuple {
             // Destination unreachable, time exceeded and parameter problem (RFC 792, RFC 4443).
             (false, 3 | 11 | 12) | (true, 1..=4) if is_whole => self.form |= Self::ERROR,
             (true, icmpv6_type::NEIGHBOUR_SOLICITATION | icmpv6_type::NEIGHBOUR_ADVERTISEMENT)
-                if self.offset == L3 + 40 && ndp::is_valid_hop_limit(hop_limit) =>
+                if self.offset == L3 + 40 && is_on_link && ndp::is_valid_hop_limit(hop_limit) =>
             {
                 self.form |= Self::NEIGHBOUR;
             }

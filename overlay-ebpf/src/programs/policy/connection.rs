@@ -23,9 +23,9 @@ use crate::programs::{
     subprog::Unit,
 };
 
-/// The remaining lifetime of a UDP flow that is no longer allowed, in ticks. During this time, a
-/// reply that is in flight cannot reopen the flow in the other direction.
-const REVOKED_TICKS: u32 = 2;
+/// How long the entry of a UDP flow that is no longer allowed outlives the client's last packet, in
+/// ticks. During this time, the server cannot reopen the flow in the other direction.
+const REVOKED_TICKS: u32 = 30;
 
 /// Checks a packet for which [`table::find`] has been called.
 #[inline(always)]
@@ -70,8 +70,8 @@ extern "C" fn continue_policy_connection(skb: *mut __sk_buff) -> Verdict {
     if entry.revision != packet.revision {
         let Some(flags) = admit(entry.flags) else {
             // The entry remains, so that the connection's replies are denied too.
-            if packet.tuple.protocol != TCP {
-                entry.expires = entry.expires.min(packet.now + REVOKED_TICKS);
+            if packet.tuple.protocol != TCP && (packet.flags ^ entry.flags) & Flags::INBOUND == 0 {
+                entry.expires = packet.now + REVOKED_TICKS;
             }
             return Verdict::deny(entry.flags);
         };

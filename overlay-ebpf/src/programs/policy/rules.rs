@@ -2,8 +2,9 @@
 
 use overlay_ebpf::{
     abi::{
-        GATEWAY_MAC, Ip, LocalPortKey, PolicyClassKey, PolicyConnection as Flags, PolicyPacket,
-        PolicyPeer, PolicyRule, PolicyRuleKey, PolicyTarget, PrefixKey,
+        EndpointKey, GATEWAY_MAC, Ip, LocalPortKey, Location, PolicyClassKey,
+        PolicyConnection as Flags, PolicyPacket, PolicyPeer, PolicyRule, PolicyRuleKey,
+        PolicyTarget, PrefixKey,
     },
     packet::policy_tuple::PolicyTuple,
 };
@@ -72,11 +73,17 @@ extern "C" fn is_next_hop_valid() -> Bool {
     }
     let [[a, b], [c, d], [e, f]] = packet.next_hop.map(u16::to_ne_bytes);
     let mac = [a, b, c, d, e, f];
-    Bool::from(
-        [a, b] == GATEWAY_MAC
-            || anti_spoof::is_own_link_local(&address.bytes, mac)
-            || maps::owner(&packet.peer_key).is_some_and(|owner| owner.mac == mac),
-    )
+    Bool::from(if [a, b] == GATEWAY_MAC {
+        // A gateway routes by IP address, but another host may have this host's address too.
+        let peer = maps::policy_peer(&packet.peer_key.first);
+        let (vni, reserved) = (packet.peer_key.first.vni, [0; 2]);
+        peer.is_none_or(|it| it.flags & PolicyPeer::OWN_NODE == 0)
+            || maps::endpoint(&EndpointKey { vni, mac, reserved })
+                .is_some_and(|it| it.location == Location::Local)
+    } else {
+        anti_spoof::is_own_link_local(&address.bytes, mac)
+            || maps::owner(&packet.peer_key).is_some_and(|owner| owner.mac == mac)
+    })
 }
 
 /// Whether an address is a multicast address or the IPv4 broadcast address.
