@@ -5,6 +5,7 @@
 
 use bytemuck::Zeroable as _;
 use overlay_agent::kernel::bpf::ObservedMaps;
+use overlay_core::dataplane::objects::PolicyEntries;
 use overlay_ebpf::abi::{
     ABI_VERSION, Address, AddressKey, Config, Endpoint, EndpointKey, FloodKey, FloodTarget,
     LocalPort, LocalPortKey, Location, MarkLayout, Membership, MembershipKey, Network,
@@ -136,6 +137,7 @@ pub const SPI4: u32 = PEER4 << 12 | 0x34 << 4 | 1;
 #[derive(Debug, Clone)]
 pub struct MapFixture {
     pub maps: ObservedMaps,
+    pub policies: PolicyEntries,
 }
 
 impl Default for MapFixture {
@@ -145,6 +147,7 @@ impl Default for MapFixture {
                 config: Some(config()),
                 ..ObservedMaps::default()
             },
+            policies: PolicyEntries::default(),
         };
         for (vni, flags, port_a, port_b) in [
             (PLAIN, 0, device::A, device::B),
@@ -234,6 +237,18 @@ impl MapFixture {
                 .get_mut(&NetworkKey { vni })
                 .expect("the network is in the fixture"),
         );
+    }
+
+    /// Sets the compiled network policies, and the flag of each network in which they select an
+    /// endpoint.
+    pub fn set_policies(&mut self, policies: PolicyEntries) {
+        for (key, network) in &mut self.maps.networks {
+            network.flags &= !NetworkFlags::POLICIES;
+            if policies.targets.keys().any(|target| target.vni == key.vni) {
+                network.flags |= NetworkFlags::POLICIES;
+            }
+        }
+        self.policies = policies;
     }
 
     pub fn update_peer(&mut self, peer: u32, change: impl FnOnce(&mut Peer)) {

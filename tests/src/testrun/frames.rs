@@ -25,6 +25,7 @@ pub const UDP: u8 = 17;
 pub const IPV6_FRAGMENT: u8 = 44;
 pub const ESP: u8 = 50;
 pub const ICMPV6: u8 = 58;
+pub const SCTP: u8 = 132;
 
 pub const BROADCAST: Mac = [0xff; 6];
 

@@ -16,8 +16,8 @@ use aya::{
     programs::Program,
 };
 use bytemuck::{CheckedBitPattern, Pod, Zeroable};
-use overlay_agent::kernel::bpf::{Bpf, CountedFlows, supports_decap_l3};
-use overlay_core::dataplane::{desired::MapSizes, dropped};
+use overlay_agent::kernel::bpf::{Bpf, BpfError, CountedFlows, Maps, supports_decap_l3};
+use overlay_core::dataplane::{desired::MapSizes, dropped, objects::PolicyEntries};
 use overlay_ebpf::abi::{
     ABI_VERSION, Config, Direction, DropEvent, DropReason, DroppedPacket, PacketCount, PeerKey,
     PeerStats, SNAP_LEN, Watch, map, program,
@@ -26,6 +26,7 @@ use overlay_ebpf::abi::{
 use super::{
     capture::Capture,
     fixture::{MapFixture, device},
+    policy_tables::PolicyTables,
     row::{PeerTraffic, Row},
     shim::{self, Shim, SkBuff},
     sys,
@@ -50,7 +51,7 @@ const MAP_SIZES: MapSizes = MapSizes {
     external_connections: 64,
     policy_peers: 32_768,
     policy_classes: 32_768,
-    policy_connections: 4096,
+    policy_connections: 256,
     events: 1 << 16,
     explicit_defaults: [false; 5],
 };
@@ -86,6 +87,9 @@ pub struct Harness {
     /// that network.
     last_drop_vni: Option<u32>,
     watched: bool,
+    pub policy_tables: PolicyTables,
+    /// The network policies that the maps currently hold.
+    policies: PolicyEntries,
     shim: Shim,
     decap_l3: bool,
 }
@@ -117,6 +121,16 @@ pub struct TimedRun {
     pub verdict: u32,
     /// The run time of the BPF program alone, as measured by the kernel.
     pub nanoseconds: u32,
+}
+
+/// The result of [`Harness::send`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Outcome {
+    pub verdict: u32,
+    /// The packet after the run.
+    pub packet: Vec<u8>,
+    /// The reasons of the drop events that the run emitted.
+    pub drops: Vec<DropReason>,
 }
 
 /// The 17 ms for which the BPF programs cache a route, plus one tick of the coarse clock that they
@@ -183,6 +197,8 @@ impl Harness {
             watch: Array::try_from(open(map::WATCH)?)?,
             last_drop_vni: None,
             watched: false,
+            policy_tables: PolicyTables::open(open)?,
+            policies: PolicyEntries::default(),
             bpf,
             shim: Shim::load()?,
             decap_l3: supports_decap_l3()?,
@@ -506,6 +522,31 @@ impl Harness {
                 nanoseconds,
             });
         }
+        let outcome = self.run_without_shim(row)?;
+        Ok(TimedRun {
+            verdict: outcome.verdict,
+            nanoseconds: outcome.nanoseconds,
+        })
+    }
+
+    /// Runs the test case's packet once with the current maps, and returns the result instead of
+    /// comparing it. Ignores the case's origin tag and VLAN tag.
+    pub fn send(&mut self, row: &Row) -> Result<Outcome, Box<dyn std::error::Error>> {
+        self.drain_events()?;
+        let (verdict, packet) = match row.program {
+            program::UNDERLAY_RX_XDP => self.run(row).map(|it| (it.verdict, it.data))?,
+            _ => self.run_without_shim(row).map(|it| (it.verdict, it.data))?,
+        };
+        // A later test case must not find this run's samples.
+        drain_ring::<DroppedPacket>(&mut self.samples)?;
+        Ok(Outcome {
+            verdict,
+            packet,
+            drops: self.drain_events()?.iter().map(|it| it.reason).collect(),
+        })
+    }
+
+    fn run_without_shim(&mut self, row: &Row) -> io::Result<sys::Outcome<SkBuff>> {
         let program = self.bpf.program_mut(row.program);
         let program =
             program.ok_or_else(|| io::Error::other(format!("no program `{}`", row.program)))?;
@@ -514,11 +555,15 @@ impl Harness {
             mark: row.mark,
             ..SkBuff::zeroed()
         };
-        let outcome = sys::test_run(program_fd(program)?, &row.packet, &context)?;
-        Ok(TimedRun {
-            verdict: outcome.verdict,
-            nanoseconds: outcome.nanoseconds,
-        })
+        sys::test_run(program_fd(program)?, &row.packet, &context)
+    }
+
+    /// Changes maps that a [`MapFixture`] does not describe.
+    pub fn change_maps(
+        &mut self,
+        change: impl FnOnce(&mut Maps) -> Result<(), BpfError>,
+    ) -> Result<(), BpfError> {
+        self.bpf.change_maps(change)
     }
 
     fn drain_events(&mut self) -> Result<Vec<DropEvent>, String> {
@@ -536,8 +581,18 @@ impl Harness {
     pub fn fill(&mut self, fixture: &MapFixture) -> Result<(), Box<dyn std::error::Error>> {
         let expected = &fixture.maps;
         let actual = self.bpf.observe_maps()?;
-        let Self { bpf, config, .. } = self;
+        let Self {
+            bpf,
+            config,
+            policies,
+            ..
+        } = self;
         bpf.change_maps(|maps| {
+            if *policies != fixture.policies {
+                let policy_maps = maps.policy.as_mut().ok_or("no maps for network policies")?;
+                policy_maps.write_all(&fixture.policies)?;
+                policies.clone_from(&fixture.policies);
+            }
             let bytes = expected.config.map_or([0; CONFIG_SIZE], bytemuck::cast);
             config.set(0, bytes, 0)?;
             macro_rules! make_equal {

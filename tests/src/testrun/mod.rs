@@ -8,12 +8,14 @@
 //! - [`mod@row`] describes one test case.
 //! - [`harness`] runs a test case and compares the results.
 //! - [`capture`] records the frames that a program clones to other devices.
+//! - [`policy_tables`] reads and resets the connections and denials of network policies.
 //! - [`sandbox`] provides the network namespace with the devices, routes and neighbours.
 
 pub mod capture;
 pub mod fixture;
 pub mod frames;
 pub mod harness;
+pub mod policy_tables;
 pub mod row;
 pub mod sandbox;
 mod shim;

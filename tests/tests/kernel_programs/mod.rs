@@ -18,6 +18,7 @@ mod flow_cache;
 mod internal;
 mod malformed;
 mod nd;
+mod policy;
 mod receive;
 mod too_big;
 mod unconfigured;
@@ -66,6 +67,8 @@ tables! {
     plain_frames_are_decapsulated: decapsulate;
     /// Tests `decrypted_rx`, the program on the xfrm interface.
     only_ipsec_delivers_on_the_xfrm_interface: decrypted;
+    /// Tests how the BPF programs drop, report and replicate the frames of isolated endpoints.
+    policy_denials_are_reported_on_every_path: policy;
     /// Tests the BPF programs while the `config` map has no valid entry.
     unconfigured_node_passes_only_host_traffic: unconfigured;
 }

@@ -1,0 +1,57 @@
+//! Raw access to the maps in which the BPF programs keep their state for network policies.
+
+use std::{collections::BTreeMap, error::Error};
+
+use aya::maps::{Array, HashMap, Map, MapData, MapError};
+use overlay_ebpf::abi::{PolicyBucket, PolicyDenialKey, PolicyState, map};
+
+const BUCKET_SIZE: usize = size_of::<PolicyBucket>();
+
+pub struct PolicyTables {
+    state: Array<MapData, [u8; size_of::<PolicyState>()]>,
+    connections: Array<MapData, [u8; BUCKET_SIZE]>,
+    denials: HashMap<MapData, [u8; size_of::<PolicyDenialKey>()], u64>,
+}
+
+impl PolicyTables {
+    pub(super) fn open(
+        open: impl Fn(&'static str) -> Result<Map, Box<dyn Error>>,
+    ) -> Result<Self, Box<dyn Error>> {
+        Ok(Self {
+            state: Array::try_from(open(map::POLICY_STATE)?)?,
+            connections: Array::try_from(open(map::POLICY_CONNS)?)?,
+            denials: HashMap::try_from(open(map::POLICY_DENIALS)?)?,
+        })
+    }
+
+    /// Returns the number of connections that `policy_conns` can hold.
+    pub fn capacity(&self) -> usize {
+        self.connections.len() as usize * PolicyBucket::WAYS
+    }
+
+    pub fn clear_connections(&mut self) -> Result<(), MapError> {
+        for bucket in 0..self.connections.len() {
+            self.connections.set(bucket, [0_u8; BUCKET_SIZE], 0)?;
+        }
+        Ok(())
+    }
+
+    /// Sets the revision, and returns the previous one.
+    pub fn replace_revision(&mut self, revision: u64) -> Result<u64, MapError> {
+        let old: PolicyState = bytemuck::pod_read_unaligned(&self.state.get(&0, 0)?);
+        let new: [u8; size_of::<PolicyState>()] = bytemuck::cast(PolicyState { revision, ..old });
+        self.state.set(0, new, 0)?;
+        Ok(old.revision)
+    }
+
+    /// Removes and returns the entries of `policy_denials`.
+    pub fn take_denials(&mut self) -> Result<BTreeMap<PolicyDenialKey, u64>, MapError> {
+        let entries = self.denials.iter().collect::<Result<Vec<_>, _>>()?;
+        let mut denials = BTreeMap::new();
+        for (key, count) in entries {
+            self.denials.remove(&key)?;
+            denials.insert(bytemuck::pod_read_unaligned(&key), count);
+        }
+        Ok(denials)
+    }
+}
