@@ -1,6 +1,8 @@
 //! Tests attaching containers to overlay networks with Docker's own commands, using the oldest and
 //! the newest supported Docker release.
 
+mod policies;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
@@ -566,7 +568,8 @@ fn compose_project_joins_a_dual_stack_network() -> Result<()> {
     cluster.agent_mut(1)?.start()?;
     wait_for_ping(&hosts, 1, "web", "late")?;
     hosts.docker(2, &[&compose[..], &["down"]].concat())?;
-    hosts.docker(2, &["network", "inspect", "blue"]).map(drop)
+    hosts.docker(2, &["network", "inspect", "blue"])?;
+    policies::check_container_labels(&cluster, &hosts).context("network policies")
 }
 
 /// Waits until each host gets an HTTP response from port 8000 of both hosts.

@@ -30,6 +30,8 @@ use overlay_tests::{
 };
 use serde::{Deserialize, Serialize};
 
+use crate::plain_policies::fixture::{apply, manifest};
+
 const CURRENT_VERSION: &str = env!("CARGO_PKG_VERSION");
 
 fn previous_binary() -> Result<PathBuf> {
@@ -77,6 +79,22 @@ fn move_leadership_from_node_2(cluster: &mut Cluster) -> Result<()> {
     cluster.agent_mut(2)?.start()
 }
 
+/// Applies a network policy through node 3. It must be rejected until node 2, the last node of the
+/// previous release, has been upgraded.
+fn check_policies_need_all_nodes(cluster: &Cluster, is_upgraded: bool) -> Result<()> {
+    let yaml = manifest("all", "\n  podSelector: {}\n  ingress: [{}]");
+    let applied = apply(cluster, 3, &yaml, &[]);
+    if is_upgraded {
+        applied?;
+        return cluster.overlay(3, &["policy", "inspect", "all"]).map(drop);
+    }
+    let error = applied.err().context("a policy was accepted")?;
+    ensure!(format!("{error:#}").contains("node-2"), "{error:#}");
+    cluster
+        .expect_failure(3, &["policy", "inspect", "all"])
+        .map(drop)
+}
+
 #[test]
 fn rolling_upgrade_under_traffic_loses_no_packets() -> Result<()> {
     let old = previous_binary()?;
@@ -122,6 +140,7 @@ fn rolling_upgrade_under_traffic_loses_no_packets() -> Result<()> {
         epoch += 1;
         wait_for_stable_epoch(&cluster, epoch, &releases)?;
         cluster.create_connected_network(&format!("net-{node}"), &[], &["a", "b", "c"])?;
+        check_policies_need_all_nodes(&cluster, node == 2)?;
     }
     for (_echo, stream) in streams {
         let result = stream.stop()?;

@@ -67,7 +67,11 @@ pub struct KernelMatrix<'a> {
 
 /// The tests that also run on the oldest kernel, as pairs of module and test name. On that kernel,
 /// the BPF programs use different helpers to process frames.
-const OLDEST_KERNEL_TESTS: [(&str, &str); 4] = [
+const OLDEST_KERNEL_TESTS: [(&str, &str); 5] = [
+    (
+        "encrypted_policies",
+        "policies_apply_to_decrypted_frames_across_a_key_rotation",
+    ),
     // Unlike some hosts, the guest has flowtables.
     (
         "plain_nftables",
@@ -90,7 +94,11 @@ const OLDEST_KERNEL_TESTS: [(&str, &str); 4] = [
 
 /// The tests that also run on the newest kernel because it behaves differently, as pairs of module
 /// and test name.
-const NEWEST_KERNEL_TESTS: [(&str, &str); 7] = [
+const NEWEST_KERNEL_TESTS: [(&str, &str); 8] = [
+    (
+        "encrypted_policies",
+        "policies_apply_to_decrypted_frames_across_a_key_rotation",
+    ),
     (
         "encrypted_flows",
         "slow_path_is_taken_once_per_key_slot_and_sa_lane",

@@ -1,0 +1,134 @@
+//! Checks network policies that select Docker containers by their labels.
+
+use std::{fs, thread};
+
+use anyhow::{Result, ensure};
+use overlay_tests::{
+    cluster::{Cluster, SETTLE_TIMEOUT},
+    container_hosts::DockerHosts,
+    ensure_invariant,
+    lab::eventually,
+};
+
+use super::container_ip;
+use crate::plain_policies::fixture::{apply, manifest};
+
+const PROJECT: &str = r#"
+    services:
+      db: { image: box, networks: [blue], command: [sh, -c, "echo hello > /index.html; httpd -p 80 -h /; exec httpd -f -p 5432 -h /"] }
+      web: { image: box, networks: [blue] }
+      guest: { image: box, networks: [blue] }
+    networks: { blue: { external: true } }"#;
+
+/// Admits only the Compose service `web` to port 5432 of the service `db`.
+const ONLY_WEB: &str = "
+  podSelector:
+    matchLabels: {com.docker.compose.service: db}
+  ingress:
+  - from:
+    - podSelector:
+        matchLabels: {com.docker.compose.service: web}
+    ports:
+    - port: 5432";
+
+/// The selected labels sort after all of [`filler_labels`].
+const BY_LAST_LABELS: &str = "
+  podSelector:
+    matchLabels: {com.docker.compose.service: db}
+  ingress:
+  - from:
+    - podSelector:
+        matchLabels: {zone: inside}
+        matchExpressions: [{key: zz-banned, operator: DoesNotExist}]";
+
+const NO_EGRESS: &str = "
+  podSelector:
+    matchLabels: {zz-jailed: 'yes'}
+  policyTypes: [Egress]";
+
+fn filler_labels() -> String {
+    let labels = Vec::from_iter((0..40).map(|number| format!("--label=filler-{number}=x")));
+    labels.join(" ")
+}
+
+/// One HTTP request: the node, the `docker` arguments that start it, the server's port, and whether
+/// the policies allow it.
+type Request<'a> = (u32, &'a str, u16, bool);
+
+/// Runs the requests concurrently. Returns those with an unexpected result.
+fn mismatches<'a>(
+    hosts: &DockerHosts,
+    server: &str,
+    requests: &[Request<'a>],
+) -> Result<Vec<Request<'a>>> {
+    let is_expected = |&(node, docker, port, is_allowed): &Request<'_>| -> Result<bool> {
+        let seconds = if is_allowed { 10 } else { 1 };
+        let script = format!("timeout {seconds} wget -qO- {server}:{port} || echo failed");
+        let arguments = Vec::from_iter(docker.split(' ').chain(["sh", "-c", &script]));
+        Ok(hosts.docker(node, &arguments)?.contains("hello") == is_allowed)
+    };
+    thread::scope(|scope| {
+        let threads = requests
+            .iter()
+            .map(|it| scope.spawn(move || is_expected(it)));
+        let mut wrong = Vec::new();
+        for (request, thread) in requests.iter().zip(Vec::from_iter(threads)) {
+            if !thread.join().expect("no panic")? {
+                wrong.push(*request);
+            }
+        }
+        Ok(wrong)
+    })
+}
+
+/// Needs the network `blue`, Compose on node 2, and a container `web` without labels on node 1.
+pub fn check_container_labels(cluster: &Cluster, hosts: &DockerHosts) -> Result<()> {
+    fs::write(hosts.path(2, "/run/store.yaml")?, PROJECT)?;
+    let compose = ["compose", "-f", "/run/store.yaml", "-p", "store"];
+    hosts.docker(2, &[&compose[..], &["up", "-d"]].concat())?;
+    let db = container_ip(hosts, 2, "store-db-1", "blue")?;
+    let wait_for = |requests: &[Request<'_>]| {
+        eventually(SETTLE_TIMEOUT, || {
+            let wrong = mismatches(hosts, &db, requests)?;
+            ensure!(wrong.is_empty(), "unexpected results: {wrong:?}");
+            Ok(())
+        })
+    };
+    let running = [
+        (2, "exec store-web-1", 5432, true),
+        (2, "exec store-web-1", 80, false),
+        (2, "exec store-guest-1", 5432, false),
+        // A container's name is not its Compose service.
+        (1, "exec web", 5432, false),
+    ];
+    wait_for(&running.map(|(node, docker, port, _)| (node, docker, port, true)))?;
+    let policies = [
+        manifest("db", ONLY_WEB),
+        manifest("inside", BY_LAST_LABELS),
+        manifest("jail", NO_EGRESS),
+    ];
+    apply(cluster, 1, &policies.join("---\n"), &[])?;
+    wait_for(&running)?;
+
+    // These containers connect as soon as they start. Only one label separates each denied
+    // container from the allowed one.
+    let run = |label: &str| {
+        let fillers = filler_labels();
+        format!("run --rm --network=blue {fillers} --label=zone=inside --label={label} box")
+    };
+    let [allowed, banned, jailed] = ["zz-other=yes", "zz-banned=yes", "zz-jailed=yes"].map(run);
+    let starting = [1, 2].map(|node| {
+        [
+            (node, allowed.as_str(), 5432, true),
+            (node, banned.as_str(), 5432, false),
+            (node, jailed.as_str(), 5432, false),
+        ]
+    });
+    let wrong = mismatches(hosts, &db, starting.as_flattened())?;
+    ensure_invariant!(
+        wrong.iter().all(|&(.., is_allowed)| is_allowed),
+        "a new container was not isolated: {wrong:?}"
+    );
+    ensure!(wrong.is_empty(), "a new container was denied: {wrong:?}");
+    Ok(())
+}

@@ -1,0 +1,41 @@
+//! Tests network policies with real agents, configured through `overlay policy`.
+//!
+//! Starting a cluster takes longer than most checks, so each test runs many checks in one cluster.
+
+mod commands;
+pub mod fixture;
+pub mod open_connections;
+mod paths;
+pub mod probes;
+
+use anyhow::{Context as _, Result};
+
+use self::{fixture::PolicyFixture, open_connections::OpenConnections};
+
+#[test]
+fn policies_apply_on_every_path_to_and_from_an_endpoint() -> Result<()> {
+    let mut fixture = PolicyFixture::start(&["--opt=egress"], &["--publish=8081:8080"])?;
+    paths::check_ingress(&fixture).context("ingress")?;
+    paths::check_egress(&fixture).context("egress")?;
+    paths::check_new_endpoint(&mut fixture).context("a new endpoint")
+}
+
+#[test]
+fn policy_commands_change_only_what_they_name() -> Result<()> {
+    let mut fixture = PolicyFixture::start(&[], &[])?;
+    commands::check_suggest(&fixture).context("suggest")?;
+    commands::check_apply(&fixture).context("apply")?;
+    commands::check_explain(&fixture).context("explain")?;
+    commands::check_audit_mode(&fixture).context("audit mode")?;
+    commands::check_network_scope(&mut fixture).context("--network")
+}
+
+#[test]
+fn policies_hold_without_packet_loss_through_changes_and_outages() -> Result<()> {
+    let mut fixture = PolicyFixture::start(&[], &[])?;
+    let connections = OpenConnections::isolate(&fixture).context("the first policy")?;
+    open_connections::check_changes(&fixture, &connections).context("changes")?;
+    open_connections::check_outages(&mut fixture, &connections).context("outages")?;
+    connections.finish()?;
+    open_connections::check_drift_repair(&fixture).context("drift")
+}
