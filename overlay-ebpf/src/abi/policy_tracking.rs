@@ -56,15 +56,20 @@ impl PolicyConnection {
     const CLIENT_FIN: u8 = 4;
     const SERVER_FIN: u8 = 8;
 
-    /// Timeouts in ticks. A full bucket evicts the entry that expires first, so closed connections
-    /// must have the shortest timeout.
+    /// Timeouts in ticks. Closed connections have the shortest timeout, so that they are evicted
+    /// first.
     const CLOSED_TIMEOUT: u32 = 10;
     const OPENING_TIMEOUT: u32 = 60;
     const DATAGRAM_TIMEOUT: u32 = 180;
-    const HALF_CLOSED_TIMEOUT: u32 = 3_600;
-    const ESTABLISHED_TIMEOUT: u32 = 30 * 86_400;
+    pub const HALF_CLOSED_TIMEOUT: u32 = 3_600;
+    pub const ESTABLISHED_TIMEOUT: u32 = 5 * 86_400;
     /// An established TCP connection cannot be evicted until it has been idle for this long.
     const PROTECTED_TICKS: u32 = 900;
+    /// An established TCP connection that has been idle for this long is probably dead. Linux sends
+    /// the first keepalive after two hours.
+    const STALE_TICKS: u32 = 3 * 3_600;
+    /// The [eviction rank](Self::eviction_rank) of an entry that must not be evicted.
+    pub const PROTECTED: u32 = u32::MAX;
 
     /// Records a packet, and extends the entry's lifetime.
     #[inline(always)]
@@ -98,10 +103,19 @@ impl PolicyConnection {
         }
     }
 
-    /// Whether a new connection may replace this entry.
+    /// Ranks an entry for eviction by its expiry tick. A full bucket gives up its lowest rank: expired
+    /// entries (rank 0), then closed connections, then stale ones, then the entry that expires first.
     #[inline(always)]
-    pub const fn is_evictable(&self, now: u32) -> bool {
-        self.expires < now + Self::ESTABLISHED_TIMEOUT - Self::PROTECTED_TICKS
+    pub const fn eviction_rank(expires: u32, now: u32) -> u32 {
+        let remaining = expires.saturating_sub(now);
+        let idle = Self::ESTABLISHED_TIMEOUT.saturating_sub(remaining);
+        if idle < Self::PROTECTED_TICKS {
+            Self::PROTECTED
+        } else if remaining > Self::HALF_CLOSED_TIMEOUT && idle > Self::STALE_TICKS {
+            Self::CLOSED_TIMEOUT + 1
+        } else {
+            remaining
+        }
     }
 }
 
@@ -192,4 +206,46 @@ pub struct PolicyPacket {
     pub flags: u8,
     /// Whether the remote address has the flag [`OWN_NODE`](super::PolicyPeer::OWN_NODE).
     pub is_own_node: u8,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::packet::ip_protocol::UDP;
+
+    const NOW: u32 = 1_000_000;
+
+    /// Returns the rank of a connection whose ends took turns to send packets with these flags.
+    fn rank(protocol: u8, packets: &[u8], idle: u32) -> u32 {
+        let mut entry = PolicyConnection::zeroed();
+        for (n, &flags) in packets.iter().enumerate() {
+            entry.observe(protocol, flags, n % 2 == 1, NOW - idle);
+        }
+        PolicyConnection::eviction_rank(entry.expires, NOW)
+    }
+
+    #[test]
+    fn dead_connections_are_evicted_before_live_ones() {
+        let open = [tcp::SYN, tcp::SYN | tcp::ACK, tcp::ACK];
+        let closed = [&open[..], &[tcp::FIN, tcp::FIN, tcp::ACK]].concat();
+        let ranks = [
+            rank(UDP, &[0], 61),
+            rank(TCP, &closed, 0),
+            rank(TCP, &open, 86_400),
+            rank(TCP, &open[..2], 0),
+            rank(UDP, &[0, 0], 0),
+            rank(TCP, &open, 3_600),
+            rank(TCP, &open, 600),
+        ];
+        assert!(ranks.is_sorted_by(|a, b| a < b), "{ranks:?}");
+        assert_eq!((ranks[0], ranks[6]), (0, PolicyConnection::PROTECTED));
+    }
+
+    #[test]
+    fn next_packet_undoes_a_reset() {
+        let reset = [tcp::SYN, tcp::SYN | tcp::ACK, tcp::ACK, tcp::RST];
+        assert_eq!(rank(TCP, &reset, 0), PolicyConnection::CLOSED_TIMEOUT);
+        let continued = [&reset[..], &[tcp::ACK]].concat();
+        assert_eq!(rank(TCP, &continued, 0), PolicyConnection::PROTECTED);
+    }
 }

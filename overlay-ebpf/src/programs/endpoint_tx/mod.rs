@@ -112,6 +112,10 @@ pub fn endpoint_tx(ctx: &TcContext) -> Result<i32, Drop> {
 /// Applies the sender's policies, and those of a local destination.
 #[inline(always)]
 fn check_policies(ctx: &TcContext, target: &SentFlow) -> Result<(), DropReason> {
+    // Every IPv6 host sends some multicast. It is not a denial if the network drops it anyway.
+    if target.ifindex | target.peer_index | target.network.flags & NetworkFlags::REPLICATE == 0 {
+        return Ok(());
+    }
     match target.network.flags & SENDER_SELECTED {
         0 => policy::ports::record_handshake(ctx),
         _ => policy::check_sent(ctx)?,

@@ -70,7 +70,9 @@ extern "C" fn continue_policy_connection(skb: *mut __sk_buff) -> Verdict {
     if entry.revision != packet.revision {
         let Some(flags) = admit(entry.flags) else {
             // The entry remains, so that the connection's replies are denied too.
-            if packet.tuple.protocol != TCP && (packet.flags ^ entry.flags) & Flags::INBOUND == 0 {
+            if packet.tuple.protocol == TCP {
+                entry.expires = packet.now + Flags::HALF_CLOSED_TIMEOUT;
+            } else if (packet.flags ^ entry.flags) & Flags::INBOUND == 0 {
                 entry.expires = packet.now + REVOKED_TICKS;
             }
             return Verdict::deny(entry.flags);

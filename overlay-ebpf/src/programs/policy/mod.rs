@@ -23,8 +23,8 @@ mod table;
 use aya_ebpf::{bindings::__sk_buff, programs::TcContext};
 use overlay_ebpf::{
     abi::{
-        Direction, DropReason, EndpointKey, GATEWAY_MAC, NetworkFlags, NetworkKey,
-        PolicyConnection as Flags, PolicyPacket,
+        Direction, DropReason, EndpointKey, NetworkFlags, NetworkKey, PolicyConnection as Flags,
+        PolicyPacket,
     },
     packet::{policy_tuple::PolicyTuple, tcp},
 };
@@ -53,8 +53,8 @@ pub fn check_received(ctx: &TcContext, device: u32) -> Result<(), DropReason> {
 #[inline(always)]
 pub fn check_local(ctx: &TcContext, device: u32) -> Result<(), DropReason> {
     // A forwarded packet may have the gateway's address after masquerading, but it has no socket.
-    let is_from_host =
-        frame::words(ctx, 6) == Some(&[u16::from_ne_bytes(GATEWAY_MAC)]) && ctx.is_from_socket();
+    let is_from_host = frame::words(ctx, 6).is_some_and(|&mac| rules::is_local_gateway(mac))
+        && ctx.is_from_socket();
     let flags = Flags::INBOUND | u8::from(is_from_host) * Flags::FROM_HOST;
     check_policy(ctx.skb.skb, device, flags.into()).into_result()
 }
@@ -173,6 +173,8 @@ fn slow_path(skb: *mut __sk_buff, packet: &mut PolicyPacket) -> Verdict {
         Target::NotSelected => return Verdict::Pass,
         Target::Selected => {}
     }
+    // `load_target` has changed the scratch entry through a pointer of its own.
+    core::hint::black_box(&mut *packet);
     let is_trackable =
         packet.tuple.form & (PolicyTuple::MULTICAST | PolicyTuple::UNVERIFIED_PEER) == 0;
     if is_trackable && packet.tuple.has(PolicyTuple::ERROR) {

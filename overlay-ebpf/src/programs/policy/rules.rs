@@ -73,17 +73,39 @@ extern "C" fn is_next_hop_valid() -> Bool {
     }
     let [[a, b], [c, d], [e, f]] = packet.next_hop.map(u16::to_ne_bytes);
     let mac = [a, b, c, d, e, f];
-    Bool::from(if [a, b] == GATEWAY_MAC {
-        // A gateway routes by IP address, but another host may have this host's address too.
-        let peer = maps::policy_peer(&packet.peer_key.first);
-        let (vni, reserved) = (packet.peer_key.first.vni, [0; 2]);
-        peer.is_none_or(|it| it.flags & PolicyPeer::OWN_NODE == 0)
-            || maps::endpoint(&EndpointKey { vni, mac, reserved })
-                .is_some_and(|it| it.location == Location::Local)
-    } else {
-        anti_spoof::is_own_link_local(&address.bytes, mac)
+    Bool::from(
+        is_local_gateway(packet.next_hop)
+            || anti_spoof::is_own_link_local(&address.bytes, mac)
             || maps::owner(&packet.peer_key).is_some_and(|owner| owner.mac == mac)
-    })
+            || is_remote_gateway(packet, mac),
+    )
+}
+
+/// Whether a MAC belongs to this host's gateway. No other endpoint may use that MAC.
+#[inline(always)]
+pub fn is_local_gateway(mac: [u16; 3]) -> bool {
+    maps::config().is_some_and(|config| gateway_node(mac) == Some(config.node))
+}
+
+/// Whether `mac` is another host's gateway, and may route to the remote address. That excludes this
+/// host's addresses, because the other host may have them too.
+#[inline(always)]
+fn is_remote_gateway(packet: &PolicyPacket, mac: [u8; 6]) -> bool {
+    let (vni, reserved) = (packet.peer_key.first.vni, [0; 2]);
+    let is_gateway = gateway_node(packet.next_hop).is_some_and(|node| {
+        maps::endpoint(&EndpointKey { vni, mac, reserved })
+            .is_some_and(|it| it.location == Location::Remote && it.peer == node)
+    });
+    is_gateway
+        && maps::policy_peer(&packet.peer_key.first)
+            .is_none_or(|it| it.flags & PolicyPeer::OWN_NODE == 0)
+}
+
+/// Returns the index of the node whose gateway would have this MAC.
+#[inline(always)]
+fn gateway_node([prefix, high, low]: [u16; 3]) -> Option<u32> {
+    let node = u32::from(u16::from_be(high)) << 16 | u32::from(u16::from_be(low));
+    (prefix == u16::from_ne_bytes(GATEWAY_MAC)).then_some(node)
 }
 
 /// Whether an address is a multicast address or the IPv4 broadcast address.

@@ -9,7 +9,7 @@ use overlay_ebpf::{
 };
 
 use crate::programs::{
-    atomic::{compare_and_swap, load},
+    atomic::{compare_and_swap, load, store},
     maps,
     subprog::scratch_mut,
 };
@@ -120,42 +120,61 @@ pub fn confirm(packet: &PolicyPacket, entry: &mut PolicyConnection) {
     entry.revision = packet.revision;
 }
 
-/// Global function that takes the first expired entry, or else evicts the one that expires first.
-/// Returns a [`Way`].
+/// Global function that takes an expired entry, or else evicts one. Returns a [`Way`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn claim_policy_connection(packet: *mut PolicyPacket) -> u32 {
     let Some(packet) = scratch_mut(packet) else {
         return Way::NONE.0;
     };
-    let way = oldest_policy_connection(packet.bucket, packet.now);
+    let victim = choose_victim(packet.bucket, packet.now);
+    let (rank, way) = (victim / WAYS as u64, (victim % WAYS as u64) as u32);
     let Some(entry) = entry(packet, Way(way)) else {
         return Way::NONE.0;
     };
-    let old = load(&entry.fingerprint);
-    if !entry.is_evictable(packet.now)
-        || !compare_and_swap(&mut entry.fingerprint, old, packet.fingerprint)
+    let [fingerprint, lifetime, _]: &mut [u64; 3] = bytemuck::cast_mut(entry);
+    let old = load(lifetime);
+    // The rank differs if another CPU has taken the entry since it was chosen.
+    let current = PolicyConnection::eviction_rank(first_half(old), packet.now);
+    let claimed = bytemuck::cast([packet.now + PolicyConnection::ESTABLISHED_TIMEOUT, 0]);
+    if current == PolicyConnection::PROTECTED
+        || u64::from(current) != rank
+        || !compare_and_swap(lifetime, old, claimed)
     {
         return Way::NONE.0;
     }
+    store(fingerprint, packet.fingerprint);
     way
 }
 
+/// Returns [`PolicyConnection::expires`] from the word that it shares with the revision.
+#[inline(always)]
+fn first_half(word: u64) -> u32 {
+    bytemuck::cast::<_, [u32; 2]>(word)[0]
+}
+
+/// Finds the entry with the lowest eviction rank. Returns the rank times [`WAYS`], plus the entry's
+/// position.
+#[inline(always)]
+fn choose_victim(bucket: u32, now: u32) -> u64 {
+    let mut best = u64::MAX;
+    for way in 0..WAYS as u32 {
+        best = best.min(rank_policy_connection(bucket, way, now));
+        if best < WAYS as u64 {
+            break;
+        }
+    }
+    best
+}
+
+/// Global function for one step of [`choose_victim`], so that the verifier checks its branches
+/// only once.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn oldest_policy_connection(bucket: u32, now: u32) -> u32 {
+extern "C" fn rank_policy_connection(bucket: u32, way: u32, now: u32) -> u64 {
     let Some(bucket) = maps::policy_bucket(bucket) else {
-        return Way::NONE.0;
+        return u64::MAX;
     };
-    let mut oldest = u64::MAX;
-    for (way, entry) in bucket.connections.iter().enumerate() {
-        // SAFETY: the pointer comes from a reference. The volatile read keeps LLVM from loading all
-        // entries first, which would exceed the stack.
-        let expires = unsafe { (&raw const entry.expires).read_volatile() };
-        if expires <= now {
-            return way as u32;
-        }
-        oldest = core::hint::black_box(oldest).min(u64::from(expires) * WAYS as u64 + way as u64);
-    }
-    (oldest % WAYS as u64) as u32
+    let expires = bucket.connections[way as usize % WAYS].expires;
+    u64::from(PolicyConnection::eviction_rank(expires, now)) * WAYS as u64 + u64::from(way)
 }
