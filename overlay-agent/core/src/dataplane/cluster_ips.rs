@@ -1,8 +1,13 @@
 //! The parts of a Kubernetes Service that the BPF maps do not hold: the ports that are delegated to
 //! the host, and the condition of the backends.
 
-use std::{fmt, net::IpAddr, num::NonZeroU16};
+use std::{
+    fmt,
+    net::{IpAddr, SocketAddr},
+    num::NonZeroU16,
+};
 
+use overlay_ebpf::packet::ip_protocol;
 use serde::{Deserialize, Serialize};
 
 use crate::address::{port::Protocol, service_port::ServicePort};
@@ -13,6 +18,10 @@ use crate::address::{port::Protocol, service_port::ServicePort};
 #[serde(default)]
 pub struct ServiceDetails {
     pub delegated_ports: Vec<DelegatedPort>,
+    /// For each element of `delegated_ports`, the backends to which kube-proxy may send new
+    /// connections, with their target ports. The list is empty in a file of release 0.4.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub delegated_backends: Vec<Vec<SocketAddr>>,
     /// The backends that are not ready, or that the BPF programs may not use.
     pub backends: Vec<(IpAddr, BackendCondition)>,
 }
@@ -35,6 +44,17 @@ pub enum PortProtocol {
     Tcp,
     Udp,
     Sctp,
+}
+
+impl PortProtocol {
+    /// Returns the IP protocol number.
+    pub const fn number(self) -> u8 {
+        match self {
+            Self::Tcp => ip_protocol::TCP,
+            Self::Udp => ip_protocol::UDP,
+            Self::Sctp => ip_protocol::SCTP,
+        }
+    }
 }
 
 /// Why the BPF programs do not load-balance a ClusterIP port.

@@ -3,7 +3,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
+    net::{IpAddr, SocketAddr},
     num::NonZeroU16,
 };
 
@@ -81,8 +81,7 @@ pub(super) fn convert_service(
     let is_inside = |address: &IpAddr| subnets.iter().any(|subnet| subnet.contains(address));
     let (mut desired, mut details) = (Vec::new(), ServiceDetails::default());
     for &address in service.addresses.iter().filter(|it| !is_inside(it)) {
-        let delegated = &mut details.delegated_ports;
-        let groups = group_ports(service, slices, address, is_inside, delegated);
+        let groups = group_ports(service, slices, address, is_inside, &mut details);
         desired.extend(groups.into_iter().map(|(backends, ports)| DesiredService {
             vni,
             name: name.to_owned(),
@@ -106,14 +105,22 @@ pub(super) fn convert_service(
 }
 
 /// Groups the ports of one ClusterIP by their backends. Adds the ports that the BPF programs cannot
-/// load-balance to `delegated` instead.
+/// load-balance to `details` instead.
 fn group_ports(
     service: &ServiceInfo,
     slices: &[&EndpointSliceInfo],
     address: IpAddr,
     is_inside: impl Fn(&IpAddr) -> bool,
-    delegated: &mut Vec<DelegatedPort>,
+    details: &mut ServiceDetails,
 ) -> BTreeMap<BackendLists, Vec<ServicePort>> {
+    let mut delegate = |port: DelegatedPort, backends: &[BackendTarget]| {
+        // Whether kube-proxy follows topology hints depends on its version, so they exclude nothing.
+        let usable =
+            (backends.iter()).filter(|(it, _)| it.is_local || !service.has_local_traffic_policy);
+        let targets = usable.map(|(it, target)| SocketAddr::new(it.address, target.get()));
+        details.delegated_ports.push(port);
+        details.delegated_backends.push(targets.collect());
+    };
     let mut groups: BTreeMap<BackendLists, Vec<ServicePort>> = BTreeMap::new();
     for (port_name, protocol, port) in &service.ports {
         let all = backends_for_port(slices, port_name, address);
@@ -134,17 +141,18 @@ fn group_ports(
             groups.entry(backends).or_default().push(port);
             continue;
         };
-        delegated.push(DelegatedPort::new(address, port, reason));
+        delegate(DelegatedPort::new(address, port, reason), &all);
     }
     for (port_name, port) in &service.sctp_ports {
         let backends = backends_for_port(slices, port_name, address);
-        delegated.push(DelegatedPort {
+        let port = DelegatedPort {
             address,
             port: *port,
             protocol: PortProtocol::Sctp,
             target: backends.first().map_or(*port, |(_, target)| *target),
             reason: DelegationReason::Sctp,
-        });
+        };
+        delegate(port, &backends);
     }
     if groups.is_empty() {
         // Keep an entry without ports, so that the connections that the BPF programs already track
@@ -308,6 +316,42 @@ mod tests {
         let slices: [(_, _, &[_]); 3] =
             [("http", 1, &[a, host]), ("dns", 1, &[a]), ("dns", 2, &[b])];
         assert_eq!(served(false, &slices), [" []"]);
+    }
+
+    #[test]
+    fn delegated_ports_list_their_usable_backends_with_target_ports() {
+        let here = SliceBackend {
+            is_local: true,
+            ..backend("192.0.2.1")
+        };
+        let failed = SliceBackend {
+            is_ready: false,
+            is_serving: false,
+            ..backend("192.0.2.3")
+        };
+        let slice = |target, backends: &[SliceBackend]| EndpointSliceInfo {
+            service: NamespacedName::default(),
+            ports: vec![("https".into(), port_number(target))],
+            backends: backends.to_vec(),
+        };
+        let slices = [
+            slice(6443, &[here, failed]),
+            slice(8443, &[backend("192.0.2.2")]),
+        ];
+        let listed = |has_local_traffic_policy| {
+            let service = ServiceInfo {
+                addresses: vec!["10.96.0.1".parse().unwrap()],
+                ports: vec![("https".into(), Protocol::Tcp, port_number(443))],
+                sctp_ports: vec![("signal".into(), port_number(9))],
+                affinity_seconds: 0,
+                has_local_traffic_policy,
+            };
+            let vni = Vni::new(4097).unwrap();
+            let (_, details) = convert_service(vni, &[], "a/b", &service, &slices.each_ref());
+            format!("{:?}", details.delegated_backends)
+        };
+        assert_eq!(listed(false), "[[192.0.2.1:6443, 192.0.2.2:8443], []]");
+        assert_eq!(listed(true), "[[192.0.2.1:6443], []]");
     }
 
     #[test]

@@ -77,7 +77,7 @@ fn cluster_ip_entries(ports: &[&str], delegated: &[&str], local: &[IpAddr]) -> V
         delegated_ports: delegated
             .map(|it| DelegatedPort::new(CLUSTER_IP, it.parse().unwrap(), reason))
             .collect(),
-        backends: Vec::new(),
+        ..ServiceDetails::default()
     };
     state.details.insert("kube-system/kube-dns".into(), details);
     let routing = Routing {
@@ -385,7 +385,7 @@ fn apply(event: Event, routing: &mut Routing, local: &mut BTreeSet<IpAddr>, maps
             if kubernetes.details.remove(&name.to_string()).is_none() {
                 let details = ServiceDetails {
                     delegated_ports: vec![port],
-                    backends: Vec::new(),
+                    ..ServiceDetails::default()
                 };
                 kubernetes.details.insert(name.to_string(), details);
             }
