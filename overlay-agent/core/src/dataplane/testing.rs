@@ -3,6 +3,9 @@
 pub mod large;
 #[cfg(test)]
 mod policies;
+pub mod policy_cluster;
+#[cfg(test)]
+pub mod policy_strategies;
 #[cfg(test)]
 mod strategies;
 

@@ -15,6 +15,7 @@ use super::{
     local::Local,
     maps,
     peers::Peers,
+    policy::{self, PolicyCompiler},
     services::{self, ServiceState},
 };
 use crate::{
@@ -113,6 +114,7 @@ struct State {
     peers: Peers,
     endpoints: Endpoints,
     services: ServiceState,
+    policies: PolicyCompiler,
 }
 
 impl State {
@@ -146,6 +148,7 @@ impl State {
             peers: Peers::default(),
             endpoints: Endpoints::default(),
             services: ServiceState::default(),
+            policies: PolicyCompiler::default(),
         }
     }
 
@@ -234,6 +237,7 @@ impl State {
         if has_same_local_inputs {
             self.desired.peers = desired.peers.clone();
             self.desired.remote_endpoints = desired.remote_endpoints.clone();
+            self.desired.policies = desired.policies.clone();
             self.desired.path_mtus = desired.path_mtus.clone();
             self.desired.routing.services = desired.routing.services.clone();
             self.desired.routing.kubernetes = desired.routing.kubernetes.clone();
@@ -261,6 +265,13 @@ impl State {
         problems.extend_from_slice(&local.problems);
         let (routing, maps) = (&self.desired.routing, &mut self.objects.maps);
         (self.services).update(routing, &self.underlay.local_addresses, maps, &mut problems);
+        let inputs = policy::Inputs {
+            desired: &self.desired,
+            local_addresses: &self.underlay.local_addresses,
+            installed_services: (!self.services.is_complete()).then_some(&maps.services),
+        };
+        maps.policy = self.policies.compile(inputs, &mut problems);
+        policy::flag_networks(maps);
         let sizes = &self.desired.settings.map_sizes.limits();
         let errors = maps::capacity_errors(maps, self.peers.sa_count, sizes);
         if !errors.is_empty() {

@@ -18,6 +18,7 @@ mod peer_plan;
 mod peer_summary;
 mod peers;
 mod plan;
+pub mod policy;
 mod published;
 mod replies;
 mod return_paths;

@@ -62,20 +62,23 @@ pub fn compile(plan: &Plan<'_>, objects: &mut Objects) {
     });
 }
 
-pub(super) fn prefix_entry(
-    vni: Vni,
-    subnet: IpNet,
-    mac: MacAddr,
-) -> (abi::PrefixKey, abi::Address) {
-    let key = abi::PrefixKey {
+pub(super) fn prefix_key(vni: Vni, subnet: IpNet) -> abi::PrefixKey {
+    abi::PrefixKey {
         length: abi::PrefixKey::WHOLE - u32::from(subnet.max_prefix_len() - subnet.prefix_len()),
         first: abi::AddressKey {
             vni: vni.get(),
             address: to_mapped_bytes(subnet.addr()),
         },
-    };
+    }
+}
+
+pub(super) fn prefix_entry(
+    vni: Vni,
+    subnet: IpNet,
+    mac: MacAddr,
+) -> (abi::PrefixKey, abi::Address) {
     (
-        key,
+        prefix_key(vni, subnet),
         abi::Address {
             mac: mac.0,
             reserved: [0; 2],

@@ -66,6 +66,11 @@ impl ServiceState {
         self.update_within(LIMITS, routing, local_addresses, maps, problems);
     }
 
+    /// Whether all entries fit in the maps at the last update.
+    pub(super) const fn is_complete(&self) -> bool {
+        self.inputs.is_some()
+    }
+
     fn update_within(
         &mut self,
         limits: Limits,

@@ -27,6 +27,7 @@ pub mod map_entry;
 pub mod neighbour;
 pub mod policy;
 mod policy_entries;
+mod policy_lookup;
 mod policy_revision;
 pub mod policy_routing;
 mod programs;

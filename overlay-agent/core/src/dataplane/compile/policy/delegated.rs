@@ -1,0 +1,211 @@
+//! Applies egress rules to the ClusterIP ports that kube-proxy translates.
+//!
+//! The BPF programs see such a connection with the ClusterIP as its destination, but policies name
+//! the backends. The port is therefore allowed exactly if all of its backends are allowed.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    mem,
+    net::{IpAddr, SocketAddr},
+};
+
+use overlay_ebpf::abi::{PolicyRule, Service, ServiceKey, Vni};
+
+use super::{
+    id::{self, Kind},
+    rule_set::{DELEGATED_ORDER, PortPrefix, Rule, RuleSet},
+};
+use crate::{
+    dataplane::{
+        cluster_ips::ServiceDetails,
+        compile::maps::address_key,
+        objects::PolicyEntries,
+        routing::{KubernetesState, service_table::NetworkAddress},
+        step::mapped_ip,
+    },
+    shared_map::{SharedMap, SharedSet},
+};
+
+/// Returns the ID of the selector that contains only this ClusterIP.
+pub fn cluster_ip_selector(address: IpAddr) -> u64 {
+    id::from_value(Kind::ClusterIp, &address)
+}
+
+/// The backends of each ClusterIP, protocol and port.
+type Ports = BTreeMap<(IpAddr, u8, u16), Vec<SocketAddr>>;
+
+/// The selectors that contain an address, and a port at that address.
+type Destination = (Vec<u64>, PortPrefix);
+
+#[derive(Debug, Default)]
+pub struct Delegated {
+    /// The pod network, or `None` if none of its local endpoints is isolated for egress.
+    vni: Option<Vni>,
+    details: SharedMap<String, ServiceDetails>,
+    host_addresses: BTreeSet<IpAddr>,
+    were_maps_full: bool,
+    ports: Ports,
+    pub cluster_ips: SharedSet<NetworkAddress>,
+    /// The ClusterIPs and the backends in `ports`.
+    addresses: BTreeSet<NetworkAddress>,
+    classified: Vec<ClassifiedPort>,
+}
+
+/// A delegated port, reduced to the properties that rules can distinguish.
+#[derive(Debug, PartialEq, Eq)]
+struct ClassifiedPort {
+    vni: Vni,
+    selector: u64,
+    cluster_ip: Destination,
+    /// The backends on other hosts, without repetitions.
+    backends: Vec<Destination>,
+}
+
+impl Delegated {
+    /// Collects the delegated ports, and returns whether they may have changed. See
+    /// [`Inputs`](super::Inputs) for `installed`.
+    pub fn update_ports(
+        &mut self,
+        state: Option<&KubernetesState>,
+        installed: Option<&SharedMap<ServiceKey, Service>>,
+        host_addresses: BTreeSet<IpAddr>,
+    ) -> bool {
+        let Some(state) = state else {
+            self.ports.clear();
+            self.addresses.clear();
+            self.cluster_ips.clear();
+            self.details.clear();
+            return self.vni.take().is_some();
+        };
+        let vni = state.cluster_ip_rules.vni;
+        let previous = mem::replace(&mut self.details, state.details.clone());
+        let differences = previous.diff(&state.details);
+        let mut changed = differences.flat_map(|it| it.old.into_iter().chain(it.new));
+        let is_current = self.vni == Some(vni)
+            && self.host_addresses == host_addresses
+            && !self.were_maps_full
+            && installed.is_none()
+            && changed.all(|it| it.delegated_ports.is_empty());
+        if is_current {
+            return false;
+        }
+        self.ports = delegated_ports(state, installed);
+        self.ports
+            .retain(|(address, _, _), _| !host_addresses.contains(address));
+        self.cluster_ips = self.ports.keys().map(|it| (vni, it.0)).collect();
+        let backends = self.ports.values().flatten().map(|it| (vni, it.ip()));
+        self.addresses = backends.chain(self.cluster_ips.iter().copied()).collect();
+        self.vni = Some(vni);
+        self.host_addresses = host_addresses;
+        self.were_maps_full = installed.is_some();
+        true
+    }
+
+    /// Whether the rules depend on the class of one of `addresses`.
+    pub fn depends_on(&self, addresses: &[NetworkAddress]) -> bool {
+        addresses.iter().any(|it| self.addresses.contains(it))
+    }
+
+    /// Looks up the selectors of the ClusterIPs and the backends. Returns whether they have
+    /// changed.
+    pub fn classify(&mut self, entries: &PolicyEntries) -> bool {
+        let mut classified = Vec::with_capacity(self.ports.len());
+        if let Some(vni) = self.vni {
+            let classes = |address: IpAddr| entries.classes_of(address_key(vni, address));
+            for (&(address, protocol, port), backends) in &self.ports {
+                let destination = |(classes, port): ([u64; 2], u16)| -> Destination {
+                    (
+                        entries.selectors_in(classes).collect(),
+                        PortPrefix::single(protocol, port),
+                    )
+                };
+                let remote = (backends.iter()).filter(|it| !self.host_addresses.contains(&it.ip()));
+                let distinct: BTreeSet<_> =
+                    remote.map(|it| (classes(it.ip()), it.port())).collect();
+                classified.push(ClassifiedPort {
+                    vni,
+                    selector: cluster_ip_selector(address),
+                    cluster_ip: destination((classes(address), port)),
+                    backends: match backends.is_empty() {
+                        // kube-proxy may know any backend, so only a rule for everything suffices.
+                        true => vec![(Vec::new(), PortPrefix::ALL)],
+                        false => distinct.into_iter().map(destination).collect(),
+                    },
+                });
+            }
+        }
+        let has_changed = classified != self.classified;
+        self.classified = classified;
+        has_changed
+    }
+
+    /// Adds the rules for the delegated ports to an egress rule set. A port needs no rule if the
+    /// set already gives the right verdict for its ClusterIP.
+    pub fn complete(&self, vni: Vni, set: &RuleSet) -> RuleSet {
+        let allows = |(selectors, port): &Destination| set.allows(selectors, *port);
+        let ports = self.classified.iter().filter(|it| it.vni == vni);
+        let corrections = ports.filter_map(|port| {
+            let action = match (port.backends.iter().all(allows), allows(&port.cluster_ip)) {
+                (true, false) => PolicyRule::ALLOW,
+                (false, true) => PolicyRule::DENY,
+                _ => return None,
+            };
+            Some(Rule::new(
+                DELEGATED_ORDER,
+                action,
+                [port.selector],
+                [port.cluster_ip.1],
+            ))
+        });
+        set.with_rules(corrections.collect())
+    }
+}
+
+fn delegated_ports(
+    state: &KubernetesState,
+    installed: Option<&SharedMap<ServiceKey, Service>>,
+) -> Ports {
+    let mut ports = Ports::new();
+    for details in state.details.values() {
+        for (index, port) in details.delegated_ports.iter().enumerate() {
+            let key = (port.address, port.protocol.number(), port.port.get());
+            let backends = details.delegated_backends.get(index).into_iter().flatten();
+            ports.entry(key).or_default().extend(backends);
+        }
+    }
+    if let Some(installed) = installed {
+        add_uninstalled_ports(state, installed, &mut ports);
+    }
+    ports
+}
+
+/// Adds the ports that are left to kube-proxy because the BPF maps are full.
+fn add_uninstalled_ports(
+    state: &KubernetesState,
+    installed: &SharedMap<ServiceKey, Service>,
+    ports: &mut Ports,
+) {
+    for part in state.services.iter() {
+        for &address in &part.addresses {
+            for port in &part.ports {
+                let (protocol, number) = (port.protocol.number(), port.port.get());
+                let key = ServiceKey {
+                    address: mapped_ip(address),
+                    vni: part.vni.get(),
+                    port: number,
+                    protocol: protocol.into(),
+                };
+                if !installed.contains_key(&key) {
+                    let backends = part
+                        .all_backends()
+                        .filter(|it| it.is_ipv4() == address.is_ipv4());
+                    let targets = backends.map(|it| SocketAddr::new(it, port.target.get()));
+                    ports
+                        .entry((address, protocol, number))
+                        .or_default()
+                        .extend(targets);
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,42 @@
+//! The IDs of selectors, classes and rule sets. An ID is a hash of the contents, so a restarted
+//! agent computes the entries that are already in the kernel.
+
+use overlay_ebpf::abi::PolicyTarget;
+use serde::Serialize;
+use sha2::{Digest as _, Sha256};
+
+/// The values below this one have a special meaning in at least one BPF map.
+const MIN_ID: u64 = PolicyTarget::DENY_ALL + 1;
+
+/// What an ID identifies. Equal contents of different kinds get different IDs.
+#[derive(Debug, Clone, Copy)]
+pub enum Kind {
+    Peer = 0,
+    PortNames = 1,
+    NamedPortQuery = 2,
+    ResolvedPort = 3,
+    ClusterIp = 4,
+    Class = 5,
+    Rule = 6,
+    RuleSet = 7,
+}
+
+pub fn from_numbers(kind: Kind, numbers: impl IntoIterator<Item = u64>) -> u64 {
+    let mut hash = Sha256::new().chain_update([kind as u8]);
+    for number in numbers {
+        hash.update(number.to_be_bytes());
+    }
+    truncate(hash)
+}
+
+/// Hashes the JSON form of `value`. Postcard would be ambiguous for types that omit empty fields.
+pub fn from_value(kind: Kind, value: &impl Serialize) -> u64 {
+    let json = serde_json::to_vec(value).expect("the parts of a policy can be written as JSON");
+    truncate(Sha256::new().chain_update([kind as u8]).chain_update(json))
+}
+
+fn truncate(hash: Sha256) -> u64 {
+    let mut first = [0; 8];
+    first.copy_from_slice(&hash.finalize()[..8]);
+    u64::from_be_bytes(first).max(MIN_ID)
+}

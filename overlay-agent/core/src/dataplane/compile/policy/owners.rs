@@ -1,0 +1,126 @@
+//! An index of the cluster's endpoints: the identity behind each address, and the endpoints in each
+//! namespace.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    mem,
+    net::IpAddr,
+    sync::Arc,
+};
+
+use compact_str::CompactString;
+use overlay_ebpf::abi::{MacAddr, Vni};
+
+use super::selection::EndpointId;
+use crate::{
+    dataplane::{
+        desired::{DataPlane, RemoteEndpoint},
+        routing::{floating_holders, service_table::NetworkAddress},
+    },
+    policy::Identity,
+    shared_map::{SharedMap, SharedSet},
+};
+
+/// Why an endpoint has an address. If several endpoints have the same address, the first source
+/// takes precedence, as it does in the BPF map `addresses`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Source {
+    Remote,
+    Local,
+    Floating,
+}
+
+type Claim = (Vni, IpAddr, Source, MacAddr);
+
+/// The identities of the endpoints in one namespace.
+pub type Members = SharedMap<EndpointId, Arc<Identity>>;
+
+#[derive(Debug, Default)]
+pub struct Owners {
+    remote_endpoints: SharedSet<RemoteEndpoint>,
+    identities: SharedMap<EndpointId, Arc<Identity>>,
+    /// The claims of the local endpoints and of the holders of floating addresses.
+    other_claims: BTreeSet<Claim>,
+    by_address: SharedSet<Claim>,
+    by_endpoint: SharedSet<(Vni, MacAddr, IpAddr, Source)>,
+    pub by_namespace: BTreeMap<CompactString, Members>,
+}
+
+impl Owners {
+    /// Appends the addresses whose identity may have changed to `changed`.
+    pub fn update(&mut self, desired: &DataPlane, changed: &mut Vec<NetworkAddress>) {
+        // Identities come first, so that the address of a new endpoint is appended only once.
+        self.update_identities(&desired.policies.identities, changed);
+        let previous = mem::replace(&mut self.remote_endpoints, desired.remote_endpoints.clone());
+        // All removals come first, because an endpoint that moves to another peer keeps its claims.
+        for is_added in [false, true] {
+            let differences = previous.diff(&desired.remote_endpoints);
+            for (endpoint, _) in differences.filter(|it| it.1 == is_added) {
+                for &ip in &endpoint.addresses {
+                    self.set(
+                        (endpoint.vni, ip, Source::Remote, endpoint.mac),
+                        is_added,
+                        changed,
+                    );
+                }
+            }
+        }
+        let (previous, claims) = (mem::take(&mut self.other_claims), other_claims(desired));
+        for claim in previous.symmetric_difference(&claims) {
+            self.set(*claim, claims.contains(claim), changed);
+        }
+        self.other_claims = claims;
+    }
+
+    fn update_identities(
+        &mut self,
+        identities: &SharedMap<EndpointId, Arc<Identity>>,
+        changed: &mut Vec<NetworkAddress>,
+    ) {
+        let previous = mem::replace(&mut self.identities, identities.clone());
+        for difference in previous.diff(identities) {
+            let endpoint = *difference.key;
+            if let Some(old) = difference.old
+                && let Some(members) = self.by_namespace.get_mut(&old.namespace)
+            {
+                members.remove(&endpoint);
+                if members.is_empty() {
+                    self.by_namespace.remove(&old.namespace);
+                }
+            }
+            if let Some(new) = difference.new {
+                let members = self.by_namespace.entry(new.namespace.clone()).or_default();
+                members.insert(endpoint, Arc::clone(new));
+            }
+            changed.extend(self.addresses_of(endpoint));
+        }
+    }
+
+    fn set(&mut self, claim: Claim, is_added: bool, changed: &mut Vec<NetworkAddress>) {
+        let (vni, ip, source, mac) = claim;
+        self.by_address.set(claim, is_added);
+        self.by_endpoint.set((vni, mac, ip, source), is_added);
+        changed.push((vni, ip));
+    }
+
+    pub fn addresses_of(&self, endpoint: EndpointId) -> impl Iterator<Item = NetworkAddress> {
+        let claims = self.by_endpoint.group(endpoint, |it| (it.0, it.1));
+        claims.map(|&(vni, _, ip, _)| (vni, ip))
+    }
+
+    pub fn identity_at(&self, address: NetworkAddress) -> Option<&Identity> {
+        let &(vni, _, _, mac) = self.by_address.group(address, |it| (it.0, it.1)).next()?;
+        self.identities.get(&(vni, mac)).map(Arc::as_ref)
+    }
+}
+
+fn other_claims(desired: &DataPlane) -> BTreeSet<Claim> {
+    let endpoints = desired.local_endpoints.iter().filter(|it| !it.is_gateway());
+    let local = endpoints.flat_map(|it| {
+        let addresses = it.addresses.iter();
+        addresses.map(move |(ip, _)| (it.vni, *ip, Source::Local, it.mac))
+    });
+    let holders = floating_holders(&desired.routing.floating);
+    let floating = holders.map(|it| (it.vni, it.address, Source::Floating, it.mac));
+    local.chain(floating).collect()
+}

@@ -1,0 +1,217 @@
+//! Keeps the BPF map `policy_peers` up to date. Only the addresses that a change can affect are
+//! classified again.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
+
+use overlay_ebpf::abi::{PolicyClassKey, PolicyPeer, Vni};
+
+use super::{
+    classes::Classes,
+    delegated::cluster_ip_selector,
+    owners::{Members, Owners},
+    query::{Queries, Query, Selector},
+};
+use crate::{
+    dataplane::{
+        compile::{maps::address_key, routing::interface_addresses},
+        desired::DataPlane,
+        objects::PolicyEntries,
+        routing::service_table::NetworkAddress,
+    },
+    policy::PolicySet,
+    shared_map::SharedSet,
+};
+
+#[derive(Debug, Default)]
+pub struct Peers {
+    /// Empty while there are no queries.
+    owners: Owners,
+    queries: Queries,
+    own_node: BTreeSet<NetworkAddress>,
+    cluster_ips: SharedSet<NetworkAddress>,
+    /// The addresses whose classes are truncated. Only allow rules refer to the omitted selectors.
+    pub truncated: BTreeSet<NetworkAddress>,
+}
+
+impl Peers {
+    /// Stores the inputs, and returns the sorted addresses that need [`Self::classify`]. `old` must
+    /// be the policy set of the previous call.
+    pub fn update(
+        &mut self,
+        old: &PolicySet,
+        desired: &DataPlane,
+        queries: &Queries,
+        own_node: BTreeSet<NetworkAddress>,
+        cluster_ips: &SharedSet<NetworkAddress>,
+    ) -> Vec<NetworkAddress> {
+        let mut changed = Vec::from_iter(self.own_node.symmetric_difference(&own_node).copied());
+        changed.extend(self.cluster_ips.diff(cluster_ips).map(|(it, _)| *it));
+        self.find_relabelled(old, &desired.policies, &mut changed);
+        self.find_requeried(queries, &desired.policies, &mut changed);
+        match queries.is_empty() {
+            true => self.owners = Owners::default(),
+            false => self.owners.update(desired, &mut changed),
+        }
+        self.queries = queries.clone();
+        self.own_node = own_node;
+        self.cluster_ips = cluster_ips.clone();
+        changed.sort_unstable();
+        changed.dedup();
+        changed
+    }
+
+    /// Finds the addresses that enter or leave a selector because their namespace's labels change.
+    fn find_relabelled(&self, old: &PolicySet, new: &PolicySet, changed: &mut Vec<NetworkAddress>) {
+        for difference in old.namespaces.diff(&new.namespaces) {
+            let name = difference.key.as_str();
+            let Some(members) = self.owners.by_namespace.get(name) else {
+                continue;
+            };
+            let (before, after) = (old.namespace_labels(name), new.namespace_labels(name));
+            let queries = self.queries.iter().map(|(key, query)| (key.0, &**query));
+            let toggled = queries.filter(|(_, it)| {
+                it.matches_namespace(name, &before) != it.matches_namespace(name, &after)
+            });
+            self.find_matching(members, &Vec::from_iter(toggled), changed);
+        }
+    }
+
+    /// Finds the addresses that match a query that is added or removed.
+    fn find_requeried(
+        &self,
+        queries: &Queries,
+        set: &PolicySet,
+        changed: &mut Vec<NetworkAddress>,
+    ) {
+        let differences = self.queries.diff(queries);
+        let toggled = differences.filter_map(|it| Some((it.key.0, &**it.new.or(it.old)?)));
+        let toggled: Vec<(Vni, &Query)> = toggled.collect();
+        if toggled.is_empty() {
+            return;
+        }
+        for (name, members) in &self.owners.by_namespace {
+            let labels = set.namespace_labels(name);
+            let matching =
+                (toggled.iter().copied()).filter(|(_, it)| it.matches_namespace(name, &labels));
+            self.find_matching(members, &Vec::from_iter(matching), changed);
+        }
+    }
+
+    fn find_matching(
+        &self,
+        members: &Members,
+        queries: &[(Vni, &Query)],
+        changed: &mut Vec<NetworkAddress>,
+    ) {
+        if queries.is_empty() {
+            return;
+        }
+        for (endpoint, identity) in members {
+            if (queries.iter()).any(|(vni, it)| *vni == endpoint.0 && it.matches_identity(identity))
+            {
+                changed.extend(self.owners.addresses_of(*endpoint));
+            }
+        }
+    }
+
+    /// Sets the entries of `addresses`, each with at most `max_selectors` selectors.
+    pub fn classify(
+        &mut self,
+        addresses: &[NetworkAddress],
+        set: &PolicySet,
+        max_selectors: usize,
+        classes: &mut Classes,
+        entries: &mut PolicyEntries,
+    ) {
+        let mut by_namespace: BTreeMap<(Vni, &str), Vec<&Query>> = BTreeMap::new();
+        let mut selectors = Vec::new();
+        for &address in addresses {
+            let (vni, ip) = address;
+            selectors.clear();
+            if let Some(identity) = self.owners.identity_at(address) {
+                let name = identity.namespace.as_str();
+                let queries = by_namespace.entry((vni, name));
+                for query in queries.or_insert_with(|| queries_for(&self.queries, set, vni, name)) {
+                    query.add_selectors(ip, identity, &mut selectors);
+                }
+            }
+            selectors.sort_unstable();
+            selectors.dedup();
+            if self.cluster_ips.contains(&address) {
+                // Deny rules refer to this selector, so truncation must not remove it.
+                selectors.insert(0, Selector::new(cluster_ip_selector(ip)));
+            }
+            match selectors.len() > max_selectors {
+                true => self.truncated.insert(address),
+                false => self.truncated.remove(&address),
+            };
+            selectors.truncate(max_selectors);
+            let class = classes.acquire(&selectors, entries);
+            let flags = match self.own_node.contains(&address) {
+                true => PolicyPeer::OWN_NODE,
+                false => 0,
+            };
+            let is_needed = class != PolicyClassKey::EMPTY || flags != 0;
+            let key = address_key(vni, ip);
+            if let Some(previous) = entries.peers.get(&key).copied() {
+                classes.release(previous.class, entries);
+            }
+            entries
+                .peers
+                .set(key, is_needed.then_some(PolicyPeer { class, flags }));
+        }
+    }
+}
+
+/// Returns the queries of a network that can match the endpoints in a namespace.
+fn queries_for<'a>(
+    queries: &'a Queries,
+    set: &PolicySet,
+    vni: Vni,
+    namespace: &str,
+) -> Vec<&'a Query> {
+    let labels = set.namespace_labels(namespace);
+    let of_network = queries.group(vni, |it| it.0).map(|(_, query)| &**query);
+    of_network
+        .filter(|it| it.matches_namespace(namespace, &labels))
+        .collect()
+}
+
+/// Returns the addresses at which the endpoints of `networks` reach this host.
+pub fn own_node_addresses(
+    desired: &DataPlane,
+    local_addresses: &BTreeSet<IpAddr>,
+    networks: &BTreeSet<Vni>,
+) -> BTreeSet<NetworkAddress> {
+    let (routing, mut own) = (&desired.routing, BTreeSet::new());
+    for &vni in networks {
+        let endpoints = desired.local_endpoints.iter().filter(|it| it.vni == vni);
+        for gateway in endpoints.clone().filter(|it| it.is_gateway()) {
+            own.extend(interface_addresses(routing, gateway).map(|(ip, _)| (vni, ip)));
+        }
+        // If the network overlaps the underlay, the VTEP's address leads to an endpoint instead.
+        let owned = (routing.owned.iter())
+            .filter(|it| it.vni == vni)
+            .map(|it| it.subnet);
+        let is_in_network = |ip: &IpAddr| {
+            let connected = endpoints.clone().flat_map(|it| it.subnets());
+            connected.chain(owned.clone()).any(|it| it.contains(ip))
+        };
+        let vteps = desired
+            .node
+            .vteps
+            .iter()
+            .copied()
+            .filter(|it| !is_in_network(it));
+        own.extend(vteps.map(|ip| (vni, ip)));
+        if let Some(state) = &routing.kubernetes {
+            // A process on the host serves these ClusterIPs, as NodeLocal DNSCache does.
+            let local = local_addresses.iter().map(|ip| (vni, *ip));
+            own.extend(local.filter(|it| state.services.at(*it).next().is_some()));
+        }
+    }
+    own
+}

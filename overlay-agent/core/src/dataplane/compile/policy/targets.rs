@@ -1,0 +1,129 @@
+//! Keeps the BPF maps `policy_targets` and `policy_rules` up to date.
+
+use std::{collections::BTreeMap, mem, sync::Arc};
+
+use overlay_ebpf::abi::PolicyTarget;
+
+use super::{
+    catalog::Catalog,
+    delegated::Delegated,
+    rule_set::RuleSet,
+    selection::{DIRECTIONS, EndpointId, Selection},
+};
+use crate::{
+    dataplane::{compile::maps::endpoint_key, objects::PolicyEntries},
+    policy::{PolicyDirection, PolicyMode, PolicyModes},
+};
+
+#[derive(Debug, Default)]
+pub struct Targets {
+    /// The rule sets of each isolated endpoint, in the order of [`DIRECTIONS`].
+    rule_sets: BTreeMap<EndpointId, [Option<Arc<RuleSet>>; 2]>,
+    /// The rule sets that have entries, keyed by their IDs.
+    installed: BTreeMap<u64, Arc<RuleSet>>,
+    pub rejected: Vec<Rejected>,
+}
+
+/// A rule set that does not fit, and is replaced by [`PolicyTarget::DENY_ALL`].
+#[derive(Debug)]
+pub struct Rejected {
+    pub endpoint: EndpointId,
+    pub direction: PolicyDirection,
+    pub mode: PolicyMode,
+    pub size: usize,
+}
+
+impl Targets {
+    /// Builds the rule sets of `endpoints` again. [`Self::install`] must follow.
+    pub fn rebuild(
+        &mut self,
+        endpoints: impl IntoIterator<Item = EndpointId>,
+        selection: &Selection,
+        catalog: &Catalog,
+        delegated: &Delegated,
+    ) {
+        // Endpoints with equal egress rules need the same rules for delegated ports.
+        let mut completed = BTreeMap::new();
+        for endpoint in endpoints {
+            self.rule_sets.remove(&endpoint);
+            let Some(selected) = selection.endpoints.get(&endpoint) else {
+                continue;
+            };
+            let [ingress, egress] = DIRECTIONS.map(|it| catalog.rule_set(selected, it));
+            let egress = egress.map(|set| match selected.identity {
+                Some(_) => {
+                    let known = completed.entry((endpoint.0, set.id));
+                    Arc::clone(
+                        known.or_insert_with(|| Arc::new(delegated.complete(endpoint.0, &set))),
+                    )
+                }
+                None => Arc::new(set),
+            });
+            if ingress.is_some() || egress.is_some() {
+                self.rule_sets
+                    .insert(endpoint, [ingress.map(Arc::new), egress]);
+            }
+        }
+    }
+
+    /// Sets the entries of all targets, and of as many rule sets as fit in `max_rules` entries.
+    pub fn install(
+        &mut self,
+        selection: &Selection,
+        modes: &PolicyModes,
+        max_rules: usize,
+        entries: &mut PolicyEntries,
+    ) {
+        self.install_rules(max_rules, entries);
+        self.rejected.clear();
+        entries.targets.clear();
+        for (&endpoint, sets) in &self.rule_sets {
+            let identity = selection.endpoints[&endpoint].identity.as_deref();
+            let mode = modes.of(endpoint.0, identity.map(|it| it.namespace.as_str()));
+            let mut id_of = |set: &Option<Arc<RuleSet>>, direction: PolicyDirection| match set {
+                None => PolicyTarget::NOT_ISOLATED,
+                Some(set) if self.installed.contains_key(&set.id) => set.id,
+                Some(set) => {
+                    self.rejected.push(Rejected {
+                        endpoint,
+                        direction,
+                        mode,
+                        size: set.size,
+                    });
+                    PolicyTarget::DENY_ALL
+                }
+            };
+            let target = PolicyTarget {
+                ingress: id_of(&sets[0], PolicyDirection::Ingress),
+                egress: id_of(&sets[1], PolicyDirection::Egress),
+                flags: match mode {
+                    PolicyMode::Enforce => 0,
+                    PolicyMode::Audit => PolicyTarget::AUDIT,
+                },
+            };
+            entries
+                .targets
+                .insert(endpoint_key(endpoint.0, endpoint.1), target);
+        }
+    }
+
+    /// Admits the smallest rule sets first, so that a huge policy affects only its own endpoints.
+    fn install_rules(&mut self, mut room: usize, entries: &mut PolicyEntries) {
+        let used = self.rule_sets.values().flatten().flatten();
+        let by_size: BTreeMap<_, _> = used.map(|it| ((it.size, it.id), it)).collect();
+        let mut previous = mem::take(&mut self.installed);
+        for set in by_size.into_values() {
+            if set.size > room {
+                break;
+            }
+            room -= set.size;
+            if previous.remove(&set.id).is_none() {
+                entries.rules.extend(set.entries());
+            }
+            self.installed.insert(set.id, Arc::clone(set));
+        }
+        for (key, _) in previous.values().flat_map(|it| it.entries()) {
+            entries.rules.remove(&key);
+        }
+    }
+}

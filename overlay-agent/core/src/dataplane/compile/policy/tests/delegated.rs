@@ -1,0 +1,132 @@
+//! Tests of the ClusterIP ports that are left to kube-proxy.
+
+use super::*;
+use crate::{
+    dataplane::{routing::DesiredService, step::mapped_ip},
+    shared_map::SharedMap,
+};
+
+fn is_service_allowed(rules: Vec<PolicyRule>, backends: &[&str]) -> bool {
+    let mut desired = with_egress(rules);
+    let backends = backends.iter().map(|it| it.parse().unwrap());
+    delegate(&mut desired, vni(NETWORK), backends.collect());
+    allows(&compile_policies(&desired), Egress, CLUSTER_IP, 443)
+}
+
+#[test]
+fn delegated_port_is_allowed_only_if_all_backends_are() {
+    let rules = || {
+        vec![tcp_rule(
+            [block("198.51.100.0/24", &[]), app_peer("web")],
+            [6443],
+        )]
+    };
+    assert!(is_service_allowed(
+        rules(),
+        &["198.51.100.1:6443", "10.0.0.2:6443"]
+    ));
+    assert!(!is_service_allowed(
+        rules(),
+        &["198.51.100.1:6443", "203.0.113.1:6443"]
+    ));
+    assert!(!is_service_allowed(
+        rules(),
+        &["198.51.100.1:6443", "198.51.100.2:8443"]
+    ));
+}
+
+#[test]
+fn rule_that_matches_the_cluster_ip_does_not_open_an_excluded_backend() {
+    let internet = tcp_rule([block("0.0.0.0/0", &["198.51.100.0/24"])], []);
+    assert!(!is_service_allowed(vec![internet], &["198.51.100.1:443"]));
+    assert!(!is_service_allowed(
+        vec![tcp_rule([], [443])],
+        &["198.51.100.1:6443"]
+    ));
+}
+
+#[test]
+fn backend_on_the_own_node_counts_as_allowed() {
+    assert!(is_service_allowed(Vec::new(), &["192.0.2.1:6443"]));
+    assert!(!is_service_allowed(
+        Vec::new(),
+        &["192.0.2.1:6443", "192.0.2.2:6443"]
+    ));
+}
+
+#[test]
+fn delegated_port_without_known_backends_needs_a_rule_for_everything() {
+    assert!(!is_service_allowed(
+        vec![tcp_rule([block("0.0.0.0/0", &[])], [])],
+        &[]
+    ));
+    assert!(is_service_allowed(vec![PolicyRule::default()], &[]));
+}
+
+#[test]
+fn endpoint_with_unknown_identity_reaches_no_delegated_port() {
+    let mut desired = with_egress(Vec::new());
+    Pod::new(DB).set_identity(&mut desired, None);
+    delegate(
+        &mut desired,
+        vni(NETWORK),
+        vec!["192.0.2.1:6443".parse().unwrap()],
+    );
+    assert!(!allows(
+        &compile_policies(&desired),
+        Egress,
+        CLUSTER_IP,
+        443
+    ));
+}
+
+#[test]
+fn cluster_ip_that_the_host_holds_belongs_to_the_own_node() {
+    let mut desired = with_egress(Vec::new());
+    delegate(&mut desired, vni(NETWORK), Vec::new());
+    let mut underlay = underlay_state(&desired);
+    underlay.local_addresses = [CLUSTER_IP, ip("203.0.113.7")].into();
+    let compiled = crate::dataplane::compile::compile(&desired, &underlay);
+    let entries = compiled.unwrap().objects.maps.policy;
+    assert!(is_own_node(&entries, CLUSTER_IP));
+    assert!(!is_own_node(&entries, ip("203.0.113.7")));
+}
+
+#[test]
+fn port_that_does_not_fit_in_the_service_maps_is_delegated() {
+    let mut desired = with_egress(vec![tcp_rule([app_peer("web")], [8080])]);
+    delegate(&mut desired, vni(NETWORK), Vec::new());
+    let services = &mut desired.routing.kubernetes.as_mut().unwrap().services;
+    let service = DesiredService {
+        ports: ["80:8080", "81:8080", "82:9090"]
+            .map(|it| it.parse().unwrap())
+            .into(),
+        backends: vec![Pod::new(WEB).ipv4()],
+        ..services.iter().next().unwrap().clone()
+    };
+    services.set(service.id(), vec![service]);
+    let key = abi::ServiceKey {
+        address: mapped_ip(CLUSTER_IP),
+        vni: NETWORK,
+        port: 81,
+        protocol: TCP.into(),
+    };
+    let installed = SharedMap::from([(key, bytemuck::Zeroable::zeroed())]);
+    let (mut compiler, local_addresses) = (PolicyCompiler::default(), BTreeSet::new());
+    for (installed_services, expected) in [
+        (None, [false; 3]),
+        (Some(&installed), [true, false, false]),
+        (None, [false; 3]),
+    ] {
+        let inputs = Inputs {
+            desired: &desired,
+            local_addresses: &local_addresses,
+            installed_services,
+        };
+        let entries = compiler.compile(inputs, &mut Vec::new());
+        assert_eq!(
+            [80, 81, 82].map(|port| allows(&entries, Egress, CLUSTER_IP, port)),
+            expected
+        );
+    }
+}
