@@ -60,7 +60,9 @@ pub struct Service {
     pub list: u64,
     /// Number of backends in the list.
     pub backends: u32,
-    /// Destination port on the backends. 0 keeps the port to which the client connected.
+    /// Destination port on the backends. If [`ServiceKey::port`] is 0, the value 0 keeps the port to
+    /// which the client connected. For any other key, 0 means that each backend has
+    /// [its own port](BackendKey::target_port_key).
     pub target_port: u16,
     /// Session affinity timeout, in units of two [ticks](super::Connection::tick) since the
     /// client's last connection. 0 disables session affinity.
@@ -97,6 +99,18 @@ impl BackendKey {
     /// The initial size of `backends`, and twice the length of the longest list. The agent enlarges
     /// the map when necessary.
     pub const MOST: usize = 65_536;
+
+    /// Returns the key of this backend's target port, which is the first of the value's
+    /// [words](Ip::words). The entry exists only if the backends of the list have their own ports.
+    /// The list's ID is then also a hash of those ports.
+    #[inline(always)]
+    #[must_use]
+    pub const fn target_port_key(self) -> Self {
+        Self {
+            list: !self.list,
+            position: self.position,
+        }
+    }
 }
 
 /// Key of `backend_stats`, whose value counts the connections that clients on this node have opened

@@ -43,6 +43,8 @@ pub enum Service {
     NoneReady,
     /// Like [`Self::Pair`], but a check changes the readiness of `far`.
     Rolling,
+    /// Has backends with their own target ports. Only the checks that use it install it.
+    OwnPorts,
 }
 
 impl Service {
@@ -145,7 +147,7 @@ impl Fixture {
         })
     }
 
-    fn addresses(&self, containers: &[&str]) -> Result<Vec<IpAddr>> {
+    pub fn addresses(&self, containers: &[&str]) -> Result<Vec<IpAddr>> {
         let of = |name| FAMILIES.map(|family| self.lab.ip_for_family(name, NETWORK, family));
         containers.iter().copied().flat_map(of).collect()
     }

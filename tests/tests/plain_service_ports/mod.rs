@@ -8,6 +8,7 @@ mod fragments;
 mod growth;
 mod quota;
 mod refusals;
+mod target_ports;
 mod tcp;
 mod udp;
 
@@ -59,8 +60,11 @@ fn services_keep_ports_fragments_and_connections_intact() -> Result<()> {
         record(name.to_owned(), check(&fixture, &paths));
     }
     record("tcp::reuse_ports".to_owned(), time_wait.reuse_ports(&paths));
-    // These checks come last, because they reload the programs and fill the table.
+    // These checks come last, because they are slow, reload the programs or fill the table.
     for (name, check) in named!(LabCheck:
+        target_ports::connections_reach_the_port_of_their_backend,
+        target_ports::refused_connection_is_retried_at_the_port_of_the_next_backend,
+        target_ports::flows_follow_the_port_of_an_active_or_draining_backend,
         tcp::connections_of_release_0_4_survive_a_takeover,
         growth::maps_grow_without_losing_a_packet_or_connection,
         udp::source_port_exhaustion_has_its_own_drop_reason,

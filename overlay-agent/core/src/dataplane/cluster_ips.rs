@@ -64,7 +64,8 @@ pub enum DelegationReason {
     Sctp,
     /// A backend is not an overlay endpoint, such as a `hostNetwork` pod.
     ExternalBackend,
-    /// The backends listen on different ports.
+    /// The backends listen on different ports. Only release 0.4 delegates such a port, so this reason
+    /// occurs only in the state that it has stored and in its API responses.
     SeveralTargets,
     MapsFull,
     /// The ClusterIP is assigned to an interface of this host, as NodeLocal DNSCache does.

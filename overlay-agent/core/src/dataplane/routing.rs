@@ -6,6 +6,7 @@ pub mod service_table;
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
+    num::NonZeroU16,
 };
 
 use ipnet::IpNet;
@@ -117,6 +118,10 @@ pub struct BackendReadiness {
     /// Whether [`DesiredService::backends`] is a last resort, because no backend is healthy and
     /// listens. Draining backends that still serve do not count as a last resort.
     pub none_ready: bool,
+    /// The port of each active and draining backend, or empty if they all listen on the targets in
+    /// [`DesiredService::ports`]. It replaces the target of every single port, but not of a range.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub target_ports: BTreeMap<IpAddr, NonZeroU16>,
 }
 
 impl DesiredService {

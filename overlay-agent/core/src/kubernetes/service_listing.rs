@@ -20,7 +20,8 @@ pub struct ListedService<'a> {
     /// `NAMESPACE/NAME`.
     pub name: &'a str,
     pub addresses: Vec<IpAddr>,
-    /// The TCP and UDP ports, including the delegated ones.
+    /// The TCP and UDP ports, including the delegated ones. A port occurs once for each of its
+    /// target ports.
     pub ports: BTreeSet<ServicePort>,
     pub has_affinity: bool,
     pub delegated_ports: Vec<DelegatedPort>,
@@ -64,7 +65,14 @@ impl<'a> ListedService<'a> {
     ) {
         self.name = &part.name;
         self.has_affinity = part.affinity_seconds > 0;
-        self.ports.extend(&part.ports);
+        let targets = &part.readiness.target_ports;
+        if targets.is_empty() {
+            self.ports.extend(&part.ports);
+        }
+        for &target in targets.values() {
+            self.ports
+                .extend(part.ports.iter().map(|it| ServicePort { target, ..*it }));
+        }
         for &address in &part.addresses {
             if !self.addresses.contains(&address) {
                 self.addresses.push(address);
@@ -176,6 +184,19 @@ mod tests {
             format!("{:?}", listed.backends),
             "{10.0.0.1: Ready, 10.0.0.2: Terminating, 10.0.0.3: NotReady, 192.0.2.1: Ready}"
         );
+    }
+
+    #[test]
+    fn port_is_listed_once_for_each_target_port() {
+        let (mut state, no_addresses) = (state(1), BTreeSet::new());
+        let mut part = state.services.iter().next().unwrap().clone();
+        let targets = [(1, 8080), (2, 9090), (4, 9090)];
+        let targets = targets.map(|(host, target)| (IpAddr::from([10, 0, 0, host]), port(target)));
+        part.readiness.target_ports = targets.into();
+        state.services = vec![part].into();
+        let listed = list(&state, &no_addresses, |_, _| true).next().unwrap();
+        let ports = Vec::from_iter(listed.ports.iter().map(ToString::to_string));
+        assert_eq!(ports, ["53:8080/udp", "80:8080/tcp", "80:9090/tcp"]);
     }
 
     #[test]

@@ -92,6 +92,7 @@ pub(super) fn convert_service(
                 draining: backends.draining,
                 not_ready: backends.unused,
                 none_ready: backends.none_serving,
+                target_ports: backends.target_ports,
             },
             published: Vec::new(),
             backends: backends.chosen,
@@ -133,11 +134,9 @@ fn group_ports(
         };
         let reason = if chosen.iter().any(|(it, _)| !is_inside(&it.address)) {
             DelegationReason::ExternalBackend
-        } else if chosen.iter().any(|(_, target)| *target != port.target) {
-            DelegationReason::SeveralTargets
         } else {
             let others = all.iter().filter(|(it, _)| is_inside(&it.address));
-            let backends = BackendLists::new(&chosen, others);
+            let backends = BackendLists::new(&chosen, others, port.target);
             groups.entry(backends).or_default().push(port);
             continue;
         };
@@ -175,10 +174,16 @@ struct BackendLists {
     unused: Vec<IpAddr>,
     /// Whether all chosen backends fail their readiness probes.
     none_serving: bool,
+    /// See [`BackendReadiness::target_ports`].
+    target_ports: BTreeMap<IpAddr, NonZeroU16>,
 }
 
 impl BackendLists {
-    fn new<'a>(chosen: &[BackendTarget], all: impl Iterator<Item = &'a BackendTarget>) -> Self {
+    fn new<'a>(
+        chosen: &[BackendTarget],
+        all: impl Iterator<Item = &'a BackendTarget>,
+        first_target: NonZeroU16,
+    ) -> Self {
         let mut lists = Self {
             chosen: chosen.iter().map(|(it, _)| it.address).collect(),
             none_serving: !chosen.is_empty() && chosen.iter().all(|(it, _)| !it.is_serving),
@@ -186,11 +191,17 @@ impl BackendLists {
         };
         // A pod can briefly appear in two EndpointSlices.
         let mut seen: BTreeSet<_> = lists.chosen.iter().copied().collect();
-        for (backend, _) in all.filter(|(it, _)| seen.insert(it.address)) {
-            match backend.is_ready {
-                true => lists.unused.push(backend.address),
-                false => lists.draining.push(backend.address),
+        let mut targets = Vec::from_iter(chosen.iter().map(|(it, port)| (it.address, *port)));
+        for (backend, port) in all.filter(|(it, _)| seen.insert(it.address)) {
+            if backend.is_ready {
+                lists.unused.push(backend.address);
+            } else {
+                lists.draining.push(backend.address);
+                targets.push((backend.address, *port));
             }
+        }
+        if targets.iter().any(|(_, port)| *port != first_target) {
+            lists.target_ports = targets.into_iter().collect();
         }
         lists
     }
@@ -287,7 +298,10 @@ mod tests {
         );
         let text = |it: &DesiredService| {
             let ports: Vec<_> = it.ports.iter().map(ToString::to_string).collect();
-            let text = format!("{} {:?}", ports.join(" "), it.backends);
+            let text = match &it.readiness.target_ports {
+                targets if targets.is_empty() => format!("{} {:?}", ports.join(" "), it.backends),
+                targets => format!("{} {:?} {targets:?}", ports.join(" "), it.backends),
+            };
             match &it.readiness.draining[..] {
                 [] if it.readiness.none_ready => format!("{text} none ready"),
                 [] => text,
@@ -311,10 +325,36 @@ mod tests {
     }
 
     #[test]
-    fn port_with_outside_backend_or_two_targets_is_left_to_kube_proxy() {
-        let [a, b, host] = ["10.0.0.1", "10.0.0.2", "192.0.2.1"].map(backend);
-        let slices: [(_, _, &[_]); 3] =
-            [("http", 1, &[a, host]), ("dns", 1, &[a]), ("dns", 2, &[b])];
+    fn backends_on_different_ports_get_their_own_target_ports() {
+        let [a, b] = ["10.0.0.1", "10.0.0.2"].map(backend);
+        assert_eq!(
+            served(
+                false,
+                &[("http", 1, &[a]), ("http", 2, &[b]), ("dns", 1, &[a, b])]
+            ),
+            [
+                "53:1/udp [10.0.0.1, 10.0.0.2]",
+                "80:1/tcp [10.0.0.1, 10.0.0.2] {10.0.0.1: 1, 10.0.0.2: 2}"
+            ]
+        );
+        let terminating = SliceBackend {
+            is_ready: false,
+            ..a
+        };
+        assert_eq!(
+            served(false, &[("dns", 1, &[terminating]), ("dns", 2, &[b])])[1],
+            "53:2/udp [10.0.0.2] {10.0.0.1: 1, 10.0.0.2: 2} draining [10.0.0.1]"
+        );
+    }
+
+    #[test]
+    fn port_with_outside_backend_is_left_to_kube_proxy() {
+        let [a, host] = ["10.0.0.1", "192.0.2.1"].map(backend);
+        let slices: [(_, _, &[_]); 3] = [
+            ("http", 1, &[a, host]),
+            ("dns", 1, &[a]),
+            ("dns", 2, &[host]),
+        ];
         assert_eq!(served(false, &slices), [" []"]);
     }
 

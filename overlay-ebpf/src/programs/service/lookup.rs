@@ -2,7 +2,7 @@
 
 use overlay_ebpf::abi::{
     Address, AddressKey, BackendKey, GATEWAY_MAC, Ip, LocalPortKey, PortRangeKey, PrefixKey,
-    ServiceKey, Translation,
+    Service, ServiceKey, Translation,
 };
 
 use super::mac::{SERVICE_MAC_WORDS, mac_eq};
@@ -174,6 +174,10 @@ extern "C" fn find_service_port(scratch: *mut Translation, port: u32) -> Status 
         words::copy(first, &mut scratch.service);
         entry = maps::service(&key);
         if entry.is_some_and(|second| words::equal(second, &scratch.service)) {
+            if key.port == 0 {
+                // Otherwise `find_target_port` would look for a port of the backend.
+                scratch.service.target_port = scratch.wanted.destination_port;
+            }
             return Status::Ok;
         }
     }
@@ -202,22 +206,62 @@ extern "C" fn find_service_range(scratch: *mut Translation) -> Status {
     Status::Failed
 }
 
-/// Whether [`Translation::backend`] is in the backend list with the ID `list`. The list is sorted,
-/// which allows a binary search. `length` may exceed the length of the list.
+/// Sets the target port in [`Translation::service`] to the port of [`Translation::backend`], if each
+/// backend has its own port. Fails if that backend is neither active nor draining.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn is_backend_listed(scratch: *mut Translation, list: u64, length: u32) -> Bool {
+pub extern "C" fn find_target_port(scratch: *mut Translation) -> Status {
+    let Some(scratch) = scratch_mut(scratch) else {
+        return Status::Failed;
+    };
+    // Only an entry for all ports matches destination port 0, and that entry keeps the port.
+    if scratch.service.target_port != 0 || scratch.packet.tuple.destination_port == 0 {
+        return Status::Ok;
+    }
+    let mut list = scratch.service.list;
+    let mut position = find_backend_position(scratch, list, scratch.service.backends);
+    if position == NOT_LISTED {
+        list |= Service::DRAINING;
+        position = find_backend_position(scratch, list, MAX_LIST_LEN);
+    }
+    // No list has an entry at `NOT_LISTED`.
+    let position = position.into();
+    let Some(entry) = maps::backend(&BackendKey { list, position }.target_port_key()) else {
+        return Status::Failed;
+    };
+    scratch.service.target_port = entry.words()[0] as u16;
+    Status::Ok
+}
+
+/// Maximum number of backends in one list.
+pub const MAX_LIST_LEN: u32 = BackendKey::MOST as u32 / 2;
+
+/// Result of [`find_backend_position`]: the list does not contain the backend.
+const NOT_LISTED: u32 = u32::MAX;
+
+/// Whether [`Translation::backend`] is in the backend list with the ID `list`. `length` may exceed
+/// the length of the list.
+#[inline(always)]
+pub fn is_backend_listed(scratch: &mut Translation, list: u64, length: u32) -> bool {
+    find_backend_position(scratch, list, length) != NOT_LISTED
+}
+
+/// Returns the position of [`Translation::backend`] in a backend list, or [`NOT_LISTED`]. The list
+/// is sorted, which allows a binary search.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn find_backend_position(scratch: *mut Translation, list: u64, length: u32) -> u32 {
     let (mut first, mut end) = (0, length);
     for _ in 0..BackendKey::MOST.ilog2() {
         let middle = (first + end) / 2;
         match compare_backend(scratch, list, middle, end.wrapping_sub(first)) {
-            Comparison::Equal => return Bool::True,
+            Comparison::Equal => return middle,
             Comparison::Less => first = middle + 1,
             Comparison::Greater => end = middle,
             Comparison::None => break,
         }
     }
-    Bool::False
+    NOT_LISTED
 }
 
 /// How an entry of a backend list compares with [`Translation::backend`].

@@ -105,6 +105,9 @@ extern "C" fn select_connection(scratch: *mut Translation, existing: i32) -> i32
             }
         }
     }
+    if !lookup::find_target_port(scratch).is_ok() {
+        return ConnectionRef::rejected(DropReason::ServiceNoBackend).0;
+    }
     scratch.hairpin = mac_eq(&scratch.client_mac, &scratch.backend_mac).into();
     words::copy(&scratch.packet.tuple, &mut scratch.wanted);
     let found = connection_table::open(scratch, table, flags);
@@ -139,26 +142,23 @@ extern "C" fn can_keep_backend(scratch: *mut Translation, existing: i32, opens: 
     if !opens.is_true() || connection.has_flag(ConnectionFlags::RELATED) {
         return Bool::from(lookup::destination_owner(scratch) == Owner::Service);
     }
-    if lookup::find_service(scratch) == PortMatch::None {
+    if lookup::find_service(scratch) == PortMatch::None
+        || !lookup::find_target_port(scratch).is_ok()
+    {
         return Bool::False;
     }
-    let port = match scratch.service.target_port {
-        0 => connection.service_port,
-        port => port,
-    };
     let draining = scratch.service.list | Service::DRAINING;
-    let max_len = BackendKey::MOST as u32 / 2;
     Bool::from(
-        port == connection.backend_port
+        scratch.service.target_port == connection.backend_port
             && (is_ready(scratch)
-                || lookup::is_backend_listed(scratch, draining, max_len).is_true()),
+                || lookup::is_backend_listed(scratch, draining, lookup::MAX_LIST_LEN)),
     )
 }
 
 /// Whether [`Translation::backend`] accepts new connections to [`Translation::service`].
 #[inline(always)]
 pub fn is_ready(scratch: &mut Translation) -> bool {
-    lookup::is_backend_listed(scratch, scratch.service.list, scratch.service.backends).is_true()
+    lookup::is_backend_listed(scratch, scratch.service.list, scratch.service.backends)
 }
 
 /// The result of [`pick_backend`].

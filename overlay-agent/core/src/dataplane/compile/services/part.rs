@@ -48,6 +48,7 @@ impl Part<'_> {
 
     /// Returns the keys in the `services` map, each with its target port. Port 0 is a wildcard,
     /// which the overlay's own services use for ICMP, and for TCP and UDP if they declare no ports.
+    /// The target of a declared port is 0 if each backend has its own port.
     pub fn ports(&self) -> BTreeMap<ServiceKey, u16> {
         let declared = &self.service.ports;
         let wildcards: &[u8] = match self.kubernetes {
@@ -56,12 +57,11 @@ impl Part<'_> {
             None => &[ICMP],
         };
         let singles = declared.iter().filter(|it| it.ports().is_single());
+        let has_one_target = self.service.readiness.target_ports.is_empty();
         singles
             .map(|it| {
-                (
-                    self.key(it.protocol.number(), it.port.get()),
-                    it.target.get(),
-                )
+                let target = if has_one_target { it.target.get() } else { 0 };
+                (self.key(it.protocol.number(), it.port.get()), target)
             })
             .chain(wildcards.iter().map(|it| (self.key(*it, 0), 0)))
             .collect()

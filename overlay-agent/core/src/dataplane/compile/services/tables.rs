@@ -31,8 +31,11 @@ pub struct Tables<'a> {
 impl Tables<'_> {
     /// Returns the length of the longest list that can still be added.
     pub fn room(&self) -> usize {
-        let free = (self.limits.backends).saturating_sub(self.maps.backends.len());
-        free.min(MAX_LIST_LEN)
+        self.free_entries().min(MAX_LIST_LEN)
+    }
+
+    fn free_entries(&self) -> usize {
+        (self.limits.backends).saturating_sub(self.maps.backends.len())
     }
 
     fn has_room_for<'k>(&self, keys: impl Iterator<Item = &'k ServiceKey>) -> bool {
@@ -62,8 +65,9 @@ impl Tables<'_> {
     pub fn add(&mut self, part: Part<'_>, list: &BackendList) -> Option<Service> {
         let (value, ports) = (part.value(list), part.ports());
         let users = self.list_users.get(&value.list).copied().unwrap_or(0);
-        if (users == 0 && list.entry_count() > self.room())
-            || (part.kubernetes.is_some() && !self.has_room_for(ports.keys()))
+        let fits =
+            list.backend_count() <= MAX_LIST_LEN && list.entry_count() <= self.free_entries();
+        if (users == 0 && !fits) || (part.kubernetes.is_some() && !self.has_room_for(ports.keys()))
         {
             return None;
         }

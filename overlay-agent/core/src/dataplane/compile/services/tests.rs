@@ -1,4 +1,4 @@
-use std::net::Ipv4Addr;
+use std::{net::Ipv4Addr, num::NonZeroU16};
 
 use overlay_ebpf::{
     abi::Service,
@@ -193,6 +193,7 @@ fn readiness_changes_the_list_id_and_every_backend_is_flagged() {
                 draining: only_if(state == "draining"),
                 not_ready: only_if(state == "not ready"),
                 none_ready: state == "last resort",
+                ..BackendReadiness::default()
             },
             published: Vec::new(),
         };
@@ -295,6 +296,11 @@ enum Event {
     ToggleEndpoint(u8),
     ToggleLocalAddress(u8),
     ToggleDelegatedPort(u8),
+    /// Gives one backend of a ClusterIP its own port, and the others port 80.
+    TargetPort {
+        name: u8,
+        backend: u8,
+    },
 }
 
 fn events() -> impl Strategy<Value = Vec<Event>> {
@@ -311,6 +317,7 @@ fn events() -> impl Strategy<Value = Vec<Event>> {
         3 => (0..5_u8).prop_map(Event::ToggleEndpoint),
         1 => (0..5_u8).prop_map(Event::ToggleLocalAddress),
         1 => (0..3_u8).prop_map(Event::ToggleDelegatedPort),
+        2 => (0..3_u8, 0..5_u8).prop_map(|(name, backend)| Event::TargetPort { name, backend }),
     ];
     prop::collection::vec(event, 1..40)
 }
@@ -321,6 +328,10 @@ fn service_ip(number: u8) -> IpAddr {
 
 fn backend_ip(number: u8) -> IpAddr {
     [10, 77, 0, number].into()
+}
+
+fn target(backend: u8, port: u16) -> (IpAddr, NonZeroU16) {
+    (backend_ip(backend), NonZeroU16::new(port).unwrap())
 }
 
 fn part(vni: Vni, name: u8, (address, ports, active, draining): PartSpec) -> DesiredService {
@@ -355,6 +366,15 @@ fn apply(event: Event, routing: &mut Routing, local: &mut BTreeSet<IpAddr>, maps
             };
             let parts = parts.into_iter().map(|it| part(vni, name, it));
             table.set((vni, name.to_string().into()), parts.collect());
+        }
+        Event::TargetPort { name, backend } => {
+            let id = (vni, name.to_string().into());
+            let mut parts = kubernetes.services.get(&id).to_vec();
+            for part in &mut parts {
+                let ports = (0..5).map(|it| target(it, 80 + u16::from(it == backend)));
+                part.readiness.target_ports = ports.collect();
+            }
+            kubernetes.services.set(id, parts);
         }
         Event::ToggleEndpoint(number) => {
             let key = abi::AddressKey {
@@ -432,6 +452,71 @@ proptest! {
             }
         }
     }
+}
+
+/// Compiles a ClusterIP with the active backends 0 to 2 and the draining backend 3, within
+/// `capacity` entries of `backends`. Backend 1 is unreachable.
+fn compile_with_target_ports(ports: &[u16], capacity: usize) -> MapEntries {
+    let mut maps = objects(0).maps;
+    let vni = Vni::new(maps.services.keys().next().unwrap().vni).unwrap();
+    let mut service = part(vni, 0, (0, 1, [0, 1, 2].into(), [3].into()));
+    let targets = (0..).zip(ports).map(|(it, port)| target(it, *port));
+    service.readiness.target_ports = targets.collect();
+    let mut routing = Routing {
+        kubernetes: Some(kubernetes_state(vec![service])),
+        ..Routing::default()
+    };
+    for event in [0, 2, 3].map(Event::ToggleEndpoint) {
+        apply(event, &mut routing, &mut BTreeSet::new(), &mut maps);
+    }
+    let limits = Limits {
+        backends: capacity,
+        ..LIMITS
+    };
+    compile_within(limits, &routing, &mut maps, &mut Vec::new());
+    maps
+}
+
+#[test]
+fn target_ports_are_stored_at_the_positions_of_their_backends() {
+    let maps = compile_with_target_ports(&[8000, 8001, 8002, 8003], 6);
+    let service = *maps.services.values().next().unwrap();
+    assert_eq!((service.target_port, service.backends), (0, 2));
+    let (active, draining) = (service.list, service.list | Service::DRAINING);
+    for (list, position, backend) in [(active, 0, 0), (active, 1, 2), (draining, 0, 3)] {
+        let key = abi::BackendKey { list, position };
+        let (address, port) = (&maps.backends[&key], &maps.backends[&key.target_port_key()]);
+        assert_eq!(address.bytes, to_mapped_bytes(backend_ip(backend)));
+        assert_eq!(port.words()[0], 8000 + u64::from(backend));
+    }
+}
+
+#[test]
+fn changed_target_port_changes_the_list_id() {
+    let variants: [&[u16]; 4] = [&[], &[1, 1, 1, 2], &[1, 1, 2, 2], &[1, 1, 1, 3]];
+    let ids = variants.map(|ports| {
+        let maps = compile_with_target_ports(ports, 6);
+        let service = *maps.services.values().next().unwrap();
+        service.list
+    });
+    assert_eq!(BTreeSet::from(ids).len(), 4);
+}
+
+#[test]
+fn target_ports_count_toward_the_capacity_of_the_backends_map() {
+    let entries = |capacity| {
+        compile_with_target_ports(&[1, 1, 2, 2], capacity)
+            .backends
+            .len()
+    };
+    assert_eq!([6, 5, 3].map(entries), [6, 4, 0]);
+}
+
+#[test]
+fn backend_without_a_target_port_is_not_used() {
+    let maps = compile_with_target_ports(&[8000], 6);
+    assert_eq!(maps.services.values().next().unwrap().backends, 1);
+    assert_eq!(maps.backends.len(), 2);
 }
 
 #[test]
