@@ -10,6 +10,7 @@ mod cipher;
 mod competitor;
 pub mod control;
 mod load;
+mod policy_spec;
 mod programs;
 mod rig;
 mod sample;
@@ -21,8 +22,11 @@ pub use self::{
     competitor::Competitor,
     control::{ControlOptions, run_control, start_reconciler},
     load::{Load, LoadPath, Measurement},
-    programs::{GrowthOptions, ProgramsOptions, path_costs, run_growth, run_programs},
-    rig::{HostPath, HostRig, MeshRig, Rig, WIRE_MTU, balancer},
+    programs::{
+        GrowthOptions, ProgramsOptions, UnselectedCost, path_costs, run_growth, run_programs,
+        unselected_costs,
+    },
+    rig::{HostPath, HostRig, MeshRig, Rig, WIRE_MTU, balancer, policies},
     sample::Sample,
     traffic::{TrafficOptions, run_traffic},
 };

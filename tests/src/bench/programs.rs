@@ -7,8 +7,12 @@
 
 mod growth;
 mod paths;
+mod unselected;
 
-pub use self::growth::{GrowthOptions, run_growth};
+pub use self::{
+    growth::{GrowthOptions, run_growth},
+    unselected::{UnselectedCost, unselected_costs},
+};
 
 use std::collections::BTreeMap;
 

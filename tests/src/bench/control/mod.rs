@@ -6,6 +6,7 @@ pub mod initial_state;
 mod members;
 mod percentiles;
 mod planning;
+mod policies;
 mod remote;
 mod rotation;
 mod services;
@@ -23,7 +24,10 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 
-pub use self::remote::start_reconciler;
+pub use self::{
+    policies::{PolicyScale, measure_policy_scale},
+    remote::start_reconciler,
+};
 use crate::{
     lab::{
         Keyring, Lab, NetworkSpec, Node, NodeSpec, Peer, RemoteEndpoint, Spec, Transmit, WIRE,
@@ -124,6 +128,11 @@ pub fn run_control(options: &ControlOptions) -> Result<()> {
 /// Builds a lab with one container on node 1, cabled to a second node whose data plane is never
 /// applied.
 fn build_lab(encrypted: bool) -> Result<Lab> {
+    build_lab_with(encrypted, NodeSpec::new().container("a", &["net"]))
+}
+
+/// Like [`build_lab`], but node 1 is `first_node`.
+fn build_lab_with(encrypted: bool, first_node: NodeSpec) -> Result<Lab> {
     let network = if encrypted {
         NetworkSpec::encrypted("net", 4097).mtu(1400)
     } else {
@@ -133,7 +142,7 @@ fn build_lab(encrypted: bool) -> Result<Lab> {
         Spec::new()
             .cabled()
             .network(network)
-            .node(NodeSpec::new().container("a", &["net"]))
+            .node(first_node)
             .node(NodeSpec::new()),
     )?;
     // Add a route that covers the VTEPs of the maximum number of peers.

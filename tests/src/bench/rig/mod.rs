@@ -11,6 +11,7 @@ mod iptables;
 mod mesh;
 mod overlay;
 mod pair;
+pub mod policies;
 mod stock;
 mod swarm;
 mod wireguard;
@@ -107,6 +108,20 @@ impl Rig {
                     service: None,
                 }
             }
+        })
+    }
+
+    /// Returns the addresses of the client's and the server's container.
+    fn container_addresses(&self) -> Result<[IpAddr; 2]> {
+        Ok(match &self.setup {
+            RigSetup::Lab(lab) => [
+                lab.ip("a", overlay::NETWORK)?,
+                lab.ip("b", overlay::NETWORK)?,
+            ],
+            RigSetup::Pair(_) => [
+                pair::CONTAINER_IPS[0].parse()?,
+                pair::CONTAINER_IPS[1].parse()?,
+            ],
         })
     }
 
