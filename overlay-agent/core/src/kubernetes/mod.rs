@@ -1,6 +1,8 @@
 //! Decisions that are derived from Kubernetes objects: the overlay's [`members`] with their
 //! [`admission`] and [`evictions`], the [`services`] that the BPF programs handle, an estimate
 //! of the [`service_cidr`], and each agent's [`health`] with the resulting Node [`conditions`].
+//! For network policies, [`pods`] matches endpoints to pods, and [`policy_tracker`] follows the
+//! NetworkPolicies.
 //!
 //! The agent converts the objects to the plain structs of these modules, so this crate needs no
 //! Kubernetes library.
@@ -10,6 +12,8 @@ pub mod conditions;
 pub mod evictions;
 pub mod health;
 pub mod members;
+pub mod pods;
+pub mod policy_tracker;
 pub mod service_cidr;
 pub mod service_listing;
 pub mod service_tracker;
