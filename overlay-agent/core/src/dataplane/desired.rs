@@ -247,6 +247,9 @@ pub struct Exposure {
     /// The attributes by which network policies select the endpoint.
     #[serde(skip_serializing_if = "EndpointIdentity::is_from_labels")]
     pub identity: EndpointIdentity,
+    /// The UID of the endpoint's Kubernetes pod. A later pod with the same name has another UID.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pod_uid: Option<String>,
 }
 
 /// The ports that a runtime requests for a container, in each of the container's networks.

@@ -4,6 +4,7 @@
 pub mod dns;
 pub mod labels;
 mod netavark;
+pub mod pod;
 pub mod pod_list;
 mod specification;
 mod unknown_keys;
@@ -29,6 +30,7 @@ use overlay_core::{
         aliases::is_valid_alias,
         attach::{self, to_dns_label},
     },
+    policy::EndpointIdentity,
     text::visible::is_control,
 };
 use overlay_ebpf::abi::MacAddr;
@@ -106,6 +108,10 @@ pub struct AddRequest {
     ports: Vec<PublishedPort>,
     /// The Kubernetes namespace, if the container is a pod.
     namespace: Option<String>,
+    /// The UID of the pod, if it is known.
+    pub pod_uid: Option<String>,
+    /// The attributes by which network policies select the container.
+    pub identity: EndpointIdentity,
     /// Whether the runtime itself keeps sockets bound to the published ports, as Podman does.
     pub holds_ports: bool,
     labels: Vec<(String, String)>,
@@ -305,6 +311,8 @@ impl AddRequest {
                     sandbox: true,
                     ..self.chained
                 },
+                identity: self.identity.clone(),
+                pod_uid: self.pod_uid.clone(),
             },
             managed: self.namespace.is_some(),
         })

@@ -96,6 +96,8 @@ pub(super) fn parse_operation(call: &PluginCall) -> Result<CniOperation, ApiErro
             mac: options.static_mac,
             ports: parse_port_mappings(&port_mappings.unwrap_or_default())?,
             namespace: None,
+            pod_uid: None,
+            identity: Default::default(),
             holds_ports: true,
             labels: Vec::new(),
             routes,

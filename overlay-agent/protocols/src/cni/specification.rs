@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::{
     AddRequest, AddResult, Attachment, CniOperation, PluginCall, PluginProtocol, UnknownKeys,
-    WARNINGS_KEY, dns::DnsSettings, invalid_request, parse_published_port, strings,
+    WARNINGS_KEY, dns::DnsSettings, invalid_request, parse_published_port, pod, strings,
 };
 use crate::api::ApiError;
 
@@ -146,7 +146,10 @@ fn parse_add(call: &PluginCall, attachment: Attachment) -> Result<AddRequest, Ap
     let arguments = required_env(call, "CNI_ARGS")
         .unwrap_or_default()
         .split(';');
-    let arguments: BTreeMap<_, _> = arguments.filter_map(|pair| pair.split_once('=')).collect();
+    let arguments = Vec::from_iter(arguments.filter_map(|pair| pair.split_once('=')));
+    pod::check_arguments(&arguments)?;
+    let arguments = BTreeMap::from_iter(arguments);
+    let namespace = arguments.get("K8S_POD_NAMESPACE").copied();
     let argument = |name: &str| arguments.get(name).copied().filter(|it| !it.is_empty());
     // Optional data is read leniently, because other plugins may define another format for it.
     let entries = call.parse_input()?;
@@ -218,7 +221,9 @@ fn parse_add(call: &PluginCall, attachment: Attachment) -> Result<AddRequest, Ap
         ports: ports
             .map(|it| parse_published_port(&it.address, it.host, it.container, &it.protocol))
             .collect::<Result<_, _>>()?,
-        namespace: arguments.get("K8S_POD_NAMESPACE").map(|it| it.to_string()),
+        namespace: namespace.map(str::to_owned),
+        pod_uid: argument("K8S_POD_UID").map(str::to_owned),
+        identity: namespace.map(pod::unlabelled_identity).unwrap_or_default(),
         holds_ports: is_podman || arguments.contains_key("NERDCTL_CNI_DHCP_HOSTNAME"),
         labels: labels.collect(),
         routes: Vec::new(),
