@@ -97,6 +97,15 @@ pub fn remove(path: &Path) -> Result<(), StateError> {
     }
 }
 
+/// Creates or removes an empty file whose existence records a fact.
+pub fn set_marker(path: &Path, is_set: bool) -> Result<(), StateError> {
+    match (path.exists(), is_set) {
+        (false, true) => replace(path, b""),
+        (true, false) => remove(path),
+        _ => Ok(()),
+    }
+}
+
 #[cfg(test)]
 pub(crate) mod testing {
     use std::{

@@ -12,6 +12,7 @@ pub mod last_desired;
 pub mod log_watermark;
 pub mod manager;
 pub mod membership;
+pub mod no_network_policies;
 pub mod original_sysctls;
 pub mod private_file;
 pub mod provisional_address;

@@ -12,9 +12,5 @@ pub fn is_set(state_dir: &Path) -> bool {
 }
 
 pub fn set(state_dir: &Path, is_provisional: bool) -> Result<(), StateError> {
-    match (is_set(state_dir), is_provisional) {
-        (false, true) => atomic_file::replace(&state_dir.join(FILE_NAME), b""),
-        (true, false) => atomic_file::remove(&state_dir.join(FILE_NAME)),
-        _ => Ok(()),
-    }
+    atomic_file::set_marker(&state_dir.join(FILE_NAME), is_provisional)
 }

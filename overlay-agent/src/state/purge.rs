@@ -42,6 +42,7 @@ const RUN_ENTRIES: &[&str] = &[
     "gateway-table.json",
     "gone",
     "kubernetes/manager-token",
+    "no-network-policies",
     "readiness.json",
     "readiness.sock",
     "sysctls.json",

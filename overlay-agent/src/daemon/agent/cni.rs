@@ -1,6 +1,11 @@
 //! Handles the CNI calls that the `ovl` plugin forwards from Podman and containerd.
 
-use std::{fs, net::IpAddr, path::PathBuf, sync::Arc};
+use std::{
+    fs,
+    net::IpAddr,
+    path::PathBuf,
+    sync::{Arc, OnceLock},
+};
 
 use ipnet::IpNet;
 use overlay_core::{
@@ -19,6 +24,7 @@ use super::{
     gateways::RETRY_INTERVAL,
     host_ports,
     lookup::{self, network_name},
+    pod_identity::PodResolver,
     resolvers::Resolvers,
 };
 use crate::{
@@ -39,6 +45,8 @@ pub struct CniHandler {
     run_directory: PathBuf,
     /// Serializes the replay of the `DEL` calls in [`PENDING_DELETES_DIR`].
     cni_replay_lock: tokio::sync::Mutex<()>,
+    /// Set only if the agent runs in Kubernetes.
+    pub(super) pod_resolver: OnceLock<Arc<dyn PodResolver>>,
 }
 
 impl CniHandler {
@@ -54,6 +62,7 @@ impl CniHandler {
             resolvers,
             run_directory,
             cni_replay_lock: tokio::sync::Mutex::default(),
+            pod_resolver: OnceLock::new(),
         }
     }
 
@@ -76,6 +85,7 @@ impl CniHandler {
         match operation {
             CniOperation::Add(mut add) => {
                 review_request(&runtime, &mut add)?;
+                self.identify_pod(&mut add).await?;
                 output = Some(add.output(&self.cni_add(&runtime, &add).await?))
             }
             CniOperation::Delete(attachment) => {

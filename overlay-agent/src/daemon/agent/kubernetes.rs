@@ -233,17 +233,6 @@ impl KubernetesHandle {
         Ok(())
     }
 
-    /// Returns the name and labels of each local endpoint in the network `vni`.
-    pub(in crate::daemon) fn endpoint_labels(&self, vni: Vni) -> Vec<(String, Labels)> {
-        let all = self
-            .current
-            .runtime()
-            .map(|it| it.endpoints())
-            .unwrap_or_default();
-        let within = all.into_iter().filter(|it| it.vni == vni);
-        within.map(|it| (it.name, it.labels)).collect()
-    }
-
     pub(in crate::daemon) async fn relabel(
         &self,
         vni: Vni,

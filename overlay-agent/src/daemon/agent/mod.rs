@@ -59,6 +59,7 @@ mod overview;
 mod paths;
 mod pod_health;
 mod policy_shortages;
+mod pod_identity;
 mod problems;
 mod rejoin;
 mod resolvers;
@@ -94,6 +95,7 @@ pub use self::{
     docker_range::{DOCKER_IPAM_LABEL, check_outside_docker_range},
     kubernetes::{KubernetesHandle, MembershipState},
     options::Options,
+    pod_identity::{PodResolver, ResolvedPod},
     problems::ReportedProblems,
     status::{StatusReporter, gossip_rejections},
 };

@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 use tokio::{sync::watch, task::JoinHandle};
 
 use super::{
-    api_server_error,
+    api_server_error, permission_error,
     reflector::{Reflector, Update},
 };
 
@@ -44,7 +44,23 @@ pub struct Informer<T> {
 struct InformerCache<T> {
     /// The cached objects. `None` until the initial list is complete.
     objects: Option<SharedMap<NamespacedName, T>>,
-    last_error: Option<String>,
+    last_error: Option<WatchError>,
+}
+
+struct WatchError {
+    reason: String,
+    /// Whether the agent's service account lacks the permission.
+    is_forbidden: bool,
+}
+
+/// Notifies one of several tasks that share an informer of the changes to its cache.
+pub struct Subscription<T>(watch::Receiver<InformerCache<T>>);
+
+impl<T> Subscription<T> {
+    /// Waits for a change that this subscription has not reported yet.
+    pub async fn changed(&mut self) {
+        let _ended = self.0.changed().await;
+    }
 }
 
 impl<T: Clone + PartialEq + Send + Sync + 'static> Informer<T> {
@@ -88,10 +104,15 @@ impl<T: Clone + PartialEq + Send + Sync + 'static> Informer<T> {
         let _ended = self.cache.clone().changed().await;
     }
 
+    pub fn subscribe(&self) -> Subscription<T> {
+        Subscription(self.cache.clone())
+    }
+
     /// Returns an error if the watch has failed and not restarted, in which case the cache may be stale.
     pub fn check_health(&self) -> anyhow::Result<()> {
         match &self.cache.borrow().last_error {
-            Some(reason) => Err(api_server_error(reason)),
+            Some(error) if error.is_forbidden => Err(permission_error(&error.reason)),
+            Some(error) => Err(api_server_error(&error.reason)),
             None => Ok(()),
         }
     }
@@ -108,7 +129,10 @@ impl<T: Clone + PartialEq> InformerCache<T> {
     fn apply(&mut self, update: Update<T>) -> bool {
         let (name, new) = match update {
             Update::Failed(error) => {
-                self.last_error = Some(root_cause(&error));
+                self.last_error = Some(WatchError {
+                    reason: root_cause(&error),
+                    is_forbidden: matches!(&error, kube::Error::Api(status) if status.is_forbidden()),
+                });
                 return false;
             }
             Update::Watching => {
@@ -130,4 +154,39 @@ impl<T: Clone + PartialEq> InformerCache<T> {
 pub fn root_cause(error: &(dyn Error + 'static)) -> String {
     let causes = iter::successors(Some(error), |error| (*error).source());
     causes.last().unwrap_or(error).to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use kube::core::Status;
+
+    use super::*;
+    use crate::daemon::kubernetes::ProblemError;
+
+    #[tokio::test]
+    async fn forbidden_watch_keeps_the_cached_objects_and_names_the_missing_permission() {
+        let (sender, cache) = watch::channel(InformerCache {
+            objects: None,
+            last_error: None,
+        });
+        let watch = tokio::spawn(async {});
+        let informer = Informer { cache, watch };
+        let apply = |update| sender.send_if_modified(|cache| cache.apply(update));
+        apply(Update::Listed(BTreeMap::from([(
+            NamespacedName::default(),
+            7,
+        )])));
+        let status = Status::failure("cannot watch networkpolicies", "Forbidden").with_code(403);
+        apply(Update::Failed(kube::Error::Api(status.boxed())));
+
+        assert_eq!(informer.read(SharedMap::len), Some(1));
+        let error = informer.check_health().unwrap_err();
+        let ProblemError(problem) = error.downcast::<ProblemError>().unwrap();
+        assert!(problem.message.contains("cannot watch networkpolicies"));
+        assert!(problem.remedy.contains("only the image"), "{problem:?}");
+        apply(Update::Watching);
+        assert!(informer.check_health().is_ok());
+    }
 }

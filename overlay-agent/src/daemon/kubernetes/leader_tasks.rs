@@ -6,8 +6,9 @@ use anyhow::{Context as _, Result};
 use overlay_core::{
     cluster::{id::ClusterId, identity::Role},
     diagnostic::ProblemCode,
+    policy::PolicyMode,
 };
-use overlay_protocols::config::pod_network;
+use overlay_protocols::{api::policy::PolicyModeUpdate, config::pod_network};
 use tokio::time::sleep;
 
 use super::{
@@ -90,6 +91,7 @@ impl Controller {
         let proxy_subnets = self.read_proxy_subnets().await?;
         let families = self.pod_families(&own).await?;
         let request = pod_network::create_request(&self.settings, &proxy_subnets, &families)?;
+        self.enforce_policies_by_default().await?;
         let create = async {
             // The MTU cannot be changed later, so reject a value that would close the network.
             self.agent.check_mtu(request.mtu, request.encrypted).await?;
@@ -106,5 +108,19 @@ impl Controller {
             )
         });
         created.map(drop)
+    }
+
+    /// Marks the cluster as a new installation. A pod network without a stored mode is in audit mode,
+    /// because its creator ignored NetworkPolicies.
+    ///
+    /// The mode is stored for all networks, because it must precede the pod network in the Raft log.
+    /// A leader that crashes in between then leaves no pod network without a mode.
+    async fn enforce_policies_by_default(&self) -> Result<()> {
+        if self.agent.cluster_policy_mode()?.is_some() {
+            return Ok(());
+        }
+        let update = PolicyModeUpdate::new(PolicyMode::Enforce, None, None);
+        let stored = self.api.set_policy_mode(update).await.map(drop);
+        stored.context("failed to store the policy mode for the new pod network")
     }
 }

@@ -20,7 +20,11 @@
 //! | [`conditions`] | On the leader: writes each Node's `NetworkUnavailable` condition and Events |
 //! | [`health`] | Tracks whether the pod network works on this Node |
 //! | [`settings`] | Detects settings that cannot take effect |
-//! | [`pods`] | Installs the CNI plugin, and copies pod labels to endpoints |
+//! | [`pods`] | Installs the CNI plugin |
+//! | [`raw_object`] | Reads pods, namespaces and NetworkPolicies, however unusual their content |
+//! | [`policies`] | Passes NetworkPolicies and namespaces to the data plane |
+//! | [`new_pods`] | Finds a pod's identity before the pod starts |
+//! | [`pod_labels`] | Applies later changes of pods and namespaces to their endpoints |
 //! | [`services`] | Passes ClusterIP Services to the data plane |
 
 mod admission;
@@ -34,10 +38,14 @@ mod join_secret;
 mod leader_tasks;
 mod manager_client;
 mod membership;
+mod new_pods;
 mod node_address;
 mod node_sync;
 mod objects;
+mod pod_labels;
 mod pods;
+mod policies;
+mod raw_object;
 mod reflector;
 mod services;
 mod settings;
@@ -50,11 +58,14 @@ use std::{
 };
 
 use anyhow::Context as _;
-use k8s_openapi::api::{core::v1::Node, networking::v1::NetworkPolicy};
-use kube::{Api, Client, core::PartialObjectMeta};
+use k8s_openapi::api::core::v1::{Node, Pod};
+use kube::{Api, Client};
 use overlay_core::{
     diagnostic::ProblemCode,
-    kubernetes::health::{Health, Progress},
+    kubernetes::{
+        health::{Health, Progress},
+        pods::PodInfo,
+    },
 };
 use overlay_protocols::config::{Kubernetes, Port, pod_network};
 use tokio::{
@@ -64,7 +75,9 @@ use tokio::{
 };
 
 use self::{
-    admission::Admission, informer::Informer, objects::LocalKubernetesNode, settings::ClusterOrigin,
+    admission::Admission, informer::Informer, new_pods::ControllerResolver,
+    objects::LocalKubernetesNode, policies::PolicyWatch, raw_object::RawObject,
+    settings::ClusterOrigin,
 };
 use super::{
     agent::{Agent, AgentBackend, KubernetesHandle},
@@ -81,6 +94,8 @@ use crate::api::{
 const NODE_NAME_ENV: &str = "OVERLAY_KUBERNETES_NODE";
 /// Pause between iterations of a sync loop.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Minimum interval between syncs that follow changes, so that one sync covers a burst of changes.
+const MIN_SYNC_INTERVAL: Duration = Duration::from_millis(20);
 /// Pause after a failed iteration of a sync loop.
 const RETRY_DELAY: Duration = Duration::from_secs(3);
 /// Timeout for a request to the Kubernetes API server.
@@ -98,6 +113,9 @@ struct Controller {
     socket: PathBuf,
     node_name: String,
     local_node: Informer<LocalKubernetesNode>,
+    /// The pods of this Node.
+    pods: Informer<PodInfo>,
+    policies: PolicyWatch,
     origin: OnceCell<ClusterOrigin>,
     /// The result of the latest attempt to set up the pod network on this Node.
     setup: Mutex<Progress>,
@@ -131,9 +149,15 @@ fn start(agent: &Arc<Agent>, config: &Config, admission: Arc<Admission>) -> Join
             tracing::error!(%error, "cannot open the socket for the readiness probe");
         }
     };
+    let resolver = Arc::new(ControllerResolver::default());
+    agent.set_pod_resolver(resolver.clone());
     let run = async move {
         match Controller::new(agent.clone(), config, admission, health.clone()).await {
-            Ok(controller) => controller.run().await,
+            Ok(controller) => {
+                let controller = Arc::new(controller);
+                resolver.0.get_or_init(|| Arc::downgrade(&controller));
+                controller.run().await;
+            }
             Err(error) => {
                 let problem = problem(
                     Severity::Error,
@@ -165,7 +189,12 @@ impl Controller {
         let client = connect().await?;
         let selector = format!("metadata.name={node_name}");
         let nodes = Api::<Node>::all(client.clone());
+        let pods = Api::<RawObject<Pod>>::all(client.clone());
         Ok(Self {
+            pods: Informer::start(pods, &format!("spec.nodeName={node_name}"), |pod| {
+                Some(raw_object::parse_pod(&pod))
+            }),
+            policies: PolicyWatch::start(&client, config.directories.run.to_path_buf()),
             local_node: Informer::start(nodes, &selector, |node_name| {
                 Some(LocalKubernetesNode::from_node(&node_name))
             }),
@@ -189,9 +218,10 @@ impl Controller {
             self.sync_membership(),
             self.run_leader_tasks(),
             self.sync_nodes(),
-            self.sync_pods(),
+            self.sync_pod_setup(),
+            self.sync_pod_labels(),
             self.sync_services(),
-            self.warn_about_network_policies(),
+            self.sync_policies(),
             self.track_health(),
             self.report_health_without_leader(),
         );
@@ -247,36 +277,6 @@ impl Controller {
             });
         self.agent.problems.set_problem(source, problem);
     }
-
-    async fn warn_about_network_policies(&self) {
-        const MAX_LISTED_POLICIES: usize = 5;
-        let api = Api::<PartialObjectMeta<NetworkPolicy>>::all(self.client.clone());
-        let policies = Informer::start(api, "", |_| Some(()));
-        loop {
-            let listed = policies.read(|all| {
-                let names = all
-                    .keys()
-                    .take(MAX_LISTED_POLICIES)
-                    .map(|(a, b)| format!("{a}/{b}"));
-                let mut names: Vec<_> = names.collect();
-                if all.len() > MAX_LISTED_POLICIES {
-                    names.push(format!("and {} more", all.len() - MAX_LISTED_POLICIES));
-                }
-                names.join(", ")
-            });
-            let result = match listed.filter(|names| !names.is_empty()) {
-                Some(names) => Err(problem_error(
-                    Severity::Warning,
-                    ProblemCode::KUBERNETES_POLICIES_IGNORED,
-                    &format!("these NetworkPolicies are not enforced: {names}"),
-                    "every pod can reach every other pod; use another mechanism to isolate \
-                     workloads",
-                )),
-                None => policies.check_health(),
-            };
-            self.report_and_sleep("policies", result).await;
-        }
-    }
 }
 
 /// Returns a client that uses this pod's service account.
@@ -318,8 +318,19 @@ fn api_server_error(reason: &dyn Display) -> anyhow::Error {
         Severity::Warning,
         ProblemCode::KUBERNETES_API_UNREACHABLE,
         &format!("a request to the Kubernetes API server failed ({reason})"),
-        "pods can still use the Services that are already known; if the API server is running, \
-         check kube-proxy and the overlay's RBAC roles",
+        "the Services and NetworkPolicies that are already known stay in effect; if the API server \
+         is running, check kube-proxy and the overlay's RBAC roles",
+    )
+}
+
+/// `reason` is the API server's message, which names the verb and the resource.
+fn permission_error(reason: &str) -> anyhow::Error {
+    problem_error(
+        Severity::Error,
+        ProblemCode::KUBERNETES_API_UNREACHABLE,
+        &format!("the agent lacks a permission in Kubernetes, so it misses changes ({reason})"),
+        "apply the whole chart or manifest of this release instead of changing only the image, \
+         or add the permission to the ClusterRole `overlay`",
     )
 }
 

@@ -1,6 +1,6 @@
 //! Watches Kubernetes Services and their backends, and passes the ClusterIPs to the data plane.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::Result;
 use ipnet::IpNet;
@@ -22,11 +22,11 @@ use overlay_core::{
 use serde::de::DeserializeOwned;
 use tokio::time::sleep;
 
-use super::{Controller, POLL_INTERVAL, api_request, informer::Informer, objects, problem_error};
+use super::{
+    Controller, MIN_SYNC_INTERVAL, POLL_INTERVAL, api_request, informer::Informer, objects,
+    problem_error,
+};
 use crate::api::{network::Network, status::Severity};
-
-/// Minimum interval between Service syncs, so that one sync covers a burst of changes.
-const MIN_SYNC_INTERVAL: Duration = Duration::from_millis(20);
 
 struct ServiceInformers {
     services: Informer<ServiceInfo>,

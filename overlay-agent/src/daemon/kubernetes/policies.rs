@@ -1,0 +1,124 @@
+//! Watches the NetworkPolicies and the namespaces, and passes them to the node.
+
+use std::{
+    path::PathBuf,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+use anyhow::Result;
+use k8s_openapi::api::{core::v1::Namespace, networking::v1::NetworkPolicy};
+use kube::{Api, Client};
+use overlay_core::{
+    diagnostic::ProblemCode,
+    kubernetes::policy_tracker::{PolicyInfo, PolicyTracker},
+    policy::LabelSet,
+};
+use tokio::time::sleep;
+
+use super::{
+    Controller, MIN_SYNC_INTERVAL, POLL_INTERVAL,
+    informer::Informer,
+    problem_error,
+    raw_object::{self, RawObject},
+};
+use crate::{api::status::Severity, state::no_network_policies};
+
+pub(super) struct PolicyWatch {
+    policies: Informer<PolicyInfo>,
+    pub(super) namespaces: Informer<Arc<LabelSet>>,
+    tracker: Mutex<PolicyTracker>,
+    run_directory: PathBuf,
+}
+
+impl PolicyWatch {
+    pub(super) fn start(client: &Client, run_directory: PathBuf) -> Self {
+        let policies = Api::<RawObject<NetworkPolicy>>::all(client.clone());
+        let namespaces = Api::<RawObject<Namespace>>::all(client.clone());
+        Self {
+            policies: Informer::start(policies, "", |it| Some(raw_object::parse_policy(&it))),
+            namespaces: Informer::start(namespaces, "", |it| {
+                Some(raw_object::parse_namespace(&it))
+            }),
+            tracker: Mutex::default(),
+            run_directory,
+        }
+    }
+
+    /// Returns a namespace's labels, or `None` if the namespace is not known yet.
+    pub(super) fn namespace_labels(&self, name: &str) -> Option<Arc<LabelSet>> {
+        let key = (String::new(), name.to_owned());
+        self.namespaces.read(|all| all.get(&key).cloned())?
+    }
+
+    /// Returns an error if the policies or the namespaces may be stale.
+    pub(super) fn check_health(&self) -> Result<()> {
+        self.policies.check_health()?;
+        self.namespaces.check_health()
+    }
+
+    fn tracker(&self) -> MutexGuard<'_, PolicyTracker> {
+        self.tracker.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Controller {
+    pub(super) async fn sync_policies(&self) {
+        let mut policies = self.policies.policies.subscribe();
+        let mut namespaces = self.policies.namespaces.subscribe();
+        loop {
+            self.publish_policies();
+            self.report("policies", self.policies.check_health());
+            self.report("policy warnings", self.check_policy_warnings());
+            sleep(MIN_SYNC_INTERVAL).await;
+            tokio::select! {
+                () = policies.changed() => {}
+                () = namespaces.changed() => {}
+                () = sleep(POLL_INTERVAL) => {}
+            }
+        }
+    }
+
+    /// Passes the cached policies and namespaces to the node, if they have changed. Returns `false`
+    /// until both initial lists are complete, and the node keeps its existing rules until then.
+    pub(super) fn publish_policies(&self) -> bool {
+        // The lock keeps a concurrent caller from replacing these snapshots with older ones.
+        let mut tracker = self.policies.tracker();
+        let (Some(network), Some(policies), Some(namespaces)) = (
+            self.pod_network(),
+            self.policies.policies.snapshot(),
+            self.policies.namespaces.snapshot(),
+        ) else {
+            return false;
+        };
+        if let Some(state) = tracker.update(network.vni, &policies, &namespaces) {
+            let run = &self.policies.run_directory;
+            if let Err(error) = no_network_policies::set(run, policies.is_empty()) {
+                tracing::warn!(%error, "cannot record whether the cluster has NetworkPolicies");
+            }
+            self.agent.set_kubernetes_policies(state);
+        }
+        true
+    }
+
+    /// Returns whether the node knows which policies a new pod is subject to, from the API server or
+    /// from the previous agent process.
+    pub(super) fn has_policies(&self) -> bool {
+        self.publish_policies()
+            || self.agent.has_kubernetes_policies()
+            || no_network_policies::is_set(&self.policies.run_directory)
+    }
+
+    fn check_policy_warnings(&self) -> Result<()> {
+        let Some(warnings) = self.policies.tracker().describe_warnings() else {
+            return Ok(());
+        };
+        Err(problem_error(
+            Severity::Warning,
+            ProblemCode::KUBERNETES_POLICY_UNSUPPORTED,
+            &format!(
+                "parts of these NetworkPolicies are not understood, and allow no traffic: {warnings}"
+            ),
+            "correct the policies, or upgrade the overlay if they use a newer Kubernetes feature",
+        ))
+    }
+}
