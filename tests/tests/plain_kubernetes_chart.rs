@@ -129,6 +129,26 @@ fn manifest_is_the_default_chart_with_a_namespace() -> Result<()> {
 }
 
 #[test]
+fn agents_may_watch_the_inputs_of_network_policies() -> Result<()> {
+    let objects = Objects::render(&json!({}), &[])?;
+    let rules = objects.find("ClusterRole", "overlay")?["rules"].as_array();
+    let rules = rules.context("the ClusterRole has no rules")?;
+    let has =
+        |list: &Value, item: &str| list.as_array().is_some_and(|it| it.contains(&json!(item)));
+    for (group, resource) in [
+        ("", "namespaces"),
+        ("", "pods"),
+        ("networking.k8s.io", "networkpolicies"),
+    ] {
+        let mut rules = rules.iter();
+        let rule = rules.find(|it| has(&it["apiGroups"], group) && has(&it["resources"], resource));
+        let verbs = &rule.with_context(|| format!("no rule for {resource}"))?["verbs"];
+        ensure!(*verbs == json!(["list", "watch"]), "{resource}: {verbs}");
+    }
+    Ok(())
+}
+
+#[test]
 fn values_reach_the_agent_and_the_workloads_unchanged() -> Result<()> {
     let values = custom_values();
     let objects = Objects::render(&values, &["--namespace=123"])?;

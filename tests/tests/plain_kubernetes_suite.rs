@@ -3,20 +3,31 @@
 
 use std::{
     io::{Write as _, stdout},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use anyhow::{Result, ensure};
 use overlay_tests::{
     kubernetes::{Kubernetes, KubernetesRelease},
-    lab::command,
+    lab::command::BackgroundProcess,
 };
 
 use crate::plain_kubernetes::{DISABLE_ENCRYPTION, checks::DNS_MANIFEST, cluster_ips, security};
 
-/// Runs the specs that match the regular expression `focus`, and checks that exactly `count` specs
-/// pass.
-fn run_specs(focus: &str, count: u32) -> Result<()> {
+const TIMEOUT: Duration = Duration::from_secs(2000);
+
+/// A regular expression that selects specs, and the number of those specs.
+type Group = (String, u32);
+
+/// Selects the `[Feature:NetworkPolicy]` specs whose text after "should" starts with `pattern`. The
+/// specs that need SCTP are in another context.
+fn policy_specs((pattern, count): (&str, u32)) -> Group {
+    let focus = format!("NetworkPolicy between server and client should ({pattern})");
+    (focus, count)
+}
+
+/// Runs the groups in parallel, and checks that exactly the expected number of specs passes in each.
+fn run_specs(groups: &[Group]) -> Result<()> {
     Kubernetes::run(KubernetesRelease::Oldest, 1, |cluster| {
         cluster.run_pods_on_the_control_plane()?;
         for node in [1, 2] {
@@ -40,16 +51,26 @@ fn run_specs(focus: &str, count: u32) -> Result<()> {
             "/tmp/registries",
             &registries.map(|it| format!("{it}: localhost\n")).concat(),
         )?;
-        let mut suite = first.command(&format!(
-            "KUBE_TEST_REPO_LIST=/tmp/registries e2e.test --provider=skeleton --kubeconfig=$KUBECONFIG \
-             --kubectl-path=/opt/kubernetes/kubectl --ginkgo.noColor --ginkgo.focus='{focus}'"
-        ))?;
-        let output = command::run(&mut suite, Duration::from_secs(2000))?.stdout;
-        let passed = format!("SUCCESS! -- {count} Passed | 0 Failed");
-        ensure!(output.contains(&passed), "{output}");
+        let mut running = Vec::new();
+        for (focus, count) in groups {
+            let mut suite = first.command(&format!(
+                "KUBE_TEST_REPO_LIST=/tmp/registries exec e2e.test --provider=skeleton --kubeconfig=$KUBECONFIG \
+                 --kubectl-path=/opt/kubernetes/kubectl --ginkgo.noColor --ginkgo.focus='{focus}'"
+            ))?;
+            running.push((BackgroundProcess::spawn(&mut suite)?, count));
+        }
+        let started = Instant::now();
+        for (suite, count) in running {
+            let output = suite
+                .wait(TIMEOUT.saturating_sub(started.elapsed()))?
+                .stdout;
+            let passed = format!("SUCCESS! -- {count} Passed | 0 Failed");
+            ensure!(output.contains(&passed), "{output}");
+        }
         // Run this check here, because no other test cluster predates the ServiceCIDR API.
         cluster_ips::check_dropped_from_pod(cluster)?;
-        Ok(writeln!(stdout(), "{passed}")?)
+        let passed: u32 = groups.iter().map(|(_, count)| count).sum();
+        Ok(writeln!(stdout(), "{passed} specs passed")?)
     })
 }
 
@@ -60,13 +81,34 @@ fn quick_e2e_specs_pass() -> Result<()> {
         "should provide DNS for the cluster",
         "should be able to create a functioning NodePort service",
     ];
-    run_specs(&specs.join("|"), 3)
+    run_specs(&[
+        (specs.join("|"), 3),
+        policy_specs(("support allow-all|enforce multiple, stacked", 2)),
+        policy_specs(("support a .default-deny-ingress", 1)),
+    ])
+}
+
+/// A spec waits 45 seconds for each denied connection, so the groups have similar numbers of those.
+#[test]
+#[ignore = "ten minutes"]
+fn network_policy_specs_pass() -> Result<()> {
+    let groups = [
+        ("support|stop", 4),
+        ("work|deny|ensure|not", 4),
+        ("allow", 6),
+        ("enforce policy to", 3),
+        ("enforce policy based", 5),
+        ("enforce (updated|except)", 2),
+        ("enforce (multiple|egress|policies)", 5),
+    ];
+    ensure!(groups.iter().map(|(_, count)| count).sum::<u32>() == 29);
+    run_specs(&groups.map(policy_specs))
 }
 
 #[test]
 #[ignore = "ten minutes"]
 fn network_conformance_specs_pass() -> Result<()> {
-    run_specs(r"\[sig-network\].*\[Conformance\]", 32)
+    run_specs(&[(r"\[sig-network\].*\[Conformance\]".into(), 32)])
 }
 
 /// This release of Kubernetes has no ValidatingAdmissionPolicy, and no bound service account tokens by default.

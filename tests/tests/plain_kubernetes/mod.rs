@@ -8,6 +8,7 @@ mod host_cluster_ips;
 mod measurements;
 mod node_files;
 mod nodes;
+pub mod policies;
 pub mod rollout;
 pub mod security;
 mod startup;
@@ -66,18 +67,8 @@ fn pod_network_installs_and_survives_component_outages() -> Result<()> {
         check_endpoint_labels(cluster)?;
         check_unassigned_cluster_ip_dropped(cluster)?;
         cluster_ips::check_dropped_from_node(cluster)?;
-        check_rolling_restart_is_lossless(cluster)?;
-        check_api_server_outage(cluster)?;
-
-        cluster.apply(
-            "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: deny}, spec: {podSelector: {}}}",
-        )?;
-        let expected = "these NetworkPolicies are not enforced: default/deny";
-        eventually(SETTLE_TIMEOUT, || {
-            let output = problems(cluster, 2)?;
-            ensure!(output.contains(expected), "{output}");
-            Ok(())
-        })
+        policies::check_policies(cluster, || check_rolling_restart_is_lossless(cluster))?;
+        check_api_server_outage(cluster)
     })
 }
 

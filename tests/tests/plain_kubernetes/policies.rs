@@ -1,0 +1,190 @@
+//! Tests NetworkPolicies. The checks need the objects of [`super::checks::check_pod_network`].
+
+use std::{thread, time::Duration};
+
+use anyhow::{Context as _, Result, ensure};
+use overlay_tests::{ensure_invariant, kubernetes::Kubernetes, lab::eventually};
+
+use super::checks::{Pod, wait_for_output, wait_for_pod};
+
+/// The number of long labels on the server and on its client. An endpoint's own labels hold at most
+/// 32, with keys of at most 64 characters.
+const LABELS: u32 = 40;
+/// The server of the `hostNetwork` pod on node 3, which no rule allows.
+const OTHER_HOST: &str = "192.0.2.3 8090";
+const LOOKUP: &str = "busybox nslookup -timeout=2 -retry=1 -type=a web.default.svc.cluster.local \
+                      10.96.0.10";
+
+/// A name, a shell command that succeeds if it gets a connection, and whether the policies allow it.
+type Probe = (&'static str, String, bool);
+
+#[derive(Clone, Copy)]
+enum Source<'a> {
+    Pod(&'a Pod),
+    Host(u32),
+}
+
+/// Returns a command that opens a TCP connection. `target` has an address and a port.
+pub fn connect(target: &str) -> String {
+    format!("busybox timeout 2 busybox nc {target} -e busybox true")
+}
+
+fn long_label(number: u32) -> String {
+    format!("{}.example/label-{number:02}", "k".repeat(60))
+}
+
+/// Checks the policies of `policies.yaml`, also while `restart_agents` runs, and deletes them.
+pub fn check_policies(
+    cluster: &Kubernetes,
+    restart_agents: impl FnOnce() -> Result<()>,
+) -> Result<()> {
+    let client = wait_for_pod(cluster, "client", 2)?;
+    let other = wait_for_pod(cluster, "client", 3)?;
+    let labels = |suffix: &str| Vec::from_iter((1..=LABELS).map(|it| long_label(it) + suffix));
+    let assignments = labels("=yes").join(" ");
+    cluster.kubectl(&format!("label pod {} {assignments}", client.name))?;
+    let manifest = include_str!("policies.yaml")
+        .replace("ALL_LABELS", &labels(": \"yes\"").join(", "))
+        .replace("LAST_LABEL", &long_label(LABELS));
+    cluster.apply(&manifest)?;
+    // The server becomes ready only if the kubelet's probe passes.
+    let server = wait_for_pod(cluster, "guarded", 3)?;
+    let probes = probes(&client, &other, &server);
+    wait_for_verdicts(cluster, &probes, true)?;
+    let first = server.shell(cluster, "cat /first")?;
+    ensure_invariant!(first == "denied", "a new pod's first packet is {first:?}");
+    check_new_sandbox(cluster, &client, &server)?;
+
+    let ping = format!("ping -i 0.05 {}", server.addresses[0]);
+    other.shell(cluster, &format!("{ping} >/echoes 2>&1 & echo $! >/pid"))?;
+    let echoes = || other.shell(cluster, "grep seq= /echoes | head -1");
+    restart_agents()?;
+    check_label_change(cluster, &client, &server)?;
+    let leaked = echoes()?;
+    ensure_invariant!(leaked.is_empty(), "a denied echo passed: {leaked}");
+
+    // Without the policies, everything passes. No denial above therefore had another cause.
+    cluster.kubectl("delete networkpolicies --all")?;
+    wait_for_verdicts(cluster, &probes, false)?;
+    ensure!(!echoes()?.is_empty(), "ping was not running");
+    other.shell(cluster, "kill $(cat /pid)").map(drop)
+}
+
+fn probes<'a>(client: &'a Pod, other: &'a Pod, server: &'a Pod) -> [(Source<'a>, Vec<Probe>); 6] {
+    let [v4, v6] = [0_usize, 1]
+        .map(|family| move |port: u16| connect(&format!("{} {port}", server.addresses[family])));
+    let from_client = vec![
+        ("named port", v4(8080), true),
+        ("first port of a range", v4(9000), true),
+        ("endPort", v4(9001), true),
+        ("port after endPort", v4(9002), false),
+        ("IPv6", v6(8080), true),
+        ("IPv6 to another port", v6(9002), false),
+        ("ClusterIP", connect("10.96.1.7 80"), true),
+        ("UDP", LOOKUP.to_owned(), true),
+        ("TCP to a UDP port", connect("10.96.0.10 53"), false),
+        ("ClusterIP of the API", connect("10.96.0.1 443"), true),
+        ("ClusterIP of a host", connect("10.96.1.5 80"), false),
+        ("another Node", connect(OTHER_HOST), false),
+        ("own Node", connect("192.0.2.2 10256"), true),
+        ("own NodePort", connect("192.0.2.2 30080"), false),
+    ];
+    let from_other = vec![
+        ("same Node", v4(8080), false),
+        ("same Node by ClusterIP", connect("10.96.1.7 80"), false),
+        ("same Node by NodePort", connect("192.0.2.3 30081"), false),
+    ];
+    let from_server = vec![
+        ("TCP egress", connect("192.0.2.1 6443"), false),
+        ("UDP egress", LOOKUP.to_owned(), false),
+    ];
+    let from_outside = vec![("NodePort", connect("192.0.2.3 30081"), false)];
+    [
+        (Source::Pod(client), from_client),
+        (Source::Pod(other), from_other),
+        (Source::Pod(server), from_server),
+        (Source::Host(1), from_outside),
+        (
+            Source::Host(2),
+            vec![("from another Node", v4(8080), false)],
+        ),
+        (Source::Host(3), vec![("from its Node", v4(9002), true)]),
+    ]
+}
+
+/// Waits until every probe has its expected result. A denial lasts until the probe's timeout, so all
+/// probes run at the same time.
+fn wait_for_verdicts(
+    cluster: &Kubernetes,
+    probes: &[(Source<'_>, Vec<Probe>)],
+    has_policies: bool,
+) -> Result<()> {
+    let wrong_verdicts = |(source, probes): &(Source<'_>, Vec<Probe>)| {
+        let jobs = probes.iter().map(|(name, command, is_allowed)| {
+            let (unless, verdict) = match *is_allowed || !has_policies {
+                true => ("", "denied"),
+                false => ("!", "allowed"),
+            };
+            format!("({unless} {command} >/dev/null 2>&1 || echo {verdict}: {name}) &")
+        });
+        let script = Vec::from_iter(jobs).join(" ") + " wait";
+        match source {
+            Source::Pod(pod) => pod.shell(cluster, &script),
+            Source::Host(host) => cluster.host(*host)?.shell(&script),
+        }
+    };
+    wait_for_output("NetworkPolicies", "", || {
+        thread::scope(|scope| {
+            let running = probes
+                .iter()
+                .map(|it| scope.spawn(move || wrong_verdicts(it)));
+            let mut wrong = Vec::new();
+            for thread in Vec::from_iter(running) {
+                let output = thread.join().ok().context("a probe panicked")??;
+                wrong.extend(output.lines().map(str::to_owned));
+            }
+            Ok(wrong.join("\n"))
+        })
+    })
+}
+
+/// Attaches a second sandbox of `client` as a container runtime does, and connects as soon as the
+/// plugin returns. A real container starts too late to show a short gap.
+fn check_new_sandbox(cluster: &Kubernetes, client: &Pod, server: &Pod) -> Result<()> {
+    let name = &client.name;
+    let uid = cluster.kubectl(&format!("get pod {name} -o jsonpath={{.metadata.uid}}"))?;
+    let (denied, allowed) = (connect(OTHER_HOST), server.web_address());
+    // curl's short timeout avoids the pause of one second before a SYN is repeated.
+    let output = cluster.host(2)?.shell(&format!(
+        r#"export CNI_CONTAINERID=early CNI_IFNAME=eth0 CNI_NETNS=/run/netns/early CNI_PATH=/opt/cni/bin
+           export CNI_ARGS='K8S_POD_NAMESPACE=default;K8S_POD_NAME={name};K8S_POD_UID={uid}'
+           plugin() {{ echo '{{"cniVersion":"1.0.0","name":"pods","type":"ovl"}}' | CNI_COMMAND=$1 $CNI_PATH/ovl >&2; }}
+           inside="busybox nsenter -n$CNI_NETNS"
+           ip netns add early; plugin ADD
+           (! $inside {denied} || echo leaked) &
+           start=$(date +%s%3N)
+           until $inside curl -sSo /dev/null --connect-timeout 0.1 -m9 {allowed}; do
+             [ $(($(date +%s%3N) - start)) -lt 9000 ] || break
+           done
+           end=$(date +%s%3N)
+           wait; plugin DEL; ip netns delete early; echo $((end - start))"#
+    ))?;
+    ensure_invariant!(!output.contains("leaked"), "a new sandbox was not isolated");
+    let delay = Duration::from_millis(output.parse()?);
+    ensure!(
+        delay <= Duration::from_secs(1),
+        "a new sandbox needed {delay:?} for an allowed connection"
+    );
+    Ok(())
+}
+
+/// Changes a label on node 2, which the rules on node 3 depend on.
+fn check_label_change(cluster: &Kubernetes, client: &Pod, server: &Pod) -> Result<()> {
+    let command = connect(&format!("{} 8080", server.addresses[0]));
+    eventually(Duration::from_secs(10), || client.shell(cluster, &command))?;
+    cluster.kubectl(&format!("label pod {} blocked=yes", client.name))?;
+    thread::sleep(Duration::from_secs(2));
+    let verdict = client.shell(cluster, &format!("{command} || echo denied"))?;
+    ensure!(verdict == "denied", "a new label has no effect after 2 s");
+    Ok(())
+}
