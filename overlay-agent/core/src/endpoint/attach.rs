@@ -123,10 +123,10 @@ pub enum EndpointError {
         network: String,
         holder: String,
     },
-    /// The MAC address is multicast, all zeros, or reserved for services.
+    /// The MAC address is multicast, all zeros, or reserved for services or for the gateway.
     #[error(
         "{0} is not a valid MAC address for an endpoint (it is multicast, all zeros, or reserved \
-         for services){REMEDY}choose another MAC address"
+         for services or for the gateway){REMEDY}choose another MAC address"
     )]
     BadMac(MacAddr),
     /// The address is reserved for another owner.
@@ -334,6 +334,13 @@ impl LocalEndpoints {
             network.may_attach(request.managed, &view.labels, &request.labels)?;
         }
         self.check_request(network, &request)?;
+        // Network policies exempt the packets that have the MAC address of this host's gateway.
+        let is_gateways = |mac: &MacAddr| super::gateway::is_gateway_of(view, &view.node, *mac);
+        if let Some(mac) = request.mac.filter(is_gateways)
+            && request.netns != NetnsRef::Host
+        {
+            return Err(EndpointError::BadMac(mac));
+        }
         self.select_container_ports(network, &mut request);
         self.check_ports(network, &request)?;
         exposed::check_service_ports(view, &self.services, &request.exposed.ports)?;
@@ -662,6 +669,20 @@ mod tests {
         let subnet = Subnet::new(&subnet).unwrap();
         network.subnets.insert(Family::V6, subnet);
         view
+    }
+
+    #[test]
+    fn container_cannot_take_the_mac_of_the_hosts_gateway() {
+        let view = view();
+        let mut all = endpoints(&view);
+        let gateway = all.gateway_request(&view, &view.networks[&vni(BLUE)]);
+        let mac = gateway.unwrap().mac;
+        let impostor = EndpointRequest {
+            mac,
+            ..request("web")
+        };
+        let result = all.attach(&view, impostor, false, NOW);
+        assert_eq!(result.err(), mac.map(EndpointError::BadMac));
     }
 
     #[test]
