@@ -23,6 +23,7 @@ use crate::{
         floating::floating_addresses,
         networks::{NetworkError, NetworkRequest},
     },
+    policy,
     replicated::{
         command::{Command, CommandOutcome},
         error::LogCommandError,
@@ -103,6 +104,7 @@ pub fn prepare(
         }
         Command::WriteRows(write) => {
             log.check_min_release(rows::MIN_RELEASE)?;
+            policy::row::check_write(log, &write)?;
             owned::check_write(log, &write)?;
             let services = observed.services.for_rows(log.rows());
             floating::admission::check_write(log, &services, &write)?;

@@ -4,6 +4,7 @@
 //!
 //! - [`spec`] and [`selector`] define a validated policy.
 //! - [`identity`] holds the attributes by which a policy selects an endpoint.
+//! - [`row`] stores policies and modes in the cluster state.
 //! - [`set`] combines the policies, identities and modes that one node enforces.
 //! - [`evaluate`] decides a single connection, and names the policies behind the result.
 //!
@@ -11,6 +12,7 @@
 
 pub mod evaluate;
 pub mod identity;
+pub mod row;
 pub mod selector;
 pub mod set;
 pub mod spec;

@@ -38,6 +38,7 @@ pub mod network_options;
 pub mod node;
 mod node_state;
 pub mod overview;
+pub mod policy;
 pub mod secret;
 pub mod service;
 pub mod status;
@@ -47,7 +48,7 @@ pub mod time;
 pub mod types {
     pub use super::{
         address::*, cluster::*, endpoint::*, event::*, floating::*, flow::*, keys::*, network::*,
-        node::*, overview::*, service::*, status::*,
+        node::*, overview::*, policy::*, service::*, status::*,
     };
     pub use crate::cni::{PluginAnswer, PluginCall};
 }

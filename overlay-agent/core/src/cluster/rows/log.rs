@@ -24,7 +24,7 @@ pub const MAX_TOTAL_LEN: usize = SMALL_TABLE_ROWS * MAX_VALUE_LEN;
 /// Maximum length of a row's JSON value, in bytes.
 pub const MAX_VALUE_LEN: usize = 4096;
 /// Maximum length of a row's kind or name, in bytes.
-const MAX_NAME_LEN: usize = 128;
+pub const MAX_NAME_LEN: usize = 128;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Row {

@@ -1,0 +1,338 @@
+//! The representation of policies and modes in the cluster state.
+//!
+//! | Kind | Subject | Name |
+//! |---|---|---|
+//! | `policy` | The policy's network, or the cluster | `NAMESPACE/NAME` |
+//! | `policy_mode` | The mode's network, or the cluster | The namespace, or empty for all namespaces |
+//!
+//! A row that cannot be decoded fails closed. Such a policy isolates its whole namespace, and such a
+//! mode is [`PolicyMode::Enforce`].
+
+mod compact;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+
+use compact_str::CompactString;
+use overlay_ebpf::abi::Vni;
+use serde::{Deserialize, Serialize};
+
+use self::compact::CompactPolicy;
+use super::{NetworkPolicy, PolicyId, PolicyMode, PolicyModes, PolicySource, identity};
+use crate::{
+    cluster::rows::{
+        ManagerRowValue, RowFields, RowKey, RowReaders, RowSubject, RowValue,
+        log::{MAX_NAME_LEN, MAX_VALUE_LEN, RowWrite, Rows},
+    },
+    diagnostic::REMEDY,
+    replicated::{row_error::RowWriteError, state::ClusterState, view::ClusterView},
+    shared_map::SharedMap,
+};
+
+/// The major and minor version of the first release that enforces policies.
+pub const MIN_RELEASE: (u32, u32) = (0, 5);
+
+/// A write replaces the whole row, because a field of a later release must not outlive its policy.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+struct PolicyRow {
+    /// The policy's name, if it is too long for the row's name.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    name: Option<CompactString>,
+    spec: Option<CompactPolicy>,
+}
+
+impl RowValue for PolicyRow {
+    const KIND: &'static str = "policy";
+}
+
+impl ManagerRowValue for PolicyRow {
+    const READERS: RowReaders = RowReaders::Nodes;
+}
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+struct ModeRow {
+    mode: Option<PolicyMode>,
+}
+
+impl RowValue for ModeRow {
+    const KIND: &'static str = "policy_mode";
+}
+
+impl ManagerRowValue for ModeRow {
+    const READERS: RowReaders = RowReaders::Nodes;
+}
+
+fn subject(network: Option<Vni>) -> RowSubject {
+    network.map_or(RowSubject::Cluster, RowSubject::Network)
+}
+
+/// Returns the network of a row of kind `T`, which is `Some(None)` for all networks. Returns `None`
+/// for any other row.
+fn network_of<T: RowValue>(key: &RowKey) -> Option<Option<Vni>> {
+    match key.of {
+        _ if key.kind != T::KIND => None,
+        RowSubject::Cluster => Some(None),
+        RowSubject::Network(vni) => Some(Some(vni)),
+        RowSubject::Node(_) | RowSubject::Endpoint { .. } => None,
+    }
+}
+
+fn has_long_name(id: &PolicyId) -> bool {
+    id.namespace.len() + 1 + id.name.len() > MAX_NAME_LEN
+}
+
+fn policy_key(id: &PolicyId) -> RowKey {
+    let name = match has_long_name(id) {
+        true => identity::stored_value(&id.name),
+        false => id.name.clone(),
+    };
+    RowKey::new::<PolicyRow>(subject(id.network), &format!("{}/{name}", id.namespace))
+}
+
+fn mode_key(network: Option<Vni>, namespace: Option<&str>) -> RowKey {
+    RowKey::new::<ModeRow>(subject(network), namespace.unwrap_or_default())
+}
+
+/// Returns `None` if the row is not a policy. The policy is `None` if it cannot be decoded.
+fn decode_policy(key: &RowKey, fields: &RowFields) -> Option<(PolicyId, Option<NetworkPolicy>)> {
+    let network = network_of::<PolicyRow>(key)?;
+    let (namespace, name) = key.name.split_once('/').unwrap_or((key.name.as_str(), ""));
+    let row: PolicyRow = fields.read();
+    let id = |name: CompactString| PolicyId {
+        namespace: namespace.into(),
+        name,
+        network,
+        source: PolicySource::Cluster,
+    };
+    let named = id(row.name.unwrap_or_else(|| name.into()));
+    Some(match policy_key(&named) == *key {
+        true => (named, row.spec.and_then(CompactPolicy::expand)),
+        false => (id(name.into()), None),
+    })
+}
+
+/// Returns the policy that takes the place of one that cannot be decoded.
+fn isolate_namespace() -> NetworkPolicy {
+    NetworkPolicy {
+        ingress: Some(Vec::new()),
+        egress: Some(Vec::new()),
+        ..NetworkPolicy::default()
+    }
+}
+
+/// The decoded policies and modes of a table of rows.
+#[derive(Debug, Default)]
+pub struct StoredPolicies {
+    /// The rows of the last update. They share their memory with the view.
+    rows: Rows,
+    policies: SharedMap<PolicyId, Arc<NetworkPolicy>>,
+    modes: PolicyModes,
+}
+
+impl StoredPolicies {
+    /// Decodes the rows that have changed. Returns whether a policy or a mode has changed.
+    pub fn sync_with_view(&mut self, view: &ClusterView) -> bool {
+        self.sync_with_rows(&view.rows)
+    }
+
+    /// Like [`Self::sync_with_view`], for any table of rows.
+    pub fn sync_with_rows(&mut self, rows: &Rows) -> bool {
+        let known = std::mem::replace(&mut self.rows, rows.clone());
+        let mut has_changed = false;
+        for change in known.diff(rows) {
+            let key = change.key;
+            let [old, new] = [change.old, change.new].map(|row| decode_policy(key, &row?.fields));
+            // A long name is part of the value, so it is lost if the value cannot be decoded.
+            if let Some((id, _)) = old
+                && new.as_ref().is_none_or(|(new_id, _)| *new_id != id)
+            {
+                has_changed |= self.policies.set(id, None);
+            }
+            if let Some((id, policy)) = new {
+                let policy = Arc::new(policy.unwrap_or_else(isolate_namespace));
+                has_changed |= self.policies.set(id, Some(policy));
+            }
+            if let Some(network) = network_of::<ModeRow>(key) {
+                let scope = (network, Some(key.name.clone()).filter(|it| !it.is_empty()));
+                let mode = change.new.map(|row| row.fields.read::<ModeRow>().mode);
+                let mode = mode.map(|it| it.unwrap_or(PolicyMode::Enforce));
+                let before = match mode {
+                    Some(mode) => self.modes.0.insert(scope, mode),
+                    None => self.modes.0.remove(&scope),
+                };
+                has_changed |= before != mode;
+            }
+        }
+        has_changed
+    }
+
+    pub const fn policies(&self) -> &SharedMap<PolicyId, Arc<NetworkPolicy>> {
+        &self.policies
+    }
+
+    /// Returns the stored modes, without any default.
+    pub const fn modes(&self) -> &PolicyModes {
+        &self.modes
+    }
+}
+
+/// Whether `policy` only takes the place of a row that cannot be decoded.
+pub fn is_undecodable(rows: &Rows, id: &PolicyId, policy: &NetworkPolicy) -> bool {
+    if id.source != PolicySource::Cluster || *policy != isolate_namespace() {
+        return false;
+    }
+    let key = policy_key(id);
+    let decoded = rows
+        .get(&key)
+        .and_then(|row| decode_policy(&key, &row.fields));
+    matches!(decoded, Some((_, None)))
+}
+
+/// Returns the mode that is stored for exactly this network and namespace. The inner `None` stands
+/// for a row that cannot be decoded.
+pub fn stored_mode(
+    rows: &Rows,
+    network: Option<Vni>,
+    namespace: Option<&str>,
+) -> Option<Option<PolicyMode>> {
+    let row = rows.get(&mode_key(network, namespace))?;
+    Some(row.fields.read::<ModeRow>().mode)
+}
+
+/// The error for a policy that does not fit in a row.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "policy {policy} is too large: it takes {len} bytes in the cluster state, and the limit is \
+     {MAX_VALUE_LEN}{REMEDY}divide its rules among several policies with the same podSelector"
+)]
+pub struct PolicyTooLarge {
+    policy: String,
+    len: usize,
+}
+
+/// Returns the value of the policy's row.
+pub fn encode_policy(id: &PolicyId, policy: &NetworkPolicy) -> Result<RowFields, PolicyTooLarge> {
+    let fields = RowFields::from_value(&PolicyRow {
+        name: has_long_name(id).then(|| id.name.clone()),
+        spec: Some(policy.into()),
+    });
+    match fields.len() {
+        len if len > MAX_VALUE_LEN => Err(PolicyTooLarge {
+            policy: id.to_string(),
+            len,
+        }),
+        _ => Ok(fields),
+    }
+}
+
+/// The effect of a [`PolicyWrite`] on one policy or mode.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum PolicyAction {
+    Created,
+    Configured,
+    Unchanged,
+    Removed,
+}
+
+impl PolicyAction {
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Created => "created",
+            Self::Configured => "configured",
+            Self::Unchanged => "unchanged",
+            Self::Removed => "removed",
+        }
+    }
+}
+
+/// Collects changes to policies and modes in one atomic write. Unchanged rows take no room in it.
+#[derive(Debug)]
+pub struct PolicyWrite<'a> {
+    rows: &'a Rows,
+    write: RowWrite,
+}
+
+impl<'a> PolicyWrite<'a> {
+    pub fn new(rows: &'a Rows) -> Self {
+        let write = RowWrite::default();
+        Self { rows, write }
+    }
+
+    pub fn set_policy(
+        &mut self,
+        id: &PolicyId,
+        policy: &NetworkPolicy,
+    ) -> Result<PolicyAction, PolicyTooLarge> {
+        Ok(self.set(policy_key(id), Some(encode_policy(id, policy)?)))
+    }
+
+    pub fn remove_policy(&mut self, id: &PolicyId) -> PolicyAction {
+        self.set(policy_key(id), None)
+    }
+
+    /// Stores a mode, or removes the stored mode if `mode` is `None`.
+    pub fn set_mode(
+        &mut self,
+        network: Option<Vni>,
+        namespace: Option<&str>,
+        mode: Option<PolicyMode>,
+    ) -> PolicyAction {
+        let fields = mode.map(|_| RowFields::from_value(&ModeRow { mode }));
+        self.set(mode_key(network, namespace), fields)
+    }
+
+    pub fn finish(self) -> RowWrite {
+        self.write
+    }
+
+    fn set(&mut self, key: RowKey, fields: Option<RowFields>) -> PolicyAction {
+        let row = self.rows.get(&key);
+        let action = match (row.map(|row| &row.fields), fields.as_ref()) {
+            (old, new) if old == new => return PolicyAction::Unchanged,
+            (None, _) => PolicyAction::Created,
+            (Some(_), Some(_)) => PolicyAction::Configured,
+            (Some(_), None) => PolicyAction::Removed,
+        };
+        let version = row.map_or(0, |row| row.version);
+        self.write.expected_versions.insert(key.clone(), version);
+        let row = fields.map(|fields| (PolicyRow::READERS, fields));
+        self.write.rows.insert(key, row);
+        action
+    }
+}
+
+/// Validates the policies and modes in a row write before the leader proposes it.
+///
+/// A node with an older release neither enforces policies nor publishes the identities of its
+/// endpoints. While there is such a member, only removals and audit mode are accepted.
+pub fn check_write(log: &ClusterState, write: &RowWrite) -> Result<(), RowWriteError> {
+    let mut enforces = false;
+    for (key, row) in &write.rows {
+        let Some((readers, fields)) = row else {
+            continue;
+        };
+        let is_valid = match key.kind.as_str() {
+            PolicyRow::KIND => {
+                enforces = true;
+                matches!(decode_policy(key, fields), Some((_, Some(_))))
+            }
+            ModeRow::KIND => {
+                let mode = fields.read::<ModeRow>().mode;
+                enforces |= mode == Some(PolicyMode::Enforce);
+                mode.is_some() && network_of::<ModeRow>(key).is_some()
+            }
+            _ => continue,
+        };
+        if !is_valid || *readers != RowReaders::Nodes {
+            return Err(RowWriteError::Malformed(Box::new(key.clone())));
+        }
+    }
+    match enforces {
+        true => log.check_min_release(MIN_RELEASE),
+        false => Ok(()),
+    }
+}

@@ -1,0 +1,317 @@
+//! Tests of how policies and modes are stored, decoded and checked by the leader.
+
+use proptest::{collection::vec, option, prelude::*, sample::select};
+
+use super::*;
+use crate::{
+    cluster::{
+        member::{Contact, Role},
+        names::SoftwareVersion,
+        rows::log::{self, Row},
+    },
+    control::{
+        permission::check_permission,
+        prepare::{GossipObservations, prepare},
+    },
+    policy::{
+        IpBlock, LabelSelector, Operator, PolicyPeer, PolicyPort, PolicyProtocol, PolicyRule,
+        PortMatch, Requirement,
+    },
+    replicated::{
+        command::Command,
+        fixtures::{apply, contact, initial_state, join, node},
+        state::LogState,
+    },
+    shared_map::VISITS,
+};
+
+fn id(name: &str) -> PolicyId {
+    PolicyId {
+        namespace: "default".into(),
+        name: name.into(),
+        network: None,
+        source: PolicySource::Cluster,
+    }
+}
+
+/// Returns a policy that lets one Compose service reach a port of another.
+fn allow(client: &str, server: &str, port: u16) -> NetworkPolicy {
+    let service = |name: &str| LabelSelector::from_labels([("com.docker.compose.service", name)]);
+    let rule = PolicyRule {
+        peers: vec![PolicyPeer::Endpoints {
+            namespaces: None,
+            endpoints: service(client),
+        }],
+        ports: vec![PolicyPort {
+            protocol: PolicyProtocol::Tcp,
+            port: PortMatch::Range(port, port),
+        }],
+    };
+    NetworkPolicy {
+        endpoints: service(server),
+        ingress: Some(vec![rule]),
+        egress: None,
+    }
+}
+
+fn build(rows: &Rows, change: impl FnOnce(&mut PolicyWrite<'_>) -> PolicyAction) -> RowWrite {
+    let mut write = PolicyWrite::new(rows);
+    change(&mut write);
+    write.finish()
+}
+
+fn commit(rows: &mut Rows, change: impl FnOnce(&mut PolicyWrite<'_>) -> PolicyAction) {
+    let write = build(rows, change);
+    log::write(rows, 1, write, |_| true).unwrap();
+}
+
+fn raw_row(json: &str) -> Row {
+    Row {
+        version: 2,
+        readers: RowReaders::Nodes,
+        fields: serde_json::from_value(json.into()).unwrap(),
+    }
+}
+
+fn thousand_policies() -> RowWrite {
+    let rows = Rows::new();
+    let mut write = PolicyWrite::new(&rows);
+    for n in 0..1000 {
+        let policy = allow(&format!("frontend-{n}"), &format!("database-{n}"), 5432);
+        let id = id(&format!("allow-frontend-to-database-{n}"));
+        write.set_policy(&id, &policy).unwrap();
+    }
+    write.finish()
+}
+
+#[test]
+fn stored_form_of_a_policy_is_stable() {
+    let json = r#"{"spec":[[["com.docker.compose.service","db"]],[[[[null,[["com.docker.compose.service","web"]]]],[5432]]],null]}"#;
+    let encoded = encode_policy(&id("a"), &allow("web", "db", 5432));
+    assert_eq!(encoded, Ok(raw_row(json).fields));
+}
+
+#[test]
+fn policy_write_reports_its_effect_and_omits_unchanged_policies() {
+    let mut rows = Rows::new();
+    for name in ["same", "changed", "removed"] {
+        commit(&mut rows, |it| {
+            it.set_policy(&id(name), &allow("a", "b", 1)).unwrap()
+        });
+    }
+    let mut write = PolicyWrite::new(&rows);
+    for (name, port, action) in [
+        ("same", 1, PolicyAction::Unchanged),
+        ("changed", 2, PolicyAction::Configured),
+        ("new", 1, PolicyAction::Created),
+    ] {
+        let policy = allow("a", "b", port);
+        assert_eq!(write.set_policy(&id(name), &policy), Ok(action));
+    }
+    assert_eq!(write.remove_policy(&id("removed")), PolicyAction::Removed);
+    assert_eq!(write.finish().rows.len(), 3);
+}
+
+#[test]
+fn thousand_ordinary_policies_fit_in_one_command() {
+    let len = Command::WriteRows(thousand_policies()).encode().len();
+    assert!(len <= Command::MAX_LEN, "{len}");
+}
+
+#[test]
+fn policy_that_exceeds_a_row_is_refused_with_its_name() {
+    let mut policy = allow("a", "b", 1);
+    policy.ingress = Some(vec![policy.ingress.take().unwrap().remove(0); 200]);
+    let error = encode_policy(&id("big"), &policy).unwrap_err().to_string();
+    assert!(error.contains("policy default/big is too large"), "{error}");
+}
+
+#[test]
+fn stored_policies_decode_only_the_changed_rows() {
+    let (mut rows, mut stored) = (Rows::new(), StoredPolicies::default());
+    log::write(&mut rows, 1, thousand_policies(), |_| true).unwrap();
+    assert!(stored.sync_with_rows(&rows));
+    assert!(!stored.sync_with_rows(&rows));
+    let first = id("allow-frontend-to-database-0");
+    commit(&mut rows, |it| it.remove_policy(&first));
+    VISITS.set(0);
+    assert!(stored.sync_with_rows(&rows));
+    assert!(VISITS.get() < 200, "{}", VISITS.get());
+    assert_eq!(stored.policies().len(), 999);
+    assert!(!stored.policies().contains_key(&first));
+}
+
+#[test]
+fn undecodable_policy_isolates_its_namespace_until_it_is_removed() {
+    for name in ["short".to_owned(), "long".repeat(60)] {
+        for json in [
+            "{",
+            "{}",
+            r#"{"spec":[[],null,null,"a later field"]}"#,
+            r#"{"spec":[[],[[[{"fqdn":"example.org"}],[]]],null]}"#,
+            r#"{"spec":[[],[[["10.0.0.1/8"],[]]],null]}"#,
+            r#"{"spec":[[],[[[],[{"protocol":"tcp","port":{"range":[9,1]}}]]],null]}"#,
+            r#"{"name":"other","spec":[[],null,null]}"#,
+        ] {
+            let (mut rows, mut stored) = (Rows::new(), StoredPolicies::default());
+            let (valid, deny) = (id(&name), isolate_namespace());
+            commit(&mut rows, |it| it.set_policy(&valid, &deny).unwrap());
+            stored.sync_with_rows(&rows);
+            assert!(!is_undecodable(&rows, &valid, &stored.policies()[&valid]));
+            rows.insert(policy_key(&valid), raw_row(json));
+            stored.sync_with_rows(&rows);
+            assert_eq!(stored.policies().len(), 1, "{json}");
+            let (found, policy) = stored.policies().iter().next().unwrap();
+            assert_eq!((found.namespace.as_str(), &**policy), ("default", &deny));
+            assert!(is_undecodable(&rows, found, policy), "{json}");
+            commit(&mut rows, |it| it.remove_policy(found));
+            assert!(stored.sync_with_rows(&rows) && stored.policies().is_empty());
+        }
+    }
+}
+
+#[test]
+fn policy_modes_are_stored_per_scope_and_an_undecodable_mode_enforces() {
+    let (mut rows, mut stored) = (Rows::new(), StoredPolicies::default());
+    let (vni, audit) = (Vni::new(4096).unwrap(), Some(PolicyMode::Audit));
+    commit(&mut rows, |it| it.set_mode(Some(vni), None, audit));
+    rows.insert(mode_key(None, Some("shop")), raw_row(r#"{"mode":"off"}"#));
+    assert!(stored.sync_with_rows(&rows));
+    assert_eq!(stored.modes().of(vni, Some("lab")), PolicyMode::Audit);
+    assert_eq!(stored.modes().of(vni, Some("shop")), PolicyMode::Enforce);
+    assert_eq!(stored_mode(&rows, None, Some("shop")), Some(None));
+    commit(&mut rows, |it| it.set_mode(Some(vni), None, None));
+    assert!(stored.sync_with_rows(&rows));
+    assert_eq!(stored.modes().of(vni, Some("lab")), PolicyMode::Enforce);
+}
+
+/// Returns a cluster of two nodes. The second one runs `release`.
+fn cluster(release: &str) -> LogState {
+    let mut state = initial_state();
+    join(&mut state, 2);
+    for (n, release) in [(1, "0.5.0"), (2, release)] {
+        let contact = Contact {
+            software: SoftwareVersion::new(release).unwrap(),
+            ..contact(n)
+        };
+        let node = node(n);
+        apply(&mut state, 0, Command::SetContact { node, contact });
+    }
+    state
+}
+
+fn leader_error(state: &LogState, write: RowWrite) -> Option<String> {
+    let (log, command) = (state.cluster().unwrap(), Command::WriteRows(write));
+    let prepared = prepare(log, command, &GossipObservations::default());
+    prepared.err().map(|it| it.error.to_string())
+}
+
+#[test]
+fn leader_refuses_policies_and_enforcement_while_a_member_is_outdated() {
+    let (mixed, upgraded, mut rows) = (cluster("0.4.0"), cluster("0.5.0"), Rows::new());
+    let policy = allow("a", "b", 1);
+    for write in [
+        build(&rows, |it| it.set_policy(&id("a"), &policy).unwrap()),
+        build(&rows, |it| {
+            it.set_mode(None, None, Some(PolicyMode::Enforce))
+        }),
+    ] {
+        let error = leader_error(&mixed, write.clone()).unwrap();
+        assert!(error.contains("0.5") && error.contains("node-2"), "{error}");
+        assert_eq!(leader_error(&upgraded, write), None);
+    }
+    commit(&mut rows, |it| it.set_policy(&id("a"), &policy).unwrap());
+    for write in [
+        build(&rows, |it| it.remove_policy(&id("a"))),
+        build(&rows, |it| it.set_mode(None, None, Some(PolicyMode::Audit))),
+    ] {
+        assert_eq!(leader_error(&mixed, write), None);
+    }
+}
+
+#[test]
+fn leader_refuses_policy_rows_that_nodes_cannot_read() {
+    let (state, valid) = (cluster("0.5.0"), r#"{"spec":[[],[],null],"mode":"audit"}"#);
+    let of_node = RowKey::new::<PolicyRow>(RowSubject::Node(node(2)), "default/a");
+    for (key, readers, json) in [
+        (policy_key(&id("a")), RowReaders::Nodes, "{}"),
+        (policy_key(&id("a")), RowReaders::Managers, valid),
+        (mode_key(None, None), RowReaders::Nodes, "{}"),
+        (of_node, RowReaders::Nodes, valid),
+    ] {
+        let write = RowWrite {
+            expected_versions: [(key.clone(), 0)].into(),
+            rows: [(key, Some((readers, raw_row(json).fields)))].into(),
+        };
+        let error = leader_error(&state, write).unwrap();
+        assert!(error.contains("malformed"), "{error}");
+    }
+}
+
+#[test]
+fn workers_cannot_write_policies_or_modes() {
+    let (rows, policy) = (Rows::new(), allow("a", "b", 1));
+    for write in [
+        build(&rows, |it| it.set_policy(&id("a"), &policy).unwrap()),
+        build(&rows, |it| it.set_mode(None, None, Some(PolicyMode::Audit))),
+    ] {
+        let command = Command::WriteRows(write);
+        assert!(check_permission(node(2), Role::Worker, &command).is_err());
+        assert!(check_permission(node(1), Role::Manager, &command).is_ok());
+    }
+}
+
+fn any_selector() -> impl Strategy<Value = LabelSelector> {
+    use Operator::{DoesNotExist, Exists, In, NotIn};
+    let words = || select(vec!["a", "In", "10.0.0.0/8", "\"", ""]).prop_map(CompactString::from);
+    let operators = select(vec![In, NotIn, Exists, DoesNotExist]);
+    let requirement =
+        (words(), operators, vec(words(), 0..3)).prop_map(|(key, operator, values)| Requirement {
+            key,
+            operator,
+            values: values.into_iter().collect(),
+        });
+    vec(requirement, 0..3).prop_map(|all| LabelSelector(all.into_iter().collect()))
+}
+
+fn any_rule() -> impl Strategy<Value = PolicyRule> {
+    use PolicyProtocol::{Sctp, Tcp, Udp};
+    let nets = || {
+        select(vec!["10.0.0.0/8", "10.1.0.0/16", "::/0"])
+            .prop_map(|it| it.parse::<ipnet::IpNet>().unwrap())
+    };
+    let peer = prop_oneof![
+        (option::of(any_selector()), any_selector()).prop_map(|(namespaces, endpoints)| {
+            PolicyPeer::Endpoints {
+                namespaces,
+                endpoints,
+            }
+        }),
+        (nets(), vec(nets(), 0..2))
+            .prop_map(|(cidr, except)| PolicyPeer::Block(IpBlock { cidr, except })),
+    ];
+    let numbers = select(vec![
+        PortMatch::All,
+        PortMatch::Range(53, 53),
+        PortMatch::Range(1, 65_535),
+        PortMatch::Named("all".into()),
+    ]);
+    let port = (select(vec![Tcp, Udp, Sctp]), numbers)
+        .prop_map(|(protocol, port)| PolicyPort { protocol, port });
+    (vec(peer, 0..3), vec(port, 0..3)).prop_map(|(peers, ports)| PolicyRule { peers, ports })
+}
+
+proptest! {
+    #[test]
+    fn policies_round_trip_through_their_rows(
+        name in "[a-z]{1,253}",
+        endpoints in any_selector(),
+        ingress in option::of(vec(any_rule(), 0..3)),
+        egress in option::of(vec(any_rule(), 0..2)),
+    ) {
+        let (id, policy) = (id(&name), NetworkPolicy { endpoints, ingress, egress });
+        let (key, fields) = (policy_key(&id), encode_policy(&id, &policy).unwrap());
+        prop_assert!(key.name.len() <= MAX_NAME_LEN);
+        prop_assert_eq!(decode_policy(&key, &fields), Some((id, Some(policy))));
+    }
+}
