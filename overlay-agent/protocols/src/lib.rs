@@ -18,6 +18,7 @@
 //! | [`modprobe`] | `modprobe.d` files and the kernel command line |
 //! | [`nftables`] | The netlink protocol of nftables |
 //! | [`overview`] | Cluster-wide queries between nodes |
+//! | [`policy_report`] | The API's explanations and summaries of network policies |
 //! | [`proc_net`] | The socket tables in `/proc/net` |
 //!
 //! Every parser of external input is in this crate or in [`overlay_core`], so `tests/fuzz` builds without the agent.
@@ -36,4 +37,5 @@ pub mod metrics;
 pub mod modprobe;
 pub mod nftables;
 pub mod overview;
+pub mod policy_report;
 pub mod proc_net;

@@ -262,7 +262,8 @@ pub struct IdentityQuery {
 pub struct AddressIdentity {
     /// The node that has the address or hosts its endpoint. `None` for any other address.
     pub node: Option<String>,
-    /// Whether the address belongs to the node itself.
+    /// Whether the address belongs to the node itself. Without `node`, it is a gateway address that
+    /// all nodes share.
     pub is_node: bool,
     /// The namespace, labels and named ports of the endpoint, if they are known.
     pub identity: Option<Identity>,

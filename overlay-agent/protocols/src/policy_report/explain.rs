@@ -1,0 +1,253 @@
+//! Decides the connections between two groups of endpoints, and names the reasons.
+//!
+//! [`PolicySet::decide`] applies the rules. This module adds the exceptions that the BPF programs
+//! make, and groups the pairs of ends that have the same result.
+
+#[cfg(test)]
+mod tests;
+
+use std::{net::IpAddr, sync::Arc};
+
+use overlay_core::policy::{
+    Identity, PolicyDirection, PolicyId, PolicyMode, PolicySet,
+    evaluate::{Connection, Decision, End},
+};
+use overlay_ebpf::{abi::Vni, packet::ip_protocol};
+
+use super::summary::describe_rule;
+use crate::api::{
+    policy::{
+        ExplainProtocol, ExplainReason, ExplainedEnd, ExplainedPairs, ExplainedSide, Explanation,
+    },
+    service::Service,
+};
+
+/// Maximum number of sources, and of destinations, that are examined in one network.
+pub const MAX_PARTIES: usize = 64;
+
+/// A possible end of a connection.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Party {
+    pub name: Option<String>,
+    /// The name of the node that the party is, or that hosts it. `None` for a gateway address that
+    /// all nodes share, and for any other address.
+    pub node: Option<String>,
+    pub addresses: Vec<IpAddr>,
+    pub kind: PartyKind,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum PartyKind {
+    /// An endpoint with its identity, if that is known.
+    Endpoint(Option<Arc<Identity>>),
+    /// An endpoint on a node whose release has no policies.
+    OutdatedEndpoint,
+    /// A node or its gateway.
+    Node,
+    /// Any other address.
+    Address,
+}
+
+impl Party {
+    pub fn identity(&self) -> Option<&Identity> {
+        match &self.kind {
+            PartyKind::Endpoint(identity) => identity.as_deref(),
+            _ => None,
+        }
+    }
+}
+
+/// The ends of the connections in one network.
+#[derive(Debug, Clone)]
+pub struct NetworkParties {
+    pub vni: Vni,
+    pub network: String,
+    pub sources: Vec<Party>,
+    pub destinations: Vec<Party>,
+    /// The destination port after service translation.
+    pub port: u16,
+}
+
+const fn protocol_number(protocol: ExplainProtocol) -> u8 {
+    match protocol {
+        ExplainProtocol::Tcp => ip_protocol::TCP,
+        ExplainProtocol::Udp => ip_protocol::UDP,
+        ExplainProtocol::Sctp => ip_protocol::SCTP,
+        // Only rules without ports match ICMP, so ICMPv6 has the same result.
+        ExplainProtocol::Icmp => ip_protocol::ICMP,
+    }
+}
+
+/// Returns the backend port to which `service` forwards `port`, if it forwards that port.
+pub fn target_port(service: &Service, protocol: ExplainProtocol, port: u16) -> Option<u16> {
+    match (protocol, &service.kubernetes) {
+        (ExplainProtocol::Icmp, _) | (ExplainProtocol::Sctp, None) => None,
+        (ExplainProtocol::Sctp, Some(kubernetes)) => {
+            let mut delegated = kubernetes.delegated_ports.iter();
+            let found =
+                delegated.find(|it| it.port.get() == port && it.to_service_port().is_none());
+            found.map(|it| it.target.get())
+        }
+        (_, None) if service.ports.is_empty() => Some(port),
+        _ => (service.ports.iter())
+            .filter(|it| it.protocol.number() == protocol_number(protocol))
+            .find_map(|it| it.target_for(port))
+            .map(u16::from),
+    }
+}
+
+/// Explains the connections from each source to each destination, in each IP family that both have.
+pub fn explain(
+    set: &PolicySet,
+    protocol: ExplainProtocol,
+    networks: &[NetworkParties],
+) -> Explanation {
+    let mut results: Vec<ExplainedPairs> = Vec::new();
+    let mut notes = Vec::new();
+    for parties in networks {
+        let (network, known) = (&parties.network, results.len());
+        if parties.sources.len().max(parties.destinations.len()) > MAX_PARTIES {
+            notes.push(format!(
+                "only the first {MAX_PARTIES} sources and destinations in network {network} were \
+                 examined"
+            ));
+        }
+        for source in addresses_of(&parties.sources) {
+            for pairs in explain_source(set, protocol, parties, source) {
+                let is_same = |it: &&mut ExplainedPairs| {
+                    has_same_result(it, &pairs) && it.destinations == pairs.destinations
+                };
+                match results[known..].iter_mut().find(is_same) {
+                    Some(same) => same.sources.extend(pairs.sources),
+                    None => results.push(pairs),
+                }
+            }
+        }
+        if results.len() == known {
+            notes.push(format!(
+                "the two ends have no addresses of the same IP family in network {network}"
+            ));
+        }
+    }
+    Explanation {
+        allowed: !results.is_empty() && results.iter().all(ExplainedPairs::is_allowed),
+        results,
+        notes,
+    }
+}
+
+/// A party, and one of its addresses.
+type PartyAddress<'a> = (&'a Party, IpAddr);
+
+fn addresses_of(parties: &[Party]) -> impl Iterator<Item = PartyAddress<'_>> {
+    let examined = parties.iter().take(MAX_PARTIES);
+    examined.flat_map(|party| party.addresses.iter().map(move |it| (party, *it)))
+}
+
+fn has_same_result(one: &ExplainedPairs, other: &ExplainedPairs) -> bool {
+    one.egress == other.egress && one.ingress == other.ingress
+}
+
+/// Groups the destinations of one source by their result.
+fn explain_source(
+    set: &PolicySet,
+    protocol: ExplainProtocol,
+    parties: &NetworkParties,
+    source: PartyAddress<'_>,
+) -> Vec<ExplainedPairs> {
+    let named = |(party, address): PartyAddress<'_>| ExplainedEnd {
+        name: party.name.clone(),
+        address,
+    };
+    let mut groups: Vec<ExplainedPairs> = Vec::new();
+    let destinations = addresses_of(&parties.destinations);
+    for destination in destinations.filter(|it| it.1.is_ipv4() == source.1.is_ipv4()) {
+        let connection = Connection {
+            vni: parties.vni,
+            source: to_end(source),
+            destination: to_end(destination),
+            protocol: protocol_number(protocol),
+            port: parties.port,
+        };
+        let (from, to) = (source.0, destination.0);
+        let pairs = ExplainedPairs {
+            network: parties.network.clone(),
+            sources: vec![named(source)],
+            destinations: vec![named(destination)],
+            port: parties.port,
+            egress: explain_side(set, &connection, PolicyDirection::Egress, from, to),
+            ingress: explain_side(set, &connection, PolicyDirection::Ingress, to, from),
+        };
+        match groups.iter_mut().find(|it| has_same_result(it, &pairs)) {
+            Some(same) => same.destinations.extend(pairs.destinations),
+            None => groups.push(pairs),
+        }
+    }
+    groups
+}
+
+fn to_end((party, address): PartyAddress<'_>) -> End<'_> {
+    let identity = party.identity();
+    End { address, identity }
+}
+
+/// Explains the decision at the end `own`.
+fn explain_side(
+    set: &PolicySet,
+    connection: &Connection<'_>,
+    direction: PolicyDirection,
+    own: &Party,
+    other: &Party,
+) -> ExplainedSide {
+    let vni = connection.vni;
+    let allowed = |reason| ExplainedSide {
+        allowed: true,
+        reason,
+        policies: Vec::new(),
+        rule: None,
+        summary: None,
+        mode: match &own.kind {
+            PartyKind::Endpoint(_) => {
+                let namespace = own.identity().map(|it| it.namespace.as_str());
+                set.modes.of(vni, namespace)
+            }
+            _ => PolicyMode::Enforce,
+        },
+    };
+    let (reason, isolating) = match &own.kind {
+        PartyKind::Node | PartyKind::Address => return allowed(ExplainReason::NotEndpoint),
+        PartyKind::OutdatedEndpoint => return allowed(ExplainReason::OutdatedNode),
+        PartyKind::Endpoint(None) => {
+            let all = set.policies.iter();
+            let all = all.filter(|(id, it)| id.applies_to(vni) && it.rules(direction).is_some());
+            let isolating: Vec<PolicyId> = all.map(|(id, _)| id.clone()).collect();
+            (ExplainReason::UnknownIdentity, isolating)
+        }
+        PartyKind::Endpoint(Some(_)) => match set.decide(connection, direction) {
+            Decision::NotIsolated => return allowed(ExplainReason::NotIsolated),
+            Decision::Denied { isolating } => (ExplainReason::Isolated, isolating),
+            Decision::Allowed { policy, rule } => {
+                let rules = set.policies[&policy].rules(direction).unwrap_or_default();
+                return ExplainedSide {
+                    policies: vec![policy.to_string()],
+                    rule: Some(rule + 1),
+                    summary: rules.get(rule).map(|it| describe_rule(it, direction)),
+                    ..allowed(ExplainReason::Rule)
+                };
+            }
+        },
+    };
+    if isolating.is_empty() {
+        allowed(ExplainReason::NotIsolated)
+    } else if other.kind == PartyKind::Node && (other.node.is_none() || other.node == own.node) {
+        allowed(ExplainReason::OwnNode)
+    } else if connection.source.address == connection.destination.address {
+        allowed(ExplainReason::SameEndpoint)
+    } else {
+        ExplainedSide {
+            allowed: false,
+            policies: isolating.iter().map(ToString::to_string).collect(),
+            ..allowed(reason)
+        }
+    }
+}

@@ -1,0 +1,173 @@
+//! Tests of the results and reasons that `overlay policy explain` reports.
+
+use overlay_core::{
+    node::plan::testing::{BLUE, vni},
+    policy::{NetworkPolicy, PolicySource},
+};
+use serde_json::json;
+
+use super::{
+    ExplainProtocol::{Icmp, Sctp, Tcp, Udp},
+    ExplainReason::{
+        Isolated, NotEndpoint, NotIsolated, OutdatedNode, OwnNode, Rule, SameEndpoint,
+        UnknownIdentity,
+    },
+    *,
+};
+
+/// Returns policies that isolate `db` in both directions. The second ingress rule of `default/db`
+/// allows `web` on port 5432.
+fn policies() -> PolicySet {
+    let app = |name: &str| json!([{"key": "app", "operator": "In", "values": [name]}]);
+    let from = |name: &str| {
+        json!({"peers": [{"endpoints": {"namespaces": null, "endpoints": app(name)}}],
+            "ports": [{"protocol": "tcp", "port": {"range": [5432, 5432]}}]})
+    };
+    let mut set = PolicySet::default();
+    for (name, ingress) in [
+        ("db", json!([from("backup"), from("web")])),
+        ("deny", json!([])),
+    ] {
+        let id = PolicyId {
+            namespace: "default".into(),
+            name: name.into(),
+            network: None,
+            source: PolicySource::Cluster,
+        };
+        let policy = json!({"endpoints": app("db"), "ingress": ingress, "egress": []});
+        let policy: NetworkPolicy = serde_json::from_value(policy).unwrap();
+        set.policies.insert(id, Arc::new(policy));
+    }
+    set
+}
+
+fn party(host: u8, node: &str, kind: PartyKind) -> Party {
+    Party {
+        name: Some(format!("host-{host}")),
+        node: Some(node.into()),
+        addresses: vec![[10, 0, 9, host].into()],
+        kind,
+    }
+}
+
+fn endpoint(host: u8, app: &str) -> Party {
+    let identity = Arc::new(Identity::from_labels([("app", app)]));
+    party(host, "n1", PartyKind::Endpoint(Some(identity)))
+}
+
+fn between(sources: Vec<Party>, destinations: Vec<Party>) -> [NetworkParties; 1] {
+    [NetworkParties {
+        vni: vni(BLUE),
+        network: "blue".into(),
+        sources,
+        destinations,
+        port: 5432,
+    }]
+}
+
+#[test]
+fn explanation_names_the_allowing_rule_or_all_isolating_policies() {
+    let parties = between(vec![endpoint(2, "web")], vec![endpoint(3, "db")]);
+    let allowed = explain(&policies(), Tcp, &parties);
+    let side = &allowed.results[0].ingress;
+    assert!(allowed.allowed);
+    assert_eq!((side.reason, side.rule), (Rule, Some(2)));
+    assert_eq!(side.policies, ["default/db"]);
+    assert_eq!(
+        side.summary.as_deref(),
+        Some("from endpoints with app=web in the same namespace on 5432/tcp")
+    );
+    for protocol in [Udp, Sctp, Icmp] {
+        let denied = explain(&policies(), protocol, &parties);
+        assert!(!denied.allowed && denied.results[0].is_dropped());
+        let isolating = &denied.results[0].ingress.policies;
+        assert_eq!(*isolating, ["default/db", "default/deny"]);
+    }
+}
+
+#[test]
+fn explanation_applies_the_exceptions_of_the_data_plane() {
+    let db = || endpoint(3, "db");
+    let node = |name: &str| party(100, name, PartyKind::Node);
+    let shared = Party {
+        node: None,
+        ..node("")
+    };
+    let unknown = || party(4, "n2", PartyKind::Endpoint(None));
+    let outdated = || party(5, "n2", PartyKind::OutdatedEndpoint);
+    for (source, destination, expected) in [
+        (node("n1"), db(), (true, NotEndpoint, OwnNode)),
+        (node("n2"), db(), (false, NotEndpoint, Isolated)),
+        (db(), node("n1"), (true, OwnNode, NotEndpoint)),
+        (db(), shared, (true, OwnNode, NotEndpoint)),
+        (db(), db(), (true, SameEndpoint, SameEndpoint)),
+        (db(), endpoint(2, "web"), (false, Isolated, NotIsolated)),
+        (unknown(), db(), (false, UnknownIdentity, Isolated)),
+        (outdated(), db(), (false, OutdatedNode, Isolated)),
+        (node("n1"), outdated(), (true, NotEndpoint, OutdatedNode)),
+    ] {
+        let parties = between(vec![source], vec![destination]);
+        let found = explain(&policies(), Tcp, &parties);
+        let pairs = &found.results[0];
+        let found = (found.allowed, pairs.egress.reason, pairs.ingress.reason);
+        assert_eq!(found, expected, "{parties:?}");
+    }
+    let parties = between(vec![unknown()], vec![db()]);
+    assert!(explain(&PolicySet::default(), Tcp, &parties).allowed);
+}
+
+#[test]
+fn connection_that_is_denied_in_audit_mode_is_not_dropped() {
+    let mut set = policies();
+    let scope = (None, Some("default".into()));
+    set.modes.0.insert(scope, PolicyMode::Audit);
+    let parties = between(vec![endpoint(2, "cache")], vec![endpoint(3, "db")]);
+    let found = explain(&set, Tcp, &parties);
+    assert!(!found.allowed && !found.results[0].is_dropped());
+}
+
+#[test]
+fn replicas_with_equal_results_are_grouped() {
+    let sources = vec![endpoint(2, "web"), endpoint(4, "cache"), endpoint(5, "web")];
+    let parties = between(sources, vec![endpoint(6, "db"), endpoint(7, "db")]);
+    let found = explain(&policies(), Tcp, &parties);
+    let groups = found.results.iter();
+    let groups = groups.map(|it| (it.is_allowed(), it.sources.len(), it.destinations.len()));
+    assert_eq!(Vec::from_iter(groups), [(true, 2, 2), (false, 1, 2)]);
+    assert!(!found.allowed);
+}
+
+#[test]
+fn explanation_notes_omitted_replicas_and_different_ip_families() {
+    let many = (1..=100).map(|host| endpoint(host, "web")).collect();
+    let found = explain(&policies(), Tcp, &between(many, vec![endpoint(200, "db")]));
+    assert_eq!(found.results[0].sources.len(), MAX_PARTIES);
+    assert!(found.notes[0].contains("first 64"), "{found:?}");
+    let ipv6 = Party {
+        addresses: vec!["fd00::2".parse().unwrap()],
+        ..endpoint(2, "web")
+    };
+    let parties = between(vec![ipv6], vec![endpoint(3, "db")]);
+    let found = explain(&policies(), Tcp, &parties);
+    assert!(!found.allowed && found.notes[0].contains("IP family"));
+}
+
+#[test]
+fn service_port_is_translated_to_the_backend_port() {
+    let mut service: Service = serde_json::from_value(json!({
+        "name": "db", "network": "blue", "vni": BLUE, "addresses": [], "selector": {},
+        "ports": ["80-89:8080-8089"], "affinity": "none", "backends": [],
+    }))
+    .unwrap();
+    assert_eq!(target_port(&service, Tcp, 81), Some(8081));
+    assert_eq!(target_port(&service, Udp, 81), None);
+    service.ports.clear();
+    assert_eq!(target_port(&service, Udp, 81), Some(81));
+    service.kubernetes = serde_json::from_value(json!({
+        "namespace": "default", "name": "db", "delegated_ports":
+            [{"address": "10.96.0.9", "port": 81, "protocol": "sctp", "target": 91, "reason": "sctp"}],
+    }))
+    .unwrap();
+    assert_eq!(target_port(&service, Udp, 81), None);
+    assert_eq!(target_port(&service, Sctp, 81), Some(91));
+}

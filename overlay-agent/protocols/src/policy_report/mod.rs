@@ -1,0 +1,18 @@
+//! Computes the API's responses about network policies.
+//!
+//! - [`explain`] decides the connections between two groups of endpoints, and names the reasons.
+//! - [`observed`] turns flows into the connections from which policies are suggested.
+//! - [`selection`] counts the endpoints that each policy selects.
+//! - [`summary`] describes selectors and rules in one line.
+
+pub mod explain;
+pub mod observed;
+pub mod selection;
+pub mod summary;
+
+use overlay_core::policy::identity::DEFAULT_NAMESPACE;
+
+/// Splits `[NAMESPACE/]NAME` into the namespace and the name.
+pub fn split_name(text: &str) -> (&str, &str) {
+    text.split_once('/').unwrap_or((DEFAULT_NAMESPACE, text))
+}

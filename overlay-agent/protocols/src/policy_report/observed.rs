@@ -1,0 +1,216 @@
+//! Turns flows into the connections from which policies are suggested.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
+
+use overlay_core::policy::suggest::{ObservedConnection, ObservedEnd};
+use overlay_ebpf::packet::ip_protocol::{ICMP, SCTP, TCP, UDP};
+
+use crate::api::{
+    flow::{Flow, Verdict},
+    policy::AddressIdentity,
+};
+
+/// The client's address, the server's address, the IP protocol and the server's port.
+type ConnectionKey = (IpAddr, IpAddr, u8, u16);
+
+/// The distinct connections in a series of flow listings, by network.
+#[derive(Debug, Default)]
+pub struct Observations(BTreeMap<String, NetworkObservations>);
+
+#[derive(Debug, Default)]
+struct NetworkObservations {
+    /// Each connection, and whether its client was only ever guessed.
+    connections: BTreeMap<ConnectionKey, bool>,
+    owners: BTreeMap<IpAddr, AddressIdentity>,
+    /// Whether a flow was skipped because its port or protocol is unknown.
+    is_incomplete: bool,
+}
+
+impl Observations {
+    /// Records a flow, unless all of its packets were dropped. The server of a flow to a service is
+    /// the backend, which is what policies see.
+    pub fn add(&mut self, flow: &Flow) {
+        if flow.verdict == Verdict::Dropped {
+            return;
+        }
+        let network = self.0.entry(flow.network.clone()).or_default();
+        let port = flow.server.port;
+        let (protocol, port) = match protocol_number(&flow.protocol) {
+            Some(protocol @ (TCP | UDP | SCTP)) if port != 0 => (protocol, port),
+            Some(TCP | UDP | SCTP) | None => {
+                network.is_incomplete = true;
+                return;
+            }
+            Some(protocol) => (protocol, 0),
+        };
+        let key = (flow.client.address, flow.server.address, protocol, port);
+        *network.connections.entry(key).or_insert(true) &= flow.guessed;
+    }
+
+    /// Returns, for each network, the addresses whose owner must still be looked up. A known owner
+    /// is kept, because a flow is listed for some time after its container has exited.
+    pub fn unresolved(&self) -> Vec<(String, Vec<IpAddr>)> {
+        let unresolved = |network: &NetworkObservations| {
+            let ends = network.connections.keys().flat_map(|it| [it.0, it.1]);
+            let ends = ends.filter(|it| network.owners.get(it).is_none_or(lacks_identity));
+            Vec::from_iter(BTreeSet::from_iter(ends))
+        };
+        let networks = self.0.iter();
+        networks
+            .map(|(name, network)| (name.clone(), unresolved(network)))
+            .collect()
+    }
+
+    pub fn set_owner(&mut self, network: &str, address: IpAddr, owner: AddressIdentity) {
+        if let Some(network) = self.0.get_mut(network) {
+            network.owners.insert(address, owner);
+        }
+    }
+
+    /// Returns the connections that need a rule, and notes on what may be wrong or missing.
+    pub fn finish(&self) -> (Vec<ObservedConnection>, Vec<String>) {
+        let (mut connections, mut notes) = (Vec::new(), BTreeSet::new());
+        let external = AddressIdentity::default();
+        for (name, network) in &self.0 {
+            if network.is_incomplete {
+                notes.insert(format!(
+                    "some flows in network {name} were ignored, because their ports are unknown"
+                ));
+            }
+            for (&(client, server, protocol, port), &is_guessed) in &network.connections {
+                let ends = [client, server].map(|it| (it, network.owners.get(&it)));
+                let ends = ends.map(|(address, owner)| (address, owner.unwrap_or(&external)));
+                let [(_, from), (_, to)] = ends;
+                if is_own_node(from, to) || is_own_node(to, from) || client == server {
+                    continue;
+                }
+                if is_guessed && port != 0 {
+                    notes.insert(format!(
+                        "the direction of the connection from {client} to port {port} of {server} \
+                         is a guess"
+                    ));
+                }
+                let [source, destination] = ends.map(|(address, owner)| {
+                    if lacks_identity(owner) {
+                        notes.insert(format!(
+                            "the labels of the endpoint with the address {address} are unknown"
+                        ));
+                    }
+                    let identity = owner.identity.clone();
+                    ObservedEnd { address, identity }
+                });
+                connections.push(ObservedConnection {
+                    source,
+                    destination,
+                    protocol,
+                    port,
+                });
+            }
+        }
+        (connections, notes.into_iter().collect())
+    }
+}
+
+/// Whether `owner` is the node of `endpoint`.
+fn is_own_node(owner: &AddressIdentity, endpoint: &AddressIdentity) -> bool {
+    owner.is_node && (owner.node.is_none() || owner.node == endpoint.node)
+}
+
+/// Whether the owner is an endpoint whose identity has not arrived yet.
+const fn lacks_identity(owner: &AddressIdentity) -> bool {
+    owner.node.is_some() && !owner.is_node && owner.identity.is_none()
+}
+
+/// Parses [`Flow::protocol`].
+fn protocol_number(name: &str) -> Option<u8> {
+    match name {
+        "tcp" => Some(TCP),
+        "udp" => Some(UDP),
+        "sctp" => Some(SCTP),
+        "icmp" => Some(ICMP),
+        other => other.strip_prefix("ip ")?.parse().ok(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use overlay_core::policy::Identity;
+    use serde_json::json;
+
+    use super::*;
+
+    fn address(host: u8) -> IpAddr {
+        [10, 0, 9, host].into()
+    }
+
+    fn flow(client: (u8, u16), server: (u8, u16), verdict: &str) -> Flow {
+        let party = |(host, port): (u8, u16)| {
+            json!({"address": address(host), "port": port, "packets": 1, "bytes": 1, "dropped": 0,
+                "bytes_per_second": 0, "dropped_per_second": 0})
+        };
+        let flow = json!({"network": "blue", "protocol": "tcp", "client": party(client),
+            "server": party(server), "guessed": false, "encryption": "plain", "verdict": verdict,
+            "service": {"address": "10.0.9.200", "port": 80, "client_port": 1}, "closed": false});
+        serde_json::from_value(flow).unwrap()
+    }
+
+    fn owner(node: &str, app: Option<&str>) -> AddressIdentity {
+        AddressIdentity {
+            node: Some(node.into()),
+            is_node: app.is_none(),
+            identity: app.map(|app| Identity::from_labels([("app", app)])),
+        }
+    }
+
+    #[test]
+    fn observed_connections_omit_dropped_flows_and_own_node_traffic() {
+        let mut seen = Observations::default();
+        for flow in [
+            flow((2, 40_000), (3, 8080), "forwarded"),
+            flow((2, 40_001), (3, 8080), "partial"),
+            flow((2, 40_002), (3, 22), "dropped"),
+            flow((101, 40_003), (3, 9000), "forwarded"),
+            flow((102, 40_004), (3, 9001), "forwarded"),
+        ] {
+            seen.add(&flow);
+        }
+        seen.set_owner("blue", address(2), owner("n1", Some("web")));
+        seen.set_owner("blue", address(3), owner("n1", Some("db")));
+        seen.set_owner("blue", address(101), owner("n1", None));
+        seen.set_owner("blue", address(102), owner("n2", None));
+        let (connections, notes) = seen.finish();
+        let found = connections.iter().map(|it| (it.source.address, it.port));
+        assert_eq!(
+            Vec::from_iter(found),
+            [(address(2), 8080), (address(102), 9001)]
+        );
+        let db = owner("n1", Some("db")).identity;
+        assert_eq!(connections[0].destination.identity, db);
+        assert!(notes.is_empty(), "{notes:?}");
+    }
+
+    #[test]
+    fn unknown_identities_are_requested_again_and_doubts_become_notes() {
+        let mut seen = Observations::default();
+        seen.add(&Flow {
+            guessed: true,
+            ..flow((2, 40_000), (3, 50_051), "forwarded")
+        });
+        seen.add(&flow((2, 0), (3, 0), "forwarded"));
+        let pending = AddressIdentity {
+            identity: None,
+            ..owner("n2", Some("db"))
+        };
+        seen.set_owner("blue", address(2), owner("n1", Some("web")));
+        seen.set_owner("blue", address(3), pending);
+        assert_eq!(seen.unresolved(), [("blue".to_owned(), vec![address(3)])]);
+        let (connections, notes) = seen.finish();
+        assert_eq!(connections.len(), 1);
+        for part in ["is a guess", "10.0.9.3 are unknown", "ports are unknown"] {
+            assert!(notes.iter().any(|it| it.contains(part)), "{notes:?}");
+        }
+    }
+}
