@@ -112,6 +112,23 @@ macro_rules! each_call {
             /// Remove a floating address
             Manager DELETE "/v1/floating-addresses/{network}/{name}": async remove_floating_address([network: String, name: String]) -> Empty, NotFound Conflict;
 
+            /// List the network policies, including those of Kubernetes
+            Node GET "/v1/policies": sync policies(?query: PolicyQuery) -> Vec<PolicyDetail>, NotFound;
+            /// Create or update all network policies in the given files, or none of them
+            Manager POST "/v1/policies": async apply_policies(request: PolicyApply) -> PolicyChanges, NotFound Conflict;
+            /// Remove all of the given network policies, or none of them
+            Manager POST "/v1/policies/remove": async remove_policies(request: PolicyRemove) -> PolicyChanges, NotFound Conflict;
+            /// Explain whether the network policies allow a connection
+            Node GET "/v1/policies/explain": sync explain_policy(?query: ExplainQuery) -> Explanation, NotFound;
+            /// Get the namespace and labels by which network policies select each of the given addresses
+            Node POST "/v1/policies/identities": query address_identities(request: IdentityQuery) -> Vec<AddressIdentity>, NotFound;
+            /// List the modes in which network policies are applied
+            Node GET "/v1/policy-modes": sync policy_modes() -> Vec<PolicyModeEntry>;
+            /// Set the policy mode of a network, a namespace, or both; returns all modes
+            Manager PUT "/v1/policy-modes": async set_policy_mode(update: PolicyModeUpdate) -> Vec<PolicyModeEntry>, NotFound Conflict;
+            /// Remove a policy mode that was set; returns all modes
+            Manager DELETE "/v1/policy-modes": async unset_policy_mode(?scope: PolicyModeScope) -> Vec<PolicyModeEntry>, NotFound Conflict;
+
             /// List all nodes
             Node GET "/v1/nodes": sync nodes() -> Vec<Node>;
             /// Get a node by name, ID, ID prefix or `self`
@@ -323,10 +340,13 @@ mod tests {
     }
 
     #[test]
-    fn listing_flows_is_the_only_read_only_api_call_that_is_not_a_get() {
+    fn flows_and_identities_are_the_only_read_only_api_calls_that_are_not_a_get() {
         let queries = CALLS.iter().filter(|call| call.is_query());
         let queries: Vec<_> = queries.map(|call| (call.method, call.path)).collect();
-        assert_eq!(queries, [("POST", "/v1/flows")]);
+        assert_eq!(
+            queries,
+            [("POST", "/v1/flows"), ("POST", "/v1/policies/identities")]
+        );
     }
 
     #[test]

@@ -27,7 +27,7 @@ pub async fn run(context: &mut Context, format: Format) -> Result<Outcome, CliEr
     let is_healthy = |host: &Host| {
         host.report.as_ref().is_some_and(|report| {
             report.state == State::Member
-                && report.problems.is_empty()
+                && report.problems.iter().all(Problem::is_reminder)
                 && report.load.limit.is_none()
                 && report.open == report.peers
         })

@@ -35,7 +35,7 @@ pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome
         Format::Table => render(&status, crate::clock::now()),
     };
     context.terminal.print(text)?;
-    let healthy = status.problems.is_empty()
+    let healthy = status.problems.iter().all(Problem::is_reminder)
         && status.encryption.closed.is_empty()
         && status.state == State::Member;
     Ok(Outcome::success_if(healthy))

@@ -109,6 +109,12 @@ super::code::codes! {
         DOCKER_INTERFACE_MISSING = "docker_interface_missing", Subjects, "A running Docker container has lost its interface in an overlay network, so it cannot send or receive traffic on that network.";
         DOCKER_RESTART_FAILED = "docker_restart_failed", Any, "A Docker container that uses an overlay network should be running according to its restart policy, but it fails to start.";
 
+        // Problems with the configuration of network policies
+        POLICY_AUDIT_DEFAULT = "policy_audit_default", Subjects, "A Kubernetes pod network from an earlier release has network policies, but starts in audit mode. Denied connections pass until you run `overlay policy mode enforce`.";
+        POLICY_AUDIT_MODE = "policy_audit_mode", Subjects, "Audit mode is set for a network or a namespace, so connections that the network policies deny are only reported. This is a reminder, and does not change the exit status of `overlay status`.";
+        POLICY_NODES_OUTDATED = "policy_nodes_outdated", Node, "There are network policies, but some nodes run a release without them. The policies do not protect the endpoints on those nodes, and no selector matches those endpoints.";
+        POLICY_UNDECODABLE = "policy_undecodable", Any, "This node cannot decode a network policy or a policy mode in the cluster state. Such a policy isolates its whole namespace in both directions, and such a mode enforces.";
+
         // Problems of the Kubernetes integration
         KUBERNETES_CONFIG_INVALID = "kubernetes_config_invalid", Node, "The agent cannot determine the name of its Kubernetes Node, or how to connect to the Kubernetes API server.";
         KUBERNETES_API_UNREACHABLE = "kubernetes_api_unreachable", Node, "A request from the agent to the Kubernetes API server failed.";

@@ -262,6 +262,12 @@ impl Problem {
         }
     }
 
+    /// Returns whether the problem only recalls a choice of the operator, so that the node still
+    /// counts as healthy.
+    pub fn is_reminder(&self) -> bool {
+        self.code == ProblemCode::POLICY_AUDIT_MODE
+    }
+
     /// Returns whether both problems report the same condition, even if numbers in their messages
     /// differ. Problems from a release without codes match only if they are identical.
     pub fn is_same(&self, other: &Self) -> bool {

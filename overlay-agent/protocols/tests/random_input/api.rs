@@ -16,6 +16,7 @@ use overlay_protocols::api::{
     network::{NetworkCreate, NetworkUpdate, PruneRequest},
     node::NodeUpdate,
     parse,
+    policy::{IdentityQuery, PolicyApply, PolicyModeUpdate, PolicyRemove},
     service::{ServiceCreate, ServiceUpdate},
     types::PluginCall,
 };
@@ -24,7 +25,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use crate::harness::{Target, run_all};
 
 /// One target for each API call that has a body, under the call's name.
-pub const TARGETS: [Target; 19] = [
+pub const TARGETS: [Target; 23] = [
     ("init", body::<InitRequest>),
     ("join", body::<JoinRequest>),
     ("leave", body::<LeaveRequest>),
@@ -44,6 +45,10 @@ pub const TARGETS: [Target; 19] = [
     ("update_service", body::<ServiceUpdate>),
     ("create_floating_address", body::<FloatingCreate>),
     ("flows", body::<FlowFilters>),
+    ("apply_policies", body::<PolicyApply>),
+    ("remove_policies", body::<PolicyRemove>),
+    ("set_policy_mode", body::<PolicyModeUpdate>),
+    ("address_identities", body::<IdentityQuery>),
 ];
 
 /// Parses the input as every request type. The types overlap, so one fuzz target covers all of them.

@@ -7,7 +7,7 @@ use super::{
     Agent, addresses::AddressApi, cluster::ClusterApi, cni::CniHandler, endpoints::EndpointApi,
     floating::FloatingApi, gateways::Gateways, keys::KeyApi, lifecycle::NodeLifecycle,
     manager_state::ManagerStateApi, networks::NetworkApi, nodes::NodeApi, overview::OverviewClient,
-    paths::PathApi, services::ServiceApi, status::StatusReporter,
+    paths::PathApi, policies::PolicyApi, services::ServiceApi, status::StatusReporter,
 };
 use crate::api::ApiError;
 
@@ -43,6 +43,9 @@ handlers! { |agent|
     keys, rotate_keys, set_key_policy => KeyApi = KeyApi { runtime: agent.current.runtime()? };
     floating_addresses, create_floating_address, remove_floating_address
         => FloatingApi = FloatingApi { runtime: agent.current.runtime()? };
+    policies, apply_policies, remove_policies, explain_policy, address_identities, policy_modes,
+        set_policy_mode, unset_policy_mode
+        => PolicyApi = PolicyApi { runtime: agent.current.runtime()? };
     ping => PathApi = PathApi { runtime: agent.current.runtime()? };
     nodes, node, update_node, remove_node => NodeApi = NodeApi {
         runtime: agent.current.runtime()?,

@@ -59,6 +59,7 @@ mod overview;
 mod paths;
 mod pod_health;
 mod pod_identity;
+mod policies;
 mod policy_shortages;
 mod problems;
 mod rejoin;

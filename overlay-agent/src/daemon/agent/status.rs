@@ -245,6 +245,7 @@ impl StatusReporter {
             .chain(node.problems.iter().cloned())
             .chain(node.kernel.problems.iter().cloned())
             .chain(node.rejected.iter().cloned())
+            .chain(runtime.read(super::policies::problems::findings))
             .chain(manager_problems.unwrap_or_default())
             .chain(node.paths.iter().map(Finding::from));
         problems.extend(findings.map(Problem::from));

@@ -13,17 +13,21 @@ use serde::{Serialize, de::DeserializeOwned};
 use tokio::time::timeout;
 use zeroize::Zeroizing;
 
-use overlay_protocols::cni::PluginCall;
+use overlay_protocols::{cni::PluginCall, policy::MAX_FILE_BYTES};
 
 use super::ApiLimits;
-use crate::api::{ApiError, Code, Empty, cluster::RestoreRequest, parse};
+use crate::api::{ApiError, Code, Empty, cluster::RestoreRequest, parse, policy::PolicyApply};
 
 /// Maximum size of a plugin call, in bytes. A runtime sends about 100 bytes per published port, and
 /// there are 65,535 ports for each of TCP and UDP.
 const MAX_PLUGIN_CALL_BYTES: usize = 16 * 1024 * 1024;
+/// Maximum size of a request with policy files, in bytes. JSON doubles each newline and quote, and
+/// the names of the files need room too.
+const MAX_POLICY_APPLY_BYTES: usize = 3 * MAX_FILE_BYTES;
 
 /// Extracts a JSON request body of limited size. A [`RestoreRequest`] has a higher limit, because
-/// it contains a backup. So does a [`PluginCall`], which can list every port.
+/// it contains a backup. So does a [`PluginCall`], which can list every port, and a
+/// [`PolicyApply`].
 pub struct Json<T>(pub T);
 
 impl<S: Sync, T: DeserializeOwned + 'static> FromRequest<S> for Json<T> {
@@ -35,6 +39,8 @@ impl<S: Sync, T: DeserializeOwned + 'static> FromRequest<S> for Json<T> {
             limits.backup_bytes
         } else if TypeId::of::<T>() == TypeId::of::<PluginCall>() {
             MAX_PLUGIN_CALL_BYTES
+        } else if TypeId::of::<T>() == TypeId::of::<PolicyApply>() {
+            MAX_POLICY_APPLY_BYTES
         } else {
             limits.body_bytes
         };

@@ -1,5 +1,7 @@
 //! Test helpers: a fake API backend with canned responses, served on a real Unix socket.
 
+mod policies;
+
 use std::{
     path::{Path, PathBuf},
     sync::{Arc, Mutex, PoisonError},
@@ -35,6 +37,7 @@ use crate::api::{
     endpoint::{Endpoint, EndpointAttach, EndpointQuery, Netns},
     event::{Event, EventQuery, Kind},
     floating::{FloatingAddress, FloatingCreate},
+    flow::{FlowFilters, Flows},
     keys::{
         ClusterKeys, Epoch, KeysStatus, Laggard, PeerKeys, Phase, Policy, PolicyRequest,
         RotationBegun, Sends,
@@ -47,6 +50,11 @@ use crate::api::{
         Removed,
     },
     path::fill,
+    policy::{
+        AddressIdentity, ExplainQuery, Explanation, IdentityQuery, PolicyApply, PolicyChanges,
+        PolicyDetail, PolicyModeEntry, PolicyModeScope, PolicyModeUpdate, PolicyQuery,
+        PolicyRemove,
+    },
     secret::Blob,
     service::{Service, ServiceCreate, ServiceUpdate},
     status::{
@@ -580,6 +588,62 @@ impl Backend for FakeBackend {
             format!("remove_floating_address {network} {name}"),
             Empty {},
         )
+    }
+
+    fn policies(&self, query: PolicyQuery) -> ApiFuture<'_, Vec<PolicyDetail>> {
+        self.respond(format!("policies {query:?}"), vec![policies::policy()])
+    }
+
+    fn apply_policies(&self, request: PolicyApply) -> ApiFuture<'_, PolicyChanges> {
+        let files = Vec::from_iter(request.files.iter().map(|it| it.name.as_str())).join(",");
+        let call = format!(
+            "apply_policies {files} {:?} {}",
+            request.network, request.dry_run
+        );
+        self.respond(call, policies::applied())
+    }
+
+    fn remove_policies(&self, request: PolicyRemove) -> ApiFuture<'_, PolicyChanges> {
+        let call = format!("remove_policies {request:?}");
+        self.respond(call, policies::removed(request.policies))
+    }
+
+    fn explain_policy(&self, query: ExplainQuery) -> ApiFuture<'_, Explanation> {
+        let (ends, protocol) = (
+            [query.source, query.destination].join(" "),
+            query.protocol.name(),
+        );
+        let call = format!("explain_policy {ends} {}/{protocol}", query.port);
+        self.respond(call, policies::explanation())
+    }
+
+    fn address_identities(&self, request: IdentityQuery) -> ApiFuture<'_, Vec<AddressIdentity>> {
+        let identities = request.addresses.iter().map(policies::identity).collect();
+        self.respond(format!("address_identities {request:?}"), identities)
+    }
+
+    fn policy_modes(&self) -> ApiFuture<'_, Vec<PolicyModeEntry>> {
+        self.respond("policy_modes", policies::modes())
+    }
+
+    fn set_policy_mode(&self, update: PolicyModeUpdate) -> ApiFuture<'_, Vec<PolicyModeEntry>> {
+        let call = format!(
+            "set_policy_mode {} {:?} {:?}",
+            update.mode, update.network, update.namespace
+        );
+        self.respond(call, policies::modes())
+    }
+
+    fn unset_policy_mode(&self, scope: PolicyModeScope) -> ApiFuture<'_, Vec<PolicyModeEntry>> {
+        let call = format!(
+            "unset_policy_mode {:?} {:?}",
+            scope.network, scope.namespace
+        );
+        self.respond(call, policies::modes())
+    }
+
+    fn flows(&self, filters: FlowFilters) -> ApiFuture<'_, Flows> {
+        self.respond("flows", policies::flows(&filters))
     }
 
     fn reservations(&self) -> ApiFuture<'_, Vec<Reservation>> {

@@ -1,0 +1,238 @@
+//! Turns requests to change policies and modes into row writes.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use overlay_core::{
+    cluster::{
+        gossip::record::is_dns_label,
+        rows::log::{RowWrite, Rows},
+    },
+    policy::{
+        Identity, NetworkPolicy, PolicyId, PolicyMode, PolicySource, identity::NAMESPACE_LABEL,
+        row::PolicyWrite,
+    },
+    replicated::command::Command,
+    text::visible::escape_line,
+};
+use overlay_ebpf::abi::Vni;
+use overlay_protocols::{
+    policy::{MAX_FILE_BYTES, parse_file},
+    policy_report::{selection::count_selected, split_name},
+};
+
+use super::catalog::Catalog;
+use crate::{
+    api::{
+        ApiError, Code,
+        policy::{PolicyChange, PolicyChanges, PolicyFile},
+    },
+    name_list,
+};
+
+/// Maximum number of policies or networks that a warning lists.
+const MAX_LISTED: usize = 10;
+
+/// Validates the policies in `files`, and returns the write that stores all of them.
+pub(super) fn plan_apply(
+    catalog: &Catalog,
+    files: &[PolicyFile],
+    network: Option<Vni>,
+    identities: impl FnOnce() -> Vec<(Vni, Arc<Identity>)>,
+) -> Result<(RowWrite, PolicyChanges), ApiError> {
+    if files.iter().map(|it| it.text.len()).sum::<usize>() > MAX_FILE_BYTES {
+        let message = format!("the policy files have more than {MAX_FILE_BYTES} bytes in total");
+        return Err(ApiError::new(
+            Code::TooLarge,
+            message,
+            "apply them in parts",
+        ));
+    }
+    let mut write = PolicyWrite::new(&catalog.rows);
+    let (mut policies, mut changes, mut locations) = (Vec::new(), Vec::new(), BTreeMap::new());
+    for file in files {
+        let name = escape_line(&file.name);
+        let documents = parse_file(file.text.as_bytes())
+            .map_err(|error| ApiError::bad_request(&format_args!("{name}: {error}")))?;
+        for document in documents {
+            let location = format!("{name}: line {}", document.line);
+            let id = PolicyId {
+                namespace: document.namespace.into(),
+                name: document.name.into(),
+                network,
+                source: PolicySource::Cluster,
+            };
+            if let Some(first) = locations.insert(id.clone(), location.clone()) {
+                let message = format!("{location}: policy {id} is already defined ({first})");
+                return Err(ApiError::new(
+                    Code::BadRequest,
+                    message,
+                    "rename one of the two",
+                ));
+            }
+            let action = (write.set_policy(&id, &document.policy))
+                .map_err(|error| ApiError::bad_request(&format_args!("{location}: {error}")))?;
+            let policy = id.to_string();
+            changes.push(PolicyChange { policy, action });
+            policies.push((id, document.policy));
+        }
+    }
+    if policies.is_empty() {
+        let (message, remedy) = ("the files contain no policy", "check the file names");
+        return Err(ApiError::new(Code::BadRequest, message, remedy));
+    }
+    let write = check_size(write.finish())?;
+    let warnings = warnings(catalog, &policies, &identities());
+    Ok((write, PolicyChanges { changes, warnings }))
+}
+
+/// Fails if the write does not fit in one Raft command, which is the unit of atomicity.
+fn check_size(write: RowWrite) -> Result<RowWrite, ApiError> {
+    let len = Command::WriteRows(write.clone()).encode().len();
+    if len <= Command::MAX_LEN {
+        return Ok(write);
+    }
+    let count = write.rows.len();
+    Err(ApiError::new(
+        Code::TooLarge,
+        format!(
+            "cannot change {count} policies in one step: they take {len} bytes in the cluster \
+             state, and the limit is {}",
+            Command::MAX_LEN
+        ),
+        format!(
+            "change at most about {} of them with each command",
+            count * Command::MAX_LEN / len
+        ),
+    ))
+}
+
+fn warnings(
+    catalog: &Catalog,
+    policies: &[(PolicyId, NetworkPolicy)],
+    endpoints: &[(Vni, Arc<Identity>)],
+) -> Vec<String> {
+    let policies: Vec<(&PolicyId, &NetworkPolicy)> =
+        policies.iter().map(|it| (&it.0, &it.1)).collect();
+    let (mut unused, mut audited) = (Vec::new(), BTreeSet::new());
+    for ((id, _), count) in policies.iter().zip(count_selected(&policies, endpoints)) {
+        if count == 0 {
+            unused.push(id.to_string());
+        }
+        audited.extend(catalog.audit_networks(id));
+    }
+    let mut warnings = Vec::new();
+    if !unused.is_empty() {
+        let (noun, verb) = match unused.len() {
+            1 => ("policy", "selects"),
+            _ => ("policies", "select"),
+        };
+        warnings.push(format!(
+            "{noun} {} {verb} no endpoint at present: a policy selects endpoints only in its own \
+             namespace, and a container that is not a pod is in the namespace `default` unless it \
+             has the label `{NAMESPACE_LABEL}`",
+            abbreviate(&unused)
+        ));
+    }
+    if !audited.is_empty() {
+        warnings.push(format!(
+            "denied connections still pass in {}, because of audit mode: run `overlay policy mode` \
+             to list the modes",
+            abbreviate(&Vec::from_iter(audited))
+        ));
+    }
+    warnings
+}
+
+fn abbreviate(names: &[String]) -> String {
+    let names: Vec<&str> = names.iter().map(String::as_str).collect();
+    name_list::abbreviate(&names, MAX_LISTED)
+}
+
+/// Returns the write that removes all of the named policies.
+pub(super) fn plan_removal(
+    catalog: &Catalog,
+    names: &[String],
+    network: Option<Vni>,
+) -> Result<(RowWrite, PolicyChanges), ApiError> {
+    let (mut write, mut result) = (PolicyWrite::new(&catalog.rows), PolicyChanges::default());
+    let mut removed = BTreeSet::new();
+    for name in names {
+        let id = find_stored(catalog, name, network)?;
+        if removed.insert(id) {
+            let (policy, action) = (id.to_string(), write.remove_policy(id));
+            result.changes.push(PolicyChange { policy, action });
+        }
+    }
+    Ok((check_size(write.finish())?, result))
+}
+
+/// Finds the stored policy `[NAMESPACE/]NAME`. Without `network`, this is the policy for all
+/// networks, or else the only one with that name.
+fn find_stored<'a>(
+    catalog: &'a Catalog,
+    text: &str,
+    network: Option<Vni>,
+) -> Result<&'a PolicyId, ApiError> {
+    let (namespace, name) = split_name(text);
+    let first = PolicyId {
+        namespace: namespace.into(),
+        name: name.into(),
+        network: None,
+        source: PolicySource::Cluster,
+    };
+    let named = catalog.set.policies.range(first..).map(|(id, _)| id);
+    let (stored, kubernetes): (Vec<&PolicyId>, Vec<&PolicyId>) = named
+        .take_while(|id| id.namespace == namespace && id.name == name)
+        .partition(|id| id.source == PolicySource::Cluster);
+    if let Some(exact) = stored.iter().copied().find(|id| id.network == network) {
+        return Ok(exact);
+    }
+    let policy = escape_line(&format!("{namespace}/{name}")).into_owned();
+    let scopes = stored.iter().map(|id| match id.network {
+        Some(vni) => format!("network {}", catalog.network_name(vni)),
+        None => "all networks".to_owned(),
+    });
+    let scopes = abbreviate(&Vec::from_iter(scopes));
+    match stored[..] {
+        [only] if network.is_none() => Ok(only),
+        [] if kubernetes.is_empty() => Err(ApiError::new(
+            Code::NotFound,
+            format!("policy {policy} does not exist"),
+            "run `overlay policy ls` to list the policies",
+        )),
+        [] => Err(ApiError::new(
+            Code::Conflict,
+            format!("cannot remove policy {policy}, because Kubernetes manages it"),
+            format!("run `kubectl -n {namespace} delete networkpolicy {name}` instead"),
+        )),
+        _ => Err(ApiError::new(
+            Code::Conflict,
+            format!("policy {policy} was applied for {scopes}"),
+            "specify the same `--network` as for `overlay policy apply`",
+        )),
+    }
+}
+
+/// Returns the write that stores a mode, or that removes it if `mode` is `None`.
+pub(super) fn plan_mode(
+    rows: &Rows,
+    network: Option<Vni>,
+    namespace: Option<&str>,
+    mode: Option<PolicyMode>,
+) -> Result<RowWrite, ApiError> {
+    if let Some(namespace) = namespace
+        && (!is_dns_label(namespace, b"-") || namespace.bytes().any(|it| it.is_ascii_uppercase()))
+    {
+        return Err(ApiError::new(
+            Code::BadRequest,
+            format!("`{}` is not a valid namespace", escape_line(namespace)),
+            "use 1 to 63 lower-case letters, digits and `-`, with no `-` at either end",
+        ));
+    }
+    let mut write = PolicyWrite::new(rows);
+    write.set_mode(network, namespace, mode);
+    Ok(write.finish())
+}

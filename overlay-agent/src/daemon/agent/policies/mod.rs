@@ -1,0 +1,205 @@
+//! API handlers for network policies and their modes.
+//!
+//! | Module | Purpose |
+//! |---|---|
+//! | [`catalog`] | Describes the policies and modes that this node may see |
+//! | [`changes`] | Turns requests into row writes |
+//! | [`parties`] | Resolves names and addresses to the ends of a connection |
+//! | [`problems`] | Reports policies that are not enforced as written |
+
+mod catalog;
+mod changes;
+mod parties;
+pub(super) mod problems;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+
+use overlay_core::{
+    cluster::rows::{
+        RowSubject,
+        log::{RowWrite, Rows},
+    },
+    control::member::CommandProposalError,
+    policy::{Identity, PolicyMode, row},
+    replicated::command::Command,
+};
+use overlay_ebpf::abi::Vni;
+use tokio::task::spawn_blocking;
+
+use self::{catalog::Catalog, parties::PartyResolver};
+use super::{
+    errors,
+    lookup::{
+        check_rows_supported, find_network, visible_networks, visible_rows, wait_until_visible,
+    },
+    manager_access::require_manager,
+};
+use crate::{
+    api::{
+        ApiError,
+        policy::{
+            AddressIdentity, ExplainQuery, Explanation, IdentityQuery, PolicyApply, PolicyChanges,
+            PolicyDetail, PolicyModeEntry, PolicyModeScope, PolicyModeUpdate, PolicyQuery,
+            PolicyRemove,
+        },
+    },
+    daemon::node::NodeRuntime,
+};
+
+/// Maximum number of endpoints that are looked up without releasing the state machine's lock.
+const LOOKUPS_PER_LOCK: usize = 1024;
+
+/// Handles the API calls for network policies.
+#[derive(Clone)]
+pub struct PolicyApi {
+    pub(super) runtime: Arc<NodeRuntime>,
+}
+
+impl PolicyApi {
+    pub(super) fn policies(&self, query: PolicyQuery) -> Result<Vec<PolicyDetail>, ApiError> {
+        let network = self.find_vni(query.network.as_deref())?;
+        Ok(self.catalog().describe(network, || self.identities()))
+    }
+
+    pub(super) async fn apply_policies(
+        &self,
+        request: PolicyApply,
+    ) -> Result<PolicyChanges, ApiError> {
+        let (api, dry_run) = (self.clone(), request.dry_run);
+        // Use the blocking pool, because a file can have thousands of policies.
+        let planned = spawn_blocking(move || {
+            let network = api.find_vni(request.network.as_deref())?;
+            changes::plan_apply(&api.catalog(), &request.files, network, || api.identities())
+        });
+        let (write, changes) = planned.await.map_err(|it| errors::internal(&it))??;
+        match dry_run {
+            true => self.check(&write)?,
+            false => self.commit(write).await?,
+        }
+        Ok(changes)
+    }
+
+    pub(super) async fn remove_policies(
+        &self,
+        request: PolicyRemove,
+    ) -> Result<PolicyChanges, ApiError> {
+        let network = self.find_vni(request.network.as_deref())?;
+        let (write, changes) = changes::plan_removal(&self.catalog(), &request.policies, network)?;
+        self.commit(write).await?;
+        Ok(changes)
+    }
+
+    pub(super) fn policy_modes(&self) -> Result<Vec<PolicyModeEntry>, ApiError> {
+        Ok(self.catalog().modes())
+    }
+
+    pub(super) async fn set_policy_mode(
+        &self,
+        update: PolicyModeUpdate,
+    ) -> Result<Vec<PolicyModeEntry>, ApiError> {
+        self.change_mode(update.network, update.namespace, Some(update.mode))
+            .await
+    }
+
+    pub(super) async fn unset_policy_mode(
+        &self,
+        scope: PolicyModeScope,
+    ) -> Result<Vec<PolicyModeEntry>, ApiError> {
+        self.change_mode(scope.network, scope.namespace, None).await
+    }
+
+    pub(super) fn explain_policy(&self, query: ExplainQuery) -> Result<Explanation, ApiError> {
+        let network = self.find_vni(query.network.as_deref())?;
+        PartyResolver::new(&self.runtime).explain(&query, network)
+    }
+
+    pub(super) async fn address_identities(
+        &self,
+        query: IdentityQuery,
+    ) -> Result<Vec<AddressIdentity>, ApiError> {
+        let vni = find_network(&self.runtime, &query.network)?.vni;
+        let resolver = PartyResolver::new(&self.runtime);
+        let addresses = query.addresses.iter();
+        Ok(addresses.map(|it| resolver.identify(vni, *it)).collect())
+    }
+
+    async fn change_mode(
+        &self,
+        network: Option<String>,
+        namespace: Option<String>,
+        mode: Option<PolicyMode>,
+    ) -> Result<Vec<PolicyModeEntry>, ApiError> {
+        let network = self.find_vni(network.as_deref())?;
+        let rows = visible_rows(&self.runtime);
+        let write = changes::plan_mode(&rows, network, namespace.as_deref(), mode)?;
+        self.commit(write).await?;
+        self.policy_modes()
+    }
+
+    fn find_vni(&self, network: Option<&str>) -> Result<Option<Vni>, ApiError> {
+        let found = network.map(|name| find_network(&self.runtime, name));
+        Ok(found.transpose()?.map(|network| network.vni))
+    }
+
+    fn catalog(&self) -> Catalog {
+        let enforced = self.runtime.read(|machine| machine.policy_set().clone());
+        let (rows, networks) = (visible_rows(&self.runtime), visible_networks(&self.runtime));
+        Catalog::new(enforced, rows, networks)
+    }
+
+    /// Returns the known identities of all local and remote endpoints.
+    fn identities(&self) -> Vec<(Vni, Arc<Identity>)> {
+        let keys: Vec<_> = self.runtime.read(|machine| {
+            let local = machine.endpoints().iter().map(|it| (it.vni, it.mac));
+            let remote = machine.accepted_endpoints().endpoints();
+            local
+                .chain(remote.map(|(_, it)| (it.vni, it.mac)))
+                .collect()
+        });
+        let mut identities = Vec::new();
+        for keys in keys.chunks(LOOKUPS_PER_LOCK) {
+            self.runtime.read(|machine| {
+                for &(vni, mac) in keys {
+                    identities.extend(machine.identity(vni, mac).map(|it| (vni, it)));
+                }
+            });
+        }
+        identities
+    }
+
+    /// Runs the leader's checks on this manager, because the leader may run a release without them.
+    fn check(&self, write: &RowWrite) -> Result<(), ApiError> {
+        require_manager(&self.runtime)?.with_log(|log| {
+            row::check_write(log.ok_or_else(ApiError::not_member)?, write)
+                .map_err(|error| errors::from_proposal(&CommandProposalError::Log(error.into())))
+        })?;
+        check_rows_supported(&self.runtime)
+    }
+
+    /// Commits `write`, and waits until this node enforces it. A timeout is not reported.
+    async fn commit(&self, write: RowWrite) -> Result<(), ApiError> {
+        if write.rows.is_empty() {
+            return Ok(());
+        }
+        self.check(&write)?;
+        let runtime = &self.runtime;
+        let command = Command::WriteRows(write.clone());
+        runtime.upstream.propose(command).await?;
+        let is_visible = || {
+            let (view, all) = (runtime.view(), visible_rows(runtime));
+            let is_written = write.rows.iter().all(|(key, row)| {
+                let rows: &Rows = match key.of {
+                    RowSubject::Network(vni) if !view.networks.contains_key(&vni) => &all,
+                    _ => &view.rows,
+                };
+                rows.get(key).map(|it| &it.fields) == row.as_ref().map(|(_, fields)| fields)
+            });
+            is_written.then_some(())
+        };
+        let _seen = wait_until_visible(runtime, is_visible).await;
+        runtime.wait_until_applied().await;
+        Ok(())
+    }
+}

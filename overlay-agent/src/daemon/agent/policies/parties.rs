@@ -1,0 +1,372 @@
+//! Resolves the names and addresses that a user specifies to the ends of a connection.
+
+use std::{collections::HashMap, net::IpAddr, sync::Arc};
+
+use overlay_core::{
+    cluster::id::NodeId,
+    endpoint::gateway::is_gateway_of,
+    network::{connectivity::ConnectivityOptions, networks::ClusterNetwork},
+    node::PolicyEndpoint,
+    policy::{identity::DEFAULT_NAMESPACE, row::MIN_RELEASE},
+    replicated::view::ClusterView,
+    text::visible::escape_line,
+};
+use overlay_ebpf::abi::Vni;
+use overlay_protocols::policy_report::{
+    explain::{NetworkParties, Party, PartyKind, explain, target_port},
+    split_name,
+};
+
+use crate::{
+    api::{
+        ApiError, Code,
+        policy::{AddressIdentity, ExplainProtocol, ExplainQuery, Explanation},
+        service::Service,
+    },
+    daemon::{
+        agent::errors,
+        node::{ConnectionCounts, NodeRuntime},
+    },
+};
+
+/// Resolves names and addresses in the networks that this node may host.
+pub(super) struct PartyResolver<'a> {
+    runtime: &'a NodeRuntime,
+    view: Arc<ClusterView>,
+    /// The node that advertises each address.
+    nodes: HashMap<IpAddr, NodeId>,
+}
+
+/// The meanings of one end of a query.
+struct Candidates {
+    services: Vec<Service>,
+    /// The endpoints and addresses in each network that has any.
+    endpoints: HashMap<Vni, Vec<Party>>,
+}
+
+impl Candidates {
+    /// Whether the end is a node or an external address, which belongs to no network.
+    fn is_outside(&self) -> bool {
+        self.services.is_empty() && self.endpoints.is_empty()
+    }
+
+    fn service(&self, vni: Vni) -> Option<&Service> {
+        self.services.iter().find(|it| it.vni == vni)
+    }
+
+    fn exists_in(&self, vni: Vni) -> bool {
+        self.is_outside() || self.endpoints.contains_key(&vni) || self.service(vni).is_some()
+    }
+}
+
+impl<'a> PartyResolver<'a> {
+    pub fn new(runtime: &'a NodeRuntime) -> Self {
+        let view = runtime.view();
+        let peers = view.peers.iter();
+        let nodes = peers.flat_map(|(id, peer)| peer.contact.vteps.iter().map(move |it| (it, *id)));
+        let nodes = nodes.collect();
+        Self {
+            runtime,
+            view,
+            nodes,
+        }
+    }
+
+    pub fn identify(&self, vni: Vni, address: IpAddr) -> AddressIdentity {
+        let party = self.party_at(vni, address);
+        AddressIdentity {
+            is_node: party.kind == PartyKind::Node,
+            identity: party.identity().cloned(),
+            node: party.node,
+        }
+    }
+
+    /// Explains the connection in network `only`, or in every network that both ends share.
+    pub fn explain(
+        &self,
+        query: &ExplainQuery,
+        only: Option<Vni>,
+    ) -> Result<Explanation, ApiError> {
+        if (query.port == 0) != (query.protocol == ExplainProtocol::Icmp) {
+            let message = "ICMP has no port, and the other protocols need one";
+            return Err(ApiError::new(Code::BadRequest, message, ""));
+        }
+        if only.is_some_and(|vni| !self.view.networks.contains_key(&vni)) {
+            let message = "this node may not host the network, so it does not know the endpoints";
+            let remedy = "run the command on a node that meets the network's constraints";
+            return Err(ApiError::new(Code::NotFound, message, remedy));
+        }
+        let (from, to) = (self.find(&query.source)?, self.find(&query.destination)?);
+        if from.is_outside() && to.is_outside() {
+            let message = "neither end is in an overlay network, so no policy applies";
+            let remedy = "specify an endpoint or a service as one of the ends";
+            return Err(ApiError::new(Code::BadRequest, message, remedy));
+        }
+        let (mut networks, mut notes) = (Vec::new(), Vec::new());
+        for network in self.view.networks.values() {
+            let vni = network.vni;
+            if only.is_some_and(|it| it != vni) || !from.exists_in(vni) || !to.exists_in(vni) {
+                continue;
+            }
+            let sources = match (from.endpoints.get(&vni), from.service(vni)) {
+                (Some(endpoints), _) => endpoints.clone(),
+                (None, Some(service)) => self.backends(service, None, &mut notes),
+                (None, None) => self.outsider(&query.source, vni, Some(network)),
+            };
+            let (destinations, port) = self.destinations(&to, query, vni, &mut notes);
+            if !sources.is_empty() && !destinations.is_empty() {
+                networks.push(NetworkParties {
+                    vni,
+                    network: network.name.to_string(),
+                    sources,
+                    destinations,
+                    port,
+                });
+            }
+        }
+        if networks.is_empty() && notes.is_empty() {
+            notes.push(match &query.network {
+                Some(network) => format!("the two ends are not both in network {network}"),
+                None => "the two ends share no network".to_owned(),
+            });
+        }
+        let set = self.runtime.read(|machine| machine.policy_set().clone());
+        let mut explanation = explain(&set, query.protocol, &networks);
+        explanation.notes.append(&mut notes);
+        Ok(explanation)
+    }
+
+    /// Returns the destinations and their port. A service takes precedence over the endpoints with
+    /// the same name, as it does in DNS.
+    fn destinations(
+        &self,
+        to: &Candidates,
+        query: &ExplainQuery,
+        vni: Vni,
+        notes: &mut Vec<String>,
+    ) -> (Vec<Party>, u16) {
+        let (port, address) = (query.port, query.destination.parse::<IpAddr>().ok());
+        let endpoints = to.endpoints.get(&vni).cloned();
+        let Some(service) = to.service(vni) else {
+            let outsider = || self.outsider(&query.destination, vni, None);
+            return (endpoints.unwrap_or_else(outsider), port);
+        };
+        let (name, network) = (&service.name, &service.network);
+        let Some(target) = target_port(service, query.protocol, port) else {
+            notes.push(format!(
+                "service {name} in network {network} does not forward this port or protocol"
+            ));
+            let named = endpoints.filter(|_| address.is_none());
+            return (named.unwrap_or_default(), port);
+        };
+        notes.push(format!(
+            "service {name} in network {network} forwards port {port} to port {target} of its \
+             backends"
+        ));
+        let mut delegated = service.kubernetes.iter().flat_map(|it| &it.delegated_ports);
+        if let Some(delegated) = delegated.find(|it| it.port.get() == port) {
+            notes.push(format!(
+                "this node leaves port {port} to {}. If kube-proxy chooses the backend, the \
+                 source must be allowed to reach every backend",
+                delegated.reason
+            ));
+        }
+        (self.backends(service, address, notes), target)
+    }
+
+    /// Looks up an end in all networks. Fails for a name that nothing has.
+    fn find(&self, text: &str) -> Result<Candidates, ApiError> {
+        let address = text.parse::<IpAddr>().ok();
+        let mut endpoints = HashMap::new();
+        for network in self.view.networks.values() {
+            let found = match address {
+                Some(it) if contains(network, it) => vec![self.party_at(network.vni, it)],
+                Some(_) => Vec::new(),
+                None => self.named_endpoints(network.vni, text),
+            };
+            if !found.is_empty() {
+                endpoints.insert(network.vni, found);
+            }
+        }
+        let counts = ConnectionCounts::default();
+        let mut services: Vec<Service> = self.runtime.services(&counts, |it| match address {
+            Some(address) => it.attributes.addresses.contains(&address),
+            None => it.name.eq_ignore_ascii_case(text),
+        });
+        let cluster_ips = self
+            .runtime
+            .cluster_ip_services(&counts, |name| match address {
+                // A ClusterIP is outside the subnets of all networks.
+                Some(_) => endpoints.is_empty(),
+                None => split_name(name) == split_name(text),
+            });
+        let cluster_ips = cluster_ips.map_err(|error| errors::internal(&error))?;
+        let has_address =
+            |service: &Service| address.is_none_or(|it| service.addresses.contains(&it));
+        services.extend(cluster_ips.into_iter().filter(has_address));
+        let found = Candidates {
+            services,
+            endpoints,
+        };
+        if found.is_outside() && address.is_none() && self.node_named(text).is_none() {
+            return Err(ApiError::new(
+                Code::NotFound,
+                format!(
+                    "no endpoint, service or node is named {}",
+                    escape_line(text)
+                ),
+                "run `overlay endpoint ls --all` to list the endpoints, or specify an IP address",
+            ));
+        }
+        Ok(found)
+    }
+
+    /// Returns the endpoints with the name or alias `[NAMESPACE/]NAME`. A name without a namespace
+    /// matches in all namespaces.
+    fn named_endpoints(&self, vni: Vni, text: &str) -> Vec<Party> {
+        let (namespace, name) = split_name(text);
+        let name = name.to_ascii_lowercase();
+        let mut found = self.runtime.read(|it| it.endpoints_by_name(vni, &name));
+        if text.contains('/') {
+            found.retain(|it| {
+                it.identity
+                    .as_ref()
+                    .is_none_or(|it| it.namespace == namespace)
+            });
+        }
+        found.sort_by(|a, b| (&a.name, &a.addresses).cmp(&(&b.name, &b.addresses)));
+        found.into_iter().map(|it| self.to_party(it)).collect()
+    }
+
+    /// Returns the backends, with their addresses in the IP family of `address` if that is given.
+    fn backends(
+        &self,
+        service: &Service,
+        address: Option<IpAddr>,
+        notes: &mut Vec<String>,
+    ) -> Vec<Party> {
+        let mut parties = Vec::new();
+        for backend in &service.backends {
+            let mut addresses = backend.addresses.clone();
+            addresses.retain(|own| address.is_none_or(|it| it.is_ipv4() == own.is_ipv4()));
+            if let Some(&first) = addresses.first() {
+                let party = self.party_at(service.vni, first);
+                parties.push(Party { addresses, ..party });
+            }
+        }
+        if parties.is_empty() {
+            let (name, network) = (&service.name, &service.network);
+            notes.push(format!(
+                "service {name} in network {network} has no backend"
+            ));
+        }
+        parties
+    }
+
+    /// Resolves a node's name or an external address. A node that sends into the network
+    /// `sending_into` uses the addresses of its gateway there.
+    fn outsider(&self, text: &str, vni: Vni, sending_into: Option<&ClusterNetwork>) -> Vec<Party> {
+        if let Ok(address) = text.parse() {
+            return vec![self.party_at(vni, address)];
+        }
+        let Some(node) = self.node_named(text) else {
+            return Vec::new();
+        };
+        let mut addresses = self.gateway_addresses(node, vni);
+        addresses.retain(|it| sending_into.is_some_and(|network| contains(network, *it)));
+        if addresses.is_empty() {
+            addresses.extend(self.view.peers[&node].contact.vteps.iter());
+        }
+        vec![self.node_party(node, addresses)]
+    }
+
+    fn gateway_addresses(&self, node: NodeId, vni: Vni) -> Vec<IpAddr> {
+        self.runtime.read(|machine| {
+            if node == self.view.node {
+                let gateway = machine.endpoints().gateway(vni).into_iter();
+                return gateway
+                    .flat_map(|it| &it.addresses)
+                    .map(|it| it.0)
+                    .collect();
+            }
+            let mut remote = machine.accepted_endpoints().endpoints_of(&node).iter();
+            let gateway =
+                remote.find(|it| it.vni == vni && is_gateway_of(&self.view, &node, it.mac));
+            gateway.map_or_else(Vec::new, |it| it.ips.to_vec())
+        })
+    }
+
+    fn node_named(&self, name: &str) -> Option<NodeId> {
+        let mut peers = self.view.peers.iter();
+        let found = peers.find(|(_, it)| it.name.as_str().eq_ignore_ascii_case(name));
+        found.map(|(id, _)| *id)
+    }
+
+    fn party_at(&self, vni: Vni, address: IpAddr) -> Party {
+        let addresses = vec![address];
+        let endpoint = self.runtime.read(|it| it.endpoint_by_address(vni, address));
+        match (endpoint, self.nodes.get(&address)) {
+            (Some(endpoint), _) => Party {
+                addresses,
+                ..self.to_party(endpoint)
+            },
+            (None, Some(node)) => self.node_party(*node, addresses),
+            (None, None) => Party {
+                name: None,
+                node: None,
+                addresses,
+                kind: match self.is_shared_gateway(vni, address) {
+                    true => PartyKind::Node,
+                    false => PartyKind::Address,
+                },
+            },
+        }
+    }
+
+    /// Whether `address` leads to the sender's own node, whichever node that is.
+    fn is_shared_gateway(&self, vni: Vni, address: IpAddr) -> bool {
+        self.view.networks.get(&vni).is_some_and(|network| {
+            network.subnets.values().any(|it| it.gateway() == address)
+                && ConnectivityOptions::from_labels(&network.labels).gateway
+        })
+    }
+
+    fn node_party(&self, node: NodeId, addresses: Vec<IpAddr>) -> Party {
+        let name = self.view.peers.get(&node).map(|it| it.name.to_string());
+        Party {
+            name: name.clone(),
+            node: name,
+            addresses,
+            kind: PartyKind::Node,
+        }
+    }
+
+    fn to_party(&self, endpoint: PolicyEndpoint) -> Party {
+        if endpoint.is_gateway {
+            return self.node_party(endpoint.node, endpoint.addresses);
+        }
+        let peer = self.view.peers.get(&endpoint.node);
+        let is_outdated = endpoint.node != self.view.node
+            && peer.is_some_and(|it| it.contact.software.release() < Some(MIN_RELEASE));
+        let name = match endpoint.identity.as_deref() {
+            Some(it) if it.namespace != DEFAULT_NAMESPACE => {
+                format!("{}/{}", it.namespace, endpoint.name)
+            }
+            _ => endpoint.name,
+        };
+        Party {
+            name: Some(name).filter(|it| !it.is_empty()),
+            node: peer.map(|it| it.name.to_string()),
+            addresses: endpoint.addresses,
+            kind: match is_outdated {
+                true => PartyKind::OutdatedEndpoint,
+                false => PartyKind::Endpoint(endpoint.identity),
+            },
+        }
+    }
+}
+
+fn contains(network: &ClusterNetwork, address: IpAddr) -> bool {
+    let mut subnets = network.subnets.values();
+    subnets.any(|it| it.net().contains(&address))
+}

@@ -1,0 +1,114 @@
+//! Reports the policies that are not enforced as written, for `overlay status`.
+
+use std::collections::BTreeMap;
+
+use overlay_core::{
+    cluster::id::NodeId,
+    diagnostic::{ProblemCode, REMEDY, Subject},
+    node::NodeMachine,
+    policy::{PolicyMode, PolicySet, row},
+    replicated::view::ClusterView,
+};
+use overlay_ebpf::abi::Vni;
+
+use crate::{finding::Finding, name_list::abbreviate};
+
+/// Maximum number of names listed in a problem. Further names are only counted.
+const MAX_LISTED: usize = 5;
+
+pub(in crate::daemon::agent) fn findings(machine: &NodeMachine) -> Vec<Finding> {
+    let (set, view) = (machine.policy_set(), machine.view());
+    let mut findings = audit_findings(set, view);
+    findings.extend(undecodable_finding(set, view));
+    if !set.policies.is_empty() {
+        findings.extend(outdated_finding(&machine.nodes_without_policies(), view));
+    }
+    findings
+}
+
+fn network_name(view: &ClusterView, vni: Vni) -> String {
+    let network = view.networks.get(&vni);
+    network.map_or_else(|| vni.to_string(), |it| it.name.to_string())
+}
+
+fn describe_network(view: &ClusterView, network: Option<Vni>) -> String {
+    network.map_or_else(
+        || "all networks".to_owned(),
+        |vni| format!("network {}", network_name(view, vni)),
+    )
+}
+
+pub(super) fn audit_findings(set: &PolicySet, view: &ClusterView) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    let mut configured: BTreeMap<Option<Vni>, Vec<Option<&str>>> = BTreeMap::new();
+    let modes = set.modes.0.iter();
+    for ((network, namespace), _) in modes.filter(|(_, mode)| **mode == PolicyMode::Audit) {
+        if row::stored_mode(&view.rows, *network, namespace.as_deref()).is_some() {
+            let namespaces = configured.entry(*network).or_default();
+            namespaces.push(namespace.as_deref());
+        } else if let Some(vni) = *network
+            && set.policies.keys().any(|id| id.applies_to(vni))
+        {
+            let name = network_name(view, vni);
+            let text = format_args!(
+                "the policies of network {name} are not enforced: a pod network from an earlier \
+                 release starts in audit mode{REMEDY}check the denials in `overlay events`, and \
+                 then run `overlay policy mode enforce --network {name}` on a manager"
+            );
+            let finding = Finding::warning(ProblemCode::POLICY_AUDIT_DEFAULT, text);
+            findings.push(finding.with_subjects([Subject::network(&name)]));
+        }
+    }
+    for (network, namespaces) in configured {
+        let mut scope = describe_network(view, network);
+        if let Some(names) = namespaces.into_iter().collect::<Option<Vec<&str>>>() {
+            scope = format!("namespace {} of {scope}", abbreviate(&names, MAX_LISTED));
+        }
+        let text = format_args!(
+            "audit mode is set for {scope}, so denied connections are only reported{REMEDY}run \
+             `overlay policy mode` to list and change the modes"
+        );
+        let subject = network.map(|vni| Subject::network(network_name(view, vni)));
+        let finding = Finding::warning(ProblemCode::POLICY_AUDIT_MODE, text);
+        findings.push(finding.with_subjects(subject));
+    }
+    findings
+}
+
+pub(super) fn undecodable_finding(set: &PolicySet, view: &ClusterView) -> Option<Finding> {
+    let mut names = Vec::new();
+    for (id, policy) in &set.policies {
+        if row::is_undecodable(&view.rows, id, policy) {
+            names.push(format!("policy {id}"));
+        }
+    }
+    for (network, namespace) in set.modes.0.keys() {
+        if row::stored_mode(&view.rows, *network, namespace.as_deref()) == Some(None) {
+            names.push(format!("a mode of {}", describe_network(view, *network)));
+        }
+    }
+    let names: Vec<&str> = names.iter().map(String::as_str).collect();
+    (!names.is_empty()).then(|| {
+        let names = abbreviate(&names, MAX_LISTED);
+        let text = format_args!(
+            "this node cannot decode {names}; such a policy isolates its whole namespace, and such \
+             a mode enforces{REMEDY}upgrade this node, or store the policy or mode again"
+        );
+        Finding::error(ProblemCode::POLICY_UNDECODABLE, text)
+    })
+}
+
+pub(super) fn outdated_finding(nodes: &[NodeId], view: &ClusterView) -> Option<Finding> {
+    let peers = nodes.iter().filter_map(|id| view.peers.get(id));
+    let mut names: Vec<&str> = peers.map(|it| it.name.as_str()).collect();
+    names.sort_unstable();
+    (!names.is_empty()).then(|| {
+        let listed = abbreviate(&names, MAX_LISTED);
+        let text = format_args!(
+            "a release without network policies runs on {listed}: policies do not protect the \
+             endpoints there, and no selector matches those endpoints{REMEDY}upgrade every node"
+        );
+        Finding::warning(ProblemCode::POLICY_NODES_OUTDATED, text)
+            .with_subjects(Subject::nodes(&names))
+    })
+}

@@ -1,0 +1,228 @@
+//! Tests of how requests become row writes, and of the listings and problems that result.
+
+use overlay_core::{
+    cluster::rows::log,
+    diagnostic::ProblemCode,
+    node::plan::testing::{BLUE, GREEN, id, view, vni},
+    policy::{NetworkPolicy, PolicyId, PolicySet, PolicySource},
+};
+
+use super::{changes::*, problems::*, *};
+use crate::api::{
+    Code,
+    policy::{PolicyAction, PolicyFile},
+};
+
+fn manifest(name: &str, app: &str) -> String {
+    format!(
+        "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata:\n  name: {name}\nspec:\n  \
+         podSelector:\n    matchLabels:\n      app: {app}\n"
+    )
+}
+
+fn file(name: &str, text: String) -> PolicyFile {
+    let name = name.into();
+    PolicyFile { name, text }
+}
+
+fn one_db() -> Vec<(Vni, Arc<Identity>)> {
+    vec![(vni(BLUE), Arc::new(Identity::from_labels([("app", "db")])))]
+}
+
+/// Returns the set of a node on which Kubernetes has the policy `shop/pods` in the green network.
+fn kubernetes_set() -> PolicySet {
+    let id = PolicyId {
+        namespace: "shop".into(),
+        name: "pods".into(),
+        network: Some(vni(GREEN)),
+        source: PolicySource::Kubernetes,
+    };
+    let mut set = PolicySet::default();
+    set.policies.insert(id, Arc::new(NetworkPolicy::default()));
+    let scope = (Some(vni(GREEN)), None);
+    set.modes.0.insert(scope, PolicyMode::Audit);
+    set
+}
+
+fn catalog_of(rows: &Rows) -> Catalog {
+    Catalog::new(kubernetes_set(), rows.clone(), view().networks)
+}
+
+fn store(rows: &mut Rows, write: RowWrite) {
+    log::write(rows, 1, write, |_| true).unwrap();
+}
+
+fn apply(rows: &mut Rows, text: String, network: Option<u32>) -> PolicyChanges {
+    let (files, network) = ([file("a.yaml", text)], network.map(vni));
+    let (write, changes) = plan_apply(&catalog_of(rows), &files, network, one_db).unwrap();
+    store(rows, write);
+    changes
+}
+
+#[test]
+fn policy_apply_warns_of_unused_policies_and_of_audit_mode() {
+    let mut rows = Rows::new();
+    let first = apply(&mut rows, manifest("db", "db"), Some(BLUE));
+    assert_eq!(first.changes[0].action, PolicyAction::Created);
+    assert_eq!(first.warnings, [""; 0]);
+    let second = apply(&mut rows, manifest("web", "web"), None);
+    let [unused, audit] = &second.warnings[..] else {
+        panic!("{second:?}");
+    };
+    assert!(
+        unused.contains("default/web selects no endpoint") && unused.contains("overlay.namespace")
+    );
+    assert!(
+        audit.contains("in net-4097, because of audit mode"),
+        "{audit}"
+    );
+}
+
+#[test]
+fn policy_apply_names_the_file_and_line_of_an_error() {
+    let catalog = catalog_of(&Rows::new());
+    let valid = || file("a.yaml", manifest("db", "db"));
+    for (other, expected) in [
+        (
+            manifest("db", "web"),
+            "default/db is already defined (a.yaml: line",
+        ),
+        (manifest("web", "web") + "  ingres: []\n", "ingres"),
+    ] {
+        let files = [valid(), file("b.yaml", other)];
+        let error = plan_apply(&catalog, &files, None, one_db).unwrap_err();
+        assert_eq!(error.code, Code::BadRequest);
+        let text = error.to_string();
+        assert!(
+            text.starts_with("b.yaml: line ") && text.contains(expected),
+            "{text}"
+        );
+    }
+    assert!(plan_apply(&catalog, &[], None, one_db).is_err());
+}
+
+#[test]
+fn policy_apply_takes_a_thousand_policies_and_refuses_what_exceeds_one_command() {
+    let many = |prefix: &str| {
+        let all = (0..1000).map(|n| manifest(&format!("{prefix}-{n}"), "db"));
+        Vec::from_iter(all).join("---\n")
+    };
+    let mut rows = Rows::new();
+    assert_eq!(apply(&mut rows, many("db"), None).changes.len(), 1000);
+    let files = [file("long.yaml", many(&"long".repeat(28)))];
+    let error = plan_apply(&catalog_of(&rows), &files, None, one_db).unwrap_err();
+    assert_eq!(error.code, Code::TooLarge);
+    assert!(
+        error.message.contains("1000 policies in one step"),
+        "{error}"
+    );
+}
+
+#[test]
+fn policy_removal_needs_an_unambiguous_stored_policy() {
+    let mut rows = Rows::new();
+    for (name, network) in [
+        ("one", Some(BLUE)),
+        ("two", Some(BLUE)),
+        ("two", Some(GREEN)),
+        ("all", None),
+    ] {
+        apply(&mut rows, manifest(name, "db"), network);
+    }
+    let catalog = catalog_of(&rows);
+    let remove = |names: &[&str], network: Option<u32>| {
+        let names = Vec::from_iter(names.iter().map(|it| (*it).to_owned()));
+        let planned = plan_removal(&catalog, &names, network.map(vni));
+        planned
+            .map(|(write, _)| write.rows.len())
+            .map_err(|it| it.to_string())
+    };
+    assert_eq!(remove(&["one", "default/one", "all"], None), Ok(2));
+    assert_eq!(remove(&["two"], Some(GREEN)), Ok(1));
+    for (name, network, expected) in [
+        ("two", None, "network net-4096, network net-4097"),
+        ("all", Some(BLUE), "applied for all networks"),
+        ("shop/one", None, "does not exist"),
+        (
+            "shop/pods",
+            None,
+            "kubectl -n shop delete networkpolicy pods",
+        ),
+    ] {
+        let error = remove(&["one", name], network).unwrap_err();
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn policy_listing_has_both_sources_and_omits_hidden_networks() {
+    let mut rows = Rows::new();
+    apply(&mut rows, manifest("all", "db"), None);
+    apply(&mut rows, manifest("green", "db"), Some(GREEN));
+    let listed = catalog_of(&rows).describe(None, one_db);
+    let found = listed
+        .iter()
+        .map(|it| (it.name.as_str(), it.mode, it.endpoints));
+    assert_eq!(
+        Vec::from_iter(found),
+        [
+            ("all", PolicyMode::Enforce, 1),
+            ("green", PolicyMode::Audit, 0),
+            ("pods", PolicyMode::Audit, 0),
+        ]
+    );
+    assert_eq!(listed[0].audit_networks, ["net-4097"]);
+    assert_eq!(catalog_of(&rows).describe(Some(vni(BLUE)), one_db).len(), 1);
+    let mut networks = view().networks;
+    networks.remove(&vni(GREEN));
+    let worker = Catalog::new(kubernetes_set(), rows, networks);
+    assert_eq!(worker.describe(None, one_db).len(), 1);
+    assert_eq!(worker.modes().len(), 1);
+}
+
+#[test]
+fn default_audit_mode_is_reported_differently_from_a_configured_one() {
+    let (mut view, mut set) = (view(), kubernetes_set());
+    let [default] = &audit_findings(&set, &view)[..] else {
+        panic!("one finding");
+    };
+    assert_eq!(default.code, ProblemCode::POLICY_AUDIT_DEFAULT);
+    let command = "`overlay policy mode enforce --network net-4097`";
+    assert!(default.to_string().contains(command), "{default}");
+    assert!(catalog_of(&view.rows).modes()[1].default);
+    set.policies.clear();
+    assert!(audit_findings(&set, &view).is_empty());
+    let (green, audit) = (Some(vni(GREEN)), Some(PolicyMode::Audit));
+    let write = plan_mode(&view.rows, green, None, audit).unwrap();
+    store(&mut view.rows, write);
+    let configured = audit_findings(&set, &view);
+    assert_eq!(configured[0].code, ProblemCode::POLICY_AUDIT_MODE);
+    assert!(!catalog_of(&view.rows).modes()[1].default);
+    for invalid in ["", "Shop", "a/b"] {
+        assert!(plan_mode(&view.rows, None, Some(invalid), audit).is_err());
+    }
+}
+
+#[test]
+fn undecodable_policies_and_outdated_nodes_are_named_in_problems() {
+    let mut view = view();
+    apply(&mut view.rows, manifest("db", "db"), None);
+    assert_eq!(
+        undecodable_finding(&catalog_of(&view.rows).set, &view),
+        None
+    );
+    for row in view.rows.values_mut() {
+        row.fields = Default::default();
+    }
+    let finding = undecodable_finding(&catalog_of(&view.rows).set, &view).unwrap();
+    assert!(
+        finding.to_string().contains("policy default/db"),
+        "{finding}"
+    );
+    assert_eq!(outdated_finding(&[], &view), None);
+    let finding = outdated_finding(&[id(3), id(2)], &view).unwrap();
+    assert!(
+        finding.to_string().contains("on node-2, node-3:"),
+        "{finding}"
+    );
+}
