@@ -1,4 +1,4 @@
-//! Shell completion for network, node and service names, which are fetched from the agent. This
+//! Shell completion for network, node, service and policy names, which are fetched from the agent. This
 //! module also makes such name arguments reject empty values.
 
 use std::{ffi::OsStr, path::PathBuf, time::Duration};
@@ -10,6 +10,7 @@ use crate::{
     api::{
         SOCKET_NAME,
         client::{ApiClient, ClientError},
+        policy::PolicyQuery,
     },
     state::DEFAULT_RUN_DIR,
 };
@@ -35,6 +36,9 @@ pub fn add_completers(command: Command) -> Command {
             "service" | "services" => argument
                 .value_parser(name())
                 .add(ArgValueCompleter::new(complete_services)),
+            "policies" => argument
+                .value_parser(name())
+                .add(ArgValueCompleter::new(complete_policies)),
             "endpoint" | "endpoints" => argument.value_parser(name()),
             _ => argument,
         }
@@ -55,6 +59,16 @@ fn complete_services(prefix: &OsStr) -> Vec<CompletionCandidate> {
     let names = async |client: ApiClient| {
         let services = client.services().await?.into_iter();
         Ok(services.map(|service| service.name).collect())
+    };
+    query_candidates(prefix, names)
+}
+
+fn complete_policies(prefix: &OsStr) -> Vec<CompletionCandidate> {
+    let names = async |client: ApiClient| {
+        let policies = client.policies(&PolicyQuery::default()).await?.into_iter();
+        Ok(policies
+            .map(|it| format!("{}/{}", it.namespace, it.name))
+            .collect())
     };
     query_candidates(prefix, names)
 }

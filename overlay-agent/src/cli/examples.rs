@@ -3,7 +3,7 @@
 use clap::Command;
 
 /// The example command lines, without the leading `overlay`.
-const EXAMPLES: [&str; 74] = [
+const EXAMPLES: [&str; 81] = [
     "init --advertise 192.0.2.1",
     "join --token-file worker.token 192.0.2.1",
     "leave --yes",
@@ -30,6 +30,13 @@ const EXAMPLES: [&str; 74] = [
     "floating ls --filter network=my-net",
     "floating inspect vip --format table",
     "floating rm vip",
+    "policy apply -f db.yaml --network my-net",
+    "policy ls --network my-net",
+    "policy inspect default/db --format table",
+    "policy rm default/db",
+    "policy mode audit --namespace shop",
+    "policy explain web db 5432/tcp",
+    "policy suggest --network my-net --duration 5m",
     "address reserve my-net --ip 10.0.9.20 --owner printer",
     "address release my-net 10.0.9.20",
     "address ls",

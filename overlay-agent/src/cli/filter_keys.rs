@@ -78,6 +78,10 @@ pub const PEERS: FilterKeys = FilterKeys {
     keys: &["name", "status"],
     aliases: &[("host", "name")],
 };
+pub const POLICIES: FilterKeys = FilterKeys {
+    keys: &["name", "namespace", "source"],
+    aliases: &[],
+};
 pub const PRUNE: FilterKeys = FilterKeys {
     keys: &["until", "label"],
     aliases: &[],
@@ -92,7 +96,7 @@ pub const SERVICES: FilterKeys = FilterKeys {
 };
 
 /// Every command that has `--filter`.
-const COMMANDS: [(&str, FilterKeys); 10] = [
+const COMMANDS: [(&str, FilterKeys); 11] = [
     ("overlay address ls", ADDRESSES),
     ("overlay endpoint ls", ENDPOINTS),
     ("overlay events", EVENTS),
@@ -102,6 +106,7 @@ const COMMANDS: [(&str, FilterKeys); 10] = [
     ("overlay network prune", PRUNE),
     ("overlay node ls", NODES),
     ("overlay peers", PEERS),
+    ("overlay policy ls", POLICIES),
     ("overlay service ls", SERVICES),
 ];
 

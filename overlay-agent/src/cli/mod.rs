@@ -34,6 +34,7 @@ mod network;
 mod node;
 mod peers;
 mod ping;
+mod policy;
 mod report;
 mod secret_file;
 mod service;
@@ -143,6 +144,9 @@ enum Command {
     /// Manage floating addresses, which move between endpoints, for example with keepalived
     #[command(subcommand)]
     Floating(floating::FloatingCommand),
+    /// Manage network policies, which restrict the connections of endpoints
+    #[command(subcommand)]
+    Policy(policy::PolicyCommand),
     /// Manage the IP addresses reserved on this node
     #[command(subcommand)]
     Address(address::AddressCommand),
@@ -419,6 +423,7 @@ async fn run_agent_command(mut context: Context, command: Command) -> Result<Out
         Command::Endpoint(command) => endpoint::run(context, command).await,
         Command::Floating(command) => floating::run(context, command).await,
         Command::Service(command) => service::run(context, command).await,
+        Command::Policy(command) => policy::run(context, command).await,
         Command::Address(command) => address::run(context, command).await,
         Command::Node(command) => node::run(context, command).await,
         Command::Token(command) => token::run(context, &command).await,

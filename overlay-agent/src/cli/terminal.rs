@@ -19,7 +19,7 @@ const MAX_SECRET_BYTES: u64 = 4096;
 pub struct Terminal {
     pub out: Box<dyn Write>,
     pub err: Box<dyn Write>,
-    input: Box<dyn BufRead>,
+    pub input: Box<dyn BufRead>,
     /// Whether stdin and stderr are terminals, so that the user can be prompted.
     interactive: bool,
 }

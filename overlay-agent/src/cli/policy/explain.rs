@@ -1,0 +1,177 @@
+//! `overlay policy explain`: shows whether the policies allow a connection, and why.
+
+use clap::builder::NonEmptyStringValueParser;
+use overlay_core::text::visible::escape_line;
+
+use super::{
+    super::{CliError, Context, Outcome, listing::to_json},
+    OutputOptions,
+};
+use crate::{
+    api::policy::{
+        ExplainProtocol, ExplainQuery, ExplainReason, ExplainedEnd, ExplainedPairs, ExplainedSide,
+        Explanation, PolicyMode,
+    },
+    name_list,
+};
+
+/// Maximum number of ends or policies that one line lists.
+const MAX_LISTED: usize = 8;
+
+#[derive(Debug, clap::Args)]
+pub struct Arguments {
+    /// The client: the name or alias of an endpoint, NAMESPACE/POD, a service, a node, or an IP
+    /// address
+    #[arg(value_parser = NonEmptyStringValueParser::new())]
+    source: String,
+    /// The server, in the same forms. A service stands for its backends
+    #[arg(value_parser = NonEmptyStringValueParser::new())]
+    destination: String,
+    /// The destination port with `/tcp` (the default), `/udp` or `/sctp`, or the word `icmp`
+    #[arg(value_name = "PORT[/PROTOCOL]", value_parser = parse_port)]
+    port: (u16, ExplainProtocol),
+    /// Network name or VXLAN ID (VNI) [default: every network that both ends share]
+    #[arg(long)]
+    network: Option<String>,
+    #[command(flatten)]
+    output: OutputOptions,
+}
+
+fn parse_port(text: &str) -> Result<(u16, ExplainProtocol), String> {
+    use ExplainProtocol::{Icmp, Sctp, Tcp, Udp};
+    if text.eq_ignore_ascii_case(Icmp.name()) {
+        return Ok((0, Icmp));
+    }
+    let (port, name) = text.split_once('/').unwrap_or((text, Tcp.name()));
+    let mut protocols = [Tcp, Udp, Sctp].into_iter();
+    let protocol = protocols.find(|it| it.name().eq_ignore_ascii_case(name));
+    let port = port.parse::<u16>().ok().filter(|it| *it != 0);
+    port.zip(protocol).ok_or_else(|| {
+        "not a valid port: write PORT[/tcp|/udp|/sctp] with a port from 1 to 65535, or `icmp`"
+            .into()
+    })
+}
+
+pub async fn run(context: &mut Context, arguments: Arguments) -> Result<Outcome, CliError> {
+    let (port, protocol) = arguments.port;
+    let query = ExplainQuery {
+        source: arguments.source,
+        destination: arguments.destination,
+        protocol,
+        port,
+        network: arguments.network,
+    };
+    let explanation = context.client.explain_policy(&query).await?;
+    context.terminal.print(match arguments.output.is_json() {
+        true => to_json(&explanation)?,
+        false => render(&query, &explanation),
+    })?;
+    Ok(Outcome::Success)
+}
+
+fn render(query: &ExplainQuery, explanation: &Explanation) -> String {
+    let results = &explanation.results;
+    let count = |it: &ExplainedPairs| it.sources.len() * it.destinations.len();
+    let total: usize = results.iter().map(count).sum();
+    let denied: usize = results
+        .iter()
+        .filter(|it| !it.is_allowed())
+        .map(count)
+        .sum();
+    let mut first = format!(
+        "{}: {} to {} on {}",
+        verdict(explanation.allowed),
+        query.source,
+        query.destination,
+        port_text(query.protocol, query.port)
+    );
+    if denied > 0 && denied < total {
+        first += &format!(", for {denied} of {total} pairs of addresses");
+    }
+    if denied > 0 && !results.iter().any(ExplainedPairs::is_dropped) {
+        first += " (audit mode: the connection passes and is reported)";
+    }
+    let mut lines = vec![first];
+    for pairs in results {
+        lines.push(String::new());
+        lines.push(format!(
+            "{} to {} on {} in network {}",
+            list_ends(&pairs.sources),
+            list_ends(&pairs.destinations),
+            port_text(query.protocol, pairs.port),
+            pairs.network
+        ));
+        lines.push(format!("  egress:  {}", describe(&pairs.egress, "source")));
+        lines.push(format!(
+            "  ingress: {}",
+            describe(&pairs.ingress, "destination")
+        ));
+    }
+    if !results.is_empty() && !explanation.notes.is_empty() {
+        lines.push(String::new());
+    }
+    lines.extend(explanation.notes.iter().map(|it| format!("note: {it}")));
+    lines
+        .iter()
+        .map(|it| escape_line(it).into_owned() + "\n")
+        .collect()
+}
+
+const fn verdict(allowed: bool) -> &'static str {
+    if allowed { "allowed" } else { "denied" }
+}
+
+fn port_text(protocol: ExplainProtocol, port: u16) -> String {
+    match protocol {
+        ExplainProtocol::Icmp => protocol.name().to_owned(),
+        _ => format!("{port}/{}", protocol.name()),
+    }
+}
+
+fn abbreviate(names: &[String]) -> String {
+    let names: Vec<&str> = names.iter().map(String::as_str).collect();
+    name_list::abbreviate(&names, MAX_LISTED)
+}
+
+fn list_ends(ends: &[ExplainedEnd]) -> String {
+    let title = |end: &ExplainedEnd| match &end.name {
+        Some(name) => format!("{name} ({})", end.address),
+        None => end.address.to_string(),
+    };
+    abbreviate(&Vec::from_iter(ends.iter().map(title)))
+}
+
+/// Describes the decision at `end`, which is `source` or `destination`.
+fn describe(side: &ExplainedSide, end: &str) -> String {
+    let policies = abbreviate(&side.policies);
+    let reason = match side.reason {
+        ExplainReason::Rule => format!(
+            "rule {} of policy {policies} allows connections {}",
+            side.rule.unwrap_or_default(),
+            side.summary.as_deref().unwrap_or_default()
+        ),
+        ExplainReason::NotIsolated => format!("no policy isolates the {end}"),
+        ExplainReason::NotEndpoint => format!("the {end} is not an endpoint"),
+        ExplainReason::OwnNode => {
+            format!("the other end is the {end}'s own node, whose own sockets are always exempt")
+        }
+        ExplainReason::SameEndpoint => "an endpoint can always reach itself".to_owned(),
+        ExplainReason::OutdatedNode => format!(
+            "the {end}'s node runs a release without policies, so the {end} is not protected, and \
+             no selector matches it"
+        ),
+        ExplainReason::Isolated => {
+            format!("the {end} is isolated by {policies}, and no rule matches")
+        }
+        ExplainReason::UnknownIdentity => format!(
+            "the labels of the {end} are not known yet, so it is isolated by {policies}, and no \
+             rule applies"
+        ),
+        ExplainReason::Unknown => "this command is too old to show the reason".to_owned(),
+    };
+    let mode = match side.mode {
+        PolicyMode::Audit if !side.allowed => " (audit mode)",
+        _ => "",
+    };
+    format!("{}{mode}: {reason}", verdict(side.allowed))
+}

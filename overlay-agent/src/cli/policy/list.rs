@@ -1,0 +1,165 @@
+//! `overlay policy ls` and `overlay policy inspect`.
+
+use anyhow::anyhow;
+use overlay_core::text::visible::escape_line;
+use overlay_protocols::policy_report::split_name;
+
+use super::super::{
+    CliError, Context, Format, Outcome, filter_keys,
+    listing::{ListOptions, join_with_commas, to_json},
+    table::or_dash,
+};
+use crate::api::policy::{PolicyDetail, PolicyMode, PolicyQuery, PolicySource};
+
+#[derive(Debug, clap::Args)]
+pub struct LsArguments {
+    /// List only the policies that apply to the network with this name or VXLAN ID (VNI)
+    #[arg(long)]
+    network: Option<String>,
+    #[command(flatten)]
+    listing: ListOptions,
+    /// Same as `--format json`
+    #[arg(long, conflicts_with_all = ["format", "quiet"])]
+    json: bool,
+}
+
+#[derive(Debug, clap::Args)]
+pub struct InspectArguments {
+    /// Names of the policies. The namespace defaults to `default`
+    #[arg(required = true, value_name = "[NAMESPACE/]NAME")]
+    policies: Vec<String>,
+    /// Show only the policies that apply to the network with this name or VXLAN ID (VNI)
+    #[arg(long)]
+    network: Option<String>,
+    /// Output format
+    #[arg(long, value_enum, default_value_t = Format::Json)]
+    format: Format,
+    /// Same as `--format json`
+    #[arg(long, conflicts_with = "format")]
+    json: bool,
+}
+
+pub async fn ls(context: &mut Context, arguments: LsArguments) -> Result<Outcome, CliError> {
+    let (listing, network) = (arguments.listing, arguments.network);
+    let filters = listing.filters.resolve(filter_keys::POLICIES)?;
+    let mut all = context.client.policies(&PolicyQuery { network }).await?;
+    all.retain(|it| {
+        filters.matches("name", |part| it.name.contains(part))
+            && filters.matches("namespace", |namespace| it.namespace == namespace)
+            && filters.matches("source", |source| source_name(it) == source)
+    });
+    if arguments.json {
+        context.terminal.print(to_json(&all)?)?;
+        return Ok(Outcome::Success);
+    }
+    let headers = [
+        "NAMESPACE",
+        "NAME",
+        "SOURCE",
+        "NETWORK",
+        "DIRECTIONS",
+        "MODE",
+        "ENDPOINTS",
+    ];
+    listing.print(context, &all, full_name, headers, |it| {
+        [
+            it.namespace.clone(),
+            it.name.clone(),
+            source_name(it).to_owned(),
+            network_name(it),
+            directions(it),
+            mode(it),
+            it.endpoints.to_string(),
+        ]
+    })
+}
+
+pub async fn inspect(
+    context: &mut Context,
+    arguments: InspectArguments,
+) -> Result<Outcome, CliError> {
+    let network = arguments.network;
+    let all = context.client.policies(&PolicyQuery { network }).await?;
+    let mut found: Vec<&PolicyDetail> = Vec::new();
+    for text in &arguments.policies {
+        let ((namespace, name), known) = (split_name(text), found.len());
+        found.extend((all.iter()).filter(|it| it.namespace == namespace && it.name == name));
+        if found.len() == known {
+            return Err(CliError::Runtime(anyhow!(
+                "policy {namespace}/{name} does not exist: run `overlay policy ls` to list the \
+                 policies"
+            )));
+        }
+    }
+    let text = match arguments.json || arguments.format == Format::Json {
+        true => to_json(&found)?,
+        false => Vec::from_iter(found.into_iter().map(render)).join("\n"),
+    };
+    context.terminal.print(text)?;
+    Ok(Outcome::Success)
+}
+
+fn full_name(policy: &PolicyDetail) -> String {
+    format!("{}/{}", policy.namespace, policy.name)
+}
+
+const fn source_name(policy: &PolicyDetail) -> &'static str {
+    match policy.source {
+        PolicySource::Cluster => "cluster",
+        PolicySource::Kubernetes => "kubernetes",
+    }
+}
+
+fn network_name(policy: &PolicyDetail) -> String {
+    policy.network.as_deref().unwrap_or("(all)").to_owned()
+}
+
+fn directions(policy: &PolicyDetail) -> String {
+    let ingress = policy.ingress.as_ref().map(|_| "ingress");
+    let egress = policy.egress.as_ref().map(|_| "egress");
+    let directions = join_with_commas(ingress.into_iter().chain(egress));
+    match policy.undecodable {
+        true => format!("{directions} (undecodable)"),
+        false => or_dash(Some(directions).filter(|it| !it.is_empty())),
+    }
+}
+
+fn mode(policy: &PolicyDetail) -> String {
+    match policy.mode {
+        PolicyMode::Enforce if !policy.audit_networks.is_empty() => {
+            format!(
+                "enforce (audit in {})",
+                join_with_commas(&policy.audit_networks)
+            )
+        }
+        mode => mode.to_string(),
+    }
+}
+
+fn render(policy: &PolicyDetail) -> String {
+    let selected = format!("{} (at present: {})", policy.selector, policy.endpoints);
+    let mut lines = vec![
+        ("Name:", full_name(policy)),
+        ("Source:", source_name(policy).to_owned()),
+        ("Network:", network_name(policy)),
+        ("Mode:", mode(policy)),
+        ("Directions:", directions(policy)),
+        ("Selects:", selected),
+    ];
+    for (title, rules) in [("Ingress:", &policy.ingress), ("Egress:", &policy.egress)] {
+        match rules.as_deref() {
+            None => lines.push((title, "not isolated".to_owned())),
+            Some([]) => lines.push((title, "allows nothing".to_owned())),
+            Some(rules) => {
+                let rules = rules.iter().enumerate();
+                lines.extend(
+                    rules.map(|(at, rule)| (title, format!("rule {} allows {rule}", at + 1))),
+                );
+            }
+        }
+    }
+    let lines = lines.iter();
+    lines
+        .map(|(title, value)| format!("{title:<14}{}\n", escape_line(value)))
+        .collect()
+}

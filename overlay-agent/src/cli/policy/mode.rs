@@ -1,0 +1,90 @@
+//! `overlay policy mode`: sets and lists the modes in which policies are applied.
+
+use clap::ValueEnum;
+
+use super::{
+    super::{CliError, Context, Outcome, listing::to_json, table},
+    OutputOptions,
+};
+use crate::api::policy::{PolicyMode, PolicyModeEntry, PolicyModeScope, PolicyModeUpdate};
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum Mode {
+    /// Drop and report denied connections
+    Enforce,
+    /// Only report denied connections
+    Audit,
+}
+
+#[derive(Debug, clap::Args)]
+pub struct Arguments {
+    /// The mode to set. Without it, the modes are listed
+    #[arg(value_enum)]
+    mode: Option<Mode>,
+    /// Network name or VXLAN ID (VNI) [default: all networks]
+    #[arg(long)]
+    network: Option<String>,
+    /// A namespace. Its mode takes precedence over a network's mode [default: all namespaces]
+    #[arg(long)]
+    namespace: Option<String>,
+    /// Remove the mode that was set with the same `--network` and `--namespace`
+    #[arg(long, conflicts_with = "mode")]
+    unset: bool,
+    #[command(flatten)]
+    output: OutputOptions,
+}
+
+pub async fn run(context: &mut Context, arguments: Arguments) -> Result<Outcome, CliError> {
+    let (network, namespace) = (arguments.network, arguments.namespace);
+    let modes = match arguments.mode {
+        Some(mode) => {
+            let mode = match mode {
+                Mode::Enforce => PolicyMode::Enforce,
+                Mode::Audit => PolicyMode::Audit,
+            };
+            let update = PolicyModeUpdate::new(mode, network, namespace);
+            context.client.set_policy_mode(&update).await?
+        }
+        None if arguments.unset => {
+            let scope = PolicyModeScope { network, namespace };
+            context.client.unset_policy_mode(&scope).await?
+        }
+        None => list(context, network, namespace).await?,
+    };
+    let row = |it: &PolicyModeEntry| {
+        let or_all = |name: &Option<String>| name.as_deref().unwrap_or("(all)").to_owned();
+        let suffix = if it.default { " (default)" } else { "" };
+        let mode = format!("{}{suffix}", it.mode);
+        [or_all(&it.network), or_all(&it.namespace), mode]
+    };
+    let headers = ["NETWORK", "NAMESPACE", "MODE"];
+    context.terminal.print(match arguments.output.is_json() {
+        true => to_json(&modes)?,
+        false => table::render_columns(headers, &Vec::from_iter(modes.iter().map(row))),
+    })?;
+    Ok(Outcome::Success)
+}
+
+/// Returns the modes that can affect this network and namespace.
+async fn list(
+    context: &Context,
+    network: Option<String>,
+    namespace: Option<String>,
+) -> Result<Vec<PolicyModeEntry>, CliError> {
+    let network = match network {
+        Some(given) => Some(
+            context
+                .client
+                .network(given)
+                .await?
+                .network
+                .name
+                .to_string(),
+        ),
+        None => None,
+    };
+    let overlaps = |a: &Option<String>, b: &Option<String>| a.is_none() || b.is_none() || a == b;
+    let mut modes = context.client.policy_modes().await?;
+    modes.retain(|it| overlaps(&it.network, &network) && overlaps(&it.namespace, &namespace));
+    Ok(modes)
+}

@@ -1,0 +1,143 @@
+//! `overlay policy suggest`: monitors connections, and prints policies that allow only those.
+
+use std::time::Duration;
+
+use overlay_core::{
+    policy::{
+        PolicyId, PolicySource,
+        row::encode_policy,
+        suggest::{Suggestion, suggest},
+    },
+    text::visible::escape_line,
+};
+use overlay_protocols::{policy::to_yaml, policy_report::observed::Observations};
+use tokio::time::{Instant, sleep_until};
+
+use super::super::{CliError, Context, Outcome, status::STATUS_TIMEOUT, values};
+use crate::api::{
+    client::{ApiClient, ClientError},
+    flow::FlowFilters,
+    policy::IdentityQuery,
+    status::{Problem, Severity},
+};
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum number of addresses in one request, which keeps its body within the API's limit.
+const ADDRESSES_PER_REQUEST: usize = 2048;
+
+#[derive(Debug, clap::Args)]
+pub struct Arguments {
+    /// Monitor only the network with this name or VXLAN ID (VNI) [default: every network]
+    #[arg(long)]
+    network: Option<String>,
+    /// Monitor connections for this duration
+    #[arg(short, long, value_parser = values::parse_duration, default_value = "30s")]
+    duration: Duration,
+}
+
+pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome, CliError> {
+    let client = context.client.within(STATUS_TIMEOUT);
+    let mut filters = FlowFilters::default();
+    if let Some(network) = &arguments.network {
+        let name = client.network(network).await?.network.name;
+        filters.network.push(name.to_string());
+    }
+    let duration = humantime::format_duration(arguments.duration);
+    context.terminal.eprint_line(format!(
+        "overlay: monitoring connections for {duration}; press Ctrl-C to finish early"
+    ))?;
+    let (mut seen, mut problems) = (Observations::default(), Vec::new());
+    let monitored = tokio::select! {
+        result = monitor(&client, &filters, arguments.duration, &mut seen, &mut problems) => result,
+        interrupted = tokio::signal::ctrl_c() => {
+            interrupted?;
+            Ok(())
+        }
+    };
+    monitored?;
+    // An interruption can fall between a listing and the lookup of its addresses.
+    resolve(&client, &mut seen).await?;
+    let (connections, mut notes) = seen.finish();
+    let incomplete = |it: &Problem| format!("connections may be missing: {}", it.message);
+    notes.extend(problems.iter().map(incomplete));
+    for note in &notes {
+        let line = format!("warning: {note}");
+        context.terminal.eprint_line(escape_line(&line))?;
+    }
+    let suggestions = suggest(&connections);
+    if suggestions.is_empty() {
+        context.terminal.eprint_line(
+            "overlay: saw no connection that needs a policy: generate traffic while this command \
+             runs, or raise --duration",
+        )?;
+    } else {
+        let documents = Vec::from_iter(suggestions.iter().map(render));
+        (context.terminal).print(comments(&notes) + &documents.join("---\n"))?;
+    }
+    let is_complete = problems.iter().all(|it| it.severity == Severity::Warning);
+    Ok(Outcome::success_if(is_complete))
+}
+
+async fn monitor(
+    client: &ApiClient,
+    filters: &FlowFilters,
+    duration: Duration,
+    seen: &mut Observations,
+    problems: &mut Vec<Problem>,
+) -> Result<(), ClientError> {
+    let started = Instant::now();
+    loop {
+        let requested_at = Instant::now();
+        let response = client.flows(filters).await?;
+        for flow in &response.flows {
+            seen.add(flow);
+        }
+        for problem in response.problems {
+            if !problems.iter().any(|known| known.is_same(&problem)) {
+                problems.push(problem);
+            }
+        }
+        // Look the addresses up now, because their containers may exit before the end.
+        resolve(client, seen).await?;
+        // A response may be up to one poll interval old, so poll for one extra interval.
+        if (requested_at - started).saturating_sub(POLL_INTERVAL) >= duration {
+            return Ok(());
+        }
+        sleep_until(requested_at + POLL_INTERVAL).await;
+    }
+}
+
+async fn resolve(client: &ApiClient, seen: &mut Observations) -> Result<(), ClientError> {
+    for (network, addresses) in seen.unresolved() {
+        for addresses in addresses.chunks(ADDRESSES_PER_REQUEST) {
+            let query = IdentityQuery {
+                network: network.clone(),
+                addresses: addresses.to_vec(),
+            };
+            let owners = client.address_identities(&query).await?;
+            for (address, owner) in addresses.iter().zip(owners) {
+                seen.set_owner(&network, *address, owner);
+            }
+        }
+    }
+    Ok(())
+}
+
+fn comments(notes: &[String]) -> String {
+    let comment = |note: &String| format!("# {}\n", escape_line(note));
+    notes.iter().map(comment).collect()
+}
+
+fn render(suggestion: &Suggestion) -> String {
+    let (namespace, name) = (suggestion.namespace.as_str(), suggestion.name.as_str());
+    let id = PolicyId {
+        namespace: namespace.into(),
+        name: name.into(),
+        network: None,
+        source: PolicySource::Cluster,
+    };
+    let mut notes = suggestion.notes.clone();
+    let too_large = encode_policy(&id, &suggestion.policy).err();
+    notes.extend(too_large.map(|it| it.to_string()));
+    comments(&notes) + &to_yaml(namespace, name, &suggestion.policy)
+}
