@@ -18,6 +18,7 @@
 //! | [`modprobe`] | `modprobe.d` files and the kernel command line |
 //! | [`nftables`] | The netlink protocol of nftables |
 //! | [`overview`] | Cluster-wide queries between nodes |
+//! | [`policy`] | NetworkPolicy manifests in YAML or JSON |
 //! | [`policy_report`] | The API's explanations and summaries of network policies |
 //! | [`proc_net`] | The socket tables in `/proc/net` |
 //!
@@ -37,5 +38,6 @@ pub mod metrics;
 pub mod modprobe;
 pub mod nftables;
 pub mod overview;
+pub mod policy;
 pub mod policy_report;
 pub mod proc_net;

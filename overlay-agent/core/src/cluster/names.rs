@@ -146,7 +146,8 @@ impl SoftwareVersion {
     }
 }
 
-fn is_dns_label(text: &str) -> bool {
+/// Whether `text` is a lower-case DNS label (RFC 1123 section 2.1).
+pub fn is_dns_label(text: &str) -> bool {
     (1..=63).contains(&text.len())
         && text
             .bytes()
