@@ -7,6 +7,7 @@
 //! - [`row`] stores policies and modes in the cluster state.
 //! - [`set`] combines the policies, identities and modes that one node enforces.
 //! - [`evaluate`] decides a single connection, and names the policies behind the result.
+//! - [`suggest`] derives least-privilege policies from observed connections.
 //!
 //! [`crate::dataplane::compile`] turns a [`PolicySet`] into the entries of the BPF maps.
 
@@ -16,6 +17,7 @@ pub mod row;
 pub mod selector;
 pub mod set;
 pub mod spec;
+pub mod suggest;
 
 pub use self::{
     identity::{EndpointIdentity, Identity, LabelSet, NamedPort},
