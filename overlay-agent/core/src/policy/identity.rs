@@ -120,6 +120,7 @@ impl Identity {
         Self {
             namespace: labels
                 .get(NAMESPACE_LABEL)
+                .filter(|it| !it.is_empty())
                 .unwrap_or(DEFAULT_NAMESPACE)
                 .into(),
             labels,
@@ -150,5 +151,79 @@ pub enum EndpointIdentity {
 impl EndpointIdentity {
     pub const fn is_from_labels(&self) -> bool {
         matches!(self, Self::FromLabels)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn only_text_that_kubernetes_would_reject_is_hashed() {
+        for value in ["", "web", "A-b_c.d/1", &"a".repeat(63)] {
+            assert_eq!(stored_value(value), value);
+        }
+        for value in ["a b", "é", "#", "a\n", &"a".repeat(64)] {
+            assert!(is_hashed(&stored_value(value)), "{value}");
+        }
+        assert!(!is_hashed(&stored_key(&"a".repeat(317))));
+        assert!(is_hashed(&stored_key(&"a".repeat(318))));
+    }
+
+    /// Nodes of different releases compare these hashes.
+    #[test]
+    fn hash_of_a_label_does_not_change() {
+        assert_eq!(stored_value("two words"), "#oD8dYRZF61OtFsGvVGygeQ");
+    }
+
+    #[test]
+    fn label_cannot_imitate_the_hash_of_another_label() {
+        let hash = stored_value("two words");
+        assert_ne!(stored_value(&hash), hash);
+    }
+
+    #[test]
+    fn namespace_comes_from_its_label_or_is_the_default() {
+        let namespace = |key: &str, value: &str| Identity::from_labels([(key, value)]).namespace;
+        assert_eq!(namespace(NAMESPACE_LABEL, "shop"), "shop");
+        assert_eq!(namespace(NAMESPACE_LABEL, ""), DEFAULT_NAMESPACE);
+        assert_eq!(namespace("namespace", "shop"), DEFAULT_NAMESPACE);
+    }
+
+    #[test]
+    fn port_name_resolves_to_all_of_its_numbers_for_one_protocol() {
+        let ports = [
+            ("dns", PolicyProtocol::Tcp, 53),
+            ("dns", PolicyProtocol::Udp, 54),
+            ("dns", PolicyProtocol::Udp, 55),
+            ("ntp", PolicyProtocol::Udp, 123),
+        ];
+        let identity = Identity {
+            ports: Vec::from(ports.map(|(name, protocol, port)| NamedPort {
+                name: name.into(),
+                protocol,
+                port,
+            })),
+            ..Identity::from_labels([("app", "dns")])
+        };
+        assert_eq!(
+            Vec::from_iter(identity.port_numbers("dns", PolicyProtocol::Udp)),
+            [54, 55]
+        );
+    }
+
+    proptest! {
+        #[test]
+        fn every_label_is_found_after_serialization(labels: BTreeMap<String, String>) {
+            let json = serde_json::to_string(&LabelSet::new(&labels)).unwrap();
+            let set: LabelSet = serde_json::from_str(&json).unwrap();
+            prop_assert_eq!(set.iter().count(), labels.len());
+            for (key, value) in &labels {
+                let (key, value) = (stored_key(key), stored_value(value));
+                prop_assert_eq!(set.get(&key), Some(value.as_str()));
+            }
+        }
     }
 }

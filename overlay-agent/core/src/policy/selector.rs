@@ -63,3 +63,50 @@ impl Requirement {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn operators_handle_listed_other_and_missing_labels_as_in_kubernetes() {
+        let sets = [("tier", "b"), ("tier", "c"), ("other", "b")].map(|it| LabelSet::new([it]));
+        for (operator, values, expected) in [
+            (Operator::In, vec!["a", "b"], [true, false, false]),
+            (Operator::NotIn, vec!["a", "b"], [false, true, true]),
+            (Operator::Exists, vec![], [true, true, false]),
+            (Operator::DoesNotExist, vec![], [false, false, true]),
+        ] {
+            let values = values.into_iter().map(CompactString::from).collect();
+            let requirement = Requirement {
+                key: "tier".into(),
+                operator,
+                values,
+            };
+            assert_eq!(
+                sets.each_ref().map(|it| requirement.matches(it)),
+                expected,
+                "{operator:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn selector_needs_all_of_its_requirements() {
+        let selector = LabelSelector::from_labels([("a", "1"), ("b", "")]);
+        assert!(selector.matches(&LabelSet::new([("a", "1"), ("b", ""), ("c", "3")])));
+        assert!(!selector.matches(&LabelSet::new([("a", "1")])));
+        assert!(LabelSelector::default().matches(&LabelSet::default()));
+    }
+
+    #[test]
+    fn long_labels_match_only_if_they_are_equal_to_the_end() {
+        let long = |end: &str| "x".repeat(400) + end;
+        let selector = LabelSelector::from_labels([(long("a"), long("a"))]);
+        let matches = |key, value| selector.matches(&LabelSet::new([(long(key), long(value))]));
+        assert_eq!(
+            [matches("a", "a"), matches("a", "b"), matches("b", "a")],
+            [true, false, false]
+        );
+    }
+}

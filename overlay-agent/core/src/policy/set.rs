@@ -101,7 +101,14 @@ impl PolicySet {
     pub fn namespace_labels(&self, namespace: &str) -> Cow<'_, LabelSet> {
         match self.namespaces.get(namespace) {
             Some(labels) => Cow::Borrowed(labels),
-            None => Cow::Owned(LabelSet::new([(NAMESPACE_NAME_LABEL, namespace)])),
+            None => {
+                // The name is already in its stored form, and must not be hashed again.
+                let label = (
+                    CompactString::from(NAMESPACE_NAME_LABEL),
+                    CompactString::from(namespace),
+                );
+                Cow::Owned(LabelSet::from(BTreeMap::from([label])))
+            }
         }
     }
 
@@ -113,5 +120,85 @@ impl PolicySet {
     ) -> impl Iterator<Item = (&'a PolicyId, &'a Arc<NetworkPolicy>)> {
         let all = (self.policies).group(identity.namespace.clone(), |id| id.namespace.clone());
         all.filter(move |(id, it)| id.applies_to(vni) && it.endpoints.matches(&identity.labels))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::policy::{LabelSelector, identity::NAMESPACE_LABEL};
+
+    fn vni(number: u32) -> Vni {
+        Vni::new(number).unwrap()
+    }
+
+    #[test]
+    fn most_specific_mode_applies() {
+        let (network, namespace) = (Some(vni(4096)), Some(CompactString::from("shop")));
+        let mut modes = PolicyModes::default();
+        assert_eq!(modes.of(vni(4096), Some("shop")), PolicyMode::Enforce);
+        for (key, mode) in [
+            ((None, None), PolicyMode::Audit),
+            ((network, None), PolicyMode::Enforce),
+            ((None, namespace.clone()), PolicyMode::Audit),
+            ((network, namespace), PolicyMode::Enforce),
+        ] {
+            modes.0.insert(key, mode);
+            assert_eq!(modes.of(vni(4096), Some("shop")), mode);
+        }
+        assert_eq!(modes.of(vni(4096), None), PolicyMode::Enforce);
+        assert_eq!(modes.of(vni(4097), Some("other")), PolicyMode::Audit);
+    }
+
+    #[test]
+    fn policy_selects_only_in_its_namespace_and_network() {
+        let mut set = PolicySet::default();
+        for (namespace, name, network, app) in [
+            ("a", "earlier-namespace", None, "db"),
+            ("b", "every-network", None, "db"),
+            ("b", "other-labels", None, "web"),
+            ("b", "other-network", Some(vni(4097)), "db"),
+            ("b", "this-network", Some(vni(4096)), "db"),
+            ("bb", "later-namespace", None, "db"),
+        ] {
+            let id = PolicyId {
+                namespace: namespace.into(),
+                name: name.into(),
+                network,
+                source: PolicySource::Cluster,
+            };
+            let endpoints = LabelSelector::from_labels([("app", app)]);
+            set.policies.insert(
+                id,
+                Arc::new(NetworkPolicy {
+                    endpoints,
+                    ..NetworkPolicy::default()
+                }),
+            );
+        }
+        let identity = Identity::from_labels([(NAMESPACE_LABEL, "b"), ("app", "db")]);
+        let selecting = set
+            .selecting(vni(4096), &identity)
+            .map(|(id, _)| id.to_string());
+        assert_eq!(
+            Vec::from_iter(selecting),
+            ["b/every-network", "b/this-network"]
+        );
+    }
+
+    #[test]
+    fn namespace_without_an_entry_is_selected_by_its_name() {
+        let mut set = PolicySet::default();
+        for name in ["shop", "two words"] {
+            let identity = Identity::from_labels([(NAMESPACE_LABEL, name)]);
+            let selector = LabelSelector::from_labels([(NAMESPACE_NAME_LABEL, name)]);
+            assert!(
+                selector.matches(&set.namespace_labels(&identity.namespace)),
+                "{name}"
+            );
+        }
+        set.namespaces
+            .insert("shop".into(), Arc::new(LabelSet::new([("team", "a")])));
+        assert_eq!(set.namespace_labels("shop").get("team"), Some("a"));
     }
 }
