@@ -1,9 +1,10 @@
 //! Runs the fuzz targets of the packet code on a fixed set of Ethernet frames.
 //!
-//! `targets.rs` is also compiled into the fuzzer in `tests/fuzz`.
+//! `targets.rs` and `policy_tuple.rs` are also compiled into the fuzzer in `tests/fuzz`.
 
 #[path = "../../../tests/fuzz/harness/mod.rs"]
 mod harness;
+mod policy_tuple;
 mod targets;
 
 use self::{

@@ -28,7 +28,7 @@ use overlay_ebpf::{
 
 use crate::harness::Target;
 
-pub const TARGETS: [Target; 7] = [
+pub const TARGETS: [Target; 8] = [
     ("outer", outer),
     ("esp", esp),
     ("vxlan", vxlan),
@@ -36,6 +36,7 @@ pub const TARGETS: [Target; 7] = [
     ("nd", nd),
     ("inner", inner),
     ("tuple", tuple),
+    ("policy_tuple", crate::policy_tuple::check),
 ];
 
 /// Returns the `N` bytes at `offset`, or `None` if the frame is too short.

@@ -48,6 +48,10 @@ mod metrics;
 mod nftables;
 #[path = "../../../overlay-agent/protocols/tests/random_input/overview.rs"]
 mod overview;
+#[path = "../../../overlay-agent/protocols/tests/random_input/policy.rs"]
+mod policy;
+#[path = "../../../overlay-ebpf/tests/random_input/policy_tuple.rs"]
+mod policy_tuple;
 #[path = "../../../overlay-agent/core/tests/random_input/rotation/targets.rs"]
 mod rotation;
 #[path = "../../../overlay-agent/core/tests/random_input/text/targets.rs"]

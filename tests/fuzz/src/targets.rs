@@ -17,6 +17,7 @@ macro_rules! each_target {
                 inner = frames::inner, 1514;
                 nd = frames::nd, 1514;
                 outer = frames::outer, 1514;
+                policy_tuple = policy_tuple::check, 1514;
                 tuple = frames::tuple, 1514;
                 vxlan = frames::vxlan, 1514;
             }
@@ -65,6 +66,7 @@ macro_rules! each_target {
                 nftables_listing = host_rules::nftables_listing, 65_536;
                 overview_message = overview::message, 65_536;
                 podman_command = host_state::podman_command, 65_536;
+                policy_file = policy::file, 65_536;
                 proc_packets = host_state::proc_packets, 65_536;
                 proc_socket = host_state::proc_socket, 1024;
                 published_port = cni::published_port, 1024;

@@ -18,6 +18,7 @@ mod managers;
 mod metrics;
 mod nftables;
 mod overview;
+mod policy;
 
 use overlay_protocols::api::{cluster::JoinRequest, parse};
 use proptest::prelude::*;
@@ -30,7 +31,7 @@ use self::harness::{
 const CORPUS: Corpus = Corpus("protocols");
 const MUTATIONS_PER_SEED: usize = 200;
 
-const TARGETS: [Target; 22] = [
+const TARGETS: [Target; 23] = [
     ("announcement", host_state::announcement),
     ("podman_command", host_state::podman_command),
     ("proc_packets", host_state::proc_packets),
@@ -49,6 +50,7 @@ const TARGETS: [Target; 22] = [
     ("modprobe_rules", host_rules::modprobe_rules),
     ("nftables_datagram", nftables::datagram),
     ("nftables_listing", host_rules::nftables_listing),
+    ("policy_file", policy::file),
     ("published_port", cni::published_port),
     ("resolv_conf", dns::resolv_conf),
     ("service_port", cni::service_port),
@@ -70,6 +72,7 @@ fn generate_seeds() -> Vec<NamedInput> {
         metrics::generate_seeds(),
         nftables::generate_seeds(),
         overview::generate_seeds(),
+        policy::generate_seeds(),
     ];
     number_seeds(seeds.concat())
 }
@@ -162,6 +165,7 @@ fn parsers_reject_deeply_nested_input() {
         let bytes = open.repeat(100_000);
         assert!(!api::any_request(bytes.as_bytes()));
         assert!(!config::config(bytes.as_bytes()));
+        assert!(!policy::file(bytes.as_bytes()));
         let call = format!("/NetworkDriver.CreateNetwork\n{bytes}");
         assert!(!docker::call(call.as_bytes()));
     }
