@@ -1,5 +1,7 @@
 //! A minimal client for the HTTP API of this host's Docker daemon.
 
+pub mod policy_queries;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,

@@ -11,6 +11,7 @@
 //! | [`addresses`] | Assigns container addresses (IPAM) |
 //! | [`endpoints`] | Creates endpoints and tracks their interfaces into containers |
 //! | [`identities`] | Gives endpoints the labels of their containers, for network policies |
+//! | [`policy_bypass`] | Reports isolated containers that also use Docker's own bridge |
 //! | [`resync`] | Resumes endpoints after an agent restart, and removes orphaned ones |
 //! | [`restarts`] | Starts containers that failed because the driver was unavailable |
 //! | [`renames`] | Applies `docker rename` to endpoints |
@@ -25,6 +26,7 @@ mod id_store;
 mod identities;
 mod network_sync;
 mod networks;
+mod policy_bypass;
 mod renames;
 mod restarts;
 mod resync;

@@ -108,6 +108,7 @@ impl Driver {
             }
         }
         self.remove_deleted_networks().await;
+        problems.extend(self.policy_bypass_problems(&docker_networks).await);
         problems.extend_from_slice(&self.restart_problems());
         problems.extend_from_slice(&self.interface_problems());
         self.agent.problems.set_docker_problems(problems);
