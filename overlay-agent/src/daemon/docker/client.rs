@@ -124,6 +124,8 @@ struct ContainerSummary {
     names: BTreeSet<String>,
     #[serde(default, deserialize_with = "or_default")]
     labels: BTreeMap<String, String>,
+    #[serde(rename = "ImageID", default)]
+    image: String,
     /// A summary such as `Up 5 seconds (health: starting)`.
     #[serde(default)]
     status: String,
@@ -139,6 +141,9 @@ pub struct ContainerDetails {
     pub id: String,
     #[serde(default)]
     pub name: String,
+    /// The ID of the container's image.
+    #[serde(default)]
+    pub image: String,
     #[serde(default)]
     pub state: ContainerState,
     #[serde(default)]
@@ -371,12 +376,14 @@ impl DockerClient {
         Ok(networks.unwrap_or_default().into_keys().collect())
     }
 
-    /// Returns all labels of the named container, or `None` if Docker does not list it.
+    /// Returns all labels and the image ID of the named container, or `None` if Docker does not list
+    /// it.
     pub async fn container_labels(
         &self,
         container: &str,
-    ) -> Result<Option<BTreeMap<String, String>>> {
-        Ok(self.find_container(container).await?.map(|it| it.labels))
+    ) -> Result<Option<(BTreeMap<String, String>, String)>> {
+        let found = self.find_container(container).await?;
+        Ok(found.map(|it| (it.labels, it.image)))
     }
 
     /// Finds a container by its name. This uses the container list, which does not block while

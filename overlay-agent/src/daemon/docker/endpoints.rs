@@ -382,7 +382,7 @@ impl Driver {
         }
         self.rename(&at.endpoint, container.name.trim_start_matches('/'))
             .await;
-        self.set_container_labels(&at.endpoint, &container.config.labels)
+        self.set_container_labels(&at.endpoint, &container.config.labels, &container.image)
             .await;
         let _guard = self.ids.endpoint_lock(&at.endpoint).lock().await;
         if let Some(stored) = self.ids.endpoint(&at.endpoint) {
