@@ -4,11 +4,13 @@
 //! |---|---|
 //! | [`catalog`] | Describes the policies and modes that this node may see |
 //! | [`changes`] | Turns requests into row writes |
+//! | [`kubectl`] | Words the `kubectl` commands in advice |
 //! | [`parties`] | Resolves names and addresses to the ends of a connection |
 //! | [`problems`] | Reports policies that are not enforced as written |
 
 mod catalog;
 mod changes;
+mod kubectl;
 mod parties;
 pub(super) mod problems;
 #[cfg(test)]

@@ -11,6 +11,7 @@ use overlay_core::{
 };
 use overlay_ebpf::abi::Vni;
 
+use super::kubectl;
 use crate::{finding::Finding, name_list::abbreviate};
 
 /// Maximum number of names listed in a problem. Further names are only counted.
@@ -50,10 +51,13 @@ pub(super) fn audit_findings(set: &PolicySet, view: &ClusterView) -> Vec<Finding
             && set.policies.keys().any(|id| id.applies_to(vni))
         {
             let name = network_name(view, vni);
+            let review = kubectl::on_any_agent("overlay flows --filter denial=audit --duration 1m");
+            let switch =
+                kubectl::on_leader(&format!("overlay policy mode enforce --network {name}"));
             let text = format_args!(
                 "the policies of network {name} are not enforced: a pod network from an earlier \
-                 release starts in audit mode{REMEDY}check the denials in `overlay events`, and \
-                 then run `overlay policy mode enforce --network {name}` on a manager"
+                 release starts in audit mode{REMEDY}check the denials with `{review}`, and then \
+                 switch the mode on a manager with `{switch}`"
             );
             let finding = Finding::warning(ProblemCode::POLICY_AUDIT_DEFAULT, text);
             findings.push(finding.with_subjects([Subject::network(&name)]));

@@ -187,7 +187,8 @@ fn default_audit_mode_is_reported_differently_from_a_configured_one() {
         panic!("one finding");
     };
     assert_eq!(default.code, ProblemCode::POLICY_AUDIT_DEFAULT);
-    let command = "`overlay policy mode enforce --network net-4097`";
+    let command = " get lease overlay -o jsonpath='{.spec.holderIdentity}')) -- \
+                   overlay policy mode enforce --network net-4097`";
     assert!(default.to_string().contains(command), "{default}");
     assert!(catalog_of(&view.rows).modes()[1].default);
     set.policies.clear();
