@@ -1,6 +1,9 @@
 //! Describes the policies and modes that this node may see.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use overlay_core::{
     cluster::rows::log::Rows,
@@ -9,6 +12,7 @@ use overlay_core::{
         Identity, NetworkPolicy, PolicyDirection, PolicyId, PolicyMode, PolicySet, PolicySource,
         row::{self, StoredPolicies},
     },
+    replicated::view::ClusterView,
 };
 use overlay_ebpf::abi::Vni;
 use overlay_protocols::{
@@ -27,6 +31,8 @@ pub(super) struct Catalog {
     pub rows: Rows,
     pub set: PolicySet,
     networks: BTreeMap<Vni, ClusterNetwork>,
+    /// The networks that this node may not host. It does not know their endpoints.
+    unhosted: BTreeSet<Vni>,
 }
 
 impl Catalog {
@@ -51,7 +57,20 @@ impl Catalog {
             rows,
             set,
             networks,
+            unhosted: BTreeSet::new(),
         }
+    }
+
+    /// Records that this node knows the endpoints only of the networks in its cluster view.
+    pub fn with_view(mut self, view: &ClusterView) -> Self {
+        let all = self.networks.keys().copied();
+        self.unhosted = all.filter(|it| !view.networks.contains_key(it)).collect();
+        self
+    }
+
+    /// Whether this node knows all endpoints that the policy could select.
+    pub fn knows_endpoints_of(&self, id: &PolicyId) -> bool {
+        !self.unhosted.iter().any(|vni| id.applies_to(*vni))
     }
 
     pub fn network_name(&self, vni: Vni) -> String {

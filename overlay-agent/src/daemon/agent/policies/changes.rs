@@ -118,7 +118,7 @@ fn warnings(
         policies.iter().map(|it| (&it.0, &it.1)).collect();
     let (mut unused, mut audited) = (Vec::new(), BTreeSet::new());
     for ((id, _), count) in policies.iter().zip(count_selected(&policies, endpoints)) {
-        if count == 0 {
+        if count == 0 && catalog.knows_endpoints_of(id) {
             unused.push(id.to_string());
         }
         audited.extend(catalog.audit_networks(id));

@@ -148,7 +148,7 @@ impl PolicyApi {
     fn catalog(&self) -> Catalog {
         let enforced = self.runtime.read(|machine| machine.policy_set().clone());
         let (rows, networks) = (visible_rows(&self.runtime), visible_networks(&self.runtime));
-        Catalog::new(enforced, rows, networks)
+        Catalog::new(enforced, rows, networks).with_view(&self.runtime.view())
     }
 
     /// Returns the known identities of all local and remote endpoints.

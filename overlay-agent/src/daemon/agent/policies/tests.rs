@@ -79,6 +79,19 @@ fn policy_apply_warns_of_unused_policies_and_of_audit_mode() {
 }
 
 #[test]
+fn policy_apply_does_not_call_a_policy_unused_if_the_node_cannot_see_its_endpoints() {
+    let mut view = view();
+    view.networks.remove(&vni(GREEN));
+    let catalog = catalog_of(&Rows::new()).with_view(&view);
+    let files = [file("a.yaml", manifest("web", "web"))];
+    for (network, expected) in [(Some(BLUE), true), (Some(GREEN), false), (None, false)] {
+        let (_, changes) = plan_apply(&catalog, &files, network.map(vni), one_db).unwrap();
+        let warns = changes.warnings.iter().any(|it| it.contains("no endpoint"));
+        assert_eq!(warns, expected, "{network:?}");
+    }
+}
+
+#[test]
 fn policy_apply_names_the_file_and_line_of_an_error() {
     let catalog = catalog_of(&Rows::new());
     let valid = || file("a.yaml", manifest("db", "db"));
