@@ -45,6 +45,7 @@ macro_rules! each_target {
             }
             log("overlay-core") {
                 log_command = log::command, 262_144;
+                log_policy = log::policy, 4096;
                 log_snapshot = log::snapshot, 1_048_576;
                 log_view = log::view, 1_048_576;
             }

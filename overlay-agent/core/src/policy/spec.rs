@@ -1,7 +1,7 @@
 //! A validated network policy, with Kubernetes' defaults applied.
 //!
-//! The Raft log and `desired.json` store these types as JSON, so their serialized form must not
-//! change.
+//! `desired.json` stores these types as JSON. The Raft log stores the shorter form of
+//! `row/compact.rs`, which contains some of them. Their serialized form must therefore not change.
 
 use std::{fmt, net::IpAddr};
 

@@ -15,13 +15,20 @@ use overlay_core::{
         member::{Contact, MemberKey},
         member_list::JoinCandidate,
         names::{Labels, NetworkName, NodeName, SoftwareVersion},
-        rows::{ManagerRowValue, RowReaders, RowSubject, RowValue, log::RowWrite},
+        rows::{
+            ManagerRowValue, RowFields, RowReaders, RowSubject, RowValue,
+            log::{self, RowWrite, Rows},
+        },
     },
     key::{
         epochs::{NewEpoch, RotationPolicy, RotationReason},
         schedule::EpochSecrets,
     },
     network::networks::NetworkRequest,
+    policy::{
+        NetworkPolicy, PolicyId, PolicySource,
+        row::{self, PolicyWrite, StoredPolicies},
+    },
     replicated::{
         command::{Command, Genesis},
         state::{ClusterState, LogState},
@@ -34,8 +41,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::harness::{SplitMix64, Target};
 
-pub const TARGETS: [Target; 3] = [
+pub const TARGETS: [Target; 4] = [
     ("log_command", command),
+    ("log_policy", policy),
     ("log_snapshot", snapshot),
     ("log_view", view),
 ];
@@ -109,6 +117,47 @@ pub fn view(bytes: &[u8]) -> bool {
     }
     true
 }
+
+/// Checks that a policy's row either round-trips, or isolates its whole namespace.
+pub fn policy(bytes: &[u8]) -> bool {
+    let Ok(text) = str::from_utf8(bytes) else {
+        return false;
+    };
+    let id = PolicyId {
+        namespace: "shop".into(),
+        name: "db".into(),
+        network: None,
+        source: PolicySource::Cluster,
+    };
+    let decode = |fields: RowFields| {
+        let mut rows = Rows::new();
+        let mut write = PolicyWrite::new(&rows);
+        write
+            .set_policy(&id, &NetworkPolicy::default())
+            .expect("fits");
+        let write = write.finish();
+        log::write(&mut rows, 1, write, |_| true).expect("fits");
+        for row in rows.values_mut() {
+            row.fields = fields.clone();
+        }
+        let mut stored = StoredPolicies::default();
+        stored.sync_with_rows(&rows);
+        let policy = stored.policies().get(&id).expect("a policy").clone();
+        (row::is_undecodable(&rows, &id, &policy), policy)
+    };
+    let (is_undecodable, policy) = decode(serde_json::from_value(text.into()).expect("any text"));
+    if is_undecodable {
+        assert!(policy.endpoints.0.is_empty());
+        assert_eq!(policy.ingress, Some(Vec::new()));
+        assert_eq!(policy.egress, Some(Vec::new()));
+    } else if let Ok(fields) = row::encode_policy(&id, &policy) {
+        assert_eq!(decode(fields), (false, policy));
+    }
+    !is_undecodable
+}
+
+/// The row of a policy with every form of selector, peer and port.
+const POLICY_ROW: &str = r#"{"spec":[[["app","db"],{"key":"tier","operator":"NotIn","values":["a","b"]}],[[[[null,[["app","web"]]],[[],[]],"10.0.0.0/8",{"cidr":"fd00::/8","except":["fd00:9::/64"]}],[5432,["udp",53],{"protocol":"tcp","port":{"range":[80,89]}}]]],[]]}"#;
 
 fn full_view(state: &LogState) -> ClusterView {
     match cluster(state).view_update(&node(2), None) {
@@ -272,6 +321,7 @@ pub fn generate_seeds() -> Vec<(String, Vec<u8>)> {
         tokens: tokens(5),
     };
     seeds.push(("log_command_evict".into(), evict.encode().to_vec()));
+    seeds.push(("log_policy".into(), POLICY_ROW.into()));
     seeds.push(("log_snapshot".into(), STATE.encode().to_vec()));
     let whole = ViewUpdate::Full(Box::new(full_view(&STATE)));
     seeds.push(("log_view_whole".into(), whole.encode()));
