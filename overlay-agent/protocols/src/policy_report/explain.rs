@@ -3,6 +3,7 @@
 //! [`PolicySet::decide`] applies the rules. This module adds the exceptions that the BPF programs
 //! make, and groups the pairs of ends that have the same result.
 
+mod kube_proxy;
 #[cfg(test)]
 mod tests;
 
@@ -14,6 +15,7 @@ use overlay_core::policy::{
 };
 use overlay_ebpf::{abi::Vni, packet::ip_protocol};
 
+pub use self::kube_proxy::{KubeProxy, delegated_port};
 use super::summary::describe_rule;
 use crate::api::{
     policy::{
@@ -66,6 +68,8 @@ pub struct NetworkParties {
     pub destinations: Vec<Party>,
     /// The destination port after service translation.
     pub port: u16,
+    /// Present if the destinations are the backends of a port that kube-proxy translates.
+    pub kube_proxy: Option<KubeProxy>,
 }
 
 const fn protocol_number(protocol: ExplainProtocol) -> u8 {
@@ -159,7 +163,8 @@ fn explain_source(
         name: party.name.clone(),
         address,
     };
-    let mut groups: Vec<ExplainedPairs> = Vec::new();
+    let forwarded_from = (parties.kube_proxy.as_ref()).and_then(|it| it.source_address(source));
+    let mut all = Vec::new();
     let destinations = addresses_of(&parties.destinations);
     for destination in destinations.filter(|it| it.1.is_ipv4() == source.1.is_ipv4()) {
         let connection = Connection {
@@ -170,14 +175,27 @@ fn explain_source(
             port: parties.port,
         };
         let (from, to) = (source.0, destination.0);
-        let pairs = ExplainedPairs {
+        let (egress, ingress) = match forwarded_from {
+            Some(address) => kube_proxy::explain_sides(set, connection, address, from, to),
+            None => (
+                explain_side(set, &connection, PolicyDirection::Egress, from, to),
+                explain_side(set, &connection, PolicyDirection::Ingress, to, from),
+            ),
+        };
+        all.push(ExplainedPairs {
             network: parties.network.clone(),
             sources: vec![named(source)],
             destinations: vec![named(destination)],
             port: parties.port,
-            egress: explain_side(set, &connection, PolicyDirection::Egress, from, to),
-            ingress: explain_side(set, &connection, PolicyDirection::Ingress, to, from),
-        };
+            egress,
+            ingress,
+        });
+    }
+    if forwarded_from.is_some() {
+        kube_proxy::require_all_backends(&mut all);
+    }
+    let mut groups: Vec<ExplainedPairs> = Vec::new();
+    for pairs in all {
         match groups.iter_mut().find(|it| has_same_result(it, &pairs)) {
             Some(same) => same.destinations.extend(pairs.destinations),
             None => groups.push(pairs),

@@ -62,6 +62,7 @@ fn between(sources: Vec<Party>, destinations: Vec<Party>) -> [NetworkParties; 1]
         sources,
         destinations,
         port: 5432,
+        kube_proxy: None,
     }]
 }
 
@@ -170,4 +171,37 @@ fn service_port_is_translated_to_the_backend_port() {
     .unwrap();
     assert_eq!(target_port(&service, Udp, 81), None);
     assert_eq!(target_port(&service, Sctp, 81), Some(91));
+    assert!(delegated_port(&service, None, Sctp, 81).is_some());
+    assert!(delegated_port(&service, None, Tcp, 81).is_none());
+}
+
+#[test]
+fn port_of_kube_proxy_needs_all_backends_and_has_the_clients_node_as_its_source() {
+    let through_proxy = |set: &PolicySet, source: Party, backends: Vec<Party>| {
+        let mut parties = between(vec![source], backends);
+        let gateways = [("n1".to_owned(), vec![IpAddr::from([10, 0, 9, 100])])];
+        parties[0].kube_proxy = Some(KubeProxy(gateways.into()));
+        let found = explain(set, Tcp, &parties);
+        let groups = found.results.iter();
+        Vec::from_iter(groups.map(|it| (it.egress.reason, it.ingress.reason)))
+    };
+    let (mut set, web, db) = (policies(), endpoint(2, "web"), endpoint(3, "db"));
+    let found = through_proxy(&set, web.clone(), vec![db.clone()]);
+    assert_eq!(found, [(NotIsolated, Isolated)]);
+    let found = through_proxy(&set, db.clone(), vec![db.clone()]);
+    assert_eq!(found, [(Isolated, Isolated)]);
+
+    let own_node = party(200, "n1", PartyKind::Node);
+    let found = through_proxy(&set, db.clone(), vec![own_node.clone()]);
+    assert_eq!(found, [(OwnNode, NotEndpoint)]);
+    let backends = vec![own_node, party(201, "n2", PartyKind::Node)];
+    let found = through_proxy(&set, db.clone(), backends);
+    assert_eq!(found, [(Isolated, NotEndpoint)]);
+
+    let peer = json!({"block": {"cidr": "10.0.9.100/32", "except": []}});
+    let policy = json!({"endpoints": [], "ingress": [{"peers": [peer], "ports": []}]});
+    let id = set.policies.keys().next().unwrap().clone();
+    set.policies
+        .insert(id, Arc::new(serde_json::from_value(policy).unwrap()));
+    assert_eq!(through_proxy(&set, web, vec![db]), [(NotIsolated, Rule)]);
 }

@@ -4,16 +4,21 @@ use std::{collections::HashMap, net::IpAddr, sync::Arc};
 
 use overlay_core::{
     cluster::id::NodeId,
+    dataplane::cluster_ips::DelegationReason,
     endpoint::gateway::is_gateway_of,
     network::{connectivity::ConnectivityOptions, networks::ClusterNetwork},
     node::PolicyEndpoint,
     policy::{identity::DEFAULT_NAMESPACE, row::MIN_RELEASE},
     replicated::view::ClusterView,
+    service::selection::BackendReason,
     text::visible::escape_line,
 };
 use overlay_ebpf::abi::Vni;
 use overlay_protocols::policy_report::{
-    explain::{NetworkParties, Party, PartyKind, explain, target_port},
+    explain::{
+        KubeProxy, MAX_PARTIES, NetworkParties, Party, PartyKind, delegated_port, explain,
+        target_port,
+    },
     split_name,
 };
 
@@ -113,11 +118,12 @@ impl<'a> PartyResolver<'a> {
                 (None, Some(service)) => self.backends(service, None, &mut notes),
                 (None, None) => self.outsider(&query.source, vni, Some(network)),
             };
-            let (destinations, port) = self.destinations(&to, query, vni, &mut notes);
+            let (destinations, port, is_proxied) = self.destinations(&to, query, vni, &mut notes);
             if !sources.is_empty() && !destinations.is_empty() {
                 networks.push(NetworkParties {
                     vni,
                     network: network.name.to_string(),
+                    kube_proxy: is_proxied.then(|| self.kube_proxy(vni, &sources)),
                     sources,
                     destinations,
                     port,
@@ -136,20 +142,20 @@ impl<'a> PartyResolver<'a> {
         Ok(explanation)
     }
 
-    /// Returns the destinations and their port. A service takes precedence over the endpoints with
-    /// the same name, as it does in DNS.
+    /// Returns the destinations, their port, and whether kube-proxy chooses among them. A service
+    /// takes precedence over the endpoints with the same name, as it does in DNS.
     fn destinations(
         &self,
         to: &Candidates,
         query: &ExplainQuery,
         vni: Vni,
         notes: &mut Vec<String>,
-    ) -> (Vec<Party>, u16) {
+    ) -> (Vec<Party>, u16, bool) {
         let (port, address) = (query.port, query.destination.parse::<IpAddr>().ok());
         let endpoints = to.endpoints.get(&vni).cloned();
         let Some(service) = to.service(vni) else {
             let outsider = || self.outsider(&query.destination, vni, None);
-            return (endpoints.unwrap_or_else(outsider), port);
+            return (endpoints.unwrap_or_else(outsider), port, false);
         };
         let (name, network) = (&service.name, &service.network);
         let Some(target) = target_port(service, query.protocol, port) else {
@@ -157,21 +163,46 @@ impl<'a> PartyResolver<'a> {
                 "service {name} in network {network} does not forward this port or protocol"
             ));
             let named = endpoints.filter(|_| address.is_none());
-            return (named.unwrap_or_default(), port);
+            return (named.unwrap_or_default(), port, false);
         };
+        let delegated = delegated_port(service, address, query.protocol, port);
+        if let Some(local) = delegated.filter(|it| it.reason == DelegationReason::LocalAddress) {
+            notes.push(format!(
+                "a process on this node serves {}, and other nodes are assumed to do the same",
+                local.address
+            ));
+            let own_node = Party {
+                name: None,
+                node: None,
+                addresses: vec![local.address],
+                kind: PartyKind::Node,
+            };
+            return (vec![own_node], port, false);
+        }
         notes.push(format!(
             "service {name} in network {network} forwards port {port} to port {target} of its \
              backends"
         ));
-        let mut delegated = service.kubernetes.iter().flat_map(|it| &it.delegated_ports);
-        if let Some(delegated) = delegated.find(|it| it.port.get() == port) {
-            notes.push(format!(
-                "this node leaves port {port} to {}. If kube-proxy chooses the backend, the \
-                 source must be allowed to reach every backend",
-                delegated.reason
-            ));
-        }
-        (self.backends(service, address, notes), target)
+        let Some(delegated) = delegated else {
+            return (self.backends(service, address, notes), target, false);
+        };
+        notes.push(format!(
+            "this node leaves port {port} to {}, so an endpoint's egress rules must allow every \
+             backend, and the backend sees the gateway address of that endpoint's node as the source",
+            delegated.reason
+        ));
+        let mut usable = service.clone();
+        (usable.backends).retain(|it| it.reason != Some(BackendReason::Unhealthy));
+        (self.backends(&usable, address, notes), target, true)
+    }
+
+    fn kube_proxy(&self, vni: Vni, sources: &[Party]) -> KubeProxy {
+        let gateways = sources.iter().take(MAX_PARTIES).filter_map(|source| {
+            let name = source.node.clone()?;
+            let addresses = self.gateway_addresses(self.node_named(&name)?, vni);
+            Some((name, addresses))
+        });
+        KubeProxy(gateways.collect())
     }
 
     /// Looks up an end in all networks. Fails for a name that nothing has.
