@@ -1,6 +1,6 @@
 //! Measures the work for single changes in a large cluster.
 
-use std::{sync::Arc, time::Instant};
+use std::sync::Arc;
 
 use super::*;
 use crate::{policy::LabelSet, shared_map::VISITS};
@@ -17,28 +17,21 @@ fn changed_entries(old: &PolicyEntries, new: &PolicyEntries) -> usize {
         + old.rules.diff(&new.rules).count()
 }
 
-fn measure(endpoints: u32, namespaces: u32, local: u32) {
+#[test]
+fn single_changes_touch_few_policy_entries() {
+    let (endpoints, namespaces, local) = (10_000, 50, 25);
     let mut desired = large_cluster(endpoints, namespaces, local);
-    let (mut compiler, start) = (PolicyCompiler::default(), Instant::now());
+    let mut compiler = PolicyCompiler::default();
     let (mut entries, problems) = run(&mut compiler, &desired);
-    println!(
-        "full compilation in {:?}: {} targets, {} peers, {} blocks, {} class entries, {} rules",
-        start.elapsed(),
-        entries.targets.len(),
-        entries.peers.len(),
-        entries.blocks.len(),
-        entries.classes.len(),
-        entries.rules.len()
-    );
     assert_eq!((entries.targets.len(), problems.len()), (local as usize, 0));
 
     // Returns the number of changed entries, and the number of table accesses.
     let mut apply = |name: &str, desired: &DataPlane| {
-        let (start, visits) = (Instant::now(), VISITS.get());
+        let visits = VISITS.get();
         let (new, _) = run(&mut compiler, desired);
-        let (time, visits) = (start.elapsed(), VISITS.get() - visits);
+        let visits = VISITS.get() - visits;
         let changed = changed_entries(&entries, &new);
-        println!("{name}: {changed} entries, {visits} table accesses, {time:?}");
+        println!("{name}: {changed} entries, {visits} table accesses");
         entries = new;
         (changed, visits)
     };
@@ -71,15 +64,4 @@ fn measure(endpoints: u32, namespaces: u32, local: u32) {
     (desired.policies.namespaces).insert("ns1".into(), Arc::default());
     assert!(is_local(apply("namespace labels change", &desired)));
     assert!(entries == compile_policies(&desired));
-}
-
-#[test]
-fn single_changes_touch_few_policy_entries() {
-    measure(10_000, 50, 25);
-}
-
-#[test]
-#[ignore = "a measurement"]
-fn single_changes_touch_few_policy_entries_among_150_000_endpoints() {
-    measure(150_000, 500, 250);
 }
