@@ -6,7 +6,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use overlay_core::dataplane::desired::{DataPlane, DataPlaneSettings};
+use overlay_core::{
+    dataplane::desired::{DataPlane, DataPlaneSettings},
+    policy::PolicySet,
+};
 
 use crate::state::last_desired::DesiredRecord;
 
@@ -95,6 +98,13 @@ impl DesiredSaver {
     }
 }
 
+/// Whether `new` replaces or removes an identity. A restarted agent would allow connections by the
+/// outdated one, whereas no selector matches an identity that is missing from the file.
+pub fn outdates_identities(old: &PolicySet, new: &PolicySet) -> bool {
+    let mut changes = old.identities.diff(&new.identities);
+    changes.any(|change| change.old.is_some())
+}
+
 pub fn warn(error: &dyn std::fmt::Display) {
     tracing::warn!(target: LOG, %error, "failed to save the desired state; `overlay dataplane show` will use an outdated \
          one");
@@ -111,6 +121,22 @@ mod tests {
             saver.schedule_at(start + Duration::from_secs(second), entries, factor);
         }
         (saver.due_at().unwrap() - start).as_millis()
+    }
+
+    #[test]
+    fn only_a_replaced_or_removed_identity_outdates_the_saved_ones() {
+        use overlay_core::{dataplane::testing, policy::Identity};
+
+        let endpoint = testing::local(4096, 1);
+        let [none, web, db] = [None, Some("web"), Some("db")].map(|app| {
+            let identity = app.map(|app| Identity::from_labels([("app", app)]).into());
+            let mut set = PolicySet::default();
+            set.identities.set((endpoint.vni, endpoint.mac), identity);
+            set
+        });
+        assert!(!outdates_identities(&none, &web));
+        assert!(outdates_identities(&web, &db));
+        assert!(outdates_identities(&web, &none));
     }
 
     #[test]

@@ -24,6 +24,7 @@ use overlay_core::{
         step::Step,
     },
     diagnostic::{Message, ProblemCode, REMEDY, Subject},
+    policy::PolicySet,
 };
 use overlay_ebpf::abi::{Epoch, MacAddr, PeerIndex, Vni};
 
@@ -46,7 +47,10 @@ use crate::{
         probe_netns::ProbeNetns,
     },
     reconciler::checks::{CheckError, DriftEvent, Reconciler, changes_host_objects},
-    state::last_desired::{DesiredRecord, DesiredSummary, LastDesired},
+    state::{
+        applied_policies::AppliedPolicies,
+        last_desired::{DesiredRecord, DesiredSummary, LastDesired},
+    },
 };
 
 /// Log target. Users filter on this name, so it does not follow the module path.
@@ -67,6 +71,7 @@ pub struct HostDataPath {
     next_poll: Instant,
     was_poll_cancelled: bool,
     saver: DesiredSaver,
+    applied_policies: AppliedPolicies,
     memory: MemoryRelease,
     /// Whether objects created under earlier settings may still be in the kernel.
     may_have_stale_objects: bool,
@@ -99,6 +104,7 @@ impl HostDataPath {
         let now = Instant::now();
         Self {
             saver: DesiredSaver::new(directories.run.clone()),
+            applied_policies: AppliedPolicies::default(),
             directories,
             initial,
             reconciler: None,
@@ -154,12 +160,12 @@ impl HostDataPath {
         // It also uses the stored ClusterIP services, whereas it finds the endpoints in the kernel.
         let has_new_cluster_ips = (self.reconciler.as_ref())
             .is_some_and(|it| it.desired().routing.kubernetes != desired.routing.kubernetes);
-        // It enforces the stored policies until it has received the current ones.
-        let old = self.reconciler.as_ref().map(|it| &it.desired().policies);
-        let new = &desired.policies;
-        let has_new_rules =
-            old.is_some_and(|old| old.policies != new.policies || old.modes != new.modes);
-        let has_new_labels = old.is_some_and(|old| old != new);
+        // It matches the policies against the stored identities, which are absent without a policy.
+        let has_outdated_identities = self.reconciler.as_ref().is_some_and(|it| {
+            desired_saver::outdates_identities(&it.desired().policies, &desired.policies)
+        });
+        let has_first_policy =
+            !self.applied_policies.has_policies() && !desired.policies.policies.is_empty();
         match (&mut self.reconciler, reopened) {
             (Some(reconciler), None) => reconciler.set_desired(desired),
             (Some(reconciler), Some(host)) => {
@@ -179,9 +185,13 @@ impl HostDataPath {
             return self.save_desired();
         }
         let entries = self.map_entries();
-        if has_new_claims || has_new_rules {
+        if has_first_policy {
+            if let Err(error) = self.save_desired() {
+                desired_saver::warn(&error);
+            }
+        } else if has_new_claims {
             self.saver.schedule(0);
-        } else if has_new_cluster_ips || has_new_labels {
+        } else if has_new_cluster_ips || has_outdated_identities {
             self.saver.schedule(entries);
         } else {
             self.saver.schedule_lazily(entries);
@@ -287,6 +297,17 @@ impl HostDataPath {
             .map_err(|error| Message::from_display(&error))?;
         self.previous_settings = record.settings();
         Ok(())
+    }
+
+    /// Saves `policies` if the reconciler has accepted them. Must be called before they reach the
+    /// kernel. A failure does not keep them from being enforced, and the next change retries.
+    fn save_policies(&mut self, policies: &PolicySet) {
+        if (self.reconciler.as_ref()).is_none_or(|it| it.desired().policies != *policies) {
+            return;
+        }
+        if let Err(error) = self.applied_policies.save(&self.directories.run, policies) {
+            tracing::warn!(target: LOG, %error, "failed to save the network policies; a restarted agent may enforce outdated ones until it receives the current ones");
+        }
     }
 
     fn save_desired_in_background(&mut self) {
@@ -564,10 +585,15 @@ impl DataPath for HostDataPath {
             .map(DesiredSummary::settings)
             .unwrap_or_default();
         // A failure stops the start, because the first pass would otherwise remove the rules.
-        let policies = last
-            .as_ref()
-            .map(|it| it.read_policies(&self.directories.run));
-        let policies = (policies.transpose()).map_err(|error| Message::from_display(&error))?;
+        let run = &self.directories.run;
+        self.applied_policies =
+            AppliedPolicies::read(run).map_err(|error| Message::from_display(&error))?;
+        let mut policies = self.applied_policies.to_set();
+        if let Some(last) = &last {
+            let stored = last.read_policies(run);
+            let stored = stored.map_err(|error| Message::from_display(&error))?;
+            policies.identities = stored.identities;
+        }
         let Routing {
             floating,
             kubernetes,
@@ -591,7 +617,7 @@ impl DataPath for HostDataPath {
             sas: installed_sas::list_adoptable(objects),
             floating,
             kubernetes,
-            policies: policies.unwrap_or_default(),
+            policies,
         })
     }
 
@@ -605,7 +631,10 @@ impl DataPath for HostDataPath {
         // Add probe endpoints that were already missing before this change, so that a continuous
         // stream of changes cannot delay them.
         let lacked_probes = !self.missing_probes().is_empty();
-        if let Err(error) = self.set_desired(desired) {
+        let policies = desired.policies.clone();
+        let accepted = self.set_desired(desired);
+        self.save_policies(&policies);
+        if let Err(error) = accepted {
             tracing::error!(target: LOG, %error, "failed to accept the new desired state; the data plane is unchanged");
             self.problem = Some(error);
             return self.build_outcome(None);
@@ -653,6 +682,7 @@ impl DataPath for HostDataPath {
             return Err(format!("{}: {reason}", failure.step));
         }
         LastDesired::remove(&self.directories.run).map_err(|error| error.to_string())?;
+        self.applied_policies = AppliedPolicies::default();
         self.previous_settings = Vec::new();
         Ok(())
     }

@@ -59,7 +59,7 @@ pub struct InheritedState {
     pub kubernetes: Option<KubernetesState>,
     /// The claims to floating addresses in the last stored data plane.
     pub floating: Vec<FloatingClaim>,
-    /// The policies, namespaces and identities of the last stored data plane.
+    /// The last applied policies, namespaces and modes, and the last stored identities.
     pub policies: PolicySet,
 }
 

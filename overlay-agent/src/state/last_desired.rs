@@ -15,7 +15,7 @@ use overlay_core::{
 use overlay_ebpf::abi::{Epoch, Lane, PeerIndex, Slot};
 use serde::{Deserialize, Serialize, Serializer, de::IgnoredAny, ser::SerializeStruct as _};
 
-use super::{StateError, atomic_file};
+use super::{StateError, applied_policies, atomic_file};
 
 const FILE_NAME: &str = "desired.json";
 const MAX_INDENTED_ENDPOINTS: usize = 4096;
@@ -229,7 +229,9 @@ impl LastDesired {
         atomic_file::read_json(&path(run_dir), REMEDY)
     }
 
+    /// Removes the file, and the policies that were saved for the same data plane.
     pub fn remove(run_dir: &Path) -> Result<(), StateError> {
+        applied_policies::remove(run_dir)?;
         atomic_file::remove(&path(run_dir))
     }
 }

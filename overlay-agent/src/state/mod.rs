@@ -1,6 +1,7 @@
 //! The agent's files on disk. Files in the state directory survive a reboot, and files in the run
 //! directory do not.
 
+pub mod applied_policies;
 pub(crate) mod atomic_file;
 pub mod backup;
 mod copies;

@@ -43,6 +43,7 @@ const RUN_ENTRIES: &[&str] = &[
     "gone",
     "kubernetes/manager-token",
     "no-network-policies",
+    "policies.json",
     "readiness.json",
     "readiness.sock",
     "sysctls.json",

@@ -140,9 +140,24 @@ pub fn check_changes(fixture: &PolicyFixture, connections: &OpenConnections) -> 
     sink.wait_for("web")
 }
 
-/// Kills both agents, and restarts the worker before the manager.
+/// Isolates the guests, and returns as soon as a second change has opened them again. The worker's
+/// stored view then still has the first change.
+fn isolate_and_open_guests(fixture: &PolicyFixture) -> Result<()> {
+    let db = fixture.netns("db")?;
+    let to_guests = |is_open| ["10.0.9.12:9", "10.0.9.22:9"].map(|to| (db, to, is_open));
+    let isolated = "\n  podSelector:\n    matchLabels: {app: guest}";
+    fixture.apply("guest", isolated)?;
+    probes::wait_for(&to_guests(false))?;
+    // The worker stores its view one second after a change.
+    std::thread::sleep(Duration::from_millis(1500));
+    fixture.apply("guest", &format!("{isolated}\n  ingress: [{{}}]"))?;
+    probes::wait_for(&to_guests(true))
+}
+
+/// Kills both agents right after a change, and restarts the worker before the manager.
 pub fn check_outages(fixture: &mut PolicyFixture, connections: &OpenConnections) -> Result<()> {
-    for node in [1, 2] {
+    isolate_and_open_guests(fixture)?;
+    for node in [2, 1] {
         fixture.cluster.agent_mut(node)?.kill()?;
     }
     probes::check(&fixture.only_web_probes()?)?;

@@ -130,6 +130,21 @@ pub fn assemble(endpoint: &EndpointRecord, lookup: impl Fn(RowKey) -> Option<Nod
     parse(&whole.text).map_or(Assembly::Missing, Assembly::Complete)
 }
 
+/// Whether `row` is one of the rows of `identity`. The digest is ignored, so the endpoint's name is
+/// not needed.
+pub fn is_part_of(row: &NodeRow, identity: &Identity) -> bool {
+    let (Some(endpoint), Some(read), Ok(text)) = (
+        subject_of(&row.key),
+        row.read::<IdentityPart>(),
+        to_text(identity),
+    ) else {
+        return false;
+    };
+    let mut parts = text.as_bytes().chunks(MAX_PART_BYTES).enumerate();
+    parts.len() == read.parts
+        && parts.any(|(part, it)| it == read.text.as_bytes() && row.key == row_key(endpoint, part))
+}
+
 /// Returns the digest of one version of an identity. It guards against reordering and not against
 /// forgery, because the endpoint's node signs the rows.
 fn digest(endpoint: &EndpointRecord, text: &str) -> String {

@@ -87,7 +87,7 @@ impl NodeMachine {
         // Update the peers even without a new data plane, so that they keep no installed key.
         self.planner.set_peers(&self.topology, self.sas.desired());
         if std::mem::take(&mut self.plan_changed) {
-            let policies = self.update_policies(now);
+            let policies = self.update_policies();
             let (view, local) = (&self.view, self.endpoints.to_vec());
             let data_plane = self
                 .planner

@@ -114,7 +114,6 @@ impl NodeMachine {
             count += own.len() + self.accepted.endpoints_of(&owner).len();
             self.rejections.set(owner, own, now);
             self.update_exceptions(owner);
-            self.mark_identities_of(owner, scope);
 
             let rows = self.gossiped_rows(owner);
             claims.extend((rows.iter()).filter_map(|row| floating::claims::from_row(owner, row)));

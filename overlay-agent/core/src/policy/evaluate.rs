@@ -87,7 +87,9 @@ impl PolicySet {
                 endpoints,
             } => end.identity.is_some_and(|identity| {
                 let is_in_namespace = match namespaces {
-                    Some(it) => it.matches(&self.namespace_labels(&identity.namespace)),
+                    Some(it) => self
+                        .namespace_labels(&identity.namespace)
+                        .is_selected_by(it),
                     None => identity.namespace == policy.namespace,
                 };
                 is_in_namespace && endpoints.matches(&identity.labels)

@@ -22,7 +22,7 @@ pub mod suggest;
 pub use self::{
     identity::{EndpointIdentity, Identity, LabelSet, NamedPort},
     selector::{LabelSelector, Operator, Requirement},
-    set::{PolicyId, PolicyMode, PolicyModes, PolicySet, PolicySource},
+    set::{NamespaceLabels, PolicyId, PolicyMode, PolicyModes, PolicySet, PolicySource},
     spec::{
         IpBlock, NetworkPolicy, PolicyDirection, PolicyPeer, PolicyPort, PolicyProtocol,
         PolicyRule, PortMatch,

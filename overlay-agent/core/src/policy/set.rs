@@ -6,8 +6,12 @@ use compact_str::CompactString;
 use overlay_ebpf::abi::{MacAddr, Vni};
 use serde::{Deserialize, Serialize};
 
-use super::{Identity, LabelSet, NetworkPolicy, identity::NAMESPACE_NAME_LABEL};
-use crate::shared_map::SharedMap;
+use super::{Identity, LabelSelector, LabelSet, NetworkPolicy, identity::NAMESPACE_NAME_LABEL};
+use crate::{
+    cluster::id::ClusterId,
+    replicated::view::{ClusterView, ViewVersion},
+    shared_map::SharedMap,
+};
 
 /// Identifies a policy. Policies are ordered by namespace.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -67,8 +71,19 @@ pub struct PolicyModes(pub BTreeMap<(Option<Vni>, Option<CompactString>), Policy
 
 impl PolicyModes {
     /// Returns the mode of an endpoint. A namespace's mode takes precedence over a network's.
-    /// `namespace` is `None` if the endpoint's identity is unknown.
+    ///
+    /// `namespace` is `None` if the endpoint's identity is unknown. Such an endpoint may be in any
+    /// namespace, so it is audited only if all namespaces of its network are.
     pub fn of(&self, vni: Vni, namespace: Option<&str>) -> PolicyMode {
+        let mut configured = self.0.keys().filter_map(|(_, name)| name.as_deref());
+        let is_enforced = |name: &str| self.most_specific(vni, Some(name)) == PolicyMode::Enforce;
+        match namespace.is_none() && configured.any(is_enforced) {
+            true => PolicyMode::Enforce,
+            false => self.most_specific(vni, namespace),
+        }
+    }
+
+    fn most_specific(&self, vni: Vni, namespace: Option<&str>) -> PolicyMode {
         let namespace = namespace.map(CompactString::from);
         let keys = [
             (Some(vni), namespace.clone()),
@@ -78,6 +93,26 @@ impl PolicyModes {
         ];
         let mode = keys.iter().find_map(|key| self.0.get(key));
         mode.copied().unwrap_or_default()
+    }
+}
+
+/// Identifies the view from which a node took its stored policies and modes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PolicyOrigin {
+    cluster: ClusterId,
+    version: ViewVersion,
+}
+
+impl PolicyOrigin {
+    pub const fn of(view: &ClusterView) -> Self {
+        Self {
+            cluster: view.cluster,
+            version: view.version,
+        }
+    }
+
+    pub fn is_newer_than(&self, view: &ClusterView) -> bool {
+        self.cluster == view.cluster && self.version > view.version
     }
 }
 
@@ -94,21 +129,49 @@ pub struct PolicySet {
     /// isolates, and no rule applies to it.
     pub identities: SharedMap<(Vni, MacAddr), Arc<Identity>>,
     pub modes: PolicyModes,
+    /// The view in which the stored policies or modes last changed. It does not affect enforcement,
+    /// and the data plane file omits it.
+    pub origin: Option<PolicyOrigin>,
+}
+
+/// What a node knows about the labels of one namespace.
+#[derive(Debug)]
+pub struct NamespaceLabels<'a> {
+    pub labels: Cow<'a, LabelSet>,
+    /// Whether a label that `labels` lacks is certain to be absent.
+    is_complete: bool,
+}
+
+impl NamespaceLabels<'_> {
+    /// Whether a requirement on this key can be decided. If not, its selector must not match.
+    pub fn knows(&self, key: &str) -> bool {
+        self.is_complete || key == NAMESPACE_NAME_LABEL
+    }
+
+    pub fn is_selected_by(&self, selector: &LabelSelector) -> bool {
+        selector.0.iter().all(|it| self.knows(&it.key)) && selector.matches(&self.labels)
+    }
 }
 
 impl PolicySet {
-    /// Returns a namespace's labels. A namespace without an entry has only its name as a label.
-    pub fn namespace_labels(&self, namespace: &str) -> Cow<'_, LabelSet> {
-        match self.namespaces.get(namespace) {
-            Some(labels) => Cow::Borrowed(labels),
-            None => {
-                // The name is already in its stored form, and must not be hashed again.
-                let label = (
-                    CompactString::from(NAMESPACE_NAME_LABEL),
-                    CompactString::from(namespace),
-                );
-                Cow::Owned(LabelSet::from(BTreeMap::from([label])))
-            }
+    /// Returns a namespace's labels. A namespace without an entry has its name as a label. If
+    /// Kubernetes supplies the namespaces, its other labels are unknown, because a remote pod can
+    /// arrive before its namespace does. Otherwise it has no other labels.
+    pub fn namespace_labels(&self, namespace: &str) -> NamespaceLabels<'_> {
+        if let Some(labels) = self.namespaces.get(namespace) {
+            return NamespaceLabels {
+                labels: Cow::Borrowed(labels),
+                is_complete: true,
+            };
+        }
+        // The name is already in its stored form, and must not be hashed again.
+        let label = (
+            CompactString::from(NAMESPACE_NAME_LABEL),
+            CompactString::from(namespace),
+        );
+        NamespaceLabels {
+            labels: Cow::Owned(LabelSet::from(BTreeMap::from([label]))),
+            is_complete: self.namespaces.is_empty(),
         }
     }
 
@@ -126,7 +189,7 @@ impl PolicySet {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::policy::{LabelSelector, identity::NAMESPACE_LABEL};
+    use crate::policy::{Operator, Requirement, identity::NAMESPACE_LABEL};
 
     fn vni(number: u32) -> Vni {
         Vni::new(number).unwrap()
@@ -193,12 +256,66 @@ mod tests {
             let identity = Identity::from_labels([(NAMESPACE_LABEL, name)]);
             let selector = LabelSelector::from_labels([(NAMESPACE_NAME_LABEL, name)]);
             assert!(
-                selector.matches(&set.namespace_labels(&identity.namespace)),
+                set.namespace_labels(&identity.namespace)
+                    .is_selected_by(&selector),
                 "{name}"
             );
         }
         set.namespaces
             .insert("shop".into(), Arc::new(LabelSet::new([("team", "a")])));
-        assert_eq!(set.namespace_labels("shop").get("team"), Some("a"));
+        assert_eq!(set.namespace_labels("shop").labels.get("team"), Some("a"));
+    }
+
+    #[test]
+    fn namespace_that_kubernetes_has_not_reported_is_selected_only_by_its_name() {
+        let not_in = |key: &str| Requirement {
+            key: key.into(),
+            operator: Operator::NotIn,
+            values: ["other".into()].into(),
+        };
+        let selectors = [
+            LabelSelector::default(),
+            LabelSelector([not_in(NAMESPACE_NAME_LABEL)].into()),
+            LabelSelector([not_in("team")].into()),
+            LabelSelector([not_in(NAMESPACE_NAME_LABEL), not_in("team")].into()),
+        ];
+        let selected = |set: &PolicySet| {
+            let labels = set.namespace_labels("shop");
+            selectors.each_ref().map(|it| labels.is_selected_by(it))
+        };
+        let mut set = PolicySet::default();
+        assert_eq!(selected(&set), [true; 4], "without Kubernetes");
+        set.namespaces.insert("default".into(), Arc::default());
+        assert_eq!(selected(&set), [true, true, false, false]);
+        set.namespaces.insert("shop".into(), Arc::default());
+        assert_eq!(selected(&set), [true; 4]);
+    }
+
+    #[test]
+    fn unknown_identity_is_audited_only_if_all_namespaces_of_its_network_are() {
+        let shop = Some(CompactString::from("shop"));
+        let mut modes = PolicyModes::default();
+        for (key, mode, expected) in [
+            ((None, None), PolicyMode::Audit, PolicyMode::Audit),
+            (
+                (Some(vni(4097)), shop.clone()),
+                PolicyMode::Enforce,
+                PolicyMode::Audit,
+            ),
+            (
+                (None, shop.clone()),
+                PolicyMode::Enforce,
+                PolicyMode::Enforce,
+            ),
+            (
+                (Some(vni(4096)), shop),
+                PolicyMode::Audit,
+                PolicyMode::Audit,
+            ),
+        ] {
+            modes.0.insert(key, mode);
+            assert_eq!(modes.of(vni(4096), None), expected, "{modes:?}");
+        }
+        assert_eq!(modes.of(vni(4097), None), PolicyMode::Enforce);
     }
 }

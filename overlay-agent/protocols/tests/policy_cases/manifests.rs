@@ -112,6 +112,11 @@ impl Cluster {
             }
             _ => own_name.clone(),
         };
+        // An API server has an object for each namespace with a pod, even if the case omits it.
+        if self.set.namespaces.get(namespace.as_str()).is_none() {
+            let labels = Arc::new(LabelSet::new([(NAMESPACE_NAME_LABEL, &namespace)]));
+            (self.set.namespaces).insert(namespace.as_str().into(), labels);
+        }
         let identity = Arc::new(Identity {
             namespace: namespace.into(),
             labels: LabelSet::new(labels_of(template)),

@@ -1,12 +1,12 @@
 //! `overlay policy suggest`: monitors connections, and prints policies that allow only those.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use overlay_core::{
     policy::{
         PolicyId, PolicySource,
         row::encode_policy,
-        suggest::{Suggestion, suggest},
+        suggest::{ObservedConnection, Suggestion, suggest, unselectable_note},
     },
     text::visible::escape_line,
 };
@@ -66,10 +66,9 @@ pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome
     }
     let suggestions = suggest(&connections);
     if suggestions.is_empty() {
-        context.terminal.eprint_line(
-            "overlay: saw no connection that needs a policy: generate traffic while this command \
-             runs, or raise --duration",
-        )?;
+        for line in explain_no_suggestion(&connections) {
+            context.terminal.eprint_line(line)?;
+        }
     } else {
         let documents = Vec::from_iter(suggestions.iter().map(render));
         (context.terminal).print(comments(&notes) + &documents.join("---\n"))?;
@@ -123,6 +122,22 @@ async fn resolve(client: &ApiClient, seen: &mut Observations) -> Result<(), Clie
     Ok(())
 }
 
+/// Returns the lines that say why `connections` yield no policy.
+fn explain_no_suggestion(connections: &[ObservedConnection]) -> Vec<String> {
+    let ends = connections.iter();
+    let ends = ends.flat_map(|it| [&it.source, &it.destination]);
+    let notes = BTreeSet::from_iter(ends.filter_map(unselectable_note));
+    let reason = if connections.is_empty() {
+        "saw no connection that needs a policy: generate traffic while this command runs, or raise \
+         --duration"
+    } else {
+        "saw connections, but no endpoint with labels that a policy can select: give each container \
+         a label such as app=NAME, and run this command again"
+    };
+    let warnings = notes.iter().map(|note| format!("warning: {note}"));
+    warnings.chain([format!("overlay: {reason}")]).collect()
+}
+
 fn comments(notes: &[String]) -> String {
     let comment = |note: &String| format!("# {}\n", escape_line(note));
     notes.iter().map(comment).collect()
@@ -140,4 +155,33 @@ fn render(suggestion: &Suggestion) -> String {
     let too_large = encode_policy(&id, &suggestion.policy).err();
     notes.extend(too_large.map(|it| it.to_string()));
     comments(&notes) + &to_yaml(namespace, name, &suggestion.policy)
+}
+
+#[cfg(test)]
+mod tests {
+    use overlay_core::policy::{Identity, suggest::ObservedEnd};
+
+    use super::*;
+
+    #[test]
+    fn policy_suggest_names_the_endpoints_that_have_no_labels() {
+        let end = |host: u8, identity| ObservedEnd {
+            address: [10, 0, 9, host].into(),
+            identity,
+        };
+        let connections = [ObservedConnection {
+            source: end(2, None),
+            destination: end(3, Some(Identity::from_labels([("", ""); 0]))),
+            protocol: 6,
+            port: 80,
+        }];
+        assert!(suggest(&connections).is_empty());
+        let lines = explain_no_suggestion(&connections);
+        assert_eq!(lines.len(), 2, "{lines:?}");
+        assert!(
+            lines[0].contains("10.0.9.3 has no stable label"),
+            "{lines:?}"
+        );
+        assert!(lines[1].contains("saw connections, but"), "{lines:?}");
+    }
 }

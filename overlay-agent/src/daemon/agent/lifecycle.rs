@@ -166,6 +166,8 @@ impl NodeLifecycle {
             rotation: self.options.rotation,
             socket: gossip,
             listen_addresses: (control.local_addr().ok(), stored_listen),
+            // Only the Kubernetes integration has a join policy.
+            has_kubernetes: self.options.join_policy.is_some(),
         };
         let started =
             NodeRuntime::start(setup, control, start, self.options.join_policy.clone()).await;

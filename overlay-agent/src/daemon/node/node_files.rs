@@ -20,7 +20,9 @@ use overlay_core::{
 use tokio::time::sleep;
 
 use super::{action_queues::ActionQueues, machine::SharedMachine, reporter::Reporter};
-use crate::state::{StateError, endpoints, membership::MembershipFiles, readiness};
+use crate::state::{
+    StateError, applied_policies, endpoints, membership::MembershipFiles, readiness,
+};
 
 /// Log target. Users filter on this name, so it does not follow the module path.
 const LOG: &str = "overlay_agent::daemon::node::attaching";
@@ -148,6 +150,7 @@ impl NodeFiles {
     pub fn remove_all(&self) -> Result<(), StateError> {
         endpoints::remove(&self.run)?;
         readiness::remove(&self.run)?;
+        applied_policies::remove(&self.run)?;
         self.with_membership(MembershipFiles::clear)
     }
 

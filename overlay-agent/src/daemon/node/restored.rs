@@ -19,6 +19,7 @@ use overlay_core::{
     service::backends::RestoredBackends,
 };
 use overlay_ebpf::abi::{BackendKey, Location, MacAddr, Service, Vni};
+use overlay_protocols::cni::labels::pod_of;
 
 use crate::{
     kernel::{
@@ -133,6 +134,16 @@ pub fn await_container_labels(endpoints: &mut [LocalEndpoint], state: &Path) {
     }
 }
 
+/// Marks the identities of the pods from an earlier release as pending, until the Kubernetes
+/// integration reports them. Their own labels would put them into the wrong namespace.
+pub fn await_pod_identities(endpoints: &mut [LocalEndpoint]) {
+    for endpoint in endpoints {
+        if endpoint.exposed.identity.is_from_labels() && pod_of(&endpoint.labels).is_some() {
+            endpoint.exposed.identity = EndpointIdentity::Pending;
+        }
+    }
+}
+
 /// Rebuilds the Kubernetes state from the Service CIDRs on disk. No other part of that state
 /// survives a reboot.
 pub fn restore_service_cidrs(directories: &Directories) -> Option<KubernetesState> {
@@ -195,10 +206,30 @@ fn backends_from_maps(pins: &Path) -> Result<RestoredBackends, BpfError> {
 
 #[cfg(test)]
 mod tests {
-    use overlay_core::{dataplane::testing, policy::Identity};
+    use overlay_core::{cluster::names::Labels, dataplane::testing, policy::Identity};
+    use overlay_protocols::cni::labels::pod_identity_labels;
 
     use super::*;
     use crate::state::atomic_file::testing::Directory;
+
+    #[test]
+    fn only_pods_without_an_identity_become_pending() {
+        let known = EndpointIdentity::Known(Identity::from_labels([("app", "db")]));
+        let mut endpoints = [1, 2, 3].map(|n| testing::local(4096, n));
+        for pod in &mut endpoints[..2] {
+            pod.labels = Labels::new(pod_identity_labels("shop", "db-0").into()).unwrap();
+        }
+        endpoints[1].exposed.identity = known.clone();
+        await_pod_identities(&mut endpoints);
+        assert_eq!(
+            endpoints.map(|it| it.exposed.identity),
+            [
+                EndpointIdentity::Pending,
+                known,
+                EndpointIdentity::FromLabels
+            ]
+        );
+    }
 
     #[test]
     fn only_docker_endpoints_without_an_identity_become_pending() {

@@ -52,8 +52,8 @@ use super::{
     readiness::ReadinessChecker,
     reporter::Reporter,
     restored::{
-        LOG, await_container_labels, restore_backends, restore_readiness, restore_remote_endpoints,
-        restore_service_cidrs,
+        LOG, await_container_labels, await_pod_identities, restore_backends, restore_readiness,
+        restore_remote_endpoints, restore_service_cidrs,
     },
     role::RoleController,
     stop_signal::StopSignal,
@@ -102,6 +102,8 @@ pub struct NodeSetup {
     /// The address to which the control socket is bound, and the listen address that the operator
     /// specified, if any.
     pub listen_addresses: (Option<SocketAddr>, Option<SocketAddr>),
+    /// Whether the Kubernetes integration is enabled.
+    pub has_kubernetes: bool,
 }
 
 impl NodeRuntime {
@@ -219,6 +221,7 @@ impl NodeRuntime {
             rotation,
             socket,
             listen_addresses,
+            has_kubernetes,
         } = setup;
         members.update_from_view(&stored.view);
         let own = stored.view.peers.get(&stored.view.node);
@@ -229,6 +232,9 @@ impl NodeRuntime {
         let generation = membership.next_generation()?;
         let mut stored_endpoints = endpoints::read(&directories.run)?;
         await_container_labels(&mut stored_endpoints, &directories.state);
+        if has_kubernetes {
+            await_pod_identities(&mut stored_endpoints);
+        }
         let accepted = restore_remote_endpoints(&directories, &stored.view);
         let backends = restore_backends(&directories.pins);
         let (reconciler, inherited, starter) = ReconcilerThread::start(path)
@@ -257,11 +263,12 @@ impl NodeRuntime {
         for (peer, (sas, transmit)) in inherited.sas {
             member.adopt_sas(peer, &sas, transmit);
         }
+        // The number of remote endpoints decides whether the local identities can be published.
+        member.restore_remote_endpoints(accepted, clock.now());
         for (endpoint, fault) in member.adopt_endpoints(stored_endpoints, clock.now())? {
             tracing::error!(target: LOG, endpoint = %endpoint.name, %fault, "discarded an endpoint that could not be restored after the agent restarted");
         }
         member.adopt_reservations(membership.reservations()?, clock.now());
-        member.restore_remote_endpoints(accepted, clock.now());
         member.restore_policies(inherited.policies, clock.now());
         member.restore_backends(backends);
         member.restore_floating_claims(inherited.floating, clock.now());

@@ -517,6 +517,7 @@ impl NodeTestCluster {
         let (stop, stopped) = watch::channel(false);
         let serving = tokio::spawn(server.serve(listener, stopped));
         let setup = NodeSetup {
+            has_kubernetes: false,
             stored,
             directories: Directories {
                 pins: path("pins"),

@@ -147,8 +147,7 @@ impl World {
         for (id, policy) in &self.policies {
             set.policies.insert(id.clone(), Arc::new(policy.clone()));
         }
-        // A namespace that has only its name as a label needs no entry.
-        for (&name, labels) in self.namespaces.iter().filter(|(_, it)| it.len() > 1) {
+        for (&name, labels) in &self.namespaces {
             (set.namespaces).insert(name.into(), Arc::new(LabelSet::new(labels)));
         }
         for (&mac, pod) in &self.pods {

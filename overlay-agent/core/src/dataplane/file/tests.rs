@@ -215,7 +215,7 @@ fn mistakes_in_policies_are_rejected() {
 fn selector_matches_a_label_of_the_file_that_is_stored_as_a_hash() {
     let set = with_policies("[namespaces.shop]\nteam = \"red and blue\"\n").policies;
     let selector = LabelSelector::from_labels([("team", "red and blue")]);
-    assert!(selector.matches(&set.namespace_labels("shop")));
+    assert!(set.namespace_labels("shop").is_selected_by(&selector));
 }
 
 #[test]

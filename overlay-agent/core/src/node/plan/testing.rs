@@ -24,6 +24,7 @@ use crate::{
     },
     key::epochs::{RotationPhase, RotationPolicy},
     network::networks::ClusterNetwork,
+    policy::{Identity, LabelSet, NamedPort, PolicyProtocol},
     replicated::view::{ClusterView, EpochsView, ViewPeer, ViewVersion},
     time::Timestamp,
 };
@@ -157,4 +158,22 @@ pub fn pod_labels(name: &str) -> BTreeMap<String, String> {
         ("pod-template-hash", "7d4b9c8f6d"),
     ];
     BTreeMap::from(labels.map(|(key, value)| (key.to_owned(), value.to_owned())))
+}
+
+/// Returns the identity that a node publishes for an endpoint with these labels. A pod has only its
+/// own labels, and one named port.
+pub fn identity_for(labels: &Labels) -> Identity {
+    let Some(namespace) = labels.get("kubernetes:namespace") else {
+        return Identity::from_labels(labels.iter());
+    };
+    let own = (labels.iter()).filter(|(key, _)| !key.contains(':') && !key.starts_with("cni."));
+    Identity {
+        namespace: namespace.into(),
+        labels: LabelSet::new(own),
+        ports: vec![NamedPort {
+            name: "http".into(),
+            protocol: PolicyProtocol::Tcp,
+            port: 8080,
+        }],
+    }
 }

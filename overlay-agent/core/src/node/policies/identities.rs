@@ -6,7 +6,6 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
-    time::Duration,
 };
 
 use overlay_ebpf::abi::{MacAddr, Vni};
@@ -22,7 +21,6 @@ use crate::{
         gateway::is_gateway_of,
         identity_row::{self, Assembly},
         owner_table::{OwnerLists, missing_from},
-        scope::Scope,
     },
     node::{NodeMachine, restore::RESTORED_ENDPOINTS_TTL},
     policy::Identity,
@@ -30,9 +28,6 @@ use crate::{
     time::Instant,
 };
 
-/// How long restored identities stay after all endpoint records have arrived. The rows of a node
-/// that has also just started can arrive later than its endpoint records.
-const RESTORED_GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// Minimum number of interned identities at which the unused ones are freed.
 const MIN_SWEEP_LEN: usize = 64;
 
@@ -46,6 +41,9 @@ pub(super) struct IdentityTable {
     /// The accepted endpoints at the last update.
     endpoints: OwnerLists<EndpointRecord>,
     outdated: BTreeSet<Key>,
+    /// The rows that each node has withdrawn since the last update. A tombstone has only the hash
+    /// of its row's key, so it does not name an endpoint.
+    withdrawn: BTreeMap<NodeId, BTreeSet<RecordKey>>,
     /// The endpoints whose identity comes from the previous agent process.
     restored: BTreeSet<Key>,
     restored_until: Option<Instant>,
@@ -53,6 +51,9 @@ pub(super) struct IdentityTable {
     interned: BTreeSet<Arc<Identity>>,
     /// The size of `interned` at which its unused entries are freed.
     sweep_at: usize,
+    /// The number of times that an identity was read.
+    #[cfg(test)]
+    pub(super) reads: usize,
 }
 
 impl IdentityTable {
@@ -109,19 +110,26 @@ impl IdentityTable {
         !expired.is_empty()
     }
 
-    /// Removes the identities of the remote endpoints whose records were withdrawn or replaced.
+    /// Marks the remote endpoints whose records have changed or whose identities were withdrawn.
     fn set_endpoints(&mut self, endpoints: &OwnerLists<EndpointRecord>) {
         let old = std::mem::replace(&mut self.endpoints, endpoints.clone());
         for change in old.diff(endpoints) {
             let before = change.old.map_or(&[][..], |it| it.as_slice());
             let after = change.new.map_or(&[][..], |it| it.as_slice());
             for removed in missing_from(after, before) {
-                // A restored endpoint has no name, so its own record also differs from it.
-                let key = endpoint_key(removed);
-                let is_own_record = |new: &EndpointRecord| {
-                    endpoint_key(new) == key && new.ips.iter().all(|ip| removed.ips.contains(ip))
-                };
-                if !removed.name.is_empty() || !after.iter().any(is_own_record) {
+                match is_restored(removed) {
+                    true => self.mark(endpoint_key(removed)),
+                    false => self.remove(endpoint_key(removed)),
+                }
+            }
+            for added in missing_from(before, after) {
+                self.mark(endpoint_key(added));
+            }
+        }
+        for (owner, rows) in std::mem::take(&mut self.withdrawn) {
+            let records = endpoints.get(&owner).map_or(&[][..], |it| it.as_slice());
+            for key in records.iter().map(endpoint_key) {
+                if rows.contains(&first_row(key)) {
                     self.remove(key);
                 }
             }
@@ -148,6 +156,15 @@ impl IdentityTable {
     }
 }
 
+/// Whether a record comes from the previous agent process, which does not preserve names.
+fn is_restored(record: &EndpointRecord) -> bool {
+    record.name.is_empty()
+}
+
+fn first_row(key: Key) -> RecordKey {
+    RecordKey::Row(identity_row::row_key(key, 0).hash())
+}
+
 impl NodeMachine {
     /// Handles a changed record of another node if it is an identity row, and returns whether it is
     /// one. Such a row does not make the node validate any endpoint.
@@ -157,31 +174,34 @@ impl NodeMachine {
         key: &RecordKey,
         now: Instant,
     ) -> bool {
+        let table = &mut self.policies.identities;
         let Some(RecordBody::Row(row)) = self.gossip.store().get(owner, key) else {
+            if !table.hosted.is_empty() {
+                table.withdrawn.entry(owner).or_default().insert(*key);
+            }
             return false;
         };
         let Some(endpoint) = identity_row::subject_of(&row.key) else {
             return false;
         };
-        // An endpoint that is accepted later is marked by its validation.
-        let table = &mut self.policies.identities;
-        if table.covers(endpoint.0) && self.accepted.get(&owner, endpoint).is_some() {
+        // An endpoint that is accepted later is marked then.
+        if self.accepted.get(&owner, endpoint).is_none() {
+            return true;
+        }
+        // Another endpoint may have taken over the address while the agent was down.
+        let is_other = |it: &Arc<Identity>| !identity_row::is_part_of(&row, it);
+        if table.restored.contains(&endpoint) && table.known.get(&endpoint).is_some_and(is_other) {
+            table.remove(endpoint);
+        }
+        if table.covers(endpoint.0) {
             table.mark(endpoint);
             self.validation.schedule([], now);
         }
         true
     }
 
-    /// Marks the identities of the endpoints that a validation has accepted.
-    pub(in crate::node) fn mark_identities_of(&mut self, owner: NodeId, scope: &Scope) {
-        let keys = self.accepted.endpoints_of(&owner).iter().map(endpoint_key);
-        for key in keys.filter(|key| scope.contains(*key)) {
-            self.policies.identities.mark(key);
-        }
-    }
-
     /// Brings the identities of the policy set up to date.
-    pub(super) fn update_identities(&mut self, now: Instant) {
+    pub(super) fn update_identities(&mut self) {
         let mut table = std::mem::take(&mut self.policies.identities);
         table.set_endpoints(self.accepted.lists());
         let hosted = self.hosted_networks();
@@ -194,15 +214,17 @@ impl NodeMachine {
             table.hosted = hosted;
         }
         self.read_outdated_identities(&mut table);
-        let latest = self.is_synced.then(|| now + RESTORED_GRACE_PERIOD);
-        let until = table.restored_until.filter(|_| !table.restored.is_empty());
-        table.restored_until = until.map(|until| until.min(latest.unwrap_or(until)));
+        table.restored_until = table.restored_until.filter(|_| !table.restored.is_empty());
         self.policies.set.identities = table.known.clone();
         self.policies.identities = table;
     }
 
     fn read_outdated_identities(&self, table: &mut IdentityTable) {
         let outdated = std::mem::take(&mut table.outdated);
+        #[cfg(test)]
+        {
+            table.reads += outdated.len();
+        }
         let local = self.endpoints.iter().map(|it| ((it.vni, it.mac), it));
         let local: BTreeMap<_, _> = local.filter(|(key, _)| outdated.contains(key)).collect();
         for key in outdated {
@@ -215,12 +237,14 @@ impl NodeMachine {
                 table.set(key, None);
                 continue;
             };
-            let first_row = || RecordKey::Row(identity_row::row_key(key, 0).hash());
-            let has_arrived = || self.gossip.store().contains(owner, &first_row());
+            let was_restored = table.restored.contains(&key);
+            let has_arrived = || self.gossip.store().contains(owner, &first_row(key));
             match self.gossiped_identity(owner, record) {
                 Assembly::Complete(identity) => table.set(key, Some(identity)),
+                // Only the rows can prove that the record belongs to the same endpoint as before.
+                _ if was_restored && !is_restored(record) => table.set(key, None),
                 Assembly::Incomplete => {}
-                Assembly::Missing if table.restored.contains(&key) && !has_arrived() => {}
+                Assembly::Missing if was_restored && !has_arrived() => {}
                 Assembly::Missing => table.set(key, None),
             }
         }

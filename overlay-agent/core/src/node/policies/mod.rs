@@ -22,7 +22,9 @@ use crate::{
     policy::{
         LabelSet, NetworkPolicy, PolicyId, PolicyMode, PolicyModes, PolicySet, PolicySource,
         row::{MIN_RELEASE, StoredPolicies},
+        set::PolicyOrigin,
     },
+    replicated::view::ClusterView,
     shared_map::SharedMap,
     time::Instant,
 };
@@ -38,11 +40,22 @@ pub struct KubernetesPolicies {
     pub namespaces: SharedMap<CompactString, Arc<LabelSet>>,
 }
 
+/// The stored policies and modes that the previous agent process applied.
+#[derive(Debug)]
+struct RestoredPolicies {
+    policies: Policies,
+    /// `None` if the node had no policy, because the data plane then has no modes.
+    modes: Option<PolicyModes>,
+}
+
 /// The inputs of the [`PolicySet`], and its latest value.
 #[derive(Debug, Default)]
 pub(super) struct PolicyTracker {
     set: PolicySet,
     stored: StoredPolicies,
+    /// Takes the place of `stored` while the view is older than `origin`.
+    restored: Option<RestoredPolicies>,
+    origin: Option<PolicyOrigin>,
     kubernetes: Policies,
     namespaces: SharedMap<CompactString, Arc<LabelSet>>,
     pod_network: Option<Vni>,
@@ -59,8 +72,25 @@ impl PolicyTracker {
         deadlines.into_iter().flatten().min()
     }
 
+    fn sync_with_view(&mut self, view: &ClusterView) {
+        let has_changed = self.stored.sync_with_view(view);
+        if self.origin.is_some_and(|it| it.is_newer_than(view)) {
+            return;
+        }
+        if self.restored.take().is_some() || has_changed {
+            self.origin = Some(PolicyOrigin::of(view));
+        }
+    }
+
+    fn stored_modes(&self) -> &PolicyModes {
+        let restored = self.restored.as_ref().and_then(|it| it.modes.as_ref());
+        restored.unwrap_or(self.stored.modes())
+    }
+
     fn merge_policies(&mut self) {
-        let sources = [self.stored.policies().clone(), self.kubernetes.clone()];
+        let restored = self.restored.as_ref().map(|it| &it.policies);
+        let stored = restored.unwrap_or(self.stored.policies());
+        let sources = [stored.clone(), self.kubernetes.clone()];
         for (old, new) in self.merged.iter().zip(&sources) {
             for change in old.diff(new) {
                 let policy = change.new.cloned();
@@ -87,6 +117,12 @@ impl NodeMachine {
     /// has a policy, and only for the networks in which this node has endpoints.
     pub const fn policy_set(&self) -> &PolicySet {
         &self.policies.set
+    }
+
+    /// Returns the pod network, if this is a Kubernetes node.
+    pub fn pod_network(&self) -> Option<Vni> {
+        let of_services = self.kubernetes.as_ref().map(|it| it.cluster_ip_rules.vni);
+        self.policies.pod_network.or(of_services)
     }
 
     /// Whether any policy applies to network `vni`.
@@ -122,13 +158,20 @@ impl NodeMachine {
         self.recompute(now, rng);
     }
 
-    /// Restores the parts of the previous agent process's policy set that are not in the stored
-    /// view. Must be called before [`Self::announce`].
+    /// Restores the previous agent process's policy set. Must be called before [`Self::announce`].
     ///
+    /// The stored policies and modes stay until the view is at least as new as their origin.
     /// The policies and namespaces of Kubernetes stay until the API server has been read. Remote
     /// identities stay until gossip replaces them, and at most as long as the restored endpoints.
     pub fn restore_policies(&mut self, restored: PolicySet, now: Instant) {
         let tracker = &mut self.policies;
+        tracker.origin = restored.origin;
+        if tracker.origin.is_some() {
+            let mut policies = restored.policies.clone();
+            let modes = (!policies.is_empty()).then_some(restored.modes);
+            policies.retain(|id, _| id.source == PolicySource::Cluster);
+            tracker.restored = Some(RestoredPolicies { policies, modes });
+        }
         tracker.kubernetes = restored.policies;
         tracker
             .kubernetes
@@ -145,22 +188,25 @@ impl NodeMachine {
         self.retry_unpublished_identities(now);
     }
 
-    /// Applies the changes of all inputs, and returns the policy set for the data plane. That set is
-    /// empty while there is no policy.
-    pub(super) fn update_policies(&mut self, now: Instant) -> PolicySet {
-        let of_services = self.kubernetes.as_ref().map(|it| it.cluster_ip_rules.vni);
+    /// Applies the changes of all inputs, and returns the policy set for the data plane. That set has
+    /// only its origin while there is no policy.
+    pub(super) fn update_policies(&mut self) -> PolicySet {
+        let pod_network = self.pod_network();
         let tracker = &mut self.policies;
-        tracker.stored.sync_with_view(&self.view);
+        tracker.sync_with_view(&self.view);
+        tracker.set.origin = tracker.origin;
         tracker.merge_policies();
         tracker.set.namespaces = tracker.namespaces.clone();
-        let pod_network = tracker.pod_network.or(of_services);
-        tracker.set.modes = effective_modes(tracker.stored.modes(), pod_network);
+        tracker.set.modes = effective_modes(tracker.stored_modes(), pod_network);
         if tracker.set.policies.is_empty() {
             tracker.identities = IdentityTable::default();
             tracker.set.identities.clear();
-            return PolicySet::default();
+            return PolicySet {
+                origin: tracker.origin,
+                ..PolicySet::default()
+            };
         }
-        self.update_identities(now);
+        self.update_identities();
         self.policies.set.clone()
     }
 
@@ -171,6 +217,7 @@ impl NodeMachine {
         let tracker = &mut self.policies;
         tracker.set = PolicySet::default();
         tracker.stored = StoredPolicies::default();
+        tracker.stored.sync_with_view(&self.view);
         tracker.merged = Default::default();
         tracker.identities.mark_all();
     }

@@ -2,6 +2,7 @@
 
 mod local;
 mod remote;
+mod restart;
 
 use std::time::Duration;
 
@@ -204,6 +205,7 @@ fn stored_and_kubernetes_policies_are_merged_and_removed_separately() {
     fixture.store(|write| {
         write.remove_policy(&stored);
     });
+    assert!(fixture.applied.origin.take().is_some());
     assert_eq!(fixture.applied, PolicySet::default());
     assert!(!fixture.node.has_policies(vni(BLUE)));
 }

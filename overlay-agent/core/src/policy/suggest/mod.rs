@@ -81,7 +81,7 @@ pub fn suggest(connections: &[ObservedConnection]) -> Vec<Suggestion> {
 }
 
 /// Returns the note for an end that belongs to no workload, if that end is an endpoint.
-fn unselectable_note(end: &ObservedEnd) -> Option<String> {
+pub fn unselectable_note(end: &ObservedEnd) -> Option<String> {
     end.identity.as_ref().map(|_| {
         format!(
             "endpoint {} has no stable label or no valid namespace, so it gets no policy and rules \

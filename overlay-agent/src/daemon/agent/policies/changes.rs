@@ -11,8 +11,9 @@ use overlay_core::{
         rows::log::{RowWrite, Rows},
     },
     policy::{
-        Identity, NetworkPolicy, PolicyId, PolicyMode, PolicySource, identity::NAMESPACE_LABEL,
-        row::PolicyWrite,
+        Identity, NetworkPolicy, PolicyId, PolicyMode, PolicySource,
+        identity::NAMESPACE_LABEL,
+        row::{PolicyWrite, stored_mode},
     },
     replicated::command::Command,
     text::visible::escape_line,
@@ -214,6 +215,33 @@ fn find_stored<'a>(
             "specify the same `--network` as for `overlay policy apply`",
         )),
     }
+}
+
+/// Refuses to remove the mode of `network`, or of all networks, if it is the only stored mode of the
+/// pod network `pods`. A pod network without a stored mode is in audit mode.
+pub(super) fn check_unset(
+    catalog: &Catalog,
+    network: Option<Vni>,
+    pods: Vni,
+) -> Result<(), ApiError> {
+    let scopes = [None, Some(pods)].into_iter();
+    let stored = scopes.filter(|it| stored_mode(&catalog.rows, *it, None).is_some());
+    if !stored.eq([network]) {
+        return Ok(());
+    }
+    let name = catalog.network_name(pods);
+    let other = match network {
+        Some(_) => "for all networks with `overlay policy mode enforce`".to_owned(),
+        None => format!("for that network with `overlay policy mode enforce --network {name}`"),
+    };
+    Err(ApiError::new(
+        Code::BadRequest,
+        format!(
+            "cannot unset the only mode that is stored for the pod network {name}, because that \
+             network would fall back to audit mode"
+        ),
+        format!("replace --unset with `enforce` or `audit`, or first store a mode {other}"),
+    ))
 }
 
 /// Returns the write that stores a mode, or that removes it if `mode` is `None`.

@@ -135,6 +135,12 @@ impl PolicyApi {
     ) -> Result<Vec<PolicyModeEntry>, ApiError> {
         let network = self.find_vni(network.as_deref())?;
         let rows = visible_rows(&self.runtime);
+        if mode.is_none()
+            && namespace.is_none()
+            && let Some(pods) = self.runtime.read(|machine| machine.pod_network())
+        {
+            changes::check_unset(&self.catalog(), network, pods)?;
+        }
         let write = changes::plan_mode(&rows, network, namespace.as_deref(), mode)?;
         self.commit(write).await?;
         self.policy_modes()

@@ -240,3 +240,22 @@ fn undecodable_policies_and_outdated_nodes_are_named_in_problems() {
         "{finding}"
     );
 }
+
+#[test]
+fn policy_mode_unset_keeps_a_stored_mode_for_the_pod_network() {
+    let (pods, other) = (Some(vni(GREEN)), Some(vni(BLUE)));
+    for (stored, refused) in [
+        (vec![], [false, false, false]),
+        (vec![None, other], [true, false, false]),
+        (vec![pods, other], [false, true, false]),
+        (vec![None, pods], [false, false, false]),
+    ] {
+        let mut rows = Rows::new();
+        for network in &stored {
+            let write = plan_mode(&rows, *network, None, Some(PolicyMode::Enforce)).unwrap();
+            store(&mut rows, write);
+        }
+        let is_refused = |network| check_unset(&catalog_of(&rows), network, vni(GREEN)).is_err();
+        assert_eq!([None, pods, other].map(is_refused), refused, "{stored:?}");
+    }
+}

@@ -27,8 +27,11 @@ use crate::{
 
 #[derive(Debug, Default)]
 pub struct Peers {
-    /// Empty while there are no queries.
+    /// Empty until the first query exists.
     owners: Owners,
+    /// Whether `owners` is kept up to date. It stays so without queries, because a node on which
+    /// selected endpoints come and go would otherwise index the whole cluster for each of them.
+    is_indexed: bool,
     queries: Queries,
     own_node: BTreeSet<NetworkAddress>,
     cluster_ips: SharedSet<NetworkAddress>,
@@ -51,9 +54,9 @@ impl Peers {
         changed.extend(self.cluster_ips.diff(cluster_ips).map(|(it, _)| *it));
         self.find_relabelled(old, &desired.policies, &mut changed);
         self.find_requeried(queries, &desired.policies, &mut changed);
-        match queries.is_empty() {
-            true => self.owners = Owners::default(),
-            false => self.owners.update(desired, &mut changed),
+        self.is_indexed |= !queries.is_empty();
+        if self.is_indexed {
+            self.owners.update(desired, &mut changed);
         }
         self.queries = queries.clone();
         self.own_node = own_node;
@@ -65,8 +68,16 @@ impl Peers {
 
     /// Finds the addresses that enter or leave a selector because their namespace's labels change.
     fn find_relabelled(&self, old: &PolicySet, new: &PolicySet, changed: &mut Vec<NetworkAddress>) {
-        for difference in old.namespaces.diff(&new.namespaces) {
-            let name = difference.key.as_str();
+        // The first and the last entry also change what is known about the namespaces without one.
+        let names: Vec<_> = match old.namespaces.is_empty() == new.namespaces.is_empty() {
+            true => old
+                .namespaces
+                .diff(&new.namespaces)
+                .map(|it| it.key)
+                .collect(),
+            false => self.owners.by_namespace.keys().collect(),
+        };
+        for name in names {
             let Some(members) = self.owners.by_namespace.get(name) else {
                 continue;
             };

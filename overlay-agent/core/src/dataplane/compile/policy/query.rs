@@ -8,8 +8,8 @@ use overlay_ebpf::abi::Vni;
 use super::id::{self, Kind};
 use crate::{
     policy::{
-        Identity, IpBlock, LabelSelector, LabelSet, NamedPort, Operator, PolicyPeer,
-        PolicyProtocol, Requirement,
+        Identity, IpBlock, LabelSelector, LabelSet, NamedPort, NamespaceLabels, Operator,
+        PolicyPeer, PolicyProtocol, Requirement,
         identity::{stored_key, stored_value},
     },
     shared_map::SharedMap,
@@ -151,9 +151,14 @@ impl Query {
         self.block.as_ref()
     }
 
-    pub fn matches_namespace(&self, name: &str, labels: &LabelSet) -> bool {
+    pub fn matches_namespace(&self, name: &str, known: &NamespaceLabels<'_>) -> bool {
         self.namespace.as_deref().is_none_or(|it| it == name)
-            && self.namespace_labels.matches(labels)
+            && self
+                .namespace_labels
+                .0
+                .iter()
+                .all(|it| known.knows(&it.key))
+            && self.namespace_labels.matches(&known.labels)
     }
 
     /// Whether an endpoint in a matching namespace has the required labels and ports.

@@ -181,18 +181,18 @@ fn restarted(record: &EndpointRecord) -> (Fixture, PolicySet) {
 }
 
 #[test]
-fn restart_leaves_the_policy_set_unchanged_until_new_data_is_complete() {
+fn restart_leaves_the_policy_set_unchanged_if_gossip_confirms_it() {
     let record = remote(2, 1, "web");
     let (mut fixture, before) = restarted(&record);
     assert_eq!(fixture.applied, before);
-    let new = rows(&identity("new", 8), &record);
+    for row in rows(&identity("old", 8), &record) {
+        fixture.publish(2, &[row]);
+        assert_eq!(fixture.applied, before);
+    }
     fixture.publish_endpoint(2, &record);
     assert_eq!(fixture.applied, before);
-    fixture.publish(2, &new[..1]);
-    assert_eq!(fixture.applied, before);
-    fixture.publish(2, &new[1..]);
     fixture.wait(Duration::from_secs(120));
-    assert_eq!(fixture.app(record.mac), Some("new"));
+    assert_eq!(fixture.app(record.mac), Some("old"));
     assert_eq!(fixture.applied.policies, before.policies);
     assert_eq!(fixture.applied.namespaces, before.namespaces);
     fixture.set_policies(0);
@@ -203,9 +203,8 @@ fn restart_leaves_the_policy_set_unchanged_until_new_data_is_complete() {
 fn restored_identity_ends_if_its_node_does_not_confirm_it() {
     let record = remote(2, 1, "web");
     let (mut fixture, _) = restarted(&record);
-    fixture.publish_endpoint(2, &record);
     fixture.wait(Duration::from_secs(60));
-    assert_eq!(fixture.app(record.mac), None, "no rows have arrived");
+    assert_eq!(fixture.app(record.mac), None, "nothing has arrived");
 
     let (mut fixture, _) = restarted(&record);
     fixture.withdraw(2, &rows(&identity("old", 8), &record)[0]);
@@ -224,4 +223,34 @@ fn stored_policy_that_was_deleted_during_a_restart_is_not_restored() {
     fixture.node.restore_policies(restored, NOW);
     fixture.wait(Duration::ZERO);
     assert!(fixture.node.policy_set().policies.is_empty());
+}
+
+#[test]
+fn restored_identity_does_not_pass_to_the_next_owner_of_the_address() {
+    let (old, new) = (remote(2, 1, "admin"), remote(2, 1, "guest"));
+    let mut records = rows(&identity("guest", 8), &new);
+    records.push(RecordBody::Endpoint(new.clone()));
+    for first in &records {
+        let (mut fixture, _) = restarted(&old);
+        fixture.publish(2, std::slice::from_ref(first));
+        assert_eq!(fixture.app(new.mac), None, "{first:?}");
+        fixture.publish(2, &records);
+        assert_eq!(fixture.app(new.mac), Some("guest"));
+    }
+}
+
+#[test]
+fn validation_reads_only_the_identities_that_have_changed() {
+    let mut fixture = Fixture::with_policies(1);
+    for host in 1..=5 {
+        fixture.publish_both(2, &remote(2, host, "web"), &identity("web", 0));
+    }
+    let before = fixture.node.policies.identities.reads;
+    fixture.node.request_validation();
+    fixture.wait(Duration::from_secs(1));
+    assert_eq!(fixture.node.policies.identities.reads, before);
+    let record = remote(2, 1, "web");
+    fixture.withdraw(2, &rows(&identity("web", 0), &record)[0]);
+    assert_eq!(fixture.app(record.mac), None);
+    assert_eq!(fixture.node.policies.identities.reads, before + 1);
 }

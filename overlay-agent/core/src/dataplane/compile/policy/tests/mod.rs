@@ -24,9 +24,9 @@ use crate::{
         testing::{policy_cluster::*, underlay_state, vni},
     },
     policy::{
-        Identity, NamedPort,
+        Identity, LabelSelector, NamedPort, Operator,
         PolicyDirection::{self, Egress, Ingress},
-        PolicyMode, PolicyPort, PolicyProtocol, PolicyRule, PortMatch,
+        PolicyMode, PolicyPeer, PolicyPort, PolicyProtocol, PolicyRule, PortMatch, Requirement,
     },
 };
 
@@ -298,4 +298,42 @@ fn named_egress_port_is_resolved_for_each_destination() {
         [WEB, 3, 4].map(ports),
         [[false, false], [true, false], [false, true]]
     );
+}
+
+#[test]
+fn peer_in_an_unreported_namespace_matches_no_negative_selector() {
+    let requirement = Requirement {
+        key: "untrusted".into(),
+        operator: Operator::DoesNotExist,
+        values: BTreeSet::new(),
+    };
+    let peer = PolicyPeer::Endpoints {
+        namespaces: Some(LabelSelector([requirement].into())),
+        endpoints: LabelSelector::default(),
+    };
+    let mut desired = with_ingress(vec![tcp_rule([peer], [80])]);
+    let (mut compiler, remote) = (PolicyCompiler::default(), Pod::new(3));
+    remote.add_remote(&mut desired, Some(app("new", "web")));
+    let mut is_allowed =
+        |desired: &DataPlane| allows(&run(&mut compiler, desired).0, Ingress, remote.ipv4(), 80);
+    assert!(is_allowed(&desired), "without Kubernetes");
+    for (reported, expected) in [("shop", false), ("new", true)] {
+        (desired.policies.namespaces).insert(reported.into(), Default::default());
+        assert_eq!(is_allowed(&desired), expected, "{reported}");
+    }
+}
+
+#[test]
+fn index_outlives_the_last_selected_endpoint_and_stays_current() {
+    let mut desired = with_ingress(vec![tcp_rule([app_peer("web")], [80])]);
+    let mut compiler = PolicyCompiler::default();
+    run(&mut compiler, &desired);
+    Pod::new(DB).remove(&mut desired);
+    Pod::new(3).add_remote(&mut desired, Some(app("shop", "web")));
+    assert_eq!(run(&mut compiler, &desired).0, PolicyEntries::default());
+    assert!(format!("{:?}", compiler.state.as_ref().unwrap().peers).contains("shop"));
+    Pod::new(DB).add_local(&mut desired, Some(app("shop", "db")));
+    let entries = run(&mut compiler, &desired).0;
+    assert!(allows(&entries, Ingress, Pod::new(3).ipv4(), 80));
+    assert_eq!(entries, compile_policies(&desired));
 }
