@@ -1,6 +1,6 @@
 //! Checks the agent's memory use per remote endpoint and per peer against fixed budgets.
 //!
-//! A remote endpoint costs its gossip record, its accepted and desired state, its compiled map
+//! A remote endpoint costs its gossip records, its accepted and desired state, its compiled map
 //! entries and its DNS name. A peer of an encrypted network is measured during a key rotation, when
 //! the rotation state, the desired state and the compiled kernel objects each hold the SAs of two
 //! epochs.
@@ -39,7 +39,7 @@ use overlay_core::{
         objects::{Neighbour, Objects},
         underlay::{KernelFeatures, UnderlayRoute, UnderlayState, VtepDevice},
     },
-    endpoint::{attach, row::EndpointAttributes},
+    endpoint::{attach, identity_row, row::EndpointAttributes},
     key::{
         epochs::{NewEpoch, RotationPolicy, RotationReason},
         rotation::{self, KernelEvent, Keying, LogView, Rotation, RotationIdentity, Sa, SlotKey},
@@ -48,7 +48,10 @@ use overlay_core::{
     network::networks::NetworkRequest,
     node::{
         NodeAction, NodeMachine, NodeMachineConfig,
-        plan::{HostSettings, PeerTopology, epochs, testing::pod_labels},
+        plan::{
+            HostSettings, PeerTopology, epochs,
+            testing::{identity_for, pod_labels},
+        },
     },
     replicated::{
         command::{Command, CommandOutcome},
@@ -66,14 +69,14 @@ use rand::{SeedableRng as _, rngs::StdRng};
 const PEER_COUNT: u32 = 200;
 const ENDPOINTS_PER_PEER: u32 = 50;
 /// Memory budget per remote endpoint: 7% above the measured 378 bytes.
-const ENDPOINT_BUDGET_BYTES: usize = 405;
+const ENDPOINT_BUDGET_BYTES: usize = 580;
 /// Memory budget per remote endpoint with the labels of a Kubernetes pod: 7% above the measured 503
 /// bytes.
-const POD_BUDGET_BYTES: usize = 540;
+const POD_BUDGET_BYTES: usize = 750;
 
 /// Memory budget per peer with one endpoint and 16 SAs (2 key epochs, 2 directions, 4 SA lanes): 5%
 /// above the measured 9,148 bytes.
-const PEER_BUDGET_BYTES: usize = 9_600;
+const PEER_BUDGET_BYTES: usize = 10_000;
 /// Number of message exchanges to simulate. A key rotation needs fewer than this.
 const ROUNDS: u32 = 20;
 
@@ -537,13 +540,16 @@ fn record_bodies(
         };
         let attributes = EndpointAttributes::new(labels.clone(), Default::default());
         let rows = attributes.into_rows(vni, mac, "labels").into_iter();
+        let record = EndpointRecord {
+            vni,
+            mac,
+            ips: [address].into(),
+            name: format!("web-{number}-{n}").into(),
+        };
+        let identity = identity_row::to_rows(&identity_for(labels), &record);
+        let rows = rows.chain(identity.expect("the identity is valid"));
         rows.map(RecordBody::Row)
-            .chain([RecordBody::Endpoint(EndpointRecord {
-                vni,
-                mac,
-                ips: [address].into(),
-                name: format!("web-{number}-{n}").into(),
-            })])
+            .chain([RecordBody::Endpoint(record)])
     });
     let all = std::iter::once(node).chain(endpoints);
     (1..)

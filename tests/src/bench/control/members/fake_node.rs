@@ -16,8 +16,9 @@ use overlay_core::{
         id::{EpochName, Generation},
         names::Labels,
     },
-    endpoint::row::EndpointAttributes,
+    endpoint::{identity_row, row::EndpointAttributes},
     key::schedule::{EphemeralRecord, PublicKey},
+    node::plan::testing::identity_for,
 };
 use overlay_ebpf::abi::{MacAddr, PeerIndex};
 
@@ -41,7 +42,7 @@ pub struct FakeNode {
 
 impl FakeNode {
     /// Returns the signed gossip records that a real node would publish: its node record, keys,
-    /// endpoints and labels.
+    /// endpoints, labels and identities.
     pub fn records(&self, bench: &Bench<'_>) -> Result<Vec<Vec<u8>>> {
         let mut all = vec![RecordBody::Node(NodeRecord {
             vteps: vec![control_address(self.number).ip()],
@@ -59,19 +60,23 @@ impl FakeNode {
             .collect()
     }
 
-    /// Returns the records of one endpoint's labels, followed by the record of the endpoint.
+    /// Returns the records of one endpoint's labels and identity, followed by the endpoint's record.
     pub fn endpoint_records(&self, bench: &Bench<'_>, endpoint: usize) -> Result<Vec<RecordBody>> {
         let (vni, mac) = (bench.vni, self.mac(endpoint));
         let number = self.number * bench.options.member_endpoints + endpoint as u32;
-        let attributes = EndpointAttributes::new(labels(bench, number)?, Default::default());
+        let labels = labels(bench, number)?;
+        let identity = identity_for(&labels);
+        let attributes = EndpointAttributes::new(labels, Default::default());
         let rows = attributes.into_rows(vni, mac, "labels").into_iter();
-        let record = RecordBody::Endpoint(EndpointRecord {
+        let record = EndpointRecord {
             vni,
             mac,
             ips: [self.addresses[endpoint]].into(),
             name: format!("web-{}-{endpoint}", self.number).into(),
-        });
-        Ok(rows.map(RecordBody::Row).chain([record]).collect())
+        };
+        let rows = rows.chain(identity_row::to_rows(&identity, &record)?);
+        let rows = rows.map(RecordBody::Row);
+        Ok(rows.chain([RecordBody::Endpoint(record)]).collect())
     }
 
     /// Returns the MAC address that an agent derives from the endpoint's address.
