@@ -228,7 +228,7 @@ fn only_arp_and_on_link_neighbour_discovery_count_as_neighbour_frames() {
         };
         assert_eq!(is_neighbour(&to(0xff02, &[])), matches!(kind, 135 | 136));
         assert_eq!(is_neighbour(&to(0xfe80, &[])), matches!(kind, 135 | 136));
-        assert!(!is_neighbour(&to(0xfd00, &[])));
+        assert_eq!(is_neighbour(&to(0xfd00, &[])), matches!(kind, 135 | 136));
         let mut forwarded = to(0xff02, &[]);
         forwarded[7] = 254;
         assert!(!is_neighbour(&forwarded));

@@ -132,7 +132,7 @@ impl PolicyPorts {
     /// Number of entries in `policy_ports`.
     pub const BUCKETS: usize = 1 << 13;
 
-    /// Returns the record for a server's port. `is_server` tells whether the endpoint behind
+    /// Returns the record for a server's port. `is_server` specifies whether the endpoint behind
     /// `device` accepted a connection at `port`, or opened one to it.
     #[inline(always)]
     pub const fn record(device: u32, port: u16, is_server: bool) -> u64 {

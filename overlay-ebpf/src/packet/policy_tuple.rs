@@ -2,8 +2,8 @@
 //!
 //! Unlike [`tuple`](super::tuple), this parser accepts every frame, because every frame needs a
 //! verdict. It follows IPv4 options and IPv6 extension headers. A packet whose transport header is
-//! missing or hidden gets the protocol [`UNKNOWN_PROTOCOL`], which only a rule for all protocols
-//! matches.
+//! incomplete gets the protocol [`UNKNOWN_PROTOCOL`]. If the parser stops at an extension header,
+//! that header's number is the protocol. Only a rule for all protocols matches such packets.
 
 use bytemuck::{Pod, Zeroable};
 
@@ -279,9 +279,6 @@ impl PolicyTuple {
     #[inline(always)]
     fn read_icmp(&mut self, sender: usize, hop_limit: u8) {
         let (kind, identifier) = (self.header[0].to_ne_bytes()[0], self.header[2]);
-        // A gateway would forward a message for any other destination.
-        let destination = self.ends[!sender & 1].address.bytes;
-        let is_on_link = destination[0] == 0xff || ndp::is_link_local(destination);
         let is_whole = !self.has(Self::FIRST_FRAGMENT);
         match (self.has(Self::IPV6), kind) {
             (false, 8) | (true, icmpv6_type::ECHO_REQUEST) => self.set_ports(sender, identifier, 0),
@@ -292,7 +289,7 @@ impl PolicyTuple {
             // Destination unreachable, time exceeded and parameter problem (RFC 792, RFC 4443).
             (false, 3 | 11 | 12) | (true, 1..=4) if is_whole => self.form |= Self::ERROR,
             (true, icmpv6_type::NEIGHBOUR_SOLICITATION | icmpv6_type::NEIGHBOUR_ADVERTISEMENT)
-                if self.offset == L3 + 40 && is_on_link && ndp::is_valid_hop_limit(hop_limit) =>
+                if self.offset == L3 + 40 && ndp::is_valid_hop_limit(hop_limit) =>
             {
                 self.form |= Self::NEIGHBOUR;
             }

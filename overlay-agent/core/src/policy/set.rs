@@ -45,7 +45,7 @@ pub enum PolicySource {
     Kubernetes,
 }
 
-/// What happens to a connection that the policies deny.
+/// The treatment of a connection that the policies deny.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum PolicyMode {
@@ -134,7 +134,7 @@ pub struct PolicySet {
     pub origin: Option<PolicyOrigin>,
 }
 
-/// What a node knows about the labels of one namespace.
+/// The labels of one namespace, as far as this node knows them.
 #[derive(Debug)]
 pub struct NamespaceLabels<'a> {
     pub labels: Cow<'a, LabelSet>,

@@ -9,7 +9,7 @@
 //! 3. [`connection`] opens a connection, or evaluates it again after the policies have changed.
 //! 4. [`rules`] looks up the rules, and [`denial`] records a denial.
 //!
-//! [`fragment`] passes a first fragment's verdict on to the later ones. [`ports`] tells the
+//! [`fragment`] passes a first fragment's verdict on to the later ones. [`ports`] determines the
 //! direction of connections that are older than the endpoint's first policy.
 
 mod connection;
@@ -23,10 +23,10 @@ mod table;
 use aya_ebpf::{bindings::__sk_buff, programs::TcContext};
 use overlay_ebpf::{
     abi::{
-        Direction, DropReason, EndpointKey, NetworkFlags, NetworkKey, PolicyConnection as Flags,
-        PolicyPacket,
+        Direction, DropReason, EndpointKey, GATEWAY_MAC, NetworkFlags, NetworkKey,
+        PolicyConnection as Flags, PolicyPacket,
     },
-    packet::{policy_tuple::PolicyTuple, tcp},
+    packet::{ndp, policy_tuple::PolicyTuple, tcp},
 };
 
 use self::{rules::Target, table::Way};
@@ -161,9 +161,18 @@ fn pass_known(packet: &PolicyPacket, way: Way) -> bool {
     is_usual
 }
 
+/// Whether the endpoint sends an IPv6 packet to a gateway, for an address that is not link-local.
+#[inline(always)]
+fn may_be_forwarded(packet: &PolicyPacket) -> bool {
+    packet.flags & Flags::INBOUND == 0
+        && packet.tuple.has(PolicyTuple::IPV6)
+        && packet.next_hop[0] == u16::from_ne_bytes(GATEWAY_MAC)
+        && !ndp::is_link_local(packet.tuple.ends[PolicyTuple::REMOTE].address.bytes)
+}
+
 #[inline(always)]
 fn slow_path(skb: *mut __sk_buff, packet: &mut PolicyPacket) -> Verdict {
-    if packet.tuple.has(PolicyTuple::NEIGHBOUR)
+    if packet.tuple.has(PolicyTuple::NEIGHBOUR) && !may_be_forwarded(packet)
         || packet.tuple.has(PolicyTuple::LATER_FRAGMENT) && fragment::is_allowed(packet).is_true()
     {
         return Verdict::Pass;

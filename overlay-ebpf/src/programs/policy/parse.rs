@@ -71,8 +71,8 @@ pub fn quote(skb: *mut __sk_buff, packet: &mut PolicyPacket) -> bool {
     read_tuple(skb, packet, true)
 }
 
-/// The global functions change the scratch entry through a pointer of their own. `black_box` tells
-/// LLVM so.
+/// The global functions change the scratch entry through a pointer of their own. `black_box` makes
+/// LLVM read it again.
 #[inline(always)]
 fn read_tuple(skb: *mut __sk_buff, packet: &mut PolicyPacket, is_quote: bool) -> bool {
     let is_ip = read_policy_network(skb, is_quote.into()).is_true();

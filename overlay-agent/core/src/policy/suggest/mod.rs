@@ -41,7 +41,7 @@ pub struct Suggestion {
     pub namespace: String,
     pub name: String,
     pub policy: NetworkPolicy,
-    /// What the operator should review. Each note is one line.
+    /// Points that the operator should review. Each note is one line.
     pub notes: Vec<String>,
 }
 

@@ -8,7 +8,7 @@ use sha2::{Digest as _, Sha256};
 /// The values below this one have a special meaning in at least one BPF map.
 const MIN_ID: u64 = PolicyTarget::DENY_ALL + 1;
 
-/// What an ID identifies. Equal contents of different kinds get different IDs.
+/// The kind of object that an ID identifies. Equal contents of different kinds get different IDs.
 #[derive(Debug, Clone, Copy)]
 pub enum Kind {
     Peer = 0,

@@ -8,7 +8,7 @@
 //! 4. `delegated` derives the rules for the ClusterIP ports that kube-proxy translates.
 //! 5. `targets` builds each endpoint's rule sets, and expands those that fit.
 //!
-//! Whatever exceeds the `limits` is denied and reported.
+//! Connections whose entries exceed the `limits` are denied, and the node reports a problem.
 
 mod blocks;
 mod catalog;
