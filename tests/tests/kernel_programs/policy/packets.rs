@@ -6,7 +6,7 @@ use overlay_tests::testrun::{
 };
 
 use super::{
-    cluster::{F, allow, isolate},
+    cluster::{F, GATEWAY, allow, isolate},
     flow::Flow,
     node::{self, Node},
 };
@@ -205,6 +205,16 @@ fn neighbour_discovery_always_passes(node: &mut Node<'_>) {
         // With any other hop limit, the message is not neighbour discovery (RFC 4861 section 7.1).
         node.drops(&advertisement(64), reason);
     }
+    // The gateway would forward this message to any address.
+    let message = frames::advertisement(A.ip6, C.ip6, A.ip6, 0x60, &[]);
+    let ip = Ipv6Fields {
+        hop_limit: 255,
+        ..Ipv6Fields::default()
+    };
+    let mut forwarded = packet6(A, C, &ip, ICMPV6, &message);
+    forwarded[..6].copy_from_slice(&GATEWAY.mac);
+    node.drops(&forwarded, Reason::PolicyEgress);
+
     let request = frames::arp(1, (A.mac, A.ip4), ([0; 6], C.ip4));
     let request = frames::ethernet(frames::BROADCAST, A.mac, ARP, &request);
     let reply = node.send(&request).expect("the program replies");
