@@ -27,7 +27,7 @@ use crate::programs::{
 /// ticks. During this time, the server cannot reopen the flow in the other direction.
 const REVOKED_TICKS: u32 = 30;
 
-/// Checks a packet for which [`table::find`] has been called.
+/// Checks a packet for which [`table::search`] has been called.
 #[inline(always)]
 pub fn check(skb: *mut __sk_buff, packet: &PolicyPacket) -> Verdict {
     let is_known = table::live_entry(packet, Way(packet.way)).is_some_and(|entry| {

@@ -24,12 +24,12 @@ use aya_ebpf::{bindings::__sk_buff, programs::TcContext};
 use overlay_ebpf::{
     abi::{
         Direction, DropReason, EndpointKey, GATEWAY_MAC, NetworkFlags, NetworkKey,
-        PolicyConnection as Flags, PolicyPacket,
+        PolicyConnection, PolicyConnection as Flags, PolicyPacket,
     },
     packet::{ndp, policy_tuple::PolicyTuple, tcp},
 };
 
-use self::{rules::Target, table::Way};
+use self::rules::Target;
 use super::{
     connection_table,
     frame::{self, SkBuffFields as _},
@@ -133,11 +133,11 @@ extern "C" fn check_policy(skb: *mut __sk_buff, device: u32, flags: u32) -> Verd
     if !parse::frame(&TcContext::new(skb), packet) {
         return Verdict::deny(packet.flags);
     }
-    if !packet.tuple.has(PolicyTuple::UNTRACKED) {
-        let way = table::find(packet);
-        if pass_known(packet, way) {
-            return Verdict::Pass;
-        }
+    if !packet.tuple.has(PolicyTuple::UNTRACKED)
+        && let Some(entry) = table::search(state, packet)
+        && pass_known(packet, entry)
+    {
+        return Verdict::Pass;
     }
     slow_path(skb, packet)
 }
@@ -145,12 +145,10 @@ extern "C" fn check_policy(skb: *mut __sk_buff, device: u32, flags: u32) -> Verd
 /// Records the packet if its connection is allowed under the current revision and needs no further
 /// checks.
 #[inline(always)]
-fn pass_known(packet: &PolicyPacket, way: Way) -> bool {
-    let Some(entry) = table::live_entry(packet, way) else {
-        return false;
-    };
+fn pass_known(packet: &PolicyPacket, entry: &mut PolicyConnection) -> bool {
     let ([a, b, c], [x, y, z]) = (entry.next_hop, packet.next_hop);
-    let is_usual = entry.revision == packet.revision
+    let is_usual = entry.expires > packet.now
+        && entry.revision == packet.revision
         && entry.flags & !Flags::INBOUND == 0
         && !tcp::is_initial_syn(packet.tuple.flags)
         && !packet.tuple.has(PolicyTuple::FIRST_FRAGMENT)

@@ -4,7 +4,7 @@
 //! because a connection is only evaluated when one of its packets is at hand.
 
 use overlay_ebpf::{
-    abi::{Ip, PolicyBucket, PolicyConnection, PolicyPacket, PolicyState},
+    abi::{PolicyBucket, PolicyConnection, PolicyPacket, PolicyState},
     packet::{flow, policy_tuple::PolicyTuple},
 };
 
@@ -32,17 +32,21 @@ pub fn fingerprint(state: &PolicyState, tuple: &PolicyTuple, [first, second]: [u
     let term = |n: usize, word: u64| {
         (word.wrapping_mul(key[2 * n])).wrapping_add((word >> 32).wrapping_mul(key[2 * n + 1]))
     };
-    let address = |n: usize, address: &Ip| {
-        let &[high, low] = address.words();
-        term(n, high).wrapping_add(term(n + 1, low))
-    };
-    address(0, &tuple.ends[0].address)
-        .wrapping_add(address(2, &tuple.ends[1].address))
+    let &[local_high, local_low] = tuple.ends[0].address.words();
+    let &[remote_high, remote_low] = tuple.ends[1].address.words();
+    let sum = term(1, local_low)
+        .wrapping_add(term(3, remote_low))
         .wrapping_add(term(4, first))
-        .wrapping_add(term(5, second))
+        .wrapping_add(term(5, second));
+    // The high words of IPv4 addresses are zero, so their terms would add nothing.
+    if local_high | remote_high == 0 {
+        return sum;
+    }
+    sum.wrapping_add(term(0, local_high))
+        .wrapping_add(term(2, remote_high))
 }
 
-/// Finds the entry with the packet's fingerprint, even if it has expired.
+/// Runs [`search`] in a global function, which the verifier checks only once.
 #[inline(always)]
 pub fn find(packet: &mut PolicyPacket) -> Way {
     Way(find_policy_connection(packet))
@@ -54,6 +58,17 @@ extern "C" fn find_policy_connection(packet: *mut PolicyPacket) -> u32 {
     let (Some(packet), Some(state)) = (scratch_mut(packet), maps::policy_state()) else {
         return Way::NONE.0;
     };
+    search(state, packet);
+    packet.way
+}
+
+/// Finds the entry with the packet's fingerprint, even if it has expired. Stores the fingerprint
+/// and the entry's position in `packet`.
+#[inline(always)]
+pub fn search(
+    state: &PolicyState,
+    packet: &mut PolicyPacket,
+) -> Option<&'static mut PolicyConnection> {
     let [local, remote] = &packet.tuple.ends;
     let ports = local.port | remote.port << 16 | u64::from(packet.device) << 32;
     let wanted = fingerprint(state, &packet.tuple, [ports, packet.tuple.protocol.into()]);
@@ -62,14 +77,12 @@ extern "C" fn find_policy_connection(packet: *mut PolicyPacket) -> u32 {
     let hash = u64::from(flow::mix(wanted, 0));
     packet.bucket = ((hash * u64::from(maps::policy_bucket_count())) >> 32) as u32;
     packet.way = Way::NONE.0;
-    let Some(bucket) = maps::policy_bucket(packet.bucket) else {
-        return Way::NONE.0;
-    };
-    let is_match = |entry: &PolicyConnection| load(&entry.fingerprint) == wanted;
-    if let Some(way) = bucket.connections.iter().position(is_match) {
-        packet.way = way as u32;
-    }
-    packet.way
+    let entries = maps::policy_bucket(packet.bucket)?.connections.iter_mut();
+    let (way, entry) = (0..)
+        .zip(entries)
+        .find(|(_, entry)| load(&entry.fingerprint) == wanted)?;
+    packet.way = way;
+    Some(entry)
 }
 
 #[inline(always)]
@@ -92,8 +105,8 @@ pub fn observe(packet: &PolicyPacket, entry: &mut PolicyConnection) {
     entry.observe(tuple.protocol, tuple.flags, is_reply, packet.now);
 }
 
-/// Stores a new connection with these flags, in place of any entry that [`find`] has found. Returns
-/// `false` if the bucket is full.
+/// Stores a new connection with these flags, in place of any entry that [`search`] has found.
+/// Returns `false` if the bucket is full.
 #[inline(always)]
 pub fn insert(packet: &mut PolicyPacket, flags: u8) -> bool {
     // A claim also fails if another CPU takes the same entry first.
