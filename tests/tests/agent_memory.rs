@@ -68,15 +68,15 @@ use rand::{SeedableRng as _, rngs::StdRng};
 /// Number of simulated remote nodes.
 const PEER_COUNT: u32 = 200;
 const ENDPOINTS_PER_PEER: u32 = 50;
-/// Memory budget per remote endpoint: 7% above the measured 378 bytes.
-const ENDPOINT_BUDGET_BYTES: usize = 580;
-/// Memory budget per remote endpoint with the labels of a Kubernetes pod: 7% above the measured 503
+/// Memory budget per remote endpoint: 7% above the measured 497 bytes.
+const ENDPOINT_BUDGET_BYTES: usize = 532;
+/// Memory budget per remote endpoint with the labels of a Kubernetes pod: 7% above the measured 628
 /// bytes.
-const POD_BUDGET_BYTES: usize = 750;
+const POD_BUDGET_BYTES: usize = 672;
 
 /// Memory budget per peer with one endpoint and 16 SAs (2 key epochs, 2 directions, 4 SA lanes): 5%
-/// above the measured 9,148 bytes.
-const PEER_BUDGET_BYTES: usize = 10_000;
+/// above the measured 9,364 bytes.
+const PEER_BUDGET_BYTES: usize = 9_830;
 /// Number of message exchanges to simulate. A key rotation needs fewer than this.
 const ROUNDS: u32 = 20;
 
