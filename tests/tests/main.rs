@@ -19,6 +19,7 @@ mod encrypted_drift;
 mod encrypted_floods;
 mod encrypted_flows;
 mod encrypted_frames;
+mod encrypted_from_wireguard;
 mod encrypted_gateways;
 mod encrypted_host;
 mod encrypted_kubernetes;

@@ -13,6 +13,7 @@ pub fn run(workspace: &Workspace) -> Result<()> {
     tools::ensure(workspace, tools::NETWORK_TOOLS)?;
     tools::ensure(workspace, tools::BROWSER_TOOLS)?;
     tools::ensure(workspace, tools::BENCH_TOOLS)?;
+    tools::ensure(workspace, tools::WIREGUARD_TOOLS)?;
     tools::ensure(workspace, fuzz::TOOLS)?;
     let rust = toolchain::ensure(workspace)?;
     bpf_linker::ensure(workspace, &rust)?;

@@ -321,6 +321,20 @@ pub const BENCH_TOOLS: &[Tool] = &[
     },
 ];
 
+/// The tools needed by the test that migrates from a WireGuard mesh.
+pub const WIREGUARD_TOOLS: &[Tool] = &[
+    Tool {
+        probe: &["wg-quick"],
+        packages: &["wireguard-tools"],
+        purpose: "sets up the WireGuard mesh in the migration test",
+    },
+    Tool {
+        probe: &["wireguard-go"],
+        packages: &["wireguard-go"],
+        purpose: "provides WireGuard in user-mode Linux, which has no driver for it",
+    },
+];
+
 /// Returns the subset of [`NETWORK_TOOLS`] that the demo needs.
 pub fn demo_tools() -> Vec<Tool> {
     const ONLY_FOR_TESTS: [&str; 4] = ["faketime", "iptables", "ipvsadm", "systemd"];

@@ -106,6 +106,9 @@ const WEB_UI_MODULE: &str = "plain_web";
 /// The only web UI test that needs `deno` from conda-forge.
 const DENO_TEST: &str = "plain_web::web_ui_scripts_pass_format_lint_and_type_checks";
 
+/// The test module that migrates from a WireGuard mesh. Its `--long` test also needs Docker.
+const WIREGUARD_MODULE: &str = "encrypted_from_wireguard";
+
 /// Test modules whose names contain this word need the Docker daemons.
 const DOCKER_KEYWORD: &str = "docker";
 
@@ -388,7 +391,11 @@ fn prepare_context(
         true => previous_release::build(workspace)?,
         false => None,
     };
-    let needs_docker = targets.iter().any(|t| t.name.contains(DOCKER_KEYWORD));
+    let needs_wireguard = arguments.long && is_selected(&[WIREGUARD_MODULE]);
+    if needs_wireguard {
+        tools::ensure(workspace, tools::WIREGUARD_TOOLS)?;
+    }
+    let needs_docker = needs_wireguard || targets.iter().any(|t| t.name.contains(DOCKER_KEYWORD));
     let mut dependencies = match needs_docker || is_selected(&[CHAINED_CNI_MODULE]) {
         true => docker::fetch(workspace)?,
         false => Vec::new(),
