@@ -103,7 +103,6 @@ impl Site {
             ))?;
         }
         site.connect_cache_to_bridge()?;
-        site.publish_cache_namespace()?;
         Ok(site)
     }
 
@@ -159,18 +158,6 @@ impl Site {
         cache.ip("addr add 10.200.2.3/24 dev eth0")?;
         cache.ip("link set eth0 up")?;
         cache.ip("route add default via 10.200.2.1").map(drop)
-    }
-
-    /// Mounts the namespace of `cache` in its host's `/run/netns`, which is empty on a Docker host.
-    fn publish_cache_namespace(&self) -> Result<()> {
-        let path = format!("/run/netns/{}", self.cluster.lab.netns("cache")?.name());
-        let source = format!("/proc/{}/root{path}", std::process::id());
-        self.execute(2, &format!("touch {path}"))?;
-        self.execute(
-            2,
-            &format!("mount --no-canonicalize --bind {source} {path}"),
-        )
-        .map(drop)
     }
 
     /// Runs a command line on a host, and returns its standard output.

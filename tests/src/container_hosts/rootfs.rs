@@ -11,7 +11,10 @@ use std::{
 
 use anyhow::{Context as _, Result};
 use rustix::{
-    mount::{MountFlags, UnmountFlags, mount_bind, mount_bind_recursive, mount_remount, unmount},
+    mount::{
+        MountFlags, MountPropagationFlags, UnmountFlags, mount_bind, mount_bind_recursive,
+        mount_change, mount_remount, unmount,
+    },
     process::{chdir, pivot_root},
     thread::{UnshareFlags, unshare_unsafe},
 };
@@ -62,6 +65,13 @@ pub fn mount(host: &Host, packages: &Path, disk: &Path) -> Result<File> {
         for name in TMPFS_DIRS {
             host::mount_fs("tmpfs", root.join(name), "mode=755")?;
         }
+        // The old `/run` is shared with the host. Without this step, unmounting the old root would
+        // also unmount the host's `/run/netns`.
+        mount_change(
+            "/run",
+            MountPropagationFlags::PRIVATE | MountPropagationFlags::REC,
+        )
+        .context("stop sharing the old /run")?;
         chdir(&root)?;
         // `pivot_root(".", ".")` stacks the old root on top of the new one, and the unmount then
         // removes it.
