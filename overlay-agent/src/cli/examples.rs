@@ -3,11 +3,12 @@
 use clap::Command;
 
 /// The example command lines, without the leading `overlay`.
-const EXAMPLES: [&str; 81] = [
+const EXAMPLES: [&str; 82] = [
     "init --advertise 192.0.2.1",
     "join --token-file worker.token 192.0.2.1",
     "leave --yes",
     "network create --encrypted --subnet 10.0.9.0/24 my-net",
+    "apply -f cluster.yaml --dry-run",
     "network ls --filter encrypted=true",
     "network inspect my-net",
     "network update --description shop my-net",

@@ -8,6 +8,7 @@ mod by_name;
 mod capture;
 mod clear;
 mod cluster_events;
+mod cluster_file;
 mod cluster_status;
 mod cni;
 mod complete;
@@ -34,6 +35,7 @@ mod network;
 mod node;
 mod peers;
 mod ping;
+mod ping_all;
 mod policy;
 mod report;
 mod secret_file;
@@ -132,6 +134,11 @@ enum Command {
     Join(membership::JoinArguments),
     /// Leave the cluster
     Leave(membership::LeaveArguments),
+    /// Make the nodes' roles and labels, the networks, the services and the policies match a
+    /// cluster file
+    ///
+    /// Objects that the file does not list are kept. Applying the same file again changes nothing.
+    Apply(cluster_file::Arguments),
     /// Manage networks
     #[command(subcommand)]
     Network(network::NetworkCommand),
@@ -419,6 +426,7 @@ async fn run_agent_command(mut context: Context, command: Command) -> Result<Out
         Command::Init(arguments) => membership::init(context, arguments).await,
         Command::Join(arguments) => membership::join(context, arguments).await,
         Command::Leave(arguments) => membership::leave(context, &arguments).await,
+        Command::Apply(arguments) => cluster_file::run(context, &arguments).await,
         Command::Network(command) => network::run(context, command).await,
         Command::Endpoint(command) => endpoint::run(context, command).await,
         Command::Floating(command) => floating::run(context, command).await,

@@ -5,7 +5,7 @@ use std::{num::NonZeroU32, time::Duration};
 use serde::Serialize;
 use tokio::time::{MissedTickBehavior, interval};
 
-use super::{CliError, Context, Format, Outcome, listing::to_json};
+use super::{CliError, Context, Format, Outcome, listing::to_json, ping_all};
 use crate::api::{
     node::PingedPath,
     status::{NetworkKind, Problem},
@@ -16,7 +16,11 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
     /// Node name, ID or ID prefix
-    node: String,
+    #[arg(required_unless_present = "all")]
+    node: Option<String>,
+    /// Probe every other node once, and report the nodes that do not respond
+    #[arg(long, conflicts_with_all = ["node", "count"])]
+    all: bool,
     /// Stop after this many probes [default: run until interrupted]
     #[arg(short, long)]
     count: Option<NonZeroU32>,
@@ -103,9 +107,12 @@ fn summarize_path(network: NetworkKind, paths: &[&PingedPath]) -> PathSummary {
 }
 
 pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome, CliError> {
+    let (Some(node), false) = (&arguments.node, arguments.all) else {
+        return ping_all::run(context, arguments.format).await;
+    };
     let is_text = arguments.format == Format::Table;
     let mut rounds = ProbeRounds::default();
-    let mut name = arguments.node.clone();
+    let mut name = node.clone();
     let mut ticks = interval(PROBE_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut interrupted = std::pin::pin!(tokio::signal::ctrl_c());
@@ -113,7 +120,7 @@ pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome
     for _ in 0..max_probes {
         let round = async {
             ticks.tick().await;
-            context.client.ping(&arguments.node).await
+            context.client.ping(node).await
         };
         let response = tokio::select! {
             response = round => response?,

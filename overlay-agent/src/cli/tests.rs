@@ -1,6 +1,7 @@
 //! Tests the commands from arguments to output, against a fake backend that serves fixed responses
 //! on a real socket.
 
+mod cluster_file;
 mod policy;
 mod reference;
 mod releases;

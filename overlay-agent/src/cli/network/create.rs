@@ -151,7 +151,7 @@ fn unsupported_flag_error(arguments: &Arguments) -> Option<String> {
 }
 
 /// Parses the `NAME[=VALUE]` arguments of `--opt`.
-fn parse_options(given: &[String]) -> Result<NetworkOptions, String> {
+pub fn parse_options(given: &[String]) -> Result<NetworkOptions, String> {
     NetworkOptions::parse(given.iter().map(|text| match text.split_once('=') {
         Some((name, value)) => (name, Some(value)),
         None => (text.as_str(), None),
@@ -159,7 +159,7 @@ fn parse_options(given: &[String]) -> Result<NetworkOptions, String> {
 }
 
 /// Assigns each gateway address and IP range to the subnet that contains it.
-fn build_subnet_specs(
+pub fn build_subnet_specs(
     nets: &[IpNet],
     gateways: &[IpAddr],
     ranges: &[IpNet],
@@ -202,7 +202,7 @@ fn build_subnet_specs(
 
 /// Checks the request locally for errors that the managers would reject regardless of the cluster
 /// state.
-fn validate_request(request: &NetworkCreate) -> Result<(), CliError> {
+pub fn validate_request(request: &NetworkCreate) -> Result<(), CliError> {
     let mut families = Vec::new();
     for spec in &request.subnets {
         let subnet = Subnet::new(&SubnetRequest::from(spec.clone())).map_err(CliError::input)?;

@@ -1,6 +1,6 @@
 //! `overlay network`: manages networks, with the same subcommands and flags as `docker network`.
 
-mod create;
+pub(super) mod create;
 
 use std::time::Duration;
 

@@ -1,0 +1,163 @@
+//! `overlay apply`: makes the cluster match a cluster file.
+//!
+//! `format` parses the file, `plan` compares it with the cluster, and this module runs the steps.
+
+mod format;
+mod plan;
+#[cfg(test)]
+mod tests;
+
+use std::{
+    io::Read as _,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use anyhow::{Context as _, anyhow, bail, ensure};
+use overlay_core::text::{encoding, visible::escape_line};
+use overlay_protocols::policy::MAX_FILE_BYTES;
+use serde::Serialize;
+
+use self::plan::{Change, Cluster, Request};
+use super::{CliError, Context, Format, Outcome, Terminal, listing::to_json};
+use crate::{
+    api::{client::ApiClient, policy::PolicyQuery},
+    text_file::{self, FileSpec},
+};
+
+const CLUSTER_FILE: FileSpec = FileSpec {
+    name: "cluster file",
+    max_bytes: MAX_FILE_BYTES as u64,
+};
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Maximum number of polls before a demotion, while new managers catch up on the Raft log.
+const MAX_POLLS: u32 = 240;
+
+#[derive(Debug, clap::Args)]
+pub struct Arguments {
+    /// Cluster file in YAML or JSON, or `-` for standard input
+    #[arg(short, long, value_name = "FILE")]
+    file: PathBuf,
+    /// Show what would change, but change nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// Output format
+    #[arg(long, value_enum, default_value_t = Format::Table)]
+    format: Format,
+}
+
+#[derive(Debug, Default, Serialize)]
+struct Report {
+    changes: Vec<Change>,
+    warnings: Vec<String>,
+}
+
+pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome, CliError> {
+    let text = read(&mut context.terminal, &arguments.file).map_err(CliError::Input)?;
+    let file = format::parse(&text)?;
+    let client = &context.client;
+    let cluster = Cluster {
+        nodes: client.nodes().await?,
+        networks: client.networks().await?,
+        services: client.services().await?,
+        policies: client.policies(&PolicyQuery::default()).await?,
+    };
+    let mut report = Report::default();
+    let mut result = Ok(Outcome::Success);
+    for step in plan::plan(&file, &cluster)? {
+        if !arguments.dry_run {
+            match send(client, &step.request).await {
+                Ok(warnings) => report.warnings.extend(warnings),
+                Err(error) => {
+                    result = Err(CliError::Runtime(error.context(step.describe_failure())));
+                    break;
+                }
+            }
+        }
+        report.changes.extend(step.changes);
+    }
+    // The report is also printed after a failure, because the earlier changes remain.
+    print(&mut context.terminal, &report, arguments)?;
+    result
+}
+
+fn read(terminal: &mut Terminal, path: &Path) -> anyhow::Result<String> {
+    if path != Path::new("-") {
+        return Ok(text_file::read(path, CLUSTER_FILE)?.as_str().to_owned());
+    }
+    let mut bytes = Vec::new();
+    let mut input = (&mut terminal.input).take(CLUSTER_FILE.max_bytes + 1);
+    input
+        .read_to_end(&mut bytes)
+        .context("cannot read standard input")?;
+    ensure!(
+        bytes.len() <= MAX_FILE_BYTES,
+        "standard input has more than {MAX_FILE_BYTES} bytes: apply the file in parts"
+    );
+    let text = encoding::decode(&bytes).map_err(|error| anyhow!("standard input {error}"))?;
+    Ok(text.as_str().to_owned())
+}
+
+/// Sends one request to the agent, and returns the agent's warnings.
+async fn send(client: &ApiClient, request: &Request) -> anyhow::Result<Vec<String>> {
+    match request {
+        Request::UpdateNode(node, update) => {
+            client.update_node(node, update).await?;
+        }
+        Request::DemoteNode(node, update) => {
+            wait_for_voters(client).await?;
+            client.update_node(node, update).await?;
+        }
+        Request::CreateNetwork(network) => {
+            client.create_network(network).await?;
+        }
+        Request::RemoveNetwork(network) => {
+            client.remove_network(network).await?;
+        }
+        Request::CreateService(service) => {
+            client.create_service(service).await?;
+        }
+        Request::UpdateService(network, name, update) => {
+            client.update_service(network, name, update).await?;
+        }
+        Request::RemoveService(network, name) => {
+            client.remove_service(network, name).await?;
+        }
+        Request::ApplyPolicies(policies) => {
+            return Ok(client.apply_policies(policies).await?.warnings);
+        }
+        Request::RemovePolicies(policies) => {
+            client.remove_policies(policies).await?;
+        }
+    }
+    Ok(Vec::new())
+}
+
+/// Waits until every manager votes, so that a demotion never relies on a manager that has not
+/// received the Raft log.
+async fn wait_for_voters(client: &ApiClient) -> anyhow::Result<()> {
+    for _ in 0..MAX_POLLS {
+        let managers = client.status().await?.managers;
+        if managers.is_some_and(|it| it.voters.is_none_or(|voters| voters == it.total)) {
+            return Ok(());
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    bail!("a new manager has not received the Raft log yet: check `overlay status`, and try again")
+}
+
+fn print(terminal: &mut Terminal, report: &Report, arguments: &Arguments) -> Result<(), CliError> {
+    if arguments.format == Format::Json {
+        return Ok(terminal.print(to_json(report)?)?);
+    }
+    let suffix = if arguments.dry_run { " (dry run)" } else { "" };
+    for change in &report.changes {
+        let action = change.action.name();
+        let line = format!("{} {} {action}{suffix}", change.kind, change.name);
+        terminal.print_line(escape_line(&line))?;
+    }
+    for warning in &report.warnings {
+        terminal.eprint_line(escape_line(&format!("warning: {warning}")))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,176 @@
+//! Tests of the cluster file's format and of the plan.
+
+use overlay_core::cluster::identity::Role;
+use proptest::prelude::*;
+use serde_json::json;
+
+use super::{
+    super::{CliError, format_error_chain},
+    format::parse,
+    plan::{Cluster, Request, plan},
+};
+use crate::{
+    api::node::NodeStatus,
+    daemon::api::testing::{node, service},
+};
+
+const POLICY: &str = "apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: db}";
+
+/// Has the manager n1, the workers n2 and n3, the network my-net, the service web and the policy db.
+fn cluster() -> Cluster {
+    let network = json!({
+        "name": "my-net", "vni": 4097, "encrypted": true, "attachable": true, "replicate": false,
+        "subnets": [{"subnet": "10.0.9.0/24", "gateway": "10.0.9.1", "ip_range": "10.0.9.0/24",
+            "block_prefix": 28}],
+        "rules": [], "labels": {}, "created": node(1, Role::Manager).joined,
+    });
+    let policy = json!({
+        "namespace": "default", "name": "db", "source": "cluster", "network": null,
+        "mode": "enforce", "audit_networks": [], "endpoints": 0, "selector": "", "ingress": [],
+        "egress": null, "undecodable": false,
+        "manifest": {
+            "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy",
+            "metadata": {"name": "db", "namespace": "default"},
+            "spec": {"podSelector": {}, "policyTypes": ["Ingress"]},
+        },
+    });
+    Cluster {
+        nodes: vec![
+            node(1, Role::Manager),
+            node(2, Role::Worker),
+            node(3, Role::Worker),
+        ],
+        networks: vec![serde_json::from_value(network).unwrap()],
+        services: vec![service()],
+        policies: vec![serde_json::from_value(policy).unwrap()],
+    }
+}
+
+fn changes(text: &str, cluster: &Cluster) -> Result<Vec<String>, String> {
+    let file = parse(text).map_err(|(CliError::Input(error) | CliError::Runtime(error))| {
+        format_error_chain(&error)
+    })?;
+    let steps = plan(&file, cluster).map_err(|error| error.to_string())?;
+    let changes = steps.iter().flat_map(|step| &step.changes);
+    Ok(Vec::from_iter(changes.map(|it| {
+        format!("{} {} {}", it.kind, it.name, it.action.name())
+    })))
+}
+
+#[test]
+fn cluster_file_that_matches_the_cluster_changes_nothing() {
+    let text = format!(
+        "nodes: [{{name: n1, role: manager, labels: {{zone: a}}}}, {{name: n2}}]\n\
+         networks: [{{name: my-net, subnets: [10.0.9.0/24]}}, {{name: old, state: absent}}]\n\
+         services: [{{name: Web, network: my-net, ports: ['80:8080/tcp'], published: ['8000:80']}}]\n\
+         policies: [{{{POLICY}, spec: {{podSelector: {{}}}}}}]"
+    );
+    assert_eq!(changes(&text, &cluster()), Ok(Vec::new()));
+    assert_eq!(changes("{}", &cluster()), Ok(Vec::new()));
+}
+
+#[test]
+fn cluster_file_removes_before_it_creates_and_demotes_last() {
+    let text = format!(
+        "nodes: [{{name: n1, role: worker}}, {{name: n2, role: manager}}]\n\
+         networks: [{{name: new, subnets: [10.0.9.0/25]}}, {{name: my-net, state: absent}}]\n\
+         services: [{{name: api, network: new, ports: [80]}}, \
+                    {{name: web, network: my-net, state: absent}}]\n\
+         policies: [{{{POLICY}, spec: {{podSelector: {{}}}}, state: absent}}, \
+                    {{{POLICY}, spec: {{podSelector: {{}}}}, network: new}}]"
+    );
+    assert_eq!(
+        changes(&text, &cluster()).unwrap(),
+        [
+            "node n2 configured",
+            "service my-net/web removed",
+            "network my-net removed",
+            "network new created",
+            "policy default/db in network new created",
+            "policy default/db removed",
+            "service new/api created",
+            "node n1 configured",
+        ]
+    );
+}
+
+#[test]
+fn cluster_file_replaces_labels_and_resets_omitted_service_fields() {
+    let text = "nodes: [{name: n2, labels: {rack: 7}}]\nservices: [{name: web, network: my-net}]";
+    let steps = plan(&parse(text).unwrap(), &cluster()).unwrap();
+    let (Request::UpdateNode(_, node), Request::UpdateService(_, _, service)) =
+        (&steps[0].request, &steps[1].request)
+    else {
+        panic!("{steps:?}");
+    };
+    assert_eq!(node.labels_add.get("rack"), Some("7"));
+    assert_eq!(node.labels_remove, ["zone"]);
+    assert_eq!(node.role, None);
+    assert_eq!(service.published, Some(Vec::new()));
+    assert_eq!(steps[0].changes[0].before["labels"], json!({"zone": "b"}));
+}
+
+#[test]
+fn cluster_file_changes_no_role_while_a_remaining_manager_is_down() {
+    let mut cluster = cluster();
+    cluster.nodes[1].role = Role::Manager;
+    cluster.nodes[2].role = Role::Manager;
+    cluster.nodes[2].status = NodeStatus::Down;
+    let error = changes("nodes: [{name: n2, role: worker}]", &cluster).unwrap_err();
+    assert!(error.contains("n3 is not reachable"), "{error}");
+    assert!(changes("nodes: [{name: n3, role: worker}]", &cluster).is_ok());
+    assert!(changes("nodes: [{name: n2, labels: {}}]", &cluster).is_ok());
+}
+
+#[test]
+fn invalid_cluster_file_is_rejected_with_a_reason() {
+    for (text, reason) in [
+        ("network: []", "unknown field"),
+        ("networks: [{name: a, encrypt: true}]", "unknown field"),
+        ("networks: [{name: a}, {name: A}]", "network A twice"),
+        (
+            "networks: [{name: a, options: [encrypted=false]}]",
+            "item 1 of `networks`",
+        ),
+        (
+            "networks: [{name: a, subnets: [10.0.0.0/16]}]",
+            "overlaps 10.0.9.0/24 of network my-net",
+        ),
+        (
+            "networks: [{name: a, subnets: [10.1.0.0/16]}, {name: b, subnets: [10.1.2.0/24]}]",
+            "overlaps 10.1.0.0/16 of network a",
+        ),
+        (
+            "networks: [{name: my-net, encrypted: false}]",
+            "(encrypted)",
+        ),
+        ("networks: [{name: my-net, options: [egress]}]", "(options)"),
+        (
+            "networks: [{name: my-net, subnets: [10.0.8.0/24]}]",
+            "(subnets)",
+        ),
+        ("services: [{name: a, network: b}]", "needs network b"),
+        (
+            "services: [{name: web, network: my-net, addresses: [10.0.9.9]}]",
+            "other addresses",
+        ),
+        ("policies: [{kind: Pod}]", "item 1 of `policies`"),
+        ("nodes: [{name: n9}]", "n9 is not in the cluster"),
+        ("nodes: [{name: n1, role: worker}]", "no manager"),
+    ] {
+        let error = changes(text, &cluster()).expect_err(text);
+        assert!(error.contains(reason), "{text}: {error}");
+    }
+}
+
+proptest! {
+    #[test]
+    fn cluster_file_with_arbitrary_fields_never_panics(
+        list in "nodes|networks|services|policies",
+        field in "labels|subnets|options|ports|published|network|state|spec",
+        value in "\\[?[ -~]{0,24}\\]?",
+    ) {
+        let text = format!("{list}:\n- name: n1\n  {field}: {value}");
+        let _result = changes(&text, &cluster());
+    }
+}
