@@ -85,6 +85,12 @@ const DOCS_SOURCE_DIR: &str = "docs";
 
 const DOCS_INSTALL_DIR: &str = "usr/share/doc/overlay";
 
+/// The Ansible roles, as a path in [`DOCS_SOURCE_DIR`].
+const ROLES_SOURCE_DIR: &str = "ansible/roles";
+
+/// A directory in Ansible's default search path for roles.
+const ROLES_INSTALL_DIR: &str = "usr/share/ansible/roles";
+
 const COPYRIGHT_TEMPLATE: &str = include_str!("debian/copyright");
 
 /// The content of an installed file: either bytes in memory, or the path of an executable to copy.
@@ -216,12 +222,15 @@ impl InstallTree {
             let entry = entry.with_context(reading)?;
             let path = relative_dir.join(entry.file_name());
             if entry.file_type().with_context(reading)?.is_dir() {
-                self.add_docs(workspace, &path)?;
+                // Running the Ansible role can leave compiled Python files in the repository.
+                if entry.file_name() != "__pycache__" {
+                    self.add_docs(workspace, &path)?;
+                }
                 continue;
             }
             let inside = path.strip_prefix(DOCS_SOURCE_DIR)?;
             let text = fs::read(entry.path()).with_context(reading)?;
-            self.add_file(&format!("{DOCS_INSTALL_DIR}/{}", inside.display()), text);
+            self.add_file(&docs_destination(inside), text);
         }
         Ok(())
     }
@@ -276,6 +285,14 @@ impl InstallTree {
             set_mode(&root.join(directory), 0o755)?;
         }
         Ok(())
+    }
+}
+
+/// Returns the installation path of a file, given its path in [`DOCS_SOURCE_DIR`].
+fn docs_destination(path: &Path) -> String {
+    match path.strip_prefix(ROLES_SOURCE_DIR) {
+        Ok(inside) => format!("{ROLES_INSTALL_DIR}/{}", inside.display()),
+        Err(_) => format!("{DOCS_INSTALL_DIR}/{}", path.display()),
     }
 }
 
@@ -348,6 +365,18 @@ pub fn gzip(text: &[u8]) -> Result<Vec<u8>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn ansible_role_is_installed_where_ansible_looks_for_roles() {
+        assert_eq!(
+            docs_destination(Path::new("ansible/roles/overlay/tasks/main.yml")),
+            "usr/share/ansible/roles/overlay/tasks/main.yml"
+        );
+        assert_eq!(
+            docs_destination(Path::new("ansible/site.yml")),
+            "usr/share/doc/overlay/ansible/site.yml"
+        );
+    }
 
     #[test]
     fn install_paths_match_install_guide() {
