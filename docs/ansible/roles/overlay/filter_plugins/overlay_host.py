@@ -1,0 +1,93 @@
+"""Filters that concern one host: its name, package, configuration and firewall."""
+
+import io
+import json
+import re
+import tarfile
+
+from ansible.errors import AnsibleFilterError
+
+CONFIG_HEADER = "# Managed by the Ansible role overlay. Change overlay_config instead of this file.\n"
+AR_MAGIC = b"!<arch>\n"
+AR_HEADER_BYTES = 60
+
+
+def default_name(host):
+    """Derives a node name, which is a DNS label, from an inventory name."""
+    is_address = re.fullmatch(r"[0-9.]+", host)
+    return re.sub(r"[^a-z0-9]+", "-", (host if is_address else host.split(".")[0]).lower()).strip("-")
+
+
+def package_version(path):
+    """Reads the version of a Debian package, so that the controller needs no dpkg."""
+    try:
+        with open(path, "rb") as package:
+            if package.read(len(AR_MAGIC)) != AR_MAGIC:
+                raise ValueError("it is not a Debian package")
+            # deb(5): the control archive is the second member.
+            for _ in range(2):
+                size = int(package.read(AR_HEADER_BYTES)[48:58])
+                member = package.read(size + size % 2)[:size]
+        with tarfile.open(fileobj=io.BytesIO(member)) as archive:
+            control = archive.extractfile("./control").read().decode()
+        fields = dict(re.findall(r"^(\w+): (.*)$", control, re.MULTILINE))
+        if fields["Package"] != "overlay":
+            raise ValueError("it contains the package " + fields["Package"])
+        return fields["Version"]
+    except (OSError, ValueError, KeyError, tarfile.TarError) as error:
+        raise AnsibleFilterError(
+            f"cannot read {path}: {error}: set overlay_package to a package from `cargo xtask dist`"
+        ) from error
+
+
+def config_text(settings):
+    """Renders nested settings as TOML. The agent's values are written alike in TOML and JSON."""
+
+    def table(path, values):
+        text = f"\n[{'.'.join(path)}]\n" if path else ""
+        for key, value in sorted(values.items()):
+            if not isinstance(value, dict):
+                text += f"{key} = {json.dumps(value, ensure_ascii=False)}\n"
+        for key, value in sorted(values.items()):
+            if isinstance(value, dict):
+                text += table(path + [key], value)
+        return text
+
+    return CONFIG_HEADER + table([], settings)
+
+
+def dropping_chains(listing):
+    """Returns the nftables input chains that drop by default, as `FAMILY TABLE CHAIN`."""
+    chains = [item["chain"] for item in (listing or {}).get("nftables", []) if "chain" in item]
+    return [
+        "{family} {table} {name}".format(**chain)
+        for chain in chains
+        if (chain.get("hook"), chain.get("policy")) == ("input", "drop")
+        and chain["family"] in ("inet", "ip", "ip6")
+        # iptables-nft owns the chains named INPUT, and rejects a table with foreign rules.
+        and chain["name"] != "INPUT"
+    ]
+
+
+def ufw_has_rule(added, port):
+    """Tests whether `ufw show added` has an incoming rule for `PORT/PROTOCOL` or `esp`."""
+    number, _, protocol = port.partition("/")
+    for rule in added.splitlines():
+        rule = rule.split(" comment ")[0]
+        words = re.split(r"[ ,/]", rule)
+        other = {"tcp": "udp", "udp": "tcp"}.get(protocol)
+        is_incoming = words[0] == "ufw" and not {"out", "route"} & set(words)
+        if is_incoming and number in re.split(r"[ ,]|/(?=tcp|udp)", rule) and other not in words:
+            return True
+    return False
+
+
+class FilterModule:
+    def filters(self):
+        return {
+            "overlay_default_name": default_name,
+            "overlay_package_version": package_version,
+            "overlay_config_text": config_text,
+            "overlay_dropping_chains": dropping_chains,
+            "overlay_ufw_has_rule": ufw_has_rule,
+        }

@@ -1,0 +1,75 @@
+---
+argument_specs:
+  main:
+    short_description: Set up and maintain a cluster of the encrypted overlay network
+    description: The groups overlay_managers and overlay_workers list all hosts of the cluster.
+    options:
+      overlay_package:
+        type: str
+        description: Path of the Debian package on the controller. If empty, the overlay must already be installed.
+      overlay_node_name:
+        type: str
+        description: Name of the node. The default is the inventory name up to its first dot.
+      overlay_advertise_address:
+        type: raw
+        description: IP address at which the other nodes reach the host, or a list with one IPv4 and one IPv6 address.
+      overlay_config:
+        type: dict
+        description: Settings of overlay-agent.toml. If empty, the role keeps a file that it did not write.
+      overlay_labels:
+        type: dict
+        description: All labels of the node.
+      overlay_firewall:
+        type: str
+        choices: [auto, ufw, firewalld, nftables, none]
+        description: The firewall in which the role opens the ports.
+      overlay_networks:
+        type: list
+        elements: dict
+        description: Networks, in the format of `overlay apply`.
+        options:
+          name: {type: str, required: true, description: Name of the network.}
+          state: {type: str, choices: [present, absent], description: Whether the network exists.}
+          subnets: {type: list, elements: str, description: At most one IPv4 and one IPv6 subnet.}
+          gateways: {type: list, elements: str, description: Gateway address of each subnet.}
+          ip_ranges: {type: list, elements: str, description: Part of each subnet from which endpoints get addresses.}
+          encrypted: {type: bool, description: Whether the traffic between hosts is encrypted. The default is true.}
+          attachable: {type: bool, description: Whether users may attach containers. The default is true.}
+          options: {type: list, elements: str, description: Values for `--opt` of `overlay network create`.}
+          constraints: {type: list, elements: str, description: Rules for the nodes and endpoints that may attach.}
+          labels: {type: dict, description: Labels of the network.}
+      overlay_services:
+        type: list
+        elements: dict
+        description: Services, in the format of `overlay apply`.
+        options:
+          name: {type: str, required: true, description: Name of the service.}
+          network: {type: str, required: true, description: Name of its network.}
+          state: {type: str, choices: [present, absent], description: Whether the service exists.}
+          addresses: {type: list, elements: str, description: Addresses of the service.}
+          ports: {type: list, elements: raw, description: "Ports, each as PORT[:TARGET][/udp]."}
+          selector: {type: dict, description: Labels of the backends.}
+          affinity: {type: str, choices: [none, client], description: Session affinity.}
+          published: {type: list, elements: raw, description: "Published ports, each as [ADDR:]HOST_PORT:PORT[/udp]."}
+          publish_on: {type: dict, description: Labels of the nodes that open the published ports.}
+          health: {type: str, description: "HTTP check of the backends, as http:[PORT]/PATH."}
+      overlay_policies:
+        type: list
+        elements: dict
+        description: Kubernetes NetworkPolicies, each with the optional additional fields `network` and `state`.
+      overlay_vxlan_port:
+        type: int
+        description: UDP port of unencrypted networks. It applies only when the role creates the cluster.
+      overlay_init_arguments:
+        type: list
+        elements: str
+        description: Additional arguments of `overlay init`.
+      overlay_max_removals:
+        type: int
+        description: Maximum number of nodes that may have left the inventory.
+      overlay_verify:
+        type: bool
+        description: Whether the role ends by checking that every node reaches every other.
+      overlay_timeout:
+        type: int
+        description: Seconds to wait for a node or the cluster to become ready.
