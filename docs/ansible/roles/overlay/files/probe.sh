@@ -1,7 +1,7 @@
 # Usage: attach|detach ENDPOINT NETWORK...
 # Attaches or detaches a temporary endpoint. Attaching first removes what an interrupted run left.
 set -e
-action=$1 endpoint=$2 namespace=overlay-probe
+action=$1 endpoint=$2 namespace=$2
 shift 2
 
 if [ -e "/run/netns/$namespace" ]; then

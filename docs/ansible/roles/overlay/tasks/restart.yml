@@ -47,6 +47,7 @@
         - overlay_now.state | default('') == 'member'
         - overlay_now.managers.quorum and overlay_now.managers.leader is truthy
         - overlay_now.managers.reachable >= overlay_before.managers.reachable
+        - (overlay_now.managers.voters or 0) >= (overlay_before.managers.voters or 0)
         - overlay_now.nodes.ready >= overlay_before.nodes.ready
         - overlay_now.encryption.closed | length <= overlay_before.encryption.closed | length
       retries: "{{ overlay_retries }}"

@@ -16,6 +16,7 @@
   delay: 2
   changed_when: false
   failed_when: false
+  ignore_errors: true
   when: overlay_host | overlay_state != 'member' and not ansible_check_mode
 
 - name: Compare the inventory with the started hosts
