@@ -23,7 +23,6 @@
           Ansible would write the join token to a file or to its debug output: unset ANSIBLE_KEEP_REMOTE_FILES and
           ANSIBLE_DEBUG, and use a connection and a become method that support pipelining, such as ssh and sudo
         quiet: true
-      any_errors_fatal: true
       when: inventory_hostname in overlay_plan.joining
 
     # The command prints a join token, which is discarded on the host.
@@ -32,7 +31,6 @@
         argv: >-
           {{ ['sh', '-c', 'exec "$@" > /dev/null', 'sh', 'overlay', 'init', '--vxlan-port', overlay_vxlan_port | string]
              + overlay_node_arguments + overlay_init_arguments }}
-      any_errors_fatal: true
       changed_when: true
       when: inventory_hostname == overlay_plan.founder
 
