@@ -1,5 +1,6 @@
 //! The harness shared by the end-to-end tests, the benchmarks and the demo.
 
+pub mod ansible;
 pub mod bench;
 pub mod browser;
 pub mod cluster;

@@ -307,6 +307,20 @@ pub const BROWSER_TOOLS: &[Tool] = &[
     },
 ];
 
+/// The tools that check the Ansible role.
+pub const ANSIBLE_TOOLS: &[Tool] = &[
+    Tool {
+        probe: &["ansible-playbook"],
+        packages: &["ansible-core"],
+        purpose: "checks the syntax of the example playbook",
+    },
+    Tool {
+        probe: &["ansible-lint"],
+        packages: &["ansible-lint"],
+        purpose: "lints the Ansible role",
+    },
+];
+
 /// The tools that the benchmark needs to set up its competitors, in addition to [`NETWORK_TOOLS`].
 pub const BENCH_TOOLS: &[Tool] = &[
     Tool {
@@ -479,7 +493,13 @@ mod tests {
         for file in files {
             let text = fs::read_to_string(&file).expect("UTF-8");
             for program in invoked_programs(&text) {
-                let lists = [NETWORK_TOOLS, BENCH_TOOLS, BROWSER_TOOLS, ARM64_GUEST_TOOLS];
+                let lists = [
+                    NETWORK_TOOLS,
+                    BENCH_TOOLS,
+                    BROWSER_TOOLS,
+                    ARM64_GUEST_TOOLS,
+                    ANSIBLE_TOOLS,
+                ];
                 let mut tools = lists.into_iter().flatten();
                 let known = tools.any(|tool| tool.probe.contains(&program))
                     || IGNORED_PROGRAMS.contains(&program);

@@ -197,8 +197,9 @@ fn preferred(
     let (oldest, newest) = (kernels.iter().min().copied(), kernels.iter().max().copied());
     let guest = |flavour| move |kernel| TestEnvironment::Guest(flavour, kernel);
     match name {
-        // Only the newest kernel has netkit, and system calls that are fast enough for Kubernetes.
-        "vm_netkit" | "counted_bridge" | "encrypted_kubernetes" => {
+        // Only the newest kernel has netkit, and system calls that are fast enough for Kubernetes
+        // and Ansible.
+        "vm_netkit" | "counted_bridge" | "encrypted_kubernetes" | "encrypted_ansible" => {
             return vec![TestEnvironment::Guest(flavour, Kernel::Newest)];
         }
         // This module needs QEMU, because user-mode Linux has only one CPU and no NIC.

@@ -118,6 +118,13 @@ const KUBERNETES_SUITE_MODULE: &str = "plain_kubernetes_suite";
 /// The test module that needs the previous release's image. It has only `--long` tests.
 const KUBERNETES_UPGRADE_MODULE: &str = "plain_kubernetes_upgrade";
 
+/// The test module that lints the Ansible role.
+const ANSIBLE_MODULE: &str = "plain_ansible";
+/// The test module that needs the previous release's package. It has only `--long` tests.
+const ANSIBLE_UPGRADE_MODULE: &str = "plain_ansible_upgrade";
+/// The test modules whose `--long` tests run the Ansible role.
+const PLAYBOOK_MODULES: [&str; 3] = [ANSIBLE_MODULE, ANSIBLE_UPGRADE_MODULE, "encrypted_ansible"];
+
 /// The crate whose doctests are run.
 const DOCTEST_CRATE: &str = "overlay-ebpf";
 
@@ -288,7 +295,8 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
     let mut listed = BTreeSet::new();
     for (target, binary) in targets.iter().zip(&binaries) {
         let is_upgrade = UPGRADE_MODULES.contains(&target.name.as_str())
-            || (run.long && target.name == KUBERNETES_UPGRADE_MODULE);
+            || (run.long && target.name == KUBERNETES_UPGRADE_MODULE)
+            || (run.long && target.name == ANSIBLE_UPGRADE_MODULE);
         if is_upgrade && run.previous_binary.is_none() {
             skipped.add(SkipReason::PreviousRelease, &target.name);
             continue;
@@ -387,7 +395,10 @@ fn prepare_context(
         crate::build::plugin(workspace, false)?;
     }
     let needs_previous_image = arguments.long && is_selected(&[KUBERNETES_UPGRADE_MODULE]);
-    let previous_binary = match needs_previous_image || is_selected(&PREVIOUS_RELEASE_MODULES) {
+    let needs_previous = needs_previous_image
+        || (arguments.long && is_selected(&[ANSIBLE_UPGRADE_MODULE]))
+        || is_selected(&PREVIOUS_RELEASE_MODULES);
+    let previous_binary = match needs_previous {
         true => previous_release::build(workspace)?,
         false => None,
     };
@@ -415,6 +426,13 @@ fn prepare_context(
     }
     if let Some(overlay) = previous_binary.as_deref().filter(|_| needs_previous_image) {
         dependencies.push(kubernetes::prepare_previous(workspace, overlay)?);
+    }
+    if is_selected(&[ANSIBLE_MODULE]) {
+        tools::ensure(workspace, tools::ANSIBLE_TOOLS)?;
+    }
+    if arguments.long && is_selected(&PLAYBOOK_MODULES) {
+        let previous = previous_binary.as_deref();
+        dependencies.extend(packages::prepare_for_ansible(workspace, previous)?);
     }
     if is_selected(&[IMAGE_MODULE]) {
         dependencies.push(images::prepare_native(workspace)?);

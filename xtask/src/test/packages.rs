@@ -14,8 +14,11 @@ use crate::{command, mirror, previous_release, tools, ui};
 
 const SUITE: &str = "bookworm";
 
-/// Part of the cache key. Increment it whenever the output of [`debian_rootfs`] changes.
+/// Part of the cache key. Increment it whenever the output of [`install_debian`] changes.
 const RECIPE_VERSION: &str = "1";
+
+/// The packages of the controller and the hosts in the Ansible tests.
+const ANSIBLE_PACKAGES: &str = "systemd,dbus,openssh-server,openssh-client,ansible-core,python3-apt,nftables,iproute2,procps,kmod";
 
 const TOOLS: &[tools::Tool] = &[tools::Tool {
     probe: &["mmdebstrap"],
@@ -34,52 +37,94 @@ pub fn prepare(
 ) -> Result<Vec<(&'static str, PathBuf)>> {
     let debian = debian_rootfs(workspace)?;
     let _timed = ui::timed("packaging this release and the previous release");
-    let release = Release::from_git(workspace)?;
-    let previous_release = Release {
-        version: "0".to_owned(),
-        epoch: release.epoch,
-    };
-    let configuration = previous_release::read_file(workspace, "docs/overlay-agent.toml")?;
     let out = workspace.cache_dir().join("packages");
     create_dir_atomically(&out, |_| Ok(()))?;
-    let pack = |release: &Release, overlay: &Path, configuration| {
-        let programs = overlay
-            .parent()
-            .context("the path of the binary has no parent directory")?;
-        dist::build_test_deb(workspace, release, programs, configuration, &out)
-    };
     Ok(vec![
         ("OVERLAY_DEBIAN", debian),
-        ("OVERLAY_PACKAGE", pack(&release, overlay, None)?),
+        ("OVERLAY_PACKAGE", pack_current(workspace, overlay, &out)?),
         (
             "OVERLAY_PREVIOUS_PACKAGE",
-            pack(&previous_release, previous_overlay, Some(configuration))?,
+            pack_previous(workspace, previous_overlay, &out)?,
         ),
     ])
+}
+
+/// Like [`prepare`], for the tests that run the Ansible role. Their controller and hosts boot from
+/// the same root file system.
+pub fn prepare_for_ansible(
+    workspace: &Workspace,
+    previous_overlay: Option<&Path>,
+) -> Result<Vec<(&'static str, PathBuf)>> {
+    let key = [RECIPE_VERSION, SUITE, ANSIBLE_PACKAGES];
+    let debian = install_debian(workspace, "ansible", &key, ANSIBLE_PACKAGES)?;
+    let _timed = ui::timed("building the packages for the Ansible tests");
+    let out = workspace.cache_dir().join("packages-for-ansible");
+    create_dir_atomically(&out, |_| Ok(()))?;
+    let current = pack_current(workspace, &workspace.overlay_binary(false), &out)?;
+    let mut paths = vec![
+        ("OVERLAY_ANSIBLE_DEBIAN", debian),
+        ("OVERLAY_ANSIBLE_PACKAGE", current),
+    ];
+    if let Some(overlay) = previous_overlay {
+        let previous = pack_previous(workspace, overlay, &out)?;
+        paths.push(("OVERLAY_ANSIBLE_PREVIOUS_PACKAGE", previous));
+    }
+    Ok(paths)
+}
+
+fn pack_current(workspace: &Workspace, overlay: &Path, out: &Path) -> Result<PathBuf> {
+    let release = Release::from_git(workspace)?;
+    dist::build_test_deb(workspace, &release, directory_of(overlay)?, None, out)
+}
+
+fn pack_previous(workspace: &Workspace, overlay: &Path, out: &Path) -> Result<PathBuf> {
+    let release = Release {
+        version: "0".to_owned(),
+        epoch: Release::from_git(workspace)?.epoch,
+    };
+    let configuration = previous_release::read_file(workspace, "docs/overlay-agent.toml")?;
+    let programs = directory_of(overlay)?;
+    dist::build_test_deb(workspace, &release, programs, Some(configuration), out)
+}
+
+fn directory_of(binary: &Path) -> Result<&Path> {
+    binary
+        .parent()
+        .context("the path of the binary has no parent directory")
 }
 
 /// Returns a Debian root file system with the package's dependencies installed. It is created in
 /// the shared cache on first use.
 pub fn debian_rootfs(workspace: &Workspace) -> Result<PathBuf> {
+    install_debian(workspace, "debian", &[RECIPE_VERSION, SUITE], "nftables")
+}
+
+/// Returns the cache entry for `kind` and `key`: a Debian system with the comma-separated
+/// `packages`.
+fn install_debian(
+    workspace: &Workspace,
+    kind: &str,
+    key: &[&str],
+    packages: &str,
+) -> Result<PathBuf> {
     tools::ensure(workspace, TOOLS)?;
-    workspace
-        .store
-        .get_or_create("debian", &[RECIPE_VERSION, SUITE], |entry| {
-            let _timed = ui::timed(format_args!("installing Debian {SUITE} into a directory"));
-            let sources = entry.with_extension("list");
-            fs::write(&sources, mirror::sources_list(SUITE)?)
-                .context("failed to write a sources list")?;
-            let mut mmdebstrap = Command::new("mmdebstrap");
-            mmdebstrap
-                .args(["--quiet", "--mode=root", "--variant=apt"])
-                .args(["--include=nftables", SUITE])
-                .arg(entry)
-                .arg(&sources);
-            let result = command::run(&mut mmdebstrap);
-            fs::remove_file(&sources).context("failed to remove a sources list")?;
-            result?;
-            // Disable dpkg's `fsync` calls, because tests install into a disposable copy.
-            fs::write(entry.join("etc/dpkg/dpkg.cfg.d/fast"), "force-unsafe-io\n")
-                .context("failed to configure dpkg")
-        })
+    workspace.store.get_or_create(kind, key, |entry| {
+        let _timed = ui::timed(format_args!("installing Debian {SUITE} into a directory"));
+        let sources = entry.with_extension("list");
+        fs::write(&sources, mirror::sources_list(SUITE)?)
+            .context("failed to write a sources list")?;
+        let mut mmdebstrap = Command::new("mmdebstrap");
+        mmdebstrap
+            .args(["--quiet", "--mode=root", "--variant=apt"])
+            .arg(format!("--include={packages}"))
+            .arg(SUITE)
+            .arg(entry)
+            .arg(&sources);
+        let result = command::run(&mut mmdebstrap);
+        fs::remove_file(&sources).context("failed to remove a sources list")?;
+        result?;
+        // Disable dpkg's `fsync` calls, because tests install into a disposable copy.
+        fs::write(entry.join("etc/dpkg/dpkg.cfg.d/fast"), "force-unsafe-io\n")
+            .context("failed to configure dpkg")
+    })
 }

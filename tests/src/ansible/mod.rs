@@ -1,0 +1,253 @@
+//! Runs the Ansible role from a controller against three hosts, over SSH.
+//!
+//! The controller and the hosts are Debian machines with their own root directories.
+//! `cargo xtask test ansible --long` provides the root directory and the packages. The controller
+//! reads the role and the example playbook from `docs/ansible` at run time.
+
+mod inventory;
+mod machine;
+mod play;
+mod tokens;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::{Path, PathBuf},
+    thread,
+    time::Duration,
+};
+
+use anyhow::{Context as _, Result, anyhow, ensure};
+use serde_json::Value;
+
+pub use self::{
+    inventory::Inventory,
+    machine::Machine,
+    play::Play,
+    tokens::{find_stored_tokens, find_transient_tokens},
+};
+use crate::{
+    cluster::{Cluster, node_name, spec_with_containers},
+    ensure_invariant,
+    lab::{NodeSpec, WIRE, in_test_vm},
+};
+
+/// The lab nodes of the hosts. They have the containers `a`, `b` and `c`.
+pub const HOSTS: [u32; 3] = [1, 2, 3];
+/// The lab node on which [`Site::replace_host`] boots the new host. It has the container `d`.
+pub const SPARE: u32 = 4;
+const CONTROLLER: u32 = 5;
+
+/// Where every machine sees the package files.
+const PACKAGES_MOUNT: &str = "/mnt";
+/// Where the controller sees [`source_dir`].
+const SOURCE_MOUNT: &str = "/srv/ansible";
+
+const PLAY_TIMEOUT: Duration = Duration::from_secs(900);
+/// Pause between two searches for tokens during a run. An Ansible module runs for longer.
+const SEARCH_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The firewall of a new host, which admits only SSH.
+const FIREWALL: &str = "table inet filter {
+    chain input {
+        type filter hook input priority filter; policy drop;
+        iif lo accept
+        ct state established,related accept
+        tcp dport 22 accept
+    }
+}
+";
+
+/// Returns the directory with the role and the example playbook.
+pub fn source_dir() -> PathBuf {
+    let manifest = std::env::var_os("CARGO_MANIFEST_DIR");
+    let manifest = manifest.unwrap_or_else(|| env!("CARGO_MANIFEST_DIR").into());
+    Path::new(&manifest).join("../docs/ansible")
+}
+
+fn path_from_env(variable: &str) -> Result<PathBuf> {
+    let path = std::env::var_os(variable).map(PathBuf::from);
+    path.with_context(|| format!("{variable} is not set: run `cargo xtask test ansible --long`"))
+}
+
+/// Returns the path at which the machines see the package that `variable` names.
+fn mounted_package(variable: &str) -> Result<String> {
+    let package = path_from_env(variable)?;
+    let name = package.file_name().context("a package without a name")?;
+    Ok(format!("{PACKAGES_MOUNT}/{}", name.display()))
+}
+
+/// Returns the path at which the machines see the package of the previous release.
+pub fn previous_package() -> Result<String> {
+    mounted_package("OVERLAY_ANSIBLE_PREVIOUS_PACKAGE")
+}
+
+/// A controller and its hosts.
+#[derive(Debug)]
+pub struct Site {
+    // Declared before `cluster`, so that the machines stop before the lab is removed.
+    hosts: BTreeMap<u32, Machine>,
+    controller: Machine,
+    /// Gives access to the agents that systemd runs on the hosts.
+    pub cluster: Cluster,
+}
+
+impl Site {
+    /// Boots the controller and the [`HOSTS`], which do not have the overlay yet.
+    pub fn boot() -> Result<Self> {
+        let spec = spec_with_containers(&["a", "b", "c", "d"]).node(NodeSpec::new());
+        let cluster = Cluster::new(spec)?;
+        let controller = boot_machine(&cluster, CONTROLLER, "controller")?;
+        // All machines have the host keys of the shared root directory.
+        controller.shell(
+            "mkdir -p /root/.ssh && ssh-keygen -q -t ed25519 -N '' -f /root/.ssh/id_ed25519 &&
+             sed 's/^/* /' /etc/ssh/ssh_host_ed25519_key.pub > /root/.ssh/known_hosts",
+        )?;
+        let mut site = Self {
+            hosts: BTreeMap::new(),
+            controller,
+            cluster,
+        };
+        for node in HOSTS {
+            site.boot_host(node, &node_name(node))?;
+        }
+        Ok(site)
+    }
+
+    fn boot_host(&mut self, node: u32, name: &str) -> Result<()> {
+        let host = boot_machine(&self.cluster, node, name)?;
+        let key = self.controller.shell("cat /root/.ssh/id_ed25519.pub")?;
+        host.write("/etc/nftables.conf", FIREWALL)?;
+        host.shell("mkdir -p /root/.ssh && nft --file /etc/nftables.conf")?;
+        host.write("/root/.ssh/authorized_keys", &key)?;
+        self.cluster.agent_mut(node)?.set_installed(host.pid());
+        self.hosts.insert(node, host);
+        Ok(())
+    }
+
+    /// Returns the running host on a lab node.
+    pub fn host(&self, node: u32) -> Result<&Machine> {
+        let host = self.hosts.get(&node);
+        host.with_context(|| format!("node {node} has no running host"))
+    }
+
+    /// Destroys a host with its disk, and disconnects its lab node.
+    pub fn lose_host(&mut self, node: u32) -> Result<()> {
+        // A connection to the lost host would delay the next run until TCP gives up.
+        self.controller.shell(
+            "for socket in /root/.ansible/cp/*; do ssh -S $socket -O exit host; done; true",
+        )?;
+        let netns = &self.cluster.lab.node(node)?.netns;
+        netns.ip(&format!("link set {WIRE} down"))?;
+        self.hosts.remove(&node);
+        Ok(())
+    }
+
+    /// Boots an empty host on the lab node [`SPARE`], with the name and addresses of a lost host.
+    pub fn replace_host(&mut self, lost: u32) -> Result<()> {
+        let old = &self.cluster.lab.node(lost)?.netns;
+        let link: Value = serde_json::from_str(&old.ip(&format!("-json link show {WIRE}"))?)?;
+        let mac = link[0]["address"].as_str().context("no MAC address")?;
+        let new = &self.cluster.lab.node(SPARE)?.netns;
+        new.ip(&format!("link set {WIRE} address {mac}"))?;
+        new.ip(&format!("-4 addr flush dev {WIRE}"))?;
+        let address = self.cluster.address(lost)?;
+        new.ip(&format!("addr add {address}/24 dev {WIRE}"))?;
+        self.boot_host(SPARE, &node_name(lost))
+    }
+
+    /// Runs the example playbook with the current package and the additional `options`. Fails if a
+    /// join token appears in a file, a command line, a journal or Ansible's output.
+    pub fn play(&self, inventory: &Inventory, options: &str) -> Result<Play> {
+        let package = mounted_package("OVERLAY_ANSIBLE_PACKAGE")?;
+        self.controller
+            .write("/root/inventory.json", &inventory.render(&package))?;
+        // The log and the fact cache are further places to which a token could leak.
+        let script = format!(
+            "ANSIBLE_LOG_PATH=/var/log/ansible.log ANSIBLE_CACHE_PLUGIN=jsonfile \
+             ANSIBLE_CACHE_PLUGIN_CONNECTION=$(mktemp -d -p /var/cache) \
+             ansible-playbook -vvv -i /root/inventory.json {SOURCE_MOUNT}/site.yml {options}"
+        );
+        // A guest has one slow CPU, which the search would take from Ansible.
+        let (timeout, interval) = match in_test_vm()? {
+            true => (PLAY_TIMEOUT * 2, SEARCH_INTERVAL * 100),
+            false => (PLAY_TIMEOUT, SEARCH_INTERVAL),
+        };
+        let machines: Vec<&Machine> = self.hosts.values().chain([&self.controller]).collect();
+        let controller = &self.controller;
+        let mut leaks = BTreeSet::new();
+        let output = thread::scope(|scope| {
+            let playbook = scope.spawn(|| controller.try_shell(&script, timeout));
+            while !playbook.is_finished() {
+                leaks.extend(machines.iter().copied().flat_map(find_transient_tokens));
+                thread::sleep(interval);
+            }
+            playbook.join()
+        });
+        let output = output.map_err(|_| anyhow!("the playbook's thread panicked"))??;
+        let play = Play {
+            succeeded: output.status.success(),
+            output: output.stdout + output.stderr.as_str(),
+        };
+        for machine in machines {
+            leaks.extend(find_stored_tokens(machine)?);
+        }
+        if tokens::contains_token(play.output.as_bytes()) {
+            leaks.insert("the output of ansible-playbook".to_owned());
+        }
+        ensure_invariant!(leaks.is_empty(), "a join token is in {leaks:#?}");
+        Ok(play)
+    }
+
+    /// Like [`Self::play`], but also fails if the run changes a host or an object of the cluster.
+    pub fn play_without_effect(&self, inventory: &Inventory, options: &str) -> Result<Play> {
+        let before = self.snapshot()?;
+        let play = self.play(inventory, options)?;
+        let after = self.snapshot()?;
+        let changes: Vec<_> = before.symmetric_difference(&after).take(40).collect();
+        ensure!(changes.is_empty(), "the run changed {changes:#?}");
+        Ok(play)
+    }
+
+    fn snapshot(&self) -> Result<BTreeSet<String>> {
+        let mut lines = BTreeSet::new();
+        for (node, host) in &self.hosts {
+            let state = host.shell(include_str!("state.sh"))?;
+            lines.extend(state.lines().map(|line| format!("{}: {line}", host.name)));
+            // A host without an agent, or outside a cluster, lists nothing.
+            for kind in ["node", "network", "service", "policy"] {
+                let listed = self.cluster.json(*node, &[kind, "ls"]).unwrap_or_default();
+                for object in listed.as_array().into_iter().flatten() {
+                    // The other fields of a node describe its health.
+                    let object = match kind {
+                        "node" => {
+                            format!("{} {} {}", object["id"], object["role"], object["labels"])
+                        }
+                        _ => object.to_string(),
+                    };
+                    lines.insert(format!("{}: {kind} {object}", host.name));
+                }
+            }
+        }
+        Ok(lines)
+    }
+}
+
+fn boot_machine(cluster: &Cluster, node: u32, name: &str) -> Result<Machine> {
+    let package = path_from_env("OVERLAY_ANSIBLE_PACKAGE")?;
+    let packages = package.parent().context("a package without a directory")?;
+    let source = source_dir();
+    let containers: Vec<&str> = cluster
+        .lab
+        .all_containers()
+        .filter(|(_, container)| container.node == node)
+        .map(|(_, container)| container.netns.name())
+        .collect();
+    Machine::boot(
+        name,
+        &cluster.lab.node(node)?.netns,
+        &containers,
+        &path_from_env("OVERLAY_ANSIBLE_DEBIAN")?,
+        &cluster.lab.directory().join(format!("machine{node}")),
+        &[(packages, PACKAGES_MOUNT), (source.as_path(), SOURCE_MOUNT)],
+    )
+}

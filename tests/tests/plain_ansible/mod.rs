@@ -1,0 +1,31 @@
+//! Tests the Ansible role with Debian's Ansible. The playbook runs need `--long`. Each of them also
+//! checks that no join token leaks.
+
+mod install;
+mod lint;
+mod membership;
+
+use anyhow::{Context as _, Result};
+use overlay_tests::ansible::{Inventory, Site};
+use serde_json::{Value, json};
+
+/// Returns an inventory with the unencrypted network `green`.
+pub(crate) fn inventory(managers: &[u32], workers: &[u32]) -> Inventory {
+    let green = json!({"name": "green", "subnets": ["10.77.0.0/24"], "encrypted": false});
+    Inventory {
+        managers: managers.to_vec(),
+        workers: workers.to_vec(),
+        variables: json!({"overlay_networks": [green]}),
+    }
+}
+
+/// Returns one field of each node that `via_node` lists, as an object with the node names as keys.
+fn node_fields(site: &Site, via_node: u32, field: &str) -> Result<Value> {
+    let nodes = site.cluster.json(via_node, &["node", "ls"])?;
+    let mut fields = json!({});
+    for node in nodes.as_array().into_iter().flatten() {
+        let name = node["name"].as_str().context("a node without a name")?;
+        fields[name] = node[field].clone();
+    }
+    Ok(fields)
+}
