@@ -46,6 +46,15 @@ const PLAY_TIMEOUT: Duration = Duration::from_secs(900);
 /// Pause between two searches for tokens during a run. An Ansible module runs for longer.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(50);
 
+/// The fields of listed objects that change with health and traffic.
+const VOLATILE_FIELDS: [&str; 5] = [
+    "status",
+    "reason",
+    "manager_status",
+    "backends",
+    "endpoints",
+];
+
 /// The firewall of a new host, which admits only SSH.
 const FIREWALL: &str = "table inet filter {
     chain input {
@@ -217,13 +226,10 @@ impl Site {
             for kind in ["node", "network", "service", "policy"] {
                 let listed = self.cluster.json(*node, &[kind, "ls"]).unwrap_or_default();
                 for object in listed.as_array().into_iter().flatten() {
-                    // The other fields of a node describe its health.
-                    let object = match kind {
-                        "node" => {
-                            format!("{} {} {}", object["id"], object["role"], object["labels"])
-                        }
-                        _ => object.to_string(),
-                    };
+                    let mut object = object.clone();
+                    for field in VOLATILE_FIELDS {
+                        object[field] = Value::Null;
+                    }
                     lines.insert(format!("{}: {kind} {object}", host.name));
                 }
             }

@@ -66,7 +66,7 @@ fn playbook_creates_a_cluster_and_reports_changes_truthfully() -> Result<()> {
         let again = again.expect_success()?;
         let changes = again.changes();
         ensure!(
-            changes.values().eq(&[0; 3]),
+            changes.values().eq(&[0_u32; 3]),
             "the run with `{options}` reports {changes:?}"
         );
     }

@@ -9,7 +9,7 @@ use anyhow::Result;
 use overlay_tests::{ansible::source_dir, cluster::COMMAND_TIMEOUT, lab::command};
 
 /// Runs a command in the role's source directory, without this user's Ansible settings.
-fn check(command: &mut Command, arguments: &str) -> Result<()> {
+fn check(command: &mut Command, arguments: &str, settings: &[(&str, &str)]) -> Result<()> {
     // The lab removes a directory with this name if the test is killed.
     let name = format!("ovlab{}-{}", process::id(), command.get_program().display());
     let home = std::env::temp_dir().join(name);
@@ -22,8 +22,7 @@ fn check(command: &mut Command, arguments: &str) -> Result<()> {
         .env("HOME", &home)
         .env("LC_ALL", "C.UTF-8")
         .env("PYTHONDONTWRITEBYTECODE", "1")
-        .env("ANSIBLE_INVENTORY_UNPARSED_FAILED", "true")
-        .env("ANSIBLE_HOST_PATTERN_MISMATCH", "error");
+        .envs(settings.iter().copied());
     let result = command::capture(command, COMMAND_TIMEOUT);
     fs::remove_dir_all(&home)?;
     result.map(drop)
@@ -34,6 +33,7 @@ fn role_passes_the_production_profile_of_ansible_lint() -> Result<()> {
     check(
         &mut Command::new("ansible-lint"),
         "--offline --strict --nocolor --profile production --project-dir . site.yml roles/overlay",
+        &[],
     )
 }
 
@@ -42,5 +42,9 @@ fn example_playbook_and_inventory_pass_the_syntax_check() -> Result<()> {
     check(
         &mut Command::new("ansible-playbook"),
         "--syntax-check -i inventory.yml site.yml",
+        &[
+            ("ANSIBLE_INVENTORY_UNPARSED_FAILED", "true"),
+            ("ANSIBLE_HOST_PATTERN_MISMATCH", "error"),
+        ],
     )
 }
