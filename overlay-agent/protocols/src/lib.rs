@@ -7,6 +7,7 @@
 //! |---|---|
 //! | [`announcement`] | Gratuitous ARP and unsolicited neighbour advertisements |
 //! | [`api`] | The local API |
+//! | [`cluster_file`] | The file of `overlay apply` |
 //! | [`cni`] | CNI and netavark plugin calls |
 //! | [`config`] | The agent's configuration file |
 //! | [`dns`] | DNS messages and `resolv.conf` |
@@ -16,6 +17,7 @@
 //! | [`managers`] | Raft messages between managers |
 //! | [`metrics`] | Content negotiation for metrics |
 //! | [`modprobe`] | `modprobe.d` files and the kernel command line |
+//! | [`network_request`] | The options and subnets of a new network |
 //! | [`nftables`] | The netlink protocol of nftables |
 //! | [`overview`] | Cluster-wide queries between nodes |
 //! | [`policy`] | NetworkPolicy manifests in YAML or JSON |
@@ -27,6 +29,7 @@
 
 pub mod announcement;
 pub mod api;
+pub mod cluster_file;
 pub mod cni;
 pub mod config;
 pub mod dns;
@@ -36,6 +39,7 @@ pub mod kubernetes_list;
 pub mod managers;
 pub mod metrics;
 pub mod modprobe;
+pub mod network_request;
 pub mod nftables;
 pub mod overview;
 pub mod policy;

@@ -1,8 +1,7 @@
 //! `overlay apply`: makes the cluster match a cluster file.
 //!
-//! `format` parses the file, `plan` compares it with the cluster, and this module runs the steps.
+//! `plan` compares the parsed file with the cluster, and this module runs the steps.
 
-mod format;
 mod plan;
 #[cfg(test)]
 mod tests;
@@ -15,7 +14,7 @@ use std::{
 
 use anyhow::{Context as _, anyhow, bail, ensure};
 use overlay_core::text::{encoding, visible::escape_line};
-use overlay_protocols::policy::MAX_FILE_BYTES;
+use overlay_protocols::{cluster_file, policy::MAX_FILE_BYTES};
 use serde::Serialize;
 
 use self::plan::{Change, Cluster, Request};
@@ -54,7 +53,7 @@ struct Report {
 
 pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome, CliError> {
     let text = read(&mut context.terminal, &arguments.file).map_err(CliError::Input)?;
-    let file = format::parse(&text)?;
+    let file = cluster_file::parse(&text).map_err(CliError::input)?;
     let client = &context.client;
     let cluster = Cluster {
         nodes: client.nodes().await?,

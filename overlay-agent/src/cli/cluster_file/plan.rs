@@ -11,13 +11,11 @@ use overlay_core::{
     cluster::{identity::Role, names::Labels},
     network::connectivity::ConnectivityOptions,
 };
+use overlay_protocols::cluster_file::{ClusterFile, PolicyEntry, ServiceEntry, State};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::{
-    super::listing::join_with_commas,
-    format::{ClusterFile, PolicyEntry, ServiceEntry, State},
-};
+use super::super::listing::join_with_commas;
 use crate::api::{
     network::{Network, NetworkCreate},
     node::{ManagerStatus, Node, NodeStatus, NodeUpdate},

@@ -1,14 +1,11 @@
 //! Tests of the cluster file's format and of the plan.
 
 use overlay_core::cluster::identity::Role;
+use overlay_protocols::cluster_file::parse;
 use proptest::prelude::*;
 use serde_json::json;
 
-use super::{
-    super::{CliError, format_error_chain},
-    format::parse,
-    plan::{Cluster, Request, plan},
-};
+use super::plan::{Cluster, Request, plan};
 use crate::{
     api::node::NodeStatus,
     daemon::api::testing::{node, service},
@@ -47,9 +44,7 @@ fn cluster() -> Cluster {
 }
 
 fn changes(text: &str, cluster: &Cluster) -> Result<Vec<String>, String> {
-    let file = parse(text).map_err(|(CliError::Input(error) | CliError::Runtime(error))| {
-        format_error_chain(&error)
-    })?;
+    let file = parse(text).map_err(|error| error.to_string())?;
     let steps = plan(&file, cluster).map_err(|error| error.to_string())?;
     let changes = steps.iter().flat_map(|step| &step.changes);
     Ok(Vec::from_iter(changes.map(|it| {
@@ -161,6 +156,33 @@ fn invalid_cluster_file_is_rejected_with_a_reason() {
         let error = changes(text, &cluster()).expect_err(text);
         assert!(error.contains(reason), "{text}: {error}");
     }
+}
+
+#[test]
+fn cluster_file_never_changes_the_text_of_a_label() {
+    let policy = |labels| {
+        format!("policies: [{{{POLICY}, spec: {{podSelector: {{matchLabels: {labels}}}}}}}]")
+    };
+    for labels in ["{version: 1.10}", "{public: yes}", "{port: 0x10}"] {
+        let error = parse(&policy(labels)).unwrap_err().to_string();
+        assert!(error.contains("quotation marks"), "{labels}: {error}");
+    }
+    let file = parse(&policy("{version: '1.10'}")).unwrap();
+    let selector = &file.policies[0].manifest["spec"]["podSelector"];
+    assert_eq!(selector["matchLabels"]["version"], "1.10");
+    let file = parse("nodes: [{name: n1, labels: {version: 1.10}}]").unwrap();
+    let labels = file.nodes[0].labels.as_ref().unwrap();
+    assert_eq!(labels.get("version"), Some("1.10"));
+}
+
+#[test]
+fn cluster_file_may_list_5000_policies() {
+    let spec = "{podSelector: {matchLabels: {app: db}}, ingress: [\
+                {from: [{podSelector: {matchLabels: {app: web}}}], ports: [{port: 1}, {port: 2}]}, \
+                {from: [{podSelector: {matchLabels: {app: job}}}], ports: [{port: 3}, {port: 4}]}]}";
+    let items = (0..5000).map(|it| format!("- {{{POLICY}, network: n{it}, spec: {spec}}}\n"));
+    let file = parse(&format!("policies:\n{}", items.collect::<String>())).unwrap();
+    assert_eq!(file.policies.len(), 5000);
 }
 
 proptest! {

@@ -4,17 +4,11 @@ use std::net::IpAddr;
 
 use anyhow::anyhow;
 use ipnet::IpNet;
-use overlay_core::{
-    address::subnet::{Subnet, SubnetRequest},
-    cluster::{log::settings::check_mtu, names::NetworkName},
-    network::{networks::ClusterNetwork, rules::Rule},
-};
+use overlay_core::{cluster::names::NetworkName, network::rules::Rule};
+use overlay_protocols::network_request::{build_subnet_specs, parse_options, validate_request};
 
 use super::{CliError, Context, Outcome, values};
-use crate::api::{
-    network::{NetworkCreate, SubnetSpec},
-    network_options::NetworkOptions,
-};
+use crate::api::network::NetworkCreate;
 
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
@@ -150,90 +144,12 @@ fn unsupported_flag_error(arguments: &Arguments) -> Option<String> {
     None
 }
 
-/// Parses the `NAME[=VALUE]` arguments of `--opt`.
-pub fn parse_options(given: &[String]) -> Result<NetworkOptions, String> {
-    NetworkOptions::parse(given.iter().map(|text| match text.split_once('=') {
-        Some((name, value)) => (name, Some(value)),
-        None => (text.as_str(), None),
-    }))
-}
-
-/// Assigns each gateway address and IP range to the subnet that contains it.
-pub fn build_subnet_specs(
-    nets: &[IpNet],
-    gateways: &[IpAddr],
-    ranges: &[IpNet],
-) -> Result<Vec<SubnetSpec>, CliError> {
-    let mut specs: Vec<SubnetSpec> = nets
-        .iter()
-        .map(|net| SubnetSpec {
-            subnet: *net,
-            gateway: None,
-            ip_range: None,
-            block_prefix: None,
-        })
-        .collect();
-    for gateway in gateways {
-        let spec = specs
-            .iter_mut()
-            .find(|spec| spec.subnet.contains(gateway) && spec.gateway.is_none())
-            .ok_or_else(|| {
-                CliError::Input(anyhow!(
-                    "gateway {gateway} is not in any subnet, or its subnet already has a \
-                     gateway: specify at most one gateway per subnet, inside that subnet"
-                ))
-            })?;
-        spec.gateway = Some(*gateway);
-    }
-    for range in ranges {
-        let spec = specs
-            .iter_mut()
-            .find(|spec| spec.subnet.contains(range) && spec.ip_range.is_none())
-            .ok_or_else(|| {
-                CliError::Input(anyhow!(
-                    "ip-range {range} is not in any subnet, or its subnet already has a range: \
-                     specify at most one range per subnet, inside that subnet"
-                ))
-            })?;
-        spec.ip_range = Some(*range);
-    }
-    Ok(specs)
-}
-
-/// Checks the request locally for errors that the managers would reject regardless of the cluster
-/// state.
-pub fn validate_request(request: &NetworkCreate) -> Result<(), CliError> {
-    let mut families = Vec::new();
-    for spec in &request.subnets {
-        let subnet = Subnet::new(&SubnetRequest::from(spec.clone())).map_err(CliError::input)?;
-        if let Some(mtu) = request.mtu {
-            check_mtu(mtu, subnet.family()).map_err(CliError::input)?;
-        }
-        if families.contains(&subnet.family()) {
-            return Err(CliError::Input(anyhow!(
-                "network {} has two subnets of the same IP family: specify at most one IPv4 and \
-                 one IPv6 subnet",
-                request.name
-            )));
-        }
-        families.push(subnet.family());
-    }
-    if request.rules.len() > ClusterNetwork::MAX_RULES {
-        return Err(CliError::Input(anyhow!(
-            "too many constraints ({}, the maximum is {}): remove some of them",
-            request.rules.len(),
-            ClusterNetwork::MAX_RULES
-        )));
-    }
-    Ok(())
-}
-
 fn build_request(arguments: Arguments) -> Result<NetworkCreate, CliError> {
     if let Some(reason) = unsupported_flag_error(&arguments) {
         return Err(CliError::Input(anyhow!(reason)));
     }
-    let options =
-        parse_options(&arguments.options).map_err(|reason| CliError::Input(anyhow!(reason)))?;
+    let invalid = |reason: String| CliError::Input(anyhow!(reason));
+    let options = parse_options(&arguments.options).map_err(invalid)?;
     let has_value = |option: &&String| option.starts_with("encrypted=");
     if arguments.encrypted
         && !options.encrypted
@@ -250,7 +166,8 @@ fn build_request(arguments: Arguments) -> Result<NetworkCreate, CliError> {
         attachable: arguments.attachable,
         replicate: options.replicate,
         mtu: options.mtu,
-        subnets: build_subnet_specs(&arguments.subnets, &arguments.gateways, &arguments.ranges)?,
+        subnets: build_subnet_specs(&arguments.subnets, &arguments.gateways, &arguments.ranges)
+            .map_err(invalid)?,
         rules: arguments.rules,
         labels: options
             .connectivity(false)
@@ -258,7 +175,7 @@ fn build_request(arguments: Arguments) -> Result<NetworkCreate, CliError> {
             .and_then(|labels| options.label_services(labels))
             .map_err(CliError::input)?,
     };
-    validate_request(&request)?;
+    validate_request(&request).map_err(invalid)?;
     Ok(request)
 }
 
@@ -275,6 +192,7 @@ mod tests {
     use overlay_ebpf::abi::Vni;
 
     use super::*;
+    use crate::api::network::SubnetSpec;
 
     #[derive(Debug, clap::Parser)]
     struct Create {

@@ -1,6 +1,6 @@
 //! `overlay network`: manages networks, with the same subcommands and flags as `docker network`.
 
-pub(super) mod create;
+mod create;
 
 use std::time::Duration;
 

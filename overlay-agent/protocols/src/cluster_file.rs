@@ -1,8 +1,7 @@
-//! The format of a cluster file, and the checks that need no cluster state.
+//! The cluster file of `overlay apply`, and the checks that need no cluster state.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use anyhow::anyhow;
 use ipnet::IpNet;
 use overlay_core::{
     address::{port::PublishedPort, service_port::ServicePort},
@@ -16,14 +15,24 @@ use overlay_core::{
         http_check::HealthCheck,
         row::{Affinity, ServiceAttributes},
     },
-    text::subnet,
+    text::{subnet, visible::escape_line},
 };
-use overlay_protocols::policy::{parse_file, to_manifest};
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
-use super::super::{CliError, network::create};
-use crate::api::network::NetworkCreate;
+use crate::{
+    api::network::NetworkCreate,
+    network_request::{build_subnet_specs, parse_options, validate_request},
+    policy::{MAX_DEPTH, MAX_VALUES, parse_file, to_manifest},
+};
+
+/// Why a cluster file is invalid. The text is one line without control characters.
+#[derive(Debug, thiserror::Error)]
+#[error("the cluster file is not valid: {}", escape_line(.0))]
+pub struct ClusterFileError(String);
+
+/// Why one item of a list is invalid.
+type ItemError = Box<dyn std::error::Error>;
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
@@ -135,9 +144,18 @@ impl PolicyEntry {
     }
 }
 
-pub fn parse(text: &str) -> Result<ClusterFile, CliError> {
-    let document: Document = serde_saphyr::from_str(text)
-        .map_err(|error| CliError::Input(anyhow!("the cluster file is not valid: {error}")))?;
+/// Parses a cluster file in YAML or JSON, within the limits of a policy file.
+pub fn parse(text: &str) -> Result<ClusterFile, ClusterFileError> {
+    let options = serde_saphyr::options! {
+        budget: serde_saphyr::budget! {
+            max_depth: MAX_DEPTH,
+            max_nodes: MAX_VALUES,
+            max_events: 2 * MAX_VALUES,
+        },
+        with_snippet: false,
+    };
+    let document: Document = serde_saphyr::from_str_with_options(text, options)
+        .map_err(|error| ClusterFileError(error.to_string()))?;
     let file = ClusterFile {
         nodes: document.nodes,
         networks: convert_all(document.networks, "networks", convert_network)?,
@@ -156,36 +174,36 @@ pub fn parse(text: &str) -> Result<ClusterFile, CliError> {
 fn convert_all<T, U>(
     items: Vec<T>,
     list: &str,
-    convert: fn(T) -> Result<U, CliError>,
-) -> Result<Vec<U>, CliError> {
+    convert: fn(T) -> Result<U, ItemError>,
+) -> Result<Vec<U>, ClusterFileError> {
     let converted = items.into_iter().enumerate().map(|(index, item)| {
-        convert(item).map_err(|(CliError::Input(error) | CliError::Runtime(error))| {
-            CliError::Input(error.context(format!("item {} of `{list}`", index + 1)))
-        })
+        convert(item)
+            .map_err(|error| ClusterFileError(format!("item {} of `{list}`: {error}", index + 1)))
     });
     converted.collect()
 }
 
-fn check_unique(kind: &str, names: impl Iterator<Item = String>) -> Result<(), CliError> {
+fn check_unique(kind: &str, names: impl Iterator<Item = String>) -> Result<(), ClusterFileError> {
     let mut seen = BTreeSet::new();
     for name in names {
         if !seen.insert(name.to_ascii_lowercase()) {
-            return Err(CliError::Input(anyhow!(
-                "the cluster file lists {kind} {name} twice: remove one of the items"
+            return Err(ClusterFileError(format!(
+                "it lists {kind} {name} twice: remove one of the items"
             )));
         }
     }
     Ok(())
 }
 
-fn convert_network(fields: NetworkFields) -> Result<NetworkEntry, CliError> {
-    let options = create::parse_options(&fields.options).map_err(anyhow::Error::msg)?;
+fn convert_network(fields: NetworkFields) -> Result<NetworkEntry, ItemError> {
+    let options = parse_options(&fields.options)?;
     let sets_encryption = fields.options.iter().any(|it| it.starts_with("encrypted"));
     if sets_encryption || !options.services.is_empty() {
-        return Err(CliError::Input(anyhow!(
+        return Err(
             "`options` cannot set encryption or services: use the field `encrypted` and the list \
              `services`"
-        )));
+                .into(),
+        );
     }
     let request = NetworkCreate {
         name: fields.name,
@@ -194,16 +212,16 @@ fn convert_network(fields: NetworkFields) -> Result<NetworkEntry, CliError> {
         attachable: fields.attachable.unwrap_or(true),
         replicate: options.replicate,
         mtu: options.mtu,
-        subnets: create::build_subnet_specs(&fields.subnets, &fields.gateways, &fields.ip_ranges)?,
+        subnets: build_subnet_specs(&fields.subnets, &fields.gateways, &fields.ip_ranges)?,
         rules: fields.constraints,
         labels: options.connectivity(false).add_to_labels(fields.labels)?,
     };
-    create::validate_request(&request)?;
+    validate_request(&request)?;
     let state = fields.state;
     Ok(NetworkEntry { state, request })
 }
 
-fn convert_service(mut service: ServiceEntry) -> Result<ServiceEntry, CliError> {
+fn convert_service(mut service: ServiceEntry) -> Result<ServiceEntry, ItemError> {
     service.name = admission::normalize_name(&service.name)?;
     let attributes = ServiceAttributes {
         ports: service.ports.clone(),
@@ -213,24 +231,27 @@ fn convert_service(mut service: ServiceEntry) -> Result<ServiceEntry, CliError> 
     attributes.check_ports()?;
     attributes.check_published()?;
     if service.published.is_empty() && !service.publish_on.is_empty() {
-        return Err(CliError::Input(anyhow!(
+        return Err(
             "`publish_on` selects the nodes for published ports, but there are none: add \
              `published`"
-        )));
+                .into(),
+        );
     }
     Ok(service)
 }
 
 /// Converts a NetworkPolicy that may have the additional fields `network` and `state`.
-fn convert_policy(mut fields: Map<String, Value>) -> Result<PolicyEntry, CliError> {
+fn convert_policy(mut fields: Map<String, Value>) -> Result<PolicyEntry, ItemError> {
     let network: Option<String> =
         serde_json::from_value(fields.remove("network").unwrap_or_default())?;
     let state: Option<State> = serde_json::from_value(fields.remove("state").unwrap_or_default())?;
+    if let Some(spec) = fields.get("spec") {
+        check_quoted("spec", spec)?;
+    }
     let text = Value::Object(fields).to_string();
-    let documents = parse_file(text.as_bytes()).map_err(|error| anyhow!("{error}"))?;
+    let documents = parse_file(text.as_bytes())?;
     let [document] = &documents[..] else {
-        let error = anyhow!("the item is not a single NetworkPolicy: write one policy per item");
-        return Err(CliError::Input(error));
+        return Err("the item is not a single NetworkPolicy: write one policy per item".into());
     };
     Ok(PolicyEntry {
         namespace: document.namespace.clone(),
@@ -239,4 +260,23 @@ fn convert_policy(mut fields: Map<String, Value>) -> Result<PolicyEntry, CliErro
         state: state.unwrap_or_default(),
         manifest: to_manifest(&document.namespace, &document.name, &document.policy),
     })
+}
+
+/// Rejects a number or boolean where a policy needs text. YAML reads `1.10` as 1.1 and `yes` as
+/// true, so the policy would select other labels than the file shows.
+fn check_quoted(key: &str, value: &Value) -> Result<(), ItemError> {
+    match value {
+        Value::Object(fields) if key == "matchLabels" => {
+            fields.values().try_for_each(|it| check_quoted(key, it))
+        }
+        Value::Object(fields) => fields
+            .iter()
+            .try_for_each(|(key, it)| check_quoted(key, it)),
+        Value::Array(items) => items.iter().try_for_each(|it| check_quoted(key, it)),
+        Value::Number(_) if matches!(key, "port" | "endPort") => Ok(()),
+        Value::Number(_) | Value::Bool(_) => {
+            Err(format!("{value} in `{key}` is not text: put the value in quotation marks").into())
+        }
+        Value::Null | Value::String(_) => Ok(()),
+    }
 }
