@@ -14,6 +14,8 @@ mod harness;
 
 #[path = "../../../overlay-agent/protocols/tests/random_input/api.rs"]
 mod api;
+#[path = "../../../overlay-agent/protocols/tests/random_input/cluster_file.rs"]
+mod cluster_file;
 #[path = "../../../overlay-agent/protocols/tests/random_input/cni.rs"]
 mod cni;
 #[path = "../../../overlay-agent/protocols/tests/random_input/config.rs"]

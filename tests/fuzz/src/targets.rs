@@ -52,6 +52,7 @@ macro_rules! each_target {
             protocols("overlay-protocols") {
                 announcement = host_state::announcement, 78;
                 api_request = api::any_request, 262_144;
+                cluster_file = cluster_file::file, 65_536;
                 cni_call = cni::call, 262_144;
                 cni_list = cni::list, 65_536;
                 config = config::config, 1_048_576;

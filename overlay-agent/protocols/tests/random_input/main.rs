@@ -7,6 +7,7 @@ mod harness;
 
 mod api;
 mod api_seeds;
+mod cluster_file;
 mod cni;
 mod config;
 mod dns;
@@ -31,12 +32,13 @@ use self::harness::{
 const CORPUS: Corpus = Corpus("protocols");
 const MUTATIONS_PER_SEED: usize = 200;
 
-const TARGETS: [Target; 23] = [
+const TARGETS: [Target; 24] = [
     ("announcement", host_state::announcement),
     ("podman_command", host_state::podman_command),
     ("proc_packets", host_state::proc_packets),
     ("proc_socket", host_state::proc_socket),
     ("api_request", api::any_request),
+    ("cluster_file", cluster_file::file),
     ("cni_call", cni::call),
     ("cni_list", cni::list),
     ("config", config::config),
@@ -61,6 +63,7 @@ fn generate_seeds() -> Vec<NamedInput> {
     let api_bodies = api_seeds::SEEDS.map(|(_, body)| ("api_request", body.into()));
     let seeds = [
         Vec::from(api_bodies),
+        cluster_file::generate_seeds(),
         cni::generate_seeds(),
         config::generate_seeds(),
         dns::generate_seeds(),
@@ -166,6 +169,8 @@ fn parsers_reject_deeply_nested_input() {
         assert!(!api::any_request(bytes.as_bytes()));
         assert!(!config::config(bytes.as_bytes()));
         assert!(!policy::file(bytes.as_bytes()));
+        let policies = format!("policies:\n- spec: {bytes}");
+        assert!(!cluster_file::file(policies.as_bytes()));
         let call = format!("/NetworkDriver.CreateNetwork\n{bytes}");
         assert!(!docker::call(call.as_bytes()));
     }
