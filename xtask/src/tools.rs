@@ -319,6 +319,11 @@ pub const ANSIBLE_TOOLS: &[Tool] = &[
         packages: &["ansible-lint"],
         purpose: "lints the Ansible role",
     },
+    Tool {
+        probe: &["python3"],
+        packages: &["python3"],
+        purpose: "runs the unit tests of the role's filters",
+    },
 ];
 
 /// The tools that the benchmark needs to set up its competitors, in addition to [`NETWORK_TOOLS`].

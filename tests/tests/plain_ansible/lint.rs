@@ -1,4 +1,4 @@
-//! Checks the role and its examples without any host.
+//! Checks the role, its filters and its examples without any host.
 
 use std::{
     fs,
@@ -46,5 +46,14 @@ fn example_playbook_and_inventory_pass_the_syntax_check() -> Result<()> {
             ("ANSIBLE_INVENTORY_UNPARSED_FAILED", "true"),
             ("ANSIBLE_HOST_PATTERN_MISMATCH", "error"),
         ],
+    )
+}
+
+#[test]
+fn filter_plugins_pass_their_unit_tests() -> Result<()> {
+    check(
+        &mut Command::new("python3"),
+        "../../tests/tests/plain_ansible/filters.py",
+        &[("PYTHONPATH", "roles/overlay/filter_plugins")],
     )
 }

@@ -3,32 +3,42 @@
 These decisions are made on the controller, because they precede the installation of the CLI.
 """
 
+from __future__ import annotations
+
 import difflib
 import ipaddress
 import itertools
 import json
 import re
+from collections.abc import Callable, Iterator
+from typing import Any, Union
+
+# A JSON object from the inventory or from the output of `overlay`.
+Object = dict[str, Any]
+# The output of files/inspect.sh. A host of the play also has the fields of `overlay_wanted`.
+Host = dict[str, Any]
+Subnet = Union[ipaddress.IPv4Network, ipaddress.IPv6Network]
 
 # The metric of the overlay's own `unreachable` routes.
 OWN_ROUTE_METRIC = 1 << 30
 
 
-def state(host):
+def state(host: Host) -> str:
     """Returns the agent's state, or infers it from the disk if the agent does not run."""
     if host["status"]:
         return host["status"]["state"]
     return "agent_down" if host["has_state"] else "no_cluster"
 
 
-def present(items):
+def present(items: list[Object]) -> list[Object]:
     return [item for item in items if item.get("state", "present") != "absent"]
 
 
-def overlap(first, second):
+def overlap(first: Subnet, second: Subnet) -> bool:
     return first.version == second.version and first.overlaps(second)
 
 
-def foreign_routes(host):
+def foreign_routes(host: Host) -> Iterator[tuple[Subnet, str]]:
     for route in host["routes4"] + host["routes6"]:
         device = route.get("dev", "no device")
         is_own = device.startswith(("ovl-", "ovlg")) or (
@@ -38,7 +48,7 @@ def foreign_routes(host):
             yield ipaddress.ip_network(route["dst"], strict=False), device
 
 
-def check_subnets(networks, existing, hosts):
+def check_subnets(networks: list[Object], existing: list[Object], hosts: dict[str, Host]) -> Iterator[str]:
     subnets = []
     for network in present(networks):
         if not network.get("subnets"):
@@ -68,8 +78,8 @@ def check_subnets(networks, existing, hosts):
                 )
 
 
-def check_hosts(hosts):
-    owners = {}
+def check_hosts(hosts: dict[str, Host]) -> Iterator[str]:
+    owners: dict[str, str] = {}
     for name, host in hosts.items():
         node = host["name"]
         if not re.fullmatch(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?", node):
@@ -100,21 +110,21 @@ def check_hosts(hosts):
                 )
 
 
-def check_groups(managers, workers):
+def check_groups(managers: list[str], workers: list[str]) -> Iterator[str]:
     if not managers:
         yield "the group overlay_managers is empty: add one, three or five hosts"
     for name in sorted(set(managers) & set(workers)):
         yield f"{name} is in overlay_managers and in overlay_workers: remove it from one group"
 
 
-def check_single_cluster(hosts):
+def check_single_cluster(hosts: dict[str, Host]) -> Iterator[str]:
     clusters = {name: (host["status"] or {}).get("cluster") for name, host in hosts.items()}
     if len(set(filter(None, clusters.values()))) > 1:
         listing = ", ".join(f"{name} in {cluster}" for name, cluster in clusters.items() if cluster)
         yield f"the hosts are in different clusters ({listing}): run `overlay leave` on the wrong ones"
 
 
-def find_control_host(hosts, inventory):
+def find_control_host(hosts: dict[str, Host], inventory: list[str]) -> str | None:
     """Returns the first host that is a manager with a quorum. The role runs its commands there."""
     for name in inventory:
         if name in hosts and state(hosts[name]) == "member":
@@ -124,7 +134,15 @@ def find_control_host(hosts, inventory):
     return None
 
 
-def plan(inspected, outside, names, managers, workers, networks, max_removals):
+def plan(
+    inspected: dict[str, Host],
+    outside: dict[str, Host],
+    names: list[str] | None,
+    managers: list[str],
+    workers: list[str],
+    networks: list[Object],
+    max_removals: int,
+) -> Object:
     """Decides what the run does.
 
     `inspected` has the reachable hosts of the play, and `outside` has the reachable managers that
@@ -192,24 +210,24 @@ def plan(inspected, outside, names, managers, workers, networks, max_removals):
     }
 
 
-def summarize(node):
+def summarize(node: Object) -> Object:
     return {key: node[key] for key in ("id", "name", "role")}
 
 
-def removal_order(node):
+def removal_order(node: Object) -> tuple[bool, bool]:
     return (node["role"] == "manager", node["manager_status"] == "leader")
 
 
-def probe_networks(networks):
+def probe_networks(networks: list[Object]) -> list[str]:
     """Selects one encrypted and one unencrypted network that every node may use."""
-    selected = {}
+    selected: dict[bool, str] = {}
     for network in present(networks):
         if not network.get("constraints"):
             selected.setdefault(network.get("encrypted", True), network["name"])
     return list(selected.values())
 
 
-def unreachable_pairs(output, node, probing, path_count):
+def unreachable_pairs(output: Object, node: str, probing: list[str], path_count: int) -> list[str]:
     """Lists the failures in the output of `overlay ping --all` on `node`.
 
     Two nodes in `probing` must have probed `path_count` paths.
@@ -226,7 +244,7 @@ def unreachable_pairs(output, node, probing, path_count):
     return pairs
 
 
-def describe_change(change, with_diff):
+def describe_change(change: Object, with_diff: bool) -> list[str]:
     """Renders a change that `overlay apply` reports, as a list of lines."""
     lines = ["{kind} {name} {action}".format(**change)]
     if with_diff:
@@ -239,7 +257,7 @@ def describe_change(change, with_diff):
 
 
 class FilterModule:
-    def filters(self):
+    def filters(self) -> dict[str, Callable[..., Any]]:
         return {
             "overlay_state": state,
             "overlay_present": present,

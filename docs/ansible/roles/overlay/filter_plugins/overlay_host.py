@@ -1,9 +1,13 @@
 """Filters that concern one host: its name, package, configuration and firewall."""
 
+from __future__ import annotations
+
 import io
 import json
 import re
 import tarfile
+from collections.abc import Callable
+from typing import Any
 
 from ansible.errors import AnsibleFilterError
 
@@ -12,13 +16,13 @@ AR_MAGIC = b"!<arch>\n"
 AR_HEADER_BYTES = 60
 
 
-def default_name(host):
+def default_name(host: str) -> str:
     """Derives a node name, which is a DNS label, from an inventory name."""
     is_address = re.fullmatch(r"[0-9.]+", host)
     return re.sub(r"[^a-z0-9]+", "-", (host if is_address else host.split(".")[0]).lower()).strip("-")
 
 
-def package_version(path):
+def package_version(path: str) -> str:
     """Reads the version of a Debian package, so that the controller needs no dpkg."""
     try:
         with open(path, "rb") as package:
@@ -29,7 +33,8 @@ def package_version(path):
                 size = int(package.read(AR_HEADER_BYTES)[48:58])
                 member = package.read(size + size % 2)[:size]
         with tarfile.open(fileobj=io.BytesIO(member)) as archive:
-            control = archive.extractfile("./control").read().decode()
+            file = archive.extractfile("./control")
+            control = file.read().decode() if file else ""
         fields = dict(re.findall(r"^(\w+): (.*)$", control, re.MULTILINE))
         if fields["Package"] != "overlay":
             raise ValueError("it contains the package " + fields["Package"])
@@ -40,10 +45,10 @@ def package_version(path):
         ) from error
 
 
-def config_text(settings):
+def config_text(settings: dict[str, Any]) -> str:
     """Renders nested settings as TOML. The agent's values are written alike in TOML and JSON."""
 
-    def table(path, values):
+    def table(path: list[str], values: dict[str, Any]) -> str:
         text = f"\n[{'.'.join(path)}]\n" if path else ""
         for key, value in sorted(values.items()):
             if not isinstance(value, dict):
@@ -56,7 +61,7 @@ def config_text(settings):
     return CONFIG_HEADER + table([], settings)
 
 
-def dropping_chains(listing):
+def dropping_chains(listing: dict[str, Any] | None) -> list[str]:
     """Returns the nftables input chains that drop by default, as `FAMILY TABLE CHAIN`."""
     chains = [item["chain"] for item in (listing or {}).get("nftables", []) if "chain" in item]
     return [
@@ -69,7 +74,7 @@ def dropping_chains(listing):
     ]
 
 
-def ufw_has_rule(added, port):
+def ufw_has_rule(added: str, port: str) -> bool:
     """Tests whether `ufw show added` has an incoming rule for `PORT/PROTOCOL` or `esp`."""
     number, _, protocol = port.partition("/")
     for rule in added.splitlines():
@@ -83,7 +88,7 @@ def ufw_has_rule(added, port):
 
 
 class FilterModule:
-    def filters(self):
+    def filters(self) -> dict[str, Callable[..., Any]]:
         return {
             "overlay_default_name": default_name,
             "overlay_package_version": package_version,
