@@ -22,6 +22,8 @@ printf '127.0.0.1 localhost\n127.0.1.1 %s\n' "$name" > etc/hosts
 # The machine cannot reach a mirror.
 : > etc/apt/sources.list
 rm -f etc/apt/sources.list.d/*
+# Only the tests of firewalld start it.
+rm -f etc/systemd/system/multi-user.target.wants/firewalld.service
 
 # The host shares the test machine's kernel, so it may change only the settings of its own network namespace.
 mount -t proc proc proc

@@ -98,6 +98,8 @@ pub struct Site {
     controller: Machine,
     /// Gives access to the agents that systemd runs on the hosts.
     pub cluster: Cluster,
+    /// Additional environment variables of `ansible-playbook`, as shell assignments.
+    pub environment: &'static str,
 }
 
 impl Site {
@@ -115,6 +117,7 @@ impl Site {
             hosts: BTreeMap::new(),
             controller,
             cluster,
+            environment: "",
         };
         for node in HOSTS {
             site.boot_host(node, &node_name(node))?;
@@ -172,9 +175,10 @@ impl Site {
             .write("/root/inventory.json", &inventory.render(&package))?;
         // The log and the fact cache are further places to which a token could leak.
         let script = format!(
-            "ANSIBLE_LOG_PATH=/var/log/ansible.log ANSIBLE_CACHE_PLUGIN=jsonfile \
+            "{} ANSIBLE_LOG_PATH=/var/log/ansible.log ANSIBLE_CACHE_PLUGIN=jsonfile \
              ANSIBLE_CACHE_PLUGIN_CONNECTION=$(mktemp -d -p /var/cache) \
-             ansible-playbook -vvv -i /root/inventory.json {SOURCE_MOUNT}/site.yml {options}"
+             ansible-playbook -vvv -i /root/inventory.json {SOURCE_MOUNT}/site.yml {options}",
+            self.environment
         );
         // A guest has one slow CPU, which the search would take from Ansible.
         let (timeout, interval) = match in_test_vm()? {

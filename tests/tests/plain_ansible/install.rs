@@ -53,6 +53,7 @@ fn playbook_creates_a_cluster_and_reports_changes_truthfully() -> Result<()> {
     site.play(&inventory, "")?.expect_success()?;
     check_nodes(&site)?;
     check_firewalls(&site)?;
+    check_packaged_role(&site)?;
     for (container, label) in [("a", "client"), ("b", "web"), ("c", "other")] {
         let label = format!("--label=app={label}");
         site.cluster.attach(container, "green", &[&label])?;
@@ -140,6 +141,15 @@ fn check_firewalls(site: &Site) -> Result<()> {
     Ok(())
 }
 
+/// Checks that the package has the whole role, and that the packaged playbook finds it.
+fn check_packaged_role(site: &Site) -> Result<()> {
+    site.host(1)?.shell(
+        "diff --recursive --exclude=__pycache__ /srv/ansible/roles /usr/share/ansible/roles &&
+         cd /usr/share/doc/overlay/ansible && ansible-playbook --syntax-check -i inventory.yml site.yml",
+    )?;
+    Ok(())
+}
+
 fn check_service(site: &Site, port: u16) -> Result<()> {
     let services = site.cluster.json(1, &["service", "ls"])?;
     let address = services[0]["addresses"][0].as_str();
@@ -200,6 +210,16 @@ fn overlapping_subnets_are_refused_before_any_change() -> Result<()> {
         "10.77.0.0/16 of network green overlaps 10.77.5.0/24 of network inner",
         "10.99.1.0/24 of network routed overlaps the route to 10.99.0.0/16 (wire0) on node-3",
     ])?;
+    Ok(())
+}
+
+#[test]
+#[ignore = "runs the playbook: run with --long"]
+fn no_host_joins_if_ansible_would_write_the_token_to_a_file() -> Result<()> {
+    let mut site = Site::boot()?;
+    site.environment = "ANSIBLE_KEEP_REMOTE_FILES=1";
+    site.play(&inventory(&[1], &[2]), "")?
+        .expect_failure(&["would write the join token to a file"])?;
     Ok(())
 }
 

@@ -1,6 +1,7 @@
 //! Tests the Ansible role with Debian's Ansible. The playbook runs need `--long`. Each of them also
 //! checks that no join token leaks.
 
+mod firewalls;
 mod install;
 mod lint;
 mod membership;

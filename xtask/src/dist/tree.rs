@@ -367,15 +367,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ansible_role_is_installed_where_ansible_looks_for_roles() {
-        assert_eq!(
-            docs_destination(Path::new("ansible/roles/overlay/tasks/main.yml")),
-            "usr/share/ansible/roles/overlay/tasks/main.yml"
-        );
-        assert_eq!(
-            docs_destination(Path::new("ansible/site.yml")),
-            "usr/share/doc/overlay/ansible/site.yml"
-        );
+    fn archive_has_the_ansible_role_where_ansible_looks_for_roles() {
+        use crate::dist::{Compression, archive};
+
+        let mut files = InstallTree::default();
+        let workspace = Workspace::find().unwrap();
+        files
+            .add_docs(&workspace, Path::new(DOCS_SOURCE_DIR))
+            .unwrap();
+        let out = std::env::temp_dir().join(format!("overlay-role-{}", std::process::id()));
+        let stage = out.join("overlay");
+        files.write(&stage).unwrap();
+        let release = Release {
+            version: "1".to_owned(),
+            epoch: 0,
+        };
+        let archive = archive::build(&stage, &release, Compression::Fast, &out).unwrap();
+        let listing = command::capture(Command::new("tar").arg("-tf").arg(archive)).unwrap();
+        fs::remove_dir_all(&out).unwrap();
+        for path in [
+            "overlay/usr/share/ansible/roles/overlay/tasks/main.yml",
+            "overlay/usr/share/ansible/roles/overlay/filter_plugins/overlay_host.py",
+            "overlay/usr/share/doc/overlay/ansible/site.yml",
+        ] {
+            assert!(listing.lines().any(|line| line == path), "{path}");
+        }
     }
 
     #[test]

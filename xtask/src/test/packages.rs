@@ -18,7 +18,7 @@ const SUITE: &str = "bookworm";
 const RECIPE_VERSION: &str = "1";
 
 /// The packages of the controller and the hosts in the Ansible tests.
-const ANSIBLE_PACKAGES: &str = "systemd,dbus,openssh-server,openssh-client,sudo,ansible-core,python3-apt,nftables,iproute2,procps,kmod";
+const ANSIBLE_PACKAGES: &str = "systemd,dbus,openssh-server,openssh-client,sudo,ansible-core,python3-apt,nftables,iproute2,procps,kmod,ufw,firewalld";
 
 const TOOLS: &[tools::Tool] = &[tools::Tool {
     probe: &["mmdebstrap"],

@@ -47,7 +47,7 @@ cat << END
 "config_is_newer": $(succeeds changed_since_start "$config"),
 "agent_is_newer": $(succeeds changed_since_start /usr/bin/overlay-agent),
 "ufw": $(succeeds ufw_is_active),
-"firewalld": $(succeeds firewall-cmd --state),
+"firewalld": $(succeeds systemctl is-active firewalld),
 "nftables": $(json nft --json list chains)
 }
 END
