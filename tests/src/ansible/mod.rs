@@ -66,6 +66,11 @@ const FIREWALL: &str = "table inet filter {
 }
 ";
 
+/// Ansible's default SSH arguments without compression, which takes 20 s for each copy of the package.
+const SETTINGS: &str = "[ssh_connection]
+ssh_args = -o ControlMaster=auto -o ControlPersist=60s -c aes128-gcm@openssh.com
+";
+
 /// Returns the directory with the role and the example playbook.
 pub fn source_dir() -> PathBuf {
     let manifest = std::env::var_os("CARGO_MANIFEST_DIR");
@@ -113,6 +118,7 @@ impl Site {
             "mkdir -p /root/.ssh && ssh-keygen -q -t ed25519 -N '' -f /root/.ssh/id_ed25519 &&
              sed 's/^/* /' /etc/ssh/ssh_host_ed25519_key.pub > /root/.ssh/known_hosts",
         )?;
+        controller.write("/root/.ansible.cfg", SETTINGS)?;
         let mut site = Self {
             hosts: BTreeMap::new(),
             controller,
