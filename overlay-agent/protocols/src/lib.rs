@@ -13,6 +13,7 @@
 //! | [`dns`] | DNS messages and `resolv.conf` |
 //! | [`docker`] | Docker's network and IPAM plugin calls |
 //! | [`firewall`] | nftables and iptables listings |
+//! | [`grpc`] | The message framing of gRPC |
 //! | [`kubernetes_list`] | Responses to Kubernetes list requests |
 //! | [`managers`] | Raft messages between managers |
 //! | [`metrics`] | Content negotiation for metrics |
@@ -35,6 +36,7 @@ pub mod config;
 pub mod dns;
 pub mod docker;
 pub mod firewall;
+pub mod grpc;
 pub mod kubernetes_list;
 pub mod managers;
 pub mod metrics;

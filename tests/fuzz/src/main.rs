@@ -32,6 +32,8 @@ mod frames;
 mod gossip;
 #[path = "../../../overlay-agent/core/tests/random_input/gossip/engine.rs"]
 mod gossip_engine;
+#[path = "../../../overlay-agent/protocols/tests/random_input/grpc.rs"]
+mod grpc;
 #[path = "../../../overlay-agent/protocols/tests/random_input/host_rules.rs"]
 mod host_rules;
 #[path = "../../../overlay-agent/protocols/tests/random_input/host_state.rs"]

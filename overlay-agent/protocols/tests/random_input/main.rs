@@ -12,6 +12,7 @@ mod cni;
 mod config;
 mod dns;
 mod docker;
+mod grpc;
 mod host_rules;
 mod host_state;
 mod kubernetes;
@@ -45,6 +46,7 @@ const TARGETS: [Target; 24] = [
     ("dns_response", dns::response),
     ("dns_query", dns::query),
     ("docker_call", docker::call),
+    ("grpc_stream", grpc::stream),
     ("iptables_listing", host_rules::iptables_listing),
     ("kubernetes_list", kubernetes::list),
     ("manager_message", managers::message),
@@ -68,6 +70,7 @@ fn generate_seeds() -> Vec<NamedInput> {
         config::generate_seeds(),
         dns::generate_seeds(),
         docker::generate_seeds(),
+        grpc::generate_seeds(),
         host_rules::generate_seeds(),
         host_state::generate_seeds(),
         kubernetes::generate_seeds(),
