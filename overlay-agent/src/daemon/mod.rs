@@ -11,6 +11,7 @@ pub mod config;
 pub mod control;
 pub mod dns;
 pub mod docker;
+pub mod etcd;
 mod integration;
 #[cfg(feature = "kubernetes")]
 mod kubernetes;
