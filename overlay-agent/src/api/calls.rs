@@ -58,8 +58,17 @@ macro_rules! each_call {
             Manager POST "/v1/cluster/confirm-time": async confirm_time() -> ConfirmedTime, Conflict;
             /// Create an encrypted backup of the cluster state; its key is returned only once
             Manager POST "/v1/cluster/backup": sync backup() -> Backup;
-            /// Restore a cluster from a backup, with this host as its only manager
+            /// Restore a cluster from a backup or from etcd, with this host as its only manager
             Host POST "/v1/cluster/restore": async restore(request: RestoreRequest) -> Restored, NotMember Conflict;
+
+            /// Report whether the cluster state is in the built-in Raft log or in etcd
+            Node GET "/v1/store": sync store() -> Store;
+            /// Move the cluster state to etcd or to the built-in Raft log, or change the etcd settings
+            Manager POST "/v1/store/move": async move_store(request: StoreMoveRequest) -> StoreMoved, Conflict;
+            /// Write this manager's cluster state to an etcd that was restored, emptied or modified
+            Manager POST "/v1/store/repair": async repair_store() -> Store, Conflict;
+            /// Replace the cluster key; the new key is returned only once
+            Manager POST "/v1/store/rotate-key": async rotate_cluster_key() -> ClusterKey, Conflict;
 
             /// List all networks
             Node GET "/v1/networks": sync networks() -> Vec<Network>;

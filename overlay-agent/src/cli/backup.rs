@@ -15,12 +15,16 @@ use super::{
     CliError, Context, Outcome,
     membership::manager_arguments,
     secret_file::{self, PendingFile},
+    store_options::StoreOptions,
     values,
 };
 use crate::api::{cluster::RestoreRequest, secret::Blob};
 
 /// The largest backup file that still fits the agent's request size limit after base64 encoding.
 const MAX_BACKUP_BYTES: u64 = 70 * 1024 * 1024;
+
+const EVICTION_WARNING: &str =
+    "Nodes that were evicted after the backup was taken must be evicted again.";
 
 #[derive(Debug, clap::Args)]
 pub struct BackupArguments {
@@ -36,11 +40,24 @@ pub struct BackupArguments {
 pub struct RestoreArguments {
     /// Backup file to restore from, as written by `overlay backup`. If the other managers are
     /// permanently lost, omit the file to restore from this manager's own copy of the cluster state
-    #[arg(requires = "key_file")]
+    #[arg(group = "source", requires = "key_file")]
     file: Option<PathBuf>,
-    /// File that contains the backup key (mode 0600), or `-` for standard input
-    #[arg(long, value_name = "FILE", requires = "file")]
+    /// File that contains the backup key or, with `--store`, the cluster key (mode 0600), or `-`
+    /// for standard input
+    #[arg(long, value_name = "FILE", requires = "source")]
     key_file: Option<PathBuf>,
+    /// Restore from the etcd at these client URLs instead of a backup file. The cluster state stays
+    /// in that etcd
+    #[arg(
+        long,
+        value_name = "URL[,URL]",
+        value_delimiter = ',',
+        group = "source",
+        requires = "key_file"
+    )]
+    store: Vec<String>,
+    #[command(flatten)]
+    store_options: StoreOptions,
     /// Addresses at which other nodes can reach this node [default: the addresses in the backup]
     #[arg(
         long,
@@ -97,19 +114,27 @@ pub async fn restore(
     arguments: RestoreArguments,
 ) -> Result<Outcome, CliError> {
     values::validate_node_addresses(&arguments.advertise, arguments.listen)?;
+    let store = arguments.store_options.resolve(&arguments.store)?;
+    let from_etcd = store.is_some();
     let from_files = match (&arguments.file, &arguments.key_file) {
         (Some(file), Some(key_file)) => {
             let backup = read_backup(file)?;
             let key = secret_file::read(key_file, "Backup key", &mut context.terminal)?;
             Some((Blob(backup), key.into()))
         }
-        _ => None,
+        (None, Some(key_file)) => {
+            let key = secret_file::read(key_file, "Cluster key", &mut context.terminal)?;
+            Some((Blob::default(), key.into()))
+        }
+        (_, None) => None,
     };
+    let source = if from_etcd { "etcd" } else { "the backup" };
     context.terminal.confirm(
         arguments.yes,
-        "This node will become the only manager of the cluster in the backup. Stop any managers \
-         that are still running first. Nodes that were evicted after the backup was taken must \
-         be evicted again.",
+        &format!(
+            "This node will become the only manager of the cluster in {source}. Stop any managers \
+             that are still running first. {EVICTION_WARNING}"
+        ),
     )?;
     let (backup, key) = match from_files {
         Some(from_files) => from_files,
@@ -127,6 +152,7 @@ pub async fn restore(
             listen: arguments.listen,
             name: arguments.name,
             force: arguments.force,
+            store,
         })
         .await?;
     let node = &restored.membership;
@@ -134,6 +160,11 @@ pub async fn restore(
         "Cluster {} restored: current node {} ({}) is now its manager.",
         node.cluster, node.name, node.node
     ))?;
+    if from_etcd {
+        context.terminal.print_line(format!(
+            "If etcd was restored from a backup, check `overlay node ls`. {EVICTION_WARNING}"
+        ))?;
+    }
     if restored.nodes_join_again {
         let worker = context.client.token(Role::Worker).await?;
         context.terminal.print(format!(

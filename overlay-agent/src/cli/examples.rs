@@ -4,6 +4,7 @@ use clap::Command;
 
 /// The example command lines, without the leading `overlay`.
 const EXAMPLES: [&str; 82] = [
+const EXAMPLES: [&str; 85] = [
     "init --advertise 192.0.2.1",
     "join --token-file worker.token 192.0.2.1",
     "leave --yes",
@@ -69,6 +70,10 @@ const EXAMPLES: [&str; 82] = [
     "unlock-key",
     "backup --out cluster.backup --key-out backup.key",
     "restore cluster.backup --key-file backup.key",
+    "store show",
+    "store move https://etcd-1:2379,https://etcd-2:2379 --store-ca /etc/overlay/etcd-ca.pem",
+    "store repair",
+    "store rotate-key",
     "confirm-time",
     "doctor",
     "uninstall --yes",

@@ -12,7 +12,10 @@ use overlay_core::cluster::{
     names::NodeName,
 };
 
-use super::{CliError, Context, Outcome, secret_file, values};
+use super::{
+    CliError, Context, Format, Outcome, listing::to_json, secret_file,
+    store::cluster_key_instructions, store_options::StoreOptions, values,
+};
 use crate::{
     api::{
         SecretText,
@@ -70,6 +73,15 @@ pub struct InitArguments {
     /// port with other VXLAN software [default: 4789]
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     vxlan_port: Option<u16>,
+    /// Store the cluster state in the etcd at these client URLs, such as `https://etcd-1:2379`
+    /// [default: the built-in Raft log]
+    #[arg(long, value_name = "URL[,URL]", value_delimiter = ',')]
+    store: Vec<String>,
+    #[command(flatten)]
+    store_options: StoreOptions,
+    /// Output format
+    #[arg(long, value_enum, default_value_t = Format::Table)]
+    format: Format,
 }
 
 #[derive(Debug, clap::Args)]
@@ -112,7 +124,11 @@ pub async fn init(context: &mut Context, arguments: InitArguments) -> Result<Out
         key_rotation_interval,
         pools,
         vxlan_port,
+        store,
+        store_options,
+        format,
     } = arguments;
+    let store = store_options.resolve(&store)?;
     values::validate_node_addresses(&advertise, place.listen)?;
     if !pools.is_empty() {
         let settings = ClusterSettings {
@@ -140,9 +156,13 @@ pub async fn init(context: &mut Context, arguments: InitArguments) -> Result<Out
             key_rotation_interval_seconds: key_rotation_interval.map(|interval| interval.as_secs()),
             subnet_pools: pools,
             vxlan_port,
+            store,
         })
         .await?;
-    context.terminal.print(render_init_result(&response))?;
+    context.terminal.print(match format {
+        Format::Json => to_json(&response)?,
+        Format::Table => render_init_result(&response),
+    })?;
     Ok(Outcome::Success)
 }
 
@@ -166,6 +186,10 @@ fn render_init_result(response: &Initialised) -> String {
     if let Some(key) = &response.unlock_key {
         text += "\n";
         text += &unlock_instructions(key);
+    }
+    if let Some(key) = &response.cluster_key {
+        text += "\n";
+        text += &cluster_key_instructions(key);
     }
     text
 }

@@ -43,6 +43,8 @@ mod service;
 mod show;
 mod status;
 mod stop;
+mod store;
+mod store_options;
 mod table;
 mod terminal;
 #[cfg(test)]
@@ -206,8 +208,11 @@ enum Command {
     ConfirmTime(confirm_time::Arguments),
     /// Write an encrypted backup of the cluster state
     Backup(backup::BackupArguments),
-    /// Restore a cluster from a backup, with this node as its manager
+    /// Restore a cluster from a backup or from etcd, with this node as its manager
     Restore(backup::RestoreArguments),
+    /// Manage where the cluster state is stored: in the built-in Raft log or in etcd
+    #[command(subcommand)]
+    Store(store::StoreCommand),
     /// Set up the Docker integration on this host
     #[command(subcommand)]
     Docker(docker::DockerCommand),
@@ -453,6 +458,7 @@ async fn run_agent_command(mut context: Context, command: Command) -> Result<Out
         Command::ConfirmTime(arguments) => confirm_time::run(context, &arguments).await,
         Command::Backup(arguments) => backup::backup(context, &arguments).await,
         Command::Restore(arguments) => backup::restore(context, arguments).await,
+        Command::Store(command) => store::run(context, &command).await,
         Command::Dataplane(_)
         | Command::Doctor(_)
         | Command::Docker(_)

@@ -5,6 +5,7 @@ mod cluster_file;
 mod policy;
 mod reference;
 mod releases;
+mod store;
 
 use std::{cell::RefCell, fs, io::Write, os::unix::fs::PermissionsExt as _, path::Path, rc::Rc};
 

@@ -1,4 +1,5 @@
-//! API types for cluster operations: init, join, leave, tokens, autolock, backup and restore.
+//! API types for cluster operations: init, join, leave, tokens, autolock, backup, restore, and the
+//! store that holds the cluster state.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -8,11 +9,12 @@ use overlay_core::{
         id::{ClusterId, NodeId},
         identity::Role,
         names::{Labels, NodeName},
+        store::EtcdLocation,
     },
     text::subnet,
 };
 use overlay_ebpf::abi::PeerIndex;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use super::{SecretText, Time, secret::Blob};
 
@@ -46,6 +48,9 @@ pub struct InitRequest {
     /// UDP port of the VXLAN tunnels between nodes. Defaults to 4789.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vxlan_port: Option<u16>,
+    /// The etcd in which to store the cluster state. Defaults to the built-in Raft log.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub store: Option<EtcdStore>,
 }
 
 /// An address range that is divided into equally sized subnets for new networks.
@@ -78,6 +83,10 @@ pub struct Initialised {
     /// The key that unlocks the managers. Present only if `autolock` was requested.
     #[serde(default)]
     pub unlock_key: Option<SecretText>,
+    /// The key that restores the cluster from etcd. Present only if `store` was set. No host stores
+    /// this key.
+    #[serde(default)]
+    pub cluster_key: Option<SecretText>,
 }
 
 /// This node's identity and role in its cluster.
@@ -198,7 +207,10 @@ pub struct Backup {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RestoreRequest {
+    /// The content of a backup file. Empty or absent if `store` is set.
+    #[serde(default)]
     pub backup: Blob,
+    /// The key of the backup or, if `store` is set, the cluster key.
     pub key: SecretText,
     /// Addresses at which other nodes reach this node. If empty, this node's addresses in the
     /// backup are used.
@@ -214,6 +226,10 @@ pub struct RestoreRequest {
     /// clusters.
     #[serde(default)]
     pub force: bool,
+    /// The etcd from which to read the cluster state, instead of `backup`. The restored cluster
+    /// keeps its state there.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub store: Option<EtcdStore>,
 }
 
 /// Response to `POST /v1/cluster/restore`.
@@ -225,4 +241,132 @@ pub struct Restored {
     /// keep their endpoints when they do.
     #[serde(default)]
     pub nodes_join_again: bool,
+}
+
+/// The location of the cluster state in etcd. The files are PEM files, and have the same absolute
+/// paths on every manager's host.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct EtcdStore {
+    /// Client URLs of the etcd members: `https://HOST:PORT` or `http://HOST:PORT`.
+    pub endpoints: Vec<String>,
+    /// Prefix of the cluster's keys. Defaults to `/overlay`.
+    #[serde(default = "default_prefix")]
+    pub prefix: String,
+    /// CA certificates that verify etcd. Defaults to the host's CA bundle.
+    #[serde(default)]
+    pub ca_file: Option<String>,
+    /// The client certificate.
+    #[serde(default)]
+    pub cert_file: Option<String>,
+    /// The private key of the client certificate.
+    #[serde(default)]
+    pub key_file: Option<String>,
+}
+
+fn default_prefix() -> String {
+    EtcdLocation::DEFAULT_PREFIX.to_owned()
+}
+
+impl From<EtcdStore> for EtcdLocation {
+    fn from(store: EtcdStore) -> Self {
+        Self {
+            endpoints: store.endpoints,
+            prefix: store.prefix,
+            ca_file: store.ca_file,
+            cert_file: store.cert_file,
+            key_file: store.key_file,
+        }
+    }
+}
+
+impl From<EtcdLocation> for EtcdStore {
+    fn from(location: EtcdLocation) -> Self {
+        Self {
+            endpoints: location.endpoints,
+            prefix: location.prefix,
+            ca_file: location.ca_file,
+            cert_file: location.cert_file,
+            key_file: location.key_file,
+        }
+    }
+}
+
+/// Response to `GET /v1/store` and `POST /v1/store/repair`: where the managers store the cluster
+/// state.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Store {
+    /// [`Self::RAFT`] or [`Self::ETCD`].
+    pub kind: String,
+    /// The etcd settings. `None` for the built-in Raft log.
+    #[serde(default, deserialize_with = "deserialize_etcd_in_response")]
+    pub etcd: Option<EtcdStore>,
+}
+
+impl Store {
+    /// The `kind` of the built-in Raft log.
+    pub const RAFT: &'static str = "raft";
+    /// The `kind` of an external etcd.
+    pub const ETCD: &'static str = "etcd";
+
+    /// Describes the store in `etcd`, or the built-in Raft log if `etcd` is `None`.
+    pub fn new(etcd: Option<EtcdStore>) -> Self {
+        let kind = etcd.as_ref().map_or(Self::RAFT, |_| Self::ETCD).to_owned();
+        Self { kind, etcd }
+    }
+}
+
+/// Ignores unknown fields, which a newer agent may add to a response.
+fn deserialize_etcd_in_response<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<EtcdStore>, D::Error> {
+    Ok(Option::<EtcdLocation>::deserialize(deserializer)?.map(EtcdStore::from))
+}
+
+/// Request body of `POST /v1/store/move`. The response is a [`StoreMoved`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct StoreMoveRequest {
+    /// The etcd to move to. `None` moves the cluster state to the built-in Raft log.
+    #[serde(default)]
+    pub etcd: Option<EtcdStore>,
+}
+
+/// Response to `POST /v1/store/move`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoreMoved {
+    pub store: Store,
+    /// False if the cluster already had the requested settings.
+    pub changed: bool,
+    /// The new cluster key. Present only after a move from the Raft log to etcd.
+    #[serde(default)]
+    pub cluster_key: Option<SecretText>,
+}
+
+/// Response to `POST /v1/store/rotate-key`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterKey {
+    /// The key that restores the cluster from etcd. No host stores this key.
+    pub cluster_key: SecretText,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn restore_from_etcd_needs_no_backup_and_no_prefix() {
+        let json = r#"{"key":"k","store":{"endpoints":["https://a:1"]}}"#;
+        let request: RestoreRequest = serde_json::from_str(json).unwrap();
+        assert_eq!(request.backup, Blob::default());
+        assert_eq!(request.store.unwrap().prefix, "/overlay");
+    }
+
+    #[test]
+    fn unknown_etcd_field_is_rejected_in_requests_and_ignored_in_responses() {
+        let etcd = r#""etcd":{"endpoints":[],"prefix":"/a","more":1}"#;
+        assert!(serde_json::from_str::<StoreMoveRequest>(&format!("{{{etcd}}}")).is_err());
+        let store: Store = serde_json::from_str(&format!(r#"{{"kind":"etcd",{etcd}}}"#)).unwrap();
+        assert_eq!(store.etcd.unwrap().prefix, "/a");
+    }
 }

@@ -2,12 +2,13 @@
 
 use std::fmt::Debug;
 
+use overlay_core::cluster::store::EtcdLocation;
 use overlay_protocols::api::{
     Empty,
     address::ReserveRequest,
     cluster::{
         AutolockRequest, InitRequest, JoinRequest, LeaveRequest, RestoreRequest, RotateToken,
-        UnlockRequest,
+        StoreMoveRequest, UnlockRequest,
     },
     endpoint::EndpointAttach,
     floating::FloatingCreate,
@@ -25,7 +26,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use crate::harness::{Target, run_all};
 
 /// One target for each API call that has a body, under the call's name.
-pub const TARGETS: [Target; 23] = [
+pub const TARGETS: [Target; 24] = [
     ("init", body::<InitRequest>),
     ("join", body::<JoinRequest>),
     ("leave", body::<LeaveRequest>),
@@ -33,6 +34,7 @@ pub const TARGETS: [Target; 23] = [
     ("set_autolock", body::<AutolockRequest>),
     ("rotate_token", body::<RotateToken>),
     ("restore", body::<RestoreRequest>),
+    ("move_store", move_store),
     ("create_network", body::<NetworkCreate>),
     ("update_network", body::<NetworkUpdate>),
     ("prune_networks", body::<PruneRequest>),
@@ -65,6 +67,16 @@ fn body<T: Serialize + DeserializeOwned + PartialEq + Debug>(bytes: &[u8]) -> bo
     let encoded = serde_json::to_vec(&request).expect("plain fields encode");
     assert_eq!(parse::<T>(&encoded).as_ref(), Ok(&request));
     true
+}
+
+fn move_store(bytes: &[u8]) -> bool {
+    if let Ok(StoreMoveRequest { etcd: Some(etcd) }) = parse::<StoreMoveRequest>(bytes) {
+        let location = EtcdLocation::from(etcd);
+        if location.check().is_ok() {
+            assert!(!location.to_string().contains(char::is_control));
+        }
+    }
+    body::<StoreMoveRequest>(bytes)
 }
 
 fn attach(bytes: &[u8]) -> bool {

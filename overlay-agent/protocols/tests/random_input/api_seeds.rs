@@ -1,7 +1,7 @@
 //! A valid request body for each call of the local API. The agent's API tests use them too.
 
 /// Pairs of a call's name and its body, in the order of the targets in `api.rs`.
-pub const SEEDS: [(&str, &str); 23] = [
+pub const SEEDS: [(&str, &str); 24] = [
     (
         "init",
         r#"{"advertise":["192.0.2.1","2001:db8::1"],"listen":"0.0.0.0:7790","name":"n1","labels":{"zone":"a"},"autolock":true,"key_rotation_interval_seconds":43200,"subnet_pools":[{"net":"10.0.0.0/8","prefix":24}]}"#,
@@ -17,6 +17,10 @@ pub const SEEDS: [(&str, &str); 23] = [
     (
         "restore",
         r#"{"backup":"AAEC/w==","key":"OVLKEY-1-EXAMPLE","advertise":[],"listen":null}"#,
+    ),
+    (
+        "move_store",
+        r#"{"etcd":{"endpoints":["https://etcd-1:2379","https://[2001:db8::1]:2379"],"prefix":"/overlay","ca_file":"/ca.pem","cert_file":"/cert.pem","key_file":"/key.pem"}}"#,
     ),
     (
         "create_network",

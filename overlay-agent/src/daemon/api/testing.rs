@@ -31,8 +31,9 @@ use crate::api::{
     calls::{CALLS, Taker},
     client::ApiClient,
     cluster::{
-        AutolockRequest, Backup, CaRotation, InitRequest, Initialised, JoinRequest, JoinToken,
-        LeaveRequest, Membership, RestoreRequest, Restored, RotateToken, UnlockKey, UnlockRequest,
+        AutolockRequest, Backup, CaRotation, ClusterKey, EtcdStore, InitRequest, Initialised,
+        JoinRequest, JoinToken, LeaveRequest, Membership, RestoreRequest, Restored, RotateToken,
+        Store, StoreMoveRequest, StoreMoved, UnlockKey, UnlockRequest,
     },
     endpoint::{Endpoint, EndpointAttach, EndpointQuery, Netns},
     event::{Event, EventQuery, Kind},
@@ -145,6 +146,22 @@ fn name(name: &str) -> NodeName {
 
 fn key() -> SecretText {
     SecretText::from(UNLOCK_KEY.to_owned())
+}
+
+pub const CLUSTER_KEY: &str = "OVLCLU-1-EXAMPLE";
+
+fn cluster_key() -> SecretText {
+    SecretText::from(CLUSTER_KEY.to_owned())
+}
+
+fn etcd_store() -> Store {
+    Store::new(Some(EtcdStore {
+        endpoints: vec!["https://etcd-1:2379".into(), "https://etcd-2:2379".into()],
+        prefix: "/overlay".into(),
+        ca_file: Some("/etc/overlay/etcd-ca.pem".into()),
+        cert_file: None,
+        key_file: None,
+    }))
 }
 
 fn labels(labels: &[(&str, &str)]) -> Labels {
@@ -423,6 +440,7 @@ impl Backend for FakeBackend {
             managers: vec![([192, 0, 2, 1], 7790).into()],
             worker_token: SecretText::from(TOKEN.to_owned()),
             unlock_key: request.autolock.then(key),
+            cluster_key: request.store.is_some().then(cluster_key),
         };
         self.respond(format!("init {request:?}"), created)
     }
@@ -510,6 +528,30 @@ impl Backend for FakeBackend {
             nodes_join_again: false,
         };
         self.respond(format!("restore {request:?}"), restored)
+    }
+
+    fn store(&self) -> ApiFuture<'_, Store> {
+        self.respond("store", etcd_store())
+    }
+
+    fn move_store(&self, request: StoreMoveRequest) -> ApiFuture<'_, StoreMoved> {
+        let store = Store::new(request.etcd.clone());
+        let changed = store != etcd_store();
+        let moved = StoreMoved {
+            cluster_key: (changed && store.etcd.is_some()).then(cluster_key),
+            store,
+            changed,
+        };
+        self.respond(format!("move_store {request:?}"), moved)
+    }
+
+    fn repair_store(&self) -> ApiFuture<'_, Store> {
+        self.respond("repair_store", etcd_store())
+    }
+
+    fn rotate_cluster_key(&self) -> ApiFuture<'_, ClusterKey> {
+        let cluster_key = cluster_key();
+        self.respond("rotate_cluster_key", ClusterKey { cluster_key })
     }
 
     fn networks(&self) -> ApiFuture<'_, Vec<Network>> {

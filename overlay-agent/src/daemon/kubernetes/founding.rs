@@ -72,6 +72,7 @@ impl Controller {
             key_rotation_interval_seconds: None,
             subnet_pools: Vec::new(),
             vxlan_port: self.settings.vxlan_port.map(u16::from),
+            store: None,
         });
         let created = created.await.map(drop);
         created.context("failed to create the overlay cluster")
