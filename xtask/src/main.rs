@@ -15,6 +15,7 @@ mod deno;
 mod deny;
 mod dist;
 mod docker;
+mod etcd;
 mod fuzz;
 mod helm;
 mod image;

@@ -7,7 +7,7 @@ use anyhow::Result;
 use super::packages::debian_rootfs;
 use crate::target::Target;
 use crate::workspace::Workspace;
-use crate::{conda, deno, docker, kubernetes, promtool, rootfs, vm};
+use crate::{conda, deno, docker, etcd, kubernetes, promtool, rootfs, vm};
 
 /// Downloads Debian's kernels, the Docker daemons and the other programs that tests run.
 pub fn fetch_for_tests(workspace: &Workspace) -> Result<()> {
@@ -17,6 +17,7 @@ pub fn fetch_for_tests(workspace: &Workspace) -> Result<()> {
     docker::fetch(workspace)?;
     debian_rootfs(workspace)?;
     promtool::fetch(workspace)?;
+    etcd::fetch(workspace)?;
     newer_nft(workspace)?;
     if conda::is_available() {
         deno::fetch(workspace)?;

@@ -48,7 +48,8 @@ use self::targets::{Selection, TESTS_CRATE, TestTarget};
 use self::task::Task;
 use crate::workspace::Workspace;
 use crate::{
-    bpf, command, conda, deno, docker, kubernetes, previous_release, promtool, tools, ui, user, vm,
+    bpf, command, conda, deno, docker, etcd, kubernetes, previous_release, promtool, tools, ui,
+    user, vm,
 };
 
 /// The test module that needs the BPF object with logging enabled.
@@ -96,6 +97,9 @@ const ARM64_MODULE: &str = "arm64_image";
 
 /// The test module that validates metrics with `promtool`.
 const METRICS_MODULE: &str = "plain_metrics";
+
+/// The test modules that run etcd.
+const ETCD_MODULES: [&str; 2] = ["plain_etcd", "encrypted_etcd"];
 
 /// The test module that needs a newer `nft` than Debian 12 has.
 const NFTABLES_MODULE: &str = "plain_nftables";
@@ -445,6 +449,9 @@ fn prepare_context(
     }
     if is_selected(&[METRICS_MODULE]) {
         dependencies.push((promtool::PATH_ENV, promtool::fetch(workspace)?));
+    }
+    if is_selected(&ETCD_MODULES) {
+        dependencies.extend(etcd::fetch(workspace)?);
     }
     if is_selected(&[WEB_UI_MODULE]) {
         tools::ensure(workspace, tools::BROWSER_TOOLS)?;
