@@ -8,6 +8,7 @@ pub mod container_hosts;
 pub mod debian;
 pub mod demo;
 mod ensure_invariant;
+pub mod etcd;
 pub mod hostile;
 pub mod http;
 pub mod image;

@@ -93,22 +93,29 @@ impl Cluster {
         for agent in &mut cluster.agents {
             agent.set_release(overlay.to_owned());
         }
-        let all = u32::try_from(cluster.agents.len())?;
-        cluster.agent_mut(1)?.start()?;
-        cluster.init(1, &[])?;
+        cluster.form(managers, &[])?;
+        Ok(cluster)
+    }
+
+    /// Starts all agents, creates a cluster on node 1 and joins the other nodes. The first
+    /// `managers` nodes are managers. Returns the output of `overlay init`.
+    pub fn form(&mut self, managers: u32, init_args: &[&str]) -> Result<String> {
+        let all = u32::try_from(self.agents.len())?;
+        self.agent_mut(1)?.start()?;
+        let output = self.init(1, init_args)?;
         for node in 2..=all {
-            cluster.agent_mut(node)?.start()?;
+            self.agent_mut(node)?.start()?;
             let role = if node <= managers {
                 "manager"
             } else {
                 "worker"
             };
-            cluster.join(node, 1, role)?;
+            self.join(node, 1, role)?;
         }
         if managers > 1 {
-            cluster.wait_for_voters(1, managers)?;
+            self.wait_for_voters(1, managers)?;
         }
-        Ok(cluster)
+        Ok(output)
     }
 
     /// Returns the agent of a node. Nodes are numbered from 1.

@@ -1,7 +1,7 @@
 //! The lab's underlay: a switch or router in its own network namespace, or a direct link between
 //! two nodes.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use anyhow::{Result, ensure};
 
@@ -146,6 +146,16 @@ impl Underlay {
             Topology::Switch | Topology::Cable => switched_vtep(family, index).0,
             Topology::Router => routed_vtep(family, index).0,
         })
+    }
+
+    /// Gives the switch an address in the nodes' subnet, for a server in its namespace.
+    pub fn add_switch_address(&self, address: Ipv4Addr) -> Result<()> {
+        // Without a MAC address of its own, a bridge changes its address when it loses a port.
+        self.netns
+            .ip(&format!("link set {BRIDGE} address 02:00:00:00:00:01"))?;
+        self.netns
+            .ip(&format!("addr add {address}/24 dev {BRIDGE}"))
+            .map(drop)
     }
 
     /// Starts capturing the frames that the nodes send. Each frame is captured once.
