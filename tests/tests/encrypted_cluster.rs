@@ -17,7 +17,7 @@ use overlay_tests::{
     },
 };
 
-const PAYLOAD: &[u8] = b"the launch code is 0451";
+pub const PAYLOAD: &[u8] = b"the launch code is 0451";
 
 /// Starts a cluster with one container per node, and connects all containers to an encrypted
 /// network.
@@ -34,7 +34,7 @@ fn cluster_with_managers(containers: &[&str], managers: u32) -> Result<Cluster> 
 }
 
 /// Connects `containers` to a new encrypted network, and waits until the cluster is healthy.
-fn connect_encrypted(mut cluster: Cluster, containers: &[&str]) -> Result<Cluster> {
+pub fn connect_encrypted(mut cluster: Cluster, containers: &[&str]) -> Result<Cluster> {
     cluster.overlay(1, &["keys", "policy", "--grace", "3s"])?;
     let encrypted = ["--opt", "encrypted", "--subnet", "10.0.9.0/24"];
     cluster.create_connected_network("blue", &encrypted, containers)?;
@@ -43,7 +43,7 @@ fn connect_encrypted(mut cluster: Cluster, containers: &[&str]) -> Result<Cluste
 }
 
 /// Checks that the capture contains ESP, no cleartext and no repeated nonce.
-fn assert_encrypted(wire: &CapturedFrames) -> Result<()> {
+pub fn assert_encrypted(wire: &CapturedFrames) -> Result<()> {
     wire.check_complete()?;
     ensure!(wire.esp_count() > 50, "{}", wire.summary());
     let cleartext = wire.count(|kind| format!("{kind:?}").contains("Vxlan"));
@@ -68,7 +68,7 @@ fn rotate(cluster: &Cluster, to: u64) -> Result<()> {
 ///
 /// The timeout is long because a rotation may wait one minute for slow nodes before it activates
 /// the new epoch, and another minute before it retires the old one.
-fn wait_for_stable_epoch(cluster: &Cluster, epoch: u64) -> Result<()> {
+pub fn wait_for_stable_epoch(cluster: &Cluster, epoch: u64) -> Result<()> {
     // Wait for each node separately, because on an overloaded host one attempt may not succeed for
     // all nodes.
     for agent in &cluster.agents {

@@ -24,7 +24,7 @@ use overlay_tests::{
 use serde_json::Value;
 
 /// Returns the names of the networks that `node` lists.
-fn network_names(cluster: &Cluster, node: u32) -> Result<BTreeSet<String>> {
+pub fn network_names(cluster: &Cluster, node: u32) -> Result<BTreeSet<String>> {
     let all = cluster.json(node, &["network", "ls"])?;
     let names = all.as_array().into_iter().flatten();
     Ok(names
@@ -129,9 +129,15 @@ fn five_managers_tolerate_two_failures_and_report_quorum_loss_at_three() -> Resu
 
 #[test]
 fn partitioned_leader_commits_nothing_and_catches_up_after_healing() -> Result<()> {
+    let cluster = Cluster::with_managers(spec_with_containers(&["a", "b", "c", "d"]), 3)?;
+    partition_the_leader(cluster, "2 of 3 managers are needed")
+}
+
+/// Runs on three managers and a worker, with either store. The partitioned leader must refuse a
+/// change with an error that contains `refusal`.
+pub fn partition_the_leader(mut cluster: Cluster, refusal: &str) -> Result<()> {
     const WORKER: u32 = 4;
     let containers = ["a", "b", "c", "d"];
-    let mut cluster = Cluster::with_managers(spec_with_containers(&containers), 3)?;
     cluster.create_connected_network("green", &["--subnet", "10.7.0.0/16"], &containers)?;
     cluster.create_network("old", &["--subnet", "10.8.0.0/24"])?;
     for node in 1..=WORKER {
@@ -159,7 +165,7 @@ fn partitioned_leader_commits_nothing_and_catches_up_after_healing() -> Result<(
     wait_for_quorum_state(&cluster, leader, false)?;
     let (status, stderr) = cluster.expect_failure(leader, &["network", "create", "lost"])?;
     ensure!(
-        status == 1 && stderr.contains("2 of 3 managers are needed"),
+        status == 1 && stderr.contains(refusal),
         "{status}: {stderr}"
     );
     let known = network_names(&cluster, leader)?;
@@ -205,7 +211,11 @@ fn partitioned_leader_commits_nothing_and_catches_up_after_healing() -> Result<(
 
 #[test]
 fn node_that_left_can_rejoin_with_the_same_name() -> Result<()> {
-    let mut cluster = Cluster::up(spec_with_containers(&["a", "b", "c"]))?;
+    leave_and_rejoin(Cluster::up(spec_with_containers(&["a", "b", "c"]))?)
+}
+
+/// Runs on a manager and two workers, with either store.
+pub fn leave_and_rejoin(mut cluster: Cluster) -> Result<()> {
     cluster.create_connected_network("green", &["--subnet", "10.7.0.0/16"], &["a", "b", "c"])?;
     let before = find_node(&cluster, 1, 3)?;
     let (status, stderr) = cluster.expect_failure(3, &["leave", "--yes"])?;
@@ -241,7 +251,11 @@ fn node_that_left_can_rejoin_with_the_same_name() -> Result<()> {
 
 #[test]
 fn evicted_node_is_notified_and_rejoins_only_with_a_new_token() -> Result<()> {
-    let mut cluster = Cluster::up(spec_with_containers(&["a", "b", "c"]))?;
+    evict_and_rejoin(Cluster::up(spec_with_containers(&["a", "b", "c"]))?)
+}
+
+/// Runs on a manager and two workers, with either store.
+pub fn evict_and_rejoin(mut cluster: Cluster) -> Result<()> {
     cluster.create_connected_network("green", &["--subnet", "10.7.0.0/16"], &["a", "b", "c"])?;
     let old = cluster.token(1, "worker")?;
     let wait_for_eviction = |cluster: &Cluster| {
