@@ -1,0 +1,202 @@
+//! Replaces the data in etcd with older or modified data.
+
+use anyhow::{Context as _, Result, bail, ensure};
+use overlay_tests::{
+    cluster::{Cluster, SETTLE_TIMEOUT},
+    ensure_invariant,
+    etcd::{DEFAULT_PREFIX, Etcd, Version},
+    lab::eventually,
+};
+
+use super::{
+    Traffic, check_accepts_changes, check_refuses_changes, check_stays_out, evict, has_peer,
+    restore_from_etcd, start, wait_for_networks, wait_for_problem,
+};
+
+const ROLLED_BACK: &str = "store_rolled_back";
+const REPAIR: [&str; 2] = ["store", "repair"];
+const HEAD: &str = "/overlay/.head";
+
+/// Checks that a manager reports the rollback with a remedy that contains `command`, and refuses
+/// changes.
+fn check_detected(cluster: &Cluster, manager: u32, command: &str) -> Result<()> {
+    let remedy = wait_for_problem(cluster, manager, ROLLED_BACK)?;
+    ensure!(remedy.contains(command), "{remedy}");
+    check_refuses_changes(cluster, manager)
+}
+
+#[test]
+fn repair_undoes_a_rollback_and_the_evicted_node_stays_out() -> Result<()> {
+    let (mut cluster, mut etcd, _) = start(&["a", "b", "c"], 1, Version::V3_5)?;
+    let traffic = Traffic::start(&cluster, "a", "b")?;
+    // There is nothing to repair yet.
+    cluster.expect_failure(1, &REPAIR)?;
+    let old_token = cluster.token(1, "worker")?;
+    let snapshot = etcd.save_snapshot("before-eviction")?;
+    evict(&cluster, 1, 3, 2)?;
+    check_accepts_changes(&cluster, 1, "newer")?;
+    let epoch = cluster.epoch(1)?;
+
+    etcd.restore_snapshot(&snapshot)?;
+    check_detected(&cluster, 1, "overlay store repair")?;
+    check_stays_out(&cluster, "b", "c")?;
+    cluster.overlay(1, &REPAIR)?;
+
+    // The restart shows that the newer state is in etcd, and not only in the manager's memory.
+    cluster.agent_mut(1)?.kill()?;
+    cluster.agent_mut(1)?.start()?;
+    check_accepts_changes(&cluster, 1, "repaired")?;
+    cluster.wait_for_network(2, "repaired")?;
+    wait_for_networks(&cluster, 1, &["newer".to_owned()])?;
+    ensure_invariant!(cluster.epoch(1)? >= epoch, "an old key epoch is in use");
+    ensure_invariant!(
+        cluster.token(1, "worker")? != old_token,
+        "the token that the evicted node knows is valid again"
+    );
+    check_stays_out(&cluster, "a", "c")?;
+    traffic.expect_no_loss(&cluster)
+}
+
+#[test]
+#[ignore = "restores a cluster: run with --long"]
+fn restarted_manager_detects_a_rollback_and_restore_repeats_the_eviction() -> Result<()> {
+    let (mut cluster, mut etcd, key) = start(&["a", "b", "c"], 1, Version::V3_4)?;
+    let traffic = Traffic::start(&cluster, "a", "b")?;
+    let snapshot = etcd.save_snapshot("before-eviction")?;
+    evict(&cluster, 1, 3, 2)?;
+    check_accepts_changes(&cluster, 1, "newer")?;
+
+    cluster.agent_mut(1)?.stop()?;
+    etcd.restore_snapshot(&snapshot)?;
+    cluster.agent_mut(1)?.start()?;
+    check_detected(&cluster, 1, "overlay restore --store")?;
+    let (_, stderr) = cluster.expect_failure(1, &REPAIR)?;
+    ensure!(stderr.contains("restore --store"), "{stderr}");
+    check_stays_out(&cluster, "a", "c")?;
+
+    restore_from_etcd(&cluster, &etcd, 1, &key, &[])?;
+    check_accepts_changes(&cluster, 1, "restored")?;
+    cluster.wait_for_network(2, "restored")?;
+    for member in ["a", "b"] {
+        check_stays_out(&cluster, member, "c")?;
+    }
+    traffic.expect_no_loss(&cluster)
+}
+
+#[test]
+#[ignore = "waits for the workers' reports: run with --long"]
+fn worker_reveals_a_rollback_to_a_manager_that_missed_the_eviction() -> Result<()> {
+    let (mut cluster, mut etcd, _) = start(&["a", "b", "c", "d"], 2, Version::V3_5)?;
+    let traffic = Traffic::start(&cluster, "b", "c")?;
+    cluster.wait_until_healthy()?;
+    // The snapshot is at least as new as the state that manager 2 has seen.
+    cluster.agent_mut(2)?.stop()?;
+    check_accepts_changes(&cluster, 1, "older")?;
+    let snapshot = etcd.save_snapshot("before-eviction")?;
+    evict(&cluster, 1, 4, 3)?;
+
+    cluster.lab.underlay.partition(&[1])?;
+    etcd.restore_snapshot(&snapshot)?;
+    cluster.agent_mut(2)?.start()?;
+    // The manager must not accept a change before it has heard from the workers either.
+    cluster.expect_failure(2, &["network", "create", "early"])?;
+    wait_for_problem(&cluster, 2, ROLLED_BACK)?;
+    check_refuses_changes(&cluster, 2)?;
+    cluster.expect_failure(2, &REPAIR)?;
+    check_stays_out(&cluster, "c", "d")?;
+
+    cluster.lab.underlay.heal()?;
+    check_detected(&cluster, 1, "overlay store repair")?;
+    cluster.overlay(1, &REPAIR)?;
+    check_accepts_changes(&cluster, 2, "repaired")?;
+    cluster.wait_for_network(3, "repaired")?;
+    eventually(SETTLE_TIMEOUT, || {
+        ensure!(!has_peer(&cluster, 2, 4)?, "manager 2 missed the eviction");
+        Ok(())
+    })?;
+    check_stays_out(&cluster, "c", "d")?;
+    traffic.expect_no_loss(&cluster)
+}
+
+/// A change to the data in etcd by a client that does not have the store key.
+#[derive(Debug, Clone, Copy)]
+enum Damage {
+    ModifiedHead,
+    ReplayedHead,
+    DeletedHead,
+    ModifiedEntry,
+    ReplayedEntry,
+    DeletedEntry,
+    ModifiedSnapshot,
+    Emptied,
+}
+
+impl Damage {
+    const ALL: [Self; 8] = [
+        Self::ModifiedHead,
+        Self::ReplayedHead,
+        Self::DeletedHead,
+        Self::ModifiedEntry,
+        Self::ReplayedEntry,
+        Self::DeletedEntry,
+        Self::ModifiedSnapshot,
+        Self::Emptied,
+    ];
+
+    fn apply(self, etcd: &Etcd, old_head: &[u8]) -> Result<()> {
+        let modify = |key: &str| -> Result<()> {
+            let mut value = etcd.get(key)?;
+            *value.last_mut().context("the value is empty")? ^= 1;
+            etcd.put(key, &value)
+        };
+        let mut entries: Vec<String> = etcd.dump("/overlay/.log/")?.into_keys().collect();
+        entries.sort_by_key(String::len);
+        let [.., previous, last] = entries.as_slice() else {
+            bail!("the log has only {entries:?}");
+        };
+        match self {
+            Self::ModifiedHead => modify(HEAD),
+            Self::ReplayedHead => etcd.put(HEAD, old_head),
+            Self::DeletedHead => etcd.delete(HEAD),
+            Self::ModifiedEntry => modify(last),
+            Self::ReplayedEntry => etcd.put(last, &etcd.get(previous)?),
+            Self::DeletedEntry => etcd.delete(previous),
+            Self::ModifiedSnapshot => {
+                let chunks = etcd.dump("/overlay/.snapshot/")?;
+                ensure!(!chunks.is_empty(), "there is no snapshot");
+                chunks.keys().try_for_each(|key| modify(key))
+            }
+            Self::Emptied => etcd.delete(DEFAULT_PREFIX),
+        }
+    }
+}
+
+#[test]
+#[ignore = "damages and repairs the store eight times: run with --long"]
+fn modified_deleted_and_replayed_values_are_detected_and_repaired() -> Result<()> {
+    let (mut cluster, etcd, _) = start(&["a", "b", "c"], 2, Version::V3_4)?;
+    let traffic = Traffic::start(&cluster, "a", "c")?;
+    // A new cluster key changes the head.
+    let old_head = etcd.get(HEAD)?;
+    cluster.overlay(1, &["store", "rotate-key"])?;
+    let mut networks = Vec::new();
+    for damage in Damage::ALL {
+        for _ in 0..2 {
+            let network = format!("n{}", networks.len());
+            check_accepts_changes(&cluster, 2, &network)?;
+            cluster.wait_for_network(1, &network)?;
+            networks.push(network);
+        }
+        // Manager 2 restarts, so that it reads every value. Manager 1 keeps the state in memory.
+        cluster.agent_mut(2)?.stop()?;
+        damage.apply(&etcd, &old_head)?;
+        cluster.agent_mut(2)?.start()?;
+        wait_for_problem(&cluster, 2, ROLLED_BACK)
+            .and_then(|_| eventually(SETTLE_TIMEOUT, || cluster.overlay(1, &REPAIR)))
+            .and_then(|_| check_accepts_changes(&cluster, 2, &format!("after-{}", networks.len())))
+            .and_then(|()| wait_for_networks(&cluster, 2, &networks))
+            .with_context(|| format!("{damage:?}"))?;
+    }
+    cluster.wait_until_healthy()?;
+    traffic.expect_no_loss(&cluster)
+}
