@@ -3,8 +3,7 @@
 use clap::Command;
 
 /// The example command lines, without the leading `overlay`.
-const EXAMPLES: [&str; 82] = [
-const EXAMPLES: [&str; 85] = [
+const EXAMPLES: [&str; 86] = [
     "init --advertise 192.0.2.1",
     "join --token-file worker.token 192.0.2.1",
     "leave --yes",
