@@ -214,6 +214,9 @@ pub enum CommandProposalError {
     /// unchanged.
     #[error("{0}")]
     Majority(diagnostic::Message),
+    /// This manager cannot use the cluster state in etcd. The cluster state is unchanged.
+    #[error("{0}")]
+    Store(diagnostic::Message),
 }
 
 fn leader_hint(leader: &Option<(NodeId, SocketAddr)>) -> String {

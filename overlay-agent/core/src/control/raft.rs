@@ -16,7 +16,10 @@ use zeroize::Zeroizing;
 
 use super::{message::ControlMessage, nested};
 use crate::{
-    cluster::id::{ClusterId, NodeId},
+    cluster::{
+        id::{ClusterId, NodeId},
+        store::message::{self as store, StoreRequest, StoreResponse},
+    },
     key::rotation::RotationDigest,
     replicated::state::ClusterState,
     time::Timestamp,
@@ -128,6 +131,11 @@ pub enum RaftRequest {
     },
     /// Requests the recipient's wall-clock time, to detect clock skew between managers.
     Clock { head: RaftHeader },
+    /// A request about etcd, or about a move between stores.
+    Store {
+        head: RaftHeader,
+        request: Box<StoreRequest>,
+    },
 }
 
 /// A node's key rotation digest, as forwarded by a manager.
@@ -145,6 +153,7 @@ impl RaftRequest {
             | Self::Vote { head, .. }
             | Self::Snapshot { head, .. }
             | Self::Digests { head, .. }
+            | Self::Store { head, .. }
             | Self::Clock { head } => head,
         }
     }
@@ -158,6 +167,7 @@ impl ControlMessage for RaftRequest {
         64 + MAX_PAYLOAD_LEN,
         64 + (18 + RotationDigest::MAX_LEN) * MAX_DIGESTS,
         64,
+        store::MAX_LEN,
     ];
 
     fn validate(&self) -> Result<(), &'static str> {
@@ -181,11 +191,12 @@ pub enum RaftResponse {
     Rejected(RaftRequestError),
     /// The responding manager's wall-clock time.
     Clock(Timestamp),
+    Store(StoreResponse),
 }
 
 impl ControlMessage for RaftResponse {
     const NAME: &'static str = "Raft response";
-    const MAX_LEN_BY_KIND: &'static [usize] = &[1024, 1024, 1024, 2, 8 * 1024, 16];
+    const MAX_LEN_BY_KIND: &'static [usize] = &[1024, 1024, 1024, 2, 8 * 1024, 16, store::MAX_LEN];
 }
 
 /// The reason why a manager rejected another manager's request.

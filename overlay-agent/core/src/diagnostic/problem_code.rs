@@ -24,6 +24,10 @@ super::code::codes! {
         MANAGER_VOTE_PENDING = "manager_vote_pending", Node, "The promotion or demotion of a manager is incomplete, because too few managers respond to change the set of voting managers.";
         MANAGER_CLOCK_SKEW = "manager_clock_skew", Node, "The system clock of one manager differs too much from the clocks of the majority of managers.";
         TWO_MANAGERS = "two_managers", Node, "The cluster has two voting managers, so it loses its quorum if either one fails.";
+        STORE_UNAVAILABLE = "store_unavailable", Node, "This manager cannot use the etcd that holds the cluster state. Traffic continues, but changes to the cluster fail.";
+        STORE_FULL = "store_full", Node, "The etcd that holds the cluster state has reached its size quota. Traffic continues, but changes to the cluster fail.";
+        STORE_ROLLED_BACK = "store_rolled_back", Node, "The cluster state in etcd is outdated, missing or modified, usually because etcd was restored from a snapshot. This manager does not use that state.";
+        STORE_KEY_MISSING = "store_key_missing", Node, "This manager lacks the key that encrypts the cluster state in etcd, and no other manager supplies it.";
 
         // Problems with encryption keys and SAs
         EPOCH_SECRETS_UNAVAILABLE = "epoch_secrets_unavailable", Node, "This node cannot fetch the secrets from which it derives its encryption keys. The managers issue new secrets at each key rotation, and this node cannot use the new keys without them.";

@@ -33,7 +33,7 @@ use self::harness::{
 const CORPUS: Corpus = Corpus("protocols");
 const MUTATIONS_PER_SEED: usize = 200;
 
-const TARGETS: [Target; 24] = [
+const TARGETS: [Target; 25] = [
     ("announcement", host_state::announcement),
     ("podman_command", host_state::podman_command),
     ("proc_packets", host_state::proc_packets),

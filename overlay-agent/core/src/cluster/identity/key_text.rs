@@ -1,7 +1,7 @@
-//! The text form of unlock keys and backup keys, which operators store.
+//! The text form of unlock keys, backup keys and cluster keys, which operators store.
 //!
-//! An unlock key is `OVLKEY-1-<key>-<checksum>`, and a backup key starts with `OVLBAK` instead. The
-//! key has 52 base32 characters and the checksum has 8.
+//! An unlock key is `OVLKEY-1-<key>-<checksum>`. A backup key starts with `OVLBAK` instead, and a
+//! cluster key with `OVLCLU`. The key has 52 base32 characters and the checksum has 8.
 
 use std::fmt;
 
@@ -20,6 +20,8 @@ pub enum KeyKind {
     Unlock,
     /// The key that decrypts a backup.
     Backup,
+    /// The key that decrypts the cluster state in etcd.
+    Cluster,
 }
 
 impl KeyKind {
@@ -27,6 +29,7 @@ impl KeyKind {
         match self {
             Self::Unlock => "OVLKEY-",
             Self::Backup => "OVLBAK-",
+            Self::Cluster => "OVLCLU-",
         }
     }
 }
@@ -36,6 +39,7 @@ impl fmt::Display for KeyKind {
         f.write_str(match self {
             Self::Unlock => "unlock key",
             Self::Backup => "backup key",
+            Self::Cluster => "cluster key",
         })
     }
 }

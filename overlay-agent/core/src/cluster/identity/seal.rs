@@ -61,6 +61,14 @@ pub enum SealKind {
     Consensus = 6,
     /// A backup of the replicated state. The subject's number is the backup's creation time.
     Backup = 7,
+    /// The store key, encrypted to the cluster key. The subject's number is the key's generation.
+    StoreKey = 8,
+    /// The head of the cluster state in etcd.
+    EtcdHead = 9,
+    /// A log entry in etcd. The subject's number is the entry's index.
+    EtcdEntry = 10,
+    /// A chunk of the snapshot in etcd. The subject's number is the chunk's position.
+    EtcdChunk = 11,
 }
 
 /// Identifies an encrypted value. The subject is authenticated as associated data, so decryption
