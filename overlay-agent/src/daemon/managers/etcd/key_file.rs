@@ -1,0 +1,39 @@
+//! The file with this manager's store keys, encrypted with its data key.
+//!
+//! The first key is the last one that the manager saw in use. A second key is one that it was about
+//! to introduce, which must survive a crash.
+
+use std::path::{Path, PathBuf};
+
+use overlay_core::cluster::{log::wire, store::key::StoreKey};
+
+use super::Fault;
+use crate::{
+    daemon::{managers::ManagerSetup, store::seal::ValueName},
+    state::{atomic_file, private_file},
+};
+
+const VERSION: u8 = 1;
+const MAX_LEN: usize = 4096;
+
+/// Returns the path of the file, which is beside the Raft store `store`.
+pub fn path(store: &Path) -> PathBuf {
+    store.with_file_name("etcd.key")
+}
+
+/// Returns no keys if the file is missing or damaged, because another manager can supply them.
+pub fn read(setup: &ManagerSetup) -> Vec<StoreKey> {
+    let keys = || {
+        let sealed = private_file::read(&path(&setup.store)).ok()??;
+        let plain = setup.seal.open(ValueName::StoreKeys, &sealed).ok()?;
+        wire::decode("store keys", VERSION, MAX_LEN, &plain).ok()
+    };
+    keys().unwrap_or_default()
+}
+
+pub fn write(setup: &ManagerSetup, keys: &[StoreKey]) -> Result<(), Fault> {
+    let sealed = (setup.seal).seal(ValueName::StoreKeys, &wire::encode(VERSION, &keys));
+    let sealed = sealed.map_err(|error| Fault::Local(error.to_string()))?;
+    atomic_file::replace(&path(&setup.store), &sealed)
+        .map_err(|error| Fault::Local(error.to_string()))
+}
