@@ -74,7 +74,7 @@ impl Inner {
     /// Returns the current time from this host's clock, or the majority's time if most managers
     /// agree that this clock is wrong.
     pub(super) fn now(&self) -> Option<Timestamp> {
-        let now = self.setup.clock.now()?;
+        let now = self.context.setup.clock.now()?;
         let comparison = self.clocks.state();
         Some(match (comparison.agreement, comparison.at) {
             (ClockAgreement::Skewed(then), Some((at, _))) if comparison.is_valid(now) => {
@@ -87,33 +87,39 @@ impl Inner {
     /// Queries the other voters' clocks and records whether they agree with this host's. Does
     /// nothing if the last comparison is still fresh.
     pub(super) async fn compare_clocks(&self) {
-        let now = self.setup.clock.now();
+        let now = self.context.setup.clock.now();
         if now.is_none_or(|now| self.clocks.state().is_fresh(now)) {
             return;
         }
-        let voters = self.voters();
+        let voters = self.log.members();
         let targets = self.with_log(|log| {
             let members = log.map(|log| log.member_list().managers());
             let known = members.into_iter().flatten();
             known
                 .map(|(_, member)| raft_id(member.index))
-                .filter(|manager| *manager != raft_id(self.setup.index) && voters.contains(manager))
+                .filter(|manager| {
+                    *manager != raft_id(self.context.setup.index) && voters.contains(manager)
+                })
                 .collect::<Vec<_>>()
         });
         let responses = targets.into_iter().map(|manager| async move {
             let request = RaftRequest::Clock {
-                head: self.connections.header(address::peer_index(manager)?),
+                head: self
+                    .context
+                    .connections
+                    .header(address::peer_index(manager)?),
             };
-            let call = self
-                .connections
-                .call(manager, self.raft_address(manager), request);
+            let call =
+                self.context
+                    .connections
+                    .call(manager, self.log.address_of(manager), request);
             match timeout(CLOCK_QUERY_TIMEOUT, call).await {
                 Ok(Ok(RaftResponse::Clock(time))) => Some((manager, time)),
                 _ => None,
             }
         });
         let responses: Vec<_> = join_all(responses).await.into_iter().flatten().collect();
-        let Some(own) = self.setup.clock.now() else {
+        let Some(own) = self.context.setup.clock.now() else {
             return;
         };
         let others: Vec<_> = responses.iter().map(|(_, time)| *time).collect();
@@ -125,12 +131,12 @@ impl Inner {
         };
         let all = responses
             .into_iter()
-            .chain([(raft_id(self.setup.index), own)]);
+            .chain([(raft_id(self.context.setup.index), own)]);
         let is_off =
             |time: Timestamp| correct.filter(|correct| time.abs_diff(*correct) > CLOCK_TOLERANCE);
         let findings = all.filter_map(|(manager, time)| {
             let correct = is_off(time)?;
-            let name = self.manager_name(manager);
+            let name = self.context.manager_name(manager);
             let text = format_args!(
                 "the clock of manager {name} shows {time}, but most managers report \
                  {correct}{REMEDY}correct that manager's clock"
@@ -166,10 +172,10 @@ impl Inner {
         {
             let _guard = self.write_gate.read().await;
             let command = Command::ConfirmTime;
-            let confirm = self.raft.client_write(Proposal { at: now, command });
+            let confirm = self.append(Proposal { at: now, command });
             // If this fails, the caller's command is rejected with an error that explains the time
             // jump.
-            if let Ok(Ok(_)) = timeout(self.setup.timing.propose_timeout, confirm).await {
+            if confirm.await.is_ok() {
                 tracing::info!(
                     "the Raft log had no new entries since {log}; the managers agree that the \
                      current time is {now}"

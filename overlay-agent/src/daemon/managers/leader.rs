@@ -5,7 +5,6 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use openraft::ChangeMembers;
 use overlay_core::{
     control::{
         member::CommandProposalError,
@@ -18,15 +17,11 @@ use overlay_core::{
     replicated::{command::Command, state::ClusterState},
 };
 use overlay_ebpf::abi::PeerIndex;
-use tokio::{
-    sync::watch,
-    time::{sleep, timeout},
-};
+use tokio::{sync::watch, time::sleep};
 
 use super::{
     Inner,
     address::{self, raft_id},
-    voters::{self, VoterState, VoterStep},
 };
 
 /// How long to batch incoming key rotation digests before evaluating or forwarding them.
@@ -50,13 +45,13 @@ impl Inner {
         tokio::select! {
             _ = changes.changed() => true,
             () = other => true,
-            () = sleep(self.setup.timing.tick) => false,
+            () = sleep(self.context.setup.timing.tick) => false,
         }
     }
 
     /// Leader task that advances key rotation by staging, activating and retiring epochs.
     pub(super) async fn drive_key_rotation(self: Arc<Self>) {
-        let mut changes = self.reader.changes();
+        let mut changes = self.context.reader.changes();
         // The most recent error, kept so that a repeated failure is logged only once.
         let mut last_error = String::new();
         // Whether the last decision was to wait, and the state and digests are unchanged since.
@@ -91,7 +86,7 @@ impl Inner {
                             tracing::warn!(%error, "failed to commit the key rotation step `{description}`");
                             last_error = error;
                         }
-                        sleep(self.setup.timing.tick).await;
+                        sleep(self.context.setup.timing.tick).await;
                         break;
                     }
                 }
@@ -107,10 +102,10 @@ impl Inner {
         if *is_waiting && self.with_log(|log| log.is_some_and(is_idle)) {
             return None;
         }
-        let alive = self.setup.liveness.alive();
+        let alive = self.context.setup.liveness.alive();
         let step = self.with_log(|log| {
             let log = log?;
-            let live = live_peers(log, alive.as_ref(), self.setup.index);
+            let live = live_peers(log, alive.as_ref(), self.context.setup.index);
             let now = log.now(clock);
             Some(self.digests.with_digests(log, |digests| {
                 schedule::next_step(&ScheduleInput {
@@ -148,7 +143,7 @@ impl Inner {
         let expected = current.ok_or_else(|| {
             CommandProposalError::NoLeader("this manager has no cluster state yet".into())
         })?;
-        let mut rng = self.setup.random.rng().map_err(|error| {
+        let mut rng = self.context.setup.random.rng().map_err(|error| {
             CommandProposalError::NoLeader(format!("failed to get random numbers: {error}"))
         })?;
         let number = expected.number.saturating_add(1);
@@ -159,81 +154,40 @@ impl Inner {
         })
     }
 
-    /// Leader task that keeps the Raft voters equal to the managers in the member list.
+    /// Builds a snapshot whenever a key epoch is retired. The snapshot purges the log,
+    /// whose entries still contain that epoch's secrets. This task runs on every manager.
+    pub(super) async fn purge_retired_secrets(self: Arc<Self>) {
+        let mut changes = self.context.reader.changes();
+        let mut oldest = self.oldest_epoch();
+        while changes.changed().await.is_ok() {
+            let now = self.oldest_epoch();
+            if now != oldest {
+                oldest = now;
+                if let Err(error) = self.log.purge().await {
+                    tracing::warn!(%error, "the secrets of a retired epoch remain in the log \
+                         until the next snapshot");
+                }
+            }
+        }
+    }
+
+    fn oldest_epoch(&self) -> Option<u32> {
+        self.with_log(|log| log.map(|log| log.epochs().oldest()))
+    }
+
+    /// Leader task that keeps the members of the log equal to the managers in the member list.
     pub(super) async fn sync_voters(self: Arc<Self>) {
-        let mut changes = self.reader.changes();
+        let mut changes = self.context.reader.changes();
         loop {
             self.wait_for_work(&mut changes, std::future::pending())
                 .await;
             while self.is_established_leader() {
-                let guard = self.voter_change_lock.lock().await;
-                let Some(state) = self.voter_state() else {
-                    break;
-                };
-                let step = voters::next_voter_step(&state);
-                if let VoterStep::Nothing | VoterStep::Hold(_) = step {
-                    if let VoterStep::Hold(held) = step {
-                        tracing::debug!(
-                            ?held,
-                            "a change to the set of managers is waiting for a quorum"
-                        );
-                    }
-                    break;
-                }
-                tracing::info!(?step, "changing the set of managers");
-                let changed = self.change_voters(&step, &state).await;
-                drop(guard);
-                if let Err(error) = changed {
-                    tracing::warn!(%error, ?step, "failed to change the set of managers");
+                let _guard = self.voter_change_lock.lock().await;
+                if !self.log.update_members().await {
                     break;
                 }
             }
         }
-    }
-
-    /// Performs one Raft membership change. The caller must hold [`Inner::voter_change_lock`].
-    pub(super) async fn change_voters(
-        &self,
-        step: &VoterStep,
-        state: &VoterState,
-    ) -> Result<(), String> {
-        let (changes, retain) = match step {
-            VoterStep::Nothing | VoterStep::Hold(_) => return Ok(()),
-            VoterStep::FinishChange => {
-                let last = self.target_voters();
-                (ChangeMembers::ReplaceAllVoters(last), true)
-            }
-            VoterStep::AddLearner(id, address) => {
-                self.prepare_snapshot_for_learner().await?;
-                let nodes = [(*id, address.to_raft())].into();
-                (ChangeMembers::AddNodes(nodes), true)
-            }
-            VoterStep::Promote(id) => (ChangeMembers::AddVoterIds([*id].into()), true),
-            // A leader that removes itself as a voter stays a learner, so that it finds out who the
-            // next leader is.
-            VoterStep::TakeOut(id) => (
-                ChangeMembers::RemoveVoters([*id].into()),
-                *id == state.leader,
-            ),
-            VoterStep::Forget(id) => (ChangeMembers::RemoveNodes([*id].into()), true),
-        };
-        let time = self.setup.timing.membership_timeout;
-        match timeout(time, self.raft.change_membership(changes, retain)).await {
-            Ok(Ok(_)) => Ok(()),
-            Ok(Err(error)) => Err(error.to_string()),
-            Err(_) => Err(format!(
-                "the managers did not commit the membership change within {time:?}: {}",
-                self.describe_unreachable()
-            )),
-        }
-    }
-
-    /// Returns the set of voters that will apply once the current membership change completes.
-    fn target_voters(&self) -> BTreeSet<u64> {
-        let metrics = self.raft.metrics();
-        let metrics = metrics.borrow();
-        let configs = metrics.membership_config.membership().get_joint_config();
-        configs.last().cloned().unwrap_or_default()
     }
 
     /// Follower task that passes on to the leader the key rotation digests that nodes report to
@@ -243,14 +197,14 @@ impl Inner {
         loop {
             tokio::select! {
                 () = self.digests.forward_needed.notified() => sleep(DIGEST_DEBOUNCE).await,
-                () = sleep(self.setup.timing.tick) => {}
+                () = sleep(self.context.setup.timing.tick) => {}
             }
-            let now = self.raft.metrics().borrow().current_leader;
+            let now = self.log.leadership().leader;
             if now != leader {
                 leader = now;
                 self.digests.requeue_all();
             }
-            let own = raft_id(self.setup.index);
+            let own = raft_id(self.context.setup.index);
             let Some(to) = leader.filter(|leader| *leader != own) else {
                 continue;
             };
@@ -263,12 +217,13 @@ impl Inner {
                     break;
                 }
                 let request = RaftRequest::Digests {
-                    head: self.connections.header(index),
+                    head: self.context.connections.header(index),
                     digests: digests.clone(),
                 };
                 match self
+                    .context
                     .connections
-                    .call(to, self.raft_address(to), request)
+                    .call(to, self.log.address_of(to), request)
                     .await
                 {
                     Ok(RaftResponse::Accepted) => {}

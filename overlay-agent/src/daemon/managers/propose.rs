@@ -1,7 +1,6 @@
-//! Proposes commands to the Raft log, including the voter changes that must precede some of them.
+//! Proposes commands to the log, including the voter changes that must precede some of them.
 
 use futures_util::future::join_all;
-use openraft::error::{ClientWriteError, RaftError};
 use overlay_core::{
     control::{
         member::CommandProposalError,
@@ -21,15 +20,8 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{
-    Inner, RaftManager,
-    address::raft_id,
-    voters::{self, VoterStep},
-};
-use crate::daemon::{
-    control::request_handler::forward_to_leader,
-    store::{ApplyResult, Proposal},
-};
+use super::{Inner, RaftManager, log::Exclusion, voters};
+use crate::daemon::{control::request_handler::forward_to_leader, store::Proposal};
 
 /// Maximum number of attempts to lease an address block if the chosen block is already taken.
 const MAX_LEASE_ATTEMPTS: u32 = 5;
@@ -71,7 +63,7 @@ impl RaftManager {
         match self.propose(command.clone()).await {
             Err(CommandProposalError::NotLeader {
                 leader: Some((node, address)),
-            }) => forward_to_leader(&self.0.setup.client, node, address, command).await,
+            }) => forward_to_leader(&self.0.context.setup.client, node, address, command).await,
             result => result,
         }
     }
@@ -97,7 +89,7 @@ impl Inner {
             return self.write(command).await;
         }
         let _guard = self.prepare_lock.lock().await;
-        let liveness = &self.setup.liveness;
+        let liveness = &self.context.setup.liveness;
         let mut observed = match &command {
             Command::LeaseBlock { network, .. } => GossipObservations {
                 used_addresses: (liveness.address_use())
@@ -142,7 +134,7 @@ impl Inner {
                 }))) if attempts < MAX_LEASE_ATTEMPTS
                     && matches!(command, Command::LeaseBlock { .. }) =>
                 {
-                    sleep(self.setup.timing.heartbeat).await;
+                    sleep(self.context.setup.timing.heartbeat).await;
                 }
                 written => return written,
             }
@@ -189,46 +181,6 @@ impl Inner {
         }
     }
 
-    /// Waits until this manager is the leader and has a quorum. Fails with `NotLeader` as soon as
-    /// another reachable manager is the leader, or with `NoLeader` after the timeout.
-    async fn wait_for_leader(&self) -> Result<(), CommandProposalError> {
-        let time = self.setup.timing.leader_timeout;
-        let mut metrics = self.raft.metrics();
-        let settled = timeout(time, async {
-            loop {
-                let now = metrics.borrow_and_update().clone();
-                if let Err(failure) = &now.running_state {
-                    return Err(CommandProposalError::NoLeader(format!(
-                        "this manager has stopped: {failure}; check its disk and restart the \
-                         agent"
-                    )));
-                }
-                if self.is_leader(&now) {
-                    if self.has_quorum(&now) {
-                        return Ok(());
-                    }
-                } else if now
-                    .current_leader
-                    .is_some_and(|leader| self.is_reachable(leader))
-                {
-                    let leader = self.leader();
-                    return Err(CommandProposalError::NotLeader { leader });
-                }
-                // openraft's metrics do not change when a manager becomes reachable or unreachable,
-                // so also check again at every heartbeat interval.
-                let changed = timeout(self.setup.timing.heartbeat, metrics.changed());
-                if let Ok(Err(_)) = changed.await {
-                    return Err(CommandProposalError::NoLeader(
-                        "this manager is shutting down".into(),
-                    ));
-                }
-            }
-        });
-        settled
-            .await
-            .unwrap_or_else(|_| Err(CommandProposalError::NoLeader(self.describe_unreachable())))
-    }
-
     /// Timestamps `command`, appends it to the Raft log and waits until it is applied. Does not
     /// wait for a leader election.
     pub(super) async fn write(
@@ -250,35 +202,52 @@ impl Inner {
             return Err(CommandProposalError::NoLeader(reason.into()));
         };
         let _guard = self.write_gate.read().await;
-        let time = self.setup.timing.propose_timeout;
-        let written = timeout(time, self.raft.client_write(Proposal { at, command }));
-        match written.await {
-            Ok(Ok(response)) => match response.data {
-                ApplyResult(Some(result)) => Ok(result?),
-                ApplyResult(None) => Err(CommandProposalError::OutcomeUnknown(
-                    "the Raft log entry produced no result".into(),
-                )),
-            },
-            Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) => {
-                let leader = self.leader();
-                let leader = leader.filter(|(node, _)| *node != self.setup.node);
+        self.append(Proposal { at, command }).await
+    }
+
+    /// Appends to the log. The caller must hold [`Inner::write_gate`].
+    pub(super) async fn append(
+        &self,
+        proposal: Proposal,
+    ) -> Result<CommandOutcome, CommandProposalError> {
+        match self.log.append(proposal).await {
+            Err(CommandProposalError::NotLeader { .. }) => {
+                let leader = self.other_leader();
                 Err(CommandProposalError::NotLeader { leader })
             }
-            Ok(Err(RaftError::APIError(error))) => {
-                Err(CommandProposalError::NoLeader(error.to_string()))
-            }
-            Ok(Err(RaftError::Fatal(error))) => Err(CommandProposalError::OutcomeUnknown(format!(
-                "the leader has stopped: {error}"
-            ))),
-            Err(_) => Err(CommandProposalError::OutcomeUnknown(format!(
-                "waited {time:?}: {}",
-                self.describe_unreachable()
-            ))),
+            result => result,
         }
     }
 
-    /// Executes a command that demotes, removes or evicts `manager`, after removing that manager
-    /// from the Raft membership.
+    /// Waits until this manager is the leader and has a quorum. Fails with `NotLeader` as soon as
+    /// another reachable manager is the leader, or with the log's explanation after the timeout.
+    pub(super) async fn wait_for_leader(&self) -> Result<(), CommandProposalError> {
+        let timing = self.context.setup.timing;
+        let settled = timeout(timing.leader_timeout, async {
+            loop {
+                let changed = self.log.changed();
+                let now = self.log.leadership();
+                if let Some(error) = now.refusal {
+                    return Err(error);
+                }
+                if now.has_quorum && now.is_leader {
+                    return Ok(());
+                }
+                if now.has_quorum && now.leader.is_some() {
+                    let leader = self.leader();
+                    return Err(CommandProposalError::NotLeader { leader });
+                }
+                // The log does not signal that a manager became reachable or unreachable.
+                let _ = timeout(timing.heartbeat, changed).await;
+            }
+        });
+        settled
+            .await
+            .unwrap_or_else(|_| Err(self.log.no_leader_error()))
+    }
+
+    /// Executes a command that demotes, removes or evicts `manager`, after that manager has lost
+    /// its access to the log.
     async fn remove_manager(
         &self,
         manager: u64,
@@ -286,35 +255,31 @@ impl Inner {
     ) -> Result<CommandOutcome, CommandProposalError> {
         self.dry_run(&command).await?;
         let guard = self.voter_change_lock.lock().await;
-        let undecided = |error| CommandProposalError::OutcomeUnknown(error);
-        let state = self.voter_state().ok_or_else(|| {
-            CommandProposalError::NoLeader("this manager has no cluster state yet".into())
-        })?;
-        if state.joint {
-            self.change_voters(&VoterStep::FinishChange, &state)
-                .await
-                .map_err(undecided)?;
-        }
-        if state.voters.contains(&manager) {
-            if let Err(needed) = voters::voters_without(&state, manager) {
-                let name = self.manager_name(manager);
-                return Err(CommandProposalError::Majority(Message::from_display(
-                    &format_args!("cannot remove {name} from the managers: {needed}"),
-                )));
-            }
-            if manager == raft_id(self.setup.index) {
+        match self.log.exclude(manager).await? {
+            Exclusion::Done => self.prepare_and_write(command).await,
+            Exclusion::MustResign => {
                 drop(guard);
-                return self.transfer_leadership(command).await;
+                self.transfer_leadership(command).await
             }
-            self.change_voters(&VoterStep::TakeOut(manager), &state)
-                .await
-                .map_err(undecided)?;
-        } else if state.learners.contains(&manager) {
-            self.change_voters(&VoterStep::Forget(manager), &state)
-                .await
-                .map_err(undecided)?;
         }
-        self.prepare_and_write(command).await
+    }
+
+    /// Hands leadership to another manager and forwards `command` to it.
+    async fn transfer_leadership(
+        &self,
+        command: Command,
+    ) -> Result<CommandOutcome, CommandProposalError> {
+        let exclusive = self.write_gate.write().await;
+        self.log.resign().await;
+        drop(exclusive);
+        match self.other_leader() {
+            Some((leader, address)) => {
+                forward_to_leader(&self.context.setup.client, leader, address, command).await
+            }
+            None => Err(CommandProposalError::NoLeader(
+                "this manager must step down as leader, but no other manager took over".into(),
+            )),
+        }
     }
 
     /// Checks that `command` would succeed by applying it to a copy of the current cluster state.
@@ -322,41 +287,8 @@ impl Inner {
         let Some(at) = self.timestamp_for(command).await else {
             return Ok(());
         };
-        let mut state = self.reader.with(LogState::clone);
+        let mut state = self.context.reader.with(LogState::clone);
         state.apply(at, command.clone())?;
         Ok(())
-    }
-
-    /// Hands leadership to another manager and forwards `command` to it. This is necessary because
-    /// a leader that removes its own vote keeps leading, so no successor would be elected.
-    async fn transfer_leadership(
-        &self,
-        command: Command,
-    ) -> Result<CommandOutcome, CommandProposalError> {
-        let exclusive = self.write_gate.write().await;
-        let own = raft_id(self.setup.index);
-        let mut metrics = self.raft.metrics();
-        let config = self.raft.runtime_config();
-        // Stop sending heartbeats and do not stand for election, so that the followers elect a new
-        // leader.
-        config.heartbeat(false);
-        config.elect(false);
-        let other = |leader: Option<u64>| leader.is_some_and(|leader| leader != own);
-        let transferred = metrics.wait_for(|now| other(now.current_leader));
-        // Followers wait one election timeout for an unresponsive leader, and at most one more
-        // before they start an election.
-        let elected = self.setup.timing.election.1 * 3;
-        let transferred = timeout(elected, transferred).await.is_ok();
-        config.heartbeat(true);
-        config.elect(true);
-        drop(exclusive);
-        match self.leader().filter(|_| transferred) {
-            Some((leader, address)) => {
-                forward_to_leader(&self.setup.client, leader, address, command).await
-            }
-            None => Err(CommandProposalError::NoLeader(
-                "this manager must step down as leader, but no other manager took over".into(),
-            )),
-        }
     }
 }

@@ -1,19 +1,17 @@
-//! Handles incoming Raft RPCs from other managers.
+//! Handles requests from other managers.
 
-use openraft::error::RaftError;
 use overlay_core::{
-    cluster::id::NodeId,
-    control::raft::{
-        self, RaftHeader, RaftPayload, RaftRequest, RaftRequestError, RaftResponse, ReportedDigest,
+    cluster::{
+        id::NodeId,
+        store::message::{StoreRequest, StoreResponse},
     },
+    control::raft::{
+        self, RaftHeader, RaftRequest, RaftRequestError, RaftResponse, ReportedDigest,
+    },
+    diagnostic::Message,
 };
-use serde::Serialize;
 
-use super::{
-    Inner, RaftManager,
-    address::raft_id,
-    wire::{self, AppendRequest, RaftVoteRequest, SnapshotChunkRequest},
-};
+use super::{Inner, RaftManager, address::raft_id};
 
 impl RaftManager {
     /// Handles a Raft RPC. The TLS layer has already verified that `from` is a manager.
@@ -28,12 +26,12 @@ impl RaftManager {
     }
 }
 
-fn stopped_error(error: impl std::fmt::Display) -> RaftRequestError {
+pub(super) fn stopped_error(error: impl std::fmt::Display) -> RaftRequestError {
     RaftRequestError::Stopped(error.to_string())
 }
 
-fn encode_body(response: &impl Serialize) -> Result<RaftPayload, RaftRequestError> {
-    wire::encode(response).map_err(stopped_error)
+fn store_response(result: Result<(), Message>) -> RaftResponse {
+    RaftResponse::Store(result.map_or_else(StoreResponse::Failed, |()| StoreResponse::Done))
 }
 
 impl Inner {
@@ -43,34 +41,29 @@ impl Inner {
         request: RaftRequest,
     ) -> Result<RaftResponse, RaftRequestError> {
         let head: RaftHeader = *request.header();
-        self.with_log(|log| raft::check(&head, caller, self.setup.index, log))?;
-        self.connections.mark_seen(raft_id(head.from));
+        self.with_log(|log| raft::check(&head, caller, self.context.setup.index, log))?;
+        self.context.connections.mark_seen(raft_id(head.from));
         match request {
-            RaftRequest::Append { body: sent, .. } => {
-                let request: AppendRequest = wire::decode(&sent, head.from)?;
-                let response = self.raft.append_entries(request).await;
-                Ok(RaftResponse::Append(encode_body(
-                    &response.map_err(stopped_error)?,
-                )?))
-            }
-            RaftRequest::Vote { body: sent, .. } => {
-                let request: RaftVoteRequest = wire::decode(&sent, head.from)?;
-                let response = self.raft.vote(request).await;
-                Ok(RaftResponse::Vote(encode_body(
-                    &response.map_err(stopped_error)?,
-                )?))
-            }
-            RaftRequest::Snapshot { body: sent, .. } => {
-                let request: SnapshotChunkRequest = wire::decode(&sent, head.from)?;
-                let response = match self.raft.install_snapshot(request).await {
-                    Ok(response) => Ok(response),
-                    Err(RaftError::APIError(error)) => Err(error),
-                    Err(RaftError::Fatal(error)) => return Err(stopped_error(error)),
-                };
-                Ok(RaftResponse::Snapshot(encode_body(&response)?))
-            }
+            RaftRequest::Append { .. }
+            | RaftRequest::Vote { .. }
+            | RaftRequest::Snapshot { .. } => self.log.handle(caller, request).await,
+            RaftRequest::Store { request: store, .. } => match *store {
+                StoreRequest::CheckMove { moves, target } => Ok(store_response(
+                    self.check_move(moves, target.as_ref()).await,
+                )),
+                StoreRequest::Move { target, recipient } => {
+                    Ok(store_response(self.move_as_leader(target, recipient).await))
+                }
+                StoreRequest::Version | StoreRequest::Key => {
+                    let request = RaftRequest::Store {
+                        head,
+                        request: store,
+                    };
+                    self.log.handle(caller, request).await
+                }
+            },
             RaftRequest::Clock { .. } => {
-                let now = self.setup.clock.now();
+                let now = self.context.setup.clock.now();
                 let now = now.ok_or_else(|| stopped_error("cannot read its clock"))?;
                 Ok(RaftResponse::Clock(now))
             }

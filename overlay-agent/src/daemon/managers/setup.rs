@@ -2,7 +2,9 @@
 
 use std::{collections::BTreeSet, fmt, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
-use overlay_core::{cluster::id::NodeId, node::AddressUse, time::Timestamp};
+use overlay_core::{
+    cluster::id::NodeId, node::AddressUse, replicated::view::ClusterView, time::Timestamp,
+};
 use overlay_ebpf::abi::PeerIndex;
 use rand::{SeedableRng as _, rngs::StdRng};
 use zeroize::Zeroizing;
@@ -39,6 +41,11 @@ pub trait Liveness: Send + Sync + 'static {
 
     /// Returns the addresses that endpoints currently use, or `None` if the node is not running.
     fn address_use(&self) -> Option<AddressUse>;
+
+    /// Returns this node's current view, or `None` if the node is not running.
+    fn view(&self) -> Option<Arc<ClusterView>> {
+        None
+    }
 }
 
 /// Supplies the random number generators from which key epoch secrets are generated.

@@ -10,12 +10,12 @@ use std::{
 
 use openraft::{Config, Raft, SnapshotPolicy, storage::RaftLogStorage as _};
 use overlay_core::{
-    cluster::{identity::Role, log::tokens::Tokens},
-    control::member::CommandProposalError,
+    cluster::{identity::Role, log::tokens::Tokens, store::EtcdLocation},
     key::epochs::NewEpoch,
     replicated::{
         command::{Command, Genesis},
         state::LogState,
+        view::ClusterView,
     },
 };
 use tokio::{
@@ -24,14 +24,16 @@ use tokio::{
 };
 
 use super::{
-    Inner, ManagerSetup, RaftManager, RaftManagerError, Timing,
+    Backend, Context, Inner, ManagerSetup, RaftManager, RaftManagerError, Timing,
     address::{ManagerAddress, raft_id},
     clocks::ClockSkewMonitor,
-    connections::RaftConnections,
     digests::DigestStore,
+    etcd::EtcdLog,
+    log::Log,
     network::RaftClientFactory,
+    raft::RaftLog,
 };
-use crate::daemon::store::{self, LogStore, StateMachine, StoreError};
+use crate::daemon::store::{self, LogStore, StateMachine, StateWriter, StoreError};
 
 /// Number of new Raft log entries after which a snapshot is built.
 const ENTRIES_PER_SNAPSHOT: u64 = 1000;
@@ -91,7 +93,7 @@ async fn open_store(setup: &ManagerSetup) -> Result<(LogStore, StateMachine), St
 
 /// Opens or creates the Raft store, and starts openraft and the background tasks. The store need
 /// not contain a cluster.
-async fn start(setup: ManagerSetup) -> Result<RaftManager, RaftManagerError> {
+async fn start(setup: ManagerSetup) -> Result<(RaftManager, Arc<RaftLog>), RaftManagerError> {
     let config = raft_config(&setup.timing)?;
     let (mut log, machine) = open_store(&setup).await?;
     let state = log.get_log_state().await;
@@ -100,21 +102,42 @@ async fn start(setup: ManagerSetup) -> Result<RaftManager, RaftManagerError> {
         let path = setup.store.clone();
         return Err(RaftManagerError::StaleLog { path });
     }
-    let reader = machine.reader();
-    let connections = RaftConnections::new(setup.client.clone(), setup.index, reader.clone());
-    let network = RaftClientFactory(connections.clone());
-    let raft = Raft::new(raft_id(setup.index), config, network, log, machine)
+    let context = Context::new(setup, machine.reader());
+    let network = RaftClientFactory(context.connections.clone());
+    let raft = Raft::new(raft_id(context.setup.index), config, network, log, machine)
         .await
         .map_err(|error| RaftManagerError::Raft(error.to_string()))?;
-    let inner = Arc::new(Inner {
-        setup,
+    let log = Arc::new(RaftLog {
+        context: context.clone(),
         raft,
-        reader,
-        connections,
+    });
+    Ok((run(context, log.clone(), Backend::Raft(log.clone())), log))
+}
+
+/// Starts a manager whose cluster state is in etcd at `location`, without waiting for etcd. It serves
+/// the state `previous` until it has read etcd.
+pub fn open_etcd(
+    setup: ManagerSetup,
+    view: &ClusterView,
+    location: &EtcdLocation,
+    previous: LogState,
+) -> RaftManager {
+    let state = StateWriter::default();
+    state.update(|state| *state = previous);
+    let context = Context::new(setup, state.reader());
+    let log = EtcdLog::start(context.clone(), state, view, location);
+    run(context, log.clone(), Backend::Etcd(log))
+}
+
+/// Starts the background tasks of a manager on `log`.
+fn run(context: Arc<Context>, log: Arc<dyn Log>, backend: Backend) -> RaftManager {
+    let inner = Arc::new(Inner {
+        context,
+        log,
+        backend,
         digests: DigestStore::default(),
         clocks: ClockSkewMonitor::default(),
         stop: watch::Sender::new(false),
-        started: Instant::now(),
         tasks: std::sync::Mutex::new(JoinSet::new()),
         voter_change_lock: Mutex::new(()),
         prepare_lock: Mutex::new(()),
@@ -123,7 +146,7 @@ async fn start(setup: ManagerSetup) -> Result<RaftManager, RaftManagerError> {
         write_gate: RwLock::new(()),
     });
     inner.spawn_tasks();
-    Ok(RaftManager(inner))
+    RaftManager(inner)
 }
 
 impl Inner {
@@ -149,22 +172,6 @@ impl Inner {
             forward_digests,
             purge_retired_secrets
         );
-    }
-
-    /// Triggers an election immediately if this manager is the only voter, which avoids waiting for
-    /// the election timeout.
-    async fn elect_if_sole_voter(&self) -> Result<(), RaftManagerError> {
-        let own = raft_id(self.setup.index);
-        let stopped = |error: &dyn std::fmt::Display| RaftManagerError::Raft(error.to_string());
-        let alone = self.raft.with_raft_state(move |state| {
-            let membership = state.membership_state.effective();
-            membership.voter_ids().eq([own])
-        });
-        if alone.await.map_err(|error| stopped(&error))? {
-            let elected = self.raft.trigger().elect().await;
-            elected.map_err(|error| stopped(&error))?;
-        }
-        Ok(())
     }
 }
 
@@ -194,28 +201,35 @@ pub async fn bootstrap(
     if raft_id(setup.index) != 1 {
         return Err(RaftManagerError::FirstIndex(setup.index));
     }
-    let manager = start(setup).await?;
-    let result = initialize_cluster(&manager.0, genesis).await;
+    let (manager, log) = start(setup).await?;
+    let result = initialize_cluster(&manager.0, &log, genesis).await;
     Ok(manager.or_shutdown(result).await?.0)
 }
 
-async fn initialize_cluster(inner: &Inner, genesis: Genesis) -> Result<(), RaftManagerError> {
+async fn initialize_cluster(
+    inner: &Inner,
+    log: &RaftLog,
+    genesis: Genesis,
+) -> Result<(), RaftManagerError> {
     if let Some(cluster) = inner.with_log(|log| log.map(|log| log.id())) {
-        let path = inner.setup.store.clone();
+        let path = inner.context.setup.store.clone();
         return Err(RaftManagerError::ClusterExists { path, cluster });
     }
     let raft = |error: String| RaftManagerError::Raft(error);
-    let initialized = inner.raft.is_initialized().await;
+    let initialized = log.raft.is_initialized().await;
     if initialized.map_err(|error| raft(error.to_string()))? {
-        inner.elect_if_sole_voter().await?;
+        log.elect_if_sole_voter().await?;
     } else {
-        let own = (raft_id(inner.setup.index), inner.setup.address().to_raft());
+        let own = (
+            raft_id(inner.context.setup.index),
+            inner.context.setup.address().to_raft(),
+        );
         let nodes = std::collections::BTreeMap::from([own]);
-        let initialized = inner.raft.initialize(nodes).await;
+        let initialized = log.raft.initialize(nodes).await;
         initialized.map_err(|error| raft(error.to_string()))?;
     }
-    wait_for_leadership(inner).await?;
-    let path = inner.setup.store.clone();
+    wait_for_leadership(inner, log).await?;
+    let path = inner.context.setup.store.clone();
     // Check again: after a restart, the Raft log may only have been applied during the election.
     if let Some(cluster) = inner.with_log(|log| log.map(|log| log.id())) {
         return Err(RaftManagerError::ClusterExists { path, cluster });
@@ -227,9 +241,9 @@ async fn initialize_cluster(inner: &Inner, genesis: Genesis) -> Result<(), RaftM
     Ok(())
 }
 
-async fn wait_for_leadership(inner: &Inner) -> Result<(), RaftManagerError> {
-    let time = inner.setup.timing.leader_timeout;
-    let mut metrics = inner.raft.metrics();
+async fn wait_for_leadership(inner: &Inner, log: &RaftLog) -> Result<(), RaftManagerError> {
+    let time = inner.context.setup.timing.leader_timeout;
+    let mut metrics = log.raft.metrics();
     let led = tokio::time::timeout(time, async {
         loop {
             if inner.is_established_leader() {
@@ -244,7 +258,7 @@ async fn wait_for_leadership(inner: &Inner) -> Result<(), RaftManagerError> {
             }
         }
     });
-    let no_leader = || CommandProposalError::NoLeader(inner.describe_unreachable());
+    let no_leader = || log.no_leader_error();
     led.await
         .unwrap_or_else(|_| Err(RaftManagerError::Rejected(no_leader())))
 }
@@ -257,8 +271,8 @@ pub async fn open(setup: ManagerSetup) -> Result<RaftManager, RaftManagerError> 
             path: setup.store.clone(),
         });
     }
-    let manager = start(setup).await?;
-    let result = manager.0.elect_if_sole_voter().await;
+    let (manager, log) = start(setup).await?;
+    let result = log.elect_if_sole_voter().await;
     Ok(manager.or_shutdown(result).await?.0)
 }
 
@@ -269,7 +283,7 @@ pub async fn open(setup: ManagerSetup) -> Result<RaftManager, RaftManagerError> 
 /// An existing store is reused, because the promotion may have started before a restart, or the
 /// node may have been a manager earlier.
 pub async fn await_promotion(setup: ManagerSetup) -> Result<RaftManager, RaftManagerError> {
-    start(setup).await
+    Ok(start(setup).await?.0)
 }
 
 /// Deletes the Raft store of a former manager, because the store contains secrets. A missing file
@@ -284,7 +298,7 @@ pub fn remove_store(store: &Path) -> Result<(), RaftManagerError> {
     }
 }
 
-fn exists(path: &Path) -> Result<bool, RaftManagerError> {
+pub(super) fn exists(path: &Path) -> Result<bool, RaftManagerError> {
     path.try_exists().map_err(|source| {
         let path = path.to_owned();
         StoreError::Open { path, source }.into()
@@ -326,8 +340,8 @@ pub async fn restore(
     .await?;
     let path = setup.store.clone();
     let result = async {
-        let manager = start(setup).await?;
-        let done = commit_restore(&manager.0, next, tokens, others).await;
+        let (manager, log) = start(setup).await?;
+        let done = commit_restore(&manager.0, &log, next, tokens, others).await;
         Ok::<_, RaftManagerError>(manager.or_shutdown(done).await?.0)
     };
     let result = result.await;
@@ -350,6 +364,7 @@ fn epoch_after_restore(
 
 async fn commit_restore(
     inner: &Inner,
+    log: &RaftLog,
     next: NewEpoch,
     tokens: Tokens,
     others: Vec<overlay_core::cluster::id::NodeId>,
@@ -357,8 +372,8 @@ async fn commit_restore(
     // Block voter changes. Otherwise the leader would replicate the Raft log to the backup's other
     // managers before they are demoted.
     let _changing = inner.voter_change_lock.lock().await;
-    inner.elect_if_sole_voter().await?;
-    wait_for_leadership(inner).await?;
+    log.elect_if_sole_voter().await?;
+    wait_for_leadership(inner, log).await?;
     inner.write(Command::Restore { next, tokens }).await?;
     for node in others {
         let role = Role::Worker;

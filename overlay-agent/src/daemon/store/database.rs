@@ -60,7 +60,7 @@ pub struct Database {
 /// Returns the key of a value in [`META_TABLE`], or `None` for a Raft log entry.
 const fn meta_key(name: ValueName) -> Option<&'static str> {
     match name {
-        ValueName::LogEntry(_) => None,
+        ValueName::LogEntry(_) | ValueName::StoreKeys => None,
         ValueName::Snapshot => Some("snapshot"),
         ValueName::Vote => Some("vote"),
         ValueName::Committed => Some("committed"),

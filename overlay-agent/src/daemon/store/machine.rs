@@ -10,7 +10,7 @@ use openraft::{
     EntryPayload, ErrorSubject, OptionalSend, RaftSnapshotBuilder, Snapshot,
     storage::RaftStateMachine,
 };
-use overlay_core::replicated::state::LogState;
+use overlay_core::{cluster::store::StoreRow, replicated::state::LogState};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, watch};
 use zeroize::Zeroizing;
@@ -30,11 +30,17 @@ struct AppliedState {
     membership: Membership,
 }
 
-struct Shared {
-    database: Arc<Database>,
+/// The applied state, which [`StateReader`]s share with its only writer.
+#[derive(Default)]
+struct Published {
     applied: RwLock<AppliedState>,
     /// Publishes the revision of the cluster state after each change.
     revision: watch::Sender<u64>,
+}
+
+struct Shared {
+    database: Arc<Database>,
+    published: Arc<Published>,
     /// ID of the last log entry in the snapshot on disk.
     ///
     /// The lock is held while a snapshot is written, because openraft may install one snapshot
@@ -51,7 +57,7 @@ pub(super) struct StoredSnapshot {
     pub state: Zeroizing<Vec<u8>>,
 }
 
-impl Shared {
+impl Published {
     // Ignore poisoning: a panic under the lock stops openraft, but readers can still use the state.
     fn read(&self) -> RwLockReadGuard<'_, AppliedState> {
         self.applied.read().unwrap_or_else(PoisonError::into_inner)
@@ -65,7 +71,9 @@ impl Shared {
         let revision = revision(&self.read().state);
         self.revision.send_replace(revision);
     }
+}
 
+impl Shared {
     async fn save_snapshot(&self, snapshot: &StoredSnapshot) -> Result<(), StoreError> {
         let mut stored = self.last_snapshot.lock().await;
         if snapshot.meta.last_log_id < *stored {
@@ -85,20 +93,41 @@ fn revision(state: &LogState) -> u64 {
 /// Read access to the cluster state that this manager has applied. It may lag behind the leader's.
 #[derive(Clone)]
 pub struct StateReader {
-    shared: Arc<Shared>,
+    published: Arc<Published>,
 }
 
 impl StateReader {
     /// Calls `read` with the cluster state under a read lock. No command can be applied meanwhile,
     /// so `read` must be quick.
     pub fn with<T>(&self, read: impl FnOnce(&LogState) -> T) -> T {
-        read(&self.shared.read().state)
+        read(&self.published.read().state)
     }
 
     /// Subscribes to changes of the cluster state. The value is the revision, or 0 before the
     /// cluster is initialized.
     pub fn changes(&self) -> watch::Receiver<u64> {
-        self.shared.revision.subscribe()
+        self.published.revision.subscribe()
+    }
+}
+
+/// Holds the cluster state of a manager whose log is not in the Raft store.
+#[derive(Default)]
+pub struct StateWriter {
+    published: Arc<Published>,
+}
+
+impl StateWriter {
+    pub fn reader(&self) -> StateReader {
+        StateReader {
+            published: Arc::clone(&self.published),
+        }
+    }
+
+    /// Changes the state and notifies the readers.
+    pub fn update<T>(&self, change: impl FnOnce(&mut LogState) -> T) -> T {
+        let result = change(&mut self.published.write().state);
+        self.published.notify_change();
+        result
     }
 }
 
@@ -123,8 +152,10 @@ impl StateMachine {
         let shared = Arc::new(Shared {
             database,
             last_snapshot: Mutex::new(current.last_applied),
-            applied: RwLock::new(current),
-            revision,
+            published: Arc::new(Published {
+                applied: RwLock::new(current),
+                revision,
+            }),
         });
         Ok(Self { shared })
     }
@@ -144,7 +175,7 @@ impl StateMachine {
 
     pub fn reader(&self) -> StateReader {
         StateReader {
-            shared: Arc::clone(&self.shared),
+            published: Arc::clone(&self.shared.published),
         }
     }
 }
@@ -160,7 +191,7 @@ impl RaftStateMachine<RaftTypes> for StateMachine {
     type SnapshotBuilder = SnapshotBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, Membership), StorageError> {
-        let current = self.shared.read();
+        let current = self.shared.published.read();
         Ok((current.last_applied, current.membership.clone()))
     }
 
@@ -171,11 +202,13 @@ impl RaftStateMachine<RaftTypes> for StateMachine {
     {
         let mut applied = Vec::new();
         {
-            let mut current = self.shared.write();
+            let mut current = self.shared.published.write();
             for Entry { log_id, payload } in entries {
                 current.last_applied = Some(log_id);
                 applied.push(ApplyResult(match payload {
                     EntryPayload::Blank => None,
+                    // After a move to etcd, this state must stay equal to the copy in etcd.
+                    EntryPayload::Normal(_) if StoreRow::of(&current.state).etcd.is_some() => None,
                     EntryPayload::Normal(Proposal { at, command }) => {
                         Some(current.state.apply(at, command))
                     }
@@ -186,7 +219,7 @@ impl RaftStateMachine<RaftTypes> for StateMachine {
                 }));
             }
         }
-        self.shared.notify_change();
+        self.shared.published.notify_change();
         Ok(applied)
     }
 
@@ -218,12 +251,12 @@ impl RaftStateMachine<RaftTypes> for StateMachine {
             .save_snapshot(&stored)
             .await
             .map_write_err(subject())?;
-        *self.shared.write() = AppliedState {
+        *self.shared.published.write() = AppliedState {
             state,
             last_applied: meta.last_log_id,
             membership: meta.last_membership.clone(),
         };
-        self.shared.notify_change();
+        self.shared.published.notify_change();
         Ok(())
     }
 
@@ -252,7 +285,7 @@ pub struct SnapshotBuilder {
 impl RaftSnapshotBuilder<RaftTypes> for SnapshotBuilder {
     async fn build_snapshot(&mut self) -> Result<Snapshot<RaftTypes>, StorageError> {
         let stored = {
-            let current = self.shared.read();
+            let current = self.shared.published.read();
             // Snapshots with the same last log ID are identical, so that ID serves as the snapshot
             // ID.
             let snapshot_id = match current.last_applied {

@@ -22,7 +22,7 @@ use self::{database::Database, seal::Seal};
 pub use self::{
     error::StoreError,
     log::LogStore,
-    machine::{SnapshotBuilder, StateMachine, StateReader},
+    machine::{SnapshotBuilder, StateMachine, StateReader, StateWriter},
     restore::restore,
 };
 

@@ -28,6 +28,8 @@ pub enum ValueName {
     Committed,
     /// The ID of the last purged log entry.
     Purged,
+    /// The keys of the cluster state in etcd, which have their own file.
+    StoreKeys,
 }
 
 impl fmt::Display for ValueName {
@@ -38,6 +40,7 @@ impl fmt::Display for ValueName {
             Self::Vote => f.write_str("vote"),
             Self::Committed => f.write_str("committed log ID"),
             Self::Purged => f.write_str("purged log ID"),
+            Self::StoreKeys => f.write_str("store keys"),
         }
     }
 }
@@ -81,6 +84,7 @@ impl ManagerSeal {
             ValueName::Vote => (SealKind::Consensus, 0),
             ValueName::Committed => (SealKind::Consensus, 1),
             ValueName::Purged => (SealKind::Consensus, 2),
+            ValueName::StoreKeys => (SealKind::Consensus, 3),
         };
         SealSubject {
             cluster: self.cluster,

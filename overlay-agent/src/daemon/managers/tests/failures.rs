@@ -27,7 +27,7 @@ async fn single_manager_bootstraps_once_and_survives_restart() {
     );
     assert_eq!(status.managers.len(), 1);
     assert_eq!(status.managers[0].name.as_deref(), Some("node-1"));
-    let before = manager.0.reader.with(LogState::encode);
+    let before = manager.0.context.reader.with(LogState::encode);
     drop(manager);
     cluster.kill(1).await;
 
@@ -45,7 +45,7 @@ async fn single_manager_bootstraps_once_and_survives_restart() {
     // A sole voter elects itself immediately, without waiting for the election timeout.
     assert!(started.elapsed() < timing().election.0 * 5);
     assert_eq!(cluster.with_log(1, lanes_of), Some(3));
-    assert_ne!(manager.0.reader.with(LogState::encode), before);
+    assert_ne!(manager.0.context.reader.with(LogState::encode), before);
     cluster.stop().await;
 }
 

@@ -59,7 +59,10 @@ use tokio::{
 };
 use zeroize::Zeroizing;
 
-use super::super::*;
+use super::super::{
+    status::{RaftMemberStatus, VotingRole},
+    *,
+};
 use crate::daemon::{
     control::{
         client::{AddressOverrides, ControlClient},
@@ -601,7 +604,7 @@ impl RaftTestCluster {
     }
 
     pub fn voters(&self, seen_by: u8) -> BTreeSet<u64> {
-        self.nodes[&seen_by].manager().0.voters()
+        self.nodes[&seen_by].manager().0.log.members()
     }
 
     pub async fn wait_until(&self, description: &str, condition: impl Fn(&Self) -> bool) {

@@ -136,7 +136,12 @@ async fn demotion_that_would_lose_quorum_is_rejected() {
     cluster
         .wait_until("the dead manager is unreachable", |cluster| {
             let managers = cluster.nodes[&leader].manager();
-            !managers.0.connections.reachable(window).contains(&dead)
+            !managers
+                .0
+                .context
+                .connections
+                .reachable(window)
+                .contains(&dead)
         })
         .await;
     let rejection = cluster.try_propose(set_role(others[1], Role::Worker)).await;
@@ -240,6 +245,7 @@ async fn backup_restore_creates_single_manager_and_others_can_be_promoted() {
     let backup = cluster.nodes[&leader]
         .manager()
         .0
+        .context
         .reader
         .with(LogState::clone);
     cluster.propose(set_lanes(6)).await;

@@ -172,7 +172,7 @@ async fn retired_epoch_secrets_are_purged_from_the_log() {
         .await;
     cluster
         .wait_until("the Raft log is purged", |cluster| {
-            let metrics = cluster.nodes[&1].manager().0.raft.metrics();
+            let metrics = cluster.nodes[&1].manager().0.raft().unwrap().raft.metrics();
             let metrics = metrics.borrow();
             metrics.purged == metrics.last_applied
         })
@@ -194,6 +194,7 @@ async fn retired_epoch_secrets_are_purged_from_the_log() {
     let bytes = cluster.nodes[&2]
         .manager()
         .0
+        .context
         .reader
         .with(overlay_core::replicated::state::LogState::encode);
     let secret = first.data.expose();

@@ -1,0 +1,242 @@
+//! Derives the state of the Raft group from openraft's metrics.
+
+use std::collections::BTreeSet;
+
+use openraft::{RaftMetrics, ServerState};
+use overlay_core::diagnostic::{LABELLED_REMEDY, ProblemCode, REMEDY, Subject};
+
+use super::RaftLog;
+use crate::{
+    daemon::managers::{
+        address::{ManagerAddress, raft_id},
+        log::Log as _,
+        status::{RaftMemberStatus, RaftStatus, VotingRole},
+        voters::{self, VoterState, has_majority},
+    },
+    finding::Finding,
+};
+
+type Metrics = RaftMetrics<u64, openraft::BasicNode>;
+
+impl RaftLog {
+    pub(super) fn is_leader(&self, metrics: &Metrics) -> bool {
+        metrics.running_state.is_ok()
+            && metrics.state == ServerState::Leader
+            && metrics.current_leader == Some(raft_id(self.context.setup.index))
+    }
+
+    /// Returns the address that the Raft membership records for `manager`.
+    pub(super) fn raft_address(&self, manager: u64) -> Option<ManagerAddress> {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow();
+        let membership = metrics.membership_config.membership();
+        ManagerAddress::from_raft(membership.get_node(&manager)?).ok()
+    }
+
+    pub(super) fn voters(&self) -> BTreeSet<u64> {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow();
+        metrics.membership_config.voter_ids().collect()
+    }
+
+    /// Collects the input for deciding the next voter change. Returns `None` if there is no cluster
+    /// state yet.
+    pub(super) fn voter_state(&self) -> Option<VoterState> {
+        let managers = self
+            .context
+            .with_log(|log| log.map(voters::eligible_managers))?;
+        let metrics = self.raft.metrics().borrow().clone();
+        let membership = metrics.membership_config.membership();
+        let last = metrics.last_log_index.unwrap_or(0);
+        let matched = metrics.replication.unwrap_or_default();
+        // A manager counts as caught up even if a few entries are still in flight.
+        let near = |matched: u64| matched + 8 >= last;
+        Some(VoterState {
+            leader: raft_id(self.context.setup.index),
+            managers,
+            voters: membership.voter_ids().collect(),
+            learners: membership.learner_ids().collect(),
+            joint: membership.get_joint_config().len() > 1,
+            reachable: self
+                .context
+                .connections
+                .reachable(self.context.setup.timing.unreachable_after()),
+            caught_up: matched
+                .into_iter()
+                .filter(|(_, matched)| matched.is_some_and(|it| near(it.index)))
+                .map(|(id, _)| id)
+                .collect(),
+        })
+    }
+
+    /// Returns whether `manager` was seen within [`Timing::unreachable_after`].
+    pub(super) fn is_reachable(&self, manager: u64) -> bool {
+        let window = self.context.setup.timing.unreachable_after();
+        self.context
+            .connections
+            .reachable(window)
+            .contains(&manager)
+    }
+
+    /// Returns whether this manager sees a quorum. During a membership change, a leader needs a
+    /// majority of both the old and the new voters.
+    pub(super) fn has_quorum(&self, metrics: &Metrics) -> bool {
+        if metrics.running_state.is_err() {
+            return false;
+        }
+        if !self.is_leader(metrics) {
+            // Exclude this manager: after a restart, a former leader still reports itself as the
+            // current leader.
+            return metrics.current_leader.is_some_and(|leader| {
+                leader != raft_id(self.context.setup.index) && self.is_reachable(leader)
+            });
+        }
+        let reachable = self
+            .context
+            .connections
+            .reachable(self.context.setup.timing.unreachable_after());
+        let configs = metrics.membership_config.membership().get_joint_config();
+        configs
+            .iter()
+            .all(|voters| has_majority(voters, &reachable))
+    }
+
+    /// Builds the part of an error message that lists the unreachable voters and the quorum size.
+    pub(super) fn describe_unreachable(&self) -> String {
+        let reachable = self
+            .context
+            .connections
+            .reachable(self.context.setup.timing.unreachable_after());
+        let metrics = self.raft.metrics().borrow().clone();
+        let membership = metrics.membership_config.membership();
+        // During joint consensus there are two sets of voters. Report the set that lacks a
+        // majority.
+        let configs = membership.get_joint_config();
+        let lacking = configs.iter().find(|it| !has_majority(it, &reachable));
+        let voters = lacking.cloned().unwrap_or_else(|| self.voters());
+        let unreachable: Vec<String> = voters
+            .difference(&reachable)
+            .map(|it| match self.context.connections.rejection_reason(*it) {
+                Some(reason) => format!("{} ({reason})", self.context.manager_name(*it)),
+                None => self.context.manager_name(*it),
+            })
+            .collect();
+        let (needed, all) = (voters.len() / 2 + 1, voters.len());
+        if unreachable.is_empty() {
+            return format!("all {all} managers are reachable");
+        }
+        format!(
+            "{needed} of {all} managers are needed, and this manager cannot reach {}",
+            unreachable.join(", ")
+        )
+    }
+
+    pub(super) fn group_status(&self) -> RaftStatus {
+        let metrics = self.raft.metrics().borrow().clone();
+        let membership = metrics.membership_config.membership();
+        let voters: BTreeSet<u64> = membership.voter_ids().collect();
+        let learners: BTreeSet<u64> = membership.learner_ids().collect();
+        let listed = self
+            .context
+            .with_log(|log| log.map(voters::eligible_managers))
+            .unwrap_or_default();
+        let reachable = self
+            .context
+            .connections
+            .reachable(self.context.setup.timing.unreachable_after());
+        let last = metrics.last_log_index.unwrap_or(0);
+        let all = voters.iter().chain(&learners).chain(listed.keys());
+        let all: BTreeSet<u64> = all.copied().collect();
+        let configs = membership.get_joint_config();
+        let known = |index: &u64| voters.contains(index) || learners.contains(index);
+        let managers = all.into_iter().map(|index| {
+            // During joint consensus, only a manager that is in both sets counts as a voter.
+            let votes = configs.iter().all(|voters| voters.contains(&index));
+            let voting_role = match (listed.contains_key(&index), votes) {
+                (false, _) => VotingRole::Leaving,
+                (true, true) => VotingRole::Voter,
+                (true, false) if known(&index) => VotingRole::Learner,
+                (true, false) => VotingRole::Pending,
+            };
+            let address = listed.get(&index).copied();
+            let address = address.or_else(|| self.raft_address(index));
+            let matched = metrics.replication.as_ref().and_then(|all| all.get(&index));
+            RaftMemberStatus {
+                index,
+                node: address.map(|it| it.node),
+                name: address.map(|_| self.context.manager_name(index)),
+                control: address.map(|it| it.control),
+                voting_role,
+                is_reachable: reachable.contains(&index),
+                lag: matched.map(|matched| last.saturating_sub(matched.map_or(0, |it| it.index))),
+            }
+        });
+        let managers = managers.collect();
+        // Do not report a lost quorum right after startup, before the leader has had time to make
+        // contact.
+        let quorum = self.has_quorum(&metrics)
+            || self.context.started.elapsed() < self.context.setup.timing.leader_timeout;
+        let failure = metrics
+            .running_state
+            .as_ref()
+            .err()
+            .map(ToString::to_string);
+        let mut findings = Vec::new();
+        if let Some(failure) = &failure {
+            findings.push(Finding::error(
+                ProblemCode::MANAGER_STOPPED,
+                format_args!(
+                    "this manager has stopped ({failure}){REMEDY}check this host's disk and \
+                     restart the agent"
+                ),
+            ));
+        } else if !quorum {
+            let text = format_args!(
+                "the managers have no quorum: {}. The data plane keeps running, but key rotation \
+                 and cluster changes are paused until quorum is restored{LABELLED_REMEDY}start \
+                 the unreachable managers, or fix this host's connection to them; if they are \
+                 permanently lost, restore a backup",
+                self.describe_unreachable()
+            );
+            findings.push(Finding::error(ProblemCode::NO_QUORUM, text));
+        }
+        if self.is_leader(&metrics)
+            && let Some(voters::VoterStep::Hold(blocked)) =
+                self.voter_state().map(|it| voters::next_voter_step(&it))
+        {
+            let (manager, state) = match blocked {
+                voters::BlockedChange::Promote(manager) => (manager, "cannot become a Raft voter"),
+                voters::BlockedChange::TakeOut(manager) => {
+                    (manager, "cannot be removed as a Raft voter")
+                }
+            };
+            let name = self.context.manager_name(manager);
+            let text = format!("manager {name} {state} while too few managers are reachable");
+            findings.push(
+                Finding::error(ProblemCode::MANAGER_VOTE_PENDING, text)
+                    .with_subjects([Subject::node(name)]),
+            );
+        }
+        if voters.len() == 2 {
+            let text = format_args!(
+                "a cluster with two managers loses quorum when either one is down{REMEDY}use one \
+                 or three managers"
+            );
+            findings.push(Finding::error(ProblemCode::TWO_MANAGERS, text));
+        }
+        RaftStatus {
+            leader: metrics
+                .current_leader
+                .and_then(|leader| self.address_of(leader))
+                .map(|it| it.node),
+            is_leader: self.is_leader(&metrics),
+            term: metrics.current_term,
+            quorum,
+            last_log: last,
+            applied: metrics.last_applied.map_or(0, |it| it.index),
+            managers,
+            failure,
+            findings,
+        }
+    }
+}
