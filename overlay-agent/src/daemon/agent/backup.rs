@@ -25,10 +25,11 @@ use rustls::time_provider::DefaultTimeProvider;
 use super::{
     cluster::introduce_root,
     current_node::HostState,
-    errors, host_addresses,
+    errors, etcd_restore, host_addresses,
     lifecycle::NodeLifecycle,
     manager_access::require_manager,
     membership::{build_view, load_or_create_key, local_membership, save_credentials},
+    store,
     system::{now, rng},
 };
 use crate::{
@@ -54,7 +55,19 @@ impl NodeLifecycle {
         let _guard = self.membership_lock.lock().await;
         let files = self.files();
         let before = files.load().map_err(|error| errors::internal(&error))?;
-        let mut state = decrypt_backup(&request, before.as_ref())?;
+        let own_view = before.as_ref().map(|before| &before.view);
+        let etcd = store::checked_location(request.store.clone())?;
+        let (mut state, recipient) = match &etcd {
+            Some(location) => {
+                let (state, recipient) =
+                    etcd_restore::read_state(location, &request, own_view).await?;
+                (state, Some(recipient))
+            }
+            None => (decrypt_backup(&request, before.as_ref())?, None),
+        };
+        let departed = (own_view.filter(|_| etcd.is_some()))
+            .map_or_else(Vec::new, |view| etcd_restore::departed_nodes(&state, view));
+        etcd_restore::detach_from_etcd(&mut state)?;
         if let Some(before) = &before {
             advance_incarnation(&mut state, before.view.version.incarnation)?;
         }
@@ -62,7 +75,7 @@ impl NodeLifecycle {
         if !request.force {
             check_old_managers_down(&state, own_id).await?;
         }
-        let plan = match &before {
+        let mut plan = match &before {
             Some(before) if is_manager(&state, before.view.node) => {
                 let state = with_updated_contact(state, before.view.node, &request).await?;
                 let view = build_view(&state, &before.key)?;
@@ -83,6 +96,7 @@ impl NodeLifecycle {
                     .await?
             }
         };
+        etcd_restore::evict(&mut plan.state, &departed)?;
         let previous_listen = files
             .listen_address()
             .map_err(|error| errors::internal(&error))?;
@@ -106,6 +120,15 @@ impl NodeLifecycle {
                 if is_new && let Err(error) = force_root_rotation(&runtime).await {
                     tracing::warn!(%error, "failed to rotate the cluster's root CA after the restore; run `overlay \
                          ca rotate`");
+                }
+                if let Some(recipient) = recipient {
+                    store::move_to(&runtime, etcd, recipient).await.map_err(|error| {
+                        ApiError::new(
+                            error.code,
+                            format!("the cluster is restored, but its state is in the built-in Raft log: {error}"),
+                            "fix the cause, and run `overlay store move`",
+                        )
+                    })?;
                 }
                 Ok(Restored {
                     membership: local_membership(&runtime)?,

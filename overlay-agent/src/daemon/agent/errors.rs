@@ -47,9 +47,9 @@ pub fn from_proposal(rejection: &CommandProposalError) -> ApiError {
     let code = match rejection {
         CommandProposalError::Denied(_) => return from_denied(rejection),
         CommandProposalError::Log(error) => rejection_code(error),
-        CommandProposalError::NotLeader { .. } | CommandProposalError::NoLeader(_) => {
-            Code::NoQuorum
-        }
+        CommandProposalError::NotLeader { .. }
+        | CommandProposalError::NoLeader(_)
+        | CommandProposalError::Store(_) => Code::NoQuorum,
         CommandProposalError::OutcomeUnknown(_) => Code::Timeout,
         CommandProposalError::Majority(_) => Code::Conflict,
     };

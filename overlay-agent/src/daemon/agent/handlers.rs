@@ -8,6 +8,7 @@ use super::{
     floating::FloatingApi, gateways::Gateways, keys::KeyApi, lifecycle::NodeLifecycle,
     manager_state::ManagerStateApi, networks::NetworkApi, nodes::NodeApi, overview::OverviewClient,
     paths::PathApi, policies::PolicyApi, services::ServiceApi, status::StatusReporter,
+    store::StoreApi,
 };
 use crate::api::ApiError;
 
@@ -46,6 +47,8 @@ handlers! { |agent|
     policies, apply_policies, remove_policies, explain_policy, address_identities, policy_modes,
         set_policy_mode, unset_policy_mode
         => PolicyApi = PolicyApi { runtime: agent.current.runtime()? };
+    store, move_store, repair_store, rotate_cluster_key
+        => StoreApi = StoreApi { runtime: agent.current.runtime()? };
     ping => PathApi = PathApi { runtime: agent.current.runtime()? };
     nodes, node, update_node, remove_node => NodeApi = NodeApi {
         runtime: agent.current.runtime()?,

@@ -15,6 +15,7 @@ use overlay_core::{
         log::settings::ClusterSettings,
         member::Contact,
         names::SoftwareVersion,
+        store::key::ClusterKey,
     },
     control::{
         join::{JoinGrant, JoinParams, JoiningNode},
@@ -36,6 +37,7 @@ use super::{
     errors, host_addresses,
     lifecycle::NodeLifecycle,
     manager_access::{manager_addresses, token_text},
+    store,
     system::{now, rng},
 };
 use crate::{
@@ -49,6 +51,7 @@ use crate::{
             limits::ClientLimits,
         },
         listeners::NodeSockets,
+        managers,
         node::{ManagerStart, ManagerState, NodeRuntime, clock::Backoff},
     },
     kernel::removal,
@@ -137,6 +140,12 @@ impl NodeLifecycle {
             drop(opened.map_err(|error| errors::from_listen(&error))?);
         }
 
+        let etcd = store::checked_location(request.store)?;
+        if let Some(location) = &etcd {
+            let checked = managers::etcd::check_target(location, None).await;
+            checked.map_err(store::store_error)?;
+        }
+
         let (now, mut rng) = (now()?, rng()?);
         let files = self.files();
         let key = load_or_create_key(&files)?;
@@ -188,7 +197,15 @@ impl NodeLifecycle {
                 return Err(error);
             }
         };
+        let cluster_key = etcd.is_some().then(|| ClusterKey::generate(&mut rng));
+        if let Some(key) = &cluster_key
+            && let Err(error) = store::move_to(&runtime, etcd, key.recipient()).await
+        {
+            self.leave_cluster(true).await?;
+            return Err(error);
+        }
         Ok(Initialised {
+            cluster_key: cluster_key.map(|key| key.to_text().into()),
             membership: local_membership(&runtime)?,
             managers: manager_addresses(&runtime.view()),
             worker_token: token_text(&runtime, Role::Worker)?,
@@ -329,18 +346,23 @@ impl NodeLifecycle {
     /// managers reject the request or are unreachable.
     pub(super) async fn leave(&self, request: LeaveRequest) -> Result<(), ApiError> {
         let _guard = self.membership_lock.lock().await;
+        self.leave_cluster(request.force).await
+    }
+
+    /// The caller must hold the membership lock.
+    async fn leave_cluster(&self, force: bool) -> Result<(), ApiError> {
         match self.current.state() {
             HostState::NotMember | HostState::Stopped => return Err(ApiError::not_member()),
-            HostState::Failed(reason) if !request.force => {
+            HostState::Failed(reason) if !force => {
                 return Err(errors::start_failed(&reason));
             }
             HostState::Restarting(reason) => return Err(errors::restarting(reason)),
             HostState::Failed(_) => {}
             HostState::Running(runtime) => {
-                if !request.force {
+                if !force {
                     check_can_leave(&runtime)?;
                 }
-                self.leave_and_stop(&runtime, request.force).await?;
+                self.leave_and_stop(&runtime, force).await?;
             }
         }
         self.clear_data_plane().await?;

@@ -544,6 +544,11 @@ fn managers_status(
     // Count a manager as missing only if gossip reports it as down, not if its status is still
     // unknown.
     let missing = all.len() - count(&|id| !node.gossip.down.contains(id));
+    // With etcd, any one manager is enough.
+    let is_in_etcd = overlay_core::cluster::store::StoreRow::read(&view.rows)
+        .etcd
+        .is_some();
+    let missing = if is_in_etcd { 0 } else { missing };
     let own = runtime
         .manager
         .raft_manager()

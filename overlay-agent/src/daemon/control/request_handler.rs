@@ -113,6 +113,10 @@ pub trait ControlBackend: Send + Sync + 'static {
     fn on_acknowledgement(&self, message: Acknowledgement);
     /// Passes a node's key rotation progress report (a digest) to the rotation scheduler.
     fn on_digest(&self, node: NodeId, digest: RotationDigest);
+    /// Reports the version of the view that `node` has, which can reveal a rolled-back store.
+    fn on_view_request(&self, node: NodeId, have: ViewVersion) {
+        let _ = (node, have);
+    }
     /// Handles one message of a gossip anti-entropy exchange and returns the reply.
     fn handle_sync(&self, peer: NodeId, message: &[u8]) -> Result<Vec<u8>, SyncError>;
     /// Releases an IP address that matches `request` to the managers, if this node can spare one.
@@ -362,6 +366,11 @@ impl RequestHandler {
         caller: Caller,
         request: MemberRequest,
     ) -> MemberResponse {
+        if let MemberRequest::WatchView { have } | MemberRequest::PullView { have: Some(have) } =
+            &request
+        {
+            self.backend.on_view_request(caller.node, *have);
+        }
         let result = match self.decide(|handler| handler.handle_member_request(caller, request)) {
             RequestDecision::Respond(response) => Ok(response),
             RequestDecision::Wait(have) => Ok(self.watch_view(caller, have).await),

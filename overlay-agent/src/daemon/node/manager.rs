@@ -22,6 +22,7 @@ use overlay_core::{
         },
         log::tokens::Tokens,
         member_list::MemberListError,
+        store::StoreRow,
     },
     control::{
         handler::Caller,
@@ -35,7 +36,7 @@ use overlay_core::{
     replicated::{
         command::{Command, CommandOutcome, Genesis},
         state::{ClusterState, LogState},
-        view::{ClusterView, ViewUpdate},
+        view::{ClusterView, ViewUpdate, ViewVersion},
     },
 };
 use tokio::sync::watch;
@@ -211,7 +212,7 @@ impl ManagerRole {
             ManagerKey::Open(files.create(LockKind::Disk, &mut rng()?)?.key)
         };
         match opened {
-            ManagerKey::Open(key) => self.start_raft(view, key).await,
+            ManagerKey::Open(key) => self.start(view, key).await,
             ManagerKey::Locked => {
                 tracing::warn!(target: LOG, "the manager state is locked; unlock it with `overlay unlock`");
                 self.set_state(State::Locked);
@@ -220,11 +221,25 @@ impl ManagerRole {
         }
     }
 
-    pub(super) async fn start_raft(
+    /// Starts the manager on the store that `view` names.
+    pub(super) async fn start(
         self: &Arc<Self>,
         view: &ClusterView,
         key: DataKey,
     ) -> Result<(), StartError> {
+        let (row, setup) = (StoreRow::read(&view.rows), self.setup(view, &key)?);
+        if row.etcd.is_some() {
+            // Remove the watermark first, because one without its Raft log blocks a later start.
+            self.files.watermark.remove()?;
+        }
+        managers::finish_move(&setup.store, &row, setup.index)?;
+        if let Some(location) = &row.etcd {
+            let previous = self.raft_manager().map(|it| it.state()).unwrap_or_default();
+            let manager = managers::open_etcd(setup, view, location, previous);
+            tracing::info!(target: LOG, "this node is running as a manager on {location}");
+            self.set_state(State::Running { key, manager });
+            return Ok(());
+        }
         let mark = self
             .files
             .watermark
@@ -232,7 +247,7 @@ impl ManagerRole {
             .filter(|mark| mark.matches_key(&key));
         let setup = ManagerSetup {
             min_log_index: mark.map(|mark| mark.index),
-            ..self.setup(view, &key)?
+            ..setup
         };
         let manager = if self.files.store_path().exists() || setup.min_log_index.is_some() {
             managers::open(setup).await?
@@ -241,6 +256,28 @@ impl ManagerRole {
         };
         tracing::info!(target: LOG, "this node is running as a manager");
         self.set_state(State::Running { key, manager });
+        Ok(())
+    }
+
+    /// Replaces the running manager if `view` names another store.
+    pub(super) async fn follow_move(
+        self: &Arc<Self>,
+        view: &ClusterView,
+    ) -> Result<(), StartError> {
+        let row = StoreRow::read(&view.rows);
+        let previous = self.raft_manager().filter(|it| !it.uses_store(&row));
+        let Some((previous, key)) = previous.zip(self.with_key(DataKey::clone)) else {
+            return Ok(());
+        };
+        if let Err(error) = self.start(view, key).await {
+            self.stop().await;
+            return Err(error);
+        }
+        if previous.etcd().is_none() {
+            // Followers learn from the next heartbeat that the move is committed.
+            tokio::time::sleep(Timing::default().heartbeat * 2).await;
+        }
+        previous.shutdown().await;
         Ok(())
     }
 
@@ -333,6 +370,10 @@ impl Liveness for ManagerRole {
     fn address_use(&self) -> Option<AddressUse> {
         Some(self.runtime()?.machine().read(|it| it.address_use()))
     }
+
+    fn view(&self) -> Option<Arc<ClusterView>> {
+        Some(self.runtime()?.machine().view())
+    }
 }
 
 impl ControlBackend for ManagerRole {
@@ -390,6 +431,12 @@ impl ControlBackend for ManagerRole {
     fn on_digest(&self, node: NodeId, digest: RotationDigest) {
         if let Some(manager) = self.raft_manager() {
             manager.record_digest(node, digest);
+        }
+    }
+
+    fn on_view_request(&self, node: NodeId, have: ViewVersion) {
+        if let Some(log) = self.raft_manager().as_ref().and_then(RaftManager::etcd) {
+            log.observe_view(node, have);
         }
     }
 

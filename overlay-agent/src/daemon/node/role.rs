@@ -72,7 +72,7 @@ impl RoleController {
             return Ok(());
         }
         let key = self.manager.files.unlock(key)?;
-        self.manager.start_raft(&self.machine.view(), key).await
+        self.manager.start(&self.machine.view(), key).await
     }
 
     /// Returns whether the managers are unreachable or, on a manager, have no quorum. Returns
@@ -98,6 +98,7 @@ impl RoleController {
         };
         let result = match (role, manager_role.state()) {
             (Role::Manager, ManagerState::Worker) => manager_role.open(&view).await,
+            (Role::Manager, ManagerState::Running) => manager_role.follow_move(&view).await,
             (Role::Worker, ManagerState::Running | ManagerState::Locked) => {
                 tracing::info!(target: LOG, "this node was demoted to a worker");
                 manager_role.stop().await;
@@ -203,7 +204,8 @@ impl RoleController {
                 continue;
             }
             let before = std::mem::replace(&mut applied, manager.last_applied());
-            if before != persisted && before.is_some() {
+            // The index decreases if the state has moved to another log.
+            if before != persisted && before.is_some() && before <= applied {
                 self.persist_log_position(before);
                 persisted = before;
             }

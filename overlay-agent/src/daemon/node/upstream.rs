@@ -516,7 +516,9 @@ fn classify_rejection(rejection: Box<MemberRequestError>, request: &MemberReques
         MemberRequestError::NotManager
         | MemberRequestError::MemberList(_)
         | MemberRequestError::Proposal(
-            CommandProposalError::NotLeader { .. } | CommandProposalError::NoLeader(_),
+            CommandProposalError::NotLeader { .. }
+            | CommandProposalError::NoLeader(_)
+            | CommandProposalError::Store(_),
         ) => Attempt::TryNext(rejection.to_string()),
         // This manager may not have received the epoch yet.
         MemberRequestError::Epoch(_) if !is_proposal(request) => {

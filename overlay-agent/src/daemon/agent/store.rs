@@ -1,0 +1,123 @@
+//! API handlers that show, move and repair the store of the cluster state.
+
+use std::{sync::Arc, time::Duration};
+
+use overlay_core::{
+    cluster::store::{
+        EtcdLocation, StoreRow,
+        key::{ClusterKey as Key, Recipient},
+    },
+    diagnostic::Message,
+};
+use tokio::time::{Instant, sleep};
+
+use super::{manager_access::require_manager, system::rng};
+use crate::{
+    api::{
+        ApiError, Code,
+        cluster::{ClusterKey, EtcdStore, Store, StoreMoveRequest, StoreMoved},
+    },
+    daemon::node::NodeRuntime,
+};
+
+/// How long a move waits for this manager to run on the new store.
+const SWITCH_TIMEOUT: Duration = Duration::from_secs(20);
+const SWITCH_POLL: Duration = Duration::from_millis(50);
+
+/// Handles one API call about the store.
+pub struct StoreApi {
+    pub(super) runtime: Arc<NodeRuntime>,
+}
+
+pub(super) fn store_error(message: Message) -> ApiError {
+    ApiError::new(Code::Conflict, message.description(), message.remedy())
+}
+
+pub(super) fn checked_location(store: Option<EtcdStore>) -> Result<Option<EtcdLocation>, ApiError> {
+    let location = store.map(EtcdLocation::from);
+    if let Some(location) = &location {
+        location
+            .check()
+            .map_err(|error| ApiError::bad_request(&error))?;
+    }
+    Ok(location)
+}
+
+fn not_in_etcd() -> ApiError {
+    ApiError::new(
+        Code::Conflict,
+        "the cluster state is in the built-in Raft log, and this command applies only to etcd",
+        "see `overlay store show`",
+    )
+}
+
+/// Moves the state to `target`, and waits until this manager accepts changes again.
+pub(super) async fn move_to(
+    runtime: &NodeRuntime,
+    target: Option<EtcdLocation>,
+    recipient: Recipient,
+) -> Result<(), ApiError> {
+    let moved = require_manager(runtime)?
+        .move_store(target.clone(), recipient)
+        .await;
+    moved.map_err(store_error)?;
+    let has_switched = || {
+        let row = StoreRow::read(&runtime.view().rows);
+        let manager = runtime.manager.raft_manager();
+        row.etcd == target
+            && manager
+                .is_some_and(|it| it.uses_store(&row) && it.has_quorum() && it.leader().is_some())
+    };
+    // The move is committed, so it succeeds after the timeout too. The caller needs the new key.
+    let deadline = Instant::now() + SWITCH_TIMEOUT;
+    while !has_switched() && Instant::now() < deadline {
+        sleep(SWITCH_POLL).await;
+    }
+    Ok(())
+}
+
+impl StoreApi {
+    fn location(&self) -> Option<EtcdLocation> {
+        StoreRow::read(&self.runtime.view().rows).etcd
+    }
+
+    pub(super) fn store(&self) -> Result<Store, ApiError> {
+        Ok(Store::new(self.location().map(Into::into)))
+    }
+
+    pub(super) async fn move_store(
+        &self,
+        request: StoreMoveRequest,
+    ) -> Result<StoreMoved, ApiError> {
+        require_manager(&self.runtime)?;
+        let (source, target) = (self.location(), checked_location(request.etcd)?);
+        let (key, changed) = (Key::generate(&mut rng()?), source != target);
+        if changed {
+            move_to(&self.runtime, target.clone(), key.recipient()).await?;
+        }
+        Ok(StoreMoved {
+            store: Store::new(target.map(Into::into)),
+            changed,
+            cluster_key: (changed && source.is_none()).then(|| key.to_text().into()),
+        })
+    }
+
+    pub(super) async fn repair_store(&self) -> Result<Store, ApiError> {
+        let manager = require_manager(&self.runtime)?;
+        let log = manager.etcd().ok_or_else(not_in_etcd)?;
+        log.repair().await.map_err(store_error)?;
+        self.store()
+    }
+
+    pub(super) async fn rotate_cluster_key(&self) -> Result<ClusterKey, ApiError> {
+        let manager = require_manager(&self.runtime)?;
+        let log = manager.etcd().ok_or_else(not_in_etcd)?;
+        let key = Key::generate(&mut rng()?);
+        log.rotate_cluster_key(key.recipient())
+            .await
+            .map_err(store_error)?;
+        Ok(ClusterKey {
+            cluster_key: key.to_text().into(),
+        })
+    }
+}
