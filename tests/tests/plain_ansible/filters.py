@@ -152,6 +152,32 @@ class PlanTest(unittest.TestCase):
         self.assertEqual(with_subnets(["10.1.2.0/24"], {"name": "old", "state": "absent"})["errors"], [])
 
 
+def status(role: str = "manager", ready: int = 3, closed: int = 0, **managers: Any) -> Object:
+    """Returns the result of `overlay status`, by default that of a healthy manager."""
+    return {
+        "state": "member",
+        "node": {"role": role},
+        "managers": {"total": 3, "reachable": 3, "voters": 3, "quorum": True, "leader": "n1", **managers},
+        "nodes": {"ready": ready},
+        "encryption": {"closed": [{}] * closed},
+    }
+
+
+class WaitTest(unittest.TestCase):
+    def test_restarted_node_must_be_as_healthy_as_before(self) -> None:
+        for healthy in [status(), status("worker", leader=None, voters=None), status(ready=2, closed=1)]:
+            self.assertTrue(overlay_cluster.has_recovered(json.dumps(healthy), healthy), healthy)
+        worse = [status(leader=None), status(voters=2), status(reachable=2), status(quorum=False)]
+        for now in [*worse, status(ready=2), status(closed=1), {"state": "locked"}]:
+            self.assertFalse(overlay_cluster.has_recovered(json.dumps(now), status()), now)
+        self.assertFalse(overlay_cluster.has_recovered("", status()))
+
+    def test_eviction_needs_every_manager_as_a_reachable_voter(self) -> None:
+        self.assertTrue(overlay_cluster.all_managers_vote(json.dumps(status())))
+        for output in ["", json.dumps(status(voters=2)), json.dumps(status(reachable=2))]:
+            self.assertFalse(overlay_cluster.all_managers_vote(output), output)
+
+
 class FinalCheckTest(unittest.TestCase):
     def test_one_unconstrained_network_of_each_kind_is_probed(self) -> None:
         networks: list[Object] = [

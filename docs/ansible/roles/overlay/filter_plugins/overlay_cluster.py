@@ -218,6 +218,29 @@ def removal_order(node: Object) -> tuple[bool, bool]:
     return (node["role"] == "manager", node["manager_status"] == "leader")
 
 
+def has_recovered(output: str, before: Object) -> bool:
+    """Tests whether the output of `overlay status` is as healthy as the status before a restart."""
+    now = json.loads(output or "{}")
+    if now.get("state") != "member":
+        return False
+    managers = now["managers"]
+    return bool(
+        managers["quorum"]
+        # Only a manager knows the leader and the voters.
+        and (managers["leader"] or now["node"]["role"] != "manager")
+        and (managers["voters"] or 0) >= (before["managers"].get("voters") or 0)
+        and managers["reachable"] >= before["managers"]["reachable"]
+        and now["nodes"]["ready"] >= before["nodes"]["ready"]
+        and len(now["encryption"]["closed"]) <= len(before["encryption"]["closed"])
+    )
+
+
+def all_managers_vote(output: str) -> bool:
+    """Tests whether a manager's output of `overlay status` shows every manager as a reachable voter."""
+    managers = json.loads(output or "{}").get("managers")
+    return bool(managers and managers["reachable"] == managers["voters"] == managers["total"])
+
+
 def probe_networks(networks: list[Object]) -> list[str]:
     """Selects one encrypted and one unencrypted network that every node may use."""
     selected: dict[bool, str] = {}
@@ -262,6 +285,8 @@ class FilterModule:
             "overlay_state": state,
             "overlay_present": present,
             "overlay_plan": plan,
+            "overlay_has_recovered": has_recovered,
+            "overlay_all_managers_vote": all_managers_vote,
             "overlay_probe_networks": probe_networks,
             "overlay_unreachable_pairs": unreachable_pairs,
             "overlay_describe_change": describe_change,

@@ -16,13 +16,12 @@
     - name: Wait until every manager is reachable and votes
       ansible.builtin.command: overlay status --format json
       register: overlay_status
-      vars:
-        overlay_now: "{{ (overlay_status.stdout | from_json).managers }}"
-      until: overlay_now.reachable == overlay_now.total and overlay_now.voters == overlay_now.total
+      until: overlay_status.stdout | overlay_all_managers_vote
       retries: "{{ overlay_retries }}"
       delay: 2
       changed_when: false
-      failed_when: not overlay_status.stdout
+      # `failed_when` overrides a failed `until`.
+      failed_when: not overlay_status.stdout | overlay_all_managers_vote
       when: overlay_evicted.role == 'manager'
 
     - name: Evict {{ overlay_evicted.name }}

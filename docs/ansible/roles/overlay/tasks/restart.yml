@@ -41,19 +41,12 @@
     - name: Wait until the node is as healthy as before
       ansible.builtin.command: overlay status --format json
       register: overlay_status
-      vars:
-        overlay_now: "{{ overlay_status.stdout | default('{}', true) | from_json }}"
-      until:
-        - overlay_now.state | default('') == 'member'
-        - overlay_now.managers.quorum and overlay_now.managers.leader is truthy
-        - overlay_now.managers.reachable >= overlay_before.managers.reachable
-        - (overlay_now.managers.voters or 0) >= (overlay_before.managers.voters or 0)
-        - overlay_now.nodes.ready >= overlay_before.nodes.ready
-        - overlay_now.encryption.closed | length <= overlay_before.encryption.closed | length
+      until: overlay_status.stdout | overlay_has_recovered(overlay_before)
       retries: "{{ overlay_retries }}"
       delay: 2
       changed_when: false
-      failed_when: not overlay_status.stdout
+      # The exit status also reflects older problems. `failed_when` overrides a failed `until`.
+      failed_when: not overlay_status.stdout | overlay_has_recovered(overlay_before)
       when: not ansible_check_mode
 
     - name: Record the end of the restart
