@@ -3,8 +3,8 @@
 find /etc /usr /opt /var/cache -xdev -name __pycache__ -prune -o ! -type d -printf '%p %C@\n'
 nft --stateless list table inet filter
 if systemctl is-active firewalld; then
-    firewall-cmd --list-ports
-    firewall-cmd --list-protocols
+    firewall-cmd --zone=public --list-ports
+    firewall-cmd --zone=public --list-protocols
     firewall-cmd --zone=trusted --list-interfaces
 fi
 ls /run/netns

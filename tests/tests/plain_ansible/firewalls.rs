@@ -66,8 +66,8 @@ fn firewalld_gets_runtime_and_permanent_settings_without_a_reload() -> Result<()
         ("--permanent", "4789/udp 7790/tcp 7790/udp"),
     ] {
         let script = format!(
-            "firewall-cmd {option} --list-ports | xargs -n 1 | sort | xargs &&
-             firewall-cmd {option} --list-protocols &&
+            "firewall-cmd {option} --zone=public --list-ports | xargs -n 1 | sort | xargs &&
+             firewall-cmd {option} --zone=public --list-protocols &&
              firewall-cmd {option} --zone=trusted --list-interfaces"
         );
         expect_lines(site.host(1)?, &script, &[ports, "esp", "ovl-in"])?;
