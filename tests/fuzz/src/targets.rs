@@ -40,6 +40,7 @@ macro_rules! each_target {
                 request_body = identity::request_body, 4096;
                 roots = identity::roots, 16_384;
                 sealed = identity::sealed, 65_536;
+                store_head = identity::store_head, 4096;
                 token = identity::token, 1024;
                 unlock_key = identity::unlock_key, 1024;
             }

@@ -197,7 +197,7 @@ families! {
         "Number of managers that this node can reach, including itself if it is a manager.";
     MANAGERS_QUORUM: Gauge "overlay_managers_quorum" "" []
         "1 if more than half of the managers are reachable (a quorum), as seen from this node. \
-         Without a quorum, the cluster state cannot change.";
+         Without a quorum, the cluster state cannot change. With etcd, one manager is a quorum.";
     MANAGER_LEADS: Gauge "overlay_manager_leads" "" []
         "1 on the manager that is the elected (Raft) leader, 0 on the other managers.";
     MANAGER_VOTERS: Gauge "overlay_manager_voters" "" []

@@ -23,6 +23,10 @@ use overlay_core::{
         log::settings::ClusterSettings,
         member::Contact,
         names::{Labels, NodeName, SoftwareVersion},
+        store::{
+            format::{Head, SealedHead},
+            key::{ClusterKey, StoreKey},
+        },
     },
     control::new_cluster::{FirstManager, new_cluster},
     key::epochs::RotationPolicy,
@@ -39,7 +43,7 @@ use crate::harness::{SplitMix64, Target};
 
 /// The fuzz targets. Each has exactly one valid sample input (seed), which is named after the
 /// target.
-pub const TARGETS: [Target; 11] = [
+pub const TARGETS: [Target; 12] = [
     ("token", token),
     ("unlock_key", unlock_key),
     ("certificate", certificate),
@@ -51,6 +55,7 @@ pub const TARGETS: [Target; 11] = [
     ("locked_key", locked_key),
     ("backup", backup),
     ("backup_key", backup_key),
+    ("store_head", store_head),
 ];
 
 pub const CLUSTER: ClusterId = ClusterId::from_bytes(*b"a cluster's name");
@@ -77,6 +82,9 @@ pub static UNLOCK_KEY: LazyLock<UnlockKey> =
 
 pub static BACKUP_KEY: LazyLock<BackupKey> =
     LazyLock::new(|| BackupKey::generate(&mut SplitMix64::new(6)));
+
+static CLUSTER_KEY: LazyLock<ClusterKey> =
+    LazyLock::new(|| ClusterKey::generate(&mut SplitMix64::new(7)));
 
 /// Returns the state of a newly created cluster.
 fn state() -> LogState {
@@ -268,6 +276,18 @@ pub fn backup(bytes: &[u8]) -> bool {
     true
 }
 
+/// Opens the head of a cluster state in etcd with the cluster key, as a restore does.
+pub fn store_head(bytes: &[u8]) -> bool {
+    let Ok(sealed) = SealedHead::parse(bytes) else {
+        return false;
+    };
+    let Some(Ok(head)) = CLUSTER_KEY.unwrap(&sealed.key).map(|key| sealed.open(&key)) else {
+        return false;
+    };
+    assert_eq!((sealed.key.cluster, head), (CLUSTER, Head::default()));
+    true
+}
+
 pub fn backup_key(bytes: &[u8]) -> bool {
     let Ok(text) = str::from_utf8(bytes) else {
         return false;
@@ -321,5 +341,9 @@ pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
             Backup::seal(&state(), NOW, &BACKUP_KEY, rng).expect("seals"),
         ),
         ("backup_key", BACKUP_KEY.to_text().as_bytes().to_vec()),
+        ("store_head", {
+            let key = StoreKey::generate(CLUSTER, 1, CLUSTER_KEY.recipient(), rng);
+            Head::default().seal(&key, rng)
+        }),
     ]
 }
