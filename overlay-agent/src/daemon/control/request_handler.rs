@@ -113,6 +113,10 @@ pub trait ControlBackend: Send + Sync + 'static {
     fn on_acknowledgement(&self, message: Acknowledgement);
     /// Passes a node's key rotation progress report (a digest) to the rotation scheduler.
     fn on_digest(&self, node: NodeId, digest: RotationDigest);
+    /// Returns an error if this manager cannot follow the cluster state in etcd.
+    fn store_error(&self) -> Option<CommandProposalError> {
+        None
+    }
     /// Reports the version of the view that `node` has, which can reveal a rolled-back store.
     fn on_view_request(&self, node: NodeId, have: ViewVersion) {
         let _ = (node, have);
@@ -360,6 +364,25 @@ impl RequestHandler {
         }
     }
 
+    /// Returns the error for a request that this manager cannot serve without etcd. The caller then
+    /// tries another manager, instead of waiting here for changes that never arrive.
+    fn store_rejection(
+        &self,
+        caller: Caller,
+        request: &MemberRequest,
+    ) -> Option<CommandProposalError> {
+        let error = self.backend.store_error()?;
+        let has_state = self.decide(|handler| handler.log.is_some());
+        let is_affected = match request {
+            MemberRequest::WatchView { .. } | MemberRequest::PullView { .. } => {
+                caller.node != self.local_id || !has_state
+            }
+            MemberRequest::Propose { .. } => !has_state,
+            _ => false,
+        };
+        is_affected.then_some(error)
+    }
+
     /// Handles a request from a cluster member. The caller may be this node itself.
     pub async fn handle_member_request(
         &self,
@@ -370,6 +393,9 @@ impl RequestHandler {
             &request
         {
             self.backend.on_view_request(caller.node, *have);
+        }
+        if let Some(error) = self.store_rejection(caller, &request) {
+            return MemberResponse::Rejected(Box::new(MemberRequestError::Proposal(error)));
         }
         let result = match self.decide(|handler| handler.handle_member_request(caller, request)) {
             RequestDecision::Respond(response) => Ok(response),

@@ -434,6 +434,11 @@ impl ControlBackend for ManagerRole {
         }
     }
 
+    fn store_error(&self) -> Option<CommandProposalError> {
+        let fault = self.raft_manager()?.etcd()?.stale_reason()?;
+        Some(CommandProposalError::Store(fault.into()))
+    }
+
     fn on_view_request(&self, node: NodeId, have: ViewVersion) {
         if let Some(log) = self.raft_manager().as_ref().and_then(RaftManager::etcd) {
             log.observe_view(node, have);

@@ -157,6 +157,17 @@ impl EtcdLog {
         &self.row
     }
 
+    /// Returns why this manager's state is missing or may be outdated, unless it is current.
+    pub fn stale_reason(&self) -> Option<Fault> {
+        let health = self.health.borrow();
+        let (fault, _) = health.fault.as_ref()?;
+        // A manager that is being removed lacks the key, and never learns of its removal from etcd.
+        match health.current.is_none() || *fault == Fault::KeyMissing {
+            true => Some(fault.clone()),
+            false => health.lasting_fault(),
+        }
+    }
+
     fn index(&self) -> u64 {
         raft_id(self.context.setup.index)
     }

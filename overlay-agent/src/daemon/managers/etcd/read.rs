@@ -34,6 +34,14 @@ impl EtcdLog {
         let root = self.storage.root().await?;
         let kept_lease = replica.is_leader(&root);
         if !self.witnesses().record_read(kept_lease, Instant::now()) {
+            // Fetch the key now, because the manager that has it may stop during the wait.
+            if replica.keys.is_empty()
+                && let Some(wanted) = root.head.as_deref().and_then(super::transfer::stored_key)
+                && let Ok(key) = self.find_key(replica, &wanted).await
+            {
+                key_file::write(&self.context.setup, std::slice::from_ref(&key))?;
+                replica.keys = vec![key];
+            }
             return Err(Fault::Unconfirmed);
         }
         match self.follow(replica, root.head.as_deref(), claim).await {
