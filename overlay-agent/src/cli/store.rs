@@ -2,7 +2,7 @@
 //! built-in Raft log and etcd, and maintains the state in etcd.
 
 use clap::Subcommand;
-use overlay_core::cluster::store::EtcdLocation;
+use overlay_core::replicated::store::EtcdLocation;
 
 use super::{
     CliError, Context, Format, FormatArguments, Outcome, listing::to_json,

@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow};
-use overlay_core::cluster::store::EtcdLocation;
+use overlay_core::replicated::store::EtcdLocation;
 
 use super::CliError;
 use crate::api::cluster::EtcdStore;

@@ -11,7 +11,6 @@ mod member_index;
 pub mod member_list;
 pub mod names;
 pub mod rows;
-pub mod store;
 
 /// The default port on which an agent listens for other nodes: TCP for control connections and UDP
 /// for gossip.

@@ -16,12 +16,12 @@ use zeroize::Zeroizing;
 
 use super::{message::ControlMessage, nested};
 use crate::{
-    cluster::{
-        id::{ClusterId, NodeId},
+    cluster::id::{ClusterId, NodeId},
+    key::rotation::RotationDigest,
+    replicated::{
+        state::ClusterState,
         store::message::{self as store, StoreRequest, StoreResponse},
     },
-    key::rotation::RotationDigest,
-    replicated::state::ClusterState,
     time::Timestamp,
 };
 

@@ -37,6 +37,7 @@ pub mod recovery;
 pub mod row_error;
 pub mod snapshot;
 pub mod state;
+pub mod store;
 pub mod view;
 mod view_changes;
 

@@ -9,8 +9,8 @@ use overlay_core::{
         id::{ClusterId, NodeId},
         identity::Role,
         names::{Labels, NodeName},
-        store::EtcdLocation,
     },
+    replicated::store::EtcdLocation,
     text::subnet,
 };
 use overlay_ebpf::abi::PeerIndex;

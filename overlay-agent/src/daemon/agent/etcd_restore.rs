@@ -1,14 +1,16 @@
 //! The steps of a restore that concern etcd.
 
 use overlay_core::{
-    cluster::{
-        id::NodeId,
+    cluster::id::NodeId,
+    replicated::{
+        command::Command,
+        state::LogState,
         store::{
             EtcdLocation, StoreRow,
             key::{ClusterKey, Recipient},
         },
+        view::ClusterView,
     },
-    replicated::{command::Command, state::LogState, view::ClusterView},
 };
 
 use super::{store::store_error, system::rng};

@@ -15,7 +15,6 @@ use overlay_core::{
         log::settings::ClusterSettings,
         member::Contact,
         names::SoftwareVersion,
-        store::key::ClusterKey,
     },
     control::{
         join::{JoinGrant, JoinParams, JoiningNode},
@@ -26,6 +25,7 @@ use overlay_core::{
     replicated::{
         command::Command,
         state::LogState,
+        store::key::ClusterKey,
         view::{ClusterView, ViewUpdate},
     },
 };

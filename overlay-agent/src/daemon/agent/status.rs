@@ -545,7 +545,7 @@ fn managers_status(
     // unknown.
     let missing = all.len() - count(&|id| !node.gossip.down.contains(id));
     // With etcd, any one manager is enough.
-    let is_in_etcd = overlay_core::cluster::store::StoreRow::read(&view.rows)
+    let is_in_etcd = overlay_core::replicated::store::StoreRow::read(&view.rows)
         .etcd
         .is_some();
     let missing = if is_in_etcd { 0 } else { missing };

@@ -3,11 +3,11 @@
 use std::{sync::Arc, time::Duration};
 
 use overlay_core::{
-    cluster::store::{
+    diagnostic::Message,
+    replicated::store::{
         EtcdLocation, StoreRow,
         key::{ClusterKey as Key, Recipient},
     },
-    diagnostic::Message,
 };
 use tokio::time::{Instant, sleep};
 

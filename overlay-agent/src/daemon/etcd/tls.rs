@@ -6,7 +6,7 @@ use std::{
     sync::Arc,
 };
 
-use overlay_core::{cluster::store::EtcdLocation, text::encoding};
+use overlay_core::{replicated::store::EtcdLocation, text::encoding};
 use rustls::{
     ClientConfig, InconsistentKeys, RootCertStore,
     crypto::{CryptoProvider, ring},

@@ -41,9 +41,12 @@ mod tests;
 use std::{net::SocketAddr, sync::Arc, time::Instant};
 
 use overlay_core::{
-    cluster::{id::NodeId, store::StoreRow},
+    cluster::id::NodeId,
     key::rotation::{RotationDigest, schedule::ScheduleInput, status::ClusterRotationStatus},
-    replicated::state::{ClusterState, LogState},
+    replicated::{
+        state::{ClusterState, LogState},
+        store::StoreRow,
+    },
     service::index::ServiceIndex,
 };
 pub use overlay_protocols::managers::address;

@@ -12,17 +12,19 @@ use std::{
 
 use futures_util::future::join_all;
 use overlay_core::{
-    cluster::store::{
-        self as format, EtcdLocation, StoreRow,
-        key::Recipient,
-        message::{StoreRequest, StoreResponse},
-    },
     control::{
         member::CommandProposalError,
         raft::{RaftRequest, RaftResponse},
     },
     diagnostic::{Message, REMEDY},
-    replicated::state::LogState,
+    replicated::{
+        state::LogState,
+        store::{
+            self as format, EtcdLocation, StoreRow,
+            key::Recipient,
+            message::{StoreRequest, StoreResponse},
+        },
+    },
 };
 use overlay_ebpf::abi::PeerIndex;
 

@@ -1,14 +1,12 @@
 //! Handles requests from other managers.
 
 use overlay_core::{
-    cluster::{
-        id::NodeId,
-        store::message::{StoreRequest, StoreResponse},
-    },
+    cluster::id::NodeId,
     control::raft::{
         self, RaftHeader, RaftRequest, RaftRequestError, RaftResponse, ReportedDigest,
     },
     diagnostic::Message,
+    replicated::store::message::{StoreRequest, StoreResponse},
 };
 
 use super::{Inner, RaftManager, address::raft_id};

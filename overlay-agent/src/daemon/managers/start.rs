@@ -10,11 +10,12 @@ use std::{
 
 use openraft::{Config, Raft, SnapshotPolicy, storage::RaftLogStorage as _};
 use overlay_core::{
-    cluster::{identity::Role, log::tokens::Tokens, store::EtcdLocation},
+    cluster::{identity::Role, log::tokens::Tokens},
     key::epochs::NewEpoch,
     replicated::{
         command::{Command, Genesis},
         state::LogState,
+        store::EtcdLocation,
         view::ClusterView,
     },
 };

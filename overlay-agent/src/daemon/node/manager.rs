@@ -22,7 +22,6 @@ use overlay_core::{
         },
         log::tokens::Tokens,
         member_list::MemberListError,
-        store::StoreRow,
     },
     control::{
         handler::Caller,
@@ -36,6 +35,7 @@ use overlay_core::{
     replicated::{
         command::{Command, CommandOutcome, Genesis},
         state::{ClusterState, LogState},
+        store::StoreRow,
         view::{ClusterView, ViewUpdate, ViewVersion},
     },
 };

@@ -23,10 +23,6 @@ use overlay_core::{
         log::settings::ClusterSettings,
         member::Contact,
         names::{Labels, NodeName, SoftwareVersion},
-        store::{
-            format::{Head, SealedHead},
-            key::{ClusterKey, StoreKey},
-        },
     },
     control::new_cluster::{FirstManager, new_cluster},
     key::epochs::RotationPolicy,
@@ -34,6 +30,10 @@ use overlay_core::{
         backup::{Backup, BackupKey},
         command::Command,
         state::LogState,
+        store::{
+            format::{Head, SealedHead},
+            key::{ClusterKey, StoreKey},
+        },
     },
     secret::Secret,
     time::Timestamp,

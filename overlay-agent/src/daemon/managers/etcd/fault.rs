@@ -1,9 +1,9 @@
 //! The reasons why a manager cannot use the cluster state in etcd.
 
 use overlay_core::{
-    cluster::store::format::Tampered,
     control::member::CommandProposalError,
     diagnostic::{LABELLED_REMEDY, Message, ProblemCode},
+    replicated::store::format::Tampered,
 };
 
 use crate::daemon::etcd::EtcdError;

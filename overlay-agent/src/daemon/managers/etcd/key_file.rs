@@ -5,7 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
-use overlay_core::cluster::{log::wire, store::key::StoreKey};
+use overlay_core::{cluster::log::wire, replicated::store::key::StoreKey};
 
 use super::Fault;
 use crate::{

@@ -1,7 +1,7 @@
 //! A log in an external etcd.
 //!
 //! Each manager holds the state in memory and stores only a key on disk. Managers do not vote, so
-//! any one of them can run the cluster. See [`overlay_core::cluster::store`] for the format.
+//! any one of them can run the cluster. See [`overlay_core::replicated::store`] for the format.
 
 mod fault;
 pub(super) mod key_file;
@@ -21,15 +21,16 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use overlay_core::{
-    cluster::{
-        id::NodeId,
-        store::{EtcdLocation, StoreRow, format::Head, key::StoreKey},
-    },
+    cluster::id::NodeId,
     control::{
         member::CommandProposalError,
         raft::{RaftRequest, RaftRequestError, RaftResponse},
     },
-    replicated::{command::CommandOutcome, view::ClusterView},
+    replicated::{
+        command::CommandOutcome,
+        store::{EtcdLocation, StoreRow, format::Head, key::StoreKey},
+        view::ClusterView,
+    },
 };
 use tokio::{
     sync::{Mutex as AsyncMutex, mpsc, oneshot, watch},

@@ -8,16 +8,15 @@ use std::{
 
 use futures_util::future::join_all;
 use overlay_core::{
-    cluster::{
-        id::NodeId,
-        identity::Role,
+    cluster::{id::NodeId, identity::Role},
+    control::raft::{RaftRequest, RaftRequestError, RaftResponse},
+    replicated::{
         store::{
             key::{StoreKey, WrappedKey},
             message::{StoreRequest, StoreResponse},
         },
+        view::{ClusterView, ViewVersion},
     },
-    control::raft::{RaftRequest, RaftRequestError, RaftResponse},
-    replicated::view::{ClusterView, ViewVersion},
 };
 use tokio::time::{sleep, timeout};
 

@@ -2,13 +2,14 @@
 
 use std::{sync::Arc, time::Instant};
 
-use overlay_core::{
-    cluster::store::{
+use overlay_core::replicated::{
+    state::LogState,
+    store::{
         StoreRow,
         format::{SealedHead, Tampered},
         key::{StoreKey, WrappedKey},
     },
-    replicated::{state::LogState, view::ViewVersion},
+    view::ViewVersion,
 };
 
 use super::{Current, EtcdLog, Fault, Replica, key_file, storage::Root, witnesses::Claim};

@@ -12,13 +12,13 @@
 
 use std::time::Duration;
 
-use overlay_core::{
-    cluster::store::{
+use overlay_core::replicated::{
+    state::LogState,
+    store::{
         EtcdLocation,
         format::{Batch, Head, Position},
         key::StoreKey,
     },
-    replicated::state::LogState,
 };
 use tokio::time::{Instant, sleep};
 

@@ -1,16 +1,16 @@
 //! Copies a whole cluster state into etcd or out of it.
 
 use overlay_core::{
-    cluster::{
-        id::ClusterId,
+    cluster::id::ClusterId,
+    diagnostic::{Message, REMEDY},
+    replicated::{
+        state::LogState,
         store::{
             EtcdLocation, StoreRow,
             format::{Head, SealedHead},
             key::{ClusterKey, Recipient, StoreKey, WrappedKey},
         },
     },
-    diagnostic::{Message, REMEDY},
-    replicated::state::LogState,
 };
 
 use super::{EtcdLog, Fault, key_file, storage::Storage, write};

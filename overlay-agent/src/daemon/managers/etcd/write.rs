@@ -3,14 +3,17 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use overlay_core::{
-    cluster::store::{
-        StoreRow,
-        format::{Batch, ENTRY_FILL, Head},
-        key::{Recipient, StoreKey},
-    },
     control::member::CommandProposalError,
     diagnostic::{Message, REMEDY},
-    replicated::{command::CommandOutcome, state::LogState},
+    replicated::{
+        command::CommandOutcome,
+        state::LogState,
+        store::{
+            StoreRow,
+            format::{Batch, ENTRY_FILL, Head},
+            key::{Recipient, StoreKey},
+        },
+    },
 };
 use rand::rngs::StdRng;
 use tokio::sync::{mpsc, oneshot};

@@ -16,11 +16,11 @@ mod tests;
 use serde::{Deserialize, Serialize};
 
 pub use self::location::{EtcdLocation, EtcdLocationError};
-use super::rows::{
+use super::{command::Command, state::LogState};
+use crate::cluster::rows::{
     ManagerRowValue, RowReaders, RowSubject, RowValue,
     log::{self, RowWrite, Rows},
 };
-use crate::replicated::{command::Command, state::LogState};
 
 /// The first release that can keep the cluster state in etcd.
 pub const MIN_RELEASE: (u32, u32) = (0, 5);
