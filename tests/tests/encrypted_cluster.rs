@@ -175,6 +175,8 @@ fn restoring_the_manager_on_another_host_loses_no_traffic() -> Result<()> {
         output.contains("overlay join --token-file - 192.0.2.4"),
         "{output}"
     );
+    // The manual's step for nodes that need more than a minute to rejoin, as in a busy guest.
+    cluster.overlay(4, &["keys", "policy", "--grace", "30m"])?;
     let token = cluster.token(4, "worker")?;
     for node in [2, 3] {
         let before = cluster.json(node, &["endpoint", "ls"])?;
@@ -190,6 +192,7 @@ fn restoring_the_manager_on_another_host_loses_no_traffic() -> Result<()> {
         ensure!(before == after, "{before} {after}");
     }
     cluster.overlay(4, &["network", "create", "later"])?;
+    cluster.overlay(4, &["keys", "policy", "--grace", "1m"])?;
     for node in [2, 3] {
         cluster.wait_for_network(node, "later")?;
         eventually(2 * SETTLE_TIMEOUT, || cluster.check_healthy(node))
