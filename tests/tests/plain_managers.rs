@@ -210,6 +210,30 @@ pub fn partition_the_leader(mut cluster: Cluster, refusal: &str) -> Result<()> {
 }
 
 #[test]
+#[ignore = "isolates each of three managers in turn: run with --long"]
+fn worker_leaves_a_manager_that_is_cut_off_from_the_others() -> Result<()> {
+    const WORKER: u32 = 4;
+    let cluster = Cluster::with_managers(spec_with_containers(&["a", "b", "c", "d"]), 3)?;
+    // The worker uses one of the managers, so one round isolates that manager.
+    for isolated in 1..=3 {
+        let all = (1..=3).map(|node| Ok(cluster.address(node)?.to_string()));
+        let all = all.collect::<Result<Vec<_>>>()?;
+        let own = &all[isolated as usize - 1];
+        let pairs = all.iter().filter(|it| *it != own);
+        let pairs: Vec<_> = pairs
+            .map(|it| format!("{own} . {it}, {it} . {own}"))
+            .collect();
+        cluster.block_traffic(&format!("ip saddr . ip daddr {{ {} }}", pairs.join(", ")))?;
+        let network = format!("without-{isolated}");
+        cluster.create_network_with_retry(isolated % 3 + 1, &network, &[])?;
+        cluster.wait_for_network(WORKER, &network)?;
+        cluster.unblock_traffic()?;
+        cluster.wait_for_network(isolated, &network)?;
+    }
+    Ok(())
+}
+
+#[test]
 fn node_that_left_can_rejoin_with_the_same_name() -> Result<()> {
     leave_and_rejoin(Cluster::up(spec_with_containers(&["a", "b", "c"]))?)
 }

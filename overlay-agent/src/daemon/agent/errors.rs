@@ -78,6 +78,7 @@ pub fn from_upstream(error: &UpstreamError) -> ApiError {
         UpstreamError::Removed(_) => ApiError::from_error(Code::NotMember, error),
         UpstreamError::NoManager
         | UpstreamError::ManagerNotRunning
+        | UpstreamError::NoQuorum
         | UpstreamError::Unreachable(_) => {
             let mut rejection = ApiError::from_error(Code::NoQuorum, error);
             rejection

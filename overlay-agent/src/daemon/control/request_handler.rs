@@ -316,7 +316,7 @@ impl RequestHandler {
 
     /// Long poll: responds once the cluster state is newer than `have`, or after
     /// [`LONG_POLL_TIMEOUT`]. Each waiting request costs one timer, and one version check per state
-    /// change.
+    /// change. A manager without a quorum rejects the request at the timeout.
     async fn watch_view(&self, caller: Caller, have: ViewVersion) -> MemberResponse {
         let mut changes = self.backend.changes();
         let members = self.decide(|handler| handler.log.map_or(0, |log| log.member_list().len()));
@@ -340,7 +340,16 @@ impl RequestHandler {
                 self.pacer.wait_for_turn(have).await;
             }
         };
-        let _unchanged = timeout(LONG_POLL_TIMEOUT, changed).await;
+        let is_unchanged = timeout(LONG_POLL_TIMEOUT, changed).await.is_err();
+        // The other managers may have a quorum without this one, so the caller must try them.
+        if is_unchanged
+            && caller.node != self.local_id
+            && self.is_current() == Some(false)
+            && self.must_wait(caller, have)
+        {
+            let error = CommandProposalError::NoLeader("this manager has no quorum".into());
+            return MemberResponse::Rejected(Box::new(MemberRequestError::Proposal(error)));
+        }
         self.pull_view(caller, have)
     }
 

@@ -78,6 +78,9 @@ pub enum UpstreamError {
         FailedAttempts(.0)
     )]
     Unreachable(Vec<(SocketAddr, String)>),
+    /// The manager that received a long poll has no quorum, so it may be missing changes.
+    #[error("the manager has no quorum{REMEDY}check `overlay status` on the managers")]
+    NoQuorum,
     /// A manager rejected the request, and retrying with another manager would not help.
     #[error(transparent)]
     Rejected(Box<MemberRequestError>),
@@ -512,6 +515,11 @@ fn classify_rejection(rejection: Box<MemberRequestError>, request: &MemberReques
         MemberRequestError::MemberList(
             error @ (MemberListError::Evicted { .. } | MemberListError::HasLeft { .. }),
         ) => Attempt::Failed(UpstreamError::Removed(Message::from_display(&error))),
+        MemberRequestError::Proposal(CommandProposalError::NoLeader(_))
+            if matches!(request, MemberRequest::WatchView { .. }) =>
+        {
+            Attempt::Failed(UpstreamError::NoQuorum)
+        }
         // This manager is lagging, has no cluster state, or cannot reach a leader.
         MemberRequestError::NotManager
         | MemberRequestError::MemberList(_)

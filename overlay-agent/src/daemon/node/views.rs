@@ -32,6 +32,8 @@ const LOG: &str = "overlay_agent::daemon::node::tasks";
 /// Minimum interval between view fetches that gossip hints trigger. The rate is limited because a
 /// hint may be false.
 const MIN_HINT_PULL_INTERVAL: Duration = Duration::from_millis(500);
+/// Delay between a long poll that ended without a quorum and the next one.
+const NO_QUORUM_DELAY: Duration = Duration::from_millis(200);
 
 /// Fetches view updates from the managers and applies them to the state machine.
 pub(super) struct ViewSync {
@@ -162,7 +164,17 @@ impl ViewSync {
         loop {
             let have = self.machine.view().version;
             let update = self.upstream.watch_view(have).await;
-            match self.handle_update(update).await {
+            let result = match update {
+                // The manager is reachable, but only another one can have newer changes.
+                Err(UpstreamError::NoQuorum) => {
+                    *self.managers_last_seen() = Some(self.reporter.wall_time());
+                    self.upstream.rotate_managers();
+                    sleep(NO_QUORUM_DELAY).await;
+                    Ok(())
+                }
+                update => self.handle_update(update).await,
+            };
+            match result {
                 Ok(()) => {
                     backoff.reset();
                     self.reporter
