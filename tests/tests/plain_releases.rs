@@ -26,6 +26,7 @@ use overlay_tests::{
         malicious_member::{MaliciousMember, decode_bodies, encode_pull},
         previous_release, spec_with_containers,
     },
+    etcd::{Etcd, Version, arguments},
     lab::{eventually, overlay_binary},
 };
 use serde::{Deserialize, Serialize};
@@ -182,6 +183,27 @@ fn node_joins_managers_of_an_older_or_newer_release() -> Result<()> {
         })?;
     }
     Ok(())
+}
+
+#[test]
+#[ignore = "starts etcd: run with --long"]
+fn previous_release_joins_a_cluster_in_etcd_only_as_a_worker() -> Result<()> {
+    let mut cluster = Cluster::new(spec_with_containers(&["a", "b"]))?;
+    let etcd = Etcd::up(&cluster.lab, Version::V3_5, 1)?;
+    cluster.agent_mut(2)?.set_release(previous_binary()?);
+    for node in [1, 2] {
+        cluster.agent_mut(node)?.start()?;
+    }
+    cluster.init(1, &arguments(&["--store"], &etcd.location("/old")))?;
+    let refused = cluster.join(2, 1, "manager").err();
+    let error = refused.context("the previous release joined as a manager")?;
+    ensure!(error.to_string().contains("release 0.5"), "{error}");
+
+    cluster.join(2, 1, "worker")?;
+    let (_, stderr) = cluster.expect_failure(1, &["node", "promote", "node-2"])?;
+    ensure!(stderr.contains("release 0.5"), "{stderr}");
+    cluster.create_connected_network("green", &[], &["a", "b"])?;
+    cluster.wait_for_ping("a", "b", "green")
 }
 
 /// A kind of cluster state row that only a future release knows.

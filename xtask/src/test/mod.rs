@@ -99,7 +99,7 @@ const ARM64_MODULE: &str = "arm64_image";
 const METRICS_MODULE: &str = "plain_metrics";
 
 /// The test modules that run etcd.
-const ETCD_MODULES: [&str; 2] = ["plain_etcd", "encrypted_etcd"];
+const ETCD_MODULES: [&str; 3] = ["plain_etcd", "encrypted_etcd", "plain_releases"];
 
 /// The test module that needs a newer `nft` than Debian 12 has.
 const NFTABLES_MODULE: &str = "plain_nftables";

@@ -34,6 +34,7 @@ use crate::{
         command::Command,
         error::LogCommandError,
         state::ClusterState,
+        store,
         view::{ViewUpdate, ViewVersion},
     },
     time::Timestamp,
@@ -146,6 +147,10 @@ impl<'a> ControlHandler<'a> {
         log.member_list()
             .check_join(&candidate, requested_role)
             .map_err(member_list_error)?;
+        if requested_role == Role::Manager {
+            store::check_manager_release(log.rows(), &join.name, &join.contact.software)
+                .map_err(|error| JoinAdmissionError::Log(error.into()))?;
+        }
         let command = command.then(|| Command::Join {
             token: token_hash(&join.token, log.id()),
             applicant: candidate,

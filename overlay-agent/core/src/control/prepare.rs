@@ -29,6 +29,7 @@ use crate::{
         error::LogCommandError,
         row_error::RowWriteError,
         state::ClusterState,
+        store,
     },
     service::{self, index::ServiceIndex},
 };
@@ -116,6 +117,15 @@ pub fn prepare(
             check_network_name(log, &request)?;
             vec![Command::CreateNetwork(request)]
         }
+        Command::SetRole {
+            node,
+            role: role @ Role::Manager,
+        } => {
+            if let Some(member) = log.member_list().get(&node) {
+                store::check_manager_release(log.rows(), &member.name, &member.contact.software)?;
+            }
+            vec![Command::SetRole { node, role }]
+        }
         command => vec![command],
     };
     let commands = former_manager.into_iter().chain(commands);
@@ -145,6 +155,7 @@ pub const fn depends_on_log(command: &Command) -> bool {
             Command::LeaseBlock { .. }
                 | Command::ClaimBlock { .. }
                 | Command::SetContact { .. }
+                | Command::SetRole { .. }
                 | Command::CreateNetwork(_)
                 | Command::WriteRows(_)
         )

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::{
-    cluster::{member::Role, names::SoftwareVersion},
+    cluster::names::SoftwareVersion,
     replicated::{
         fixtures::{applicant, apply, contact, initial_state, network, node, now},
         state::LogState,
@@ -255,10 +255,6 @@ fn commands_independent_of_cluster_state_enter_the_raft_log_unchanged() {
     let log = state.cluster().expect("a cluster");
     for command in [
         Command::ConfirmTime,
-        Command::SetRole {
-            node: node(1),
-            role: Role::Manager,
-        },
         Command::Join {
             token: crate::replicated::fixtures::worker_token_hash(1),
             applicant: applicant(2),
@@ -312,6 +308,32 @@ fn set_release(state: &mut LogState, n: u8, release: &str) {
     };
     let node = node(n);
     apply(state, 0, Command::SetContact { node, contact });
+}
+
+#[test]
+fn node_of_release_0_4_is_promoted_only_while_the_state_is_in_raft() {
+    let mut state = mixed_cluster();
+    let promote = Command::SetRole {
+        node: node(2),
+        role: Role::Manager,
+    };
+    assert!(propose(&mut state.clone(), promote.clone(), &[]).is_ok());
+    let row = store::StoreRow {
+        etcd: Some(store::EtcdLocation {
+            endpoints: vec!["https://etcd-1:2379".into()],
+            prefix: "/overlay".into(),
+            ca_file: None,
+            cert_file: None,
+            key_file: None,
+        }),
+        ..Default::default()
+    };
+    let command = row.to_command(state.cluster().expect("a cluster").rows());
+    apply(&mut state, 0, command);
+    let refused = propose(&mut state, promote.clone(), &[]).expect_err("an old release");
+    assert!(refused.error.to_string().contains("release 0.5"));
+    set_release(&mut state, 2, "0.5.0");
+    assert!(propose(&mut state, promote, &[]).is_ok());
 }
 
 /// Returns a command that creates the services with these numbers, each with `ports` ports.
