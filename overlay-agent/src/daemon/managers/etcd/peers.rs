@@ -82,7 +82,7 @@ impl EtcdLog {
         self.witnesses().set_managers(&others);
     }
 
-    async fn ask_all(&self, request: &StoreRequest) -> Vec<(u64, StoreResponse)> {
+    async fn query_managers(&self, request: &StoreRequest) -> Vec<(u64, StoreResponse)> {
         let calls = self
             .other_managers()
             .into_iter()
@@ -98,7 +98,7 @@ impl EtcdLog {
     pub(super) async fn poll_versions(self: Arc<Self>) {
         loop {
             self.update_witnesses();
-            for (manager, response) in self.ask_all(&StoreRequest::Version).await {
+            for (manager, response) in self.query_managers(&StoreRequest::Version).await {
                 if let StoreResponse::Version(version) = response {
                     self.witnesses()
                         .record_manager(manager, version, Instant::now());
@@ -109,7 +109,7 @@ impl EtcdLog {
     }
 
     pub(super) async fn fetch_key(&self, wanted: &WrappedKey) -> Option<StoreKey> {
-        let mut responses = self.ask_all(&StoreRequest::Key).await.into_iter();
+        let mut responses = self.query_managers(&StoreRequest::Key).await.into_iter();
         responses.find_map(|(_, response)| match response {
             StoreResponse::Key(key) if key.wrapped() == wanted => Some(*key),
             _ => None,

@@ -36,12 +36,14 @@ impl EtcdLog {
         let kept_lease = replica.is_leader(&root);
         if !self.witnesses().record_read(kept_lease, Instant::now()) {
             // Fetch the key now, because the manager that has it may stop during the wait.
-            if replica.keys.is_empty()
-                && let Some(wanted) = root.head.as_deref().and_then(super::transfer::stored_key)
+            if let Some(wanted) = root.head.as_deref().and_then(super::transfer::stored_key)
                 && let Ok(key) = self.find_key(replica, &wanted).await
+                && !replica.keys.contains(&key)
             {
-                key_file::write(&self.context.setup, std::slice::from_ref(&key))?;
-                replica.keys = vec![key];
+                // The first key stays, because it is the one that this manager has used.
+                let keys: Vec<_> = replica.keys.iter().take(1).cloned().chain([key]).collect();
+                key_file::write(&self.context.setup, &keys)?;
+                replica.keys = keys;
             }
             return Err(Fault::Unconfirmed);
         }

@@ -59,7 +59,7 @@ impl EtcdLog {
             self.tick(&mut *self.replica.lock().await).await;
             let (is_leader, is_healthy) = {
                 let health = self.health.borrow();
-                (health.leader == Some(self.index()), health.fault.is_none())
+                (health.is_led_by(self.index()), health.fault.is_none())
             };
             if is_leader {
                 // The leader makes the changes itself, so a watch would only delay its next write.
