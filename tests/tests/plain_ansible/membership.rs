@@ -92,3 +92,21 @@ fn lost_worker_is_removed_and_lost_only_manager_founds_no_second_cluster() -> Re
         .expect_failure(&["no reachable manager has a quorum"])?;
     Ok(())
 }
+
+#[test]
+#[ignore = "runs the playbook twice: run with --long"]
+fn node_that_stays_unhealthy_after_its_restart_ends_the_run() -> Result<()> {
+    let site = Site::boot()?;
+    let mut all = inventory(&[1], &[2, 3]);
+    site.play(&all, "")?.expect_success()?;
+    // The restart locks the manager.
+    site.cluster.overlay(1, &["autolock", "--quiet", "on"])?;
+    all.variables["overlay_config"] = json!({"metrics": {"listen": "127.0.0.1:7791"}});
+    all.variables["overlay_timeout"] = json!(6);
+    let play = site.play(&all, "")?;
+    let play = play.expect_failure(&["the restart of another node failed"])?;
+    let changes = play.changes();
+    let changed = changes.iter().filter(|(_, count)| **count > 0);
+    ensure!(changed.count() == 1, "{changes:?}");
+    Ok(())
+}
