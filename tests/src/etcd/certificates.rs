@@ -44,7 +44,7 @@ impl Authority {
 
     /// Issues a certificate for `subject`, which is a host name or an IP address.
     pub fn issue(&self, subject: &str) -> Result<Credentials> {
-        let mut params = CertificateParams::new(vec![subject.to_owned()])?;
+        let mut params = CertificateParams::new([subject, super::HOST_NAME].map(str::to_owned))?;
         params.distinguished_name.push(DnType::CommonName, subject);
         // etcd connects to itself with its server certificate.
         params.extended_key_usages = vec![

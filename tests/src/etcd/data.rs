@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, bail};
 use data_encoding::BASE64;
 use serde_json::Value;
 
-use super::{Etcd, QUOTA_BYTES};
+use super::{CLIENT_NAME, Credentials, Etcd, QUOTA_BYTES};
 use crate::{cluster::COMMAND_TIMEOUT, lab::command};
 
 /// The prefix of the keys with which [`Etcd::fill`] uses up the quota.
@@ -60,6 +60,38 @@ impl Etcd {
         let revision = self.revision()?.to_string();
         self.etcdctl(&["compact", "--physical", &revision])
             .map(drop)
+    }
+
+    /// Ends the lease that `key` is attached to, which deletes the key.
+    pub fn revoke_lease(&self, key: &str) -> Result<()> {
+        let response: Value = serde_json::from_str(&self.etcdctl(&["get", key])?)?;
+        let lease = response["kvs"][0]["lease"].as_i64();
+        let lease = lease.with_context(|| format!("{key} has no lease: {response}"))?;
+        self.etcdctl(&["lease", "revoke", &format!("{lease:x}")])
+            .map(drop)
+    }
+
+    /// Makes etcd restrict the users of [`Self::add_user`] to their roles.
+    pub fn enable_authentication(&self) -> Result<()> {
+        self.etcdctl(&["user", "add", CLIENT_NAME, "--no-password"])?;
+        self.etcdctl(&["auth", "enable"]).map(drop)
+    }
+
+    /// Creates a user with the commands in the manual. `access` is `read` or `readwrite`.
+    pub fn add_user(&self, name: &str, access: &str, prefix: &str) -> Result<Credentials> {
+        let keys = format!("{prefix}/.");
+        self.etcdctl(&["role", "add", name])?;
+        self.etcdctl(&[
+            "role",
+            "grant-permission",
+            name,
+            "--prefix=true",
+            access,
+            &keys,
+        ])?;
+        self.etcdctl(&["user", "add", name, "--no-password"])?;
+        self.etcdctl(&["user", "grant-role", name, name])?;
+        self.authority.issue(name)
     }
 
     /// Writes unrelated keys until etcd raises its `NOSPACE` alarm and rejects all writes.

@@ -5,6 +5,7 @@
 
 mod certificates;
 mod data;
+mod faults;
 
 use std::{
     fs,
@@ -14,8 +15,6 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use rustix::process::Signal;
-use serde_json::Value;
 
 pub use self::certificates::{Authority, Credentials};
 use crate::{
@@ -28,11 +27,15 @@ use crate::{
     log_tail::last_lines,
 };
 
-/// The address at which all members listen for clients.
+/// The address in the members' client URLs. They also listen on other addresses of the switch.
 pub const ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 200);
+/// A host name that every certificate is valid for.
+pub const HOST_NAME: &str = "etcd.test";
 /// The key prefix of a cluster that was created without `--store-prefix`.
 pub const DEFAULT_PREFIX: &str = "/overlay";
 
+/// The common name in [`Etcd::client`]. etcd grants all access to this user.
+const CLIENT_NAME: &str = "root";
 /// The size limit of the database. It is small, so that a test can reach it quickly.
 const QUOTA_BYTES: usize = 32 << 20;
 
@@ -56,11 +59,11 @@ impl Version {
 }
 
 /// An etcd cluster. Its members are killed when it is dropped.
-#[derive(Debug)]
 pub struct Etcd {
     /// The files with which a client is admitted.
     pub client: Credentials,
     server: Credentials,
+    authority: Authority,
     programs: PathBuf,
     netns: PathBuf,
     directory: PathBuf,
@@ -75,8 +78,9 @@ impl Etcd {
         let directory = lab.directory().join("etcd");
         let authority = Authority::create(&directory)?;
         let mut etcd = Self {
-            client: authority.issue("manager")?,
+            client: authority.issue(CLIENT_NAME)?,
             server: authority.issue(&ADDRESS.to_string())?,
+            authority,
             programs: version.directory()?,
             netns: lab.underlay.netns.path(),
             directory,
@@ -118,32 +122,21 @@ impl Etcd {
         Ok(())
     }
 
+    /// Replaces the CA and all certificates at their paths, and restarts the members with them.
+    pub fn renew_certificates(&mut self) -> Result<()> {
+        self.stop();
+        for file in [&self.client.key, &self.server.key] {
+            fs::remove_file(file)?;
+        }
+        self.authority = Authority::create(&self.directory)?;
+        self.authority.issue(CLIENT_NAME)?;
+        self.authority.issue(&ADDRESS.to_string())?;
+        self.start()
+    }
+
     /// Kills all members. They keep their data.
     pub fn stop(&mut self) {
         self.members.fill_with(|| None);
-    }
-
-    /// Kills the leader. All members must be running.
-    pub fn kill_leader(&mut self) -> Result<()> {
-        let leader = eventually(SETTLE_TIMEOUT, || {
-            let all: Vec<Value> = serde_json::from_str(&self.etcdctl(&["endpoint", "status"])?)?;
-            let leads = |it: &&Value| it["Status"]["leader"] == it["Status"]["header"]["member_id"];
-            let leader = all.iter().find(leads).context("etcd has no leader")?;
-            (0..self.members.len())
-                .find(|member| leader["Endpoint"] == client_url(*member))
-                .with_context(|| format!("the leader is not a member: {leader}"))
-        })?;
-        self.members[leader] = None;
-        Ok(())
-    }
-
-    /// Pauses or resumes all members. Connections to a paused member stay open without a response.
-    pub fn set_frozen(&self, frozen: bool) -> Result<()> {
-        let signal = if frozen { Signal::STOP } else { Signal::CONT };
-        for member in self.members.iter().flatten() {
-            command::send_signal(member.pid(), signal)?;
-        }
-        Ok(())
     }
 
     /// Saves a snapshot of the database under `name`, and returns its path.
@@ -159,7 +152,7 @@ impl Etcd {
         self.stop();
         for member in 0..self.members.len() {
             fs::remove_dir_all(self.data_dir(member))?;
-            let mut etcdctl = self.program("etcdctl");
+            let mut etcdctl = self.bare_etcdctl();
             etcdctl.args(["snapshot", "restore"]).arg(snapshot);
             command::capture(etcdctl.args(self.member_options(member)), COMMAND_TIMEOUT)?;
         }
@@ -182,12 +175,19 @@ impl Etcd {
     }
 
     fn member_command(&self, member: usize) -> Command {
-        let mut etcd = self.program("etcd");
-        etcd.args(self.member_options(member))
+        let mut etcd = self.in_netns();
+        etcd.args(["setpriv", "--clear-groups"])
+            .arg(format!("--regid={}", group_id(member)))
+            .args(["env", "-i"])
+            .arg(self.programs.join("etcd"))
+            .args(self.member_options(member))
             .args(["--client-cert-auth", "--logger=zap"])
             .args([
                 format!("--listen-peer-urls={}", peer_url(member)),
-                format!("--listen-client-urls={}", client_url(member)),
+                format!(
+                    "--listen-client-urls=https://0.0.0.0:{}",
+                    client_port(member)
+                ),
                 format!("--advertise-client-urls={}", client_url(member)),
                 format!("--trusted-ca-file={}", self.server.ca.display()),
                 format!("--cert-file={}", self.server.cert.display()),
@@ -207,7 +207,7 @@ impl Etcd {
     }
 
     fn client_command(&self, urls: &str) -> Command {
-        let mut etcdctl = self.program("etcdctl");
+        let mut etcdctl = self.bare_etcdctl();
         etcdctl
             .args(["--command-timeout=30s", "--write-out=json"])
             .args([
@@ -219,12 +219,19 @@ impl Etcd {
         etcdctl
     }
 
-    /// Returns a command that runs one of etcd's programs in the members' network namespace.
-    fn program(&self, name: &str) -> Command {
+    /// Returns a command that runs its arguments in the members' network namespace.
+    fn in_netns(&self) -> Command {
         let mut command = Command::new("nsenter");
         command.arg(format!("--net={}", self.netns.display()));
-        // The programs would obey this machine's proxy settings and `ETCD*` variables.
-        command.args(["env", "-i"]).arg(self.programs.join(name));
+        command
+    }
+
+    fn bare_etcdctl(&self) -> Command {
+        let mut command = self.in_netns();
+        // etcd's programs would obey this machine's proxy settings and `ETCD*` variables.
+        command
+            .args(["env", "-i"])
+            .arg(self.programs.join("etcdctl"));
         command
     }
 }
@@ -276,10 +283,23 @@ pub fn start_cluster(
     Ok((cluster, etcd, find_cluster_key(&output)?))
 }
 
+fn client_port(member: usize) -> usize {
+    2379 + 2 * member
+}
+
+fn peer_port(member: usize) -> usize {
+    client_port(member) + 1
+}
+
 fn client_url(member: usize) -> String {
-    format!("https://{ADDRESS}:{}", 2379 + 2 * member)
+    format!("https://{ADDRESS}:{}", client_port(member))
 }
 
 fn peer_url(member: usize) -> String {
-    format!("http://127.0.0.1:{}", 2380 + 2 * member)
+    format!("http://127.0.0.1:{}", peer_port(member))
+}
+
+/// Returns the group that a member runs in, by which firewall rules recognize its connections.
+fn group_id(member: usize) -> usize {
+    52_000 + member
 }

@@ -199,6 +199,11 @@ fn failed_init_leaves_the_host_outside_a_cluster() -> Result<()> {
         let status = cluster.status(2)?;
         ensure!(status["state"] == "no_cluster", "{error}: {status}");
     }
+    etcd.set_frozen(true)?;
+    let frozen = cluster.init(2, &arguments(&["--store"], &etcd.location("/free")));
+    etcd.set_frozen(false)?;
+    let error = frozen.err().context("a frozen etcd works")?;
+    ensure!(error.to_string().contains("etcd is unavailable"), "{error}");
     ensure!(etcd.get("/used/.head")? == head, "the used prefix changed");
     ensure!(etcd.dump("/free")?.is_empty(), "a failed init left keys");
     check_accepts_changes(&cluster, 1, "unharmed")?;

@@ -2,6 +2,7 @@
 
 mod benchmark;
 mod changes;
+mod connections;
 mod contents;
 mod lifecycle;
 mod migration;

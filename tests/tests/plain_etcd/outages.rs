@@ -2,8 +2,9 @@
 
 use anyhow::{Result, ensure};
 use overlay_tests::{
-    cluster::{Cluster, spec_with_containers},
+    cluster::{Cluster, SETTLE_TIMEOUT, spec_with_containers},
     etcd::{Version, start_cluster},
+    lab::eventually,
 };
 
 use super::{
@@ -47,6 +48,27 @@ fn no_confirmed_change_is_lost_when_etcd_loses_its_leader() -> Result<()> {
     Ok(())
 }
 
+#[test]
+#[ignore = "waits for leases to expire: run with --long"]
+fn changes_continue_after_the_leader_loses_its_lease() -> Result<()> {
+    let (cluster, etcd, _) = start(&["a", "b"], 2, Version::V3_5)?;
+    let mut changes = Changes::start(&cluster, 1, "revoked")?;
+    for _ in 0..3 {
+        eventually(SETTLE_TIMEOUT, || etcd.revoke_lease("/overlay/.leader"))?;
+        changes.wait_for_more(5)?;
+    }
+    let mut confirmed = changes.stop();
+
+    let leader = eventually(SETTLE_TIMEOUT, || cluster.leader(1))?;
+    cluster.agent(leader)?.set_paused(true)?;
+    let mut changes = Changes::start(&cluster, 3 - leader, "paused")?;
+    changes.wait_for_more(3)?;
+    cluster.agent(leader)?.set_paused(false)?;
+    check_accepts_changes(&cluster, leader, "resumed")?;
+    confirmed.extend(changes.stop());
+    (1..=2).try_for_each(|node| wait_for_networks(&cluster, node, &confirmed))
+}
+
 fn check_outage_is_reported(cluster: &Cluster) -> Result<()> {
     wait_for_problem(cluster, 1, "store_unavailable")?;
     let status = cluster.status(1)?;
@@ -87,7 +109,7 @@ fn traffic_continues_while_etcd_is_down_or_frozen() -> Result<()> {
 #[ignore = "fills the databases of two etcd releases: run with --long"]
 fn cluster_recovers_from_a_compacted_or_full_etcd() -> Result<()> {
     for version in [Version::V3_4, Version::V3_5] {
-        let (cluster, etcd, _) = start(&["a", "b", "c"], 2, version)?;
+        let (mut cluster, etcd, _) = start(&["a", "b", "c"], 2, version)?;
         let traffic = Traffic::start(&cluster, "a", "c")?;
 
         // The compaction removes the revisions that manager 2 has missed.
@@ -100,11 +122,21 @@ fn cluster_recovers_from_a_compacted_or_full_etcd() -> Result<()> {
         cluster.lab.underlay.heal()?;
         check_accepts_changes(&cluster, 2, "compacted")?;
         cluster.wait_for_network(2, "missed")?;
+        let log = cluster.agent(2)?.log_text();
+        ensure!(!log.contains(" ERROR "), "{log}");
 
         etcd.fill()?;
         check_refuses_changes(&cluster, 1)?;
         let remedy = wait_for_problem(&cluster, 1, "store_full")?;
         ensure!(remedy.contains("disarm"), "{remedy}");
+
+        // A full etcd grants no lease, so the restarted managers have no leader.
+        for node in [1, 2] {
+            cluster.agent_mut(node)?.stop()?;
+            cluster.agent_mut(node)?.start()?;
+        }
+        wait_for_problem(&cluster, 1, "store_full")?;
+        check_refuses_changes(&cluster, 2)?;
         etcd.free_and_disarm()?;
         check_accepts_changes(&cluster, 1, "freed")?;
         cluster.wait_for_network(3, "freed")?;

@@ -58,6 +58,26 @@ fn repair_undoes_a_rollback_and_the_evicted_node_stays_out() -> Result<()> {
 }
 
 #[test]
+#[ignore = "waits for connection timeouts: run with --long"]
+fn manager_that_kept_running_refills_an_empty_etcd() -> Result<()> {
+    let (mut cluster, mut etcd, _) = start(&["a", "b", "c"], 2, Version::V3_5)?;
+    let traffic = Traffic::start(&cluster, "b", "c")?;
+    etcd.stop();
+    cluster.agent_mut(2)?.kill()?;
+    cluster.agent_mut(2)?.start()?;
+    etcd.lose_data()?;
+    for node in [1, 2] {
+        check_detected(&cluster, node, "store repair")?;
+    }
+    let (_, stderr) = cluster.expect_failure(2, &REPAIR)?;
+    ensure!(stderr.contains("has been running"), "{stderr}");
+    cluster.overlay(1, &REPAIR)?;
+    check_accepts_changes(&cluster, 2, "repaired")?;
+    cluster.wait_for_network(3, "repaired")?;
+    traffic.expect_no_loss(&cluster)
+}
+
+#[test]
 #[ignore = "restores a cluster: run with --long"]
 fn restarted_manager_detects_a_rollback_and_restore_repeats_the_eviction() -> Result<()> {
     let (mut cluster, mut etcd, key) = start(&["a", "b", "c"], 1, Version::V3_4)?;
