@@ -341,7 +341,7 @@ impl RequestHandler {
             }
         };
         let is_unchanged = timeout(LONG_POLL_TIMEOUT, changed).await.is_err();
-        // The other managers may have a quorum without this one, so the caller must try them.
+        // The other managers may still have a quorum, so the caller must try those managers.
         if is_unchanged
             && caller.node != self.local_id
             && self.is_current() == Some(false)
