@@ -15,8 +15,9 @@
 //! 3. [`key`], [`network`]: the features whose state has its own Raft commands.
 //! 4. [`replicated`]: the Raft state machine, which combines layers 2 and 3, and each node's view
 //!    of its state.
-//! 5. [`policy`], [`dataplane`], [`probe`]: network policies, the steps that bring the kernel to a
-//!    desired state, and the probes of the data path.
+//! 5. [`policy`], [`dataplane`], [`probe`], [`traversal`]: network policies, the steps that bring
+//!    the kernel to a desired state, the probes of the data path, and the choice of each peer's
+//!    address and transport.
 //! 6. [`service`], [`endpoint`]: the features that read the replicated state and store their own
 //!    state in rows.
 //! 7. [`control`]: requests between nodes. The leader runs the features' checks here before it
@@ -54,3 +55,4 @@ pub mod service;
 pub mod shared_map;
 pub mod text;
 pub mod time;
+pub mod traversal;

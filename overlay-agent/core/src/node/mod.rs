@@ -26,6 +26,7 @@ mod recompute;
 pub mod relocation;
 mod remote_endpoints;
 mod restore;
+mod routes;
 mod services;
 mod spare_addresses;
 mod view_updates;

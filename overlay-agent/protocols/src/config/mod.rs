@@ -420,6 +420,8 @@ impl Config {
             ..file::SettingsSection::default()
         });
         HostSettings {
+            transport: Default::default(),
+            public_addresses: Vec::new(),
             xdp: settings.xdp,
             event_sample: settings.event_sample,
             map_sizes: settings.map_sizes,

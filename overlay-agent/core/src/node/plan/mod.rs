@@ -15,7 +15,10 @@ pub(super) mod subnets;
 pub mod testing;
 pub mod topology;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+};
 
 use overlay_ebpf::abi::PeerIndex;
 
@@ -32,6 +35,7 @@ use crate::{
     network::networks::ClusterNetwork,
     replicated::view::{ClusterView, ViewPeer},
     shared_map::SharedMap,
+    traversal::TransportPolicy,
 };
 
 /// Settings of the data plane that each host chooses for itself.
@@ -44,6 +48,10 @@ pub struct HostSettings {
     pub map_sizes: MapSizes,
     /// Whether new endpoints get veth pairs even if the kernel supports netkit.
     pub veth_only: bool,
+    pub transport: TransportPolicy,
+    /// The addresses at which NAT forwards UDP to this host's control port. Port 0 stands for the
+    /// control port.
+    pub public_addresses: Vec<SocketAddr>,
 }
 
 impl Default for HostSettings {
@@ -59,6 +67,8 @@ impl Default for HostSettings {
             event_sample,
             map_sizes,
             veth_only: false,
+            transport: TransportPolicy::Auto,
+            public_addresses: Vec::new(),
         }
     }
 }

@@ -1,0 +1,74 @@
+//! Describes how this node reaches a peer, and why it chose that way.
+
+use std::net::SocketAddr;
+
+use serde::{Deserialize, Serialize};
+
+/// The operator's choice of the transport for the encrypted traffic that a host sends.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum TransportPolicy {
+    /// Native ESP where it passes, and ESP in UDP elsewhere.
+    #[default]
+    Auto,
+    /// Never fall back to UDP. Paths through NAT still use UDP, because ESP has no ports.
+    Esp,
+    /// ESP in UDP to every peer that can receive it.
+    Udp,
+}
+
+/// The protocol that carries encrypted traffic on the underlay.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Transport {
+    /// Native ESP (IP protocol 50).
+    Esp,
+    /// ESP in UDP (RFC 3948).
+    Udp,
+}
+
+/// Why a peer is reached at its current address and with its current transport.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RouteReason {
+    /// The peer is at its advertised address, and nothing calls for UDP.
+    Direct,
+    /// The peer also has a public address, but responded at its private address.
+    PrivateAddress,
+    /// Probes in native ESP got no response, and UDP works.
+    EspBlocked,
+    /// This host's configuration selects the transport.
+    Forced,
+    /// The peer has requested UDP.
+    PeerRequest,
+    /// NAT translates the address of this node, of the peer, or of both.
+    Nat,
+    /// The peer has not responded at any of its addresses.
+    NoPath,
+}
+
+impl RouteReason {
+    /// Returns a sentence for operators, without a final full stop.
+    pub const fn explanation(self) -> &'static str {
+        match self {
+            Self::Direct => "the peer is reached at its advertised address",
+            Self::PrivateAddress => "the peer responds at its private address",
+            Self::EspBlocked => "IP protocol 50 (ESP) is blocked, and UDP passes",
+            Self::Forced => "this host's `transport` setting selects the transport",
+            Self::PeerRequest => "the peer requested UDP",
+            Self::Nat => "NAT translates an address on the path",
+            Self::NoPath => "the peer responds at none of its addresses",
+        }
+    }
+}
+
+/// How this node sends traffic to a peer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PeerRoute {
+    /// The underlay destination. Native ESP ignores the port. `None` for [`RouteReason::NoPath`].
+    pub address: Option<SocketAddr>,
+    pub transport: Transport,
+    pub reason: RouteReason,
+    /// Whether each SA lane has its own UDP source port.
+    pub spreads_lanes: bool,
+}
