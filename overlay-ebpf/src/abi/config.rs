@@ -9,7 +9,7 @@ pub struct Config {
     /// [`crate::abi::ABI_VERSION`] of the agent that wrote the entry, or 0 if the data plane has
     /// not been configured yet.
     pub abi_version: u32,
-    /// A bitwise OR of [`ConfigFlags`].
+    /// A bitwise OR of [`ConfigFlags`]. The upper 16 bits hold [`Self::udp_port`].
     pub flags: u32,
     /// Interface index of `ovl-hop`, the veth device whose transmit path recomputes `gso_segs`.
     pub hop_ifindex: u32,
@@ -33,6 +33,15 @@ pub struct Config {
     pub esp_in_udp_port: u16,
     /// Number of CPUs across which XDP steers received ESP packets. 0 disables steering.
     pub processors: u16,
+}
+
+impl Config {
+    /// Returns the port on which this node receives ESP in UDP from single peers, or 0 if it has
+    /// none. The agent's gossip shares the port.
+    #[inline(always)]
+    pub const fn udp_port(&self) -> u16 {
+        (self.flags >> ConfigFlags::UDP_PORT_SHIFT) as u16
+    }
 }
 
 /// Describes how `skb->mark` selects the IPsec SA for a packet that is passed to XFRM. The mark
@@ -116,6 +125,8 @@ impl ConfigFlags {
     /// Endpoints use netkit devices, which report a dropped packet to its sender as if a queue were
     /// full.
     pub const NETKIT: u32 = 1 << 4;
+    /// Bit offset of [`Config::udp_port`].
+    pub const UDP_PORT_SHIFT: u32 = 16;
 }
 
 #[cfg(test)]

@@ -27,6 +27,7 @@ pub mod recent;
 pub mod security_association;
 pub mod service;
 pub mod stats;
+mod udp_path;
 
 pub use client::{DeviceFlags, Quota, TotalUsage};
 pub use config::{Config, ConfigFlags, MarkLayout};
@@ -61,6 +62,7 @@ pub use recent::{RecentTuples, Record};
 pub use security_association::{SaDirection, SecurityAssociation, SecurityAssociationKey};
 pub use service::{BackendKey, BackendStatsKey, GATEWAY_MAC, Ip, SERVICE_MAC, Service, ServiceKey};
 pub use stats::{CounterKey, PacketCount, PeerStats};
+pub use udp_path::UdpPath;
 #[allow(deprecated)]
 pub use {event::SHOWN, ids::NoMacAddr};
 
@@ -78,6 +80,7 @@ pub mod map {
     pub const PREFIXES: &str = "prefixes";
     pub const PEERS: &str = "peers";
     pub const VTEPS: &str = "vteps";
+    pub const UDP_PATHS: &str = "udp_paths";
     pub const MEMBERSHIPS: &str = "memberships";
     pub const FLOOD_LISTS: &str = "flood_lists";
     pub const SAS: &str = "sas";
@@ -126,7 +129,7 @@ pub mod map {
     pub const POLICY_PACKET: &str = "policy_packet";
 
     /// The names of all maps in the BPF object, in the order in which a packet's path uses them.
-    pub const ALL: [&str; 54] = [
+    pub const ALL: [&str; 55] = [
         CONFIG,
         GENERATION,
         SENT_FLOWS,
@@ -165,6 +168,7 @@ pub mod map {
         NEXT_HOPS,
         FLOOD_LISTS,
         FLOW_LEASE,
+        UDP_PATHS,
         PROCESSORS,
         DECRYPTED,
         RECEIVED_FLOWS,

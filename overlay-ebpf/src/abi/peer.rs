@@ -23,7 +23,18 @@ pub struct TxState {
     /// Number of parallel SAs (lanes) in the key slot, from 1 to 16. 0 means that there is no live
     /// outbound SA, so frames of encrypted networks are dropped.
     pub lanes: u8,
+    /// [`Self::IN_UDP`], or zeros for native ESP.
     pub reserved: [u8; 2],
+}
+
+impl TxState {
+    /// The value of [`Self::reserved`] that sends ESP in UDP, as the `udp_paths` map describes.
+    pub const IN_UDP: [u8; 2] = [1, 0];
+
+    #[inline(always)]
+    pub const fn is_in_udp(&self) -> bool {
+        self.reserved[0] != 0
+    }
 }
 
 /// Value of the `peers` map: the tunnel parameters for sending to one peer.

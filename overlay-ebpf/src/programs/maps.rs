@@ -22,7 +22,7 @@ use overlay_ebpf::abi::{
     PolicyClassKey, PolicyDenialKey, PolicyPacket, PolicyPeer, PolicyPorts, PolicyRule,
     PolicyRuleKey, PolicyState, PolicyTarget, PortRangeKey, PrefixKey, Quota, ReceivedFlow,
     RecentTuples, SERVICE_MAC, SecurityAssociation, SecurityAssociationKey, SentFlow, Service,
-    ServiceKey, TotalUsage, Translation, Vtep, VtepKey, Watch,
+    ServiceKey, TotalUsage, Translation, UdpPath, Vtep, VtepKey, Watch,
 };
 
 /// Map flag: allocate memory as entries are added, not for the maximum size in advance.
@@ -133,6 +133,8 @@ static NEXT_HOP_CACHE: PerCpuArray<NextHop, NEXT_HOPS> = PerCpuArray::new();
 static FLOOD_LISTS: HashMap<FloodKey, FloodTarget, 64, NO_PREALLOC> = HashMap::new();
 #[btf_map(name = "flow_lease")]
 static FLOW_LEASE: Array<FlowLease, 1> = Array::new();
+#[btf_map(name = "udp_paths")]
+static UDP_PATHS: HashMap<VtepKey, UdpPath, 64, NO_PREALLOC> = HashMap::new();
 #[btf_map(name = "processors")]
 static CPU_MAP: CpuMap<1> = CpuMap::new();
 #[btf_map(name = "decrypted")]
@@ -389,6 +391,7 @@ lookup!(peer, PEERS, PeerKey => Peer);
 lookup!(flood_target, FLOOD_LISTS, FloodKey => FloodTarget);
 lookup!(security_association, SAS, SecurityAssociationKey => SecurityAssociation);
 lookup!(vtep, VTEPS, VtepKey => Vtep);
+lookup!(udp_path, UDP_PATHS, VtepKey => UdpPath);
 lookup!(membership, MEMBERSHIPS, MembershipKey => Membership);
 lookup!(policy_target, POLICY_TARGETS, EndpointKey => PolicyTarget);
 lookup!(policy_peer, POLICY_PEERS, AddressKey => PolicyPeer);

@@ -10,6 +10,7 @@
 //! - [`deliver`] passes a received frame to a local endpoint.
 //! - [`service`] load-balances connections, which it tracks in [`connection_table`], [`recent`]
 //!   and [`device_flags`].
+//! - [`udp_tx`] wraps ESP in UDP for the peers that need it.
 //! - [`policy`] enforces network policies.
 //! - [`report`] counts drops, and [`flow_stats`] counts traffic per flow.
 //!
@@ -37,6 +38,7 @@ pub mod rx_cache;
 pub mod service;
 pub mod sink;
 mod subprog;
+mod udp_tx;
 pub mod underlay_audit;
 pub mod underlay_rx;
 pub mod underlay_rx_xdp;
@@ -55,6 +57,11 @@ pub const TC_DROP: i32 = 2;
 pub mod origin {
     /// Encapsulated for an encrypted network, on its way through `ovl-in` to XFRM.
     pub const ENCRYPT: u16 = 0x6f76;
+    /// Like [`ENCRYPT`], but for a peer that receives ESP in UDP.
+    pub const ENCRYPT_FOR_UDP: u16 = 0x6f77;
+    /// ESP that has passed `underlay_audit`, on its way through `ovl-hop` to get its UDP header. The
+    /// packet mark holds the ifindex of the output device.
+    pub const ADD_UDP: u16 = 0x6f61;
     /// Encapsulated for a plain network, on its way to the NIC.
     pub const PLAIN: u16 = 0x6f70;
     /// ESP in UDP that has passed `underlay_audit`, so that the next device does not drop it as

@@ -3,8 +3,8 @@
 
 use overlay_ebpf::{
     abi::{
-        Config, ConfigFlags, Direction, DropReason, NetworkKey, SecurityAssociationKey, VtepKey,
-        VtepRole, ids::is_mapped,
+        Config, ConfigFlags, Direction, DropReason, NetworkKey, PeerKey, SecurityAssociationKey,
+        VtepKey, VtepRole, ids::is_mapped,
     },
     packet::{
         ethernet::ether_type,
@@ -75,6 +75,9 @@ pub struct Esp {
 /// Minimum length of a UDP datagram that contains ESP. A shorter one is a NAT keepalive (RFC 3948
 /// section 2.3) or unrelated traffic.
 const MIN_ESP_IN_UDP_LEN: u16 = 8 + 8;
+
+/// The node index whose SPIs equal the first four bytes of a gossip datagram.
+const GOSSIP_LIKE_INDEX: u32 = 0x0100_0000 >> 12;
 
 /// Classifies a packet that starts with an Ethernet header. `length` is the length of the whole
 /// packet.
@@ -234,7 +237,7 @@ struct Datagram {
 ///
 /// An IKE daemon may share the port, so a datagram without one of this node's SPIs is
 /// [`Class::Foreign`]. That includes keepalives, and IKE messages, which start with the non-ESP
-/// marker (SPI 0, RFC 3948 section 2.2).
+/// marker (SPI 0, RFC 3948 section 2.2). The agent's own datagrams are foreign in the same way.
 #[inline(always)]
 fn esp_in_udp<F: Frame>(
     frame: &F,
@@ -244,7 +247,9 @@ fn esp_in_udp<F: Frame>(
     source: [u8; 16],
     destination: &[u8; 16],
 ) -> Result<Class, DropReason> {
-    if !is_esp_in_udp(config, udp.destination_port)
+    let port = udp.destination_port;
+    if (port != config.esp_in_udp_port && port != config.udp_port())
+        || port == 0
         || udp.length < MIN_ESP_IN_UDP_LEN
         || !is_local(destination)
     {
@@ -254,6 +259,10 @@ fn esp_in_udp<F: Frame>(
         return Ok(Class::Foreign);
     };
     let spi = u32::from_be_bytes(*spi);
+    // Only the checksum distinguishes gossip from the ESP of the node whose SPIs start alike.
+    if spi >> 12 == GOSSIP_LIKE_INDEX && port == config.udp_port() && udp.checksum != 0 {
+        return Ok(Class::Foreign);
+    }
     let key = SecurityAssociationKey {
         spi,
         receiver: config.node,
@@ -282,24 +291,33 @@ fn esp_in_udp<F: Frame>(
 
 /// Checks that an ESP packet with the SPI of one of this node's inbound SAs comes from that SA's
 /// peer. Packets with other SPIs pass. The caller has checked that the destination is a local VTEP.
+///
+/// A peer behind NAT may use any address. For such a peer, the result is the mark with which the
+/// packet passes the host's firewall. Otherwise, the result is 0.
 #[inline(always)]
-pub fn check_esp_source(config: &Config, esp: &Esp) -> Result<(), Drop> {
+pub fn check_esp_source(config: &Config, source: [u8; 16], spi: u32) -> Result<u32, Drop> {
     let key = SecurityAssociationKey {
-        spi: esp.spi,
+        spi,
         receiver: config.node,
     };
     let Some(sa) = maps::security_association(&key) else {
-        return Ok(());
+        return Ok(0);
     };
-    match maps::vtep(&VtepKey {
-        address: esp.source,
-    }) {
-        Some(vtep) if vtep.peer == sa.peer => Ok(()),
-        _ => Err(Drop {
+    match maps::vtep(&VtepKey { address: source }) {
+        Some(vtep) if vtep.peer == sa.peer => Ok(0),
+        _ => nat_mark(sa.peer).ok_or(Drop {
             peer: sa.peer,
             ..Drop::new(DropReason::UnknownVtep, Direction::FromUnderlay)
         }),
     }
+}
+
+#[inline(always)]
+fn nat_mark(peer: u32) -> Option<u32> {
+    let peer = maps::peer(&PeerKey { peer })?;
+    // SAFETY: a `VtepKey` consists of one address, and has no alignment requirement.
+    let key = unsafe { &*(&raw const peer.vtep).cast::<VtepKey>() };
+    Some(maps::udp_path(key)?.nat_mark).filter(|mark| *mark != 0)
 }
 
 #[inline(always)]

@@ -9,6 +9,8 @@
 //! 3. A GSO packet must not have an outer IPv6 header. `esp6_xmit` (net/ipv6/esp6_offload.c) builds
 //!    a segment's IV from the next segment's sequence number, so the following packet reuses that
 //!    IV. `ovl-hop` segments IPv6 packets, and this check is the safeguard in case it does not.
+//!
+//! Encrypted packets that need a UDP header pass this program a second time (see [`udp_tx`]).
 
 use aya_ebpf::{helpers::bpf_redirect, programs::TcContext};
 use overlay_ebpf::{
@@ -16,7 +18,7 @@ use overlay_ebpf::{
     packet::ethernet::ether_type,
 };
 
-use super::{TC_CONTINUE, frame::SkBuffFields as _, maps, origin, report::Drop};
+use super::{TC_CONTINUE, frame::SkBuffFields as _, maps, origin, report::Drop, udp_tx};
 
 pub fn reentry(ctx: &TcContext) -> Result<i32, Drop> {
     let drop = |reason| Drop::new(reason, Direction::Internal);
@@ -30,7 +32,14 @@ pub fn reentry(ctx: &TcContext) -> Result<i32, Drop> {
         // SAFETY: the helper has no preconditions.
         return Ok(unsafe { bpf_redirect(ifindex, 0) } as i32);
     }
-    if ctx.tc_index() != origin::ENCRYPT || !config.mark.is_ours(ctx.mark()) {
+    if ctx.tc_index() != origin::ENCRYPT {
+        match ctx.tc_index() {
+            origin::ENCRYPT_FOR_UDP => udp_tx::exempt_native_probe(ctx),
+            origin::ADD_UDP => return udp_tx::send(ctx).map_err(drop),
+            _ => return Err(drop(DropReason::LocalInjection)),
+        }
+    }
+    if !config.mark.is_ours(ctx.mark()) {
         return Err(drop(DropReason::LocalInjection));
     }
     if ctx.gso_size() != 0 && ctx.gso_segs() == 0 {

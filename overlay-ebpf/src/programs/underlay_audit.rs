@@ -28,6 +28,7 @@ use super::{
     frame::{self, Frame as _, SkBuffFields as _},
     maps, origin, outer,
     report::Drop,
+    udp_tx,
 };
 
 /// Pattern for the IPv6 extension headers that can precede UDP, except the fragment header.
@@ -59,6 +60,14 @@ pub fn underlay_audit<const L3: usize>(ctx: &TcContext) -> Result<i32, Drop> {
             ));
         }
         return Ok(TC_CONTINUE);
+    }
+    if ctx.tc_index() == origin::ENCRYPT_FOR_UDP {
+        let drop = |reason| Err(Drop::new(reason, Direction::ToUnderlay));
+        return match maps::config() {
+            _ if !is_esp::<L3>(ctx) => drop(DropReason::CleartextEncryptedVni),
+            Some(config) if L3 == L3_OFFSET_ETHERNET => Ok(udp_tx::divert(ctx, config)),
+            _ => drop(DropReason::EncapFailed),
+        };
     }
     let Some(config) = maps::config() else {
         return Ok(TC_CONTINUE);

@@ -4,8 +4,8 @@
 
 use aya_ebpf::{bindings::bpf_adj_room_mode::BPF_ADJ_ROOM_NET, programs::TcContext};
 use overlay_ebpf::{
-    abi::{Direction, DropReason, ids::is_mapped},
-    packet::{bytes, checksum, ip_protocol, udp},
+    abi::{Config, Direction, DropReason},
+    packet::{bytes, checksum, ethernet::ether_type, ip_protocol, udp},
 };
 
 use super::{
@@ -14,8 +14,9 @@ use super::{
     inner::{MAX_HEADERS_LEN, Path},
     maps,
     outer::{self, Class},
-    report::Drop,
+    report::{self, Drop},
     rx_cache::{self, CacheLookup},
+    words,
 };
 
 pub fn underlay_rx(ctx: &TcContext) -> Result<i32, Drop> {
@@ -40,14 +41,7 @@ pub fn underlay_rx(ctx: &TcContext) -> Result<i32, Drop> {
     let outer = match outer::classify(ctx, config, ctx.len()).map_err(drop)? {
         Class::Vxlan(outer) => outer,
         Class::Foreign | Class::Esp(_) => return Ok(TC_CONTINUE),
-        Class::EspInUdp(esp) => {
-            outer::check_esp_source(config, &esp)?;
-            return if strip_udp(ctx, !is_mapped(&esp.source)) {
-                Ok(TC_CONTINUE)
-            } else {
-                Err(drop(DropReason::DecapFailed))
-            };
-        }
+        Class::EspInUdp(_) => return Ok(receive_esp_in_udp(ctx, config)),
     };
     frame::make_linear(ctx, MAX_HEADERS_LEN);
     let delivery = rx_cache::resolve(ctx, &outer, Path::Plain, entry)
@@ -55,13 +49,54 @@ pub fn underlay_rx(ctx: &TcContext) -> Result<i32, Drop> {
     Ok(deliver::frame(ctx, &outer, &delivery, direction))
 }
 
+/// Checks the source of ESP in UDP, and passes it to the IP stack as native ESP. Returns the TC
+/// verdict.
+///
+/// It is not inlined, and reads the headers again, because its caller has no stack space left.
+#[inline(never)]
+fn receive_esp_in_udp(ctx: &TcContext, config: &Config) -> i32 {
+    if ctx.protocol() == ether_type::IPV6 {
+        if let Some(&source) = ctx.bytes(14 + 8) {
+            return receive_from::<{ 14 + 40 }>(ctx, config, source);
+        }
+    } else if let Some(&source) = ctx.bytes(14 + 12) {
+        return receive_from::<{ 14 + 20 }>(ctx, config, words::mapped(source));
+    }
+    decap_failed(ctx)
+}
+
+#[inline(always)]
+fn decap_failed(ctx: &TcContext) -> i32 {
+    report::dropped(
+        ctx,
+        &Drop::new(DropReason::DecapFailed, Direction::FromUnderlay),
+    )
+}
+
+/// `L4` is the offset of the UDP header.
+#[inline(always)]
+fn receive_from<const L4: usize>(ctx: &TcContext, config: &Config, source: [u8; 16]) -> i32 {
+    let Some(&spi) = ctx.bytes(L4 + udp::HEADER_LEN) else {
+        return decap_failed(ctx);
+    };
+    let mark = match outer::check_esp_source(config, source, u32::from_be_bytes(spi)) {
+        Ok(mark) => mark,
+        Err(drop) => return report::dropped(ctx, &drop),
+    };
+    if !strip_udp(ctx, L4 == 14 + 40) {
+        return decap_failed(ctx);
+    }
+    if mark != 0 {
+        ctx.set_mark(mark);
+    }
+    TC_CONTINUE
+}
+
 /// Converts ESP in UDP to native ESP. Returns `false` if the kernel rejects the change.
 ///
 /// The UDP checksum is not verified: the ESP ICV protects more, and RFC 3948 section 2.1 tells
 /// receivers not to depend on the checksum.
-///
-/// Not inlined, so that the next call can reuse its stack space.
-#[inline(never)]
+#[inline(always)]
 fn strip_udp(ctx: &TcContext, ipv6: bool) -> bool {
     const L3: usize = 14;
     const UDP_LEN: u16 = udp::HEADER_LEN as u16;

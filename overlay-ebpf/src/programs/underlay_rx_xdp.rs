@@ -42,7 +42,7 @@ pub fn underlay_rx_xdp(ctx: &XdpContext) -> Result<u32, Drop> {
         Class::Foreign => Ok(XDP_PASS),
         Class::Esp(esp) if !outer::is_local(&esp.destination) => Ok(XDP_PASS),
         Class::Esp(esp) | Class::EspInUdp(esp) => {
-            outer::check_esp_source(config, &esp)?;
+            outer::check_esp_source(config, esp.source, esp.spi)?;
             Ok(match steering_cpu(esp.spi, config.processors) {
                 Some(cpu) => maps::redirect_to_cpu(cpu),
                 None => XDP_PASS,

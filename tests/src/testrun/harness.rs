@@ -610,6 +610,14 @@ impl Harness {
                 )+};
             }
             make_equal!(local_ports networks addresses endpoints peers flood_lists sas vteps memberships);
+            if let Some(table) = &mut maps.udp_paths {
+                for key in actual.udp_paths.keys() {
+                    table.delete(key)?;
+                }
+                for (key, path) in &expected.udp_paths {
+                    table.put(key, path)?;
+                }
+            }
             Ok(())
         })
     }

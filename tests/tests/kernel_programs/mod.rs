@@ -21,6 +21,7 @@ mod nd;
 mod policy;
 mod receive;
 mod too_big;
+mod udp_paths;
 mod unconfigured;
 mod xdp;
 
@@ -61,6 +62,8 @@ tables! {
     invalid_underlay_packets_are_dropped: receive;
     /// Tests ESP in UDP in `underlay_rx_xdp`, `underlay_rx` and `underlay_audit`.
     esp_in_udp_from_peers_is_decapsulated: esp_in_udp;
+    /// Tests how ESP is wrapped in UDP for single peers, and received from peers behind NAT.
+    esp_follows_the_udp_path_of_its_peer: udp_paths;
     /// Tests which packets `underlay_rx_xdp` decapsulates, and which it leaves to TC.
     xdp_decapsulates_only_frames_that_do_not_benefit_from_gro: xdp;
     /// Tests decapsulation in `underlay_rx`.

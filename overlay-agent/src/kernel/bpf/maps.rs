@@ -11,7 +11,7 @@ use overlay_ebpf::abi::{
     self, ABI_VERSION, Address, AddressKey, Config, Endpoint, EndpointKey, FloodKey, FloodTarget,
     LocalPort, LocalPortKey, Membership, MembershipKey, Network, NetworkKey, Peer, PeerKey,
     PeerStats, PolicyTarget, PortRangeKey, PrefixKey, SecurityAssociation, SecurityAssociationKey,
-    Service, Vtep, VtepKey, map,
+    Service, UdpPath, Vtep, VtepKey, map,
 };
 
 use super::{
@@ -43,6 +43,8 @@ pub struct Maps {
     pub flood_lists: table!(FloodKey => FloodTarget),
     pub sas: table!(SecurityAssociationKey => SecurityAssociation),
     pub vteps: table!(VtepKey => Vtep),
+    /// `None` for a data plane of release 0.4, which must open so that the agent can take it over.
+    pub udp_paths: Option<table!(VtepKey => UdpPath)>,
     pub memberships: table!(MembershipKey => Membership),
     pub flow_lease: FlowLeaseMap,
     pub cpus: CpuMaps,
@@ -80,6 +82,7 @@ pub struct ObservedMaps {
     pub flood_lists: BTreeMap<FloodKey, FloodTarget>,
     pub sas: BTreeMap<SecurityAssociationKey, SecurityAssociation>,
     pub vteps: BTreeMap<VtepKey, Vtep>,
+    pub udp_paths: BTreeMap<VtepKey, UdpPath>,
     pub memberships: BTreeMap<MembershipKey, Membership>,
 }
 
@@ -103,6 +106,9 @@ impl Maps {
             flood_lists: open_table(pins, map::FLOOD_LISTS)?,
             sas: open_table(pins, map::SAS)?,
             vteps: open_table(pins, map::VTEPS)?,
+            udp_paths: (pins.map_path(map::UDP_PATHS).exists())
+                .then(|| open_table(pins, map::UDP_PATHS))
+                .transpose()?,
             memberships: open_table(pins, map::MEMBERSHIPS)?,
             flow_lease: FlowLeaseMap::open(pins)?,
             cpus: CpuMaps::open(pins)?,
@@ -127,6 +133,7 @@ impl Maps {
             flood_lists: self.flood_lists.read()?,
             sas: self.sas.read()?,
             vteps: self.vteps.read()?,
+            udp_paths: (self.udp_paths.as_ref()).map_or(Ok(BTreeMap::new()), Table::read)?,
             memberships: self.memberships.read()?,
         })
     }
@@ -148,6 +155,7 @@ impl Maps {
             flood_lists: _,
             sas: _,
             vteps: _,
+            udp_paths: _,
             memberships: _,
             service_maps: _,
             // These maps have no desired state of their own. The flow lease expires by itself, and
@@ -196,6 +204,15 @@ impl Maps {
             kind: "map",
             name: map::SERVICES,
         })
+    }
+
+    /// Changes an entry of `udp_paths`. See [`Self::service_maps_mut`].
+    pub fn apply_udp_path(&mut self, change: &Change<VtepKey, UdpPath>) -> Result<(), BpfError> {
+        let missing = BpfError::Missing {
+            kind: "map",
+            name: map::UDP_PATHS,
+        };
+        self.udp_paths.as_mut().ok_or(missing)?.apply_change(change)
     }
 
     /// Returns the maps of network policies for writing. See [`Self::service_maps_mut`].
@@ -322,7 +339,7 @@ fn can_update_in_place(current: &Config, desired: &Config) -> bool {
 }
 
 const _: () = assert!(
-    abi::map::ALL.len() == 54,
+    abi::map::ALL.len() == 55,
     "a new map needs a field in `Maps`, unless programs alone write it"
 );
 

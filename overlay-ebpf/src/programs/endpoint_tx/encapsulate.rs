@@ -103,7 +103,9 @@ pub fn select_egress(
         return Err(DropReason::NoOutboundSa);
     }
     ctx.set_mark(config.mark.mark(tx.slot, flow::lane(flow.hash, tx.lanes)));
-    ctx.set_tc_index(origin::ENCRYPT);
+    // A branch would need more stack than the kernel allows. `reentry` drops any other result.
+    const _: () = assert!(origin::ENCRYPT | TxState::IN_UDP[0] as u16 == origin::ENCRYPT_FOR_UDP);
+    ctx.set_tc_index(origin::ENCRYPT | u16::from(tx.reserved[0]));
     let (ifindex, flags) = if ctx.gso_size() != 0 {
         // `adjust_room` sets `gso_segs` to 0, which would make ESP reuse sequence numbers. The
         // transmit path of `ovl-hop` counts the segments again.
