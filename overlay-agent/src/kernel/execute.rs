@@ -79,6 +79,7 @@ pub async fn execute(host: &mut Host, step: &Step) -> Result<(), HostError> {
         Step::PublishedPort(change) => {
             host.change_maps(|maps| maps.published_ports.apply_change(change))?
         }
+        Step::UdpPath(change) => host.change_maps(|maps| maps.apply_udp_path(change))?,
         Step::Vtep(change) => host.change_maps(|maps| maps.vteps.apply_change(change))?,
         Step::Membership(change) => {
             host.change_maps(|maps| maps.memberships.apply_change(change))?

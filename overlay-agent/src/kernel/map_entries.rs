@@ -68,11 +68,15 @@ impl<'a> LargeMaps<'a> {
         Self { maps, devices }
     }
 
-    /// Replaces the tables `peers` and `vteps` in `entries` with the kernel's.
+    /// Replaces the tables `peers`, `vteps` and `udp_paths` in `entries` with the kernel's.
     pub(super) fn read_peers(&self, entries: &mut MapEntries) -> Result<(), BpfError> {
         let peers = self.maps.peers.table();
         entries.peers = peers.read_reusing(&entries.peers, |it| self.peer(it))?;
         entries.vteps = self.maps.vteps.read_reusing(&entries.vteps, identity)?;
+        entries.udp_paths = match &self.maps.udp_paths {
+            Some(table) => table.read_reusing(&entries.udp_paths, identity)?,
+            None => Default::default(),
+        };
         Ok(())
     }
 
@@ -126,7 +130,12 @@ impl<'a> LargeMaps<'a> {
             Some(maps) => maps.differ(all.map(|it| &it.policy))?,
             None => false,
         };
+        let udp_paths_differ = match &maps.udp_paths {
+            Some(table) => table.differs(all.map(|it| &it.udp_paths), identity)?,
+            None => false,
+        };
         Ok(services_differ
+            || udp_paths_differ
             || policies_differ
             || (maps.peers.table()).differs(all.map(|it| &it.peers), |it| self.peer(it))?
             || maps.vteps.differs(all.map(|it| &it.vteps), identity)?

@@ -106,6 +106,7 @@ fn desired(peers: u8) -> DataPlane {
         index: PeerIndex::new(number.into()).unwrap(),
         name: format!("node-{number}"),
         vtep: [198, 51, 100, number].into(),
+        udp: None,
         networks: [vni()].into(),
         transmit: None,
         sas: Vec::new(),
@@ -115,6 +116,7 @@ fn desired(peers: u8) -> DataPlane {
             index: PeerIndex::new(1).unwrap(),
             name: "node-1".into(),
             vteps: vec![[198, 51, 100, 1].into()],
+            udp_port: None,
         },
         settings: DataPlaneSettings {
             map_sizes: MapSizes {

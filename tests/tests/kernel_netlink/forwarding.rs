@@ -120,6 +120,7 @@ fn accept_ra_is_not_forced_on_devices_that_already_forwarded() {
                 index: PeerIndex::new(1).unwrap(),
                 name: "node1".into(),
                 vteps: Vec::new(),
+                udp_port: None,
             },
             settings: DataPlaneSettings::default(),
             networks: BTreeMap::new(),

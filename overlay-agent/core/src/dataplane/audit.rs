@@ -23,6 +23,7 @@ pub fn map_entries(objects: &Objects) -> usize {
         maps.backends.len(),
         maps.peers.len(),
         maps.vteps.len(),
+        maps.udp_paths.len(),
         maps.memberships.len(),
         maps.flood_lists.len(),
         maps.sas.len(),
@@ -73,6 +74,7 @@ impl CheckScope {
                     | Step::Backend(_)
                     | Step::Peer(_)
                     | Step::Vtep(_)
+                    | Step::UdpPath(_)
                     | Step::Membership(_)
                     | Step::Flood(_)
                     | Step::Sa(_)

@@ -7,7 +7,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
-    net::IpAddr,
+    net::{IpAddr, SocketAddr},
     path::PathBuf,
 };
 
@@ -59,6 +59,8 @@ pub struct LocalNode {
     pub name: String,
     /// Local VTEP addresses, at most one per family.
     pub vteps: Vec<IpAddr>,
+    /// The port on which this node receives ESP in UDP from the peers that choose it.
+    pub udp_port: Option<u16>,
 }
 
 /// Settings of the data plane. The defaults suit a host that also runs Docker or Kubernetes.
@@ -158,7 +160,10 @@ pub struct DesiredNetwork {
 pub struct Peer {
     pub index: PeerIndex,
     pub name: String,
+    /// The remote address of the peer's SAs. Behind NAT, it differs from the address on the wire.
     pub vtep: IpAddr,
+    /// Where this node sends ESP in UDP. `None` selects native ESP.
+    pub udp: Option<UdpRoute>,
     /// Networks that the peer shares in addition to those in which it has endpoints. Listing a
     /// network here allows SAs to be installed before the peer's first endpoint is known.
     pub networks: BTreeSet<Vni>,
@@ -167,6 +172,16 @@ pub struct Peer {
     pub transmit: Option<Transmit>,
     /// The inbound and outbound SAs for this peer.
     pub sas: Vec<SecurityAssociation>,
+}
+
+/// The destination of the ESP in UDP for one peer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct UdpRoute {
+    pub address: SocketAddr,
+    /// Whether each SA lane has its own source port, instead of [`LocalNode::udp_port`].
+    pub spreads_lanes: bool,
+    /// Whether NAT translates an address of either node. Only ESP in UDP can cross such a path.
+    pub is_translated: bool,
 }
 
 impl Peer {

@@ -287,6 +287,7 @@ impl Diff<'_> {
     fn set_maps(&mut self) {
         self.set(Step::Config, |it| &it.maps.config);
         self.set(Step::Vtep, |it| &it.maps.vteps);
+        self.set(Step::UdpPath, |it| &it.maps.udp_paths);
         self.set(Step::Membership, |it| &it.maps.memberships);
         self.set_network_policies();
         self.set(Step::Endpoint, |it| &it.maps.endpoints);
@@ -322,6 +323,7 @@ impl Diff<'_> {
         self.remove(Step::Endpoint, |it| &it.maps.endpoints);
         self.remove_network_policies();
         self.remove(Step::Membership, |it| &it.maps.memberships);
+        self.remove(Step::UdpPath, |it| &it.maps.udp_paths);
         self.remove(Step::Vtep, |it| &it.maps.vteps);
         self.remove(Step::Neighbour, |it| &it.neighbours);
     }

@@ -17,7 +17,10 @@ use std::{
 
 use overlay_ebpf::{
     abi::{self, PeerIndex, Vni},
-    packet::mtu::{Encapsulation, outer_len},
+    packet::{
+        mtu::{Encapsulation, outer_len},
+        udp,
+    },
 };
 
 use super::{
@@ -112,6 +115,9 @@ impl InstalledPaths {
                 let is_open = has_keys.is_some_and(|has_keys| has_keys || kind == PathKind::Plain)
                     && maps.endpoints.get(&key)
                         == Some(&EndpointEntry::Remote { peer: peer.get() });
+                let is_in_udp =
+                    kind == PathKind::Encrypted && entry.is_some_and(|entry| entry.tx.is_in_udp());
+                let mtu = mtu.map(|mtu| mtu - u32::from(is_in_udp) * udp::HEADER_LEN as u32);
                 self.mtus
                     .set(PathId { peer, kind }, mtu.filter(|_| is_open));
             }

@@ -80,6 +80,7 @@ kinds! {
     PublishedPort(Change<abi::PortRangeKey, u32>) in maps.published_ports,
     Peer(Change<abi::PeerKey, PeerEntry>) in maps.peers,
     Vtep(Change<abi::VtepKey, abi::Vtep>) in maps.vteps,
+    UdpPath(Change<abi::VtepKey, abi::UdpPath>) in maps.udp_paths,
     Membership(Change<abi::MembershipKey, abi::Membership>) in maps.memberships,
     Flood(Change<abi::FloodKey, EndpointEntry>) in maps.flood_lists,
     Sa(Change<abi::SecurityAssociationKey, abi::SecurityAssociation>) in maps.sas,

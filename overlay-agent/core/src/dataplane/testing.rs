@@ -90,6 +90,7 @@ pub fn peer(number: u32, slots: &[u8], lanes: u8, transmit: Option<u8>) -> Peer 
         index: index(number),
         name: format!("node{number}"),
         vtep: format!("192.0.2.{number}").parse().unwrap(),
+        udp: None,
         networks: BTreeSet::new(),
         transmit: transmit.map(|slot| Transmit {
             epoch: Epoch::new(u32::from(slot)),
@@ -149,6 +150,7 @@ pub fn example() -> DataPlane {
             index: index(1),
             name: "node1".into(),
             vteps: vec!["192.0.2.1".parse().unwrap()],
+            udp_port: None,
         },
         settings: DataPlaneSettings::default(),
         networks: [network(4096, true), network(4097, false)]

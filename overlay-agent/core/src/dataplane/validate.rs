@@ -341,6 +341,14 @@ fn check_node(desired: &DataPlane, errors: &mut Vec<ValidationError>) {
              the node a different index"
         )));
     }
+    if let Some(port) = desired.node.udp_port
+        && (port == 0 || port == desired.settings.port)
+    {
+        errors.push(ValidationError::Setting(format!(
+            "node.udp_port = {port} cannot receive ESP in UDP: choose a port other than 0 and the \
+             VXLAN port"
+        )));
+    }
     for &vtep in &desired.node.vteps {
         if !is_unicast_vtep(vtep) {
             errors.push(ValidationError::VtepAddress {
@@ -377,6 +385,26 @@ fn check_networks(desired: &DataPlane, errors: &mut Vec<ValidationError>) {
     }
 }
 
+fn udp_route_error(desired: &DataPlane, peer: &Peer) -> Option<ValidationError> {
+    let address = peer.udp?.address;
+    let fault = if desired.node.udp_port.is_none() {
+        "set node.udp_port too"
+    } else if desired.settings.esp_in_udp_port.is_some() {
+        "remove it or esp_in_udp_port, which already sends all ESP in UDP"
+    } else if address.is_ipv4() != peer.vtep.is_ipv4() {
+        "use an address of the same IP family as the peer's VTEP"
+    } else if !is_unicast_vtep(address.ip()) || [0, desired.settings.port].contains(&address.port())
+    {
+        "use a unicast address, and a port other than 0 and the VXLAN port"
+    } else {
+        return None;
+    };
+    Some(ValidationError::Setting(format!(
+        "udp_address = {address} of peer {} cannot be used: {fault}",
+        peer.name
+    )))
+}
+
 fn check_peers<'a>(
     desired: &DataPlane,
     peers: impl Iterator<Item = (&'a PeerIndex, &'a Peer)>,
@@ -408,6 +436,7 @@ fn check_peers<'a>(
                 address: peer.vtep,
             });
         }
+        errors.extend(udp_route_error(desired, peer));
         if let Some(other) = vteps.insert(peer.vtep, &peer.name) {
             errors.push(ValidationError::DuplicateVtep {
                 peer: peer.name.clone(),

@@ -65,6 +65,8 @@ super::code::codes! {
         XFRM_DISABLED = "xfrm_disabled", Node, "The `disable_xfrm` sysctl turns off IPsec on the network interface through which this host reaches another node, so traffic to that node cannot be encrypted.";
         PATH_BLOCKED = "path_blocked", Node, "Another node does not respond to test packets sent through the tunnel. A firewall may be blocking VXLAN (unencrypted networks) or IPsec ESP (encrypted networks).";
         PATH_CLOSED = "path_closed", Node, "This node drops container traffic for another node instead of sending it, for example because the two nodes have no shared encryption keys.";
+        PEER_BEHIND_NAT = "peer_behind_nat", Node, "Another node is behind NAT and responds at none of its addresses. This happens if both nodes are behind NAT routers in different sites, and neither router forwards the UDP port.";
+        PLAIN_NETWORK_ACROSS_NAT = "plain_network_across_nat", Node, "This node shares an unencrypted network with a node that it reaches through NAT. Only encrypted networks cross NAT.";
         PATH_MTU_TOO_SMALL = "path_mtu_too_small", Node, "The MTU of the path to another node is too small for the overlay network's MTU, so large packets from containers are lost.";
 
         // Problems of networks, endpoints and services

@@ -7,11 +7,9 @@
 use super::{Condition, Rule, Verdict};
 use crate::dataplane::{
     endpoint_name::GATEWAY_PREFIX,
-    objects::{AcceptedTraffic, REENTRY_DEVICE},
+    objects::{AcceptedTraffic, ESP_MARK, REENTRY_DEVICE},
 };
 
-/// The packet mark that the table `inet overlay_esp` sets on ESP packets from peers.
-pub const ESP_MARK: u32 = 0x006f_766c;
 /// The packet mark that the table `inet overlay_gateway` sets on replies from endpoints while they
 /// pass the forward hook. It uses none of the bits that kube-proxy, Calico, Cilium and the CNI
 /// plugin `portmap` test.

@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use overlay_core::{address::family::Family, firewall::accept::ESP_MARK};
+use overlay_core::{address::family::Family, dataplane::objects::ESP_MARK};
 use overlay_protocols::nftables::{Hook, Side, TableContents};
 
 use super::{

@@ -327,6 +327,7 @@ fn replace_local_objects(old: &Objects, new: &Objects, objects: &mut Objects) {
             service_ranges: maps.service_ranges,
             peers: maps.peers,
             vteps: maps.vteps,
+            udp_paths: maps.udp_paths,
             memberships: maps.memberships,
             sas: maps.sas,
             ..new.maps.clone()

@@ -155,7 +155,8 @@ fn without_missing_endpoints<'a>(
 fn config_entry(desired: &DataPlane, underlay: &UnderlayState, objects: &Objects) -> ConfigEntry {
     let settings = &desired.settings;
     let native = native_xdp(objects).next().is_some();
-    let mut flags = 0;
+    let udp_port = desired.node.udp_port.unwrap_or(0);
+    let mut flags = u32::from(udp_port) << ConfigFlags::UDP_PORT_SHIFT;
     if underlay.features.redirect_peer {
         flags |= ConfigFlags::REDIRECT_PEER;
     }

@@ -2,7 +2,10 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
-use overlay_ebpf::abi::{self, MacAddr, NetworkFlags, PeerIndex, Vni, VtepRole};
+use overlay_ebpf::{
+    abi::{self, MacAddr, NetworkFlags, PeerIndex, Vni, VtepRole},
+    packet::{flow::FIRST_LANE_PORT, udp},
+};
 
 use super::{
     peer_plan::PeerPlan,
@@ -10,8 +13,8 @@ use super::{
     routing, shaping,
 };
 use crate::dataplane::{
-    desired::{DataPlane, MapSizes},
-    objects::{EndpointEntry, MapEntries, PeerEntry},
+    desired::{DataPlane, MapSizes, UdpRoute},
+    objects::{ESP_MARK, EndpointEntry, MapEntries, PeerEntry},
     path::PathKind,
     routing::{Routing, floating_holders},
     step::to_mapped_bytes,
@@ -47,12 +50,30 @@ pub fn compile_local(plan: &Plan<'_>, maps: &mut MapEntries) {
     }
 }
 
-/// Adds the entries of one peer to the maps `peers` and `vteps`.
+/// Adds the entries of one peer to the maps `peers`, `vteps` and `udp_paths`.
 pub fn compile_peer(desired: &DataPlane, plan: &PeerPlan<'_>, maps: &mut MapEntries) {
     let index = plan.peer.index;
     (maps.vteps).extend([vtep_entry(plan.peer.vtep, VtepRole::Remote, index)]);
+    if let Some(udp) = plan.udp {
+        let path = udp_path(udp, desired.node.udp_port.unwrap_or(0));
+        maps.udp_paths.insert(vtep_key(plan.peer.vtep), path);
+    }
     let entry = peer_entry(plan, desired.path_mtus.get(&index).copied());
     maps.peers.set(abi::PeerKey { peer: index.get() }, entry);
+}
+
+fn udp_path(udp: UdpRoute, own_port: u16) -> abi::UdpPath {
+    let (source_port, lane_mask) = match udp.spreads_lanes {
+        true => (FIRST_LANE_PORT, 0xf),
+        false => (own_port, 0),
+    };
+    abi::UdpPath {
+        address: to_mapped_bytes(udp.address.ip()),
+        port: udp.address.port(),
+        source_port,
+        lane_mask,
+        nat_mark: if udp.is_translated { ESP_MARK } else { 0 },
+    }
 }
 
 fn compile_networks(plan: &Plan<'_>, maps: &mut MapEntries) {
@@ -163,19 +184,20 @@ fn peer_entry(plan: &PeerPlan<'_>, measured: Option<u32>) -> Option<PeerEntry> {
             epoch: transmit.epoch.get(),
             slot: transmit.slot.get(),
             lanes: transmit.lanes,
-            reserved: [0; 2],
+            reserved: plan.udp.map_or([0; 2], |_| abi::TxState::IN_UDP),
         },
         _ => TX_CLOSED,
     };
+    // The MTU applies to the ESP packet, which gets its UDP header afterwards.
+    let udp_len = plan.udp.map_or(0, |_| udp::HEADER_LEN as u32);
+    let mtus = routes.chain([route]);
+    let mtus = mtus.map(|route| route.mtu.saturating_sub(udp_len));
     Some(PeerEntry {
         tx,
         vtep: to_mapped_bytes(plan.peer.vtep),
         local_vtep: to_mapped_bytes(plan.local_vtep),
         underlay_device: route.devices().next()?.to_owned(),
-        underlay_mtu: routes
-            .map(|route| route.mtu)
-            .chain(measured)
-            .fold(route.mtu, u32::min),
+        underlay_mtu: mtus.chain(measured).min()?,
     })
 }
 

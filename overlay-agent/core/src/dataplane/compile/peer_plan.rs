@@ -8,7 +8,7 @@ use overlay_ebpf::abi::{PeerIndex, Vni};
 use super::inputs::Inputs;
 use crate::{
     dataplane::{
-        desired::Peer,
+        desired::{Peer, UdpRoute},
         objects::Neighbour,
         path::PathKind,
         problem::{Problem, ProblemSubject, REMEDY_SET_SLOT},
@@ -38,6 +38,8 @@ pub struct PeerPlan<'a> {
     /// Whether this node may send encrypted traffic to the peer in the key slot given by
     /// [`Peer::transmit`]. Anything that prevents this is reported as a problem.
     pub may_transmit: bool,
+    /// [`Peer::udp`], unless the route to the peer cannot carry ESP in UDP.
+    pub udp: Option<UdpRoute>,
 }
 
 impl<'a> PeerPlan<'a> {
@@ -76,6 +78,10 @@ impl<'a> PeerPlan<'a> {
         let kinds = [true, false].into_iter();
         kinds.filter_map(|encrypted| self.used_route(encrypted))
     }
+}
+
+fn is_translated(peer: &Peer) -> bool {
+    peer.udp.is_some_and(|udp| udp.is_translated)
 }
 
 impl<'a> Inputs<'a> {
@@ -133,6 +139,16 @@ impl<'a> Inputs<'a> {
                 ),
             ));
         }
+        if plain && is_translated(peer) {
+            plain = false;
+            problems.push(Problem::closing(
+                ProblemCode::PLAIN_NETWORK_ACROSS_NAT,
+                subject(),
+                "the path to the peer crosses NAT, so the peer's endpoints in unencrypted \
+                 networks are unreachable",
+                "use a network with `--opt encrypted` for containers in different sites",
+            ));
+        }
         if plain
             && let Some(route) = plain_route
             && let Some(device) = route
@@ -159,8 +175,11 @@ impl<'a> Inputs<'a> {
                 problems.push(Problem::closing(code, subject(), reason, remedy));
             }
         }
+        let mut devices = encrypted_route.into_iter().flat_map(UnderlayRoute::devices);
+        let has_ethernet = !devices.any(|device| self.underlay.lacks_ethernet(device));
         Some(PeerPlan {
             peer,
+            udp: peer.udp.filter(|_| encrypted && has_ethernet),
             is_plain_blocked: !plain && shares(false),
             networks,
             local_vtep,
@@ -216,6 +235,18 @@ impl<'a> Inputs<'a> {
                      device"
                 ),
                 "route to the peer through an Ethernet or IP device".to_owned(),
+            ));
+        }
+        if is_translated(peer)
+            && let Some(device) = (devices.clone()).find(|it| self.underlay.lacks_ethernet(it))
+        {
+            obstacles.push((
+                ProblemCode::PEER_DEVICE_UNSUPPORTED,
+                format!(
+                    "the path to the peer crosses NAT and needs ESP in UDP, but {device} has no \
+                     Ethernet header"
+                ),
+                "route to the peer through an Ethernet device".to_owned(),
             ));
         }
         if self.desired.settings.esp_in_udp_port.is_some()

@@ -209,6 +209,7 @@ fn replace_objects(desired: &DataPlane, plan: &PeerPlan<'_>, own: &Objects, all:
     replace(&mut all.sas, sas, &own.sas);
     replace(&mut all.peers, [abi::PeerKey { peer }], &own.peers);
     replace(&mut all.vteps, [maps::vtep_key(remote)], &own.vteps);
+    replace(&mut all.udp_paths, [maps::vtep_key(remote)], &own.udp_paths);
 }
 
 fn replace<K: Ord + Clone, V: Clone + PartialEq>(

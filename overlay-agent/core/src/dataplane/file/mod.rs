@@ -163,6 +163,11 @@ impl File {
                 index,
                 name: peer.name.clone(),
                 vtep: peer.vtep,
+                udp: peer.udp_address.map(|address| super::desired::UdpRoute {
+                    address,
+                    spreads_lanes: peer.udp_spreads_lanes,
+                    is_translated: peer.udp_nat || address.ip() != peer.vtep,
+                }),
                 networks: peer
                     .networks
                     .iter()
@@ -233,6 +238,7 @@ impl File {
                 index: own,
                 name: self.node.name.clone(),
                 vteps: self.node.vteps.clone(),
+                udp_port: self.node.udp_port,
             },
             settings: self.settings.clone().into(),
             networks,

@@ -57,6 +57,8 @@ pub struct NodeSection {
     pub index: NodeIndex,
     pub name: String,
     pub vteps: Vec<IpAddr>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub udp_port: Option<u16>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -164,6 +166,12 @@ pub struct PeerSection {
     pub index: NodeIndex,
     pub name: String,
     pub vtep: IpAddr,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub udp_address: Option<std::net::SocketAddr>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub udp_spreads_lanes: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub udp_nat: bool,
     #[serde(default)]
     pub networks: Vec<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -24,11 +24,15 @@ impl Serialize for DataPlaneAsFile<'_> {
             index: NodeIndex(desired.node.index),
             name: desired.node.name.clone(),
             vteps: desired.node.vteps.clone(),
+            udp_port: desired.node.udp_port,
         };
         let peers = desired.peers.values().map(|peer| PeerSection {
             index: NodeIndex(peer.index),
             name: peer.name.clone(),
             vtep: peer.vtep,
+            udp_address: peer.udp.map(|udp| udp.address),
+            udp_spreads_lanes: peer.udp.is_some_and(|udp| udp.spreads_lanes),
+            udp_nat: peer.udp.is_some_and(|udp| udp.is_translated),
             networks: peer.networks.iter().map(name).collect(),
             transmit: peer.transmit.map(Into::into),
         });

@@ -6,6 +6,10 @@ use std::{collections::BTreeSet, fmt, net::IpAddr};
 use super::{Change, Drift, REENTRY_DEVICE};
 use crate::{shared_map::SharedSet, text::visible};
 
+/// The packet mark of ESP packets from peers. The table `inet overlay_esp` sets it, and so does
+/// `underlay_rx` for peers behind NAT.
+pub const ESP_MARK: u32 = 0x006f_766c;
+
 /// The nftables table `inet overlay`, plus the accept rules in foreign chains that could otherwise
 /// drop overlay packets.
 ///

@@ -26,6 +26,7 @@ pub struct MapEntries {
     pub published_ports: BTreeMap<abi::PortRangeKey, u32>,
     pub peers: SharedMap<abi::PeerKey, PeerEntry>,
     pub vteps: SharedMap<abi::VtepKey, abi::Vtep>,
+    pub udp_paths: SharedMap<abi::VtepKey, abi::UdpPath>,
     pub memberships: SharedMap<abi::MembershipKey, abi::Membership>,
     pub flood_lists: SharedMap<abi::FloodKey, EndpointEntry>,
     pub sas: SharedMap<abi::SecurityAssociationKey, abi::SecurityAssociation>,
@@ -124,6 +125,7 @@ entries! {
     abi::PortRangeKey => abi::Service: |it| format!("service_ranges[{}]", format_port_range(it));
     abi::PortRangeKey => u32: |it| format!("published_ports[{}]", format_port_range(it));
     abi::VtepKey => abi::Vtep: |it| format!("vteps[{}]", from_mapped_bytes(&it.address));
+    abi::VtepKey => abi::UdpPath: |it| format!("udp_paths[{}]", from_mapped_bytes(&it.address));
     abi::MembershipKey => abi::Membership: |it| format!("memberships[{} peer {}]", it.vni, it.peer);
     abi::FloodKey => EndpointEntry: |it| format!("flood_lists[{} {}]", it.vni, it.position);
     abi::SecurityAssociationKey => abi::SecurityAssociation: |it| format!("sas[{:#010x}]", it.spi);

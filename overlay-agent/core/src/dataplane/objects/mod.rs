@@ -43,7 +43,7 @@ pub use self::{
     change::{Change, Drift, ObjectTable},
     endpoint_link::EndpointLink,
     firewall::{
-        AcceptedTraffic, ChainFamily, ChainName, Firewall, FirewallLayout, ForeignChain,
+        AcceptedTraffic, ChainFamily, ChainName, ESP_MARK, Firewall, FirewallLayout, ForeignChain,
         OwnedTable, PacketMark, SharedFirewall,
     },
     flow_table::FlowTable,
@@ -105,6 +105,7 @@ impl Objects {
         share!(maps.local_ports, maps.endpoints, maps.addresses);
         share!(maps.services, maps.backends, maps.flood_lists);
         share!(maps.peers, maps.vteps, maps.memberships, maps.sas);
+        share!(maps.udp_paths);
         share!(maps.policy.peers, maps.policy.blocks);
         share!(maps.policy.classes, maps.policy.rules);
         if let Some((own, other)) = self.firewall.as_mut().zip(other.firewall.as_ref())

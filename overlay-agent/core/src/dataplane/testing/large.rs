@@ -98,6 +98,7 @@ fn numbered_peer(number: u32, slots: &[u8], transmit: u8) -> Peer {
         index: index(number),
         name: format!("node{number}"),
         vtep: Ipv4Addr::from_bits(0xac10_0000 + number).into(),
+        udp: None,
         networks: [vni(NETWORK)].into(),
         ..peer
     }
