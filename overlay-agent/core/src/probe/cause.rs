@@ -22,6 +22,8 @@ pub enum WireProtocol {
     /// Native ESP (IP protocol 50).
     Esp,
     EspInUdp(u16),
+    /// Native ESP, and the fallback to ESP in UDP on this port.
+    EspOrUdp(u16),
 }
 
 impl WireProtocol {
@@ -40,6 +42,7 @@ impl fmt::Display for WireProtocol {
             Self::Udp(port) => write!(f, "UDP {port} (VXLAN)"),
             Self::Esp => f.write_str("IP protocol 50 (ESP)"),
             Self::EspInUdp(port) => write!(f, "UDP {port} (ESP in UDP)"),
+            Self::EspOrUdp(port) => write!(f, "IP protocol 50 (ESP) or ESP in UDP {port}"),
         }
     }
 }

@@ -11,21 +11,29 @@
 
 pub mod cause;
 pub mod echo;
+mod esp_trials;
 mod path;
 pub mod quick;
 mod table;
 #[cfg(test)]
 mod tests;
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use overlay_ebpf::{
-    abi::PeerIndex,
+    abi::{PeerIndex, UdpPath},
     packet::mtu::{Encapsulation, Family, outer_len},
 };
 
-pub use self::path::{PathReport, SMALL_PROBE_SIZE};
+pub use self::{
+    esp_trials::EspEvent,
+    path::{PathReport, SMALL_PROBE_SIZE},
+};
 use self::{
+    esp_trials::EspTrials,
     path::{PathState, TICK_TOLERANCE, Urgency},
     table::PathTable,
 };
@@ -96,6 +104,8 @@ struct PeerActivity {
 struct SentProbe {
     probe: Probe,
     at: Instant,
+    /// Whether the probe tests native ESP to a peer whose traffic uses UDP.
+    is_trial: bool,
 }
 
 /// Schedules a node's probes and tracks the state of each path.
@@ -113,6 +123,8 @@ pub struct Prober {
     last_tick: Option<Instant>,
     /// When the latest reply arrived, on any path.
     last_reply: Option<Instant>,
+    trials: EspTrials,
+    esp_events: Vec<(PeerIndex, EspEvent)>,
 }
 
 /// A token bucket that limits the bytes sent as probes.
@@ -134,6 +146,8 @@ impl Default for Prober {
             large_budget: ByteBudget::full(LARGE_BURST_BYTES),
             last_tick: None,
             last_reply: None,
+            trials: EspTrials::default(),
+            esp_events: Vec::new(),
         }
     }
 }
@@ -235,9 +249,8 @@ impl Prober {
             .map(|(sequence, _)| *sequence)
             .collect();
         for sequence in expired {
-            if let Some(SentProbe { probe, at }) = self.in_flight.remove(&sequence) {
-                self.paths
-                    .update(probe.path, |it| it.on_timeout(now, at, probe.size));
+            if let Some(sent) = self.in_flight.remove(&sequence) {
+                self.on_timeout(now, sent);
             }
         }
         let elapsed = self.last_tick.map_or(Duration::ZERO, |at| now.since(at));
@@ -271,7 +284,44 @@ impl Prober {
                 probes.push(probe);
             }
         }
+        probes.extend(self.start_trial(now));
         probes
+    }
+
+    fn on_timeout(&mut self, now: Instant, sent: SentProbe) {
+        let Probe { path, size, .. } = sent.probe;
+        if sent.is_trial {
+            return self.esp_events.push((path.peer, EspEvent::TrialLost));
+        }
+        (self.paths).update(path, |it| it.on_timeout(now, sent.at, size));
+        if path.kind == PathKind::Encrypted
+            && size == SMALL_PROBE_SIZE
+            && let Some(state) = self.paths.states().get(&path)
+        {
+            let misses = state.misses();
+            (self.esp_events).push((path.peer, EspEvent::Missed { misses }));
+        }
+    }
+
+    fn start_trial(&mut self, now: Instant) -> Option<Probe> {
+        let path = PathId {
+            peer: self.trials.take_due(now)?,
+            kind: PathKind::Encrypted,
+        };
+        self.paths.states().get(&path)?;
+        let probe = self.next_probe(path, UdpPath::NATIVE_PROBE_LEN);
+        self.track(now, probe, true);
+        Some(probe)
+    }
+
+    /// Replaces the set of peers for which to test whether native ESP passes again.
+    pub fn set_trial_peers(&mut self, now: Instant, peers: &BTreeSet<PeerIndex>) {
+        self.trials.set_peers(now, peers);
+    }
+
+    /// Removes and returns the results that can change a peer's transport.
+    pub fn take_esp_events(&mut self) -> Vec<(PeerIndex, EspEvent)> {
+        std::mem::take(&mut self.esp_events)
     }
 
     fn next_probe(&self, path: PathId, size: u32) -> Probe {
@@ -283,11 +333,19 @@ impl Prober {
     }
 
     fn record_sent(&mut self, now: Instant, probe: Probe) {
-        self.sequence = probe.sequence;
-        self.in_flight
-            .insert(probe.sequence, SentProbe { probe, at: now });
         self.paths
             .update(probe.path, |it| it.on_sent(now, probe.size));
+        self.track(now, probe, false);
+    }
+
+    fn track(&mut self, at: Instant, probe: Probe, is_trial: bool) {
+        self.sequence = probe.sequence;
+        let sent = SentProbe {
+            probe,
+            at,
+            is_trial,
+        };
+        self.in_flight.insert(probe.sequence, sent);
         if let Some(activity) = self.peers.get_mut(&probe.path.peer) {
             activity.probes_sent += 1;
         }
@@ -301,7 +359,11 @@ impl Prober {
         }
         let is_same_path = |sent: &SentProbe| sent.probe.path == path;
         match self.in_flight.get(&sequence).copied().filter(is_same_path) {
-            Some(SentProbe { probe, at }) => {
+            Some(SentProbe { is_trial: true, .. }) => {
+                self.in_flight.remove(&sequence);
+                self.esp_events.push((path.peer, EspEvent::TrialAnswered));
+            }
+            Some(SentProbe { probe, at, .. }) => {
                 self.in_flight.remove(&sequence);
                 self.paths
                     .update(path, |it| it.on_reply(now, at, probe.size));

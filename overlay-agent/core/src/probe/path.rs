@@ -274,6 +274,11 @@ impl PathState {
         }
     }
 
+    /// Returns the number of consecutive lost probes.
+    pub fn misses(&self) -> u32 {
+        self.outage.map_or(0, |(_, misses)| misses)
+    }
+
     pub fn outage_start(&self) -> Option<Instant> {
         self.outage.map(|(since, _)| since)
     }
