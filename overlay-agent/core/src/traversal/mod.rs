@@ -1,5 +1,26 @@
 //! Selects the address and the transport with which this node reaches each peer.
+//!
+//! In a cluster without NAT, a node probes only the managers, once. If a probe reveals NAT, the node
+//! announces its public addresses in gossip. Every node then tests the candidate addresses of every
+//! other node.
+//!
+//! - [`message`] defines the authenticated probes.
+//! - `peer` selects one peer's address, and `fallback` its transport.
+//! - `machine` runs them for all peers, and derives the [`PeerRoute`]s.
 
+mod addresses;
+mod fallback;
+mod machine;
+pub mod message;
+mod peer;
 mod route;
+mod stored;
+#[cfg(test)]
+mod tests;
 
-pub use self::route::{PeerRoute, RouteReason, Transport, TransportPolicy};
+pub use self::{
+    addresses::NodeAddresses,
+    machine::{OutgoingProbe, Traversal, TraversalConfig, is_supported_by},
+    route::{PeerRoute, RouteReason, Transport, TransportPolicy, stand_in_vtep},
+    stored::StoredRoutes,
+};

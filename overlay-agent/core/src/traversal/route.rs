@@ -1,7 +1,8 @@
 //! Describes how this node reaches a peer, and why it chose that way.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
+use overlay_ebpf::abi::PeerIndex;
 use serde::{Deserialize, Serialize};
 
 /// The operator's choice of the transport for the encrypted traffic that a host sends.
@@ -63,7 +64,7 @@ impl RouteReason {
 }
 
 /// How this node sends traffic to a peer.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerRoute {
     /// The underlay destination. Native ESP ignores the port. `None` for [`RouteReason::NoPath`].
     pub address: Option<SocketAddr>,
@@ -71,4 +72,40 @@ pub struct PeerRoute {
     pub reason: RouteReason,
     /// Whether each SA lane has its own UDP source port.
     pub spreads_lanes: bool,
+}
+
+impl PeerRoute {
+    pub const NO_PATH: Self = Self {
+        address: None,
+        transport: Transport::Udp,
+        reason: RouteReason::NoPath,
+        spreads_lanes: false,
+    };
+
+    /// The route to a peer that needs no special treatment.
+    pub const fn direct(address: SocketAddr) -> Self {
+        Self {
+            address: Some(address),
+            transport: Transport::Esp,
+            reason: RouteReason::Direct,
+            spreads_lanes: false,
+        }
+    }
+
+    /// Returns the peer's address if the route crosses NAT.
+    pub fn translated_address(&self) -> Option<SocketAddr> {
+        self.address.filter(|_| self.reason == RouteReason::Nat)
+    }
+}
+
+/// Returns the VTEP that stands in for a peer behind NAT, in the IP family of `address`.
+///
+/// The kernel finds an SA by its destination, and several peers can share a public address or
+/// change it. The stand-in is unique and stable, and never appears on the wire. It comes from
+/// 240.0.0.0/4 (reserved, RFC 1112) or 100::/64 (discard-only, RFC 6666).
+pub fn stand_in_vtep(peer: PeerIndex, address: IpAddr) -> IpAddr {
+    match address {
+        IpAddr::V4(_) => Ipv4Addr::from_bits(0xf000_0000 | peer.get()).into(),
+        IpAddr::V6(_) => Ipv6Addr::from_bits(0x100 << 112 | u128::from(peer.get())).into(),
+    }
 }

@@ -25,16 +25,18 @@ use overlay_core::{
     key::schedule::{EphemeralRecord, PublicKey},
     policy::{Identity, NamedPort, PolicyProtocol},
     secret::Secret,
+    traversal::message::{PairStatus, ProbeKind, RouteProbe},
 };
 use overlay_ebpf::abi::{MacAddr, Vni};
 
 use crate::harness::Target;
 
-pub const TARGETS: [Target; 6] = [
+pub const TARGETS: [Target; 7] = [
     ("gossip_envelope", envelope),
     ("gossip_identity", identity),
     ("gossip_payload", payload),
     ("gossip_record", record),
+    ("gossip_route_probe", route_probe),
     ("gossip_sync_request", sync_request),
     ("gossip_sync_response", sync_response),
 ];
@@ -88,6 +90,17 @@ pub fn envelope(bytes: &[u8]) -> bool {
     opener
         .open(bytes, &SingleSender)
         .expect_err("a replay is rejected");
+    true
+}
+
+/// Checks that a route probe round-trips, and does not open with another key.
+pub fn route_probe(bytes: &[u8]) -> bool {
+    let [key, other] = [1, 2].map(|n| Secret::new([n; 32]));
+    assert_eq!(RouteProbe::open(bytes, |_| Some(&other)), None);
+    let Some(probe) = RouteProbe::open(bytes, |_| Some(&key)) else {
+        return false;
+    };
+    assert_eq!(probe.seal(&key), bytes);
     true
 }
 
@@ -322,7 +335,20 @@ pub fn generate_seeds() -> Vec<(String, Vec<u8>)> {
     sealer.activate(EPOCH, &Secret::new([1; 32]));
     let datagram = sealer.seal(&payload).expect("fits");
 
+    let probe = RouteProbe {
+        sender: id(1),
+        sequence: (1, 2),
+        nonce: [3; 12],
+        sent_to: ([192, 0, 2, 1], 7790).into(),
+        kind: ProbeKind::Request,
+        status: PairStatus::default(),
+    };
+
     let mut seeds = vec![
+        (
+            "gossip_route_probe".to_owned(),
+            probe.seal(&Secret::new([1; 32])),
+        ),
         ("gossip_envelope".to_owned(), datagram),
         ("gossip_identity".to_owned(), identity_seed()),
         ("gossip_payload".to_owned(), payload),

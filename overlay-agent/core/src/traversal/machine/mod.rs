@@ -1,0 +1,328 @@
+//! The state machine that tracks the members and their addresses, and runs a search for each peer
+//! that needs one.
+
+mod probes;
+mod routes;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::{IpAddr, SocketAddr},
+    time::Duration,
+};
+
+use ed25519_dalek::SigningKey;
+use rand::{SeedableRng as _, rngs::StdRng};
+use sha2::{Digest as _, Sha256};
+
+pub use self::probes::OutgoingProbe;
+use self::routes::RouteTable;
+use super::{
+    NodeAddresses, PeerRoute, StoredRoutes, TransportPolicy,
+    addresses::{MAX_PUBLIC_ADDRESSES, ObservedAddresses, is_usable},
+    peer::PeerSearch,
+};
+use crate::{
+    cluster::{
+        id::{ClusterId, Generation, NodeId},
+        identity::Role,
+        names::SoftwareVersion,
+    },
+    probe::EspEvent,
+    replicated::view::{ClusterView, ViewPeer},
+    secret::Secret,
+    shared_map::SharedMap,
+    time::Instant,
+};
+
+/// The time between the first probes to two peers, which spreads the probes of a large cluster.
+const SEARCH_SPACING: Duration = Duration::from_millis(2);
+
+/// Whether a node that runs `software` answers route probes and receives ESP in UDP.
+pub fn is_supported_by(software: &SoftwareVersion) -> bool {
+    software.release() >= Some((0, 5))
+}
+
+pub struct TraversalConfig {
+    pub key: SigningKey,
+    pub generation: Generation,
+    /// The seed for the probes' nonces.
+    pub seed: [u8; 32],
+}
+
+pub struct Traversal {
+    cluster: ClusterId,
+    local: NodeId,
+    key: SigningKey,
+    /// The sequence of this node's latest probe.
+    sequence: (u64, u64),
+    rng: StdRng,
+    vxlan_port: u16,
+    policy: TransportPolicy,
+    /// The host's own address, if the member list has a different one.
+    private: Option<SocketAddr>,
+    configured: Vec<SocketAddr>,
+    observed: ObservedAddresses,
+    join_address: Option<SocketAddr>,
+    members: SharedMap<NodeId, ViewPeer>,
+    announced: BTreeMap<NodeId, NodeAddresses>,
+    /// The peers that share a network with this node. They get more frequent keepalives.
+    active: BTreeSet<NodeId>,
+    /// Whether every member has a search.
+    searches_all: bool,
+    searches: BTreeMap<NodeId, PeerSearch>,
+    timers: BTreeSet<(Instant, NodeId)>,
+    pair_keys: BTreeMap<NodeId, Box<Secret>>,
+    table: RouteTable,
+    /// Whether [`Self::stored`] or [`Self::own_addresses`] may have changed.
+    has_changed: bool,
+    outbox: Vec<OutgoingProbe>,
+}
+
+impl Traversal {
+    pub fn new(config: TraversalConfig, view: &ClusterView) -> Self {
+        let seed = Sha256::new_with_prefix(b"route probe nonces").chain_update(config.seed);
+        Self {
+            cluster: view.cluster,
+            local: view.node,
+            key: config.key,
+            sequence: (config.generation.0, 0),
+            rng: StdRng::from_seed(seed.finalize().into()),
+            vxlan_port: view.settings.port,
+            policy: TransportPolicy::Auto,
+            private: None,
+            configured: Vec::new(),
+            observed: ObservedAddresses::default(),
+            join_address: None,
+            members: SharedMap::new(),
+            announced: BTreeMap::new(),
+            active: BTreeSet::new(),
+            searches_all: false,
+            searches: BTreeMap::new(),
+            timers: BTreeSet::new(),
+            pair_keys: BTreeMap::new(),
+            table: RouteTable::default(),
+            has_changed: false,
+            outbox: Vec::new(),
+        }
+    }
+
+    /// Continues with the routes of the previous agent process. Call it before
+    /// [`Self::set_members`]. `private` is the host's address if the member list has another one.
+    pub fn restore(
+        &mut self,
+        stored: &StoredRoutes,
+        private: Option<SocketAddr>,
+        members: &SharedMap<NodeId, ViewPeer>,
+        now: Instant,
+    ) {
+        (self.private, self.join_address) = (private, stored.join_address);
+        for address in &stored.observed {
+            self.observed.insert(*address, now);
+        }
+        let mut start = now;
+        for (node, route) in &stored.routes {
+            let is_valid = (route.address).is_none_or(|it| is_usable(it, self.vxlan_port));
+            if is_valid && *node != self.local && members.contains_key(node) {
+                (self.searches).insert(*node, PeerSearch::restored(*route, start));
+                self.timers.insert((start, *node));
+                start = start + SEARCH_SPACING;
+            }
+        }
+        self.has_changed = true;
+    }
+
+    /// Raises the generation in this node's probes, after gossip has found that it was too low.
+    pub fn raise_generation(&mut self, generation: Generation) {
+        self.sequence.0 = self.sequence.0.max(generation.0);
+    }
+
+    pub fn set_settings(&mut self, policy: TransportPolicy, public: &[SocketAddr], now: Instant) {
+        if self.configured != public {
+            self.configured = public.to_vec();
+            self.has_changed = true;
+        }
+        if std::mem::replace(&mut self.policy, policy) != policy {
+            let mut start = now;
+            for node in Vec::from_iter(self.members.keys().copied()) {
+                self.update_search(node, |search| search.probe_by(start));
+                start = start + SEARCH_SPACING;
+            }
+        }
+        self.search_all_if_needed(now);
+    }
+
+    pub fn set_members(&mut self, members: &SharedMap<NodeId, ViewPeer>, now: Instant) {
+        let old = std::mem::replace(&mut self.members, members.clone());
+        let mut start = now;
+        for change in old.diff(members) {
+            let node = *change.key;
+            let Some(member) = change.new else {
+                self.remove_search(node);
+                self.announced.remove(&node);
+                self.pair_keys.remove(&node);
+                self.refresh_route(node);
+                continue;
+            };
+            let addresses = |it: &ViewPeer| (it.contact.vteps, it.contact.control);
+            let has_moved = change
+                .old
+                .is_some_and(|old| addresses(old) != addresses(member));
+            let selected = self.searches.get(&node).and_then(|it| it.selected);
+            if !is_supported_by(&member.contact.software)
+                || (has_moved && selected.is_none_or(|it| !it.is_translated))
+            {
+                self.remove_search(node);
+            }
+            if self.searches_all || member.role == Role::Manager {
+                self.ensure_search(node, start);
+                start = start + SEARCH_SPACING;
+            }
+            self.refresh_route(node);
+        }
+        self.search_all_if_needed(now);
+    }
+
+    /// Records the row in which `node` announces its addresses.
+    pub fn set_announced(&mut self, node: NodeId, mut row: NodeAddresses, now: Instant) {
+        row.public.retain(|it| is_usable(*it, self.vxlan_port));
+        row.public.truncate(MAX_PUBLIC_ADDRESSES);
+        row.private = row.private.filter(|it| is_usable(*it, self.vxlan_port));
+        // A withdrawn row is kept, because a restarting agent withdraws its rows for a moment.
+        let is_known = self.announced.get(&node) == Some(&row);
+        if is_known || row.is_empty() || node == self.local || !self.members.contains_key(&node) {
+            return;
+        }
+        self.announced.insert(node, row);
+        self.search_all_if_needed(now);
+        self.update_search(node, |search| search.recheck(now));
+    }
+
+    /// Records whether `node` shares a network with this node.
+    pub fn set_active(&mut self, node: NodeId, is_active: bool, now: Instant) {
+        if !is_active {
+            self.active.remove(&node);
+        } else if self.searches_all && self.active.insert(node) {
+            self.update_search(node, |search| search.probe_by(now));
+        }
+    }
+
+    /// Processes the result of a probe on the encrypted data path to `node`.
+    pub fn handle_esp_event(&mut self, node: NodeId, event: EspEvent, now: Instant) {
+        let uses_esp = !self.uses_udp(&node);
+        let is_miss = matches!(event, EspEvent::Missed { .. });
+        if is_miss {
+            self.ensure_search(node, now);
+        }
+        let may_fall_back = self.policy == TransportPolicy::Auto;
+        self.update_search(node, |search| {
+            if may_fall_back {
+                search.fallback.on_event(event, uses_esp, now);
+            }
+            if is_miss {
+                search.probe_by(now);
+            }
+        });
+    }
+
+    /// Whether any node is known to be behind NAT.
+    pub fn spans_sites(&self) -> bool {
+        !self.announced.is_empty() || !self.own_addresses().is_empty()
+    }
+
+    /// Returns the row that this node should publish.
+    pub fn own_addresses(&self) -> NodeAddresses {
+        let own = self.members.get(&self.local);
+        let own_port = own.map_or(0, |own| own.contact.control.port());
+        let observed = self.observed.iter().map(|ip| SocketAddr::new(ip, 0));
+        let mut public = Vec::new();
+        for mut address in self.configured.iter().copied().chain(observed) {
+            if address.port() == 0 {
+                address.set_port(own_port);
+            }
+            if !public.contains(&address) {
+                public.push(address);
+            }
+        }
+        NodeAddresses {
+            private: self.private,
+            public,
+        }
+    }
+
+    pub const fn private_address(&self) -> Option<SocketAddr> {
+        self.private
+    }
+
+    /// Returns the routes that differ from [`PeerRoute::direct`].
+    pub const fn routes(&self) -> &SharedMap<NodeId, PeerRoute> {
+        &self.table.routes
+    }
+
+    pub fn stored(&self) -> StoredRoutes {
+        StoredRoutes {
+            routes: self.table.routes.clone(),
+            observed: self.observed.iter().collect(),
+            join_address: self.join_address,
+        }
+    }
+
+    /// Returns whether the routes or this node's addresses have changed since the last call.
+    pub fn take_changed(&mut self) -> bool {
+        std::mem::take(&mut self.has_changed)
+    }
+
+    /// Iterates over the IP addresses of this host from which it reaches its peers.
+    fn own_ips(&self) -> impl Iterator<Item = IpAddr> {
+        let listed = self.members.get(&self.local);
+        let listed = listed.filter(|_| self.private.is_none());
+        let listed = listed.into_iter().flat_map(|own| own.contact.addresses());
+        listed.chain(self.private.map(|address| address.ip()))
+    }
+
+    fn search_all_if_needed(&mut self, now: Instant) {
+        let is_needed = self.policy == TransportPolicy::Udp || self.spans_sites();
+        if self.searches_all || !is_needed || self.members.is_empty() {
+            return;
+        }
+        self.searches_all = true;
+        self.has_changed = true;
+        let mut start = now;
+        for node in Vec::from_iter(self.members.keys().copied()) {
+            self.ensure_search(node, start);
+            start = start + SEARCH_SPACING;
+        }
+    }
+
+    fn ensure_search(&mut self, node: NodeId, start: Instant) {
+        let member = self.members.get(&node);
+        let is_supported = member.is_some_and(|it| is_supported_by(&it.contact.software));
+        if is_supported && node != self.local && !self.searches.contains_key(&node) {
+            self.searches.insert(node, PeerSearch::new(start));
+            self.timers.insert((start, node));
+        }
+    }
+
+    fn remove_search(&mut self, node: NodeId) {
+        if let Some(at) = self.searches.remove(&node).and_then(|it| it.deadline()) {
+            self.timers.remove(&(at, node));
+        }
+    }
+
+    /// Changes the search for `node` if there is one, and updates its timer and the node's route.
+    fn update_search<T>(
+        &mut self,
+        node: NodeId,
+        change: impl FnOnce(&mut PeerSearch) -> T,
+    ) -> Option<T> {
+        let result = self.searches.get_mut(&node).map(|search| {
+            if let Some(at) = search.deadline() {
+                self.timers.remove(&(at, node));
+            }
+            let result = change(search);
+            self.timers.extend(search.deadline().map(|at| (at, node)));
+            result
+        });
+        self.refresh_route(node);
+        result
+    }
+}
