@@ -724,6 +724,8 @@ impl Simulation {
                     },
                 );
             }
+            // The simulated network has no NAT, so the members' listed addresses are their routes.
+            NodeAction::SendProbe(_) | NodeAction::Routes(_) => {}
             NodeAction::SaveGeneration(generation) => {
                 let host = &mut self.hosts[number];
                 host.generation = host.generation.max(generation.0);

@@ -7,6 +7,7 @@ use crate::{
     dataplane::desired::DataPlane,
     endpoint::claims::RejectedEndpoint,
     key::rotation::{Acknowledgement, Alarm, RotationDigest},
+    traversal::{OutgoingProbe, StoredRoutes},
 };
 
 /// An action that the caller of [`NodeMachine`](super::NodeMachine) must perform.
@@ -14,6 +15,11 @@ use crate::{
 pub enum NodeAction {
     /// Send a gossip datagram.
     Send { to: SocketAddr, bytes: Vec<u8> },
+    /// Send a route probe, and pass its reply to
+    /// [`NodeMachine::handle_datagram`](super::NodeMachine::handle_datagram).
+    SendProbe(OutgoingProbe),
+    /// Use these routes for new control connections, and persist them.
+    Routes(StoredRoutes),
     /// Run an anti-entropy exchange with this member, starting with
     /// [`NodeMachine::start_sync`](super::NodeMachine::start_sync).
     Sync { peer: NodeId, address: SocketAddr },

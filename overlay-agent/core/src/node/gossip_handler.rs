@@ -17,6 +17,7 @@ use crate::{
         id::NodeId,
     },
     time::Instant,
+    traversal::message::is_route_probe,
 };
 
 impl NodeMachine {
@@ -52,7 +53,7 @@ impl NodeMachine {
         self.handle_gossip_actions(actions, now);
     }
 
-    /// Processes a received gossip datagram.
+    /// Processes a received gossip datagram or route probe.
     pub fn handle_datagram(
         &mut self,
         from: SocketAddr,
@@ -60,8 +61,14 @@ impl NodeMachine {
         now: Instant,
         rng: &mut impl CryptoRng,
     ) {
-        let actions = self.gossip.handle_datagram(now, from, bytes);
-        self.handle_gossip_actions(actions, now);
+        if is_route_probe(bytes) {
+            self.traversal.handle_datagram(from, bytes, now);
+        } else {
+            // Gossip grants its higher rate limit only to the addresses in the member list.
+            let from = self.traversal.listed_source(from).unwrap_or(from);
+            let actions = self.gossip.handle_datagram(now, from, bytes);
+            self.handle_gossip_actions(actions, now);
+        }
         self.recompute(now, rng);
     }
 
@@ -125,7 +132,9 @@ impl NodeMachine {
         for action in actions {
             match action {
                 GossipAction::Send { to, bytes } => {
-                    self.actions.push(NodeAction::Send { to, bytes })
+                    let to = self.traversal.destination(to);
+                    self.actions
+                        .extend(to.map(|to| NodeAction::Send { to, bytes }));
                 }
                 GossipAction::RecordChanged { owner, key } => {
                     self.on_record_changed(owner, key, now)
@@ -143,6 +152,7 @@ impl NodeMachine {
                     }
                 }
                 GossipAction::GenerationRaised { generation } => {
+                    self.traversal.raise_generation(generation);
                     self.actions.push(NodeAction::SaveGeneration(generation));
                 }
             }
@@ -156,6 +166,9 @@ impl NodeMachine {
             RecordKey::Endpoint { .. } | RecordKey::Row(_) if owner == self.view.node => {}
             RecordKey::Endpoint { .. } => self.validation.schedule_record(owner, key, now),
             RecordKey::Row(_) => {
+                if self.on_address_row_changed(owner, &key, now) {
+                    return;
+                }
                 let is_identity = self.on_identity_row_changed(owner, &key, now);
                 if !is_identity {
                     self.validation.schedule_record(owner, key, now);

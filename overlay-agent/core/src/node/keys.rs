@@ -5,7 +5,10 @@ use std::collections::BTreeSet;
 use overlay_ebpf::abi::PeerIndex;
 use rand::CryptoRng;
 
-use super::{NodeAction, NodeMachine, plan::epochs};
+use super::{
+    NodeAction, NodeMachine,
+    plan::{epochs, topology::TopologyPeer},
+};
 use crate::{
     cluster::{
         gossip::record::{RecordBody, RecordKey},
@@ -16,7 +19,7 @@ use crate::{
         sas::InstalledSa,
         schedule::EpochSecrets,
     },
-    shared_map::SharedSet,
+    shared_map::{SharedMap, SharedSet},
     time::Instant,
 };
 
@@ -112,6 +115,33 @@ impl NodeMachine {
             }
         }
         self.paired = view.peers;
+    }
+
+    /// Ends the pairing with each peer whose VTEP a new route has changed. The SAs are bound to the
+    /// old VTEP, and their keys cannot be installed again. [`Self::sync_rotation_peers`] then pairs
+    /// the nodes with new keys.
+    pub(super) fn unpair_rerouted_peers(
+        &mut self,
+        before: &SharedMap<PeerIndex, TopologyPeer>,
+        now: Instant,
+        rng: &mut impl CryptoRng,
+    ) {
+        let mut kept = self.paired.clone();
+        for change in before.diff(self.topology.peers()) {
+            if let (Some(old), Some(new)) = (change.old, change.new)
+                && old.vtep != new.vtep
+                && (old.has_route || new.has_route)
+            {
+                kept.remove(change.key);
+            }
+        }
+        if kept.len() != self.paired.len() {
+            self.revision += 1;
+            let mut view = epochs::log_view(&self.view, self.revision, &self.topology);
+            view.peers = kept;
+            self.rotation.handle_log_view(&view, now, rng);
+            self.paired = view.peers;
+        }
     }
 
     /// Executes the key rotation's pending actions, or forwards them to the caller as

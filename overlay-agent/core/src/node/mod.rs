@@ -48,7 +48,7 @@ pub use self::{
 use self::{
     members::{MemberSummary, Members},
     pending_validation::PendingValidation,
-    plan::{HostSettings, PeerTopology, Planner},
+    plan::{HostSettings, PeerTopology, Planner, topology::TopologyPeer},
     policies::PolicyTracker,
     spare_addresses::SpareAddresses,
 };
@@ -75,6 +75,7 @@ use crate::{
     service::{backends::ServiceBackends, local_readiness::LocalReadiness},
     shared_map::{SharedMap, SharedSet},
     time::Instant,
+    traversal::{Traversal, TraversalConfig},
 };
 
 /// The identity and the settings of a [`NodeMachine`].
@@ -100,6 +101,9 @@ pub struct NodeMachine {
     gossip: Gossip<Members>,
     /// The other nodes that gossip reports as up.
     up_nodes: SharedSet<NodeId>,
+    traversal: Traversal,
+    /// The topology's peers at the time when `traversal` was last told about them.
+    active_peers: SharedMap<PeerIndex, TopologyPeer>,
     rotation: Rotation,
     /// The gossip secrets that this node has fetched for the live epochs.
     secrets: BTreeMap<EpochName, Secret>,
@@ -200,6 +204,12 @@ impl NodeMachine {
         let mut members = MemberSummary::default();
         let mut validation = PendingValidation::default();
         validation.request(members.update(&view.peers));
+        let traversal = TraversalConfig {
+            key: key.clone(),
+            generation,
+            seed,
+        };
+        let traversal = Traversal::new(traversal, &view);
         let gossip = gossip::engine::GossipSettings {
             cluster: view.cluster,
             key,
@@ -223,6 +233,8 @@ impl NodeMachine {
             local_node: plan::local_node(own),
             host,
             gossip: Gossip::new(now, gossip, view.peers.clone()),
+            traversal,
+            active_peers: SharedMap::new(),
             rotation,
             view,
             members,
@@ -266,6 +278,8 @@ impl NodeMachine {
 
     /// Removes and returns the pending actions. The caller must execute them in order.
     pub fn take_actions(&mut self) -> Vec<NodeAction> {
+        let probes = self.traversal.take_probes().into_iter();
+        self.actions.extend(probes.map(NodeAction::SendProbe));
         std::mem::take(&mut self.actions)
     }
 

@@ -22,6 +22,7 @@ impl NodeMachine {
         rng: &mut impl CryptoRng,
     ) {
         self.host = host;
+        self.sync_traversal_members(now);
         self.plan_changed = true;
         self.recompute(now, rng);
     }
@@ -32,6 +33,7 @@ impl NodeMachine {
             let actions = self.gossip.handle_timeout(now);
             self.handle_gossip_actions(actions, now);
         }
+        (self.traversal).advance(now, |node| self.up_nodes.contains(node));
         self.rotation.handle_timeout(now);
         self.expire_restored(now);
         self.advance_policies(now);
@@ -46,6 +48,7 @@ impl NodeMachine {
         let rejections = self.rejections.deadline();
         [
             self.rotation.deadline(),
+            self.traversal.deadline(),
             self.validation.deadline(),
             self.policies.deadline(),
             restored,
@@ -68,11 +71,14 @@ impl NodeMachine {
         let rejections = self.rejections.take_due(now).into_iter();
         self.actions
             .extend(rejections.map(NodeAction::ReportRejected));
+        self.apply_route_changes(now);
         if std::mem::take(&mut self.topology_changed) {
             let peers = self.topology.peers().clone();
             self.topology
                 .update(&self.view, self.endpoints.iter(), &self.accepted);
             self.pairs_changed |= !peers.ptr_eq(self.topology.peers());
+            self.unpair_rerouted_peers(&peers, now, rng);
+            self.sync_active_peers(now);
             self.plan_changed = true;
             self.backends_changed = true;
         }
@@ -93,6 +99,7 @@ impl NodeMachine {
                 .planner
                 .data_plane(view, &self.host, local, &self.topology);
             let data_plane = data_plane.map(|mut data_plane| {
+                data_plane.node = self.local_node.clone();
                 data_plane.policies = policies;
                 data_plane.routing.services = self.services.desired().clone();
                 self.add_kept_sockets(&mut data_plane.routing.gateways);

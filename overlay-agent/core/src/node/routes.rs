@@ -1,19 +1,176 @@
 //! Connects the choice of the peers' addresses to gossip and to the data plane.
 
-use super::NodeMachine;
+use std::{collections::BTreeSet, net::SocketAddr};
+
+use overlay_ebpf::abi::PeerIndex;
+use rand::CryptoRng;
+
+use super::{NodeAction, NodeMachine, plan};
 use crate::{
-    cluster::id::NodeId,
-    traversal::{PeerRoute, RouteReason, Transport},
+    cluster::{
+        gossip::record::{RecordBody, RecordKey},
+        id::NodeId,
+        rows::{NodeRow, RowFields, RowKey, RowSubject},
+    },
+    probe::{EspEvent, PathKind, cause::WireProtocol},
+    time::Instant,
+    traversal::{NodeAddresses, PeerRoute, RouteReason, StoredRoutes, Transport},
 };
 
 impl NodeMachine {
+    /// Continues with the routes of the previous agent process. Call it before [`Self::announce`].
+    /// `private` is this host's address if the member list has a different one.
+    pub fn restore_routes(
+        &mut self,
+        stored: &StoredRoutes,
+        private: Option<SocketAddr>,
+        now: Instant,
+    ) {
+        (self.traversal).restore(stored, private, &self.view.peers, now);
+        self.sync_traversal_members(now);
+        self.topology.set_routes(private, self.traversal.routes());
+    }
+
     /// Returns how this node reaches `node`, or `None` if `node` is not a member.
     pub fn peer_route(&self, node: &NodeId) -> Option<PeerRoute> {
-        Some(PeerRoute {
-            address: Some(self.view.peers.get(node)?.contact.control),
-            transport: Transport::Esp,
-            reason: RouteReason::Direct,
-            spreads_lanes: false,
-        })
+        self.traversal.route(node)
     }
+
+    /// Returns the protocol that a firewall must admit for the path of this kind to `node`.
+    pub fn wire_protocol(&self, node: &NodeId, kind: PathKind) -> WireProtocol {
+        let route = self
+            .peer_route(node)
+            .filter(|it| it.transport == Transport::Udp);
+        let udp = route.and_then(|it| Some((it.reason, it.address?.port())));
+        match udp.filter(|_| kind == PathKind::Encrypted) {
+            Some((RouteReason::EspBlocked, port)) => WireProtocol::EspOrUdp(port),
+            Some((_, port)) => WireProtocol::EspInUdp(port),
+            None => WireProtocol::for_path(kind, &self.view.settings),
+        }
+    }
+
+    /// Whether any node of the cluster is known to be behind NAT.
+    pub fn spans_sites(&self) -> bool {
+        self.traversal.spans_sites()
+    }
+
+    /// Returns this host's address if the member list has a different one.
+    pub const fn private_address(&self) -> Option<SocketAddr> {
+        self.traversal.private_address()
+    }
+
+    /// Whether a peer has proved that it is at `address`, which the member list may lack.
+    pub fn is_routed_address(&self, address: SocketAddr) -> bool {
+        self.traversal.listed_source(address).is_some()
+    }
+
+    /// Returns the peers that are up and share a network with this node, but respond at no address.
+    pub fn unreachable_peers(&self) -> Vec<NodeId> {
+        let is_needed = |node: &NodeId| {
+            self.up_nodes.contains(node) && !self.shared_path_kinds(node).is_empty()
+        };
+        self.traversal
+            .unreachable_peers()
+            .filter(is_needed)
+            .collect()
+    }
+
+    /// Returns the peers for which to test whether native ESP passes again.
+    pub fn esp_trial_peers(&self) -> BTreeSet<PeerIndex> {
+        let members = self.traversal.esp_blocked_peers();
+        let members = members.filter_map(|node| self.view.peers.get(&node));
+        members.map(|member| member.index).collect()
+    }
+
+    /// Processes the results of probes on the encrypted paths.
+    pub fn handle_esp_events(
+        &mut self,
+        events: &[(PeerIndex, EspEvent)],
+        now: Instant,
+        rng: &mut impl CryptoRng,
+    ) {
+        for (peer, event) in events {
+            if let Some(member) = self.topology.encrypted_peers().get(peer) {
+                self.traversal.handle_esp_event(member.node, *event, now);
+            }
+        }
+        self.recompute(now, rng);
+    }
+
+    pub(super) fn sync_traversal_members(&mut self, now: Instant) {
+        let (policy, public) = (self.host.transport, &self.host.public_addresses);
+        self.traversal.set_settings(policy, public, now);
+        self.traversal.set_members(&self.view.peers, now);
+        if let Some(own) = self.view.peers.get(&self.view.node) {
+            self.local_node = plan::local_node_at(own, self.traversal.private_address());
+        }
+    }
+
+    /// Passes the row `key` of `owner` to the route search if it announces addresses. Returns
+    /// whether it does.
+    pub(super) fn on_address_row_changed(
+        &mut self,
+        owner: NodeId,
+        key: &RecordKey,
+        now: Instant,
+    ) -> bool {
+        if *key != RecordKey::Row(address_row_key(owner).hash()) {
+            return false;
+        }
+        let row = self.node_row(owner).unwrap_or_default();
+        self.traversal.set_announced(owner, row, now);
+        true
+    }
+
+    /// Publishes this node's addresses, unless gossip already has them.
+    pub(super) fn publish_addresses(&mut self, now: Instant) {
+        let (own, node) = (self.traversal.own_addresses(), self.view.node);
+        if self.rows_suspended || own == self.node_row(node).unwrap_or_default() {
+            return;
+        }
+        let row = NodeRow {
+            key: address_row_key(node),
+            fields: RowFields::from_value(&own),
+        };
+        // Ignore a failure: the other nodes would reject the records of a removed node anyway.
+        if let Ok(actions) = self.gossip.publish(now, RecordBody::Row(row)) {
+            self.handle_gossip_actions(actions, now);
+        }
+    }
+
+    /// Passes changed routes to the topology and to the caller.
+    pub(super) fn apply_route_changes(&mut self, now: Instant) {
+        if self.traversal.take_changed() {
+            let private = self.traversal.private_address();
+            self.topology.set_routes(private, self.traversal.routes());
+            self.topology_changed = true;
+            self.publish_addresses(now);
+            self.actions
+                .push(NodeAction::Routes(self.traversal.stored()));
+        }
+    }
+
+    /// Tells the route search which peers share a network with this node.
+    pub(super) fn sync_active_peers(&mut self, now: Instant) {
+        if !self.traversal.spans_sites() {
+            return;
+        }
+        let peers = self.topology.peers();
+        for change in self.active_peers.diff(peers) {
+            if let Some(old) = change
+                .old
+                .filter(|old| change.new.is_none_or(|it| it.node != old.node))
+            {
+                self.traversal.set_active(old.node, false, now);
+            }
+            if let Some(new) = change.new {
+                self.traversal.set_active(new.node, true, now);
+            }
+        }
+        self.active_peers = peers.clone();
+    }
+}
+
+fn address_row_key(node: NodeId) -> RowKey {
+    RowKey::new::<NodeAddresses>(RowSubject::Node(node), "")
 }

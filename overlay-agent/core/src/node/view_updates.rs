@@ -2,7 +2,7 @@
 
 use rand::CryptoRng;
 
-use super::{NodeMachine, plan};
+use super::NodeMachine;
 use crate::{
     cluster::rows::RowValue as _,
     network::floating::FloatingAttributes,
@@ -74,12 +74,11 @@ impl NodeMachine {
             self.set_has_synced(now);
         }
         self.endpoints.sync_with_view(&self.view, now);
-        if let Some(own) = self.view.peers.get(&self.view.node) {
-            self.local_node = plan::local_node(own);
-        }
+        self.sync_traversal_members(now);
         // Ignore a failure: a removed node is not in the member list, so other nodes would reject
         // its record anyway.
         let _unpublished = self.publish_node(now);
         self.sync_attribute_format(now);
+        self.publish_addresses(now);
     }
 }

@@ -145,7 +145,17 @@ pub fn local_node(node: &ViewPeer) -> desired::LocalNode {
         index: node.index,
         name: node.name.to_string(),
         vteps: node.contact.vteps.iter().collect(),
+        udp_port: Some(node.contact.control.port()),
     }
+}
+
+/// Like [`local_node`]. `private` is the host's address if the member list has a different one.
+pub fn local_node_at(node: &ViewPeer, private: Option<SocketAddr>) -> desired::LocalNode {
+    let mut local = local_node(node);
+    if let Some(private) = private {
+        local.vteps = vec![private.ip()];
+    }
+    local
 }
 
 fn desired_network(

@@ -38,6 +38,7 @@ fn desired_peer(index: PeerIndex, peer: &TopologyPeer, sas: Option<&PeerSas>) ->
         index,
         name: peer.name.to_string(),
         vtep: peer.vtep?,
+        udp: peer.udp,
         networks: peer.networks.clone(),
         transmit: sas.and_then(|sas| sas.transmit),
         sas: sas

@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
+    net::{IpAddr, SocketAddr},
 };
 
 use overlay_ebpf::abi::{PeerIndex, Vni};
@@ -10,7 +10,7 @@ use overlay_ebpf::abi::{PeerIndex, Vni};
 use crate::{
     cluster::{gossip::record::EndpointRecord, id::NodeId, member::Vteps, names::NodeName},
     dataplane::{
-        desired::{LocalEndpoint, RemoteEndpoint},
+        desired::{LocalEndpoint, RemoteEndpoint, UdpRoute},
         path::PathKind,
     },
     endpoint::{
@@ -21,14 +21,19 @@ use crate::{
     key::rotation::RotationMember,
     replicated::view::{ClusterView, ViewPeer},
     shared_map::{SharedMap, SharedSet},
+    traversal::{PeerRoute, RouteReason, Transport, stand_in_vtep},
 };
 
 /// A node that has an endpoint in a network in which this node has one too.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TopologyPeer {
+    pub node: NodeId,
     pub name: NodeName,
-    /// `None` if the two nodes have no IP family in common.
+    /// `None` if the two nodes have no IP family in common, or the peer responds at no address.
     pub vtep: Option<IpAddr>,
+    pub udp: Option<UdpRoute>,
+    /// Whether a [`PeerRoute`] determines `vtep`, instead of the member list alone.
+    pub has_route: bool,
     pub networks: BTreeSet<Vni>,
     /// Whether any of `networks` is encrypted.
     pub is_encrypted: bool,
@@ -38,6 +43,9 @@ pub struct TopologyPeer {
 #[derive(Debug, Clone, Default)]
 pub struct PeerTopology {
     inputs: Inputs,
+    /// The arguments of [`Self::set_routes`].
+    private: Option<SocketAddr>,
+    routes: SharedMap<NodeId, PeerRoute>,
     peers: SharedMap<PeerIndex, TopologyPeer>,
     encrypted_peers: SharedMap<PeerIndex, RotationMember>,
     endpoints: SharedSet<RemoteEndpoint>,
@@ -51,6 +59,7 @@ struct Inputs {
     /// Whether each network with a local endpoint is encrypted. Empty if this node is not a member.
     hosted: BTreeMap<Vni, bool>,
     members: SharedMap<NodeId, ViewPeer>,
+    routes: SharedMap<NodeId, PeerRoute>,
     endpoints: OwnerLists<EndpointRecord>,
 }
 
@@ -64,7 +73,11 @@ impl Inputs {
         if networks.is_empty() {
             return None;
         }
-        let vtep = common_vtep(&self.vteps, &member.contact.vteps);
+        let route = self.routes.get(&node);
+        let vtep = match route {
+            Some(route) => self.routed_vtep(member, route),
+            None => common_vtep(&self.vteps, &member.contact.vteps),
+        };
         let reachable = endpoints.filter(|_| vtep.is_some());
         let endpoints = reachable.map(|it| RemoteEndpoint {
             vni: it.vni,
@@ -73,12 +86,27 @@ impl Inputs {
             addresses: it.ips.clone(),
         });
         let peer = TopologyPeer {
+            node,
             name: member.name.clone(),
             vtep,
+            udp: route.zip(vtep).and_then(|(it, vtep)| udp_route(it, vtep)),
+            has_route: route.is_some(),
             is_encrypted: networks.iter().any(|vni| self.hosted[vni]),
             networks,
         };
         Some((member.index, peer, endpoints.collect()))
+    }
+
+    fn routed_vtep(&self, member: &ViewPeer, route: &PeerRoute) -> Option<IpAddr> {
+        let address = route.address?.ip();
+        let vtep = match route.reason {
+            RouteReason::Nat => stand_in_vtep(member.index, address),
+            _ if address == member.contact.control.ip() => {
+                return common_vtep(&self.vteps, &member.contact.vteps);
+            }
+            _ => address,
+        };
+        self.vteps.same_family_as(vtep).map(|_| vtep)
     }
 
     /// Returns the nodes whose part of the topology may differ between these inputs and `new`.
@@ -86,6 +114,7 @@ impl Inputs {
         let members = self.members.diff(&new.members).map(|it| *it.key);
         let owners = self.endpoints.diff(&new.endpoints).map(|it| *it.key);
         let mut nodes: BTreeSet<_> = members.chain(owners).collect();
+        nodes.extend(self.routes.diff(&new.routes).map(|it| *it.key));
         for vni in self.hosted.keys().chain(new.hosted.keys()) {
             if self.vteps != new.vteps || self.hosted.get(vni) != new.hosted.get(vni) {
                 let owners = new.endpoints.iter();
@@ -107,6 +136,16 @@ impl PeerTopology {
         topology
     }
 
+    /// Sets the routes for the next [`Self::update`]. `private` is this host's address if the member
+    /// list has a different one.
+    pub fn set_routes(
+        &mut self,
+        private: Option<SocketAddr>,
+        routes: &SharedMap<NodeId, PeerRoute>,
+    ) {
+        (self.private, self.routes) = (private, routes.clone());
+    }
+
     /// Makes the topology equal to the result of [`Self::new`]. It visits only the nodes that have
     /// changed, unless this node's networks or VTEPs have changed.
     pub fn update<'a>(
@@ -120,7 +159,11 @@ impl PeerTopology {
         let local = local.filter(|it| own.is_some() && has_network(view, it));
         let hosted = local.map(|it| (it.vni, view.networks[&it.vni].encrypted));
         let new = Inputs {
-            vteps: own.map(|own| own.contact.vteps).unwrap_or_default(),
+            vteps: match self.private {
+                Some(private) => [private.ip()].into_iter().collect(),
+                None => own.map(|own| own.contact.vteps).unwrap_or_default(),
+            },
+            routes: self.routes.clone(),
             hosted: hosted.collect(),
             members: view.peers.clone(),
             endpoints: remote.lists().clone(),
@@ -160,7 +203,9 @@ impl PeerTopology {
     }
 
     fn set_peer(&mut self, index: PeerIndex, node: NodeId, peer: TopologyPeer) {
-        let member = peer.is_encrypted.then_some(RotationMember { node });
+        // A peer without a path cannot acknowledge keys, so it would delay every rotation.
+        let has_path = peer.vtep.is_some() || !peer.has_route;
+        let member = (peer.is_encrypted && has_path).then_some(RotationMember { node });
         self.encrypted_peers.set(index, member);
         self.peers.set(index, Some(peer));
     }
@@ -190,6 +235,19 @@ impl PeerTopology {
             .map(|vni| PathKind::from_encrypted(self.inputs.hosted[vni]))
             .collect()
     }
+}
+
+fn udp_route(route: &PeerRoute, vtep: IpAddr) -> Option<UdpRoute> {
+    let address = route
+        .address
+        .filter(|_| route.transport == Transport::Udp)?;
+    let translated = route.translated_address();
+    Some(UdpRoute {
+        // Without NAT, the VTEP can be of another IP family than the control address.
+        address: translated.unwrap_or(SocketAddr::new(vtep, address.port())),
+        spreads_lanes: route.spreads_lanes,
+        is_translated: translated.is_some(),
+    })
 }
 
 /// The peer's VTEP in an address family that both nodes have. IPv4 is preferred, because ESP over
