@@ -50,11 +50,12 @@ use tokio::{
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
 use super::{
+    dialer::{Dialer, SecureStream},
     frame::{self, FrameError},
     keepalive,
     limits::ClientLimits,
 };
-use crate::daemon::tls::{self, AlpnService, PeerError, Tls, join_server_name, server_name};
+use crate::daemon::tls::{self, AlpnService, PeerError, Tls, join_server_name};
 
 /// Error from a control-channel request to another node.
 #[derive(Debug, thiserror::Error)]
@@ -176,7 +177,8 @@ fn alert_remedy(alert: AlertDescription) -> &'static str {
 #[derive(Clone)]
 pub struct ControlClient {
     tls: Tls,
-    member: TlsConnector,
+    pub dialer: Arc<Dialer>,
+    pub(super) member: TlsConnector,
     renew: TlsConnector,
     pub(super) raft: TlsConnector,
     pub(super) limits: ClientLimits,
@@ -198,6 +200,7 @@ impl ControlClient {
                 .map(|config| TlsConnector::from(Arc::new(config)))
         };
         Ok(Self {
+            dialer: Arc::default(),
             member: connector(AlpnService::Member)?,
             renew: connector(AlpnService::Renew)?,
             raft: connector(AlpnService::Raft)?,
@@ -223,16 +226,16 @@ impl ControlClient {
         overrides.get(&address).copied().unwrap_or(address)
     }
 
-    /// Connects to `node` at `address`. Fails if the server's certificate belongs to another node.
+    /// Connects to `node`, whose address in the member list is `address`. Fails if the server's
+    /// certificate belongs to another node.
     pub async fn connect(
         &self,
         address: SocketAddr,
         node: NodeId,
     ) -> Result<ControlConnection, ClientError> {
-        let dial = self.dial_address(address);
-        let stream = connect_tls(&self.member, dial, server_name(node), self.limits).await?;
+        let (stream, certificates) = self.dial_member(address, node).await?;
         let connection = ControlConnection {
-            certificates: peer_certificates(&stream),
+            certificates,
             stream,
             address,
             node,
@@ -255,7 +258,9 @@ impl ControlClient {
         request: Vec<u8>,
     ) -> Result<RenewedCertificate, ClientError> {
         let own = CertificateRequest::parse(&request)?.node_id();
-        let mut stream = connect_tls(&self.renew, address, server_name(node), self.limits).await?;
+        let mut stream = self
+            .dial_tcp(&self.renew, address, node, self.limits)
+            .await?;
         let now = self.tls.now().ok_or(ClientError::NoClock)?;
         let chain = peer_certificates(&stream);
         let peer = tls::verify_peer(
@@ -412,7 +417,7 @@ fn check_renewed(
 
 /// An authenticated connection to another node. It carries one request at a time.
 pub struct ControlConnection {
-    stream: TlsStream<TcpStream>,
+    stream: Box<dyn SecureStream>,
     certificates: Vec<CertificateDer<'static>>,
     address: SocketAddr,
     node: NodeId,
@@ -661,7 +666,7 @@ async fn connect_tls_from(
 
 /// Sends `request` and waits for the response.
 pub(super) async fn exchange<Q, A>(
-    stream: &mut TlsStream<TcpStream>,
+    stream: &mut impl SecureStream,
     request: &Q,
     address: SocketAddr,
     limits: ClientLimits,
@@ -734,6 +739,6 @@ fn unwrap_peer_error(error: io::Error) -> io::Error {
 }
 
 /// Sends a TLS `close_notify` alert. Errors are ignored, because the peer may have disconnected.
-pub(super) async fn shutdown_tls(stream: &mut TlsStream<TcpStream>) {
+pub(super) async fn shutdown_tls(stream: &mut impl SecureStream) {
     let _ = timeout(Duration::from_secs(1), stream.shutdown()).await;
 }

@@ -17,10 +17,12 @@
 
 pub mod client;
 pub mod connection_permits;
+pub mod dialer;
 pub mod frame;
 mod keepalive;
 pub mod limits;
 mod poll_pacer;
+pub mod quic;
 pub mod raft;
 pub mod request_handler;
 pub mod server;

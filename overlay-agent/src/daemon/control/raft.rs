@@ -11,10 +11,10 @@ use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 
 use super::{
-    client::{ClientError, ControlClient, connect_tls, exchange, peer_certificates, shutdown_tls},
+    client::{ClientError, ControlClient, exchange, peer_certificates, shutdown_tls},
     limits::ClientLimits,
 };
-use crate::daemon::tls::{self, AlpnService, Tls, server_name};
+use crate::daemon::tls::{self, AlpnService, Tls};
 
 /// How long to wait for the response to a Raft RPC. A manager responds immediately or after a
 /// single disk write.
@@ -44,8 +44,7 @@ impl ControlClient {
             response_timeout: RESPONSE_TIMEOUT.min(self.limits.response_timeout),
             ..self.limits
         };
-        let dial = self.dial_address(address);
-        let stream = connect_tls(&self.raft, dial, server_name(node), limits).await?;
+        let stream = self.dial_tcp(&self.raft, address, node, limits).await?;
         let connection = RaftConnection {
             certificates: peer_certificates(&stream),
             stream,

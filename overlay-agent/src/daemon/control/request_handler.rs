@@ -247,7 +247,10 @@ impl RequestHandler {
         join: &JoinParams,
         identity: Option<&IdentityToken>,
     ) -> Result<JoinGrant, JoinAdmissionError> {
-        let accepted = self.decide(|handler| handler.check_join(join));
+        let accepted = self.decide(|handler| {
+            let is_remote = |node: &NodeId| self.client.dialer.translated_address(node).is_some();
+            handler.check_join_from(join, from, is_remote)
+        });
         // The join policy also checks a host whose name or address is taken, because that host may
         // be the replacement for the existing member.
         let is_new_host = match &accepted {

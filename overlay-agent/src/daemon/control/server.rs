@@ -37,9 +37,11 @@ use tokio_rustls::{LazyConfigAcceptor, server::TlsStream};
 
 use super::{
     connection_permits::{ConnectionLimitError, ConnectionPermit, ConnectionPermits},
+    dialer::SecureStream,
     frame::{self, FrameError},
     keepalive,
     limits::ServerLimits,
+    quic,
 };
 use crate::daemon::tls::{AlpnError, AlpnService, ConnectedPeer, PeerError, Tls};
 
@@ -216,13 +218,8 @@ impl ControlServer {
                 self.serve_renewal(&mut stream, caller).await?;
             }
             AlpnService::Member => {
-                let caller = self.authenticate(&mut peer)?;
-                let _permit = self.members.try_acquire(caller.node)?;
-                drop(unauthenticated_permit);
-                let handle = |caller, request| self.service.member(caller, request);
-                let is_long_poll = |request: &_| matches!(request, MemberRequest::WatchView { .. });
-                self.serve_requests(&mut stream, &mut peer, handle, is_long_poll, stop)
-                    .await?;
+                let _permit = self.admit_member(&mut peer, unauthenticated_permit)?;
+                self.serve_member(&mut stream, &mut peer, stop).await?;
             }
             AlpnService::Raft => {
                 let caller = self.authenticate(&mut peer)?;
@@ -236,6 +233,79 @@ impl ControlServer {
         // Ignore errors: the peer may have closed the connection already.
         let _ = timeout(Duration::from_secs(1), stream.shutdown()).await;
         Ok(())
+    }
+
+    /// Authenticates a member, and exchanges the permit of its connection.
+    fn admit_member(
+        &self,
+        peer: &mut ConnectedPeer,
+        _unauthenticated: ConnectionPermit<IpAddr>,
+    ) -> Result<ConnectionPermit<NodeId>, ConnectionError> {
+        let caller = self.authenticate(peer)?;
+        Ok(self.members.try_acquire(caller.node)?)
+    }
+
+    async fn serve_member(
+        &self,
+        stream: &mut dyn SecureStream,
+        peer: &mut ConnectedPeer,
+        stop: watch::Receiver<bool>,
+    ) -> Result<(), ConnectionError> {
+        let handle = |caller, request| self.service.member(caller, request);
+        let is_long_poll = |request: &_| matches!(request, MemberRequest::WatchView { .. });
+        self.serve_requests(stream, peer, handle, is_long_poll, stop)
+            .await
+    }
+
+    /// Serves member requests over QUIC until `stop` becomes true or its sender is dropped.
+    pub async fn serve_quic(
+        self: Arc<Self>,
+        endpoint: quinn::Endpoint,
+        stop: watch::Receiver<bool>,
+    ) {
+        let mut connections = JoinSet::new();
+        let mut stopped = pin!(wait_for_stop(stop.clone()));
+        loop {
+            let incoming = tokio::select! {
+                biased;
+                () = &mut stopped => break,
+                Some(_) = connections.join_next() => continue,
+                incoming = endpoint.accept() => incoming,
+            };
+            let Some(incoming) = incoming else { break };
+            let (server, stop, from) = (self.clone(), stop.clone(), incoming.remote_address());
+            connections.spawn(async move {
+                if let Err(error) = server.serve_quic_connection(incoming, stop).await {
+                    tracing::debug!(%from, %error, "a control connection ended with an error");
+                }
+            });
+        }
+        endpoint.close(0_u32.into(), b"");
+        connections.shutdown().await;
+    }
+
+    async fn serve_quic_connection(
+        &self,
+        incoming: quinn::Incoming,
+        stop: watch::Receiver<bool>,
+    ) -> Result<(), ConnectionError> {
+        let from = incoming.remote_address().ip().to_canonical();
+        let permit = self.unauthenticated.try_acquire(from)?;
+        let limit = self.limits.handshake_timeout;
+        let connection = timeout(limit, incoming)
+            .await
+            .map_err(|_| ConnectionError::HandshakeTimeout(limit))?
+            .map_err(|error| ConnectionError::Handshake(error.into()))?;
+        let certificates = quic::peer_certificates(&connection);
+        let mut peer = ConnectedPeer::new(Some(&certificates), AlpnService::Member);
+        let _permit = self.admit_member(&mut peer, permit)?;
+        // A client that only checks whether this node is up opens no stream.
+        let opened = timeout(self.limits.idle_timeout, connection.accept_bi()).await;
+        let Ok(Ok((send, receive))) = opened else {
+            return Ok(());
+        };
+        let mut stream = tokio::io::join(receive, send);
+        self.serve_member(&mut stream, &mut peer, stop).await
     }
 
     fn may_warn(&self) -> bool {
@@ -329,7 +399,7 @@ impl ControlServer {
     /// Serves requests one at a time until the peer disconnects or fails re-authentication.
     async fn serve_requests<'a, Q: ControlMessage, A: ControlMessage>(
         &'a self,
-        stream: &mut TlsStream<TcpStream>,
+        mut stream: &mut dyn SecureStream,
         peer: &mut ConnectedPeer,
         handle: impl Fn(Caller, Q) -> BoxFuture<'a, A>,
         is_long_poll: impl Fn(&Q) -> bool,
@@ -345,7 +415,7 @@ impl ControlServer {
         recheck.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let request = {
-                let mut request = pin!(frame::receive(stream, idle_timeout, transfer));
+                let mut request = pin!(frame::receive(&mut stream, idle_timeout, transfer));
                 loop {
                     tokio::select! {
                         biased;
@@ -368,7 +438,7 @@ impl ControlServer {
                 () = &mut stopped, if is_long_poll => return Ok(()),
                 response = self.with_timeout(handle(caller, request)) => response?,
             };
-            frame::send(stream, &response, transfer).await?;
+            frame::send(&mut stream, &response, transfer).await?;
             // The connection is idle only from now on. Without this, every long poll would be
             // followed by a second verification of the certificate.
             recheck.reset();
