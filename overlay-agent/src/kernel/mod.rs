@@ -62,6 +62,7 @@ mod stored_routes;
 pub mod sysctl;
 mod sysctl_overrides;
 mod udp_sockets;
+pub mod udp_source;
 pub mod underlay;
 pub mod unreachable;
 mod uplinks;

@@ -21,6 +21,7 @@ use overlay_core::{
     },
     endpoint::attach::reservation::Reservation,
     replicated::view::{ClusterView, ViewDelta, ViewUpdate},
+    traversal::StoredRoutes,
 };
 
 use super::{StateError, atomic_file, copies::BackupCopies, private_file, reservations};
@@ -35,6 +36,8 @@ const VIEW: &str = "view";
 /// The changes since [`VIEW`] was written. This file exists only as a checksummed copy.
 const VIEW_CHANGES: &str = "view-changes";
 const LISTEN: &str = "listen";
+const ROUTES: &str = "routes.json";
+const PRIVATE_ADDRESS: &str = "private-address";
 const RESERVATIONS: &str = "reservations.json";
 
 const REJOIN_REMEDY: &str =
@@ -254,6 +257,40 @@ impl MembershipFiles {
         self.copies.remove(LISTEN)
     }
 
+    /// Returns this host's own address, if the member list has the different address `listed` for it.
+    pub fn private_address(&self, listed: SocketAddr) -> Result<Option<SocketAddr>, StateError> {
+        let stored: Option<(SocketAddr, SocketAddr)> = self
+            .read_or_recover(PRIVATE_ADDRESS, |bytes| {
+                serde_json::from_slice(bytes).map_err(|error| error.to_string())
+            })?;
+        Ok(stored.and_then(|(of, private)| (of == listed).then_some(private)))
+    }
+
+    pub fn save_private_address(
+        &self,
+        listed: SocketAddr,
+        private: SocketAddr,
+    ) -> Result<(), StateError> {
+        let text = format!("[\"{listed}\", \"{private}\"]\n");
+        self.save_with_copy(PRIVATE_ADDRESS, text.as_bytes())
+    }
+
+    /// Returns the routes of the previous agent process. Without them, the node searches again.
+    pub fn routes(&self) -> StoredRoutes {
+        let stored = self.read_or_recover(ROUTES, |bytes| {
+            serde_json::from_slice(bytes).map_err(|error| error.to_string())
+        });
+        let stored =
+            stored.inspect_err(|error| tracing::warn!(%error, "ignoring the stored routes"));
+        stored.ok().flatten().unwrap_or_default()
+    }
+
+    pub fn save_routes(&self, routes: &StoredRoutes) -> Result<(), StateError> {
+        let bytes =
+            serde_json::to_vec(routes).map_err(|error| self.corrupt_error(ROUTES, error))?;
+        self.save_with_copy(ROUTES, &bytes)
+    }
+
     /// Increments and persists the generation, which counts the agent's starts. The result is
     /// higher than all earlier generations, even after a crash.
     pub fn next_generation(&self) -> Result<Generation, StateError> {
@@ -312,6 +349,8 @@ impl MembershipFiles {
             CERTIFICATE_FILE,
             GENERATION,
             LISTEN,
+            ROUTES,
+            PRIVATE_ADDRESS,
             RESERVATIONS,
             KEY,
         ] {

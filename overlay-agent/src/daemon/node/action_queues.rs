@@ -8,6 +8,7 @@ use std::{
 use overlay_core::{
     cluster::id::{EpochName, Generation},
     key::rotation::RotationDigest,
+    traversal::{OutgoingProbe, StoredRoutes},
 };
 use tokio::sync::Notify;
 
@@ -25,6 +26,8 @@ pub(super) struct ActionQueues {
     pub secrets_requested: Notify,
     pub report_requested: Notify,
     pub generation_changed: Notify,
+    pub routes_changed: Notify,
+    pub probes_queued: Notify,
 }
 
 impl ActionQueues {
@@ -42,6 +45,8 @@ impl ActionQueues {
             secrets_requested: Notify::default(),
             report_requested: Notify::default(),
             generation_changed: Notify::default(),
+            routes_changed: Notify::default(),
+            probes_queued: Notify::default(),
         }
     }
 
@@ -59,4 +64,8 @@ pub(super) struct PendingActions {
     pub digest: Option<RotationDigest>,
     /// The newest generation to write to disk. A generation numbers one run of this node's agent.
     pub generation: Option<Generation>,
+    /// The routes that are not on disk yet.
+    pub routes: Option<StoredRoutes>,
+    /// The route probes that need a temporary port.
+    pub probes: Vec<OutgoingProbe>,
 }

@@ -8,8 +8,10 @@ use tokio::{
     time::{Instant, sleep_until, timeout},
 };
 
-use super::{machine::SharedMachine, outbox::Outbox, stop_signal::StopSignal};
-use crate::kernel::socket_drops;
+use super::{
+    machine::SharedMachine, outbox::Outbox, quic_socket::QuicInbox, stop_signal::StopSignal,
+};
+use crate::{daemon::control::quic::is_quic, kernel::socket_drops};
 
 /// Maximum number of datagrams handled in a row before the task yields and checks its timers.
 const MAX_RECEIVE_BURST: usize = 64;
@@ -23,6 +25,7 @@ pub(super) struct GossipLoop {
     machine: Arc<SharedMachine>,
     socket: Arc<UdpSocket>,
     outbox: Arc<Outbox>,
+    quic: QuicInbox,
     stop: StopSignal,
 }
 
@@ -31,12 +34,14 @@ impl GossipLoop {
         machine: Arc<SharedMachine>,
         socket: Arc<UdpSocket>,
         outbox: Arc<Outbox>,
+        quic: QuicInbox,
         stop: StopSignal,
     ) -> Self {
         Self {
             machine,
             socket,
             outbox,
+            quic,
             stop,
         }
     }
@@ -97,7 +102,13 @@ impl GossipLoop {
             let (mut len, mut from) = first;
             for handled in 1..=MAX_RECEIVE_BURST {
                 let source = SocketAddr::new(from.ip().to_canonical(), from.port());
-                machine.handle_datagram(source, &bytes[..len], now, rng);
+                let datagram = &bytes[..len];
+                // QUIC gets only the datagrams from addresses at which a peer has authenticated.
+                if is_quic(datagram) && machine.is_routed_address(source) {
+                    let _dropped_if_full = self.quic.try_send((source, datagram.to_vec()));
+                } else {
+                    machine.handle_datagram(source, datagram, now, rng);
+                }
                 if handled < MAX_RECEIVE_BURST {
                     match self.socket.try_recv_from(bytes) {
                         Ok(next) => (len, from) = next,

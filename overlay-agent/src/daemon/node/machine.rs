@@ -133,6 +133,24 @@ impl SharedMachine {
     fn execute(&self, action: NodeAction) {
         match action {
             NodeAction::Send { to, bytes } => self.queues.outbox.send_datagram(to, bytes),
+            NodeAction::SendProbe(probe) if probe.from_temporary_port => {
+                self.queues.pending().probes.push(probe);
+                self.queues.probes_queued.notify_one();
+            }
+            NodeAction::SendProbe(probe) => self.queues.outbox.send_probe(&probe),
+            NodeAction::Routes(routes) => {
+                let dialer = &self.upstream.client().dialer;
+                let before = dialer.routes().clone();
+                if before == routes {
+                    return;
+                }
+                for change in before.routes.diff(&routes.routes) {
+                    self.queues.calls.end_backoff(*change.key);
+                }
+                dialer.set_routes(routes.clone());
+                self.queues.pending().routes = Some(routes);
+                self.queues.routes_changed.notify_one();
+            }
             NodeAction::Sync { peer, address } => {
                 let dropped = self.queues.calls.push(peer, address, PeerCall::Sync);
                 if dropped.is_some() {

@@ -1,5 +1,6 @@
 //! Persists the state that the next agent process needs: the cluster view, the newest key epoch,
-//! the generation (the number of this agent run), the endpoints and the address reservations.
+//! the generation (the number of this agent run), the routes, the endpoints and the address
+//! reservations.
 
 use std::{
     path::PathBuf,
@@ -30,6 +31,9 @@ const LOG: &str = "overlay_agent::daemon::node::attaching";
 /// Delay between a change of the view and writing it to disk, so that one write covers several
 /// changes.
 const PERSIST_DELAY: Duration = Duration::from_secs(1);
+/// The delay for changed routes is shorter, because an agent that restarts with outdated routes
+/// interrupts traffic.
+const ROUTES_PERSIST_DELAY: Duration = Duration::from_millis(200);
 
 /// Serializes writes to a running node's state files. Each write replaces a whole file, so
 /// concurrent writes could overwrite each other.
@@ -204,6 +208,7 @@ impl StateWriter {
             }
             let view = writer.machine.view();
             if view.peers.contains_key(&view.node) {
+                writer.write_routes()?;
                 writer.files.save_view_or_changes(&view)?;
                 // A new view can end reservations, because deleting a network releases its
                 // addresses.
@@ -220,11 +225,22 @@ impl StateWriter {
             .set_problem(ProblemCode::STATE_WRITE_FAILED, error);
     }
 
+    fn write_routes(&self) -> Result<(), StateError> {
+        self.files.with_membership(|files| {
+            let Some(routes) = self.queues.pending().routes.take() else {
+                return Ok(());
+            };
+            files.save_routes(&routes).inspect_err(|_| {
+                self.queues.pending().routes.get_or_insert(routes.clone());
+            })
+        })
+    }
+
     fn write_reservations(&self) -> Result<(), StateError> {
         self.files.save_reservations(|| self.machine.reservations())
     }
 
-    /// Calls [`Self::persist_state`] whenever the view or the generation changes.
+    /// Calls [`Self::persist_state`] whenever the view, the generation or a route changes.
     pub(super) async fn persist_on_change(self: Arc<Self>) {
         let mut views = self.machine.subscribe_views();
         loop {
@@ -236,6 +252,7 @@ impl StateWriter {
                     sleep(PERSIST_DELAY).await;
                 }
                 () = self.queues.generation_changed.notified() => {}
+                () = self.queues.routes_changed.notified() => sleep(ROUTES_PERSIST_DELAY).await,
             }
             views.mark_unchanged();
             self.persist_state().await;

@@ -9,9 +9,11 @@ use std::{
     },
 };
 
+use overlay_core::traversal::OutgoingProbe;
 use tokio::{net::UdpSocket, sync::Notify};
 
 use super::{reporter::LOG, stop_signal::StopSignal};
+use crate::kernel::udp_source;
 
 /// Maximum number of datagrams queued while the socket's send buffer is full. A further datagram
 /// evicts the oldest one.
@@ -59,6 +61,25 @@ impl Outbox {
         }
         queue.push_back((to, bytes));
         self.outbox_ready.notify_one();
+    }
+
+    /// Sends a route probe, which must have the same source address as the node's ESP packets. A
+    /// failure is not counted, because many candidate addresses are expected to be unreachable.
+    pub(super) fn send_probe(&self, probe: &OutgoingProbe) {
+        let to = self.destination(probe.to);
+        let sent = match self.socket.local_addr() {
+            Ok(bound) if bound.ip().is_unspecified() => {
+                udp_source::send_from(&*self.socket, probe.from, to, &probe.bytes)
+            }
+            _ => {
+                let flags = rustix::net::SendFlags::DONTWAIT;
+                let sent = rustix::net::sendto(&*self.socket, &probe.bytes, flags, &to);
+                sent.map(drop).map_err(Into::into)
+            }
+        };
+        if let Err(error) = sent {
+            tracing::debug!(target: LOG, %to, %error, "failed to send a route probe");
+        }
     }
 
     /// Converts an IPv4 destination to an IPv4-mapped IPv6 address if the socket is an IPv6 socket.

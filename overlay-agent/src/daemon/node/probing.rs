@@ -10,10 +10,11 @@ use std::{
 };
 
 use overlay_core::{
+    node::NodeMachine,
     probe::{
         COUNTER_POLL_INTERVAL, PathId, PathKind, PathReport, Prober, SMALL_PROBE_SIZE,
         TICK_INTERVAL, TrafficCounters,
-        cause::{self, ObservedPath, PathProblem, WireProtocol},
+        cause::{self, ObservedPath, PathProblem},
         echo,
     },
     time::Instant,
@@ -234,10 +235,13 @@ impl Probing {
                         self.read_frame_counters().await;
                     }
                     let now = self.machine.clock.now();
+                    let trial_peers = self.machine.read(NodeMachine::esp_trial_peers);
+                    self.prober().set_trial_peers(now, &trial_peers);
                     let probes = self.prober().advance(now);
                     for probe in probes {
                         send_probe(socket, probe.path, probe.sequence, probe.size).await;
                     }
+                    self.report_esp_events();
                     self.emit_path_problems();
                 }
                 reply = receive_reply(socket) => {
@@ -247,6 +251,13 @@ impl Probing {
                     }
                 }
             }
+        }
+    }
+
+    fn report_esp_events(&self) {
+        let events = self.prober().take_esp_events();
+        if !events.is_empty() {
+            (self.machine).update(|machine, now, rng| machine.handle_esp_events(&events, now, rng));
         }
     }
 
@@ -341,7 +352,7 @@ impl Probing {
                         name: peer.name.as_str(),
                         kind,
                         report,
-                        protocol: WireProtocol::for_path(kind, &view.settings),
+                        protocol: machine.wire_protocol(node, kind),
                         control_port: peer.contact.control.port(),
                         receives_from_peer,
                     })

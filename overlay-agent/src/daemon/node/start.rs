@@ -48,6 +48,7 @@ use super::{
     overview_fanout::OverviewFanout,
     peer_sync::PeerSync,
     probing::Probing,
+    quic_socket::QuicSocket,
     quick_probing::QuickProbing,
     readiness::ReadinessChecker,
     reporter::Reporter,
@@ -56,6 +57,7 @@ use super::{
         restore_remote_endpoints, restore_service_cidrs,
     },
     role::RoleController,
+    routes,
     stop_signal::StopSignal,
     upstream::{Upstream, UpstreamError},
     views::ViewSync,
@@ -65,6 +67,7 @@ use crate::{
         control::{
             client::ControlClient,
             limits::{ClientLimits, ServerLimits},
+            quic,
             request_handler::{JoinPolicy, RequestHandler},
             server::ControlServer,
         },
@@ -127,6 +130,8 @@ impl NodeRuntime {
             Arc::new(DefaultTimeProvider),
         );
         let client = ControlClient::new(tls.clone(), ClientLimits::default())?;
+        let membership = MembershipFiles::new(&setup.directories.state);
+        client.dialer.set_routes(membership.routes());
         let manager = ManagerRole::new(files, client.clone());
         let handler = RequestHandler::with_join_policy(
             view.node,
@@ -137,7 +142,6 @@ impl NodeRuntime {
         let upstream = Upstream::new(view.node, client.clone(), handler.clone());
         let server = ControlServer::new(tls, handler, ServerLimits::default())?;
         let rng = manager::rng()?;
-        let membership = MembershipFiles::new(&setup.directories.state);
         let started =
             Self::start_with_latest_view(setup, members, upstream, manager.clone(), start).await;
         let node = match started {
@@ -151,6 +155,10 @@ impl NodeRuntime {
         // nodes find the cluster state.
         manager.set_runtime(&node);
         node.role.reconcile_role().await;
+        if let Some(endpoint) = client.dialer.quic_endpoint().cloned() {
+            let serving = server.clone().serve_quic(endpoint, node.stop.subscribe());
+            node.tasks().spawn(serving);
+        }
         node.tasks()
             .spawn(server.serve(listener, node.stop.subscribe()));
         let renewer = CertificateRenewer::new(
@@ -228,6 +236,7 @@ impl NodeRuntime {
         let own = own.ok_or(NodeMachineError::NotAMember(stored.view.node))?;
         let contact = own.contact.clone();
         let membership = MembershipFiles::new(&directories.state);
+        let private = membership.private_address(contact.control)?;
         let newest_epoch = membership.newest_epoch()?;
         let generation = membership.next_generation()?;
         let mut stored_endpoints = endpoints::read(&directories.run)?;
@@ -260,6 +269,8 @@ impl NodeRuntime {
         };
         let view = Arc::new(stored.view.clone());
         let mut member = NodeMachine::new(settings, stored.view, clock.now())?;
+        let routes = upstream.client().dialer.routes().clone();
+        member.restore_routes(&routes, private, clock.now());
         for (peer, (sas, transmit)) in inherited.sas {
             member.adopt_sas(peer, &sas, transmit);
         }
@@ -288,6 +299,10 @@ impl NodeRuntime {
         let events = Arc::new(NodeEvents::default());
         let reporter = Arc::new(Reporter::new(client.clone(), events.clone()));
         let outbox = Arc::new(Outbox::new(socket.clone(), stop.clone()));
+        let (quic_socket, quic_inbox) = QuicSocket::new(&outbox);
+        let endpoint = quic::endpoint(client.tls(), quic_socket);
+        let endpoint = endpoint.map_err(|error| rustls::Error::General(error.to_string()))?;
+        client.dialer.set_quic_endpoint(endpoint);
         let calls = Arc::new(PeerCallQueue::default());
         let changes = reconciler.changes.clone();
         let queues = Arc::new(ActionQueues::new(
@@ -320,7 +335,12 @@ impl NodeRuntime {
             queues.clone(),
             reporter.clone(),
         ));
-        let keys = KeySync::new(machine.clone(), upstream.clone(), queues, reporter.clone());
+        let keys = KeySync::new(
+            machine.clone(),
+            upstream.clone(),
+            queues.clone(),
+            reporter.clone(),
+        );
         let role = Arc::new(RoleController::new(
             machine.clone(),
             manager.clone(),
@@ -351,6 +371,7 @@ impl NodeRuntime {
                 machine.clone(),
                 socket,
                 outbox,
+                quic_inbox,
                 stop.clone(),
             )),
             peers: Arc::new(PeerSync::new(
@@ -404,6 +425,10 @@ impl NodeRuntime {
         node.update(|_, _, _| ());
         node.start_tasks(Arc::new(keys), drops, calls);
         node.spawn(readiness.run());
+        node.spawn(routes::send_unsolicited_probes(
+            node.machine.clone(),
+            queues,
+        ));
         Ok(node)
     }
 
@@ -420,6 +445,11 @@ impl NodeRuntime {
             self.machine.clone(),
             calls,
             self.overview.clone(),
+        ));
+        self.spawn(routes::report_routes(
+            self.machine.clone(),
+            self.upstream.client().clone(),
+            self.reporter.clone(),
         ));
         self.spawn(self.leaser.clone().maintain_leases());
         self.spawn(self.probing.clone().run_probes());
@@ -463,8 +493,9 @@ fn empty_data_plane(setup: &NodeSetup) -> Result<DataPlane, StartError> {
         .peers
         .get(&view.node)
         .ok_or(NodeMachineError::NotAMember(view.node))?;
+    let files = MembershipFiles::new(&setup.directories.state);
     Ok(DataPlane {
-        node: plan::local_node(own),
+        node: plan::local_node_at(own, files.private_address(own.contact.control)?),
         settings: plan::data_plane_settings(&view.settings, &setup.host),
         networks: Default::default(),
         peers: Default::default(),

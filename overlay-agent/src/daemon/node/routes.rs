@@ -1,0 +1,102 @@
+//! Sends the route probes that need a temporary port, and reports changed and missing routes.
+
+use std::{io, net::SocketAddr, sync::Arc, time::Duration};
+
+use overlay_core::{
+    cluster::id::NodeId,
+    diagnostic::{Message, ProblemCode},
+    node::NodeMachine,
+    traversal::{OutgoingProbe, RouteReason, message::is_route_probe},
+};
+use tokio::{
+    net::UdpSocket,
+    task::JoinSet,
+    time::{sleep, timeout},
+};
+
+use super::{action_queues::ActionQueues, machine::SharedMachine, reporter::Reporter};
+use crate::{daemon::control::client::ControlClient, name_list};
+
+/// How long a temporary port waits for its reply.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum number of temporary ports. The state machine repeats a probe that gets none.
+const MAX_TEMPORARY_PORTS: usize = 128;
+const REPORT_INTERVAL: Duration = Duration::from_secs(2);
+/// Maximum number of node names listed in a message.
+const MAX_LISTED_NODES: usize = 3;
+
+/// Sends each queued probe from a port of its own, and passes the reply to the state machine.
+pub(super) async fn send_unsolicited_probes(
+    machine: Arc<SharedMachine>,
+    queues: Arc<ActionQueues>,
+) {
+    let mut exchanges = JoinSet::new();
+    loop {
+        tokio::select! {
+            () = queues.probes_queued.notified() => {
+                let probes = std::mem::take(&mut queues.pending().probes);
+                for probe in probes.into_iter().take(MAX_TEMPORARY_PORTS - exchanges.len()) {
+                    exchanges.spawn(timeout(REPLY_TIMEOUT, exchange(probe)));
+                }
+            }
+            Some(result) = exchanges.join_next() => {
+                if let Ok(Ok(Ok((from, reply)))) = result && is_route_probe(&reply) {
+                    machine.update(|it, now, rng| it.handle_datagram(from, &reply, now, rng));
+                }
+            }
+        }
+    }
+}
+
+async fn exchange(probe: OutgoingProbe) -> io::Result<(SocketAddr, Vec<u8>)> {
+    let socket = UdpSocket::bind((probe.from, 0)).await?;
+    socket.connect(probe.to).await?;
+    socket.send(&probe.bytes).await?;
+    let mut reply = Vec::with_capacity(512);
+    socket.recv_buf(&mut reply).await?;
+    Ok((probe.to, reply))
+}
+
+/// Logs the changes of the routes, and reports the peers that respond at no address.
+pub(super) async fn report_routes(
+    machine: Arc<SharedMachine>,
+    client: ControlClient,
+    reporter: Arc<Reporter>,
+) {
+    let mut logged = client.dialer.routes().routes.clone();
+    loop {
+        sleep(REPORT_INTERVAL).await;
+        let (routes, view) = (client.dialer.routes().routes.clone(), machine.view());
+        for change in logged.diff(&routes) {
+            let [old, new] =
+                [change.old, change.new].map(|it| it.map(|it| (it.address, it.reason)));
+            let Some(peer) = view.peers.get(change.key).filter(|_| old != new) else {
+                continue;
+            };
+            let (address, reason) =
+                new.unwrap_or((Some(peer.contact.control), RouteReason::Direct));
+            let (address, why) = (address.map(tracing::field::display), reason.explanation());
+            tracing::info!(peer = %peer.name, address, "the route to a peer changed: {why}");
+        }
+        logged = routes;
+        let problem = machine.read(|machine| describe(machine, &machine.unreachable_peers()));
+        reporter.set_problem(ProblemCode::PEER_BEHIND_NAT, problem);
+    }
+}
+
+fn describe(machine: &NodeMachine, unreachable: &[NodeId]) -> Option<Message> {
+    let view = machine.view();
+    let peers = unreachable.iter().filter_map(|node| view.peers.get(node));
+    let mut names = Vec::from_iter(peers.map(|peer| peer.name.as_str()));
+    names.first()?;
+    names.sort_unstable();
+    let names = name_list::abbreviate(&names, MAX_LISTED_NODES);
+    let port = view.peers.get(&view.node)?.contact.control.port();
+    let message = Message::from(format!(
+        "this node cannot reach {names}, because NAT or a firewall on both sides drops incoming UDP"
+    ));
+    Some(message.with_remedy(format!(
+        "forward UDP port {port} on the router of one of the two nodes to that node; if the \
+         router's outside port differs, add it to `public_addresses` in that node's configuration"
+    )))
+}

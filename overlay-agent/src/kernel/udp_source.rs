@@ -1,0 +1,62 @@
+//! Sends a UDP datagram from a chosen address of a socket that is bound to the wildcard address.
+
+use std::{
+    io::{self, IoSlice},
+    net::{IpAddr, Ipv6Addr, SocketAddr},
+    os::fd::AsRawFd,
+};
+
+use nix::sys::socket::{ControlMessage, MsgFlags, SockaddrStorage, sendmsg};
+
+/// Sends `bytes` without blocking. `to` must have the socket's address family.
+pub fn send_from(
+    socket: &impl AsRawFd,
+    from: IpAddr,
+    to: SocketAddr,
+    bytes: &[u8],
+) -> io::Result<()> {
+    let send = |source: ControlMessage<'_>| {
+        let (data, to) = ([IoSlice::new(bytes)], SockaddrStorage::from(to));
+        let flags = MsgFlags::MSG_DONTWAIT;
+        sendmsg(socket.as_raw_fd(), &data, &[source], flags, Some(&to))?;
+        Ok(())
+    };
+    let send_ipv6 = |from: Ipv6Addr| {
+        send(ControlMessage::Ipv6PacketInfo(&libc::in6_pktinfo {
+            ipi6_addr: libc::in6_addr {
+                s6_addr: from.octets(),
+            },
+            ipi6_ifindex: 0,
+        }))
+    };
+    match (from, to) {
+        (IpAddr::V4(from), SocketAddr::V4(_)) => {
+            send(ControlMessage::Ipv4PacketInfo(&libc::in_pktinfo {
+                ipi_ifindex: 0,
+                ipi_spec_dst: libc::in_addr {
+                    s_addr: u32::from_ne_bytes(from.octets()),
+                },
+                ipi_addr: libc::in_addr { s_addr: 0 },
+            }))
+        }
+        (IpAddr::V4(from), SocketAddr::V6(_)) => send_ipv6(from.to_ipv6_mapped()),
+        (IpAddr::V6(from), _) => send_ipv6(from),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{net::UdpSocket, time::Duration};
+
+    use super::*;
+
+    #[test]
+    fn wildcard_socket_sends_from_the_chosen_address() {
+        let receiver = UdpSocket::bind("127.0.0.1:0").unwrap();
+        (receiver.set_read_timeout(Some(Duration::from_secs(10)))).unwrap();
+        let sender = UdpSocket::bind("0.0.0.0:0").unwrap();
+        let from = IpAddr::from([127, 0, 0, 9]);
+        send_from(&sender, from, receiver.local_addr().unwrap(), b"probe").unwrap();
+        assert_eq!(receiver.recv_from(&mut [0; 8]).unwrap().1.ip(), from);
+    }
+}
