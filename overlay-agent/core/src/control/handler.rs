@@ -158,6 +158,42 @@ impl<'a> ControlHandler<'a> {
         Ok(AcceptedJoin { grant, command })
     }
 
+    /// Like [`Self::check_join`], for a request from the address `from`.
+    ///
+    /// Sites reuse private addresses. If NAT separates the host from the member that has its
+    /// address, the host joins with a placeholder address and announces its own in gossip.
+    /// `is_behind_nat` returns whether this manager reaches a member through NAT.
+    pub fn check_join_from(
+        &self,
+        join: &JoinParams,
+        from: std::net::IpAddr,
+        is_behind_nat: impl Fn(&NodeId) -> bool,
+    ) -> Result<AcceptedJoin, JoinAdmissionError> {
+        let accepted = self.check_join(join);
+        let Err(JoinAdmissionError::Log(LogCommandError::MemberList(
+            MemberListError::AddressTaken { holder, .. },
+        ))) = &accepted
+        else {
+            return accepted;
+        };
+        let is_translated = !join.contact.addresses().any(|it| it == from.to_canonical());
+        let member = self.log.and_then(|log| log.member_list().by_name(holder));
+        let is_separated = is_translated || member.is_some_and(|(node, _)| is_behind_nat(node));
+        match CertificateRequest::parse(&join.request) {
+            Ok(request)
+                if is_separated
+                    && *holder != join.name
+                    && crate::traversal::is_supported_by(&join.contact.software) =>
+            {
+                self.check_join(&JoinParams {
+                    contact: join.contact.to_placeholder(&request.node_id()),
+                    ..join.clone()
+                })
+            }
+            _ => accepted,
+        }
+    }
+
     /// Builds the response to a join, after the join has been committed and `certificate` has been
     /// issued.
     pub fn join_response(

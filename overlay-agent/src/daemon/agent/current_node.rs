@@ -6,7 +6,9 @@ use std::{
 };
 
 use overlay_core::{
-    cluster::member::Availability, node::KubernetesPolicies, replicated::view::ClusterView,
+    cluster::member::Availability,
+    node::KubernetesPolicies,
+    node::{NodeMachine, plan::local_node_at},
 };
 use tokio::time::sleep;
 
@@ -96,7 +98,7 @@ impl CurrentNode {
         loop {
             let runtime = self.runtime();
             let is_ready = match &runtime {
-                Ok(runtime) => host_has_vteps(&runtime.view()).await,
+                Ok(runtime) => host_has_vteps(runtime).await,
                 Err(_) => !matches!(self.state(), HostState::Restarting(_)),
             };
             if is_ready || started.elapsed() > RELOCATION_TIMEOUT {
@@ -118,11 +120,14 @@ impl CurrentNode {
 }
 
 /// Returns whether all of this node's VTEP addresses are assigned to the host. Also returns `true`
-/// if `view` does not list this node.
-async fn host_has_vteps(view: &ClusterView) -> bool {
+/// if the view does not list this node.
+async fn host_has_vteps(runtime: &NodeRuntime) -> bool {
+    let view = runtime.view();
     let Some(own) = view.peers.get(&view.node) else {
         return true;
     };
-    let vteps: Vec<_> = own.contact.vteps.iter().collect();
-    host_addresses::check_assigned(&vteps).await.is_ok()
+    let private = runtime.read(NodeMachine::private_address);
+    host_addresses::check_assigned(&local_node_at(own, private).vteps)
+        .await
+        .is_ok()
 }

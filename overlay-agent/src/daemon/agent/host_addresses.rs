@@ -136,7 +136,11 @@ pub async fn check_assigned(advertised: &[IpAddr]) -> Result<(), ApiError> {
         format!("cannot advertise {missing}, because this host does not have that address"),
         match usable.as_slice() {
             [] => "assign this host an address that the other nodes can reach".to_owned(),
-            all => format!("advertise one of this host's addresses: {}", all.join(", ")),
+            all => format!(
+                "advertise one of this host's addresses: {}; behind NAT, nodes find each other's \
+                 public addresses by themselves",
+                all.join(", ")
+            ),
         },
     ))
 }

@@ -131,7 +131,9 @@ impl NodeLifecycle {
             .files()
             .listen_address()
             .map_err(|error| errors::internal(&error))?;
-        let address = stored_listen.unwrap_or_else(|| self.listen_address(control));
+        let private = self.files().private_address(control);
+        let own = (private.map_err(|error| errors::internal(&error))?).unwrap_or(control);
+        let address = stored_listen.unwrap_or_else(|| self.listen_address(own));
         let error = match NodeSockets::bind(address).await {
             Err(error) if error.is_address_unavailable() => error,
             opened => return opened.map_err(|error| errors::from_listen(&error)),

@@ -37,7 +37,7 @@ use super::{
     errors, host_addresses,
     lifecycle::NodeLifecycle,
     manager_access::{manager_addresses, token_text},
-    store,
+    private_address, store,
     system::{now, rng},
 };
 use crate::{
@@ -152,7 +152,7 @@ impl NodeLifecycle {
         let first_manager = FirstManager {
             key: &key,
             name: request.name.unwrap_or_else(|| self.options.name.clone()),
-            contact,
+            contact: contact.clone(),
             labels: request.labels,
             settings,
             policy,
@@ -182,6 +182,7 @@ impl NodeLifecycle {
             .map_err(|error| errors::internal(&error))?;
         let trust = TrustBundle::new(new_cluster.genesis.authority.root().clone());
         save_credentials(&files, &new_cluster.certificate, &trust, request.listen)?;
+        private_address::save_for_new_member(&files, &view, &contact).await?;
         let stored = StoredMembership {
             key,
             certificate: new_cluster.certificate,
@@ -239,7 +240,7 @@ impl NodeLifecycle {
         }
         let files = self.files();
         let key = load_or_create_key(&files)?;
-        let (sockets, joined) = match self.request_join(&request, &key).await {
+        let (sockets, joined, contact, manager) = match self.request_join(&request, &key).await {
             Ok(joined) => joined,
             Err(error) => {
                 // Delete the node key, which is useless unless a cluster's member list contains it.
@@ -248,6 +249,8 @@ impl NodeLifecycle {
             }
         };
         save_credentials(&files, &joined.certificate, &joined.trust, request.listen)?;
+        private_address::save_for_new_member(&files, &joined.view, &contact).await?;
+        private_address::save_join_address(&files, &joined.view, manager)?;
         files
             .save_view(&joined.view)
             .map_err(|error| errors::internal(&error))?;
@@ -270,12 +273,13 @@ impl NodeLifecycle {
     }
 
     /// Sends the join request to each manager in turn. The node's sockets are bound first, so that
-    /// the managers never record an address on which this host cannot listen.
+    /// the managers never record an address on which this host cannot listen. Also returns the
+    /// requested contact, and the address of the manager that responded.
     async fn request_join(
         &self,
         request: &JoinRequest,
         key: &NodeKey,
-    ) -> Result<(NodeSockets, JoinGrant), ApiError> {
+    ) -> Result<(NodeSockets, JoinGrant, Contact, SocketAddr), ApiError> {
         let mut last_error = None;
         for &manager in &request.managers {
             let advertise = if request.advertise.is_empty() {
@@ -313,7 +317,7 @@ impl NodeLifecycle {
                 labels: request.labels.clone(),
             };
             match join_via_manager(origin, manager, &request.token, &joiner, None).await? {
-                Ok(joined) => return Ok((sockets, joined)),
+                Ok(joined) => return Ok((sockets, joined, joiner.contact, manager)),
                 Err(error) => last_error = Some(error),
             }
         }

@@ -62,6 +62,7 @@ mod pod_health;
 mod pod_identity;
 mod policies;
 mod policy_shortages;
+mod private_address;
 mod problems;
 mod rejoin;
 mod resolvers;

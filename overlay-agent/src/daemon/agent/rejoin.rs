@@ -12,6 +12,7 @@ use super::{
     errors,
     lifecycle::NodeLifecycle,
     membership::{join_via_manager, local_membership, no_manager_error, save_credentials},
+    private_address::save_join_address,
 };
 use crate::{
     api::{
@@ -63,13 +64,13 @@ impl NodeLifecycle {
             .await?
             {
                 Ok(response) => {
-                    joined = Some(response);
+                    joined = Some((response, *manager));
                     break;
                 }
                 Err(error) => last_error = Some(error),
             }
         }
-        let joined = joined.ok_or_else(|| no_manager_error(last_error))?;
+        let (joined, manager) = joined.ok_or_else(|| no_manager_error(last_error))?;
         let incarnation = joined.view.version.incarnation;
         if incarnation < view.version.incarnation {
             return Err(ApiError::new(
@@ -102,6 +103,7 @@ impl NodeLifecycle {
         let files = self.files();
         let saved =
             save_credentials(&files, &joined.certificate, &joined.trust, None).and_then(|()| {
+                save_join_address(&files, &joined.view, manager)?;
                 let saved = files.save_view(&joined.view);
                 saved.map_err(|error| errors::internal(&error))
             });

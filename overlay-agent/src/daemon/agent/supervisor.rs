@@ -1,11 +1,14 @@
 //! Keeps this host's node running: retries a failed start, and restarts the node when the host's IP
 //! address changes.
 
-use std::{sync::Arc, time::Duration};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use overlay_core::{
-    cluster::member::Contact, diagnostic::Message, node::relocation::RelocationDetector,
-    replicated::command::Command, time::Instant,
+    cluster::member::Contact,
+    diagnostic::Message,
+    node::{NodeMachine, relocation::RelocationDetector},
+    replicated::command::Command,
+    time::Instant,
 };
 use tokio::time::sleep;
 
@@ -87,7 +90,10 @@ impl NodeLifecycle {
         let Some(own) = view.peers.get(&view.node) else {
             return;
         };
-        let host = match host_addresses::read_for_contact(&view, &own.contact).await {
+        let private = runtime.read(NodeMachine::private_address);
+        let current =
+            private.map_or_else(|| own.contact.clone(), |it| at_address(&own.contact, it));
+        let host = match host_addresses::read_for_contact(&view, &current).await {
             Ok(host) => host,
             Err(error) => {
                 tracing::debug!(target: LOG, %error, "failed to read this host's addresses");
@@ -95,21 +101,42 @@ impl NodeLifecycle {
             }
         };
         let (bound, desired) = runtime.listen_addresses;
-        let desired = desired.unwrap_or_else(|| self.listen_address(own.contact.control));
+        let desired = desired.unwrap_or_else(|| self.listen_address(current.control));
         let needs_rebind =
             bound.is_some_and(|at| at != desired) && host.all.contains_key(&desired.ip());
         if addresses_differ(&runtime.contact, &own.contact) || needs_rebind {
             return self.restart_node(runtime, &own.contact).await;
         }
-        let moved = relocation.poll(&view.node, &own.contact, &host, now);
-        let is_translated = desired.ip().is_unspecified() && !relocation.has_seen(&own.contact);
+        let moved = relocation.poll(&view.node, &current, &host, now);
+        let is_translated =
+            private.is_none() && desired.ip().is_unspecified() && !relocation.has_seen(&current);
         let Some(contact) = moved.filter(|_| !is_translated) else {
             if relocation.is_settled() {
                 runtime.set_address_problem(None);
             }
             return;
         };
-        let (old, new) = (own.contact.control.ip(), contact.control.ip());
+        let (old, new) = (current.control.ip(), contact.control.ip());
+        // A member in another site can have the same private address, and must keep it.
+        let mut others = view.peers.iter().filter(|(node, _)| **node != view.node);
+        let is_shared = runtime.read(NodeMachine::spans_sites)
+            && others.any(|(_, peer)| peer.contact.addresses().any(|it| it == new));
+        let mut contact = contact;
+        if private.is_some() || is_shared {
+            let listed = match private {
+                Some(_) => own.contact.clone(),
+                None => own.contact.to_placeholder(&view.node),
+            };
+            if let Err(error) = (self.files()).save_private_address(listed.control, contact.control)
+            {
+                return runtime.set_address_problem(Some(Message::from_display(&error)));
+            }
+            if listed == own.contact {
+                tracing::info!(target: LOG, "this host's private address changed to {new}");
+                return self.restart_node(runtime, &contact).await;
+            }
+            contact = listed;
+        }
         let renew = Command::SetContact {
             node: view.node,
             contact,
@@ -145,6 +172,15 @@ impl NodeLifecycle {
         self.current
             .set_state(HostState::Restarting("the host's address changed"));
         self.try_resume("").await;
+    }
+}
+
+/// Returns `contact` with `address` as its only address.
+fn at_address(contact: &Contact, address: SocketAddr) -> Contact {
+    Contact {
+        vteps: [address.ip()].into_iter().collect(),
+        control: address,
+        software: contact.software.clone(),
     }
 }
 

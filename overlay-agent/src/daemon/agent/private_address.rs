@@ -1,0 +1,62 @@
+//! Records the host's own address if the member list has a different one.
+//!
+//! That is the case for a host that advertises the public address of a 1:1 NAT, and for a host whose
+//! private address a member in another site already has.
+
+use std::net::{IpAddr, SocketAddr};
+
+use overlay_core::{
+    cluster::{identity::Role, member::Contact},
+    replicated::view::ClusterView,
+    traversal::{StoredRoutes, is_supported_by},
+};
+
+use super::{errors, host_addresses};
+use crate::{api::ApiError, state::membership::MembershipFiles};
+
+/// Stores the private address of a new member, if it needs one. `requested` is the contact with
+/// which the host applied.
+pub(super) async fn save_for_new_member(
+    files: &MembershipFiles,
+    view: &ClusterView,
+    requested: &Contact,
+) -> Result<(), ApiError> {
+    let Some(own) = view.peers.get(&view.node) else {
+        return Ok(());
+    };
+    let host = host_addresses::read(view).await;
+    let host = host.map_err(|error| errors::internal(&error))?;
+    let advertised = requested.control.ip();
+    let private: Option<IpAddr> = match host.all.contains_key(&advertised) {
+        true => Some(advertised),
+        false => host.source_addresses.same_family_as(advertised),
+    };
+    let listed = own.contact.control;
+    let Some(private) = private.filter(|it| *it != listed.ip()) else {
+        return Ok(());
+    };
+    let saved = files.save_private_address(listed, SocketAddr::new(private, listed.port()));
+    saved.map_err(|error| errors::internal(&error))
+}
+
+/// Stores the address through which this host has joined, if it is not the listed address of any
+/// manager. It may be the only address of a manager that this host can reach.
+pub(super) fn save_join_address(
+    files: &MembershipFiles,
+    view: &ClusterView,
+    address: SocketAddr,
+) -> Result<(), ApiError> {
+    let managers = view.peers.iter();
+    let managers = managers.filter(|(node, it)| it.role == Role::Manager && **node != view.node);
+    let mut contacts = managers.map(|(_, it)| &it.contact);
+    if contacts.clone().any(|it| it.control == address)
+        || !contacts.any(|it| is_supported_by(&it.software))
+    {
+        return Ok(());
+    }
+    let routes = StoredRoutes {
+        join_address: Some(address),
+        ..files.routes()
+    };
+    (files.save_routes(&routes)).map_err(|error| errors::internal(&error))
+}
