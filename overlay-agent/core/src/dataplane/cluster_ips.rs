@@ -24,6 +24,9 @@ pub struct ServiceDetails {
     pub delegated_backends: Vec<Vec<SocketAddr>>,
     /// The backends that are not ready, or that the BPF programs may not use.
     pub backends: Vec<(IpAddr, BackendCondition)>,
+    /// Whether the Service's `trafficDistribution` prefers the client's zone.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub prefers_zone: bool,
 }
 
 /// A ClusterIP port whose traffic the BPF programs pass to the host instead of load-balancing it.

@@ -24,6 +24,7 @@ pub struct ListedService<'a> {
     /// target ports.
     pub ports: BTreeSet<ServicePort>,
     pub has_affinity: bool,
+    pub prefers_zone: bool,
     pub delegated_ports: Vec<DelegatedPort>,
     pub backends: BTreeMap<IpAddr, BackendCondition>,
 }
@@ -43,6 +44,7 @@ pub fn list<'a>(
             });
         }
         if let Some(details) = state.details.get(listed.name) {
+            listed.prefers_zone = details.prefers_zone;
             let delegated = details.delegated_ports.iter();
             (listed.ports).extend(delegated.filter_map(DelegatedPort::to_service_port));
             listed.delegated_ports.extend(&details.delegated_ports);
@@ -85,7 +87,8 @@ impl<'a> ListedService<'a> {
         for (backends, condition) in [
             (&part.backends, BackendCondition::Ready),
             (&part.readiness.not_ready, BackendCondition::Excluded),
-            (&part.readiness.draining, BackendCondition::Terminating),
+            // The Service's details replace this condition for the terminating backends.
+            (&part.readiness.draining, BackendCondition::Excluded),
         ] {
             for &backend in backends {
                 let known = self.backends.entry(backend).or_insert(condition);
@@ -148,6 +151,7 @@ mod tests {
                 sctp_ports: vec![("signal".into(), port(9))],
                 affinity_seconds: 0,
                 has_local_traffic_policy: false,
+                prefers_zone: true,
             };
             services.insert(name, service);
         }
@@ -171,6 +175,7 @@ mod tests {
         let (state, no_addresses) = (state(1), BTreeSet::new());
         let listed = list(&state, &no_addresses, |_, _| true).next().unwrap();
         assert_eq!(listed.name, "shop/web-00000");
+        assert!(listed.prefers_zone);
         let ports = Vec::from_iter(listed.ports.iter().map(ToString::to_string));
         assert_eq!(ports, ["53:8080/udp", "80:8080/tcp"]);
         assert_eq!(

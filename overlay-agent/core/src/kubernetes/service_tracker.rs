@@ -123,6 +123,7 @@ mod tests {
             sctp_ports: Vec::new(),
             affinity_seconds: 0,
             has_local_traffic_policy: false,
+            prefers_zone: false,
         }
     }
 

@@ -34,6 +34,9 @@ pub struct ServiceInfo {
     /// Whether clients may reach only the backends on their own node
     /// (`internalTrafficPolicy: Local`).
     pub has_local_traffic_policy: bool,
+    /// Whether `trafficDistribution` prefers the client's zone. The value is only displayed, because
+    /// Kubernetes converts the preference to the [hints](SliceBackend::hints) of the backends.
+    pub prefers_zone: bool,
 }
 
 /// A group of backends with the same ports: an EndpointSlice, or one subset of an Endpoints object.
@@ -98,6 +101,7 @@ pub(super) fn convert_service(
             backends: backends.chosen,
         }));
     }
+    details.prefers_zone = service.prefers_zone;
     let is_delegated = !details.delegated_ports.is_empty();
     let backends = slices.iter().flat_map(|slice| &slice.backends);
     let notable = backends.filter(|it| is_delegated || !it.is_ready || !is_inside(&it.address));
@@ -122,6 +126,9 @@ fn group_ports(
         details.delegated_ports.push(port);
         details.delegated_backends.push(targets.collect());
     };
+    // A backend that the hints exclude needs map entries only to keep its UDP flows.
+    let keeps_excluded = !service.has_local_traffic_policy
+        && (service.ports.iter()).any(|(_, protocol, _)| *protocol == Protocol::Udp);
     let mut groups: BTreeMap<BackendLists, Vec<ServicePort>> = BTreeMap::new();
     for (port_name, protocol, port) in &service.ports {
         let all = backends_for_port(slices, port_name, address);
@@ -136,7 +143,7 @@ fn group_ports(
             DelegationReason::ExternalBackend
         } else {
             let others = all.iter().filter(|(it, _)| is_inside(&it.address));
-            let backends = BackendLists::new(&chosen, others, port.target);
+            let backends = BackendLists::new(&chosen, others, port.target, keeps_excluded);
             groups.entry(backends).or_default().push(port);
             continue;
         };
@@ -168,9 +175,10 @@ type BackendTarget = (SliceBackend, NonZeroU16);
 #[derive(Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct BackendLists {
     chosen: Vec<IpAddr>,
-    /// The terminating backends that still serve, and therefore keep their UDP flows.
+    /// The backends that keep only their UDP flows: those that are terminating but still serve, and
+    /// those that the topology hints exclude.
     draining: Vec<IpAddr>,
-    /// The ready backends that the traffic policy or the topology hints exclude.
+    /// The other ready backends that the traffic policy or the topology hints exclude.
     unused: Vec<IpAddr>,
     /// Whether all chosen backends fail their readiness probes.
     none_serving: bool,
@@ -183,6 +191,7 @@ impl BackendLists {
         chosen: &[BackendTarget],
         all: impl Iterator<Item = &'a BackendTarget>,
         first_target: NonZeroU16,
+        keeps_excluded: bool,
     ) -> Self {
         let mut lists = Self {
             chosen: chosen.iter().map(|(it, _)| it.address).collect(),
@@ -193,7 +202,7 @@ impl BackendLists {
         let mut seen: BTreeSet<_> = lists.chosen.iter().copied().collect();
         let mut targets = Vec::from_iter(chosen.iter().map(|(it, port)| (it.address, *port)));
         for (backend, port) in all.filter(|(it, _)| seen.insert(it.address)) {
-            if backend.is_ready {
+            if backend.is_ready && !keeps_excluded {
                 lists.unused.push(backend.address);
             } else {
                 lists.draining.push(backend.address);
@@ -279,6 +288,7 @@ mod tests {
             sctp_ports: Vec::new(),
             affinity_seconds: 0,
             has_local_traffic_policy,
+            prefers_zone: false,
         };
         let slices = slices
             .iter()
@@ -385,6 +395,7 @@ mod tests {
                 sctp_ports: vec![("signal".into(), port_number(9))],
                 affinity_seconds: 0,
                 has_local_traffic_policy,
+                prefers_zone: false,
             };
             let vni = Vni::new(4097).unwrap();
             let (_, details) = convert_service(vni, &[], "a/b", &service, &slices.each_ref());
@@ -430,12 +441,17 @@ mod tests {
             (
                 false,
                 [hinted(a, [yes, no]), hinted(b, [no, yes])],
-                "[10.0.0.1]",
+                "[10.0.0.1] draining [10.0.0.2]",
             ),
             (
                 false,
                 [hinted(a, [no, no]), hinted(b, [no, yes])],
-                "[10.0.0.2]",
+                "[10.0.0.2] draining [10.0.0.1]",
+            ),
+            (
+                false,
+                [terminating(hinted(a, [None, yes])), hinted(b, [None, no])],
+                "[10.0.0.2] draining [10.0.0.1]",
             ),
             (false, [hinted(a, [None, yes]), b], "[10.0.0.1, 10.0.0.2]"),
         ] {

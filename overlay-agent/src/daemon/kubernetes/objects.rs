@@ -171,6 +171,10 @@ pub fn parse_service(service: core::Service) -> Option<ServiceInfo> {
             _ => 0,
         },
         has_local_traffic_policy: spec.internal_traffic_policy.as_deref() == Some("Local"),
+        prefers_zone: matches!(
+            spec.traffic_distribution.as_deref(),
+            Some("PreferClose" | "PreferSameZone" | "PreferSameNode")
+        ),
     })
 }
 
@@ -328,6 +332,18 @@ mod tests {
         let read = read.unwrap();
         assert_eq!((read.ports.len(), read.affinity_seconds), (1, 10_800));
         assert_eq!(format!("{:?}", read.sctp_ports), r#"[("", 9)]"#);
+    }
+
+    #[test]
+    fn traffic_distribution_is_read_as_a_zone_preference() {
+        for (value, expected) in [
+            ("PreferClose", true),
+            ("PreferSameZone", true),
+            ("null", false),
+        ] {
+            let text = format!("spec: {{clusterIP: 10.96.0.7, trafficDistribution: {value}}}");
+            assert_eq!(parse_service(object(&text)).unwrap().prefers_zone, expected);
+        }
     }
 
     #[test]

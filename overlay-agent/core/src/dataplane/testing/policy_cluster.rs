@@ -183,7 +183,7 @@ pub fn delegate(desired: &mut DataPlane, network: Vni, backends: Vec<SocketAddr>
     let details = ServiceDetails {
         delegated_ports: vec![DelegatedPort::new(CLUSTER_IP, port, reason)],
         delegated_backends: vec![backends],
-        backends: Vec::new(),
+        ..ServiceDetails::default()
     };
     desired.routing.kubernetes = Some(KubernetesState {
         cluster_ip_rules: ClusterIpRules {
