@@ -13,7 +13,7 @@ use overlay_core::{
     service::{
         admission,
         http_check::HealthCheck,
-        row::{Affinity, ServiceAttributes},
+        row::{Affinity, Preference, ServiceAttributes},
     },
     text::{subnet, visible::escape_line},
 };
@@ -112,6 +112,8 @@ pub struct ServiceEntry {
     pub selector: Labels,
     #[serde(default)]
     pub affinity: Affinity,
+    #[serde(default)]
+    pub prefer: Preference,
     #[serde(default)]
     pub published: BTreeSet<PublishedPort>,
     #[serde(default)]

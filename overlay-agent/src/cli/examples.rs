@@ -3,7 +3,7 @@
 use clap::Command;
 
 /// The example command lines, without the leading `overlay`.
-const EXAMPLES: [&str; 86] = [
+const EXAMPLES: [&str; 87] = [
     "init --advertise 192.0.2.1",
     "join --token-file worker.token 192.0.2.1",
     "leave --yes",
@@ -24,6 +24,7 @@ const EXAMPLES: [&str; 86] = [
     "service ls --filter network=my-net",
     "service inspect web --format table",
     "service update web --affinity client",
+    "service update web --prefer site",
     "service drain web web-1",
     "service activate web web-1",
     "service rm web",

@@ -15,7 +15,7 @@ use overlay_core::{
         admission,
         backends::BackendState,
         http_check::HealthCheck,
-        row::{Affinity, ServiceAttributes},
+        row::{Affinity, Preference, ServiceAttributes},
     },
 };
 
@@ -59,6 +59,14 @@ enum AffinityArgument {
     Client,
 }
 
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum PreferenceArgument {
+    /// Use all ready backends
+    Any,
+    /// Use the backends in the client's site, and the others only if none of those is ready
+    Site,
+}
+
 #[derive(Debug, clap::Args)]
 struct ServiceOptions {
     /// Service port, and the backend port to which it is forwarded. Both can be ranges, as in
@@ -73,6 +81,10 @@ struct ServiceOptions {
     /// [default: none]
     #[arg(long, value_enum)]
     affinity: Option<AffinityArgument>,
+    /// Backends to prefer for new connections. A node's site is the value of its label `site`
+    /// [default: any]
+    #[arg(long, value_enum)]
+    prefer: Option<PreferenceArgument>,
     /// Open a port on every node, and forward it to a service port (routing mesh). The backends see
     /// the client's address. Both ports can be ranges, such as 8000-8009:80-89
     #[arg(long = "publish", value_name = "[ADDR:]HOST_PORT:PORT[/udp]")]
@@ -128,7 +140,7 @@ pub struct InspectArguments {
 #[derive(Debug, clap::Args)]
 #[command(group = ArgGroup::new("change").required(true).multiple(true)
     .args(["ports", "selector", "affinity", "all_ports", "by_name", "published", "publish_add",
-        "publish_rm", "no_publish", "publish_on", "publish_on_all", "health"]))]
+        "publish_rm", "no_publish", "publish_on", "publish_on_all", "health", "prefer"]))]
 pub struct UpdateArguments {
     /// Name of the service. Each option that you pass replaces all current values of that option
     service: String,
@@ -211,6 +223,10 @@ impl ServiceOptions {
                 AffinityArgument::None => Affinity::None,
                 AffinityArgument::Client => Affinity::Client,
             }),
+            prefer: self.prefer.map(|prefer| match prefer {
+                PreferenceArgument::Any => Preference::Any,
+                PreferenceArgument::Site => Preference::Site,
+            }),
             health: self.health.clone(),
             ..ServiceUpdate::default()
         })
@@ -287,6 +303,7 @@ async fn create(context: &mut Context, arguments: CreateArguments) -> Result<(),
         ports: options.ports.unwrap_or_default(),
         selector: options.selector.unwrap_or_default(),
         affinity: options.affinity.unwrap_or_default(),
+        prefer: options.prefer.unwrap_or_default(),
         health: options.health.unwrap_or_default(),
     };
     let created = context.client.create_service(&request).await?;
@@ -511,6 +528,10 @@ fn render_service(service: &Service) -> String {
         Affinity::None => "none",
         Affinity::Client => "client",
     };
+    let prefer = match service.prefer {
+        Preference::Any => "any",
+        Preference::Site => "site",
+    };
     let head = [
         ("Name:", service.name.clone()),
         ("Network:", service.network.clone()),
@@ -519,6 +540,7 @@ fn render_service(service: &Service) -> String {
         ("Published:", format_published(service)),
         ("Backends:", backends),
         ("Affinity:", affinity.into()),
+        ("Prefer:", prefer.into()),
         ("Health check:", service.health.to_string()),
     ];
     let handlers = (service.kubernetes.as_ref()).map(|_| ("Handled by:", format_handlers(service)));

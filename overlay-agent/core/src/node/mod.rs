@@ -28,6 +28,7 @@ mod remote_endpoints;
 mod restore;
 mod routes;
 mod services;
+mod site;
 mod spare_addresses;
 mod view_updates;
 

@@ -113,6 +113,7 @@ impl NodeMachine {
     /// Must be called whenever the accepted endpoints or the `rows` of `owner` have changed,
     /// including when the node has been removed.
     pub(super) fn select_backends_of(&mut self, owner: NodeId, scope: &Scope, rows: &[NodeRow]) {
+        self.read_site_of(owner, rows);
         if self.services.is_empty() {
             return;
         }

@@ -80,5 +80,6 @@ impl NodeMachine {
         let _unpublished = self.publish_node(now);
         self.sync_attribute_format(now);
         self.publish_addresses(now);
+        self.publish_site(now);
     }
 }

@@ -20,12 +20,13 @@ use serde::{Deserialize, Serialize};
 pub use self::selected::SelectedBackends;
 use self::{
     matching::{Query, Selectors, Term},
-    selected::{Entry, is_drained},
+    selected::{Entry, is_drained, preferred_site},
 };
 use super::{
     readiness::{EndpointKey, EndpointReadiness},
-    row::ClusterService,
-    selection,
+    row::{ClusterService, Preference},
+    selection::{self, AssessedBackend},
+    site::{RemoteSite, site_of},
 };
 use crate::{
     cluster::{gossip::record::Addresses, id::NodeId, names::Labels},
@@ -82,9 +83,16 @@ pub struct BackendCandidate<'a> {
     pub pending: (bool, bool),
 }
 
-/// Maps each backend's VNI and address to the addresses of the services that it belonged to when
-/// this agent started.
-pub type RestoredBackends = BTreeMap<(Vni, IpAddr), Vec<IpAddr>>;
+/// Maps each backend's VNI and address to the services that it belonged to when this agent started.
+pub type RestoredBackends = BTreeMap<(Vni, IpAddr), Vec<RestoredService>>;
+
+/// A service to which a backend belonged when this agent started.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RestoredService {
+    pub address: IpAddr,
+    /// Whether the backend received new connections. Otherwise it only kept its UDP flows.
+    pub is_active: bool,
+}
 
 /// Keeps the [`SelectedBackends`] and the data plane's services up to date.
 #[derive(Debug, Default)]
@@ -109,6 +117,10 @@ pub struct ServiceBackends {
     hosted: BTreeMap<Vni, Option<PathKind>>,
     /// The drained nodes among `peers`. This saves a search of all members for each backend.
     drained_nodes: BTreeSet<NodeId>,
+    /// The local node's site for which `desired` was computed.
+    local_site: Option<CompactString>,
+    /// The services that prefer the client's site. A change of a site affects no other service.
+    site_services: BTreeSet<ServiceId>,
 }
 
 /// The number of terms that a node may always gain before all its backends are selected again.
@@ -201,14 +213,18 @@ impl ServiceBackends {
             self.selectors.remove(old);
             if (new.as_ref()).is_none_or(|it| it.attributes.selector != old.attributes.selector) {
                 for services in self.restored.values_mut() {
-                    services.retain(|address| !old.attributes.addresses.contains(address));
+                    services.retain(|it| !old.attributes.addresses.contains(&it.address));
                 }
             }
         }
         let backends = self.selected.entries.remove(id).map(|it| it.backends);
         let backends = backends.unwrap_or_default();
         self.stale_nodes.extend(backends.iter().map(|it| it.node));
+        self.site_services.remove(id);
         if let Some(service) = new {
+            if service.attributes.prefer == Preference::Site {
+                self.site_services.insert(id.clone());
+            }
             self.selectors.insert(&service);
             let entry = Entry {
                 revision: 0,
@@ -429,6 +445,19 @@ impl ServiceBackends {
         !changed.is_empty()
     }
 
+    /// Sets the site of the remote node `node`.
+    pub fn set_site(&mut self, node: NodeId, site: Option<RemoteSite>) {
+        if self.sites.get(&node) == site.as_ref() {
+            return;
+        }
+        self.selected.sites.set(node, site);
+        for id in self.services_on(&node) {
+            if self.site_services.contains(&id) {
+                self.invalidate(&id);
+            }
+        }
+    }
+
     /// Iterates over the data paths to the remote backends in the `hosted` networks.
     pub fn paths(
         &self,
@@ -460,7 +489,10 @@ impl ServiceBackends {
             let found = self.selected.get(&id).filter(|_| hosted.contains(&id.0));
             let parts = found.map(|(service, backends)| {
                 let is_node_drained = |node: &NodeId| self.drained_nodes.contains(node);
-                let assessed = self.assess_with(view, service, backends, is_node_drained);
+                let mut assessed = self.assess_with(view, service, backends, is_node_drained);
+                if preferred_site(view, service).is_some() {
+                    self.infer_pending_sites(service, &mut assessed);
+                }
                 selection::desired_services(service, &assessed)
             });
             self.desired.set(id, parts.unwrap_or_default());
@@ -468,8 +500,32 @@ impl ServiceBackends {
         has_changed
     }
 
-    /// Invalidates the services that a change of the members or of the hosted networks affects.
+    /// Counts a backend whose site is [pending](RemoteSite::Pending) as in the local site only if it
+    /// received new connections before the agent restarted. The restart then leaves the selection,
+    /// and with it the session affinity, unchanged.
+    fn infer_pending_sites(&self, service: &ClusterService, backends: &mut [AssessedBackend<'_>]) {
+        for assessed in backends {
+            if self.sites.get(&assessed.backend.node) == Some(&RemoteSite::Pending) {
+                let addresses = assessed.backend.addresses.iter();
+                let restored =
+                    addresses.filter_map(|it| self.restored.get(&(service.network, *it)));
+                let mut active = restored.flatten().filter(|it| it.is_active);
+                let own = &service.attributes.addresses;
+                assessed.is_outside_site = !active.any(|it| own.contains(&it.address));
+            }
+        }
+    }
+
+    /// Invalidates the services that a change of the members, of the local site or of the hosted
+    /// networks affects.
     fn follow_view(&mut self, view: &ClusterView, hosted: &BTreeSet<Vni>) {
+        let site = site_of(&view.labels);
+        if self.local_site.as_deref() != site {
+            self.local_site = site.map(CompactString::from);
+            for id in self.site_services.clone() {
+                self.invalidate(&id);
+            }
+        }
         let peers = std::mem::replace(&mut self.peers, view.peers.clone());
         for peer in peers.diff(&view.peers) {
             self.invalidate_node(peer.key);

@@ -12,6 +12,7 @@
 //! | [`http_check`] | HTTP health checks |
 //! | [`drain`] | backends that an operator has drained |
 //! | [`selection`] | the choice of the backends that receive new connections |
+//! | [`site`] | the sites of the nodes, for services that prefer the client's site |
 //! | [`health`] | health checks of the paths to the backends' nodes |
 //! | [`publication`] | the ports that the routing mesh opens on the nodes |
 //! | [`declared`] | the published ports that a network's options declare |
@@ -31,4 +32,5 @@ pub mod publication;
 pub mod readiness;
 pub mod row;
 pub mod selection;
+pub mod site;
 pub mod table_usage;

@@ -8,7 +8,7 @@ use std::{
 };
 
 use overlay_ebpf::abi::AddressKey;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use super::http_check::{HealthCheck, HttpCheck};
 use crate::{
@@ -42,6 +42,8 @@ pub struct ServiceAttributes {
     /// endpoints whose name or alias equals the service's name.
     pub selector: Labels,
     pub affinity: Affinity,
+    #[serde(deserialize_with = "Preference::deserialize_or_any")]
+    pub prefer: Preference,
     /// The host ports that the routing mesh forwards to the service's ports.
     pub published: BTreeSet<PublishedPort>,
     /// The labels that a node must have to open the published ports. If empty, every node does.
@@ -119,6 +121,29 @@ pub enum Affinity {
     Client,
 }
 
+/// The backends that a service prefers for new connections, among those that are equally ready.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Preference {
+    #[default]
+    Any,
+    /// The backends in the [site](super::site) of the client's node.
+    Site,
+}
+
+impl Preference {
+    pub const fn is_any(&self) -> bool {
+        matches!(self, Self::Any)
+    }
+
+    /// Deserializes a preference from a row. A preference that a later release has added reads as
+    /// [`Self::Any`], because an error would discard the whole service.
+    fn deserialize_or_any<'de, D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        let value = serde_json::Value::deserialize(from)?;
+        Ok(serde_json::from_value(value).unwrap_or_default())
+    }
+}
+
 impl RowValue for ServiceAttributes {
     const KIND: &'static str = "service";
 }
@@ -149,4 +174,22 @@ impl ClusterService {
 pub fn all_services(rows: &Rows) -> impl Iterator<Item = ClusterService> {
     rows.iter()
         .filter_map(|(key, row)| ClusterService::from_row(key, &row.fields))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn missing_or_unknown_preference_keeps_the_rest_of_the_service() {
+        for (field, expected) in [
+            ("", Preference::Any),
+            (r#", "prefer": "site""#, Preference::Site),
+            (r#", "prefer": "rack""#, Preference::Any),
+        ] {
+            let text = format!(r#"{{"affinity": "client"{field}}}"#);
+            let read: ServiceAttributes = serde_json::from_str(&text).unwrap();
+            assert_eq!((read.affinity, read.prefer), (Affinity::Client, expected));
+        }
+    }
 }

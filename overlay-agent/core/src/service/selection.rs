@@ -59,7 +59,8 @@ impl BackendReason {
 pub struct BackendStatus {
     /// `None` if the backend is ready.
     pub reason: Option<BackendReason>,
-    /// The reason in detail. For a ready backend, it lists any ports that are closed nevertheless.
+    /// The reason in detail. For a ready backend, it lists any ports that are closed nevertheless,
+    /// and states whether the backends in the local node's site take precedence.
     pub message: Option<String>,
 }
 
@@ -70,6 +71,8 @@ pub struct AssessedBackend<'a> {
     pub is_unreachable: bool,
     pub is_drained: bool,
     pub is_node_drained: bool,
+    /// Whether the service prefers the local node's site, and the backend is not in that site.
+    pub is_outside_site: bool,
     pub runtime: RuntimeHealth,
     pub faults: Option<&'a Faults>,
 }
@@ -80,6 +83,7 @@ struct Rank {
     is_closed: bool,
     is_unhealthy: bool,
     is_drained: bool,
+    is_outside_site: bool,
 }
 
 impl AssessedBackend<'_> {
@@ -120,6 +124,7 @@ impl AssessedBackend<'_> {
             is_unhealthy: self.runtime != RuntimeHealth::Healthy
                 || self.http_failure(service).is_some(),
             is_drained: self.is_drained || self.is_node_drained,
+            is_outside_site: self.is_outside_site,
         })
     }
 
@@ -198,7 +203,18 @@ pub fn statuses(service: &ClusterService, backends: &[AssessedBackend<'_>]) -> V
     let mut served = targets.clone();
     served.retain(|target| backends.iter().any(|it| it.listens_on(*target)));
     let status = |it: &AssessedBackend<'_>| it.status(service, &targets, &served);
-    backends.iter().map(status).collect()
+    let mut statuses: Vec<_> = backends.iter().map(status).collect();
+    let mut all = backends.iter().zip(&statuses);
+    if all.any(|(it, status)| status.reason.is_none() && !it.is_outside_site) {
+        for (backend, status) in backends.iter().zip(&mut statuses) {
+            if status.reason.is_none() && backend.is_outside_site {
+                let closed = status.message.take().map(|it| format!("; {it}"));
+                let closed = closed.unwrap_or_default();
+                status.message = Some(format!("on standby: not in this node's site{closed}"));
+            }
+        }
+    }
+    statuses
 }
 
 /// The addresses that receive new connections, and the state of the others.
@@ -329,6 +345,7 @@ mod tests {
                 is_unreachable: false,
                 is_drained: *drained,
                 is_node_drained: false,
+                is_outside_site: false,
                 runtime: RuntimeHealth::Healthy,
                 faults: Some(faults),
             });

@@ -11,7 +11,7 @@ use overlay_core::{
     service::{
         backends::BackendState,
         http_check::HealthCheck,
-        row::{Affinity, ClusterService},
+        row::{Affinity, ClusterService, Preference},
         selection::BackendReason,
     },
 };
@@ -41,6 +41,9 @@ pub struct ServiceCreate {
     pub selector: Labels,
     #[serde(default)]
     pub affinity: Affinity,
+    /// The backends to prefer for new connections: `any`, or those in the client's `site`.
+    #[serde(default, skip_serializing_if = "Preference::is_any")]
+    pub prefer: Preference,
     /// Host ports that the routing mesh forwards to the service's ports.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub published: Vec<PublishedPort>,
@@ -60,6 +63,8 @@ pub struct ServiceUpdate {
     pub ports: Option<Vec<ServicePort>>,
     pub selector: Option<Labels>,
     pub affinity: Option<Affinity>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub prefer: Option<Preference>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub published: Option<Vec<PublishedPort>>,
     /// Published ports to remove. The request fails if the service does not publish one of them.
@@ -89,6 +94,9 @@ pub struct Service {
     pub ports: Vec<ServicePort>,
     pub selector: Labels,
     pub affinity: Affinity,
+    /// The backends to prefer for new connections: `any`, or those in the client's `site`.
+    #[serde(default)]
+    pub prefer: Preference,
     /// Host ports that the routing mesh forwards to the service's ports.
     #[serde(default)]
     pub published: Vec<PublishedPort>,
@@ -139,6 +147,7 @@ impl Service {
             ports: attributes.ports.iter().copied().collect(),
             selector: attributes.selector.clone(),
             affinity: attributes.affinity,
+            prefer: attributes.prefer,
             published: attributes.published.iter().copied().collect(),
             publish_on: attributes.publish_on.clone(),
             health: attributes.health.clone(),
@@ -166,7 +175,8 @@ pub struct ServiceBackend {
     /// Why the backend is not ready.
     #[serde(default)]
     pub reason: Option<BackendReason>,
-    /// The reason in detail. For a ready backend, it lists any ports that are closed nevertheless.
+    /// The reason in detail. For a ready backend, it lists any ports that are closed nevertheless,
+    /// and states whether the backends in the node's own site take precedence.
     #[serde(default)]
     pub message: Option<String>,
     /// Connections to this backend from clients on the node that served the request.

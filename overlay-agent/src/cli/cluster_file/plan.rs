@@ -294,7 +294,7 @@ fn plan_service(entry: &ServiceEntry, services: &[Service]) -> anyhow::Result<Op
         json!({
             "ports": BTreeSet::from_iter(&it.ports), "selector": it.selector,
             "affinity": it.affinity, "published": BTreeSet::from_iter(&it.published),
-            "publish_on": it.publish_on, "health": it.health,
+            "publish_on": it.publish_on, "health": it.health, "prefer": it.prefer,
         })
     });
     let after = match entry.state {
@@ -302,7 +302,7 @@ fn plan_service(entry: &ServiceEntry, services: &[Service]) -> anyhow::Result<Op
         State::Present => json!({
             "ports": entry.ports, "selector": entry.selector,
             "affinity": entry.affinity, "published": entry.published,
-            "publish_on": entry.publish_on, "health": entry.health,
+            "publish_on": entry.publish_on, "health": entry.health, "prefer": entry.prefer,
         }),
     };
     let ports = Vec::from_iter(entry.ports.iter().copied());
@@ -322,6 +322,7 @@ fn plan_service(entry: &ServiceEntry, services: &[Service]) -> anyhow::Result<Op
                 ports: Some(ports),
                 selector: Some(entry.selector.clone()),
                 affinity: Some(entry.affinity),
+                prefer: Some(entry.prefer),
                 published: Some(published),
                 publish_on: Some(entry.publish_on.clone()),
                 health: Some(entry.health.clone()),
@@ -336,6 +337,7 @@ fn plan_service(entry: &ServiceEntry, services: &[Service]) -> anyhow::Result<Op
             ports,
             selector: entry.selector.clone(),
             affinity: entry.affinity,
+            prefer: entry.prefer,
             published,
             publish_on: entry.publish_on.clone(),
             health: entry.health.clone(),

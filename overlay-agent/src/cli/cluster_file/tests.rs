@@ -106,6 +106,21 @@ fn cluster_file_replaces_labels_and_resets_omitted_service_fields() {
 }
 
 #[test]
+fn cluster_file_sets_the_site_preference_of_new_and_existing_services() {
+    use overlay_core::service::row::Preference;
+
+    let text = "services: [{name: api, network: my-net, prefer: site}, \
+        {name: web, network: my-net, ports: ['80:8080'], published: ['8000:80'], prefer: site}]";
+    let steps = plan(&parse(text).unwrap(), &cluster()).unwrap();
+    let preferences = steps.iter().map(|step| match &step.request {
+        Request::CreateService(service) => Some(service.prefer),
+        Request::UpdateService(_, _, service) => service.prefer,
+        _ => None,
+    });
+    assert_eq!(Vec::from_iter(preferences), [Some(Preference::Site); 2]);
+}
+
+#[test]
 fn cluster_file_changes_no_role_while_a_remaining_manager_is_down() {
     let mut cluster = cluster();
     cluster.nodes[1].role = Role::Manager;

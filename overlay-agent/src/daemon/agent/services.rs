@@ -111,6 +111,7 @@ impl ServiceApi {
                 ports: request.ports.into_iter().collect(),
                 selector: request.selector,
                 affinity: request.affinity,
+                prefer: request.prefer,
                 published: request.published.into_iter().collect(),
                 publish_on: request.publish_on,
                 health: request.health,
@@ -233,6 +234,7 @@ impl ServiceApi {
             attributes.selector = selector;
         }
         attributes.affinity = update.affinity.unwrap_or(attributes.affinity);
+        attributes.prefer = update.prefer.unwrap_or(attributes.prefer);
         if let Some(published) = update.published {
             attributes.published = published.into_iter().collect();
         }

@@ -192,6 +192,7 @@ pub fn service() -> Service {
         ports: vec!["80:8080".parse().expect("a port")],
         selector: Default::default(),
         affinity: Default::default(),
+        prefer: Default::default(),
         published: vec!["8000:80".parse().expect("a port")],
         publish_on: Default::default(),
         health: Default::default(),

@@ -16,7 +16,7 @@ use overlay_core::{
     dataplane::{desired::LocalEndpoint, routing::KubernetesState, step::from_mapped_bytes},
     policy::EndpointIdentity,
     replicated::view::ClusterView,
-    service::backends::RestoredBackends,
+    service::backends::{RestoredBackends, RestoredService},
 };
 use overlay_ebpf::abi::{BackendKey, Location, MacAddr, Service, Vni};
 use overlay_protocols::cni::labels::pod_of;
@@ -196,9 +196,10 @@ fn backends_from_maps(pins: &Path) -> Result<RestoredBackends, BpfError> {
         let listed = backends.range(BackendKey { list, position: 0 }..);
         for (_, backend) in listed.take_while(|(key, _)| key.list == list) {
             let services_of_backend = restored.entry((vni, from_mapped_bytes(&backend.bytes)));
-            services_of_backend
-                .or_default()
-                .push(from_mapped_bytes(&address));
+            services_of_backend.or_default().push(RestoredService {
+                address: from_mapped_bytes(&address),
+                is_active: list & Service::DRAINING == 0,
+            });
         }
     }
     Ok(restored)

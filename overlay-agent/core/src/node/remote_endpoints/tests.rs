@@ -20,7 +20,10 @@ use crate::{
         id::Generation,
         member::Vteps,
         names::Labels,
-        rows::log::{self, RowWrite},
+        rows::{
+            RowFields,
+            log::{self, RowWrite},
+        },
     },
     dataplane::{
         desired::{DataPlane, LocalEndpoint, NetnsRef},
@@ -46,7 +49,8 @@ use crate::{
     service::{
         backends::Backend,
         readiness::EndpointReadiness,
-        row::{ClusterService, ServiceAttributes},
+        row::{ClusterService, Preference, ServiceAttributes},
+        site::SiteRow,
     },
 };
 
@@ -111,6 +115,7 @@ enum RecordKind {
     Readiness,
     LegacyAlias,
     FloatingClaim,
+    Site(&'static str),
     /// One row of an identity that has this many labels.
     Identity {
         labels: usize,
@@ -226,6 +231,10 @@ impl Fixture {
                 let mut rows = identity_row::to_rows(&identity("app", labels), &record).unwrap();
                 RecordBody::Row(rows.remove(part.min(rows.len() - 1)))
             }
+            RecordKind::Site(name) => RecordBody::Row(NodeRow {
+                key: SiteRow::key(owner),
+                fields: RowFields::from_value(&SiteRow { name: name.into() }),
+            }),
             RecordKind::FloatingClaim => {
                 RecordBody::Row(floating::claims::to_row(&FloatingClaim {
                     vni: record.vni,
@@ -625,6 +634,45 @@ proptest! {
             }
             prop_assert_eq!(incremental, fixture.recompute_all());
         }
+    }
+}
+
+#[test]
+fn gossiped_sites_select_the_backends_of_a_service_that_prefers_its_site() {
+    let mut fixture = node_with_three_peers();
+    let sample = |node| Sample::honest(node, BLUE);
+    // This row arrives before any service exists.
+    fixture.gossip(sample(2), RecordKind::Site("east"), true);
+    fixture.settle();
+    let mut view = fixture.node.view.clone();
+    view.version.revision += 1;
+    view.labels = Labels::new([("site".into(), "east".into())].into()).unwrap();
+    let service = ClusterService {
+        network: vni(BLUE),
+        name: "app".into(),
+        attributes: ServiceAttributes {
+            addresses: vec![ip(BLUE, 201, 1)],
+            prefer: Preference::Site,
+            ..ServiceAttributes::default()
+        },
+    };
+    let write = service.to_row_write(&view.rows);
+    log::write(&mut view.rows, 1, write, |_| true).unwrap();
+    let update = ViewUpdate::Full(Box::new(view));
+    let (now, rng) = (fixture.now, &mut fixture.rng);
+    fixture.node.update_view(update, now, rng).unwrap();
+    for (node, site, is_live, expected) in [
+        (3, "west", true, &[2][..]),
+        (3, "east", true, &[2, 3]),
+        (2, "east", false, &[3]),
+        (3, "west", true, &[2, 3, 4]),
+    ] {
+        fixture.gossip(sample(node), RecordKind::Site(site), is_live);
+        let services = fixture.settle().data_plane.unwrap().routing.services;
+        let mut backends = services.iter().next().unwrap().backends.clone();
+        backends.sort();
+        let expected = Vec::from_iter(expected.iter().map(|it| ip(BLUE, *it, 1)));
+        assert_eq!(backends, expected);
     }
 }
 

@@ -11,7 +11,7 @@ use std::{
 
 use overlay_ebpf::abi::Vni;
 
-use super::{BackendCandidate, RestoredBackends};
+use super::{BackendCandidate, RestoredBackends, RestoredService};
 use crate::{
     dataplane::routing::service_table::ServiceId,
     service::{index::ServiceIndex, row::ClusterService},
@@ -118,7 +118,7 @@ impl Selectors {
         let (names_pending, labels_pending) = candidate.pending;
         let addresses = candidate.backend.addresses.iter();
         let earlier = addresses.filter_map(|it| restored.get(&(network, *it)));
-        for &address in earlier
+        for &RestoredService { address, .. } in earlier
             .flatten()
             .filter(|_| names_pending || labels_pending)
         {

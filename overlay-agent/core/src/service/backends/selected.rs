@@ -13,8 +13,9 @@ use crate::{
     service::{
         drain::{Drain, DrainKey},
         index::ServiceIndex,
-        row::ClusterService,
+        row::{ClusterService, Preference},
         selection::AssessedBackend,
+        site::{RemoteSite, site_of},
     },
     shared_map::SharedMap,
 };
@@ -25,6 +26,8 @@ pub struct SelectedBackends {
     pub(super) index: ServiceIndex,
     pub(super) entries: SharedMap<ServiceId, Entry>,
     pub(super) unreachable: Arc<BTreeSet<PathId>>,
+    /// The sites of the other nodes. A node without a site has no entry.
+    pub(super) sites: SharedMap<NodeId, RemoteSite>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -38,6 +41,17 @@ pub(super) struct Entry {
 
 pub(super) fn is_drained(peer: &ViewPeer) -> bool {
     peer.availability == Availability::Drain
+}
+
+/// Returns the site whose backends `service` prefers on the node of `view`.
+pub(super) fn preferred_site<'a>(
+    view: &'a ClusterView,
+    service: &ClusterService,
+) -> Option<&'a str> {
+    match service.attributes.prefer {
+        Preference::Any => None,
+        Preference::Site => site_of(&view.labels),
+    }
 }
 
 impl SelectedBackends {
@@ -100,6 +114,12 @@ impl SelectedBackends {
         is_node_drained: impl Fn(&NodeId) -> bool,
     ) -> Vec<AssessedBackend<'a>> {
         let drains = self.index.drains();
+        let site = preferred_site(view, service);
+        let is_outside = |node: &NodeId, site: &str| match self.sites.get(node) {
+            Some(RemoteSite::Named(name)) => name.as_str() != site,
+            Some(RemoteSite::Pending) => false,
+            None => *node != view.node,
+        };
         let assess = |backend: &'a Backend| {
             let path = || super::path_to(view, service.network, backend.node);
             let drain = || {
@@ -117,6 +137,7 @@ impl SelectedBackends {
                 is_drained: !drains.is_empty()
                     && drain().is_some_and(|drain| drain.matches(&Drain::of(backend))),
                 is_node_drained: is_node_drained(&backend.node),
+                is_outside_site: site.is_some_and(|site| is_outside(&backend.node, site)),
                 runtime: readiness.map(|it| it.runtime).unwrap_or_default(),
                 faults: readiness.and_then(|it| it.faults.get(&service.name)),
             }

@@ -135,14 +135,109 @@ fn drain_applies_to_one_service_and_one_instance_of_an_endpoint() {
     assert_eq!(nodes(&mut services, &view), [[2, 3], [2, 3]]);
 }
 
+/// Returns the restored entry that links the endpoint of `node` to service number 1.
+fn restored(node: u8, is_active: bool) -> ((Vni, IpAddr), Vec<RestoredService>) {
+    let address = ip(BLUE, 200, 1);
+    let service = RestoredService { address, is_active };
+    ((vni(BLUE), ip(BLUE, node, 9)), vec![service])
+}
+
+fn site(name: &str) -> RemoteSite {
+    RemoteSite::Named(name.into())
+}
+
+fn set_preference(view: &mut ClusterView, name: &str, prefer: Preference) {
+    if let Some(mut service) = ClusterService::by_name(&view.rows, vni(BLUE), name) {
+        service.attributes.prefer = prefer;
+        let write = service.to_row_write(&view.rows);
+        log::write(&mut view.rows, 1, write, |_| true).unwrap();
+    }
+}
+
+/// Returns the view of node 1 in the site `east`, and the service `web`, which prefers that site.
+/// The nodes 2 and 3 are in `east`, node 4 is in `west`, and node 5 has no site.
+fn service_in_sites(backend_nodes: &[u8]) -> (ClusterView, ServiceBackends) {
+    let mut view = testing::view();
+    view.labels = labels(&[("site", "east")]);
+    write(&mut view, "web", 1, &[]);
+    set_preference(&mut view, "web", Preference::Site);
+    let mut services = ServiceBackends::default();
+    services.sync_with_view(&view);
+    select(
+        &mut services,
+        backend_nodes.iter().map(|it| candidate(*it, "web")),
+    );
+    for (node, name) in [(2, "east"), (3, "east"), (4, "west")] {
+        services.set_site(id(node), Some(site(name)));
+    }
+    (view, services)
+}
+
+/// Returns the sorted nodes whose backends receive new connections to the first service.
+fn sorted_nodes(services: &mut ServiceBackends, view: &ClusterView) -> Vec<u8> {
+    let mut nodes = nodes(services, view).remove(0);
+    nodes.sort_unstable();
+    nodes
+}
+
+#[test]
+fn other_sites_are_used_only_while_the_local_site_has_no_ready_backend() {
+    let (mut view, mut services) = service_in_sites(&[2, 3, 4, 5]);
+    let on_standby = |services: &ServiceBackends, view: &ClusterView| {
+        let (service, backends) = services.iter().next().unwrap();
+        let statuses = selection::statuses(service, &services.assess(view, service, backends));
+        let ready = statuses.iter().filter(|it| it.reason.is_none());
+        ready.filter(|it| it.message.is_some()).count()
+    };
+    assert_eq!(sorted_nodes(&mut services, &view), [2, 3]);
+    assert_eq!(on_standby(&services, &view), 2);
+    let readiness = &services.desired().iter().next().unwrap().readiness;
+    assert_eq!(
+        readiness.draining.len(),
+        2,
+        "other sites keep their UDP flows"
+    );
+
+    view.peers.get_mut(&id(2)).unwrap().availability = Availability::Drain;
+    assert_eq!(sorted_nodes(&mut services, &view), [3]);
+    let path = path_to(&view, vni(BLUE), id(3)).unwrap();
+    services.set_unreachable(&view, [path].into());
+    assert_eq!(sorted_nodes(&mut services, &view), [4, 5]);
+    assert_eq!(on_standby(&services, &view), 0);
+}
+
+#[test]
+fn preferred_backends_follow_the_site_labels() {
+    let (mut view, mut services) = service_in_sites(&[1, 2, 4, 5]);
+    assert_eq!(sorted_nodes(&mut services, &view), [1, 2]);
+    services.set_site(id(5), Some(site("east")));
+    services.set_site(id(2), None);
+    assert_eq!(sorted_nodes(&mut services, &view), [1, 5]);
+    view.labels = labels(&[("site", "west")]);
+    assert_eq!(sorted_nodes(&mut services, &view), [1, 4]);
+    view.labels = Labels::default();
+    assert_eq!(sorted_nodes(&mut services, &view), [1, 2, 4, 5]);
+}
+
+#[test]
+fn restart_keeps_the_preferred_backends_until_the_sites_arrive() {
+    let (view, mut services) = service_in_sites(&[1, 2, 4]);
+    services.restore([restored(2, true), restored(4, false)].into());
+    for node in [2, 4] {
+        services.set_site(id(node), Some(RemoteSite::Pending));
+    }
+    assert_eq!(sorted_nodes(&mut services, &view), [1, 2]);
+    services.set_site(id(4), Some(site("east")));
+    assert_eq!(sorted_nodes(&mut services, &view), [1, 2, 4]);
+}
+
 #[test]
 fn restored_service_backend_is_kept_until_its_endpoint_attributes_arrive() {
     let mut view = testing::view();
     write(&mut view, "web", 1, &[]);
     let mut services = ServiceBackends::default();
     services.sync_with_view(&view);
-    let behind = |node| ((vni(BLUE), ip(BLUE, node, 9)), vec![ip(BLUE, 200, 1)]);
-    services.restore([2, 3].map(behind).into());
+    services.restore([2, 3].map(|node| restored(node, true)).into());
     let pending = |node| BackendCandidate {
         pending: (true, true),
         ..candidate(node, "")
@@ -230,6 +325,9 @@ enum Event {
     ToggleNodeDrain(u8),
     TogglePath(u8),
     ToggleHosted,
+    PreferSite(usize),
+    /// Sets or removes the site of a node.
+    Site(u8, Option<&'static str>),
 }
 
 /// The inputs of the selection.
@@ -238,6 +336,7 @@ struct World {
     endpoints: BTreeMap<u8, Vec<EndpointSpec>>,
     unreachable: BTreeSet<PathId>,
     hosted: BTreeSet<Vni>,
+    sites: BTreeMap<u8, Option<RemoteSite>>,
 }
 
 impl World {
@@ -247,6 +346,7 @@ impl World {
             endpoints: BTreeMap::new(),
             unreachable: BTreeSet::new(),
             hosted: [vni(BLUE)].into(),
+            sites: BTreeMap::new(),
         }
     }
 
@@ -308,6 +408,12 @@ impl World {
                 self.unreachable = &self.unreachable ^ &path;
                 services.set_unreachable(view, self.unreachable.clone());
             }
+            Event::PreferSite(name) => set_preference(view, NAMES[name], Preference::Site),
+            Event::Site(1, name) => view.labels = labels(name.map(|it| ("site", it)).as_slice()),
+            Event::Site(node, name) => {
+                self.sites.insert(node, name.map(site));
+                services.set_site(id(node), name.map(site));
+            }
             Event::ToggleHosted => self.hosted = &self.hosted ^ &BTreeSet::from([vni(BLUE)]),
         }
         services.sync_with_view(&self.view);
@@ -347,6 +453,8 @@ fn events() -> impl Strategy<Value = Vec<Event>> {
         1 => (1..=3_u8).prop_map(Event::ToggleNodeDrain),
         1 => (1..=3_u8).prop_map(Event::TogglePath),
         1 => Just(Event::ToggleHosted),
+        3 => (0..3_usize).prop_map(Event::PreferSite),
+        3 => (1..=3_u8, prop::sample::select(vec![None, Some("east"), Some("west")])).prop_map(|(node, name)| Event::Site(node, name)),
     ];
     prop::collection::vec(event, 1..30)
 }
@@ -367,6 +475,9 @@ proptest! {
             let mut full = ServiceBackends::default();
             full.sync_with_view(&world.view);
             full.set_unreachable(&world.view, world.unreachable.clone());
+            for (node, site) in &world.sites {
+                full.set_site(id(*node), site.clone());
+            }
             let hosted = || expected.iter().filter(|_| !world.hosted.is_empty());
             let parts = hosted().flat_map(|(service, backends)| {
                 selection::desired_services(service, &full.assess(&world.view, service, backends))
@@ -403,6 +514,11 @@ fn one_change_affects_only_its_nodes_and_services() {
         ),
         (Event::TogglePath(3), 0, &["api", "web"]),
         (Event::ToggleDrain(1, 2), 0, &["db"]),
+        (Event::PreferSite(1), 1, &["db"]),
+        (Event::Site(1, Some("east")), 0, &["db"]),
+        (Event::Site(2, Some("east")), 0, &["db"]),
+        (Event::Site(2, Some("east")), 0, &[]),
+        (Event::Site(3, Some("east")), 0, &[]),
     ] {
         let before = services.selected.clone();
         assert_eq!(world.apply(event, &mut services), nodes);

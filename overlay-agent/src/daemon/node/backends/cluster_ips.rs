@@ -12,7 +12,11 @@ use overlay_core::{
     diagnostic::ProblemCode,
     kubernetes::service_listing::{self, ListedService},
     node::NodeMachine,
-    service::{backends::BackendState, row::Affinity, selection::BackendReason},
+    service::{
+        backends::BackendState,
+        row::{Affinity, Preference},
+        selection::BackendReason,
+    },
 };
 use overlay_ebpf::abi::{ServiceKey, Vni};
 
@@ -73,6 +77,10 @@ impl BackendMonitor {
                 affinity: match service.has_affinity {
                     true => Affinity::Client,
                     false => Affinity::None,
+                },
+                prefer: match service.prefers_zone {
+                    true => Preference::Site,
+                    false => Preference::Any,
                 },
                 published: Vec::new(),
                 publish_on: Default::default(),

@@ -1,0 +1,73 @@
+//! Publishes this node's site through gossip, and reads the sites of other nodes.
+
+use super::NodeMachine;
+use crate::{
+    cluster::{
+        gossip::record::{RecordBody, RecordKey},
+        id::NodeId,
+        rows::{NodeRow, RowFields},
+    },
+    service::site::{RemoteSite, SiteRow, site_of},
+    time::Instant,
+};
+
+impl NodeMachine {
+    /// Publishes or withdraws this node's site, according to the labels in the view.
+    pub(super) fn publish_site(&mut self, now: Instant) {
+        let key = SiteRow::key(self.view.node);
+        let result = match site_of(&self.view.labels).filter(|_| !self.rows_suspended) {
+            Some(name) => {
+                let fields = RowFields::from_value(&SiteRow { name: name.into() });
+                let row = RecordBody::Row(NodeRow { key, fields });
+                self.gossip.publish(now, row)
+            }
+            None => self.gossip.withdraw(now, RecordKey::Row(key.hash())),
+        };
+        // After a failure, the next change of the members repeats the attempt.
+        if let Ok(actions) = result {
+            self.handle_gossip_actions(actions, now);
+        }
+    }
+
+    /// Passes the site of the remote node `owner`, whose rows are `rows`, to the backend selection.
+    pub(super) fn read_site_of(&mut self, owner: NodeId, rows: &[NodeRow]) {
+        let awaits_first_sync = self.restored.is_some() && !self.has_synced;
+        let site = match awaits_first_sync || self.restored_owners.contains(&owner) {
+            true => Some(RemoteSite::Pending),
+            false => RemoteSite::from_rows(owner, rows),
+        };
+        self.services.set_site(owner, site);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::{SeedableRng as _, rngs::StdRng};
+
+    use super::*;
+    use crate::{
+        cluster::names::Labels,
+        node::attributes::tests::{NOW, machine, view},
+        replicated::view::ViewUpdate,
+    };
+
+    #[test]
+    fn published_site_follows_the_label_while_all_members_can_read_rows() {
+        let (mut member, rng) = (machine(view(5)), &mut StdRng::seed_from_u64(2));
+        for (members_with_rows, label, published) in [
+            (5, "east", Some("east")),
+            (5, "west", Some("west")),
+            (4, "west", None),
+            (5, "west", Some("west")),
+            (5, "", None),
+        ] {
+            let mut view = view(members_with_rows);
+            view.version.revision = member.view.version.revision + 1;
+            view.labels = Labels::new([("site".into(), label.into())].into()).unwrap();
+            let update = ViewUpdate::Full(Box::new(view));
+            member.update_view(update, NOW, rng).unwrap();
+            let row = member.node_row::<SiteRow>(member.view.node);
+            assert_eq!(row.map(|it| it.name).as_deref(), published);
+        }
+    }
+}
