@@ -643,3 +643,95 @@ fn invalid_or_conflicting_services_are_rejected_with_a_reason() -> Result<()> {
     ensure!(reached.contains_key("b"), "{reached:?}");
     Ok(())
 }
+
+#[test]
+#[ignore = "relabels nodes and restarts agents: run with --long"]
+fn service_prefers_ready_backends_in_the_clients_site() -> Result<()> {
+    let nodes = ["client", "a", "b", "c"].map(|name| NodeSpec::new().container(name, &[]));
+    let spec = nodes.into_iter().fold(Spec::new().routed(), Spec::node);
+    let mut fixture = ServiceFixture::from_cluster(Cluster::up(spec)?, &[])?;
+    let run = |fixture: &ServiceFixture, line: &str| {
+        let arguments = Vec::from_iter(line.split(' '));
+        fixture.cluster.overlay(1, &arguments)
+    };
+    let (sessions, udp_client) = (fixture.sessions()?, fixture.udp_client_for("b")?);
+    run(&fixture, "node update node-2 --label-add site=east")?;
+    run(&fixture, "node update node-3 --label-add site=west")?;
+    run(
+        &fixture,
+        "service update web --prefer site --publish 8000:80",
+    )?;
+    udp_client.request(b"keep the flow from expiring")?;
+    // The client's node has no site yet.
+    fixture.wait_for_backends(&["a", "b", "c"])?;
+
+    run(&fixture, "node update node-1 --label-add site=east")?;
+    fixture.wait_for_backends(&["a"])?;
+    let shown = fixture.cluster.json(1, &["service", "inspect", "web"])?;
+    ensure!(shown[0]["prefer"] == "site", "{shown}");
+    let standby = &fixture.inspect_backends()?["b"];
+    ensure!(
+        standby["state"] == "ready" && standby["message"] == "on standby: not in this node's site",
+        "{standby}"
+    );
+    ensure!(
+        udp_client.request(b"again")?.backend == "b",
+        "the UDP flow moved"
+    );
+    sessions.values().try_for_each(|it| it.echo(b"again"))?;
+
+    // The routing mesh uses the site of the node that receives the connection.
+    let outside = &fixture.cluster.lab.underlay.netns;
+    for (node, backend) in [(1, "a"), (3, "b")] {
+        let published = SocketAddr::new(fixture.cluster.address(node)?, 8000);
+        eventually(SETTLE_TIMEOUT, || {
+            let distribution = count_by_backend(outside, published, 20)?;
+            ensure!(distribution.keys().eq([backend]), "{distribution:?}");
+            Ok(())
+        })?;
+    }
+
+    for node in [1, 2] {
+        fixture.cluster.agent_mut(node)?.stop()?;
+        fixture.cluster.agent_mut(node)?.start()?;
+        let started = Instant::now();
+        while started.elapsed() < FAILOVER_TIMEOUT {
+            let distribution = fixture.distribution(10)?;
+            ensure!(
+                distribution.keys().eq(["a"]),
+                "node {node}: {distribution:?}"
+            );
+            thread::sleep(Duration::from_millis(50));
+        }
+    }
+
+    run(&fixture, "service drain web a")?;
+    fixture.wait_for_backends(&["b", "c"])?;
+    run(&fixture, "service activate web a")?;
+    fixture.wait_for_backends(&["a"])?;
+
+    let source = fixture.cluster.address(2)?;
+    (fixture.cluster).block_traffic(&format!("ip saddr {source} udp dport 4789"))?;
+    eventually(SETTLE_TIMEOUT, || {
+        ensure!(fixture.inspect_backends()?["a"]["state"] == "unreachable");
+        Ok(())
+    })?;
+    fixture.wait_for_backends(&["b", "c"])?;
+    fixture.cluster.unblock_traffic()?;
+    fixture.wait_for_backends(&["a"])?;
+
+    run(&fixture, "node update node-4 --label-add site=east")?;
+    fixture.wait_for_backends(&["a", "c"])?;
+    run(&fixture, "node update node-2 --label-rm site")?;
+    fixture.wait_for_backends(&["c"])?;
+
+    // A client with session affinity follows the preference when its own node changes the site.
+    run(&fixture, "service update web --affinity client")?;
+    fixture.wait_for_backends(&["c"])?;
+    run(&fixture, "node update node-1 --label-add site=west")?;
+    fixture.wait_for_backends(&["b"])?;
+
+    run(&fixture, "service update web --affinity none --prefer any")?;
+    fixture.wait_for_backends(&["a", "b", "c"])?;
+    sessions.values().try_for_each(|it| it.echo(b"still there"))
+}
