@@ -5,6 +5,7 @@
 
 pub mod mismatch;
 pub mod pod_network;
+mod public_address;
 mod reload;
 mod values;
 
@@ -23,11 +24,13 @@ use overlay_core::{
     },
     node::plan::HostSettings,
     text::{parse_error, subnet},
+    traversal::TransportPolicy,
 };
 use serde::{Deserialize, Serialize};
 use toml::Value;
 
 pub use self::{
+    public_address::{PublicAddress, PublicAddressError},
     reload::{RELOADABLE, ReloadResult, reload_remedy},
     values::{AbsolutePath, ConfigValueError, GroupName, LogLevel, MetricsAddress, Port, Upstream},
 };
@@ -176,13 +179,19 @@ pub enum LogFormat {
 }
 
 /// The `[data_plane]` section: this host's settings for the BPF data plane.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct DataPlane {
     pub xdp: XdpMode,
     /// Sampling rate for `overlay dataplane events`: one in this many dropped packets is reported.
     /// 0 disables the reports.
     pub event_sample: u32,
+    /// Whether encrypted traffic is sent as native ESP or as ESP in UDP.
+    pub transport: TransportPolicy,
+    /// The addresses at which NAT forwards UDP to this host's control port, in addition to those
+    /// that peers observe.
+    #[serde(deserialize_with = "public_address::deserialize_list")]
+    pub public_addresses: Vec<PublicAddress>,
     pub map_sizes: MapSizes,
 }
 
@@ -192,6 +201,8 @@ impl Default for DataPlane {
         Self {
             xdp: defaults.xdp,
             event_sample: defaults.event_sample,
+            transport: TransportPolicy::default(),
+            public_addresses: Vec::new(),
             map_sizes: defaults.map_sizes,
         }
     }
@@ -411,6 +422,8 @@ impl Config {
         let DataPlane {
             xdp,
             event_sample,
+            transport,
+            ref public_addresses,
             map_sizes,
         } = self.data_plane;
         let settings = desired::DataPlaneSettings::from(file::SettingsSection {
@@ -420,8 +433,8 @@ impl Config {
             ..file::SettingsSection::default()
         });
         HostSettings {
-            transport: Default::default(),
-            public_addresses: Vec::new(),
+            transport,
+            public_addresses: public_addresses.iter().map(|it| it.get()).collect(),
             xdp: settings.xdp,
             event_sample: settings.event_sample,
             map_sizes: settings.map_sizes,

@@ -8,8 +8,10 @@ use super::Config;
 
 /// Settings that a running agent applies on reload. Changes to other settings are reported and
 /// ignored.
-pub const RELOADABLE: [&str; 4] = [
+pub const RELOADABLE: [&str; 6] = [
     "data_plane.event_sample",
+    "data_plane.public_addresses",
+    "data_plane.transport",
     "data_plane.xdp",
     "dns.upstream",
     "log.level",
@@ -59,6 +61,12 @@ impl Config {
         let (applied, ignored) = changed.partition(|name| RELOADABLE.contains(&name.as_str()));
         let mut config = self.clone();
         config.data_plane.event_sample = next.data_plane.event_sample;
+        let public_addresses = &next.data_plane.public_addresses;
+        config
+            .data_plane
+            .public_addresses
+            .clone_from(public_addresses);
+        config.data_plane.transport = next.data_plane.transport;
         config.data_plane.xdp = next.data_plane.xdp;
         config.dns.upstream.clone_from(&next.dns.upstream);
         config.log.level = next.log.level.clone();

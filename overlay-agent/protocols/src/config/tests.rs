@@ -104,7 +104,8 @@ fn reload_applies_reloadable_settings_and_lists_the_rest() {
     let config = parse("").unwrap();
     let next = parse(
         "name = \"other\"\n[log]\nlevel = \"debug\"\nformat = \"json\"\n[control]\nport = 1\n\
-         [data_plane]\nxdp = \"off\"\nevent_sample = 7\n[data_plane.map_sizes]\npeers = 16\n\
+         [data_plane]\nxdp = \"off\"\nevent_sample = 7\ntransport = \"udp\"\n\
+         public_addresses = [\"203.0.113.7\"]\n[data_plane.map_sizes]\npeers = 16\n\
          [dns]\nenabled = false\nupstream = [\"192.0.2.53\"]\n",
     )
     .unwrap();
@@ -182,6 +183,7 @@ fn malformed_config_values_are_rejected() {
         ("[log]\nlevel = \"\"", "not a valid log level"),
         ("[log]\nformat = \"xml\"", "`journal`"),
         ("[data_plane]\nxdp = \"fast\"", "`native`"),
+        ("[data_plane]\ntransport = \"tcp\"", "`udp`"),
         (
             "[dns]\nupstream = [\"example.com\"]",
             "not a valid resolver address",
@@ -230,6 +232,43 @@ fn resolvers_are_read_with_and_without_port() {
         "[2001:db8::1]:54",
     ];
     assert_eq!(written, expected);
+}
+
+#[test]
+fn transport_and_public_addresses_reach_the_host_settings() {
+    let addresses = r#"["203.0.113.7", "10.0.0.7:7791", "2001:db8::7", "[2001:db8::7]:7791"]"#;
+    let text = format!("[data_plane]\ntransport = \"udp\"\npublic_addresses = {addresses}");
+    let config = parse(&text).unwrap();
+    let host = config.host_settings();
+    assert_eq!(host.transport, TransportPolicy::Udp);
+    assert_eq!(
+        format!("{:?}", host.public_addresses),
+        "[203.0.113.7:0, 10.0.0.7:7791, [2001:db8::7]:0, [2001:db8::7]:7791]"
+    );
+    assert_eq!(parse(&toml::to_string(&config).unwrap()).unwrap(), config);
+}
+
+#[test]
+fn unusable_public_addresses_are_rejected() {
+    for (addresses, expected) in [
+        (&["gateway.example"][..], "host names are not supported"),
+        (&["203.0.113.0/24"], "not an IP address"),
+        (&["203.0.113.7:0"], "omit the port"),
+        (&["0.0.0.0"], "this network"),
+        (&["127.0.0.1:7790"], "loopback"),
+        (&["fe80::1"], "link-local"),
+        (&["224.0.0.1"], "multicast"),
+        (&["240.0.0.1"], "reserved"),
+        (&["::ffff:203.0.113.7"], "IPv4-mapped"),
+        (&["100::1"], "discard-only"),
+        (&["203.0.113.7"; 5], "the limit is 4"),
+    ] {
+        let message = parse_error(&format!("[data_plane]\npublic_addresses = {addresses:?}"));
+        assert!(message.contains("line 2, `public_addresses`"), "{message}");
+        assert!(message.contains(expected), "{message}");
+        let error = PublicAddress::parse_list(&addresses.join(", ")).unwrap_err();
+        assert!(error.to_string().contains(expected), "{error}");
+    }
 }
 
 #[test]
