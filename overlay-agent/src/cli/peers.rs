@@ -6,7 +6,10 @@ use super::{
     ping::format_millis,
     table::or_dash,
 };
-use crate::api::status::{Peer, PeerPath};
+use crate::api::{
+    route::{Route, RouteReason},
+    status::{NetworkKind, Peer, PeerPath},
+};
 
 pub async fn run(context: &mut Context, listing: &ListOptions) -> Result<Outcome, CliError> {
     let filters = listing.filters.resolve(filter_keys::PEERS)?;
@@ -23,6 +26,7 @@ pub async fn run(context: &mut Context, listing: &ListOptions) -> Result<Outcome
             "PEER",
             "STATUS",
             "ADDRESS",
+            "TRANSPORT",
             "DEVICE",
             "MTU",
             "ENCRYPTION",
@@ -43,6 +47,7 @@ pub async fn run(context: &mut Context, listing: &ListOptions) -> Result<Outcome
                 peer.name.clone(),
                 peer.status.name().into(),
                 peer.vtep.to_string(),
+                or_dash(describe_transport(peer)),
                 or_dash(peer.device.as_ref()),
                 or_dash(peer.path_mtu),
                 encryption,
@@ -61,6 +66,13 @@ pub async fn run(context: &mut Context, listing: &ListOptions) -> Result<Outcome
             context
                 .terminal
                 .eprint_line(format!("overlay: {} {reason}", peer.name))?;
+        }
+        if let Some(route) = peer.route.as_ref().filter(|it| it.has_no_path()) {
+            outcome = Outcome::Problem;
+            context.terminal.eprint_line(format!(
+                "overlay: no path to {} ({}): run `overlay status` to see the remedy",
+                peer.name, route.explanation
+            ))?;
         }
         if let Some(why) = &peer.closed {
             outcome = Outcome::Problem;
@@ -82,6 +94,25 @@ pub async fn run(context: &mut Context, listing: &ListOptions) -> Result<Outcome
     Ok(outcome)
 }
 
+/// Returns the transport of the encrypted traffic to `peer`, with the reason unless the route is
+/// direct. Returns `None` if there is no such traffic.
+fn describe_transport(peer: &Peer) -> Option<String> {
+    let Route {
+        transport, reason, ..
+    } = peer.route.as_ref()?;
+    let is_encrypted = peer.epoch.is_some()
+        || peer
+            .paths
+            .iter()
+            .any(|it| it.network == NetworkKind::Encrypted);
+    match reason {
+        RouteReason::NoPath => Some(format!("none ({})", reason.name())),
+        _ if !is_encrypted => None,
+        RouteReason::Direct => Some(transport.name().to_owned()),
+        _ => Some(format!("{} ({})", transport.name(), reason.name())),
+    }
+}
+
 fn blocked_paths(peer: &Peer) -> impl Iterator<Item = &PeerPath> {
     let paths = peer.paths.iter();
     paths.filter(|path| path.answers == Some(false))
@@ -92,6 +123,8 @@ fn describe_path(peer: &Peer) -> String {
     let blocked = join_with_commas(blocked_paths(peer).map(|path| path.network.name()));
     if !blocked.is_empty() {
         format!("{blocked} blocked")
+    } else if peer.route.as_ref().is_some_and(Route::has_no_path) {
+        "blocked".to_owned()
     } else if !peer.paths.is_empty() && peer.paths.iter().all(|path| path.answers == Some(true)) {
         "open".to_owned()
     } else {

@@ -8,6 +8,7 @@ use tokio::time::{MissedTickBehavior, interval};
 use super::{CliError, Context, Format, Outcome, listing::to_json, ping_all};
 use crate::api::{
     node::PingedPath,
+    route::{Route, Transport},
     status::{NetworkKind, Problem},
 };
 
@@ -57,6 +58,8 @@ struct LatencyStats {
 struct PingReport {
     node: String,
     paths: Vec<PathSummary>,
+    /// The route at the time of the most recent probe.
+    route: Option<Route>,
 }
 
 /// The probe results so far. Each round has one result per network kind.
@@ -113,6 +116,7 @@ pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome
     let is_text = arguments.format == Format::Table;
     let mut rounds = ProbeRounds::default();
     let mut name = node.clone();
+    let mut route = None;
     let mut ticks = interval(PROBE_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut interrupted = std::pin::pin!(tokio::signal::ctrl_c());
@@ -136,15 +140,20 @@ pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome
             }
         }
         rounds.push(response.paths);
+        route = response.route;
     }
     let paths = rounds.summaries();
     let unresponsive = paths.iter().any(|path| path.answered == 0);
     if is_text {
-        context.terminal.print(render(&name, &paths))?;
-    } else {
         context
             .terminal
-            .print(to_json(&PingReport { node: name, paths })?)?;
+            .print(render(&name, route.as_ref(), &paths))?;
+    } else {
+        context.terminal.print(to_json(&PingReport {
+            node: name,
+            paths,
+            route,
+        })?)?;
     }
     Ok(Outcome::success_if(!unresponsive))
 }
@@ -174,8 +183,25 @@ fn format_probe(node: &str, path: &PingedPath) -> String {
     format!("{node}: {network}: {response}")
 }
 
-fn render(node: &str, paths: &[PathSummary]) -> String {
+/// Formats the destination of `route`, and its transport if the nodes share an encrypted network.
+pub(super) fn format_route(route: &Route, is_encrypted: bool) -> String {
+    let Some(address) = route.address else {
+        return "none".to_owned();
+    };
+    match (is_encrypted, route.transport) {
+        (true, Transport::Esp) => format!("ESP to {}", address.ip()),
+        (true, Transport::Udp) => format!("ESP in UDP to {address}"),
+        _ => address.ip().to_string(),
+    }
+}
+
+fn render(node: &str, route: Option<&Route>, paths: &[PathSummary]) -> String {
     let mut text = format!("--- {node} ---\n");
+    if let Some(route) = route {
+        let is_encrypted = paths.iter().any(|it| it.network == NetworkKind::Encrypted);
+        let destination = format_route(route, is_encrypted);
+        text += &format!("route: {destination} ({})\n", route.explanation);
+    }
     for path in paths {
         text += &format!(
             "{}: {} sent, {} received, {}% lost",
@@ -200,7 +226,7 @@ fn render(node: &str, paths: &[PathSummary]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::{ProblemCode, status::Severity};
+    use crate::api::{ProblemCode, route::RouteReason, status::Severity};
 
     fn path(network: NetworkKind, latency: Option<u64>) -> PingedPath {
         PingedPath {
@@ -215,6 +241,27 @@ mod tests {
                 remedy: "open it".into(),
             }),
         }
+    }
+
+    #[test]
+    fn route_shows_a_port_only_for_udp() {
+        let format = |transport, address: Option<&str>| {
+            let route = Route {
+                address: address.map(|it| it.parse().unwrap()),
+                transport,
+                reason: RouteReason::Forced,
+                explanation: String::new(),
+                spreads_lanes: false,
+            };
+            format_route(&route, true)
+        };
+        let address = Some("203.0.113.7:7791");
+        assert_eq!(format(Transport::Esp, address), "ESP to 203.0.113.7");
+        assert_eq!(
+            format(Transport::Udp, address),
+            "ESP in UDP to 203.0.113.7:7791"
+        );
+        assert_eq!(format(Transport::Udp, None), "none");
     }
 
     #[test]
@@ -238,7 +285,7 @@ mod tests {
             (1000, 2500, 4000)
         );
         assert_eq!((encrypted.answered, encrypted.loss_percent), (0, 100));
-        let text = render("n2", &summaries);
+        let text = render("n2", None, &summaries);
         assert!(text.contains("avg 2.500 ms"), "{text}");
         assert!(
             text.ends_with("n2 does not hear\n  remedy: open it\n"),

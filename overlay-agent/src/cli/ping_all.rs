@@ -7,11 +7,14 @@ use serde::Serialize;
 use super::{
     CliError, Context, Format, Outcome,
     listing::{join_with_commas, to_json},
+    ping::format_route,
 };
 use crate::api::{
     Code,
     client::{ApiClient, ClientError},
     node::{Node, NodeStatus, PingedPath},
+    route::Route,
+    status::NetworkKind,
 };
 
 /// Maximum number of nodes that are probed at the same time.
@@ -24,6 +27,8 @@ struct NodeResult {
     problem: Option<String>,
     /// Empty if the nodes share no network, so that only gossip shows whether the node is up.
     paths: Vec<PingedPath>,
+    /// `None` if the nodes share no network.
+    route: Option<Route>,
 }
 
 pub async fn run(context: &mut Context, format: Format) -> Result<Outcome, CliError> {
@@ -46,16 +51,17 @@ pub async fn run(context: &mut Context, format: Format) -> Result<Outcome, CliEr
 }
 
 async fn probe(client: &ApiClient, node: &Node) -> Result<NodeResult, ClientError> {
-    let paths = match client.ping(node.id).await {
-        Ok(ping) => ping.paths,
+    let (paths, route) = match client.ping(node.id).await {
+        Ok(ping) => (ping.paths, ping.route),
         // The nodes share no network.
-        Err(error) if error.code() == Some(Code::Conflict) => Vec::new(),
+        Err(error) if error.code() == Some(Code::Conflict) => (Vec::new(), None),
         Err(error) => return Err(error),
     };
     Ok(NodeResult {
         node: node.name.to_string(),
         problem: find_problem(node, &paths),
         paths,
+        route,
     })
 }
 
@@ -79,10 +85,18 @@ fn find_problem(node: &Node, paths: &[PingedPath]) -> Option<String> {
 fn render(result: &NodeResult) -> String {
     let node = &result.node;
     let kinds = join_with_commas(result.paths.iter().map(|it| it.network.name()));
+    let is_encrypted = result
+        .paths
+        .iter()
+        .any(|it| it.network == NetworkKind::Encrypted);
+    let route = result
+        .route
+        .as_ref()
+        .map(|it| format!(", route: {}", format_route(it, is_encrypted)));
     match &result.problem {
         Some(problem) => format!("{node}: NOT REACHABLE: {problem}"),
         None if kinds.is_empty() => format!("{node}: up, but shares no network with this node"),
-        None => format!("{node}: reachable ({kinds})"),
+        None => format!("{node}: reachable ({kinds}){}", route.unwrap_or_default()),
     }
 }
 
@@ -91,7 +105,7 @@ mod tests {
     use overlay_core::cluster::identity::Role;
 
     use super::*;
-    use crate::{api::status::NetworkKind, daemon::api::testing::node};
+    use crate::daemon::api::testing::node;
 
     #[test]
     fn node_is_reachable_only_if_it_is_ready_and_full_size_probes_return() {

@@ -135,9 +135,9 @@ web-2     my-net    10.0.9.2    02:42:0a:00:09:02   n2        –           open
     assert_eq!(
         run_ok(&running, "peers").await,
         "\
-PEER      STATUS    ADDRESS     DEVICE    MTU       ENCRYPTION   EPOCH     SENT      RECEIVED   PATH      LATENCY    LOSS
-n2        ready     192.0.2.2   eth0      1500      4 SAs        12        12.3kB    67.9MB     open      0.412 ms   0%
-n3        ready     192.0.2.3   eth0      1500      4 SAs        12        12.3kB    67.9MB     open      0.412 ms   0%
+PEER      STATUS    ADDRESS     TRANSPORT   DEVICE    MTU       ENCRYPTION   EPOCH     SENT      RECEIVED   PATH      LATENCY    LOSS
+n2        ready     192.0.2.2   udp (nat)   eth0      1500      4 SAs        12        12.3kB    67.9MB     open      0.412 ms   0%
+n3        ready     192.0.2.3   esp         eth0      1500      4 SAs        12        12.3kB    67.9MB     open      0.412 ms   0%
 "
     );
     let pinged = run_ok(&running, "ping -c 1 n2").await;
@@ -229,6 +229,10 @@ async fn every_listing_supports_json() {
         ("endpoint ls --format json", "/0/mac", "02:42:0a:00:09:02"),
         ("endpoint inspect my-net web-1", "/0/interface", "eth0"),
         ("peers --format json", "/0/vtep", "192.0.2.2"),
+        ("peers --format json", "/0/route/address", "192.0.2.2:7790"),
+        ("peers --format json", "/0/route/transport", "udp"),
+        ("ping -c 1 n2 --format json", "/route/reason", "nat"),
+        ("ping --all --format json", "/0/route/reason", "nat"),
         (
             "status --format json",
             "/encryption/plain_networks/0",
@@ -285,10 +289,12 @@ NoSa      egress    7         9.8kB     the peer has no live outbound SA
     assert_eq!(result.status, 1);
     for part in [
         "n3 is closed",
+        "no path to n3 (the peer responds at none of its addresses)",
         "n3 answers on TCP 7790 but not on UDP 7790: open it in both directions",
     ] {
         assert!(result.err.contains(part), "{part}: {}", result.err);
     }
+    assert!(result.out.contains("none (no_path)"), "{}", result.out);
     assert!(result.out.contains("plain blocked"), "{}", result.out);
     assert!(result.err.contains("no response from n3"), "{}", result.err);
     let result = run_with(&running, "ping --count 1 n2", TestInput::Piped("")).await;
@@ -298,6 +304,7 @@ NoSa      egress    7         9.8kB     the peer has no live outbound SA
         "\
 n2: plain: no response
 --- n2 ---
+route: 192.0.2.2 (NAT translates an address on the path)
 plain: 1 sent, 0 received, 100% lost
 n2 does not hear this node on UDP 4789
   remedy: open it

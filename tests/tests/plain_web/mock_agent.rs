@@ -164,6 +164,10 @@ impl MockCluster {
             json!({
                 "peer": host_name(*peer), "network": network, "per_second": rates(*sent, *received), "closed": false,
                 "latency_microseconds": 180 + (host + peer) * 37 % 400, "loss_percent": 0, "mtu": 1422, "blocked": blocked,
+                "route": {
+                    "address": format!("192.0.2.{}:7790", peer % 250 + 1), "transport": "esp", "reason": "direct",
+                    "explanation": "the peer is reached at its advertised address", "spreads_lanes": false,
+                },
             })
         });
         let containers = (0..container_count(host)).map(|index| {

@@ -39,6 +39,7 @@ pub mod node;
 mod node_state;
 pub mod overview;
 pub mod policy;
+pub mod route;
 pub mod secret;
 pub mod service;
 pub mod status;
@@ -48,7 +49,7 @@ pub mod time;
 pub mod types {
     pub use super::{
         address::*, cluster::*, endpoint::*, event::*, floating::*, flow::*, keys::*, network::*,
-        node::*, overview::*, policy::*, service::*, status::*,
+        node::*, overview::*, policy::*, route::*, service::*, status::*,
     };
     pub use crate::cni::{PluginAnswer, PluginCall};
 }

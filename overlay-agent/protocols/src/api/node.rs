@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 pub use super::node_state::{Availability, NodeStatus};
 use super::{
     ApiError, Code, Time,
+    route::Route,
     status::{NetworkKind, Problem},
 };
 
@@ -104,6 +105,9 @@ pub struct Removed {
 pub struct Ping {
     pub node: NodeName,
     pub paths: Vec<PingedPath>,
+    /// How this node reaches the peer. `None` if the agent runs a release before 0.5.
+    #[serde(default)]
+    pub route: Option<Route>,
 }
 
 /// The result of probing one data path.

@@ -11,6 +11,7 @@ use super::{
     event::Event,
     flow::{Flow, FlowEncryption},
     node::{Availability, NodeStatus},
+    route::Route,
     status::{Drop, EpochStatus, NetworkKind, Problem, Severity, State},
 };
 
@@ -182,6 +183,9 @@ pub struct Link {
     /// Why no traffic gets through on this path, if it is blocked.
     #[serde(default)]
     pub blocked: Option<Problem>,
+    /// How the host reaches the peer. `None` if the host runs a release before 0.5.
+    #[serde(default)]
+    pub route: Option<Route>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -14,6 +14,7 @@ use super::{
     Time,
     keys::Phase,
     node_state::{Availability, NodeStatus},
+    route::Route,
 };
 
 /// Response to `GET /v1/version`.
@@ -287,7 +288,7 @@ impl Problem {
     }
 }
 
-/// A node to which this node has a tunnel, as listed by `GET /v1/peers`.
+/// A node that shares a network with this node, as listed by `GET /v1/peers`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Peer {
     pub index: PeerIndex,
@@ -296,7 +297,11 @@ pub struct Peer {
     /// Why the peer is down, with a remedy, if the cause is known.
     #[serde(default)]
     pub reason: Option<String>,
+    /// The IP address of `route`, or the peer's advertised address if there is no path.
     pub vtep: IpAddr,
+    /// How this node reaches the peer. `None` if the agent runs a release before 0.5.
+    #[serde(default)]
+    pub route: Option<Route>,
     /// The underlay interface of the route to the peer. `path_mtu` is that route's MTU.
     #[serde(default)]
     pub device: Option<String>,

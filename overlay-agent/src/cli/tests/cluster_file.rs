@@ -24,7 +24,7 @@ async fn apply_changes_the_cluster_only_without_dry_run() {
 async fn ping_all_names_the_nodes_that_do_not_respond() {
     let running = TestApiServer::start(FakeBackend::default()).await;
     let out = run_ok(&running, "ping --all").await;
-    assert_eq!(out, "n2: reachable (plain)\n");
+    assert_eq!(out, "n2: reachable (plain), route: 192.0.2.2\n");
 
     let running = TestApiServer::start(FakeBackend::degraded()).await;
     let result = run_with(&running, "ping --all", TestInput::Piped("")).await;

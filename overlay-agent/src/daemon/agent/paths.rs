@@ -6,6 +6,7 @@ use overlay_core::{
     cluster::id::NodeId,
     diagnostic::{ProblemCode, Subject},
     probe::{PathId, PathKind, PathReport},
+    replicated::view::ClusterView,
 };
 use overlay_ebpf::abi::PeerIndex;
 
@@ -14,6 +15,7 @@ use crate::{
     api::{
         ApiError, Code,
         node::{Node, Ping, PingedPath},
+        route::Route,
         status::{PeerPath, Problem, Severity},
     },
     daemon::node::{self, PathPingResult},
@@ -40,6 +42,30 @@ pub(super) fn peer_paths(
         }
     };
     kinds.map(path).collect()
+}
+
+/// Returns this node's route to each member of `view`.
+pub(super) fn routes(
+    runtime: &node::NodeRuntime,
+    view: &ClusterView,
+) -> BTreeMap<PeerIndex, Route> {
+    runtime.read(|machine| {
+        let members = view.peers.iter();
+        members
+            .filter_map(|(id, peer)| Some((peer.index, machine.peer_route(id)?.into())))
+            .collect()
+    })
+}
+
+/// Returns the problem of a pair whose route has no path.
+pub(super) fn no_path_problem(own: &str, peer: &str) -> Problem {
+    Problem {
+        severity: Severity::Error,
+        code: ProblemCode::PATH_BLOCKED,
+        subjects: vec![Subject::node(peer)],
+        message: format!("{peer} does not respond to {own} at any of its addresses"),
+        remedy: "if both nodes are behind NAT, forward the UDP control port to one of them".into(),
+    }
 }
 
 pub(super) fn micros(latency: std::time::Duration) -> Option<u64> {
@@ -76,13 +102,20 @@ impl PathApi {
             );
         }
         let pinged = runtime.ping(node.index, &kinds).await;
+        let route = runtime.read(|machine| machine.peer_route(&node.id).map(Route::from));
+        let has_no_path = route.as_ref().is_some_and(Route::has_no_path);
         let paths = kinds.into_iter().map(|kind| {
             let found = pinged.iter().find(|pinged| pinged.kind == kind);
-            pinged_path(runtime, &node, kind, found)
+            let mut path = pinged_path(runtime, &node, kind, found);
+            if has_no_path && path.latency_microseconds.is_none() {
+                path.problem = Some(no_path_problem("this node", node.name.as_str()));
+            }
+            path
         });
         Ok(Ping {
             node: node.name.clone(),
             paths: paths.collect(),
+            route,
         })
     }
 }

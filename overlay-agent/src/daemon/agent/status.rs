@@ -35,6 +35,7 @@ use crate::{
         ApiError, Time,
         event::{Event, EventQuery},
         keys::Phase,
+        route::Route,
         status::{
             ClosedPeer, Drop, Encryption, Endpoints, EpochStatus, Layer, Managers, Nodes, Peer,
             Problem, SelfNode, Severity, State, Status, Version, VxlanPort,
@@ -293,6 +294,7 @@ impl StatusReporter {
             .peer_stats()
             .map_err(|error| errors::internal(&error))?;
         let reports = runtime.probing.reports();
+        let mut routes = paths::routes(&runtime, &view);
         let peers = maps.peers.iter().map(|(key, entry)| {
             let found = view
                 .peers
@@ -303,12 +305,19 @@ impl StatusReporter {
             let closed = rotation.and_then(closed_reason);
             let is_sending = entry.tx.lanes > 0;
             let (id, peer) = found?;
+            let route = routes.remove(&peer.index);
+            // Across NAT, the data plane's VTEP is a stand-in address that exists only on this host.
+            let vtep = match &route {
+                Some(route) => route.address.unwrap_or(peer.contact.control).ip(),
+                None => from_mapped_bytes(&entry.vtep),
+            };
             Some(Peer {
                 index: peer.index,
                 name: peer.name.to_string(),
                 status: gossip_status(&status.gossip, id),
                 reason: gossip_unreachable::down_reason(&status.gossip, id, peer.contact.control),
-                vtep: from_mapped_bytes(&entry.vtep),
+                vtep,
+                route,
                 device: device_name(entry.underlay_ifindex),
                 path_mtu: Some(entry.underlay_mtu),
                 epoch: is_sending.then_some(entry.tx.epoch),
@@ -322,7 +331,34 @@ impl StatusReporter {
                 paths: paths::peer_paths(&runtime, id, peer.index, &reports),
             })
         });
-        Ok(peers.flatten().collect())
+        let mut peers: Vec<Peer> = peers.flatten().collect();
+        // The data plane has no entry for a peer without a path.
+        let without_path = view.peers.iter().filter_map(|(id, peer)| {
+            let route = routes.remove(&peer.index).filter(Route::has_no_path)?;
+            let paths = paths::peer_paths(&runtime, id, peer.index, &reports);
+            (!paths.is_empty()).then(|| Peer {
+                index: peer.index,
+                name: peer.name.to_string(),
+                status: gossip_status(&status.gossip, id),
+                reason: gossip_unreachable::down_reason(&status.gossip, id, peer.contact.control),
+                vtep: peer.contact.control.ip(),
+                route: Some(route),
+                device: None,
+                path_mtu: None,
+                epoch: None,
+                slot: None,
+                lanes: 0,
+                closed: None,
+                tx_packets: 0,
+                tx_bytes: 0,
+                rx_packets: 0,
+                rx_bytes: 0,
+                paths,
+            })
+        });
+        peers.extend(without_path);
+        peers.sort_by_key(|peer| peer.index);
+        Ok(peers)
     }
 
     /// Streams the node's event history, and then new events if `query.follow` is set.

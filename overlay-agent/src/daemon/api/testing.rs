@@ -15,6 +15,7 @@ use overlay_core::{
         names::{Labels, NodeName},
     },
     diagnostic::{EventCode, ProblemCode, Subject},
+    traversal::{PeerRoute, RouteReason, Transport},
 };
 use overlay_ebpf::abi::{MacAddr, PeerIndex, Vni};
 use tokio::{
@@ -56,6 +57,7 @@ use crate::api::{
         PolicyDetail, PolicyModeEntry, PolicyModeScope, PolicyModeUpdate, PolicyQuery,
         PolicyRemove,
     },
+    route::Route,
     secret::Blob,
     service::{Service, ServiceCreate, ServiceUpdate},
     status::{
@@ -272,6 +274,18 @@ pub fn endpoint(text: &str, local: bool) -> Endpoint {
         published: Default::default(),
         kept_by_host: Vec::new(),
     }
+}
+
+fn route(number: u8, reason: RouteReason) -> Route {
+    Route::from(PeerRoute {
+        address: (reason != RouteReason::NoPath).then(|| ([192, 0, 2, number], 7790).into()),
+        transport: match reason {
+            RouteReason::Direct => Transport::Esp,
+            _ => Transport::Udp,
+        },
+        reason,
+        spreads_lanes: false,
+    })
 }
 
 pub fn node(number: u8, role: Role) -> Node {
@@ -761,6 +775,7 @@ impl Backend for FakeBackend {
         let pinged = Ping {
             node: name(&text),
             paths: vec![path],
+            route: Some(route(2, RouteReason::Nat)),
         };
         self.respond(format!("ping {text}"), pinged)
     }
@@ -834,6 +849,11 @@ impl Backend for FakeBackend {
                 "answers on TCP 7790 but not on UDP 7790: open it in both directions".into()
             }),
             vtep: [192, 0, 2, number].into(),
+            route: Some(match (number, closed) {
+                (2, _) => route(number, RouteReason::Nat),
+                (_, false) => route(number, RouteReason::Direct),
+                (_, true) => route(number, RouteReason::NoPath),
+            }),
             device: Some("eth0".into()),
             path_mtu: Some(1500),
             epoch: (!closed).then_some(12),

@@ -78,7 +78,10 @@ export type Link = {
   mtu: number | null;
   closed: boolean;
   blocked: Problem | null;
+  route?: Route | null;
 };
+
+export type Route = { address: string | null; transport: string; explanation: string };
 
 export type ContainerTraffic = {
   name: string;

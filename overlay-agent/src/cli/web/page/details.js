@@ -221,6 +221,7 @@ function linePanel({ overview }, line) {
       ...worstLinkStats(links),
       Keys: network === "plain" || links.some((link) => link.closed) ? "none" : format.describeKeys(overview),
     }),
+    section("Routes", [0, 1].flatMap((end) => routeItems(line.links[end]))),
     section(
       "Traffic between containers",
       sortByRate(containerPairs).map((it) =>
@@ -230,6 +231,22 @@ function linePanel({ overview }, line) {
     dropSection(ends.flatMap((end) => flaggedFlows(end.report?.traffic)).filter(isBetween), []),
     eventSection(ends.flatMap((end, number) => end.report?.events.filter((event) => isRelevant(event, number)) ?? [])),
   ];
+}
+
+/**
+ * Describes how a host reaches its peer. Hosts before release 0.5 report no route.
+ * @param {api.Link | undefined} link
+ * @returns {Content[]}
+ */
+function routeItems(link) {
+  if (!link?.route) return [];
+  const { address, transport, explanation } = link.route;
+  const name = `To ${link.peer}`;
+  if (!address) return [listItem(null, name, "no path", explanation)];
+  const protocol = link.network === "plain" ? "VXLAN" : transport === "udp" ? "ESP in UDP" : transport.toUpperCase();
+  // Only ESP in UDP uses the route's port.
+  const destination = protocol === "ESP in UDP" ? address : address.replace(/^\[|\]?:\d+$/g, "");
+  return [listItem(null, name, destination, `${protocol} · MTU ${link.mtu ?? NONE} · ${explanation}`)];
 }
 
 /**

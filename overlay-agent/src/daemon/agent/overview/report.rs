@@ -18,6 +18,7 @@ use crate::{
         event::Event,
         flow::{Flow, FlowFilters, Verdict},
         overview::{HostReport, Link, Traffic},
+        route::{Route, Transport},
         status::{Problem, Severity, Status},
     },
     daemon::{
@@ -213,16 +214,30 @@ fn build_links(
         let mut closed = status.encryption.closed.iter();
         closed.find(|it| path.kind == PathKind::Encrypted && it.name == peer)
     };
+    let routes = paths::routes(runtime, &view);
+    let has_no_path = |path: &PathId| routes.get(&path.peer).is_some_and(Route::has_no_path);
     let is_unreachable = |path: &PathId| {
-        reports
-            .get(path)
-            .is_some_and(|it| it.reachable == Some(false))
+        has_no_path(path)
+            || reports
+                .get(path)
+                .is_some_and(|it| it.reachable == Some(false))
     };
     let link = |(path, peer, rates): &(PathId, String, _)| {
         let report = reports.get(path);
         let closed = closed_peer(path, peer);
-        let protocol = WireProtocol::for_path(path.kind, &view.settings);
+        let route = routes.get(&path.peer);
+        let udp_address = route
+            .filter(|it| path.kind == PathKind::Encrypted && it.transport == Transport::Udp)
+            .and_then(|it| it.address);
+        let protocol = match udp_address {
+            Some(address) => format!("UDP {} (ESP in UDP)", address.port()),
+            None => WireProtocol::for_path(path.kind, &view.settings).to_string(),
+        };
         let blocked = match closed {
+            _ if has_no_path(path) => {
+                let problem = paths::no_path_problem(&own, peer);
+                Some((problem.code, problem.message, problem.remedy))
+            }
             Some(closed) => Some((
                 ProblemCode::PATH_CLOSED,
                 format!(
@@ -257,6 +272,7 @@ fn build_links(
                 message,
                 remedy,
             }),
+            route: route.cloned(),
         }
     };
     // Blocked paths come first, so that the limit omits them last.
