@@ -2,7 +2,8 @@
 //!
 //! Every Node can read the join token, so the token does not identify a host. A host must also
 //! connect from an address of the Node whose name it claims. If that Node has no address yet,
-//! the host must instead present a token that Kubernetes issued for an agent on that Node.
+//! or NAT hides the address, the host must instead present a token that Kubernetes issued for an
+//! agent on that Node.
 
 use std::net::IpAddr;
 
@@ -18,8 +19,8 @@ pub enum AdmissionError {
     )]
     NoNode { name: NodeName },
     #[error(
-        "{name} cannot join from {from}, which is not an address of its Node: check kubelet's `--node-ip`, and \
-         remove any NAT between the nodes"
+        "{name} cannot join from {from}, which is not an address of its Node, without a valid identity token for that \
+         Node: check kubelet's `--node-ip`, or apply this release's chart or overlay.yaml if the host is behind NAT"
     )]
     WrongAddress { name: NodeName, from: IpAddr },
     #[error(
@@ -31,6 +32,11 @@ pub enum AdmissionError {
         "{name} cannot join as a manager, because the leader chooses the managers in Kubernetes: use the worker token"
     )]
     ManagerToken { name: NodeName },
+}
+
+/// Returns whether the source address `from` is insufficient to identify the host of `kube_node`.
+pub fn needs_identity(kube_node: &KubernetesNode, from: IpAddr) -> bool {
+    !kube_node.addresses.contains(&from.to_canonical())
 }
 
 /// Checks whether a host that connects from address `from` may join as the Node `name`. `kube_node`
@@ -48,7 +54,7 @@ pub fn check(
         Some(it) if it.addresses.is_empty() && !has_identity => {
             Err(AdmissionError::NoProof { name })
         }
-        Some(it) if !it.addresses.is_empty() && !it.addresses.contains(&from) => {
+        Some(it) if needs_identity(it, from) && !has_identity => {
             Err(AdmissionError::WrongAddress { name, from })
         }
         Some(_) if role == Role::Manager => Err(AdmissionError::ManagerToken { name }),
@@ -61,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn identity_token_replaces_the_address_only_for_a_node_without_addresses() {
+    fn host_without_an_address_of_its_node_needs_an_identity_token() {
         let name = NodeName::new("node-1").unwrap();
         let from = "192.0.2.2".parse().unwrap();
         let join = |role, has_identity, node| check(&name, role, from, has_identity, node);
@@ -73,7 +79,9 @@ mod tests {
         assert_eq!(join(Role::Worker, true, Some(&uninitialized)), Ok(()));
         assert!(join(Role::Worker, false, Some(&uninitialized)).is_err());
         assert!(join(Role::Manager, true, Some(&uninitialized)).is_err());
-        assert!(join(Role::Worker, true, Some(&elsewhere)).is_err());
+        assert_eq!(join(Role::Worker, true, Some(&elsewhere)), Ok(()));
+        assert!(join(Role::Worker, false, Some(&elsewhere)).is_err());
+        assert!(join(Role::Manager, true, Some(&elsewhere)).is_err());
         assert!(join(Role::Worker, true, None).is_err());
     }
 

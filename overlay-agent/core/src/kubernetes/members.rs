@@ -4,7 +4,10 @@
 //! A Node can become a manager only if it has a control-plane label or the [`ROLE_LABEL`]
 //! `manager`. Neither a kubelet nor a worker's agent can write these labels.
 
-use std::{collections::BTreeMap, net::IpAddr};
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, SocketAddr},
+};
 
 use sha2::{Digest as _, Sha256};
 
@@ -32,6 +35,9 @@ pub struct KubernetesNode {
     /// managers' Kubernetes token.
     pub agent: Option<NodeId>,
     pub addresses: Vec<IpAddr>,
+    /// The addresses at which hosts in other sites may reach the Node's agent. Port 0 stands for
+    /// the control port.
+    pub external_addresses: Vec<SocketAddr>,
     pub is_ready: bool,
     /// Whether the Node is cordoned or about to be deleted.
     pub is_leaving: bool,

@@ -300,7 +300,7 @@ impl NodeLifecycle {
             // A manager with a join policy checks the source address, or else an identity token.
             let origin = self.options.join_policy.as_ref().map(|policy| {
                 let mut own = advertise.iter().copied();
-                let needs_identity = request.advertise.is_empty();
+                let needs_identity = request.advertise.is_empty() || policy.insists_on_identity();
                 JoinOrigin {
                     source: own.find(|it| it.is_ipv4() == manager.is_ipv4()),
                     identity: needs_identity.then(|| policy.identity_token()).flatten(),

@@ -75,7 +75,12 @@ mod supervisor;
 mod system;
 mod unpublished_ports;
 
-use std::sync::Arc;
+use std::{
+    net::SocketAddr,
+    sync::{Arc, Mutex, PoisonError},
+};
+
+use overlay_core::node::plan::HostSettings;
 
 use self::{
     addresses::AddressApi,
@@ -119,6 +124,24 @@ pub struct Agent {
     services: Arc<ServiceApi>,
     addresses: Arc<AddressApi>,
     overview: OverviewClient,
+    host: Mutex<HostSettingSources>,
+}
+
+/// The inputs from which the agent derives the node's [`HostSettings`].
+struct HostSettingSources {
+    configured: HostSettings,
+    /// Replaces the configured public addresses, unless it is empty.
+    public_addresses: Vec<SocketAddr>,
+}
+
+impl HostSettingSources {
+    fn settings(&self) -> HostSettings {
+        let mut settings = self.configured.clone();
+        if !self.public_addresses.is_empty() {
+            settings.public_addresses.clone_from(&self.public_addresses);
+        }
+        settings
+    }
 }
 
 impl Agent {
@@ -179,6 +202,10 @@ impl Agent {
                 responder.start_overview_responder(runtime);
             })
         };
+        let host = Mutex::new(HostSettingSources {
+            configured: options.host.clone(),
+            public_addresses: Vec::new(),
+        });
         let lifecycle = NodeLifecycle::new(options, current.clone(), resolvers.clone(), on_start);
         Self {
             lifecycle: Arc::new(lifecycle),
@@ -198,6 +225,7 @@ impl Agent {
             endpoints,
             cni,
             services,
+            host,
         }
     }
 
@@ -209,7 +237,28 @@ impl Agent {
     /// Applies the settings in `config` that can change without a restart.
     pub fn reload(&self, config: &Config) {
         self.resolvers.reload(config);
-        self.lifecycle.set_host_settings(config.host_settings());
+        self.update_host_settings(|host| host.configured = config.host_settings());
+    }
+
+    /// Uses `addresses` instead of the configured public addresses. An empty list restores those.
+    pub(super) fn override_public_addresses(&self, addresses: Vec<SocketAddr>) {
+        self.update_host_settings(|host| host.public_addresses = addresses);
+    }
+
+    /// Returns the public addresses that are in effect, without those that peers observe.
+    pub(super) fn public_addresses(&self) -> Vec<SocketAddr> {
+        let host = self.host.lock().unwrap_or_else(PoisonError::into_inner);
+        host.settings().public_addresses
+    }
+
+    fn update_host_settings(&self, update: impl FnOnce(&mut HostSettingSources)) {
+        let mut host = self.host.lock().unwrap_or_else(PoisonError::into_inner);
+        let before = host.settings();
+        update(&mut host);
+        let after = host.settings();
+        if after != before {
+            self.lifecycle.set_host_settings(after);
+        }
     }
 
     /// Returns a handle to the agent features that the Docker driver uses.

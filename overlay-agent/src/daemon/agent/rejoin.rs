@@ -49,7 +49,8 @@ impl NodeLifecycle {
         for manager in &request.managers {
             // If this node was evicted while it was offline, the manager checks it like a new host.
             let policy = self.options.join_policy.as_ref();
-            let policy = policy.filter(|_| request.advertise.is_empty());
+            let policy =
+                policy.filter(|it| request.advertise.is_empty() || it.insists_on_identity());
             let origin = JoinOrigin {
                 source: None,
                 identity: policy.and_then(|it| it.identity_token()),

@@ -48,6 +48,8 @@ struct State {
     nodes: Option<Arc<Informer<KubernetesNode>>>,
     /// For each member, the time at which its host last tried to join with a different node key.
     attempts: BTreeMap<NodeId, Instant>,
+    /// See [`JoinPolicy::insists_on_identity`].
+    insists_on_identity: bool,
 }
 
 impl Admission {
@@ -64,6 +66,15 @@ impl Admission {
 
     pub(super) fn set_nodes(&self, nodes: Option<Arc<Informer<KubernetesNode>>>) {
         self.state().nodes = nodes;
+    }
+
+    /// Returns the Nodes, if this agent watches them.
+    pub(super) fn nodes(&self) -> Option<Arc<Informer<KubernetesNode>>> {
+        self.state().nodes.clone()
+    }
+
+    pub(super) fn set_insists_on_identity(&self, insists: bool) {
+        self.state().insists_on_identity = insists;
     }
 
     /// Returns whether the host of `member` recently tried to join with a different node key. This
@@ -120,6 +131,10 @@ impl JoinPolicy for Admission {
         token.ok().map(IdentityToken::from)
     }
 
+    fn insists_on_identity(&self) -> bool {
+        self.state().insists_on_identity
+    }
+
     fn check<'a>(
         &'a self,
         from: IpAddr,
@@ -132,12 +147,14 @@ impl JoinPolicy for Admission {
                 return Ok(());
             }
             let name = members::kubernetes_node_name(&join.name, &join.labels);
-            let nodes = self.state().nodes.clone();
+            let nodes = self.nodes();
             let key = (String::new(), name.to_owned());
             let node = nodes.and_then(|it| it.read(|all| all.get(&key).cloned()));
             let message = "this manager has not listed the Kubernetes Nodes yet";
             let node = node.ok_or_else(|| JoinAdmissionError::Unavailable(message.into()))?;
-            let needs_proof = node.as_ref().is_some_and(|it| it.addresses.is_empty());
+            let needs_proof = node
+                .as_ref()
+                .is_some_and(|it| admission::needs_identity(it, from));
             let proven = match identity.filter(|_| needs_proof) {
                 Some(token) => self.node_of(token).await.map_err(|error| {
                     let message = format!("cannot verify the host's identity token: {error:#}");

@@ -42,6 +42,7 @@ pub struct JoinSecret {
     pub cluster: String,
     /// The join token for workers.
     pub token: SecretText,
+    /// The managers' advertised addresses, followed by their public addresses.
     pub managers: Vec<SocketAddr>,
 }
 

@@ -26,7 +26,8 @@ use super::{
 };
 use crate::{
     api::{
-        cluster::{JoinRequest, LeaveRequest},
+        ApiError, Code,
+        cluster::{JoinRequest, LeaveRequest, Membership},
         status::Severity,
     },
     daemon::{agent::MembershipState, api::Backend as _},
@@ -55,6 +56,7 @@ impl Controller {
         let Some(own) = self.local_node() else {
             return self.local_node.check_health();
         };
+        self.report("public addresses", self.apply_public_addresses(&own));
         match self.agent.membership_state() {
             MembershipState::NotMember => self.join_or_create(&own, lease).await,
             MembershipState::Stopped => Ok(()),
@@ -81,7 +83,7 @@ impl Controller {
             return self.try_create_cluster(own, lease).await;
         };
         let request = self.join_request(&secret, self.joining_addresses(own)?)?;
-        let Err(error) = self.api.join(request).await else {
+        let Err(error) = self.join(request).await else {
             *lease = LeaseObserver::default();
             return Ok(());
         };
@@ -120,12 +122,27 @@ impl Controller {
             };
         }
         let request = self.join_request(&secret, own.addresses.clone())?;
-        match self.api.join(request).await {
+        match self.join(request).await {
             // A new peer index means that this node had been removed from the cluster, so its
             // overlay IP addresses are invalid.
             Ok(joined) if joined.index != index => self.leave().await,
             // Ignore a failed join: the status already reports that the managers are unreachable.
             _ => Ok(()),
+        }
+    }
+
+    /// Joins the cluster. If a manager rejects the request, NAT may have changed its source address,
+    /// so a second request carries the identity token. The first request omits the token, because
+    /// managers of release 0.4 cannot parse a request that has one.
+    async fn join(&self, request: JoinRequest) -> Result<Membership, ApiError> {
+        match self.api.join(request.clone()).await {
+            Err(error) if error.code == Code::Forbidden && !request.advertise.is_empty() => {
+                self.admission.set_insists_on_identity(true);
+                let joined = self.api.join(request).await;
+                self.admission.set_insists_on_identity(false);
+                joined
+            }
+            result => result,
         }
     }
 

@@ -45,6 +45,7 @@ mod objects;
 mod pod_labels;
 mod pods;
 mod policies;
+mod public_addresses;
 mod raw_object;
 mod reflector;
 mod services;

@@ -1,6 +1,9 @@
 //! Extracts the fields that the agent needs from Kubernetes objects. This module performs no I/O.
 
-use std::{net::IpAddr, num::NonZeroU16};
+use std::{
+    net::{IpAddr, SocketAddr},
+    num::NonZeroU16,
+};
 
 use ipnet::IpNet;
 use k8s_openapi::api::{
@@ -17,6 +20,7 @@ use overlay_core::{
         services::{EndpointSliceInfo, ServiceInfo, SliceBackend},
     },
 };
+use overlay_protocols::config::{PublicAddress, PublicAddressError};
 use serde::Deserialize;
 
 pub const CONTROL_PLANE_LABELS: [&str; 2] = [
@@ -27,6 +31,8 @@ pub const CONTROL_PLANE_LABELS: [&str; 2] = [
 pub const NETWORK_UNAVAILABLE: &str = "NetworkUnavailable";
 /// The Node annotation that holds the member ID of the Node's agent. See [`KubernetesNode::agent`].
 pub const MEMBER_ID_ANNOTATION: &str = "overlay/member-id";
+/// The Node annotation that replaces the setting `public_addresses` with a comma-separated list.
+pub const PUBLIC_ADDRESSES_ANNOTATION: &str = "overlay/public-addresses";
 /// During a migration from another pod network, this label marks the Nodes whose new pods use the
 /// overlay.
 const MOVED_LABEL: &str = "overlay/moved";
@@ -44,6 +50,8 @@ pub struct LocalKubernetesNode {
     /// One sample address for each IP family that the Node's pods must have.
     pub families: Vec<IpAddr>,
     pub zone: Option<String>,
+    /// The value of [`PUBLIC_ADDRESSES_ANNOTATION`]. Port 0 stands for the control port.
+    pub public_addresses: Result<Vec<SocketAddr>, PublicAddressError>,
 }
 
 impl LocalKubernetesNode {
@@ -69,6 +77,7 @@ impl LocalKubernetesNode {
             addresses,
             families,
             zone: node.labels().get("topology.kubernetes.io/zone").cloned(),
+            public_addresses: annotated_addresses(node),
         }
     }
 }
@@ -89,6 +98,7 @@ pub fn parse_node(node: &Node) -> KubernetesNode {
             .get(MEMBER_ID_ANNOTATION)
             .and_then(|it| it.parse().ok()),
         addresses: all_addresses(node),
+        external_addresses: external_addresses(node),
         is_ready: condition(node, "Ready").is_some_and(|it| it.status == "True"),
         is_leaving: node.spec.as_ref().and_then(|it| it.unschedulable) == Some(true)
             || node.metadata.deletion_timestamp.is_some()
@@ -105,6 +115,21 @@ pub fn parse_node(node: &Node) -> KubernetesNode {
             })
             .unwrap_or_default(),
     }
+}
+
+fn annotated_addresses(node: &Node) -> Result<Vec<SocketAddr>, PublicAddressError> {
+    let text = node.annotations().get(PUBLIC_ADDRESSES_ANNOTATION);
+    let addresses = PublicAddress::parse_list(text.map_or("", String::as_str))?;
+    Ok(addresses.into_iter().map(PublicAddress::get).collect())
+}
+
+/// Returns the annotated addresses, followed by the `ExternalIP`s. The Node's own agent reports an
+/// invalid annotation.
+fn external_addresses(node: &Node) -> Vec<SocketAddr> {
+    let mut addresses = annotated_addresses(node).unwrap_or_default();
+    let reported = addresses_of(node, "ExternalIP").into_iter();
+    addresses.extend(reported.map(|ip| SocketAddr::new(ip, 0)));
+    addresses
 }
 
 fn all_addresses(node: &Node) -> Vec<IpAddr> {
@@ -360,6 +385,31 @@ mod tests {
         assert_eq!(format!("{:?}", node.addresses), "[192.0.2.1, 2001:db8::1]");
         assert_eq!(format!("{:?}", node.families), "[10.244.1.0]");
         assert!(node.node.is_control_plane && node.node.is_leaving && !node.node.is_ready);
+    }
+
+    #[test]
+    fn invalid_public_address_annotation_is_reported_and_keeps_the_external_ip() {
+        let node = |value: &str| {
+            LocalKubernetesNode::from_node(&object(&format!(
+                "{{metadata: {{annotations: {{{PUBLIC_ADDRESSES_ANNOTATION}: '{value}'}}}}, \
+                 status: {{addresses: [{{type: ExternalIP, address: 198.51.100.1}}]}}}}"
+            )))
+        };
+        let valid = node("203.0.113.7:7791");
+        assert_eq!(
+            format!("{:?}", valid.public_addresses),
+            "Ok([203.0.113.7:7791])"
+        );
+        assert_eq!(
+            format!("{:?}", valid.node.external_addresses),
+            "[203.0.113.7:7791, 198.51.100.1:0]"
+        );
+        let invalid = node("gateway.example");
+        assert!(invalid.public_addresses.is_err());
+        assert_eq!(
+            format!("{:?}", invalid.node.external_addresses),
+            "[198.51.100.1:0]"
+        );
     }
 
     #[test]
