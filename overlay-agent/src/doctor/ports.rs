@@ -9,11 +9,11 @@ use overlay_core::{
 /// The port numbers that a node uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ports {
-    /// The port for both control connections (TCP) and gossip (UDP).
+    /// The port for control connections (TCP), and for gossip and ESP in UDP (UDP).
     pub control: u16,
     pub vxlan: u16,
-    /// The port for ESP in UDP, or `None` for plain ESP. Only a data-plane file can set this port,
-    /// because no command sets it for a cluster.
+    /// The port for ESP in UDP that a data-plane file sets, if any. A cluster uses the control port
+    /// for ESP in UDP.
     pub esp_in_udp: Option<u16>,
 }
 
@@ -63,14 +63,14 @@ pub const REQUIRED_PORTS: [RequiredPort; 6] = [
     },
     RequiredPort {
         describe: |ports| Some(format!("UDP {}", ports.control)),
-        purpose: "gossip between nodes",
+        purpose: "gossip, and encrypted networks across NAT or where ESP is blocked",
     },
     RequiredPort {
         describe: |ports| match ports.esp_in_udp {
             None => Some("IP protocol 50 (ESP)".into()),
             Some(_) => None,
         },
-        purpose: "encrypted networks",
+        purpose: "encrypted networks (without it, a cluster uses UDP)",
     },
     RequiredPort {
         describe: |ports| Some(format!("UDP {} (ESP in UDP)", ports.esp_in_udp?)),
