@@ -29,8 +29,16 @@ externalMembers: []
 # The MTU of pod interfaces. 0 derives it from the Nodes' interfaces. You cannot change this after the installation.
 mtu: 0
 
+# The transport of encrypted pod traffic. auto uses ESP, and ESP in UDP between Nodes that ESP does not connect. udp
+# always uses ESP in UDP. esp disables the fallback. A path through NAT uses UDP with every value.
+transport: auto
+# Up to four addresses at which a NAT router forwards UDP to the control port, such as "203.0.113.7". They apply to
+# every Node. For one Node, set its annotation overlay/public-addresses instead. Most clusters need neither, because
+# Nodes learn their public addresses from each other.
+publicAddresses: []
+
 ports:
-  # Control connections (TCP) and gossip (UDP). A Node keeps the port that it joined with.
+  # Control connections (TCP), gossip and ESP in UDP (UDP). A Node keeps the port that it joined with.
   control: 7790
   # Unencrypted pod traffic (UDP). You cannot change this after the installation.
   vxlan: 4789
@@ -91,7 +99,7 @@ tolerations: [{ operator: Exists }]
 podAnnotations: {}
 podLabels: {}
 
-# Further settings of overlay-agent.toml: `log.format` and the section `data_plane`. For example:
+# Further settings of overlay-agent.toml: `log.format` and the rest of the section `data_plane`. For example:
 #   data_plane: { xdp: "off", map_sizes: { connections: 500000 } }
 extraConfig: {}
 

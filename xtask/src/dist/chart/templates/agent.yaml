@@ -62,7 +62,7 @@ spec:
             - { name: iptables-lock, mountPath: /run/xtables.lock }
       volumes:
         - { name: settings, configMap: { name: overlay } }
-        # This token proves the agent's Node to a manager while the Node has no address. It grants no API access.
+        # This token proves the agent's Node to a manager if the source address cannot. It grants no API access.
         - name: identity
           projected:
             sources: [{ serviceAccountToken: { path: identity, audience: overlay-join } }]

@@ -16,6 +16,12 @@ data:
     {{- $device := (.Values.endpoints | default dict).device | default "auto" }}
     # The kind of interface that new pods get: auto, netkit or veth. Kata Containers needs veth.
     {{ if eq $device "auto" }}# {{ end }}endpoints.device = {{ toJson $device }}
+    {{- $transport := .Values.transport | default "auto" }}
+    # The transport of encrypted pod traffic: auto, esp or udp.
+    {{ if eq $transport "auto" }}# {{ end }}data_plane.transport = {{ toJson $transport }}
+    {{- with .Values.publicAddresses }}
+    data_plane.public_addresses = {{ toJson . }}
+    {{- end }}
     {{- if ne .Values.logLevel "info" }}
     log.level = {{ toJson .Values.logLevel }}
     {{- end }}
