@@ -72,6 +72,24 @@ def names(nodes: list[Object]) -> list[str]:
     return [it["name"] for it in nodes]
 
 
+class SitesTest(unittest.TestCase):
+    def test_only_the_encrypted_path_must_cross_nat(self) -> None:
+        def failures(reason: str, mtu: int | None, problem: str = "no response on the plain path") -> list[str]:
+            paths = [{"network": "plain", "mtu": None}, {"network": "encrypted", "mtu": mtu}]
+            result = {"node": "b", "problem": problem, "paths": paths, "route": {"reason": reason}}
+            return overlay_cluster.unreachable_pairs({"stdout": json.dumps([result])}, "a", ["a", "b"], 2)
+
+        self.assertEqual(failures("nat", 1400), [])
+        self.assertTrue(failures("nat", None))
+        self.assertTrue(failures("nat", 1400, "its status is down"))
+        self.assertTrue(failures("direct", 1400))
+
+    def test_transport_and_public_addresses_are_written_only_if_set(self) -> None:
+        self.assertEqual(overlay_host.merge_config({}, "auto", []), {})
+        merged = overlay_host.merge_config({"data_plane": {"xdp": "off"}}, "udp", ["203.0.113.7"])
+        self.assertEqual(merged["data_plane"], {"xdp": "off", "transport": "udp", "public_addresses": ["203.0.113.7"]})
+
+
 class PlanTest(unittest.TestCase):
     def assert_refused(self, result: Object, reason: str) -> None:
         self.assertIn(reason, "\n".join(result["errors"]))
@@ -128,6 +146,23 @@ class PlanTest(unittest.TestCase):
                 self.assert_refused(plan([first, second], "n1", "n2"), reason)
         self.assert_refused(plan([first], "n1", "n1"), "remove it from one group")
         self.assert_refused(plan([first], "", "n1"), "overlay_managers is empty")
+
+    def test_hosts_share_an_address_only_across_sites(self) -> None:
+        def run(first: Object, second: Object) -> Object:
+            hosts = [empty_host(1, labels=first), empty_host(2, labels=second, addresses=["192.0.2.1"])]
+            return plan(hosts, "n1", "n2")
+
+        self.assertEqual(run({"site": "a"}, {"site": "b"})["errors"], [])
+        self.assert_refused(run({"site": "a"}, {"site": "a"}), "both use 192.0.2.1")
+        self.assert_refused(run({"site": "a"}, {}), "both use 192.0.2.1")
+
+    def test_host_in_a_site_may_have_a_placeholder_address(self) -> None:
+        def run(listed: str, labels: Object) -> Object:
+            return plan([{**member(1, [node(1, "manager", vteps=[listed])]), "labels": labels}], "n1")
+
+        self.assertEqual(run("fd12::1", {"site": "a"})["errors"], [])
+        self.assert_refused(run("fd12::1", {}), "is in the cluster as n1")
+        self.assert_refused(run("192.0.2.9", {"site": "a"}), "is in the cluster as n1")
 
     def test_subnets_must_not_overlap_networks_or_foreign_routes(self) -> None:
         host = member(1, [node(1, "manager")])

@@ -8,9 +8,14 @@ overlay_package: ""
 overlay_node_name: "{{ inventory_hostname | overlay_default_name }}"
 # One IP address, or a list with one IPv4 and one IPv6 address.
 overlay_advertise_address: "{{ ansible_host | default(inventory_hostname) }}"
+# On a manager, the address at which hosts in other sites reach it, as ADDR or ADDR:PORT.
+overlay_join_address: ""
+# The settings data_plane.transport (auto, esp or udp) and data_plane.public_addresses.
+overlay_transport: auto
+overlay_public_addresses: []
 # Settings of overlay-agent.toml, such as {log: {level: debug}}.
 overlay_config: {}
-# All labels of the node. The role removes any other label.
+# All labels of the node. The role removes any other label. Hosts whose labels `site` differ may share an address.
 overlay_labels: {}
 # auto, ufw, firewalld, nftables or none.
 overlay_firewall: auto

@@ -21,6 +21,8 @@ Subnet = Union[ipaddress.IPv4Network, ipaddress.IPv6Network]
 
 # The metric of the overlay's own `unreachable` routes.
 OWN_ROUTE_METRIC = 1 << 30
+# The cluster lists a node under an address from this range if a node in another site has its address.
+PLACEHOLDER_RANGE = ipaddress.ip_network("fd00::/8")
 
 
 def state(host: Host) -> str:
@@ -78,8 +80,22 @@ def check_subnets(networks: list[Object], existing: list[Object], hosts: dict[st
                 )
 
 
+def are_in_different_sites(first: Host, second: Host) -> bool:
+    sites = {host["labels"].get("site") for host in (first, second)}
+    return len(sites) == 2 and None not in sites
+
+
+def has_addresses(node: Object, host: Host, addresses: list[str]) -> bool:
+    """Tests whether the cluster lists `node` with `addresses`, or with a placeholder for them."""
+    unexpected = set(node["vteps"]) - set(addresses)
+    if unexpected and "site" in host["labels"]:
+        return all(ipaddress.ip_address(text) in PLACEHOLDER_RANGE for text in unexpected)
+    return set(node["vteps"]) == set(addresses)
+
+
 def check_hosts(hosts: dict[str, Host]) -> Iterator[str]:
     owners: dict[str, str] = {}
+    address_users: dict[str, list[str]] = {}
     for name, host in hosts.items():
         node = host["name"]
         if not re.fullmatch(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?", node):
@@ -89,9 +105,16 @@ def check_hosts(hosts: dict[str, Host]) -> Iterator[str]:
         except ValueError as error:
             yield f"{error}: set overlay_advertise_address for {name}"
             continue
-        for value in [node] + addresses:
-            if owners.setdefault(value, name) != name:
-                yield f"{owners[value]} and {name} both use {value}: give each host its own name and address"
+        if owners.setdefault(node, name) != name:
+            yield f"{owners[node]} and {name} both use {node}: give each host its own name"
+        for address in dict.fromkeys(addresses):
+            for other in address_users.setdefault(address, []):
+                if not are_in_different_sites(hosts[other], host):
+                    yield (
+                        f"{other} and {name} both use {address}: give each host its own address, "
+                        "or set the label `site` on both if they are in different sites"
+                    )
+            address_users[address].append(name)
         if not host["is_installed"] and not host["wanted_package"]:
             yield f"the overlay is not installed on {name}: set overlay_package"
         if state(host) == "evicted":
@@ -102,7 +125,7 @@ def check_hosts(hosts: dict[str, Host]) -> Iterator[str]:
         elif state(host) not in ("member", "no_cluster", "agent_down"):
             yield f"the node on {name} is {state(host)}: follow the advice of `overlay status` on that host"
         for own in (node for node in host["nodes"] or [] if node["self"]):
-            if own["name"] != node or set(own["vteps"]) != set(addresses):
+            if own["name"] != node or not has_addresses(own, host, addresses):
                 yield (
                     f"{name} is in the cluster as {own['name']} ({', '.join(own['vteps'])}), not as {node} "
                     f"({', '.join(addresses)}): correct overlay_node_name and overlay_advertise_address, "
@@ -250,6 +273,15 @@ def probe_networks(networks: list[Object]) -> list[str]:
     return list(selected.values())
 
 
+def works_across_nat(result: Object, path_count: int) -> bool:
+    """Tests whether a node behind NAT responded on every path that can exist. Unencrypted networks do not cross NAT."""
+    if (result.get("route") or {}).get("reason") != "nat" or (result["problem"] or "").startswith("its status is"):
+        return False
+    encrypted = [path for path in result["paths"] if path["network"] != "plain"]
+    # Of two probed networks, one is encrypted.
+    return len(encrypted) >= path_count - 1 and all(path["mtu"] for path in encrypted)
+
+
 def unreachable_pairs(output: Object, node: str, probing: list[str], path_count: int) -> list[str]:
     """Lists the failures in the output of `overlay ping --all` on `node`.
 
@@ -259,6 +291,8 @@ def unreachable_pairs(output: Object, node: str, probing: list[str], path_count:
         return [f"{node} cannot probe the other nodes: {output.get('stderr')}"]
     pairs = []
     for result in json.loads(output["stdout"]):
+        if works_across_nat(result, path_count):
+            continue
         problem = result["problem"]
         if not problem and {node, result["node"]} <= set(probing) and len(result["paths"]) < path_count:
             problem = "gossip has not announced that node's endpoint"

@@ -45,6 +45,16 @@ def package_version(path: str) -> str:
         ) from error
 
 
+def merge_config(settings: dict[str, Any], transport: str, public_addresses: list[str]) -> dict[str, Any]:
+    """Adds the role's own variables to `settings`. Defaults are omitted, because release 0.4 rejects these keys."""
+    added: dict[str, Any] = {}
+    if transport != "auto":
+        added["transport"] = transport
+    if public_addresses:
+        added["public_addresses"] = public_addresses
+    return {**settings, "data_plane": {**settings.get("data_plane", {}), **added}} if added else settings
+
+
 def config_text(settings: dict[str, Any]) -> str:
     """Renders nested settings as TOML. The agent's values are written alike in TOML and JSON."""
 
@@ -92,6 +102,7 @@ class FilterModule:
         return {
             "overlay_default_name": default_name,
             "overlay_package_version": package_version,
+            "overlay_merge_config": merge_config,
             "overlay_config_text": config_text,
             "overlay_dropping_chains": dropping_chains,
             "overlay_ufw_has_rule": ufw_has_rule,

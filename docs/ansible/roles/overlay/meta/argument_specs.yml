@@ -12,7 +12,18 @@ argument_specs:
         description: Name of the node. The default is the inventory name up to its first dot.
       overlay_advertise_address:
         type: raw
-        description: IP address at which the other nodes reach the host, or a list with one IPv4 and one IPv6 address.
+        description: The host's own IP address, or a list with one IPv4 and one IPv6 address.
+      overlay_join_address:
+        type: str
+        description: On a manager, the address at which hosts in other sites reach it, as ADDR or ADDR:PORT.
+      overlay_transport:
+        type: str
+        choices: [auto, esp, udp]
+        description: Whether the host sends encrypted traffic as native ESP or as ESP in UDP.
+      overlay_public_addresses:
+        type: list
+        elements: str
+        description: Up to four addresses at which a NAT router forwards UDP to the host's control port.
       overlay_config:
         type: dict
         description: Settings of overlay-agent.toml. If empty, the role keeps a file that it did not write.

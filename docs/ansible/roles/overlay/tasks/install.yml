@@ -31,7 +31,7 @@
 
 - name: Write the configuration
   ansible.builtin.copy:
-    content: "{{ overlay_config | overlay_config_text }}"
+    content: "{{ overlay_agent_config | overlay_config_text }}"
     dest: /etc/overlay/overlay-agent.toml
     owner: root
     group: root

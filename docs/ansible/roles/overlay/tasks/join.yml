@@ -50,7 +50,7 @@
 
     - name: Join the cluster
       ansible.builtin.command:
-        argv: "{{ ['overlay', 'join', '--token-file', '-'] + overlay_node_arguments + overlay_plan.join_addresses }}"
+        argv: "{{ ['overlay', 'join', '--token-file', '-'] + overlay_node_arguments + overlay_join_addresses }}"
         stdin: "{{ overlay_token.stdout }}"
       register: overlay_join
       no_log: true

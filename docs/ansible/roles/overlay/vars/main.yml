@@ -10,13 +10,19 @@ overlay_addresses: "{{ [overlay_advertise_address] | flatten | join(',') | split
 overlay_node_arguments: >-
   {{ ['--name', overlay_node_name, '--advertise', overlay_addresses | join(',')]
      + overlay_host.labels.items() | map('join', '=') | map('regex_replace', '^', '--label=') | list }}
+# hostvars also has the inventory variables of the managers that `--limit` excludes.
+overlay_join_addresses: >-
+  {{ overlay_plan.join_addresses
+     + overlay_manager_hosts | reject('in', overlay_plan.joining) | map('extract', hostvars, 'overlay_join_address')
+       | map('default', '') | select | list }}
 overlay_package_path: "{{ lookup('ansible.builtin.first_found', overlay_package) }}"
 overlay_package_differs: "{{ overlay_host.wanted_package not in ['', overlay_host.package] }}"
-overlay_manages_config: "{{ overlay_config | length > 0 or overlay_host.config_is_managed }}"
+overlay_agent_config: "{{ overlay_config | overlay_merge_config(overlay_transport, overlay_public_addresses) }}"
+overlay_manages_config: "{{ overlay_agent_config | length > 0 or overlay_host.config_is_managed }}"
 overlay_needs_restart: >-
   {{ overlay_package_differs or overlay_host.agent_is_newer
      or (overlay_manages_config and (overlay_host.config_is_newer
-         or overlay_host.config_checksum != overlay_config | overlay_config_text | hash('sha256'))) }}
+         or overlay_host.config_checksum != overlay_agent_config | overlay_config_text | hash('sha256'))) }}
 overlay_cluster_file:
   nodes: "{{ overlay_plan.nodes }}"
   networks: "{{ overlay_networks }}"
