@@ -123,7 +123,7 @@ super::code::codes! {
         POLICY_UNDECODABLE = "policy_undecodable", Any, "This node cannot decode a network policy or a policy mode in the cluster state. Such a policy isolates its whole namespace in both directions, and such a mode enforces.";
 
         // Problems of the Kubernetes integration
-        KUBERNETES_CONFIG_INVALID = "kubernetes_config_invalid", Node, "The agent cannot determine the name of its Kubernetes Node, or how to connect to the Kubernetes API server.";
+        KUBERNETES_CONFIG_INVALID = "kubernetes_config_invalid", Node, "The agent cannot determine the name of its Kubernetes Node, or how to connect to the Kubernetes API server. As a warning: an annotation of its Node is invalid.";
         KUBERNETES_API_UNREACHABLE = "kubernetes_api_unreachable", Node, "A request from the agent to the Kubernetes API server failed.";
         KUBERNETES_OBJECT_MISSING = "kubernetes_object_missing", Node, "The Kubernetes Secret or Lease named `overlay` does not exist, and the agent cannot create it.";
         KUBERNETES_CLUSTER_PENDING = "kubernetes_cluster_pending", Node, "The agents form their own cluster inside Kubernetes, and no node has published a join token for that cluster yet. This node is waiting to join it.";
