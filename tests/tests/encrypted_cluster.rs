@@ -211,7 +211,8 @@ fn blocked_esp_is_reported_until_unblocked() -> Result<()> {
     let cluster = cluster(&["a", "b"])?;
     cluster.assert_blocked_path_is_reported(
         "encrypted",
-        "ip protocol esp",
+        // The second rule blocks ESP in UDP, to which the nodes would otherwise fall back.
+        &["ip protocol esp", "udp dport 7790 udp checksum 0"],
         "IP protocol 50",
         || Ok(()),
     )

@@ -32,7 +32,7 @@ fn blocked_vxlan_is_reported_until_unblocked() -> Result<()> {
         );
     }
     check_path_mtu_discovery(&cluster)?;
-    cluster.assert_blocked_path_is_reported("plain", "udp dport 4789", "UDP 4789", || {
+    cluster.assert_blocked_path_is_reported("plain", &["udp dport 4789"], "UDP 4789", || {
         // While the path is blocked, DNS returns only the reachable endpoint.
         wait_for_dns(&cluster, &web[..1])
     })?;

@@ -123,6 +123,25 @@ impl Agent {
         fs::write(self.config_path(), text).context("write a configuration")
     }
 
+    /// Sets `name` in the `[data_plane]` table to `value`, which is in TOML syntax. A running agent
+    /// reloads its configuration.
+    pub fn configure_data_plane(&self, name: &str, value: &str) -> Result<()> {
+        let before = fs::read_to_string(self.config_path()).context("read a configuration")?;
+        let assignment = format!("{name} = ");
+        let mut text = String::new();
+        for line in before.lines().filter(|line| !line.starts_with(&assignment)) {
+            text += &format!("{line}\n");
+            if line == "[data_plane]" {
+                text += &format!("{assignment}{value}\n");
+            }
+        }
+        fs::write(self.config_path(), text).context("write a configuration")?;
+        if self.is_running() {
+            self.reload()?;
+        }
+        Ok(())
+    }
+
     pub fn config_path(&self) -> PathBuf {
         self.directory.join("overlay-agent.toml")
     }

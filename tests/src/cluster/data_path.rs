@@ -31,15 +31,19 @@ impl Cluster {
     /// Drops the underlay traffic between all nodes that matches the nftables expression `rule`,
     /// until [`Self::unblock_traffic`].
     pub fn block_traffic(&self, rule: &str) -> Result<()> {
+        self.block_traffic_matching_any(&[rule])
+    }
+
+    fn block_traffic_matching_any(&self, rules: &[&str]) -> Result<()> {
         let mut nft = self.lab.underlay.netns.command("nft");
         nft.args(["-f", "-"]);
-        let chain = |node: &crate::lab::Node| {
-            let port = node.index;
+        let drops: String = rules.iter().map(|rule| format!("{rule} drop; ")).collect();
+        let chain = |port: &String| {
             format!(
-                "chain port{port} {{ type filter hook ingress device port{port} priority -500; {rule} drop; }}\n"
+                "chain {port} {{ type filter hook ingress device {port} priority -500; {drops}}}\n"
             )
         };
-        let chains: String = self.lab.nodes.iter().map(chain).collect();
+        let chains: String = self.lab.underlay.ports().iter().map(chain).collect();
         command::capture_with_input(&mut nft, &format!("table netdev blocked {{\n{chains}}}\n"))?;
         Ok(())
     }
@@ -50,13 +54,13 @@ impl Cluster {
         Ok(())
     }
 
-    /// Blocks the path between nodes 1 and 2 with `rule`, and checks that both nodes report
+    /// Blocks the path between nodes 1 and 2 with `rules`, and checks that both nodes report
     /// `protocol` as blocked. Then runs `while_blocked`, unblocks the path, and checks that both
     /// nodes recover.
     pub fn assert_blocked_path_is_reported(
         &self,
         kind: &str,
-        rule: &str,
+        rules: &[&str],
         protocol: &str,
         while_blocked: impl FnOnce() -> Result<()>,
     ) -> Result<()> {
@@ -72,7 +76,7 @@ impl Cluster {
         let pinged = self.json(1, &["ping", "--count", "2", "node-2"])?;
         ensure!(pinged["paths"][0]["answered"] == 2, "{pinged}");
 
-        self.block_traffic(rule)?;
+        self.block_traffic_matching_any(rules)?;
         let started = Instant::now();
         let mut ping = self.command(1, &["ping", "--count", "1", "node-2"])?;
         let output = command::run(&mut ping, COMMAND_TIMEOUT)?;

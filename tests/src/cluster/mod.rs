@@ -21,6 +21,7 @@ mod agent;
 mod data_path;
 pub mod malicious_member;
 mod resources;
+mod routes;
 mod scrape;
 pub mod unauthenticated_peer;
 
@@ -35,7 +36,7 @@ use std::{
 use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::Value;
 
-pub use self::{agent::Agent, resources::KernelObjects, scrape::METRICS_ADDRESS};
+pub use self::{agent::Agent, resources::KernelObjects, routes::Route, scrape::METRICS_ADDRESS};
 use crate::lab::{
     Attachment, Family, Lab, NodeSpec, Spec, WIRE, command, eventually, overlay_binary,
     traffic::{Stream, UdpEcho},
@@ -196,6 +197,13 @@ impl Cluster {
         self.lab.underlay.vtep(node, family)
     }
 
+    /// Like [`Self::address`], but returns the public address of `node` if NAT separates it from
+    /// `observer`.
+    pub fn address_seen_by(&self, observer: u32, node: u32) -> Result<IpAddr> {
+        let family = Family::from_ip(self.address(node)?);
+        self.lab.underlay.address_seen_by(observer, node, family)
+    }
+
     fn advertise_addresses(&self, node: u32) -> Result<String> {
         let spec = &self.lab.spec.nodes[usize::try_from(node)? - 1];
         let all = spec
@@ -228,22 +236,38 @@ impl Cluster {
 
     /// Like [`Self::join`], but with the given token.
     pub fn join_with_token(&self, node: u32, manager: u32, token: &str) -> Result<String> {
-        self.join_at(node, &self.address(manager)?.to_string(), token)
+        let address = self.address_seen_by(node, manager)?;
+        self.join_at(node, &address.to_string(), token)
     }
 
     /// Like [`Self::join_with_token`], but contacts the address `at`.
     pub fn join_at(&self, node: u32, at: &str, token: &str) -> Result<String> {
-        let (addresses, name) = (self.advertise_addresses(node)?, node_name(node));
+        // A node behind NAT must be able to join without any option.
+        if self.lab.spec.nodes[usize::try_from(node)? - 1]
+            .site
+            .is_some()
+        {
+            return self.join_with_options(node, at, token, &[]);
+        }
+        let addresses = self.advertise_addresses(node)?;
+        self.join_with_options(node, at, token, &["--advertise", &addresses])
+    }
+
+    /// Like [`Self::join_at`], but `options` determine the node's addresses.
+    pub fn join_with_options(
+        &self,
+        node: u32,
+        at: &str,
+        token: &str,
+        options: &[&str],
+    ) -> Result<String> {
+        let name = node_name(node);
         let arguments = [
-            "join",
-            "--token-file",
-            "-",
-            "--advertise",
-            &addresses,
-            "--name",
-            &name,
-            at,
-        ];
+            &["join", "--token-file", "-", "--name", &name],
+            options,
+            &[at],
+        ]
+        .concat();
         let mut command = self.command(node, &arguments)?;
         let output = command::run_with_input(&mut command, Some(token), COMMAND_TIMEOUT)?;
         ensure!(

@@ -21,6 +21,7 @@
 //!
 //! 1. A [`Spec`] describes the networks, nodes and containers.
 //! 2. The lab creates a [`Netns`] for each node and container. An [`Underlay`] connects the nodes.
+//!    A node in a [`Site`] reaches the underlay through a NAT router.
 //! 3. Each [`Node`] applies a data-plane file with the `overlay` command, which [`overlay_binary`]
 //!    locates. Each [`StockNode`] is configured with only `ip` and `bridge`.
 //! 4. The test sends [`traffic`] between containers, while [`wire`] captures the underlay.
@@ -29,6 +30,7 @@
 //! during a panic. The next lab removes the leftovers of a killed process.
 
 mod addressing;
+mod bystander;
 pub mod checks;
 mod cleanup;
 pub mod command;
@@ -41,6 +43,7 @@ mod netns;
 mod node;
 pub mod proxy_rules;
 mod raw_socket;
+mod site;
 mod spec;
 mod stock;
 pub mod traffic;
@@ -63,6 +66,7 @@ pub(crate) use self::raw_socket::{bind_packet_socket, packet_socket, set_mark, s
 pub(crate) use self::underlay::emulate_nic_offloads;
 pub use self::{
     addressing::{Family, format_mac},
+    bystander::Bystander,
     cleanup::remove_leftovers,
     counters::Counters,
     desired::{Desired, Endpoint, Network, Peer, RemoteEndpoint, Transmit},
@@ -71,7 +75,8 @@ pub use self::{
     netns::Netns,
     node::{ApplyOutput, Node, overlay_binary},
     raw_socket::{RawSocket, VnetHeader},
-    spec::{ContainerSpec, NetworkSpec, NodeSpec, Spec, Topology},
+    site::{Nat, Site, SiteSpec},
+    spec::{ContainerSpec, NetworkSpec, NodeSpec, SiteHost, Spec, Topology},
     stock::StockNode,
     underlay::Underlay,
     watcher::Watcher,
@@ -80,6 +85,8 @@ use self::{traffic::Ping, wire::Capture};
 
 /// Name of the underlay device in every node.
 pub const WIRE: &str = "wire0";
+/// The agents' default control port, which also receives ESP in UDP.
+pub const CONTROL_PORT: u16 = 7790;
 
 /// A set of nodes and containers in network namespaces, connected by an underlay.
 #[derive(Debug)]

@@ -2,7 +2,7 @@
 
 use serde_json::{Map, Value};
 
-use super::addressing::Family;
+use super::{SiteSpec, addressing::Family};
 
 /// The description of a lab to build.
 #[derive(Debug, Clone)]
@@ -13,6 +13,8 @@ pub struct Spec {
     pub networks: Vec<NetworkSpec>,
     /// The nodes. A node's index in the cluster is its position in this list, starting at 1.
     pub nodes: Vec<NodeSpec>,
+    /// The sites behind NAT routers. A site's number is its position in this list, starting at 1.
+    pub sites: Vec<SiteSpec>,
     /// Number of SAs per pair of nodes and direction.
     pub lanes: u8,
     /// The `[settings]` table of every node's data-plane file.
@@ -59,7 +61,18 @@ pub struct NodeSpec {
     /// Whether the node connects to the switch or router through the two linked virtio NICs of a
     /// QEMU guest instead of a veth pair.
     pub virtio: bool,
+    /// The node's position in a site. `None` if the node is attached directly to the underlay.
+    pub site: Option<SiteHost>,
     pub containers: Vec<ContainerSpec>,
+}
+
+/// The position of a node in a site.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SiteHost {
+    /// The number of the site, starting at 1.
+    pub site: u8,
+    /// The last byte of the node's private address, from 10 to 99.
+    pub host: u8,
 }
 
 /// The description of a container on a lab node.
@@ -90,6 +103,7 @@ impl Spec {
             mtu: 1500,
             networks: Vec::new(),
             nodes: Vec::new(),
+            sites: Vec::new(),
             lanes: 1,
             settings,
             offloads: false,
@@ -109,6 +123,12 @@ impl Spec {
     pub fn mtu(mut self, mtu: u32) -> Self {
         self.mtu = mtu;
         self
+    }
+
+    /// Adds a site, and makes the underlay a router that serves as the WAN between the sites.
+    pub fn site(mut self, site: SiteSpec) -> Self {
+        self.sites.push(site);
+        self.routed()
     }
 
     pub fn lanes(mut self, lanes: u8) -> Self {
@@ -194,6 +214,7 @@ impl NodeSpec {
             ipv6: false,
             stock: false,
             virtio: false,
+            site: None,
             containers: Vec::new(),
         }
     }
@@ -226,6 +247,12 @@ impl NodeSpec {
             Family::V4 => self,
             Family::V6 => self.v6(),
         }
+    }
+
+    /// Places the node in a site. Sites have only IPv4.
+    pub fn in_site(mut self, site: u8, host: u8) -> Self {
+        self.site = Some(SiteHost { site, host });
+        self
     }
 
     pub fn container(mut self, name: &str, networks: &[&str]) -> Self {

@@ -1,15 +1,19 @@
 //! The lab's underlay: a switch or router in its own network namespace, or a direct link between
-//! two nodes.
+//! two nodes. The router is also the WAN between sites.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, Ipv4Addr},
+    time::Duration,
+};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 
 use super::{
-    Netns, WIRE,
+    Netns, Site, WIRE,
     addressing::{Family, routed_vtep, switched_vtep},
     command, in_test_vm,
-    spec::{NodeSpec, Spec, Topology},
+    spec::{NodeSpec, SiteHost, Spec, Topology},
     wire::Capture,
 };
 
@@ -24,7 +28,11 @@ pub struct Underlay {
     pub netns: Netns,
     topology: Topology,
     mtu: u32,
+    /// The nodes that are attached directly.
     nodes: Vec<u32>,
+    sites: Vec<Site>,
+    /// The nodes that are in a site, by index.
+    site_hosts: BTreeMap<u32, SiteHost>,
 }
 
 impl Underlay {
@@ -39,11 +47,25 @@ impl Underlay {
             }
             Topology::Cable => {}
         }
+        if !spec.sites.is_empty() {
+            ensure!(
+                spec.topology == Topology::Router,
+                "sites need a routed underlay"
+            );
+            // The Internet discards packets for private addresses without an ICMP error.
+            netns.ip("route add blackhole default")?;
+        }
+        let sites = (1..)
+            .zip(&spec.sites)
+            .map(|(number, site)| Site::new(prefix, number, *site, &netns, spec.mtu))
+            .collect::<Result<_>>()?;
         Ok(Self {
             netns,
             topology: spec.topology,
             mtu: spec.mtu,
             nodes: Vec::new(),
+            sites,
+            site_hosts: BTreeMap::new(),
         })
     }
 
@@ -59,6 +81,15 @@ impl Underlay {
         disable_dad(&netns)?;
         if self.topology == Topology::Cable {
             return self.attach_to_cable(netns, index, node, spec);
+        }
+        if let Some(position) = node.site {
+            ensure!(
+                !node.ipv6,
+                "node {index} has IPv6, but sites have only IPv4"
+            );
+            self.site(position.site)?.attach(&netns, position.host)?;
+            self.site_hosts.insert(index, position);
+            return Ok(netns);
         }
         let port = port_name(index);
         let mtu = spec.mtu;
@@ -139,13 +170,64 @@ impl Underlay {
         Ok(netns)
     }
 
-    /// Returns the VTEP address of node `index` in the given family.
+    /// Returns the VTEP address of node `index` in the given family. In a site, this is the node's
+    /// private address.
     pub fn vtep(&self, index: u32, family: Family) -> Result<IpAddr> {
+        if let Some(SiteHost { site, host }) = self.site_hosts.get(&index) {
+            return Ok(self.site(*site)?.private_address(*host).into());
+        }
         let index = u8::try_from(index)?;
         Ok(match self.topology {
             Topology::Switch | Topology::Cable => switched_vtep(family, index).0,
             Topology::Router => routed_vtep(family, index).0,
         })
+    }
+
+    /// Returns the address at which node `from` sees node `to`. This is the public address of `to`
+    /// if `to` is in another site.
+    pub fn address_seen_by(&self, from: u32, to: u32, family: Family) -> Result<IpAddr> {
+        match self.site_hosts.get(&to) {
+            Some(SiteHost { site, host }) if !self.share_site(from, to) => {
+                Ok(self.site(*site)?.public_address(*host).into())
+            }
+            _ => self.vtep(to, family),
+        }
+    }
+
+    /// Returns whether both nodes are in the same site.
+    pub fn share_site(&self, one: u32, other: u32) -> bool {
+        let site = |node| self.site_hosts.get(&node).map(|position| position.site);
+        site(one).is_some() && site(one) == site(other)
+    }
+
+    /// Returns a site. Sites are numbered from 1.
+    pub fn site(&self, number: u8) -> Result<&Site> {
+        let mut sites = self.sites.iter();
+        sites
+            .find(|site| site.number == number)
+            .with_context(|| format!("the lab has no site {number}"))
+    }
+
+    pub fn sites(&self) -> &[Site] {
+        &self.sites
+    }
+
+    /// Returns the names of the devices to which the nodes and the sites are attached.
+    pub fn ports(&self) -> Vec<String> {
+        let nodes = self.nodes.iter().map(|&index| port_name(index));
+        nodes.chain(self.sites.iter().map(Site::wan_port)).collect()
+    }
+
+    /// Delays each packet that crosses the underlay by half of `round_trip`, and drops
+    /// `loss_percent` of the packets in each direction.
+    pub fn impair(&self, round_trip: Duration, loss_percent: u8) -> Result<()> {
+        let delay = round_trip.as_millis() / 2;
+        for port in self.ports() {
+            let netem = format!("netem delay {delay}ms loss {loss_percent}% limit 10000");
+            self.netns
+                .run("tc", &format!("qdisc replace dev {port} root {netem}"))?;
+        }
+        Ok(())
     }
 
     /// Gives the switch an address in the nodes' subnet, for a server in its namespace.
@@ -158,10 +240,10 @@ impl Underlay {
             .map(drop)
     }
 
-    /// Starts capturing the frames that the nodes send. Each frame is captured once.
+    /// Starts capturing the frames that the nodes send. Each frame is captured once. Frames from a
+    /// site are captured after NAT, and frames that stay within a site are not captured.
     pub fn capture(&self) -> Result<Capture> {
-        let ports: Vec<String> = self.nodes.iter().map(|&index| port_name(index)).collect();
-        Capture::start(&self.netns, &ports, super::wire::Direction::Received)
+        Capture::start(&self.netns, &self.ports(), super::wire::Direction::Received)
     }
 
     /// Partitions a switched underlay, so that `nodes` can reach only each other until
@@ -216,7 +298,7 @@ fn move_virtio_nics(ends: [(&Netns, &str); 2]) -> Result<()> {
 }
 
 /// Creates a Linux bridge without STP, multicast snooping or IPv6, and brings it up.
-fn create_bridge(netns: &Netns, name: &str, mtu: u32) -> Result<()> {
+pub(super) fn create_bridge(netns: &Netns, name: &str, mtu: u32) -> Result<()> {
     netns.ip(&format!(
         "link add {name} mtu {mtu} type bridge stp_state 0 mcast_snooping 0"
     ))?;

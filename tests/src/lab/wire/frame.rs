@@ -2,13 +2,19 @@
 
 use std::{
     fmt,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddrV4},
+    ops::RangeInclusive,
 };
+
+use crate::lab::CONTROL_PORT;
 
 /// The VXLAN UDP port (RFC 7348 section 5).
 const VXLAN_PORT: u16 = 4789;
 /// The port that tests configure for ESP in UDP (RFC 3948).
 const ESP_IN_UDP_PORT: u16 = 4500;
+/// The control port, and the public ports that tests forward to it. NAT may translate one port of
+/// a datagram to any value, but the other port is then in this range.
+const CONTROL_PORTS: RangeInclusive<u16> = CONTROL_PORT..=CONTROL_PORT + 9;
 
 const ETHERNET_HEADER_LEN: usize = 14;
 const IPV6_HEADER_LEN: usize = 40;
@@ -41,6 +47,8 @@ pub struct Esp {
     pub iv: [u8; 8],
     /// The source port of ESP in UDP, or `None` for ESP directly over IP.
     pub udp_source_port: Option<u16>,
+    /// The destination port of ESP in UDP, or `None` for ESP directly over IP.
+    pub udp_destination_port: Option<u16>,
 }
 
 impl Esp {
@@ -52,6 +60,38 @@ impl Esp {
             sequence: u32_at(payload, 4)?,
             iv: payload.get(8..16)?.try_into().ok()?,
             udp_source_port: None,
+            udp_destination_port: None,
+        })
+    }
+}
+
+/// A UDP datagram in an IPv4 packet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct UdpDatagram<'a> {
+    pub source: SocketAddrV4,
+    pub destination: SocketAddrV4,
+    /// Whether the UDP checksum is nonzero.
+    pub has_checksum: bool,
+    pub payload: &'a [u8],
+}
+
+impl<'a> UdpDatagram<'a> {
+    /// Returns the datagram in an Ethernet frame, or `None` if the frame does not hold a whole one.
+    pub fn parse(frame: &'a [u8]) -> Option<Self> {
+        let ip = frame.get(ETHERNET_HEADER_LEN..)?;
+        if u16_at(frame, 12)? != 0x0800 || *ip.get(9)? != 17 || u16_at(ip, 6)? & 0x3fff != 0 {
+            return None;
+        }
+        let udp = ip.get(usize::from(ip.first()? & 0xf) * 4..)?;
+        let socket_address = |address_at, port_at| {
+            let address = u32_at(ip, address_at)?.into();
+            Some(SocketAddrV4::new(address, u16_at(udp, port_at)?))
+        };
+        Some(Self {
+            source: socket_address(12, 0)?,
+            destination: socket_address(16, 2)?,
+            has_checksum: u16_at(udp, 6)? != 0,
+            payload: udp.get(UDP_HEADER_LEN..usize::from(u16_at(udp, 4)?))?,
         })
     }
 }
@@ -134,19 +174,15 @@ impl FrameKind {
         let payload = frame.get(at..)?;
         Some(match protocol {
             50 => Self::Esp(Esp::parse(addresses, payload)?),
-            // An SPI of 0 marks an IKE message (RFC 3948 section 2.2).
-            17 if u16_at(payload, 2)? == ESP_IN_UDP_PORT
-                && u32_at(payload, UDP_HEADER_LEN)? != 0 =>
-            {
-                Self::Esp(Esp {
-                    udp_source_port: Some(u16_at(payload, 0)?),
-                    ..Esp::parse(addresses, payload.get(UDP_HEADER_LEN..)?)?
-                })
-            }
             17 if u16_at(payload, 2)? == VXLAN_PORT => Self::Vxlan(Vxlan {
                 vni: u32_at(payload, UDP_HEADER_LEN + 4)? >> 8,
                 source_port: u16_at(payload, 0)?,
                 inner_offset: at + UDP_HEADER_LEN + VXLAN_HEADER_LEN,
+            }),
+            17 if carries_esp(payload)? => Self::Esp(Esp {
+                udp_source_port: Some(u16_at(payload, 0)?),
+                udp_destination_port: Some(u16_at(payload, 2)?),
+                ..Esp::parse(addresses, payload.get(UDP_HEADER_LEN..)?)?
             }),
             17 => Self::Other(format!("UDP to port {}", u16_at(payload, 2)?)),
             6 => Self::Other("TCP".into()),
@@ -171,6 +207,19 @@ impl fmt::Display for FrameKind {
             Self::Other(name) => f.write_str(name),
         }
     }
+}
+
+/// Returns whether a UDP datagram, which starts with its header, is ESP in UDP.
+fn carries_esp(udp: &[u8]) -> Option<bool> {
+    let (source, destination) = (u16_at(udp, 0)?, u16_at(udp, 2)?);
+    let is_candidate = if CONTROL_PORTS.contains(&source) || CONTROL_PORTS.contains(&destination) {
+        // Gossip, route probes and QUIC share the control port, and always have a checksum.
+        u16_at(udp, 6)? == 0
+    } else {
+        destination == ESP_IN_UDP_PORT
+    };
+    // An SPI of 0 marks a message that is not ESP (RFC 3948 section 2.2).
+    Some(is_candidate && u32_at(udp, UDP_HEADER_LEN)? != 0)
 }
 
 fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
@@ -231,6 +280,40 @@ mod tests {
             FrameKind::parse(&ipv4(17, 0x4000, &payload)).to_string(),
             "UDP to port 4500"
         );
+    }
+
+    fn udp(ports: [u16; 2], checksum: u16, start: [u8; 4]) -> Vec<u8> {
+        let header = [ports[0], ports[1], 40, checksum].map(u16::to_be_bytes);
+        ipv4(
+            17,
+            0x4000,
+            &[header.as_flattened(), &start, &[9; 28]].concat(),
+        )
+    }
+
+    #[test]
+    fn esp_on_the_control_port_is_recognized_by_its_missing_checksum() {
+        let is_esp = |frame: Vec<u8>| matches!(FrameKind::parse(&frame), FrameKind::Esp(_));
+        let spi = [0, 0, 0x10, 0x11];
+        for ports in [[7790, 7790], [32770, 7790], [7790, 61000], [61000, 7791]] {
+            assert!(is_esp(udp(ports, 0, spi)), "{ports:?}");
+            // The first bytes of gossip, of a route probe and of QUIC.
+            for start in [[1, 2, 3, 4], [0; 4], [0x40, 2, 3, 4]] {
+                assert!(!is_esp(udp(ports, 0x1234, start)), "{ports:?} {start:?}");
+            }
+        }
+        assert!(!is_esp(udp([61000, 53], 0, spi)));
+        assert!(!is_esp(udp([7790, VXLAN_PORT], 0, [8, 0, 0, 0])));
+    }
+
+    #[test]
+    fn udp_datagram_excludes_ethernet_padding() {
+        let mut frame = udp([61000, 7790], 1, [1, 2, 3, 4]);
+        frame.extend([0; 6]);
+        let datagram = UdpDatagram::parse(&frame).unwrap();
+        assert_eq!(datagram.source.to_string(), "192.0.2.1:61000");
+        assert_eq!(datagram.destination.to_string(), "192.0.2.2:7790");
+        assert_eq!((datagram.has_checksum, datagram.payload.len()), (true, 32));
     }
 
     #[test]

@@ -7,7 +7,7 @@ mod ring;
 
 pub use self::{
     capture::{Capture, Direction},
-    frame::{Esp, FrameKind, Vxlan},
+    frame::{Esp, FrameKind, UdpDatagram, Vxlan},
 };
 
 use std::{
@@ -143,6 +143,24 @@ impl CapturedFrames {
             .collect()
     }
 
+    /// Like [`Self::repeated_nonces`], for a capture of translated addresses.
+    ///
+    /// Several receivers can share an address, so the destination port is part of an SA's identity.
+    /// NAT can change that port during the life of an SA, so IVs are compared across all
+    /// destinations. The kernel masks the IVs of each SA with a random value (crypto/seqiv.c), which
+    /// keeps the IVs of different SAs apart.
+    pub fn repeated_nonces_across_nat(&self) -> Vec<Esp> {
+        let (mut sequences, mut ivs) = (BTreeSet::new(), BTreeSet::new());
+        self.esp_headers()
+            .filter(|esp| {
+                let sa = (esp.destination, esp.udp_destination_port, esp.spi);
+                let new_sequence = sequences.insert((sa, esp.sequence));
+                let new_iv = ivs.insert((esp.spi, esp.iv));
+                !(new_sequence && new_iv)
+            })
+            .collect()
+    }
+
     /// Counts the frames that contain the bytes of `marker`.
     pub fn count_containing(&self, marker: &[u8]) -> u64 {
         let finder = memchr::memmem::Finder::new(marker);
@@ -262,6 +280,20 @@ mod tests {
     fn duplicate_esp_packet_counts_as_nonce_reuse() {
         let twice = [esp(1, 1, 1), esp(1, 1, 1)];
         assert_eq!(wire(&twice).repeated_nonces().len(), 1);
+    }
+
+    #[test]
+    fn nonce_check_across_nat_separates_receivers_by_port() {
+        let to_port = |port: u16, sequence, iv| {
+            let mut frame = esp(1, sequence, iv);
+            frame[23] = 17;
+            let header = [7790, port, 44, 0].map(u16::to_be_bytes);
+            [&frame[..34], header.as_flattened(), &frame[34..]].concat()
+        };
+        let repeats = |frames: [Vec<u8>; 2]| wire(&frames).repeated_nonces_across_nat().len();
+        assert_eq!(repeats([to_port(7790, 1, 7), to_port(1024, 1, 8)]), 0);
+        assert_eq!(repeats([to_port(7790, 1, 7), to_port(7790, 1, 8)]), 1);
+        assert_eq!(repeats([to_port(7790, 1, 7), to_port(1024, 1, 7)]), 1);
     }
 
     #[test]

@@ -1,0 +1,212 @@
+//! A site: a private IPv4 network that reaches the lab's WAN through NAT.
+//!
+//! | Network | Addresses |
+//! |---|---|
+//! | The site's LAN | `192.168.SUBNET.HOST`, with the router at host 254 |
+//! | The link to a carrier's router | `100.64.0.0/24` (RFC 6598) |
+//! | The link to the WAN | `198.18.(100+SITE).0/24` |
+//!
+//! No router supports hairpin NAT, so the nodes of a site cannot reach its public addresses.
+
+mod conntrack;
+mod router;
+
+use std::{
+    net::Ipv4Addr,
+    sync::atomic::{AtomicU32, Ordering},
+    time::Duration,
+};
+
+use anyhow::{Result, ensure};
+
+use self::router::{ROUTER_HOST, Router, with_host};
+use super::{
+    CONTROL_PORT, Netns, WIRE,
+    wire::{Capture, Direction},
+};
+
+/// The way in which a site's router translates addresses.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Nat {
+    /// Each node has its own public address, as in a cloud. All inbound traffic passes.
+    OneToOne,
+    /// All nodes share one address. A flow keeps its source port if that port is free.
+    PortPreserving,
+    /// All nodes share one address. Each flow gets a random source port.
+    Symmetric,
+    /// A port-preserving router is behind a carrier's symmetric router.
+    Carrier,
+}
+
+/// The description of a site.
+#[derive(Debug, Clone, Copy)]
+pub struct SiteSpec {
+    pub nat: Nat,
+    /// The third byte of the private subnet. `None` selects the number of the site.
+    pub subnet: Option<u8>,
+}
+
+impl SiteSpec {
+    pub fn new(nat: Nat) -> Self {
+        Self { nat, subnet: None }
+    }
+
+    pub fn subnet(mut self, subnet: u8) -> Self {
+        self.subnet = Some(subnet);
+        self
+    }
+}
+
+/// The routers and the LAN of a site.
+#[derive(Debug)]
+pub struct Site {
+    /// The number of the site, starting at 1.
+    pub number: u8,
+    nat: Nat,
+    router: Router,
+    carrier: Option<Router>,
+    /// The public address that the nodes share, unless the site has 1:1 NAT.
+    shared_address: AtomicU32,
+}
+
+impl Site {
+    /// Creates the site's routers, and attaches the outermost one to `wan`.
+    pub(super) fn new(
+        prefix: &str,
+        number: u8,
+        spec: SiteSpec,
+        wan: &Netns,
+        mtu: u32,
+    ) -> Result<Self> {
+        let name = format!("{prefix}-site{number}");
+        let lan = Ipv4Addr::new(192, 168, spec.subnet.unwrap_or(number), 0);
+        let router = Router::new(&name, lan, mtu)?;
+        let carrier = match spec.nat {
+            Nat::Carrier => {
+                let link = Ipv4Addr::new(100, 64, 0, 0);
+                let carrier = Router::new(&format!("{name}-carrier"), link, mtu)?;
+                carrier.attach_router(&router)?;
+                carrier.masquerade("fully-random")?;
+                Some(carrier)
+            }
+            _ => None,
+        };
+        match spec.nat {
+            Nat::OneToOne => {}
+            Nat::PortPreserving | Nat::Carrier => router.masquerade("")?,
+            Nat::Symmetric => router.masquerade("fully-random")?,
+        }
+        let public = Ipv4Addr::new(198, 18, 100 + number, 1);
+        let site = Self {
+            number,
+            nat: spec.nat,
+            router,
+            carrier,
+            shared_address: AtomicU32::new(public.to_bits()),
+        };
+        let port = site.wan_port();
+        site.outermost_router().attach_to(wan, &port, public)?;
+        let gateway = with_host(public, ROUTER_HOST);
+        wan.ip(&format!("addr add {gateway}/24 dev {port}"))?;
+        Ok(site)
+    }
+
+    /// Connects a node's namespace to the LAN.
+    pub(super) fn attach(&self, node: &Netns, host: u8) -> Result<()> {
+        ensure!(
+            (10..100).contains(&host),
+            "host {host} of site {} is not between 10 and 99",
+            self.number
+        );
+        self.router.attach_host(node, WIRE, host)?;
+        if self.nat == Nat::OneToOne {
+            self.router
+                .map_address(self.public_address(host), self.private_address(host))?;
+        }
+        Ok(())
+    }
+
+    /// Returns the name of the WAN's device to which the site is attached.
+    pub(super) fn wan_port(&self) -> String {
+        format!("site{}", self.number)
+    }
+
+    fn outermost_router(&self) -> &Router {
+        self.carrier.as_ref().unwrap_or(&self.router)
+    }
+
+    pub fn private_address(&self, host: u8) -> Ipv4Addr {
+        self.router.lan_address(host)
+    }
+
+    /// Returns the source address that the packets of `host` have on the WAN.
+    pub fn public_address(&self, host: u8) -> Ipv4Addr {
+        let shared = Ipv4Addr::from_bits(self.shared_address.load(Ordering::Relaxed));
+        match self.nat {
+            Nat::OneToOne => with_host(shared, host),
+            _ => shared,
+        }
+    }
+
+    /// Forwards UDP from `public_port` to the control port of `host`.
+    pub fn forward_udp_port(&self, public_port: u16, host: u8) -> Result<()> {
+        let private = self.private_address(host);
+        self.router.add_rule(&format!(
+            "inbound udp dport {public_port} dnat to {private}:{CONTROL_PORT}"
+        ))
+    }
+
+    /// Deletes all NAT mappings, as a restart of the router does.
+    pub fn forget_mappings(&self) -> Result<()> {
+        conntrack::flush(&self.outermost_router().netns)
+    }
+
+    /// Replaces the shared public address, as a provider does when it renews a lease.
+    pub fn change_public_address(&self) -> Result<()> {
+        let next = Ipv4Addr::from_bits(self.shared_address.fetch_add(1, Ordering::Relaxed) + 1);
+        self.outermost_router().set_wan_address(next)?;
+        self.forget_mappings()
+    }
+
+    /// Sets the time after which an idle UDP mapping expires.
+    pub fn set_udp_timeout(&self, timeout: Duration) -> Result<()> {
+        for name in ["udp_timeout", "udp_timeout_stream"] {
+            self.outermost_router().netns.set_sysctl(
+                &format!("net/netfilter/nf_conntrack_{name}"),
+                &timeout.as_secs().to_string(),
+            )?;
+        }
+        Ok(())
+    }
+
+    /// Starts or ends an outage of the uplink. During the outage, no packet refreshes a mapping.
+    pub fn set_offline(&self, offline: bool) -> Result<()> {
+        self.outermost_router().set_offline(offline)
+    }
+
+    /// Returns the connection tracking table of the outermost router, with one flow per line.
+    pub fn mappings(&self) -> Result<String> {
+        conntrack::list(&self.outermost_router().netns)
+    }
+
+    /// Starts capturing the frames that `host` sends and receives on the LAN.
+    pub fn capture_host(&self, host: u8) -> Result<Capture> {
+        let port = router::lan_port(host);
+        Capture::start(&self.router.netns, &[port], Direction::Both)
+    }
+
+    /// Returns the connection tracking tables of the site's routers, for failure messages.
+    pub fn diagnostics(&self) -> String {
+        let routers = std::iter::once(&self.router).chain(&self.carrier);
+        routers
+            .map(|Router { netns, .. }| {
+                let table = conntrack::list(netns).unwrap_or_else(|error| format!("{error:#}\n"));
+                format!(
+                    "--- conntrack of {} ({:?}):\n{table}",
+                    netns.name(),
+                    self.nat
+                )
+            })
+            .collect()
+    }
+}
