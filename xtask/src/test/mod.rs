@@ -71,6 +71,10 @@ const PREVIOUS_RELEASE_MODULES: [&str; 5] = [
     "encrypted_cluster",
 ];
 
+/// The test module for the fallback to ESP in UDP. One of its `--long` tests needs the previous
+/// release.
+const FALLBACK_MODULE: &str = "encrypted_fallback";
+
 /// The test module that installs the Debian package.
 const PACKAGE_MODULE: &str = "plain_package";
 /// The test modules that run the CNI plugin `ovl`.
@@ -400,7 +404,7 @@ fn prepare_context(
     }
     let needs_previous_image = arguments.long && is_selected(&[KUBERNETES_UPGRADE_MODULE]);
     let needs_previous = needs_previous_image
-        || (arguments.long && is_selected(&[ANSIBLE_UPGRADE_MODULE]))
+        || (arguments.long && is_selected(&[ANSIBLE_UPGRADE_MODULE, FALLBACK_MODULE]))
         || is_selected(&PREVIOUS_RELEASE_MODULES);
     let previous_binary = match needs_previous {
         true => previous_release::build(workspace)?,

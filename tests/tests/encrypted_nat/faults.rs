@@ -1,0 +1,114 @@
+//! Tests a WAN that drops long packets, and a host on the WAN that replays or forges datagrams.
+
+use std::{net::IpAddr, thread, time::Duration};
+
+use anyhow::{Result, ensure};
+use overlay_tests::{
+    ensure_invariant,
+    lab::{Bystander, Nat, eventually, wire::UdpDatagram},
+};
+
+use super::fixture::{
+    KEEPALIVE_INTERVAL, TIMEOUT, check_capture, check_guarantees, connect, public_node_and_sites,
+    run, settle, wait_for_nat_routes, without_loss,
+};
+
+#[test]
+#[ignore = "takes about a minute: `cargo xtask test encrypted_nat --long`"]
+fn mtu_of_a_path_that_silently_drops_long_packets_is_found_for_that_path_only() -> Result<()> {
+    /// The longest UDP packet that passes between nodes 1 and 2, including its IP header.
+    const HOLE: u64 = 1400;
+    /// Bytes that VXLAN and ESP in UDP add over IPv4.
+    const OVERHEAD: u64 = 92;
+    let spec = public_node_and_sites(&[Nat::PortPreserving, Nat::PortPreserving]);
+    run(spec, |cluster| {
+        let ends = format!(
+            "{{ {}, {} }}",
+            cluster.address(1)?,
+            cluster.address_seen_by(1, 2)?
+        );
+        cluster.block_traffic(&format!(
+            "ip saddr {ends} ip daddr {ends} ip protocol udp ip length > {HOLE}"
+        ))?;
+        cluster.form(1, &[])?;
+        let narrow = connect(cluster, "narrow", &[1, 2])?[0];
+        let wide = connect(cluster, "wide", &[1, 3])?[0];
+        wait_for_nat_routes(cluster, &[narrow, wide])?;
+        for (pair, limit) in [(narrow, HOLE - OVERHEAD), (wide, 1500 - OVERHEAD)] {
+            for pair in pair.directions() {
+                let mtu = eventually(TIMEOUT, || {
+                    let path = cluster.probed_path(pair.from, pair.to, "encrypted")?;
+                    let mtu = path["mtu"].as_u64().unwrap_or(0);
+                    ensure!(
+                        (limit - 16..=limit).contains(&mtu),
+                        "{pair:?} carries {limit} bytes, but the node reports {path}"
+                    );
+                    Ok(u32::try_from(mtu)?)
+                })?;
+                pair.ping(cluster)?.packet_size(mtu).expect_no_loss()?;
+            }
+        }
+        check_guarantees(cluster, &[narrow, wide], &[2]).map(drop)
+    })
+}
+
+#[test]
+#[ignore = "takes about a minute: `cargo xtask test encrypted_nat --long`"]
+fn replayed_and_forged_datagrams_from_another_address_do_not_move_the_route() -> Result<()> {
+    run(public_node_and_sites(&[Nat::Symmetric]), |cluster| {
+        cluster.form(1, &[])?;
+        let pairs = connect(cluster, "blue", &[1, 2])?;
+        wait_for_nat_routes(cluster, &pairs)?;
+        settle(cluster, &pairs)?;
+        let bystander = Bystander::new(&cluster.lab.underlay)?;
+        let (manager, route) = (cluster.address(1)?, cluster.route(1, 2)?);
+
+        let recording = cluster.lab.capture()?;
+        pairs[0].ping(cluster)?.expect_no_loss()?;
+        thread::sleep(2 * KEEPALIVE_INTERVAL);
+        let recording = recording.stop()?;
+        let originals: Vec<UdpDatagram<'_>> = recording
+            .frames()
+            .filter_map(|frame| UdpDatagram::parse(frame.bytes))
+            .filter(|datagram| IpAddr::V4(*datagram.destination.ip()) == manager)
+            .collect();
+        let has = |start: &[u8]| originals.iter().any(|it| it.payload.starts_with(start));
+        ensure!(
+            has(&[0; 4]) && has(&[1]) && originals.iter().any(|it| !it.has_checksum),
+            "the recording lacks a route probe, gossip or ESP: {}",
+            recording.summary()
+        );
+
+        let capture = cluster.lab.capture()?;
+        without_loss(cluster, &pairs, |cluster| {
+            for original in &originals {
+                bystander.send(original)?;
+                // Change a byte in the header, in the middle and in the authentication tag.
+                let len = original.payload.len();
+                for at in [5, len / 2, len - 1].into_iter().filter(|at| *at < len) {
+                    let mut forged = original.payload.to_vec();
+                    forged[at] ^= 0x40;
+                    bystander.send(&UdpDatagram {
+                        payload: &forged,
+                        ..*original
+                    })?;
+                }
+                thread::sleep(Duration::from_millis(20));
+                let now = cluster.route(1, 2)?;
+                ensure_invariant!(
+                    now.address == route.address,
+                    "{original:?} changed the route from {route:?} to {now:?}"
+                );
+            }
+            thread::sleep(KEEPALIVE_INTERVAL);
+            Ok(())
+        })?;
+        // A restarted agent must not restore an address that it saw only in a copy.
+        check_guarantees(cluster, &pairs, &[1])?;
+        let wire = capture.stop()?;
+        let mut sent = wire.esp_headers();
+        let diverted = sent.find(|esp| esp.destination == Bystander::ADDRESS);
+        ensure_invariant!(diverted.is_none(), "the bystander received {diverted:?}");
+        check_capture(cluster, &wire)
+    })
+}

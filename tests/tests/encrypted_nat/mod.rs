@@ -1,0 +1,10 @@
+//! Tests clusters whose nodes are in several sites, behind real nftables routers.
+//!
+//! A node is hidden if its router passes no unsolicited inbound traffic.
+
+mod faults;
+pub mod fixture;
+mod mappings;
+mod refusals;
+mod topologies;
+mod wide_area;
