@@ -8,6 +8,8 @@ use super::Cipher;
 pub enum Competitor {
     /// The overlay network that this project implements.
     Ours,
+    /// Like `ours`, with ESP in UDP instead of native ESP.
+    OursUdp,
     /// Docker's overlay driver: a namespace with a bridge and a VXLAN device, an iptables rule
     /// that marks the VNI, an XFRM policy that matches the mark, and input rules.
     Docker,
@@ -26,19 +28,21 @@ pub enum Competitor {
 
 impl Competitor {
     /// The competitors that run by default, in the order in which they take turns.
-    pub const ALL: [Self; 6] = [
+    pub const ALL: [Self; 7] = [
         Self::Ours,
         Self::Docker,
         Self::Kernel,
         Self::WireguardVxlan,
         Self::WireguardRouted,
         Self::Raw,
+        Self::OursUdp,
     ];
 
     /// Returns the name that appears in the benchmark's output.
     pub fn name(self) -> &'static str {
         match self {
             Self::Ours => "ours",
+            Self::OursUdp => "ours-udp",
             Self::Docker => "docker",
             Self::Kernel => "kernel",
             Self::WireguardVxlan => "wireguard-vxlan",
@@ -52,6 +56,7 @@ impl Competitor {
     pub(super) fn netns_prefix(self) -> &'static str {
         match self {
             Self::Ours => "o",
+            Self::OursUdp => "ou",
             Self::Docker => "d",
             Self::Kernel => "k",
             Self::WireguardVxlan => "wv",
@@ -62,12 +67,14 @@ impl Competitor {
     }
 
     /// Returns whether the competitor takes part in a run with `cipher`. WireGuard always uses its
-    /// own cipher, so it is only compared with AES-GCM. The raw link never encrypts and serves as a
-    /// baseline.
+    /// own cipher, so it is only compared with AES-GCM, and so is ESP in UDP. The raw link never
+    /// encrypts and serves as a baseline.
     pub fn supports(self, cipher: Cipher) -> bool {
         match self {
             Self::Ours | Self::Docker | Self::Kernel => true,
-            Self::WireguardVxlan | Self::WireguardRouted => cipher == Cipher::AesGcm,
+            Self::OursUdp | Self::WireguardVxlan | Self::WireguardRouted => {
+                cipher == Cipher::AesGcm
+            }
             Self::Flannel => cipher == Cipher::Plain,
             Self::Raw => cipher != Cipher::Null,
         }

@@ -1,6 +1,6 @@
 //! A node's data-plane file for `overlay dataplane apply`, as structs that a test can modify.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use serde_json::{Map, Value, json};
 
@@ -12,6 +12,8 @@ pub struct Desired {
     pub index: u32,
     pub name: String,
     pub vteps: Vec<IpAddr>,
+    /// The port on which the node receives ESP in UDP.
+    pub udp_port: Option<u16>,
     pub settings: Map<String, Value>,
     pub networks: Vec<Network>,
     pub peers: Vec<Peer>,
@@ -35,6 +37,10 @@ pub struct Peer {
     /// Networks that the peer belongs to, in addition to those in which it has endpoints.
     pub networks: Vec<String>,
     pub transmit: Option<Transmit>,
+    /// The address to which ESP in UDP is sent. `None` selects native ESP.
+    pub udp_address: Option<SocketAddr>,
+    /// Whether each SA lane has its own UDP source port.
+    pub udp_spreads_lanes: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -76,9 +82,13 @@ impl Desired {
             .iter()
             .map(RemoteEndpoint::to_json)
             .collect();
+        let mut node = json!({ "index": self.index, "name": self.name, "vteps": self.vteps });
+        if let Some(port) = self.udp_port {
+            node["udp_port"] = port.into();
+        }
         json!({
             "keys": keys,
-            "node": { "index": self.index, "name": self.name, "vteps": self.vteps },
+            "node": node,
             "settings": self.settings,
             "networks": networks,
             "peers": peers,
@@ -113,6 +123,10 @@ impl Peer {
         });
         if let Some(Transmit { epoch, slot, lanes }) = self.transmit {
             value["transmit"] = json!({ "epoch": epoch, "slot": slot, "lanes": lanes });
+        }
+        if let Some(address) = self.udp_address {
+            value["udp_address"] = address.to_string().into();
+            value["udp_spreads_lanes"] = self.udp_spreads_lanes.into();
         }
         value
     }

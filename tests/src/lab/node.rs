@@ -261,6 +261,8 @@ fn desired_from_spec(lab: &Lab, index: u32) -> Result<Desired> {
                     slot: 1,
                     lanes: spec.lanes,
                 }),
+                udp_address: None,
+                udp_spreads_lanes: false,
             });
         }
     }
@@ -294,6 +296,7 @@ fn desired_from_spec(lab: &Lab, index: u32) -> Result<Desired> {
         index,
         name: format!("node-{index}"),
         vteps: own,
+        udp_port: None,
         settings: spec.settings.clone(),
         networks: spec
             .networks

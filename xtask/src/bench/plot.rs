@@ -7,8 +7,8 @@ use super::setting::Setting;
 
 /// The competitor whose rate is plotted as 1.
 const BASELINE: &str = "kernel";
-const COLORS: [&str; 6] = [
-    "#2f6fab", "#c2632c", "#8a8f98", "#4f9152", "#9b6bb0", "#c9a227",
+const COLORS: [&str; 7] = [
+    "#2f6fab", "#c2632c", "#8a8f98", "#4f9152", "#9b6bb0", "#c9a227", "#6fb1d9",
 ];
 const BAR_WIDTH: f64 = 14.0;
 const GROUP_GAP: f64 = 22.0;

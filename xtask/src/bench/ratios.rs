@@ -19,12 +19,25 @@ struct Comparison {
     setting: Setting,
     load: &'static str,
     metric: Metric,
+    /// The setup of this project whose result is compared.
+    subject: &'static str,
     against: &'static str,
     /// The setting from which the competitor's result is taken.
     against_setting: Setting,
 }
 
+/// The name of this project's default setup.
+const OURS: &str = "ours";
+
 impl Comparison {
+    /// Changes the comparison to use this project's result with ESP in UDP.
+    const fn in_udp(self) -> Self {
+        Self {
+            subject: "ours-udp",
+            ..self
+        }
+    }
+
     /// Changes the comparison to use the competitor's result on an unencrypted network.
     const fn against_cleartext(self) -> Self {
         Self {
@@ -52,6 +65,7 @@ const fn comparison(
         setting,
         load,
         metric,
+        subject: OURS,
         against,
         against_setting: setting,
     }
@@ -67,6 +81,8 @@ const COMPARISONS: &[Comparison] = &[
     comparison(AesGcmNewest, "tcp-1", Rate, "kernel"),
     comparison(AesGcmNewest, "connections", Rate, "docker"),
     comparison(AesGcmNewest, "connections", Rate, "kernel"),
+    comparison(AesGcmNewest, "udp-64", Rate, "wireguard-routed").in_udp(),
+    comparison(AesGcmNewest, "tcp-1", Rate, "wireguard-routed").in_udp(),
     comparison(NullNewest, "udp-64", Rate, "docker"),
     comparison(NullNewest, "udp-64", Rate, "kernel"),
     comparison(NullNewest, "udp-64", Rate, "docker").against_cleartext(),
@@ -95,7 +111,12 @@ pub fn compute(results: &BenchResults) -> Vec<LabelledRatio> {
         .filter_map(|comparison| {
             let runs = [comparison.setting, comparison.against_setting]
                 .map(|setting| results.first_run(setting));
-            let ratio = ratio(runs, comparison.load, comparison.metric, comparison.against)?;
+            let competitors = [comparison.subject, comparison.against];
+            let ratio = ratio(runs, comparison.load, comparison.metric, competitors)?;
+            let subject = match comparison.subject {
+                OURS => String::new(),
+                other => format!("{other} "),
+            };
             let time = match comparison.metric {
                 Metric::Rate => "",
                 Metric::Time => " (time)",
@@ -106,7 +127,7 @@ pub fn compute(results: &BenchResults) -> Vec<LabelledRatio> {
             };
             Some(LabelledRatio {
                 label: format!(
-                    "{} · {}{time} · against {}{suffix}",
+                    "{} · {}{time} · {subject}against {}{suffix}",
                     comparison.setting, comparison.load, comparison.against
                 ),
                 ratio,
@@ -125,7 +146,7 @@ pub fn compute(results: &BenchResults) -> Vec<LabelledRatio> {
 fn compare_with_stable_kernel(results: &BenchResults, setting: Setting) -> Vec<LabelledRatio> {
     let comparisons = COMPARISONS
         .iter()
-        .filter(|comparison| comparison.setting == setting);
+        .filter(|comparison| comparison.setting == setting && comparison.subject == OURS);
     let mut loads: Vec<&str> = comparisons.map(|comparison| comparison.load).collect();
     loads.dedup();
     let ratio_for = |load| {
@@ -134,7 +155,7 @@ fn compare_with_stable_kernel(results: &BenchResults, setting: Setting) -> Vec<L
             [setting, stable].map(|it| results.first_run(it)),
             load,
             Rate,
-            "ours",
+            [OURS; 2],
         )?;
         Some(LabelledRatio {
             label: format!("{setting} · {load} · against ours in {stable}"),
@@ -144,13 +165,13 @@ fn compare_with_stable_kernel(results: &BenchResults, setting: Setting) -> Vec<L
     loads.into_iter().filter_map(ratio_for).collect()
 }
 
-/// Divides this project's median in the run `ours` by the median of the competitor `against` in the
-/// run `theirs`.
+/// Divides the median of `subject` in the run `ours` by the median of the competitor `against` in
+/// the run `theirs`.
 fn ratio(
     [ours, theirs]: [Option<&BenchRun>; 2],
     load: &str,
     metric: Metric,
-    against: &str,
+    [subject, against]: [&str; 2],
 ) -> Option<f64> {
     let median = |run: &BenchRun, competitor: &str| {
         let summary = match metric {
@@ -159,6 +180,6 @@ fn ratio(
         };
         summary.map(|summary| summary.median)
     };
-    let (ours, theirs) = (median(ours?, "ours")?, median(theirs?, against)?);
+    let (ours, theirs) = (median(ours?, subject)?, median(theirs?, against)?);
     (theirs > 0.0).then_some(ours / theirs)
 }

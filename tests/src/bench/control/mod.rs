@@ -258,5 +258,7 @@ fn peer(index: u32) -> Peer {
             slot: 1,
             lanes: 1,
         }),
+        udp_address: None,
+        udp_spreads_lanes: false,
     }
 }

@@ -60,10 +60,11 @@ impl Rig {
     pub fn build(competitor: Competitor, cipher: Cipher, wire_mtu: u32) -> Result<Self> {
         let setup = match competitor {
             Competitor::Ours => RigSetup::Lab(Box::new(overlay::build(cipher, wire_mtu)?)),
+            Competitor::OursUdp => RigSetup::Lab(Box::new(overlay::build_udp(wire_mtu)?)),
             other => {
                 let pair = HostPair::new(&unique_prefix(), other.netns_prefix(), wire_mtu)?;
                 match other {
-                    Competitor::Ours | Competitor::Raw => {}
+                    Competitor::Ours | Competitor::OursUdp | Competitor::Raw => {}
                     Competitor::Docker => stock::docker(&pair, cipher)?,
                     Competitor::Kernel => stock::kernel(&pair, cipher)?,
                     Competitor::Flannel => stock::flannel(&pair)?,
