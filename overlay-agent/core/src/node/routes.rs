@@ -33,7 +33,16 @@ impl NodeMachine {
 
     /// Returns how this node reaches `node`, or `None` if `node` is not a member.
     pub fn peer_route(&self, node: &NodeId) -> Option<PeerRoute> {
-        self.traversal.route(node)
+        let mut route = self.traversal.route(node)?;
+        // Without NAT, traffic goes to the VTEP, which can be of another IP family than the probes.
+        if route.reason != RouteReason::Nat
+            && let Some(address) = &mut route.address
+            && let Some(peer) = self.topology.peers().get(&self.view.peers.get(node)?.index)
+            && let Some(vtep) = peer.vtep
+        {
+            address.set_ip(vtep);
+        }
+        Some(route)
     }
 
     /// Returns the protocol that a firewall must admit for the path of this kind to `node`.

@@ -61,7 +61,7 @@ pub(super) fn routes(
 pub(super) fn no_path_problem(own: &str, peer: &str) -> Problem {
     Problem {
         severity: Severity::Error,
-        code: ProblemCode::PATH_BLOCKED,
+        code: ProblemCode::PEER_BEHIND_NAT,
         subjects: vec![Subject::node(peer)],
         message: format!("{peer} does not respond to {own} at any of its addresses"),
         remedy: "if both nodes are behind NAT, forward the UDP control port to one of them".into(),
