@@ -177,6 +177,7 @@ impl NodeMachine {
             }
         }
         self.active_peers = peers.clone();
+        self.traversal.require_replies();
     }
 }
 

@@ -34,7 +34,7 @@ pub enum Transport {
 pub enum RouteReason {
     /// The peer is at its advertised address, and nothing calls for UDP.
     Direct,
-    /// The peer also has a public address, but responded at its private address.
+    /// The cluster spans NAT, and the peer has responded at its own address without translation.
     PrivateAddress,
     /// Probes in native ESP got no response, and UDP works.
     EspBlocked,
@@ -53,7 +53,7 @@ impl RouteReason {
     pub const fn explanation(self) -> &'static str {
         match self {
             Self::Direct => "the peer is reached at its advertised address",
-            Self::PrivateAddress => "the peer responds at its private address",
+            Self::PrivateAddress => "the peer responds at its own address, without NAT",
             Self::EspBlocked => "IP protocol 50 (ESP) is blocked, and UDP passes",
             Self::Forced => "this host's `transport` setting selects the transport",
             Self::PeerRequest => "the peer requested UDP",

@@ -314,6 +314,19 @@ fn peer_whose_agent_is_down_keeps_its_listed_address_when_nat_appears() {
 }
 
 #[test]
+fn only_peers_with_earlier_traffic_are_used_before_their_first_reply() {
+    let mut network = Network::new(&[1, 2, 3].map(|n| host(1, n, Nat::OneToOne)));
+    let (node, now) = (network.node(1), Instant::default());
+    node.set_settings(TransportPolicy::Auto, &[([203, 0, 113, 1], 0).into()], now);
+    node.set_active(id(2), true, now);
+    node.require_replies();
+    assert_eq!(network.route(1, 2).reason, RouteReason::Direct);
+    assert_eq!(network.route(1, 3).reason, RouteReason::NoPath);
+    network.run(1);
+    assert_eq!(network.route(1, 3).reason, RouteReason::PrivateAddress);
+}
+
+#[test]
 fn pair_falls_back_to_udp_and_returns_after_three_answered_trials() {
     let mut network = flat();
     for misses in 1..=4 {

@@ -69,6 +69,9 @@ pub struct Traversal {
     active: BTreeSet<NodeId>,
     /// Whether every member has a search.
     searches_all: bool,
+    /// The peers that keep their listed address without a reply, because they shared a network with
+    /// this node before it knew of any NAT. `None` until then, which trusts all listed addresses.
+    trusted: Option<BTreeSet<NodeId>>,
     searches: BTreeMap<NodeId, PeerSearch>,
     timers: BTreeSet<(Instant, NodeId)>,
     pair_keys: BTreeMap<NodeId, Box<Secret>>,
@@ -97,6 +100,7 @@ impl Traversal {
             announced: BTreeMap::new(),
             active: BTreeSet::new(),
             searches_all: false,
+            trusted: None,
             searches: BTreeMap::new(),
             timers: BTreeSet::new(),
             pair_keys: BTreeMap::new(),
@@ -203,6 +207,17 @@ impl Traversal {
             self.active.remove(&node);
         } else if self.searches_all && self.active.insert(node) {
             self.update_search(node, |search| search.probe_by(now));
+        }
+    }
+
+    /// Stops using the listed addresses of the inactive peers until they have responded. A private
+    /// address can belong to an unrelated host in this site. Only the first call has an effect.
+    pub fn require_replies(&mut self) {
+        if self.trusted.is_none() {
+            self.trusted = Some(self.active.clone());
+            for node in Vec::from_iter(self.searches.keys().copied()) {
+                self.refresh_route(node);
+            }
         }
     }
 

@@ -158,7 +158,8 @@ impl Traversal {
                 .any(|it| self.is_taken(it, node))
         };
         let Some((search, selected)) = search.and_then(|it| Some((it, it.selected?))) else {
-            let is_elsewhere = search.is_some_and(|it| it.is_unreachable)
+            let needs_reply = (self.trusted.as_ref()).is_some_and(|it| !it.contains(&node));
+            let is_elsewhere = search.is_some_and(|it| it.is_unreachable || needs_reply)
                 || row.is_some_and(|row| row.private.is_some())
                 || is_listed_taken();
             return is_elsewhere.then_some(PeerRoute::NO_PATH);
@@ -171,7 +172,8 @@ impl Traversal {
             true => Some(RouteReason::Nat),
             false => search.fallback.reason(self.policy),
         };
-        let esp_reason = match row.is_some() || selected.address != listed {
+        // In a cluster with NAT, every verified address differs from the default, so it is stored.
+        let esp_reason = match self.spans_sites() || selected.address != listed {
             true => RouteReason::PrivateAddress,
             false => RouteReason::Direct,
         };
