@@ -64,6 +64,7 @@ argument_specs:
           published: {type: list, elements: raw, description: "Published ports, each as [ADDR:]HOST_PORT:PORT[/udp]."}
           publish_on: {type: dict, description: Labels of the nodes that open the published ports.}
           health: {type: str, description: "HTTP check of the backends, as http:[PORT]/PATH."}
+          prefer: {type: str, choices: [any, site], description: Backends to prefer for new connections.}
       overlay_policies:
         type: list
         elements: dict
