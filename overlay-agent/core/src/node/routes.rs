@@ -126,8 +126,10 @@ impl NodeMachine {
         if *key != RecordKey::Row(address_row_key(owner).hash()) {
             return false;
         }
-        let row = self.node_row(owner).unwrap_or_default();
-        self.traversal.set_announced(owner, row, now);
+        // A missing row changes nothing, because a restarting agent loses its rows for a moment.
+        if let Some(row) = self.node_row(owner) {
+            self.traversal.set_announced(owner, row, now);
+        }
         true
     }
 

@@ -21,6 +21,6 @@ mod tests;
 pub use self::{
     addresses::NodeAddresses,
     machine::{OutgoingProbe, Traversal, TraversalConfig, is_supported_by},
-    route::{PeerRoute, RouteReason, Transport, TransportPolicy, stand_in_vtep},
+    route::{PeerRoute, RouteReason, Transport, TransportPolicy, is_stand_in, stand_in_vtep},
     stored::StoredRoutes,
 };

@@ -109,3 +109,11 @@ pub fn stand_in_vtep(peer: PeerIndex, address: IpAddr) -> IpAddr {
         IpAddr::V6(_) => Ipv6Addr::from_bits(0x100 << 112 | u128::from(peer.get())).into(),
     }
 }
+
+/// Whether `address` is in the range of [`stand_in_vtep`].
+pub const fn is_stand_in(address: IpAddr) -> bool {
+    match address {
+        IpAddr::V4(v4) => v4.to_bits() >> 28 == 0xf,
+        IpAddr::V6(v6) => v6.to_bits() >> 64 == 0x100 << 48,
+    }
+}

@@ -13,8 +13,8 @@ use crate::{cluster::id::NodeId, shared_map::SharedMap};
 pub struct StoredRoutes {
     /// The routes that differ from [`PeerRoute::direct`].
     pub routes: SharedMap<NodeId, PeerRoute>,
-    /// The IP addresses at which peers have seen this node.
-    pub observed: Vec<IpAddr>,
+    /// The IP address at which each peer has seen this node, if it is not this host's own.
+    pub observed: SharedMap<NodeId, IpAddr>,
     /// The address through which this node joined, if the member list has it for no manager.
     pub join_address: Option<SocketAddr>,
 }

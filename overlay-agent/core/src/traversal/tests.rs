@@ -327,6 +327,22 @@ fn only_peers_with_earlier_traffic_are_used_before_their_first_reply() {
 }
 
 #[test]
+fn removal_of_the_last_node_behind_nat_restores_the_listed_addresses() {
+    let hosts = [(1, 1), (1, 2), (2, 3)];
+    let mut network = Network::new(&hosts.map(|(site, n)| host(site, n, Nat::OneToOne)));
+    network.run(10);
+    network.node(1).require_replies();
+    network.view.peers.remove(&id(3));
+    network.hosts.remove(&3);
+    let (members, now) = (network.view.peers.clone(), network.now);
+    for n in [1, 2] {
+        network.node(n).set_members(&members, now);
+    }
+    network.run(2);
+    assert_eq!(network.node(1).stored(), StoredRoutes::default());
+}
+
+#[test]
 fn pair_falls_back_to_udp_and_returns_after_three_answered_trials() {
     let mut network = flat();
     for misses in 1..=4 {

@@ -120,8 +120,10 @@ impl Traversal {
         now: Instant,
     ) {
         (self.private, self.join_address) = (private, stored.join_address);
-        for address in &stored.observed {
-            self.observed.insert(*address, now);
+        for (node, address) in &stored.observed {
+            if let Some(member) = members.get(node) {
+                (self.observed).insert(*node, member.role == Role::Manager, *address, None);
+            }
         }
         let mut start = now;
         for (node, route) in &stored.routes {
@@ -152,7 +154,7 @@ impl Traversal {
                 start = start + SEARCH_SPACING;
             }
         }
-        self.search_all_if_needed(now);
+        self.update_scope(now);
     }
 
     pub fn set_members(&mut self, members: &SharedMap<NodeId, ViewPeer>, now: Instant) {
@@ -164,6 +166,7 @@ impl Traversal {
                 self.remove_search(node);
                 self.announced.remove(&node);
                 self.pair_keys.remove(&node);
+                self.has_changed |= self.observed.remove(node);
                 self.refresh_route(node);
                 continue;
             };
@@ -183,7 +186,7 @@ impl Traversal {
             }
             self.refresh_route(node);
         }
-        self.search_all_if_needed(now);
+        self.update_scope(now);
     }
 
     /// Records the row in which `node` announces its addresses.
@@ -191,13 +194,16 @@ impl Traversal {
         row.public.retain(|it| is_usable(*it, self.vxlan_port));
         row.public.truncate(MAX_PUBLIC_ADDRESSES);
         row.private = row.private.filter(|it| is_usable(*it, self.vxlan_port));
-        // A withdrawn row is kept, because a restarting agent withdraws its rows for a moment.
-        let is_known = self.announced.get(&node) == Some(&row);
-        if is_known || row.is_empty() || node == self.local || !self.members.contains_key(&node) {
+        let row = (!row.is_empty()).then_some(row);
+        let is_known = self.announced.get(&node) == row.as_ref();
+        if is_known || node == self.local || !self.members.contains_key(&node) {
             return;
         }
-        self.announced.insert(node, row);
-        self.search_all_if_needed(now);
+        match row {
+            Some(row) => self.announced.insert(node, row),
+            None => self.announced.remove(&node),
+        };
+        self.update_scope(now);
         self.update_search(node, |search| search.recheck(now));
     }
 
@@ -214,10 +220,14 @@ impl Traversal {
     /// address can belong to an unrelated host in this site. Only the first call has an effect.
     pub fn require_replies(&mut self) {
         if self.trusted.is_none() {
-            self.trusted = Some(self.active.clone());
-            for node in Vec::from_iter(self.searches.keys().copied()) {
-                self.refresh_route(node);
-            }
+            self.set_trusted(Some(self.active.clone()));
+        }
+    }
+
+    fn set_trusted(&mut self, trusted: Option<BTreeSet<NodeId>>) {
+        self.trusted = trusted;
+        for node in Vec::from_iter(self.searches.keys().copied()) {
+            self.refresh_route(node);
         }
     }
 
@@ -248,7 +258,7 @@ impl Traversal {
     pub fn own_addresses(&self) -> NodeAddresses {
         let own = self.members.get(&self.local);
         let own_port = own.map_or(0, |own| own.contact.control.port());
-        let observed = self.observed.iter().map(|ip| SocketAddr::new(ip, 0));
+        let observed = self.observed.best.iter().map(|ip| SocketAddr::new(*ip, 0));
         let mut public = Vec::new();
         for mut address in self.configured.iter().copied().chain(observed) {
             if address.port() == 0 {
@@ -276,7 +286,7 @@ impl Traversal {
     pub fn stored(&self) -> StoredRoutes {
         StoredRoutes {
             routes: self.table.routes.clone(),
-            observed: self.observed.iter().collect(),
+            observed: self.observed.reports.clone(),
             join_address: self.join_address,
         }
     }
@@ -294,8 +304,14 @@ impl Traversal {
         listed.chain(self.private.map(|address| address.ip()))
     }
 
-    fn search_all_if_needed(&mut self, now: Instant) {
-        let is_needed = self.policy == TransportPolicy::Udp || self.spans_sites();
+    /// Starts a search for every member once that is needed, and trusts the listed addresses again
+    /// when the last node behind NAT has gone.
+    fn update_scope(&mut self, now: Instant) {
+        let spans_sites = self.spans_sites();
+        if self.trusted.is_some() && !spans_sites {
+            self.set_trusted(None);
+        }
+        let is_needed = self.policy == TransportPolicy::Udp || spans_sites;
         if self.searches_all || !is_needed || self.members.is_empty() {
             return;
         }

@@ -201,7 +201,7 @@ impl Traversal {
                 self.handle_request(from, &probe, now)
             }
         }
-        self.search_all_if_needed(now);
+        self.update_scope(now);
     }
 
     fn handle_request(&mut self, from: SocketAddr, probe: &RouteProbe, now: Instant) {
@@ -228,7 +228,7 @@ impl Traversal {
         if !is_new || probe.kind != ProbeKind::Request {
             return;
         }
-        self.observe(probe.sent_to, now);
+        self.observe(node, probe.sent_to, now);
         if self.update_search(node, |search| search.learn(from, now)) == Some(true) {
             self.send_request(node, from, false, now);
         }
@@ -251,7 +251,7 @@ impl Traversal {
             self.update_search(node, |search| search.on_unsolicited_reply(from, now));
             return;
         }
-        self.observe(probe.sent_to, now);
+        self.observe(node, probe.sent_to, now);
         let found = Selection {
             address: from,
             is_translated: !is_own_address
@@ -263,8 +263,7 @@ impl Traversal {
             let uses_udp = found.is_translated || search.fallback.reason(policy).is_some();
             search.on_reply(found, uses_udp.then_some(interval), now);
         });
-        let is_manager = (self.members.get(&node)).is_some_and(|it| it.role == Role::Manager);
-        if is_manager && !found.is_translated {
+        if self.is_manager(&node) && !found.is_translated {
             self.has_changed |= self.join_address.take().is_some();
         }
     }
@@ -288,10 +287,16 @@ impl Traversal {
     }
 
     /// Records the address at which a peer sees this node.
-    fn observe(&mut self, address: SocketAddr, now: Instant) {
-        let is_own = self.own_ips().any(|ip| ip == address.ip());
-        if !is_own && is_usable(address, self.vxlan_port) {
-            self.has_changed |= self.observed.insert(address.ip(), now);
+    fn observe(&mut self, node: NodeId, address: SocketAddr, now: Instant) {
+        if self.own_ips().any(|ip| ip == address.ip()) {
+            self.has_changed |= self.observed.withdraw(node, now);
+        } else if is_usable(address, self.vxlan_port) {
+            let is_manager = self.is_manager(&node);
+            self.has_changed |= (self.observed).insert(node, is_manager, address.ip(), Some(now));
         }
+    }
+
+    fn is_manager(&self, node: &NodeId) -> bool {
+        (self.members.get(node)).is_some_and(|it| it.role == Role::Manager)
     }
 }
