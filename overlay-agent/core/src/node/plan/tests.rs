@@ -435,3 +435,37 @@ proptest! {
         prop_assert_eq!(forward, accept(&all));
     }
 }
+
+/// Returns node 2's VTEP in the topology of node 1, after `change` has edited both nodes' VTEPs.
+fn routed_vtep(route: Option<&str>, change: impl Fn(u8, &mut Vteps)) -> Option<IpAddr> {
+    let mut view = view();
+    for n in [1, 2] {
+        change(n, &mut view.peers.get_mut(&id(n)).unwrap().contact.vteps);
+    }
+    let route = route.map(|it| {
+        (
+            id(2),
+            crate::traversal::PeerRoute::direct(it.parse().unwrap()),
+        )
+    });
+    let mut topology = PeerTopology::default();
+    topology.set_routes(None, &route.into_iter().collect());
+    topology.update(&view, &[local(BLUE, 1)], &accept(&[announced(BLUE, 2, 1)]));
+    topology.peers()[&index(2)].vtep
+}
+
+#[test]
+fn dual_stack_pair_tunnels_over_ipv4_after_a_reply_over_ipv6() {
+    let add_ipv6 = |n, vteps: &mut Vteps| vteps.v6 = format!("2001:db8::{n}").parse().ok();
+    let vtep = routed_vtep(Some("[2001:db8::2]:7946"), add_ipv6);
+    assert_eq!(vtep, Some([192, 0, 2, 2].into()));
+}
+
+#[test]
+fn member_that_advertises_a_stand_in_address_gets_no_tunnel() {
+    let only_ipv6 = |n, vteps: &mut Vteps| {
+        let address = if n == 1 { "2001:db8::1" } else { "100::3" };
+        (vteps.v4, vteps.v6) = (None, address.parse().ok());
+    };
+    assert_eq!(routed_vtep(None, only_ipv6), None);
+}

@@ -21,7 +21,7 @@ use crate::{
     key::rotation::RotationMember,
     replicated::view::{ClusterView, ViewPeer},
     shared_map::{SharedMap, SharedSet},
-    traversal::{PeerRoute, RouteReason, Transport, stand_in_vtep},
+    traversal::{PeerRoute, RouteReason, Transport, is_stand_in, stand_in_vtep},
 };
 
 /// A node that has an endpoint in a network in which this node has one too.
@@ -78,6 +78,9 @@ impl Inputs {
             Some(route) => self.routed_vtep(member, route),
             None => common_vtep(&self.vteps, &member.contact.vteps),
         };
+        // A member that advertised another's stand-in would make the whole data plane invalid.
+        let is_translated = route.is_some_and(|it| it.reason == RouteReason::Nat);
+        let vtep = vtep.filter(|it| is_translated || !is_stand_in(*it));
         let reachable = endpoints.filter(|_| vtep.is_some());
         let endpoints = reachable.map(|it| RemoteEndpoint {
             vni: it.vni,
@@ -101,7 +104,8 @@ impl Inputs {
         let address = route.address?.ip();
         let vtep = match route.reason {
             RouteReason::Nat => stand_in_vtep(member.index, address),
-            _ if address == member.contact.control.ip() => {
+            // Both nodes must choose the same family, whichever one the probes have used.
+            _ if member.contact.addresses().any(|it| it == address) => {
                 return common_vtep(&self.vteps, &member.contact.vteps);
             }
             _ => address,
