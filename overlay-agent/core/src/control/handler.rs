@@ -162,11 +162,14 @@ impl<'a> ControlHandler<'a> {
     ///
     /// Sites reuse private addresses. If NAT separates the host from the member that has its
     /// address, the host joins with a placeholder address and announces its own in gossip.
-    /// `is_behind_nat` returns whether this manager reaches a member through NAT.
+    ///
+    /// `is_up` returns whether a member is running. One that is down may be an earlier installation of
+    /// the same host. `is_behind_nat` returns whether this manager reaches a member through NAT.
     pub fn check_join_from(
         &self,
         join: &JoinParams,
         from: std::net::IpAddr,
+        is_up: impl Fn(&NodeId) -> bool,
         is_behind_nat: impl Fn(&NodeId) -> bool,
     ) -> Result<AcceptedJoin, JoinAdmissionError> {
         let accepted = self.check_join(join);
@@ -178,7 +181,8 @@ impl<'a> ControlHandler<'a> {
         };
         let is_translated = !join.contact.addresses().any(|it| it == from.to_canonical());
         let member = self.log.and_then(|log| log.member_list().by_name(holder));
-        let is_separated = is_translated || member.is_some_and(|(node, _)| is_behind_nat(node));
+        let is_separated =
+            member.is_some_and(|(node, _)| is_up(node) && (is_translated || is_behind_nat(node)));
         match CertificateRequest::parse(&join.request) {
             Ok(request)
                 if is_separated

@@ -117,10 +117,15 @@ impl NodeLifecycle {
             return;
         };
         let (old, new) = (current.control.ip(), contact.control.ip());
-        // A member in another site can have the same private address, and must keep it.
-        let mut others = view.peers.iter().filter(|(node, _)| **node != view.node);
-        let is_shared = runtime.read(NodeMachine::spans_sites)
-            && others.any(|(_, peer)| peer.contact.addresses().any(|it| it == new));
+        // A running member in another site can have the same private address, and must keep it.
+        let is_shared = runtime.read(|machine| {
+            let others = machine
+                .up_nodes()
+                .iter()
+                .filter_map(|it| view.peers.get(it));
+            let mut addresses = others.flat_map(|peer| peer.contact.addresses());
+            machine.spans_sites() && addresses.any(|it| it == new)
+        });
         let mut contact = contact;
         if private.is_some() || is_shared {
             let listed = match private {

@@ -2,6 +2,7 @@
 //! [`overlay_core::control::handler`], and [`ControlBackend`] provides the node's state.
 
 use std::{
+    collections::BTreeSet,
     net::{IpAddr, SocketAddr},
     sync::Arc,
     time::{Duration, Instant},
@@ -99,6 +100,10 @@ pub trait ControlBackend: Send + Sync + 'static {
     /// others, or was removed without learning of its removal.
     fn is_current(&self) -> Option<bool> {
         Some(true)
+    }
+    /// Returns the nodes that gossip reports as up.
+    fn live_nodes(&self) -> BTreeSet<NodeId> {
+        BTreeSet::new()
     }
     /// Returns a receiver that is notified whenever the cluster state changes.
     fn changes(&self) -> watch::Receiver<u64>;
@@ -250,10 +255,13 @@ impl RequestHandler {
         join: &JoinParams,
         identity: Option<&IdentityToken>,
     ) -> Result<JoinGrant, JoinAdmissionError> {
-        let accepted = self.decide(|handler| {
+        let mut accepted = self.decide(|handler| handler.check_join(join));
+        if matches!(accepted, Err(JoinAdmissionError::Log(_))) {
+            let up = self.backend.live_nodes();
             let is_remote = |node: &NodeId| self.client.dialer.translated_address(node).is_some();
-            handler.check_join_from(join, from, is_remote)
-        });
+            let is_up = |node: &NodeId| up.contains(node);
+            accepted = self.decide(|it| it.check_join_from(join, from, is_up, is_remote));
+        }
         // The join policy also checks a host whose name or address is taken, because that host may
         // be the replacement for the existing member.
         let is_new_host = match &accepted {

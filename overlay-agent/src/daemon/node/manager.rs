@@ -445,6 +445,11 @@ impl ControlBackend for ManagerRole {
         }
     }
 
+    fn live_nodes(&self) -> std::collections::BTreeSet<NodeId> {
+        let node = self.runtime();
+        node.map(|it| it.machine().live_nodes()).unwrap_or_default()
+    }
+
     fn handle_sync(&self, peer: NodeId, message: &[u8]) -> Result<Vec<u8>, SyncError> {
         let node = self.runtime().ok_or(SyncError::Unexpected)?;
         node.machine().respond_to_sync(peer, message)

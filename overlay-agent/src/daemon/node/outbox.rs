@@ -71,6 +71,8 @@ impl Outbox {
             Ok(bound) if bound.ip().is_unspecified() => {
                 udp_source::send_from(&*self.socket, probe.from, to, &probe.bytes)
             }
+            // The host's address has changed. Peers would mistake the new one for a NAT address.
+            Ok(bound) if bound.ip() != probe.from => return,
             _ => {
                 let flags = rustix::net::SendFlags::DONTWAIT;
                 let sent = rustix::net::sendto(&*self.socket, &probe.bytes, flags, &to);
