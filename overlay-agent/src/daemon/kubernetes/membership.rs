@@ -140,7 +140,11 @@ impl Controller {
                 self.admission.set_insists_on_identity(true);
                 let joined = self.api.join(request).await;
                 self.admission.set_insists_on_identity(false);
-                joined
+                // A manager that cannot parse the second request explains less than its rejection.
+                joined.map_err(|second| match second.code {
+                    Code::Forbidden => second,
+                    _ => error,
+                })
             }
             result => result,
         }
