@@ -8,7 +8,7 @@ use super::*;
 use crate::{
     address::subnet::RouteConflict,
     dataplane::{
-        desired::{Direction, Route, XdpMode},
+        desired::{Direction, Route, UdpRoute, XdpMode},
         endpoint_name::host_device_name,
         guard::block_policy_key,
         objects::{
@@ -757,6 +757,63 @@ fn esp_in_udp_gives_each_outbound_sa_a_port_and_costs_eight_bytes() {
         }
     }
     assert_eq!(ports.len(), 2);
+}
+
+fn with_udp_peer(address: &str, is_translated: bool) -> DataPlane {
+    let mut desired = example();
+    desired.node.udp_port = Some(7790);
+    desired.peers.get_mut(&index(2)).unwrap().udp = Some(UdpRoute {
+        address: address.parse().unwrap(),
+        spreads_lanes: false,
+        is_translated,
+    });
+    desired
+}
+
+#[test]
+fn udp_for_one_peer_changes_no_sa_and_lowers_only_its_mtu() {
+    let (native, udp) = (
+        compiled(&example()),
+        compiled(&with_udp_peer("192.0.2.2:7790", false)),
+    );
+    assert_eq!(udp.problems, []);
+    assert_eq!(udp.objects.states, native.objects.states);
+    assert_eq!(udp.objects.maps.networks, native.objects.maps.networks);
+    let peers = udp.objects.maps.peers.values();
+    let peers = peers.map(|it| (it.tx.is_in_udp(), it.underlay_mtu));
+    assert_eq!(Vec::from_iter(peers), [(true, 1492), (false, 1500)]);
+    let paths = udp.objects.maps.udp_paths.values();
+    let paths = paths.map(|it| (it.port, it.source_port_for(3), it.nat_mark));
+    assert_eq!(Vec::from_iter(paths), [(7790, 7790, 0)]);
+}
+
+#[test]
+fn path_through_nat_carries_only_encrypted_networks_and_needs_ethernet() {
+    let desired = with_udp_peer("203.0.113.2:20000", true);
+    let compiled = compiled(&desired);
+    assert!(has_closing_problem(&compiled, "crosses NAT"));
+    let on_peer = |(key, entry): (&abi::EndpointKey, &EndpointEntry)| {
+        (*entry == EndpointEntry::Remote { peer: 2 }).then_some(key.vni)
+    };
+    let networks = compiled.objects.maps.endpoints.iter().filter_map(on_peer);
+    assert_eq!(Vec::from_iter(networks), [4096]);
+    let mut underlay = underlay_state(&desired);
+    underlay.layer3.insert("eth0".into());
+    assert_eq!(lanes(&compile(&desired, &underlay).unwrap(), 2), Some(0));
+}
+
+#[test]
+fn unusable_udp_address_is_rejected() {
+    for address in [
+        "[2001:db8::2]:7790",
+        "192.0.2.2:4789",
+        "192.0.2.2:0",
+        "224.0.0.1:7790",
+    ] {
+        let desired = with_udp_peer(address, true);
+        let errors = compile(&desired, &underlay_state(&desired)).unwrap_err();
+        assert!(errors[0].to_string().contains("udp_address"), "{errors:?}");
+    }
 }
 
 #[test]
