@@ -73,6 +73,9 @@ pub(super) trait Log: Send + Sync {
     /// Gives up the leadership, and waits a limited time for another manager to take it.
     fn resign(&self) -> BoxFuture<'_, ()>;
 
+    /// Sets whether this manager may start an election. A log without elections ignores it.
+    fn allow_elections(&self, _is_allowed: bool) {}
+
     /// Handles a request from the log of manager `caller`.
     fn handle(
         &self,

@@ -142,6 +142,20 @@ impl RaftManager {
         self.0.with_log(read)
     }
 
+    /// Keeps this manager from starting elections until [`Self::resume_elections`].
+    ///
+    /// A starting node receives no heartbeats until its control server runs. If the start is slow,
+    /// the manager would otherwise depose a healthy leader.
+    pub fn suspend_elections(&self) {
+        self.0.log.allow_elections(false);
+    }
+
+    /// Gives the leader time to reach this manager, and then allows elections again.
+    pub async fn resume_elections(self) {
+        tokio::time::sleep(self.0.context.setup.timing.election.0).await;
+        self.0.log.allow_elections(true);
+    }
+
     /// Returns the index of the services in `log`.
     pub fn service_index(&self, log: &ClusterState) -> ServiceIndex {
         self.0.service_index(log)

@@ -161,6 +161,9 @@ impl NodeRuntime {
         }
         node.tasks()
             .spawn(server.serve(listener, node.stop.subscribe()));
+        if let Some(manager) = manager.raft_manager() {
+            node.spawn(manager.resume_elections());
+        }
         let renewer = CertificateRenewer::new(
             node.key.clone(),
             identity,
@@ -195,6 +198,9 @@ impl NodeRuntime {
                 && let Err(error) = manager.open(view).await
             {
                 tracing::error!(target: manager::LOG, %error, "failed to start as a manager; retrying");
+            }
+            if let Some(manager) = manager.raft_manager().filter(|_| !is_sole_manager(view)) {
+                manager.suspend_elections();
             }
             upstream.update_managers(view);
             refresh_view(view, &upstream).await;
@@ -550,11 +556,15 @@ async fn refresh_view(view: &mut ClusterView, upstream: &Upstream) {
 /// Returns the time limit of [`refresh_view`]. One of several managers gains nothing by waiting for
 /// an election: a quorum needs another manager, which can send the view without an election.
 fn refresh_timeout(view: &ClusterView) -> Duration {
-    let managers = view.peers.iter().filter(|(_, it)| it.role == Role::Manager);
-    match managers.map(|(node, _)| *node).eq([view.node]) {
+    match is_sole_manager(view) {
         true => SOLE_MANAGER_REFRESH_TIMEOUT,
         false => REFRESH_TIMEOUT,
     }
+}
+
+fn is_sole_manager(view: &ClusterView) -> bool {
+    let managers = view.peers.iter().filter(|(_, it)| it.role == Role::Manager);
+    managers.map(|(node, _)| *node).eq([view.node])
 }
 
 #[cfg(test)]

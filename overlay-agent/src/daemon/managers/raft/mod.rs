@@ -147,6 +147,10 @@ impl Log for RaftLog {
         Box::pin(self.await_successor())
     }
 
+    fn allow_elections(&self, is_allowed: bool) {
+        self.raft.runtime_config().elect(is_allowed);
+    }
+
     fn handle(
         &self,
         _: NodeId,
