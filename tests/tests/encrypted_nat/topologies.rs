@@ -189,6 +189,9 @@ fn nodes_with_identical_private_addresses_in_two_sites_reach_each_other() -> Res
                 "node {node} is listed at {listed}, not at a placeholder address"
             );
         }
+        // No node can observe node 2: its site has no hairpin NAT, and the other site is hidden.
+        let public = format!("[\"{}\"]", cluster.address_seen_by(3, 2)?);
+        (cluster.agent(2)?).configure_data_plane("public_addresses", &public)?;
         let pairs = connect(cluster, "blue", &[1, 2, 3, 4])?;
         wait_for_nat_routes(cluster, &pairs)?;
         check_guarantees(cluster, &pairs, &[3, 2])?;

@@ -93,10 +93,11 @@ fn describe(machine: &NodeMachine, unreachable: &[NodeId]) -> Option<Message> {
     let names = name_list::abbreviate(&names, MAX_LISTED_NODES);
     let port = view.peers.get(&view.node)?.contact.control.port();
     let message = Message::from(format!(
-        "this node cannot reach {names}, because NAT or a firewall on both sides drops incoming UDP"
+        "this node cannot reach {names}: neither side accepts incoming UDP at a known public address"
     ));
     Some(message.with_remedy(format!(
-        "forward UDP port {port} on the router of one of the two nodes to that node; if the \
-         router's outside port differs, add it to `public_addresses` in that node's configuration"
+        "forward UDP port {port} on the router of one of the two nodes to that node; if that \
+         node is already reachable, or the outside port differs, add the outside address and port \
+         to `public_addresses` in that node's configuration"
     )))
 }
