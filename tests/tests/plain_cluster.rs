@@ -435,7 +435,7 @@ fn api_socket_is_restricted_to_root_and_the_group() -> Result<()> {
 /// budget is 10% above the measured value.
 #[test]
 fn agent_memory_with_one_endpoint_is_within_budget() -> Result<()> {
-    const MEMORY_BUDGET: u64 = 7600 << 10;
+    const MEMORY_BUDGET: u64 = 6800 << 10;
     let mut cluster = Cluster::up(spec_with_containers(&["a"]))?;
     connect_plain(&mut cluster, &["a"])?;
     eventually(SETTLE_TIMEOUT, || {
