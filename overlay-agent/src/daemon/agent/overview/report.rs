@@ -230,8 +230,8 @@ fn build_links(
             .filter(|it| path.kind == PathKind::Encrypted && it.transport == Transport::Udp)
             .and_then(|it| it.address);
         let protocol = match udp_address {
-            Some(address) => format!("UDP {} (ESP in UDP)", address.port()),
-            None => WireProtocol::for_path(path.kind, &view.settings).to_string(),
+            Some(address) => WireProtocol::EspInUdp(address.port()),
+            None => WireProtocol::for_path(path.kind, &view.settings),
         };
         let blocked = match closed {
             _ if has_no_path(path) => {
