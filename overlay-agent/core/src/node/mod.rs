@@ -103,7 +103,7 @@ pub struct NodeMachine {
     /// The other nodes that gossip reports as up.
     up_nodes: SharedSet<NodeId>,
     traversal: Traversal,
-    /// The topology's peers at the time when `traversal` was last told about them.
+    /// The topology's peers as last passed to `traversal`.
     active_peers: SharedMap<PeerIndex, TopologyPeer>,
     rotation: Rotation,
     /// The gossip secrets that this node has fetched for the live epochs.

@@ -161,7 +161,7 @@ impl NodeMachine {
         }
     }
 
-    /// Tells the route search which peers share a network with this node.
+    /// Marks the peers that share a network with this node as active in the route search.
     pub(super) fn sync_active_peers(&mut self, now: Instant) {
         if !self.traversal.spans_sites() {
             return;

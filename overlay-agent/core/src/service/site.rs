@@ -38,7 +38,7 @@ impl SiteRow {
     }
 }
 
-/// What this node knows about the site of another node.
+/// The site of a remote node, as known from gossip.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RemoteSite {
     /// This agent has restarted, and the other node's gossip records may not have arrived yet.

@@ -10,7 +10,7 @@ use crate::{probe::EspEvent, time::Instant};
 const MISSES_UNTIL_UDP: u32 = 3;
 /// The number of consecutive replies in native ESP after which the pair returns to it.
 const REPLIES_UNTIL_ESP: u32 = 3;
-/// How long a node tells its peer that it has just found ESP blocked.
+/// How long route probes report to the peer that this node has found ESP blocked.
 const ANNOUNCEMENT_PERIOD: Duration = Duration::from_secs(5);
 /// The time for which lost probes show that ESP in UDP does not work either.
 const OUTAGE_MEMORY: Duration = Duration::from_secs(8);
