@@ -300,10 +300,9 @@ impl NodeLifecycle {
             // A manager with a join policy checks the source address, or else an identity token.
             let origin = self.options.join_policy.as_ref().map(|policy| {
                 let mut own = advertise.iter().copied();
-                let needs_identity = request.advertise.is_empty() || policy.insists_on_identity();
                 JoinOrigin {
                     source: own.find(|it| it.is_ipv4() == manager.is_ipv4()),
-                    identity: needs_identity.then(|| policy.identity_token()).flatten(),
+                    identity: policy.identity_token(),
                 }
             });
             let origin = origin.unwrap_or_default();
@@ -316,7 +315,7 @@ impl NodeLifecycle {
                 contact,
                 labels: request.labels.clone(),
             };
-            match join_via_manager(origin, manager, &request.token, &joiner, None).await? {
+            match join_via_manager(origin, manager, request, &joiner, None).await? {
                 Ok(joined) => return Ok((sockets, joined, joiner.contact, manager)),
                 Err(error) => last_error = Some(error),
             }
@@ -455,12 +454,40 @@ async fn check_advertised(
     }
 }
 
-/// Sends a join request to one manager, and retries after temporary rejections. If `cluster` is
-/// given, the manager must belong to that cluster.
+/// Joins through one manager. If `cluster` is given, the manager must belong to that cluster.
+///
+/// A host that advertises its own addresses sends its identity token only after a rejection, which
+/// NAT can cause. Managers of release 0.4 cannot parse a request that has the token.
 ///
 /// An error in the outer `Result` is final. After an error in the inner `Result`, the caller may
 /// try another manager.
 pub(super) async fn join_via_manager(
+    origin: JoinOrigin,
+    manager: SocketAddr,
+    request: &JoinRequest,
+    joiner: &JoiningNode<'_>,
+    cluster: Option<ClusterId>,
+) -> Result<Result<JoinGrant, ClientError>, ApiError> {
+    let send = |origin| Box::pin(send_join(origin, manager, &request.token, joiner, cluster));
+    if origin.identity.is_none() || request.advertise.is_empty() {
+        return send(origin).await;
+    }
+    let without_identity = JoinOrigin {
+        source: origin.source,
+        identity: None,
+    };
+    match send(without_identity).await {
+        Err(rejection) if rejection.code == Code::Forbidden => match send(origin).await? {
+            Ok(joined) => Ok(Ok(joined)),
+            // A manager that cannot parse the second request explains less than its rejection.
+            Err(_) => Err(rejection),
+        },
+        result => result,
+    }
+}
+
+/// Sends a join request, and retries after temporary rejections.
+async fn send_join(
     origin: JoinOrigin,
     manager: SocketAddr,
     token: &SecretText,

@@ -49,21 +49,11 @@ impl NodeLifecycle {
         for manager in &request.managers {
             // If this node was evicted while it was offline, the manager checks it like a new host.
             let policy = self.options.join_policy.as_ref();
-            let policy =
-                policy.filter(|it| request.advertise.is_empty() || it.insists_on_identity());
             let origin = JoinOrigin {
                 source: None,
                 identity: policy.and_then(|it| it.identity_token()),
             };
-            match join_via_manager(
-                origin,
-                *manager,
-                &request.token,
-                &joiner,
-                Some(view.cluster),
-            )
-            .await?
-            {
+            match join_via_manager(origin, *manager, request, &joiner, Some(view.cluster)).await? {
                 Ok(response) => {
                     joined = Some((response, *manager));
                     break;

@@ -76,9 +76,6 @@ pub trait JoinPolicy: std::fmt::Debug + Send + Sync {
     /// Returns the token with which this host proves its name if its address cannot.
     fn identity_token(&self) -> Option<IdentityToken>;
 
-    /// Returns whether this host sends its identity token even if it knows its own addresses.
-    fn insists_on_identity(&self) -> bool;
-
     /// Returns an error if the host connecting from the address `from` may not join. `name_holder`
     /// is the member that currently has the requested node name, if any.
     fn check<'a>(

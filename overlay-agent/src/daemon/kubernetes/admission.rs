@@ -48,8 +48,6 @@ struct State {
     nodes: Option<Arc<Informer<KubernetesNode>>>,
     /// For each member, the time at which its host last tried to join with a different node key.
     attempts: BTreeMap<NodeId, Instant>,
-    /// See [`JoinPolicy::insists_on_identity`].
-    insists_on_identity: bool,
 }
 
 impl Admission {
@@ -71,10 +69,6 @@ impl Admission {
     /// Returns the Nodes, if this agent watches them.
     pub(super) fn nodes(&self) -> Option<Arc<Informer<KubernetesNode>>> {
         self.state().nodes.clone()
-    }
-
-    pub(super) fn set_insists_on_identity(&self, insists: bool) {
-        self.state().insists_on_identity = insists;
     }
 
     /// Returns whether the host of `member` recently tried to join with a different node key. This
@@ -129,10 +123,6 @@ impl JoinPolicy for Admission {
     fn identity_token(&self) -> Option<IdentityToken> {
         let token = fs::read_to_string(IDENTITY_TOKEN_PATH);
         token.ok().map(IdentityToken::from)
-    }
-
-    fn insists_on_identity(&self) -> bool {
-        self.state().insists_on_identity
     }
 
     fn check<'a>(

@@ -26,8 +26,7 @@ use super::{
 };
 use crate::{
     api::{
-        ApiError, Code,
-        cluster::{JoinRequest, LeaveRequest, Membership},
+        cluster::{JoinRequest, LeaveRequest},
         status::Severity,
     },
     daemon::{agent::MembershipState, api::Backend as _},
@@ -83,7 +82,7 @@ impl Controller {
             return self.try_create_cluster(own, lease).await;
         };
         let request = self.join_request(&secret, self.joining_addresses(own)?)?;
-        let Err(error) = self.join(request).await else {
+        let Err(error) = self.api.join(request).await else {
             *lease = LeaseObserver::default();
             return Ok(());
         };
@@ -122,31 +121,12 @@ impl Controller {
             };
         }
         let request = self.join_request(&secret, own.addresses.clone())?;
-        match self.join(request).await {
+        match self.api.join(request).await {
             // A new peer index means that this node had been removed from the cluster, so its
             // overlay IP addresses are invalid.
             Ok(joined) if joined.index != index => self.leave().await,
             // Ignore a failed join: the status already reports that the managers are unreachable.
             _ => Ok(()),
-        }
-    }
-
-    /// Joins the cluster. If a manager rejects the request, NAT may have changed its source address,
-    /// so a second request carries the identity token. The first request omits the token, because
-    /// managers of release 0.4 cannot parse a request that has one.
-    async fn join(&self, request: JoinRequest) -> Result<Membership, ApiError> {
-        match self.api.join(request.clone()).await {
-            Err(error) if error.code == Code::Forbidden && !request.advertise.is_empty() => {
-                self.admission.set_insists_on_identity(true);
-                let joined = self.api.join(request).await;
-                self.admission.set_insists_on_identity(false);
-                // A manager that cannot parse the second request explains less than its rejection.
-                joined.map_err(|second| match second.code {
-                    Code::Forbidden => second,
-                    _ => error,
-                })
-            }
-            result => result,
         }
     }
 
