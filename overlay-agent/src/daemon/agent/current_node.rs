@@ -7,8 +7,7 @@ use std::{
 
 use overlay_core::{
     cluster::member::Availability,
-    node::KubernetesPolicies,
-    node::{NodeMachine, plan::local_node_at},
+    node::{KubernetesPolicies, NodeMachine, plan::local_node_at},
 };
 use tokio::time::sleep;
 

@@ -18,7 +18,7 @@ use crate::{
         event::Event,
         flow::{Flow, FlowFilters, Verdict},
         overview::{HostReport, Link, Traffic},
-        route::{Route, Transport},
+        route::Route,
         status::{Problem, Severity, Status},
     },
     daemon::{
@@ -226,13 +226,6 @@ fn build_links(
         let report = reports.get(path);
         let closed = closed_peer(path, peer);
         let route = routes.get(&path.peer);
-        let udp_address = route
-            .filter(|it| path.kind == PathKind::Encrypted && it.transport == Transport::Udp)
-            .and_then(|it| it.address);
-        let protocol = match udp_address {
-            Some(address) => WireProtocol::EspInUdp(address.port()),
-            None => WireProtocol::for_path(path.kind, &view.settings),
-        };
         let blocked = match closed {
             _ if has_no_path(path) => {
                 let problem = paths::no_path_problem(&own, peer);
@@ -247,6 +240,11 @@ fn build_links(
                 "run `overlay keys status` and `overlay status` on both nodes".to_owned(),
             )),
             None => is_unreachable(path).then(|| {
+                let member = view.peers.iter().find(|(_, it)| it.index == path.peer);
+                let protocol = match member {
+                    Some((node, _)) => runtime.read(|it| it.wire_protocol(node, path.kind)),
+                    None => WireProtocol::for_path(path.kind, &view.settings),
+                };
                 (
                     ProblemCode::PATH_BLOCKED,
                     format!("{peer} does not respond to probes from {own} over {protocol}"),
