@@ -295,21 +295,28 @@ impl StatusReporter {
             .map_err(|error| errors::internal(&error))?;
         let reports = runtime.probing.reports();
         let mut routes = paths::routes(&runtime, &view);
-        let peers = maps.peers.iter().map(|(key, entry)| {
-            let found = view
-                .peers
-                .iter()
-                .find(|(_, peer)| peer.index.get() == key.peer);
-            let stats = stats.get(key).copied().unwrap_or_default();
-            let rotation = status.peers.iter().find(|peer| peer.peer.get() == key.peer);
-            let closed = rotation.and_then(closed_reason);
-            let is_sending = entry.tx.lanes > 0;
-            let (id, peer) = found?;
-            let route = routes.remove(&peer.index);
+        let entries = maps.peers.iter();
+        let entries = BTreeMap::from_iter(entries.map(|(key, entry)| (key.peer, (key, entry))));
+        let peers = view.peers.iter().filter_map(|(id, peer)| {
+            let (entry, route) = (entries.get(&peer.index.get()), routes.remove(&peer.index));
+            // The data plane has no entry for a peer without a path.
+            if entry.is_none() && !route.as_ref().is_some_and(Route::has_no_path) {
+                return None;
+            }
+            let paths = paths::peer_paths(&runtime, id, peer.index, &reports);
+            if entry.is_none() && paths.is_empty() {
+                return None;
+            }
+            let stats = entry.and_then(|(key, _)| stats.get(*key).copied());
+            let (stats, entry) = (stats.unwrap_or_default(), entry.map(|(_, entry)| *entry));
+            let tx = entry.map(|entry| entry.tx).filter(|tx| tx.lanes > 0);
+            let rotation = status.peers.iter().find(|it| it.peer == peer.index);
             // Across NAT, the data plane's VTEP is a stand-in address that exists only on this host.
-            let vtep = match &route {
-                Some(route) => route.address.unwrap_or(peer.contact.control).ip(),
-                None => from_mapped_bytes(&entry.vtep),
+            let vtep = match (&route, entry) {
+                (None, Some(entry)) => from_mapped_bytes(&entry.vtep),
+                _ => (route.as_ref().and_then(|it| it.address))
+                    .unwrap_or(peer.contact.control)
+                    .ip(),
             };
             Some(Peer {
                 index: peer.index,
@@ -318,45 +325,20 @@ impl StatusReporter {
                 reason: gossip_unreachable::down_reason(&status.gossip, id, peer.contact.control),
                 vtep,
                 route,
-                device: device_name(entry.underlay_ifindex),
-                path_mtu: Some(entry.underlay_mtu),
-                epoch: is_sending.then_some(entry.tx.epoch),
-                slot: is_sending.then_some(entry.tx.slot),
-                lanes: entry.tx.lanes,
-                closed,
+                device: entry.and_then(|entry| device_name(entry.underlay_ifindex)),
+                path_mtu: entry.map(|entry| entry.underlay_mtu),
+                epoch: tx.map(|tx| tx.epoch),
+                slot: tx.map(|tx| tx.slot),
+                lanes: tx.map_or(0, |tx| tx.lanes),
+                closed: entry.and(rotation).and_then(closed_reason),
                 tx_packets: stats.tx_packets,
                 tx_bytes: stats.tx_bytes,
                 rx_packets: stats.rx_packets,
                 rx_bytes: stats.rx_bytes,
-                paths: paths::peer_paths(&runtime, id, peer.index, &reports),
-            })
-        });
-        let mut peers: Vec<Peer> = peers.flatten().collect();
-        // The data plane has no entry for a peer without a path.
-        let without_path = view.peers.iter().filter_map(|(id, peer)| {
-            let route = routes.remove(&peer.index).filter(Route::has_no_path)?;
-            let paths = paths::peer_paths(&runtime, id, peer.index, &reports);
-            (!paths.is_empty()).then(|| Peer {
-                index: peer.index,
-                name: peer.name.to_string(),
-                status: gossip_status(&status.gossip, id),
-                reason: gossip_unreachable::down_reason(&status.gossip, id, peer.contact.control),
-                vtep: peer.contact.control.ip(),
-                route: Some(route),
-                device: None,
-                path_mtu: None,
-                epoch: None,
-                slot: None,
-                lanes: 0,
-                closed: None,
-                tx_packets: 0,
-                tx_bytes: 0,
-                rx_packets: 0,
-                rx_bytes: 0,
                 paths,
             })
         });
-        peers.extend(without_path);
+        let mut peers: Vec<Peer> = peers.collect();
         peers.sort_by_key(|peer| peer.index);
         Ok(peers)
     }
