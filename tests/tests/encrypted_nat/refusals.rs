@@ -1,6 +1,6 @@
-//! Tests the traffic that cannot cross NAT, and how `overlay status` reports it.
+//! Tests the traffic and the roles that NAT rules out, and how the commands report them.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use overlay_core::traversal::RouteReason;
 use overlay_tests::{
     ensure_invariant,
@@ -48,6 +48,36 @@ fn two_hidden_nodes_report_the_remedy_and_connect_once_a_port_is_forwarded() -> 
         agent.configure_data_plane("public_addresses", &announced)?;
         wait_for_nat_routes(cluster, &pairs)?;
         check_guarantees(cluster, &pairs, &[2, 3]).map(drop)
+    })
+}
+
+#[test]
+#[ignore = "takes about a minute: `cargo xtask test encrypted_nat --long`"]
+fn only_a_node_that_accepts_tcp_can_become_a_manager() -> Result<()> {
+    let spec = public_node_and_sites(&[Nat::PortPreserving, Nat::OneToOne]);
+    run(spec, |cluster| {
+        for node in 1..=3 {
+            cluster.agent_mut(node)?.start()?;
+        }
+        cluster.init(1, &[])?;
+        // A forwarded UDP port is enough for a worker only.
+        (cluster.lab.underlay.site(1)?).forward_udp_port(CONTROL_PORT, 10)?;
+        let refused = cluster.join(2, 1, "manager").err();
+        let refused = format!("{:#}", refused.context("a hidden manager has joined")?);
+        ensure!(refused.contains("join with the worker token"), "{refused}");
+
+        cluster.join(2, 1, "worker")?;
+        let (_, refused) = cluster.expect_failure(1, &["node", "promote", "node-2"])?;
+        ensure!(
+            refused.contains("forward TCP and UDP port 7790"),
+            "{refused}"
+        );
+        cluster.join(3, 1, "worker")?;
+        cluster.overlay(1, &["node", "promote", "node-3"])?;
+        cluster.wait_for_voters(1, 2)?;
+        let hidden = cluster.json(1, &["node", "inspect", "node-2"])?;
+        ensure!(hidden["role"] == "worker", "{hidden}");
+        Ok(())
     })
 }
 

@@ -1,6 +1,11 @@
 //! API handlers that list, update and remove nodes.
 
-use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    net::SocketAddr,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use overlay_core::{
     cluster::{
@@ -11,6 +16,7 @@ use overlay_core::{
     },
     replicated::{command::Command, state::ClusterState, view::ClusterView},
 };
+use tokio::time::sleep;
 
 use super::{
     cluster::introduce_root,
@@ -28,6 +34,9 @@ use crate::{
         node::{self, status::GossipStatus},
     },
 };
+
+/// How long a promotion waits for a route to a node that has just joined from another site.
+const ROUTE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Handles one API call about nodes.
 pub struct NodeApi {
@@ -62,6 +71,9 @@ impl NodeApi {
             labels_remove,
             advertise,
         } = update;
+        if role == Some(Role::Manager) && node.role != Role::Manager {
+            check_can_be_manager(runtime, &node).await?;
+        }
         let mut commands = Vec::new();
         if let Some(name) = name {
             if self.is_kubernetes && name != node.name {
@@ -314,6 +326,36 @@ pub(super) fn find_node(runtime: &node::NodeRuntime, name_or_id: &str) -> Result
             format!("node {name_or_id} does not exist"),
             "run `overlay node ls` to list the nodes",
         )),
+    }
+}
+
+/// In a cluster with NAT, fails unless this node can open a TCP connection to `node`.
+async fn check_can_be_manager(runtime: &node::NodeRuntime, node: &Node) -> Result<(), ApiError> {
+    let client = runtime.upstream.client();
+    if node.is_self || !client.dialer.spans_sites() {
+        return Ok(());
+    }
+    let started = Instant::now();
+    loop {
+        match client.check_accepts_tcp(node.control, node.id).await {
+            Ok(()) => return Ok(()),
+            Err(_) if started.elapsed() < ROUTE_TIMEOUT => sleep(Duration::from_secs(1)).await,
+            Err(error) => {
+                return Err(ApiError::new(
+                    Code::Conflict,
+                    format!(
+                        "node {} cannot become a manager, because it accepts no TCP connection \
+                         from this node ({error})",
+                        node.name
+                    ),
+                    format!(
+                        "promote another node; or start this one's agent and, if it is behind \
+                         NAT, forward TCP and UDP port {} to it",
+                        node.control.port()
+                    ),
+                ));
+            }
+        }
     }
 }
 

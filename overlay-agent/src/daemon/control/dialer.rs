@@ -11,7 +11,7 @@ use overlay_core::{
         id::NodeId,
         identity::{Role, revocation::MemberStatus},
     },
-    traversal::{PeerRoute, StoredRoutes},
+    traversal::{PeerRoute, RouteReason, StoredRoutes},
 };
 use rustls::pki_types::CertificateDer;
 use tokio::{
@@ -56,6 +56,18 @@ impl Dialer {
 
     pub fn quic_endpoint(&self) -> Option<&quinn::Endpoint> {
         self.quic.get()
+    }
+
+    /// Returns whether any node of the cluster is known to be behind NAT.
+    pub fn spans_sites(&self) -> bool {
+        let routes = self.routes();
+        let mut reasons = routes.routes.values().map(|route| route.reason);
+        reasons.any(|it| {
+            matches!(
+                it,
+                RouteReason::Nat | RouteReason::NoPath | RouteReason::PrivateAddress
+            )
+        })
     }
 
     /// Returns the address of `node` if the route to it crosses NAT.

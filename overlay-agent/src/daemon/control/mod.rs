@@ -10,6 +10,7 @@
 //! | [`poll_pacer`] | Limits the rate of responses to long polls |
 //! | [`keepalive`] | Detects dead peers with TCP keepalive |
 //! | [`client`] | Connects to a node by its ID and validates its responses |
+//! | [`reachability`] | Tests whether a future manager accepts TCP connections |
 //! | [`raft`] | Client for Raft RPCs between managers |
 //!
 //! [`super::tls`] verifies the peer during the handshake and again on every request, because a node
@@ -24,6 +25,7 @@ pub mod limits;
 mod poll_pacer;
 pub mod quic;
 pub mod raft;
+mod reachability;
 pub mod request_handler;
 pub mod server;
 

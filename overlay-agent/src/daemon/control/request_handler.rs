@@ -23,6 +23,7 @@ use overlay_core::{
         raft::{RaftRequest, RaftRequestError, RaftResponse},
         renew::{CertificateRenewalError, RenewRequest, RenewResponse, RenewedCertificate},
     },
+    diagnostic::REMEDY,
     key::rotation::{Acknowledgement, RotationDigest},
     network::blocks::AddressReleaseRequest,
     replicated::{
@@ -41,6 +42,7 @@ use tokio::{
 use super::{
     client::{ClientError, ControlClient},
     poll_pacer::PollPacer,
+    reachability,
     server::ControlService,
 };
 
@@ -278,6 +280,9 @@ impl RequestHandler {
             policy.check(from, join, identity, holder).await?;
         }
         let accepted = accepted?;
+        if is_new_host && join.token.role == Role::Manager {
+            check_can_be_manager(from, join).await?;
+        }
         let mut changes = self.backend.changes();
         if let Some(command) = accepted.command {
             self.propose(command, false).await.map_err(to_join_error)?;
@@ -485,6 +490,23 @@ pub async fn forward_to_leader(
         }
         Err(error) => Err(CommandProposalError::OutcomeUnknown(error.to_string())),
     }
+}
+
+/// Rejects a host behind a NAT router that forwards no TCP connections to it. A loopback source is a
+/// proxy on this host, and says nothing about the joining host.
+async fn check_can_be_manager(from: IpAddr, join: &JoinParams) -> Result<(), JoinAdmissionError> {
+    let (from, own) = (from.to_canonical(), join.contact.control);
+    let is_translated = !from.is_loopback() && !join.contact.addresses().any(|it| it == from);
+    let public = SocketAddr::new(from, own.port());
+    if !is_translated || reachability::is_listening([own, public]).await {
+        return Ok(());
+    }
+    Err(JoinAdmissionError::InvalidCsr(format!(
+        "{} cannot join as a manager, because it accepts TCP connections neither at {own} nor at \
+         {public}{REMEDY}join with the worker token, or forward TCP and UDP port {} to the host",
+        join.name,
+        own.port()
+    )))
 }
 
 fn is_present(handler: &ControlHandler<'_>, node: &NodeId) -> bool {
