@@ -68,6 +68,7 @@ mod tests {
             status,
             is_manager: false,
             is_voter: false,
+            is_behind_nat: false,
         }
     }
 

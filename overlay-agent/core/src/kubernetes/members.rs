@@ -73,6 +73,8 @@ pub struct MemberInfo {
     pub status: MemberStatus,
     pub is_manager: bool,
     pub is_voter: bool,
+    /// Whether NAT separates the member from the leader, so that it may not accept connections.
+    pub is_behind_nat: bool,
 }
 
 /// The membership changes that the leader should apply next.
@@ -129,9 +131,11 @@ pub fn plan<'a>(
     let candidates = members.iter().filter(|it| it.status != MemberStatus::Left);
     let candidates = candidates.filter_map(|it| Some((it, *nodes.get(it.node.as_str())?)));
     // While an eligible Node has yet to join, do not promote a worker in its place. Promotion would
-    // give that worker the CA key.
-    let candidates = candidates
-        .filter(|(member, it)| !is_awaiting || member.is_manager || it.is_manager_eligible());
+    // give that worker the CA key. Only the administrator knows whether all sites can reach a worker
+    // behind NAT.
+    let candidates = candidates.filter(|(member, it)| {
+        member.is_manager || it.is_manager_eligible() || !(is_awaiting || member.is_behind_nat)
+    });
     let desired = select_managers(candidates.collect());
 
     let labels = nodes.iter().filter_map(|(name, kube_node)| {

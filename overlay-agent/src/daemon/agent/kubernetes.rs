@@ -17,6 +17,7 @@ use overlay_core::{
         mtu,
         routing::{ClusterIpRules, KubernetesState},
     },
+    traversal::RouteReason,
 };
 use overlay_ebpf::{
     abi::{PeerIndex, Vni},
@@ -114,6 +115,25 @@ impl KubernetesHandle {
         };
         let evicted = nodes.remove_node(node.to_string(), RemoveQuery { force: true });
         evicted.await.map(drop)
+    }
+
+    /// Returns whether this node reaches `node` through NAT, or not at all.
+    pub(in crate::daemon) fn is_behind_nat(&self, node: &NodeId) -> bool {
+        let runtime = self.current.runtime().ok();
+        let route = runtime.and_then(|it| it.read(|machine| machine.peer_route(node)));
+        route.is_some_and(|it| matches!(it.reason, RouteReason::Nat | RouteReason::NoPath))
+    }
+
+    /// Returns whether this node can open a TCP connection to `node`.
+    pub(in crate::daemon) async fn accepts_tcp(&self, node: NodeId) -> bool {
+        let Ok(runtime) = self.current.runtime() else {
+            return false;
+        };
+        let Some(listed) = runtime.view().peers.get(&node).map(|it| it.contact.control) else {
+            return false;
+        };
+        let checked = runtime.upstream.client().check_accepts_tcp(listed, node);
+        checked.await.is_ok()
     }
 
     /// Returns the addresses that this node advertises. The list is empty if no node is running.

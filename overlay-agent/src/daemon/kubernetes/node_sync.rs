@@ -141,7 +141,7 @@ impl Controller {
         if let Some(id) = token_holder {
             result = result.and(self.announce(id, &members, &nodes).await);
             if voters.is_some() {
-                result = result.and(self.update_nodes(sync, &plan, &nodes).await);
+                result = result.and(self.update_nodes(sync, &plan, &members, &nodes).await);
                 let conditions = sync
                     .conditions
                     .get_or_insert_with(|| self.start_condition_sync());
@@ -173,6 +173,7 @@ impl Controller {
             },
             is_manager: it.role == Role::Manager && it.status != NodeStatus::Left,
             is_voter: voters.contains(&it.id),
+            is_behind_nat: self.agent.is_behind_nat(&it.id),
         });
         Ok(members.collect())
     }
@@ -242,10 +243,18 @@ impl Controller {
         &self,
         sync: &NodeSync,
         plan: &MembershipPlan<'_>,
+        members: &[MemberInfo],
         nodes: &Nodes<'_>,
     ) -> Result<()> {
         let writer = self.manager_client()?;
         for (node, role) in plan.labels.iter().take(MAX_PATCHES) {
+            // Just after a worker has joined, the leader does not know yet whether it is behind NAT.
+            if *role == Role::Manager
+                && let Some(worker) = members.iter().find(|it| it.node == *node && !it.is_manager)
+                && !self.agent.accepts_tcp(worker.id).await
+            {
+                continue;
+            }
             writer.set_role_label(node, *role).await?;
         }
         let is_worker = |node: &str| {

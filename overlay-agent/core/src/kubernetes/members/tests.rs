@@ -6,7 +6,7 @@ use super::*;
 
 /// A set of members and Nodes. Each is described by a string of flags: `c` control plane, `m`
 /// manager, `d` down, `l` leaving, `g` Node deleted, `j` not joined yet, `a` labelled as a manager
-/// by the administrator.
+/// by the administrator, `n` behind NAT.
 #[derive(Debug, Clone)]
 struct MembershipFixture {
     members: Vec<MemberInfo>,
@@ -28,6 +28,7 @@ impl MembershipFixture {
                 },
                 is_manager: has('m'),
                 is_voter: has('m'),
+                is_behind_nat: has('n'),
             }));
             let kube_node = KubernetesNode {
                 is_control_plane: has('c'),
@@ -119,6 +120,18 @@ fn control_plane_nodes_become_managers_and_workers_are_added_to_reach_three() {
         (&["lm", "lm", "m"], &["l", "l", "m"]),
         (&["clm", "cm", "cm"], &["clm", "cm", "cm"]),
         (&["cm", "cd", ""], &["cm", "cd", ""]),
+    ] {
+        assert_eq!(settled(before), after);
+    }
+}
+
+#[test]
+fn worker_behind_nat_is_promoted_only_if_the_administrator_chose_it() {
+    for (before, after) in [
+        (&["m", "n", "n"][..], &["m", "n", "n"][..]),
+        (&["m", "n", "", ""], &["m", "n", "m", "m"]),
+        (&["cm", "cn", "n", ""], &["cm", "cnm", "n", "m"]),
+        (&["m", "n", "an", "an"], &["m", "n", "anm", "anm"]),
     ] {
         assert_eq!(settled(before), after);
     }
