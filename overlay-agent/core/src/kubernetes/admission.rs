@@ -2,7 +2,7 @@
 //!
 //! Every Node can read the join token, so the token does not identify a host. A host must also
 //! connect from an address of the Node whose name it claims. If that Node has no address yet,
-//! or NAT hides the address, the host must instead present a token that Kubernetes issued for an
+//! or the cluster spans NAT, the host must instead present a token that Kubernetes issued for the
 //! agent on that Node.
 
 use std::net::IpAddr;
@@ -29,32 +29,49 @@ pub enum AdmissionError {
     )]
     NoProof { name: NodeName },
     #[error(
+        "{name} cannot join, because the cluster spans NAT and the host has no valid identity token for that Node: \
+         apply this release's chart or overlay.yaml"
+    )]
+    AmbiguousAddress { name: NodeName },
+    #[error(
         "{name} cannot join as a manager, because the leader chooses the managers in Kubernetes: use the worker token"
     )]
     ManagerToken { name: NodeName },
 }
 
-/// Returns whether the source address `from` is insufficient to identify the host of `kube_node`.
-pub fn needs_identity(kube_node: &KubernetesNode, from: IpAddr) -> bool {
-    !kube_node.addresses.contains(&from.to_canonical())
+/// The origin of a join request, as the manager sees it.
+#[derive(Debug, Clone, Copy)]
+pub struct JoinSource {
+    pub address: IpAddr,
+    /// Whether the cluster spans NAT. An address then identifies no host, because the sites can
+    /// reuse private ranges and several hosts can share a public address.
+    pub spans_sites: bool,
 }
 
-/// Checks whether a host that connects from address `from` may join as the Node `name`. `kube_node`
-/// is that Node, if it exists. `has_identity` is whether the host has a valid token for that Node.
+/// Returns whether `source` is insufficient to identify the host of `kube_node`.
+pub fn needs_identity(kube_node: &KubernetesNode, source: JoinSource) -> bool {
+    source.spans_sites || !kube_node.addresses.contains(&source.address.to_canonical())
+}
+
+/// Checks whether a host that connects from `source` may join as the Node `name`. `kube_node` is
+/// that Node, if it exists. `has_identity` is whether the host has a valid token for that Node.
 pub fn check(
     name: &NodeName,
     role: Role,
-    from: IpAddr,
+    source: JoinSource,
     has_identity: bool,
     kube_node: Option<&KubernetesNode>,
 ) -> Result<(), AdmissionError> {
-    let (name, from) = (name.clone(), from.to_canonical());
+    let (name, from) = (name.clone(), source.address.to_canonical());
     match kube_node {
         None => Err(AdmissionError::NoNode { name }),
         Some(it) if it.addresses.is_empty() && !has_identity => {
             Err(AdmissionError::NoProof { name })
         }
-        Some(it) if needs_identity(it, from) && !has_identity => {
+        Some(_) if source.spans_sites && !has_identity => {
+            Err(AdmissionError::AmbiguousAddress { name })
+        }
+        Some(it) if needs_identity(it, source) && !has_identity => {
             Err(AdmissionError::WrongAddress { name, from })
         }
         Some(_) if role == Role::Manager => Err(AdmissionError::ManagerToken { name }),
@@ -66,10 +83,37 @@ pub fn check(
 mod tests {
     use super::*;
 
+    fn source(address: &str) -> JoinSource {
+        JoinSource {
+            address: address.parse().unwrap(),
+            spans_sites: false,
+        }
+    }
+
+    #[test]
+    fn address_identifies_no_host_in_a_cluster_that_spans_nat() {
+        let name = NodeName::new("node-1").unwrap();
+        let from = JoinSource {
+            spans_sites: true,
+            ..source("192.0.2.1")
+        };
+        let node = KubernetesNode {
+            addresses: vec![from.address],
+            ..KubernetesNode::default()
+        };
+        let join = |has_identity| check(&name, Role::Worker, from, has_identity, Some(&node));
+        assert!(needs_identity(&node, from));
+        assert_eq!(join(true), Ok(()));
+        assert!(matches!(
+            join(false),
+            Err(AdmissionError::AmbiguousAddress { .. })
+        ));
+    }
+
     #[test]
     fn host_without_an_address_of_its_node_needs_an_identity_token() {
         let name = NodeName::new("node-1").unwrap();
-        let from = "192.0.2.2".parse().unwrap();
+        let from = source("192.0.2.2");
         let join = |role, has_identity, node| check(&name, role, from, has_identity, node);
         let uninitialized = KubernetesNode::default();
         let elsewhere = KubernetesNode {
@@ -92,9 +136,7 @@ mod tests {
             addresses: vec!["192.0.2.1".parse().unwrap()],
             ..KubernetesNode::default()
         };
-        let join = |role, from: &str, kube_node| {
-            check(&name, role, from.parse().unwrap(), false, kube_node)
-        };
+        let join = |role, from: &str, kube_node| check(&name, role, source(from), false, kube_node);
         for own in ["192.0.2.1", "::ffff:192.0.2.1"] {
             assert_eq!(join(Role::Worker, own, Some(&kube_node)), Ok(()));
         }

@@ -25,6 +25,7 @@ use overlay_core::{
     },
     diagnostic::REMEDY,
     key::rotation::{Acknowledgement, RotationDigest},
+    kubernetes::admission::JoinSource,
     network::blocks::AddressReleaseRequest,
     replicated::{
         command::{Command, CommandOutcome},
@@ -78,11 +79,11 @@ pub trait JoinPolicy: std::fmt::Debug + Send + Sync {
     /// Returns the token with which this host proves its name if its address cannot.
     fn identity_token(&self) -> Option<IdentityToken>;
 
-    /// Returns an error if the host connecting from the address `from` may not join. `name_holder`
+    /// Returns an error if the host connecting from `from` may not join. `name_holder`
     /// is the member that currently has the requested node name, if any.
     fn check<'a>(
         &'a self,
-        from: IpAddr,
+        from: JoinSource,
         join: &'a JoinParams,
         identity: Option<&'a IdentityToken>,
         name_holder: Option<NodeId>,
@@ -277,7 +278,11 @@ impl RequestHandler {
         if let Some(policy) = self.join_policy.as_ref().filter(|_| is_new_host) {
             let holder =
                 self.decide(|handler| Some(*handler.log?.member_list().by_name(&join.name)?.0));
-            policy.check(from, join, identity, holder).await?;
+            let source = JoinSource {
+                address: from,
+                spans_sites: self.client.dialer.spans_sites(),
+            };
+            policy.check(source, join, identity, holder).await?;
         }
         let accepted = accepted?;
         if is_new_host && join.token.role == Role::Manager {

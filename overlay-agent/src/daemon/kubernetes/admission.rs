@@ -4,7 +4,6 @@
 use std::{
     collections::BTreeMap,
     fmt, fs,
-    net::IpAddr,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant},
 };
@@ -20,7 +19,7 @@ use overlay_core::{
     cluster::{id::NodeId, names::NodeName},
     control::join::{IdentityToken, JoinAdmissionError, JoinParams},
     kubernetes::{
-        admission,
+        admission::{self, JoinSource},
         members::{self, KubernetesNode},
     },
 };
@@ -32,6 +31,8 @@ use crate::daemon::{config::Config, control::request_handler::JoinPolicy};
 const IDENTITY_TOKEN_PATH: &str = "/var/run/secrets/overlay/identity";
 /// The API server does not accept a token with this audience as a credential.
 const IDENTITY_AUDIENCE: &str = "overlay-join";
+/// The service account of the agents' pods.
+const AGENT_SERVICE_ACCOUNT: &str = "overlay";
 /// Time for which a join attempt stays on record. A rejected agent retries within seconds.
 const ATTEMPT_LIFETIME: Duration = Duration::from_secs(15);
 
@@ -84,7 +85,7 @@ impl Admission {
     }
 
     /// Returns the Node of the pod for which Kubernetes issued `token`. Returns `None` unless the
-    /// token is valid and the pod is in the overlay's namespace.
+    /// token is valid and the pod is an agent's pod in the overlay's namespace.
     async fn node_of(&self, token: &IdentityToken) -> anyhow::Result<Option<String>> {
         let client = self.manager_token.client()?;
         let client = client.context("this manager does not have the managers' token")?;
@@ -103,7 +104,10 @@ impl Admission {
         let pods = Api::<Pod>::default_namespaced(client);
         let pod = api_request(pods.get(&name)).await?;
         let pod = pod.filter(|it| it.metadata.uid.as_ref() == Some(&uid));
-        Ok(pod.and_then(|it| it.spec?.node_name))
+        let spec = pod.and_then(|it| it.spec);
+        let spec =
+            spec.filter(|it| it.service_account_name.as_deref() == Some(AGENT_SERVICE_ACCOUNT));
+        Ok(spec.and_then(|it| it.node_name))
     }
 }
 
@@ -127,7 +131,7 @@ impl JoinPolicy for Admission {
 
     fn check<'a>(
         &'a self,
-        from: IpAddr,
+        from: JoinSource,
         join: &'a JoinParams,
         identity: Option<&'a IdentityToken>,
         name_holder: Option<NodeId>,
