@@ -56,6 +56,41 @@ fn managers_in_two_clouds_with_the_same_subnet_survive_the_loss_of_the_leader() 
 
 #[test]
 #[ignore = "takes about a minute: `cargo xtask test encrypted_nat --long`"]
+fn manager_with_a_placeholder_admits_nodes_and_prevents_a_restore() -> Result<()> {
+    let cloud = SiteSpec::new(Nat::OneToOne).subnet(1);
+    let nodes = [in_site(1, 10), in_site(2, 10), NodeSpec::new()];
+    let spec = with_nodes(Spec::new().site(cloud).site(cloud), nodes);
+    run(spec, |cluster| {
+        for node in 1..=3 {
+            cluster.agent_mut(node)?.start()?;
+        }
+        cluster.init(1, &[])?;
+        cluster.join(2, 1, "manager")?;
+        cluster.wait_for_voters(1, 2)?;
+        let shown = cluster.json(1, &["token", "show", "worker"])?;
+        let public = format!("{}:{CONTROL_PORT}", cluster.address_seen_by(1, 2)?);
+        let managers = Vec::<String>::deserialize(&shown["managers"])?;
+        ensure!(managers.contains(&public), "{managers:?} lacks {public}");
+
+        // The host has no IPv6 route, so it must go on to the second address.
+        let token = cluster.token(1, "worker")?;
+        cluster.join_with_options(3, &public, &token, &["[2001:db8::1]:7790"])?;
+
+        let file = |name| cluster.lab.directory().join(name).display().to_string();
+        let (backup, key) = (file("backup"), file("key"));
+        cluster.overlay(1, &["backup", "--out", &backup, "--key-out", &key])?;
+        let restore = ["restore", "--yes", "--key-file", &key, &backup];
+        let (_, refused) = cluster.expect_failure(1, &restore)?;
+        ensure!(
+            refused.contains(&format!("node-2 at {public}")),
+            "{refused}"
+        );
+        Ok(())
+    })
+}
+
+#[test]
+#[ignore = "takes about a minute: `cargo xtask test encrypted_nat --long`"]
 fn node_behind_one_to_one_nat_can_advertise_its_public_address() -> Result<()> {
     run(public_node_and_sites(&[Nat::OneToOne]), |cluster| {
         cluster.agent_mut(1)?.start()?;

@@ -19,6 +19,7 @@ use overlay_core::{
         recovery::admit_manager,
         state::LogState,
     },
+    traversal::StoredRoutes,
 };
 use rustls::time_provider::DefaultTimeProvider;
 
@@ -73,7 +74,7 @@ impl NodeLifecycle {
         }
         let own_id = before.as_ref().map(|before| before.view.node);
         if !request.force {
-            check_old_managers_down(&state, own_id).await?;
+            check_old_managers_down(&state, own_id, &files.routes()).await?;
         }
         let mut plan = match &before {
             Some(before) if is_manager(&state, before.view.node) => {
@@ -324,8 +325,13 @@ fn is_manager(state: &LogState, node: NodeId) -> bool {
     managers.into_iter().flatten().any(|(id, _)| *id == node)
 }
 
-/// Returns an error if another manager listed in the backup is still reachable.
-async fn check_old_managers_down(state: &LogState, own: Option<NodeId>) -> Result<(), ApiError> {
+/// Returns an error if another manager listed in the backup is still reachable. `routes` has the
+/// addresses of the managers in other sites, if this host has been a member.
+async fn check_old_managers_down(
+    state: &LogState,
+    own: Option<NodeId>,
+    routes: &StoredRoutes,
+) -> Result<(), ApiError> {
     let Some(log) = state.cluster() else {
         return Ok(());
     };
@@ -339,11 +345,14 @@ async fn check_old_managers_down(state: &LogState, own: Option<NodeId>) -> Resul
         .member_list()
         .managers()
         .filter(|(id, _)| Some(**id) != own);
-    let checks = others.map(|(_, member)| async move {
-        let control = member.contact.control;
-        let clock = Arc::new(DefaultTimeProvider);
-        let is_reachable = client::is_manager_reachable(control, root, clock, limits).await;
-        is_reachable.then(|| format!("{} at {control}", member.name))
+    let checks = others.map(|(id, member)| async move {
+        for address in routes.tcp_addresses(id, member.contact.control, false) {
+            let clock = Arc::new(DefaultTimeProvider);
+            if client::is_manager_reachable(address, root, clock, limits).await {
+                return Some(format!("{} at {address}", member.name));
+            }
+        }
+        None
     });
     let reachable: Vec<_> = join_all(checks).await.into_iter().flatten().collect();
     if reachable.is_empty() {

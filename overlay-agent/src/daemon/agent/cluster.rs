@@ -44,7 +44,7 @@ impl ClusterApi {
             role,
             token: token_text(runtime, role)?,
             expires: expires.map(Time),
-            managers: addresses(&runtime.view()),
+            managers: addresses(runtime),
         })
     }
 

@@ -17,6 +17,7 @@ use overlay_core::{
         mtu,
         routing::{ClusterIpRules, KubernetesState},
     },
+    node::NodeMachine,
     traversal::RouteReason,
 };
 use overlay_ebpf::{
@@ -136,13 +137,23 @@ impl KubernetesHandle {
         checked.await.is_ok()
     }
 
-    /// Returns the addresses that this node advertises. The list is empty if no node is running.
+    /// Returns the addresses that this node advertises, or its private address if the member list has
+    /// a placeholder. The list is empty if no node is running.
     pub(in crate::daemon) fn advertised_addresses(&self) -> Vec<IpAddr> {
+        if let Some(private) = self.private_address() {
+            return vec![private];
+        }
         let Ok(view) = self.current.runtime().map(|it| it.view()) else {
             return Vec::new();
         };
         let own = view.peers.get(&view.node).into_iter();
         own.flat_map(|it| it.contact.vteps.iter()).collect()
+    }
+
+    /// Returns this host's address if the member list has a different one.
+    pub(in crate::daemon) fn private_address(&self) -> Option<IpAddr> {
+        let runtime = self.current.runtime().ok()?;
+        Some(runtime.read(NodeMachine::private_address)?.ip())
     }
 
     /// Returns the source addresses of this host's default routes.
@@ -157,12 +168,11 @@ impl KubernetesHandle {
         requested: Option<u32>,
         encrypted: bool,
     ) -> Result<(), ApiError> {
-        let view = self.current.runtime()?.view();
-        let (Some(own), Some(_)) = (view.peers.get(&view.node), requested) else {
+        let own = self.advertised_addresses();
+        if own.is_empty() || requested.is_none() {
             return Ok(());
-        };
-        let devices =
-            host_addresses::devices_with(&Vec::from_iter(own.contact.vteps.iter())).await?;
+        }
+        let devices = host_addresses::devices_with(&own).await?;
         let paths = devices.iter().map(|(address, device)| mtu::Path {
             to: &device.device,
             family: mtu::family(*address),

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use overlay_core::{cluster::identity::Role, replicated::view::ClusterView};
+use overlay_core::cluster::identity::Role;
 
 use crate::{
     api::{ApiError, SecretText},
@@ -27,13 +27,21 @@ pub(super) fn manager_unavailable_error(runtime: &NodeRuntime) -> ApiError {
     }
 }
 
-/// Returns the managers' control addresses, through which a new node can join.
-pub(super) fn manager_addresses(view: &ClusterView) -> Vec<SocketAddr> {
-    let managers = view
-        .peers
-        .values()
-        .filter(|peer| peer.role == Role::Manager);
-    managers.map(|peer| peer.contact.control).collect()
+/// Returns the managers' control addresses, through which a new node can join. The address at which
+/// this node reaches a manager replaces a placeholder.
+pub(super) fn manager_addresses(runtime: &NodeRuntime) -> Vec<SocketAddr> {
+    let view = runtime.view();
+    let managers = view.peers.iter().filter(|(_, it)| it.role == Role::Manager);
+    let addresses = managers.filter_map(|(node, manager)| {
+        if !manager.contact.is_placeholder(node) {
+            return Some(manager.contact.control);
+        }
+        runtime.read(|machine| match *node == view.node {
+            true => machine.private_address(),
+            false => machine.peer_route(node)?.address,
+        })
+    });
+    addresses.collect()
 }
 
 /// Returns the join token for `role` in the text form that is shown to the operator.

@@ -208,7 +208,7 @@ impl NodeLifecycle {
         Ok(Initialised {
             cluster_key: cluster_key.map(|key| key.to_text().into()),
             membership: local_membership(&runtime)?,
-            managers: manager_addresses(&runtime.view()),
+            managers: manager_addresses(&runtime),
             worker_token: token_text(&runtime, Role::Worker)?,
             unlock_key: created.unlock_key.map(|key| key.to_text().into()),
         })
@@ -280,10 +280,16 @@ impl NodeLifecycle {
         request: &JoinRequest,
         key: &NodeKey,
     ) -> Result<(NodeSockets, JoinGrant, Contact, SocketAddr), ApiError> {
-        let mut last_error = None;
+        let (mut last_error, mut route_error) = (None, None);
         for &manager in &request.managers {
             let advertise = if request.advertise.is_empty() {
-                vec![source_address_for_manager(manager)?]
+                match source_address_for_manager(manager) {
+                    Ok(address) => vec![address],
+                    Err(error) => {
+                        route_error = Some(error);
+                        continue;
+                    }
+                }
             } else {
                 request.advertise.clone()
             };
@@ -320,7 +326,8 @@ impl NodeLifecycle {
                 Err(error) => last_error = Some(error),
             }
         }
-        Err(no_manager_error(last_error))
+        let route_error = route_error.filter(|_| last_error.is_none());
+        Err(route_error.unwrap_or_else(|| no_manager_error(last_error)))
     }
 
     pub(super) fn build_contact(

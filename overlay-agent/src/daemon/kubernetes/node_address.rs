@@ -63,7 +63,10 @@ impl Controller {
             return Ok(());
         }
         let advertised = BTreeSet::from_iter(self.agent.advertised_addresses());
-        if advertised != BTreeSet::from_iter(own.addresses.clone()) {
+        // A member in another site has the Node's address, so the member list must keep the placeholder.
+        let has_placeholder =
+            (self.agent.private_address()).is_some_and(|it| own.addresses.contains(&it));
+        if !has_placeholder && advertised != BTreeSet::from_iter(own.addresses.clone()) {
             let update = NodeUpdate {
                 advertise: own.addresses.clone(),
                 ..NodeUpdate::default()
