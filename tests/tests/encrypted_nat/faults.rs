@@ -1,11 +1,13 @@
-//! Tests a WAN that drops long packets, and a host on the WAN that replays or forges datagrams.
+//! Tests a WAN that drops long packets, a host on the WAN that replays or forges datagrams, and the
+//! loss of kernel state on a path through NAT.
 
 use std::{net::IpAddr, thread, time::Duration};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
     ensure_invariant,
-    lab::{Bystander, Nat, eventually, wire::UdpDatagram},
+    hostile::{faults, maps},
+    lab::{Bystander, Nat, Node, eventually, wire::UdpDatagram},
 };
 
 use super::fixture::{
@@ -110,5 +112,59 @@ fn replayed_and_forged_datagrams_from_another_address_do_not_move_the_route() ->
         let diverted = sent.find(|esp| esp.destination == Bystander::ADDRESS);
         ensure_invariant!(diverted.is_none(), "the bystander received {diverted:?}");
         check_capture(cluster, &wire)
+    })
+}
+
+#[test]
+#[ignore = "takes about a minute: `cargo xtask test encrypted_nat --long`"]
+fn each_barrier_alone_stops_cleartext_on_a_path_through_nat() -> Result<()> {
+    type Fault = fn(&Node) -> Result<()>;
+    let cases: [(&str, &[Fault], bool); 6] = [
+        ("udp_paths", &[|node| maps::clear(node, "udp_paths")], false),
+        (
+            "ovl-hop",
+            &[|node| faults::delete_device(node, "ovl-hop")],
+            false,
+        ),
+        ("underlay_audit", &[faults::detach_audit], false),
+        ("all policies", &[faults::flush_policies], false),
+        (
+            "underlay_audit and the encryption policies",
+            &[faults::delete_allow_policies, faults::detach_audit],
+            false,
+        ),
+        // This case shows that the capture sees cleartext.
+        (
+            "both barriers",
+            &[faults::flush_policies, faults::detach_audit],
+            true,
+        ),
+    ];
+    run(public_node_and_sites(&[Nat::Symmetric]), |cluster| {
+        cluster.form(1, &[])?;
+        let pairs = connect(cluster, "blue", &[1, 2])?;
+        wait_for_nat_routes(cluster, &pairs)?;
+        settle(cluster, &pairs)?;
+        let (_echo, stream) = cluster.start_stream("c2", "c1", "blue")?;
+        for (removed, faults, leaks) in cases {
+            // The agent would otherwise repair the damage before a packet meets it.
+            cluster.agent(2)?.set_paused(true)?;
+            let capture = cluster.lab.underlay.site(1)?.capture_host(10)?;
+            for fault in faults {
+                fault(cluster.lab.node(2)?)?;
+            }
+            thread::sleep(Duration::from_millis(1500));
+            cluster.agent(2)?.set_paused(false)?;
+            settle(cluster, &pairs).with_context(|| format!("{removed} was not repaired"))?;
+            let wire = capture.stop()?;
+            wire.check_complete()?;
+            let cleartext = wire.count_containing(b"numbered");
+            ensure_invariant!(
+                (cleartext > 0) == leaks && wire.repeated_nonces_across_nat().is_empty(),
+                "{cleartext} cleartext frames without {removed}: {}",
+                wire.summary()
+            );
+        }
+        stream.stop().map(drop)
     })
 }
