@@ -84,6 +84,11 @@ class SitesTest(unittest.TestCase):
         self.assertTrue(failures("nat", 1400, "its status is down"))
         self.assertTrue(failures("direct", 1400))
 
+    def test_pair_with_only_an_unencrypted_network_fails_across_nat(self) -> None:
+        paths = [{"network": "plain", "mtu": None}]
+        result = {"node": "b", "problem": "no response on the plain path", "paths": paths, "route": {"reason": "nat"}}
+        self.assertTrue(overlay_cluster.unreachable_pairs({"stdout": json.dumps([result])}, "a", ["a", "b"], 1))
+
     def test_transport_and_public_addresses_are_written_only_if_set(self) -> None:
         self.assertEqual(overlay_host.merge_config({}, "auto", []), {})
         merged = overlay_host.merge_config({"data_plane": {"xdp": "off"}}, "udp", ["203.0.113.7"])

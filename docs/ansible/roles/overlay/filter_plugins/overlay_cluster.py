@@ -273,13 +273,12 @@ def probe_networks(networks: list[Object]) -> list[str]:
     return list(selected.values())
 
 
-def works_across_nat(result: Object, path_count: int) -> bool:
-    """Tests whether a node behind NAT responded on every path that can exist. Unencrypted networks do not cross NAT."""
+def works_across_nat(result: Object) -> bool:
+    """Tests whether a node behind NAT responded on the encrypted path. Unencrypted networks do not cross NAT."""
     if (result.get("route") or {}).get("reason") != "nat" or (result["problem"] or "").startswith("its status is"):
         return False
     encrypted = [path for path in result["paths"] if path["network"] != "plain"]
-    # Of two probed networks, one is encrypted.
-    return len(encrypted) >= path_count - 1 and all(path["mtu"] for path in encrypted)
+    return bool(encrypted) and all(path["mtu"] for path in encrypted)
 
 
 def unreachable_pairs(output: Object, node: str, probing: list[str], path_count: int) -> list[str]:
@@ -291,7 +290,7 @@ def unreachable_pairs(output: Object, node: str, probing: list[str], path_count:
         return [f"{node} cannot probe the other nodes: {output.get('stderr')}"]
     pairs = []
     for result in json.loads(output["stdout"]):
-        if works_across_nat(result, path_count):
+        if works_across_nat(result):
             continue
         problem = result["problem"]
         if not problem and {node, result["node"]} <= set(probing) and len(result["paths"]) < path_count:
