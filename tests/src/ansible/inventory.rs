@@ -1,5 +1,7 @@
 //! The inventory of a playbook run.
 
+use std::collections::BTreeMap;
+
 use serde_json::{Map, Value, json};
 
 use crate::cluster::node_name;
@@ -15,12 +17,15 @@ pub struct Inventory {
 
 impl Inventory {
     /// Renders the inventory as JSON, which is also valid YAML. `package` is the path of the Debian
-    /// package on the controller.
-    pub(super) fn render(&self, package: &str) -> String {
+    /// package on the controller. An entry in `hosts` replaces the variables of that host.
+    pub(super) fn render(&self, package: &str, hosts: &BTreeMap<u32, Value>) -> String {
         let group = |nodes: &[u32]| {
             let host = |node: &u32| {
-                let address = format!("192.0.2.{node}");
-                (node_name(*node), json!({"ansible_host": address}))
+                let default = json!({"ansible_host": format!("192.0.2.{node}")});
+                (
+                    node_name(*node),
+                    hosts.get(node).cloned().unwrap_or(default),
+                )
             };
             json!({"hosts": nodes.iter().map(host).collect::<Map<_, _>>()})
         };

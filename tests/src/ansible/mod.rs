@@ -28,14 +28,15 @@ pub use self::{
 use crate::{
     cluster::{Cluster, node_name, spec_with_containers},
     ensure_invariant,
-    lab::{NodeSpec, WIRE, in_test_vm},
+    lab::{NodeSpec, Spec, WIRE, in_test_vm},
 };
 
 /// The lab nodes of the hosts. They have the containers `a`, `b` and `c`.
 pub const HOSTS: [u32; 3] = [1, 2, 3];
 /// The lab node on which [`Site::replace_host`] boots the new host. It has the container `d`.
 pub const SPARE: u32 = 4;
-const CONTROLLER: u32 = 5;
+/// The lab node that runs Ansible.
+pub const CONTROLLER: u32 = 5;
 
 /// Where every machine sees the package files.
 const PACKAGES_MOUNT: &str = "/mnt";
@@ -105,13 +106,20 @@ pub struct Site {
     pub cluster: Cluster,
     /// Additional environment variables of `ansible-playbook`, as shell assignments.
     pub environment: &'static str,
+    /// The variables of the hosts whose address is not `192.0.2.N`.
+    pub host_variables: BTreeMap<u32, Value>,
 }
 
 impl Site {
     /// Boots the controller and the [`HOSTS`], which do not have the overlay yet.
     pub fn boot() -> Result<Self> {
-        let spec = spec_with_containers(&["a", "b", "c", "d"]).node(NodeSpec::new());
-        let cluster = Cluster::new(spec)?;
+        Self::boot_in(spec_with_containers(&["a", "b", "c"]))
+    }
+
+    /// Like [`Self::boot`]. `hosts` describes the underlay and the three hosts.
+    pub fn boot_in(hosts: Spec) -> Result<Self> {
+        let spare = NodeSpec::new().container("d", &[]);
+        let cluster = Cluster::new(hosts.node(spare).node(NodeSpec::new()))?;
         let controller = boot_machine(&cluster, CONTROLLER, "controller")?;
         // All machines have the host keys of the shared root directory.
         controller.shell(
@@ -124,6 +132,7 @@ impl Site {
             controller,
             cluster,
             environment: "",
+            host_variables: BTreeMap::new(),
         };
         for node in HOSTS {
             site.boot_host(node, &node_name(node))?;
@@ -177,8 +186,10 @@ impl Site {
     /// join token appears in a file, a command line, a journal or Ansible's output.
     pub fn play(&self, inventory: &Inventory, options: &str) -> Result<Play> {
         let package = mounted_package("OVERLAY_ANSIBLE_PACKAGE")?;
-        self.controller
-            .write("/root/inventory.json", &inventory.render(&package))?;
+        self.controller.write(
+            "/root/inventory.json",
+            &inventory.render(&package, &self.host_variables),
+        )?;
         // The log and the fact cache are further places to which a token could leak.
         let script = format!(
             "{} ANSIBLE_LOG_PATH=/var/log/ansible.log ANSIBLE_CACHE_PLUGIN=jsonfile \

@@ -54,6 +54,10 @@
         stdin: "{{ overlay_token.stdout }}"
       register: overlay_join
       no_log: true
+      # Hosts in two sites can share an address. The second one is admitted once the first one runs.
+      until: overlay_join.rc == 0 or 'site' not in overlay_labels
+      retries: 5
+      delay: 3
       changed_when: overlay_join.rc == 0
       failed_when: false
       when: inventory_hostname in overlay_plan.joining
