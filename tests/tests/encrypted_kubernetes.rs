@@ -1,10 +1,21 @@
-//! Tests that the Kubernetes manifest encrypts the pod network by default.
+//! Tests that the Kubernetes manifest encrypts the pod network by default, also across NAT.
 
-use anyhow::Result;
-use overlay_tests::kubernetes::{Kubernetes, KubernetesRelease};
+use anyhow::{Result, ensure};
+use overlay_core::kubernetes::members::ROLE_LABEL;
+use overlay_tests::{
+    ensure_invariant,
+    kubernetes::{Kubernetes, KubernetesRelease, SETTLE_TIMEOUT},
+    lab::{Family, Nat, NodeSpec, SiteSpec, Spec, eventually},
+};
 
 use crate::{
-    encrypted_gateways::assert_capture_encrypted, plain_kubernetes::checks::check_pod_network,
+    encrypted_gateways::assert_capture_encrypted,
+    plain_kubernetes::{
+        checks::{
+            PODS_MANIFEST, WEB_CLUSTER_IP, WGET, check_pod_network, wait_for_output, wait_for_pod,
+        },
+        nodes::wait_for_members,
+    },
 };
 
 #[test]
@@ -15,5 +26,66 @@ fn pod_to_pod_traffic_is_always_encrypted() -> Result<()> {
         let capture = cluster.lab.capture()?;
         check_pod_network(cluster)?;
         assert_capture_encrypted(capture, b"pod of node-")
+    })
+}
+
+/// Both Nodes have the same private address. The API server reaches neither kubelet, so the test
+/// cannot use `kubectl exec`.
+#[test]
+#[ignore = "takes about five minutes: `cargo xtask test encrypted_kubernetes --long`"]
+fn hidden_node_joins_as_a_worker_and_its_pods_reach_a_cloud() -> Result<()> {
+    let spec = Spec::new()
+        .site(SiteSpec::new(Nat::OneToOne).subnet(1))
+        .site(SiteSpec::new(Nat::Symmetric).subnet(1))
+        .node(NodeSpec::new())
+        .node(NodeSpec::new().in_site(1, 10))
+        .node(NodeSpec::new().in_site(2, 10));
+    Kubernetes::run_in(spec, KubernetesRelease::Newest, |cluster| {
+        let public = cluster.lab.underlay.address_seen_by(3, 2, Family::V4)?;
+        let label = format!("label node node-2 {ROLE_LABEL}=manager");
+        eventually(SETTLE_TIMEOUT, || cluster.kubectl(&label))?;
+        cluster.kubectl(&format!(
+            "annotate node node-2 overlay/public-addresses={public}"
+        ))?;
+        cluster.install(&[])?;
+        wait_for_members(cluster, 2, "2m 3")?;
+
+        let capture = cluster.lab.capture()?;
+        cluster.apply(PODS_MANIFEST)?;
+        for (from, to) in [(2, 3), (3, 2)] {
+            let web = wait_for_pod(cluster, "web", to)?.web_address();
+            wait_for_pod(cluster, "web", from)?;
+            let expected = format!("pod of node-{to}");
+            let host = cluster.host(from)?;
+            wait_for_output("from a host", &expected, || {
+                host.shell(&format!("curl -sSm9 {web}"))
+            })?;
+            let script = format!(
+                "until {WGET} {WEB_CLUSTER_IP} | grep node-{to}; do sleep 1; done; \
+                 test $({WGET} {web}/big | wc -c) = 20000000"
+            );
+            cluster.kubectl(&format!(
+                r#"run from-{from} --image=box:latest --image-pull-policy=Never --restart=Never \
+                   --overrides='{{"spec":{{"nodeName":"node-{from}"}}}}' --command -- sh -c '{script}'"#
+            ))?;
+            cluster.kubectl(&format!(
+                "wait pod/from-{from} --for=jsonpath={{.status.phase}}=Succeeded --timeout=200s"
+            ))?;
+        }
+        let wire = capture.stop()?;
+        wire.check_complete()?;
+        ensure!(wire.esp_count() > 1000, "{}", wire.summary());
+        ensure_invariant!(
+            wire.count_containing(b"pod of node-") == 0
+                && wire.repeated_nonces_across_nat().is_empty(),
+            "the WAN carried cleartext or a repeated nonce: {}",
+            wire.summary()
+        );
+
+        // The cluster has no control-plane Node, so a reachable worker would be a manager by now.
+        wait_for_members(cluster, 2, "2m 3")?;
+        let labels = cluster.get("node node-3")?["metadata"]["labels"].clone();
+        ensure!(labels[ROLE_LABEL] == "worker", "{labels}");
+        Ok(())
     })
 }

@@ -1,6 +1,6 @@
 //! Configures and starts the Kubernetes components and containerd on simulated hosts.
 
-use std::{fs, net::IpAddr, path::Path};
+use std::{fs, path::Path};
 
 use anyhow::Result;
 
@@ -122,11 +122,12 @@ pub fn start_containerd(machine: &mut KubernetesHost) -> Result<()> {
     machine.shell(import).map(drop)
 }
 
-/// Starts kubelet and kube-proxy on a host. `ca_cert` is the CA certificate of the control plane.
+/// Starts kubelet and kube-proxy on a host. `addresses` is the kubelet's `--node-ip`, and `ca_cert`
+/// is the CA certificate of the control plane.
 pub fn start_node(
     machine: &mut KubernetesHost,
     release: KubernetesRelease,
-    addresses: [IpAddr; 2],
+    addresses: &str,
     ca_cert: &str,
 ) -> Result<()> {
     // The user-mode Linux kernels support few iptables matches.
@@ -152,9 +153,8 @@ pub fn start_node(
         KubernetesRelease::Newest => "",
     };
     machine.start(&format!(
-        "kubelet --kubeconfig=$KUBECONFIG --config=/etc/kubernetes/kubelet {remote} --node-ip={} \
-         --container-runtime-endpoint=unix:///run/containerd/containerd.sock",
-        release.join_families(addresses)
+        "kubelet --kubeconfig=$KUBECONFIG --config=/etc/kubernetes/kubelet {remote} --node-ip={addresses} \
+         --container-runtime-endpoint=unix:///run/containerd/containerd.sock"
     ))?;
     machine.start("kube-proxy --config=/etc/kubernetes/proxy")
 }

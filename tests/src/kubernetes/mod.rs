@@ -73,6 +73,16 @@ impl Kubernetes {
         test: impl FnOnce(&mut Self) -> Result<()>,
     ) -> Result<()> {
         let spec = (0..=nodes).fold(Spec::new(), |spec, _| spec.node(NodeSpec::new().dual()));
+        Self::run_in(spec, release, test)
+    }
+
+    /// Like [`Self::run`], on the hosts of `spec`. Host 1 must not be in a site.
+    pub fn run_in(
+        spec: Spec,
+        release: KubernetesRelease,
+        test: impl FnOnce(&mut Self) -> Result<()>,
+    ) -> Result<()> {
+        let nodes = u32::try_from(spec.nodes.len())? - 1;
         let mut cluster = Self {
             machines: BTreeMap::new(),
             lab: Lab::new(spec)?,
@@ -94,6 +104,12 @@ impl Kubernetes {
     fn start(&mut self, nodes: u32) -> Result<()> {
         let mut first = self.boot(1)?;
         first.shell(&format!("ip address add {EXTERNAL_IP}/32 dev lo"))?;
+        if !self.lab.underlay.sites().is_empty() {
+            // The certificates and the configuration files have the switched underlay's address.
+            first.shell("ip address add 192.0.2.1/32 dev lo")?;
+            let host = self.lab.underlay.vtep(1, Family::V4)?;
+            (self.lab.underlay.netns).ip(&format!("route add 192.0.2.1 via {host}"))?;
+        }
         let (this, release) = (&*self, self.release);
         let (started, others) = thread::scope(|scope| {
             let others = scope.spawn(|| {
@@ -140,7 +156,11 @@ impl Kubernetes {
         let first = self.host(1).unwrap_or(&machine);
         let ca_cert = fs::read_to_string(first.path("/etc/kubernetes/ca.crt"))?;
         let [v4, v6] = [Family::V4, Family::V6].map(|it| self.lab.underlay.vtep(host, it));
-        components::start_node(&mut machine, self.release, [v4?, v6?], &ca_cert)?;
+        let addresses = match self.lab.spec.nodes[usize::try_from(host)? - 1].ipv6 {
+            true => self.release.join_families([v4?, v6?]),
+            false => v4?.to_string(),
+        };
+        components::start_node(&mut machine, self.release, &addresses, &ca_cert)?;
         self.machines.insert(host, machine);
         Ok(())
     }
@@ -279,7 +299,8 @@ impl Kubernetes {
 /// default route, even connections to a ClusterIP would fail.
 fn prepare_node(machine: &mut KubernetesHost) -> Result<()> {
     machine.shell(
-        "ip route replace default via 192.0.2.1; ip -6 route replace default via 2001:db8::1 || true
+        "ip route show default | grep -q . || ip route add default via 192.0.2.1
+         ip -6 route replace default via 2001:db8::1 || true
          cd /proc/sys/net; echo 1 >ipv4/ip_forward; echo 1 >ipv6/conf/all/forwarding",
     )?;
     components::start_containerd(machine)

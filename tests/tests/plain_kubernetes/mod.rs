@@ -7,7 +7,7 @@ mod helm;
 mod host_cluster_ips;
 mod measurements;
 mod node_files;
-mod nodes;
+pub mod nodes;
 pub mod policies;
 pub mod rollout;
 pub mod security;
