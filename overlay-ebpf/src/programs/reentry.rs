@@ -14,11 +14,17 @@
 
 use aya_ebpf::{helpers::bpf_redirect, programs::TcContext};
 use overlay_ebpf::{
-    abi::{Direction, DropReason},
+    abi::{Config, Direction, DropReason},
     packet::ethernet::ether_type,
 };
 
-use super::{TC_CONTINUE, frame::SkBuffFields as _, maps, origin, report::Drop, udp_tx};
+use super::{
+    TC_CONTINUE,
+    frame::SkBuffFields as _,
+    maps, origin,
+    report::{self, Drop},
+    udp_tx,
+};
 
 pub fn reentry(ctx: &TcContext) -> Result<i32, Drop> {
     let drop = |reason| Drop::new(reason, Direction::Internal);
@@ -33,20 +39,38 @@ pub fn reentry(ctx: &TcContext) -> Result<i32, Drop> {
         return Ok(unsafe { bpf_redirect(ifindex, 0) } as i32);
     }
     if ctx.tc_index() != origin::ENCRYPT {
-        match ctx.tc_index() {
-            origin::ENCRYPT_FOR_UDP => udp_tx::exempt_native_probe(ctx),
-            origin::ADD_UDP => return udp_tx::send(ctx).map_err(drop),
-            _ => return Err(drop(DropReason::LocalInjection)),
-        }
+        return Ok(reenter_for_udp(ctx, config));
     }
+    admit_to_xfrm(ctx, config).map_err(drop)
+}
+
+/// Handles both passes of a packet for a peer that receives ESP in UDP, and drops all other packets.
+/// Returns the TC verdict.
+///
+/// Not inlined, so that native ESP does not pay for the registers that this path uses.
+#[inline(never)]
+fn reenter_for_udp(ctx: &TcContext, config: &Config) -> i32 {
+    let verdict = match ctx.tc_index() {
+        origin::ENCRYPT_FOR_UDP => {
+            udp_tx::exempt_native_probe(ctx);
+            admit_to_xfrm(ctx, config)
+        }
+        origin::ADD_UDP => udp_tx::send(ctx),
+        _ => Err(DropReason::LocalInjection),
+    };
+    verdict.unwrap_or_else(|reason| report::dropped(ctx, &Drop::new(reason, Direction::Internal)))
+}
+
+#[inline(always)]
+fn admit_to_xfrm(ctx: &TcContext, config: &Config) -> Result<i32, DropReason> {
     if !config.mark.is_ours(ctx.mark()) {
-        return Err(drop(DropReason::LocalInjection));
+        return Err(DropReason::LocalInjection);
     }
     if ctx.gso_size() != 0 && ctx.gso_segs() == 0 {
-        return Err(drop(DropReason::GsoSegsZero));
+        return Err(DropReason::GsoSegsZero);
     }
     if ctx.gso_size() != 0 && ctx.protocol() == ether_type::IPV6 {
-        return Err(drop(DropReason::GsoOverIpv6));
+        return Err(DropReason::GsoOverIpv6);
     }
     Ok(TC_CONTINUE)
 }

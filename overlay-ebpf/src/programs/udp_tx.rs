@@ -12,7 +12,13 @@ use aya_ebpf::{
 };
 use overlay_ebpf::{
     abi::{Config, DropReason, UdpPath, Vni, VtepKey},
-    packet::{bytes, checksum, ethernet::ether_type, ip_protocol, ipv4::Ipv4, udp, vxlan},
+    packet::{
+        bytes, checksum,
+        ethernet::{self, ether_type},
+        ip_protocol,
+        ipv4::{self, Ipv4},
+        ipv6, udp, vxlan,
+    },
 };
 
 use super::{
@@ -20,14 +26,17 @@ use super::{
     maps, origin, outer, words,
 };
 
-const L3: usize = 14;
+/// The offsets of the IP header, and of the header that follows it.
+pub const L3: usize = ethernet::HEADER_LEN;
+pub const V4_L4: usize = L3 + ipv4::HEADER_LEN;
+pub const V6_L4: usize = L3 + ipv6::HEADER_LEN;
 const UDP_LEN: u16 = udp::HEADER_LEN as u16;
 
 /// Keeps a probe of [`UdpPath::NATIVE_PROBE_LEN`] bytes in native ESP. The packet must be VXLAN that
 /// has not been encrypted yet.
 #[inline(always)]
 pub fn exempt_native_probe(ctx: &TcContext) {
-    const FRAME_LEN: usize = 14 + UdpPath::NATIVE_PROBE_LEN as usize;
+    const FRAME_LEN: usize = L3 + UdpPath::NATIVE_PROBE_LEN as usize;
     let is_probe = |header: Option<&[u8; 8]>| matches!(header.map(vxlan::parse), Some(Ok(vni)) if vni == Vni::ENCRYPTED_PROBES.get());
     let is_native = match (ctx.protocol(), (ctx.len() as usize).wrapping_sub(FRAME_LEN)) {
         (ether_type::IPV4, outer::V4_LEN) => is_probe(ctx.bytes(outer::V4_LEN - 8)),
@@ -55,7 +64,7 @@ pub fn send(ctx: &TcContext) -> Result<i32, DropReason> {
     if ctx.gso_size() != 0 {
         return Err(DropReason::EncapFailed);
     }
-    frame::make_linear(ctx, L3 + 40 + 8);
+    frame::make_linear(ctx, V6_L4 + udp::HEADER_LEN);
     match ctx.protocol() {
         ether_type::IPV4 => wrap_ipv4(ctx)?,
         _ => wrap_ipv6(ctx)?,
@@ -69,7 +78,9 @@ pub fn send(ctx: &TcContext) -> Result<i32, DropReason> {
 
 #[inline(always)]
 fn wrap_ipv4(ctx: &TcContext) -> Result<(), DropReason> {
-    let header = ctx.bytes::<20>(L3).ok_or(DropReason::TooShort)?;
+    let header = ctx
+        .bytes::<{ ipv4::HEADER_LEN }>(L3)
+        .ok_or(DropReason::TooShort)?;
     let ip = Ipv4::parse(header).map_err(|_| DropReason::TooShort)?;
     if ip.protocol != ip_protocol::ESP || ip.has_options() || ip.is_fragment() {
         return Err(DropReason::UnderlayFragment);
@@ -77,12 +88,14 @@ fn wrap_ipv4(ctx: &TcContext) -> Result<(), DropReason> {
     let address = words::mapped(ip.destination);
     let path = maps::udp_path(&VtepKey { address }).ok_or(DropReason::NoPeer)?;
     let length = ip.total_len.wrapping_add(UDP_LEN);
-    insert_header::<{ L3 + 20 }>(ctx, path, length.wrapping_sub(20))?;
+    insert_header::<V4_L4>(ctx, path, length.wrapping_sub(ipv4::HEADER_LEN as u16))?;
     let [.., a, b, c, d] = path.address;
     let is_stored = store(ctx, L3 + 2, &length.to_be_bytes())
         && store(ctx, L3 + 9, &[ip_protocol::UDP, 0, 0])
         && store(ctx, L3 + 16, &[a, b, c, d]);
-    let header = ctx.bytes::<20>(L3).ok_or(DropReason::EncapFailed)?;
+    let header = ctx
+        .bytes::<{ ipv4::HEADER_LEN }>(L3)
+        .ok_or(DropReason::EncapFailed)?;
     let sum = checksum::finish(checksum::sum(header));
     match is_stored && store(ctx, L3 + 10, &sum.to_be_bytes()) {
         true => Ok(()),
@@ -99,7 +112,7 @@ fn wrap_ipv6(ctx: &TcContext) -> Result<(), DropReason> {
     let length = bytes::be16::<4, _>(header).wrapping_add(UDP_LEN);
     let address = *ctx.bytes::<16>(L3 + 24).ok_or(DropReason::TooShort)?;
     let path = maps::udp_path(&VtepKey { address }).ok_or(DropReason::NoPeer)?;
-    insert_header::<{ L3 + 40 }>(ctx, path, length)?;
+    insert_header::<V6_L4>(ctx, path, length)?;
     let is_stored = store(ctx, L3 + 4, &length.to_be_bytes())
         && store(ctx, L3 + 6, &[ip_protocol::UDP])
         && store(ctx, L3 + 24, &path.address);

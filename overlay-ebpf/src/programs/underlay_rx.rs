@@ -16,6 +16,7 @@ use super::{
     outer::{self, Class},
     report::{self, Drop},
     rx_cache::{self, CacheLookup},
+    udp_tx::{L3, V4_L4, V6_L4},
     words,
 };
 
@@ -56,11 +57,11 @@ pub fn underlay_rx(ctx: &TcContext) -> Result<i32, Drop> {
 #[inline(never)]
 fn receive_esp_in_udp(ctx: &TcContext, config: &Config) -> i32 {
     if ctx.protocol() == ether_type::IPV6 {
-        if let Some(&source) = ctx.bytes(14 + 8) {
-            return receive_from::<{ 14 + 40 }>(ctx, config, source);
+        if let Some(&source) = ctx.bytes(L3 + 8) {
+            return receive_from::<V6_L4>(ctx, config, source);
         }
-    } else if let Some(&source) = ctx.bytes(14 + 12) {
-        return receive_from::<{ 14 + 20 }>(ctx, config, words::mapped(source));
+    } else if let Some(&source) = ctx.bytes(L3 + 12) {
+        return receive_from::<V4_L4>(ctx, config, words::mapped(source));
     }
     decap_failed(ctx)
 }
@@ -83,7 +84,7 @@ fn receive_from<const L4: usize>(ctx: &TcContext, config: &Config, source: [u8; 
         Ok(mark) => mark,
         Err(drop) => return report::dropped(ctx, &drop),
     };
-    if !strip_udp(ctx, L4 == 14 + 40) {
+    if !strip_udp(ctx, L4 == V6_L4) {
         return decap_failed(ctx);
     }
     if mark != 0 {
@@ -98,7 +99,6 @@ fn receive_from<const L4: usize>(ctx: &TcContext, config: &Config, source: [u8; 
 /// receivers not to depend on the checksum.
 #[inline(always)]
 fn strip_udp(ctx: &TcContext, ipv6: bool) -> bool {
-    const L3: usize = 14;
     const UDP_LEN: u16 = udp::HEADER_LEN as u16;
     // `adjust_room` fails for UDP GRO packets, which occur if `rx-udp-gro-forwarding` is on.
     if ctx
