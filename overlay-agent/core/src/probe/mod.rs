@@ -202,6 +202,15 @@ impl Prober {
         }
     }
 
+    /// Discards the probes that were lost while the agent of `peer` was down. They are no evidence
+    /// of a blocked path.
+    pub fn handle_peer_return(&mut self, now: Instant, peer: PeerIndex) {
+        (self.in_flight).retain(|_, sent| sent.probe.path.peer != peer);
+        for kind in PathKind::ALL {
+            (self.paths).update(PathId { peer, kind }, |it| it.forget_outage(now));
+        }
+    }
+
     /// Whether there are no paths to probe.
     pub fn is_idle(&self) -> bool {
         self.paths.states().is_empty()

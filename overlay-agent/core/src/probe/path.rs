@@ -274,6 +274,15 @@ impl PathState {
         }
     }
 
+    /// Discards the current outage and its lost probes, and probes the path again.
+    pub fn forget_outage(&mut self, now: Instant) {
+        if self.outage.take().is_some() {
+            self.reachable = self.reachable.filter(|is_reachable| *is_reachable);
+            (self.lost, self.sample_count) = (0, 0);
+            self.next_probe_at = now;
+        }
+    }
+
     /// Returns the number of consecutive lost probes.
     pub fn misses(&self) -> u32 {
         self.outage.map_or(0, |(_, misses)| misses)

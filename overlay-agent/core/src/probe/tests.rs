@@ -114,6 +114,24 @@ const fn plain(peer: PeerIndex) -> PathId {
 }
 
 #[test]
+fn path_to_a_returning_agent_is_blocked_only_if_new_probes_are_lost() {
+    let path = plain(index(2));
+    for (absence, stays_blocked) in (10..40).flat_map(|it| [(it, false), (it, true)]) {
+        let mut sim = Simulation::new(2, &[PathKind::Plain]);
+        sim.run(60);
+        sim.link(path).blocked = true;
+        sim.run(absence);
+        sim.link(path).blocked = stays_blocked;
+        sim.prober.handle_peer_return(sim.now(), path.peer);
+        for _ in 0..10 {
+            assert_ne!(sim.report(path).reachable, Some(false), "{absence} s");
+            sim.tick();
+        }
+        assert!(sim.run_until_reachability(path, !stays_blocked) <= 20);
+    }
+}
+
+#[test]
 fn blocked_path_is_detected_within_30s_and_its_recovery_is_detected_quickly() {
     let path = plain(index(2));
     for offset in 0..12 {

@@ -10,6 +10,7 @@ use std::{
 };
 
 use overlay_core::{
+    cluster::id::NodeId,
     node::NodeMachine,
     probe::{
         COUNTER_POLL_INTERVAL, PathId, PathKind, PathReport, Prober, SMALL_PROBE_SIZE,
@@ -17,6 +18,7 @@ use overlay_core::{
         cause::{self, ObservedPath, PathProblem},
         echo,
     },
+    shared_map::SharedSet,
     time::Instant,
 };
 use overlay_ebpf::abi::PeerIndex;
@@ -218,6 +220,7 @@ impl Probing {
         let mut ticks = interval(TICK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut last_read = Instant::default();
+        let mut up_nodes = self.machine.read(|machine| machine.up_nodes().clone());
         loop {
             tokio::select! {
                 changed = outcomes.changed() => {
@@ -242,6 +245,7 @@ impl Probing {
                         send_probe(socket, probe.path, probe.sequence, probe.size).await;
                     }
                     self.report_esp_events();
+                    self.handle_returned_peers(&mut up_nodes);
                     self.emit_path_problems();
                 }
                 reply = receive_reply(socket) => {
@@ -251,6 +255,20 @@ impl Probing {
                     }
                 }
             }
+        }
+    }
+
+    /// Tells the prober of the peers that have come up since `up_nodes` was updated, and updates it.
+    fn handle_returned_peers(&self, up_nodes: &mut SharedSet<NodeId>) {
+        let returned: Vec<PeerIndex> = self.machine.read(|machine| {
+            let before = std::mem::replace(up_nodes, machine.up_nodes().clone());
+            let added = before.diff(up_nodes).filter(|(_, is_up)| *is_up);
+            let members = added.filter_map(|(node, _)| machine.view().peers.get(node));
+            members.map(|member| member.index).collect()
+        });
+        let now = self.machine.clock.now();
+        for peer in returned {
+            self.prober().handle_peer_return(now, peer);
         }
     }
 
