@@ -243,6 +243,16 @@ fn query_problem(node: &ListedNode, error: &OverviewError) -> Problem {
              --cluster` on it"
                 .to_owned(),
         ),
+        // Gossip is independent evidence, so only its verdict justifies an eviction.
+        OverviewError::Unreachable if node.status != NodeStatus::Down => (
+            ProblemCode::HOST_UNREACHABLE,
+            format!("{name} does not respond at {control}"),
+            format!(
+                "check that the host is connected, that TCP port {} is open, and that all devices \
+                 on the path have the same MTU",
+                control.port()
+            ),
+        ),
         OverviewError::Unreachable => (
             ProblemCode::HOST_UNREACHABLE,
             format!("{name} does not respond at {control}"),
