@@ -87,6 +87,12 @@ pub enum EndpointError {
          --availability active`, or attach the endpoint on another node"
     )]
     Drained,
+    /// The member list does not contain this node.
+    #[error(
+        "this node was removed from the cluster and cannot attach endpoints{REMEDY}run `overlay \
+         leave --force`, and join the cluster again"
+    )]
+    NodeRemoved,
     /// The requested interface name, addresses or routes are invalid or conflict with those of
     /// another endpoint.
     #[error(transparent)]
@@ -317,15 +323,16 @@ impl LocalEndpoints {
         reuse_quarantined: bool,
         now: Instant,
     ) -> Result<LocalEndpoint, EndpointError> {
+        let own = view.peers.get(&view.node);
+        let own = own.ok_or(EndpointError::NodeRemoved)?;
         let network = view
             .networks
             .values()
             .find(|network| network.name.as_str() == request.network)
             .ok_or_else(|| EndpointError::UnknownNetwork(request.network.clone()))?;
-        let own = view.peers.get(&view.node);
         // A drained node stays part of the routing mesh.
         let is_ingress_only = request.netns == NetnsRef::Host && request.all_addresses;
-        if own.is_some_and(|own| own.availability == Availability::Drain) && !is_ingress_only {
+        if own.availability == Availability::Drain && !is_ingress_only {
             return Err(EndpointError::Drained);
         }
         // Gateways skip the attachment policy: a network is in the node's view only if the node may

@@ -86,6 +86,7 @@ impl From<&EndpointError> for ApiError {
             | EndpointError::Address(PoolError::Outside { .. } | PoolError::NotUsable { .. })
             | EndpointError::Invalid(_) => Code::BadRequest,
             EndpointError::Drained
+            | EndpointError::NodeRemoved
             | EndpointError::Reserved { .. }
             | EndpointError::Service { .. }
             | EndpointError::Floating { .. }
