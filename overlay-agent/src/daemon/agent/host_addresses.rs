@@ -4,6 +4,7 @@ use std::{
     collections::BTreeMap,
     io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
+    time::{Duration, Instant},
 };
 
 use overlay_core::{
@@ -13,6 +14,7 @@ use overlay_core::{
     node::relocation::HostAddresses,
     replicated::view::ClusterView,
 };
+use tokio::time::sleep;
 
 use super::errors;
 use crate::{
@@ -27,6 +29,11 @@ use crate::{
 /// Maximum number of peer addresses to try when looking up this host's source address. Several are
 /// tried because the host may have no route to a peer whose address has changed.
 const MAX_ROUTE_LOOKUPS: usize = 8;
+
+/// How long a new IPv6 address may stay tentative. Duplicate address detection takes up to 2 s with
+/// the kernel's defaults.
+const TENTATIVE_TIMEOUT: Duration = Duration::from_secs(5);
+const TENTATIVE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Documentation addresses (RFC 5737, RFC 3849) that are used to look up the default route. No
 /// packet is sent to them.
@@ -156,6 +163,37 @@ pub async fn devices_with(addresses: &[IpAddr]) -> Result<BTreeMap<IpAddr, VtepD
 
 fn is_usable(address: IpAddr) -> bool {
     special_use(&address.into()).is_none()
+}
+
+/// Waits until no address in `assigned` is tentative, or until [`TENTATIVE_TIMEOUT`]. A socket
+/// cannot bind a tentative address.
+pub async fn wait_while_tentative(assigned: &[IpAddr]) {
+    let is_tentative = |address: &IpAddr| {
+        address.is_ipv6()
+            && UdpSocket::bind((*address, 0))
+                .is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable)
+    };
+    let started = Instant::now();
+    while assigned.iter().any(is_tentative) && started.elapsed() < TENTATIVE_TIMEOUT {
+        sleep(TENTATIVE_POLL_INTERVAL).await;
+    }
+}
+
+/// Like [`source_address_for`], but waits for a tentative IPv6 address. Until that address is
+/// usable, the kernel selects a link-local address or none.
+pub async fn settled_source_address_for(other: IpAddr) -> io::Result<IpAddr> {
+    let started = Instant::now();
+    loop {
+        let found = source_address_for(other);
+        let is_pending = match &found {
+            Ok(address) => is_usable(other) && !is_usable(*address),
+            Err(error) => error.kind() == io::ErrorKind::AddrNotAvailable,
+        };
+        if other.is_ipv4() || !is_pending || started.elapsed() > TENTATIVE_TIMEOUT {
+            return found;
+        }
+        sleep(TENTATIVE_POLL_INTERVAL).await;
+    }
 }
 
 /// Returns the source address that this host uses to reach `other`. The kernel only performs a

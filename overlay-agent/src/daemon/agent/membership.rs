@@ -283,7 +283,7 @@ impl NodeLifecycle {
         let (mut last_error, mut route_error) = (None, None);
         for &manager in &request.managers {
             let advertise = if request.advertise.is_empty() {
-                match source_address_for_manager(manager) {
+                match source_address_for_manager(manager).await {
                     Ok(address) => vec![address],
                     Err(error) => {
                         route_error = Some(error);
@@ -457,7 +457,11 @@ async fn check_advertised(
 ) -> Result<(), ApiError> {
     match listen {
         Some(listen) if listen.ip().is_unspecified() => Ok(()),
-        _ => host_addresses::check_assigned(advertise).await,
+        _ => {
+            host_addresses::check_assigned(advertise).await?;
+            host_addresses::wait_while_tentative(advertise).await;
+            Ok(())
+        }
     }
 }
 
@@ -655,8 +659,9 @@ fn is_unicast(address: &SocketAddr) -> bool {
 
 /// Returns this host's source address toward `manager`. A joining node advertises this address by
 /// default.
-fn source_address_for_manager(manager: SocketAddr) -> Result<IpAddr, ApiError> {
-    host_addresses::source_address_for(manager.ip()).map_err(|error| {
+async fn source_address_for_manager(manager: SocketAddr) -> Result<IpAddr, ApiError> {
+    let found = host_addresses::settled_source_address_for(manager.ip()).await;
+    found.map_err(|error| {
         ApiError::new(
             Code::NoQuorum,
             format!("this host has no route to the manager at {manager}: {error}"),
