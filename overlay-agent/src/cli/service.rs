@@ -260,9 +260,16 @@ pub async fn run(context: &mut Context, command: ServiceCommand) -> Result<Outco
             update.publish_remove = arguments.publish_rm;
             for it in find_writable(context, &[arguments.service], &arguments.place).await? {
                 let client = &context.client;
-                client
+                let updated = client
                     .update_service(&it.network, &it.name, &update)
                     .await?;
+                if updated.selector != it.selector && updated.backends.is_empty() {
+                    context.terminal.eprint_line(format!(
+                        "overlay: warning: this node knows no endpoint that service {} now \
+                         selects: compare the selector with the labels in `overlay endpoint ls --all`",
+                        it.name
+                    ))?;
+                }
                 context.terminal.print_line(it.name)?;
             }
         }

@@ -30,6 +30,7 @@ mod current_node;
 mod docker_endpoints;
 mod docker_range;
 mod drop_history;
+mod empty_services;
 mod endpoint_listing;
 mod endpoints;
 mod errors;

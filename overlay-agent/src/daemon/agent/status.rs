@@ -191,6 +191,7 @@ impl StatusReporter {
             Err(error) => problems.push(unreadable_counters(&error)),
         }
         problems.extend(super::policy_shortages::problem(&status.drops));
+        problems.extend(super::empty_services::problems(&runtime, &status.drops));
         status.encryption = encryption_status(&runtime, &view, &node, &status.drops);
         status.epoch = Some(epoch_status(&view));
         let managers = managers_status(&runtime, &view, &node);

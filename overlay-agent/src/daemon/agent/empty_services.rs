@@ -1,0 +1,50 @@
+//! Reports the services without a ready backend, once this node has refused their clients.
+//!
+//! A service without clients is not a problem, because it may be created before its containers.
+
+use overlay_core::{
+    diagnostic::{ProblemCode, REMEDY, Subject},
+    service::backends::BackendState,
+};
+use overlay_ebpf::abi::DropReason;
+
+use crate::{
+    api::{
+        service::Service,
+        status::{Drop, Problem},
+    },
+    daemon::node::{ConnectionCounts, NodeRuntime},
+    finding::Finding,
+};
+
+/// Maximum number of services that are reported.
+const MAX_PROBLEMS: usize = 8;
+
+pub(super) fn problems(runtime: &NodeRuntime, drops: &[Drop]) -> Vec<Problem> {
+    let has_refused = drops.iter().any(|drop| {
+        drop.reason == DropReason::ServiceNoBackend.name() && drop.lately.is_some_and(|it| it > 0)
+    });
+    if !has_refused {
+        return Vec::new();
+    }
+    let services: Vec<Service> = runtime.services(&ConnectionCounts::default(), |_| true);
+    let is_empty = |it: &&Service| it.backends.iter().all(|it| it.state != BackendState::Ready);
+    let empty = services.iter().filter(is_empty).take(MAX_PROBLEMS);
+    empty.map(|service| describe(service).into()).collect()
+}
+
+fn describe(service: &Service) -> Finding {
+    let Service { name, network, .. } = service;
+    let remedy = match service.backends.is_empty() {
+        true => "start its containers, or correct its selector with `overlay service update`",
+        false => "run `overlay service inspect` to see why its backends are not ready",
+    };
+    Finding::error(
+        ProblemCode::SERVICE_NO_BACKEND,
+        format_args!(
+            "service {name} in network {network} has no ready backend, so its clients are \
+             refused{REMEDY}{remedy}"
+        ),
+    )
+    .with_subjects([Subject::service(network, name)])
+}
