@@ -16,7 +16,7 @@ use super::{
 };
 use crate::api::{
     Code,
-    flow::{Flow, FlowFilters, FlowParty},
+    flow::{Flow, FlowFilters, FlowParty, HandshakeFailure},
     status::{Problem, Severity},
 };
 
@@ -183,7 +183,14 @@ fn print_changes(
     before: &BTreeMap<FlowId, Flow>,
     now: &[Flow],
 ) -> Result<(), CliError> {
-    let state = |flow: &Flow| (flow.verdict, flow.closed, flow.denial.is_some());
+    let state = |flow: &Flow| {
+        (
+            flow.verdict,
+            flow.closed,
+            flow.denial.is_some(),
+            flow.handshake_failure,
+        )
+    };
     let time = crate::clock::now();
     for flow in now {
         if before.get(&flow_id(flow)).map(state) == Some(state(flow)) {
@@ -280,8 +287,12 @@ fn flow_row(flow: &Flow) -> [String; 11] {
             enforced.map_or(&drop.node, |it| &it.node),
             enforced.map_or(&drop.text, |it| &it.text)
         ),
-        None if flow.closed => format!("{}, closed", flow.verdict.name()),
-        None => flow.verdict.name().to_owned(),
+        None => match flow.handshake_failure {
+            Some(HandshakeFailure::Refused) => "refused by the server".to_owned(),
+            Some(HandshakeFailure::Unanswered) => "no response from the server".to_owned(),
+            None if flow.closed => format!("{}, closed", flow.verdict.name()),
+            None => flow.verdict.name().to_owned(),
+        },
     };
     if let Some(audited) = denial.filter(|it| it.mode == PolicyMode::Audit) {
         verdict += &format!(", {}", audited.text);

@@ -67,6 +67,16 @@ string_enum! {
     }
 }
 
+string_enum! {
+    /// Why a TCP connection was not established, although the overlay forwarded its packets.
+    pub enum HandshakeFailure {
+        /// The server responded to the SYN with a reset.
+        Refused = "refused",
+        /// The client has repeated its SYN, and the server has not responded.
+        Unanswered = "unanswered",
+    }
+}
+
 /// Statistics for both directions of one connection.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Flow {
@@ -91,6 +101,9 @@ pub struct Flow {
     pub denial: Option<FlowDenial>,
     /// Whether either end has started to close the TCP connection.
     pub closed: bool,
+    /// Why the TCP connection was not established. Hosts before release 0.5 do not report it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub handshake_failure: Option<HandshakeFailure>,
 }
 
 /// One end of a flow, with counters for the traffic that it has sent since monitoring started.

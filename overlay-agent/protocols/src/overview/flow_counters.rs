@@ -14,7 +14,9 @@ use overlay_ebpf::{
 };
 
 use super::{flows::flow_verdict, per_second};
-use crate::api::flow::{Flow, FlowDrop, FlowEncryption, FlowParty, FlowService};
+use crate::api::flow::{
+    Flow, FlowDrop, FlowEncryption, FlowParty, FlowService, HandshakeFailure, Verdict,
+};
 
 /// How long a flow is still listed after its last packet.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -138,6 +140,8 @@ impl FlowResolver<'_> {
             }),
             denial: None,
             closed: counted.ends.iter().any(|end| end.has(FlowEnd::CLOSED)),
+            handshake_failure: handshake_failure(&counted.ends[first], &counted.ends[1 - first])
+                .filter(|_| key.protocol == u64::from(TCP) && verdict == Verdict::Forwarded),
             client,
             server,
         })
@@ -234,6 +238,25 @@ fn infer_client(key: &CountedFlowKey, flow: &CountedFlow) -> (usize, bool) {
     )
 }
 
+/// Recognizes a TCP connection in which the client has sent only its SYN, and the server no SYN.
+fn handshake_failure(client: &FlowEnd, server: &FlowEnd) -> Option<HandshakeFailure> {
+    /// The Ethernet, IPv6 and TCP headers, with 40 bytes of TCP options.
+    const MAX_SYN_LEN: u64 = 14 + 40 + 60;
+    // A service lookup also sets `OPENED`, even in the middle of a connection.
+    let has_sent_only_syn = client.has(FlowEnd::OPENED)
+        && client.has(FlowEnd::NUMBERED)
+        && !client.has(FlowEnd::CLOSED)
+        && client.packets == client.retransmits.saturating_add(1)
+        && client.bytes <= client.packets.saturating_mul(MAX_SYN_LEN);
+    if !has_sent_only_syn || server.has(FlowEnd::NUMBERED) {
+        None
+    } else if server.has(FlowEnd::CLOSED) {
+        Some(HandshakeFailure::Refused)
+    } else {
+        (server.packets == 0 && client.retransmits > 0).then_some(HandshakeFailure::Unanswered)
+    }
+}
+
 /// Returns whether the flow is IPv6 link-local multicast housekeeping, such as router solicitations
 /// and MLD reports.
 fn is_ipv6_link_multicast(key: &CountedFlowKey) -> bool {
@@ -248,7 +271,6 @@ fn to_ip_addr(ip: Ip) -> IpAddr {
 #[cfg(test)]
 mod tests {
     use super::{super::testing::FlowFixture, *};
-    use crate::api::flow::Verdict;
 
     #[test]
     fn flow_has_names_service_and_rates_since_last_snapshot() {
@@ -274,6 +296,44 @@ mod tests {
         assert_eq!(flow.service.as_ref().unwrap().name.as_deref(), Some("sql"));
         assert_eq!(flow.encryption, FlowEncryption::Encrypted);
         assert_eq!(flow.verdict, Verdict::Forwarded);
+    }
+
+    #[test]
+    fn failed_handshakes_are_recognized_from_the_segments() {
+        use bytemuck::Zeroable as _;
+        use overlay_ebpf::{
+            abi::CountedPacket,
+            packet::tcp::{ACK, RST, SYN},
+        };
+
+        // Each segment has its sender, its flags, its sequence number and its payload length.
+        let (syn, reset) = ((0, SYN, 7, 0), (1, RST | ACK, 0, 0));
+        let (syn_ack, ack) = ((1, SYN | ACK, 90, 0), (0, ACK, 8, 0));
+        for (segments, expected) in [
+            (&[syn][..], None),
+            (&[syn, reset], Some(HandshakeFailure::Refused)),
+            (&[syn, syn, reset], Some(HandshakeFailure::Refused)),
+            (&[syn, syn], Some(HandshakeFailure::Unanswered)),
+            (&[syn, syn, syn_ack], None),
+            (&[syn, syn_ack, ack, reset], None),
+            (&[(0, ACK, 8, 1000), (0, ACK, 8, 1000), reset], None),
+        ] {
+            let mut ends = [FlowEnd::zeroed(); 2];
+            ends[0].flags = FlowEnd::OPENED;
+            for &(sender, flags, sequence, len) in segments {
+                let mut segment = CountedPacket::zeroed().segment;
+                segment.packet.flags = flags.into();
+                (segment.sequence, segment.numbers) = (sequence, len + u32::from(flags & SYN != 0));
+                let end: &mut FlowEnd = &mut ends[sender];
+                end.retransmits += u64::from(end.send(&segment, 1));
+                (end.packets, end.bytes) = (end.packets + 1, end.bytes + 74 + u64::from(len));
+            }
+            assert_eq!(
+                handshake_failure(&ends[0], &ends[1]),
+                expected,
+                "{segments:?}"
+            );
+        }
     }
 
     #[test]

@@ -130,14 +130,18 @@ pub(super) const fn flow_verdict(client: &FlowParty, server: &FlowParty) -> Verd
     }
 }
 
-/// Returns a key that sorts flows with drops first, then audited flows, and then the others. Drops
-/// that a policy intends follow all other drops. Ties are sorted by descending byte rate, then by
+/// Returns a key that sorts flows with drops first, then audited flows, then failed handshakes, and
+/// then the others. Drops that a policy intends follow all other drops. Ties are sorted by descending byte rate, then by
 /// descending total bytes.
 pub fn sort_key(flow: &Flow) -> impl Ord + use<> {
     let bytes = flow.client.bytes.saturating_add(flow.server.bytes);
     let has_drops = flow.verdict != Verdict::Forwarded;
     let is_denied = flow.denial.is_some();
-    let rank = (has_drops, has_drops != is_denied);
+    let rank = (
+        has_drops,
+        has_drops != is_denied,
+        flow.handshake_failure.is_some(),
+    );
     Reverse((rank, flow.bytes_per_second(), bytes))
 }
 
@@ -197,6 +201,10 @@ fn merge_into(known: &mut Flow, mut reported: Flow, host: &str) {
         // The denial was derived from the wrong roles.
         swapped.denial = None;
     }
+    // The server's host cannot know whether its response has reached the client.
+    if reported.client.node.as_deref() == Some(host) {
+        known.handshake_failure = reported.handshake_failure;
+    }
     for (known, mut received) in [
         (&mut known.client, reported.client),
         (&mut known.server, reported.server),
@@ -225,6 +233,8 @@ fn merge_into(known: &mut Flow, mut reported: Flow, host: &str) {
     known.closed |= reported.closed;
     known.guessed &= reported.guessed;
     known.verdict = flow_verdict(&known.client, &known.server);
+    known.handshake_failure =
+        (known.handshake_failure).filter(|_| known.verdict == Verdict::Forwarded);
 }
 
 #[cfg(test)]
