@@ -9,7 +9,9 @@ use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep_until};
 
 use super::{
-    CliError, Context, Format, Outcome, filter_keys, human,
+    CliError, Context, Format, Outcome, filter_keys,
+    flow_filter_check::find_unknown_value,
+    human,
     listing::{Filters, to_json},
     ping::format_millis,
     status, table, values,
@@ -76,6 +78,13 @@ impl DenialFilters {
 
 pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome, CliError> {
     let filters = build_filters(&arguments.filters)?;
+    let client = context.client.within(status::STATUS_TIMEOUT);
+    // A container may start later, so an unknown name does not prevent `--follow`.
+    if arguments.follow
+        && let Some(message) = find_unknown_value(&client, &filters).await?
+    {
+        (context.terminal).eprint_line(format!("overlay: warning: {message}"))?;
+    }
     let mut collected = CollectedFlows::default();
     tokio::select! {
         result = poll_flows(context, arguments, &filters, &mut collected) => result?,
@@ -85,6 +94,11 @@ pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome
         return Ok(Outcome::Success);
     }
     let mut flows: Vec<Flow> = collected.flows.into_values().collect();
+    if flows.is_empty()
+        && let Some(message) = find_unknown_value(&client, &filters).await?
+    {
+        return Err(CliError::Input(anyhow!(message)));
+    }
     flows.sort_by_cached_key(sort_key);
     let headers = [
         "CLIENT",

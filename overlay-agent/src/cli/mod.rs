@@ -21,6 +21,7 @@ mod examples;
 mod failure;
 mod filter_keys;
 mod floating;
+mod flow_filter_check;
 mod flows;
 mod human;
 mod keygen;

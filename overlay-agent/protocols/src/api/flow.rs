@@ -10,7 +10,8 @@ use super::status::Problem;
 
 /// Request body of `POST /v1/flows`. The response is [`Flows`].
 ///
-/// A flow is selected if, for every non-empty list, it matches at least one value in that list.
+/// A flow is selected if, for every non-empty list, it matches at least one value in that list. A
+/// subnet in CIDR notation matches each of its addresses.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct FlowFilters {

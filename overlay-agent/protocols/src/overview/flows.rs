@@ -8,6 +8,7 @@ use std::{
     net::IpAddr,
 };
 
+use ipnet::IpNet;
 use overlay_core::policy::{PolicyDirection, PolicyMode};
 use overlay_ebpf::abi::Connection;
 
@@ -117,6 +118,7 @@ fn matches_name_or_address(name: &Option<String>, address: IpAddr, text: &str) -
     name.as_ref()
         .is_some_and(|name| name.eq_ignore_ascii_case(text))
         || text.parse() == Ok(address)
+        || (text.parse::<IpNet>()).is_ok_and(|subnet| subnet.contains(&address))
 }
 
 pub(super) const fn flow_verdict(client: &FlowParty, server: &FlowParty) -> Verdict {
@@ -390,6 +392,7 @@ mod tests {
         for filters in [
             "{}",
             &address,
+            &address.replace("\"]", "/24\"]"),
             r#"{"name":["nobody","DB"],"verdict":["forwarded"]}"#,
             r#"{"destination":["sql"],"service":["sql"],"encryption":["encrypted"]}"#,
             r#"{"protocol":["tcp 80"],"port":[5432]}"#,
@@ -398,6 +401,7 @@ mod tests {
         }
         for filters in [
             r#"{"source":["db"]}"#,
+            r#"{"source":["203.0.113.0/24"]}"#,
             r#"{"destination":["shop"]}"#,
             r#"{"name":["db"],"verdict":["dropped"]}"#,
             r#"{"protocol":["udp","tcp 2000"]}"#,
