@@ -4,18 +4,14 @@ use std::time::Duration;
 
 use overlay_core::text::visible;
 
-use super::{CliError, Context, Format, Outcome, human, listing::to_json, status, table};
-use crate::{
-    api::{
-        node::Availability,
-        overview::{Host, NetworkNames, Overview, OverviewQuery},
-        status::{Problem, State},
-    },
-    name_list,
+use super::{
+    CliError, Context, Format, Outcome, causes::find_causes, human, listing::to_json, status, table,
 };
-
-/// Maximum number of host names listed for a problem that several hosts share.
-const MAX_LISTED_HOSTS: usize = 3;
+use crate::api::{
+    node::Availability,
+    overview::{Host, NetworkNames, Overview, OverviewQuery},
+    status::{Problem, State},
+};
 
 pub async fn run(context: &mut Context, format: Format) -> Result<Outcome, CliError> {
     let client = context.client.within(status::STATUS_TIMEOUT);
@@ -54,7 +50,8 @@ fn render(overview: &Overview) -> String {
         "QUEUE DROPS",
     ];
     text += &table::render_columns(headers, &rows);
-    text + &status::render_problems(&group_problems(hosts))
+    let problems = find_causes(hosts).into_iter().map(|cause| cause.problem);
+    text + &status::render_problems(&Vec::from_iter(problems))
 }
 
 /// Renders the summary lines: responding hosts, encryption, key epoch and bottleneck.
@@ -178,30 +175,4 @@ pub fn load_cells(host: &Host) -> [String; 5] {
         device.map(|device| format!("{}/s", device.dropped_per_second)),
     ]
     .map(table::or_dash)
-}
-
-/// Merges identical problems from different hosts into one problem whose message lists those hosts.
-fn group_problems(hosts: &[Host]) -> Vec<Problem> {
-    let mut found: Vec<(&Problem, Vec<&str>)> = Vec::new();
-    for host in hosts {
-        let report = host.report.iter();
-        for problem in report.flat_map(|it| it.problems.iter().chain(&it.load.limit)) {
-            match found.iter_mut().find(|(known, _)| *known == problem) {
-                Some((_, names)) => names.push(&host.name),
-                None => found.push((problem, vec![&host.name])),
-            }
-        }
-    }
-    let grouped = found.into_iter().map(|(problem, names)| {
-        let host_list = name_list::abbreviate(&names, MAX_LISTED_HOSTS);
-        Problem {
-            severity: problem.severity,
-            code: problem.code.clone(),
-            subjects: problem.subjects.clone(),
-            message: format!("on {host_list}: {}", visible::escape_line(&problem.message)),
-            remedy: visible::escape_line(&problem.remedy).into_owned(),
-        }
-    });
-    let query_problems = hosts.iter().filter_map(|host| host.silence.clone());
-    query_problems.chain(grouped).collect()
 }

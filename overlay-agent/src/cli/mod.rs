@@ -6,6 +6,7 @@ mod apply;
 mod backup;
 mod by_name;
 mod capture;
+mod causes;
 mod clear;
 mod cluster_events;
 mod cluster_file;

@@ -13,7 +13,9 @@ use serde::Serialize;
 use tokio::time::{Instant, sleep_until};
 
 use super::{
-    CliError, Context, Format, Outcome, cluster_status, human,
+    CliError, Context, Format, Outcome,
+    causes::find_causes,
+    cluster_status, human,
     listing::{join_with_commas, to_json},
     status, table,
 };
@@ -47,8 +49,7 @@ struct TopSnapshot<'a> {
     other_containers: usize,
     hosts: Vec<HostLoad<'a>>,
     bottleneck: Option<&'a str>,
-    /// Problems that affect the view, such as unresponsive hosts, blocked paths and uncounted
-    /// packets.
+    /// The hosts' problems, followed by blocked paths and by warnings that the view is incomplete.
     problems: Vec<Problem>,
 }
 
@@ -132,7 +133,9 @@ fn draw(context: &mut Context, overview: &Overview) -> io::Result<()> {
 
 impl<'a> TopSnapshot<'a> {
     fn from_overview(overview: &'a Overview) -> Self {
-        let (mut containers, mut hosts, mut problems) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut containers, mut hosts) = (Vec::new(), Vec::new());
+        let causes = find_causes(&overview.hosts).into_iter();
+        let mut problems = Vec::from_iter(causes.map(|cause| cause.problem));
         let mut other_containers = 0;
         for host in &overview.hosts {
             let (node, report) = (host.name.as_str(), host.report.as_ref());
@@ -140,7 +143,6 @@ impl<'a> TopSnapshot<'a> {
                 name: node,
                 load: report.map(|report| &report.load),
             });
-            problems.extend(host.silence.clone());
             let Some(traffic) = report.and_then(|report| report.traffic.as_ref()) else {
                 continue;
             };
@@ -178,6 +180,9 @@ fn render(overview: &Overview, lines: usize, width: usize) -> String {
     let mut text = cluster_status::render_summary(overview);
     for problem in top.problems.iter().take(max_section_lines) {
         text += &format!("Problem:     {}\n", visible::escape_line(&problem.message));
+    }
+    if let omitted @ 1.. = top.problems.len().saturating_sub(max_section_lines) {
+        text += &format!("             and {omitted} more: see `overlay status --cluster`\n");
     }
     let mut hosts: Vec<_> = overview.hosts.iter().collect();
     hosts.sort_by_key(|host| {

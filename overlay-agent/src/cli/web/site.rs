@@ -12,7 +12,9 @@ use crate::{
     api::{
         client::{ApiClient, ClientError},
         endpoint::EndpointQuery,
+        overview::{Overview, OverviewQuery},
     },
+    cli::causes::{Cause, find_causes},
     http_server::{HttpResponse, error_response, method_not_allowed, response},
 };
 
@@ -104,7 +106,7 @@ impl WebUi {
         let name = match name {
             "overview" => {
                 return match serde_urlencoded::from_str(uri.query().unwrap_or_default()) {
-                    Ok(query) => json_response(self.client.overview(&query).await),
+                    Ok(query) => json_response(self.overview(&query).await),
                     Err(error) => error_response(StatusCode::BAD_REQUEST, error.to_string()),
                 };
             }
@@ -116,6 +118,19 @@ impl WebUi {
             Some((_, media_type, content)) => response(StatusCode::OK, media_type, *content),
             None => error_response(StatusCode::NOT_FOUND, "the web UI has no such file\n"),
         }
+    }
+
+    /// Fetches the overview, and adds the field `causes`.
+    async fn overview(&self, query: &OverviewQuery) -> Result<impl Serialize + use<>, ClientError> {
+        #[derive(Serialize)]
+        struct DiagnosedOverview {
+            #[serde(flatten)]
+            overview: Overview,
+            causes: Vec<Cause>,
+        }
+        let overview = self.client.overview(query).await?;
+        let causes = find_causes(&overview.hosts);
+        Ok(DiagnosedOverview { overview, causes })
     }
 
     /// Fetches the networks, endpoints and services, which change much less often than the

@@ -1,7 +1,9 @@
 // The fields of the agent's responses that the web UI uses. They are documented in overlay-agent/protocols/src/api.
 
 export type Subject = { kind: string; name: string; network?: string };
-export type Problem = { severity: string; message: string; remedy: string };
+export type Problem = { severity: string; message: string; remedy: string; code?: string; subjects?: Subject[] };
+/** A problem with the hosts at which to look for the fault. See overlay-agent/src/cli/causes.rs. */
+export type Cause = Problem & { hosts: string[] };
 export type Labels = Record<string, string>;
 export type Event = {
   sequence: number;
@@ -22,6 +24,7 @@ export type Overview = {
   networks: { plain: string[]; egress: string[]; hidden: string[] };
   hosts: Host[];
   bottleneck: string | null;
+  causes: Cause[];
 };
 
 export type Host = {

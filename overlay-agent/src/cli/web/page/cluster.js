@@ -25,6 +25,7 @@ import { compareNames } from "./format.js";
  * @property {(api.Link | undefined)[]} links The report of each host in `ends` about this path.
  * @property {number[]} rates Bytes per second that each host in `ends` sends.
  * @property {number} rate
+ * @property {api.Problem} [mtuProblem] The problem of a path that loses large packets.
  * @property {string} state `blocked` if the path is blocked, and otherwise the value of `network`.
  */
 
@@ -56,12 +57,15 @@ export function id(...parts) {
 export function buildCluster(overview, inventory) {
   const sorted = overview.hosts.toSorted((a, b) => compareNames(a.name, b.name));
   const hosts = new Map(sorted.map((apiHost) => [apiHost.name, buildHost(apiHost)]));
+  const problems = [...overview.causes, ...[...hosts.values()].flatMap((host) => host.problems)];
+  for (const cause of overview.causes) cause.hosts.forEach((name) => hosts.get(name)?.problems.push(cause));
   const lines = buildLines(hosts);
   for (const host of hosts.values()) host.state = hostState(host);
   const total = (/** @type {"other_links" | "other_containers"} */ key) =>
     sorted.reduce((sum, host) => sum + (host.report?.traffic?.[key] ?? 0), 0);
   const omitted = { links: total("other_links"), containers: total("other_containers") };
-  return { overview, inventory, omitted, hosts, lines, containers: buildContainers(hosts, inventory.endpoints) };
+  const containers = buildContainers(hosts, inventory.endpoints);
+  return { overview, inventory, omitted, hosts, lines, problems, containers };
 }
 
 /**
@@ -69,26 +73,17 @@ export function buildCluster(overview, inventory) {
  * @returns {Host}
  */
 function buildHost(apiHost) {
-  const { report, silence, name } = apiHost;
+  const { report, name } = apiHost;
   const missed = report?.traffic?.missed_per_second;
-  const uncounted = missed
-    ? {
-      severity: "warning",
-      message:
-        `the flow table is full: ${missed} packets per second are not counted, so the displayed rates are too low`,
-      remedy: "",
-    }
-    : null;
-  const ownProblems = [...report?.problems ?? [], report?.load.limit, uncounted].flatMap((problem) =>
-    problem ? { ...problem, message: `${name}: ${problem.message}` } : []
-  );
+  const message =
+    `on ${name}: the flow table is full: ${missed} packets per second are not counted, so the displayed rates are too low`;
   return {
     ...apiHost,
     id: id("host", name),
     state: "good",
     containers: [],
     lines: [],
-    problems: silence ? [silence] : ownProblems,
+    problems: missed ? [{ severity: "warning", message, remedy: "" }] : [],
     sent: report?.load.device?.sent_bytes_per_second ?? 0,
     received: report?.load.device?.received_bytes_per_second ?? 0,
   };
@@ -106,6 +101,16 @@ function hostState({ silence, problems, lines }) {
   return problems.length ? "warning" : "good";
 }
 
+/**
+ * @param {Host} host
+ * @param {api.Link} link
+ */
+function findMtuProblem({ report }, { peer }) {
+  return report?.problems.find(({ code, subjects }) =>
+    code === "path_mtu_too_small" && subjects?.some((it) => it.name === peer)
+  );
+}
+
 /** @param {Map<string, Host>} hosts */
 function buildLines(hosts) {
   /** @type {Map<string, Line>} */
@@ -118,9 +123,11 @@ function buildLines(hosts) {
       const ends = host.name < peer.name ? [host, peer] : [peer, host];
       const { network } = link;
       const key = id("line", ends[0].name, ends[1].name, network);
+      /** @type {Line} */
       const line = lines.get(key) ?? { id: key, ends, network, links: [], rates: [], rate: 0, state: network };
       line.links[ends.indexOf(host)] = link;
       if (link.blocked) line.state = "blocked";
+      line.mtuProblem ??= findMtuProblem(host, link);
       lines.set(key, line);
     }
   }

@@ -117,10 +117,9 @@ export function renderDetails(cluster, scene, selected, feed) {
  * @param {Cluster} cluster
  * @param {FeedItem[]} feed
  */
-function clusterPanel({ hosts, lines, overview }, feed) {
-  const all = [...hosts.values()].sort((a, b) => +!b.report - +!a.report);
+function clusterPanel({ problems: causes, lines, overview }, feed) {
   const responsiveLines = [...lines.values()].filter((line) => line.ends.every((end) => end.state !== "silent"));
-  const problems = [...all.flatMap((host) => host.problems), ...blockedPathProblems(responsiveLines)];
+  const problems = [...causes, ...blockedPathProblems(responsiveLines)];
   const { hidden } = overview.networks;
   if (hidden.length) {
     const message = `This host is a worker, so other hosts do not report these networks to it: ${hidden.join(", ")}`;
@@ -213,6 +212,7 @@ function linePanel({ overview }, line) {
     problemSection([
       ...ends.flatMap((end) => end.silence ?? []),
       ...blockedPathProblems([line]),
+      ...line.mtuProblem ? [line.mtuProblem] : [],
       ...network === "plain" ? [plain] : [],
     ]),
     propertyList({

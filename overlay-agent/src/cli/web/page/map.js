@@ -164,13 +164,22 @@ function renderLine(scene, bundle, { maxRate, isDim, isTagged }, focus) {
   const maxWidth = Math.min(MAX_LINE_WIDTH, scene.width / 40) * (isCrowded ? 0.6 : 1);
   const share = Math.min(1, bundle.rate / maxRate) ** (isCrowded ? 1 : 0.5);
   const width = state === "blocked" ? (isCrowded ? 3 : 4) : 1.2 + (maxWidth - 1.2) * share;
-  const text = state === "blocked" ? "✕ blocked" : bundle.rate ? formatRate(bundle.rate) : "idle";
-  const name = `${a.name} and ${b.name}: ${stateName(state)}, ${formatRate(bundle.rate)}`;
+  const isNarrow = state !== "blocked" && bundle.lines.some((line) => line.mtuProblem);
+  const fault = state === "blocked" ? "✕ blocked" : isNarrow && "MTU too low";
+  const text = fault || (bundle.rate ? formatRate(bundle.rate) : "idle");
+  const name = `${a.name} and ${b.name}: ${stateName(state)}, ${isNarrow ? fault : formatRate(bundle.rate)}`;
   return h(
     "g",
     {
       ...buttonAttributes(bundle.id, name, focus),
-      class: classes("line", state, isDim && "dim", isCrowded && "crowded", leavesScope(bundle) && "outward"),
+      class: classes(
+        "line",
+        state,
+        isNarrow && "bad",
+        isDim && "dim",
+        isCrowded && "crowded",
+        leavesScope(bundle) && "outward",
+      ),
     },
     h("title", {}, name),
     h("path", { class: "reach", d }),
