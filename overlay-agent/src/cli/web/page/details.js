@@ -14,14 +14,26 @@ import { flaggedFlows, formatLatency, formatPercent, formatRate, NONE, pluralize
 /** Maximum number of items shown in each list of the details panel. */
 const MAX_LIST_ITEMS = 8;
 
+/**
+ * Returns the bytes per second that a host sends to other hosts. Without its report, its peers' reports are used.
+ * @param {Host} host
+ * @param {"encrypted" | "plain"} kind
+ */
+function sentBy(host, kind) {
+  const lines = host.lines.filter((line) => line.network === kind);
+  return host.report?.traffic?.[`${kind}_bytes_per_second`] ??
+    lines.reduce((sum, line) => sum + line.rates[line.ends.indexOf(host)], 0);
+}
+
 /** @param {Cluster} cluster */
 export function renderSummary({ overview, hosts, lines, containers }) {
   const all = [...hosts.values()];
   const unresponsive = all.filter((host) => host.state === "silent");
   const responding = all.filter((host) => host.report).length;
   const blocked = [...lines.values()].filter((line) => line.state === "blocked").length;
-  const total = (/** @type {"encrypted" | "plain"} */ kind) =>
-    all.reduce((sum, host) => sum + (host.report?.traffic?.[`${kind}_bytes_per_second`] ?? 0), 0);
+  const total = (/** @type {"encrypted" | "plain"} */ kind) => all.reduce((sum, host) => sum + sentBy(host, kind), 0);
+  // A container has an entry for each of its networks.
+  const containerCount = new Set([...containers.values()].map((it) => id(it.host.name, it.name))).size;
   const { plain, egress } = overview.networks;
   const isPlain = plain.length > 0 || all.some((host) => host.report?.plain_networks);
   const { epoch } = overview;
@@ -43,7 +55,7 @@ export function renderSummary({ overview, hosts, lines, containers }) {
       `${responding.toLocaleString("en")} of ${pluralize(all.length, "host")}`,
       unresponsive.length
         ? `no response from ${unresponsive.map((host) => host.name).join(", ")}`
-        : pluralize(containers.size, "container"),
+        : pluralize(containerCount, "container"),
       unresponsive[0]?.id,
     ),
     tile(
@@ -170,7 +182,7 @@ function hostPanel({ overview }, host) {
     section(
       "Containers",
       sortByRate(host.containers).map((it) =>
-        listItem(it.id, it.name, it.rate ? formatRate(it.rate) : "idle", it.network)
+        listItem(it.id, it.name, it.rate ? formatRate(it.rate) : report ? "idle" : "unknown", it.network)
       ),
     ),
     report?.traffic && dropSection(flaggedFlows(report.traffic), report.traffic.drops),
@@ -324,9 +336,9 @@ function containerPanel({ overview, inventory }, { name, network, host, endpoint
     propertyList({
       Host: h("button", { type: "button", "data-select": host.id }, host.name),
       Addresses: endpoint?.addresses.join(", "),
-      Sent: formatRate(traffic?.per_second.sent_bytes ?? 0),
-      Received: formatRate(traffic?.per_second.received_bytes ?? 0),
-      Retransmits: `${traffic?.per_second.retransmits ?? 0}/s`,
+      Sent: format.formatContainerRate(host, traffic?.per_second.sent_bytes),
+      Received: format.formatContainerRate(host, traffic?.per_second.received_bytes),
+      Retransmits: host.report && `${traffic?.per_second.retransmits ?? 0}/s`,
       Keys: isEncrypted ? format.describeKeys(overview) : "none",
       Labels: endpoint && format.formatLabels(endpoint.labels),
     }),

@@ -16,6 +16,17 @@ export function formatRate(bytes) {
   return `${Number(value.toPrecision(3))} ${["", "k", "M", "G", "T"][unit]}bit/s`;
 }
 
+/**
+ * Formats a rate of a container. Without a report from its host, the rate is unknown instead of zero.
+ * @param {api.Host} host
+ * @param {number | undefined} bytes The rate in bytes per second, if the host has reported one.
+ */
+export function formatContainerRate({ report }, bytes) {
+  return bytes === undefined && (!report?.traffic || report.traffic.other_containers)
+    ? "unknown"
+    : formatRate(bytes ?? 0);
+}
+
 /** @param {number | null | undefined} microseconds */
 export function formatLatency(microseconds) {
   return typeof microseconds === "number" ? `${Number((microseconds / 1000).toPrecision(2))} ms` : NONE;

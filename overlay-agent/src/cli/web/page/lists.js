@@ -75,7 +75,7 @@ export const LISTS = {
     }),
   }),
 
-  networks: ({ inventory, omitted, containers }) => {
+  networks: ({ inventory, omitted, containers, overview }) => {
     /** @type {Map<string, { containers: number, hosts: Set<unknown>, sent: number }>} */
     const uses = new Map(inventory.networks.map(({ name }) => [name, { containers: 0, hosts: new Set(), sent: 0 }]));
     for (const { network, host, traffic } of containers.values()) {
@@ -93,7 +93,7 @@ export const LISTS = {
         "VNI",
         "Containers",
         "Hosts",
-        omitted.containers ? "Rate (at least)" : "Rate",
+        omitted.containers || overview.hosts.some((host) => !host.report) ? "Rate (at least)" : "Rate",
         "Labels",
       ],
       order: 0,

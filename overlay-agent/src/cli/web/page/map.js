@@ -6,7 +6,7 @@
 import { id, matchesSearch, sortByRate } from "./cluster.js";
 import { h } from "./dom.js";
 import { CARD_HEADER_HEIGHT, CARD_ROW_HEIGHT } from "./layout.js";
-import { compareNames, formatLabels, formatRate, pluralize, stateName } from "./format.js";
+import { compareNames, formatContainerRate, formatLabels, formatRate, pluralize, stateName } from "./format.js";
 
 /** @typedef {{ selected: string, search: string, isSelected: (line: Line) => boolean, partners: Set<string> }} Focus */
 /** @typedef {NonNullable<Scene["card"]>} Card */
@@ -250,7 +250,11 @@ function containerRows({ containers }, { width, rows }, focus) {
     h(
       "g",
       {
-        ...buttonAttributes(it.id, `${it.name} in ${it.network}, ${formatRate(it.rate)}`, focus),
+        ...buttonAttributes(
+          it.id,
+          `${it.name} in ${it.network}, ${formatContainerRate(it.host, it.traffic && it.rate)}`,
+          focus,
+        ),
         class: classes("container", isHighlighted(it) && "lit"),
         transform: `translate(6 ${CARD_HEADER_HEIGHT + 3 + number * CARD_ROW_HEIGHT})`,
       },
