@@ -3,6 +3,7 @@
 
 use std::{
     cmp::Reverse,
+    collections::BTreeSet,
     io::{self, IsTerminal as _, Write as _},
     time::Duration,
 };
@@ -21,7 +22,7 @@ use super::{
 };
 use crate::api::{
     Time,
-    overview::{ContainerTraffic, Load, Overview, OverviewQuery, Partner},
+    overview::{ContainerTraffic, Host, Load, Overview, OverviewQuery, Partner},
     status::Problem,
 };
 
@@ -136,6 +137,8 @@ impl<'a> TopSnapshot<'a> {
         let (mut containers, mut hosts) = (Vec::new(), Vec::new());
         let causes = find_causes(&overview.hosts).into_iter();
         let mut problems = Vec::from_iter(causes.map(|cause| cause.problem));
+        let silent = overview.hosts.iter().filter(|host| host.is_silent());
+        let silent = BTreeSet::from_iter(silent.map(|host| &host.name));
         let mut other_containers = 0;
         for host in &overview.hosts {
             let (node, report) = (host.name.as_str(), host.report.as_ref());
@@ -153,7 +156,12 @@ impl<'a> TopSnapshot<'a> {
                     .map(|traffic| ContainerEntry { node, traffic }),
             );
             other_containers = traffic.other_containers.saturating_add(other_containers);
-            problems.extend(traffic.links.iter().filter_map(|link| link.blocked.clone()));
+            let links = traffic
+                .links
+                .iter()
+                .filter(|link| !silent.contains(&link.peer));
+            let blocked = links.filter_map(|link| link.blocked.as_ref());
+            problems.extend(blocked.filter(|it| !is_reported(host, it)).cloned());
             problems.extend(rules::uncounted_packets_warning(
                 node,
                 traffic.missed_per_second,
@@ -170,6 +178,15 @@ impl<'a> TopSnapshot<'a> {
             problems,
         }
     }
+}
+
+/// Returns whether the problems of `host` already include the fault of one of its links. A link shows
+/// a fault sooner.
+fn is_reported(host: &Host, fault: &Problem) -> bool {
+    let mut problems = host.report.iter().flat_map(|report| &report.problems);
+    problems.any(|it| {
+        it.code == fault.code && fault.subjects.iter().all(|peer| it.subjects.contains(peer))
+    })
 }
 
 /// Renders a snapshot for a screen of `lines` rows and `width` columns. The problem list and the

@@ -102,13 +102,13 @@ function hostState({ silence, problems, lines }) {
 }
 
 /**
+ * Returns the problem with `code` that a host reports about its path to `peer`.
  * @param {Host} host
- * @param {api.Link} link
+ * @param {Host} peer
+ * @param {string} code
  */
-function findMtuProblem({ report }, { peer }) {
-  return report?.problems.find(({ code, subjects }) =>
-    code === "path_mtu_too_small" && subjects?.some((it) => it.name === peer)
-  );
+export function findPathProblem({ report }, peer, code) {
+  return report?.problems.find((it) => it.code === code && it.subjects?.some(({ name }) => name === peer.name));
 }
 
 /** @param {Map<string, Host>} hosts */
@@ -127,7 +127,7 @@ function buildLines(hosts) {
       const line = lines.get(key) ?? { id: key, ends, network, links: [], rates: [], rate: 0, state: network };
       line.links[ends.indexOf(host)] = link;
       if (link.blocked) line.state = "blocked";
-      line.mtuProblem ??= findMtuProblem(host, link);
+      line.mtuProblem ??= findPathProblem(host, peer, "path_mtu_too_small");
       lines.set(key, line);
     }
   }

@@ -6,7 +6,7 @@
 /** @import { Bundle, Scene } from "./layout.js" */
 /** @import { FeedItem } from "./feed.js" */
 
-import { blockedPathProblems, id, sortByRate } from "./cluster.js";
+import { blockedPathProblems, findPathProblem, id, sortByRate } from "./cluster.js";
 import { h } from "./dom.js";
 import * as format from "./format.js";
 import { flaggedFlows, formatLatency, formatPercent, formatRate, NONE, pluralize, stateName } from "./format.js";
@@ -130,8 +130,12 @@ export function renderDetails(cluster, scene, selected, feed) {
  * @param {FeedItem[]} feed
  */
 function clusterPanel({ problems: causes, lines, overview }, feed) {
-  const responsiveLines = [...lines.values()].filter((line) => line.ends.every((end) => end.state !== "silent"));
-  const problems = [...causes, ...blockedPathProblems(responsiveLines)];
+  // A line shows a fault sooner than its hosts do. Once a host reports the cause, the line would repeat it.
+  const unexplained = [...lines.values()].filter(({ state, ends }) =>
+    state === "blocked" &&
+    ends.every((end, number) => end.state !== "silent" && !findPathProblem(end, ends[1 - number], "path_blocked"))
+  );
+  const problems = [...causes, ...blockedPathProblems(unexplained)];
   const { hidden } = overview.networks;
   if (hidden.length) {
     const message = `This host is a worker, so other hosts do not report these networks to it: ${hidden.join(", ")}`;
