@@ -3,7 +3,7 @@
 
 use std::{
     io::Write as _,
-    net::{SocketAddr, UdpSocket},
+    net::{SocketAddr, TcpStream, UdpSocket},
     process::Command,
     thread,
     time::{Duration, Instant},
@@ -14,7 +14,7 @@ use overlay_agent::{
     api::{
         EventCode, Subject,
         event::Event,
-        flow::{Flow, FlowEncryption, Verdict},
+        flow::{Flow, FlowEncryption, HandshakeFailure, Verdict},
         overview::Overview,
     },
     kernel::bpf::CountedFlows,
@@ -165,8 +165,10 @@ fn flows_report_names_verdicts_and_accurate_counters() -> Result<()> {
         ("colour=red", "verdict"),
         ("verdict=lost", "dropped"),
         ("port=web", "number"),
+        ("network=bleu", "use one of blue"),
+        ("source=10.0.9", "names no endpoint"),
     ] {
-        let (status, error) = cluster.expect_failure(1, &["flows", "--filter", filter])?;
+        let (status, error) = cluster.expect_failure(1, &["flows", "-d0s", "--filter", filter])?;
         ensure!(status == 2 && error.contains(expected), "{status}: {error}");
     }
 
@@ -176,6 +178,7 @@ fn flows_report_names_verdicts_and_accurate_counters() -> Result<()> {
     forged.send_to(b"x", (far, 8080))?;
     ensure!(list_flows(cluster, 1, &["port=77"])?.is_empty());
 
+    check_failed_handshakes(&fixture)?;
     check_retransmits_match_kernel(&fixture)?;
     let followed = interrupt(monitor)?;
     ensure!(followed.status.success(), "{followed:?}");
@@ -193,6 +196,32 @@ fn flows_report_names_verdicts_and_accurate_counters() -> Result<()> {
         );
         Ok(())
     })
+}
+
+fn check_failed_handshakes(fixture: &ServiceFixture) -> Result<()> {
+    let (cluster, far) = (&fixture.cluster, fixture.cluster.lab.ip("far", "blue")?);
+    let silence = "add table inet silent; add chain inet silent input { type filter hook input priority 0; }; \
+                   add rule inet silent input tcp dport 7002 drop";
+    cluster.lab.netns("far")?.run("nft", silence)?;
+    for (port, failure, text) in [
+        (7001, HandshakeFailure::Refused, "refused by the server"),
+        (
+            7002,
+            HandshakeFailure::Unanswered,
+            "no response from the server",
+        ),
+    ] {
+        let connect =
+            || TcpStream::connect_timeout(&(far, port).into(), Duration::from_millis(1500));
+        ensure!(fixture.client()?.enter(connect)?.is_err());
+        let (port, subnet) = (format!("port={port}"), format!("destination={far}/24"));
+        wait_for_flow(cluster, 1, &[&port, &subnet], |it| {
+            it.handshake_failure == Some(failure)
+        })?;
+        let table = cluster.overlay(1, &["flows", "-d0s", "--filter", &port])?;
+        ensure!(table.contains(text), "{table}");
+    }
+    Ok(())
 }
 
 /// Adds delay and then packet loss to a TCP connection, and checks the reported round-trip time and

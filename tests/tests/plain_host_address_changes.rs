@@ -6,7 +6,7 @@ use std::{fs, os::unix::fs::PermissionsExt as _, time::Instant};
 use anyhow::{Result, ensure};
 use overlay_tests::{
     cluster::{Cluster, SETTLE_TIMEOUT, spec_with_containers},
-    lab::eventually,
+    lab::{NodeSpec, Spec, WIRE, eventually},
 };
 
 fn connected_cluster(containers: &[&str]) -> Result<Cluster> {
@@ -165,4 +165,61 @@ fn large_clock_skew_is_reported() -> Result<()> {
         );
         Ok(())
     })
+}
+
+#[test]
+#[ignore = "waits for duplicate address detection: run with --long"]
+fn host_joins_while_its_address_is_tentative_and_learns_of_its_removal() -> Result<()> {
+    let node = || NodeSpec::new().v6();
+    let spec = Spec::new()
+        .node(node())
+        .node(node().container("b", &[]))
+        .node(node());
+    let mut cluster = Cluster::new(spec)?;
+    for node in 1..=3 {
+        cluster.agent_mut(node)?.start()?;
+    }
+    cluster.init(1, &[])?;
+    let (manager, token) = (cluster.address(1)?.to_string(), cluster.token(1, "worker")?);
+    for node in [2, 3] {
+        let (netns, address) = (
+            &cluster.lab.node(node)?.netns,
+            cluster.address(node)?.to_string(),
+        );
+        netns.set_sysctl(&format!("net/ipv6/conf/{WIRE}/accept_dad"), "1")?;
+        netns.set_sysctl(&format!("net/ipv6/conf/{WIRE}/dad_transmits"), "2")?;
+        netns.ip(&format!("addr del {address}/64 dev {WIRE}"))?;
+        netns.ip(&format!("addr add {address}/64 dev {WIRE}"))?;
+        ensure!(netns.ip("addr show tentative")?.contains(&address));
+        let options = if node == 2 {
+            &[][..]
+        } else {
+            &["--advertise", &address]
+        };
+        cluster.join_with_options(node, &manager, &token, options)?;
+        ensure!(cluster.vtep_of(&format!("node-{node}"), 1)? == address);
+    }
+
+    cluster.create_network("green", &["--subnet", "10.7.0.0/24"])?;
+    cluster.attach("b", "green", &[])?;
+    cluster.overlay(1, &["node", "rm", "--force", "--yes", "node-2"])?;
+    let netns = cluster.lab.netns("b")?.name();
+    let attach = [
+        "endpoint",
+        "attach",
+        "green",
+        "--name",
+        "late",
+        "--netns",
+        netns,
+        "--interface",
+        "eth1",
+    ];
+    eventually(SETTLE_TIMEOUT, || {
+        ensure!(cluster.status(2)?["state"] == "evicted");
+        Ok(())
+    })?;
+    let (_, error) = cluster.expect_failure(2, &attach)?;
+    ensure!(error.contains("was removed from the cluster"), "{error}");
+    Ok(())
 }

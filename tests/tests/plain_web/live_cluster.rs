@@ -61,6 +61,7 @@ fn web_ui_shows_container_traffic_and_cluster_events() -> Result<()> {
     check_list_search(&browser, &fixture)?;
     check_keyboard_navigation(&browser)?;
     check_live_updates(&browser, cluster)?;
+    check_container_in_two_networks_counts_once(&browser, cluster)?;
 
     command::send_signal(web.process.id(), Signal::INT)?;
     ensure!(
@@ -73,6 +74,18 @@ fn web_ui_shows_container_traffic_and_cluster_events() -> Result<()> {
             &["overlay web is no longer running"],
             UI_TIMEOUT,
         )
+        .map(drop)
+}
+
+fn check_container_in_two_networks_counts_once(browser: &Browser, cluster: &Cluster) -> Result<()> {
+    cluster.create_network("green", &["--subnet", "10.8.0.0/24"])?;
+    let netns = cluster.lab.netns("client")?.name();
+    let place = ["--name", "client", "--netns", netns, "--interface", "eth1"];
+    cluster.overlay(1, &[&["endpoint", "attach", "green"], &place[..]].concat())?;
+    let second = selector_for(&["container", "node-1", "green", "client"]);
+    browser.wait_for_text(&second, &["client"], UI_TIMEOUT)?;
+    browser
+        .wait_for_text("#cluster", &["3 containers"], UI_TIMEOUT)
         .map(drop)
 }
 
@@ -315,6 +328,9 @@ fn check_live_updates(browser: &Browser, cluster: &Cluster) -> Result<()> {
         UI_TIMEOUT,
     )?;
     browser.save_screenshot("running-cut")?;
+    browser.click(&selector_for(&["container", "node-3", "blue", "billing"]))?;
+    browser.wait_for_text("#details dl", &["unknown"], UI_TIMEOUT)?;
+    browser.press(ESCAPE)?;
 
     cluster.overlay(1, &["node", "rm", "--force", "--yes", "node-3"])?;
     promptly(

@@ -3,6 +3,7 @@
 //!
 //! Set `OVERLAY_PICTURES=DIRECTORY` to save screenshots in that directory.
 
+mod faults;
 mod large;
 mod live_cluster;
 mod mock_agent;
