@@ -4,7 +4,7 @@
 
 use overlay_core::{
     diagnostic::{ProblemCode, REMEDY, Subject},
-    service::backends::BackendState,
+    service::selection::BackendReason,
 };
 use overlay_ebpf::abi::DropReason;
 
@@ -28,7 +28,11 @@ pub(super) fn problems(runtime: &NodeRuntime, drops: &[Drop]) -> Vec<Problem> {
         return Vec::new();
     }
     let services: Vec<Service> = runtime.services(&ConnectionCounts::default(), |_| true);
-    let is_empty = |it: &&Service| it.backends.iter().all(|it| it.state != BackendState::Ready);
+    // A backend that is not ready for any other reason still serves as a last resort.
+    let is_empty = |service: &&Service| {
+        let mut reasons = service.backends.iter().map(|backend| backend.reason);
+        reasons.all(|it| it == Some(BackendReason::Unreachable))
+    };
     let empty = services.iter().filter(is_empty).take(MAX_PROBLEMS);
     empty.map(|service| describe(service).into()).collect()
 }
@@ -37,7 +41,9 @@ fn describe(service: &Service) -> Finding {
     let Service { name, network, .. } = service;
     let remedy = match service.backends.is_empty() {
         true => "start its containers, or correct its selector with `overlay service update`",
-        false => "run `overlay service inspect` to see why its backends are not ready",
+        false => {
+            "restore the connection to its backends' nodes, which `overlay service inspect` lists"
+        }
     };
     Finding::error(
         ProblemCode::SERVICE_NO_BACKEND,
