@@ -76,7 +76,7 @@ fn only_a_node_that_accepts_tcp_can_become_a_manager() -> Result<()> {
         cluster.overlay(1, &["node", "promote", "node-3"])?;
         cluster.wait_for_voters(1, 2)?;
         let hidden = cluster.json(1, &["node", "inspect", "node-2"])?;
-        ensure!(hidden["role"] == "worker", "{hidden}");
+        ensure!(hidden[0]["role"] == "worker", "{hidden}");
         Ok(())
     })
 }
