@@ -32,7 +32,7 @@ fn pod_to_pod_traffic_is_always_encrypted() -> Result<()> {
 /// Both Nodes have the same private address. The API server reaches neither kubelet, so the test
 /// cannot use `kubectl exec`.
 #[test]
-#[ignore = "takes about five minutes: `cargo xtask test encrypted_kubernetes --long`"]
+#[ignore = "takes up to ten minutes: `cargo xtask test encrypted_kubernetes --long`"]
 fn hidden_node_joins_as_a_worker_and_its_pods_reach_a_cloud() -> Result<()> {
     let spec = Spec::new()
         .site(SiteSpec::new(Nat::OneToOne).subnet(1))

@@ -10,7 +10,7 @@ use overlay_tests::{
     lab::{WIRE, command, eventually, traffic::Session},
 };
 
-use super::{UI_TIMEOUT, WebProcess};
+use super::WebProcess;
 use crate::plain_services::ServiceFixture;
 
 /// Path MTU discovery repeats every minute, and a search takes up to a minute.
@@ -21,8 +21,10 @@ type Step = fn(&mut Cluster) -> Result<()>;
 struct Fault {
     inject: Step,
     repair: Step,
-    /// A part of the only problem that the tools may report.
+    /// A part of the problem that the tools must report once.
     problem: &'static str,
+    /// A part of a further problem that the fault really causes.
+    consequence: Option<&'static str>,
     /// A part of the output of `overlay flows`, if the fault affects the client's connection.
     flows: Option<&'static str>,
     /// A CSS selector of the elements of the map that show the fault, and their number.
@@ -58,6 +60,7 @@ const FAULTS: [Fault; 4] = [
             Ok(())
         },
         problem: "service web in network blue has no ready backend",
+        consequence: None,
         flows: Some("service has no backend"),
         marked: (".card.bad", 1),
     },
@@ -81,6 +84,7 @@ const FAULTS: [Fault; 4] = [
             Ok(())
         },
         problem: "cannot reach the agent on node-3",
+        consequence: None,
         flows: Some("cannot reach the agent on node-3"),
         marked: (".card.silent", 1),
     },
@@ -90,6 +94,7 @@ const FAULTS: [Fault; 4] = [
         },
         repair: |cluster| cluster.unblock_traffic(),
         problem: "but not on UDP 4789",
+        consequence: None,
         flows: None,
         marked: (".line.blocked", 2),
     },
@@ -97,6 +102,7 @@ const FAULTS: [Fault; 4] = [
         inject: |cluster| set_mtu(cluster, 1300),
         repair: |cluster| set_mtu(cluster, 1500),
         problem: "are lost on the path to",
+        consequence: Some("IPv6 needs at least 1280"),
         flows: None,
         marked: (".line.bad, .card.bad", 3),
     },
@@ -146,7 +152,7 @@ fn check_tools(fixture: &ServiceFixture, browser: &Browser, fault: &Fault) -> Re
             .filter(|it| starts.iter().any(|start| it.starts_with(start)));
         Vec::from_iter(lines.map(str::to_owned))
     };
-    for (tool, problems) in [
+    for (tool, mut problems) in [
         (
             "status",
             starting_with(&status.stdout, &["error:", "warning:"]),
@@ -154,6 +160,7 @@ fn check_tools(fixture: &ServiceFixture, browser: &Browser, fault: &Fault) -> Re
         ("top", starting_with(&top.stdout, &["Problem:"])),
         ("web", browser.texts("#details .advice strong")?),
     ] {
+        problems.retain(|it| fault.consequence.is_none_or(|part| !it.contains(part)));
         ensure!(
             matches!(&problems[..], [only] if only.contains(fault.problem)),
             "{tool} reports {problems:#?}"
@@ -162,7 +169,5 @@ fn check_tools(fixture: &ServiceFixture, browser: &Browser, fault: &Fault) -> Re
     let (selector, count) = fault.marked;
     let marked = browser.texts(&format!("#map :is({selector})"))?;
     ensure!(marked.len() == count, "the map marks {marked:?}");
-    browser
-        .wait_for_text("#details h2", &["1 problem"], UI_TIMEOUT)
-        .map(drop)
+    Ok(())
 }
