@@ -96,7 +96,7 @@ const FAULTS: [Fault; 4] = [
         problem: "but not on UDP 4789",
         consequence: None,
         flows: None,
-        marked: (".line.blocked", 2),
+        marked: (".line.blocked, .card.bad", 3),
     },
     Fault {
         inject: |cluster| set_mtu(cluster, 1300),

@@ -90,14 +90,13 @@ function buildHost(apiHost) {
 }
 
 /**
- * Classifies a host's health. A blocked path to an unresponsive host counts only against the unresponsive host.
+ * Classifies a host's health. A blocked path whose cause is known counts only against the host that has the cause.
  * @param {Host} host
  * @returns {Host["state"]}
  */
 function hostState({ silence, problems, lines }) {
   if (silence) return silence.severity === "warning" ? "warning" : "silent";
-  const hasBlockedPath = lines.some((line) => line.state === "blocked" && line.ends.every((end) => end.report));
-  if (hasBlockedPath || problems.some((problem) => problem.severity !== "warning")) return "bad";
+  if (lines.some(isBlockedWithoutCause) || problems.some((problem) => problem.severity !== "warning")) return "bad";
   return problems.length ? "warning" : "good";
 }
 
@@ -107,8 +106,18 @@ function hostState({ silence, problems, lines }) {
  * @param {Host} peer
  * @param {string} code
  */
-export function findPathProblem({ report }, peer, code) {
+function findPathProblem({ report }, peer, code) {
   return report?.problems.find((it) => it.code === code && it.subjects?.some(({ name }) => name === peer.name));
+}
+
+/**
+ * Returns whether a line is blocked although both hosts respond and neither reports the path yet. A line shows a fault
+ * sooner than its hosts do.
+ * @param {Line} line
+ */
+export function isBlockedWithoutCause({ state, ends }) {
+  return state === "blocked" &&
+    ends.every((end, number) => end.report && !findPathProblem(end, ends[1 - number], "path_blocked"));
 }
 
 /** @param {Map<string, Host>} hosts */

@@ -6,7 +6,7 @@
 /** @import { Bundle, Scene } from "./layout.js" */
 /** @import { FeedItem } from "./feed.js" */
 
-import { blockedPathProblems, findPathProblem, id, sortByRate } from "./cluster.js";
+import { blockedPathProblems, id, isBlockedWithoutCause, sortByRate } from "./cluster.js";
 import { h } from "./dom.js";
 import * as format from "./format.js";
 import { flaggedFlows, formatLatency, formatPercent, formatRate, NONE, pluralize, stateName } from "./format.js";
@@ -130,11 +130,7 @@ export function renderDetails(cluster, scene, selected, feed) {
  * @param {FeedItem[]} feed
  */
 function clusterPanel({ problems: causes, lines, overview }, feed) {
-  // A line shows a fault sooner than its hosts do. Once a host reports the cause, the line would repeat it.
-  const unexplained = [...lines.values()].filter(({ state, ends }) =>
-    state === "blocked" &&
-    ends.every((end, number) => end.state !== "silent" && !findPathProblem(end, ends[1 - number], "path_blocked"))
-  );
+  const unexplained = [...lines.values()].filter(isBlockedWithoutCause);
   const problems = [...causes, ...blockedPathProblems(unexplained)];
   const { hidden } = overview.networks;
   if (hidden.length) {
