@@ -72,7 +72,7 @@ fn manager_with_a_placeholder_admits_nodes_and_prevents_a_restore() -> Result<()
         let managers = Vec::<String>::deserialize(&shown["managers"])?;
         ensure!(managers.contains(&public), "{managers:?} lacks {public}");
 
-        // The host has no IPv6 route, so it must go on to the second address.
+        // The host has no IPv6 route, so it must try the second address.
         let token = cluster.token(1, "worker")?;
         cluster.join_with_options(3, &public, &token, &["[2001:db8::1]:7790"])?;
 

@@ -349,8 +349,8 @@ async fn check_can_be_manager(runtime: &node::NodeRuntime, node: &Node) -> Resul
                         node.name
                     ),
                     format!(
-                        "promote another node; or start this one's agent and, if it is behind \
-                         NAT, forward TCP and UDP port {} to it",
+                        "check that its agent is running; if it is behind NAT, forward TCP and \
+                         UDP port {} to it, or promote another node",
                         node.control.port()
                     ),
                 ));

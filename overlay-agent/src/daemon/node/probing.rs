@@ -258,7 +258,7 @@ impl Probing {
         }
     }
 
-    /// Tells the prober of the peers that have come up since `up_nodes` was updated, and updates it.
+    /// Resets the outages of the peers that are up but missing from `up_nodes`, and updates that set.
     fn handle_returned_peers(&self, up_nodes: &mut SharedSet<NodeId>) {
         let returned: Vec<PeerIndex> = self.machine.read(|machine| {
             let before = std::mem::replace(up_nodes, machine.up_nodes().clone());
