@@ -9,6 +9,7 @@ use overlay_core::{
 use overlay_ebpf::abi::EndpointKey;
 use tokio::task::spawn_blocking;
 
+use super::drop_history::recent_packets;
 use crate::{
     api::status::{Drop, Problem},
     daemon::node::NodeRuntime,
@@ -27,10 +28,7 @@ pub(super) async fn problems(
     drops: &[Drop],
 ) -> Result<Vec<Problem>, BpfError> {
     let mut rejections = TableUsage::REJECTIONS.to_vec();
-    rejections.retain(|reason| {
-        let mut drops = drops.iter();
-        drops.any(|it| it.reason == reason.name() && it.lately.is_some_and(|count| count > 0))
-    });
+    rejections.retain(|reason| recent_packets(drops, *reason) > 0);
     let has_rejections = !rejections.is_empty();
     let read = spawn_blocking(move || match PinnedBpf::open(&pins)? {
         Some(pinned) if has_rejections || pinned.may_have_many_connections()? => {

@@ -8,6 +8,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use overlay_ebpf::abi::DropReason;
+
 use crate::api::status::Drop;
 
 /// A drop counts as recent if it occurred within this period.
@@ -49,6 +51,12 @@ impl DropHistory {
             drop.lately = Some(drop.packets - before.unwrap_or(&0));
         }
     }
+}
+
+/// Returns the number of packets that were dropped for `reason` in the last hour.
+pub(super) fn recent_packets(drops: &[Drop], reason: DropReason) -> u64 {
+    let matching = drops.iter().filter(|drop| drop.reason == reason.name());
+    matching.filter_map(|drop| drop.lately).sum()
 }
 
 fn key(drop: &Drop) -> (String, String) {

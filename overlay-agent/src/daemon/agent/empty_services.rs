@@ -8,6 +8,7 @@ use overlay_core::{
 };
 use overlay_ebpf::abi::DropReason;
 
+use super::drop_history::recent_packets;
 use crate::{
     api::{
         service::Service,
@@ -21,10 +22,7 @@ use crate::{
 const MAX_PROBLEMS: usize = 8;
 
 pub(super) fn problems(runtime: &NodeRuntime, drops: &[Drop]) -> Vec<Problem> {
-    let has_refused = drops.iter().any(|drop| {
-        drop.reason == DropReason::ServiceNoBackend.name() && drop.lately.is_some_and(|it| it > 0)
-    });
-    if !has_refused {
+    if recent_packets(drops, DropReason::ServiceNoBackend) == 0 {
         return Vec::new();
     }
     let services: Vec<Service> = runtime.services(&ConnectionCounts::default(), |_| true);

@@ -3,6 +3,7 @@
 use overlay_core::diagnostic::{ProblemCode, REMEDY};
 use overlay_ebpf::abi::DropReason;
 
+use super::drop_history::recent_packets;
 use crate::{
     api::status::{Drop, Problem},
     finding::Finding,
@@ -11,12 +12,7 @@ use crate::{
 /// Returns a problem if a full table caused drops in the last hour. Denials are intended, so they
 /// are never a problem.
 pub(super) fn problem(drops: &[Drop]) -> Option<Problem> {
-    let is_full = |drop: &&Drop| drop.reason == DropReason::PolicyTableFull.name();
-    let packets: u64 = drops
-        .iter()
-        .filter(is_full)
-        .filter_map(|it| it.lately)
-        .sum();
+    let packets = recent_packets(drops, DropReason::PolicyTableFull);
     if packets == 0 {
         return None;
     }
