@@ -243,24 +243,22 @@ fn query_problem(node: &ListedNode, error: &OverviewError) -> Problem {
              --cluster` on it"
                 .to_owned(),
         ),
-        // Gossip is independent evidence, so only its verdict justifies an eviction.
-        OverviewError::Unreachable if node.status != NodeStatus::Down => (
-            ProblemCode::HOST_UNREACHABLE,
-            format!("{name} does not respond at {control}"),
-            format!(
-                "check that the host is connected, that TCP port {} is open, and that all devices \
-                 on the path have the same MTU",
-                control.port()
-            ),
-        ),
         OverviewError::Unreachable => (
             ProblemCode::HOST_UNREACHABLE,
             format!("{name} does not respond at {control}"),
-            format!(
-                "check that the host is running and connected, and that TCP port {} is open; if \
-                 the host is permanently lost, run `overlay node rm --force {name}`",
-                control.port()
-            ),
+            // Gossip is independent evidence, so only its verdict justifies an eviction.
+            match node.status {
+                NodeStatus::Down => format!(
+                    "check that the host is running and connected, and that TCP port {} is open; if \
+                     the host is permanently lost, run `overlay node rm --force {name}`",
+                    control.port()
+                ),
+                _ => format!(
+                    "check that the host is connected, that TCP port {} is open, and that all devices \
+                     on the path have the same MTU",
+                    control.port()
+                ),
+            },
         ),
         OverviewError::Failed(why) => (
             ProblemCode::HOST_QUERY_FAILED,
