@@ -20,9 +20,9 @@ const MAX_LIST_ITEMS = 8;
  * @param {"encrypted" | "plain"} kind
  */
 function sentBy(host, kind) {
+  if (host.report?.traffic) return host.report.traffic[`${kind}_bytes_per_second`];
   const lines = host.lines.filter((line) => line.network === kind);
-  return host.report?.traffic?.[`${kind}_bytes_per_second`] ??
-    lines.reduce((sum, line) => sum + line.rates[line.ends.indexOf(host)], 0);
+  return lines.reduce((sum, line) => sum + line.rates[line.ends.indexOf(host)], 0);
 }
 
 /** @param {Cluster} cluster */
