@@ -220,6 +220,9 @@ fn host_joins_while_its_address_is_tentative_and_learns_of_its_removal() -> Resu
         Ok(())
     })?;
     let (_, error) = cluster.expect_failure(2, &attach)?;
-    ensure!(error.contains("was removed from the cluster"), "{error}");
+    ensure!(
+        error.contains("was removed from the cluster and cannot attach endpoints"),
+        "{error}"
+    );
     Ok(())
 }
