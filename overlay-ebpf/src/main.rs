@@ -28,7 +28,7 @@ mod entry {
     use crate::programs::{
         TC_DROP,
         decrypted_rx::decrypted_rx as decrypted_rx_path,
-        endpoint_tx::{endpoint_tx as endpoint_tx_path, hide_drop_from_sender},
+        endpoint_tx::{endpoint_tx as endpoint_tx_path, hide_drop_from_sender, refine_reason},
         flow_stats,
         reentry::reentry as reentry_path,
         report,
@@ -41,7 +41,8 @@ mod entry {
     #[classifier]
     pub fn endpoint_tx(ctx: TcContext) -> i32 {
         let verdict = endpoint_tx_path(&ctx);
-        hide_drop_from_sender(verdict.unwrap_or_else(|drop| {
+        hide_drop_from_sender(verdict.unwrap_or_else(|mut drop| {
+            drop.reason = refine_reason(&ctx, drop.reason);
             flow_stats::count_send_failure(&ctx, &drop);
             report::dropped_skb(&ctx, drop, TC_DROP)
         }))

@@ -177,7 +177,7 @@ fn render(status: &Status, now: Time) -> String {
     let mut drops = status
         .drops
         .iter()
-        .filter(|drop| drop.lately != Some(0))
+        .filter(|drop| drop.is_notable())
         .peekable();
     if drops.peek().is_some() {
         let rows: Vec<[String; 5]> = drops

@@ -16,6 +16,7 @@
 //! | [`ecn`], [`outer`]: encapsulation | [`policy_tuple`]: network policies, in both directions |
 
 pub mod arp;
+pub mod autoconfiguration;
 pub mod bytes;
 #[cfg(test)]
 mod captures;

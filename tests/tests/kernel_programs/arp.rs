@@ -90,12 +90,12 @@ pub fn rows() -> Vec<Row> {
             "a probe for the sender's own address gets no reply",
             request((A.mac, NO_IP), A.ip4),
         )
-        .drops(Reason::UnknownNeighbour),
+        .drops(Reason::Autoconfiguration),
         tx(
             "an announcement of the sender's address gets no reply",
             request(own, A.ip4),
         )
-        .drops(Reason::UnknownNeighbour),
+        .drops(Reason::Autoconfiguration),
         tx(
             "a request for an unknown address gets no reply",
             request(own, UNKNOWN_HOST.ip4),
@@ -160,7 +160,7 @@ pub fn rows() -> Vec<Row> {
         .leaves_marked(0, ORIGIN_PLAINTEXT)
         .sent(PEER4, answer_to_c.len()),
         tx(
-            "a broadcast reply is multicast, which this network does not replicate",
+            "a broadcast announcement is routine, and this network does not replicate it",
             frames::ethernet(
                 BROADCAST,
                 A.mac,
@@ -168,7 +168,7 @@ pub fn rows() -> Vec<Row> {
                 &frames::arp(REPLY, own, (A.mac, A.ip4)),
             ),
         )
-        .drops(Reason::MulticastNotReplicated),
+        .drops(Reason::Autoconfiguration),
     ];
     for (description, offset, value) in [
         ("a hardware type other than Ethernet", 15, 6),

@@ -197,12 +197,12 @@ pub fn rows() -> Vec<Row> {
             "a probe for the sender's own address gets no reply",
             solicit_with(UNSPECIFIED, A.ip6, &[]),
         )
-        .drops(Reason::UnknownNeighbour),
+        .drops(Reason::Autoconfiguration),
         tx(
             "a probe for the sender's link-local address gets no reply",
             solicit_with(UNSPECIFIED, A.link_local(), &[]),
         )
-        .drops(Reason::UnknownNeighbour),
+        .drops(Reason::Autoconfiguration),
         tx(
             "a solicitation for the sender's address gets no reply",
             solicit(A.ip6, A.ip6),
@@ -238,8 +238,8 @@ pub fn rows() -> Vec<Row> {
             code_one,
         )
         .drops(Reason::MulticastNotReplicated),
-        tx("a router solicitation is multicast", router_solicitation)
-            .drops(Reason::MulticastNotReplicated),
+        tx("a router solicitation is routine", router_solicitation)
+            .drops(Reason::Autoconfiguration),
         tx("a multicast report from `::` is multicast", report)
             .drops(Reason::MulticastNotReplicated),
         tx(

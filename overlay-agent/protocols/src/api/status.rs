@@ -195,6 +195,14 @@ pub enum Layer {
     Unknown,
 }
 
+impl Drop {
+    /// Returns whether the drops are recent, and not the routine ones that every container causes.
+    pub fn is_notable(&self) -> bool {
+        self.lately != Some(0)
+            && self.reason != overlay_ebpf::abi::DropReason::Autoconfiguration.name()
+    }
+}
+
 /// A counter of the packets that were dropped for one reason.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Drop {

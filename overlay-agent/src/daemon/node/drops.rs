@@ -8,7 +8,7 @@ use overlay_core::{
     replicated::view::ClusterView,
     time::Timestamp,
 };
-use overlay_ebpf::abi::DroppedPacket;
+use overlay_ebpf::abi::{DropReason, DroppedPacket};
 use tokio::time::sleep;
 
 use super::{
@@ -72,7 +72,8 @@ fn aggregate(
     // Finding a peer by its index visits all members, and most drops concern only a few peers.
     let mut peers = BTreeMap::new();
     // Denials have their own events, which name the ends and the policies.
-    for packet in packets.filter(|it| denying_direction(it.reason).is_none()) {
+    let packets = packets.filter(|it| denying_direction(it.reason).is_none());
+    for packet in packets.filter(|it| it.reason != DropReason::Autoconfiguration) {
         let peer = peers.entry(packet.peer).or_insert_with(|| {
             let mut all = view.peers.values().take_while(|_| packet.peer != 0);
             let peer = all.find(|peer| peer.index.get() == packet.peer);
@@ -114,7 +115,7 @@ fn describe(packet: &DroppedPacket, view: &ClusterView, peer: Option<String>) ->
 #[cfg(test)]
 mod tests {
     use overlay_core::node::plan::testing;
-    use overlay_ebpf::abi::{Direction, DropReason, SNAP_LEN};
+    use overlay_ebpf::abi::{Direction, SNAP_LEN};
 
     use super::*;
 
@@ -150,7 +151,15 @@ mod tests {
             reason: DropReason::PolicyIngress,
             ..packet
         };
-        let events = aggregate([packet, again, denied, other].into_iter(), &view, now);
+        let routine = DroppedPacket {
+            reason: DropReason::Autoconfiguration,
+            ..packet
+        };
+        let events = aggregate(
+            [packet, again, denied, routine, other].into_iter(),
+            &view,
+            now,
+        );
         let [(first, first_time), (second, second_time)] = &events[..] else {
             panic!("{events:?}");
         };

@@ -5,6 +5,7 @@
 //! policies allow the frame, it then goes to a local endpoint, to a peer ([`fast_path`] or [`encapsulate`]), or to all endpoints if it is
 //! multicast and the network has replication enabled ([`replicate`]).
 
+mod autoconfiguration;
 mod encapsulate;
 mod fast_path;
 mod inner_flow;
@@ -31,6 +32,7 @@ use super::{
     service,
     subprog::OptionalVerdict,
 };
+pub use autoconfiguration::refine_reason;
 use inner_flow::{InnerFlow, family};
 use next_hop::RouteError;
 pub use tx_cache::is_cached_without_services;

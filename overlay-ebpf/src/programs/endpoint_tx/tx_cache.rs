@@ -172,7 +172,8 @@ extern "C" fn resolve_flow(skb: *mut __sk_buff, slot: u32) -> i32 {
             }
         }
         Ok(resolution) => resolution.0,
-        Err(drop) => {
+        Err(mut drop) => {
+            drop.reason = super::refine_reason(&ctx, drop.reason);
             flow_stats::count_rejected(&ctx, &drop);
             report::dropped(&ctx, &drop)
         }
