@@ -99,7 +99,19 @@ impl From<&dataplane::problem::Problem> for Finding {
         let code = problem.code.clone();
         let finding = match problem.closes {
             true => Self::error(code, problem),
-            false => Self::warning(code, problem),
+            // The problem's own text would repeat the word "warning" after the severity.
+            false => {
+                let dataplane::problem::Problem {
+                    subject,
+                    reason,
+                    remedy,
+                    ..
+                } = problem;
+                Self::warning(
+                    code,
+                    format_args!("{subject}: {reason}{LABELLED_REMEDY}{remedy}"),
+                )
+            }
         };
         finding.with_subjects(problem.subject.subject())
     }
@@ -155,7 +167,9 @@ mod tests {
             closes: false,
             ..closes
         };
-        assert_eq!(Finding::from(&warning).severity, Severity::Warning);
+        let warning = Problem::from(Finding::from(&warning));
+        assert_eq!(warning.severity, Severity::Warning);
+        assert_eq!(warning.message, format!("endpoint web: {reason}"));
     }
 
     #[test]

@@ -145,7 +145,7 @@ fn kernel_drift_is_reported_and_repaired_and_traffic_outlives_dataplane_watch() 
     node.netns.ip("route add 10.64.0.0/24 dev wire0")?;
     let overlaps = [
         "network green",
-        "warning: the network's subnet 10.64.0.0/16 overlaps",
+        "the network's subnet 10.64.0.0/16 overlaps",
     ];
     watch.wait_for_line(since, &overlaps, REPAIR_TIMEOUT)?;
     lab.ping("a", "b", "green")?.expect_no_loss()?;
