@@ -8,6 +8,7 @@ pub mod checks;
 mod desired_saver;
 pub mod host_data_path;
 pub mod installed_sas;
+pub mod kernel_report;
 pub mod map_usage;
 pub mod pass_times;
 #[cfg(test)]
