@@ -10,10 +10,12 @@
 //! | [`cluster_file`] | The file of `overlay apply` |
 //! | [`cni`] | CNI and netavark plugin calls |
 //! | [`config`] | The agent's configuration file |
+//! | [`connectivity`] | The steps and results of `overlay connectivity-test` |
 //! | [`dns`] | DNS messages and `resolv.conf` |
 //! | [`docker`] | Docker's network and IPAM plugin calls |
 //! | [`firewall`] | nftables and iptables listings |
 //! | [`grpc`] | The message framing of gRPC |
+//! | [`history`] | The record of a host's last hour, and the responses about it |
 //! | [`kubernetes_list`] | Responses to Kubernetes list requests |
 //! | [`managers`] | Raft messages between managers |
 //! | [`metrics`] | Content negotiation for metrics |
@@ -23,7 +25,9 @@
 //! | [`overview`] | Cluster-wide queries between nodes |
 //! | [`policy`] | NetworkPolicy manifests in YAML or JSON |
 //! | [`policy_report`] | The API's explanations and summaries of network policies |
-//! | [`proc_net`] | The socket tables in `/proc/net` |
+//! | [`proc_net`] | The socket tables and counters in `/proc/net` |
+//! | [`redaction`] | Secrets in the text of a support bundle |
+//! | [`trace`] | The steps and the diagnosis of `overlay trace` |
 //!
 //! Every parser of external input is in this crate or in [`overlay_core`], so `tests/fuzz` builds without the agent.
 #![forbid(unsafe_code)]
@@ -33,10 +37,12 @@ pub mod api;
 pub mod cluster_file;
 pub mod cni;
 pub mod config;
+pub mod connectivity;
 pub mod dns;
 pub mod docker;
 pub mod firewall;
 pub mod grpc;
+pub mod history;
 pub mod kubernetes_list;
 pub mod managers;
 pub mod metrics;
@@ -47,3 +53,5 @@ pub mod overview;
 pub mod policy;
 pub mod policy_report;
 pub mod proc_net;
+pub mod redaction;
+pub mod trace;

@@ -1,4 +1,4 @@
-//! The socket tables in `/proc/net`.
+//! The socket tables and the counters in `/proc/net`.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -52,4 +52,13 @@ pub fn has_socket_for_all_frames(table: &str, interface: u32) -> bool {
         let protocol_and_interface = line.split_whitespace().skip(3).take(2);
         protocol_and_interface.eq([ETH_P_ALL, interface.as_str()])
     })
+}
+
+/// Returns the counter `name` of `protocol` from `table`, the text of `/proc/net/snmp` or
+/// `/proc/net/netstat`. Each protocol has a line of names and a line of values.
+pub fn find_counter(table: &str, protocol: &str, name: &str) -> Option<u64> {
+    let mut lines = (table.lines()).filter_map(|it| it.strip_prefix(protocol)?.strip_prefix(':'));
+    let (names, values) = (lines.next()?, lines.next()?);
+    let mut counters = names.split_whitespace().zip(values.split_whitespace());
+    counters.find(|(it, _)| *it == name)?.1.parse().ok()
 }

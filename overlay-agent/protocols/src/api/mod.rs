@@ -25,13 +25,16 @@ macro_rules! string_enum {
 pub mod address;
 mod body;
 pub mod cluster;
+pub mod connectivity;
 mod deprecated;
+pub mod diagnostics;
 pub mod endpoint;
 pub mod error;
 mod error_mapping;
 pub mod event;
 pub mod floating;
 pub mod flow;
+pub mod history;
 pub mod keys;
 pub mod network;
 pub mod network_options;
@@ -44,12 +47,14 @@ pub mod secret;
 pub mod service;
 pub mod status;
 pub mod time;
+pub mod trace;
 
 /// Re-exports all request and response types in one flat namespace.
 pub mod types {
     pub use super::{
-        address::*, cluster::*, endpoint::*, event::*, floating::*, flow::*, keys::*, network::*,
-        node::*, overview::*, policy::*, route::*, service::*, status::*,
+        address::*, cluster::*, connectivity::*, diagnostics::*, endpoint::*, event::*,
+        floating::*, flow::*, history::*, keys::*, network::*, node::*, overview::*, policy::*,
+        route::*, service::*, status::*, trace::*,
     };
     pub use crate::cni::{PluginAnswer, PluginCall};
 }

@@ -2,6 +2,7 @@
 //! [`overlay_core::dns_names`].
 
 pub mod answer;
+pub mod lookup;
 pub mod upstream;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};

@@ -51,6 +51,11 @@ impl Visibility {
         }
     }
 
+    /// Returns whether the caller is another node and not a manager.
+    pub const fn is_restricted(&self) -> bool {
+        self.restricted
+    }
+
     pub fn hidden(&self) -> impl Iterator<Item = &String> {
         self.hidden.iter()
     }

@@ -1,10 +1,12 @@
 //! Computes the API's responses about network policies.
 //!
+//! - [`decision`] describes the decision at one end of a connection.
 //! - [`explain`] decides the connections between two groups of endpoints, and names the reasons.
 //! - [`observed`] turns flows into the connections from which policies are suggested.
 //! - [`selection`] counts the endpoints that each policy selects.
 //! - [`summary`] describes selectors and rules in one line.
 
+pub mod decision;
 pub mod explain;
 pub mod observed;
 pub mod selection;

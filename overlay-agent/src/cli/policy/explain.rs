@@ -2,16 +2,14 @@
 
 use clap::builder::NonEmptyStringValueParser;
 use overlay_core::text::visible::escape_line;
+use overlay_protocols::policy_report::decision::describe_side;
 
 use super::{
     super::{CliError, Context, Outcome, listing::to_json},
     OutputOptions,
 };
 use crate::{
-    api::policy::{
-        ExplainProtocol, ExplainQuery, ExplainReason, ExplainedEnd, ExplainedPairs, ExplainedSide,
-        Explanation, PolicyMode,
-    },
+    api::policy::{ExplainProtocol, ExplainQuery, ExplainedEnd, ExplainedPairs, Explanation},
     name_list,
 };
 
@@ -101,10 +99,13 @@ fn render(query: &ExplainQuery, explanation: &Explanation) -> String {
             port_text(query.protocol, pairs.port),
             pairs.network
         ));
-        lines.push(format!("  egress:  {}", describe(&pairs.egress, "source")));
+        lines.push(format!(
+            "  egress:  {}",
+            describe_side(&pairs.egress, "source")
+        ));
         lines.push(format!(
             "  ingress: {}",
-            describe(&pairs.ingress, "destination")
+            describe_side(&pairs.ingress, "destination")
         ));
     }
     if !results.is_empty() && !explanation.notes.is_empty() {
@@ -139,39 +140,4 @@ fn list_ends(ends: &[ExplainedEnd]) -> String {
         None => end.address.to_string(),
     };
     abbreviate(&Vec::from_iter(ends.iter().map(title)))
-}
-
-/// Describes the decision at `end`, which is `source` or `destination`.
-fn describe(side: &ExplainedSide, end: &str) -> String {
-    let policies = abbreviate(&side.policies);
-    let reason = match side.reason {
-        ExplainReason::Rule => format!(
-            "rule {} of policy {policies} allows connections {}",
-            side.rule.unwrap_or_default(),
-            side.summary.as_deref().unwrap_or_default()
-        ),
-        ExplainReason::NotIsolated => format!("no policy isolates the {end}"),
-        ExplainReason::NotEndpoint => format!("the {end} is not an endpoint"),
-        ExplainReason::OwnNode => {
-            format!("the other end is the {end}'s own node, whose own sockets are always exempt")
-        }
-        ExplainReason::SameEndpoint => "an endpoint can always reach itself".to_owned(),
-        ExplainReason::OutdatedNode => format!(
-            "the {end}'s node runs a release without policies, so the {end} is not protected, and \
-             no selector matches it"
-        ),
-        ExplainReason::Isolated => {
-            format!("the {end} is isolated by {policies}, and no rule matches")
-        }
-        ExplainReason::UnknownIdentity => format!(
-            "the labels of the {end} are not known yet, so it is isolated by {policies}, and no \
-             rule applies"
-        ),
-        ExplainReason::Unknown => "this command is too old to show the reason".to_owned(),
-    };
-    let mode = match side.mode {
-        PolicyMode::Audit if !side.allowed => " (audit mode)",
-        _ => "",
-    };
-    format!("{}{mode}: {reason}", verdict(side.allowed))
 }

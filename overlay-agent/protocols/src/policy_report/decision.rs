@@ -1,0 +1,46 @@
+//! Describes the decision of the policies at one end of a connection.
+
+use overlay_core::policy::PolicyMode;
+
+use crate::api::policy::{ExplainReason, ExplainedSide};
+
+/// Describes the decision at `end`, which is `source` or `destination`.
+pub fn describe_side(side: &ExplainedSide, end: &str) -> String {
+    const MAX_LISTED: usize = 8;
+    let (listed, others) = side.policies.split_at(side.policies.len().min(MAX_LISTED));
+    let policies = match others.len() {
+        0 => listed.join(", "),
+        more => format!("{} and {more} more", listed.join(", ")),
+    };
+    let reason = match side.reason {
+        ExplainReason::Rule => format!(
+            "rule {} of policy {policies} allows connections {}",
+            side.rule.unwrap_or_default(),
+            side.summary.as_deref().unwrap_or_default()
+        ),
+        ExplainReason::NotIsolated => format!("no policy isolates the {end}"),
+        ExplainReason::NotEndpoint => format!("the {end} is not an endpoint"),
+        ExplainReason::OwnNode => {
+            format!("the other end is the {end}'s own node, whose own sockets are always exempt")
+        }
+        ExplainReason::SameEndpoint => "an endpoint can always reach itself".to_owned(),
+        ExplainReason::OutdatedNode => format!(
+            "the {end}'s node runs a release without policies, so the {end} is not protected, and \
+             no selector matches it"
+        ),
+        ExplainReason::Isolated => {
+            format!("the {end} is isolated by {policies}, and no rule matches")
+        }
+        ExplainReason::UnknownIdentity => format!(
+            "the labels of the {end} are not known yet, so it is isolated by {policies}, and no \
+             rule applies"
+        ),
+        ExplainReason::Unknown => "this command is too old to show the reason".to_owned(),
+    };
+    let mode = match side.mode {
+        PolicyMode::Audit if !side.allowed => " (audit mode)",
+        _ => "",
+    };
+    let verdict = if side.allowed { "allowed" } else { "denied" };
+    format!("{verdict}{mode}: {reason}")
+}
