@@ -22,6 +22,8 @@ mod cni;
 mod config;
 #[path = "../../../overlay-agent/core/tests/random_input/control/targets.rs"]
 mod control;
+#[path = "../../../overlay-agent/protocols/tests/random_input/diagnostics.rs"]
+mod diagnostics;
 #[path = "../../../overlay-agent/protocols/tests/random_input/dns.rs"]
 mod dns;
 #[path = "../../../overlay-agent/protocols/tests/random_input/docker.rs"]

@@ -54,6 +54,8 @@ macro_rules! each_target {
             protocols("overlay-protocols") {
                 announcement = host_state::announcement, 78;
                 api_request = api::any_request, 262_144;
+                bundle_text = diagnostics::bundle_text, 65_536;
+                check_results = diagnostics::check_results, 65_536;
                 cluster_file = cluster_file::file, 65_536;
                 cni_call = cni::call, 262_144;
                 cni_list = cni::list, 65_536;
@@ -62,8 +64,10 @@ macro_rules! each_target {
                 dns_response = dns::response, 65_535;
                 docker_call = docker::call, 1_048_576;
                 grpc_stream = grpc::stream, 65_536;
+                history_report = diagnostics::history_report, 65_536;
                 iptables_listing = host_rules::iptables_listing, 65_536;
                 kubernetes_list = kubernetes::list, 65_536;
+                lookup_response = diagnostics::lookup_response, 1500;
                 manager_message = managers::message, 409_600;
                 metrics_accept = metrics::accept, 16_384;
                 modprobe_rules = host_rules::modprobe_rules, 65_536;
@@ -72,11 +76,13 @@ macro_rules! each_target {
                 overview_message = overview::message, 65_536;
                 podman_command = host_state::podman_command, 65_536;
                 policy_file = policy::file, 65_536;
+                proc_counter = diagnostics::proc_counter, 65_536;
                 proc_packets = host_state::proc_packets, 65_536;
                 proc_socket = host_state::proc_socket, 1024;
                 published_port = cni::published_port, 1024;
                 resolv_conf = dns::resolv_conf, 65_536;
                 service_port = cni::service_port, 1024;
+                wire_packet = diagnostics::wire_packet, 1024;
             }
             rotation("overlay-core") {
                 acknowledgement = rotation::acknowledgement, 400;

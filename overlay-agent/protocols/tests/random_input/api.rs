@@ -10,6 +10,7 @@ use overlay_protocols::api::{
         AutolockRequest, InitRequest, JoinRequest, LeaveRequest, RestoreRequest, RotateToken,
         StoreMoveRequest, UnlockRequest,
     },
+    connectivity::ConnectivityRequest,
     endpoint::EndpointAttach,
     floating::FloatingCreate,
     flow::FlowFilters,
@@ -19,6 +20,7 @@ use overlay_protocols::api::{
     parse,
     policy::{IdentityQuery, PolicyApply, PolicyModeUpdate, PolicyRemove},
     service::{ServiceCreate, ServiceUpdate},
+    trace::TraceRequest,
     types::PluginCall,
 };
 use serde::{Serialize, de::DeserializeOwned};
@@ -26,7 +28,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use crate::harness::{Target, run_all};
 
 /// One target for each API call that has a body, under the call's name.
-pub const TARGETS: [Target; 24] = [
+pub const TARGETS: [Target; 26] = [
     ("init", body::<InitRequest>),
     ("join", body::<JoinRequest>),
     ("leave", body::<LeaveRequest>),
@@ -51,6 +53,8 @@ pub const TARGETS: [Target; 24] = [
     ("remove_policies", body::<PolicyRemove>),
     ("set_policy_mode", body::<PolicyModeUpdate>),
     ("address_identities", body::<IdentityQuery>),
+    ("trace", body::<TraceRequest>),
+    ("start_connectivity_test", body::<ConnectivityRequest>),
 ];
 
 /// Parses the input as every request type. The types overlap, so one fuzz target covers all of them.

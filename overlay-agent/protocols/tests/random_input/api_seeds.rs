@@ -1,7 +1,7 @@
 //! A valid request body for each call of the local API. The agent's API tests use them too.
 
 /// Pairs of a call's name and its body, in the order of the targets in `api.rs`.
-pub const SEEDS: [(&str, &str); 24] = [
+pub const SEEDS: [(&str, &str); 26] = [
     (
         "init",
         r#"{"advertise":["192.0.2.1","2001:db8::1"],"listen":"0.0.0.0:7790","name":"n1","labels":{"zone":"a"},"autolock":true,"key_rotation_interval_seconds":43200,"subnet_pools":[{"net":"10.0.0.0/8","prefix":24}]}"#,
@@ -79,5 +79,13 @@ pub const SEEDS: [(&str, &str); 24] = [
     (
         "address_identities",
         r#"{"network":"my-net","addresses":["10.0.9.2","fd00::2"]}"#,
+    ),
+    (
+        "trace",
+        r#"{"source":"web","destination":"db","port":{"protocol":"udp","number":53},"network":"my-net"}"#,
+    ),
+    (
+        "start_connectivity_test",
+        r#"{"encrypted":true,"nodes":["n1"],"subnet":"198.18.0.0/19","egress":{"host":"example.org","port":443},"retry_seconds":5}"#,
     ),
 ];

@@ -10,6 +10,7 @@ mod api_seeds;
 mod cluster_file;
 mod cni;
 mod config;
+mod diagnostics;
 mod dns;
 mod docker;
 mod grpc;
@@ -33,7 +34,7 @@ use self::harness::{
 const CORPUS: Corpus = Corpus("protocols");
 const MUTATIONS_PER_SEED: usize = 200;
 
-const TARGETS: [Target; 25] = [
+const TARGETS: [Target; 31] = [
     ("announcement", host_state::announcement),
     ("podman_command", host_state::podman_command),
     ("proc_packets", host_state::proc_packets),
@@ -59,6 +60,12 @@ const TARGETS: [Target; 25] = [
     ("resolv_conf", dns::resolv_conf),
     ("service_port", cni::service_port),
     ("overview_message", overview::message),
+    ("lookup_response", diagnostics::lookup_response),
+    ("wire_packet", diagnostics::wire_packet),
+    ("proc_counter", diagnostics::proc_counter),
+    ("bundle_text", diagnostics::bundle_text),
+    ("history_report", diagnostics::history_report),
+    ("check_results", diagnostics::check_results),
 ];
 
 fn generate_seeds() -> Vec<NamedInput> {
@@ -79,6 +86,7 @@ fn generate_seeds() -> Vec<NamedInput> {
         nftables::generate_seeds(),
         overview::generate_seeds(),
         policy::generate_seeds(),
+        diagnostics::generate_seeds(),
     ];
     number_seeds(seeds.concat())
 }

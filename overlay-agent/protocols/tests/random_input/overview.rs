@@ -49,6 +49,7 @@ pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
         r#"{"state":"member","epoch":1,"endpoints":0,"peers":0,"open":0,"plain_networks":0,"problems":[],
 "events":[],"load":{"soft_interrupts_percent":3}}"#,
         FLOW_LIST,
+        r#"{"diagnostic":{"trace":{"network":"n","address":"10.0.0.2","action":{"probe":{"to":"10.0.0.3","port":{"number":80}}}}}}"#,
     ];
     seeds.map(|seed| ("overview_message", seed.into())).into()
 }
