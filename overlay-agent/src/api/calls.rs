@@ -25,6 +25,8 @@ macro_rules! each_call {
             Host GET "/v1/version": sync version() -> Version;
             /// Get the status of the host, the node and the cluster, including problems and their remedies
             Host GET "/v1/status": async status() -> Status;
+            /// Get this host's status, log, configuration and kernel state, even if its node does not run
+            Host GET "/v1/diagnostics": async diagnostics() -> Diagnostics;
             /// List the peers: the nodes that share a network with this node
             Node GET "/v1/peers": sync peers() -> Vec<Peer>;
             /// List past events, one per line; with `follow`, also stream new events
@@ -33,6 +35,16 @@ macro_rules! each_call {
             Node GET "/v1/overview": async overview(?query: OverviewQuery) -> Overview;
             /// List the flows on all hosts; hosts count flows from the first call until 5 s after the last call
             Node POST "/v1/flows": query flows(filters: FlowFilters) -> Flows;
+            /// Get the traffic rates, drops and failed connections of all hosts for up to the last hour
+            Node GET "/v1/history": async history(?query: HistoryQuery) -> History, NotFound;
+            /// Send a probe from a container on any node, and report how far it gets
+            Node POST "/v1/trace": async trace(request: TraceRequest) -> Trace, NotFound Conflict;
+            /// Start a connectivity test, which removes its temporary network when it ends
+            Manager POST "/v1/connectivity-test": sync start_connectivity_test(request: ConnectivityRequest) -> ConnectivityTest, NotFound Conflict;
+            /// Get the progress and the results of this node's latest connectivity test
+            Node GET "/v1/connectivity-test": sync connectivity_test() -> ConnectivityTest, NotFound;
+            /// Cancel this node's connectivity test; returns before the cleanup has finished
+            Node DELETE "/v1/connectivity-test": sync cancel_connectivity_test() -> ConnectivityTest, NotFound;
 
             /// Create a cluster with this host as its first manager
             Host POST "/v1/cluster/init": async init(request: InitRequest) -> Initialised, Conflict;
@@ -144,6 +156,8 @@ macro_rules! each_call {
             Node GET "/v1/nodes/{node}": sync node([node: String]) -> Node, NotFound;
             /// Probe the data path to a node immediately
             Node POST "/v1/nodes/{node}/ping": async ping([node: String]) -> Ping, NotFound Conflict;
+            /// Get a node's status, log, configuration and kernel state; only a manager can query other nodes
+            Node GET "/v1/nodes/{node}/diagnostics": async node_diagnostics([node: String]) -> Diagnostics, NotFound;
             /// Update the name, role, availability or labels of a node
             Manager PATCH "/v1/nodes/{node}": async update_node([node: String] update: NodeUpdate) -> Node, NotFound Conflict;
             /// Remove a node that has left or is down; with `force`, evict the node

@@ -17,7 +17,10 @@ use tracing_subscriber::{
     util::SubscriberInitExt as _,
 };
 
-use super::config::{Log, LogFormat, LogLevel};
+use super::{
+    config::{Log, LogFormat, LogLevel},
+    recent_log,
+};
 use crate::log_layer::EscapingLayer;
 
 /// An error that prevents logging from being initialized.
@@ -53,6 +56,11 @@ impl Logging {
         tracing_subscriber::registry()
             .with(level)
             .with(output)
+            .with(EscapingLayer::new(
+                fmt::layer()
+                    .with_ansi(false)
+                    .with_writer(|| recent_log::Writer),
+            ))
             .try_init()
             .map_err(|_| LogError::AlreadyInitialized)?;
         Ok(Self { level: handle })

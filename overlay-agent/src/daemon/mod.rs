@@ -24,6 +24,7 @@ pub mod node;
 #[cfg(test)]
 mod packaging;
 mod readiness_probe;
+mod recent_log;
 pub mod renewal;
 mod restore_routes;
 pub mod service;
@@ -68,6 +69,7 @@ pub async fn run(mut context: DaemonContext) -> anyhow::Result<()> {
     let controller = context.kubernetes.and_then(|it| (it.controller)(config));
     let join_policy = controller.as_ref().map(|it| it.join_policy.clone());
     let agent = Agent::start(agent_options(config, join_policy)?, dns).await;
+    agent.record_config(config);
     let docker = DockerPlugin::start(&Arc::new(agent.docker_handle()), &config.docker);
     let kubernetes = controller.map(|controller| (controller.start)(&agent, config));
     let server = api::ApiServer::new(

@@ -34,6 +34,13 @@ pub struct NetnsId {
     inode: u64,
 }
 
+impl NetnsId {
+    /// Returns a number that no other existing namespace has.
+    pub const fn inode(self) -> u64 {
+        self.inode
+    }
+}
+
 #[derive(Debug, thiserror::Error)]
 pub enum NetnsError {
     #[error(
@@ -171,6 +178,12 @@ impl Netns {
 
     pub fn id(&self) -> NetnsId {
         self.id
+    }
+
+    /// Returns a reference that stays valid while this value exists.
+    pub fn to_ref(&self) -> NetnsRef {
+        let path = format!("/proc/{}/fd/{}", std::process::id(), self.file.as_raw_fd());
+        NetnsRef::Path(path.into())
     }
 
     /// Moves the calling thread into the namespace.

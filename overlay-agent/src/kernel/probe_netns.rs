@@ -7,7 +7,6 @@ use std::{
     collections::BTreeMap,
     io,
     net::UdpSocket,
-    os::fd::{AsFd as _, AsRawFd as _},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
@@ -44,9 +43,7 @@ impl ProbeNetns {
                  probed"))
                 .ok()
         });
-        let descriptor = netns.await.as_ref()?.as_fd().as_raw_fd();
-        let path = format!("/proc/{}/fd/{descriptor}", std::process::id());
-        Some(NetnsRef::Path(path.into()))
+        netns.await.as_ref().map(Netns::to_ref)
     }
 
     /// Returns the paths whose probed MTU is lower than their route's MTU, each with the largest
@@ -83,7 +80,8 @@ impl ProbeNetns {
     }
 }
 
-async fn create_netns() -> io::Result<Netns> {
+/// Creates an anonymous network namespace without IPv6, in which this process may ping.
+pub async fn create_netns() -> io::Result<Netns> {
     run_on_thread(|| async {
         unshare_network()?;
         let group = rustix::process::getegid().as_raw();

@@ -16,10 +16,15 @@ pub mod visibility;
 use overlay_core::diagnostic::{ProblemCode, Subject};
 use serde::{Deserialize, Serialize};
 
-use crate::api::{
-    flow::{Flow, FlowFilters},
-    overview::NetworkNames,
-    status::{Problem, Severity},
+use crate::{
+    api::{
+        flow::{Flow, FlowFilters},
+        overview::NetworkNames,
+        status::{Problem, Severity},
+    },
+    connectivity::TestStep,
+    history::HistoryRequest,
+    trace::TraceStep,
 };
 
 /// Maximum length of each list in a [`HostReport`](crate::api::overview::HostReport).
@@ -43,6 +48,25 @@ pub enum OverviewRequest {
         #[serde(rename = "most")]
         max_items: usize,
     },
+    /// A request that only nodes of [`DIAGNOSTICS_RELEASE`] or later understand. The response is a
+    /// `Result` with an [`ApiError`](crate::api::ApiError).
+    Diagnostic(DiagnosticRequest),
+}
+
+/// The first release that understands a [`DiagnosticRequest`].
+pub const DIAGNOSTICS_RELEASE: (u32, u32) = (0, 5);
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum DiagnosticRequest {
+    /// Requests a [`HistoryReport`](crate::history::HistoryReport).
+    History(HistoryRequest),
+    Trace(TraceStep),
+    /// Only a manager may send this request.
+    Test(TestStep),
+    /// Requests the [`Diagnostics`](crate::api::diagnostics::Diagnostics) for a support bundle.
+    /// Only a manager may send this request.
+    Bundle,
 }
 
 /// One host's response to [`OverviewRequest::Flows`].

@@ -3,11 +3,27 @@
 //! A handler has a method with the name of the call. Omitting a call from the table is a compile
 //! error.
 
+use std::sync::Arc;
+
 use super::{
-    Agent, addresses::AddressApi, cluster::ClusterApi, cni::CniHandler, endpoints::EndpointApi,
-    floating::FloatingApi, gateways::Gateways, keys::KeyApi, lifecycle::NodeLifecycle,
-    manager_state::ManagerStateApi, networks::NetworkApi, nodes::NodeApi, overview::OverviewClient,
-    paths::PathApi, policies::PolicyApi, services::ServiceApi, status::StatusReporter,
+    Agent,
+    addresses::AddressApi,
+    cluster::ClusterApi,
+    cni::CniHandler,
+    diagnostics::{BundleApi, BundleCollector, HistoryApi, TestRunner, TraceApi},
+    endpoints::EndpointApi,
+    floating::FloatingApi,
+    gateways::Gateways,
+    keys::KeyApi,
+    lifecycle::NodeLifecycle,
+    manager_state::ManagerStateApi,
+    networks::NetworkApi,
+    nodes::NodeApi,
+    overview::OverviewClient,
+    paths::PathApi,
+    policies::PolicyApi,
+    services::ServiceApi,
+    status::StatusReporter,
     store::StoreApi,
 };
 use crate::api::ApiError;
@@ -26,6 +42,12 @@ macro_rules! handlers {
 handlers! { |agent|
     version, status, peers, events => &StatusReporter = &agent.status;
     overview, flows => &OverviewClient = &agent.overview;
+    history => HistoryApi = HistoryApi { cluster: agent.overview.clone() };
+    trace => TraceApi = TraceApi { cluster: agent.overview.clone(), runtime: agent.current.runtime()? };
+    start_connectivity_test, connectivity_test, cancel_connectivity_test
+        => &Arc<TestRunner> = &agent.test_runner;
+    diagnostics => &BundleCollector = &agent.bundle;
+    node_diagnostics => BundleApi = BundleApi { cluster: agent.overview.clone() };
     init, join, leave, restore => &NodeLifecycle = &agent.lifecycle;
     networks, create_network, network, update_network, remove_network, prune_networks
         => &NetworkApi = &agent.networks;

@@ -19,6 +19,7 @@
 //! | [`StatusReporter`], [`ReportedProblems`] | Report the status of this host |
 //! | [`OverviewClient`] | Queries all nodes |
 //! | [`OverviewResponder`], [`OverviewSampler`] | Respond to overview requests |
+//! | [`DiagnosticResponder`], [`TestRunner`], [`BundleCollector`] | Serve the history, traces, connectivity tests and support bundles |
 
 mod addresses;
 mod backend;
@@ -27,6 +28,7 @@ mod cluster;
 mod cni;
 mod connection_shortages;
 mod current_node;
+mod diagnostics;
 mod docker_endpoints;
 mod docker_range;
 mod drop_history;
@@ -86,6 +88,7 @@ use overlay_core::node::plan::HostSettings;
 use self::{
     addresses::AddressApi,
     cni::CniHandler,
+    diagnostics::{BundleCollector, DiagnosticResponder, TestRunner},
     endpoints::EndpointApi,
     exited_containers::NamespaceWatcher,
     exposed::SubnetGrants,
@@ -125,6 +128,8 @@ pub struct Agent {
     services: Arc<ServiceApi>,
     addresses: Arc<AddressApi>,
     overview: OverviewClient,
+    test_runner: Arc<TestRunner>,
+    bundle: Arc<BundleCollector>,
     host: Mutex<HostSettingSources>,
 }
 
@@ -165,7 +170,6 @@ impl Agent {
             pins.clone(),
         ));
         let sampler = Arc::new(OverviewSampler::new(status.clone(), pins.clone()));
-        let responder = Arc::new(OverviewResponder::new(current.clone(), sampler));
 
         let resolvers = Arc::new(Resolvers::new(current.clone(), dns.map(Arc::new)));
         let gateways = Arc::new(Gateways::new(current.clone()));
@@ -187,10 +191,37 @@ impl Agent {
             run.clone(),
         ));
         let services = Arc::new(ServiceApi::new(current.clone()));
+        let networks = Arc::new(NetworkApi::new(current.clone(), services.clone()));
+
+        let bundle = Arc::new(BundleCollector::new(
+            current.clone(),
+            status.clone(),
+            options.directories.clone(),
+        ));
+        let diagnostics = DiagnosticResponder::new(
+            pins.clone(),
+            status.clone(),
+            endpoints.clone(),
+            bundle.clone(),
+        );
+        let responder = Arc::new(OverviewResponder::new(
+            current.clone(),
+            sampler,
+            diagnostics,
+        ));
+        let overview = OverviewClient {
+            current: current.clone(),
+            responder: responder.clone(),
+        };
+        let test_runner = Arc::new(TestRunner::new(
+            overview.clone(),
+            networks.clone(),
+            services.clone(),
+        ));
 
         let on_start: StartHook = {
             let (resolvers, gateways) = (resolvers.clone(), gateways.clone());
-            let (cni, responder) = (cni.clone(), responder.clone());
+            let (cni, test_runner) = (cni.clone(), test_runner.clone());
             let problems = problems.clone();
             Box::new(move |runtime| {
                 resolvers.spawn_dns_sync(runtime);
@@ -201,6 +232,7 @@ impl Agent {
                 cni.spawn_pending_delete_task(runtime);
                 unpublished_ports::spawn_port_check(problems.clone(), runtime);
                 responder.start_overview_responder(runtime);
+                test_runner.spawn_leftover_removal(runtime);
             })
         };
         let host = Mutex::new(HostSettingSources {
@@ -210,14 +242,13 @@ impl Agent {
         let lifecycle = NodeLifecycle::new(options, current.clone(), resolvers.clone(), on_start);
         Self {
             lifecycle: Arc::new(lifecycle),
-            networks: Arc::new(NetworkApi::new(current.clone(), services.clone())),
+            networks,
             addresses: Arc::new(AddressApi {
                 current: current.clone(),
             }),
-            overview: OverviewClient {
-                current: current.clone(),
-                responder,
-            },
+            overview,
+            test_runner,
+            bundle,
             current,
             problems,
             status,
@@ -238,7 +269,13 @@ impl Agent {
     /// Applies the settings in `config` that can change without a restart.
     pub fn reload(&self, config: &Config) {
         self.resolvers.reload(config);
+        self.record_config(config);
         self.update_host_settings(|host| host.configured = config.host_settings());
+    }
+
+    /// Stores the configuration that is in effect, for support bundles.
+    pub fn record_config(&self, config: &Config) {
+        self.bundle.set_config(config);
     }
 
     /// Uses `addresses` instead of the configured public addresses. An empty list restores those.

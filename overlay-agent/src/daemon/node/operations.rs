@@ -232,7 +232,7 @@ impl NodeRuntime {
     pub async fn query_overview(
         &self,
         live: bool,
-        request: impl Fn(&NodeId) -> Vec<u8>,
+        request: impl Fn(&NodeId) -> Option<Vec<u8>>,
     ) -> BTreeMap<NodeId, Result<Vec<u8>, OverviewError>> {
         self.overview.query_overview(live, request).await
     }

@@ -140,22 +140,23 @@ impl OverviewFanout {
         self.nodes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Sends `request` to every other node and returns each node's response or error.
+    /// Sends `request` to every other node for which it is `Some`, and returns each node's response
+    /// or error.
     ///
     /// With `live`, a node whose last query failed does not delay the result: its previous error is
     /// returned, and the query is retried in the background.
     pub async fn query_overview(
         self: &Arc<Self>,
         live: bool,
-        request: impl Fn(&NodeId) -> Vec<u8>,
+        request: impl Fn(&NodeId) -> Option<Vec<u8>>,
     ) -> BTreeMap<NodeId, Result<Vec<u8>, OverviewError>> {
         let (view, started) = (self.machine.view(), Instant::now());
         let others = view.peers.iter().filter(|(id, _)| **id != view.node);
-        let queries = others.map(|(id, peer)| {
+        let queries = others.filter_map(|(id, peer)| {
             let (fanout, id, address) = (self.clone(), *id, peer.contact.control);
             let is_outdated = peers_without_support([peer]).next().is_some();
-            let request = request(&id);
-            async move {
+            let request = request(&id)?;
+            Some(async move {
                 if is_outdated {
                     return (id, Err(OverviewError::Outdated));
                 }
@@ -166,9 +167,33 @@ impl OverviewFanout {
                 let response =
                     tokio::spawn(fanout.query_node(id, address, request, live, started)).await;
                 (id, response.unwrap_or(Err(OverviewError::Unreachable)))
-            }
+            })
         });
         join_all(queries).await.into_iter().collect()
+    }
+
+    /// Sends `request` to one node on a new connection, and waits up to `limit` for the response.
+    pub async fn query_one(
+        &self,
+        id: NodeId,
+        request: Vec<u8>,
+        limit: Duration,
+    ) -> Result<Vec<u8>, OverviewError> {
+        let address = self
+            .machine
+            .view()
+            .peers
+            .get(&id)
+            .map(|it| it.contact.control);
+        let connect = self
+            .client
+            .connect(address.ok_or(OverviewError::Unreachable)?, id);
+        let deadline = Instant::now() + limit;
+        let connected = timeout_at(deadline, connect).await;
+        let connected = connected.map_err(|_| OverviewError::Unreachable)?;
+        let mut connection = connected.map_err(OverviewError::from_client_error)?;
+        let response = timeout_at(deadline, connection.query_overview(request)).await;
+        (response.map_err(|_| OverviewError::Timeout)?).map_err(OverviewError::from_client_error)
     }
 
     /// If the last query to the node failed, returns that error and starts a background retry,

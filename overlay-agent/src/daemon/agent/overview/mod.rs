@@ -6,17 +6,19 @@
 mod report;
 mod sampler;
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use overlay_core::{
     cluster::id::NodeId,
     control::handler::Caller,
     diagnostic::{ProblemCode, Subject},
     network::connectivity::ConnectivityOptions,
+    replicated::view::ClusterView,
     text::visible,
 };
 use overlay_protocols::overview::{
-    self as rules, FlowList, MAX_LIST_ITEMS, OverviewRequest, flows, load, visibility::Visibility,
+    self as rules, DiagnosticRequest, FlowList, MAX_LIST_ITEMS, OverviewRequest, flows, load,
+    visibility::Visibility,
 };
 use serde::de::DeserializeOwned;
 
@@ -25,16 +27,17 @@ pub(super) use self::{report::OverviewResponder, sampler::OverviewSampler};
 use super::{current_node::CurrentNode, lookup, nodes, status};
 use crate::{
     api::{
-        ApiError,
-        flow::{FlowFilters, Flows},
+        ApiError, Code,
+        flow::{Flow, FlowFilters, Flows},
         node::{Node as ListedNode, NodeStatus},
         overview::{Host, HostReport, Link, NetworkNames, Overview, OverviewQuery},
         status::{Problem, Severity},
     },
-    daemon::node::{NodeRuntime, OverviewError},
+    daemon::node::{NodeRuntime, OverviewError, overview_fanout::QUERY_TIMEOUT},
 };
 
 /// Sends an overview request to every node, and merges the responses.
+#[derive(Clone)]
 pub struct OverviewClient {
     pub(super) current: Arc<CurrentNode>,
     pub(super) responder: Arc<OverviewResponder>,
@@ -56,7 +59,7 @@ impl OverviewClient {
             },
         };
         let responses = self
-            .query_all_nodes::<HostReport>(&runtime, query.live, request)
+            .query_all_nodes::<HostReport>(&runtime, query.live, |node| Some(request(node)))
             .await?;
         let is_absent = |it: &Result<_, _>| {
             matches!(
@@ -113,7 +116,7 @@ impl OverviewClient {
         };
         check_filters(&filters)?;
         let mut responses = self
-            .query_all_nodes::<FlowList>(&runtime, false, |_| request.clone())
+            .query_all_nodes::<FlowList>(&runtime, false, |_| Some(request.clone()))
             .await?;
         let (mut counted, mut problems) = (Vec::new(), Vec::new());
         for (node, response) in &mut responses {
@@ -138,23 +141,84 @@ impl OverviewClient {
         Ok(Flows { flows, problems })
     }
 
-    /// Sends `request` to all nodes, including this one. Returns each node's response or error,
-    /// omitting the nodes that have left the cluster in the meantime.
-    async fn query_all_nodes<T: DeserializeOwned>(
+    /// Sends `request` to one node, which may be this one, and waits up to `limit` for the response.
+    pub(super) async fn query_node<T: DeserializeOwned>(
+        &self,
+        node: NodeId,
+        request: DiagnosticRequest,
+        limit: Duration,
+    ) -> Result<T, ApiError> {
+        self.exchange(node, &OverviewRequest::Diagnostic(request), limit)
+            .await?
+    }
+
+    /// Returns the flows that one node has counted. The request turns on flow monitoring there.
+    pub(super) async fn flows_on(
+        &self,
+        node: NodeId,
+        filters: FlowFilters,
+    ) -> Result<Vec<Flow>, ApiError> {
+        let request = OverviewRequest::Flows {
+            filters: Box::new(filters),
+            max_items: MAX_LIST_ITEMS,
+        };
+        let list: FlowList = self.exchange(node, &request, QUERY_TIMEOUT * 2).await?;
+        Ok(list.flows)
+    }
+
+    async fn exchange<T: DeserializeOwned>(
+        &self,
+        node: NodeId,
+        request: &OverviewRequest,
+        limit: Duration,
+    ) -> Result<T, ApiError> {
+        let runtime = self.current.runtime()?;
+        let view = runtime.view();
+        let response = if node == view.node {
+            self.query_self(request).await
+        } else if is_understood(request, &view, &node) {
+            runtime
+                .overview
+                .query_one(node, encode(request), limit)
+                .await
+        } else {
+            Err(OverviewError::Outdated)
+        };
+        response.and_then(|bytes| decode(&bytes)).or_else(|error| {
+            let problem = query_problem(&nodes::find_node(&runtime, &node.to_string())?, &error);
+            Err(ApiError::new(
+                Code::Unavailable,
+                problem.message,
+                problem.remedy,
+            ))
+        })
+    }
+
+    async fn query_self(&self, request: &OverviewRequest) -> Result<Vec<u8>, OverviewError> {
+        let request = encode(request);
+        let response = self.responder.handle_overview_request(None, &request).await;
+        response.map_err(|error| OverviewError::Failed(error.message))
+    }
+
+    /// Sends `request` to all nodes for which it is `Some`, including this one. Returns each node's
+    /// response or error, omitting the nodes that have left the cluster in the meantime.
+    pub(super) async fn query_all_nodes<T: DeserializeOwned>(
         &self,
         runtime: &Arc<NodeRuntime>,
         live: bool,
-        request: impl Fn(&NodeId) -> OverviewRequest,
+        request: impl Fn(&NodeId) -> Option<OverviewRequest>,
     ) -> Result<Vec<(ListedNode, Result<T, OverviewError>)>, ApiError> {
-        let own = runtime.view().node;
-        let local = encode(&request(&own));
-        let others = runtime.query_overview(live, |node| encode(&request(node)));
-        let (local, mut responses) =
-            tokio::join!(self.responder.handle_overview_request(None, &local), others);
-        responses.insert(
-            own,
-            local.map_err(|error| OverviewError::Failed(error.message)),
-        );
+        let view = runtime.view();
+        let understood = |node: &NodeId| request(node).filter(|it| is_understood(it, &view, node));
+        let others = runtime.query_overview(live, |node| Some(encode(&understood(node)?)));
+        let local = async { Some(self.query_self(&request(&view.node)?).await) };
+        let (local, mut responses) = tokio::join!(local, others);
+        responses.extend(local.map(|it| (view.node, it)));
+        for node in view.peers.keys() {
+            if !responses.contains_key(node) && request(node).is_some() {
+                responses.insert(*node, Err(OverviewError::Outdated));
+            }
+        }
         let nodes = nodes::list(&*self.current.runtime()?).into_iter();
         let results = nodes
             .filter(|node| node.status != NodeStatus::Left)
@@ -165,13 +229,7 @@ impl OverviewClient {
                     }
                     response => response,
                 };
-                let response = response.and_then(|bytes| {
-                    let unreadable = |error| {
-                        OverviewError::Failed(format!("its response cannot be parsed ({error})"))
-                    };
-                    serde_json::from_slice(&bytes).map_err(unreadable)
-                });
-                Some((node, response))
+                Some((node, response.and_then(|bytes| decode(&bytes))))
             });
         Ok(results.collect())
     }
@@ -194,7 +252,7 @@ fn adjust_for_stopped_agent(link: &mut Link) {
     }
 }
 
-fn network_names(runtime: &NodeRuntime) -> NetworkNames {
+pub(super) fn network_names(runtime: &NodeRuntime) -> NetworkNames {
     let view = runtime.view();
     let own = view.peers.get(&view.node).map(|own| Caller {
         node: view.node,
@@ -218,13 +276,31 @@ fn encode(request: &OverviewRequest) -> Vec<u8> {
     serde_json::to_vec(request).unwrap_or_default()
 }
 
-fn query_problem(node: &ListedNode, error: &OverviewError) -> Problem {
+fn decode<T: DeserializeOwned>(response: &[u8]) -> Result<T, OverviewError> {
+    serde_json::from_slice(response)
+        .map_err(|error| OverviewError::Failed(format!("its response cannot be parsed ({error})")))
+}
+
+/// Returns whether the release of `node` can decode `request`.
+fn is_understood(request: &OverviewRequest, view: &ClusterView, node: &NodeId) -> bool {
+    !matches!(request, OverviewRequest::Diagnostic(_)) || supports_diagnostics(view, node)
+}
+
+pub(super) fn supports_diagnostics(view: &ClusterView, node: &NodeId) -> bool {
+    let release = view
+        .peers
+        .get(node)
+        .and_then(|it| it.contact.software.release());
+    *node == view.node || release >= Some(rules::DIAGNOSTICS_RELEASE)
+}
+
+pub(super) fn query_problem(node: &ListedNode, error: &OverviewError) -> Problem {
     let ListedNode { name, control, .. } = node;
     let (code, message, remedy) = match error {
         OverviewError::Outdated => (
             ProblemCode::HOST_OUTDATED,
             format!(
-                "{name} runs release {}, which does not support status queries from other nodes",
+                "{name} runs release {}, which does not support this query from other nodes",
                 node.software
             ),
             "upgrade that node; until then, run `overlay status` on it".to_owned(),

@@ -22,7 +22,9 @@ use crate::{
         status::{Problem, Severity, Status},
     },
     daemon::{
-        agent::{current_node::CurrentNode, errors, event, paths},
+        agent::{
+            current_node::CurrentNode, diagnostics::DiagnosticResponder, errors, event, paths,
+        },
         node::{NodeEvent, NodeEventKind, NodeRuntime},
     },
 };
@@ -34,17 +36,27 @@ const MAX_REPORT_ITEMS: usize = 20;
 pub struct OverviewResponder {
     current: Arc<CurrentNode>,
     sampler: Arc<OverviewSampler>,
+    diagnostics: DiagnosticResponder,
 }
 
 impl OverviewResponder {
-    pub fn new(current: Arc<CurrentNode>, sampler: Arc<OverviewSampler>) -> Self {
-        Self { current, sampler }
+    pub fn new(
+        current: Arc<CurrentNode>,
+        sampler: Arc<OverviewSampler>,
+        diagnostics: DiagnosticResponder,
+    ) -> Self {
+        Self {
+            current,
+            sampler,
+            diagnostics,
+        }
     }
 
     /// Spawns the sampler on `runtime` and registers the handler for other nodes' overview
     /// requests.
     pub fn start_overview_responder(self: &Arc<Self>, runtime: &Arc<NodeRuntime>) {
         runtime.spawn(self.sampler.clone().run_sampler(runtime.clone()));
+        self.diagnostics.start(runtime);
         let responder = Arc::downgrade(self);
         runtime
             .overview
@@ -104,6 +116,11 @@ impl OverviewResponder {
                     left_out,
                     missed_per_second: sample.traffic.as_ref().map_or(0, |it| it.missed_per_second),
                 })
+            }
+            OverviewRequest::Diagnostic(request) => {
+                self.diagnostics
+                    .respond(&runtime, visibility(), request)
+                    .await
             }
         };
         response.map_err(|error| errors::internal(&error))
@@ -186,7 +203,7 @@ fn build_traffic(
         let links = sampled.links.iter().filter(|(path, ..)| path.kind == kind);
         links.map(|(.., rates)| rates.sent_bytes).sum()
     };
-    let drops = status.drops.iter().filter(|drop| drop.lately != Some(0));
+    let drops = status.drops.iter().filter(|drop| drop.is_notable());
     Traffic {
         drops: drops.take(limit.min(MAX_REPORT_ITEMS)).cloned().collect(),
         encrypted_bytes_per_second: sent(PathKind::Encrypted),

@@ -11,7 +11,7 @@
 mod catalog;
 mod changes;
 mod kubectl;
-mod parties;
+pub(super) mod parties;
 pub(super) mod problems;
 #[cfg(test)]
 mod tests;

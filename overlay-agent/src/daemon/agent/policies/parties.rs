@@ -1,6 +1,10 @@
 //! Resolves the names and addresses that a user specifies to the ends of a connection.
 
-use std::{collections::HashMap, net::IpAddr, sync::Arc};
+use std::{
+    collections::{BTreeMap, HashMap},
+    net::IpAddr,
+    sync::Arc,
+};
 
 use overlay_core::{
     cluster::id::NodeId,
@@ -35,7 +39,7 @@ use crate::{
 };
 
 /// Resolves names and addresses in the networks that this node may host.
-pub(super) struct PartyResolver<'a> {
+pub(in crate::daemon::agent) struct PartyResolver<'a> {
     runtime: &'a NodeRuntime,
     view: Arc<ClusterView>,
     /// The node that advertises each address.
@@ -84,6 +88,21 @@ impl<'a> PartyResolver<'a> {
             identity: party.identity().cloned(),
             node: party.node,
         }
+    }
+
+    /// Returns the services that have the name or address `text`, and the other owners of `text` in
+    /// each network.
+    pub fn find_owners(&self, text: &str) -> (Vec<Service>, Vec<(Vni, Party)>) {
+        let Ok(Candidates {
+            services,
+            endpoints,
+        }) = self.find(text)
+        else {
+            return Default::default();
+        };
+        let networks = BTreeMap::from_iter(endpoints).into_iter();
+        let parties = networks.flat_map(|(vni, all)| all.into_iter().map(move |it| (vni, it)));
+        (services, parties.collect())
     }
 
     /// Explains the connection in network `only`, or in every network that both ends share.
@@ -327,13 +346,13 @@ impl<'a> PartyResolver<'a> {
         })
     }
 
-    fn node_named(&self, name: &str) -> Option<NodeId> {
+    pub fn node_named(&self, name: &str) -> Option<NodeId> {
         let mut peers = self.view.peers.iter();
         let found = peers.find(|(_, it)| it.name.as_str().eq_ignore_ascii_case(name));
         found.map(|(id, _)| *id)
     }
 
-    fn party_at(&self, vni: Vni, address: IpAddr) -> Party {
+    pub fn party_at(&self, vni: Vni, address: IpAddr) -> Party {
         let addresses = vec![address];
         let endpoint = self.runtime.read(|it| it.endpoint_by_address(vni, address));
         match (endpoint, self.nodes.get(&address)) {
@@ -397,7 +416,7 @@ impl<'a> PartyResolver<'a> {
     }
 }
 
-fn contains(network: &ClusterNetwork, address: IpAddr) -> bool {
+pub fn contains(network: &ClusterNetwork, address: IpAddr) -> bool {
     let mut subnets = network.subnets.values();
     subnets.any(|it| it.net().contains(&address))
 }

@@ -1,0 +1,215 @@
+//! Reads this host's counters and events into its history.
+
+use std::{
+    collections::BTreeMap,
+    path::PathBuf,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use overlay_core::{dataplane::endpoint_name::host_device_name, policy::PolicyMode};
+use overlay_ebpf::abi::DropReason;
+use overlay_protocols::{
+    history::{
+        HistoryReport, HistoryRequest, SAMPLE_INTERVAL,
+        log::{EndpointName, EndpointReading, HistoryLog, Reading},
+    },
+    overview::{MAX_LIST_ITEMS, visibility::Visibility},
+};
+use tokio::{
+    sync::broadcast::error::RecvError,
+    task::spawn_blocking,
+    time::{Instant, MissedTickBehavior, interval},
+};
+
+use crate::{
+    api::history::{FailureKey, FailureKind, HISTORY_SECONDS},
+    daemon::{
+        agent::lookup::{network_name, vni_by_name},
+        node::{DropSummary, NodeEventKind, NodeRuntime},
+    },
+    kernel::{
+        bpf::PinnedBpf, endpoint_counters, netns::Netns, netns_worker::NetnsWorker, tcp_counters,
+    },
+};
+
+pub struct HistoryRecorder {
+    pins: PathBuf,
+    started: Instant,
+    state: Mutex<RecorderState>,
+}
+
+#[derive(Default)]
+struct RecorderState {
+    log: HistoryLog,
+    /// The time at which each network with node constraints was removed. Its records stay hidden
+    /// from workers.
+    removed_networks: BTreeMap<String, Instant>,
+}
+
+impl HistoryRecorder {
+    pub fn new(pins: PathBuf) -> Self {
+        Self {
+            pins,
+            started: Instant::now(),
+            state: Mutex::default(),
+        }
+    }
+
+    pub fn report(&self, request: &HistoryRequest, mut caller: Visibility) -> HistoryReport {
+        let request = HistoryRequest {
+            max_items: request.max_items.min(MAX_LIST_ITEMS),
+            ..request.clone()
+        };
+        let state = self.state();
+        for network in state.removed_networks.keys() {
+            caller.hide_removed(network);
+        }
+        (state.log).report(
+            &request,
+            |it| caller.shows_network(it),
+            self.started.elapsed(),
+        )
+    }
+
+    pub async fn run(self: Arc<Self>, runtime: Arc<NodeRuntime>) {
+        // The host may have been in another cluster before.
+        *self.state() = RecorderState::default();
+        let (_, mut events) = runtime.events.subscribe();
+        let mut timer = interval(SAMPLE_INTERVAL);
+        timer.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        loop {
+            tokio::select! {
+                due = timer.tick() => self.take_sample(&runtime, due).await,
+                event = events.recv() => match event {
+                    Ok(event) => self.note_event(&runtime, event.kind),
+                    Err(RecvError::Lagged(_)) => self.state().log.note_omission(),
+                    Err(RecvError::Closed) => return,
+                }
+            }
+        }
+    }
+
+    async fn take_sample(&self, runtime: &NodeRuntime, due: Instant) {
+        // Without a reading, the next sample covers this interval too.
+        let endpoints = match read_endpoints(runtime).await {
+            Ok(endpoints) => endpoints,
+            Err(error) => {
+                return tracing::debug!(%error, "failed to read the endpoints' counters for the history");
+            }
+        };
+        let pins = self.pins.clone();
+        let drops = spawn_blocking(move || read_drops(&pins))
+            .await
+            .ok()
+            .flatten();
+        let mut state = self.state();
+        state
+            .log
+            .record(Reading { endpoints, drops }, due - self.started);
+        let max_age = Duration::from_secs(HISTORY_SECONDS.into()) + SAMPLE_INTERVAL * 2;
+        state
+            .removed_networks
+            .retain(|_, at| at.elapsed() < max_age);
+    }
+
+    fn note_event(&self, runtime: &NodeRuntime, event: NodeEventKind) {
+        match event {
+            NodeEventKind::Denied { denial, count } => {
+                let kind = match denial.mode {
+                    PolicyMode::Enforce => FailureKind::Denied,
+                    PolicyMode::Audit => FailureKind::Audited,
+                };
+                let key = FailureKey {
+                    network: Some(denial.network.clone()),
+                    source: Some(denial.source.to_string()),
+                    destination: Some(denial.destination.to_string()),
+                    protocol: Some(denial.target.to_string()),
+                    ..FailureKey::new(kind, denial.verdict())
+                };
+                let endpoint = denial.local().endpoint.clone().map(|name| EndpointName {
+                    network: denial.network.clone(),
+                    name,
+                });
+                self.state().log.add_denial(key, endpoint, count);
+            }
+            NodeEventKind::DenialsOmitted(_) => self.state().log.note_omission(),
+            NodeEventKind::Dropped(summary) => {
+                let key = drop_key(runtime, &summary);
+                (self.state().log).add_sampled_drop(summary.reason, key, summary.packets.into());
+            }
+            NodeEventKind::NetworkRemoved {
+                name,
+                constrained: true,
+            } => {
+                self.state().removed_networks.insert(name, Instant::now());
+            }
+            _ => {}
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, RecorderState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn drop_key(runtime: &NodeRuntime, summary: &DropSummary) -> FailureKey {
+    let vni = (summary.network.as_ref()).and_then(|it| vni_by_name(runtime, it).ok());
+    let name = |address: &String| {
+        let owner = vni.zip(address.parse().ok());
+        let owner = owner.and_then(|(vni, ip)| runtime.read(|it| it.endpoint_by_address(vni, ip)));
+        let name = owner.map(|it| it.name).filter(|it| !it.is_empty());
+        name.unwrap_or_else(|| address.clone())
+    };
+    let flow = summary.flow.as_ref();
+    FailureKey {
+        network: summary.network.clone(),
+        source: flow.map(|it| name(&it.source)),
+        destination: flow.map(|it| name(&it.destination)),
+        protocol: flow.map(|it| it.protocol.clone()),
+        ..FailureKey::new(FailureKind::Dropped, summary.reason.text())
+    }
+}
+
+fn read_drops(pins: &std::path::Path) -> Option<BTreeMap<DropReason, u64>> {
+    let mut drops = BTreeMap::new();
+    // Before the data plane is loaded, nothing has been dropped.
+    if let Some(pinned) = PinnedBpf::open(pins).ok()? {
+        for ((reason, _), count) in pinned.drops().ok()? {
+            *drops.entry(reason).or_default() += count.packets;
+        }
+    }
+    Some(drops)
+}
+
+async fn read_endpoints(runtime: &NodeRuntime) -> anyhow::Result<Vec<EndpointReading>> {
+    let mut endpoints = runtime.endpoints();
+    endpoints.retain(|it| !it.is_gateway());
+    if endpoints.is_empty() {
+        return Ok(Vec::new());
+    }
+    let (devices, worker) = (endpoint_counters::read().await?, NetnsWorker::start()?);
+    let mut readings = Vec::new();
+    for endpoint in endpoints {
+        let device = devices.get(&host_device_name(endpoint.vni, endpoint.mac));
+        let Some((device, counters)) = device.and_then(|it| Some((it.index, it.counters?))) else {
+            continue;
+        };
+        let mut failed = None;
+        if let Ok(netns) = Netns::open(&endpoint.netns).map(Arc::new) {
+            let count = worker.run(&netns, tcp_counters::failed_attempts).await;
+            failed = count.ok().flatten().map(|it| (netns.id().inode(), it));
+        }
+        readings.push(EndpointReading {
+            name: EndpointName {
+                network: network_name(runtime, endpoint.vni),
+                name: endpoint.name,
+            },
+            device,
+            sent_bytes: counters.sent_bytes,
+            received_bytes: counters.received_bytes,
+            failed,
+        });
+    }
+    Ok(readings)
+}

@@ -1,0 +1,101 @@
+//! The features with which an operator finds the cause of a fault. Each one has a part that serves
+//! the local API, and a part that responds to that part's requests on every node.
+//!
+//! | Command | Serves the API | Responds on each node |
+//! |---|---|---|
+//! | `--since`, and the web UI's graphs | [`history`] | [`history_recorder`] |
+//! | `overlay trace` | [`trace`], [`trace_ends`] | [`trace_steps`] |
+//! | `overlay connectivity-test` | [`test_runner`], [`test_run`] | [`test_endpoints`], [`test_checks`] |
+//! | `overlay support-bundle` | [`bundle`] | [`bundle`] |
+//!
+//! Traces and tests send their packets with [`probes`].
+
+mod bundle;
+mod history;
+mod history_recorder;
+mod probes;
+mod test_checks;
+mod test_endpoints;
+mod test_run;
+mod test_runner;
+mod trace;
+mod trace_ends;
+mod trace_steps;
+
+use std::{path::PathBuf, sync::Arc};
+
+use overlay_protocols::overview::{DiagnosticRequest, visibility::Visibility};
+use serde::Serialize;
+use serde_json::Value;
+
+pub(super) use self::{
+    bundle::{BundleApi, BundleCollector},
+    history::HistoryApi,
+    test_runner::TestRunner,
+    trace::TraceApi,
+};
+use self::{
+    history_recorder::HistoryRecorder, test_endpoints::TestEndpoints, trace_steps::TraceSteps,
+};
+use super::{endpoints::EndpointApi, errors, status::StatusReporter};
+use crate::{
+    api::{ApiError, Code},
+    daemon::node::NodeRuntime,
+};
+
+/// Responds to the diagnostic requests of all nodes, including this one.
+pub struct DiagnosticResponder {
+    history: Arc<HistoryRecorder>,
+    trace: TraceSteps,
+    test: Arc<TestEndpoints>,
+    bundle: Arc<BundleCollector>,
+}
+
+impl DiagnosticResponder {
+    pub(super) fn new(
+        pins: PathBuf,
+        status: Arc<StatusReporter>,
+        endpoints: Arc<EndpointApi>,
+        bundle: Arc<BundleCollector>,
+    ) -> Self {
+        Self {
+            history: Arc::new(HistoryRecorder::new(pins)),
+            trace: TraceSteps::new(status.clone(), endpoints.resolvers.clone()),
+            test: Arc::new(TestEndpoints::new(status, endpoints)),
+            bundle,
+        }
+    }
+
+    /// Spawns the tasks that run while the host is a member of a cluster.
+    pub(super) fn start(&self, runtime: &Arc<NodeRuntime>) {
+        runtime.spawn(self.history.clone().run(runtime.clone()));
+        runtime.spawn(self.test.clone().detach_leftovers(runtime.clone()));
+    }
+
+    /// Returns the JSON of a `Result`, so that an error reaches the caller with its code and remedy.
+    pub(super) async fn respond(
+        &self,
+        runtime: &Arc<NodeRuntime>,
+        caller: Visibility,
+        request: DiagnosticRequest,
+    ) -> serde_json::Result<Vec<u8>> {
+        serde_json::to_vec(&match request {
+            DiagnosticRequest::History(request) => to_value(self.history.report(&request, caller)),
+            DiagnosticRequest::Trace(step) => self.trace.run(runtime, &caller, step).await,
+            DiagnosticRequest::Test(_) | DiagnosticRequest::Bundle if caller.is_restricted() => {
+                let message = "only a manager may send this request to another node";
+                Err(ApiError::new(
+                    Code::Forbidden,
+                    message,
+                    "run the command on a manager",
+                ))
+            }
+            DiagnosticRequest::Test(step) => self.test.run(runtime, step).await,
+            DiagnosticRequest::Bundle => self.bundle.diagnostics().await.and_then(to_value),
+        })
+    }
+}
+
+fn to_value(response: impl Serialize) -> Result<Value, ApiError> {
+    serde_json::to_value(response).map_err(|error| errors::internal(&error))
+}

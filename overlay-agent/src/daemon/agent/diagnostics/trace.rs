@@ -1,0 +1,463 @@
+//! The API handler for a trace. It has the source's node send a probe, and collects the
+//! observations of the nodes at both ends.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
+
+use futures_util::future::{OptionFuture, join_all};
+use overlay_core::{address::port::Protocol, cluster::id::NodeId, service::backends::BackendState};
+use overlay_protocols::{
+    dns::lookup::Lookup,
+    overview::{DiagnosticRequest, flows::flow_id},
+    policy_report::explain::target_port,
+    trace::{
+        Evidence, ProbeOutcome, ProbeReport, Resolution, SourceReport, Target, TraceAction,
+        TraceEnd, TraceStep, diagnose, name_hop, source_hop,
+    },
+};
+use serde::de::DeserializeOwned;
+use tokio::time::{Instant, sleep};
+
+use super::trace_ends::{Source, TraceEnds};
+use crate::{
+    api::{
+        ApiError, Code,
+        flow::{Flow, FlowFilters},
+        policy::{ExplainQuery, ExplainedPairs},
+        service::Service,
+        trace::{HopResult, Trace, TracePort, TraceProtocol, TraceRequest},
+    },
+    daemon::{
+        agent::{lookup::find_network, overview::OverviewClient},
+        node::NodeRuntime,
+    },
+};
+
+const STEP_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long to wait for the probe to appear among a node's flows, which it reads once a second.
+const FLOW_TIMEOUT: Duration = Duration::from_millis(1800);
+const FLOW_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Maximum number of nodes with backends on which flow monitoring is turned on.
+const MAX_WATCHED_NODES: usize = 64;
+const MAX_NAME_LEN: usize = 253;
+/// The Service that resolves names for pods.
+const CLUSTER_DNS: &str = "kube-system/kube-dns";
+
+pub struct TraceApi {
+    pub(in crate::daemon::agent) cluster: OverviewClient,
+    pub(in crate::daemon::agent) runtime: Arc<NodeRuntime>,
+}
+
+impl TraceApi {
+    pub(in crate::daemon::agent) async fn trace(
+        &self,
+        request: TraceRequest,
+    ) -> Result<Trace, ApiError> {
+        check_request(&request)?;
+        let (ends, name) = (TraceEnds::new(&self.runtime), request.destination.as_str());
+        let only = request
+            .network
+            .as_ref()
+            .map(|it| find_network(&self.runtime, it));
+        let sources = ends.sources(&request.source, only.transpose()?.map(|it| it.vni))?;
+        let mut sharing = sources
+            .iter()
+            .filter(|it| !ends.destination(it, name).addresses.is_empty());
+        let mut source = sharing.next().unwrap_or(&sources[0]).clone();
+        let containers = BTreeSet::from_iter(sources.iter().map(|it| (&it.end.node, &it.end.name)));
+
+        let report: SourceReport = self.at_source(&source, TraceAction::Describe).await?;
+        let mut hops = vec![source_hop(
+            &source.end,
+            source.network.name.as_str(),
+            containers.len(),
+            &report,
+        )];
+        if report.problem.is_some() {
+            return Ok(Trace {
+                reached: false,
+                hops,
+            });
+        }
+        let resolution = self
+            .resolve(&ends, &source, name, report.has_resolver)
+            .await?;
+        let elsewhere = ends.other_network(&source, name);
+        hops.push(name_hop(
+            &source.end.name,
+            name,
+            &resolution,
+            elsewhere.as_deref(),
+        ));
+        let address = match resolution {
+            Resolution::Address => name.parse().ok(),
+            Resolution::ClusterState(address) => address,
+            Resolution::Dns(_, Lookup::Found(addresses)) => addresses.first().copied(),
+            Resolution::Dns(..) => None,
+        };
+        let Some(address) = address else {
+            return Ok(Trace {
+                reached: false,
+                hops,
+            });
+        };
+        let same_family = source
+            .addresses
+            .iter()
+            .find(|it| it.is_ipv4() == address.is_ipv4());
+        source.end.address = same_family.copied().unwrap_or(source.end.address);
+        hops[0] = source_hop(
+            &source.end,
+            source.network.name.as_str(),
+            containers.len(),
+            &report,
+        );
+
+        let service = ends.destination(&source, &address.to_string()).service;
+        let port = request
+            .port
+            .map_or_else(|| default_port(service.as_ref()), Ok)?;
+        hops.extend(diagnose(
+            &self.observe(&ends, &source, address, port, service).await?,
+        ));
+        let reached = hops.last().is_some_and(|it| it.result == HopResult::Passed);
+        Ok(Trace { reached, hops })
+    }
+
+    /// Resolves `name` with the DNS server that the container would use, if there is one for it.
+    async fn resolve(
+        &self,
+        ends: &TraceEnds<'_>,
+        source: &Source,
+        name: &str,
+        has_resolver: bool,
+    ) -> Result<Resolution, ApiError> {
+        if name.parse::<IpAddr>().is_ok() {
+            return Ok(Resolution::Address);
+        }
+        let known = ends.destination(source, name);
+        let from_state = Resolution::ClusterState(reachable_address(source, &known.addresses));
+        let lookup = |name: String, server| {
+            self.at_source::<Lookup>(source, TraceAction::Resolve { name, server })
+        };
+        if has_resolver && !name.contains('/') {
+            let lookup = lookup(name.to_owned(), None).await?;
+            return Ok(Resolution::Dns("the container's resolver".into(), lookup));
+        }
+        let cluster_dns =
+            reachable_address(source, &ends.destination(source, CLUSTER_DNS).addresses);
+        let query = match known.service.as_ref().and_then(|it| it.kubernetes.as_ref()) {
+            Some(it) => Some(format!("{}.{}.svc.cluster.local", it.name, it.namespace)),
+            None => (known.addresses.is_empty() && name.contains('.')).then(|| name.to_owned()),
+        };
+        let Some((query, server)) = query.zip(cluster_dns) else {
+            return Ok(from_state);
+        };
+        Ok(match lookup(query, Some(server)).await? {
+            // The cluster may have another domain than `cluster.local`.
+            Lookup::NotFound | Lookup::Failed(_) if known.service.is_some() => from_state,
+            lookup => Resolution::Dns(format!("{CLUSTER_DNS} ({server})"), lookup),
+        })
+    }
+
+    /// Sends the probe while the nodes count flows, and then collects their observations.
+    async fn observe(
+        &self,
+        ends: &TraceEnds<'_>,
+        source: &Source,
+        address: IpAddr,
+        port: TracePort,
+        service: Option<Service>,
+    ) -> Result<Evidence, ApiError> {
+        let network = &source.network;
+        let backends = service.iter().flat_map(|it| &it.backends);
+        let watched = backends.filter_map(|it| ends.parties.node_named(&it.node));
+        let watched = BTreeSet::from_iter(watched.chain(ends.target(network, address).1));
+        let watched = watched
+            .into_iter()
+            .filter(|it| *it != source.node)
+            .take(MAX_WATCHED_NODES);
+        let filters = flow_filters(source, None);
+        let watch = async |node| {
+            (
+                node,
+                self.cluster.flows_on(node, filters.clone()).await.map(drop),
+            )
+        };
+        let mut watching =
+            BTreeMap::from_iter(join_all(watched.chain([source.node]).map(watch)).await);
+        watching.get(&source.node).cloned().transpose()?;
+
+        let probe = TraceAction::Probe { to: address, port };
+        let ProbeReport { local, outcome } = self.at_source(source, probe).await?;
+        let is_answered = matches!(outcome, ProbeOutcome::Answered { .. });
+        let mut sent = None;
+        if let Some(local) = local.filter(|_| service.is_some() || !is_answered) {
+            let is_probe = |flow: &Flow| is_probe(flow, local, address, port);
+            sent = self
+                .wait_for_flow(source.node, flow_filters(source, Some(local)), is_probe)
+                .await?;
+        }
+
+        let mut target_port = port;
+        let (target, node) = match &service {
+            None => ends.target(network, address),
+            Some(service) => match backend(service, sent.as_ref(), address, port) {
+                Some(backend) => {
+                    target_port.number = backend.port();
+                    ends.target(network, backend.ip())
+                }
+                None => (Target::NoBackend, None),
+            },
+        };
+        let end = match &target {
+            Target::Endpoint(end) => node.map(|node| (end, node)),
+            _ => None,
+        };
+        let tunnel = end
+            .filter(|(_, node)| *node != source.node)
+            .map(|(end, _)| {
+                self.at_source(
+                    source,
+                    TraceAction::Tunnel {
+                        node: end.node.clone(),
+                    },
+                )
+            });
+        let missed = end.filter(|_| !is_answered);
+        let sockets = missed
+            .filter(|_| port.protocol != TraceProtocol::Icmp)
+            .map(|(end, node)| {
+                self.step(
+                    node,
+                    source,
+                    end,
+                    TraceAction::Sockets { port: target_port },
+                )
+            });
+        let is_watched = missed.map(|(_, node)| watching.remove(&node));
+        let received = missed.zip(is_watched).map(async |((_, node), is_watched)| {
+            is_watched.unwrap_or_else(|| {
+                Err(ApiError::unavailable(
+                    "the backend's node did not watch for the probe",
+                ))
+            })?;
+            match &sent {
+                Some(sent) if node != source.node => self.find_received(source, node, sent).await,
+                own => Ok(own.clone()),
+            }
+        });
+        let (tunnel, sockets, received) = tokio::join!(
+            OptionFuture::from(tunnel),
+            OptionFuture::from(sockets),
+            OptionFuture::from(received)
+        );
+        Ok(Evidence {
+            policy: explain(ends, source, &target, target_port),
+            source: source.end.clone(),
+            network: network.name.to_string(),
+            is_encrypted: network.encrypted,
+            port,
+            target_port,
+            service,
+            target,
+            outcome,
+            sent,
+            received,
+            tunnel,
+            sockets,
+        })
+    }
+
+    async fn find_received(
+        &self,
+        source: &Source,
+        node: NodeId,
+        sent: &Flow,
+    ) -> Result<Option<Flow>, ApiError> {
+        let filters = flow_filters(
+            source,
+            Some(SocketAddr::new(sent.client.address, sent.client.port)),
+        );
+        self.wait_for_flow(node, filters, |it| flow_id(it) == flow_id(sent))
+            .await
+    }
+
+    async fn wait_for_flow(
+        &self,
+        node: NodeId,
+        filters: FlowFilters,
+        is_probe: impl Fn(&Flow) -> bool,
+    ) -> Result<Option<Flow>, ApiError> {
+        let deadline = Instant::now() + FLOW_TIMEOUT;
+        loop {
+            let is_last = Instant::now() >= deadline;
+            let flows = self.cluster.flows_on(node, filters.clone()).await?;
+            let found = flows.into_iter().find(&is_probe);
+            if found.is_some() || is_last {
+                return Ok(found);
+            }
+            sleep(FLOW_POLL_INTERVAL).await;
+        }
+    }
+
+    async fn at_source<T: DeserializeOwned>(
+        &self,
+        source: &Source,
+        action: TraceAction,
+    ) -> Result<T, ApiError> {
+        self.step(source.node, source, &source.end, action).await
+    }
+
+    async fn step<T: DeserializeOwned>(
+        &self,
+        node: NodeId,
+        source: &Source,
+        end: &TraceEnd,
+        action: TraceAction,
+    ) -> Result<T, ApiError> {
+        let step = TraceStep {
+            network: source.network.name.to_string(),
+            address: end.address,
+            action,
+        };
+        self.cluster
+            .query_node(node, DiagnosticRequest::Trace(step), STEP_TIMEOUT)
+            .await
+    }
+}
+
+fn check_request(request: &TraceRequest) -> Result<(), ApiError> {
+    let is_invalid =
+        |it: &String| it.is_empty() || it.len() > MAX_NAME_LEN || it.contains(char::is_control);
+    let is_special = |it: IpAddr| it.is_unspecified() || it.is_multicast() || it.is_loopback();
+    let message = if is_invalid(&request.source) || is_invalid(&request.destination) {
+        "`source` and `destination` must each be a name or an IP address"
+    } else if request.destination.parse().is_ok_and(is_special) {
+        "a trace cannot go to a loopback, multicast or unspecified address"
+    } else if request
+        .port
+        .is_some_and(|it| (it.number == 0) != (it.protocol == TraceProtocol::Icmp))
+    {
+        "ICMP has no `port` number, and the other protocols need one"
+    } else {
+        return Ok(());
+    };
+    Err(ApiError::bad_request(&message))
+}
+
+/// Returns the first of `addresses` in an IP family that the source has.
+fn reachable_address(source: &Source, addresses: &[IpAddr]) -> Option<IpAddr> {
+    let has_family = |it: &&IpAddr| {
+        source
+            .addresses
+            .iter()
+            .any(|own| own.is_ipv4() == it.is_ipv4())
+    };
+    addresses
+        .iter()
+        .find(has_family)
+        .or(addresses.first())
+        .copied()
+}
+
+fn default_port(service: Option<&Service>) -> Result<TracePort, ApiError> {
+    let (protocol, number) = match service.map(|it| (it, &it.ports[..])) {
+        None => (TraceProtocol::Icmp, 0),
+        Some((_, [only])) if only.protocol == Protocol::Udp => {
+            (TraceProtocol::Udp, only.port.get())
+        }
+        Some((_, [only])) => (TraceProtocol::Tcp, only.port.get()),
+        Some((service, _)) => {
+            let message = format!("service {} does not have exactly one port", service.name);
+            return Err(ApiError::new(
+                Code::BadRequest,
+                message,
+                "add the port to the destination, as in NAME:80",
+            ));
+        }
+    };
+    Ok(TracePort { protocol, number })
+}
+
+fn flow_filters(source: &Source, client: Option<SocketAddr>) -> FlowFilters {
+    FlowFilters {
+        source: vec![client.map_or(source.end.address, |it| it.ip()).to_string()],
+        network: vec![source.network.name.to_string()],
+        port: client.iter().map(SocketAddr::port).collect(),
+        ..FlowFilters::default()
+    }
+}
+
+fn is_probe(flow: &Flow, local: SocketAddr, to: IpAddr, port: TracePort) -> bool {
+    let ends = match &flow.service {
+        Some(service) => [
+            (flow.client.address, service.client_port),
+            (service.address, service.port),
+        ],
+        None => [&flow.client, &flow.server].map(|it| (it.address, it.port)),
+    };
+    flow.protocol == port.protocol.name()
+        && ends.contains(&(local.ip(), local.port()))
+        && ends.contains(&(to, port.number))
+}
+
+/// Returns the backend to which the service sent the probe. The flow does not show it if the
+/// backend is the client itself or if kube-proxy chose it, but there may be only one candidate.
+fn backend(
+    service: &Service,
+    flow: Option<&Flow>,
+    address: IpAddr,
+    port: TracePort,
+) -> Option<SocketAddr> {
+    if let Some(flow) = flow.filter(|it| it.server.address != address && it.service.is_some()) {
+        return Some(SocketAddr::new(flow.server.address, flow.server.port));
+    }
+    let ready = Vec::from_iter(
+        service
+            .backends
+            .iter()
+            .filter(|it| it.state == BackendState::Ready),
+    );
+    let only = match (&ready[..], &service.backends[..]) {
+        (&[only], _) | ([], [only]) => only,
+        _ => return None,
+    };
+    let own = only
+        .addresses
+        .iter()
+        .find(|it| it.is_ipv4() == address.is_ipv4())?;
+    Some(SocketAddr::new(
+        *own,
+        target_port(service, port.protocol.into(), port.number)?,
+    ))
+}
+
+fn explain(
+    ends: &TraceEnds,
+    source: &Source,
+    target: &Target,
+    port: TracePort,
+) -> Option<ExplainedPairs> {
+    let destination = match target {
+        Target::Endpoint(end) => end.address,
+        Target::Routed(it) | Target::Unassigned(it) | Target::Outside(it) => *it,
+        Target::NoBackend => return None,
+    };
+    let query = ExplainQuery {
+        source: source.end.address.to_string(),
+        destination: destination.to_string(),
+        protocol: port.protocol.into(),
+        port: port.number,
+        network: None,
+    };
+    ends.parties
+        .explain(&query, Some(source.network.vni))
+        .ok()?
+        .results
+        .pop()
+}

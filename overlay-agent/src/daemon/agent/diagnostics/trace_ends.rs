@@ -1,0 +1,182 @@
+//! Finds the source and the destination of a trace in this node's copy of the cluster state.
+
+use std::net::IpAddr;
+
+use overlay_core::{
+    cluster::id::NodeId, network::networks::ClusterNetwork, text::visible::escape_line,
+};
+use overlay_ebpf::abi::Vni;
+use overlay_protocols::{
+    policy_report::explain::{Party, PartyKind},
+    trace::{Target, TraceEnd},
+};
+
+use crate::{
+    api::{ApiError, Code, service::Service},
+    daemon::{
+        agent::policies::parties::{PartyResolver, contains},
+        node::NodeRuntime,
+    },
+};
+
+/// The container from which the probe is sent, as a member of one of its networks.
+#[derive(Clone)]
+pub struct Source {
+    pub end: TraceEnd,
+    pub node: NodeId,
+    pub network: ClusterNetwork,
+    pub addresses: Vec<IpAddr>,
+    namespace: Option<String>,
+}
+
+/// The destination in one network, according to the cluster state.
+#[derive(Default)]
+pub struct Destination {
+    pub service: Option<Service>,
+    pub addresses: Vec<IpAddr>,
+}
+
+pub struct TraceEnds<'a> {
+    runtime: &'a NodeRuntime,
+    pub parties: PartyResolver<'a>,
+}
+
+impl<'a> TraceEnds<'a> {
+    pub fn new(runtime: &'a NodeRuntime) -> Self {
+        Self {
+            runtime,
+            parties: PartyResolver::new(runtime),
+        }
+    }
+
+    /// Returns the endpoints that `text` names. The result is not empty.
+    pub fn sources(&self, text: &str, only: Option<Vni>) -> Result<Vec<Source>, ApiError> {
+        let (services, mut parties) = self.parties.find_owners(text);
+        for service in services {
+            let addresses = service
+                .backends
+                .iter()
+                .filter_map(|it| it.addresses.first());
+            let backends =
+                addresses.map(|it| (service.vni, self.parties.party_at(service.vni, *it)));
+            parties.extend(backends);
+        }
+        let parties = parties
+            .into_iter()
+            .filter(|(vni, _)| only.is_none_or(|it| it == *vni));
+        let sources = Vec::from_iter(parties.filter_map(|(vni, it)| self.to_source(vni, &it)));
+        if sources.is_empty() {
+            let place = if only.is_some() {
+                " in that network"
+            } else {
+                ""
+            };
+            return Err(ApiError::new(
+                Code::NotFound,
+                format!(
+                    "the source {} is not a container{place} that this node knows",
+                    escape_line(text)
+                ),
+                "use a name or an address from `overlay endpoint ls --all`; to test the path \
+                 between two hosts, use `overlay ping`",
+            ));
+        }
+        Ok(sources)
+    }
+
+    fn to_source(&self, vni: Vni, party: &Party) -> Option<Source> {
+        let end = to_end(party)?;
+        // An address stands for the whole endpoint.
+        let endpoint = self
+            .runtime
+            .read(|it| it.endpoint_by_address(vni, end.address))?;
+        Some(Source {
+            node: endpoint.node,
+            network: self.runtime.view().networks.get(&vni)?.clone(),
+            addresses: endpoint.addresses,
+            namespace: party.identity().map(|it| it.namespace.to_string()),
+            end,
+        })
+    }
+
+    /// Returns the services and the other owners of `text`. It prefers the source's namespace, and
+    /// understands the DNS names of Kubernetes Services.
+    fn find_owners(&self, source: &Source, text: &str) -> (Vec<Service>, Vec<(Vni, Party)>) {
+        let mut names = Vec::new();
+        if text.parse::<IpAddr>().is_err() && !text.contains('/') {
+            match text.split('.').collect::<Vec<_>>()[..] {
+                [name] => names.extend(source.namespace.as_ref().map(|it| format!("{it}/{name}"))),
+                [name, namespace] | [name, namespace, "svc", ..] => {
+                    names.push(format!("{namespace}/{name}"))
+                }
+                _ => {}
+            }
+        }
+        let mut found = names.iter().map(|it| self.parties.find_owners(it));
+        let (plain_services, plain_parties) = self.parties.find_owners(text);
+        match found.find(|(services, parties)| !services.is_empty() || !parties.is_empty()) {
+            Some((services, parties)) if services.is_empty() => (plain_services, parties),
+            Some(found) => found,
+            None => (plain_services, plain_parties),
+        }
+    }
+
+    /// Describes `text` in the source's network. A service takes precedence, as it does in DNS.
+    pub fn destination(&self, source: &Source, text: &str) -> Destination {
+        let (services, parties) = self.find_owners(source, text);
+        let service = services.into_iter().find(|it| it.vni == source.network.vni);
+        let party = parties
+            .into_iter()
+            .find(|(vni, _)| *vni == source.network.vni);
+        let addresses = match &service {
+            Some(service) => service.addresses.clone(),
+            None => party.map_or_else(Vec::new, |(_, it)| it.addresses),
+        };
+        Destination { service, addresses }
+    }
+
+    /// Returns a network other than the source's that has the name `text`.
+    pub fn other_network(&self, source: &Source, text: &str) -> Option<String> {
+        let (services, parties) = self.find_owners(source, text);
+        let services = services.into_iter().map(|it| it.vni);
+        let networks = Vec::from_iter(services.chain(parties.into_iter().map(|it| it.0)));
+        let other = networks
+            .first()
+            .filter(|_| !networks.contains(&source.network.vni))?;
+        Some(self.runtime.view().networks.get(other)?.name.to_string())
+    }
+
+    /// Returns the owner of `address`, and the node of an endpoint.
+    pub fn target(&self, network: &ClusterNetwork, address: IpAddr) -> (Target, Option<NodeId>) {
+        let party = self.parties.party_at(network.vni, address);
+        if let Some(end) = to_end(&party) {
+            let node = self.parties.node_named(&end.node);
+            return (Target::Endpoint(end), node);
+        }
+        let view = self.runtime.view();
+        let mut grants = overlay_core::endpoint::owned::grants(&view.rows);
+        let is_routed =
+            grants.any(|(_, it)| it.network == network.vni && it.subnet.contains(&address));
+        let target = match contains(network, address) {
+            true if party.kind == PartyKind::Node => Target::Routed(address),
+            true => Target::Unassigned(address),
+            false if is_routed => Target::Routed(address),
+            false => Target::Outside(address),
+        };
+        (target, None)
+    }
+}
+
+/// Returns `None` unless the party is a container.
+fn to_end(party: &Party) -> Option<TraceEnd> {
+    let is_container = matches!(
+        party.kind,
+        PartyKind::Endpoint(_) | PartyKind::OutdatedEndpoint
+    );
+    let address = *party.addresses.first().filter(|_| is_container)?;
+    Some(TraceEnd {
+        name: party.name.clone().unwrap_or_else(|| address.to_string()),
+        node: party.node.clone()?,
+        address,
+    })
+}
