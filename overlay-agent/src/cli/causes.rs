@@ -7,10 +7,14 @@ use overlay_core::{
     diagnostic::{ProblemCode, Subject},
     text::visible,
 };
+use overlay_protocols::overview::{hidden_networks_warning, uncounted_packets_warning};
 use serde::Serialize;
 
 use crate::{
-    api::{overview::Host, status::Problem},
+    api::{
+        overview::{Host, Overview},
+        status::Problem,
+    },
     name_list,
 };
 
@@ -26,25 +30,86 @@ pub struct Cause {
     pub hosts: Vec<String>,
 }
 
-/// Returns the hosts that did not respond, followed by the problems that the others report.
-pub fn find_causes(hosts: &[Host]) -> Vec<Cause> {
-    let reported = hosts.iter().flat_map(|host| {
-        let problems = host.report.iter();
-        let problems = problems.flat_map(|it| it.problems.iter().chain(&it.load.limit));
-        problems.map(|problem| (host.name.as_str(), problem))
-    });
-    let silent = hosts.iter().filter_map(|host| {
-        Some(Cause {
-            problem: host.silence.clone()?,
+/// Returns the hosts that did not respond, followed by the problems that the others report, and by
+/// the faults that only their traffic reports show.
+pub fn find_causes(overview: &Overview) -> Vec<Cause> {
+    let hosts = &overview.hosts;
+    let silent = BTreeSet::from_iter(
+        hosts
+            .iter()
+            .filter(|it| it.is_silent())
+            .map(|it| it.name.as_str()),
+    );
+    let (mut causes, mut reported, mut warnings) = (Vec::new(), Vec::new(), Vec::new());
+    for host in hosts {
+        let at_host = |problem| Cause {
+            problem,
             hosts: vec![host.name.clone()],
-        })
-    });
-    silent.chain(merge(&Vec::from_iter(reported))).collect()
+        };
+        causes.extend(host.silence.clone().map(at_host));
+        let Some(report) = &host.report else {
+            continue;
+        };
+        let problems = report.problems.iter().chain(&report.load.limit);
+        reported.extend(problems.map(|it| (host.name.as_str(), it)));
+        let missed = report.traffic.as_ref().map_or(0, |it| it.missed_per_second);
+        warnings.extend(uncounted_packets_warning(&host.name, missed).map(at_host));
+    }
+    causes.extend(group_equal(&without_mirrored(&reported)));
+    causes.extend(unexplained_links(hosts, &silent));
+    causes.extend(warnings);
+    if hosts
+        .iter()
+        .flat_map(|it| &it.report)
+        .any(|it| it.traffic.is_some())
+    {
+        let hidden = hidden_networks_warning(&overview.networks);
+        causes.extend(hidden.map(|problem| Cause {
+            problem,
+            hosts: Vec::new(),
+        }));
+    }
+    causes
 }
 
-/// Merges identical problems, and attributes a fault on several paths to the host that they share.
-fn merge<'a>(reported: &[(&'a str, &'a Problem)]) -> Vec<Cause> {
-    // A host with a faulty link reports all of its peers, and each peer reports only that host.
+/// Returns the blocked links for which neither end reports a cause yet. A link shows a fault sooner
+/// than the hosts' problems do. Each pair of hosts appears once.
+fn unexplained_links(hosts: &[Host], silent: &BTreeSet<&str>) -> Vec<Cause> {
+    let reports = || {
+        hosts
+            .iter()
+            .filter_map(|it| Some((it.name.as_str(), it.report.as_ref()?)))
+    };
+    let mut known = BTreeSet::new();
+    for (host, report) in reports() {
+        for problem in &report.problems {
+            let peers = problem.subjects.iter().map(|it| it.name.as_str());
+            known.extend(peers.map(|peer| (&problem.code, host.min(peer), host.max(peer))));
+        }
+    }
+    let mut causes = Vec::new();
+    for (host, report) in reports() {
+        for link in report.traffic.iter().flat_map(|it| &it.links) {
+            let peer = link.peer.as_str();
+            if let Some(problem) = link.blocked.as_ref().filter(|_| !silent.contains(peer))
+                && known.insert((&problem.code, host.min(peer), host.max(peer)))
+            {
+                causes.push(Cause {
+                    problem: problem.clone(),
+                    hosts: vec![host.to_owned()],
+                });
+            }
+        }
+    }
+    causes
+}
+
+/// A problem and the host that reports it.
+type Reported<'a> = (&'a str, &'a Problem);
+
+/// A host with a faulty link reports all of its peers, and each peer reports only that host. This
+/// function removes the reports of the peers.
+fn without_mirrored<'a>(reported: &[Reported<'a>]) -> Vec<Reported<'a>> {
     let mut covered = BTreeSet::new();
     for (host, problem) in reported.iter().filter(|(_, it)| path_peers(it).len() > 1) {
         let peers = path_peers(problem);
@@ -56,15 +121,23 @@ fn merge<'a>(reported: &[(&'a str, &'a Problem)]) -> Vec<Cause> {
                 .map(|it| (&problem.code, *host, Some(&*it.name))),
         );
     }
+    let is_mirrored = |(host, problem): &Reported<'a>| match path_peers(problem) {
+        [peer] => [Some(*host), None]
+            .iter()
+            .any(|it| covered.contains(&(&problem.code, &*peer.name, *it))),
+        _ => false,
+    };
+    reported
+        .iter()
+        .copied()
+        .filter(|it| !is_mirrored(it))
+        .collect()
+}
+
+/// Merges identical problems. If several hosts report the path to one peer, that peer has the fault.
+fn group_equal<'a>(reported: &[Reported<'a>]) -> Vec<Cause> {
     let (mut groups, mut positions) = (Vec::<(&Problem, Vec<&str>)>::new(), BTreeMap::new());
     for &(host, problem) in reported {
-        if let [peer] = path_peers(problem)
-            && [Some(host), None]
-                .iter()
-                .any(|it| covered.contains(&(&problem.code, &*peer.name, *it)))
-        {
-            continue;
-        }
         let key = (&problem.code, &problem.message, &problem.remedy);
         let position = *positions.entry(key).or_insert(groups.len());
         match groups.get_mut(position) {
@@ -113,9 +186,9 @@ mod tests {
             remedy: String::new(),
         };
         let problems = Vec::from_iter(reports.iter().map(|(host, peers)| (*host, problem(peers))));
-        let causes = merge(&Vec::from_iter(
+        let causes = group_equal(&without_mirrored(&Vec::from_iter(
             problems.iter().map(|(host, it)| (*host, it)),
-        ));
+        )));
         causes.iter().map(|it| it.hosts.join(",")).collect()
     }
 

@@ -50,7 +50,7 @@ fn render(overview: &Overview) -> String {
         "QUEUE DROPS",
     ];
     text += &table::render_columns(headers, &rows);
-    let problems = find_causes(hosts).into_iter().map(|cause| cause.problem);
+    let problems = find_causes(overview).into_iter().map(|cause| cause.problem);
     text + &status::render_problems(&Vec::from_iter(problems))
 }
 

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep_until};
 use super::{
     CliError, Context, Format, Outcome, filter_keys,
     flow_filter_check::find_unknown_value,
-    human,
+    history, human,
     listing::{Filters, to_json},
     ping::format_millis,
     status, table, values,
@@ -33,6 +33,10 @@ pub struct Arguments {
     /// starts, its verdict (forwarded, dropped or partial) changes, or a TCP connection closes
     #[arg(long, conflicts_with = "duration")]
     follow: bool,
+    /// List the denied, dropped and failed connections of this past period, up to 1h, instead of
+    /// monitoring
+    #[arg(long, value_name = "DURATION", value_parser = history::parse_period, conflicts_with_all = ["duration", "follow"])]
+    since: Option<u32>,
     #[command(flatten)]
     filters: Filters,
     /// Output format
@@ -78,6 +82,16 @@ impl DenialFilters {
 
 pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome, CliError> {
     let filters = build_filters(&arguments.filters)?;
+    if let Some(seconds) = arguments.since {
+        DenialFilters::new(&arguments.filters)?;
+        return history::print_failures(
+            context,
+            seconds,
+            (&arguments.filters, &filters),
+            arguments.format,
+        )
+        .await;
+    }
     let client = context.client.within(status::STATUS_TIMEOUT);
     // A container may start later, so an unknown name does not prevent `--follow`.
     if arguments.follow

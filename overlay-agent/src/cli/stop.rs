@@ -1,4 +1,4 @@
-//! Records SIGINT and SIGTERM, so that a reconciliation can stop cleanly between two steps.
+//! Catches the signals that ask a command to exit, so that it can stop cleanly.
 
 use std::{
     sync::{
@@ -8,7 +8,32 @@ use std::{
     thread,
 };
 
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::{Signal, SignalKind, signal};
+
+/// SIGINT, SIGTERM and SIGHUP, for a command that must clean up before it exits.
+pub struct ExitSignals([Signal; 3]);
+
+impl ExitSignals {
+    /// From now on, the signals no longer end the process.
+    pub fn watch() -> std::io::Result<Self> {
+        let [first, second, third] = [
+            SignalKind::interrupt(),
+            SignalKind::terminate(),
+            SignalKind::hangup(),
+        ]
+        .map(signal);
+        Ok(Self([first?, second?, third?]))
+    }
+
+    pub async fn next(&mut self) {
+        let [first, second, third] = &mut self.0;
+        tokio::select! {
+            _ = first.recv() => {}
+            _ = second.recv() => {}
+            _ = third.recv() => {}
+        }
+    }
+}
 
 /// A flag that is set permanently when the process receives SIGINT or SIGTERM.
 #[derive(Debug, Clone)]
