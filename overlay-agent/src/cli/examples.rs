@@ -3,7 +3,7 @@
 use clap::Command;
 
 /// The example command lines, without the leading `overlay`.
-const EXAMPLES: [&str; 87] = [
+const EXAMPLES: [&str; 92] = [
     "init --advertise 192.0.2.1",
     "join --token-file worker.token 192.0.2.1",
     "leave --yes",
@@ -56,9 +56,14 @@ const EXAMPLES: [&str; 87] = [
     "status",
     "web --port 8080",
     "top --once",
+    "top --since 1h",
     "flows --filter container=web --filter verdict=dropped",
+    "flows --since 30m",
     "peers",
     "ping node-2",
+    "trace web db:5432",
+    "connectivity-test --egress example.org:443",
+    "support-bundle --out overlay.tar.gz",
     "events --follow --filter type=alarm",
     "capture my-net --endpoint web --out web.pcap",
     "keys status",

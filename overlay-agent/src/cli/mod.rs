@@ -14,6 +14,7 @@ mod cluster_status;
 mod cni;
 mod complete;
 mod confirm_time;
+mod connectivity_test;
 mod docker;
 mod doctor;
 mod endpoint;
@@ -24,6 +25,7 @@ mod filter_keys;
 mod floating;
 mod flow_filter_check;
 mod flows;
+mod history;
 mod human;
 mod keygen;
 mod keys;
@@ -47,12 +49,14 @@ mod status;
 mod stop;
 mod store;
 mod store_options;
+mod support_bundle;
 mod table;
 mod terminal;
 #[cfg(test)]
 mod tests;
 mod token;
 mod top;
+mod trace;
 mod uninstall;
 mod values;
 mod verify;
@@ -175,6 +179,9 @@ enum Command {
     /// interrupted.
     Web(web::Arguments),
     /// Show live traffic rates for the containers on all hosts
+    ///
+    /// Keys: q quits, s changes the sort column, r reverses the order, / filters, and the arrow keys
+    /// scroll.
     Top(top::Arguments),
     /// Monitor the connections on all hosts for a short time and list them by container and service
     /// name
@@ -185,6 +192,20 @@ enum Command {
     ///
     /// If the node does not respond, the command prints the likely cause and exits with status 1.
     Ping(ping::Arguments),
+    /// Follow a probe from a container to a destination, and show where it stops
+    ///
+    /// The container may be on any node, and needs no tools. If the probe does not reach the
+    /// destination, the command prints the remedy and exits with status 1.
+    Trace(trace::Arguments),
+    /// Test the cluster's networking with temporary endpoints
+    ///
+    /// Checks connections between the nodes, large packets, encryption on the wire, names, services
+    /// and egress. Run it on a manager. Exits with status 1 if a check fails.
+    ConnectivityTest(connectivity_test::Arguments),
+    /// Write an archive with the status, log, configuration and kernel state of all nodes
+    ///
+    /// The archive contains no keys and no tokens. On a worker, it covers only that node.
+    SupportBundle(support_bundle::Arguments),
     /// Print events from the cluster and from this node
     Events(cluster_events::Arguments),
     /// Capture the traffic of this node's containers in a network to a file for Wireshark
@@ -451,6 +472,9 @@ async fn run_agent_command(mut context: Context, command: Command) -> Result<Out
         Command::Flows(arguments) => flows::run(context, &arguments).await,
         Command::Peers(listing) => peers::run(context, &listing).await,
         Command::Ping(arguments) => ping::run(context, &arguments).await,
+        Command::Trace(arguments) => trace::run(context, arguments).await,
+        Command::ConnectivityTest(arguments) => connectivity_test::run(context, arguments).await,
+        Command::SupportBundle(arguments) => support_bundle::run(context, &arguments).await,
         Command::Events(arguments) => cluster_events::run(context, &arguments).await,
         Command::Keys(command) => keys::run(context, &command).await,
         Command::Ca(command) => backup::ca(context, &command).await,

@@ -110,6 +110,16 @@ impl PendingFile {
     }
 }
 
+impl std::io::Write for PendingFile {
+    fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
+        self.file.write(bytes)
+    }
+
+    fn flush(&mut self) -> std::io::Result<()> {
+        self.file.flush()
+    }
+}
+
 impl Drop for PendingFile {
     fn drop(&mut self) {
         if !self.finished {
