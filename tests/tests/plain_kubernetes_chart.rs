@@ -118,7 +118,7 @@ fn manifest_is_the_default_chart_with_a_namespace() -> Result<()> {
     let labels = &manifest.find("Namespace", "overlay-system")?["metadata"]["labels"];
     ensure!(labels["pod-security.kubernetes.io/enforce"] == "privileged");
 
-    let chart = Objects::render(&json!({}), &["--namespace=overlay-system"])?;
+    let chart = Objects::render(&json!({}), &["--namespace=overlay-system", "--skip-tests"])?;
     ensure!(chart.0.len() + 1 == manifest.0.len());
     for mut object in chart.0 {
         let pod = object.pointer_mut("/spec/template/metadata");
