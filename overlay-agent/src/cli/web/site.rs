@@ -129,7 +129,7 @@ impl WebUi {
             causes: Vec<Cause>,
         }
         let overview = self.client.overview(query).await?;
-        let causes = find_causes(&overview.hosts);
+        let causes = find_causes(&overview);
         Ok(DiagnosedOverview { overview, causes })
     }
 

@@ -57,7 +57,6 @@ export function id(...parts) {
 export function buildCluster(overview, inventory) {
   const sorted = overview.hosts.toSorted((a, b) => compareNames(a.name, b.name));
   const hosts = new Map(sorted.map((apiHost) => [apiHost.name, buildHost(apiHost)]));
-  const problems = [...overview.causes, ...[...hosts.values()].flatMap((host) => host.problems)];
   for (const cause of overview.causes) cause.hosts.forEach((name) => hosts.get(name)?.problems.push(cause));
   const lines = buildLines(hosts);
   for (const host of hosts.values()) host.state = hostState(host);
@@ -65,7 +64,7 @@ export function buildCluster(overview, inventory) {
     sorted.reduce((sum, host) => sum + (host.report?.traffic?.[key] ?? 0), 0);
   const omitted = { links: total("other_links"), containers: total("other_containers") };
   const containers = buildContainers(hosts, inventory.endpoints);
-  return { overview, inventory, omitted, hosts, lines, problems, containers };
+  return { overview, inventory, omitted, hosts, lines, containers };
 }
 
 /**
@@ -74,29 +73,26 @@ export function buildCluster(overview, inventory) {
  */
 function buildHost(apiHost) {
   const { report, name } = apiHost;
-  const missed = report?.traffic?.missed_per_second;
-  const message =
-    `on ${name}: the flow table is full: ${missed} packets per second are not counted, so the displayed rates are too low`;
   return {
     ...apiHost,
     id: id("host", name),
     state: "good",
     containers: [],
     lines: [],
-    problems: missed ? [{ severity: "warning", message, remedy: "" }] : [],
+    problems: [],
     sent: report?.load.device?.sent_bytes_per_second ?? 0,
     received: report?.load.device?.received_bytes_per_second ?? 0,
   };
 }
 
 /**
- * Classifies a host's health. A blocked path whose cause is known counts only against the host that has the cause.
+ * Classifies a host's health. A blocked path counts only against the hosts that its cause names.
  * @param {Host} host
  * @returns {Host["state"]}
  */
-function hostState({ silence, problems, lines }) {
+function hostState({ silence, problems }) {
   if (silence) return silence.severity === "warning" ? "warning" : "silent";
-  if (lines.some(isBlockedWithoutCause) || problems.some((problem) => problem.severity !== "warning")) return "bad";
+  if (problems.some((problem) => problem.severity !== "warning")) return "bad";
   return problems.length ? "warning" : "good";
 }
 
@@ -108,16 +104,6 @@ function hostState({ silence, problems, lines }) {
  */
 function findPathProblem({ report }, peer, code) {
   return report?.problems.find((it) => it.code === code && it.subjects?.some(({ name }) => name === peer.name));
-}
-
-/**
- * Returns whether a line is blocked although both hosts respond and neither reports the path yet. A line shows a fault
- * sooner than its hosts do.
- * @param {Line} line
- */
-export function isBlockedWithoutCause({ state, ends }) {
-  return state === "blocked" &&
-    ends.every((end, number) => end.report && !findPathProblem(end, ends[1 - number], "path_blocked"));
 }
 
 /** @param {Map<string, Host>} hosts */

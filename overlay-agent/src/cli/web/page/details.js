@@ -6,7 +6,7 @@
 /** @import { Bundle, Scene } from "./layout.js" */
 /** @import { FeedItem } from "./feed.js" */
 
-import { blockedPathProblems, id, isBlockedWithoutCause, sortByRate } from "./cluster.js";
+import { blockedPathProblems, id, sortByRate } from "./cluster.js";
 import { h } from "./dom.js";
 import * as format from "./format.js";
 import { flaggedFlows, formatLatency, formatPercent, formatRate, NONE, pluralize, stateName } from "./format.js";
@@ -129,21 +129,15 @@ export function renderDetails(cluster, scene, selected, feed) {
  * @param {Cluster} cluster
  * @param {FeedItem[]} feed
  */
-function clusterPanel({ problems: causes, lines, overview }, feed) {
-  const unexplained = [...lines.values()].filter(isBlockedWithoutCause);
-  const problems = [...causes, ...blockedPathProblems(unexplained)];
-  const { hidden } = overview.networks;
-  if (hidden.length) {
-    const message = `This host is a worker, so other hosts do not report these networks to it: ${hidden.join(", ")}`;
-    problems.push({ severity: "warning", message, remedy: "run `overlay web` on a manager" });
-  }
+function clusterPanel({ lines, overview }, feed) {
+  const problems = overview.causes;
   return [
     title(
       problems.length ? pluralize(problems.length, "problem") : "No problems",
       problems.some((it) => it.severity !== "warning") ? "bad" : problems.length ? "warning" : "good",
       `As seen from ${overview.node}. Select a host, a line or a container for details.`,
     ),
-    problemSection(problems.sort((a, b) => +(a.severity === "warning") - +(b.severity === "warning")), false),
+    problemSection(problems.toSorted((a, b) => +(a.severity === "warning") - +(b.severity === "warning")), false),
     section(
       "Busiest paths",
       sortByRate(lines.values()).filter((line) => line.rate).slice(0, 3).map((it) => lineItem(it)),
@@ -161,9 +155,11 @@ function hostPanel({ overview }, host) {
   const device = report?.load.device;
   const speed = device?.speed_megabits;
   const lines = sortByRate(host.lines).sort((a, b) => +(b.state === "blocked") - +(a.state === "blocked"));
+  const isListed = (/** @type {api.Problem} */ { message }) => host.problems.some((it) => it.message.includes(message));
+  const blocked = report ? blockedPathProblems(host.lines).filter((it) => !isListed(it)) : [];
   return [
     title(host.name, host.state, `${host.role}, version ${host.software}, ${host.address}`),
-    problemSection([...host.problems, ...report ? blockedPathProblems(host.lines) : []]),
+    problemSection([...host.problems, ...blocked]),
     propertyList({
       "Last seen": format.lastSeen(host, overview.time),
       Sent: device && formatRate(host.sent),
