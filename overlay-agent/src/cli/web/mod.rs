@@ -1,7 +1,9 @@
 //! `overlay web`: serves the web UI on the loopback interface, and forwards the UI's queries to the
 //! agent with this process's privileges.
 
+mod flows;
 mod site;
+mod workload;
 
 use std::{io, net::Ipv4Addr, sync::Arc};
 

@@ -1,5 +1,5 @@
-//! The HTTP handler of the web UI. It serves the static files and two read-only JSON endpoints,
-//! `overview` and `inventory`, all under a secret path prefix.
+//! The HTTP handler of the web UI. It serves the static files and the read-only JSON endpoints
+//! `overview`, `inventory`, `flows` and `history`, all under a secret path prefix.
 
 use std::{sync::Arc, time::Duration};
 
@@ -8,10 +8,12 @@ use serde::Serialize;
 use subtle::ConstantTimeEq as _;
 use zeroize::Zeroizing;
 
+use super::flows;
 use crate::{
     api::{
         client::{ApiClient, ClientError},
         endpoint::EndpointQuery,
+        history::HistoryQuery,
         overview::{Overview, OverviewQuery},
     },
     cli::causes::{Cause, find_causes},
@@ -31,15 +33,29 @@ const FILES: &[(&str, &str, &str)] = files! {
     "index.html": "text/html; charset=utf-8",
     "style.css": "text/css; charset=utf-8",
     "icon.svg": "image/svg+xml",
-    "main.js": JAVASCRIPT_MEDIA_TYPE,
+    "chart.js": JAVASCRIPT_MEDIA_TYPE,
     "cluster.js": JAVASCRIPT_MEDIA_TYPE,
+    "dependencies.js": JAVASCRIPT_MEDIA_TYPE,
     "details.js": JAVASCRIPT_MEDIA_TYPE,
     "dom.js": JAVASCRIPT_MEDIA_TYPE,
     "feed.js": JAVASCRIPT_MEDIA_TYPE,
+    "flow_details.js": JAVASCRIPT_MEDIA_TYPE,
+    "flows.js": JAVASCRIPT_MEDIA_TYPE,
     "format.js": JAVASCRIPT_MEDIA_TYPE,
+    "graph.js": JAVASCRIPT_MEDIA_TYPE,
+    "graph_layout.js": JAVASCRIPT_MEDIA_TYPE,
+    "history.js": JAVASCRIPT_MEDIA_TYPE,
     "layout.js": JAVASCRIPT_MEDIA_TYPE,
     "lists.js": JAVASCRIPT_MEDIA_TYPE,
+    "main.js": JAVASCRIPT_MEDIA_TYPE,
     "map.js": JAVASCRIPT_MEDIA_TYPE,
+    "panel.js": JAVASCRIPT_MEDIA_TYPE,
+    "poller.js": JAVASCRIPT_MEDIA_TYPE,
+    "search.js": JAVASCRIPT_MEDIA_TYPE,
+    "service_details.js": JAVASCRIPT_MEDIA_TYPE,
+    "summary.js": JAVASCRIPT_MEDIA_TYPE,
+    "svg.js": JAVASCRIPT_MEDIA_TYPE,
+    "view_state.js": JAVASCRIPT_MEDIA_TYPE,
 };
 
 /// Response headers that prevent the web UI from loading third-party resources, evaluating strings
@@ -110,6 +126,15 @@ impl WebUi {
                     Err(error) => error_response(StatusCode::BAD_REQUEST, error.to_string()),
                 };
             }
+            "history" => {
+                return match serde_urlencoded::from_str::<HistoryQuery>(
+                    uri.query().unwrap_or_default(),
+                ) {
+                    Ok(query) => json_response(self.client.history(&query).await),
+                    Err(error) => error_response(StatusCode::BAD_REQUEST, error.to_string()),
+                };
+            }
+            "flows" => return json_response(flows::fetch(&self.client).await),
             "inventory" => return json_response(self.inventory().await),
             "" => "index.html",
             name => name,
@@ -185,7 +210,7 @@ mod tests {
             response.status().as_u16()
         };
         let secret = site.secret();
-        for name in ["", "main.js", "overview", "inventory"] {
+        for name in ["", "main.js", "overview", "inventory", "flows", "history"] {
             for wrong in [
                 "",
                 "/",
@@ -201,6 +226,9 @@ mod tests {
             ("main.js", 200),
             ("overview?live=true", 502),
             ("overview?live=perhaps", 400),
+            ("flows", 502),
+            ("history?seconds=600&node=a", 502),
+            ("history?seconds=soon", 400),
             ("v1/cluster/tokens/worker", 404),
         ] {
             assert_eq!(

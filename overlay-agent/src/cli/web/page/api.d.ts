@@ -104,16 +104,68 @@ export type Partner = {
   round_trip_microseconds: number | null;
 };
 
-export type Party = { name: string | null; node: string | null; address: string; port: number; dropped: number };
+export type Party = {
+  name: string | null;
+  node: string | null;
+  address: string;
+  port: number;
+  bytes: number;
+  dropped: number;
+  bytes_per_second: number;
+  retransmits: number | null;
+  round_trip_microseconds: number | null;
+};
 
 export type Flow = {
   network: string;
   protocol: string;
   client: Party;
   server: Party;
-  service: { name: string | null } | null;
+  guessed: boolean;
+  service: { name: string | null; address: string; port: number } | null;
+  encryption: string;
   drop: { reason: string; text: string; node: string } | null;
   denial?: Denial;
+  closed: boolean;
+  handshake_failure?: string;
+};
+
+/** See overlay-agent/src/cli/web/flows.rs. `owners` is keyed by network and then by address. */
+export type Flows = {
+  flows: Flow[];
+  problems: Problem[];
+  omitted: number;
+  owners: Record<string, Record<string, Owner>>;
+  lookup_error: string | null;
+};
+export type Owner = { is_node: boolean; project: Group | null; workload: Group | null };
+export type Group = { kind: string; name: string };
+
+export type History = {
+  time: string;
+  step_seconds: number;
+  points: (HistoryPoint | null)[];
+  failures: Failure[];
+  problems: Problem[];
+};
+
+export type HistoryPoint = {
+  sent_bytes_per_second: number;
+  received_bytes_per_second: number;
+  dropped: number;
+  denied: number;
+  failed: number;
+};
+
+export type Failure = {
+  kind: string;
+  source: string | null;
+  destination: string | null;
+  protocol: string | null;
+  text: string;
+  node: string;
+  count: number;
+  last_seen: string;
 };
 
 export type Denial = { mode: string; source: string | null; destination: string | null; text: string };
@@ -138,5 +190,15 @@ export type Service = {
   ports: string[];
   published?: string[];
   kubernetes?: { namespace: string; name: string };
-  backends: { endpoint: string; node: string; state: string }[];
+  selector: Labels;
+  backends: Backend[];
+};
+
+export type Backend = {
+  endpoint: string;
+  node: string;
+  addresses: string[];
+  state: string;
+  reason: string | null;
+  message: string | null;
 };

@@ -37,6 +37,7 @@ import { compareNames } from "./format.js";
  * @property {Host} host
  * @property {api.Endpoint} [endpoint]
  * @property {api.ContainerTraffic} [traffic]
+ * @property {api.Service[]} services The services that have the container as a backend.
  * @property {number} rate
  */
 
@@ -64,7 +65,13 @@ export function buildCluster(overview, inventory) {
     sorted.reduce((sum, host) => sum + (host.report?.traffic?.[key] ?? 0), 0);
   const omitted = { links: total("other_links"), containers: total("other_containers") };
   const containers = buildContainers(hosts, inventory.endpoints);
-  return { overview, inventory, omitted, hosts, lines, containers };
+  const services = new Map(inventory.services.map((it) => [id("service", it.network, it.name), it]));
+  for (const service of services.values()) {
+    for (const { node, endpoint } of service.backends) {
+      containers.get(id("container", node, service.network, endpoint))?.services.push(service);
+    }
+  }
+  return { overview, inventory, omitted, hosts, lines, containers, services };
 }
 
 /**
@@ -152,7 +159,7 @@ function buildContainers(hosts, endpoints) {
     const existing = containers.get(key);
     if (existing) return existing;
     /** @type {Container} */
-    const container = { id: key, name, network, host, rate: 0 };
+    const container = { id: key, name, network, host, services: [], rate: 0 };
     containers.set(key, container);
     host.containers.push(container);
     return container;
@@ -186,18 +193,4 @@ export function blockedPathProblems(lines) {
  */
 export function sortByRate(items) {
   return [...items].sort((a, b) => b.rate - a.rate);
-}
-
-/**
- * Returns whether every word of `search` occurs in `texts`. "encrypted" does not match "unencrypted".
- * @param {string} search
- * @param {string[]} texts
- */
-export function matchesSearch(search, texts) {
-  if (!search) return true;
-  const text = texts.join(" ").toLowerCase();
-  const withoutUnencrypted = text.replaceAll("unencrypted", "");
-  return search.toLowerCase().split(/\s+/).every((word) =>
-    ("encrypted".startsWith(word) ? withoutUnencrypted : text).includes(word)
-  );
 }

@@ -1,109 +1,32 @@
-// Renders the summary tiles above the views, and the side panel with details about the selected object.
+// Renders the side panel with details about the selected object.
 
 /** @import * as api from "./api.d.ts" */
 /** @import { Cluster, Container, Host, Line } from "./cluster.js" */
 /** @import { Content } from "./vnode.d.ts" */
 /** @import { Bundle, Scene } from "./layout.js" */
 /** @import { FeedItem } from "./feed.js" */
+/** @import { Graph } from "./dependencies.js" */
+/** @import { ViewState } from "./view_state.js" */
 
 import { blockedPathProblems, id, sortByRate } from "./cluster.js";
 import { h } from "./dom.js";
 import * as format from "./format.js";
 import { flaggedFlows, formatLatency, formatPercent, formatRate, NONE, pluralize, stateName } from "./format.js";
-
-/** Maximum number of items shown in each list of the details panel. */
-const MAX_LIST_ITEMS = 8;
-
-/**
- * Returns the bytes per second that a host sends to other hosts. Without its report, its peers' reports are used.
- * @param {Host} host
- * @param {"encrypted" | "plain"} kind
- */
-function sentBy(host, kind) {
-  if (host.report?.traffic) return host.report.traffic[`${kind}_bytes_per_second`];
-  const lines = host.lines.filter((line) => line.network === kind);
-  return lines.reduce((sum, line) => sum + line.rates[line.ends.indexOf(host)], 0);
-}
-
-/** @param {Cluster} cluster */
-export function renderSummary({ overview, hosts, lines, containers }) {
-  const all = [...hosts.values()];
-  const unresponsive = all.filter((host) => host.state === "silent");
-  const responding = all.filter((host) => host.report).length;
-  const blocked = [...lines.values()].filter((line) => line.state === "blocked").length;
-  const total = (/** @type {"encrypted" | "plain"} */ kind) => all.reduce((sum, host) => sum + sentBy(host, kind), 0);
-  // A container has an entry for each of its networks.
-  const containerCount = new Set([...containers.values()].map((it) => id(it.host.name, it.name))).size;
-  const { plain, egress } = overview.networks;
-  const isPlain = plain.length > 0 || all.some((host) => host.report?.plain_networks);
-  const { epoch } = overview;
-  const isRotating = ["staging", "activated"].includes(epoch.phase);
-  const bottleneckHost = hosts.get(overview.bottleneck ?? "");
-  /** @type {(name: string, tone: string, value: string, note: string, select?: string) => Content} */
-  const tile = (name, tone, value, note, select) =>
-    h(
-      select ? "button" : "div",
-      { class: `tile ${tone}`, id: name.toLowerCase(), "data-select": select },
-      h("span", { class: "faint" }, name),
-      h("strong", {}, value),
-      h("span", { class: "faint", title: note }, note),
-    );
-  return [
-    tile(
-      "Cluster",
-      unresponsive.length ? "bad" : "good",
-      `${responding.toLocaleString("en")} of ${pluralize(all.length, "host")}`,
-      unresponsive.length
-        ? `no response from ${unresponsive.map((host) => host.name).join(", ")}`
-        : pluralize(containerCount, "container"),
-      unresponsive[0]?.id,
-    ),
-    tile(
-      "Traffic",
-      blocked ? "bad" : "good",
-      formatRate(total("encrypted") + total("plain")),
-      blocked ? `${pluralize(blocked, "path")} blocked` : "between hosts; no blocked paths",
-    ),
-    tile(
-      "Encryption",
-      isPlain || egress.length ? "warning" : "good",
-      isPlain
-        ? plain.length ? pluralize(plain.length, "unencrypted network") : "unencrypted networks"
-        : "all networks encrypted",
-      [
-        isPlain &&
-        `${formatRate(total("plain"))} unencrypted: ${plain.join(", ") || "see a manager for the network names"}`,
-        egress.length > 0 && `unencrypted egress: ${egress.join(", ")}`,
-      ].filter(Boolean).join("; ") || "no cleartext between hosts",
-    ),
-    tile(
-      "Keys",
-      isRotating ? "neutral" : "good",
-      isRotating ? `rotating: ${epoch.phase}` : `${format.formatDuration(epoch.age_seconds)} old`,
-      `epoch ${epoch.number}, next rotation in ${
-        format.formatDuration(format.secondsBetween(overview.time, epoch.next_rotation))
-      }`,
-    ),
-    tile(
-      "Bottleneck",
-      bottleneckHost ? "warning" : "good",
-      bottleneckHost?.name ?? "none",
-      bottleneckHost?.report?.load.limit?.message ??
-        (responding < all.length ? "among the hosts that respond" : "no host is at a limit"),
-      bottleneckHost?.id,
-    ),
-  ];
-}
+import { flowSelectionPanel } from "./flow_details.js";
+import { listItem, MAX_LIST_ITEMS, meter, problemSection, propertyList, section, title } from "./panel.js";
+import { findObjects } from "./search.js";
+import { servicePanel } from "./service_details.js";
+import { FLOW_KINDS } from "./view_state.js";
 
 /**
  * @param {Cluster} cluster
- * @param {Scene} scene
- * @param {string} selected
- * @param {FeedItem[]} feed
+ * @param {ViewState} state
+ * @param {{ scene: Scene, feed: FeedItem[], graph: Graph | undefined, history: Content }} sources
  */
-export function renderDetails(cluster, scene, selected, feed) {
-  if (!selected) return clusterPanel(cluster, feed);
+export function renderDetails(cluster, { selected, search }, { scene, feed, graph, history }) {
+  if (!selected) return clusterPanel(cluster, feed, search.trim(), history);
   const [kind, name] = JSON.parse(selected);
+  const service = cluster.services.get(selected);
   const host = kind === "host" && cluster.hosts.get(name);
   const line = cluster.lines.get(selected);
   const container = cluster.containers.get(selected);
@@ -114,8 +37,9 @@ export function renderDetails(cluster, scene, selected, feed) {
       { type: "button", class: "close", "data-select": "", "aria-label": "Close", title: "Close (Esc)" },
       "✕",
     ),
-    host && hostPanel(cluster, host) || line && linePanel(cluster, line) ||
-    container && containerPanel(cluster, container) ||
+    host && hostPanel(cluster, host, history) || line && linePanel(cluster, line) ||
+    container && containerPanel(cluster, container, history) ||
+    service && servicePanel(cluster, service) || FLOW_KINDS.includes(kind) && flowSelectionPanel(graph, selected) ||
     bundle && bundlePanel(cluster, bundle) ||
     title(
       "Not found",
@@ -128,8 +52,11 @@ export function renderDetails(cluster, scene, selected, feed) {
 /**
  * @param {Cluster} cluster
  * @param {FeedItem[]} feed
+ * @param {string} search
+ * @param {Content} history
  */
-function clusterPanel({ lines, overview }, feed) {
+function clusterPanel(cluster, feed, search, history) {
+  const { lines, overview } = cluster;
   const problems = overview.causes;
   return [
     title(
@@ -137,7 +64,10 @@ function clusterPanel({ lines, overview }, feed) {
       problems.some((it) => it.severity !== "warning") ? "bad" : problems.length ? "warning" : "good",
       `As seen from ${overview.node}. Select a host, a line or a container for details.`,
     ),
+    search &&
+    section("Search results", findObjects(cluster, search).map((it) => listItem(it.id, it.name, it.kind, it.note))),
     problemSection(problems.toSorted((a, b) => +(a.severity === "warning") - +(b.severity === "warning")), false),
+    history,
     section(
       "Busiest paths",
       sortByRate(lines.values()).filter((line) => line.rate).slice(0, 3).map((it) => lineItem(it)),
@@ -149,8 +79,9 @@ function clusterPanel({ lines, overview }, feed) {
 /**
  * @param {Cluster} cluster
  * @param {Host} host
+ * @param {Content} history
  */
-function hostPanel({ overview }, host) {
+function hostPanel({ overview }, host, history) {
   const { report } = host;
   const device = report?.load.device;
   const speed = device?.speed_megabits;
@@ -172,6 +103,7 @@ function hostPanel({ overview }, host) {
         (report.epoch === overview.epoch.number ? format.describeKeys(overview) : `epoch ${report.epoch}`),
       Labels: format.formatLabels(host.labels),
     }),
+    history,
     section("Paths", lines.map((line) => lineItem(line, host))),
     overview.hosts.length > MAX_LIST_ITEMS && lines.length > 0 &&
     h("button", { type: "button", class: "action", "data-open": host.id }, "Show this host and its busiest peers"),
@@ -301,8 +233,9 @@ function worstLinkStats(links) {
 /**
  * @param {Cluster} cluster
  * @param {Container} container
+ * @param {Content} history
  */
-function containerPanel({ overview, inventory }, { name, network, host, endpoint, traffic }) {
+function containerPanel({ overview, inventory }, { name, network, host, endpoint, traffic }, history) {
   const isEncrypted = inventory.networks.find((it) => it.name === network)?.encrypted;
   const kind = isEncrypted ? "encrypted" : "plain";
   const partners = traffic?.partners ?? [];
@@ -338,80 +271,12 @@ function containerPanel({ overview, inventory }, { name, network, host, endpoint
       Keys: isEncrypted ? format.describeKeys(overview) : "none",
       Labels: endpoint && format.formatLabels(endpoint.labels),
     }),
+    history,
     section("Talks to", partners.map(partner), traffic?.other_partners),
     section("Paths used", lines.map((line) => lineItem(line, host))),
     dropSection(dropped, []),
     eventSection(host.report?.events.filter((it) => it.name === name || it.attributes.endpoint === name) ?? []),
   ];
-}
-
-/** @type {(name: string, tone: string, note: string) => Content} */
-const title = (name, tone, note) => [h("h2", { class: `tone ${tone}` }, name), h("p", { class: "faint" }, note)];
-
-/** @type {(value: number | null, note: string) => Content} */
-const meter = (
-  value,
-  note,
-) => [h("meter", { min: 0, max: 100, high: 80, optimum: 0, value }), formatPercent(value), note];
-
-/** @param {Record<string, Content>} all Values by label. Entries with an empty value are omitted. */
-function propertyList(all) {
-  const present = Object.entries(all).filter(([, value]) => value);
-  return h("dl", {}, present.map(([name, value]) => [h("dt", {}, name), h("dd", {}, value)]));
-}
-
-/**
- * @param {string} name
- * @param {Content[]} items
- * @param {number} others Number of additional items that the agent omitted from `items`.
- */
-function section(name, items, others = 0) {
-  const more = Math.max(0, items.length - MAX_LIST_ITEMS) + others;
-  return items.length > 0 && h(
-    "section",
-    { key: name },
-    h("h3", {}, name),
-    h(
-      "ul",
-      {},
-      items.slice(0, MAX_LIST_ITEMS),
-      more > 0 && h("li", { class: "faint" }, `and ${more.toLocaleString("en")} more`),
-    ),
-  );
-}
-
-/**
- * @param {api.Problem[]} problems
- * @param {boolean} showsPlaceholder Whether to show "None." instead of omitting an empty section.
- */
-function problemSection(problems, showsPlaceholder = true) {
-  const highlightCode = (/** @type {string} */ text) =>
-    text.split("`").map((part, number) => number % 2 ? h("code", {}, part) : part);
-  const items = problems.map(({ severity, message, remedy }) =>
-    h(
-      "li",
-      { class: `advice ${severity === "warning" ? "warning" : "bad"}` },
-      h("strong", {}, highlightCode(message)),
-      remedy && h("p", {}, highlightCode(remedy)),
-    )
-  );
-  return section("Problems", items.length || !showsPlaceholder ? items : [h("li", { class: "faint" }, "None.")]);
-}
-
-/**
- * @param {string | null} select
- * @param {Content} name
- * @param {string} value
- * @param {string} [note]
- */
-function listItem(select, name, value, note) {
-  return h(
-    "li",
-    { key: select, class: "item" },
-    select ? h("button", { type: "button", "data-select": select }, name) : h("span", {}, name),
-    h("span", { class: "figure" }, value),
-    note && h("span", { class: "faint" }, note),
-  );
 }
 
 /**
@@ -468,7 +333,7 @@ const eventItem = (time, text, tone) =>
   h(
     "li",
     { class: `event ${tone}` },
-    h("time", { datetime: time, title: time }, new Date(time).toLocaleTimeString("en-GB")),
+    h("time", { datetime: time, title: time }, format.formatTime(time)),
     h("span", {}, text),
   );
 

@@ -27,6 +27,18 @@ export function formatContainerRate({ report }, bytes) {
     : formatRate(bytes ?? 0);
 }
 
+/** @param {number} bytes */
+export function formatBytes(bytes) {
+  let [value, unit] = [bytes, 0];
+  for (; value >= 999.5 && unit < 4; unit++) value /= 1000;
+  return `${Number(value.toPrecision(3))} ${["", "k", "M", "G", "T"][unit]}B`;
+}
+
+/** @param {string | number} time An RFC 3339 timestamp, or milliseconds since 1970. */
+export function formatTime(time) {
+  return new Date(time).toLocaleTimeString("en-GB");
+}
+
 /** @param {number | null | undefined} microseconds */
 export function formatLatency(microseconds) {
   return typeof microseconds === "number" ? `${Number((microseconds / 1000).toPrecision(2))} ms` : NONE;

@@ -2,7 +2,7 @@
 
 /** @import { Cluster } from "./cluster.js" */
 
-import { id, matchesSearch } from "./cluster.js";
+import { id } from "./cluster.js";
 import { h } from "./dom.js";
 import {
   compareNames,
@@ -17,9 +17,11 @@ import {
   NONE,
   pluralize,
 } from "./format.js";
+import { matchesSearch } from "./search.js";
+import { describePorts, readiness } from "./service_details.js";
 
-/** @typedef {{ text: string, order?: number, tone?: string }} Cell Numeric cells are sorted by `order`. */
-/** @typedef {{ cells: (string | Cell)[], select?: string, key: string }} Row */
+/** @typedef {{ text: string, order?: number, rank?: number, tone?: string }} Cell Numeric cells are sorted by `order`. Other cells are sorted by `rank` and text. */
+/** @typedef {{ cells: (string | Cell)[], select?: string, key: string, keywords?: string[] }} Row The search also matches `keywords`. */
 /** @typedef {{ headers: string[], rows: Row[], order: number, empty: string, note?: string }} List */
 
 /** Maximum number of rows rendered. The user can search to find the remaining rows. */
@@ -27,7 +29,7 @@ const MAX_ROWS = 200;
 const STATE_LABELS = { good: "ready", warning: "warning", bad: "has problems", silent: "no response" };
 
 /** @type {(order: number | null | undefined, text: (value: number) => string) => Cell} */
-const numericCell = (order, text) =>
+export const numericCell = (order, text) =>
   typeof order === "number" ? { order, text: text(order) } : { order: -1, text: NONE };
 /** @type {(encrypted: boolean | undefined) => Cell} */
 const encryption = (encrypted) =>
@@ -43,6 +45,7 @@ export const LISTS = {
     headers: [
       "Host",
       "State",
+      "Address",
       "Role",
       "Version",
       "Last seen",
@@ -61,6 +64,7 @@ export const LISTS = {
       const cells = [
         host.name,
         { text: isDrained ? "drained" : STATE_LABELS[host.state], tone: host.state },
+        host.address,
         host.role,
         host.software,
         lastSeen(host, overview.time),
@@ -159,19 +163,20 @@ export const LISTS = {
     headers: ["Service", "Network", "Addresses", "Ports", "Published", "Ready", "Backends"],
     order: 0,
     empty: "No services yet. To create one, run: overlay service create",
-    rows: inventory.services.map(({ name, network, addresses, ports, published, backends, kubernetes }) => {
-      const ready = backends.filter((backend) => backend.state === "ready").length;
-      const tone = !ready ? "bad" : ready < backends.length ? "warning" : "good";
+    rows: inventory.services.map((service) => {
+      const { name, network, addresses, published, backends } = service;
       const listed = backends.slice(0, 6).map((backend) => `${backend.endpoint} on ${backend.node}`);
       return {
-        key: id(network, name),
+        key: id("service", network, name),
+        select: id("service", network, name),
+        keywords: backends.flatMap((it) => [it.endpoint, ...it.addresses]),
         cells: [
           name,
           network,
           addresses.join(", "),
-          ports.join(", ") || (kubernetes ? "SCTP only" : "all"),
+          describePorts(service),
           published?.join(", ") || "none",
-          { text: `${ready} of ${backends.length}`, tone },
+          readiness(service),
           listed.join(", ") + (backends.length > listed.length ? ", …" : ""),
         ],
       };
@@ -219,10 +224,14 @@ export function renderTable(list, { search, selected, order = list.order }) {
   const cell = (/** @type {string | Cell} */ it) => typeof it === "string" ? { text: it } : it;
   const isNumeric = (/** @type {number} */ column) =>
     list.rows.length > 0 && "order" in cell(list.rows[0].cells[column]);
-  const found = list.rows.filter(({ cells }) => !search || matchesSearch(search, cells.map((it) => cell(it).text)));
+  const found = list.rows.filter(({ cells, keywords = [] }) =>
+    !search || matchesSearch(search, [...cells.map((it) => cell(it).text), ...keywords])
+  );
   const keyed = found.map((row) => ({ row, by: cell(row.cells[order]) }));
   keyed.sort(
-    isNumeric(order) ? (a, b) => (b.by.order ?? 0) - (a.by.order ?? 0) : (a, b) => compareNames(a.by.text, b.by.text),
+    isNumeric(order)
+      ? (a, b) => (b.by.order ?? 0) - (a.by.order ?? 0)
+      : (a, b) => (a.by.rank ?? 0) - (b.by.rank ?? 0) || compareNames(a.by.text, b.by.text),
   );
   const title = (/** @type {string} */ name, /** @type {number} */ column) =>
     h("th", {

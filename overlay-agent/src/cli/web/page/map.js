@@ -3,10 +3,12 @@
 /** @import { Cluster, Container, Host, Line } from "./cluster.js" */
 /** @import { Bundle, Vertex, Scene } from "./layout.js" */
 
-import { id, matchesSearch, sortByRate } from "./cluster.js";
+import { id, sortByRate } from "./cluster.js";
 import { h } from "./dom.js";
 import { CARD_HEADER_HEIGHT, CARD_ROW_HEIGHT } from "./layout.js";
 import { compareNames, formatContainerRate, formatLabels, formatRate, pluralize, stateName } from "./format.js";
+import { matchesSearch } from "./search.js";
+import { buttonAttributes, classes, ellipsizeMiddle, stroke } from "./svg.js";
 
 /** @typedef {{ selected: string, search: string, isSelected: (line: Line) => boolean, partners: Set<string> }} Focus */
 /** @typedef {NonNullable<Scene["card"]>} Card */
@@ -93,17 +95,6 @@ export function renderMap(scene, focus) {
       ),
     ),
   ];
-}
-
-/**
- * Draws a line's stroke. Each state has its own dash pattern, so that colour is not the only cue.
- * @param {string} d
- * @param {string} state
- * @param {number} width
- */
-function stroke(d, state, width) {
-  const dashes = { plain: `${6 + width * 1.5} ${3 + width / 2}`, blocked: `0 ${2 * width}` }[state];
-  return h("path", { class: "stroke", d, "stroke-width": width.toFixed(1), "stroke-dasharray": dashes });
 }
 
 /**
@@ -412,22 +403,6 @@ function vertexAttributes(vertex, focus) {
 }
 
 /**
- * @param {string} key
- * @param {string} name
- * @param {Focus} focus
- */
-function buttonAttributes(key, name, { selected }) {
-  return {
-    key,
-    "data-select": key,
-    role: "button",
-    tabindex: 0,
-    "aria-label": name,
-    "aria-pressed": `${key === selected}`,
-  };
-}
-
-/**
  * @param {Vertex} vertex
  * @param {Focus} focus
  */
@@ -448,24 +423,7 @@ function hostMatches(host, focus) {
  * @param {Container} container
  * @param {Focus} focus
  */
-function containerMatches({ name, network, endpoint }, { search }) {
-  return matchesSearch(search, [name, network, ...endpoint?.addresses ?? []]);
-}
-
-/**
- * Shortens a text to fit by replacing its middle with an ellipsis. The end is kept because names often differ there.
- * @param {string} text
- * @param {number} available The available width in pixels.
- * @param {number} charWidth The width of one character in pixels.
- */
-function ellipsizeMiddle(text, available, charWidth) {
-  const [chars, maxChars] = [[...text], Math.floor(available / charWidth)];
-  if (chars.length <= maxChars) return text;
-  const end = Math.floor(maxChars / 2);
-  return `${chars.slice(0, maxChars - end - 1).join("")}…${chars.slice(-end).join("")}`;
-}
-
-/** @param {(string | false)[]} names */
-function classes(...names) {
-  return names.filter(Boolean).join(" ");
+function containerMatches({ name, network, endpoint, services }, { search }) {
+  const serviceTexts = services.flatMap((it) => [it.name, ...it.addresses]);
+  return matchesSearch(search, [name, network, ...endpoint?.addresses ?? [], ...serviceTexts]);
 }

@@ -1,0 +1,106 @@
+//! Fetches the flows for the web UI, together with the owners of their addresses.
+
+use std::{collections::BTreeMap, net::IpAddr};
+
+use serde::Serialize;
+
+use super::workload::Membership;
+use crate::api::{
+    client::{ApiClient, ClientError},
+    flow::{Flow, FlowFilters, Flows},
+    policy::IdentityQuery,
+    status::Problem,
+};
+
+/// Maximum number of flows in a response, which bounds the work of the browser and the lookups.
+const MAX_FLOWS: usize = 5000;
+/// Maximum number of addresses in one lookup, which keeps its body within the API's limit.
+const ADDRESSES_PER_REQUEST: usize = 2048;
+
+#[derive(Serialize)]
+pub struct GroupedFlows {
+    flows: Vec<Flow>,
+    problems: Vec<Problem>,
+    /// Number of flows beyond [`MAX_FLOWS`].
+    omitted: usize,
+    /// The owners by network and address. Addresses without a known owner are absent.
+    owners: BTreeMap<String, BTreeMap<IpAddr, Owner>>,
+    /// Why `owners` is incomplete.
+    lookup_error: Option<String>,
+}
+
+#[derive(Default, PartialEq, Serialize)]
+struct Owner {
+    is_node: bool,
+    #[serde(flatten)]
+    membership: Membership,
+}
+
+pub async fn fetch(client: &ApiClient) -> Result<GroupedFlows, ClientError> {
+    let Flows {
+        mut flows,
+        problems,
+    } = client.flows(&FlowFilters::default()).await?;
+    let omitted = flows.len().saturating_sub(MAX_FLOWS);
+    // The agent lists failing flows first.
+    flows.truncate(MAX_FLOWS);
+    let (mut owners, mut lookup_error) = (BTreeMap::new(), None);
+    for (network, names) in names_by_network(&flows) {
+        match find_owners(client, &network, &names).await {
+            Ok(found) => {
+                owners.insert(network, found);
+            }
+            Err(error) => lookup_error = Some(error.to_string()),
+        }
+    }
+    Ok(GroupedFlows {
+        flows,
+        problems,
+        omitted,
+        owners,
+        lookup_error,
+    })
+}
+
+/// Returns the endpoint name of each address in `flows`, or an empty string if it has none.
+fn names_by_network(flows: &[Flow]) -> BTreeMap<String, BTreeMap<IpAddr, String>> {
+    let mut networks = BTreeMap::<String, BTreeMap<IpAddr, String>>::new();
+    for flow in flows {
+        let names = networks.entry(flow.network.clone()).or_default();
+        for party in [&flow.client, &flow.server] {
+            let known = names.entry(party.address).or_default();
+            if let Some(name) = &party.name {
+                known.clone_from(name);
+            }
+        }
+    }
+    networks
+}
+
+async fn find_owners(
+    client: &ApiClient,
+    network: &str,
+    names: &BTreeMap<IpAddr, String>,
+) -> Result<BTreeMap<IpAddr, Owner>, ClientError> {
+    let addresses = Vec::from_iter(names.keys().copied());
+    let mut identities = Vec::new();
+    for addresses in addresses.chunks(ADDRESSES_PER_REQUEST) {
+        let query = IdentityQuery {
+            network: network.to_owned(),
+            addresses: addresses.to_vec(),
+        };
+        identities.extend(client.address_identities(&query).await?);
+    }
+    let mut owners = BTreeMap::new();
+    for ((address, name), found) in names.iter().zip(identities) {
+        let membership = found.identity.map(|it| Membership::of(name, &it));
+        let owner = Owner {
+            is_node: found.is_node,
+            membership: membership.unwrap_or_default(),
+        };
+        if owner != Owner::default() {
+            owners.insert(*address, owner);
+        }
+    }
+    Ok(owners)
+}
