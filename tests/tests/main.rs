@@ -31,6 +31,7 @@ mod encrypted_nat;
 mod encrypted_never_accepted;
 mod encrypted_no_cleartext;
 mod encrypted_no_repeated_nonce;
+mod encrypted_pictures;
 mod encrypted_policies;
 mod encrypted_reboot;
 mod encrypted_releases;

@@ -5,10 +5,10 @@ use anyhow::{Result, ensure};
 use overlay_tests::{
     browser::{Browser, ENTER, ESCAPE},
     cluster::spec_with_containers,
-    lab::{Lab, overlay_binary},
+    lab::Lab,
 };
 
-use super::{UI_TIMEOUT, WebProcess, assert_layout_ok, mock_agent, selector_for};
+use super::{UI_TIMEOUT, assert_layout_ok, mock_agent, mock_views, selector_for};
 
 #[test]
 fn web_ui_cluster_map_is_readable_from_2_to_1000_hosts_on_any_screen() -> Result<()> {
@@ -16,11 +16,7 @@ fn web_ui_cluster_map_is_readable_from_2_to_1000_hosts_on_any_screen() -> Result
     let netns = &lab.node(1)?.netns;
     let browser = Browser::start(netns, lab.directory())?;
     for hosts in [2, 3, 7, 30, 64, 1000] {
-        let socket = lab.directory().join(format!("{hosts}.sock"));
-        mock_agent::serve(&socket, hosts)?;
-        let mut command = netns.command(overlay_binary()?);
-        command.arg("--socket").arg(socket).arg("web");
-        let web = WebProcess::start(command, lab.directory())?;
+        let web = mock_agent::responses(hosts)?.serve_web_ui(&lab, &hosts.to_string())?;
         browser.open(&web.address)?;
         browser.wait_for_text("#encryption", &["backups"], UI_TIMEOUT)?;
         for (name, width, height, zoom, scheme) in [
@@ -46,9 +42,15 @@ fn web_ui_cluster_map_is_readable_from_2_to_1000_hosts_on_any_screen() -> Result
                 check_denials_are_shown(&browser)?;
                 check_names_are_escaped(&browser)?;
             }
-            3 => check_states_have_distinct_styles(&browser, &["encrypted", "plain"])?,
+            3 => {
+                check_states_have_distinct_styles(&browser, &["encrypted", "plain"])?;
+                mock_views::check_small_cluster(&browser, &web.address)?;
+            }
             30 => check_states_have_distinct_styles(&browser, &["encrypted", "plain", "blocked"])?,
-            1000 => check_navigation_with_a_thousand_hosts(&browser)?,
+            1000 => {
+                check_navigation_with_a_thousand_hosts(&browser)?;
+                mock_views::check_hundreds_of_groups(&browser, &web.address)?;
+            }
             _ => {}
         }
         // Navigate away first, or the web UI would report that `overlay web` has exited.

@@ -60,8 +60,10 @@ fn web_ui_shows_container_traffic_and_cluster_events() -> Result<()> {
     check_rates_on_click(&browser)?;
     check_list_search(&browser, &fixture)?;
     check_keyboard_navigation(&browser)?;
+    check_dependencies_and_flows(&browser, &fixture)?;
     check_live_updates(&browser, cluster)?;
     check_container_in_two_networks_counts_once(&browser, cluster)?;
+    check_history(&browser)?;
 
     command::send_signal(web.process.id(), Signal::INT)?;
     ensure!(
@@ -75,6 +77,60 @@ fn web_ui_shows_container_traffic_and_cluster_events() -> Result<()> {
             UI_TIMEOUT,
         )
         .map(drop)
+}
+
+fn check_dependencies_and_flows(browser: &Browser, fixture: &ServiceFixture) -> Result<()> {
+    let closed_port = SocketAddr::new(fixture.cluster.lab.ip("billing", "blue")?, 9);
+    ensure!(
+        fixture
+            .client()?
+            .enter(|| Session::open(closed_port))?
+            .is_err()
+    );
+    browser.click("a[href='#dependencies']")?;
+    // All containers except the client are backends of the service `web`.
+    browser.wait_for_text("#graph .card", &["web, service ×3"], UI_TIMEOUT)?;
+    browser.click("[data-grouping=workload]")?;
+    for edge in [
+        &["client to orders: tcp 8080", "Mbit/s"][..],
+        &["client to billing: tcp 9", "refused"],
+    ] {
+        browser.wait_for_text("#graph .line", edge, UI_TIMEOUT)?;
+    }
+    let positions =
+        "[...document.querySelectorAll('#graph .card')].map((it) => it.getAttribute('transform'))";
+    let before = browser.evaluate(positions, &[])?;
+    std::thread::sleep(Duration::from_millis(1500));
+    ensure!(
+        browser.evaluate(positions, &[])? == before,
+        "the graph moves while only the rates change"
+    );
+    browser.click("#graph [aria-label^='client to orders'] text")?;
+    wait_for_rate(browser, "To the server", 8.0)?;
+    browser.save_screenshot("running-dependencies")?;
+    assert_layout_ok(browser)?;
+
+    browser.click("a[href='#flows']")?;
+    browser.press(&format!("/{} refused", closed_port.ip()))?;
+    let row = ["client:", "billing:9", "refused by the server"];
+    browser.wait_for_text("tbody tr:only-child", &row, UI_TIMEOUT)?;
+    browser.press(ESCAPE)?;
+
+    browser.click("a[href='#services']")?;
+    browser.click("tbody tr button")?;
+    let address = fixture.addresses[0].to_string();
+    let parts = [address.as_str(), "80:8080", "app=web", "3 of 3", "billing"];
+    browser.wait_for_text("#details", &parts, UI_TIMEOUT)?;
+    browser.press(ESCAPE)?;
+    browser.click("a[href='#map']")
+}
+
+/// Checks the history of the client, which has sent 8 Mbit/s since the start of the test.
+fn check_history(browser: &Browser) -> Result<()> {
+    browser.click(&selector_for(&["container", "node-1", "blue", "client"]))?;
+    browser.wait_for_text(".chart.rate .tone", &["sent", "Mbit/s"], UI_TIMEOUT)?;
+    browser.save_screenshot("running-history")?;
+    assert_layout_ok(browser)
 }
 
 fn check_container_in_two_networks_counts_once(browser: &Browser, cluster: &Cluster) -> Result<()> {

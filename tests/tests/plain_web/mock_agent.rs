@@ -1,20 +1,19 @@
 //! A mock agent API that serves deterministic data for a fictional cluster of any size.
 
-use std::{
-    collections::BTreeMap,
-    io::{BufRead as _, BufReader, Write as _},
-    os::unix::net::UnixListener,
-    path::Path,
-    thread,
-};
+use std::collections::BTreeMap;
 
 use anyhow::Result;
-use overlay_agent::api::types::{Endpoint, Network, Node, Overview, Service};
+use overlay_agent::api::{
+    history::History,
+    types::{Endpoint, Flows, Network, Node, Overview, Service},
+};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 
-const TIME: &str = "2026-03-02T09:30:00Z";
+use super::{mock_activity, mock_server::Responses};
+
+pub const TIME: &str = "2026-03-02T09:30:00Z";
 /// The base names of the mock containers. Only `backup` containers are in the unencrypted network.
 const KINDS: [&str; 8] = [
     "web", "api", "postgres", "search", "cache", "queue", "billing", "backup",
@@ -246,7 +245,7 @@ impl MockCluster {
         })
     }
 
-    fn responses(&self) -> Result<[(&'static str, String); 5]> {
+    fn responses(&self) -> Result<Responses> {
         let overview = json!({
             "node": "node-1", "time": TIME, "networks": {"plain": ["backups"], "egress": [], "hidden": []},
             "bottleneck": (self.hosts > 3).then_some("node-1"),
@@ -272,7 +271,7 @@ impl MockCluster {
             "id": "11".repeat(16), "self": true, "name": "node-1", "index": 1, "role": "manager", "status": "ready", "joined": TIME,
             "availability": "active", "vteps": [], "control": "198.18.0.1:7790", "software": "0", "labels": {},
         });
-        Ok([
+        let bodies = [
             ("/v1/overview", to_api_json::<Overview>(overview)?),
             (
                 "/v1/endpoints",
@@ -282,9 +281,24 @@ impl MockCluster {
                 "/v1/networks",
                 to_api_json::<Vec<Network>>(json!(networks))?,
             ),
-            ("/v1/services", to_api_json::<Vec<Service>>(json!([]))?),
+            (
+                "/v1/services",
+                to_api_json::<Vec<Service>>(mock_activity::services())?,
+            ),
+            (
+                "/v1/flows",
+                to_api_json::<Flows>(mock_activity::flows(self.hosts))?,
+            ),
+            (
+                "/v1/history",
+                to_api_json::<History>(mock_activity::history())?,
+            ),
             ("/v1/nodes/self", to_api_json::<Node>(own)?),
-        ])
+        ];
+        Ok(Responses {
+            bodies: bodies.map(|(path, body)| (path.to_owned(), body)).into(),
+            identities: mock_activity::identities()?,
+        })
     }
 }
 
@@ -293,24 +307,7 @@ fn to_api_json<T: Serialize + DeserializeOwned>(value: Value) -> Result<String> 
     Ok(serde_json::to_string(&serde_json::from_value::<T>(value)?)?)
 }
 
-/// Serves the API of a mock cluster with `hosts` hosts on `socket`, until the test process exits.
-pub fn serve(socket: &Path, hosts: usize) -> Result<()> {
-    let (responses, listener) = (
-        MockCluster::new(hosts).responses()?,
-        UnixListener::bind(socket)?,
-    );
-    thread::spawn(move || {
-        for mut stream in listener.incoming().flatten() {
-            let lines = BufReader::new(&stream).lines().map_while(Result::ok);
-            let head: String = lines.take_while(|line| !line.is_empty()).collect();
-            if let Some((_, body)) = responses.iter().find(|(path, _)| head.contains(path)) {
-                let response = format!(
-                    "HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}",
-                    body.len()
-                );
-                let _ignored = stream.write_all(response.as_bytes());
-            }
-        }
-    });
-    Ok(())
+/// Returns the API responses of a mock cluster with `hosts` hosts.
+pub fn responses(hosts: usize) -> Result<Responses> {
+    MockCluster::new(hosts).responses()
 }

@@ -6,7 +6,11 @@
 mod faults;
 mod large;
 mod live_cluster;
+mod mock_activity;
 mod mock_agent;
+pub mod mock_server;
+mod mock_views;
+pub mod pictures;
 
 use std::{
     fs::{self, File},
