@@ -11,7 +11,7 @@ use tokio::{
 use super::{
     machine::SharedMachine, outbox::Outbox, quic_socket::QuicInbox, stop_signal::StopSignal,
 };
-use crate::{daemon::control::quic::is_quic, kernel::socket_drops};
+use crate::daemon::control::quic::is_quic;
 
 /// Maximum number of datagrams handled in a row before the task yields and checks its timers.
 const MAX_RECEIVE_BURST: usize = 64;
@@ -23,7 +23,6 @@ const RECV_BUFFER_LEN: usize = 2048;
 /// Feeds received datagrams and timer expirations to the state machine, and drains the outbox.
 pub(super) struct GossipLoop {
     machine: Arc<SharedMachine>,
-    socket: Arc<UdpSocket>,
     outbox: Arc<Outbox>,
     quic: QuicInbox,
     stop: StopSignal,
@@ -32,32 +31,30 @@ pub(super) struct GossipLoop {
 impl GossipLoop {
     pub fn new(
         machine: Arc<SharedMachine>,
-        socket: Arc<UdpSocket>,
         outbox: Arc<Outbox>,
         quic: QuicInbox,
         stop: StopSignal,
     ) -> Self {
         Self {
             machine,
-            socket,
             outbox,
             quic,
             stop,
         }
     }
 
-    /// Exchanges datagrams and runs the timers until the node stops.
-    pub(super) async fn run_gossip(self: Arc<Self>) {
+    /// Exchanges datagrams and runs the timers until the node stops. Then it closes the socket.
+    pub(super) async fn run_gossip(self: Arc<Self>, socket: Arc<UdpSocket>) {
         tokio::select! {
             biased;
             () = self.stop.stopped() => {}
-            () = self.exchange_datagrams() => {}
+            () = self.exchange_datagrams(&socket) => {}
         }
         // Flush the outbox, which holds the datagrams that announce this node's shutdown.
-        let _timed_out = timeout(Duration::from_secs(1), self.outbox.send_queued()).await;
+        let _timed_out = timeout(Duration::from_secs(1), self.outbox.send_queued(&socket)).await;
     }
 
-    async fn exchange_datagrams(&self) {
+    async fn exchange_datagrams(&self, socket: &UdpSocket) {
         let mut bytes = [0; RECV_BUFFER_LEN];
         let mut next_tick = Instant::now();
         while !self.stop.is_stopped() {
@@ -81,12 +78,12 @@ impl GossipLoop {
                 biased;
                 () = sleep_until(deadline) => {}
                 () = self.machine.deadline_changed() => {}
-                () = self.outbox.send_queued() => {}
-                received = self.socket.recv_from(&mut bytes) => {
+                () = self.outbox.send_queued(socket) => {}
+                received = socket.recv_from(&mut bytes) => {
                     // Ignore receive errors: they report that an earlier outgoing datagram was
                     // undeliverable.
                     if let Ok(first) = received
-                        && self.receive_burst(first, &mut bytes) == MAX_RECEIVE_BURST
+                        && self.receive_burst(socket, first, &mut bytes) == MAX_RECEIVE_BURST
                     {
                         yield_now().await;
                     }
@@ -97,7 +94,12 @@ impl GossipLoop {
 
     /// Handles the datagram in `bytes`, whose length and source are `first`, and then any datagrams
     /// queued in the socket. Returns the number handled, which is at most [`MAX_RECEIVE_BURST`].
-    fn receive_burst(&self, first: (usize, SocketAddr), bytes: &mut [u8]) -> usize {
+    fn receive_burst(
+        &self,
+        socket: &UdpSocket,
+        first: (usize, SocketAddr),
+        bytes: &mut [u8],
+    ) -> usize {
         self.machine.update(|machine, now, rng| {
             let (mut len, mut from) = first;
             for handled in 1..=MAX_RECEIVE_BURST {
@@ -110,7 +112,7 @@ impl GossipLoop {
                     machine.handle_datagram(source, datagram, now, rng);
                 }
                 if handled < MAX_RECEIVE_BURST {
-                    match self.socket.try_recv_from(bytes) {
+                    match socket.try_recv_from(bytes) {
                         Ok(next) => (len, from) = next,
                         Err(_) => return handled,
                     }
@@ -127,7 +129,6 @@ impl GossipLoop {
 
     /// Returns the number of incoming datagrams that the kernel dropped because the socket's buffer was full.
     pub fn overflowed(&self) -> u64 {
-        // Every supported kernel provides this counter, so the fallback to 0 should not occur.
-        socket_drops::read(&*self.socket).map_or(0, u64::from)
+        self.outbox.overflowed()
     }
 }

@@ -4,7 +4,7 @@ use std::{
     collections::VecDeque,
     net::SocketAddr,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Mutex, MutexGuard, PoisonError, Weak,
         atomic::{AtomicU64, Ordering},
     },
 };
@@ -13,7 +13,7 @@ use overlay_core::traversal::OutgoingProbe;
 use tokio::{net::UdpSocket, sync::Notify};
 
 use super::{reporter::LOG, stop_signal::StopSignal};
-use crate::kernel::udp_source;
+use crate::kernel::{socket_drops, udp_source};
 
 /// Maximum number of datagrams queued while the socket's send buffer is full. A further datagram
 /// evicts the oldest one.
@@ -21,7 +21,8 @@ const OUTBOX_CAPACITY: usize = 1024;
 
 /// Sends datagrams without blocking, and queues them while the socket's send buffer is full.
 pub(super) struct Outbox {
-    socket: Arc<UdpSocket>,
+    /// The gossip task owns the socket. A request that outlives the node must not keep its port.
+    socket: Weak<UdpSocket>,
     stop: StopSignal,
     queue: Mutex<VecDeque<(SocketAddr, Vec<u8>)>>,
     outbox_ready: Notify,
@@ -30,7 +31,7 @@ pub(super) struct Outbox {
 }
 
 impl Outbox {
-    pub fn new(socket: Arc<UdpSocket>, stop: StopSignal) -> Self {
+    pub fn new(socket: Weak<UdpSocket>, stop: StopSignal) -> Self {
         Self {
             socket,
             stop,
@@ -42,10 +43,13 @@ impl Outbox {
 
     /// Sends a datagram immediately, or queues it if the socket's send buffer is full.
     pub(super) fn send_datagram(&self, to: SocketAddr, bytes: Vec<u8>) {
-        let to = self.destination(to);
+        let Some(socket) = self.socket.upgrade() else {
+            return;
+        };
+        let to = destination(&socket, to);
         let mut queue = self.queue();
         if queue.is_empty() {
-            match self.socket.try_send_to(&bytes, to) {
+            match socket.try_send_to(&bytes, to) {
                 Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {}
                 Err(error) => {
                     tracing::debug!(target: LOG, %to, %error, "failed to send a gossip datagram");
@@ -66,16 +70,19 @@ impl Outbox {
     /// Sends a route probe, which must have the same source address as the node's ESP packets. A
     /// failure is not counted, because many candidate addresses are expected to be unreachable.
     pub(super) fn send_probe(&self, probe: &OutgoingProbe) {
-        let to = self.destination(probe.to);
-        let sent = match self.socket.local_addr() {
+        let Some(socket) = self.socket.upgrade() else {
+            return;
+        };
+        let to = destination(&socket, probe.to);
+        let sent = match socket.local_addr() {
             Ok(bound) if bound.ip().is_unspecified() => {
-                udp_source::send_from(&*self.socket, probe.from, to, &probe.bytes)
+                udp_source::send_from(&*socket, probe.from, to, &probe.bytes)
             }
             // The host's address has changed. Peers would mistake the new one for a NAT address.
             Ok(bound) if bound.ip() != probe.from => return,
             _ => {
                 let flags = rustix::net::SendFlags::DONTWAIT;
-                let sent = rustix::net::sendto(&*self.socket, &probe.bytes, flags, &to);
+                let sent = rustix::net::sendto(&*socket, &probe.bytes, flags, &to);
                 sent.map(drop).map_err(Into::into)
             }
         };
@@ -84,19 +91,9 @@ impl Outbox {
         }
     }
 
-    /// Converts an IPv4 destination to an IPv4-mapped IPv6 address if the socket is an IPv6 socket.
-    fn destination(&self, to: SocketAddr) -> SocketAddr {
-        match (to, self.socket.local_addr()) {
-            (SocketAddr::V4(v4), Ok(SocketAddr::V6(_))) => {
-                SocketAddr::new(v4.ip().to_ipv6_mapped().into(), v4.port())
-            }
-            _ => to,
-        }
-    }
-
     /// Sends queued datagrams as the socket becomes writable. Returns when the socket fails, or
     /// when the node has stopped and the queue is empty.
-    pub(super) async fn send_queued(&self) {
+    pub(super) async fn send_queued(&self, socket: &UdpSocket) {
         loop {
             let Some((to, bytes)) = self.queue().front().cloned() else {
                 if self.stop.is_stopped() {
@@ -105,10 +102,10 @@ impl Outbox {
                 self.outbox_ready.notified().await;
                 continue;
             };
-            if self.socket.writable().await.is_err() {
+            if socket.writable().await.is_err() {
                 return;
             }
-            let sent = self.socket.try_send_to(&bytes, to);
+            let sent = socket.try_send_to(&bytes, to);
             if !matches!(&sent, Err(error) if error.kind() == std::io::ErrorKind::WouldBlock) {
                 self.queue().pop_front();
             }
@@ -120,7 +117,27 @@ impl Outbox {
         self.unsent.load(Ordering::Relaxed)
     }
 
+    /// Returns the number of incoming datagrams that the kernel dropped because the socket's buffer was full.
+    pub fn overflowed(&self) -> u64 {
+        // Every supported kernel provides this counter.
+        let drops = self
+            .socket
+            .upgrade()
+            .and_then(|it| socket_drops::read(&*it).ok());
+        drops.map_or(0, u64::from)
+    }
+
     fn queue(&self) -> MutexGuard<'_, VecDeque<(SocketAddr, Vec<u8>)>> {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Converts an IPv4 destination to an IPv4-mapped IPv6 address if the socket is an IPv6 socket.
+fn destination(socket: &UdpSocket, to: SocketAddr) -> SocketAddr {
+    match (to, socket.local_addr()) {
+        (SocketAddr::V4(v4), Ok(SocketAddr::V6(_))) => {
+            SocketAddr::new(v4.ip().to_ipv6_mapped().into(), v4.port())
+        }
+        _ => to,
     }
 }

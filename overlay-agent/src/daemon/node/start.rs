@@ -304,7 +304,7 @@ impl NodeRuntime {
         let (socket, stop) = (Arc::new(socket), StopSignal::new());
         let events = Arc::new(NodeEvents::default());
         let reporter = Arc::new(Reporter::new(client.clone(), events.clone()));
-        let outbox = Arc::new(Outbox::new(socket.clone(), stop.clone()));
+        let outbox = Arc::new(Outbox::new(Arc::downgrade(&socket), stop.clone()));
         let (quic_socket, quic_inbox) = QuicSocket::new(&outbox);
         let endpoint = quic::endpoint(client.tls(), quic_socket);
         let endpoint = endpoint.map_err(|error| rustls::Error::General(error.to_string()))?;
@@ -375,7 +375,6 @@ impl NodeRuntime {
             address_problem: Mutex::default(),
             gossip: Arc::new(GossipLoop::new(
                 machine.clone(),
-                socket,
                 outbox,
                 quic_inbox,
                 stop.clone(),
@@ -429,7 +428,7 @@ impl NodeRuntime {
         });
         // An empty update dispatches the actions that the state machine queued during startup.
         node.update(|_, _, _| ());
-        node.start_tasks(Arc::new(keys), drops, calls);
+        node.start_tasks(socket, Arc::new(keys), drops, calls);
         node.spawn(readiness.run());
         node.spawn(routes::send_unsolicited_probes(
             node.machine.clone(),
@@ -438,9 +437,15 @@ impl NodeRuntime {
         Ok(node)
     }
 
-    fn start_tasks(&self, keys: Arc<KeySync>, drops: DropSampler, calls: Arc<PeerCallQueue>) {
+    fn start_tasks(
+        &self,
+        socket: Arc<UdpSocket>,
+        keys: Arc<KeySync>,
+        drops: DropSampler,
+        calls: Arc<PeerCallQueue>,
+    ) {
         self.peers.queue_initial_syncs();
-        self.tasks().spawn(self.gossip.clone().run_gossip());
+        self.tasks().spawn(self.gossip.clone().run_gossip(socket));
         self.spawn(self.views.clone().watch_view());
         self.spawn(self.views.clone().pull_view_on_hints());
         self.spawn(keys.clone().pull_secrets());
