@@ -107,10 +107,11 @@ fn unexplained_links(hosts: &[Host], silent: &BTreeSet<&str>) -> Vec<Cause> {
 /// A problem and the host that reports it.
 type Reported<'a> = (&'a str, &'a Problem);
 
-/// A host with a faulty link reports all of its peers, and each peer reports only that host. This
-/// function removes the reports of the peers.
+/// A host with a faulty link reports all of its peers, and each peer reports only that host. A host
+/// that cannot send to a peer looks like a firewall to that peer. This function removes the reports
+/// of the peers.
 fn without_mirrored<'a>(reported: &[Reported<'a>]) -> Vec<Reported<'a>> {
-    let mut covered = BTreeSet::new();
+    let (blocked, mut covered) = (ProblemCode::PATH_BLOCKED, BTreeSet::new());
     for (host, problem) in reported.iter().filter(|(_, it)| path_peers(it).len() > 1) {
         let peers = path_peers(problem);
         let is_truncated = peers.len() == Subject::MAX_NODES;
@@ -119,6 +120,22 @@ fn without_mirrored<'a>(reported: &[Reported<'a>]) -> Vec<Reported<'a>> {
             peers
                 .iter()
                 .map(|it| (&problem.code, *host, Some(&*it.name))),
+        );
+    }
+    let cannot_send = [
+        ProblemCode::PEER_ROUTE_MISSING,
+        ProblemCode::PEER_DEVICE_UNSUPPORTED,
+        ProblemCode::XFRM_DISABLED,
+    ];
+    for (host, problem) in reported
+        .iter()
+        .filter(|(_, it)| cannot_send.contains(&it.code))
+    {
+        covered.extend(
+            problem
+                .subjects
+                .iter()
+                .map(|it| (&blocked, *host, Some(&*it.name))),
         );
     }
     let is_mirrored = |(host, problem): &Reported<'a>| match path_peers(problem) {
@@ -164,7 +181,12 @@ fn group_equal<'a>(reported: &[Reported<'a>]) -> Vec<Cause> {
 
 /// Returns the nodes at the far ends if `problem` is a fault of paths, and otherwise nothing.
 fn path_peers(problem: &Problem) -> &[Subject] {
-    match [ProblemCode::PATH_BLOCKED, ProblemCode::PATH_MTU_TOO_SMALL].contains(&problem.code) {
+    let codes = [
+        ProblemCode::PATH_BLOCKED,
+        ProblemCode::PATH_MTU_TOO_SMALL,
+        ProblemCode::GOSSIP_BLOCKED,
+    ];
+    match codes.contains(&problem.code) {
         true => &problem.subjects,
         false => &[],
     }
@@ -203,6 +225,23 @@ mod tests {
         let mut reports = Vec::from_iter(many.iter().map(|it| (*it, &["c"][..])));
         reports.push(("c", &many));
         assert_eq!(blamed(&reports), ["c"]);
+    }
+
+    #[test]
+    fn host_without_a_route_is_not_mistaken_for_a_firewall_by_its_peer() {
+        let problem = |code, peer| Problem {
+            severity: Severity::Error,
+            code,
+            subjects: vec![Subject::node(peer)],
+            message: String::new(),
+            remedy: String::new(),
+        };
+        let (no_route, blocked) = (
+            problem(ProblemCode::PEER_ROUTE_MISSING, "a"),
+            problem(ProblemCode::PATH_BLOCKED, "c"),
+        );
+        let kept = without_mirrored(&[("a", &blocked), ("b", &blocked), ("c", &no_route)]);
+        assert_eq!(kept, [("b", &blocked), ("c", &no_route)]);
     }
 
     #[test]

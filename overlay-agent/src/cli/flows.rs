@@ -9,7 +9,9 @@ use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep_until};
 
 use super::{
-    CliError, Context, Format, Outcome, filter_keys,
+    CliError, Context, Format, Outcome,
+    causes::find_causes,
+    filter_keys,
     flow_filter_check::find_unknown_value,
     history, human,
     listing::{Filters, to_json},
@@ -19,6 +21,7 @@ use super::{
 use crate::api::{
     Code,
     flow::{Flow, FlowFilters, FlowParty, HandshakeFailure},
+    overview::OverviewQuery,
     status::{Problem, Severity},
 };
 
@@ -133,6 +136,24 @@ pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome
             table::render_columns(headers, &flows.iter().map(flow_row).collect::<Vec<_>>())
         }
     })?;
+    // A fault of the cluster may explain a flow, or its absence.
+    if let Ok(overview) = client
+        .overview(&OverviewQuery {
+            live: true,
+            ..OverviewQuery::default()
+        })
+        .await
+    {
+        for cause in find_causes(&overview) {
+            let is_printed = collected
+                .problems
+                .iter()
+                .any(|it| it.is_same(&cause.problem));
+            if !is_printed && !cause.problem.is_reminder() {
+                print_problem(context, &cause.problem)?;
+            }
+        }
+    }
     let mut problems = collected.problems.iter();
     Ok(Outcome::success_if(
         problems.all(|it| it.severity == Severity::Warning),
@@ -180,11 +201,7 @@ async fn poll_flows(
                 .iter()
                 .any(|known| known.is_same(problem))
             {
-                let remedy = if problem.remedy.is_empty() { "" } else { ": " };
-                let message = format!("overlay: {}{remedy}{}", problem.message, problem.remedy);
-                context
-                    .terminal
-                    .eprint_line(visible::escape_line(&message))?;
+                print_problem(context, problem)?;
                 collected.problems.push(problem.clone());
             }
         }
@@ -203,6 +220,12 @@ async fn poll_flows(
         }
         sleep_until(requested_at + POLL_INTERVAL).await;
     }
+}
+
+fn print_problem(context: &mut Context, problem: &Problem) -> std::io::Result<()> {
+    let remedy = if problem.remedy.is_empty() { "" } else { ": " };
+    let message = format!("overlay: {}{remedy}{}", problem.message, problem.remedy);
+    context.terminal.eprint_line(visible::escape_line(&message))
 }
 
 fn print_changes(

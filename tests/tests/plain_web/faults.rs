@@ -1,7 +1,7 @@
 //! Causes one fault at a time, and checks that `status --cluster`, `top`, `flows` and the web UI
 //! name that fault and no other.
 
-use std::{thread, time::Duration};
+use std::{net::TcpListener, thread, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
@@ -25,8 +25,8 @@ struct Fault {
     problem: &'static str,
     /// A part of a further problem that the fault really causes.
     consequence: Option<&'static str>,
-    /// A part of the output of `overlay flows`, if the fault affects the client's connection.
-    flows: Option<&'static str>,
+    /// A part of the verdict in `overlay flows`, if the fault affects the client's connection.
+    verdict: Option<&'static str>,
     /// A CSS selector of the elements of the map that show the fault, and their number.
     marked: (&'static str, usize),
 }
@@ -41,7 +41,17 @@ fn set_mtu(cluster: &Cluster, mtu: u32) -> Result<()> {
     netns.ip(&format!("link set {WIRE} mtu {mtu}")).map(drop)
 }
 
-const FAULTS: [Fault; 4] = [
+fn on_node_3(cluster: &Cluster, arguments: &str) -> Result<()> {
+    cluster.lab.node(3)?.netns.ip(arguments).map(drop)
+}
+
+fn manage(cluster: &Cluster, arguments: &str) -> Result<()> {
+    cluster
+        .overlay(1, &Vec::from_iter(arguments.split(' ')))
+        .map(drop)
+}
+
+const FAULTS: [Fault; 12] = [
     Fault {
         inject: |cluster| {
             let output = select(cluster, "app=wbe")?;
@@ -61,7 +71,7 @@ const FAULTS: [Fault; 4] = [
         },
         problem: "service web in network blue has no ready backend",
         consequence: None,
-        flows: Some("service has no backend"),
+        verdict: Some("service has no backend"),
         marked: (".card.bad", 1),
     },
     Fault {
@@ -85,7 +95,7 @@ const FAULTS: [Fault; 4] = [
         },
         problem: "cannot reach the agent on node-3",
         consequence: None,
-        flows: Some("cannot reach the agent on node-3"),
+        verdict: None,
         marked: (".card.silent", 1),
     },
     Fault {
@@ -95,7 +105,7 @@ const FAULTS: [Fault; 4] = [
         repair: |cluster| cluster.unblock_traffic(),
         problem: "but not on UDP 4789",
         consequence: None,
-        flows: None,
+        verdict: None,
         marked: (".line.blocked, .card.bad", 3),
     },
     Fault {
@@ -103,13 +113,86 @@ const FAULTS: [Fault; 4] = [
         repair: |cluster| set_mtu(cluster, 1500),
         problem: "are lost on the path to",
         consequence: Some("IPv6 needs at least 1280"),
-        flows: None,
+        verdict: None,
         marked: (".line.bad, .card.bad", 3),
+    },
+    Fault {
+        inject: |cluster| cluster.lab.underlay.partition(&[3]),
+        repair: |cluster| cluster.lab.underlay.heal(),
+        problem: "node-3 does not respond at",
+        consequence: None,
+        verdict: None,
+        marked: (".card.silent", 1),
+    },
+    Fault {
+        inject: |cluster| cluster.agent(3)?.set_paused(true),
+        repair: |cluster| cluster.agent(3)?.set_paused(false),
+        problem: "node-3 does not respond at",
+        consequence: None,
+        verdict: None,
+        marked: (".card.silent", 1),
+    },
+    Fault {
+        inject: |cluster| {
+            cluster.block_traffic(&format!("ip daddr {} udp dport 7790", cluster.address(3)?))
+        },
+        repair: |cluster| cluster.unblock_traffic(),
+        problem: "but not on UDP 7790",
+        consequence: None,
+        verdict: None,
+        marked: (".card.bad", 1),
+    },
+    Fault {
+        inject: |cluster| {
+            cluster.block_traffic(&format!("ip saddr {} tcp dport 7790", cluster.address(3)?))
+        },
+        repair: |cluster| cluster.unblock_traffic(),
+        problem: "on node-3: no manager is available",
+        consequence: None,
+        verdict: None,
+        marked: (".card.bad", 1),
+    },
+    Fault {
+        inject: |cluster| on_node_3(cluster, &format!("route add 10.0.9.128/25 dev {WIRE}")),
+        repair: |cluster| on_node_3(cluster, "route del 10.0.9.128/25"),
+        problem: "overlaps this host's route",
+        consequence: None,
+        verdict: None,
+        marked: (".card.warning", 1),
+    },
+    Fault {
+        inject: |cluster| on_node_3(cluster, "link add other type vxlan id 1048576 dstport 4789"),
+        repair: |cluster| on_node_3(cluster, "link del other"),
+        problem: "device other uses the same VNI",
+        consequence: None,
+        verdict: None,
+        marked: (".card.warning", 1),
+    },
+    Fault {
+        inject: |cluster| {
+            let host = &cluster.lab.node(3)?.netns;
+            // The listener lives until the test's process exits.
+            std::mem::forget(host.enter(|| TcpListener::bind("0.0.0.0:8000"))??);
+            manage(cluster, "service update web --publish-add 8000:80")
+        },
+        repair: |cluster| manage(cluster, "service update web --publish-rm 8000:80"),
+        problem: "a process listens on 8000/tcp",
+        consequence: None,
+        verdict: None,
+        marked: (".card.warning", 1),
+    },
+    Fault {
+        inject: |cluster| manage(cluster, "node promote node-3"),
+        repair: |cluster| manage(cluster, "node demote node-3"),
+        problem: "a cluster with two managers",
+        consequence: None,
+        verdict: None,
+        marked: (".card.bad", 2),
     },
 ];
 
 #[test]
-#[ignore = "takes about five minutes: `cargo xtask test plain_web --long`"]
+#[ignore = "takes about ten minutes: `cargo xtask test plain_web --long`"]
 fn all_tools_name_each_fault_once() -> Result<()> {
     let mut fixture = ServiceFixture::start(&[&["client"], &["orders"], &["billing"]], &[])?;
     let directory = fixture.cluster.lab.directory().to_owned();
@@ -135,14 +218,14 @@ fn check_tools(fixture: &ServiceFixture, browser: &Browser, fault: &Fault) -> Re
     let cluster = &fixture.cluster;
     let run =
         |arguments: &[&str]| command::run(&mut cluster.command(2, arguments)?, COMMAND_TIMEOUT);
-    if let Some(expected) = fault.flows {
+    if fault.verdict.is_some() {
         let _refused = (fixture.client()?).enter(|| Session::open(fixture.service_address(80)))?;
-        let flows = run(&["flows", "-d0s"])?;
-        ensure!(
-            (flows.stdout.clone() + &flows.stderr).contains(expected),
-            "{flows:?}"
-        );
     }
+    let flows = run(&["flows", "-d0s"])?;
+    ensure!(
+        fault.verdict.is_none_or(|it| flows.stdout.contains(it)),
+        "{flows:?}"
+    );
     let status = run(&["status", "--cluster"])?;
     ensure!(status.status.code() == Some(1), "{status:?}");
     let top = run(&["top", "--once"])?;
@@ -158,6 +241,7 @@ fn check_tools(fixture: &ServiceFixture, browser: &Browser, fault: &Fault) -> Re
             starting_with(&status.stdout, &["error:", "warning:"]),
         ),
         ("top", starting_with(&top.stdout, &["Problem:"])),
+        ("flows", starting_with(&flows.stderr, &["overlay:"])),
         ("web", browser.texts("#details .advice strong")?),
     ] {
         problems.retain(|it| fault.consequence.is_none_or(|part| !it.contains(part)));
