@@ -404,30 +404,37 @@ fn top_and_status_show_all_hosts_from_a_worker() -> Result<()> {
     Ok(())
 }
 
+/// Ends `overlay top` with a key and with a signal. Both must leave the terminal as it was.
 fn check_top_on_terminal(cluster: &Cluster) -> Result<()> {
     let top = cluster.command(3, &["top"])?;
-    let mut script = Command::new("script");
-    let line = format!(
-        "stty rows 16 cols 80; exec timeout --preserve-status -s INT 3 {}",
-        command::display(&top)
-    );
-    script.envs(
-        top.get_envs()
-            .filter_map(|(name, value)| Some((name, value?))),
-    );
-    let drawn = command::capture(script.args(["-qec", &line, "/dev/null"]), COMMAND_TIMEOUT)?;
-    let screens: Vec<_> = drawn.split("\x1b[H").skip(1).collect();
-    ensure!(
-        screens.len() >= 2 && screens[0].contains("\ndb "),
-        "{drawn:?}"
-    );
-    let lines: Vec<_> = screens[0].split("\x1b[K\r\n").collect();
-    ensure!(
-        lines.len() <= 16
-            && lines.iter().all(|line| line.chars().count() < 80)
-            && screens[0].contains("shop,"),
-        "{lines:#?}"
-    );
+    for (keys, seconds) in [("s/zz\\rq", 60), ("s/zz\\r", 4)] {
+        let line = format!(
+            "stty rows 24 cols 80; stty -g; timeout --foreground --preserve-status {seconds} {}; \
+             echo \"exit $?\"; stty -g",
+            command::display(&top)
+        );
+        let mut shell = Command::new("sh");
+        shell.envs(
+            top.get_envs()
+                .filter_map(|(name, value)| Some((name, value?))),
+        );
+        let typed = format!("(sleep 3; printf '{keys}'; sleep 2) | script -qec \"$0\" /dev/null");
+        let drawn = command::capture(shell.args(["-c", &typed, &line]), COMMAND_TIMEOUT)?;
+        let lines = Vec::from_iter(drawn.lines());
+        ensure!(
+            lines.first() == lines.last(),
+            "the terminal's mode has changed: {drawn:?}"
+        );
+        for expected in [
+            "CONTAINER",
+            "shop",
+            "q quit",
+            "Filter:",
+            "\x1b[?1049l\x1b[?25hexit 0",
+        ] {
+            ensure!(drawn.contains(expected), "no {expected:?} in {drawn:?}");
+        }
+    }
     Ok(())
 }
 
@@ -450,6 +457,7 @@ fn check_worker_cannot_see_hidden_network(cluster: &mut Cluster) -> Result<()> {
     for command in [
         &["flows", "-d0s"][..],
         &["top", "--once"],
+        &["top", "--since", "1m"],
         &["status", "--cluster"],
     ] {
         let output = cluster.cli_json(3, command)?.to_string();

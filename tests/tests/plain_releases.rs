@@ -171,6 +171,21 @@ fn node_joins_managers_of_an_older_or_newer_release() -> Result<()> {
                 cluster.overlay(node, &["ping", "--count", "1", other])
             })?;
         }
+        if managers == &new {
+            // The node of the previous release gets no request that it cannot decode.
+            let trace = cluster.cli_json(1, &["trace", "a", "b"])?;
+            let test = cluster.cli_json(1, &["connectivity-test"])?;
+            let history = cluster.cli_json(1, &["top", "--since", "1m"])?;
+            ensure!(trace["reached"] == true, "{trace:#}");
+            ensure!(
+                test["nodes"] == 1 && test["failures"][0].is_null(),
+                "{test:#}"
+            );
+            ensure!(
+                history["problems"][0]["code"] == "host_outdated",
+                "{history:#}"
+            );
+        }
         cluster.overlay(1, &["node", "promote", "node-2"])?;
         cluster.wait_for_voters(1, 2)?;
         cluster.overlay(2, &["node", "update", "--availability", "drain", "node-1"])?;

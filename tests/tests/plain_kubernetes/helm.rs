@@ -40,6 +40,23 @@ pub fn check_values(cluster: &Kubernetes) -> Result<()> {
     Ok(())
 }
 
+/// Runs `helm test` twice, because the pod of the first run still exists.
+pub fn check_test(cluster: &Kubernetes) -> Result<()> {
+    for _ in 0..2 {
+        let tested = cluster.helm(&format!("test {RELEASE} --timeout=280s"));
+        let log = cluster.kubectl("-n kube-system logs ovl-connectivity-test")?;
+        ensure!(
+            tested.is_ok()
+                && log.contains("unencrypted network on")
+                && log.contains(" passed after "),
+            "{tested:?}: {log}"
+        );
+    }
+    cluster
+        .kubectl("-n kube-system delete pod ovl-connectivity-test")
+        .map(drop)
+}
+
 /// Checks that an upgrade which only empties `formerSubnets` replaces the agents without loss.
 pub fn check_upgrade(cluster: &Kubernetes) -> Result<()> {
     let secret = || cluster.get("-n kube-system secret/overlay");

@@ -57,6 +57,7 @@ fn pod_network_installs_and_survives_component_outages() -> Result<()> {
             (cluster.lab.node(node)?.netns).set_sysctl("net/ipv4/conf/all/rp_filter", "1")?;
         }
         check_pod_network(cluster)?;
+        check_trace(cluster)?;
         host_cluster_ips::check_listing(cluster)?;
         host_cluster_ips::check_node_local_dns(cluster)?;
         // Installing again changes nothing.
@@ -70,6 +71,22 @@ fn pod_network_installs_and_survives_component_outages() -> Result<()> {
         policies::check_policies(cluster, || check_rolling_restart_is_lossless(cluster))?;
         check_api_server_outage(cluster)
     })
+}
+
+/// Traces from a pod on another Node to a Service, through the cluster's DNS server.
+fn check_trace(cluster: &Kubernetes) -> Result<()> {
+    let client = wait_for_pod(cluster, "client", 2)?.name;
+    for destination in ["web:80", "web.default.svc.cluster.local:80"] {
+        let trace = cluster.overlay(3, &format!("trace default/{client} {destination}"))?;
+        let text = trace.to_string();
+        ensure!(
+            trace["reached"] == true
+                && text.contains("kube-system/kube-dns")
+                && text.contains("forwards 80/tcp to"),
+            "{trace:#}"
+        );
+    }
+    Ok(())
 }
 
 fn check_pod_starts_without_manager(cluster: &Kubernetes) -> Result<()> {
@@ -238,6 +255,7 @@ fn running_cluster_migrates_node_by_node() -> Result<()> {
             check_connectivity(subnets)?;
         }
         helm::check_values(cluster)?;
+        helm::check_test(cluster)?;
         helm::check_upgrade(cluster)?;
         helm::check_uninstall(cluster)
     })
