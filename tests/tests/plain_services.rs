@@ -381,6 +381,8 @@ fn all_packet_types_reach_local_and_remote_backends() -> Result<()> {
     let host = &fixture.cluster.lab.node(1)?.netns;
     let peer = fixture.cluster.address(2)?;
     host.ip(&format!("route add {peer} dev {WIRE} mtu lock 1400"))?;
+    // The data plane caches the old route for up to 17 ms.
+    thread::sleep(Duration::from_millis(100));
     for address in far {
         let client = fixture.client()?;
         client
