@@ -434,7 +434,7 @@ mod tests {
     /// - Programs that every Debian system has. coreutils, bash, dpkg, grep, tar and gzip are
     ///   essential packages.
     /// - Subcommands of `overlay`, which tests pass to methods that also match [`CALL_PATTERNS`].
-    /// - `systemd-analyze` and `systemctl`, which are used only if they are installed.
+    /// - `journalctl`, `systemd-analyze` and `systemctl`, which are used only if they are installed.
     const IGNORED_PROGRAMS: &[&str] = &[
         "apt-get",
         "bash",
@@ -453,6 +453,7 @@ mod tests {
         "apply",
         "watch",
         "systemd-analyze",
+        "journalctl",
     ];
 
     /// Source fragments that precede the name of an external program in the tests, the demo and the
