@@ -1,9 +1,10 @@
 //! Runs tests concurrently on a pool of worker threads. There are more workers than CPUs, because
 //! most tests mainly wait for timers, responses or processes.
 
+use std::mem;
 use std::process::Command;
-use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -38,11 +39,13 @@ pub fn run(run: &Arc<RunContext>, tasks: Vec<Task>) -> Reporter {
     let emulators = emulated.min(cpu_count.div_ceil(2));
     let others = (tasks.len() - emulated).min(2 * cpu_count);
     let queue = Arc::new(TaskQueue::new(tasks));
+    let retries = Arc::default();
     let (sender, events) = mpsc::channel();
     for prefers_qemu in [vec![true; emulators], vec![false; others]].concat() {
         let worker = Worker {
             run: Arc::clone(run),
             queue: Arc::clone(&queue),
+            retries: Arc::clone(&retries),
             events: sender.clone(),
             guest: None,
         };
@@ -69,9 +72,17 @@ fn report_events(
     }
 }
 
+/// A failed task that waits for its retry.
+struct PendingRetry {
+    index: usize,
+    first: Attempt,
+    retry: Task,
+}
+
 struct Worker {
     run: Arc<RunContext>,
     queue: Arc<TaskQueue>,
+    retries: Arc<Mutex<Vec<PendingRetry>>>,
     events: Sender<(usize, TaskEvent)>,
     /// The previous task's guest, with its environment, instruction-counting flag and CPU count.
     /// The next task reuses the guest if all three match.
@@ -88,22 +99,48 @@ impl Worker {
             let task = &queue.tasks()[index];
             self.emit(index, TaskEvent::Started);
             let first = self.run_attempt(index, task);
-            let result = match retry::task_to_retry(task, &first.outcome) {
-                None => TaskResult::Single(first),
-                Some(retry_task) => {
+            match retry::task_to_retry(task, &first.outcome) {
+                None => self.emit(index, TaskEvent::Finished(TaskResult::Single(first))),
+                Some(retry) => {
                     self.emit(index, TaskEvent::Retrying(first.clone()));
-                    // Retry in a fresh guest, because the failed test may have left state behind.
-                    self.guest = None;
-                    let second = queue.run_exclusive(|| self.run_attempt(index, &retry_task));
-                    TaskResult::Retried(first, second)
+                    let mut retries = self.retries.lock().unwrap_or_else(PoisonError::into_inner);
+                    retries.push(PendingRetry {
+                        index,
+                        first,
+                        retry,
+                    });
                 }
-            };
-            if !result.last_attempt().outcome.is_success() {
-                self.guest = None;
             }
-            self.emit(index, TaskEvent::Finished(result));
+            self.run_due_retries(&queue);
             queue.finish_task();
         }
+    }
+
+    /// Runs the pending retries one after another with no other task running, if they are due.
+    fn run_due_retries(&mut self, queue: &TaskQueue) {
+        let mut retries = self.retries.lock().unwrap_or_else(PoisonError::into_inner);
+        if !retry::are_due(retries.len(), queue.unstarted()) {
+            return;
+        }
+        let due = mem::take(&mut *retries);
+        drop(retries);
+        queue.run_exclusive(|| {
+            for PendingRetry {
+                index,
+                first,
+                retry,
+            } in due
+            {
+                self.emit(index, TaskEvent::RetryStarted);
+                // A retry gets a fresh guest.
+                self.guest = None;
+                let second = self.run_attempt(index, &retry);
+                self.emit(
+                    index,
+                    TaskEvent::Finished(TaskResult::Retried(first, second)),
+                );
+            }
+        });
     }
 
     /// Sends an event to the reporter. Errors are ignored, because the reporter stops receiving
@@ -134,6 +171,10 @@ impl Worker {
         };
         let outcome =
             TestOutcome::from_output(&String::from_utf8_lossy(&out), status, started.elapsed());
+        if !outcome.is_success() {
+            // The failed test may have left state behind.
+            self.guest = None;
+        }
         Attempt { outcome, log }
     }
 

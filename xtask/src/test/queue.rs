@@ -65,6 +65,11 @@ impl TaskQueue {
         Some(task)
     }
 
+    /// Returns the number of tasks that no worker has taken yet.
+    pub fn unstarted(&self) -> usize {
+        self.lock().pending.len()
+    }
+
     pub fn finish_task(&self) {
         self.lock().running -= 1;
         self.changed.notify_all();

@@ -20,6 +20,7 @@ pub enum TaskEvent {
     Output(Stream, Vec<u8>),
     /// The first attempt failed. The task will be retried when no other task is running.
     Retrying(Attempt),
+    RetryStarted,
     Finished(TaskResult),
 }
 
@@ -115,7 +116,7 @@ impl Reporter {
     pub fn handle_event(&mut self, task: usize, event: TaskEvent) {
         let at = self.running.iter().position(|r| r.task == task);
         match (event, at) {
-            (TaskEvent::Started, _) => {
+            (event @ (TaskEvent::Started | TaskEvent::RetryStarted), _) => {
                 if self.streams_output() {
                     let name = self.task_label(task);
                     ui::step(name);
@@ -124,7 +125,7 @@ impl Reporter {
                     task,
                     started: Instant::now(),
                     stdout: Vec::new(),
-                    is_retry: false,
+                    is_retry: matches!(event, TaskEvent::RetryStarted),
                 });
             }
             (TaskEvent::Output(stream, bytes), Some(at)) => {
@@ -136,12 +137,11 @@ impl Reporter {
                 }
             }
             (TaskEvent::Retrying(first), Some(at)) => {
-                self.running[at].stdout.clear();
-                self.running[at].is_retry = true;
+                self.running.remove(at);
                 self.print_failure(&first);
                 let name = self.task_label(task);
                 ui::warn(format_args!(
-                    "{name} failed; retrying with no other tests running"
+                    "{name} failed; it will be retried with no other tests running"
                 ));
             }
             (TaskEvent::Finished(result), Some(at)) => {

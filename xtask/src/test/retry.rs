@@ -1,4 +1,4 @@
-//! Decides which failed tests are retried in isolation. Only failures that an overloaded machine
+//! Decides which failed tests are retried in isolation, and when. Only failures that an overloaded machine
 //! could cause qualify.
 
 use super::environments::TestEnvironment;
@@ -19,6 +19,9 @@ const NO_RETRY_MODULES: [&str; 5] = [
 /// The prefix with which a test reports a leak, data loss or nonce reuse. Such failures are never
 /// retried. Must match the marker in `tests/src/ensure_invariant.rs`.
 const PROMISE_BROKEN_MARKER: &str = "PROMISE BROKEN";
+
+/// This many failures suggest a real fault, so the run confirms them without further delay.
+const MAX_WAITING_RETRIES: usize = 5;
 
 /// Returns the task to run as a retry, or `None` if the outcome is final. The retry runs only the
 /// failed tests, or all of the task's tests if the run was cut short.
@@ -42,6 +45,12 @@ pub fn task_to_retry(task: &Task, outcome: &TestOutcome) -> Option<Task> {
         tests,
         ..task.clone()
     })
+}
+
+/// Whether the `waiting` retries should run now. Every worker idles until the slowest running task
+/// has finished, which can take minutes, so retries normally wait for the end of the run.
+pub const fn are_due(waiting: usize, unstarted_tasks: usize) -> bool {
+    waiting >= MAX_WAITING_RETRIES || (waiting > 0 && unstarted_tasks == 0)
 }
 
 #[cfg(test)]
@@ -70,6 +79,12 @@ mod tests {
         let good =
             TestOutcome::from_output("running 1 test\ntest a ... ok\n", Ok(0), Duration::ZERO);
         assert_eq!(task_to_retry(&task, &good), None);
+    }
+
+    #[test]
+    fn retries_wait_for_the_end_of_the_run_unless_many_tests_fail() {
+        assert!(!are_due(0, 0) && !are_due(1, 1) && !are_due(4, 300));
+        assert!(are_due(1, 0) && are_due(5, 300));
     }
 
     #[test]
