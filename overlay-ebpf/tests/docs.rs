@@ -8,7 +8,7 @@ use std::{fmt::Write as _, fs, path::PathBuf};
 use overlay_ebpf::abi::{self, Direction, DropReason};
 
 fn docs_path(name: &str) -> PathBuf {
-    PathBuf::from(env!("CARGO_MANIFEST_DIR"))
+    PathBuf::from(std::env::var("CARGO_MANIFEST_DIR").unwrap())
         .join("../docs")
         .join(name)
 }

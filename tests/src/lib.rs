@@ -22,12 +22,12 @@ pub mod testrun;
 
 #[cfg(test)]
 mod tests {
-    use std::{fs, path::Path};
+    use std::{fs, path::PathBuf};
 
     /// The compiler silently ignores a test file that no `mod` declaration includes.
     #[test]
     fn every_test_file_belongs_to_a_test_binary() {
-        let crate_directory = Path::new(env!("CARGO_MANIFEST_DIR"));
+        let crate_directory = PathBuf::from(std::env::var("CARGO_MANIFEST_DIR").unwrap());
         let read = |name: &str| fs::read_to_string(crate_directory.join(name)).unwrap();
         let (manifest, modules) = (read("Cargo.toml"), read("tests/main.rs"));
         for entry in fs::read_dir(crate_directory.join("tests")).unwrap() {

@@ -166,7 +166,7 @@ fn start_with_fake_clock(agent: &mut Agent) -> Result<()> {
 }
 
 fn fixture_path(release: &str, name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
+    Path::new(&std::env::var("CARGO_MANIFEST_DIR").unwrap())
         .join(format!("fixtures/release-{release}"))
         .join(name)
 }

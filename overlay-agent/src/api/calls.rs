@@ -281,7 +281,7 @@ mod tests {
     const HEADING: &str = "## Calls\n";
 
     fn document_path() -> PathBuf {
-        PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/api.md")
+        PathBuf::from(std::env::var("CARGO_MANIFEST_DIR").unwrap()).join("../docs/reference/api.md")
     }
 
     fn codes(codes: &[Code]) -> String {

@@ -12,9 +12,12 @@ use super::{
     status::{Problem, Severity},
 };
 
-const DOCUMENT_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/codes.md");
 /// The heading at which the generated part of the document starts.
 const HEADING: &str = "\n## Problem codes\n";
+
+fn document_path() -> String {
+    std::env::var("CARGO_MANIFEST_DIR").unwrap() + "/../docs/reference/codes.md"
+}
 
 fn generate_reference() -> String {
     let mut text = String::new();
@@ -41,7 +44,7 @@ fn generate_reference() -> String {
 #[test]
 fn documentation_lists_every_problem_and_event_code() {
     assert!(
-        fs::read_to_string(DOCUMENT_PATH)
+        fs::read_to_string(document_path())
             .unwrap()
             .ends_with(&generate_reference()),
         "docs/reference/codes.md is out of date: run `cargo test -p overlay-agent --lib -- --ignored write_reference`"
@@ -51,9 +54,9 @@ fn documentation_lists_every_problem_and_event_code() {
 #[test]
 #[ignore = "writes docs/reference/codes.md, after a change of the codes"]
 fn write_reference() {
-    let mut page = fs::read_to_string(DOCUMENT_PATH).unwrap();
+    let mut page = fs::read_to_string(document_path()).unwrap();
     page.truncate(page.find(HEADING).unwrap_or(page.len()));
-    fs::write(DOCUMENT_PATH, page + &generate_reference()).unwrap();
+    fs::write(document_path(), page + &generate_reference()).unwrap();
 }
 
 #[test]

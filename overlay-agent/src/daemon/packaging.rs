@@ -134,7 +134,8 @@ fn routes_are_restored_before_the_network_comes_up() {
 
 #[test]
 fn docs_cover_installing_and_removing_every_systemd_file() {
-    let files = fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/systemd")).unwrap();
+    let files =
+        fs::read_dir(std::env::var("CARGO_MANIFEST_DIR").unwrap() + "/../docs/systemd").unwrap();
     for file in files {
         let file = file.unwrap().file_name();
         let source = format!("docs/systemd/{} ", file.display());

@@ -98,7 +98,7 @@ impl Corpus {
     }
 
     fn directory(self) -> PathBuf {
-        Path::new(env!("CARGO_MANIFEST_DIR"))
+        Path::new(&std::env::var("CARGO_MANIFEST_DIR").unwrap())
             .ancestors()
             .map(|ancestor| ancestor.join("tests/fuzz").join(self.0))
             .find(|directory| directory.is_dir())

@@ -74,8 +74,7 @@ ssh_args = -o ControlMaster=auto -o ControlPersist=60s -c aes128-gcm@openssh.com
 
 /// Returns the directory with the role and the example playbook.
 pub fn source_dir() -> PathBuf {
-    let manifest = std::env::var_os("CARGO_MANIFEST_DIR");
-    let manifest = manifest.unwrap_or_else(|| env!("CARGO_MANIFEST_DIR").into());
+    let manifest = std::env::var_os("CARGO_MANIFEST_DIR").unwrap_or_else(|| ".".into());
     Path::new(&manifest).join("../docs/ansible")
 }
 

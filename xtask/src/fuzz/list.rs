@@ -79,7 +79,7 @@ mod tests {
 
     #[test]
     fn fuzz_readme_lists_exactly_the_existing_fuzz_targets() {
-        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/fuzz");
+        let root = Path::new(&std::env::var("CARGO_MANIFEST_DIR").unwrap()).join("../tests/fuzz");
         let readme = fs::read_to_string(root.join("README.md")).expect("UTF-8");
         let first_cells = readme
             .lines()

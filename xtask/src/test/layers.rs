@@ -27,7 +27,7 @@ type Graph<'a> = BTreeMap<&'a str, BTreeSet<&'a str>>;
 
 /// Reads the crate whose sources are in `directory`, relative to the workspace.
 fn read_crate(directory: &str) -> Imports {
-    let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let workspace = Path::new(&std::env::var("CARGO_MANIFEST_DIR").unwrap()).join("..");
     Imports::read(&workspace.join(directory))
 }
 

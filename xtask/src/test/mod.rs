@@ -5,6 +5,8 @@ mod binaries;
 mod change;
 mod cpu_load;
 mod downloads;
+#[cfg(test)]
+mod embedded_paths;
 mod environments;
 mod history;
 mod host;

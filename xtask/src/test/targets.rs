@@ -209,7 +209,7 @@ mod tests {
     fn workspace_targets() -> Vec<TestTarget> {
         let metadata = command::cargo()
             .args(["metadata", "--no-deps", "--format-version=1"])
-            .current_dir(env!("CARGO_MANIFEST_DIR"))
+            .current_dir(std::env::var("CARGO_MANIFEST_DIR").unwrap())
             .output()
             .expect("cargo runs");
         let targets =

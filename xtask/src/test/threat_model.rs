@@ -4,7 +4,7 @@ use std::{fs, path::Path};
 
 const THREAT_MODEL: &str = include_str!("../../../docs/security.md");
 
-fn append_sources(directory: &Path, sources: &mut String) {
+pub fn append_sources(directory: &Path, sources: &mut String) {
     for entry in fs::read_dir(directory).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() && !path.ends_with("target") {
@@ -17,7 +17,7 @@ fn append_sources(directory: &Path, sources: &mut String) {
 
 #[test]
 fn tests_cited_by_threat_model_exist() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let root = Path::new(&std::env::var("CARGO_MANIFEST_DIR").unwrap()).join("..");
     let mut sources = String::new();
     for directory in ["overlay-agent", "tests"] {
         append_sources(&root.join(directory), &mut sources);

@@ -8,7 +8,8 @@ use super::super::command;
 const HEADING: &str = "## Reference\n";
 
 fn document_path() -> PathBuf {
-    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/commands.md")
+    PathBuf::from(std::env::var("CARGO_MANIFEST_DIR").unwrap())
+        .join("../docs/reference/commands.md")
 }
 
 fn generate_reference() -> String {

@@ -48,7 +48,8 @@ fn check_accepted(program: &clap::Command, line: &str) -> Result<(), String> {
 
 #[test]
 fn command_lines_of_earlier_releases_still_parse() {
-    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/cli/tests/releases");
+    let directory =
+        Path::new(&std::env::var("CARGO_MANIFEST_DIR").unwrap()).join("src/cli/tests/releases");
     for release in fs::read_dir(directory).unwrap() {
         let path = release.unwrap().path();
         let text = fs::read_to_string(&path).unwrap();

@@ -8,7 +8,8 @@ use super::families::{self, FamilyKind};
 const HEADING: &str = "## Metrics\n";
 
 fn doc_path(name: &str) -> PathBuf {
-    let directory = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../docs/monitoring");
+    let directory =
+        PathBuf::from(std::env::var("CARGO_MANIFEST_DIR").unwrap()).join("../docs/monitoring");
     directory.join(name)
 }
 

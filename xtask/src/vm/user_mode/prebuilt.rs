@@ -126,8 +126,8 @@ mod tests {
 
     use super::*;
 
-    fn root() -> &'static Path {
-        Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/.."))
+    fn root() -> PathBuf {
+        Path::new(&std::env::var("CARGO_MANIFEST_DIR").unwrap()).join("..")
     }
 
     #[test]
@@ -139,7 +139,7 @@ mod tests {
             fs::create_dir_all(directory).unwrap();
         }
         let kernel = Kernel::V6_12;
-        let recipe = Recipe::read(root(), kernel).unwrap();
+        let recipe = Recipe::read(&root(), kernel).unwrap();
         let origin = recipe.origin("linux-source-6.12 1");
         symlink("/bin/true", built.join(KERNEL_FILE)).unwrap();
         fs::write(built.join(ORIGIN_FILE), &origin).unwrap();
@@ -152,7 +152,7 @@ mod tests {
             prebuilt.check(Kernel::V6_1, &recipe),
             Err(PrebuiltError::Missing)
         );
-        let changed = Recipe::read(root(), Kernel::Kasan).unwrap();
+        let changed = Recipe::read(&root(), Kernel::Kasan).unwrap();
         assert_eq!(
             prebuilt.check(kernel, &changed),
             Err(PrebuiltError::RecipeMismatch)
