@@ -50,7 +50,6 @@ impl WireTap {
 
     /// Passes each captured outgoing packet to `visit`. Returns whether no packet was missed.
     pub fn finish(self, mut visit: impl FnMut(&[u8])) -> io::Result<bool> {
-        let is_complete = packet_socket::take_drop_count(&self.socket)? == 0;
         let mut buffer = vec![0; self.max_len];
         for _ in 0..MAX_PACKETS {
             match packet_socket::receive(&self.socket, &mut buffer) {
@@ -58,10 +57,12 @@ impl WireTap {
                     visit(&buffer[..it.length.min(self.max_len)])
                 }
                 Ok(_) => {}
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    return Ok(packet_socket::take_drop_count(&self.socket)? == 0);
+                }
                 Err(error) => return Err(error),
             }
         }
-        Ok(is_complete)
+        Ok(false)
     }
 }
