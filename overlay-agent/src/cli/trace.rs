@@ -93,11 +93,14 @@ fn render(trace: &Trace) -> String {
     let is_unclear = trace.hops.iter().any(|it| it.result == HopResult::Unknown);
     text + &match trace.hops.last() {
         _ if trace.reached => "\nThe probe reaches its destination.\n".to_owned(),
-        Some(hop) if hop.result == HopResult::Failed && !is_unclear => {
+        _ if is_unclear => {
+            "\nThe probe gets no response, and the hops marked `?` could not be observed.\n"
+                .to_owned()
+        }
+        Some(hop) if hop.result == HopResult::Failed => {
             format!("\nThe probe stops at the hop `{}`.\n", hop.kind.name())
         }
-        _ => "\nThe probe gets no response, and the hops marked `?` could not be observed.\n"
-            .to_owned(),
+        _ => "\nThe probe gets no response.\n".to_owned(),
     }
 }
 
@@ -106,6 +109,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::api::trace::{Hop, HopKind};
 
     #[test]
     fn destination_has_an_optional_port_in_both_ip_families() {
@@ -135,6 +139,28 @@ mod tests {
             "d b",
         ] {
             assert!(parse_destination(invalid).is_err(), "{invalid}");
+        }
+    }
+
+    #[test]
+    fn summary_mentions_only_marks_that_the_hops_have() {
+        for (result, summary) in [
+            (HopResult::Failed, "stops at the hop `path`.\n"),
+            (HopResult::Unknown, "marked `?` could not be observed.\n"),
+            (HopResult::Warning, "gets no response.\n"),
+            (HopResult::Skipped, "gets no response.\n"),
+        ] {
+            let hop = Hop {
+                kind: HopKind::Path,
+                result,
+                message: String::new(),
+                remedy: String::new(),
+            };
+            let text = render(&Trace {
+                reached: false,
+                hops: vec![hop],
+            });
+            assert!(text.ends_with(summary), "{text}");
         }
     }
 
