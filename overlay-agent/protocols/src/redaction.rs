@@ -60,8 +60,14 @@ fn secret_len(before: &[u8], rest: &[u8]) -> usize {
     rest.iter().take_while(is_part).count()
 }
 
-/// Replaces each string whose key suggests a secret, such as the value of a label `db-password`.
-pub fn redact_fields(value: &mut Value) {
+/// Formats `value` as the text of a file. Replaces each string whose key suggests a secret, such as
+/// the value of a label `db-password`.
+pub fn redact_json(mut value: Value) -> String {
+    redact_fields(&mut value);
+    format!("{value:#}\n")
+}
+
+fn redact_fields(value: &mut Value) {
     match value {
         Value::Array(items) => items.iter_mut().for_each(redact_fields),
         Value::Object(fields) => {

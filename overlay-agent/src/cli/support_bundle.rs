@@ -5,6 +5,7 @@ use std::{
     io::{self, IsTerminal as _, Write},
     path::{Path, PathBuf},
     process::Command,
+    thread,
     time::Duration,
 };
 
@@ -13,8 +14,9 @@ use flate2::{Compression, write::GzEncoder};
 use futures_util::{StreamExt as _, stream};
 use overlay_core::{cluster::identity::Role, text::visible::escape_line};
 use overlay_process::Limits;
-use overlay_protocols::redaction::{redact_fields, redact_text};
+use overlay_protocols::redaction::{redact_json, redact_text};
 use serde::Serialize;
+use tokio::sync::oneshot;
 
 use super::{CliError, Context, Outcome, human, secret_file::PendingFile, stop::ExitSignals};
 use crate::api::{
@@ -98,6 +100,10 @@ async fn write_bundle(
     client: &ApiClient,
     only: &[String],
 ) -> Result<(usize, Vec<String>), CliError> {
+    // A detached thread lets Ctrl-C end the command at once. The runtime would wait for
+    // `spawn_blocking`.
+    let (sender, journal) = oneshot::channel();
+    thread::spawn(move || sender.send(read_journal()));
     // `None` stands for this host if its agent has no running node.
     let selected = match client.nodes().await {
         Ok(all) => {
@@ -130,7 +136,7 @@ async fn write_bundle(
             Err(error) => archive.errors.push(format!("{node} is missing: {error}")),
         }
     }
-    if let Some(journal) = read_journal() {
+    if let Ok(Some(journal)) = journal.await {
         archive.add("local-journal.log", &journal)?;
     }
     Ok((nodes, archive.finish()?))
@@ -225,11 +231,7 @@ impl<'a> Archive<'a> {
         response: Result<impl Serialize, ClientError>,
     ) -> anyhow::Result<()> {
         match response {
-            Ok(content) => {
-                let mut value = serde_json::to_value(content)?;
-                redact_fields(&mut value);
-                self.add(path, &format!("{value:#}\n"))
-            }
+            Ok(content) => self.add(path, &redact_json(serde_json::to_value(content)?)),
             Err(error) => {
                 self.errors.push(format!("{path} is missing: {error}"));
                 Ok(())

@@ -12,7 +12,7 @@ use std::{
 use futures_util::StreamExt as _;
 use overlay_protocols::{
     overview::DiagnosticRequest,
-    redaction::{redact_fields, redact_text},
+    redaction::{redact_json, redact_text},
 };
 use serde::Serialize;
 
@@ -132,11 +132,7 @@ struct Files(Diagnostics);
 
 impl Files {
     fn add_json(&mut self, name: &str, content: Result<impl Serialize, ApiError>) {
-        let text = content.and_then(to_value).map(|mut value| {
-            redact_fields(&mut value);
-            format!("{value:#}\n")
-        });
-        self.add(name, text);
+        self.add(name, content.and_then(to_value).map(redact_json));
     }
 
     /// Adds a file. It may use three quarters of the remaining space, so that the next ones fit too.
