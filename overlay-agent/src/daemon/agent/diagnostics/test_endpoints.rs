@@ -221,16 +221,19 @@ async fn await_endpoints(
 ) -> Result<(), ApiError> {
     let vni = vni_by_name(runtime, network)?;
     let has_endpoints = || {
+        runtime.read(|machine| {
+            addresses
+                .iter()
+                .all(|it| machine.endpoint_by_address(vni, (*it).into()).is_some())
+        })
+    };
+    // Listing the backends is expensive, so this condition is polled after the endpoints.
+    let has_backends = || {
         let services: Vec<Service> =
             runtime.services(&ConnectionCounts::default(), |it| it.network == vni);
         services
             .iter()
             .any(|it| it.backends.len() >= addresses.len())
-            && runtime.read(|machine| {
-                addresses
-                    .iter()
-                    .all(|it| machine.endpoint_by_address(vni, (*it).into()).is_some())
-            })
     };
     let has_keys = || {
         runtime
@@ -240,7 +243,11 @@ async fn await_endpoints(
             .all(|it| it.transmit.is_some())
     };
     let converge = async {
-        for is_ready in [&has_endpoints as &(dyn Fn() -> bool + Sync), &has_keys] {
+        for is_ready in [
+            &has_endpoints as &(dyn Fn() -> bool + Sync),
+            &has_backends,
+            &has_keys,
+        ] {
             while !is_ready() {
                 sleep(POLL_INTERVAL).await;
             }
