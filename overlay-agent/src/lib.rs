@@ -28,7 +28,6 @@ mod http_server;
 pub mod kernel;
 mod log_layer;
 pub mod memory;
-mod name_list;
 pub mod pages;
 mod plugin;
 pub mod reconciler;

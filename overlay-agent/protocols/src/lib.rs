@@ -20,6 +20,7 @@
 //! | [`managers`] | Raft messages between managers |
 //! | [`metrics`] | Content negotiation for metrics |
 //! | [`modprobe`] | `modprobe.d` files and the kernel command line |
+//! | [`name_list`] | Long lists of names in messages |
 //! | [`network_request`] | The options and subnets of a new network |
 //! | [`nftables`] | The netlink protocol of nftables |
 //! | [`overview`] | Cluster-wide queries between nodes |
@@ -47,6 +48,7 @@ pub mod kubernetes_list;
 pub mod managers;
 pub mod metrics;
 pub mod modprobe;
+pub mod name_list;
 pub mod network_request;
 pub mod nftables;
 pub mod overview;

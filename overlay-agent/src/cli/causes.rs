@@ -7,15 +7,15 @@ use overlay_core::{
     diagnostic::{ProblemCode, Subject},
     text::visible,
 };
-use overlay_protocols::overview::{hidden_networks_warning, uncounted_packets_warning};
+use overlay_protocols::{
+    name_list,
+    overview::{hidden_networks_warning, uncounted_packets_warning},
+};
 use serde::Serialize;
 
-use crate::{
-    api::{
-        overview::{Host, Overview},
-        status::Problem,
-    },
-    name_list,
+use crate::api::{
+    overview::{Host, Overview},
+    status::Problem,
 };
 
 /// Maximum number of host names listed for a problem that several hosts share.

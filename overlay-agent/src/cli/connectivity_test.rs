@@ -9,15 +9,13 @@ use std::{
 use anyhow::anyhow;
 use ipnet::Ipv4Net;
 use overlay_core::text::visible::escape_line;
+use overlay_protocols::name_list;
 use tokio::time::sleep;
 
 use super::{
     CliError, Context, Format, Outcome, human, listing::to_json, stop::ExitSignals, table, values,
 };
-use crate::{
-    api::connectivity::{ConnectivityRequest, ConnectivityTest, EgressServer, TestPhase},
-    name_list,
-};
+use crate::api::connectivity::{ConnectivityRequest, ConnectivityTest, EgressServer, TestPhase};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Generous, because the manager is busy while many nodes attach their endpoints.
@@ -88,7 +86,8 @@ pub async fn run(context: &mut Context, arguments: Arguments) -> Result<Outcome,
     ))
 }
 
-/// Starts a test and waits for its end. The first signal cancels it, and the second one stops waiting.
+/// Starts a test and waits until it finishes. The first signal cancels the test. A second signal
+/// ends the command without waiting for the cleanup.
 async fn follow_test(
     context: &mut Context,
     request: &ConnectivityRequest,

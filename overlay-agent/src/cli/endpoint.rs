@@ -10,6 +10,7 @@ use overlay_core::{
     text::subnet::{self, SubnetParseError},
 };
 use overlay_ebpf::abi::MacAddr;
+use overlay_protocols::name_list::abbreviate;
 
 use super::{
     CliError, Context, Format, Outcome, filter_keys, human,
@@ -19,7 +20,6 @@ use super::{
 use crate::api::endpoint::{
     DEFAULT_INTERFACE, Endpoint, EndpointAttach, EndpointQuery, Netns, OwnedSpec, RouteSpec,
 };
-use crate::name_list::abbreviate;
 
 #[derive(Debug, Subcommand)]
 pub enum EndpointCommand {

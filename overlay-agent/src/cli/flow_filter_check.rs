@@ -3,14 +3,12 @@
 use std::net::IpAddr;
 
 use ipnet::IpNet;
+use overlay_protocols::name_list;
 
-use crate::{
-    api::{
-        client::{ApiClient, ClientError},
-        endpoint::EndpointQuery,
-        flow::FlowFilters,
-    },
-    name_list,
+use crate::api::{
+    client::{ApiClient, ClientError},
+    endpoint::EndpointQuery,
+    flow::FlowFilters,
 };
 
 /// Maximum number of existing names that a message lists.

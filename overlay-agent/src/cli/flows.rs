@@ -13,7 +13,8 @@ use super::{
     causes::find_causes,
     filter_keys,
     flow_filter_check::find_unknown_value,
-    history, human,
+    history::{self, print_problem},
+    human,
     listing::{Filters, to_json},
     ping::format_millis,
     status, table, values,
@@ -220,12 +221,6 @@ async fn poll_flows(
         }
         sleep_until(requested_at + POLL_INTERVAL).await;
     }
-}
-
-fn print_problem(context: &mut Context, problem: &Problem) -> std::io::Result<()> {
-    let remedy = if problem.remedy.is_empty() { "" } else { ": " };
-    let message = format!("overlay: {}{remedy}{}", problem.message, problem.remedy);
-    context.terminal.eprint_line(visible::escape_line(&message))
 }
 
 fn print_changes(

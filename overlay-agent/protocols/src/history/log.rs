@@ -198,7 +198,7 @@ impl HistoryLog {
         containers
             .sort_by_key(|(_, it)| Reverse((it.denied + it.failed > 0, it.sent + it.received)));
         containers.truncate(MAX_CONTAINERS);
-        // Each kind has its own limit, so that a flood of one kind does not hide the others.
+        // The limit applies per kind of failure, so that many denials cannot displace other failures.
         failures.sort_by_key(|(key, count)| (key.kind, Reverse(*count)));
         let kinds = failures.chunk_by(|a, b| a.0.kind == b.0.kind);
         let kept = kinds.flat_map(|kind| kind.iter().take(MAX_FAILURES));

@@ -2,16 +2,15 @@
 
 use overlay_core::policy::PolicyMode;
 
-use crate::api::policy::{ExplainReason, ExplainedSide};
+use crate::{
+    api::policy::{ExplainReason, ExplainedSide},
+    name_list,
+};
 
 /// Describes the decision at `end`, which is `source` or `destination`.
 pub fn describe_side(side: &ExplainedSide, end: &str) -> String {
     const MAX_LISTED: usize = 8;
-    let (listed, others) = side.policies.split_at(side.policies.len().min(MAX_LISTED));
-    let policies = match others.len() {
-        0 => listed.join(", "),
-        more => format!("{} and {more} more", listed.join(", ")),
-    };
+    let policies = name_list::abbreviate(&side.policies, MAX_LISTED);
     let reason = match side.reason {
         ExplainReason::Rule => format!(
             "rule {} of policy {policies} allows connections {}",

@@ -22,6 +22,7 @@ use crate::{
         trace::{Hop, HopKind, HopResult, TraceProtocol},
     },
     dns::lookup::Lookup,
+    name_list,
     policy_report::{decision::describe_side, explain::target_port},
 };
 
@@ -558,9 +559,6 @@ fn milliseconds(microseconds: u64) -> String {
 }
 
 fn list(items: &[impl ToString]) -> String {
-    let listed = Vec::from_iter(items.iter().take(MAX_LISTED).map(ToString::to_string));
-    match items.len() - listed.len() {
-        0 => listed.join(", "),
-        more => format!("{} and {more} more", listed.join(", ")),
-    }
+    let names = Vec::from_iter(items.iter().map(ToString::to_string));
+    name_list::abbreviate(&names, MAX_LISTED)
 }

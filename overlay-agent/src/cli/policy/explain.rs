@@ -2,15 +2,14 @@
 
 use clap::builder::NonEmptyStringValueParser;
 use overlay_core::text::visible::escape_line;
-use overlay_protocols::policy_report::decision::describe_side;
+use overlay_protocols::{name_list, policy_report::decision::describe_side};
 
 use super::{
     super::{CliError, Context, Outcome, listing::to_json},
     OutputOptions,
 };
-use crate::{
-    api::policy::{ExplainProtocol, ExplainQuery, ExplainedEnd, ExplainedPairs, Explanation},
-    name_list,
+use crate::api::policy::{
+    ExplainProtocol, ExplainQuery, ExplainedEnd, ExplainedPairs, Explanation,
 };
 
 /// Maximum number of ends or policies that one line lists.

@@ -13,7 +13,10 @@ use super::{
     snapshot::{CONTAINER_HEADERS, HOST_HEADERS, TopSnapshot, container_row, host_rows},
     view::View,
 };
-use crate::{api::overview::Overview, cli::cluster_status};
+use crate::{
+    api::overview::Overview,
+    cli::{cluster_status, human},
+};
 
 const COLUMN_GAP: usize = 2;
 /// Columns of names are not shortened below this width.
@@ -60,13 +63,11 @@ pub fn draw(frame: &mut Frame, overview: &Overview, error: Option<&str>, view: &
 
     let mut omitted = Vec::new();
     let containers = (selected.len() - rows.len()).saturating_add(snapshot.other_containers);
-    for (count, noun) in [
-        (containers, "container"),
-        (overview.hosts.len() - hosts.len(), "host"),
+    for (count, one, many) in [
+        (containers, "container", "containers"),
+        (overview.hosts.len() - hosts.len(), "host", "hosts"),
     ] {
-        omitted.extend(
-            (count > 0).then(|| format!("{count} {noun}{}", if count == 1 { "" } else { "s" })),
-        );
+        omitted.extend((count > 0).then(|| human::pluralize(count, one, many)));
     }
     let columns = CONTAINER_HEADERS
         .iter()

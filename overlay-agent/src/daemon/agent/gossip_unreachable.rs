@@ -10,10 +10,9 @@ use overlay_core::{
     diagnostic::{Message, ProblemCode, Subject},
     replicated::view::ClusterView,
 };
+use overlay_protocols::name_list;
 
-use crate::{
-    api::status::Problem, daemon::node::status::GossipStatus, finding::Finding, name_list,
-};
+use crate::{api::status::Problem, daemon::node::status::GossipStatus, finding::Finding};
 
 /// Maximum number of node names listed in a problem. Further nodes are only counted.
 const MAX_LISTED_NODES: usize = 5;

@@ -7,6 +7,7 @@ use overlay_core::{
     node::NodeMachine,
     service::{publication, row::ClusterService},
 };
+use overlay_protocols::name_list::abbreviate;
 use tokio::{
     task::spawn_blocking,
     time::{Instant, sleep, timeout},
@@ -15,7 +16,7 @@ use tokio::{
 use super::gateways::{POLL_INTERVAL, VIEW_INTERVAL};
 use crate::{
     api::service::PublishedService, daemon::node::NodeRuntime, finding::Finding,
-    kernel::host_sockets, name_list::abbreviate,
+    kernel::host_sockets,
 };
 
 /// Maximum time for which an API call waits until this node has opened a service's ports.

@@ -10,13 +10,14 @@ use overlay_core::{
     policy::{Identity, PolicyDirection, PolicySet},
 };
 use overlay_ebpf::abi::Vni;
+use overlay_protocols::name_list::abbreviate;
 
 use super::{
     Driver,
     client::{DockerClientError, DockerNetwork, policy_queries::RunningContainer},
     protocol::DockerId,
 };
-use crate::{api::status::Problem, finding::Finding, name_list::abbreviate};
+use crate::{api::status::Problem, finding::Finding};
 
 const BRIDGE: &str = "docker_gwbridge";
 /// Maximum number of names listed in a problem. Further names are only counted.

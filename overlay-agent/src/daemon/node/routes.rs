@@ -8,6 +8,7 @@ use overlay_core::{
     node::NodeMachine,
     traversal::{OutgoingProbe, RouteReason, message::is_route_probe},
 };
+use overlay_protocols::name_list;
 use tokio::{
     net::UdpSocket,
     task::JoinSet,
@@ -15,7 +16,7 @@ use tokio::{
 };
 
 use super::{action_queues::ActionQueues, machine::SharedMachine, reporter::Reporter};
-use crate::{daemon::control::client::ControlClient, name_list};
+use crate::daemon::control::client::ControlClient;
 
 /// How long a temporary port waits for its reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);

@@ -6,6 +6,7 @@ use overlay_protocols::{
     overview::{DiagnosticRequest, OverviewRequest, hidden_networks_warning, list_limit},
 };
 
+use super::MAX_NAME_LEN;
 use crate::{
     api::{
         ApiError, Code,
@@ -19,9 +20,6 @@ use crate::{
         node::OverviewError,
     },
 };
-
-/// Maximum length of an endpoint's name, which is a DNS name at most.
-const MAX_NAME_LEN: usize = 253;
 
 pub struct HistoryApi {
     pub(in crate::daemon::agent) cluster: OverviewClient,

@@ -43,6 +43,9 @@ use crate::{
     daemon::node::NodeRuntime,
 };
 
+/// Maximum length of a host's or an endpoint's name. It is the limit for a DNS name.
+const MAX_NAME_LEN: usize = 253;
+
 /// Responds to the diagnostic requests of all nodes, including this one.
 pub struct DiagnosticResponder {
     history: Arc<HistoryRecorder>,

@@ -136,8 +136,8 @@ async fn probe_icmp(to: SocketAddr, local: &mut Option<SocketAddr>) -> io::Resul
     }
 }
 
-/// Looks up `name` at `server`. Queries IPv6 addresses only if `families` includes them and there
-/// is no IPv4 address.
+/// Looks up `name` at `server`. Sends an AAAA query only if `families` includes IPv6 and the name
+/// has no IPv4 address.
 pub async fn resolve(server: SocketAddr, name: &str, families: &[IpAddr]) -> Lookup {
     for is_ipv6 in [false, true] {
         if families.iter().any(|it| it.is_ipv6() == is_ipv6) {

@@ -8,7 +8,7 @@ use std::{
 };
 
 use overlay_core::cluster::id::NodeId;
-use overlay_protocols::connectivity::MAX_NODES;
+use overlay_protocols::{connectivity::MAX_NODES, name_list};
 use rand::seq::SliceRandom as _;
 use tokio::{
     sync::{Notify, watch},
@@ -16,6 +16,7 @@ use tokio::{
 };
 
 use super::{
+    MAX_NAME_LEN,
     test_endpoints::{TEST_LIFETIME, is_test},
     test_run::TestRun,
 };
@@ -35,7 +36,6 @@ use crate::{
         },
         node::NodeRuntime,
     },
-    name_list,
 };
 
 /// Long enough for a pair whose ESP is blocked to fall back to UDP.
@@ -102,7 +102,7 @@ impl TestRunner {
         if request
             .egress
             .as_ref()
-            .is_some_and(|it| it.port == 0 || !(1..=253).contains(&it.host.len()))
+            .is_some_and(|it| it.port == 0 || !(1..=MAX_NAME_LEN).contains(&it.host.len()))
         {
             return Err(ApiError::bad_request(&"`egress` needs a host and a port"));
         }

@@ -22,7 +22,10 @@ use overlay_protocols::{
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep};
 
-use super::trace_ends::{Source, TraceEnds};
+use super::{
+    MAX_NAME_LEN,
+    trace_ends::{Source, TraceEnds},
+};
 use crate::{
     api::{
         ApiError, Code,
@@ -43,7 +46,6 @@ const FLOW_TIMEOUT: Duration = Duration::from_millis(1800);
 const FLOW_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum number of nodes with backends on which flow monitoring is turned on.
 const MAX_WATCHED_NODES: usize = 64;
-const MAX_NAME_LEN: usize = 253;
 /// The Service that resolves names for pods.
 const CLUSTER_DNS: &str = "kube-system/kube-dns";
 
@@ -71,12 +73,11 @@ impl TraceApi {
         let containers = BTreeSet::from_iter(sources.iter().map(|it| (&it.end.node, &it.end.name)));
 
         let report: SourceReport = self.at_source(&source, TraceAction::Describe).await?;
-        let mut hops = vec![source_hop(
-            &source.end,
-            source.network.name.as_str(),
-            containers.len(),
-            &report,
-        )];
+        let describe = |source: &Source| {
+            let network = source.network.name.as_str();
+            source_hop(&source.end, network, containers.len(), &report)
+        };
+        let mut hops = vec![describe(&source)];
         if report.problem.is_some() {
             return Ok(Trace {
                 reached: false,
@@ -110,12 +111,7 @@ impl TraceApi {
             .iter()
             .find(|it| it.is_ipv4() == address.is_ipv4());
         source.end.address = same_family.copied().unwrap_or(source.end.address);
-        hops[0] = source_hop(
-            &source.end,
-            source.network.name.as_str(),
-            containers.len(),
-            &report,
-        );
+        hops[0] = describe(&source);
 
         let service = ends.destination(&source, &address.to_string()).service;
         let port = request

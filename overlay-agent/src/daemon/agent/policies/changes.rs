@@ -20,17 +20,15 @@ use overlay_core::{
 };
 use overlay_ebpf::abi::Vni;
 use overlay_protocols::{
+    name_list,
     policy::{MAX_FILE_BYTES, parse_file},
     policy_report::{selection::count_selected, split_name},
 };
 
 use super::catalog::Catalog;
-use crate::{
-    api::{
-        ApiError, Code,
-        policy::{PolicyChange, PolicyChanges, PolicyFile},
-    },
-    name_list,
+use crate::api::{
+    ApiError, Code,
+    policy::{PolicyChange, PolicyChanges, PolicyFile},
 };
 
 /// Maximum number of policies or networks that a warning lists.

@@ -10,9 +10,10 @@ use overlay_core::{
     replicated::view::ClusterView,
 };
 use overlay_ebpf::abi::Vni;
+use overlay_protocols::name_list::abbreviate;
 
 use super::kubectl;
-use crate::{finding::Finding, name_list::abbreviate};
+use crate::finding::Finding;
 
 /// Maximum number of names listed in a problem. Further names are only counted.
 const MAX_LISTED: usize = 5;

@@ -1,7 +1,9 @@
 //! Shortens long lists of names in messages.
 
+use std::borrow::Borrow;
+
 /// Joins the first `limit` names with commas and counts the others, as in `a, b and 3 more`.
-pub fn abbreviate(names: &[&str], limit: usize) -> String {
+pub fn abbreviate(names: &[impl Borrow<str>], limit: usize) -> String {
     let (listed, omitted) = names.split_at(limit.min(names.len()));
     let listed = listed.join(", ");
     match omitted.len() {
@@ -16,7 +18,7 @@ mod tests {
 
     #[test]
     fn long_name_list_is_abbreviated_with_count_of_omitted_names() {
-        assert_eq!(abbreviate(&[], 2), "");
+        assert_eq!(abbreviate(&[""; 0], 2), "");
         assert_eq!(abbreviate(&["a", "b"], 2), "a, b");
         assert_eq!(abbreviate(&["a", "b", "c", "d"], 2), "a, b and 2 more");
     }
