@@ -10,9 +10,6 @@ use super::targets::{END_TO_END_TARGET, TESTS_CRATE, TestTarget, packages};
 use crate::command;
 use crate::workspace::Workspace;
 
-/// The crate that provides the binaries which the end-to-end tests run.
-const AGENT_CRATE: &str = "overlay-agent";
-
 /// A compiled test binary, or one module of the end-to-end test binary.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TestBinary {
@@ -60,12 +57,8 @@ pub fn build_selected(workspace: &Workspace, targets: &[TestTarget]) -> Result<V
     }
     if !end_to_end.is_empty() {
         // With a single invocation, cargo can link the agent while it compiles the tests.
-        let mut arguments = vec!["build", "--bins"];
-        arguments.extend(
-            [AGENT_CRATE, TESTS_CRATE]
-                .into_iter()
-                .flat_map(package_args),
-        );
+        // `--workspace` resolves the same features as `build_all`, so both share their artifacts.
+        let mut arguments = vec!["build", "--workspace", "--bins"];
         let programs: BTreeSet<&str> = end_to_end.into_iter().map(cargo_target_name).collect();
         arguments.extend(programs.into_iter().flat_map(|name| ["--test", name]));
         built.append(&mut build(workspace, &arguments)?);
