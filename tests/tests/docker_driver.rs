@@ -19,6 +19,8 @@ use overlay_tests::{
     lab::{command, eventually},
 };
 
+use crate::plain_diagnostics::trace::check_trace;
+
 /// Starts node 1 as a manager with the oldest Docker release, and node 2 as a worker with the
 /// newest.
 fn two_hosts() -> Result<(Cluster, DockerHosts)> {
@@ -558,6 +560,16 @@ fn compose_project_joins_a_dual_stack_network() -> Result<()> {
     for name in ["front", "store"] {
         wait_for_ping(&hosts, 1, "web", name)?;
     }
+    // A trace accepts container names, Compose service names and aliases, on either host.
+    for (node, ends, last, text) in [
+        (1, "web shop-back-1", None, "shop-back-1 replies on icmp"),
+        (2, "web store", None, "shop-back-1 replies on icmp"),
+        (1, "front back", None, "stays on node-2"),
+        (1, "shop-front-1 web:80", Some("port"), "80"),
+        (2, "shop-front-1 wbe.invalid", Some("name"), "wbe.invalid"),
+    ] {
+        check_trace(&cluster, node, ends, last, text)?;
+    }
 
     // While the manager is down, containers keep running and new ones can start. The manager's host
     // learns of the new containers when its agent restarts.
@@ -621,6 +633,7 @@ fn scaled_compose_service_has_one_virtual_ip() -> Result<()> {
     eventually(SETTLE_TIMEOUT, || check_backends(2, "client", "web"))?;
     let pinged = hosts.docker(2, &["exec", "client", "ping", "-c1", "web"])?;
     ensure!(pinged.contains(&format!("from {address}")), "{pinged}");
+    check_trace(&cluster, 2, "client web:80", None, "to shop-web-")?;
     wait_for_published_port(&cluster)?;
     // The restarted agent must fetch the container names from Docker. The containers remain
     // backends in the meantime.
