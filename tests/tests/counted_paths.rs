@@ -24,11 +24,24 @@ type Costs = BTreeMap<String, u64>;
 struct CostBaseline {
     /// The release (`uname -r`) of the kernel on which the costs were measured.
     kernel: String,
-    costs: Costs,
+    /// The cost of one run of a BPF program.
+    programs: Costs,
+    /// The cost of a packet from one socket to another, including the kernel's network stack.
+    end_to_end: Costs,
 }
 
 #[test]
 fn bpf_instruction_counts_do_not_regress() -> Result<()> {
+    check_costs(|baseline| baseline.programs, measure_programs)
+}
+
+#[test]
+#[ignore = "emulates two clusters: run with --long"]
+fn end_to_end_instruction_counts_do_not_regress() -> Result<()> {
+    check_costs(|baseline| baseline.end_to_end, measure_end_to_end)
+}
+
+fn check_costs(select: fn(CostBaseline) -> Costs, measure: fn() -> Result<Costs>) -> Result<()> {
     if std::env::var_os("OVERLAY_COUNTED").is_none() {
         eprintln!("skipped: `cargo xtask test` runs this where time counts instructions");
         return Ok(());
@@ -46,17 +59,17 @@ fn bpf_instruction_counts_do_not_regress() -> Result<()> {
         );
         OTHER_KERNEL_GROWTH_PERCENT
     };
-    let measured = measure_costs()?;
+    let (expected, measured) = (select(baseline), measure()?);
     let json = serde_json::to_string_pretty(&measured)?;
     println!("{kernel}: {json}");
     ensure!(
-        measured.keys().eq(baseline.costs.keys()),
+        measured.keys().eq(expected.keys()),
         "counted_costs.json has other paths: {kernel} counts {json}"
     );
     let regressions: Vec<String> = measured
         .iter()
-        .filter(|(path, cost)| **cost * 100 > baseline.costs[*path] * (100 + allowance))
-        .map(|(path, cost)| format!("{path}: {cost}, was {}", baseline.costs[path]))
+        .filter(|(path, cost)| **cost * 100 > expected[*path] * (100 + allowance))
+        .map(|(path, cost)| format!("{path}: {cost}, was {}", expected[path]))
         .collect();
     ensure!(
         regressions.is_empty(),
@@ -67,11 +80,13 @@ fn bpf_instruction_counts_do_not_regress() -> Result<()> {
     Ok(())
 }
 
-fn measure_costs() -> Result<Costs> {
-    let mut costs: Costs = path_costs(51)?
-        .into_iter()
-        .map(|(path, cost)| (path, u64::from(cost)))
-        .collect();
+fn measure_programs() -> Result<Costs> {
+    let costs = path_costs(51)?.into_iter();
+    Ok(costs.map(|(path, cost)| (path, u64::from(cost))).collect())
+}
+
+fn measure_end_to_end() -> Result<Costs> {
+    let mut costs = Costs::new();
     let cost = |load: Load, ends: &LoadPath<'_>| {
         anyhow::Ok(load.min_instruction_cost(ends, ROUNDS, Duration::from_millis(50))? as u64)
     };

@@ -698,6 +698,7 @@ fn leaving_the_cluster_removes_its_docker_networks() -> Result<()> {
 }
 
 #[test]
+#[ignore = "waits for containers to restart: run with --long"]
 fn container_without_its_endpoint_is_restarted_or_reported() -> Result<()> {
     let (cluster, mut hosts) = two_hosts()?;
     create_network(&hosts, &["--subnet=10.0.9.0/24"], "blue")?;
@@ -770,6 +771,7 @@ fn leaving_a_swarm_keeps_containers_connected() -> Result<()> {
 }
 
 #[test]
+#[ignore = "starts a swarm: run with --long"]
 fn swarm_service_tasks_reach_each_other() -> Result<()> {
     let (cluster, hosts) = two_hosts()?;
     let manager = cluster.address(1)?.to_string();

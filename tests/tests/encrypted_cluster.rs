@@ -147,6 +147,7 @@ fn segments_lost_during(cluster: &Cluster, action: impl FnOnce() -> Result<()>) 
 }
 
 #[test]
+#[ignore = "takes minutes in a guest: run with --long"]
 fn restoring_the_manager_on_another_host_loses_no_traffic() -> Result<()> {
     let mut cluster = Cluster::up(spec_with_containers(&["a", "b", "c", "d"]))?;
     let encrypted = ["--opt", "encrypted", "--subnet", "10.0.9.0/24"];
@@ -367,6 +368,7 @@ fn killing_agents_during_a_rotation_loses_no_packets() -> Result<()> {
 }
 
 #[test]
+#[ignore = "takes minutes in a guest: run with --long"]
 fn new_leader_completes_an_interrupted_rotation() -> Result<()> {
     let mut cluster = cluster_with_managers(&["a", "b", "c"], 3)?;
     // The grace period must cover a leader election, so that the killed leader's traffic continues.

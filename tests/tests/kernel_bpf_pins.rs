@@ -879,15 +879,24 @@ fn bpf_load_killed_at_any_point_is_completed_by_the_next_load() {
     if let Some(root) = std::env::var_os(VICTIM_ENV) {
         load_until_killed(Path::new(&root));
     }
-    with_fixture("kill", |fixture| {
-        const ROUNDS: u32 = 16;
+    kill_loads("kill", 4);
+}
+
+#[test]
+#[ignore = "loads the programs about fifty times: run with --long"]
+fn bpf_load_killed_at_sixteen_points_is_completed_by_the_next_load() {
+    kill_loads("kill16", 16);
+}
+
+fn kill_loads(name: &'static str, rounds: u32) {
+    with_fixture(name, move |fixture| {
         let start = Instant::now();
         let mut bpf = fixture.load(TcHook::Auto);
         attach_all(&mut bpf, &underlay_attachments());
         let once = start.elapsed();
         bpf.clear().unwrap();
         let mut fully_attached = 0;
-        for round in 0..ROUNDS {
+        for round in 0..rounds {
             let mut child = Command::new(std::env::current_exe().unwrap())
                 .args([
                     "--exact",
@@ -898,7 +907,7 @@ fn bpf_load_killed_at_any_point_is_completed_by_the_next_load() {
                 .spawn()
                 .unwrap();
             // Spread the kills over the time from the first load to the second takeover.
-            thread::sleep(3 * once * round / ROUNDS);
+            thread::sleep(3 * once * round / rounds);
             child.kill().unwrap();
             let status = child.wait().unwrap();
             assert_eq!(status.code(), None, "the child exited before it was killed");
@@ -921,7 +930,7 @@ fn bpf_load_killed_at_any_point_is_completed_by_the_next_load() {
         }
         println!(
             "{fully_attached} of {} take-overs found everything attached",
-            ROUNDS / 2
+            rounds / 2
         );
     });
 }

@@ -33,6 +33,7 @@ fn attach(cluster: &Cluster, node: usize, name: &str) -> Result<String> {
 }
 
 #[test]
+#[ignore = "starts twenty nodes: run with --long"]
 fn default_subnet_can_be_fully_allocated_across_twenty_nodes() -> Result<()> {
     let mut spec = Spec::new();
     for (node, count) in (1..).zip(CONTAINERS_PER_NODE) {

@@ -75,6 +75,7 @@ fn run_specs(groups: &[Group]) -> Result<()> {
 }
 
 #[test]
+#[ignore = "three minutes: run with --long"]
 fn quick_e2e_specs_pass() -> Result<()> {
     let specs = [
         "should preserve source pod IP",

@@ -51,6 +51,7 @@ fn wait_for_quorum_state(cluster: &Cluster, node: u32, expected: bool) -> Result
 }
 
 #[test]
+#[ignore = "starts five managers: run with --long"]
 fn five_managers_tolerate_two_failures_and_report_quorum_loss_at_three() -> Result<()> {
     const WORKER: u32 = 6;
     let mut cluster =

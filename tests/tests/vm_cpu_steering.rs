@@ -137,6 +137,7 @@ fn assert_load_balanced(fixture: &AttackFixture) -> Result<()> {
 }
 
 #[test]
+#[ignore = "emulates four CPUs: run with --long"]
 fn steered_esp_is_decrypted_on_all_cpus_and_still_checked_against_its_sa() -> Result<()> {
     let fixture = build_fixture("native")?;
     let (lab, node) = (&fixture.lab, fixture.lab.node(2)?);

@@ -3,7 +3,7 @@
 use anyhow::Result;
 
 use crate::workspace::Workspace;
-use crate::{bpf_linker, conda, dist, fuzz, test, toolchain, tools, ui, vm};
+use crate::{bpf_linker, conda, dist, fuzz, kubernetes, test, toolchain, tools, ui, vm};
 
 /// Runs `cargo xtask setup`, which installs up front the dependencies that the other commands would
 /// install on demand.
@@ -23,7 +23,10 @@ pub fn run(workspace: &Workspace) -> Result<()> {
     for kernel in [vm::Kernel::V6_12, vm::Kernel::Newest] {
         vm::user_mode_kernel(workspace, kernel)?;
     }
-    if !conda::is_available() {
+    if conda::is_available() {
+        // Only `--long` tests need the upstream suite, so `fetch_for_tests` omits it.
+        kubernetes::fetch(workspace, true)?;
+    } else {
         ui::warn(format_args!(
             "the Kubernetes tests and the web UI's lint test will be skipped. To include them, {}",
             conda::INSTALL_HINT

@@ -21,7 +21,7 @@ pub fn fetch_for_tests(workspace: &Workspace) -> Result<()> {
     newer_nft(workspace)?;
     if conda::is_available() {
         deno::fetch(workspace)?;
-        kubernetes::fetch(workspace, true)?;
+        kubernetes::fetch(workspace, false)?;
     }
     Ok(())
 }

@@ -59,6 +59,8 @@ pub struct KernelMatrix<'a> {
     /// Whether to run each test only once: on the host if possible, otherwise on the newest
     /// selected guest kernel.
     pub quick: bool,
+    /// Whether to include the slow cases.
+    pub long: bool,
     /// Whether to use Debian's kernels in QEMU even for tests that could run in user-mode Linux.
     pub qemu: bool,
     /// User-mode kernels that are neither cached nor prebuilt.
@@ -127,6 +129,10 @@ const NEWEST_KERNEL_TESTS: [(&str, &str); 8] = [
     ),
 ];
 
+/// The modules in [`NEWEST_KERNEL_TESTS`] that take minutes, and run on that kernel only with
+/// `--long`.
+const SLOW_ON_NEWEST_KERNEL: [&str; 2] = ["encrypted_docker", "encrypted_policies"];
+
 /// Returns the number of guest CPUs that the test module `name` needs.
 pub fn guest_cpus(name: &str) -> u32 {
     if name == "vm_cpu_steering" { 4 } else { 1 }
@@ -177,6 +183,7 @@ fn preferred(
         kernels,
         all_kernels,
         quick,
+        long: _,
         qemu,
         unbuilt: _,
     } = matrix;
@@ -274,6 +281,7 @@ pub fn should_run(name: &str, test: &str, env: TestEnvironment, matrix: KernelMa
         return true;
     }
     let differing = match kernel {
+        Kernel::Newest if !matrix.long && SLOW_ON_NEWEST_KERNEL.contains(&name) => return false,
         Kernel::Newest => NEWEST_KERNEL_TESTS.as_slice(),
         _ => OLDEST_KERNEL_TESTS.as_slice(),
     };
@@ -311,6 +319,7 @@ mod tests {
         kernels: &Kernel::ALL,
         all_kernels: false,
         quick: false,
+        long: false,
         qemu: false,
         unbuilt: &[],
     };
@@ -350,6 +359,10 @@ mod tests {
     #[test]
     fn extra_kernels_run_only_listed_tests() {
         let (oldest, newest) = (Guest(UserMode, V6_1), Guest(UserMode, V6_12));
+        let long = KernelMatrix {
+            long: true,
+            ..DEFAULT_MATRIX
+        };
         for (env, tests) in [
             (oldest, &OLDEST_KERNEL_TESTS[..]),
             (Guest(UserMode, Kernel::Newest), &NEWEST_KERNEL_TESTS),
@@ -359,9 +372,10 @@ mod tests {
                     std::fs::read_to_string(format!("../tests/tests/{module}.rs")).unwrap();
                 assert!(source.contains(&format!("fn {test}(")), "{test}");
                 assert!(
-                    should_run(module, test, env, DEFAULT_MATRIX)
-                        && !should_run(module, "other", env, DEFAULT_MATRIX)
+                    should_run(module, test, env, long) && !should_run(module, "other", env, long)
                 );
+                let is_slow = env != oldest && SLOW_ON_NEWEST_KERNEL.contains(module);
+                assert_eq!(should_run(module, test, env, DEFAULT_MATRIX), !is_slow);
             }
         }
         assert!(should_run("plain_frames", "other", Host, DEFAULT_MATRIX));

@@ -124,6 +124,7 @@ const DOCKER_KEYWORD: &str = "docker";
 
 /// Test modules whose names contain this word need Kubernetes.
 const KUBERNETES_KEYWORD: &str = "kubernetes";
+/// The test module that needs the upstream end-to-end suite. It has only `--long` tests.
 const KUBERNETES_SUITE_MODULE: &str = "plain_kubernetes_suite";
 /// The test module that needs the previous release's image. It has only `--long` tests.
 const KUBERNETES_UPGRADE_MODULE: &str = "plain_kubernetes_upgrade";
@@ -256,6 +257,7 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
         kernels: arguments.kernel.kernels(),
         all_kernels: arguments.all_kernels,
         quick: arguments.quick,
+        long: arguments.long,
         qemu: arguments.qemu,
         unbuilt: &unbuilt,
     };
@@ -431,7 +433,7 @@ fn prepare_context(
     if targets.iter().any(|t| t.name.contains(KUBERNETES_KEYWORD)) {
         dependencies.extend(kubernetes::prepare(
             workspace,
-            is_selected(&[KUBERNETES_SUITE_MODULE]),
+            arguments.long && is_selected(&[KUBERNETES_SUITE_MODULE]),
         )?);
     }
     if let Some(overlay) = previous_binary.as_deref().filter(|_| needs_previous_image) {
