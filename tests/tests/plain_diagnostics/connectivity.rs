@@ -162,11 +162,12 @@ fn connectivity_test_cleans_up_after_a_killed_command_or_agent() -> Result<()> {
     })
 }
 
-/// All agents share this machine, so it needs seven CPUs for the full size of 100 nodes.
+/// All agents share this machine, so only optimized agents reach the full size of 100 nodes.
 #[test]
-#[ignore = "16 agents for each CPU: `cargo xtask test plain_diagnostics --long`"]
+#[ignore = "starts up to 100 agents: `cargo xtask test plain_diagnostics --long --release`"]
 fn connectivity_test_of_a_large_cluster_takes_at_most_30_seconds() -> Result<()> {
-    let nodes = (16 * std::thread::available_parallelism()?.get()).clamp(32, 100);
+    let is_optimized = std::env::var_os("OVERLAY_OPTIMIZED").is_some();
+    let nodes = if is_optimized { 100 } else { 24 };
     let cluster = Cluster::up((0..nodes).fold(Spec::new(), |spec, _| spec.node(NodeSpec::new())))?;
     let started = Instant::now();
     let test = run_test(&cluster, "--plain")?;

@@ -170,6 +170,10 @@ pub struct Arguments {
     /// such as many key rotations and every fault during a rotation
     #[arg(long, requires = "filter")]
     long: bool,
+    /// Run the test clusters with an optimized agent, for measurements. Packages and images still
+    /// contain the debug build
+    #[arg(long, requires = "filter")]
+    release: bool,
     /// Timeout for each run of a test binary
     #[arg(long, default_value_t = 2400, value_name = "SECONDS")]
     timeout: u64,
@@ -203,6 +207,7 @@ struct RunContext {
     length_overrides: Vec<(&'static str, OsString)>,
     seed: String,
     long: bool,
+    release: bool,
     no_fail_fast: bool,
     timeout: Duration,
 }
@@ -213,7 +218,7 @@ impl RunContext {
         let workspace = &self.workspace;
         let mut environment: Vec<(&str, OsString)> = vec![
             ("CARGO_MANIFEST_DIR", task.binary.directory.clone().into()),
-            ("OVERLAY_BIN", workspace.overlay_binary(false).into()),
+            ("OVERLAY_BIN", workspace.overlay_binary(self.release).into()),
             ("OVERLAY_LOG_OBJECT", workspace.log_object().into()),
             ("RUST_BACKTRACE", "1".into()),
             (SEED_ENV, self.seed.clone().into()),
@@ -224,6 +229,9 @@ impl RunContext {
         environment.extend(fetched.map(|(name, path)| (*name, path.into())));
         if counts_instructions(&task.binary.name) {
             environment.push(("OVERLAY_COUNTED", "1".into()));
+        }
+        if self.release {
+            environment.push(("OVERLAY_OPTIMIZED", "1".into()));
         }
         environment.extend(self.length_overrides.iter().cloned());
         environment
@@ -400,6 +408,13 @@ fn prepare_context(
     targets: &[TestTarget],
 ) -> Result<RunContext> {
     let is_selected = |names: &[&str]| targets.iter().any(|t| names.contains(&t.name.as_str()));
+    if arguments.release {
+        let options = crate::build::Options {
+            release: true,
+            log: false,
+        };
+        crate::build::run(workspace, options)?;
+    }
     if is_selected(&[LOG_MODULE]) {
         bpf::build_log_object(workspace)?;
     }
@@ -481,6 +496,7 @@ fn prepare_context(
         length_overrides: lengths.collect(),
         seed: seed(),
         long: arguments.long,
+        release: arguments.release,
         no_fail_fast: arguments.no_fail_fast,
         timeout: Duration::from_secs(arguments.timeout),
     })
