@@ -87,11 +87,10 @@ fn connectivity_test_passes_without_a_trace_and_blames_the_faulty_node() -> Resu
         let expected = "setup=3 connection=6 large_packets=6 names=3 service=3 egress=3 cleanup=1";
         ensure!(passes(&test) == expected && !test.encrypted, "{test:#?}");
     }
-    // Only the data plane's drops count. A join can also cause a rejected gossip datagram.
     let status = cluster.overlay(1, &["status"])?;
     let counted = cluster.lab.node(1)?.drops("Autoconfiguration")?;
     ensure!(
-        !status.contains(" From") && counted > 0,
+        !status.contains("DROPPED") && counted > 0,
         "{counted}: {status}"
     );
     let alone = run_test(&cluster, "--node node-2")?;

@@ -7,7 +7,7 @@ use overlay_core::{
     diagnostic::{Message, ProblemCode, Subject},
     probe::PathKind,
 };
-use overlay_ebpf::abi::PeerIndex;
+use overlay_ebpf::abi::{DropReason, PeerIndex};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -196,10 +196,22 @@ pub enum Layer {
 }
 
 impl Drop {
-    /// Returns whether the drops are recent, and not the routine ones that every container causes.
+    /// The name of the counter of gossip datagrams for which this node has no key.
+    pub const UNOPENED_GOSSIP: &str = "Unopened";
+
+    /// Returns whether the drops are recent, and more than a healthy cluster causes.
     pub fn is_notable(&self) -> bool {
-        self.lately != Some(0)
-            && self.reason != overlay_ebpf::abi::DropReason::Autoconfiguration.name()
+        /// A lasting fault reaches this number within minutes.
+        const MIN_TRANSIENT_PACKETS: u64 = 100;
+        let recent = self.lately.unwrap_or(self.packets);
+        match self.reason.as_str() {
+            name if name == DropReason::Autoconfiguration.name() => false,
+            // A few packets are in flight whenever an endpoint is detached or an agent starts.
+            name if name == DropReason::UnknownPort.name() || name == Self::UNOPENED_GOSSIP => {
+                recent >= MIN_TRANSIENT_PACKETS
+            }
+            _ => recent > 0,
+        }
     }
 }
 
@@ -371,4 +383,33 @@ pub struct PeerPath {
     /// Size in bytes of the largest container packet that passes in both directions.
     #[serde(default)]
     pub mtu: Option<u32>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn transient_drops_are_notable_only_if_they_persist() {
+        for (reason, lately, is_notable) in [
+            ("NoSa", 1, true),
+            ("NoSa", 0, false),
+            ("Autoconfiguration", 5000, false),
+            ("UnknownPort", 99, false),
+            ("UnknownPort", 100, true),
+            ("Unopened", 2, false),
+            ("Unopened", 100, true),
+        ] {
+            let drop = Drop {
+                layer: Layer::Program,
+                reason: reason.into(),
+                direction: String::new(),
+                packets: 5000,
+                lately: Some(lately),
+                bytes: None,
+                text: String::new(),
+            };
+            assert_eq!(drop.is_notable(), is_notable, "{drop:?}");
+        }
+    }
 }

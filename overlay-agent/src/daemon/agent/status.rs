@@ -458,7 +458,7 @@ pub fn gossip_rejections(
         ),
         (
             unopened,
-            "Unopened",
+            Drop::UNOPENED_GOSSIP,
             "datagrams from unknown senders, or encrypted with a key that this node does not have",
         ),
         (
