@@ -63,6 +63,11 @@ impl<'a> Failed<'a> {
         [self.node].into_iter().chain(self.peer)
     }
 
+    /// Returns the rest of a message that starts with the node's name.
+    fn predicate(&self) -> Option<&'a str> {
+        self.message.strip_prefix(self.node)?.strip_prefix(' ')
+    }
+
     fn to_failure(self, nodes: Vec<String>, message: String) -> CheckFailure {
         CheckFailure {
             check: self.check,
@@ -89,14 +94,16 @@ pub fn find_causes(results: &NodeResults) -> Vec<CheckFailure> {
     let (pairs, singles): (Vec<_>, Vec<_>) = failed.partition(|it| it.peer.is_some());
     let mut groups = BTreeMap::<_, Vec<Failed>>::new();
     for failed in singles {
-        groups
-            .entry((failed.check, failed.message))
-            .or_default()
-            .push(failed);
+        let text = failed.predicate().unwrap_or(failed.message);
+        groups.entry((failed.check, text)).or_default().push(failed);
     }
     let merge = |group: Vec<Failed>| {
         let nodes = group.iter().map(|it| it.node.to_owned()).collect();
-        group[0].to_failure(nodes, group[0].message.to_owned())
+        let message = match group[0].predicate().filter(|_| group.len() > 1) {
+            Some(predicate) => format!("each of these nodes {predicate}"),
+            None => group[0].message.to_owned(),
+        };
+        group[0].to_failure(nodes, message)
     };
     let mut causes = Vec::from_iter(groups.into_values().map(merge));
     causes.extend(group_pairs(pairs));
@@ -168,6 +175,35 @@ mod tests {
             .iter()
             .map(|it| it.nodes.join(","))
             .collect()
+    }
+
+    #[test]
+    fn nodes_with_the_same_fault_share_one_cause() {
+        let failure = |(node, message): (&str, &str)| {
+            let result = CheckResult {
+                check: CheckKind::Setup,
+                peer: None,
+                outcome: CheckOutcome::failed(message, "fix"),
+            };
+            (node.to_owned(), vec![result])
+        };
+        let failures = [
+            ("a", "a is slow"),
+            ("b", "b is slow"),
+            ("c", "c is outdated"),
+            ("n", "no space left"),
+            ("o", "no space left"),
+        ];
+        let causes = find_causes(&failures.map(failure).into());
+        let causes = causes.iter().map(|it| (it.nodes.join(","), &*it.message));
+        assert_eq!(
+            Vec::from_iter(causes),
+            [
+                ("c".to_owned(), "c is outdated"),
+                ("a,b".to_owned(), "each of these nodes is slow"),
+                ("n,o".to_owned(), "no space left"),
+            ]
+        );
     }
 
     #[test]
