@@ -101,6 +101,7 @@ fn hundred_changes_per_second_reach_all_nodes_with_bounded_traffic() {
 
 /// Exercises the Raft log and gossip in a large cluster.
 #[test]
+#[ignore = "simulates a thousand nodes for minutes: run with --long"]
 fn endpoint_reaches_thousand_nodes_within_seconds() {
     let hosts = 1000;
     let mut sim = Simulation::new(
