@@ -279,7 +279,7 @@ pub const NETWORK_TOOLS: &[Tool] = &[
     Tool {
         probe: &["faketime"],
         packages: &["faketime"],
-        purpose: "sets the clock to the date on which a stored test cluster was created",
+        purpose: "shifts or slows the clocks of a test cluster",
     },
     Tool {
         probe: &["networkctl"],

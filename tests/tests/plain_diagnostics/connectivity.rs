@@ -1,16 +1,13 @@
 //! Runs the connectivity test in healthy and in faulty clusters, and interrupts it.
 
-use std::{
-    io::Write as _,
-    time::{Duration, Instant},
-};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_agent::api::connectivity::ConnectivityTest;
 use overlay_tests::{
     cluster::{COMMAND_TIMEOUT, Cluster, SETTLE_TIMEOUT, spec_with_containers},
     lab::{
-        NodeSpec, Spec, WIRE,
+        WIRE,
         command::{BackgroundProcess, send_signal},
         eventually,
     },
@@ -159,25 +156,4 @@ fn connectivity_test_cleans_up_after_a_killed_command_or_agent() -> Result<()> {
     eventually(Duration::from_secs(240), || {
         assert_no_test_network(&cluster)
     })
-}
-
-/// All agents share this machine, so only optimized agents reach the full size of 100 nodes.
-#[test]
-#[ignore = "starts up to 100 agents: `cargo xtask test plain_diagnostics --long --release`"]
-fn connectivity_test_of_a_large_cluster_takes_at_most_30_seconds() -> Result<()> {
-    let is_optimized = std::env::var_os("OVERLAY_OPTIMIZED").is_some();
-    let nodes = if is_optimized { 100 } else { 24 };
-    let cluster = Cluster::up((0..nodes).fold(Spec::new(), |spec, _| spec.node(NodeSpec::new())))?;
-    let started = Instant::now();
-    let test = run_test(&cluster, "--plain")?;
-    let time = started.elapsed();
-    // The test harness shows `println!` output only on failure.
-    writeln!(std::io::stdout(), "{nodes} nodes took {time:?}")?;
-    let expected = format!("setup={nodes} connection={} ", nodes * 16);
-    ensure!(
-        test.failures.is_empty() && passes(&test).starts_with(&expected),
-        "{test:#?}"
-    );
-    ensure!(time <= Duration::from_secs(30), "{time:?}");
-    Ok(())
 }

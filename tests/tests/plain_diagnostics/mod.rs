@@ -2,6 +2,7 @@
 
 pub mod bundle;
 pub mod connectivity;
+mod duration;
 pub mod trace;
 
 use anyhow::Result;
