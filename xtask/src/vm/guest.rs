@@ -21,9 +21,9 @@ use crate::command::quote;
 use crate::workspace::Workspace;
 use crate::{tools, ui};
 
-/// Maximum time for a guest to boot. An emulated boot on a busy machine takes about a tenth of
-/// this.
-const BOOT_TIMEOUT: Duration = Duration::from_secs(120);
+/// Maximum time for a guest to boot. An emulated boot can take two minutes while several
+/// Kubernetes and Docker tests run on two CPUs.
+const BOOT_TIMEOUT: Duration = Duration::from_secs(360);
 
 /// Serializes the preparation of guests, so that concurrent threads do not download or build the
 /// same file twice.
