@@ -302,6 +302,7 @@ mod tests {
         reporter.handle_event(1, TaskEvent::Started);
         reporter.handle_event(0, TaskEvent::Started);
         reporter.handle_event(0, TaskEvent::Retrying(attempt(bad, Ok(101))));
+        reporter.handle_event(0, TaskEvent::RetryStarted);
         let result = TaskResult::Retried(attempt(bad, Ok(101)), attempt(good, Ok(0)));
         reporter.handle_event(0, TaskEvent::Finished(result));
         assert!(!reporter.has_failed());
