@@ -200,10 +200,19 @@ fn run_scenario(seed: u64, events: u32) {
 
 #[test]
 fn no_address_is_duplicated_or_leaked_over_months() {
-    let seeds = match std::env::var("OVERLAY_SEED") {
-        Ok(seed) => vec![seed.parse().expect("a number")],
-        Err(_) => (0..8).collect::<Vec<u64>>(),
-    };
+    match std::env::var("OVERLAY_SEED") {
+        Ok(seed) => run_scenarios([seed.parse().expect("a number")]),
+        Err(_) => run_scenarios(0..2),
+    }
+}
+
+#[test]
+#[ignore = "takes minutes of CPU time: run with --long"]
+fn no_address_is_duplicated_or_leaked_with_more_seeds() {
+    run_scenarios(2..8);
+}
+
+fn run_scenarios(seeds: impl IntoIterator<Item = u64>) {
     for seed in seeds {
         let result = std::panic::catch_unwind(|| run_scenario(seed, 2000));
         assert!(
