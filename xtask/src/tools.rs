@@ -490,7 +490,7 @@ mod tests {
 
     #[test]
     fn tool_lists_cover_every_invoked_program() {
-        let root = Path::new(&std::env::var("CARGO_MANIFEST_DIR").unwrap()).join("..");
+        let root = crate::workspace::root_in_tests();
         let mut files = Vec::new();
         for directory in ["tests/src", "tests/tests", "overlay-agent/src"] {
             collect_sources(&root.join(directory), &mut files);

@@ -111,3 +111,10 @@ impl Workspace {
         Ok(file)
     }
 }
+
+/// Returns the workspace root without running cargo. The path is read at run time, because a cached
+/// test binary may serve another clone.
+#[cfg(test)]
+pub fn root_in_tests() -> PathBuf {
+    Path::new(&std::env::var("CARGO_MANIFEST_DIR").unwrap()).join("..")
+}

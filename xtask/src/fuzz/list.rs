@@ -59,7 +59,6 @@ pub fn select(name: Option<&str>) -> Result<Vec<&'static Target>> {
 mod tests {
     use std::collections::BTreeSet;
     use std::fs;
-    use std::path::Path;
 
     use super::*;
 
@@ -79,7 +78,7 @@ mod tests {
 
     #[test]
     fn fuzz_readme_lists_exactly_the_existing_fuzz_targets() {
-        let root = Path::new(&std::env::var("CARGO_MANIFEST_DIR").unwrap()).join("../tests/fuzz");
+        let root = crate::workspace::root_in_tests().join("tests/fuzz");
         let readme = fs::read_to_string(root.join("README.md")).expect("UTF-8");
         let first_cells = readme
             .lines()

@@ -1,13 +1,11 @@
 //! Checks that no binary embeds the path of the clone. `.ci/run` reuses cached test binaries for
 //! clones in other directories.
 
-use std::path::Path;
-
 use super::threat_model::append_sources;
 
 #[test]
 fn sources_read_the_crate_directory_at_run_time() {
-    let root = Path::new(&std::env::var("CARGO_MANIFEST_DIR").unwrap()).join("..");
+    let root = crate::workspace::root_in_tests();
     for directory in ["overlay-agent", "overlay-ebpf", "tests", "xtask"] {
         let mut sources = String::new();
         append_sources(&root.join(directory), &mut sources);

@@ -3,10 +3,7 @@
 
 mod imports;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    path::Path,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use self::imports::Imports;
 
@@ -27,7 +24,7 @@ type Graph<'a> = BTreeMap<&'a str, BTreeSet<&'a str>>;
 
 /// Reads the crate whose sources are in `directory`, relative to the workspace.
 fn read_crate(directory: &str) -> Imports {
-    let workspace = Path::new(&std::env::var("CARGO_MANIFEST_DIR").unwrap()).join("..");
+    let workspace = crate::workspace::root_in_tests();
     Imports::read(&workspace.join(directory))
 }
 

@@ -116,7 +116,7 @@ impl Worker {
         }
     }
 
-    /// Runs the pending retries one after another with no other task running, if they are due.
+    /// If the pending retries are due, pauses the other workers and runs the retries sequentially.
     fn run_due_retries(&mut self, queue: &TaskQueue) {
         let mut retries = self.retries.lock().unwrap_or_else(PoisonError::into_inner);
         if !retry::are_due(retries.len(), queue.unstarted()) {

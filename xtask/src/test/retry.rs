@@ -1,5 +1,5 @@
-//! Decides which failed tests are retried in isolation, and when. Only failures that an overloaded machine
-//! could cause qualify.
+//! Decides which failed tests are retried in isolation, and when. Only failures that an
+//! overloaded machine could cause qualify.
 
 use super::environments::TestEnvironment;
 use super::outcome::TestOutcome;

@@ -17,7 +17,7 @@ pub fn append_sources(directory: &Path, sources: &mut String) {
 
 #[test]
 fn tests_cited_by_threat_model_exist() {
-    let root = Path::new(&std::env::var("CARGO_MANIFEST_DIR").unwrap()).join("..");
+    let root = crate::workspace::root_in_tests();
     let mut sources = String::new();
     for directory in ["overlay-agent", "tests"] {
         append_sources(&root.join(directory), &mut sources);

@@ -125,10 +125,7 @@ mod tests {
     use std::os::unix::fs::symlink;
 
     use super::*;
-
-    fn root() -> PathBuf {
-        Path::new(&std::env::var("CARGO_MANIFEST_DIR").unwrap()).join("..")
-    }
+    use crate::workspace::root_in_tests;
 
     #[test]
     fn prebuilt_kernel_must_be_complete_and_match_recipe() {
@@ -139,7 +136,7 @@ mod tests {
             fs::create_dir_all(directory).unwrap();
         }
         let kernel = Kernel::V6_12;
-        let recipe = Recipe::read(&root(), kernel).unwrap();
+        let recipe = Recipe::read(&root_in_tests(), kernel).unwrap();
         let origin = recipe.origin("linux-source-6.12 1");
         symlink("/bin/true", built.join(KERNEL_FILE)).unwrap();
         fs::write(built.join(ORIGIN_FILE), &origin).unwrap();
@@ -152,7 +149,7 @@ mod tests {
             prebuilt.check(Kernel::V6_1, &recipe),
             Err(PrebuiltError::Missing)
         );
-        let changed = Recipe::read(&root(), Kernel::Kasan).unwrap();
+        let changed = Recipe::read(&root_in_tests(), Kernel::Kasan).unwrap();
         assert_eq!(
             prebuilt.check(kernel, &changed),
             Err(PrebuiltError::RecipeMismatch)
