@@ -45,11 +45,11 @@ pub fn compile(
         tar.arg("-xf").arg(&archive).arg("-C").arg(dir);
         command::run(&mut tar)?;
         let source = dir.join(&found.package);
-        let mut patch = Command::new("patch");
-        patch
-            .args(["-p1", "--silent", "--input"])
-            .arg(&recipe.patch);
-        command::run(patch.current_dir(&source))?;
+        for file in &recipe.patches {
+            let mut patch = Command::new("patch");
+            patch.args(["-p1", "--silent", "--input"]).arg(file);
+            command::run(patch.current_dir(&source))?;
+        }
         let make = || {
             let mut make = Command::new("make");
             make.arg("--silent")

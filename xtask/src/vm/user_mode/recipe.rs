@@ -15,8 +15,8 @@ use crate::vm::Kernel;
 pub struct Recipe {
     /// The kernel configuration options to apply on top of `allnoconfig`.
     pub config: Vec<u8>,
-    pub patch: PathBuf,
-    /// The hash of the configuration options and the patch, which is the kernel's cache key.
+    pub patches: Vec<PathBuf>,
+    /// The hash of the configuration options and the patches, which is the kernel's cache key.
     pub digest: String,
 }
 
@@ -28,24 +28,27 @@ impl Recipe {
             let path = directory.join(name);
             fs::read(&path).with_context(|| format!("failed to read {}", path.display()))
         };
-        let mut config = read("kernel.config")?;
-        let patch = match kernel {
-            Kernel::Newest => {
-                config.extend(read("newest.config")?);
-                "newest.patch"
-            }
-            Kernel::Kasan => {
-                config.extend(read("kasan.config")?);
-                "kernel.patch"
-            }
-            _ => "kernel.patch",
+        let (configs, patches): (&[&str], &[&str]) = match kernel {
+            Kernel::V6_1 => (&[], &["kernel.patch"]),
+            Kernel::V6_12 => (&["6.12.config"], &["kernel.patch", "6.12.patch"]),
+            Kernel::Kasan => (
+                &["6.12.config", "kasan.config"],
+                &["kernel.patch", "6.12.patch"],
+            ),
+            Kernel::Newest => (&["newest.config"], &["newest.patch"]),
         };
+        let mut config = read("kernel.config")?;
+        for name in configs {
+            config.extend(read(name)?);
+        }
         let mut hash = Sha256::new();
         hash.update(Sha256::digest(&config));
-        hash.update(Sha256::digest(read(patch)?));
+        for name in patches {
+            hash.update(Sha256::digest(read(name)?));
+        }
         Ok(Self {
             config,
-            patch: directory.join(patch),
+            patches: patches.iter().map(|name| directory.join(name)).collect(),
             digest: HEXLOWER.encode(&hash.finalize()),
         })
     }
