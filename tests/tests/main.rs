@@ -106,4 +106,5 @@ mod vm_cpu_steering;
 mod vm_kill;
 mod vm_modules;
 mod vm_netkit;
+mod vm_offload;
 mod vm_soak;

@@ -17,10 +17,10 @@ const DELETE_FLOWTABLE: &str = "delete table inet overlay_flows";
 
 /// A guard that prevents kernel modules from being loaded, by name or by alias, until it is
 /// dropped.
-struct BlockedModules;
+pub(super) struct BlockedModules;
 
 impl BlockedModules {
-    fn new(modules: &[&str]) -> Result<Self> {
+    pub(super) fn new(modules: &[&str]) -> Result<Self> {
         require_vm()?;
         let lines: Vec<String> = modules
             .iter()
@@ -51,7 +51,7 @@ fn require_vm() -> Result<()> {
     Ok(())
 }
 
-fn is_loaded(module: &str) -> bool {
+pub(super) fn is_loaded(module: &str) -> bool {
     fs::exists(format!("/sys/module/{module}")).unwrap_or(false)
 }
 

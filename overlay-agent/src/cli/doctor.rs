@@ -43,7 +43,12 @@ pub async fn run(
         Some(desired) => (desired.settings, desired.node.vteps),
         None => (DataPlaneSettings::default(), Vec::new()),
     };
-    let mut checks = evaluate(&gather(directories, &settings, &vteps, encrypted).await);
+    let mut findings = gather(directories, &settings, &vteps, encrypted).await;
+    // The agent's own test decides the path, and the agent may have unloaded a faulty module since.
+    if encrypted && let Ok(status) = context.client.within(AGENT_TIMEOUT).status().await {
+        findings.esp_offload = status.encryption.offload.or(findings.esp_offload);
+    }
+    let mut checks = evaluate(&findings);
     // Skip the data path check if the agent is not running or this host is not in a cluster.
     if let Ok(peers) = context.client.within(AGENT_TIMEOUT).peers().await {
         checks.push(check_data_path(&peers));

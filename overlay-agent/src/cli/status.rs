@@ -83,6 +83,9 @@ fn render(status: &Status, now: Time) -> String {
     if status.state == State::Member {
         row("Encryption", &describe_encryption(&status.encryption));
     }
+    if let Some(offload) = status.encryption.offload {
+        row("Offload", &offload.describe());
+    }
     if let Some(current) = &status.epoch {
         row("Epoch", &describe_epoch(current, now));
     }

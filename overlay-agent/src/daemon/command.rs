@@ -3,7 +3,7 @@
 use std::{path::PathBuf, process::ExitCode};
 
 use clap::{CommandFactory as _, Parser, Subcommand};
-use overlay_core::{address::family::Family, dataplane::desired::MapSizes};
+use overlay_core::dataplane::desired::MapSizes;
 
 use super::{
     config::{self, Config, DEFAULT_PATH, DEFAULT_RUN_DIR, reload_remedy},
@@ -34,7 +34,7 @@ enum Command {
     /// Load the kernel modules that speed up encrypted networks
     ///
     /// The modules are loaded only if ESP support is already in the kernel and the host does not
-    /// forbid them. On kernels where they reduce performance, they are unloaded instead. `run` does
+    /// forbid them. If a test shows that they are faulty, they are unloaded again. `run` does
     /// the same when it sets up the first encrypted network.
     Modules,
     /// Restore the routes that keep overlay traffic off the default route
@@ -121,11 +121,19 @@ fn dispatch(kubernetes: Option<Integration>) -> ExitCode {
             Ok(config) => run(file.config, config, kubernetes),
             Err(status) => status,
         },
-        Command::Modules => {
-            offload::unload_if_slow();
-            offload::load(&[Family::V4, Family::V6].into());
-            ExitCode::SUCCESS
-        }
+        Command::Modules => match tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+        {
+            Ok(runtime) => {
+                runtime.block_on(offload::prepare_present_families());
+                ExitCode::SUCCESS
+            }
+            Err(error) => {
+                eprintln!("overlay-agent: failed to start the async runtime: {error}");
+                ExitCode::from(EXIT_HOST_FAILURE)
+            }
+        },
         Command::RestoreRoutes(file) => {
             let errors = restore_routes::run(file.config.as_deref());
             for error in &errors {

@@ -5,7 +5,7 @@ use overlay_ebpf::packet::mtu::{Encapsulation, Family, MIN_INNER_MTU_IPV6, inner
 use super::{
     Check, Findings, Jit, Verdict,
     check::{passed_check, problem_check},
-    modules::{check_ipsec, check_modules},
+    modules::{check_esp_offload, check_ipsec, check_modules},
 };
 
 /// Evaluates all checks, in the order in which their problems would affect loading a data plane.
@@ -21,6 +21,7 @@ pub fn evaluate(findings: &Findings) -> Vec<Check> {
     ];
     checks.extend(check_modules(findings));
     checks.push(check_ipsec(findings));
+    checks.extend(findings.esp_offload.map(check_esp_offload));
     checks.push(check_aes_gcm(findings));
     checks.push(check_xfrm_conflicts(findings));
     checks.push(check_disable_xfrm(findings));
@@ -513,6 +514,8 @@ fn check_devices(findings: &Findings) -> Vec<Check> {
 
 #[cfg(test)]
 mod tests {
+    use overlay_protocols::api::status::EspOffload;
+
     use super::*;
     use crate::{
         doctor::DoctorDevice,
@@ -575,11 +578,17 @@ mod tests {
     #[test]
     fn each_host_problem_is_reported_with_a_remedy() {
         type Mutation = fn(&mut Findings);
-        let cases: [(&str, Verdict, Mutation); 26] = [
+        let cases: [(&str, Verdict, Mutation); 28] = [
             ("privileges", Verdict::Fail, |f| f.capabilities = 1 << 12),
             ("privileges", Verdict::Warn, |f| f.capabilities = 0),
             ("module", Verdict::Warn, |f| {
-                f.kernel_release = "6.12.118+deb13-amd64".into()
+                f.esp_offload = Some(EspOffload::DropsPackets)
+            }),
+            ("ESP offload", Verdict::Warn, |f| {
+                f.esp_offload = Some(EspOffload::RepeatsNonces)
+            }),
+            ("ESP offload", Verdict::Warn, |f| {
+                f.esp_offload = Some(EspOffload::ProbeFailed)
             }),
             ("kernel", Verdict::Fail, |f| {
                 f.kernel_release = "5.15.0-91".into()

@@ -69,6 +69,10 @@ pub async fn gather(
         true => None,
         false => features::probe_ipsec(settings, &families).await.err(),
     };
+    let esp_offload = match may_probe && !ipsec_skipped && ipsec_error.is_none() {
+        true => Some(modules::offload::prepare(&families, false).await),
+        false => None,
+    };
     let flow_table_skipped = ipsec_skipped || !may_probe;
     let flow_table_error = match nft && !flow_table_skipped {
         true => features::flow_table_error().await,
@@ -91,6 +95,7 @@ pub async fn gather(
             .and_then(|crypto| aes_gcm_driver(&crypto)),
         has_encrypted_network,
         ipsec_skipped,
+        esp_offload,
         ipsec_error: ipsec_error.map(|error| error.to_string()),
         devices,
         other_port_users: shared_port::describe_other_users(settings.port)

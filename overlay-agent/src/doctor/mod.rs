@@ -14,6 +14,8 @@ pub mod ports;
 
 use std::collections::BTreeMap;
 
+use overlay_protocols::api::status::EspOffload;
+
 pub use self::check::{Check, Verdict};
 use crate::kernel::modules::ModuleStatus;
 
@@ -40,6 +42,8 @@ pub struct Findings {
     /// or was skipped. The probe tests the address families of this host's VTEPs. If there are no
     /// VTEPs, it tests the families that the kernel supports.
     pub ipsec_error: Option<String>,
+    /// The result of testing ESP offload, or `None` if IPsec is not in use or does not work.
+    pub esp_offload: Option<EspOffload>,
     /// The highest-priority driver for `rfc4106(gcm(aes))` in /proc/crypto.
     pub aes_gcm: Option<String>,
     pub devices: BTreeMap<String, DoctorDevice>,

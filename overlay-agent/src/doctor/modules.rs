@@ -1,15 +1,17 @@
 //! Evaluates the doctor checks for kernel modules and IPsec support.
 
 use overlay_core::dataplane::underlay::ForbiddenModule;
+use overlay_protocols::api::status::EspOffload;
 
 use super::{
     Check, Findings, Verdict,
     check::{passed_check, problem_check},
 };
-use crate::kernel::modules::{ModulePresence, ModuleStatus, offload::is_slow_with_offload};
+use crate::kernel::modules::{ModulePresence, ModuleStatus};
 
 const MODULE_CHECK: &str = "module";
 const IPSEC_CHECK: &str = "IPsec";
+const OFFLOAD_CHECK: &str = "ESP offload";
 
 pub(super) fn check_modules(findings: &Findings) -> Vec<Check> {
     let ipsec_fails = findings.ipsec_error.is_some();
@@ -95,24 +97,24 @@ fn check_allowed_module(
 }
 
 fn check_offload_module(findings: &Findings, status: &ModuleStatus) -> Check {
-    let (name, release) = (status.module.name, &findings.kernel_release);
-    match (is_slow_with_offload(release), status.presence) {
+    let name = status.module.name;
+    let is_faulty = findings.esp_offload.is_some_and(EspOffload::is_kernel_bug);
+    match (is_faulty, status.presence) {
         (true, ModulePresence::Loaded) => problem_check(
             Verdict::Warn,
             MODULE_CHECK,
             format!(
-                "{name} limits encrypted TCP to a few Mbit/s on Linux {release} because of a \
-                 kernel bug"
+                "{name} is loaded and faulty: the overlay avoids the bug, but other software \
+                 that sends tunnels through IPsec may be affected"
             ),
-            "upgrade to Linux 6.12.121 or later. Until then, reboot the host: on this kernel the \
-             agent does not load the module, and unloads it if no SA uses it",
+            format!(
+                "update the kernel, or add `blacklist {name}` to a file in /etc/modprobe.d and \
+                 reboot the host"
+            ),
         ),
         (true, _) => passed_check(
             MODULE_CHECK,
-            format!(
-                "{name} is intentionally not loaded: on Linux {release} it would slow down \
-                 encrypted TCP"
-            ),
+            format!("{name} is intentionally not loaded, because it is faulty in this kernel"),
         ),
         (false, ModulePresence::Installed) if findings.has_encrypted_network => problem_check(
             Verdict::Warn,
@@ -128,6 +130,25 @@ fn check_offload_module(findings: &Findings, status: &ModuleStatus) -> Check {
         ),
         (false, _) => check_allowed_module(status),
     }
+}
+
+/// Reports whether GSO packets reach ESP, and why.
+pub(super) fn check_esp_offload(offload: EspOffload) -> Check {
+    let remedy = match offload {
+        EspOffload::RepeatsNonces => {
+            "for faster bulk traffic, update to a kernel with commit 0aae2867aa60 (Linux 6.1.132 \
+             or 6.12.21)"
+        }
+        EspOffload::DropsPackets => {
+            "for faster bulk traffic, update to a kernel with commit fa90a3145c03 (Linux 6.12.121)"
+        }
+        EspOffload::ProbeFailed => {
+            "find `failed to test ESP offload` in the agent's log, fix the cause, and restart \
+             the agent"
+        }
+        _ => return passed_check(OFFLOAD_CHECK, offload.describe()),
+    };
+    problem_check(Verdict::Warn, OFFLOAD_CHECK, offload.describe(), remedy)
 }
 
 pub(super) fn check_ipsec(findings: &Findings) -> Check {

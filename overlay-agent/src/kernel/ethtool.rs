@@ -21,13 +21,14 @@ const SIOCETHTOOL: libc::Ioctl = 0x8946;
 
 /// Name prefixes of the features that let a device accept tunnelled GSO packets.
 const TUNNEL_FEATURE_PREFIXES: [&str; 3] = ["tx-gre-", "tx-ipxip", "tx-udp_tnl-"];
+const UDP_TUNNEL_OFFLOAD: &str = "tx-udp_tnl-segmentation";
 
 /// The segmentation offloads that affect overlay traffic, as pairs of the kernel's feature name and
 /// the name that `ethtool -k` prints.
 const SEGMENTATION_OFFLOADS: [(&str, &str); 3] = [
     ("tx-generic-segmentation", "generic-segmentation-offload"),
     ("tx-tcp-segmentation", "tcp-segmentation-offload"),
-    ("tx-udp_tnl-segmentation", "tx-udp_tnl-segmentation"),
+    (UDP_TUNNEL_OFFLOAD, UDP_TUNNEL_OFFLOAD),
 ];
 
 /// Returns the link speed in Mbit/s, or `None` if the driver does not report it.
@@ -72,9 +73,14 @@ pub fn segmentation_offloads(device: &str) -> io::Result<BTreeMap<String, bool>>
     Ok(offloads.collect())
 }
 
-/// Disables tunnel segmentation offloads, so that the kernel segments tunnelled GSO packets before
-/// they reach the device. The kernel cannot segment them once they are inside a second tunnel.
-pub fn disable_tunnel_offloads(device: &str) -> io::Result<()> {
+/// Returns whether a device transmits GSO packets in UDP tunnels without segmenting them.
+pub fn has_udp_tunnel_offload(device: &str) -> io::Result<bool> {
+    Ok(segmentation_offloads(device)?.get(UDP_TUNNEL_OFFLOAD) != Some(&false))
+}
+
+/// Enables or disables the tunnel segmentation offloads. Without them, the kernel segments tunnelled
+/// GSO packets before they reach the device.
+pub fn set_tunnel_offloads(device: &str, on: bool) -> io::Result<()> {
     let names = feature_names(device)?;
     let blocks = names.len().div_ceil(32);
     let mut features = vec![ETHTOOL_SFEATURES, blocks as u32];
@@ -84,9 +90,9 @@ pub fn disable_tunnel_offloads(device: &str) -> io::Result<()> {
             .iter()
             .any(|tunnel| name.starts_with(tunnel))
         {
-            // Set the feature's `valid` bit and leave its `requested` bit clear, which disables the
-            // feature.
+            // Each block has a word of `valid` bits and a word of `requested` bits.
             features[2 + bit / 32 * 2] |= 1 << (bit % 32);
+            features[3 + bit / 32 * 2] |= u32::from(on) << (bit % 32);
         }
     }
     // SAFETY: `features` is a `struct ethtool_sfeatures` that contains as many blocks as its size

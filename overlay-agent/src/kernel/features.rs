@@ -5,18 +5,15 @@ use std::{collections::BTreeSet, io, net::IpAddr, path::Path};
 use overlay_core::{
     address::family::Family,
     dataplane::{
-        compile::REPLAY_WINDOW,
-        desired::{DataPlaneSettings, Keying},
-        objects::{Link, StateKey, StateMode, XFRM_DEVICE, XfrmState},
+        desired::DataPlaneSettings,
+        objects::{Link, StateMode, XFRM_DEVICE},
         underlay::KernelFeatures,
     },
-    secret::KeyMaterial,
 };
-use overlay_ebpf::abi::{Lane, PeerIndex, Slot, Spi};
 use tokio::sync::OnceCell;
 
 use super::{
-    bpf, endpoint_link, firewall, links,
+    bpf, endpoint_link, firewall, links, probe_sa,
     probe_thread::{run_on_thread, unshare_network},
     redirect_peer, rtnl, xfrm,
 };
@@ -42,6 +39,7 @@ pub async fn probe(firewall: &firewall::FirewallView) -> KernelFeatures {
         redirect_peer: supported_or_log("bpf_redirect_peer", scrubs.copied()),
         netkit,
         ipsec: false,
+        esp_gso: false,
         ipv6,
         force_forwarding: Path::new("/proc/sys/net/ipv6/conf/default/force_forwarding").exists(),
         nft,
@@ -139,24 +137,8 @@ async fn install_test_objects(
                 },
             ),
         ] {
-            let (Ok(peer), Ok(lane)) = (PeerIndex::new(1), Lane::new(0)) else {
-                unreachable!("constants in range");
-            };
-            let key = StateKey {
-                source,
-                destination,
-                spi: Spi::of(peer, Slot::new(0), lane),
-            };
-            let mut material = [0; KeyMaterial::LEN];
-            getrandom::fill(&mut material).map_err(IpsecError::Random)?;
-            let state = XfrmState {
-                mode,
-                reqid: settings.reqid,
-                replay_window: REPLAY_WINDOW,
-                hard_byte_limit: settings.hard_byte_limit,
-                encap: None,
-                keying: Keying::Keyed(KeyMaterial::new(material)),
-            };
+            let (key, state) = probe_sa::generate(settings, source, destination, mode)
+                .map_err(IpsecError::Random)?;
             xfrm.add_state(key, &state)
                 .await
                 .map_err(state_error(family))?;

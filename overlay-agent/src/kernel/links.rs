@@ -75,6 +75,11 @@ pub enum LinkError {
         device: String,
         error: std::io::Error,
     },
+    #[error("cannot change the tunnel segmentation offloads of {device}: {error}")]
+    TunnelOffloads {
+        device: String,
+        error: std::io::Error,
+    },
     #[error("device {0} does not exist")]
     Missing(String),
     #[error("device {0} has no Ethernet address")]
@@ -122,6 +127,8 @@ pub fn own_links(
                             segments_ipv6: device
                                 .gso_max_size
                                 .is_some_and(|size| size <= SEGMENTING_GSO_SIZE),
+                            segments_all: ethtool::has_udp_tunnel_offload(name)
+                                .is_ok_and(|is_on| !is_on),
                         },
                         Link::Altered,
                     )
@@ -193,6 +200,7 @@ pub async fn create(handle: &Handle, name: &str, link: &Link) -> Result<(), Link
             peer,
             mtu,
             segments_ipv6,
+            segments_all,
         } => {
             if existing.is_none() {
                 let peer_message = LinkMessageBuilder::<LinkUnspec>::new()
@@ -208,6 +216,12 @@ pub async fn create(handle: &Handle, name: &str, link: &Link) -> Result<(), Link
                 add(handle, name, message).await?;
             }
             limit_gso(handle, name, *segments_ipv6).await?;
+            ethtool::set_tunnel_offloads(name, !segments_all).map_err(|error| {
+                LinkError::TunnelOffloads {
+                    device: name.to_owned(),
+                    error,
+                }
+            })?;
             for end in [name, peer] {
                 bring_up(handle, end, Some(*mtu)).await?;
             }

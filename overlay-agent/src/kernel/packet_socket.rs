@@ -37,14 +37,24 @@ pub fn open() -> io::Result<OwnedFd> {
 
 /// Sets the socket's receive buffer size in bytes, overriding the host's `rmem_max` limit.
 pub fn set_receive_buffer(socket: &impl AsRawFd, bytes: i32) -> io::Result<()> {
+    set_option(socket, libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, bytes)
+}
+
+/// Makes the socket expect a `struct virtio_net_hdr` before each frame, so that it can send GSO
+/// packets.
+pub fn enable_vnet_header(socket: &impl AsRawFd) -> io::Result<()> {
+    set_option(socket, libc::SOL_PACKET, libc::PACKET_VNET_HDR, 1)
+}
+
+fn set_option(socket: &impl AsRawFd, level: i32, name: i32, value: i32) -> io::Result<()> {
     // SAFETY: the option value is an `int`, and the length passed is its size.
     let result = unsafe {
         libc::setsockopt(
             socket.as_raw_fd(),
-            libc::SOL_SOCKET,
-            libc::SO_RCVBUFFORCE,
-            (&raw const bytes).cast(),
-            size_of_val(&bytes) as u32,
+            level,
+            name,
+            (&raw const value).cast(),
+            size_of_val(&value) as u32,
         )
     };
     if result == 0 {

@@ -54,6 +54,7 @@ pub async fn gather_within(
     };
     let support = host.module_support.get(desired, host.may_change_host).await;
     features.ipsec = support.ipsec;
+    features.esp_gso = support.esp_gso;
     let all = links::list(&host.rtnl).await?;
     let candidates: Vec<_> = links::underlay_candidates(&all).collect();
     let layer3 = candidates

@@ -125,6 +125,8 @@ impl ConfigFlags {
     /// Endpoints use netkit devices, which report a dropped packet to its sender as if a queue were
     /// full.
     pub const NETKIT: u32 = 1 << 4;
+    /// The kernel has not passed the ESP offload probe, so no GSO packet may reach XFRM.
+    pub const SEGMENT_BEFORE_ESP: u32 = 1 << 5;
     /// Bit offset of [`Config::udp_port`].
     pub const UDP_PORT_SHIFT: u32 = 16;
 }

@@ -131,6 +131,8 @@ reasons! {
     PolicyTableFull = 46, "connection table for network policies is full";
     /// A container sent a broadcast or multicast packet to configure its interface, such as an IPv6 router solicitation, a multicast listener report, or a check for a duplicate address. Every container does this, and no response is needed. Only `overlay dataplane`, `overlay capture` and the metrics show these drops.
     Autoconfiguration = 47, "routine interface configuration";
+    /// A large packet (GSO) should have been split into segments before it was encrypted, because this kernel has not passed the agent's test of ESP offload. Other software may have changed the offload settings of `ovl-hop`, which the agent restores.
+    GsoUnsafe = 48, "large (GSO) packet not split before IPsec";
 }
 
 /// The point in a packet's path at which it was dropped.

@@ -1,5 +1,5 @@
 //! The program at TC ingress of `ovl-in`, where encapsulated packets re-enter the IP stack on their
-//! way to XFRM. It enforces three rules:
+//! way to XFRM. It enforces four rules:
 //!
 //! 1. The packet must come from `endpoint_tx`. A process with `CAP_NET_RAW` can inject any packet
 //!    with any mark into the veth pair, and that packet must not be encrypted.
@@ -9,12 +9,14 @@
 //! 3. A GSO packet must not have an outer IPv6 header. `esp6_xmit` (net/ipv6/esp6_offload.c) builds
 //!    a segment's IV from the next segment's sequence number, so the following packet reuses that
 //!    IV. `ovl-hop` segments IPv6 packets, and this check is the safeguard in case it does not.
+//! 4. No GSO packet may pass unless the kernel has passed the agent's probe of ESP offload. On other
+//!    kernels, `ovl-hop` segments all packets, and this check is again the safeguard.
 //!
 //! Encrypted packets that need a UDP header pass this program a second time (see [`udp_tx`]).
 
 use aya_ebpf::{helpers::bpf_redirect, programs::TcContext};
 use overlay_ebpf::{
-    abi::{Config, Direction, DropReason},
+    abi::{Config, ConfigFlags, Direction, DropReason},
     packet::ethernet::ether_type,
 };
 
@@ -66,11 +68,16 @@ fn admit_to_xfrm(ctx: &TcContext, config: &Config) -> Result<i32, DropReason> {
     if !config.mark.is_ours(ctx.mark()) {
         return Err(DropReason::LocalInjection);
     }
-    if ctx.gso_size() != 0 && ctx.gso_segs() == 0 {
-        return Err(DropReason::GsoSegsZero);
-    }
-    if ctx.gso_size() != 0 && ctx.protocol() == ether_type::IPV6 {
-        return Err(DropReason::GsoOverIpv6);
+    if ctx.gso_size() != 0 {
+        if ctx.gso_segs() == 0 {
+            return Err(DropReason::GsoSegsZero);
+        }
+        if ctx.protocol() == ether_type::IPV6 {
+            return Err(DropReason::GsoOverIpv6);
+        }
+        if config.flags & ConfigFlags::SEGMENT_BEFORE_ESP != 0 {
+            return Err(DropReason::GsoUnsafe);
+        }
     }
     Ok(TC_CONTINUE)
 }

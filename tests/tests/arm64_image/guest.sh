@@ -85,8 +85,8 @@ eventually has_captured_esp
 [ "$(grep -c 'secret line' /tmp/wire.pcap)" = 0 ]
 # The kernel lists a program here only if the JIT compiler has translated it.
 grep -q 'bpf_prog_.*_endpoint_tx' /proc/kallsyms
-# The image has no modprobe, so the agent must have run the guest's. It skips the module on kernels
-# that are slower with it.
+# The image has no modprobe, so the agent must have run the guest's. It unloads the module again
+# if the module is faulty.
 [ -d /sys/module/esp4_offload ] || pod 1 overlay doctor | grep 'intentionally not loaded'
 for node in 1 2; do eventually pod $node overlay status; done
 cat /tmp/attempt

@@ -19,11 +19,12 @@ fn hop() -> Link {
         peer: REENTRY_DEVICE.into(),
         mtu: 65535,
         segments_ipv6: false,
+        segments_all: false,
     }
 }
 
 #[test]
-fn ipv6_segmentation_is_toggled_without_recreating_the_hop_veth_pair() {
+fn segmentation_is_toggled_without_recreating_the_hop_veth_pair() {
     in_new_netns(|| async {
         let handle = Handle::open().unwrap();
         links::create(&handle, HOP_DEVICE, &hop()).await.unwrap();
@@ -32,6 +33,7 @@ fn ipv6_segmentation_is_toggled_without_recreating_the_hop_veth_pair() {
             peer: REENTRY_DEVICE.into(),
             mtu: 65535,
             segments_ipv6: true,
+            segments_all: true,
         };
         for link in [&segmenting, &hop()] {
             links::create(&handle, HOP_DEVICE, link).await.unwrap();

@@ -2,7 +2,7 @@
 
 use std::net::Ipv6Addr;
 
-use overlay_ebpf::abi::Config;
+use overlay_ebpf::abi::{Config, ConfigFlags};
 use overlay_tests::testrun::{
     Row,
     fixture::{A, B, C, ENCRYPTED, device},
@@ -58,6 +58,11 @@ pub fn rows() -> Vec<Row> {
             .marked(OVERLAY_MARK, ORIGIN_ENCRYPT)
             .gso(1360, 0)
             .drops(Reason::GsoSegsZero),
+        reentry("a GSO packet is dropped on an untested kernel", &large)
+            .with_maps(|fixture| fixture.set_flag(ConfigFlags::SEGMENT_BEFORE_ESP))
+            .marked(OVERLAY_MARK, ORIGIN_ENCRYPT)
+            .gso(1360, 3)
+            .drops(Reason::GsoUnsafe),
         reentry("an injected GSO packet is counted as an injection", &large)
             .gso(1360, 0)
             .drops(Reason::LocalInjection),

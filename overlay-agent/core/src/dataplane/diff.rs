@@ -404,9 +404,14 @@ fn endpoint_link_step(change: Change<String, EndpointLink>) -> Step {
 }
 
 /// Whether a device must be deleted before the desired device of the same name can be created. A
-/// device that other software has altered is repaired in place instead.
+/// device that other software has altered is repaired in place instead. The segmentation settings of
+/// a veth pair also change in place, so that traffic continues.
 fn needs_recreation(current: &Link, desired: Option<&Link>) -> bool {
-    !matches!(current, Link::Altered(_)) && desired != Some(current)
+    match (current, desired) {
+        (Link::Altered(_), _) => false,
+        (Link::Veth { mtu: old, .. }, Some(Link::Veth { mtu: new, .. })) => old != new,
+        _ => desired != Some(current),
+    }
 }
 
 fn other_xdp_mode(attachment: &Attachment) -> Option<Attachment> {

@@ -193,6 +193,7 @@ pub fn underlay_state(desired: &DataPlane) -> UnderlayState {
             redirect_peer: true,
             netkit: false,
             ipsec: true,
+            esp_gso: true,
             ipv6: true,
             force_forwarding: false,
             nft: true,

@@ -244,6 +244,9 @@ pub struct KernelFeatures {
     /// require. It is `false` if no encrypted network is desired, because the probe would load the
     /// ESP module.
     pub ipsec: bool,
+    /// Whether a probe showed that ESP over IPv4 encrypts GSO packets correctly. Otherwise, packets
+    /// must be segmented before they reach XFRM.
+    pub esp_gso: bool,
     /// Whether IPv6 is enabled in the kernel.
     pub ipv6: bool,
     /// Whether `net.ipv6.conf.DEV.force_forwarding` exists (Linux 6.17), so that global IPv6

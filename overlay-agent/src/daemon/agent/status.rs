@@ -49,6 +49,7 @@ use crate::{
     kernel::{
         bpf::PinnedBpf,
         drops::{self, BLOCK_POLICY, CLEARTEXT},
+        modules::offload,
         shared_port,
     },
 };
@@ -528,6 +529,7 @@ fn encryption_status(
     };
     Encryption {
         encrypted_networks: encrypted.len(),
+        offload: offload::verdict().filter(|_| !encrypted.is_empty()),
         egress: encrypted
             .iter()
             .filter(has_egress)

@@ -383,6 +383,7 @@ fn status(degraded: bool) -> Status {
             closed: if degraded { vec![closed] } else { vec![] },
             egress: Vec::new(),
             cleartext_stopped: 0,
+            offload: None,
         },
         epoch: Some(EpochStatus {
             number: 12,

@@ -200,8 +200,9 @@ pub(super) async fn configure(
             if desired.netns == NetnsRef::Host {
                 sysctls::apply(sysctls::GATEWAY, interface)?;
             }
+            // The kernel cannot segment a tunnelled GSO packet once it is inside a second tunnel.
             let offloads = ethtool::set_gro(interface, true)
-                .and_then(|()| ethtool::disable_tunnel_offloads(interface));
+                .and_then(|()| ethtool::set_tunnel_offloads(interface, false));
             offloads.map_err(|error| EndpointLinkError::Offloads {
                 interface: interface.clone(),
                 netns: name.clone(),

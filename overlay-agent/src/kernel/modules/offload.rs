@@ -1,28 +1,80 @@
-//! Loads the ESP offload modules, the only modules used by the overlay that the kernel does not
-//! load on demand.
+//! Loads the ESP offload modules, and decides whether GSO packets may use them. They are the only
+//! modules used by the overlay that the kernel does not load on demand.
 
-use std::{collections::BTreeSet, env, process::Command, time::Duration};
+use std::{
+    collections::BTreeSet,
+    env,
+    ffi::CString,
+    process::Command,
+    sync::{Mutex, PoisonError},
+    time::Duration,
+};
 
 use overlay_core::address::family::Family;
 use overlay_process::{Limits, RunError};
+use overlay_protocols::api::status::EspOffload;
+use rustix::io::Errno;
 
-use super::{
-    MODULES, Module, ModuleRole, built_in_modules, host_rules, is_loaded, is_modular,
-    kernel_release, modprobe,
-};
+use super::{Module, ModuleRole, built_in_modules, host_rules, is_loaded, is_modular, modprobe};
+use crate::kernel::offload_probe;
+
+/// The probe's SA holds its module until the kernel has destroyed the probe's namespace.
+const UNLOAD_ATTEMPTS: u32 = 20;
+const UNLOAD_INTERVAL: Duration = Duration::from_millis(100);
 
 const LIMITS: Limits = Limits {
     timeout: Duration::from_secs(30),
     stdout_bytes: 64 << 10,
 };
 
+/// The latest result of [`prepare`]. It describes the kernel, so it applies to the whole process.
+static VERDICT: Mutex<Option<EspOffload>> = Mutex::new(None);
+
+/// Returns the latest result of [`prepare`], or `None` if this process has not needed ESP yet.
+pub fn verdict() -> Option<EspOffload> {
+    *VERDICT.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Loads the offload modules for `families` if `may_load` is set, and tests them. ESP for these
+/// families must already be in the kernel.
+///
+/// If the kernel is faulty, the modules that this call loaded are unloaded again, because they would
+/// also break other software's tunnels in IPsec.
+pub async fn prepare(families: &BTreeSet<Family>, may_load: bool) -> EspOffload {
+    if let Some(known) = verdict().filter(|it| it.is_kernel_bug()) {
+        return known;
+    }
+    let loaded = if may_load { load(families) } else { Vec::new() };
+    let found = match families.contains(&Family::V4) {
+        true => offload_probe::run().await,
+        false => EspOffload::Ipv6Only,
+    };
+    if found.is_kernel_bug() {
+        for module in &loaded {
+            unload(module).await;
+        }
+    }
+    *VERDICT.lock().unwrap_or_else(PoisonError::into_inner) = Some(found);
+    found
+}
+
+/// Runs [`prepare`] for the families whose ESP module is in the kernel.
+pub async fn prepare_present_families() {
+    let mut families = BTreeSet::from([Family::V4, Family::V6]);
+    families.retain(|family| Module::with_role(ModuleRole::Esp(*family)).is_in_kernel());
+    prepare(&families, true).await;
+}
+
 /// Loads the ESP offload module for each of `families`, if the family's ESP module is already in
 /// the kernel and the host forbids neither module.
 ///
 /// modprobe therefore never loads ESP as a dependency, which would bypass a `blacklist` rule.
-pub fn load(families: &BTreeSet<Family>) {
-    if !is_modular() || is_slow_with_offload(&kernel_release()) {
-        return;
+///
+/// Returns the modules that this process loaded without systemd, and is therefore able to unload.
+fn load(families: &BTreeSet<Family>) -> Vec<Module> {
+    let mut loaded = Vec::new();
+    if !is_modular() {
+        return loaded;
     }
     let (rules, built_in) = (host_rules::read(), built_in_modules());
     let is_present = |module: &Module| is_loaded(module) || built_in.contains(module.name);
@@ -35,30 +87,32 @@ pub fn load(families: &BTreeSet<Family>) {
         if is_forbidden || is_present(&offload) || !esp.is_in_kernel() {
             continue;
         }
-        run_modprobe("--use-blacklist", &offload);
-        // The agent's systemd unit is not allowed to load modules, so delegate to systemd's
-        // `modprobe@` service.
-        if !is_loaded(&offload) && env::var_os("INVOCATION_ID").is_some() {
+        if let Some(mut command) = modprobe::command() {
+            run(command.args(["--quiet", "--use-blacklist", offload.name]));
+        }
+        if is_loaded(&offload) {
+            loaded.push(offload);
+        } else if env::var_os("INVOCATION_ID").is_some() {
+            // The agent's systemd unit is not allowed to load modules, so delegate to systemd's
+            // `modprobe@` service.
             let unit = format!("modprobe@{}.service", offload.name);
             run(Command::new("systemctl").args(["--no-ask-password", "start", &unit]));
         }
     }
+    loaded
 }
 
-/// Unloads the ESP offload modules if this kernel has the offload slowdown (see
-/// [`is_slow_with_offload`]). Unloading fails while an SA uses the module.
-pub fn unload_if_slow() {
-    if !is_slow_with_offload(&kernel_release()) {
+/// Unloads a module, unless an SA keeps using it. `modprobe --remove` is not suitable, because it
+/// would also unload ESP itself.
+async fn unload(module: &Module) {
+    let Ok(name) = CString::new(module.name) else {
         return;
-    }
-    for module in MODULES.iter().filter(|it| it.is_offload() && is_loaded(it)) {
-        run_modprobe("--remove", module);
-    }
-}
-
-fn run_modprobe(option: &str, module: &Module) {
-    if let Some(mut command) = modprobe::command() {
-        run(command.args(["--quiet", option, module.name]));
+    };
+    for _ in 0..UNLOAD_ATTEMPTS {
+        match rustix::system::delete_module(&name, libc::O_NONBLOCK) {
+            Err(Errno::WOULDBLOCK) => tokio::time::sleep(UNLOAD_INTERVAL).await,
+            _ => return,
+        }
     }
 }
 
@@ -75,39 +129,5 @@ fn run(command: &mut Command) {
             tracing::debug!(?arguments, "{program} {error}");
         }
         Err(error) => tracing::warn!(?arguments, "{program} {error}"),
-    }
-}
-
-/// Returns whether this kernel release has the bug that slows TCP in VXLAN in ESP to a few Mbit/s
-/// when ESP offload is loaded. Linux 6.12.121 fixed it ("xfrm: Don't clobber inner headers when
-/// already set").
-pub fn is_slow_with_offload(release: &str) -> bool {
-    let mut numbers = release.split(|c: char| !c.is_ascii_digit());
-    let mut number = || numbers.next()?.parse::<u32>().ok();
-    matches!(
-        (number(), number(), number()),
-        (Some(6), Some(12), Some(115..121))
-    )
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn kernels_that_are_slow_with_offload_are_detected_by_version() {
-        for slow in ["6.12.115+deb13-amd64", "6.12.118", "6.12.120-1"] {
-            assert!(is_slow_with_offload(slow), "{slow}");
-        }
-        for unaffected in [
-            "6.12.113+deb13-amd64",
-            "6.12.121+deb13-cloud-amd64",
-            "6.1.0-118-amd64",
-            "6.12",
-            "7.2.116",
-            "",
-        ] {
-            assert!(!is_slow_with_offload(unaffected), "{unaffected}");
-        }
     }
 }

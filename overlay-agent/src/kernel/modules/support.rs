@@ -7,7 +7,7 @@ use overlay_core::{
     address::family::Family,
     dataplane::{desired::DataPlane, underlay::ForbiddenModule},
 };
-use overlay_protocols::modprobe::Rule;
+use overlay_protocols::{api::status::EspOffload, modprobe::Rule};
 
 use super::{MODULES, Module, host_rules, is_loaded, offload};
 use crate::kernel::features;
@@ -18,6 +18,8 @@ pub struct ModuleSupport {
     /// Whether IPsec works. Always `false` without an encrypted network, because IPsec is not
     /// probed then.
     pub ipsec: bool,
+    /// Whether GSO packets may reach ESP.
+    pub esp_gso: bool,
     /// The needed modules that the host forbids and that are not in the kernel.
     pub forbidden: Vec<ForbiddenModule>,
 }
@@ -34,7 +36,7 @@ struct ModuleInput {
 
 impl ModuleInput {
     fn new(module: Module, rule: Option<Rule>) -> Self {
-        let matters = module.is_for_ipsec() || rule.is_some();
+        let matters = module.is_for_ipsec() || module.is_offload() || rule.is_some();
         Self {
             module,
             rule,
@@ -62,18 +64,17 @@ impl SupportCache {
         }
         let forbidden = inputs
             .iter()
+            .filter(|input| !input.module.is_offload())
             .filter_map(|ModuleInput { module, rule, .. }| {
                 let rule = rule.as_ref().filter(|_| !module.is_in_kernel())?;
                 Some(module.forbidden_by(rule))
             });
         let mut support = ModuleSupport {
             ipsec: false,
+            esp_gso: false,
             forbidden: forbidden.collect(),
         };
         if !families.is_empty() && !support.forbidden.iter().any(|module| module.for_ipsec) {
-            if may_change_host {
-                offload::unload_if_slow();
-            }
             // The kernel loads ESP for the probe by running the host's modprobe, which applies the
             // host's rules.
             let probed = features::probe_ipsec(&desired.settings, &families).await;
@@ -81,9 +82,8 @@ impl SupportCache {
                 tracing::debug!(%error, "the kernel does not support the required IPsec features");
             }
             support.ipsec = probed.is_ok();
-            if support.ipsec && may_change_host {
-                offload::load(&families);
-            }
+            support.esp_gso = support.ipsec
+                && offload::prepare(&families, may_change_host).await == EspOffload::Enabled;
         }
         // Refresh the cache key, because the probe may have loaded modules.
         let inputs = inputs.into_iter();
@@ -96,7 +96,7 @@ impl SupportCache {
 fn read_inputs(families: &BTreeSet<Family>) -> Vec<ModuleInput> {
     let rules = host_rules::read();
     let modules = MODULES.into_iter();
-    let needed = modules.filter(|module| module.is_used_with(families) && !module.is_offload());
+    let needed = modules.filter(|module| module.is_used_with(families));
     needed
         .map(|module| ModuleInput::new(module, module.forbidding_rule(&rules).cloned()))
         .collect()

@@ -88,6 +88,7 @@ fn compile_links(plan: &Plan<'_>, objects: &mut Objects) {
             peer: REENTRY_DEVICE.into(),
             mtu: DEVICE_MTU,
             segments_ipv6: has_vtep_family(plan, false),
+            segments_all: plan.ipsec && !plan.underlay.features.esp_gso,
         },
     );
     if !plan.ipsec {

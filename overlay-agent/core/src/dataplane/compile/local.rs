@@ -169,6 +169,9 @@ fn config_entry(desired: &DataPlane, underlay: &UnderlayState, objects: &Objects
     } else if native && !only_steers {
         flags |= ConfigFlags::XDP_DECAP;
     }
+    if underlay.features.ipsec && !underlay.features.esp_gso {
+        flags |= ConfigFlags::SEGMENT_BEFORE_ESP;
+    }
     if underlay.shared_port.is_some() {
         flags |= ConfigFlags::SHARED_PORT;
     }

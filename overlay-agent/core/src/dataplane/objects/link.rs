@@ -38,6 +38,9 @@ pub enum Link {
         /// (see docs/development/decisions.md). Before Linux 6.3, the same limit also applies to
         /// IPv4.
         segments_ipv6: bool,
+        /// Whether the first end segments every encapsulated GSO packet, because its UDP tunnel
+        /// offload is turned off. A size limit would let small GSO packets pass.
+        segments_all: bool,
     },
     /// An xfrm interface in the up state.
     Xfrm { if_id: u32, mtu: u32 },
