@@ -34,6 +34,7 @@ mod encrypted_no_cleartext;
 mod encrypted_no_repeated_nonce;
 mod encrypted_pictures;
 mod encrypted_policies;
+mod encrypted_queue_order;
 mod encrypted_reboot;
 mod encrypted_releases;
 mod encrypted_services;

@@ -63,6 +63,19 @@ pub const fn mix_five([a, b, c, d, e]: [u64; 5]) -> u32 {
     finalize(absorb(absorb(absorb(absorb(absorb(SEED, a), b), c), d), e))
 }
 
+/// Returns the flow hash that all packets of one SA share. `peer` is the destination address as
+/// 16-bit words, and `slot_and_lane` is `slot << 4 | lane`.
+///
+/// The hash ignores the key slot, so that a key rotation does not move traffic to another queue.
+#[inline(always)]
+pub fn sa_hash<const N: usize>(peer: &[u16; N], slot_and_lane: u16) -> u32 {
+    let lane = u64::from(slot_and_lane & 0xf);
+    let folded = peer.iter().fold(lane, |sum, word| {
+        sum.wrapping_mul(0x1_003f) ^ u64::from(*word)
+    });
+    finalize(folded)
+}
+
 /// Azure reserves this UDP source port for its hosts, and drops packets that virtual machines send
 /// from it.
 const AZURE_HOST_PORT: u16 = 65330;
@@ -218,6 +231,18 @@ mod tests {
             .sum();
         let freedom = (counts.len() - 1) as f64;
         (chi_square - freedom) / (2.0 * freedom).sqrt()
+    }
+
+    #[test]
+    fn sa_hash_spreads_peers_and_lanes_over_queues_and_ignores_the_key_slot() {
+        let hash = |n: u16| sa_hash(&[10, (n / 4).to_be()], n % 4);
+        // `fq` selects a queue by the low bits, and `fq_codel` by the high bits.
+        for shift in [0, 22] {
+            let queues: std::collections::BTreeSet<_> =
+                (0..64).map(|n| hash(n) >> shift & 1023).collect();
+            assert!(queues.len() >= 56, "{queues:?}");
+        }
+        assert_eq!(sa_hash(&[10, 1], 0x13), sa_hash(&[10, 1], 0x23));
     }
 
     #[test]

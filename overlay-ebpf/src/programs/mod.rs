@@ -35,6 +35,7 @@ mod recent;
 pub mod reentry;
 pub mod report;
 pub mod rx_cache;
+mod sa_flow;
 pub mod service;
 pub mod sink;
 mod subprog;

@@ -25,7 +25,7 @@ use super::{
     frame::SkBuffFields as _,
     maps, origin,
     report::{self, Drop},
-    udp_tx,
+    sa_flow, udp_tx,
 };
 
 pub fn reentry(ctx: &TcContext) -> Result<i32, Drop> {
@@ -79,5 +79,6 @@ fn admit_to_xfrm(ctx: &TcContext, config: &Config) -> Result<i32, DropReason> {
             return Err(DropReason::GsoUnsafe);
         }
     }
+    sa_flow::assign(ctx, config).ok_or(DropReason::TooShort)?;
     Ok(TC_CONTINUE)
 }

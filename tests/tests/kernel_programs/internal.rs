@@ -2,7 +2,10 @@
 
 use std::net::Ipv6Addr;
 
-use overlay_ebpf::abi::{Config, ConfigFlags};
+use overlay_ebpf::{
+    abi::{Config, ConfigFlags},
+    packet::flow,
+};
 use overlay_tests::testrun::{
     Row,
     fixture::{A, B, C, ENCRYPTED, device},
@@ -13,6 +16,15 @@ use overlay_tests::testrun::{
 use super::common::*;
 
 const OVERLAY_MARK: u32 = 0x6120_00a7;
+
+/// Returns an IPv6 packet with the flow label that belongs to its destination and lane 0.
+fn with_sa_flow_label(packet: &[u8]) -> Vec<u8> {
+    let word = |n: usize| u16::from_ne_bytes([packet[38 + 2 * n], packet[39 + 2 * n]]);
+    let label = flow::flow_label(flow::sa_hash::<8>(&std::array::from_fn(word), 0));
+    let mut packet = packet.to_vec();
+    packet[14..18].copy_from_slice(&(6 << 28 | label).to_be_bytes());
+    packet
+}
 
 pub fn rows() -> Vec<Row> {
     let packet = outer4(TO_STACK, ENCRYPTED, &ping4(A, C));
@@ -28,9 +40,10 @@ pub fn rows() -> Vec<Row> {
         .marked(OVERLAY_MARK, ORIGIN_ENCRYPT)
         .passes(),
         reentry(
-            "a packet from `endpoint_tx` over IPv6 passes to XFRM",
+            "a packet from `endpoint_tx` over IPv6 passes to XFRM with the flow label of its SA",
             &over6,
         )
+        .bytes(with_sa_flow_label(&over6))
         .marked(OVERLAY_MARK, ORIGIN_ENCRYPT)
         .passes(),
         reentry("a mark without an origin tag is dropped", &packet)

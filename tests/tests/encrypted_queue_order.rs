@@ -1,0 +1,74 @@
+//! Tests that a fair queue does not reorder the packets of an SA. A receiver drops the packets that
+//! fall behind its replay window.
+
+use std::{collections::BTreeMap, net::UdpSocket, time::Duration};
+
+use anyhow::{Context as _, Result, ensure};
+use overlay_tests::lab::{
+    Family, Lab, NetworkSpec, NodeSpec, Spec, WIRE, eventually,
+    wire::{Capture, Direction},
+};
+
+const TIMEOUT: Duration = Duration::from_secs(20);
+/// The packets of the busy connection. `fq` queues at most 100 per flow.
+const BACKLOG: usize = 60;
+const QUIET_CONNECTIONS: usize = 24;
+
+#[test]
+fn fair_queues_keep_the_packets_of_each_sa_in_order() -> Result<()> {
+    for family in Family::BOTH {
+        let node = |name| NodeSpec::new().family(family).container(name, &["blue"]);
+        let spec = Spec::new()
+            .lanes(2)
+            .network(NetworkSpec::encrypted("blue", 4096));
+        let lab = Lab::up(spec.node(node("a")).node(node("b")))?;
+        eventually(TIMEOUT, || {
+            lab.ping("a", "b", "blue")?.count(1).expect_no_loss()
+        })?;
+        let host = &lab.node(1)?.netns;
+        let shaper = "handle 7: tbf rate 2mbit burst 2k limit 1m";
+        host.run("tc", &format!("qdisc replace dev {WIRE} root {shaper}"))?;
+        for qdisc in ["handle 8: fq_codel target 2s interval 4s", "handle 9: fq"] {
+            host.run(
+                "tc",
+                &format!("qdisc replace dev {WIRE} parent 7:1 {qdisc}"),
+            )?;
+            check_order(&lab).with_context(|| format!("{family:?}, {qdisc}"))?;
+        }
+    }
+    Ok(())
+}
+
+/// Builds a backlog with one connection, and then sends one packet on each quiet connection.
+fn check_order(lab: &Lab) -> Result<()> {
+    let (node, to) = (lab.node(1)?, lab.ip("b", "blue")?);
+    let receiver = lab.netns("b")?.enter(|| UdpSocket::bind((to, 0)))??;
+    receiver.set_read_timeout(Some(TIMEOUT))?;
+    let capture = Capture::start(&node.netns, &[WIRE.to_owned()], Direction::Both)?;
+    lab.netns("a")?.enter(|| {
+        for packets in [BACKLOG].into_iter().chain([1; QUIET_CONNECTIONS]) {
+            let socket = UdpSocket::bind((Family::from_ip(to).unspecified(), 0))?;
+            socket.connect(receiver.local_addr()?)?;
+            for _ in 0..packets {
+                socket.send(&[0; 800])?;
+            }
+        }
+        anyhow::Ok(())
+    })??;
+    for _ in 0..BACKLOG + QUIET_CONNECTIONS {
+        receiver.recv(&mut [0; 800]).context("a packet was lost")?;
+    }
+    let wire = capture.stop()?;
+    let mut sent: BTreeMap<u32, Vec<u32>> = BTreeMap::new();
+    for esp in wire.check_complete()?.esp_headers() {
+        if esp.source == node.desired.vteps[0] {
+            sent.entry(esp.spi).or_default().push(esp.sequence);
+        }
+    }
+    let is_ordered = sent.values().all(|sequences| sequences.is_sorted());
+    ensure!(
+        sent.len() == 2 && is_ordered,
+        "sequence numbers by SPI: {sent:?}"
+    );
+    Ok(())
+}
