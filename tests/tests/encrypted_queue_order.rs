@@ -4,8 +4,9 @@
 use std::{collections::BTreeMap, net::UdpSocket, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
+use overlay_agent::kernel::packet_socket::set_receive_buffer;
 use overlay_tests::lab::{
-    Family, Lab, NetworkSpec, NodeSpec, Spec, WIRE, eventually,
+    Family, Lab, Netns, NetworkSpec, NodeSpec, Spec, WIRE, eventually,
     wire::{Capture, Direction},
 };
 
@@ -26,9 +27,13 @@ fn fair_queues_keep_the_packets_of_each_sa_in_order() -> Result<()> {
             lab.ping("a", "b", "blue")?.count(1).expect_no_loss()
         })?;
         let host = &lab.node(1)?.netns;
-        let shaper = "handle 7: tbf rate 2mbit burst 2k limit 1m";
-        host.run("tc", &format!("qdisc replace dev {WIRE} root {shaper}"))?;
-        for qdisc in ["handle 8: fq_codel target 2s interval 4s", "handle 9: fq"] {
+        let sas = host.ip("xfrm state list nokeys")?;
+        ensure!(sas.matches("replay_window 4096").count() == 2, "{sas}");
+        set_rate(host, "1gbit")?;
+        for qdisc in [
+            "handle 8: fq_codel target 60s interval 120s",
+            "handle 9: fq",
+        ] {
             host.run(
                 "tc",
                 &format!("qdisc replace dev {WIRE} parent 7:1 {qdisc}"),
@@ -39,11 +44,20 @@ fn fair_queues_keep_the_packets_of_each_sa_in_order() -> Result<()> {
     Ok(())
 }
 
+fn set_rate(host: &Netns, rate: &str) -> Result<()> {
+    let shaper =
+        format!("qdisc replace dev {WIRE} root handle 7: tbf rate {rate} burst 2k limit 1m");
+    host.run("tc", &shaper).map(drop)
+}
+
 /// Builds a backlog with one connection, and then sends one packet on each quiet connection.
 fn check_order(lab: &Lab) -> Result<()> {
     let (node, to) = (lab.node(1)?, lab.ip("b", "blue")?);
     let receiver = lab.netns("b")?.enter(|| UdpSocket::bind((to, 0)))??;
     receiver.set_read_timeout(Some(TIMEOUT))?;
+    set_receive_buffer(&receiver, 4 << 20)?;
+    // The link almost stops, so that a slow machine builds a backlog too.
+    set_rate(&node.netns, "16kbit")?;
     let capture = Capture::start(&node.netns, &[WIRE.to_owned()], Direction::Both)?;
     lab.netns("a")?.enter(|| {
         for packets in [BACKLOG].into_iter().chain([1; QUIET_CONNECTIONS]) {
@@ -55,6 +69,7 @@ fn check_order(lab: &Lab) -> Result<()> {
         }
         anyhow::Ok(())
     })??;
+    set_rate(&node.netns, "1gbit")?;
     for _ in 0..BACKLOG + QUIET_CONNECTIONS {
         receiver.recv(&mut [0; 800]).context("a packet was lost")?;
     }

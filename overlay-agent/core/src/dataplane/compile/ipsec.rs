@@ -18,9 +18,11 @@ use crate::{
     shared_map::SharedMap,
 };
 
-/// Size of the anti-replay window in packets. It is large enough for the reordering that occurs
-/// when several CPUs send on one SA.
-pub const REPLAY_WINDOW: u32 = 1024;
+/// Size of an inbound SA's anti-replay window in packets, which is the kernel's maximum. Packets are
+/// reordered when several CPUs send on one SA, each through its own transmit queue.
+pub const REPLAY_WINDOW: u32 = 4096;
+/// The window of outbound SAs, which never use it, and of the inbound SAs of releases up to 0.5.
+const SMALL_REPLAY_WINDOW: u32 = 1024;
 
 /// Returns the SAs that this node needs for a peer.
 pub fn desired_sas<'a>(inputs: Inputs<'_>, peer: &PeerPlan<'a>) -> &'a [SecurityAssociation] {
@@ -128,12 +130,21 @@ impl<'a> SaPlan<'a> {
         let state = XfrmState {
             mode,
             reqid: settings.reqid,
-            replay_window: REPLAY_WINDOW,
+            replay_window: self.replay_window(),
             hard_byte_limit: settings.hard_byte_limit,
             encap,
             keying: self.sa.keying.clone(),
         };
         (self.key, state)
+    }
+
+    /// Returns the SA's replay window. An SA that an earlier release installed keeps its window.
+    fn replay_window(&self) -> u32 {
+        let observed = self.observed.get(&self.key).map(|it| it.replay_window);
+        match self.sa.direction {
+            Direction::In if observed != Some(SMALL_REPLAY_WINDOW) => REPLAY_WINDOW,
+            _ => SMALL_REPLAY_WINDOW,
+        }
     }
 
     /// Returns the `if_id` of the xfrm interface on which an inbound SA delivers decrypted packets.
