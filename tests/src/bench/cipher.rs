@@ -53,8 +53,8 @@ impl Cipher {
         }
     }
 
-    /// Installs an SA with this cipher in `netns`, with the same replay protection as the agent's
-    /// SAs.
+    /// Installs an SA with this cipher in `netns`, with extended sequence numbers and replay
+    /// protection.
     pub(super) fn install_sa(self, netns: &Netns, sa: &Sa) -> Result<()> {
         let mut command = sa.command(netns, "add");
         command.args(["reqid", &sa.reqid.to_string(), "mode", &sa.mode]);
