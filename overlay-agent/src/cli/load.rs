@@ -47,9 +47,8 @@ pub async fn run(directories: &Directories, arguments: &Arguments) -> Result<Out
                 XdpModeArgument::Off => None,
             },
         ],
-        // A device without an Ethernet header can carry only encrypted networks. All overlay
-        // traffic arrives through IPsec, so no receive program is needed.
-        LinkLayer::None => vec![Some(Program::UnderlayAuditL3)],
+        // The XDP program parses only Ethernet.
+        LinkLayer::None => vec![Some(Program::UnderlayAuditL3), Some(Program::UnderlayRx)],
         LinkLayer::Other(kind) => {
             return Err(CliError::input(anyhow::anyhow!(
                 "{} has link-layer type {kind}, which the BPF programs cannot parse: use an \

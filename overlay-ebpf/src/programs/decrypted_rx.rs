@@ -11,7 +11,7 @@ use aya_ebpf::{bindings::bpf_xfrm_state, helpers::bpf_skb_get_xfrm_state, progra
 use overlay_ebpf::abi::{Config, Direction, DropReason, SaDirection, SecurityAssociationKey};
 
 use super::{
-    deliver, frame,
+    deliver, ethernet_header, frame,
     inner::{MAX_HEADERS_LEN, Path},
     maps,
     outer::{self, Class, Outer},
@@ -25,8 +25,11 @@ pub fn decrypted_rx(ctx: &TcContext) -> Result<i32, Drop> {
     let drop = |reason| Drop::new(reason, direction);
     let config = maps::config().ok_or(drop(DropReason::NotConfigured))?;
     maps::count_decrypted(ctx.len());
-    let spi = spi(ctx);
     frame::make_linear(ctx, outer::MAX_LEN);
+    if !ethernet_header::normalize_decrypted(ctx) {
+        return Err(drop(DropReason::DecapFailed));
+    }
+    let spi = spi(ctx);
     // Clear the mark that the firewall sets on ESP from peers.
     ctx.set_mark(0);
     let cached = match spi {

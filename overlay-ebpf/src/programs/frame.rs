@@ -155,6 +155,8 @@ pub trait SkBuffFields {
     /// The Ethertype in `skb->protocol`, in host byte order.
     fn protocol(&self) -> u16;
     fn has_vlan_tag(&self) -> bool;
+    /// The 12-bit VLAN ID. It is valid only if the packet has a tag.
+    fn vlan_id(&self) -> u32;
     /// Payload bytes per segment of a GSO packet, or 0 for other packets.
     fn gso_size(&self) -> u32;
     fn gso_segs(&self) -> u32;
@@ -184,6 +186,12 @@ impl SkBuffFields for TcContext {
     fn has_vlan_tag(&self) -> bool {
         // SAFETY: `skb` is the program's context.
         unsafe { (*self.skb.skb).vlan_present != 0 }
+    }
+
+    #[inline(always)]
+    fn vlan_id(&self) -> u32 {
+        // SAFETY: `skb` is the program's context.
+        unsafe { (*self.skb.skb).vlan_tci & 0xfff }
     }
 
     #[inline(always)]

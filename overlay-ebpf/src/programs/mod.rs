@@ -5,6 +5,7 @@
 //!
 //! The other modules are steps that the programs share:
 //!
+//! - [`ethernet_header`] hides the differences between kinds of underlay devices.
 //! - [`outer`] and [`inner`] validate received packets, and [`rx_cache`] caches the result.
 //! - [`anti_spoof`] checks source addresses in both directions.
 //! - [`deliver`] passes a received frame to a local endpoint.

@@ -49,7 +49,8 @@ pub fn exempt_native_probe(ctx: &TcContext) {
 }
 
 /// Redirects an ESP packet from an underlay device to `ovl-hop`. The packet keeps its Ethernet
-/// header, so [`send`] needs no route lookup.
+/// header, so [`send`] needs no route lookup. The kernel removes that header if [`send`] returns
+/// the packet to a device without one.
 #[inline(always)]
 pub fn divert(ctx: &TcContext, config: &Config) -> i32 {
     ctx.set_mark(ctx.ifindex());

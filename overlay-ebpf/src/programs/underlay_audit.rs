@@ -24,7 +24,7 @@ use overlay_ebpf::{
 };
 
 use super::{
-    TC_CONTINUE,
+    TC_CONTINUE, ethernet_header,
     frame::{self, Frame as _, SkBuffFields as _},
     maps, origin, outer,
     report::Drop,
@@ -65,7 +65,9 @@ pub fn underlay_audit<const L3: usize>(ctx: &TcContext) -> Result<i32, Drop> {
         let drop = |reason| Err(Drop::new(reason, Direction::ToUnderlay));
         return match maps::config() {
             _ if !is_esp::<L3>(ctx) => drop(DropReason::CleartextEncryptedVni),
-            Some(config) if L3 == L3_OFFSET_ETHERNET => Ok(udp_tx::divert(ctx, config)),
+            Some(config) if L3 == L3_OFFSET_ETHERNET || ethernet_header::prepend(ctx) => {
+                Ok(udp_tx::divert(ctx, config))
+            }
             _ => drop(DropReason::EncapFailed),
         };
     }

@@ -25,14 +25,10 @@ pub fn underlay_rx(ctx: &TcContext) -> Result<i32, Drop> {
     let Some(config) = maps::config() else {
         return Ok(TC_CONTINUE);
     };
-    // The kernel removes a VLAN tag before this hook, and passes the packet to the VLAN device
-    // afterwards. On this device, the packet belongs to another network, which may use the same
-    // addresses.
-    if ctx.has_vlan_tag() {
+    frame::make_linear(ctx, outer::MAX_LEN);
+    if !ethernet_header::normalize_received(ctx) {
         return Ok(TC_CONTINUE);
     }
-    frame::make_linear(ctx, outer::MAX_LEN);
-    ethernet_header::restore(ctx, config);
     let direction = Direction::FromUnderlay;
     let entry = match rx_cache::lookup(ctx, config, Path::Plain, 0) {
         CacheLookup::Hit(result) => return Ok(deliver::finish(ctx, result, false)),

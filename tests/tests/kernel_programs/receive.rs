@@ -77,21 +77,43 @@ pub fn rows() -> Vec<Row> {
         }
     }
     rows.extend(esp_rows());
-    rows.push(vlan_metadata_row());
+    rows.extend(vlan_metadata_rows());
     rows
 }
 
-/// Returns the test case for a VLAN tag in the packet's metadata. The case applies only to TC,
-/// because XDP sees only tags that are still in the packet data.
-fn vlan_metadata_row() -> Row {
-    let good = frames::udp(50_000, PORT, &frames::vxlan(PLAIN, &ping4(C, A).frame));
-    row(
-        "an underlay VLAN tag in the metadata is left to the VLAN device",
-        program::UNDERLAY_RX,
-    )
-    .packet(from4(REMOTE4, LOCAL4, &Ipv4Fields::default(), UDP, &good))
-    .vlan_metadata(0x2007)
-    .passes()
+/// Returns the test cases for a VLAN tag in the packet's metadata. They apply only to TC, because
+/// XDP sees only tags that are still in the packet data.
+fn vlan_metadata_rows() -> [Row; 5] {
+    let inner = ping4(C, A).frame;
+    let tagged = |name: &str, tci, packet: Vec<u8>| {
+        (row(name, program::UNDERLAY_RX).packet(packet)).vlan_metadata(tci)
+    };
+    let plain = vxlan_from_peer4(PLAIN, &inner);
+    let cleartext6 = vxlan_from_peer6(ENCRYPTED, &ping4(D, A).frame);
+    let other_port = from_peer4(&Ipv4Fields::default(), PORT + 1, &[0; 30]);
+    [
+        tagged(
+            "a VLAN ID is left to the VLAN device",
+            0x2007,
+            plain.clone(),
+        ),
+        tagged("a priority tag is ignored", 0xb000, plain)
+            .redirects(inner.clone())
+            .received(PEER4, inner.len()),
+        tagged(
+            "a priority tag hides no cleartext",
+            0,
+            vxlan_from_peer4(ENCRYPTED, &inner),
+        )
+        .drops(Reason::CleartextEncryptedVni),
+        tagged("a priority tag hides no cleartext over IPv6", 0, cleartext6)
+            .drops(Reason::CleartextEncryptedVni),
+        tagged(
+            "the host's datagram with a priority tag passes",
+            0,
+            other_port,
+        ),
+    ]
 }
 
 fn from4(source: Ip4, destination: Ip4, ip: &Ipv4Fields, protocol: u8, payload: &[u8]) -> Vec<u8> {

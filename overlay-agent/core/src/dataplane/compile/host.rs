@@ -299,11 +299,16 @@ fn compile_attachments(
                 .map(|vtep| vtep.device.as_str()),
         )
         .filter(|device| {
-            plan.underlay.devices.contains(*device) && !plan.underlay.lacks_ethernet(device)
+            plan.underlay.devices.contains(*device)
+                && !plan.underlay.unsupported_link_layers.contains_key(*device)
         })
         .collect();
     for device in underlay {
         attach(Program::UnderlayRx, device);
+        // The XDP program parses only Ethernet.
+        if plan.underlay.layer3.contains(device) {
+            continue;
+        }
         let native = Attachment {
             program: Program::UnderlayRxXdpNative,
             device: device.to_owned(),

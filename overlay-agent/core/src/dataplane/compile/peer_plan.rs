@@ -38,7 +38,7 @@ pub struct PeerPlan<'a> {
     /// Whether this node may send encrypted traffic to the peer in the key slot given by
     /// [`Peer::transmit`]. Anything that prevents this is reported as a problem.
     pub may_transmit: bool,
-    /// [`Peer::udp`], unless the route to the peer cannot carry ESP in UDP.
+    /// [`Peer::udp`], if the peer shares an encrypted network with this node.
     pub udp: Option<UdpRoute>,
 }
 
@@ -175,11 +175,9 @@ impl<'a> Inputs<'a> {
                 problems.push(Problem::closing(code, subject(), reason, remedy));
             }
         }
-        let mut devices = encrypted_route.into_iter().flat_map(UnderlayRoute::devices);
-        let has_ethernet = !devices.any(|device| self.underlay.lacks_ethernet(device));
         Some(PeerPlan {
             peer,
-            udp: peer.udp.filter(|_| encrypted && has_ethernet),
+            udp: peer.udp.filter(|_| encrypted),
             is_plain_blocked: !plain && shares(false),
             networks,
             local_vtep,
@@ -224,7 +222,6 @@ impl<'a> Inputs<'a> {
             ));
         }
         if let Some((device, kind)) = devices
-            .clone()
             .find_map(|device| Some((device, self.underlay.unsupported_link_layers.get(device)?)))
         {
             obstacles.push((
@@ -235,32 +232,6 @@ impl<'a> Inputs<'a> {
                      device"
                 ),
                 "route to the peer through an Ethernet or IP device".to_owned(),
-            ));
-        }
-        if is_translated(peer)
-            && let Some(device) = (devices.clone()).find(|it| self.underlay.lacks_ethernet(it))
-        {
-            obstacles.push((
-                ProblemCode::PEER_DEVICE_UNSUPPORTED,
-                format!(
-                    "the path to the peer crosses NAT and needs ESP in UDP, but {device} has no \
-                     Ethernet header"
-                ),
-                "route to the peer through an Ethernet device".to_owned(),
-            ));
-        }
-        if self.desired.settings.esp_in_udp_port.is_some()
-            && let Some(device) = devices.find(|device| self.underlay.lacks_ethernet(device))
-        {
-            obstacles.push((
-                ProblemCode::PEER_DEVICE_UNSUPPORTED,
-                format!(
-                    "esp_in_udp_port is set, but {device} has no Ethernet header, so the BPF \
-                     program underlay_rx cannot parse its packets to remove the UDP encapsulation"
-                ),
-                "remove esp_in_udp_port on every node, or route to the peer through an Ethernet \
-                 device"
-                    .to_owned(),
             ));
         }
         if peer.vtep.is_ipv6() && !self.underlay.features.ipv6 {

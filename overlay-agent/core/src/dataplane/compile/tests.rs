@@ -210,7 +210,7 @@ fn device_without_a_link_layer_carries_encrypted_networks_only() {
         ["eth0"].into()
     );
     assert_eq!(attached(&compiled, Program::UnderlayAudit), ["eth1"].into());
-    assert!(attached(&compiled, Program::UnderlayRx).is_empty());
+    assert_eq!(attached(&compiled, Program::UnderlayRx), ["eth0"].into());
     assert!(has_closing_problem(
         &compiled,
         "does not carry Ethernet frames"
@@ -788,7 +788,7 @@ fn udp_for_one_peer_changes_no_sa_and_lowers_only_its_mtu() {
 }
 
 #[test]
-fn path_through_nat_carries_only_encrypted_networks_and_needs_ethernet() {
+fn path_through_nat_carries_only_encrypted_networks() {
     let desired = with_udp_peer("203.0.113.2:20000", true);
     let compiled = compiled(&desired);
     assert!(has_closing_problem(&compiled, "crosses NAT"));
@@ -797,9 +797,6 @@ fn path_through_nat_carries_only_encrypted_networks_and_needs_ethernet() {
     };
     let networks = compiled.objects.maps.endpoints.iter().filter_map(on_peer);
     assert_eq!(Vec::from_iter(networks), [4096]);
-    let mut underlay = underlay_state(&desired);
-    underlay.layer3.insert("eth0".into());
-    assert_eq!(lanes(&compile(&desired, &underlay).unwrap(), 2), Some(0));
 }
 
 #[test]
@@ -817,15 +814,17 @@ fn unusable_udp_address_is_rejected() {
 }
 
 #[test]
-fn esp_in_udp_needs_an_ethernet_device() {
-    let mut desired = example();
-    let mut underlay = underlay_state(&desired);
-    underlay.layer3.insert("eth0".into());
-    assert_eq!(lanes(&compile(&desired, &underlay).unwrap(), 2), Some(2));
-    desired.settings.esp_in_udp_port = Some(4500);
-    let compiled = compile(&desired, &underlay).unwrap();
-    assert_eq!(lanes(&compiled, 2), Some(0));
-    assert!(has_closing_problem(&compiled, "has no Ethernet header"));
+fn esp_in_udp_needs_no_ethernet_header() {
+    let mut with_port = example();
+    with_port.settings.esp_in_udp_port = Some(4500);
+    for desired in [with_port, with_udp_peer("203.0.113.2:20000", true)] {
+        let mut underlay = underlay_state(&desired);
+        underlay.layer3.insert("eth0".into());
+        let layer3 = compile(&desired, &underlay).unwrap();
+        assert_eq!(lanes(&layer3, 2), Some(2));
+        let paths = compiled(&desired).objects.maps.udp_paths;
+        assert_eq!(layer3.objects.maps.udp_paths, paths);
+    }
 }
 
 #[test]

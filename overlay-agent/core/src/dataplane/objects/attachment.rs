@@ -71,7 +71,7 @@ impl fmt::Display for Change<Attachment> {
     }
 }
 
-/// Returns the drift alarm for an attachment. Changes of `underlay_audit` on non-underlay devices
+/// Returns the drift alarm for an attachment. Changes of audit programs on non-underlay devices
 /// are ignored, because such devices appear and disappear with every container.
 pub fn alarm(
     attachment: &Attachment,
@@ -79,6 +79,23 @@ pub fn alarm(
     underlay: &UnderlayState,
 ) -> Option<String> {
     let Attachment { program, device } = attachment;
-    (*program != Program::UnderlayAudit || underlay.is_underlay_device(device))
+    (!program.is_audit() || underlay.is_underlay_device(device))
         .then(|| format!("{program} on {device} {drift}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn audit_programs_raise_no_alarm_on_other_devices() {
+        let raises_alarm = |program| {
+            let device = "tun0".to_owned();
+            let attachment = Attachment { program, device };
+            alarm(&attachment, Drift::Removed(&()), &UnderlayState::default()).is_some()
+        };
+        assert!(!raises_alarm(Program::UnderlayAudit));
+        assert!(!raises_alarm(Program::UnderlayAuditL3));
+        assert!(raises_alarm(Program::UnderlayRx));
+    }
 }
