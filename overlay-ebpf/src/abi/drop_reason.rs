@@ -83,7 +83,7 @@ reasons! {
     ForeignTraffic = 22, "foreign traffic on an overlay device";
     /// An unencrypted tunnel (VXLAN) packet of an encrypted or unknown network was received or was about to be sent. This reason also counts packets that were marked for encryption but were about to leave the host unencrypted.
     CleartextEncryptedVni = 23, "cleartext packet of an encrypted or unknown network";
-    /// The packet is an IP fragment of a UDP datagram between two nodes. The overlay never fragments its tunnel packets, so it does not accept fragments.
+    /// The packet is an IP fragment of a tunnel packet, which the overlay neither sends nor accepts. A fragment of another UDP datagram to a node is dropped only if it leaves before the datagram's first fragment.
     UnderlayFragment = 24, "fragmented UDP packet between nodes";
     /// A tunnel packet (VXLAN, or IPsec with one of the overlay's key identifiers) came from an IP address that does not belong to any node with which this node has a tunnel.
     UnknownVtep = 25, "tunnel packet from an unknown host";

@@ -70,6 +70,10 @@ pub use {event::SHOWN, ids::NoMacAddr};
 /// [`Config::abi_version`].
 pub const ABI_VERSION: u32 = 1;
 
+/// Number of entries in `host_fragments`. An entry is needed only while the host sends the fragments
+/// of one datagram.
+pub const HOST_FRAGMENTS: usize = 1 << 13;
+
 /// Names of the maps, as pinned under the versioned directory.
 pub mod map {
     pub const CONFIG: &str = "config";
@@ -127,9 +131,10 @@ pub mod map {
     pub const POLICY_FRAGS: &str = "policy_frags";
     pub const POLICY_DENIALS: &str = "policy_denials";
     pub const POLICY_PACKET: &str = "policy_packet";
+    pub const HOST_FRAGMENTS: &str = "host_fragments";
 
     /// The names of all maps in the BPF object, in the order in which a packet's path uses them.
-    pub const ALL: [&str; 55] = [
+    pub const ALL: [&str; 56] = [
         CONFIG,
         GENERATION,
         SENT_FLOWS,
@@ -169,6 +174,7 @@ pub mod map {
         FLOOD_LISTS,
         FLOW_LEASE,
         UDP_PATHS,
+        HOST_FRAGMENTS,
         PROCESSORS,
         DECRYPTED,
         RECEIVED_FLOWS,

@@ -16,13 +16,13 @@ use aya_ebpf::{
 use overlay_ebpf::abi::{
     ABI_VERSION, Address, AddressKey, BackendKey, BackendStatsKey, Config, Connection,
     ConnectionKeys, CountedFlow, CountedFlowKey, CountedPacket, CounterKey, Counting, DeviceFlags,
-    Endpoint, EndpointKey, FLOWS, FRAGMENTS, FloodKey, FloodTarget, FlowLease, GATEWAY_MAC, Ip,
-    LocalPort, LocalPortKey, MAX_POLICY_BLOCKS, Membership, MembershipKey, NEXT_HOPS, Network,
-    NetworkKey, NextHop, POLICY_FRAGMENTS, PacketCount, Peer, PeerKey, PeerStats, PolicyBucket,
-    PolicyClassKey, PolicyDenialKey, PolicyPacket, PolicyPeer, PolicyPorts, PolicyRule,
-    PolicyRuleKey, PolicyState, PolicyTarget, PortRangeKey, PrefixKey, Quota, ReceivedFlow,
-    RecentTuples, SERVICE_MAC, SecurityAssociation, SecurityAssociationKey, SentFlow, Service,
-    ServiceKey, TotalUsage, Translation, UdpPath, Vtep, VtepKey, Watch,
+    Endpoint, EndpointKey, FLOWS, FRAGMENTS, FloodKey, FloodTarget, FlowLease, GATEWAY_MAC,
+    HOST_FRAGMENTS, Ip, LocalPort, LocalPortKey, MAX_POLICY_BLOCKS, Membership, MembershipKey,
+    NEXT_HOPS, Network, NetworkKey, NextHop, POLICY_FRAGMENTS, PacketCount, Peer, PeerKey,
+    PeerStats, PolicyBucket, PolicyClassKey, PolicyDenialKey, PolicyPacket, PolicyPeer,
+    PolicyPorts, PolicyRule, PolicyRuleKey, PolicyState, PolicyTarget, PortRangeKey, PrefixKey,
+    Quota, ReceivedFlow, RecentTuples, SERVICE_MAC, SecurityAssociation, SecurityAssociationKey,
+    SentFlow, Service, ServiceKey, TotalUsage, Translation, UdpPath, Vtep, VtepKey, Watch,
 };
 
 /// Map flag: allocate memory as entries are added, not for the maximum size in advance.
@@ -135,6 +135,8 @@ static FLOOD_LISTS: HashMap<FloodKey, FloodTarget, 64, NO_PREALLOC> = HashMap::n
 static FLOW_LEASE: Array<FlowLease, 1> = Array::new();
 #[btf_map(name = "udp_paths")]
 static UDP_PATHS: HashMap<VtepKey, UdpPath, 64, NO_PREALLOC> = HashMap::new();
+#[btf_map(name = "host_fragments")]
+static HOST_DATAGRAMS: Array<u64, HOST_FRAGMENTS> = Array::new();
 #[btf_map(name = "processors")]
 static CPU_MAP: CpuMap<1> = CpuMap::new();
 #[btf_map(name = "decrypted")]
@@ -254,6 +256,7 @@ shared_entry!(recent_tuples, RECENT_TUPLES, RecentTuples);
 shared_entry!(policy_bucket, POLICY_CONNS, PolicyBucket);
 shared_entry!(policy_ports, POLICY_PORTS, PolicyPorts);
 shared_entry!(policy_fragment, POLICY_FRAGS, u64);
+shared_entry!(host_fragment, HOST_DATAGRAMS, u64);
 shared_entry!(counting, COUNTING, Counting);
 
 /// Returns a pointer to the value of `$key` in a hash map, after inserting `$initial` if the key is

@@ -12,6 +12,7 @@
 //! - [`service`] load-balances connections, which it tracks in [`connection_table`], [`recent`]
 //!   and [`device_flags`].
 //! - [`udp_tx`] wraps ESP in UDP for the peers that need it.
+//! - [`host_datagram`] lets the host's own fragments pass [`underlay_audit`].
 //! - [`policy`] enforces network policies.
 //! - [`report`] counts drops, and [`flow_stats`] counts traffic per flow.
 //!
@@ -27,6 +28,7 @@ pub mod endpoint_tx;
 mod ethernet_header;
 pub mod flow_stats;
 pub mod frame;
+mod host_datagram;
 mod icmp_error;
 pub mod inner;
 pub mod maps;

@@ -140,7 +140,10 @@ fn ipv4<F: Frame>(frame: &F, config: &Config, length: u32) -> Result<Class, Drop
                 return Ok(Class::Foreign);
             }
             if ip.is_fragment() {
-                return Err(DropReason::UnderlayFragment);
+                return match frame.bytes(L4 + 8).map(vxlan::parse) {
+                    Some(Ok(vni)) if is_foreign_vni(config, vni) => Ok(Class::Foreign),
+                    _ => Err(DropReason::UnderlayFragment),
+                };
             }
             if u32::from(ip.total_len) + L3 as u32 > length {
                 return Err(DropReason::TooShort);

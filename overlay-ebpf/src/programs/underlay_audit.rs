@@ -26,7 +26,7 @@ use overlay_ebpf::{
 use super::{
     TC_CONTINUE, ethernet_header,
     frame::{self, Frame as _, SkBuffFields as _},
-    maps, origin, outer,
+    host_datagram, maps, origin, outer,
     report::Drop,
     udp_tx,
 };
@@ -93,11 +93,20 @@ pub fn underlay_audit<const L3: usize>(ctx: &TcContext) -> Result<i32, Drop> {
                 return Ok(TC_CONTINUE);
             }
             if ip.is_fragment() {
-                return drop_between_vteps(DropReason::UnderlayFragment, &source, &destination);
+                return check_obscured::<L3>(
+                    ctx,
+                    DropReason::UnderlayFragment,
+                    &source,
+                    &destination,
+                );
             }
             if ip.has_options() {
-                // IP options move the UDP header, so decide by the addresses alone.
-                return drop_between_vteps(DropReason::OuterIpOptions, &source, &destination);
+                return check_obscured::<L3>(
+                    ctx,
+                    DropReason::OuterIpOptions,
+                    &source,
+                    &destination,
+                );
             }
             check_udp(ctx, L3 + 20, config, &source, &destination)
         }
@@ -114,7 +123,8 @@ pub fn underlay_audit<const L3: usize>(ctx: &TcContext) -> Result<i32, Drop> {
                 ip_protocol::FRAGMENT => match ctx.bytes::<1>(L3 + 40) {
                     // The first byte of every extension header is the protocol of the next header
                     // (RFC 8200 section 4).
-                    Some(&[ip_protocol::UDP]) => drop_between_vteps(
+                    Some(&[ip_protocol::UDP | extension!()]) => check_obscured::<L3>(
+                        ctx,
                         DropReason::UnderlayFragment,
                         &ip.source,
                         &ip.destination,
@@ -127,7 +137,12 @@ pub fn underlay_audit<const L3: usize>(ctx: &TcContext) -> Result<i32, Drop> {
                 extension!() => match ctx.bytes::<1>(L3 + 40) {
                     // A second extension header could hide any protocol.
                     Some(&[ip_protocol::UDP | ip_protocol::FRAGMENT | extension!()]) => {
-                        drop_between_vteps(DropReason::OuterIpOptions, &ip.source, &ip.destination)
+                        check_obscured::<L3>(
+                            ctx,
+                            DropReason::OuterIpOptions,
+                            &ip.source,
+                            &ip.destination,
+                        )
                     }
                     Some(&[ip_protocol::ESP]) => {
                         check_esp_after_options(ctx, &ip.source, &ip.destination)
@@ -309,10 +324,10 @@ fn check_esp_after_options(
     source: &[u8; 16],
     destination: &[u8; 16],
 ) -> Result<i32, Drop> {
-    if !ctx.is_from_socket() {
-        return Ok(TC_CONTINUE);
+    if ctx.is_from_socket() && peer_between(source, destination).is_some() {
+        return Err(Drop::new(DropReason::OuterIpOptions, Direction::ToUnderlay));
     }
-    drop_between_vteps(DropReason::OuterIpOptions, source, destination)
+    Ok(TC_CONTINUE)
 }
 
 /// Drops the packet if the word at offset `spi` is the SPI of an outbound SA to `destination`.
@@ -339,19 +354,31 @@ fn drop_outbound_spi(ctx: &TcContext, spi: usize, destination: &[u8; 16]) -> Res
     })
 }
 
-/// Drops a packet whose port or SPI cannot be inspected, if it goes from a local VTEP to a remote
-/// VTEP. The overlay's own packets have the DF flag and no options, so such a packet could be
-/// hiding VXLAN.
+/// Checks a fragment, or a packet with IP options or extension headers. Between VTEPs, such a packet
+/// could be hiding VXLAN, so it passes only if it provably belongs to other software.
 #[inline(always)]
-fn drop_between_vteps(
+fn check_obscured<const L3: usize>(
+    ctx: &TcContext,
     reason: DropReason,
     source: &[u8; 16],
     destination: &[u8; 16],
 ) -> Result<i32, Drop> {
-    if has_role(source, VtepRole::Local) && has_role(destination, VtepRole::Remote) {
+    if let Some(peer) = peer_between(source, destination)
+        && (ctx.tc_index() == origin::PLAIN
+            || !host_datagram::is_allowed(ctx.skb.skb, L3 as u32, peer).is_true())
+    {
         return Err(Drop::new(reason, Direction::ToUnderlay));
     }
     Ok(TC_CONTINUE)
+}
+
+/// Returns the peer's node index if a packet goes from a local VTEP to a remote VTEP.
+#[inline(always)]
+fn peer_between(source: &[u8; 16], destination: &[u8; 16]) -> Option<u32> {
+    let vtep = maps::vtep(&VtepKey {
+        address: *destination,
+    })?;
+    (vtep.role == VtepRole::Remote && has_role(source, VtepRole::Local)).then_some(vtep.peer)
 }
 
 #[inline(always)]

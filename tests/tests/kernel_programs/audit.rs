@@ -145,6 +145,7 @@ fn ethernet_rows() -> Vec<Row> {
     rows.extend(shared_port_rows());
     rows.extend(unrelated_traffic_rows());
     rows.extend(obscured_port_rows());
+    rows.extend(host_datagram_rows());
     rows.extend(local_socket_esp_rows());
     rows
 }
@@ -636,6 +637,132 @@ fn obscured_port_rows() -> Vec<Row> {
             )
             .passes(),
         ]);
+    }
+    rows
+}
+
+/// Test cases for other software's datagrams between VTEPs. The order matters, because a first
+/// fragment determines the verdict of the later ones.
+fn host_datagram_rows() -> Vec<Row> {
+    const ID: u16 = 0x2770;
+    const IKE_PORT: u16 = 4500;
+    const NEXT_DESTINATION_OPTIONS: u8 = 60;
+    type Build = fn(u16, u16, &[u8]) -> Vec<u8>;
+    fn fragment4(options: &[u8], id: u16, offset: u16, payload: &[u8]) -> Vec<u8> {
+        let ip = Ipv4Fields {
+            dont_fragment: false,
+            more_fragments: true,
+            offset,
+            options: options.to_vec(),
+            ..Ipv4Fields::default()
+        };
+        frames::patch16(out4(LOCAL4, REMOTE4, &ip, UDP, payload), 18, id)
+    }
+    fn fragment6(next: u8, id: u16, offset: u16, payload: &[u8]) -> Vec<u8> {
+        let header = [u16::from(next) << 8, offset << 3 | 1, 0, id].map(u16::to_be_bytes);
+        [header.as_flattened(), payload].concat()
+    }
+    fn options6(next: u8, payload: &[u8]) -> Vec<u8> {
+        [&[next, 1, 1, 12][..], &[0; 12], payload].concat()
+    }
+    let forms: [(&str, Reason, u32, Build); 5] = [
+        (
+            "IPv4",
+            Reason::UnderlayFragment,
+            OUT_SPI4,
+            |id, at, data| fragment4(&[], id, at, data),
+        ),
+        (
+            "IPv4 with options",
+            Reason::UnderlayFragment,
+            OUT_SPI4,
+            |id, at, data| fragment4(&[1; 8], id, at, data),
+        ),
+        (
+            "IPv6",
+            Reason::UnderlayFragment,
+            OUT_SPI6,
+            |id, at, data| {
+                out6(
+                    LOCAL6,
+                    REMOTE6,
+                    IPV6_FRAGMENT,
+                    &fragment6(UDP, id, at, data),
+                )
+            },
+        ),
+        (
+            "IPv6 with hop-by-hop options",
+            Reason::OuterIpOptions,
+            OUT_SPI6,
+            |id, at, data| {
+                let fragment = fragment6(UDP, id, at, data);
+                out6(LOCAL6, REMOTE6, 0, &options6(IPV6_FRAGMENT, &fragment))
+            },
+        ),
+        (
+            "IPv6 with destination options",
+            Reason::UnderlayFragment,
+            OUT_SPI6,
+            |id, at, data| {
+                let fragment = fragment6(NEXT_DESTINATION_OPTIONS, id, at, &options6(UDP, data));
+                out6(LOCAL6, REMOTE6, IPV6_FRAGMENT, &fragment)
+            },
+        ),
+    ];
+    let sip = frames::udp(5060, 5060, &[0x5a; 64]);
+    let to_ike_port = |spi: u32| frames::udp(IKE_PORT, IKE_PORT, &spi.to_be_bytes().repeat(8));
+    let options = Ipv4Fields {
+        options: vec![1; 40],
+        ..Ipv4Fields::default()
+    };
+    let mut rows = vec![
+        audit(
+            "SIP with IPv4 options passes",
+            out4(LOCAL4, REMOTE4, &options, UDP, &sip),
+        ),
+        audit(
+            "SIP with IPv6 options passes",
+            out6(LOCAL6, REMOTE6, 0, &options6(UDP, &sip)),
+        ),
+    ];
+    for (form, reason, spi, build) in forms {
+        // Each denied datagram reuses the identification of an allowed one.
+        for (name, start, passes) in [
+            ("SIP", sip.clone(), true),
+            ("an encrypted network's VXLAN", datagram(ENCRYPTED), false),
+            ("IKE", to_ike_port(0), true),
+            ("injected ESP in UDP", to_ike_port(spi), false),
+            ("foreign VXLAN", datagram(UNKNOWN_VNI), true),
+            (
+                "VXLAN with a hidden VNI",
+                datagram(UNKNOWN_VNI)[..8].to_vec(),
+                false,
+            ),
+            ("syslog", frames::udp(514, 514, &[0x5a; 64]), true),
+            ("a plain network's VXLAN", datagram(PLAIN), false),
+        ] {
+            let case = |part: &str, packet| {
+                audit(format!("{name} over {form}: {part}"), packet).with_maps(|fixture| {
+                    add_outbound_sas(fixture);
+                    fixture.set_flag(ConfigFlags::SHARED_PORT);
+                    fixture.update_config(|config| config.esp_in_udp_port = IKE_PORT);
+                })
+            };
+            let fragments = [
+                case("first fragment", build(ID, 0, &start)),
+                case("later fragment", build(ID, 20, &sip)),
+            ];
+            rows.extend(fragments.map(|row| if passes { row } else { row.drops(reason) }));
+            if name == "SIP" {
+                rows.extend([
+                    case("another datagram", build(ID + 1, 20, &sip)).drops(reason),
+                    case("a fragment that was sent to XFRM", build(ID, 20, &sip))
+                        .marked(0, ORIGIN_ENCRYPT)
+                        .drops(Reason::CleartextEncryptedVni),
+                ]);
+            }
+        }
     }
     rows
 }

@@ -300,7 +300,19 @@ fn outer_ip_cases() -> Vec<Case> {
 /// any overlay network.
 fn shared_port_cases() -> Vec<Case> {
     let ping = ping4(C, A).frame;
+    let first = Ipv4Fields {
+        dont_fragment: false,
+        more_fragments: true,
+        ..Ipv4Fields::default()
+    };
+    let fragment = |vni| from_peer4(&first, PORT, &frames::vxlan(vni, &ping));
     let cases = [
+        passes("a fragment of foreign VXLAN", fragment(UNKNOWN_VNI)),
+        dropped(
+            "a fragment of the overlay's VXLAN on a shared port",
+            fragment(PLAIN),
+            Reason::UnderlayFragment,
+        ),
         passes(
             "foreign VXLAN from a peer's host",
             vxlan_from_peer4(UNKNOWN_VNI, &ping),

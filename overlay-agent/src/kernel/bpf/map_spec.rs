@@ -68,7 +68,7 @@ fn abi_shape(name: &str) -> (bpf_map_type, usize, usize) {
         map::PROCESSORS => (CPUMAP, size_of::<u32>(), 2 * size_of::<u32>()),
         map::DECRYPTED => cache::<abi::PacketCount>(),
         map::TRANSLATION => cache::<abi::Translation>(),
-        map::FRAGMENTS => (ARRAY, size_of::<u32>(), size_of::<u64>()),
+        map::FRAGMENTS | map::HOST_FRAGMENTS => (ARRAY, size_of::<u32>(), size_of::<u64>()),
         map::CONNECTION_KEYS | map::EXTERNAL_KEYS => {
             (ARRAY, size_of::<u32>(), size_of::<abi::ConnectionKeys>())
         }
@@ -300,6 +300,7 @@ mod tests {
                 map::POLICY_PACKET,
                 map::NEXT_HOPS,
                 map::FLOW_LEASE,
+                map::HOST_FRAGMENTS,
                 map::PROCESSORS,
                 map::DECRYPTED,
                 map::RECEIVED_FLOWS,
