@@ -98,6 +98,23 @@ fn layer_3_underlay_device_gets_audit_program_but_cannot_carry_plain_networks() 
         "{applied:?}"
     );
 
+    // The warning precedes the request to the agent, so it needs no running agent.
+    node.netns
+        .ip(&format!("addr add 198.51.100.1/32 dev {TUNNEL}"))?;
+    for (address, warns) in [("198.51.100.1".to_owned(), true), (own.to_string(), false)] {
+        let mut init = node.overlay()?;
+        init.arg("--socket").arg(lab.directory().join("no-agent"));
+        let stderr = init
+            .args(["init", "--advertise", &address])
+            .output()?
+            .stderr;
+        let stderr = String::from_utf8_lossy(&stderr);
+        ensure!(
+            stderr.contains("a tunnel device") == warns,
+            "{address}: {stderr}"
+        );
+    }
+
     let socket = RawSocket::open(&node.netns, TUNNEL)?;
     let vxlan = |vni| frames::udp(50_000, VXLAN_PORT, &frames::vxlan(vni, &[0x5a; 60]));
     let packet = |protocol, fragment, payload: &[u8]| {

@@ -13,6 +13,7 @@ use overlay_core::cluster::{identity::Role, names::NodeName};
 
 use super::{
     CliError, Context, Outcome,
+    advertise::warn_about_tunnels,
     membership::manager_arguments,
     secret_file::{self, PendingFile},
     store_options::StoreOptions,
@@ -114,6 +115,7 @@ pub async fn restore(
     arguments: RestoreArguments,
 ) -> Result<Outcome, CliError> {
     values::validate_node_addresses(&arguments.advertise, arguments.listen)?;
+    warn_about_tunnels(context, &arguments.advertise).await?;
     let store = arguments.store_options.resolve(&arguments.store)?;
     let from_etcd = store.is_some();
     let from_files = match (&arguments.file, &arguments.key_file) {

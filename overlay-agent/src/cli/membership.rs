@@ -13,8 +13,8 @@ use overlay_core::cluster::{
 };
 
 use super::{
-    CliError, Context, Format, Outcome, listing::to_json, secret_file,
-    store::cluster_key_instructions, store_options::StoreOptions, values,
+    CliError, Context, Format, Outcome, advertise::warn_about_tunnels, listing::to_json,
+    secret_file, store::cluster_key_instructions, store_options::StoreOptions, values,
 };
 use crate::{
     api::{
@@ -130,6 +130,7 @@ pub async fn init(context: &mut Context, arguments: InitArguments) -> Result<Out
     } = arguments;
     let store = store_options.resolve(&store)?;
     values::validate_node_addresses(&advertise, place.listen)?;
+    warn_about_tunnels(context, &advertise).await?;
     if !pools.is_empty() {
         let settings = ClusterSettings {
             subnet_pools: pools.iter().copied().map(Into::into).collect(),
@@ -228,6 +229,7 @@ pub async fn join(context: &mut Context, arguments: JoinArguments) -> Result<Out
         place,
     } = arguments;
     values::validate_node_addresses(&advertise, place.listen)?;
+    warn_about_tunnels(context, &advertise).await?;
     let labels = values::collect_labels(&place.labels)?;
     let token = secret_file::read(&token_file, "Join token", &mut context.terminal)?;
     token.parse::<token::JoinToken>().map_err(CliError::input)?;

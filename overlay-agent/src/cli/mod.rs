@@ -2,6 +2,7 @@
 //! statuses.
 
 mod address;
+mod advertise;
 mod apply;
 mod backup;
 mod by_name;

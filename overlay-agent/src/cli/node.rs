@@ -6,7 +6,9 @@ use clap::Subcommand;
 use overlay_core::cluster::{identity::Role, names::NodeName};
 
 use super::{
-    CliError, Context, Format, Outcome, filter_keys,
+    CliError, Context, Format, Outcome,
+    advertise::warn_about_tunnels,
+    filter_keys,
     listing::{ListOptions, format_labels, join_with_commas, to_json},
     values,
 };
@@ -140,6 +142,7 @@ pub async fn run(context: &mut Context, command: NodeCommand) -> Result<Outcome,
         NodeCommand::Rm(arguments) => rm(context, &arguments).await,
         NodeCommand::Update(arguments) => {
             let update = build_update(&arguments.change)?;
+            warn_about_tunnels(context, &update.advertise).await?;
             let node = context.client.update_node(&arguments.node, &update).await?;
             context.terminal.print_line(node.name)?;
             Ok(Outcome::Success)
