@@ -284,7 +284,10 @@ fn moving_the_underlay_route_to_a_new_device_leaks_no_cleartext() -> Result<()> 
         netns.run("ethtool", &format!("-K {device} tx off tso off gso off"))?;
     }
     switch.ip(&format!("link set {PORT} master br0 up"))?;
-    let capture = || Capture::start(switch, &[PORT.to_owned()], Direction::Received);
+    let capture = || {
+        Capture::start(switch, &[PORT.to_owned()], Direction::Received)
+            .map(Capture::checking_nonces)
+    };
     let on_new = capture()?;
     let on_old = fixture.lab.capture()?;
     node.netns.ip(&format!("link set {WIRE} up"))?;

@@ -249,7 +249,7 @@ fn check_retransmits_match_kernel(fixture: &ServiceFixture) -> Result<()> {
     let host = &cluster.lab.node(2)?.netns;
     host.run(
         "tc",
-        &format!("qdisc add dev {WIRE} root tbf rate 220kbit burst 1600 limit 100000"),
+        &format!("qdisc replace dev {WIRE} root tbf rate 220kbit burst 1600 limit 100000"),
     )?;
     for _ in 0..40 {
         session.echo(&[2; 1000])?;
@@ -365,7 +365,7 @@ fn top_and_status_show_all_hosts_from_a_worker() -> Result<()> {
     let host = &cluster.lab.node(1)?.netns;
     host.run(
         "tc",
-        &format!("qdisc add dev {WIRE} root tbf rate 2mbit burst 5000 limit 5000"),
+        &format!("qdisc replace dev {WIRE} root tbf rate 2mbit burst 5000 limit 5000"),
     )?;
     eventually(FLOW_TIMEOUT, || {
         let status = cluster.overlay_allowing_problems(3, &["status", "--cluster"])?;

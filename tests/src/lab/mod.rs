@@ -78,7 +78,7 @@ pub use self::{
     site::{Nat, Site, SiteSpec},
     spec::{ContainerSpec, NetworkSpec, NodeSpec, SiteHost, Spec, Topology},
     stock::StockNode,
-    underlay::Underlay,
+    underlay::{Underlay, add_transmit_queue},
     watcher::Watcher,
 };
 use self::{traffic::Ping, wire::Capture};
@@ -302,7 +302,7 @@ impl Lab {
     }
 
     /// Starts capturing the frames that the nodes send on the underlay. Each frame is captured
-    /// once.
+    /// once. Stopping the capture fails if a nonce repeats.
     pub fn capture(&self) -> Result<Capture> {
         self.underlay.capture()
     }

@@ -32,7 +32,7 @@ pub enum Topology {
     /// Each node is in its own subnet, and one router connects the subnets.
     Router,
     /// Nodes 1 and 2 are linked directly by a veth pair. The lab cannot capture traffic on this
-    /// link.
+    /// link. The link serves benchmarks, and has no transmit queue.
     Cable,
 }
 

@@ -30,6 +30,9 @@ pub struct Underlay {
     mtu: u32,
     /// The nodes that are attached directly.
     nodes: Vec<u32>,
+    /// The stock nodes that have an IPv6 VTEP. Their kernel repeats nonces (`esp6_xmit` in
+    /// net/ipv6/esp6_offload.c).
+    stock_ipv6_nodes: Vec<u32>,
     sites: Vec<Site>,
     /// The nodes that are in a site, by index.
     site_hosts: BTreeMap<u32, SiteHost>,
@@ -64,6 +67,10 @@ impl Underlay {
             topology: spec.topology,
             mtu: spec.mtu,
             nodes: Vec::new(),
+            stock_ipv6_nodes: (1..)
+                .zip(&spec.nodes)
+                .filter_map(|(index, node)| (node.stock && node.ipv6).then_some(index))
+                .collect(),
             sites,
             site_hosts: BTreeMap::new(),
         })
@@ -88,6 +95,7 @@ impl Underlay {
                 "node {index} has IPv6, but sites have only IPv4"
             );
             self.site(position.site)?.attach(&netns, position.host)?;
+            add_transmit_queue(&netns, WIRE)?;
             self.site_hosts.insert(index, position);
             return Ok(netns);
         }
@@ -103,6 +111,7 @@ impl Underlay {
                 "link add {port} mtu {mtu} type veth peer name {WIRE} mtu {mtu} netns {}",
                 netns.name()
             ))?;
+            add_transmit_queue(&netns, WIRE)?;
         }
         for (netns, device) in ends {
             emulate_nic_offloads(netns, device, spec.offloads)?;
@@ -242,8 +251,11 @@ impl Underlay {
 
     /// Starts capturing the frames that the nodes send. Each frame is captured once. Frames from a
     /// site are captured after NAT, and frames that stay within a site are not captured.
+    ///
+    /// Stopping the capture fails if a nonce repeats.
     pub fn capture(&self) -> Result<Capture> {
-        Capture::start(&self.netns, &self.ports(), super::wire::Direction::Received)
+        let capture = Capture::start(&self.netns, &self.ports(), super::wire::Direction::Received)?;
+        Ok(capture.checking_nonces_except(&self.stock_ipv6_nodes))
     }
 
     /// Partitions a switched underlay, so that `nodes` can reach only each other until
@@ -315,6 +327,20 @@ pub(crate) fn emulate_nic_offloads(netns: &Netns, device: &str, offloads: bool) 
     // Real NICs use GRO. On veth, GRO also creates the queue that native XDP redirects into.
     netns.run("ethtool", &format!("-K {device} gro on"))?;
     Ok(())
+}
+
+/// Gives a device a transmit queue in which every packet waits briefly and none is dropped. Use
+/// `tc qdisc replace` to install another queue.
+///
+/// The kernel encrypts GSO packets after the queue, so some of its faults need waiting packets. A
+/// veth has no queue, and a plain FIFO on it stays empty. Outside the test guests, a kernel without
+/// netem keeps the device as it is.
+pub fn add_transmit_queue(netns: &Netns, device: &str) -> Result<()> {
+    let qdisc = format!("qdisc replace dev {device} root netem delay 200us limit 100000");
+    match netns.run("tc", &qdisc) {
+        Err(error) if !in_test_vm()? && format!("{error:#}").contains("kind is unknown") => Ok(()),
+        result => result.map(drop),
+    }
 }
 
 /// Disables IPv6 duplicate address detection. A router sends no neighbour solicitations while its

@@ -192,7 +192,7 @@ impl Site {
     /// Starts capturing the frames that `host` sends and receives on the LAN.
     pub fn capture_host(&self, host: u8) -> Result<Capture> {
         let port = router::lan_port(host);
-        Capture::start(&self.router.netns, &[port], Direction::Both)
+        Capture::start(&self.router.netns, &[port], Direction::Both).map(Capture::checking_nonces)
     }
 
     /// Returns the connection tracking tables of the site's routers, for failure messages.

@@ -38,6 +38,8 @@ pub struct Capture {
     stop: Arc<AtomicBool>,
     threads: Vec<JoinHandle<Result<DeviceCapture>>>,
     devices: Vec<String>,
+    /// The nodes that may repeat nonces, or `None` if nonces are not checked.
+    exempt_nodes: Option<Vec<u32>>,
 }
 
 /// The frames captured on one device.
@@ -51,6 +53,9 @@ struct DeviceCapture {
 
 impl Capture {
     /// Starts capturing on `devices` in `netns`. All frames sent after this returns are captured.
+    ///
+    /// Unlike [`crate::lab::Lab::capture`], this does not check nonces, so it also serves tests that
+    /// repeat them on purpose.
     pub fn start(netns: &Netns, devices: &[String], direction: Direction) -> Result<Self> {
         let stop = Arc::new(AtomicBool::new(false));
         let started = SystemTime::now().duration_since(UNIX_EPOCH)?;
@@ -66,7 +71,19 @@ impl Capture {
             stop,
             threads,
             devices: devices.to_vec(),
+            exempt_nodes: None,
         })
+    }
+
+    /// Makes [`Self::stop`] fail if a nonce encrypts two different packets.
+    pub fn checking_nonces(self) -> Self {
+        self.checking_nonces_except(&[])
+    }
+
+    /// Like [`Self::checking_nonces`], but ignores the packets that `nodes` encrypt.
+    pub fn checking_nonces_except(mut self, nodes: &[u32]) -> Self {
+        self.exempt_nodes = Some(nodes.to_vec());
+        self
     }
 
     /// Stops the capture and returns all frames that had arrived, sorted by time.
@@ -94,6 +111,9 @@ impl Capture {
             wire.discarded += captured.discarded;
         }
         wire.records.sort_by_key(|record| record.at);
+        if let Some(exempt_nodes) = &self.exempt_nodes {
+            wire.check_nonces(exempt_nodes)?;
+        }
         Ok(wire)
     }
 }

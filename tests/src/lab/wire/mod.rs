@@ -161,6 +161,30 @@ impl CapturedFrames {
             .collect()
     }
 
+    /// Fails if two different ESP packets have the same SPI and IV. Unlike
+    /// [`Self::repeated_nonces`], this holds for any capture: a copy of a packet reveals nothing,
+    /// and the addresses may be translated.
+    fn check_nonces(&self, exempt_nodes: &[u32]) -> Result<()> {
+        const ICV_LEN: usize = 16;
+        let mut packets = BTreeMap::new();
+        for frame in self.frames() {
+            if let FrameKind::Esp(esp) = frame.kind()
+                && !exempt_nodes.contains(&(esp.spi >> 12))
+            {
+                let packet = (esp.sequence, frame.bytes.last_chunk::<ICV_LEN>());
+                let nonce = (u64::from_be_bytes(esp.iv), esp.spi);
+                let first = *packets.entry(nonce).or_insert(packet);
+                crate::ensure_invariant!(
+                    first == packet,
+                    "{esp:x?} on {} repeats the nonce of sequence number {:x}",
+                    frame.device,
+                    first.0
+                );
+            }
+        }
+        Ok(())
+    }
+
     /// Counts the frames that contain the bytes of `marker`.
     pub fn count_containing(&self, marker: &[u8]) -> u64 {
         let finder = memchr::memmem::Finder::new(marker);
@@ -294,6 +318,21 @@ mod tests {
         assert_eq!(repeats([to_port(7790, 1, 7), to_port(1024, 1, 8)]), 0);
         assert_eq!(repeats([to_port(7790, 1, 7), to_port(7790, 1, 8)]), 1);
         assert_eq!(repeats([to_port(7790, 1, 7), to_port(1024, 1, 7)]), 1);
+    }
+
+    #[test]
+    fn automatic_nonce_check_accepts_only_copies_and_exempt_nodes() {
+        let original = esp(0x2010, 1, 7);
+        let passes = |second: Vec<u8>, exempt: &[u32]| {
+            wire(&[original.clone(), second])
+                .check_nonces(exempt)
+                .is_ok()
+        };
+        assert!(passes(original.clone(), &[]));
+        assert!(passes(esp(0x2010, 2, 8), &[]));
+        assert!(passes(esp(0x2010, 2, 7), &[2]));
+        assert!(!passes(esp(0x2010, 2, 7), &[1]));
+        assert!(!passes([&original[..], &[1]].concat(), &[]));
     }
 
     #[test]
