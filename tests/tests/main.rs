@@ -40,6 +40,7 @@ mod encrypted_releases;
 mod encrypted_services;
 mod encrypted_sysctls;
 mod encrypted_traffic;
+mod encrypted_underlays;
 mod encrypted_uninstall;
 mod encrypted_unique_keys;
 mod kernel_bpf_pins;

@@ -3,10 +3,8 @@
 //! device must produce an error.
 
 use std::{
-    fs::{File, OpenOptions},
+    fs::File,
     io::{ErrorKind, Read as _},
-    os::{fd::AsRawFd as _, unix::fs::OpenOptionsExt as _},
-    process::Command,
     thread,
     time::Duration,
 };
@@ -18,7 +16,7 @@ use overlay_tests::{
         DropCounts,
         craft::{self, Fragment, VXLAN_PORT},
     },
-    lab::{Family, Lab, NetworkSpec, Node, NodeSpec, RawSocket, Spec},
+    lab::{Family, Lab, NetworkSpec, NodeSpec, RawSocket, Spec, tunnel},
     testrun::frames,
 };
 
@@ -29,34 +27,6 @@ const TUNNEL: &str = "tun0";
 struct Tun(File);
 
 impl Tun {
-    /// Creates the tun device in the node's namespace. The device exists until the returned value
-    /// is dropped.
-    fn open(node: &Node) -> Result<Self> {
-        /// From include/uapi/linux/if_tun.h.
-        const TUNSETIFF: libc::c_ulong = 0x4004_54ca;
-        // Ignore failures, because the driver may be built in or already loaded.
-        let _status = Command::new("modprobe").arg("tun").status();
-        let file = node.netns.enter(|| {
-            let file = OpenOptions::new()
-                .read(true)
-                .write(true)
-                .custom_flags(libc::O_NONBLOCK)
-                .open("/dev/net/tun")?;
-            // SAFETY: an all-zero `ifreq` is valid.
-            let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
-            for (slot, byte) in request.ifr_name.iter_mut().zip(TUNNEL.bytes()) {
-                *slot = byte as libc::c_char;
-            }
-            request.ifr_ifru.ifru_flags = (libc::IFF_TUN | libc::IFF_NO_PI) as libc::c_short;
-            // SAFETY: the request takes a pointer to an `ifreq`, which outlives the call.
-            if unsafe { libc::ioctl(file.as_raw_fd(), TUNSETIFF, &raw const request) } < 0 {
-                return Err(std::io::Error::last_os_error());
-            }
-            Ok(file)
-        })?;
-        Ok(Self(file.context("create a tun device")?))
-    }
-
     /// Returns whether the device transmits `packet` within about 200 ms. Other packets, such as
     /// the kernel's own, are skipped.
     fn has_transmitted(&mut self, packet: &[u8]) -> Result<bool> {
@@ -86,7 +56,7 @@ fn layer_3_underlay_device_gets_audit_program_but_cannot_carry_plain_networks() 
     let node = lab.node(1)?;
     let vtep = |index| lab.underlay.vtep(index, Family::V4);
     let (own, peer) = (vtep(1)?, vtep(2)?);
-    let mut tun = Tun::open(node)?;
+    let mut tun = Tun(tunnel::open_tun(&node.netns, TUNNEL, libc::O_NONBLOCK)?);
     node.netns.ip(&format!("link set {TUNNEL} up"))?;
 
     // The audit program is attached even though the device carries no overlay traffic yet.

@@ -14,6 +14,7 @@ pub fn run(workspace: &Workspace) -> Result<()> {
     tools::ensure(workspace, tools::BROWSER_TOOLS)?;
     tools::ensure(workspace, tools::ANSIBLE_TOOLS)?;
     tools::ensure(workspace, tools::BENCH_TOOLS)?;
+    tools::ensure(workspace, tools::UNDERLAY_TOOLS)?;
     tools::ensure(workspace, tools::WIREGUARD_TOOLS)?;
     tools::ensure(workspace, fuzz::TOOLS)?;
     let rust = toolchain::ensure(workspace)?;

@@ -340,6 +340,13 @@ pub const BENCH_TOOLS: &[Tool] = &[
     },
 ];
 
+/// The tools needed by the test that runs over each kind of underlay device.
+pub const UNDERLAY_TOOLS: &[Tool] = &[Tool {
+    probe: &["wg"],
+    packages: &["wireguard-tools"],
+    purpose: "configures the WireGuard underlay in tests",
+}];
+
 /// The tools needed by the test that migrates from a WireGuard mesh.
 pub const WIREGUARD_TOOLS: &[Tool] = &[
     Tool {
@@ -350,7 +357,7 @@ pub const WIREGUARD_TOOLS: &[Tool] = &[
     Tool {
         probe: &["wireguard-go"],
         packages: &["wireguard-go"],
-        purpose: "provides WireGuard in user-mode Linux, which has no driver for it",
+        purpose: "provides WireGuard on test kernels that have no driver for it",
     },
 ];
 

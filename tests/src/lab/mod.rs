@@ -47,6 +47,7 @@ mod site;
 mod spec;
 mod stock;
 pub mod traffic;
+pub mod tunnel;
 mod underlay;
 mod watcher;
 pub mod wire;

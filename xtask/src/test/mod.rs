@@ -119,6 +119,9 @@ const DENO_TEST: &str = "plain_web::web_ui_scripts_pass_format_lint_and_type_che
 /// The test module that migrates from a WireGuard mesh. Its `--long` test also needs Docker.
 const WIREGUARD_MODULE: &str = "encrypted_from_wireguard";
 
+/// The test module that runs over each kind of underlay device.
+const UNDERLAYS_MODULE: &str = "encrypted_underlays";
+
 /// Test modules whose names contain this word need the Docker daemons.
 const DOCKER_KEYWORD: &str = "docker";
 
@@ -429,6 +432,9 @@ fn prepare_context(
         true => previous_release::build(workspace)?,
         false => None,
     };
+    if is_selected(&[UNDERLAYS_MODULE]) {
+        tools::ensure(workspace, tools::UNDERLAY_TOOLS)?;
+    }
     let needs_wireguard = arguments.long && is_selected(&[WIREGUARD_MODULE]);
     if needs_wireguard {
         tools::ensure(workspace, tools::WIREGUARD_TOOLS)?;

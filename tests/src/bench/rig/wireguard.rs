@@ -7,13 +7,12 @@ use super::{
     PORT, VNI, VXLAN_OVERHEAD,
     pair::{CONTAINER_IPS, HOST_IPS, HostPair},
 };
-use crate::lab::command::{self, capture_with_input};
+use crate::lab::tunnel;
 
 /// Bytes added by WireGuard: the IPv4, UDP and WireGuard headers and the authentication tag.
 const WIREGUARD_OVERHEAD: u32 = 60;
 /// The addresses of the two WireGuard devices, in a /24.
 const TUNNEL_IPS: [&str; 2] = ["172.16.0.1", "172.16.0.2"];
-const LISTEN_PORT: u16 = 51820;
 
 pub(super) fn vxlan(pair: &HostPair) -> Result<()> {
     create_tunnel(pair, |side| format!("{}/32", TUNNEL_IPS[side]))?;
@@ -53,27 +52,13 @@ pub(super) fn routed(pair: &HostPair) -> Result<()> {
 /// Creates a WireGuard device on each host. `allowed(side)` returns the allowed IPs of the host on
 /// that side.
 fn create_tunnel(pair: &HostPair, allowed: impl Fn(usize) -> String) -> Result<()> {
-    let private = [generate_key()?, generate_key()?];
-    for side in [0, 1] {
-        let (host, other) = (&pair.hosts[side], 1 - side);
-        let mut public = std::process::Command::new("wg");
-        let public = capture_with_input(public.arg("pubkey"), &private[other])?;
-        host.ip(&format!(
-            "link add wg0 mtu {} type wireguard",
-            pair.wire_mtu - WIREGUARD_OVERHEAD
-        ))?;
-        let mut set = host.command("wg");
-        set.args(["set", "wg0", "listen-port", &LISTEN_PORT.to_string()])
-            .args(["private-key", "/dev/stdin", "peer", public.trim()])
-            .args(["endpoint", &format!("{}:{LISTEN_PORT}", HOST_IPS[other])])
-            .args(["allowed-ips", &allowed(other)]);
-        capture_with_input(&mut set, &private[side])?;
-        host.ip(&format!("addr add {}/24 dev wg0", TUNNEL_IPS[side]))?;
-        host.ip("link set wg0 up")?;
+    let hosts = pair.hosts.each_ref();
+    let endpoints = [HOST_IPS[0].parse()?, HOST_IPS[1].parse()?];
+    tunnel::connect_wireguard(hosts, "wg0", endpoints, [0, 1].map(allowed))?;
+    let mtu = pair.wire_mtu - WIREGUARD_OVERHEAD;
+    for (host, address) in hosts.into_iter().zip(TUNNEL_IPS) {
+        host.ip(&format!("addr add {address}/24 dev wg0"))?;
+        host.ip(&format!("link set wg0 mtu {mtu} up"))?;
     }
     Ok(())
-}
-
-fn generate_key() -> Result<String> {
-    command::run_args("wg", "genkey")
 }

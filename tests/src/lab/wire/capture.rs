@@ -150,13 +150,22 @@ fn capture_device(
                 captured.discarded += 1;
                 return;
             }
+            let start = captured.bytes.len();
+            if frame.lacks_ethernet {
+                // The analysis and the pcap files expect an Ethernet header.
+                let is_ipv6 = frame.bytes.first().is_some_and(|byte| byte >> 4 == 6);
+                captured.bytes.extend([0; 12]);
+                captured
+                    .bytes
+                    .extend(if is_ipv6 { [0x86, 0xdd] } else { [8, 0] });
+            }
+            captured.bytes.extend_from_slice(frame.bytes);
             captured.records.push(Record {
-                start: captured.bytes.len(),
-                length: frame.bytes.len(),
+                start,
+                length: captured.bytes.len() - start,
                 device,
                 at: frame.at.saturating_sub(started),
             });
-            captured.bytes.extend_from_slice(frame.bytes);
         });
         match (got_block, waited) {
             (false, Some(waited)) if waited > FLUSH_DELAY => break,

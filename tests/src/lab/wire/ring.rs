@@ -56,6 +56,8 @@ pub(super) struct RingFrame<'a> {
     pub bytes: &'a [u8],
     /// Whether the frame was captured without truncation.
     pub complete: bool,
+    /// Whether the bytes start with the IP header, as on a tun device.
+    pub lacks_ethernet: bool,
 }
 
 impl Ring {
@@ -122,6 +124,7 @@ impl Ring {
             let field = |offset| read_u32(header, offset);
             let length = field(offset_of!(libc::tpacket3_hdr, tp_snaplen));
             let start = usize::from(read_u16(header, offset_of!(libc::tpacket3_hdr, tp_mac)));
+            let network = usize::from(read_u16(header, offset_of!(libc::tpacket3_hdr, tp_net)));
             on_frame(RingFrame {
                 at: Duration::new(
                     field(offset_of!(libc::tpacket3_hdr, tp_sec)).into(),
@@ -129,6 +132,7 @@ impl Ring {
                 ),
                 bytes: &header[start..start + length as usize],
                 complete: length == field(offset_of!(libc::tpacket3_hdr, tp_len)),
+                lacks_ethernet: network == start,
             });
             at += field(offset_of!(libc::tpacket3_hdr, tp_next_offset)) as usize;
         }
