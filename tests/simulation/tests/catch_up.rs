@@ -107,7 +107,7 @@ fn sole_manager_does_not_wait_for_members_without_addresses() {
 }
 
 #[test]
-fn node_waits_for_the_names_of_restored_endpoints_until_they_expire() {
+fn node_waits_a_minute_for_the_names_of_restored_endpoints() {
     let mut sim = start_cluster(5, 3);
     (0..3).for_each(|host| sim.kill(host));
     sim.start(0);

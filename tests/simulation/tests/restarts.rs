@@ -50,6 +50,39 @@ fn restart_at_any_rotation_step_loses_no_packets() {
 }
 
 #[test]
+fn traffic_to_a_stopped_agent_survives_restarts_of_all_other_agents() {
+    // Host 0 is the first manager.
+    for (hosts, down) in [(2, 1), (2, 0), (4, 3), (4, 0)] {
+        let mut sim = start_encrypted_cluster(11, hosts, NetworkConditions::default());
+        let others = (0..hosts).filter(|host| *host != down);
+        let is_cut_off = |sim: &mut Simulation| {
+            others.clone().any(|host| {
+                let plan = sim.hosts[host].kernel.plan.as_ref().expect("a data plane");
+                plan.remote_endpoints.len() != hosts - 1 || sim.tx_slot(host, down).is_none()
+            })
+        };
+        let context = format!("{hosts} hosts, host {down} is down");
+        sim.kill(down);
+        for _ in 0..2 {
+            others.clone().for_each(|host| sim.kill(host));
+            others.clone().for_each(|host| sim.start(host));
+            assert!(
+                !sim.run_until(seconds(150), ms(100), is_cut_off),
+                "{context}"
+            );
+        }
+        sim.start(down);
+        assert!(!sim.run_until(seconds(20), ms(1), is_cut_off), "{context}");
+        sim.wait_for_convergence(seconds(60));
+        assert_eq!(
+            (&sim.lost[..], sim.expected_losses),
+            (&[][..], 0),
+            "{context}"
+        );
+    }
+}
+
+#[test]
 fn crash_looping_agents_lose_no_packets() {
     let mut sim = start_encrypted_cluster(5, 4, NetworkConditions::default());
     for round in 0..60 {

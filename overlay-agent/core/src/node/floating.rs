@@ -67,7 +67,6 @@ impl NodeMachine {
             let is_own =
                 |it: &&FloatingClaim| (it.node, it.vni, it.mac) == (self.view.node, vni, mac);
             let restored = self.floating.restored.iter().filter(is_own);
-            let restored = restored.filter(|_| self.restored.is_some());
             let aliases = self.aliases.for_endpoint(vni, &endpoint.name);
             let allowed: BTreeSet<_> = all
                 .filter(|it| {
@@ -144,11 +143,13 @@ impl NodeMachine {
         });
         let store = self.gossip.store();
         let restored = self.floating.restored.iter().filter(|claim| {
-            let is_known = self.has_synced && store.get(claim.node, &RecordKey::Node).is_some();
+            // During the start, the stored view may be older than the claim.
+            let exists = self.restored.is_starting()
+                || self.floating.attributes(claim.vni, claim.address).is_some();
             let key = record_key(claim);
             let is_withdrawn =
                 store.contains(claim.node, &key) && store.get(claim.node, &key).is_none();
-            self.restored.is_some() && !is_known && !is_withdrawn && endpoint(claim).is_some()
+            exists && !self.has_records_of(claim.node) && !is_withdrawn && endpoint(claim).is_some()
         });
         announced.extend(restored);
         self.floating.remote.retain(|it| !owners.contains(&it.node));

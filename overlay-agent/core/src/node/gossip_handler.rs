@@ -183,9 +183,7 @@ impl NodeMachine {
                 }
             }
             RecordKey::Node => {
-                if self.restored_owners.contains(&owner) {
-                    self.validation.schedule([owner], now);
-                }
+                self.replace_restored(owner, now);
                 // A manager's address has changed. Pull the view, which may be available only at
                 // the new address.
                 if self.moved_managers().any(|(manager, _)| manager == owner) {

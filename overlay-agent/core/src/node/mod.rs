@@ -134,9 +134,7 @@ pub struct NodeMachine {
     /// Whether the local service backends, or the set of backends that receive new connections, may
     /// have changed.
     backends_changed: bool,
-    /// The remote endpoints that the previous agent process accepted, and the time at which they
-    /// expire.
-    restored: Option<(AcceptedEndpoints, Instant)>,
+    restored: restore::RestoredEndpoints,
     /// The members for which a restored endpoint is in use, because its record has not arrived.
     restored_owners: BTreeSet<NodeId>,
     /// Whether an anti-entropy exchange has succeeded since the agent started, or the node has been
@@ -261,7 +259,7 @@ impl NodeMachine {
             kubernetes: None,
             policies: PolicyTracker::default(),
             backends_changed: false,
-            restored: None,
+            restored: Default::default(),
             restored_owners: BTreeSet::new(),
             has_synced: false,
             is_synced: false,

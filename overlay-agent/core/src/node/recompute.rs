@@ -44,7 +44,7 @@ impl NodeMachine {
     /// first.
     pub fn deadline(&self) -> Instant {
         let gossip = self.gossip.next_timeout();
-        let restored = self.restored.as_ref().map(|(_, until)| *until);
+        let restored = self.restored.deadline();
         let rejections = self.rejections.deadline();
         [
             self.rotation.deadline(),

@@ -39,7 +39,7 @@ impl NodeMachine {
     pub(super) fn update_synced(&mut self) {
         if self.is_synced
             || self.validation.deadline().is_some()
-            || !self.restored_owners.is_empty()
+            || (self.restored.is_starting() && !self.restored_owners.is_empty())
         {
             return;
         }

@@ -1,6 +1,6 @@
 //! Restores the SAs, endpoints and reservations that the previous agent process left behind.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use overlay_ebpf::abi::PeerIndex;
 
@@ -19,9 +19,39 @@ use crate::{
     time::Instant,
 };
 
-/// How long after startup the agent may keep using the remote endpoints that the previous agent
-/// process accepted.
-pub(super) const RESTORED_ENDPOINTS_TTL: Duration = Duration::from_secs(60);
+/// How long after startup the agent waits for the records of all members. A member whose records are
+/// still missing then counts as down.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long the other records of a returning member may arrive after its node record.
+const RETURN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The remote endpoints that the previous agent process accepted.
+///
+/// Containers keep running while their agent is down, and no running agent may have their records.
+/// A member's endpoints therefore stay until its records arrive or it leaves the cluster.
+#[derive(Debug, Default)]
+pub(super) struct RestoredEndpoints {
+    endpoints: AcceptedEndpoints,
+    /// When [`STARTUP_TIMEOUT`] ends, or `None` if it has ended.
+    starting_until: Option<Instant>,
+    /// The members that were down and have just returned, each with the end of [`RETURN_TIMEOUT`].
+    returning: BTreeMap<NodeId, Instant>,
+}
+
+impl RestoredEndpoints {
+    pub(super) const fn is_starting(&self) -> bool {
+        self.starting_until.is_some()
+    }
+
+    pub(super) fn is_returning(&self, owner: NodeId) -> bool {
+        self.returning.contains_key(&owner)
+    }
+
+    pub(super) fn deadline(&self) -> Option<Instant> {
+        let returning = self.returning.values().copied();
+        returning.chain(self.starting_until).min()
+    }
+}
 
 impl NodeMachine {
     /// Takes over the SAs that the previous agent process left in the kernel. Must be called before
@@ -69,8 +99,32 @@ impl NodeMachine {
             endpoint.ips = endpoint.ips.iter().copied().filter(is_own).collect();
         }
         self.accepted = AcceptedEndpoints::from_restored(endpoints);
-        self.restored = Some((self.accepted.clone(), now + RESTORED_ENDPOINTS_TTL));
+        self.restored.endpoints = self.accepted.clone();
+        self.restored.starting_until = Some(now + STARTUP_TIMEOUT);
         self.request_validation();
+    }
+
+    /// Whether the records of `owner` have arrived, and so replace its restored state.
+    pub(super) fn has_records_of(&self, owner: NodeId) -> bool {
+        (self.has_synced || !self.restored.is_starting())
+            && !self.restored.is_returning(owner)
+            && self.gossip.store().get(owner, &RecordKey::Node).is_some()
+    }
+
+    /// Starts to replace the restored state of `owner`, whose node record has arrived.
+    pub(super) fn replace_restored(&mut self, owner: NodeId, now: Instant) {
+        let is_restored = match self.restored.is_starting() {
+            true => self.restored_owners.contains(&owner),
+            false => !self.restored.endpoints.endpoints_of(&owner).is_empty(),
+        };
+        if !is_restored {
+            return;
+        }
+        if self.gossip.is_caught_up() || !self.restored.is_starting() {
+            let until = now + RETURN_TIMEOUT;
+            self.restored.returning.entry(owner).or_insert(until);
+        }
+        self.validation.schedule([owner], now);
     }
 
     /// Iterates over the restored endpoints of `owner` whose records may still arrive.
@@ -79,9 +133,9 @@ impl NodeMachine {
         owner: NodeId,
     ) -> impl Iterator<Item = &EndpointRecord> {
         let store = self.gossip.store();
-        let is_known = || self.has_synced && store.get(owner, &RecordKey::Node).is_some();
-        let restored = self.restored.as_ref().filter(|_| !is_known());
-        let endpoints = restored.map_or(&[][..], |(all, _)| all.endpoints_of(&owner));
+        let endpoints = self.restored.endpoints.endpoints_of(&owner);
+        let is_used = !endpoints.is_empty() && !self.has_records_of(owner);
+        let endpoints = if is_used { endpoints } else { &[] };
         endpoints.iter().filter(move |it| {
             let (vni, mac) = (it.vni, it.mac);
             let record = store.get(owner, &RecordKey::Endpoint { vni, mac });
@@ -93,23 +147,45 @@ impl NodeMachine {
     /// state then no longer applies to the nodes whose records have arrived.
     pub(super) fn set_has_synced(&mut self, now: Instant) {
         if !std::mem::replace(&mut self.has_synced, true) {
-            let owners = self.restored.iter().flat_map(|_| self.view.peers.keys());
+            let is_restored = self.restored.is_starting() || !self.restored.endpoints.is_empty();
+            let owners = self.view.peers.keys().filter(|_| is_restored);
             self.validation.schedule(owners.copied(), now);
         }
     }
 
-    /// Drops the restored endpoints, backends and floating claims if they have expired.
+    /// Runs the timers of the restored state that have expired at `now`.
     pub(super) fn expire_restored(&mut self, now: Instant) {
-        if self.restored.take_if(|(_, until)| *until <= now).is_none() {
+        let restored = &mut self.restored;
+        if restored.deadline().is_none_or(|at| at > now) {
             return;
         }
-        self.services.restore(Default::default());
-        // An endpoint without a name counts as restored when backends are selected.
-        let endpoints = self.accepted.endpoints();
-        let pending = endpoints.filter(|(_, it)| !self.has_synced || it.name.is_empty());
+        restored.starting_until.take_if(|until| *until <= now);
+        let returned = restored.returning.extract_if(.., |_, until| *until <= now);
+        self.validation.request(returned.map(|(owner, _)| owner));
+        if !restored.is_starting() {
+            self.drop_replaced_state();
+        }
+    }
+
+    /// Drops the restored endpoints, backends, identities and floating claims, except those of the
+    /// members that are down.
+    fn drop_replaced_state(&mut self) {
         let claimants = self.floating.restored.iter().map(|claim| &claim.node);
-        let owners = pending.map(|(owner, _)| owner).chain(claimants);
-        self.validation
-            .request(owners.chain(&self.restored_owners).copied());
+        let unsynced = self.view.peers.keys().filter(|_| !self.has_synced);
+        let owners = claimants.chain(unsynced).chain(&self.restored_owners);
+        self.validation.request(owners.copied());
+
+        let down =
+            self.restored.endpoints.lists().keys().filter(|owner| {
+                self.view.peers.contains_key(*owner) && !self.has_records_of(**owner)
+            });
+        let mut kept = AcceptedEndpoints::default();
+        for owner in down {
+            kept.set(*owner, self.restored.endpoints.endpoints_of(owner).to_vec());
+        }
+        (self.services).retain_restored(|vni, address| kept.by_address(vni, address).is_some());
+        (self.floating.restored).retain(|it| kept.get(&it.node, (it.vni, it.mac)).is_some());
+        self.retain_restored_identities(&kept);
+        self.restored.endpoints = kept;
     }
 }

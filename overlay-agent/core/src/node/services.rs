@@ -43,7 +43,7 @@ impl NodeMachine {
     }
 
     /// Restores the service backends that the previous agent process left in the kernel. They
-    /// expire together with the endpoints from [`Self::restore_remote_endpoints`].
+    /// stay as long as the endpoints from [`Self::restore_remote_endpoints`].
     pub fn restore_backends(&mut self, restored: RestoredBackends) {
         self.services.restore(restored);
     }
@@ -137,7 +137,8 @@ impl NodeMachine {
             let key = (endpoint.vni, endpoint.mac);
             let attributes = attributes.get(&key);
             let names = attributes.into_iter().flat_map(|it| &it.names);
-            let is_pending = !self.has_synced || endpoint.name.is_empty();
+            let is_pending =
+                !self.has_synced || self.restored.is_returning(owner) || endpoint.name.is_empty();
             BackendCandidate {
                 network: endpoint.vni,
                 backend: Backend {

@@ -31,7 +31,7 @@ impl NodeMachine {
 
     /// Passes the site of the remote node `owner`, whose rows are `rows`, to the backend selection.
     pub(super) fn read_site_of(&mut self, owner: NodeId, rows: &[NodeRow]) {
-        let awaits_first_sync = self.restored.is_some() && !self.has_synced;
+        let awaits_first_sync = self.restored.is_starting() && !self.has_synced;
         let site = match awaits_first_sync || self.restored_owners.contains(&owner) {
             true => Some(RemoteSite::Pending),
             false => RemoteSite::from_rows(owner, rows),

@@ -271,6 +271,16 @@ impl ServiceBackends {
         }
     }
 
+    /// Keeps only the restored backends whose network and address satisfy `keep`.
+    pub fn retain_restored(&mut self, keep: impl Fn(Vni, IpAddr) -> bool) {
+        let count = self.restored.len();
+        self.restored
+            .retain(|&(vni, address), _| keep(vni, address));
+        if self.restored.len() != count {
+            self.stale_nodes.extend(self.nodes.keys());
+        }
+    }
+
     /// Removes the restored entry for an address, so that a new endpoint that reuses the address
     /// does not inherit its services.
     pub fn remove_restored(&mut self, network: Vni, address: IpAddr) {

@@ -286,7 +286,7 @@ impl NodeRuntime {
             tracing::error!(target: LOG, endpoint = %endpoint.name, %fault, "discarded an endpoint that could not be restored after the agent restarted");
         }
         member.adopt_reservations(membership.reservations()?, clock.now());
-        member.restore_policies(inherited.policies, clock.now());
+        member.restore_policies(inherited.policies);
         member.restore_backends(backends);
         member.restore_floating_claims(inherited.floating, clock.now());
         if member.publishes_ports() {

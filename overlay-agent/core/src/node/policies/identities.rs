@@ -17,12 +17,12 @@ use crate::{
         id::NodeId,
     },
     endpoint::{
-        claims::endpoint_key,
+        claims::{AcceptedEndpoints, endpoint_key},
         gateway::is_gateway_of,
         identity_row::{self, Assembly},
         owner_table::{OwnerLists, missing_from},
     },
-    node::{NodeMachine, restore::RESTORED_ENDPOINTS_TTL},
+    node::NodeMachine,
     policy::Identity,
     shared_map::SharedMap,
     time::Instant,
@@ -46,7 +46,6 @@ pub(super) struct IdentityTable {
     withdrawn: BTreeMap<NodeId, BTreeSet<RecordKey>>,
     /// The endpoints whose identity comes from the previous agent process.
     restored: BTreeSet<Key>,
-    restored_until: Option<Instant>,
     /// One allocation for each distinct identity, which the replicas of a workload share.
     interned: BTreeSet<Arc<Identity>>,
     /// The size of `interned` at which its unused entries are freed.
@@ -57,7 +56,7 @@ pub(super) struct IdentityTable {
 }
 
 impl IdentityTable {
-    pub(super) fn restored(identities: &SharedMap<Key, Arc<Identity>>, now: Instant) -> Self {
+    pub(super) fn restored(identities: &SharedMap<Key, Arc<Identity>>) -> Self {
         let mut table = Self::default();
         for (key, identity) in identities {
             let identity = table.intern(Identity::clone(identity));
@@ -65,12 +64,7 @@ impl IdentityTable {
             table.restored.insert(*key);
             table.outdated.insert(*key);
         }
-        table.restored_until = Some(now + RESTORED_ENDPOINTS_TTL);
         table
-    }
-
-    pub(super) const fn deadline(&self) -> Option<Instant> {
-        self.restored_until
     }
 
     /// Whether the table has the identities of network `vni`.
@@ -96,18 +90,6 @@ impl IdentityTable {
         self.known.remove(&key);
         self.restored.remove(&key);
         self.mark(key);
-    }
-
-    /// Removes the restored identities if they have expired. Returns whether any was left.
-    pub(super) fn expire_restored(&mut self, now: Instant) -> bool {
-        if self.restored_until.take_if(|until| *until <= now).is_none() {
-            return false;
-        }
-        let expired = std::mem::take(&mut self.restored);
-        for key in &expired {
-            self.remove(*key);
-        }
-        !expired.is_empty()
     }
 
     /// Marks the remote endpoints whose records have changed or whose identities were withdrawn.
@@ -166,6 +148,17 @@ fn first_row(key: Key) -> RecordKey {
 }
 
 impl NodeMachine {
+    /// Removes the restored identities, except those of the `kept` endpoints.
+    pub(in crate::node) fn retain_restored_identities(&mut self, kept: &AcceptedEndpoints) {
+        let table = &mut self.policies.identities;
+        for key in table.restored.clone() {
+            if kept.holders(key).next().is_none() {
+                table.remove(key);
+                self.plan_changed = true;
+            }
+        }
+    }
+
     /// Handles a changed record of another node if it is an identity row, and returns whether it is
     /// one. Such a row does not make the node validate any endpoint.
     pub(in crate::node) fn on_identity_row_changed(
@@ -214,7 +207,6 @@ impl NodeMachine {
             table.hosted = hosted;
         }
         self.read_outdated_identities(&mut table);
-        table.restored_until = table.restored_until.filter(|_| !table.restored.is_empty());
         self.policies.set.identities = table.known.clone();
         self.policies.identities = table;
     }

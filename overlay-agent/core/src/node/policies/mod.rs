@@ -68,8 +68,7 @@ pub(super) struct PolicyTracker {
 impl PolicyTracker {
     /// Returns the time at which [`NodeMachine::advance_policies`] has work to do.
     pub(super) fn deadline(&self) -> Option<Instant> {
-        let deadlines = [self.identities.deadline(), self.unpublished.deadline()];
-        deadlines.into_iter().flatten().min()
+        self.unpublished.deadline()
     }
 
     fn sync_with_view(&mut self, view: &ClusterView) {
@@ -163,7 +162,7 @@ impl NodeMachine {
     /// The stored policies and modes stay until the view is at least as new as their origin.
     /// The policies and namespaces of Kubernetes stay until the API server has been read. Remote
     /// identities stay until gossip replaces them, and at most as long as the restored endpoints.
-    pub fn restore_policies(&mut self, restored: PolicySet, now: Instant) {
+    pub fn restore_policies(&mut self, restored: PolicySet) {
         let tracker = &mut self.policies;
         tracker.origin = restored.origin;
         if tracker.origin.is_some() {
@@ -178,13 +177,12 @@ impl NodeMachine {
             .retain(|id, _| id.source == PolicySource::Kubernetes);
         tracker.pod_network = tracker.kubernetes.keys().find_map(|id| id.network);
         tracker.namespaces = restored.namespaces;
-        tracker.identities = IdentityTable::restored(&restored.identities, now);
+        tracker.identities = IdentityTable::restored(&restored.identities);
         self.plan_changed = true;
     }
 
     /// Runs the timers that have expired at `now`.
     pub(super) fn advance_policies(&mut self, now: Instant) {
-        self.plan_changed |= self.policies.identities.expire_restored(now);
         self.retry_unpublished_identities(now);
     }
 

@@ -33,10 +33,8 @@ impl NodeMachine {
             mut owners,
             records,
         } = changes;
-        if self.restored.is_some() {
-            // Gossip reports no change for the tombstone that withdraws a restored claim.
-            owners.extend(self.floating.restored.iter().map(|claim| claim.node));
-        }
+        // Gossip reports no change for the tombstone that withdraws a restored claim.
+        owners.extend(self.floating.restored.iter().map(|claim| claim.node));
         let mut scopes: Scopes = owners.into_iter().map(|it| (it, Scope::All)).collect();
         for (owner, keys) in records {
             let scope = || self.scope_of_records(owner, keys);

@@ -609,7 +609,8 @@ proptest! {
         for (changes, (event, sample)) in steps {
             let previous_set = fixture.node.policy_set().clone();
             let previous = fixture.node.accepted.clone();
-            let had_restored = fixture.node.restored.is_some();
+            let expires = matches!(event, Event::ExpireRestored);
+            let deadline = fixture.node.restored.deadline();
             for (sample, kind, is_live) in changes {
                 fixture.gossip(sample, kind, is_live);
             }
@@ -620,7 +621,7 @@ proptest! {
 
             // The expiry causes a second validation in this step, whose history differs.
             let node = &fixture.node;
-            if had_restored == node.restored.is_some() {
+            if !expires && deadline.is_none_or(|at| at > fixture.now) {
                 let all = (2..=5).map(id).flat_map(|owner| {
                     let announced = node.announced_endpoints(owner, &Scope::All);
                     announced.into_iter().map(move |it| (owner, it))
@@ -762,4 +763,71 @@ fn endpoint_in_an_already_shared_network_leaves_the_peers_untouched() {
     );
     assert!(peers.ptr_eq(fixture.node.topology.peers()));
     assert!(before.peers.ptr_eq(&after.peers));
+}
+
+/// Returns a node that restarted ten minutes ago, while the agent of `down` was not running. The
+/// endpoint `down` is a service backend, owns a subnet and holds a floating address.
+fn restarted_without(down: Sample, has_other_peers: bool) -> Fixture {
+    let (mut fixture, record) = (Fixture::new(&[down]), down.record());
+    fixture.apply(Event::ToggleLocal, Sample::honest(1, BLUE));
+    for event in [
+        Event::ToggleService,
+        Event::ToggleGrant,
+        Event::ToggleFloating,
+    ] {
+        fixture.apply(event, down);
+    }
+    let service = crate::service::backends::RestoredService {
+        address: ip(BLUE, 201, down.block),
+        is_active: true,
+    };
+    let claim = FloatingClaim {
+        vni: record.vni,
+        address: down.floating_address(),
+        node: id(down.node),
+        mac: record.mac,
+        term: 1,
+    };
+    let node = &mut fixture.node;
+    node.restore_backends([((record.vni, record.ips[0]), vec![service])].into());
+    node.restore_floating_claims(vec![claim], fixture.now);
+    node.request_validation();
+    if has_other_peers {
+        fixture.apply(Event::FinishSync, down);
+    }
+    for _ in 0..10 {
+        assert_eq!(count_routes(&mut fixture), [1; 4]);
+        fixture.apply(Event::ExpireRestored, down);
+    }
+    fixture
+}
+
+/// Counts the remote endpoints, backends, owned subnets and floating claims in the data plane.
+fn count_routes(fixture: &mut Fixture) -> [usize; 4] {
+    fixture.settle();
+    let plane = fixture.data_plane.as_ref().unwrap();
+    let routing = &plane.routing;
+    [
+        plane.remote_endpoints.len(),
+        routing.services.iter().map(|it| it.backends.len()).sum(),
+        routing.owned.len(),
+        routing.floating.len(),
+    ]
+}
+
+#[test]
+fn restored_state_of_a_member_stays_until_it_returns_or_is_removed() {
+    let down = Sample::honest(2, BLUE);
+    for has_other_peers in [false, true] {
+        let mut fixture = restarted_without(down, has_other_peers);
+        fixture.gossip(down, RecordKind::Node, true);
+        let counts = count_routes(&mut fixture);
+        assert_eq!(counts, [1; 4], "the endpoint's record may still arrive");
+        fixture.apply(Event::ExpireRestored, down);
+        assert_eq!(count_routes(&mut fixture), [0; 4]);
+
+        let mut fixture = restarted_without(down, has_other_peers);
+        fixture.apply(Event::ToggleMember, down);
+        assert_eq!(count_routes(&mut fixture), [0; 4]);
+    }
 }

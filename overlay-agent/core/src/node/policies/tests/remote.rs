@@ -175,7 +175,7 @@ fn restarted(record: &EndpointRecord) -> (Fixture, PolicySet) {
     };
     let node = &mut fixture.node;
     node.restore_remote_endpoints(vec![(id(2), nameless)], NOW);
-    node.restore_policies(before.applied.clone(), NOW);
+    node.restore_policies(before.applied.clone());
     fixture.wait(Duration::ZERO);
     (fixture, before.applied)
 }
@@ -200,11 +200,11 @@ fn restart_leaves_the_policy_set_unchanged_if_gossip_confirms_it() {
 }
 
 #[test]
-fn restored_identity_ends_if_its_node_does_not_confirm_it() {
+fn restored_identity_stays_until_its_node_withdraws_it() {
     let record = remote(2, 1, "web");
     let (mut fixture, _) = restarted(&record);
     fixture.wait(Duration::from_secs(60));
-    assert_eq!(fixture.app(record.mac), None, "nothing has arrived");
+    assert_eq!(fixture.app(record.mac), Some("old"), "the node is down");
 
     let (mut fixture, _) = restarted(&record);
     fixture.withdraw(2, &rows(&identity("old", 8), &record)[0]);
@@ -220,7 +220,7 @@ fn stored_policy_that_was_deleted_during_a_restart_is_not_restored() {
         policies: [(deleted, Arc::default())].into(),
         ..PolicySet::default()
     };
-    fixture.node.restore_policies(restored, NOW);
+    fixture.node.restore_policies(restored);
     fixture.wait(Duration::ZERO);
     assert!(fixture.node.policy_set().policies.is_empty());
 }

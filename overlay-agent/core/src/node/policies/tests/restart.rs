@@ -13,7 +13,7 @@ fn restart(view: ClusterView, applied: &PolicySet) -> Fixture {
     let mut fixture = Fixture::starting();
     fixture.node = machine(view);
     fixture.node.adopt_endpoints(vec![endpoint()], NOW).unwrap();
-    fixture.node.restore_policies(applied.clone(), NOW);
+    fixture.node.restore_policies(applied.clone());
     fixture.wait(Duration::ZERO);
     fixture
 }
