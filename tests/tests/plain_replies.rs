@@ -1,5 +1,5 @@
 //! Tests that replies from published ports return the way that the requests came, in containers
-//! with several networks and on hosts with several uplinks.
+//! with several networks and on hosts with several uplinks, and that path MTU discovery works.
 
 use std::{
     io::{Read as _, Write as _},
@@ -10,10 +10,10 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
-    cluster::{COMMAND_TIMEOUT, Cluster, SETTLE_TIMEOUT},
+    cluster::{COMMAND_TIMEOUT, Cluster, SETTLE_TIMEOUT, previous_release},
     ensure_invariant,
     lab::{
-        Netns, command, eventually, overlay_binary,
+        Netns, NodeSpec, Spec, command, eventually, overlay_binary,
         traffic::{observed_source, wait_for_source},
     },
 };
@@ -350,4 +350,126 @@ fn replies_leave_through_the_uplink_of_the_request() -> Result<()> {
         ensure!(host.sysctl("net/ipv4/conf/second/src_valid_mark")?.trim() == "0");
         Ok(())
     })
+}
+
+/// A length in bytes that exceeds every MTU, and fits into the sockets' buffers.
+const LARGE: usize = 6000;
+
+/// Connects to `to`, which leads to port 80 of `server`, and returns both ends.
+fn open_tcp(client: &Netns, to: &str, server: &Netns) -> Result<[TcpStream; 2]> {
+    let listener = server.enter(|| TcpListener::bind("[::]:80"))??;
+    let to = to.parse()?;
+    let stream = client.enter(|| TcpStream::connect_timeout(&to, SETTLE_TIMEOUT))??;
+    Ok([stream, listener.accept()?.0])
+}
+
+fn exchange([one, other]: &[TcpStream; 2]) -> Result<()> {
+    for (mut from, mut to) in [(one, other), (other, one)] {
+        to.set_read_timeout(Some(SETTLE_TIMEOUT))?;
+        from.write_all(&[0; LARGE])?;
+        let received = to.read_exact(&mut [0; LARGE]);
+        received.with_context(|| format!("no data arrives from {from:?}"))?;
+    }
+    Ok(())
+}
+
+/// Sends large packets between the containers `a` and `far`, in both directions and IP families.
+/// Each check uses a new address of `far`, whose path MTU no earlier check can have learned.
+/// `route` is the destination of the route from `a` to `far`.
+fn check_path_mtu(cluster: &Cluster, route: &str, next_address: &mut u8) -> Result<()> {
+    let (a, far) = (cluster.lab.netns("a")?, cluster.lab.netns("far")?);
+    for (prefix, return_route) in [
+        ("198.19.2.", "10.0.9.0/24 via 198.19.3.1"),
+        ("2001:db8:19:2::", "fd00:9::/64 via 2001:db8:19:3::1"),
+    ] {
+        let socket = |host: u8, port| -> Result<String> {
+            Ok(SocketAddr::new(format!("{prefix}{host}").parse()?, port).to_string())
+        };
+        let mut new_address = || -> Result<u8> {
+            *next_address += 1;
+            let own = format!("{prefix}{next_address}");
+            far.ip(&format!("address add {own} dev narrow nodad"))?;
+            // The large MSS hides the narrow link from TCP's handshake.
+            far.ip(&format!(
+                "route replace {prefix}1 dev narrow src {own} advmss 1440"
+            ))?;
+            far.ip(&format!("route replace {return_route} src {own}"))?;
+            Ok(*next_address)
+        };
+        exchange(&open_tcp(a, &socket(new_address()?, 80)?, far)?)?;
+        check_udp(a, &socket(new_address()?, 5353)?, far, LARGE)?;
+        new_address()?;
+        exchange(&open_tcp(far, &socket(1, 8080)?, a)?)?;
+        // A UDP server on the wildcard address would reply through a more specific route.
+        if route == "default" {
+            new_address()?;
+            check_udp(far, &socket(1, 8053)?, a, LARGE)?;
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn container_with_published_ports_adapts_to_a_smaller_path_mtu() -> Result<()> {
+    let node = NodeSpec::new().dual().container("a", &[]);
+    let node = node.container("router", &[]).container("far", &[]);
+    let release = previous_release().map_or_else(overlay_binary, Ok)?;
+    let mut cluster = Cluster::with_release(Spec::new().routed().node(node), 1, &release)?;
+    let options = [
+        "--subnet=10.0.9.0/24",
+        "--subnet=fd00:9::/64",
+        "--opt=egress",
+    ];
+    cluster.create_network("blue", &options)?;
+    cluster.attach(
+        "a",
+        "blue",
+        &["--publish=8080:80", "--publish=8053:5353/udp"],
+    )?;
+    cluster.attach("router", "blue", &["--ip=10.0.9.77", "--ip=fd00:9::77"])?;
+    cluster
+        .agent_mut(1)?
+        .restart_with_release(overlay_binary()?)?;
+
+    let lab = &cluster.lab;
+    let (a, far, host) = (lab.netns("a")?, lab.netns("far")?, &lab.node(1)?.netns);
+    connect(host, far, "narrow", 2)?;
+    for netns in [host, far] {
+        netns.ip("link set narrow mtu 1300")?;
+    }
+    // The overlay would drop the packets that `router` forwards from `far`, so they use this link.
+    connect(a, far, "back", 3)?;
+    for netns in [a, far] {
+        netns.set_sysctl("net/ipv4/conf/all/rp_filter", "2")?;
+    }
+    let next_address = &mut 9;
+    check_path_mtu(&cluster, "default", next_address)
+        .context("a default route through the gateway")?;
+
+    // Another container in the network becomes the router, as a VPN client does.
+    let router = lab.netns("router")?;
+    router.set_sysctl("net/ipv4/ip_forward", "1")?;
+    router.set_sysctl("net/ipv6/conf/all/forwarding", "1")?;
+    connect(router, far, "tunnel", 4)?;
+    router.ip("link set tunnel mtu 1300")?;
+    router.ip("route add default via 198.19.4.2")?;
+    router.ip("route add default via 2001:db8:19:4::2")?;
+    for (v4, v6) in [
+        ("default", "default"),
+        ("198.19.2.0/24", "2001:db8:19:2::/64"),
+    ] {
+        let change_routes = |verb: &str| {
+            a.ip(&format!("route {verb} {v4} via 10.0.9.77"))?;
+            a.ip(&format!("route {verb} {v6} via fd00:9::77"))
+        };
+        let established = [
+            open_tcp(far, "198.19.2.1:8080", a)?,
+            open_tcp(far, "[2001:db8:19:2::1]:8080", a)?,
+        ];
+        change_routes("add")?;
+        established.iter().rev().try_for_each(exchange)?;
+        check_path_mtu(&cluster, v4, next_address).with_context(|| format!("a route to {v4}"))?;
+        change_routes("delete")?;
+    }
+    check_no_drift(&cluster)
 }

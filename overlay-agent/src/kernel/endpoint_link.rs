@@ -32,11 +32,13 @@ mod container_side;
 mod leak_guard;
 mod pair;
 mod replies;
+mod reply_mtu;
 mod routes;
 mod sysctls;
 mod upper;
 
 pub use pair::has_netkit;
+pub use reply_mtu::follow_container_routes;
 pub use upper::has_macvlan;
 
 #[derive(Debug, thiserror::Error)]

@@ -381,6 +381,11 @@ impl HostDataPath {
             paths: self.installed_paths.mtus.clone(),
             keyless_peers: self.installed_paths.keyless_peers.clone(),
             local_addresses: reconciler.local_addresses(),
+            reply_namespaces: (reconciler.known_objects().into_iter())
+                .flat_map(|objects| objects.endpoints.values())
+                .filter(|link| !link.reply_routes.is_empty())
+                .map(|link| link.netns.clone())
+                .collect(),
             times: Box::new(self.times),
             maps: reconciler
                 .known_objects()

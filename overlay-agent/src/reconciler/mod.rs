@@ -25,7 +25,7 @@ use std::{
 use futures_util::FutureExt as _;
 use overlay_core::{
     dataplane::{
-        desired::{DataPlane, LocalEndpoint},
+        desired::{DataPlane, LocalEndpoint, NetnsRef},
         path::PathId,
         routing::{FloatingClaim, KubernetesState},
     },
@@ -90,6 +90,8 @@ pub struct ApplyOutcome {
     pub keyless_peers: SharedSet<PeerIndex>,
     /// The host's own addresses, which take precedence over equal ClusterIPs.
     pub local_addresses: BTreeSet<IpAddr>,
+    /// The namespaces of the endpoints that have routes for replies from published ports.
+    pub reply_namespaces: BTreeSet<NetnsRef>,
     /// Cumulative timing statistics of all reconciler passes.
     pub times: Box<PassTimes>,
     pub maps: Vec<MapUsage>,

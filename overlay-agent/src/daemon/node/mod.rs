@@ -27,6 +27,7 @@
 //! | [`overview_fanout`] | Sends overview requests to all other nodes |
 //! | [`backends`] | Probes service backends and counts their connections |
 //! | [`readiness`], [`drains`] | Check the local backends, and delete the drains of removed ones |
+//! | [`reply_routes`] | Follows the routes of the containers that have published ports |
 //! | [`floating`] | Watches floating addresses, and announces their holders |
 //! | [`drops`] | Reports samples of dropped packets |
 //! | [`denials`] | Reports the connections that network policies deny |
@@ -58,6 +59,7 @@ pub mod probing;
 mod quic_socket;
 mod quick_probing;
 mod readiness;
+mod reply_routes;
 mod reporter;
 mod restored;
 mod role;

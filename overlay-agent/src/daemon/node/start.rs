@@ -473,6 +473,7 @@ impl NodeRuntime {
             self.upstream.clone(),
         ));
         self.spawn(self.peers.clone().check_down_nodes());
+        self.spawn(super::reply_routes::follow(self.machine.outcomes()));
         self.spawn(floating::watch_assignments(self.machine.clone()));
         self.spawn(floating::announce_holders(self.machine.clone()));
         self.spawn(drops.emit_drop_events());

@@ -14,7 +14,7 @@ use rtnetlink::{
     packet_route::{address::AddressScope, link::LinkAttribute},
 };
 
-use super::{EndpointLinkError, leak_guard, replies, routes, sysctls};
+use super::{EndpointLinkError, leak_guard, replies, reply_mtu, routes, sysctls};
 use crate::kernel::{
     addresses, ethtool,
     links::{self, LinkDevice},
@@ -352,6 +352,9 @@ async fn set_routes(
                 });
             }
         }
+    }
+    if !tables.is_empty() || !desired.reply_routes.is_empty() {
+        reply_mtu::update(handle).await?;
     }
     Ok(())
 }

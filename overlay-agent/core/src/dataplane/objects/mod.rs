@@ -31,6 +31,7 @@ mod policy_lookup;
 mod policy_revision;
 pub mod policy_routing;
 mod programs;
+pub mod reply_mtu;
 pub mod reply_route;
 pub mod return_paths;
 pub mod routing_rule;

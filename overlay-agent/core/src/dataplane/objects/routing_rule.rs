@@ -10,7 +10,7 @@ use crate::address::family::Family;
 /// The priority of the kernel's rule for the main table.
 pub const MAIN_PRIORITY: u32 = 32_766;
 /// The lowest ID of the routing tables for replies. An ifindex is added to it.
-const TABLE_BASE: u32 = 0x7200_0000;
+pub const TABLE_BASE: u32 = 0x7200_0000;
 
 /// The first and the last port of a range.
 pub type RulePorts = (u16, u16);

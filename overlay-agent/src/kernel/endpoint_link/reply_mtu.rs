@@ -1,0 +1,233 @@
+//! Installs the [`ReplyMtuRouting`] of all endpoints in a container's network namespace.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use ipnet::IpNet;
+use overlay_core::{
+    address::family::{self, Family},
+    dataplane::{
+        desired::NetnsRef,
+        objects::{
+            reply_mtu::{MTU_UPDATE_PRIORITY, MainRoute, ReplyMtuRouting, ReplyPath},
+            reply_route::ReplyRoute,
+            routing_rule::{MAIN_TABLE, RouteHop, TABLE_BASE, table_of},
+        },
+    },
+};
+use rtnetlink::packet_route::{
+    RouteNetlinkMessage,
+    route::{RouteAttribute, RouteFlags, RouteMessage, RouteMetric, RouteType},
+};
+
+use super::EndpointLinkError;
+use crate::kernel::{
+    device_routes, links,
+    netns::Netns,
+    netns_worker::NetnsWorker,
+    route_ownership::PROTOCOL,
+    routes, routing_rules,
+    rtnl::{Handle, RtnlError, Tolerate as _},
+};
+
+/// The bit of `RTAX_MTU` in `RTAX_LOCK` (include/uapi/linux/rtnetlink.h).
+const LOCK_MTU: u32 = 1 << 2;
+
+/// A routing table and a destination.
+type RouteKey = (u32, IpNet);
+
+/// Adapts the routes for replies in `netns` to the container's current routes.
+pub async fn follow_container_routes(
+    worker: &NetnsWorker,
+    netns: &NetnsRef,
+) -> Result<(), EndpointLinkError> {
+    let runtime = tokio::runtime::Handle::current();
+    let open = move || {
+        let _entered = runtime.enter();
+        Handle::open()
+    };
+    let netns = Arc::new(Netns::open(netns)?);
+    let handle = worker.run(&netns, open).await??;
+    update(&handle).await
+}
+
+/// Like [`follow_container_routes`], for the namespace of `handle`.
+pub(super) async fn update(handle: &Handle) -> Result<(), EndpointLinkError> {
+    update_family(handle, Family::V4).await?;
+    update_family(handle, Family::V6).await
+}
+
+async fn update_family(handle: &Handle, family: Family) -> Result<(), EndpointLinkError> {
+    let all = list_routes(handle, family).await?;
+    let main = Vec::from_iter(all.iter().filter_map(|it| parse_main(it, family)));
+    let installed = BTreeMap::from_iter(all.iter().filter_map(parse_own));
+    let mut desired = BTreeMap::new();
+    for route in all.iter().filter_map(device_routes::parse) {
+        let RouteHop { ifindex, via } = route.hop;
+        let table = table_of(ifindex);
+        let mut rules = routing_rules::list_own(handle, family).await?;
+        let Some(reply) = via.and_then(|via| ReplyRoute::from_rules(via, table, &rules)) else {
+            continue;
+        };
+        let routing = ReplyMtuRouting::new(&reply, ifindex, &main);
+        desired.extend(
+            routing
+                .routes
+                .into_iter()
+                .map(|(to, path)| ((table, to), path)),
+        );
+        rules.retain(|it| (it.priority, it.table) == (MTU_UPDATE_PRIORITY, table));
+        routing_rules::update(handle, rules, &[routing.rules]).await?;
+    }
+    limit_to_device_mtus(handle, &mut desired).await?;
+    if desired == installed {
+        return Ok(());
+    }
+    // A prefix sorts after those that contain it, so exceptions are added first and removed last.
+    for (key, path) in desired.iter().rev() {
+        if installed.get(key) != Some(path) {
+            set(handle, message(*key, *path)).await?;
+        }
+    }
+    for (key, path) in &installed {
+        if !desired.contains_key(key) {
+            remove(handle, message(*key, *path)).await?;
+        }
+    }
+    if family == Family::V6 && !installed.is_empty() {
+        for key in desired.keys().chain(installed.keys()) {
+            if desired.get(key) != installed.get(key) {
+                invalidate_cached_route(handle, key.1).await?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Lowers each locked MTU to that of its device, because the kernel does not.
+async fn limit_to_device_mtus(
+    handle: &Handle,
+    paths: &mut BTreeMap<RouteKey, ReplyPath>,
+) -> Result<(), EndpointLinkError> {
+    if !paths
+        .values()
+        .any(|it| matches!(it, ReplyPath::LockedMtu(..)))
+    {
+        return Ok(());
+    }
+    let devices = links::list(handle).await?;
+    for path in paths.values_mut() {
+        if let ReplyPath::LockedMtu(hop, mtu) = path
+            && let Some(device) = devices.values().find(|it| it.index == hop.ifindex)
+        {
+            *mtu = device.mtu.min(*mtu);
+        }
+    }
+    Ok(())
+}
+
+/// Makes the IPv6 sockets that use the main table's route to `prefix` look up their route again.
+/// They notice only a change within that prefix and table (`fib6_update_sernum_upto_root`,
+/// net/ipv6/ip6_fib.c).
+async fn invalidate_cached_route(handle: &Handle, prefix: IpNet) -> Result<(), RtnlError> {
+    let mut unused = message((MAIN_TABLE, prefix.addr().into()), ReplyPath::MainTable);
+    unused.attributes.push(RouteAttribute::Priority(u32::MAX));
+    set(handle, unused.clone()).await?;
+    remove(handle, unused).await
+}
+
+/// Lists the routes of all tables, without the cached path MTUs.
+async fn list_routes(handle: &Handle, family: Family) -> Result<Vec<RouteMessage>, RtnlError> {
+    let family = routing_rules::address_family(family);
+    let mut request = RouteMessage::default();
+    request.header.address_family = family;
+    let route = |object| match object {
+        RouteNetlinkMessage::NewRoute(it)
+            if it.header.address_family == family
+                && !it.header.flags.contains(RouteFlags::Cloned) =>
+        {
+            Some(it)
+        }
+        _ => None,
+    };
+    let request = RouteNetlinkMessage::GetRoute(request);
+    handle.dump("routes", request, route).await
+}
+
+fn single_hop(message: &RouteMessage) -> Option<RouteHop> {
+    match routes::hops(message)[..] {
+        [hop] if message.header.kind == RouteType::Unicast => Some(hop),
+        _ => None,
+    }
+}
+
+fn parse_main(message: &RouteMessage, family: Family) -> Option<MainRoute> {
+    let default = IpNet::new_assert(family::address_from_u128(family, 0), 0);
+    let metric = message.attributes.iter().find_map(|it| match it {
+        RouteAttribute::Priority(metric) => Some(*metric),
+        _ => None,
+    });
+    (routes::table(message) == MAIN_TABLE).then(|| MainRoute {
+        to: routes::prefix(message).unwrap_or(default),
+        metric: metric.unwrap_or(0),
+        hop: single_hop(message),
+    })
+}
+
+/// Returns `None` for any route that this module did not add.
+fn parse_own(message: &RouteMessage) -> Option<(RouteKey, ReplyPath)> {
+    let table = routes::table(message);
+    if message.header.protocol != PROTOCOL || table < TABLE_BASE {
+        return None;
+    }
+    let mut metrics = message.attributes.iter().flat_map(|it| match it {
+        RouteAttribute::Metrics(all) => all.as_slice(),
+        _ => &[],
+    });
+    let mtu = metrics.find_map(|it| match it {
+        RouteMetric::Mtu(mtu) => Some(*mtu),
+        _ => None,
+    });
+    let path = match (single_hop(message), mtu) {
+        (None, _) => ReplyPath::MainTable,
+        (Some(hop), Some(mtu)) => ReplyPath::LockedMtu(hop, mtu),
+        (Some(hop), None) => ReplyPath::Separate(hop),
+    };
+    Some(((table, routes::prefix(message)?), path))
+}
+
+fn message((table, to): RouteKey, path: ReplyPath) -> RouteMessage {
+    let mut message = RouteMessage::default();
+    let (header, attributes) = (&mut message.header, &mut message.attributes);
+    header.address_family = routes::family(to.addr());
+    header.destination_prefix_length = to.prefix_len();
+    header.protocol = PROTOCOL;
+    header.kind = RouteType::Throw;
+    attributes.push(RouteAttribute::Table(table));
+    attributes.push(RouteAttribute::Destination(to.addr().into()));
+    if let ReplyPath::Separate(hop) | ReplyPath::LockedMtu(hop, _) = path {
+        header.kind = RouteType::Unicast;
+        header.flags = RouteFlags::Onlink;
+        attributes.push(RouteAttribute::Oif(hop.ifindex));
+        attributes.extend(hop.via.map(|via| RouteAttribute::Gateway(via.into())));
+    }
+    if let ReplyPath::LockedMtu(_, mtu) = path {
+        let metrics = vec![RouteMetric::Lock(LOCK_MTU), RouteMetric::Mtu(mtu)];
+        attributes.push(RouteAttribute::Metrics(metrics));
+    }
+    message
+}
+
+async fn set(handle: &Handle, route: RouteMessage) -> Result<(), RtnlError> {
+    let request = handle.inner().route().add(route).replace();
+    let action = || "add a route for the replies from published ports".to_owned();
+    request.execute().await.tolerate(action, &[])?;
+    Ok(())
+}
+
+async fn remove(handle: &Handle, route: RouteMessage) -> Result<(), RtnlError> {
+    let request = handle.inner().route().del(route);
+    let action = || "remove a route for the replies from published ports".to_owned();
+    let absent = [libc::ESRCH, libc::ENODEV];
+    request.execute().await.tolerate(action, &absent)?;
+    Ok(())
+}
