@@ -4,10 +4,14 @@
 //! Each `fixtures/release-*/state.tar.gz` contains the on-disk state of three agents, files that
 //! the release's commands created, and the recorded output of those commands. Nodes 1 and 2 are
 //! managers. Containers `a`, `b` and `c` are on nodes 1, 2 and 3.
+//!
+//! `state-etcd.tar.gz` has the same cluster with its store in etcd, a snapshot of etcd, and the
+//! cluster key. Its node 1 had `transport = "udp"`, so the nodes have stored routes.
 
 use std::{
     fs,
     net::{TcpListener, TcpStream},
+    os::unix::fs::symlink,
     path::{Path, PathBuf},
     process::Command,
     thread,
@@ -17,17 +21,22 @@ use std::{
 use anyhow::{Context as _, Result, bail, ensure};
 use overlay_tests::{
     cluster::{Agent, Cluster, SETTLE_TIMEOUT, spec_with_containers},
+    etcd::{DEFAULT_PREFIX, Etcd, Version, arguments},
     lab::{command, eventually, traffic::wait_for_source},
 };
 use serde_json::{Value, json};
 
 /// The releases that have fixtures. The files `fields.txt` and `names.txt` of each later release
 /// list only what that release added.
-const RELEASES: [&str; 3] = ["0.2.0", "0.3.0", LATEST_RELEASE];
-const LATEST_RELEASE: &str = "0.4.0";
+const RELEASES: [&str; 4] = ["0.2.0", "0.3.0", "0.4.0", LATEST_RELEASE];
+const LATEST_RELEASE: &str = "0.5.0";
 
 /// The prefix of the containers' network namespace names when the fixtures were recorded.
 const NETNS_PREFIX: &str = "r97ed-";
+
+/// The directory of etcd's PEM files when the fixture was recorded. The path is part of the
+/// encrypted state.
+const ETCD_PEM_DIRECTORY: &str = "/run/overlay-fixture-etcd";
 
 /// Runs `test` for all releases in parallel, because each run spends most of its time waiting for a
 /// leader election.
@@ -50,13 +59,17 @@ struct StoredCluster {
 
 impl StoredCluster {
     fn unpack(release: &str, containers: &[&str]) -> Result<Self> {
+        Self::unpack_archive(&fixture_path(release, "state.tar.gz"), containers)
+    }
+
+    fn unpack_archive(archive: &Path, containers: &[&str]) -> Result<Self> {
         let cluster = Cluster::new(spec_with_containers(containers))?;
         let files = cluster.lab.directory().join("stored");
         fs::create_dir(&files)?;
         command::capture(
             Command::new("tar")
                 .arg("-xzf")
-                .arg(fixture_path(release, "state.tar.gz"))
+                .arg(archive)
                 .arg("-C")
                 .arg(&files),
             command::DEFAULT_TIMEOUT,
@@ -272,10 +285,22 @@ fn check_cluster_resumes(release: &str) -> Result<()> {
             "{reserved} was {recorded}"
         );
     }
+    if !RELEASES[..2].contains(&release) {
+        check_rows_services_and_gateways(&stored, release)?;
+    }
     if release != LATEST_RELEASE {
         return Ok(());
     }
-    check_rows_services_and_gateways(&stored)?;
+    check_network_policies_and_floating_addresses(&stored)?;
+    for (command, file) in [
+        (&["apply"][..], "cluster.yaml"),
+        (&["policy", "apply"], "policy.yaml"),
+    ] {
+        let file = fixture_path(release, file).display().to_string();
+        stored
+            .cluster
+            .overlay(1, &[command, &["--dry-run", "--file", &file]].concat())?;
+    }
     let cluster = &stored.cluster;
     // Retry, because the path metrics appear only after the first probe.
     eventually(SETTLE_TIMEOUT, || check_names_exist(cluster))?;
@@ -285,15 +310,17 @@ fn check_cluster_resumes(release: &str) -> Result<()> {
 
 /// Checks the stored state that release 0.4 introduced: network descriptions, services and
 /// gateways.
-fn check_rows_services_and_gateways(stored: &StoredCluster) -> Result<()> {
+fn check_rows_services_and_gateways(stored: &StoredCluster, release: &str) -> Result<()> {
     let (cluster, lab) = (&stored.cluster, &stored.cluster.lab);
     let open = cluster.json(2, &["network", "inspect", "open"])?;
     ensure!(open[0]["description"] == "with gateways", "{open}");
     let (a, b, host) = (lab.netns("a")?, lab.netns("b")?, &lab.node(1)?.netns);
     // Port 80 of the service `web` is forwarded to port 8080 of container a, which is ready only
-    // while it listens.
-    let _backend = a.enter(|| TcpListener::bind("[::]:8080"))??;
+    // while it listens. It did not listen during the recording, but release 0.4 did not check that.
+    let listen = || anyhow::Ok(a.enter(|| TcpListener::bind("[::]:8080"))??);
+    let backend = (release == "0.4.0").then(listen);
     stored.wait_for_same_output("services", 1, &["service", "ls"])?;
+    let _backend = backend.unwrap_or_else(listen)?;
     let service = "10.7.7.128:80".parse()?;
     eventually(SETTLE_TIMEOUT, || {
         Ok(b.enter(|| TcpStream::connect_timeout(&service, Duration::from_secs(1)))??)
@@ -304,6 +331,73 @@ fn check_rows_services_and_gateways(stored: &StoredCluster) -> Result<()> {
     wait_for_source(host, "192.0.2.2:8080", b, "192.0.2.1")?;
     a.ip("address add 10.20.0.5 dev lo")?;
     wait_for_source(b, "10.20.0.5:80", a, "10.8.0.16")
+}
+
+/// Checks the stored state that release 0.5 introduced.
+fn check_network_policies_and_floating_addresses(stored: &StoredCluster) -> Result<()> {
+    stored.wait_for_same_output("policies", 1, &["policy", "ls"])?;
+    stored.wait_for_same_output("modes", 1, &["policy", "mode"])?;
+    stored.wait_for_same_output("floating", 1, &["floating", "ls"])?;
+    // The policy isolates container c, and leaves its own connections alone.
+    let lab = &stored.cluster.lab;
+    stored.cluster.wait_for_ping("c", "a", "red")?;
+    let _server = lab.netns("c")?.enter(|| TcpListener::bind("[::]:80"))??;
+    let denied = (lab.ip("c", "red")?, 80).into();
+    let connect = || TcpStream::connect_timeout(&denied, Duration::from_millis(500));
+    ensure!(
+        lab.netns("a")?.enter(connect)?.is_err(),
+        "the stored policy is not enforced"
+    );
+    Ok(())
+}
+
+#[test]
+fn cluster_resumes_from_an_earlier_store_in_etcd() -> Result<()> {
+    let archive = fixture_path("0.5.0", "state-etcd.tar.gz");
+    let mut stored = StoredCluster::unpack_archive(&archive, &["a", "b", "c"])?;
+    let mut etcd = Etcd::up(&stored.cluster.lab, Version::V3_5, 1)?;
+    // All test runs on this machine share the path.
+    let lock = fs::File::create(format!("{ETCD_PEM_DIRECTORY}.lock"))?;
+    lock.lock()?;
+    let _absent = fs::remove_file(ETCD_PEM_DIRECTORY);
+    symlink(etcd.client.ca.with_file_name(""), ETCD_PEM_DIRECTORY)?;
+    let result = check_store_in_etcd(&mut stored, &mut etcd);
+    fs::remove_file(ETCD_PEM_DIRECTORY)?;
+    result.with_context(|| stored.cluster.diagnostics())
+}
+
+fn check_store_in_etcd(stored: &mut StoredCluster, etcd: &mut Etcd) -> Result<()> {
+    let snapshot = stored.files.join("files/etcd.snapshot");
+    etcd.restore_snapshot(&snapshot)?;
+    stored.install_state(3)?;
+    stored.start(&[3])?;
+    // Node 1 is down, so this route can come only from the disk.
+    let route = eventually(SETTLE_TIMEOUT, || stored.cluster.route(3, 1))?;
+    ensure!(json!(route.transport) == "udp", "{route:?}");
+
+    stored.install_state(1)?;
+    stored.start(&[1])?;
+    stored.wait_for_membership(1)?;
+    stored.wait_for_same_output("nodes", 1, &["node", "ls"])?;
+    stored.wait_for_same_output("networks", 1, &["network", "ls"])?;
+    eventually(SETTLE_TIMEOUT, || {
+        stored.cluster.import_endpoints(1)?;
+        stored.cluster.lab.ip("c", "red")
+    })?;
+    check_network_policies_and_floating_addresses(stored)?;
+    let before = etcd.get("/overlay/.head")?;
+    stored
+        .cluster
+        .create_connected_network("later", &[], &["a", "c"])?;
+    ensure!(etcd.get("/overlay/.head")? != before, "etcd is unchanged");
+
+    // The snapshot and the cluster key also serve as a backup.
+    etcd.restore_snapshot(&snapshot)?;
+    let key = stored.files.join("files/cluster.key").display().to_string();
+    let restore = ["restore", "--yes", "--key-file", &key, "--store"];
+    let location = etcd.location(DEFAULT_PREFIX);
+    stored.cluster.overlay(1, &arguments(&restore, &location))?;
+    stored.wait_for_same_output("networks", 1, &["network", "ls"])
 }
 
 fn check_policy_and_tokens(stored: &StoredCluster) -> Result<()> {

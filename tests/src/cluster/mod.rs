@@ -389,7 +389,8 @@ impl Cluster {
     pub fn import_endpoints(&mut self, node: u32) -> Result<()> {
         let listed = self.json(node, &["endpoint", "ls", "--all"])?;
         let all = listed.as_array().into_iter().flatten();
-        for endpoint in all.filter(|endpoint| endpoint["gateway"] != true) {
+        // The endpoints of an agent that has not announced them yet have no name.
+        for endpoint in all.filter(|it| it["gateway"] != true && it["name"] != "") {
             let text = |field: &str| endpoint[field].as_str().unwrap_or_default();
             let attachment = parse_attachment(endpoint, text("interface").to_owned())?;
             self.lab
