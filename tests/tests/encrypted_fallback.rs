@@ -243,7 +243,7 @@ fn reload_forces_esp_so_that_blocked_esp_is_reported() -> Result<()> {
 
 #[test]
 #[ignore = "takes about a minute: `cargo xtask test encrypted_fallback --long`"]
-fn peer_of_the_previous_release_stays_on_esp_when_udp_is_forced() -> Result<()> {
+fn peer_of_the_previous_release_follows_when_udp_is_forced() -> Result<()> {
     let previous = previous_release().context(
         "OVERLAY_PREVIOUS_BIN is not set: run `cargo xtask test encrypted_fallback --long`",
     )?;
@@ -252,13 +252,15 @@ fn peer_of_the_previous_release_stays_on_esp_when_udp_is_forced() -> Result<()> 
         set_transport(cluster, 1, "udp")?;
         cluster.form(1, &[])?;
         let pairs = connect(cluster, "blue", &[1, 2, 3])?;
-        wait_for_transport(cluster, (1, 2), Transport::Udp, &[RouteReason::Forced])?;
+        for peer in [2, 3] {
+            wait_for_transport(cluster, (1, peer), Transport::Udp, &[RouteReason::Forced])?;
+        }
         check_guarantees(cluster, &pairs, &[3, 1])?;
-        check_wire_is_udp(cluster, pairs[0])?;
-        for pair in &pairs[1..] {
-            let route = cluster.route(pair.from, pair.to)?;
-            ensure!(route.transport == Transport::Esp, "{pair:?}: {route:?}");
-            check_wire_is_native(cluster, *pair)?;
+        for pair in pairs {
+            match pair.from == 1 || pair.to == 1 {
+                true => check_wire_is_udp(cluster, pair)?,
+                false => check_wire_is_native(cluster, pair)?,
+            }
         }
         Ok(())
     })

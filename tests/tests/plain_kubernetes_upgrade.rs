@@ -9,22 +9,19 @@ use overlay_tests::{
 use crate::plain_kubernetes::{
     DISABLE_ENCRYPTION,
     checks::{PODS_MANIFEST, WGET, wait_for_output, wait_for_pod},
-    policies::connect,
     problems,
     rollout::check_rollout_is_lossless,
 };
 
 const AGENTS: &str = "-n overlay-system daemonset/overlay";
 const RELEASE: &str = "overlay -n overlay-system";
-/// The previous release ignores this policy, which denies the traffic of the rollout's check.
-const DENY_WEB: &str = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, \
-    metadata: {name: deny}, spec: {podSelector: {matchLabels: {app: web}}}}";
-const SWITCH_COMMAND: &str = "overlay policy mode enforce --network pods";
+/// Isolates the clients for ingress, which does not affect the traffic of the rollout's check.
+const DENY_CLIENT: &str = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, \
+    metadata: {name: deny}, spec: {podSelector: {matchLabels: {app: client}}}}";
 
 #[test]
 #[ignore = "builds the previous release's image: `cargo xtask test kubernetes_upgrade --long`"]
 fn previous_manifest_upgrades_with_kubectl_apply() -> Result<()> {
-    // Without a control-plane Node, the upgrade must also label the existing manager.
     Kubernetes::run(KubernetesRelease::Newest, 2, |cluster| {
         check_upgrade(cluster, || cluster.install(&[DISABLE_ENCRYPTION]))
     })
@@ -70,7 +67,7 @@ fn check_upgrade(cluster: &Kubernetes, upgrade: impl FnOnce() -> Result<()>) -> 
     cluster.apply(&manifest.replace(DISABLE_ENCRYPTION.0, DISABLE_ENCRYPTION.1))?;
     cluster.wait_for_rollout(AGENTS)?;
     cluster.apply(PODS_MANIFEST)?;
-    cluster.apply(DENY_WEB)?;
+    cluster.apply(DENY_CLIENT)?;
     let check_connectivity = || {
         let far = wait_for_pod(cluster, "web", 3)?;
         let client = wait_for_pod(cluster, "client", 2)?;
@@ -79,6 +76,7 @@ fn check_upgrade(cluster: &Kubernetes, upgrade: impl FnOnce() -> Result<()>) -> 
         })
     };
     check_connectivity()?;
+    wait_for_ping_verdict(cluster, "denied")?;
     let identities = || {
         wait_for_pod(cluster, "web", 2).and(wait_for_pod(cluster, "client", 3))?;
         let pods = cluster.kubectl(
@@ -94,7 +92,9 @@ fn check_upgrade(cluster: &Kubernetes, upgrade: impl FnOnce() -> Result<()>) -> 
     cluster.wait_for_rollout(AGENTS)?;
     let after = identities()?;
     ensure!(after == before, "{before:?} became {after:?}");
-    check_switch_from_audit_mode(cluster)?;
+    wait_for_ping_verdict(cluster, "denied")?;
+    cluster.kubectl("delete networkpolicy deny")?;
+    wait_for_ping_verdict(cluster, "allowed")?;
     wait_for_output("status", "", || {
         // Without a control-plane Node, both Nodes are managers.
         let expected = "a cluster with two managers loses quorum when either one is down";
@@ -105,33 +105,15 @@ fn check_upgrade(cluster: &Kubernetes, upgrade: impl FnOnce() -> Result<()>) -> 
     check_connectivity()
 }
 
-/// Checks that [`DENY_WEB`] takes effect only after the switch, and deletes it. The pods are those
-/// that the previous release attached. The commands are those of `docs/kubernetes-networking.md`.
-fn check_switch_from_audit_mode(cluster: &Kubernetes) -> Result<()> {
+/// Waits until a ping between two clients is `allowed` or `denied`.
+fn wait_for_ping_verdict(cluster: &Kubernetes, expected: &str) -> Result<()> {
     let client = wait_for_pod(cluster, "client", 2)?;
-    let verdict = |app: &str, command: fn(&str) -> String| {
-        let command = command(&wait_for_pod(cluster, app, 3)?.addresses[0]);
-        client.shell(
-            cluster,
-            &format!("{command} >/dev/null && echo allowed || echo denied"),
-        )
-    };
-    let to_web = || verdict("web", |address| connect(&format!("{address} 8080")));
-    eventually(SETTLE_TIMEOUT, || {
-        let problems = cluster.overlay(2, "status")?["problems"].to_string();
-        ensure!(problems.contains(SWITCH_COMMAND), "{problems}");
-        Ok(())
-    })?;
-    wait_for_output("audit mode", "allowed", to_web)?;
-    cluster.host(1)?.shell(&format!(
-        "leader=$(kubectl -n overlay-system get lease overlay -o jsonpath='{{.spec.holderIdentity}}')
-         agent=$(kubectl -n overlay-system get pods -l app.kubernetes.io/name=overlay --field-selector spec.nodeName=$leader -o name)
-         kubectl -n overlay-system exec $agent -- {SWITCH_COMMAND}"
-    ))?;
-    wait_for_output("enforce mode", "denied", to_web)?;
-    // A pod without an identity would be isolated too.
-    wait_for_output("a pod that no policy selects", "allowed", || {
-        verdict("client", |address| format!("ping -c1 -W2 {address}"))
-    })?;
-    cluster.kubectl("delete networkpolicy deny").map(drop)
+    let far = wait_for_pod(cluster, "client", 3)?;
+    let ping = format!(
+        "ping -c1 -W2 {} >/dev/null && echo allowed || echo denied",
+        far.addresses[0]
+    );
+    wait_for_output("a ping between clients", expected, || {
+        client.shell(cluster, &ping)
+    })
 }

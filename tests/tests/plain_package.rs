@@ -37,7 +37,7 @@ fn is_enabled(debian: &DebianHost) -> bool {
     units.iter().all(|unit| wants_dir.join(unit).is_symlink())
 }
 
-/// Checks that an upgrade converts the previous release's `unreachable` route into one that
+/// Checks that an upgrade leaves the network's `unreachable` route in the form that
 /// systemd-networkd preserves, and that the systemd unit restores the route at boot.
 fn check_route_restored_at_boot(cluster: &mut Cluster, debian: &DebianHost) -> Result<()> {
     let is_installed = |cluster: &Cluster| {

@@ -80,20 +80,17 @@ fn move_leadership_from_node_2(cluster: &mut Cluster) -> Result<()> {
     cluster.agent_mut(2)?.start()
 }
 
-/// Applies a network policy through node 3. It must be rejected until node 2, the last node of the
-/// previous release, has been upgraded.
-fn check_policies_need_all_nodes(cluster: &Cluster, is_upgraded: bool) -> Result<()> {
-    let yaml = manifest("all", "\n  podSelector: {}\n  ingress: [{}]");
-    let applied = apply(cluster, 3, &yaml, &[]);
-    if is_upgraded {
-        applied?;
-        return cluster.overlay(3, &["policy", "inspect", "all"]).map(drop);
+/// Applies a network policy through `node`, and waits until the nodes of both releases have it.
+fn check_policy_is_replicated(cluster: &Cluster, node: u32) -> Result<()> {
+    let name = format!("all-{node}");
+    let yaml = manifest(&name, "\n  podSelector: {}\n  ingress: [{}]");
+    apply(cluster, node, &yaml, &[])?;
+    for queried in 1..=3 {
+        eventually(SETTLE_TIMEOUT, || {
+            cluster.overlay(queried, &["policy", "inspect", &name])
+        })?;
     }
-    let error = applied.err().context("a policy was accepted")?;
-    ensure!(format!("{error:#}").contains("node-2"), "{error:#}");
-    cluster
-        .expect_failure(3, &["policy", "inspect", "all"])
-        .map(drop)
+    Ok(())
 }
 
 #[test]
@@ -141,7 +138,7 @@ fn rolling_upgrade_under_traffic_loses_no_packets() -> Result<()> {
         epoch += 1;
         wait_for_stable_epoch(&cluster, epoch, &releases)?;
         cluster.create_connected_network(&format!("net-{node}"), &[], &["a", "b", "c"])?;
-        check_policies_need_all_nodes(&cluster, node == 2)?;
+        check_policy_is_replicated(&cluster, node)?;
     }
     for (_echo, stream) in streams {
         let result = stream.stop()?;
@@ -172,19 +169,16 @@ fn node_joins_managers_of_an_older_or_newer_release() -> Result<()> {
             })?;
         }
         if managers == &new {
-            // The node of the previous release gets no request that it cannot decode.
+            // The node of the previous release responds to all diagnostic requests.
             let trace = cluster.cli_json(1, &["trace", "a", "b"])?;
             let test = cluster.cli_json(1, &["connectivity-test"])?;
             let history = cluster.cli_json(1, &["top", "--since", "1m"])?;
             ensure!(trace["reached"] == true, "{trace:#}");
             ensure!(
-                test["nodes"] == 1 && test["failures"][0].is_null(),
+                test["nodes"] == 2 && test["failures"][0].is_null(),
                 "{test:#}"
             );
-            ensure!(
-                history["problems"][0]["code"] == "host_outdated",
-                "{history:#}"
-            );
+            ensure!(history["problems"][0].is_null(), "{history:#}");
         }
         cluster.overlay(1, &["node", "promote", "node-2"])?;
         cluster.wait_for_voters(1, 2)?;
@@ -202,7 +196,7 @@ fn node_joins_managers_of_an_older_or_newer_release() -> Result<()> {
 
 #[test]
 #[ignore = "starts etcd: run with --long"]
-fn previous_release_joins_a_cluster_in_etcd_only_as_a_worker() -> Result<()> {
+fn managers_of_both_releases_share_a_store_in_etcd() -> Result<()> {
     let mut cluster = Cluster::new(spec_with_containers(&["a", "b"]))?;
     let etcd = Etcd::up(&cluster.lab, Version::V3_5, 1)?;
     cluster.agent_mut(2)?.set_release(previous_binary()?);
@@ -210,14 +204,22 @@ fn previous_release_joins_a_cluster_in_etcd_only_as_a_worker() -> Result<()> {
         cluster.agent_mut(node)?.start()?;
     }
     cluster.init(1, &arguments(&["--store"], &etcd.location("/old")))?;
-    let refused = cluster.join(2, 1, "manager").err();
-    let error = refused.context("the previous release joined as a manager")?;
-    ensure!(error.to_string().contains("release 0.5"), "{error}");
-
-    cluster.join(2, 1, "worker")?;
-    let (_, stderr) = cluster.expect_failure(1, &["node", "promote", "node-2"])?;
-    ensure!(stderr.contains("release 0.5"), "{stderr}");
+    cluster.join(2, 1, "manager")?;
     cluster.create_connected_network("green", &[], &["a", "b"])?;
+    // Each release leads once, and the other one then reads its changes from etcd.
+    for (stopped, leader) in [(1, 2), (2, 1)] {
+        let network = format!("net-{leader}");
+        cluster.agent_mut(stopped)?.stop()?;
+        cluster.create_network_with_retry(leader, &network, &[])?;
+        cluster.agent_mut(stopped)?.start()?;
+        eventually(SETTLE_TIMEOUT, || {
+            cluster.overlay(stopped, &["network", "inspect", &network])
+        })?;
+    }
+    cluster
+        .agent_mut(2)?
+        .restart_with_release(overlay_binary()?)?;
+    cluster.wait_until_healthy()?;
     cluster.wait_for_ping("a", "b", "green")
 }
 

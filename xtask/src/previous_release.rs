@@ -15,7 +15,7 @@ use crate::workspace::Workspace;
 use crate::{bpf_object, command, ui};
 
 /// The binaries of the previous release that are cached.
-const PROGRAMS: [&str; 2] = ["overlay", "overlay-agent"];
+const PROGRAMS: [&str; 3] = ["overlay", "overlay-agent", "overlay-agent-kubernetes"];
 
 /// Builds the previous release into the shared cache, and returns the path of its `overlay` binary.
 /// If the clone lacks the commit, prints a warning and returns `None`.
@@ -84,7 +84,7 @@ fn has_commit(workspace: &Workspace, commit: &str) -> bool {
 }
 
 /// Extracts the source tree of `commit` into `directory`.
-fn extract(workspace: &Workspace, commit: &str, directory: &Path) -> Result<()> {
+pub fn extract(workspace: &Workspace, commit: &str, directory: &Path) -> Result<()> {
     let archive = directory.join("source.tar");
     command::run(
         git(workspace)

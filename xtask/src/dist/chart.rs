@@ -29,7 +29,12 @@ pub fn package(
     image: &str,
     out: &Path,
 ) -> Result<PathBuf> {
-    let files = collect(&workspace.root.join(SOURCE_DIR), release, image)?;
+    package_from(&workspace.root, release, image, out)
+}
+
+/// Like [`package`], but takes the chart from the source tree in `root`.
+pub fn package_from(root: &Path, release: &Release, image: &str, out: &Path) -> Result<PathBuf> {
+    let files = collect(&root.join(SOURCE_DIR), release, image)?;
     let stage = out.join(NAME);
     create_dir_atomically(&stage, |stage| files.write(stage))?;
     let archive = archive::build(&stage, release, Compression::Small, out)?;

@@ -4,19 +4,15 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
-use serde_json::json;
 
-use super::tree::{PLUGIN, PROGRAMS};
-use super::{binaries, libraries};
-use crate::image::OciImage;
+use super::tree::{KUBERNETES_AGENT, PLUGIN};
+use super::{Compression, Release, binaries, chart, kubernetes};
+use crate::atomic::create_dir_atomically;
+use crate::previous_release;
 use crate::target::Target;
 use crate::workspace::Workspace;
-use crate::{previous_release, rootfs};
 
 const IMAGE_NAME: &str = "localhost/overlay:previous";
-/// The Debian packages in the previous release's image.
-const PACKAGES: [&str; 5] = ["nftables", "iptables", "kmod", "ethtool", "libgcc-s1"];
-const BOOKWORM_GLIBC: [u32; 2] = [2, 36];
 
 /// Writes `image.tar` and `overlay.yaml` into `out`. `overlay` is the previous release's binary.
 ///
@@ -26,30 +22,26 @@ pub fn build(workspace: &Workspace, overlay: &Path, out: &Path) -> Result<()> {
     let programs = overlay
         .parent()
         .context("the path of the binary has no parent directory")?;
-    let (root, target) = (out.join("root"), Target::native()?);
-    let programs = binaries::copy_stripped(workspace, target, programs, &binaries::ALL)?;
-    let glibc = libraries::required_glibc_version(&PROGRAMS.map(|it| programs.join(it)))?;
-    let suite = match glibc[..] <= BOOKWORM_GLIBC[..] {
-        true => "bookworm",
-        false => "trixie",
-    };
-    let packages = rootfs::fetch_minimal(workspace, suite, target, &PACKAGES)?;
-    rootfs::copy_tree(&packages, &root)?;
-    rootfs::copy_tree(&programs, &root.join("usr/bin"))?;
+    let (release, target) = (Release::for_tests(workspace), Target::native()?);
+    let programs = binaries::copy_stripped(workspace, target, programs, &[KUBERNETES_AGENT])?;
     let plugin = workspace.overlay_binary(false).with_file_name(PLUGIN);
-    fs::copy(plugin, root.join("usr/bin").join(PLUGIN)).context("failed to copy the CNI plugin")?;
-    fs::write(root.join("etc/passwd"), "root:x:0:0::/:\n")?;
-    fs::write(root.join("etc/group"), "root:x:0:\n")?;
-    let image = OciImage {
-        name: IMAGE_NAME,
-        config: json!({"Entrypoint": ["overlay-agent"], "Cmd": ["run"], "Env": ["PATH=/usr/sbin:/usr/bin"]}),
-        epoch: 0,
-        compressed: false,
-    };
-    image.pack(&[(target, &root)], &out.join("image.tar"))?;
-    fs::remove_dir_all(&root).with_context(|| format!("failed to remove {}", root.display()))?;
+    fs::copy(plugin, programs.join(PLUGIN)).context("failed to copy the CNI plugin")?;
+    let builds = [(target, programs)];
+    let image = kubernetes::build(
+        workspace,
+        &builds,
+        &release,
+        IMAGE_NAME,
+        Compression::Fast,
+        out,
+    )?;
+    fs::rename(image, out.join("image.tar")).context("failed to rename the image")?;
 
-    let manifest = previous_release::read_file(workspace, "xtask/src/dist/overlay.yaml")?;
-    let manifest = String::from_utf8(manifest)?.replace("@IMAGE@", IMAGE_NAME);
-    fs::write(out.join("overlay.yaml"), manifest).context("failed to write the manifest")
+    let source = out.join("source");
+    create_dir_atomically(&source, |partial| {
+        previous_release::extract(workspace, &workspace.previous_release, partial)
+    })?;
+    let package = chart::package_from(&source, &release, IMAGE_NAME, out)?;
+    chart::render_manifest(workspace, &package)?;
+    fs::remove_dir_all(&source).with_context(|| format!("failed to remove {}", source.display()))
 }

@@ -133,7 +133,7 @@ pub fn collect(
     for name in PROGRAMS {
         files.add_program(name, programs.join(name));
     }
-    // Tests also package the previous release, which has no `overlay-agent-kubernetes` binary.
+    // A build without the feature `kubernetes` has no `overlay-agent-kubernetes` binary.
     if programs.join(KUBERNETES_AGENT).exists() {
         files.add_program(KUBERNETES_AGENT, programs.join(KUBERNETES_AGENT));
     }

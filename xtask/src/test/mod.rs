@@ -65,7 +65,8 @@ const UPGRADE_MODULES: [&str; 4] = [
     PACKAGE_MODULE,
 ];
 /// The test modules that use the previous release if it is available.
-const PREVIOUS_RELEASE_MODULES: [&str; 5] = [
+const PREVIOUS_RELEASE_MODULES: [&str; 6] = [
+    "plain_replies",
     UPGRADE_MODULES[0],
     UPGRADE_MODULES[1],
     UPGRADE_MODULES[2],
@@ -105,7 +106,12 @@ const ARM64_MODULE: &str = "arm64_image";
 const METRICS_MODULE: &str = "plain_metrics";
 
 /// The test modules that run etcd.
-const ETCD_MODULES: [&str; 3] = ["plain_etcd", "encrypted_etcd", "plain_releases"];
+const ETCD_MODULES: [&str; 4] = [
+    "plain_stored_state",
+    "plain_etcd",
+    "encrypted_etcd",
+    "plain_releases",
+];
 
 /// The test module that needs a newer `nft` than Debian 12 has.
 const NFTABLES_MODULE: &str = "plain_nftables";
