@@ -33,6 +33,7 @@ use crate::{
     replicated::{
         command::Command,
         error::LogCommandError,
+        history::Evidence,
         state::ClusterState,
         store,
         view::{ViewUpdate, ViewVersion},
@@ -116,6 +117,8 @@ pub enum RequestDecision {
     /// or until a timeout. Then respond as if the request were a [`MemberRequest::PullView`] with
     /// this version.
     Wait(ViewVersion),
+    /// Compare the evidence with the cluster state, if this manager is the leader.
+    Examine(Evidence),
 }
 
 impl<'a> ControlHandler<'a> {
@@ -125,6 +128,9 @@ impl<'a> ControlHandler<'a> {
         let log = self.log.ok_or(JoinAdmissionError::NotManager)?;
         let requested_role = self.check_token(log, join)?;
         self.check_clock(join.clock)?;
+        if let Some(message) = log.outdated_message() {
+            return Err(JoinAdmissionError::Unavailable(message.to_string()));
+        }
         let request = CertificateRequest::parse(&join.request)
             .map_err(|error| JoinAdmissionError::InvalidCsr(error.to_string()))?;
         let key = MemberKey::new(request.key().to_bytes())
@@ -326,6 +332,7 @@ impl<'a> ControlHandler<'a> {
                 })?;
                 Ok(RequestDecision::Propose { command, forwarded })
             }
+            MemberRequest::Prove(evidence) => log.map(|_| RequestDecision::Examine(evidence)),
             MemberRequest::WatchView { have } => log.map(|_| RequestDecision::Wait(have)),
         }
     }

@@ -31,6 +31,7 @@ use crate::{
     replicated::{
         command::{Command, CommandOutcome},
         error::LogCommandError,
+        history::Evidence,
         view::{ViewUpdate, ViewVersion},
     },
 };
@@ -67,6 +68,9 @@ pub enum MemberRequest {
     /// Requests a member's status for the cluster-wide overview. Both the request and the response
     /// are JSON.
     Overview(Vec<u8>),
+    /// Proves to the leader that the sender has seen a state which a manager lacks. Release 0.5
+    /// closes the connection instead of responding.
+    Prove(Evidence),
 }
 
 /// Maximum length of the JSON in a [`MemberRequest::Overview`], in bytes.
@@ -86,6 +90,7 @@ impl ControlMessage for MemberRequest {
         32,
         32,
         16 + MAX_OVERVIEW_REQUEST_LEN,
+        16 + Evidence::MAX_LEN,
     ];
 
     fn validate(&self) -> Result<(), &'static str> {
@@ -210,8 +215,8 @@ pub enum CommandProposalError {
          managers) is running and connected"
     )]
     NoLeader(String),
-    /// The command is too large, or would leave the managers without a quorum. The cluster state is
-    /// unchanged.
+    /// The command is too large or would leave the managers without a quorum, or their state is
+    /// outdated. The cluster state is unchanged.
     #[error("{0}")]
     Majority(diagnostic::Message),
     /// This manager cannot use the cluster state in etcd. The cluster state is unchanged.

@@ -35,7 +35,8 @@ super::code::codes! {
         NODE_STATE_OUTDATED = "node_state_outdated", Node, "This node was started from an old copy of its state directory, such as a disk snapshot. Other nodes have already seen a later start of its agent.";
         PEER_CLONED = "peer_cloned", Node, "Two agents claim to be the same remote node, which means that the disk of that node was cloned.";
         PEER_KEY_INVALID = "peer_key_invalid", Node, "Another node published an invalid public key, from which no encryption keys can be derived. Treat that node as compromised and evict it.";
-        MANAGER_STATE_OUTDATED = "manager_state_outdated", Node, "The managers were started from an old copy of their state, such as a disk snapshot. They offer older encryption keys than this node has already seen.";
+        MANAGER_STATE_OUTDATED = "manager_state_outdated", Node, "The managers were started from an old copy of their state, such as a disk snapshot. They lack changes that a node has already seen.";
+        EVICTION_LOST = "eviction_lost", Node, "The managers list a node as a member although this node has seen its eviction, usually after an older backup was restored. This node does not accept that node.";
         EPOCH_SECRETS_CONFLICT = "epoch_secrets_conflict", Node, "This node received two different secrets for the same key rotation. This means that two groups of managers are running independently of each other.";
         TOO_MANY_EPOCHS = "too_many_epochs", Node, "The cluster state lists more sets of encryption keys in use at the same time than this release supports. The managers run a different release.";
         SA_INSTALL_FAILED = "sa_install_failed", Node, "The kernel repeatedly refused to install the IPsec keys (security associations) for another node. Encrypted traffic with that node needs those keys.";

@@ -22,7 +22,7 @@ impl NodeMachine {
         let rows_changed = update.affects_rows();
         let networks = members_changed.then(|| self.view.networks.clone());
         let (leases, rows) = (self.view.leases.clone(), self.view.rows.clone());
-        self.view.apply(update)?;
+        self.view.accept(update)?;
         self.on_leases_changed(&leases, now);
         if members_changed {
             self.sync_members(now);

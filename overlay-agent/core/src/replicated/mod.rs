@@ -32,6 +32,7 @@ mod changes;
 pub mod command;
 pub mod error;
 mod former_managers;
+pub mod history;
 pub mod issue;
 pub mod recovery;
 pub mod row_error;

@@ -10,6 +10,7 @@ use super::{
     changes::{ChangeHistory, LogChange},
     command::{Command, CommandOutcome, Genesis},
     error::LogCommandError,
+    history::RecentTimes,
     row_error::{self, RowWriteError},
     view::ViewPeer,
 };
@@ -131,6 +132,8 @@ pub struct ClusterState {
     /// The current members as views list them. All views share this table.
     #[serde(skip)]
     peers: SharedMap<NodeId, ViewPeer>,
+    #[serde(skip)]
+    recent_times: RecentTimes,
 }
 
 impl ClusterState {
@@ -170,6 +173,7 @@ impl ClusterState {
             settings,
             changes: ChangeHistory::default(),
             rows: RowStore::default(),
+            recent_times: RecentTimes::default(),
         };
         let outcome = CommandOutcome::Joined {
             node,
@@ -243,6 +247,10 @@ impl ClusterState {
         !self.rows().is_empty() || self.changes.has_row_changes()
     }
 
+    pub(super) const fn recent_times(&self) -> &RecentTimes {
+        &self.recent_times
+    }
+
     pub(super) const fn changes(&self) -> &ChangeHistory {
         &self.changes
     }
@@ -287,6 +295,7 @@ impl ClusterState {
         self.check_clock(at, &command)?;
         let now = self.now(at);
         let outcome = self.execute(now, command)?;
+        self.recent_times.push(self.time);
         self.time = now;
         self.revision += 1;
         Ok(outcome)

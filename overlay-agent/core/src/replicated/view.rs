@@ -31,7 +31,7 @@ use crate::{
             log::{Row, Rows},
         },
     },
-    diagnostic::REMEDY,
+    diagnostic::{LABELLED_REMEDY, REMEDY},
     key::epochs::{RotationPhase, RotationPolicy},
     network::networks::ClusterNetwork,
     shared_map::SharedMap,
@@ -225,6 +225,13 @@ pub enum ViewUpdateError {
         offered: ViewVersion,
         known: ViewVersion,
     },
+    /// The managers' history does not extend the node's history.
+    #[error(
+        "the managers lack changes that this node has seen, probably because they run on a disk \
+         snapshot, so this node keeps its own cluster state{LABELLED_REMEDY}run `overlay restore` \
+         on one manager after you stop any others, and then repeat the lost changes"
+    )]
+    Forked,
     /// The delta does not start at the node's current version.
     #[error(
         "the incremental update starts at cluster state version {from}, but this node has \
@@ -467,7 +474,8 @@ impl ClusterView {
         })
     }
 
-    /// Applies an update. A rejected update changes nothing.
+    /// Applies an update without checking its history. An update from a manager must go through
+    /// [`Self::accept`]. A rejected update changes nothing.
     pub fn apply(&mut self, update: ViewUpdate) -> Result<(), ViewUpdateError> {
         let known = self.version;
         self.check_roots(&update)?;

@@ -18,6 +18,7 @@ use overlay_core::{
         command::Command,
         recovery::admit_manager,
         state::LogState,
+        view::ClusterView,
     },
     traversal::StoredRoutes,
 };
@@ -66,12 +67,12 @@ impl NodeLifecycle {
             }
             None => (decrypt_backup(&request, before.as_ref())?, None),
         };
-        let departed = (own_view.filter(|_| etcd.is_some()))
+        let mut departed = (own_view.filter(|_| etcd.is_some()))
             .map_or_else(Vec::new, |view| etcd_restore::departed_nodes(&state, view));
+        departed.extend(own_view.into_iter().flat_map(ClusterView::evicted_nodes));
         etcd_restore::detach_from_etcd(&mut state)?;
-        if let Some(before) = &before {
-            advance_incarnation(&mut state, before.view.version.incarnation)?;
-        }
+        let newest = self.newest_incarnation(&state, own_view);
+        advance_incarnation(&mut state, newest)?;
         let own_id = before.as_ref().map(|before| before.view.node);
         if !request.force {
             check_old_managers_down(&state, own_id, &files.routes()).await?;
@@ -98,6 +99,9 @@ impl NodeLifecycle {
             }
         };
         etcd_restore::evict(&mut plan.state, &departed)?;
+        if let Some(view) = own_view {
+            plan.stored.view.inherit_evictions(view);
+        }
         let previous_listen = files
             .listen_address()
             .map_err(|error| errors::internal(&error))?;
@@ -143,6 +147,19 @@ impl NodeLifecycle {
                 Err(error)
             }
         }
+    }
+
+    /// Returns the newest incarnation that this host has seen, or that a node has proven to the running
+    /// manager or to the manager of `backup`.
+    fn newest_incarnation(&self, backup: &LogState, own: Option<&ClusterView>) -> u32 {
+        let runtime = self.current.runtime().ok();
+        let manager = runtime.and_then(|it| it.manager.raft_manager());
+        let proven = [
+            manager.and_then(|it| it.with_log(|log| log?.outdated())),
+            backup.cluster().and_then(|log| log.outdated()),
+        ];
+        let proven = proven.into_iter().flatten().map(|it| it.incarnation);
+        proven.fold(own.map_or(0, |it| it.version.incarnation), u32::max)
     }
 
     /// Plans a restore on a host that was not a manager when the backup was taken. Adds the host to

@@ -62,11 +62,14 @@ pub(super) fn departed_nodes(state: &LogState, own: &ClusterView) -> Vec<NodeId>
         .collect()
 }
 
-/// Evicts `nodes` from `state`. The state must already have another manager.
+/// Evicts those of `nodes` that `state` lists. The state must already have another manager.
 pub(super) fn evict(state: &mut LogState, nodes: &[NodeId]) -> Result<(), ApiError> {
     let mut rng = rng()?;
     for node in nodes.iter().copied() {
         let log = state.cluster().ok_or_else(ApiError::not_member)?;
+        if log.member_list().get(&node).is_none() {
+            continue;
+        }
         let at = log.time();
         let tokens = log.tokens().regenerate(at, &mut rng);
         // The record makes the leader replace the root CA, whose key a manager knows.

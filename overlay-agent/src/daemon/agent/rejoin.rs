@@ -61,7 +61,8 @@ impl NodeLifecycle {
                 Err(error) => last_error = Some(error),
             }
         }
-        let (joined, manager) = joined.ok_or_else(|| no_manager_error(last_error))?;
+        let (mut joined, manager) = joined.ok_or_else(|| no_manager_error(last_error))?;
+        joined.view.inherit_evictions(&view);
         let incarnation = joined.view.version.incarnation;
         if incarnation < view.version.incarnation {
             return Err(ApiError::new(

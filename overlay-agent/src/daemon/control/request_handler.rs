@@ -30,8 +30,9 @@ use overlay_core::{
     replicated::{
         command::{Command, CommandOutcome},
         error::LogCommandError,
+        history::Evidence,
         state::ClusterState,
-        view::ViewVersion,
+        view::{ViewUpdate, ViewVersion},
     },
     time::Timestamp,
 };
@@ -128,6 +129,25 @@ pub trait ControlBackend: Send + Sync + 'static {
     /// Reports the version of the view that `node` has, which can reveal a rolled-back store.
     fn on_view_request(&self, node: NodeId, have: ViewVersion) {
         let _ = (node, have);
+    }
+    /// Adds this manager's signed statements to the update for `node`, which has the version `have`.
+    fn sign_view(
+        &self,
+        log: &ClusterState,
+        node: NodeId,
+        have: Option<ViewVersion>,
+        update: &mut ViewUpdate,
+    ) {
+        let _ = (log, node, have, update);
+    }
+    /// Handles the proof that `node` has seen a state which a manager lacks.
+    fn handle_evidence(
+        &self,
+        node: NodeId,
+        evidence: Evidence,
+    ) -> BoxFuture<'_, Result<(), CommandProposalError>> {
+        let _ = (node, evidence);
+        Box::pin(async { Ok(()) })
     }
     /// Handles one message of a gossip anti-entropy exchange and returns the reply.
     fn handle_sync(&self, peer: NodeId, message: &[u8]) -> Result<Vec<u8>, SyncError>;
@@ -247,6 +267,23 @@ impl RequestHandler {
             }
         });
         result.expect("the backend shows the log before it returns")
+    }
+
+    /// Decides on a member's request. A view is signed before the cluster state can change.
+    fn decide_request(&self, caller: Caller, request: MemberRequest) -> RequestDecision {
+        let have = match &request {
+            MemberRequest::PullView { have } => *have,
+            _ => None,
+        };
+        self.decide(|handler| {
+            let mut decision = handler.handle_member_request(caller, request);
+            if let RequestDecision::Respond(MemberResponse::View(update)) = &mut decision
+                && let Some(log) = handler.log
+            {
+                self.backend.sign_view(log, caller.node, have, update);
+            }
+            decision
+        })
     }
 
     async fn handle_join(
@@ -387,7 +424,7 @@ impl RequestHandler {
 
     fn pull_view(&self, caller: Caller, have: ViewVersion) -> MemberResponse {
         let request = MemberRequest::PullView { have: Some(have) };
-        match self.decide(|handler| handler.handle_member_request(caller, request)) {
+        match self.decide_request(caller, request) {
             RequestDecision::Respond(response) => response,
             // Unreachable in practice: `ControlHandler` responds to every `PullView` directly.
             _ => MemberResponse::Accepted,
@@ -427,13 +464,19 @@ impl RequestHandler {
         if let Some(error) = self.store_rejection(caller, &request) {
             return MemberResponse::Rejected(Box::new(MemberRequestError::Proposal(error)));
         }
-        let result = match self.decide(|handler| handler.handle_member_request(caller, request)) {
+        let result = match self.decide_request(caller, request) {
             RequestDecision::Respond(response) => Ok(response),
             RequestDecision::Wait(have) => Ok(self.watch_view(caller, have).await),
             RequestDecision::Propose { command, forwarded } => self
                 .propose(*command, forwarded)
                 .await
                 .map(|outcome| MemberResponse::Outcome(Box::new(outcome)))
+                .map_err(MemberRequestError::Proposal),
+            RequestDecision::Examine(evidence) => self
+                .backend
+                .handle_evidence(caller.node, evidence)
+                .await
+                .map(|()| MemberResponse::Accepted)
                 .map_err(MemberRequestError::Proposal),
             RequestDecision::IssueCertificate(grant) => self
                 .issue_renewal(&grant)

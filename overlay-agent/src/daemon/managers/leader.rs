@@ -95,6 +95,8 @@ impl Inner {
     }
 
     fn next_rotation_command(&self, is_waiting: &mut bool) -> Option<Command> {
+        // The nodes that have seen the lost changes would not follow a rotation.
+        self.check_not_outdated().ok()?;
         let clock = self.now()?;
         // Liveness changes without a notification, but matters only during a rotation.
         let is_idle =
@@ -143,9 +145,7 @@ impl Inner {
         let expected = current.ok_or_else(|| {
             CommandProposalError::NoLeader("this manager has no cluster state yet".into())
         })?;
-        let mut rng = self.context.setup.random.rng().map_err(|error| {
-            CommandProposalError::NoLeader(format!("failed to get random numbers: {error}"))
-        })?;
+        let mut rng = self.rng()?;
         let number = expected.number.saturating_add(1);
         Ok(Command::StageEpoch {
             expected,

@@ -13,6 +13,7 @@
 //! | [`clocks`] | Detects clock skew between managers |
 //! | [`digests`] | Collects the nodes' key rotation digests for the leader |
 //! | [`propose`] | Appends commands to the log |
+//! | [`history`] | Detects that the state was reverted to an old copy |
 //! | [`serve`] | Handles RPCs from other managers |
 //! | [`status`], [`error`] | Status and error types |
 //!
@@ -23,6 +24,7 @@ mod connections;
 mod digests;
 mod error;
 pub mod etcd;
+mod history;
 mod leader;
 mod log;
 mod moves;
@@ -42,8 +44,10 @@ use std::{net::SocketAddr, sync::Arc, time::Instant};
 
 use overlay_core::{
     cluster::id::NodeId,
+    diagnostic::ProblemCode,
     key::rotation::{RotationDigest, schedule::ScheduleInput, status::ClusterRotationStatus},
     replicated::{
+        history::BranchId,
         state::{ClusterState, LogState},
         store::StoreRow,
     },
@@ -66,7 +70,7 @@ pub use self::{
     setup::{Clock, HostClock, HostRandom, Liveness, ManagerSetup, RngSource, Timing},
     start::{await_promotion, bootstrap, open, open_etcd, remove_store, restore},
 };
-use crate::daemon::store::StateReader;
+use crate::{daemon::store::StateReader, finding::Finding};
 
 /// The dependencies that a manager shares with its log.
 struct Context {
@@ -133,6 +137,10 @@ struct Inner {
     /// Writes must pause then, because followers only start an election when the leader sends
     /// nothing.
     write_gate: RwLock<()>,
+    /// The last branch of the history that this process has started.
+    branch: Mutex<Option<BranchId>>,
+    /// Serializes the handling of evidence, because many nodes send the same proof at once.
+    evidence_lock: Mutex<()>,
 }
 
 impl RaftManager {
@@ -218,6 +226,10 @@ impl RaftManager {
     /// Returns this manager's view of the Raft group, for display to the operator.
     pub fn status(&self) -> RaftStatus {
         let mut status = self.0.log.status();
+        if let Some(message) = self.with_log(|log| log?.outdated_message()) {
+            let code = ProblemCode::MANAGER_STATE_OUTDATED;
+            status.findings.push(Finding::error(code, message));
+        }
         if status.is_leader {
             status.findings.extend(self.0.clocks.findings());
         }

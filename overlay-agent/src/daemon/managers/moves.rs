@@ -186,6 +186,7 @@ impl Inner {
         recipient: Recipient,
     ) -> Result<(), Message> {
         self.wait_for_leader().await.map_err(message)?;
+        self.check_not_outdated().map_err(message)?;
         self.check_release()?;
         let _members = self.voter_change_lock.lock().await;
         let before = self.context.reader.with(StoreRow::of);

@@ -37,13 +37,8 @@ impl RaftManager {
     /// [`super::Timing::membership_timeout`] and [`super::Timing::propose_timeout`].
     pub async fn propose(&self, command: Command) -> Result<CommandOutcome, CommandProposalError> {
         self.0.wait_for_leader().await?;
-        let removed = self
-            .0
-            .with_log(|log| voters::manager_to_remove(log?, &command));
-        match removed {
-            Some((_, manager)) => self.0.remove_manager(manager, command).await,
-            None => self.0.prepare_and_write(command).await,
-        }
+        self.0.check_not_outdated()?;
+        self.0.propose_as_leader(command).await
     }
 
     /// Prevents this manager from starting a key rotation until the guard is dropped, so that a
@@ -79,6 +74,18 @@ impl RaftManager {
 }
 
 impl Inner {
+    /// Commits `command`, after the voter change that it may need.
+    pub(super) async fn propose_as_leader(
+        &self,
+        command: Command,
+    ) -> Result<CommandOutcome, CommandProposalError> {
+        let removed = self.with_log(|log| voters::manager_to_remove(log?, &command));
+        match removed {
+            Some((_, manager)) => self.remove_manager(manager, command).await,
+            None => self.prepare_and_write(command).await,
+        }
+    }
+
     /// Translates `command` into the commands that this release writes for it, based on the current
     /// cluster state (see [`prepare()`]), and appends them to the Raft log.
     async fn prepare_and_write(
@@ -202,6 +209,7 @@ impl Inner {
             return Err(CommandProposalError::NoLeader(reason.into()));
         };
         let _guard = self.write_gate.read().await;
+        self.ensure_own_branch(at).await?;
         self.append(Proposal { at, command }).await
     }
 

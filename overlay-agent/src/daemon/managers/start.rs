@@ -145,6 +145,8 @@ fn run(context: Arc<Context>, log: Arc<dyn Log>, backend: Backend) -> RaftManage
         services: Default::default(),
         eviction_lock: Mutex::new(()),
         write_gate: RwLock::new(()),
+        branch: Mutex::new(None),
+        evidence_lock: Mutex::new(()),
     });
     inner.spawn_tasks();
     RaftManager(inner)

@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use ed25519_dalek::VerifyingKey;
+use ed25519_dalek::{SigningKey, VerifyingKey};
 use futures_util::future::BoxFuture;
 use overlay_core::{
     cluster::{
@@ -34,6 +34,7 @@ use overlay_core::{
     node::AddressUse,
     replicated::{
         command::{Command, CommandOutcome, Genesis},
+        history::{Evidence, ViewSigner},
         state::{ClusterState, LogState},
         store::StoreRow,
         view::{ClusterView, ViewUpdate, ViewVersion},
@@ -111,6 +112,7 @@ pub struct ManagerRole {
     pub files: ManagerFiles,
     client: ControlClient,
     state: RwLock<State>,
+    signer: Mutex<ViewSigner>,
     /// A weak reference to the running node, and the time at which the node started.
     runtime: OnceLock<(Weak<dyn RunningNode>, Instant)>,
     /// Serializes starting, unlocking and stopping the manager role.
@@ -124,11 +126,16 @@ pub struct ManagerRole {
 
 impl ManagerRole {
     /// Creates the role in the worker state. [`Self::open`] starts the manager.
-    pub(super) fn new(files: ManagerFiles, client: ControlClient) -> Arc<Self> {
+    pub(super) fn new(
+        files: ManagerFiles,
+        client: ControlClient,
+        node_key: SigningKey,
+    ) -> Arc<Self> {
         Arc::new(Self {
             files,
             client,
             state: RwLock::new(State::Worker),
+            signer: Mutex::new(ViewSigner::new(node_key)),
             runtime: OnceLock::new(),
             transition_lock: tokio::sync::Mutex::new(()),
             problem: Mutex::default(),
@@ -443,6 +450,30 @@ impl ControlBackend for ManagerRole {
         if let Some(log) = self.raft_manager().as_ref().and_then(RaftManager::etcd) {
             log.observe_view(node, have);
         }
+    }
+
+    fn sign_view(
+        &self,
+        log: &ClusterState,
+        node: NodeId,
+        have: Option<ViewVersion>,
+        update: &mut ViewUpdate,
+    ) {
+        let mut signer = self.signer.lock().unwrap_or_else(PoisonError::into_inner);
+        signer.sign(log, &node, have, update);
+    }
+
+    fn handle_evidence(
+        &self,
+        node: NodeId,
+        evidence: Evidence,
+    ) -> BoxFuture<'_, Result<(), CommandProposalError>> {
+        Box::pin(async move {
+            match self.raft_manager() {
+                Some(manager) => manager.handle_evidence(node, evidence).await,
+                None => Err(CommandProposalError::NotLeader { leader: None }),
+            }
+        })
     }
 
     fn live_nodes(&self) -> std::collections::BTreeSet<NodeId> {

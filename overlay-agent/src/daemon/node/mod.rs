@@ -45,6 +45,7 @@ mod drains;
 mod drops;
 mod error;
 pub mod events;
+mod evidence;
 mod floating;
 mod key_sync;
 mod leases;

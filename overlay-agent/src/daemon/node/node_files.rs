@@ -18,7 +18,7 @@ use overlay_core::{
     endpoint::attach::reservation::Reservation,
     replicated::view::ClusterView,
 };
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::{action_queues::ActionQueues, machine::SharedMachine, reporter::Reporter};
 use crate::state::{
@@ -243,18 +243,21 @@ impl StateWriter {
     /// Calls [`Self::persist_state`] whenever the view, the generation or a route changes.
     pub(super) async fn persist_on_change(self: Arc<Self>) {
         let mut views = self.machine.subscribe_views();
+        let mut peers = self.machine.view().peers.clone();
         loop {
             tokio::select! {
-                changed = views.changed() => {
-                    if changed.is_err() {
-                        return;
-                    }
-                    sleep(PERSIST_DELAY).await;
-                }
-                () = self.queues.generation_changed.notified() => {}
-                () = self.queues.routes_changed.notified() => sleep(ROUTES_PERSIST_DELAY).await,
-            }
-            views.mark_unchanged();
+                            changed = views.changed() => {
+                                if changed.is_err() {
+                                    return;
+                                }
+                                // An eviction is written immediately, so that it survives a crash.
+            let removal = views.wait_for(|view| peers.diff(&view.peers).any(|it| it.new.is_none()));
+            let _is_removed = timeout(PERSIST_DELAY, removal).await.is_ok();
+                            }
+                            () = self.queues.generation_changed.notified() => {}
+                            () = self.queues.routes_changed.notified() => sleep(ROUTES_PERSIST_DELAY).await,
+                        }
+            peers = views.borrow_and_update().peers.clone();
             self.persist_state().await;
         }
     }

@@ -38,7 +38,7 @@ use super::{
     drops::DropSampler,
     error::StartError,
     events::NodeEvents,
-    floating,
+    evidence, floating,
     key_sync::KeySync,
     leases::AddressLeaser,
     machine::SharedMachine,
@@ -132,7 +132,8 @@ impl NodeRuntime {
         let client = ControlClient::new(tls.clone(), ClientLimits::default())?;
         let membership = MembershipFiles::new(&setup.directories.state);
         client.dialer.set_routes(membership.routes());
-        let manager = ManagerRole::new(files, client.clone());
+        let node_key = setup.stored.key.signing_key().clone();
+        let manager = ManagerRole::new(files, client.clone(), node_key);
         let handler = RequestHandler::with_join_policy(
             view.node,
             manager.clone(),
@@ -189,8 +190,9 @@ impl NodeRuntime {
         start: ManagerStart,
     ) -> Result<Arc<Self>, StartError> {
         let view = &mut setup.stored.view;
-        if let Some(first) = manager.bootstrap_or_restore(start, view).await? {
+        if let Some(mut first) = manager.bootstrap_or_restore(start, view).await? {
             // The view from the new Raft log is newer than the stored view.
+            first.inherit_evictions(view);
             *view = first;
         } else {
             let own = view.peers.get(&view.node);
@@ -448,6 +450,15 @@ impl NodeRuntime {
         self.tasks().spawn(self.gossip.clone().run_gossip(socket));
         self.spawn(self.views.clone().watch_view());
         self.spawn(self.views.clone().pull_view_on_hints());
+        self.spawn(evidence::prove_position(
+            self.machine.clone(),
+            self.upstream.clone(),
+            self.views.clone(),
+        ));
+        self.spawn(evidence::prove_evictions(
+            self.machine.clone(),
+            self.upstream.clone(),
+        ));
         self.spawn(keys.clone().pull_secrets());
         self.spawn(keys.report_digests());
         self.spawn(self.views.clone().report_release());
@@ -538,7 +549,7 @@ async fn refresh_view(view: &mut ClusterView, upstream: &Upstream) {
         };
         match timeout(remaining, pulled).await {
             Ok(Ok(update)) => {
-                if view.apply(update).is_ok() {
+                if view.accept(update).is_ok() {
                     return;
                 }
                 // The manager is lagging, so try a different manager first.

@@ -180,7 +180,11 @@ impl NodeRuntime {
             address_problem.map(|reason| Finding::error(ProblemCode::NODE_ADDRESS_STALE, reason));
         let role = self.manager.problem();
         let role = role.map(|reason| Finding::error(ProblemCode::MANAGER_ROLE_FAILED, reason));
-        [role, address_problem].into_iter().flatten()
+        let evictions = super::evidence::findings(&self.view());
+        [role, address_problem]
+            .into_iter()
+            .flatten()
+            .chain(evictions)
     }
 
     pub fn set_address_problem(&self, reason: Option<Message>) {

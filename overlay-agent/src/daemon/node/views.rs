@@ -15,7 +15,7 @@ use overlay_core::{
     time::Timestamp,
 };
 use tokio::{
-    sync::Mutex as AsyncMutex,
+    sync::{Mutex as AsyncMutex, Notify},
     time::{sleep, timeout},
 };
 
@@ -34,6 +34,8 @@ const LOG: &str = "overlay_agent::daemon::node::tasks";
 const MIN_HINT_PULL_INTERVAL: Duration = Duration::from_millis(500);
 /// Delay between a long poll that ended without a quorum and the next one.
 const NO_QUORUM_DELAY: Duration = Duration::from_millis(200);
+/// Maximum number of further fetches after an update that does not start at this node's version.
+const MAX_GAP_RETRIES: usize = 3;
 
 /// Fetches view updates from the managers and applies them to the state machine.
 pub(super) struct ViewSync {
@@ -45,6 +47,8 @@ pub(super) struct ViewSync {
     pull_lock: AsyncMutex<()>,
     /// The time of the last view update received from a manager.
     managers_last_seen: Mutex<Option<Timestamp>>,
+    /// Notified when a manager offers a state that lacks changes of this node's view.
+    pub update_rejected: Notify,
 }
 
 impl ViewSync {
@@ -61,6 +65,7 @@ impl ViewSync {
             reporter,
             pull_lock: AsyncMutex::default(),
             managers_last_seen: Mutex::default(),
+            update_rejected: Notify::new(),
         }
     }
 
@@ -95,15 +100,23 @@ impl ViewSync {
         };
         let time = self.reporter.wall_time();
         *self.managers_last_seen() = Some(time);
+        let before = self.machine.view().version;
         let mut result = self.apply_update(update);
-        // A gap usually means that a fetch has overtaken a delayed long poll. That is common while
-        // a manager is busy, so the full view is the last resort.
-        for wants_delta in [true, true, false] {
+        // A gap means that another request has overtaken this one, which is common while a manager
+        // is busy.
+        for _ in 0..MAX_GAP_RETRIES {
             let Err(ViewUpdateError::Gap { known, .. }) = result else {
                 break;
             };
-            let have = wants_delta.then_some(known);
-            result = self.apply_update(self.upstream.pull_view(have).await?);
+            result = self.apply_update(self.upstream.pull_view(Some(known)).await?);
+        }
+        match result {
+            // The requests that overtook the retries have delivered a newer view.
+            Err(ViewUpdateError::Gap { known, .. }) if known > before => return Ok(()),
+            Err(ViewUpdateError::Stale { .. } | ViewUpdateError::Forked) => {
+                self.update_rejected.notify_one()
+            }
+            _ => {}
         }
         result.map_err(|error| {
             // The manager is lagging or belongs to another cluster, so use a different manager next
@@ -114,14 +127,17 @@ impl ViewSync {
     }
 
     fn apply_update(&self, update: ViewUpdate) -> Result<(), ViewUpdateError> {
-        let have = self.machine.view().version;
+        let view = self.machine.view();
         let offered = match &update {
             ViewUpdate::Full(view) => view.version,
             ViewUpdate::Delta(delta) => delta.to,
         };
         // Either nothing has changed, or a concurrent request has already delivered this version.
-        if offered == have {
-            return Ok(());
+        if offered == view.version {
+            return match view.check_history(&update) {
+                Err(ViewUpdateError::Gap { .. }) => Ok(()),
+                result => result,
+            };
         }
         self.machine
             .update(|machine, now, rng| machine.update_view(update, now, rng))
@@ -179,6 +195,16 @@ impl ViewSync {
                     backoff.reset();
                     self.reporter
                         .set_problem(ProblemCode::MANAGERS_UNREACHABLE, None);
+                    self.reporter
+                        .set_problem(ProblemCode::MANAGER_STATE_OUTDATED, None);
+                }
+                Err(UpstreamError::Update(error @ ViewUpdateError::Forked)) => {
+                    let message = Message::from_display(&error);
+                    self.reporter
+                        .set_problem(ProblemCode::MANAGER_STATE_OUTDATED, Some(message));
+                    self.reporter
+                        .set_problem(ProblemCode::MANAGERS_UNREACHABLE, None);
+                    sleep(backoff.next_delay()).await;
                 }
                 Err(UpstreamError::Removed(_)) => sleep(EVICTED_RETRY_DELAY).await,
                 Err(error) => {

@@ -25,7 +25,7 @@ pub const PKCS8_LEN: usize = PKCS8_HEADER.len() + 32;
 ///
 /// The key signs three kinds of messages, whose prefixes keep them from being confused: TLS 1.3
 /// handshakes (64 spaces and a label, RFC 8446 section 4.4.3), certificate requests (DER), and
-/// gossip records (a label).
+/// gossip records and statements about the history (a label each).
 #[derive(Clone)]
 pub struct NodeKey(SigningKey);
 

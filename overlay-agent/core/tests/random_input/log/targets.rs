@@ -111,9 +111,16 @@ pub fn view(bytes: &[u8]) -> bool {
     assert_eq!(ViewUpdate::decode(&update.encode()).as_ref(), Ok(&update));
     let original = full_view(&STATE);
     let mut updated = original.clone();
-    if let Err(error) = updated.apply(update) {
+    if let Err(error) = updated.accept(update) {
         assert!(!error.to_string().is_empty());
         assert_eq!(updated, original);
+    }
+    let state = cluster(&STATE);
+    if let Some(position) = updated.signed_position() {
+        let _ = position.verify(state).map(|it| state.lacks(it));
+    }
+    for node in updated.evicted_nodes() {
+        let _ = updated.eviction_notice(&node).map(|it| it.lost_by(state));
     }
     true
 }

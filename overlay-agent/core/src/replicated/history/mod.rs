@@ -1,0 +1,26 @@
+//! Detects that the managers' state was reverted, and keeps evicted nodes out afterwards.
+//!
+//! Managers that continue from an old copy of their state use revision numbers a second time, so a
+//! version alone does not identify a state. A [`Position`] does.
+//!
+//! | Module | Purpose |
+//! |---|---|
+//! | `timeline` | The positions that the managers' state has passed, and whether that state is outdated |
+//! | `evidence` | The statements that managers sign, and the rows that carry them in a view |
+//! | `signer` | Adds those rows to a manager's view updates |
+//! | `witness` | A node's checks of a view update |
+
+mod evidence;
+mod signer;
+mod timeline;
+mod witness;
+
+#[cfg(test)]
+mod tests;
+
+pub(super) use self::timeline::RecentTimes;
+pub use self::{
+    evidence::{Evidence, Signed},
+    signer::ViewSigner,
+    timeline::{BranchId, Outdated, Position},
+};

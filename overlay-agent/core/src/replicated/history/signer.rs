@@ -1,0 +1,117 @@
+//! Adds a receipt and eviction notices to the view updates that a manager sends.
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, VecDeque},
+};
+
+use ed25519_dalek::SigningKey;
+
+use super::{
+    BranchId, Position, Signed,
+    evidence::{EvictionNotice, Receipt, key_for, receipt_key, view_row},
+};
+use crate::{
+    cluster::{
+        id::NodeId,
+        member_list::EvictedNode,
+        rows::{self, RowKey, log::Row},
+    },
+    replicated::{
+        state::ClusterState,
+        view::{ViewUpdate, ViewVersion},
+    },
+    shared_map::SharedMap,
+};
+
+/// Number of most recent evictions whose notices a full view contains.
+const NOTICES_PER_FULL_VIEW: usize = 1024;
+
+/// Signs for one manager. All nodes share each signature, so the cost does not grow with their number.
+pub struct ViewSigner {
+    key: SigningKey,
+    position: Option<Signed<Position>>,
+    /// The branches at `position`.
+    branches: VecDeque<(u64, BranchId)>,
+    /// The list from which `notices` was built.
+    evicted: SharedMap<NodeId, EvictedNode>,
+    notices: BTreeMap<NodeId, (RowKey, Row)>,
+}
+
+impl ViewSigner {
+    /// `key` is the manager's node key.
+    pub fn new(key: SigningKey) -> Self {
+        Self {
+            key,
+            position: None,
+            branches: VecDeque::new(),
+            evicted: SharedMap::new(),
+            notices: BTreeMap::new(),
+        }
+    }
+
+    /// Completes `update`, which must be the result of `log.view_update(node, have)`.
+    pub fn sign(
+        &mut self,
+        log: &ClusterState,
+        node: &NodeId,
+        have: Option<ViewVersion>,
+        update: &mut ViewUpdate,
+    ) {
+        let peer = log.peers().get(node);
+        if !peer.is_some_and(|it| rows::supported_by(&it.contact.software)) {
+            return;
+        }
+        self.update_position(log);
+        self.update_notices(log);
+        let receipt = view_row(&Receipt {
+            position: self.position.clone(),
+            base: have.and_then(|it| log.position_at(it, &self.branches)),
+            outdated: log.outdated().is_some(),
+        });
+        match update {
+            ViewUpdate::Full(view) => {
+                view.rows.insert(receipt_key(), receipt);
+                view.rows.extend(self.notices.values().cloned());
+            }
+            ViewUpdate::Delta(delta) => {
+                delta.rows.insert(receipt_key(), Some(receipt));
+                for changed in delta.peers.keys() {
+                    if self.evicted.contains_key(changed) {
+                        let (key, row) = self.notice(log, changed);
+                        delta.rows.insert(key, Some(row));
+                    }
+                }
+            }
+        }
+    }
+
+    fn update_position(&mut self, log: &ClusterState) {
+        let signed = self.position.as_ref().map(|it| it.statement);
+        if signed.is_none_or(|it| it.version != log.version() || it.time != Some(log.time())) {
+            self.branches = log.branches();
+            let position = log.position_at(log.version(), &self.branches);
+            self.position = position.map(|it| Signed::new(log.id(), it, &self.key));
+        }
+    }
+
+    fn update_notices(&mut self, log: &ClusterState) {
+        let evicted = log.member_list().evicted();
+        if self.evicted.ptr_eq(evicted) {
+            return;
+        }
+        let mut recent: Vec<_> = evicted.iter().collect();
+        recent.sort_by_key(|(_, it)| Reverse(it.at));
+        let recent = recent.into_iter().take(NOTICES_PER_FULL_VIEW);
+        self.notices = recent.map(|(id, _)| (*id, self.notice(log, id))).collect();
+        self.evicted = evicted.clone();
+    }
+
+    fn notice(&self, log: &ClusterState, evicted: &NodeId) -> (RowKey, Row) {
+        self.notices.get(evicted).cloned().unwrap_or_else(|| {
+            let node = Some(Signed::new(log.id(), *evicted, &self.key));
+            let row = view_row(&EvictionNotice { node });
+            (key_for::<EvictionNotice>(evicted), row)
+        })
+    }
+}

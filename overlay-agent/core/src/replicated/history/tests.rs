@@ -1,0 +1,244 @@
+use ed25519_dalek::SigningKey;
+use rand::{SeedableRng as _, rngs::StdRng};
+
+use super::{timeline::MAX_BRANCHES, *};
+use crate::{
+    cluster::{id::ClusterId, member::Role, names::SoftwareVersion},
+    control::{member::MemberRequest, message},
+    replicated::{
+        command::Command,
+        fixtures::{CLUSTER, apply, contact, epoch, initial_state, join, labels, node, tokens},
+        state::{ClusterState, LogState},
+        view::{ClusterView, ViewUpdate, ViewUpdateError, ViewVersion},
+    },
+};
+
+fn key(n: u8) -> SigningKey {
+    SigningKey::from_bytes(&[n; 32])
+}
+
+/// The manager, node 1, of a cluster with the workers 2 and 3. A clone is a memory snapshot.
+#[derive(Clone)]
+struct Manager(LogState);
+
+impl Manager {
+    fn new() -> Self {
+        let mut state = initial_state();
+        join(&mut state, 2);
+        join(&mut state, 3);
+        for n in 1..=3 {
+            let (node, mut contact) = (node(n), contact(n));
+            contact.software = SoftwareVersion::new("0.6.0").unwrap();
+            apply(&mut state, 0, Command::SetContact { node, contact });
+        }
+        Self(state).restarted(0)
+    }
+
+    fn log(&self) -> &ClusterState {
+        self.0.cluster().unwrap()
+    }
+
+    /// Returns a manager that has started from a copy of this manager's disk.
+    fn restarted(&self, seed: u64) -> Self {
+        let mut state = LogState::decode(&self.0.encode()).unwrap();
+        let branch = BranchId::random(&mut StdRng::seed_from_u64(seed));
+        apply(
+            &mut state,
+            0,
+            self.log().start_branch_command(branch).unwrap(),
+        );
+        Self(state)
+    }
+
+    /// Changes node `n` at the time `at`. That node then needs a full view, and the others a delta.
+    fn change(&mut self, n: u8, at: u64) {
+        let (node, labels) = (node(n), labels(&[]));
+        apply(&mut self.0, at, Command::SetLabels { node, labels });
+    }
+
+    fn evict(&mut self, n: u8) {
+        let (node, tokens) = (node(n), tokens(20));
+        apply(&mut self.0, 0, Command::Evict { node, tokens });
+    }
+
+    fn restore(&mut self) {
+        let count = self.log().version().incarnation + 1;
+        let (next, tokens) = (epoch(count, count + 1), tokens(30 + 2 * count as u8));
+        apply(&mut self.0, 0, Command::Restore { next, tokens });
+    }
+
+    fn update(&self, have: Option<ViewVersion>) -> ViewUpdate {
+        let mut update = self.log().view_update(&node(2), have).unwrap();
+        ViewSigner::new(key(1)).sign(self.log(), &node(2), have, &mut update);
+        update
+    }
+
+    fn view(&self) -> ClusterView {
+        through_disk(&self.update(None))
+    }
+
+    fn serve(&self, view: &mut ClusterView) -> Result<(), ViewUpdateError> {
+        view.accept(self.update(Some(view.version)))?;
+        *view = through_disk(&ViewUpdate::Full(Box::new(view.clone())));
+        Ok(())
+    }
+
+    /// Handles the signed position of `view`, and returns whether the state is outdated afterwards.
+    fn is_outdated_by(&mut self, view: &ClusterView) -> bool {
+        let seen = *view.signed_position().unwrap().verify(self.log()).unwrap();
+        if let Some(command) = self.log().mark_outdated_command(&view.node, &seen) {
+            apply(&mut self.0, 0, command);
+        }
+        self.log().outdated().is_some()
+    }
+}
+
+fn through_disk(update: &ViewUpdate) -> ClusterView {
+    match ViewUpdate::decode(&update.encode()).unwrap() {
+        ViewUpdate::Full(view) => *view,
+        ViewUpdate::Delta(delta) => panic!("{delta:?}"),
+    }
+}
+
+#[test]
+fn fork_is_rejected_and_proven_at_every_revision_until_a_restore() {
+    let snapshot = Manager::new();
+    let mut original = snapshot.clone();
+    (0..4).for_each(|_| original.change(3, 0));
+    // The fork from the disk keeps the original's time, and the fork from memory keeps its branch.
+    for (start, at) in [(snapshot.restarted(1), 0), (snapshot, 9)] {
+        for (changes, changed) in (1..8).flat_map(|it| [(it, 2), (it, 3)]) {
+            let (mut fork, mut view) = (start.clone(), original.view());
+            (0..changes).for_each(|_| fork.change(changed, at));
+            assert!(fork.serve(&mut view).is_err(), "{changes} changes at {at}");
+            assert!(fork.is_outdated_by(&view));
+            assert_eq!(fork.serve(&mut view), Err(ViewUpdateError::Forked));
+            assert_eq!(view, original.view());
+            fork.restore();
+            assert!(!fork.is_outdated_by(&view));
+            assert_eq!(fork.serve(&mut view), Ok(()));
+        }
+    }
+}
+
+#[test]
+fn response_to_an_earlier_request_cannot_bring_in_a_fork() {
+    let mut original = Manager::new();
+    let (mut fork, mut view) = (original.restarted(1), original.view());
+    fork.change(2, 0);
+    let late = fork.update(Some(view.version));
+    original.change(3, 0);
+    original.serve(&mut view).unwrap();
+    assert!(matches!(
+        view.accept(late),
+        Err(ViewUpdateError::Gap { .. })
+    ));
+}
+
+#[test]
+fn state_from_before_a_restore_stays_outdated_until_it_passes_that_incarnation() {
+    let mut original = Manager::new();
+    let mut fork = original.restarted(1);
+    original.restore();
+    let mut view = original.view();
+    assert!(fork.is_outdated_by(&view));
+    fork.restore();
+    assert!(fork.log().outdated().is_some() && fork.serve(&mut view).is_err());
+    fork.restore();
+    assert!(fork.log().outdated().is_none() && fork.serve(&mut view).is_ok());
+}
+
+#[test]
+fn restarts_old_views_and_unsigned_updates_are_not_forks() {
+    let mut manager = Manager::new();
+    let (oldest, mut mixed) = (manager.view(), manager.view());
+    for round in 1..MAX_BRANCHES as u64 + 5 {
+        let lagging = manager.clone();
+        manager = manager.restarted(round);
+        manager.change(3, round);
+        if round % 3 == 0 {
+            let unsigned = manager.log().view_update(&node(2), Some(mixed.version));
+            mixed.accept(unsigned.unwrap()).unwrap();
+        } else {
+            manager.serve(&mut mixed).unwrap();
+        }
+        manager.serve(&mut oldest.clone()).unwrap();
+        assert!(!manager.is_outdated_by(&oldest) && !manager.is_outdated_by(&mixed));
+        let result = lagging.serve(&mut mixed);
+        assert!(matches!(result, Err(ViewUpdateError::Stale { .. })));
+    }
+    assert_eq!(manager.log().branches().len(), MAX_BRANCHES + 1);
+}
+
+#[test]
+fn evicted_node_stays_out_after_a_restore_from_an_older_backup() {
+    for changed in [1, 2] {
+        let mut original = Manager::new();
+        let (mut restored, mut view) = (original.restarted(1), original.view());
+        original.evict(3);
+        original.change(changed, 0);
+        original.serve(&mut view).unwrap();
+        restored.restore();
+        for changed in [1, 3, 2, 1] {
+            restored.change(changed, 0);
+            restored.serve(&mut view).unwrap();
+            assert!(!view.peers.contains_key(&node(3)));
+            assert!(view.excluded_nodes().eq([(node(3), "node-3".to_owned())]));
+        }
+        let notice = view.eviction_notice(&node(3)).unwrap();
+        assert_eq!(notice.lost_by(restored.log()), Some(node(3)));
+        restored.evict(3);
+        restored.serve(&mut view).unwrap();
+        assert_eq!(view.excluded_nodes().count(), 0);
+        assert_eq!(notice.lost_by(restored.log()), None);
+    }
+}
+
+#[test]
+fn node_that_left_may_return() {
+    let mut manager = Manager::new();
+    let mut view = manager.view();
+    apply(&mut manager.0, 0, Command::Leave { node: node(3) });
+    manager.serve(&mut view).unwrap();
+    join(&mut manager.0, 3);
+    manager.serve(&mut view).unwrap();
+    assert!(view.peers.contains_key(&node(3)));
+}
+
+#[test]
+fn only_a_current_manager_of_this_cluster_can_sign() {
+    let mut manager = Manager::new();
+    let foreign = Signed::new(ClusterId::from_bytes([8; 16]), node(3), &key(1));
+    assert_eq!(foreign.verify(manager.log()), None);
+    let notice = Signed::new(CLUSTER, node(3), &key(2));
+    for role in [Role::Worker, Role::Manager, Role::Worker] {
+        let node = node(2);
+        apply(&mut manager.0, 0, Command::SetRole { node, role });
+        let is_valid = notice.verify(manager.log()).is_some();
+        assert_eq!(is_valid, role == Role::Manager);
+    }
+}
+
+#[test]
+fn evidence_with_any_flipped_bit_proves_nothing() {
+    let manager = Manager::new();
+    let proves = |bytes: &[u8]| match message::decode(bytes) {
+        Ok(MemberRequest::Prove(Evidence::Position(it))) => it.verify(manager.log()).is_some(),
+        Ok(MemberRequest::Prove(Evidence::Evictions(all))) => {
+            all.iter().any(|it| it.verify(manager.log()).is_some())
+        }
+        _ => false,
+    };
+    let encode = |evidence| message::encode(&MemberRequest::Prove(evidence)).unwrap();
+    let notices = |count| Evidence::Evictions(vec![Signed::new(CLUSTER, node(3), &key(1)); count]);
+    assert!(proves(&encode(notices(Evidence::MAX_EVICTIONS))));
+    let position = Evidence::Position(manager.view().signed_position().unwrap());
+    for bytes in [position, notices(1)].map(encode) {
+        assert!(proves(&bytes));
+        for bit in 0..bytes.len() * 8 {
+            let mut flipped = bytes.to_vec();
+            flipped[bit / 8] ^= 1 << (bit % 8);
+            assert!(!proves(&flipped), "bit {bit}");
+        }
+    }
+}
