@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use openraft::{
-    BasicNode, RaftNetwork, RaftNetworkFactory,
+    BasicNode, LogId, RaftNetwork, RaftNetworkFactory, Vote,
     error::{InstallSnapshotError, PayloadTooLarge, RPCError, RaftError, RemoteError, Unreachable},
     network::{Backoff, RPCOption},
 };
@@ -38,6 +38,7 @@ impl RaftNetworkFactory<RaftTypes> for RaftClientFactory {
             connections: self.0.clone(),
             target,
             address: ManagerAddress::from_raft(node).ok(),
+            matched: None,
         }
     }
 }
@@ -47,6 +48,8 @@ pub struct RaftPeerClient {
     connections: Arc<RaftConnections>,
     target: u64,
     address: Option<ManagerAddress>,
+    /// The last log entry that the manager has acknowledged to this leader.
+    matched: Option<LogId<u64>>,
 }
 
 impl RaftPeerClient {
@@ -94,15 +97,33 @@ impl RaftNetwork<RaftTypes> for RaftPeerClient {
             0 | 1 => unreachable(&error),
             entries => RPCError::PayloadTooLarge(PayloadTooLarge::new_entries_hint(entries / 2)),
         })?;
+        let (previous, term) = (request.prev_log_id, request.vote.leader_id.term);
+        let last = request.entries.last().map(|it| it.log_id).or(previous);
         drop(request);
-        self.call(
-            |head| RaftRequest::Append { head, body },
-            |response| match response {
-                RaftResponse::Append(body) => Some(body),
-                _ => None,
-            },
-        )
-        .await
+        let result: Result<AppendResponse, Error> = self
+            .call(
+                |head| RaftRequest::Append { head, body },
+                |response| match response {
+                    RaftResponse::Append(body) => Some(body),
+                    _ => None,
+                },
+            )
+            .await;
+        match result {
+            Ok(AppendResponse::Success) => self.matched = self.matched.max(last),
+            // openraft never resends acknowledged entries within a term. Ending the term, as if the
+            // follower had started an election, makes the next leader find the real end of its log.
+            Ok(AppendResponse::Conflict) if previous <= self.matched => {
+                tracing::warn!(
+                    manager = self.target,
+                    "a manager has lost Raft log entries, probably to a disk snapshot; electing a leader again to resend them"
+                );
+                let vote = Vote::new(term.saturating_add(1), self.target);
+                return Ok(AppendResponse::HigherVote(vote));
+            }
+            _ => {}
+        }
+        result
     }
 
     async fn install_snapshot(
