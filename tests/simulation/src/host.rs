@@ -17,7 +17,7 @@ use overlay_core::{
     dataplane::desired::{DataPlane, LocalEndpoint},
     endpoint::attach::reservation::Reservation,
     node::NodeMachine,
-    replicated::view::ClusterView,
+    replicated::{history::ViewSigner, view::ClusterView},
     time::Instant,
 };
 use overlay_ebpf::abi::{PeerIndex, Vni};
@@ -51,8 +51,10 @@ impl std::ops::AddAssign for Traffic {
 
 /// The state that survives a restart of the agent. All of it except `endpoints` also survives a
 /// reboot.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct Disk {
+    /// The generation that the agent last announced.
+    pub generation: u64,
     pub view: Option<ClusterView>,
     pub newest_epoch: Option<EpochName>,
     pub reservations: Vec<Reservation>,
@@ -71,6 +73,8 @@ pub struct Host {
     /// Number of times that the agent has started.
     pub generation: u64,
     pub disk: Disk,
+    /// Whether the disk has ever been reverted to a snapshot.
+    pub was_reverted: bool,
     pub kernel: Kernel,
     /// The running containers, as pairs of network and container name.
     pub containers: BTreeSet<(Vni, String)>,
@@ -99,6 +103,7 @@ pub struct Host {
     pub(crate) next_wakeup: Option<Instant>,
     /// Whether a pull of the cluster view is already scheduled.
     pub(crate) pulling: bool,
+    pub(crate) signer: ViewSigner,
     pub(crate) pending_secrets: BTreeSet<EpochName>,
 }
 
@@ -107,12 +112,14 @@ impl Host {
         let [_, a, b, c] = u32::try_from(number + 1).unwrap_or(0).to_be_bytes();
         Self {
             id: NodeId::of(&key.verifying_key()),
+            signer: ViewSigner::new(key.clone()),
             key,
             address: ([172, 16 + a, b, c], 7946).into(),
             index: None,
             machine: None,
             generation: 0,
             disk: Disk::default(),
+            was_reverted: false,
             kernel: Kernel::default(),
             containers: BTreeSet::new(),
             partition: 0,
@@ -148,7 +155,17 @@ impl Host {
     }
 
     pub(crate) const fn generation(&self) -> Generation {
-        Generation(self.generation)
+        Generation(self.disk.generation)
+    }
+
+    /// Writes the state of a running agent to the disk.
+    pub(crate) fn save_state(&mut self) {
+        if let Some(machine) = &self.machine {
+            self.disk.view = Some(machine.view().clone());
+            self.disk.newest_epoch =
+                Some(machine.view().epochs.current).max(self.disk.newest_epoch);
+            self.disk.endpoints = machine.endpoints().to_vec();
+        }
     }
 
     /// Returns the remote endpoints that are installed in the kernel, each with its owning node. A

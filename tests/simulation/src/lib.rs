@@ -26,6 +26,7 @@ mod managers;
 mod measure;
 mod report;
 mod simulation;
+mod snapshots;
 mod wire;
 
 pub use check::FrameVerdict;
@@ -37,3 +38,4 @@ pub use managers::Managers;
 pub use measure::{measure_gossip, measure_rotation};
 pub use report::{GossipReport, RotationReport};
 pub use simulation::{DEFAULT_NETWORK, LostPacket, Simulation, network_request};
+pub use snapshots::DiskSnapshot;

@@ -14,7 +14,6 @@ use overlay_core::{
     replicated::{
         command::{Command, CommandOutcome},
         error::LogCommandError,
-        view::ViewUpdateError,
     },
 };
 use rand::RngExt as _;
@@ -107,22 +106,24 @@ impl Simulation {
             return self.schedule_pull(number, seconds(1));
         };
         let (now, id) = (self.now, self.hosts[number].id);
-        let Some(machine) = &mut self.hosts[number].machine else {
+        let (Some(machine), Some(state)) = (
+            &self.hosts[number].machine,
+            self.managers.state_of(&manager),
+        ) else {
             return;
         };
         let current_version = machine.view().version;
-        let Some(state) = self.managers.state_of(&manager) else {
+        let mut update = state.view_update(&id, Some(current_version));
+        if let Ok(update) = &mut update {
+            let signer = &mut self.hosts[self.by_id[&manager]].signer;
+            signer.sign(state, &id, Some(current_version), update);
+        }
+        let Some(machine) = &mut self.hosts[number].machine else {
             return;
         };
         let newest = self.managers.cluster().version();
-        let seen = match state.view_update(&id, Some(current_version)) {
-            Ok(update) => match machine.update_view(update, now, &mut self.rng) {
-                Err(ViewUpdateError::Gap { .. }) => {
-                    let full_view = state.view_update(&id, None).expect("the node is a member");
-                    machine.update_view(full_view, now, &mut self.rng).is_ok()
-                }
-                result => result.is_ok(),
-            },
+        let seen = match update {
+            Ok(update) => machine.update_view(update, now, &mut self.rng).is_ok(),
             Err(_) => {
                 if state.version() >= current_version {
                     machine.handle_removal(now, &mut self.rng);
@@ -133,6 +134,9 @@ impl Simulation {
         let lags =
             !seen || machine.view().version < newest && machine.view().peers.contains_key(&id);
         self.process_actions(number);
+        if !seen {
+            self.examine_evidence(number);
+        }
         if lags {
             self.schedule_pull(number, ms(100));
         }
@@ -241,6 +245,9 @@ impl Simulation {
     }
 
     pub(crate) fn apply_rotation_step(&mut self, step: schedule::RotationStep) {
+        if self.cluster().outdated().is_some() {
+            return;
+        }
         let command = match step {
             schedule::RotationStep::Stage(reason) => self.stage_epoch_command(reason),
             schedule::RotationStep::Activate(expected, readiness) => Command::ActivateEpoch {
@@ -281,7 +288,8 @@ impl Simulation {
         proposal: &Proposal,
     ) -> Result<CommandOutcome, ProposalError> {
         let reached = self.reachable_manager(proposal.from).is_some()
-            && self.hosts[proposal.from].partition == 0;
+            && self.hosts[proposal.from].partition == 0
+            && self.cluster().outdated().is_none();
         let Some(leader) = self.elect_leader().filter(|_| reached) else {
             return Err(ProposalError::Undecided);
         };

@@ -28,13 +28,13 @@ pub enum ProposalError {
 }
 
 /// One manager's copy of the cluster state, and the number of log entries that it has applied.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 struct Replica {
     state: LogState,
     applied: usize,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct Managers {
     /// The committed commands with the leader's timestamps. Entries that all managers have applied
     /// are removed.

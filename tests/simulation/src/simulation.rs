@@ -395,6 +395,7 @@ impl Simulation {
         self.managers.restart(&self.hosts[number].id);
         let host = &mut self.hosts[number];
         host.generation += 1;
+        host.disk.generation += 1;
         let settings = NodeMachineConfig {
             key: host.key.clone(),
             generation: host.generation(),
@@ -452,12 +453,8 @@ impl Simulation {
     /// Crashes the agent of a host. The kernel state and the containers are unaffected.
     pub fn kill(&mut self, number: usize) {
         let host = &mut self.hosts[number];
-        if let Some(machine) = host.machine.take() {
-            host.disk.view = Some(machine.view().clone());
-            host.disk.newest_epoch =
-                Some(machine.view().epochs.current).max(host.disk.newest_epoch);
-            host.disk.endpoints = machine.endpoints().to_vec();
-        }
+        host.save_state();
+        host.machine = None;
         host.healthy_since = self.now;
         host.crash_after = None;
     }
@@ -728,7 +725,7 @@ impl Simulation {
             NodeAction::SendProbe(_) | NodeAction::Routes(_) => {}
             NodeAction::SaveGeneration(generation) => {
                 let host = &mut self.hosts[number];
-                host.generation = host.generation.max(generation.0);
+                host.disk.generation = host.disk.generation.max(generation.0);
             }
             NodeAction::Apply {
                 attempt,

@@ -167,6 +167,8 @@ impl ChurnScenario {
         self.sim.wait_for_convergence(seconds(180));
         let (arrived, dropped) = self.trace_all_frames();
         assert_eq!(dropped, 0, "{arrived} frames arrive");
+        assert_eq!(self.sim.lost, []);
+        assert!(self.sim.cluster().outdated().is_none());
     }
 }
 

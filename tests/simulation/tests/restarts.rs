@@ -222,14 +222,14 @@ fn node_restored_from_vm_snapshot_detects_its_outdated_restart_counter() {
     // Simulate restoring a VM snapshot: the kernel state is lost and the generation counter goes
     // backwards.
     sim.lose_power(2);
-    sim.hosts[2].generation = 1;
+    sim.hosts[2].disk.generation = 1;
     sim.start(2);
     sim.attach(2, container_request("web-2"));
     sim.run(seconds(30));
     let behind = |(host, alarm): &(usize, Alarm)| {
         *host == 2 && matches!(alarm, Alarm::GenerationBehind { .. } | Alarm::Cloned { .. })
     };
-    assert!(sim.alarms.iter().any(behind) || sim.hosts[2].generation > 4);
+    assert!(sim.alarms.iter().any(behind) || sim.hosts[2].disk.generation > 4);
     sim.kill(2);
     sim.start(2);
     sim.wait_for_convergence(seconds(40));
