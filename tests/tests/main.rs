@@ -95,6 +95,7 @@ mod plain_probes;
 mod plain_readiness;
 mod plain_releases;
 mod plain_replies;
+mod plain_reverted_disks;
 mod plain_service_ports;
 mod plain_services;
 mod plain_start;

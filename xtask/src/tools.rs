@@ -443,6 +443,7 @@ mod tests {
     /// - Subcommands of `overlay`, which tests pass to methods that also match [`CALL_PATTERNS`].
     /// - `journalctl`, `systemd-analyze` and `systemctl`, which are used only if they are installed.
     const IGNORED_PROGRAMS: &[&str] = &[
+        "cp",
         "apt-get",
         "bash",
         "cat",

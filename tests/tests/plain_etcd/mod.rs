@@ -26,7 +26,7 @@ use overlay_tests::{
 use serde_json::Value;
 
 /// The network that connects the containers.
-const NETWORK: &str = "green";
+pub(crate) const NETWORK: &str = "green";
 
 /// Starts a cluster with one node per container on a one-member etcd, and connects the containers
 /// to [`NETWORK`]. Also returns the cluster key.
@@ -60,7 +60,7 @@ impl Traffic {
 }
 
 /// Waits until `node` has a problem with `code`, and returns the problem's remedy.
-fn wait_for_problem(cluster: &Cluster, node: u32, code: &str) -> Result<String> {
+pub(crate) fn wait_for_problem(cluster: &Cluster, node: u32, code: &str) -> Result<String> {
     let problem = eventually(SETTLE_TIMEOUT, || {
         let status = cluster.status(node)?;
         let mut problems = status["problems"].as_array().into_iter().flatten();
@@ -115,7 +115,7 @@ fn wait_for_role(cluster: &Cluster, node: u32, role: &str) -> Result<()> {
 }
 
 /// Evicts `node` through `manager`, and waits until `witness` has applied the eviction.
-fn evict(cluster: &Cluster, manager: u32, node: u32, witness: u32) -> Result<()> {
+pub(crate) fn evict(cluster: &Cluster, manager: u32, node: u32, witness: u32) -> Result<()> {
     let name = node_name(node);
     cluster.overlay(manager, &["node", "rm", "--force", "--yes", &name])?;
     eventually(SETTLE_TIMEOUT, || {
@@ -127,7 +127,7 @@ fn evict(cluster: &Cluster, manager: u32, node: u32, witness: u32) -> Result<()>
     })
 }
 
-fn has_peer(cluster: &Cluster, node: u32, peer: u32) -> Result<bool> {
+pub(crate) fn has_peer(cluster: &Cluster, node: u32, peer: u32) -> Result<bool> {
     let peers = cluster.json(node, &["peers"])?;
     let mut all = peers.as_array().into_iter().flatten();
     Ok(all.any(|it| it["name"] == node_name(peer)))
@@ -135,7 +135,7 @@ fn has_peer(cluster: &Cluster, node: u32, peer: u32) -> Result<bool> {
 
 /// Checks that the container `evicted` is cut off from the container `member`, and that their nodes
 /// are not peers.
-fn check_stays_out(cluster: &Cluster, member: &str, evicted: &str) -> Result<()> {
+pub(crate) fn check_stays_out(cluster: &Cluster, member: &str, evicted: &str) -> Result<()> {
     let node = cluster.lab.container(member)?.node;
     let peer = cluster.lab.container(evicted)?.node;
     ensure_invariant!(

@@ -4,7 +4,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use overlay_tests::{
     cluster::{Cluster, SETTLE_TIMEOUT},
     ensure_invariant,
-    etcd::{DEFAULT_PREFIX, Etcd, Version},
+    etcd::{DEFAULT_PREFIX, Etcd, Version, arguments},
     lab::eventually,
 };
 
@@ -12,6 +12,7 @@ use super::{
     Traffic, check_accepts_changes, check_refuses_changes, check_stays_out, evict, has_peer,
     restore_from_etcd, start, wait_for_networks, wait_for_problem,
 };
+use crate::plain_reverted_disks::{check_outdated, recover, revert, snapshot, wait_for_eviction};
 
 const ROLLED_BACK: &str = "store_rolled_back";
 const REPAIR: [&str; 2] = ["store", "repair"];
@@ -55,6 +56,27 @@ fn repair_undoes_a_rollback_and_the_evicted_node_stays_out() -> Result<()> {
     );
     check_stays_out(&cluster, "a", "c")?;
     traffic.expect_no_loss(&cluster)
+}
+
+#[test]
+fn worker_reveals_that_the_only_manager_was_reverted_together_with_etcd() -> Result<()> {
+    let (mut cluster, mut etcd, _) = start(&["a", "b", "c"], 1, Version::V3_5)?;
+    snapshot(&cluster, 1)?;
+    let data = etcd.save_snapshot("before-eviction")?;
+    cluster.agent_mut(3)?.kill()?;
+    evict(&cluster, 1, 3, 2)?;
+
+    revert(&mut cluster, 1)?;
+    etcd.restore_snapshot(&data)?;
+    cluster.agent_mut(1)?.start()?;
+    check_outdated(&cluster, 1)?;
+    wait_for_eviction(&cluster, 1, 3)?;
+    recover(&cluster, 2)?;
+    let location = etcd.location(DEFAULT_PREFIX);
+    cluster.overlay(1, &arguments(&["store", "move"], &location))?;
+    check_accepts_changes(&cluster, 1, "moved")?;
+    cluster.wait_for_network(2, "moved")?;
+    check_stays_out(&cluster, "b", "c")
 }
 
 #[test]

@@ -31,6 +31,7 @@ use overlay_core::{
     },
     replicated::{
         command::{Command, Genesis},
+        history::ViewSigner,
         state::{ClusterState, LogState},
         view::{ClusterView, ViewUpdate},
     },
@@ -356,6 +357,16 @@ pub fn generate_seeds() -> Vec<(String, Vec<u8>)> {
     let update = |have| cluster(&later).view_update(&node, have).expect("a member");
     seeds.push(("log_view_rows".into(), update(None).encode()));
     seeds.push(("log_view_rows_delta".into(), update(Some(version)).encode()));
+
+    let evict = Command::Evict {
+        node: self::node(3),
+        tokens: tokens(5),
+    };
+    later.apply(NOW, evict).expect("a member");
+    let (log, have) = (cluster(&later), Some(cluster(&STATE).version()));
+    let mut signed = log.view_update(&node, have).expect("a member");
+    ViewSigner::new(SigningKey::from_bytes(&[1; 32])).sign(log, &node, have, &mut signed);
+    seeds.push(("log_view_signed".into(), signed.encode()));
     seeds
 }
 

@@ -2,13 +2,17 @@
 
 use overlay_core::{
     control::member::CommandProposalError,
-    replicated::{command::CommandOutcome, state::LogState},
+    replicated::{
+        command::CommandOutcome,
+        history::{Evidence, Position, Signed},
+        state::LogState,
+    },
 };
 use tokio::time::{Instant, timeout};
 
 use super::{
     super::*,
-    harness::{RaftTestCluster, TEST_TIMEOUT, lanes_of, set_lanes, timing},
+    harness::{RaftTestCluster, TEST_TIMEOUT, key, lanes_of, node, set_lanes, timing},
 };
 use crate::daemon::store::StoreError;
 
@@ -46,6 +50,30 @@ async fn single_manager_bootstraps_once_and_survives_restart() {
     assert!(started.elapsed() < timing().election.0 * 5);
     assert_eq!(cluster.with_log(1, lanes_of), Some(3));
     assert_ne!(manager.0.context.reader.with(LogState::encode), before);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_a_position_that_a_manager_has_signed_stops_the_leader() {
+    let mut cluster = RaftTestCluster::new().await;
+    let manager = cluster.nodes[&1].manager();
+    let (id, current) = cluster.with_log(1, |log| (log.id(), log.version()));
+    for (signer, ahead, stops) in [(2, 100, false), (1, 0, false), (1, 100, true)] {
+        let mut version = current;
+        version.revision += ahead;
+        let position = Position {
+            version,
+            branch: None,
+            time: None,
+        };
+        let signed = Signed::new(id, position, key(signer).signing_key());
+        let result = manager
+            .handle_evidence(node(1), Evidence::Position(signed))
+            .await;
+        assert_eq!(result.is_err(), stops, "{result:?}");
+        assert_eq!(manager.propose(set_lanes(2)).await.is_err(), stops);
+    }
+    drop(manager);
     cluster.stop().await;
 }
 

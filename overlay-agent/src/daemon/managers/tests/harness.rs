@@ -83,7 +83,7 @@ pub fn rng(seed: u64) -> StdRng {
     StdRng::seed_from_u64(seed)
 }
 
-fn key(n: u8) -> NodeKey {
+pub fn key(n: u8) -> NodeKey {
     NodeKey::generate(&mut rng(1000 + u64::from(n)))
 }
 
