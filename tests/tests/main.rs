@@ -52,6 +52,7 @@ mod plain_agent_binaries;
 mod plain_ansible;
 mod plain_ansible_upgrade;
 mod plain_audits;
+mod plain_autolock;
 mod plain_chained_cni;
 mod plain_child_processes;
 mod plain_cluster;

@@ -56,10 +56,12 @@ macro_rules! each_call {
             Node POST "/v1/cluster/unlock": async unlock(request: UnlockRequest) -> Empty, NotManager Conflict Forbidden;
             /// Report whether autolock is enabled on this manager
             Node GET "/v1/cluster/unlock-key": sync unlock_key() -> UnlockKey, NotManager;
+            /// Get the unlock key in advance that a rotation or enabling autolock uses within the next 10 s
+            Manager POST "/v1/cluster/unlock-key/prepare": sync prepare_unlock_key() -> UnlockKey;
             /// Rotate the unlock key
-            Manager POST "/v1/cluster/unlock-key/rotate": sync rotate_unlock_key() -> UnlockKey, Conflict;
+            Manager POST "/v1/cluster/unlock-key/rotate": async rotate_unlock_key() -> UnlockKey, Conflict;
             /// Enable or disable autolock, which locks this manager whenever it starts
-            Manager PUT "/v1/cluster/autolock": sync set_autolock(request: AutolockRequest) -> UnlockKey;
+            Manager PUT "/v1/cluster/autolock": async set_autolock(request: AutolockRequest) -> UnlockKey;
             /// Get the join token for the role `worker` or `manager`
             Manager GET "/v1/cluster/tokens/{role}": sync token([role: Role]) -> JoinToken;
             /// Create a new join token and revoke the old one

@@ -1,7 +1,7 @@
 //! `overlay unlock`, `overlay unlock-key` and `overlay autolock`: manage the unlock key that
 //! encrypts a manager's secrets on disk.
 
-use std::path::PathBuf;
+use std::{io::Write as _, path::PathBuf};
 
 use anyhow::anyhow;
 use overlay_core::cluster::identity::unlock;
@@ -60,11 +60,16 @@ pub async fn unlock_key(
     context: &mut Context,
     arguments: &UnlockKeyArguments,
 ) -> Result<Outcome, CliError> {
-    let key = if arguments.rotate {
-        context.client.rotate_unlock_key().await?
-    } else {
-        context.client.unlock_key().await?
-    };
+    if arguments.rotate {
+        change_key(context, KeyChange::Rotate, arguments.quiet).await?;
+        if !arguments.quiet {
+            context
+                .terminal
+                .print_line("\nRotated this manager's unlock key.")?;
+        }
+        return Ok(Outcome::Success);
+    }
+    let key = context.client.unlock_key().await?;
     if key.key.is_none() {
         return Err(CliError::Runtime(anyhow!(if key.autolock {
             "autolock is on, but this manager does not store its unlock key: use your saved \
@@ -74,11 +79,6 @@ pub async fn unlock_key(
              generate one"
         })));
     }
-    if arguments.rotate && !arguments.quiet {
-        context
-            .terminal
-            .print_line("Rotated this manager's unlock key.\n")?;
-    }
     print_key(context, &key, arguments.quiet)
 }
 
@@ -87,19 +87,62 @@ pub async fn autolock(
     arguments: &AutolockArguments,
 ) -> Result<Outcome, CliError> {
     let on = arguments.autolock == Switch::On;
-    let key = context
-        .client
-        .set_autolock(&AutolockRequest { enabled: on })
-        .await?;
+    if on {
+        change_key(context, KeyChange::Enable, arguments.quiet).await?;
+    } else {
+        context
+            .client
+            .set_autolock(&AutolockRequest { enabled: false })
+            .await?;
+    }
     if !arguments.quiet {
         context.terminal.print_line(if on {
-            "Autolock is on for this manager. Each manager has its own setting and its own key, so \
-             run `overlay autolock on` on every manager.\n"
+            "\nAutolock is on for this manager. Each manager has its own setting and its own key, so \
+             run `overlay autolock on` on every manager."
         } else {
             "Autolock is off for this manager."
         })?;
     }
-    print_key(context, &key, arguments.quiet)
+    Ok(Outcome::Success)
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum KeyChange {
+    Enable,
+    Rotate,
+}
+
+/// Prints a new unlock key, and only then locks the manager with it. A crash therefore cannot leave
+/// the manager locked with a key that nobody has.
+async fn change_key(context: &mut Context, change: KeyChange, quiet: bool) -> Result<(), CliError> {
+    // Agents before release 0.6 lack this call. The next call reports any other failure.
+    let prepared = context.client.prepare_unlock_key().await.ok();
+    let prepared = prepared.filter(|it| it.autolock == (change == KeyChange::Rotate));
+    if let Some(key) = &prepared {
+        print_key(context, key, quiet)?;
+        context.terminal.out.flush().map_err(anyhow::Error::from)?;
+    }
+    let changed = match change {
+        KeyChange::Enable => {
+            context
+                .client
+                .set_autolock(&AutolockRequest { enabled: true })
+                .await
+        }
+        KeyChange::Rotate => context.client.rotate_unlock_key().await,
+    };
+    let printed = prepared.and_then(|it| it.key);
+    if printed.is_some() && !changed.as_ref().is_ok_and(|it| it.key == printed) {
+        context.terminal.eprint_line(
+            "overlay: the manager has not confirmed the printed key: keep all of its unlock keys \
+             until `overlay unlock-key --rotate` succeeds",
+        )?;
+    }
+    let key = changed?;
+    if key.key != printed {
+        print_key(context, &key, quiet)?;
+    }
+    Ok(())
 }
 
 fn print_key(context: &mut Context, key: &UnlockKey, quiet: bool) -> Result<Outcome, CliError> {

@@ -2,17 +2,16 @@
 //! encrypts it.
 //!
 //! The data key is locked (encrypted) with a disk key in the same directory or, with autolock, with
-//! an unlock key that the operator holds. Changing the lock atomically replaces one file, so after
-//! a crash either the old or the new key opens it. An unused disk key is removed at the next start.
+//! an unlock key that the operator holds. A new unlock key comes with a new data key. [`Staging`]
+//! replaces the key and the files that it encrypts together, so after a crash either the old or the
+//! new lock opens the state. An unused disk key is removed at the next start.
 //!
-//! If the operator misses a new unlock key, no data is lost while the agent runs. The agent still
-//! holds the data key, so [`ManagerFiles::rotate_unlock_key`] can issue another unlock key.
+//! The caller must serialize changes of the lock.
 
 use std::{
     fs, io,
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
-    sync::{Mutex, PoisonError},
 };
 
 use overlay_core::{
@@ -29,7 +28,9 @@ use rand::CryptoRng;
 use rustix::process::geteuid;
 use zeroize::Zeroizing;
 
-use super::{StateError, atomic_file, log_watermark::LogWatermarkFile, private_file};
+use super::{
+    StateError, atomic_file, log_watermark::LogWatermarkFile, private_file, staging::Staging,
+};
 
 const DIRECTORY: &str = "cluster/manager";
 /// The directory that holds the previous manager files while a backup is being restored.
@@ -81,9 +82,7 @@ pub struct ManagerFiles {
     previous_directory: PathBuf,
     /// Records how far the Raft log has advanced.
     pub watermark: LogWatermarkFile,
-    cluster: ClusterId,
-    /// Serializes lock changes, because the locked key file and the disk key file must match.
-    relock_mutex: Mutex<()>,
+    pub cluster: ClusterId,
 }
 
 /// The result of opening a manager's data key at startup.
@@ -110,7 +109,6 @@ impl ManagerFiles {
             previous_directory: state_dir.join(PREVIOUS_DIRECTORY),
             watermark: LogWatermarkFile::new(state_dir),
             cluster,
-            relock_mutex: Mutex::default(),
         }
     }
 
@@ -158,11 +156,9 @@ impl ManagerFiles {
     pub fn open(&self) -> Result<ManagerKey, ManagerFilesError> {
         let locked = self.require_locked_key()?;
         self.check_directory()?;
+        self.finish_key_change()?;
         match locked.lock() {
-            LockKind::Unlock => {
-                atomic_file::remove(&self.path(DISK_KEY))?;
-                Ok(ManagerKey::Locked)
-            }
+            LockKind::Unlock => Ok(ManagerKey::Locked),
             LockKind::Disk => {
                 let key = self.disk_key()?;
                 Ok(ManagerKey::Open(
@@ -179,42 +175,40 @@ impl ManagerFiles {
             .unlock(LockKey::Unlock(key), self.cluster)?)
     }
 
-    /// Turns autolock on or off. `key` is the data key. Returns the operator's new unlock key if
-    /// this has turned autolock on.
-    pub fn set_autolock(
+    /// Locks the data key `key` with a disk key.
+    pub fn disable_autolock(
         &self,
-        on: bool,
         key: &DataKey,
         rng: &mut impl CryptoRng,
-    ) -> Result<Option<UnlockKey>, ManagerFilesError> {
-        let _guard = self
-            .relock_mutex
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        let lock = if on { LockKind::Unlock } else { LockKind::Disk };
-        if self.lock_kind()? == lock {
-            return Ok(None);
+    ) -> Result<(), ManagerFilesError> {
+        if self.lock_kind()? == LockKind::Unlock {
+            self.relock(key, LockKind::Disk, rng)?;
         }
-        self.relock(key, lock, rng)
+        Ok(())
     }
 
-    /// Locks the data key with a new unlock key and returns that key. The old unlock key then opens
-    /// only old copies of the key file.
-    pub fn rotate_unlock_key(
+    /// Generates the successor of the data key `current`, locked with `unlock`. The caller stages
+    /// the re-encrypted files, commits them, and calls [`Self::finish_key_change`].
+    pub fn stage_data_key(
         &self,
-        key: &DataKey,
+        current: &DataKey,
+        unlock: &UnlockKey,
         rng: &mut impl CryptoRng,
-    ) -> Result<UnlockKey, ManagerFilesError> {
-        let _guard = self
-            .relock_mutex
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        match self.lock_kind()? {
-            LockKind::Disk => Err(ManagerFilesError::NoAutolock),
-            LockKind::Unlock => self
-                .relock(key, LockKind::Unlock, rng)?
-                .ok_or(ManagerFilesError::NoAutolock),
+    ) -> Result<(DataKey, Staging), ManagerFilesError> {
+        let (next, staging) = (DataKey::generate(rng), Staging::new(self.path(LOCKED_KEY)));
+        self.watermark.add_key(current, &next)?;
+        let locked = LockedKey::new(&next, LockKey::Unlock(unlock), self.cluster, rng);
+        staging.begin(&locked.to_bytes())?;
+        Ok((next, staging))
+    }
+
+    /// Completes or discards a staged change of the data key, and removes an unused disk key.
+    pub fn finish_key_change(&self) -> Result<(), ManagerFilesError> {
+        Staging::new(self.path(LOCKED_KEY)).finish()?;
+        if self.lock_kind()? == LockKind::Unlock {
+            atomic_file::remove(&self.path(DISK_KEY))?;
         }
+        Ok(())
     }
 
     /// Removes a manager's files without needing to know their cluster ID.
@@ -391,40 +385,6 @@ mod tests {
         assert!(matches!(other.open(), Err(ManagerFilesError::Unlock(_))));
     }
 
-    #[test]
-    fn manager_data_key_unlocks_after_concurrent_autolock_and_unlock_key_changes() {
-        let directory = Directory::new();
-        let manager = manager(&directory);
-        let created = manager.create(LockKind::Unlock, &mut rng(1)).unwrap();
-        let keys = Mutex::new(Vec::from_iter(created.unlock_key));
-        let change = |seed: u64| {
-            let mut rng = rng(seed);
-            for round in 0..50 {
-                let key = match seed % 2 {
-                    0 => manager.rotate_unlock_key(&created.key, &mut rng).ok(),
-                    _ => manager
-                        .set_autolock(round % 2 == 0, &created.key, &mut rng)
-                        .unwrap(),
-                };
-                keys.lock().unwrap().extend(key);
-            }
-        };
-        std::thread::scope(|threads| {
-            for seed in 2..6 {
-                let change = &change;
-                threads.spawn(move || change(seed));
-            }
-        });
-        let opened = match manager.open().unwrap() {
-            ManagerKey::Open(key) => Some(key),
-            ManagerKey::Locked => {
-                let keys = keys.into_inner().unwrap();
-                keys.iter().find_map(|key| manager.unlock(key).ok())
-            }
-        };
-        assert_eq!(opened, Some(created.key));
-    }
-
     /// Removal must work without the cluster ID, which is unknown if the node's other files are
     /// damaged.
     #[test]
@@ -466,47 +426,33 @@ mod tests {
             wrong,
             Err(ManagerFilesError::Unlock(UnlockError::WrongKey { .. }))
         ));
-
-        let next = manager
-            .rotate_unlock_key(&created.key, &mut rng(2))
-            .unwrap();
-        assert!(manager.unlock(&key).is_err());
-        assert_eq!(manager.unlock(&next).unwrap(), created.key);
+        manager.disable_autolock(&created.key, &mut rng(2)).unwrap();
+        assert_eq!(open(&manager), created.key);
     }
 
     #[test]
-    fn toggling_autolock_preserves_data_key() {
+    fn data_key_and_store_match_after_a_crash_while_toggling_autolock() {
         let directory = Directory::new();
         let manager = manager(&directory);
-        let data = manager.create(LockKind::Disk, &mut rng(1)).unwrap().key;
-        assert!(matches!(
-            manager.rotate_unlock_key(&data, &mut rng(2)),
-            Err(ManagerFilesError::NoAutolock)
-        ));
-        let off = manager.set_autolock(false, &data, &mut rng(2)).unwrap();
-        assert_eq!(off, None, "autolock was already off");
-        assert_eq!(open(&manager), data);
-        let key = manager.set_autolock(true, &data, &mut rng(3)).unwrap();
+        let old = manager.create(LockKind::Disk, &mut rng(1)).unwrap().key;
+        let (store, unlock) = (manager.store_path(), UnlockKey::generate(&mut rng(2)));
+        fs::write(&store, "old").unwrap();
+        let stage = |seed| {
+            let (new, staging) = manager
+                .stage_data_key(&old, &unlock, &mut rng(seed))
+                .unwrap();
+            fs::write(staging.path_for(&store), "new").unwrap();
+            (new, staging)
+        };
+        stage(3);
+        assert_eq!(open(&manager), old);
+        assert_eq!(fs::read(&store).unwrap(), b"old");
+
+        let (new, staging) = stage(4);
+        staging.commit().unwrap();
         assert!(is_locked(&manager) && !manager.path(DISK_KEY).exists());
-        let again = manager.set_autolock(true, &data, &mut rng(4)).unwrap();
-        assert_eq!(again, None, "the unlock key must not change");
-        assert_eq!(manager.unlock(&key.unwrap()).unwrap(), data);
-        manager.set_autolock(false, &data, &mut rng(5)).unwrap();
-        assert_eq!(open(&manager), data);
-    }
-
-    #[test]
-    fn crash_while_toggling_autolock_leaves_manager_locked_despite_stale_disk_key() {
-        let directory = Directory::new();
-        let manager = manager(&directory);
-        let data = manager.create(LockKind::Disk, &mut rng(1)).unwrap().key;
-        let disk = fs::read(manager.path(DISK_KEY)).unwrap();
-        let key = manager.set_autolock(true, &data, &mut rng(2)).unwrap();
-        // Simulate a crash that left the old disk key behind. It unlocks nothing and is removed.
-        atomic_file::replace(&manager.path(DISK_KEY), &disk).unwrap();
-        assert!(is_locked(&manager));
-        assert!(!manager.path(DISK_KEY).exists());
-        assert_eq!(manager.unlock(&key.unwrap()).unwrap(), data);
+        assert!(manager.unlock(&unlock).unwrap() == new && new != old);
+        assert_eq!(fs::read(&store).unwrap(), b"new");
         // Simulate a crash while autolock was being turned off, after only the new disk key was
         // written.
         atomic_file::replace(&manager.path(DISK_KEY), &[5; 32]).unwrap();

@@ -22,6 +22,7 @@ pub mod readiness;
 pub mod reservations;
 pub mod service_subnets;
 pub mod shared_ports;
+pub mod staging;
 pub mod unreachable;
 pub mod used_keys;
 

@@ -59,7 +59,7 @@ handlers! { |agent|
     reservations, reserve, end_reservation => &AddressApi = &agent.addresses;
 
     // These handlers have no state, and are created from the running node for each call.
-    unlock, unlock_key, rotate_unlock_key, set_autolock, backup
+    unlock, unlock_key, prepare_unlock_key, rotate_unlock_key, set_autolock, backup
         => ManagerStateApi = ManagerStateApi { runtime: agent.current.runtime()? };
     token, rotate_token, rotate_ca, confirm_time
         => ClusterApi = ClusterApi { runtime: agent.current.runtime()? };

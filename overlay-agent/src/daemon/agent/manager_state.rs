@@ -18,7 +18,13 @@ use crate::{
         cluster::{AutolockRequest, Backup, UnlockKey, UnlockRequest},
         secret::Blob,
     },
-    daemon::node::{ManagerState, NodeRuntime, StartError},
+    daemon::{
+        managers::ResealError,
+        node::{
+            ManagerState, NodeRuntime, StartError,
+            autolock::{LockChange, LockChangeError},
+        },
+    },
     state::manager::ManagerFilesError,
 };
 
@@ -56,39 +62,48 @@ impl ManagerStateApi {
         })
     }
 
-    /// Replaces the unlock key and returns the new key, which cannot be retrieved again. The old
-    /// key becomes invalid.
-    pub(super) fn rotate_unlock_key(&self) -> Result<UnlockKey, ApiError> {
-        let runtime = &self.runtime;
-        let mut rng = rng()?;
-        let rotated = runtime
-            .manager
-            .with_key(|key| runtime.manager.files.rotate_unlock_key(key, &mut rng));
-        let key = rotated
-            .ok_or_else(|| manager_unavailable_error(runtime))?
-            .map_err(|error| ApiError::conflict(&error))?;
+    /// Returns the current setting, and the key that the next change of the lock will use.
+    pub(super) fn prepare_unlock_key(&self) -> Result<UnlockKey, ApiError> {
+        let key = self.runtime.manager.prepare_unlock_key(&mut rng()?);
         Ok(UnlockKey {
-            autolock: true,
+            autolock: self.unlock_key()?.autolock,
             key: Some(key.to_text().into()),
         })
     }
 
+    /// Replaces the unlock key and returns the new key, which cannot be retrieved again. The old
+    /// key becomes invalid.
+    pub(super) async fn rotate_unlock_key(&self) -> Result<UnlockKey, ApiError> {
+        self.change_lock(LockChange::Rotate).await
+    }
+
     /// Enables or disables autolock. With autolock, an operator must unlock this manager after each
     /// start.
-    pub(super) fn set_autolock(
+    pub(super) async fn set_autolock(
         &self,
         AutolockRequest { enabled }: AutolockRequest,
     ) -> Result<UnlockKey, ApiError> {
-        let runtime = &self.runtime;
+        let change = if enabled {
+            LockChange::Enable
+        } else {
+            LockChange::Disable
+        };
+        self.change_lock(change).await
+    }
+
+    async fn change_lock(&self, change: LockChange) -> Result<UnlockKey, ApiError> {
         let mut rng = rng()?;
-        let set = runtime
-            .manager
-            .with_key(|key| runtime.manager.files.set_autolock(enabled, key, &mut rng));
-        let key = set
-            .ok_or_else(|| manager_unavailable_error(runtime))?
-            .map_err(|error| errors::internal(&error))?;
+        let changed = self.runtime.manager.change_lock(change, &mut rng).await;
+        let key = changed.map_err(|error| match error {
+            LockChangeError::NotRunning => manager_unavailable_error(&self.runtime),
+            LockChangeError::Files(ManagerFilesError::NoAutolock) => ApiError::conflict(&error),
+            LockChangeError::Reseal(ResealError::Etcd(_)) => {
+                ApiError::from_error(Code::NoQuorum, &error)
+            }
+            error => errors::internal(&error),
+        })?;
         Ok(UnlockKey {
-            autolock: enabled,
+            autolock: change != LockChange::Disable,
             key: key.map(|key| key.to_text().into()),
         })
     }

@@ -14,6 +14,7 @@
 //! | [`digests`] | Collects the nodes' key rotation digests for the leader |
 //! | [`propose`] | Appends commands to the log |
 //! | [`history`] | Detects that the state was reverted to an old copy |
+//! | [`reseal`] | Re-encrypts the manager's files with a new data key |
 //! | [`serve`] | Handles RPCs from other managers |
 //! | [`status`], [`error`] | Status and error types |
 //!
@@ -31,6 +32,7 @@ mod moves;
 mod network;
 mod propose;
 mod raft;
+mod reseal;
 mod serve;
 mod setup;
 mod start;
@@ -67,6 +69,7 @@ use self::{
 pub use self::{
     error::RaftManagerError,
     moves::finish_move,
+    reseal::ResealError,
     setup::{Clock, HostClock, HostRandom, Liveness, ManagerSetup, RngSource, Timing},
     start::{await_promotion, bootstrap, open, open_etcd, remove_store, restore},
 };

@@ -49,7 +49,7 @@ fn busy() -> Message {
 }
 
 /// Returns the path at which the leader prepares the Raft store `store` during a move.
-fn prepared_path(store: &Path) -> PathBuf {
+pub(super) fn prepared_path(store: &Path) -> PathBuf {
     store.with_extension("next")
 }
 

@@ -105,12 +105,14 @@ async fn start(setup: ManagerSetup) -> Result<(RaftManager, Arc<RaftLog>), RaftM
     }
     let context = Context::new(setup, machine.reader());
     let network = RaftClientFactory(context.connections.clone());
+    let database = log.database();
     let raft = Raft::new(raft_id(context.setup.index), config, network, log, machine)
         .await
         .map_err(|error| RaftManagerError::Raft(error.to_string()))?;
     let log = Arc::new(RaftLog {
         context: context.clone(),
         raft,
+        database,
     });
     Ok((run(context, log.clone(), Backend::Raft(log.clone())), log))
 }

@@ -18,7 +18,7 @@ use overlay_core::{
         identity::{
             Role,
             authority::Validity,
-            unlock::{DataKey, LockKind},
+            unlock::{DataKey, LockKind, UnlockKey},
         },
         log::tokens::Tokens,
         member_list::MemberListError,
@@ -87,7 +87,7 @@ enum State {
     /// The stored manager state is encrypted, and an operator must unlock it.
     Locked,
     Running {
-        key: DataKey,
+        seal: Arc<ManagerSeal>,
         manager: RaftManager,
     },
 }
@@ -115,8 +115,10 @@ pub struct ManagerRole {
     signer: Mutex<ViewSigner>,
     /// A weak reference to the running node, and the time at which the node started.
     runtime: OnceLock<(Weak<dyn RunningNode>, Instant)>,
-    /// Serializes starting, unlocking and stopping the manager role.
+    /// Serializes starting, unlocking and stopping the manager role, and changing its keys.
     pub(super) transition_lock: tokio::sync::Mutex<()>,
+    /// The key from [`Self::prepare_unlock_key`], and the time of that call.
+    pub(super) prepared_key: Mutex<Option<(UnlockKey, Instant)>>,
     /// The reason why this node cannot run in its assigned role, if any.
     problem: Mutex<Option<Message>>,
     /// A counter that is incremented when the view, the cluster state or the [`ManagerState`]
@@ -138,6 +140,7 @@ impl ManagerRole {
             signer: Mutex::new(ViewSigner::new(node_key)),
             runtime: OnceLock::new(),
             transition_lock: tokio::sync::Mutex::new(()),
+            prepared_key: Mutex::default(),
             problem: Mutex::default(),
             changed: watch::Sender::new(0),
         })
@@ -166,11 +169,10 @@ impl ManagerRole {
         }
     }
 
-    /// Calls `work` with the key that encrypts the manager state. Returns `None` on a worker or a
-    /// locked manager.
-    pub fn with_key<T>(&self, work: impl FnOnce(&DataKey) -> T) -> Option<T> {
+    /// Returns the seal that encrypts the manager state, or `None` on a worker or a locked manager.
+    pub(super) fn seal(&self) -> Option<Arc<ManagerSeal>> {
         match &*self.read() {
-            State::Running { key, .. } => Some(work(key)),
+            State::Running { seal, .. } => Some(seal.clone()),
             State::Worker | State::Locked => None,
         }
     }
@@ -182,19 +184,19 @@ impl ManagerRole {
         start: ManagerStart,
         view: &ClusterView,
     ) -> Result<Option<ClusterView>, StartError> {
-        let (key, manager) = match start {
+        let (seal, manager) = match start {
             ManagerStart::AsStored => return Ok(None),
             ManagerStart::Bootstrap(genesis, key) => {
-                let setup = self.setup(view, &key)?;
-                (key, managers::bootstrap(setup, *genesis).await?)
+                let (setup, seal) = self.setup(view, &key)?;
+                (seal, managers::bootstrap(setup, *genesis).await?)
             }
             ManagerStart::Restore(state, tokens, key) => {
-                let setup = self.setup(view, &key)?;
-                (key, managers::restore(setup, &state, tokens).await?)
+                let (setup, seal) = self.setup(view, &key)?;
+                (seal, managers::restore(setup, &state, tokens).await?)
             }
         };
         self.set_state(State::Running {
-            key,
+            seal,
             manager: manager.clone(),
         });
         manager.with_log(|log| {
@@ -234,7 +236,7 @@ impl ManagerRole {
         view: &ClusterView,
         key: DataKey,
     ) -> Result<(), StartError> {
-        let (row, setup) = (StoreRow::read(&view.rows), self.setup(view, &key)?);
+        let (row, (setup, seal)) = (StoreRow::read(&view.rows), self.setup(view, &key)?);
         if row.etcd.is_some() {
             // Remove the watermark first, because one without its Raft log blocks a later start.
             self.files.watermark.remove()?;
@@ -244,7 +246,7 @@ impl ManagerRole {
             let previous = self.raft_manager().map(|it| it.state()).unwrap_or_default();
             let manager = managers::open_etcd(setup, view, location, previous);
             tracing::info!(target: LOG, "this node is running as a manager on {location}");
-            self.set_state(State::Running { key, manager });
+            self.set_state(State::Running { seal, manager });
             return Ok(());
         }
         let mark = self
@@ -262,7 +264,7 @@ impl ManagerRole {
             managers::await_promotion(setup).await?
         };
         tracing::info!(target: LOG, "this node is running as a manager");
-        self.set_state(State::Running { key, manager });
+        self.set_state(State::Running { seal, manager });
         Ok(())
     }
 
@@ -273,7 +275,7 @@ impl ManagerRole {
     ) -> Result<(), StartError> {
         let row = StoreRow::read(&view.rows);
         let previous = self.raft_manager().filter(|it| !it.uses_store(&row));
-        let Some((previous, key)) = previous.zip(self.with_key(DataKey::clone)) else {
+        let Some((previous, key)) = previous.zip(self.seal().map(|it| it.key())) else {
             return Ok(());
         };
         if let Err(error) = self.start(view, key).await {
@@ -321,23 +323,24 @@ impl ManagerRole {
         self: &Arc<Self>,
         view: &ClusterView,
         key: &DataKey,
-    ) -> Result<ManagerSetup, StartError> {
+    ) -> Result<(ManagerSetup, Arc<ManagerSeal>), StartError> {
         let own = view.peers.get(&view.node);
         let own = own.ok_or(MemberListError::Unknown(view.node))?;
-        let seal = ManagerSeal::new(key, view.cluster, rng()?);
-        Ok(ManagerSetup {
+        let seal = Arc::new(ManagerSeal::new(key, view.cluster, rng()?));
+        let setup = ManagerSetup {
             node: view.node,
             index: own.index,
             control: own.contact.control,
             client: self.client.clone(),
             store: self.files.store_path(),
-            seal: Arc::new(seal),
+            seal: seal.clone(),
             min_log_index: None,
             clock: Arc::new(HostClock),
             liveness: self.clone(),
             random: Arc::new(HostRandom),
             timing: Timing::default(),
-        })
+        };
+        Ok((setup, seal))
     }
 
     fn set_state(&self, state: State) {

@@ -36,6 +36,7 @@
 
 mod action_queues;
 mod attach;
+pub mod autolock;
 mod backends;
 mod calls;
 pub mod clock;

@@ -20,14 +20,11 @@ use super::{
     manager::{LOG, ManagerRole, ManagerState},
     reporter::Reporter,
 };
-use crate::{
-    daemon::{
-        control::request_handler::ControlBackend as _,
-        managers::{Clock as _, HostClock, HostRandom, RaftManager, RngSource as _},
-        members::LiveMembers,
-        renewal::RenewalContext,
-    },
-    state::log_watermark::LogWatermark,
+use crate::daemon::{
+    control::request_handler::ControlBackend as _,
+    managers::{Clock as _, HostClock, HostRandom, RaftManager, RngSource as _},
+    members::LiveMembers,
+    renewal::RenewalContext,
 };
 
 /// Log target for Raft failures. Users filter on this name, so it does not follow the module path.
@@ -205,7 +202,10 @@ impl RoleController {
             }
             let before = std::mem::replace(&mut applied, manager.last_applied());
             // The index decreases if the state has moved to another log.
-            if before != persisted && before.is_some() && before <= applied {
+            if before != persisted && before.is_some() && before <= applied
+ // A change of the data key also writes the watermark.
+ && let Ok(_guard) = manager_role.transition_lock.try_lock()
+            {
                 self.persist_log_position(before);
                 persisted = before;
             }
@@ -214,10 +214,8 @@ impl RoleController {
 
     fn persist_log_position(&self, applied: Option<u64>) {
         let manager_role = &self.manager;
-        let mark =
-            applied.and_then(|index| manager_role.with_key(|key| LogWatermark::new(key, index)));
-        if let Some(mark) = mark
-            && let Err(error) = manager_role.files.watermark.write(&mark)
+        if let Some((index, seal)) = applied.zip(manager_role.seal())
+            && let Err(error) = manager_role.files.watermark.record(&seal.key(), index)
         {
             tracing::warn!(target: SUPERVISOR_LOG_TARGET, %error, "failed to record the Raft log position; an outdated copy of the log would not \
                  be detected");

@@ -7,7 +7,7 @@ use std::{
     os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _},
     panic::{AssertUnwindSafe, catch_unwind},
     path::Path,
-    sync::Arc,
+    sync::{Arc, PoisonError, RwLock, RwLockReadGuard},
 };
 
 use overlay_core::cluster::log::wire;
@@ -15,16 +15,23 @@ use redb::{
     Durability, ReadableDatabase as _, ReadableTable as _, TableDefinition, backends::FileBackend,
 };
 use serde::{Serialize, de::DeserializeOwned};
+use zeroize::Zeroizing;
 
 use super::{
     error::StoreError,
-    seal::{Seal, ValueName},
+    seal::{Seal, StoreSealError, ValueName},
 };
 
 /// Raft log entries, keyed by log index.
 const LOG_TABLE: TableDefinition<u64, &[u8]> = TableDefinition::new("log");
 /// The vote, the snapshot, and the committed and purged log IDs, keyed by name.
 const META_TABLE: TableDefinition<&str, &[u8]> = TableDefinition::new("rest");
+const META_KEYS: [(ValueName, &str); 4] = [
+    (ValueName::Snapshot, "snapshot"),
+    (ValueName::Vote, "vote"),
+    (ValueName::Committed, "committed"),
+    (ValueName::Purged, "purged"),
+];
 
 /// Format version of the stored values. Values with another version are rejected.
 const VERSION: u8 = 1;
@@ -36,11 +43,17 @@ const MAX_LEN: usize = overlay_core::replicated::snapshot::MAX_LEN + (1 << 20);
 const CACHE_BYTES: usize = 8 << 20;
 
 /// One write to the database. All changes passed to [`Database::commit`] are applied atomically.
-#[derive(Debug)]
 pub enum StoreChange {
-    Put(ValueName, Vec<u8>),
+    /// Encrypts and stores this plaintext.
+    Put(ValueName, Zeroizing<Vec<u8>>),
     /// Deletes the log entries in this range.
     Delete(Bound<u64>, Bound<u64>),
+}
+
+impl StoreChange {
+    pub fn put(name: ValueName, value: &impl Serialize) -> Self {
+        Self::Put(name, wire::encode(VERSION, value))
+    }
 }
 
 /// Whether a commit is flushed to disk before it returns.
@@ -53,18 +66,23 @@ pub enum SyncMode {
 }
 
 pub struct Database {
-    file: redb::Database,
+    /// Locked during every use of `seal`, because [`Self::reseal`] changes both together.
+    file: RwLock<redb::Database>,
     seal: Arc<dyn Seal>,
 }
 
 /// Returns the key of a value in [`META_TABLE`], or `None` for a Raft log entry.
-const fn meta_key(name: ValueName) -> Option<&'static str> {
-    match name {
-        ValueName::LogEntry(_) | ValueName::StoreKeys => None,
-        ValueName::Snapshot => Some("snapshot"),
-        ValueName::Vote => Some("vote"),
-        ValueName::Committed => Some("committed"),
-        ValueName::Purged => Some("purged"),
+fn meta_key(name: ValueName) -> Option<&'static str> {
+    META_KEYS
+        .iter()
+        .find(|(it, _)| *it == name)
+        .map(|(_, key)| *key)
+}
+
+fn seal_error(name: ValueName) -> impl FnOnce(StoreSealError) -> StoreError {
+    move |reason| StoreError::Seal {
+        name,
+        reason: reason.to_string(),
     }
 }
 
@@ -119,21 +137,59 @@ impl Database {
         transaction.open_table(LOG_TABLE)?;
         transaction.open_table(META_TABLE)?;
         transaction.commit()?;
-        Ok(Self { file, seal })
+        Ok(Self {
+            file: RwLock::new(file),
+            seal,
+        })
     }
 
-    /// Encodes and seals `value`, and returns a change to pass to [`Self::commit`].
-    pub fn prepare_put(
+    fn file(&self) -> RwLockReadGuard<'_, redb::Database> {
+        self.file.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Copies all values to a new file at `path`, encrypted with `next`, and continues in that file
+    /// if `commit` succeeds. `commit` must switch this database's seal to the key of `next`. Reads
+    /// and writes wait meanwhile.
+    ///
+    /// The file must be new, because redb keeps replaced values in its free pages.
+    pub fn reseal<E: From<StoreError>>(
         &self,
-        name: ValueName,
-        value: &impl Serialize,
-    ) -> Result<StoreChange, StoreError> {
-        let sealed = self.seal.seal(name, &wire::encode(VERSION, value));
-        let sealed = sealed.map_err(|reason| StoreError::Seal {
-            name,
-            reason: reason.to_string(),
-        })?;
-        Ok(StoreChange::Put(name, sealed))
+        path: &Path,
+        next: Arc<dyn Seal>,
+        commit: impl FnOnce() -> Result<(), E>,
+    ) -> Result<(), E> {
+        let copy = Self::open(path, next)?;
+        let mut file = self.file.write().unwrap_or_else(PoisonError::into_inner);
+        copy.write(self.all_values(&file)?, SyncMode::Immediate)?;
+        commit()?;
+        *file = copy
+            .file
+            .into_inner()
+            .unwrap_or_else(PoisonError::into_inner);
+        Ok(())
+    }
+
+    fn all_values(&self, file: &redb::Database) -> Result<Vec<StoreChange>, StoreError> {
+        let transaction = file.begin_read()?;
+        let (log, meta) = (
+            transaction.open_table(LOG_TABLE)?,
+            transaction.open_table(META_TABLE)?,
+        );
+        let put = |name, sealed: &[u8]| {
+            let plain = self.seal.open(name, sealed).map_err(seal_error(name));
+            plain.map(|plain| StoreChange::Put(name, plain))
+        };
+        let mut values = Vec::new();
+        for entry in log.iter()? {
+            let (index, sealed) = entry?;
+            values.push(put(ValueName::LogEntry(index.value()), sealed.value())?);
+        }
+        for (name, key) in META_KEYS {
+            if let Some(sealed) = meta.get(key)? {
+                values.push(put(name, sealed.value())?);
+            }
+        }
+        Ok(values)
     }
 
     fn open_value<T: DeserializeOwned>(
@@ -141,11 +197,7 @@ impl Database {
         name: ValueName,
         sealed: &[u8],
     ) -> Result<T, StoreError> {
-        let plain = self.seal.open(name, sealed);
-        let plain = plain.map_err(|reason| StoreError::Seal {
-            name,
-            reason: reason.to_string(),
-        })?;
+        let plain = self.seal.open(name, sealed).map_err(seal_error(name))?;
         wire::decode("value", VERSION, MAX_LEN, &plain)
             .map_err(|source| StoreError::Decode { name, source })
     }
@@ -155,7 +207,8 @@ impl Database {
         let Some(key) = meta_key(name) else {
             return Ok(None);
         };
-        let table = self.file.begin_read()?.open_table(META_TABLE)?;
+        let file = self.file();
+        let table = file.begin_read()?.open_table(META_TABLE)?;
         let sealed = table.get(key)?;
         sealed
             .map(|sealed| self.open_value(name, sealed.value()))
@@ -172,7 +225,8 @@ impl Database {
         if is_empty_range(bounds) {
             return Ok(Vec::new());
         }
-        let table = self.file.begin_read()?.open_table(LOG_TABLE)?;
+        let file = self.file();
+        let table = file.begin_read()?.open_table(LOG_TABLE)?;
         table
             .range::<u64>(bounds)?
             .take(limit)
@@ -184,7 +238,8 @@ impl Database {
     }
 
     pub fn last_entry<T: DeserializeOwned>(&self) -> Result<Option<T>, StoreError> {
-        let table = self.file.begin_read()?.open_table(LOG_TABLE)?;
+        let file = self.file();
+        let table = file.begin_read()?.open_table(LOG_TABLE)?;
         let last = table.last()?;
         last.map(|(index, sealed)| {
             self.open_value(ValueName::LogEntry(index.value()), sealed.value())
@@ -193,7 +248,8 @@ impl Database {
     }
 
     fn write(&self, changes: Vec<StoreChange>, sync: SyncMode) -> Result<(), StoreError> {
-        let mut transaction = self.file.begin_write()?;
+        let file = self.file();
+        let mut transaction = file.begin_write()?;
         transaction.set_durability(match sync {
             SyncMode::Immediate => Durability::Immediate,
             SyncMode::Deferred => Durability::None,
@@ -203,11 +259,11 @@ impl Database {
             let mut meta = transaction.open_table(META_TABLE)?;
             for change in changes {
                 match change {
-                    StoreChange::Put(ValueName::LogEntry(index), sealed) => {
-                        log.insert(index, sealed.as_slice())?;
-                    }
-                    StoreChange::Put(name, sealed) => {
-                        if let Some(key) = meta_key(name) {
+                    StoreChange::Put(name, plain) => {
+                        let sealed = self.seal.seal(name, &plain).map_err(seal_error(name))?;
+                        if let ValueName::LogEntry(index) = name {
+                            log.insert(index, sealed.as_slice())?;
+                        } else if let Some(key) = meta_key(name) {
                             meta.insert(key, sealed.as_slice())?;
                         }
                     }

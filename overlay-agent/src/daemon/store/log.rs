@@ -3,7 +3,7 @@
 use std::{
     fmt::Debug,
     ops::{Bound, RangeBounds},
-    sync::Arc,
+    sync::{Arc, Weak},
 };
 
 use openraft::{
@@ -30,6 +30,11 @@ pub struct LogStore {
 impl LogStore {
     pub(super) fn new(database: Arc<Database>) -> Self {
         Self { database }
+    }
+
+    /// Returns a handle that does not keep the file open.
+    pub fn database(&self) -> Weak<Database> {
+        Arc::downgrade(&self.database)
     }
 }
 
@@ -77,8 +82,7 @@ impl RaftLogStorage<RaftTypes> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
-        let put = self.database.prepare_put(ValueName::Vote, vote);
-        let put = put.map_write_err(ErrorSubject::Vote)?;
+        let put = StoreChange::put(ValueName::Vote, vote);
         self.database
             .commit(vec![put], SyncMode::Immediate)
             .await
@@ -94,8 +98,7 @@ impl RaftLogStorage<RaftTypes> for LogStore {
     /// Saves the committed log ID without flushing it to disk. openraft only uses it to decide how
     /// many entries to apply at startup, and the leader sends it again if it is lost.
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
-        let put = self.database.prepare_put(ValueName::Committed, &committed);
-        let put = put.map_write_err(ErrorSubject::Store)?;
+        let put = StoreChange::put(ValueName::Committed, &committed);
         self.database
             .commit(vec![put], SyncMode::Deferred)
             .await
@@ -119,14 +122,10 @@ impl RaftLogStorage<RaftTypes> for LogStore {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let puts: Result<Vec<_>, _> = entries
+        let puts = entries
             .into_iter()
-            .map(|entry| {
-                self.database
-                    .prepare_put(ValueName::LogEntry(entry.log_id.index), &entry)
-            })
+            .map(|entry| StoreChange::put(ValueName::LogEntry(entry.log_id.index), &entry))
             .collect();
-        let puts = puts.map_write_err(ErrorSubject::Logs)?;
         let written = self.database.commit(puts, SyncMode::Immediate).await;
         callback.log_io_completed(match &written {
             Ok(()) => Ok(()),
@@ -144,8 +143,7 @@ impl RaftLogStorage<RaftTypes> for LogStore {
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), StorageError> {
-        let put = self.database.prepare_put(ValueName::Purged, &log_id);
-        let put = put.map_write_err(ErrorSubject::Log(log_id))?;
+        let put = StoreChange::put(ValueName::Purged, &log_id);
         let delete = StoreChange::Delete(Bound::Unbounded, Bound::Included(log_id.index));
         self.database
             .commit(vec![put, delete], SyncMode::Immediate)

@@ -17,7 +17,7 @@ use zeroize::Zeroizing;
 
 use super::{
     ApplyResult, Entry, LogId, Membership, Proposal, RaftTypes, SnapshotMeta, StorageError,
-    database::{Database, SyncMode},
+    database::{Database, StoreChange, SyncMode},
     error::{StorageResultExt as _, StoreError},
     seal::ValueName,
 };
@@ -79,7 +79,7 @@ impl Shared {
         if snapshot.meta.last_log_id < *stored {
             return Ok(());
         }
-        let put = self.database.prepare_put(ValueName::Snapshot, snapshot)?;
+        let put = StoreChange::put(ValueName::Snapshot, snapshot);
         self.database.commit(vec![put], SyncMode::Immediate).await?;
         *stored = snapshot.meta.last_log_id;
         Ok(())

@@ -18,8 +18,9 @@ use std::{path::Path, sync::Arc};
 
 pub use overlay_protocols::managers::{ApplyResult, Proposal, RaftTypes};
 
-use self::{database::Database, seal::Seal};
+use self::seal::Seal;
 pub use self::{
+    database::Database,
     error::StoreError,
     log::LogStore,
     machine::{SnapshotBuilder, StateMachine, StateReader, StateWriter},

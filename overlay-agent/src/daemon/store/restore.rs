@@ -11,7 +11,7 @@ use overlay_core::replicated::state::LogState;
 
 use super::{
     LogId, Membership, SnapshotMeta, Vote,
-    database::{Database, SyncMode},
+    database::{Database, StoreChange, SyncMode},
     error::StoreError,
     machine::StoredSnapshot,
     seal::{Seal, ValueName},
@@ -51,10 +51,10 @@ pub async fn restore(
         state: backup.encode(),
     };
     let changes = vec![
-        database.prepare_put(ValueName::Snapshot, &snapshot)?,
-        database.prepare_put(ValueName::Purged, &last)?,
-        database.prepare_put(ValueName::Committed, &Some(last))?,
-        database.prepare_put(ValueName::Vote, &Vote::new_committed(1, id))?,
+        StoreChange::put(ValueName::Snapshot, &snapshot),
+        StoreChange::put(ValueName::Purged, &last),
+        StoreChange::put(ValueName::Committed, &Some(last)),
+        StoreChange::put(ValueName::Vote, &Vote::new_committed(1, id)),
     ];
     database.commit(changes, SyncMode::Immediate).await
 }

@@ -61,9 +61,9 @@ pub trait Seal: Send + Sync + 'static {
 /// Encrypts stored values with the manager's data key, which is itself stored encrypted on disk.
 pub struct ManagerSeal {
     cluster: ClusterId,
-    /// The cipher state and its nonce generator. They need a mutex, because each encryption draws a
-    /// random nonce and counts towards the [`Sealer`]'s usage limit.
-    sealer: Mutex<(Sealer, StdRng)>,
+    /// The cipher state, its nonce generator and its key. They need a mutex, because each encryption
+    /// draws a random nonce and counts towards the [`Sealer`]'s usage limit.
+    sealer: Mutex<(Sealer, StdRng, DataKey)>,
 }
 
 impl ManagerSeal {
@@ -73,8 +73,23 @@ impl ManagerSeal {
         let sealer = key.sealer(&mut rng);
         Self {
             cluster,
-            sealer: Mutex::new((sealer, rng)),
+            sealer: Mutex::new((sealer, rng, key.clone())),
         }
+    }
+
+    pub fn key(&self) -> DataKey {
+        self.sealer
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .2
+            .clone()
+    }
+
+    /// Switches to `next`. All stored values must have been re-encrypted with that key.
+    pub fn replace_key(&self, next: DataKey) {
+        let mut guard = self.sealer.lock().unwrap_or_else(PoisonError::into_inner);
+        let (sealer, rng, key) = &mut *guard;
+        (*sealer, *key) = (next.sealer(rng), next);
     }
 
     const fn subject(&self, name: ValueName) -> SealSubject {
@@ -98,7 +113,7 @@ impl Seal for ManagerSeal {
     fn seal(&self, name: ValueName, plain: &[u8]) -> Result<Vec<u8>, StoreSealError> {
         // Poisoning is harmless: at worst, the panicking thread drew a nonce without using it.
         let mut sealer = self.sealer.lock().unwrap_or_else(PoisonError::into_inner);
-        let (sealer, rng) = &mut *sealer;
+        let (sealer, rng, _) = &mut *sealer;
         Ok(sealer.seal(self.subject(name), plain, rng)?)
     }
 

@@ -46,7 +46,7 @@ use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use zeroize::Zeroizing;
 
 use super::{
-    database::{Database, SyncMode},
+    database::{Database, StoreChange, SyncMode},
     seal::{StoreSealError, ValueName},
     *,
 };
@@ -369,9 +369,9 @@ async fn corrupted_raft_store_is_rejected_or_reads_back_intact() {
     let entries = 0..40_u64;
     let database = Arc::new(open().expect("opens"));
     for index in entries.clone() {
-        let entry = database.prepare_put(ValueName::LogEntry(index), &index);
-        let vote = database.prepare_put(ValueName::Vote, &index);
-        let both = vec![entry.expect("sealed"), vote.expect("sealed")];
+        let entry = StoreChange::put(ValueName::LogEntry(index), &index);
+        let vote = StoreChange::put(ValueName::Vote, &index);
+        let both = vec![entry, vote];
         database
             .commit(both, SyncMode::Immediate)
             .await

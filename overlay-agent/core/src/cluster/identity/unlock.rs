@@ -7,7 +7,7 @@
 //! - Otherwise, a *disk key* that is stored in a file on the same disk. It lets the agent start
 //!   unattended, but gives no protection against an attacker who can read the disk.
 //!
-//! Changing the lock re-encrypts only the 32-byte data key, not the state.
+//! Each unlock key locks a new data key, so that an earlier lock reveals no later state.
 
 use std::{fmt, str::FromStr};
 
@@ -228,21 +228,6 @@ impl LockedKey {
         }
     }
 
-    /// Re-encrypts the data key with `new`, to change the unlock key or to turn autolock on or off.
-    ///
-    /// The data key and the encrypted state do not change. The old key can therefore still decrypt
-    /// the data key from a copy of the old file.
-    pub fn relock(
-        &self,
-        old: LockKey<'_>,
-        new: LockKey<'_>,
-        cluster: ClusterId,
-        rng: &mut impl CryptoRng,
-    ) -> Result<Self, UnlockError> {
-        let data = self.unlock(old, cluster)?;
-        Ok(Self::new(&data, new, cluster, rng))
-    }
-
     pub fn to_bytes(&self) -> [u8; Self::LEN] {
         let mut bytes = [0; Self::LEN];
         bytes[0] = Self::VERSION;
@@ -375,47 +360,6 @@ mod tests {
             locked.unlock(LockKey::Unlock(&key), elsewhere),
             Err(UnlockError::Corrupt)
         );
-    }
-
-    #[test]
-    fn changing_the_unlock_key_keeps_encrypted_state_readable() {
-        let rng = &mut rng(1);
-        let disk = DiskKey::generate(rng);
-        let data = DataKey::generate(rng);
-        let subject = SealSubject {
-            cluster: CLUSTER,
-            kind: SealKind::Snapshot,
-            number: 1,
-        };
-        let state = data
-            .sealer(rng)
-            .seal(subject, b"state", rng)
-            .expect("seals");
-        let opens = |locked: &LockedKey, key: LockKey<'_>| {
-            let data = locked.unlock(key, CLUSTER).expect("unlocks");
-            let sealer = data.sealer(&mut crate::cluster::identity::testing::rng(9));
-            sealer.open(subject, &state).expect("opens").as_slice() == b"state"
-        };
-        let unlocked = LockedKey::new(&data, LockKey::Disk(&disk), CLUSTER, rng);
-        assert!(opens(&unlocked, LockKey::Disk(&disk)));
-
-        let (first, second) = (unlock_key(1), unlock_key(2));
-        let by_first = LockKey::Unlock(&first);
-        let by_second = LockKey::Unlock(&second);
-        let autolock = unlocked
-            .relock(LockKey::Disk(&disk), by_first, CLUSTER, rng)
-            .expect("relocks");
-        assert!(opens(&autolock, by_first));
-
-        let before = autolock.clone();
-        assert!(autolock.relock(by_second, by_second, CLUSTER, rng).is_err());
-        assert_eq!(autolock, before);
-
-        let changed = autolock
-            .relock(by_first, by_second, CLUSTER, rng)
-            .expect("relocks");
-        assert!(opens(&changed, by_second));
-        assert!(changed.unlock(by_first, CLUSTER).is_err());
     }
 
     #[test]

@@ -9,7 +9,10 @@ use overlay_core::{cluster::log::wire, replicated::store::key::StoreKey};
 
 use super::Fault;
 use crate::{
-    daemon::{managers::ManagerSetup, store::seal::ValueName},
+    daemon::{
+        managers::ManagerSetup,
+        store::seal::{Seal, ValueName},
+    },
     state::{atomic_file, private_file},
 };
 
@@ -32,8 +35,11 @@ pub fn read(setup: &ManagerSetup) -> Vec<StoreKey> {
 }
 
 pub fn write(setup: &ManagerSetup, keys: &[StoreKey]) -> Result<(), Fault> {
-    let sealed = (setup.seal).seal(ValueName::StoreKeys, &wire::encode(VERSION, &keys));
+    write_to(&path(&setup.store), &*setup.seal, keys)
+}
+
+pub fn write_to(path: &Path, seal: &dyn Seal, keys: &[StoreKey]) -> Result<(), Fault> {
+    let sealed = seal.seal(ValueName::StoreKeys, &wire::encode(VERSION, &keys));
     let sealed = sealed.map_err(|error| Fault::Local(error.to_string()))?;
-    atomic_file::replace(&path(&setup.store), &sealed)
-        .map_err(|error| Fault::Local(error.to_string()))
+    atomic_file::replace(path, &sealed).map_err(|error| Fault::Local(error.to_string()))
 }

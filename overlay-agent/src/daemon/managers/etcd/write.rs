@@ -1,6 +1,6 @@
 //! Changes the state in etcd: appends commands, writes snapshots and replaces the store key.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc, time::Instant};
 
 use overlay_core::{
     control::member::CommandProposalError,
@@ -16,9 +16,12 @@ use overlay_core::{
     },
 };
 use rand::rngs::StdRng;
-use tokio::sync::{mpsc, oneshot};
+use tokio::{
+    sync::{mpsc, oneshot},
+    time::sleep,
+};
 
-use super::{Current, EtcdLog, Fault, Replica, key_file, storage::Storage};
+use super::{Current, EtcdLog, Fault, QUICK_POLL, Replica, key_file, storage::Storage};
 use crate::daemon::{
     managers::{ManagerSetup, log},
     store::Proposal,
@@ -188,13 +191,38 @@ impl EtcdLog {
 
     /// Encrypts the state with a new store key, which only the cluster key of `recipient` recovers.
     pub async fn rotate_cluster_key(&self, recipient: Recipient) -> Result<(), Message> {
+        Ok(self.rotate_key(Some(recipient)).await?)
+    }
+
+    /// Encrypts the state with a new store key for the same cluster key. Retries while other
+    /// managers write, or while this manager is starting.
+    pub async fn rotate_store_key(&self) -> Result<(), Fault> {
+        let deadline = Instant::now() + self.context.setup.timing.propose_timeout;
+        loop {
+            match self.rotate_key(None).await {
+                Err(Fault::Conflict | Fault::Unconfirmed | Fault::KeyMissing)
+                    if Instant::now() < deadline =>
+                {
+                    sleep(QUICK_POLL).await
+                }
+                result => return result,
+            }
+        }
+    }
+
+    async fn rotate_key(&self, recipient: Option<Recipient>) -> Result<(), Fault> {
         let replica = &mut *self.replica.lock().await;
         self.catch_up(replica).await?;
         let current = self.require_current()?;
         let holders = current.head.key_holders.clone();
-        Ok(self
-            .replace_key(replica, Some(&current.raw), holders, Some(recipient))
-            .await?)
+        self.replace_key(replica, Some(&current.raw), holders, recipient)
+            .await
+    }
+
+    /// Runs `work` while this log does not write its [`key_file`].
+    pub(in super::super) async fn while_paused<T>(&self, work: impl Future<Output = T>) -> T {
+        let _replica = self.replica.lock().await;
+        work.await
     }
 
     /// Replaces an outdated or damaged state in etcd with this manager's state.

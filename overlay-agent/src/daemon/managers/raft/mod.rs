@@ -32,11 +32,12 @@ use super::{
     log::{self, Exclusion, Leadership, Log},
     status::RaftStatus,
 };
-use crate::daemon::store::{ApplyResult, Proposal, RaftTypes};
+use crate::daemon::store::{ApplyResult, Database, Proposal, RaftTypes};
 
 pub(super) struct RaftLog {
     pub context: Arc<Context>,
     pub raft: Raft<RaftTypes>,
+    pub database: std::sync::Weak<Database>,
 }
 
 impl RaftLog {
