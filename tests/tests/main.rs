@@ -87,6 +87,7 @@ mod plain_metrics;
 mod plain_nftables;
 mod plain_observability;
 mod plain_owned_egress;
+mod plain_owned_limits;
 mod plain_package;
 mod plain_policies;
 mod plain_policy_denials;

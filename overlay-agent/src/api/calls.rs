@@ -164,6 +164,10 @@ macro_rules! each_call {
             Manager PATCH "/v1/nodes/{node}": async update_node([node: String] update: NodeUpdate) -> Node, NotFound Conflict;
             /// Remove a node that has left or is down; with `force`, evict the node
             Manager DELETE "/v1/nodes/{node}": async remove_node([node: String] ?query: RemoveQuery) -> Removed, NotFound Conflict;
+            /// Get the ranges in which endpoints on workers may own subnets
+            Node GET "/v1/ownable-subnets": sync ownable_subnets() -> OwnableSubnets;
+            /// Set the ranges in which endpoints on workers may own subnets
+            Manager PUT "/v1/ownable-subnets": async set_ownable_subnets(request: OwnableSubnets) -> OwnableSubnets, Conflict;
 
             /// Get the key epoch, the rotation status, the nodes that are behind, and the SAs of each peer
             Node GET "/v1/keys": sync keys() -> KeysStatus;

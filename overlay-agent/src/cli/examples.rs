@@ -3,7 +3,7 @@
 use clap::Command;
 
 /// The example command lines, without the leading `overlay`.
-const EXAMPLES: [&str; 92] = [
+const EXAMPLES: [&str; 93] = [
     "init --advertise 192.0.2.1",
     "join --token-file worker.token 192.0.2.1",
     "leave --yes",
@@ -50,6 +50,7 @@ const EXAMPLES: [&str; 92] = [
     "node activate node-3",
     "node update node-3 --label-add zone=a",
     "node rm node-3",
+    "node allow-owns 10.20.0.0/16",
     "token show worker -q",
     "token rotate worker",
     "cni install my-net",

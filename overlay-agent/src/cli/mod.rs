@@ -38,6 +38,7 @@ mod log;
 mod membership;
 mod network;
 mod node;
+mod ownable;
 mod peers;
 mod ping;
 mod ping_all;

@@ -10,7 +10,7 @@ use super::{
     advertise::warn_about_tunnels,
     filter_keys,
     listing::{ListOptions, format_labels, join_with_commas, to_json},
-    values,
+    ownable, values,
 };
 use crate::api::node::{Availability, ManagerStatus, Node, NodeUpdate, RemoveQuery};
 
@@ -34,6 +34,8 @@ pub enum NodeCommand {
     Rm(RmArguments),
     /// Update a node
     Update(UpdateArguments),
+    /// Show or restrict the subnets that endpoints on workers may own
+    AllowOwns(ownable::Arguments),
 }
 
 #[derive(Debug, clap::Args)]
@@ -111,6 +113,7 @@ pub async fn run(context: &mut Context, command: NodeCommand) -> Result<Outcome,
     match command {
         NodeCommand::Ls(listing) => ls(context, &listing).await,
         NodeCommand::Inspect(arguments) => inspect(context, &arguments).await,
+        NodeCommand::AllowOwns(arguments) => ownable::run(context, arguments).await,
         NodeCommand::Promote(nodes) => {
             let message = "is now a manager of the cluster";
             update_nodes(context, &nodes, &role_update(Role::Manager), message).await

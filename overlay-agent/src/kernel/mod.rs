@@ -12,6 +12,7 @@ pub mod bpf;
 mod conntrack;
 mod cpu_load;
 mod device_routes;
+pub mod direct_subnets;
 pub mod dns_redirect;
 pub mod drops;
 mod egress;

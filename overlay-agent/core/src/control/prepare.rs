@@ -17,7 +17,7 @@ use crate::{
         member::{Availability, Contact, Role},
         rows,
     },
-    endpoint::{floating, owned},
+    endpoint::{floating, owned, owned_limits::HostNetworks},
     network::{
         blocks::{AddressBlocks, BlockError, has_usable_address},
         floating::floating_addresses,
@@ -73,6 +73,8 @@ pub struct GossipObservations {
     pub live_nodes: Option<BTreeSet<NodeId>>,
     /// The index of a recent version of the rows. It only saves the work of decoding every service.
     pub services: ServiceIndex,
+    /// The hosts' networks, which an owned subnet must not overlap.
+    pub hosts: HostNetworks,
 }
 
 /// Validates `command` against the cluster state, and returns the commands to append in its place.
@@ -106,7 +108,7 @@ pub fn prepare(
         Command::WriteRows(write) => {
             log.check_min_release(rows::MIN_RELEASE)?;
             policy::row::check_write(log, &write)?;
-            owned::check_write(log, &write)?;
+            owned::check_write(log, &observed.hosts, &write)?;
             let services = observed.services.for_rows(log.rows());
             floating::admission::check_write(log, &services, &write)?;
             service::admission::check_write(log, &services, &write)?;

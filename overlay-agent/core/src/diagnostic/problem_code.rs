@@ -83,6 +83,7 @@ super::code::codes! {
         GATEWAY_FAILED = "gateway_failed", Any, "The agent cannot create or remove a gateway, the interface that connects the host itself to an overlay network.";
         FLOATING_ADDRESS_CONFLICT = "floating_address_conflict", Subjects, "A container on this host has a floating address on its interface, but another container holds that address. The containers may not be receiving each other's VRRP advertisements (split brain).";
         OWNED_SUBNET_ROUTE_OVERLAP = "owned_subnet_route_overlap", Subjects, "A subnet that a container on this host routes overlaps one of the host's own routes, so the machines in that subnet have no outbound access (egress).";
+        OWNED_SUBNET_REFUSED = "owned_subnet_refused", Any, "This node does not route a subnet that a container on a worker owns, because the managers do not allow the subnet or this host reaches it directly.";
         OWNED_SUBNETS_STALE = "owned_subnets_stale", Any, "The agent cannot update the managers' record of the subnets that containers on this node route. A subnet that is no longer in use may stay reserved for this node.";
         ENDPOINT_NETNS_MISSING = "endpoint_netns_missing", Subjects, "The network namespace of an endpoint (a container's network interface) does not exist, for example because the container has exited.";
         ENDPOINT_IPV6_DISABLED = "endpoint_ipv6_disabled", Subjects, "A container's interface has no IPv6, because its MTU is below the 1280 bytes that IPv6 requires.";

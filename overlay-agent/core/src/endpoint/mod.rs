@@ -8,6 +8,7 @@ pub mod floating;
 pub mod gateway;
 pub mod identity_row;
 pub mod owned;
+pub mod owned_limits;
 pub mod owner_table;
 pub mod pending_rejections;
 pub mod row;

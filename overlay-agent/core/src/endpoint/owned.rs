@@ -7,6 +7,7 @@ use ipnet::IpNet;
 use overlay_ebpf::abi::{MacAddr, Vni};
 use serde::{Deserialize, Serialize};
 
+use super::owned_limits::{HostNetworks, check_claim};
 use crate::{
     address::{family::nets_overlap, subnet::special_use},
     cluster::{
@@ -147,7 +148,11 @@ pub fn pending_write<'a>(
 
 /// Validates the subnet grants in a write. The leader must check them, because nodes propose their
 /// own grants.
-pub fn check_write(log: &ClusterState, write: &RowWrite) -> Result<(), RowWriteError> {
+pub fn check_write(
+    log: &ClusterState,
+    hosts: &HostNetworks,
+    write: &RowWrite,
+) -> Result<(), RowWriteError> {
     let unchanged = log
         .rows()
         .iter()
@@ -174,6 +179,7 @@ pub fn check_write(log: &ClusterState, write: &RowWrite) -> Result<(), RowWriteE
             .filter(|it| member(node).is_some_and(|member| it.may_host(&member.labels).is_ok()));
         hosted.ok_or(RowWriteError::Subject(RowSubject::Network(new.network)))?;
         check_subnet(new.subnet, log.networks().iter())?;
+        check_claim(log, hosts, node, new.subnet)?;
         if let Some((holder, held)) = granted
             .iter()
             .find(|(_, it)| nets_overlap(&it.subnet, &new.subnet))

@@ -9,6 +9,7 @@ mod action;
 pub mod address_search;
 mod address_use;
 mod attributes;
+mod direct_subnets;
 mod floating;
 mod gossip_handler;
 pub mod gossip_unreachable;

@@ -106,6 +106,11 @@ pub enum OwnedSubnetError {
          larger subnets"
     )]
     TooMany,
+    #[error(
+        "the managers do not allow workers to own subnet {0}{REMEDY}choose another subnet, or \
+         change the allowed ranges with `overlay node allow-owns` on a manager"
+    )]
+    NotAllowed(IpNet),
 }
 
 /// Why a service cannot be created or changed.

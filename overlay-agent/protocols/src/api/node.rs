@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use ipnet::IpNet;
 use overlay_core::cluster::{
     id::NodeId,
     identity::Role,
@@ -16,6 +17,16 @@ use super::{
     route::Route,
     status::{NetworkKind, Problem},
 };
+
+/// Request body of `PUT /v1/ownable-subnets`, and the response to that call and to `GET`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct OwnableSubnets {
+    /// The ranges in which endpoints on workers may own subnets. `null` allows any subnet. The field
+    /// is required, so that an empty request does not lift the restriction.
+    #[serde(deserialize_with = "Option::deserialize")]
+    pub allowed: Option<Vec<IpNet>>,
+}
 
 string_enum! {
     /// Whether a manager is the Raft leader and, if not, whether it is reachable.

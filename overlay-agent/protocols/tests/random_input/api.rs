@@ -16,7 +16,7 @@ use overlay_protocols::api::{
     flow::FlowFilters,
     keys::PolicyRequest,
     network::{NetworkCreate, NetworkUpdate, PruneRequest},
-    node::NodeUpdate,
+    node::{NodeUpdate, OwnableSubnets},
     parse,
     policy::{IdentityQuery, PolicyApply, PolicyModeUpdate, PolicyRemove},
     service::{ServiceCreate, ServiceUpdate},
@@ -28,7 +28,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use crate::harness::{Target, run_all};
 
 /// One target for each API call that has a body, under the call's name.
-pub const TARGETS: [Target; 26] = [
+pub const TARGETS: [Target; 27] = [
     ("init", body::<InitRequest>),
     ("join", body::<JoinRequest>),
     ("leave", body::<LeaveRequest>),
@@ -55,6 +55,7 @@ pub const TARGETS: [Target; 26] = [
     ("address_identities", body::<IdentityQuery>),
     ("trace", body::<TraceRequest>),
     ("start_connectivity_test", body::<ConnectivityRequest>),
+    ("set_ownable_subnets", body::<OwnableSubnets>),
 ];
 
 /// Parses the input as every request type. The types overlap, so one fuzz target covers all of them.

@@ -20,6 +20,7 @@ use super::{
     networks::NetworkApi,
     nodes::NodeApi,
     overview::OverviewClient,
+    owned_limits::OwnableApi,
     paths::PathApi,
     policies::PolicyApi,
     services::ServiceApi,
@@ -71,6 +72,8 @@ handlers! { |agent|
         => PolicyApi = PolicyApi { runtime: agent.current.runtime()? };
     store, move_store, repair_store, rotate_cluster_key
         => StoreApi = StoreApi { runtime: agent.current.runtime()? };
+    ownable_subnets, set_ownable_subnets
+        => OwnableApi = OwnableApi { runtime: agent.current.runtime()? };
     ping => PathApi = PathApi { runtime: agent.current.runtime()? };
     nodes, node, update_node, remove_node => NodeApi = NodeApi {
         runtime: agent.current.runtime()?,

@@ -60,6 +60,7 @@ mod networks;
 mod nodes;
 mod options;
 mod overview;
+mod owned_limits;
 mod paths;
 mod pod_health;
 mod pod_identity;
@@ -229,6 +230,7 @@ impl Agent {
                 gateways.spawn_gateway_sync(runtime);
                 ingress::spawn_port_check(runtime);
                 grants.spawn_grant_sync(runtime);
+                runtime.spawn(owned_limits::track_direct_subnets(runtime.clone()));
                 cni.spawn_pending_delete_task(runtime);
                 unpublished_ports::spawn_port_check(problems.clone(), runtime);
                 responder.start_overview_responder(runtime);

@@ -7,6 +7,7 @@ use overlay_core::{
         prepare::{self, GossipObservations, PrepareError, PreparedCommand, prepare},
     },
     diagnostic::{Message, REMEDY},
+    endpoint::owned,
     key::epochs::{RotationPhase, RotationReason},
     network::blocks::BlockError,
     replicated::{
@@ -110,6 +111,12 @@ impl Inner {
                 live_nodes: liveness.alive(),
                 ..GossipObservations::default()
             },
+            Command::WriteRows(write) if owned::affected_node(write).is_some() => {
+                GossipObservations {
+                    hosts: liveness.host_networks(),
+                    ..GossipObservations::default()
+                }
+            }
             _ => GossipObservations::default(),
         };
         let mut attempts = 0;

@@ -3,7 +3,8 @@
 use std::{collections::BTreeSet, fmt, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
 use overlay_core::{
-    cluster::id::NodeId, node::AddressUse, replicated::view::ClusterView, time::Timestamp,
+    cluster::id::NodeId, endpoint::owned_limits::HostNetworks, node::AddressUse,
+    replicated::view::ClusterView, time::Timestamp,
 };
 use overlay_ebpf::abi::PeerIndex;
 use rand::{SeedableRng as _, rngs::StdRng};
@@ -41,6 +42,11 @@ pub trait Liveness: Send + Sync + 'static {
 
     /// Returns the addresses that endpoints currently use, or `None` if the node is not running.
     fn address_use(&self) -> Option<AddressUse>;
+
+    /// Returns the networks that the members' hosts have announced.
+    fn host_networks(&self) -> HostNetworks {
+        HostNetworks::default()
+    }
 
     /// Returns this node's current view, or `None` if the node is not running.
     fn view(&self) -> Option<Arc<ClusterView>> {

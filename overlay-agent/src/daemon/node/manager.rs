@@ -29,6 +29,7 @@ use overlay_core::{
         raft::{RaftRequest, RaftRequestError, RaftResponse},
     },
     diagnostic::Message,
+    endpoint::owned_limits::HostNetworks,
     key::rotation::{Acknowledgement, RotationDigest},
     network::blocks::AddressReleaseRequest,
     node::AddressUse,
@@ -379,6 +380,12 @@ impl Liveness for ManagerRole {
 
     fn address_use(&self) -> Option<AddressUse> {
         Some(self.runtime()?.machine().read(|it| it.address_use()))
+    }
+
+    fn host_networks(&self) -> HostNetworks {
+        let node = self.runtime();
+        node.map(|it| it.machine().read(|it| it.host_networks()))
+            .unwrap_or_default()
     }
 
     fn view(&self) -> Option<Arc<ClusterView>> {

@@ -10,6 +10,7 @@ use std::{
 use overlay_core::{
     cluster::{gossip::envelope::BootNonce, identity::Role},
     dataplane::desired::DataPlane,
+    endpoint::owned::grant_node,
     key::rotation::RotationSettings,
     node::{
         NodeMachine, NodeMachineConfig, NodeMachineError,
@@ -254,6 +255,14 @@ impl NodeRuntime {
         }
         let accepted = restore_remote_endpoints(&directories, &stored.view);
         let backends = restore_backends(&directories.pins);
+        let mut direct_subnets = Vec::new();
+        let has_grants = stored.view.rows.keys().any(|it| grant_node(it).is_some());
+        if has_grants {
+            // The periodic scan reports a failure.
+            direct_subnets = crate::kernel::direct_subnets::list()
+                .await
+                .unwrap_or_default();
+        }
         let (reconciler, inherited, starter) = ReconcilerThread::start(path)
             .await
             .map_err(StartError::DataPath)?;
@@ -290,6 +299,7 @@ impl NodeRuntime {
         member.adopt_reservations(membership.reservations()?, clock.now());
         member.restore_policies(inherited.policies);
         member.restore_backends(backends);
+        member.restore_direct_subnets(direct_subnets);
         member.restore_floating_claims(inherited.floating, clock.now());
         if member.publishes_ports() {
             // The periodic check reports a failure.

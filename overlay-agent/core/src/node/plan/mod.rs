@@ -88,7 +88,7 @@ pub enum PlanError {
 #[derive(Debug, Default)]
 pub struct Planner {
     peers: DesiredPeers,
-    subnets: RoutedSubnets,
+    pub(super) subnets: RoutedSubnets,
 }
 
 impl Planner {

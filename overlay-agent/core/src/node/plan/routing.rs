@@ -38,7 +38,7 @@ pub(super) fn desired_routing(
             .map(Subnet::net)
             .collect(),
         gateways,
-        owned: active_owned_subnets(view, grants, local, remote),
+        owned: active_owned_subnets(view, subnets, local, remote),
         // `NodeMachine` fills in the following fields from its cached values.
         services: Default::default(),
         floating: Vec::new(),
@@ -84,10 +84,10 @@ fn desired_gateway(
 }
 
 /// Returns the granted subnets whose owning endpoint currently exists on the node that holds the
-/// grant.
+/// grant, except those that this node refuses to route.
 fn active_owned_subnets(
     view: &ClusterView,
-    grants: &[(NodeId, SubnetGrant)],
+    subnets: &RoutedSubnets,
     local: &[LocalEndpoint],
     remote: &SharedSet<RemoteEndpoint>,
 ) -> Vec<OwnedSubnet> {
@@ -98,6 +98,7 @@ fn active_owned_subnets(
             mac,
             ..
         } = grant;
+        subnets.filter.check(view, *node, subnet).ok()?;
         let has_same_family = |address: &IpAddr| address.is_ipv4() == subnet.addr().is_ipv4();
         let via = if *node == view.node {
             let mut owners = local.iter().filter(|it| it.exposed.owns.contains(&subnet));
@@ -120,5 +121,5 @@ fn active_owned_subnets(
             via,
         })
     };
-    grants.iter().filter_map(owned).collect()
+    subnets.grants.iter().filter_map(owned).collect()
 }

@@ -12,6 +12,7 @@ use crate::{
     endpoint::{
         gateway::hidden_vtep,
         owned::{self, SubnetGrant},
+        owned_limits::{GrantFilter, WorkerSubnets},
     },
     network::{connectivity::ConnectivityOptions, networks::ClusterNetwork},
     replicated::view::{ClusterView, ViewPeer},
@@ -19,7 +20,7 @@ use crate::{
 };
 
 #[derive(Debug, Default)]
-pub(super) struct RoutedSubnets {
+pub(in crate::node) struct RoutedSubnets {
     networks: BTreeMap<Vni, ClusterNetwork>,
     members: SharedMap<NodeId, ViewPeer>,
     rows: Rows,
@@ -27,6 +28,7 @@ pub(super) struct RoutedSubnets {
     pub gateway_subnets: BTreeSet<IpNet>,
     /// The valid subnet grants, each with the node that holds it.
     pub grants: Vec<(NodeId, SubnetGrant)>,
+    pub filter: GrantFilter,
 }
 
 impl RoutedSubnets {
@@ -47,6 +49,9 @@ impl RoutedSubnets {
             self.gateway_subnets = gateway_subnets(view);
         }
         let rows = std::mem::replace(&mut self.rows, view.rows.clone());
+        if !rows.ptr_eq(&view.rows) {
+            self.filter.worker_subnets = WorkerSubnets::from_rows(&view.rows);
+        }
         let mut changed = rows.diff(&view.rows);
         if networks_changed || changed.any(|it| owned::grant_node(it.key).is_some()) {
             // Ignore a grant that overlaps a network, which can happen if the network was created

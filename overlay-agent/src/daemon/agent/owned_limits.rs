@@ -1,0 +1,101 @@
+//! Maintains the limits on owned subnets: the ranges that the managers allow for workers, and the
+//! subnets that this host reaches directly.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use ipnet::IpNet;
+use overlay_core::{
+    control::member::CommandProposalError,
+    diagnostic::{Message, ProblemCode, REMEDY},
+    endpoint::owned_limits::WorkerSubnets,
+    replicated::{
+        command::Command,
+        row_error::{OwnedSubnetError, check_min_release},
+    },
+};
+
+use super::{
+    errors,
+    lookup::{visible_rows, wait_until_visible},
+};
+use crate::{
+    api::{ApiError, node::OwnableSubnets},
+    daemon::node::NodeRuntime,
+    kernel::direct_subnets,
+};
+
+const MIN_SCAN_INTERVAL: Duration = Duration::from_secs(3);
+/// The pause after a scan as a multiple of its duration, because a host may have a million routes.
+const SCAN_INTERVAL_FACTOR: u32 = 50;
+const MAX_SCAN_INTERVAL: Duration = Duration::from_secs(300);
+
+/// Handles one API call about the subnets that workers may own.
+pub struct OwnableApi {
+    pub(super) runtime: Arc<NodeRuntime>,
+}
+
+impl OwnableApi {
+    pub(super) fn ownable_subnets(&self) -> Result<OwnableSubnets, ApiError> {
+        let WorkerSubnets { allowed } = WorkerSubnets::from_rows(&visible_rows(&self.runtime));
+        Ok(OwnableSubnets { allowed })
+    }
+
+    pub(super) async fn set_ownable_subnets(
+        &self,
+        OwnableSubnets { allowed }: OwnableSubnets,
+    ) -> Result<OwnableSubnets, ApiError> {
+        let runtime = &self.runtime;
+        if let Some(ranges) = &allowed {
+            if let Some(range) = ranges.iter().find(|it| **it != it.trunc()) {
+                return Err(ApiError::bad_request(&OwnedSubnetError::HostBits(*range)));
+            }
+            let view = runtime.view();
+            let releases = view
+                .peers
+                .values()
+                .map(|it| (&it.name, &it.contact.software));
+            check_min_release(releases, WorkerSubnets::MIN_RELEASE)
+                .map_err(|error| errors::from_proposal(&CommandProposalError::Log(error.into())))?;
+        }
+        let row = WorkerSubnets {
+            allowed: allowed.as_ref().map(IpNet::aggregate),
+        };
+        let write = Command::WriteRows(row.to_row_write(&visible_rows(runtime)));
+        runtime.upstream.propose(write).await?;
+        let written = || (WorkerSubnets::from_rows(&visible_rows(runtime)) == row).then_some(());
+        let _seen = wait_until_visible(runtime, written).await;
+        Ok(OwnableSubnets {
+            allowed: row.allowed,
+        })
+    }
+}
+
+/// Passes the host's direct subnets to the node, and reports an owned subnet that the node refuses.
+pub(super) async fn track_direct_subnets(runtime: Arc<NodeRuntime>) {
+    loop {
+        let started = Instant::now();
+        let listed = direct_subnets::list().await;
+        let pause = started.elapsed() * SCAN_INTERVAL_FACTOR;
+        match listed {
+            Ok(subnets) => {
+                runtime.update(|machine, now, rng| machine.set_direct_subnets(subnets, now, rng))
+            }
+            Err(error) => tracing::warn!(%error, "failed to list the host's subnets; retrying"),
+        }
+        let refused = runtime.read(|machine| machine.refused_grant());
+        let problem = refused.map(|(grant, error)| {
+            let reason = Message::from_display(&error);
+            Message::from_display(&format_args!(
+                "this node drops the traffic for a subnet of endpoint {}: {}{REMEDY}detach the \
+                 endpoint, evict its node, or check `overlay node allow-owns`",
+                grant.endpoint,
+                reason.description()
+            ))
+        });
+        runtime.set_problem(ProblemCode::OWNED_SUBNET_REFUSED, problem);
+        tokio::time::sleep(pause.clamp(MIN_SCAN_INTERVAL, MAX_SCAN_INTERVAL)).await;
+    }
+}

@@ -1,0 +1,58 @@
+//! Lists the subnets that this host reaches without a router.
+
+use std::collections::BTreeSet;
+
+use ipnet::IpNet;
+use overlay_core::dataplane::endpoint_name::GATEWAY_PREFIX;
+use rtnetlink::packet_route::{
+    AddressFamily, RouteNetlinkMessage,
+    route::{RouteAttribute, RouteMessage, RouteType},
+};
+
+use super::{
+    addresses::{self, InterfaceAddressError},
+    links, routes,
+    rtnl::Handle,
+};
+
+/// Returns the subnets of the host's addresses and of the on-link routes in its main table, except
+/// those on the overlay's own devices.
+pub async fn list() -> Result<Vec<IpNet>, InterfaceAddressError> {
+    let handle = Handle::open()?;
+    let mut devices = links::list(&handle).await?;
+    devices.retain(|name, _| {
+        !name.starts_with(GATEWAY_PREFIX) && !links::OWN_DEVICES.contains(&name.as_str())
+    });
+    let devices: BTreeSet<u32> = devices.values().map(|it| it.index).collect();
+    let mut subnets = BTreeSet::new();
+    for (address, assigned) in addresses::host_addresses(&handle).await? {
+        if devices.contains(&assigned.device) {
+            subnets.extend(IpNet::new(address, assigned.prefix_length).map(|it| it.trunc()));
+        }
+    }
+    for family in [AddressFamily::Inet, AddressFamily::Inet6] {
+        let mut request = RouteMessage::default();
+        request.header.address_family = family;
+        let select = |object| match object {
+            RouteNetlinkMessage::NewRoute(route) if is_on_link(&route, &devices) => {
+                routes::destination(&route)
+            }
+            _ => None,
+        };
+        let request = RouteNetlinkMessage::GetRoute(request);
+        subnets.extend(handle.dump("routes", request, select).await?);
+    }
+    // VPN clients replace the default route with a few very short prefixes, such as 2000::/3.
+    Ok(subnets
+        .into_iter()
+        .filter(|it| it.prefix_len() >= 8)
+        .collect())
+}
+
+fn is_on_link(route: &RouteMessage, devices: &BTreeSet<u32>) -> bool {
+    let attributes = || route.attributes.iter();
+    route.header.kind == RouteType::Unicast
+        && attributes()
+            .any(|it| matches!(it, RouteAttribute::Oif(index) if devices.contains(index)))
+        && !attributes().any(|it| matches!(it, RouteAttribute::Gateway(_) | RouteAttribute::Via(_)))
+}
