@@ -14,7 +14,7 @@ use flate2::{Compression, write::GzEncoder};
 use futures_util::{StreamExt as _, stream};
 use overlay_core::{cluster::identity::Role, text::visible::escape_line};
 use overlay_process::Limits;
-use overlay_protocols::redaction::{redact_json, redact_text};
+use overlay_protocols::redaction::Redactor;
 use serde::Serialize;
 use tokio::sync::oneshot;
 
@@ -23,6 +23,7 @@ use crate::api::{
     Time,
     client::{ApiClient, ClientError},
     diagnostics::Diagnostics,
+    endpoint::EndpointQuery,
     history::HistoryQuery,
     node::{Node, NodeStatus},
     overview::OverviewQuery,
@@ -166,6 +167,18 @@ async fn select_nodes(
 }
 
 async fn add_cluster_files(archive: &mut Archive<'_>, client: &ApiClient) -> anyhow::Result<()> {
+    // The files with labels come first, so that the redactor finds their values in later messages.
+    archive.add_json("cluster/networks.json", client.networks().await)?;
+    let all = EndpointQuery {
+        network: None,
+        all: true,
+    };
+    archive.add_json("cluster/endpoints.json", client.endpoints(&all).await)?;
+    archive.add_json(
+        "cluster/policies.json",
+        client.policies(&PolicyQuery::default()).await,
+    )?;
+    archive.add_json("cluster/services.json", client.services().await)?;
     archive.add_json(
         "cluster/overview.json",
         client.overview(&OverviewQuery::default()).await,
@@ -173,12 +186,6 @@ async fn add_cluster_files(archive: &mut Archive<'_>, client: &ApiClient) -> any
     archive.add_json(
         "cluster/history.json",
         client.history(&HistoryQuery::default()).await,
-    )?;
-    archive.add_json("cluster/networks.json", client.networks().await)?;
-    archive.add_json("cluster/services.json", client.services().await)?;
-    archive.add_json(
-        "cluster/policies.json",
-        client.policies(&PolicyQuery::default()).await,
     )?;
     archive.add_json("cluster/policy-modes.json", client.policy_modes().await)?;
     archive.add_json("cluster/store.json", client.store().await)
@@ -203,6 +210,7 @@ struct Archive<'a> {
     tar: tar::Builder<GzEncoder<&'a mut dyn Write>>,
     directory: String,
     errors: Vec<String>,
+    redactor: Redactor,
 }
 
 impl<'a> Archive<'a> {
@@ -211,11 +219,19 @@ impl<'a> Archive<'a> {
             tar: tar::Builder::new(GzEncoder::new(output, Compression::default())),
             directory,
             errors: Vec::new(),
+            redactor: Redactor::numbered(),
         }
     }
 
+    /// Redacts and adds a file. A node's own redaction is not enough, because it may run an older
+    /// release.
     fn add(&mut self, path: &str, text: &str) -> anyhow::Result<()> {
-        let text = redact_text(text);
+        let Some(text) = self.redactor.file(path, text) else {
+            self.errors.push(format!(
+                "{path} is missing, because it has an unknown format and cannot be redacted"
+            ));
+            return Ok(());
+        };
         let mut header = tar::Header::new_gnu();
         header.set_size(text.len() as u64);
         header.set_mode(0o600);
@@ -231,7 +247,7 @@ impl<'a> Archive<'a> {
         response: Result<impl Serialize, ClientError>,
     ) -> anyhow::Result<()> {
         match response {
-            Ok(content) => self.add(path, &redact_json(serde_json::to_value(content)?)),
+            Ok(content) => self.add(path, &serde_json::to_string(&content)?),
             Err(error) => {
                 self.errors.push(format!("{path} is missing: {error}"));
                 Ok(())
@@ -247,6 +263,9 @@ impl<'a> Archive<'a> {
     ) -> anyhow::Result<()> {
         self.errors
             .extend(errors.iter().map(|it| format!("on {node}, {it}")));
+        // The log comes last, because it may repeat the private values of the other files.
+        let mut files = Vec::from_iter(files);
+        files.sort_by_key(|(name, _)| name.ends_with(".log"));
         for (name, text) in files {
             let is_plain = |it: char| it.is_ascii_alphanumeric() || "-_.".contains(it);
             match name.starts_with(|it: char| it.is_ascii_alphanumeric())
@@ -283,7 +302,7 @@ mod tests {
         let mut bytes = Vec::new();
         let mut archive = Archive::new(&mut bytes, "b".into());
         let files = ["status.json", "../n1/status.json", "/etc/passwd", "..", ""];
-        let files = files.map(|it| (it.to_owned(), String::new())).into();
+        let files = files.map(|it| (it.to_owned(), "{}".to_owned())).into();
         archive
             .add_node(
                 "n2",

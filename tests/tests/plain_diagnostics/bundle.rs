@@ -12,12 +12,15 @@ use overlay_tests::{
     lab::command::{self, BackgroundProcess, send_signal},
 };
 use rustix::process::Signal;
+use serde_json::json;
 
 use super::run;
 
 /// The length of the pieces in which secrets are searched. It is a multiple of the group sizes of
 /// Base32 and Base64.
 const PIECE_LEN: usize = 15;
+/// A secret that no prefix or label name gives away.
+const UNMARKED: &str = "k3v9x7q2m5z8w4j6";
 
 /// Writes a bundle on `node`. Returns the command's output, the file names and all text.
 pub fn create_bundle(
@@ -86,6 +89,38 @@ fn stored_keys(directory: &Path, keys: &mut BTreeSet<(String, Vec<u8>)>) -> Resu
     Ok(())
 }
 
+/// Puts [`UNMARKED`] into labels, constraints, selectors, URLs and an error message.
+fn plant_unmarked_secrets(cluster: &Cluster) -> Result<()> {
+    let policy = cluster.lab.directory().join("policy.json");
+    let selector =
+        json!({"matchExpressions": [{"key": "a", "operator": "In", "values": [UNMARKED, "b"]}]});
+    let manifest = json!({
+        "apiVersion": "networking.k8s.io/v1",
+        "kind": "NetworkPolicy",
+        "metadata": {"name": "db"},
+        "spec": {
+            "podSelector": {"matchLabels": {"tier": UNMARKED}},
+            "ingress": [{"from": [{"podSelector": selector}], "ports": [{"port": 80}]}],
+            "egress": [{"to": [{"namespaceSelector": selector}]}],
+        },
+    });
+    fs::write(&policy, manifest.to_string())?;
+    for line in [
+        format!("policy apply -f {}", policy.display()),
+        format!("node update node-2 --label-add=hook=https://chat.invalid/{UNMARKED}"),
+        format!("network create red --constraint=node.zone!={UNMARKED}"),
+        format!(
+            "service create --network=blue --selector=tier={UNMARKED} --health=http:8080/up?k={UNMARKED} db"
+        ),
+    ] {
+        cluster.overlay(1, &Vec::from_iter(line.split(' ')))?;
+    }
+    // The agent logs the path of the failed request.
+    cluster
+        .expect_failure(2, &["endpoint", "detach", "blue", UNMARKED])
+        .map(drop)
+}
+
 #[test]
 fn support_bundle_covers_all_nodes_and_contains_no_planted_secret() -> Result<()> {
     let mut cluster = Cluster::up(spec_with_containers(&["a", "b"]))?;
@@ -117,8 +152,12 @@ fn support_bundle_covers_all_nodes_and_contains_no_planted_secret() -> Result<()
     cluster.attach(
         "b",
         "blue",
-        &[&format!("--label=key={unlock_key}"), "--label=tier=visible"],
+        &[
+            &format!("--label=key={unlock_key}"),
+            &format!("--label=tier={UNMARKED}"),
+        ],
     )?;
+    plant_unmarked_secrets(&cluster)?;
     let config = cluster.agent(2)?.config_path();
     fs::write(
         &config,
@@ -147,15 +186,25 @@ fn support_bundle_covers_all_nodes_and_contains_no_planted_secret() -> Result<()
     }
     for expected in [
         "agent started",
-        "\"tier\": \"visible\"",
-        "\"note\": \"[redacted]\"",
+        "\"tier\": \"[redacted-",
+        "node.zone!=[redacted-",
+        "http:8080/[redacted-",
+        "path=\"/v1/networks\"",
         "endpoint_tx",
         "[directories]",
     ] {
         ensure!(text.contains(expected), "the bundle lacks {expected}");
     }
+    let unclassified = BTreeSet::from_iter(text.lines().filter(|it| it.contains("[unclassified]")));
+    ensure!(
+        unclassified.is_empty(),
+        "add these fields to redaction/fields.rs: {unclassified:?}"
+    );
+    let own_files = cluster.agent(2)?.get_ok("/v1/diagnostics")?;
+    assert_absent(&own_files, UNMARKED.as_bytes(), "a label")?;
     let planted = [
-        ("a join token", &*worker),
+        ("an unmarked secret", UNMARKED),
+        ("a join token", &worker),
         ("a join token", &manager),
         ("the unlock key", unlock_key),
         ("a password", password),

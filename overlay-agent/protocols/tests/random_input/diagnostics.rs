@@ -9,7 +9,7 @@ use overlay_protocols::{
     dns::lookup::{Lookup, decode_response, encode_query},
     history::{HistoryReport, merge::merge},
     proc_net::find_counter,
-    redaction::redact_text,
+    redaction::Redactor,
 };
 
 pub fn lookup_response(bytes: &[u8]) -> bool {
@@ -34,12 +34,20 @@ pub fn proc_counter(bytes: &[u8]) -> bool {
     found.is_some()
 }
 
-/// A token must disappear in any context.
+/// A token and a label's value must disappear in any context.
 pub fn bundle_text(bytes: &[u8]) -> bool {
     const TOKEN: &str = "OVL1-W-Q7PLANTED";
     let text = String::from_utf8_lossy(bytes).replace("PLANTED", "");
-    assert!(!redact_text(&format!("{text}{TOKEN}{text}")).contains("Q7PLANTED"));
-    redact_text(&text) != text
+    let mut redactor = Redactor::numbered();
+    redactor.learn(&serde_json::json!({"labels": {"note": "Q8PLANTED"}}));
+    for secret in [TOKEN, "Q8PLANTED"] {
+        let redacted = redactor.message(&format!("{text}{secret}{text}"));
+        assert!(!redacted.contains("Q7PLANTED") && !redacted.contains("Q8PLANTED"));
+    }
+    for name in ["a.json", "a.toml", "a.log"] {
+        redactor.file(name, &text);
+    }
+    redactor.message(&text) != text
 }
 
 pub fn history_report(bytes: &[u8]) -> bool {

@@ -10,15 +10,12 @@ use std::{
 };
 
 use futures_util::StreamExt as _;
-use overlay_protocols::{
-    overview::DiagnosticRequest,
-    redaction::{redact_json, redact_text},
-};
+use overlay_protocols::{overview::DiagnosticRequest, redaction::Redactor};
 use serde::Serialize;
 
 use super::to_value;
 use crate::{
-    api::{ApiError, diagnostics::Diagnostics, event::EventQuery},
+    api::{ApiError, diagnostics::Diagnostics, event::EventQuery, network::Network},
     daemon::{
         agent::{
             current_node::CurrentNode, endpoint_listing::list_endpoints, errors, keys::KeyApi,
@@ -89,6 +86,15 @@ impl BundleCollector {
 
     pub(in crate::daemon::agent) async fn diagnostics(&self) -> Result<Diagnostics, ApiError> {
         let mut files = Files::default();
+        if let Ok(runtime) = self.current.runtime() {
+            // The log and the problems may quote any of these labels.
+            let view = runtime.view();
+            files.1.learn(&serde_json::json!({
+                "labels": view.labels,
+                "networks": Vec::from_iter(view.networks.values().map(Network::from)),
+                "endpoints": list_endpoints(&runtime, None, false),
+            }));
+        }
         files.add_json("status.json", self.status.status().await);
         let config = self
             .config
@@ -128,19 +134,29 @@ impl BundleCollector {
 }
 
 #[derive(Default)]
-struct Files(Diagnostics);
+struct Files(Diagnostics, Redactor);
 
 impl Files {
     fn add_json(&mut self, name: &str, content: Result<impl Serialize, ApiError>) {
-        self.add(name, content.and_then(to_value).map(redact_json));
+        let text = content.and_then(to_value).map(|it| self.1.json(it));
+        self.insert(name, text);
     }
 
-    /// Adds a file. It may use three quarters of the remaining space, so that the next ones fit too.
     fn add(&mut self, name: &str, content: Result<String, ApiError>) {
+        let malformed = || errors::internal(&"the file cannot be redacted");
+        let text = content.and_then(|it| self.1.file(name, &it).ok_or_else(malformed));
+        self.insert(name, text);
+    }
+
+    /// Adds a redacted file. It may use three quarters of the remaining space, so that the next ones
+    /// fit too.
+    fn insert(&mut self, name: &str, content: Result<String, ApiError>) {
         let Diagnostics { files, errors } = &mut self.0;
         let mut text = match content {
-            Ok(text) => redact_text(&text),
-            Err(error) => return errors.push(redact_text(&format!("{name} is missing: {error}"))),
+            Ok(text) => text,
+            Err(error) => {
+                return errors.push(self.1.message(&format!("{name} is missing: {error}")));
+            }
         };
         let limit = (MAX_BYTES - files.values().map(String::len).sum::<usize>()) * 3 / 4;
         if text.len() > limit {
@@ -173,10 +189,10 @@ mod tests {
     fn oversized_files_are_truncated_and_reported_and_later_files_still_fit() {
         let mut files = Files::default();
         for name in ["a", "b"] {
-            files.add(name, Ok("é\"".repeat(MAX_BYTES / 2)));
+            files.insert(name, Ok("é\"".repeat(MAX_BYTES / 2)));
         }
-        files.add("c", Ok("token OVL1-W-ABC".into()));
-        assert_eq!(files.0.files["c"], "token [redacted]");
+        files.add("c.log", Ok("token OVL1-W-ABC".into()));
+        assert_eq!(files.0.files["c.log"], "token [redacted]");
         assert_eq!(files.0.errors.len(), 2);
         assert!(serde_json::to_vec(&files.0).unwrap().len() < 4 << 20);
     }
