@@ -133,6 +133,8 @@ reasons! {
     Autoconfiguration = 47, "routine interface configuration";
     /// A large packet (GSO) should have been split into segments before it was encrypted, because this kernel has not passed the agent's test of ESP offload. Other software may have changed the offload settings of `ovl-hop`, which the agent restores.
     GsoUnsafe = 48, "large (GSO) packet not split before IPsec";
+    /// An IPsec key has encrypted a multiple of 2^32 packets, and Linux would have reused a nonce for one segment of this large packet (GSO). Running agents replace a key long before this point.
+    SequenceWrap = 49, "large (GSO) packet at a wrap of the ESP sequence number";
 }
 
 /// The point in a packet's path at which it was dropped.

@@ -24,6 +24,13 @@ impl Esp {
             sequence: bytes::be32::<4, _>(header),
         }
     }
+
+    /// Whether a GSO packet that starts with this header has a segment with the sequence number
+    /// 0xffffffff or 0.
+    #[inline(always)]
+    pub const fn wraps_within(self, segments: u32) -> bool {
+        self.sequence.wrapping_neg() <= segments
+    }
 }
 
 /// Returns the CPU that should decrypt the packets with this SPI, or `None` if `cpus` is 0. A
@@ -51,6 +58,15 @@ mod tests {
             assert_eq!(lanes(5), [1, 2, 3, 0].map(Some));
         }
         assert_eq!(steering_cpu(spi(5, 0, 3), 0), None);
+    }
+
+    #[test]
+    fn wrap_is_found_at_any_segment() {
+        for sequence in (u32::MAX - 9..=u32::MAX).chain(0..9) {
+            let mut numbers = (0..4).map(|segment| sequence.wrapping_add(segment));
+            let expected = numbers.any(|number| number == u32::MAX || number == 0);
+            assert_eq!(Esp { spi: 1, sequence }.wraps_within(4), expected);
+        }
     }
 
     #[test]

@@ -39,6 +39,7 @@ pub mod reentry;
 pub mod report;
 pub mod rx_cache;
 mod sa_flow;
+mod sequence_wrap;
 pub mod service;
 pub mod sink;
 mod subprog;

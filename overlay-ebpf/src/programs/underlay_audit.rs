@@ -28,7 +28,7 @@ use super::{
     frame::{self, Frame as _, SkBuffFields as _},
     host_datagram, maps, origin, outer,
     report::Drop,
-    udp_tx,
+    sequence_wrap, udp_tx,
 };
 
 /// Pattern for the IPv6 extension headers that can precede UDP, except the fragment header.
@@ -50,8 +50,10 @@ pub fn underlay_audit<const L3: usize>(ctx: &TcContext) -> Result<i32, Drop> {
         // Clear the tag once the packet is encrypted. The host's own tunnels may encapsulate it
         // again, and the next device must not drop the result.
         if is_esp::<L3>(ctx) {
+            sequence_wrap::check::<L3>(ctx, 0)?;
             ctx.set_tc_index(0);
         } else if is_esp_in_udp::<L3>(ctx) {
+            sequence_wrap::check::<L3>(ctx, 8)?;
             ctx.set_tc_index(origin::ESP_IN_UDP);
         } else {
             return Err(Drop::new(
@@ -62,6 +64,7 @@ pub fn underlay_audit<const L3: usize>(ctx: &TcContext) -> Result<i32, Drop> {
         return Ok(TC_CONTINUE);
     }
     if ctx.tc_index() == origin::ENCRYPT_FOR_UDP {
+        sequence_wrap::check::<L3>(ctx, 0)?;
         let drop = |reason| Err(Drop::new(reason, Direction::ToUnderlay));
         return match maps::config() {
             _ if !is_esp::<L3>(ctx) => drop(DropReason::CleartextEncryptedVni),

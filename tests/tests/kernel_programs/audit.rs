@@ -66,8 +66,26 @@ fn without_ethernet(row: &Row) -> Option<Row> {
     })
 }
 
+/// Returns GSO packets of four segments around the wrap of the sequence number.
+fn sequence_wrap_rows() -> Vec<Row> {
+    let gso = |sequence: u32| {
+        let esp = [&[0, 0, 0x10, 0x10][..], &sequence.to_be_bytes(), &[0; 400]].concat();
+        let packet = out4(LOCAL4, REMOTE4, &Ipv4Fields::default(), ESP, &esp);
+        audit(
+            format!("GSO packet with ESP sequence {sequence:#x}"),
+            packet,
+        )
+        .marked(0, ORIGIN_ENCRYPT)
+        .gso(100, 4)
+    };
+    let wrapping = [u32::MAX - 3, u32::MAX, 0];
+    wrapping
+        .map(|it| gso(it).drops(Reason::SequenceWrap))
+        .into()
+}
+
 fn ethernet_rows() -> Vec<Row> {
-    let mut rows = Vec::new();
+    let mut rows = sequence_wrap_rows();
     for (family, packet) in vxlan_in_both_families(PLAIN) {
         rows.push(
             audit(

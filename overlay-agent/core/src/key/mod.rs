@@ -5,3 +5,7 @@ pub mod epochs;
 pub mod rotation;
 pub mod sas;
 pub mod schedule;
+
+/// The number of packets after which the kernel deletes an outbound SA. Nodes replace the SA long
+/// before that, unless an agent is down.
+pub const HARD_PACKET_LIMIT: u64 = (1 << 32) - (1 << 24);

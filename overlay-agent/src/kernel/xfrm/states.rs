@@ -10,6 +10,7 @@ use overlay_core::{
         desired::Keying,
         objects::{Encap, StateKey, StateMode, XfrmState},
     },
+    key::HARD_PACKET_LIMIT,
     secret::KeyMaterial,
 };
 use overlay_ebpf::abi::Spi;
@@ -174,9 +175,12 @@ impl KernelSa {
         let plain = cipher
             && !altered
             && info.flags == nl::XFRM_STATE_ESN
+            // Inbound SAs and the SAs of earlier releases have no packet limit.
+            && matches!(limits.hard_packet_limit, HARD_PACKET_LIMIT | nl::XFRM_INF)
             && limits
                 == LifetimeConfig {
                     hard_byte_limit: limits.hard_byte_limit,
+                    hard_packet_limit: limits.hard_packet_limit,
                     ..LifetimeConfig::default()
                 };
         let pair = selector(source, destination);
@@ -311,6 +315,7 @@ pub(super) fn install_request(
     let if_id = match state.mode {
         StateMode::Transport => {
             info.mode = nl::XFRM_MODE_TRANSPORT;
+            info.lifetime_cfg.hard_packet_limit = HARD_PACKET_LIMIT;
             None
         }
         StateMode::Beet { if_id } => {

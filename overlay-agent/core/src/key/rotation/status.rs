@@ -99,9 +99,9 @@ pub struct TransmitStatus {
 }
 
 impl TransmitStatus {
-    /// Returns the fraction of the 64-bit sequence number space that has been used, from 0 to 1.
+    /// Returns the fraction of the packet limit that has been used, from 0 to 1.
     pub fn sequence_share(&self) -> f64 {
-        self.sequence as f64 / u64::MAX as f64
+        (self.sequence as f64 / crate::key::HARD_PACKET_LIMIT as f64).min(1.0)
     }
 }
 
