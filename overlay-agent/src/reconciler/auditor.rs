@@ -13,7 +13,7 @@ use overlay_core::{
         audit::{self, Audit, AuditScheduler, CheckScope},
         reconcile::{self, Kernel as _, KernelSnapshot},
     },
-    key::rotation::{SaUsage, SlotKey},
+    key::rotation::{LaneCounters, SaUsage, SlotKey, UsageHistory},
 };
 use overlay_ebpf::abi::PeerIndex;
 use rustix::time::{ClockId, clock_gettime};
@@ -41,7 +41,7 @@ enum AuditResult {
     /// The whole compilation has produced steps.
     StepsNeeded,
     Renewed(Option<LeaseRenewal>),
-    Usage(SaUsages),
+    Usage(Vec<LaneCounters>),
 }
 
 type Finished = io::Result<(Result<AuditResult, HostError>, Duration)>;
@@ -66,6 +66,7 @@ pub struct Auditor {
     state: AuditState,
     /// Whether a pass has run since the last [`Audit::Plan`].
     has_unverified_pass: bool,
+    usage: UsageHistory,
 }
 
 impl Auditor {
@@ -75,6 +76,7 @@ impl Auditor {
             scheduler: AuditScheduler::default(),
             state: AuditState::Idle,
             has_unverified_pass: false,
+            usage: UsageHistory::default(),
         }
     }
 
@@ -132,9 +134,14 @@ impl Auditor {
                 };
                 let limit = reconciler.desired().settings.hard_byte_limit;
                 (self.scheduler).on_finished(audit, self.start.elapsed(), cost, limit);
-                let outcome = evaluate(audit, result, reconciler).await;
+                let outcome = evaluate(audit, result, reconciler, &mut self.usage).await;
                 let drift = matches!(outcome, Some(AuditOutcome::Drift));
-                tracing::debug!(target: LOG, ?audit, ?cost, drift, "audited");
+                if reconciler.is_audited() {
+                    tracing::debug!(target: LOG, ?audit, ?cost, drift, "audited");
+                } else {
+                    let next = self.start.elapsed() + audit::SMALL_SA_USAGE_INTERVAL;
+                    self.scheduler.request(Audit::SaUsage, next);
+                }
                 outcome
             }
         }
@@ -187,10 +194,11 @@ impl Auditor {
             Audit::SaUsage => {
                 let ownership = xfrm::Ownership::from_settings(&reconciler.desired().settings);
                 spawn(async move || {
-                    let by_slot = |key, used| installed_sas::slot_usage(&known.objects, key, used);
+                    let by_slot =
+                        |key, used| installed_sas::lane_counters(&known.objects, key, used);
                     let handle = xfrm::Handle::open(ownership)?;
                     let lanes = handle.map_state_usage(by_slot).await?;
-                    Ok(AuditResult::Usage(installed_sas::total_usage(lanes)))
+                    Ok(AuditResult::Usage(lanes))
                 })
             }
         })
@@ -213,6 +221,7 @@ async fn evaluate(
     audit: Audit,
     result: io::Result<AuditResult>,
     reconciler: &mut Reconciler,
+    usage: &mut UsageHistory,
 ) -> Option<AuditOutcome> {
     let audited = CheckScope {
         maps: matches!(audit, Audit::Peers | Audit::Maps),
@@ -222,7 +231,7 @@ async fn evaluate(
     };
     match result {
         Ok(AuditResult::Nothing) => return None,
-        Ok(AuditResult::Usage(usage)) => return Some(AuditOutcome::Usage(usage)),
+        Ok(AuditResult::Usage(lanes)) => return Some(AuditOutcome::Usage(usage.update(&lanes))),
         Ok(AuditResult::Renewed(renewal)) => {
             let objects = reconciler.known_objects()?.clone();
             let host = reconciler.host_mut();

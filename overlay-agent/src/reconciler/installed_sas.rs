@@ -1,10 +1,7 @@
 //! Determines which SAs are installed. An SA counts as installed if it has both an entry in the
 //! `sas` map and an XFRM state.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
-};
+use std::{collections::BTreeSet, net::IpAddr};
 
 use overlay_core::{
     cluster::id::Generation,
@@ -13,7 +10,7 @@ use overlay_core::{
         objects::{Objects, StateKey, StateMode, XfrmState},
         step::{from_mapped_bytes, to_mapped_bytes},
     },
-    key::rotation::{AdoptedSa, Direction, SaUsage, SlotKey, Transmit},
+    key::rotation::{AdoptedSa, Direction, LaneCounters, SlotKey, Transmit},
     node::InstalledSa,
     shared_map::{SharedMap, SharedSet},
 };
@@ -24,8 +21,6 @@ use overlay_ebpf::abi::{
 
 use super::InheritedSas;
 use crate::kernel::xfrm;
-
-type SlotUsage = ((PeerIndex, SlotKey), SaUsage);
 
 /// The installed SAs, with the kernel tables from which they were last derived.
 #[derive(Default)]
@@ -156,7 +151,7 @@ pub fn list_adoptable(objects: &Objects) -> InheritedSas {
 }
 
 /// Returns the peer and key slot of an installed SA, and the counters that apply to its direction.
-pub fn slot_usage(objects: &Objects, key: StateKey, used: xfrm::Usage) -> Option<SlotUsage> {
+pub fn lane_counters(objects: &Objects, key: StateKey, used: xfrm::Usage) -> Option<LaneCounters> {
     let address = to_mapped_bytes(key.destination);
     let receiver = objects.maps.vteps.get(&VtepKey { address })?.peer;
     let spi = key.spi.get();
@@ -169,22 +164,16 @@ pub fn slot_usage(objects: &Objects, key: StateKey, used: xfrm::Usage) -> Option
         Direction::Out => used.sent_sequence,
         Direction::In => used.received_sequence,
     };
-    let bytes = used.bytes;
-    Some(((peer, slot), SaUsage { sequence, bytes }))
-}
-
-/// Aggregates the SA counters per peer and key slot. The result has the total bytes and the highest
-/// sequence number of the slot's parallel SAs (lanes).
-pub fn total_usage(lanes: Vec<SlotUsage>) -> BTreeMap<(PeerIndex, SlotKey), SaUsage> {
-    let mut totals = BTreeMap::new();
-    for (slot, lane) in lanes {
-        let add = |total: &mut SaUsage| {
-            total.sequence = total.sequence.max(lane.sequence);
-            total.bytes = total.bytes.saturating_add(lane.bytes);
-        };
-        totals.entry(slot).and_modify(add).or_insert(lane);
-    }
-    totals
+    let errors = [used.outside_window, used.replayed, used.integrity_failed];
+    Some(LaneCounters {
+        peer,
+        slot,
+        id: (entry.key_id, used.installed_at),
+        sequence,
+        bytes: used.bytes,
+        packets: used.packets,
+        rejected: errors.into_iter().map(u64::from).sum(),
+    })
 }
 
 fn slot_key(sa: &AdoptedSa) -> SlotKey {
@@ -352,7 +341,7 @@ mod tests {
     fn sa_usage_is_aggregated_per_key_slot() {
         let desired = example();
         let objects = applied(&desired);
-        let lanes = objects
+        let lanes: Vec<_> = objects
             .states
             .keys()
             .filter_map(|key| {
@@ -361,10 +350,10 @@ mod tests {
                     sent_sequence: 3,
                     ..xfrm::Usage::default()
                 };
-                slot_usage(&objects, *key, used)
+                lane_counters(&objects, *key, used)
             })
             .collect();
-        let usage = total_usage(lanes);
+        let usage = overlay_core::key::rotation::UsageHistory::default().update(&lanes);
         for ((peer, slot), usage) in &usage {
             let sas = desired.peers[peer].sas.iter();
             let lanes = sas

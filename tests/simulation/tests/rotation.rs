@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use overlay_core::key::{
     epochs::RotationPhase,
-    rotation::{SaUsage, SlotKey, schedule::RotationStep},
+    rotation::{Direction, SaUsage, SlotKey, schedule::RotationStep},
 };
+use overlay_ebpf::abi::PeerIndex;
 use overlay_simulation::{NetworkConditions, Simulation, ms, seconds};
 
 use crate::{assert_no_loss_or_alarms, start_encrypted_cluster};
@@ -64,6 +65,65 @@ fn rotation_starts_when_interval_elapses() {
     assert_no_loss_or_alarms(&sim, "twelve hours");
 }
 
+fn report_usage(sim: &mut Simulation, host: usize, slot: (PeerIndex, SlotKey), usage: SaUsage) {
+    let machine = sim.hosts[host].machine.as_mut().expect("alive");
+    machine.handle_usage(&[(slot, usage)].into(), sim.now, &mut sim.rng);
+    sim.process_actions(host);
+}
+
+/// Reports `usage` for the SAs from host 1 to host 2 on each of the `observers`. Returns whether
+/// the pair then replaces these SAs.
+fn is_replaced_after(sim: &mut Simulation, observers: &[usize], usage: SaUsage) -> bool {
+    let before = sim.tx_slot(1, 2).expect("open");
+    for &host in observers {
+        let peer = sim.hosts[3 - host].index.expect("joined");
+        let direction = [Direction::Out, Direction::In][host - 1];
+        report_usage(
+            sim,
+            host,
+            (
+                peer,
+                SlotKey {
+                    direction,
+                    ..before
+                },
+            ),
+            usage,
+        );
+    }
+    sim.run(seconds(3));
+    sim.tx_slot(1, 2).expect("open") != before
+}
+
+#[test]
+fn either_node_of_a_pair_replaces_busy_sas_without_a_manager_or_loss() {
+    let mut sim = start_encrypted_cluster(1, 3, NetworkConditions::default());
+    sim.kill(0);
+    let usage = |sequence| SaUsage {
+        sequence,
+        ..SaUsage::default()
+    };
+    assert!(!is_replaced_after(&mut sim, &[1, 2], usage((1 << 30) - 1)));
+    // The slot numbers wrap within these rounds.
+    for observers in [&[1][..], &[2], &[1, 2]].repeat(90) {
+        assert!(is_replaced_after(&mut sim, observers, usage(1 << 30)));
+    }
+    assert_eq!(sim.cluster().epochs().current().number, 1);
+    assert_no_loss_or_alarms(&sim, "packet limit");
+}
+
+#[test]
+fn rejected_packets_cause_at_most_one_replacement_per_minute() {
+    let mut sim = start_encrypted_cluster(1, 3, NetworkConditions::default());
+    let usage = SaUsage {
+        has_regressed: true,
+        ..SaUsage::default()
+    };
+    let rounds = (0..30).filter(|_| is_replaced_after(&mut sim, &[2], usage));
+    assert_eq!(Vec::from_iter(rounds), [0, 20]);
+    assert_no_loss_or_alarms(&sim, "replayed packets");
+}
+
 #[test]
 fn sa_near_its_byte_limit_triggers_key_rotation() {
     let mut sim = start_encrypted_cluster(1, 3, NetworkConditions::default());
@@ -72,9 +132,9 @@ fn sa_near_its_byte_limit_triggers_key_rotation() {
     let usage = SaUsage {
         sequence: 1,
         bytes: 1 << 45,
+        has_regressed: false,
     };
-    let machine = sim.hosts[0].machine.as_mut().expect("alive");
-    machine.handle_usage(peer, slot, usage);
+    report_usage(&mut sim, 0, (peer, slot), usage);
     sim.run(seconds(120));
     let epochs = sim.cluster().epochs();
     assert_eq!(

@@ -184,6 +184,9 @@ impl Audit {
     }
 }
 
+/// The pause between two readings of the SAs' counters in a small cluster, where they are cheap.
+pub const SMALL_SA_USAGE_INTERVAL: Duration = Duration::from_secs(2);
+
 /// The pause between two renewals of the flow lease in a large cluster.
 pub const FLOW_LEASE_RENEWAL_INTERVAL: Duration = Duration::from_secs(40);
 

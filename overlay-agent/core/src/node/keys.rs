@@ -1,6 +1,6 @@
 //! Connects the key rotation to the cluster view, gossip and the SAs in the kernel.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_ebpf::abi::PeerIndex;
 use rand::CryptoRng;
@@ -70,12 +70,20 @@ impl NodeMachine {
         self.recompute(now, rng);
     }
 
-    /// Passes the kernel's usage counters for the SAs of a key slot to the key rotation.
-    pub fn handle_usage(&mut self, peer: PeerIndex, slot: SlotKey, usage: SaUsage) {
+    /// Passes the kernel's usage counters of the key slots to the key rotation.
+    pub fn handle_usage(
+        &mut self,
+        slots: &BTreeMap<(PeerIndex, SlotKey), SaUsage>,
+        now: Instant,
+        rng: &mut impl CryptoRng,
+    ) {
         if let Some(limit) = self.view.settings.hard_byte_limit {
             self.rotation.lower_byte_limit(limit);
         }
-        self.rotation.handle_usage(peer, slot, usage);
+        for (&(peer, slot), &usage) in slots {
+            self.rotation.handle_usage(peer, slot, usage, now);
+        }
+        self.recompute(now, rng);
     }
 
     /// Updates the gossip engine's secrets to match the live epochs in the view.

@@ -276,11 +276,7 @@ impl SharedMachine {
                 })
             }
             ReconcilerEvent::Usage(usage) => {
-                self.update(|machine, _, _| {
-                    for ((peer, slot), usage) in &usage {
-                        machine.handle_usage(*peer, *slot, *usage);
-                    }
-                });
+                self.update(|machine, now, rng| machine.handle_usage(&usage, now, rng));
                 self.state().usage = usage;
             }
         }

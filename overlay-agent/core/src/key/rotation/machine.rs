@@ -17,6 +17,7 @@ use super::{
     progress::Progress,
     sa::{AdoptedSa, Direction, KernelEvent, PeerSas, SlotKey, Transmit},
     settings::RotationSettings,
+    usage::SaUsage,
 };
 use crate::{
     cluster::id::{ClusterId, EpochName, Generation, NodeId},
@@ -77,15 +78,6 @@ pub enum RotationError {
          compromised or faulty"
     )]
     Misdirected { signer: NodeId },
-}
-
-/// The kernel's usage counters for one SA.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct SaUsage {
-    /// For an outbound SA, the number of packets sent. For an inbound SA, the highest sequence
-    /// number received.
-    pub sequence: u64,
-    pub bytes: u64,
 }
 
 /// The key rotation state machine of one node. After each input, the caller must drain
@@ -441,16 +433,24 @@ impl Rotation {
         self.settings.byte_limit = self.settings.byte_limit.min(hard_limit / 2);
     }
 
-    /// Processes the kernel's counters for an SA. If a soft limit has been reached, the next digest
-    /// requests a key rotation.
-    pub fn handle_usage(&mut self, peer: PeerIndex, slot: SlotKey, usage: SaUsage) {
-        let is_over_limit = usage.sequence >= self.settings.sequence_limit
-            || usage.bytes >= self.settings.byte_limit;
+    /// Processes the kernel's counters for a key slot. The pair replaces SAs that have reached a
+    /// soft limit or have regressed. At the byte limit, the next digest also requests a new epoch.
+    pub fn handle_usage(&mut self, peer: PeerIndex, slot: SlotKey, usage: SaUsage, now: Instant) {
+        self.now = self.now.max(now);
+        if !self.peers.contains_key(&peer) {
+            return;
+        }
+        let is_over_byte_limit = usage.bytes >= self.settings.byte_limit;
+        if is_over_byte_limit || usage.sequence >= self.settings.sequence_limit {
+            self.update_peer(peer, 0, |peer, _| peer.request_replacement(slot));
+        } else if usage.has_regressed {
+            self.update_peer(peer, 0, |peer, ctx| peer.suspect_regression(slot, ctx));
+        }
         let state = self
             .peers
             .get(&peer)
             .and_then(|peer| peer.slots.get(slot))
-            .filter(|_| is_over_limit);
+            .filter(|_| is_over_byte_limit);
         if let Some(state) = state
             && self.exhausted.is_none_or(|epoch| epoch < state.epoch)
             && self.epochs.role(state.epoch, state.name) != Some(EpochRole::Retiring)

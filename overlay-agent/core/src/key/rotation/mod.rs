@@ -17,7 +17,8 @@
 //!    this, or after [`RotationSettings::linger`].
 //!
 //! When either agent restarts with a new generation, steps 1 to 4 are repeated within the same
-//! epoch, and the old SAs are removed once they are replaced.
+//! epoch, and the old SAs are removed once they are replaced. Either node can also repeat steps 2
+//! to 4 without a manager, for example when an SA reaches [`RotationSettings::sequence_limit`].
 //!
 //! # Guarantees
 //!
@@ -50,6 +51,7 @@ pub mod schedule;
 mod settings;
 mod slots;
 pub mod status;
+mod usage;
 
 pub use acknowledgement::{
     Acknowledgement, AcknowledgementError, EpochState, MessageId, RejectedStaging, StagedSas,
@@ -57,6 +59,7 @@ pub use acknowledgement::{
 pub use alarm::Alarm;
 pub use digest::{DigestError, LagReason, RotationDigest};
 pub use log_view::{EpochRole, LogView, RotationMember};
-pub use machine::{Rotation, RotationAction, RotationError, RotationIdentity, SaUsage};
+pub use machine::{Rotation, RotationAction, RotationError, RotationIdentity};
 pub use sa::{AdoptedSa, Direction, KernelEvent, Keying, PeerSas, Sa, SlotKey, Transmit};
 pub use settings::RotationSettings;
+pub use usage::{LaneCounters, SaUsage, UsageHistory};

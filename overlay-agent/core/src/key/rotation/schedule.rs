@@ -81,8 +81,7 @@ pub fn is_between_rotations(epochs: &Epochs, now: Timestamp) -> bool {
     )
 }
 
-/// Returns whether any node reports that an SA of the current epoch is approaching its packet or
-/// byte limit.
+/// Returns whether any node reports that an SA of the current epoch is approaching its byte limit.
 fn is_exhausted(input: &ScheduleInput<'_>) -> bool {
     let current = input.epochs.current().number;
     let exhausted =

@@ -38,8 +38,8 @@ pub struct RotationSettings {
     /// Minimum time between two progress reports to the managers. During a rotation, a report is
     /// repeated after ten times this interval even if nothing has changed.
     pub digest_interval: Duration,
-    /// The SA sequence number at which a key rotation is requested. The default is half of the 2⁶⁴
-    /// extended sequence numbers (RFC 4303 section 2.2.1).
+    /// The sequence number at which a pair of nodes replaces its SAs. The default is a quarter of
+    /// [`HARD_PACKET_LIMIT`](crate::key::HARD_PACKET_LIMIT), which leaves time for an agent outage.
     pub sequence_limit: u64,
     /// The number of bytes carried by an SA at which a key rotation is requested. The default is
     /// half of the data plane's hard limit.
@@ -72,7 +72,7 @@ impl Default for RotationSettings {
             retry_max: Duration::from_secs(10),
             failure_alarm_threshold: 5,
             digest_interval: Duration::from_millis(500),
-            sequence_limit: 1 << 63,
+            sequence_limit: 1 << 30,
             byte_limit: 1 << 45,
         }
     }

@@ -56,6 +56,8 @@ pub(crate) struct SlotState {
     pub idle_since: Option<Instant>,
     /// The time at which a key slot of a retired epoch is released, even if it has not become idle.
     pub expires: Option<Instant>,
+    /// Whether the pair must replace these SAs. They carry traffic until the new SAs are ready.
+    pub needs_replacement: bool,
 }
 
 impl SlotState {
@@ -220,6 +222,7 @@ mod tests {
             since: Instant::default(),
             idle_since: None,
             expires: None,
+            needs_replacement: false,
         }
     }
 

@@ -202,14 +202,7 @@ fn each_sa_key_is_handed_out_for_installation_only_once() {
     let (sas, _) = pair.actions(0);
     assert_eq!(new(sas.as_ref()).len(), 1);
     // Provide more input. No input may cause the state machine to emit a key a second time.
-    pair.nodes[0].handle_usage(
-        index(1),
-        new(sas.as_ref())[0],
-        SaUsage {
-            sequence: 0,
-            bytes: 0,
-        },
-    );
+    pair.nodes[0].handle_usage(index(1), new(sas.as_ref())[0], SaUsage::default(), pair.now);
     pair.run();
     let ready = pair.nodes[0].transmit(index(1)).expect("open");
     let key = SlotKey {
@@ -516,7 +509,11 @@ fn rotation_is_requested_at_half_of_the_lowest_hard_byte_limit() {
     node.lower_byte_limit(1 << 36);
     node.lower_byte_limit(1 << 46);
     for (bytes, expected) in [((1 << 35) - 1, None), (1 << 35, Some(1))] {
-        node.handle_usage(index(1), key, SaUsage { sequence: 0, bytes });
+        let usage = SaUsage {
+            bytes,
+            ..SaUsage::default()
+        };
+        node.handle_usage(index(1), key, usage, pair.now);
         let digest = node.build_digest().expect("an epoch is live");
         assert_eq!(digest.exhausted.map(Epoch::get), expected);
     }

@@ -2,6 +2,7 @@
 
 mod message;
 mod reconcile;
+mod replace;
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -172,6 +173,8 @@ pub(crate) struct PeerRotation {
     sas_changed: bool,
     /// The time at which [`Self::reconcile`] must run next, unless an input triggers it earlier.
     reconcile_at: Option<Instant>,
+    /// The time at which a suspected regression last caused new SAs.
+    suspected_at: Option<Instant>,
 }
 
 impl PeerRotation {
@@ -202,6 +205,7 @@ impl PeerRotation {
             outbox: Outbox::default(),
             sas_changed: false,
             reconcile_at: None,
+            suspected_at: None,
         }
     }
 
@@ -267,6 +271,7 @@ impl PeerRotation {
                 since: ctx.now,
                 idle_since: (sa.direction == Direction::Out && !sends(sa)).then_some(ctx.now),
                 expires: None,
+                needs_replacement: false,
             });
             if sa.lane.get() != 0
                 && let Some(state) = self.slots.get_mut(key(sa))

@@ -110,10 +110,11 @@ impl PeerRotation {
                 && state.sender_generation == generation
                 && state.receiver_generation == local_generation
         };
+        let is_usable = |state: &SlotState| state.session > rejected && !state.needs_replacement;
         if self
             .slots
             .newest(Direction::In, present)
-            .is_some_and(|state| state.session > rejected)
+            .is_some_and(is_usable)
         {
             return;
         }
@@ -209,6 +210,7 @@ impl PeerRotation {
                 && state.session == offer.session
                 && state.receiver_generation == generation
                 && !state.is_released()
+                && !state.needs_replacement
         });
         if is_staged {
             return;
@@ -340,6 +342,7 @@ impl PeerRotation {
             since: ctx.now,
             idle_since: (direction == Direction::Out).then_some(ctx.now),
             expires: None,
+            needs_replacement: false,
         });
         self.sas_changed = true;
         self.outbox.dirty |= direction == Direction::Out;
