@@ -30,6 +30,7 @@ mod log_layer;
 pub mod memory;
 pub mod pages;
 mod plugin;
+mod random;
 pub mod reconciler;
 pub mod state;
 mod text_file;

@@ -14,6 +14,7 @@ use crate::{
         docker,
         evaluate::evaluate,
         gather::gather,
+        keys::check_keys,
         paths::check_data_path,
         ports::{self, Ports},
     },
@@ -50,8 +51,12 @@ pub async fn run(
     }
     let mut checks = evaluate(&findings);
     // Skip the data path check if the agent is not running or this host is not in a cluster.
-    if let Ok(peers) = context.client.within(AGENT_TIMEOUT).peers().await {
+    let client = context.client.within(AGENT_TIMEOUT);
+    if let Ok(peers) = client.peers().await {
         checks.push(check_data_path(&peers));
+        if let Ok(status) = client.status().await {
+            checks.extend(check_keys(status.problems));
+        }
     }
     let docker_state = docker::gather(&config::Docker::default());
     checks.extend(docker_state.as_ref().map(docker::evaluate));

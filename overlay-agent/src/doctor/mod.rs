@@ -8,6 +8,7 @@ pub mod check;
 pub mod docker;
 pub mod evaluate;
 pub mod gather;
+pub mod keys;
 mod modules;
 pub mod paths;
 pub mod ports;

@@ -27,6 +27,7 @@ macro_rules! each_target {
                 gossip_identity = gossip::identity, 65_536;
                 gossip_payload = gossip::payload, 1400;
                 gossip_record = gossip::record, 1024;
+                gossip_checkpoint = gossip::checkpoint, 128;
                 gossip_route_probe = gossip::route_probe, 1400;
                 gossip_sync_request = gossip::sync_request, 262_144;
                 gossip_sync_response = gossip::sync_response, 262_144;

@@ -25,6 +25,7 @@ mod losses;
 mod managers;
 mod measure;
 mod report;
+mod resume;
 mod simulation;
 mod snapshots;
 mod wire;

@@ -9,6 +9,7 @@ mod hostile;
 mod membership;
 mod months;
 mod restarts;
+mod resume;
 mod rotation;
 
 use overlay_simulation::{NetworkConditions, Simulation, seconds};

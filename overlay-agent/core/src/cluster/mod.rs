@@ -1,6 +1,7 @@
 //! The building blocks of a cluster: identifiers, certificates, the member list, gossip, and the
 //! feature-independent parts of the replicated state.
 
+pub mod checkpoint;
 pub mod ephemeral;
 pub mod gossip;
 pub mod id;

@@ -33,6 +33,7 @@ super::code::codes! {
         EPOCH_SECRETS_UNAVAILABLE = "epoch_secrets_unavailable", Node, "This node cannot fetch the secrets from which it derives its encryption keys. The managers issue new secrets at each key rotation, and this node cannot use the new keys without them.";
         NODE_CLONED = "node_cloned", Node, "Another agent runs with the identity of this node, for example because this host's disk was cloned.";
         NODE_STATE_OUTDATED = "node_state_outdated", Node, "This node was started from an old copy of its state directory, such as a disk snapshot. Other nodes have already seen a later start of its agent.";
+        NODE_RESUMED = "node_resumed", Node, "This host resumed from a memory snapshot within the last hour. The agent has discarded the old keys, but the packets until then may have reused AES-GCM nonces.";
         PEER_CLONED = "peer_cloned", Node, "Two agents claim to be the same remote node, which means that the disk of that node was cloned.";
         PEER_KEY_INVALID = "peer_key_invalid", Node, "Another node published an invalid public key, from which no encryption keys can be derived. Treat that node as compromised and evict it.";
         MANAGER_STATE_OUTDATED = "manager_state_outdated", Node, "The managers were started from an old copy of their state, such as a disk snapshot. They lack changes that a node has already seen.";
@@ -40,6 +41,7 @@ super::code::codes! {
         EPOCH_SECRETS_CONFLICT = "epoch_secrets_conflict", Node, "This node received two different secrets for the same key rotation. This means that two groups of managers are running independently of each other.";
         TOO_MANY_EPOCHS = "too_many_epochs", Node, "The cluster state lists more sets of encryption keys in use at the same time than this release supports. The managers run a different release.";
         SA_INSTALL_FAILED = "sa_install_failed", Node, "The kernel repeatedly refused to install the IPsec keys (security associations) for another node. Encrypted traffic with that node needs those keys.";
+        SA_NEAR_LIMIT = "sa_near_limit", Node, "The IPsec key (security association) for another node has used half of its packet limit, and the two agents have not replaced it. Encrypted traffic to that node stops at the limit.";
         SA_MISSING = "sa_missing", Node, "This node has no IPsec key (security association) for a node with which it shares an encrypted network, so it cannot receive encrypted traffic from that node.";
         SA_UNSAFE = "sa_unsafe", Node, "The agent refuses to use an IPsec key (security association), because the key was used before, has disappeared from the kernel, or conflicts with one in the kernel. Encrypted traffic that needs the key is dropped until the keys are rotated.";
         SA_FOREIGN = "sa_foreign", Node, "The kernel has an IPsec key (security association) that the agent has no record of, under an identifier that the overlay needs. Encrypted traffic that needs this identifier is dropped until the keys are rotated.";

@@ -48,6 +48,8 @@ pub enum NodeAction {
     /// Persist this generation. It replaces the node's stored count of agent starts, which turned
     /// out to be too low.
     SaveGeneration(Generation),
+    /// Report to the operator that this node is replacing all its keys.
+    ReportResume(super::ResumeEvidence),
     /// Report a key rotation alarm to the operator.
     Alarm(Alarm),
     /// Report to the operator that another node's endpoint was rejected.

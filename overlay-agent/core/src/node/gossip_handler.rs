@@ -7,6 +7,7 @@ use rand::CryptoRng;
 use super::{NodeAction, NodeMachine};
 use crate::{
     cluster::{
+        checkpoint::Checkpoint,
         gossip::{
             self,
             anti_entropy::SyncError,
@@ -53,7 +54,7 @@ impl NodeMachine {
         self.handle_gossip_actions(actions, now);
     }
 
-    /// Processes a received gossip datagram or route probe.
+    /// Processes a received gossip datagram, route probe or checkpoint.
     pub fn handle_datagram(
         &mut self,
         from: SocketAddr,
@@ -61,12 +62,14 @@ impl NodeMachine {
         now: Instant,
         rng: &mut impl CryptoRng,
     ) {
+        // The higher rate limit applies only to the addresses in the member list.
+        let listed = self.traversal.listed_source(from).unwrap_or(from);
         if is_route_probe(bytes) {
             self.traversal.handle_datagram(from, bytes, now);
+        } else if let Some(checkpoint) = Checkpoint::decode(bytes) {
+            self.handle_checkpoint(listed, checkpoint, now, rng);
         } else {
-            // Gossip grants its higher rate limit only to the addresses in the member list.
-            let from = self.traversal.listed_source(from).unwrap_or(from);
-            let actions = self.gossip.handle_datagram(now, from, bytes);
+            let actions = self.gossip.handle_datagram(now, listed, bytes);
             self.handle_gossip_actions(actions, now);
         }
         self.recompute(now, rng);
@@ -131,11 +134,7 @@ impl NodeMachine {
         use gossip::engine::GossipAction;
         for action in actions {
             match action {
-                GossipAction::Send { to, bytes } => {
-                    let to = self.traversal.destination(to);
-                    self.actions
-                        .extend(to.map(|to| NodeAction::Send { to, bytes }));
-                }
+                GossipAction::Send { to, bytes } => self.send_datagram(to, bytes),
                 GossipAction::RecordChanged { owner, key } => {
                     self.on_record_changed(owner, key, now)
                 }
@@ -157,6 +156,13 @@ impl NodeMachine {
                 }
             }
         }
+    }
+
+    /// Sends a datagram to the member with this listed address, if it has a route.
+    pub(super) fn send_datagram(&mut self, listed: SocketAddr, bytes: Vec<u8>) {
+        let to = self.traversal.destination(listed);
+        self.actions
+            .extend(to.map(|to| NodeAction::Send { to, bytes }));
     }
 
     fn on_record_changed(&mut self, owner: NodeId, key: RecordKey, now: Instant) {

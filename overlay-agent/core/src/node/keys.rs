@@ -6,7 +6,7 @@ use overlay_ebpf::abi::PeerIndex;
 use rand::CryptoRng;
 
 use super::{
-    NodeAction, NodeMachine,
+    NodeAction, NodeMachine, ResumeEvidence,
     plan::{epochs, topology::TopologyPeer},
 };
 use crate::{
@@ -15,7 +15,7 @@ use crate::{
         id::{EpochName, NodeId},
     },
     key::{
-        rotation::{self, Acknowledgement, RotationError, SaUsage, SlotKey},
+        rotation::{self, Acknowledgement, Direction, RotationError, SaUsage, SlotKey},
         sas::InstalledSa,
         schedule::EpochSecrets,
     },
@@ -81,7 +81,16 @@ impl NodeMachine {
             self.rotation.lower_byte_limit(limit);
         }
         for (&(peer, slot), &usage) in slots {
-            self.rotation.handle_usage(peer, slot, usage, now);
+            let transmit = self.rotation.transmit(peer).map(|it| it.slot);
+            if usage.has_regressed
+                && slot.direction == Direction::Out
+                && transmit == Some(slot.slot)
+            {
+                let generation = self.rotation.generation();
+                self.renew_keys(ResumeEvidence::SequenceNumber, generation, now, rng);
+            } else {
+                self.rotation.handle_usage(peer, slot, usage, now);
+            }
         }
         self.recompute(now, rng);
     }

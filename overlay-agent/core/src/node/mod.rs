@@ -27,6 +27,7 @@ mod recompute;
 pub mod relocation;
 mod remote_endpoints;
 mod restore;
+mod resume;
 mod routes;
 mod services;
 mod site;
@@ -45,6 +46,7 @@ pub use self::{
     local_endpoints::{NodeAttachError, NodeDetachError},
     policies::{IdentityPublishError, KubernetesPolicies, PolicyEndpoint},
     readiness::LocalBackend,
+    resume::{RESUME_CHECK_INTERVAL, ResumeEvidence},
     services::BackendPathInputs,
 };
 use self::{
@@ -107,6 +109,7 @@ pub struct NodeMachine {
     /// The topology's peers as last passed to `traversal`.
     active_peers: SharedMap<PeerIndex, TopologyPeer>,
     rotation: Rotation,
+    resume: resume::ResumeDetector,
     /// The gossip secrets that this node has fetched for the live epochs.
     secrets: BTreeMap<EpochName, Secret>,
     endpoints: LocalEndpoints,
@@ -210,6 +213,7 @@ impl NodeMachine {
             seed,
         };
         let traversal = Traversal::new(traversal, &view);
+        let resume = resume::ResumeDetector::new(key.clone(), now);
         let gossip = gossip::engine::GossipSettings {
             cluster: view.cluster,
             key,
@@ -236,6 +240,7 @@ impl NodeMachine {
             traversal,
             active_peers: SharedMap::new(),
             rotation,
+            resume,
             view,
             members,
             up_nodes: SharedSet::default(),

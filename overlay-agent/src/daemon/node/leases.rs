@@ -27,7 +27,6 @@ use overlay_core::{
         view::ViewVersion,
     },
 };
-use rand::rngs::ThreadRng;
 use tokio::{
     sync::Mutex as AsyncMutex,
     time::{sleep, timeout},
@@ -42,6 +41,7 @@ use super::{
     upstream::{Upstream, UpstreamError},
     views::ViewSync,
 };
+use crate::random::KernelRng;
 
 /// Log target. Users filter on this name, so it does not follow the module path.
 const LOG: &str = "overlay_agent::daemon::node::leasing";
@@ -97,7 +97,7 @@ impl AddressLeaser {
             &mut NodeMachine,
             bool,
             overlay_core::time::Instant,
-            &mut ThreadRng,
+            &mut KernelRng,
         ) -> Result<T, NodeAttachError>,
     ) -> Result<(T, u64), AttachError> {
         let try_allocate = |skip_cooldown| {

@@ -4,7 +4,7 @@
 //! the [`Reporter`] may be acquired while it is held, but never in the opposite order.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
@@ -25,7 +25,6 @@ use overlay_core::{
     time::Instant,
 };
 use overlay_ebpf::abi::{PeerIndex, Vni};
-use rand::rngs::ThreadRng;
 use tokio::sync::{Notify, watch};
 
 use super::{
@@ -39,14 +38,13 @@ use super::{
 use crate::{
     daemon::members::LiveMembers,
     finding::Finding,
+    random::KernelRng,
     reconciler::{ApplyOutcome, ReconcilerEvent, checks::DriftEvent},
 };
 
 /// Maximum number of key epochs with a pending request for secrets. The cluster never has more live
 /// epochs than this.
 const MAX_PENDING_SECRETS: usize = 8;
-/// Maximum number of alarms kept for the status. A further alarm evicts the oldest one.
-const MAX_ALARMS: usize = 64;
 
 /// Serializes access to the state machine, dispatches its actions, and publishes its cluster view.
 pub(super) struct SharedMachine {
@@ -68,13 +66,12 @@ pub(super) struct SharedMachine {
 #[derive(Default)]
 pub(super) struct NodeState {
     /// Whether the node is leaving the cluster. Alarms and the eviction event are then suppressed.
-    is_leaving: bool,
+    pub is_leaving: bool,
     /// The peers whose anti-entropy exchange was dropped from the call queue before it started.
     dropped_syncs: BTreeSet<NodeId>,
     /// The number of the latest [`NodeAction::Apply`] that the state machine emitted.
     pub desired_attempt: u64,
     pub usage: BTreeMap<(PeerIndex, SlotKey), SaUsage>,
-    pub alarms: VecDeque<Finding>,
     pub eviction_reason: Option<Message>,
 }
 
@@ -114,10 +111,10 @@ impl SharedMachine {
     /// The lock is held during dispatch to keep the actions in order. Dispatching never blocks.
     pub fn update<T>(
         &self,
-        work: impl FnOnce(&mut NodeMachine, Instant, &mut ThreadRng) -> T,
+        work: impl FnOnce(&mut NodeMachine, Instant, &mut KernelRng) -> T,
     ) -> T {
         let mut machine = self.machine();
-        let result = work(&mut machine, self.clock.now(), &mut rand::rng());
+        let result = work(&mut machine, self.clock.now(), &mut KernelRng::default());
         let known = self.view.borrow().version;
         if machine.view().version != known {
             self.publish_view(machine.view());
@@ -193,13 +190,10 @@ impl SharedMachine {
             NodeAction::Alarm(_) if self.state().is_leaving => {}
             NodeAction::Alarm(alarm) => {
                 let alarm = Finding::from_alarm(&alarm, &self.view());
-                let mut state = self.state();
-                if state.alarms.len() == MAX_ALARMS {
-                    state.alarms.pop_front();
-                }
-                state.alarms.push_back(alarm.clone());
-                drop(state);
                 self.reporter.emit(NodeEventKind::Alarm(alarm));
+            }
+            NodeAction::ReportResume(evidence) => {
+                tracing::warn!(target: LOG, "this host may have resumed from a snapshot, because {evidence}; replacing its keys");
             }
             NodeAction::ReportRejected(rejected) => {
                 self.reporter

@@ -20,6 +20,7 @@
 //! | [`datagrams`] | Receives gossip and runs the state machine's timers |
 //! | [`peer_sync`] | Sends acknowledgements and anti-entropy messages to peers |
 //! | [`views`], [`key_sync`] | Fetch the cluster view and the epoch secrets from the managers |
+//! | [`key_safety`] | Detects a resume from a snapshot, and reports keys that are at risk |
 //! | [`manager`], [`role`] | Run the manager role while the node is a manager |
 //! | [`attach`], [`leases`] | Attach endpoints, and acquire and release their addresses |
 //! | [`node_files`], [`restored`] | Persist state for the next start, and restore it |
@@ -48,6 +49,7 @@ mod error;
 pub mod events;
 mod evidence;
 mod floating;
+mod key_safety;
 mod key_sync;
 mod leases;
 mod machine;

@@ -34,6 +34,8 @@ const PERSIST_DELAY: Duration = Duration::from_secs(1);
 /// The delay for changed routes is shorter, because an agent that restarts with outdated routes
 /// interrupts traffic.
 const ROUTES_PERSIST_DELAY: Duration = Duration::from_millis(200);
+/// Delay before a failed write is repeated.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Serializes writes to a running node's state files. Each write replaces a whole file, so
 /// concurrent writes could overwrite each other.
@@ -204,7 +206,9 @@ impl StateWriter {
         let result = tokio::task::spawn_blocking(move || {
             let generation = writer.queues.pending().generation.take();
             if let Some(generation) = generation {
-                writer.files.save_generation(generation)?;
+                writer.files.save_generation(generation).inspect_err(|_| {
+                    writer.queues.pending().generation.get_or_insert(generation);
+                })?;
             }
             let view = writer.machine.view();
             if view.peers.contains_key(&view.node) {
@@ -245,18 +249,23 @@ impl StateWriter {
         let mut views = self.machine.subscribe_views();
         let mut peers = self.machine.view().peers.clone();
         loop {
+            let failure = self
+                .reporter
+                .problem_message(&ProblemCode::STATE_WRITE_FAILED);
             tokio::select! {
-                            changed = views.changed() => {
-                                if changed.is_err() {
-                                    return;
-                                }
-                                // An eviction is written immediately, so that it survives a crash.
-            let removal = views.wait_for(|view| peers.diff(&view.peers).any(|it| it.new.is_none()));
-            let _is_removed = timeout(PERSIST_DELAY, removal).await.is_ok();
-                            }
-                            () = self.queues.generation_changed.notified() => {}
-                            () = self.queues.routes_changed.notified() => sleep(ROUTES_PERSIST_DELAY).await,
-                        }
+                () = sleep(RETRY_DELAY), if failure.is_some() => {}
+                changed = views.changed() => {
+                    if changed.is_err() {
+                        return;
+                    }
+                    // An eviction is written immediately, so that it survives a crash.
+                    let removal =
+                        views.wait_for(|view| peers.diff(&view.peers).any(|it| it.new.is_none()));
+                    let _is_removed = timeout(PERSIST_DELAY, removal).await.is_ok();
+                }
+                () = self.queues.generation_changed.notified() => {}
+                () = self.queues.routes_changed.notified() => sleep(ROUTES_PERSIST_DELAY).await,
+            }
             peers = views.borrow_and_update().peers.clone();
             self.persist_state().await;
         }

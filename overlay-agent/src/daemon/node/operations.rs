@@ -27,7 +27,6 @@ use overlay_core::{
     time::{Instant, Timestamp},
 };
 use overlay_ebpf::abi::{PeerIndex, Vni};
-use rand::rngs::ThreadRng;
 use tokio::sync::watch;
 
 use super::{
@@ -39,7 +38,8 @@ use super::{
     upstream::UpstreamError,
 };
 use crate::{
-    api::service::Service, kernel::bpf::BpfError, reconciler::ApplyOutcome, state::StateError,
+    api::service::Service, kernel::bpf::BpfError, random::KernelRng, reconciler::ApplyOutcome,
+    state::StateError,
 };
 
 /// Access to the state machine, the cluster view and the manager role.
@@ -50,7 +50,7 @@ impl NodeRuntime {
 
     pub fn update<T>(
         &self,
-        work: impl FnOnce(&mut NodeMachine, Instant, &mut ThreadRng) -> T,
+        work: impl FnOnce(&mut NodeMachine, Instant, &mut KernelRng) -> T,
     ) -> T {
         self.machine.update(work)
     }

@@ -11,7 +11,7 @@ use overlay_core::{
     cluster::{gossip::envelope::BootNonce, identity::Role},
     dataplane::desired::DataPlane,
     endpoint::owned::grant_node,
-    key::rotation::RotationSettings,
+    key::rotation::{AdoptedSa, RotationSettings},
     node::{
         NodeMachine, NodeMachineConfig, NodeMachineError,
         plan::{self, HostSettings},
@@ -39,7 +39,7 @@ use super::{
     drops::DropSampler,
     error::StartError,
     events::NodeEvents,
-    evidence, floating,
+    evidence, floating, key_safety,
     key_sync::KeySync,
     leases::AddressLeaser,
     machine::SharedMachine,
@@ -77,6 +77,7 @@ use crate::{
         tls::{Tls, TlsIdentity},
     },
     kernel::{host::Directories, probe_netns::ProbeNetns},
+    random::KernelRng,
     reconciler::{DataPath, ReconcilerThread, host_data_path::HostDataPath},
     state::{
         endpoints,
@@ -247,7 +248,7 @@ impl NodeRuntime {
         let membership = MembershipFiles::new(&directories.state);
         let private = membership.private_address(contact.control)?;
         let newest_epoch = membership.newest_epoch()?;
-        let generation = membership.next_generation()?;
+        let mut generation = membership.next_generation()?;
         let mut stored_endpoints = endpoints::read(&directories.run)?;
         await_container_labels(&mut stored_endpoints, &directories.state);
         if has_kubernetes {
@@ -266,12 +267,20 @@ impl NodeRuntime {
         let (reconciler, inherited, starter) = ReconcilerThread::start(path)
             .await
             .map_err(StartError::DataPath)?;
+        // The stored generation is behind the kernel's SAs if the state directory was restored, or if
+        // the previous agent exited while it raised the generation.
+        let sas = inherited.sas.values().flat_map(|(sas, _)| sas);
+        let used = sas.map(AdoptedSa::local_generation).max();
+        if let Some(used) = used.filter(|used| *used >= generation) {
+            membership.save_generation(used)?;
+            generation = membership.next_generation()?;
+        }
         let kubernetes_state = inherited
             .kubernetes
             .or_else(|| restore_service_cidrs(&directories));
 
         let clock = MonotonicClock::start();
-        let mut rng = rand::rng();
+        let mut rng = KernelRng::default();
         let (mut boot, mut seed) = ([0; 16], [0; 32]);
         rng.fill_bytes(&mut boot);
         rng.fill_bytes(&mut seed);
@@ -308,7 +317,6 @@ impl NodeRuntime {
         member.restore_readiness(restore_readiness(&directories.run));
         member.restore_kubernetes_state(kubernetes_state);
         member.announce(clock.now(), &mut rng)?;
-        drop(rng);
 
         upstream.update_managers(&view);
         let upstream = Arc::new(upstream);
@@ -471,6 +479,10 @@ impl NodeRuntime {
         ));
         self.spawn(keys.clone().pull_secrets());
         self.spawn(keys.report_digests());
+        self.spawn(key_safety::check_for_resume(
+            self.machine.clone(),
+            self.reporter.clone(),
+        ));
         self.spawn(self.views.clone().report_release());
         self.spawn(self.writer.clone().persist_on_change());
         self.spawn(prune_connections(

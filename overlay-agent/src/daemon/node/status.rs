@@ -19,8 +19,11 @@ use overlay_core::{
 };
 use overlay_ebpf::abi::PeerIndex;
 
-use super::{NodeRuntime, machine::NodeState};
+use super::{NodeRuntime, key_safety, machine::NodeState};
 use crate::{finding::Finding, reconciler::ApplyOutcome};
+
+/// Maximum number of alarms in the status.
+const MAX_ALARMS: usize = 64;
 
 /// A snapshot of a node's gossip, key rotation and kernel state, and of its problems.
 #[derive(Debug, Clone)]
@@ -38,7 +41,7 @@ pub struct RuntimeStatus {
     pub managers: ManagersStatus,
     /// The reason why the managers removed this node, or `None` if it is still a member.
     pub eviction_reason: Option<Message>,
-    /// Recent conditions that require action by the operator.
+    /// Conditions that require action by the operator.
     pub alarms: Vec<Finding>,
     /// The endpoints announced by other nodes that this node currently rejects.
     pub rejected: Vec<Finding>,
@@ -127,13 +130,16 @@ impl NodeRuntime {
             *sas.entry(*peer).or_default() += 1;
         }
         let membership = machine.gossip().membership();
+        let peers = peers(machine.rotation(), &usage, now);
+        let key_findings = key_safety::findings(machine, &peers, now);
+        let alarms = machine.rotation().alarms().filter(|_| !state.is_leaving);
         RuntimeStatus {
             node: view.node,
             name: view.own_name(),
             version: view.version,
             time: view.time,
             epochs: view.epochs.clone(),
-            peers: peers(machine.rotation(), &usage, now),
+            peers,
             gossip: GossipStatus {
                 up: membership.up().clone(),
                 down: membership.down().collect(),
@@ -156,7 +162,10 @@ impl NodeRuntime {
                 error: problems.remove(&ProblemCode::MANAGERS_UNREACHABLE),
             },
             eviction_reason: state.eviction_reason.clone(),
-            alarms: state.alarms.iter().cloned().collect(),
+            alarms: alarms
+                .take(MAX_ALARMS)
+                .map(|it| Finding::from_alarm(it, view))
+                .collect(),
             rejected: machine
                 .rejected_endpoints()
                 .map(|it| Finding::from_rejected_endpoint(it, view))
@@ -164,6 +173,7 @@ impl NodeRuntime {
             problems: problems
                 .into_iter()
                 .map(|(code, text)| Finding::error(code, text))
+                .chain(key_findings)
                 .collect(),
             paths: self.probing.problems(),
         }

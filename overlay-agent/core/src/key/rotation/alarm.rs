@@ -13,7 +13,7 @@ use crate::{
 /// A key rotation fault to report to the operator.
 ///
 /// An alarm about a peer is raised once per kind, until that peer's agent restarts. Other alarms
-/// stay raised until this agent exits.
+/// stay raised until this agent exits, or until a new generation resolves them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, thiserror::Error)]
 pub enum Alarm {
     /// A gossip record has this node's id and generation, but a different ephemeral key.

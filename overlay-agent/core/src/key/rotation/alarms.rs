@@ -41,6 +41,12 @@ impl Alarms {
         self.unreported.retain(|alarm| alarm.peer() != Some(peer));
     }
 
+    /// Clears the alarms about this node's generation, after the node has moved to a new one.
+    pub fn clear_generation_alarms(&mut self) {
+        self.local
+            .retain(|it| !matches!(it, Alarm::Cloned { .. } | Alarm::GenerationBehind { .. }));
+    }
+
     pub fn pop_unreported(&mut self) -> Option<Alarm> {
         self.unreported.pop()
     }

@@ -15,7 +15,7 @@ use super::{
     log_view::{EpochRole, LogView, RotationMember},
     peer::{PeerContext, PeerRotation},
     progress::Progress,
-    sa::{AdoptedSa, Direction, KernelEvent, PeerSas, SlotKey, Transmit},
+    sa::{AdoptedSa, KernelEvent, PeerSas, SlotKey, Transmit},
     settings::RotationSettings,
     usage::SaUsage,
 };
@@ -156,13 +156,9 @@ impl Rotation {
     /// This must be called before the first [`Self::handle_log_view`].
     pub fn adopt(&mut self, peer: PeerIndex, sas: &[AdoptedSa], transmit: Option<Transmit>) {
         let ours = self.identity.generation;
-        let local_generation = |sa: &AdoptedSa| match sa.direction {
-            Direction::In => sa.receiver_generation,
-            Direction::Out => sa.sender_generation,
-        };
         if let Some(known) = sas
             .iter()
-            .map(local_generation)
+            .map(AdoptedSa::local_generation)
             .max()
             .filter(|known| *known >= ours)
         {
@@ -191,10 +187,7 @@ impl Rotation {
         self.sync_peers(view, rng);
         self.digest.dirty = true;
         if epochs_changed {
-            let all: Vec<_> = self.peers.keys().copied().collect();
-            for peer in all {
-                self.update_peer(peer, 0, |peer, _| peer.epochs_changed());
-            }
+            self.update_all_peers(|peer, _| peer.epochs_changed());
         }
     }
 
@@ -207,10 +200,7 @@ impl Rotation {
         self.nodes.clear();
         self.pending_pulls.clear();
         self.pending_publishes.clear();
-        let all: Vec<_> = self.peers.keys().copied().collect();
-        for peer in all {
-            self.update_peer(peer, 0, |peer, ctx| peer.leave(ctx));
-        }
+        self.update_all_peers(|peer, ctx| peer.leave(ctx));
     }
 
     fn sync_epochs(&mut self, view: &LogView) -> bool {
@@ -335,10 +325,7 @@ impl Rotation {
         self.pending_pulls.remove(&name);
         self.pending_publishes.insert(name);
         self.digest.dirty = true;
-        let all: Vec<_> = self.peers.keys().copied().collect();
-        for peer in all {
-            self.update_peer(peer, 0, |peer, _| peer.epochs_changed());
-        }
+        self.update_all_peers(|peer, _| peer.epochs_changed());
         Ok(())
     }
 
@@ -458,6 +445,34 @@ impl Rotation {
             self.exhausted = Some(state.epoch);
             self.digest.dirty = true;
         }
+    }
+
+    pub const fn generation(&self) -> Generation {
+        self.identity.generation
+    }
+
+    /// Stops using all outbound SAs immediately.
+    pub fn release_outbound_sas(&mut self, now: Instant) {
+        self.now = self.now.max(now);
+        self.update_all_peers(|peer, _| peer.release_outbound());
+    }
+
+    /// Continues in a higher generation with new ephemeral keys. Every pair then replaces its SAs
+    /// without packet loss, as after a restart of the agent.
+    pub fn renew(&mut self, generation: Generation, now: Instant, rng: &mut impl CryptoRng) {
+        self.now = self.now.max(now);
+        if self.stopped {
+            return;
+        }
+        self.identity.generation = generation;
+        self.alarms.clear_generation_alarms();
+        for (name, epoch) in &mut self.epochs.live {
+            if let Some(material) = &mut epoch.material {
+                material.ephemeral = EphemeralKey::random(rng);
+                self.pending_publishes.insert(*name);
+            }
+        }
+        self.update_all_peers(|peer, ctx| peer.handle_new_local_keys(ctx));
     }
 
     /// Runs all timers that are due at `now`.
@@ -609,6 +624,12 @@ impl Rotation {
             oldest: self.progress.oldest_epoch(),
             exhausted: self.exhausted,
         })
+    }
+
+    fn update_all_peers(&mut self, input: impl Fn(&mut PeerRotation, &mut PeerContext<'_>)) {
+        for peer in Vec::from_iter(self.peers.keys().copied()) {
+            self.update_peer(peer, 0, &input);
+        }
     }
 
     /// Applies `input` to a peer's state and then reconciles the peer's SAs. Creates the state if

@@ -65,6 +65,16 @@ pub struct AdoptedSa {
     pub receiver_generation: Generation,
 }
 
+impl AdoptedSa {
+    /// Returns the generation in which this node installed the SA.
+    pub const fn local_generation(&self) -> Generation {
+        match self.direction {
+            Direction::In => self.receiver_generation,
+            Direction::Out => self.sender_generation,
+        }
+    }
+}
+
 /// Identifies one of a peer's key slots by direction and number. The SAs of a slot are installed
 /// and removed together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

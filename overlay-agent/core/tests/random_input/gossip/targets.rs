@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, iter, sync::LazyLock};
 use ed25519_dalek::{SigningKey, VerifyingKey};
 use overlay_core::{
     cluster::{
+        checkpoint::Checkpoint,
         gossip::{
             anti_entropy::{self, SyncInitiator},
             envelope::{BootNonce, EnvelopeHeader, EnvelopeOpener, EnvelopeSealer, SenderLookup},
@@ -31,7 +32,8 @@ use overlay_ebpf::abi::{MacAddr, Vni};
 
 use crate::harness::Target;
 
-pub const TARGETS: [Target; 7] = [
+pub const TARGETS: [Target; 8] = [
+    ("gossip_checkpoint", checkpoint),
     ("gossip_envelope", envelope),
     ("gossip_identity", identity),
     ("gossip_payload", payload),
@@ -90,6 +92,16 @@ pub fn envelope(bytes: &[u8]) -> bool {
     opener
         .open(bytes, &SingleSender)
         .expect_err("a replay is rejected");
+    true
+}
+
+/// Checks that a checkpoint round-trips, and does not verify with another key.
+pub fn checkpoint(bytes: &[u8]) -> bool {
+    let Some(checkpoint) = Checkpoint::decode(bytes) else {
+        return false;
+    };
+    assert_eq!(checkpoint.encode(), bytes);
+    assert!(!checkpoint.verify(CLUSTER, &signing_key(2).verifying_key()));
     true
 }
 
@@ -344,7 +356,9 @@ pub fn generate_seeds() -> Vec<(String, Vec<u8>)> {
         status: PairStatus::default(),
     };
 
+    let checkpoint = Checkpoint::sign(CLUSTER, &signing_key(1), (Generation(2), 3));
     let mut seeds = vec![
+        ("gossip_checkpoint".to_owned(), checkpoint.encode()),
         (
             "gossip_route_probe".to_owned(),
             probe.seal(&Secret::new([1; 32])),

@@ -261,6 +261,11 @@ impl<R: MemberKeyLookup> Gossip<R> {
         self.counters
     }
 
+    /// Returns whether `address` appears in a member's signed node record.
+    pub fn is_member_address(&self, address: IpAddr) -> bool {
+        self.addresses.contains_key(&address)
+    }
+
     /// Starts accepting datagrams that are encrypted under a staged or active epoch.
     pub fn accept_epoch(&mut self, epoch: EpochName, secret: &Secret) {
         self.opener.accept(epoch, secret);
@@ -331,7 +336,7 @@ impl<R: MemberKeyLookup> Gossip<R> {
         bytes: &[u8],
     ) -> Vec<GossipAction> {
         let mut actions = Vec::new();
-        let is_member = self.addresses.contains_key(&from.ip());
+        let is_member = self.is_member_address(from.ip());
         if !is_member && !self.limiter.admit(now, from.ip(), false) {
             self.counters.rate_limited += 1;
             return actions;

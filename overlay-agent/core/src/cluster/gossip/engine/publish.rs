@@ -6,6 +6,7 @@ use super::{Gossip, GossipAction, RecordOutcome};
 use crate::{
     cluster::{
         gossip::{
+            envelope::{BootNonce, EnvelopeSealer},
             member_keys::MemberKeyLookup,
             membership::MAX_BROADCASTS,
             record::{
@@ -14,8 +15,9 @@ use crate::{
             },
             store::{MAX_RECORDS_PER_OWNER, RecordStoreError},
         },
-        id::Generation,
+        id::{EpochName, Generation},
     },
+    secret::Secret,
     time::Instant,
 };
 
@@ -214,23 +216,58 @@ impl<R: MemberKeyLookup> Gossip<R> {
             return RecordOutcome::Ignored;
         }
         self.timers.has_stale_records = true;
-        if version >= next {
-            let generation = Generation(version.generation.0 + 1);
-            let first = RecordVersion {
-                generation,
-                counter: 0,
-            };
-            if first.is_out_of_range() {
-                return RecordOutcome::Ignored;
-            }
-            self.generation = generation;
-            self.counter = 0;
-            self.rewrite_live_records(now);
-            let effects = self.membership.set_generation(now, generation);
-            self.apply_effects(now, effects, actions);
-            actions.push(GossipAction::GenerationRaised { generation });
+        if version >= next
+            && let Some(generation) = generation_after(version.generation)
+        {
+            self.switch_generation(now, generation, actions);
         }
         self.expire_stale_records(now);
         RecordOutcome::Ignored
     }
+
+    /// Continues as if the agent had restarted: with the datagram key of a new boot nonce, and in a
+    /// generation above `known`, which is returned. `epoch` is the active epoch with its secret.
+    pub fn renew(
+        &mut self,
+        now: Instant,
+        known: Generation,
+        boot: BootNonce,
+        epoch: Option<(EpochName, &Secret)>,
+    ) -> Option<(Generation, Vec<GossipAction>)> {
+        let generation = generation_after(known.max(self.generation))?;
+        self.sealer = EnvelopeSealer::new(self.local_node, boot);
+        if let Some((name, secret)) = epoch {
+            self.sealer.activate(name, secret);
+        }
+        let record = self.store.get(self.local_node, &RecordKey::Node);
+        let published = record.and_then(|body| self.publish(now, body).ok());
+        let mut actions = published.unwrap_or_default();
+        self.switch_generation(now, generation, &mut actions);
+        self.timers.has_stale_records = true;
+        self.expire_stale_records(now);
+        Some((generation, actions))
+    }
+
+    fn switch_generation(
+        &mut self,
+        now: Instant,
+        generation: Generation,
+        actions: &mut Vec<GossipAction>,
+    ) {
+        self.generation = generation;
+        self.counter = 0;
+        self.rewrite_live_records(now);
+        let effects = self.membership.set_generation(now, generation);
+        self.apply_effects(now, effects, actions);
+        actions.push(GossipAction::GenerationRaised { generation });
+    }
+}
+
+/// Returns the next generation, or `None` if records cannot have such a high version.
+fn generation_after(known: Generation) -> Option<Generation> {
+    let first = RecordVersion {
+        generation: Generation(known.0.checked_add(1)?),
+        counter: 0,
+    };
+    (!first.is_out_of_range()).then_some(first.generation)
 }

@@ -15,9 +15,9 @@
 //!   `"overlay gossip datagram v1"` ‖ sender ‖ boot nonce), 32 bytes
 //! - nonce = 4 zero bytes ‖ counter
 //!
-//! A nonce is never reused with the same key: an agent generates a new boot nonce at every start,
-//! and its counter keeps increasing across epochs. `vectors.txt` in this directory has test
-//! vectors.
+//! A nonce is never reused with the same key: an agent generates a new boot nonce at every start
+//! and after a resume from a snapshot, and its counter keeps increasing across epochs.
+//! `vectors.txt` in this directory has test vectors.
 
 mod header;
 mod open;

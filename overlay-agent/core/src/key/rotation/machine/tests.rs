@@ -9,7 +9,7 @@ use overlay_ebpf::abi::Slot;
 use rand::{SeedableRng as _, rngs::StdRng};
 
 use super::*;
-use crate::key::rotation::{Keying, RotationMember, Sa};
+use crate::key::rotation::{Direction, Keying, RotationMember, Sa};
 
 struct Pair {
     rng: StdRng,

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{PeerContext, PeerRotation};
-use crate::key::rotation::sa::SlotKey;
+use crate::key::rotation::sa::{Direction, SlotKey};
 
 /// Minimum time between two replacements on suspicion, which anyone on the underlay can cause.
 const SUSPICION_INTERVAL: Duration = Duration::from_secs(60);
@@ -14,6 +14,29 @@ impl PeerRotation {
     pub fn request_replacement(&mut self, key: SlotKey) {
         if let Some(state) = self.slots.get_mut(key) {
             state.needs_replacement = true;
+        }
+    }
+
+    /// Releases all outbound SAs without draining them. The peer's offers are discarded too, because
+    /// this node may have used them.
+    pub fn release_outbound(&mut self) {
+        for state in self.slots.in_direction_mut(Direction::Out) {
+            state.release();
+        }
+        for remote in &mut self.peer_epochs {
+            remote.offer = None;
+        }
+        self.sas_changed = true;
+    }
+
+    /// Discards the state that depends on this node's previous generation and ephemeral keys.
+    pub fn handle_new_local_keys(&mut self, ctx: &PeerContext<'_>) {
+        for remote in &mut self.peer_epochs {
+            (remote.secret, remote.rejected_locally) = (None, None);
+        }
+        self.peer_knows_generation = false;
+        if !self.removed {
+            self.send_soon(ctx);
         }
     }
 
