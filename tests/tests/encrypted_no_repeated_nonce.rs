@@ -14,22 +14,22 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_core::dataplane::desired::DataPlaneSettings;
+use overlay_core::key::HARD_PACKET_LIMIT;
 use overlay_ebpf::abi::{
-    Direction::{FromEndpoint, Internal},
+    Direction::{FromEndpoint, Internal, ToUnderlay},
     DropReason as Reason,
 };
 use overlay_tests::{
     hostile::{
         DropCounts, OutboundSa,
         craft::{self, Fragment},
-        outbound_sas,
+        outbound_sas, set_sa_counters,
         sockets::segmenting_udp,
     },
     lab::{
         Family, Lab, Netns, NetworkSpec, NodeSpec, RawSocket, SaKey, Spec, Transmit, VnetHeader,
         WIRE, checks, command, eventually,
-        traffic::transfer,
+        traffic::{Ping, transfer},
         wire::{Capture, CapturedFrames, Direction, Esp},
     },
     testrun::frames,
@@ -621,71 +621,39 @@ fn a_gso_packet_without_a_segment_count_is_dropped_before_ipsec() -> Result<()> 
         .map(drop)
 }
 
-/// The SAs' sequence numbers cross 2³² in the middle of a GSO packet.
+/// Without an agent, the sequence numbers cross 2³² in a GSO packet, and then 2³³ in small packets.
+/// Finally, the SAs reach their packet limit.
 #[test]
 fn no_nonce_repeats_where_the_low_sequence_number_wraps() -> Result<()> {
-    const INITIAL_SEQUENCE: u32 = u32::MAX - 300;
     let lab = lab(Family::V4)?;
-    let DataPlaneSettings { reqid, if_id, .. } = DataPlaneSettings::default();
-    let (source, destination) = (lab.node(1)?.desired.vteps[0], lab.node(2)?.desired.vteps[0]);
-    for (index, mode, state) in [
-        (
-            1,
-            "mode transport".to_owned(),
-            format!("replay-oseq {INITIAL_SEQUENCE}"),
-        ),
-        (
-            2,
-            format!("mode beet if_id {if_id} sel src {source} dst {destination}"),
-            format!("replay-seq {INITIAL_SEQUENCE}"),
-        ),
-    ] {
-        let netns = &lab.node(index)?.netns;
-        for (key, material) in lab.keyring.iter().filter(|(key, _)| key.sender == 1) {
-            let (mode, selector) = mode.split_at(mode.find(" sel").unwrap_or(mode.len()));
-            let id = format!(
-                "src {source} dst {destination} proto esp spi {:#x}",
-                key.spi()
-            );
-            // Reinstall the SA with the same key, starting at a sequence number that it has not
-            // used yet.
-            let digits: String = material
-                .expose()
-                .iter()
-                .map(|b| format!("{b:02x}"))
-                .collect();
-            let batch = format!(
-                "xfrm state delete {id}\n\
-                 xfrm state add {id} reqid {reqid} {mode} flag esn replay-window 1024 {state} \
-                 aead rfc4106(gcm(aes)) 0x{digits} 128 {selector}\n"
-            );
-            command::capture_with_input(netns.command("ip").args(["-batch", "-"]), &batch)?;
+    let (node, to) = (lab.node(1)?, lab.ip("b", "blue")?);
+    let (source, receiver) = (node.desired.vteps[0], lab.node(2)?.desired.vteps[0]);
+    let age = |sequence, packets| {
+        set_sa_counters(&lab.node(2)?.netns, receiver, sequence, packets)?;
+        set_sa_counters(&node.netns, receiver, sequence, packets)
+    };
+    let drops = DropCounts::read(node)?;
+    let mut ivs = BTreeSet::new();
+    for (start, flows, bytes) in [((1 << 32) - 100, 8, 1 << 18), ((1 << 33) - 2, 32, 100)] {
+        age(start, 0)?;
+        let capture = lab.capture()?;
+        run_parallel_transfers(&lab, to, flows, bytes)?;
+        for esp in capture.stop()?.esp_headers() {
+            overlay_tests::ensure_invariant!(ivs.insert((esp.spi, esp.iv)), "repeated: {esp:?}");
         }
+        let sas = outbound_sas(&node.netns, source)?;
+        let has_crossed = sas.values().any(|sa| sa.sequence >> 32 > start >> 32);
+        ensure!(has_crossed, "{sas:?}");
     }
-    let before = outbound_sas(&lab.node(1)?.netns, source)?;
-    ensure!(
-        before
-            .values()
-            .all(|sa| sa.sequence == u64::from(INITIAL_SEQUENCE)),
-        "{before:?}"
-    );
-    let (sent, ()) = capture_sent(&lab, |lab| {
-        run_parallel_transfers(lab, lab.ip("b", "blue")?, 8, 1 << 18)
-    })?;
-    sent.assert_unique_nonces()?;
-    let after = outbound_sas(&lab.node(1)?.netns, source)?;
-    let crossed: Vec<_> = after
-        .iter()
-        .filter(|(_, sa)| sa.sequence > u64::from(u32::MAX))
-        .collect();
-    ensure!(!crossed.is_empty(), "no SA crossed: {after:?}");
-    for (spi, sa) in crossed {
-        let found = sent.sequences(*spi).len() as u64;
-        let allocated = sa.sequence - u64::from(INITIAL_SEQUENCE);
-        ensure!(
-            found <= allocated,
-            "SPI {spi:#x}: {found} packets of {allocated} numbers"
-        );
-    }
+    let drops = DropCounts::read(node)?.since(&drops);
+    drops.check_at_least(1, Reason::SequenceWrap, ToUnderlay)?;
+
+    age((1 << 33) + 10_000, HARD_PACKET_LIMIT - 2)?;
+    let capture = lab.capture()?;
+    let ping = Ping::new(lab.netns("a")?, to).count(5).run()?;
+    ensure!(ping.received == 2, "{}", ping.output);
+    let wire = capture.stop()?;
+    let cleartext = wire.count(|kind| format!("{kind:?}").contains("Vxlan"));
+    overlay_tests::ensure_invariant!(cleartext == 0, "{}", wire.summary());
     Ok(())
 }

@@ -26,6 +26,7 @@ mod encrypted_frames;
 mod encrypted_from_wireguard;
 mod encrypted_gateways;
 mod encrypted_host;
+mod encrypted_key_lifetime;
 mod encrypted_kubernetes;
 mod encrypted_lanes;
 mod encrypted_nat;

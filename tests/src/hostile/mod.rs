@@ -11,6 +11,7 @@ pub mod faults;
 pub mod maps;
 mod marker_traffic;
 mod outbound_sas;
+mod sa_ageing;
 pub mod sockets;
 
 pub use self::{
@@ -20,4 +21,5 @@ pub use self::{
     counters::{DropCounts, local_injections},
     marker_traffic::{MARKER, MarkerTraffic},
     outbound_sas::{OutboundSa, outbound_sas},
+    sa_ageing::set_sa_counters,
 };

@@ -1,0 +1,107 @@
+//! Tests that agents replace keys whose sequence numbers approach their limit or go back.
+
+use std::{collections::BTreeSet, net::UdpSocket, time::Duration};
+
+use anyhow::{Context as _, Result, ensure};
+use overlay_agent::state::membership::MembershipFiles;
+use overlay_core::cluster::{DEFAULT_PORT, checkpoint::Checkpoint, id::Generation};
+use overlay_tests::{
+    cluster::{Cluster, SETTLE_TIMEOUT, spec_with_containers},
+    hostile::{outbound_sas, set_sa_counters},
+    lab::eventually,
+};
+
+use crate::encrypted_cluster::{assert_encrypted, connect_encrypted};
+
+/// The two workers that exchange traffic. Node 1 is the manager, whose agent is down.
+const SENDER: u32 = 2;
+const RECEIVER: u32 = 3;
+/// Time limit for detecting the fault, replacing the SAs and draining the old ones, in a busy guest.
+const REPLACE_TIMEOUT: Duration = Duration::from_secs(20);
+
+#[test]
+fn pair_replaces_aged_and_regressed_keys_without_a_manager() -> Result<()> {
+    let cluster = Cluster::up(spec_with_containers(&["unused", "a", "b"]))?;
+    let mut cluster = connect_encrypted(cluster, &["a", "b"])?;
+    cluster.agent_mut(1)?.kill()?;
+    check_aged_keys(&cluster)
+        .and_then(|()| check_regressions(&cluster))
+        .with_context(|| cluster.diagnostics())
+}
+
+fn check_aged_keys(cluster: &Cluster) -> Result<()> {
+    let capture = cluster.lab.capture()?;
+    let (_echo, stream) = cluster.start_stream("a", "b", "blue")?;
+    expect_new_sas(cluster, || set_counters(cluster, SENDER, 1 << 30, 0))?;
+    expect_new_sas(cluster, || {
+        cluster.agent(RECEIVER)?.set_paused(true)?;
+        set_counters(cluster, SENDER, 1 << 31, 0)?;
+        let reported = wait_for_problem(cluster, "sa_near_limit");
+        cluster.agent(RECEIVER)?.set_paused(false).and(reported)
+    })?;
+    stream.stop()?.expect_no_loss()?;
+    assert_encrypted(&capture.stop()?)
+}
+
+fn check_regressions(cluster: &Cluster) -> Result<()> {
+    let (_echo, _stream) = cluster.start_stream("b", "a", "blue")?;
+    let has_logged =
+        |text| Ok::<_, anyhow::Error>(cluster.agent(SENDER)?.log_text().contains(text));
+
+    // Only the receiver's counters show that the sender has been further.
+    expect_new_sas(cluster, || set_counters(cluster, RECEIVER, 1 << 20, 0))?;
+    ensure!(!has_logged("resumed from a snapshot")?);
+
+    // Only the sender's counters show it.
+    expect_new_sas(cluster, || set_counters(cluster, SENDER, 1 << 20, 1 << 21))?;
+    ensure!(has_logged("went back")?);
+    wait_for_problem(cluster, "node_resumed")?;
+    let doctor = cluster.overlay_allowing_problems(SENDER, &["doctor"])?;
+    ensure!(doctor.contains("resumed from a snapshot"), "{doctor}");
+
+    // Only a witness knows it, as after the sender's whole memory was restored.
+    let stored = MembershipFiles::new(&cluster.agent(SENDER)?.state_dir()).load()?;
+    let stored = stored.context("the sender is not a member")?;
+    let later = Checkpoint::sign(
+        stored.view.cluster,
+        stored.key.signing_key(),
+        (Generation(7), 1),
+    );
+    let witness = (cluster.address(RECEIVER)?, DEFAULT_PORT);
+    expect_new_sas(cluster, || {
+        let send = || UdpSocket::bind("0.0.0.0:0")?.send_to(&later.encode(), witness);
+        cluster.lab.node(SENDER)?.netns.enter(send)??;
+        Ok(())
+    })?;
+    ensure!(has_logged("has seen a later state")?);
+    Ok(())
+}
+
+/// Sets the counters that `node` has for the traffic from the sender to the receiver.
+fn set_counters(cluster: &Cluster, node: u32, sequence: u64, packets: u64) -> Result<()> {
+    let netns = &cluster.lab.node(node)?.netns;
+    set_sa_counters(netns, cluster.address(RECEIVER)?, sequence, packets)
+}
+
+/// Checks that the sender replaces all its outbound SAs after `fault`, and that traffic then passes.
+fn expect_new_sas(cluster: &Cluster, fault: impl FnOnce() -> Result<()>) -> Result<()> {
+    let spis = || -> Result<BTreeSet<u32>> {
+        let sas = outbound_sas(&cluster.lab.node(SENDER)?.netns, cluster.address(SENDER)?)?;
+        Ok(sas.into_keys().collect())
+    };
+    let before = spis()?;
+    fault()?;
+    eventually(REPLACE_TIMEOUT, || {
+        ensure!(spis()?.is_disjoint(&before), "an old SA remains");
+        Ok(())
+    })?;
+    cluster.wait_for_ping("a", "b", "blue")
+}
+
+fn wait_for_problem(cluster: &Cluster, code: &str) -> Result<()> {
+    eventually(SETTLE_TIMEOUT, || {
+        let problems = cluster.status(SENDER)?["problems"].to_string();
+        ensure!(problems.contains(code), "no {code}: {problems}");
+        Ok(())
+    })
+}
