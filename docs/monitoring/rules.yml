@@ -98,7 +98,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} has used {{ $value | humanizePercentage }} of the sequence numbers or byte limit of an IPsec security association to {{ $labels.peer }}."
-          remedy: A key rotation should have started at 50%. Run `overlay keys rotate --wait`, then shorten the rotation interval with `overlay keys policy --interval`.
+          remedy: The agents should have replaced this key, and traffic stops at 100%. Check that the agent on the peer is running, then run `overlay keys rotate --wait`.
 
       - alert: OverlayNoQuorum
         expr: overlay_managers_quorum == 0

@@ -123,7 +123,7 @@ pub struct Sends {
     pub age_seconds: u64,
     /// Bytes sent, summed over all parallel SAs (lanes).
     pub bytes: u64,
-    /// Fraction of the ESP sequence number space that the busiest SA has used, from 0 to 1.
+    /// Fraction of its packet limit that the busiest SA has used, from 0 to 1.
     pub sequence_share: f64,
 }
 

@@ -155,7 +155,7 @@ families! {
         "Time since this node started sending to the peer with the current encryption keys.";
     PEER_SA_SEQUENCE: Gauge "overlay_peer_sa_sequence" "ratio" ["peer"]
         "Each IPsec key may encrypt a limited number of packets. This is the used fraction (0 to \
-         1) of that limit for the busiest key to the peer. A key rotation should start at 0.5.";
+         1) of that limit for the busiest key to the peer. The agents replace the key at 0.25.";
     PEER_SA_BYTES: Gauge "overlay_peer_sa_volume" "ratio" ["peer"]
         "Each IPsec key may encrypt a limited number of bytes. This is the used fraction (0 to \
          1) of that limit, counting all traffic to the peer against one key, so it can \
