@@ -6,7 +6,7 @@ use std::{
 };
 
 use overlay_core::cluster::identity::unlock::{LockKind, UnlockKey};
-use rand::{SeedableRng as _, rngs::StdRng};
+use rand::rngs::StdRng;
 
 use super::manager::{LOG, ManagerRole};
 use crate::{
@@ -77,7 +77,7 @@ impl ManagerRole {
         }
         let unlock = prepared.map_or_else(|| UnlockKey::generate(rng), |(key, _)| key);
         let (key, staging) = self.files.stage_data_key(&seal.key(), &unlock, rng)?;
-        let next = ManagerSeal::new(&key, self.files.cluster, StdRng::from_rng(rng));
+        let next = ManagerSeal::new(&key, self.files.cluster);
         let role = self.clone();
         let on_commit = move || {
             seal.replace_key(key);

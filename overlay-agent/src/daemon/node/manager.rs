@@ -327,7 +327,7 @@ impl ManagerRole {
     ) -> Result<(ManagerSetup, Arc<ManagerSeal>), StartError> {
         let own = view.peers.get(&view.node);
         let own = own.ok_or(MemberListError::Unknown(view.node))?;
-        let seal = Arc::new(ManagerSeal::new(key, view.cluster, rng()?));
+        let seal = Arc::new(ManagerSeal::new(key, view.cluster));
         let setup = ManagerSetup {
             node: view.node,
             index: own.index,

@@ -13,8 +13,9 @@ use overlay_core::cluster::{
         unlock::DataKey,
     },
 };
-use rand::rngs::StdRng;
 use zeroize::Zeroizing;
+
+use crate::random::KernelRng;
 
 /// Identifies a value in the Raft store. The name is authenticated together with the value, so a
 /// ciphertext cannot be decrypted under another name.
@@ -61,19 +62,17 @@ pub trait Seal: Send + Sync + 'static {
 /// Encrypts stored values with the manager's data key, which is itself stored encrypted on disk.
 pub struct ManagerSeal {
     cluster: ClusterId,
-    /// The cipher state, its nonce generator and its key. They need a mutex, because each encryption
-    /// draws a random nonce and counts towards the [`Sealer`]'s usage limit.
-    sealer: Mutex<(Sealer, StdRng, DataKey)>,
+    /// The cipher state and its key. They need a mutex, because each encryption counts towards the
+    /// [`Sealer`]'s usage limit.
+    sealer: Mutex<(Sealer, DataKey)>,
 }
 
 impl ManagerSeal {
-    /// Creates the seal. `rng` must be seeded from the operating system, because it supplies
-    /// nonces.
-    pub fn new(key: &DataKey, cluster: ClusterId, mut rng: StdRng) -> Self {
-        let sealer = key.sealer(&mut rng);
+    pub fn new(key: &DataKey, cluster: ClusterId) -> Self {
+        let sealer = key.sealer(&mut KernelRng::default());
         Self {
             cluster,
-            sealer: Mutex::new((sealer, rng, key.clone())),
+            sealer: Mutex::new((sealer, key.clone())),
         }
     }
 
@@ -81,15 +80,14 @@ impl ManagerSeal {
         self.sealer
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
-            .2
+            .1
             .clone()
     }
 
     /// Switches to `next`. All stored values must have been re-encrypted with that key.
     pub fn replace_key(&self, next: DataKey) {
         let mut guard = self.sealer.lock().unwrap_or_else(PoisonError::into_inner);
-        let (sealer, rng, key) = &mut *guard;
-        (*sealer, *key) = (next.sealer(rng), next);
+        *guard = (next.sealer(&mut KernelRng::default()), next);
     }
 
     const fn subject(&self, name: ValueName) -> SealSubject {
@@ -113,8 +111,8 @@ impl Seal for ManagerSeal {
     fn seal(&self, name: ValueName, plain: &[u8]) -> Result<Vec<u8>, StoreSealError> {
         // Poisoning is harmless: at worst, the panicking thread drew a nonce without using it.
         let mut sealer = self.sealer.lock().unwrap_or_else(PoisonError::into_inner);
-        let (sealer, rng, _) = &mut *sealer;
-        Ok(sealer.seal(self.subject(name), plain, rng)?)
+        let rng = &mut KernelRng::default();
+        Ok(sealer.0.seal(self.subject(name), plain, rng)?)
     }
 
     fn open(&self, name: ValueName, sealed: &[u8]) -> Result<Zeroizing<Vec<u8>>, StoreSealError> {
@@ -125,7 +123,7 @@ impl Seal for ManagerSeal {
 
 #[cfg(test)]
 mod tests {
-    use rand::SeedableRng as _;
+    use rand::{SeedableRng as _, rngs::StdRng};
 
     use super::*;
 
@@ -141,7 +139,7 @@ mod tests {
     fn seal(key: u64, cluster: u8) -> ManagerSeal {
         let key = DataKey::generate(&mut StdRng::seed_from_u64(key));
         let cluster = ClusterId::from_bytes([cluster; 16]);
-        ManagerSeal::new(&key, cluster, StdRng::seed_from_u64(9))
+        ManagerSeal::new(&key, cluster)
     }
 
     #[test]
