@@ -37,7 +37,14 @@ fn assert_replaced(sim: &Simulation, old: &(BTreeSet<u64>, BootNonce), case: &st
 
 #[test]
 fn resumed_host_replaces_its_data_and_gossip_keys_within_seconds() {
-    for case in ["idle", "rotation", "restarts", "manager down", "peer down"] {
+    for case in [
+        "idle",
+        "rotation",
+        "restarts",
+        "manager down",
+        "peer down",
+        "clock",
+    ] {
         let mut sim = cluster();
         let old = keys(&sim);
         match case {
@@ -48,14 +55,20 @@ fn resumed_host_replaces_its_data_and_gossip_keys_within_seconds() {
                 sim.run_resume_checks(5);
             }),
             "manager down" => sim.kill(0),
-            "peer down" => sim.kill(3),
+            "peer down" | "clock" => sim.kill(3),
             _ => {}
         }
         sim.run_resume_checks(if case == "rotation" { 120 } else { 3 });
         // The second resume must not derive the keys of the first one again.
         for _ in 0..2 {
             sim.resume_from(HOST, cluster());
-            assert_eq!(keys(&sim), old, "the simulation must be deterministic");
+            if case == "clock" {
+                // The clock is corrected before a witness responds.
+                let wall = sim.clock().saturating_add(seconds(60));
+                let machine = sim.hosts[HOST].machine.as_mut().expect("alive");
+                machine.check_for_resume(wall, sim.now, &mut sim.rng);
+            }
+            assert_eq!(keys(&sim).0, old.0, "the simulation must be deterministic");
             sim.run_resume_checks(1);
             assert_replaced(&sim, &old, case);
             sim.run_resume_checks(4);

@@ -213,7 +213,7 @@ impl NodeMachine {
             seed,
         };
         let traversal = Traversal::new(traversal, &view);
-        let resume = resume::ResumeDetector::new(key.clone(), now);
+        let resume = resume::ResumeDetector::new(key.clone(), generation, now);
         let gossip = gossip::engine::GossipSettings {
             cluster: view.cluster,
             key,

@@ -27,6 +27,10 @@ const WITNESS_RELEASE: (u32, u32) = (0, 6);
 /// The smallest forward step of the wall clock that counts as a possible resume.
 const MIN_CLOCK_STEP: Duration = Duration::from_secs(3);
 
+/// How long checkpoints keep their generation after keys were renewed without a witness. A higher
+/// generation would overwrite the witnesses' proof.
+const PROOF_TIME: Duration = Duration::from_secs(60);
+
 /// The sign that this host has resumed from a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ResumeEvidence {
@@ -42,8 +46,10 @@ pub enum ResumeEvidence {
 
 pub(super) struct ResumeDetector {
     key: SigningKey,
-    /// The counter of this node's latest checkpoint.
-    counter: u64,
+    /// The position in this node's latest checkpoint.
+    position: Position,
+    /// The time until which `position` keeps its generation.
+    awaits_proof_until: Instant,
     /// The latest checkpoint of each member that has used this node as a witness.
     held: BTreeMap<NodeId, Checkpoint>,
     limiter: DatagramLimiter,
@@ -54,10 +60,11 @@ pub(super) struct ResumeDetector {
 }
 
 impl ResumeDetector {
-    pub fn new(key: SigningKey, now: Instant) -> Self {
+    pub fn new(key: SigningKey, generation: Generation, now: Instant) -> Self {
         Self {
             key,
-            counter: 0,
+            position: (generation, 0),
+            awaits_proof_until: now,
             held: BTreeMap::new(),
             limiter: DatagramLimiter::new(now),
             clocks: None,
@@ -72,12 +79,21 @@ impl NodeMachine {
         if let Some((before, wall_before)) = self.resume.clocks.replace((now, wall))
             && wall.since(wall_before) >= now.since(before) + MIN_CLOCK_STEP
         {
-            self.renew_keys(ResumeEvidence::ClockStep, self.position().0, now, rng);
+            self.renew_keys(
+                ResumeEvidence::ClockStep,
+                self.rotation.generation(),
+                now,
+                rng,
+            );
             self.recompute(now, rng);
         }
         (self.resume.held).retain(|node, _| self.view.peers.contains_key(node));
-        self.resume.counter += 1;
-        let checkpoint = Checkpoint::sign(self.view.cluster, &self.resume.key, self.position());
+        if now >= self.resume.awaits_proof_until {
+            self.resume.position.0 = self.rotation.generation();
+        }
+        self.resume.position.1 += 1;
+        let checkpoint =
+            Checkpoint::sign(self.view.cluster, &self.resume.key, self.resume.position);
         for (_, address) in self.witnesses() {
             self.send_datagram(address, checkpoint.encode());
         }
@@ -86,10 +102,6 @@ impl NodeMachine {
     /// Returns when and how this node last found that its encrypted traffic may have reused nonces.
     pub const fn last_nonce_exposure(&self) -> Option<(Instant, ResumeEvidence)> {
         self.resume.exposure
-    }
-
-    fn position(&self) -> Position {
-        (self.rotation.generation(), self.resume.counter)
     }
 
     /// Returns the live members that follow this node in the order of their IDs. A resumed node thus
@@ -123,8 +135,11 @@ impl NodeMachine {
             return;
         }
         if node == self.view.node {
-            if position > self.position() {
-                self.renew_keys(ResumeEvidence::Checkpoint, position.0, now, rng);
+            if position > self.resume.position {
+                // The node may have used the next generation before it appeared in a checkpoint.
+                let known = Generation(position.0.0.saturating_add(1));
+                self.renew_keys(ResumeEvidence::Checkpoint, known, now, rng);
+                self.resume.position.0 = self.rotation.generation().max(known);
             }
             return;
         }
@@ -163,6 +178,7 @@ impl NodeMachine {
         };
         self.handle_gossip_actions(actions, now);
         self.rotation.renew(generation, now, rng);
+        self.resume.awaits_proof_until = now + PROOF_TIME;
         // Other nodes accept this node's datagrams only once they have the new node record.
         for (peer, address) in self.witnesses() {
             self.actions.push(NodeAction::Sync { peer, address });
