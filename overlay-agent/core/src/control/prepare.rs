@@ -299,9 +299,16 @@ fn prepare_leave(log: &ClusterState, node: NodeId) -> Vec<Command> {
 fn prepare_set_contact(
     log: &ClusterState,
     node: NodeId,
-    contact: Contact,
+    mut contact: Contact,
     alive: Option<&BTreeSet<NodeId>>,
 ) -> Vec<Command> {
+    // A member that claims a release without rows would keep the leader from recording a revert.
+    if let Some(known) = log.member_list().get(&node).map(|it| &it.contact.software)
+        && rows::supported_by(known)
+        && !rows::supported_by(&contact.software)
+    {
+        contact.software = known.clone();
+    }
     let requested: Vec<IpAddr> = contact.addresses().collect();
     let down_holders = log.member_list().iter().filter(|(other, member)| {
         let has_one = member

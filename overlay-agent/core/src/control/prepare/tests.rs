@@ -378,3 +378,12 @@ fn every_manager_rejects_more_rows_than_release_0_4_supports_until_the_upgrade()
     set_release(&mut state, 2, "0.5.0");
     apply(&mut state, 0, more);
 }
+
+#[test]
+fn member_cannot_block_rows_by_claiming_an_older_release() {
+    let mut state = mixed_cluster();
+    let (node, mut contact) = (node(2), contact(2));
+    contact.software = SoftwareVersion::new("0.3.0").expect("a version");
+    propose(&mut state, Command::SetContact { node, contact }, &[]).expect("a valid address");
+    propose(&mut state, create_services(0..1, 1), &[]).expect("all members read rows");
+}

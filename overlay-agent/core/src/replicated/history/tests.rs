@@ -149,8 +149,32 @@ fn state_from_before_a_restore_stays_outdated_until_it_passes_that_incarnation()
 }
 
 #[test]
+fn manager_that_is_reverted_to_before_its_upgrade_is_rejected_until_a_restore() {
+    let mut manager = Manager::new();
+    let mut view = manager.view();
+    let unsigned = |manager: &Manager| manager.log().view_update(&node(2), None).unwrap();
+    manager.change(3, 0);
+    assert_eq!(
+        view.accept(unsigned(&manager)),
+        Err(ViewUpdateError::Forked)
+    );
+    manager.restore();
+    assert_eq!(view.accept(unsigned(&manager)), Ok(()));
+}
+
+#[test]
 fn restarts_old_views_and_unsigned_updates_are_not_forks() {
     let mut manager = Manager::new();
+    let mut contact = contact(1);
+    contact.software = SoftwareVersion::new("0.5.0").unwrap();
+    apply(
+        &mut manager.0,
+        0,
+        Command::SetContact {
+            node: node(1),
+            contact,
+        },
+    );
     let (oldest, mut mixed) = (manager.view(), manager.view());
     for round in 1..MAX_BRANCHES as u64 + 5 {
         let lagging = manager.clone();

@@ -10,10 +10,14 @@ use super::{
 use crate::{
     cluster::{
         id::NodeId,
+        member::Role,
         rows::{RowKey, RowSubject, RowValue, log::Row},
     },
     replicated::view::{ClusterView, ViewUpdate, ViewUpdateError},
 };
+
+/// The first release whose managers send receipts.
+const RECEIPT_RELEASE: (u32, u32) = (0, 6);
 
 /// The row that a node puts into its own view in place of an evicted node that the managers list as
 /// a member. Its name is the node ID.
@@ -49,7 +53,8 @@ impl ClusterView {
     }
 
     /// Checks that `update` comes from a state that has passed this view's position, or from a
-    /// restore. An update from a manager of release 0.5 has no receipt, and always passes.
+    /// restore. An update from a manager of release 0.5 has no receipt. It passes until this node has
+    /// seen that all managers were upgraded.
     pub fn check_history(&self, update: &ViewUpdate) -> Result<(), ViewUpdateError> {
         let key = receipt_key();
         let (offered, row) = match update {
@@ -57,8 +62,11 @@ impl ClusterView {
             ViewUpdate::Delta(delta) => (delta.to, delta.rows.get(&key).and_then(Option::as_ref)),
         };
         let known = self.version;
-        let Some(row) = row.filter(|_| offered.incarnation <= known.incarnation) else {
-            return Ok(());
+        let row = match row {
+            _ if offered.incarnation > known.incarnation => return Ok(()),
+            Some(row) => row,
+            None if self.expects_receipts() => return Err(ViewUpdateError::Forked),
+            None => return Ok(()),
         };
         let receipt: Receipt = row.fields.read();
         match receipt.base {
@@ -76,6 +84,12 @@ impl ClusterView {
             None if receipt.outdated => Err(ViewUpdateError::Forked),
             None => Err(ViewUpdateError::Stale { offered, known }),
         }
+    }
+
+    fn expects_receipts(&self) -> bool {
+        let mut managers = self.peers.values().filter(|it| it.role == Role::Manager);
+        self.rows.contains_key(&receipt_key())
+            && managers.all(|it| it.contact.software.release() >= Some(RECEIPT_RELEASE))
     }
 
     fn position(&self) -> Position {
