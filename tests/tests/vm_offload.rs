@@ -3,7 +3,7 @@
 //! The user-mode 6.12 kernel has a switch that reverts commit 0aae2867aa60. Without that commit,
 //! segments that wait in a transmit queue share one nonce.
 
-use std::{fs, net::SocketAddr};
+use std::{collections::BTreeSet, fs, net::SocketAddr};
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
@@ -13,7 +13,7 @@ use overlay_tests::{
     lab::{
         Family, Lab, NetworkSpec, NodeSpec, Spec, WIRE, command, eventually, in_test_vm,
         traffic::transfer,
-        wire::{Capture, Direction},
+        wire::{Capture, Direction, FrameKind},
     },
 };
 
@@ -132,6 +132,61 @@ fn apply_stops_repeated_nonces_without_replacing_sas_or_devices() -> Result<()> 
         node.apply(&lab.keyring)?.changes()? == 1,
         "ovl-hop was not repaired"
     );
+    Ok(())
+}
+
+#[test]
+fn no_nonce_repeats_while_tc_copies_packets() -> Result<()> {
+    if !NonceBug::is_available()? {
+        return Ok(());
+    }
+    let lab = lab(Spec::new(), Family::V4)?;
+    let (node, a) = (lab.node(1)?, lab.netns("a")?);
+    let to = SocketAddr::new(lab.ip("b", "blue")?, 9);
+    node.netns.ip("link add tap up type dummy")?;
+    // Identical copies are harmless, so only different packets with one nonce count.
+    let has_reuse = || -> Result<bool> {
+        lab.ping("a", "b", "blue")?.count(1).run()?;
+        let capture = Capture::start(&node.netns, &[WIRE.to_owned()], Direction::Both)?;
+        let socket = segmenting_udp(a, to, 100)?;
+        for segments in (2..10).rev() {
+            // The receiver has no socket, so a send can report an earlier ICMP error.
+            let payload = vec![segments; 100 * usize::from(segments)];
+            socket
+                .send(&payload)
+                .or_else(|_| socket.send(&payload))
+                .ok();
+        }
+        lab.ping("a", "b", "blue")?.count(1).run()?;
+        let wire = capture.stop()?;
+        let esp = wire
+            .frames()
+            .filter(|it| matches!(it.kind(), FrameKind::Esp(_)));
+        let packets: BTreeSet<_> = esp.map(|it| &it.bytes[34..]).collect();
+        let nonces: BTreeSet<_> = wire.esp_headers().map(|it| (it.spi, it.iv)).collect();
+        ensure!(packets.len() > 20, "{}", wire.summary());
+        Ok(nonces.len() < packets.len())
+    };
+    let mirror = "matchall action mirred egress mirror dev tap";
+    for (add, remove) in [
+        (
+            format!("filter add dev {WIRE} egress pref 99 {mirror}"),
+            format!("filter del dev {WIRE} egress pref 99"),
+        ),
+        (
+            format!("qdisc replace dev {WIRE} root netem duplicate 100%"),
+            format!("qdisc del dev {WIRE} root"),
+        ),
+    ] {
+        node.netns
+            .run("tc", &format!("qdisc replace dev {WIRE} clsact"))?;
+        node.netns.run("tc", &add)?;
+        ensure!(has_reuse()?, "the kernel is safe with `{add}`");
+        node.apply(&lab.keyring)?;
+        ensure_invariant!(!has_reuse()?, "nonces repeated with `{add}`");
+        node.netns.run("tc", &remove)?;
+        node.apply(&lab.keyring)?;
+    }
     Ok(())
 }
 

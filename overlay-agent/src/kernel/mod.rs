@@ -44,6 +44,7 @@ pub mod nftables;
 pub mod observe;
 pub mod offload_probe;
 mod owned_subnets;
+mod packet_copies;
 pub mod packet_socket;
 mod policy_routing;
 pub mod probe_netns;

@@ -24,7 +24,7 @@ use super::{
     host::{Host, HostError},
     links::{self, LinkDevice, LinkLayer},
     netns::Netns,
-    owned_subnets, route_conflicts,
+    owned_subnets, packet_copies, route_conflicts,
     routes::{self, RouteResolver},
     rtnl, shaping, shared_port, sysctl, udp_sockets, unreachable, uplinks,
     xfrm::{self, ConflictSeverity},
@@ -54,7 +54,7 @@ pub async fn gather_within(
     };
     let support = host.module_support.get(desired, host.may_change_host).await;
     features.ipsec = support.ipsec;
-    features.esp_gso = support.esp_gso;
+    features.esp_gso = support.esp_gso && !packet_copies::are_possible();
     let all = links::list(&host.rtnl).await?;
     let candidates: Vec<_> = links::underlay_candidates(&all).collect();
     let layer3 = candidates

@@ -529,7 +529,7 @@ fn encryption_status(
     };
     Encryption {
         encrypted_networks: encrypted.len(),
-        offload: offload::verdict().filter(|_| !encrypted.is_empty()),
+        offload: offload::status().filter(|_| !encrypted.is_empty()),
         egress: encrypted
             .iter()
             .filter(has_egress)

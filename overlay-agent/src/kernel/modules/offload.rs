@@ -16,7 +16,7 @@ use overlay_protocols::api::status::EspOffload;
 use rustix::io::Errno;
 
 use super::{Module, ModuleRole, built_in_modules, host_rules, is_loaded, is_modular, modprobe};
-use crate::kernel::offload_probe;
+use crate::kernel::{offload_probe, packet_copies};
 
 /// The probe's SA holds its module until the kernel has destroyed the probe's namespace.
 const UNLOAD_ATTEMPTS: u32 = 20;
@@ -33,6 +33,14 @@ static VERDICT: Mutex<Option<EspOffload>> = Mutex::new(None);
 /// Returns the latest result of [`prepare`], or `None` if this process has not needed ESP yet.
 pub fn verdict() -> Option<EspOffload> {
     *VERDICT.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Like [`verdict`], but also considers the current traffic control settings.
+pub fn status() -> Option<EspOffload> {
+    match verdict()? {
+        EspOffload::Enabled if packet_copies::are_possible() => Some(EspOffload::PacketsCopied),
+        verdict => Some(verdict),
+    }
 }
 
 /// Loads the offload modules for `families` if `may_load` is set, and tests them. ESP for these

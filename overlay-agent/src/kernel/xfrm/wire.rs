@@ -167,7 +167,7 @@ pub(super) fn u16_at(bytes: &[u8], offset: usize) -> Option<u16> {
     field.try_into().ok().map(u16::from_ne_bytes)
 }
 
-pub(super) fn u32_at(bytes: &[u8], offset: usize) -> Option<u32> {
+pub(in crate::kernel) fn u32_at(bytes: &[u8], offset: usize) -> Option<u32> {
     let field = bytes.get(offset..offset + 4)?;
     field.try_into().ok().map(u32::from_ne_bytes)
 }
