@@ -100,6 +100,11 @@ impl NodeRuntime {
 
     /// Returns [`GossipStatus::tcp_reachable`] without building the whole status.
     pub fn tcp_reachable_peers(&self) -> BTreeSet<NodeId> {
+        // Reverted managers may lack the gossip key, which would look like a blocked UDP port.
+        let outdated = ProblemCode::MANAGER_STATE_OUTDATED;
+        if self.reporter.problem_message(&outdated).is_some() {
+            return BTreeSet::new();
+        }
         self.peers.reachable_over_tcp()
     }
 
@@ -143,7 +148,7 @@ impl NodeRuntime {
             gossip: GossipStatus {
                 up: membership.up().clone(),
                 down: membership.down().collect(),
-                tcp_reachable: self.peers.reachable_over_tcp(),
+                tcp_reachable: self.tcp_reachable_peers(),
                 records: machine.gossip().tracked_objects(),
                 counters: machine.gossip().counters(),
                 unsent: self.gossip.unsent(),
