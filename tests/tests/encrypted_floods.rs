@@ -307,7 +307,10 @@ fn capture_gossip(cluster: &Cluster) -> Result<Vec<u8>> {
     let datagram =
         frames.find_map(
             |frame| match SlicedPacket::from_ethernet(frame.bytes).ok()?.transport? {
-                TransportSlice::Udp(udp) if udp.destination_port() == GOSSIP_PORT => {
+                // Route probes share the port. Gossip starts with its protocol version.
+                TransportSlice::Udp(udp)
+                    if udp.destination_port() == GOSSIP_PORT && udp.payload().starts_with(&[1]) =>
+                {
                     Some(udp.payload().to_vec())
                 }
                 _ => None,
