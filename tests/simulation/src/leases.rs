@@ -145,6 +145,9 @@ impl Simulation {
                 let attached =
                     machine.attach((**request).clone(), reuse_quarantined, now, &mut self.rng);
                 attached.map(|endpoint| {
+                    if !host.containers.iter().any(|(vni, _)| *vni == endpoint.vni) {
+                        host.joined_network_at = now;
+                    }
                     host.containers.insert((endpoint.vni, endpoint.name));
                 })
             }

@@ -15,6 +15,9 @@ use crate::{
 
 /// Time after a restart or a partition until a host counts as healthy again.
 const RECOVERY_PERIOD: Duration = seconds(20);
+/// Time until all peers know of a host's first container in a network. Until then, a peer may still
+/// remove the pair's SAs because the previous container has stopped.
+const ANNOUNCEMENT_PERIOD: Duration = seconds(2);
 
 impl Simulation {
     pub(crate) fn apply_next(&mut self, number: usize) {
@@ -131,6 +134,7 @@ impl Simulation {
             host.machine.is_some()
                 && host.partition == 0
                 && now.since(host.healthy_since) >= RECOVERY_PERIOD
+                && now.since(host.joined_network_at) >= ANNOUNCEMENT_PERIOD
         };
         let member_list = self.cluster().member_list();
         let present = |number: usize| member_list.present_member(&self.hosts[number].id).is_ok();
