@@ -34,11 +34,11 @@ const NAMES: &str = "\
     cert_file cidr cluster code container control count counter direction egress encryption \
     endpoint engine epoch except external_members family format from group handshake_failure \
     hash hidden id interface key key_file key_id kind layer leader level listen mac manager \
-    manager_status map method mode namespace netns network networks node open operator outdated \
-    packets path peer phase pins plain plain_networks plugins pod policies policy policyTypes \
-    port ports prefer prefix program public_addresses published role run service severity \
-    shared_with socket software spi state status subnets target to transport type upstream \
-    verdict version xdp";
+    manager_status map method mode namespace netns network networks node offload open operator \
+    outdated packets path peer phase pins plain plain_networks plugins pod policies policy \
+    policyTypes port ports prefer prefix program public_addresses published role run service \
+    severity shared_with socket software spi state status subnets target to transport type \
+    upstream verdict version xdp";
 const MESSAGES: &str = "\
     altered bottleneck closed destination device differences endpoints error explanation fault \
     kept_by_host lag last_error location message name problem problems protocol reason refused \
