@@ -38,7 +38,7 @@ pub enum ResumeEvidence {
     Checkpoint,
     #[error("the sequence number of an IPsec key went back")]
     SequenceNumber,
-    /// The only evidence if all hosts resume together. It is no proof, because a pause or a time
+    /// The only evidence if all hosts resume together. It proves nothing, because a pause or a time
     /// correction has the same effect.
     #[error("the wall clock jumped forward")]
     ClockStep,
