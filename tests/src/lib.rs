@@ -17,8 +17,11 @@ pub mod lab;
 mod log_tail;
 pub mod process_cpu;
 pub mod process_memory;
+mod shared_fixture;
 pub mod supervise;
 pub mod testrun;
+
+pub use shared_fixture::SharedFixture;
 
 #[cfg(test)]
 mod tests {
