@@ -354,7 +354,7 @@ async fn set_routes(
         }
     }
     if !tables.is_empty() || !desired.reply_routes.is_empty() {
-        reply_mtu::update(handle).await?;
+        reply_mtu::update(handle, &desired.netns).await?;
     }
     Ok(())
 }

@@ -1,6 +1,9 @@
 //! Installs the [`ReplyMtuRouting`] of all endpoints in a container's network namespace.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, PoisonError},
+};
 
 use ipnet::IpNet;
 use overlay_core::{
@@ -45,15 +48,25 @@ pub async fn follow_container_routes(
         let _entered = runtime.enter();
         Handle::open()
     };
-    let netns = Arc::new(Netns::open(netns)?);
-    let handle = worker.run(&netns, open).await??;
-    update(&handle).await
+    let opened = Arc::new(Netns::open(netns)?);
+    let handle = worker.run(&opened, open).await??;
+    update(&handle, netns).await
 }
 
-/// Like [`follow_container_routes`], for the namespace of `handle`.
-pub(super) async fn update(handle: &Handle) -> Result<(), EndpointLinkError> {
+/// Like [`follow_container_routes`], with a `handle` in that namespace.
+pub(super) async fn update(handle: &Handle, netns: &NetnsRef) -> Result<(), EndpointLinkError> {
+    let _exclusive = namespace_lock(netns).lock_owned().await;
     update_family(handle, Family::V4).await?;
     update_family(handle, Family::V6).await
+}
+
+/// Returns the lock that keeps the reconciler and the polling task from updating `netns` at once.
+fn namespace_lock(netns: &NetnsRef) -> Arc<tokio::sync::Mutex<()>> {
+    static LOCKS: Mutex<BTreeMap<NetnsRef, Arc<tokio::sync::Mutex<()>>>> =
+        Mutex::new(BTreeMap::new());
+    let mut locks = LOCKS.lock().unwrap_or_else(PoisonError::into_inner);
+    locks.retain(|_, lock| Arc::strong_count(lock) > 1);
+    Arc::clone(locks.entry(netns.clone()).or_default())
 }
 
 async fn update_family(handle: &Handle, family: Family) -> Result<(), EndpointLinkError> {
