@@ -83,6 +83,11 @@ pub const USER_MODE_TOOLS: &[Tool] = &[
         purpose: "initializes the guest's random number generator",
     },
     Tool {
+        probe: &["taskset"],
+        packages: &["util-linux"],
+        purpose: "pins a guest to one CPU",
+    },
+    Tool {
         probe: &["unshare"],
         packages: &["util-linux"],
         purpose: "stops all of a guest's processes when the guest exits",

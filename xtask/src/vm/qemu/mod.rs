@@ -101,6 +101,7 @@ pub fn start(
         process,
         mounts,
         shares,
+        cpu: None,
     })
 }
 

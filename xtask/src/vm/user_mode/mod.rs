@@ -4,6 +4,7 @@
 mod build;
 mod cache;
 mod cli;
+mod cpu;
 mod layout;
 mod prebuilt;
 mod recipe;
@@ -18,6 +19,7 @@ use anyhow::{Context as _, Result, bail};
 
 pub use self::cache::{ensure, is_available, update};
 pub use self::cli::{Arguments, build};
+pub use self::cpu::AssignedCpu;
 use self::layout::{KERNEL_FILE, MODULES_DIR};
 use super::booting::BootingGuest;
 use super::mount::Mount;
@@ -43,12 +45,14 @@ pub fn start(
     let release = command::capture(Command::new(&program).arg("--version"))?;
     let release = release.trim();
     let (console_host, console_guest) = socket_pair()?;
+    let cpu = cpu::assign()?;
     // Use a PID namespace, because killing the kernel would otherwise leave the guest's processes
     // running. A shell is PID 1, because PID 1 would ignore the signal with which the kernel
     // terminates itself after a panic.
     let mut kernel = command_with_pdeathsig("unshare");
     kernel
         .args(["--pid", "--fork", "--kill-child=KILL"])
+        .args(["taskset", "--cpu-list", &cpu.to_string()])
         .args(["sh", "-c", "\"$@\"; exit $?", "sh"])
         .arg(&program)
         .arg(format!("mem={}M", options.memory))
@@ -96,6 +100,7 @@ pub fn start(
         .chain(writable.map(|directory| hostfs_mount(directory)))
         .collect(),
         shares: Vec::new(),
+        cpu: Some(cpu),
     })
 }
 
