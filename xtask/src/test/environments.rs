@@ -67,71 +67,62 @@ pub struct KernelMatrix<'a> {
     pub unbuilt: &'a [Kernel],
 }
 
-/// The tests that also run on the oldest kernel, as pairs of module and test name. On that kernel,
-/// the BPF programs use different helpers to process frames.
-const OLDEST_KERNEL_TESTS: [(&str, &str); 5] = [
+impl KernelMatrix<'_> {
+    /// Returns the kernel of the guests that run whole clusters. The newest user-mode kernel has
+    /// the cheapest system calls.
+    fn main_kernel(self) -> Option<Kernel> {
+        match self.kernels == Kernel::ALL && !self.qemu {
+            true => Some(Kernel::Newest),
+            false => self.kernels.iter().max().copied(),
+        }
+    }
+}
+
+/// The tests that also run on a kernel that behaves differently, as `module::test`.
+const EXTRA_RUNS: [(Kernel, &[&str]); 3] = [
+    // The BPF programs use different helpers to process frames.
     (
-        "encrypted_policies",
-        "policies_apply_to_decrypted_frames_across_a_key_rotation",
+        Kernel::V6_1,
+        &[
+            "encrypted_policies::policies_apply_to_decrypted_frames_across_a_key_rotation",
+            "encrypted_frames::frames_of_any_ethertype_and_length_pass_over_ipv4_and_ipv6",
+            "plain_frames::frames_of_any_ethertype_and_length_pass_over_ipv4_and_ipv6",
+            // Unlike some hosts, the guest has flowtables.
+            "plain_nftables::tables_equal_those_of_nft_and_survive_save_and_restore",
+            // Without TCX, `endpoint_tx` needs a qdisc at the position of the `bandwidth` plugin's.
+            "plain_chained_cni::bandwidth_limits_all_traffic_of_an_endpoint",
+        ],
     ),
-    // Unlike some hosts, the guest has flowtables.
+    // Endpoints use veth devices.
     (
-        "plain_nftables",
-        "tables_equal_those_of_nft_and_survive_save_and_restore",
+        Kernel::V6_12,
+        &[
+            "encrypted_flows::slow_path_is_taken_once_per_key_slot_and_sa_lane",
+            "encrypted_gateways::host_and_owned_subnet_traffic_is_always_encrypted",
+            "encrypted_services::service_traffic_is_always_encrypted",
+            "encrypted_no_cleartext::deleting_policies_and_sas_leaks_nothing_and_is_repaired",
+            "encrypted_no_repeated_nonce::no_nonce_repeats_under_gso_load_on_several_sa_lanes",
+            "encrypted_no_repeated_nonce::no_nonce_repeats_with_packet_sockets_and_vnet_headers",
+        ],
     ),
-    // Without TCX, `endpoint_tx` needs a qdisc at the position of the `bandwidth` plugin's.
+    // Endpoints use netkit devices.
     (
-        "plain_chained_cni",
-        "bandwidth_limits_all_traffic_of_an_endpoint",
-    ),
-    (
-        "encrypted_frames",
-        "frames_of_any_ethertype_and_length_pass_over_ipv4_and_ipv6",
-    ),
-    (
-        "plain_frames",
-        "frames_of_any_ethertype_and_length_pass_over_ipv4_and_ipv6",
+        Kernel::Newest,
+        &["plain_chained_cni::bandwidth_limits_all_traffic_of_an_endpoint"],
     ),
 ];
 
-/// The tests that also run on the newest kernel because it behaves differently, as pairs of module
-/// and test name.
-const NEWEST_KERNEL_TESTS: [(&str, &str); 8] = [
-    (
-        "encrypted_policies",
-        "policies_apply_to_decrypted_frames_across_a_key_rotation",
-    ),
-    (
-        "encrypted_flows",
-        "slow_path_is_taken_once_per_key_slot_and_sa_lane",
-    ),
-    // On the newest kernel, endpoints use netkit devices.
-    (
-        "plain_chained_cni",
-        "bandwidth_limits_all_traffic_of_an_endpoint",
-    ),
-    (
-        "encrypted_gateways",
-        "host_and_owned_subnet_traffic_is_always_encrypted",
-    ),
-    ("encrypted_services", "service_traffic_is_always_encrypted"),
-    (
-        "encrypted_docker",
-        "docker_container_traffic_is_always_encrypted",
-    ),
-    (
-        "encrypted_no_repeated_nonce",
-        "no_nonce_repeats_under_gso_load_on_several_sa_lanes",
-    ),
-    (
-        "encrypted_no_repeated_nonce",
-        "no_nonce_repeats_with_packet_sockets_and_vnet_headers",
-    ),
-];
+/// The modules that need the additions in the recipe of user-mode Linux 6.12.
+const MODULES_FOR_6_12: [&str; 2] = ["vm_offload", "encrypted_underlays"];
 
-/// The modules in [`NEWEST_KERNEL_TESTS`] that take minutes, and run on that kernel only with
-/// `--long`.
-const SLOW_ON_NEWEST_KERNEL: [&str; 2] = ["encrypted_docker", "encrypted_policies"];
+/// Returns the names of the tests of `module` that [`EXTRA_RUNS`] lists for `kernel`.
+fn extra_runs(kernel: Kernel, module: &str) -> Vec<&'static str> {
+    let tests = EXTRA_RUNS.iter().filter(|it| it.0 == kernel);
+    tests
+        .flat_map(|(_, tests)| tests.iter())
+        .filter_map(|test| test.strip_prefix(module)?.strip_prefix("::"))
+        .collect()
+}
 
 /// Returns the number of guest CPUs that the test module `name` needs.
 pub fn guest_cpus(name: &str) -> u32 {
@@ -146,9 +137,9 @@ pub fn counts_instructions(name: &str) -> bool {
 /// Returns the environments in which the test module `name` runs. The list is empty if the module
 /// needs root and xtask is unprivileged.
 ///
-/// A user-mode kernel takes about seven minutes to build. That is worthwhile for the kernel that
-/// runs most tests, and for the newest kernel, whose tests start whole clusters. The few tests for
-/// an older unbuilt kernel run on Debian's build in QEMU instead.
+/// A user-mode kernel takes about seven minutes to build. That is worthwhile for 6.12 and the
+/// newest kernel, whose tests start whole clusters. The few tests for an older unbuilt kernel run on
+/// Debian's build in QEMU instead.
 pub fn for_module(
     name: &str,
     host: &HostCapabilities,
@@ -213,6 +204,10 @@ fn preferred(
         "vm_cpu_steering" => return Vec::from_iter(newest.map(guest(Flavour::Debian))),
         _ => {}
     }
+    let main = match flavour {
+        Flavour::UserMode if !MODULES_FOR_6_12.contains(&name) => matrix.main_kernel(),
+        _ => newest,
+    };
     let runs_on_host = match prefix {
         "docker" | "kernel" | "plain" => true,
         "encrypted" => host.ipsec,
@@ -225,7 +220,7 @@ fn preferred(
         // On a host without IPsec, many operations of the `kernel_` tests fail, so those tests also
         // run in a guest.
         if !runs_on_host || (prefix == "kernel" && !host.ipsec) {
-            envs.extend(newest.map(guest(flavour)));
+            envs.extend(main.map(guest(flavour)));
         }
         return envs;
     }
@@ -237,6 +232,9 @@ fn preferred(
             _ => flavour,
         };
         envs.extend(kernels.iter().copied().map(guest(flavour)));
+        if flavour == Flavour::UserMode {
+            envs.extend(main.map(guest(flavour)));
+        }
         return envs;
     }
     match name {
@@ -251,45 +249,30 @@ fn preferred(
         "kernel_netlink" => envs.extend(newest.map(guest(Flavour::UserMode))),
         // Kernels without TCX attach BPF programs differently.
         "kernel_bpf_pins" => envs.extend(oldest.map(guest(Flavour::UserMode))),
-        _ if !runs_on_host => envs.extend(newest.map(guest(flavour))),
+        _ if !runs_on_host => envs.extend(main.map(guest(flavour))),
         // The host kernel has every feature that the remaining modules need.
         _ => {}
     }
-    if OLDEST_KERNEL_TESTS
-        .iter()
-        .any(|(module, _)| *module == name)
-    {
-        envs.extend(oldest.map(guest(flavour)));
-    }
-    if kernels == Kernel::ALL
-        && NEWEST_KERNEL_TESTS
-            .iter()
-            .any(|(module, _)| *module == name)
-    {
-        envs.push(TestEnvironment::Guest(Flavour::UserMode, Kernel::Newest));
+    for kernel in kernels.iter().copied().chain(matrix.main_kernel()) {
+        if !extra_runs(kernel, name).is_empty() {
+            envs.push(TestEnvironment::Guest(flavour, kernel));
+        }
     }
     envs
 }
 
-/// Whether `test` of the module `name` runs in `env`. On additional kernels, a module listed in
-/// [`OLDEST_KERNEL_TESTS`] or [`NEWEST_KERNEL_TESTS`] runs only its listed tests.
+/// Whether `test` of the module `name` runs in `env`. On an additional kernel, a module runs only
+/// its tests in [`EXTRA_RUNS`].
 pub fn should_run(name: &str, test: &str, env: TestEnvironment, matrix: KernelMatrix<'_>) -> bool {
     let TestEnvironment::Guest(_, kernel) = env else {
         return true;
     };
-    if matrix.quick || matrix.all_kernels || matrix.kernels.iter().max() == Some(&kernel) {
+    let is_main = matrix.main_kernel() == Some(kernel) && !name.starts_with("plain_");
+    if matrix.quick || matrix.all_kernels || is_main {
         return true;
     }
-    let differing = match kernel {
-        Kernel::Newest if !matrix.long && SLOW_ON_NEWEST_KERNEL.contains(&name) => return false,
-        Kernel::Newest => NEWEST_KERNEL_TESTS.as_slice(),
-        _ => OLDEST_KERNEL_TESTS.as_slice(),
-    };
-    let mut differs = differing
-        .iter()
-        .filter(|(module, _)| *module == name)
-        .peekable();
-    differs.peek().is_none() || differs.any(|(_, only)| test.ends_with(only))
+    let listed = extra_runs(kernel, name);
+    listed.is_empty() || listed.iter().any(|only| test.ends_with(only))
 }
 
 fn sort_and_dedup(mut envs: Vec<TestEnvironment>) -> Vec<TestEnvironment> {
@@ -303,7 +286,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::Flavour::{Debian, UserMode};
-    use super::Kernel::{V6_1, V6_12};
+    use super::Kernel::{Newest, V6_1, V6_12};
     use super::TestEnvironment::{Guest, Host};
     use super::*;
 
@@ -330,20 +313,17 @@ mod tests {
 
     #[test]
     fn only_kernel_dependent_modules_run_on_extra_kernels() {
-        let (oldest, newest) = (Guest(UserMode, V6_1), Guest(UserMode, V6_12));
+        let (oldest, newest) = (Guest(UserMode, V6_1), Guest(UserMode, Newest));
         for (name, host, envs) in [
             ("plain_tcp", NO_IPSEC, &[Host][..]),
             ("docker_daemon", IPSEC, &[Host]),
             ("encrypted_host", NO_IPSEC, &[newest]),
             ("encrypted_host", IPSEC, &[Host]),
-            (
-                "encrypted_flows",
-                IPSEC,
-                &[Guest(UserMode, Kernel::Newest), Host],
-            ),
+            ("encrypted_flows", IPSEC, &[Guest(UserMode, V6_12), Host]),
             ("plain_frames", NO_IPSEC, &[oldest, Host]),
             ("encrypted_frames", NO_IPSEC, &[oldest, newest]),
-            ("kernel_netlink", NO_IPSEC, &[newest, Host]),
+            ("kernel_netlink", NO_IPSEC, &[Guest(UserMode, V6_12), Host]),
+            ("vm_offload", IPSEC, &[Guest(UserMode, V6_12)]),
             ("kernel_bpf_pins", NO_IPSEC, &[oldest, Host]),
             ("kernel_programs", NO_IPSEC, &[Guest(Debian, V6_1), Host]),
             (
@@ -358,24 +338,16 @@ mod tests {
 
     #[test]
     fn extra_kernels_run_only_listed_tests() {
-        let (oldest, newest) = (Guest(UserMode, V6_1), Guest(UserMode, V6_12));
-        let long = KernelMatrix {
-            long: true,
-            ..DEFAULT_MATRIX
-        };
-        for (env, tests) in [
-            (oldest, &OLDEST_KERNEL_TESTS[..]),
-            (Guest(UserMode, Kernel::Newest), &NEWEST_KERNEL_TESTS),
-        ] {
-            for (module, test) in tests {
+        let (oldest, newest) = (Guest(UserMode, V6_1), Guest(UserMode, Newest));
+        for (kernel, tests) in EXTRA_RUNS {
+            let env = Guest(UserMode, kernel);
+            for (module, test) in tests.iter().map(|it| it.split_once("::").unwrap()) {
                 let source =
                     std::fs::read_to_string(format!("../tests/tests/{module}.rs")).unwrap();
                 assert!(source.contains(&format!("fn {test}(")), "{test}");
-                assert!(
-                    should_run(module, test, env, long) && !should_run(module, "other", env, long)
-                );
-                let is_slow = env != oldest && SLOW_ON_NEWEST_KERNEL.contains(module);
-                assert_eq!(should_run(module, test, env, DEFAULT_MATRIX), !is_slow);
+                assert!(for_module(module, &NO_IPSEC, DEFAULT_MATRIX).contains(&env));
+                assert!(should_run(module, test, env, DEFAULT_MATRIX));
+                assert!(!should_run(module, "other", env, DEFAULT_MATRIX));
             }
         }
         assert!(should_run("plain_frames", "other", Host, DEFAULT_MATRIX));
@@ -440,7 +412,7 @@ mod tests {
         };
         assert_eq!(
             for_module("encrypted_host", &NO_IPSEC, all),
-            [Guest(UserMode, V6_1), Guest(UserMode, V6_12)]
+            [V6_1, V6_12, Newest].map(|kernel| Guest(UserMode, kernel))
         );
         assert_eq!(
             for_module("kernel_programs", &NO_IPSEC, all),
@@ -453,7 +425,7 @@ mod tests {
         for matrix in [DEFAULT_MATRIX, QUICK_MATRIX] {
             assert_eq!(
                 for_module("vm_modules", &IPSEC, matrix),
-                [Guest(UserMode, V6_12)]
+                [Guest(UserMode, Newest)]
             );
         }
         for matrix in [DEFAULT_MATRIX, QUICK_MATRIX] {
@@ -484,7 +456,7 @@ mod tests {
         assert_eq!(for_module("plain_frames", &NO_IPSEC, QUICK_MATRIX), [Host]);
         assert_eq!(
             for_module("encrypted_tcp", &NO_IPSEC, QUICK_MATRIX),
-            [Guest(UserMode, V6_12)]
+            [Guest(UserMode, Newest)]
         );
         assert_eq!(for_module("encrypted_tcp", &IPSEC, QUICK_MATRIX), [Host]);
     }
