@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use overlay_core::dataplane::objects::{Attachment, Change, Program};
+use overlay_core::dataplane::objects::{Attachment, Change};
 
 use super::{
     host::{BpfAccess, Host, HostError},
@@ -30,18 +30,32 @@ pub(super) async fn apply_change(
         Change::Set(attachment, ()) if attachment.program.is_xdp() => {
             attach_xdp(host, attachment).await
         }
-        Change::Set(attachment, ()) => match host.ifindex(&attachment.device).await {
-            // `underlay_audit` is attached to every device of the host. That includes devices of
-            // other software's containers, which can be deleted at any time.
-            Err(HostError::NoDevice(_)) if attachment.program == Program::UnderlayAudit => Ok(()),
-            index => Ok(host.bpf_mut()?.attach(attachment, index?)?),
-        },
+        Change::Set(attachment, ()) if attachment.program.is_audit() => {
+            attach_audit(host, attachment).await
+        }
+        Change::Set(attachment, ()) => {
+            let index = host.ifindex(&attachment.device).await?;
+            Ok(host.bpf_mut()?.attach(attachment, index)?)
+        }
         Change::Remove(attachment) => match host.last_known_ifindex(&attachment.device).await? {
             Some(index) => Ok(host.bpf_mut()?.detach(attachment, index)?),
             // Deleting the device has already removed the attachment.
             None => Ok(()),
         },
     }
+}
+
+/// Attaches an audit program, unless its device has disappeared. Every device of the host gets an
+/// audit program, and other software can delete its containers' devices at any time.
+async fn attach_audit(host: &mut Host, attachment: &Attachment) -> Result<(), HostError> {
+    let Some(device) = links::find(&host.rtnl, &attachment.device).await? else {
+        return Ok(());
+    };
+    let attached = host.bpf_mut()?.attach(attachment, device.index);
+    if attached.is_err() && links::find(&host.rtnl, &attachment.device).await?.is_none() {
+        return Ok(());
+    }
+    Ok(attached?)
 }
 
 /// Attaches an XDP program, unless the device has rejected XDP before and has not changed since.

@@ -673,7 +673,7 @@ impl Reconciler {
                 let repaired = DriftEvent::Repaired(step.to_string());
                 emit(match step {
                     Step::Attachment(change)
-                        if change.key().program == Program::UnderlayAudit
+                        if change.key().program.is_audit()
                             && !underlay.is_some_and(|underlay| {
                                 underlay.is_underlay_device(&change.key().device)
                             }) =>
