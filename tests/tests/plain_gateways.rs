@@ -4,6 +4,7 @@
 use std::{
     io::ErrorKind,
     net::{TcpListener, UdpSocket},
+    thread,
     time::Duration,
 };
 
@@ -391,12 +392,37 @@ fn conflicting_ports_and_subnets_are_rejected_without_leaks() -> Result<()> {
             message,
         )?;
     }
+    check_late_rejection_removes_the_gateway(&cluster)?;
     cluster.expect_attach_failure("b", "closed", &["--owns=10.20.0.0/25"], "of endpoint a")?;
     cluster.expect_attach_failure("c", "closed", &["-p81:80"], "--opt gateway")?;
     cluster.overlay(1, &["endpoint", "detach", "blue", "a"])?;
     cluster.attach("b", "blue", &["--owns=10.20.0.0/16"])?;
     cluster.attach("c", "blue", &["-p8080:80"])?;
     cluster.wait_until_healthy()
+}
+
+/// Delays the manager's rejection of a subnet until the gateway sync of node 2, which runs every
+/// second, has seen the endpoint.
+fn check_late_rejection_removes_the_gateway(cluster: &Cluster) -> Result<()> {
+    let netns = cluster.lab.netns("b")?.name();
+    let attach = format!("endpoint attach blue --name=b --netns={netns} --owns=10.20.0.0/16");
+    let mut attach = cluster.command(2, &Vec::from_iter(attach.split(' ')))?;
+    cluster.agent(1)?.set_paused(true)?;
+    let attach = command::BackgroundProcess::spawn(&mut attach)?;
+    eventually(SETTLE_TIMEOUT, || {
+        let names = cluster.endpoint_names(2)?;
+        ensure!(names.iter().any(|it| it == "b"), "{names:?}");
+        Ok(())
+    })?;
+    thread::sleep(Duration::from_millis(1500));
+    cluster.agent(1)?.set_paused(false)?;
+    let output = attach.wait(SETTLE_TIMEOUT)?;
+    let left = cluster.endpoint_names(2)?;
+    ensure!(
+        !output.status.success() && left.is_empty(),
+        "{output:?} leaves {left:?}"
+    );
+    Ok(())
 }
 
 #[test]

@@ -50,8 +50,24 @@ pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Minimum interval between two checks of a changing cluster view.
 pub(super) const VIEW_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The time at which the gateway of each network was last needed.
-type GatewayLastUsed = BTreeMap<Vni, Instant>;
+/// The last uses of each network's gateway.
+#[derive(Default)]
+struct GatewayLastUsed {
+    /// When a request or an existing endpoint last needed the gateway.
+    needed: BTreeMap<Vni, Instant>,
+    /// When a request last needed the gateway. A rollback cannot use `needed`, because the failed
+    /// endpoint itself updates that time while it exists.
+    requested: BTreeMap<Vni, Instant>,
+}
+
+impl GatewayLastUsed {
+    fn record_request(&mut self, vni: Vni) -> Instant {
+        let now = Instant::now();
+        self.needed.insert(vni, now);
+        self.requested.insert(vni, now);
+        now
+    }
+}
 
 /// Creates and removes this host's gateways.
 pub struct Gateways {
@@ -86,7 +102,7 @@ impl Gateways {
             return Ok(None);
         };
         let mut last_used = self.gateways.lock().await;
-        last_used.insert(network.vni, Instant::now());
+        last_used.record_request(network.vni);
         // The gateway of a network that was just deleted may still hold the same addresses.
         remove_idle_gateways(runtime, &mut last_used).await?;
         if find_gateway(runtime, network.vni).is_some() {
@@ -111,8 +127,7 @@ impl Gateways {
             }
             attached => attached,
         };
-        let requested_at = Instant::now();
-        last_used.insert(network.vni, requested_at);
+        let requested_at = last_used.record_request(network.vni);
         Ok(Some((
             attached.map_err(|error| attach_error(&error))?,
             requested_at,
@@ -148,7 +163,9 @@ impl Gateways {
     ) {
         let last_used = self.gateways.lock().await;
         let desired = runtime.read(needed_gateways);
-        if !desired.contains(&gateway.vni) && last_used.get(&gateway.vni) == Some(requested_at) {
+        if !desired.contains(&gateway.vni)
+            && last_used.requested.get(&gateway.vni) == Some(requested_at)
+        {
             let _ignored = remove_gateway(runtime, gateway).await;
         }
     }
@@ -286,15 +303,19 @@ async fn remove_idle_gateways(
     let now = Instant::now();
     let idle: Vec<_> = runtime.read(|machine| {
         let (view, endpoints) = (machine.view(), machine.endpoints());
-        last_used.retain(|vni, _| view.networks.contains_key(vni));
+        for times in [&mut last_used.needed, &mut last_used.requested] {
+            times.retain(|vni, _| view.networks.contains_key(vni));
+        }
         let needed = needed_gateways(machine);
-        last_used.extend(needed.iter().map(|vni| (*vni, now)));
+        last_used
+            .needed
+            .extend(needed.iter().map(|vni| (*vni, now)));
         let gateways = endpoints.iter().filter(|it| it.is_gateway());
         gateways
             .filter(|it| {
                 !gateway::has_network(view, it)
                     || (it.is_ingress_only() && !needed.contains(&it.vni))
-                    || now - *last_used.entry(it.vni).or_insert(now) > GATEWAY_IDLE_TIMEOUT
+                    || now - *last_used.needed.entry(it.vni).or_insert(now) > GATEWAY_IDLE_TIMEOUT
             })
             .cloned()
             .collect()
