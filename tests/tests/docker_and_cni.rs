@@ -5,7 +5,7 @@ use std::fs;
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
     cluster::{Cluster, SETTLE_TIMEOUT},
-    container_hosts::{DockerHosts, DockerRelease},
+    container_hosts::{DockerHosts, DockerRelease, wait_for_data_planes},
     lab::eventually,
 };
 use serde_json::{Value, json};
@@ -27,6 +27,7 @@ fn wait_for_page(hosts: &DockerHosts, node: u32, exec_prefix: &str, server: &str
 
 fn two_hosts() -> Result<(Cluster, DockerHosts)> {
     let mut cluster = cluster(&["--opt=egress"])?;
+    wait_for_data_planes(&cluster)?;
     let hosts = DockerHosts::new(
         &mut cluster,
         &[DockerRelease::Debian12, DockerRelease::Newest],

@@ -1,6 +1,7 @@
 //! Tests attaching containers to overlay networks with Docker's own commands, using the oldest and
 //! the newest supported Docker release.
 
+mod one_cluster;
 mod policies;
 
 use std::{
@@ -8,6 +9,7 @@ use std::{
     fs,
     io::{self, Write as _, stdout},
     net::{SocketAddr, TcpStream},
+    process::Command,
     thread,
     time::{Duration, Instant},
 };
@@ -28,25 +30,14 @@ fn two_hosts() -> Result<(Cluster, DockerHosts)> {
 }
 
 fn two_hosts_with(releases: [DockerRelease; 2]) -> Result<(Cluster, DockerHosts)> {
-    let mut cluster = Cluster::up(spec_with_containers(&["a", "b"]))?;
-    let mut hosts = DockerHosts::new(&mut cluster, &releases)?;
-    for node in [1, 2] {
-        hosts.start(node, &[])?;
-    }
-    Ok((cluster, hosts))
+    DockerHosts::with_cluster(spec_with_containers(&["a", "b"]), &releases)
 }
 
 /// Creates a Docker network on node 1, and waits until it appears on node 2.
 fn create_network(hosts: &DockerHosts, options: &[&str], name: &str) -> Result<()> {
     let arguments = [&["network", "create", "-d", "ovl"], options, &[name]].concat();
     hosts.docker(1, &arguments)?;
-    wait_for_network(hosts, 2, name)
-}
-
-fn wait_for_network(hosts: &DockerHosts, node: u32, name: &str) -> Result<()> {
-    eventually(SETTLE_TIMEOUT, || {
-        hosts.docker(node, &["network", "inspect", name]).map(drop)
-    })
+    hosts.wait_for_network(2, name)
 }
 
 fn run_container(hosts: &DockerHosts, node: u32, name: &str, options: &[&str]) -> Result<()> {
@@ -60,395 +51,21 @@ fn run_container(hosts: &DockerHosts, node: u32, name: &str, options: &[&str]) -
 }
 
 fn container_ip(hosts: &DockerHosts, node: u32, container: &str, network: &str) -> Result<String> {
-    let format = format!("{{{{(index .NetworkSettings.Networks \"{network}\").IPAddress}}}}");
-    hosts.docker(node, &["inspect", "-f", &format, container])
+    let details = hosts.inspect(node, container)?;
+    let address = details["NetworkSettings"]["Networks"][network]["IPAddress"].as_str();
+    Ok(address
+        .with_context(|| format!("{container} is not in {network}"))?
+        .to_owned())
 }
 
 fn ping(hosts: &DockerHosts, node: u32, container: &str, target: &str) -> Result<()> {
     hosts
-        .docker(node, &["exec", container, "ping", "-c1", "-W2", target])
+        .exec(node, container, &["ping", "-c1", "-W2", target])
         .map(drop)
 }
 
-/// Retries a check that should pass on the first attempt. On a busy machine, a host may learn of a
-/// new container too late for one attempt.
-fn try_three_times(mut check: impl FnMut() -> Result<()>) -> Result<()> {
-    check().or_else(|_| check()).or_else(|_| check())
-}
-
 fn wait_for_ping(hosts: &DockerHosts, node: u32, container: &str, target: &str) -> Result<()> {
-    eventually(Duration::from_secs(20), || {
-        ping(hosts, node, container, target)
-    })
-}
-
-#[test]
-fn network_created_on_one_host_works_on_all_hosts() -> Result<()> {
-    let (cluster, hosts) = two_hosts()?;
-    create_network(
-        &hosts,
-        &["--subnet", "10.0.9.0/24", "--label", "team=a"],
-        "blue",
-    )?;
-    run_container(
-        &hosts,
-        1,
-        "web",
-        &[
-            "--network=blue",
-            "--network-alias=www",
-            "--network-alias=api.example.com",
-        ],
-    )?;
-    run_container(&hosts, 2, "db", &["--network", "blue"])?;
-    // Containers reach each other by name in both directions.
-    wait_for_ping(&hosts, 1, "web", "db")?;
-    for name in ["web", "www", "api.example.com"] {
-        wait_for_ping(&hosts, 2, "db", name)?;
-    }
-    let (web, db) = (
-        container_ip(&hosts, 1, "web", "blue")?,
-        container_ip(&hosts, 2, "db", "blue")?,
-    );
-    ensure!(web != db && web.starts_with("10.0.9."), "{web} and {db}");
-    // The agent manages each container's interface, even if the endpoint received its name while
-    // the container was starting.
-    for node in [1, 2] {
-        eventually(SETTLE_TIMEOUT, || {
-            let listed = cluster.json(node, &["endpoint", "ls"])?;
-            ensure!(listed[0]["netns"]["path"].is_string(), "{listed}");
-            Ok(())
-        })?;
-    }
-
-    // A new container loses neither its first packet nor the reply.
-    let first = [
-        "run",
-        "--rm",
-        "--network=blue",
-        "box",
-        "ping",
-        "-c2",
-        "-i0.2",
-        "-W2",
-    ];
-    for (node, target) in [(1, &db), (2, &web)] {
-        try_three_times(|| {
-            let ping = [&first[..], &[target.as_str()]].concat();
-            let text = hosts.docker_output(node, &ping)?.stdout;
-            ensure!(text.contains(" 0% packet loss"), "{text}");
-            Ok(())
-        })?;
-    }
-    // A recreated container is reachable immediately, whichever address it gets.
-    for _ in 0..3 {
-        try_three_times(|| {
-            hosts.docker(1, &["rm", "-f", "web"])?;
-            run_container(&hosts, 1, "web", &["--network", "blue"])?;
-            let new_ip = container_ip(&hosts, 1, "web", "blue")?;
-            ping(&hosts, 2, "db", &new_ip)?;
-            ping(&hosts, 1, "web", &db)
-        })?;
-    }
-
-    // A new container takes over the name of a renamed container.
-    hosts.docker(1, &["rename", "web", "old"])?;
-    run_container(&hosts, 1, "web", &["--network", "blue"])?;
-    let new = container_ip(&hosts, 1, "web", "blue")?;
-    eventually(SETTLE_TIMEOUT, || {
-        let text = hosts.docker(2, &["exec", "db", "ping", "-c1", "-W2", "web"])?;
-        ensure!(text.contains(&format!("({new})")), "{text}");
-        ping(&hosts, 2, "db", "old")
-    })?;
-
-    // A network created with `overlay network create` also appears in Docker.
-    cluster.create_network("green", &["--subnet", "10.0.8.0/24"])?;
-    for node in [1, 2] {
-        wait_for_network(&hosts, node, "green")?;
-    }
-    // `docker network rm` affects only one daemon, and the agent recreates the network there.
-    // `overlay network rm` removes the network from all daemons.
-    hosts.docker(2, &["network", "rm", "green"])?;
-    wait_for_network(&hosts, 2, "green")?;
-    cluster.overlay(1, &["network", "rm", "--yes", "green"])?;
-    for node in [1, 2] {
-        eventually(SETTLE_TIMEOUT, || {
-            let listed = hosts.docker(node, &["network", "ls"])?;
-            ensure!(!listed.contains("green"), "{listed}");
-            Ok(())
-        })?;
-    }
-    Ok(())
-}
-
-#[test]
-fn invalid_requests_are_rejected_before_a_container_starts() -> Result<()> {
-    let (cluster, hosts) = two_hosts()?;
-    let network = |node, options: &[&str]| {
-        let arguments = [&["network", "create", "-d", "ovl"], options, &["x"]].concat();
-        hosts.docker_expect_failure(node, &arguments)
-    };
-    let (_, text) = network(2, &["--subnet", "10.0.8.0/24"])?;
-    ensure!(text.contains("manager node-1"), "{text}");
-    let (_, text) = network(1, &["--opt", "encryptd", "--subnet", "10.0.8.0/24"])?;
-    ensure!(text.contains("use encrypted"), "{text}");
-
-    let (_, text) = network(1, &[])?;
-    ensure!(text.contains("--subnet 10.0.9.0/24"), "{text}");
-
-    // A second network with the same subnet is rejected, even on another host.
-    create_network(&hosts, &["--subnet", "10.0.9.0/24"], "blue")?;
-    let (_, text) = network(2, &["--subnet", "10.0.9.0/24"])?;
-    ensure!(text.contains("--ipam-driver ovl"), "{text}");
-
-    // An address that is in use is rejected, both on the same host and on another host.
-    run_container(
-        &hosts,
-        2,
-        "fixed",
-        &[
-            "--network=blue",
-            "--ip=10.0.9.200",
-            "--mac-address=02:00:00:00:00:07",
-        ],
-    )?;
-    let link = hosts.docker(2, &["exec", "fixed", "ip", "addr"])?;
-    ensure!(
-        link.contains("10.0.9.200/24") && link.contains("02:00:00:00:00:07"),
-        "{link}"
-    );
-    for node in [1, 2] {
-        let again = ["run", "--network=blue", "--ip=10.0.9.200", "box", "true"];
-        let (_, text) = hosts.docker_expect_failure(node, &again)?;
-        ensure!(text.contains("10.0.9.200"), "{text}");
-    }
-
-    // A container keeps its fixed address across a restart, and the next container does not get it.
-    hosts.docker(2, &["restart", "-t0", "fixed"])?;
-    run_container(&hosts, 2, "next", &["--network=blue"])?;
-    let next = container_ip(&hosts, 2, "next", "blue")?;
-    ensure!(next != "10.0.9.200", "{next}");
-    ping(&hosts, 2, "next", "10.0.9.200")?;
-    hosts.docker(2, &["rm", "-f", "next"])?;
-
-    // Node 1's Docker daemon allocates from the lower half of the subnet on its own, so no other
-    // daemon or command may request an address in that half.
-    let low = ["run", "--network=blue", "--ip=10.0.9.5", "box", "true"];
-    let (_, text) = hosts.docker_expect_failure(2, &low)?;
-    ensure!(
-        text.contains("choose an address in 10.0.9.128/25"),
-        "{text}"
-    );
-    let (_, stderr) =
-        cluster.expect_failure(1, &["address", "reserve", "--ip", "10.0.9.5", "blue"])?;
-    ensure!(
-        stderr.contains("choose an address in 10.0.9.128/25"),
-        "{stderr}"
-    );
-
-    // The agent removes a Docker network that duplicates the subnet of another network.
-    let twice = ["--ipam-driver=ovl", "--subnet=10.0.9.0/24", "twin"];
-    hosts.docker(
-        1,
-        &[&["network", "create", "-d", "ovl"], &twice[..]].concat(),
-    )?;
-    eventually(SETTLE_TIMEOUT, || {
-        let listed = hosts.docker(1, &["network", "ls", "--format", "{{.Name}}"])?;
-        ensure!(
-            !listed.contains("twin") && listed.contains("blue"),
-            "{listed}"
-        );
-        Ok(())
-    })?;
-
-    // On a host without IPsec, a container cannot start in an encrypted network. Docker's own
-    // overlay driver would send its traffic unencrypted.
-    create_network(
-        &hosts,
-        &["--opt=encrypted", "--subnet", "10.0.6.0/24"],
-        "secret",
-    )?;
-    let doctor = cluster.overlay_allowing_problems(2, &["doctor"])?;
-    let fails = |line: &str| line.contains("FAIL") && line.contains("IPsec");
-    if doctor.lines().any(fails) {
-        let (_, text) =
-            hosts.docker_expect_failure(2, &["run", "--network=secret", "box", "true"])?;
-        ensure!(text.contains("this kernel cannot do IPsec"), "{text}");
-    }
-
-    // `docker run` cannot use a network that is not attachable.
-    cluster.create_network("shut", &["--attachable=false", "--subnet", "10.0.7.0/24"])?;
-    wait_for_network(&hosts, 2, "shut")?;
-    let (_, text) = hosts.docker_expect_failure(2, &["run", "--network=shut", "box", "true"])?;
-    ensure!(text.contains("attachable"), "{text}");
-    let left = cluster.overlay(2, &["endpoint", "ls", "-q"])?;
-    ensure!(left.trim() == "fixed", "{left}");
-    Ok(())
-}
-
-#[test]
-fn name_conflict_with_local_docker_network_is_reported() -> Result<()> {
-    let (cluster, hosts) = two_hosts()?;
-    hosts.docker(2, &["network", "create", "blue"])?;
-    cluster.create_network("blue", &["--subnet", "10.0.9.0/24"])?;
-    eventually(SETTLE_TIMEOUT, || {
-        let status = cluster.status(2)?.to_string();
-        ensure!(status.contains("docker network rm blue"), "{status}");
-        Ok(())
-    })?;
-    let listed = hosts.docker(2, &["network", "ls", "--filter", "name=blue", "-q"])?;
-    ensure!(listed.lines().count() == 1, "{listed}");
-    hosts.docker(2, &["network", "rm", "blue"])?;
-    eventually(SETTLE_TIMEOUT, || {
-        let driver = ["network", "inspect", "-f", "{{.Driver}}", "blue"];
-        ensure!(hosts.docker(2, &driver)? == "ovl");
-        cluster.check_healthy(2)
-    })
-}
-
-/// Simulates repeated `docker compose up` and `down` for a project that uses `driver: ovl`.
-#[test]
-fn network_can_be_removed_and_recreated_repeatedly() -> Result<()> {
-    let (cluster, hosts) = two_hosts()?;
-    for _ in 0..3 {
-        create_network(&hosts, &["--subnet", "10.0.9.0/24"], "app_default")?;
-        run_container(&hosts, 1, "web", &["--network=app_default"])?;
-        hosts.docker(1, &["rm", "-f", "web"])?;
-        hosts.docker(1, &["network", "rm", "app_default"])?;
-    }
-    cluster.check_healthy(1)
-}
-
-/// The network must be deleted from the cluster because the next `docker compose up` may request a
-/// different subnet.
-#[test]
-fn compose_network_is_deleted_with_its_project() -> Result<()> {
-    let (cluster, hosts) = two_hosts()?;
-    let project = [
-        "--label=com.docker.compose.project=app",
-        "--label=com.docker.compose.network=default",
-    ];
-    let create_project =
-        |subnet| create_network(&hosts, &[&project[..], &[subnet]].concat(), "app_default");
-    let remove_project = || {
-        eventually(SETTLE_TIMEOUT, || {
-            hosts.docker(1, &["network", "rm", "app_default"])?;
-            let left = cluster.overlay(1, &["network", "ls", "-q"])?;
-            ensure!(left.is_empty(), "{left}");
-            Ok(())
-        })
-    };
-    create_project("--subnet=10.0.9.0/24")?;
-    remove_project()?;
-    create_project("--subnet=10.0.8.0/24")?;
-    // The network remains while a container on another host uses it.
-    run_container(&hosts, 2, "guest", &["--network=app_default"])?;
-    hosts.docker(1, &["network", "rm", "app_default"])?;
-    wait_for_network(&hosts, 1, "app_default")?;
-    hosts.docker(2, &["rm", "-f", "guest"])?;
-    remove_project()
-}
-
-#[test]
-fn rejected_network_name_is_reported_in_status() -> Result<()> {
-    let (cluster, hosts) = two_hosts()?;
-    create_network(&hosts, &["--subnet", "10.0.9.0/24"], "blue")?;
-    for (name, subnet) in [("Blue", "10.0.8.0/24"), ("mein netz", "10.0.7.0/24")] {
-        let id = hosts.docker(
-            1,
-            &["network", "create", "-d", "ovl", "--subnet", subnet, name],
-        )?;
-        let id = id.trim();
-        eventually(SETTLE_TIMEOUT, || {
-            let status = cluster.status(1)?.to_string();
-            let (text, remedy) = (
-                format!("cannot start in Docker network {name}"),
-                format!("docker network rm {}", &id[..12]),
-            );
-            ensure!(
-                status.contains(&text) && status.contains(&remedy),
-                "{status}"
-            );
-            Ok(())
-        })?;
-        let option = format!("--network={id}");
-        let (_, text) = hosts.docker_expect_failure(1, &["run", &option, "box", "true"])?;
-        ensure!(text.contains("overlay status"), "{text}");
-        hosts.docker(1, &["network", "rm", id])?;
-    }
-    eventually(SETTLE_TIMEOUT, || cluster.check_healthy(1))
-}
-
-#[test]
-fn container_egress_follows_network_options() -> Result<()> {
-    let (cluster, hosts) = two_hosts()?;
-    create_network(&hosts, &["--subnet", "10.0.9.0/24"], "open")?;
-    create_network(&hosts, &["--subnet", "10.0.8.0/24", "--internal"], "inner")?;
-    create_network(
-        &hosts,
-        &["--subnet", "10.0.7.0/24", "--opt", "egress=false"],
-        "shut",
-    )?;
-    let serve = "mkdir /w; echo hello >/w/index.html; exec httpd -f -h /w";
-    hosts.docker(
-        1,
-        &[
-            "run",
-            "-d",
-            "--name=web",
-            "--network=open",
-            "-p",
-            "8080:80",
-            "box",
-            "sh",
-            "-c",
-            serve,
-        ],
-    )?;
-    let mut curl = hosts.command(2, "curl")?;
-    curl.args(["-sS", "-m5", "--retry", "5", "--retry-all-errors"]);
-    let out = cluster.address(1)?;
-    let text = command::capture(curl.arg(format!("http://{out}:8080/")), SETTLE_TIMEOUT)?;
-    ensure!(text.contains("hello"), "{text}");
-    for network in ["inner", "shut"] {
-        let option = format!("--network={network}");
-        let routes = hosts.docker(2, &["run", "--rm", &option, "box", "ip", "route"])?;
-        ensure!(!routes.contains("default"), "{routes}");
-    }
-    let publish = ["run", "--network=shut", "-p", "81:80", "box", "true"];
-    let (_, text) = hosts.docker_expect_failure(2, &publish)?;
-    ensure!(text.contains("--opt egress"), "{text}");
-    // Docker connects a container's networks in any order. The port must always be published
-    // through the network that supports publishing.
-    for node in [1, 2] {
-        let create = ["create", "--name=seen", "--network=bridge", "-p", "81:80"];
-        hosts.docker(node, &[&create[..], &["box", "sleep", "600"]].concat())?;
-        hosts.docker(node, &["network", "connect", "shut", "seen"])?;
-        for _ in 0..5 {
-            hosts.docker(node, &["start", "seen"])?;
-            let port = hosts.docker(node, &["port", "seen"])?;
-            ensure!(port.contains(":81"), "{port}");
-            hosts.docker(node, &["stop", "-t0", "seen"])?;
-        }
-        hosts.docker(node, &["rm", "seen"])?;
-    }
-
-    // After a container is disconnected, its packets for the network must not follow its default
-    // route.
-    run_container(&hosts, 2, "both", &[])?;
-    hosts.docker(2, &["network", "connect", "open", "both"])?;
-    let web = container_ip(&hosts, 1, "web", "open")?;
-    wait_for_ping(&hosts, 2, "both", &web)?;
-    hosts.docker(2, &["network", "disconnect", "open", "both"])?;
-    let output = hosts.docker_output(2, &["exec", "both", "ping", "-c1", "-W1", &web])?;
-    ensure!(
-        output.stderr.contains("unreachable"),
-        "{}{}",
-        output.stdout,
-        output.stderr
-    );
-    hosts.docker(2, &["network", "connect", "open", "both"])?;
-    wait_for_ping(&hosts, 2, "both", &web)
+    eventually(SETTLE_TIMEOUT, || ping(hosts, node, container, target))
 }
 
 #[test]
@@ -619,19 +236,19 @@ fn scaled_compose_service_has_one_virtual_ip() -> Result<()> {
         1,
         &[&compose[..], &["up", "-d", "--scale", "web=3"]].concat(),
     )?;
-    wait_for_network(&hosts, 2, "blue")?;
+    hosts.wait_for_network(2, "blue")?;
     run_container(&hosts, 2, "client", &["--network=blue"])?;
     let service = cluster.json(1, &["service", "inspect", "web"])?;
     let address = service[0]["addresses"][0].as_str().context("an address")?;
     let check_backends = |node, container, to: &str| {
         let script = format!("for n in $(seq 40); do timeout 5 wget -qO- {to} || exit; done");
-        let text = hosts.docker(node, &["exec", container, "sh", "-c", &script])?;
+        let text = hosts.exec(node, container, &["sh", "-c", &script])?;
         let backends: BTreeSet<_> = text.lines().collect();
         ensure!(backends.len() == 3, "{text}");
         Ok(())
     };
     eventually(SETTLE_TIMEOUT, || check_backends(2, "client", "web"))?;
-    let pinged = hosts.docker(2, &["exec", "client", "ping", "-c1", "web"])?;
+    let pinged = hosts.exec(2, "client", &["ping", "-c1", "web"])?;
     ensure!(pinged.contains(&format!("from {address}")), "{pinged}");
     check_trace(&cluster, 2, "client web:80", None, "to shop-web-")?;
     wait_for_published_port(&cluster)?;
@@ -646,7 +263,7 @@ fn scaled_compose_service_has_one_virtual_ip() -> Result<()> {
 /// Adds a fourth backend with a Docker health check to the service `web`, on each Docker release.
 fn check_docker_health_is_followed(cluster: &Cluster, hosts: &DockerHosts) -> Result<()> {
     let wait_for = |reason: Option<&str>| {
-        eventually(Duration::from_secs(20), || {
+        eventually(SETTLE_TIMEOUT, || {
             let shown = cluster.json(2, &["service", "inspect", "web"])?;
             let mut backends = shown[0]["backends"].as_array().into_iter().flatten();
             let backend = backends.find(|it| it["endpoint"] == "checked");
@@ -660,22 +277,22 @@ fn check_docker_health_is_followed(cluster: &Cluster, hosts: &DockerHosts) -> Re
     let wait_for_traffic = |is_used: bool| {
         eventually(SETTLE_TIMEOUT, || {
             let script = "for n in $(seq 40); do timeout 5 wget -qO- web || exit; done";
-            let text = hosts.docker(2, &["exec", "client", "sh", "-c", script])?;
+            let text = hosts.exec(2, "client", &["sh", "-c", script])?;
             ensure!(text.contains("checked") == is_used, "{text}");
             Ok(())
         })
     };
     for node in [1, 2] {
-        let run = "run -d --name=checked --network=blue --network-alias=web --health-interval=300ms \
+        let run = "run -d --name=checked --network=blue --network-alias=web --health-interval=1s \
                    --health-retries=1 --health-start-period=10m";
         let server = "echo checked > /index.html; exec httpd -f -h /";
         let rest = ["--health-cmd=test -e /healthy", "box", "sh", "-c", server];
         hosts.docker(node, &run.split(' ').chain(rest).collect::<Vec<_>>())?;
         wait_for(Some("starting"))?;
-        hosts.docker(node, &["exec", "checked", "sh", "-c", ": > /healthy"])?;
+        hosts.exec(node, "checked", &["sh", "-c", ": > /healthy"])?;
         wait_for(None)?;
         wait_for_traffic(true)?;
-        hosts.docker(node, &["exec", "checked", "rm", "/healthy"])?;
+        hosts.exec(node, "checked", &["rm", "/healthy"])?;
         wait_for(Some("unhealthy"))?;
         wait_for_traffic(false)?;
         hosts.docker(node, &["rm", "-f", "checked"])?;
@@ -689,7 +306,7 @@ fn check_docker_health_is_followed(cluster: &Cluster, hosts: &DockerHosts) -> Re
 fn leaving_the_cluster_removes_its_docker_networks() -> Result<()> {
     let (mut cluster, hosts) = two_hosts()?;
     cluster.create_network("blue", &["--subnet", "10.0.9.0/24"])?;
-    wait_for_network(&hosts, 2, "blue")?;
+    hosts.wait_for_network(2, "blue")?;
     cluster.overlay(2, &["leave", "--yes"])?;
     cluster.agent_mut(2)?.stop()?;
     let listed = hosts.docker(2, &["network", "ls"])?;
@@ -756,28 +373,19 @@ fn normal_container_lifecycle_logs_only_at_debug_level() -> Result<()> {
 }
 
 #[test]
-fn leaving_a_swarm_keeps_containers_connected() -> Result<()> {
-    let (cluster, hosts) = two_hosts()?;
-    cluster.create_network("blue", &["--subnet", "10.0.9.0/24"])?;
-    for (node, name) in [(1, "one"), (2, "other")] {
-        wait_for_network(&hosts, node, "blue")?;
-        let address = cluster.address(node)?.to_string();
-        hosts.docker(node, &["swarm", "init", "--advertise-addr", &address])?;
-        run_container(&hosts, node, name, &["--network=blue"])?;
-        hosts.docker(node, &["swarm", "leave", "--force"])?;
-    }
-    wait_for_ping(&hosts, 1, "one", "other")?;
-    ping(&hosts, 2, "other", "one")
-}
-
-#[test]
-#[ignore = "starts a swarm: run with --long"]
 fn swarm_service_tasks_reach_each_other() -> Result<()> {
     let (cluster, hosts) = two_hosts()?;
     let manager = cluster.address(1)?.to_string();
     hosts.docker(1, &["swarm", "init", "--advertise-addr", &manager])?;
     let token = hosts.docker(1, &["swarm", "join-token", "-q", "worker"])?;
     hosts.docker(2, &["swarm", "join", "--token", &token, &manager])?;
+    // Docker compresses and hashes the plugin's binary, so remove the debug information first.
+    let overlay = format!("{}/overlay", cluster.lab.directory().display());
+    let mut strip = Command::new("strip");
+    strip
+        .args(["-o", &overlay])
+        .arg(cluster.agent(1)?.release());
+    command::capture(&mut strip, SETTLE_TIMEOUT)?;
     for node in [1, 2] {
         // Docker expects the agent's files in `/run/overlay`, so bind-mount the test's run
         // directory there.
@@ -791,7 +399,6 @@ fn swarm_service_tasks_reach_each_other() -> Result<()> {
             mount.arg("--bind").arg(run).arg("/run/overlay"),
             SETTLE_TIMEOUT,
         )?;
-        let overlay = cluster.agent(node)?.release().display().to_string();
         for _twice in 0..2 {
             let mut enable = hosts.command(node, &overlay)?;
             enable.env("OVERLAY_RUN_DIR", "/run/overlay");
@@ -814,6 +421,7 @@ fn swarm_service_tasks_reach_each_other() -> Result<()> {
         "--detach",
         "--no-resolve-image",
         "--mode=global",
+        "--stop-signal=KILL",
     ];
     let of_blue = [
         "--network=blue",
@@ -826,14 +434,14 @@ fn swarm_service_tasks_reach_each_other() -> Result<()> {
     hosts.docker(1, &[&service[..], &of_blue].concat())?;
     let task = |node| -> Result<String> {
         eventually(SETTLE_TIMEOUT, || {
-            let found = hosts.docker(node, &["ps", "-q", "--filter", "name=web."])?;
-            ensure!(!found.is_empty(), "{}", hosts.log_tail(node)?);
-            Ok(found)
+            let running = hosts.api(node, "GET", "/containers/json", None)?;
+            let id = running[0]["Id"].as_str().map(str::to_owned);
+            id.with_context(|| hosts.log_tail(node).unwrap_or_default())
         })
     };
     let tasks = [task(1)?, task(2)?];
     eventually(SETTLE_TIMEOUT, || {
-        let found = hosts.docker(2, &["exec", &tasks[1], "nslookup", "tasks.web"])?;
+        let found = hosts.exec(2, &tasks[1], &["nslookup", "tasks.web"])?;
         let addresses: BTreeSet<_> = found
             .split_whitespace()
             .filter(|word| word.starts_with("10.0.9."))
@@ -848,7 +456,7 @@ fn swarm_service_tasks_reach_each_other() -> Result<()> {
     let address = shown[0]["addresses"][0].as_str().context("an address")?;
     eventually(SETTLE_TIMEOUT, || {
         let listed = cluster.overlay(2, &["service", "ls"])?;
-        let pinged = hosts.docker(2, &["exec", &tasks[1], "ping", "-c1", "web"])?;
+        let pinged = hosts.exec(2, &tasks[1], &["ping", "-c1", "web"])?;
         ensure!(
             listed.contains("2/2") && pinged.contains(&format!("from {address}")),
             "{listed}{pinged}"
@@ -860,8 +468,8 @@ fn swarm_service_tasks_reach_each_other() -> Result<()> {
     hosts.docker(1, &["service", "rm", "web"])?;
     for node in [1, 2] {
         eventually(SETTLE_TIMEOUT, || {
-            let left = hosts.docker(node, &["ps", "-q"])?;
-            ensure!(left.is_empty(), "{left}");
+            let left = hosts.api(node, "GET", "/containers/json", None)?;
+            ensure!(left[0].is_null(), "{left}");
             Ok(())
         })?;
     }
@@ -879,14 +487,10 @@ fn swarm_service_tasks_reach_each_other() -> Result<()> {
 }
 
 #[test]
-fn many_containers_start_and_stop_concurrently() -> Result<()> {
-    start_and_stop_concurrently(10)
-}
-
-#[test]
 #[ignore = "takes minutes: cargo xtask test a_hundred_containers --long --quick"]
 fn a_hundred_containers_per_host_start_and_stop_concurrently() -> Result<()> {
-    start_and_stop_concurrently(100)
+    let (cluster, hosts) = two_hosts()?;
+    start_and_stop_concurrently(&cluster, &hosts, 100)
 }
 
 /// The results are recorded in docs/development/benchmarks/control.md.
@@ -938,12 +542,14 @@ fn measure_container_start_time_against_docker_bridge() -> Result<()> {
     Ok(())
 }
 
-fn start_and_stop_concurrently(per_host: usize) -> Result<()> {
-    let (cluster, hosts) = two_hosts()?;
-    create_network(&hosts, &["--subnet", "10.0.9.0/24"], "blue")?;
+fn start_and_stop_concurrently(
+    cluster: &Cluster,
+    hosts: &DockerHosts,
+    per_host: usize,
+) -> Result<()> {
+    create_network(hosts, &["--subnet", "10.0.9.0/24"], "blue")?;
     let started = Instant::now();
     let addresses = thread::scope(|scope| -> Result<Vec<String>> {
-        let hosts = &hosts;
         let all: Vec<_> = [1, 2]
             .into_iter()
             .flat_map(|node| (0..per_host).map(move |number| (node, number)))
@@ -966,10 +572,9 @@ fn start_and_stop_concurrently(per_host: usize) -> Result<()> {
     );
     let distinct: BTreeSet<_> = addresses.iter().collect();
     ensure!(distinct.len() == addresses.len(), "{addresses:?}");
-    wait_for_ping(&hosts, 1, "c1-0", &addresses[per_host])?;
+    wait_for_ping(hosts, 1, "c1-0", &addresses[per_host])?;
     thread::scope(|scope| -> Result<()> {
         let removals = [1, 2].map(|node| {
-            let hosts = &hosts;
             scope.spawn(move || {
                 let names = (0..per_host).map(|number| format!("c{node}-{number}"));
                 let names: Vec<_> = names.collect();

@@ -3,7 +3,7 @@
 
 use anyhow::{Result, ensure};
 use overlay_tests::{
-    cluster::{Cluster, SETTLE_TIMEOUT, spec_with_containers},
+    cluster::{SETTLE_TIMEOUT, spec_with_containers},
     container_hosts::{DockerHosts, DockerRelease},
     lab::eventually,
 };
@@ -12,8 +12,8 @@ const PAYLOAD: &str = "the launch code is 0451";
 
 #[test]
 fn docker_container_traffic_is_always_encrypted() -> Result<()> {
-    let mut cluster = Cluster::up(spec_with_containers(&["a", "b"]))?;
-    let hosts = DockerHosts::up(&mut cluster, DockerRelease::Newest)?;
+    let spec = spec_with_containers(&["a", "b"]);
+    let (mut cluster, hosts) = DockerHosts::with_cluster(spec, &[DockerRelease::Newest])?;
     let encrypted = ["--opt", "encrypted", "--subnet", "10.0.9.0/24"];
     let create = [
         &["network", "create", "-d", "ovl"],
@@ -22,9 +22,7 @@ fn docker_container_traffic_is_always_encrypted() -> Result<()> {
     ]
     .concat();
     hosts.docker(1, &create)?;
-    eventually(SETTLE_TIMEOUT, || {
-        hosts.docker(2, &["network", "inspect", "blue"]).map(drop)
-    })?;
+    hosts.wait_for_network(2, "blue")?;
     let capture = cluster.lab.capture()?;
     let serve = format!("mkdir /w; echo {PAYLOAD} >/w/index.html; exec httpd -f -h /w");
     let web = [
@@ -41,7 +39,7 @@ fn docker_container_traffic_is_always_encrypted() -> Result<()> {
     hosts.docker(2, &["run", "-d", "--name=db", "--network=blue", "box"])?;
     let fetch = |host: &str| {
         let url = format!("http://{host}/");
-        let body = hosts.docker(2, &["exec", "db", "wget", "-qO-", "-T5", &url])?;
+        let body = hosts.exec(2, "db", &["wget", "-qO-", "-T5", &url])?;
         ensure!(body == PAYLOAD, "{body}");
         Ok(())
     };
@@ -60,11 +58,11 @@ fn docker_container_traffic_is_always_encrypted() -> Result<()> {
 
     // The network has no egress by default. After a disconnect, packets for the network must not
     // follow the bridge's default route either.
-    let routes = hosts.docker(2, &["exec", "db", "ip", "route"])?;
+    let routes = hosts.exec(2, "db", &["ip", "route"])?;
     ensure!(!routes.contains("default"), "{routes}");
     hosts.docker(2, &["network", "connect", "bridge", "db"])?;
     hosts.docker(2, &["network", "disconnect", "blue", "db"])?;
-    let ping = hosts.docker_output(2, &["exec", "db", "ping", "-c1", "-W1", "10.0.9.2"])?;
+    let ping = hosts.exec_output(2, "db", &["ping", "-c1", "-W1", "10.0.9.2"])?;
     ensure!(
         ping.stderr.contains("unreachable"),
         "{}{}",
@@ -102,7 +100,7 @@ fn docker_container_traffic_is_always_encrypted() -> Result<()> {
         let run = ["run", "--rm", "-d", "--name=out", "--network=open", "box"];
         hosts.docker(1, &run).map(drop)
     })?;
-    let routes = hosts.docker(1, &["exec", "out", "ip", "route"])?;
+    let routes = hosts.exec(1, "out", &["ip", "route"])?;
     ensure!(routes.contains("default"), "{routes}");
     let status = cluster.status(1)?;
     ensure!(status["encryption"]["egress"][0] == "open", "{status}");

@@ -13,7 +13,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::{
-    host::{Host, Process},
+    host::{Host, Process, is_user_mode_linux, tune_go_runtime},
     rootfs,
 };
 use crate::{
@@ -32,9 +32,6 @@ const CONTAINERD_SOCKET: &str = "/run/containerd/containerd.sock";
 /// The name of the test image, and the path of its archive in the daemon's root directory.
 const IMAGE: [&str; 2] = ["box", "/box.tar"];
 
-/// This file is missing in user-mode Linux, whose kernels have neither System V IPC nor POSIX
-/// message queues.
-const IPC_NAMESPACE: &str = "/proc/self/ns/ipc";
 /// Container options for kernels without IPC namespaces.
 const NO_IPC_OPTIONS: [&str; 2] = ["--ipc=host", "--tmpfs=/dev/mqueue"];
 
@@ -89,8 +86,8 @@ impl Dockerd {
     /// Loads the test image, unless the daemon already has it.
     fn load_image(&self, host: &Host) -> Result<()> {
         let [name, archive] = IMAGE;
-        let known = self.docker(host, &["image", "inspect", name])?;
-        if known.status.success() {
+        let known = self.request(host, "GET", &format!("/images/{name}/json"), None)?;
+        if known.status == 200 {
             return Ok(());
         }
         let loaded = self.docker(host, &["load", "--input", archive])?;
@@ -134,6 +131,7 @@ impl Dockerd {
             .env_clear()
             .env("PATH", "/usr/sbin:/usr/bin")
             .env("HOME", "/root");
+        tune_go_runtime(&mut command);
         command
     }
 
@@ -141,7 +139,7 @@ impl Dockerd {
     pub fn docker(&self, host: &Host, arguments: &[&str]) -> Result<Output> {
         let mut docker = self.command(host, "docker");
         match arguments {
-            [verb @ ("create" | "run"), rest @ ..] if !Path::new(IPC_NAMESPACE).exists() => {
+            [verb @ ("create" | "run"), rest @ ..] if is_user_mode_linux() => {
                 docker.arg(verb).args(NO_IPC_OPTIONS).args(rest)
             }
             _ => docker.args(arguments),

@@ -3,7 +3,11 @@
 
 use std::{
     fs::{self, File},
-    os::fd::{AsFd as _, AsRawFd as _},
+    num::NonZeroU64,
+    os::{
+        fd::{AsFd as _, AsRawFd as _},
+        unix::process::CommandExt as _,
+    },
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
     thread,
@@ -15,11 +19,17 @@ use rustix::{
     mount::{MountFlags, MountPropagationFlags, mount, mount_bind_recursive, mount_change},
     process::{Pid, PidfdFlags, pidfd_open},
     system::sethostname,
-    thread::{ThreadNameSpaceType, UnshareFlags, move_into_thread_name_spaces, unshare_unsafe},
+    thread::{
+        ThreadNameSpaceType, UnshareFlags, move_into_thread_name_spaces, set_current_timer_slack,
+        unshare_unsafe,
+    },
 };
 
 use super::cgroups::{Cgroups, Hierarchy};
 use crate::lab::{Netns, eventually};
+
+/// The time by which the kernel may delay the timers of Go programs in user-mode Linux.
+const TIMER_SLACK_NANOS: u64 = 10_000_000;
 
 /// A simulated host. Dropping it kills all of its processes.
 #[derive(Debug)]
@@ -120,6 +130,42 @@ impl Host {
         thread::scope(|scope| scope.spawn(enter).join())
             .map_err(|_| anyhow!("the thread on a host panicked"))?
     }
+}
+
+/// Reduces the CPU time of the Go programs that `command` starts. They get one running thread, and
+/// collect garbage less often.
+pub fn tune_go_runtime(command: &mut Command) {
+    command.envs([
+        ("GOMAXPROCS", "1"),
+        ("GOGC", "400"),
+        ("GODEBUG", "asyncpreemptoff=1,madvdontneed=0"),
+    ]);
+    if is_user_mode_linux() {
+        // Go's monitor thread wakes up as often as every 20 µs, and a thread switch takes longer
+        // than that in user-mode Linux. Timer slack merges the wake-ups.
+        let relax_timers = || Ok(set_current_timer_slack(NonZeroU64::new(TIMER_SLACK_NANOS))?);
+        // SAFETY: between fork and exec, the closure makes one system call and does not allocate.
+        unsafe {
+            command.pre_exec(relax_timers);
+        }
+    }
+}
+
+/// Whether this is one of the user-mode kernels, which have no IPC namespaces.
+pub fn is_user_mode_linux() -> bool {
+    !Path::new("/proc/self/ns/ipc").exists()
+}
+
+/// Returns a command that runs BusyBox in the container whose first process is `pid`. It costs a
+/// fraction of `docker exec` or `kubectl exec`, which start several Go programs.
+pub fn busybox_in_container(pid: u64) -> Command {
+    let mut command = Command::new("nsenter");
+    command
+        .arg(format!("--target={pid}"))
+        .args(["--mount", "--uts", "--net", "--pid", "/bin/busybox"])
+        .env_clear()
+        .env("PATH", "/bin:/usr/bin");
+    command
 }
 
 /// Mounts a private `/run` for the host, and a `/sys` that reflects the host's namespaces.

@@ -8,7 +8,7 @@
 //! let hosts = DockerHosts::up(&mut cluster, DockerRelease::Debian12)?;
 //! hosts.docker(1, &["network", "create", "-d", "ovl", "green"])?;
 //! hosts.docker(1, &["run", "-d", "--name", "one", "--network", "green", "box"])?;
-//! println!("{}", hosts.docker(1, &["exec", "one", "ip", "addr"])?);
+//! println!("{}", hosts.exec(1, "one", &["ip", "addr"])?);
 //! # Ok(())
 //! # }
 //! ```
@@ -35,8 +35,12 @@ use serde_json::Value;
 pub use self::runtimes::CriRuntime;
 use self::{dockerd::Dockerd, host::Host};
 use crate::{
-    cluster::{self, Cluster},
-    lab::command::Output,
+    cluster::{self, COMMAND_TIMEOUT, Cluster, SETTLE_TIMEOUT},
+    lab::{
+        Spec,
+        command::{self, Output},
+        eventually,
+    },
 };
 
 /// A Docker release that the tests can run.
@@ -84,6 +88,19 @@ impl DockerHosts {
             hosts.start(node.index, &[])?;
         }
         Ok(hosts)
+    }
+
+    /// Starts a cluster with one manager, and a Docker daemon on every node. Unlike [`Self::up`],
+    /// this starts each agent only once. `releases` are assigned as in [`Self::new`].
+    pub fn with_cluster(spec: Spec, releases: &[DockerRelease]) -> Result<(Cluster, Self)> {
+        let mut cluster = Cluster::new(spec)?;
+        let mut hosts = Self::new(&mut cluster, releases)?;
+        cluster.form(1, &[])?;
+        for node in &cluster.lab.nodes {
+            hosts.start(node.index, &[])?;
+        }
+        wait_for_data_planes(&cluster)?;
+        Ok((cluster, hosts))
     }
 
     /// Creates the hosts without starting any Docker daemon. `releases` are assigned to the nodes
@@ -185,6 +202,59 @@ impl DockerHosts {
         daemon.docker(host, arguments)
     }
 
+    /// Returns what `docker inspect` shows for a container.
+    pub fn inspect(&self, node: u32, container: &str) -> Result<Value> {
+        self.api(node, "GET", &format!("/containers/{container}/json"), None)
+    }
+
+    /// Runs a BusyBox command in a container, and returns its standard output without trailing
+    /// whitespace. Fails unless the command succeeds.
+    pub fn exec(&self, node: u32, container: &str, arguments: &[&str]) -> Result<String> {
+        let output = self.exec_output(node, container, arguments)?;
+        ensure!(
+            output.status.success(),
+            "{arguments:?} failed in {container}: {output:?}"
+        );
+        Ok(output.stdout.trim_end().to_owned())
+    }
+
+    /// Like [`Self::exec`], but returns the output whatever the exit status.
+    pub fn exec_output(&self, node: u32, container: &str, arguments: &[&str]) -> Result<Output> {
+        let pid = self.inspect(node, container)?["State"]["Pid"].as_u64();
+        let pid = pid
+            .filter(|pid| *pid != 0)
+            .with_context(|| format!("{container} is not running"))?;
+        command::run(
+            host::busybox_in_container(pid).args(arguments),
+            COMMAND_TIMEOUT,
+        )
+    }
+
+    /// Returns the names of the networks that a node's Docker daemon has for the driver `ovl`.
+    pub fn networks(&self, node: u32) -> Result<Vec<String>> {
+        let all = self.api(node, "GET", "/networks", None)?;
+        let own = all
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter(|it| it["Driver"] == "ovl");
+        Ok(own
+            .filter_map(|it| Some(it["Name"].as_str()?.to_owned()))
+            .collect())
+    }
+
+    /// Waits until [`Self::networks`] lists `name`.
+    pub fn wait_for_network(&self, node: u32, name: &str) -> Result<()> {
+        eventually(SETTLE_TIMEOUT, || {
+            let names = self.networks(node)?;
+            ensure!(
+                names.iter().any(|it| it == name),
+                "Docker on node {node} lacks {name}: {names:?}"
+            );
+            Ok(())
+        })
+    }
+
     /// Calls the Docker API on a node. Fails on an HTTP error status, and returns `null` for an
     /// empty body.
     pub fn api(&self, node: u32, method: &str, path: &str, body: Option<&Value>) -> Result<Value> {
@@ -240,6 +310,17 @@ impl DockerHost {
             host,
         })
     }
+}
+
+/// Waits until every agent has loaded its BPF programs. On a busy machine, that can take longer than
+/// the driver may take to attach the first container.
+pub fn wait_for_data_planes(cluster: &Cluster) -> Result<()> {
+    for node in &cluster.lab.nodes {
+        let map = node.pins().join("v1/maps/peers");
+        eventually(SETTLE_TIMEOUT, || Ok(fs::metadata(&map)?))
+            .with_context(|| format!("node {} has not loaded its data plane", node.index))?;
+    }
+    Ok(())
 }
 
 /// Returns the directory for a node's Docker data, which survives a power cycle.

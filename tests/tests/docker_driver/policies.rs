@@ -64,8 +64,12 @@ fn mismatches<'a>(
     let is_expected = |&(node, docker, port, is_allowed): &Request<'_>| -> Result<bool> {
         let seconds = if is_allowed { 10 } else { 1 };
         let script = format!("timeout {seconds} wget -qO- {server}:{port} || echo failed");
-        let arguments = Vec::from_iter(docker.split(' ').chain(["sh", "-c", &script]));
-        Ok(hosts.docker(node, &arguments)?.contains("hello") == is_allowed)
+        let shell = ["sh", "-c", &script];
+        let output = match docker.strip_prefix("exec ") {
+            Some(container) => hosts.exec(node, container, &shell)?,
+            None => hosts.docker(node, &Vec::from_iter(docker.split(' ').chain(shell)))?,
+        };
+        Ok(output.contains("hello") == is_allowed)
     };
     thread::scope(|scope| {
         let threads = requests
