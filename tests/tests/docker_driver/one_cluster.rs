@@ -61,6 +61,8 @@ fn try_three_times(mut check: impl FnMut() -> Result<()>) -> Result<()> {
 #[test]
 fn network_created_on_one_host_works_on_all_hosts() -> Result<()> {
     with_hosts(|cluster, hosts| {
+        let [oldest, newest] = [1, 2].map(|node| hosts.api(node, "GET", "/version", None));
+        ensure!(oldest?["Version"] != newest?["Version"]);
         create_network(
             hosts,
             &["--subnet", "10.0.9.0/24", "--label", "team=a"],
