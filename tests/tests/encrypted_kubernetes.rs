@@ -1,26 +1,65 @@
 //! Tests that the Kubernetes manifest encrypts the pod network by default, also across NAT.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use overlay_core::kubernetes::members::ROLE_LABEL;
 use overlay_tests::{
     ensure_invariant,
-    kubernetes::{Kubernetes, KubernetesRelease, SETTLE_TIMEOUT},
-    lab::{Family, Nat, NodeSpec, SiteSpec, Spec, eventually},
+    kubernetes::{Kubernetes, KubernetesRelease, wait_until},
+    lab::{Family, Nat, NodeSpec, SiteSpec, Spec},
 };
 
 use crate::{
     encrypted_gateways::assert_capture_encrypted,
     plain_kubernetes::{
         checks::{
-            PODS_MANIFEST, WEB_CLUSTER_IP, WGET, check_pod_network, wait_for_output, wait_for_pod,
+            BOTH_BACKENDS, PODS_MANIFEST, WEB_CLUSTER_IP, WGET, check_pod_network, wait_for_output,
+            wait_for_pod,
         },
-        nodes::wait_for_members,
+        nodes::{label_as_control_plane, wait_for_members},
     },
 };
 
+/// Changes to the manifest that start fewer processes, which are expensive in user-mode Linux.
+const FEWER_PROCESSES: [(&str, &str); 3] = [
+    // A cluster with a control-plane Node does not need the bootstrap pod.
+    ("replicas: 1", "replicas: 0"),
+    // A startup probe is not repeated after it has passed.
+    ("readinessProbe:", "startupProbe:"),
+    ("failureThreshold: 1", "failureThreshold: 9"),
+];
+
 #[test]
-#[ignore = "three minutes alone, and thirteen beside other tests: `cargo xtask test encrypted_kubernetes --long`"]
 fn pod_to_pod_traffic_is_always_encrypted() -> Result<()> {
+    Kubernetes::run(KubernetesRelease::Newest, 2, |cluster| {
+        label_as_control_plane(cluster, 2)?;
+        cluster.install(&FEWER_PROCESSES)?;
+        let (servers, _clients) = PODS_MANIFEST.rsplit_once("---").context("no clients")?;
+        cluster.apply(servers)?;
+        let [near, far] = [2, 3].map(|node| wait_for_pod(cluster, "web", node));
+        let (near, far) = (near?, far?);
+
+        let capture = cluster.lab.capture()?;
+        let (web, there) = (far.web_address(), "pod of node-3");
+        for (target, expected) in [
+            (web.clone(), there),
+            (format!("http://[{}]:8080", far.addresses[1]), there),
+            (format!("{web}/big | wc -c"), "2000000"),
+            ([WEB_CLUSTER_IP; 6].join(" "), BOTH_BACKENDS),
+        ] {
+            wait_for_output(&target, expected, || {
+                near.shell(cluster, &format!("{WGET} {target}"))
+            })?;
+        }
+        wait_for_output("from a host", there, || {
+            cluster.host(2)?.shell(&format!("curl -sSm60 {web}"))
+        })?;
+        assert_capture_encrypted(capture, b"pod of node-")
+    })
+}
+
+#[test]
+#[ignore = "takes minutes: `cargo xtask test encrypted_kubernetes --long`"]
+fn traffic_of_every_service_type_is_encrypted() -> Result<()> {
     Kubernetes::run(KubernetesRelease::Newest, 2, |cluster| {
         cluster.install(&[])?;
         let capture = cluster.lab.capture()?;
@@ -43,7 +82,7 @@ fn hidden_node_joins_as_a_worker_and_its_pods_reach_a_cloud() -> Result<()> {
     Kubernetes::run_in(spec, KubernetesRelease::Newest, |cluster| {
         let public = cluster.lab.underlay.address_seen_by(3, 2, Family::V4)?;
         let label = format!("label node node-2 {ROLE_LABEL}=manager");
-        eventually(SETTLE_TIMEOUT, || cluster.kubectl(&label))?;
+        wait_until(|| cluster.kubectl(&label))?;
         cluster.kubectl(&format!(
             "annotate node node-2 overlay/public-addresses={public}"
         ))?;
@@ -62,7 +101,7 @@ fn hidden_node_joins_as_a_worker_and_its_pods_reach_a_cloud() -> Result<()> {
             })?;
             let script = format!(
                 "until {WGET} {WEB_CLUSTER_IP} | grep node-{to}; do sleep 1; done; \
-                 test $({WGET} {web}/big | wc -c) = 20000000"
+                 test $({WGET} {web}/big | wc -c) = 2000000"
             );
             cluster.kubectl(&format!(
                 r#"run from-{from} --image=box:latest --image-pull-policy=Never --restart=Never \

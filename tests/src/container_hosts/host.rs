@@ -132,12 +132,10 @@ impl Host {
     }
 }
 
-/// Reduces the CPU time of the Go programs that `command` starts. They get one running thread, and
-/// collect garbage less often.
+/// Reduces the CPU time of the Go programs that `command` starts.
 pub fn tune_go_runtime(command: &mut Command) {
     command.envs([
         ("GOMAXPROCS", "1"),
-        ("GOGC", "400"),
         ("GODEBUG", "asyncpreemptoff=1,madvdontneed=0"),
     ]);
     if is_user_mode_linux() {
@@ -148,6 +146,9 @@ pub fn tune_go_runtime(command: &mut Command) {
         unsafe {
             command.pre_exec(relax_timers);
         }
+    } else {
+        // A larger heap needs fewer collections but more page faults, which are slow in a guest.
+        command.env("GOGC", "400");
     }
 }
 

@@ -1,11 +1,14 @@
 //! Configures and starts the Kubernetes components and containerd on simulated hosts.
 
-use std::{fs, path::Path};
+use std::{fs, os::unix::net::UnixStream, path::Path, process::Command};
 
 use anyhow::Result;
 
-use super::{KubernetesRelease, SETTLE_TIMEOUT, machine::KubernetesHost};
-use crate::lab::eventually;
+use super::{KubernetesRelease, SETTLE_TIMEOUT, api, machine::KubernetesHost, wait_until};
+use crate::{
+    container_hosts::host::is_user_mode_linux,
+    lab::{command, eventually},
+};
 
 const CERTIFICATES_SCRIPT: &str = "mkdir -p /etc/kubernetes; cd /etc/kubernetes
 new='openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2 -config /dev/null'
@@ -33,6 +36,11 @@ disable_apparmor = true
 disable_cgroup = true
 restrict_oom_score_adj = true
 "#;
+
+/// Imports the images, and deletes the archive of the large layer after it has been unpacked.
+const IMPORT_SCRIPT: &str = "
+for image in /box.tar /opt/dist/*.tar; do ctr -n k8s.io images import $image; done
+find /var/lib/containerd/io.containerd.content.v1.content -type f -size +10M -delete";
 
 /// A wrapper for runc that removes the IPC namespace from container specs, because user-mode Linux
 /// does not support it.
@@ -71,14 +79,13 @@ kind: KubeProxyConfiguration
 clientConnection: {kubeconfig: /etc/kubernetes/admin}
 conntrack: {maxPerCore: 0, min: 0, tcpEstablishedTimeout: 0s, tcpCloseWaitTimeout: 0s}";
 
-fn is_user_mode_linux() -> bool {
-    !Path::new("/proc/self/ns/ipc").exists()
-}
-
 pub fn start_control_plane(machine: &mut KubernetesHost, release: KubernetesRelease) -> Result<()> {
     machine.shell(CERTIFICATES_SCRIPT)?;
     machine.write("/etc/kubernetes/admin", ADMIN_KUBECONFIG)?;
-    machine.start("etcd --data-dir /run/etcd --log-level warn --logger zap")?;
+    machine.start(
+        "etcd --data-dir /run/etcd --log-level warn --logger zap \
+         --heartbeat-interval 500 --election-timeout 2500",
+    )?;
     start_api_server(machine, release)?;
     let common_flags = "--kubeconfig=$KUBECONFIG --leader-elect=false --secure-port=0 --kube-api-qps=200 --kube-api-burst=200";
     let controllers = "daemonset,deployment,endpoint,endpointslice,endpointslicemirroring,garbagecollector,job,namespace,\
@@ -94,19 +101,23 @@ pub fn start_control_plane(machine: &mut KubernetesHost, release: KubernetesRele
 pub fn start_api_server(machine: &mut KubernetesHost, release: KubernetesRelease) -> Result<()> {
     let subnets = release.join_families(["10.96.0.0/16", "fd00:96::/112"]);
     let at = "/etc/kubernetes";
+    // The cache watches every resource in etcd, which causes many thread switches.
+    let watch_cache = !is_user_mode_linux();
     machine.start(&format!(
         "kube-apiserver --etcd-servers=http://127.0.0.1:2379 --advertise-address=192.0.2.1 --allow-privileged \
          --service-cluster-ip-range={subnets} --authorization-mode=Node,RBAC --token-auth-file={at}/tokens \
          --enable-admission-plugins=NodeRestriction \
          --tls-cert-file={at}/api.crt --tls-private-key-file={at}/api.key --service-account-issuer=https://kubernetes.default \
          --service-account-key-file={at}/api.pub --service-account-signing-key-file={at}/api.key \
-         --kubelet-preferred-address-types=InternalIP --enable-priority-and-fairness=false"
+         --kubelet-preferred-address-types=InternalIP --enable-priority-and-fairness=false \
+         --watch-cache={watch_cache} --etcd-count-metric-poll-period=0"
     ))?;
-    let ready = "curl -skf --retry 200 --retry-delay 1 --retry-all-errors -H 'Authorization: Bearer admin' https://192.0.2.1:6443/readyz";
-    machine.shell(ready).map(drop)
+    wait_until(|| api::get(machine, "/readyz")).map(drop)
 }
 
-pub fn start_containerd(machine: &mut KubernetesHost) -> Result<()> {
+/// Starts containerd with the test images. The first host imports them, and stores containerd's
+/// files in the new directory `image_cache`. Later hosts copy these files, which is much cheaper.
+pub fn start_containerd(machine: &mut KubernetesHost, image_cache: &Path) -> Result<()> {
     machine.write("/etc/containerd/config.toml", CONTAINERD_CONFIG)?;
     if is_user_mode_linux() {
         machine.shell("mv /usr/sbin/runc /usr/sbin/runc.real")?;
@@ -115,11 +126,30 @@ pub fn start_containerd(machine: &mut KubernetesHost) -> Result<()> {
     machine.shell(
         "chmod +x /usr/sbin/runc; mkdir -p /opt/cni/bin; cp /usr/lib/cni/loopback /opt/cni/bin",
     )?;
+    let root = machine.path("/var/lib/containerd");
+    if image_cache.exists() {
+        copy_tree(image_cache, &root)?;
+    } else {
+        spawn_containerd(machine)?;
+        machine.shell(IMPORT_SCRIPT)?;
+        machine.kill("containerd")?;
+        copy_tree(&root, image_cache)?;
+    }
+    spawn_containerd(machine)
+}
+
+fn spawn_containerd(machine: &mut KubernetesHost) -> Result<()> {
     machine.start("containerd")?;
-    eventually(SETTLE_TIMEOUT, || machine.shell("ctr version"))?;
-    let import =
-        "for image in /box.tar /opt/dist/*.tar; do ctr -n k8s.io images import $image; done";
-    machine.shell(import).map(drop)
+    let socket = machine.path("/run/containerd/containerd.sock");
+    eventually(SETTLE_TIMEOUT, || Ok(UnixStream::connect(&socket)?)).map(drop)
+}
+
+fn copy_tree(from: &Path, to: &Path) -> Result<()> {
+    command::capture(
+        Command::new("cp").arg("-aT").args([from, to]),
+        SETTLE_TIMEOUT,
+    )
+    .map(drop)
 }
 
 /// Starts kubelet and kube-proxy on a host. `addresses` is the kubelet's `--node-ip`, and `ca_cert`
@@ -154,7 +184,7 @@ pub fn start_node(
     };
     machine.start(&format!(
         "kubelet --kubeconfig=$KUBECONFIG --config=/etc/kubernetes/kubelet {remote} --node-ip={addresses} \
-         --container-runtime-endpoint=unix:///run/containerd/containerd.sock"
+         --housekeeping-interval=1m --container-runtime-endpoint=unix:///run/containerd/containerd.sock"
     ))?;
     machine.start("kube-proxy --config=/etc/kubernetes/proxy")
 }

@@ -24,6 +24,8 @@ use crate::{
     log_tail::last_lines,
 };
 
+const SHELL_TIMEOUT: Duration = Duration::from_secs(300);
+
 /// The sysctls that kubelet would set for the whole test machine unless they already have these
 /// values. Each host gets fake files with these values.
 const SYSCTLS: [(&str, &str); 6] = [
@@ -95,6 +97,7 @@ impl KubernetesHost {
             .env("PATH", "/usr/sbin:/usr/bin:/opt/kubernetes:/opt/suite")
             .env("HOME", "/root")
             .env("KUBECONFIG", "/etc/kubernetes/admin");
+        host::tune_go_runtime(&mut shell);
         self.host.add_to_cgroups(&mut shell)?;
         Ok(shell)
     }
@@ -102,8 +105,23 @@ impl KubernetesHost {
     /// Runs a shell command line on the host and returns its trimmed output. Fails unless the
     /// command succeeds.
     pub fn shell(&self, line: &str) -> Result<String> {
-        let stdout = command::capture(&mut self.command(line)?, Duration::from_secs(300))?;
+        let stdout = command::capture(&mut self.command(line)?, SHELL_TIMEOUT)?;
         Ok(stdout.trim().to_owned())
+    }
+
+    /// Like [`Self::shell`], but runs in the container with this containerd ID.
+    pub fn shell_in_container(&self, id: &str, line: &str) -> Result<String> {
+        let file = format!("/run/containerd/io.containerd.runtime.v2.task/k8s.io/{id}/init.pid");
+        let pid = fs::read_to_string(self.path(&file))
+            .with_context(|| format!("container {id} is not running"))?;
+        let mut shell = host::busybox_in_container(pid.trim().parse()?);
+        let stdout = command::capture(shell.args(["sh", "-ec", line]), SHELL_TIMEOUT)?;
+        Ok(stdout.trim().to_owned())
+    }
+
+    /// Runs `work` on a new thread inside the host's namespaces.
+    pub(super) fn enter<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+        self.host.enter(work)
     }
 
     /// Starts a daemon in the background. The first word of `line` becomes its name.

@@ -7,18 +7,29 @@
 //! `cargo xtask test kubernetes` provides the Kubernetes binaries, Helm, and the image, chart and
 //! manifest of this release.
 
+mod api;
 mod components;
 pub mod helm;
 mod machine;
 
-use std::{collections::BTreeMap, fs, path::PathBuf, thread, time::Duration};
+use std::{
+    collections::BTreeMap,
+    fs,
+    os::unix::net::UnixStream,
+    path::{Path, PathBuf},
+    thread,
+    time::Duration,
+};
 
 use anyhow::{Context as _, Result, anyhow};
+use rustix::net::sockopt::socket_peercred;
 use serde_json::Value;
 
 pub use self::machine::KubernetesHost;
 use crate::{
     cluster,
+    container_hosts::host::is_user_mode_linux,
+    http,
     lab::{Family, Lab, NodeSpec, Spec, eventually},
 };
 
@@ -26,6 +37,17 @@ use crate::{
 pub const SETTLE_TIMEOUT: Duration = Duration::from_secs(280);
 /// An address outside the cluster, which is assigned to host 1.
 pub const EXTERNAL_IP: &str = "198.51.100.1";
+const AGENT_SOCKET: &str = "/run/overlay/agent.sock";
+
+/// Retries `attempt` for up to [`SETTLE_TIMEOUT`], or three times as long in user-mode Linux. It
+/// polls less often than [`eventually`], because most changes in Kubernetes take seconds.
+pub fn wait_until<T>(mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
+    let slowdown = if is_user_mode_linux() { 3 } else { 1 };
+    let pause = slowdown * Duration::from_millis(300);
+    eventually(slowdown * SETTLE_TIMEOUT, || {
+        attempt().inspect_err(|_| thread::sleep(pause))
+    })
+}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KubernetesRelease {
@@ -141,14 +163,14 @@ impl Kubernetes {
 
     fn boot_with_runtime(&self, host: u32) -> Result<KubernetesHost> {
         let mut machine = self.boot(host)?;
-        prepare_node(&mut machine)?;
+        prepare_node(&mut machine, self.lab.directory())?;
         Ok(machine)
     }
 
     /// Registers host 1 as a Node too, so that the API server can reach pods.
     pub fn run_pods_on_the_control_plane(&mut self) -> Result<()> {
         let mut machine = self.machines.remove(&1).context("no host 1")?;
-        prepare_node(&mut machine)?;
+        prepare_node(&mut machine, self.lab.directory())?;
         self.register_node(1, machine)
     }
 
@@ -227,13 +249,20 @@ impl Kubernetes {
         )?)
     }
 
+    /// Returns the object or list at an API path. Unlike [`Self::get`], this starts no process.
+    pub fn api_get(&self, path: &str) -> Result<Value> {
+        Ok(serde_json::from_str(&api::get(self.host(1)?, path)?)?)
+    }
+
     pub fn apply(&self, manifest: &str) -> Result<()> {
         self.host(1)?.write("/tmp/manifest.yaml", manifest)?;
+        // Validation triples the CPU time of kubectl. The tests on the host validate the same files.
+        let apply = format!(
+            "apply --validate={} -f /tmp/manifest.yaml",
+            !is_user_mode_linux()
+        );
         // Retry, because pods are rejected until their namespace has its service account.
-        eventually(SETTLE_TIMEOUT, || {
-            self.kubectl("apply -f /tmp/manifest.yaml")
-        })
-        .map(drop)
+        wait_until(|| self.kubectl(&apply)).map(drop)
     }
 
     /// Applies this release's manifest with the text replacements in `changes`.
@@ -249,20 +278,22 @@ impl Kubernetes {
         self.wait_for_rollout("-n overlay-system daemonset/overlay")
     }
 
-    /// Waits until every Node has a ready pod from the DaemonSet's newest template.
+    /// Waits until every Node has a ready pod from the DaemonSet's newest template. `set` has the
+    /// form `[-n NAMESPACE] daemonset/NAME`.
     pub fn wait_for_rollout(&self, set: &str) -> Result<()> {
         let nodes = self
             .machines
             .values()
             .filter(|it| it.is_running("kubelet"))
             .count();
-        eventually(SETTLE_TIMEOUT, || {
-            // Let kubectl block, because polling would occupy a guest's only CPU.
-            self.kubectl(&format!("rollout status {set} --timeout=280s"))?;
-            let set = self.get(set)?;
+        let (options, name) = set.split_once("daemonset/").context("not a DaemonSet")?;
+        let namespace = options.strip_prefix("-n ").map_or("default", str::trim);
+        let path = format!("/apis/apps/v1/namespaces/{namespace}/daemonsets/{name}");
+        wait_until(|| {
+            let set = self.api_get(&path)?;
             let status = &set["status"];
             let counts = [
-                "numberReady",
+                "numberAvailable",
                 "updatedNumberScheduled",
                 "currentNumberScheduled",
             ];
@@ -275,18 +306,25 @@ impl Kubernetes {
 
     /// Returns the PID of the agent on a Node.
     pub fn agent_pid(&self, host: u32) -> Result<u32> {
-        let pid = self.host(host)?.shell(
-            "ctr='ctr -n k8s.io'
-             $ctr containers ls -q 'labels.\"io.kubernetes.container.name\"==agent' >/tmp/agents
-             $ctr tasks ls | grep -Ff /tmp/agents | grep RUNNING | { read -r _ pid _; echo $pid; }",
-        )?;
-        pid.parse()
-            .with_context(|| format!("no agent runs on host {host}"))
+        let socket = UnixStream::connect(self.host(host)?.path(AGENT_SOCKET))
+            .with_context(|| format!("no agent runs on host {host}"))?;
+        Ok(socket_peercred(&socket)?
+            .pid
+            .as_raw_nonzero()
+            .get()
+            .try_into()?)
     }
 
     /// Runs `overlay` in the agent's container on a Node, and returns its JSON output, whatever its
-    /// exit status.
+    /// exit status. The commands in [`cluster::API_SHORTCUTS`] go directly to the agent's API.
     pub fn overlay(&self, host: u32, arguments: &str) -> Result<Value> {
+        let mut shortcuts = cluster::API_SHORTCUTS.iter();
+        if let Some((_, path)) = shortcuts.find(|(words, _)| words.join(" ") == arguments) {
+            let socket = self.host(host)?.path(AGENT_SOCKET);
+            let response = http::request(&socket, "GET", path, None, SETTLE_TIMEOUT)?;
+            anyhow::ensure!(response.status == 200, "GET {path}: {response:?}");
+            return Ok(serde_json::from_str(&response.body)?);
+        }
         let inside = format!("busybox nsenter -t {} -m -r", self.agent_pid(host)?);
         let line = format!("{inside} overlay {arguments} --format json || true");
         let output = self.host(host)?.shell(&line)?;
@@ -297,11 +335,11 @@ impl Kubernetes {
 
 /// Enables IP forwarding as kubeadm requires, adds default routes, and starts containerd. Without a
 /// default route, even connections to a ClusterIP would fail.
-fn prepare_node(machine: &mut KubernetesHost) -> Result<()> {
+fn prepare_node(machine: &mut KubernetesHost, lab_directory: &Path) -> Result<()> {
     machine.shell(
         "ip route show default | grep -q . || ip route add default via 192.0.2.1
          ip -6 route replace default via 2001:db8::1 || true
          cd /proc/sys/net; echo 1 >ipv4/ip_forward; echo 1 >ipv6/conf/all/forwarding",
     )?;
-    components::start_containerd(machine)
+    components::start_containerd(machine, &lab_directory.join("images"))
 }

@@ -1,12 +1,9 @@
 //! Connectivity checks for the pod network of a cluster with the Nodes `node-2` and `node-3`.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_tests::{
-    kubernetes::{EXTERNAL_IP, Kubernetes, SETTLE_TIMEOUT},
-    lab::eventually,
-};
+use overlay_tests::kubernetes::{EXTERNAL_IP, Kubernetes, wait_until};
 
 pub const DNS_MANIFEST: &str = include_str!("dns.yaml");
 pub const PODS_MANIFEST: &str = include_str!("pods.yaml");
@@ -19,13 +16,15 @@ pub const WGET: &str = "timeout 60 wget -qO-";
 pub struct Pod {
     pub name: String,
     pub addresses: Vec<String>,
+    node: u32,
+    container_id: String,
 }
 
 /// Waits until the pod with the label `app` on `node` is ready, and returns it.
 pub fn wait_for_pod(cluster: &Kubernetes, app: &str, node: u32) -> Result<Pod> {
-    eventually(SETTLE_TIMEOUT, || {
-        let all = cluster.get(&format!(
-            "pods -l app={app} --field-selector spec.nodeName=node-{node}"
+    wait_until(|| {
+        let all = cluster.api_get(&format!(
+            "/api/v1/namespaces/default/pods?labelSelector=app={app}&fieldSelector=spec.nodeName=node-{node}"
         ))?;
         let pod = &all["items"][0];
         ensure!(
@@ -34,7 +33,10 @@ pub fn wait_for_pod(cluster: &Kubernetes, app: &str, node: u32) -> Result<Pod> {
             pod["status"]
         );
         let addresses = pod["status"]["podIPs"].as_array().into_iter().flatten();
+        let id = pod["status"]["containerStatuses"][0]["containerID"].as_str();
         Ok(Pod {
+            node,
+            container_id: id.context("no container ID")?.replace("containerd://", ""),
             name: pod["metadata"]["name"].as_str().context("a name")?.into(),
             addresses: addresses
                 .filter_map(|it| Some(it["ip"].as_str()?.into()))
@@ -44,9 +46,11 @@ pub fn wait_for_pod(cluster: &Kubernetes, app: &str, node: u32) -> Result<Pod> {
 }
 
 impl Pod {
-    /// Runs a shell command in the pod with `kubectl exec`.
+    /// Runs a shell command in the pod's container.
     pub fn shell(&self, cluster: &Kubernetes, line: &str) -> Result<String> {
-        cluster.kubectl(&format!("exec {} -- sh -ec '{line}'", self.name))
+        cluster
+            .host(self.node)?
+            .shell_in_container(&self.container_id, line)
     }
 
     pub fn web_address(&self) -> String {
@@ -75,7 +79,7 @@ pub fn wait_for_output(
         ensure!(output == expected, "{output:?}, not {expected:?}");
         Ok(())
     };
-    eventually(Duration::from_secs(40), check).context(label.to_owned())
+    wait_until(check).context(label.to_owned())
 }
 
 pub const BOTH_BACKENDS: &str = "pod of node-2, pod of node-3";
@@ -120,11 +124,11 @@ pub fn check_pod_network(cluster: &Kubernetes) -> Result<()> {
             "ok",
         ),
         // Use a large response, because small responses arrive even if the MTU is wrong.
-        ("20 MB", format!("{WGET} {far_web}/big | wc -c"), "20000000"),
+        ("2 MB", format!("{WGET} {far_web}/big | wc -c"), "2000000"),
         (
-            "20 MB by ClusterIP",
+            "2 MB by ClusterIP",
             shell_loop(4, &format!("{WGET} {WEB_CLUSTER_IP}/big | wc -c")),
-            "20000000",
+            "2000000",
         ),
         (
             "ClusterIP",
@@ -220,10 +224,10 @@ pub fn check_pod_network(cluster: &Kubernetes) -> Result<()> {
             there,
         ),
         (
-            "20 MB",
+            "2 MB",
             2,
             format!("{curl} {far_web}/big | wc -c"),
-            "20000000",
+            "2000000",
         ),
         (
             "ClusterIP",

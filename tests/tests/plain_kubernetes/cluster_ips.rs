@@ -1,10 +1,7 @@
 //! Tests that packets for unassigned ClusterIPs never leave their node.
 
 use anyhow::{Result, ensure};
-use overlay_tests::{
-    kubernetes::{Kubernetes, SETTLE_TIMEOUT},
-    lab::eventually,
-};
+use overlay_tests::kubernetes::{Kubernetes, wait_until};
 
 use super::checks::{PODS_MANIFEST, wait_for_pod};
 
@@ -21,7 +18,7 @@ fn assert_unassigned_dropped(
 ) -> Result<()> {
     let query =
         |name, to| format!("busybox nslookup -timeout=1 -retry=1 for-{name}.test {to} || true");
-    eventually(SETTLE_TIMEOUT, || {
+    wait_until(|| {
         let capture = cluster.lab.capture()?;
         run(&[query("unassigned", UNASSIGNED), query("outside", OUTSIDE)].join(";"))?;
         let wire = capture.stop()?;

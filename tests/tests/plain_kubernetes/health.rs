@@ -1,10 +1,7 @@
 //! Tests that pod readiness, Node conditions and Events show whether the pod network works.
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_tests::{
-    kubernetes::{Kubernetes, KubernetesRelease, SETTLE_TIMEOUT},
-    lab::eventually,
-};
+use overlay_tests::kubernetes::{Kubernetes, KubernetesRelease, wait_until};
 use serde_json::Value;
 
 use super::{
@@ -75,7 +72,7 @@ fn text(value: &Value) -> &str {
 fn wait_for_state(cluster: &Kubernetes, node: u32, reason: &str, cause: &str) -> Result<()> {
     let is_up = reason == "OverlayIsUp";
     let is_unavailable = ["OverlayUnavailable", "OverlayAgentDown"].contains(&reason);
-    eventually(SETTLE_TIMEOUT, || {
+    wait_until(|| {
         let object = cluster.get(&format!("node node-{node}"))?;
         let all = object["status"]["conditions"].as_array();
         let mut all = all.into_iter().flatten();
@@ -108,7 +105,7 @@ fn wait_for_state(cluster: &Kubernetes, node: u32, reason: &str, cause: &str) ->
 
 /// Waits for the kubelet's Event that quotes the readiness probe.
 fn wait_for_probe_output(cluster: &Kubernetes, expected: &str) -> Result<()> {
-    eventually(SETTLE_TIMEOUT, || {
+    wait_until(|| {
         let events =
             cluster.kubectl("get events -n overlay-system --field-selector reason=Unhealthy")?;
         ensure!(events.contains(expected), "{events}");
@@ -195,7 +192,7 @@ fn check_cut_off_worker(cluster: &Kubernetes) -> Result<()> {
         ))
     };
     let wait_for_reason = |reason: &str| {
-        eventually(SETTLE_TIMEOUT, || {
+        wait_until(|| {
             let conditions = cluster.get("node node-4")?["status"]["conditions"].to_string();
             ensure!(conditions.contains(reason), "{conditions}");
             Ok(())
@@ -228,7 +225,7 @@ fn check_kernel_without_ipsec(cluster: &Kubernetes) -> Result<()> {
     const CAUSE: &str = "this kernel cannot do IPsec";
     label_as_control_plane(cluster, 2)?;
     cluster.apply_manifest(&[])?;
-    let has_ipsec = eventually(SETTLE_TIMEOUT, || {
+    let has_ipsec = wait_until(|| {
         if problems(cluster, 3)?.contains(CAUSE) {
             return Ok(false);
         }

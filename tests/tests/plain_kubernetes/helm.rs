@@ -2,10 +2,7 @@
 //! differ from the defaults.
 
 use anyhow::{Result, ensure};
-use overlay_tests::{
-    kubernetes::{Kubernetes, SETTLE_TIMEOUT, helm::CHART},
-    lab::eventually,
-};
+use overlay_tests::kubernetes::{Kubernetes, helm::CHART, wait_until};
 
 use super::{checks::wait_for_pod, rollout::check_rollout_is_lossless};
 
@@ -88,7 +85,7 @@ pub fn check_uninstall(cluster: &Kubernetes) -> Result<()> {
     };
     ensure!(objects()?.contains("pod/overlay-"));
     cluster.helm(&format!("uninstall {RELEASE} {WAIT}"))?;
-    eventually(SETTLE_TIMEOUT, || {
+    wait_until(|| {
         let remaining = objects()?;
         ensure!(remaining.is_empty(), "these objects remain: {remaining}");
         Ok(())

@@ -16,10 +16,7 @@ mod startup;
 use std::fs;
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_tests::{
-    kubernetes::{Kubernetes, KubernetesRelease, SETTLE_TIMEOUT},
-    lab::eventually,
-};
+use overlay_tests::kubernetes::{Kubernetes, KubernetesRelease, wait_until};
 
 use self::checks::{
     BOTH_BACKENDS, PODS_MANIFEST, WEB_CLUSTER_IP, WGET, check_pod_network, shell_loop,
@@ -45,9 +42,7 @@ fn signal_agent(cluster: &Kubernetes, node: u32, signal: &str, agent: u32) -> Re
 #[test]
 fn pod_network_installs_and_survives_component_outages() -> Result<()> {
     Kubernetes::run(KubernetesRelease::Newest, 2, |cluster| {
-        eventually(SETTLE_TIMEOUT, || {
-            cluster.kubectl("label node node-3 node-role.kubernetes.io/control-plane=")
-        })?;
+        nodes::label_as_control_plane(cluster, 3)?;
         // The agent must provide the plugin that this Node lacks.
         cluster.host(2)?.shell("rm /opt/cni/bin/loopback")?;
         cluster.install(&[DISABLE_ENCRYPTION])?;
@@ -173,9 +168,7 @@ fn check_api_server_outage(cluster: &mut Kubernetes) -> Result<()> {
             "/etc/kubernetes/manifests/static.json",
             &static_pod.to_string(),
         )?;
-        let output = eventually(SETTLE_TIMEOUT, || {
-            Ok(fs::read_to_string(node.path("/tmp/said"))?)
-        })?;
+        let output = wait_until(|| Ok(fs::read_to_string(node.path("/tmp/said"))?))?;
         let (responses, own) = output.trim().rsplit_once('\n').context(output.clone())?;
         let own = own
             .split(' ')
@@ -244,7 +237,7 @@ fn running_cluster_migrates_node_by_node() -> Result<()> {
         check_connectivity(["10.244.", "10.244."])?;
         for (node, subnets) in [(2, ["10.42.", "10.244."]), (3, ["10.42.", "10.42."])] {
             cluster.kubectl(&format!("label node node-{node} overlay/moved=true"))?;
-            eventually(SETTLE_TIMEOUT, || {
+            wait_until(|| {
                 cluster
                     .host(node)?
                     .shell("test -e /etc/cni/net.d/00-ovl.conflist")

@@ -3,10 +3,7 @@
 use std::fs;
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_tests::{
-    kubernetes::{Kubernetes, KubernetesRelease, SETTLE_TIMEOUT},
-    lab::eventually,
-};
+use overlay_tests::kubernetes::{Kubernetes, KubernetesRelease, wait_until};
 use serde_json::{Value, json};
 
 use super::{DISABLE_ENCRYPTION, bridge_config, checks::wait_for_pod};
@@ -20,9 +17,7 @@ const REMOVE_CONDITION: &str =
 #[ignore = "needs its own cluster; run with --long"]
 fn node_files_survive_other_writers_and_are_uninstalled() -> Result<()> {
     Kubernetes::run(KubernetesRelease::Newest, 2, |cluster| {
-        eventually(SETTLE_TIMEOUT, || {
-            cluster.kubectl("label node node-3 node-role.kubernetes.io/control-plane=")
-        })?;
+        wait_until(|| cluster.kubectl("label node node-3 node-role.kubernetes.io/control-plane="))?;
         cluster.host(2)?.shell(
             "cd /opt/cni/bin; rm loopback; cp /usr/lib/cni/bandwidth /usr/lib/cni/tuning .",
         )?;
@@ -72,7 +67,7 @@ fn node_files_survive_other_writers_and_are_uninstalled() -> Result<()> {
             (" subnets = []", r#" subnets = ["10.42.0.0/16"]"#),
         ])?;
         for node in [2, 3] {
-            eventually(SETTLE_TIMEOUT, || read_list(cluster, node))?;
+            wait_until(|| read_list(cluster, node))?;
         }
         let address = check_pods_connect(cluster, "third")?;
         ensure!(address.starts_with("10.42."), "{address}");
@@ -115,7 +110,7 @@ fn check_pods_connect(cluster: &Kubernetes, app: &str) -> Result<String> {
         "ping -c1 -W2 127.0.0.1; ping -c1 -W2 {}",
         server.addresses[0]
     );
-    eventually(SETTLE_TIMEOUT, || client.shell(cluster, &ping))?;
+    wait_until(|| client.shell(cluster, &ping))?;
     Ok(server.addresses[0].clone())
 }
 
@@ -128,7 +123,7 @@ fn read_list(cluster: &Kubernetes, node: u32) -> Result<Value> {
 /// The plugin `tuning` takes the place of the plugin of a service mesh.
 fn check_chained_plugin_stays(cluster: &Kubernetes) -> Result<()> {
     let host = cluster.host(2)?;
-    let mut list = eventually(SETTLE_TIMEOUT, || read_list(cluster, 2))?;
+    let mut list = wait_until(|| read_list(cluster, 2))?;
     let entries = list["plugins"].as_array_mut().context("no plugins")?;
     entries.push(json!({"type": "tuning"}));
     host.write(LIST, &list.to_string())?;
@@ -136,14 +131,12 @@ fn check_chained_plugin_stays(cluster: &Kubernetes) -> Result<()> {
     cluster.wait_for_rollout("-n overlay-system daemonset/overlay")?;
     // The agent updates the list right after it has restored the plugin.
     host.shell("rm /opt/cni/bin/ovl")?;
-    eventually(SETTLE_TIMEOUT, || {
-        host.shell("test -e /opt/cni/bin/ovl && sleep 1")
-    })?;
+    wait_until(|| host.shell("test -e /opt/cni/bin/ovl && sleep 1"))?;
     ensure!(fs::read_to_string(host.path(LIST))? == list.to_string());
 
     for damage in [format!("rm {LIST}"), format!("echo '{{' >{LIST}")] {
         host.shell(&damage)?;
-        let restored = eventually(SETTLE_TIMEOUT, || read_list(cluster, 2))?;
+        let restored = wait_until(|| read_list(cluster, 2))?;
         ensure!(restored == list, "after `{damage}`: {restored}");
     }
     Ok(())

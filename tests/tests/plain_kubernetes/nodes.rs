@@ -1,10 +1,7 @@
 //! Tests that the overlay's membership tracks Kubernetes Nodes as they are added, lost and deleted.
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_tests::{
-    kubernetes::{Kubernetes, KubernetesRelease, SETTLE_TIMEOUT},
-    lab::eventually,
-};
+use overlay_tests::kubernetes::{Kubernetes, KubernetesRelease, wait_until};
 
 use super::{
     DISABLE_ENCRYPTION,
@@ -15,7 +12,7 @@ use super::{
 /// Waits until the agent on `node` lists exactly the members in `expected`, such as `"2m 3 4?"`.
 /// Each entry is a node number, followed by `m` for a manager and `?` for a node that is not ready.
 pub fn wait_for_members(cluster: &Kubernetes, node: u32, expected: &str) -> Result<()> {
-    eventually(SETTLE_TIMEOUT, || {
+    wait_until(|| {
         let all = cluster.overlay(node, "node ls")?;
         let entries = all.as_array().context("no list")?.iter().map(|it| {
             let number = it["name"].as_str().unwrap_or_default().replace("node-", "");
@@ -40,7 +37,8 @@ pub fn wait_for_voters(cluster: &Kubernetes, node: u32, expected: u32) -> Result
 
 pub fn label_as_control_plane(cluster: &Kubernetes, node: u32) -> Result<()> {
     let label = format!("label node node-{node} node-role.kubernetes.io/control-plane=");
-    eventually(SETTLE_TIMEOUT, || cluster.kubectl(&label)).map(drop)
+    wait_until(|| cluster.api_get(&format!("/api/v1/nodes/node-{node}")))?;
+    cluster.kubectl(&label).map(drop)
 }
 
 /// Checks that both a pod and the host on Node `from` can reach a pod on Node `to`. Returns the
@@ -48,7 +46,7 @@ pub fn label_as_control_plane(cluster: &Kubernetes, node: u32) -> Result<()> {
 fn check_pod_reachable(cluster: &Kubernetes, from: u32, to: u32) -> Result<String> {
     cluster.apply(PODS_MANIFEST)?;
     let expected = format!("pod of node-{to}");
-    eventually(SETTLE_TIMEOUT, || {
+    wait_until(|| {
         let (client, web) = (
             wait_for_pod(cluster, "client", from)?,
             wait_for_pod(cluster, "web", to)?.web_address(),
@@ -67,7 +65,7 @@ fn membership_tracks_nodes_and_survives_control_plane_replacement() -> Result<()
         // provide the pod subnet in the kube-proxy ConfigMap, as kubeadm does.
         let unavailable =
             r#"{"status":{"conditions":[{"type":"NetworkUnavailable","status":"True"}]}}"#;
-        eventually(SETTLE_TIMEOUT, || {
+        wait_until(|| {
             cluster.kubectl(&format!(
                 "patch node node-4 --subresource=status -p '{unavailable}'"
             ))
@@ -183,7 +181,7 @@ fn loss_of_only_manager_is_reported_and_cluster_is_recreated_on_request() -> Res
         wait_for_members(cluster, 2, "2m 3")?;
         cluster.destroy(2)?;
         cluster.power_on(2, None)?;
-        eventually(SETTLE_TIMEOUT, || {
+        wait_until(|| {
             let reports = [problems(cluster, 2)?, problems(cluster, 3)?];
             ensure!(
                 reports

@@ -5,8 +5,8 @@ use std::{thread, time::Duration};
 use anyhow::{Result, ensure};
 use overlay_tests::{
     ensure_invariant,
-    kubernetes::{Kubernetes, SETTLE_TIMEOUT},
-    lab::{command::BackgroundProcess, eventually},
+    kubernetes::{Kubernetes, SETTLE_TIMEOUT, wait_until},
+    lab::command::BackgroundProcess,
 };
 
 use super::checks::{WEB_CLUSTER_IP, WGET, wait_for_pod};
@@ -22,14 +22,14 @@ pub fn check_rollout_is_lossless(
     );
     client.shell(cluster, "rm -f /done /answers")?;
     let line = format!(
-        "ping -i 0.01 {} & while [ ! -e /done ]; do {WGET} {WEB_CLUSTER_IP}/cgi-bin/who || echo lost; done >/answers
+        "ping -i 0.01 {} & while [ ! -e /done ]; do {WGET} {WEB_CLUSTER_IP}/cgi-bin/who || echo lost; usleep 50000; done >/answers
          kill -INT $!; wait; sort -u /answers",
         far.addresses[0]
     );
     let exec = format!("kubectl exec {} -- sh -c '{line}'", client.name);
     let traffic = BackgroundProcess::spawn(&mut cluster.host(1)?.command(&exec)?)?;
     let before = [cluster.agent_pid(2)?, cluster.agent_pid(3)?];
-    eventually(SETTLE_TIMEOUT, || client.shell(cluster, "test -s /answers"))?;
+    wait_until(|| client.shell(cluster, "test -s /answers"))?;
     roll()?;
     ensure!(before[0] != cluster.agent_pid(2)? && before[1] != cluster.agent_pid(3)?);
     thread::sleep(Duration::from_secs(2));

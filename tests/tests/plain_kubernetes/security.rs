@@ -24,8 +24,7 @@ use overlay_core::{
 };
 use overlay_tests::{
     ensure_invariant,
-    kubernetes::{Kubernetes, KubernetesRelease, SETTLE_TIMEOUT},
-    lab::eventually,
+    kubernetes::{Kubernetes, KubernetesRelease, wait_until},
 };
 use rustls::time_provider::DefaultTimeProvider;
 
@@ -58,8 +57,8 @@ pub fn check_worker_cannot_change_cluster(
     worker: u32,
     manager: u32,
 ) -> Result<()> {
-    eventually(SETTLE_TIMEOUT, || {
-        let node = cluster.get(&format!("node node-{worker}"))?;
+    wait_until(|| {
+        let node = cluster.api_get(&format!("/api/v1/nodes/node-{worker}"))?;
         ensure!(node["metadata"]["labels"][ROLE_LABEL] == "worker");
         let tokens = tokens_on(cluster, worker)?.len();
         ensure!(tokens == 1, "the worker has {tokens} tokens");
@@ -123,7 +122,7 @@ pub fn check_worker_cannot_change_cluster(
 }
 
 pub fn join_token(cluster: &Kubernetes, manager: u32, role: &str) -> Result<String> {
-    eventually(SETTLE_TIMEOUT, || {
+    wait_until(|| {
         let shown = cluster.overlay(manager, &format!("token show {role}"))?;
         Ok(shown["token"].as_str().context("no token")?.to_owned())
     })
@@ -132,7 +131,7 @@ pub fn join_token(cluster: &Kubernetes, manager: u32, role: &str) -> Result<Stri
 /// Waits until the cluster's CA root differs from the root that `token` identifies.
 pub fn wait_for_new_ca_root(cluster: &Kubernetes, manager: u32, token: &str) -> Result<()> {
     let old = token.parse::<JoinToken>()?.root;
-    eventually(SETTLE_TIMEOUT, || {
+    wait_until(|| {
         let current = join_token(cluster, manager, "worker")?;
         ensure!(
             current.parse::<JoinToken>()?.root != old,
@@ -224,7 +223,7 @@ pub fn check_managed_cluster_roles(release: KubernetesRelease) -> Result<()> {
             let numbers = names.map(|it| it.replace("node-", "").parse::<u32>());
             anyhow::Ok(numbers.collect::<Result<Vec<_>, _>>()?)
         };
-        let (managers, worker) = eventually(SETTLE_TIMEOUT, || {
+        let (managers, worker) = wait_until(|| {
             let (managers, workers) = (with_role("manager")?, with_role("worker")?);
             ensure!(
                 (managers.len(), workers.len()) == (3, 1),
@@ -245,13 +244,13 @@ pub fn check_managed_cluster_roles(release: KubernetesRelease) -> Result<()> {
         // Simulate an autoscaler that cordons a manager and then deletes it. The cordon must demote
         // the manager.
         let (leaving, staying) = (managers[0], managers[1]);
-        let manager_token = eventually(SETTLE_TIMEOUT, || {
+        let manager_token = wait_until(|| {
             let file = "cat /run/overlay/kubernetes/manager-token";
             cluster.host(leaving)?.shell(file)
         })?;
         let token = join_token(cluster, staying, "worker")?;
         cluster.kubectl(&format!("cordon node-{leaving}"))?;
-        eventually(SETTLE_TIMEOUT, || {
+        wait_until(|| {
             ensure!(with_role("worker")? == [leaving]);
             let read = format!("--token={manager_token} get nodes 2>&1 || true");
             ensure!(cluster.kubectl(&read)?.contains("Unauthorized"));
@@ -298,9 +297,7 @@ fn deleting_a_hundred_nodes_evicts_them_with_few_key_rotations() -> Result<()> {
         let token = join_token(cluster, 2, "worker")?;
         for number in 1..=100 {
             let name = format!("spot-{number}");
-            eventually(SETTLE_TIMEOUT, || {
-                join(cluster, 1, 2, &token, (&name, number))
-            })?;
+            wait_until(|| join(cluster, 1, 2, &token, (&name, number)))?;
         }
         join(cluster, 1, 2, &token, ("outside", 101))?;
         let epoch = || {
@@ -308,10 +305,10 @@ fn deleting_a_hundred_nodes_evicts_them_with_few_key_rotations() -> Result<()> {
             ensure!(status["epoch"]["phase"] == "stable");
             status["epoch"]["number"].as_u64().context("no epoch")
         };
-        let before = eventually(SETTLE_TIMEOUT, epoch)?;
+        let before = wait_until(epoch)?;
         cluster.kubectl("delete nodes -l pool=spot --wait=false")?;
         wait_for_members(cluster, 2, "2m outside?")?;
-        let rotations = eventually(SETTLE_TIMEOUT, || {
+        let rotations = wait_until(|| {
             let rotations = epoch()? - before;
             ensure!(rotations > 0, "the keys were not rotated");
             Ok(rotations)

@@ -7,10 +7,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_tests::{
-    kubernetes::{Kubernetes, KubernetesRelease, SETTLE_TIMEOUT, helm::CHART},
-    lab::eventually,
-};
+use overlay_tests::kubernetes::{Kubernetes, KubernetesRelease, helm::CHART, wait_until};
 use serde_json::{Value, json};
 
 use super::{
@@ -28,20 +25,23 @@ pub fn check_objects_are_restored(
     namespace: &str,
     change: &str,
 ) -> Result<()> {
-    let get = |kind: &str| cluster.get(&format!("-n {namespace} {kind}/overlay"));
-    let before = get("secret")?["data"]["cluster"].clone();
+    let get = |api: &str, kind: &str| {
+        cluster.api_get(&format!("{api}/namespaces/{namespace}/{kind}/overlay"))
+    };
+    let before = get("/api/v1", "secrets")?["data"]["cluster"].clone();
     ensure!(before.is_string(), "the Secret is empty");
     cluster.kubectl(&format!("-n {namespace} {change}"))?;
-    eventually(SETTLE_TIMEOUT, || {
-        ensure!(get("secret")?["data"]["cluster"] == before);
-        ensure!(get("lease")?["spec"]["holderIdentity"].is_string());
+    wait_until(|| {
+        ensure!(get("/api/v1", "secrets")?["data"]["cluster"] == before);
+        let lease = get("/apis/coordination.k8s.io/v1", "leases")?;
+        ensure!(lease["spec"]["holderIdentity"].is_string());
         Ok(())
     })
 }
 
 /// Checks that `ovl-bootstrap` keeps its replica, and that the pod runs on the Node `manager`.
 pub fn check_bootstrap_runs_on(cluster: &Kubernetes, namespace: &str, manager: u32) -> Result<()> {
-    eventually(SETTLE_TIMEOUT, || {
+    wait_until(|| {
         let nodes = cluster.kubectl(&format!(
             "-n {namespace} get pods -l app.kubernetes.io/name=ovl-bootstrap -o jsonpath='{{..nodeName}}'"
         ))?;
@@ -90,7 +90,7 @@ fn one_cluster_starts_on_uninitialized_nodes_and_survives_deployment_tools() -> 
         label_as_control_plane(cluster, 4)?;
         cluster.kubectl("label node node-4 started=yes")?;
         install(cluster, "second", "--set-string nodeSelector.started=yes")?;
-        eventually(SETTLE_TIMEOUT, || {
+        wait_until(|| {
             let reported = problems(cluster, 4)?;
             ensure!(
                 reported.contains("node-2 belongs to an existing"),
@@ -124,7 +124,7 @@ fn prepare_cloud(cluster: &mut Kubernetes) -> Result<String> {
     first.start(&format!(
         "{server} --audit-policy-file=/etc/kubernetes/audit --audit-log-path=/tmp/audit"
     ))?;
-    eventually(SETTLE_TIMEOUT, || cluster.kubectl("get --raw /readyz"))?;
+    wait_until(|| cluster.kubectl("get --raw /readyz"))?;
     cluster.kubectl("delete nodes --all")?;
     for (node, kubelet) in (2..=3).zip(&kubelets) {
         cluster.host_mut(node)?.start(kubelet)?;
@@ -142,7 +142,7 @@ fn install(cluster: &Kubernetes, namespace: &str, options: &str) -> Result<()> {
 
 fn check_pod_reachable_from(cluster: &Kubernetes, host: u32) -> Result<()> {
     let pod = wait_for_pod(cluster, "cloud", 3)?.web_address();
-    eventually(SETTLE_TIMEOUT, || {
+    wait_until(|| {
         ensure!(cluster.host(host)?.shell(&format!("curl -sSm3 {pod}"))? == "cloud");
         Ok(())
     })
@@ -191,7 +191,7 @@ fn check_late_addresses_are_adopted(cluster: &Kubernetes) -> Result<()> {
         ))?;
     }
     for node in [2, 3] {
-        eventually(SETTLE_TIMEOUT, || {
+        wait_until(|| {
             let all = cluster.overlay(node, "node ls")?.to_string();
             ensure!(
                 all.contains("192.0.2.102:") && all.contains("192.0.2.103:"),
