@@ -1,7 +1,7 @@
 //! A fixture that injects faults into two nodes under traffic and repairs them, while a capture
 //! checks the underlay for cleartext.
 
-use std::{collections::BTreeSet, thread, time::Duration};
+use std::{collections::BTreeSet, time::Duration};
 
 use anyhow::{Context as _, Result, bail, ensure};
 
@@ -9,7 +9,7 @@ use super::{MARKER, MarkerTraffic};
 use crate::{
     ensure_invariant,
     lab::{
-        Family, Lab, NetworkSpec, NodeSpec, Spec, Transmit,
+        Family, Lab, NetworkSpec, NodeSpec, Spec,
         wire::{Capture, CapturedFrames, FrameKind},
     },
 };
@@ -18,8 +18,6 @@ use crate::{
 pub const VNI: u32 = 4096;
 const NETWORK: &str = "blue";
 
-/// How long a fault stays in place before the repair, so that packets encounter it.
-const FAULT_DURATION: Duration = Duration::from_millis(700);
 /// Time limit for traffic to resume after a repair, long enough for an emulated machine.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -77,9 +75,6 @@ pub struct AttackFixture {
     // Declared first, so that it is dropped before the lab whose namespaces its threads use.
     pub traffic: MarkerTraffic,
     pub lab: Lab,
-    /// The IPsec key slot in which both nodes transmit. The fixture also uses it as the epoch
-    /// number.
-    slot: u8,
     /// The nodes on which the next repair must reapply the data plane.
     damaged_nodes: BTreeSet<u32>,
     failures: Vec<String>,
@@ -104,7 +99,6 @@ impl AttackFixture {
         Ok(Self {
             traffic: MarkerTraffic::start(&lab, "a", "b", NETWORK)?,
             lab,
-            slot: 1,
             damaged_nodes: BTreeSet::new(),
             failures: Vec::new(),
         })
@@ -148,7 +142,7 @@ impl AttackFixture {
         let capture = self.lab.capture()?;
         self.mark_damaged(1);
         let injected = fault(self).context("inject the fault");
-        thread::sleep(FAULT_DURATION);
+        self.traffic.wait_until_sent()?;
         let repaired = self.repair().context("repair");
         let recovered = self.wait_for_traffic();
         let wire = self.stop_capture(capture)?;
@@ -214,22 +208,13 @@ impl AttackFixture {
     /// Replaces all keys with new keys in the next slot. The change takes effect when the data
     /// planes are next applied.
     pub fn rekey(&mut self) -> Result<()> {
-        let lanes = self.lab.spec.lanes;
-        self.lab.keyring.remove_slot(self.slot);
-        self.slot += 1;
-        let (epoch, slot) = (u32::from(self.slot), self.slot);
-        self.lab.keyring.generate(&[1, 2], epoch, slot, lanes)?;
-        for node in &mut self.lab.nodes {
-            for peer in &mut node.desired.peers {
-                peer.transmit = Some(Transmit { epoch, slot, lanes });
-            }
-        }
+        self.lab.replace_keys()?;
         self.damaged_nodes.extend([1, 2]);
         Ok(())
     }
 
-    /// Consumes the fixture, and fails with a list of all collected failures if there are any.
-    pub fn finish(self) -> Result<()> {
+    /// Fails with a list of all collected failures if there are any.
+    pub fn finish(&self) -> Result<()> {
         ensure!(
             self.failures.is_empty(),
             "{} failures:\n{}",

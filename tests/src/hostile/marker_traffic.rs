@@ -13,6 +13,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
+use rustix::net::sockopt::set_tcp_user_timeout;
 
 use crate::lab::{Family, Lab, Netns, eventually};
 
@@ -25,10 +26,13 @@ const TCP_PORT: u16 = 4243;
 /// Interval between datagrams. It is short enough to expose faults, and long enough for an emulated
 /// machine to capture every packet.
 const SEND_INTERVAL: Duration = Duration::from_millis(40);
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Interval between TCP writes, and between the receivers' checks for data and for the stop flag.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Number of datagrams of each flow that [`MarkerTraffic::wait_until_sent`] waits for.
+const OBSERVED_ROUNDS: u64 = 8;
 const DATAGRAM_SIZE: usize = 700;
 /// Size of one TCP write. It spans several segments, so that the containers send GSO packets.
-const TCP_CHUNK_SIZE: usize = 16 << 10;
+const TCP_CHUNK_SIZE: usize = 6 << 10;
 
 /// Traffic between two containers: UDP in both directions over IPv4 and IPv6, and one TCP flow. It
 /// stops when dropped.
@@ -37,6 +41,8 @@ pub struct MarkerTraffic {
     stop: Arc<AtomicBool>,
     paused: Arc<AtomicBool>,
     flows: Vec<Flow>,
+    /// Number of datagrams that each flow has tried to send.
+    rounds: Arc<AtomicU64>,
     /// Number of bytes received over TCP.
     tcp_bytes: Arc<AtomicU64>,
 }
@@ -54,7 +60,7 @@ impl MarkerTraffic {
     pub fn start(lab: &Lab, one: &str, other: &str, network: &str) -> Result<Self> {
         let stop = Arc::new(AtomicBool::new(false));
         let paused = Arc::new(AtomicBool::new(false));
-        let mut flows = Vec::new();
+        let (mut flows, mut senders) = (Vec::new(), Vec::new());
         for (from, to) in [(one, other), (other, one)] {
             let mut counters = Vec::new();
             for family in Family::BOTH {
@@ -66,12 +72,19 @@ impl MarkerTraffic {
                     name: format!("{from} → {to} {family:?}"),
                     received: arrived,
                 });
-                let (stopped, paused) = (Arc::clone(&stop), Arc::clone(&paused));
-                lab.netns(from)?
-                    .spawn(move || send_udp(ip, number, &stopped, &paused))?;
+                let socket = lab
+                    .netns(from)?
+                    .enter(|| UdpSocket::bind((family.unspecified(), 0)))??;
+                socket.set_nonblocking(true)?;
+                senders.push((socket, ip));
             }
             spawn_udp_receiver(lab.netns(to)?, counters, &stop)?;
         }
+        let rounds = Arc::new(AtomicU64::new(0));
+        thread::spawn({
+            let (rounds, stop, paused) = (rounds.clone(), stop.clone(), paused.clone());
+            move || send_udp(&senders, &rounds, &stop, &paused)
+        });
         let tcp_bytes = Arc::new(AtomicU64::new(0));
         let (server, client) = (Arc::clone(&stop), Arc::clone(&stop));
         let received = Arc::clone(&tcp_bytes);
@@ -85,6 +98,7 @@ impl MarkerTraffic {
             stop,
             paused,
             flows,
+            rounds,
             tcp_bytes,
         })
     }
@@ -92,11 +106,27 @@ impl MarkerTraffic {
     /// Runs `work` while the traffic is paused. A capture can only drain while the underlay is
     /// quiet.
     pub fn while_paused<T>(&self, work: impl FnOnce() -> T) -> T {
-        self.paused.store(true, Ordering::Relaxed);
+        self.set_paused(true);
         thread::sleep(4 * SEND_INTERVAL);
         let result = work();
-        self.paused.store(false, Ordering::Relaxed);
+        self.set_paused(false);
         result
+    }
+
+    pub fn set_paused(&self, paused: bool) {
+        self.paused.store(paused, Ordering::Relaxed);
+    }
+
+    /// Waits until every UDP flow has sent several more datagrams, whether or not they arrive.
+    pub fn wait_until_sent(&self) -> Result<()> {
+        let target = self.rounds.load(Ordering::Relaxed) + OBSERVED_ROUNDS;
+        eventually(Duration::from_secs(60), || {
+            ensure!(
+                self.rounds.load(Ordering::Relaxed) >= target,
+                "the containers send nothing"
+            );
+            Ok(())
+        })
     }
 
     /// Waits until every UDP flow delivers new datagrams.
@@ -141,17 +171,21 @@ fn marker_payload(length: usize) -> Vec<u8> {
     MARKER.iter().copied().cycle().take(length).collect()
 }
 
-fn send_udp(ip: IpAddr, number: u8, stop: &AtomicBool, paused: &AtomicBool) {
-    let Ok(socket) = UdpSocket::bind((Family::from_ip(ip).unspecified(), 0)) else {
-        return;
-    };
+fn send_udp(
+    senders: &[(UdpSocket, IpAddr)],
+    rounds: &AtomicU64,
+    stop: &AtomicBool,
+    paused: &AtomicBool,
+) {
     let mut datagram = marker_payload(DATAGRAM_SIZE);
-    datagram[0] = number;
     while !stop.load(Ordering::Relaxed) {
         if !paused.load(Ordering::Relaxed) {
-            // Sending fails while the interface or route is missing. Keep trying until it is
-            // restored.
-            let _lost = socket.send_to(&datagram, (ip, UDP_PORT));
+            for (number, (socket, ip)) in (0..).zip(senders) {
+                datagram[0] = number;
+                // Sending fails while the interface or route is missing.
+                let _lost = socket.send_to(&datagram, (*ip, UDP_PORT));
+            }
+            rounds.fetch_add(1, Ordering::Relaxed);
         }
         thread::sleep(SEND_INTERVAL);
     }
@@ -169,13 +203,13 @@ fn spawn_udp_receiver(
     socket.set_read_timeout(Some(POLL_INTERVAL))?;
     let stop = Arc::clone(stop);
     thread::spawn(move || {
+        let expected = marker_payload(DATAGRAM_SIZE);
         let mut buffer = [0; DATAGRAM_SIZE + 1];
         while !stop.load(Ordering::Relaxed) {
             let Ok(length) = socket.recv(&mut buffer) else {
                 continue;
             };
-            let intact =
-                length == DATAGRAM_SIZE && buffer[1..length] == marker_payload(DATAGRAM_SIZE)[1..];
+            let intact = length == DATAGRAM_SIZE && buffer[1..length] == expected[1..];
             if let Some((_, arrived)) = counters.iter().find(|(n, _)| intact && *n == buffer[0]) {
                 arrived.fetch_add(1, Ordering::Relaxed);
             }
@@ -202,7 +236,7 @@ fn receive_tcp(received: &AtomicU64, stop: &AtomicBool) -> Result<()> {
             }
             Err(error) => error.kind() == ErrorKind::WouldBlock,
         });
-        thread::sleep(Duration::from_millis(5));
+        thread::sleep(POLL_INTERVAL);
     }
     Ok(())
 }
@@ -210,6 +244,7 @@ fn receive_tcp(received: &AtomicU64, stop: &AtomicBool) -> Result<()> {
 /// Sends the marker over TCP. Reconnects when the connection stalls, because TCP's exponential
 /// backoff would delay recovery.
 fn send_tcp(ip: IpAddr, stop: &AtomicBool, paused: &AtomicBool) {
+    const STALL_MILLISECONDS: u32 = 2000;
     let address = SocketAddr::new(ip, TCP_PORT);
     let chunk = marker_payload(TCP_CHUNK_SIZE);
     while !stop.load(Ordering::Relaxed) {
@@ -217,17 +252,14 @@ fn send_tcp(ip: IpAddr, stop: &AtomicBool, paused: &AtomicBool) {
             thread::sleep(POLL_INTERVAL);
             continue;
         };
-        if stream
-            .set_write_timeout(Some(Duration::from_secs(2)))
-            .is_err()
-        {
+        if set_tcp_user_timeout(&stream, STALL_MILLISECONDS).is_err() {
             continue;
         }
         while !stop.load(Ordering::Relaxed) {
             if !paused.load(Ordering::Relaxed) && stream.write_all(&chunk).is_err() {
                 break;
             }
-            thread::sleep(SEND_INTERVAL);
+            thread::sleep(POLL_INTERVAL);
         }
     }
 }

@@ -25,7 +25,7 @@ pub fn remove_leftovers() {
             cgroups::destroy(&[hierarchy.mount_point.join(name)]);
         }
     }
-    for name in leftovers(Path::new("/run/netns"), "") {
+    for name in leftovers(Path::new(netns::DIRECTORY), "") {
         netns::remove(&name);
     }
     for directory in [Path::new(PIN_ROOT), &std::env::temp_dir()] {

@@ -9,9 +9,9 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, bail};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
 
-use super::kill::kill;
+use super::{kill::kill, poll::wait_readable};
 
 /// Time limit for commands that only read or change kernel state. It is generous to allow for
 /// emulated machines.
@@ -138,10 +138,8 @@ impl BackgroundProcess {
             match self.child.try_wait() {
                 Ok(Some(status)) => break status,
                 Ok(None) if started.elapsed() < timeout => {
-                    // Frequent wake-ups take a large share of an emulated CPU, so slow programs are polled less often.
-                    let (shortest, longest) =
-                        (Duration::from_millis(2), Duration::from_millis(100));
-                    thread::sleep((started.elapsed() / 20).clamp(shortest, longest));
+                    let process = pidfd_open(Pid::from_child(&self.child), PidfdFlags::empty())?;
+                    wait_readable(process, timeout.saturating_sub(started.elapsed()))?;
                 }
                 Ok(None) => {
                     let _gone = kill(&mut self.child);

@@ -25,7 +25,7 @@ pub fn kill(child: &mut Child) -> io::Result<ExitStatus> {
     child.wait()
 }
 
-fn is_user_mode_linux() -> bool {
+pub(super) fn is_user_mode_linux() -> bool {
     fs::read_to_string("/proc/sys/kernel/osrelease").is_ok_and(|release| release.contains("-uml"))
 }
 

@@ -41,6 +41,7 @@ pub(crate) mod keyring;
 pub(crate) mod kill;
 mod netns;
 mod node;
+mod poll;
 pub mod proxy_rules;
 mod raw_socket;
 mod site;
@@ -58,7 +59,7 @@ use std::{
     net::IpAddr,
     path::{Path, PathBuf},
     sync::atomic::{AtomicU32, Ordering},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -338,12 +339,7 @@ impl Lab {
 
     /// Performs the second step of a key rotation: switches every node to sending in the new slot.
     pub fn activate(&mut self, epoch: u32, slot: u8) -> Result<()> {
-        let lanes = self.spec.lanes;
-        for node in &mut self.nodes {
-            for peer in &mut node.desired.peers {
-                peer.transmit = Some(Transmit { epoch, slot, lanes });
-            }
-        }
+        self.set_transmit_slot(epoch, slot);
         for node in &mut self.stock {
             node.activate(slot)?;
         }
@@ -357,6 +353,48 @@ impl Lab {
         }
         self.keyring.remove_slot(slot);
         self.apply()
+    }
+
+    /// Returns the newest key slot.
+    pub fn slot(&self) -> u8 {
+        self.keyring
+            .iter()
+            .map(|(key, _)| key.slot)
+            .max()
+            .unwrap_or(0)
+    }
+
+    /// Replaces the keys of the newest slot with keys in the next slot, whose number is also the
+    /// epoch. The change takes effect on each overlay node at its next apply.
+    pub fn replace_keys(&mut self) -> Result<()> {
+        let (slot, lanes) = (self.slot() + 1, self.spec.lanes);
+        let indices: Vec<u32> = (1..).take(self.spec.nodes.len()).collect();
+        self.keyring.remove_slot(slot - 1);
+        self.keyring.generate(&indices, slot.into(), slot, lanes)?;
+        self.set_transmit_slot(slot.into(), slot);
+        Ok(())
+    }
+
+    fn set_transmit_slot(&mut self, epoch: u32, slot: u8) {
+        let lanes = self.spec.lanes;
+        for peer in self
+            .nodes
+            .iter_mut()
+            .flat_map(|node| &mut node.desired.peers)
+        {
+            peer.transmit = Some(Transmit { epoch, slot, lanes });
+        }
+    }
+
+    /// Applies the data planes whose flow lease has half expired. An apply enables the flowtable
+    /// fast path for only a minute, so a shared lab needs this before each test.
+    pub fn renew_flow_leases(&self) -> Result<()> {
+        for node in &self.nodes {
+            if node.time_since_apply()? > Duration::from_secs(30) {
+                node.apply(&self.keyring)?;
+            }
+        }
+        Ok(())
     }
 
     /// Returns a temporary directory for the test's files, which is removed with the lab.
@@ -402,18 +440,24 @@ pub fn in_test_vm() -> Result<bool> {
 
 /// Retries `attempt` until it succeeds. After `timeout`, fails with the last error.
 ///
-/// Each pause is at least as long as the preceding attempt, which leaves half of the CPU time to
-/// the processes being waited for.
+/// The pauses grow with the duration of an attempt and of the whole wait, which leaves most of the
+/// CPU time to the processes being waited for.
 pub fn eventually<T>(timeout: Duration, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
-    let deadline = std::time::Instant::now() + timeout;
+    const MIN_PAUSE: Duration = Duration::from_millis(50);
+    const MAX_BACKOFF: Duration = Duration::from_millis(500);
+    let first_started = Instant::now();
     loop {
-        let started = std::time::Instant::now();
+        let started = Instant::now();
         match attempt() {
             Ok(value) => return Ok(value),
-            Err(error) if std::time::Instant::now() >= deadline => {
+            Err(error) if first_started.elapsed() >= timeout => {
                 bail!("not within {} ms: {error:#}", timeout.as_millis())
             }
-            Err(_) => std::thread::sleep(started.elapsed().max(Duration::from_millis(50))),
+            Err(_) => {
+                let took = started.elapsed();
+                let backoff = (4 * took).max(first_started.elapsed() / 8);
+                std::thread::sleep(backoff.clamp(MIN_PAUSE, MAX_BACKOFF).max(took));
+            }
         }
     }
 }

@@ -10,12 +10,16 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, anyhow};
-use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
-
-use super::{
-    WIRE,
-    command::{self, DEFAULT_TIMEOUT},
+use rtnetlink::{LinkUnspec, packet_route::link::LinkMessage};
+use rustix::{
+    mount::{UnmountFlags, unmount},
+    thread::{LinkNameSpaceType, move_into_link_name_space},
 };
+
+use super::{WIRE, command};
+
+/// The directory in which `ip netns` mounts named namespaces.
+pub(super) const DIRECTORY: &str = "/run/netns";
 
 /// A named network namespace with `lo` up. It is removed when dropped.
 #[derive(Debug)]
@@ -29,7 +33,7 @@ impl Netns {
         let netns = Self {
             name: name.to_owned(),
         };
-        netns.ip("link set lo up")?;
+        netns.set_up("lo")?;
         Ok(netns)
     }
 
@@ -39,7 +43,7 @@ impl Netns {
 
     /// Returns the path of the namespace's file under `/run/netns`.
     pub fn path(&self) -> PathBuf {
-        Path::new("/run/netns").join(&self.name)
+        Path::new(DIRECTORY).join(&self.name)
     }
 
     /// Returns a command that runs `program` in the namespace. Uses `nsenter`, because
@@ -55,16 +59,37 @@ impl Netns {
     /// Runs `program` in the namespace with whitespace-separated arguments, and returns its
     /// standard output.
     pub fn run(&self, program: &str, arguments: &str) -> Result<String> {
-        command::capture(
-            self.command(program).args(arguments.split_whitespace()),
-            DEFAULT_TIMEOUT,
-        )
+        self.enter(|| command::run_args(program, arguments))?
+            .map_err(|error| anyhow!("in {}: {error:#}", self.name))
+    }
+
+    /// Runs several commands of `ip` or `tc`, one per line, in one process.
+    pub fn batch(&self, program: &str, lines: &str) -> Result<()> {
+        let mut batch = Command::new(program);
+        batch.args(["-batch", "-"]);
+        self.enter(|| command::capture_with_input(&mut batch, &format!("{lines}\n")))?
+            .map(drop)
+            .with_context(|| format!("in {}:\n{lines}", self.name))
+    }
+
+    pub(super) fn set_up(&self, device: &str) -> Result<()> {
+        self.set_link(LinkUnspec::new_with_name(device).up().build())
+    }
+
+    /// Changes a device through netlink.
+    pub(super) fn set_link(&self, message: LinkMessage) -> Result<()> {
+        self.block_on(async move || {
+            let (connection, handle, _) = rtnetlink::new_connection()?;
+            tokio::spawn(connection);
+            Ok(handle.link().set(message).execute().await?)
+        })
+        .with_context(|| format!("change a device in {}", self.name))
     }
 
     /// Runs `ip` in the namespace with whitespace-separated arguments, and returns its standard
     /// output.
     pub fn ip(&self, arguments: &str) -> Result<String> {
-        command::run_args("ip", &format!("-n {} {arguments}", self.name))
+        self.run("ip", arguments)
     }
 
     /// Writes a sysctl in the namespace. `path` is relative to `/proc/sys`.
@@ -167,5 +192,7 @@ impl Drop for Netns {
 
 /// Deletes the namespace called `name`, if it exists.
 pub(super) fn remove(name: &str) {
-    let _gone = command::run_args("ip", &format!("netns del {name}"));
+    let path = Path::new(DIRECTORY).join(name);
+    let _unmounted = unmount(&path, UnmountFlags::DETACH);
+    let _gone = fs::remove_file(path);
 }

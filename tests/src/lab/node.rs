@@ -23,6 +23,9 @@ use super::{
 /// Time limit for the `overlay` command, long enough for a busy emulated machine.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(240);
 
+/// The file in the node's directory that each apply rewrites.
+const DATA_PLANE_FILE: &str = "node.json";
+
 /// A network namespace with VTEP addresses that runs the overlay's data plane.
 #[derive(Debug)]
 pub struct Node {
@@ -152,12 +155,17 @@ impl Node {
 
     fn file_command(&self, verb: &str, keys: &Keyring) -> Result<Command> {
         keys.write(self.index, &self.directory.join("keys.toml"))?;
-        let file = self.directory.join("node.json");
+        let file = self.directory.join(DATA_PLANE_FILE);
         fs::write(&file, format!("{:#}", self.desired.to_json("keys.toml")))
             .with_context(|| format!("write {}", file.display()))?;
         let mut command = self.overlay()?;
         command.args(["dataplane", verb]).arg(file);
         Ok(command)
+    }
+
+    pub(super) fn time_since_apply(&self) -> Result<Duration> {
+        let written = fs::metadata(self.directory.join(DATA_PLANE_FILE))?.modified()?;
+        Ok(written.elapsed().unwrap_or_default())
     }
 
     /// Returns the JSON output of `overlay dataplane show`.

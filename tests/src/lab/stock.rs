@@ -112,7 +112,7 @@ impl StockNode {
                 netns.ip(&format!("link set {vxlan} master {bridge}"))?;
             }
             netns.set_sysctl(&format!("net/ipv6/conf/{device}/disable_ipv6"), "1")?;
-            netns.ip(&format!("link set {device} up"))?;
+            netns.set_up(device)?;
         }
         // The VXLAN device only proxies neighbour solicitations while IPv6 is enabled on it.
         netns.set_sysctl(&format!("net/ipv6/conf/{vxlan}/disable_ipv6"), "0")?;
@@ -149,7 +149,7 @@ impl StockNode {
             ))?;
             netns.set_sysctl(&format!("net/ipv6/conf/{port}/disable_ipv6"), "1")?;
             netns.ip(&format!("link set {port} master {bridge} up"))?;
-            inside.ip(&format!("link set {interface} up"))?;
+            inside.set_up(interface)?;
             for &ip in &attachment.addresses {
                 let nodad = if ip.is_ipv6() { "nodad" } else { "" };
                 inside

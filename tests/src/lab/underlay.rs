@@ -122,15 +122,15 @@ impl Underlay {
                     .set_sysctl(&format!("net/ipv6/conf/{port}/disable_ipv6"), "1")?;
                 self.netns
                     .ip(&format!("link set {port} master {BRIDGE} up"))?;
-                netns.ip(&format!("link set {WIRE} up"))?;
+                netns.set_up(WIRE)?;
                 for family in node.families() {
                     let (ip, length) = switched_vtep(family, u8::try_from(index)?);
                     netns.ip(&format!("addr add {ip}/{length} dev {WIRE} {}", nodad(ip)))?;
                 }
             }
             Topology::Router => {
-                self.netns.ip(&format!("link set {port} up"))?;
-                netns.ip(&format!("link set {WIRE} up"))?;
+                self.netns.set_up(&port)?;
+                netns.set_up(WIRE)?;
                 for family in node.families() {
                     let (ip, gateway, length) = routed_vtep(family, u8::try_from(index)?);
                     self.netns.ip(&format!(
@@ -171,7 +171,7 @@ impl Underlay {
             ))?;
         }
         emulate_nic_offloads(&netns, WIRE, spec.offloads)?;
-        netns.ip(&format!("link set {WIRE} up"))?;
+        netns.set_up(WIRE)?;
         for family in node.families() {
             let (ip, length) = switched_vtep(family, u8::try_from(index)?);
             netns.ip(&format!("addr add {ip}/{length} dev {WIRE} {}", nodad(ip)))?;
@@ -315,18 +315,21 @@ pub(super) fn create_bridge(netns: &Netns, name: &str, mtu: u32) -> Result<()> {
         "link add {name} mtu {mtu} type bridge stp_state 0 mcast_snooping 0"
     ))?;
     netns.set_sysctl(&format!("net/ipv6/conf/{name}/disable_ipv6"), "1")?;
-    netns.ip(&format!("link set {name} up")).map(drop)
+    netns.set_up(name)
 }
 
 /// Makes a veth device behave like a NIC. Unless `offloads` is set, the device sends segmented
 /// frames with computed checksums.
 pub(crate) fn emulate_nic_offloads(netns: &Netns, device: &str, offloads: bool) -> Result<()> {
-    if !offloads {
-        netns.run("ethtool", &format!("-K {device} tx off tso off gso off"))?;
-    }
+    let transmit = if offloads {
+        ""
+    } else {
+        "tx off tso off gso off"
+    };
     // Real NICs use GRO. On veth, GRO also creates the queue that native XDP redirects into.
-    netns.run("ethtool", &format!("-K {device} gro on"))?;
-    Ok(())
+    netns
+        .run("ethtool", &format!("-K {device} {transmit} gro on"))
+        .map(drop)
 }
 
 /// Gives a device a transmit queue in which every packet waits briefly and none is dropped. Use

@@ -19,21 +19,7 @@ pub fn allow_big_tcp(netns: &Netns) -> Result<()> {
         .append_extra_attribute(LinkAttribute::GsoMaxSize(GSO_MAX_SIZE))
         .append_extra_attribute(LinkAttribute::GsoIpv4MaxSize(GSO_MAX_SIZE))
         .build();
-    netns.enter(|| {
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_io()
-            .build()?;
-        runtime.block_on(async {
-            let (connection, handle, _) = rtnetlink::new_connection()?;
-            tokio::spawn(connection);
-            handle
-                .link()
-                .set(message)
-                .execute()
-                .await
-                .context("raise the limit of GSO")
-        })
-    })?
+    netns.set_link(message).context("raise the limit of GSO")
 }
 
 /// Checks that container `from` sends packets larger than 64 KiB, and that neither the BPF programs

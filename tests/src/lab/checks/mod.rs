@@ -28,6 +28,10 @@ use crate::lab::{
 /// The plaintext in the payloads of these checks, which a test can search for in a capture.
 pub const MARKER: &[u8] = b"<known plaintext of the overlay tests>";
 
+/// Sizes of successive attempts to provoke large TCP packets, in bytes. TCP sizes its packets by
+/// the measured rate, which is low on a slow machine.
+pub const GROWING_TRANSFERS: [usize; 6] = [256 << 10, 1 << 20, 4 << 20, 4 << 20, 4 << 20, 4 << 20];
+
 /// The amount of traffic that the checks generate.
 #[derive(Debug, Clone, Copy)]
 pub struct Load {
@@ -55,14 +59,15 @@ pub fn segments_are_coalesced(lab: &Lab, from: &str, to: &str, network: &str) ->
     let mut sizes = Vec::new();
     loop {
         let inside = Capture::start(b, &["eth0".to_owned()], Direction::Received)?;
-        transfer(a, b, ip, 4 << 20, MARKER)?;
+        transfer(a, b, ip, GROWING_TRANSFERS[sizes.len()], MARKER)?;
         sizes.push(inside.stop()?.max_frame_len());
         if sizes.last().is_some_and(|size| *size > 3000) {
             return Ok(());
         }
-        // Retry, because TCP sizes its packets by the measured rate, which is low on a slow
-        // machine.
-        ensure!(sizes.len() < 4, "{sizes:?} bytes at most");
+        ensure!(
+            sizes.len() < GROWING_TRANSFERS.len(),
+            "{sizes:?} bytes at most"
+        );
     }
 }
 

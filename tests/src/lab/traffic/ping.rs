@@ -1,6 +1,6 @@
 //! Runs ping(8) in a network namespace and parses its output.
 
-use std::{net::IpAddr, time::Duration};
+use std::{net::IpAddr, process::Command, time::Duration};
 
 use anyhow::{Context as _, Result, bail};
 
@@ -103,7 +103,9 @@ impl<'a> Ping<'a> {
 
     fn run_once(&self, seconds: u32) -> Result<PingResult> {
         let interval = self.interval.as_secs_f64();
-        let mut ping = self.from.command("ping");
+        let mut ping = Command::new("ping");
+        // The parser expects English, and loading a locale takes time.
+        ping.env("LC_ALL", "C");
         let (wait, count) = (seconds.to_string(), self.count.to_string());
         ping.args(["-n", "-W", &wait, "-c", &count]);
         ping.args(["-i", &format!("{interval:.3}")]);
@@ -112,7 +114,7 @@ impl<'a> Ping<'a> {
         }
         ping.args(&self.extra).arg(self.to.to_string());
         let timeout = self.interval * self.count * 3 + Duration::from_secs(20);
-        let output = command::run(&mut ping, timeout)?;
+        let output = self.from.enter(|| command::run(&mut ping, timeout))??;
         let text = format!("{}{}", output.stdout, output.stderr);
         parse(&text).with_context(|| format!("`{}` printed: {text}", command::display(&ping)))
     }

@@ -14,17 +14,17 @@ use std::{
 use anyhow::{Context as _, Result, anyhow, ensure};
 
 use super::POLL_INTERVAL;
-use crate::lab::Netns;
+use crate::lab::{Netns, poll::wait_readable};
 
 /// Time limit for one read or write. Only a broken path reaches it.
 const STALL_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The rate of each flow in [`transfers_while`]. It is low enough that any machine carries it
 /// without loss and a capture keeps up.
-const PACED_BYTES_PER_SECOND: f64 = 1e6;
+const PACED_BYTES_PER_SECOND: f64 = 1e5;
 
 /// Size of each write of a rate-limited flow, in bytes.
-const PACED_WRITE_SIZE: usize = 16 << 10;
+const PACED_WRITE_SIZE: usize = 8 << 10;
 
 /// Sends `length` bytes of the repeated `pattern` from one namespace to another, and verifies every
 /// received byte. Returns the duration of the transfer.
@@ -242,7 +242,9 @@ fn accept(listener: &TcpListener, timeout: Duration) -> Result<TcpStream> {
             Err(_) if Instant::now() > deadline => {
                 return Err(anyhow!("no connection within {} s", timeout.as_secs()));
             }
-            Err(_) => thread::sleep(Duration::from_millis(1)),
+            Err(_) => {
+                wait_readable(listener, deadline.saturating_duration_since(Instant::now()))?;
+            }
         }
     }
 }

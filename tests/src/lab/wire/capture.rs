@@ -100,13 +100,8 @@ impl Capture {
             let captured = thread
                 .join()
                 .map_err(|_| anyhow!("a capturing thread panicked"))??;
-            let start = wire.bytes.len();
-            wire.bytes.extend(&captured.bytes);
-            wire.records
-                .extend(captured.records.iter().map(|record| Record {
-                    start: record.start + start,
-                    ..*record
-                }));
+            wire.bytes.push(captured.bytes);
+            wire.records.extend(captured.records);
             wire.missed += captured.missed;
             wire.discarded += captured.discarded;
         }
@@ -174,7 +169,7 @@ fn capture_device(
                 break;
             }
             (true, _) => {}
-            (false, _) => thread::sleep(BLOCK_RETIRE_TIMEOUT / 6),
+            (false, _) => ring.wait()?,
         }
     }
     captured.missed = ring.missed()?;

@@ -22,8 +22,8 @@ use anyhow::{Result, ensure};
 /// The frames of a finished capture.
 #[derive(Debug)]
 pub struct CapturedFrames {
-    /// The contents of all frames, concatenated.
-    bytes: Vec<u8>,
+    /// The contents of the frames of each device, concatenated.
+    bytes: Vec<Vec<u8>>,
     records: Vec<Record>,
     /// Names of the captured devices, indexed by `Record::device`.
     devices: Vec<String>,
@@ -73,7 +73,7 @@ pub struct Summary(pub BTreeMap<String, ProtocolCount>);
 impl CapturedFrames {
     pub fn frames(&self) -> impl Iterator<Item = Frame<'_>> {
         self.records.iter().map(|record| Frame {
-            bytes: &self.bytes[record.start..record.start + record.length],
+            bytes: &self.bytes[record.device][record.start..record.start + record.length],
             device: &self.devices[record.device],
             at: record.at,
         })
@@ -136,8 +136,8 @@ impl CapturedFrames {
         self.esp_headers()
             .filter(|esp| {
                 let sa = (esp.source, esp.destination, esp.spi);
-                let new_sequence = sequences.insert((sa, esp.sequence));
-                let new_iv = ivs.insert((sa, esp.iv));
+                let new_sequence = sequences.insert((esp.sequence, sa));
+                let new_iv = ivs.insert((u64::from_be_bytes(esp.iv), sa));
                 !(new_sequence && new_iv)
             })
             .collect()
@@ -154,7 +154,7 @@ impl CapturedFrames {
         self.esp_headers()
             .filter(|esp| {
                 let sa = (esp.destination, esp.udp_destination_port, esp.spi);
-                let new_sequence = sequences.insert((sa, esp.sequence));
+                let new_sequence = sequences.insert((esp.sequence, sa));
                 let new_iv = ivs.insert((esp.spi, esp.iv));
                 !(new_sequence && new_iv)
             })
@@ -259,7 +259,7 @@ mod tests {
             bytes.extend(frame);
         }
         CapturedFrames {
-            bytes,
+            bytes: vec![bytes],
             records,
             devices: vec!["port1".into()],
             missed: 0,

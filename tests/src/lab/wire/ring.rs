@@ -17,16 +17,18 @@ use anyhow::{Context as _, Result};
 use memmap2::{Advice, MmapOptions, MmapRaw};
 
 use crate::lab::{
-    Netns, bind_packet_socket, packet_socket,
+    Netns, bind_packet_socket,
+    kill::is_user_mode_linux,
+    packet_socket,
+    poll::wait_readable,
     raw_socket::{PACKET_IGNORE_OUTGOING, interface_index},
     set_option,
 };
 
 /// Size of one ring block in bytes. A block holds consecutive frames of variable length.
 const BLOCK_SIZE: usize = 256 << 10;
-const BLOCK_COUNT: usize = 256;
 /// Time after which the kernel hands over a block that is not full. With sparse traffic, an unread
-/// ring overflows after this time multiplied by [`BLOCK_COUNT`]. That product must exceed the
+/// ring overflows after this time multiplied by the block count. That product must exceed the
 /// longest stall of an emulated machine.
 pub(super) const BLOCK_RETIRE_TIMEOUT: Duration = Duration::from_millis(60);
 /// The nominal frame size, which `TPACKET_V3` only uses to validate the other ring sizes.
@@ -44,6 +46,7 @@ const FIRST_PACKET_OFFSET: usize =
 pub(super) struct Ring {
     socket: OwnedFd,
     memory: MmapRaw,
+    block_count: usize,
     /// Index of the next block to read.
     next: usize,
 }
@@ -79,18 +82,20 @@ impl Ring {
         if ignore_outgoing {
             set(PACKET_IGNORE_OUTGOING, 1)?;
         }
+        // User-mode Linux maps memory slowly, and its senders share one CPU with the reader.
+        let block_count: usize = if is_user_mode_linux() { 64 } else { 256 };
         let ring = libc::tpacket_req3 {
             tp_block_size: BLOCK_SIZE as u32,
-            tp_block_nr: BLOCK_COUNT as u32,
+            tp_block_nr: block_count as u32,
             tp_frame_size: FRAME_SIZE as u32,
-            tp_frame_nr: (BLOCK_SIZE / FRAME_SIZE * BLOCK_COUNT) as u32,
+            tp_frame_nr: (BLOCK_SIZE / FRAME_SIZE * block_count) as u32,
             tp_retire_blk_tov: BLOCK_RETIRE_TIMEOUT.as_millis() as u32,
             tp_sizeof_priv: 0,
             tp_feature_req_word: 0,
         };
         set_option(&socket, libc::SOL_PACKET, libc::PACKET_RX_RING, ring)?;
         let memory = MmapOptions::new()
-            .len(BLOCK_SIZE * BLOCK_COUNT)
+            .len(BLOCK_SIZE * block_count)
             .map_raw(&socket)?;
         // User-mode Linux panics if a forked child inherits this mapping.
         memory.advise(Advice::DontFork)?;
@@ -98,6 +103,7 @@ impl Ring {
         Ok(Self {
             socket,
             memory,
+            block_count,
             next: 0,
         })
     }
@@ -137,8 +143,17 @@ impl Ring {
             at += field(offset_of!(libc::tpacket3_hdr, tp_next_offset)) as usize;
         }
         status.store(libc::TP_STATUS_KERNEL, Ordering::Release);
-        self.next = (self.next + 1) % BLOCK_COUNT;
+        self.next = (self.next + 1) % self.block_count;
         true
+    }
+
+    /// Waits until the kernel hands over a block, or for at most [`BLOCK_RETIRE_TIMEOUT`].
+    pub fn wait(&self) -> io::Result<()> {
+        if wait_readable(&self.socket, BLOCK_RETIRE_TIMEOUT)? {
+            // A device that goes down sets an error, which ends every wait until it is read.
+            let _down = rustix::net::sockopt::socket_error(&self.socket)?;
+        }
+        Ok(())
     }
 
     /// Returns the number of frames that the kernel dropped because the ring was full.
