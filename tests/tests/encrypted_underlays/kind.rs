@@ -57,7 +57,7 @@ impl Kind {
     pub fn build(self, lab: &Lab) -> Result<Vec<OwnedFd>> {
         let (hosts, switch) = (hosts(lab), &lab.underlay.netns);
         let on_both =
-            |tool: &str, lines: String| hosts.iter().try_for_each(|host| batch(host, tool, &lines));
+            |tool: &str, lines: String| hosts.iter().try_for_each(|host| host.batch(tool, &lines));
         let mut descriptors = Vec::new();
         if self.has_uplink() {
             on_both("ip", format!("addr flush dev {WIRE} scope global"))?;
@@ -84,7 +84,7 @@ impl Kind {
                          filter add dev port{from} ingress matchall \
                          action mirred egress redirect dev tag{to}"
                     );
-                    batch(switch, "tc", &redirect)?;
+                    switch.batch("tc", &redirect)?;
                 }
             }
             Self::Vlan(_) => on_both(
@@ -169,13 +169,7 @@ fn assign_vteps(lab: &Lab, device: &str) -> Result<()> {
     for (host, vtep) in hosts(lab).into_iter().zip(vteps(lab)) {
         let prefix = if vtep.is_ipv4() { "24" } else { "64 nodad" };
         let lines = format!("link set {device} up\naddr add {vtep}/{prefix} dev {device}");
-        batch(host, "ip", &lines)?;
+        host.batch("ip", &lines)?;
     }
     Ok(())
-}
-
-/// Runs several commands of `ip` or `tc` in one process.
-fn batch(netns: &Netns, tool: &str, lines: &str) -> Result<()> {
-    let input = format!("{lines}\n");
-    command::capture_with_input(netns.command(tool).args(["-batch", "-"]), &input).map(drop)
 }

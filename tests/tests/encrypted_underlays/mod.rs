@@ -3,7 +3,7 @@
 //! One pair of nodes moves from underlay to underlay, so the BPF programs are loaded only once.
 //! Node 1 sends ESP in UDP and node 2 sends native ESP, so each exchange tests both transports.
 
-mod kind;
+pub mod kind;
 
 use std::{
     collections::BTreeSet,
@@ -25,8 +25,8 @@ use overlay_tests::{
 
 use self::kind::{Kind, Tag, UPLINK, hosts, vteps};
 
-/// The tunnels come last, because the unencrypted network is removed for them.
-const UNDERLAYS: [Kind; 12] = [
+/// The underlays that every test kernel supports. `encrypted_underlay_drivers` tests the others.
+const UNDERLAYS: [Kind; 9] = [
     Kind::Qdisc("pfifo limit 10000"),
     Kind::Qdisc("fq_codel"),
     Kind::Qdisc("fq flow_limit 1000"),
@@ -35,10 +35,7 @@ const UNDERLAYS: [Kind; 12] = [
     Kind::Vlan(Tag::InFrame),
     Kind::Vlan(Tag::InMetadata),
     Kind::Bridge,
-    Kind::Bond,
     Kind::Tun,
-    Kind::WireGuard,
-    Kind::Ppp,
 ];
 
 const BLUE: u32 = 4096;
@@ -48,15 +45,16 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 
 #[test]
 fn guarantees_hold_on_every_underlay_over_ipv4() -> Result<()> {
-    check_underlays(Family::V4)
+    check_underlays(Family::V4, &UNDERLAYS)
 }
 
 #[test]
 fn guarantees_hold_on_every_underlay_over_ipv6() -> Result<()> {
-    check_underlays(Family::V6)
+    check_underlays(Family::V6, &UNDERLAYS)
 }
 
-fn check_underlays(family: Family) -> Result<()> {
+/// Tunnels must come last in `kinds`, because the unencrypted network is removed for them.
+pub fn check_underlays(family: Family, kinds: &[Kind]) -> Result<()> {
     let node = |name| {
         NodeSpec::new()
             .family(family)
@@ -78,7 +76,7 @@ fn check_underlays(family: Family) -> Result<()> {
     let release = fs::read_to_string("/proc/sys/kernel/osrelease")?;
     let has_all_drivers = release.starts_with("6.12.") && release.contains("-uml");
     let mut slot = 1;
-    for kind in UNDERLAYS {
+    for &kind in kinds {
         if let Err(error) = kind.load_driver() {
             ensure!(!has_all_drivers, "{kind:?}: {error:#}");
             println!("{kind:?}: skipped, because the kernel has no driver");

@@ -113,7 +113,7 @@ const EXTRA_RUNS: [(Kernel, &[&str]); 3] = [
 ];
 
 /// The modules that need the additions in the recipe of user-mode Linux 6.12.
-const MODULES_FOR_6_12: [&str; 2] = ["vm_offload", "encrypted_underlays"];
+const MODULES_FOR_6_12: [&str; 2] = ["vm_offload", "encrypted_underlay_drivers"];
 
 /// Returns the names of the tests of `module` that [`EXTRA_RUNS`] lists for `kernel`.
 fn extra_runs(kernel: Kernel, module: &str) -> Vec<&'static str> {
