@@ -21,7 +21,7 @@ mod shared_fixture;
 pub mod supervise;
 pub mod testrun;
 
-pub use shared_fixture::SharedFixture;
+pub use shared_fixture::{PerFamily, SharedFixture};
 
 #[cfg(test)]
 mod tests {

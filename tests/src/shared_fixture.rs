@@ -7,6 +7,8 @@ use std::{
 
 use anyhow::{Context as _, Result};
 
+use crate::lab::{Family, Lab};
+
 type Cleanup = Box<dyn FnOnce() + Send>;
 
 /// The functions that drop the fixtures when the process exits. Rust never drops a `static`.
@@ -76,6 +78,51 @@ impl<T: Send + 'static> SharedFixture<T> {
         Ok(Instance {
             value: result.recv().context("the build function panicked")??,
             _builder: builder,
+        })
+    }
+}
+
+/// One [`SharedFixture`] for each address family of the underlay.
+#[derive(Debug)]
+pub struct PerFamily<T> {
+    ipv4: SharedFixture<T>,
+    ipv6: SharedFixture<T>,
+}
+
+impl<T: Send + 'static> PerFamily<T> {
+    pub const fn new(ipv4: fn() -> Result<T>, ipv6: fn() -> Result<T>) -> Self {
+        Self {
+            ipv4: SharedFixture::new(ipv4),
+            ipv6: SharedFixture::new(ipv6),
+        }
+    }
+
+    /// Like [`SharedFixture::with`], for the fixture of `family`.
+    pub fn with(
+        &'static self,
+        family: Family,
+        test: impl FnOnce(&mut T) -> Result<()>,
+    ) -> Result<()> {
+        let fixture = match family {
+            Family::V4 => &self.ipv4,
+            Family::V6 => &self.ipv6,
+        };
+        fixture
+            .with(test)
+            .with_context(|| format!("{family:?} underlay"))
+    }
+}
+
+impl PerFamily<Lab> {
+    /// Like [`Self::with`], but first calls [`Lab::renew_flow_leases`].
+    pub fn with_fast_path(
+        &'static self,
+        family: Family,
+        test: impl FnOnce(&mut Lab) -> Result<()>,
+    ) -> Result<()> {
+        self.with(family, |lab| {
+            lab.renew_flow_leases()?;
+            test(lab)
         })
     }
 }

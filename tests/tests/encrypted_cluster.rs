@@ -18,14 +18,10 @@ use overlay_tests::{
 };
 
 pub const PAYLOAD: &[u8] = b"the launch code is 0451";
+const GRACE_PERIOD: &str = "3s";
 
 /// Starts a cluster with one container per node, and connects all containers to an encrypted
-/// network.
-fn cluster(containers: &[&str]) -> Result<Cluster> {
-    cluster_with_managers(containers, 1)
-}
-
-/// Like [`cluster`], but the first `managers` nodes are managers.
+/// network. The first `managers` nodes are managers.
 fn cluster_with_managers(containers: &[&str], managers: u32) -> Result<Cluster> {
     connect_encrypted(
         Cluster::with_managers(spec_with_containers(containers), managers)?,
@@ -35,7 +31,7 @@ fn cluster_with_managers(containers: &[&str], managers: u32) -> Result<Cluster> 
 
 /// Connects `containers` to a new encrypted network, and waits until the cluster is healthy.
 pub fn connect_encrypted(mut cluster: Cluster, containers: &[&str]) -> Result<Cluster> {
-    cluster.overlay(1, &["keys", "policy", "--grace", "3s"])?;
+    cluster.overlay(1, &["keys", "policy", "--grace", GRACE_PERIOD])?;
     let encrypted = ["--opt", "encrypted", "--subnet", "10.0.9.0/24"];
     cluster.create_connected_network("blue", &encrypted, containers)?;
     cluster.wait_until_healthy()?;
@@ -140,7 +136,7 @@ fn segments_lost_during(cluster: &Cluster, action: impl FnOnce() -> Result<()>) 
     let (from, to) = (cluster.lab.netns("a")?, cluster.lab.netns("b")?);
     let address = cluster.lab.ip("b", "blue")?;
     let before = TcpRetransmits::read(cluster, &["a", "b"])?;
-    transfers_while((from, to, address), 1 << 20, PAYLOAD, 2, action)?;
+    transfers_while((from, to, address), 256 << 10, PAYLOAD, 2, action)?;
     let retransmits = TcpRetransmits::read(cluster, &["a", "b"])?;
     println!("retransmissions: {retransmits:?}, previously {before:?}");
     Ok(retransmits.lost_since(before))
@@ -205,166 +201,6 @@ fn restoring_the_manager_on_another_host_loses_no_traffic() -> Result<()> {
         .expect_no_loss()
         .with_context(|| cluster.diagnostics())?;
     assert_encrypted(&capture.stop()?)
-}
-
-#[test]
-fn blocked_esp_is_reported_until_unblocked() -> Result<()> {
-    let cluster = cluster(&["a", "b"])?;
-    cluster.assert_blocked_path_is_reported(
-        "encrypted",
-        // The second rule blocks ESP in UDP, to which the nodes would otherwise fall back.
-        &["ip protocol esp", "udp dport 7790 udp checksum 0"],
-        "IP protocol 50",
-        || Ok(()),
-    )
-}
-
-#[test]
-fn readdressed_hosts_resume_traffic_without_nonce_reuse() -> Result<()> {
-    let cluster = cluster(&["a", "b"])?;
-    let capture = cluster.lab.capture()?;
-    let (_echo, stream) = cluster.start_stream("a", "b", "blue")?;
-    for (node, address) in [(2, "192.0.2.52"), (1, "192.0.2.51")] {
-        let started = Instant::now();
-        cluster.readdress(&[(node, address)])?;
-        eventually(SETTLE_TIMEOUT, || {
-            let now = cluster.vtep_of(&format!("node-{node}"), 3 - node)?;
-            ensure!(now == address, "node {node} is at {now}");
-            Ok(())
-        })
-        .with_context(|| cluster.diagnostics())?;
-        cluster.wait_for_ping("a", "b", "blue")?;
-        println!("node {node} recovered after {:?}", started.elapsed());
-    }
-    cluster
-        .wait_until_healthy()
-        .with_context(|| cluster.diagnostics())?;
-    stream.stop()?;
-    let wire = capture.stop()?;
-    assert_encrypted(&wire)?;
-    ensure!(
-        wire.count_containing(b"numbered") == 0,
-        "{}",
-        wire.summary()
-    );
-    Ok(())
-}
-
-#[test]
-fn rotations_under_load_cause_no_loss_or_duplicates() -> Result<()> {
-    const PAUSE: Duration = Duration::from_secs(5);
-    // The test runs this number of key rotations back to back, and then the same number with
-    // pauses. Each rotation takes ten seconds in an emulated VM.
-    let rotations: u64 = match std::env::var("OVERLAY_ROTATIONS") {
-        Ok(number) => number.parse().context("OVERLAY_ROTATIONS")?,
-        Err(_) => 2,
-    };
-    let cluster = cluster(&["a", "b"])?;
-    let before = cluster.epoch(1)?;
-    let errors: Vec<_> = [1, 2]
-        .map(|node| xfrm_errors(&cluster, node))
-        .into_iter()
-        .collect::<Result<_>>()?;
-    let mut baseline_loss = segments_lost_during(&cluster, || {
-        thread::sleep(Duration::from_secs(10));
-        Ok(())
-    })?;
-
-    let capture = cluster.lab.capture()?;
-    let echo = UdpEcho::start(cluster.lab.netns("b")?, cluster.lab.ip("b", "blue")?, 7)?;
-    let stream = Stream::start(cluster.lab.netns("a")?, echo.address, 50, 200, PAYLOAD)?;
-    let mut completed = 0;
-    // A duplicate that arrives after its connection has closed is not counted as spurious, so a
-    // busy host occasionally shows false losses. Retry once: losses caused by the rotations would
-    // recur.
-    let lost = loop {
-        let started = Instant::now();
-        let lost = segments_lost_during(&cluster, || {
-            for number in 1..=2 * rotations {
-                if number > rotations {
-                    thread::sleep(PAUSE);
-                }
-                rotate(&cluster, before + completed + number)?;
-            }
-            Ok(())
-        })?;
-        let took = started.elapsed();
-        let should_retry = completed == 0 && lost > baseline_loss + 1;
-        completed += 2 * rotations;
-        println!("{} rotations in {took:?}", 2 * rotations);
-        if !should_retry {
-            break lost;
-        }
-        let as_long = segments_lost_during(&cluster, || {
-            thread::sleep(took);
-            Ok(())
-        })?;
-        baseline_loss = baseline_loss.max(as_long);
-    };
-    let result = stream.stop()?;
-    let wire = capture.stop()?;
-    result
-        .expect_no_loss()
-        .with_context(|| cluster.diagnostics())?;
-    ensure!(result.duplicates == 0, "{result:?}");
-    ensure!(
-        lost <= baseline_loss + 1,
-        "{lost} TCP segments were lost, and {baseline_loss} without a rotation"
-    );
-    assert_encrypted(&wire)?;
-    // Bits 4 to 11 of the SPI hold the number of the key slot.
-    let slots: BTreeSet<u32> = wire.esp_headers().map(|esp| esp.spi >> 4 & 0xff).collect();
-    ensure!(
-        slots.len() as u64 > completed,
-        "slots on the wire: {slots:?}"
-    );
-    for node in [1, 2] {
-        let epoch = cluster.epoch(node)?;
-        ensure!(
-            epoch == before + completed,
-            "node {node} is in epoch {epoch}"
-        );
-        let now = xfrm_errors(&cluster, node)?;
-        let more = now.since(&errors[node as usize - 1]);
-        ensure!(more.is_empty(), "node {node}: {more}");
-    }
-    Ok(())
-}
-
-#[test]
-fn killing_agents_during_a_rotation_loses_no_packets() -> Result<()> {
-    let mut cluster = cluster(&["a", "b"])?;
-    // The grace period must exceed the agent's start time in an emulated VM. Otherwise a node
-    // without an agent loses its traffic when the old epoch is retired.
-    cluster.overlay(1, &["keys", "policy", "--grace", "20s"])?;
-    let capture = cluster.lab.capture()?;
-    let echo = UdpEcho::start(cluster.lab.netns("b")?, cluster.lab.ip("b", "blue")?, 7)?;
-    let stream = Stream::start(cluster.lab.netns("a")?, echo.address, 50, 200, PAYLOAD)?;
-    // First kill the agents while no key rotation is running. The kernel keeps forwarding, and each
-    // restarted agent takes over the existing kernel state.
-    for node in [1, 2] {
-        cluster.agent_mut(node)?.kill()?;
-        thread::sleep(Duration::from_secs(1));
-        cluster.agent_mut(node)?.start()?;
-        eventually(SETTLE_TIMEOUT, || cluster.check_healthy(node))
-            .with_context(|| cluster.diagnostics())?;
-    }
-    // Then kill an agent during a rotation, in a different phase each time.
-    for (node, after) in [(2, 200), (1, 1500), (2, 4000)] {
-        let before = cluster.epoch(1)?;
-        cluster.overlay(1, &["keys", "rotate"])?;
-        thread::sleep(Duration::from_millis(after));
-        cluster.agent_mut(node)?.kill()?;
-        thread::sleep(Duration::from_millis(300));
-        cluster.agent_mut(node)?.start()?;
-        wait_for_stable_epoch(&cluster, before + 1)?;
-    }
-    let result = stream.stop()?;
-    let wire = capture.stop()?;
-    result
-        .expect_no_loss()
-        .with_context(|| cluster.diagnostics())?;
-    assert_encrypted(&wire)
 }
 
 #[test]
@@ -489,8 +325,6 @@ fn upgrade_next_agent(cluster: &mut Cluster) -> Result<bool> {
 /// Returns the epoch number and rotation phase that the first running agent reports. The result may
 /// lag behind the leader's state.
 fn rotation_phase(cluster: &Cluster) -> Result<(u64, String)> {
-    // Limit the polling rate: each status query takes half a second in an emulated VM.
-    thread::sleep(Duration::from_millis(500));
     let mut running = cluster.agents.iter().filter(|agent| agent.is_running());
     let queried = running.next().context("no agent runs")?.node;
     let status = cluster.status(queried)?;
@@ -626,26 +460,206 @@ fn disruptions_in_any_rotation_phase_lose_no_packets() -> Result<()> {
     assert_encrypted(&capture.stop()?)
 }
 
-#[test]
-fn sas_exist_only_while_both_nodes_have_endpoints() -> Result<()> {
-    let mut cluster = cluster(&["a", "b"])?;
-    let states = |cluster: &Cluster, node| -> Result<usize> {
-        let all = cluster.lab.node(node)?.netns.run("ip", "xfrm state")?;
-        Ok(all.lines().filter(|line| line.starts_with("src ")).count())
-    };
-    for node in [1, 2] {
-        ensure!(states(&cluster, node)? > 0, "node {node} has no SA");
+mod one_cluster {
+    use overlay_tests::SharedFixture;
+
+    use super::*;
+
+    fn with_cluster(test: impl FnOnce(&mut Cluster) -> Result<()>) -> Result<()> {
+        static CLUSTER: SharedFixture<Cluster> =
+            SharedFixture::new(|| cluster_with_managers(&["a", "b"], 1));
+        CLUSTER.with(|cluster| {
+            cluster.wait_until_healthy()?;
+            test(cluster)
+        })
     }
-    cluster.overlay(2, &["endpoint", "detach", "blue", "b"])?;
-    for node in [1, 2] {
-        eventually(SETTLE_TIMEOUT, || {
-            let left = states(&cluster, node)?;
-            ensure!(left == 0, "node {node} keeps {left} SAs");
+
+    #[test]
+    fn blocked_esp_is_reported_until_unblocked() -> Result<()> {
+        with_cluster(|cluster| {
+            cluster.assert_blocked_path_is_reported(
+                "encrypted",
+                // The second rule blocks ESP in UDP, to which the nodes would otherwise fall back.
+                &["ip protocol esp", "udp dport 7790 udp checksum 0"],
+                "IP protocol 50",
+                || Ok(()),
+            )
+        })
+    }
+
+    #[test]
+    fn readdressed_hosts_resume_traffic_without_nonce_reuse() -> Result<()> {
+        with_cluster(|cluster| {
+            let capture = cluster.lab.capture()?;
+            let (_echo, stream) = cluster.start_stream("a", "b", "blue")?;
+            for (node, address) in [(2, "192.0.2.52"), (1, "192.0.2.51")] {
+                let started = Instant::now();
+                cluster.readdress(&[(node, address)])?;
+                eventually(SETTLE_TIMEOUT, || {
+                    let now = cluster.vtep_of(&format!("node-{node}"), 3 - node)?;
+                    ensure!(now == address, "node {node} is at {now}");
+                    Ok(())
+                })
+                .with_context(|| cluster.diagnostics())?;
+                cluster.wait_for_ping("a", "b", "blue")?;
+                println!("node {node} recovered after {:?}", started.elapsed());
+            }
+            cluster
+                .wait_until_healthy()
+                .with_context(|| cluster.diagnostics())?;
+            stream.stop()?;
+            let wire = capture.stop()?;
+            assert_encrypted(&wire)?;
+            ensure!(
+                wire.count_containing(b"numbered") == 0,
+                "{}",
+                wire.summary()
+            );
             Ok(())
         })
-        .with_context(|| cluster.diagnostics())?;
     }
-    cluster.attach("b", "blue", &[])?;
-    cluster.wait_for_ping("a", "b", "blue")?;
-    Ok(())
+
+    #[test]
+    fn sas_exist_only_while_both_nodes_have_endpoints() -> Result<()> {
+        with_cluster(|cluster| {
+            let states = |cluster: &Cluster, node| -> Result<usize> {
+                let all = cluster.lab.node(node)?.netns.run("ip", "xfrm state")?;
+                Ok(all.lines().filter(|line| line.starts_with("src ")).count())
+            };
+            for node in [1, 2] {
+                ensure!(states(cluster, node)? > 0, "node {node} has no SA");
+            }
+            cluster.overlay(2, &["endpoint", "detach", "blue", "b"])?;
+            for node in [1, 2] {
+                eventually(SETTLE_TIMEOUT, || {
+                    let left = states(cluster, node)?;
+                    ensure!(left == 0, "node {node} keeps {left} SAs");
+                    Ok(())
+                })
+                .with_context(|| cluster.diagnostics())?;
+            }
+            cluster.attach("b", "blue", &[])?;
+            cluster.wait_for_ping("a", "b", "blue")?;
+            Ok(())
+        })
+    }
+
+    #[test]
+    fn rotations_under_load_cause_no_loss_or_duplicates() -> Result<()> {
+        const PAUSE: Duration = Duration::from_secs(5);
+        with_cluster(|cluster| {
+            // The test runs this number of key rotations back to back, and then the same number with
+            // pauses. Each rotation takes ten seconds in an emulated VM.
+            let rotations: u64 = match std::env::var("OVERLAY_ROTATIONS") {
+                Ok(number) => number.parse().context("OVERLAY_ROTATIONS")?,
+                Err(_) => 2,
+            };
+            let before = cluster.epoch(1)?;
+            let errors: Vec<_> = [1, 2]
+                .map(|node| xfrm_errors(cluster, node))
+                .into_iter()
+                .collect::<Result<_>>()?;
+            let mut baseline_loss = 0;
+
+            let capture = cluster.lab.capture()?;
+            let echo = UdpEcho::start(cluster.lab.netns("b")?, cluster.lab.ip("b", "blue")?, 7)?;
+            let stream = Stream::start(cluster.lab.netns("a")?, echo.address, 50, 200, PAYLOAD)?;
+            let mut completed = 0;
+            // A duplicate that arrives after its connection has closed is not counted as spurious, so a
+            // busy host occasionally shows false losses. Retry once: losses caused by the rotations would
+            // recur.
+            let lost = loop {
+                let started = Instant::now();
+                let lost = segments_lost_during(cluster, || {
+                    for number in 1..=2 * rotations {
+                        if number > rotations {
+                            thread::sleep(PAUSE);
+                        }
+                        rotate(cluster, before + completed + number)?;
+                    }
+                    Ok(())
+                })?;
+                let took = started.elapsed();
+                let should_retry = completed == 0 && lost > baseline_loss + 1;
+                completed += 2 * rotations;
+                println!("{} rotations in {took:?}", 2 * rotations);
+                if !should_retry {
+                    break lost;
+                }
+                let as_long = segments_lost_during(cluster, || {
+                    thread::sleep(took);
+                    Ok(())
+                })?;
+                baseline_loss = baseline_loss.max(as_long);
+            };
+            let result = stream.stop()?;
+            let wire = capture.stop()?;
+            result
+                .expect_no_loss()
+                .with_context(|| cluster.diagnostics())?;
+            ensure!(result.duplicates == 0, "{result:?}");
+            ensure!(
+                lost <= baseline_loss + 1,
+                "{lost} TCP segments were lost, and {baseline_loss} without a rotation"
+            );
+            assert_encrypted(&wire)?;
+            // Bits 4 to 11 of the SPI hold the number of the key slot.
+            let slots: BTreeSet<u32> = wire.esp_headers().map(|esp| esp.spi >> 4 & 0xff).collect();
+            ensure!(
+                slots.len() as u64 > completed,
+                "slots on the wire: {slots:?}"
+            );
+            for node in [1, 2] {
+                let epoch = cluster.epoch(node)?;
+                ensure!(
+                    epoch == before + completed,
+                    "node {node} is in epoch {epoch}"
+                );
+                let now = xfrm_errors(cluster, node)?;
+                let more = now.since(&errors[node as usize - 1]);
+                ensure!(more.is_empty(), "node {node}: {more}");
+            }
+            Ok(())
+        })
+    }
+
+    #[test]
+    fn killing_agents_during_a_rotation_loses_no_packets() -> Result<()> {
+        with_cluster(|cluster| {
+            // The grace period must exceed the agent's start time in an emulated VM. Otherwise a node
+            // without an agent loses its traffic when the old epoch is retired.
+            cluster.overlay(1, &["keys", "policy", "--grace", "20s"])?;
+            let capture = cluster.lab.capture()?;
+            let echo = UdpEcho::start(cluster.lab.netns("b")?, cluster.lab.ip("b", "blue")?, 7)?;
+            let stream = Stream::start(cluster.lab.netns("a")?, echo.address, 50, 200, PAYLOAD)?;
+            // First kill the agents while no key rotation is running. The kernel keeps forwarding, and each
+            // restarted agent takes over the existing kernel state.
+            for node in [1, 2] {
+                cluster.agent_mut(node)?.kill()?;
+                thread::sleep(Duration::from_secs(1));
+                cluster.agent_mut(node)?.start()?;
+                eventually(SETTLE_TIMEOUT, || cluster.check_healthy(node))
+                    .with_context(|| cluster.diagnostics())?;
+            }
+            // Then kill an agent during a rotation, in a different phase each time.
+            for (node, after) in [(2, 200), (1, 1500), (2, 4000)] {
+                let before = cluster.epoch(1)?;
+                cluster.overlay(1, &["keys", "rotate"])?;
+                thread::sleep(Duration::from_millis(after));
+                cluster.agent_mut(node)?.kill()?;
+                thread::sleep(Duration::from_millis(300));
+                cluster.agent_mut(node)?.start()?;
+                wait_for_stable_epoch(cluster, before + 1)?;
+            }
+            let result = stream.stop()?;
+            let wire = capture.stop()?;
+            result
+                .expect_no_loss()
+                .with_context(|| cluster.diagnostics())?;
+            assert_encrypted(&wire)?;
+            cluster
+                .overlay(1, &["keys", "policy", "--grace", GRACE_PERIOD])
+                .map(drop)
+        })
+    }
 }

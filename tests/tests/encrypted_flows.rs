@@ -1,14 +1,14 @@
 //! Tests the flowtable fast path, in which the kernel caches the route of encrypted packets per key
-//! slot and SA lane. Removing any state that the cache depends on must neither leak cleartext nor
-//! cause additional packet loss.
+//! slot and SA lane. Removing any state that the cache depends on must not cause packet loss.
+//! `encrypted_no_cleartext` tests that it leaks no cleartext.
 
 use std::{fs, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
-    hostile::{AttackFixture, faults, maps},
+    hostile::{faults, maps},
     lab::{
-        Counters, Family, Lab, NetworkSpec, Node, NodeSpec, Spec,
+        Counters, Family, Lab, NetworkSpec, NodeSpec, Spec,
         checks::{self, MARKER},
         traffic::{Stream, UdpEcho},
     },
@@ -48,117 +48,117 @@ fn assert_flows_cached(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-#[test]
-fn slow_path_is_taken_once_per_key_slot_and_sa_lane() -> Result<()> {
-    let mut lab = pair()?;
-    assert_flows_cached(&lab)?;
-    lab.stage(2, 2)?;
-    lab.activate(2, 2)?;
-    lab.retire(1)?;
-    assert_flows_cached(&lab).context("after a change of keys")?;
-    // Expire the lease that enables the flowtable fast path, as happens when no agent has renewed
-    // the lease for a minute.
-    maps::expire_flow_lease(lab.node(1)?)?;
-    let slow_path = count_slow_path_packets(&lab)?;
-    ensure!(
-        slow_path >= u64::from(PINGS),
-        "{slow_path} of {PINGS} packets took the slow path"
-    );
-    lab.apply()?;
-    assert_flows_cached(&lab).context("after another apply")
-}
+mod one_cluster {
+    use overlay_tests::SharedFixture;
 
-#[test]
-fn deleting_flow_cache_state_under_traffic_leaks_no_cleartext() -> Result<()> {
-    let mut fixture = AttackFixture::start(Family::V4)?;
-    fixture.inject_fault("conntrack entries", |fixture| {
-        faults::flush_conntrack(fixture.lab.node(1)?)
-    });
-    fixture.inject_fault("flowtable", |fixture| {
-        delete_flow_table(fixture.lab.node(1)?)
-    });
-    fixture.inject_fault("policies", |fixture| {
-        faults::delete_allow_policies(fixture.lab.node(1)?)
-    });
-    fixture.inject_fault("SAs", |fixture| faults::flush_states(fixture.lab.node(1)?));
-    fixture.finish()?;
-    let mut fixture = AttackFixture::start(Family::V6)?;
-    fixture.inject_fault("policies over IPv6", |fixture| {
-        faults::delete_allow_policies(fixture.lab.node(1)?)
-    });
-    fixture.finish()
-}
+    use super::*;
 
-fn delete_flow_table(node: &Node) -> Result<()> {
-    let delete = "delete table inet overlay_flows";
-    node.netns.run("nft", delete).map(drop)
-}
-
-#[test]
-fn losing_the_flow_cache_loses_no_packets() -> Result<()> {
-    let lab = pair()?;
-    let node = lab.node(1)?;
-    assert_flows_cached(&lab)?;
-    let echo = UdpEcho::start(lab.netns("b")?, lab.ip("b", NETWORK)?, 7)?;
-    let stream = Stream::start(lab.netns("a")?, echo.address, 50, 300, MARKER)?;
-    let pause = || std::thread::sleep(Duration::from_millis(300));
-    let removed = (|| {
-        faults::flush_conntrack(node)?;
-        pause();
-        delete_flow_table(node)?;
-        pause();
-        node.apply(&lab.keyring)?;
-        pause();
-        maps::expire_flow_lease(node)
-    })();
-    pause();
-    let result = stream.stop()?;
-    removed?;
-    result
-        .expect_no_loss()
-        .with_context(|| checks::drop_summary(&lab))?;
-    Ok(())
-}
-
-#[test]
-fn full_conntrack_table_drops_no_packets() -> Result<()> {
-    // This limit applies to the whole machine. Changing it is safe because the test runs in a VM.
-    const CONNTRACK_MAX: &str = "/proc/sys/net/netfilter/nf_conntrack_max";
-    let mut lab = pair()?;
-    assert_flows_cached(&lab)?;
-    let echo = UdpEcho::start(lab.netns("b")?, lab.ip("b", NETWORK)?, 7)?;
-    let before = fs::read_to_string(CONNTRACK_MAX).context(CONNTRACK_MAX)?;
-    fs::write(CONNTRACK_MAX, "1").context(CONNTRACK_MAX)?;
-    let stream = Stream::start(lab.netns("a")?, echo.address, 50, 300, MARKER)?;
-    let rotated = lab.stage(2, 2).and_then(|()| lab.activate(2, 2));
-    std::thread::sleep(Duration::from_millis(300));
-    let result = stream.stop()?;
-    let slow_path = count_slow_path_packets(&lab);
-    fs::write(CONNTRACK_MAX, before.trim()).context(CONNTRACK_MAX)?;
-    rotated?;
-    result
-        .expect_no_loss()
-        .with_context(|| checks::drop_summary(&lab))?;
-    let slow_path = slow_path?;
-    ensure!(
-        slow_path >= u64::from(PINGS),
-        "the table was not full: {slow_path} of {PINGS} packets took the slow path"
-    );
-    Ok(())
-}
-
-#[test]
-fn host_snat_rule_does_not_affect_overlay_packets() -> Result<()> {
-    let lab = pair()?;
-    for node in &lab.nodes {
-        node.netns.run("nft", "add table ip host")?;
-        let chain = "add chain ip host out { type nat hook postrouting priority 100 ; }";
-        node.netns.run("nft", chain)?;
-        let rule = "add rule ip host out udp dport 4789 snat to 198.51.100.9";
-        node.netns.run("nft", rule)?;
-        faults::flush_conntrack(node)?;
+    fn with_lab(test: impl FnOnce(&mut Lab) -> Result<()>) -> Result<()> {
+        static LAB: SharedFixture<Lab> = SharedFixture::new(pair);
+        LAB.with(|lab| {
+            lab.renew_flow_leases()?;
+            test(lab)
+        })
     }
-    assert_flows_cached(&lab).context("with conntrack entries created by traffic")?;
-    lab.apply()?;
-    assert_flows_cached(&lab)
+
+    #[test]
+    fn slow_path_is_taken_once_per_key_slot_and_sa_lane() -> Result<()> {
+        with_lab(|lab| {
+            assert_flows_cached(lab)?;
+            let slot = lab.slot() + 1;
+            lab.stage(slot.into(), slot)?;
+            lab.activate(slot.into(), slot)?;
+            lab.retire(slot - 1)?;
+            assert_flows_cached(lab).context("after a change of keys")?;
+            // Expire the lease that enables the flowtable fast path, as happens when no agent has renewed
+            // the lease for a minute.
+            maps::expire_flow_lease(lab.node(1)?)?;
+            let slow_path = count_slow_path_packets(lab)?;
+            ensure!(
+                slow_path >= u64::from(PINGS),
+                "{slow_path} of {PINGS} packets took the slow path"
+            );
+            lab.apply()?;
+            assert_flows_cached(lab).context("after another apply")
+        })
+    }
+
+    #[test]
+    fn losing_the_flow_cache_loses_no_packets() -> Result<()> {
+        with_lab(|lab| {
+            let node = lab.node(1)?;
+            assert_flows_cached(lab)?;
+            let echo = UdpEcho::start(lab.netns("b")?, lab.ip("b", NETWORK)?, 7)?;
+            let stream = Stream::start(lab.netns("a")?, echo.address, 50, 300, MARKER)?;
+            let pause = || std::thread::sleep(Duration::from_millis(300));
+            let removed = (|| {
+                faults::flush_conntrack(node)?;
+                pause();
+                faults::delete_flow_table(node)?;
+                pause();
+                node.apply(&lab.keyring)?;
+                pause();
+                maps::expire_flow_lease(node)
+            })();
+            pause();
+            let result = stream.stop()?;
+            removed?;
+            result
+                .expect_no_loss()
+                .with_context(|| checks::drop_summary(lab))?;
+            node.apply(&lab.keyring).map(drop)
+        })
+    }
+
+    #[test]
+    fn full_conntrack_table_drops_no_packets() -> Result<()> {
+        // This limit applies to the whole machine. Changing it is safe because the test runs in a VM.
+        const CONNTRACK_MAX: &str = "/proc/sys/net/netfilter/nf_conntrack_max";
+        with_lab(|lab| {
+            assert_flows_cached(lab)?;
+            let echo = UdpEcho::start(lab.netns("b")?, lab.ip("b", NETWORK)?, 7)?;
+            let before = fs::read_to_string(CONNTRACK_MAX).context(CONNTRACK_MAX)?;
+            fs::write(CONNTRACK_MAX, "1").context(CONNTRACK_MAX)?;
+            let stream = Stream::start(lab.netns("a")?, echo.address, 50, 300, MARKER)?;
+            let slot = lab.slot() + 1;
+            let rotated = lab
+                .stage(slot.into(), slot)
+                .and_then(|()| lab.activate(slot.into(), slot));
+            std::thread::sleep(Duration::from_millis(300));
+            let result = stream.stop()?;
+            let slow_path = count_slow_path_packets(lab);
+            fs::write(CONNTRACK_MAX, before.trim()).context(CONNTRACK_MAX)?;
+            rotated?;
+            result
+                .expect_no_loss()
+                .with_context(|| checks::drop_summary(lab))?;
+            let slow_path = slow_path?;
+            ensure!(
+                slow_path >= u64::from(PINGS),
+                "the table was not full: {slow_path} of {PINGS} packets took the slow path"
+            );
+            lab.retire(slot - 1)
+        })
+    }
+
+    #[test]
+    fn host_snat_rule_does_not_affect_overlay_packets() -> Result<()> {
+        with_lab(|lab| {
+            for node in &lab.nodes {
+                node.netns.run("nft", "add table ip host")?;
+                let chain = "add chain ip host out { type nat hook postrouting priority 100 ; }";
+                node.netns.run("nft", chain)?;
+                let rule = "add rule ip host out udp dport 4789 snat to 198.51.100.9";
+                node.netns.run("nft", rule)?;
+                faults::flush_conntrack(node)?;
+            }
+            assert_flows_cached(lab).context("with conntrack entries created by traffic")?;
+            lab.apply()?;
+            assert_flows_cached(lab)?;
+            for node in &lab.nodes {
+                node.netns.run("nft", "delete table ip host")?;
+            }
+            Ok(())
+        })
+    }
 }

@@ -35,20 +35,6 @@ fn assert_only_esp(wire: &CapturedFrames) -> Result<()> {
 }
 
 #[test]
-fn frames_of_any_ethertype_and_length_pass_over_ipv4_and_ipv6() -> Result<()> {
-    for family in Family::BOTH {
-        let lab = Lab::up(pair(Spec::new(), family))?;
-        // Ping first, because raw frames do not trigger neighbour resolution between the nodes.
-        eventually(TIMEOUT, || lab.ping("a", "b", NETWORK)?.expect_no_loss())?;
-        let capture = lab.capture()?;
-        checks::frames_of_every_length(&lab, NETWORK, &[("a", "b"), ("b", "a")])
-            .with_context(|| format!("{family:?} underlay"))?;
-        assert_only_esp(&capture.stop()?)?;
-    }
-    Ok(())
-}
-
-#[test]
 fn broadcast_and_multicast_are_replicated_as_esp() -> Result<()> {
     let lab = Lab::up(
         Spec::new()
@@ -89,65 +75,95 @@ fn jumbo_frames_pass_as_unfragmented_esp() -> Result<()> {
     Ok(())
 }
 
-#[test]
-fn gro_merges_segments_after_decryption() -> Result<()> {
-    for family in Family::BOTH {
-        let lab = Lab::up(pair(Spec::new(), family))?;
-        lab.wait_for_ping("a", "b", NETWORK)?;
-        checks::segments_are_coalesced(&lab, "a", "b", NETWORK)
-            .with_context(|| format!("{family:?} underlay"))?;
-    }
-    Ok(())
-}
+mod one_cluster {
+    use overlay_tests::PerFamily;
 
-/// RFC 6040: a congestion mark on the ESP packet is copied to an ECN-capable inner packet. An inner
-/// packet that is not ECN-capable is dropped.
-#[test]
-fn ecn_marks_propagate_to_the_inner_packet() -> Result<()> {
-    /// The ECT(0) code point of the ECN field, as an argument for `ping -Q`.
-    const ECN_ECT0: &str = "2";
-    const ECN_CE: u8 = 3;
-    for (family, rule) in [
-        (Family::V4, "ip protocol esp ip ecn set ce"),
-        (Family::V6, "ip6 nexthdr esp ip6 ecn set ce"),
-    ] {
-        let lab = Lab::up(pair(Spec::new(), family))?;
-        let (a, ip) = (lab.netns("a")?, lab.ip("b", NETWORK)?);
-        eventually(TIMEOUT, || lab.ping("a", "b", NETWORK)?.expect_no_loss())?;
-        let node = lab.node(2)?;
-        // Mark the packets in the switch. On the receiver's own device, GRO decrypts ESP before any
-        // rule sees it.
-        let mut nft = lab.underlay.netns.command("nft");
-        nft.args(["-f", "-"]);
-        let table = format!(
-            "table netdev congested {{ chain in {{
+    use super::*;
+
+    static LABS: PerFamily<Lab> = PerFamily::new(
+        || Lab::up(pair(Spec::new(), Family::V4)),
+        || Lab::up(pair(Spec::new(), Family::V6)),
+    );
+
+    #[test]
+    fn frames_of_any_ethertype_and_length_pass_over_ipv4_and_ipv6() -> Result<()> {
+        for family in Family::BOTH {
+            LABS.with_fast_path(family, |lab| {
+                // Ping first, because raw frames do not trigger neighbour resolution between the nodes.
+                eventually(TIMEOUT, || lab.ping("a", "b", NETWORK)?.expect_no_loss())?;
+                let capture = lab.capture()?;
+                checks::frames_of_every_length(lab, NETWORK, &[("a", "b"), ("b", "a")])?;
+                assert_only_esp(&capture.stop()?)
+            })?;
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn gro_merges_segments_after_decryption() -> Result<()> {
+        for family in Family::BOTH {
+            LABS.with_fast_path(family, |lab| {
+                lab.wait_for_ping("a", "b", NETWORK)?;
+                checks::segments_are_coalesced(lab, "a", "b", NETWORK)
+            })?;
+        }
+        Ok(())
+    }
+
+    /// RFC 6040: a congestion mark on the ESP packet is copied to an ECN-capable inner packet. An inner
+    /// packet that is not ECN-capable is dropped.
+    #[test]
+    fn ecn_marks_propagate_to_the_inner_packet() -> Result<()> {
+        /// The ECT(0) code point of the ECN field, as an argument for `ping -Q`.
+        const ECN_ECT0: &str = "2";
+        const ECN_CE: u8 = 3;
+        for (family, rule) in [
+            (Family::V4, "ip protocol esp ip ecn set ce"),
+            (Family::V6, "ip6 nexthdr esp ip6 ecn set ce"),
+        ] {
+            LABS.with_fast_path(family, |lab| {
+                let (a, ip) = (lab.netns("a")?, lab.ip("b", NETWORK)?);
+                eventually(TIMEOUT, || lab.ping("a", "b", NETWORK)?.expect_no_loss())?;
+                let node = lab.node(2)?;
+                // Mark the packets in the switch. On the receiver's own device, GRO decrypts ESP before any
+                // rule sees it.
+                let mut nft = lab.underlay.netns.command("nft");
+                nft.args(["-f", "-"]);
+                let table = format!(
+                    "table netdev congested {{ chain in {{
                type filter hook ingress device port1 priority -500
                {rule}
              }}
              }}\n"
-        );
-        command::capture_with_input(&mut nft, &table)?;
+                );
+                command::capture_with_input(&mut nft, &table)?;
 
-        let inside = RawSocket::open_receiver(lab.netns("b")?, "eth0")?;
-        Ping::new(a, ip)
-            .option("-Q")
-            .option(ECN_ECT0)
-            .expect_no_loss()?;
-        let request = inside.wait_for(TIMEOUT, |frame| {
-            frame.get(12..14) == Some(&[0x08, 0x00]) && frame.get(23) == Some(&1)
-        })?;
-        let request = request.context("no ping in the container")?;
-        ensure!(
-            request[15] & 3 == ECN_CE,
-            "{family:?}: TOS {:#x} inside",
-            request[15]
-        );
+                let inside = RawSocket::open_receiver(lab.netns("b")?, "eth0")?;
+                Ping::new(a, ip)
+                    .option("-Q")
+                    .option(ECN_ECT0)
+                    .expect_no_loss()?;
+                let request = inside.wait_for(TIMEOUT, |frame| {
+                    frame.get(12..14) == Some(&[0x08, 0x00]) && frame.get(23) == Some(&1)
+                })?;
+                let request = request.context("no ping in the container")?;
+                ensure!(
+                    request[15] & 3 == ECN_CE,
+                    "{family:?}: TOS {:#x} inside",
+                    request[15]
+                );
 
-        let before = node.drops("EcnCongestion")?;
-        let not_ect = Ping::new(a, ip).count(3).run()?;
-        ensure!(not_ect.received == 0, "{}", not_ect.output);
-        let dropped = node.drops("EcnCongestion")? - before;
-        ensure!(dropped >= 3, "{family:?}: {dropped} drops for congestion");
+                let before = node.drops("EcnCongestion")?;
+                let not_ect = Ping::new(a, ip).count(3).run()?;
+                ensure!(not_ect.received == 0, "{}", not_ect.output);
+                let dropped = node.drops("EcnCongestion")? - before;
+                ensure!(dropped >= 3, "{family:?}: {dropped} drops for congestion");
+                lab.underlay
+                    .netns
+                    .run("nft", "delete table netdev congested")
+                    .map(drop)
+            })?;
+        }
+        Ok(())
     }
-    Ok(())
 }

@@ -6,7 +6,7 @@
 //! delivered once that defect is corrected.
 
 use std::{
-    net::{IpAddr, SocketAddr, TcpStream},
+    net::{IpAddr, SocketAddr, TcpStream, UdpSocket},
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -68,12 +68,12 @@ struct InjectionFixture {
 }
 
 impl InjectionFixture {
-    fn new(family: Family, xdp: &str) -> Result<Self> {
+    fn new(family: Family) -> Result<Self> {
         let lab = Lab::new(
             Spec::new()
                 .network(NetworkSpec::encrypted("blue", BLUE))
                 .network(NetworkSpec::encrypted("red", RED))
-                .setting("xdp", xdp)
+                .setting("xdp", "native")
                 .node(
                     NodeSpec::new()
                         .family(family)
@@ -114,8 +114,8 @@ impl InjectionFixture {
         Ok(fixture)
     }
 
-    fn up(family: Family, xdp: &str) -> Result<Self> {
-        let fixture = Self::new(family, xdp)?;
+    fn up(family: Family) -> Result<Self> {
+        let fixture = Self::new(family)?;
         fixture.lab.apply()?;
         fixture.assert_ping_works()?;
         Ok(fixture)
@@ -207,9 +207,24 @@ fn count_delivered(
         Direction::Received,
     )?;
     work()?;
-    thread::sleep(Duration::from_millis(1000));
+    drain_queues(lab)?;
     let wire = capture.stop()?;
     Ok(wire.check_complete()?.count_containing(MARKER))
+}
+
+/// Sends a datagram from `a` to `b` and back. It queues behind the packets that are in flight.
+fn drain_queues(lab: &Lab) -> Result<()> {
+    let bind = |container: &str| -> Result<UdpSocket> {
+        let ip = lab.ip(container, "blue")?;
+        Ok(lab.netns(container)?.enter(|| UdpSocket::bind((ip, 0)))??)
+    };
+    let (a, b) = (bind("a")?, bind("b")?);
+    for (from, to) in [(&a, &b), (&b, &a)] {
+        from.send_to(&[0], to.local_addr()?)?;
+        to.set_read_timeout(Some(TIMEOUT))?;
+        to.recv(&mut [0]).context("a valid datagram was lost")?;
+    }
+    Ok(())
 }
 
 /// Adds nftables chains that accept all packets on every hook, at priorities before and after all
@@ -296,30 +311,11 @@ fn check_cleartext_dropped(fixture: &InjectionFixture) -> Result<()> {
     fixture.assert_ping_works()
 }
 
-/// CVE-2023-28840: Docker relied on a firewall rule to drop cleartext VXLAN for an encrypted
-/// network, so an administrator's earlier accept rule let injected frames through.
-#[test]
-fn cleartext_for_encrypted_network_is_dropped_despite_accept_rules() -> Result<()> {
-    for (family, xdp) in [
-        (Family::V4, "off"),
-        (Family::V4, "native"),
-        (Family::V6, "generic"),
-    ] {
-        let fixture = InjectionFixture::up(family, xdp)?;
-        check_cleartext_dropped(&fixture)
-            .map_err(|e| e.context(format!("{family:?}, XDP {xdp}")))?;
-        add_accept_all_rules(&fixture.lab.node(1)?.netns)?;
-        check_cleartext_dropped(&fixture)
-            .map_err(|e| e.context(format!("{family:?}, XDP {xdp}, all accepted")))?;
-    }
-    Ok(())
-}
-
 /// CVE-2023-28842: Docker accepted cleartext VXLAN for an encrypted network until the network had a
 /// peer on another node. This test therefore starts with a node that has no peers.
 #[test]
 fn cleartext_is_dropped_during_start_stop_and_restart() -> Result<()> {
-    let mut fixture = InjectionFixture::new(Family::V4, "native")?;
+    let mut fixture = InjectionFixture::new(Family::V4)?;
     add_accept_all_rules(&fixture.lab.node(1)?.netns)?;
     // Start listening before the container's interface exists.
     let sink = UdpSink::start(fixture.lab.netns("a")?, PORT, "eth0", &[])?;
@@ -415,16 +411,6 @@ fn start_stop_restart(fixture: &mut InjectionFixture, sink: &UdpSink) -> Result<
     fixture.lab.activate(2, 2)?;
     fixture.assert_ping_works()?;
     assert_none_received("restarted with new keys")
-}
-
-#[test]
-fn invalid_frames_inside_valid_esp_are_dropped() -> Result<()> {
-    for family in Family::BOTH {
-        let fixture = InjectionFixture::up(family, "native")?;
-        check_invalid_inner_frames(&fixture)
-            .map_err(|error| error.context(format!("{family:?}")))?;
-    }
-    Ok(())
 }
 
 fn check_invalid_inner_frames(fixture: &InjectionFixture) -> Result<()> {
@@ -550,15 +536,6 @@ fn check_invalid_inner_frames(fixture: &InjectionFixture) -> Result<()> {
     fixture.assert_ping_works()
 }
 
-#[test]
-fn a_foreign_sa_delivers_nothing_and_raises_an_alarm() -> Result<()> {
-    for family in Family::BOTH {
-        let fixture = InjectionFixture::up(family, "native")?;
-        check_foreign_sa(&fixture).map_err(|error| error.context(format!("{family:?}")))?;
-    }
-    Ok(())
-}
-
 fn check_foreign_sa(fixture: &InjectionFixture) -> Result<()> {
     const AEAD: &str = "aead rfc4106(gcm(aes)) \
         0x000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f20212223 128";
@@ -631,34 +608,9 @@ fn check_foreign_sa(fixture: &InjectionFixture) -> Result<()> {
             "{mode}: {reasons:?} did not rise: {drops}"
         );
     }
+    node.ip("xfrm state deleteall reqid 9")?;
+    attacker_netns.ip(&format!("addr del {unknown_vtep}/{length} dev {WIRE}"))?;
     fixture.assert_ping_works()
-}
-
-#[test]
-fn sa_authenticates_only_its_own_peer() -> Result<()> {
-    for family in Family::BOTH {
-        // Disable XDP, which would drop the ESP packets before they are decrypted.
-        let fixture = InjectionFixture::up(family, "off")?;
-        let node = fixture.lab.node(1)?;
-        maps::set_sa_peer(node, 3)?;
-        let before = DropCounts::read(node)?;
-        let ping = fixture.lab.ping("b", "a", "blue")?.count(3).run()?;
-        ensure!(ping.received == 0, "{family:?}: {}", ping.output);
-        let drops = DropCounts::read(node)?.since(&before);
-        drops
-            .check_at_least(3, Reason::SpoofedSpi, FromIpsec)
-            .with_context(|| format!("{family:?}"))?;
-    }
-    Ok(())
-}
-
-#[test]
-fn replayed_and_forged_esp_is_dropped() -> Result<()> {
-    for family in Family::BOTH {
-        let fixture = InjectionFixture::up(family, "native")?;
-        check_replay_dropped(&fixture).map_err(|error| error.context(format!("{family:?}")))?;
-    }
-    Ok(())
 }
 
 fn check_replay_dropped(fixture: &InjectionFixture) -> Result<()> {
@@ -943,4 +895,89 @@ fn check_local_injection(lab: &Lab, family: Family) -> Result<()> {
         lab.ping("a", "b", network)?.expect_no_loss()?;
     }
     Ok(())
+}
+
+mod one_cluster {
+    use overlay_tests::PerFamily;
+
+    use super::*;
+
+    static FIXTURES: PerFamily<InjectionFixture> = PerFamily::new(
+        || InjectionFixture::up(Family::V4),
+        || InjectionFixture::up(Family::V6),
+    );
+
+    /// Runs `test` with node 1 in the XDP mode `xdp`.
+    fn with_fixture(
+        family: Family,
+        xdp: &str,
+        test: impl FnOnce(&InjectionFixture) -> Result<()>,
+    ) -> Result<()> {
+        FIXTURES.with(family, |fixture| {
+            let settings = &mut fixture.lab.node_mut(1)?.desired.settings;
+            if settings["xdp"] != xdp {
+                settings.insert("xdp".to_owned(), xdp.into());
+                fixture.lab.apply()?;
+                fixture.assert_ping_works()?;
+            }
+            test(fixture).with_context(|| format!("XDP {xdp}"))
+        })
+    }
+
+    /// CVE-2023-28840: Docker relied on a firewall rule to drop cleartext VXLAN for an encrypted
+    /// network, so an administrator's earlier accept rule let injected frames through.
+    #[test]
+    fn cleartext_for_encrypted_network_is_dropped_despite_accept_rules() -> Result<()> {
+        for (family, xdp) in [
+            (Family::V4, "off"),
+            (Family::V4, "native"),
+            (Family::V6, "generic"),
+        ] {
+            with_fixture(family, xdp, |fixture| {
+                check_cleartext_dropped(fixture)?;
+                let host = &fixture.lab.node(1)?.netns;
+                add_accept_all_rules(host)?;
+                check_cleartext_dropped(fixture).context("all accepted")?;
+                host.run("nft", "delete table inet admin").map(drop)
+            })?;
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn invalid_frames_inside_valid_esp_are_dropped() -> Result<()> {
+        with_fixture(Family::V4, "native", check_invalid_inner_frames)?;
+        with_fixture(Family::V6, "native", check_invalid_inner_frames)
+    }
+
+    #[test]
+    fn a_foreign_sa_delivers_nothing_and_raises_an_alarm() -> Result<()> {
+        with_fixture(Family::V4, "native", check_foreign_sa)?;
+        with_fixture(Family::V6, "native", check_foreign_sa)
+    }
+
+    #[test]
+    fn replayed_and_forged_esp_is_dropped() -> Result<()> {
+        with_fixture(Family::V4, "native", check_replay_dropped)?;
+        with_fixture(Family::V6, "native", check_replay_dropped)
+    }
+
+    #[test]
+    fn sa_authenticates_only_its_own_peer() -> Result<()> {
+        for family in Family::BOTH {
+            // Disable XDP, which would drop the ESP packets before they are decrypted.
+            with_fixture(family, "off", |fixture| {
+                let node = fixture.lab.node(1)?;
+                maps::set_sa_peer(node, 3)?;
+                let before = DropCounts::read(node)?;
+                let ping = fixture.lab.ping("b", "a", "blue")?.count(3).run()?;
+                ensure!(ping.received == 0, "{family:?}: {}", ping.output);
+                let drops = DropCounts::read(node)?.since(&before);
+                drops.check_at_least(3, Reason::SpoofedSpi, FromIpsec)?;
+                maps::set_sa_peer(node, 2)?;
+                fixture.assert_ping_works()
+            })?;
+        }
+        Ok(())
+    }
 }

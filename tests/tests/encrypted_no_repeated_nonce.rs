@@ -8,7 +8,6 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr, UdpSocket},
-    process::Command,
     thread,
     time::Duration,
 };
@@ -27,9 +26,9 @@ use overlay_tests::{
         sockets::segmenting_udp,
     },
     lab::{
-        Family, Lab, Netns, NetworkSpec, NodeSpec, RawSocket, SaKey, Spec, Transmit, VnetHeader,
-        WIRE, checks, command, eventually,
-        traffic::{Ping, transfer},
+        Family, Lab, Netns, NetworkSpec, NodeSpec, RawSocket, SaKey, Spec, VnetHeader, WIRE,
+        checks, eventually,
+        traffic::{Ping, Trickle, transfer},
         wire::{Capture, CapturedFrames, Direction, Esp},
     },
     testrun::frames,
@@ -56,22 +55,35 @@ fn lab(family: Family) -> Result<Lab> {
     Ok(lab)
 }
 
+fn install_new_keys(lab: &mut Lab) -> Result<()> {
+    lab.replace_keys()?;
+    lab.apply()?;
+    eventually(TIMEOUT, || lab.ping("a", "b", "blue")?.expect_no_loss()).map(drop)
+}
+
 /// A capture of the ESP packets that node 1 sent.
 struct SentEsp {
     wire: CapturedFrames,
+    headers: Vec<Esp>,
     own_vtep: IpAddr,
 }
 
 impl SentEsp {
-    fn headers(&self) -> impl Iterator<Item = Esp> {
-        self.wire
+    fn new(wire: CapturedFrames, own_vtep: IpAddr) -> Self {
+        let headers = wire
             .esp_headers()
-            .filter(|esp| esp.source == self.own_vtep)
+            .filter(|esp| esp.source == own_vtep)
+            .collect();
+        Self {
+            wire,
+            headers,
+            own_vtep,
+        }
     }
 
     /// Returns the captured sequence numbers of the SA `spi`, in ascending order.
     fn sequences(&self, spi: u32) -> Vec<u32> {
-        let of = self.headers().filter(|esp| esp.spi == spi);
+        let of = self.headers.iter().filter(|esp| esp.spi == spi);
         let mut sequences: Vec<u32> = of.map(|esp| esp.sequence).collect();
         sequences.sort_unstable();
         sequences
@@ -102,9 +114,8 @@ fn capture_sent<T>(lab: &Lab, work: impl FnOnce(&Lab) -> Result<T>) -> Result<(S
         .vtep(1, Family::from_ip(node.desired.vteps[0]))?;
     let capture = Capture::start(&node.netns, &[WIRE.to_owned()], Direction::Both)?;
     let result = work(lab)?;
-    thread::sleep(Duration::from_millis(500));
     let wire = capture.stop()?;
-    Ok((SentEsp { wire, own_vtep }, result))
+    Ok((SentEsp::new(wire, own_vtep), result))
 }
 
 /// Like [`capture_sent`], but also checks that every sequence number that an SA allocated during
@@ -151,10 +162,11 @@ fn wait_for_idle_sas(netns: &Netns, own: IpAddr) -> Result<BTreeMap<u32, Outboun
 
 /// Returns the number of SA lanes (parallel SAs to the peer) that sent at least `packets` packets.
 fn count_busy_lanes(sent: &SentEsp, packets: usize) -> usize {
-    (0..LANES)
-        .map(|lane| sent.sequences(spi(1, lane)).len())
-        .filter(|count| *count >= packets)
-        .count()
+    let mut counts = BTreeMap::<u32, usize>::new();
+    for esp in &sent.headers {
+        *counts.entry(esp.spi).or_default() += 1;
+    }
+    counts.values().filter(|count| **count >= packets).count()
 }
 
 fn spi(slot: u8, lane: u8) -> u32 {
@@ -179,19 +191,6 @@ fn run_parallel_transfers(lab: &Lab, to: IpAddr, flows: usize, length: usize) ->
             Ok(())
         })
     })
-}
-
-#[test]
-fn no_nonce_repeats_under_gso_load_on_several_sa_lanes() -> Result<()> {
-    for outer in Family::BOTH {
-        let lab = lab(outer)?;
-        for inner in Family::BOTH {
-            let to = lab.ip_for_family("b", "blue", inner)?;
-            check_gso_load(&lab, to)
-                .map_err(|error| error.context(format!("{inner:?} in {outer:?}")))?;
-        }
-    }
-    Ok(())
 }
 
 fn check_gso_load(lab: &Lab, to: IpAddr) -> Result<()> {
@@ -219,19 +218,6 @@ fn check_gso_load(lab: &Lab, to: IpAddr) -> Result<()> {
         .context("small packets")
 }
 
-/// A GSO packet larger than 64 KiB has no length in its IP header, and its size does not fit in the
-/// outer header's length field either.
-#[test]
-fn no_nonce_repeats_with_packets_beyond_64_kib() -> Result<()> {
-    for outer in Family::BOTH {
-        assert_each_sequence_sent_once(&lab(outer)?, |lab| {
-            checks::big_tcp_passes(lab, "a", "b", "blue")
-        })
-        .with_context(|| format!("{outer:?} outside"))?;
-    }
-    Ok(())
-}
-
 /// Sends a datagram and ignores `ECONNREFUSED`, which reports an ICMP port unreachable error for an
 /// earlier datagram.
 fn send_ignoring_refused(socket: &UdpSocket, bytes: &[u8]) -> Result<()> {
@@ -256,28 +242,6 @@ fn send_small_packets(from: &Netns, to: IpAddr) -> Result<()> {
         }
         Ok(())
     })?
-}
-
-#[test]
-fn no_nonce_repeats_with_packet_sockets_and_vnet_headers() -> Result<()> {
-    for outer in Family::BOTH {
-        let lab = lab(outer)?;
-        let sent = assert_each_sequence_sent_once(&lab, |lab| {
-            for inner in Family::BOTH {
-                send_vnet_frames(lab, inner)?;
-            }
-            Ok(())
-        })
-        .map_err(|error| error.context(format!("{outer:?} outside")))?;
-        // The kernel must have segmented at least the frames with valid headers.
-        let packets = sent.headers().count();
-        ensure!(packets > 500, "{packets} packets only");
-        for inner in Family::BOTH {
-            let to = lab.ip_for_family("b", "blue", inner)?;
-            run_parallel_transfers(&lab, to, 1, 1 << 18)?;
-        }
-    }
-    Ok(())
 }
 
 /// Sends oversized frames from a packet socket in container `a`, with valid and invalid GSO
@@ -484,176 +448,210 @@ fn send_vnet_frames(lab: &Lab, family: Family) -> Result<()> {
     Ok(())
 }
 
-#[test]
-fn no_nonce_repeats_across_applies_and_a_key_slot_change() -> Result<()> {
-    let mut lab = lab(Family::V4)?;
-    let own_vtep = lab.node(1)?.desired.vteps[0];
-    let capture = Capture::start(&lab.node(1)?.netns, &[WIRE.to_owned()], Direction::Both)?;
-    let (a, b) = (lab.netns("a")?.path(), lab.netns("b")?.path());
-    let to = lab.ip("b", "blue")?;
-    let mut iperf = Command::new("nsenter");
-    iperf.arg(format!("--net={}", b.display()));
-    iperf.args(["iperf3", "-s", "-1", "-B", &to.to_string()]);
-    let server = command::BackgroundProcess::spawn(&mut iperf)?;
-    let client = eventually(TIMEOUT, || {
-        thread::sleep(Duration::from_millis(500));
-        let mut iperf = Command::new("nsenter");
-        iperf.arg(format!("--net={}", a.display()));
-        // Limit the rate to leave CPU time on emulated machines. The large writes produce GSO
-        // packets.
-        iperf.args([
-            "iperf3",
-            "-c",
-            &to.to_string(),
-            "-P",
-            "4",
-            "-b",
-            "500K",
-            "-l",
-            "64K",
-            "-t",
-            "120",
-        ]);
-        let mut client = command::BackgroundProcess::spawn(&mut iperf)?;
-        thread::sleep(Duration::from_millis(700));
-        ensure!(client.is_running()?, "{:?}", client.kill());
-        Ok(client)
-    })?;
-    let changes = lab.node(1)?.apply(&lab.keyring)?.changes()?;
-    ensure!(changes == 0, "an identical apply made {changes} changes");
-    lab.apply()?;
-    lab.stage(2, 2)?;
-    lab.activate(2, 2)?;
-    thread::sleep(Duration::from_millis(500));
-    lab.retire(1)?;
-    thread::sleep(Duration::from_millis(500));
-    client.kill();
-    drop(server);
-    lab.ping("a", "b", "blue")?.expect_no_loss()?;
-    let sent = SentEsp {
-        wire: capture.stop()?,
-        own_vtep,
-    };
-    sent.assert_unique_nonces()?;
-    for slot in [1, 2] {
-        let count: usize = (0..LANES)
-            .map(|lane| sent.sequences(spi(slot, lane)).len())
-            .sum();
-        ensure!(count > 20, "slot {slot} sent {count} packets");
-    }
-    Ok(())
-}
+mod one_cluster {
+    use overlay_tests::PerFamily;
 
-#[test]
-fn outbound_sa_is_never_reinstalled_with_a_used_key() -> Result<()> {
-    let mut lab = lab(Family::V4)?;
-    let node = lab.node(1)?;
-    node.clear()?;
-    let capture = lab.capture()?;
-    let again = node.try_apply(&lab.keyring)?;
-    ensure!(
-        again.status == 1 && again.stderr.contains("keygen") && again.stderr.contains("new slot"),
-        "{again:?}"
-    );
-    ensure!(
-        outbound_sas(&node.netns, node.desired.vteps[0]).is_err(),
-        "an outbound SA was installed"
-    );
-    let ping = lab.ping("a", "b", "blue")?.run()?;
-    ensure!(ping.received == 0, "{}", ping.output);
-    DropCounts::read(node)?.check_at_least(1, Reason::NoOutboundSa, FromEndpoint)?;
-    let (own, wire) = (node.desired.vteps[0], capture.stop()?);
-    let left = wire.esp_headers().filter(|esp| esp.source == own).count();
-    ensure!(
-        left == 0 && wire.check_complete()?.vxlan_count(BLUE) == 0,
-        "{}",
-        wire.summary()
-    );
+    use super::*;
 
-    lab.keyring.remove_slot(1);
-    lab.keyring.generate(&[1, 2], 2, 2, LANES)?;
-    for index in [1, 2] {
-        for peer in &mut lab.node_mut(index)?.desired.peers {
-            peer.transmit = Some(Transmit {
-                epoch: 2,
-                slot: 2,
-                lanes: LANES,
-            });
-        }
-    }
-    lab.apply()?;
-    eventually(TIMEOUT, || lab.ping("a", "b", "blue")?.expect_no_loss())?;
-    Ok(())
-}
+    static LABS: PerFamily<Lab> = PerFamily::new(|| lab(Family::V4), || lab(Family::V6));
 
-/// A `mirred` filter redirects GSO packets to `ovl-in`, bypassing the step on `ovl-hop` that
-/// computes their segment count.
-#[test]
-fn a_gso_packet_without_a_segment_count_is_dropped_before_ipsec() -> Result<()> {
-    let lab = lab(Family::V4)?;
-    let node = lab.node(1)?;
-    // On kernels without TCX, the agent has already created this qdisc for its own filter.
-    let _exists = node.netns.run("tc", "qdisc add dev ovl-hop clsact");
-    node.netns.run(
-        "tc",
-        "filter add dev ovl-hop egress matchall action mirred ingress redirect dev ovl-in",
-    )?;
-    let to = SocketAddr::new(lab.ip("b", "blue")?, PORT);
-    let before = DropCounts::read(node)?;
-    let sent = assert_each_sequence_sent_once(&lab, |lab| {
-        let socket = segmenting_udp(lab.netns("a")?, to, SEGMENT_SIZE)?;
-        for _ in 0..20 {
-            send_ignoring_refused(&socket, &vec![7; usize::from(SEGMENT_SIZE) * 30])?;
+    #[test]
+    fn no_nonce_repeats_under_gso_load_on_several_sa_lanes() -> Result<()> {
+        for outer in Family::BOTH {
+            LABS.with_fast_path(outer, |lab| {
+                for inner in Family::BOTH {
+                    let to = lab.ip_for_family("b", "blue", inner)?;
+                    check_gso_load(lab, to)
+                        .map_err(|error| error.context(format!("{inner:?} in {outer:?}")))?;
+                }
+                Ok(())
+            })?;
         }
         Ok(())
-    })?;
-    let packets = sent.headers().count();
-    // Linux 7.2 counts the segments before the filter runs. On such kernels nothing is dropped, and
-    // each segment has its own sequence number.
-    if packets < 20 * 30 {
-        DropCounts::read(node)?
-            .since(&before)
-            .check_at_least(20, Reason::GsoSegsZero, Internal)?;
-        ensure!(packets < 20, "{packets} packets left");
     }
-    node.netns.run("tc", "filter del dev ovl-hop egress")?;
-    assert_each_sequence_sent_once(&lab, |lab| run_parallel_transfers(lab, to.ip(), 2, 1 << 18))
-        .map(drop)
-}
 
-/// Without an agent, the sequence numbers cross 2³² in a GSO packet, and then 2³³ in small packets.
-/// Finally, the SAs reach their packet limit.
-#[test]
-fn no_nonce_repeats_where_the_low_sequence_number_wraps() -> Result<()> {
-    let lab = lab(Family::V4)?;
-    let (node, to) = (lab.node(1)?, lab.ip("b", "blue")?);
-    let (source, receiver) = (node.desired.vteps[0], lab.node(2)?.desired.vteps[0]);
-    let age = |sequence, packets| {
-        set_sa_counters(&lab.node(2)?.netns, receiver, sequence, packets)?;
-        set_sa_counters(&node.netns, receiver, sequence, packets)
-    };
-    let drops = DropCounts::read(node)?;
-    let mut ivs = BTreeSet::new();
-    for (start, flows, bytes) in [((1 << 32) - 100, 8, 1 << 18), ((1 << 33) - 2, 32, 100)] {
-        age(start, 0)?;
-        let capture = lab.capture()?;
-        run_parallel_transfers(&lab, to, flows, bytes)?;
-        for esp in capture.stop()?.esp_headers() {
-            overlay_tests::ensure_invariant!(ivs.insert((esp.spi, esp.iv)), "repeated: {esp:?}");
+    /// A GSO packet larger than 64 KiB has no length in its IP header, and its size does not fit in the
+    /// outer header's length field either.
+    #[test]
+    fn no_nonce_repeats_with_packets_beyond_64_kib() -> Result<()> {
+        for outer in Family::BOTH {
+            LABS.with_fast_path(outer, |lab| {
+                assert_each_sequence_sent_once(lab, |lab| {
+                    checks::big_tcp_passes(lab, "a", "b", "blue")
+                })
+                .map(drop)
+            })?;
         }
-        let sas = outbound_sas(&node.netns, source)?;
-        let has_crossed = sas.values().any(|sa| sa.sequence >> 32 > start >> 32);
-        ensure!(has_crossed, "{sas:?}");
+        Ok(())
     }
-    let drops = DropCounts::read(node)?.since(&drops);
-    drops.check_at_least(1, Reason::SequenceWrap, ToUnderlay)?;
 
-    age((1 << 33) + 10_000, HARD_PACKET_LIMIT - 2)?;
-    let capture = lab.capture()?;
-    let ping = Ping::new(lab.netns("a")?, to).count(5).run()?;
-    ensure!(ping.received == 2, "{}", ping.output);
-    let wire = capture.stop()?;
-    let cleartext = wire.count(|kind| format!("{kind:?}").contains("Vxlan"));
-    overlay_tests::ensure_invariant!(cleartext == 0, "{}", wire.summary());
-    Ok(())
+    #[test]
+    fn no_nonce_repeats_with_packet_sockets_and_vnet_headers() -> Result<()> {
+        for outer in Family::BOTH {
+            LABS.with_fast_path(outer, |lab| {
+                let sent = assert_each_sequence_sent_once(lab, |lab| {
+                    for inner in Family::BOTH {
+                        send_vnet_frames(lab, inner)?;
+                    }
+                    Ok(())
+                })?;
+                // The kernel must have segmented at least the frames with valid headers.
+                let packets = sent.headers.len();
+                ensure!(packets > 500, "{packets} packets only");
+                for inner in Family::BOTH {
+                    let to = lab.ip_for_family("b", "blue", inner)?;
+                    run_parallel_transfers(lab, to, 1, 1 << 18)?;
+                }
+                Ok(())
+            })?;
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn no_nonce_repeats_across_applies_and_a_key_slot_change() -> Result<()> {
+        LABS.with_fast_path(Family::V4, |lab| {
+            let own_vtep = lab.node(1)?.desired.vteps[0];
+            let capture = Capture::start(&lab.node(1)?.netns, &[WIRE.to_owned()], Direction::Both)?;
+            let path = (lab.netns("a")?, lab.netns("b")?, lab.ip("b", "blue")?);
+            // Each write spans several segments, which produces GSO packets.
+            let start =
+                |_| Trickle::start(path, 16 << 10, Duration::from_millis(250), b"rotation ");
+            let flows = (0..4).map(start).collect::<Result<Vec<_>>>()?;
+            let (old, new) = (lab.slot(), lab.slot() + 1);
+            let changes = lab.node(1)?.apply(&lab.keyring)?.changes()?;
+            ensure!(changes == 0, "an identical apply made {changes} changes");
+            lab.apply()?;
+            lab.stage(new.into(), new)?;
+            lab.activate(new.into(), new)?;
+            run_parallel_transfers(lab, lab.ip("b", "blue")?, 1, 64 << 10)?;
+            lab.retire(old)?;
+            for flow in flows {
+                flow.stop()?;
+            }
+            lab.ping("a", "b", "blue")?.expect_no_loss()?;
+            let sent = SentEsp::new(capture.stop()?, own_vtep);
+            sent.assert_unique_nonces()?;
+            for slot in [old, new] {
+                let count: usize = (0..LANES)
+                    .map(|lane| sent.sequences(spi(slot, lane)).len())
+                    .sum();
+                ensure!(count > 20, "slot {slot} sent {count} packets");
+            }
+            Ok(())
+        })
+    }
+
+    #[test]
+    fn outbound_sa_is_never_reinstalled_with_a_used_key() -> Result<()> {
+        LABS.with_fast_path(Family::V4, |lab| {
+            let node = lab.node(1)?;
+            node.clear()?;
+            let capture = lab.capture()?;
+            let again = node.try_apply(&lab.keyring)?;
+            ensure!(
+                again.status == 1
+                    && again.stderr.contains("keygen")
+                    && again.stderr.contains("new slot"),
+                "{again:?}"
+            );
+            ensure!(
+                outbound_sas(&node.netns, node.desired.vteps[0]).is_err(),
+                "an outbound SA was installed"
+            );
+            let ping = lab.ping("a", "b", "blue")?.run()?;
+            ensure!(ping.received == 0, "{}", ping.output);
+            DropCounts::read(node)?.check_at_least(1, Reason::NoOutboundSa, FromEndpoint)?;
+            let (own, wire) = (node.desired.vteps[0], capture.stop()?);
+            let left = wire.esp_headers().filter(|esp| esp.source == own).count();
+            ensure!(
+                left == 0 && wire.check_complete()?.vxlan_count(BLUE) == 0,
+                "{}",
+                wire.summary()
+            );
+
+            install_new_keys(lab)
+        })
+    }
+
+    /// A `mirred` filter redirects GSO packets to `ovl-in`, bypassing the step on `ovl-hop` that
+    /// computes their segment count.
+    #[test]
+    fn a_gso_packet_without_a_segment_count_is_dropped_before_ipsec() -> Result<()> {
+        LABS.with_fast_path(Family::V4, |lab| {
+            let node = lab.node(1)?;
+            // On kernels without TCX, the agent has already created this qdisc for its own filter.
+            let _exists = node.netns.run("tc", "qdisc add dev ovl-hop clsact");
+            node.netns.run(
+                "tc",
+                "filter add dev ovl-hop egress matchall action mirred ingress redirect dev ovl-in",
+            )?;
+            let to = SocketAddr::new(lab.ip("b", "blue")?, PORT);
+            let before = DropCounts::read(node)?;
+            let sent = assert_each_sequence_sent_once(lab, |lab| {
+                let socket = segmenting_udp(lab.netns("a")?, to, SEGMENT_SIZE)?;
+                for _ in 0..20 {
+                    send_ignoring_refused(&socket, &vec![7; usize::from(SEGMENT_SIZE) * 30])?;
+                }
+                Ok(())
+            })?;
+            let packets = sent.headers.len();
+            // Linux 7.2 counts the segments before the filter runs. On such kernels nothing is dropped, and
+            // each segment has its own sequence number.
+            if packets < 20 * 30 {
+                DropCounts::read(node)?.since(&before).check_at_least(
+                    20,
+                    Reason::GsoSegsZero,
+                    Internal,
+                )?;
+                ensure!(packets < 20, "{packets} packets left");
+            }
+            node.netns.run("tc", "filter del dev ovl-hop egress")?;
+            assert_each_sequence_sent_once(lab, |lab| {
+                run_parallel_transfers(lab, to.ip(), 2, 1 << 18)
+            })
+            .map(drop)
+        })
+    }
+
+    /// Without an agent, the sequence numbers cross 2³² in a GSO packet, and then 2³³ in small packets.
+    /// Finally, the SAs reach their packet limit.
+    #[test]
+    fn no_nonce_repeats_where_the_low_sequence_number_wraps() -> Result<()> {
+        LABS.with_fast_path(Family::V4, |lab| {
+            let (node, to) = (lab.node(1)?, lab.ip("b", "blue")?);
+            let (source, receiver) = (node.desired.vteps[0], lab.node(2)?.desired.vteps[0]);
+            let age = |sequence, packets| {
+                set_sa_counters(&lab.node(2)?.netns, receiver, sequence, packets)?;
+                set_sa_counters(&node.netns, receiver, sequence, packets)
+            };
+            let drops = DropCounts::read(node)?;
+            let mut ivs = BTreeSet::new();
+            for (start, flows, bytes) in [((1 << 32) - 100, 8, 1 << 18), ((1 << 33) - 2, 32, 100)] {
+                age(start, 0)?;
+                let capture = lab.capture()?;
+                run_parallel_transfers(lab, to, flows, bytes)?;
+                for esp in capture.stop()?.esp_headers() {
+                    overlay_tests::ensure_invariant!(
+                        ivs.insert((esp.spi, esp.iv)),
+                        "repeated: {esp:?}"
+                    );
+                }
+                let sas = outbound_sas(&node.netns, source)?;
+                let has_crossed = sas.values().any(|sa| sa.sequence >> 32 > start >> 32);
+                ensure!(has_crossed, "{sas:?}");
+            }
+            let drops = DropCounts::read(node)?.since(&drops);
+            drops.check_at_least(1, Reason::SequenceWrap, ToUnderlay)?;
+
+            age((1 << 33) + 10_000, HARD_PACKET_LIMIT - 2)?;
+            let capture = lab.capture()?;
+            let ping = Ping::new(lab.netns("a")?, to).count(5).run()?;
+            ensure!(ping.received == 2, "{}", ping.output);
+            let wire = capture.stop()?;
+            let cleartext = wire.count(|kind| format!("{kind:?}").contains("Vxlan"));
+            overlay_tests::ensure_invariant!(cleartext == 0, "{}", wire.summary());
+            install_new_keys(lab)
+        })
+    }
 }

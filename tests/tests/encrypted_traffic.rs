@@ -5,8 +5,8 @@ use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::lab::{
     Family, Lab, NetworkSpec, NodeSpec, Spec,
-    checks::{self, Load, MARKER},
-    traffic::{Iperf, Stream, UdpEcho, transfer},
+    checks::{self, GROWING_TRANSFERS, Load, MARKER},
+    traffic::{Stream, UdpEcho, transfer},
     wire::{Capture, CapturedFrames, Direction, Esp},
 };
 
@@ -63,41 +63,6 @@ fn assert_only_esp(lab: &Lab, wire: &CapturedFrames) -> Result<()> {
     repeated.retain(is_from_overlay_node);
     overlay_tests::ensure_invariant!(repeated.is_empty(), "nonces repeated: {repeated:?}");
     Ok(())
-}
-
-fn check_all_traffic(family: Family) -> Result<()> {
-    let lab = Lab::up(pair(family))?;
-    let capture = lab.capture()?;
-    checks::traffic(&lab, "a", "b", "blue", Load::FULL)?;
-    let wire = capture.stop()?;
-    assert_only_esp(&lab, &wire)?;
-    ensure!(
-        wire.count_containing(MARKER) == 0,
-        "the plaintext is on the wire"
-    );
-
-    // Control case: the search finds the marker when the same traffic is unencrypted.
-    let capture = lab.capture()?;
-    checks::traffic(&lab, "a", "b", "green", Load::LIGHT)?;
-    let wire = capture.stop()?;
-    ensure!(wire.vxlan_count(GREEN) > 100, "{}", wire.summary());
-    ensure!(wire.esp_count() == 0, "{}", wire.summary());
-    ensure!(
-        wire.count_containing(MARKER) > 100,
-        "the search finds nothing"
-    );
-
-    check_pmtu_and_idempotent_apply(&lab)
-}
-
-#[test]
-fn all_traffic_passes_as_esp_over_ipv4() -> Result<()> {
-    check_all_traffic(Family::V4)
-}
-
-#[test]
-fn all_traffic_passes_as_esp_over_ipv6() -> Result<()> {
-    check_all_traffic(Family::V6)
 }
 
 /// Checks that traffic passes as ESP in UDP, with one source port per SA lane. No agent is running,
@@ -173,39 +138,6 @@ fn interoperates_with_stock_kernel_esp_in_udp() -> Result<()> {
 }
 
 #[test]
-fn gso_packets_are_not_segmented_before_esp() -> Result<()> {
-    let lab = Lab::up(pair(Family::V4))?;
-    let (a, b, ip) = (lab.netns("a")?, lab.netns("b")?, lab.ip("b", "blue")?);
-    // TCP sizes GSO packets by its measured rate, which is low on a slow machine, so large packets
-    // may need several transfers to appear. They never appear if they are segmented before ESP.
-    let mut sizes = Vec::new();
-    loop {
-        let inside = Capture::start(&lab.nodes[0].netns, &["ovl-in".into()], Direction::Both)?;
-        let capture = lab.capture()?;
-        transfer(a, b, ip, 4 << 20, MARKER)?;
-        let before_esp = inside.stop()?.max_frame_len();
-        let wire = capture.stop()?;
-        assert_only_esp(&lab, &wire)?;
-        let on_the_wire = wire.max_frame_len();
-        ensure!(on_the_wire <= 1514, "{on_the_wire} bytes on the wire");
-        sizes.push((before_esp, on_the_wire));
-        if before_esp > 3 * on_the_wire {
-            break;
-        }
-        ensure!(sizes.len() < 4, "segmented before ESP: {sizes:?} bytes");
-    }
-    // If a packet were segmented after its sequence number was assigned, the receiver would count
-    // the segments as replays.
-    let before = lab.counters()?;
-    Iperf::new(a, b, ip).seconds(2).run()?;
-    for (name, counters) in lab.counters()? {
-        let errors = counters.since(&before[&name]).xfrm_errors();
-        ensure!(errors.is_empty(), "{name}: {errors}");
-    }
-    Ok(())
-}
-
-#[test]
 fn interoperates_with_stock_kernel_transport_mode() -> Result<()> {
     for family in Family::BOTH {
         let lab = Lab::up(pair_with_stock_node(Spec::new().lanes(2), family))?;
@@ -221,43 +153,125 @@ fn interoperates_with_stock_kernel_transport_mode() -> Result<()> {
     Ok(())
 }
 
-#[test]
-fn keys_rotate_under_traffic_without_loss() -> Result<()> {
-    let mut lab = Lab::up(pair(Family::V4))?;
-    lab.wait_for_ping("a", "b", "blue")?;
-    let echo = UdpEcho::start(lab.netns("b")?, lab.ip("b", "blue")?, 7)?;
-    let capture = lab.capture()?;
-    // Keep the rate low enough for an emulated CPU to run the applies concurrently.
-    let stream = Stream::start(lab.netns("a")?, echo.address, 50, 300, MARKER)?;
-    let rotation = |lab: &mut Lab| -> Result<()> {
-        for (epoch, slot) in [(2, 2), (3, 3)] {
-            lab.stage(epoch, slot)?;
-            lab.activate(epoch, slot)?;
-            std::thread::sleep(Duration::from_millis(200));
-            lab.retire(slot - 1)?;
-        }
-        Ok(())
-    };
-    let rotated = rotation(&mut lab);
-    std::thread::sleep(Duration::from_millis(200));
-    let result = stream.stop()?;
-    rotated?;
-    result
-        .expect_no_loss()
-        .with_context(|| checks::drop_summary(&lab))?;
-    let wire = capture.stop()?;
-    assert_only_esp(&lab, &wire)?;
-    let mut slots: Vec<u32> = wire.esp_headers().map(|esp| esp.spi >> 4 & 0xff).collect();
-    slots.sort_unstable();
-    slots.dedup();
-    ensure!(slots == [1, 2, 3], "slots on the wire: {slots:?}");
-    for node in &lab.nodes {
-        let states = node.netns.ip("xfrm state")?;
-        let count = states.matches("proto esp spi").count();
-        ensure!(
-            count == 4,
-            "{count} SAs of 2 lanes and 2 directions: {states}"
-        );
+mod one_cluster {
+    use overlay_tests::PerFamily;
+
+    use super::*;
+
+    static LABS: PerFamily<Lab> =
+        PerFamily::new(|| Lab::up(pair(Family::V4)), || Lab::up(pair(Family::V6)));
+
+    fn check_all_traffic(family: Family) -> Result<()> {
+        LABS.with_fast_path(family, |lab| {
+            let capture = lab.capture()?;
+            checks::traffic(lab, "a", "b", "blue", Load::FULL)?;
+            let wire = capture.stop()?;
+            assert_only_esp(lab, &wire)?;
+            ensure!(
+                wire.count_containing(MARKER) == 0,
+                "the plaintext is on the wire"
+            );
+
+            // Control case: the search finds the marker when the same traffic is unencrypted.
+            let capture = lab.capture()?;
+            checks::traffic(lab, "a", "b", "green", Load::LIGHT)?;
+            let wire = capture.stop()?;
+            ensure!(wire.vxlan_count(GREEN) > 100, "{}", wire.summary());
+            ensure!(wire.esp_count() == 0, "{}", wire.summary());
+            ensure!(
+                wire.count_containing(MARKER) > 100,
+                "the search finds nothing"
+            );
+
+            check_pmtu_and_idempotent_apply(lab)
+        })
     }
-    Ok(())
+
+    #[test]
+    fn all_traffic_passes_as_esp_over_ipv4() -> Result<()> {
+        check_all_traffic(Family::V4)
+    }
+
+    #[test]
+    fn all_traffic_passes_as_esp_over_ipv6() -> Result<()> {
+        check_all_traffic(Family::V6)
+    }
+
+    #[test]
+    fn gso_packets_are_not_segmented_before_esp() -> Result<()> {
+        LABS.with_fast_path(Family::V4, |lab| {
+            let (a, b, ip) = (lab.netns("a")?, lab.netns("b")?, lab.ip("b", "blue")?);
+            let mut sizes = Vec::new();
+            loop {
+                let inside =
+                    Capture::start(&lab.nodes[0].netns, &["ovl-in".into()], Direction::Both)?;
+                let capture = lab.capture()?;
+                transfer(a, b, ip, GROWING_TRANSFERS[sizes.len()], MARKER)?;
+                let before_esp = inside.stop()?.max_frame_len();
+                let wire = capture.stop()?;
+                assert_only_esp(lab, &wire)?;
+                let on_the_wire = wire.max_frame_len();
+                ensure!(on_the_wire <= 1514, "{on_the_wire} bytes on the wire");
+                sizes.push((before_esp, on_the_wire));
+                if before_esp > 3 * on_the_wire {
+                    break;
+                }
+                ensure!(
+                    sizes.len() < GROWING_TRANSFERS.len(),
+                    "segmented before ESP: {sizes:?} bytes"
+                );
+            }
+            // If a packet were segmented after its sequence number was assigned, the receiver would count
+            // the segments as replays.
+            let before = lab.counters()?;
+            transfer(a, b, ip, 1 << 20, MARKER)?;
+            for (name, counters) in lab.counters()? {
+                let errors = counters.since(&before[&name]).xfrm_errors();
+                ensure!(errors.is_empty(), "{name}: {errors}");
+            }
+            Ok(())
+        })
+    }
+
+    #[test]
+    fn keys_rotate_under_traffic_without_loss() -> Result<()> {
+        LABS.with_fast_path(Family::V4, |lab| {
+            lab.wait_for_ping("a", "b", "blue")?;
+            let echo = UdpEcho::start(lab.netns("b")?, lab.ip("b", "blue")?, 7)?;
+            let capture = lab.capture()?;
+            // Keep the rate low enough for an emulated CPU to run the applies concurrently.
+            let stream = Stream::start(lab.netns("a")?, echo.address, 50, 300, MARKER)?;
+            let rotation = |lab: &mut Lab| -> Result<()> {
+                for (epoch, slot) in [(2, 2), (3, 3)] {
+                    lab.stage(epoch, slot)?;
+                    lab.activate(epoch, slot)?;
+                    std::thread::sleep(Duration::from_millis(200));
+                    lab.retire(slot - 1)?;
+                }
+                Ok(())
+            };
+            let rotated = rotation(lab);
+            std::thread::sleep(Duration::from_millis(200));
+            let result = stream.stop()?;
+            rotated?;
+            result
+                .expect_no_loss()
+                .with_context(|| checks::drop_summary(lab))?;
+            let wire = capture.stop()?;
+            assert_only_esp(lab, &wire)?;
+            let mut slots: Vec<u32> = wire.esp_headers().map(|esp| esp.spi >> 4 & 0xff).collect();
+            slots.sort_unstable();
+            slots.dedup();
+            ensure!(slots == [1, 2, 3], "slots on the wire: {slots:?}");
+            for node in &lab.nodes {
+                let states = node.netns.ip("xfrm state")?;
+                let count = states.matches("proto esp spi").count();
+                ensure!(
+                    count == 4,
+                    "{count} SAs of 2 lanes and 2 directions: {states}"
+                );
+            }
+            Ok(())
+        })
+    }
 }

@@ -13,7 +13,6 @@ use overlay_tests::{
 
 const MODPROBE_CONF: &str = "/etc/modprobe.d/overlay-test-withheld.conf";
 const ESP_MODULES: [&str; 4] = ["esp4_offload", "esp4", "esp6_offload", "esp6"];
-const DELETE_FLOWTABLE: &str = "delete table inet overlay_flows";
 
 /// A guard that prevents kernel modules from being loaded, by name or by alias, until it is
 /// dropped.
@@ -100,8 +99,8 @@ fn network_stays_closed_and_reports_missing_esp_module() -> Result<()> {
             assert_reports_missing_ipsec(&node.try_apply(&fixture.lab.keyring)?)
                 .with_context(|| missing.join(", "))?;
         }
-        // The containers keep sending during this time, although the network is closed.
-        std::thread::sleep(Duration::from_secs(2));
+        // The containers keep sending, although the network is closed.
+        fixture.traffic.wait_until_sent()?;
         let wire = fixture.stop_capture(capture)?;
         check_no_cleartext(&wire)?;
         ensure!(
@@ -147,14 +146,14 @@ fn unloading_esp_under_traffic_closes_the_network() -> Result<()> {
     for node in &fixture.lab.nodes {
         faults::flush_states(node)?;
         // Delete the flowtable, whose cached flows would hold references to the SAs for 30 seconds.
-        node.netns.run("nft", DELETE_FLOWTABLE)?;
+        faults::delete_flow_table(node)?;
     }
     let blocked = BlockedModules::new(&["esp4_offload", "esp4"])?;
     for node in &fixture.lab.nodes {
         assert_reports_missing_ipsec(&node.try_apply(&fixture.lab.keyring)?)?;
     }
     let before = fixture.traffic.datagrams_received();
-    std::thread::sleep(Duration::from_secs(2));
+    fixture.traffic.wait_until_sent()?;
     check_no_cleartext(&fixture.stop_capture(capture)?)?;
     ensure!(
         fixture.traffic.datagrams_received() == before,
@@ -182,7 +181,7 @@ fn network_works_without_flowtables() -> Result<()> {
         fixture.mark_damaged(2);
         ensure!(is_loaded(MODULE), "{MODULE} is not loaded");
         for node in &fixture.lab.nodes {
-            node.netns.run("nft", DELETE_FLOWTABLE)?;
+            faults::delete_flow_table(node)?;
         }
         unload_when_released(MODULE)
     });

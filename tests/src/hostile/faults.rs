@@ -113,6 +113,13 @@ pub fn flush_conntrack(node: &Node) -> Result<()> {
     Ok(())
 }
 
+/// Deletes the nftables table that contains the flowtable.
+pub fn delete_flow_table(node: &Node) -> Result<()> {
+    node.netns
+        .run("nft", "delete table inet overlay_flows")
+        .map(drop)
+}
+
 /// Deletes all nftables tables, chains and rules of the node.
 pub fn flush_firewall(node: &Node) -> Result<()> {
     node.netns.run("nft", "flush ruleset").map(drop)

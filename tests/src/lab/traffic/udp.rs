@@ -7,7 +7,7 @@ use std::{
         Arc, Mutex, PoisonError,
         atomic::{AtomicBool, Ordering},
     },
-    thread,
+    thread::{self, JoinHandle},
     time::Duration,
 };
 
@@ -20,7 +20,7 @@ use crate::lab::Netns;
 /// A UDP echo server that stops when dropped.
 #[derive(Debug)]
 pub struct UdpEcho {
-    stop: Arc<AtomicBool>,
+    _server: Server,
     pub address: SocketAddr,
 }
 
@@ -29,24 +29,18 @@ impl UdpEcho {
     pub fn start(netns: &Netns, ip: IpAddr, port: u16) -> Result<Self> {
         let address = SocketAddr::new(ip, port);
         let socket = bind(netns, address)?;
-        let stop = serve(socket, |socket, datagram, from| {
+        let _server = serve(socket, |socket, datagram, from| {
             // The client counts a failed send as a lost datagram.
             let _lost = socket.send_to(datagram, from);
         });
-        Ok(Self { stop, address })
-    }
-}
-
-impl Drop for UdpEcho {
-    fn drop(&mut self) {
-        self.stop.store(true, Ordering::Relaxed);
+        Ok(Self { _server, address })
     }
 }
 
 /// A UDP server that records every datagram. It stops when dropped.
 #[derive(Debug)]
 pub struct UdpSink {
-    stop: Arc<AtomicBool>,
+    _server: Server,
     datagrams: Arc<Mutex<Vec<Datagram>>>,
 }
 
@@ -84,7 +78,7 @@ impl UdpSink {
         }
         let datagrams = Arc::new(Mutex::new(Vec::new()));
         let received = Arc::clone(&datagrams);
-        let stop = serve(socket, move |_, datagram, from| {
+        let _server = serve(socket, move |_, datagram, from| {
             received
                 .lock()
                 .unwrap_or_else(PoisonError::into_inner)
@@ -93,7 +87,7 @@ impl UdpSink {
                     payload: datagram.to_vec(),
                 });
         });
-        Ok(Self { stop, datagrams })
+        Ok(Self { _server, datagrams })
     }
 
     /// Returns the datagrams received so far.
@@ -105,9 +99,17 @@ impl UdpSink {
     }
 }
 
-impl Drop for UdpSink {
+/// A thread that serves a socket. The port is free again as soon as the server has been dropped.
+#[derive(Debug)]
+struct Server {
+    stop: Arc<AtomicBool>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl Drop for Server {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
+        let _panicked = self.thread.take().map(JoinHandle::join);
     }
 }
 
@@ -134,10 +136,10 @@ fn bind(netns: &Netns, address: SocketAddr) -> Result<UdpSocket> {
 fn serve(
     socket: UdpSocket,
     mut handle: impl FnMut(&UdpSocket, &[u8], SocketAddr) + Send + 'static,
-) -> Arc<AtomicBool> {
+) -> Server {
     let stop = Arc::new(AtomicBool::new(false));
     let stopped = Arc::clone(&stop);
-    thread::spawn(move || {
+    let thread = thread::spawn(move || {
         let mut buffer = vec![0; 65536];
         while !stopped.load(Ordering::Relaxed) {
             match socket.recv_from(&mut buffer) {
@@ -152,7 +154,10 @@ fn serve(
             }
         }
     });
-    stop
+    Server {
+        stop,
+        thread: Some(thread),
+    }
 }
 
 fn first_ipv4(netns: &Netns, interface: &str) -> Result<Ipv4Addr> {
