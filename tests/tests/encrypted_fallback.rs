@@ -157,7 +157,6 @@ fn check_fallback_and_return(family: Family) -> Result<()> {
 }
 
 #[test]
-#[ignore = "takes about a minute: `cargo xtask test encrypted_fallback --long`"]
 fn blocked_esp_falls_back_to_udp_and_returns_over_ipv4() -> Result<()> {
     check_fallback_and_return(Family::V4)
 }
