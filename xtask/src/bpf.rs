@@ -68,8 +68,10 @@ fn describe_compiler(rust: &Toolchain) -> Result<String> {
 
 /// Builds a separate BPF object with logging enabled. Tests load it, and the agent does not embed
 /// it.
-pub fn build_log_object(workspace: &Workspace) -> Result<()> {
-    compile(workspace, true, &workspace.log_object()).map(drop)
+pub fn build_log_object(workspace: &Workspace) -> Result<PathBuf> {
+    let object = workspace.log_object();
+    compile(workspace, true, &object)?;
+    Ok(object)
 }
 
 /// Compiles the BPF programs into `object`, and returns the compiler and linker that were used.

@@ -18,23 +18,15 @@ use crate::{bpf_object, command, ui};
 const PROGRAMS: [&str; 3] = ["overlay", "overlay-agent", "overlay-agent-kubernetes"];
 
 /// Builds the previous release into the shared cache, and returns the path of its `overlay` binary.
-/// If the clone lacks the commit, prints a warning and returns `None`.
-pub fn build(workspace: &Workspace) -> Result<Option<PathBuf>> {
+pub fn build(workspace: &Workspace) -> Result<PathBuf> {
     let commit = &workspace.previous_release;
-    if !has_commit(workspace, commit) {
-        ui::warn(format_args!(
-            "skipping the upgrade tests because this clone does not contain the previous release \
-             ({commit}): run `git fetch --unshallow` to fetch it"
-        ));
-        return Ok(None);
-    }
     let entry = workspace
         .store
         .get_or_create("previous-release", &[commit], |entry| {
             let _timed = ui::timed(format_args!("building the previous release ({commit})"));
             compile(workspace, commit, entry)
         })?;
-    Ok(Some(entry.join("overlay")))
+    Ok(entry.join("overlay"))
 }
 
 /// Returns the content that the repository file `path` had in the previous release.
@@ -75,7 +67,9 @@ fn git(workspace: &Workspace) -> Command {
     git
 }
 
-fn has_commit(workspace: &Workspace, commit: &str) -> bool {
+/// Whether this clone contains the previous release's commit.
+pub fn is_available(workspace: &Workspace) -> bool {
+    let commit = &workspace.previous_release;
     let mut git = git(workspace);
     git.args(["cat-file", "-e", &format!("{commit}^{{commit}}")])
         .stdout(Stdio::null())

@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result};
 
 use crate::atomic::create_dir_atomically;
 use crate::workspace::Workspace;
-use crate::{build, conda, dist, helm, rootfs, ui};
+use crate::{conda, dist, helm, rootfs, ui};
 
 const NEWEST_VERSION: &str = "1.34.3";
 /// The Kubernetes version that the end-to-end [`suite`] runs against. It does not have the `v1`
@@ -74,9 +74,8 @@ pub fn fetch(workspace: &Workspace, with_suite: bool) -> Result<Vec<(&'static st
 }
 
 /// Like [`fetch`], but also builds this project's container image, chart and manifest.
-pub fn prepare(workspace: &Workspace, with_suite: bool) -> Result<Vec<(&'static str, PathBuf)>> {
-    let mut all = fetch(workspace, with_suite)?;
-    build::plugin(workspace, false)?;
+pub fn prepare(workspace: &Workspace) -> Result<Vec<(&'static str, PathBuf)>> {
+    let mut all = fetch(workspace, false)?;
     let _timed = ui::timed("building the container image");
     let (overlay, out) = (
         workspace.overlay_binary(false),

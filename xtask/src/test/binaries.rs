@@ -28,6 +28,14 @@ pub struct TestBinary {
     pub serial: bool,
 }
 
+impl TestBinary {
+    /// Whether `filter` selects all tests of this binary, which is possible in the `tests` crate.
+    pub fn is_named_by(&self, filter: &str) -> bool {
+        let name = self.name.replace('-', "_");
+        self.directory.ends_with("tests") && name.contains(filter)
+    }
+}
+
 /// Builds all targets of the workspace in one cargo invocation, which maximizes parallelism.
 /// Returns the test binaries for `targets`.
 pub fn build_all(workspace: &Workspace, targets: &[TestTarget]) -> Result<Vec<TestBinary>> {

@@ -59,8 +59,6 @@ pub struct KernelMatrix<'a> {
     /// Whether to run each test only once: on the host if possible, otherwise on the newest
     /// selected guest kernel.
     pub quick: bool,
-    /// Whether to include the slow cases.
-    pub long: bool,
     /// Whether to use Debian's kernels in QEMU even for tests that could run in user-mode Linux.
     pub qemu: bool,
     /// User-mode kernels that are neither cached nor prebuilt.
@@ -174,7 +172,6 @@ fn preferred(
         kernels,
         all_kernels,
         quick,
-        long: _,
         qemu,
         unbuilt: _,
     } = matrix;
@@ -302,7 +299,6 @@ mod tests {
         kernels: &Kernel::ALL,
         all_kernels: false,
         quick: false,
-        long: false,
         qemu: false,
         unbuilt: &[],
     };

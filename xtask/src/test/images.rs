@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result};
 use crate::atomic::create_dir_atomically;
 use crate::target::Target;
 use crate::workspace::Workspace;
-use crate::{build, command, dist, rootfs, tools, ui};
+use crate::{command, dist, rootfs, tools, ui};
 
 /// The arm64 guests, as environment variable, Debian suite and kernel package. The first has the
 /// oldest supported BPF JIT compiler, and the second has pages of 16 KiB.
@@ -38,7 +38,6 @@ const GUEST_MODULES: [&str; 6] = [
 /// Builds the image from the existing debug binaries. Returns its path with the environment variable
 /// that passes it to tests.
 pub fn prepare_native(workspace: &Workspace) -> Result<(&'static str, PathBuf)> {
-    build::plugin(workspace, false)?;
     let overlay = workspace.overlay_binary(false);
     let programs = overlay
         .parent()

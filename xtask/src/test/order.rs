@@ -1,14 +1,16 @@
-//! Orders the tests so that failures appear early: previously failed tests first, then tests
-//! related to recent changes, then the slowest tests.
+//! Orders the tasks from the slowest to the fastest, so that a run does not end with idle CPUs.
+//! Previously failed tests and a few tests related to recent changes move up, so that failures
+//! appear early.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use super::history::{LastRun, TestHistory};
+use super::history::TestHistory;
 use super::task::Task;
 
-/// The assumed duration of a test that has never run on this machine.
-const DEFAULT_DURATION_SECS: f32 = 30.0;
+/// The share of all tasks' total duration that related tests may take ahead of slower tests. No
+/// related test overtakes a task that takes half of this share alone.
+const RELATED_SHARE: f32 = 0.05;
 
 /// Words in file paths that are too common to indicate a file's topic.
 const STOP_WORDS: [&str; 12] = [
@@ -47,19 +49,25 @@ pub fn sort(
     keywords: &Keywords,
     changed: impl Fn(&Task) -> bool,
 ) {
+    let seconds = |task: &Task| history.expected_seconds(task);
+    let relevance = |task: &Task| (changed(task), keywords.count_matches(&task.name()));
+    let budget = RELATED_SHARE * tasks.iter().map(seconds).sum::<f32>();
+    tasks.sort_by_cached_key(|task| Reverse(relevance(task)));
+    let (mut related, mut spent) = (BTreeSet::new(), 0.0);
+    for task in tasks.iter().filter(|it| relevance(it) > (false, 0)) {
+        if spent + seconds(task) <= budget {
+            spent += seconds(task);
+            related.insert((task.name(), task.env));
+        }
+    }
     tasks.sort_by_cached_key(|task| {
-        let last_run = history.get(task).unwrap_or(LastRun {
-            seconds: DEFAULT_DURATION_SECS,
-            failed: false,
-        });
-        let source_changed = changed(task);
-        let keyword_matches = keywords.count_matches(&task.name());
-        // Truncate the duration to whole seconds, because `f32` does not implement `Ord`.
         Reverse((
-            last_run.failed,
-            source_changed,
-            keyword_matches,
-            last_run.seconds as u32,
+            // Exclusive tasks come last, so that the run waits only once for the others to end.
+            !task.is_exclusive,
+            history.get(task).is_some_and(|it| it.failed),
+            seconds(task) > budget / 2.0 || related.contains(&(task.name(), task.env)),
+            // `f32` does not implement `Ord`.
+            seconds(task) as u32,
         ))
     });
 }
@@ -67,29 +75,50 @@ pub fn sort(
 #[cfg(test)]
 mod tests {
     use super::super::environments::TestEnvironment;
+    use super::super::history::LastRun;
     use super::super::task::testing::task;
     use super::*;
 
-    #[test]
-    fn failed_tests_run_first_then_changed_tests_then_the_slowest() {
-        let names = ["quick", "long", "plain_docker", "edited", "failed"];
-        let mut tasks = names.map(|name| task(name, TestEnvironment::Host));
-        let mut history = TestHistory::default();
-        for (task, (seconds, failed)) in tasks.iter().zip([
-            (1.0, false),
-            (100.0, false),
-            (2.0, false),
-            (3.0, false),
-            (4.0, true),
-        ]) {
-            history.insert(task, LastRun { seconds, failed });
+    /// Sorts tasks with the given names and durations after a change of the Docker driver.
+    fn sorted(durations: &[(&str, f32)]) -> Vec<String> {
+        let (mut tasks, mut history) = (Vec::new(), TestHistory::default());
+        for &(name, seconds) in durations {
+            let task = task(name, TestEnvironment::Host);
+            history.insert(
+                &task,
+                LastRun {
+                    seconds,
+                    cpu_seconds: None,
+                    failed: name == "failed",
+                },
+            );
+            tasks.push(task);
         }
         let keywords = Keywords::from_paths(["overlay-agent/src/daemon/docker/mod.rs"]);
-        sort(&mut tasks, &history, &keywords, |task| {
-            task.name() == "edited"
+        sort(&mut tasks, &history, &keywords, |it| {
+            it.name().starts_with("edited")
         });
-        let order = tasks.map(|task| task.name());
-        assert_eq!(order, ["failed", "edited", "plain_docker", "long", "quick"]);
+        tasks.iter().map(Task::name).collect()
+    }
+
+    #[test]
+    fn failed_tests_run_first_then_the_slowest_then_changed_tests() {
+        let order = sorted(&[
+            ("quick", 9.0),
+            ("long", 1000.0),
+            ("plain_docker", 2.0),
+            ("edited", 3.0),
+            ("failed", 4.0),
+        ]);
+        assert_eq!(order, ["failed", "long", "edited", "plain_docker", "quick"]);
+    }
+
+    #[test]
+    fn large_change_delays_a_slow_test_only_a_little() {
+        let names = Vec::from_iter((0..100).map(|it| format!("edited{it}")));
+        let mut durations = Vec::from_iter(names.iter().map(|it| (it.as_str(), 10.0)));
+        durations.push(("slow", 20.0));
+        assert_eq!(sorted(&durations)[5], "slow");
     }
 
     #[test]

@@ -1,16 +1,21 @@
 //! Parses libtest's output to determine the outcome of a test run.
 
+use std::collections::BTreeMap;
 use std::ops::AddAssign;
 use std::time::Duration;
 
 use anyhow::Result;
 
-/// The numbers of passed, failed and ignored tests, as in libtest's summary line.
+/// A test that cannot do its check prints a line with this prefix and the reason, and passes.
+const SKIP_MARKER: &str = "SKIPPED: ";
+
+/// The number of tests with each result.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct TestCounts {
     pub passed: u64,
     pub failed: u64,
     pub ignored: u64,
+    pub skipped: u64,
 }
 
 impl AddAssign for TestCounts {
@@ -18,6 +23,7 @@ impl AddAssign for TestCounts {
         self.passed += other.passed;
         self.failed += other.failed;
         self.ignored += other.ignored;
+        self.skipped += other.skipped;
     }
 }
 
@@ -33,6 +39,7 @@ impl TestCounts {
             passed: number("passed")?,
             failed: number("failed")?,
             ignored: number("ignored")?,
+            skipped: 0,
         })
     }
 }
@@ -44,6 +51,7 @@ impl TestCounts {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct LibtestLog {
     pub counts: TestCounts,
+    passed: Vec<String>,
     /// Names of failed tests.
     pub failed: Vec<String>,
     /// The test that has started but has no result yet.
@@ -58,7 +66,10 @@ impl LibtestLog {
         let mut log = Self::default();
         // Counts the results of individual tests until a summary line supersedes them.
         let mut open = TestCounts::default();
-        for line in output.lines() {
+        // The captured output of tests may resemble libtest's own lines.
+        let (results, captured) = output.split_once("\nsuccesses:\n").unwrap_or((output, ""));
+        let summary = captured.lines().rfind(|it| it.starts_with("test result: "));
+        for line in results.lines().chain(summary) {
             if let Some(closed) = TestCounts::parse(line) {
                 log.counts += closed;
                 open = TestCounts::default();
@@ -70,7 +81,7 @@ impl LibtestLog {
                 .strip_prefix("test ")
                 .and_then(|rest| rest.split_once(" ... "))
             {
-                log.running = Some(name.to_owned());
+                log.running = Some(name.trim_end_matches(" - should panic").to_owned());
                 log.record_verdict(verdict, &mut open);
             } else {
                 // Output from the test's child processes can push the result onto a later line.
@@ -98,6 +109,8 @@ impl LibtestLog {
         self.done += 1;
         if word == "FAILED" {
             self.failed.push(name);
+        } else if word == "ok" {
+            self.passed.push(name);
         }
     }
 
@@ -132,6 +145,10 @@ pub struct TestFailure {
 pub struct TestOutcome {
     pub counts: TestCounts,
     pub failures: Vec<TestFailure>,
+    /// The tests that passed without reporting a skip.
+    pub passed: Vec<String>,
+    /// The tests that reported a skip, each with its reason.
+    pub skipped: BTreeMap<String, String>,
     /// Whether the run finished normally, so that every test has a result.
     pub is_complete: bool,
     /// Whether the test process exited with status 0.
@@ -145,11 +162,17 @@ impl TestOutcome {
     pub fn from_output(output: &str, status: Result<i32>, duration: Duration) -> Self {
         let LibtestLog {
             mut counts,
+            mut passed,
             failed,
             running,
             total,
             done,
         } = LibtestLog::parse(output);
+        let mut skipped = reported_skips(output);
+        skipped.retain(|test, _| !failed.contains(test));
+        passed.retain(|test| !skipped.contains_key(test));
+        counts.skipped = skipped.len() as u64;
+        counts.passed = counts.passed.saturating_sub(counts.skipped);
         let mut failures: Vec<TestFailure> = failed
             .into_iter()
             .map(|test| TestFailure {
@@ -185,10 +208,21 @@ impl TestOutcome {
         Self {
             counts,
             failures,
+            passed,
+            skipped,
             is_complete,
             succeeded,
             duration,
         }
+    }
+
+    /// Returns the name and the result of each test that ran.
+    pub fn verdicts(&self) -> impl Iterator<Item = (&String, &'static str)> {
+        let failed = self.failures.iter().filter(|it| !it.test.is_empty());
+        let passed = self.passed.iter().map(|test| (test, "ok"));
+        passed
+            .chain(self.skipped.keys().map(|test| (test, "skipped")))
+            .chain(failed.map(|it| (&it.test, "FAILED")))
     }
 
     pub const fn is_success(&self) -> bool {
@@ -203,7 +237,7 @@ fn failure_message(output: &str, test: &str) -> String {
         .lines()
         .skip_while(|line| *line != header)
         .skip(1)
-        .take_while(|line| *line != "failures:" && !is_section_header(line));
+        .take_while(|line| *line != "failures:" && section_name(line).is_none());
     let mut message: Vec<&str> = Vec::new();
     let mut backtrace = false;
     for line in section {
@@ -220,8 +254,35 @@ fn failure_message(output: &str, test: &str) -> String {
     message.join("\n")
 }
 
-fn is_section_header(line: &str) -> bool {
-    line.starts_with("---- ") && line.ends_with(" stdout ----")
+/// Returns the test whose captured output starts after `line`.
+fn section_name(line: &str) -> Option<&str> {
+    line.strip_prefix("---- ")?.strip_suffix(" stdout ----")
+}
+
+/// Finds the [`SKIP_MARKER`] lines. Output that bypasses libtest's capture belongs to the test that
+/// started last.
+fn reported_skips(output: &str) -> BTreeMap<String, String> {
+    let (mut skips, mut test) = (BTreeMap::new(), "");
+    for mut line in output.lines() {
+        test = section_name(line).unwrap_or(test);
+        if let Some(parts) = line
+            .strip_prefix("test ")
+            .and_then(|it| it.split_once(" ... "))
+        {
+            (test, line) = parts;
+        }
+        if let Some(reason) = line.strip_prefix(SKIP_MARKER) {
+            skips.insert(test.to_owned(), reason.to_owned());
+        }
+    }
+    skips
+}
+
+/// Removes the output of the tests that passed from the log of a failed run.
+pub fn without_successes(log: &str) -> String {
+    let parts = log.split_once("\nsuccesses:\n");
+    let parts = parts.and_then(|(head, rest)| Some([head, &rest[rest.find("\nfailures:\n")?..]]));
+    parts.map_or_else(|| log.to_owned(), |it| it.concat())
 }
 
 fn last_lines(text: &str, count: usize) -> String {
@@ -273,6 +334,7 @@ test result: FAILED. 1 passed; 1 failed; 1 ignored; 0 measured; 0 filtered out; 
             passed: 1,
             failed: 1,
             ignored: 1,
+            skipped: 0,
         };
         assert_eq!(outcome.counts, counts);
         let message = "asking\nthread 'arp::probe' (12) panicked at tests/arp.rs:7:5:\nno answer";
@@ -329,5 +391,18 @@ test result: FAILED. 1 passed; 1 failed; 1 ignored; 0 measured; 0 filtered out; 
                 "{message}"
             );
         }
+    }
+
+    #[test]
+    fn test_that_prints_the_marker_is_skipped_instead_of_passed() {
+        let output = "test a ... ok\ntest b ... ok\ntest c ... SKIPPED: uncaptured\nok\n\n\
+            successes:\n\n---- a stdout ----\ntest inner ... FAILED\nnot SKIPPED: x\n\n\
+            ---- b stdout ----\nSKIPPED: no tool\n\nsuccesses:\n    a\n    b\n    c\n\n\
+            test result: ok. 3 passed; 0 failed; 0 ignored; 0 measured\n";
+        let outcome = outcome(output, Ok(0));
+        assert!(outcome.is_success() && outcome.failures.is_empty());
+        assert_eq!((outcome.counts.passed, outcome.counts.skipped), (1, 2));
+        assert_eq!(outcome.passed, ["a"]);
+        assert_eq!(outcome.skipped["b"], "no tool");
     }
 }

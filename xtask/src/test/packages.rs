@@ -29,10 +29,9 @@ const TOOLS: &[tools::Tool] = &[tools::Tool {
 /// Builds the root file system and both packages. Returns each path with the environment variable
 /// that passes it to tests.
 ///
-/// `overlay` and `previous_overlay` are the `overlay` binaries of the two releases.
+/// `previous_overlay` is the `overlay` binary of the previous release.
 pub fn prepare(
     workspace: &Workspace,
-    overlay: &Path,
     previous_overlay: &Path,
 ) -> Result<Vec<(&'static str, PathBuf)>> {
     let debian = debian_rootfs(workspace)?;
@@ -41,7 +40,7 @@ pub fn prepare(
     create_dir_atomically(&out, |_| Ok(()))?;
     Ok(vec![
         ("OVERLAY_DEBIAN", debian),
-        ("OVERLAY_PACKAGE", pack_current(workspace, overlay, &out)?),
+        ("OVERLAY_PACKAGE", pack_current(workspace, &out)?),
         (
             "OVERLAY_PREVIOUS_PACKAGE",
             pack_previous(workspace, previous_overlay, &out)?,
@@ -51,28 +50,31 @@ pub fn prepare(
 
 /// Like [`prepare`], for the tests that run the Ansible role. Their controller and hosts boot from
 /// the same root file system.
-pub fn prepare_for_ansible(
-    workspace: &Workspace,
-    previous_overlay: Option<&Path>,
-) -> Result<Vec<(&'static str, PathBuf)>> {
+pub fn prepare_for_ansible(workspace: &Workspace) -> Result<Vec<(&'static str, PathBuf)>> {
     let key = [RECIPE_VERSION, SUITE, ANSIBLE_PACKAGES];
     let debian = install_debian(workspace, "ansible", &key, ANSIBLE_PACKAGES)?;
     let _timed = ui::timed("building the packages for the Ansible tests");
     let out = workspace.cache_dir().join("packages-for-ansible");
     create_dir_atomically(&out, |_| Ok(()))?;
-    let current = pack_current(workspace, &workspace.overlay_binary(false), &out)?;
-    let mut paths = vec![
+    Ok(vec![
         ("OVERLAY_ANSIBLE_DEBIAN", debian),
-        ("OVERLAY_ANSIBLE_PACKAGE", current),
-    ];
-    if let Some(overlay) = previous_overlay {
-        let previous = pack_previous(workspace, overlay, &out)?;
-        paths.push(("OVERLAY_ANSIBLE_PREVIOUS_PACKAGE", previous));
-    }
-    Ok(paths)
+        ("OVERLAY_ANSIBLE_PACKAGE", pack_current(workspace, &out)?),
+    ])
 }
 
-fn pack_current(workspace: &Workspace, overlay: &Path, out: &Path) -> Result<PathBuf> {
+/// Builds the package from which the Ansible role upgrades.
+pub fn prepare_for_ansible_upgrade(
+    workspace: &Workspace,
+    previous_overlay: &Path,
+) -> Result<Vec<(&'static str, PathBuf)>> {
+    let out = workspace.cache_dir().join("previous-package-for-ansible");
+    create_dir_atomically(&out, |_| Ok(()))?;
+    let package = pack_previous(workspace, previous_overlay, &out)?;
+    Ok(vec![("OVERLAY_ANSIBLE_PREVIOUS_PACKAGE", package)])
+}
+
+fn pack_current(workspace: &Workspace, out: &Path) -> Result<PathBuf> {
+    let overlay = &workspace.overlay_binary(false);
     let release = Release::from_git(workspace)?;
     dist::build_test_deb(workspace, &release, directory_of(overlay)?, None, out)
 }

@@ -1,247 +1,220 @@
-//! Runs tests concurrently on a pool of worker threads. There are more workers than CPUs, because
-//! most tests mainly wait for timers, responses or processes.
+//! Hands tasks to worker threads as [`admission`] allows, and schedules the retries.
 
-use std::mem;
-use std::process::Command;
-use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::fs;
+use std::sync::Arc;
+use std::sync::mpsc::{self, Sender};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::Result;
-
-use super::environments::{TestEnvironment, counts_instructions, guest_cpus};
-use super::outcome::TestOutcome;
-use super::queue::TaskQueue;
+use super::admission::{self, Demand, Load, Machine};
+use super::context::RunContext;
+use super::cpu_time::CpuMeter;
+use super::history::TestHistory;
+use super::journal::Journal;
 use super::reporter::{Reporter, TaskEvent, TaskResult};
+use super::retry;
 use super::task::Task;
-use super::{RunContext, host, retry};
-use crate::vm::{Flavour, Guest, Job, Options, Stream};
+use super::worker::{self, Attempt, GuestKind, WorkerEvent};
 
 /// A progress message is printed after this long without any test event.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(20);
+const LOAD_INTERVAL: Duration = Duration::from_millis(100);
+const CPU_TIME_INTERVAL: Duration = Duration::from_secs(2);
 
-/// A guest that produces no output for this long is killed. No single test takes this long.
-const GUEST_IDLE_TIMEOUT: Duration = Duration::from_secs(900);
+/// An attempt that has not finished.
+struct Assignment {
+    /// The task's index in the [`Reporter`].
+    index: usize,
+    task: Task,
+    demand: Demand,
+    /// The failed first attempt, if this is a retry.
+    first: Option<Attempt>,
+}
 
-/// Guest memory for `--long` runs. These tests keep all captured packets in memory until they
-/// finish.
-const LONG_RUN_MEMORY_MIB: u32 = 6144;
+struct WorkerHandle {
+    tasks: Sender<Task>,
+    /// The kind of guest in which the worker runs its tasks.
+    guest: Option<GuestKind>,
+    running: Option<(Assignment, Instant)>,
+}
+
+struct Pool<'a> {
+    run: &'a Arc<RunContext>,
+    journal: &'a Journal,
+    reporter: Reporter,
+    meter: Arc<CpuMeter>,
+    events: Sender<(usize, WorkerEvent)>,
+    machine: Machine,
+    workers: Vec<WorkerHandle>,
+    pending: Vec<Assignment>,
+    /// The retries that are not due yet.
+    retries: Vec<Assignment>,
+}
 
 /// Runs the tasks. Unless `--no-fail-fast` is set, returns as soon as a task has failed and will
 /// not be retried.
 ///
 /// After an early return, the remaining workers and their child processes are terminated when xtask
 /// exits.
-pub fn run(run: &Arc<RunContext>, tasks: Vec<Task>) -> Reporter {
-    let cpu_count = thread::available_parallelism().map_or(1, usize::from);
-    let emulated = tasks.iter().filter(|task| task.is_emulated()).count();
-    let emulators = emulated.min(cpu_count.div_ceil(2));
-    let others = (tasks.len() - emulated).min(2 * cpu_count);
-    let queue = Arc::new(TaskQueue::new(tasks));
-    let retries = Arc::default();
-    let (sender, events) = mpsc::channel();
-    for prefers_qemu in [vec![true; emulators], vec![false; others]].concat() {
-        let worker = Worker {
-            run: Arc::clone(run),
-            queue: Arc::clone(&queue),
-            retries: Arc::clone(&retries),
-            events: sender.clone(),
-            guest: None,
-        };
-        thread::spawn(move || worker.work(prefers_qemu));
-    }
-    drop(sender);
-    report_events(run, Reporter::new(queue, run.log_dir()), &events)
-}
-
-fn report_events(
-    run: &RunContext,
-    mut reporter: Reporter,
-    events: &Receiver<(usize, TaskEvent)>,
+pub fn run(
+    run: &Arc<RunContext>,
+    tasks: Vec<Task>,
+    history: &TestHistory,
+    journal: &Journal,
 ) -> Reporter {
-    loop {
-        match events.recv_timeout(PROGRESS_INTERVAL) {
-            Ok((task, event)) => reporter.handle_event(task, event),
-            Err(RecvTimeoutError::Timeout) => reporter.print_progress(),
-            Err(RecvTimeoutError::Disconnected) => return reporter,
+    let assign = |(index, task): (usize, &Task)| Assignment {
+        index,
+        task: task.clone(),
+        demand: Demand {
+            cpus: history.expected_cpus(task),
+            is_exclusive: task.is_exclusive,
+        },
+        first: None,
+    };
+    let (sender, events) = mpsc::channel();
+    let mut pool = Pool {
+        run,
+        journal,
+        pending: tasks.iter().enumerate().map(assign).collect(),
+        reporter: Reporter::new(tasks, run.log_dir()),
+        meter: Arc::default(),
+        events: sender,
+        machine: Machine {
+            cpus: thread::available_parallelism().map_or(1, usize::from),
+            jobs: run.arguments.jobs.map(usize::from),
+            load: Load::default(),
+            available_mib: available_mib(),
+        },
+        workers: Vec::new(),
+        retries: Vec::new(),
+    };
+    let [mut last_event, mut last_load, mut last_sample] = [Instant::now(); 3];
+    while !pool.is_done() {
+        while let Some(assignment) = pool.admit() {
+            pool.start(assignment);
         }
-        if !run.no_fail_fast && reporter.has_failed() {
-            return reporter;
+        if let Ok((worker, event)) = events.recv_timeout(LOAD_INTERVAL) {
+            pool.handle_event(worker, event);
+            last_event = Instant::now();
+        }
+        if let Some(elapsed) = restart_if_due(&mut last_load, LOAD_INTERVAL) {
+            pool.machine.load.observe(runnable_threads(), elapsed);
+        }
+        if restart_if_due(&mut last_sample, CPU_TIME_INTERVAL).is_some() {
+            pool.meter.sample();
+            pool.machine.available_mib = available_mib();
+        }
+        if restart_if_due(&mut last_event, PROGRESS_INTERVAL).is_some() {
+            pool.reporter.print_progress();
         }
     }
+    pool.reporter
 }
 
-/// A failed task that waits for its retry.
-struct PendingRetry {
-    index: usize,
-    first: Attempt,
-    retry: Task,
-}
+impl Pool<'_> {
+    fn is_done(&self) -> bool {
+        self.reporter.finished().len() == self.reporter.tasks().len()
+            || (!self.run.arguments.no_fail_fast && self.reporter.has_failed())
+    }
 
-struct Worker {
-    run: Arc<RunContext>,
-    queue: Arc<TaskQueue>,
-    retries: Arc<Mutex<Vec<PendingRetry>>>,
-    events: Sender<(usize, TaskEvent)>,
-    /// The previous task's guest, with its environment, instruction-counting flag and CPU count.
-    /// The next task reuses the guest if all three match.
-    guest: Option<(TestEnvironment, (bool, u32), Guest)>,
-}
+    fn admit(&mut self) -> Option<Assignment> {
+        if retry::are_due(self.retries.len(), self.pending.len()) {
+            self.pending.splice(..0, self.retries.drain(..));
+        }
+        let running = self.workers.iter().filter_map(|it| it.running.as_ref());
+        let running = Vec::from_iter(running.map(|(it, since)| (it.demand, since.elapsed())));
+        let pending = self.pending.iter().map(|it| it.demand);
+        let at = admission::next(&self.machine, &running, pending)?;
+        Some(self.pending.remove(at))
+    }
 
-impl Worker {
-    /// Runs tasks until the queue is empty. If `prefers_qemu` is set, tasks that run in QEMU are
-    /// taken first.
-    fn work(mut self, prefers_qemu: bool) {
-        let queue = Arc::clone(&self.queue);
-        let last = |worker: &Self| worker.guest.as_ref().map(|(env, ..)| *env);
-        while let Some(index) = queue.next_task(prefers_qemu, last(&self)) {
-            let task = &queue.tasks()[index];
-            self.emit(index, TaskEvent::Started);
-            let first = self.run_attempt(index, task);
-            match retry::task_to_retry(task, &first.outcome) {
-                None => self.emit(index, TaskEvent::Finished(TaskResult::Single(first))),
-                Some(retry) => {
-                    self.emit(index, TaskEvent::Retrying(first.clone()));
-                    let mut retries = self.retries.lock().unwrap_or_else(PoisonError::into_inner);
-                    retries.push(PendingRetry {
-                        index,
-                        first,
-                        retry,
-                    });
+    fn start(&mut self, assignment: Assignment) {
+        let event = match assignment.first {
+            Some(_) => TaskEvent::RetryStarted,
+            None => TaskEvent::Started,
+        };
+        self.reporter.handle_event(assignment.index, event);
+        self.machine.load.shift(assignment.demand.cpus);
+        let guest = GuestKind::of(&assignment.task);
+        let fits = |it: &WorkerHandle| it.running.is_none() && it.guest == guest;
+        let id = self.workers.iter().position(fits).unwrap_or_else(|| {
+            let id = self.workers.len();
+            let tasks = worker::spawn(id, self.run, &self.meter, &self.events);
+            self.workers.push(WorkerHandle {
+                tasks,
+                guest,
+                running: None,
+            });
+            id
+        });
+        let worker = &mut self.workers[id];
+        let sent = worker.tasks.send(assignment.task.clone());
+        sent.expect("a worker runs until its handle is dropped");
+        worker.running = Some((assignment, Instant::now()));
+    }
+
+    fn handle_event(&mut self, worker: usize, event: WorkerEvent) {
+        let running = &mut self.workers[worker].running;
+        match event {
+            WorkerEvent::Output(stream, bytes) => {
+                if let Some((assignment, _)) = running {
+                    let event = TaskEvent::Output(stream, bytes);
+                    self.reporter.handle_event(assignment.index, event);
                 }
             }
-            self.run_due_retries(&queue);
-            queue.finish_task();
+            WorkerEvent::Finished(attempt) => {
+                if let Some((assignment, _)) = running.take() {
+                    self.finish(assignment, attempt);
+                }
+            }
         }
     }
 
-    /// If the pending retries are due, pauses the other workers and runs the retries sequentially.
-    fn run_due_retries(&mut self, queue: &TaskQueue) {
-        let mut retries = self.retries.lock().unwrap_or_else(PoisonError::into_inner);
-        if !retry::are_due(retries.len(), queue.unstarted()) {
-            return;
-        }
-        let due = mem::take(&mut *retries);
-        drop(retries);
-        queue.run_exclusive(|| {
-            for PendingRetry {
-                index,
-                first,
-                retry,
-            } in due
-            {
-                self.emit(index, TaskEvent::RetryStarted);
-                // A retry gets a fresh guest.
-                self.guest = None;
-                let second = self.run_attempt(index, &retry);
-                self.emit(
+    fn finish(&mut self, assignment: Assignment, attempt: Attempt) {
+        let Assignment {
+            index,
+            task,
+            demand,
+            first,
+        } = assignment;
+        self.machine.load.shift(-demand.cpus);
+        self.journal.record(&task, &attempt.outcome);
+        let event = match (first, retry::task_to_retry(&task, &attempt.outcome)) {
+            (Some(first), _) => TaskEvent::Finished(TaskResult::Retried(first, attempt)),
+            (None, Some(task)) if !self.run.arguments.no_retry => {
+                self.retries.push(Assignment {
                     index,
-                    TaskEvent::Finished(TaskResult::Retried(first, second)),
-                );
-            }
-        });
-    }
-
-    /// Sends an event to the reporter. Errors are ignored, because the reporter stops receiving
-    /// after a failure.
-    fn emit(&self, task: usize, event: TaskEvent) {
-        let _ignored = self.events.send((task, event));
-    }
-
-    fn run_attempt(&mut self, index: usize, task: &Task) -> Attempt {
-        let started = Instant::now();
-        let (events, mut out, mut log) = (self.events.clone(), Vec::new(), Vec::new());
-        let mut output = |stream, bytes: &[u8]| {
-            if stream == Stream::Out {
-                out.extend_from_slice(bytes);
-            }
-            log.extend_from_slice(bytes);
-            let _ignored = events.send((index, TaskEvent::Output(stream, bytes.to_vec())));
-        };
-        let status = match task.env {
-            TestEnvironment::Host => host::run(&mut host_command(&self.run, task), &mut output),
-            TestEnvironment::Guest(flavour, kernel) => {
-                let defaults = match flavour {
-                    Flavour::Debian => Options::new(kernel),
-                    Flavour::UserMode => Options::user_mode(kernel),
-                };
-                self.run_in_guest(task, defaults, &mut output)
-            }
-        };
-        let outcome =
-            TestOutcome::from_output(&String::from_utf8_lossy(&out), status, started.elapsed());
-        if !outcome.is_success() {
-            // The failed test may have left state behind.
-            self.guest = None;
-        }
-        Attempt { outcome, log }
-    }
-
-    fn run_in_guest(
-        &mut self,
-        task: &Task,
-        defaults: Options,
-        output: &mut dyn FnMut(Stream, &[u8]),
-    ) -> Result<i32> {
-        let required @ (icount, cpus) = (
-            counts_instructions(&task.binary.name),
-            guest_cpus(&task.binary.name),
-        );
-        let fits = |(env, has, _): &(TestEnvironment, (bool, u32), Guest)| {
-            (*env, *has) == (task.env, required)
-        };
-        let mut guest = match self.guest.take().filter(fits) {
-            Some((_, _, guest)) => guest,
-            None => {
-                let options = Options {
-                    icount,
-                    cpus,
-                    memory: if self.run.long {
-                        LONG_RUN_MEMORY_MIB
-                    } else {
-                        defaults.memory
+                    demand: Demand {
+                        is_exclusive: task.is_exclusive,
+                        ..demand
                     },
-                    ..defaults
-                };
-                Guest::boot(&self.run.workspace, &options)?
+                    task,
+                    first: Some(attempt.clone()),
+                });
+                TaskEvent::Retrying(attempt)
             }
+            (None, _) => TaskEvent::Finished(TaskResult::Single(attempt)),
         };
-        let status = guest.run(&guest_job(&self.run, task), output)?;
-        self.guest = Some((task.env, required, guest));
-        Ok(status)
+        self.reporter.handle_event(index, event);
     }
 }
 
-/// The outcome and the combined stdout and stderr of one run of a task.
-#[derive(Debug, Clone)]
-pub struct Attempt {
-    pub outcome: TestOutcome,
-    pub log: Vec<u8>,
+/// Restarts `timer` and returns its elapsed time, if that time has reached `interval`.
+fn restart_if_due(timer: &mut Instant, interval: Duration) -> Option<Duration> {
+    (timer.elapsed() >= interval).then(|| std::mem::replace(timer, Instant::now()).elapsed())
 }
 
-fn host_command(run: &RunContext, task: &Task) -> Command {
-    let mut command = host::command_with_timeout(run.timeout.as_secs());
-    command
-        .arg(&task.binary.path)
-        .args(task.arguments(run.long))
-        .current_dir(&task.binary.directory)
-        .envs(run.environment(task));
-    command
+/// Returns the number of runnable threads on the machine, without the calling thread.
+fn runnable_threads() -> f32 {
+    let text = fs::read_to_string("/proc/loadavg").unwrap_or_default();
+    let count = text.split([' ', '/']).nth(3).and_then(|it| it.parse().ok());
+    count.unwrap_or(1.0) - 1.0
 }
 
-fn guest_job(run: &RunContext, task: &Task) -> Job {
-    let program = task.binary.path.to_string_lossy().into_owned();
-    let argv = std::iter::once(program).chain(task.arguments(run.long));
-    let job = run
-        .environment(task)
-        .into_iter()
-        .fold(Job::new(argv), |job, (name, value)| job.env(name, value));
-    job.directory(&task.binary.directory)
-        .timeout(run.timeout)
-        .idle_timeout(if run.long {
-            run.timeout
-        } else {
-            GUEST_IDLE_TIMEOUT
-        })
+fn available_mib() -> u64 {
+    let text = fs::read_to_string("/proc/meminfo").unwrap_or_default();
+    let mut words = text
+        .split_whitespace()
+        .skip_while(|it| *it != "MemAvailable:");
+    words.nth(1).and_then(|kib| kib.parse().ok()).unwrap_or(0) / 1024
 }

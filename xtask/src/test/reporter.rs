@@ -1,20 +1,19 @@
 //! Prints the progress and results of the test workers, and saves the logs of failed tasks.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;
-use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 
-use super::outcome::{LibtestLog, TestCounts};
-use super::pool::Attempt;
-use super::queue::TaskQueue;
+use super::outcome::{LibtestLog, TestCounts, without_successes};
 use super::task::Task;
+use super::worker::Attempt;
 use crate::ui;
 use crate::vm::{self, Stream};
 
-/// An event that a worker sends to the [`Reporter`] about a task.
+/// An event that the pool sends to the [`Reporter`] about a task.
 pub enum TaskEvent {
     Started,
     Output(Stream, Vec<u8>),
@@ -40,6 +39,38 @@ impl TaskResult {
         }
     }
 
+    pub fn attempts(&self) -> Vec<&Attempt> {
+        match self {
+            Self::Single(attempt) => vec![attempt],
+            Self::Retried(first, second) => vec![first, second],
+        }
+    }
+
+    /// Returns the CPU time of all attempts.
+    pub fn cpu_time(&self) -> Duration {
+        self.attempts().iter().map(|it| it.cpu_time).sum()
+    }
+
+    /// Returns the wall time of all attempts.
+    pub fn wall_time(&self) -> Duration {
+        self.attempts().iter().map(|it| it.outcome.duration).sum()
+    }
+
+    /// Returns the result of each test across the attempts.
+    pub fn verdicts(&self) -> BTreeMap<&String, &'static str> {
+        let mut verdicts = BTreeMap::new();
+        for (test, verdict) in self
+            .attempts()
+            .into_iter()
+            .flat_map(|it| it.outcome.verdicts())
+        {
+            if verdicts.insert(test, verdict) == Some("FAILED") && verdict == "ok" {
+                verdicts.insert(test, "flaky");
+            }
+        }
+        verdicts
+    }
+
     /// Whether the task failed at first and passed on retry.
     pub const fn is_flaky(&self) -> bool {
         matches!(self, Self::Retried(_, second) if second.outcome.is_success())
@@ -58,7 +89,7 @@ impl TaskResult {
     }
 }
 
-/// The result of a task, with the task's index in the queue.
+/// The result of a task, with the task's index in [`Reporter::tasks`].
 #[derive(Debug)]
 pub struct FinishedTask {
     pub task: usize,
@@ -69,7 +100,7 @@ pub struct FinishedTask {
 
 /// Prints task events as they arrive, and collects the results.
 pub struct Reporter {
-    queue: Arc<TaskQueue>,
+    tasks: Vec<Task>,
     /// The directory in which the logs of failed tasks are saved.
     logs: PathBuf,
     running: Vec<RunningTask>,
@@ -85,9 +116,9 @@ struct RunningTask {
 }
 
 impl Reporter {
-    pub fn new(queue: Arc<TaskQueue>, logs: PathBuf) -> Self {
+    pub fn new(tasks: Vec<Task>, logs: PathBuf) -> Self {
         Self {
-            queue,
+            tasks,
             logs,
             running: Vec::new(),
             finished: Vec::new(),
@@ -95,7 +126,7 @@ impl Reporter {
     }
 
     pub fn tasks(&self) -> &[Task] {
-        self.queue.tasks()
+        &self.tasks
     }
 
     pub fn finished(&self) -> &[FinishedTask] {
@@ -159,6 +190,7 @@ impl Reporter {
         let verdict = match (outcome.is_success(), result.is_flaky()) {
             (false, _) => "FAILED",
             (true, true) => "flaky",
+            (true, false) if outcome.counts.passed == 0 && outcome.counts.skipped > 0 => "skipped",
             (true, false) => "ok",
         };
         let failed = !outcome.is_success() || result.is_flaky();
@@ -166,10 +198,21 @@ impl Reporter {
             self.print_failure(result.last_attempt());
         }
         println!(
-            "{verdict:8} {:4.0} s  {}",
-            outcome.duration.as_secs_f32(),
+            "{verdict:8} {:4.0} s {:6.1} CPU-s  {}",
+            result.wall_time().as_secs_f32(),
+            result.cpu_time().as_secs_f32(),
             self.task_label(task)
         );
+        let finished = &self.tasks[task];
+        if finished.may_run_multiple_tests() && finished.shared_cluster().is_some() {
+            for (test, verdict) in result.verdicts() {
+                println!("  {verdict:29} {test}");
+            }
+        }
+        if finished.is_exclusive && outcome.is_success() && !self.streams_output() {
+            // The output of a measurement contains its results.
+            vm::write_to_stdio(Stream::Out, &result.last_attempt().log);
+        }
         let logs = match failed.then(|| self.save_logs(task, &result)) {
             Some(Err(error)) => {
                 ui::warn(format_args!("{error:#}"));
@@ -190,7 +233,8 @@ impl Reporter {
     /// abnormally, also prints the reason.
     fn print_failure(&self, attempt: &Attempt) {
         if !self.streams_output() {
-            vm::write_to_stdio(Stream::Out, &attempt.log);
+            let log = without_successes(&String::from_utf8_lossy(&attempt.log));
+            vm::write_to_stdio(Stream::Out, log.as_bytes());
             vm::write_to_stdio(Stream::Out, b"\n");
         }
         if !attempt.outcome.is_complete {
@@ -204,13 +248,9 @@ impl Reporter {
     fn save_logs(&self, task: usize, result: &TaskResult) -> Result<Vec<PathBuf>> {
         fs::create_dir_all(&self.logs)
             .with_context(|| format!("failed to create {}", self.logs.display()))?;
-        let attempts = match result {
-            TaskResult::Single(attempt) => vec![attempt],
-            TaskResult::Retried(first, second) => vec![first, second],
-        };
         let plain = |c: char| if c.is_alphanumeric() { c } else { '_' };
         let name: String = self.task_label(task).chars().map(plain).collect();
-        let files = (1..).zip(attempts).map(|(number, attempt)| {
+        let files = (1..).zip(result.attempts()).map(|(number, attempt)| {
             let file = self.logs.join(format!("{name}.{number}.log"));
             fs::write(&file, &attempt.log)
                 .with_context(|| format!("failed to write {}", file.display()))?;
@@ -250,8 +290,6 @@ impl Reporter {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use anyhow::anyhow;
 
     use super::super::environments::TestEnvironment;
@@ -267,6 +305,7 @@ mod tests {
         Attempt {
             outcome: TestOutcome::from_output(output, status, Duration::ZERO),
             log,
+            cpu_time: Duration::ZERO,
         }
     }
 
@@ -279,6 +318,10 @@ mod tests {
         let second = attempt("running 1 test\ntest b ... ok\n", Ok(0));
         let result = TaskResult::Retried(first.clone(), second);
         assert!(result.is_flaky());
+        assert_eq!(
+            Vec::from_iter(result.verdicts().into_values()),
+            ["ok", "flaky"]
+        );
         assert_eq!((result.counts().passed, result.counts().failed), (2, 0));
         assert!(!TaskResult::Retried(first.clone(), first).is_flaky());
         // After a crash, the retry reruns every test, so the first attempt's results do not count.
@@ -294,7 +337,7 @@ mod tests {
         let tasks = ["a", "b"]
             .map(|name| task(name, TestEnvironment::Host))
             .to_vec();
-        let mut reporter = Reporter::new(Arc::new(TaskQueue::new(tasks)), logs.clone());
+        let mut reporter = Reporter::new(tasks, logs.clone());
         let (bad, good) = (
             "running 1 test\ntest a ... FAILED\n",
             "running 1 test\ntest a ... ok\n",

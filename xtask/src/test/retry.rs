@@ -33,7 +33,9 @@ pub fn task_to_retry(task: &Task, outcome: &TestOutcome) -> Option<Task> {
     let is_final = NO_RETRY_MODULES.contains(&task.binary.name.as_str()) && outcome.is_complete;
     // A KASAN report crashes the guest, and a successful retry would not disprove the report.
     let has_kasan = matches!(task.env, TestEnvironment::Guest(_, Kernel::Kasan));
-    if outcome.is_success() || broken || is_final || has_kasan {
+    // libtest prints failures at the end, so a crash hides why an earlier test failed.
+    let may_be_broken = !outcome.is_complete && outcome.failures.len() > 1;
+    if outcome.is_success() || broken || may_be_broken || is_final || has_kasan {
         return None;
     }
     let failed = outcome.failures.iter().map(|failure| failure.test.clone());
@@ -43,6 +45,7 @@ pub fn task_to_retry(task: &Task, outcome: &TestOutcome) -> Option<Task> {
     };
     Some(Task {
         tests,
+        is_exclusive: true,
         ..task.clone()
     })
 }
@@ -75,7 +78,7 @@ mod tests {
         assert_eq!(retry.tests, TestFilter::Named(vec!["a".to_owned()]));
         let died =
             TestOutcome::from_output("", Err(anyhow::anyhow!("the guest died")), Duration::ZERO);
-        assert_eq!(task_to_retry(&task, &died), Some(task.clone()));
+        assert_eq!(task_to_retry(&task, &died).unwrap().tests, task.tests);
         let good =
             TestOutcome::from_output("running 1 test\ntest a ... ok\n", Ok(0), Duration::ZERO);
         assert_eq!(task_to_retry(&task, &good), None);
@@ -109,6 +112,16 @@ mod tests {
         assert_eq!(task_to_retry(&task, &failed("not within 30 s")), None);
         // A guest crash does not show that a guarantee was broken, so the task is retried.
         let died = TestOutcome::from_output("", Err(anyhow::anyhow!("it died")), Duration::ZERO);
-        assert_eq!(task_to_retry(&task, &died), Some(task.clone()));
+        assert_eq!(task_to_retry(&task, &died).unwrap().tests, task.tests);
+    }
+
+    #[test]
+    fn failure_that_a_later_crash_hides_is_not_retried() {
+        let output = "test a ... FAILED\ntest b ... ";
+        let outcome = TestOutcome::from_output(output, Ok(124), Duration::ZERO);
+        assert_eq!(
+            task_to_retry(&task("plain_tcp", TestEnvironment::Host), &outcome),
+            None
+        );
     }
 }

@@ -18,7 +18,10 @@ pub struct Skipped(BTreeMap<SkipReason, Vec<String>>);
 
 impl Skipped {
     pub fn add(&mut self, reason: SkipReason, name: &str) {
-        self.0.entry(reason).or_default().push(name.to_owned());
+        let names = self.0.entry(reason).or_default();
+        if !names.iter().any(|it| it == name) {
+            names.push(name.to_owned());
+        }
     }
 
     pub fn is_empty(&self) -> bool {

@@ -1,6 +1,8 @@
-//! Prints the summary of a test run: a result table, and a footer with the failures and the overall
-//! result. The footer fits on one screen.
+//! Prints the summary of a test run: a result table, the most expensive tasks, and a footer with
+//! the failures and the overall result. The footer fits on one screen.
 
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::environments::TestEnvironment;
@@ -9,6 +11,9 @@ use super::reporter::{FinishedTask, Reporter};
 use super::skipped::Skipped;
 use super::task::Task;
 use crate::table;
+
+/// Number of tasks in the table of costs.
+const MOST_EXPENSIVE_TASKS: usize = 20;
 
 /// Maximum number of lines that are printed after the result table.
 const MAX_FOOTER_LINES: usize = 40;
@@ -23,6 +28,8 @@ const MAX_LINE_CHARS: usize = 300;
 /// Information for the summary, in addition to the task results.
 pub struct Summary<'a> {
     pub skipped: Skipped,
+    /// The tests that `--resume` omitted, once for each environment.
+    pub resumed: Vec<String>,
     /// The seed that reproduces the inputs of the property tests.
     pub seed: &'a str,
     /// The formatted durations of the run's phases.
@@ -33,7 +40,10 @@ pub struct Summary<'a> {
 
 /// Prints the result table and the footer, and returns the exit status for xtask.
 pub fn print(reporter: &Reporter, summary: &Summary<'_>) -> i32 {
-    println!("\n{}", render_table(reporter.tasks(), reporter.finished()));
+    if !reporter.finished().is_empty() {
+        println!("\n{}", render_table(reporter.tasks(), reporter.finished()));
+        println!("{}", render_costs(reporter.tasks(), reporter.finished()));
+    }
     let (lines, status) = render_footer(reporter.tasks(), reporter.finished(), summary);
     println!("{}", lines.join("\n"));
     status
@@ -46,6 +56,7 @@ fn render_table(tasks: &[Task], done: &[FinishedTask]) -> String {
         env: TestEnvironment,
         counts: TestCounts,
         duration: Duration,
+        cpu_time: Duration,
         verdict: &'static str,
     }
     let mut rows: Vec<Row<'_>> = Vec::new();
@@ -61,13 +72,15 @@ fn render_table(tasks: &[Task], done: &[FinishedTask]) -> String {
                 env,
                 counts: TestCounts::default(),
                 duration: Duration::ZERO,
+                cpu_time: Duration::ZERO,
                 verdict: "ok",
             });
             rows.len() - 1
         });
         let row = &mut rows[at];
         row.counts += finished.result.counts();
-        row.duration += finished.result.last_attempt().outcome.duration;
+        row.duration += finished.result.wall_time();
+        row.cpu_time += finished.result.cpu_time();
         if !finished.result.last_attempt().outcome.is_success() {
             row.verdict = "FAILED";
         } else if finished.result.is_flaky() && row.verdict == "ok" {
@@ -76,7 +89,7 @@ fn render_table(tasks: &[Task], done: &[FinishedTask]) -> String {
     }
     rows.sort_by(|a, b| (a.name, a.env).cmp(&(b.name, b.env)));
     let header = [
-        "tests", "where", "passed", "failed", "ignored", "time", "result",
+        "tests", "where", "passed", "failed", "ignored", "skipped", "CPU", "time", "result",
     ];
     let mut cells = vec![header.map(str::to_owned).to_vec()];
     cells.extend(rows.into_iter().map(|row| {
@@ -86,11 +99,65 @@ fn render_table(tasks: &[Task], done: &[FinishedTask]) -> String {
             row.counts.passed.to_string(),
             row.counts.failed.to_string(),
             row.counts.ignored.to_string(),
-            format!("{:.0} s", row.duration.as_secs_f32()),
+            row.counts.skipped.to_string(),
+            seconds(row.cpu_time),
+            seconds(row.duration),
             row.verdict.to_owned(),
         ]
     }));
     table::render(&cells)
+}
+
+fn seconds(time: Duration) -> String {
+    format!("{:.1} s", time.as_secs_f32())
+}
+
+/// Renders the tasks that used the most CPU time, and the totals of all tasks.
+fn render_costs(tasks: &[Task], done: &[FinishedTask]) -> String {
+    let mut done = Vec::from_iter(done);
+    done.sort_by_key(|it| Reverse(it.result.cpu_time()));
+    let mut cells = vec![
+        ["most expensive tests", "where", "CPU", "wall"]
+            .map(str::to_owned)
+            .to_vec(),
+    ];
+    for FinishedTask { task, result, .. } in done.iter().take(MOST_EXPENSIVE_TASKS) {
+        let task = &tasks[*task];
+        cells.push(vec![
+            task.name(),
+            task.env.to_string(),
+            seconds(result.cpu_time()),
+            seconds(result.wall_time()),
+        ]);
+    }
+    cells.push(vec![
+        "sum of all tests".to_owned(),
+        String::new(),
+        seconds(done.iter().map(|it| it.result.cpu_time()).sum()),
+        seconds(done.iter().map(|it| it.result.wall_time()).sum()),
+    ]);
+    table::render(&cells)
+}
+
+/// Returns a notice for each test that reported a skip and passed in no other environment.
+fn unchecked_tests(tasks: &[Task], done: &[FinishedTask], resumed: &[String]) -> BTreeSet<String> {
+    let outcomes = done.iter().flat_map(|done| {
+        let binary = &tasks[done.task].binary.name;
+        done.result
+            .attempts()
+            .into_iter()
+            .map(move |it| (binary, &it.outcome))
+    });
+    let mut notices = BTreeSet::new();
+    for (binary, outcome) in outcomes.clone() {
+        for (test, reason) in &outcome.skipped {
+            let mut same_binary = outcomes.clone().filter(|(other, _)| *other == binary);
+            if !resumed.contains(test) && !same_binary.any(|(_, it)| it.passed.contains(test)) {
+                notices.insert(format!("skipped {test}: {reason}"));
+            }
+        }
+    }
+    notices
 }
 
 fn render_footer(
@@ -108,9 +175,17 @@ fn render_footer(
     }
     let (mut after, mut status) = (Vec::new(), 0);
     for flaky in done.iter().filter(|done| done.result.is_flaky()) {
+        let tests = flaky
+            .result
+            .verdicts()
+            .into_iter()
+            .filter(|it| it.1 == "flaky");
+        let tests = Vec::from_iter(tests.map(|(test, _)| test.as_str())).join(", ");
+        let task = &tasks[flaky.task];
         after.push(format!(
-            "flaky: {} failed, then passed on retry{}",
-            name(flaky),
+            "flaky: {} ({}) failed, then passed on retry{}",
+            if tests.is_empty() { task.name() } else { tests },
+            task.env,
             format_log_paths(flaky)
         ));
     }
@@ -118,7 +193,7 @@ fn render_footer(
         .iter()
         .filter(|done| !done.result.last_attempt().outcome.is_success());
     let failed: Vec<&FinishedTask> = failed.collect();
-    if total.passed + total.failed == 0 {
+    if !tasks.is_empty() && failed.is_empty() && total.passed + total.skipped == 0 {
         after.push("no tests ran: check the filter".to_owned());
         status = 1;
     }
@@ -138,7 +213,13 @@ fn render_footer(
         ));
     }
     after.extend(summary.skipped.notices());
-    if summary.is_ci && !summary.skipped.is_empty() {
+    let unchecked = unchecked_tests(tasks, done, &summary.resumed);
+    let has_skips = !summary.skipped.is_empty() || !unchecked.is_empty();
+    if total.skipped > 0 && unchecked.is_empty() {
+        after.push("each test that reported a skip passed on another kernel".to_owned());
+    }
+    after.extend(unchecked);
+    if summary.is_ci && has_skips {
         after.push("skipped tests count as a failure because CI=true is set".to_owned());
         status = 1;
     }
@@ -146,10 +227,16 @@ fn render_footer(
         passed,
         failed: failed_count,
         ignored,
+        skipped,
     } = total;
+    let resumed = match summary.resumed.len() {
+        0 => String::new(),
+        count => format!("; {count} passed earlier (--resume)"),
+    };
     let verdict = if status == 0 { "ok" } else { "FAILED" };
     after.push(format!(
-        "all tests: {verdict}. {passed} passed; {failed_count} failed; {ignored} ignored"
+        "all tests: {verdict}. {passed} passed; {failed_count} failed; {ignored} ignored; \
+         {skipped} skipped{resumed}"
     ));
     after.push(summary.time.clone());
 
@@ -221,16 +308,17 @@ fn elide_middle(lines: &[String], max_lines: usize) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::super::outcome::TestOutcome;
-    use super::super::pool::Attempt;
     use super::super::reporter::TaskResult;
     use super::super::skipped::SkipReason;
     use super::super::task::testing::task;
+    use super::super::worker::Attempt;
     use super::*;
 
     fn summary() -> Summary<'static> {
         Summary {
             skipped: Skipped::default(),
             seed: "7",
+            resumed: Vec::new(),
             time: String::new(),
             is_ci: true,
         }
@@ -244,6 +332,7 @@ mod tests {
         Attempt {
             outcome: TestOutcome::from_output(&output, Ok(status), Duration::ZERO),
             log: output.into(),
+            cpu_time: Duration::ZERO,
         }
     }
 
@@ -312,9 +401,34 @@ mod tests {
         let none = Attempt {
             outcome: TestOutcome::from_output("running 0 tests\n", Ok(0), Duration::ZERO),
             log: Vec::new(),
+            cpu_time: Duration::ZERO,
         };
         let (_, status) =
             render_footer(&tasks(1), &[done(0, TaskResult::Single(none))], &summary());
         assert_eq!(status, 1);
+    }
+
+    #[test]
+    fn reported_skip_fails_ci_unless_the_test_passes_in_another_environment() {
+        let run = |task, message| done(task, TaskResult::Single(attempt("ok", message)));
+        let both = [run(0, "SKIPPED: no TCX"), run(1, "")];
+        assert_eq!(render_footer(&tasks(2), &both, &summary()).1, 0);
+        for is_ci in [true, false] {
+            let (lines, status) =
+                render_footer(&tasks(1), &both[..1], &Summary { is_ci, ..summary() });
+            assert_eq!(
+                (lines[0].as_str(), status),
+                ("skipped a: no TCX", i32::from(is_ci))
+            );
+        }
+    }
+
+    #[test]
+    fn run_with_only_skipped_tests_fails_only_in_ci() {
+        for is_ci in [true, false] {
+            let mut summary = Summary { is_ci, ..summary() };
+            summary.skipped.add(SkipReason::Root, "plain_tcp");
+            assert_eq!(render_footer(&[], &[], &summary).1, i32::from(is_ci));
+        }
     }
 }

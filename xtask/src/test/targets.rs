@@ -1,11 +1,11 @@
 //! Discovers the test targets and selects those that match a filter. This uses only
 //! `cargo metadata` and the sources, so nothing needs to be built first.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 
 use crate::command;
 use crate::workspace::Workspace;
@@ -32,13 +32,8 @@ pub struct TestTarget {
     pub module: Option<PathBuf>,
 }
 
-/// The targets and tests that a command-line filter selects.
-#[derive(Debug, PartialEq, Eq)]
-pub struct Selection {
-    pub targets: Vec<TestTarget>,
-    /// The filter for individual test names. `None` if all tests of the selected targets run.
-    pub test_filter: Option<String>,
-}
+/// The selected targets, each with the command-line filters that apply to it.
+pub type Selection = BTreeMap<TestTarget, Vec<String>>;
 
 /// Returns all targets that have tests, sorted by crate and name.
 pub fn discover(workspace: &Workspace) -> Result<Vec<TestTarget>> {
@@ -118,39 +113,50 @@ fn parse_metadata(metadata: &str) -> Result<Vec<TestTarget>> {
     Ok(targets)
 }
 
-/// Applies a command-line filter to the targets.
-///
-/// If `filter` matches target names in the `tests` crate, all tests of those targets are selected.
-/// Otherwise, the result contains every target whose sources define a matching test.
-pub fn select(all: Vec<TestTarget>, filter: Option<&str>) -> Selection {
-    let Some(filter) = filter else {
-        return Selection {
-            targets: all,
-            test_filter: None,
-        };
+/// Applies the command-line filters to the targets. Without a filter, all targets are selected.
+pub fn select(all: &[TestTarget], filters: &[String]) -> Result<Selection> {
+    if filters.is_empty() {
+        return Ok(all.iter().map(|it| (it.clone(), Vec::new())).collect());
+    }
+    let mut selection = Selection::new();
+    for filter in filters {
+        let targets = matching(all, filter);
+        ensure!(!targets.is_empty(), "no test name contains `{filter}`");
+        for target in targets {
+            selection
+                .entry(target.clone())
+                .or_default()
+                .push(filter.clone());
+        }
+    }
+    Ok(selection)
+}
+
+/// Returns the targets of the `tests` crate whose names match `filter`. If there are none, returns
+/// every target whose sources define a matching test.
+fn matching<'a>(all: &'a [TestTarget], filter: &str) -> Vec<&'a TestTarget> {
+    let module = filter.split("::").next().unwrap_or(filter);
+    let is_named = |it: &&TestTarget| {
+        it.package == TESTS_CRATE && (it.name.contains(filter) || it.name == module)
     };
-    let named =
-        |target: &&TestTarget| target.package == TESTS_CRATE && target.name.contains(filter);
-    let named: Vec<TestTarget> = all.iter().filter(named).cloned().collect();
+    let named = Vec::from_iter(all.iter().filter(is_named));
     if !named.is_empty() {
-        return Selection {
-            targets: named,
-            test_filter: None,
-        };
+        return named;
     }
     // libtest matches the filter against a test's full path, but a source file contains only the
     // last segment.
     let name = filter.rsplit("::").next().unwrap_or(filter);
-    let has_matching_test = |target: &TestTarget| {
+    let has_matching_test = |target: &&TestTarget| {
         source_files(target)
             .iter()
             .filter_map(|file| fs::read_to_string(file).ok())
-            .any(|text| candidate_test_names(&text).any(|known| known.contains(name)))
+            .any(|text| {
+                text.contains(name)
+                    && (candidate_test_names(&text).any(|known| known.contains(name))
+                        || (target.module.is_some() && text.contains(&format!("mod {name}"))))
+            })
     };
-    Selection {
-        targets: all.into_iter().filter(has_matching_test).collect(),
-        test_filter: Some(filter.to_owned()),
-    }
+    all.iter().filter(has_matching_test).collect()
 }
 
 /// Returns the source files of a target: the file itself for a single-file test, and otherwise all
@@ -203,6 +209,27 @@ pub fn packages<'a>(targets: impl IntoIterator<Item = &'a TestTarget>) -> BTreeS
 }
 
 #[cfg(test)]
+pub mod testing {
+    use super::super::threat_model::append_sources;
+
+    /// Asserts that `name` is an end-to-end module, or `module::start` for a test in that module.
+    pub fn assert_exists(name: &str) {
+        let (module, test) = name.split_once("::").unwrap_or((name, ""));
+        let path = crate::workspace::root_in_tests()
+            .join("tests/tests")
+            .join(module);
+        let mut sources = std::fs::read_to_string(path.with_extension("rs")).unwrap_or_default();
+        if path.is_dir() {
+            append_sources(&path, &mut sources);
+        }
+        assert!(
+            sources.contains(&format!("fn {test}")),
+            "`{name}` does not exist"
+        );
+    }
+}
+
+#[cfg(test)]
 mod tests {
     use super::*;
 
@@ -217,45 +244,31 @@ mod tests {
         expand_modules(targets).expect("the tests' modules")
     }
 
-    fn selected(filter: &str) -> (Vec<String>, bool) {
-        let Selection {
-            targets,
-            test_filter,
-        } = select(workspace_targets(), Some(filter));
-        (
-            targets.into_iter().map(|t| t.name).collect(),
-            test_filter.is_some(),
-        )
+    fn selected(filters: &str) -> Result<Vec<String>> {
+        let filters = Vec::from_iter(filters.split(' ').map(str::to_owned));
+        let selection = select(&workspace_targets(), &filters)?;
+        Ok(selection.into_keys().map(|it| it.name).collect())
     }
 
     #[test]
-    fn filter_matching_a_module_selects_all_its_tests() {
+    fn each_filter_selects_the_modules_that_it_names() {
         assert_eq!(
-            selected("encrypted_drift"),
-            (vec!["encrypted_drift".to_owned()], false)
+            selected("vm_soak plain_kubernetes::health").unwrap(),
+            ["plain_kubernetes", "vm_soak"]
         );
-        let (plain, tests) = selected("plain_");
-        assert!(plain.len() > 5 && !tests, "{plain:?}");
+        assert!(selected("plain_").unwrap().len() > 5);
+        assert!(selected("vm_soak there_is_no_such_test").is_err());
     }
 
     #[test]
     fn filter_matches_test_names_in_any_crate() {
         // Find a test by its bare name, by its module path, and when a macro generates it.
-        assert_eq!(
-            selected("filter_matches_test_names_in_any"),
-            (vec!["xtask".to_owned()], true)
-        );
-        assert_eq!(
-            selected("targets::tests::filter_matches_test_names").0,
-            ["xtask"]
-        );
-        assert_eq!(
-            selected("audit_drops_cleartext_on_egress").0,
-            ["kernel_programs"]
-        );
-        assert_eq!(
-            selected("there_is_no_such_test_".repeat(2).as_str()).0,
-            [""; 0]
-        );
+        for (filter, target) in [
+            ("filter_matches_test_names_in_any", "xtask"),
+            ("targets::tests::filter_matches_test_names", "xtask"),
+            ("audit_drops_cleartext_on_egress", "kernel_programs"),
+        ] {
+            assert_eq!(selected(filter).unwrap(), [target]);
+        }
     }
 }

@@ -1,13 +1,10 @@
 //! Splits test binaries into tasks, the units of work that the test workers run.
 
-use std::collections::BTreeSet;
-use std::process::Command;
-
-use anyhow::Result;
+use std::collections::BTreeMap;
 
 use super::binaries::TestBinary;
 use super::environments::TestEnvironment;
-use crate::command;
+use super::listing::TestKind;
 use crate::vm::Flavour;
 
 /// One invocation of a test binary in one environment.
@@ -16,6 +13,10 @@ pub struct Task {
     pub env: TestEnvironment,
     pub binary: TestBinary,
     pub tests: TestFilter,
+    /// Whether the task has tests that only `--long` runs, or runs at this length.
+    pub is_long: bool,
+    /// Whether no other task may run at the same time, as for a measurement or a retry.
+    pub is_exclusive: bool,
 }
 
 /// Selects which tests of a binary run.
@@ -29,11 +30,22 @@ pub enum TestFilter {
 
 impl Task {
     /// Returns the name used in output and in the test history: the test's name for a single test,
-    /// and otherwise the binary's name.
+    /// the module's path for tests that share a cluster, and otherwise the binary's name.
     pub fn name(&self) -> String {
         match &self.tests {
             TestFilter::Named(names) if !self.may_run_multiple_tests() => names[0].clone(),
-            _ => self.binary.name.clone(),
+            _ => self
+                .shared_cluster()
+                .unwrap_or(&self.binary.name)
+                .to_owned(),
+        }
+    }
+
+    /// Returns the path of the module whose cluster the task's tests share.
+    pub fn shared_cluster(&self) -> Option<&str> {
+        match &self.tests {
+            TestFilter::Named(names) => shared_cluster(names.first()?),
+            TestFilter::Matching(_) => None,
         }
     }
 
@@ -47,11 +59,13 @@ impl Task {
         matches!(self.env, TestEnvironment::Guest(Flavour::Debian, _))
     }
 
-    /// Returns the libtest arguments for this task. With `long`, ignored tests are included.
-    pub fn arguments(&self, long: bool) -> Vec<String> {
+    /// Returns the libtest arguments for this task.
+    pub fn arguments(&self) -> Vec<String> {
         let single_thread = self.binary.serial.then(|| "--test-threads=1".to_owned());
-        let ignored = long.then(|| "--include-ignored".to_owned());
+        let ignored = self.is_long.then(|| "--include-ignored".to_owned());
         let mut arguments = Vec::from_iter(single_thread.into_iter().chain(ignored));
+        // libtest would otherwise discard the `SKIPPED:` lines of tests that pass.
+        arguments.push("--show-output".to_owned());
         match &self.tests {
             TestFilter::Matching(part) if part.is_empty() => {}
             TestFilter::Matching(part) => arguments.push(part.clone()),
@@ -64,62 +78,46 @@ impl Task {
     }
 }
 
-/// Creates the tasks that run `binary` in `env`.
-///
-/// Each end-to-end test gets its own task, so that it can be ordered by duration and retried
-/// individually. Unit tests and `kernel_` tests share one task per binary or module, because there
-/// are hundreds, and each takes less time than starting the binary.
-pub fn for_binary(
-    binary: &TestBinary,
-    env: TestEnvironment,
-    filter: Option<&str>,
-    listed: &BTreeSet<String>,
-) -> Vec<Task> {
-    let task = |tests| Task {
-        env,
-        binary: binary.clone(),
-        tests,
-    };
-    let Some(prefix) = &binary.prefix else {
-        return vec![task(TestFilter::Matching(
-            filter.unwrap_or_default().to_owned(),
-        ))];
-    };
-    let selected = listed.iter().filter(|name| {
-        name.starts_with(prefix) && filter.is_none_or(|filter| name.contains(filter))
-    });
-    let selected: Vec<String> = selected.cloned().collect();
-    if selected.is_empty() {
-        return Vec::new();
-    }
-    if binary.name.starts_with("kernel_") {
-        return vec![task(match filter {
-            Some(_) => TestFilter::Named(selected),
-            None => TestFilter::Matching(prefix.clone()),
-        })];
-    }
-    selected
-        .into_iter()
-        .map(|name| task(TestFilter::Named(vec![name])))
-        .collect()
+/// Returns the path of the `one_cluster*` module that contains `test`.
+pub fn shared_cluster(test: &str) -> Option<&str> {
+    let start = test.find("::one_cluster")? + "::".len();
+    Some(&test[..start + test[start..].find("::")?])
 }
 
-/// Lists the tests in `binary`. Tests marked `#[ignore]` are included only if `ignored` is set.
-pub fn list_tests(binary: &TestBinary, ignored: bool) -> Result<BTreeSet<String>> {
-    let names = |more: &[&str]| -> Result<BTreeSet<String>> {
-        let mut program = Command::new(&binary.path);
-        program.args(["--list", "--format", "terse"]).args(more);
-        let text = command::capture(&mut program)?;
-        let names = text.lines().filter_map(|line| line.strip_suffix(": test"));
-        Ok(names.map(str::to_owned).collect())
-    };
-    let mut all = names(&[])?;
-    if !ignored {
-        for name in names(&["--ignored"])? {
-            all.remove(&name);
-        }
+/// Creates the tasks that run the `selected` tests in `env`. `binary` has `defaults` tests that are
+/// not ignored.
+///
+/// Each end-to-end test and each long test gets its own task, unless it shares a cluster. Unit
+/// tests and `kernel_` tests share one task per binary or module, because there are hundreds, and
+/// each takes less time than starting the binary.
+pub fn group(
+    binary: &TestBinary,
+    env: TestEnvironment,
+    selected: &[(&str, TestKind)],
+    defaults: usize,
+) -> Vec<Task> {
+    const BATCH: &str = "";
+    let has_short_tests = binary.prefix.is_none() || binary.name.starts_with("kernel_");
+    let mut groups: BTreeMap<&str, Vec<(&str, TestKind)>> = BTreeMap::new();
+    for &(test, kind) in selected {
+        let key = match kind {
+            TestKind::Default if has_short_tests => BATCH,
+            TestKind::Measurement => test,
+            _ => shared_cluster(test).unwrap_or(test),
+        };
+        groups.entry(key).or_default().push((test, kind));
     }
-    Ok(all)
+    let tasks = groups.into_iter().map(|(key, tests)| Task {
+        env,
+        binary: binary.clone(),
+        is_long: tests.iter().any(|(_, kind)| *kind != TestKind::Default),
+        is_exclusive: tests.iter().any(|(_, kind)| *kind == TestKind::Measurement),
+        tests: match key == BATCH && tests.len() == defaults {
+            true => TestFilter::Matching(binary.prefix.clone().unwrap_or_default()),
+            false => TestFilter::Named(tests.iter().map(|it| it.0.to_owned()).collect()),
+        },
+    });
+    tasks.collect()
 }
 
 #[cfg(test)]
@@ -143,6 +141,8 @@ pub mod testing {
             env,
             binary: binary(name),
             tests: TestFilter::Matching(String::new()),
+            is_long: false,
+            is_exclusive: false,
         }
     }
 }
@@ -152,36 +152,40 @@ mod tests {
     use super::testing::binary;
     use super::*;
 
+    fn tasks(module: &str, tests: &[&str], defaults: usize) -> Vec<Task> {
+        let tests = Vec::from_iter(tests.iter().map(|it| (*it, TestKind::Default)));
+        group(&binary(module), TestEnvironment::Host, &tests, defaults)
+    }
+
     #[test]
     fn lab_tests_get_one_task_each_and_short_tests_share_one() {
-        let listed = [
-            "kernel_maps::a",
-            "kernel_maps::b",
-            "plain_tcp::a",
-            "plain_tcp::b",
-        ];
-        let listed = BTreeSet::from(listed.map(str::to_owned));
-        let arguments_for = |name: &str, filter| {
-            let tasks = for_binary(&binary(name), TestEnvironment::Host, filter, &listed);
-            let arguments = tasks
-                .iter()
-                .map(|task| task.arguments(false)[1..].join(" "));
-            arguments.collect::<Vec<_>>()
+        let arguments = |module, defaults| {
+            let tasks = tasks(module, &["a", "b"], defaults);
+            Vec::from_iter(tasks.iter().map(|it| it.arguments()[2..].join(" ")))
         };
+        assert_eq!(arguments("plain_tcp", 2), ["--exact a", "--exact b"]);
+        assert_eq!(arguments("kernel_maps", 2), ["kernel_maps::"]);
+        assert_eq!(arguments("kernel_maps", 3), ["--exact a b"]);
+        assert_eq!(arguments("units", 2), [""]);
+    }
+
+    #[test]
+    fn tests_of_a_one_cluster_module_share_a_task() {
+        let tests = [
+            "m::one_cluster::a",
+            "m::one_cluster::inner::b",
+            "m::one_cluster_ipv6::a",
+            "m::one_cluster_ipv6::b",
+            "m::one_cluster_starts",
+        ];
+        let names = Vec::from_iter(tasks("plain_m", &tests, 5).iter().map(Task::name));
         assert_eq!(
-            arguments_for("plain_tcp", None),
-            ["--exact plain_tcp::a", "--exact plain_tcp::b"]
+            names,
+            [
+                "m::one_cluster",
+                "m::one_cluster_ipv6",
+                "m::one_cluster_starts"
+            ]
         );
-        assert_eq!(
-            arguments_for("plain_tcp", Some("::b")),
-            ["--exact plain_tcp::b"]
-        );
-        assert_eq!(arguments_for("kernel_maps", None), ["kernel_maps::"]);
-        assert_eq!(
-            arguments_for("kernel_maps", Some("::a")),
-            ["--exact kernel_maps::a"]
-        );
-        assert_eq!(arguments_for("plain_tcp", Some("::c")), [""; 0]);
-        assert_eq!(arguments_for("units", Some("x")), ["x"]);
     }
 }

@@ -158,6 +158,12 @@ impl Guest {
             .with_context(|| format!("failed to run `{}` in the guest", job.line))
     }
 
+    /// Returns the host processes from which all other processes of this guest descend.
+    pub fn host_pids(&self) -> Vec<u32> {
+        let servers = self.shares.iter().map(VirtiofsShare::pid);
+        servers.chain([self.process.pid()]).collect()
+    }
+
     /// Runs a command and returns its stdout. A nonzero exit status is an error.
     pub fn capture(&mut self, job: &Job) -> Result<String> {
         let (mut out, mut err) = (Vec::new(), Vec::new());

@@ -94,6 +94,10 @@ impl GuestProcess {
         })
     }
 
+    pub fn pid(&self) -> u32 {
+        self.process.id()
+    }
+
     /// Waits up to `timeout` for the process to exit, and returns whether it did.
     pub fn wait(&mut self, timeout: Duration) -> bool {
         let deadline = Instant::now() + timeout;

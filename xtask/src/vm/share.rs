@@ -81,6 +81,10 @@ impl VirtiofsShare {
             stderr.trim()
         ))
     }
+
+    pub fn pid(&self) -> u32 {
+        self.server.id()
+    }
 }
 
 impl Drop for VirtiofsShare {

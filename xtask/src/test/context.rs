@@ -1,0 +1,46 @@
+//! The configuration that all tasks of a test run share.
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+
+use super::arguments::Arguments;
+use super::dependencies::Paths;
+use super::environments::counts_instructions;
+use super::task::Task;
+use crate::workspace::Workspace;
+
+pub struct RunContext {
+    pub workspace: Workspace,
+    pub arguments: Arguments,
+    pub dependencies: Paths,
+}
+
+impl RunContext {
+    /// Returns the environment variables for the test process of `task`.
+    pub fn environment(&self, task: &Task) -> Vec<(&'static str, OsString)> {
+        let workspace = &self.workspace;
+        let mut environment: Vec<(&str, OsString)> = vec![
+            ("CARGO_MANIFEST_DIR", task.binary.directory.clone().into()),
+            (
+                "OVERLAY_BIN",
+                workspace.overlay_binary(self.arguments.release).into(),
+            ),
+            ("RUST_BACKTRACE", "1".into()),
+        ];
+        let fetched = self.dependencies.iter();
+        environment.extend(fetched.map(|(name, path)| (*name, path.into())));
+        if counts_instructions(&task.binary.name) {
+            environment.push(("OVERLAY_COUNTED", "1".into()));
+        }
+        if self.arguments.release {
+            environment.push(("OVERLAY_OPTIMIZED", "1".into()));
+        }
+        environment.extend(self.arguments.test_variables());
+        environment
+    }
+
+    /// Returns the directory in which the logs of failed tests are saved.
+    pub fn log_dir(&self) -> PathBuf {
+        self.workspace.cache_dir().join("logs")
+    }
+}

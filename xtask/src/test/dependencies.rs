@@ -1,0 +1,250 @@
+//! The table of what the end-to-end tests need besides the agent, such as daemons, packages and
+//! the previous release. A run prepares only the rows that its tasks need.
+
+use std::path::PathBuf;
+
+use anyhow::Result;
+
+use super::skipped::SkipReason;
+use super::task::Task;
+use super::{downloads, images, packages};
+use crate::workspace::Workspace;
+use crate::{bpf, build, deno, docker, etcd, kubernetes, previous_release, promtool, tools};
+
+/// Paths, each with the environment variable that passes it to tests.
+pub type Paths = Vec<(&'static str, PathBuf)>;
+
+struct Dependency {
+    /// The tests that need the dependency. An entry is a module, a test's full name, or `*word` for
+    /// all modules whose names contain the word.
+    tests: &'static [&'static str],
+    /// The modules in which only the long tests need the dependency.
+    long_tests: &'static [&'static str],
+    /// The prerequisite without which those tests are skipped.
+    requires: Option<SkipReason>,
+    prepare: fn(&Workspace) -> Result<Paths>,
+}
+
+const NONE: Dependency = Dependency {
+    tests: &[],
+    long_tests: &[],
+    requires: None,
+    prepare: |_| Ok(Vec::new()),
+};
+
+const DEPENDENCIES: &[Dependency] = &[
+    Dependency {
+        tests: &["plain_log"],
+        prepare: |it| Ok(vec![("OVERLAY_LOG_OBJECT", bpf::build_log_object(it)?)]),
+        ..NONE
+    },
+    Dependency {
+        tests: &[
+            "*cni",
+            "*kubernetes",
+            "encrypted_uninstall",
+            "plain_child_processes",
+            "plain_image",
+            "plain_large_ruleset",
+            "plain_package",
+            "plain_port_ranges",
+            "plain_replies",
+            "plain_sysctls",
+        ],
+        long_tests: &["*ansible"],
+        prepare: |it| build::plugin(it, false).map(|()| Vec::new()),
+        ..NONE
+    },
+    Dependency {
+        tests: &["encrypted_releases", "plain_releases", "vm_netkit"],
+        requires: Some(SkipReason::PreviousRelease),
+        prepare: previous_binary_if_available,
+        ..NONE
+    },
+    // Most tests of these modules also work without the previous release.
+    Dependency {
+        tests: &["encrypted_cluster", "encrypted_fallback", "plain_replies"],
+        prepare: previous_binary_if_available,
+        ..NONE
+    },
+    Dependency {
+        tests: &["encrypted_underlays"],
+        prepare: |it| install(it, tools::UNDERLAY_TOOLS),
+        ..NONE
+    },
+    Dependency {
+        long_tests: &["encrypted_from_wireguard"],
+        prepare: |it| install(it, tools::WIREGUARD_TOOLS),
+        ..NONE
+    },
+    // The standard CNI plugins are unpacked with the Docker daemons.
+    Dependency {
+        tests: &["*docker", "plain_chained_cni"],
+        long_tests: &["encrypted_from_wireguard"],
+        prepare: docker::fetch,
+        ..NONE
+    },
+    Dependency {
+        tests: &["plain_package"],
+        requires: Some(SkipReason::PreviousRelease),
+        prepare: |it| packages::prepare(it, &previous_release::build(it)?),
+        ..NONE
+    },
+    Dependency {
+        tests: &["*kubernetes"],
+        requires: Some(SkipReason::Micromamba),
+        prepare: kubernetes::prepare,
+        ..NONE
+    },
+    Dependency {
+        tests: &["plain_kubernetes_suite"],
+        prepare: |it| kubernetes::fetch(it, true),
+        ..NONE
+    },
+    Dependency {
+        tests: &["plain_kubernetes_upgrade"],
+        requires: Some(SkipReason::PreviousRelease),
+        prepare: |it| {
+            Ok(vec![kubernetes::prepare_previous(
+                it,
+                &previous_release::build(it)?,
+            )?])
+        },
+        ..NONE
+    },
+    Dependency {
+        tests: &["plain_ansible"],
+        prepare: |it| install(it, tools::ANSIBLE_TOOLS),
+        ..NONE
+    },
+    Dependency {
+        long_tests: &["*ansible"],
+        prepare: packages::prepare_for_ansible,
+        ..NONE
+    },
+    Dependency {
+        tests: &["plain_ansible_upgrade"],
+        requires: Some(SkipReason::PreviousRelease),
+        prepare: |it| packages::prepare_for_ansible_upgrade(it, &previous_release::build(it)?),
+        ..NONE
+    },
+    Dependency {
+        tests: &["plain_image"],
+        prepare: |it| Ok(vec![images::prepare_native(it)?]),
+        ..NONE
+    },
+    Dependency {
+        tests: &["arm64_image"],
+        prepare: images::prepare_arm64,
+        ..NONE
+    },
+    Dependency {
+        tests: &["plain_nftables"],
+        prepare: |it| Ok(vec![("OVERLAY_NEWER_NFT", downloads::newer_nft(it)?)]),
+        ..NONE
+    },
+    Dependency {
+        tests: &["plain_metrics"],
+        prepare: |it| Ok(vec![(promtool::PATH_ENV, promtool::fetch(it)?)]),
+        ..NONE
+    },
+    Dependency {
+        tests: &["*etcd", "plain_releases", "plain_stored_state"],
+        prepare: etcd::fetch,
+        ..NONE
+    },
+    Dependency {
+        tests: &["plain_web"],
+        prepare: |it| install(it, tools::BROWSER_TOOLS),
+        ..NONE
+    },
+    Dependency {
+        tests: &["plain_web::web_ui_scripts_pass_format_lint_and_type_checks"],
+        requires: Some(SkipReason::Micromamba),
+        prepare: |it| Ok(vec![(deno::PATH_ENV, deno::fetch(it)?)]),
+        ..NONE
+    },
+];
+
+fn install(workspace: &Workspace, tools: &[tools::Tool]) -> Result<Paths> {
+    tools::ensure(workspace, tools).map(|()| Vec::new())
+}
+
+fn previous_binary_if_available(workspace: &Workspace) -> Result<Paths> {
+    Ok(match previous_release::is_available(workspace) {
+        true => vec![("OVERLAY_PREVIOUS_BIN", previous_release::build(workspace)?)],
+        false => Vec::new(),
+    })
+}
+
+impl Dependency {
+    /// If `test` needs the dependency, returns the name that the table covers: the test or its
+    /// module.
+    fn user<'a>(&self, test: &'a str, is_long: bool) -> Option<&'a str> {
+        let module = test.split("::").next()?;
+        let mut entries = self
+            .tests
+            .iter()
+            .chain(self.long_tests.iter().filter(|_| is_long));
+        entries.find_map(|entry| match entry.strip_prefix('*') {
+            Some(word) => module.contains(word).then_some(module),
+            None => [module, test].into_iter().find(|name| name == entry),
+        })
+    }
+}
+
+/// Whether this machine has the prerequisites that xtask cannot install.
+#[derive(Debug, Clone, Copy)]
+pub struct Prerequisites {
+    pub micromamba: bool,
+    pub previous_release: bool,
+}
+
+/// Returns why the end-to-end test `test` cannot run, with the name to list in the summary.
+pub fn missing(test: &str, is_long: bool, has: Prerequisites) -> Option<(SkipReason, &str)> {
+    DEPENDENCIES.iter().find_map(|it| match it.requires? {
+        SkipReason::Micromamba if has.micromamba => None,
+        SkipReason::PreviousRelease if has.previous_release => None,
+        reason => Some((reason, it.user(test, is_long)?)),
+    })
+}
+
+/// Builds or downloads the dependencies of `tasks`.
+pub fn prepare(workspace: &Workspace, tasks: &[Task]) -> Result<Paths> {
+    let mut paths = Paths::new();
+    for dependency in DEPENDENCIES {
+        let mut end_to_end = tasks.iter().filter(|it| it.binary.prefix.is_some());
+        if end_to_end.any(|it| dependency.user(&it.name(), it.is_long).is_some()) {
+            paths.extend((dependency.prepare)(workspace)?);
+        }
+    }
+    Ok(paths)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::targets::testing::assert_exists;
+    use super::*;
+
+    #[test]
+    fn dependency_table_names_existing_tests() {
+        let entries = DEPENDENCIES
+            .iter()
+            .flat_map(|it| [it.tests, it.long_tests].concat());
+        entries
+            .filter(|it| !it.starts_with('*'))
+            .for_each(assert_exists);
+    }
+
+    #[test]
+    fn missing_prerequisite_skips_only_the_tests_that_need_it() {
+        let has = Prerequisites {
+            micromamba: false,
+            previous_release: true,
+        };
+        let skipped = Some((SkipReason::Micromamba, "plain_kubernetes_chart"));
+        assert_eq!(missing("plain_kubernetes_chart::a", false, has), skipped);
+        assert_eq!(missing("plain_web::kubernetes", false, has), None);
+        assert_eq!(missing("plain_releases::a", false, has), None);
+    }
+}
