@@ -214,8 +214,8 @@ fn load_and_verify<'a>(
     specs: &'a [MapSpec],
     mut loader: EbpfLoader<'a>,
 ) -> Result<Ebpf, BpfError> {
-    // Skip the kernel's BTF. The programs have no CO-RE relocations, and parsing the BTF takes
-    // longer than the rest of the load.
+    // The programs have no CO-RE relocations. This frees the kernel's BTF, which `EbpfLoader::new`
+    // always parses.
     loader.btf(None);
     for spec in specs {
         loader.map_max_entries(spec.name, spec.max_entries);

@@ -298,15 +298,19 @@ pub(super) fn for_each_entry<const KS: usize, const VS: usize>(
     failed: impl Fn(io::Error) -> BpfError,
     mut visit: impl FnMut(&[u8; KS], &[[u8; VS]]) -> Result<(), BpfError>,
 ) -> Result<(), BpfError> {
-    let mut keys = vec![[0; KS]; BATCH_SIZE.div_ceil(values_per_entry)];
-    let mut values = vec![[0; VS]; keys.len() * values_per_entry];
+    // A vector of bytes is zeroed in one step, whereas a vector of arrays clones each element.
+    let entries = BATCH_SIZE.div_ceil(values_per_entry);
+    let mut key_bytes = vec![0_u8; entries * KS];
+    let mut value_bytes = vec![0_u8; entries * values_per_entry * VS];
     let mut cursor = None;
     loop {
-        let batch = match sys::batch_read(map, cursor, &mut keys, &mut values) {
+        let (keys, _) = key_bytes.as_chunks_mut::<KS>();
+        let (values, _) = value_bytes.as_chunks_mut::<VS>();
+        let batch = match sys::batch_read(map, cursor, keys, values) {
             Err(error) if error.raw_os_error() == Some(libc::ENOSPC) => {
                 // A hash bucket has more entries than the buffers hold. Retry with larger buffers.
-                keys.resize(2 * keys.len(), [0; KS]);
-                values.resize(2 * values.len(), [0; VS]);
+                key_bytes.resize(2 * key_bytes.len(), 0);
+                value_bytes.resize(2 * value_bytes.len(), 0);
                 continue;
             }
             batch => batch.map_err(&failed)?,
