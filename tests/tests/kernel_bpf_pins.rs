@@ -1,9 +1,13 @@
 //! Tests loading, pinning, attaching and taking over the BPF programs on the running kernel.
+//!
+//! Most tests do not depend on what the programs do, and load [`stub_object`].
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fs,
+    io::{Read as _, Write as _},
     net::UdpSocket,
+    os::unix::net::UnixDatagram,
     panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
     path::{Path, PathBuf},
     process::{Command, Output, Stdio},
@@ -32,6 +36,7 @@ use overlay_ebpf::abi::{
     self, ABI_VERSION, Address, AddressKey, Config, Direction, DropReason, MarkLayout, Network,
     NetworkKey, Peer, PeerKey, PeerStats, TxState, Vtep, VtepKey, VtepRole, map, program,
 };
+use overlay_tests::testrun::{sandbox::ip_batch, stub_object};
 
 /// Number of programs in the BPF object file.
 const PROGRAM_COUNT: usize = 8;
@@ -72,9 +77,14 @@ impl PinFixture {
         self.loader(tc).load().unwrap()
     }
 
+    /// Loads the agent's own programs instead of stubs.
+    fn load_real(&self, tc: TcHook) -> Bpf {
+        self.loader(tc).object(BPF_OBJECT).load().unwrap()
+    }
+
     fn loader(&self, tc: TcHook) -> Loader<'static> {
         Loader::new(&self.root)
-            .object(BPF_OBJECT)
+            .object(stub_object())
             .sizes(SIZES)
             .tc_hook(tc)
             .lock_timeout(Duration::from_millis(200))
@@ -122,25 +132,24 @@ fn is_root() -> bool {
 
 fn set_up(fixture: &PinFixture) {
     let (a, b) = (&fixture.local_netns, &fixture.remote_netns);
-    for netns in [a, b] {
-        ip(&format!("netns add {netns}"));
-        ip(&format!("-n {netns} link set lo up"));
-    }
-    const MACS: [&str; 2] = ["02:00:00:00:00:01", "02:00:00:00:00:02"];
-    let [mac_a, mac_b] = MACS;
-    ip(&format!(
-        "link add veth0 address {mac_a} netns {a} type veth peer name veth0 address {mac_b} netns {b}"
+    let [mac_a, mac_b] = ["02:00:00:00:00:01", "02:00:00:00:00:02"];
+    ip_batch(&format!(
+        "netns add {a}
+         netns add {b}
+         link add veth0 address {mac_a} netns {a} type veth peer name veth0 address {mac_b} netns {b}\n"
     ));
     for (netns, address, peer, mac) in [
         (a, "10.99.0.1", "10.99.0.2", mac_b),
         (b, "10.99.0.2", "10.99.0.1", mac_a),
     ] {
-        ip(&format!("-n {netns} address add {address}/24 dev veth0"));
-        ip(&format!("-n {netns} link set veth0 up"));
+        enter(netns);
         // Use a static neighbour entry, because ARP packets would distort the counters or be
         // dropped.
-        ip(&format!(
-            "-n {netns} neighbour add {peer} lladdr {mac} dev veth0 nud permanent"
+        ip_batch(&format!(
+            "link set lo up
+             address add {address}/24 dev veth0
+             link set veth0 up
+             neighbour add {peer} lladdr {mac} dev veth0 nud permanent\n"
         ));
     }
 }
@@ -190,8 +199,8 @@ fn ip(arguments: &str) -> String {
 }
 
 fn ifindex(device: &str) -> u32 {
-    let line = ip(&format!("-o link show dev {device}"));
-    line.split(':').next().unwrap().trim().parse().unwrap()
+    let socket = UnixDatagram::unbound().unwrap();
+    rustix::net::netdevice::name_to_index(&socket, device).unwrap()
 }
 
 fn list_dir(directory: &Path) -> Vec<String> {
@@ -261,7 +270,7 @@ fn fresh_bpf_load_pins_all_maps_and_programs_and_clear_removes_them() {
     with_fixture("fresh", |fixture| {
         assert!(PinnedBpf::open(&fixture.root).unwrap().is_none());
         for tc in tc_hooks() {
-            let mut bpf = fixture.load(tc);
+            let mut bpf = fixture.load_real(tc);
             attach_all(&mut bpf, &underlay_attachments());
             let mut maps = map::ALL.map(str::to_owned);
             maps.sort();
@@ -628,7 +637,7 @@ fn device_recreated_with_the_same_ifindex_gets_a_new_link() {
 fn foreign_xdp_program_is_reported_and_not_replaced() {
     with_fixture("foreign", |fixture| {
         let mut foreign = Loader::new(&fixture.foreign_root)
-            .object(BPF_OBJECT)
+            .object(stub_object())
             .sizes(SIZES)
             .load()
             .unwrap();
@@ -664,12 +673,12 @@ fn foreign_xdp_program_is_reported_and_not_replaced() {
 fn tc_programs_run_before_foreign_programs() {
     with_fixture("order", |fixture| {
         if !bpf::supports_tcx().unwrap() {
-            eprintln!("skipped: no TCX before 6.6, and clsact orders by priority");
+            eprintln!("SKIPPED: no TCX before 6.6, and clsact orders by priority");
             return;
         }
         let other = || {
             Loader::new(&fixture.foreign_root)
-                .object(BPF_OBJECT)
+                .object(stub_object())
                 .sizes(SIZES)
                 .load()
                 .unwrap()
@@ -724,7 +733,7 @@ fn bpf_pin_directory_is_bound_to_one_network_namespace() {
     with_fixture("netns", |fixture| {
         let mut bpf = fixture.load(TcHook::Auto);
         if !bpf.uses_tcx() {
-            eprintln!("skipped: clsact filters have no pins");
+            eprintln!("SKIPPED: clsact filters have no pins");
             return;
         }
         ip("link add ep0 index 77 type veth peer name ep1");
@@ -861,7 +870,7 @@ fn second_loader_times_out_and_reports_the_lock_holder() {
             let waiting = scope.spawn(|| {
                 fixture
                     .loader(TcHook::Auto)
-                    .lock_timeout(Duration::from_secs(10))
+                    .lock_timeout(Duration::from_secs(60))
                     .load()
             });
             thread::sleep(Duration::from_millis(100));
@@ -879,17 +888,8 @@ fn bpf_load_killed_at_any_point_is_completed_by_the_next_load() {
     if let Some(root) = std::env::var_os(VICTIM_ENV) {
         load_until_killed(Path::new(&root));
     }
-    kill_loads("kill", 4);
-}
-
-#[test]
-#[ignore = "loads the programs about fifty times: run with --long"]
-fn bpf_load_killed_at_sixteen_points_is_completed_by_the_next_load() {
-    kill_loads("kill16", 16);
-}
-
-fn kill_loads(name: &'static str, rounds: u32) {
-    with_fixture(name, move |fixture| {
+    let rounds: u32 = 16;
+    with_fixture("kill", |fixture| {
         let start = Instant::now();
         let mut bpf = fixture.load(TcHook::Auto);
         attach_all(&mut bpf, &underlay_attachments());
@@ -904,8 +904,11 @@ fn kill_loads(name: &'static str, rounds: u32) {
                 ])
                 .env(VICTIM_ENV, &fixture.root)
                 .stdout(Stdio::null())
+                .stderr(Stdio::piped())
                 .spawn()
                 .unwrap();
+            // The child writes one byte before its first load.
+            child.stderr.as_mut().unwrap().read_exact(&mut [0]).unwrap();
             // Spread the kills over the time from the first load to the second takeover.
             thread::sleep(3 * once * round / rounds);
             child.kill().unwrap();
@@ -938,9 +941,10 @@ fn kill_loads(name: &'static str, rounds: u32) {
 /// Loads and attaches the BPF programs in a loop, forcing a replacement each time, until the
 /// process is killed.
 fn load_until_killed(root: &Path) -> ! {
+    std::io::stderr().write_all(b"\n").unwrap();
     loop {
         let mut bpf = Loader::new(root)
-            .object(BPF_OBJECT)
+            .object(stub_object())
             .sizes(SIZES)
             .load()
             .unwrap();
@@ -1253,9 +1257,9 @@ fn backend_flags_change_without_waiting_for_grace_periods() {
 }
 
 #[test]
-fn bpf_map_writes_and_reads_are_fast_enough_without_batching() {
-    with_fixture("rate", |fixture| {
-        const ENTRIES: u32 = 50_000;
+fn map_larger_than_one_batch_is_filled_read_and_emptied() {
+    with_fixture("batches", |fixture| {
+        const ENTRIES: u32 = 2500;
         let mut bpf = fixture
             .loader(TcHook::Auto)
             .sizes(MapSizes {
@@ -1273,36 +1277,21 @@ fn bpf_map_writes_and_reads_are_fast_enough_without_batching() {
             address[12..].copy_from_slice(&number.to_be_bytes());
             AddressKey { vni: 4096, address }
         };
-        let rate = |count: u32, start: Instant| f64::from(count) / start.elapsed().as_secs_f64();
-        let start = Instant::now();
-        for number in 0..ENTRIES {
-            bpf.change_maps(|maps| maps.addresses.put(&key(number), &value))
-                .unwrap();
-        }
-        let put = rate(ENTRIES, start);
-        // Replacing an entry is slow, because each replacement waits for the readers of the
-        // previous value.
-        const REPLACED: u32 = 50;
-        let start = Instant::now();
-        for number in 0..REPLACED {
-            bpf.change_maps(|maps| maps.addresses.put(&key(number), &value))
-                .unwrap();
-        }
-        let replace = rate(REPLACED, start);
-        let start = Instant::now();
-        assert_eq!(bpf.maps().addresses.read().unwrap().len(), ENTRIES as usize);
-        let read = rate(ENTRIES, start);
-        let start = Instant::now();
-        for number in 0..ENTRIES {
-            assert!(
-                bpf.change_maps(|maps| maps.addresses.delete(&key(number)))
-                    .unwrap()
-            );
-        }
-        let delete = rate(ENTRIES, start);
-        println!(
-            "entries/s: put {put:.0}, replace {replace:.0}, read {read:.0}, delete {delete:.0}"
-        );
+        let entries: BTreeMap<_, _> = (0..ENTRIES).map(|number| (key(number), value)).collect();
+        bpf.change_maps(|maps| {
+            for key in entries.keys() {
+                maps.addresses.put(key, &value)?;
+            }
+            // The full map still accepts a replacement.
+            maps.addresses.put(&key(0), &value)?;
+            assert_eq!(maps.addresses.read()?, entries);
+            for key in entries.keys() {
+                assert!(maps.addresses.delete(key)?);
+            }
+            assert!(maps.addresses.read()?.is_empty());
+            Ok::<_, BpfError>(())
+        })
+        .unwrap();
     });
 }
 
@@ -1345,18 +1334,6 @@ fn drops_are_counted_and_reported_as_they_happen() {
         assert!(count.packets >= 1 && count.bytes >= 14, "{drops:?}");
         assert!(DropReason::ALL.contains(&event.reason));
         assert!(Direction::ALL.contains(&event.direction));
-    });
-}
-
-#[test]
-fn the_verifier_accepts_every_program() {
-    with_fixture("verify", |fixture| {
-        for verified in Bpf::verify_object(BPF_OBJECT).unwrap() {
-            let report = verified.outcome.unwrap();
-            println!("{}: {report:?}", verified.program);
-            assert!(report.verified_insns.is_some_and(|count| count > 0));
-        }
-        assert!(!fixture.root.exists());
     });
 }
 

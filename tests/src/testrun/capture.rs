@@ -34,10 +34,11 @@ impl Capture {
         let mut last = start;
         let mut frames: BTreeMap<u32, Vec<Vec<u8>>> = BTreeMap::new();
         let mut count = 0;
+        let mut buffer = vec![0; 1 << 16];
         loop {
             let mut idle = true;
             for (device, socket) in &self.sockets {
-                while let Some(frame) = receive(socket)? {
+                while let Some(frame) = receive(socket, &mut buffer)? {
                     if is_kernel_generated(&frame) {
                         continue;
                     }
@@ -53,7 +54,7 @@ impl Capture {
             {
                 break;
             }
-            std::thread::sleep(Duration::from_millis(2));
+            std::thread::sleep(Duration::from_millis(10));
         }
         Ok(frames
             .into_iter()
@@ -78,13 +79,9 @@ fn listen(device: u32) -> io::Result<UdpSocket> {
     Ok(socket)
 }
 
-fn receive(socket: &UdpSocket) -> io::Result<Option<Vec<u8>>> {
-    let mut buffer = vec![0; 1 << 16];
-    match socket.recv(&mut buffer) {
-        Ok(length) => {
-            buffer.truncate(length);
-            Ok(Some(buffer))
-        }
+fn receive(socket: &UdpSocket, buffer: &mut [u8]) -> io::Result<Option<Vec<u8>>> {
+    match socket.recv(buffer) {
+        Ok(length) => Ok(Some(buffer[..length].to_vec())),
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(None),
         Err(error) => Err(error),
     }

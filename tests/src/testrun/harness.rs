@@ -16,7 +16,9 @@ use aya::{
     programs::Program,
 };
 use bytemuck::{CheckedBitPattern, Pod, Zeroable};
-use overlay_agent::kernel::bpf::{Bpf, BpfError, CountedFlows, Maps, supports_decap_l3};
+use overlay_agent::kernel::bpf::{
+    Bpf, BpfError, CountedFlows, Maps, ObservedMaps, supports_decap_l3,
+};
 use overlay_core::dataplane::{desired::MapSizes, dropped, objects::PolicyEntries};
 use overlay_ebpf::abi::{
     ABI_VERSION, Config, Direction, DropEvent, DropReason, DroppedPacket, PacketCount, PeerKey,
@@ -90,6 +92,10 @@ pub struct Harness {
     pub policy_tables: PolicyTables,
     /// The network policies that the maps currently hold.
     policies: PolicyEntries,
+    /// The contents of the other maps, if only [`Self::fill`] has changed them.
+    filled: Option<ObservedMaps>,
+    /// The counters after the last run, if nothing has changed them since.
+    counters: Option<CounterSnapshot>,
     shim: Shim,
     decap_l3: bool,
 }
@@ -173,7 +179,7 @@ impl Harness {
             std::env::var_os("OVERLAY_BIN").is_none(),
             "cannot test the BPF programs: {missing}"
         );
-        eprintln!("skipped: {missing}; `cargo xtask test`, as root, does what is needed");
+        eprintln!("SKIPPED: {missing}; `cargo xtask test`, as root, does what is needed");
         Some(missing)
     }
 
@@ -199,6 +205,8 @@ impl Harness {
             watched: false,
             policy_tables: PolicyTables::open(open)?,
             policies: PolicyEntries::default(),
+            filled: None,
+            counters: None,
             bpf,
             shim: Shim::load()?,
             decap_l3: supports_decap_l3()?,
@@ -252,10 +260,7 @@ impl Harness {
             .and_then(|()| self.check_with_current_maps(row));
         let flows = self
             .flow_counters
-            .read()
-            .map_err(|error| error.to_string())?;
-        self.flow_counters
-            .disable()
+            .finish()
             .map_err(|error| error.to_string())?;
         checked.map_err(|mismatches| format!("    while flows are counted:\n{mismatches}"))?;
         let ends = flows.values().flat_map(|flow| flow.ends);
@@ -329,7 +334,10 @@ impl Harness {
             Some(_) => Some(Capture::start(&CAPTURE_DEVICES)?),
             None => None,
         };
-        let before = self.read_counters()?;
+        let before = match self.counters.take() {
+            Some(counters) => counters,
+            None => self.read_counters()?,
+        };
         let after_run = match self.run(row) {
             Ok(result) => result,
             // Since about Linux 6.15, a test run rejects an skb with a truncated IP header. Older
@@ -343,17 +351,16 @@ impl Harness {
         };
         let after = self.read_counters()?;
 
-        let mut expect = |label: &str, ok: bool, actual: String, expected: String| {
-            if !ok {
-                // Writing to a String cannot fail.
-                let _ = writeln!(
-                    mismatches,
-                    "    {label}: {actual}\n    {:1$}  {expected}",
-                    "",
-                    label.len()
-                );
-            }
-        };
+        // A macro formats the two values only if they differ.
+        macro_rules! expect {
+            ($label:expr, $ok:expr, $actual:expr, $expected:expr $(,)?) => {
+                let ok: bool = $ok;
+                if !ok {
+                    writeln!(mismatches, "    {}: {}", $label, $actual)?;
+                    writeln!(mismatches, "    {:2$}  {}", "", $expected, $label.len())?;
+                }
+            };
+        }
         let RunResult {
             verdict,
             data,
@@ -362,25 +369,25 @@ impl Harness {
             nanoseconds: _,
         } = &after_run;
         let expected = row.verdict.return_code(row.program);
-        expect(
+        expect!(
             "verdict",
             *verdict == expected,
-            format!("{verdict:#x}"),
-            format!("{expected:#x}"),
+            format_args!("{verdict:#x}"),
+            format_args!("{expected:#x}"),
         );
         let expected = row.bytes.as_ref().unwrap_or(&row.packet);
-        expect("bytes", data == expected, hex(data), hex(expected));
-        expect(
+        expect!("bytes", data == expected, hex(data), hex(expected));
+        expect!(
             "mark",
             *mark == row.mark_out,
-            format!("{mark:#x}"),
-            format!("{:#x}", row.mark_out),
+            format_args!("{mark:#x}"),
+            format_args!("{:#x}", row.mark_out),
         );
-        expect(
+        expect!(
             "origin",
             *origin == row.origin_out,
-            format!("{origin:#x}"),
-            format!("{:#x}", row.origin_out),
+            format_args!("{origin:#x}"),
+            format_args!("{:#x}", row.origin_out),
         );
 
         let drops = after.drops_since(&before);
@@ -392,18 +399,18 @@ impl Harness {
             })
             .into_iter()
             .collect();
-        expect(
+        expect!(
             "drops",
             drops == expected,
-            format!("{drops:?}"),
-            format!("{expected:?}"),
+            format_args!("{drops:?}"),
+            format_args!("{expected:?}"),
         );
         let traffic = after.traffic_since(&before);
-        expect(
+        expect!(
             "traffic",
             traffic == row.traffic,
-            format!("{traffic:?}"),
-            format!("{:?}", row.traffic),
+            format_args!("{traffic:?}"),
+            format_args!("{:?}", row.traffic),
         );
 
         let events = self.drain_events()?;
@@ -423,11 +430,11 @@ impl Harness {
                 ([packet], Some(drop)) => sample_matches(packet, row, drop),
                 _ => false,
             };
-            expect(
+            expect!(
                 map,
                 ok,
-                format!("{packets:?}"),
-                format!("{expected:?} of {}", hex(&row.packet)),
+                format_args!("{packets:?}"),
+                format_args!("{expected:?} of {}", hex(&row.packet)),
             );
         }
         let ok = match (&events[..], expected) {
@@ -435,11 +442,11 @@ impl Harness {
             ([event], Some(drop)) => event_matches(event, row, drop),
             _ => false,
         };
-        expect(
+        expect!(
             "events",
             ok,
-            format!("{events:?}"),
-            format!(
+            format_args!("{events:?}"),
+            format_args!(
                 "{expected:?} on device {} of {} bytes",
                 row.ifindex,
                 row.packet.len()
@@ -456,17 +463,19 @@ impl Harness {
                     })
             };
             let frames = capture.frames(expected.len())?;
-            expect(
+            expect!(
                 "captured",
                 frames == *expected,
                 show(&frames),
                 show(expected),
             );
         }
+        self.counters = Some(after);
         Ok(())
     }
 
     fn run(&mut self, row: &Row) -> io::Result<RunResult> {
+        self.counters = None;
         let Self { bpf, shim, .. } = self;
         let program = bpf
             .program_mut(row.program)
@@ -497,7 +506,7 @@ impl Harness {
         context.cb[shim::VLAN_IN] = row
             .vlan
             .map_or(0, |tci| shim::VLAN_PRESENT | u32::from(tci));
-        let outcome = shim.run(program_fd(program)?, &row.packet, &context)?;
+        let outcome = shim.run(row.program, program_fd(program)?, &row.packet, &context)?;
         Ok(RunResult {
             verdict: outcome.verdict,
             data: outcome.data,
@@ -547,6 +556,7 @@ impl Harness {
     }
 
     fn run_without_shim(&mut self, row: &Row) -> io::Result<sys::Outcome<SkBuff>> {
+        self.counters = None;
         let program = self.bpf.program_mut(row.program);
         let program =
             program.ok_or_else(|| io::Error::other(format!("no program `{}`", row.program)))?;
@@ -563,6 +573,7 @@ impl Harness {
         &mut self,
         change: impl FnOnce(&mut Maps) -> Result<(), BpfError>,
     ) -> Result<(), BpfError> {
+        (self.filled, self.counters) = (None, None);
         self.bpf.change_maps(change)
     }
 
@@ -580,7 +591,13 @@ impl Harness {
     /// Makes the contents of the BPF maps equal to `fixture`.
     pub fn fill(&mut self, fixture: &MapFixture) -> Result<(), Box<dyn std::error::Error>> {
         let expected = &fixture.maps;
-        let actual = self.bpf.observe_maps()?;
+        let actual = match self.filled.take() {
+            Some(filled) => filled,
+            None => self.bpf.observe_maps()?,
+        };
+        if actual.peers != expected.peers {
+            self.counters = None;
+        }
         let Self {
             bpf,
             config,
@@ -618,8 +635,10 @@ impl Harness {
                     table.put(key, path)?;
                 }
             }
-            Ok(())
-        })
+            Ok::<_, Box<dyn std::error::Error>>(())
+        })?;
+        self.filled = Some(expected.clone());
+        Ok(())
     }
 }
 

@@ -19,13 +19,15 @@ pub mod policy_tables;
 pub mod row;
 pub mod sandbox;
 mod shim;
+mod stub_object;
 mod sys;
 
 pub use fixture::MapFixture;
 pub use harness::Harness;
 pub use row::{Row, row};
+pub use stub_object::stub_object;
 
-/// Runs the test cases in `rows` on the current kernel in a new network namespace. Panics with a
+/// Runs the test cases in `rows` on the current kernel in a private network namespace. Panics with a
 /// list of all cases that fail.
 pub fn run(rows: Vec<Row>) {
     sandbox::run(move || {

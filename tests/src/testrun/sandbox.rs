@@ -1,19 +1,22 @@
 //! A private network namespace and BPF file system with the devices, routes and neighbours that
 //! [`super::fixture`] refers to.
 //!
-//! The namespaces belong to one thread, so they disappear with it even if the test fails.
+//! The file system disappears with its thread. No test changes the network namespace, so all
+//! sandboxes of a process share one.
 
 use std::{
     fs,
     io::Write as _,
+    os::fd::AsFd as _,
     panic,
     process::{Command, Stdio},
+    sync::LazyLock,
     thread,
 };
 
 use rustix::{
     mount::{MountFlags, MountPropagationFlags, mount, mount_change},
-    thread::{UnshareFlags, unshare_unsafe},
+    thread::{UnshareFlags, move_into_link_name_space, unshare_unsafe},
 };
 
 /// The `ip` commands that create the devices. The ifindexes match [`super::fixture::device`]. The
@@ -58,7 +61,7 @@ neigh replace 192.0.2.50 lladdr 02:00:00:00:00:02 dev underlay nud permanent
 neigh replace 2001:db8::50 lladdr 02:00:00:00:00:03 dev underlay nud permanent
 ";
 
-/// Runs `work` on a new thread inside a fresh sandbox. Without root privileges, `work` runs without
+/// Runs `work` on a new thread inside a sandbox. Without root privileges, `work` runs without
 /// a sandbox.
 pub fn run<T: Send>(work: impl FnOnce() -> T + Send) -> T {
     thread::scope(|scope| {
@@ -76,9 +79,10 @@ pub fn run<T: Send>(work: impl FnOnce() -> T + Send) -> T {
 }
 
 fn build() {
-    // SAFETY: these flags do not unshare the file descriptor table.
-    unsafe { unshare_unsafe(UnshareFlags::NEWNET | UnshareFlags::NEWNS) }
-        .expect("network and mount namespaces of our own");
+    static NETWORK: LazyLock<fs::File> = LazyLock::new(create_network);
+    move_into_link_name_space(NETWORK.as_fd(), None).expect("the network namespace is entered");
+    // SAFETY: this flag does not unshare the file descriptor table.
+    unsafe { unshare_unsafe(UnshareFlags::NEWNS) }.expect("a mount namespace of our own");
     // Make the mounts private, so that the test's pins disappear with its thread.
     mount_change(
         "/",
@@ -93,6 +97,12 @@ fn build() {
         None,
     )
     .expect("a BPF file system of our own");
+}
+
+/// Moves the calling thread into a new network namespace with the devices, and returns the namespace.
+fn create_network() -> fs::File {
+    // SAFETY: this flag does not unshare the file descriptor table.
+    unsafe { unshare_unsafe(UnshareFlags::NEWNET) }.expect("a network namespace of our own");
     // Disable IPv6 by default, so that the kernel's neighbour discovery does not appear in
     // captures.
     sysctl("ipv6/conf/default/disable_ipv6", "1");
@@ -103,6 +113,7 @@ fn build() {
     sysctl("ipv4/conf/ovl-in/forwarding", "1");
     sysctl("ipv6/conf/ovl-in/forwarding", "1");
     ip_batch(ADDRESS_COMMANDS);
+    fs::File::open("/proc/thread-self/ns/net").expect("the network namespace is opened")
 }
 
 fn sysctl(name: &str, value: &str) {

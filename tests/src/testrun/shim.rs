@@ -68,6 +68,8 @@ const NOT_RUN: u32 = 0x0bad;
 pub(super) struct Shim {
     program: OwnedFd,
     array: OwnedFd,
+    /// The name of the program in `array`. Replacing it is slow, because the kernel patches code.
+    target: Option<&'static str>,
 }
 
 impl Shim {
@@ -81,17 +83,25 @@ impl Shim {
             });
         let program =
             sys::load_classifier(&instructions(array.as_raw_fd()), btf.as_fd(), &functions)?;
-        Ok(Self { program, array })
+        Ok(Self {
+            program,
+            array,
+            target: None,
+        })
     }
 
-    /// Runs `program` on a packet through the shim.
+    /// Runs `program`, which is called `name`, on a packet through the shim.
     pub(super) fn run(
-        &self,
+        &mut self,
+        name: &'static str,
         program: BorrowedFd<'_>,
         packet: &[u8],
         context: &SkBuff,
     ) -> io::Result<sys::Outcome<SkBuff>> {
-        sys::set_program(self.array.as_fd(), program)?;
+        if self.target != Some(name) {
+            sys::set_program(self.array.as_fd(), program)?;
+            self.target = Some(name);
+        }
         let outcome = sys::test_run(self.program.as_fd(), packet, context)?;
         if outcome.verdict == NOT_RUN {
             return Err(io::Error::other("the tail call did not happen"));
@@ -188,7 +198,13 @@ fn btf() -> Vec<u8> {
 }
 
 /// Encodes one BPF instruction as a `struct bpf_insn`.
-fn instruction(opcode: u8, destination: u8, source: u8, offset: i16, immediate: i32) -> u64 {
+pub(super) fn instruction(
+    opcode: u8,
+    destination: u8,
+    source: u8,
+    offset: i16,
+    immediate: i32,
+) -> u64 {
     let registers = if cfg!(target_endian = "little") {
         source << 4 | destination
     } else {

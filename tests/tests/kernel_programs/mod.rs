@@ -25,6 +25,10 @@ mod udp_paths;
 mod unconfigured;
 mod xdp;
 
+use std::sync::LazyLock;
+
+use overlay_tests::testrun::Row;
+
 macro_rules! tables {
     ($($(#[doc = $doc:literal])+ $name:ident: $module:ident;)+) => {
         $(#[test]
@@ -32,8 +36,10 @@ macro_rules! tables {
             overlay_tests::testrun::run($module::rows());
         })+
 
-        fn all_rows() -> Vec<overlay_tests::testrun::Row> {
-            [$($module::rows()),+].concat()
+        fn all_rows() -> &'static [Row] {
+            static ROWS: LazyLock<Vec<Row>> =
+                LazyLock::new(|| [$($module::rows()),+].into_iter().flatten().collect());
+            &ROWS
         }
     };
 }

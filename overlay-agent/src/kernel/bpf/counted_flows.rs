@@ -60,9 +60,15 @@ impl CountedFlows {
 
     /// Disables flow counting and deletes all counters.
     pub fn disable(&mut self) -> Result<(), BpfError> {
+        self.finish().map(drop)
+    }
+
+    /// Like [`Self::disable`], and returns the deleted counters.
+    pub fn finish(&mut self) -> Result<BTreeMap<CountedFlowKey, CountedFlow>, BpfError> {
         self.counting.set([0; 2])?;
         let all = self.read()?;
-        self.remove(all.keys())
+        self.remove(all.keys())?;
+        Ok(all)
     }
 
     /// Returns the merged entries of the per-flow map and the per-address-pair map. A key without
