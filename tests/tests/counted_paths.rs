@@ -43,7 +43,7 @@ fn end_to_end_instruction_counts_do_not_regress() -> Result<()> {
 
 fn check_costs(select: fn(CostBaseline) -> Costs, measure: fn() -> Result<Costs>) -> Result<()> {
     if std::env::var_os("OVERLAY_COUNTED").is_none() {
-        eprintln!("skipped: `cargo xtask test` runs this where time counts instructions");
+        eprintln!("SKIPPED: `cargo xtask test` runs this where time counts instructions");
         return Ok(());
     }
     let baseline: CostBaseline = serde_json::from_str(include_str!("../counted_costs.json"))

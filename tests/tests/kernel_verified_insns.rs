@@ -18,6 +18,16 @@ fn budget() -> Budget {
         .expect("valid JSON with instruction counts")
 }
 
+/// Returns each program's highest baseline on any kernel.
+fn budget_for_unknown_kernel() -> BTreeMap<String, u64> {
+    let mut highest = BTreeMap::new();
+    for (program, insns) in budget().into_values().flatten() {
+        let entry = highest.entry(program).or_insert(insns);
+        *entry = insns.max(*entry);
+    }
+    highest
+}
+
 #[test]
 fn verified_instruction_counts_are_within_budget() {
     if Harness::skip_reason().is_some() {
@@ -36,10 +46,9 @@ fn verified_instruction_counts_are_within_budget() {
         })
         .collect();
     let json = serde_json::to_string_pretty(&measured).expect("valid JSON with instruction counts");
-    let Some(budget) = budget().remove(&kernel) else {
-        println!("Linux {kernel} has no budget; it counts {json}");
-        return;
-    };
+    let budget = budget()
+        .remove(&kernel)
+        .unwrap_or_else(budget_for_unknown_kernel);
     assert!(
         measured.keys().eq(budget.keys()),
         "verified_insns.json names other programs for Linux {kernel}: it counts {json}"
@@ -60,7 +69,7 @@ fn verified_instruction_counts_are_within_budget() {
 #[test]
 fn every_test_kernel_has_a_budget() {
     let budget = budget();
-    for kernel in ["6.1", "6.12"] {
+    for kernel in ["6.1", "6.12", "7.2"] {
         assert!(budget.contains_key(kernel), "{kernel}");
     }
 }
