@@ -66,7 +66,7 @@ mod stored_routes;
 pub mod sysctl;
 mod sysctl_overrides;
 pub mod tcp_counters;
-mod udp_sockets;
+pub mod udp_sockets;
 pub mod udp_source;
 pub mod underlay;
 pub mod unreachable;

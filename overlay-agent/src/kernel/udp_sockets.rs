@@ -1,4 +1,4 @@
-//! Finds the UDP sockets bound to a port by parsing `/proc/net/udp` and `udp6`.
+//! Finds bound UDP sockets by parsing `/proc/net/udp` and `udp6`.
 
 use std::{
     collections::BTreeSet,
@@ -19,6 +19,16 @@ pub fn bound_to(port: u16) -> io::Result<BTreeSet<IpAddr>> {
         }
     }
     Ok(found)
+}
+
+/// Returns whether the IPv4 socket with this inode number is bound in the calling thread's network
+/// namespace.
+pub fn is_bound(inode: u64) -> io::Result<bool> {
+    let table = fs::read_to_string("/proc/thread-self/net/udp")?;
+    let mut inodes = table
+        .lines()
+        .filter_map(|line| line.split_whitespace().nth(9));
+    Ok(inodes.any(|it| it.parse() == Ok(inode)))
 }
 
 /// Returns the local addresses bound to `port` in a socket table. The table's second column is

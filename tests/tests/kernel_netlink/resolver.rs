@@ -2,6 +2,7 @@
 
 use std::{
     net::{Ipv4Addr, SocketAddr},
+    os::fd::OwnedFd,
     str::FromStr as _,
     sync::{
         Arc,
@@ -19,13 +20,14 @@ use overlay_agent::{
         config,
         dns::{ADDRESS, Dns, DnsError, ResolverMode, names::DnsNamesBuilder},
     },
-    kernel::netns::Netns,
+    kernel::{netns::Netns, udp_sockets},
 };
 use overlay_core::dataplane::desired::NetnsRef;
 use overlay_ebpf::abi::Vni;
+use rustix::process::{PidfdFlags, PidfdGetfdFlags, getpid, pidfd_getfd, pidfd_open};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::{TcpStream, UdpSocket},
+    net::{TcpListener, TcpStream, UdpSocket},
     time::{sleep, timeout},
 };
 
@@ -242,6 +244,7 @@ fn resolver_answers_overlay_names_and_forwards_the_rest() {
         assert_eq!(dns.resolver_count().await, 3);
         dns.stop().await;
         for netns in [blue, green, both] {
+            wait_for_free_port(&netns).await;
             let error = send(&netns, DnsTransport::Udp, query("web.", RecordType::A)).await;
             assert_eq!(
                 error.unwrap_err().kind(),
@@ -288,7 +291,6 @@ fn short_name_resolves_to_endpoint_despite_host_search_domain() {
 }
 
 #[test]
-#[ignore = "known: it times out, the cause is not found; the agent brings loopback up first"]
 fn resolver_responds_once_loopback_is_up() {
     in_new_netns(|| async {
         let dns = start(None);
@@ -312,30 +314,59 @@ fn resolver_responds_once_loopback_is_up() {
     });
 }
 
+/// Duplicates the descriptors of the resolver's two sockets, as the start of a child process does.
+fn copy_sockets(container: &Namespace) -> [OwnedFd; 2] {
+    let process = pidfd_open(getpid(), PidfdFlags::empty()).unwrap();
+    ["ss -Hulnp", "ss -Htlnp"].map(|line| {
+        let listing = container.command(line);
+        let (_, rest) = listing.split_once("fd=").expect(&listing);
+        let number = rest.split(')').next().unwrap().parse().unwrap();
+        pidfd_getfd(&process, number, PidfdGetfdFlags::empty()).unwrap()
+    })
+}
+
+/// Waits until no UDP socket has port 53. A child process of a concurrent test can keep a closed
+/// socket bound for a moment.
+async fn wait_for_free_port(netns: &NetnsRef) {
+    let wait = async || {
+        let started = Instant::now();
+        while !udp_sockets::bound_to(53).unwrap().is_empty() {
+            assert!(started.elapsed() < QUERY_TIMEOUT, "port 53 is in use");
+            sleep(Duration::from_millis(5)).await;
+        }
+    };
+    Netns::open(netns).unwrap().run(wait).await.unwrap();
+}
+
 #[test]
-#[ignore = "known: now and then the port is taken for a moment longer"]
 fn detach_releases_port_53_immediately() {
     in_new_netns(|| async {
         let dns = start(None);
         let container = container();
         let netns = container.netns_ref();
-        let opened = Netns::open(&netns).unwrap();
-        for _ in 0..20 {
-            dns.attach(&netns, vni(4096), "a", STANDALONE)
-                .await
-                .unwrap();
-            // Attaching is idempotent.
+        // Attaching is idempotent.
+        for transport in [DnsTransport::Udp, DnsTransport::Tcp] {
             dns.attach(&netns, vni(4096), "a", STANDALONE)
                 .await
                 .unwrap();
             assert_eq!(
-                resolve(&netns, DnsTransport::Tcp, "web.").await,
+                resolve(&netns, transport, "web.").await,
                 answer_with("10.0.9.2")
             );
-            dns.detach(vni(4096), "a").await;
-            let bound = opened.run(async || UdpSocket::bind(("0.0.0.0", 53)).await.map(drop));
-            bound.await.unwrap().unwrap();
         }
+        let [udp, _tcp] = copy_sockets(&container);
+        tokio::spawn(async move {
+            sleep(Duration::from_millis(200)).await;
+            drop(udp);
+        });
+        dns.detach(vni(4096), "a").await;
+        let bind = async || {
+            UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 53)).await.unwrap();
+            TcpListener::bind((Ipv4Addr::UNSPECIFIED, 53))
+                .await
+                .unwrap();
+        };
+        Netns::open(&netns).unwrap().run(bind).await.unwrap();
     });
 }
 
@@ -361,6 +392,7 @@ fn dns_resolver_attach_fails_while_container_listens_on_port_53() {
         );
         assert_eq!(dns.resolver_count().await, 0);
         drop(own);
+        wait_for_free_port(&netns).await;
         dns.attach(&netns, vni(4096), "a", STANDALONE)
             .await
             .unwrap();

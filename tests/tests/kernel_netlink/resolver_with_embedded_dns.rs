@@ -408,18 +408,18 @@ fn reused_source_ports_are_answered_after_agent_restart() {
         let netns = container.netns_ref();
         let _docker_dns = FakeDockerDns::start(&container, NatBackend::Iptables).await;
         let opened = Netns::open(&netns).unwrap();
-        let resolve_from = async |port: u16| {
-            let socket = client(&opened, port).await;
-            let response = timeout(Duration::from_secs(2), resolve_web(&socket)).await;
-            response.expect("the query timed out")
-        };
+        let mut sockets = Vec::new();
+        for port in 40_000..40_003 {
+            sockets.push(client(&opened, port).await);
+        }
         for _agent in 0..3 {
             let dns = start(QUERY_TIMEOUT);
             dns.attach(&netns, vni(4096), "a", WITH_EMBEDDED_DNS)
                 .await
                 .unwrap();
-            for port in 40_000..40_003 {
-                assert_eq!(resolve_from(port).await, "10.0.9.2");
+            for socket in &sockets {
+                let response = timeout(QUERY_TIMEOUT, resolve_web(socket)).await;
+                assert_eq!(response.expect("the query timed out"), "10.0.9.2");
             }
             crash(dns, &container).await;
         }

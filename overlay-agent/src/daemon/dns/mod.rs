@@ -337,13 +337,22 @@ impl Dns {
     }
 
     /// Stops resolving the names of the endpoint's network in its container. If this was the
-    /// container's last endpoint, the resolver's sockets are closed before this call returns.
+    /// container's last endpoint, port 53 is free when this call returns.
     pub async fn detach(&self, vni: Vni, endpoint: &str) {
         let mut containers = self.containers.lock().await;
-        containers.attached.retain(|attachment| {
-            (attachment.endpoint.0, attachment.endpoint.1.as_str()) != (vni, endpoint)
+        let position = containers.attached.iter().position(|attachment| {
+            (attachment.endpoint.0, attachment.endpoint.1.as_str()) == (vni, endpoint)
+        });
+        let detached = position.and_then(|position| {
+            let Attachment { netns, id, .. } = containers.attached.remove(position);
+            Some((netns, id, containers.resolvers.get(&id)?.port_53_inode()?))
         });
         containers.reconcile().await;
+        let closed = detached.filter(|(_, id, _)| !containers.resolvers.contains_key(id));
+        drop(containers);
+        if let Some((netns, _, inode)) = closed {
+            sockets::wait_for_release(&netns, inode).await;
+        }
     }
 
     /// Returns the number of containers that have a resolver.

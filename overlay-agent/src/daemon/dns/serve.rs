@@ -5,13 +5,14 @@
 
 use std::{
     io,
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     sync::{Arc, Mutex},
     time::Duration,
 };
 
 use hickory_proto::{op::ResponseCode, rr::Name};
 use overlay_ebpf::abi::Vni;
+use rustix::net::{Shutdown, shutdown};
 use tokio::{
     io::AsyncReadExt as _,
     net::{TcpListener, TcpStream, UdpSocket},
@@ -31,7 +32,7 @@ use super::{
     rate_limit::QueryRateLimiter,
     sockets::Sockets,
 };
-use crate::kernel::dns_redirect::DnsRedirect;
+use crate::kernel::{dns_redirect::DnsRedirect, udp_source::send_from};
 
 /// Resource limits of one container's resolver.
 #[derive(Debug, Clone)]
@@ -83,6 +84,8 @@ pub struct Resolver {
     scope: Arc<Mutex<Arc<[Vni]>>>,
     servers: watch::Sender<Arc<OwnServers>>,
     redirect: Option<DnsRedirect>,
+    listener: Arc<TcpListener>,
+    udp_inode: u64,
     tasks: [JoinHandle<()>; 2],
 }
 
@@ -111,18 +114,30 @@ impl Resolver {
             docker,
             shared,
         });
-        let udp = tokio::spawn(serve_udp(Arc::new(sockets.udp), Arc::clone(&context)));
-        let tcp = tokio::spawn(serve_tcp(sockets.tcp, context));
+        let udp = tokio::spawn(serve_udp(
+            Arc::new(sockets.udp),
+            sockets.address,
+            Arc::clone(&context),
+        ));
+        let listener = Arc::new(sockets.tcp);
+        let tcp = tokio::spawn(serve_tcp(Arc::clone(&listener), context));
         Self {
             scope,
             servers,
             redirect,
+            listener,
+            udp_inode: sockets.udp_inode,
             tasks: [udp, tcp],
         }
     }
 
     pub fn is_redirected(&self) -> bool {
         self.redirect.is_some()
+    }
+
+    /// Returns the inode number of the UDP socket if that socket occupies port 53.
+    pub fn port_53_inode(&self) -> Option<u64> {
+        (!self.is_redirected()).then_some(self.udp_inode)
     }
 
     /// Stops the resolver after its container's last endpoint was detached, and stops dropping the
@@ -144,6 +159,10 @@ impl Resolver {
             task.abort();
             // The task was aborted, so a cancellation error is expected.
             let _ = task.await;
+        }
+        // Unlike `close`, `shutdown` also stops the copy of the listener in a starting child process.
+        if let Err(error) = shutdown(&*self.listener, Shutdown::Read) {
+            tracing::debug!("failed to shut down the DNS listener: {error}");
         }
     }
 
@@ -240,7 +259,7 @@ impl ResolverContext {
     }
 }
 
-async fn serve_udp(socket: Arc<UdpSocket>, context: Arc<ResolverContext>) {
+async fn serve_udp(socket: Arc<UdpSocket>, address: IpAddr, context: Arc<ResolverContext>) {
     let mut forwards = JoinSet::new();
     // One byte more than the maximum, so that an oversized datagram is detected and dropped.
     let mut buffer = [0; MAX_QUERY_BYTES + 1];
@@ -256,12 +275,15 @@ async fn serve_udp(socket: Arc<UdpSocket>, context: Arc<ResolverContext>) {
         };
         match context.decide(&buffer[..len], Transport::Udp) {
             QueryDecision::Drop => {}
-            QueryDecision::Respond(response) => reply(&socket, &response, client),
+            QueryDecision::Respond(response) => reply(&socket, address, &response, client),
             QueryDecision::Forward(query, permit) => {
-                let (socket, context) = (Arc::clone(&socket), Arc::clone(&context));
+                // A pending query must not keep the socket open after the resolver has stopped.
+                let (socket, context) = (Arc::downgrade(&socket), Arc::clone(&context));
                 forwards.spawn(async move {
-                    if let Some(response) = context.forward(&query).await {
-                        reply(&socket, &response, client);
+                    if let Some(response) = context.forward(&query).await
+                        && let Some(socket) = socket.upgrade()
+                    {
+                        reply(&socket, address, &response, client);
                     }
                     drop(permit);
                 });
@@ -270,14 +292,17 @@ async fn serve_udp(socket: Arc<UdpSocket>, context: Arc<ResolverContext>) {
     }
 }
 
-fn reply(socket: &UdpSocket, response: &[u8], client: SocketAddr) {
+/// Sends a response with an explicit source address. In a namespace that has never had an address,
+/// `bind` takes any address for a broadcast address (`__inet_dev_addr_type`,
+/// net/ipv4/fib_frontend.c). The socket would then send from 127.0.0.1, which clients ignore.
+fn reply(socket: &UdpSocket, source: IpAddr, response: &[u8], client: SocketAddr) {
     // If the response cannot be sent immediately, drop it. The client will retry.
-    if let Err(error) = socket.try_send_to(response, client) {
+    if let Err(error) = send_from(socket, source, client, response) {
         tracing::debug!(%client, "failed to send a DNS response: {error}");
     }
 }
 
-async fn serve_tcp(listener: TcpListener, context: Arc<ResolverContext>) {
+async fn serve_tcp(listener: Arc<TcpListener>, context: Arc<ResolverContext>) {
     let mut connections = JoinSet::new();
     loop {
         // At the connection limit, new connections wait in the listen backlog.

@@ -1,15 +1,23 @@
-//! Opens the UDP and TCP sockets of a container's DNS resolver.
+//! Opens the UDP and TCP sockets of a container's DNS resolver, and waits for their release.
 
 use std::{
     io,
-    net::{SocketAddr, SocketAddrV4, TcpListener, UdpSocket},
+    net::{IpAddr, SocketAddr, SocketAddrV4, TcpListener, UdpSocket},
+    time::Duration,
 };
 
-use overlay_core::diagnostic::REMEDY;
+use overlay_core::{dataplane::desired::NetnsRef, diagnostic::REMEDY};
 use rustix::net::{
     AddressFamily, SocketFlags, SocketType, bind, listen, socket_with,
     sockopt::{set_ip_freebind, set_socket_reuseaddr},
 };
+use tokio::time::{sleep, timeout};
+
+use crate::kernel::{netns::Netns, udp_sockets};
+
+/// Maximum time that [`wait_for_release`] waits.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
+const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Listen backlog of the TCP socket.
 const BACKLOG: i32 = 64;
@@ -42,6 +50,9 @@ pub struct StdSockets {
 pub struct Sockets {
     pub udp: tokio::net::UdpSocket,
     pub tcp: tokio::net::TcpListener,
+    /// The address to which both sockets are bound.
+    pub address: IpAddr,
+    pub udp_inode: u64,
 }
 
 /// Opens the sockets in the network namespace of the calling thread.
@@ -93,9 +104,34 @@ impl StdSockets {
             attempt: "register the sockets with the async runtime",
             source,
         };
+        let status = rustix::fs::fstat(&self.udp).map_err(io::Error::from);
         Ok(Sockets {
+            address: self.udp.local_addr().map_err(socket_error)?.ip(),
+            udp_inode: status.map_err(socket_error)?.st_ino,
             udp: tokio::net::UdpSocket::from_std(self.udp).map_err(socket_error)?,
             tcp: tokio::net::TcpListener::from_std(self.tcp).map_err(socket_error)?,
         })
+    }
+}
+
+/// Waits until the kernel has released the port of a UDP socket that the agent has closed.
+///
+/// A child process that another thread is starting has a copy of every descriptor until it calls
+/// `execve`. A UDP socket stays bound until its last descriptor is closed.
+pub async fn wait_for_release(netns: &NetnsRef, inode: u64) {
+    // No process can need the port of a deleted namespace.
+    let Ok(netns) = Netns::open(netns) else {
+        return;
+    };
+    let released = async move {
+        while udp_sockets::is_bound(inode).unwrap_or(false) {
+            sleep(RELEASE_POLL_INTERVAL).await;
+        }
+    };
+    let waited = netns
+        .run(move || async move { timeout(RELEASE_TIMEOUT, released).await })
+        .await;
+    if !matches!(waited, Ok(Ok(()))) {
+        tracing::debug!("the DNS resolver's port in {netns} may still be in use");
     }
 }
