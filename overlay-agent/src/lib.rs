@@ -21,6 +21,9 @@ pub mod bpf_object;
 pub mod cli;
 mod clock;
 pub mod daemon;
+#[cfg(test)]
+#[path = "../../tests/src/docs.rs"]
+mod docs;
 pub mod doctor;
 pub mod file_limit;
 pub mod finding;

@@ -7,6 +7,7 @@ pub mod cluster;
 pub mod container_hosts;
 pub mod debian;
 pub mod demo;
+pub mod docs;
 mod ensure_invariant;
 pub mod etcd;
 pub mod hostile;

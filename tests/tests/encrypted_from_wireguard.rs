@@ -6,6 +6,7 @@
 use std::{
     collections::BTreeSet,
     net::{IpAddr, UdpSocket},
+    sync::LazyLock,
     thread,
     time::Duration,
 };
@@ -22,7 +23,7 @@ use overlay_tests::{
     },
 };
 
-const PAGE: &str = include_str!("../../docs/from-wireguard.md");
+static PAGE: LazyLock<String> = LazyLock::new(|| overlay_tests::docs::read("from-wireguard.md"));
 const MARKER: &[u8] = b"container payload";
 const NODES: [u32; 2] = [1, 2];
 const CONTAINERS: [&str; 3] = ["web", "db", "cache"];

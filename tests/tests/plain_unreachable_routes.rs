@@ -18,8 +18,8 @@ use overlay_tests::{
 
 use crate::plain_gateways::{attach_both, cluster};
 
-const PACKAGED_UNIT: &str = include_str!("../../docs/systemd/overlay-routes.service");
-const KUBERNETES_UNIT: &str = include_str!("../../docs/examples/overlay-routes.service");
+const PACKAGED_UNIT: &str = "systemd/overlay-routes.service";
+const KUBERNETES_UNIT: &str = "examples/overlay-routes.service";
 
 const NETWORK_SUBNETS: [&str; 2] = ["10.0.9.0/24", "fd00:9::/64"];
 pub const OWNS_OPTIONS: [&str; 2] = ["--owns=10.20.0.0/24", "--owns=fd00:20::/64"];
@@ -43,10 +43,10 @@ impl RoutesUnit {
     /// Runs the unit's `ExecStart` command on `node`, substituting the node's paths in the lab.
     pub fn run(self, cluster: &Cluster, node: u32) -> Result<()> {
         let agent = cluster.agent(node)?;
-        let text = match self {
+        let text = overlay_tests::docs::read(match self {
             Self::Packaged => PACKAGED_UNIT,
             Self::Kubernetes => KUBERNETES_UNIT,
-        };
+        });
         let line = text.lines().find_map(|it| it.strip_prefix("ExecStart="));
         let mut line = line.context("the unit starts nothing")?.to_owned();
         for (installed, here) in [

@@ -118,3 +118,9 @@ impl Workspace {
 pub fn root_in_tests() -> PathBuf {
     Path::new(&std::env::var("CARGO_MANIFEST_DIR").unwrap()).join("..")
 }
+
+/// Returns the text of a file, given its path relative to `docs/`.
+#[cfg(test)]
+pub fn read_doc(name: &str) -> String {
+    std::fs::read_to_string(root_in_tests().join("docs").join(name)).unwrap()
+}

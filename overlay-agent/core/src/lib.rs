@@ -41,6 +41,9 @@ pub mod dataplane;
 pub mod denial;
 pub mod diagnostic;
 pub mod dns_names;
+#[cfg(test)]
+#[path = "../../../tests/src/docs.rs"]
+mod docs;
 pub mod endpoint;
 pub mod firewall;
 pub mod key;

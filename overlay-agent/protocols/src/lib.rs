@@ -41,6 +41,9 @@ pub mod config;
 pub mod connectivity;
 pub mod dns;
 pub mod docker;
+#[cfg(test)]
+#[path = "../../../tests/src/docs.rs"]
+mod docs;
 pub mod firewall;
 pub mod grpc;
 pub mod history;

@@ -1,6 +1,6 @@
 //! Tests that the packaged systemd units, sysctls and related files match the agent's behaviour.
 
-use std::{fs, io, path::Path, process::Command};
+use std::{fs, io, path::Path, process::Command, sync::LazyLock};
 
 use overlay_core::dataplane::{
     compile::host::{REENTRY_IPV4_SYSCTLS, REENTRY_IPV6_SYSCTLS},
@@ -13,16 +13,18 @@ use super::{
     command,
     config::{self, Config, DEFAULT_PATH},
 };
-use crate::kernel::links;
+use crate::{docs, kernel::links};
 
-const UNIT: &str = include_str!("../../../docs/systemd/overlay-agent.service");
-const ROUTES_UNIT: &str = include_str!("../../../docs/systemd/overlay-routes.service");
-const NODE_UNIT: &str = include_str!("../../../docs/examples/overlay-routes.service");
-const SYSUSERS: &str = include_str!("../../../docs/systemd/overlay.sysusers.conf");
-const SYSCTLS: &str = include_str!("../../../docs/systemd/overlay.sysctl.conf");
-const NETWORK: &str = include_str!("../../../docs/systemd/overlay.network");
-const INSTALL_DOC: &str = include_str!("../../../docs/install.md");
-const OPERATION_DOC: &str = include_str!("../../../docs/operation.md");
+static UNIT: LazyLock<String> = LazyLock::new(|| docs::read("systemd/overlay-agent.service"));
+static ROUTES_UNIT: LazyLock<String> =
+    LazyLock::new(|| docs::read("systemd/overlay-routes.service"));
+static NODE_UNIT: LazyLock<String> =
+    LazyLock::new(|| docs::read("examples/overlay-routes.service"));
+static SYSUSERS: LazyLock<String> = LazyLock::new(|| docs::read("systemd/overlay.sysusers.conf"));
+static SYSCTLS: LazyLock<String> = LazyLock::new(|| docs::read("systemd/overlay.sysctl.conf"));
+static NETWORK: LazyLock<String> = LazyLock::new(|| docs::read("systemd/overlay.network"));
+static INSTALL_DOC: LazyLock<String> = LazyLock::new(|| docs::read("install.md"));
+static OPERATION_DOC: LazyLock<String> = LazyLock::new(|| docs::read("operation.md"));
 const PROGRAM: &str = "/usr/bin/overlay-agent";
 /// The maximum exposure score, out of 100, that `systemd-analyze security` may report. With the
 /// permissions that the agent needs, the unit scores 39.
@@ -63,7 +65,7 @@ fn unit_directories_and_group_match_default_config() {
     let configuration = Path::new("/etc").join(unit_setting("ConfigurationDirectory"));
     assert_eq!(Path::new(DEFAULT_PATH).parent().unwrap(), configuration);
     let group = format!("g {} - -", config.api.group);
-    assert!(SYSUSERS.lines().any(|line| line == group), "{SYSUSERS}");
+    assert!(SYSUSERS.lines().any(|line| line == group), "{}", *SYSUSERS);
 }
 
 /// Returns the lines of `file` that are neither empty nor comments.
@@ -93,12 +95,15 @@ fn sysctl_file_matches_reentry_device_settings() {
         sysctl_lines("ipv6", &REENTRY_IPV6_SYSCTLS),
     ]
     .concat();
-    assert!(config_lines(SYSCTLS).eq(all));
+    assert!(config_lines(&SYSCTLS).eq(all));
 }
 
 #[test]
 fn networkd_ignores_all_overlay_devices() {
-    let (matches, link) = (config_lines(NETWORK).nth(1), config_lines(NETWORK).skip(2));
+    let (matches, link) = (
+        config_lines(&NETWORK).nth(1),
+        config_lines(&NETWORK).skip(2),
+    );
     assert!(link.eq(["[Link]", "Unmanaged=yes"]));
     let patterns = matches.and_then(|line| line.strip_prefix("Name="));
     let prefixes: Vec<_> = patterns
@@ -115,7 +120,7 @@ fn networkd_ignores_all_overlay_devices() {
 
 #[test]
 fn routes_are_restored_before_the_network_comes_up() {
-    for unit in [ROUTES_UNIT, NODE_UNIT] {
+    for unit in [ROUTES_UNIT.as_str(), NODE_UNIT.as_str()] {
         for expected in [
             "DefaultDependencies=no",
             "Wants=network-pre.target",
@@ -152,10 +157,10 @@ fn docs_cover_installing_and_removing_every_systemd_file() {
 #[test]
 fn unit_passes_systemd_verify_and_security_checks() {
     let name = "overlay-agent.service";
-    systemd_analyze(name, UNIT, &["verify", "--man=no"]);
+    systemd_analyze(name, &UNIT, &["verify", "--man=no"]);
     systemd_analyze(
         name,
-        UNIT,
+        &UNIT,
         &["security", "--no-pager", "--offline=true", MAX_EXPOSURE_ARG],
     );
 }

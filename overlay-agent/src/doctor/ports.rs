@@ -98,15 +98,14 @@ pub fn required_ports(ports: &Ports) -> impl Iterator<Item = (String, &'static s
 mod tests {
     use super::*;
 
-    const OPERATION_GUIDE: &str = include_str!("../../../docs/operation.md");
-
     #[test]
     fn documentation_lists_every_required_port() {
         let mut table = "| Port or protocol | Used for |\n|---|---|\n".to_owned();
         for (description, purpose) in required_ports(&Ports::default()) {
             table += &format!("| {description} | {purpose} |\n");
         }
-        let (_, section) = OPERATION_GUIDE.split_once("\n## Ports to open\n").unwrap();
+        let guide = crate::docs::read("operation.md");
+        let (_, section) = guide.split_once("\n## Ports to open\n").unwrap();
         let (section, _) = section.split_once("\n## ").unwrap();
         assert!(
             section.contains(&format!("\n\n{table}\n")),

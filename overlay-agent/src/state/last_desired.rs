@@ -250,8 +250,8 @@ mod tests {
     fn starting_agent_reads_the_stored_policy_set() {
         use overlay_core::policy::{Identity, PolicyId, PolicySource};
 
-        let text = include_str!("../../../docs/examples/node-1.toml");
-        let file = File::parse(text, Format::Toml).unwrap();
+        let text = crate::docs::read("examples/node-1.toml");
+        let file = File::parse(&text, Format::Toml).unwrap();
         let mut desired = file.to_data_plane(&[]).unwrap();
         let endpoint = testing::local(4096, 1);
         let id = PolicyId {
@@ -278,8 +278,8 @@ mod tests {
 
     #[test]
     fn last_desired_state_round_trips_without_key_material() {
-        let text = include_str!("../../../docs/examples/node-1.toml");
-        let file = File::parse(text, Format::Toml).unwrap();
+        let text = crate::docs::read("examples/node-1.toml");
+        let file = File::parse(&text, Format::Toml).unwrap();
         let key = KeyEntry {
             sender: testing::index(1),
             receiver: testing::index(2),

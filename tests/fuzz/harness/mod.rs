@@ -6,6 +6,9 @@
 #![allow(dead_code, reason = "each program uses a part of the harness")]
 #![allow(clippy::disallowed_methods, reason = "seeds are files")]
 
+#[path = "../../src/docs.rs"]
+pub mod docs;
+
 use std::{
     collections::BTreeMap,
     fs,

@@ -396,7 +396,7 @@ mod tests {
 
     #[test]
     fn install_paths_match_install_guide() {
-        let manual = include_str!("../../../docs/install.md");
+        let manual = crate::workspace::read_doc("install.md");
         for (source, destination) in STATIC_FILES {
             let line = format!("install -D -m 644 {source} /{destination}");
             assert!(manual.lines().any(|known| known == line), "{line}");

@@ -1,5 +1,5 @@
-//! Checks that no binary embeds the path of the clone. `.ci/run` reuses cached test binaries for
-//! clones in other directories.
+//! Checks that no binary embeds the path of the clone or a file from `docs/`. `.ci/run` reuses
+//! cached test binaries for clones in other directories, and after edits of the manual.
 
 use super::threat_model::append_sources;
 
@@ -15,4 +15,25 @@ fn sources_read_the_crate_directory_at_run_time() {
             assert_eq!(line, None, "use `std::env::var` in {directory}");
         }
     }
+}
+
+#[test]
+fn sources_read_the_docs_at_run_time() {
+    let root = crate::workspace::root_in_tests();
+    let mut sources = String::new();
+    for directory in ["overlay-agent", "overlay-ebpf", "tests", "xtask"] {
+        append_sources(&root.join(directory), &mut sources);
+    }
+    let macros = ["str", "bytes"].map(|kind| format!("include_{kind}!("));
+    let calls = macros
+        .iter()
+        .flat_map(|it| sources.split(it.as_str()).skip(1));
+    let arguments = calls.filter_map(|it| it.split(')').next());
+    let embedded = arguments.filter_map(|it| it.split_once("docs/")?.1.split('"').next());
+    // The `overlay` command installs these two templates on hosts that have no manual.
+    assert_eq!(
+        Vec::from_iter(embedded),
+        ["cni/99-ovl.conflist", "cni/ovl.json"],
+        "read other files with `docs::read`"
+    );
 }

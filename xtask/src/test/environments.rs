@@ -468,7 +468,7 @@ mod tests {
 
     #[test]
     fn documented_guarantees_list_the_kernels_that_each_test_runs_on() {
-        let promises = include_str!("../../../docs/development/promises.md");
+        let promises = crate::workspace::read_doc("development/promises.md");
         let rows = promises
             .lines()
             .skip_while(|line| !line.starts_with("| promise |"));

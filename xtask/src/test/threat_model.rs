@@ -2,8 +2,6 @@
 
 use std::{fs, path::Path};
 
-const THREAT_MODEL: &str = include_str!("../../../docs/security.md");
-
 pub fn append_sources(directory: &Path, sources: &mut String) {
     for entry in fs::read_dir(directory).unwrap() {
         let path = entry.unwrap().path();
@@ -22,7 +20,8 @@ fn tests_cited_by_threat_model_exist() {
     for directory in ["overlay-agent", "tests"] {
         append_sources(&root.join(directory), &mut sources);
     }
-    let tables = THREAT_MODEL.split("\n\n");
+    let page = crate::workspace::read_doc("security.md");
+    let tables = page.split("\n\n");
     let tables = tables.filter(|it| it.contains("| test |\n"));
     let rows = tables.flat_map(str::lines);
     let last_cells = rows.filter_map(|row| row.rsplit(" | ").next());

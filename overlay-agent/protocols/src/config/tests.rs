@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 
 use super::*;
 
-const EXAMPLE: &str = include_str!("../../../../docs/overlay-agent.toml");
+fn example_text() -> String {
+    crate::docs::read("overlay-agent.toml")
+}
 
 fn parse(text: &str) -> Result<Config, ConfigError> {
     Config::parse(Path::new("agent.toml"), text)
@@ -23,7 +25,7 @@ fn uncommented_example() -> String {
             rest.contains(" = ") && key.bytes().all(|b| b.is_ascii_lowercase() || b == b'_');
         is_key.then(|| rest.to_owned())
     };
-    EXAMPLE
+    example_text()
         .lines()
         .map(|line| setting(line).unwrap_or_else(|| line.to_owned()) + "\n")
         .collect()
@@ -31,7 +33,7 @@ fn uncommented_example() -> String {
 
 #[test]
 fn example_config_equals_the_defaults() {
-    assert_eq!(parse(EXAMPLE).unwrap(), Config::default());
+    assert_eq!(parse(&example_text()).unwrap(), Config::default());
     assert_eq!(parse("").unwrap(), Config::default());
 }
 
@@ -81,7 +83,7 @@ fn example_config_marks_the_reloadable_settings() {
     let mut marked = BTreeSet::new();
     let mut section = String::new();
     let mut reload = false;
-    for line in EXAMPLE.lines() {
+    for line in example_text().lines() {
         if let Some(name) = line.strip_prefix('[') {
             section = name.trim_end_matches(']').to_owned();
         }

@@ -30,8 +30,7 @@ pub fn config(bytes: &[u8]) -> bool {
 }
 
 pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
-    const EXAMPLE: &str = include_str!("../../../../docs/overlay-agent.toml");
-    let uncommented: String = EXAMPLE
+    let uncommented: String = crate::harness::docs::read("overlay-agent.toml")
         .lines()
         .filter(|line| !line.starts_with("# "))
         .map(|line| line.trim_start_matches('#').to_owned() + "\n")

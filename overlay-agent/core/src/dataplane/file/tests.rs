@@ -1,5 +1,7 @@
 //! Tests for parsing data-plane files and converting them to desired data planes.
 
+use std::sync::LazyLock;
+
 use proptest::prelude::*;
 
 use super::*;
@@ -11,11 +13,13 @@ use crate::{
     },
 };
 
-const EXAMPLE: &str = include_str!("../../../../../docs/examples/node-1.toml");
+fn example_text() -> String {
+    crate::docs::read("examples/node-1.toml")
+}
 
 #[test]
 fn documentation_example_is_valid() {
-    let file = File::parse(EXAMPLE, Format::Toml).unwrap();
+    let file = File::parse(&example_text(), Format::Toml).unwrap();
     let keys: Vec<KeyEntry> = (0..2)
         .flat_map(|lane| {
             [(1, 2), (2, 1), (2, 3)].map(|(sender, receiver)| KeyEntry {
@@ -45,7 +49,7 @@ fn documentation_example_is_valid() {
 #[test]
 fn default_route_takes_family_from_next_hop() {
     let routes = |text: &str| -> Result<Vec<String>, FileError> {
-        let text = EXAMPLE.replacen("routes = [", &format!("routes = [{text}, "), 1);
+        let text = example_text().replacen("routes = [", &format!("routes = [{text}, "), 1);
         let desired = File::parse(&text, Format::Toml)?.to_data_plane(&[])?;
         let routes = desired.local_endpoints[0].routes.iter();
         Ok(routes.map(Route::to_string).collect())
@@ -88,9 +92,13 @@ fn syntax_error_reports_position_and_redacts_keys() {
             Format::Toml,
             1,
         ),
-        (format!("{EXAMPLE}\nkey = {key}\n"), Format::Toml, 0),
         (
-            EXAMPLE.replacen("index = 1", &format!("index = \"{key}\""), 1),
+            format!("{}\nkey = {key}\n", example_text()),
+            Format::Toml,
+            0,
+        ),
+        (
+            example_text().replacen("index = 1", &format!("index = \"{key}\""), 1),
             Format::Toml,
             0,
         ),
@@ -114,11 +122,14 @@ fn syntax_error_reports_position_and_redacts_keys() {
 
 #[test]
 fn json_and_toml_are_equivalent() {
-    let file = File::parse(EXAMPLE, Format::Toml).unwrap();
+    let file = File::parse(&example_text(), Format::Toml).unwrap();
     let json = serde_json::to_string(&file).unwrap();
     assert_eq!(File::parse(&json, Format::Json).unwrap(), file);
     assert_eq!(Format::detect("x".as_ref(), &json), Format::Json);
-    assert_eq!(Format::detect("x.conf".as_ref(), EXAMPLE), Format::Toml);
+    assert_eq!(
+        Format::detect("x.conf".as_ref(), &example_text()),
+        Format::Toml
+    );
 }
 
 fn error(text: &str) -> String {
@@ -159,14 +170,15 @@ fn data_plane_file_errors_include_line_and_remedy() {
 
 /// Returns the example of the manual's section on network policies.
 fn policy_example() -> &'static str {
-    const PAGE: &str = include_str!("../../../../../docs/reference/data-plane-file.md");
+    static PAGE: LazyLock<String> =
+        LazyLock::new(|| crate::docs::read("reference/data-plane-file.md"));
     let (_, section) = PAGE.split_once("### Network policies").unwrap();
     let (_, code) = section.split_once("```toml\n").unwrap();
     code.split_once("```").unwrap().0
 }
 
 fn with_policies(sections: &str) -> DataPlane {
-    let file = File::parse(&format!("{EXAMPLE}\n{sections}"), Format::Toml).unwrap();
+    let file = File::parse(&format!("{}\n{sections}", example_text()), Format::Toml).unwrap();
     file.to_data_plane(&[]).unwrap()
 }
 
@@ -276,7 +288,7 @@ proptest! {
 
     #[test]
     fn data_plane_file_parser_never_panics_on_a_damaged_example_file(at in 0_usize..4000, garbage in "\\PC{0,4}", cut in 0_usize..8) {
-        let chars: Vec<char> = EXAMPLE.chars().chain(policy_example().chars()).collect();
+        let chars: Vec<char> = example_text().chars().chain(policy_example().chars()).collect();
         let at = at.min(chars.len());
         let text: String = chars[..at]
             .iter()
@@ -294,7 +306,7 @@ proptest! {
 
 #[test]
 fn remote_endpoint_that_is_listed_twice_is_rejected() {
-    let mut file = File::parse(EXAMPLE, Format::Toml).unwrap();
+    let mut file = File::parse(&example_text(), Format::Toml).unwrap();
     file.remote_endpoints.push(file.remote_endpoints[0].clone());
     let error = file.to_data_plane(&[]).unwrap_err().to_string();
     assert!(error.contains("belongs to remote endpoint"), "{error}");

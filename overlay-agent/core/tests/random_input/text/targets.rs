@@ -17,7 +17,7 @@ use overlay_core::{
 use overlay_ebpf::abi::MacAddr;
 
 pub use self::dropped_packet::dropped;
-use crate::harness::Target;
+use crate::harness::{Target, docs};
 
 pub const TARGETS: [Target; 10] = [
     ("text_encoding", text_encoding),
@@ -33,6 +33,7 @@ pub const TARGETS: [Target; 10] = [
 ];
 
 pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
+    let example = docs::read("examples/node-1.toml");
     let seeds: [(&str, &[u8]); 10] = [
         ("text_encoding", b"\xff\xfea\0\r\0\n\0"),
         ("text_visible", "a\u{1b}[2J\u{202e}b\n".as_bytes()),
@@ -41,10 +42,7 @@ pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
         ("text_http_response", b"HTTP/1.1 103\n\nHTTP/1.1 200 OK\n"),
         ("text_mac", b"0242.0a00.09Fe"),
         ("text_parse_error", br#"{"ip": ["10.0.0.01"]}"#),
-        (
-            "dataplane_file",
-            include_bytes!("../../../../../docs/examples/node-1.toml"),
-        ),
+        ("dataplane_file", example.as_bytes()),
         ("dataplane_keys", KEY_FILE.as_bytes()),
         ("dropped", DROPPED_PACKET),
     ];

@@ -1,0 +1,19 @@
+//! Reads the files in `docs/` at run time, so that editing one recompiles nothing.
+//!
+//! The unit tests of other crates include this file with `#[path]`, so it may use only the standard
+//! library.
+#![allow(clippy::disallowed_methods, reason = "only tests read the files")]
+
+use std::{env, fs, path::Path};
+
+/// Returns the text of a file, given its path relative to `docs/`. Panics if the file is missing.
+pub fn read(name: &str) -> String {
+    let crate_directory = env::var("CARGO_MANIFEST_DIR").expect("cargo sets CARGO_MANIFEST_DIR");
+    let mut directories = Path::new(&crate_directory).ancestors();
+    let root = directories.find(|it| it.join("docs").is_dir());
+    let path = root
+        .expect("the workspace has docs/")
+        .join("docs")
+        .join(name);
+    fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
+}
