@@ -570,7 +570,9 @@ mod tests {
 
     #[test]
     fn healthy_host_passes_every_check() {
-        for check in evaluate(&healthy_findings()) {
+        let checks = evaluate(&healthy_findings());
+        assert!(!checks.is_empty());
+        for check in checks {
             assert_eq!(check.verdict, Verdict::Ok, "{check:?}");
         }
     }

@@ -27,7 +27,7 @@ fn each_fuzz_target_accepts_some_sample_frames_but_not_all() {
 
 #[test]
 fn parsers_do_not_panic_on_whole_or_truncated_frames() {
-    for (_, frame) in CORPUS.seeds().into_iter().chain(CORPUS.crashers()) {
+    for (_, frame) in CORPUS.saved_inputs() {
         for truncated in truncations(&frame) {
             run_all(&TARGETS, truncated);
         }

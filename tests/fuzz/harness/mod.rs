@@ -46,9 +46,13 @@ impl Corpus {
         seeds
     }
 
-    /// Returns the inputs that once made a target fail, sorted by name.
-    pub fn crashers(self) -> Vec<NamedInput> {
-        read_inputs(&self.directory().join("crashers"))
+    /// Returns the seeds, followed by any inputs that `cargo xtask fuzz` saved after a failure.
+    pub fn saved_inputs(self) -> Vec<NamedInput> {
+        [
+            self.seeds(),
+            read_inputs(&self.directory().join("crashers")),
+        ]
+        .concat()
     }
 
     /// Asserts that each fuzz target has at least one seed input, and accepts all of its seed

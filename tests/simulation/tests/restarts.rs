@@ -45,7 +45,10 @@ fn restart_at_any_rotation_step_loses_no_packets() {
         );
     }
     for action in (1..100).step_by(9) {
-        rotate_with_crash(action as u64, action, 300, NetworkConditions::degraded());
+        assert!(
+            rotate_with_crash(action as u64, action, 300, NetworkConditions::degraded()),
+            "the agent never reached the crash point"
+        );
     }
 }
 

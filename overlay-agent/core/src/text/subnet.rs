@@ -106,7 +106,7 @@ mod tests {
         }
 
         #[test]
-        fn subnet_parser_agrees_with_the_ipnet_crate_on_random_input(text in "[0-9a-f:./ ]{0,20}") {
+        fn subnet_parser_agrees_with_the_ipnet_crate_on_random_input(text in r"[0-9a-f:./ ]{0,20}|([0-9]{1,2}\.){3}[0-9]/[0-9]{1,2}|[0-9a-f]{0,4}::[0-9a-f]{0,4}/[0-9]{1,3}") {
             if let Ok(net) = parse(&text) {
                 // If `ipnet` also accepts the text, both parsers must return the same subnet.
                 prop_assert_eq!(text.trim().parse::<IpNet>().ok().unwrap_or(net), net);

@@ -269,6 +269,7 @@ fn replayed_and_relayed_probes_do_not_move_a_working_route() {
     let mut network = with_hidden_nodes();
     let (before, now) = (network.node(1).stored(), network.now);
     let outsider: SocketAddr = ([192, 0, 2, 66], 1234).into();
+    assert!(!network.delivered.is_empty());
     for (_, bytes) in network.delivered.clone() {
         network.node(1).handle_datagram(outsider, &bytes, now);
     }
@@ -276,7 +277,9 @@ fn replayed_and_relayed_probes_do_not_move_a_working_route() {
     network
         .node(2)
         .advance(now + Duration::from_secs(5), |_| true);
-    for probe in network.node(2).take_probes() {
+    let probes = network.node(2).take_probes();
+    assert!(!probes.is_empty());
+    for probe in probes {
         network.node(1).handle_datagram(outsider, &probe.bytes, now);
     }
     for _ in 0..10 {

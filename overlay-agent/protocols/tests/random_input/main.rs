@@ -108,8 +108,8 @@ fn fuzz_targets_accept_their_valid_corpus_inputs() {
 }
 
 #[test]
-fn fuzz_targets_do_not_panic_on_past_crash_inputs() {
-    for (_, input) in CORPUS.crashers() {
+fn no_target_panics_on_the_saved_inputs_of_any_target() {
+    for (_, input) in CORPUS.saved_inputs() {
         run_all(&TARGETS, &input);
     }
 }

@@ -661,6 +661,7 @@ fn encrypted_endpoints_propagate_and_survive_agent_restart() {
         eventually("every pair is open", || cluster.open_pairs() == 6).await;
         let status = cluster.node(2).status();
         assert_eq!(status.peers.len(), 2, "{status:?}");
+        assert!(!status.peers.is_empty());
         assert!(status.peers.iter().all(|peer| peer.transmit.is_some()));
         assert_eq!(status.kernel.local_endpoints, 1);
         assert!(

@@ -51,8 +51,8 @@ fn parsers_reject_truncated_valid_inputs() {
 }
 
 #[test]
-fn parsers_do_not_panic_on_saved_crash_inputs() {
-    for (_, input) in CORPUS.crashers() {
+fn no_target_panics_on_the_saved_inputs_of_any_target() {
+    for (_, input) in CORPUS.saved_inputs() {
         run_all(&TARGETS, &input);
         engine::malicious_member(&input);
     }

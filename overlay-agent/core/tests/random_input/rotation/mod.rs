@@ -32,7 +32,7 @@ fn each_fuzz_target_accepts_only_its_own_sample_input() {
 
 #[test]
 fn key_rotation_parsers_do_not_panic_on_whole_or_truncated_inputs() {
-    for (_, input) in CORPUS.seeds().into_iter().chain(CORPUS.crashers()) {
+    for (_, input) in CORPUS.saved_inputs() {
         for truncated in truncations(&input) {
             run_all(&TARGETS, truncated);
         }

@@ -360,6 +360,12 @@ mod tests {
             if let Ok(signed) = SignedRecord::decode(&bytes) {
                 prop_assert!(!signed.verify(CLUSTER, &key(1).verifying_key()));
             }
+            // Random bytes almost never decode, so they also serve as a valid record's signature.
+            let mut signature = bytes;
+            signature.resize(Signature::BYTE_SIZE, 0);
+            let forged = [encode(&record(node(1))), signature].concat();
+            let forged = SignedRecord::decode(&forged).expect("well formed");
+            prop_assert!(!forged.verify(CLUSTER, &key(1).verifying_key()));
         }
 
         #[test]
