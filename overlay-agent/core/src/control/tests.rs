@@ -558,6 +558,32 @@ fn workers_propose_only_for_themselves_and_restore_is_local_only() {
             Err(PermissionError::LocalOnly { .. })
         ));
     }
+    let tokens = crate::replicated::fixtures::tokens(9);
+    for command in [
+        Command::SetRole {
+            node: node(2),
+            role: Role::Manager,
+        },
+        Command::SetLabels {
+            node: node(2),
+            labels: Default::default(),
+        },
+        Command::CreateNetwork(crate::replicated::fixtures::network("a", "10.0.0.0/24")),
+        Command::RotateToken {
+            role: Role::Manager,
+            token: tokens.manager.clone(),
+        },
+        Command::Evict {
+            node: node(3),
+            tokens,
+        },
+    ] {
+        let result = check_permission(node(2), Role::Worker, &command);
+        assert!(
+            matches!(result, Err(PermissionError::ManagersOnly { .. })),
+            "{command:?}"
+        );
+    }
     let stage = Command::StageEpoch {
         expected: epoch(1).name,
         next: epoch(2),

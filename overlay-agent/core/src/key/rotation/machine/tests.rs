@@ -518,3 +518,50 @@ fn rotation_is_requested_at_half_of_the_lowest_hard_byte_limit() {
         assert_eq!(digest.exhausted.map(Epoch::get), expected);
     }
 }
+
+/// The third node has everything that a manager has: the epoch's secrets, the identities of the
+/// pair, and all messages between the pair.
+#[test]
+fn third_node_with_all_cluster_secrets_cannot_derive_the_key_of_a_pair() {
+    use crate::key::schedule::{PairSecret, SaParty, SaTranscript};
+
+    let mut pair = Pair::new();
+    let (sas, _) = pair.actions(0);
+    pair.report(0, new(sas.as_ref())[0], KernelEvent::Installed);
+    let installed = sas.expect("inbound SAs").sas.remove(0);
+    let message = pair.actions(0).1.pop().expect("an acknowledgement");
+    let state = &message.epochs[0];
+    let offer = state.staged.expect("an offer");
+    let party = |node, public| SaParty {
+        node: id(node),
+        generation: Generation(1),
+        public,
+    };
+    let transcript = SaTranscript {
+        cluster: ClusterId::from_bytes([9; 16]),
+        epoch: state.epoch,
+        sender: party(1, offer.sender_public),
+        receiver: party(0, state.public),
+        session: offer.session,
+        slot: offer.slot,
+        lane: installed.lane,
+    };
+    let derives_key = |node: &Rotation| {
+        let material = node.epochs.live[&state.epoch].material.as_ref();
+        let material = material.expect("the epoch's secrets");
+        [state.public, offer.sender_public]
+            .into_iter()
+            .any(|public| {
+                let secret = PairSecret::new(&material.secrets, &material.ephemeral, public);
+                Keying::Keyed(secret.expect("a valid key").derive_key(&transcript))
+                    == installed.keying
+            })
+    };
+    for node in 0..2 {
+        assert!(derives_key(&pair.nodes[node]));
+        // The third node repeats this node's steps with the same inputs, but its own randomness.
+        pair.nodes[node] = machine(node, 1);
+        pair.deliver_log_view(node);
+        assert!(!derives_key(&pair.nodes[node]));
+    }
+}
