@@ -448,8 +448,13 @@ impl LogFixture {
         let id = self.state.cluster().context("a cluster")?.id();
         (2..=PEER_COUNT + 1)
             .zip(&blocks[1..])
-            .flat_map(|(number, block)| record_bodies(number, self.vni, *block, endpoints, labels))
-            .map(|(number, counter, body)| sign_record(&key(number), id, counter, body))
+            .flat_map(|(number, block)| {
+                let key = key(number);
+                let bodies = record_bodies(number, self.vni, *block, endpoints, labels);
+                (1..)
+                    .zip(bodies)
+                    .map(move |(counter, body)| sign_record(&key, id, counter, body))
+            })
             .collect()
     }
 
@@ -517,15 +522,14 @@ fn new_machine(view: ClusterView) -> Result<NodeMachine> {
     )?)
 }
 
-/// Returns the node record and the records of `count` endpoints of node `number`, each as (node number,
-/// version counter, body).
+/// Returns the node record and the records of `count` endpoints of node `number`.
 fn record_bodies(
     number: u32,
     vni: Vni,
     block: IpNet,
     count: u32,
     labels: &Labels,
-) -> Vec<(u32, u64, RecordBody)> {
+) -> Vec<RecordBody> {
     let node = RecordBody::Node(NodeRecord {
         vteps: vec![address(number).ip()],
         control: address(number),
@@ -551,11 +555,7 @@ fn record_bodies(
         rows.map(RecordBody::Row)
             .chain([RecordBody::Endpoint(record)])
     });
-    let all = std::iter::once(node).chain(endpoints);
-    (1..)
-        .zip(all)
-        .map(|(counter, body)| (number, counter, body))
-        .collect()
+    std::iter::once(node).chain(endpoints).collect()
 }
 
 /// Returns the underlay state of a host that has a route to every peer.

@@ -2,7 +2,6 @@
 
 use std::sync::LazyLock;
 
-use ed25519_dalek::SigningKey;
 use rand::{SeedableRng as _, rngs::StdRng};
 
 use super::{
@@ -37,8 +36,7 @@ pub fn now(seconds: u64) -> Timestamp {
 }
 
 pub fn key(n: u8) -> MemberKey {
-    let key = SigningKey::from_bytes(&[n; 32]).verifying_key();
-    MemberKey::new(key.to_bytes()).expect("a key")
+    crate::node::plan::testing::key(n)
 }
 
 pub fn node(n: u8) -> NodeId {

@@ -366,7 +366,7 @@ mod tests {
     const CLUSTER: ClusterId = ClusterId::from_bytes([7; 16]);
 
     fn signing_key(n: u8) -> SigningKey {
-        SigningKey::from_bytes(&[n; 32])
+        crate::node::plan::testing::signing_key(n)
     }
 
     fn id(n: u8) -> NodeId {

@@ -1,6 +1,6 @@
 //! Test fixtures: the view of a small cluster.
 
-use std::{collections::BTreeMap, net::IpAddr};
+use std::{collections::BTreeMap, net::IpAddr, sync::OnceLock};
 
 use ed25519_dalek::SigningKey;
 use ipnet::IpNet;
@@ -39,7 +39,18 @@ pub fn vni(number: u32) -> Vni {
 }
 
 pub fn key(n: u8) -> MemberKey {
-    MemberKey::new(SigningKey::from_bytes(&[n; 32]).verifying_key().to_bytes()).unwrap()
+    static KEYS: [OnceLock<MemberKey>; 256] = [const { OnceLock::new() }; 256];
+    *KEYS[usize::from(n)]
+        .get_or_init(|| MemberKey::new(signing_key(n).verifying_key().to_bytes()).unwrap())
+}
+
+/// Returns the private key of node `n`. It is cached, because property tests request the same keys
+/// many thousands of times.
+pub fn signing_key(n: u8) -> SigningKey {
+    static KEYS: [OnceLock<SigningKey>; 256] = [const { OnceLock::new() }; 256];
+    KEYS[usize::from(n)]
+        .get_or_init(|| SigningKey::from_bytes(&[n; 32]))
+        .clone()
 }
 
 pub fn id(n: u8) -> NodeId {

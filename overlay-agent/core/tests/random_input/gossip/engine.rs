@@ -3,7 +3,12 @@
 //! The input is a sequence of steps. Each step has a kind (1 byte), a big-endian length (2 bytes) and that many bytes
 //! of data.
 
-use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    net::SocketAddr,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use ed25519_dalek::{SigningKey, VerifyingKey};
 use overlay_core::{
@@ -41,7 +46,11 @@ const BYSTANDER: u8 = 3;
 const MAX_STEPS: usize = 200;
 
 fn key(n: u8) -> SigningKey {
-    SigningKey::from_bytes(&[n; 32])
+    // Deriving a public key costs more than parsing an input.
+    static KEYS: [OnceLock<SigningKey>; 256] = [const { OnceLock::new() }; 256];
+    KEYS[usize::from(n)]
+        .get_or_init(|| SigningKey::from_bytes(&[n; 32]))
+        .clone()
 }
 
 fn id(n: u8) -> NodeId {

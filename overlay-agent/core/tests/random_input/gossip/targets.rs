@@ -1,6 +1,10 @@
 //! Fuzz targets for gossip datagrams, signed records and anti-entropy messages.
 
-use std::{collections::BTreeMap, iter, sync::LazyLock};
+use std::{
+    collections::BTreeMap,
+    iter,
+    sync::{LazyLock, OnceLock},
+};
 
 use ed25519_dalek::{SigningKey, VerifyingKey};
 use overlay_core::{
@@ -52,7 +56,11 @@ const EPOCH: EpochName = EpochName {
 };
 
 fn signing_key(n: u8) -> SigningKey {
-    SigningKey::from_bytes(&[n; 32])
+    // Deriving a public key costs more than parsing an input.
+    static KEYS: [OnceLock<SigningKey>; 256] = [const { OnceLock::new() }; 256];
+    KEYS[usize::from(n)]
+        .get_or_init(|| SigningKey::from_bytes(&[n; 32]))
+        .clone()
 }
 
 fn id(n: u8) -> NodeId {

@@ -52,6 +52,10 @@ pub const TARGETS: [Target; 4] = [
 const CLUSTER: ClusterId = ClusterId::from_bytes([7; 16]);
 const NOW: Timestamp = Timestamp::from_secs(1_800_000_000);
 
+/// Generating the keys and certificates of the commands costs more than any target.
+static SETUP_COMMANDS: LazyLock<Vec<Command>> = LazyLock::new(setup_commands);
+static VIEW: LazyLock<ClusterView> = LazyLock::new(|| full_view(&STATE));
+
 /// A cluster with a manager, a worker, a network, address blocks and a key rotation in progress.
 static STATE: LazyLock<LogState> = LazyLock::new(|| {
     let mut state = LogState::default();
@@ -96,8 +100,8 @@ pub fn snapshot(bytes: &[u8]) -> bool {
             let _ = cluster.view_update(node, None);
         }
     }
-    for command in setup_commands() {
-        if state.apply(NOW, command).is_ok() {
+    for command in &*SETUP_COMMANDS {
+        if state.apply(NOW, command.clone()).is_ok() {
             assert_eq!(state.find_inconsistency(), None);
         }
     }
@@ -110,11 +114,10 @@ pub fn view(bytes: &[u8]) -> bool {
         return false;
     };
     assert_eq!(ViewUpdate::decode(&update.encode()).as_ref(), Ok(&update));
-    let original = full_view(&STATE);
-    let mut updated = original.clone();
+    let mut updated = VIEW.clone();
     if let Err(error) = updated.accept(update) {
         assert!(!error.to_string().is_empty());
-        assert_eq!(updated, original);
+        assert_eq!(updated, *VIEW);
     }
     let state = cluster(&STATE);
     if let Some(position) = updated.signed_position() {

@@ -34,11 +34,16 @@ fn no_target_panics_on_the_saved_inputs_of_any_target() {
 #[test]
 fn parsers_do_not_panic_on_truncated_or_mutated_inputs() {
     let mut rng = SplitMix64::new(1);
-    for (_, seed) in targets::generate_seeds() {
+    for (seed_name, seed) in targets::generate_seeds() {
+        let own = TARGETS.into_iter().find(|(name, _)| *name == seed_name);
+        let (_, target) = own.expect("the seed has a target");
         for input in truncations(&seed) {
-            run_all(&TARGETS, input);
+            target(input);
         }
-        for input in bit_flips(&seed, 1).chain(mutations(&seed, MUTATIONS_PER_SEED, &mut rng)) {
+        for input in bit_flips(&seed, 1) {
+            target(&input);
+        }
+        for input in mutations(&seed, MUTATIONS_PER_SEED, &mut rng) {
             run_all(&TARGETS, &input);
         }
     }

@@ -3,7 +3,7 @@
 #[path = "../../../src/dataplane/dropped/fuzz_target.rs"]
 mod dropped_packet;
 
-use std::{net::IpAddr, path::Path};
+use std::{net::IpAddr, path::Path, sync::LazyLock};
 
 use ipnet::IpNet;
 use overlay_core::{
@@ -177,14 +177,14 @@ pub fn text_parse_error(bytes: &[u8]) -> bool {
 
 /// Checks that a valid data-plane file round-trips.
 pub fn dataplane_file(bytes: &[u8]) -> bool {
+    static KEYS: LazyLock<Vec<keys::KeyEntry>> =
+        LazyLock::new(|| keys::parse(KEY_FILE).expect("a keys file"));
     let Ok(text) = encoding::decode(bytes) else {
         return false;
     };
     let format = Format::detect(Path::new("node"), &text);
-    let desired = |text: &str, format| {
-        let keys = keys::parse(KEY_FILE).expect("a keys file");
-        File::parse(text, format).and_then(|file| file.to_data_plane(&keys))
-    };
+    let desired =
+        |text: &str, format| File::parse(text, format).and_then(|file| file.to_data_plane(&KEYS));
     match desired(&text, format) {
         Ok(parsed) => {
             // The agent never applies or writes an inconsistent data plane.

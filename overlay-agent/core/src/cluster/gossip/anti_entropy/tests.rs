@@ -20,7 +20,7 @@ const CLUSTER: ClusterId = ClusterId::from_bytes([7; 16]);
 type Members = BTreeMap<NodeId, VerifyingKey>;
 
 fn signing_key(n: u8) -> SigningKey {
-    SigningKey::from_bytes(&[n; 32])
+    crate::node::plan::testing::signing_key(n)
 }
 
 fn id(n: u8) -> NodeId {

@@ -22,7 +22,7 @@ const CLUSTER: ClusterId = ClusterId::from_bytes([7; 16]);
 type Members = Arc<BTreeMap<NodeId, VerifyingKey>>;
 
 fn key(n: u8) -> SigningKey {
-    SigningKey::from_bytes(&[n; 32])
+    crate::node::plan::testing::signing_key(n)
 }
 
 fn id(n: u8) -> NodeId {
