@@ -34,9 +34,7 @@ fn rotations_on_degraded_network_lose_no_packets() {
     }
 }
 
-#[test]
-fn fifty_nodes_rotate_in_seconds() {
-    let mut sim = start_encrypted_cluster(1, 50, NetworkConditions::default());
+fn assert_rotates_in_seconds(sim: &mut Simulation) {
     let start = sim.clock();
     sim.rotate();
     let is_activated = |(at, step): &&(_, RotationStep)| {
@@ -52,7 +50,7 @@ fn fifty_nodes_rotate_in_seconds() {
         "{:?}",
         activated.since(start)
     );
-    assert_no_loss_or_alarms(&sim, "fifty");
+    assert_no_loss_or_alarms(sim, &format!("{} nodes", sim.hosts.len()));
 }
 
 #[test]
@@ -244,13 +242,13 @@ fn simulator_convergence_checks_detect_stale_endpoint_and_lost_sas() {
 }
 
 /// Compares three sizes between clusters of 15 and 60 nodes: a node's traffic during a key
-/// rotation, its cluster view, and the managers' snapshot.
+/// rotation, its cluster view, and the managers' snapshot. Both clusters must rotate within seconds.
 #[test]
 fn per_node_traffic_and_state_grow_at_most_linearly() {
     let sizes = |hosts: usize| {
         let mut sim = start_encrypted_cluster(1, hosts, NetworkConditions::default());
         let before = sim.traffic();
-        sim.rotate();
+        assert_rotates_in_seconds(&mut sim);
         let (after, each) = (sim.traffic(), hosts as u64);
         let host = &sim.hosts[hosts - 1];
         let view = host.machine.as_ref().expect("the agent is running").view();
