@@ -83,8 +83,8 @@ pub struct Host {
     pub partition: u8,
     /// Time of the host's last disruption, such as an agent restart or a partition change.
     pub healthy_since: Instant,
-    /// Time at which the host last started a container in a network in which it had none.
-    pub(crate) joined_network_at: Instant,
+    /// The hosts whose last container has stopped, until this host learns of their next container.
+    pub(crate) vacated_peers: BTreeSet<usize>,
     /// Extra delay before the host learns of a change to the Raft log.
     pub log_delay: std::time::Duration,
     /// Makes the host ignore the Raft log, like an evicted node that tries to stay in the cluster.
@@ -126,7 +126,7 @@ impl Host {
             containers: BTreeSet::new(),
             partition: 0,
             healthy_since: now,
-            joined_network_at: now,
+            vacated_peers: BTreeSet::new(),
             log_delay: std::time::Duration::ZERO,
             ignores_log: false,
             traffic: Traffic::default(),

@@ -145,9 +145,6 @@ impl Simulation {
                 let attached =
                     machine.attach((**request).clone(), reuse_quarantined, now, &mut self.rng);
                 attached.map(|endpoint| {
-                    if !host.containers.iter().any(|(vni, _)| *vni == endpoint.vni) {
-                        host.joined_network_at = now;
-                    }
                     host.containers.insert((endpoint.vni, endpoint.name));
                 })
             }
@@ -384,7 +381,12 @@ impl Simulation {
     pub fn stop_container(&mut self, number: usize, vni: Vni, name: &str) {
         let host = &mut self.hosts[number];
         host.containers.remove(&(vni, name.to_owned()));
-        if host.machine.is_some() {
+        if host.containers.is_empty() {
+            for other in (0..self.hosts.len()).filter(|other| *other != number) {
+                self.hosts[other].vacated_peers.insert(number);
+            }
+        }
+        if self.hosts[number].machine.is_some() {
             self.schedule(
                 seconds(3),
                 Event::ContainerExited(number, vni, name.to_owned()),

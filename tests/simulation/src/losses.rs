@@ -15,9 +15,6 @@ use crate::{
 
 /// Time after a restart or a partition until a host counts as healthy again.
 const RECOVERY_PERIOD: Duration = seconds(20);
-/// Time until all peers know of a host's first container in a network. Until then, a peer may still
-/// remove the pair's SAs because the previous container has stopped.
-const ANNOUNCEMENT_PERIOD: Duration = seconds(2);
 
 impl Simulation {
     pub(crate) fn apply_next(&mut self, number: usize) {
@@ -58,8 +55,13 @@ impl Simulation {
         }
         self.update_address_holders(number);
         for (peer, change) in changes {
-            self.check_for_loss(number, peer, &change);
+            if self.is_late_teardown(number, peer) {
+                self.late_teardowns += 1;
+            } else {
+                self.check_for_loss(number, peer, &change);
+            }
         }
+        self.update_vacated_peers(number);
         self.hosts[number].actions += 1;
         if self.should_crash(number) {
             // Crash after the kernel was changed, but before the agent learns the result.
@@ -80,6 +82,36 @@ impl Simulation {
     pub(crate) fn report_kernel_state(&mut self, number: usize) {
         let applied = self.hosts[number].applied_attempt;
         self.report_applied(number, applied);
+    }
+
+    /// Returns whether host `number` has just removed `peer` because the peer's last container had
+    /// stopped, although the peer has started another container since.
+    ///
+    /// The host has not learned of the new container, which therefore is not connected yet. If that
+    /// container reuses the address of the stopped one, the outdated entry may have reached it for a
+    /// moment.
+    fn is_late_teardown(&self, number: usize, peer: PeerIndex) -> bool {
+        let host = &self.hosts[number];
+        let plan = host.kernel.plan.as_ref();
+        plan.is_some_and(|it| !it.peers.contains_key(&peer))
+            && self.by_index.get(&peer).is_some_and(|other| {
+                host.vacated_peers.contains(other) && self.share_encrypted_network(number, *other)
+            })
+    }
+
+    /// Removes each peer from `vacated_peers` once the host has installed one of its new containers.
+    fn update_vacated_peers(&mut self, number: usize) {
+        let mut vacated = std::mem::take(&mut self.hosts[number].vacated_peers);
+        let host = &self.hosts[number];
+        if let (Some(machine), None) = (&host.machine, &host.pending_plan) {
+            vacated.retain(|other| {
+                let other = &self.hosts[*other];
+                !machine.accepted_endpoints().endpoints().any(|(owner, it)| {
+                    *owner == other.id && other.containers.contains(&(it.vni, it.name.to_string()))
+                })
+            });
+        }
+        self.hosts[number].vacated_peers = vacated;
     }
 
     /// Records a packet loss if a change to the IPsec key slots on host `number` would drop packets
@@ -134,7 +166,6 @@ impl Simulation {
             host.machine.is_some()
                 && host.partition == 0
                 && now.since(host.healthy_since) >= RECOVERY_PERIOD
-                && now.since(host.joined_network_at) >= ANNOUNCEMENT_PERIOD
         };
         let member_list = self.cluster().member_list();
         let present = |number: usize| member_list.present_member(&self.hosts[number].id).is_ok();

@@ -184,6 +184,9 @@ pub struct Simulation {
     /// Number of packet losses while an agent was down, partitioned or still recovering. These
     /// losses are tolerated.
     pub expected_losses: usize,
+    /// Number of key slots that hosts removed with a peer whose running containers they did not
+    /// know yet. These removals do not count as losses.
+    pub late_teardowns: usize,
     pub alarms: Vec<(usize, Alarm)>,
     /// Remote endpoints that a node rejected, as pairs of host number and reason.
     pub rejected: Vec<(usize, String)>,
@@ -275,6 +278,7 @@ impl Simulation {
             hosts: vec![first],
             lost: Vec::new(),
             expected_losses: 0,
+            late_teardowns: 0,
             alarms: Vec::new(),
             rejected: Vec::new(),
             failed_allocations: Vec::new(),

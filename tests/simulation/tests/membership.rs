@@ -6,7 +6,9 @@ use overlay_core::key::{
     epochs::{Readiness, RotationPhase},
     rotation::{Alarm, schedule::RotationStep},
 };
-use overlay_simulation::{NetworkConditions, Simulation, container_request, ms, seconds};
+use overlay_simulation::{
+    FrameVerdict, NetworkConditions, Simulation, container_request, ms, seconds,
+};
 
 use crate::start_encrypted_cluster;
 
@@ -142,4 +144,40 @@ fn last_container_exit_removes_the_nodes_sas() {
     let peers = |host: usize| sim.hosts[host].kernel.peers.len();
     assert_eq!([peers(0), peers(1), peers(2)], [1, 1, 0]);
     assert!(sim.tx_slot(0, 1).is_some() && sim.tx_slot(1, 0).is_some());
+}
+
+/// The peer learns that the last container has stopped only after the next one has started. It
+/// removes the pair's SAs, and installs new ones when it learns of the new container.
+#[test]
+fn successor_of_the_last_container_loses_no_packets_once_it_is_announced() {
+    let mut late_teardowns = 0;
+    for pause in (5..200).step_by(15) {
+        let conditions = NetworkConditions {
+            delay: (ms(20), ms(100)),
+            ..NetworkConditions::default()
+        };
+        let mut sim = start_encrypted_cluster(pause, 2, conditions);
+        let vni = sim.first_network();
+        let mut next = container_request("next");
+        if pause % 2 == 0 {
+            let own = sim.addresses(vni).filter(|(host, _)| *host == 1);
+            next.addresses = own.map(|(_, address)| address).collect();
+        }
+        sim.stop_container(1, vni, "web-1");
+        // The agent detaches the container after three seconds.
+        sim.run(ms(3000 + pause));
+        sim.attach(1, next);
+        let is_connected = |sim: &mut Simulation| {
+            let verdicts = sim
+                .addresses(vni)
+                .map(|(host, to)| sim.trace_frame(1 - host, vni, to));
+            verdicts.eq([FrameVerdict::Delivered; 2]) && sim.find_endpoint_mismatch().is_none()
+        };
+        assert!(sim.run_until(seconds(5), ms(1), is_connected), "{pause} ms");
+        let is_interrupted = sim.run_until(seconds(5), ms(1), |sim| !is_connected(sim));
+        assert!(!is_interrupted, "{pause} ms");
+        assert_eq!(sim.lost, [], "{pause} ms");
+        late_teardowns += sim.late_teardowns;
+    }
+    assert!(late_teardowns > 0, "no pause caused the race");
 }
