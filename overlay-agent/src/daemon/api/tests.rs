@@ -270,7 +270,7 @@ async fn header_body_and_handler_timeouts_are_enforced() {
     let error = expect_api_error(server.client().status().await.unwrap_err());
     assert_eq!(error.code, Code::Timeout);
     assert!(error.remedy.contains("overlay status"), "{error}");
-    assert!(started.elapsed() < Duration::from_secs(3));
+    assert!(started.elapsed() < ApiLimits::default().header_timeout);
 }
 
 #[tokio::test]
@@ -365,7 +365,13 @@ async fn event_stream_yields_history_and_ends() {
 
 #[tokio::test]
 async fn shutdown_closes_event_streams_and_removes_socket() {
-    let server = TestApiServer::start(FakeBackend::default()).await;
+    // The stream must end at once, and not because the grace period is over.
+    let deadline = Duration::from_secs(30);
+    let limits = ApiLimits {
+        shutdown_grace: 2 * deadline,
+        ..ApiLimits::default()
+    };
+    let server = TestApiServer::with_limits(FakeBackend::default(), limits).await;
     let follow = EventQuery {
         follow: true,
         after: Some(3),
@@ -374,14 +380,9 @@ async fn shutdown_closes_event_streams_and_removes_socket() {
     events.next().await.unwrap().unwrap();
     events.next().await.unwrap().unwrap();
     server.stop.send(true).unwrap();
-    let end = timeout(Duration::from_secs(2), events.next())
-        .await
-        .unwrap();
+    let end = timeout(deadline, events.next()).await.unwrap();
     assert_eq!(end.unwrap(), None);
-    timeout(Duration::from_secs(2), server.task)
-        .await
-        .unwrap()
-        .unwrap();
+    timeout(deadline, server.task).await.unwrap().unwrap();
     assert!(!server.directory.path().join("agent.sock").exists());
     let error = ApiClient::new(server.directory.path().join("agent.sock"))
         .status()

@@ -70,6 +70,16 @@ async fn unresponsive_resolver() -> SocketAddr {
     spawn_resolver(|_| vec![]).await
 }
 
+/// Starts a resolver that never responds, and returns a channel with one item for each query.
+async fn recording_resolver() -> (SocketAddr, std::sync::mpsc::Receiver<()>) {
+    let (sender, queries) = std::sync::mpsc::channel();
+    let record = move |_: &[u8]| {
+        sender.send(()).unwrap();
+        vec![]
+    };
+    (spawn_resolver(record).await, queries)
+}
+
 fn limits() -> ForwardLimits {
     ForwardLimits {
         resolver_timeout: Duration::from_secs(1),
@@ -115,24 +125,21 @@ async fn failing_resolvers_are_skipped_and_working_one_is_preferred() {
         response.metadata.response_code = ResponseCode::Refused;
         vec![response.to_vec().unwrap()]
     });
-    let resolvers = vec![
-        unresponsive_resolver().await,
-        refusing.await,
-        working_resolver(3).await,
-    ];
+    let (unresponsive, queries) = recording_resolver().await;
+    let resolvers = vec![unresponsive, refusing.await, working_resolver(3).await];
     let forwarder = Forwarder::new(resolvers, limits());
     let query = query("example.com.", Transport::Udp);
     assert_eq!(
         parse_response(forwarder.forward(&query).await),
         expected_response(3)
     );
-    let started = Instant::now();
+    assert_ne!(queries.try_iter().count(), 0);
     assert_eq!(
         parse_response(forwarder.forward(&query).await),
         expected_response(3)
     );
     assert!(
-        started.elapsed() < limits().resolver_timeout,
+        queries.try_recv().is_err(),
         "the unresponsive resolver was queried again"
     );
 }
@@ -170,16 +177,18 @@ async fn dns_forwarder_returns_servfail_in_time_if_no_resolver_responds() {
         unresponsive_resolver().await,
         unresponsive_resolver().await,
     ];
-    let forwarder = Forwarder::new(resolvers, limits());
+    let bounds = ForwardLimits {
+        resolver_timeout: Duration::from_secs(30),
+        total_timeout: Duration::from_millis(100),
+        ..limits()
+    };
+    let forwarder = Forwarder::new(resolvers, bounds);
     let response = forwarder
         .forward(&query("example.com.", Transport::Udp))
         .await;
     assert_eq!(parse_response(response), failure);
     let took = started.elapsed();
-    assert!(
-        took < limits().total_timeout + limits().resolver_timeout,
-        "{took:?}"
-    );
+    assert!(took < Duration::from_secs(30), "{took:?}");
     // A host without any configured resolver also gets SERVFAIL.
     let forwarder = Forwarder::new(vec![], limits());
     let response = forwarder
