@@ -2,7 +2,7 @@
 //! reason, and open once the modules are available. These tests run only in a VM, because modules
 //! affect the whole machine.
 
-use std::{fs, os::unix::fs::PermissionsExt as _, process::Command, time::Duration};
+use std::{fs, process::Command, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
@@ -253,25 +253,29 @@ fn pod_loads_esp_only_for_an_encrypted_network_and_only_if_the_host_allows_it() 
     Ok(())
 }
 
-/// The agent's systemd unit is not allowed to load modules. Stub scripts simulate that restriction
-/// and `systemctl`.
+/// Runs `overlay-agent modules` without `CAP_SYS_MODULE`, as in the agent's systemd unit. Stubs of
+/// systemd's clients pass their commands through a FIFO to a shell that has the capability.
+pub fn prepare_modules_in_unit() -> Result<()> {
+    let script = r#"
+        cd "$(mktemp -d)" && mkfifo requests done || exit
+        stub() { printf '#!/bin/sh\n%s > requests; read _ < done\n' "$2" > $1; chmod +x $1; }
+        stub systemctl 'unit=${3#modprobe@}; echo modprobe -abq "${unit%.service}"'
+        stub systemd-run 'shift 3; echo "$@"'
+        (while read request; do $request; echo > done; done) <> requests > /dev/null 2>&1 &
+        trap "kill $!" EXIT
+        PATH=$PWD:$PATH INVOCATION_ID=0 setpriv --bounding-set=-sys_module "$0" modules
+    "#;
+    let mut unit = Command::new("sh");
+    unit.args(["-c", script])
+        .arg(overlay_binary()?.with_file_name("overlay-agent"));
+    command::capture(&mut unit, command::DEFAULT_TIMEOUT).map(drop)
+}
+
 #[test]
 fn offload_module_is_loaded_through_systemd_and_never_pulls_in_esp() -> Result<()> {
     drop(BlockedModules::new(&ESP_MODULES)?);
-    let directory = std::env::temp_dir().join("overlay-test-programs");
-    fs::create_dir_all(&directory)?;
-    let systemctl = r#"unit=${3#modprobe@}; exec /sbin/modprobe -abq "${unit%.service}""#;
-    for (program, script) in [("modprobe", "exit 1"), ("systemctl", systemctl)] {
-        let path = directory.join(program);
-        fs::write(&path, format!("#!/bin/sh\n{script}\n"))?;
-        fs::set_permissions(&path, fs::Permissions::from_mode(0o755))?;
-    }
-    let mut load = Command::new(overlay_binary()?.with_file_name("overlay-agent"));
-    load.arg("modules")
-        .env("PATH", &directory)
-        .env("INVOCATION_ID", "0");
     command::run_args("modprobe", "esp4")?;
-    command::capture(&mut load, command::DEFAULT_TIMEOUT)?;
+    prepare_modules_in_unit()?;
     let loaded = loaded_esp_modules();
     ensure!(loaded == ["esp4_offload", "esp4"], "loaded: {loaded:?}");
     Ok(())

@@ -17,7 +17,7 @@ use overlay_tests::{
     },
 };
 
-use super::vm_modules::{BlockedModules, is_loaded};
+use super::vm_modules::{BlockedModules, is_loaded, prepare_modules_in_unit};
 
 const SWITCH: &str = "/sys/module/kernel/parameters/revert_0aae2867aa60";
 const MODULE: &str = "esp4_offload";
@@ -216,6 +216,8 @@ fn faulty_module_stays_loaded_only_if_other_software_loaded_it() -> Result<()> {
             .node(node),
     )?;
     ensure!(!is_loaded(MODULE), "the probe left {MODULE} loaded");
+    prepare_modules_in_unit()?;
+    ensure!(!is_loaded(MODULE), "systemd's {MODULE} is still loaded");
     command::run_args("modprobe", MODULE)?;
     lab.node(1)?.apply(&lab.keyring)?;
     ensure!(

@@ -446,7 +446,7 @@ mod tests {
     /// - Programs that every Debian system has. coreutils, bash, dpkg, grep, tar and gzip are
     ///   essential packages.
     /// - Subcommands of `overlay`, which tests pass to methods that also match [`CALL_PATTERNS`].
-    /// - `journalctl`, `systemd-analyze` and `systemctl`, which are used only if they are installed.
+    /// - The programs of systemd, which are used only if they are installed.
     const IGNORED_PROGRAMS: &[&str] = &[
         "cp",
         "apt-get",
@@ -457,6 +457,7 @@ mod tests {
         "find",
         "grep",
         "systemctl",
+        "systemd-run",
         "dpkg",
         "getent",
         "sh",

@@ -7,7 +7,7 @@ use std::{
     ffi::CString,
     process::Command,
     sync::{Mutex, PoisonError},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use overlay_core::address::family::Family;
@@ -19,7 +19,7 @@ use super::{Module, ModuleRole, built_in_modules, host_rules, is_loaded, is_modu
 use crate::kernel::{offload_probe, packet_copies};
 
 /// The probe's SA holds its module until the kernel has destroyed the probe's namespace.
-const UNLOAD_ATTEMPTS: u32 = 20;
+const UNLOAD_TIMEOUT: Duration = Duration::from_secs(5);
 const UNLOAD_INTERVAL: Duration = Duration::from_millis(100);
 
 const LIMITS: Limits = Limits {
@@ -78,7 +78,7 @@ pub async fn prepare_present_families() {
 ///
 /// modprobe therefore never loads ESP as a dependency, which would bypass a `blacklist` rule.
 ///
-/// Returns the modules that this process loaded without systemd, and is therefore able to unload.
+/// Returns the modules that this call loaded.
 fn load(families: &BTreeSet<Family>) -> Vec<Module> {
     let mut loaded = Vec::new();
     if !is_modular() {
@@ -98,16 +98,21 @@ fn load(families: &BTreeSet<Family>) -> Vec<Module> {
         if let Some(mut command) = modprobe::command() {
             run(command.args(["--quiet", "--use-blacklist", offload.name]));
         }
-        if is_loaded(&offload) {
-            loaded.push(offload);
-        } else if env::var_os("INVOCATION_ID").is_some() {
+        if !is_loaded(&offload) && runs_under_systemd() {
             // The agent's systemd unit is not allowed to load modules, so delegate to systemd's
             // `modprobe@` service.
             let unit = format!("modprobe@{}.service", offload.name);
             run(Command::new("systemctl").args(["--no-ask-password", "start", &unit]));
         }
+        if is_loaded(&offload) {
+            loaded.push(offload);
+        }
     }
     loaded
+}
+
+fn runs_under_systemd() -> bool {
+    env::var_os("INVOCATION_ID").is_some()
 }
 
 /// Unloads a module, unless an SA keeps using it. `modprobe --remove` is not suitable, because it
@@ -116,11 +121,20 @@ async fn unload(module: &Module) {
     let Ok(name) = CString::new(module.name) else {
         return;
     };
-    for _ in 0..UNLOAD_ATTEMPTS {
+    let started = Instant::now();
+    while started.elapsed() < UNLOAD_TIMEOUT {
         match rustix::system::delete_module(&name, libc::O_NONBLOCK) {
-            Err(Errno::WOULDBLOCK) => tokio::time::sleep(UNLOAD_INTERVAL).await,
+            Err(Errno::WOULDBLOCK) => {}
+            // systemd loaded the module for the agent, and has to unload it too.
+            Err(Errno::PERM) if runs_under_systemd() && is_loaded(module) => {
+                let options = ["--no-ask-password", "--collect", "--wait"];
+                run(Command::new("systemd-run")
+                    .args(options)
+                    .args(["rmmod", module.name]));
+            }
             _ => return,
         }
+        tokio::time::sleep(UNLOAD_INTERVAL).await;
     }
 }
 
