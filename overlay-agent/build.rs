@@ -13,6 +13,11 @@ const CHECKED_IN_OBJECT: &str = "bpf/overlay.o";
 fn main() {
     println!("cargo:rerun-if-changed=build.rs");
     println!("cargo:rerun-if-env-changed=OVERLAY_BPF_OBJECT");
+    if env::var("PROFILE").is_ok_and(|profile| profile == "debug") {
+        // An unoptimized agent has 280,000 relocations, and tests start it and the CLI thousands of
+        // times. Release builds stay position-independent.
+        println!("cargo:rustc-link-arg-bins=-no-pie");
+    }
     let out = PathBuf::from(env::var_os("OUT_DIR").expect("cargo sets OUT_DIR"));
     let object = find_object(&out);
     // Embed a copy, so that a concurrent `cargo xtask build` cannot change the bytes between this
