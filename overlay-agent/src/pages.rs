@@ -145,7 +145,7 @@ mod tests {
                 let mut read = process::Command::new(shell.to_string());
                 match read.arg("-n").arg(&path).output() {
                     Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                        println!("skipped the syntax check: {shell} is not installed");
+                        println!("SKIPPED: {shell} is not installed");
                     }
                     output => {
                         let output = output.unwrap();

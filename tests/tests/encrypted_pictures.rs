@@ -49,7 +49,7 @@ const CONNECTIONS: [(&str, &str, u32); 10] = [
 const RAMP_STEP: Duration = Duration::from_secs(15);
 
 #[test]
-#[ignore = "takes about three minutes: `cargo xtask test encrypted_pictures --long`"]
+#[ignore = "writes a recording for the pictures: `cargo xtask test encrypted_pictures --long`"]
 fn record_an_encrypted_cluster_for_the_documentation() -> Result<()> {
     let nodes = HOSTS.map(|names| {
         names

@@ -442,7 +442,7 @@ fn check_bandwidth_capability(cluster: &Cluster) -> Result<()> {
         .ip("link add probe type ifb")
         .is_err()
     {
-        println!("skipping the bandwidth capability, because this kernel has no ifb devices");
+        println!("SKIPPED: this kernel has no ifb devices for the bandwidth capability");
         return Ok(());
     }
     let limits = json!({"IngressRate": RATE_BITS, "IngressBurst": u32::MAX, "EgressRate": RATE_BITS, "EgressBurst": u32::MAX});

@@ -511,7 +511,7 @@ fn check_worker_cannot_see_hidden_repairs(cluster: &Cluster) -> Result<()> {
 }
 
 #[test]
-#[ignore = "a hundred agents: `cargo xtask test plain_flows --long`"]
+#[ignore = "measures a hundred agents: `cargo xtask test plain_flows --long`"]
 fn overview_of_a_hundred_hosts_takes_under_two_seconds() -> Result<()> {
     let spec = (0..100).fold(Spec::new(), |spec, _| spec.node(NodeSpec::new()));
     let cluster = Cluster::up(spec)?;

@@ -60,7 +60,7 @@ fn next_hops_survive_a_carrier_flap() -> Result<()> {
 fn xdp_attach_failure_warns_and_the_network_works() -> Result<()> {
     let lab = Lab::new(pair(Spec::new().setting("xdp", "native"), Family::V4))?;
     if lab.underlay.netns.run("ethtool", "-L port1 tx 2").is_err() {
-        println!("skipped: a veth has only one queue on a single CPU");
+        println!("SKIPPED: a veth has only one queue on a single CPU");
         return Ok(());
     }
     lab.nodes[1].apply(&lab.keyring)?;

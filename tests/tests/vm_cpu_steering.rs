@@ -181,7 +181,7 @@ fn steered_esp_is_decrypted_on_all_cpus_and_still_checked_against_its_sa() -> Re
 }
 
 #[test]
-#[ignore = "takes minutes, and a guest that is fast enough for a bottleneck"]
+#[ignore = "takes minutes, and needs an idle machine to create a bottleneck"]
 fn agent_steers_esp_while_one_cpu_is_the_bottleneck() -> Result<()> {
     let fixture = build_fixture("auto")?;
     let (lab, node) = (&fixture.lab, fixture.lab.node(2)?);

@@ -32,7 +32,7 @@ impl NonceBug {
         let is_expected = fs::read_to_string("/proc/sys/kernel/osrelease")?.starts_with("6.12.")
             && fs::read_to_string("/proc/cpuinfo")?.contains("User Mode Linux");
         if !is_expected {
-            eprintln!("skipped: only the user-mode 6.12 kernel can revert the commit");
+            eprintln!("SKIPPED: only the user-mode 6.12 kernel can revert the commit");
         }
         Ok(is_expected)
     }

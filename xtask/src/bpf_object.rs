@@ -152,9 +152,13 @@ mod tests {
                 );
             }
             Ok((_, built_provenance)) => {
-                eprintln!("skipped: {built_provenance:?} differs from {checked_in_provenance:?}")
+                println!(
+                    "SKIPPED: the last build used {built_provenance:?}, not {checked_in_provenance:?}; {REMEDY}"
+                )
             }
-            Err(error) => eprintln!("skipped: {error:#}; `cargo xtask build` builds it"),
+            Err(_) => println!(
+                "SKIPPED: the BPF programs were not compiled: run `cargo xtask build` first"
+            ),
         }
     }
 }

@@ -345,6 +345,25 @@ pub const BENCH_TOOLS: &[Tool] = &[
     },
 ];
 
+/// The programs with which the agent's unit tests check the files in its package.
+pub const SYNTAX_TOOLS: &[Tool] = &[
+    Tool {
+        probe: &["fish"],
+        packages: &["fish"],
+        purpose: "checks the completion script for fish",
+    },
+    Tool {
+        probe: &["zsh"],
+        packages: &["zsh"],
+        purpose: "checks the completion script for zsh",
+    },
+    Tool {
+        probe: &["systemd-analyze"],
+        packages: &["systemd"],
+        purpose: "checks the systemd units",
+    },
+];
+
 /// The tools needed by the test that runs over each kind of underlay device.
 pub const UNDERLAY_TOOLS: &[Tool] = &[Tool {
     probe: &["wg"],

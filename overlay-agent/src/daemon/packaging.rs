@@ -180,7 +180,7 @@ fn systemd_analyze(name: &str, unit: &str, arguments: &[&str]) {
         .output();
     match output {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            println!("skipped: systemd-analyze is not installed");
+            println!("SKIPPED: systemd-analyze is not installed");
         }
         output => {
             let output = output.unwrap();

@@ -158,7 +158,7 @@ mod tests {
     fn keys_file_is_root_only_and_never_overwritten() {
         // The test changes the file's owner, which requires root.
         if !is_root() {
-            eprintln!("skipped: this test needs root");
+            eprintln!("SKIPPED: this test needs root");
             return;
         }
         let directory = Directory::new();

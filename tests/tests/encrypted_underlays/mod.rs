@@ -79,7 +79,7 @@ pub fn check_underlays(family: Family, kinds: &[Kind]) -> Result<()> {
     for &kind in kinds {
         if let Err(error) = kind.load_driver() {
             ensure!(!has_all_drivers, "{kind:?}: {error:#}");
-            println!("{kind:?}: skipped, because the kernel has no driver");
+            println!("SKIPPED: the kernel has no driver for {kind:?}");
             continue;
         }
         let started = Instant::now();

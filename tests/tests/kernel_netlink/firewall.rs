@@ -410,7 +410,7 @@ fn legacy_iptables_gets_accept_rules_when_in_use() {
         // Reuse one `FirewallView` throughout, to check that it notices external changes.
         let view = firewall::FirewallView::default();
         if !try_command("which iptables-legacy").status.success() {
-            println!("iptables-legacy is missing: testing only that it is not needed");
+            println!("SKIPPED: iptables-legacy is not installed");
             assert!(view.foreign_chains().await.unwrap().is_empty());
             return;
         }
@@ -418,7 +418,7 @@ fn legacy_iptables_gets_accept_rules_when_in_use() {
             .status
             .success()
         {
-            println!("this kernel has no legacy iptables: only that it is not needed is tested");
+            println!("SKIPPED: this kernel has no legacy iptables");
             assert!(view.foreign_chains().await.unwrap().is_empty());
             return;
         }

@@ -155,7 +155,7 @@ fn hop_device_pair_keeps_tunnel_segmentation_offload_enabled() {
                 "{features}"
             );
         } else {
-            println!("ethtool is missing: offloads are left to the GSO tests on the wire");
+            println!("SKIPPED: ethtool is not installed");
         }
         assert_eq!(json("ip -j -d link show ovl-hop")[0]["gso_max_size"], 65536);
     });
@@ -246,7 +246,7 @@ fn xfrm_interface_is_created_with_the_requested_if_id() {
         };
         match links::create(&handle, XFRM_DEVICE, &desired).await {
             Err(LinkError::Netlink(error)) if error.errno() == Some(libc::EOPNOTSUPP) => {
-                println!("this kernel has no xfrm interfaces: only the refusal is tested: {error}");
+                println!("SKIPPED: this kernel has no xfrm interfaces: {error}");
                 assert!(error.to_string().contains("lacks"), "{error}");
                 return;
             }

@@ -375,7 +375,7 @@ fn nxdomain_is_suppressed_while_the_agent_is_down() {
 fn long_lived_dns_client_socket_follows_resolver_attach_and_detach() {
     in_new_netns(|| async {
         if !supports_conntrack_filter() {
-            println!("skipped: conntrack cannot delete flows by destination before Linux 6.9");
+            println!("SKIPPED: conntrack cannot delete flows by destination before Linux 6.9");
             return;
         }
         let dns = start(QUERY_TIMEOUT);

@@ -106,7 +106,7 @@ async fn supports_esp(handle: &Handle) -> bool {
             let message = error.to_string();
             assert!(message.contains("the kernel does not support"), "{message}");
             assert!(!message.contains("a7a7"), "{message}");
-            println!("no SAs on this kernel, so they are left to the VM: {message}");
+            println!("SKIPPED: this kernel has no ESP: {message}");
             false
         }
     }
@@ -544,7 +544,7 @@ fn xfrm_error_counters_use_the_calling_threads_namespace() {
                     !try_command("ls /proc/self/net/xfrm_stat").status.success(),
                     "{error}"
                 );
-                println!("this kernel has no XFRM statistics: {error}");
+                println!("SKIPPED: this kernel has no XFRM statistics: {error}");
                 return;
             }
         };

@@ -25,10 +25,10 @@ pub fn recording_path() -> Result<PathBuf> {
 }
 
 #[test]
-#[ignore = "needs a recording: `cargo xtask test encrypted_pictures --long`"]
+#[ignore = "writes pictures from a recording: `cargo xtask test encrypted_pictures --long`"]
 fn web_ui_shows_a_recorded_encrypted_cluster() -> Result<()> {
     if std::env::var_os("OVERLAY_PICTURES").is_none() {
-        eprintln!("skipped, because OVERLAY_PICTURES is not set");
+        eprintln!("SKIPPED: OVERLAY_PICTURES is not set");
         return Ok(());
     }
     let recording = fs::read(recording_path()?)

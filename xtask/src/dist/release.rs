@@ -109,7 +109,7 @@ mod tests {
             let mut dpkg = Command::new("dpkg");
             dpkg.args(["--compare-versions", &pair[0], "lt", &pair[1]]);
             match dpkg.status() {
-                Err(_) => println!("skipped: dpkg is not installed"),
+                Err(_) => println!("SKIPPED: dpkg is not installed"),
                 Ok(status) => assert!(status.success(), "{pair:?}"),
             }
         }

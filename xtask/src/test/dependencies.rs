@@ -1,4 +1,4 @@
-//! The table of what the end-to-end tests need besides the agent, such as daemons, packages and
+//! The table of what the tests need besides the agent, such as daemons, packages and
 //! the previous release. A run prepares only the rows that its tasks need.
 
 use std::path::PathBuf;
@@ -9,14 +9,14 @@ use super::skipped::SkipReason;
 use super::task::Task;
 use super::{downloads, images, packages};
 use crate::workspace::Workspace;
-use crate::{bpf, build, deno, docker, etcd, kubernetes, previous_release, promtool, tools};
+use crate::{bpf, build, deno, docker, etcd, kubernetes, previous_release, promtool, tools, user};
 
 /// Paths, each with the environment variable that passes it to tests.
 pub type Paths = Vec<(&'static str, PathBuf)>;
 
 struct Dependency {
     /// The tests that need the dependency. An entry is a module, a test's full name, or `*word` for
-    /// all modules whose names contain the word.
+    /// all modules and binaries whose names contain the word.
     tests: &'static [&'static str],
     /// The modules in which only the long tests need the dependency.
     long_tests: &'static [&'static str],
@@ -33,6 +33,15 @@ const NONE: Dependency = Dependency {
 };
 
 const DEPENDENCIES: &[Dependency] = &[
+    // Without root, the tests report a skip if a tool is missing.
+    Dependency {
+        tests: &["*overlay-agent"],
+        prepare: |it| match user::is_root() {
+            true => install(it, tools::SYNTAX_TOOLS),
+            false => Ok(Vec::new()),
+        },
+        ..NONE
+    },
     Dependency {
         tests: &["plain_log"],
         prepare: |it| Ok(vec![("OVERLAY_LOG_OBJECT", bpf::build_log_object(it)?)]),
@@ -40,7 +49,7 @@ const DEPENDENCIES: &[Dependency] = &[
     },
     Dependency {
         tests: &[
-            "*cni",
+            "*_cni",
             "*kubernetes",
             "encrypted_uninstall",
             "plain_child_processes",
@@ -68,7 +77,7 @@ const DEPENDENCIES: &[Dependency] = &[
         ..NONE
     },
     Dependency {
-        tests: &["encrypted_underlays"],
+        tests: &["*encrypted_underlay"],
         prepare: |it| install(it, tools::UNDERLAY_TOOLS),
         ..NONE
     },
@@ -211,10 +220,16 @@ pub fn missing(test: &str, is_long: bool, has: Prerequisites) -> Option<(SkipRea
 
 /// Builds or downloads the dependencies of `tasks`.
 pub fn prepare(workspace: &Workspace, tasks: &[Task]) -> Result<Paths> {
+    let name = |task: &Task| match task.binary.prefix {
+        Some(_) => task.name(),
+        None => task.binary.name.clone(),
+    };
     let mut paths = Paths::new();
     for dependency in DEPENDENCIES {
-        let mut end_to_end = tasks.iter().filter(|it| it.binary.prefix.is_some());
-        if end_to_end.any(|it| dependency.user(&it.name(), it.is_long).is_some()) {
+        if tasks
+            .iter()
+            .any(|it| dependency.user(&name(it), it.is_long).is_some())
+        {
             paths.extend((dependency.prepare)(workspace)?);
         }
     }
