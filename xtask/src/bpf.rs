@@ -50,6 +50,18 @@ pub fn ensure_current(workspace: &Workspace) -> Result<PathBuf> {
     Ok(workspace.bpf_object())
 }
 
+/// Like [`ensure_current`], and makes the next build of the agent embed that object. The agent's
+/// build script would otherwise prefer a newer local build, which may be outdated or have logging.
+pub fn embed_current(workspace: &Workspace) -> Result<()> {
+    let (current, local) = (ensure_current(workspace)?, workspace.bpf_object());
+    if local.exists() {
+        let bytes =
+            fs::read(&current).with_context(|| format!("failed to read {}", current.display()))?;
+        write_if_changed(&local, &bytes)?;
+    }
+    Ok(())
+}
+
 /// Returns a one-line description of the compiler, such as `rustc 1.96.0 (ac68faa20 2026-05-25),
 /// host: x86_64-unknown-linux-gnu, LLVM version: 22.1.8`.
 fn describe_compiler(rust: &Toolchain) -> Result<String> {

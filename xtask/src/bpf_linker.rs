@@ -108,7 +108,7 @@ fn build(workspace: &Workspace, llvm: u32, prefix: &Path, root: &Path) -> Result
     Ok(())
 }
 
-fn find_existing(workspace: &Workspace, llvm: u32) -> Option<PathBuf> {
+pub fn find_existing(workspace: &Workspace, llvm: u32) -> Option<PathBuf> {
     let cached = workspace.store.get(STORE_KIND, &cache_key(llvm));
     command::find_program("bpf-linker")
         .into_iter()

@@ -81,7 +81,7 @@ pub fn example(workspace: &Workspace, name: &str, release: bool) -> Result<PathB
 }
 
 /// Builds the agent with the existing BPF object, and returns the path of the `overlay` binary.
-fn agent(workspace: &Workspace, options: Options) -> Result<PathBuf> {
+pub fn agent(workspace: &Workspace, options: Options) -> Result<PathBuf> {
     ui::step("building the agent");
     let mut cargo = command::cargo();
     cargo

@@ -62,6 +62,12 @@ pub fn ensure(workspace: &Workspace) -> Result<Toolchain> {
     })
 }
 
+/// Whether the BPF programs can be built without installing a compiler or building a linker.
+pub fn is_installed(workspace: &Workspace) -> bool {
+    find_usable(candidates(), workspace, &mut Vec::new())
+        .is_some_and(|rust| bpf_linker::find_existing(workspace, rust.version.llvm).is_some())
+}
+
 fn find_usable(
     candidates: Vec<PathBuf>,
     workspace: &Workspace,

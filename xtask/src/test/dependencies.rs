@@ -43,7 +43,8 @@ const DEPENDENCIES: &[Dependency] = &[
         ..NONE
     },
     Dependency {
-        tests: &["plain_log"],
+        tests: &["plain_log::bpf_debug_log_shows_drops_and_stays_readable_across_program_reloads"],
+        requires: Some(SkipReason::BpfToolchain),
         prepare: |it| Ok(vec![("OVERLAY_LOG_OBJECT", bpf::build_log_object(it)?)]),
         ..NONE
     },
@@ -202,9 +203,10 @@ impl Dependency {
     }
 }
 
-/// Whether this machine has the prerequisites that xtask cannot install.
+/// Whether this machine has the prerequisites that a test run does not install.
 #[derive(Debug, Clone, Copy)]
 pub struct Prerequisites {
+    pub bpf_toolchain: bool,
     pub micromamba: bool,
     pub previous_release: bool,
 }
@@ -212,6 +214,7 @@ pub struct Prerequisites {
 /// Returns why the end-to-end test `test` cannot run, with the name to list in the summary.
 pub fn missing(test: &str, is_long: bool, has: Prerequisites) -> Option<(SkipReason, &str)> {
     DEPENDENCIES.iter().find_map(|it| match it.requires? {
+        SkipReason::BpfToolchain if has.bpf_toolchain => None,
         SkipReason::Micromamba if has.micromamba => None,
         SkipReason::PreviousRelease if has.previous_release => None,
         reason => Some((reason, it.user(test, is_long)?)),
@@ -254,6 +257,7 @@ mod tests {
     #[test]
     fn missing_prerequisite_skips_only_the_tests_that_need_it() {
         let has = Prerequisites {
+            bpf_toolchain: true,
             micromamba: false,
             previous_release: true,
         };

@@ -62,7 +62,7 @@ use self::summary::Summary;
 use self::targets::{Selection, TESTS_CRATE, TestTarget};
 use self::task::Task;
 use crate::workspace::Workspace;
-use crate::{bpf, build, command, conda, previous_release, tools, ui, user, vm};
+use crate::{bpf, build, command, conda, previous_release, toolchain, tools, ui, user, vm};
 
 /// The crate whose doctests are run.
 const DOCTEST_CRATE: &str = "overlay-ebpf";
@@ -143,6 +143,7 @@ fn build_and_plan(
         host: &HostCapabilities::detect(root),
         matrix: arguments.kernel_matrix(&unbuilt),
         prerequisites: Prerequisites {
+            bpf_toolchain: arguments::is_ci() || toolchain::is_installed(workspace),
             micromamba: conda::is_available(),
             previous_release: previous_release::is_available(workspace),
         },
@@ -243,7 +244,8 @@ fn prepare_kernels(workspace: &Workspace, tasks: &[Task]) -> Result<()> {
 /// Builds or downloads everything that `tasks` need besides their binaries.
 fn prepare(workspace: &Workspace, arguments: &Arguments, tasks: &[Task]) -> Result<RunContext> {
     if arguments.release && tasks.iter().any(|it| it.binary.serial) {
-        build::run(
+        build::plugin(workspace, true)?;
+        build::agent(
             workspace,
             build::Options {
                 release: true,
@@ -311,15 +313,16 @@ fn print_plan(tasks: &[Task]) {
     }
 }
 
-/// Builds the BPF programs if `targets` includes tests of the `tests` crate and xtask runs as root.
+/// Compiles the BPF programs if the checked-in object is outdated. CI always compiles them, so that
+/// a test of xtask can compare the result with the checked-in object.
 fn build_bpf_if_needed(workspace: &Workspace, targets: &[TestTarget], root: bool) -> Result<()> {
-    if targets.iter().all(|target| target.package != TESTS_CRATE) {
-        return Ok(());
+    let packages = targets::packages(targets);
+    if arguments::is_ci() && packages.contains("xtask") {
+        bpf::build(workspace, false)
+    } else if root && packages.contains(TESTS_CRATE) {
+        bpf::embed_current(workspace)
+    } else {
+        // Every test that loads the BPF programs needs root.
+        Ok(())
     }
-    if !root {
-        // Every test that needs the BPF programs also needs root, so the build can be skipped.
-        ui::warn("not running as root: skipping the tests that need kernel privileges or a VM");
-        return Ok(());
-    }
-    bpf::build(workspace, false)
 }

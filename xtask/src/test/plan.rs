@@ -110,6 +110,7 @@ mod tests {
             },
             matrix: arguments.kernel_matrix(&[]),
             prerequisites: Prerequisites {
+                bpf_toolchain: true,
                 micromamba: true,
                 previous_release: true,
             },

@@ -8,6 +8,7 @@ use crate::conda;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SkipReason {
     Root,
+    BpfToolchain,
     Micromamba,
     PreviousRelease,
 }
@@ -34,6 +35,7 @@ impl Skipped {
         self.0.iter().map(|(reason, names)| {
             let (requirement, remedy) = match reason {
                 SkipReason::Root => ("root", "run `sudo -E env PATH=\"$PATH\" cargo xtask test`"),
+                SkipReason::BpfToolchain => ("the BPF toolchain", "run `cargo xtask build` once"),
                 SkipReason::Micromamba => ("micromamba", conda::INSTALL_HINT),
                 SkipReason::PreviousRelease => (
                     "the previous release in the Git history",
