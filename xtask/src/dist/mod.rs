@@ -268,7 +268,7 @@ mod tests {
         let directory = std::env::temp_dir().join(format!("overlay-{name}-{}", std::process::id()));
         let out = directory.join("out");
         fs::create_dir_all(&out).expect("a directory");
-        let program = std::env::current_exe().expect("a program");
+        let program = command::find_program("true").expect("a program");
         let mut files = InstallTree::default();
         for name in tree::PROGRAMS {
             files.add_program(name, program.clone());
