@@ -3,27 +3,20 @@
 use anyhow::Result;
 
 use crate::workspace::Workspace;
-use crate::{bpf_linker, conda, dist, fuzz, kubernetes, test, toolchain, tools, ui, vm};
+use crate::{bpf_linker, conda, dist, fuzz, kubernetes, test, toolchain, tools, ui};
 
 /// Runs `cargo xtask setup`, which installs up front the dependencies that the other commands would
 /// install on demand.
 pub fn run(workspace: &Workspace) -> Result<()> {
-    tools::ensure(workspace, tools::QEMU_TOOLS)?;
-    tools::ensure(workspace, tools::USER_MODE_TOOLS)?;
     tools::ensure(workspace, tools::NETWORK_TOOLS)?;
-    tools::ensure(workspace, tools::BROWSER_TOOLS)?;
-    tools::ensure(workspace, tools::ANSIBLE_TOOLS)?;
     tools::ensure(workspace, tools::BENCH_TOOLS)?;
-    tools::ensure(workspace, tools::UNDERLAY_TOOLS)?;
     tools::ensure(workspace, tools::WIREGUARD_TOOLS)?;
     tools::ensure(workspace, fuzz::TOOLS)?;
     let rust = toolchain::ensure(workspace)?;
     bpf_linker::ensure(workspace, &rust)?;
     tools::ensure(workspace, dist::TOOLS)?;
     test::fetch_for_tests(workspace)?;
-    for kernel in [vm::Kernel::V6_12, vm::Kernel::Newest] {
-        vm::user_mode_kernel(workspace, kernel)?;
-    }
+    test::build_default_kernels(workspace)?;
     if conda::is_available() {
         // Only `--long` tests need the upstream suite, so `fetch_for_tests` omits it.
         kubernetes::fetch(workspace, true)?;

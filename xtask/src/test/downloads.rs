@@ -7,10 +7,19 @@ use anyhow::Result;
 use super::packages::debian_rootfs;
 use crate::target::Target;
 use crate::workspace::Workspace;
-use crate::{conda, deno, docker, etcd, kubernetes, promtool, rootfs, vm};
+use crate::{conda, deno, docker, etcd, kubernetes, promtool, rootfs, tools, vm};
 
 /// Downloads Debian's kernels, the Docker daemons and the other programs that tests run.
 pub fn fetch_for_tests(workspace: &Workspace) -> Result<()> {
+    let packages = [
+        tools::QEMU_TOOLS,
+        tools::USER_MODE_TOOLS,
+        tools::BROWSER_TOOLS,
+        tools::ANSIBLE_TOOLS,
+        tools::UNDERLAY_TOOLS,
+        tools::SYNTAX_TOOLS,
+    ];
+    tools::ensure(workspace, &packages.concat())?;
     for kernel in vm::Kernel::ALL {
         vm::fetch(workspace, kernel)?;
     }
@@ -22,6 +31,14 @@ pub fn fetch_for_tests(workspace: &Workspace) -> Result<()> {
     if conda::is_available() {
         deno::fetch(workspace)?;
         kubernetes::fetch(workspace, false)?;
+    }
+    Ok(())
+}
+
+/// Builds the user-mode kernels of a default run, unless they are cached or prebuilt.
+pub fn build_default_kernels(workspace: &Workspace) -> Result<()> {
+    for kernel in [vm::Kernel::V6_12, vm::Kernel::Newest] {
+        vm::user_mode_kernel(workspace, kernel)?;
     }
     Ok(())
 }

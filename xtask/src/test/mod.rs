@@ -49,7 +49,7 @@ use self::binaries::TestBinary;
 use self::context::RunContext;
 use self::cpu_load::CpuLoad;
 use self::dependencies::Prerequisites;
-pub use self::downloads::fetch_for_tests;
+pub use self::downloads::{build_default_kernels, fetch_for_tests};
 use self::environments::{HostCapabilities, TestEnvironment};
 use self::history::TestHistory;
 use self::journal::Journal;
@@ -201,9 +201,15 @@ fn build_tests(
     if arguments.long || arguments.list || arguments.shard.is_some() {
         return binaries::build_all(workspace, targets);
     }
-    // Download the test dependencies while the tests compile.
+    // Downloads, kernel builds and cargo each leave CPUs idle at times, so they overlap.
     thread::scope(|scope| {
-        let fetched = scope.spawn(|| fetch_for_tests(workspace));
+        let fetched = scope.spawn(|| {
+            fetch_for_tests(workspace)?;
+            match arguments.kernel == vm::KernelChoice::All && !arguments.qemu {
+                true => build_default_kernels(workspace),
+                false => Ok(()),
+            }
+        });
         let built = binaries::build_all(workspace, targets)?;
         fetched
             .join()
