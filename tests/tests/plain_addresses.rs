@@ -97,12 +97,13 @@ struct Container {
     workload: Pid,
 }
 
-/// Starts a launcher in a new network namespace. The launcher exits after six seconds and leaves a
-/// background process running.
+/// Starts a launcher in a new network namespace. The launcher exits when [`Child::wait`] closes its
+/// standard input, and leaves a background process running.
 fn launch() -> Result<Container> {
-    let script = "sleep 300 >/dev/null 2>&1 & echo $!; exec sleep 6";
+    let script = "sleep 300 >/dev/null 2>&1 & echo $!; exec cat";
     let mut launcher = std::process::Command::new("unshare")
         .args(["--net", "sh", "-c", script])
+        .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()
         .context("unshare")?;
