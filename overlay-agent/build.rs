@@ -25,9 +25,10 @@ fn main() {
     let copy = out.join("overlay.o");
     fs::copy(&object, &copy)
         .unwrap_or_else(|error| panic!("failed to copy {}: {error}", object.display()));
-    // The ELF parser requires the embedded bytes to be aligned.
+    // The ELF parser requires the embedded bytes to be aligned. A `const` would be copied into each
+    // codegen unit that uses it.
     let text = format!(
-        "/// The BPF programs and maps.\npub const BPF_OBJECT: &[u8] = aya::include_bytes_aligned!({copy:?});\n"
+        "/// The BPF programs and maps.\npub static BPF_OBJECT: &[u8] = aya::include_bytes_aligned!({copy:?});\n"
     );
     let generated = out.join("bpf_object.rs");
     fs::write(&generated, text)
