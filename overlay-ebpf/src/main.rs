@@ -2,9 +2,10 @@
 //! drop if the module returns one, and returns the verdict to the kernel.
 #![cfg_attr(target_arch = "bpf", no_std, no_main)]
 // `core::sync::atomic` has no compare-and-swap on the BPF target, so the programs use intrinsics.
+// Inline assembly, which `subprog::opaque` needs, is unstable on this target too.
 #![cfg_attr(
     target_arch = "bpf",
-    feature(core_intrinsics),
+    feature(asm_experimental_arch, core_intrinsics),
     allow(internal_features)
 )]
 
@@ -20,13 +21,11 @@ mod programs;
 #[cfg(target_arch = "bpf")]
 mod entry {
     use aya_ebpf::{
-        bindings::xdp_action,
         macros::{classifier, xdp},
         programs::{TcContext, XdpContext},
     };
 
     use crate::programs::{
-        TC_DROP,
         decrypted_rx::decrypted_rx as decrypted_rx_path,
         endpoint_tx::{endpoint_tx as endpoint_tx_path, hide_drop_from_sender, refine_reason},
         flow_stats,
@@ -44,46 +43,45 @@ mod entry {
         hide_drop_from_sender(verdict.unwrap_or_else(|mut drop| {
             drop.reason = refine_reason(&ctx, drop.reason);
             flow_stats::count_send_failure(&ctx, &drop);
-            report::dropped_skb(&ctx, drop, TC_DROP)
+            report::dropped(&ctx, &drop)
         }))
     }
 
     #[classifier]
     pub fn reentry(ctx: TcContext) -> i32 {
-        reentry_path(&ctx).unwrap_or_else(|drop| report::dropped_skb(&ctx, drop, TC_DROP))
+        reentry_path(&ctx).unwrap_or_else(|drop| report::dropped(&ctx, &drop))
     }
 
     #[xdp(frags)]
     pub fn underlay_rx_xdp(ctx: XdpContext) -> u32 {
-        underlay_rx_xdp_path(&ctx)
-            .unwrap_or_else(|drop| report::dropped_xdp(&ctx, drop, xdp_action::XDP_DROP))
+        underlay_rx_xdp_path(&ctx).unwrap_or_else(|drop| report::dropped_xdp(&ctx, &drop))
     }
 
     #[classifier]
     pub fn underlay_rx(ctx: TcContext) -> i32 {
-        underlay_rx_path(&ctx).unwrap_or_else(|drop| report::dropped_skb(&ctx, drop, TC_DROP))
+        underlay_rx_path(&ctx).unwrap_or_else(|drop| report::dropped(&ctx, &drop))
     }
 
     #[classifier]
     pub fn decrypted_rx(ctx: TcContext) -> i32 {
-        decrypted_rx_path(&ctx).unwrap_or_else(|drop| report::dropped_skb(&ctx, drop, TC_DROP))
+        decrypted_rx_path(&ctx).unwrap_or_else(|drop| report::dropped(&ctx, &drop))
     }
 
     #[classifier]
     pub fn underlay_audit(ctx: TcContext) -> i32 {
         underlay_audit_path::<{ audit::L3_OFFSET_ETHERNET }>(&ctx)
-            .unwrap_or_else(|drop| report::dropped_skb(&ctx, drop, TC_DROP))
+            .unwrap_or_else(|drop| report::dropped(&ctx, &drop))
     }
 
     #[classifier]
     pub fn underlay_audit_l3(ctx: TcContext) -> i32 {
         underlay_audit_path::<{ audit::L3_OFFSET_RAW_IP }>(&ctx)
-            .unwrap_or_else(|drop| report::dropped_l3_skb(&ctx, drop, TC_DROP))
+            .unwrap_or_else(|drop| report::dropped_l3(&ctx, &drop))
     }
 
     #[classifier]
     pub fn sink(ctx: TcContext) -> i32 {
-        sink_path(&ctx).unwrap_or_else(|drop| report::dropped_skb(&ctx, drop, TC_DROP))
+        sink_path(&ctx).unwrap_or_else(|drop| report::dropped(&ctx, &drop))
     }
 }
 

@@ -213,5 +213,10 @@ fn rustflags(crates: &Path) -> Vec<String> {
         // The kernel receives map types as BTF, which the linker generates from debug information.
         "-Cdebuginfo=2".to_owned(),
         "-Clink-arg=--btf".to_owned(),
+        // The 32-bit instructions of version 3 (Linux 5.1) need no shifts to clear the upper bits.
+        "-Ctarget-cpu=v3".to_owned(),
+        // Otherwise short copies call `memcpy` or `memset`, whose loops the verifier follows byte by
+        // byte.
+        "-Clink-arg=--disable-expand-memcpy-in-order".to_owned(),
     ]
 }

@@ -1,8 +1,11 @@
 //! Anti-spoofing for sent and received frames: the IP addresses that a frame claims must belong to
 //! its source MAC.
+//!
+//! Addresses are 16-bit words in memory order, which take half the instructions of bytes.
 
+use bytemuck::{Zeroable as _, cast_mut, cast_ref};
 use overlay_ebpf::{
-    abi::{AddressKey, DropReason, MacAddr, ids::is_mapped},
+    abi::{DropReason, PrefixKey},
     packet::{
         arp::Arp,
         ethernet::ether_type,
@@ -13,67 +16,67 @@ use overlay_ebpf::{
     },
 };
 
-use super::{frame::Frame, maps, words::mapped};
+use super::{
+    frame::{Tail, words},
+    mac::{mac_eq, mac_words},
+    maps,
+};
 
-/// Checks the network-layer source address of a frame whose Ethernet payload starts at offset `L3`.
+/// Offset of the Ethernet payload.
+const L3: usize = 14;
+
+/// Checks the network-layer source address of an Ethernet frame.
 ///
-/// The caller has already checked that `mac` belongs to the sending endpoint. Frames that are
-/// neither IP nor ARP have no address to check, so they pass.
+/// The caller has already checked that the source MAC belongs to the sending endpoint. Frames that
+/// are neither IP nor ARP have no address to check, so they pass.
 ///
 /// Not inlined, so that later calls can reuse its stack space.
 #[inline(never)]
-pub fn check<F: Frame, const L3: usize>(
-    frame: &F,
-    ethertype: u16,
-    vni: u32,
-    mac: &[u8; 6],
-) -> Result<(), DropReason> {
-    let (l3, mac) = (L3, *mac);
-    match ethertype {
+pub fn check(frame: Tail, vni: u32) -> Result<(), DropReason> {
+    let frame = &frame;
+    let [mac @ .., ethertype] = words::<4>(frame, L3 - 8).ok_or(DropReason::TooShort)?;
+    let [high, low] = match u16::from_be(*ethertype) {
         ether_type::IPV4 => {
-            let header = frame.bytes::<20>(l3).ok_or(DropReason::TooShort)?;
-            let ip = Ipv4::parse(header).map_err(|_| DropReason::TooShort)?;
-            check_owner(vni, mapped(ip.source), mac)
+            let header = words::<10>(frame, L3).ok_or(DropReason::TooShort)?;
+            Ipv4::parse(cast_ref(header)).map_err(|_| DropReason::TooShort)?;
+            [header[6], header[7]]
         }
-        ether_type::IPV6 => check_ipv6(frame, l3, vni, mac),
+        ether_type::IPV6 => return check_ipv6(frame, vni, mac),
         ether_type::ARP => {
-            let body = frame.bytes::<28>(l3).ok_or(DropReason::TooShort)?;
-            let arp = Arp::parse(body).map_err(|_| DropReason::SpoofedAddress)?;
-            if arp.sender_mac != mac {
+            let body = words::<14>(frame, L3).ok_or(DropReason::TooShort)?;
+            let arp = Arp::parse(cast_ref(body)).map_err(|_| DropReason::SpoofedAddress)?;
+            let [_, _, _, _, sender_mac @ .., high, low, _, _, _, _, _] = body;
+            if !mac_eq(sender_mac, mac) {
                 return Err(DropReason::SpoofedAddress);
             }
             // An ARP probe tests whether an address is free and claims none (RFC 5227 section
             // 2.1.1).
             if arp.is_probe() {
-                Ok(())
-            } else {
-                check_owner(vni, mapped(arp.sender_ip), mac)
+                return Ok(());
             }
+            [*high, *low]
         }
-        _ => Ok(()),
-    }
+        _ => return Ok(()),
+    };
+    check_owner(vni, &[0, 0, 0, 0, 0, 0xffff, high, low], mac)
 }
 
 #[inline(always)]
-fn check_ipv6<F: Frame>(frame: &F, l3: usize, vni: u32, mac: [u8; 6]) -> Result<(), DropReason> {
-    let header = frame.bytes::<40>(l3).ok_or(DropReason::TooShort)?;
-    let ip = Ipv6::parse(header).map_err(|_| DropReason::TooShort)?;
-    if ip.source == [0; 16] {
+fn check_ipv6(frame: &Tail, vni: u32, mac: &[u16; 3]) -> Result<(), DropReason> {
+    let header = words::<20>(frame, L3).ok_or(DropReason::TooShort)?;
+    let ip = Ipv6::parse(cast_ref(header)).map_err(|_| DropReason::TooShort)?;
+    let [_, _, _, _, source @ .., _, _, _, _, _, _, _, _] = header;
+    match source {
         // Duplicate address detection and multicast listener reports have the source `::`. Both are
         // sent only to multicast groups.
-        return if ip.destination[0] == 0xff {
-            Ok(())
-        } else {
-            Err(DropReason::SpoofedAddress)
-        };
-    }
-    if is_mapped(&ip.source) {
-        // The maps store IPv4 addresses in IPv4-mapped form, so this source would match an IPv4
+        [0, 0, 0, 0, 0, 0, 0, 0] if ip.destination[0] == 0xff => return Ok(()),
+        // The maps store IPv4 addresses in IPv4-mapped form, so such a source would match an IPv4
         // entry. No endpoint owns it as an IPv6 address.
-        return Err(DropReason::SpoofedAddress);
-    }
-    if !is_own_link_local(&ip.source, mac) {
-        check_owner(vni, ip.source, mac)?;
+        [0, 0, 0, 0, 0, 0, 0, 0] | [0, 0, 0, 0, 0, 0xffff, _, _] => {
+            return Err(DropReason::SpoofedAddress);
+        }
+        _ if is_own_link_local(source, mac) => {}
+        _ => check_owner(vni, source, mac)?,
     }
     if ndp::is_valid_hop_limit(ip.hop_limit)
         && matches!(
@@ -87,13 +90,13 @@ fn check_ipv6<F: Frame>(frame: &F, l3: usize, vni: u32, mac: [u8; 6]) -> Result<
         return Err(DropReason::SpoofedAddress);
     }
     if ip.next_header == ip_protocol::ICMPV6
-        && let Some(icmp) = frame.bytes::<24>(l3 + 40)
-        && let Ok(advertisement) = NeighbourAdvertisement::parse(icmp)
-        && !is_own_link_local(&advertisement.target, mac)
+        && let Some(icmp @ [_, _, _, _, target @ ..]) = words::<12>(frame, L3 + 40)
+        && NeighbourAdvertisement::parse(cast_ref(icmp)).is_ok()
+        && !is_own_link_local(target, mac)
     {
         // A neighbour advertisement claims its target address, so the sender must own that address
         // too.
-        return check_owner(vni, advertisement.target, mac);
+        return check_owner(vni, target, mac);
     }
     Ok(())
 }
@@ -101,15 +104,23 @@ fn check_ipv6<F: Frame>(frame: &F, l3: usize, vni: u32, mac: [u8; 6]) -> Result<
 /// Whether `address` is the link-local address that the kernel derives from `mac` (RFC 4291
 /// appendix A).
 #[inline(always)]
-pub fn is_own_link_local(address: &[u8; 16], mac: [u8; 6]) -> bool {
-    let [_, _, _, _, _, _, _, _, a, b, c, d, e, f, g, h] = *address;
-    ndp::is_link_local(*address) && [a, b, c, d, e, f, g, h] == MacAddr(mac).eui64()
+pub fn is_own_link_local(address: &[u16; 8], mac: &[u16; 3]) -> bool {
+    let [third, fourth] = mac[1].to_ne_bytes();
+    ndp::is_link_local(*cast_ref(address))
+        && address[4] == mac[0] ^ u16::from_ne_bytes([2, 0])
+        && address[5] == u16::from_ne_bytes([third, 0xff])
+        && address[6] == u16::from_ne_bytes([0xfe, fourth])
+        && address[7] == mac[2]
 }
 
 #[inline(always)]
-fn check_owner(vni: u32, address: [u8; 16], mac: [u8; 6]) -> Result<(), DropReason> {
-    match maps::source_owner(AddressKey { vni, address }) {
-        Some(entry) if entry.mac == mac => Ok(()),
+fn check_owner(vni: u32, address: &[u16; 8], mac: &[u16; 3]) -> Result<(), DropReason> {
+    let mut key = PrefixKey::zeroed();
+    (key.length, key.first.vni) = (PrefixKey::WHOLE, vni);
+    let [_, _, _, _, key_address @ ..]: &mut [u16; 12] = cast_mut(&mut key);
+    *key_address = *address;
+    match maps::owner(&key) {
+        Some(owner) if mac_eq(&mac_words(owner), mac) => Ok(()),
         _ => Err(DropReason::SpoofedAddress),
     }
 }

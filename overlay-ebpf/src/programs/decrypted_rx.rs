@@ -29,33 +29,38 @@ pub fn decrypted_rx(ctx: &TcContext) -> Result<i32, Drop> {
     if !ethernet_header::normalize_decrypted(ctx) {
         return Err(drop(DropReason::DecapFailed));
     }
-    let spi = spi(ctx);
+    let (has_sa, spi) = spi(ctx);
     // Clear the mark that the firewall sets on ESP from peers.
     ctx.set_mark(0);
-    let cached = match spi {
-        Some(spi) => rx_cache::lookup(ctx, config, Path::Ipsec, spi),
-        None => CacheLookup::Miss(None),
+    let cached = match has_sa {
+        true => rx_cache::lookup(ctx, config, Path::Ipsec, spi),
+        false => CacheLookup::Miss(None),
     };
     let entry = match cached {
         CacheLookup::Hit(result) => return Ok(deliver::finish(ctx, result, true)),
         CacheLookup::Miss(entry) => entry,
     };
-    let outer = match outer::classify(ctx, config, ctx.len()).map_err(drop)? {
-        Class::Vxlan(outer) => outer,
-        Class::Foreign | Class::Esp(_) | Class::EspInUdp(_) => {
+    let mut outer = Outer::default();
+    match outer::classify(ctx, config, ctx.len(), &mut outer).map_err(drop)? {
+        Class::Vxlan => {}
+        Class::Foreign | Class::Esp | Class::EspInUdp => {
             return Err(drop(DropReason::ForeignTraffic));
         }
-    };
+    }
     let drop = |reason| outer.drop(reason, direction);
+    if !has_sa {
+        return Err(drop(DropReason::ForeignTraffic));
+    }
     check_sa(config, spi, &outer).map_err(drop)?;
     frame::make_linear(ctx, MAX_HEADERS_LEN);
     let delivery = rx_cache::resolve(ctx, &outer, Path::Ipsec, entry).map_err(drop)?;
     Ok(deliver::frame(ctx, &outer, &delivery, direction))
 }
 
-/// Returns the SPI of the SA that decrypted the packet, or `None` if the packet has no IPsec state.
+/// Returns whether an SA decrypted the packet, and that SA's SPI. With an `Option`, LLVM would copy
+/// the uninitialized value of `None`, which the verifier rejects.
 #[inline(always)]
-fn spi(ctx: &TcContext) -> Option<u32> {
+fn spi(ctx: &TcContext) -> (bool, u32) {
     let mut uninit = MaybeUninit::uninit();
     // SAFETY: an all-zero `bpf_xfrm_state` is valid.
     let state: &mut bpf_xfrm_state = unsafe { words::clear(&mut uninit) };
@@ -70,7 +75,7 @@ fn spi(ctx: &TcContext) -> Option<u32> {
             0,
         )
     };
-    (found >= 0).then_some(u32::from_be(state.spi))
+    (found >= 0, u32::from_be(state.spi))
 }
 
 /// Checks that the SA that decrypted the packet was installed by the agent for the sending peer.
@@ -78,9 +83,9 @@ fn spi(ctx: &TcContext) -> Option<u32> {
 /// Any other process with `CAP_NET_ADMIN` can install an SA with the overlay's `if_id` and an
 /// arbitrary selector.
 #[inline(always)]
-fn check_sa(config: &Config, spi: Option<u32>, outer: &Outer) -> Result<(), DropReason> {
+fn check_sa(config: &Config, spi: u32, outer: &Outer) -> Result<(), DropReason> {
     let key = SecurityAssociationKey {
-        spi: spi.ok_or(DropReason::ForeignTraffic)?,
+        spi,
         receiver: config.node,
     };
     match maps::security_association(&key) {

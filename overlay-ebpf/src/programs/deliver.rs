@@ -23,7 +23,7 @@ use overlay_ebpf::{
 use super::{
     TC_DROP, flow_stats,
     frame::{Frame as _, SkBuffFields as _, copy_ethernet, store},
-    inner::{Delivery, Target, delivery_flags},
+    inner::{Delivery, delivery_flags},
     maps, origin,
     outer::{self, Outer},
     policy, report, service,
@@ -40,19 +40,16 @@ const MIN_IP_FRAME_LEN: u32 = 14 + 20;
 /// Decapsulates a packet and delivers the inner frame. Returns the TC verdict.
 #[inline(always)]
 pub fn frame(ctx: &TcContext, outer: &Outer, delivery: &Delivery, direction: Direction) -> i32 {
-    let ifindex = match delivery.target {
-        Target::Endpoint { ifindex } => ifindex,
-        Target::Flood => delivery_flags::ANY,
-    };
+    let ifindex = delivery.ifindex;
     let from_ipsec = matches!(direction, Direction::FromIpsec);
     let verdict = deliver(
         ctx.skb.skb,
         outer.peer,
         outer.vni | u32::from(outer.dscp_ecn) << 24,
         ifindex,
-        u32::from(delivery.ether_type) | u32::from(outer.ipv6) << 16 | u32::from(from_ipsec) << 17,
+        delivery.ether_type | u32::from(outer.ipv6) << 16 | u32::from(from_ipsec) << 17,
     );
-    if verdict < 0 && ifindex == delivery_flags::ANY {
+    if verdict < 0 && ifindex == Delivery::FLOOD {
         return flood(ctx.skb.skb, outer.vni, outer.peer, from_ipsec.into());
     }
     finish(ctx, verdict, from_ipsec)
@@ -80,9 +77,6 @@ extern "C" fn deliver(
     ifindex: u32,
     ether_type_flags: u32,
 ) -> i32 {
-    if skb.is_null() {
-        return TC_DROP;
-    }
     let outer = Outer {
         ipv6: ether_type_flags & 1 << 16 != 0,
         dscp_ecn: (vni_dscp_ecn >> 24) as u8,
@@ -207,8 +201,7 @@ fn strip<const OVERHEAD: usize>(ctx: &TcContext, outer: &Outer, length: u32, fla
 /// knows to be encapsulated.
 #[inline(never)]
 fn decapsulate_short_frame(ctx: &TcContext, overhead: u32, length: u32) -> bool {
-    // The compiler zeroes `u64` elements with one store each. It would zero a byte array with a
-    // `memset` call that loops over the bytes.
+    // The compiler zeroes an array with one store per element.
     let mut frame = [0_u64; 8];
     // The mask proves to the verifier that the length is between 14 and 45 bytes.
     let length = (core::hint::black_box(length - 14) & 31) + 14;
@@ -229,7 +222,7 @@ fn decapsulate_short_frame(ctx: &TcContext, overhead: u32, length: u32) -> bool 
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn deliver_with_flags(skb: *mut __sk_buff, bits: u32, from_ipsec: Bool) -> i32 {
-    let (false, Some(config)) = (skb.is_null(), maps::config()) else {
+    let Some(config) = maps::config() else {
         return TC_DROP;
     };
     let (ctx, ifindex) = (TcContext::new(skb), bits & !delivery_flags::ALL);
@@ -262,9 +255,6 @@ extern "C" fn drop_decapsulated(
     reason: DropReason,
     from_ipsec: Bool,
 ) -> i32 {
-    if skb.is_null() {
-        return TC_DROP;
-    }
     let drop = report::Drop {
         vni: maps::local_port(&LocalPortKey { ifindex }).map_or(0, |port| port.vni),
         ..report::Drop::new(reason, direction(from_ipsec.is_true()))
@@ -327,31 +317,55 @@ fn redirect_via_transmit(
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn flood(skb: *mut __sk_buff, vni: u32, peer: u32, from_ipsec: Bool) -> i32 {
-    if skb.is_null() {
-        return TC_DROP;
-    }
-    let ctx = TcContext::new(skb);
     let has_policies = policy::is_used_in(vni);
-    let direction = direction(from_ipsec.is_true());
-    let mut failed = false;
+    let mut steps = 0;
     for position in 0..FLOOD_TARGETS_MAX {
-        let Some(target) = maps::flood_target(&FloodKey { vni, position }) else {
-            break;
-        };
-        if target.location != Location::Local {
+        let step = flood_to(skb, vni, position, has_policies, from_ipsec);
+        if step == FloodStep::End {
             break;
         }
-        if has_policies && policy::denies_clone(&ctx, target.ifindex, direction) {
-            continue;
-        }
-        failed |= ctx.clone_redirect(target.ifindex, 0).is_err();
+        steps |= step as u32;
     }
-    if !failed {
+    if steps == FloodStep::Done as u32 {
         // The endpoints have received clones. Discarding the original is not counted as a drop.
         return TC_DROP;
     }
+    let direction = direction(from_ipsec.is_true());
     let drop = report::Drop::new(DropReason::MulticastReplicationFailed, direction);
-    report::dropped(&ctx, &report::Drop { vni, peer, ..drop })
+    report::dropped(&TcContext::new(skb), &report::Drop { vni, peer, ..drop })
+}
+
+/// The result of [`flood_to`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+#[repr(u32)]
+enum FloodStep {
+    /// The endpoint has received a clone, or its policies deny the frame.
+    Done = 0,
+    Failed = 1,
+    /// The flood list has no more local endpoints.
+    End = 2,
+}
+
+/// Global function that sends a clone to the local endpoint at `position` in the flood list.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn flood_to(
+    skb: *mut __sk_buff,
+    vni: u32,
+    position: u32,
+    has_policies: Bool,
+    from_ipsec: Bool,
+) -> FloodStep {
+    let target = maps::flood_target(&FloodKey { vni, position });
+    let Some(target) = target.filter(|target| target.location == Location::Local) else {
+        return FloodStep::End;
+    };
+    let (ctx, direction) = (TcContext::new(skb), direction(from_ipsec.is_true()));
+    let is_denied = has_policies.is_true() && policy::denies_clone(&ctx, target.ifindex, direction);
+    match is_denied || ctx.clone_redirect(target.ifindex, 0).is_ok() {
+        true => FloodStep::Done,
+        false => FloodStep::Failed,
+    }
 }
 
 /// Returns the new ECN field for the inner IP header, or `None` if the field does not change (RFC

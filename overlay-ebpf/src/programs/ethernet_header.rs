@@ -59,9 +59,6 @@ pub fn prepend(ctx: &TcContext) -> bool {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn rewrite_received(skb: *mut __sk_buff) -> Bool {
-    if skb.is_null() {
-        return Bool::False;
-    }
     let ctx = &TcContext::new(skb);
     // The kernel passes a frame with a VLAN ID to the VLAN device after this hook. On this device,
     // the frame belongs to another network, which may use the same addresses.
@@ -79,9 +76,6 @@ extern "C" fn rewrite_received(skb: *mut __sk_buff) -> Bool {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn rewrite_decrypted(skb: *mut __sk_buff) -> Status {
-    if skb.is_null() {
-        return Status::Failed;
-    }
     let ctx = &TcContext::new(skb);
     let has_header = match is_missing(ctx) {
         true => prepend(ctx),
@@ -127,8 +121,7 @@ fn is_for_overlay_port<const L3: usize>(ctx: &TcContext) -> bool {
         _ => None,
     };
     let port = udp.map_or(0, |udp| udp.destination_port);
-    port != 0
-        && (port == config.port || port == config.esp_in_udp_port || port == config.udp_port())
+    port != 0 && outer::is_overlay_port(config, port)
 }
 
 #[inline(always)]

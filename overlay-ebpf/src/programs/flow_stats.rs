@@ -18,7 +18,7 @@ use super::{
     connection_table,
     frame::{self, SkBuffFields as _},
     maps,
-    outer::{self, Outer},
+    outer::Outer,
     report::Drop,
     subprog::{Bool, Unit},
 };
@@ -87,11 +87,7 @@ pub fn count_too_big(skb: *mut __sk_buff) {
 /// Returns whether flow monitoring is on.
 #[inline(always)]
 pub fn count_received(ctx: &TcContext, outer: &Outer, reason: Option<DropReason>) -> bool {
-    let offset = if outer.ipv6 {
-        outer::V6_LEN
-    } else {
-        outer::V4_LEN
-    };
+    let offset = outer.inner_offset();
     let outcome = reason.map_or(0, |reason| reason as u32) | RECEIVED;
     let vni_offset = outer.vni | (offset as u32) << 24;
     reason.is_none() && count_known_datagram(ctx.skb.skb, vni_offset, outer.peer).is_true()
@@ -104,9 +100,6 @@ pub fn count_received(ctx: &TcContext, outer: &Outer, reason: Option<DropReason>
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn count_known_datagram(skb: *mut __sk_buff, vni_offset: u32, peer: u32) -> Bool {
-    if skb.is_null() {
-        return Bool::False;
-    }
     let ctx = TcContext::new(skb);
     let offset = frame_offset(vni_offset);
     let tuple = frame::words(&ctx, offset as usize).and_then(segment::datagram_tuple);
@@ -144,7 +137,7 @@ const fn frame_offset(vni_offset: u32) -> u32 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn count_frame(skb: *mut __sk_buff, vni_offset: u32, peer: u32, outcome: u32) -> Bool {
-    let (false, Some(now)) = (skb.is_null(), maps::counting_time()) else {
+    let Some(now) = maps::counting_time() else {
         return Bool::False;
     };
     if UNATTRIBUTABLE_REASONS >> (outcome & 63) & 1 != 0 {
@@ -185,7 +178,7 @@ impl Headers for FrameAt<'_> {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn parse_counted_packet(skb: *mut __sk_buff, vni_offset: u32) -> Sender {
-    let (false, Some(scratch)) = (skb.is_null(), maps::counted_packet(0)) else {
+    let Some(scratch) = maps::counted_packet(0) else {
         return Sender::None;
     };
     let ctx = TcContext::new(skb);
@@ -224,7 +217,7 @@ extern "C" fn update_flow_counters(
     outcome: u32,
     now: u64,
 ) -> Unit {
-    let (false, Some(scratch)) = (skb.is_null(), maps::counted_packet(0)) else {
+    let Some(scratch) = maps::counted_packet(0) else {
         return Unit::Unit;
     };
     let flow = maps::counted_flow(&scratch.key, &scratch.empty).or_else(|| {

@@ -8,6 +8,8 @@ use aya_ebpf::{
     programs::{TcContext, XdpContext},
 };
 
+use super::subprog::opaque;
+
 /// A packet that a program can read in place: an skb or an XDP buffer.
 pub trait Frame {
     fn start(&self) -> usize;
@@ -52,6 +54,39 @@ impl Frame for XdpContext {
     }
 }
 
+/// The part of a packet from an offset that is only known at run time. One copy of the code then
+/// serves all offsets. A helper call that can move the packet invalidates the value.
+#[derive(Clone, Copy)]
+pub struct Tail {
+    start: usize,
+    end: usize,
+}
+
+impl Tail {
+    /// `offset` must be even, and the verifier must know a bound for it.
+    #[inline(always)]
+    pub fn new(frame: &impl Frame, offset: usize) -> Self {
+        // The verifier accepts an access only if the bounds check used the same sum.
+        let start = opaque((frame.start() + offset) as u64) as usize;
+        Self {
+            start,
+            end: frame.end(),
+        }
+    }
+}
+
+impl Frame for Tail {
+    #[inline(always)]
+    fn start(&self) -> usize {
+        self.start
+    }
+
+    #[inline(always)]
+    fn end(&self) -> usize {
+        self.end
+    }
+}
+
 /// Pulls the first `length` bytes, or the whole packet if it is shorter, into the skb's linear
 /// part.
 #[inline(always)]
@@ -83,9 +118,9 @@ pub fn store<const N: usize>(ctx: &TcContext, offset: usize, bytes: &[u8; N]) ->
 /// Writes 16-bit words, in memory order, at the even `offset`. Returns `false` if the range is
 /// outside the packet's linear part.
 #[inline(always)]
-pub fn store_words<const N: usize>(ctx: &TcContext, offset: usize, words: [u16; N]) -> bool {
-    let start = ctx.data();
-    if start + offset + 2 * N > ctx.data_end() {
+pub fn store_words<const N: usize>(frame: &impl Frame, offset: usize, words: [u16; N]) -> bool {
+    let start = frame.start();
+    if start + offset + 2 * N > frame.end() {
         return false;
     }
     // SAFETY: the range is checked and exclusive, as in `store`. The address is aligned: `offset`
@@ -95,8 +130,8 @@ pub fn store_words<const N: usize>(ctx: &TcContext, offset: usize, words: [u16; 
     true
 }
 
-/// Like [`store_words`], but copies from a reference. It copies word by word, because LLVM compiles
-/// an array copy to a `memcpy` call that loops over the bytes.
+/// Like [`store_words`], but copies from a reference. Copying word by word needs only one
+/// register.
 #[inline(always)]
 pub fn copy_words<const N: usize>(ctx: &TcContext, offset: usize, words: &[u16; N]) -> bool {
     let start = ctx.data();
@@ -114,9 +149,9 @@ pub fn copy_words<const N: usize>(ctx: &TcContext, offset: usize, words: &[u16; 
 /// Returns the `N` 16-bit words at the even `offset`, or `None` if they are outside the packet's
 /// linear part.
 #[inline(always)]
-pub fn words<const N: usize>(ctx: &TcContext, offset: usize) -> Option<&[u16; N]> {
-    let start = ctx.data();
-    if start + offset + 2 * N > ctx.data_end() {
+pub fn words<const N: usize>(frame: &impl Frame, offset: usize) -> Option<&[u16; N]> {
+    let start = frame.start();
+    if start + offset + 2 * N > frame.end() {
         return None;
     }
     // SAFETY: the range was checked above (see `Frame::bytes`), and it is 2-byte aligned (see
@@ -139,8 +174,7 @@ pub fn copy_ethernet(ctx: &TcContext, from: usize, to: usize) -> bool {
     // SAFETY: both ranges were checked above, are 2-byte aligned (see `store_words`), and do not
     // overlap.
     unsafe {
-        // Copy word by word, because LLVM compiles an array copy to a call that loops over the
-        // bytes.
+        // Copying word by word needs only one register.
         for word in 0..7 {
             ptr::write_volatile(copy.add(word), ptr::read_volatile(source.add(word)));
         }

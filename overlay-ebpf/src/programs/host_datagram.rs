@@ -17,10 +17,13 @@ use overlay_ebpf::{
     },
 };
 
-use super::{atomic, maps, outer, subprog::Bool};
+use super::{
+    atomic, maps, outer,
+    subprog::{Bool, without_unrolling},
+};
 
 /// The number of extension headers in the longest chain without IPsec (RFC 8200 section 4.1).
-const MAX_EXTENSION_HEADERS: usize = 5;
+const MAX_EXTENSION_HEADERS: u32 = 5;
 
 /// Identifies a fragmented datagram exactly: IP version, peer index and IP identification. The value
 /// is never 0.
@@ -59,9 +62,6 @@ impl DatagramId {
 #[unsafe(export_name = "is_host_datagram")]
 #[inline(never)]
 pub extern "C" fn is_allowed(skb: *mut __sk_buff, l3: u32, peer: u32) -> Bool {
-    if skb.is_null() {
-        return Bool::False;
-    }
     let (ctx, l3) = (&TcContext::new(skb), l3 as usize);
     Bool::from(match ctx.load::<[u8; ipv4::HEADER_LEN]>(l3) {
         Ok(header) if header[0] >> 4 == 6 => allows_ipv6(ctx, l3, header[6], peer),
@@ -86,7 +86,7 @@ fn allows_ipv4(ctx: &TcContext, l3: usize, ip: &Ipv4, peer: u32) -> bool {
 #[inline(always)]
 fn allows_ipv6(ctx: &TcContext, l3: usize, mut protocol: u8, peer: u32) -> bool {
     let (mut offset, mut fragmented) = (l3 + ipv6::HEADER_LEN, None);
-    for _ in 0..MAX_EXTENSION_HEADERS {
+    for _ in without_unrolling(MAX_EXTENSION_HEADERS) {
         if !matches!(
             protocol,
             HOP_BY_HOP | ROUTING | FRAGMENT | DESTINATION_OPTIONS

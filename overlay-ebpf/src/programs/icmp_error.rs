@@ -37,9 +37,6 @@ pub fn send(ctx: &TcContext, mtu: u32) -> Option<i32> {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn send_icmp_error(skb: *mut __sk_buff, mtu: u32) -> i32 {
-    if skb.is_null() {
-        return OptionalVerdict::NONE.0;
-    }
     build_and_send(&TcContext::new(skb), mtu).unwrap_or(OptionalVerdict::NONE.0)
 }
 

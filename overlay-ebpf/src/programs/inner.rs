@@ -1,7 +1,10 @@
 //! Validates the inner frame of a received packet, for all receive programs. It checks that the
 //! sending peer may deliver the frame, and finds the destination endpoint.
 
-use aya_ebpf::programs::TcContext;
+use aya_ebpf::{
+    bindings::{__sk_buff, xdp_md},
+    programs::{TcContext, XdpContext},
+};
 use overlay_ebpf::{
     abi::{
         DropReason, Endpoint, EndpointKey, GATEWAY_MAC, Location, MacAddr, MembershipKey,
@@ -12,10 +15,11 @@ use overlay_ebpf::{
 
 use super::{
     anti_spoof,
-    frame::Frame,
+    frame::{Frame, Tail},
     maps,
     outer::{self, Outer},
     policy,
+    subprog::{Status, scratch_mut},
 };
 
 /// Number of bytes that validation reads from a packet: the outer headers, and the inner headers up
@@ -32,19 +36,18 @@ pub enum Path {
     Ipsec = 1,
 }
 
-/// The sender and destination of a frame that has passed validation.
+/// The destination of a frame that has passed validation.
+#[derive(Clone, Copy, Default)]
 pub struct Delivery {
-    pub peer: u32,
-    pub target: Target,
+    /// The endpoint's host-side device, combined with [`delivery_flags`], or [`Self::FLOOD`].
+    pub ifindex: u32,
     /// Ethertype of the inner frame.
-    pub ether_type: u16,
+    pub ether_type: u32,
 }
 
-pub enum Target {
-    /// A single endpoint. `ifindex` is its host-side device, combined with [`delivery_flags`].
-    Endpoint { ifindex: u32 },
-    /// All local endpoints of the network.
-    Flood,
+impl Delivery {
+    /// The frame is for all local endpoints of the network.
+    pub const FLOOD: u32 = delivery_flags::ANY;
 }
 
 /// Flags in the upper bits of an ifindex, for frames that need more than a direct redirect. Real
@@ -67,25 +70,81 @@ pub mod delivery_flags {
     pub const ALL: u32 = ANY | GATEWAY | CLIENT | WRONG_PROTOCOL | EXTERNAL | POLICY;
 }
 
-/// Calls [`check`] with the offsets for the packet's outer address family.
+/// Validates the inner frame of an skb and looks up its destination.
 #[inline(always)]
 pub fn check_skb(ctx: &TcContext, outer: &Outer, path: Path) -> Result<Delivery, DropReason> {
-    if outer.ipv6 {
-        check::<_, { outer::V6_LEN }, { outer::V6_LEN + 14 }>(ctx, outer, path)
-    } else {
-        check::<_, { outer::V4_LEN }, { outer::V4_LEN + 14 }>(ctx, outer, path)
+    let mut call = Call::new(outer, path);
+    let status = check_inner_skb(ctx.skb.skb, &mut call);
+    call.result(status)
+}
+
+/// Like [`check_skb`], for an XDP buffer.
+#[inline(always)]
+pub fn check_xdp(ctx: &XdpContext, outer: &Outer) -> Result<Delivery, DropReason> {
+    let mut call = Call::new(outer, Path::Plain);
+    let status = check_inner_xdp(ctx.ctx, &mut call);
+    call.result(status)
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn check_inner_skb(skb: *mut __sk_buff, call: *mut Call) -> Status {
+    scratch_mut(call).map_or(Status::Failed, |call| call.run(&TcContext::new(skb)))
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn check_inner_xdp(xdp: *mut xdp_md, call: *mut Call) -> Status {
+    scratch_mut(call).map_or(Status::Failed, |call| call.run(&XdpContext::new(xdp)))
+}
+
+/// The arguments and results of [`check`], in a form that a global function accepts.
+struct Call {
+    offset: u32,
+    vni: u32,
+    peer: u32,
+    path: Path,
+    delivery: Delivery,
+    reason: DropReason,
+}
+
+impl Call {
+    #[inline(always)]
+    fn new(outer: &Outer, path: Path) -> Self {
+        Self {
+            offset: outer.inner_offset() as u32,
+            vni: outer.vni,
+            peer: outer.peer,
+            path,
+            delivery: Delivery::default(),
+            reason: DropReason::DecapFailed,
+        }
+    }
+
+    #[inline(always)]
+    fn run(&mut self, packet: &impl Frame) -> Status {
+        // The mask proves to the verifier that the offset is small and even.
+        let frame = Tail::new(packet, self.offset as usize & 0x7e);
+        match check(frame, self.vni, self.peer, self.path) {
+            Ok(delivery) => {
+                self.delivery = delivery;
+                Status::Ok
+            }
+            Err(reason) => {
+                self.reason = reason;
+                Status::Failed
+            }
+        }
+    }
+
+    #[inline(always)]
+    fn result(&self, status: Status) -> Result<Delivery, DropReason> {
+        status.is_ok().then_some(self.delivery).ok_or(self.reason)
     }
 }
 
-/// Validates the inner frame and looks up its destination. `INNER` is the offset of its Ethernet
-/// header, and `L3` the offset of its payload.
 #[inline(always)]
-pub fn check<F: Frame, const INNER: usize, const L3: usize>(
-    frame: &F,
-    outer: &Outer,
-    path: Path,
-) -> Result<Delivery, DropReason> {
-    let &Outer { vni, peer, .. } = outer;
+fn check(frame: Tail, vni: u32, peer: u32, path: Path) -> Result<Delivery, DropReason> {
     let network = maps::network(&NetworkKey { vni }).ok_or(DropReason::UnknownNetwork)?;
     let encrypted = network.flags & NetworkFlags::ENCRYPTED != 0;
     match path {
@@ -93,7 +152,7 @@ pub fn check<F: Frame, const INNER: usize, const L3: usize>(
         Path::Ipsec if !encrypted => return Err(DropReason::PlainInEsp),
         Path::Plain | Path::Ipsec => {}
     }
-    let bytes = frame.bytes::<14>(INNER).ok_or(DropReason::TooShort)?;
+    let bytes = frame.bytes::<14>(0).ok_or(DropReason::TooShort)?;
     let ethernet = Ethernet::parse(bytes);
     if matches!(ethernet.ether_type, ether_type::VLAN | ether_type::QINQ) {
         return Err(DropReason::VlanTag);
@@ -114,24 +173,23 @@ pub fn check<F: Frame, const INNER: usize, const L3: usize>(
             });
         }
     }
-    let external =
-        match anti_spoof::check::<_, L3>(frame, ethernet.ether_type, vni, &ethernet.source) {
-            Ok(()) => 0,
-            Err(DropReason::SpoofedAddress)
-                if network.flags & NetworkFlags::PUBLISHED != 0
-                    && [ethernet.source[0], ethernet.source[1]] == GATEWAY_MAC
-                    && !MacAddr(ethernet.destination).is_multicast() =>
-            {
-                delivery_flags::ANY | delivery_flags::EXTERNAL
-            }
-            Err(reason) => return Err(reason),
-        };
+    let external = match anti_spoof::check(frame, vni) {
+        Ok(()) => 0,
+        Err(DropReason::SpoofedAddress)
+            if network.flags & NetworkFlags::PUBLISHED != 0
+                && [ethernet.source[0], ethernet.source[1]] == GATEWAY_MAC
+                && !MacAddr(ethernet.destination).is_multicast() =>
+        {
+            delivery_flags::ANY | delivery_flags::EXTERNAL
+        }
+        Err(reason) => return Err(reason),
+    };
 
-    let target = if MacAddr(ethernet.destination).is_multicast() {
+    let ifindex = if MacAddr(ethernet.destination).is_multicast() {
         if network.flags & NetworkFlags::REPLICATE == 0 {
             return Err(DropReason::MulticastNotReplicated);
         }
-        Target::Flood
+        Delivery::FLOOD
     } else {
         let key = EndpointKey {
             vni,
@@ -149,16 +207,13 @@ pub fn check<F: Frame, const INNER: usize, const L3: usize>(
                     services.wrapping_neg() & (delivery_flags::ANY | delivery_flags::CLIENT);
                 let selected = u32::from(policy::selects(&key, network.flags))
                     * (delivery_flags::ANY | delivery_flags::POLICY);
-                Target::Endpoint {
-                    ifindex: endpoint.ifindex | gateway | client | external | selected,
-                }
+                endpoint.ifindex | gateway | client | external | selected
             }
             _ => return Err(DropReason::DestinationNotLocal),
         }
     };
     Ok(Delivery {
-        peer,
-        target,
-        ether_type: ethernet.ether_type,
+        ifindex,
+        ether_type: ethernet.ether_type.into(),
     })
 }

@@ -21,9 +21,11 @@ use overlay_ebpf::abi::{
     NEXT_HOPS, Network, NetworkKey, NextHop, POLICY_FRAGMENTS, PacketCount, Peer, PeerKey,
     PeerStats, PolicyBucket, PolicyClassKey, PolicyDenialKey, PolicyPacket, PolicyPeer,
     PolicyPorts, PolicyRule, PolicyRuleKey, PolicyState, PolicyTarget, PortRangeKey, PrefixKey,
-    Quota, ReceivedFlow, RecentTuples, SERVICE_MAC, SecurityAssociation, SecurityAssociationKey,
-    SentFlow, Service, ServiceKey, TotalUsage, Translation, UdpPath, Vtep, VtepKey, Watch,
+    Quota, ReceivedFlow, RecentTuples, SecurityAssociation, SecurityAssociationKey, SentFlow,
+    Service, ServiceKey, TotalUsage, Translation, UdpPath, Vtep, VtepKey, Watch,
 };
+
+use super::mac::{SERVICE_MAC_WORDS, mac_eq, mac_words};
 
 /// Map flag: allocate memory as entries are added, not for the maximum size in advance.
 const NO_PREALLOC: usize = BPF_F_NO_PREALLOC as usize;
@@ -393,7 +395,7 @@ lookup!(backend, BACKENDS, BackendKey => Ip);
 lookup!(peer, PEERS, PeerKey => Peer);
 lookup!(flood_target, FLOOD_LISTS, FloodKey => FloodTarget);
 lookup!(security_association, SAS, SecurityAssociationKey => SecurityAssociation);
-lookup!(vtep, VTEPS, VtepKey => Vtep);
+lookup!(vtep_by_key, VTEPS, VtepKey => Vtep);
 lookup!(udp_path, UDP_PATHS, VtepKey => UdpPath);
 lookup!(membership, MEMBERSHIPS, MembershipKey => Membership);
 lookup!(policy_target, POLICY_TARGETS, EndpointKey => PolicyTarget);
@@ -451,10 +453,16 @@ pub fn source_owner(first: AddressKey) -> Option<&'static Address> {
     owner(&PrefixKey { length, first })
 }
 
+/// Looks up a VTEP without copying its address, which may be in the packet.
+#[inline(always)]
+pub fn vtep(address: &[u8; 16]) -> Option<&'static Vtep> {
+    vtep_by_key(bytemuck::cast_ref(address))
+}
+
 /// Like [`source_owner`], for a key that has the length [`PrefixKey::WHOLE`].
 #[inline(always)]
 pub fn owner(key: &PrefixKey) -> Option<&'static Address> {
-    let owner = address(&key.first).filter(|owner| owner.mac != SERVICE_MAC);
+    let owner = address(&key.first).filter(|owner| !mac_eq(&mac_words(owner), &SERVICE_MAC_WORDS));
     owner.or_else(|| PREFIXES.get(prefix_key(key)))
 }
 

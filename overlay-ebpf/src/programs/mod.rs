@@ -31,6 +31,7 @@ pub mod frame;
 mod host_datagram;
 mod icmp_error;
 pub mod inner;
+mod mac;
 pub mod maps;
 pub mod outer;
 mod policy;

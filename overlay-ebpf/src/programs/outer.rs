@@ -27,7 +27,7 @@ pub const V6_LEN: usize = 14 + 40 + 8 + 8;
 pub const MAX_LEN: usize = V6_LEN;
 
 /// The validated outer headers of a VXLAN packet from a known peer.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Default)]
 pub struct Outer {
     pub ipv6: bool,
     /// The outer header's traffic class (IPv6) or type of service (IPv4).
@@ -39,6 +39,12 @@ pub struct Outer {
 }
 
 impl Outer {
+    /// Returns the length of the outer headers.
+    #[inline(always)]
+    pub const fn inner_offset(&self) -> usize {
+        if self.ipv6 { V6_LEN } else { V4_LEN }
+    }
+
     /// Describes a drop of this packet, with its VNI and peer.
     #[inline(always)]
     pub const fn drop(&self, reason: DropReason, direction: Direction) -> Drop {
@@ -51,25 +57,21 @@ impl Outer {
 }
 
 /// The kind of an underlay packet, as determined by [`classify`].
+///
+/// The variants have no fields. LLVM would copy those while they are uninitialized, which the
+/// verifier rejects.
+#[repr(u32)]
 pub enum Class {
     /// Traffic of the host: it is not for the overlay's port on a local VTEP, or it belongs to
     /// other software that shares the port.
     Foreign,
-    Vxlan(Outer),
+    Vxlan,
     /// Native ESP to any address. The destination is not checked, because `underlay_rx` does not
     /// need to know whether it is a local VTEP.
-    Esp(Esp),
+    Esp,
     /// ESP in UDP (RFC 3948 section 2.1) to a local VTEP, with the SPI of one of this node's
     /// inbound SAs.
-    EspInUdp(Esp),
-}
-
-/// The fields that identify an ESP packet's SA and sender.
-#[derive(Clone, Copy)]
-pub struct Esp {
-    pub source: [u8; 16],
-    pub destination: [u8; 16],
-    pub spi: u32,
+    EspInUdp,
 }
 
 /// Minimum length of a UDP datagram that contains ESP. A shorter one is a NAT keepalive (RFC 3948
@@ -80,23 +82,33 @@ const MIN_ESP_IN_UDP_LEN: u16 = 8 + 8;
 const GOSSIP_LIKE_INDEX: u32 = 0x0100_0000 >> 12;
 
 /// Classifies a packet that starts with an Ethernet header. `length` is the length of the whole
-/// packet.
+/// packet. For [`Class::Vxlan`], fills in `outer`, which must start with its default value.
 ///
 /// Returns an error if the packet is for the overlay's port on a local VTEP and must be dropped.
 #[inline(always)]
-pub fn classify<F: Frame>(frame: &F, config: &Config, length: u32) -> Result<Class, DropReason> {
+pub fn classify<F: Frame>(
+    frame: &F,
+    config: &Config,
+    length: u32,
+    outer: &mut Outer,
+) -> Result<Class, DropReason> {
     let Some(&[high, low]) = frame.bytes::<2>(12) else {
         return Ok(Class::Foreign);
     };
     match u16::from_be_bytes([high, low]) {
-        ether_type::IPV4 => ipv4(frame, config, length),
-        ether_type::IPV6 => ipv6(frame, config, length),
+        ether_type::IPV4 => ipv4(frame, config, length, outer),
+        ether_type::IPV6 => ipv6(frame, config, length, outer),
         _ => Ok(Class::Foreign),
     }
 }
 
 #[inline(always)]
-fn ipv4<F: Frame>(frame: &F, config: &Config, length: u32) -> Result<Class, DropReason> {
+fn ipv4<F: Frame>(
+    frame: &F,
+    config: &Config,
+    length: u32,
+    outer: &mut Outer,
+) -> Result<Class, DropReason> {
     const L3: usize = 14;
     const L4: usize = L3 + 20;
     let Some(header) = frame.bytes::<20>(L3) else {
@@ -105,12 +117,8 @@ fn ipv4<F: Frame>(frame: &F, config: &Config, length: u32) -> Result<Class, Drop
     let Ok(ip) = Ipv4::parse(header) else {
         return Ok(Class::Foreign);
     };
-    let destination = mapped(ip.destination);
-    let source = mapped(ip.source);
     match ip.protocol {
-        ip_protocol::ESP if !ip.has_options() && !ip.is_fragment() => {
-            Ok(esp(frame, L4, source, destination))
-        }
+        ip_protocol::ESP if !ip.has_options() && !ip.is_fragment() => Ok(Class::Esp),
         ip_protocol::UDP if ip.fragment_offset == 0 => {
             if ip.has_options() {
                 // IP options move the UDP header, and overlay packets never have them. If the
@@ -121,6 +129,12 @@ fn ipv4<F: Frame>(frame: &F, config: &Config, length: u32) -> Result<Class, Drop
             let Some(udp) = udp(frame, L4) else {
                 return Ok(Class::Foreign);
             };
+            if !is_overlay_port(config, udp.destination_port)
+                || !is_local(&mapped(ip.destination).bytes)
+            {
+                return Ok(Class::Foreign);
+            }
+            let source = &mapped(ip.source).bytes;
             if udp.destination_port != config.port {
                 return esp_in_udp(
                     frame,
@@ -133,11 +147,7 @@ fn ipv4<F: Frame>(frame: &F, config: &Config, length: u32) -> Result<Class, Drop
                         length,
                     },
                     source,
-                    &destination,
                 );
-            }
-            if !is_local(&destination) {
-                return Ok(Class::Foreign);
             }
             if ip.is_fragment() {
                 return match frame.bytes(L4 + 8).map(vxlan::parse) {
@@ -151,14 +161,19 @@ fn ipv4<F: Frame>(frame: &F, config: &Config, length: u32) -> Result<Class, Drop
             if u32::from(udp.length) + 20 != u32::from(ip.total_len) {
                 return Err(DropReason::BadUdpLength);
             }
-            vxlan(frame, config, L4 + 8, ip.dscp << 2 | ip.ecn, source, false)
+            vxlan(frame, config, L4 + 8, ip.dscp << 2 | ip.ecn, source, outer)
         }
         _ => Ok(Class::Foreign),
     }
 }
 
 #[inline(always)]
-fn ipv6<F: Frame>(frame: &F, config: &Config, length: u32) -> Result<Class, DropReason> {
+fn ipv6<F: Frame>(
+    frame: &F,
+    config: &Config,
+    length: u32,
+    outer: &mut Outer,
+) -> Result<Class, DropReason> {
     const L3: usize = 14;
     const L4: usize = L3 + 40;
     let Some(header) = frame.bytes::<40>(L3) else {
@@ -168,11 +183,15 @@ fn ipv6<F: Frame>(frame: &F, config: &Config, length: u32) -> Result<Class, Drop
         return Ok(Class::Foreign);
     };
     match ip.next_header {
-        ip_protocol::ESP => Ok(esp(frame, L4, ip.source, ip.destination)),
+        ip_protocol::ESP => Ok(Class::Esp),
         ip_protocol::UDP => {
             let Some(udp) = udp(frame, L4) else {
                 return Ok(Class::Foreign);
             };
+            let [source, destination] = ipv6_addresses(header);
+            if !is_overlay_port(config, udp.destination_port) || !is_local(destination) {
+                return Ok(Class::Foreign);
+            }
             if udp.destination_port != config.port {
                 return esp_in_udp(
                     frame,
@@ -184,12 +203,8 @@ fn ipv6<F: Frame>(frame: &F, config: &Config, length: u32) -> Result<Class, Drop
                         fragment: false,
                         length,
                     },
-                    ip.source,
-                    &ip.destination,
+                    source,
                 );
-            }
-            if !is_local(&ip.destination) {
-                return Ok(Class::Foreign);
             }
             if u32::from(ip.payload_len) + L4 as u32 > length {
                 return Err(DropReason::TooShort);
@@ -197,17 +212,31 @@ fn ipv6<F: Frame>(frame: &F, config: &Config, length: u32) -> Result<Class, Drop
             if udp.length != ip.payload_len {
                 return Err(DropReason::BadUdpLength);
             }
-            if is_mapped(&ip.source) {
+            if is_mapped(source) {
                 // The maps store IPv4 VTEPs in IPv4-mapped form, so this source would match one. No
                 // host uses such an address on the wire.
                 return Err(DropReason::UnknownVtep);
             }
-            vxlan(frame, config, L4 + 8, ip.traffic_class, ip.source, true)
+            outer.ipv6 = true;
+            vxlan(frame, config, L4 + 8, ip.traffic_class, source, outer)
         }
         // This case includes fragment headers and other extension headers. If they hide a datagram
         // for the VXLAN port, the kernel reassembles it and passes it to `ovl-gro`, which drops it.
         _ => Ok(Class::Foreign),
     }
+}
+
+/// Returns the source and the destination address of an IPv6 header without copying them.
+#[inline(always)]
+pub fn ipv6_addresses(header: &[u8; 40]) -> &[[u8; 16]; 2] {
+    let [_, _, _, _, _, _, _, _, addresses @ ..] = header;
+    bytemuck::cast_ref(addresses)
+}
+
+/// Whether `port` is the VXLAN port or a port for ESP in UDP. An unused port is 0.
+#[inline(always)]
+pub fn is_overlay_port(config: &Config, port: u16) -> bool {
+    port == config.port || port == config.esp_in_udp_port || port == config.udp_port()
 }
 
 /// Whether VXLAN with this VNI belongs to other software that shares the overlay's UDP port.
@@ -236,7 +265,7 @@ struct Datagram {
     length: u32,
 }
 
-/// Classifies a UDP datagram that may contain ESP.
+/// Classifies a UDP datagram to a local VTEP that may contain ESP.
 ///
 /// An IKE daemon may share the port, so a datagram without one of this node's SPIs is
 /// [`Class::Foreign`]. That includes keepalives, and IKE messages, which start with the non-ESP
@@ -247,15 +276,10 @@ fn esp_in_udp<F: Frame>(
     config: &Config,
     udp: &Udp,
     ip: &Datagram,
-    source: [u8; 16],
-    destination: &[u8; 16],
+    source: &[u8; 16],
 ) -> Result<Class, DropReason> {
     let port = udp.destination_port;
-    if (port != config.esp_in_udp_port && port != config.udp_port())
-        || port == 0
-        || udp.length < MIN_ESP_IN_UDP_LEN
-        || !is_local(destination)
-    {
+    if port == 0 || udp.length < MIN_ESP_IN_UDP_LEN {
         return Ok(Class::Foreign);
     }
     let Some(spi) = frame.bytes::<4>(ip.l4 + 8) else {
@@ -282,14 +306,10 @@ fn esp_in_udp<F: Frame>(
     if udp.length != ip.ip_payload {
         return Err(DropReason::BadUdpLength);
     }
-    if ip.l4 == 14 + 40 && is_mapped(&source) {
+    if ip.l4 == 14 + 40 && is_mapped(source) {
         return Err(DropReason::UnknownVtep);
     }
-    Ok(Class::EspInUdp(Esp {
-        source,
-        destination: *destination,
-        spi,
-    }))
+    Ok(Class::EspInUdp)
 }
 
 /// Checks that an ESP packet with the SPI of one of this node's inbound SAs comes from that SA's
@@ -298,7 +318,7 @@ fn esp_in_udp<F: Frame>(
 /// A peer behind NAT may use any address. For such a peer, the result is the mark with which the
 /// packet passes the host's firewall. Otherwise, the result is 0.
 #[inline(always)]
-pub fn check_esp_source(config: &Config, source: [u8; 16], spi: u32) -> Result<u32, Drop> {
+pub fn check_esp_source(config: &Config, source: &[u8; 16], spi: u32) -> Result<u32, Drop> {
     let key = SecurityAssociationKey {
         spi,
         receiver: config.node,
@@ -306,7 +326,7 @@ pub fn check_esp_source(config: &Config, source: [u8; 16], spi: u32) -> Result<u
     let Some(sa) = maps::security_association(&key) else {
         return Ok(0);
     };
-    match maps::vtep(&VtepKey { address: source }) {
+    match maps::vtep(source) {
         Some(vtep) if vtep.peer == sa.peer => Ok(0),
         _ => nat_mark(sa.peer).ok_or(Drop {
             peer: sa.peer,
@@ -325,21 +345,9 @@ fn nat_mark(peer: u32) -> Option<u32> {
 
 #[inline(always)]
 pub fn is_local(address: &[u8; 16]) -> bool {
-    match maps::vtep(&VtepKey { address: *address }) {
+    match maps::vtep(address) {
         Some(vtep) => vtep.role == VtepRole::Local,
         None => false,
-    }
-}
-
-#[inline(always)]
-fn esp<F: Frame>(frame: &F, l4: usize, source: [u8; 16], destination: [u8; 16]) -> Class {
-    match frame.bytes::<4>(l4) {
-        Some(spi) => Class::Esp(Esp {
-            source,
-            destination,
-            spi: u32::from_be_bytes(*spi),
-        }),
-        None => Class::Foreign,
     }
 }
 
@@ -349,8 +357,8 @@ fn vxlan<F: Frame>(
     config: &Config,
     l5: usize,
     dscp_ecn: u8,
-    source: [u8; 16],
-    ipv6: bool,
+    source: &[u8; 16],
+    outer: &mut Outer,
 ) -> Result<Class, DropReason> {
     let header = frame.bytes::<8>(l5).ok_or(DropReason::TooShort)?;
     let vni = vxlan::parse(header).map_err(|error| match error {
@@ -360,13 +368,11 @@ fn vxlan<F: Frame>(
     if is_foreign_vni(config, vni) {
         return Ok(Class::Foreign);
     }
-    match maps::vtep(&VtepKey { address: source }) {
-        Some(vtep) if vtep.role == VtepRole::Remote => Ok(Class::Vxlan(Outer {
-            ipv6,
-            dscp_ecn,
-            peer: vtep.peer,
-            vni,
-        })),
+    match maps::vtep(source) {
+        Some(vtep) if vtep.role == VtepRole::Remote => {
+            (outer.dscp_ecn, outer.peer, outer.vni) = (dscp_ecn, vtep.peer, vni);
+            Ok(Class::Vxlan)
+        }
         _ => Err(DropReason::UnknownVtep),
     }
 }

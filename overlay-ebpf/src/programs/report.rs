@@ -4,7 +4,7 @@
 use core::ffi::c_void;
 
 use aya_ebpf::{
-    bindings::BPF_RB_NO_WAKEUP,
+    bindings::{__sk_buff, BPF_RB_NO_WAKEUP, xdp_action::XDP_DROP, xdp_md},
     helpers::{
         bpf_get_prandom_u32, bpf_ktime_get_ns, bpf_skb_load_bytes, generated::bpf_xdp_load_bytes,
     },
@@ -15,8 +15,9 @@ use overlay_ebpf::abi::{CounterKey, Direction, DropEvent, DropReason, DroppedPac
 
 use super::{
     TC_DROP,
-    frame::{Frame as _, xdp_length},
+    frame::{Frame, SkBuffFields as _, xdp_length},
     maps,
+    subprog::Unit,
 };
 
 /// Why and where a packet is dropped.
@@ -42,36 +43,136 @@ impl Drop {
     }
 }
 
-/// Reports the drop of an skb that starts with an Ethernet header, and returns `verdict`.
+/// Reports the drop of an skb that starts with an Ethernet header. Returns [`TC_DROP`].
 #[inline(always)]
-pub fn dropped_skb(ctx: &TcContext, drop: Drop, verdict: i32) -> i32 {
-    let ethernet = ctx.bytes::<14>(0).copied().unwrap_or([0; 14]);
-    count_skb(ctx, drop, &ethernet, 0);
-    verdict
-}
-
-/// Like [`dropped_skb`], for nested functions that have little stack left. Returns [`TC_DROP`].
-///
-/// Not inlined, so that later calls can reuse its stack space.
-#[inline(never)]
 pub fn dropped(ctx: &TcContext, drop: &Drop) -> i32 {
-    dropped_skb(ctx, *drop, TC_DROP)
+    report_skb(
+        ctx.skb.skb,
+        drop.reason,
+        drop.direction,
+        drop.vni,
+        drop.peer,
+    );
+    TC_DROP
 }
 
-/// Reports the drop of an skb that starts with its IP header, and returns `verdict`.
+/// Reports the drop of an skb that starts with its IP header. Returns [`TC_DROP`].
 #[inline(always)]
-pub fn dropped_l3_skb(ctx: &TcContext, drop: Drop, verdict: i32) -> i32 {
-    count_skb(ctx, drop, &[0; 14], STARTS_AT_L3);
-    verdict
+pub fn dropped_l3(ctx: &TcContext, drop: &Drop) -> i32 {
+    report_l3_skb(
+        ctx.skb.skb,
+        drop.reason,
+        drop.direction,
+        drop.vni,
+        drop.peer,
+    );
+    TC_DROP
 }
 
+/// Reports the drop of an XDP buffer. Returns [`XDP_DROP`].
 #[inline(always)]
-fn count_skb(ctx: &TcContext, drop: Drop, ethernet: &[u8; 14], layout: u32) {
-    // SAFETY: `skb` is the program's context.
-    let ifindex = unsafe { (*ctx.skb.skb).ifindex };
-    let outputs = record(&drop, ctx.len(), ifindex, ethernet) | capture_flag(drop.vni);
-    if outputs != 0 {
-        export_skb(ctx, &drop, outputs | layout);
+pub fn dropped_xdp(ctx: &XdpContext, drop: &Drop) -> u32 {
+    report_xdp(ctx.ctx, drop.reason, drop.direction, drop.vni, drop.peer);
+    XDP_DROP
+}
+
+/// Defines a global function for [`report`], which many paths lead to.
+macro_rules! reporter {
+    ($name:ident, $raw:ty, $context:ty, $layout:expr) => {
+        #[unsafe(no_mangle)]
+        #[inline(never)]
+        extern "C" fn $name(
+            ctx: *mut $raw,
+            reason: DropReason,
+            direction: Direction,
+            vni: u32,
+            peer: u32,
+        ) -> Unit {
+            let drop = Drop::new(reason, direction);
+            report(&<$context>::new(ctx), &Drop { vni, peer, ..drop }, $layout);
+            Unit::Unit
+        }
+    };
+}
+
+reporter!(report_skb, __sk_buff, TcContext, Layout::Ethernet);
+reporter!(report_l3_skb, __sk_buff, TcContext, Layout::Ip);
+reporter!(report_xdp, xdp_md, XdpContext, Layout::Ethernet);
+
+/// The first header of a packet.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Layout {
+    Ethernet,
+    Ip,
+}
+
+/// What a report needs from an skb or an XDP buffer.
+trait Reportable: Frame {
+    fn length(&self) -> u32;
+    fn device(&self) -> u32;
+
+    /// Copies the first `length` bytes. Returns `false` if the packet is shorter.
+    ///
+    /// # Safety
+    ///
+    /// `to` must be writable for `length` bytes.
+    unsafe fn copy_start(&self, to: *mut c_void, length: u32) -> bool;
+}
+
+impl Reportable for TcContext {
+    #[inline(always)]
+    fn length(&self) -> u32 {
+        self.len()
+    }
+
+    #[inline(always)]
+    fn device(&self) -> u32 {
+        self.ifindex()
+    }
+
+    #[inline(always)]
+    unsafe fn copy_start(&self, to: *mut c_void, length: u32) -> bool {
+        // SAFETY: the caller provides the space, and the context pointer comes from the kernel.
+        unsafe { bpf_skb_load_bytes(self.skb.skb.cast(), 0, to, length) == 0 }
+    }
+}
+
+impl Reportable for XdpContext {
+    #[inline(always)]
+    fn length(&self) -> u32 {
+        xdp_length(self)
+    }
+
+    #[inline(always)]
+    fn device(&self) -> u32 {
+        self.ingress_ifindex() as u32
+    }
+
+    #[inline(always)]
+    unsafe fn copy_start(&self, to: *mut c_void, length: u32) -> bool {
+        // SAFETY: the caller provides the space, and the context pointer comes from the kernel.
+        unsafe { bpf_xdp_load_bytes(self.ctx, 0, to, length) == 0 }
+    }
+}
+
+/// Counts a drop. A sampled drop also goes to `events` and `samples`, which the agent reads. A drop
+/// in the watched network goes to `captured`, which `overlay capture` reads.
+#[inline(always)]
+fn report(ctx: &impl Reportable, drop: &Drop, layout: Layout) {
+    count(drop, ctx.length());
+    if is_sampled() {
+        write_event(ctx, drop, layout);
+        if let Some(mut entry) = maps::SAMPLES.reserve_untyped(0) {
+            write_packet(ctx, drop, layout, &mut entry);
+            // The agent polls this ring buffer, so it needs no wakeup.
+            entry.submit(BPF_RB_NO_WAKEUP.into());
+        }
+    }
+    if maps::is_watched(drop.vni)
+        && let Some(mut entry) = maps::CAPTURED.reserve_untyped(0)
+    {
+        write_packet(ctx, drop, layout, &mut entry);
+        entry.submit(0);
     }
     #[cfg(feature = "aya-log")]
     log_drop(
@@ -80,25 +181,6 @@ fn count_skb(ctx: &TcContext, drop: Drop, ethernet: &[u8; 14], layout: u32) {
         drop.vni,
         drop.peer,
     );
-}
-
-/// Reports the drop of an XDP buffer, and returns `verdict`.
-#[inline(always)]
-pub fn dropped_xdp(ctx: &XdpContext, drop: Drop, verdict: u32) -> u32 {
-    let ethernet = ctx.bytes::<14>(0).copied().unwrap_or([0; 14]);
-    let ifindex = ctx.ingress_ifindex() as u32;
-    let outputs = record(&drop, xdp_length(ctx), ifindex, &ethernet) | capture_flag(drop.vni);
-    if outputs != 0 {
-        export_xdp(ctx, &drop, outputs);
-    }
-    #[cfg(feature = "aya-log")]
-    log_drop(
-        drop.reason as u32,
-        drop.direction as u32,
-        drop.vni,
-        drop.peer,
-    );
-    verdict
 }
 
 /// Global function that logs a drop. The verifier would otherwise check the log's copy loops again
@@ -106,7 +188,7 @@ pub fn dropped_xdp(ctx: &XdpContext, drop: Drop, verdict: u32) -> u32 {
 #[cfg(feature = "aya-log")]
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn log_drop(reason: u32, direction: u32, vni: u32, peer: u32) -> super::subprog::Unit {
+extern "C" fn log_drop(reason: u32, direction: u32, vni: u32, peer: u32) -> Unit {
     aya_log_ebpf::info!(
         (),
         "drop reason={} direction={} vni={} peer={}",
@@ -115,11 +197,10 @@ extern "C" fn log_drop(reason: u32, direction: u32, vni: u32, peer: u32) -> supe
         vni,
         peer
     );
-    super::subprog::Unit::Unit
+    Unit::Unit
 }
 
-/// Counts the drop of a packet that is replaced by a reply, and so never gets a drop verdict. Emits
-/// no event.
+/// Counts a drop without an event. That suits a packet that is replaced by a reply.
 #[inline(always)]
 pub fn count(drop: &Drop, length: u32) {
     maps::count_drop(
@@ -131,137 +212,68 @@ pub fn count(drop: &Drop, length: u32) {
     );
 }
 
-/// Flag in `outputs`: write the packet to `samples`, which the agent reads.
-const SAMPLE: u32 = 1;
-/// Flag in `outputs`: write the packet to `captured`, which `overlay capture` reads.
-const CAPTURE: u32 = 2;
-/// Flag in `outputs`: the packet starts with its IP header.
-const STARTS_AT_L3: u32 = 4;
-
-/// Counts a drop. If the drop is sampled, also writes it to `events` and returns [`SAMPLE`].
-/// Otherwise returns 0.
-///
-/// Not inlined, so that the next call can reuse its stack space.
-#[inline(never)]
-fn record(drop: &Drop, length: u32, ifindex: u32, ethernet: &[u8; 14]) -> u32 {
-    let &Drop {
-        reason,
-        direction,
-        vni,
-        peer,
-    } = drop;
-    maps::count_drop(&CounterKey { reason, direction }, u64::from(length));
-    let sample = match maps::config() {
-        Some(config) => config.event_sample,
-        None => 0,
-    };
+#[inline(always)]
+fn is_sampled() -> bool {
+    let sample = maps::config().map_or(0, |config| config.event_sample);
     // SAFETY: the helper has no preconditions.
-    if sample == 0 || (sample > 1 && unsafe { bpf_get_prandom_u32() } % sample != 0) {
-        return 0;
-    }
-    if let Some(mut entry) = maps::EVENTS.reserve_untyped::<DropEvent>(0) {
+    sample == 1 || (sample > 1 && unsafe { bpf_get_prandom_u32() } % sample == 0)
+}
+
+#[inline(always)]
+fn write_event(ctx: &impl Reportable, drop: &Drop, layout: Layout) {
+    let Some(mut entry) = maps::EVENTS.reserve_untyped::<DropEvent>(0) else {
+        return;
+    };
+    let event = entry.write(DropEvent {
         // SAFETY: the helper has no preconditions.
-        let time = unsafe { bpf_ktime_get_ns() };
-        entry.write(DropEvent {
-            time,
-            reason,
-            direction,
-            ifindex,
-            length,
-            vni,
-            peer,
-            ethernet: *ethernet,
-            reserved: [0; 2],
-        });
-        entry.submit(0);
-    }
-    SAMPLE
-}
-
-/// Returns [`CAPTURE`] if the network's drops are being captured, and otherwise 0.
-///
-/// This is separate from `record`, because the deepest call chain has no BPF stack left to enlarge
-/// that function's stack frame.
-#[inline(never)]
-fn capture_flag(vni: u32) -> u32 {
-    if maps::is_watched(vni) { CAPTURE } else { 0 }
-}
-
-#[inline(never)]
-fn export_skb(ctx: &TcContext, drop: &Drop, outputs: u32) {
-    let skb = ctx.skb.skb;
-    // SAFETY: `skb` is the program's context.
-    let ifindex = unsafe { (*skb).ifindex };
-    export_packet(drop, outputs, ctx.len(), ifindex, |to, captured_len| {
-        // SAFETY: `to` has space for `captured_len` bytes, and the helper checks that the packet is
-        // long enough.
-        unsafe { bpf_skb_load_bytes(skb.cast(), 0, to, captured_len) == 0 }
+        time: unsafe { bpf_ktime_get_ns() },
+        reason: drop.reason,
+        direction: drop.direction,
+        ifindex: ctx.device(),
+        length: ctx.length(),
+        vni: drop.vni,
+        peer: drop.peer,
+        ethernet: [0; 14],
+        reserved: [0; 2],
     });
-}
-
-#[inline(never)]
-fn export_xdp(ctx: &XdpContext, drop: &Drop, outputs: u32) {
-    let ifindex = ctx.ingress_ifindex() as u32;
-    export_packet(
-        drop,
-        outputs,
-        xdp_length(ctx),
-        ifindex,
-        |to, captured_len| {
-            // SAFETY: `to` has space for `captured_len` bytes, and the helper checks that the
-            // packet is long enough.
-            unsafe { bpf_xdp_load_bytes(ctx.ctx, 0, to, captured_len) == 0 }
-        },
-    );
+    if layout == Layout::Ethernet
+        && let Some(header) = ctx.bytes(0)
+    {
+        event.ethernet = *header;
+    }
+    entry.submit(0);
 }
 
 const _: () = assert!(SNAP_LEN.is_power_of_two());
 
-/// Writes the start of a dropped packet to the ring buffers that `outputs` selects. `load` copies a
-/// given number of packet bytes, and returns whether it succeeded.
+/// Writes the start of a dropped packet to an entry of a ring buffer.
 #[inline(always)]
-fn export_packet(
+fn write_packet(
+    ctx: &impl Reportable,
     drop: &Drop,
-    outputs: u32,
-    length: u32,
-    ifindex: u32,
-    load: impl Fn(*mut c_void, u32) -> bool,
+    layout: Layout,
+    entry: &mut RingBufEntry<DroppedPacket>,
 ) {
-    let write = |entry: Option<RingBufEntry<DroppedPacket>>, flags| {
-        let Some(mut entry) = entry else {
-            return;
-        };
-        let packet = entry.as_mut_ptr();
-        let captured_len = length.min(SNAP_LEN as u32);
-        // SAFETY: this program owns the entry until it submits it. Readers ignore the bytes that
-        // stay uninitialized, because the entry states how many are valid. The helper has no
-        // preconditions.
-        unsafe {
-            (*packet).time = bpf_ktime_get_ns();
-            (*packet).reason = drop.reason;
-            (*packet).direction = drop.direction;
-            (*packet).ifindex = ifindex;
-            (*packet).length = length;
-            (*packet).vni = drop.vni;
-            (*packet).peer = drop.peer;
-            (*packet).bare = u32::from(outputs & STARTS_AT_L3 != 0);
-            // The mask proves to the verifier that the length is not 0. Before Linux 6.2, it cannot
-            // infer that from a comparison. For an empty packet, the length becomes 256, and the
-            // load fails.
-            let load_len = (captured_len.wrapping_sub(1) & (SNAP_LEN as u32 - 1)) + 1;
-            let loaded = load((&raw mut (*packet).bytes).cast(), load_len);
-            (*packet).shown = if loaded { captured_len } else { 0 };
-        }
-        entry.submit(flags);
-    };
-    if outputs & SAMPLE != 0 {
-        // The agent polls this ring buffer, so it needs no wakeup.
-        write(
-            maps::SAMPLES.reserve_untyped(0),
-            u64::from(BPF_RB_NO_WAKEUP),
-        );
-    }
-    if outputs & CAPTURE != 0 {
-        write(maps::CAPTURED.reserve_untyped(0), 0);
+    let length = ctx.length();
+    let packet = entry.as_mut_ptr();
+    let captured_len = length.min(SNAP_LEN as u32);
+    // SAFETY: this program owns the entry until it submits it. Readers ignore the bytes that
+    // stay uninitialized, because the entry states how many are valid. The helper has no
+    // preconditions.
+    unsafe {
+        (*packet).time = bpf_ktime_get_ns();
+        (*packet).reason = drop.reason;
+        (*packet).direction = drop.direction;
+        (*packet).ifindex = ctx.device();
+        (*packet).length = length;
+        (*packet).vni = drop.vni;
+        (*packet).peer = drop.peer;
+        (*packet).bare = u32::from(layout == Layout::Ip);
+        // The mask proves to the verifier that the length is not 0. Before Linux 6.2, it cannot
+        // infer that from a comparison. For an empty packet, the length becomes 256, and the
+        // load fails.
+        let load_len = (captured_len.wrapping_sub(1) & (SNAP_LEN as u32 - 1)) + 1;
+        let loaded = ctx.copy_start((&raw mut (*packet).bytes).cast(), load_len);
+        (*packet).shown = if loaded { captured_len } else { 0 };
     }
 }

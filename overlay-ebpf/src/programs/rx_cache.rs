@@ -15,7 +15,7 @@ use overlay_ebpf::{
 
 use super::{
     deliver, flow_stats, frame,
-    inner::{self, Delivery, Path, Target},
+    inner::{self, Delivery, Path},
     maps,
     outer::{self, Outer},
 };
@@ -94,9 +94,6 @@ const NOT_CACHED: i32 = -1;
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn deliver_cached(skb: *mut __sk_buff, origin: u32, spi: u32, dscp_ecn: u32) -> i32 {
-    if skb.is_null() {
-        return NOT_CACHED;
-    }
     let (ctx, dscp_ecn) = (TcContext::new(skb), dscp_ecn as u8);
     // Each address family gets its own copy of the code, from which LLVM omits the other cases.
     if let Some(key) = ipv4_key(&ctx, origin) {
@@ -156,10 +153,10 @@ pub fn resolve(
 
     let is_counted = flow_stats::count_received(ctx, outer, None);
     if let Some(CacheEntry { flow, generation }) = entry
-        && let Target::Endpoint { ifindex } = delivery.target
+        && delivery.ifindex != Delivery::FLOOD
     {
-        flow.peer = delivery.peer;
-        flow.ifindex = ifindex;
+        flow.peer = outer.peer;
+        flow.ifindex = delivery.ifindex;
         flow.generation = match is_counted {
             true => generation ^ COUNTED_GENERATION,
             false => generation,

@@ -6,15 +6,21 @@
 //!
 //! - The result must be an integer or a fieldless enum. A newtype is a struct in BTF, so the
 //!   function returns the newtype's field, and an inlined wrapper converts it back.
-//! - A pointer argument counts as possibly null, so the function must check it.
+//! - A pointer argument other than the context counts as possibly null, so the function must check
+//!   it.
 //!
 //! Every function that is not inlined, global or not, has a stack frame of its own. The frames of
-//! one call chain share 512 bytes, and the deepest chains use all of them.
+//! one call chain share 512 bytes, and the deepest chains use most of them. A chain has at most
+//! eight frames.
+//!
+//! The verifier follows every iteration of a loop, once for each state in which the loop can start.
+//! A long loop therefore only calls a global function, and no branch precedes it in its function.
+//! `bpf_loop` is not an option, because it needs the JIT compiler.
 //!
 //! [`Bool`] and [`Status`] are converted from `bool` by `transmute`. With `if`, LLVM generates more
 //! instructions and uses more stack.
 
-use core::mem::transmute;
+use core::{arch::asm, mem::transmute};
 
 /// A `bool` that is returned as a 32-bit integer.
 #[derive(Clone, Copy)]
@@ -102,7 +108,31 @@ impl OptionalVerdict {
 /// verifier requires.
 #[inline(always)]
 pub fn scratch_mut<'a, T>(pointer: *mut T) -> Option<&'a mut T> {
-    // SAFETY: callers pass a pointer into this CPU's entry of a per-CPU map, and do not access the
-    // entry during the call.
+    // SAFETY: callers pass a pointer into their stack or this CPU's entry of a per-CPU map, and do
+    // not access the value during the call.
     unsafe { pointer.as_mut() }
+}
+
+/// Like [`scratch_mut`], for an argument that the function only reads.
+#[inline(always)]
+pub fn argument<'a, T>(pointer: *const T) -> Option<&'a T> {
+    // SAFETY: callers pass a reference, which is valid during the call.
+    unsafe { pointer.as_ref() }
+}
+
+/// Hides a value's origin from LLVM. Unlike `black_box`, it needs no stack.
+#[inline(always)]
+pub fn opaque(value: u64) -> u64 {
+    let copy;
+    // Empty assembly would give one instruction two line records, which the kernel rejects.
+    // SAFETY: the assembly only copies a register.
+    unsafe { asm!("{} = {}", lateout(reg) copy, in(reg) value, options(pure, nomem, nostack)) };
+    copy
+}
+
+/// Iterates over `0..count` in a loop that LLVM cannot unroll. The time to load a program grows with
+/// its size.
+#[inline(always)]
+pub fn without_unrolling(count: u32) -> impl Iterator<Item = u32> {
+    (0..opaque(u64::from(count))).map(|index| index as u32)
 }

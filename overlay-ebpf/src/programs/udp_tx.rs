@@ -86,7 +86,7 @@ fn wrap_ipv4(ctx: &TcContext) -> Result<(), DropReason> {
     if ip.protocol != ip_protocol::ESP || ip.has_options() || ip.is_fragment() {
         return Err(DropReason::UnderlayFragment);
     }
-    let address = words::mapped(ip.destination);
+    let address = words::mapped(ip.destination).bytes;
     let path = maps::udp_path(&VtepKey { address }).ok_or(DropReason::NoPeer)?;
     let length = ip.total_len.wrapping_add(UDP_LEN);
     insert_header::<V4_L4>(ctx, path, length.wrapping_sub(ipv4::HEADER_LEN as u16))?;

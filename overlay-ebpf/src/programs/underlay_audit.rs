@@ -17,8 +17,7 @@
 use aya_ebpf::programs::TcContext;
 use overlay_ebpf::{
     abi::{
-        Config, Direction, DropReason, NetworkFlags, NetworkKey, SecurityAssociationKey, VtepKey,
-        VtepRole, ids::mapped,
+        Config, Direction, DropReason, NetworkFlags, NetworkKey, SecurityAssociationKey, VtepRole,
     },
     packet::{ethernet::ether_type, ip_protocol, ipv4::Ipv4, ipv6::Ipv6, udp::Udp, vxlan},
 };
@@ -29,6 +28,7 @@ use super::{
     host_datagram, maps, origin, outer,
     report::Drop,
     sequence_wrap, udp_tx,
+    words::mapped,
 };
 
 /// Pattern for the IPv6 extension headers that can precede UDP, except the fragment header.
@@ -85,33 +85,28 @@ pub fn underlay_audit<const L3: usize>(ctx: &TcContext) -> Result<i32, Drop> {
             let Ok(ip) = Ipv4::parse(header) else {
                 return Ok(TC_CONTINUE);
             };
-            let (source, destination) = (mapped(ip.source), mapped(ip.destination));
+            if !matches!(ip.protocol, ip_protocol::UDP | ip_protocol::ESP) {
+                return Ok(TC_CONTINUE);
+            }
+            let (source, destination) = (&mapped(ip.source).bytes, &mapped(ip.destination).bytes);
             if ip.protocol == ip_protocol::ESP {
                 return match ip.has_options() {
-                    true => check_esp_after_options(ctx, &source, &destination),
-                    false => check_esp(ctx, L3 + 20, &destination),
+                    true => check_esp_after_options(ctx, source, destination),
+                    false => check_esp(ctx, L3 + 20, destination),
                 };
-            }
-            if ip.protocol != ip_protocol::UDP {
-                return Ok(TC_CONTINUE);
             }
             if ip.is_fragment() {
                 return check_obscured::<L3>(
                     ctx,
                     DropReason::UnderlayFragment,
-                    &source,
-                    &destination,
+                    source,
+                    destination,
                 );
             }
             if ip.has_options() {
-                return check_obscured::<L3>(
-                    ctx,
-                    DropReason::OuterIpOptions,
-                    &source,
-                    &destination,
-                );
+                return check_obscured::<L3>(ctx, DropReason::OuterIpOptions, source, destination);
             }
-            check_udp(ctx, L3 + 20, config, &source, &destination)
+            check_udp(ctx, L3 + 20, config, source, destination)
         }
         ether_type::IPV6 => {
             let Some(header) = ctx.bytes::<40>(L3) else {
@@ -120,36 +115,27 @@ pub fn underlay_audit<const L3: usize>(ctx: &TcContext) -> Result<i32, Drop> {
             let Ok(ip) = Ipv6::parse(header) else {
                 return Ok(TC_CONTINUE);
             };
+            let [source, destination] = outer::ipv6_addresses(header);
             match ip.next_header {
-                ip_protocol::UDP => check_udp(ctx, L3 + 40, config, &ip.source, &ip.destination),
-                ip_protocol::ESP => check_esp(ctx, L3 + 40, &ip.destination),
+                ip_protocol::UDP => check_udp(ctx, L3 + 40, config, source, destination),
+                ip_protocol::ESP => check_esp(ctx, L3 + 40, destination),
                 ip_protocol::FRAGMENT => match ctx.bytes::<1>(L3 + 40) {
                     // The first byte of every extension header is the protocol of the next header
                     // (RFC 8200 section 4).
-                    Some(&[ip_protocol::UDP | extension!()]) => check_obscured::<L3>(
-                        ctx,
-                        DropReason::UnderlayFragment,
-                        &ip.source,
-                        &ip.destination,
-                    ),
+                    Some(&[ip_protocol::UDP | extension!()]) => {
+                        check_obscured::<L3>(ctx, DropReason::UnderlayFragment, source, destination)
+                    }
                     // Only the first fragment has the SPI at this offset. The other fragments are
                     // useless without the first.
-                    Some(&[ip_protocol::ESP]) => check_esp(ctx, L3 + 48, &ip.destination),
+                    Some(&[ip_protocol::ESP]) => check_esp(ctx, L3 + 48, destination),
                     _ => Ok(TC_CONTINUE),
                 },
                 extension!() => match ctx.bytes::<1>(L3 + 40) {
                     // A second extension header could hide any protocol.
                     Some(&[ip_protocol::UDP | ip_protocol::FRAGMENT | extension!()]) => {
-                        check_obscured::<L3>(
-                            ctx,
-                            DropReason::OuterIpOptions,
-                            &ip.source,
-                            &ip.destination,
-                        )
+                        check_obscured::<L3>(ctx, DropReason::OuterIpOptions, source, destination)
                     }
-                    Some(&[ip_protocol::ESP]) => {
-                        check_esp_after_options(ctx, &ip.source, &ip.destination)
-                    }
+                    Some(&[ip_protocol::ESP]) => check_esp_after_options(ctx, source, destination),
                     _ => Ok(TC_CONTINUE),
                 },
                 _ => Ok(TC_CONTINUE),
@@ -339,9 +325,7 @@ fn drop_outbound_spi(ctx: &TcContext, spi: usize, destination: &[u8; 16]) -> Res
     let Some(spi) = ctx.bytes::<4>(spi) else {
         return Ok(TC_CONTINUE);
     };
-    let Some(vtep) = maps::vtep(&VtepKey {
-        address: *destination,
-    }) else {
+    let Some(vtep) = maps::vtep(destination) else {
         return Ok(TC_CONTINUE);
     };
     let key = SecurityAssociationKey {
@@ -378,15 +362,13 @@ fn check_obscured<const L3: usize>(
 /// Returns the peer's node index if a packet goes from a local VTEP to a remote VTEP.
 #[inline(always)]
 fn peer_between(source: &[u8; 16], destination: &[u8; 16]) -> Option<u32> {
-    let vtep = maps::vtep(&VtepKey {
-        address: *destination,
-    })?;
+    let vtep = maps::vtep(destination)?;
     (vtep.role == VtepRole::Remote && has_role(source, VtepRole::Local)).then_some(vtep.peer)
 }
 
 #[inline(always)]
 fn has_role(address: &[u8; 16], role: VtepRole) -> bool {
-    match maps::vtep(&VtepKey { address: *address }) {
+    match maps::vtep(address) {
         Some(vtep) => vtep.role == role,
         None => false,
     }

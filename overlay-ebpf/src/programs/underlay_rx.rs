@@ -2,20 +2,24 @@
 //! packets of plain networks. It also removes the UDP header from ESP in UDP, so that the IP stack
 //! sees native ESP.
 
-use aya_ebpf::{bindings::bpf_adj_room_mode::BPF_ADJ_ROOM_NET, programs::TcContext};
+use aya_ebpf::{
+    bindings::{__sk_buff, bpf_adj_room_mode::BPF_ADJ_ROOM_NET},
+    programs::TcContext,
+};
 use overlay_ebpf::{
     abi::{Config, Direction, DropReason},
     packet::{bytes, checksum, ethernet::ether_type, ip_protocol, udp},
 };
 
 use super::{
-    TC_CONTINUE, deliver, ethernet_header,
+    TC_CONTINUE, TC_DROP, deliver, ethernet_header,
     frame::{self, Frame as _, SkBuffFields as _, store},
     inner::{MAX_HEADERS_LEN, Path},
     maps,
-    outer::{self, Class},
+    outer::{self, Class, Outer},
     report::{self, Drop},
     rx_cache::{self, CacheLookup},
+    subprog::argument,
     udp_tx::{L3, V4_L4, V6_L4},
     words,
 };
@@ -35,11 +39,12 @@ pub fn underlay_rx(ctx: &TcContext) -> Result<i32, Drop> {
         CacheLookup::Miss(entry) => entry,
     };
     let drop = |reason| Drop::new(reason, direction);
-    let outer = match outer::classify(ctx, config, ctx.len()).map_err(drop)? {
-        Class::Vxlan(outer) => outer,
-        Class::Foreign | Class::Esp(_) => return Ok(TC_CONTINUE),
-        Class::EspInUdp(_) => return Ok(receive_esp_in_udp(ctx, config)),
-    };
+    let mut outer = Outer::default();
+    match outer::classify(ctx, config, ctx.len(), &mut outer).map_err(drop)? {
+        Class::Vxlan => {}
+        Class::Foreign | Class::Esp => return Ok(TC_CONTINUE),
+        Class::EspInUdp => return Ok(receive_esp_in_udp(ctx.skb.skb, config)),
+    }
     frame::make_linear(ctx, MAX_HEADERS_LEN);
     let delivery = rx_cache::resolve(ctx, &outer, Path::Plain, entry)
         .map_err(|reason| outer.drop(reason, direction))?;
@@ -49,15 +54,20 @@ pub fn underlay_rx(ctx: &TcContext) -> Result<i32, Drop> {
 /// Checks the source of ESP in UDP, and passes it to the IP stack as native ESP. Returns the TC
 /// verdict.
 ///
-/// It is not inlined, and reads the headers again, because its caller has no stack space left.
+/// This is a global function, so it reads the headers again.
+#[unsafe(no_mangle)]
 #[inline(never)]
-fn receive_esp_in_udp(ctx: &TcContext, config: &Config) -> i32 {
+extern "C" fn receive_esp_in_udp(skb: *mut __sk_buff, config: *const Config) -> i32 {
+    let ctx = &TcContext::new(skb);
+    let Some(config) = argument(config) else {
+        return TC_DROP;
+    };
     if ctx.protocol() == ether_type::IPV6 {
-        if let Some(&source) = ctx.bytes(L3 + 8) {
+        if let Some(source) = ctx.bytes(L3 + 8) {
             return receive_from::<V6_L4>(ctx, config, source);
         }
     } else if let Some(&source) = ctx.bytes(L3 + 12) {
-        return receive_from::<V4_L4>(ctx, config, words::mapped(source));
+        return receive_from::<V4_L4>(ctx, config, &words::mapped(source).bytes);
     }
     decap_failed(ctx)
 }
@@ -72,7 +82,7 @@ fn decap_failed(ctx: &TcContext) -> i32 {
 
 /// `L4` is the offset of the UDP header.
 #[inline(always)]
-fn receive_from<const L4: usize>(ctx: &TcContext, config: &Config, source: [u8; 16]) -> i32 {
+fn receive_from<const L4: usize>(ctx: &TcContext, config: &Config, source: &[u8; 16]) -> i32 {
     let Some(&spi) = ctx.bytes(L4 + udp::HEADER_LEN) else {
         return decap_failed(ctx);
     };

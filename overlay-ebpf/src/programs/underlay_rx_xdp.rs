@@ -17,15 +17,16 @@ use aya_ebpf::{
 };
 use overlay_ebpf::{
     abi::{Config, ConfigFlags, Direction, DropReason},
-    packet::{esp::steering_cpu, ethernet::ether_type, ip_protocol},
+    packet::{esp::steering_cpu, ethernet::ether_type, ip_protocol, udp},
 };
 
 use super::{
-    frame::{Frame, xdp_length},
-    inner::{self, Delivery, Path, Target, delivery_flags},
+    frame::{Frame as _, Tail, xdp_length},
+    inner::{self, Delivery, delivery_flags},
     maps,
     outer::{self, Class, Outer},
     report::Drop,
+    words::mapped,
 };
 
 /// Maximum length of a packet whose inner TCP segment is assumed to carry no bulk data, such as an
@@ -38,75 +39,77 @@ pub fn underlay_rx_xdp(ctx: &XdpContext) -> Result<u32, Drop> {
     };
     let length = xdp_length(ctx);
     let drop = |reason| Drop::new(reason, Direction::FromUnderlay);
-    match outer::classify(ctx, config, length).map_err(drop)? {
+    let mut outer = Outer::default();
+    match outer::classify(ctx, config, length, &mut outer).map_err(drop)? {
         Class::Foreign => Ok(XDP_PASS),
-        Class::Esp(esp) if !outer::is_local(&esp.destination) => Ok(XDP_PASS),
-        Class::Esp(esp) | Class::EspInUdp(esp) => {
-            outer::check_esp_source(config, esp.source, esp.spi)?;
-            Ok(match steering_cpu(esp.spi, config.processors) {
-                Some(cpu) => maps::redirect_to_cpu(cpu),
-                None => XDP_PASS,
-            })
-        }
+        Class::Esp => receive_esp::<0>(ctx, config),
+        Class::EspInUdp => receive_esp::<{ udp::HEADER_LEN }>(ctx, config),
         // The program is attached only to steer ESP, and `underlay_rx` validates the inner frame
         // anyway.
-        Class::Vxlan(_) if config.processors != 0 && config.flags & ConfigFlags::XDP_DECAP == 0 => {
+        Class::Vxlan if config.processors != 0 && config.flags & ConfigFlags::XDP_DECAP == 0 => {
             Ok(XDP_PASS)
         }
         // While flow monitoring is on, frames must reach `underlay_rx`, which counts them.
-        Class::Vxlan(_) if maps::is_counting() => Ok(XDP_PASS),
-        Class::Vxlan(outer) => {
-            let drop = |reason| Drop {
-                vni: outer.vni,
-                peer: outer.peer,
-                ..drop(reason)
-            };
-            if outer.ipv6 {
-                let delivery = inner::check::<_, { outer::V6_LEN }, { outer::V6_LEN + 14 }>(
-                    ctx,
-                    &outer,
-                    Path::Plain,
-                )
-                .map_err(drop)?;
-                decapsulate::<{ outer::V6_LEN }>(ctx, config, &outer, &delivery, length)
-                    .map_err(drop)
-            } else {
-                let delivery = inner::check::<_, { outer::V4_LEN }, { outer::V4_LEN + 14 }>(
-                    ctx,
-                    &outer,
-                    Path::Plain,
-                )
-                .map_err(drop)?;
-                decapsulate::<{ outer::V4_LEN }>(ctx, config, &outer, &delivery, length)
-                    .map_err(drop)
-            }
+        Class::Vxlan if maps::is_counting() => Ok(XDP_PASS),
+        Class::Vxlan => {
+            let drop = |reason| outer.drop(reason, Direction::FromUnderlay);
+            let delivery = inner::check_xdp(ctx, &outer).map_err(drop)?;
+            decapsulate(ctx, config, &outer, &delivery, length).map_err(drop)
         }
     }
 }
 
+/// Checks the source of ESP to a local VTEP, and steers the packet. `UDP_LEN` is 0 for native ESP,
+/// whose destination [`outer::classify`] has not checked.
 #[inline(always)]
-fn decapsulate<const OVERHEAD: usize>(
+fn receive_esp<const UDP_LEN: usize>(ctx: &XdpContext, config: &Config) -> Result<u32, Drop> {
+    if ctx.bytes(12) == Some(&ether_type::IPV6.to_be_bytes()) {
+        if let Some([source, destination]) = ctx.bytes(14).map(outer::ipv6_addresses)
+            && let Some(spi) = ctx.bytes(14 + 40 + UDP_LEN)
+            && (UDP_LEN != 0 || outer::is_local(destination))
+        {
+            return steer(config, source, u32::from_be_bytes(*spi));
+        }
+    } else if let (Some(source), Some(destination)) = (ctx.bytes(14 + 12), ctx.bytes(14 + 16))
+        && let Some(spi) = ctx.bytes(14 + 20 + UDP_LEN)
+        && (UDP_LEN != 0 || outer::is_local(&mapped(*destination).bytes))
+    {
+        return steer(config, &mapped(*source).bytes, u32::from_be_bytes(*spi));
+    }
+    Ok(XDP_PASS)
+}
+
+#[inline(always)]
+fn steer(config: &Config, source: &[u8; 16], spi: u32) -> Result<u32, Drop> {
+    outer::check_esp_source(config, source, spi)?;
+    Ok(steering_cpu(spi, config.processors).map_or(XDP_PASS, maps::redirect_to_cpu))
+}
+
+#[inline(always)]
+fn decapsulate(
     ctx: &XdpContext,
     config: &Config,
     outer: &Outer,
     delivery: &Delivery,
     length: u32,
 ) -> Result<u32, DropReason> {
-    let Target::Endpoint { ifindex } = delivery.target else {
-        return Ok(XDP_PASS);
-    };
+    let (ifindex, overhead) = (delivery.ifindex, outer.inner_offset());
     if config.flags & ConfigFlags::XDP_DECAP == 0
         || ifindex & delivery_flags::ANY != 0
         || outer.dscp_ecn & 3 != 0
-        || !benefits_from_xdp::<OVERHEAD>(ctx, delivery.ether_type, length)
+        || !benefits_from_xdp(
+            &Tail::new(ctx, overhead),
+            delivery.ether_type as u16,
+            length,
+        )
     {
         return Ok(XDP_PASS);
     }
     // SAFETY: the context pointer is the one that the kernel passed to this program.
-    if unsafe { bpf_xdp_adjust_head(ctx.as_ptr().cast(), OVERHEAD as i32) } != 0 {
+    if unsafe { bpf_xdp_adjust_head(ctx.as_ptr().cast(), overhead as i32) } != 0 {
         return Err(DropReason::DecapFailed);
     }
-    maps::count_rx(delivery.peer, length - OVERHEAD as u32);
+    maps::count_rx(outer.peer, length - overhead as u32);
     // SAFETY: the helper has no preconditions.
     Ok(unsafe { bpf_redirect(ifindex, 0) } as u32)
 }
@@ -114,14 +117,14 @@ fn decapsulate<const OVERHEAD: usize>(
 /// Whether the inner packet gains little or nothing from GRO, and so is faster in XDP. That applies
 /// to UDP, and to TCP without bulk data.
 #[inline(always)]
-fn benefits_from_xdp<const OVERHEAD: usize>(ctx: &XdpContext, ethertype: u16, length: u32) -> bool {
+fn benefits_from_xdp(inner: &Tail, ethertype: u16, length: u32) -> bool {
     let protocol = match ethertype {
-        ether_type::IPV4 => ctx.bytes::<1>(OVERHEAD + 14 + 9),
-        ether_type::IPV6 => ctx.bytes::<1>(OVERHEAD + 14 + 6),
+        ether_type::IPV4 => inner.bytes::<1>(14 + 9).copied(),
+        ether_type::IPV6 => inner.bytes::<1>(14 + 6).copied(),
         _ => None,
     };
     match protocol {
-        Some(&[ip_protocol::UDP]) => true,
+        Some([ip_protocol::UDP]) => true,
         Some(_) => length <= MAX_SMALL_PACKET_LEN,
         None => false,
     }

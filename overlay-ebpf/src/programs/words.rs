@@ -1,11 +1,11 @@
 //! Clears, copies and compares memory in whole words.
 //!
-//! LLVM clears and copies weakly aligned data with calls that loop over the bytes, at five to eight
-//! instructions per byte. That would add hundreds of instructions to every packet.
+//! LLVM clears and copies weakly aligned data byte by byte. That would add hundreds of
+//! instructions to every packet.
 
-use core::{hint::black_box, mem::MaybeUninit, ptr};
+use core::{mem::MaybeUninit, ptr};
 
-use overlay_ebpf::abi::{Peer, ids};
+use overlay_ebpf::abi::{Ip, Peer, ids};
 
 /// Fills `uninit` with zeros, and returns it as initialized.
 ///
@@ -79,15 +79,10 @@ const fn first_four_bytes(word: u64) -> u32 {
     }
 }
 
-/// Builds an IPv4-mapped address, like [`ids::mapped`]. The zeros are hidden from LLVM, which would
-/// otherwise write them with a `memset` call.
+/// Builds an IPv4-mapped address. The result is aligned, so that its prefix takes two stores.
 #[inline(always)]
-pub fn mapped([a, b, c, d]: [u8; 4]) -> [u8; 16] {
-    const _: () = assert!(matches!(
-        ids::mapped([1, 2, 3, 4]),
-        [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xff, 1, 2, 3, 4]
-    ));
-    let zero = black_box(0_u16).to_ne_bytes();
-    let [z, y] = zero;
-    [z, y, z, y, z, y, z, y, z, y, 0xff, 0xff, a, b, c, d]
+pub const fn mapped(address: [u8; 4]) -> Ip {
+    Ip {
+        bytes: ids::mapped(address),
+    }
 }

@@ -9,7 +9,7 @@ use super::{ConnectionRef, Table, entry, random_below};
 use crate::programs::{
     atomic::{add, compare_and_swap, load},
     maps,
-    subprog::{Bool, Status, Unit},
+    subprog::{Bool, Status, Unit, without_unrolling},
 };
 
 /// Number of random entries that one [`claim_random`] tries.
@@ -31,9 +31,8 @@ const MAX_SWEEPS: u32 = 12;
 #[unsafe(export_name = "claim_connection")]
 #[inline(never)]
 pub extern "C" fn claim(table: Table, now: u64) -> i32 {
-    for round in 0..MAX_ROUNDS {
-        let may_evict = table.is_external() && round > 0;
-        let found = ConnectionRef(claim_random(table, now, may_evict.into()));
+    for round in without_unrolling(MAX_ROUNDS) {
+        let found = ConnectionRef(claim_random(table, now, round));
         if found.is_some() {
             uncount(found.number());
             return found.0;
@@ -44,9 +43,11 @@ pub extern "C" fn claim(table: Table, now: u64) -> i32 {
 
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn claim_random(table: Table, now: u64, may_evict: Bool) -> i32 {
-    for _ in 0..ATTEMPTS {
-        let number = random_below(table.capacity()) | table as u32;
+extern "C" fn claim_random(table: Table, now: u64, round: u32) -> i32 {
+    let may_evict = Bool::from(table.is_external() && round > 0);
+    let capacity = table.capacity();
+    for _ in without_unrolling(ATTEMPTS) {
+        let number = random_below(capacity) | table as u32;
         if try_reclaim(number, now, Connection::CLAIMED, may_evict).is_ok() {
             return ConnectionRef::new(number, Side::Client).0;
         }
@@ -95,18 +96,23 @@ pub extern "C" fn charge(ifindex: u32, limit: u64, now: u64) -> Status {
     ) else {
         return Status::Failed;
     };
-    for _ in 0..MAX_SWEEPS {
-        let capacity = u64::from(maps::connection_capacity());
-        if load(&total.held) > capacity / 2 {
+    for _ in without_unrolling(MAX_SWEEPS) {
+        if load(&total.held) > u64::from(maps::connection_capacity() / 2) {
             sweep(now);
         }
-        if load(held) < limit && Quota::admits(load(held), load(&total.held), capacity) {
+        if is_within_quota(load(held), load(&total.held), limit).is_true() {
             add(held, 1);
             add(&mut total.held, 1);
             return Status::Ok;
         }
     }
     Status::Failed
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn is_within_quota(held: u64, total: u64, limit: u64) -> Bool {
+    Bool::from(held < limit && Quota::admits(held, total, maps::connection_capacity().into()))
 }
 
 /// Global function that undoes one [`charge`].
@@ -160,7 +166,7 @@ extern "C" fn sweep(now: u64) -> Unit {
     } else {
         0
     };
-    for offset in 0..SWEEP_LEN {
+    for offset in without_unrolling(SWEEP_LEN) {
         sweep_entry(first.wrapping_add(offset), now);
     }
     Unit::Unit

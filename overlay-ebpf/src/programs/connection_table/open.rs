@@ -13,7 +13,7 @@ use super::{ConnectionRef, Table, claim, copy_tuple, entry, is_taken};
 use crate::programs::{
     atomic::{compare_and_swap, load},
     device_flags, maps, recent,
-    subprog::{Bool, Status, Unit, scratch_mut},
+    subprog::{Bool, Status, Unit, scratch_mut, without_unrolling},
     words,
 };
 
@@ -59,7 +59,7 @@ extern "C" fn open_connection(scratch: *mut Translation, table: Table, flags: u3
     } else if connection.protocol >= Connection::FRAGMENT_HINT {
         // The pseudo protocols have no replies.
         client
-    } else if !choose_source_port(scratch, client.0).is_ok() {
+    } else if !assign_source_port(scratch, connection, client, table) {
         ConnectionRef::rejected(DropReason::ServicePortsExhausted)
     } else if !link_connection(scratch, backend.0).is_ok() {
         claim::table_full(table)
@@ -119,23 +119,44 @@ extern "C" fn init_connection(scratch: *mut Translation, found: i32, flags: u32)
 /// Assigns a new connection a source port that makes its reply tuple unique. Replaces the client's
 /// tuple in [`Translation::wanted`] with the reply tuple. Fails if every port that it tries is in
 /// use.
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn choose_source_port(scratch: *mut Translation, found: i32) -> Status {
-    let found = ConnectionRef(found);
-    let (Some(scratch), Some(connection)) = (scratch_mut(scratch), found.connection()) else {
-        return Status::Failed;
-    };
+#[inline(always)]
+fn assign_source_port(
+    scratch: &mut Translation,
+    connection: &mut Connection,
+    found: ConnectionRef,
+    table: Table,
+) -> bool {
     let owner = recent::hash_wanted(scratch) & Record::MAX_VALUE;
     copy_tuple(connection, Side::Backend, &mut scratch.wanted);
     if connection.has_flag(ConnectionFlags::RELATED) {
         connection.source_port = scratch.packet.tuple.destination_port;
         scratch.wanted.destination_port = connection.source_port;
-        return Status::Ok;
+        return true;
     }
-    for attempt in 0..Connection::PORT_ATTEMPTS {
-        if propose_source_port(scratch, found.0, owner, attempt).is_ok()
-            && !is_taken(found.table(), scratch)
+    (0..Connection::PORT_ATTEMPTS / GROUP_LEN)
+        .any(|group| choose_source_port(scratch, found.0, table, owner, group * GROUP_LEN).is_ok())
+}
+
+/// Number of attempts in one call of [`choose_source_port`].
+const GROUP_LEN: u32 = 16;
+const _: () = assert!(Connection::PORT_ATTEMPTS % GROUP_LEN == 0);
+
+/// Global function that makes the attempts of [`assign_source_port`] from number `first` on.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn choose_source_port(
+    scratch: *mut Translation,
+    found: i32,
+    table: Table,
+    owner: u32,
+    first: u32,
+) -> Status {
+    let Some(scratch) = scratch_mut(scratch) else {
+        return Status::Failed;
+    };
+    for offset in without_unrolling(GROUP_LEN) {
+        if propose_source_port(scratch, found, owner, first + offset).is_ok()
+            && !is_taken(table, scratch)
         {
             return Status::Ok;
         }
@@ -184,26 +205,26 @@ extern "C" fn link_connection(scratch: *mut Translation, found: i32) -> Status {
         return Status::Failed;
     };
     let hash = scratch.wanted.hash();
-    let table = ConnectionRef(found).table();
-    for way in 0..2 * ConnectionKeys::WAYS {
-        let bucket = match way < ConnectionKeys::WAYS {
-            true => table.bucket(hash),
-            false => table.overflow_bucket(hash),
-        };
-        let position = bucket * ConnectionKeys::WAYS + way % ConnectionKeys::WAYS;
-        if try_link(found, hash, position, scratch.now).is_ok() {
+    for way in without_unrolling(2 * ConnectionKeys::WAYS) {
+        if try_link(found, hash, way, scratch.now).is_ok() {
             return Status::Ok;
         }
     }
     Status::Failed
 }
 
-/// Writes a connection's key at `position` in its table's keys. Fails if that position is in use.
+/// Writes a connection's key at position `way` of its two buckets. Fails if that position is in use.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn try_link(found: i32, hash: u32, position: u32, now: u64) -> Status {
+extern "C" fn try_link(found: i32, hash: u32, way: u32, now: u64) -> Status {
     let found = ConnectionRef(found);
-    let Some(bucket) = found.table().keys(position / ConnectionKeys::WAYS) else {
+    let table = found.table();
+    let bucket = match way < ConnectionKeys::WAYS {
+        true => table.bucket(hash),
+        false => table.overflow_bucket(hash),
+    };
+    let position = bucket * ConnectionKeys::WAYS + way % ConnectionKeys::WAYS;
+    let Some(bucket) = table.keys(bucket) else {
         return Status::Failed;
     };
     let (pair, shift) = (
@@ -212,7 +233,7 @@ extern "C" fn try_link(found: i32, hash: u32, position: u32, now: u64) -> Status
     );
     let old = load(pair);
     let key = (old >> shift) as u32;
-    let number = key % Connection::MOST | found.table() as u32;
+    let number = key % Connection::MOST | table as u32;
     if key != 0 && !is_stale_key(number, position, now).is_true() {
         return Status::Failed;
     }

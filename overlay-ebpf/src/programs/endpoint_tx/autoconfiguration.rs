@@ -28,9 +28,6 @@ pub fn refine_reason(ctx: &TcContext, reason: DropReason) -> DropReason {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn is_autoconfiguration(skb: *mut __sk_buff) -> i32 {
-    if skb.is_null() {
-        return 0;
-    }
     let ctx = TcContext::new(skb);
     let matches = match ctx.bytes(12).map(|&bytes| u16::from_be_bytes(bytes)) {
         Some(ether_type::ARP) => ctx.bytes(14).is_some_and(autoconfiguration::matches_arp),

@@ -5,9 +5,9 @@ use core::{mem, ptr};
 
 use aya_ebpf::{
     bindings::{
-        BPF_ADJ_ROOM_ENCAP_L2_SHIFT, BPF_F_ADJ_ROOM_ENCAP_L2_ETH, BPF_F_ADJ_ROOM_ENCAP_L3_IPV4,
-        BPF_F_ADJ_ROOM_ENCAP_L3_IPV6, BPF_F_ADJ_ROOM_ENCAP_L4_UDP, BPF_F_ADJ_ROOM_FIXED_GSO,
-        BPF_F_INGRESS, bpf_adj_room_mode::BPF_ADJ_ROOM_MAC,
+        __sk_buff, BPF_ADJ_ROOM_ENCAP_L2_SHIFT, BPF_F_ADJ_ROOM_ENCAP_L2_ETH,
+        BPF_F_ADJ_ROOM_ENCAP_L3_IPV4, BPF_F_ADJ_ROOM_ENCAP_L3_IPV6, BPF_F_ADJ_ROOM_ENCAP_L4_UDP,
+        BPF_F_ADJ_ROOM_FIXED_GSO, BPF_F_INGRESS, bpf_adj_room_mode::BPF_ADJ_ROOM_MAC,
     },
     helpers::{bpf_get_prandom_u32, bpf_redirect, bpf_skb_change_head},
     programs::TcContext,
@@ -26,7 +26,9 @@ use super::{
 };
 use crate::programs::{
     frame::{SkBuffFields as _, copy_ethernet, store_words},
-    maps, origin, words,
+    maps, origin,
+    subprog::{OptionalVerdict, argument, scratch_mut},
+    words,
 };
 
 /// A packet length that passes the MTU check of every route lookup.
@@ -36,10 +38,42 @@ const FITS_ANY_PATH: u16 = 1;
 const MAX_UNCHECKED_LEN: u32 = 440;
 
 /// Encapsulates the frame for `peer` and redirects it. Returns the TC verdict.
-///
-/// Not inlined, so that other calls can reuse its stack space.
-#[inline(never)]
+#[inline(always)]
 pub fn to_peer(
+    ctx: &TcContext,
+    config: &Config,
+    peer: &Peer,
+    flow: &InnerFlow,
+) -> Result<i32, DropReason> {
+    let mut reason = DropReason::EncapFailed;
+    let verdict = encapsulate_for_peer(ctx.skb.skb, config, peer, flow, &mut reason);
+    OptionalVerdict(verdict).get().ok_or(reason)
+}
+
+/// Global function behind [`to_peer`]. Returns an [`OptionalVerdict`], and sets `reason` on failure.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn encapsulate_for_peer(
+    skb: *mut __sk_buff,
+    config: *const Config,
+    peer: *const Peer,
+    flow: *const InnerFlow,
+    reason: *mut DropReason,
+) -> i32 {
+    let (Some(config), Some(peer), Some(flow)) = (argument(config), argument(peer), argument(flow))
+    else {
+        return OptionalVerdict::NONE.0;
+    };
+    send(&TcContext::new(skb), config, peer, flow).unwrap_or_else(|error| {
+        if let Some(reason) = scratch_mut(reason) {
+            *reason = error;
+        }
+        OptionalVerdict::NONE.0
+    })
+}
+
+#[inline(always)]
+fn send(
     ctx: &TcContext,
     config: &Config,
     peer: &Peer,

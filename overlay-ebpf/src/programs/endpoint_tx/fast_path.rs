@@ -16,7 +16,7 @@ use crate::programs::{
     frame::SkBuffFields as _,
     maps,
     report::{self, Drop},
-    subprog::OptionalVerdict,
+    subprog::{OptionalVerdict, argument},
     words,
 };
 
@@ -41,8 +41,7 @@ pub fn fits(ctx: &TcContext, target: &SentFlow) -> bool {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn send_common_frame(skb: *mut __sk_buff, target: *const SentFlow) -> i32 {
-    // SAFETY: `send` passes a pointer that comes from a reference.
-    let (false, Some(target)) = (skb.is_null(), unsafe { target.as_ref() }) else {
+    let Some(target) = argument(target) else {
         return OptionalVerdict::NONE.0;
     };
     try_send(&TcContext::new(skb), target).unwrap_or(OptionalVerdict::NONE.0)

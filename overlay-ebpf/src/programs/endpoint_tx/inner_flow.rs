@@ -1,7 +1,7 @@
 //! Parses the fields of an outgoing frame that determine its IPsec SA lane, its outer source port
 //! and whether it fits the path MTU.
 
-use aya_ebpf::programs::TcContext;
+use aya_ebpf::{bindings::__sk_buff, programs::TcContext};
 use overlay_ebpf::{
     abi::{Config, DropReason, Network, NetworkFlags, Peer},
     packet::{
@@ -16,10 +16,14 @@ use overlay_ebpf::{
 
 use crate::programs::{
     frame::{self, Frame as _, SkBuffFields as _},
+    subprog::{Status, scratch_mut},
     words,
 };
 
 /// The properties of an inner frame that encapsulation depends on.
+///
+/// The struct has no padding, because a global function's argument must be fully initialized.
+#[derive(Default)]
 pub struct InnerFlow {
     pub vni: u32,
     /// Whether the frame's network is encrypted.
@@ -30,10 +34,12 @@ pub struct InnerFlow {
     /// Traffic class of the inner IP header, or 0 if the frame is not IP.
     pub dscp_ecn: u8,
     /// IP version (4 or 6), or 0 if the frame is not IP.
-    pub ip_version: u8,
+    pub ip_version: u16,
     /// Length of the network-layer packet in bytes. For a GSO frame, the length of one segment.
     pub packet_len: u32,
 }
+
+const _: () = assert!(size_of::<InnerFlow>() == 20);
 
 impl InnerFlow {
     /// The smallest MTU that an ICMP error can make the sender use. It is `u32::MAX` for a frame
@@ -89,17 +95,45 @@ pub fn family(peer: &Peer) -> Family {
 /// invalid.
 #[inline(always)]
 pub fn parse(ctx: &TcContext, vni: u32, network: &Network) -> Result<InnerFlow, DropReason> {
+    let mut flow = InnerFlow::default();
+    match parse_inner_flow(ctx.skb.skb, vni, network.flags, &mut flow).is_ok() {
+        true => Ok(flow),
+        false => Err(DropReason::TooShort),
+    }
+}
+
+/// Global function behind [`parse`].
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn parse_inner_flow(
+    skb: *mut __sk_buff,
+    vni: u32,
+    network_flags: u32,
+    flow: *mut InnerFlow,
+) -> Status {
+    let encrypted = network_flags & NetworkFlags::ENCRYPTED != 0;
+    let (Some(flow), Some(parsed)) = (
+        scratch_mut(flow),
+        parse_any(&TcContext::new(skb), vni, encrypted),
+    ) else {
+        return Status::Failed;
+    };
+    *flow = parsed;
+    Status::Ok
+}
+
+#[inline(always)]
+fn parse_any(ctx: &TcContext, vni: u32, encrypted: bool) -> Option<InnerFlow> {
     let l3 = 14;
-    let &[high, low] = ctx.bytes::<2>(12).ok_or(DropReason::TooShort)?;
-    let encrypted = network.flags & NetworkFlags::ENCRYPTED != 0;
+    let &[high, low] = ctx.bytes::<2>(12)?;
     let l3_len = ctx.len() - l3 as u32;
     match u16::from_be_bytes([high, low]) {
         ether_type::IPV4 => {
-            let header = ctx.bytes::<20>(l3).ok_or(DropReason::TooShort)?;
-            let ip = Ipv4::parse(header).map_err(|_| DropReason::TooShort)?;
+            let header = ctx.bytes::<20>(l3)?;
+            let ip = Ipv4::parse(header).ok()?;
             // A total length of 0 is valid only in a GSO packet over 64 KiB.
             if u32::from(ip.total_len) > l3_len || (ip.total_len == 0 && l3_len <= 0xffff) {
-                return Err(DropReason::TooShort);
+                return None;
             }
             // All fragments of a datagram must use the same SA lane. Only the first fragment has
             // ports, so ports are left out of the hash.
@@ -110,7 +144,7 @@ pub fn parse(ctx: &TcContext, vni: u32, network: &Network) -> Result<InnerFlow, 
             };
             let hash = flow::hash_v4(ip.source, ip.destination, ip.protocol, ports);
             let selects_lane = encrypted && ports != 0;
-            Ok(InnerFlow {
+            Some(InnerFlow {
                 vni,
                 encrypted,
                 frame_len: l3_len + 14,
@@ -121,14 +155,14 @@ pub fn parse(ctx: &TcContext, vni: u32, network: &Network) -> Result<InnerFlow, 
             })
         }
         ether_type::IPV6 => {
-            let header = ctx.bytes::<40>(l3).ok_or(DropReason::TooShort)?;
-            let ip = Ipv6::parse(header).map_err(|_| DropReason::TooShort)?;
+            let header = ctx.bytes::<40>(l3)?;
+            let ip = Ipv6::parse(header).ok()?;
             if u32::from(ip.payload_len) + 40 > l3_len {
-                return Err(DropReason::TooShort);
+                return None;
             }
             let ports = ports(ctx, l3 + 40, ip.next_header);
-            let hash = hash_ipv6(header, ports);
-            Ok(InnerFlow {
+            let hash = hash_ipv6(ctx.skb.skb, ports);
+            Some(InnerFlow {
                 vni,
                 encrypted,
                 frame_len: l3_len + 14,
@@ -138,11 +172,11 @@ pub fn parse(ctx: &TcContext, vni: u32, network: &Network) -> Result<InnerFlow, 
                 packet_len: segment_len(ctx, l3, 40, ip.next_header, l3_len),
             })
         }
-        _ => Ok(InnerFlow {
+        _ => Some(InnerFlow {
             vni,
             encrypted,
             frame_len: l3_len + 14,
-            hash: flow::hash_ethernet(ctx.bytes::<14>(0).ok_or(DropReason::TooShort)?),
+            hash: flow::hash_ethernet(ctx.bytes::<14>(0)?),
             dscp_ecn: 0,
             ip_version: 0,
             packet_len: l3_len,
@@ -182,12 +216,13 @@ pub fn parse_common(ctx: &TcContext, vni: u32, network: &Network) -> Option<Inne
     })
 }
 
-/// Returns the flow hash of an IPv6 packet with a valid header.
-///
-/// Not inlined, because the addresses would enlarge the stack frame of `endpoint_tx`.
+/// Global function that returns the flow hash of an IPv6 packet with a valid header.
+#[unsafe(no_mangle)]
 #[inline(never)]
-fn hash_ipv6(header: &[u8; 40], ports: u32) -> u32 {
-    Ipv6::parse(header).map_or(0, |ip| {
+extern "C" fn hash_ipv6(skb: *mut __sk_buff, ports: u32) -> u32 {
+    let ctx = TcContext::new(skb);
+    let ip = ctx.bytes(14).and_then(|header| Ipv6::parse(header).ok());
+    ip.map_or(0, |ip| {
         flow::hash_v6(ip.source, ip.destination, ip.next_header, ports)
     })
 }

@@ -4,18 +4,23 @@
 //! the packet into segments that are eight bytes too long.
 
 use aya_ebpf::{
-    bindings::{BPF_F_ADJ_ROOM_FIXED_GSO, bpf_adj_room_mode::BPF_ADJ_ROOM_NET},
+    bindings::{__sk_buff, BPF_F_ADJ_ROOM_FIXED_GSO, bpf_adj_room_mode::BPF_ADJ_ROOM_NET},
     programs::TcContext,
 };
 use overlay_ebpf::packet::ip_protocol::{HOP_BY_HOP, TCP};
 
-use crate::programs::frame::{Frame as _, store};
+use crate::programs::{
+    frame::{Frame as _, store},
+    subprog::Status,
+};
 
 const JUMBO_PAYLOAD: u8 = 0xc2;
 
-/// Removes the jumbo payload header if the frame has one. Returns `false` on failure.
+/// Global function that removes the jumbo payload header if the frame has one.
+#[unsafe(export_name = "strip_jumbo_header")]
 #[inline(never)]
-pub fn strip(ctx: &TcContext) -> bool {
+pub extern "C" fn strip(skb: *mut __sk_buff) -> Status {
+    let ctx = &TcContext::new(skb);
     // The pattern covers the bytes from the Ethertype to the hop-by-hop option's type.
     let Some(
         &[
@@ -35,8 +40,10 @@ pub fn strip(ctx: &TcContext) -> bool {
         ],
     ) = ctx.bytes::<45>(12)
     else {
-        return true;
+        return Status::Ok;
     };
     let flags = u64::from(BPF_F_ADJ_ROOM_FIXED_GSO);
-    ctx.adjust_room(-8, BPF_ADJ_ROOM_NET, flags).is_ok() && store(ctx, 14 + 6, &[TCP])
+    Status::ok_if(
+        ctx.adjust_room(-8, BPF_ADJ_ROOM_NET, flags).is_ok() && store(ctx, 14 + 6, &[TCP]),
+    )
 }

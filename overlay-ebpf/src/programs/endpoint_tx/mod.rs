@@ -30,7 +30,7 @@ use super::{
     icmp_error, maps, policy,
     report::{self, Drop},
     service,
-    subprog::OptionalVerdict,
+    subprog::{OptionalVerdict, argument},
 };
 pub use autoconfiguration::refine_reason;
 use inner_flow::{InnerFlow, family};
@@ -73,7 +73,7 @@ pub fn endpoint_tx(ctx: &TcContext) -> Result<i32, Drop> {
         peer: target.peer_index,
         ..drop(reason)
     };
-    if ctx.len() > 0xffff && target.peer_index != 0 && !jumbo::strip(ctx) {
+    if ctx.len() > 0xffff && target.peer_index != 0 && !jumbo::strip(ctx.skb.skb).is_ok() {
         return Err(drop(DropReason::EncapFailed));
     }
     let flow = inner_flow::parse(ctx, target.vni, &target.network).map_err(drop)?;
@@ -102,7 +102,7 @@ pub fn endpoint_tx(ctx: &TcContext) -> Result<i32, Drop> {
         Ok(verdict) => verdict,
         // The path MTU to this peer is too small for the network's MTU.
         Err(DropReason::FrameTooBig) => {
-            let mtu = path_mtu(ctx, config, &target.peer, &flow);
+            let mtu = path_mtu(ctx.skb.skb, config, &target.peer, &flow);
             return reply_too_big(ctx, mtu, &target.network).ok_or(drop(DropReason::FrameTooBig));
         }
         Err(reason) => return Err(drop(reason)),
@@ -139,9 +139,6 @@ fn reply_too_big(ctx: &TcContext, mtu: u32, network: &Network) -> Option<i32> {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn send_too_big(skb: *mut __sk_buff, mtu: u32, network_flags: u32) -> i32 {
-    if skb.is_null() {
-        return OptionalVerdict::NONE.0;
-    }
     let ctx = TcContext::new(skb);
     let length = ctx.len();
     flow_stats::count_too_big(skb);
@@ -178,8 +175,19 @@ pub fn hide_drop_from_sender(verdict: i32) -> i32 {
 
 /// Returns the current inner MTU of the path to `peer`. The result is at least
 /// [`InnerFlow::min_mtu`], because packets up to that size are sent even if they do not fit.
-#[inline(always)]
-fn path_mtu(ctx: &TcContext, config: &Config, peer: &Peer, flow: &InnerFlow) -> u32 {
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn path_mtu(
+    skb: *mut __sk_buff,
+    config: *const Config,
+    peer: *const Peer,
+    flow: *const InnerFlow,
+) -> u32 {
+    let (Some(config), Some(peer), Some(flow)) = (argument(config), argument(peer), argument(flow))
+    else {
+        return 0;
+    };
+    let ctx = &TcContext::new(skb);
     let outer = match next_hop::lookup(ctx, config, peer, u16::MAX) {
         Err(RouteError::TooBig { path_mtu }) if u32::from(path_mtu) < peer.underlay_mtu => {
             u32::from(path_mtu)

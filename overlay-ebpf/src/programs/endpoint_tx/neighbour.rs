@@ -62,9 +62,6 @@ pub fn reply(ctx: &TcContext, ethertype: u16, vni: u32) -> Result<Neighbour, Dro
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn reply_to_neighbour_request(skb: *mut __sk_buff, vni: u32) -> i32 {
-    if skb.is_null() {
-        return FAILED;
-    }
     let ctx = TcContext::new(skb);
     let Some(ethernet) = ctx.bytes::<14>(0).map(Ethernet::parse) else {
         return MALFORMED;

@@ -4,8 +4,7 @@
 use core::{mem::MaybeUninit, ptr};
 
 use aya_ebpf::{
-    EbpfContext as _,
-    bindings::{BPF_FIB_LKUP_RET_FRAG_NEEDED, bpf_fib_lookup as FibLookup},
+    bindings::{__sk_buff, BPF_FIB_LKUP_RET_FRAG_NEEDED, bpf_fib_lookup as FibLookup},
     helpers::{bpf_fib_lookup, bpf_ktime_get_coarse_ns},
     programs::TcContext,
 };
@@ -14,7 +13,11 @@ use overlay_ebpf::{
     packet::{flow, outer::Macs},
 };
 
-use crate::programs::{maps, words};
+use crate::programs::{
+    maps,
+    subprog::{argument, scratch_mut},
+    words,
+};
 
 const AF_INET: u8 = 2;
 const AF_INET6: u8 = 10;
@@ -83,7 +86,7 @@ pub fn lookup(
         || u32::from(outer_len) > hop.mtu
     {
         hop.moment = time_slice;
-        let found = fib_lookup(ctx, config.reentry_ifindex, peer, outer_len, hop);
+        let found = fib_lookup(ctx.skb.skb, config.reentry_ifindex, peer, outer_len, hop);
         if found != FOUND {
             hop.moment = 0;
             return Err(match found {
@@ -109,16 +112,18 @@ const NO_ROUTE: u32 = u32::MAX;
 
 /// Queries the kernel's routing table and stores the result in `hop`. Returns [`FOUND`],
 /// [`NO_ROUTE`], or the path MTU if `outer_len` exceeds it.
-///
-/// Not inlined, so that later calls can reuse the stack space of the parameter block.
+#[unsafe(no_mangle)]
 #[inline(never)]
-fn fib_lookup(
-    ctx: &TcContext,
+extern "C" fn fib_lookup(
+    skb: *mut __sk_buff,
     ifindex: u32,
-    peer: &Peer,
+    peer: *const Peer,
     outer_len: u16,
-    hop: &mut NextHop,
+    hop: *mut NextHop,
 ) -> u32 {
+    let (Some(peer), Some(hop)) = (argument(peer), scratch_mut(hop)) else {
+        return NO_ROUTE;
+    };
     let &[_, a, b, c, d, _] = words::of_peer(peer);
     hop.vteps = [a, b, c, d];
     let mut uninit = MaybeUninit::uninit();
@@ -147,7 +152,7 @@ fn fib_lookup(
     // size.
     let found = unsafe {
         bpf_fib_lookup(
-            ctx.as_ptr(),
+            skb.cast(),
             ptr::from_mut(params),
             size_of::<FibLookup>() as i32,
             0,

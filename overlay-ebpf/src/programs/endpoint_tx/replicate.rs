@@ -22,21 +22,19 @@ use crate::programs::{
 const V4: u32 = OVERHEAD_V4 as u32;
 const V6: u32 = OVERHEAD_V6 as u32;
 
-/// Result of [`replicate_to`] for a position past the end of the flood list.
-const END: i32 = -1;
-/// On failure, [`replicate_to`] returns `FAILED - room`, where `room` is the headroom in bytes. The
-/// caller needs it, because a failed attempt may still have added headroom.
-const FAILED: i32 = -2;
+/// Flag in a packed [`CloneState`]: a target has not received its clone.
+const FAILED: u32 = 1 << 24;
+/// Flag in a packed [`CloneState`]: the flood list has no more targets.
+const END: u32 = 1 << 25;
 
 /// Clones the frame for every target in the flood list. The list has local endpoints first, then
 /// IPv4 peers, then IPv6 peers, so the headroom for outer headers only has to grow.
 #[inline(always)]
 pub fn to_all(ctx: &TcContext, flow: &InnerFlow) -> Result<i32, DropReason> {
     let state = CloneState {
-        position: 0,
         room: 0,
         dscp_ecn: flow.dscp_ecn,
-        ip_version: flow.ip_version,
+        ip_version: flow.ip_version as u8,
     };
     if replicate(ctx.skb.skb, flow.vni, flow.hash, state.pack()) != Replication::Complete {
         return Err(DropReason::MulticastReplicationFailed);
@@ -45,37 +43,37 @@ pub fn to_all(ctx: &TcContext, flow: &InnerFlow) -> Result<i32, DropReason> {
     Ok(TC_DROP)
 }
 
-/// Clones the frame for all targets. `packed` is a [`CloneState`], whose position is ignored.
+/// Clones the frame for all targets. `packed` is a [`CloneState`].
 ///
 /// This is a global function, so that the verifier checks the loop only once.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn replicate(skb: *mut __sk_buff, vni: u32, hash: u32, packed: u32) -> Replication {
-    let mut failed = false;
-    let mut state = CloneState::unpack(packed);
+    let has_policies = policy::is_used_in(vni);
+    let mut packed = packed;
     for position in 0..FLOOD_TARGETS_MAX {
-        state.position = position;
-        if is_denied_at(skb, vni, position).is_true() {
+        if is_denied_at(skb, vni, position, has_policies).is_true() {
             continue;
         }
-        match replicate_to(skb, vni, hash, state.pack()) {
-            END => break,
-            grown if grown >= 0 => state.room = grown as u32,
-            less => {
-                failed = true;
-                state.room = (FAILED - less) as u32;
-            }
+        packed = replicate_to(skb, vni, hash, position, packed);
+        if packed >= END {
+            break;
         }
     }
-    Replication::incomplete_if(failed)
+    Replication::incomplete_if(packed & FAILED != 0)
 }
 
 /// Global function that checks whether the target at `position` is a local endpoint whose policies
 /// deny the frame. It is separate from [`replicate_to`], which has no stack left.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn is_denied_at(skb: *mut __sk_buff, vni: u32, position: u32) -> Bool {
-    if skb.is_null() || !policy::is_used_in(vni) {
+extern "C" fn is_denied_at(
+    skb: *mut __sk_buff,
+    vni: u32,
+    position: u32,
+    has_policies: Bool,
+) -> Bool {
+    if !has_policies.is_true() {
         return Bool::False;
     }
     let ctx = TcContext::new(skb);
@@ -87,9 +85,8 @@ extern "C" fn is_denied_at(skb: *mut __sk_buff, vni: u32, position: u32) -> Bool
 }
 
 /// The state of the replication loop and the frame's IP fields. It is packed into one integer,
-/// because the global functions take no pointer other than the context.
+/// because a BPF function has at most five arguments.
 struct CloneState {
-    position: u32,
     /// Number of bytes in front of the inner frame: 0, or the length of the outer headers.
     room: u32,
     dscp_ecn: u8,
@@ -99,13 +96,12 @@ struct CloneState {
 impl CloneState {
     #[inline(always)]
     const fn pack(&self) -> u32 {
-        self.position << 24 | self.room << 16 | (self.dscp_ecn as u32) << 8 | self.ip_version as u32
+        self.room << 16 | (self.dscp_ecn as u32) << 8 | self.ip_version as u32
     }
 
     #[inline(always)]
     const fn unpack(packed: u32) -> Self {
         Self {
-            position: packed >> 24,
             room: packed >> 16 & 0xff,
             dscp_ecn: (packed >> 8) as u8,
             ip_version: packed as u8,
@@ -113,68 +109,48 @@ impl CloneState {
     }
 }
 
-/// Clones the frame for the target at the position in `packed`, a [`CloneState`]. Returns the new
-/// headroom on success, `FAILED - room` on failure, or [`END`].
+/// Clones the frame for the target at `position`. Returns `packed`, a [`CloneState`], with the new
+/// headroom and flags. A failed attempt may still add headroom.
 ///
 /// This is a global function, so that the verifier checks it once and not once per loop iteration.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn replicate_to(skb: *mut __sk_buff, vni: u32, hash: u32, packed: u32) -> i32 {
-    let state = CloneState::unpack(packed);
-    if skb.is_null() {
-        return FAILED;
-    }
-    let ctx = TcContext::new(skb);
-    let key = FloodKey {
-        vni,
-        position: state.position,
-    };
-    let Some(target) = maps::flood_target(&key) else {
-        return END;
-    };
-    if target.location == Location::Local {
-        return if state.room != 0 || target.ifindex == ctx.ifindex() {
-            state.room as i32
-        } else if ctx.clone_redirect(target.ifindex, 0).is_ok() {
-            0
-        } else {
-            // The headroom is 0 here, because local targets come first in the list.
-            FAILED
-        };
-    }
-    let mut room = state.room;
-    match to_peer(&ctx, vni, hash, target.peer, &state, &mut room) {
-        Some(()) => room as i32,
-        None => FAILED - room as i32,
-    }
-}
-
-/// Encapsulates the frame for the peer with node index `index`, and sends a clone. Updates `room`,
-/// the number of bytes in front of the inner frame, even on failure.
-#[inline(always)]
-fn to_peer(
-    ctx: &TcContext,
+extern "C" fn replicate_to(
+    skb: *mut __sk_buff,
     vni: u32,
     hash: u32,
-    index: u32,
-    state: &CloneState,
-    room: &mut u32,
-) -> Option<()> {
+    position: u32,
+    packed: u32,
+) -> u32 {
+    let Some(target) = maps::flood_target(&FloodKey { vni, position }) else {
+        return packed | END;
+    };
+    let (ctx, mut state) = (TcContext::new(skb), CloneState::unpack(packed));
+    let is_done = if target.location == Location::Local {
+        state.room != 0
+            || target.ifindex == ctx.ifindex()
+            || ctx.clone_redirect(target.ifindex, 0).is_ok()
+    } else {
+        to_peer(&ctx, vni, hash, target.peer, &mut state).is_some()
+    };
+    state.pack() | if is_done { packed & FAILED } else { FAILED }
+}
+
+/// Encapsulates the frame for the peer with node index `index`, and sends a clone. Updates
+/// [`CloneState::room`] even on failure.
+#[inline(always)]
+fn to_peer(ctx: &TcContext, vni: u32, hash: u32, index: u32, state: &mut CloneState) -> Option<()> {
     let config = maps::config()?;
     let network = maps::network(&NetworkKey { vni })?;
     let peer = maps::peer(&PeerKey { peer: index })?;
-    let &CloneState {
-        dscp_ecn,
-        ip_version,
-        ..
-    } = state;
+    let room = &mut state.room;
     let flow = InnerFlow {
         vni,
         encrypted: network.flags & NetworkFlags::ENCRYPTED != 0,
         frame_len: ctx.len() - *room,
         hash,
-        dscp_ecn,
-        ip_version,
+        dscp_ecn: state.dscp_ecn,
+        ip_version: state.ip_version.into(),
         packet_len: 0,
     };
     let needed = if words::has_ipv4_vtep(peer) { V4 } else { V6 };

@@ -31,9 +31,6 @@ pub fn correct(ctx: &TcContext, key: &mut EndpointKey) -> bool {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn rewrite_stale_mac(skb: *mut __sk_buff, vni: u32) -> Status {
-    if skb.is_null() {
-        return Status::Failed;
-    }
     let ctx = TcContext::new(skb);
     Status::ok_if(rewrite(&ctx, vni).is_some())
 }

@@ -156,9 +156,6 @@ extern "C" fn resolve_flow(skb: *mut __sk_buff, slot: u32) -> i32 {
     let Some(flow) = maps::sent_flow(slot) else {
         return TC_DROP;
     };
-    if skb.is_null() {
-        return TC_DROP;
-    }
     let ctx = TcContext::new(skb);
     match resolve(&ctx, flow) {
         Ok(resolution @ (Resolution::CACHEABLE | Resolution::UNCACHEABLE)) => {
@@ -185,9 +182,6 @@ extern "C" fn resolve_flow(skb: *mut __sk_buff, slot: u32) -> i32 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn selected_ends(skb: *mut __sk_buff, vni: u32, ifindex: u32) -> u32 {
-    if skb.is_null() {
-        return SENDER_SELECTED;
-    }
     let ctx = TcContext::new(skb);
     let is_selected = |offset| {
         ctx.bytes(offset).is_none_or(|&mac| {
@@ -221,7 +215,7 @@ fn resolve(ctx: &TcContext, flow: &mut SentFlow) -> Result<Resolution, Drop> {
     if ethernet.source != port.mac {
         return Err(drop(DropReason::SpoofedMac));
     }
-    anti_spoof::check::<_, 14>(ctx, ethernet.ether_type, vni, &port.mac).map_err(drop)?;
+    anti_spoof::check(frame::Tail::new(ctx, 0), vni).map_err(drop)?;
 
     let replicates = network.flags & NetworkFlags::REPLICATE != 0;
     match neighbour::reply(ctx, ethernet.ether_type, vni).map_err(drop)? {

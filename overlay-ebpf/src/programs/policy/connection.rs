@@ -61,7 +61,7 @@ pub fn pass_error(skb: *mut __sk_buff, packet: &mut PolicyPacket) -> bool {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn continue_policy_connection(skb: *mut __sk_buff) -> Verdict {
-    let (false, Some(packet)) = (skb.is_null(), maps::policy_packet(0)) else {
+    let Some(packet) = maps::policy_packet(0) else {
         return Verdict::DenyEgress;
     };
     let Some(entry) = table::live_entry(packet, Way(packet.way)) else {
@@ -90,7 +90,7 @@ extern "C" fn continue_policy_connection(skb: *mut __sk_buff) -> Verdict {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn open_policy_connection(skb: *mut __sk_buff) -> Verdict {
-    let (false, Some(packet)) = (skb.is_null(), maps::policy_packet(0)) else {
+    let Some(packet) = maps::policy_packet(0) else {
         return Verdict::DenyEgress;
     };
     let is_mid_stream = matches!(packet.tuple.protocol, TCP | SCTP)
@@ -123,7 +123,7 @@ extern "C" fn open_policy_connection(skb: *mut __sk_buff) -> Verdict {
 #[unsafe(export_name = "check_untracked_packet")]
 #[inline(never)]
 pub(super) extern "C" fn check_untracked(skb: *mut __sk_buff) -> Verdict {
-    let (false, Some(packet)) = (skb.is_null(), maps::policy_packet(0)) else {
+    let Some(packet) = maps::policy_packet(0) else {
         return Verdict::DenyEgress;
     };
     let Some(flags) = admit(packet.flags) else {
@@ -155,9 +155,6 @@ fn confine(skb: *mut __sk_buff, packet: &PolicyPacket, flags: u8) {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn set_last_hop(skb: *mut __sk_buff, form: u32) -> Unit {
-    if skb.is_null() {
-        return Unit::Unit;
-    }
     // The anti-spoofing check has read the IP header, so it is in the packet's linear part.
     let ctx = TcContext::new(skb);
     if form & PolicyTuple::IPV6 != 0 {

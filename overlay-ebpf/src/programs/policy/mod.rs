@@ -35,6 +35,7 @@ use super::{
     frame::{self, SkBuffFields as _},
     maps,
     report::{self, Drop},
+    subprog::Bool,
 };
 
 /// Checks a frame that an endpoint sends.
@@ -78,10 +79,13 @@ pub fn selects(key: &EndpointKey, network_flags: u32) -> bool {
     network_flags & NetworkFlags::POLICIES != 0 && maps::policy_target(key).is_some()
 }
 
-/// Whether a policy selects any local endpoint of the network.
-#[inline(always)]
-pub fn is_used_in(vni: u32) -> bool {
-    maps::network(&NetworkKey { vni }).is_none_or(|it| it.flags & NetworkFlags::POLICIES != 0)
+/// Global function that checks whether a policy selects any local endpoint of the network.
+#[unsafe(export_name = "has_policies")]
+#[inline(never)]
+pub extern "C" fn is_used_in(vni: u32) -> Bool {
+    maps::network(&NetworkKey { vni })
+        .is_none_or(|it| it.flags & NetworkFlags::POLICIES != 0)
+        .into()
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -120,9 +124,7 @@ impl Verdict {
 #[inline(never)]
 extern "C" fn check_policy(skb: *mut __sk_buff, device: u32, flags: u32) -> Verdict {
     let flags = flags as u8;
-    let (false, Some(packet), Some(state)) =
-        (skb.is_null(), maps::policy_packet(0), maps::policy_state())
-    else {
+    let (Some(packet), Some(state)) = (maps::policy_packet(0), maps::policy_state()) else {
         return Verdict::deny(flags);
     };
     packet.device = device;

@@ -86,7 +86,7 @@ fn read_tuple(skb: *mut __sk_buff, packet: &mut PolicyPacket, is_quote: bool) ->
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn read_policy_network(skb: *mut __sk_buff, is_quote: Bool) -> Bool {
-    let (false, Some(packet)) = (skb.is_null(), maps::policy_packet(0)) else {
+    let Some(packet) = maps::policy_packet(0) else {
         return Bool::False;
     };
     let (frame, sender) = (SkbBytes(skb), sender(packet));
@@ -99,7 +99,7 @@ extern "C" fn read_policy_network(skb: *mut __sk_buff, is_quote: Bool) -> Bool {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn read_policy_transport(skb: *mut __sk_buff, is_quote: Bool) -> Unit {
-    let (false, Some(packet)) = (skb.is_null(), maps::policy_packet(0)) else {
+    let Some(packet) = maps::policy_packet(0) else {
         return Unit::Unit;
     };
     let (frame, is_quote) = (SkbBytes(skb), is_quote.is_true());

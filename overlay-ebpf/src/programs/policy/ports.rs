@@ -43,9 +43,7 @@ pub fn record_handshake(ctx: &TcContext) {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn record_policy_port(skb: *mut __sk_buff) -> Unit {
-    if !skb.is_null() {
-        record(&TcContext::new(skb));
-    }
+    record(&TcContext::new(skb));
     Unit::Unit
 }
 
@@ -53,11 +51,12 @@ extern "C" fn record_policy_port(skb: *mut __sk_buff) -> Unit {
 fn record(ctx: &TcContext) -> Option<()> {
     let &[kind, first, _, _, fragment] = frame::words(ctx, 12)?;
     let is_simple_ipv4 = first.to_ne_bytes()[0] == 0x45 && fragment & 0x1fff_u16.to_be() == 0;
-    let &[source, destination, _, _, _, _, flags] = match u16::from_be(kind) {
-        ether_type::IPV4 if is_simple_ipv4 => frame::words(ctx, 14 + 20)?,
-        ether_type::IPV6 => frame::words(ctx, 14 + 40)?,
+    let l4 = match u16::from_be(kind) {
+        ether_type::IPV4 if is_simple_ipv4 => 14 + 20,
+        ether_type::IPV6 => 14 + 40,
         _ => return None,
     };
+    let &[source, destination, _, _, _, _, flags] = frame::words(&frame::Tail::new(ctx, l4), 0)?;
     let is_server = flags.to_ne_bytes()[1] & tcp::ACK != 0;
     let port = u16::from_be(if is_server { source } else { destination });
     let record = PolicyPorts::record(ctx.ifindex(), port, is_server);

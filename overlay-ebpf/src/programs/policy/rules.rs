@@ -10,8 +10,10 @@ use overlay_ebpf::{
 };
 
 use crate::programs::{
-    anti_spoof, maps,
-    subprog::{Bool, Unit},
+    anti_spoof,
+    mac::{mac_eq, mac_words},
+    maps,
+    subprog::{Bool, Unit, without_unrolling},
     words,
 };
 
@@ -75,8 +77,9 @@ extern "C" fn is_next_hop_valid() -> Bool {
     let mac = [a, b, c, d, e, f];
     Bool::from(
         is_local_gateway(packet.next_hop)
-            || anti_spoof::is_own_link_local(&address.bytes, mac)
-            || maps::owner(&packet.peer_key).is_some_and(|owner| owner.mac == mac)
+            || anti_spoof::is_own_link_local(bytemuck::cast_ref(address), &packet.next_hop)
+            || maps::owner(&packet.peer_key)
+                .is_some_and(|owner| mac_eq(&mac_words(owner), &packet.next_hop))
             || is_remote_gateway(packet, mac),
     )
 }
@@ -173,36 +176,53 @@ extern "C" fn evaluate_policy_rules(flags: u32) -> i32 {
     }
 }
 
+/// Number of selectors in one call of [`match_policy_selectors`]. The verifier's work for the two
+/// nested loops is the sum of their lengths, not the product.
+const GROUP_LEN: u32 = 16;
+const GROUPS: u32 = PolicyClassKey::MAX_SELECTORS as u32 / GROUP_LEN;
+const _: () = assert!((GROUPS * GROUP_LEN) as u64 == PolicyClassKey::MAX_SELECTORS);
+
 #[inline(always)]
 fn match_class(class: u64) {
-    for position in 0..PolicyClassKey::MAX_SELECTORS {
-        if !match_policy_class_at(class, position).is_true() {
+    for group in without_unrolling(GROUPS) {
+        if !match_policy_selectors(class, group).is_true() {
             break;
         }
     }
 }
 
-/// Global function that matches one selector of a class. Returns false past the end of the class.
+/// Global function that matches one group of a class's selectors. Returns false at the end of the
+/// class.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn match_policy_class_at(class: u64, position: u64) -> Bool {
-    let selector = maps::policy_selector(&PolicyClassKey { class, position });
-    Bool::from(selector.inspect(|it| match_selector(**it)).is_some())
+extern "C" fn match_policy_selectors(class: u64, group: u32) -> Bool {
+    let Some(packet) = maps::policy_packet(0) else {
+        return Bool::False;
+    };
+    let position = u64::from(group * GROUP_LEN);
+    let mut key = PolicyClassKey { class, position };
+    for _ in without_unrolling(GROUP_LEN) {
+        let Some(&selector) = maps::policy_selector(&key) else {
+            return Bool::False;
+        };
+        match_selector(packet, selector);
+        key.position += 1;
+    }
+    Bool::True
 }
 
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn match_policy_selector(selector: u64) -> Unit {
-    match_selector(selector);
+    if let Some(packet) = maps::policy_packet(0) {
+        match_selector(packet, selector);
+    }
     Unit::Unit
 }
 
 /// Updates [`PolicyPacket::best_rule`] with the selector's rule for the packet.
 #[inline(always)]
-fn match_selector(selector: u64) {
-    let Some(packet) = maps::policy_packet(0) else {
-        return;
-    };
+fn match_selector(packet: &mut PolicyPacket, selector: u64) {
     packet.rule_key.selector = PolicyRuleKey::id(selector);
     if let Some(rule) = maps::policy_rule(&packet.rule_key) {
         let ranked = u64::from(rule.order) << 1 | u64::from(rule.action == PolicyRule::ALLOW);

@@ -77,12 +77,15 @@ pub fn search(
     let hash = u64::from(flow::mix(wanted, 0));
     packet.bucket = ((hash * u64::from(maps::policy_bucket_count())) >> 32) as u32;
     packet.way = Way::NONE.0;
-    let entries = maps::policy_bucket(packet.bucket)?.connections.iter_mut();
-    let (way, entry) = (0..)
-        .zip(entries)
-        .find(|(_, entry)| load(&entry.fingerprint) == wanted)?;
-    packet.way = way;
-    Some(entry)
+    let entries = &mut maps::policy_bucket(packet.bucket)?.connections;
+    packet.way = entries
+        .iter()
+        .position(|entry| load(&entry.fingerprint) == wanted)? as u32;
+    // The verifier does not track values in maps. With a known position, it would check the caller
+    // once for each entry.
+    // SAFETY: the pointer comes from a reference.
+    let way = unsafe { core::ptr::read_volatile(&packet.way) };
+    Some(&mut entries[way as usize % WAYS])
 }
 
 #[inline(always)]

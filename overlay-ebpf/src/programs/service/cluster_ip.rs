@@ -9,13 +9,11 @@ use overlay_ebpf::{
     packet::ethernet::ether_type,
 };
 
-use super::{
-    mac::{SERVICE_MAC_WORDS, mac_eq},
-    parse::L3,
-};
+use super::parse::L3;
 use crate::programs::{
     device_flags, endpoint_tx,
     frame::{self, Frame as _, SkBuffFields as _},
+    mac::{SERVICE_MAC_WORDS, mac_eq},
     maps,
     subprog::Bool,
     words::mapped,
@@ -26,9 +24,6 @@ use crate::programs::{
 #[unsafe(export_name = "is_cluster_ip")]
 #[inline(never)]
 pub extern "C" fn is_destination(skb: *mut __sk_buff) -> Bool {
-    if skb.is_null() {
-        return Bool::False;
-    }
     let ctx = TcContext::new(skb);
     let flags = device_flags::get(ctx.ifindex());
     // The flow cache is cheaper than the two hash lookups. An endpoint with flags has used services,
@@ -50,7 +45,7 @@ pub fn destination(ctx: &TcContext) -> Option<&'static Address> {
     let ifindex = ctx.ifindex();
     let vni = maps::local_port(&LocalPortKey { ifindex })?.vni;
     let address = match u16::from_be_bytes(*ctx.bytes(L3 - 2)?) {
-        ether_type::IPV4 => mapped(*ctx.bytes(L3 + 16)?),
+        ether_type::IPV4 => mapped(*ctx.bytes(L3 + 16)?).bytes,
         ether_type::IPV6 => *ctx.bytes(L3 + 24)?,
         _ => return None,
     };

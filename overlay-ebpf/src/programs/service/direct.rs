@@ -32,9 +32,6 @@ use crate::programs::{
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn may_collide(skb: *mut __sk_buff) -> Bool {
-    if skb.is_null() {
-        return Bool::False;
-    }
     let ctx = TcContext::new(skb);
     if frame::words(&ctx, 0) == Some(&[u16::from_ne_bytes(GATEWAY_MAC)]) {
         return Bool::False;
@@ -75,7 +72,7 @@ enum Triage {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn triage_direct_frame(skb: *mut __sk_buff, stamp: *mut u32) -> Triage {
-    let (false, Some(stamp)) = (skb.is_null(), scratch_mut(stamp)) else {
+    let Some(stamp) = scratch_mut(stamp) else {
         return Triage::Unchanged;
     };
     let ctx = TcContext::new(skb);
@@ -117,20 +114,19 @@ fn triage_datagram(tuple: &Tuple, stamp: &mut u32) -> Triage {
 #[inline(always)]
 fn tcp_flags(ctx: &TcContext) -> Option<u8> {
     let &[ethertype] = frame::words(ctx, L3 - 2)?;
-    let (&[protocol], &[flags]) = match u16::from_be(ethertype) {
-        ether_type::IPV4 => (ctx.bytes(L3 + 9)?, ctx.bytes(L3 + 20 + 13)?),
-        ether_type::IPV6 => (ctx.bytes(L3 + 6)?, ctx.bytes(L3 + 40 + 13)?),
+    let l4 = match u16::from_be(ethertype) {
+        ether_type::IPV4 if ctx.bytes(L3 + 9) == Some(&[TCP]) => L3 + 20,
+        ether_type::IPV6 if ctx.bytes(L3 + 6) == Some(&[TCP]) => L3 + 40,
         _ => return None,
     };
-    (protocol == TCP).then_some(flags)
+    frame::Tail::new(ctx, l4)
+        .bytes(tcp::FLAGS_OFFSET)
+        .map(|&[flags]| flags)
 }
 
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn track_direct_connection(skb: *mut __sk_buff) -> Unit {
-    if skb.is_null() {
-        return Unit::Unit;
-    }
     let ctx = TcContext::new(skb);
     let (Some(scratch), Some(&[a, b, c])) =
         (init_scratch(&ctx, ctx.ifindex()), frame::words(&ctx, 0))

@@ -36,9 +36,6 @@ pub fn to_backend(skb: *mut __sk_buff) -> Action {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn fast_path_to_backend(skb: *mut __sk_buff) -> i32 {
-    if skb.is_null() {
-        return Action::SLOW_PATH.0;
-    }
     let ctx = TcContext::new(skb);
     translate(&ctx, ctx.ifindex(), Side::Client)
         .unwrap_or(Action::SLOW_PATH)
@@ -55,9 +52,6 @@ pub fn from_backend(skb: *mut __sk_buff, device: u32) -> Action {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn fast_path_from_backend(skb: *mut __sk_buff, device: u32) -> i32 {
-    if skb.is_null() {
-        return Action::SLOW_PATH.0;
-    }
     translate(&TcContext::new(skb), device, Side::Backend)
         .unwrap_or(Action::SLOW_PATH)
         .0
@@ -97,12 +91,14 @@ pub fn translate_known(
     connection: &mut Connection,
     side: Side,
 ) -> Option<Action> {
-    let is_match = connection.hairpin == 0 && connection.sent_by(side).is(&packet.tuple);
+    if connection.hairpin != 0 || !connection.sent_by(side).is(&packet.tuple) {
+        return None;
+    }
     let is_usable = match side {
         Side::Client => connection.is_validated(maps::generation() as u32),
         Side::Backend => !handshake::is_unexpected(connection, packet.flags as u8),
     };
-    (is_match && is_usable && is_refreshed(connection)).then_some(())?;
+    (is_usable && is_refreshed(connection)).then_some(())?;
     rewrite::update_state(packet, connection, side);
     Some(match write(ctx, packet, connection, side) {
         Some(()) => Action::CONTINUE,

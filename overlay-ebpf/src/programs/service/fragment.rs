@@ -16,12 +16,13 @@ use overlay_ebpf::{
 
 use super::{
     lookup::{self, PortMatch},
-    mac::mac_eq,
     select::{self, Affinity, Pick},
 };
 use crate::programs::{
     connection_table::{self, ConnectionRef, Table},
-    device_flags, maps, recent,
+    device_flags,
+    mac::mac_eq,
+    maps, recent,
     subprog::{Status, Unit, scratch_mut},
     words,
 };

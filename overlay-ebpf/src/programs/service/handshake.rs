@@ -99,9 +99,7 @@ pub enum Check {
 #[inline(never)]
 pub extern "C" fn check_reply(skb: *mut __sk_buff, scratch: *mut Translation, found: i32) -> Check {
     let found = ConnectionRef(found);
-    let (false, Some(scratch), Some(connection)) =
-        (skb.is_null(), scratch_mut(scratch), found.connection())
-    else {
+    let (Some(scratch), Some(connection)) = (scratch_mut(scratch), found.connection()) else {
         return Check::Translate;
     };
     let flags = scratch.packet.flags as u8;

@@ -1,15 +1,15 @@
 //! Looks up what the agent has configured: the owners of addresses, services, and backend lists.
 
 use overlay_ebpf::abi::{
-    Address, AddressKey, BackendKey, GATEWAY_MAC, Ip, LocalPortKey, PortRangeKey, PrefixKey,
-    Service, ServiceKey, Translation,
+    AddressKey, BackendKey, GATEWAY_MAC, Ip, LocalPortKey, PortRangeKey, PrefixKey, Service,
+    ServiceKey, Translation,
 };
 
-use super::mac::{SERVICE_MAC_WORDS, mac_eq};
 use crate::programs::{
     connection_table::Table,
+    mac::{SERVICE_MAC_WORDS, mac_eq, mac_words},
     maps,
-    subprog::{Bool, Status, scratch_mut},
+    subprog::{Bool, Status, scratch_mut, without_unrolling},
     words,
 };
 
@@ -81,12 +81,6 @@ pub fn destination_key(scratch: &Translation) -> PortRangeKey {
         protocol: scratch.wanted.protocol as u16,
         port: scratch.wanted.destination_port.to_be_bytes(),
     }
-}
-
-#[inline(always)]
-fn mac_words(entry: &Address) -> [u16; 3] {
-    let [a, b, c, _]: [u16; 4] = bytemuck::cast(*entry);
-    [a, b, c]
 }
 
 #[inline(always)]
@@ -252,7 +246,7 @@ pub fn is_backend_listed(scratch: &mut Translation, list: u64, length: u32) -> b
 #[inline(never)]
 extern "C" fn find_backend_position(scratch: *mut Translation, list: u64, length: u32) -> u32 {
     let (mut first, mut end) = (0, length);
-    for _ in 0..BackendKey::MOST.ilog2() {
+    for _ in without_unrolling(BackendKey::MOST.ilog2()) {
         let middle = (first + end) / 2;
         match compare_backend(scratch, list, middle, end.wrapping_sub(first)) {
             Comparison::Equal => return middle,

@@ -50,9 +50,6 @@ enum Admission {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn admit_external_frame(skb: *mut __sk_buff, device: u32) -> Admission {
-    if skb.is_null() {
-        return Admission::NotPublished;
-    }
     let ctx = TcContext::new(skb);
     let Some(scratch) = init_scratch(&ctx, device) else {
         return Admission::NotPublished;
@@ -190,7 +187,7 @@ pub extern "C" fn reply_via_local_gateway(
     skb: *mut __sk_buff,
     scratch: *mut Translation,
 ) -> Status {
-    let (false, Some(scratch)) = (skb.is_null(), scratch_mut(scratch)) else {
+    let Some(scratch) = scratch_mut(scratch) else {
         return Status::Failed;
     };
     words::copy(&scratch.packet.tuple, &mut scratch.wanted);

@@ -21,9 +21,6 @@ fn run(
     device: Option<u32>,
     translate: impl FnOnce(&TcContext, Packet) -> Option<Action>,
 ) -> i32 {
-    if skb.is_null() {
-        return Action::SLOW_PATH.0;
-    }
     let ctx = TcContext::new(skb);
     let packet = fast_path::parse(&ctx, device.unwrap_or_else(|| ctx.ifindex()));
     let packet = packet.filter(|it| !tcp::is_initial_syn(it.flags as u8));

@@ -24,7 +24,6 @@ mod fast_path;
 mod fragment;
 mod handshake;
 mod lookup;
-mod mac;
 mod mesh;
 mod mesh_fast_path;
 mod parse;
@@ -39,12 +38,12 @@ use overlay_ebpf::{
     packet::{ip_protocol::TCP, tcp, tuple::Packet},
 };
 
-use self::mac::{SERVICE_MAC_WORDS, mac_eq};
 pub use self::{action::Action, mesh::from_external};
 use super::{
     connection_table::{self, ConnectionRef},
     device_flags,
     frame::{self, SkBuffFields as _, copy_words, store_words},
+    mac::{SERVICE_MAC_WORDS, mac_eq},
     maps, recent,
     subprog::Status,
 };
@@ -90,9 +89,6 @@ pub fn to_backend(skb: *mut __sk_buff) -> Action {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn slow_path_to_backend(skb: *mut __sk_buff) -> i32 {
-    if skb.is_null() {
-        return Action::DROP.0;
-    }
     let ctx = TcContext::new(skb);
     let Some(scratch) = init_scratch(&ctx, ctx.ifindex()) else {
         return Action::CONTINUE.0;
@@ -174,9 +170,6 @@ enum Reply {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn slow_path_from_backend(skb: *mut __sk_buff, device: u32) -> Reply {
-    if skb.is_null() {
-        return Reply::Done;
-    }
     let Some(scratch) = init_scratch(&TcContext::new(skb), device) else {
         return Reply::Done;
     };

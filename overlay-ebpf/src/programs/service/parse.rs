@@ -14,7 +14,7 @@ use overlay_ebpf::{
 
 use crate::programs::{
     atomic,
-    frame::{self, Frame as _, words},
+    frame::{self, Frame as _, Tail, words},
     maps,
     subprog::{Status, scratch_mut},
 };
@@ -29,7 +29,7 @@ pub const QUOTE_V6: usize = L3 + HEADERS_V6_LEN;
 #[unsafe(export_name = "parse_tuple")]
 #[inline(never)]
 pub extern "C" fn tuple(skb: *mut __sk_buff, packet: *mut Packet) -> Status {
-    let (false, Some(packet)) = (skb.is_null(), scratch_mut(packet)) else {
+    let Some(packet) = scratch_mut(packet) else {
         return Status::Failed;
     };
     Status::ok_if(frame(&TcContext::new(skb), packet).is_some())
@@ -39,12 +39,12 @@ pub extern "C" fn tuple(skb: *mut __sk_buff, packet: *mut Packet) -> Status {
 fn frame(ctx: &TcContext, packet: &mut Packet) -> Option<()> {
     packet.flags = 0;
     let &[ethertype] = words(ctx, 12)?;
-    let transport = match u16::from_be(ethertype) {
+    let l4 = match u16::from_be(ethertype) {
         ether_type::IPV4 => ipv4::<L3>(ctx, packet)?,
         ether_type::IPV6 => ipv6::<L3>(ctx, packet)?,
         _ => return None,
     };
-    match transport {
+    match transport(&Tail::new(ctx, l4), packet, false)? {
         Transport::Ports if packet.has(Packet::FRAGMENT) => fragment(packet),
         Transport::Ports => Some(()),
         Transport::IcmpError => error(ctx, packet),
@@ -52,35 +52,35 @@ fn frame(ctx: &TcContext, packet: &mut Packet) -> Option<()> {
     }
 }
 
+/// Reads the IP header at offset `AT`, and returns the offset of the transport header.
 #[inline(always)]
-fn ipv4<const AT: usize>(ctx: &TcContext, packet: &mut Packet) -> Option<Transport> {
+fn ipv4<const AT: usize>(ctx: &TcContext, packet: &mut Packet) -> Option<usize> {
     packet.read_ipv4(words(ctx, AT)?).then_some(())?;
-    transport(ctx, packet, AT + 20)
+    Some(AT + 20)
 }
 
 #[inline(always)]
-fn ipv6<const AT: usize>(ctx: &TcContext, packet: &mut Packet) -> Option<Transport> {
+fn ipv6<const AT: usize>(ctx: &TcContext, packet: &mut Packet) -> Option<usize> {
     packet.read_ipv6(words(ctx, AT)?).then_some(())?;
     if !packet.has_fragment_header() {
-        return transport(ctx, packet, AT + 40);
+        return Some(AT + 40);
     }
     packet.read_fragment_header(words(ctx, AT + 40)?);
-    transport(ctx, packet, AT + 48)
+    Some(AT + 48)
 }
 
 #[inline(always)]
-fn transport(ctx: &TcContext, packet: &mut Packet, at: usize) -> Option<Transport> {
+fn transport(header: &Tail, packet: &mut Packet, is_quoted: bool) -> Option<Transport> {
     if packet.has(Packet::LATER) {
         return Some(Transport::Ports);
     }
     // An ICMP error may quote only 8 bytes of the transport header, which do not include the TCP
     // flags.
-    let is_quoted = at > QUOTE_V6 || at == QUOTE_V4 + 20 && !packet.has(Packet::IPV6);
     if packet.tuple.protocol == u64::from(TCP) && !is_quoted {
-        let &[flags] = ctx.bytes(at + 13)?;
+        let &[flags] = header.bytes(13)?;
         packet.flags = flags.into();
     }
-    Some(packet.read_transport(words(ctx, at)?))
+    Some(packet.read_transport(words(header, 0)?))
 }
 
 /// Stores the ports of a datagram's first fragment in the `fragments` map, or loads them for a
@@ -113,10 +113,11 @@ fn fragment(packet: &mut Packet) -> Option<()> {
 fn error(ctx: &TcContext, packet: &mut Packet) -> Option<()> {
     frame::make_linear(ctx, QUOTE_V6 + 48 + 8);
     let receiver = packet.tuple.destination;
-    let quoted = match packet.has(Packet::IPV6) {
+    let l4 = match packet.has(Packet::IPV6) {
         true => ipv6::<QUOTE_V6>(ctx, packet)?,
         false => ipv4::<QUOTE_V4>(ctx, packet)?,
     };
+    let quoted = transport(&Tail::new(ctx, l4), packet, true)?;
     packet.tuple = packet.tuple.reversed();
     packet.form |= Packet::ERROR;
     let is_for_sender = packet.tuple.destination.difference(&receiver) == 0;

@@ -20,7 +20,6 @@ use super::{
     action::Action,
     cluster_ip,
     lookup::{self, Owner},
-    mac::SERVICE_MAC_WORDS,
     mesh,
     parse::L3,
 };
@@ -30,6 +29,7 @@ use crate::programs::{
     flow_stats,
     frame::{SkBuffFields as _, copy_words, store_words, words},
     icmp_error,
+    mac::SERVICE_MAC_WORDS,
     report::{self, Drop},
     subprog::scratch_mut,
 };
@@ -44,7 +44,7 @@ pub fn packet(skb: *mut __sk_buff, scratch: &mut Translation, rejection: Connect
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn reject_packet(skb: *mut __sk_buff, scratch: *mut Translation, rejection: i32) -> i32 {
-    let (false, Some(scratch)) = (skb.is_null(), scratch_mut(scratch)) else {
+    let Some(scratch) = scratch_mut(scratch) else {
         return TC_DROP;
     };
     let Some(reason) = ConnectionRef(rejection).rejection() else {
@@ -85,7 +85,7 @@ extern "C" fn reject_packet(skb: *mut __sk_buff, scratch: *mut Translation, reje
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn send_reset(skb: *mut __sk_buff, scratch: *mut Translation) -> i32 {
-    let (false, Some(scratch)) = (skb.is_null(), scratch_mut(scratch)) else {
+    let Some(scratch) = scratch_mut(scratch) else {
         return TC_DROP;
     };
     let ctx = TcContext::new(skb);

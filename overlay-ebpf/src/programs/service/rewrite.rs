@@ -19,7 +19,7 @@ use overlay_ebpf::{
 use super::parse::{L3, QUOTE_V4, QUOTE_V6};
 use crate::programs::{
     connection_table::{ConnectionRef, copy_tuple, reverse},
-    frame::{copy_words, store_words, words},
+    frame::{Frame, Tail, copy_words, store_words, words},
     subprog::{Status, scratch_mut},
 };
 
@@ -98,7 +98,7 @@ pub fn update_state(packet: &Packet, connection: &mut Connection, side: Side) {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn rewrite_headers(skb: *mut __sk_buff, scratch: *mut Translation) -> Status {
-    let (false, Some(scratch)) = (skb.is_null(), scratch_mut(scratch)) else {
+    let Some(scratch) = scratch_mut(scratch) else {
         return Status::Failed;
     };
     let (ctx, old, new) = (TcContext::new(skb), &scratch.packet, &scratch.wanted);
@@ -197,7 +197,7 @@ fn addresses<const IPV6: bool, const AT: usize>(
 }
 
 #[inline(always)]
-fn ports<const AT: usize>(ctx: &TcContext, new: &Tuple) -> Option<()> {
+fn ports<const AT: usize>(ctx: &impl Frame, new: &Tuple) -> Option<()> {
     let [source, destination] = new.ports();
     let stored = match new.protocol as u8 {
         ICMP => store_words(ctx, AT + 4, [source | destination]),
@@ -209,16 +209,13 @@ fn ports<const AT: usize>(ctx: &TcContext, new: &Tuple) -> Option<()> {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn rewrite_error(skb: *mut __sk_buff, scratch: *mut Translation) -> Status {
-    let (false, Some(scratch)) = (skb.is_null(), scratch_mut(scratch)) else {
+    let Some(scratch) = scratch_mut(scratch) else {
         return Status::Failed;
     };
     let ctx = TcContext::new(skb);
-    let done = if !scratch.packet.has(Packet::IPV6) {
-        error::<false, QUOTE_V4, { QUOTE_V4 + 20 }>(&ctx, scratch)
-    } else if scratch.packet.has(Packet::FRAGMENT) {
-        error::<true, QUOTE_V6, { QUOTE_V6 + 48 }>(&ctx, scratch)
-    } else {
-        error::<true, QUOTE_V6, { QUOTE_V6 + 40 }>(&ctx, scratch)
+    let done = match scratch.packet.has(Packet::IPV6) {
+        false => error::<false, QUOTE_V4>(&ctx, scratch),
+        true => error::<true, QUOTE_V6>(&ctx, scratch),
     };
     Status::ok_if(done.is_some())
 }
@@ -226,14 +223,19 @@ extern "C" fn rewrite_error(skb: *mut __sk_buff, scratch: *mut Translation) -> S
 /// Translates an ICMP error: its own IP header, and the packet that it quotes. The quoted TCP or
 /// UDP checksum is left unchanged, because no receiver can verify it.
 #[inline(always)]
-fn error<const IPV6: bool, const QUOTE: usize, const L4: usize>(
+fn error<const IPV6: bool, const QUOTE: usize>(
     ctx: &TcContext,
     scratch: &mut Translation,
 ) -> Option<()> {
     let (old, new) = (&mut scratch.packet, &scratch.wanted);
     let mut change = old.tuple.port_change(new);
     let quoted = addresses::<IPV6, QUOTE>(ctx, &old.tuple, &new.destination, &new.source)?;
-    ports::<L4>(ctx, &new.reversed())?;
+    let header_len = match IPV6 {
+        false => 20,
+        true if old.has(Packet::FRAGMENT) => 48,
+        true => 40,
+    };
+    ports::<QUOTE>(&Tail::new(ctx, header_len), &new.reversed())?;
     // Any router on the path may have sent the error, so read its actual addresses from its own IP
     // header.
     match IPV6 {

@@ -14,11 +14,11 @@ use overlay_ebpf::{
 use super::{
     fragment, handshake,
     lookup::{self, Owner, PortMatch, find_backend_mac},
-    mac::mac_eq,
 };
 use crate::programs::{
     atomic,
     connection_table::{self, ConnectionRef, Table, random_below},
+    mac::mac_eq,
     maps,
     subprog::{Bool, Status, scratch_mut},
     words,

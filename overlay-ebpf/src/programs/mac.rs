@@ -1,6 +1,6 @@
 //! MAC addresses as three 16-bit words, which are cheaper to compare than six bytes.
 
-use overlay_ebpf::abi::SERVICE_MAC;
+use overlay_ebpf::abi::{Address, SERVICE_MAC};
 
 /// [`SERVICE_MAC`] as 16-bit words in memory order.
 pub const SERVICE_MAC_WORDS: [u16; 3] = {
@@ -15,4 +15,11 @@ pub const SERVICE_MAC_WORDS: [u16; 3] = {
 #[inline(always)]
 pub fn mac_eq(&[a, b, c]: &[u16; 3], &[d, e, f]: &[u16; 3]) -> bool {
     (a ^ d) | (b ^ e) | (c ^ f) == 0
+}
+
+/// Returns the MAC of an entry in `addresses` or `prefixes`.
+#[inline(always)]
+pub fn mac_words(entry: &'static Address) -> [u16; 3] {
+    // SAFETY: the MAC has 6 bytes and starts a map value, which is aligned to at least 4 bytes.
+    unsafe { *(&raw const entry.mac).cast() }
 }
