@@ -27,7 +27,7 @@ use super::{
     maps, origin,
     outer::{self, Outer},
     policy, report, service,
-    subprog::Bool,
+    subprog::{Bool, Status},
 };
 
 /// Minimum length of an Ethernet frame, without the frame check sequence.
@@ -152,7 +152,7 @@ fn decapsulate<const OVERHEAD: usize>(
         }
     }
     let stripped = if length < MIN_IP_FRAME_LEN {
-        decapsulate_short_frame(ctx, OVERHEAD as u32, length)
+        decapsulate_short_frame(ctx.skb.skb, OVERHEAD as u32, length).is_ok()
     } else {
         strip::<OVERHEAD>(ctx, outer, length, flags)
     };
@@ -195,12 +195,13 @@ fn strip<const OVERHEAD: usize>(ctx: &TcContext, outer: &Outer, length: u32, fla
 }
 
 /// Decapsulates an inner frame that is shorter than [`MIN_IP_FRAME_LEN`], and pads it to the
-/// Ethernet minimum. The frame starts at offset `overhead`. Returns `false` on failure.
+/// Ethernet minimum. The frame starts at offset `overhead`.
 ///
 /// The padding reuses space of the outer headers, because the kernel does not grow a packet that it
 /// knows to be encapsulated.
+#[unsafe(no_mangle)]
 #[inline(never)]
-fn decapsulate_short_frame(ctx: &TcContext, overhead: u32, length: u32) -> bool {
+extern "C" fn decapsulate_short_frame(skb: *mut __sk_buff, overhead: u32, length: u32) -> Status {
     // The compiler zeroes an array with one store per element.
     let mut frame = [0_u64; 8];
     // The mask proves to the verifier that the length is between 14 and 45 bytes.
@@ -209,12 +210,12 @@ fn decapsulate_short_frame(ctx: &TcContext, overhead: u32, length: u32) -> bool 
     let flags = u64::from(BPF_F_ADJ_ROOM_FIXED_GSO);
     // SAFETY: `frame` has 64 bytes, and the helpers access at most `MIN_ETHERNET_FRAME_LEN` of
     // them. The context pointer comes from the kernel.
-    unsafe {
-        let (skb, bytes) = (ctx.skb.skb, frame.as_mut_ptr());
+    Status::ok_if(unsafe {
+        let (ctx, bytes) = (TcContext::new(skb), frame.as_mut_ptr());
         bpf_skb_load_bytes(skb.cast(), overhead, bytes.cast(), length) == 0
             && ctx.adjust_room(room, BPF_ADJ_ROOM_MAC, flags).is_ok()
             && bpf_skb_store_bytes(skb, 0, bytes.cast(), MIN_ETHERNET_FRAME_LEN, 0) == 0
-    }
+    })
 }
 
 /// Global function that delivers a decapsulated frame. `bits` is the endpoint's ifindex combined

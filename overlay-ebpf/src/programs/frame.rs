@@ -141,7 +141,7 @@ pub fn copy_words<const N: usize>(ctx: &TcContext, offset: usize, words: &[u16; 
     let to = (start + offset) as *mut u16;
     for (n, word) in words.iter().enumerate() {
         // SAFETY: the range was checked above, and it is 2-byte aligned (see `store_words`).
-        unsafe { to.add(n).write_volatile(*word) };
+        unsafe { to.add(n).write_volatile(ptr::read_volatile(word)) };
     }
     true
 }

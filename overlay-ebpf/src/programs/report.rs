@@ -184,7 +184,7 @@ fn report(ctx: &impl Reportable, drop: &Drop, layout: Layout) {
 }
 
 /// Global function that logs a drop. The verifier would otherwise check the log's copy loops again
-/// for every path that leads to a drop.
+/// for every path through [`report`].
 #[cfg(feature = "aya-log")]
 #[unsafe(no_mangle)]
 #[inline(never)]

@@ -14,7 +14,7 @@
 //! eight frames.
 //!
 //! The verifier follows every iteration of a loop, once for each state in which the loop can start.
-//! A long loop therefore only calls a global function, and no branch precedes it in its function.
+//! A long loop should therefore only call a global function, and few branches should precede it.
 //! `bpf_loop` is not an option, because it needs the JIT compiler.
 //!
 //! [`Bool`] and [`Status`] are converted from `bool` by `transmute`. With `if`, LLVM generates more

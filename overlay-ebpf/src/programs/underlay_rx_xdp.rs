@@ -118,14 +118,14 @@ fn decapsulate(
 /// to UDP, and to TCP without bulk data.
 #[inline(always)]
 fn benefits_from_xdp(inner: &Tail, ethertype: u16, length: u32) -> bool {
-    let protocol = match ethertype {
-        ether_type::IPV4 => inner.bytes::<1>(14 + 9).copied(),
-        ether_type::IPV6 => inner.bytes::<1>(14 + 6).copied(),
-        _ => None,
+    // Validation has rejected a frame with an incomplete IP header.
+    let Some(&[next_header, _, _, protocol]) = inner.bytes(14 + 6) else {
+        return false;
     };
-    match protocol {
-        Some([ip_protocol::UDP]) => true,
-        Some(_) => length <= MAX_SMALL_PACKET_LEN,
-        None => false,
-    }
+    let protocol = match ethertype {
+        ether_type::IPV4 => protocol,
+        ether_type::IPV6 => next_header,
+        _ => return false,
+    };
+    protocol == ip_protocol::UDP || length <= MAX_SMALL_PACKET_LEN
 }

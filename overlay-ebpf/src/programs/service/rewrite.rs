@@ -242,6 +242,9 @@ fn error<const IPV6: bool, const QUOTE: usize>(
         true => old.read_ipv6(words(ctx, L3)?),
         false => old.read_ipv4(words(ctx, L3)?),
     };
+    // Otherwise LLVM keeps copies of all addresses on the stack, which is scarce in this call chain.
+    core::hint::black_box(&mut *scratch);
+    let (old, new) = (&scratch.packet, &scratch.wanted);
     let outer = addresses::<IPV6, L3>(ctx, &old.tuple, &new.source, &new.destination)?;
     if IPV6 {
         change += quoted + outer;
