@@ -5,10 +5,10 @@ use overlay_ebpf::abi::{ConfigFlags, program};
 
 use crate::testrun::{
     fixture::{
-        A, B, C, ENCRYPTED, LOCAL4, PLAIN, PORT, REENTRY_MAC, REMOTE4, REMOTE4_MAC, SPI4,
-        TestEndpoint, UNDERLAY_MAC, device,
+        A, B, C, D, ENCRYPTED, LOCAL4, LOCAL6, PLAIN, PORT, REENTRY_MAC, REMOTE4, REMOTE4_MAC,
+        REMOTE6, REMOTE6_MAC, SPI4, TestEndpoint, UNDERLAY_MAC, device,
     },
-    frames::{self, IPV4, Ip4, Ipv4Fields, UDP},
+    frames::{self, IPV4, IPV6, Ip4, Ipv4Fields, UDP},
     row,
     row::{Row, Verdict},
 };
@@ -68,6 +68,9 @@ pub(super) fn paths() -> Vec<PacketPath> {
         IPV4,
         &frames::ipv4(REMOTE4, LOCAL4, frames::ESP, &esp_bytes(SPI4)),
     );
+    let from_ipv6_peer = frames::udp(50_000, PORT, &frames::vxlan(PLAIN, &udp6_frame(D, A)));
+    let from_ipv6_peer = frames::ipv6(REMOTE6, LOCAL6, UDP, &from_ipv6_peer);
+    let from_ipv6_peer = frames::ethernet(UNDERLAY_MAC, REMOTE6_MAC, IPV6, &from_ipv6_peer);
     let mut paths = vec![
         direct(
             "endpoint_tx plain, 64 bytes",
@@ -92,6 +95,21 @@ pub(super) fn paths() -> Vec<PacketPath> {
         direct(
             "endpoint_tx local",
             tx(udp_frame(A, B, 64), device::A),
+            Verdict::Redirect,
+        ),
+        direct(
+            "endpoint_tx local, IPv6",
+            tx(udp6_frame(A, B), device::A),
+            Verdict::Redirect,
+        ),
+        direct(
+            "endpoint_tx plain, IPv6",
+            tx(udp6_frame(A, D), device::A),
+            Verdict::Redirect,
+        ),
+        direct(
+            "underlay_rx plain, IPv6",
+            row("", program::UNDERLAY_RX).packet(from_ipv6_peer),
             Verdict::Redirect,
         ),
         direct(
@@ -180,6 +198,13 @@ pub(super) fn udp_frame_from_port(
     let datagram = frames::udp(port, 5001, &vec![0x5a; length]);
     let packet = Ipv4Fields::default().packet(from.ip4, to.ip4, UDP, &datagram);
     frames::ethernet(to.mac, from.mac, IPV4, &packet)
+}
+
+/// Builds an Ethernet frame with a small UDP datagram in IPv6.
+fn udp6_frame(from: TestEndpoint, to: TestEndpoint) -> Vec<u8> {
+    let datagram = frames::udp(40_000, 5001, &[0x5a; 64]);
+    let packet = frames::ipv6(from.ip6, to.ip6, UDP, &datagram);
+    frames::ethernet(to.mac, from.mac, IPV6, &packet)
 }
 
 /// Wraps `frame` in a VXLAN packet from the fixture's IPv4 peer.
