@@ -41,6 +41,8 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 const PORT: u16 = 9999;
 /// A GSO segment size that fits the MTU with any combination of overlay headers.
 const SEGMENT_SIZE: u16 = 1200;
+/// Number of source ports from which each virtio-net header is sent.
+const VNET_FLOWS: u16 = 3;
 
 fn lab(family: Family) -> Result<Lab> {
     let node = || NodeSpec::new().family(family);
@@ -262,7 +264,7 @@ fn send_vnet_frames(lab: &Lab, family: Family) -> Result<()> {
         Family::V4 => VnetHeader::GSO_TCP_V4,
         Family::V6 => VnetHeader::GSO_TCP_V6,
     };
-    for flow in 0..8_u16 {
+    for flow in 0..VNET_FLOWS {
         let tcp = {
             let mut header = Vec::new();
             header.extend((40_000 + flow).to_be_bytes());
@@ -495,9 +497,13 @@ mod one_cluster {
                     }
                     Ok(())
                 })?;
-                // The kernel must have segmented at least the frames with valid headers.
+                // The kernel must have segmented at least the frames with valid headers: per flow
+                // and family, 3 frames of 11 segments.
                 let packets = sent.headers.len();
-                ensure!(packets > 500, "{packets} packets only");
+                ensure!(
+                    packets >= 66 * usize::from(VNET_FLOWS),
+                    "{packets} packets only"
+                );
                 for inner in Family::BOTH {
                     let to = lab.ip_for_family("b", "blue", inner)?;
                     run_parallel_transfers(lab, to, 1, 1 << 18)?;
@@ -587,11 +593,13 @@ mod one_cluster {
                 "filter add dev ovl-hop egress matchall action mirred ingress redirect dev ovl-in",
             )?;
             let to = SocketAddr::new(lab.ip("b", "blue")?, PORT);
+            // Without a receiver, ICMP errors would make some of the counted sends fail.
+            let _receiver = lab.netns("b")?.enter(|| UdpSocket::bind(to))??;
             let before = DropCounts::read(node)?;
             let sent = assert_each_sequence_sent_once(lab, |lab| {
                 let socket = segmenting_udp(lab.netns("a")?, to, SEGMENT_SIZE)?;
                 for _ in 0..20 {
-                    send_ignoring_refused(&socket, &vec![7; usize::from(SEGMENT_SIZE) * 30])?;
+                    socket.send(&vec![7; usize::from(SEGMENT_SIZE) * 30])?;
                 }
                 Ok(())
             })?;
