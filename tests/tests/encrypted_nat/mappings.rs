@@ -42,8 +42,11 @@ fn resumes_after(
     change(cluster)?;
     pair.wait_for_traffic(cluster, RESUME_DEADLINE)?;
     wait_for_nat_routes(cluster, &[pair])?;
-    let after = cluster.route(1, 2)?.address;
-    ensure!(after != before, "the mapping is still {before:?}");
+    eventually(TIMEOUT, || {
+        let after = cluster.route(1, 2)?.address;
+        ensure!(after != before, "the mapping is still {before:?}");
+        Ok(())
+    })?;
     pair.transfer(cluster)
 }
 
