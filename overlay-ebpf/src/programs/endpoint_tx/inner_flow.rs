@@ -155,13 +155,13 @@ fn parse_any(ctx: &TcContext, vni: u32, encrypted: bool) -> Option<InnerFlow> {
             })
         }
         ether_type::IPV6 => {
-            let header = ctx.bytes::<40>(l3)?;
-            let ip = Ipv6::parse(header).ok()?;
+            let header = frame::words::<20>(ctx, l3)?;
+            let ip = Ipv6::parse(bytemuck::cast_ref(header)).ok()?;
             if u32::from(ip.payload_len) + 40 > l3_len {
                 return None;
             }
             let ports = ports(ctx, l3 + 40, ip.next_header);
-            let hash = hash_ipv6(ctx.skb.skb, ports);
+            let hash = hash_ipv6(header, ip.next_header, ports);
             Some(InnerFlow {
                 vni,
                 encrypted,
@@ -216,15 +216,12 @@ pub fn parse_common(ctx: &TcContext, vni: u32, network: &Network) -> Option<Inne
     })
 }
 
-/// Global function that returns the flow hash of an IPv6 packet with a valid header.
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn hash_ipv6(skb: *mut __sk_buff, ports: u32) -> u32 {
-    let ctx = TcContext::new(skb);
-    let ip = ctx.bytes(14).and_then(|header| Ipv6::parse(header).ok());
-    ip.map_or(0, |ip| {
-        flow::hash_v6(ip.source, ip.destination, ip.next_header, ports)
-    })
+/// Returns the flow hash of an IPv6 packet. Reading the addresses as words halves the loads.
+#[inline(always)]
+fn hash_ipv6(header: &[u16; 20], protocol: u8, ports: u32) -> u32 {
+    let [_, _, _, _, addresses @ ..] = *header;
+    let [source, destination]: [[u8; 16]; 2] = bytemuck::cast(addresses);
+    flow::hash_v6(source, destination, protocol, ports)
 }
 
 /// Applies [`flow::for_tcp_segment`] to `hash` if the packet has a TCP header at `l4` and
