@@ -64,9 +64,8 @@ pub fn endpoint_tx(ctx: &TcContext) -> Result<i32, Drop> {
     {
         return Ok(verdict);
     }
-    if target.ifindex as i32 > 0 && fast_path::fits(ctx, target) {
-        // SAFETY: the helper has no preconditions.
-        return Ok(unsafe { bpf_redirect(target.ifindex, 0) } as i32);
+    if target.ifindex != 0 && fast_path::fits(ctx, target) {
+        return Ok(to_local_endpoint(ctx, target));
     }
     let drop = |reason| Drop {
         vni: target.vni,
@@ -81,17 +80,10 @@ pub fn endpoint_tx(ctx: &TcContext) -> Result<i32, Drop> {
         return reply_too_big(ctx, target.network.mtu, &target.network)
             .ok_or(drop(DropReason::FrameTooBig));
     }
-    if target.ifindex as i32 > 0 {
-        // SAFETY: the helper has no preconditions.
-        return Ok(unsafe { bpf_redirect(target.ifindex, 0) } as i32);
+    if target.ifindex != 0 {
+        return Ok(to_local_endpoint(ctx, target));
     }
     if target.peer_index == 0 {
-        if target.ifindex != 0 {
-            let ifindex = target.ifindex & !tx_cache::SERVICE_CLIENT;
-            service::to_local_endpoint(ctx, ifindex, target.network.flags);
-            // SAFETY: the helper has no preconditions.
-            return Ok(unsafe { bpf_redirect(ifindex, 0) } as i32);
-        }
         if target.network.flags & NetworkFlags::REPLICATE == 0 {
             return Err(drop(DropReason::MulticastNotReplicated));
         }
@@ -109,6 +101,17 @@ pub fn endpoint_tx(ctx: &TcContext) -> Result<i32, Drop> {
     };
     maps::count_tx(target.peer_index, length);
     Ok(verdict)
+}
+
+/// Redirects the frame to the local endpoint in `target`. Returns the TC verdict.
+#[inline(always)]
+fn to_local_endpoint(ctx: &TcContext, target: &SentFlow) -> i32 {
+    let ifindex = target.ifindex & !tx_cache::SERVICE_CLIENT;
+    if ifindex != target.ifindex {
+        service::to_local_endpoint(ctx, ifindex, target.network.flags);
+    }
+    // SAFETY: the helper has no preconditions.
+    unsafe { bpf_redirect(ifindex, 0) as i32 }
 }
 
 /// Applies the sender's policies, and those of a local destination.
