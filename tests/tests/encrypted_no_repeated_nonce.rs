@@ -604,9 +604,9 @@ mod one_cluster {
                 Ok(())
             })?;
             let packets = sent.headers.len();
-            // Linux 7.2 counts the segments before the filter runs. On such kernels nothing is dropped, and
-            // each segment has its own sequence number.
-            if packets < 20 * 30 {
+            // Linux 7.2 counts the segments before the filter runs, so no packet lacks the count.
+            let filter = node.netns.run("tc", "-s filter show dev ovl-hop egress")?;
+            if !filter.contains(&format!(" {} pkt ", 20 * 30)) {
                 DropCounts::read(node)?.since(&before).check_at_least(
                     20,
                     Reason::GsoSegsZero,
