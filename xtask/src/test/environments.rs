@@ -239,7 +239,13 @@ fn preferred(
     match name {
         // The verifier differs between kernel versions, so test all of them.
         "kernel_verified_insns" => {
-            envs.extend(kernels.iter().copied().map(guest(Flavour::Debian)));
+            let flavour = if qemu {
+                Flavour::Debian
+            } else {
+                Flavour::UserMode
+            };
+            let kernels = kernels.iter().copied().chain(matrix.main_kernel());
+            envs.extend(kernels.map(guest(flavour)));
         }
         // The BPF programs adapt to the helpers that the kernel provides, so also test the oldest
         // kernel.
@@ -327,7 +333,7 @@ mod tests {
             (
                 "kernel_verified_insns",
                 NO_IPSEC,
-                &[Guest(Debian, V6_1), Guest(Debian, V6_12), Host],
+                &[oldest, Guest(UserMode, V6_12), newest, Host],
             ),
         ] {
             assert_eq!(for_module(name, &host, DEFAULT_MATRIX), envs, "{name}");
