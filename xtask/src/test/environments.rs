@@ -101,6 +101,8 @@ const EXTRA_RUNS: [(Kernel, &[&str]); 3] = [
             "encrypted_no_cleartext::deleting_policies_and_sas_leaks_nothing_and_is_repaired",
             "encrypted_no_repeated_nonce::no_nonce_repeats_under_gso_load_on_several_sa_lanes",
             "encrypted_no_repeated_nonce::no_nonce_repeats_with_packet_sockets_and_vnet_headers",
+            // Kernels before 6.17 cannot enable IPv6 forwarding for a single device.
+            "encrypted_host::ipv6_forwarding_keeps_router_advertisements_and_is_reverted_on_clear",
             // The newest kernel counts the segments itself.
             "encrypted_no_repeated_nonce::a_gso_packet_without_a_segment_count_is_dropped_before_ipsec",
         ],
