@@ -66,14 +66,19 @@ const DEPENDENCIES: &[Dependency] = &[
         ..NONE
     },
     Dependency {
-        tests: &["encrypted_releases", "plain_releases", "vm_netkit"],
+        tests: &[
+            "encrypted_fallback::peer_of_the_previous_release_follows_when_udp_is_forced",
+            "encrypted_releases",
+            "plain_releases",
+            "vm_netkit",
+        ],
         requires: Some(SkipReason::PreviousRelease),
         prepare: previous_binary_if_available,
         ..NONE
     },
     // Most tests of these modules also work without the previous release.
     Dependency {
-        tests: &["encrypted_cluster", "encrypted_fallback", "plain_replies"],
+        tests: &["encrypted_cluster", "plain_replies"],
         prepare: previous_binary_if_available,
         ..NONE
     },
@@ -159,7 +164,12 @@ const DEPENDENCIES: &[Dependency] = &[
         ..NONE
     },
     Dependency {
-        tests: &["*etcd", "plain_releases", "plain_stored_state"],
+        tests: &[
+            "*etcd",
+            "plain_autolock",
+            "plain_releases",
+            "plain_stored_state",
+        ],
         prepare: etcd::fetch,
         ..NONE
     },
