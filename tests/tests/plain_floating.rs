@@ -14,7 +14,7 @@ use overlay_tests::{
     lab::{
         Netns, NodeSpec, Spec,
         command::{BackgroundProcess, send_signal},
-        eventually,
+        eventually, eventually_without_backoff,
     },
 };
 use rustix::process::Signal;
@@ -126,7 +126,7 @@ impl Router {
         since: Instant,
         limit: Duration,
     ) -> Result<()> {
-        eventually(SETTLE_TIMEOUT, || self.check_holds(cluster))?;
+        eventually_without_backoff(SETTLE_TIMEOUT, || self.check_holds(cluster))?;
         let elapsed = since.elapsed();
         println!(
             "{event}: traffic moved to {} after {elapsed:.2?}",

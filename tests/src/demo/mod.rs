@@ -20,7 +20,7 @@ use self::{report::Report, timeline::Timeline};
 use crate::{
     cluster::{Cluster, SETTLE_TIMEOUT, spec_with_containers},
     lab::{
-        Counters, eventually,
+        Counters, eventually, eventually_without_backoff,
         traffic::{Iperf, Stream, StreamResult, Trickle, UdpEcho, transfer},
         wire::CapturedFrames,
     },
@@ -395,7 +395,7 @@ fn show_eviction(cluster: &mut Cluster, report: &mut Report) -> Result<()> {
     let (cut, traffic) = run_under_traffic(cluster, || {
         let started = Instant::now();
         cluster.overlay(1, &["node", "rm", "--force", "--yes", "node-3"])?;
-        eventually(SETTLE_TIMEOUT, || {
+        eventually_without_backoff(SETTLE_TIMEOUT, || {
             for to in ["a", "b"] {
                 let ping = cluster.lab.ping("c", to, "blue")?.count(1).run()?;
                 ensure!(

@@ -438,13 +438,33 @@ pub fn in_test_vm() -> Result<bool> {
     Ok(name.trim() == "overlay-vm")
 }
 
+const MIN_PAUSE: Duration = Duration::from_millis(50);
+const MAX_BACKOFF: Duration = Duration::from_millis(500);
+
 /// Retries `attempt` until it succeeds. After `timeout`, fails with the last error.
 ///
 /// The pauses grow with the duration of an attempt and of the whole wait, which leaves most of the
-/// CPU time to the processes being waited for.
-pub fn eventually<T>(timeout: Duration, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
-    const MIN_PAUSE: Duration = Duration::from_millis(50);
-    const MAX_BACKOFF: Duration = Duration::from_millis(500);
+/// CPU time to the processes being waited for. A short `timeout` limits the pauses, because the
+/// last pause extends the deadline.
+pub fn eventually<T>(timeout: Duration, attempt: impl FnMut() -> Result<T>) -> Result<T> {
+    let max_backoff = (timeout / 40).clamp(MIN_PAUSE, MAX_BACKOFF);
+    retry_with_backoff(timeout, max_backoff, attempt)
+}
+
+/// Like [`eventually`], for a wait whose duration is measured. Each pause lasts 50 ms, or as long as
+/// the preceding attempt if that took longer.
+pub fn eventually_without_backoff<T>(
+    timeout: Duration,
+    attempt: impl FnMut() -> Result<T>,
+) -> Result<T> {
+    retry_with_backoff(timeout, MIN_PAUSE, attempt)
+}
+
+fn retry_with_backoff<T>(
+    timeout: Duration,
+    max_backoff: Duration,
+    mut attempt: impl FnMut() -> Result<T>,
+) -> Result<T> {
     let first_started = Instant::now();
     loop {
         let started = Instant::now();
@@ -456,7 +476,7 @@ pub fn eventually<T>(timeout: Duration, mut attempt: impl FnMut() -> Result<T>) 
             Err(_) => {
                 let took = started.elapsed();
                 let backoff = (4 * took).max(first_started.elapsed() / 8);
-                std::thread::sleep(backoff.clamp(MIN_PAUSE, MAX_BACKOFF).max(took));
+                std::thread::sleep(backoff.clamp(MIN_PAUSE, max_backoff).max(took));
             }
         }
     }

@@ -9,7 +9,7 @@ use overlay_ebpf::abi::{
 };
 
 use super::{AGENT_NODES, Bench};
-use crate::{cluster::SETTLE_TIMEOUT, lab::eventually};
+use crate::{cluster::SETTLE_TIMEOUT, lab::eventually_without_backoff};
 
 /// A hash map whose keys and values are read as bytes.
 type RawMap<const K: usize, const V: usize> = HashMap<MapData, [u8; K], [u8; V]>;
@@ -67,7 +67,7 @@ pub fn check_transmit_epoch(bench: &Bench<'_>, node: u32, epoch: u32) -> Result<
 /// Waits until both kernels hold every endpoint, every service and every backend.
 pub fn wait_until_complete(bench: &Bench<'_>) -> Result<()> {
     for node in AGENT_NODES {
-        eventually(SETTLE_TIMEOUT, || {
+        eventually_without_backoff(SETTLE_TIMEOUT, || {
             check_endpoints(bench, node)?;
             check_services(bench, node)
         })?;

@@ -31,7 +31,7 @@ use crate::{
             decode_ephemerals, decode_records, encode_pull, encode_push, exchange_sync,
         },
     },
-    lab::eventually,
+    lab::eventually_without_backoff,
 };
 
 /// The time per fake node by which each wait may exceed [`SETTLE_TIMEOUT`].
@@ -122,7 +122,7 @@ pub fn measure(bench: &mut Bench<'_>) -> Result<()> {
     let policy = ["keys", "policy", "--grace", "10s"];
     bench.cluster.overlay(MANAGER, &policy)?;
     let expected = sas_per_epoch(bench);
-    eventually(timeout(bench), || {
+    eventually_without_backoff(timeout(bench), || {
         let installed = worker.count()?;
         ensure!(
             installed == expected,
@@ -179,7 +179,8 @@ fn sa_counter(bench: &Bench<'_>, node: u32) -> Result<SaCounter> {
     SaCounter::open(&bench.cluster.lab.node(node)?.netns)
 }
 
-/// Waits until a kernel has at least `expected` SAs. This polls more often than [`eventually`].
+/// Waits until a kernel has at least `expected` SAs. This polls more often than
+/// [`eventually_without_backoff`].
 fn wait_for_sas(bench: &Bench<'_>, counter: &SaCounter, expected: u32) -> Result<()> {
     let started = Instant::now();
     loop {
@@ -198,7 +199,7 @@ fn wait_for_sas(bench: &Bench<'_>, counter: &SaCounter, expected: u32) -> Result
 /// Waits until both agents send to all their peers with the SAs of `epoch`.
 fn wait_for_transmit_epoch(bench: &Bench<'_>, epoch: EpochName) -> Result<()> {
     for node in AGENT_NODES {
-        eventually(timeout(bench), || {
+        eventually_without_backoff(timeout(bench), || {
             check_transmit_epoch(bench, node, epoch.number)
         })?;
     }
@@ -220,7 +221,7 @@ fn advance_epoch(bench: &mut Bench<'_>) -> Result<EpochName> {
     let known = bench.manager.view.epochs.current;
     let mut next = known;
     for node in AGENT_NODES {
-        next = eventually(timeout(bench), || {
+        next = eventually_without_backoff(timeout(bench), || {
             let newest = fetch_ephemeral_keys(bench, node)?.pop();
             let newest = newest.map(|key| key.epoch).filter(|epoch| *epoch > known);
             newest.with_context(|| format!("node {node} has no key for an epoch after {known:?}"))
