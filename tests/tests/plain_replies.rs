@@ -409,6 +409,23 @@ fn check_path_mtu(cluster: &Cluster, route: &str, next_address: &mut u8) -> Resu
     Ok(())
 }
 
+/// The datagrams fit the hosts' links, but exceed the network's MTU.
+#[test]
+fn large_datagrams_from_a_node_to_a_container_keep_the_path_mtu_between_the_nodes() -> Result<()> {
+    let mut cluster = cluster(&["--opt=egress"])?;
+    cluster.attach("a", "blue", &["--publish=8053:5353/udp"])?;
+    cluster.attach("b", "blue", &[])?;
+    cluster.wait_until_healthy()?;
+    let (a, host) = (cluster.lab.netns("a")?, &cluster.lab.node(2)?.netns);
+    let on_host = format!("{}:5353", cluster.address(2)?);
+    for (client, to, server) in [(a, on_host.as_str(), host), (host, "198.18.1.1:8053", a)] {
+        check_udp(client, to, server, 1472)?;
+        let route = host.ip("route get 198.18.1.1")?;
+        ensure!(!route.contains("mtu"), "after datagrams to {to}: {route}");
+    }
+    Ok(())
+}
+
 #[test]
 fn container_with_published_ports_adapts_to_a_smaller_path_mtu() -> Result<()> {
     let node = NodeSpec::new().dual().container("a", &[]);

@@ -34,6 +34,7 @@ pub mod inner;
 mod mac;
 pub mod maps;
 pub mod outer;
+mod peer_datagram;
 mod policy;
 mod recent;
 pub mod reentry;

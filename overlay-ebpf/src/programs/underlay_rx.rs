@@ -17,6 +17,7 @@ use super::{
     inner::{MAX_HEADERS_LEN, Path},
     maps,
     outer::{self, Class, Outer},
+    peer_datagram::allow_fragmentation,
     report::{self, Drop},
     rx_cache::{self, CacheLookup},
     subprog::argument,
@@ -42,7 +43,8 @@ pub fn underlay_rx(ctx: &TcContext) -> Result<i32, Drop> {
     let mut outer = Outer::default();
     match outer::classify(ctx, config, ctx.len(), &mut outer).map_err(drop)? {
         Class::Vxlan => {}
-        Class::Foreign | Class::Esp => return Ok(TC_CONTINUE),
+        Class::Esp => return Ok(TC_CONTINUE),
+        Class::Foreign => return Ok(allow_fragmentation(ctx.skb.skb)),
         Class::EspInUdp => return Ok(receive_esp_in_udp(ctx.skb.skb, config)),
     }
     frame::make_linear(ctx, MAX_HEADERS_LEN);
