@@ -180,10 +180,10 @@ impl TestOutcome {
                 test,
             })
             .collect();
-        let succeeded = matches!(status, Ok(0));
+        let succeeded = matches!(status, Ok(0)) && running.is_none();
         let reason = match status {
             Err(error) => Some(format!("{error:#}")),
-            Ok(status) if status != 0 && (failures.is_empty() || running.is_some()) => {
+            Ok(status) if running.is_some() || (status != 0 && failures.is_empty()) => {
                 Some(format!("exited with status {status}"))
             }
             Ok(_) => None,
@@ -325,6 +325,14 @@ test result: FAILED. 1 passed; 1 failed; 1 ignored; 0 measured; 0 filtered out; 
 
     fn outcome(output: &str, status: Result<i32>) -> TestOutcome {
         TestOutcome::from_output(output, status, Duration::ZERO)
+    }
+
+    #[test]
+    fn exit_with_status_0_during_a_test_is_a_failure() {
+        let output = "running 2 tests\ntest a ... ";
+        let outcome = TestOutcome::from_output(output, Ok(0), Duration::ZERO);
+        assert!(!outcome.is_success());
+        assert_eq!(outcome.failures[0].test, "a");
     }
 
     #[test]
