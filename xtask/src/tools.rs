@@ -196,6 +196,11 @@ pub const NETWORK_TOOLS: &[Tool] = &[
         purpose: "provides a terminal for tests of `overlay top`",
     },
     Tool {
+        probe: &["strip"],
+        packages: &["binutils"],
+        purpose: "shrinks the binary of the Docker plugin",
+    },
+    Tool {
         probe: &["nsenter"],
         packages: &["util-linux"],
         purpose: "runs programs in namespaces",
