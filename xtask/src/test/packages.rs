@@ -20,6 +20,9 @@ const RECIPE_VERSION: &str = "1";
 /// The packages of the controller and the hosts in the Ansible tests.
 const ANSIBLE_PACKAGES: &str = "systemd,dbus,openssh-server,openssh-client,sudo,ansible-core,python3-apt,nftables,iproute2,procps,kmod,ufw,firewalld";
 
+/// The hosts in the Ansible tests mount this directory, so it has the packages of both releases.
+const ANSIBLE_PACKAGE_DIR: &str = "packages-for-ansible";
+
 const TOOLS: &[tools::Tool] = &[tools::Tool {
     probe: &["mmdebstrap"],
     packages: &["mmdebstrap"],
@@ -54,7 +57,7 @@ pub fn prepare_for_ansible(workspace: &Workspace) -> Result<Vec<(&'static str, P
     let key = [RECIPE_VERSION, SUITE, ANSIBLE_PACKAGES];
     let debian = install_debian(workspace, "ansible", &key, ANSIBLE_PACKAGES)?;
     let _timed = ui::timed("building the packages for the Ansible tests");
-    let out = workspace.cache_dir().join("packages-for-ansible");
+    let out = workspace.cache_dir().join(ANSIBLE_PACKAGE_DIR);
     create_dir_atomically(&out, |_| Ok(()))?;
     Ok(vec![
         ("OVERLAY_ANSIBLE_DEBIAN", debian),
@@ -62,13 +65,12 @@ pub fn prepare_for_ansible(workspace: &Workspace) -> Result<Vec<(&'static str, P
     ])
 }
 
-/// Builds the package from which the Ansible role upgrades.
+/// Builds the package from which the Ansible role upgrades. Call [`prepare_for_ansible`] first.
 pub fn prepare_for_ansible_upgrade(
     workspace: &Workspace,
     previous_overlay: &Path,
 ) -> Result<Vec<(&'static str, PathBuf)>> {
-    let out = workspace.cache_dir().join("previous-package-for-ansible");
-    create_dir_atomically(&out, |_| Ok(()))?;
+    let out = workspace.cache_dir().join(ANSIBLE_PACKAGE_DIR);
     let package = pack_previous(workspace, previous_overlay, &out)?;
     Ok(vec![("OVERLAY_ANSIBLE_PREVIOUS_PACKAGE", package)])
 }
