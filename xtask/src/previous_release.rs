@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result};
 
-use crate::atomic::{create_dir_atomically, write_if_changed};
+use crate::atomic::create_dir_atomically;
 use crate::workspace::Workspace;
 use crate::{bpf_object, command, ui};
 
@@ -41,21 +41,12 @@ fn compile(workspace: &Workspace, commit: &str, directory: &Path) -> Result<()> 
     let root = workspace.cache_dir().join("previous-release");
     let source = root.join("source");
     create_dir_atomically(&source, |partial| extract(workspace, commit, partial))?;
-    let read = |path: &Path| {
-        fs::read_to_string(path).with_context(|| format!("failed to read {}", path.display()))
-    };
-    let manifest = source.join("Cargo.toml");
-    let text = with_current_profile(
-        &read(&manifest)?,
-        &read(&workspace.root.join("Cargo.toml"))?,
-    )?;
-    write_if_changed(&manifest, text.as_bytes())?;
     let mut cargo = command::cargo_without_wrapper();
     cargo
         .current_dir(&source)
-        // `--workspace` enables more of the features with which the dependencies were compiled.
-        .args(["build", "--workspace", "--locked"])
-        .args(PROGRAMS.map(|program| format!("--bin={program}")))
+        .args(["build", "--package=overlay-agent", "--bins", "--locked"])
+        // For these test binaries, build time matters more than run-time speed.
+        .args(["--config", "profile.dev.package.overlay-core.opt-level=0"])
         .env("CARGO_INCREMENTAL", "0")
         .env("CARGO_TARGET_DIR", root.join("target"))
         .env("CARGO_BUILD_BUILD_DIR", &workspace.build)
@@ -69,23 +60,6 @@ fn compile(workspace: &Workspace, commit: &str, directory: &Path) -> Result<()> 
             .with_context(|| format!("failed to copy {}", built.display()))?;
     }
     fs::remove_dir_all(&root).with_context(|| format!("failed to remove {}", root.display()))
-}
-
-/// Returns the manifest `previous` with the profiles of the manifest `current`, because cargo reuses
-/// a dependency only with the same settings. The release's own crates get the cheapest settings.
-fn with_current_profile(previous: &str, current: &str) -> Result<String> {
-    let (mut manifest, mut current): (toml::Table, toml::Table) =
-        (previous.parse()?, current.parse()?);
-    let packages = current
-        .get_mut("profile")
-        .and_then(|it| it.get_mut("dev")?.get_mut("package")?.as_table_mut());
-    let packages = packages.context("Cargo.toml has no table `profile.dev.package`")?;
-    let cheapest: toml::Table = "opt-level = 0\ndebug = false\nstrip = 'debuginfo'".parse()?;
-    for name in ["overlay-agent", "overlay-core", "overlay-protocols"] {
-        packages.insert(name.to_owned(), cheapest.clone().into());
-    }
-    manifest.extend(current.into_iter().filter(|(key, _)| key == "profile"));
-    Ok(toml::to_string(&manifest)?)
 }
 
 fn git(workspace: &Workspace) -> Command {
