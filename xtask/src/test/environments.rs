@@ -323,8 +323,8 @@ mod tests {
         for (name, host, envs) in [
             ("plain_tcp", NO_IPSEC, &[Host][..]),
             ("docker_daemon", IPSEC, &[Host]),
-            ("encrypted_host", NO_IPSEC, &[newest]),
-            ("encrypted_host", IPSEC, &[Host]),
+            ("encrypted_drift", NO_IPSEC, &[newest]),
+            ("encrypted_drift", IPSEC, &[Host]),
             ("encrypted_flows", IPSEC, &[Guest(UserMode, V6_12), Host]),
             ("plain_frames", NO_IPSEC, &[oldest, Host]),
             ("encrypted_frames", NO_IPSEC, &[oldest, newest]),
