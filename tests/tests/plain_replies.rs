@@ -471,6 +471,10 @@ fn container_with_published_ports_adapts_to_a_smaller_path_mtu() -> Result<()> {
     router.ip("link set tunnel mtu 1300")?;
     router.ip("route add default via 198.19.4.2")?;
     router.ip("route add default via 2001:db8:19:4::2")?;
+    // Replies reach the router until the agent has read the new routes. `far` would respond to
+    // their untranslated source address with a reset.
+    router.ip("rule add from 10.0.9.0/24 ipproto 6 sport 80 blackhole")?;
+    router.ip("-6 rule add from fd00:9::/64 ipproto 6 sport 80 blackhole")?;
     for (v4, v6) in [
         ("default", "default"),
         ("198.19.2.0/24", "2001:db8:19:2::/64"),
