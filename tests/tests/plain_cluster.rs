@@ -185,12 +185,7 @@ fn nodes_are_promoted_and_demoted() -> Result<()> {
     eventually(SETTLE_TIMEOUT, || {
         cluster.overlay(2, &["node", "demote", "node-1"])
     })?;
-    cluster.overlay(3, &["network", "create", "blue"])?;
-    let (status, message) = cluster.expect_failure(1, &["network", "create", "green"])?;
-    ensure!(
-        status == 1 && message.contains("manager"),
-        "{status}: {message}"
-    );
+    cluster.overlay(3, &["node", "update", "--label-add=zone=a", "node-1"])?;
     let secrets = cluster
         .agent(1)?
         .state_dir()
@@ -199,6 +194,11 @@ fn nodes_are_promoted_and_demoted() -> Result<()> {
         ensure!(!secrets.exists(), "a worker keeps the managers' state");
         Ok(())
     })?;
+    let (status, message) = cluster.expect_failure(1, &["network", "create", "green"])?;
+    ensure!(
+        status == 1 && message.contains("manager"),
+        "{status}: {message}"
+    );
     let (_, message) = cluster.expect_failure(2, &["leave", "--yes"])?;
     ensure!(message.contains("demote"), "{message}");
     cluster.overlay(1, &["leave", "--yes"])?;

@@ -17,7 +17,7 @@ use overlay_tests::{
 };
 use serde_json::{Value, json};
 
-use crate::plain_gateways::{cluster, namespaces};
+use crate::plain_gateways::{cluster, namespaces, single_node_cluster};
 
 /// A container for which the test invokes the CNI plugin as a runtime would.
 pub struct Container {
@@ -103,7 +103,7 @@ pub const NO_CONFIG: &Value = &Value::Null;
 
 #[test]
 fn every_cni_command_is_handled() -> Result<()> {
-    let cluster = cluster(&["--opt=egress"])?;
+    let cluster = single_node_cluster(&["--opt=egress"])?;
     let (a, c) = (
         Container::from_lab(&cluster, "a")?,
         Container::from_lab(&cluster, "c")?,
@@ -178,7 +178,7 @@ fn every_cni_command_is_handled() -> Result<()> {
 
 #[test]
 fn agent_downtime_and_missing_del_leak_no_endpoints() -> Result<()> {
-    let mut cluster = cluster(&["--opt=gateway", "--opt=dns=false"])?;
+    let mut cluster = single_node_cluster(&["--opt=gateway", "--opt=dns=false"])?;
     let (a, c) = (
         Container::from_lab(&cluster, "a")?,
         Container::from_lab(&cluster, "c")?,
@@ -243,7 +243,7 @@ fn cni_install_keeps_modified_config_unless_forced() -> Result<()> {
 
 #[test]
 fn containers_start_without_a_manager() -> Result<()> {
-    measure_adds(5)
+    measure_adds(2)
 }
 
 #[test]

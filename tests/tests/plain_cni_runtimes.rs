@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 
 use crate::{
     plain_cni::{Container, NO_CONFIG},
-    plain_gateways::{cluster, namespaces},
+    plain_gateways::{cluster, namespaces, single_node_cluster},
 };
 
 const ADDRESS: &str = "10.0.9.2";
@@ -182,7 +182,7 @@ fn sandbox_keeps_the_addresses_that_it_has_taken() -> Result<()> {
 
 #[test]
 fn device_setting_applies_only_to_new_endpoints() -> Result<()> {
-    let mut cluster = cluster(&[])?;
+    let mut cluster = single_node_cluster(&[])?;
     let host = &cluster.lab.node(1)?.netns;
     let has_netkit = host.block_on(async || Ok(endpoint_link::has_netkit().await))?;
     let describe =

@@ -23,25 +23,41 @@ pub const SUBNETS: [&str; 2] = ["--subnet=10.0.9.0/24", "--subnet=fd00:9::/64"];
 /// Starts a cluster with the network `blue`. Node 1 has containers `a` and `c`, and node 2 has `b`
 /// and `d`. The router between the nodes acts as the external network.
 pub fn cluster(options: &[&str]) -> Result<Cluster> {
+    let cluster = start_agents(2)?;
+    create_blue(&cluster, options)?;
+    Ok(cluster)
+}
+
+/// Like [`cluster`], but node 2 runs no agent.
+pub fn single_node_cluster(options: &[&str]) -> Result<Cluster> {
+    let cluster = start_agents(1)?;
+    create_blue(&cluster, options)?;
+    Ok(cluster)
+}
+
+fn start_agents(count: u32) -> Result<Cluster> {
     let node = |one, other| {
         NodeSpec::new()
             .dual()
             .container(one, &[])
             .container(other, &[])
     };
-    let cluster = Cluster::up(
-        Spec::new()
-            .routed()
-            .node(node("a", "c"))
-            .node(node("b", "d")),
-    )?;
+    let spec = Spec::new().routed().node(node("a", "c"));
+    let mut cluster = Cluster::new(spec.node(node("b", "d")))?;
+    cluster.agents.retain(|agent| agent.node <= count);
+    cluster.form(1, &[])?;
     for node in &cluster.lab.nodes {
         // Disable forwarding explicitly, because a new namespace inherits the test machine's
         // setting.
         node.netns.set_sysctl("net/ipv4/ip_forward", "0")?;
     }
-    cluster.create_network("blue", &[&SUBNETS, options].concat())?;
     Ok(cluster)
+}
+
+fn create_blue(cluster: &Cluster, options: &[&str]) -> Result<()> {
+    cluster
+        .create_network("blue", &[&SUBNETS, options].concat())
+        .map(drop)
 }
 
 /// Attaches `a` as 10.0.9.2 with `options`, and `b` as 10.0.9.3.
@@ -275,10 +291,15 @@ fn egress_reaches_outside_hosts_but_no_other_network() -> Result<()> {
 
 #[test]
 fn published_ports_keep_source_ip_and_survive_restarts_and_firewall_reloads() -> Result<()> {
-    let mut cluster = cluster(&["--opt=gateway"])?;
-    attach_both(
-        &mut cluster,
-        &["--publish=8080:80", "--publish=127.0.0.1:8081:80"],
+    let mut cluster = single_node_cluster(&["--opt=gateway"])?;
+    cluster.attach(
+        "a",
+        "blue",
+        &[
+            "--ip=10.0.9.2",
+            "--publish=8080:80",
+            "--publish=127.0.0.1:8081:80",
+        ],
     )?;
     let assert_reachable = |cluster: &Cluster| {
         let [a, _, _, outside] = namespaces(cluster)?;

@@ -19,7 +19,7 @@ use overlay_tests::lab::{
 const VNI: u32 = 4097;
 
 fn pair() -> Result<Lab> {
-    Lab::up(
+    Lab::new(
         Spec::new()
             .network(NetworkSpec::plain("green", VNI))
             .node(NodeSpec::new().container("a", &["green"]))
@@ -64,6 +64,7 @@ fn log_command(node: &Node) -> Result<Command> {
 #[test]
 fn drop_event_has_symbolic_names() -> Result<()> {
     let lab = pair()?;
+    lab.node(1)?.apply(&lab.keyring)?;
     ping_unknown_address(&lab)?;
     let mut events = lab.node(1)?.overlay()?;
     events.args(["dataplane", "events", "--format", "json"]);
@@ -91,6 +92,7 @@ fn drop_event_has_symbolic_names() -> Result<()> {
 #[test]
 fn bpf_debug_log_shows_drops_and_stays_readable_across_program_reloads() -> Result<()> {
     let lab = pair()?;
+    lab.apply()?;
     let node = lab.node(1)?;
     let failed = run(&mut log_command(node)?, DEFAULT_TIMEOUT)?;
     ensure!(

@@ -589,8 +589,8 @@ fn manager_with_missing_or_stale_log_does_not_vote_until_promoted_again() -> Res
     cluster.agent_mut(3)?.stop()?;
     fs::copy(&store, &copy)?;
     cluster.agent_mut(3)?.start()?;
-    for network in ["one", "two", "three"] {
-        cluster.create_network(network, &[])?;
+    for label in ["one=1", "two=2", "three=3"] {
+        cluster.overlay(1, &["node", "update", "--label-add", label, "node-1"])?;
     }
     eventually(SETTLE_TIMEOUT, || {
         let now = marked_log_index(&cluster, 3)?;

@@ -29,16 +29,16 @@ const CREATE_WEB: &str = "service create web --network=blue --ip=10.0.9.100 --ip
     --selector=app=web --port=80:8080 --port=80:8080/udp --port=81:9/udp --publish=8000:80 \
     --publish=8000:80/udp";
 
-/// Starts three nodes with the network `blue`. Node 2 runs the only backend of `web`, `a`. The
-/// other containers are not attached.
-fn cluster(options: &[&str], config: &str) -> Result<(Cluster, Backend)> {
+/// Starts two or three nodes with the network `blue`. Node 2 runs the only backend of `web`, `a`.
+/// The other containers are not attached.
+fn cluster(nodes: u32, options: &[&str], config: &str) -> Result<(Cluster, Backend)> {
     let node = |one, other| {
         let node = NodeSpec::new().dual();
         node.container(one, &[]).container(other, &[])
     };
     let spec = Spec::new().routed().node(node("b", "c"));
     let mut cluster = Cluster::new(spec.node(node("a", "d")).node(node("e", "far")))?;
-    for node in 1..=3 {
+    for node in 1..=nodes {
         // A new namespace inherits the test machine's setting.
         host(&cluster, node)?.set_sysctl("net/ipv4/ip_forward", "0")?;
         let path = cluster.agent(node)?.config_path();
@@ -149,7 +149,7 @@ fn connect_from(from: SocketAddr, to: SocketAddr, is_blocking: bool) -> Result<T
 
 #[test]
 fn backend_sees_external_clients_of_every_node() -> Result<()> {
-    let (mut cluster, _backend) = cluster(&[], "")?;
+    let (mut cluster, _backend) = cluster(3, &[], "")?;
     let outside = outside(&cluster);
     for node in [1, 2] {
         for (to, client) in ingress(node)? {
@@ -335,7 +335,7 @@ fn check_network_stays_isolated(cluster: &Cluster) -> Result<()> {
 
 #[test]
 fn published_ports_follow_labels_and_addresses_and_never_take_a_used_port() -> Result<()> {
-    let (mut cluster, _backend) = cluster(&["--opt=gateway"], "")?;
+    let (mut cluster, _backend) = cluster(3, &["--opt=gateway"], "")?;
     for (line, message) in [
         (
             "create db --publish=8000:5432",
@@ -479,7 +479,7 @@ fn check_used_ports_stay_with_their_users(cluster: &Cluster) -> Result<()> {
 #[test]
 fn syn_flood_on_a_published_port_does_not_affect_other_connections() -> Result<()> {
     let sizes = "\n[data_plane.map_sizes]\nconnections = 256\nexternal_connections = 256\n";
-    let (mut cluster, _backend) = cluster(&[], sizes)?;
+    let (mut cluster, _backend) = cluster(2, &[], sizes)?;
     cluster.attach("b", "blue", &[])?;
     let (outside, b) = (outside(&cluster), cluster.lab.netns("b")?);
     let established = [

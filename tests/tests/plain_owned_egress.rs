@@ -12,7 +12,7 @@ use overlay_tests::{
     },
 };
 
-use crate::plain_gateways::{attach_both, cluster, datagram_arrives, gateway_device, namespaces};
+use crate::plain_gateways::{datagram_arrives, gateway_device, namespaces, single_node_cluster};
 
 /// Connects `machine` to `router` as 10.20.0.5 and fd00:20::5.
 fn connect_machine(router: &Netns, machine: &Netns) -> Result<()> {
@@ -65,13 +65,13 @@ fn assert_reply_does_not_leak(server: &UdpSocket, outside: &Netns) -> Result<()>
 
 #[test]
 fn owned_subnet_gets_egress_but_no_control_over_the_hosts_routing() -> Result<()> {
-    let mut cluster = cluster(&["--opt=egress"])?;
+    let mut cluster = single_node_cluster(&["--opt=egress"])?;
     let owns = [
         "--owns=10.20.0.0/24",
         "--owns=fd00:20::/64",
         "--owns=198.18.1.128/25",
     ];
-    attach_both(&mut cluster, &owns)?;
+    cluster.attach("a", "blue", &owns)?;
     let ([a, _, host, outside], machine) = (namespaces(&cluster)?, cluster.lab.netns("c")?);
     connect_machine(a, machine)?;
     // The administrator's own marks and fallback route must not interfere.

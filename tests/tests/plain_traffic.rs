@@ -73,7 +73,8 @@ fn same_node_traffic_bypasses_the_underlay() -> Result<()> {
                 .container("b", &["green"]),
         )
         .node(NodeSpec::new());
-    let lab = Lab::up(spec)?;
+    let lab = Lab::new(spec)?;
+    lab.node(1)?.apply(&lab.keyring)?;
     let capture = lab.capture()?;
     checks::traffic(&lab, "a", "b", "green", Load::LIGHT)?;
     let wire = capture.stop()?;

@@ -16,7 +16,7 @@ use overlay_tests::{
     },
 };
 
-use crate::plain_gateways::{attach_both, cluster};
+use crate::plain_gateways::{attach_both, cluster, single_node_cluster};
 
 const PACKAGED_UNIT: &str = "systemd/overlay-routes.service";
 const KUBERNETES_UNIT: &str = "examples/overlay-routes.service";
@@ -181,21 +181,21 @@ fn unreachable_routes_survive_eviction_and_are_removed_by_leave_and_clear() -> R
 
 #[test]
 fn unreachable_routes_survive_a_damaged_state_file_line_and_networkd_start() -> Result<()> {
-    let mut cluster = cluster(&["--opt=gateway"])?;
-    wait_for_unreachable_routes(&cluster, 2, &NETWORK_SUBNETS)?;
-    cluster.agent_mut(2)?.kill()?;
-    power::clear_volatile_state(&cluster, 2)?;
-    let file = cluster.agent(2)?.state_dir().join("unreachable-routes");
+    let mut cluster = single_node_cluster(&["--opt=gateway"])?;
+    wait_for_unreachable_routes(&cluster, 1, &NETWORK_SUBNETS)?;
+    cluster.agent_mut(1)?.kill()?;
+    power::clear_volatile_state(&cluster, 1)?;
+    let file = cluster.agent(1)?.state_dir().join("unreachable-routes");
     fs::write(&file, format!("damaged\n{}", fs::read_to_string(&file)?))?;
     let error = RoutesUnit::Packaged
-        .run(&cluster, 2)
+        .run(&cluster, 1)
         .err()
         .context("no error")?;
     ensure!(format!("{error:#}").contains("line 1 of"), "{error:#}");
 
     // Add routes with the protocol number that release 0.4 used. systemd-networkd treats them as
     // foreign and removes them, so their removal shows that its cleanup has finished.
-    let host = &cluster.lab.node(2)?.netns;
+    let host = &cluster.lab.node(1)?.netns;
     host.ip("route add unreachable 10.99.0.0/24 proto 111")?;
     host.ip("route add unreachable fd00:99::/64 proto 111")?;
     // With a read-only /sys, networkd does not wait for udev.
