@@ -333,7 +333,7 @@ fn top_and_status_show_all_hosts_from_a_worker() -> Result<()> {
     cluster.create_connected_network("green", &[], &["shop", "db", "cache", "report"])?;
     let _db = Backend::start(cluster.lab.netns("db")?, "db")?;
     let db = SocketAddr::new(cluster.lab.ip("db", "green")?, 8080);
-    let _traffic = [
+    let traffic = [
         PacedFlow::start(cluster.lab.netns("shop")?, db, MEGABYTE)?,
         PacedFlow::start(cluster.lab.netns("cache")?, db, MEGABYTE / 10)?,
     ];
@@ -359,9 +359,12 @@ fn top_and_status_show_all_hosts_from_a_worker() -> Result<()> {
         );
         Ok(())
     })?;
+    drop(traffic);
+    let _trickle = PacedFlow::start(cluster.lab.netns("shop")?, db, 1000)?;
     check_top_on_terminal(&cluster)?;
     check_worker_cannot_see_hidden_network(&mut cluster)?;
 
+    let traffic = PacedFlow::start(cluster.lab.netns("shop")?, db, MEGABYTE)?;
     let host = &cluster.lab.node(1)?.netns;
     host.run(
         "tc",
@@ -378,6 +381,7 @@ fn top_and_status_show_all_hosts_from_a_worker() -> Result<()> {
     eventually(SETTLE_TIMEOUT, || {
         cluster.overlay(3, &["status", "--cluster"])
     })?;
+    drop(traffic);
 
     cluster.agent_mut(1)?.stop()?;
     cluster.lab.underlay.partition(&[2])?;

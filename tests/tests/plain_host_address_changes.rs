@@ -3,7 +3,7 @@
 
 use std::{fs, os::unix::fs::PermissionsExt as _, time::Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
     cluster::{Cluster, SETTLE_TIMEOUT, spec_with_containers},
     lab::{NodeSpec, Spec, WIRE, eventually},
@@ -23,13 +23,10 @@ fn worker_and_only_manager_survive_an_address_change() -> Result<()> {
         cluster.readdress(&[(node, address)])?;
         eventually(SETTLE_TIMEOUT, || {
             let name = format!("node-{node}");
-            ensure!(
-                cluster.vtep_of(&name, 2)? == address,
-                "{}",
-                cluster.diagnostics()
-            );
+            ensure!(cluster.vtep_of(&name, 2)? == address);
             Ok(())
-        })?;
+        })
+        .with_context(|| cluster.diagnostics())?;
         cluster.wait_for_ping("a", "b", "green")?;
         println!("node {node} recovered after {:?}", started.elapsed());
     }
@@ -48,13 +45,10 @@ fn worker_and_only_manager_survive_an_address_change() -> Result<()> {
     ensure!(message.contains("192.0.2.1, 192.0.2.51"), "{message}");
     cluster.overlay(1, &[&node[..], &["192.0.2.1", "self"]].concat())?;
     eventually(SETTLE_TIMEOUT, || {
-        ensure!(
-            cluster.vtep_of("node-1", 2)? == "192.0.2.1",
-            "{}",
-            cluster.diagnostics()
-        );
+        ensure!(cluster.vtep_of("node-1", 2)? == "192.0.2.1");
         Ok(())
-    })?;
+    })
+    .with_context(|| cluster.diagnostics())?;
     cluster.wait_for_ping("b", "a", "green")
 }
 
@@ -65,13 +59,10 @@ fn two_hosts_recover_after_swapping_addresses() -> Result<()> {
     cluster.readdress(&[(2, "192.0.2.3"), (3, "192.0.2.2")])?;
     eventually(SETTLE_TIMEOUT, || {
         let both = [cluster.vtep_of("node-2", 1)?, cluster.vtep_of("node-3", 1)?];
-        ensure!(
-            both == ["192.0.2.3", "192.0.2.2"],
-            "{both:?}: {}",
-            cluster.diagnostics()
-        );
+        ensure!(both == ["192.0.2.3", "192.0.2.2"], "{both:?}");
         Ok(())
-    })?;
+    })
+    .with_context(|| cluster.diagnostics())?;
     cluster.wait_for_ping("b", "c", "green")?;
     cluster.wait_for_ping("c", "a", "green")?;
     println!("both are back after {:?}", started.elapsed());

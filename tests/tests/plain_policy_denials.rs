@@ -45,11 +45,9 @@ struct DenialFixture {
 
 impl DenialFixture {
     fn start(mode: &str) -> Result<Self> {
-        let mut cluster = Cluster::up(spec_with_containers(&["web", "db"]))?;
-        let agent = cluster.agent_mut(2)?;
-        agent.stop()?;
-        agent.enable_metrics()?;
-        agent.start()?;
+        let mut cluster = Cluster::new(spec_with_containers(&["web", "db"]))?;
+        cluster.agent(2)?.enable_metrics()?;
+        cluster.form(1, &[])?;
         cluster.create_network(NETWORK, &[])?;
         cluster.attach("web", NETWORK, &["--label=app=frontend"])?;
         cluster.attach("db", NETWORK, &["--label=app=postgres"])?;

@@ -24,7 +24,7 @@ use overlay_tests::{
 use rustix::net::{AddressFamily, Shutdown, SocketType, sockopt};
 use serde_json::Value;
 
-use crate::plain_gateways::SUBNETS;
+use crate::{plain_gateways::SUBNETS, plain_services::get_web_service};
 
 /// The state of a backend of `web` that runs no server.
 const NOT_LISTENING: &str = "unreachable: not_listening: not listening on 8080/tcp, 8080/udp";
@@ -92,8 +92,8 @@ impl Fixture {
     }
 
     fn backend(&self, name: &str) -> Result<Value> {
-        let shown = self.cluster.json(1, &["service", "inspect", "web"])?;
-        let mut backends = shown[0]["backends"].as_array().into_iter().flatten();
+        let shown = get_web_service(&self.cluster)?;
+        let mut backends = shown["backends"].as_array().into_iter().flatten();
         let backend = backends.find(|it| it["endpoint"] == name);
         backend.cloned().with_context(|| shown.to_string())
     }

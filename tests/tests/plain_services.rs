@@ -3,7 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     io::{self, ErrorKind},
-    net::{IpAddr, SocketAddr},
+    net::{IpAddr, SocketAddr, UdpSocket},
     sync::atomic::{AtomicBool, Ordering},
     thread,
     time::{Duration, Instant},
@@ -144,11 +144,10 @@ impl ServiceFixture {
         Ok(())
     }
 
-    /// Returns the backends that `service inspect` lists on the client's node, keyed by endpoint
-    /// name.
+    /// Returns the backends that the client's node lists, keyed by endpoint name.
     fn inspect_backends(&self) -> Result<BTreeMap<String, Value>> {
-        let shown = self.cluster.json(1, &["service", "inspect", "web"])?;
-        let backends = shown[0]["backends"].as_array().into_iter().flatten();
+        let shown = get_web_service(&self.cluster)?;
+        let backends = shown["backends"].as_array().into_iter().flatten();
         let named = |it: &Value| {
             (
                 it["endpoint"].as_str().unwrap_or_default().to_owned(),
@@ -157,6 +156,12 @@ impl ServiceFixture {
         };
         Ok(backends.map(named).collect())
     }
+}
+
+/// Returns the service `web` from the API of node 1, which is cheaper to poll than the CLI.
+pub fn get_web_service(cluster: &Cluster) -> Result<Value> {
+    let body = cluster.agent(1)?.get_ok("/v1/services/blue/web")?;
+    Ok(serde_json::from_str(&body)?)
 }
 
 fn create_service(cluster: &Cluster, name: &str, more: &[&str]) -> Result<[IpAddr; 2]> {
@@ -262,6 +267,27 @@ pub fn container_addresses(cluster: &Cluster, container: &str) -> Result<[IpAddr
     Ok([of(Family::V4)?, of(Family::V6)?])
 }
 
+/// Checks that each of ten backends gets its share of 10,000 flows, within 15%. TCP selects a
+/// backend in the same way, but needs four times as many packets.
+fn check_even_shares(fixture: &ServiceFixture) -> Result<()> {
+    let to = fixture.service_address(53);
+    let mut shares = BTreeMap::<String, usize>::new();
+    fixture.client()?.enter(|| {
+        (10_000..20_000).try_for_each(|port| {
+            let socket = UdpSocket::bind(SocketAddr::from(([0; 4], port)))?;
+            socket.set_read_timeout(Some(SETTLE_TIMEOUT))?;
+            socket.send_to(b"who", to)?;
+            let mut name = [0; "web-0".len()];
+            socket.recv(&mut name)?;
+            *shares.entry(String::from_utf8(name.to_vec())?).or_default() += 1;
+            anyhow::Ok(())
+        })
+    })??;
+    let even = shares.values().filter(|it| (850..=1150).contains(*it));
+    ensure!(even.count() == 10, "{shares:?}");
+    Ok(())
+}
+
 #[test]
 fn service_balances_evenly_over_ten_backends() -> Result<()> {
     let names: Vec<String> = (0..10).map(|number| format!("web-{number}")).collect();
@@ -269,12 +295,8 @@ fn service_balances_evenly_over_ten_backends() -> Result<()> {
     let here = [&["client"], &names[..4]].concat();
     let mut fixture = ServiceFixture::start(&[&here, &names[4..]], &[])?;
     let before = fixture.inspect_backends()?;
-    let distribution = fixture.distribution(10_000)?;
-    println!("{distribution:?}");
-    let shares = distribution
-        .values()
-        .filter(|count| (850..=1150).contains(*count));
-    ensure!(shares.count() == 10, "{distribution:?}");
+    let distribution = fixture.distribution(300)?;
+    ensure!(distribution.len() == 10, "{distribution:?}");
     let count =
         |backend: &Value, field: &str| backend["connections"][field].as_u64().unwrap_or(u64::MAX);
     for (name, now) in fixture.inspect_backends()? {
@@ -310,6 +332,8 @@ fn service_balances_evenly_over_ten_backends() -> Result<()> {
         ensure!(metrics.contains(open), "{metrics}");
         fixture.cluster.overlay(1, &["dataplane", "show"])
     })?;
+    fixture.wait_for_backends(&names)?;
+    check_even_shares(&fixture)?;
     fixture
         .cluster
         .overlay(1, &["service", "update", "web", "--affinity=client"])?;

@@ -207,10 +207,10 @@ fn send_raw(address: SocketAddr, bytes: &[u8]) -> Result<bool> {
 fn flood(from: &Netns, to: IpAddr, members: &[NodeId], count: usize) -> Result<usize> {
     from.enter(|| {
         let socket = UdpSocket::bind((Family::from_ip(to).unspecified(), 0))?;
-        let mut rng = XorShift(11);
+        let random = XorShift(11).bytes(count + 1473);
         let mut sent = 0;
         for number in 0..count {
-            let mut bytes = rng.bytes(number % 1473);
+            let mut bytes = random[number..][..number % 1473].to_vec();
             if let (Some(header), true) = (bytes.get_mut(..25), number % 2 == 0) {
                 header[0] = 1;
                 header[1..9].copy_from_slice(&[0, 0, 0, 0, 0, 0, 0, 1 + (number % 8) as u8]);
@@ -218,6 +218,10 @@ fn flood(from: &Netns, to: IpAddr, members: &[NodeId], count: usize) -> Result<u
             }
             // Do not count datagrams that the local kernel fails to send.
             sent += usize::from(socket.send_to(&bytes, (to, CONTROL_PORT)).is_ok());
+            // The agent cannot count the datagrams that overflow its socket buffer.
+            if number % 50 == 0 {
+                thread::sleep(Duration::from_millis(5));
+            }
         }
         Ok(sent)
     })?
@@ -743,10 +747,10 @@ fn malicious_member_can_change_only_its_own_records() -> Result<()> {
         let payload = encode_gossip((source, generation), (to, of), &claims, &forgeries[..2]);
         // Advance the counter far beyond the real member's, so that the member's own datagrams are
         // rejected as replays.
-        let mut datagram = Vec::new();
         for _ in 0..20_000 {
-            datagram = sealer.seal(&payload)?;
+            sealer.seal(&[0])?;
         }
+        let datagram = sealer.seal(&payload)?;
         let (_, at) = attacker.member(target)?;
         wire.enter(|| -> Result<()> {
             let socket = UdpSocket::bind("0.0.0.0:0")?;

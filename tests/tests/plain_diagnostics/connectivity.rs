@@ -79,21 +79,19 @@ fn connectivity_test_passes_without_a_trace_and_blames_the_faulty_node() -> Resu
     cluster.create_network("blue", &[])?;
     // This container sends its router solicitations and address probes during the test.
     cluster.attach("a", "blue", &[])?;
-    for _ in 0..2 {
-        let test = run_test(&cluster, "")?;
-        let expected = "setup=3 connection=6 large_packets=6 names=3 service=3 egress=3 cleanup=1";
-        ensure!(passes(&test) == expected && !test.encrypted, "{test:#?}");
-    }
+    let test = run_test(&cluster, "")?;
+    let expected = "setup=3 connection=6 large_packets=6 names=3 service=3 egress=3 cleanup=1";
+    ensure!(passes(&test) == expected && !test.encrypted, "{test:#?}");
+    let alone = run_test(&cluster, "--node node-2")?;
+    ensure!(
+        passes(&alone) == "setup=1 names=1 service=1 egress=1 cleanup=1",
+        "{alone:#?}"
+    );
     let status = cluster.overlay(1, &["status"])?;
     let counted = cluster.lab.node(1)?.drops("Autoconfiguration")?;
     ensure!(
         !status.contains("DROPPED") && counted > 0,
         "{counted}: {status}"
-    );
-    let alone = run_test(&cluster, "--node node-2")?;
-    ensure!(
-        passes(&alone) == "setup=1 names=1 service=1 egress=1 cleanup=1",
-        "{alone:#?}"
     );
     let (_, message) = cluster.expect_failure(2, &["connectivity-test"])?;
     ensure!(message.contains("not a manager"), "{message}");

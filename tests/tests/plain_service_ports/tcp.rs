@@ -152,10 +152,14 @@ fn reused_ports(path: &Path<'_>, first_port: u16) -> impl Iterator<Item = (u16, 
 }
 
 fn open_and_close(path: &Path<'_>, first_port: u16, round: usize) -> Result<()> {
-    reused_ports(path, first_port).try_for_each(|(port, pair)| {
-        without_repeated_syn(path, || Connection::open(path, port, pair[round])?.close())
-            .with_context(|| format!("{path}: connection {round} from port {port} to {pair:?}"))
+    without_repeated_syn(path, || {
+        reused_ports(path, first_port).try_for_each(|(port, pair)| {
+            Connection::open(path, port, pair[round])
+                .and_then(Connection::close)
+                .with_context(|| format!("port {port} to {pair:?}"))
+        })
     })
+    .with_context(|| format!("{path}: round {round}"))
 }
 
 pub fn leave_backends_in_time_wait(paths: &[Path<'_>]) -> Result<TimeWait> {
