@@ -82,6 +82,22 @@ impl<T: Send + 'static> SharedFixture<T> {
     }
 }
 
+/// Defines the module `one_cluster`, with a test for each listed function. Each function receives
+/// the value of the [`SharedFixture`] that precedes the list.
+#[macro_export]
+macro_rules! one_cluster {
+    ($fixture:ident: $($test:ident),+ $(,)?) => {
+        mod one_cluster {
+            $(
+                #[test]
+                fn $test() -> ::anyhow::Result<()> {
+                    super::$fixture.with(super::$test)
+                }
+            )+
+        }
+    };
+}
+
 /// One [`SharedFixture`] for each address family of the underlay.
 #[derive(Debug)]
 pub struct PerFamily<T> {

@@ -11,6 +11,7 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
+    SharedFixture,
     cluster::{
         API_SHORTCUTS, COMMAND_TIMEOUT, Cluster, SETTLE_TIMEOUT, node_name, spec_with_containers,
     },
@@ -18,6 +19,7 @@ use overlay_tests::{
         command, eventually,
         traffic::{Stream, UdpEcho},
     },
+    one_cluster,
 };
 use serde_json::Value;
 
@@ -29,10 +31,18 @@ fn connect_plain(cluster: &mut Cluster, containers: &[&str]) -> Result<()> {
     cluster.create_connected_network("green", &["--subnet", "10.7.0.0/16"], containers)
 }
 
-#[test]
-fn attached_containers_reach_and_resolve_each_other() -> Result<()> {
-    let mut cluster = Cluster::up(spec_with_containers(&["a", "b", "c"]))?;
-    connect_plain(&mut cluster, &["a", "b", "c"])?;
+static CLUSTER: SharedFixture<Cluster> =
+    SharedFixture::new(|| Cluster::up(spec_with_containers(&["a", "b", "c"])));
+
+one_cluster! {
+    CLUSTER:
+    attached_containers_reach_and_resolve_each_other,
+    network_and_endpoint_errors_identify_the_conflict,
+}
+
+fn attached_containers_reach_and_resolve_each_other(cluster: &mut Cluster) -> Result<()> {
+    cluster.reset()?;
+    connect_plain(cluster, &["a", "b", "c"])?;
     let ping = cluster.lab.ping("a", "c", "green")?.run()?;
     ensure!(ping.lost() == 0, "{ping:?}");
 
@@ -300,9 +310,8 @@ fn corrupt_token(token: &str) -> String {
     format!("{}{other}{}", &token[..at], &token[at + 1..])
 }
 
-#[test]
-fn network_and_endpoint_errors_identify_the_conflict() -> Result<()> {
-    let mut cluster = Cluster::up(spec_with_containers(&["a", "b"]))?;
+fn network_and_endpoint_errors_identify_the_conflict(cluster: &mut Cluster) -> Result<()> {
+    cluster.reset()?;
     cluster.create_network("green", &["--subnet", "10.7.0.0/24"])?;
     let assert_rejected = |cluster: &Cluster, arguments: &[&str], parts: &[&str]| -> Result<()> {
         let (status, message) = cluster.expect_failure(1, arguments)?;
@@ -320,34 +329,34 @@ fn network_and_endpoint_errors_identify_the_conflict() -> Result<()> {
         create.iter().copied().chain(more.iter().copied()).collect()
     };
     assert_rejected(
-        &cluster,
+        cluster,
         &with(&["--subnet", "10.7.0.128/25", "x"]),
         &["10.7.0.128/25", "green"],
     )?;
-    assert_rejected(&cluster, &with(&["green"]), &["green"])?;
+    assert_rejected(cluster, &with(&["green"]), &["green"])?;
     // The underlay's subnet is rejected, because the host would lose its route to the underlay.
     let wire = format!("{}/24", cluster.address(1)?);
     let net: String = wire
         .rsplit_once('.')
         .map_or(String::new(), |(net, _)| format!("{net}.0/24"));
     assert_rejected(
-        &cluster,
+        cluster,
         &["network", "create", "--subnet", &net, "x"],
         &[&net, "overlaps this host's route to"],
     )?;
     assert_rejected(
-        &cluster,
+        cluster,
         &with(&["--subnet", "10.9.0.1/24", "x"]),
         &["10.9.0.0/24"],
     )?;
-    assert_rejected(&cluster, &with(&["--driver", "bridge", "x"]), &["bridge"])?;
-    assert_rejected(&cluster, &with(&["--opt", "unknown=1", "x"]), &["unknown"])?;
+    assert_rejected(cluster, &with(&["--driver", "bridge", "x"]), &["bridge"])?;
+    assert_rejected(cluster, &with(&["--opt", "unknown=1", "x"]), &["unknown"])?;
     assert_rejected(
-        &cluster,
+        cluster,
         &["network", "rm", "--yes", "nothing"],
         &["nothing"],
     )?;
-    assert_rejected(&cluster, &["network", "rm", "green"], &["--yes"])?;
+    assert_rejected(cluster, &["network", "rm", "green"], &["--yes"])?;
 
     cluster.create_network(
         "managed",
@@ -355,7 +364,7 @@ fn network_and_endpoint_errors_identify_the_conflict() -> Result<()> {
     )?;
     let netns = cluster.lab.netns("a")?.name().to_owned();
     assert_rejected(
-        &cluster,
+        cluster,
         &[
             "endpoint", "attach", "managed", "--netns", &netns, "--name", "a",
         ],
@@ -363,19 +372,19 @@ fn network_and_endpoint_errors_identify_the_conflict() -> Result<()> {
     )?;
     cluster.attach("a", "managed", &["--managed"])?;
     assert_rejected(
-        &cluster,
+        cluster,
         &["network", "rm", "--yes", "managed"],
         &["endpoint"],
     )?;
     assert_rejected(
-        &cluster,
+        cluster,
         &[
             "endpoint", "attach", "green", "--netns", "nowhere", "--name", "x",
         ],
         &["nowhere"],
     )?;
     assert_rejected(
-        &cluster,
+        cluster,
         &[
             "endpoint", "attach", "green", "--netns", &netns, "--name", "x", "--ip", "10.7.0.1",
         ],

@@ -10,12 +10,14 @@ use std::{
 
 use anyhow::{Result, ensure};
 use overlay_tests::{
+    SharedFixture,
     cluster::{Cluster, SETTLE_TIMEOUT},
     ensure_invariant,
     lab::{
         Netns, NodeSpec, Spec, WIRE, command, eventually,
         traffic::{UdpEcho, UdpSink, observed_source, transfer, wait_for_source},
     },
+    one_cluster,
 };
 
 pub const SUBNETS: [&str; 2] = ["--subnet=10.0.9.0/24", "--subnet=fd00:9::/64"];
@@ -334,9 +336,19 @@ fn published_ports_keep_source_ip_and_survive_restarts_and_firewall_reloads() ->
     assert_reachable(&cluster)
 }
 
-#[test]
-fn active_udp_flow_follows_a_republished_port() -> Result<()> {
-    let mut cluster = cluster(&["--opt=egress"])?;
+static CLUSTER: SharedFixture<Cluster> = SharedFixture::new(|| start_agents(2));
+
+one_cluster! {
+    CLUSTER:
+    active_udp_flow_follows_a_republished_port,
+    conflicting_ports_and_subnets_are_rejected_without_leaks,
+    endpoint_may_use_only_addresses_in_its_owned_subnet,
+    a_tunnel_between_containers_carries_large_packets,
+}
+
+fn active_udp_flow_follows_a_republished_port(cluster: &mut Cluster) -> Result<()> {
+    cluster.reset()?;
+    create_blue(cluster, &["--opt=egress"])?;
     let client = cluster
         .lab
         .underlay
@@ -363,9 +375,9 @@ fn active_udp_flow_follows_a_republished_port() -> Result<()> {
     Ok(())
 }
 
-#[test]
-fn conflicting_ports_and_subnets_are_rejected_without_leaks() -> Result<()> {
-    let mut cluster = cluster(&["--opt=gateway"])?;
+fn conflicting_ports_and_subnets_are_rejected_without_leaks(cluster: &mut Cluster) -> Result<()> {
+    cluster.reset()?;
+    create_blue(cluster, &["--opt=gateway"])?;
     cluster.create_network("closed", &["--subnet=10.0.8.0/24"])?;
     cluster.attach("a", "blue", &["-p8080:80", "--owns=10.20.0.0/24"])?;
     let _program = cluster
@@ -413,7 +425,7 @@ fn conflicting_ports_and_subnets_are_rejected_without_leaks() -> Result<()> {
             message,
         )?;
     }
-    check_late_rejection_removes_the_gateway(&cluster)?;
+    check_late_rejection_removes_the_gateway(cluster)?;
     cluster.expect_attach_failure("b", "closed", &["--owns=10.20.0.0/25"], "of endpoint a")?;
     cluster.expect_attach_failure("c", "closed", &["-p81:80"], "--opt gateway")?;
     cluster.overlay(1, &["endpoint", "detach", "blue", "a"])?;
@@ -446,17 +458,14 @@ fn check_late_rejection_removes_the_gateway(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-#[test]
-fn endpoint_may_use_only_addresses_in_its_owned_subnet() -> Result<()> {
-    let mut cluster = cluster(&[])?;
-    attach_both(
-        &mut cluster,
-        &["--owns=10.20.0.0/24", "--owns=fd00:20::/64"],
-    )?;
+fn endpoint_may_use_only_addresses_in_its_owned_subnet(cluster: &mut Cluster) -> Result<()> {
+    cluster.reset()?;
+    create_blue(cluster, &[])?;
+    attach_both(cluster, &["--owns=10.20.0.0/24", "--owns=fd00:20::/64"])?;
     cluster.attach("c", "blue", &["--ip=10.0.9.4", "--ip=fd00:9::4"])?;
     cluster.agent_mut(1)?.stop()?;
     cluster.agent_mut(1)?.start()?;
-    let ([a, b, ..], c) = (namespaces(&cluster)?, cluster.lab.netns("c")?);
+    let ([a, b, ..], c) = (namespaces(cluster)?, cluster.lab.netns("c")?);
     for (source, to, is_owned) in [
         ("10.20.0.0", "10.0.9.3", true),
         ("10.20.0.255", "10.0.9.3", true),
@@ -518,11 +527,11 @@ fn endpoint_may_use_only_addresses_in_its_owned_subnet() -> Result<()> {
     Ok(())
 }
 
-#[test]
-fn a_tunnel_between_containers_carries_large_packets() -> Result<()> {
-    let mut cluster = cluster(&[])?;
-    attach_both(&mut cluster, &[])?;
-    check_nested_tunnel(&cluster, b"in two tunnels")
+fn a_tunnel_between_containers_carries_large_packets(cluster: &mut Cluster) -> Result<()> {
+    cluster.reset()?;
+    create_blue(cluster, &[])?;
+    attach_both(cluster, &[])?;
+    check_nested_tunnel(cluster, b"in two tunnels")
 }
 
 pub fn check_nested_tunnel(cluster: &Cluster, text: &'static [u8]) -> Result<()> {

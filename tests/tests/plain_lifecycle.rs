@@ -3,11 +3,15 @@
 use std::{net::UdpSocket, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_tests::lab::{
-    Family, Lab, NetworkSpec, NodeSpec, Spec,
-    checks::{self, Load},
-    command, eventually,
-    traffic::{Stream, UdpEcho},
+use overlay_tests::{
+    SharedFixture,
+    lab::{
+        Family, Lab, NetworkSpec, NodeSpec, Spec,
+        checks::{self, Load},
+        command, eventually,
+        traffic::{Stream, UdpEcho},
+    },
+    one_cluster,
 };
 
 const VNI: u32 = 4097;
@@ -44,9 +48,18 @@ fn dataplane_apply_is_idempotent_and_show_reports_no_differences() -> Result<()>
     Ok(())
 }
 
-#[test]
-fn dataplane_show_counts_local_injections_dropped_by_the_firewall() -> Result<()> {
-    let lab = lab()?;
+/// Each test starts with an apply, which repairs the changes of an earlier test.
+static LAB: SharedFixture<Lab> = SharedFixture::new(lab);
+
+one_cluster! {
+    LAB:
+    dataplane_show_counts_local_injections_dropped_by_the_firewall,
+    dataplane_show_lists_missing_kernel_state_and_exits_with_status_1,
+    repeated_dataplane_apply_under_traffic_loses_no_packets,
+    apply_removes_an_endpoint_whose_namespace_was_deleted,
+}
+
+fn dataplane_show_counts_local_injections_dropped_by_the_firewall(lab: &mut Lab) -> Result<()> {
     let node = &lab.nodes[0];
     node.apply(&lab.keyring)?;
     let counted = || -> Result<Option<u64>> {
@@ -65,9 +78,7 @@ fn dataplane_show_counts_local_injections_dropped_by_the_firewall() -> Result<()
     Ok(())
 }
 
-#[test]
-fn dataplane_show_lists_missing_kernel_state_and_exits_with_status_1() -> Result<()> {
-    let lab = lab()?;
+fn dataplane_show_lists_missing_kernel_state_and_exits_with_status_1(lab: &mut Lab) -> Result<()> {
     let node = &lab.nodes[0];
     node.apply(&lab.keyring)?;
     let show = || -> Result<(Option<i32>, String)> {
@@ -98,9 +109,7 @@ fn dataplane_show_lists_missing_kernel_state_and_exits_with_status_1() -> Result
     Ok(())
 }
 
-#[test]
-fn repeated_dataplane_apply_under_traffic_loses_no_packets() -> Result<()> {
-    let lab = lab()?;
+fn repeated_dataplane_apply_under_traffic_loses_no_packets(lab: &mut Lab) -> Result<()> {
     lab.apply()?;
     lab.wait_for_ping("a", "b", "green")?;
     let echo = UdpEcho::start(lab.netns("b")?, lab.ip("b", "green")?, 7)?;
@@ -113,7 +122,7 @@ fn repeated_dataplane_apply_under_traffic_loses_no_packets() -> Result<()> {
     let result = stream.stop()?;
     result
         .expect_no_loss()
-        .with_context(|| checks::drop_summary(&lab))
+        .with_context(|| checks::drop_summary(lab))
         .map(drop)
 }
 
@@ -171,9 +180,7 @@ fn adding_and_removing_a_network_does_not_disturb_other_traffic() -> Result<()> 
     Ok(())
 }
 
-#[test]
-fn apply_removes_an_endpoint_whose_namespace_was_deleted() -> Result<()> {
-    let lab = lab()?;
+fn apply_removes_an_endpoint_whose_namespace_was_deleted(lab: &mut Lab) -> Result<()> {
     lab.apply()?;
     let node = &lab.nodes[0];
     let name = lab.netns("a")?.name().to_owned();

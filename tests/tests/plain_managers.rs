@@ -18,8 +18,10 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
+    SharedFixture,
     cluster::{Cluster, SETTLE_TIMEOUT, node_name, spec_with_containers},
     lab::{command, eventually},
+    one_cluster,
 };
 use serde_json::Value;
 
@@ -234,15 +236,24 @@ fn worker_leaves_a_manager_that_is_cut_off_from_the_others() -> Result<()> {
     Ok(())
 }
 
-#[test]
-fn node_that_left_can_rejoin_with_the_same_name() -> Result<()> {
-    leave_and_rejoin(Cluster::up(spec_with_containers(&["a", "b", "c"]))?)
+/// Prepares a manager and two workers, with either store, for the tests in which node 3 rejoins.
+pub fn connect_three_nodes(mut cluster: Cluster) -> Result<Cluster> {
+    cluster.create_connected_network("green", &["--subnet", "10.7.0.0/16"], &["a", "b", "c"])?;
+    Ok(cluster)
 }
 
-/// Runs on a manager and two workers, with either store.
-pub fn leave_and_rejoin(mut cluster: Cluster) -> Result<()> {
-    cluster.create_connected_network("green", &["--subnet", "10.7.0.0/16"], &["a", "b", "c"])?;
-    let before = find_node(&cluster, 1, 3)?;
+static CLUSTER: SharedFixture<Cluster> = SharedFixture::new(|| {
+    connect_three_nodes(Cluster::up(spec_with_containers(&["a", "b", "c"]))?)
+});
+
+one_cluster! {
+    CLUSTER:
+    node_that_left_can_rejoin_with_the_same_name,
+    evicted_node_is_notified_and_rejoins_only_with_a_new_token,
+}
+
+pub fn node_that_left_can_rejoin_with_the_same_name(cluster: &mut Cluster) -> Result<()> {
+    let before = find_node(cluster, 1, 3)?;
     let (status, stderr) = cluster.expect_failure(3, &["leave", "--yes"])?;
     ensure!(
         status == 1 && stderr.contains("endpoint"),
@@ -253,7 +264,7 @@ pub fn leave_and_rejoin(mut cluster: Cluster) -> Result<()> {
     let status = cluster.status(3)?;
     ensure!(status["state"] == "no_cluster", "{status}");
     eventually(SETTLE_TIMEOUT, || {
-        let gone = find_node(&cluster, 1, 3)?;
+        let gone = find_node(cluster, 1, 3)?;
         ensure!(gone["status"] == "left", "{gone}");
         let endpoints = cluster.json(2, &["endpoint", "ls", "--all"])?;
         ensure!(!endpoints.to_string().contains("\"c\""), "{endpoints}");
@@ -261,7 +272,7 @@ pub fn leave_and_rejoin(mut cluster: Cluster) -> Result<()> {
     })?;
 
     cluster.join(3, 1, "worker")?;
-    let back = find_node(&cluster, 1, 3)?;
+    let back = find_node(cluster, 1, 3)?;
     // The rejoined node has a new key, and therefore a new ID. Node indexes are never reused.
     ensure!(
         back["status"] != "left" && back["id"] != before["id"] && back["index"] != before["index"],
@@ -274,14 +285,9 @@ pub fn leave_and_rejoin(mut cluster: Cluster) -> Result<()> {
     Ok(())
 }
 
-#[test]
-fn evicted_node_is_notified_and_rejoins_only_with_a_new_token() -> Result<()> {
-    evict_and_rejoin(Cluster::up(spec_with_containers(&["a", "b", "c"]))?)
-}
-
-/// Runs on a manager and two workers, with either store.
-pub fn evict_and_rejoin(mut cluster: Cluster) -> Result<()> {
-    cluster.create_connected_network("green", &["--subnet", "10.7.0.0/16"], &["a", "b", "c"])?;
+pub fn evicted_node_is_notified_and_rejoins_only_with_a_new_token(
+    cluster: &mut Cluster,
+) -> Result<()> {
     let old = cluster.token(1, "worker")?;
     let wait_for_eviction = |cluster: &Cluster| {
         eventually(SETTLE_TIMEOUT, || {
@@ -297,7 +303,7 @@ pub fn evict_and_rejoin(mut cluster: Cluster) -> Result<()> {
     };
 
     cluster.overlay(1, &["node", "rm", "--force", "--yes", "node-3"])?;
-    wait_for_eviction(&cluster)?;
+    wait_for_eviction(cluster)?;
     eventually(SETTLE_TIMEOUT, || {
         let peers = cluster.json(2, &["peers"])?.to_string();
         let endpoints = cluster.json(2, &["endpoint", "ls", "--all"])?.to_string();
@@ -316,7 +322,7 @@ pub fn evict_and_rejoin(mut cluster: Cluster) -> Result<()> {
     // Restarting the agent does not undo the eviction.
     cluster.agent_mut(3)?.stop()?;
     cluster.agent_mut(3)?.start()?;
-    wait_for_eviction(&cluster)?;
+    wait_for_eviction(cluster)?;
     let join = |token: &str| {
         cluster
             .join_with_token(3, 1, token)
@@ -335,7 +341,7 @@ pub fn evict_and_rejoin(mut cluster: Cluster) -> Result<()> {
     ensure!(stderr.contains("rotated"), "{stderr}");
 
     cluster.join(3, 1, "worker")?;
-    let back = find_node(&cluster, 1, 3)?;
+    let back = find_node(cluster, 1, 3)?;
     ensure!(back["status"] != "left", "{back}");
     cluster.attach("c", "green", &[])?;
     cluster.wait_for_ping("a", "c", "green")?;

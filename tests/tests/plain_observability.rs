@@ -11,11 +11,13 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use overlay_ebpf::abi::DropReason;
 use overlay_tests::{
+    SharedFixture,
     cluster::{Cluster, SETTLE_TIMEOUT, spec_with_containers},
     lab::{
         command::{BackgroundProcess, DEFAULT_TIMEOUT, send_signal},
         eventually,
     },
+    one_cluster,
 };
 use pcap_file::pcapng::{Block, PcapNgReader};
 use rustix::process::Signal;
@@ -27,7 +29,6 @@ const UNUSED_IP: &str = "10.0.9.99";
 fn cluster() -> Result<Cluster> {
     let mut cluster = Cluster::up(spec_with_containers(&["a", "b"]))?;
     cluster.create_connected_network("green", &SUBNET, &["a", "b"])?;
-    cluster.wait_for_ping("a", "b", "green")?;
     Ok(cluster)
 }
 
@@ -48,9 +49,17 @@ impl Drop for KillOnDrop {
     }
 }
 
-#[test]
-fn drop_events_have_names_and_event_stream_survives_agent_restart() -> Result<()> {
-    let mut cluster = cluster()?;
+static CLUSTER: SharedFixture<Cluster> = SharedFixture::new(cluster);
+
+one_cluster! {
+    CLUSTER:
+    drop_events_have_names_and_event_stream_survives_agent_restart,
+    capture_contains_both_directions_and_drop_reasons,
+}
+
+fn drop_events_have_names_and_event_stream_survives_agent_restart(
+    cluster: &mut Cluster,
+) -> Result<()> {
     let lines = cluster.lab.directory().join("events");
     let filters = "--filter type=drop --filter network=green --filter protocol=arp --format json";
     let filters: Vec<&str> = filters.split(' ').collect();
@@ -64,7 +73,7 @@ fn drop_events_have_names_and_event_stream_survives_agent_restart() -> Result<()
         ensure!(events.len() >= count, "{count} events are not in {text}");
         Ok(events)
     };
-    ping_unknown_address(&cluster)?;
+    ping_unknown_address(cluster)?;
     let before = eventually(SETTLE_TIMEOUT, || read_events(1))?;
     let event = &before[0];
     let attributes = &event["attributes"];
@@ -85,8 +94,9 @@ fn drop_events_have_names_and_event_stream_survives_agent_restart() -> Result<()
     let agent = cluster.agent_mut(1)?;
     agent.kill()?;
     agent.start()?;
+    let before = eventually(SETTLE_TIMEOUT, || read_events(1))?;
     eventually(SETTLE_TIMEOUT, || {
-        ping_unknown_address(&cluster)?;
+        ping_unknown_address(cluster)?;
         read_events(before.len() + 1).map(drop)
     })?;
     let unknown = cluster.expect_failure(1, &["events", "--filter", "colour=red"])?;
@@ -113,9 +123,7 @@ fn read_packets(file: &std::path::Path) -> Result<Vec<(Duration, Vec<u8>, String
     Ok(packets)
 }
 
-#[test]
-fn capture_contains_both_directions_and_drop_reasons() -> Result<()> {
-    let cluster = cluster()?;
+fn capture_contains_both_directions_and_drop_reasons(cluster: &mut Cluster) -> Result<()> {
     let file = cluster.lab.directory().join("green.pcapng");
     let out = file.to_str().context("a path")?;
     let mut capture =
@@ -132,7 +140,7 @@ fn capture_contains_both_directions_and_drop_reasons() -> Result<()> {
         let address = cluster.lab.ip("b", "green")?.to_string();
         let output = ping.args(["-c1", "-W1", "-p5a", &address]).output()?;
         ensure!(output.status.success(), "no echo reply");
-        ping_unknown_address(&cluster)?;
+        ping_unknown_address(cluster)?;
         let packets = read_packets(&file)?;
         let pings = packets
             .iter()
@@ -178,7 +186,7 @@ fn capture_contains_both_directions_and_drop_reasons() -> Result<()> {
     );
     let counted =
         BackgroundProcess::spawn(&mut cluster.command(1, &["capture", "green", "-c1", "-o-"])?)?;
-    eventually(SETTLE_TIMEOUT, || ping_unknown_address(&cluster))?;
+    eventually(SETTLE_TIMEOUT, || ping_unknown_address(cluster))?;
     let counted = counted.wait(SETTLE_TIMEOUT)?;
     ensure!(
         counted.stderr.starts_with("overlay: captured 1 packet in"),

@@ -13,12 +13,14 @@ use overlay_agent::api::{
     flow::{Flow, Verdict},
 };
 use overlay_tests::{
+    SharedFixture,
     cluster::{Cluster, SETTLE_TIMEOUT, node_name, spec_with_containers},
     lab::{
         command::BackgroundProcess,
         eventually,
         traffic::{Backend, Session},
     },
+    one_cluster,
 };
 
 const NETWORK: &str = "blue";
@@ -44,7 +46,7 @@ struct DenialFixture {
 }
 
 impl DenialFixture {
-    fn start(mode: &str) -> Result<Self> {
+    fn start() -> Result<Self> {
         let mut cluster = Cluster::new(spec_with_containers(&["web", "db"]))?;
         cluster.agent(2)?.enable_metrics()?;
         cluster.form(1, &[])?;
@@ -54,18 +56,26 @@ impl DenialFixture {
         cluster.wait_for_ping("web", "db", NETWORK)?;
         let file = cluster.lab.directory().join("policy.yaml");
         fs::write(&file, POLICY)?;
-        cluster.overlay(1, &["policy", "mode", mode])?;
         cluster.overlay(1, &["policy", "apply", "-f", &file.to_string_lossy()])?;
-        let fixture = Self {
+        Ok(Self {
             _backend: Backend::start(cluster.lab.netns("db")?, "db")?,
             cluster,
-        };
-        // The first denial shows that the kernel has the rules.
+        })
+    }
+
+    fn set_mode(&self, mode: &str) -> Result<()> {
+        self.cluster.overlay(1, &["policy", "mode", mode])?;
+        // The first denial in this mode shows that the kernel has the rules.
         eventually(SETTLE_TIMEOUT, || {
-            fixture.send_datagrams([9])?;
-            fixture.denial_event(mode, "udp 9")
-        })?;
-        Ok(fixture)
+            self.send_datagrams([9])?;
+            self.denial_event(mode, "udp 9").map(drop)
+        })
+    }
+
+    /// Returns the number of packets that policies have dropped on node 2.
+    fn policy_drops(&self) -> Result<u64> {
+        let node = self.cluster.lab.node(2)?;
+        Ok(node.drops("PolicyIngress")? + node.drops("PolicyEgress")?)
     }
 
     fn db(&self, port: u16) -> Result<SocketAddr> {
@@ -146,9 +156,18 @@ impl DenialFixture {
     }
 }
 
-#[test]
-fn enforced_denials_appear_by_name_in_flows_events_and_metrics() -> Result<()> {
-    let fixture = DenialFixture::start("enforce")?;
+static FIXTURE: SharedFixture<DenialFixture> = SharedFixture::new(DenialFixture::start);
+
+one_cluster! {
+    FIXTURE:
+    enforced_denials_appear_by_name_in_flows_events_and_metrics,
+    audit_mode_reports_what_would_be_denied_and_drops_nothing,
+}
+
+fn enforced_denials_appear_by_name_in_flows_events_and_metrics(
+    fixture: &mut DenialFixture,
+) -> Result<()> {
+    fixture.set_mode("enforce")?;
     let cluster = &fixture.cluster;
     let (web, db) = (cluster.lab.netns("web")?, fixture.db(8080)?);
     let _monitor = fixture.monitor_flows()?;
@@ -180,9 +199,11 @@ fn enforced_denials_appear_by_name_in_flows_events_and_metrics() -> Result<()> {
     cluster.wait_until_healthy()
 }
 
-#[test]
-fn audit_mode_reports_what_would_be_denied_and_drops_nothing() -> Result<()> {
-    let fixture = DenialFixture::start("audit")?;
+fn audit_mode_reports_what_would_be_denied_and_drops_nothing(
+    fixture: &mut DenialFixture,
+) -> Result<()> {
+    fixture.set_mode("audit")?;
+    let drops_before = fixture.policy_drops()?;
     let cluster = &fixture.cluster;
     let (web, db) = (cluster.lab.netns("web")?, fixture.db(8080)?);
     let _monitor = fixture.monitor_flows()?;
@@ -204,14 +225,15 @@ fn audit_mode_reports_what_would_be_denied_and_drops_nothing() -> Result<()> {
         "{event:#?}"
     );
     ensure!(fixture.metric("audit")? >= 2);
-    let drops = cluster.status(2)?["drops"].to_string();
-    ensure!(!drops.contains("Policy"), "{drops}");
+    let drops = fixture.policy_drops()?;
+    ensure!(drops == drops_before, "{drops} drops, not {drops_before}");
     Ok(())
 }
 
 #[test]
 fn denials_are_counted_once_across_a_restart_and_a_port_scan_stays_bounded() -> Result<()> {
-    let mut fixture = DenialFixture::start("enforce")?;
+    let mut fixture = DenialFixture::start()?;
+    fixture.set_mode("enforce")?;
     let agent = fixture.cluster.agent_mut(2)?;
     agent.stop()?;
     agent.start()?;

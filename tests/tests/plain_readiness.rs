@@ -14,12 +14,14 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
+    SharedFixture,
     cluster::{Cluster, SETTLE_TIMEOUT, resolve},
     ensure_invariant,
     lab::{
         Netns, NodeSpec, RawSocket, Spec, eventually,
         traffic::{Backend, Session, UdpClient},
     },
+    one_cluster,
 };
 use rustix::net::{AddressFamily, Shutdown, SocketType, sockopt};
 use serde_json::Value;
@@ -31,19 +33,14 @@ const NOT_LISTENING: &str = "unreachable: not_listening: not listening on 8080/t
 
 /// A cluster with the service `web`. The manager, node 1, has the client and backend `a`. Node 2
 /// has backend `b`, and the containers `c` and `d`, which are not attached at first.
-struct Fixture {
-    cluster: Cluster,
+struct Fixture<'a> {
+    cluster: &'a mut Cluster,
     addresses: Vec<IpAddr>,
 }
 
-impl Fixture {
-    fn start() -> Result<Self> {
-        let node = |names: &[&str]| {
-            let with = |node: NodeSpec, name: &&str| node.container(name, &[]);
-            names.iter().fold(NodeSpec::new(), with)
-        };
-        let spec = Spec::new().node(node(&["client", "a"]));
-        let mut cluster = Cluster::up(spec.node(node(&["b", "c", "d"])))?;
+impl<'a> Fixture<'a> {
+    fn new(cluster: &'a mut Cluster) -> Result<Self> {
+        cluster.reset()?;
         cluster.create_network("blue", &SUBNETS)?;
         cluster.attach("client", "blue", &[])?;
         let mut fixture = Self {
@@ -92,7 +89,7 @@ impl Fixture {
     }
 
     fn backend(&self, name: &str) -> Result<Value> {
-        let shown = get_web_service(&self.cluster)?;
+        let shown = get_web_service(self.cluster)?;
         let mut backends = shown["backends"].as_array().into_iter().flatten();
         let backend = backends.find(|it| it["endpoint"] == name);
         backend.cloned().with_context(|| shown.to_string())
@@ -179,10 +176,25 @@ impl Drop for HealthServer {
     }
 }
 
-#[test]
-fn only_backends_that_listen_receive_connections() -> Result<()> {
+static CLUSTER: SharedFixture<Cluster> = SharedFixture::new(|| {
+    let node = |names: &[&str]| {
+        let with = |node: NodeSpec, name: &&str| node.container(name, &[]);
+        names.iter().fold(NodeSpec::new(), with)
+    };
+    let spec = Spec::new().node(node(&["client", "a"]));
+    Cluster::up(spec.node(node(&["b", "c", "d"])))
+});
+
+one_cluster! {
+    CLUSTER:
+    only_backends_that_listen_receive_connections,
+    health_checks_and_drains_survive_agent_restarts,
+    rolling_update_under_load_loses_no_request,
+}
+
+fn only_backends_that_listen_receive_connections(cluster: &mut Cluster) -> Result<()> {
     const CLOSED: &str = "unreachable: not_listening: not listening on 8080/tcp";
-    let fixture = Fixture::start()?;
+    let fixture = Fixture::new(cluster)?;
     let _a = fixture.serve("a")?;
     fixture.wait_for_traffic(&["a"])?;
     let listed = fixture.service("ls")?;
@@ -257,11 +269,10 @@ fn only_backends_that_listen_receive_connections() -> Result<()> {
     fixture.wait_for("b", "ready")
 }
 
-#[test]
-fn health_checks_and_drains_survive_agent_restarts() -> Result<()> {
+fn health_checks_and_drains_survive_agent_restarts(cluster: &mut Cluster) -> Result<()> {
     const FAILED: &str = "unreachable: health_check_failed: the health check";
     const DRAINED: &str = "drained: drained: drained by an operator";
-    let mut fixture = Fixture::start()?;
+    let mut fixture = Fixture::new(cluster)?;
     let _servers = [fixture.serve("a")?, fixture.serve("b")?];
     let a = HealthServer::start(fixture.netns("a")?)?;
     let b = HealthServer::start(fixture.netns("b")?)?;
@@ -326,9 +337,8 @@ fn health_checks_and_drains_survive_agent_restarts() -> Result<()> {
     fixture.wait_for_traffic(&["a", "b"])
 }
 
-#[test]
-fn rolling_update_under_load_loses_no_request() -> Result<()> {
-    let mut fixture = Fixture::start()?;
+fn rolling_update_under_load_loses_no_request(cluster: &mut Cluster) -> Result<()> {
+    let mut fixture = Fixture::new(cluster)?;
     let mut servers = BTreeMap::from([("a", fixture.serve("a")?), ("b", fixture.serve("b")?)]);
     fixture.wait_for_traffic(&["a", "b"])?;
     let (stop, served) = (

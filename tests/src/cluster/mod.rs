@@ -20,6 +20,7 @@
 mod agent;
 mod data_path;
 pub mod malicious_member;
+mod reset;
 mod resources;
 mod routes;
 mod scrape;

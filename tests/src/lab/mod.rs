@@ -224,6 +224,12 @@ impl Lab {
         Ok(())
     }
 
+    /// Replaces every container with a new network namespace.
+    pub(crate) fn recreate_containers(&mut self) -> Result<()> {
+        self.containers.clear();
+        self.create_containers(&unique_prefix())
+    }
+
     pub fn container(&self, name: &str) -> Result<&Container> {
         self.containers
             .get(name)

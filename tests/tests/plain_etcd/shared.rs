@@ -6,7 +6,7 @@ use overlay_tests::{
     etcd::{Version, start_cluster},
 };
 
-use crate::plain_managers::{evict_and_rejoin, leave_and_rejoin, partition_the_leader};
+use crate::plain_managers::{self, connect_three_nodes, partition_the_leader};
 
 #[test]
 #[ignore = "repeats a test with etcd: run with --long"]
@@ -21,7 +21,7 @@ fn partitioned_leader_commits_nothing_and_catches_up_after_healing() -> Result<(
 fn node_that_left_can_rejoin_with_the_same_name() -> Result<()> {
     let spec = spec_with_containers(&["a", "b", "c"]);
     let (cluster, _etcd, _) = start_cluster(spec, 1, Version::V3_4, 1)?;
-    leave_and_rejoin(cluster)
+    plain_managers::node_that_left_can_rejoin_with_the_same_name(&mut connect_three_nodes(cluster)?)
 }
 
 #[test]
@@ -29,5 +29,7 @@ fn node_that_left_can_rejoin_with_the_same_name() -> Result<()> {
 fn evicted_node_is_notified_and_rejoins_only_with_a_new_token() -> Result<()> {
     let spec = spec_with_containers(&["a", "b", "c"]);
     let (cluster, _etcd, _) = start_cluster(spec, 1, Version::V3_5, 1)?;
-    evict_and_rejoin(cluster)
+    plain_managers::evicted_node_is_notified_and_rejoins_only_with_a_new_token(
+        &mut connect_three_nodes(cluster)?,
+    )
 }

@@ -9,25 +9,32 @@ mod paths;
 pub mod probes;
 
 use anyhow::{Context as _, Result};
+use overlay_tests::{SharedFixture, one_cluster};
 
 use self::{fixture::PolicyFixture, open_connections::OpenConnections};
 
-#[test]
-fn policies_apply_on_every_path_to_and_from_an_endpoint() -> Result<()> {
-    let mut fixture = PolicyFixture::start(&["--opt=egress"], &["--publish=8081:8080"])?;
-    paths::check_ingress(&fixture).context("ingress")?;
-    paths::check_egress(&fixture).context("egress")?;
-    paths::check_new_endpoint(&mut fixture).context("a new endpoint")
+/// Each test removes the policies that it has applied.
+static FIXTURE: SharedFixture<PolicyFixture> =
+    SharedFixture::new(|| PolicyFixture::start(&["--opt=egress"], &["--publish=8081:8080"]));
+
+one_cluster! {
+    FIXTURE:
+    policies_apply_on_every_path_to_and_from_an_endpoint,
+    policy_commands_change_only_what_they_name,
 }
 
-#[test]
-fn policy_commands_change_only_what_they_name() -> Result<()> {
-    let mut fixture = PolicyFixture::start(&[], &[])?;
-    commands::check_suggest(&fixture).context("suggest")?;
-    commands::check_apply(&fixture).context("apply")?;
-    commands::check_explain(&fixture).context("explain")?;
-    commands::check_audit_mode(&fixture).context("audit mode")?;
-    commands::check_network_scope(&mut fixture).context("--network")
+fn policies_apply_on_every_path_to_and_from_an_endpoint(fixture: &mut PolicyFixture) -> Result<()> {
+    paths::check_ingress(fixture).context("ingress")?;
+    paths::check_egress(fixture).context("egress")?;
+    paths::check_new_endpoint(fixture).context("a new endpoint")
+}
+
+fn policy_commands_change_only_what_they_name(fixture: &mut PolicyFixture) -> Result<()> {
+    commands::check_suggest(fixture).context("suggest")?;
+    commands::check_apply(fixture).context("apply")?;
+    commands::check_explain(fixture).context("explain")?;
+    commands::check_audit_mode(fixture).context("audit mode")?;
+    commands::check_network_scope(fixture).context("--network")
 }
 
 #[test]
