@@ -1,30 +1,23 @@
 //! Tests unencrypted networks with existing host and underlay configuration, such as smaller MTUs,
 //! NAT and other VXLAN devices.
 
-use std::time::Duration;
-
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::lab::{
-    Family, Lab, NetworkSpec, NodeSpec, Spec,
+    Family, Lab, Spec,
     checks::{self, Load, foreign_vxlan, netfilter},
-    eventually,
 };
+
+use crate::plain_traffic::{check_all_traffic, pair};
 
 const NETWORK: &str = "green";
 
-fn pair(spec: Spec, family: Family) -> Spec {
-    let node = || NodeSpec::new().family(family);
-    spec.network(NetworkSpec::plain(NETWORK, 4097))
-        .node(node().container("a", &[NETWORK]))
-        .node(node().container("b", &[NETWORK]))
-}
-
 #[test]
-fn smaller_router_mtu_is_propagated_to_the_container() -> Result<()> {
+fn all_traffic_passes_through_a_router_and_adapts_to_its_mtu() -> Result<()> {
     // Inner MTU: subtract 20 or 40 (outer IP) and 30 (UDP, VXLAN, Ethernet) from 1400.
     for (family, inner_mtu) in [(Family::V4, 1350), (Family::V6, 1330)] {
         let lab = Lab::up(pair(Spec::new().routed(), family))?;
-        checks::reduced_path_mtu_is_reported(&lab, NETWORK, 1400, inner_mtu)
+        check_all_traffic(&lab)
+            .and_then(|()| checks::reduced_path_mtu_is_reported(&lab, NETWORK, 1400, inner_mtu))
             .with_context(|| format!("{family:?} underlay"))?;
     }
     Ok(())
@@ -34,24 +27,6 @@ fn smaller_router_mtu_is_propagated_to_the_container() -> Result<()> {
 fn bogus_path_mtu_does_not_block_unencrypted_traffic() -> Result<()> {
     let lab = Lab::up(pair(Spec::new().routed(), Family::V4))?;
     checks::bogus_path_mtu_does_not_block_traffic(&lab, NETWORK)
-}
-
-#[test]
-fn next_hops_survive_a_carrier_flap() -> Result<()> {
-    for family in Family::BOTH {
-        let lab = Lab::up(pair(Spec::new(), family))?;
-        lab.ping("a", "b", NETWORK)?.expect_no_loss()?;
-        // No agent is running, so the kernel must resolve the next hops again on its own.
-        for state in ["down", "up"] {
-            lab.underlay.netns.ip(&format!("link set port1 {state}"))?;
-            std::thread::sleep(Duration::from_millis(200));
-        }
-        eventually(Duration::from_secs(30), || {
-            lab.ping("a", "b", NETWORK)?.count(1).expect_no_loss()
-        })
-        .with_context(|| format!("{family:?} underlay: {}", checks::drop_summary(&lab)))?;
-    }
-    Ok(())
 }
 
 /// A veth device rejects a native XDP program if the device has fewer receive queues than its peer
@@ -99,26 +74,16 @@ fn foreign_vxlan_coexists_with_the_overlay() -> Result<()> {
 }
 
 #[test]
-fn xdp_passes_jumbo_frames() -> Result<()> {
+fn generic_and_native_xdp_pass_all_traffic_up_to_jumbo_frames() -> Result<()> {
     for mode in ["generic", "native"] {
         let spec = Spec::new().mtu(9000).setting("xdp", mode);
         let lab = Lab::up(pair(spec, Family::V4)).with_context(|| format!("xdp = {mode}"))?;
         let link = lab.nodes[0].netns.ip("-d link show dev wire0")?;
         ensure!(link.contains("prog/xdp"), "no XDP program: {link}");
+        ensure!(link.contains("xdpgeneric") == (mode == "generic"), "{link}");
         ensure!(checks::mtu(lab.container("a")?, NETWORK)? == 8950);
         checks::traffic(&lab, "a", "b", NETWORK, Load::LIGHT)
             .with_context(|| format!("xdp = {mode}"))?;
-    }
-    Ok(())
-}
-
-#[test]
-fn gro_merges_segments_before_decapsulation() -> Result<()> {
-    for family in Family::BOTH {
-        let lab = Lab::up(pair(Spec::new(), family))?;
-        lab.wait_for_ping("a", "b", NETWORK)?;
-        checks::segments_are_coalesced(&lab, "a", "b", NETWORK)
-            .with_context(|| format!("{family:?} underlay"))?;
     }
     Ok(())
 }

@@ -8,17 +8,16 @@ use overlay_tests::lab::{
 
 const VNI: u32 = 4097;
 
-fn pair(spec: Spec, family: Family) -> Spec {
+pub fn pair(spec: Spec, family: Family) -> Spec {
     let node = || NodeSpec::new().family(family);
     spec.network(NetworkSpec::plain("green", VNI))
         .node(node().container("a", &["green"]))
         .node(node().container("b", &["green"]))
 }
 
-fn check_all_traffic(spec: Spec, family: Family) -> Result<()> {
-    let lab = Lab::up(pair(spec, family))?;
+pub fn check_all_traffic(lab: &Lab) -> Result<()> {
     let capture = lab.capture()?;
-    checks::traffic(&lab, "a", "b", "green", Load::FULL)?;
+    checks::traffic(lab, "a", "b", "green", Load::FULL)?;
     let wire = capture.stop()?;
     ensure!(wire.vxlan_count(VNI) > 1000, "{}", wire.summary());
     ensure!(wire.count_containing(MARKER) > 1000, "{}", wire.summary());
@@ -28,24 +27,57 @@ fn check_all_traffic(spec: Spec, family: Family) -> Result<()> {
         (1..=lab.spec.mtu as usize + 14).contains(&largest),
         "larger than the wire's MTU: {largest}"
     );
-    checks::oversized_packet_gets_icmp_error(&lab, "a", "b", "green")
-        .with_context(|| checks::drop_summary(&lab))
+    checks::oversized_packet_gets_icmp_error(lab, "a", "b", "green")
+        .with_context(|| checks::drop_summary(lab))
 }
 
-#[test]
-fn all_traffic_passes_over_ipv4() -> Result<()> {
-    check_all_traffic(Spec::new(), Family::V4)
-}
+mod one_cluster {
+    use std::time::Duration;
 
-#[test]
-fn all_traffic_passes_over_ipv6() -> Result<()> {
-    check_all_traffic(Spec::new(), Family::V6)
-}
+    use overlay_tests::PerFamily;
 
-#[test]
-fn all_traffic_passes_through_a_router() -> Result<()> {
-    check_all_traffic(Spec::new().routed(), Family::V4)?;
-    check_all_traffic(Spec::new().routed(), Family::V6)
+    use super::*;
+
+    static LABS: PerFamily<Lab> = PerFamily::new(
+        || Lab::up(pair(Spec::new(), Family::V4)),
+        || Lab::up(pair(Spec::new(), Family::V6)),
+    );
+
+    #[test]
+    fn all_traffic_passes_over_ipv4() -> Result<()> {
+        LABS.with_fast_path(Family::V4, |lab| check_all_traffic(lab))
+    }
+
+    #[test]
+    fn all_traffic_passes_over_ipv6() -> Result<()> {
+        LABS.with_fast_path(Family::V6, |lab| check_all_traffic(lab))
+    }
+
+    #[test]
+    fn gro_merges_segments_before_decapsulation() -> Result<()> {
+        Family::BOTH.into_iter().try_for_each(|family| {
+            LABS.with_fast_path(family, |lab| {
+                lab.wait_for_ping("a", "b", "green")?;
+                checks::segments_are_coalesced(lab, "a", "b", "green")
+            })
+        })
+    }
+
+    #[test]
+    fn next_hops_survive_a_carrier_flap() -> Result<()> {
+        Family::BOTH.into_iter().try_for_each(|family| {
+            LABS.with_fast_path(family, |lab| {
+                lab.ping("a", "b", "green")?.expect_no_loss()?;
+                // No agent is running, so the kernel must resolve the next hops again on its own.
+                for state in ["down", "up"] {
+                    lab.underlay.netns.ip(&format!("link set port1 {state}"))?;
+                    std::thread::sleep(Duration::from_millis(200));
+                }
+                lab.wait_for_ping("a", "b", "green")
+                    .with_context(|| checks::drop_summary(lab))
+            })
+        })
+    }
 }
 
 #[test]
@@ -80,19 +112,5 @@ fn same_node_traffic_bypasses_the_underlay() -> Result<()> {
     let wire = capture.stop()?;
     wire.check_complete()?;
     ensure!(wire.vxlan_count(VNI) == 0, "{}", wire.summary());
-    Ok(())
-}
-
-#[test]
-fn all_traffic_passes_with_generic_and_native_xdp() -> Result<()> {
-    for mode in ["generic", "native"] {
-        let spec = pair(Spec::new().setting("xdp", mode), Family::V4);
-        let lab = Lab::up(spec).with_context(|| format!("xdp = {mode}"))?;
-        let link = lab.nodes[0].netns.ip("-d link show dev wire0")?;
-        ensure!(link.contains("prog/xdp"), "no XDP program: {link}");
-        ensure!(link.contains("xdpgeneric") == (mode == "generic"), "{link}");
-        checks::traffic(&lab, "a", "b", "green", Load::LIGHT)
-            .with_context(|| format!("xdp = {mode}"))?;
-    }
     Ok(())
 }
