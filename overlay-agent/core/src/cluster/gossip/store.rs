@@ -20,7 +20,7 @@
 //! Tombstones never expire by age. A node that was offline for longer than the expiry time would
 //! reintroduce the deleted record.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use sha2::{Digest as _, Sha256};
 
@@ -103,6 +103,8 @@ pub struct RecordStore {
     cluster: ClusterId,
     owners: SharedMap<NodeId, Arc<OwnerRecords>>,
     record_count: usize,
+    /// The cached result of [`Self::root_hash`]. Every change of `owners` must clear it.
+    root_hash: OnceLock<u64>,
 }
 
 impl RecordStore {
@@ -111,6 +113,7 @@ impl RecordStore {
             cluster,
             owners: SharedMap::new(),
             record_count: 0,
+            root_hash: OnceLock::new(),
         }
     }
 
@@ -159,6 +162,7 @@ impl RecordStore {
             content,
         } = record;
         let key = content.key();
+        self.root_hash.take();
         let owner = Arc::make_mut(self.owners.get_or_default(name));
         owner.newest = owner.newest.max(version);
         owner.digest ^= signed.hash();
@@ -205,6 +209,7 @@ impl RecordStore {
 
     /// Drops all records of `owner`, and returns the keys of the live records among them.
     pub fn remove_owner(&mut self, owner: NodeId) -> Vec<RecordKey> {
+        self.root_hash.take();
         let removed = self.owners.remove(&owner).unwrap_or_default();
         self.record_count -= removed.records.len();
         let records = removed.records.iter(owner);
@@ -330,15 +335,20 @@ impl RecordStore {
         }
         hashes
             .into_iter()
-            .map(|hash| {
-                hash.map_or(0, |hash| {
-                    let hash: [u8; 32] = hash.finalize().into();
-                    let mut first = [0; 8];
-                    first.copy_from_slice(&hash[..8]);
-                    u64::from_be_bytes(first)
-                })
-            })
+            .map(|hash| hash.map_or(0, finalize_u64))
             .collect()
+    }
+
+    /// Hashes all bucket hashes into one value that summarizes the whole store. Every anti-entropy
+    /// exchange starts by comparing this value.
+    pub fn root_hash(&self) -> u64 {
+        *self.root_hash.get_or_init(|| {
+            let mut hash = Sha256::new();
+            for bucket in self.bucket_hashes() {
+                hash.update(bucket.to_be_bytes());
+            }
+            finalize_u64(hash)
+        })
     }
 
     /// Returns an owner's records, sorted by sync position.
@@ -347,6 +357,14 @@ impl RecordStore {
         list.sort_by_key(|stored| stored.position());
         list
     }
+}
+
+/// Returns the first eight bytes of the hash as a big-endian number.
+fn finalize_u64(hash: Sha256) -> u64 {
+    let hash: [u8; 32] = hash.finalize().into();
+    let mut first = [0; 8];
+    first.copy_from_slice(&hash[..8]);
+    u64::from_be_bytes(first)
 }
 
 #[cfg(test)]
@@ -519,6 +537,22 @@ mod tests {
             .expect("new");
         assert_eq!(store.remove_owner(id(1)), [endpoint(1).key()]);
         assert_eq!((store.len(), store.digest(id(1))), (0, 0));
+    }
+
+    #[test]
+    fn root_hash_follows_every_change() {
+        let mut store = RecordStore::new(CLUSTER);
+        let empty = store.root_hash();
+        let mut seen = BTreeSet::from([empty]);
+        let floor = RecordContent::Floor(version(3));
+        for (counter, content) in [(1, endpoint(1)), (2, endpoint(1)), (4, floor)] {
+            store
+                .apply(signed(counter, content), &member_list())
+                .expect("newer");
+            assert!(seen.insert(store.root_hash()));
+        }
+        store.remove_owner(id(1));
+        assert_eq!(store.root_hash(), empty);
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use super::message::{
     BATCH_BYTES, Listing, ListingEntry, MAX_DOWN_NODES, MAX_LISTED_RECORDS, MAX_ROUNDS, SyncError,
-    SyncRequest, SyncResponse, check_buckets, decode, decode_records, encode, root_hash,
+    SyncRequest, SyncResponse, check_buckets, decode, decode_records, encode,
 };
 use super::position_index::PositionIndex;
 use crate::cluster::{
@@ -63,7 +63,7 @@ impl SyncInitiator {
     /// If `just_started` is set, the request also fetches the list of nodes that the peer considers
     /// down.
     pub fn start(peer: NodeId, just_started: bool, store: &RecordStore) -> (Self, Vec<u8>) {
-        let hash = root_hash(store);
+        let hash = store.root_hash();
         let initiator = Self {
             peer,
             just_started,

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use crate::cluster::{
     gossip::{
         record::{MAX_RECORD_LEN, RecordVersion, SignedRecord, StoredRecord},
-        store::{BUCKETS, RecordStore},
+        store::BUCKETS,
     },
     id::NodeId,
 };
@@ -164,19 +164,6 @@ pub(super) fn decode_records(bytes: &[Vec<u8>]) -> Result<Vec<SignedRecord>, Syn
         .filter(|record| record.len() <= MAX_RECORD_LEN)
         .filter_map(|record| SignedRecord::decode(record).ok())
         .collect())
-}
-
-/// Hashes all bucket hashes into one value that summarizes the whole store.
-pub(super) fn root_hash(store: &RecordStore) -> u64 {
-    use sha2::{Digest as _, Sha256};
-    let mut hash = Sha256::new();
-    for bucket in store.bucket_hashes() {
-        hash.update(bucket.to_be_bytes());
-    }
-    let hash: [u8; 32] = hash.finalize().into();
-    let mut first = [0; 8];
-    first.copy_from_slice(&hash[..8]);
-    u64::from_be_bytes(first)
 }
 
 pub(super) fn is_ascending<T: PartialOrd>(mut items: impl Iterator<Item = T>) -> bool {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::message::{
     BATCH_BYTES, Listing, ListingEntry, MAX_DOWN_NODES, MAX_LISTED_RECORDS, SyncError, SyncRequest,
-    SyncResponse, decode, decode_records, encode, is_ascending, root_hash,
+    SyncResponse, decode, decode_records, encode, is_ascending,
 };
 use super::position_index::PositionIndex;
 use crate::cluster::{
@@ -78,7 +78,7 @@ impl SyncResponder {
                     true => down.take(MAX_DOWN_NODES).collect(),
                     false => Vec::new(),
                 };
-                if *hash == root_hash(store) {
+                if *hash == store.root_hash() {
                     SyncResponse::InSync { down }
                 } else {
                     SyncResponse::Buckets {
