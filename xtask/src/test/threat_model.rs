@@ -1,6 +1,6 @@
 //! Checks that the tests which `docs/security.md` cites exist.
 
-use std::{fs, path::Path};
+use std::{collections::BTreeSet, fs, path::Path};
 
 pub fn append_sources(directory: &Path, sources: &mut String) {
     for entry in fs::read_dir(directory).unwrap() {
@@ -28,11 +28,15 @@ fn tests_cited_by_threat_model_exist() {
     let cited = Vec::from_iter(last_cells.flat_map(|cell| cell.split('`').skip(1).step_by(2)));
     assert!(cited.len() > 50, "only {} tests are cited", cited.len());
     // A test is defined either as a function or as an entry of the test macro in `kernel_programs`.
-    let exists = |name| {
-        [format!("fn {name}("), format!("    {name}: ")]
-            .iter()
-            .any(|it| sources.contains(it))
-    };
-    let missing = Vec::from_iter(cited.into_iter().filter(|name| !exists(*name)));
+    let defined = BTreeSet::from_iter(sources.lines().filter_map(|line| {
+        let text = line.trim_ascii_start();
+        let mut prefixes = ["fn ", "async fn ", "pub fn ", "pub(super) fn "].iter();
+        let (name, _) = match prefixes.find_map(|it| text.strip_prefix(*it)) {
+            Some(function) => function.split_once('(')?,
+            None => text.split_once(':')?,
+        };
+        Some(name)
+    }));
+    let missing = Vec::from_iter(cited.into_iter().filter(|name| !defined.contains(name)));
     assert!(missing.is_empty(), "these tests do not exist: {missing:?}");
 }

@@ -24,13 +24,12 @@ fn expand_braces(line: &str) -> Vec<String> {
 
 /// Checks that `program` parses `line` with `--help` appended, and that the help text lists every
 /// environment variable that `line` sets.
-fn check_accepted(program: &clap::Command, line: &str) -> Result<(), String> {
+fn check_accepted(program: &mut clap::Command, line: &str) -> Result<(), String> {
     let words: Vec<&str> = line.split_whitespace().chain(["--help"]).collect();
     let name = program.get_name();
     let at = words.iter().position(|word| *word == name).unwrap();
     let error = program
-        .clone()
-        .try_get_matches_from(&words[at..])
+        .try_get_matches_from_mut(&words[at..])
         .expect_err("`--help` stops parsing");
     if !matches!(
         error.kind(),
@@ -53,17 +52,18 @@ fn command_lines_of_earlier_releases_still_parse() {
     for release in fs::read_dir(directory).unwrap() {
         let path = release.unwrap().path();
         let text = fs::read_to_string(&path).unwrap();
-        for program in [command(), daemon::command::definition()] {
+        for mut program in [command(), daemon::command::definition()] {
+            let name = program.get_name().to_owned();
             let mut lines = text
                 .lines()
                 .filter(|line| !line.starts_with('#'))
-                .filter(|line| line.split(' ').any(|word| word == program.get_name()));
+                .filter(|line| line.split(' ').any(|word| word == name));
             let first = lines.next().expect("the program's first line");
-            let (_, global_options) = first.split_once(program.get_name()).unwrap();
+            let (_, global_options) = first.split_once(&name).unwrap();
             let lines = lines.map(|line| format!("{line}{global_options}"));
             for line in lines.chain([first.to_owned()]) {
                 for line in expand_braces(&line) {
-                    if let Err(error) = check_accepted(&program, &line) {
+                    if let Err(error) = check_accepted(&mut program, &line) {
                         panic!("{} has `{line}`: {error}", path.display());
                     }
                 }

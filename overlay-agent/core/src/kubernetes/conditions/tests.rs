@@ -157,11 +157,12 @@ fn leader_keeps_the_condition_that_an_unjoined_manager_wrote() {
 proptest! {
     #[test]
     fn reports_of_a_worker_are_bounded_and_rate_limited(
-        reports in proptest::collection::vec((0..4usize, "[\n\u{1b}\u{202e}a😀]{0,900}"), 50),
+        reports in proptest::collection::vec((0..4usize, "[\n\u{1b}\u{202e}a😀]{1,9}", 0..200usize), 50),
     ) {
         use HealthState::{NotReady, Ready, Unavailable, Unknown};
         let (mut fixture, mut writes) = (Fixture::new(false), 0);
-        for (second, (state, message)) in (0..).zip(reports) {
+        for (second, (state, part, count)) in (0..).zip(reports) {
+            let message = part.repeat(count);
             let state = [Ready, NotReady, Unavailable, Unknown][state];
             fixture.health = Some(Health { state, message, is_isolated: false });
             writes += usize::from(!fixture.step(second).is_empty());

@@ -191,7 +191,9 @@ fn verify_certificate(der: &[u8]) -> bool {
 }
 
 pub fn certificate_body(body: &[u8]) -> bool {
-    verify_certificate(&sign_der(body, AUTHORITY.key()))
+    static KEY: LazyLock<SigningKey> =
+        LazyLock::new(|| SigningKey::from_bytes(AUTHORITY.key().expose()));
+    verify_certificate(&sign_der(body, &KEY))
 }
 
 pub fn request(der: &[u8]) -> bool {
@@ -203,19 +205,18 @@ pub fn request(der: &[u8]) -> bool {
 }
 
 pub fn request_body(body: &[u8]) -> bool {
-    let pkcs8 = NODE.to_pkcs8();
-    let (_, key) = pkcs8.split_last_chunk().expect("longer than a key");
-    let der = sign_der(body, Secret::new(*key));
-    let accepted = request(&der);
     // Only one certificate request is valid for a given key.
-    let expected = CertificateRequest::sign(&NODE).expect("signs");
-    assert_eq!(accepted, der == expected);
+    static VALID: LazyLock<Vec<u8>> =
+        LazyLock::new(|| CertificateRequest::sign(&NODE).expect("signs"));
+    let der = sign_der(body, NODE.signing_key());
+    let accepted = request(&der);
+    assert_eq!(accepted, der == *VALID);
     accepted
 }
 
 /// Wraps `body` and its Ed25519 signature in the outer DER sequence of a certificate or a request.
-fn sign_der(body: &[u8], key: Secret) -> Vec<u8> {
-    let signature = SigningKey::from_bytes(key.expose()).sign(body);
+fn sign_der(body: &[u8], key: &SigningKey) -> Vec<u8> {
+    let signature = key.sign(body);
     let len = body.len() + 74;
     let mut der = vec![0x30];
     match len {
