@@ -60,7 +60,7 @@ use tokio::{
 use super::{
     client::{ClientError, ControlClient, join},
     limits::{ClientLimits, ServerLimits, TransferTimeout},
-    request_handler::{ControlBackend, RequestHandler},
+    request_handler::{ControlBackend, LONG_POLL_TIMEOUT, RequestHandler},
     server::ControlServer,
 };
 use crate::daemon::tls::{AlpnService, Tls, TlsIdentity, TrustSource, server_name};
@@ -405,17 +405,21 @@ async fn cluster_view_long_poll_returns_on_change_and_does_not_delay_shutdown() 
         panic!("expected a full view")
     };
     let have = view.version;
+    let started = Instant::now();
     let waiter = tokio::spawn(async move { (waiting.watch_view(have).await, waiting) });
     tokio::time::sleep(SHORT_DELAY).await;
     assert!(!waiter.is_finished(), "the watch returned without a change");
-    let started = Instant::now();
     let rename = Command::Rename {
         node: key(2).node_id(),
         name: name(7),
     };
     fixture.manager.propose(rename).await.expect("renames");
     let (update, mut waiting) = waiter.await.expect("no panic");
-    assert!(started.elapsed() < TEST_TIMEOUT, "{:?}", started.elapsed());
+    assert!(
+        started.elapsed() < LONG_POLL_TIMEOUT,
+        "{:?}",
+        started.elapsed()
+    );
     let version = match update.expect("a view update") {
         ViewUpdate::Full(view) => view.version,
         ViewUpdate::Delta(delta) => delta.to,

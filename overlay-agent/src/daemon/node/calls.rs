@@ -321,6 +321,8 @@ mod tests {
         let calls = PeerCallQueue::default();
         calls.push(peer(1), address(1), PeerCall::Sync);
         calls.try_next_batch().unwrap();
+        let hour = Duration::from_secs(3600);
+        calls.state().peers.get_mut(&peer(1)).unwrap().backoff = Backoff::new(hour, hour);
         calls.push(peer(1), address(1), PeerCall::Sync);
         assert_eq!(calls.finish_batch(peer(1), None, false), [PeerCall::Sync]);
         assert_eq!(
@@ -328,7 +330,7 @@ mod tests {
             Some(PeerCall::Sync)
         );
         assert!(calls.try_next_batch().is_none());
-        std::thread::sleep(Duration::from_millis(260));
+        calls.state().peers.get_mut(&peer(1)).unwrap().not_before = Some(Instant::now());
         assert_eq!(calls.push(peer(1), address(1), PeerCall::Sync), None);
         assert!(calls.try_next_batch().is_some());
     }

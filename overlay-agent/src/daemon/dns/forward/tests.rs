@@ -219,17 +219,13 @@ async fn dns_per_question_limit_stops_forwarding_loops_without_blocking_other_qu
     while forwarder.permits.available_permits() > 5 {
         tokio::task::yield_now().await;
     }
-    let started = Instant::now();
+    // A query that is forwarded from now on gets an answer.
+    forwarder.set_resolvers(vec![working_resolver(1).await]);
     // The per-question limit compares names case-insensitively.
     let fourth = forwarder
         .forward(&query("EXAMPLE.com.", Transport::Udp))
         .await;
     assert_eq!(parse_response(fourth).1, ResponseCode::ServFail);
-    assert!(
-        started.elapsed() < limits().resolver_timeout,
-        "the query was forwarded despite the limit"
-    );
-    forwarder.set_resolvers(vec![working_resolver(1).await]);
     let other = forwarder
         .forward(&query("example.org.", Transport::Udp))
         .await;

@@ -12,7 +12,7 @@ use tokio::time::{Instant, timeout};
 
 use super::{
     super::*,
-    harness::{RaftTestCluster, TEST_TIMEOUT, key, lanes_of, node, set_lanes, timing},
+    harness::{RaftTestCluster, TEST_TIMEOUT, key, lanes_of, node, set_lanes},
 };
 use crate::daemon::store::StoreError;
 
@@ -39,15 +39,15 @@ async fn single_manager_bootstraps_once_and_survives_restart() {
     let error = again.err().expect("a cluster").to_string();
     assert!(error.contains("already"), "{error}");
 
-    let started = Instant::now();
+    // A sole voter elects itself immediately, without waiting for the election timeout.
+    let setup = &mut cluster.nodes.get_mut(&1).expect("a node").setup;
+    setup.timing.election = (TEST_TIMEOUT * 10, TEST_TIMEOUT * 20);
     cluster.restart(1).await;
     let manager = cluster.nodes[&1].manager();
     assert_eq!(
         manager.propose(set_lanes(3)).await,
         Ok(CommandOutcome::Done)
     );
-    // A sole voter elects itself immediately, without waiting for the election timeout.
-    assert!(started.elapsed() < timing().election.0 * 5);
     assert_eq!(cluster.with_log(1, lanes_of), Some(3));
     assert_ne!(manager.0.context.reader.with(LogState::encode), before);
     cluster.stop().await;

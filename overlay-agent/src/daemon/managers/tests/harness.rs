@@ -372,7 +372,7 @@ pub struct RaftTestCluster {
     pub nodes: BTreeMap<u8, TestManagerNode>,
 }
 
-pub fn timing() -> Timing {
+fn timing() -> Timing {
     Timing {
         heartbeat: Duration::from_millis(250),
         election: (Duration::from_millis(1500), Duration::from_secs(4)),
