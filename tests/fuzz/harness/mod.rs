@@ -8,6 +8,8 @@
 
 #[path = "../../src/docs.rs"]
 pub mod docs;
+#[path = "../../src/test_size.rs"]
+pub mod test_size;
 
 use std::{
     collections::BTreeMap,

@@ -8,8 +8,7 @@ use overlay_ebpf::abi::Vni;
 use overlay_simulation::{NetworkConditions, Simulation, container_request, ms, seconds};
 use rand::RngExt as _;
 
-/// Number of container addresses in a /24: all except the network, broadcast and gateway addresses.
-const USABLE_ADDRESSES: usize = 253;
+use crate::sized;
 
 fn start_cluster(hosts: usize, subnet: &str) -> (Simulation, Vni) {
     let mut sim = Simulation::new(1, hosts, 1, NetworkConditions::default(), subnet, false);
@@ -41,8 +40,9 @@ fn start_container(
 }
 
 #[test]
-fn slash_24_subnet_serves_250_hosts_with_one_container_each() {
-    let (mut sim, _) = start_cluster(250, "10.9.0.0/24");
+fn subnet_serves_almost_as_many_hosts_as_it_has_addresses() {
+    let (hosts, subnet) = sized((58, "10.9.0.0/26"), (250, "10.9.0.0/24"));
+    let (mut sim, _) = start_cluster(hosts, subnet);
     sim.attach_everywhere();
     assert_eq!(sim.failed_allocations, []);
     sim.wait_for_convergence(seconds(60));
@@ -52,11 +52,13 @@ fn slash_24_subnet_serves_250_hosts_with_one_container_each() {
 /// obtain that address, whichever host holds it.
 #[test]
 fn last_free_address_moves_to_any_requesting_host() {
-    let (mut sim, vni) = start_cluster(20, "10.9.0.0/24");
+    // All addresses are usable except the network, broadcast and gateway addresses.
+    let (hosts, subnet, usable) = sized((8, "10.9.0.0/26", 61), (20, "10.9.0.0/24", 253));
+    let (mut sim, vni) = start_cluster(hosts, subnet);
     let mut names: Vec<(usize, String)> = Vec::new();
-    for number in 0..USABLE_ADDRESSES {
+    for number in 0..usable {
         // Skew the distribution, so that a few hosts get most containers.
-        let host = sim.rng.random_range(0..20) * sim.rng.random_range(0..20) / 20;
+        let host = sim.rng.random_range(0..hosts) * sim.rng.random_range(0..hosts) / hosts;
         let name = format!("c{number}");
         start_container(&mut sim, host, container_request(&name));
         names.push((host, name));
@@ -72,7 +74,7 @@ fn last_free_address_moves_to_any_requesting_host() {
         let (host, name) = names.swap_remove(sim.rng.random_range(0..names.len()));
         sim.stop_container(host, vni, &name);
         sim.run(seconds(4));
-        let (host, name) = (sim.rng.random_range(0..20), format!("m{round}"));
+        let (host, name) = (sim.rng.random_range(0..hosts), format!("m{round}"));
         waited.push(start_container(&mut sim, host, container_request(&name)));
         names.push((host, name));
     }
@@ -96,7 +98,7 @@ fn two_hosts_allocate_last_two_addresses_concurrently() {
     sim.run(seconds(20));
     let vni = sim.first_network();
     sim.attach_everywhere();
-    for round in 0..500 {
+    for round in 0..sized(150, 500) {
         let pair = [(round + 1) % 3, round % 3];
         let pause = ms(sim.rng.random_range(0..1500));
         for (name, host) in ["one", "other"].into_iter().zip(pair) {

@@ -11,7 +11,7 @@ use overlay_simulation::{
 };
 use rand::RngExt as _;
 
-use crate::start_encrypted_cluster;
+use crate::{sized, start_encrypted_cluster};
 
 fn inject_random_fault(sim: &mut Simulation, snapshots: &mut [DiskSnapshot]) {
     let host = sim.rng.random_range(1..sim.hosts.len());
@@ -94,7 +94,7 @@ fn run_chaos(seed: u64, hosts: usize) {
 
 #[test]
 fn small_clusters_recover_from_random_faults() {
-    for seed in 0..12 {
+    for seed in 0..sized(4, 12) {
         run_chaos(seed, 3 + (seed % 4) as usize);
     }
 }

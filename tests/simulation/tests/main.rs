@@ -11,8 +11,12 @@ mod months;
 mod restarts;
 mod resume;
 mod rotation;
+#[path = "../../src/test_size.rs"]
+mod test_size;
 
 use overlay_simulation::{NetworkConditions, Simulation, seconds};
+
+use self::test_size::sized;
 
 /// Starts a cluster with one manager in which every pair of hosts exchanges encrypted traffic.
 fn start_encrypted_cluster(seed: u64, hosts: usize, conditions: NetworkConditions) -> Simulation {

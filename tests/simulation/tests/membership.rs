@@ -10,7 +10,7 @@ use overlay_simulation::{
     FrameVerdict, NetworkConditions, Simulation, container_request, ms, seconds,
 };
 
-use crate::start_encrypted_cluster;
+use crate::{sized, start_encrypted_cluster};
 
 fn installed_keys(sim: &Simulation, host: usize) -> BTreeSet<u64> {
     let peers = sim.hosts[host].kernel.peers.values();
@@ -71,7 +71,7 @@ fn evict_last_host(hosts: usize, after: Option<u64>, conditions: NetworkConditio
 #[test]
 fn evicted_node_is_cut_off_immediately_and_never_gets_next_epoch() {
     evict_last_host(4, None, NetworkConditions::default());
-    evict_last_host(20, None, NetworkConditions::default());
+    evict_last_host(sized(10, 20), None, NetworkConditions::default());
 }
 
 #[test]
@@ -86,11 +86,13 @@ fn eviction_at_any_rotation_step_loses_no_packets() {
 /// while after that epoch is retired.
 #[test]
 fn eviction_with_slow_kernels_loses_no_packets() {
+    // Both sizes take about the same time to install the SAs of all peers.
+    let (hosts, sa_install_time) = sized((10, ms(64)), (30, ms(20)));
     let conditions = NetworkConditions {
-        sa_install_time: ms(20),
+        sa_install_time,
         ..NetworkConditions::default()
     };
-    let sim = evict_last_host(30, None, conditions);
+    let sim = evict_last_host(hosts, None, conditions);
     let waited =
         |(_, step): &(_, RotationStep)| matches!(step, RotationStep::Activate(_, Readiness::All));
     assert!(!sim.rotation_steps.iter().any(waited));
@@ -115,7 +117,7 @@ fn node_removes_its_keys_on_learning_of_eviction() {
 
 #[test]
 fn nodes_that_reconnect_within_one_epoch_never_reuse_a_key() {
-    for seed in 0..6 {
+    for seed in 0..sized(2, 6) {
         let conditions = match seed % 2 {
             0 => NetworkConditions::default(),
             _ => NetworkConditions::degraded(),

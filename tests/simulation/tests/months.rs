@@ -1,5 +1,5 @@
 //! Simulates months of cluster operation. Hosts join, leave, lose power, are partitioned and are
-//! evicted, while thousands of containers start and stop.
+//! evicted, while containers start and stop.
 //!
 //! To repeat the run of one seed, use `OVERLAY_SEED=7 cargo test -p overlay-simulation months`.
 
@@ -12,6 +12,22 @@ use overlay_simulation::{
 };
 use rand::RngExt as _;
 
+use crate::sized;
+
+/// Every run lasts until each of these events has happened and [`MIN_DAYS`] have passed.
+const REQUIRED_EVENTS: [&str; 8] = [
+    "crash",
+    "power loss",
+    "partition",
+    "leave",
+    "eviction",
+    "removal",
+    "join",
+    "reservation",
+];
+const MIN_DAYS: u64 = 60;
+const MAX_EVENTS: u32 = 10_000;
+
 /// A simulated cluster under random churn, with statistics of the run.
 struct ChurnScenario {
     sim: Simulation,
@@ -20,6 +36,7 @@ struct ChurnScenario {
     members: BTreeSet<usize>,
     containers_started: u32,
     hours_skipped: u64,
+    missing_events: BTreeSet<&'static str>,
 }
 
 impl ChurnScenario {
@@ -42,6 +59,7 @@ impl ChurnScenario {
             members: (0..5).collect(),
             containers_started: 0,
             hours_skipped: 0,
+            missing_events: REQUIRED_EVENTS.into(),
         }
     }
 
@@ -83,46 +101,64 @@ impl ChurnScenario {
         self.sim.stop_container(host, vni, &name);
     }
 
-    fn apply_random_event(&mut self) {
+    /// Applies one event. With `is_rare`, the event neither starts nor stops single containers.
+    fn apply_random_event(&mut self, is_rare: bool) {
         let host = self.random_member();
         let up = self.sim.hosts[host].machine.is_some();
         let worker = host >= 3;
-        match self.sim.rng.random_range(0..200) {
-            0..=59 if up => self.start_containers(host),
-            60..=174 => (0..4).for_each(|_| self.stop_random_container(host)),
-            175..=181 if !up => self.sim.start(host),
-            175..=178 if self.has_quorum_without(host) => self.sim.kill(host),
-            179..=181 if self.has_quorum_without(host) => self.sim.lose_power(host),
-            182..=184 => {
-                let partition =
-                    u8::from(self.sim.hosts[host].partition == 0 && self.has_quorum_without(host));
-                self.sim.set_partition(host, partition);
+        let choices = if is_rare { 175..195 } else { 0..200 };
+        let kind = match self.sim.rng.random_range(choices) {
+            0..=59 if up => return self.start_containers(host),
+            60..=174 => return (0..4).for_each(|_| self.stop_random_container(host)),
+            175..=181 if !up => return self.sim.start(host),
+            175..=178 if self.has_quorum_without(host) => {
+                self.sim.kill(host);
+                "crash"
             }
-            185 if worker && up && self.has_quorum_without(host) => self.leave(host),
+            179..=181 if self.has_quorum_without(host) => {
+                self.sim.lose_power(host);
+                "power loss"
+            }
+            182..=184 if self.sim.hosts[host].partition == 0 && self.has_quorum_without(host) => {
+                self.sim.set_partition(host, 1);
+                "partition"
+            }
+            182..=184 => return self.sim.set_partition(host, 0),
+            185 if worker && up && self.has_quorum_without(host) => {
+                self.leave(host);
+                "leave"
+            }
             186 if worker && self.has_quorum_without(host) => {
                 self.members.remove(&host);
                 self.sim.evict(host);
+                "eviction"
             }
             187 if worker && !up && self.has_quorum_without(host) => {
                 self.members.remove(&host);
                 let node = self.sim.hosts[host].id;
                 self.sim.commit(Command::Remove { node, down: true });
+                "removal"
             }
             188..=190 if self.members.len() < 8 && self.has_quorum_without(host) => {
                 let new = self.sim.join(false);
                 self.sim.start(new);
                 self.members.insert(new);
+                "join"
             }
-            191 => self.sim.reserve(host, None, "somebody"),
+            191 => {
+                self.sim.reserve(host, None, "somebody");
+                "reservation"
+            }
             // A crash of the leader can cost the quorum. After a week without one, the cluster
             // would need an operator to confirm the time.
             192..=194 if self.has_quorum_without(host) => {
                 let hours = self.sim.rng.random_range(6..120);
-                self.sim.skip_time(seconds(hours * 3600));
                 self.hours_skipped += hours;
+                return self.sim.skip_time(seconds(hours * 3600));
             }
-            _ => {}
-        }
+            _ => return,
+        };
+        self.missing_events.remove(kind);
     }
 
     /// Makes a host leave gracefully, which stops its containers and frees its addresses
@@ -172,10 +208,18 @@ impl ChurnScenario {
     }
 }
 
-fn run_scenario(seed: u64, events: u32) {
+fn run_scenario(seed: u64, min_events: u32) {
     let mut scenario = ChurnScenario::new(seed);
-    for event in 0..events {
-        scenario.apply_random_event();
+    for event in 0..=MAX_EVENTS {
+        let (is_extra, missing) = (event >= min_events, &scenario.missing_events);
+        if is_extra && missing.is_empty() && scenario.hours_skipped >= MIN_DAYS * 24 {
+            break;
+        }
+        assert!(
+            event < MAX_EVENTS,
+            "these events never happened: {missing:?}"
+        );
+        scenario.apply_random_event(is_extra && event % 2 == 0);
         let pause = scenario.sim.rng.random_range(0..1500);
         scenario.sim.run(ms(pause));
         if event % 50 == 0 {
@@ -202,24 +246,16 @@ fn run_scenario(seed: u64, events: u32) {
 
 #[test]
 fn no_address_is_duplicated_or_leaked_over_months() {
-    match std::env::var("OVERLAY_SEED") {
-        Ok(seed) => run_scenarios([seed.parse().expect("a number")]),
-        Err(_) => run_scenarios(0..2),
-    }
-}
-
-#[test]
-#[ignore = "takes minutes of CPU time: run with --long"]
-fn no_address_is_duplicated_or_leaked_with_more_seeds() {
-    run_scenarios(2..8);
-}
-
-fn run_scenarios(seeds: impl IntoIterator<Item = u64>) {
+    let seeds = match std::env::var("OVERLAY_SEED") {
+        Ok(seed) => vec![seed.parse().expect("a number")],
+        Err(_) => Vec::from_iter(0..sized(1, 8)),
+    };
     for seed in seeds {
-        let result = std::panic::catch_unwind(|| run_scenario(seed, 2000));
+        let result = std::panic::catch_unwind(|| run_scenario(seed, sized(400, 2000)));
         assert!(
             result.is_ok(),
-            "repeat it: OVERLAY_SEED={seed} cargo test -p overlay-simulation months"
+            "repeat it: {}OVERLAY_SEED={seed} cargo test -p overlay-simulation months",
+            sized("", "OVERLAY_FULL_SIZE=1 ")
         );
     }
 }

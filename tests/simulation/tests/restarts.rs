@@ -8,7 +8,7 @@ use overlay_core::{
 };
 use overlay_simulation::{NetworkConditions, Simulation, container_request, ms, seconds};
 
-use crate::{assert_no_loss_or_alarms, start_encrypted_cluster};
+use crate::{assert_no_loss_or_alarms, sized, start_encrypted_cluster};
 
 /// Runs a rotation in which the last host's agent crashes after `actions` actions and restarts
 /// `down` milliseconds later. Returns `false` if the agent never performed that many actions.
@@ -103,7 +103,7 @@ fn crash_looping_agents_lose_no_packets() {
 /// the peers may be sending with the keys of any of those slots.
 #[test]
 fn repeated_crashes_during_rotation_lose_no_packets() {
-    for seed in 0..60 {
+    for seed in 0..sized(20, 60) {
         let conditions = match seed % 2 {
             0 => NetworkConditions::default(),
             _ => NetworkConditions::degraded(),
@@ -136,7 +136,7 @@ fn key_slot_numbers_wrap_around_after_many_restarts_without_packet_loss() {
 
 #[test]
 fn rebooted_host_reconnects_to_peers() {
-    for seed in 0..10 {
+    for seed in 0..sized(3, 10) {
         let mut sim = start_encrypted_cluster(seed, 3, NetworkConditions::default());
         for _ in 0..5 {
             sim.lose_power(2);

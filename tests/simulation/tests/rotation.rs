@@ -9,7 +9,7 @@ use overlay_core::key::{
 use overlay_ebpf::abi::PeerIndex;
 use overlay_simulation::{NetworkConditions, Simulation, ms, seconds};
 
-use crate::{assert_no_loss_or_alarms, start_encrypted_cluster};
+use crate::{assert_no_loss_or_alarms, sized, start_encrypted_cluster};
 
 #[test]
 fn twenty_rotations_lose_no_packets() {
@@ -24,7 +24,7 @@ fn twenty_rotations_lose_no_packets() {
 
 #[test]
 fn rotations_on_degraded_network_lose_no_packets() {
-    for seed in 0..6 {
+    for seed in 0..sized(3, 6) {
         let mut sim = start_encrypted_cluster(seed, 4, NetworkConditions::degraded());
         for _ in 0..6 {
             sim.rotate();
@@ -173,7 +173,7 @@ fn node_with_lagging_cluster_log_loses_no_packets_during_key_rotation() {
 
 #[test]
 fn rotations_with_slow_sa_installation_lose_no_packets() {
-    for seed in 0..4 {
+    for seed in 0..sized(2, 4) {
         let conditions = NetworkConditions {
             sa_install_time: ms(150),
             ..NetworkConditions::default()
@@ -241,8 +241,9 @@ fn simulator_convergence_checks_detect_stale_endpoint_and_lost_sas() {
     assert!(!sim.broken_pairs().is_empty());
 }
 
-/// Compares three sizes between clusters of 15 and 60 nodes: a node's traffic during a key
-/// rotation, its cluster view, and the managers' snapshot. Both clusters must rotate within seconds.
+/// Compares three sizes between a cluster and one with four times as many nodes: a node's traffic
+/// during a key rotation, its cluster view, and the managers' snapshot. Both clusters must rotate
+/// within seconds.
 #[test]
 fn per_node_traffic_and_state_grow_at_most_linearly() {
     let sizes = |hosts: usize| {
@@ -271,11 +272,10 @@ fn per_node_traffic_and_state_grow_at_most_linearly() {
             ("peers", host.kernel.peers.len() as u64),
         ]
     };
-    for ((name, small), (_, large)) in sizes(15).into_iter().zip(sizes(60)) {
-        println!("{name}: {small} at 15 nodes, {large} at 60");
-        assert!(
-            large <= 5 * small,
-            "{name}: {small} at 15 nodes, {large} at 60"
-        );
+    let hosts = sized(7, 15);
+    for ((name, small), (_, large)) in sizes(hosts).into_iter().zip(sizes(4 * hosts)) {
+        let growth = format!("{name}: {small} at {hosts} nodes, {large} at {}", 4 * hosts);
+        println!("{growth}");
+        assert!(large <= 5 * small, "{growth}");
     }
 }

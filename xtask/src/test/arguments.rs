@@ -84,8 +84,19 @@ const LONG_RUN_ENV: [(&str, &str, &str); 4] = [
     ("OVERLAY_SOAK_MINUTES", "30", "vm_soak"),
 ];
 
+/// The variable that makes [`FULL_SIZE_BINARIES`] use more hosts, seeds and inputs.
+const FULL_SIZE_ENV: &str = "OVERLAY_FULL_SIZE";
+const FULL_SIZE_BINARIES: [&str; 3] = [
+    "overlay-core random_input",
+    "overlay-protocols random_input",
+    "overlay-simulation clusters",
+];
+
 /// Whether `--long` makes `test` run longer. The test may be in a submodule.
-pub fn is_lengthened(test: &str) -> bool {
+pub fn is_lengthened(binary: &str, test: &str) -> bool {
+    if FULL_SIZE_BINARIES.contains(&binary) {
+        return true;
+    }
     LONG_RUN_ENV.iter().any(|(.., name)| {
         let (module, function) = name.split_once("::").unwrap_or((name, ""));
         test.starts_with(module) && test.contains(function)
@@ -109,7 +120,11 @@ impl Arguments {
             let value = std::env::var_os(name).or_else(|| self.long.then(|| length.into()));
             Some((name, value?))
         });
-        lengths.chain([(SEED_ENV, seed().into())]).collect()
+        let size = self.long.then(|| (FULL_SIZE_ENV, "1".into()));
+        lengths
+            .chain(size)
+            .chain([(SEED_ENV, seed().into())])
+            .collect()
     }
 
     /// Describes the options that affect a test's result. `--resume` requires the same values.

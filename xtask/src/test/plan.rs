@@ -82,7 +82,7 @@ impl Planner<'_> {
         match kind {
             _ if !environments::should_run(module, test, env, self.matrix) => None,
             _ if !long => (kind == TestKind::Default).then_some(kind),
-            TestKind::Default if is_lengthened(test) => Some(TestKind::Long),
+            TestKind::Default if is_lengthened(module, test) => Some(TestKind::Long),
             TestKind::Default | TestKind::OnRequest => has_filter.then_some(kind),
             // Other tests do not affect a clock that counts instructions.
             TestKind::Measurement if environments::counts_instructions(module) => {

@@ -28,7 +28,7 @@ use proptest::prelude::*;
 
 use self::harness::{
     Corpus, NamedInput, SplitMix64, Target, bit_flips, mutations, number_seeds, run_all,
-    truncations,
+    test_size::sized, truncations,
 };
 
 const CORPUS: Corpus = Corpus("protocols");
@@ -125,7 +125,9 @@ fn parsers_do_not_panic_on_truncated_or_mutated_input() {
         for input in truncations(&seed) {
             target(input);
         }
-        for input in bit_flips(&seed, 1).chain(mutations(&seed, MUTATIONS_PER_SEED, &mut rng)) {
+        // A stride of 7 still changes every byte.
+        let flips = bit_flips(&seed, sized(7, 1));
+        for input in flips.chain(mutations(&seed, MUTATIONS_PER_SEED, &mut rng)) {
             target(&input);
         }
     }

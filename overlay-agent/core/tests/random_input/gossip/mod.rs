@@ -5,7 +5,8 @@ mod targets;
 
 use self::targets::TARGETS;
 use crate::harness::{
-    Corpus, NamedInput, SplitMix64, bit_flips, mutate, mutations, run_all, truncations,
+    Corpus, NamedInput, SplitMix64, bit_flips, mutate, mutations, run_all, test_size::sized,
+    truncations,
 };
 
 const CORPUS: Corpus = Corpus("gossip");
@@ -60,8 +61,14 @@ fn no_target_panics_on_the_saved_inputs_of_any_target() {
 
 #[test]
 fn gossip_parsers_do_not_panic_on_bit_flips() {
-    for (_, seed) in CORPUS.seeds() {
-        for input in bit_flips(&seed, 7) {
+    for (name, seed) in CORPUS.seeds() {
+        // This request repeats one structure many times, and is expensive to answer.
+        let stride = if name == "gossip_sync_request_many" {
+            sized(127, 7)
+        } else {
+            7
+        };
+        for input in bit_flips(&seed, stride) {
             run_all(&TARGETS, &input);
         }
     }

@@ -3,7 +3,9 @@
 mod targets;
 
 use self::targets::TARGETS;
-use crate::harness::{Corpus, SplitMix64, bit_flips, mutations, run_all, truncations};
+use crate::harness::{
+    Corpus, SplitMix64, bit_flips, mutations, run_all, test_size::sized, truncations,
+};
 
 const CORPUS: Corpus = Corpus("log");
 const MUTATIONS_PER_SEED: usize = 400;
@@ -49,7 +51,8 @@ fn no_target_panics_on_the_saved_inputs_of_any_target() {
 #[test]
 fn raft_log_parsers_do_not_panic_on_bit_flips() {
     for (_, seed) in CORPUS.seeds() {
-        for input in bit_flips(&seed, 3) {
+        // A stride of 7 still changes every byte.
+        for input in bit_flips(&seed, sized(7, 3)) {
             run_all(&TARGETS, &input);
         }
     }
