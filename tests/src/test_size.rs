@@ -1,4 +1,4 @@
-//! The size of simulations and random-input tests. Their programs include this file with `#[path]`.
+//! The size of tests that need no agent. Their programs include this file with `#[path]`.
 
 /// Selects a number of hosts, seeds or inputs. `cargo xtask test --long` uses the `full` size.
 pub fn sized<T>(default: T, full: T) -> T {

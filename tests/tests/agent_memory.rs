@@ -8,6 +8,9 @@
 //! The numbers come from the allocator, so they are the same on every machine.
 //! `overlay-bench control --members` measures complete agents.
 
+#[path = "../src/test_size.rs"]
+mod test_size;
+
 use std::{
     collections::BTreeSet,
     net::{IpAddr, Ipv4Addr, SocketAddr},
@@ -103,7 +106,9 @@ fn check_endpoint_budget(labels: &Labels, budget: usize) -> Result<()> {
         .lock()
         .unwrap_or_else(PoisonError::into_inner);
     let mut cluster = LogFixture::new(false)?;
-    let records = cluster.join_peers(ENDPOINTS_PER_PEER, labels)?;
+    // Fewer peers make the check stricter, because fewer endpoints share the fixed costs.
+    let peers = test_size::sized(80, PEER_COUNT);
+    let records = cluster.join_peers(peers, ENDPOINTS_PER_PEER, labels)?;
     let view = cluster.view()?;
     drop(cluster);
 
@@ -111,7 +116,7 @@ fn check_endpoint_budget(labels: &Labels, budget: usize) -> Result<()> {
     let before = allocated_bytes();
     let retained = ingest_records(&mut machine, &records)?;
     let growth = allocated_bytes().saturating_sub(before);
-    let endpoints = (PEER_COUNT * ENDPOINTS_PER_PEER) as usize;
+    let endpoints = (peers * ENDPOINTS_PER_PEER) as usize;
     ensure!(retained.objects.maps.endpoints.len() > endpoints);
     let bytes_each = growth / endpoints;
     println!("{bytes_each} bytes for each of {endpoints} endpoints");
@@ -124,7 +129,7 @@ fn memory_per_peer_during_rotation_is_within_budget() -> Result<()> {
         .lock()
         .unwrap_or_else(PoisonError::into_inner);
     let mut cluster = LogFixture::new(true)?;
-    let records = cluster.join_peers(1, &Labels::default())?;
+    let records = cluster.join_peers(PEER_COUNT, 1, &Labels::default())?;
     let staged = cluster.stage_epoch()?;
     let view = cluster.view()?;
     let secrets = [view.epochs.current, staged];
@@ -436,17 +441,17 @@ impl LogFixture {
         }
     }
 
-    /// Joins all remote nodes to the cluster, and returns their signed gossip records. Each node
+    /// Joins `peers` remote nodes to the cluster, and returns their signed gossip records. Each node
     /// announces itself and `endpoints` endpoints.
-    fn join_peers(&mut self, endpoints: u32, labels: &Labels) -> Result<Vec<Vec<u8>>> {
-        for number in 2..=PEER_COUNT + 1 {
+    fn join_peers(&mut self, peers: u32, endpoints: u32, labels: &Labels) -> Result<Vec<Vec<u8>>> {
+        for number in 2..=peers + 1 {
             self.join(number)?;
         }
-        let blocks: Vec<IpNet> = (1..=PEER_COUNT + 1)
+        let blocks: Vec<IpNet> = (1..=peers + 1)
             .map(|number| self.lease(number))
             .collect::<Result<_>>()?;
         let id = self.state.cluster().context("a cluster")?.id();
-        (2..=PEER_COUNT + 1)
+        (2..=peers + 1)
             .zip(&blocks[1..])
             .flat_map(|(number, block)| {
                 let key = key(number);

@@ -86,7 +86,8 @@ const LONG_RUN_ENV: [(&str, &str, &str); 4] = [
 
 /// The variable that makes [`FULL_SIZE_BINARIES`] use more hosts, seeds and inputs.
 const FULL_SIZE_ENV: &str = "OVERLAY_FULL_SIZE";
-const FULL_SIZE_BINARIES: [&str; 3] = [
+const FULL_SIZE_BINARIES: [&str; 4] = [
+    "agent_memory",
     "overlay-core random_input",
     "overlay-protocols random_input",
     "overlay-simulation clusters",
