@@ -92,7 +92,7 @@ fn mounted_package(variable: &str) -> Result<String> {
 
 /// Returns the path at which the machines see the package of the previous release.
 pub fn previous_package() -> Result<String> {
-    mounted_package("OVERLAY_ANSIBLE_PREVIOUS_PACKAGE")
+    mounted_package("OVERLAY_PREVIOUS_PACKAGE")
 }
 
 /// A controller and its hosts.
@@ -184,7 +184,7 @@ impl Site {
     /// Runs the example playbook with the current package and the additional `options`. Fails if a
     /// join token appears in a file, a command line, a journal or Ansible's output.
     pub fn play(&self, inventory: &Inventory, options: &str) -> Result<Play> {
-        let package = mounted_package("OVERLAY_ANSIBLE_PACKAGE")?;
+        let package = mounted_package("OVERLAY_PACKAGE")?;
         self.controller.write(
             "/root/inventory.json",
             &inventory.render(&package, &self.host_variables),
@@ -259,7 +259,7 @@ impl Site {
 }
 
 fn boot_machine(cluster: &Cluster, node: u32, name: &str) -> Result<Machine> {
-    let package = path_from_env("OVERLAY_ANSIBLE_PACKAGE")?;
+    let package = path_from_env("OVERLAY_PACKAGE")?;
     let packages = package.parent().context("a package without a directory")?;
     let source = source_dir();
     let containers: Vec<&str> = cluster

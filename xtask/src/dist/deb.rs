@@ -68,8 +68,10 @@ pub fn build(
     dpkg_deb
         .args(["--root-owner-group", "--threads-max=1"])
         .args(match compression {
-            Compression::Small => ["-Zxz", "-z2"],
-            Compression::Fast => ["-Znone", "-z0"],
+            Compression::Small => ["-Zxz", "-z2", "--uniform-compression"],
+            // apt computes four hashes of the file, which takes longer than this compression.
+            // The control archive uses gzip, because the Ansible role cannot read zstd.
+            Compression::Fast => ["-Zzstd", "-z1", "--no-uniform-compression"],
         })
         .arg("--build")
         .arg(stage)

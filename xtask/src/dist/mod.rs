@@ -171,7 +171,8 @@ pub fn build_test_image(
     kubernetes::build(workspace, &builds, &release, &name, Compression::Fast, out)
 }
 
-/// Builds only the Debian package, for tests, from the existing binaries in `programs`.
+/// Builds only the Debian package, for tests, from the existing binaries in `programs`. The
+/// package omits the Kubernetes agent, which would almost double its size.
 pub fn build_test_deb(
     workspace: &Workspace,
     release: &Release,
@@ -181,7 +182,8 @@ pub fn build_test_deb(
 ) -> Result<PathBuf> {
     tools::ensure(workspace, TOOLS)?;
     let native = Target::native()?;
-    let programs = binaries::copy_stripped(workspace, native, programs, &binaries::ALL)?;
+    let names = [tree::PROGRAMS[0], tree::PROGRAMS[1], tree::PLUGIN];
+    let programs = binaries::copy_stripped(workspace, native, programs, &names)?;
     let sources = Sources {
         programs: &programs,
         native_programs: &programs,

@@ -101,8 +101,7 @@ const DEPENDENCIES: &[Dependency] = &[
     },
     Dependency {
         tests: &["plain_package"],
-        requires: Some(SkipReason::PreviousRelease),
-        prepare: |it| packages::prepare(it, &previous_release::build(it)?),
+        prepare: |it| Ok(vec![("OVERLAY_DEBIAN", packages::debian_rootfs(it)?)]),
         ..NONE
     },
     Dependency {
@@ -134,13 +133,29 @@ const DEPENDENCIES: &[Dependency] = &[
     },
     Dependency {
         long_tests: &["*ansible"],
-        prepare: packages::prepare_for_ansible,
+        prepare: |it| {
+            Ok(vec![(
+                "OVERLAY_ANSIBLE_DEBIAN",
+                packages::ansible_rootfs(it)?,
+            )])
+        },
         ..NONE
     },
     Dependency {
-        tests: &["plain_ansible_upgrade"],
+        tests: &["plain_package"],
+        long_tests: &["*ansible"],
+        prepare: |it| Ok(vec![("OVERLAY_PACKAGE", packages::pack_current(it)?)]),
+        ..NONE
+    },
+    Dependency {
+        tests: &["plain_ansible_upgrade", "plain_package"],
         requires: Some(SkipReason::PreviousRelease),
-        prepare: |it| packages::prepare_for_ansible_upgrade(it, &previous_release::build(it)?),
+        prepare: |it| {
+            Ok(vec![(
+                "OVERLAY_PREVIOUS_PACKAGE",
+                packages::pack_previous(it)?,
+            )])
+        },
         ..NONE
     },
     Dependency {

@@ -20,8 +20,8 @@ const RECIPE_VERSION: &str = "1";
 /// The packages of the controller and the hosts in the Ansible tests.
 const ANSIBLE_PACKAGES: &str = "systemd,dbus,openssh-server,openssh-client,sudo,ansible-core,python3-apt,nftables,iproute2,procps,kmod,ufw,firewalld";
 
-/// The hosts in the Ansible tests mount this directory, so it has the packages of both releases.
-const ANSIBLE_PACKAGE_DIR: &str = "packages-for-ansible";
+/// The simulated hosts mount this directory, so it has the packages of both releases.
+const PACKAGE_DIR: &str = "packages";
 
 const TOOLS: &[tools::Tool] = &[tools::Tool {
     probe: &["mmdebstrap"],
@@ -29,59 +29,21 @@ const TOOLS: &[tools::Tool] = &[tools::Tool {
     purpose: "installs a Debian system for the package tests",
 }];
 
-/// Builds the root file system and both packages. Returns each path with the environment variable
-/// that passes it to tests.
-///
-/// `previous_overlay` is the `overlay` binary of the previous release.
-pub fn prepare(
-    workspace: &Workspace,
-    previous_overlay: &Path,
-) -> Result<Vec<(&'static str, PathBuf)>> {
-    let debian = debian_rootfs(workspace)?;
-    let _timed = ui::timed("packaging this release and the previous release");
-    let out = workspace.cache_dir().join("packages");
-    create_dir_atomically(&out, |_| Ok(()))?;
-    Ok(vec![
-        ("OVERLAY_DEBIAN", debian),
-        ("OVERLAY_PACKAGE", pack_current(workspace, &out)?),
-        (
-            "OVERLAY_PREVIOUS_PACKAGE",
-            pack_previous(workspace, previous_overlay, &out)?,
-        ),
-    ])
-}
-
-/// Like [`prepare`], for the tests that run the Ansible role. Their controller and hosts boot from
-/// the same root file system.
-pub fn prepare_for_ansible(workspace: &Workspace) -> Result<Vec<(&'static str, PathBuf)>> {
-    let key = [RECIPE_VERSION, SUITE, ANSIBLE_PACKAGES];
-    let debian = install_debian(workspace, "ansible", &key, ANSIBLE_PACKAGES)?;
-    let _timed = ui::timed("building the packages for the Ansible tests");
-    let out = workspace.cache_dir().join(ANSIBLE_PACKAGE_DIR);
-    create_dir_atomically(&out, |_| Ok(()))?;
-    Ok(vec![
-        ("OVERLAY_ANSIBLE_DEBIAN", debian),
-        ("OVERLAY_ANSIBLE_PACKAGE", pack_current(workspace, &out)?),
-    ])
-}
-
-/// Builds the package from which the Ansible role upgrades. Call [`prepare_for_ansible`] first.
-pub fn prepare_for_ansible_upgrade(
-    workspace: &Workspace,
-    previous_overlay: &Path,
-) -> Result<Vec<(&'static str, PathBuf)>> {
-    let out = workspace.cache_dir().join(ANSIBLE_PACKAGE_DIR);
-    let package = pack_previous(workspace, previous_overlay, &out)?;
-    Ok(vec![("OVERLAY_ANSIBLE_PREVIOUS_PACKAGE", package)])
-}
-
-fn pack_current(workspace: &Workspace, out: &Path) -> Result<PathBuf> {
+/// Builds the package of the current release, and deletes the packages of earlier runs.
+pub fn pack_current(workspace: &Workspace) -> Result<PathBuf> {
+    let _timed = ui::timed("packaging this release");
+    let out = &workspace.cache_dir().join(PACKAGE_DIR);
+    create_dir_atomically(out, |_| Ok(()))?;
     let overlay = &workspace.overlay_binary(false);
     let release = Release::from_git(workspace)?;
     dist::build_test_deb(workspace, &release, directory_of(overlay)?, None, out)
 }
 
-fn pack_previous(workspace: &Workspace, overlay: &Path, out: &Path) -> Result<PathBuf> {
+/// Builds the package of the previous release. Call [`pack_current`] first.
+pub fn pack_previous(workspace: &Workspace) -> Result<PathBuf> {
+    let overlay = &previous_release::build(workspace)?;
+    let _timed = ui::timed("packaging the previous release");
+    let out = &workspace.cache_dir().join(PACKAGE_DIR);
     let release = Release {
         version: "0".to_owned(),
         epoch: Release::from_git(workspace)?.epoch,
@@ -101,6 +63,12 @@ fn directory_of(binary: &Path) -> Result<&Path> {
 /// the shared cache on first use.
 pub fn debian_rootfs(workspace: &Workspace) -> Result<PathBuf> {
     install_debian(workspace, "debian", &[RECIPE_VERSION, SUITE], "nftables")
+}
+
+/// Returns the root file system from which the controller and the hosts of the Ansible tests boot.
+pub fn ansible_rootfs(workspace: &Workspace) -> Result<PathBuf> {
+    let key = [RECIPE_VERSION, SUITE, ANSIBLE_PACKAGES];
+    install_debian(workspace, "ansible", &key, ANSIBLE_PACKAGES)
 }
 
 /// Returns the cache entry for `kind` and `key`: a Debian system with the comma-separated
