@@ -46,7 +46,7 @@
   when: ansible_check_mode and (overlay_needs_restart or not overlay_host.status)
 
 - name: Start the agent
-  ansible.builtin.service:
+  ansible.builtin.systemd:
     name: overlay-agent
     state: "{{ 'restarted' if overlay_needs_restart else 'started' }}"
   when: not ansible_check_mode
