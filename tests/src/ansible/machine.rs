@@ -76,6 +76,10 @@ impl Machine {
             let errors = fs::read_to_string(&log).unwrap_or_default();
             format!("boot {name}: {errors}")
         })?;
+        machine.write(
+            "/usr/lib/python3/dist-packages/usercustomize.py",
+            include_str!("usercustomize.py"),
+        )?;
         Ok(machine)
     }
 

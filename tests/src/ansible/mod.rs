@@ -45,7 +45,7 @@ const SOURCE_MOUNT: &str = "/srv/ansible";
 
 const PLAY_TIMEOUT: Duration = Duration::from_secs(900);
 /// Pause between two searches for tokens during a run. An Ansible module runs for longer.
-const SEARCH_INTERVAL: Duration = Duration::from_millis(50);
+const SEARCH_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The fields of listed objects that change with health and traffic.
 const VOLATILE_FIELDS: [&str; 5] = [
@@ -67,9 +67,14 @@ const FIREWALL: &str = "table inet filter {
 }
 ";
 
-/// Ansible's default SSH arguments without compression, which takes 20 s for each copy of the package.
-const SETTINGS: &str = "[ssh_connection]
-ssh_args = -o ControlMaster=auto -o ControlPersist=60s -c aes128-gcm@openssh.com
+/// Settings that save CPU time. By default, Ansible polls its workers every millisecond, and
+/// compresses SSH traffic. Pipelining stays off, because the role must turn it on.
+const SETTINGS: &str = "[defaults]
+internal_poll_interval = 0.02
+interpreter_python = /usr/bin/python3
+remote_tmp = /root/.ansible/tmp
+[ssh_connection]
+ssh_args = -o ControlMaster=auto -o ControlPersist=900s -c aes128-gcm@openssh.com -o KexAlgorithms=curve25519-sha256
 ";
 
 /// Returns the directory with the role and the example playbook.
@@ -198,7 +203,7 @@ impl Site {
         );
         // A guest has one slow CPU, which the search would take from Ansible.
         let (timeout, interval) = match in_test_vm()? {
-            true => (PLAY_TIMEOUT * 2, SEARCH_INTERVAL * 100),
+            true => (PLAY_TIMEOUT * 2, SEARCH_INTERVAL * 50),
             false => (PLAY_TIMEOUT, SEARCH_INTERVAL),
         };
         let machines: Vec<&Machine> = self.hosts.values().chain([&self.controller]).collect();

@@ -34,7 +34,9 @@ pub fn find_transient_tokens(machine: &Machine) -> BTreeSet<String> {
     }
     let processes = fs::read_dir(machine.path("/proc"));
     for process in processes.into_iter().flatten().flatten() {
-        search_file(&process.path().join("cmdline"), &mut found);
+        if process.file_name().to_string_lossy().parse::<u32>().is_ok() {
+            search_file(&process.path().join("cmdline"), &mut found);
+        }
     }
     let on_machine = |path| format!("{path} on {}", machine.name);
     found.into_iter().map(on_machine).collect()
