@@ -1,7 +1,7 @@
-//! Runs the Ansible role from a controller against three hosts, over SSH.
+//! Runs the Ansible role from a controller against up to three hosts, over SSH.
 //!
 //! The controller and the hosts are Debian machines with their own root directories.
-//! `cargo xtask test ansible --long` provides the root directory and the packages. The controller
+//! `cargo xtask test ansible` provides the root directory and the packages. The controller
 //! reads the role and the example playbook from `docs/ansible` at run time.
 
 mod inventory;
@@ -122,6 +122,15 @@ impl Site {
 
     /// Like [`Self::boot`]. `hosts` describes the underlay and the three hosts.
     pub fn boot_in(hosts: Spec) -> Result<Self> {
+        Self::boot_nodes(hosts, &HOSTS)
+    }
+
+    /// Like [`Self::boot`], without the third host.
+    pub fn boot_two_hosts() -> Result<Self> {
+        Self::boot_nodes(spec_with_containers(&["a", "b", "c"]), &HOSTS[..2])
+    }
+
+    fn boot_nodes(hosts: Spec, nodes: &[u32]) -> Result<Self> {
         let spare = NodeSpec::new().container("d", &[]);
         let cluster = Cluster::new(hosts.node(spare).node(NodeSpec::new()))?;
         let controller = boot_machine(&cluster, CONTROLLER, "controller")?;
@@ -138,7 +147,7 @@ impl Site {
             environment: "",
             host_variables: BTreeMap::new(),
         };
-        for node in HOSTS {
+        for &node in nodes {
             site.boot_host(node, &node_name(node))?;
         }
         Ok(site)

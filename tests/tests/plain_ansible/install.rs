@@ -216,7 +216,7 @@ fn overlapping_subnets_are_refused_before_any_change() -> Result<()> {
 #[test]
 #[ignore = "runs the playbook: run with --long"]
 fn no_host_joins_if_ansible_would_write_the_token_to_a_file() -> Result<()> {
-    let mut site = Site::boot()?;
+    let mut site = Site::boot_two_hosts()?;
     site.environment = "ANSIBLE_KEEP_REMOTE_FILES=1";
     site.play(&inventory(&[1], &[2]), "")?
         .expect_failure(&["would write the join token to a file"])?;

@@ -1,12 +1,12 @@
-//! Tests the Ansible role with Debian's Ansible. The playbook runs need `--long`. Each of them also
-//! checks that no join token leaks.
+//! Tests the Ansible role with Debian's Ansible. Each playbook run also checks that no join token
+//! leaks.
 
 mod firewalls;
 mod install;
 mod lint;
 mod membership;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use overlay_tests::ansible::{Inventory, Site};
 use serde_json::{Value, json};
 
@@ -29,4 +29,17 @@ fn node_fields(site: &Site, via_node: u32, field: &str) -> Result<Value> {
         fields[name] = node[field].clone();
     }
     Ok(fields)
+}
+
+#[test]
+fn playbook_connects_containers_on_two_empty_hosts() -> Result<()> {
+    let mut site = Site::boot_two_hosts()?;
+    site.play(&inventory(&[1], &[2]), "")?.expect_success()?;
+    let roles = node_fields(&site, 1, "role")?;
+    let expected = json!({"node-1": "manager", "node-2": "worker"});
+    ensure!(roles == expected, "{roles}");
+    for container in ["a", "b"] {
+        site.cluster.attach(container, "green", &[])?;
+    }
+    site.cluster.wait_for_ping("a", "b", "green")
 }

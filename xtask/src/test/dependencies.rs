@@ -32,6 +32,9 @@ const NONE: Dependency = Dependency {
     prepare: |_| Ok(Vec::new()),
 };
 
+/// The only default test that runs the Ansible playbook.
+const PLAYBOOK_TEST: &str = "plain_ansible::playbook_connects_containers_on_two_empty_hosts";
+
 const DEPENDENCIES: &[Dependency] = &[
     // Without root, the tests report a skip if a tool is missing.
     Dependency {
@@ -60,6 +63,7 @@ const DEPENDENCIES: &[Dependency] = &[
             "plain_port_ranges",
             "plain_replies",
             "plain_sysctls",
+            PLAYBOOK_TEST,
         ],
         long_tests: &["*ansible"],
         prepare: |it| build::plugin(it, false).map(|()| Vec::new()),
@@ -132,6 +136,7 @@ const DEPENDENCIES: &[Dependency] = &[
         ..NONE
     },
     Dependency {
+        tests: &[PLAYBOOK_TEST],
         long_tests: &["*ansible"],
         prepare: |it| {
             Ok(vec![(
@@ -142,7 +147,7 @@ const DEPENDENCIES: &[Dependency] = &[
         ..NONE
     },
     Dependency {
-        tests: &["plain_package"],
+        tests: &["plain_package", PLAYBOOK_TEST],
         long_tests: &["*ansible"],
         prepare: |it| Ok(vec![("OVERLAY_PACKAGE", packages::pack_current(it)?)]),
         ..NONE
