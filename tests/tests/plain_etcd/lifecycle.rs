@@ -11,7 +11,7 @@ use overlay_tests::{
 
 use super::{
     NETWORK, Traffic, check_accepts_changes, check_stays_out, contents, evict, start,
-    wait_for_role, wait_for_store,
+    wait_for_networks, wait_for_role, wait_for_store,
 };
 use crate::plain_managers::network_names;
 
@@ -19,17 +19,17 @@ const CONTAINERS: [&str; 4] = ["a", "b", "c", "d"];
 const WORKER: u32 = 4;
 
 #[test]
-fn managers_are_replaceable_with_etcd_3_4() -> Result<()> {
-    managers_are_replaceable(Version::V3_4)
+fn managers_and_store_are_replaceable_with_etcd_3_4() -> Result<()> {
+    managers_and_store_are_replaceable(Version::V3_4)
 }
 
 #[test]
 #[ignore = "repeats a test with another etcd release: run with --long"]
-fn managers_are_replaceable_with_etcd_3_5() -> Result<()> {
-    managers_are_replaceable(Version::V3_5)
+fn managers_and_store_are_replaceable_with_etcd_3_5() -> Result<()> {
+    managers_and_store_are_replaceable(Version::V3_5)
 }
 
-fn managers_are_replaceable(version: Version) -> Result<()> {
+fn managers_and_store_are_replaceable(version: Version) -> Result<()> {
     let (mut cluster, etcd, key) = start(&CONTAINERS, 3, version)?;
     for node in 1..=WORKER {
         wait_for_store(&cluster, node, Some(DEFAULT_PREFIX))?;
@@ -62,7 +62,28 @@ fn managers_are_replaceable(version: Version) -> Result<()> {
         }
     }
     cluster.wait_until_healthy()?;
+    check_store_moves(&cluster, &etcd)?;
     traffic.expect_no_loss(&cluster)
+}
+
+/// Moves the state to the Raft log, and from there to another prefix in etcd.
+fn check_store_moves(cluster: &Cluster, etcd: &Etcd) -> Result<()> {
+    let mut networks = Vec::from_iter(network_names(cluster, 1)?);
+    for (prefix, network) in [(None, "in-raft"), (Some("/other"), "in-etcd")] {
+        let target = prefix.map_or_else(|| vec!["raft".to_owned()], |it| etcd.location(it));
+        let moved = cluster.overlay(1, &arguments(&["store", "move"], &target));
+        moved.with_context(|| cluster.diagnostics())?;
+        for node in 1..=WORKER {
+            wait_for_store(cluster, node, prefix)?;
+        }
+        cluster.wait_for_voters(1, 3)?;
+        check_accepts_changes(cluster, 2, network)?;
+        networks.push(network.to_owned());
+        wait_for_networks(cluster, WORKER, &networks)?;
+        cluster.wait_until_healthy()?;
+    }
+    ensure!(!etcd.dump("/other/")?.is_empty(), "the move wrote no keys");
+    Ok(())
 }
 
 #[test]
