@@ -25,12 +25,8 @@ pub fn recording_path() -> Result<PathBuf> {
 }
 
 #[test]
-#[ignore = "writes pictures from a recording: `cargo xtask test encrypted_pictures --long`"]
+#[ignore = "writes pictures to $OVERLAY_PICTURES from the recording of `encrypted_pictures`"]
 fn web_ui_shows_a_recorded_encrypted_cluster() -> Result<()> {
-    if std::env::var_os("OVERLAY_PICTURES").is_none() {
-        eprintln!("SKIPPED: OVERLAY_PICTURES is not set");
-        return Ok(());
-    }
     let recording = fs::read(recording_path()?)
         .context("cannot read the recording: run `cargo xtask test encrypted_pictures --long`")?;
     let responses: Responses = serde_json::from_slice(&recording)?;

@@ -19,13 +19,16 @@ pub enum TestKind {
     Measurement,
     /// An end-to-end test that writes files for the documentation. It needs `--long` and a filter.
     OnRequest,
-    /// An ignored test that xtask never runs, such as a generator of seeds.
+    /// An ignored test that xtask does not run, such as a generator of seeds, or a test whose reason
+    /// names a `$VARIABLE` that is not set.
     Manual,
 }
 
 impl TestKind {
     fn of_ignored(reason: &str, is_end_to_end: bool) -> Self {
-        if !is_end_to_end && !reason.contains("--long") {
+        let mut variables = reason.split(' ').filter_map(|word| word.strip_prefix('$'));
+        let lacks_variable = variables.any(|name| std::env::var_os(name).is_none());
+        if lacks_variable || (!is_end_to_end && !reason.contains("--long")) {
             Self::Manual
         } else if reason.starts_with("writes ") {
             Self::OnRequest
@@ -82,6 +85,8 @@ mod tests {
             ("ten minutes", true, TestKind::Long),
             ("needs an idle machine", true, TestKind::Measurement),
             ("writes pictures", true, TestKind::OnRequest),
+            ("writes to $PATH", true, TestKind::OnRequest),
+            ("writes to $OVERLAY_NEVER_SET", true, TestKind::Manual),
         ] {
             assert_eq!(
                 TestKind::of_ignored(reason, is_end_to_end),
