@@ -5,10 +5,10 @@ use std::{
     io::{BufRead as _, BufReader, Read as _, Write as _},
     net::{Ipv4Addr, TcpStream},
     path::Path,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::{Value, json};
 
 use crate::lab::{Netns, command::BackgroundProcess, eventually};
@@ -22,6 +22,10 @@ const DRIVER_TIMEOUT: Duration = Duration::from_secs(90);
 pub const TAB: &str = "\u{e004}";
 pub const ENTER: &str = "\u{e007}";
 pub const ESCAPE: &str = "\u{e00c}";
+
+/// The JavaScript expression behind [`Browser::texts`]. Its first argument is the selector.
+const TEXTS: &str = "[...document.querySelectorAll(arguments[0])]
+    .map((it) => it.innerText ?? it.getAttribute('aria-label') ?? it.textContent)";
 
 pub struct Browser<'a> {
     netns: &'a Netns,
@@ -52,6 +56,16 @@ impl<'a> Browser<'a> {
             "--disable-component-update",
             "--disable-sync",
             "--disable-dev-shm-usage",
+            // The toolbar is otherwise rendered and animated even in headless mode.
+            "--kiosk",
+            "--force-prefers-reduced-motion",
+            "--disable-smooth-scrolling",
+            "--disable-features=InitialWebUI,WebUIReloadButton,WebUIOmniboxPopup,\
+             WebUIOmniboxAimPopup,PreloadTopChromeWebUI,BackForwardCache,RenderDocument,\
+             SpareRendererForSitePerProcess",
+            // Messages between processes cost more than messages between threads.
+            "--in-process-gpu",
+            "--enable-features=NetworkServiceInProcess2",
             &profile,
         ];
         if rustix::process::geteuid().is_root() {
@@ -59,6 +73,7 @@ impl<'a> Browser<'a> {
         }
         let capabilities = json!({"capabilities": {"alwaysMatch": {
             "goog:chromeOptions": {"args": arguments},
+            "timeouts": {"script": DRIVER_TIMEOUT.as_secs() * 1000},
             "goog:loggingPrefs": {"browser": "SEVERE"},
         }}});
         let session = browser.request("POST", "/session", &capabilities)?;
@@ -139,9 +154,7 @@ impl<'a> Browser<'a> {
     /// Returns the visible text, or else the screen-reader label, of each element that matches
     /// `selector`.
     pub fn texts(&self, selector: &str) -> Result<Vec<String>> {
-        let texts = "[...document.querySelectorAll(arguments[0])]
-            .map((it) => it.innerText ?? it.getAttribute('aria-label') ?? it.textContent)";
-        Ok(serde_json::from_value(self.evaluate(texts, &[selector])?)?)
+        Ok(serde_json::from_value(self.evaluate(TEXTS, &[selector])?)?)
     }
 
     /// Waits until an element that matches `selector` contains all of `parts`, and returns its
@@ -152,20 +165,22 @@ impl<'a> Browser<'a> {
         parts: &[&str],
         timeout: Duration,
     ) -> Result<String> {
-        let started = Instant::now();
-        loop {
-            let texts = self.texts(selector)?;
-            if let Some(text) = texts
-                .iter()
-                .find(|text| parts.iter().all(|it| text.contains(it)))
-            {
-                return Ok(text.clone());
-            }
-            ensure!(
-                started.elapsed() < timeout,
-                "after {timeout:?} `{selector}` lacks {parts:?}: {texts:?}"
-            );
-            std::thread::sleep(Duration::from_millis(30));
+        // The page does the polling, because each WebDriver request passes through three processes.
+        let script = format!(
+            "(async () => {{
+                const [parts, deadline] = [[...arguments].slice(1), performance.now() + {}];
+                for (;;) {{
+                    const texts = {TEXTS};
+                    const found = texts.find((text) => parts.every((it) => text.includes(it)));
+                    if (found !== undefined || performance.now() > deadline) return found ?? texts;
+                    await new Promise((resolve) => setTimeout(resolve, 50));
+                }}
+            }})()",
+            timeout.as_millis()
+        );
+        match self.evaluate(&script, &[&[selector], parts].concat())? {
+            Value::String(text) => Ok(text),
+            texts => bail!("after {timeout:?} `{selector}` lacks {parts:?}: {texts}"),
         }
     }
 
@@ -186,6 +201,12 @@ impl<'a> Browser<'a> {
         let strokes: Vec<_> = keys.chars().flat_map(stroke).collect();
         let actions = json!({"actions": [{"type": "key", "id": "keys", "actions": strokes}]});
         self.request("POST", "/actions", &actions).map(drop)
+    }
+
+    /// Inserts `text` into the focused element at once, so that the page is redrawn only once.
+    pub fn paste(&self, text: &str) -> Result<()> {
+        self.devtools("Input.insertText", &json!({"text": text}))
+            .map(drop)
     }
 
     /// Returns the errors that the browser console has logged since the last call, such as

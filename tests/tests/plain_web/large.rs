@@ -157,7 +157,8 @@ fn check_navigation_with_a_thousand_hosts(browser: &Browser) -> Result<()> {
 
     browser.click("a[href='#containers']")?;
     browser.wait_for_text("main", &["Showing the first 200 of 4,500 rows"], UI_TIMEOUT)?;
-    browser.press("/backup-992")?;
+    browser.press("/")?;
+    browser.paste("backup-992")?;
     browser.wait_for_text(
         "tbody tr:only-child",
         &["backup-992", "node-992", "unencrypted"],

@@ -111,7 +111,8 @@ fn check_dependencies_and_flows(browser: &Browser, fixture: &ServiceFixture) -> 
     assert_layout_ok(browser)?;
 
     browser.click("a[href='#flows']")?;
-    browser.press(&format!("/{} refused", closed_port.ip()))?;
+    browser.press("/")?;
+    browser.paste(&format!("{} refused", closed_port.ip()))?;
     let row = ["client:", "billing:9", "refused by the server"];
     browser.wait_for_text("tbody tr:only-child", &row, UI_TIMEOUT)?;
     browser.press(ESCAPE)?;
@@ -294,7 +295,8 @@ fn check_list_search(browser: &Browser, fixture: &ServiceFixture) -> Result<()> 
         browser.click(&format!("a[href='#{list}']"))?;
         browser.wait_for_text("tbody tr", row, UI_TIMEOUT)?;
         browser.save_screenshot(&format!("running-{list}"))?;
-        browser.press(&format!("/{search}"))?;
+        browser.press("/")?;
+        browser.paste(search)?;
         let rows = browser.texts("tbody tr")?;
         ensure!(
             rows.len() == 1 && rows[0].contains(row[0]),
@@ -304,7 +306,7 @@ fn check_list_search(browser: &Browser, fixture: &ServiceFixture) -> Result<()> 
             browser.texts("main img")?.is_empty(),
             "a label was rendered as HTML"
         );
-        browser.press("zz")?;
+        browser.paste("zz")?;
         browser.wait_for_text("main", &["Nothing matches"], UI_TIMEOUT)?;
         browser.press(ESCAPE)?;
         assert_layout_ok(browser)?;
@@ -322,9 +324,10 @@ fn check_keyboard_navigation(browser: &Browser) -> Result<()> {
         )
     };
     for _ in 0..30 {
-        if !has_focus()? {
-            browser.press(TAB)?;
+        if has_focus()? {
+            break;
         }
+        browser.press(TAB)?;
     }
     browser.press(ENTER)?;
     browser.wait_for_text("#details h2", &["billing"], UI_TIMEOUT)?;

@@ -145,7 +145,8 @@ fn check_address_search(browser: &Browser) -> Result<()> {
         ("10.0.0.3", "api-1"),
         (SERVICE_ADDRESS, "db"),
     ] {
-        browser.press(&format!("/{ESCAPE}{address}"))?;
+        browser.press(&format!("/{ESCAPE}"))?;
+        browser.paste(address)?;
         wait_for(browser, "#details li:only-child", &[name, address])?;
     }
     browser.click("#details [data-select*=service]")?;

@@ -84,7 +84,7 @@ fn assert_layout_ok(browser: &Browser) -> Result<()> {
             outside: boxes('#map text').some(leaves),
         }).filter(([, is]) => is).map(([fault]) => fault);
     })()";
-    eventually(Duration::from_secs(5), || {
+    eventually(UI_TIMEOUT, || {
         let faults = browser.evaluate(faults, &[])?;
         ensure!(faults == json!([]), "{faults}");
         Ok(())
