@@ -16,7 +16,7 @@ impl Cluster {
     /// Returns the probe results for the path from node `from` to node `to`, for one kind of
     /// network (encrypted or plain).
     pub fn probed_path(&self, from: u32, to: u32, kind: &str) -> Result<Value> {
-        let peers = self.json(from, &["peers"])?;
+        let peers: Value = serde_json::from_str(&self.agent(from)?.get_ok("/v1/peers")?)?;
         let mut all = peers.as_array().into_iter().flatten();
         let peer = all.find(|peer| peer["name"] == node_name(to).as_str());
         let paths = peer.and_then(|peer| peer["paths"].as_array());

@@ -495,9 +495,9 @@ impl Cluster {
     /// both endpoints.
     pub fn wait_for_ping(&self, from: &str, to: &str, network: &str) -> Result<()> {
         eventually(SETTLE_TIMEOUT, || {
-            let ping = self.lab.ping(from, to, network)?.count(1).run()?;
-            ensure!(ping.received > 0, "{from} does not reach {to} in {network}");
-            Ok(())
+            let ping = self.lab.ping(from, to, network)?.count(1);
+            ping.expect_replies_within(1)
+                .with_context(|| format!("{from} does not reach {to} in {network}"))
         })
         .with_context(|| self.diagnostics())
     }

@@ -306,7 +306,6 @@ impl Lab {
         eventually(Duration::from_secs(30), || {
             self.ping(from, to, network)?.count(1).expect_no_loss()
         })
-        .map(drop)
     }
 
     /// Starts capturing the frames that the nodes send on the underlay. Each frame is captured

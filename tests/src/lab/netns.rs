@@ -6,14 +6,15 @@ use std::{
     os::fd::AsFd as _,
     path::{Path, PathBuf},
     process::Command,
+    sync::atomic::{AtomicBool, Ordering},
     thread::{self, JoinHandle},
 };
 
 use anyhow::{Context as _, Result, anyhow};
 use rtnetlink::{LinkUnspec, packet_route::link::LinkMessage};
 use rustix::{
-    mount::{UnmountFlags, unmount},
-    thread::{LinkNameSpaceType, move_into_link_name_space},
+    mount::{UnmountFlags, mount_bind, unmount},
+    thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space, unshare_unsafe},
 };
 
 use super::{WIRE, command};
@@ -29,7 +30,7 @@ pub struct Netns {
 
 impl Netns {
     pub fn new(name: &str) -> Result<Self> {
-        command::run_args("ip", &format!("netns add {name}"))?;
+        create(name).with_context(|| format!("create the network namespace {name}"))?;
         let netns = Self {
             name: name.to_owned(),
         };
@@ -177,6 +178,24 @@ impl Netns {
         let path = self.path();
         File::open(&path).with_context(|| format!("open {}", path.display()))
     }
+}
+
+/// Creates a named namespace. The first call runs `ip`, which makes [`DIRECTORY`] a shared mount.
+fn create(name: &str) -> Result<()> {
+    static HAS_DIRECTORY: AtomicBool = AtomicBool::new(false);
+    if !HAS_DIRECTORY.load(Ordering::Relaxed) {
+        command::run_args("ip", &format!("netns add {name}"))?;
+        HAS_DIRECTORY.store(true, Ordering::Relaxed);
+        return Ok(());
+    }
+    let path = Path::new(DIRECTORY).join(name);
+    File::create_new(&path)?;
+    let creator = thread::spawn(move || -> Result<()> {
+        // SAFETY: `NEWNET` does not unshare the file descriptor table.
+        unsafe { unshare_unsafe(UnshareFlags::NEWNET) }?;
+        Ok(mount_bind("/proc/thread-self/ns/net", path)?)
+    });
+    creator.join().map_err(|_| anyhow!("the thread panicked"))?
 }
 
 fn move_into(file: &File) -> Result<()> {

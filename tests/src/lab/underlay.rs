@@ -129,17 +129,17 @@ impl Underlay {
                 }
             }
             Topology::Router => {
-                self.netns.set_up(&port)?;
-                netns.set_up(WIRE)?;
+                let mut on_router = vec![format!("link set {port} up")];
+                let mut on_node = vec![format!("link set {WIRE} up")];
                 for family in node.families() {
                     let (ip, gateway, length) = routed_vtep(family, u8::try_from(index)?);
-                    self.netns.ip(&format!(
-                        "addr add {gateway}/{length} dev {port} {}",
-                        nodad(gateway)
-                    ))?;
-                    netns.ip(&format!("addr add {ip}/{length} dev {WIRE} {}", nodad(ip)))?;
-                    netns.ip(&format!("route add default via {gateway}"))?;
+                    let flags = nodad(ip);
+                    on_router.push(format!("addr add {gateway}/{length} dev {port} {flags}"));
+                    on_node.push(format!("addr add {ip}/{length} dev {WIRE} {flags}"));
+                    on_node.push(format!("route add default via {gateway}"));
                 }
+                self.netns.batch("ip", &on_router.join("\n"))?;
+                netns.batch("ip", &on_node.join("\n"))?;
             }
             Topology::Cable => {}
         }

@@ -2,6 +2,7 @@
 //! corruption.
 
 mod backend;
+mod icmp_echo;
 mod iperf;
 mod paced_flow;
 mod ping;

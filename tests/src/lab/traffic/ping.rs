@@ -1,9 +1,10 @@
-//! Runs ping(8) in a network namespace and parses its output.
+//! Pings from a network namespace. ping(8) runs only where a test needs its options or its output.
 
-use std::{net::IpAddr, process::Command, time::Duration};
+use std::{net::IpAddr, process::Command, thread, time::Duration};
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 
+use super::icmp_echo::IcmpEcho;
 use crate::lab::{Netns, command};
 
 /// A builder for one run of ping.
@@ -13,7 +14,8 @@ pub struct Ping<'a> {
     to: IpAddr,
     count: u32,
     interval: Duration,
-    size: Option<u32>,
+    size: u32,
+    dont_fragment: bool,
     extra: Vec<String>,
 }
 
@@ -47,7 +49,8 @@ impl<'a> Ping<'a> {
             to,
             count: 5,
             interval: Duration::from_millis(20),
-            size: None,
+            size: 56,
+            dont_fragment: false,
             extra: Vec::new(),
         }
     }
@@ -64,13 +67,14 @@ impl<'a> Ping<'a> {
 
     /// Sets the number of payload bytes after the ICMP header.
     pub fn size(mut self, size: u32) -> Self {
-        self.size = Some(size);
+        self.size = size;
         self
     }
 
     /// Forbids fragmentation, including by the sender (`-M do`).
-    pub fn dont_fragment(self) -> Self {
-        self.option("-M").option("do")
+    pub fn dont_fragment(mut self) -> Self {
+        self.dont_fragment = true;
+        self
     }
 
     /// Sets the size of the whole IP packet, and forbids fragmentation.
@@ -109,8 +113,9 @@ impl<'a> Ping<'a> {
         let (wait, count) = (seconds.to_string(), self.count.to_string());
         ping.args(["-n", "-W", &wait, "-c", &count]);
         ping.args(["-i", &format!("{interval:.3}")]);
-        if let Some(size) = self.size {
-            ping.args(["-s", &size.to_string()]);
+        ping.args(["-s", &self.size.to_string()]);
+        if self.dont_fragment {
+            ping.args(["-M", "do"]);
         }
         ping.args(&self.extra).arg(self.to.to_string());
         let timeout = self.interval * self.count * 3 + Duration::from_secs(20);
@@ -119,9 +124,19 @@ impl<'a> Ping<'a> {
         parse(&text).with_context(|| format!("`{}` printed: {text}", command::display(&ping)))
     }
 
-    /// Runs ping, and fails if any packet is lost.
-    pub fn expect_no_loss(&self) -> Result<PingResult> {
-        let result = self.run_with_timeout(5)?;
+    /// Pings, and fails if any packet is lost.
+    pub fn expect_no_loss(&self) -> Result<()> {
+        self.expect_replies_within(5)
+    }
+
+    /// Like [`Self::expect_no_loss`], but waits only `seconds` after the last request.
+    pub(crate) fn expect_replies_within(&self, seconds: u32) -> Result<()> {
+        if self.extra.is_empty() {
+            return self
+                .exchange_echoes(Duration::from_secs(seconds.into()))
+                .with_context(|| format!("ping {} from {}", self.to, self.from.name()));
+        }
+        let result = self.run_with_timeout(seconds)?;
         if result.lost() > 0 {
             bail!(
                 "{} → {}: {} of {} lost: {}",
@@ -132,7 +147,23 @@ impl<'a> Ping<'a> {
                 result.output
             );
         }
-        Ok(result)
+        Ok(())
+    }
+
+    fn exchange_echoes(&self, timeout: Duration) -> Result<()> {
+        let mut echo = IcmpEcho::open(self.from, self.to)?;
+        if self.dont_fragment {
+            echo.forbid_fragmentation()?;
+        }
+        for sequence in 1..=u16::try_from(self.count)? {
+            if sequence > 1 {
+                thread::sleep(self.interval);
+            }
+            echo.send(sequence, self.size)?;
+        }
+        let lost = echo.count_lost(timeout)?;
+        ensure!(lost == 0, "{lost} of {} lost", self.count);
+        Ok(())
     }
 }
 
