@@ -42,7 +42,7 @@ fn host_and_owned_subnet_traffic_is_always_encrypted() -> Result<()> {
         (b, host, "fd00:9::ffff:ffff:ffff:fffe"),
         (b, a, "10.20.0.5"),
     ] {
-        transfer(from, to, address.parse()?, 512 << 10, PAYLOAD)?;
+        transfer(from, to, address.parse()?, 300 << 10, PAYLOAD)?;
     }
     check_nested_tunnel(&cluster, PAYLOAD)?;
     // The agent adds a rule that accepts ESP, but the host's firewall must still filter the

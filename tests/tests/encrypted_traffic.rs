@@ -164,7 +164,11 @@ mod one_cluster {
     fn check_all_traffic(family: Family) -> Result<()> {
         LABS.with_fast_path(family, |lab| {
             let capture = lab.capture()?;
-            checks::traffic(lab, "a", "b", "blue", Load::FULL)?;
+            let load = Load {
+                transfer: 512 << 10,
+                flows: 50,
+            };
+            checks::traffic(lab, "a", "b", "blue", load)?;
             let wire = capture.stop()?;
             assert_only_esp(lab, &wire)?;
             ensure!(

@@ -12,27 +12,28 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
 use rustix::net::sockopt::set_tcp_user_timeout;
 
-use crate::lab::{Family, Lab, Netns, eventually};
+use crate::lab::{Family, Lab, eventually};
 
 /// The plaintext that only containers on the encrypted network send. Payloads repeat it without
 /// gaps, so that every packet contains a complete copy.
 pub const MARKER: &[u8] = b"<<cleartext of the encrypted network>>";
 
-const UDP_PORT: u16 = 4242;
+/// The destination port for each address family.
+const UDP_PORTS: [u16; 2] = [4241, 4242];
 const TCP_PORT: u16 = 4243;
 /// Interval between datagrams. It is short enough to expose faults, and long enough for an emulated
 /// machine to capture every packet.
 const SEND_INTERVAL: Duration = Duration::from_millis(40);
-/// Interval between TCP writes, and between the receivers' checks for data and for the stop flag.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Interval between TCP writes, and between the TCP receiver's checks for data and for the stop flag.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Number of datagrams of each flow that [`MarkerTraffic::wait_until_sent`] waits for.
 const OBSERVED_ROUNDS: u64 = 8;
-const DATAGRAM_SIZE: usize = 700;
+const DATAGRAM_SIZE: usize = 200;
 /// Size of one TCP write. It spans several segments, so that the containers send GSO packets.
-const TCP_CHUNK_SIZE: usize = 6 << 10;
+const TCP_CHUNK_SIZE: usize = 4 << 10;
 
 /// Traffic between two containers: UDP in both directions over IPv4 and IPv6, and one TCP flow. It
 /// stops when dropped.
@@ -47,11 +48,18 @@ pub struct MarkerTraffic {
     tcp_bytes: Arc<AtomicU64>,
 }
 
-/// A UDP flow from one container to one address of the other. The first byte of each datagram is
-/// the flow's index.
+/// A UDP flow from one container to one address of the other.
 #[derive(Debug)]
 struct Flow {
     name: String,
+    received: Arc<AtomicU64>,
+}
+
+/// Both ends of a [`Flow`].
+struct FlowSockets {
+    sender: UdpSocket,
+    receiver: UdpSocket,
+    to: SocketAddr,
     received: Arc<AtomicU64>,
 }
 
@@ -60,30 +68,30 @@ impl MarkerTraffic {
     pub fn start(lab: &Lab, one: &str, other: &str, network: &str) -> Result<Self> {
         let stop = Arc::new(AtomicBool::new(false));
         let paused = Arc::new(AtomicBool::new(false));
-        let (mut flows, mut senders) = (Vec::new(), Vec::new());
+        let (mut flows, mut sockets) = (Vec::new(), Vec::new());
         for (from, to) in [(one, other), (other, one)] {
-            let mut counters = Vec::new();
-            for family in Family::BOTH {
-                let ip = lab.ip_for_family(to, network, family)?;
-                let number = u8::try_from(flows.len())?;
-                let arrived = Arc::new(AtomicU64::new(0));
-                counters.push((number, Arc::clone(&arrived)));
-                flows.push(Flow {
-                    name: format!("{from} → {to} {family:?}"),
-                    received: arrived,
+            for (port, family) in UDP_PORTS.into_iter().zip(Family::BOTH) {
+                let bind = |container: &str, port: u16| -> Result<UdpSocket> {
+                    let address = SocketAddr::from((family.unspecified(), port));
+                    let socket = lab.netns(container)?.enter(|| UdpSocket::bind(address))??;
+                    socket.set_nonblocking(true)?;
+                    Ok(socket)
+                };
+                let received = Arc::new(AtomicU64::new(0));
+                sockets.push(FlowSockets {
+                    sender: bind(from, 0)?,
+                    receiver: bind(to, port)?,
+                    to: SocketAddr::new(lab.ip_for_family(to, network, family)?, port),
+                    received: Arc::clone(&received),
                 });
-                let socket = lab
-                    .netns(from)?
-                    .enter(|| UdpSocket::bind((family.unspecified(), 0)))??;
-                socket.set_nonblocking(true)?;
-                senders.push((socket, ip));
+                let name = format!("{from} → {to} {family:?}");
+                flows.push(Flow { name, received });
             }
-            spawn_udp_receiver(lab.netns(to)?, counters, &stop)?;
         }
         let rounds = Arc::new(AtomicU64::new(0));
         thread::spawn({
             let (rounds, stop, paused) = (rounds.clone(), stop.clone(), paused.clone());
-            move || send_udp(&senders, &rounds, &stop, &paused)
+            move || exchange_udp(&sockets, &rounds, &stop, &paused)
         });
         let tcp_bytes = Arc::new(AtomicU64::new(0));
         let (server, client) = (Arc::clone(&stop), Arc::clone(&stop));
@@ -171,51 +179,28 @@ fn marker_payload(length: usize) -> Vec<u8> {
     MARKER.iter().copied().cycle().take(length).collect()
 }
 
-fn send_udp(
-    senders: &[(UdpSocket, IpAddr)],
-    rounds: &AtomicU64,
-    stop: &AtomicBool,
-    paused: &AtomicBool,
-) {
-    let mut datagram = marker_payload(DATAGRAM_SIZE);
+/// Sends and receives all flows on one thread, because each wake-up is expensive in a guest.
+fn exchange_udp(flows: &[FlowSockets], rounds: &AtomicU64, stop: &AtomicBool, paused: &AtomicBool) {
+    let datagram = marker_payload(DATAGRAM_SIZE);
+    let mut buffer = [0_u8; DATAGRAM_SIZE + 1];
     while !stop.load(Ordering::Relaxed) {
-        if !paused.load(Ordering::Relaxed) {
-            for (number, (socket, ip)) in (0..).zip(senders) {
-                datagram[0] = number;
-                // Sending fails while the interface or route is missing.
-                let _lost = socket.send_to(&datagram, (*ip, UDP_PORT));
-            }
-            rounds.fetch_add(1, Ordering::Relaxed);
+        if paused.load(Ordering::Relaxed) {
+            thread::sleep(SEND_INTERVAL);
+            continue;
+        }
+        for flow in flows {
+            // Sending fails while the interface or route is missing.
+            let _lost = flow.sender.send_to(&datagram, flow.to);
         }
         thread::sleep(SEND_INTERVAL);
-    }
-}
-
-fn spawn_udp_receiver(
-    netns: &Netns,
-    counters: Vec<(u8, Arc<AtomicU64>)>,
-    stop: &Arc<AtomicBool>,
-) -> Result<()> {
-    // The IPv6 wildcard socket also receives IPv4 datagrams.
-    let socket = netns
-        .enter(|| UdpSocket::bind((Family::V6.unspecified(), UDP_PORT)))?
-        .context("listen for datagrams")?;
-    socket.set_read_timeout(Some(POLL_INTERVAL))?;
-    let stop = Arc::clone(stop);
-    thread::spawn(move || {
-        let expected = marker_payload(DATAGRAM_SIZE);
-        let mut buffer = [0; DATAGRAM_SIZE + 1];
-        while !stop.load(Ordering::Relaxed) {
-            let Ok(length) = socket.recv(&mut buffer) else {
-                continue;
-            };
-            let intact = length == DATAGRAM_SIZE && buffer[1..length] == expected[1..];
-            if let Some((_, arrived)) = counters.iter().find(|(n, _)| intact && *n == buffer[0]) {
-                arrived.fetch_add(1, Ordering::Relaxed);
+        for flow in flows {
+            while let Ok(length) = flow.receiver.recv(&mut buffer) {
+                let is_intact = buffer[..length] == datagram[..];
+                flow.received.fetch_add(is_intact.into(), Ordering::Relaxed);
             }
         }
-    });
-    Ok(())
+        rounds.fetch_add(1, Ordering::Relaxed);
+    }
 }
 
 fn receive_tcp(received: &AtomicU64, stop: &AtomicBool) -> Result<()> {

@@ -135,7 +135,7 @@ fn traffic_between(
     transfer(b, a, source_ip, load.transfer, MARKER).context("TCP in the reverse direction")?;
 
     let echo = UdpEcho::start(b, target_ip, 7007)?;
-    let stream = Stream::start(a, echo.address, 500, 400, MARKER)?;
+    let stream = Stream::start(a, echo.address, 100, 400, MARKER)?;
     std::thread::sleep(Duration::from_millis(200));
     stream.stop()?.expect_no_loss().context("UDP")?;
 

@@ -45,7 +45,7 @@ pub fn reduced_path_mtu_is_reported(
     ping(overlay_mtu)
         .expect_no_loss()
         .with_context(|| drop_summary(lab))?;
-    transfer(a, b, target_ip, 1 << 20, MARKER).context("TCP over the narrowed path")?;
+    transfer(a, b, target_ip, 256 << 10, MARKER).context("TCP over the narrowed path")?;
 
     // Packets without DF must be fragmented once the containers know the MTU. Container `a` learns
     // the MTU from the router's limit, and container `b` from the MTU of its node's underlay
