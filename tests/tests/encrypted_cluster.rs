@@ -626,9 +626,8 @@ mod one_cluster {
     #[test]
     fn killing_agents_during_a_rotation_loses_no_packets() -> Result<()> {
         with_cluster(|cluster| {
-            // The grace period must exceed the agent's start time in an emulated VM. Otherwise a node
-            // without an agent loses its traffic when the old epoch is retired.
-            cluster.overlay(1, &["keys", "policy", "--grace", "20s"])?;
+            // The long grace period holds the rotation in the activated phase.
+            cluster.overlay(1, &["keys", "policy", "--grace", "5m"])?;
             let capture = cluster.lab.capture()?;
             let echo = UdpEcho::start(cluster.lab.netns("b")?, cluster.lab.ip("b", "blue")?, 7)?;
             let stream = Stream::start(cluster.lab.netns("a")?, echo.address, 50, 200, PAYLOAD)?;
@@ -641,25 +640,28 @@ mod one_cluster {
                 eventually(SETTLE_TIMEOUT, || cluster.check_healthy(node))
                     .with_context(|| cluster.diagnostics())?;
             }
-            // Then kill an agent during a rotation, in a different phase each time.
-            for (node, after) in [(2, 200), (1, 1500), (2, 4000)] {
-                let before = cluster.epoch(1)?;
-                cluster.overlay(1, &["keys", "rotate"])?;
-                thread::sleep(Duration::from_millis(after));
+            // Then kill the worker as a rotation starts, and both agents after the activation.
+            let restart = |cluster: &mut Cluster, node| -> Result<()> {
                 cluster.agent_mut(node)?.kill()?;
                 thread::sleep(Duration::from_millis(300));
-                cluster.agent_mut(node)?.start()?;
-                wait_for_stable_epoch(cluster, before + 1)?;
+                cluster.agent_mut(node)?.start()
+            };
+            let epoch = cluster.epoch(1)? + 1;
+            cluster.overlay(1, &["keys", "rotate"])?;
+            restart(cluster, 2)?;
+            for node in [1, 2] {
+                wait_for_phase(cluster, epoch, &["activated"])?;
+                restart(cluster, node)?;
             }
+            cluster.wait_until_healthy()?;
+            cluster.overlay(1, &["keys", "policy", "--grace", GRACE_PERIOD])?;
+            wait_for_stable_epoch(cluster, epoch)?;
             let result = stream.stop()?;
             let wire = capture.stop()?;
             result
                 .expect_no_loss()
                 .with_context(|| cluster.diagnostics())?;
-            assert_encrypted(&wire)?;
-            cluster
-                .overlay(1, &["keys", "policy", "--grace", GRACE_PERIOD])
-                .map(drop)
+            assert_encrypted(&wire)
         })
     }
 }
