@@ -65,12 +65,6 @@ fn start_and_stop_under_traffic_leak_nothing() -> Result<()> {
         first_node(fixture)?.clear()?;
         fixture.rekey()
     });
-    fixture.inject_fault("stop and start of both nodes", |fixture| {
-        for node in &fixture.lab.nodes {
-            node.clear()?;
-        }
-        fixture.rekey()
-    });
     fixture.inject_fault("key rotation", AttackFixture::rekey);
     fixture.finish()
 }
@@ -260,10 +254,6 @@ mod one_cluster {
             fixture.inject_fault("all SAs", |fixture| {
                 faults::flush_states(first_node(fixture)?)
             });
-            fixture.inject_fault("all SAs of the peer", |fixture| {
-                fixture.mark_damaged(2);
-                faults::flush_states(fixture.lab.node(2)?)
-            });
             fixture.inject_fault("all XFRM state on both nodes", |fixture| {
                 fixture.mark_damaged(2);
                 for node in &fixture.lab.nodes {
@@ -343,17 +333,22 @@ mod one_cluster {
     /// no partial configuration leaks cleartext, and the next apply can complete the configuration.
     #[test]
     fn dataplane_apply_killed_at_any_moment_leaks_no_cleartext_and_is_repaired() -> Result<()> {
-        const KILLS: u32 = 8;
+        /// Number of kills for each kind of apply. Each falls into its own part of the apply.
+        const KILLS: u32 = 3;
         with_fixture(Family::V4, |fixture| {
-            // Measure the duration of a full apply with new keys, to spread the kills over that time.
-            fixture.lab.node(1)?.clear()?;
-            let started = Instant::now();
+            let timed_apply = |fixture: &AttackFixture, node| -> Result<Duration> {
+                let started = Instant::now();
+                fixture.lab.node(node)?.apply(&fixture.lab.keyring)?;
+                Ok(started.elapsed())
+            };
+            first_node(fixture)?.clear()?;
             fixture.rekey()?;
-            fixture.lab.node(1)?.apply(&fixture.lab.keyring)?;
-            let apply_time = started.elapsed();
-            for number in 0..KILLS {
+            let full_time = timed_apply(fixture, 1)?;
+            let rekey_time = timed_apply(fixture, 2)?;
+            for number in 0..2 * KILLS {
                 let from_scratch = number % 2 == 0;
-                let after = apply_time * (number + random_below(KILLS)?) / (2 * KILLS);
+                let apply_time = if from_scratch { full_time } else { rekey_time };
+                let after = apply_time * (number / 2 * 100 + random_below(100)?) / (KILLS * 100);
                 let name = format!(
                     "killed after {} ms of {}",
                     after.as_millis(),

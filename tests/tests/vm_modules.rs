@@ -87,28 +87,27 @@ fn assert_reports_missing_ipsec(applied: &ApplyOutput) -> Result<()> {
 #[test]
 fn network_stays_closed_and_reports_missing_esp_module() -> Result<()> {
     require_vm()?;
-    for (missing, family) in [
-        (&["esp4_offload", "esp4"][..], Family::V4),
-        (&["esp6_offload", "esp6"], Family::V6),
-        (&["xfrm_interface"], Family::V4),
-    ] {
-        let blocked = BlockedModules::new(missing)?;
+    // `unloading_esp_under_traffic_closes_the_network` checks the recovery from a missing `esp4`.
+    let ipv4: &[&[&str]] = &[&["esp4_offload", "esp4"], &["xfrm_interface"]];
+    let ipv6: &[&[&str]] = &[&["esp6_offload", "esp6"]];
+    for (family, cases) in [(Family::V4, ipv4), (Family::V6, ipv6)] {
         let mut fixture = AttackFixture::prepare(family)?;
-        let capture = fixture.lab.capture()?;
-        for node in &fixture.lab.nodes {
-            assert_reports_missing_ipsec(&node.try_apply(&fixture.lab.keyring)?)
-                .with_context(|| missing.join(", "))?;
+        for missing in cases {
+            let _blocked = BlockedModules::new(missing)?;
+            let capture = fixture.lab.capture()?;
+            for node in &fixture.lab.nodes {
+                assert_reports_missing_ipsec(&node.try_apply(&fixture.lab.keyring)?)
+                    .with_context(|| missing.join(", "))?;
+            }
+            // The containers keep sending, although the network is closed.
+            fixture.traffic.wait_until_sent()?;
+            let wire = fixture.stop_capture(capture)?;
+            check_no_cleartext(&wire)?;
+            ensure!(
+                wire.esp_count() == 0 && fixture.traffic.datagrams_received() == 0,
+                "the network is open"
+            );
         }
-        // The containers keep sending, although the network is closed.
-        fixture.traffic.wait_until_sent()?;
-        let wire = fixture.stop_capture(capture)?;
-        check_no_cleartext(&wire)?;
-        ensure!(
-            wire.esp_count() == 0 && fixture.traffic.datagrams_received() == 0,
-            "the network is open"
-        );
-
-        drop(blocked);
         fixture.inject_fault("modules available again", |fixture| {
             fixture.mark_damaged(2);
             Ok(())

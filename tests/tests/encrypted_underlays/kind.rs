@@ -38,7 +38,7 @@ impl Kind {
         matches!(self, Self::Tun | Self::WireGuard | Self::Ppp)
     }
 
-    fn has_uplink(self) -> bool {
+    pub fn has_uplink(self) -> bool {
         !matches!(self, Self::Qdisc(_) | Self::PriorityTag(_))
     }
 

@@ -76,6 +76,8 @@ pub fn check_underlays(family: Family, kinds: &[Kind]) -> Result<()> {
     let release = fs::read_to_string("/proc/sys/kernel/osrelease")?;
     let has_all_drivers = release.starts_with("6.12.") && release.contains("-uml");
     let mut slot = 1;
+    generate_keys(&mut lab, slot + 1)?;
+    let mut is_applied_to_wire = false;
     for &kind in kinds {
         if let Err(error) = kind.load_driver() {
             ensure!(!has_all_drivers, "{kind:?}: {error:#}");
@@ -86,7 +88,9 @@ pub fn check_underlays(family: Family, kinds: &[Kind]) -> Result<()> {
         let _descriptors = kind
             .build(&lab)
             .with_context(|| format!("build {kind:?}"))?;
-        check_underlay(&mut lab, kind, slot)
+        let has_new_device = kind.has_uplink() || !is_applied_to_wire;
+        is_applied_to_wire = !kind.has_uplink();
+        check_underlay(&mut lab, kind, slot, has_new_device)
             .with_context(|| format!("{kind:?}\n{}", checks::drop_summary(&lab)))?;
         kind.remove(&lab)?;
         println!("{kind:?}: passed in {:.1?}", started.elapsed());
@@ -95,8 +99,13 @@ pub fn check_underlays(family: Family, kinds: &[Kind]) -> Result<()> {
     Ok(())
 }
 
+fn generate_keys(lab: &mut Lab, slot: u8) -> Result<()> {
+    lab.keyring
+        .generate(&[1, 2], slot.into(), slot, lab.spec.lanes)
+}
+
 /// Checks one underlay, and rotates the keys from slot `old` to the next slot.
-fn check_underlay(lab: &mut Lab, kind: Kind, old: u8) -> Result<()> {
+fn check_underlay(lab: &mut Lab, kind: Kind, old: u8, has_new_device: bool) -> Result<()> {
     let new = old + 1;
     let captures = if kind.is_tunnel() {
         remove_network(lab, "green");
@@ -107,20 +116,25 @@ fn check_underlay(lab: &mut Lab, kind: Kind, old: u8) -> Result<()> {
     } else {
         vec![lab.capture()?]
     };
-    // This also applies the data plane to the new devices.
-    lab.stage(new.into(), new)?;
+    if has_new_device {
+        lab.apply()?;
+    }
+    lab.wait_for_ping("a", "b", "blue")?;
+
+    let echo = UdpEcho::start(lab.netns("b")?, lab.ip("b", "blue")?, 7000 + u16::from(new))?;
+    let stream = Stream::start(lab.netns("a")?, echo.address, 50, 300, MARKER)?;
+    // The same apply stages the next underlay's keys.
+    generate_keys(lab, new + 1)?;
+    lab.activate(new.into(), new)?;
+    // The next underlay's first apply removes the old SAs, which saves two applies.
+    lab.keyring.remove_slot(old);
+    stream.stop()?.expect_no_loss().context("the rotation")?;
+
     exchange(lab, "blue", MARKER).context("the encrypted network")?;
     if !kind.is_tunnel() {
         exchange(lab, "green", b"unencrypted").context("the unencrypted network")?;
     }
     check_host_fragments(lab).context("the hosts' fragmented UDP")?;
-
-    let echo = UdpEcho::start(lab.netns("b")?, lab.ip("b", "blue")?, 7000 + u16::from(new))?;
-    let stream = Stream::start(lab.netns("a")?, echo.address, 50, 300, MARKER)?;
-    lab.activate(new.into(), new)?;
-    // The next underlay's first apply removes the old SAs, which saves two applies.
-    lab.keyring.remove_slot(old);
-    stream.stop()?.expect_no_loss().context("the rotation")?;
     lab.ping("a", "b", "blue")?
         .packet_size(MTU)
         .count(1)
