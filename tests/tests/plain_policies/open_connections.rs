@@ -46,10 +46,12 @@ impl OpenConnections {
         probes::wait_until_open(&probes)?;
         let (db, address) = (fixture.netns("db")?, fixture.cluster.lab.ip("db", "blue")?);
         let (echo, sink) = (UdpEcho::start(db, address, 7)?, BeaconSink::start(db)?);
+        let slowdown = probes::slowdown()?;
+        let (rate, pause) = (100 / slowdown, Duration::from_millis(20) * slowdown);
         let (mut udp, mut tcp) = (Vec::new(), Vec::new());
         for name in ["web", "far-web"] {
-            let (from, pause) = (fixture.netns(name)?, Duration::from_millis(20));
-            udp.push(Stream::start(from, echo.address, 100, 200, PAYLOAD)?);
+            let from = fixture.netns(name)?;
+            udp.push(Stream::start(from, echo.address, rate, 200, PAYLOAD)?);
             tcp.push(Trickle::start((from, db, address), 4000, pause, PAYLOAD)?);
         }
         let mut beacons = Vec::new();

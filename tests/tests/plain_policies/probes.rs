@@ -89,6 +89,15 @@ pub fn wait_until_open(probes: &[Probe<'_>]) -> Result<()> {
     ))
 }
 
+/// Returns the divisor for the rates of background flows, which would saturate a guest's CPU.
+pub fn slowdown() -> Result<u32> {
+    Ok(if overlay_tests::lab::in_test_vm()? {
+        4
+    } else {
+        1
+    })
+}
+
 /// A UDP flow that repeats a name and expects no reply. It stops when dropped.
 pub struct Beacon(Arc<AtomicBool>);
 
@@ -98,11 +107,12 @@ impl Beacon {
         let to = SocketAddr::new(to.parse()?, DISCARD_PORT);
         let socket = from.enter(|| UdpSocket::bind("0.0.0.0:0"))??;
         let stop = Arc::new(AtomicBool::new(false));
+        let interval = BEACON_INTERVAL * slowdown()?;
         let beacon = Self(stop.clone());
         thread::spawn(move || {
             while !stop.load(Ordering::Relaxed) {
                 let _no_route = socket.send_to(name.as_bytes(), to);
-                thread::sleep(BEACON_INTERVAL);
+                thread::sleep(interval);
             }
         });
         Ok(beacon)
