@@ -5,7 +5,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
+use object::build::elf::{Builder, SectionData};
 
 use crate::atomic::write_if_changed;
 use crate::bpf_object::{self, Provenance};
@@ -137,8 +138,8 @@ fn compile(workspace: &Workspace, log: bool, object: &Path) -> Result<(Toolchain
         .join("bpf")
         .join("overlay-ebpf");
     let bytes = fs::read(&built).with_context(|| format!("failed to read {}", built.display()))?;
-    let bytes =
-        strip_debug_info(&bytes).with_context(|| format!("failed to strip {}", built.display()))?;
+    let bytes = strip_debug_info(&bytes, log)
+        .with_context(|| format!("failed to strip {}", built.display()))?;
     if write_if_changed(object, &bytes)? {
         ui::note(format_args!(
             "{} ({} KiB)",
@@ -177,8 +178,11 @@ pub fn registry_source_dir(root: &Path) -> Result<PathBuf> {
 
 /// Removes the DWARF sections, which make up four fifths of the object. BTF is kept, because the
 /// kernel and `bpftool` read it.
-fn strip_debug_info(object: &[u8]) -> Result<Vec<u8>> {
-    let mut elf = object::build::elf::Builder::read(object)?;
+fn strip_debug_info(object: &[u8], keep_lines: bool) -> Result<Vec<u8>> {
+    let mut elf = Builder::read(object)?;
+    if !keep_lines {
+        strip_line_records(&mut elf)?;
+    }
     for section in &mut elf.sections {
         let name = section.name.as_slice();
         section.delete = name.starts_with(b".debug_") || name.starts_with(b".rel.debug_");
@@ -189,10 +193,58 @@ fn strip_debug_info(object: &[u8]) -> Result<Vec<u8>> {
     let names = elf.sections.add();
     names.name = b".shstrtab"[..].into();
     names.sh_type = object::elf::SHT_STRTAB;
-    names.data = object::build::elf::SectionData::SectionString;
+    names.data = SectionData::SectionString;
     let mut stripped = Vec::new();
     elf.write(&mut stripped)?;
     Ok(stripped)
+}
+
+/// Removes the source line records from `.BTF.ext`. aya copies all records once for each function,
+/// which allocates over 20 MB whenever it parses the object.
+fn strip_line_records(elf: &mut Builder<'_>) -> Result<()> {
+    let mut length = u64::MAX;
+    for section in &mut elf.sections {
+        if section.name.as_slice() == b".BTF.ext"
+            && let SectionData::Data(data) = &mut section.data
+        {
+            truncate_btf_ext(data.to_mut())?;
+            length = data.len() as u64;
+        }
+    }
+    for section in &mut elf.sections {
+        if section.name.as_slice() == b".rel.BTF.ext"
+            && let SectionData::Relocation(relocations) = &mut section.data
+        {
+            relocations.retain(|relocation| relocation.r_offset < length);
+        }
+    }
+    Ok(())
+}
+
+/// Ends `.BTF.ext` after its function records. The section starts with `struct btf_ext_header`
+/// (Documentation/bpf/btf.rst), whose offsets count from the end of the header.
+fn truncate_btf_ext(section: &mut Vec<u8>) -> Result<()> {
+    let (words, _) = section.as_chunks_mut::<4>();
+    let [
+        _,
+        header_len,
+        _,
+        functions_len,
+        lines_at,
+        lines_len,
+        core_at,
+        core_len,
+    ] = words
+        .first_chunk_mut::<8>()
+        .context("`.BTF.ext` is shorter than its header")?;
+    ensure!(
+        *lines_at == *functions_len && *core_len == [0; 4],
+        "cannot remove the line records, because they are not the last part of `.BTF.ext`"
+    );
+    (*lines_len, *core_at) = ([0; 4], *lines_at);
+    let length = u32::from_ne_bytes(*header_len) + u32::from_ne_bytes(*lines_at);
+    section.truncate(length as usize);
+    Ok(())
 }
 
 /// Returns the BPF target whose byte order matches this machine's.
