@@ -109,9 +109,8 @@ pub fn add_examples(command: Command) -> Command {
 fn add_to_subcommands(command: Command, words: &str) -> Command {
     command.mut_subcommands(|subcommand| {
         let words = format!("{words}{} ", subcommand.get_name());
-        let example = EXAMPLES
-            .iter()
-            .find(|example| format!("{example} ").starts_with(&words));
+        let bare = words.trim_end();
+        let example = (EXAMPLES.iter()).find(|it| it.starts_with(words.as_str()) || **it == bare);
         match example {
             Some(example) if !subcommand.has_subcommands() => {
                 subcommand.after_help(format!("Example:\n  overlay {example}"))
