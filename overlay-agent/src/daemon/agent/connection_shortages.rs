@@ -14,7 +14,7 @@ use crate::{
     api::status::{Drop, Problem},
     daemon::node::NodeRuntime,
     finding::Finding,
-    kernel::bpf::{BpfError, PinnedBpf},
+    kernel::bpf::{BpfError, PinnedBpf, may_have_many_connections},
 };
 
 const REUSE_OR_RESIZE: &str = "make the container reuse its connections and UDP sockets, or \
@@ -30,11 +30,13 @@ pub(super) async fn problems(
     let mut rejections = TableUsage::REJECTIONS.to_vec();
     rejections.retain(|reason| recent_packets(drops, *reason) > 0);
     let has_rejections = !rejections.is_empty();
-    let read = spawn_blocking(move || match PinnedBpf::open(&pins)? {
-        Some(pinned) if has_rejections || pinned.may_have_many_connections()? => {
-            pinned.maps().table_usage()
+    let read = spawn_blocking(move || {
+        if (has_rejections || may_have_many_connections(&pins)?)
+            && let Some(pinned) = PinnedBpf::open(&pins)?
+        {
+            return pinned.maps().table_usage();
         }
-        _ => Ok(TableUsage::default()),
+        Ok(TableUsage::default())
     });
     // The task fails only if the agent is shutting down.
     let Ok(usage) = read.await else {

@@ -289,15 +289,14 @@ impl StatusReporter {
         else {
             return Ok(Vec::new());
         };
-        let maps = pinned
-            .observe_maps()
-            .map_err(|error| errors::internal(&error))?;
+        let installed =
+            (pinned.maps().peers.table().read()).map_err(|error| errors::internal(&error))?;
         let stats = pinned
             .peer_stats()
             .map_err(|error| errors::internal(&error))?;
         let reports = runtime.probing.reports();
         let mut routes = paths::routes(&runtime, &view);
-        let entries = maps.peers.iter();
+        let entries = installed.iter();
         let entries = BTreeMap::from_iter(entries.map(|(key, entry)| (key.peer, (key, entry))));
         let peers = view.peers.iter().filter_map(|(id, peer)| {
             let (entry, route) = (entries.get(&peer.index.get()), routes.remove(&peer.index));

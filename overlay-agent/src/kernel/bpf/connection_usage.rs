@@ -1,6 +1,6 @@
 //! Counts the entries of the connection tables, per backend and per client.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, path::Path};
 
 use overlay_core::service::table_usage::{TableUsage, is_open_service_connection};
 use overlay_ebpf::abi::{
@@ -8,7 +8,7 @@ use overlay_ebpf::abi::{
 };
 
 use super::{
-    connection_table::ConnectionTable, error::BpfError, maps::Maps, pinned::PinnedBpf,
+    connection_table::ConnectionTable, error::BpfError, maps::Maps, pin_root::PinRoot,
     single::SingleEntryMap,
 };
 
@@ -88,17 +88,16 @@ impl Maps {
     }
 }
 
-impl PinnedBpf {
-    /// Returns whether more than half of `connections` may be in use, without reading the table.
-    /// The counter that this method reads includes expired entries.
-    pub fn may_have_many_connections(&self) -> Result<bool, BpfError> {
-        let table = self.maps.internal_connections();
-        let Some(table) = table.filter(|_| self.pins.map_path(map::TOTAL_USAGE).exists()) else {
-            return Ok(false);
-        };
-        let total: [u8; size_of::<TotalUsage>()] =
-            SingleEntryMap::open(&self.pins, map::TOTAL_USAGE)?.get()?;
-        let total: TotalUsage = bytemuck::pod_read_unaligned(&total);
-        Ok(total.held > u64::from(table.capacity() / 2))
-    }
+/// Returns whether more than half of `connections` may be in use in the data plane pinned at `root`,
+/// without reading the table. The counter that this function reads includes expired entries.
+pub fn may_have_many_connections(root: &Path) -> Result<bool, BpfError> {
+    let pins = PinRoot::new(root);
+    let table = ConnectionTable::open(&pins, map::CONNECTIONS)?;
+    let Some(table) = table.filter(|_| pins.map_path(map::TOTAL_USAGE).exists()) else {
+        return Ok(false);
+    };
+    let total: [u8; size_of::<TotalUsage>()] =
+        SingleEntryMap::open(&pins, map::TOTAL_USAGE)?.get()?;
+    let total: TotalUsage = bytemuck::pod_read_unaligned(&total);
+    Ok(total.held > u64::from(table.capacity() / 2))
 }

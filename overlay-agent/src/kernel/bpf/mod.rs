@@ -61,7 +61,7 @@ pub use self::logs::LogReader;
 pub use self::{
     attach::TcHook,
     clear::clear,
-    connection_usage::OpenConnections,
+    connection_usage::{OpenConnections, may_have_many_connections},
     counted_flows::CountedFlows,
     counters::peer_stats,
     error::{BpfError, ForeignProgram},
