@@ -16,8 +16,13 @@ use overlay_tests::{
 
 #[test]
 fn upgrade_under_encrypted_traffic_loses_no_packets() -> Result<()> {
-    upgrade_under_traffic(Spec::new())?;
-    upgrade_under_traffic(Spec::new().setting("esp_in_udp_port", 4500)).context("ESP in UDP")
+    upgrade_under_traffic(Spec::new().default_map_sizes())?;
+    upgrade_under_traffic(
+        Spec::new()
+            .default_map_sizes()
+            .setting("esp_in_udp_port", 4500),
+    )
+    .context("ESP in UDP")
 }
 
 fn upgrade_under_traffic(spec: Spec) -> Result<()> {

@@ -124,7 +124,10 @@ fn delete_entry<const KS: usize, const VS: usize>(
 
 #[test]
 fn large_cluster_repairs_drift_under_constant_changes_and_runs_no_check_for_them() -> Result<()> {
-    let spec = Spec::new().cabled().network(NetworkSpec::plain("net", VNI));
+    let spec = Spec::new()
+        .default_map_sizes()
+        .cabled()
+        .network(NetworkSpec::plain("net", VNI));
     let lab = Lab::new(spec.node(NodeSpec::new()).node(NodeSpec::new()))?;
     let (node, router) = (lab.node(1)?, lab.underlay.vtep(2, Family::V4)?);
     node.netns

@@ -31,7 +31,7 @@ const CREATE_WEB: &str = "service create web --network=blue --ip=10.0.9.100 --ip
 
 /// Starts two or three nodes with the network `blue`. Node 2 runs the only backend of `web`, `a`.
 /// The other containers are not attached.
-fn cluster(nodes: u32, options: &[&str], config: &str) -> Result<(Cluster, Backend)> {
+fn cluster(nodes: u32, options: &[&str], map_sizes: Option<&str>) -> Result<(Cluster, Backend)> {
     let node = |one, other| {
         let node = NodeSpec::new().dual();
         node.container(one, &[]).container(other, &[])
@@ -41,8 +41,11 @@ fn cluster(nodes: u32, options: &[&str], config: &str) -> Result<(Cluster, Backe
     for node in 1..=nodes {
         // A new namespace inherits the test machine's setting.
         host(&cluster, node)?.set_sysctl("net/ipv4/ip_forward", "0")?;
-        let path = cluster.agent(node)?.config_path();
-        fs::write(&path, fs::read_to_string(&path)? + config)?;
+        if let Some(sizes) = map_sizes {
+            cluster
+                .agent(node)?
+                .configure_data_plane("map_sizes", sizes)?;
+        }
         cluster.agent_mut(node)?.start()?;
         match node {
             1 => cluster.init(1, &[])?,
@@ -149,7 +152,7 @@ fn connect_from(from: SocketAddr, to: SocketAddr, is_blocking: bool) -> Result<T
 
 #[test]
 fn backend_sees_external_clients_of_every_node() -> Result<()> {
-    let (mut cluster, _backend) = cluster(3, &[], "")?;
+    let (mut cluster, _backend) = cluster(3, &[], None)?;
     let outside = outside(&cluster);
     for node in [1, 2] {
         for (to, client) in ingress(node)? {
@@ -335,7 +338,7 @@ fn check_network_stays_isolated(cluster: &Cluster) -> Result<()> {
 
 #[test]
 fn published_ports_follow_labels_and_addresses_and_never_take_a_used_port() -> Result<()> {
-    let (mut cluster, _backend) = cluster(3, &["--opt=gateway"], "")?;
+    let (mut cluster, _backend) = cluster(3, &["--opt=gateway"], None)?;
     for (line, message) in [
         (
             "create db --publish=8000:5432",
@@ -478,7 +481,7 @@ fn check_used_ports_stay_with_their_users(cluster: &Cluster) -> Result<()> {
 
 #[test]
 fn syn_flood_on_a_published_port_does_not_affect_other_connections() -> Result<()> {
-    let sizes = "\n[data_plane.map_sizes]\nconnections = 256\nexternal_connections = 256\n";
+    let sizes = Some("{ connections = 256, external_connections = 256 }");
     let (mut cluster, _backend) = cluster(2, &[], sizes)?;
     cluster.attach("b", "blue", &[])?;
     let (outside, b) = (outside(&cluster), cluster.lab.netns("b")?);

@@ -114,7 +114,7 @@ fn package_upgrade_is_lossless_and_purge_removes_everything() -> Result<()> {
         path_from_env("OVERLAY_PREVIOUS_PACKAGE")?,
     );
     let packages = current.parent().context("a package without a directory")?;
-    let mut cluster = Cluster::new(spec_with_containers(&["a", "b"]))?;
+    let mut cluster = Cluster::new(spec_with_containers(&["a", "b"]).default_map_sizes())?;
     let first = DebianHost::boot(&mut cluster, 1, &root, packages)?;
     let second = DebianHost::boot(&mut cluster, 2, &root, packages)?;
     let hosts = [(1, &first), (2, &second)];

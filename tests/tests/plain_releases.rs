@@ -96,7 +96,11 @@ fn check_policy_is_replicated(cluster: &Cluster, node: u32) -> Result<()> {
 #[test]
 fn rolling_upgrade_under_traffic_loses_no_packets() -> Result<()> {
     let old = previous_binary()?;
-    let mut cluster = Cluster::with_release(spec_with_containers(&["a", "b", "c"]), 3, &old)?;
+    let mut cluster = Cluster::with_release(
+        spec_with_containers(&["a", "b", "c"]).default_map_sizes(),
+        3,
+        &old,
+    )?;
     let before = cluster.release_of(1, 1)?;
     ensure!(
         before != CURRENT_VERSION,
@@ -154,7 +158,7 @@ fn rolling_upgrade_under_traffic_loses_no_packets() -> Result<()> {
 fn node_joins_managers_of_an_older_or_newer_release() -> Result<()> {
     let (old, new) = (previous_binary()?, overlay_binary()?);
     for (managers, joiner) in [(&old, &new), (&new, &old)] {
-        let mut cluster = Cluster::new(spec_with_containers(&["a", "b"]))?;
+        let mut cluster = Cluster::new(spec_with_containers(&["a", "b"]).default_map_sizes())?;
         cluster.agent_mut(1)?.set_release(managers.clone());
         cluster.agent_mut(2)?.set_release(joiner.clone());
         for node in [1, 2] {
@@ -197,7 +201,7 @@ fn node_joins_managers_of_an_older_or_newer_release() -> Result<()> {
 #[test]
 #[ignore = "starts etcd: run with --long"]
 fn managers_of_both_releases_share_a_store_in_etcd() -> Result<()> {
-    let mut cluster = Cluster::new(spec_with_containers(&["a", "b"]))?;
+    let mut cluster = Cluster::new(spec_with_containers(&["a", "b"]).default_map_sizes())?;
     let etcd = Etcd::up(&cluster.lab, Version::V3_5, 1)?;
     cluster.agent_mut(2)?.set_release(previous_binary()?);
     for node in [1, 2] {
@@ -290,7 +294,8 @@ fn endpoints_with_label(cluster: &Cluster, node: u32, label: &str) -> Result<Vec
 /// release.
 #[test]
 fn previous_current_and_future_releases_interoperate() -> Result<()> {
-    let mut cluster = Cluster::new(spec_with_containers(&["a", "b", "c", "d"]))?;
+    let mut cluster =
+        Cluster::new(spec_with_containers(&["a", "b", "c", "d"]).default_map_sizes())?;
     for node in [2, 3] {
         cluster.agent_mut(node)?.set_release(previous_binary()?);
     }

@@ -81,6 +81,10 @@ impl Agent {
             process: None,
         };
         fs::write(agent.config_path(), agent.default_config()).context("write a configuration")?;
+        if let Some(sizes) = lab.spec.settings.get("map_sizes") {
+            // A JSON object of numbers differs from a TOML inline table only in the separator.
+            agent.configure_data_plane("map_sizes", &sizes.to_string().replace(':', "="))?;
+        }
         Ok(agent)
     }
 

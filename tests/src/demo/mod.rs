@@ -45,7 +45,7 @@ pub fn run(keep: bool, without_ipsec: bool) -> Result<bool> {
          Containers a, b and c run on nodes 1, 2 and 3. Each is attached to two networks:\n\
          blue is encrypted, and green is unencrypted for comparison.",
     );
-    let mut cluster = Cluster::new(spec_with_containers(&["a", "b", "c"]))?;
+    let mut cluster = Cluster::new(spec_with_containers(&["a", "b", "c"]).default_map_sizes())?;
     create_cluster(&mut cluster, &mut report)?;
     let status = cluster.overlay_allowing_problems(1, &["status"])?;
     if without_ipsec && status.contains(NO_IPSEC) {

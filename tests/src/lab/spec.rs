@@ -93,11 +93,22 @@ impl Default for Spec {
 
 impl Spec {
     /// Returns a spec with a switch and no nodes, an MTU of 1500, one SA per pair of nodes and
-    /// direction, and XDP off.
+    /// direction, small BPF maps, and XDP off.
     pub fn new() -> Self {
         let mut settings = Map::new();
         // Emit an event for every drop, which helps to diagnose failing tests.
         settings.insert("event_sample".into(), 1.into());
+        // Creating or reading a hash map takes time in proportion to its capacity.
+        let maps = [
+            "endpoints",
+            "addresses",
+            "peers",
+            "memberships",
+            "flood_lists",
+            "sas",
+        ];
+        let sizes = Map::from_iter(maps.map(|name| (name.to_owned(), Value::from(2048))));
+        settings.insert("map_sizes".into(), sizes.into());
         Self {
             topology: Topology::Switch,
             mtu: 1500,
@@ -148,6 +159,12 @@ impl Spec {
 
     pub fn offloads(mut self) -> Self {
         self.offloads = true;
+        self
+    }
+
+    /// Gives the BPF maps of all nodes and agents their production sizes, and lets them grow.
+    pub fn default_map_sizes(mut self) -> Self {
+        self.settings.remove("map_sizes");
         self
     }
 

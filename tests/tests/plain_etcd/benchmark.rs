@@ -47,8 +47,8 @@ fn change_takes_at_most_twice_as_long_with_etcd() -> Result<()> {
 /// Returns the median time of a change with the Raft log and with etcd. Each cluster has one
 /// manager per container, and etcd has as many members.
 fn measure(containers: &[&str], version: Version) -> Result<[Duration; 2]> {
-    let mut on_raft = Cluster::new(spec_with_containers(containers))?;
-    let mut on_etcd = Cluster::new(spec_with_containers(containers))?;
+    let mut on_raft = Cluster::new(spec_with_containers(containers).default_map_sizes())?;
+    let mut on_etcd = Cluster::new(spec_with_containers(containers).default_map_sizes())?;
     let etcd = Etcd::up(&on_etcd.lab, version, containers.len())?;
     let location = etcd.location(DEFAULT_PREFIX);
     let sockets = [

@@ -78,7 +78,9 @@ impl Fixture {
                 .container(first, &[NETWORK])
                 .container(second, &[NETWORK])
         };
-        let spec = Spec::new().network(NetworkSpec::plain(NETWORK, VNI));
+        let spec = Spec::new()
+            .default_map_sizes()
+            .network(NetworkSpec::plain(NETWORK, VNI));
         let lab = Lab::up(spec.node(node("client", "near")).node(node("far", "spare")))?;
         for backend in ["near", "far", "spare"] {
             lab.wait_for_ping("client", backend, NETWORK)?;

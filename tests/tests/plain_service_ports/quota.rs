@@ -29,7 +29,7 @@ fn start() -> Result<(Cluster, Backend, Vec<IpAddr>)> {
     let node = names
         .iter()
         .fold(NodeSpec::new(), |node, name| node.container(name, &[]));
-    let mut cluster = Cluster::new(Spec::new().node(node))?;
+    let mut cluster = Cluster::new(Spec::new().default_map_sizes().node(node))?;
     cluster.agent(1)?.enable_metrics()?;
     let config = cluster.agent(1)?.config_path();
     let sizes =

@@ -30,7 +30,12 @@ const SETTLE_DELAY: Duration = Duration::from_secs(5);
 /// Attaches `count` endpoints. Then measures `attaches` further attach operations, each followed
 /// immediately by a detach.
 pub fn measure(count: u32, attaches: u32) -> Result<()> {
-    let cluster = Cluster::up(Spec::new().node(NodeSpec::new()).node(NodeSpec::new()))?;
+    let cluster = Cluster::up(
+        Spec::new()
+            .default_map_sizes()
+            .node(NodeSpec::new())
+            .node(NodeSpec::new()),
+    )?;
     for number in 0..NETWORK_COUNT {
         let subnet = format!("10.{}.0.0/16", 64 + number);
         cluster.create_network(&network_name(number), &["--subnet", &subnet])?;

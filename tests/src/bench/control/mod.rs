@@ -140,6 +140,7 @@ fn build_lab_with(encrypted: bool, first_node: NodeSpec) -> Result<Lab> {
     };
     let lab = Lab::new(
         Spec::new()
+            .default_map_sizes()
             .cabled()
             .network(network)
             .node(first_node)

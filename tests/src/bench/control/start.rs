@@ -19,7 +19,7 @@ pub fn measure(count: u32) -> Result<()> {
     let (mut first, mut next) = (Vec::new(), Vec::new());
     for _ in 0..count {
         let node = NodeSpec::new().container("a", &[]).container("b", &[]);
-        let mut cluster = Cluster::new(Spec::new().node(node))?;
+        let mut cluster = Cluster::new(Spec::new().default_map_sizes().node(node))?;
         let started = Instant::now();
         cluster.agent_mut(1)?.start()?;
         cluster.init(1, &[])?;

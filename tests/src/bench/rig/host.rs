@@ -74,7 +74,7 @@ impl HostRig {
             .container(client, &[])
             .container(server, &[])
             .container(published, &[]);
-        let spec = Spec::new().cabled().mtu(WIRE_MTU);
+        let spec = Spec::new().default_map_sizes().cabled().mtu(WIRE_MTU);
         // Node 2 is the external host, and runs no agent.
         let mut cluster = Cluster::new(spec.node(host).node(NodeSpec::new()))?;
         cluster.agent_mut(1)?.start()?;

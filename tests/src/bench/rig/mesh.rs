@@ -49,7 +49,11 @@ impl MeshRig {
         ensure!(cipher != Cipher::Null, "agents cannot use the null cipher");
         cipher::load_modules();
         let backend_node = NodeSpec::new().container(BACKEND, &[]);
-        let spec = Spec::new().cabled().mtu(WIRE_MTU).node(NodeSpec::new());
+        let spec = Spec::new()
+            .default_map_sizes()
+            .cabled()
+            .mtu(WIRE_MTU)
+            .node(NodeSpec::new());
         let mut cluster = Cluster::up(spec.node(backend_node))?;
         let client = ExternalClient::connect(&cluster.lab.node(1)?.netns)?;
         let mut options = vec!["--subnet=10.64.0.0/16"];

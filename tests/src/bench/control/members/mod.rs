@@ -177,7 +177,7 @@ impl<'a> Bench<'a> {
     /// Starts both agents, and gives each an endpoint in the network.
     fn start(count: u32, options: &'a MemberOptions) -> Result<Self> {
         let worker = NodeSpec::new().container("b", &[]);
-        let spec = Spec::new().routed();
+        let spec = Spec::new().default_map_sizes().routed();
         let spec = spec.node(NodeSpec::new().container("a", &[]));
         let mut cluster = Cluster::up(spec.node(worker.container(attach::CONTAINER, &[])))?;
         for node in AGENT_NODES {
