@@ -30,7 +30,7 @@ const FEWER_PROCESSES: [(&str, &str); 3] = [
 
 #[test]
 fn pod_to_pod_traffic_is_always_encrypted() -> Result<()> {
-    Kubernetes::run(KubernetesRelease::Newest, 2, |cluster| {
+    Kubernetes::run_without_garbage_collection(2, |cluster| {
         label_as_control_plane(cluster, 2)?;
         cluster.install(&FEWER_PROCESSES)?;
         let (servers, _clients) = PODS_MANIFEST.rsplit_once("---").context("no clients")?;

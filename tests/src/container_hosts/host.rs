@@ -28,8 +28,9 @@ use rustix::{
 use super::cgroups::{Cgroups, Hierarchy};
 use crate::lab::{Netns, eventually};
 
-/// The time by which the kernel may delay the timers of Go programs in user-mode Linux.
-const TIMER_SLACK_NANOS: u64 = 10_000_000;
+/// The time by which the kernel may delay the timers of Go programs.
+const TIMER_SLACK_NANOS: u64 = 2_000_000;
+const UML_TIMER_SLACK_NANOS: u64 = 10_000_000;
 
 /// A simulated host. Dropping it kills all of its processes.
 #[derive(Debug)]
@@ -139,16 +140,23 @@ pub fn tune_go_runtime(command: &mut Command) {
         ("GODEBUG", "asyncpreemptoff=1,madvdontneed=0"),
     ]);
     if is_user_mode_linux() {
-        // Go's monitor thread wakes up as often as every 20 µs, and a thread switch takes longer
-        // than that in user-mode Linux. Timer slack merges the wake-ups.
-        let relax_timers = || Ok(set_current_timer_slack(NonZeroU64::new(TIMER_SLACK_NANOS))?);
-        // SAFETY: between fork and exec, the closure makes one system call and does not allocate.
-        unsafe {
-            command.pre_exec(relax_timers);
-        }
+        relax_timers(command);
     } else {
         // A larger heap needs fewer collections but more page faults, which are slow in a guest.
         command.env("GOGC", "400");
+    }
+}
+
+/// Lets the kernel merge the wake-ups of `command` and its descendants. Go's monitor thread wakes up
+/// as often as every 20 µs, which is less than a thread switch takes in user-mode Linux.
+pub fn relax_timers(command: &mut Command) {
+    let slack = NonZeroU64::new(match is_user_mode_linux() {
+        true => UML_TIMER_SLACK_NANOS,
+        false => TIMER_SLACK_NANOS,
+    });
+    // SAFETY: between fork and exec, the closure makes one system call and does not allocate.
+    unsafe {
+        command.pre_exec(move || Ok(set_current_timer_slack(slack)?));
     }
 }
 

@@ -15,8 +15,28 @@ new='openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 
 $new -subj /CN=ca -keyout ca.key -out ca.crt -addext basicConstraints=CA:TRUE
 $new -subj /CN=api -keyout api.key -out api.crt -CA ca.crt -CAkey ca.key \
   -addext subjectAltName=IP:192.0.2.1,IP:10.96.0.1,DNS:kubernetes.default
+$new -subj /CN=kubelet -keyout kubelet.key -out kubelet.crt
 openssl pkey -in api.key -pubout -out api.pub
 echo admin,admin,admin,system:masters >tokens";
+
+/// The files that each Node gets from the control plane. Without a certificate, every kubelet would
+/// generate two RSA keys.
+pub const NODE_CERTIFICATES: [&str; 3] = [
+    "/etc/kubernetes/ca.crt",
+    "/etc/kubernetes/kubelet.crt",
+    "/etc/kubernetes/kubelet.key",
+];
+
+/// The controllers that start pods and publish them as backends.
+const BASIC_CONTROLLERS: &str = "daemonset,deployment,endpoint,endpointslice,nodelifecycle,replicaset,root-ca-cert-publisher,serviceaccount";
+const OTHER_CONTROLLERS: &str = "endpointslicemirroring,garbagecollector,job,namespace,podgc,replicationcontroller,serviceaccount-token";
+
+/// The controllers that kube-controller-manager runs.
+#[derive(Debug, Clone, Copy)]
+pub enum Controllers {
+    Basic,
+    All,
+}
 
 const ADMIN_KUBECONFIG: &str = "
 apiVersion: v1
@@ -37,10 +57,12 @@ disable_cgroup = true
 restrict_oom_score_adj = true
 "#;
 
-/// Imports the images, and deletes the archive of the large layer after it has been unpacked.
-const IMPORT_SCRIPT: &str = "
-for image in /box.tar /opt/dist/*.tar; do ctr -n k8s.io images import $image; done
-find /var/lib/containerd/io.containerd.content.v1.content -type f -size +10M -delete";
+const IMPORT_SCRIPT: &str =
+    "for image in /box.tar /opt/dist/*.tar; do ctr -n k8s.io images import $image; done";
+
+/// Completes the unpacked image. xtask omits the agent from the archive, which containerd hashes.
+const ADD_AGENT_SCRIPT: &str =
+    "cp /opt/dist/overlay-agent /var/lib/containerd/*.overlayfs/snapshots/*/fs/usr/bin";
 
 /// A wrapper for runc that removes the IPC namespace from container specs, because user-mode Linux
 /// does not support it.
@@ -71,6 +93,8 @@ clusterDNS: [10.96.0.10]
 clusterDomain: cluster.local
 evictionHard: {memory.available: 10Mi}
 imageGCHighThresholdPercent: 100
+tlsCertFile: /etc/kubernetes/kubelet.crt
+tlsPrivateKeyFile: /etc/kubernetes/kubelet.key
 staticPodPath: /etc/kubernetes/manifests";
 
 const KUBE_PROXY_CONFIG: &str = "
@@ -79,17 +103,25 @@ kind: KubeProxyConfiguration
 clientConnection: {kubeconfig: /etc/kubernetes/admin}
 conntrack: {maxPerCore: 0, min: 0, tcpEstablishedTimeout: 0s, tcpCloseWaitTimeout: 0s}";
 
-pub fn start_control_plane(machine: &mut KubernetesHost, release: KubernetesRelease) -> Result<()> {
+pub fn start_control_plane(
+    machine: &mut KubernetesHost,
+    release: KubernetesRelease,
+    controllers: Controllers,
+) -> Result<()> {
     machine.shell(CERTIFICATES_SCRIPT)?;
     machine.write("/etc/kubernetes/admin", ADMIN_KUBECONFIG)?;
+    // On tmpfs, etcd would preallocate 128 MB for its log.
+    machine.shell("mkdir /run/etcd; mount -t ramfs ramfs /run/etcd")?;
     machine.start(
         "etcd --data-dir /run/etcd --log-level warn --logger zap \
          --heartbeat-interval 500 --election-timeout 2500",
     )?;
     start_api_server(machine, release)?;
     let common_flags = "--kubeconfig=$KUBECONFIG --leader-elect=false --secure-port=0 --kube-api-qps=200 --kube-api-burst=200";
-    let controllers = "daemonset,deployment,endpoint,endpointslice,endpointslicemirroring,garbagecollector,job,namespace,\
-        nodelifecycle,podgc,replicaset,replicationcontroller,root-ca-cert-publisher,serviceaccount,serviceaccount-token";
+    let controllers = match controllers {
+        Controllers::Basic => BASIC_CONTROLLERS.to_owned(),
+        Controllers::All => format!("{BASIC_CONTROLLERS},{OTHER_CONTROLLERS}"),
+    };
     machine.start(&format!(
         "kube-controller-manager {common_flags} --controllers={controllers} --root-ca-file=/etc/kubernetes/ca.crt \
          --service-account-private-key-file=/etc/kubernetes/api.key"
@@ -135,6 +167,7 @@ pub fn start_containerd(machine: &mut KubernetesHost, image_cache: &Path) -> Res
         machine.kill("containerd")?;
         copy_tree(&root, image_cache)?;
     }
+    machine.shell(ADD_AGENT_SCRIPT)?;
     spawn_containerd(machine)
 }
 
@@ -152,13 +185,11 @@ fn copy_tree(from: &Path, to: &Path) -> Result<()> {
     .map(drop)
 }
 
-/// Starts kubelet and kube-proxy on a host. `addresses` is the kubelet's `--node-ip`, and `ca_cert`
-/// is the CA certificate of the control plane.
+/// Starts kubelet and kube-proxy on a host. `addresses` is the kubelet's `--node-ip`.
 pub fn start_node(
     machine: &mut KubernetesHost,
     release: KubernetesRelease,
     addresses: &str,
-    ca_cert: &str,
 ) -> Result<()> {
     // The user-mode Linux kernels support few iptables matches.
     let mode = if is_user_mode_linux() {
@@ -167,7 +198,6 @@ pub fn start_node(
         "iptables"
     };
     let pods = release.join_families(["10.244.0.0/16", "fd00:10:244::/64"]);
-    machine.write("/etc/kubernetes/ca.crt", ca_cert)?;
     machine.write("/etc/kubernetes/admin", ADMIN_KUBECONFIG)?;
     machine.write("/etc/kubernetes/kubelet", KUBELET_CONFIG)?;
     fs::create_dir_all(machine.path("/etc/kubernetes/manifests"))?;

@@ -129,6 +129,7 @@ impl KubernetesHost {
         let name = line.split(' ').next().unwrap_or_default();
         let log = File::create(self.path(&format!("/var/log/{name}.log")))?;
         let mut command = self.command(&format!("exec {line}"))?;
+        host::relax_timers(&mut command);
         command
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)

@@ -25,6 +25,7 @@ use anyhow::{Context as _, Result, anyhow};
 use rustix::net::sockopt::socket_peercred;
 use serde_json::Value;
 
+use self::components::Controllers;
 pub use self::machine::KubernetesHost;
 use crate::{
     cluster,
@@ -94,8 +95,17 @@ impl Kubernetes {
         nodes: u32,
         test: impl FnOnce(&mut Self) -> Result<()>,
     ) -> Result<()> {
-        let spec = (0..=nodes).fold(Spec::new(), |spec, _| spec.node(NodeSpec::new().dual()));
-        Self::run_in(spec, release, test)
+        Self::run_in(dual_stack_hosts(nodes), release, test)
+    }
+
+    /// Like [`Self::run`] with the newest release, but nothing deletes orphaned objects. This is
+    /// cheaper, because the garbage collector watches every resource.
+    pub fn run_without_garbage_collection(
+        nodes: u32,
+        test: impl FnOnce(&mut Self) -> Result<()>,
+    ) -> Result<()> {
+        let spec = dual_stack_hosts(nodes);
+        Self::run_with(spec, KubernetesRelease::Newest, Controllers::Basic, test)
     }
 
     /// Like [`Self::run`], on the hosts of `spec`. Host 1 must not be in a site.
@@ -104,13 +114,24 @@ impl Kubernetes {
         release: KubernetesRelease,
         test: impl FnOnce(&mut Self) -> Result<()>,
     ) -> Result<()> {
+        Self::run_with(spec, release, Controllers::All, test)
+    }
+
+    fn run_with(
+        spec: Spec,
+        release: KubernetesRelease,
+        controllers: Controllers,
+        test: impl FnOnce(&mut Self) -> Result<()>,
+    ) -> Result<()> {
         let nodes = u32::try_from(spec.nodes.len())? - 1;
         let mut cluster = Self {
             machines: BTreeMap::new(),
             lab: Lab::new(spec)?,
             release,
         };
-        let result = cluster.start(nodes).and_then(|()| test(&mut cluster));
+        let result = cluster
+            .start(nodes, controllers)
+            .and_then(|()| test(&mut cluster));
         result.map_err(|error| {
             let pods = cluster.kubectl("get pods,nodes -A -o wide --request-timeout=9s");
             let machines = cluster.machines.iter();
@@ -123,7 +144,7 @@ impl Kubernetes {
         })
     }
 
-    fn start(&mut self, nodes: u32) -> Result<()> {
+    fn start(&mut self, nodes: u32, controllers: Controllers) -> Result<()> {
         let mut first = self.boot(1)?;
         first.shell(&format!("ip address add {EXTERNAL_IP}/32 dev lo"))?;
         if !self.lab.underlay.sites().is_empty() {
@@ -139,7 +160,7 @@ impl Kubernetes {
                 others.collect::<Result<Vec<_>>>()
             });
             (
-                components::start_control_plane(&mut first, release),
+                components::start_control_plane(&mut first, release, controllers),
                 others.join(),
             )
         });
@@ -176,13 +197,15 @@ impl Kubernetes {
 
     fn register_node(&mut self, host: u32, mut machine: KubernetesHost) -> Result<()> {
         let first = self.host(1).unwrap_or(&machine);
-        let ca_cert = fs::read_to_string(first.path("/etc/kubernetes/ca.crt"))?;
+        for file in components::NODE_CERTIFICATES {
+            machine.write(file, &fs::read_to_string(first.path(file))?)?;
+        }
         let [v4, v6] = [Family::V4, Family::V6].map(|it| self.lab.underlay.vtep(host, it));
         let addresses = match self.lab.spec.nodes[usize::try_from(host)? - 1].ipv6 {
             true => self.release.join_families([v4?, v6?]),
             false => v4?.to_string(),
         };
-        components::start_node(&mut machine, self.release, &addresses, &ca_cert)?;
+        components::start_node(&mut machine, self.release, &addresses)?;
         self.machines.insert(host, machine);
         Ok(())
     }
@@ -254,13 +277,14 @@ impl Kubernetes {
         Ok(serde_json::from_str(&api::get(self.host(1)?, path)?)?)
     }
 
+    /// Applies a test's own objects. It skips validation, which triples the CPU time of kubectl.
     pub fn apply(&self, manifest: &str) -> Result<()> {
+        self.kubectl_apply(manifest, false)
+    }
+
+    fn kubectl_apply(&self, manifest: &str, validate: bool) -> Result<()> {
         self.host(1)?.write("/tmp/manifest.yaml", manifest)?;
-        // Validation triples the CPU time of kubectl. The tests on the host validate the same files.
-        let apply = format!(
-            "apply --validate={} -f /tmp/manifest.yaml",
-            !is_user_mode_linux()
-        );
+        let apply = format!("apply --validate={validate} -f /tmp/manifest.yaml");
         // Retry, because pods are rejected until their namespace has its service account.
         wait_until(|| self.kubectl(&apply)).map(drop)
     }
@@ -269,7 +293,9 @@ impl Kubernetes {
     pub fn apply_manifest(&self, changes: &[(&str, &str)]) -> Result<()> {
         let manifest = fs::read_to_string(dir_from_env("DIST")?.join("overlay.yaml"))?;
         let change = |text: String, &(old, new): &(&str, &str)| text.replace(old, new);
-        self.apply(&changes.iter().fold(manifest, change))
+        // The tests on the host validate the same manifest at a lower cost.
+        let validate = !is_user_mode_linux();
+        self.kubectl_apply(&changes.iter().fold(manifest, change), validate)
     }
 
     /// Like [`Self::apply_manifest`], but also waits until the agents are ready.
@@ -331,6 +357,11 @@ impl Kubernetes {
         serde_json::from_str(&output)
             .with_context(|| format!("`overlay {arguments}` printed {output:?}"))
     }
+}
+
+/// Returns a lab for the control plane and `nodes` Nodes.
+fn dual_stack_hosts(nodes: u32) -> Spec {
+    (0..=nodes).fold(Spec::new(), |spec, _| spec.node(NodeSpec::new().dual()))
 }
 
 /// Enables IP forwarding as kubeadm requires, adds default routes, and starts containerd. Without a

@@ -41,7 +41,7 @@ fn signal_agent(cluster: &Kubernetes, node: u32, signal: &str, agent: u32) -> Re
 
 #[test]
 fn pod_network_installs_and_survives_component_outages() -> Result<()> {
-    Kubernetes::run(KubernetesRelease::Newest, 2, |cluster| {
+    Kubernetes::run_without_garbage_collection(2, |cluster| {
         nodes::label_as_control_plane(cluster, 3)?;
         // The agent must provide the plugin that this Node lacks.
         cluster.host(2)?.shell("rm /opt/cni/bin/loopback")?;

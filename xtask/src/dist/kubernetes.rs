@@ -42,6 +42,21 @@ pub fn build(
     compression: Compression,
     out: &Path,
 ) -> Result<PathBuf> {
+    build_edited(workspace, builds, release, name, compression, out, |_| {
+        Ok(())
+    })
+}
+
+/// Like [`build`], but calls `edit` with each root directory before it is packed.
+pub fn build_edited(
+    workspace: &Workspace,
+    builds: &[(Target, PathBuf)],
+    release: &Release,
+    name: &str,
+    compression: Compression,
+    out: &Path,
+    edit: impl Fn(&Path) -> Result<()>,
+) -> Result<PathBuf> {
     let image = OciImage {
         name,
         config: json!({
@@ -58,7 +73,8 @@ pub fn build(
     for (target, programs) in builds {
         let root = stage.join(target.linux_arch());
         create_dir_atomically(&root, |root| {
-            write_root(workspace, *target, release, programs, root)
+            write_root(workspace, *target, release, programs, root)?;
+            edit(root)
         })?;
         roots.push((*target, root));
     }

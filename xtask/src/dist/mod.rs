@@ -144,10 +144,22 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
 
 /// Builds only the Kubernetes image, chart and manifest, for tests, from the existing binaries in
 /// `programs`.
+///
+/// The agent's binary is stored beside the image, and the tests add it to the unpacked layer.
+/// Otherwise, every cluster would spend seconds on hashing a debug binary of 100 MB.
 pub fn build_test_dist(workspace: &Workspace, programs: &Path, out: &Path) -> Result<()> {
     let release = Release::for_tests(workspace);
     let name = kubernetes::default_image_name(&release);
-    build_test_image(workspace, Target::native()?, programs, out)?;
+    let builds = [strip_for_image(workspace, Target::native()?, programs)?];
+    let move_agent = |root: &Path| {
+        let moved = fs::rename(
+            root.join("usr/bin/overlay-agent"),
+            out.join("overlay-agent"),
+        );
+        moved.context("failed to move the agent out of the image")
+    };
+    let fast = Compression::Fast;
+    kubernetes::build_edited(workspace, &builds, &release, &name, fast, out, move_agent)?;
     let chart = chart::package(workspace, &release, &name, out)?;
     chart::render_manifest(workspace, &chart).map(drop)
 }
@@ -160,15 +172,20 @@ pub fn build_test_image(
     programs: &Path,
     out: &Path,
 ) -> Result<PathBuf> {
-    tools::ensure(workspace, TOOLS)?;
     let release = Release::for_tests(workspace);
-    let names = IMAGE_PROGRAMS.map(|(name, _)| name);
-    let programs = binaries::copy_stripped(workspace, target, programs, &names)?;
-    let (builds, name) = (
-        [(target, programs)],
-        kubernetes::default_image_name(&release),
-    );
+    let name = kubernetes::default_image_name(&release);
+    let builds = [strip_for_image(workspace, target, programs)?];
     kubernetes::build(workspace, &builds, &release, &name, Compression::Fast, out)
+}
+
+fn strip_for_image(
+    workspace: &Workspace,
+    target: Target,
+    programs: &Path,
+) -> Result<(Target, PathBuf)> {
+    tools::ensure(workspace, TOOLS)?;
+    let names = IMAGE_PROGRAMS.map(|(name, _)| name);
+    binaries::copy_stripped(workspace, target, programs, &names).map(|it| (target, it))
 }
 
 /// Builds only the Debian package, for tests, from the existing binaries in `programs`. The
