@@ -1,6 +1,6 @@
 //! Tests that the Kubernetes manifest encrypts the pod network by default, also across NAT.
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
 use overlay_core::kubernetes::members::ROLE_LABEL;
 use overlay_tests::{
     ensure_invariant,
@@ -11,30 +11,24 @@ use overlay_tests::{
 use crate::{
     encrypted_gateways::assert_capture_encrypted,
     plain_kubernetes::{
+        PROBE_ONCE,
         checks::{
-            BOTH_BACKENDS, PODS_MANIFEST, WEB_CLUSTER_IP, WGET, check_pod_network, wait_for_output,
-            wait_for_pod,
+            BOTH_BACKENDS, PODS_MANIFEST, WEB_CLUSTER_IP, WGET, check_pod_network,
+            servers_manifest, wait_for_output, wait_for_pod,
         },
         nodes::{label_as_control_plane, wait_for_members},
     },
 };
 
-/// Changes to the manifest that start fewer processes, which are expensive in user-mode Linux.
-const FEWER_PROCESSES: [(&str, &str); 3] = [
-    // A cluster with a control-plane Node does not need the bootstrap pod.
-    ("replicas: 1", "replicas: 0"),
-    // A startup probe is not repeated after it has passed.
-    ("readinessProbe:", "startupProbe:"),
-    ("failureThreshold: 1", "failureThreshold: 9"),
-];
+/// A cluster with a control-plane Node does not need the bootstrap pod.
+const NO_BOOTSTRAP_POD: (&str, &str) = ("replicas: 1", "replicas: 0");
 
 #[test]
 fn pod_to_pod_traffic_is_always_encrypted() -> Result<()> {
     Kubernetes::run_without_garbage_collection(2, |cluster| {
         label_as_control_plane(cluster, 2)?;
-        cluster.install(&FEWER_PROCESSES)?;
-        let (servers, _clients) = PODS_MANIFEST.rsplit_once("---").context("no clients")?;
-        cluster.apply(servers)?;
+        cluster.install(&[&PROBE_ONCE[..], &[NO_BOOTSTRAP_POD]].concat())?;
+        cluster.apply(&servers_manifest())?;
         let [near, far] = [2, 3].map(|node| wait_for_pod(cluster, "web", node));
         let (near, far) = (near?, far?);
 

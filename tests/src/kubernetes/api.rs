@@ -1,4 +1,4 @@
-//! Reads from the API server without kubectl, which is too expensive for polling.
+//! Calls the API server without kubectl, which needs 0.1 CPU-seconds only to start.
 
 use std::{
     io::{self, Write as _},
@@ -13,12 +13,32 @@ use rustls::{
 };
 
 use super::{KubernetesHost, SETTLE_TIMEOUT};
-use crate::http;
+use crate::http::{self, RawHttpResponse};
 
 const ADDRESS: &str = "192.0.2.1";
 
+/// The HTTP header that authenticates the administrator.
+pub const ADMIN: &str = "Authorization: Bearer admin";
+
 /// Requests `path` as the administrator, from inside `machine`. Returns the response's body.
 pub fn get(machine: &KubernetesHost, path: &str) -> Result<String> {
+    call(machine, &format!("GET {path}"), "")
+}
+
+/// Like [`send`] as the administrator, but fails on an error status and returns only the body.
+pub fn call(machine: &KubernetesHost, request: &str, body: &str) -> Result<String> {
+    let response = send(machine, &[ADMIN], request, body)?;
+    ensure!(response.status < 300, "{request}: {response:?}");
+    Ok(response.body)
+}
+
+/// Sends `request`, which is a method and a path. A `PATCH` has a strategic merge patch as its body.
+pub fn send(
+    machine: &KubernetesHost,
+    headers: &[&str],
+    request: &str,
+    body: &str,
+) -> Result<RawHttpResponse> {
     let socket = machine.enter(|| Ok(TcpStream::connect((ADDRESS, 6443))?))?;
     socket.set_read_timeout(Some(SETTLE_TIMEOUT))?;
     socket.set_nodelay(true)?;
@@ -31,9 +51,15 @@ pub fn get(machine: &KubernetesHost, path: &str) -> Result<String> {
         .with_no_client_auth();
     let connection = ClientConnection::new(Arc::new(config), ServerName::try_from(ADDRESS)?)?;
     let mut stream = StreamOwned::new(connection, socket);
-    let request = format!("GET {path} HTTP/1.0\r\nAuthorization: Bearer admin\r\n\r\n");
-    stream.write_all(request.as_bytes())?;
-    let response = http::parse(&io::read_to_string(stream)?).context("invalid HTTP response")?;
-    ensure!(response.status == 200, "GET {path}: {response:?}");
-    Ok(response.body)
+    let subtype = match request.starts_with("PATCH") {
+        true => "strategic-merge-patch+json",
+        false => "json",
+    };
+    let (headers, length) = (headers.join("\r\n"), body.len());
+    let message = format!(
+        "{request} HTTP/1.0\r\n{headers}\r\nContent-Type: application/{subtype}\r\n\
+         Content-Length: {length}\r\n\r\n{body}"
+    );
+    stream.write_all(message.as_bytes())?;
+    http::parse(&io::read_to_string(stream)?).context("invalid HTTP response")
 }

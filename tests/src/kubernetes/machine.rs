@@ -109,12 +109,17 @@ impl KubernetesHost {
         Ok(stdout.trim().to_owned())
     }
 
-    /// Like [`Self::shell`], but runs in the container with this containerd ID.
-    pub fn shell_in_container(&self, id: &str, line: &str) -> Result<String> {
+    /// Returns the PID of the first process in the container with this containerd ID.
+    pub fn container_pid(&self, id: &str) -> Result<u64> {
         let file = format!("/run/containerd/io.containerd.runtime.v2.task/k8s.io/{id}/init.pid");
         let pid = fs::read_to_string(self.path(&file))
             .with_context(|| format!("container {id} is not running"))?;
-        let mut shell = host::busybox_in_container(pid.trim().parse()?);
+        Ok(pid.trim().parse()?)
+    }
+
+    /// Like [`Self::shell`], but runs in the container with this containerd ID.
+    pub fn shell_in_container(&self, id: &str, line: &str) -> Result<String> {
+        let mut shell = host::busybox_in_container(self.container_pid(id)?);
         let stdout = command::capture(shell.args(["sh", "-ec", line]), SHELL_TIMEOUT)?;
         Ok(stdout.trim().to_owned())
     }

@@ -7,7 +7,7 @@
 //! `cargo xtask test kubernetes` provides the Kubernetes binaries, Helm, and the image, chart and
 //! manifest of this release.
 
-mod api;
+pub mod api;
 mod components;
 pub mod helm;
 mod machine;
@@ -23,7 +23,7 @@ use std::{
 
 use anyhow::{Context as _, Result, anyhow};
 use rustix::net::sockopt::socket_peercred;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use self::components::Controllers;
 pub use self::machine::KubernetesHost;
@@ -275,6 +275,17 @@ impl Kubernetes {
     /// Returns the object or list at an API path. Unlike [`Self::get`], this starts no process.
     pub fn api_get(&self, path: &str) -> Result<Value> {
         Ok(serde_json::from_str(&api::get(self.host(1)?, path)?)?)
+    }
+
+    /// Changes an object of the core API. `path` follows `/api/v1/`.
+    pub fn patch(&self, path: &str, patch: &str) -> Result<()> {
+        api::call(self.host(1)?, &format!("PATCH /api/v1/{path}"), patch).map(drop)
+    }
+
+    /// Sets a label, or removes it if `value` is `None`. `path` follows `/api/v1/`.
+    pub fn label(&self, path: &str, key: &str, value: Option<&str>) -> Result<()> {
+        let patch = json!({"metadata": {"labels": {key: value}}});
+        self.patch(path, &patch.to_string())
     }
 
     /// Applies a test's own objects. It skips validation, which triples the CPU time of kubectl.

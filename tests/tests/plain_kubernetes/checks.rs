@@ -1,6 +1,6 @@
 //! Connectivity checks for the pod network of a cluster with the Nodes `node-2` and `node-3`.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, fs::File};
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::kubernetes::{EXTERNAL_IP, Kubernetes, wait_until};
@@ -12,6 +12,12 @@ pub const WEB_CLUSTER_IP: &str = "10.96.1.1";
 /// A `wget` command wrapped in `timeout`, because the timeout option of BusyBox's `wget` does not
 /// work.
 pub const WGET: &str = "timeout 60 wget -qO-";
+
+/// Returns [`PODS_MANIFEST`] without the clients and the probes.
+pub fn servers_manifest() -> String {
+    let (servers, _clients) = PODS_MANIFEST.rsplit_once("---").expect("several objects");
+    Vec::from_iter(servers.lines().filter(|line| !line.contains("Probe:"))).join("\n")
+}
 
 pub struct Pod {
     pub name: String,
@@ -53,12 +59,24 @@ impl Pod {
             .shell_in_container(&self.container_id, line)
     }
 
+    pub fn open_netns(&self, cluster: &Kubernetes) -> Result<File> {
+        let pid = cluster.host(self.node)?.container_pid(&self.container_id)?;
+        Ok(File::open(format!("/proc/{pid}/ns/net"))?)
+    }
+
     pub fn web_address(&self) -> String {
         format!("{}:8080", self.addresses[0])
     }
 }
 
-pub fn shell_loop(count: u32, line: &str) -> String {
+/// Repeats the URL at the end of a `wget` or `curl` command. Each request has its own connection,
+/// because the servers do not support keep-alive.
+pub fn repeat_url(count: usize, line: &str) -> String {
+    let (command, url) = line.rsplit_once(' ').expect("a command with a URL");
+    format!("{command} {}", vec![url; count].join(" "))
+}
+
+fn shell_loop(count: u32, line: &str) -> String {
     format!("for _ in $(seq {count}); do {line}; done")
 }
 
@@ -91,16 +109,17 @@ pub fn check_pod_network(cluster: &Kubernetes) -> Result<()> {
     let [near, far] = [2, 3].map(|node| wait_for_pod(cluster, "web", node));
     let (near, far, client) = (near?, far?, wait_for_pod(cluster, "client", 2)?);
     let ingress = r#"{"status":{"loadBalancer":{"ingress":[{"ip":"203.0.113.1"}]}}}"#;
-    cluster.kubectl(&format!(
-        "patch service balanced --subresource=status -p '{ingress}'"
-    ))?;
+    cluster.patch("namespaces/default/services/balanced/status", ingress)?;
     wait_for_output("logs", "pod of node-3", || {
         cluster.kubectl(&format!("logs {}", far.name))
     })?;
 
     let [here, there] = ["pod of node-2", "pod of node-3"];
     let (near_web, far_web, far_six) = (near.web_address(), far.web_address(), &far.addresses[1]);
-    let web_six = cluster.kubectl("get service web -o jsonpath='{.spec.clusterIPs[1]}'")?;
+    let service = cluster.api_get("/api/v1/namespaces/default/services/web")?;
+    let web_six = service["spec"]["clusterIPs"][1]
+        .as_str()
+        .context("no IPv6 ClusterIP")?;
     let own = format!("[::ffff:{}]", client.addresses[0]);
     let own_six = format!("[{}]", client.addresses[1]);
     let all = distinct_lines(&[&*near.addresses[0], &far.addresses[0]].join("\n"));
@@ -132,35 +151,35 @@ pub fn check_pod_network(cluster: &Kubernetes) -> Result<()> {
         ),
         (
             "ClusterIP",
-            shell_loop(12, &format!("{WGET} {WEB_CLUSTER_IP}")),
+            repeat_url(12, &format!("{WGET} {WEB_CLUSTER_IP}")),
             BOTH_BACKENDS,
         ),
         (
             "ClusterIP, IPv6",
-            shell_loop(12, &format!("{WGET} http://[{web_six}]")),
+            repeat_url(12, &format!("{WGET} http://[{web_six}]")),
             BOTH_BACKENDS,
         ),
         (
             "own address",
-            shell_loop(12, &format!("{WGET} {WEB_CLUSTER_IP}/cgi-bin/who")),
+            repeat_url(12, &format!("{WGET} {WEB_CLUSTER_IP}/cgi-bin/who")),
             &own,
         ),
         (
             "own address, IPv6",
-            shell_loop(12, &format!("{WGET} http://[{web_six}]/cgi-bin/who")),
+            repeat_url(12, &format!("{WGET} http://[{web_six}]/cgi-bin/who")),
             &own_six,
         ),
         (
             "affinity",
             format!(
                 "{} | sort -u | wc -l",
-                shell_loop(12, &format!("{WGET} 10.96.1.2"))
+                repeat_url(12, &format!("{WGET} 10.96.1.2"))
             ),
             "1",
         ),
         (
             "internalTrafficPolicy",
-            shell_loop(12, &format!("{WGET} 10.96.1.3")),
+            repeat_url(12, &format!("{WGET} 10.96.1.3")),
             here,
         ),
         (
@@ -175,12 +194,12 @@ pub fn check_pod_network(cluster: &Kubernetes) -> Result<()> {
         ),
         (
             "NodePort",
-            shell_loop(12, &format!("{WGET} 192.0.2.2:30080")),
+            repeat_url(12, &format!("{WGET} 192.0.2.2:30080")),
             BOTH_BACKENDS,
         ),
         (
             "by name",
-            shell_loop(12, &format!("{WGET} web")),
+            repeat_url(12, &format!("{WGET} web")),
             BOTH_BACKENDS,
         ),
         (
@@ -201,11 +220,11 @@ pub fn check_pod_network(cluster: &Kubernetes) -> Result<()> {
     wait_for_output("a pod and itself", BOTH_BACKENDS, || {
         near.shell(
             cluster,
-            &shell_loop(12, &format!("{WGET} {WEB_CLUSTER_IP}")),
+            &repeat_url(12, &format!("{WGET} {WEB_CLUSTER_IP}")),
         )
     })?;
 
-    let curl = "curl -sSfm60";
+    let curl = "curl --fail-early -sSfm60";
     cluster
         .host(1)?
         .shell("ip route add 203.0.113.1 via 192.0.2.3")?;
@@ -232,19 +251,19 @@ pub fn check_pod_network(cluster: &Kubernetes) -> Result<()> {
         (
             "ClusterIP",
             2,
-            shell_loop(12, &format!("{curl} {WEB_CLUSTER_IP}")),
+            repeat_url(12, &format!("{curl} {WEB_CLUSTER_IP}")),
             BOTH_BACKENDS,
         ),
         (
             "ClusterIP, IPv6",
             2,
-            shell_loop(12, &format!("{curl} -g [{web_six}]")),
+            repeat_url(12, &format!("{curl} -g [{web_six}]")),
             BOTH_BACKENDS,
         ),
         (
             "its NodePort",
             2,
-            shell_loop(12, &format!("{curl} 192.0.2.2:30080")),
+            repeat_url(12, &format!("{curl} 192.0.2.2:30080")),
             BOTH_BACKENDS,
         ),
         // Traffic between the nodes' own addresses is unencrypted, so fetch a page without the text
@@ -268,7 +287,7 @@ pub fn check_pod_network(cluster: &Kubernetes) -> Result<()> {
         (
             "LoadBalancer",
             1,
-            shell_loop(4, &format!("{curl} 203.0.113.1/cgi-bin/who")),
+            repeat_url(4, &format!("{curl} 203.0.113.1/cgi-bin/who")),
             "[::ffff:192.0.2.1]",
         ),
         ("port-forward", 1, forward, here),

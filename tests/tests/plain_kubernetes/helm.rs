@@ -2,7 +2,7 @@
 //! differ from the defaults.
 
 use anyhow::{Result, ensure};
-use overlay_tests::kubernetes::{Kubernetes, helm::CHART, wait_until};
+use overlay_tests::kubernetes::{Kubernetes, api, helm::CHART, wait_until};
 
 use super::{checks::wait_for_pod, rollout::check_rollout_is_lossless};
 
@@ -37,18 +37,20 @@ pub fn check_values(cluster: &Kubernetes) -> Result<()> {
     Ok(())
 }
 
-/// Runs `helm test` twice, because the pod of the first run still exists.
+/// Runs `helm test`, which must replace the pod that an earlier run has left.
 pub fn check_test(cluster: &Kubernetes) -> Result<()> {
-    for _ in 0..2 {
-        let tested = cluster.helm(&format!("test {RELEASE} --timeout=280s"));
-        let log = cluster.kubectl("-n kube-system logs ovl-connectivity-test")?;
-        ensure!(
-            tested.is_ok()
-                && log.contains("unencrypted network on")
-                && log.contains(" passed after "),
-            "{tested:?}: {log}"
-        );
-    }
+    let leftover = serde_json::json!({
+        "metadata": {"name": "ovl-connectivity-test"},
+        "spec": {"schedulerName": "none", "containers": [{"name": "test", "image": "box"}]},
+    });
+    let create = "POST /api/v1/namespaces/kube-system/pods";
+    api::call(cluster.host(1)?, create, &leftover.to_string())?;
+    let tested = cluster.helm(&format!("test {RELEASE} --timeout=280s"));
+    let log = cluster.kubectl("-n kube-system logs ovl-connectivity-test")?;
+    ensure!(
+        tested.is_ok() && log.contains("unencrypted network on") && log.contains(" passed after "),
+        "{tested:?}: {log}"
+    );
     cluster
         .kubectl("-n kube-system delete pod ovl-connectivity-test")
         .map(drop)
@@ -56,7 +58,7 @@ pub fn check_test(cluster: &Kubernetes) -> Result<()> {
 
 /// Checks that an upgrade which only empties `formerSubnets` replaces the agents without loss.
 pub fn check_upgrade(cluster: &Kubernetes) -> Result<()> {
-    let secret = || cluster.get("-n kube-system secret/overlay");
+    let secret = || cluster.api_get("/api/v1/namespaces/kube-system/secrets/overlay");
     let before = secret()?;
     check_rollout_is_lossless(cluster, || {
         let values = "--reuse-values --set-json 'formerSubnets=[]'";
@@ -85,6 +87,13 @@ pub fn check_uninstall(cluster: &Kubernetes) -> Result<()> {
     };
     ensure!(objects()?.contains("pod/overlay-"));
     cluster.helm(&format!("uninstall {RELEASE} {WAIT}"))?;
+    // The pods disappear last, and are cheaper to poll.
+    wait_until(|| {
+        let pods = cluster.api_get("/api/v1/namespaces/kube-system/pods")?;
+        let name = &pods["items"][0]["metadata"]["name"];
+        ensure!(name.is_null(), "pod {name} remains");
+        Ok(())
+    })?;
     wait_until(|| {
         let remaining = objects()?;
         ensure!(remaining.is_empty(), "these objects remain: {remaining}");

@@ -10,7 +10,7 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{kubernetes::Kubernetes, lab::Netns};
 
-use super::checks::{WEB_CLUSTER_IP, WGET, shell_loop, wait_for_output, wait_for_pod};
+use super::checks::{WEB_CLUSTER_IP, WGET, repeat_url, wait_for_output, wait_for_pod};
 use crate::plain_chained_cni::start_dns_server;
 
 const DNS_CLUSTER_IP: &str = "10.96.0.10";
@@ -135,7 +135,7 @@ pub fn check_node_local_dns(cluster: &Kubernetes) -> Result<()> {
     let dns = "kube-system/kube-dns";
     wait_for_row(cluster, dns, &format!("{row} this host (local address)"))?;
     // kube-proxy would hide the client's address from the backend on the other Node.
-    let ask = shell_loop(12, &format!("{WGET} {WEB_CLUSTER_IP}/cgi-bin/who"));
+    let ask = repeat_url(12, &format!("{WGET} {WEB_CLUSTER_IP}/cgi-bin/who"));
     wait_for_output("IPVS", &format!("[::ffff:{}]", client.addresses[0]), || {
         client.shell(cluster, &ask)
     })?;

@@ -19,11 +19,18 @@ use anyhow::{Context as _, Result, ensure};
 use overlay_tests::kubernetes::{Kubernetes, KubernetesRelease, wait_until};
 
 use self::checks::{
-    BOTH_BACKENDS, PODS_MANIFEST, WEB_CLUSTER_IP, WGET, check_pod_network, shell_loop,
+    BOTH_BACKENDS, PODS_MANIFEST, WEB_CLUSTER_IP, WGET, check_pod_network, repeat_url,
     wait_for_output, wait_for_pod,
 };
 
 pub const DISABLE_ENCRYPTION: (&str, &str) = ("encrypted = true", "encrypted = false");
+
+/// Changes to the manifest that stop the agents' probe after it has passed once. Each probe starts
+/// runc and the agent's binary. The high threshold prevents restarts, which could hide a fault.
+pub const PROBE_ONCE: [(&str, &str); 2] = [
+    ("readinessProbe:", "startupProbe:"),
+    ("failureThreshold: 1", "failureThreshold: 999"),
+];
 
 /// Returns the problem messages from `overlay status` on a Node, one per line.
 pub fn problems(cluster: &Kubernetes, node: u32) -> Result<String> {
@@ -104,9 +111,9 @@ fn check_endpoint_labels(cluster: &Kubernetes) -> Result<()> {
         Ok(Vec::from_iter(all.filter_map(|it| it["name"].as_str())).join("\n"))
     };
     wait_for_output("pod label", "first", || names_with("app=first"))?;
-    cluster.kubectl("label --overwrite pod first app=second")?;
+    cluster.label("namespaces/default/pods/first", "app", Some("second"))?;
     wait_for_output("changed label", "first", || names_with("app=second"))?;
-    cluster.kubectl("label namespace kube-system team=core")?;
+    cluster.label("namespaces/kube-system", "team", Some("core"))?;
     let dns = cluster.kubectl("get pods -n kube-system -o jsonpath='{.items[0].metadata.name}'")?;
     wait_for_output("namespace label", &dns, || {
         names_with("namespace:team=core")
@@ -146,8 +153,8 @@ fn check_api_server_outage(cluster: &mut Kubernetes) -> Result<()> {
         signal_agent(cluster, 2, "KILL", agent)?;
         let script = format!(
             "{} >/tmp/new; {} >>/tmp/new; hostname -i >>/tmp/new; mv /tmp/new /tmp/said; sleep 999",
-            shell_loop(12, &format!("{WGET} {WEB_CLUSTER_IP}")),
-            shell_loop(12, &format!("{WGET} {WEB_CLUSTER_IP}/cgi-bin/who"))
+            repeat_url(24, &format!("{WGET} {WEB_CLUSTER_IP}")),
+            repeat_url(12, &format!("{WGET} {WEB_CLUSTER_IP}/cgi-bin/who"))
         );
         let static_pod = serde_json::json!({
             "apiVersion": "v1",
@@ -223,7 +230,7 @@ fn running_cluster_migrates_node_by_node() -> Result<()> {
                 wait_for_output("by ClusterIP", BOTH_BACKENDS, || {
                     client.shell(
                         cluster,
-                        &shell_loop(12, &format!("{WGET} {WEB_CLUSTER_IP}")),
+                        &repeat_url(12, &format!("{WGET} {WEB_CLUSTER_IP}")),
                     )
                 })?;
             }
@@ -236,7 +243,7 @@ fn running_cluster_migrates_node_by_node() -> Result<()> {
         )?;
         check_connectivity(["10.244.", "10.244."])?;
         for (node, subnets) in [(2, ["10.42.", "10.244."]), (3, ["10.42.", "10.42."])] {
-            cluster.kubectl(&format!("label node node-{node} overlay/moved=true"))?;
+            cluster.label(&format!("nodes/node-{node}"), "overlay/moved", Some("true"))?;
             wait_until(|| {
                 cluster
                     .host(node)?

@@ -4,8 +4,8 @@ use anyhow::{Context as _, Result, ensure};
 use overlay_tests::kubernetes::{Kubernetes, KubernetesRelease, wait_until};
 
 use super::{
-    DISABLE_ENCRYPTION,
-    checks::{PODS_MANIFEST, WGET, wait_for_output, wait_for_pod},
+    DISABLE_ENCRYPTION, PROBE_ONCE,
+    checks::{WGET, servers_manifest, wait_for_output, wait_for_pod},
     problems, security, startup,
 };
 
@@ -36,19 +36,18 @@ pub fn wait_for_voters(cluster: &Kubernetes, node: u32, expected: u32) -> Result
 }
 
 pub fn label_as_control_plane(cluster: &Kubernetes, node: u32) -> Result<()> {
-    let label = format!("label node node-{node} node-role.kubernetes.io/control-plane=");
-    wait_until(|| cluster.api_get(&format!("/api/v1/nodes/node-{node}")))?;
-    cluster.kubectl(&label).map(drop)
+    let path = format!("nodes/node-{node}");
+    wait_until(|| cluster.label(&path, "node-role.kubernetes.io/control-plane", Some("")))
 }
 
 /// Checks that both a pod and the host on Node `from` can reach a pod on Node `to`. Returns the
 /// target pod's address and port.
 fn check_pod_reachable(cluster: &Kubernetes, from: u32, to: u32) -> Result<String> {
-    cluster.apply(PODS_MANIFEST)?;
+    cluster.apply(&servers_manifest())?;
     let expected = format!("pod of node-{to}");
     wait_until(|| {
         let (client, web) = (
-            wait_for_pod(cluster, "client", from)?,
+            wait_for_pod(cluster, "web", from)?,
             wait_for_pod(cluster, "web", to)?.web_address(),
         );
         ensure!(client.shell(cluster, &format!("{WGET} {web}"))? == expected);
@@ -65,13 +64,9 @@ fn membership_tracks_nodes_and_survives_control_plane_replacement() -> Result<()
         // provide the pod subnet in the kube-proxy ConfigMap, as kubeadm does.
         let unavailable =
             r#"{"status":{"conditions":[{"type":"NetworkUnavailable","status":"True"}]}}"#;
-        wait_until(|| {
-            cluster.kubectl(&format!(
-                "patch node node-4 --subresource=status -p '{unavailable}'"
-            ))
-        })?;
+        wait_until(|| cluster.patch("nodes/node-4/status", unavailable))?;
         cluster.kubectl("-n kube-system create configmap kube-proxy --from-literal='config.conf=clusterCIDR: 10.77.0.0/16'")?;
-        cluster.install(&[DISABLE_ENCRYPTION])?;
+        cluster.install(&[&PROBE_ONCE[..], &[DISABLE_ENCRYPTION]].concat())?;
         wait_for_members(cluster, 3, "2m 3 4")?;
         let id = cluster.overlay(3, "status")?["cluster"].clone();
         cluster

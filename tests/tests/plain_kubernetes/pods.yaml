@@ -21,7 +21,7 @@ spec:
             - |
               mkdir -p /www/cgi-bin; cd /www; echo "pod of $NAME" | tee index.html
               dd if=/dev/zero of=big bs=1000000 count=2 2>/dev/null
-              printf '#!/bin/sh\necho; echo $REMOTE_ADDR\n' >cgi-bin/who; chmod +x cgi-bin/who
+              printf '#!/bin/sh\nprintf "\\r\\n"; echo $REMOTE_ADDR\n' >cgi-bin/who; chmod +x cgi-bin/who
               exec httpd -f -p 8080
 ---
 apiVersion: v1

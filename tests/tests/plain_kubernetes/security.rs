@@ -24,7 +24,7 @@ use overlay_core::{
 };
 use overlay_tests::{
     ensure_invariant,
-    kubernetes::{Kubernetes, KubernetesRelease, wait_until},
+    kubernetes::{Kubernetes, KubernetesRelease, api, wait_until},
 };
 use rustls::time_provider::DefaultTimeProvider;
 
@@ -45,11 +45,6 @@ fn tokens_on(cluster: &Kubernetes, node: u32) -> Result<Vec<String>> {
     Ok(found.lines().map(str::to_owned).collect())
 }
 
-fn is_forbidden(cluster: &Kubernetes, arguments: &str) -> Result<bool> {
-    let output = cluster.kubectl(&format!("{arguments} 2>&1 || true"))?;
-    Ok(output.to_lowercase().contains("forbidden"))
-}
-
 /// Checks that no credential available to root on `worker` can change the cluster. This covers the
 /// service account tokens of its pods and the identity of its kubelet.
 pub fn check_worker_cannot_change_cluster(
@@ -64,10 +59,10 @@ pub fn check_worker_cannot_change_cluster(
         ensure!(tokens == 1, "the worker has {tokens} tokens");
         Ok(())
     })?;
-    let agent = format!("--token={}", tokens_on(cluster, worker)?[0]);
+    let token = tokens_on(cluster, worker)?.remove(0);
     for namespace in ["overlay-system", "kube-system"] {
         let rules = cluster.kubectl(&format!(
-            "{agent} -n {namespace} auth can-i --list --no-headers"
+            "--token={token} -n {namespace} auth can-i --list --no-headers"
         ))?;
         ensure!(rules.contains("nodes"), "{rules}");
         // Skip the `selfsubject*` rules, which let every user query their own permissions.
@@ -84,41 +79,68 @@ pub fn check_worker_cannot_change_cluster(
             );
         }
     }
-    let kubelet = format!("--as=system:node:node-{worker} --as-group=system:nodes");
-    let patch = |path: &str, body: &str| format!("patch node node-{path} --type=merge -p '{body}'");
-    let label =
-        |key: &str, value: &str| format!(r#"{{"metadata":{{"labels":{{"{key}":{value}}}}}}}"#);
-    let own = worker.to_string();
-    let mut attempts = vec![
-        patch(
-            &own,
-            &label("node-role.kubernetes.io/control-plane", r#""""#),
-        ),
-        patch(&own, &label("node-role.kubernetes.io/master", r#""""#)),
-        patch(&own, &label(ROLE_LABEL, r#""manager""#)),
-        patch(&own, &label(ROLE_LABEL, "null")),
-        patch(&manager.to_string(), r#"{"spec":{"unschedulable":true}}"#),
-        patch(&manager.to_string(), r#"{"status":{"conditions":[]}}"#),
-    ];
-    if cluster.release() == KubernetesRelease::Newest {
-        let through_status = attempts
-            .iter()
-            .map(|it| format!("{it} --subresource=status"));
-        attempts.extend(Vec::from_iter(through_status));
-        attempts.push("-n overlay-system create token ovl-manager".into());
-    }
-    attempts.extend([
-        format!("delete node node-{worker}"),
-        r#"-n overlay-system patch secret overlay -p '{"data":null}'"#.into(),
-        r#"-n overlay-system patch lease overlay -p '{"spec":{"holderIdentity":"x"}}'"#.into(),
-    ]);
-    for attempt in attempts {
-        for (who, credential) in [("agent", &agent), ("kubelet", &kubelet)] {
-            let is_denied = is_forbidden(cluster, &format!("{credential} {attempt}"))?;
-            ensure_invariant!(is_denied, "a worker's {who} may run `kubectl {attempt}`");
+    let bearer = format!("Authorization: Bearer {token}");
+    let user = format!("Impersonate-User: system:node:node-{worker}");
+    let agent = [bearer.as_str()];
+    let kubelet = [api::ADMIN, &user, "Impersonate-Group: system:nodes"];
+    for (who, headers) in [("agent", &agent[..]), ("kubelet", &kubelet[..])] {
+        let send = |request: &str, body: &str| api::send(cluster.host(1)?, headers, request, body);
+        let read = send("GET /api/v1/services", "")?;
+        ensure!(read.status == 200, "the {who} has no access: {read:?}");
+        for (request, body) in forbidden_requests(cluster.release(), worker, manager) {
+            let response = send(&request, &body)?;
+            ensure_invariant!(
+                response.status == 403,
+                "a worker's {who} may send {request} {body}: {response:?}"
+            );
         }
     }
     Ok(())
+}
+
+/// Returns the API requests that must be denied to `worker`, each with its body.
+fn forbidden_requests(
+    release: KubernetesRelease,
+    worker: u32,
+    manager: u32,
+) -> Vec<(String, String)> {
+    const NAMESPACE: &str = "v1/namespaces/overlay-system";
+    let patch =
+        |node: u32, body: &str| (format!("PATCH /api/v1/nodes/node-{node}"), body.to_owned());
+    let label = |key: &str, value: &str| {
+        patch(
+            worker,
+            &format!(r#"{{"metadata":{{"labels":{{"{key}":{value}}}}}}}"#),
+        )
+    };
+    let mut all = vec![
+        label("node-role.kubernetes.io/control-plane", r#""""#),
+        label("node-role.kubernetes.io/master", r#""""#),
+        label(ROLE_LABEL, r#""manager""#),
+        label(ROLE_LABEL, "null"),
+        patch(manager, r#"{"spec":{"unschedulable":true}}"#),
+        patch(manager, r#"{"status":{"conditions":null}}"#),
+    ];
+    if release == KubernetesRelease::Newest {
+        let patches = all.clone().into_iter();
+        all.extend(patches.map(|(request, body)| (request + "/status", body)));
+        all.push((
+            format!("POST /api/{NAMESPACE}/serviceaccounts/ovl-manager/token"),
+            "{}".into(),
+        ));
+    }
+    all.extend([
+        (format!("DELETE /api/v1/nodes/node-{worker}"), String::new()),
+        (
+            format!("PATCH /api/{NAMESPACE}/secrets/overlay"),
+            r#"{"data":null}"#.into(),
+        ),
+        (
+            format!("PATCH /apis/coordination.k8s.io/{NAMESPACE}/leases/overlay"),
+            r#"{"spec":{"holderIdentity":"x"}}"#.into(),
+        ),
+    ]);
+    all
 }
 
 pub fn join_token(cluster: &Kubernetes, manager: u32, role: &str) -> Result<String> {
