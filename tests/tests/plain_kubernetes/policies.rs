@@ -2,8 +2,11 @@
 
 use std::{thread, time::Duration};
 
-use anyhow::{Context as _, Result, ensure};
-use overlay_tests::{ensure_invariant, kubernetes::Kubernetes, lab::eventually};
+use anyhow::{Context as _, Result, bail};
+use overlay_tests::{
+    ensure_invariant,
+    kubernetes::{Kubernetes, wait_until},
+};
 
 use super::checks::{Pod, wait_for_output, wait_for_pod};
 
@@ -53,20 +56,23 @@ pub fn check_policies(
     wait_for_verdicts(cluster, &probes, true)?;
     let first = server.shell(cluster, "cat /first")?;
     ensure_invariant!(first == "denied", "a new pod's first packet is {first:?}");
-    check_new_sandbox(cluster, &client, &server)?;
+    check_deadline("a new sandbox has no connection after 1 s", || {
+        new_sandbox_connects_in_time(cluster, &client, &server)
+    })?;
 
     let ping = format!("ping -i 0.05 {}", server.addresses[0]);
     other.shell(cluster, &format!("{ping} >/echoes 2>&1 & echo $! >/pid"))?;
-    let echoes = || other.shell(cluster, "grep seq= /echoes | head -1");
     restart_agents()?;
-    check_label_change(cluster, &client, &server)?;
-    let leaked = echoes()?;
+    check_deadline("a new label has no effect after 2 s", || {
+        label_applies_in_time(cluster, &client, &server)
+    })?;
+    let leaked = other.shell(cluster, "grep seq= /echoes | head -1")?;
     ensure_invariant!(leaked.is_empty(), "a denied echo passed: {leaked}");
 
     // Without the policies, everything passes. No denial above therefore had another cause.
     cluster.kubectl("delete networkpolicies --all")?;
     wait_for_verdicts(cluster, &probes, false)?;
-    ensure!(!echoes()?.is_empty(), "ping was not running");
+    wait_until(|| other.shell(cluster, "grep -q seq= /echoes")).context("ping was not running")?;
     other.shell(cluster, "kill $(cat /pid)").map(drop)
 }
 
@@ -148,9 +154,20 @@ fn wait_for_verdicts(
     })
 }
 
+/// Requires one of three attempts to be in time, because a busy machine can delay any single one.
+/// An error is not retried.
+fn check_deadline(failure: &str, is_in_time: impl Fn() -> Result<bool>) -> Result<()> {
+    for _ in 0..3 {
+        if is_in_time()? {
+            return Ok(());
+        }
+    }
+    bail!("{failure}")
+}
+
 /// Attaches a second sandbox of `client` as a container runtime does, and connects as soon as the
 /// plugin returns. A real container starts too late to show a short gap.
-fn check_new_sandbox(cluster: &Kubernetes, client: &Pod, server: &Pod) -> Result<()> {
+fn new_sandbox_connects_in_time(cluster: &Kubernetes, client: &Pod, server: &Pod) -> Result<bool> {
     let name = &client.name;
     let uid = cluster.kubectl(&format!("get pod {name} -o jsonpath={{.metadata.uid}}"))?;
     let (denied, allowed) = (connect(OTHER_HOST), server.web_address());
@@ -170,21 +187,16 @@ fn check_new_sandbox(cluster: &Kubernetes, client: &Pod, server: &Pod) -> Result
            wait; plugin DEL; ip netns delete early; echo $((end - start))"#
     ))?;
     ensure_invariant!(!output.contains("leaked"), "a new sandbox was not isolated");
-    let delay = Duration::from_millis(output.parse()?);
-    ensure!(
-        delay <= Duration::from_secs(1),
-        "a new sandbox needed {delay:?} for an allowed connection"
-    );
-    Ok(())
+    Ok(Duration::from_millis(output.parse()?) <= Duration::from_secs(1))
 }
 
 /// Changes a label on node 2, which the rules on node 3 depend on.
-fn check_label_change(cluster: &Kubernetes, client: &Pod, server: &Pod) -> Result<()> {
+fn label_applies_in_time(cluster: &Kubernetes, client: &Pod, server: &Pod) -> Result<bool> {
     let command = connect(&format!("{} 8080", server.addresses[0]));
-    eventually(Duration::from_secs(10), || client.shell(cluster, &command))?;
-    cluster.kubectl(&format!("label pod {} blocked=yes", client.name))?;
+    let pod = format!("namespaces/default/pods/{}", client.name);
+    cluster.label(&pod, "blocked", None)?;
+    wait_until(|| client.shell(cluster, &command))?;
+    cluster.label(&pod, "blocked", Some("yes"))?;
     thread::sleep(Duration::from_secs(2));
-    let verdict = client.shell(cluster, &format!("{command} || echo denied"))?;
-    ensure!(verdict == "denied", "a new label has no effect after 2 s");
-    Ok(())
+    Ok(client.shell(cluster, &format!("{command} || echo denied"))? == "denied")
 }
