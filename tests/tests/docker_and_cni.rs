@@ -25,6 +25,13 @@ fn wait_for_page(hosts: &DockerHosts, node: u32, exec_prefix: &str, server: &str
     })
 }
 
+/// Returns a prefix that runs BusyBox in a container of `runtime`, at a lower cost than `exec`.
+fn enter(hosts: &DockerHosts, node: u32, runtime: &str, container: &str) -> Result<String> {
+    let inspect = format!("{runtime} inspect -f '{{{{.State.Pid}}}}' {container}");
+    let pid = hosts.shell(node, &inspect)?;
+    Ok(format!("nsenter -m -n -p -t {pid} /bin/busybox"))
+}
+
 fn two_hosts() -> Result<(Cluster, DockerHosts)> {
     let mut cluster = cluster(&["--opt=egress"])?;
     wait_for_data_planes(&cluster)?;
@@ -73,19 +80,12 @@ fn podman_containers_get_address_dns_name_ports_and_egress() -> Result<()> {
     let (mut cluster, hosts) = two_hosts()?;
     for node in [1, 2] {
         hosts.install_plugin(&cluster, node, &["blue"])?;
-        println!(
-            "{}",
-            hosts.shell(
-                node,
-                "podman info -f '{{.Version.Version}} {{.Host.NetworkBackend}}'"
-            )?
-        );
         hosts.shell(node, &format!("podman run -d --name web{node} --network blue --network-alias shop{node} --ip 10.0.9.{node}0 -p 8080:80 box {HTTPD_COMMAND}"))?;
     }
     cluster.agent_mut(1)?.stop()?;
     cluster.agent_mut(1)?.start()?;
     for (node, other) in [(1, 2), (2, 1)] {
-        let exec_prefix = format!("podman exec web{node}");
+        let exec_prefix = enter(&hosts, node, "podman", &format!("web{node}"))?;
         for server in [
             format!("10.0.9.{other}0"),
             format!("web{other}"),
@@ -128,8 +128,8 @@ fn check_floating_address(cluster: &Cluster, hosts: &DockerHosts, in_pod: &str) 
     ];
     let created = cluster.overlay(1, &arguments)?;
     let address = created.lines().next().context("no address")?;
-    let pid = hosts.shell(2, "docker inspect -f '{{.State.Pid}}' db2")?;
-    let in_docker = format!("nsenter -n -t {pid} busybox");
+    let in_client = enter(hosts, 1, "docker", "db1")?;
+    let in_docker = enter(hosts, 2, "docker", "db2")?;
     let wait_for_docker = || {
         eventually(SETTLE_TIMEOUT, || {
             let listed = cluster.overlay(1, &["floating", "ls"])?;
@@ -137,7 +137,7 @@ fn check_floating_address(cluster: &Cluster, hosts: &DockerHosts, in_pod: &str) 
                 listed.contains("db2@") && !listed.contains("web@"),
                 "{listed}"
             );
-            hosts.shell(1, &format!("docker exec db1 ping -c1 -W1 {address}"))
+            hosts.shell(1, &format!("{in_client} ping -c1 -W1 {address}"))
         })
     };
     hosts.shell(
@@ -146,7 +146,7 @@ fn check_floating_address(cluster: &Cluster, hosts: &DockerHosts, in_pod: &str) 
     )?;
     wait_for_docker()?;
     hosts.shell(1, &format!("{in_pod} ip address add {address}/32 dev eth0"))?;
-    wait_for_page(hosts, 1, "docker exec db1", address)?;
+    wait_for_page(hosts, 1, &in_client, address)?;
     hosts.shell(1, &format!("{in_pod} ip address del {address}/32 dev eth0"))?;
     wait_for_docker()?;
     Ok(())
@@ -158,20 +158,16 @@ fn pods_and_docker_containers_share_a_host_and_its_gateway() -> Result<()> {
     hosts.install_plugin(&cluster, 1, &["blue"])?;
     for node in [1, 2] {
         hosts.start(node, &[])?;
-        eventually(SETTLE_TIMEOUT, || {
-            hosts.docker(node, &["network", "inspect", "blue"])
-        })?;
+        hosts.wait_for_network(node, "blue")?;
         hosts.shell(
             node,
             &format!("docker run -d --name db{node} --network blue box"),
         )?;
+        let db = format!("db{node}");
         eventually(SETTLE_TIMEOUT, || {
-            hosts.shell(
-                node,
-                &format!("docker exec db{node} ping -c1 -W1 {EXTERNAL_IP}"),
-            )
+            hosts.exec(node, &db, &["ping", "-c1", "-W1", EXTERNAL_IP])
         })?;
-        let links = hosts.shell(node, &format!("docker exec db{node} ip link"))?;
+        let links = hosts.exec(node, &db, &["ip", "link"])?;
         ensure!(!links.contains("eth1"), "{links}");
         hosts.shell(
             node,

@@ -1,5 +1,4 @@
-//! Tests the fixture that runs each Docker daemon on its own simulated host. The agent is the only
-//! part of the overlay on these hosts.
+//! Tests the fixture that runs each Docker daemon on its own simulated host.
 
 use std::{
     fs,
@@ -14,25 +13,6 @@ use overlay_tests::{
     container_hosts::{DockerHosts, DockerRelease},
     lab::eventually,
 };
-
-#[test]
-fn agent_can_attach_to_container_namespaces() -> Result<()> {
-    let (cluster, hosts) =
-        DockerHosts::with_cluster(spec_with_containers(&["a"]), &[DockerRelease::Newest])?;
-    cluster.create_network("blue", &[])?;
-    hosts.docker(1, &["run", "-d", "--name=one", "--network=none", "box"])?;
-    let path = ["inspect", "-f", "{{.NetworkSettings.SandboxKey}}", "one"];
-    let netns = hosts.docker(1, &path)?;
-    cluster.overlay(
-        1,
-        &[
-            "endpoint", "attach", "blue", "--path", &netns, "--name", "one",
-        ],
-    )?;
-    let links = hosts.exec(1, "one", &["ip", "link"])?;
-    assert!(links.lines().count() > 2, "{links}");
-    Ok(())
-}
 
 #[test]
 fn docker_daemons_are_cleaned_up_after_a_test_panics() -> Result<()> {

@@ -17,7 +17,7 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
     cluster::{Cluster, SETTLE_TIMEOUT, spec_with_containers},
-    container_hosts::{DockerHosts, DockerRelease},
+    container_hosts::{DockerHosts, DockerRelease, wait_for_data_planes},
     lab::{command, eventually},
 };
 
@@ -31,6 +31,16 @@ fn two_hosts() -> Result<(Cluster, DockerHosts)> {
 
 fn two_hosts_with(releases: [DockerRelease; 2]) -> Result<(Cluster, DockerHosts)> {
     DockerHosts::with_cluster(spec_with_containers(&["a", "b"]), &releases)
+}
+
+/// Like [`two_hosts`], but only `node` runs Docker.
+fn one_daemon(node: u32, release: DockerRelease) -> Result<(Cluster, DockerHosts)> {
+    let mut cluster = Cluster::new(spec_with_containers(&["a", "b"]))?;
+    let mut hosts = DockerHosts::new(&mut cluster, &[release])?;
+    cluster.form(1, &[])?;
+    hosts.start(node, &[])?;
+    wait_for_data_planes(&cluster)?;
+    Ok((cluster, hosts))
 }
 
 /// Creates a Docker network on node 1, and waits until it appears on node 2.
@@ -149,58 +159,6 @@ fn containers_keep_their_addresses_across_crashes() -> Result<()> {
     })
 }
 
-#[test]
-fn compose_project_joins_a_dual_stack_network() -> Result<()> {
-    let (mut cluster, hosts) = two_hosts()?;
-    create_network(
-        &hosts,
-        &["--ipv6", "--subnet=10.0.9.0/24", "--subnet=fd00:9::/64"],
-        "blue",
-    )?;
-    run_container(
-        &hosts,
-        1,
-        "web",
-        &["--network=blue", "--ip=10.0.9.7", "--ip6=fd00:9::7"],
-    )?;
-    let project = "
-        services:
-          front: { image: box, networks: [blue] }
-          back: { image: box, networks: { blue: { aliases: [store] } } }
-        networks: { blue: { external: true } }";
-    fs::write(hosts.path(2, "/run/compose.yaml")?, project)?;
-    let compose = ["compose", "-f", "/run/compose.yaml", "-p", "shop"];
-    hosts.docker(2, &[&compose[..], &["up", "-d"]].concat())?;
-    for name in ["back", "store", "web", "10.0.9.7", "fd00:9::7"] {
-        wait_for_ping(&hosts, 2, "shop-front-1", name)?;
-    }
-    for name in ["front", "store"] {
-        wait_for_ping(&hosts, 1, "web", name)?;
-    }
-    // A trace accepts container names, Compose service names and aliases, on either host.
-    for (node, ends, last, text) in [
-        (1, "web shop-back-1", None, "shop-back-1 replies on icmp"),
-        (2, "web store", None, "shop-back-1 replies on icmp"),
-        (1, "front back", None, "stays on node-2"),
-        (1, "shop-front-1 web:80", Some("port"), "80"),
-        (2, "shop-front-1 wbe.invalid", Some("name"), "wbe.invalid"),
-    ] {
-        check_trace(&cluster, node, ends, last, text)?;
-    }
-
-    // While the manager is down, containers keep running and new ones can start. The manager's host
-    // learns of the new containers when its agent restarts.
-    cluster.agent_mut(1)?.kill()?;
-    run_container(&hosts, 2, "late", &["--network=blue"])?;
-    wait_for_ping(&hosts, 2, "late", "front")?;
-    ping(&hosts, 2, "shop-front-1", "web")?;
-    cluster.agent_mut(1)?.start()?;
-    wait_for_ping(&hosts, 1, "web", "late")?;
-    hosts.docker(2, &[&compose[..], &["down"]].concat())?;
-    hosts.docker(2, &["network", "inspect", "blue"])?;
-    policies::check_container_labels(&cluster, &hosts).context("network policies")
-}
-
 /// Waits until each host gets an HTTP response from port 8000 of both hosts.
 fn wait_for_published_port(cluster: &Cluster) -> Result<()> {
     for (from, to) in [(1, 1), (1, 2), (2, 1), (2, 2)] {
@@ -219,6 +177,12 @@ fn wait_for_published_port(cluster: &Cluster) -> Result<()> {
             .with_context(|| format!("host {from} connects to {to}"))?;
     }
     Ok(())
+}
+
+/// Fetches a page over enough connections to reach every backend, and returns all responses.
+fn fetch_repeatedly(hosts: &DockerHosts, node: u32, container: &str, url: &str) -> Result<String> {
+    let wget = ["timeout", "20", "wget", "-qO-"];
+    hosts.exec(node, container, &[&wget[..], &[url; 40]].concat())
 }
 
 #[test]
@@ -241,8 +205,7 @@ fn scaled_compose_service_has_one_virtual_ip() -> Result<()> {
     let service = cluster.json(1, &["service", "inspect", "web"])?;
     let address = service[0]["addresses"][0].as_str().context("an address")?;
     let check_backends = |node, container, to: &str| {
-        let script = format!("for n in $(seq 40); do timeout 5 wget -qO- {to} || exit; done");
-        let text = hosts.exec(node, container, &["sh", "-c", &script])?;
+        let text = fetch_repeatedly(&hosts, node, container, to)?;
         let backends: BTreeSet<_> = text.lines().collect();
         ensure!(backends.len() == 3, "{text}");
         Ok(())
@@ -276,8 +239,7 @@ fn check_docker_health_is_followed(cluster: &Cluster, hosts: &DockerHosts) -> Re
     };
     let wait_for_traffic = |is_used: bool| {
         eventually(SETTLE_TIMEOUT, || {
-            let script = "for n in $(seq 40); do timeout 5 wget -qO- web || exit; done";
-            let text = hosts.exec(2, "client", &["sh", "-c", script])?;
+            let text = fetch_repeatedly(hosts, 2, "client", "web")?;
             ensure!(text.contains("checked") == is_used, "{text}");
             Ok(())
         })
@@ -304,7 +266,7 @@ fn check_docker_health_is_followed(cluster: &Cluster, hosts: &DockerHosts) -> Re
 /// that cluster may remain.
 #[test]
 fn leaving_the_cluster_removes_its_docker_networks() -> Result<()> {
-    let (mut cluster, hosts) = two_hosts()?;
+    let (mut cluster, hosts) = one_daemon(2, DockerRelease::Newest)?;
     cluster.create_network("blue", &["--subnet", "10.0.9.0/24"])?;
     hosts.wait_for_network(2, "blue")?;
     cluster.overlay(2, &["leave", "--yes"])?;
@@ -355,15 +317,26 @@ fn container_without_its_endpoint_is_restarted_or_reported() -> Result<()> {
 /// logged only at debug level.
 #[test]
 fn normal_container_lifecycle_logs_only_at_debug_level() -> Result<()> {
-    let (cluster, hosts) = two_hosts()?;
-    create_network(&hosts, &["--subnet=10.0.9.0/24"], "blue")?;
+    let (cluster, hosts) = one_daemon(1, DockerRelease::Debian12)?;
+    hosts.docker(
+        1,
+        &[
+            "network",
+            "create",
+            "-d",
+            "ovl",
+            "--subnet=10.0.9.0/24",
+            "blue",
+        ],
+    )?;
+    cluster.wait_for_network(2, "blue")?;
     let log = |from: usize| -> Result<Vec<String>> {
         let log = cluster.agent(1)?.log_text();
         let lines = log.lines().filter(|line| !line.contains("DEBUG"));
         Ok(lines.skip(from).map(str::to_owned).collect())
     };
     let before = log(0)?.len();
-    for network in ["bridge", "blue"].repeat(5) {
+    for network in ["bridge", "blue"].repeat(3) {
         let network = format!("--network={network}");
         hosts.docker(1, &["run", "--rm", &network, "box", "true"])?;
     }

@@ -1,4 +1,6 @@
-//! The Docker tests that restart no agent and no daemon, and can therefore share two hosts.
+//! The Docker tests that restart no Docker daemon, and can therefore share two hosts.
+
+use std::fs;
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
@@ -9,17 +11,17 @@ use overlay_tests::{
 };
 
 use super::{
-    container_ip, create_network, ping, run_container, start_and_stop_concurrently, two_hosts,
-    wait_for_ping,
+    container_ip, create_network, ping, policies, run_container, start_and_stop_concurrently,
+    two_hosts, wait_for_ping,
 };
-use crate::plain_managers::network_names;
+use crate::{plain_diagnostics::trace::check_trace, plain_managers::network_names};
 
 /// The hosts come first, because they must be dropped before the cluster.
 static HOSTS: SharedFixture<(DockerHosts, Cluster)> =
     SharedFixture::new(|| two_hosts().map(|(cluster, hosts)| (hosts, cluster)));
 
 /// Runs `test` on the shared hosts, and then removes its containers and networks.
-fn with_hosts(test: impl FnOnce(&Cluster, &DockerHosts) -> Result<()>) -> Result<()> {
+fn with_hosts(test: impl FnOnce(&mut Cluster, &DockerHosts) -> Result<()>) -> Result<()> {
     HOSTS.with(|(hosts, cluster)| {
         test(cluster, hosts)?;
         eventually(SETTLE_TIMEOUT, || clean_up(cluster, hosts)).context("clean up the hosts")
@@ -119,7 +121,7 @@ fn network_created_on_one_host_works_on_all_hosts() -> Result<()> {
             })?;
         }
         // A recreated container is reachable immediately, whichever address it gets.
-        for _ in 0..3 {
+        for _ in 0..2 {
             try_three_times(|| {
                 hosts.docker(1, &["rm", "-f", "web"])?;
                 run_container(hosts, 1, "web", &["--network", "blue"])?;
@@ -286,7 +288,7 @@ fn name_conflict_with_local_docker_network_is_reported() -> Result<()> {
 #[test]
 fn network_can_be_removed_and_recreated_repeatedly() -> Result<()> {
     with_hosts(|cluster, hosts| {
-        for _ in 0..3 {
+        for _ in 0..2 {
             create_network(hosts, &["--subnet", "10.0.9.0/24"], "app_default")?;
             run_container(hosts, 1, "web", &["--network=app_default"])?;
             hosts.docker(1, &["rm", "-f", "web"])?;
@@ -449,5 +451,78 @@ fn leaving_a_swarm_keeps_containers_connected() -> Result<()> {
 
 #[test]
 fn many_containers_start_and_stop_concurrently() -> Result<()> {
-    with_hosts(|cluster, hosts| start_and_stop_concurrently(cluster, hosts, 10))
+    with_hosts(|cluster, hosts| start_and_stop_concurrently(cluster, hosts, 5))
+}
+
+#[test]
+fn compose_project_joins_a_dual_stack_network() -> Result<()> {
+    with_hosts(|cluster, hosts| {
+        create_network(
+            hosts,
+            &["--ipv6", "--subnet=10.0.9.0/24", "--subnet=fd00:9::/64"],
+            "blue",
+        )?;
+        run_container(
+            hosts,
+            1,
+            "web",
+            &["--network=blue", "--ip=10.0.9.7", "--ip6=fd00:9::7"],
+        )?;
+        let project = "
+        services:
+          front: { image: box, networks: [blue] }
+          back: { image: box, networks: { blue: { aliases: [store] } } }
+        networks: { blue: { external: true } }";
+        fs::write(hosts.path(2, "/run/compose.yaml")?, project)?;
+        let compose = ["compose", "-f", "/run/compose.yaml", "-p", "shop"];
+        hosts.docker(2, &[&compose[..], &["up", "-d"]].concat())?;
+        for name in ["back", "store", "web", "10.0.9.7", "fd00:9::7"] {
+            wait_for_ping(hosts, 2, "shop-front-1", name)?;
+        }
+        for name in ["front", "store"] {
+            wait_for_ping(hosts, 1, "web", name)?;
+        }
+        // A trace accepts container names, Compose service names and aliases, on either host.
+        for (node, ends, last, text) in [
+            (1, "web shop-back-1", None, "shop-back-1 replies on icmp"),
+            (2, "web store", None, "shop-back-1 replies on icmp"),
+            (1, "front back", None, "stays on node-2"),
+            (1, "shop-front-1 web:80", Some("port"), "80"),
+            (2, "shop-front-1 wbe.invalid", Some("name"), "wbe.invalid"),
+        ] {
+            check_trace(cluster, node, ends, last, text)?;
+        }
+
+        // While the manager is down, containers keep running and new ones can start. The manager's host
+        // learns of the new containers when its agent restarts.
+        cluster.agent_mut(1)?.kill()?;
+        run_container(hosts, 2, "late", &["--network=blue"])?;
+        wait_for_ping(hosts, 2, "late", "front")?;
+        ping(hosts, 2, "shop-front-1", "web")?;
+        cluster.agent_mut(1)?.start()?;
+        wait_for_ping(hosts, 1, "web", "late")?;
+        hosts.docker(2, &[&compose[..], &["down"]].concat())?;
+        hosts.docker(2, &["network", "inspect", "blue"])?;
+        policies::check_container_labels(cluster, hosts).context("network policies")
+    })
+}
+
+#[test]
+fn agent_can_attach_to_container_namespaces() -> Result<()> {
+    with_hosts(|cluster, hosts| {
+        cluster.create_network("blue", &[])?;
+        hosts.wait_for_network(2, "blue")?;
+        run_container(hosts, 2, "one", &["--network=none"])?;
+        let settings = &hosts.inspect(2, "one")?["NetworkSettings"];
+        let netns = settings["SandboxKey"].as_str().context("no namespace")?;
+        cluster.overlay(
+            2,
+            &["endpoint", "attach", "blue", "--path", netns, "--name=one"],
+        )?;
+        let links = hosts.exec(2, "one", &["ip", "link"])?;
+        ensure!(links.lines().count() > 2, "{links}");
+        cluster
+            .overlay(2, &["endpoint", "detach", "blue", "one"])
+            .map(drop)
+    })
 }

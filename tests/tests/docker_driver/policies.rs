@@ -134,5 +134,6 @@ pub fn check_container_labels(cluster: &Cluster, hosts: &DockerHosts) -> Result<
         "a new container was not isolated: {wrong:?}"
     );
     ensure!(wrong.is_empty(), "a new container was denied: {wrong:?}");
+    cluster.overlay(1, &["policy", "rm", "db", "inside", "jail"])?;
     Ok(())
 }
