@@ -17,6 +17,8 @@ use crate::lab::{Netns, command::BackgroundProcess, eventually};
 const DRIVER_PORT: u16 = 9515;
 /// Time limit for chromedriver to start or respond, long enough for a busy machine.
 const DRIVER_TIMEOUT: Duration = Duration::from_secs(90);
+/// Time limit for an element to become clickable.
+const CLICK_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// WebDriver's code point for the Tab key. The constants below are for Enter and Escape.
 pub const TAB: &str = "\u{e004}";
@@ -184,15 +186,26 @@ impl<'a> Browser<'a> {
         }
     }
 
-    /// Clicks the centre of the first element that matches `selector`.
+    /// Clicks the centre of the first element that matches `selector`. Fails if the element stays
+    /// missing or covered. WebDriver's click command takes three times as much CPU time.
     pub fn click(&self, selector: &str) -> Result<()> {
-        let found = json!({"using": "css selector", "value": selector});
-        let found = self.request("POST", "/element", &found)?;
-        let element = found
-            .as_object()
-            .and_then(|it| it.values().next()?.as_str());
-        let path = format!("/element/{}/click", element.context("no element")?);
-        self.request("POST", &path, &json!({})).map(drop)
+        let centre = "(() => {
+            const element = document.querySelector(arguments[0]);
+            element.scrollIntoView({ block: 'nearest', inline: 'nearest' });
+            const [box] = element.getClientRects();
+            const centre = [box.x + box.width / 2, box.y + box.height / 2];
+            const top = document.elementFromPoint(...centre);
+            if (!element.contains(top)) throw new Error(`covered by ${top?.cloneNode().outerHTML}`);
+            return centre;
+        })()";
+        let centre = eventually(CLICK_TIMEOUT, || self.evaluate(centre, &[selector]))?;
+        for kind in ["mousePressed", "mouseReleased"] {
+            let event = json!({
+                "type": kind, "x": centre[0], "y": centre[1], "button": "left", "clickCount": 1,
+            });
+            self.devtools("Input.dispatchMouseEvent", &event)?;
+        }
+        Ok(())
     }
 
     /// Presses and releases each key in `keys` on the focused element.
