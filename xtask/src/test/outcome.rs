@@ -9,6 +9,9 @@ use anyhow::Result;
 /// A test that cannot do its check prints a line with this prefix and the reason, and passes.
 const SKIP_MARKER: &str = "SKIPPED: ";
 
+/// The exit status of timeout(1) after it has stopped the test binary.
+const TIMEOUT_STATUS: i32 = 124;
+
 /// The number of tests with each result.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct TestCounts {
@@ -151,6 +154,8 @@ pub struct TestOutcome {
     pub skipped: BTreeMap<String, String>,
     /// Whether the run finished normally, so that every test has a result.
     pub is_complete: bool,
+    /// `false` if the test binary never ran, for example because its guest did not boot.
+    pub has_started: bool,
     /// Whether the test process exited with status 0.
     succeeded: bool,
     pub duration: Duration,
@@ -168,6 +173,11 @@ impl TestOutcome {
             total,
             done,
         } = LibtestLog::parse(output);
+        let results = counts.passed + counts.failed + counts.ignored;
+        let ended_early = running.is_some()
+            || results < total
+            || (results == 0 && !output.contains("test result: "));
+        let has_started = status.is_ok() || !output.is_empty();
         let mut skipped = reported_skips(output);
         skipped.retain(|test, _| !failed.contains(test));
         passed.retain(|test| !skipped.contains_key(test));
@@ -180,10 +190,14 @@ impl TestOutcome {
                 test,
             })
             .collect();
-        let succeeded = matches!(status, Ok(0)) && running.is_none();
+        let succeeded = matches!(status, Ok(0)) && !ended_early;
         let reason = match status {
             Err(error) => Some(format!("{error:#}")),
-            Ok(status) if running.is_some() || (status != 0 && failures.is_empty()) => {
+            Ok(TIMEOUT_STATUS) => Some("exceeded the time limit that --timeout sets".to_owned()),
+            Ok(status) if ended_early => Some(format!(
+                "exited with status {status} before all tests had finished"
+            )),
+            Ok(status) if status != 0 && failures.is_empty() => {
                 Some(format!("exited with status {status}"))
             }
             Ok(_) => None,
@@ -211,6 +225,7 @@ impl TestOutcome {
             passed,
             skipped,
             is_complete,
+            has_started,
             succeeded,
             duration,
         }
@@ -325,6 +340,13 @@ test result: FAILED. 1 passed; 1 failed; 1 ignored; 0 measured; 0 filtered out; 
 
     fn outcome(output: &str, status: Result<i32>) -> TestOutcome {
         TestOutcome::from_output(output, status, Duration::ZERO)
+    }
+
+    #[test]
+    fn exit_with_status_0_before_the_last_result_is_a_failure() {
+        for output in ["", "running 2 tests\ntest a ... ok\n"] {
+            assert!(!outcome(output, Ok(0)).is_success(), "{output}");
+        }
     }
 
     #[test]

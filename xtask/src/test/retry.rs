@@ -24,7 +24,7 @@ const PROMISE_BROKEN_MARKER: &str = "PROMISE BROKEN";
 const MAX_WAITING_RETRIES: usize = 5;
 
 /// Returns the task to run as a retry, or `None` if the outcome is final. The retry runs only the
-/// failed tests, or all of the task's tests if the run was cut short.
+/// failed tests, or all of the task's tests if they never started.
 pub fn task_to_retry(task: &Task, outcome: &TestOutcome) -> Option<Task> {
     let broken = outcome
         .failures
@@ -33,8 +33,8 @@ pub fn task_to_retry(task: &Task, outcome: &TestOutcome) -> Option<Task> {
     let is_final = NO_RETRY_MODULES.contains(&task.binary.name.as_str()) && outcome.is_complete;
     // A KASAN report crashes the guest, and a successful retry would not disprove the report.
     let has_kasan = matches!(task.env, TestEnvironment::Guest(_, Kernel::Kasan));
-    // libtest prints failures at the end, so a crash hides why an earlier test failed.
-    let may_be_broken = !outcome.is_complete && outcome.failures.len() > 1;
+    // libtest prints failures at the end, so a crash or a timeout can hide a broken guarantee.
+    let may_be_broken = !outcome.is_complete && outcome.has_started;
     if outcome.is_success() || broken || may_be_broken || is_final || has_kasan {
         return None;
     }
@@ -110,18 +110,27 @@ mod tests {
         );
         let task = task("encrypted_no_cleartext", TestEnvironment::Host);
         assert_eq!(task_to_retry(&task, &failed("not within 30 s")), None);
-        // A guest crash does not show that a guarantee was broken, so the task is retried.
+        // A guest that did not boot has checked no guarantee, so the task is retried.
         let died = TestOutcome::from_output("", Err(anyhow::anyhow!("it died")), Duration::ZERO);
         assert_eq!(task_to_retry(&task, &died).unwrap().tests, task.tests);
     }
 
     #[test]
-    fn failure_that_a_later_crash_hides_is_not_retried() {
-        let output = "test a ... FAILED\ntest b ... ";
-        let outcome = TestOutcome::from_output(output, Ok(124), Duration::ZERO);
-        assert_eq!(
-            task_to_retry(&task("plain_tcp", TestEnvironment::Host), &outcome),
-            None
-        );
+    fn crash_or_timeout_is_not_retried() {
+        let task = task("plain_tcp", TestEnvironment::Host);
+        for (output, status) in [
+            ("running 1 test\ntest a ... ", Ok(124)),
+            (
+                "running 1 test\ntest a ... ",
+                Err(anyhow::anyhow!("the guest died")),
+            ),
+            // With several threads, libtest does not print the names of running tests.
+            ("running 3 tests\ntest a ... FAILED\n", Ok(139)),
+            ("", Ok(139)),
+        ] {
+            let outcome = TestOutcome::from_output(output, status, Duration::ZERO);
+            assert!(!outcome.is_success());
+            assert_eq!(task_to_retry(&task, &outcome), None, "{output}");
+        }
     }
 }
