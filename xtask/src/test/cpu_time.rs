@@ -120,6 +120,17 @@ impl CpuMeter {
         accounts.values_mut().for_each(|it| it.update(&now));
     }
 
+    /// Returns the PIDs that the last sample charged to `worker`.
+    pub fn processes(&self, worker: usize) -> Vec<u32> {
+        self.lock()
+            .entry(worker)
+            .or_default()
+            .members
+            .keys()
+            .copied()
+            .collect()
+    }
+
     /// Returns the time that samples have charged to `worker` since the last call.
     pub fn take(&self, worker: usize) -> Duration {
         let ticks = std::mem::take(&mut self.lock().entry(worker).or_default().ticks);
