@@ -5,6 +5,11 @@ use std::fmt::Display;
 use std::io::{IsTerminal as _, Write as _};
 use std::time::Instant;
 
+/// Prints a line of results to stdout. Unlike `println!`, it does not panic on a closed pipe.
+pub fn result(line: impl Display) {
+    let _ignored = writeln!(std::io::stdout(), "{line}");
+}
+
 /// Announces the start of a step that may take a while.
 pub fn step(message: impl Display) {
     print_line("==>", "1;34", message);

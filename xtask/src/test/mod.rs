@@ -87,7 +87,7 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
     if arguments.list {
         for task in &tasks {
             let alone = if task.is_exclusive { ", alone" } else { "" };
-            println!("{} ({}){alone}", task.name(), task.env);
+            ui::result(format_args!("{} ({}){alone}", task.name(), task.env));
         }
         skipped.notices().for_each(ui::note);
         return Ok(0);

@@ -197,16 +197,16 @@ impl Reporter {
         if !outcome.is_success() {
             self.print_failure(result.last_attempt());
         }
-        println!(
+        ui::result(format_args!(
             "{verdict:8} {:4.0} s {:6.1} CPU-s  {}",
             result.wall_time().as_secs_f32(),
             result.cpu_time().as_secs_f32(),
             self.task_label(task)
-        );
+        ));
         let finished = &self.tasks[task];
         if finished.may_run_multiple_tests() && finished.shared_cluster().is_some() {
             for (test, verdict) in result.verdicts() {
-                println!("  {verdict:29} {test}");
+                ui::result(format_args!("  {verdict:29} {test}"));
             }
         }
         if finished.is_exclusive && outcome.is_success() && !self.streams_output() {

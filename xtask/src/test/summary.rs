@@ -10,7 +10,7 @@ use super::outcome::{TestCounts, TestFailure};
 use super::reporter::{FinishedTask, Reporter};
 use super::skipped::Skipped;
 use super::task::Task;
-use crate::table;
+use crate::{table, ui};
 
 /// Number of tasks in the table of costs.
 const MOST_EXPENSIVE_TASKS: usize = 20;
@@ -41,11 +41,14 @@ pub struct Summary<'a> {
 /// Prints the result table and the footer, and returns the exit status for xtask.
 pub fn print(reporter: &Reporter, summary: &Summary<'_>) -> i32 {
     if !reporter.finished().is_empty() {
-        println!("\n{}", render_table(reporter.tasks(), reporter.finished()));
-        println!("{}", render_costs(reporter.tasks(), reporter.finished()));
+        ui::result(format_args!(
+            "\n{}",
+            render_table(reporter.tasks(), reporter.finished())
+        ));
+        ui::result(render_costs(reporter.tasks(), reporter.finished()));
     }
     let (lines, status) = render_footer(reporter.tasks(), reporter.finished(), summary);
-    println!("{}", lines.join("\n"));
+    ui::result(lines.join("\n"));
     status
 }
 
