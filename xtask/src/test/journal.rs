@@ -41,7 +41,8 @@ impl Journal {
         let file = File::options().create(true).append(true).open(path);
         let file = file.with_context(|| format!("failed to open {}", path.display()))?;
         let mut passed = BTreeSet::new();
-        let text = fs::read_to_string(path).unwrap_or_default();
+        let bytes = fs::read(path).unwrap_or_default();
+        let text = String::from_utf8_lossy(&bytes);
         for (verdict, key) in text.lines().filter_map(|line| line.split_once(' ')) {
             match verdict {
                 "ok" => passed.insert(key.to_owned()),
@@ -107,7 +108,7 @@ mod tests {
     #[test]
     fn only_tests_whose_last_result_is_a_pass_are_resumed() {
         let path = std::env::temp_dir().join(format!("overlay-journal-{}", std::process::id()));
-        fs::write(&path, "ok units: d (runn").unwrap();
+        fs::write(&path, b"ok units: d (runn\xff").unwrap();
         let env = TestEnvironment::Host;
         for (output, status) in [
             ("test a ... ok\ntest b ... ok\n", 0),
