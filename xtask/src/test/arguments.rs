@@ -59,8 +59,8 @@ pub struct Arguments {
     /// contain the debug build
     #[arg(long)]
     pub(super) release: bool,
-    /// Timeout for each run of a test binary
-    #[arg(long, default_value_t = 2400, value_name = "SECONDS")]
+    /// Timeout for each run of a test binary. 0 disables the timeout
+    #[arg(long, default_value_t = 2400, value_name = "SECONDS", value_parser = parse_timeout)]
     pub(super) timeout: u64,
 }
 
@@ -135,6 +135,15 @@ impl Arguments {
     }
 }
 
+/// Limits the timeout to a value that cannot overflow a deadline.
+fn parse_timeout(text: &str) -> Result<u64, &'static str> {
+    match text.parse::<u64>() {
+        Ok(0) => Ok(u32::MAX.into()),
+        Ok(seconds) => Ok(seconds.min(u32::MAX.into())),
+        Err(_) => Err("expected a number of seconds"),
+    }
+}
+
 fn parse_jobs(text: &str) -> Result<NonZero<usize>, &'static str> {
     text.parse().map_err(|_| "expected a number of at least 1")
 }
@@ -172,6 +181,13 @@ mod tests {
         LONG_RUN_ENV
             .iter()
             .for_each(|(.., name)| assert_exists(name));
+    }
+
+    #[test]
+    fn zero_and_huge_timeouts_mean_no_limit() {
+        for line in ["--timeout 0", "--timeout 18446744073709551615"] {
+            assert_eq!(parse(line).unwrap().timeout, u64::from(u32::MAX));
+        }
     }
 
     #[test]
