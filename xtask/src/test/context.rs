@@ -2,6 +2,9 @@
 
 use std::ffi::OsString;
 use std::path::PathBuf;
+use std::sync::OnceLock;
+
+use anyhow::Result;
 
 use super::arguments::Arguments;
 use super::dependencies::Paths;
@@ -12,7 +15,8 @@ use crate::workspace::Workspace;
 pub struct RunContext {
     pub workspace: Workspace,
     pub arguments: Arguments,
-    pub dependencies: Paths,
+    /// Unset while the dependencies are being prepared.
+    pub dependencies: OnceLock<Result<Paths>>,
 }
 
 impl RunContext {
@@ -27,7 +31,7 @@ impl RunContext {
             ),
             ("RUST_BACKTRACE", "1".into()),
         ];
-        let fetched = self.dependencies.iter();
+        let fetched = self.dependencies.get().into_iter().flatten().flatten();
         environment.extend(fetched.map(|(name, path)| (*name, path.into())));
         if counts_instructions(&task.binary.name) {
             environment.push(("OVERLAY_COUNTED", "1".into()));

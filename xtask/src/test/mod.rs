@@ -39,7 +39,7 @@ mod worker;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::thread;
 
 use anyhow::{Result, anyhow, bail};
@@ -48,7 +48,7 @@ pub use self::arguments::Arguments;
 use self::binaries::TestBinary;
 use self::context::RunContext;
 use self::cpu_load::CpuLoad;
-use self::dependencies::Prerequisites;
+use self::dependencies::{Paths, Prerequisites};
 pub use self::downloads::{build_default_kernels, fetch_for_tests};
 use self::environments::{HostCapabilities, TestEnvironment};
 use self::history::TestHistory;
@@ -94,20 +94,27 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
     }
     print_plan(&tasks);
     let run = Arc::new(prepare(workspace, arguments, &tasks)?);
-    if arguments.filters.is_empty()
-        && !arguments.long
-        && arguments.shard.is_none_or(|it| it.contains(DOCTEST_CRATE))
-    {
-        command::run(&mut binaries::doctest_command(workspace, DOCTEST_CRATE))?;
-    }
     stopwatch.lap("building");
 
     let cpu_load = arguments.busy.map(|loops| match loops {
         0 => CpuLoad::start(thread::available_parallelism().map_or(1, usize::from)),
         loops => CpuLoad::start(loops),
     });
-    let reporter = pool::run(&run, tasks, &history, &journal);
+    // Packaging uses only one CPU, so the first tests run at the same time.
+    let reporter = thread::scope(|scope| {
+        let tests = scope.spawn(|| pool::run(&run, tasks.clone(), &history, &journal));
+        let prepared = scope.spawn(|| prepare_dependencies(&run, &tasks)).join();
+        run.dependencies.get_or_init(|| {
+            prepared.unwrap_or_else(|_| Err(anyhow!("the packaging thread panicked")))
+        });
+        tests
+            .join()
+            .map_err(|_| anyhow!("the test scheduler panicked"))
+    })?;
     drop(cpu_load);
+    if let Some(Err(error)) = run.dependencies.get() {
+        bail!("{error:#}");
+    }
     stopwatch.lap("tests");
     // Load the history again, because a run in another clone may have changed it.
     let mut history = TestHistory::load(&history_path);
@@ -247,7 +254,7 @@ fn prepare_kernels(workspace: &Workspace, tasks: &[Task]) -> Result<()> {
     Ok(())
 }
 
-/// Builds or downloads everything that `tasks` need besides their binaries.
+/// Builds or downloads the kernels of `tasks`, and the optimized agent for `--release`.
 fn prepare(workspace: &Workspace, arguments: &Arguments, tasks: &[Task]) -> Result<RunContext> {
     if arguments.release && tasks.iter().any(|it| it.binary.serial) {
         build::plugin(workspace, true)?;
@@ -266,8 +273,20 @@ fn prepare(workspace: &Workspace, arguments: &Arguments, tasks: &[Task]) -> Resu
     Ok(RunContext {
         workspace: workspace.clone(),
         arguments: arguments.clone(),
-        dependencies: dependencies::prepare(workspace, tasks)?,
+        dependencies: OnceLock::new(),
     })
+}
+
+/// Prepares the [`dependencies`] of `tasks`. A full run also runs the doctests here.
+fn prepare_dependencies(run: &RunContext, tasks: &[Task]) -> Result<Paths> {
+    let (workspace, arguments) = (&run.workspace, &run.arguments);
+    if arguments.filters.is_empty()
+        && !arguments.long
+        && arguments.shard.is_none_or(|it| it.contains(DOCTEST_CRATE))
+    {
+        command::run(&mut binaries::doctest_command(workspace, DOCTEST_CRATE))?;
+    }
+    dependencies::prepare(workspace, tasks)
 }
 
 /// Finds the recent changes, and sorts the tasks as [`order`] describes.

@@ -115,6 +115,7 @@ impl Pool<'_> {
     fn is_done(&self) -> bool {
         self.reporter.finished().len() == self.reporter.tasks().len()
             || (!self.run.arguments.no_fail_fast && self.reporter.has_failed())
+            || matches!(self.run.dependencies.get(), Some(Err(_)))
     }
 
     fn admit(&mut self) -> Option<Assignment> {
@@ -123,8 +124,11 @@ impl Pool<'_> {
         }
         let running = self.workers.iter().filter_map(|it| it.running.as_ref());
         let running = Vec::from_iter(running.map(|(it, since)| (it.demand, since.elapsed())));
-        let pending = self.pending.iter().map(|it| it.demand);
-        let at = admission::next(&self.machine, &running, pending)?;
+        let is_prepared = matches!(self.run.dependencies.get(), Some(Ok(_)));
+        let pending = self.pending.iter().enumerate();
+        let mut ready = pending.filter(|(_, it)| is_prepared || it.task.can_start_early());
+        let demands = ready.clone().map(|(_, it)| it.demand);
+        let (at, _) = ready.nth(admission::next(&self.machine, &running, demands)?)?;
         Some(self.pending.remove(at))
     }
 

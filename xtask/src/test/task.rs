@@ -59,6 +59,17 @@ impl Task {
         matches!(self.env, TestEnvironment::Guest(Flavour::Debian, _))
     }
 
+    /// Whether the task can run while packages and images are still being built. Crates without I/O
+    /// depend on neither.
+    pub fn can_start_early(&self) -> bool {
+        let package = self.binary.name.split(' ').next();
+        !self.is_exclusive
+            && matches!(
+                package,
+                Some("overlay-core" | "overlay-protocols" | "overlay-simulation")
+            )
+    }
+
     /// Returns the libtest arguments for this task.
     pub fn arguments(&self) -> Vec<String> {
         let single_thread = self.binary.serial.then(|| "--test-threads=1".to_owned());
