@@ -30,10 +30,13 @@ if [ -d /sys/class/virtio-ports ]; then
 else
     # User-mode Linux 6.1 gets a random seed from the host, but does not count it as entropy, even
     # with random.trust_bootloader=on. getrandom(2) would then block for minutes in an idle guest.
-    # The ioctl is RNDADDTOENTCNT.
+    # The ioctl is RNDADDTOENTCNT. Perl must not find /dev/urandom at its start, because a read
+    # makes the kernel collect timing jitter in a busy loop for up to ten seconds.
+    mv /dev/urandom /dev/urandom.hidden
     perl -e 'my $bits = pack "i", 256;
         open(my $pool, "<", "/dev/random") or die "xtask: cannot open /dev/random: $!\n";
         ioctl($pool, 0x40045201, $bits) or die "xtask: cannot credit the random seed: $!\n"' || exit
+    mv /dev/urandom.hidden /dev/urandom
     # In user-mode Linux the channels are terminals. Give commands pipes instead, because some
     # programs write colour codes to a terminal.
     ln -s /proc/self/fd/0 /dev/stdin
