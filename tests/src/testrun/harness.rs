@@ -117,7 +117,8 @@ struct RunResult {
     verdict: u32,
     data: Vec<u8>,
     mark: u32,
-    origin: u16,
+    /// `None` if the test run cannot return the origin tag.
+    origin: Option<u16>,
     nanoseconds: u32,
 }
 
@@ -385,8 +386,8 @@ impl Harness {
         );
         expect!(
             "origin",
-            *origin == row.origin_out,
-            format_args!("{origin:#x}"),
+            origin.is_none_or(|it| it == row.origin_out),
+            format_args!("{origin:x?}"),
             format_args!("{:#x}", row.origin_out),
         );
 
@@ -491,7 +492,7 @@ impl Harness {
                 verdict: outcome.verdict,
                 data: outcome.data,
                 mark: row.mark_out,
-                origin: row.origin_out,
+                origin: None,
                 nanoseconds: outcome.nanoseconds,
             });
         }
@@ -511,7 +512,9 @@ impl Harness {
             verdict: outcome.verdict,
             data: outcome.data,
             mark: outcome.context.mark,
-            origin: outcome.context.cb[shim::TC_INDEX_OUT] as u16,
+            origin: shim
+                .returns_tc_index
+                .then_some(outcome.context.cb[shim::TC_INDEX_OUT] as u16),
             nanoseconds: outcome.nanoseconds,
         })
     }

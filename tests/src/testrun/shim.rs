@@ -4,6 +4,9 @@
 //! The shim copies these values from `cb`, which a test run passes in both directions. It then
 //! tail-calls the program from a subprogram, so that control returns to the shim. Finally, it
 //! copies `tc_index` back into `cb`.
+//!
+//! The BPF interpreter supports no tail call from a subprogram. In user-mode Linux, which has no JIT
+//! compiler, the shim makes the tail call directly and cannot return `tc_index`.
 
 use std::{
     io,
@@ -13,6 +16,7 @@ use std::{
 use bytemuck::{Pod, Zeroable};
 
 use super::sys::{self, FunctionInfo};
+use crate::container_hosts::host::is_user_mode_linux;
 
 /// The context of a TC program, `struct __sk_buff` from include/uapi/linux/bpf.h.
 #[repr(C)]
@@ -70,6 +74,7 @@ pub(super) struct Shim {
     array: OwnedFd,
     /// The name of the program in `array`. Replacing it is slow, because the kernel patches code.
     target: Option<&'static str>,
+    pub(super) returns_tc_index: bool,
 }
 
 impl Shim {
@@ -81,12 +86,18 @@ impl Shim {
                 instruction,
                 type_id,
             });
-        let program =
-            sys::load_classifier(&instructions(array.as_raw_fd()), btf.as_fd(), &functions)?;
+        let (mut code, mut functions) = (instructions(array.as_raw_fd()).to_vec(), &functions[..]);
+        let returns_tc_index = !is_user_mode_linux();
+        if !returns_tc_index {
+            code.drain(CALL_INDEX as usize..TAIL_FUNCTION_INDEX as usize);
+            functions = &functions[..1];
+        }
+        let program = sys::load_classifier(&code, btf.as_fd(), functions)?;
         Ok(Self {
             program,
             array,
             target: None,
+            returns_tc_index,
         })
     }
 
@@ -110,6 +121,8 @@ impl Shim {
     }
 }
 
+/// Index of the instruction that calls the subprogram.
+const CALL_INDEX: i32 = 10;
 /// Index of the first instruction of the subprogram that makes the tail call.
 const TAIL_FUNCTION_INDEX: i32 = 16;
 
@@ -146,7 +159,13 @@ fn instructions(array: i32) -> [u64; 22] {
         i(CALL, 0, 0, 0, VLAN_PUSH),
         i(MOVE, 1, 6, 0, 0),
         // The call offset is relative to the next instruction.
-        i(CALL, 0, PSEUDO_CALL, 0, TAIL_FUNCTION_INDEX - 11),
+        i(
+            CALL,
+            0,
+            PSEUDO_CALL,
+            0,
+            TAIL_FUNCTION_INDEX - CALL_INDEX - 1,
+        ),
         i(MOVE, 8, 0, 0, 0),
         i(LOAD, 7, 6, TC_INDEX, 0),
         i(STORE, 6, 7, cb(TC_INDEX_OUT), 0),

@@ -238,20 +238,20 @@ fn preferred(
         }
         return envs;
     }
+    let cheapest = if qemu {
+        Flavour::Debian
+    } else {
+        Flavour::UserMode
+    };
     match name {
         // The verifier differs between kernel versions, so test all of them.
         "kernel_verified_insns" => {
-            let flavour = if qemu {
-                Flavour::Debian
-            } else {
-                Flavour::UserMode
-            };
             let kernels = kernels.iter().copied().chain(matrix.main_kernel());
-            envs.extend(kernels.map(guest(flavour)));
+            envs.extend(kernels.map(guest(cheapest)));
         }
         // The BPF programs adapt to the helpers that the kernel provides, so also test the oldest
         // kernel.
-        "kernel_programs" => envs.extend(oldest.map(guest(Flavour::Debian))),
+        "kernel_programs" => envs.extend(oldest.map(guest(cheapest))),
         // These tests need XFRM, which the host kernel may lack.
         "kernel_netlink" => envs.extend(newest.map(guest(Flavour::UserMode))),
         // Kernels without TCX attach BPF programs differently.
@@ -331,7 +331,7 @@ mod tests {
             ("kernel_netlink", NO_IPSEC, &[Guest(UserMode, V6_12), Host]),
             ("vm_offload", IPSEC, &[Guest(UserMode, V6_12)]),
             ("kernel_bpf_pins", NO_IPSEC, &[oldest, Host]),
-            ("kernel_programs", NO_IPSEC, &[Guest(Debian, V6_1), Host]),
+            ("kernel_programs", NO_IPSEC, &[oldest, Host]),
             (
                 "kernel_verified_insns",
                 NO_IPSEC,
