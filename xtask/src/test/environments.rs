@@ -84,7 +84,6 @@ const EXTRA_RUNS: [(Kernel, &[&str]); 3] = [
         &[
             "encrypted_policies::policies_apply_to_decrypted_frames_across_a_key_rotation",
             "encrypted_frames::frames_of_any_ethertype_and_length_pass_over_ipv4_and_ipv6",
-            "plain_frames::frames_of_any_ethertype_and_length_pass_over_ipv4_and_ipv6",
             // Unlike some hosts, the guest has flowtables.
             "plain_nftables::tables_equal_those_of_nft_and_survive_save_and_restore",
             // Without TCX, `endpoint_tx` needs a qdisc at the position of the `bandwidth` plugin's.
@@ -111,6 +110,39 @@ const EXTRA_RUNS: [(Kernel, &[&str]); 3] = [
     (
         Kernel::Newest,
         &["plain_chained_cni::bandwidth_limits_all_traffic_of_an_endpoint"],
+    ),
+];
+
+/// The tests that gain nothing from a guest after they have run on the host, as a module and the
+/// starts of test names. They check the agent's own logic, or interfaces that all kernels share.
+const HOST_ONLY: [(&str, &[&str]); 2] = [
+    (
+        "kernel_bpf_pins",
+        &[
+            "backend_flags_",
+            "bpf_pins_of_release_",
+            "bpftool_",
+            "invalid_entry_",
+            "map_definition_",
+            "map_size_",
+            "pins_of_another_abi_",
+            "policy_audit_",
+            "policy_peers_",
+            "policy_revision_",
+            "second_loader_",
+            "world_writable_",
+            // These tests need TCX.
+            "bpf_pin_directory_",
+            "tc_programs_run_",
+        ],
+    ),
+    (
+        "kernel_netlink",
+        &[
+            "resolver::",
+            "resolver_with_embedded_dns::endpoints_resolve_",
+            "resolver_with_embedded_dns::pending_",
+        ],
     ),
 ];
 
@@ -269,7 +301,7 @@ fn preferred(
 }
 
 /// Whether `test` of the module `name` runs in `env`. On an additional kernel, a module runs only
-/// its tests in [`EXTRA_RUNS`].
+/// its tests in [`EXTRA_RUNS`], and none in [`HOST_ONLY`].
 pub fn should_run(name: &str, test: &str, env: TestEnvironment, matrix: KernelMatrix<'_>) -> bool {
     let TestEnvironment::Guest(_, kernel) = env else {
         return true;
@@ -277,6 +309,13 @@ pub fn should_run(name: &str, test: &str, env: TestEnvironment, matrix: KernelMa
     let is_main = matrix.main_kernel() == Some(kernel) && !name.starts_with("plain_");
     if matrix.quick || matrix.all_kernels || is_main {
         return true;
+    }
+    let host_only = HOST_ONLY.iter().filter(|it| it.0 == name);
+    if host_only
+        .flat_map(|it| it.1)
+        .any(|start| test.starts_with(&format!("{name}::{start}")))
+    {
+        return false;
     }
     let listed = extra_runs(kernel, name);
     listed.is_empty() || listed.iter().any(|only| test.ends_with(only))
@@ -326,7 +365,7 @@ mod tests {
             ("encrypted_drift", NO_IPSEC, &[newest]),
             ("encrypted_drift", IPSEC, &[Host]),
             ("encrypted_flows", IPSEC, &[Guest(UserMode, V6_12), Host]),
-            ("plain_frames", NO_IPSEC, &[oldest, Host]),
+            ("plain_nftables", NO_IPSEC, &[oldest, Host]),
             ("encrypted_frames", NO_IPSEC, &[oldest, newest]),
             ("kernel_netlink", NO_IPSEC, &[Guest(UserMode, V6_12), Host]),
             ("vm_offload", IPSEC, &[Guest(UserMode, V6_12)]),
@@ -356,7 +395,7 @@ mod tests {
                 assert!(!should_run(module, "other", env, DEFAULT_MATRIX));
             }
         }
-        assert!(should_run("plain_frames", "other", Host, DEFAULT_MATRIX));
+        assert!(should_run("plain_nftables", "other", Host, DEFAULT_MATRIX));
         assert!(should_run(
             "encrypted_frames",
             "other",
@@ -373,6 +412,21 @@ mod tests {
             oldest,
             oldest_alone
         ));
+    }
+
+    #[test]
+    fn host_only_tests_exist_and_run_in_no_guest() {
+        for (module, starts) in HOST_ONLY {
+            for start in starts {
+                let function = start.rsplit("::").next().unwrap();
+                crate::test::targets::testing::assert_exists(&format!("{module}::{function}"));
+                let mut envs = for_module(module, &NO_IPSEC, DEFAULT_MATRIX);
+                envs.retain(|env| {
+                    should_run(module, &format!("{module}::{start}"), *env, DEFAULT_MATRIX)
+                });
+                assert_eq!(envs, [Host]);
+            }
+        }
     }
 
     #[test]
@@ -451,7 +505,7 @@ mod tests {
             [Guest(Debian, V6_1), Guest(Debian, V6_12)]
         );
         assert_eq!(
-            for_module("plain_frames", &NO_IPSEC, qemu),
+            for_module("plain_nftables", &NO_IPSEC, qemu),
             [Guest(Debian, V6_1), Host]
         );
     }
