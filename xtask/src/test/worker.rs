@@ -17,7 +17,7 @@ use super::task::Task;
 use crate::vm::{Flavour, Guest, Job, Kernel, Options, Stream};
 
 /// A guest that gets no task for this long is stopped, which frees its memory.
-const UNUSED_GUEST_TIMEOUT: Duration = Duration::from_secs(30);
+const UNUSED_GUEST_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// A guest that produces no output for this long is killed. No single test takes this long.
 const GUEST_IDLE_TIMEOUT: Duration = Duration::from_secs(900);
@@ -154,9 +154,17 @@ impl Worker {
         let mut guest = match self.guest.take().filter(|_| !task.is_exclusive) {
             Some(guest) => guest,
             None => {
-                let guest =
+                let mut guest =
                     Guest::boot(&self.run.workspace, &kind.options(self.run.arguments.long))?;
                 self.meter.watch(self.id, guest.host_pids());
+                if kind.flavour == Flavour::UserMode {
+                    let cli = self
+                        .run
+                        .workspace
+                        .overlay_binary(self.run.arguments.release);
+                    let [agent, plugin] = ["overlay-agent", "ovl"].map(|it| cli.with_file_name(it));
+                    guest.keep_cached(&[cli, agent, plugin, task.binary.path.clone()])?;
+                }
                 guest
             }
         };

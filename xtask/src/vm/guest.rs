@@ -158,6 +158,16 @@ impl Guest {
             .with_context(|| format!("failed to run `{}` in the guest", job.line))
     }
 
+    /// Holds those of `files` open that exist. hostfs discards the cached pages of a file with its
+    /// last user, so user-mode Linux would read a program from the host again for every start.
+    pub fn keep_cached(&mut self, files: &[PathBuf]) -> Result<()> {
+        let mut line = "{ sleep infinity".to_owned();
+        for file in files.iter().filter(|it| it.exists()) {
+            line.extend([" {held}<", &quote(&file.to_string_lossy())]);
+        }
+        self.capture(&Job::from_shell_line(line + " & }")).map(drop)
+    }
+
     /// Returns the host processes from which all other processes of this guest descend.
     pub fn host_pids(&self) -> Vec<u32> {
         let servers = self.shares.iter().map(VirtiofsShare::pid);
