@@ -23,6 +23,14 @@ use super::share::VirtiofsShare;
 use crate::user;
 use crate::workspace::Workspace;
 
+/// Kernel arguments that save emulation time. QEMU translates code again for each address at which
+/// it runs, so address randomization slows down every process.
+const FAST_BOOT: &str = "mitigations=off norandmaps cryptomgr.notests";
+
+/// Kernel arguments that avoid the calibration of timers. With one instruction per nanosecond, each
+/// calibration loop emulates up to 200 million instructions.
+const ICOUNT_TIMERS: &str = "no_timer_check nolapic_timer tsc_early_khz=1000000";
+
 /// The inputs for QEMU's command line, in addition to the guest's [`Options`].
 struct BootConfig<'a> {
     image: &'a KernelImage,
@@ -132,9 +140,7 @@ fn add_arguments(
         ))
         .args(["-m", &format!("{memory}M")])
         .args(config.accel.arguments(options));
-    // QEMU translates code again for each address at which it runs, so address randomization slows
-    // down every process.
-    let layout = if options.icount { "" } else { " norandmaps" };
+    let timers = if options.icount { ICOUNT_TIMERS } else { "" };
     qemu.arg("-kernel")
         .arg(&config.image.vmlinuz)
         .arg("-initrd")
@@ -142,7 +148,7 @@ fn add_arguments(
         .arg("-append")
         .arg(format!(
             // Panic on an oops, so that tests do not continue on a corrupted kernel.
-            "console=ttyS0 quiet panic=-1 oops=panic mitigations=off{layout} {}",
+            "console=ttyS0 quiet panic=-1 oops=panic {FAST_BOOT} {timers} {}",
             config.kernel_arguments
         ));
     qemu.arg("-chardev")
