@@ -7,7 +7,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_tests::kubernetes::{Kubernetes, KubernetesRelease, helm::CHART, wait_until};
+use overlay_tests::kubernetes::{Kubernetes, KubernetesRelease, api, helm::CHART, wait_until};
 use serde_json::{Value, json};
 
 use super::{
@@ -120,11 +120,14 @@ fn prepare_cloud(cluster: &mut Kubernetes) -> Result<String> {
     }
     let first = cluster.host_mut(1)?;
     first.write("/etc/kubernetes/audit", &format!("---\n{AUDIT_POLICY}"))?;
+    // A starting controller manager exits if the API server is unavailable for ten seconds.
+    let controllers = first.kill("kube-controller-manager")?;
     let server = first.kill("kube-apiserver")?;
     first.start(&format!(
         "{server} --audit-policy-file=/etc/kubernetes/audit --audit-log-path=/tmp/audit"
     ))?;
-    wait_until(|| cluster.kubectl("get --raw /readyz"))?;
+    wait_until(|| api::get(first, "/readyz"))?;
+    first.start(&controllers)?;
     cluster.kubectl("delete nodes --all")?;
     for (node, kubelet) in (2..=3).zip(&kubelets) {
         cluster.host_mut(node)?.start(kubelet)?;
