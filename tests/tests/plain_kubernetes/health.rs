@@ -73,7 +73,7 @@ fn wait_for_state(cluster: &Kubernetes, node: u32, reason: &str, cause: &str) ->
     let is_up = reason == "OverlayIsUp";
     let is_unavailable = ["OverlayUnavailable", "OverlayAgentDown"].contains(&reason);
     wait_until(|| {
-        let object = cluster.get(&format!("node node-{node}"))?;
+        let object = cluster.api_get(&format!("/api/v1/nodes/node-{node}"))?;
         let all = object["status"]["conditions"].as_array();
         let mut all = all.into_iter().flatten();
         let condition = all.find(|it| it["type"] == "NetworkUnavailable");
