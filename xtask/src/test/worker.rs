@@ -19,6 +19,10 @@ use crate::vm::{Flavour, Guest, Job, Kernel, Options, Stream};
 /// A guest that gets no task for this long is stopped, which frees its memory.
 const UNUSED_GUEST_TIMEOUT: Duration = Duration::from_secs(90);
 
+/// Replaces [`UNUSED_GUEST_TIMEOUT`] for a guest that counts instructions. Its clock skips idle
+/// time, so the guest occupies a host CPU even without a task.
+const UNUSED_ICOUNT_GUEST_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// A guest that produces no output for this long is killed. No single test takes this long.
 const GUEST_IDLE_TIMEOUT: Duration = Duration::from_secs(900);
 
@@ -90,9 +94,15 @@ pub fn spawn(
     };
     let (sender, tasks) = mpsc::channel();
     thread::spawn(move || {
+        let mut timeout = UNUSED_GUEST_TIMEOUT;
         loop {
-            match tasks.recv_timeout(UNUSED_GUEST_TIMEOUT) {
-                Ok(task) => worker.run_task(&task),
+            match tasks.recv_timeout(timeout) {
+                Ok(task) => {
+                    worker.run_task(&task);
+                    if counts_instructions(&task.binary.name) {
+                        timeout = UNUSED_ICOUNT_GUEST_TIMEOUT;
+                    }
+                }
                 Err(RecvTimeoutError::Timeout) => worker.guest = None,
                 Err(RecvTimeoutError::Disconnected) => return,
             }
