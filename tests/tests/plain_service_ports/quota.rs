@@ -10,7 +10,7 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use overlay_ebpf::abi::DropReason;
 use overlay_tests::{
-    cluster::{Cluster, SETTLE_TIMEOUT},
+    cluster::{Cluster, KernelObjects, SETTLE_TIMEOUT},
     ensure_invariant,
     lab::{
         NodeSpec, Spec, eventually,
@@ -158,4 +158,23 @@ fn greedy_endpoints_are_limited_and_named_while_neighbours_connect() -> Result<(
         }
         Ok(())
     })
+}
+
+#[test]
+fn quota_counter_of_a_removed_endpoint_is_deleted() -> Result<()> {
+    let (mut cluster, _backend, service) = start()?;
+    let expect_counters = |cluster: &Cluster, expected: usize| {
+        let found = KernelObjects::read(cluster.lab.node(1)?)?.0["entries of map client_usage"];
+        ensure!(found == expected, "{found} counters instead of {expected}");
+        Ok(())
+    };
+    for client in ["first", "second"] {
+        eventually(SETTLE_TIMEOUT, || open(&cluster, client, &service, 2))?;
+    }
+    expect_counters(&cluster, 2)?;
+    cluster.overlay(1, &["endpoint", "detach", "blue", "first"])?;
+    // A restart avoids the wait for the next periodic search.
+    cluster.agent_mut(1)?.kill()?;
+    cluster.agent_mut(1)?.start()?;
+    eventually(SETTLE_TIMEOUT, || expect_counters(&cluster, 1))
 }

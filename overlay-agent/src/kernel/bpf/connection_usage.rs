@@ -8,8 +8,13 @@ use overlay_ebpf::abi::{
 };
 
 use super::{
-    connection_table::ConnectionTable, error::BpfError, maps::Maps, pin_root::PinRoot,
+    connection_table::ConnectionTable,
+    error::BpfError,
+    maps::Maps,
+    pin_root::PinRoot,
+    pinned_table::{open_table, table},
     single::SingleEntryMap,
+    table::Table,
 };
 
 /// The result of [`Maps::count_open_connections`].
@@ -100,4 +105,23 @@ pub fn may_have_many_connections(root: &Path) -> Result<bool, BpfError> {
         SingleEntryMap::open(&pins, map::TOTAL_USAGE)?.get()?;
     let total: TotalUsage = bytemuck::pod_read_unaligned(&total);
     Ok(total.held > u64::from(table.capacity() / 2))
+}
+
+/// Deletes the quota counters of removed endpoints in the data plane pinned at `root`. The BPF
+/// programs delete a counter only when they reclaim the last connection of a removed endpoint, and
+/// a full map would deny every connection of a new endpoint.
+pub fn prune_client_usage(root: &Path) -> Result<(), BpfError> {
+    let pins = PinRoot::new(root);
+    let is_pinned = |name| pins.map_path(name).exists();
+    if !is_pinned(map::CLIENT_USAGE) || !is_pinned(map::LOCAL_PORTS) {
+        return Ok(());
+    }
+    let mut usage: table!(LocalPortKey => u64) = open_table(&pins, map::CLIENT_USAGE)?;
+    let ports: table!(LocalPortKey => LocalPort) = open_table(&pins, map::LOCAL_PORTS)?;
+    for client in usage.read()?.keys() {
+        if ports.get(client)?.is_none() {
+            usage.delete(client)?;
+        }
+    }
+    Ok(())
 }

@@ -61,7 +61,7 @@ pub use self::logs::LogReader;
 pub use self::{
     attach::TcHook,
     clear::clear,
-    connection_usage::{OpenConnections, may_have_many_connections},
+    connection_usage::{OpenConnections, may_have_many_connections, prune_client_usage},
     counted_flows::CountedFlows,
     counters::peer_stats,
     error::{BpfError, ForeignProgram},

@@ -1,5 +1,5 @@
 //! Emits events for backends that are added, are removed or change state, and deletes the connection
-//! counters of removed backends.
+//! counters of removed backends and clients.
 
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
 
@@ -19,12 +19,12 @@ use tokio::{task::spawn_blocking, time::sleep};
 use super::{BackendMonitor, ConnectionCounts, backend_stats_keys};
 use crate::{
     daemon::node::events::{BackendChange, NodeEventKind},
-    kernel::bpf::{BpfError, PinnedBpf},
+    kernel::bpf::{BpfError, PinnedBpf, prune_client_usage},
 };
 
 /// Minimum interval between checks for added, removed or changed backends.
 const MIN_EVENT_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval between searches for the counters of backends that no longer exist.
+/// Interval between searches for the counters of backends and clients that no longer exist.
 const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
 /// The state that an event reports for a removed backend.
 const GONE: &str = "gone";
@@ -124,10 +124,14 @@ impl BackendMonitor {
         Ok(counts)
     }
 
-    /// Deletes the counters of removed Kubernetes pods, and any that a connection has created again
-    /// while its backend was being removed. Runs until the node stops.
+    /// Deletes the counters of removed clients and Kubernetes pods, and any that a connection has
+    /// created again while its backend was being removed. Runs until the node stops.
     pub(in crate::daemon::node) async fn prune_counters(self: Arc<Self>) {
         loop {
+            let pins = self.pins.clone();
+            if let Ok(Err(error)) = spawn_blocking(move || prune_client_usage(&pins)).await {
+                tracing::warn!(%error, "failed to delete the quota counters of removed endpoints; retrying in a minute");
+            }
             sleep(PRUNE_INTERVAL).await;
             if !self
                 .machine
