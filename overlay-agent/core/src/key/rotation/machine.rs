@@ -187,7 +187,7 @@ impl Rotation {
         self.sync_peers(view, rng);
         self.digest.dirty = true;
         if epochs_changed {
-            self.update_all_peers(|peer, _| peer.epochs_changed());
+            self.update_all_peers(|peer, ctx| peer.epochs_changed(ctx));
         }
     }
 
@@ -325,7 +325,7 @@ impl Rotation {
         self.pending_pulls.remove(&name);
         self.pending_publishes.insert(name);
         self.digest.dirty = true;
-        self.update_all_peers(|peer, _| peer.epochs_changed());
+        self.update_all_peers(|peer, ctx| peer.epochs_changed(ctx));
         Ok(())
     }
 

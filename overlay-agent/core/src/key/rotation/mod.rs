@@ -7,7 +7,8 @@
 //! kernel events. These steps run for each direction between two nodes, in each epoch:
 //!
 //! 1. Both nodes fetch the epoch's secrets. Each generates an ephemeral key and publishes it
-//!    ([`RotationAction::Publish`]).
+//!    ([`RotationAction::Publish`]). If the epoch becomes active before the pair has its SAs, the
+//!    nodes also send their keys directly to each other.
 //! 2. The receiver chooses a slot and a session number, derives the keys and installs inbound SAs.
 //! 3. Once the SAs are in its kernel, the receiver sends an [`Acknowledgement`].
 //! 4. The sender installs outbound SAs with the same keys. When the managers activate the epoch,

@@ -285,6 +285,23 @@ fn traffic_changes_to_the_staged_epoch_when_the_log_activates_it() {
 }
 
 #[test]
+fn pair_changes_to_the_active_epoch_without_gossip() {
+    let mut pair = Pair::new();
+    pair.run();
+    let old = *pair.epochs.keys().next().expect("epoch 1");
+    let next = pair.add_epoch(2, EpochRole::Staged);
+    (0..2).for_each(|node| pair.deliver_log_view(node));
+    pair.run();
+    pair.epochs = [(old, EpochRole::Retiring), (next, EpochRole::Active)].into();
+    (0..2).for_each(|node| pair.deliver_log_view(node));
+    pair.run();
+    for node in 0..2 {
+        let transmit = pair.nodes[node].transmit(index(1 - node)).expect("open");
+        assert_eq!(transmit.epoch.get(), 2);
+    }
+}
+
+#[test]
 fn traffic_to_a_slow_peer_continues_briefly_after_its_key_epoch_retires() {
     let mut pair = Pair::new();
     pair.run();

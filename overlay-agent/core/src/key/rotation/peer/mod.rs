@@ -14,6 +14,7 @@ use super::{
     alarms::Alarms,
     digest::LagReason,
     epochs::LiveEpochs,
+    log_view::EpochRole,
     sa::{AdoptedSa, Direction, KernelEvent, Keying, PeerSas, Sa, SlotKey, Transmit},
     settings::RotationSettings,
     slots::{SlotProgress, SlotState, Slots},
@@ -311,8 +312,21 @@ impl PeerRotation {
 
     /// Marks the last acknowledgement as outdated, because this node's epochs or ephemeral keys
     /// have changed.
-    pub fn epochs_changed(&mut self) {
+    ///
+    /// If the pair lacks SAs for the active epoch, an acknowledgement is scheduled to carry this
+    /// node's ephemeral key. After a partition, gossip or a retransmission with a long backoff may
+    /// arrive only after the old SAs have expired.
+    pub fn epochs_changed(&mut self, ctx: &PeerContext<'_>) {
         self.outbox.dirty = true;
+        let lacks_active_sas = ctx.epochs.live.iter().any(|(name, epoch)| {
+            epoch.role == EpochRole::Active
+                && epoch.material.is_some()
+                && self.lag(*name, ctx.generation).is_some()
+        });
+        if lacks_active_sas && self.is_listed() {
+            self.outbox.resend_delay = ctx.settings.resend;
+            self.outbox.schedule(ctx.now + ctx.settings.resend * 4);
+        }
     }
 
     /// Returns whether the cluster state lists the peer.
