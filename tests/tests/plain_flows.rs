@@ -517,7 +517,9 @@ fn check_worker_cannot_see_hidden_repairs(cluster: &Cluster) -> Result<()> {
 #[test]
 #[ignore = "measures a hundred agents: `cargo xtask test plain_flows --long`"]
 fn overview_of_a_hundred_hosts_takes_under_two_seconds() -> Result<()> {
-    let spec = (0..100).fold(Spec::new(), |spec, _| spec.node(NodeSpec::new()));
+    let spec = (0..100).fold(Spec::new().default_map_sizes(), |spec, _| {
+        spec.node(NodeSpec::new())
+    });
     let cluster = Cluster::up(spec)?;
     let query = |node| -> Result<(Duration, usize)> {
         // Wait until the connections and measurements of the previous query have expired.

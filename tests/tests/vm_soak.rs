@@ -135,7 +135,7 @@ impl Soak {
                 .container(&format!("web-{index}"), &[])
         };
         let spec = NODES.map(node).into_iter().fold(Spec::new(), Spec::node);
-        let mut cluster = Cluster::with_managers(spec, 3)?;
+        let mut cluster = Cluster::with_managers(spec.default_map_sizes(), 3)?;
         let capture = cluster.lab.capture()?;
         cluster.create_network("blue", &["--opt=encrypted", "--subnet=10.0.9.0/24"])?;
         let (web, jobs) = (

@@ -48,7 +48,7 @@ pub struct MarkerTraffic {
     tcp_bytes: Arc<AtomicU64>,
 }
 
-/// A UDP flow from one container to one address of the other.
+/// A UDP flow in one direction and of one address family.
 #[derive(Debug)]
 struct Flow {
     name: String,

@@ -123,7 +123,7 @@ fn check_underlay(lab: &mut Lab, kind: Kind, old: u8, has_new_device: bool) -> R
 
     let echo = UdpEcho::start(lab.netns("b")?, lab.ip("b", "blue")?, 7000 + u16::from(new))?;
     let stream = Stream::start(lab.netns("a")?, echo.address, 50, 300, MARKER)?;
-    // The same apply stages the next underlay's keys.
+    // `activate` also stages these keys for the next underlay.
     generate_keys(lab, new + 1)?;
     lab.activate(new.into(), new)?;
     // The next underlay's first apply removes the old SAs, which saves two applies.

@@ -49,7 +49,8 @@ fn measure() -> Result<()> {
     // A debug build needs several times the CPU time.
     let is_optimized = env::var_os("OVERLAY_OPTIMIZED").is_some();
     let (nodes, peers) = if is_optimized { (100, 16) } else { (24, 12) };
-    let cluster = Cluster::up((0..nodes).fold(Spec::new(), |spec, _| spec.node(NodeSpec::new())))?;
+    let spec = Spec::new().default_map_sizes();
+    let cluster = Cluster::up((0..nodes).fold(spec, |spec, _| spec.node(NodeSpec::new())))?;
     let cpu_times = || -> Result<Vec<Duration>> {
         let times = (1..=nodes).map(|node| process_cpu::times(cluster.agent(node)?.pid()?));
         times
