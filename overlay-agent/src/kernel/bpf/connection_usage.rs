@@ -97,6 +97,8 @@ impl Maps {
 /// without reading the table. The counter that this function reads includes expired entries.
 pub fn may_have_many_connections(root: &Path) -> Result<bool, BpfError> {
     let pins = PinRoot::new(root);
+    pins.check_owner()?;
+    pins.check_version()?;
     let table = ConnectionTable::open(&pins, map::CONNECTIONS)?;
     let Some(table) = table.filter(|_| pins.map_path(map::TOTAL_USAGE).exists()) else {
         return Ok(false);
@@ -112,6 +114,8 @@ pub fn may_have_many_connections(root: &Path) -> Result<bool, BpfError> {
 /// a full map would deny every connection of a new endpoint.
 pub fn prune_client_usage(root: &Path) -> Result<(), BpfError> {
     let pins = PinRoot::new(root);
+    pins.check_owner()?;
+    pins.check_version()?;
     let is_pinned = |name| pins.map_path(name).exists();
     if !is_pinned(map::CLIENT_USAGE) || !is_pinned(map::LOCAL_PORTS) {
         return Ok(());
