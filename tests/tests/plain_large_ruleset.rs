@@ -35,7 +35,7 @@ const SAMPLES: u32 = 300;
 /// Creates one node whose agent has not started.
 fn node() -> Result<Cluster> {
     let node = NodeSpec::new().dual().container("a", &[]);
-    let mut cluster = Cluster::new(Spec::new().routed().node(node))?;
+    let mut cluster = Cluster::new(Spec::new().default_map_sizes().routed().node(node))?;
     let lock_file = lock_file(&cluster);
     let agent = cluster.agent_mut(1)?;
     agent.set_environment("XTABLES_LOCKFILE", lock_file);

@@ -134,7 +134,10 @@ impl KubernetesHost {
         let name = line.split(' ').next().unwrap_or_default();
         let log = File::create(self.path(&format!("/var/log/{name}.log")))?;
         let mut command = self.command(&format!("exec {line}"))?;
-        host::relax_timers(&mut command);
+        // The agent and the CNI plugin would inherit the setting, which distorts measurements.
+        if name != "containerd" {
+            host::relax_timers(&mut command);
+        }
         command
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
