@@ -345,6 +345,7 @@ mod one_cluster {
             fixture.rekey()?;
             let full_time = timed_apply(fixture, 1)?;
             let rekey_time = timed_apply(fixture, 2)?;
+            let mut interrupted = 0;
             for number in 0..2 * KILLS {
                 let from_scratch = number % 2 == 0;
                 let apply_time = if from_scratch { full_time } else { rekey_time };
@@ -364,9 +365,11 @@ mod one_cluster {
                     thread::sleep(after);
                     let output = running.kill();
                     eprintln!("  {} lines done", output.stdout.lines().count());
+                    interrupted += u32::from(output.status.code().is_none());
                     Ok(())
                 });
             }
+            ensure!(interrupted > 0, "every apply finished before it was killed");
             fixture.finish()
         })
     }
