@@ -133,6 +133,7 @@ fn workers_keep_their_traffic_and_the_eviction_when_the_manager_is_reverted() {
 }
 
 #[test]
-fn twenty_nodes_recover_from_random_faults() {
+fn larger_clusters_recover_from_random_faults() {
+    run_chaos(1000, 10);
     run_chaos(1000, 20);
 }
