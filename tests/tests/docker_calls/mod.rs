@@ -153,9 +153,11 @@ impl Host {
 
 #[test]
 fn recorded_calls_of_every_docker_release_are_handled() -> Result<()> {
-    let host = Host::new()?;
     let calls = recorded_calls()?;
     for release in ["20.10.24", "26.1.5", "28.5.2"] {
+        // The recordings reuse endpoint IDs, which Docker never does. An agent that finds the same
+        // unlisted ID in two scans removes the endpoint.
+        let host = Host::new()?;
         let of_release = calls.iter().filter(|call| call.release == release);
         let mut errors = Vec::new();
         for call in of_release {
