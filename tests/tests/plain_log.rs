@@ -21,6 +21,7 @@ const VNI: u32 = 4097;
 fn pair() -> Result<Lab> {
     Lab::new(
         Spec::new()
+            .default_map_sizes()
             .network(NetworkSpec::plain("green", VNI))
             .node(NodeSpec::new().container("a", &["green"]))
             .node(NodeSpec::new().container("b", &["green"])),
