@@ -2,9 +2,12 @@
 
 use std::time::Duration;
 
-use overlay_core::key::{
-    epochs::RotationPhase,
-    rotation::{Direction, SaUsage, SlotKey, schedule::RotationStep},
+use overlay_core::{
+    key::{
+        epochs::{RotationPhase, RotationPolicy},
+        rotation::{Direction, SaUsage, SlotKey, schedule::RotationStep},
+    },
+    replicated::command::Command,
 };
 use overlay_ebpf::abi::PeerIndex;
 use overlay_simulation::{NetworkConditions, Simulation, ms, seconds};
@@ -189,13 +192,17 @@ fn rotations_with_slow_sa_installation_lose_no_packets() {
 
 #[test]
 fn intermittent_sa_install_failures_lose_no_packets() {
-    let mut sim = start_encrypted_cluster(9, 4, NetworkConditions::default());
-    sim.conditions.sa_failure_rate = 0.3;
-    for _ in 0..5 {
-        sim.rotate();
-        sim.wait_for_convergence(seconds(60));
+    for seed in 0..sized(3, 24) {
+        let mut sim = start_encrypted_cluster(seed, 4, NetworkConditions::default());
+        // A series of failures can outlast the simulator's short deadline and grace period.
+        sim.commit(Command::SetRotationPolicy(RotationPolicy::default()));
+        sim.conditions.sa_failure_rate = 0.3;
+        for _ in 0..5 {
+            sim.rotate();
+            sim.wait_for_convergence(seconds(60));
+        }
+        assert_eq!(sim.lost, [], "seed {seed}");
     }
-    assert_eq!(sim.lost, []);
 }
 
 #[test]
