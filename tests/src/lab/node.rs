@@ -38,9 +38,6 @@ pub struct Node {
     pub release: PathBuf,
     directory: PathBuf,
     pins: PathBuf,
-    /// Keeps the binaries in the page cache. The hostfs of user-mode Linux drops a file's pages when
-    /// its last user closes it.
-    _binaries: [Option<fs::File>; 2],
 }
 
 /// The exit status and output of `overlay dataplane apply`.
@@ -71,13 +68,10 @@ impl Node {
     pub(super) fn new(lab: &Lab, prefix: &str, index: u32, netns: Netns) -> Result<Self> {
         let directory = lab.directory().join(format!("n{index}"));
         fs::create_dir(&directory).with_context(|| format!("create {}", directory.display()))?;
-        let release = overlay_binary()?;
-        let binaries = [release.clone(), release.with_file_name("overlay-agent")];
         Ok(Self {
             index,
             desired: desired_from_spec(lab, index)?,
-            release,
-            _binaries: binaries.map(|path| fs::File::open(path).ok()),
+            release: overlay_binary()?,
             netns,
             directory,
             pins: Path::new(cleanup::PIN_ROOT).join(format!("{prefix}-n{index}")),
