@@ -65,10 +65,12 @@ impl DenialFixture {
 
     fn set_mode(&self, mode: &str) -> Result<()> {
         self.cluster.overlay(1, &["policy", "mode", mode])?;
-        // The first denial in this mode shows that the kernel has the rules.
+        // The first denial in this mode shows that the kernel has the rules. Denials count
+        // under other labels until the identity of `web` has arrived through gossip.
         eventually(SETTLE_TIMEOUT, || {
             self.send_datagrams([9])?;
-            self.denial_event(mode, "udp 9").map(drop)
+            self.denial_event(mode, "udp 9")?;
+            self.metric(mode).map(drop)
         })
     }
 
