@@ -46,6 +46,8 @@ struct Account {
     /// The live members, with the times that have been charged for them.
     members: Processes,
     ticks: u64,
+    /// The ticks since the last call of [`CpuMeter::take_recent_ticks`].
+    recent_ticks: u64,
 }
 
 impl Account {
@@ -57,8 +59,10 @@ impl Account {
                 reaped_ticks: now[pid].reaped_ticks.max(charged.reaped_ticks),
                 ..now[pid]
             };
-            self.ticks += current.own_ticks.saturating_sub(charged.own_ticks);
-            self.ticks += current.reaped_ticks - charged.reaped_ticks;
+            let ticks = current.own_ticks.saturating_sub(charged.own_ticks)
+                + (current.reaped_ticks - charged.reaped_ticks);
+            self.ticks += ticks;
+            self.recent_ticks += ticks;
             *charged = current;
         }
     }
@@ -135,6 +139,11 @@ impl CpuMeter {
     pub fn take(&self, worker: usize) -> Duration {
         let ticks = std::mem::take(&mut self.lock().entry(worker).or_default().ticks);
         Duration::from_millis(ticks * 1000 / rustix::param::clock_ticks_per_second())
+    }
+
+    /// Like [`Self::take`], but in clock ticks and with a separate counter.
+    pub fn take_recent_ticks(&self, worker: usize) -> u64 {
+        std::mem::take(&mut self.lock().entry(worker).or_default().recent_ticks)
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<usize, Account>> {

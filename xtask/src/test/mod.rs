@@ -2,6 +2,7 @@
 //! requires.
 
 mod admission;
+mod affinity;
 mod arguments;
 mod binaries;
 mod change;

@@ -7,6 +7,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use super::admission::{self, Demand, Load, Machine};
+use super::affinity;
 use super::context::RunContext;
 use super::cpu_time::CpuMeter;
 use super::history::TestHistory;
@@ -19,7 +20,7 @@ use super::worker::{self, Attempt, GuestKind, WorkerEvent};
 /// A progress message is printed after this long without any test event.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(20);
 const LOAD_INTERVAL: Duration = Duration::from_millis(100);
-const CPU_TIME_INTERVAL: Duration = Duration::from_secs(2);
+const CPU_TIME_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An attempt that has not finished.
 struct Assignment {
@@ -102,6 +103,7 @@ pub fn run(
         }
         if restart_if_due(&mut last_sample, CPU_TIME_INTERVAL).is_some() {
             pool.meter.sample();
+            pool.balance_guests();
             pool.machine.available_mib = available_mib();
         }
         if restart_if_due(&mut last_event, PROGRESS_INTERVAL).is_some() {
@@ -116,6 +118,14 @@ impl Pool<'_> {
         self.reporter.finished().len() == self.reporter.tasks().len()
             || (!self.run.arguments.no_fail_fast && self.reporter.has_failed())
             || matches!(self.run.dependencies.get(), Some(Err(_)))
+    }
+
+    fn balance_guests(&self) {
+        let is_pinned = |id: &usize| {
+            let worker = &self.workers[*id];
+            worker.running.is_some() && worker.guest.is_some_and(GuestKind::is_user_mode)
+        };
+        affinity::balance(&self.meter, (0..self.workers.len()).filter(is_pinned));
     }
 
     fn admit(&mut self) -> Option<Assignment> {

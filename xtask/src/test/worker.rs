@@ -54,6 +54,10 @@ impl GuestKind {
         })
     }
 
+    pub fn is_user_mode(self) -> bool {
+        self.flavour == Flavour::UserMode
+    }
+
     fn options(self, long: bool) -> Options {
         let defaults = match self.flavour {
             Flavour::Debian => Options::new(self.kernel),
@@ -167,7 +171,7 @@ impl Worker {
                 let mut guest =
                     Guest::boot(&self.run.workspace, &kind.options(self.run.arguments.long))?;
                 self.meter.watch(self.id, guest.host_pids());
-                if kind.flavour == Flavour::UserMode {
+                if kind.is_user_mode() {
                     let cli = self
                         .run
                         .workspace

@@ -3,7 +3,6 @@
 use super::mount::Mount;
 use super::process::GuestProcess;
 use super::share::VirtiofsShare;
-use super::user_mode::AssignedCpu;
 
 /// A guest whose process has started but has not finished booting.
 pub struct BootingGuest {
@@ -13,6 +12,4 @@ pub struct BootingGuest {
     /// The file systems to mount in the guest after it has booted.
     pub mounts: Vec<Mount>,
     pub shares: Vec<VirtiofsShare>,
-    /// The host CPU to which the guest is pinned.
-    pub cpu: Option<AssignedCpu>,
 }

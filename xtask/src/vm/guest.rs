@@ -43,7 +43,6 @@ pub struct Guest {
     process: GuestProcess,
     /// The virtiofsd servers that export host directories to the guest.
     shares: Vec<VirtiofsShare>,
-    _cpu: Option<user_mode::AssignedCpu>,
     commands: UnixStream,
     events: Receiver<(Stream, OutputEvent)>,
     directory: PathBuf,
@@ -118,7 +117,6 @@ impl Guest {
             process,
             mounts,
             shares: servers,
-            cpu,
         } = start(workspace, options, &marker, channels, display)?;
         drop(preparing);
         ui::step(format_args!("booting {description}"));
@@ -127,7 +125,6 @@ impl Guest {
         let mut guest = Self {
             process,
             shares: servers,
-            _cpu: cpu,
             commands,
             events,
             directory: "/".into(),

@@ -109,7 +109,6 @@ pub fn start(
         process,
         mounts,
         shares,
-        cpu: None,
     })
 }
 

@@ -4,7 +4,6 @@
 mod build;
 mod cache;
 mod cli;
-mod cpu;
 mod layout;
 mod prebuilt;
 mod recipe;
@@ -19,7 +18,6 @@ use anyhow::{Context as _, Result, bail};
 
 pub use self::cache::{ensure, is_available, update};
 pub use self::cli::{Arguments, build};
-pub use self::cpu::AssignedCpu;
 use self::layout::{KERNEL_FILE, MODULES_DIR};
 use super::booting::BootingGuest;
 use super::mount::Mount;
@@ -45,7 +43,9 @@ pub fn start(
     let release = command::capture(Command::new(&program).arg("--version"))?;
     let release = release.trim();
     let (console_host, console_guest) = socket_pair()?;
-    let cpu = cpu::assign()?;
+    // A system call in the guest switches between two host processes. If they run on different
+    // CPUs, each switch has to wake the other CPU, which adds almost half to a test's CPU time.
+    let cpu = rustix::thread::sched_getcpu();
     // Use a PID namespace, because killing the kernel would otherwise leave the guest's processes
     // running. A shell is PID 1, because PID 1 would ignore the signal with which the kernel
     // terminates itself after a panic.
@@ -100,7 +100,6 @@ pub fn start(
         .chain(writable.map(|directory| hostfs_mount(directory)))
         .collect(),
         shares: Vec::new(),
-        cpu: Some(cpu),
     })
 }
 
