@@ -261,7 +261,7 @@ impl Reporter {
 
     /// Prints the number of finished tasks and the progress of the running ones.
     pub fn print_progress(&self) {
-        if self.streams_output() {
+        if self.streams_output() || self.running.is_empty() {
             return;
         }
         let lines: Vec<String> = self
