@@ -172,7 +172,8 @@ pub mod testing {
 
 #[cfg(test)]
 mod tests {
-    use super::super::targets::testing::assert_exists;
+    use super::super::targets::TESTS_CRATE;
+    use super::super::targets::testing::{assert_exists, workspace_targets};
     use super::testing::parse;
     use super::*;
 
@@ -181,6 +182,14 @@ mod tests {
         LONG_RUN_ENV
             .iter()
             .for_each(|(.., name)| assert_exists(name));
+        let targets = workspace_targets();
+        for binary in FULL_SIZE_BINARIES {
+            let (package, name) = binary.split_once(' ').unwrap_or((TESTS_CRATE, binary));
+            let exists = targets
+                .iter()
+                .any(|it| it.package == package && it.name == name);
+            assert!(exists, "`{binary}` does not exist");
+        }
     }
 
     #[test]

@@ -211,6 +211,7 @@ pub fn packages<'a>(targets: impl IntoIterator<Item = &'a TestTarget>) -> BTreeS
 #[cfg(test)]
 pub mod testing {
     use super::super::threat_model::append_sources;
+    use super::*;
 
     /// Asserts that `name` is an end-to-end module, or `module::start` for a test in that module.
     pub fn assert_exists(name: &str) {
@@ -227,13 +228,8 @@ pub mod testing {
             "`{name}` does not exist"
         );
     }
-}
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn workspace_targets() -> Vec<TestTarget> {
+    pub fn workspace_targets() -> Vec<TestTarget> {
         let metadata = command::cargo()
             .args(["metadata", "--no-deps", "--format-version=1"])
             .current_dir(std::env::var("CARGO_MANIFEST_DIR").unwrap())
@@ -243,6 +239,12 @@ mod tests {
             parse_metadata(&String::from_utf8_lossy(&metadata.stdout)).expect("valid metadata");
         expand_modules(targets).expect("the tests' modules")
     }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::testing::workspace_targets;
+    use super::*;
 
     fn selected(filters: &str) -> Result<Vec<String>> {
         let filters = Vec::from_iter(filters.split(' ').map(str::to_owned));
