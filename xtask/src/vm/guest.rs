@@ -25,6 +25,13 @@ use crate::{tools, ui};
 /// Kubernetes and Docker tests run on two CPUs.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(360);
 
+/// User-mode Linux reads commands from a terminal with a buffer of 4 KiB. If that buffer fills up,
+/// the kernel disables the terminal's interrupt and never enables it again.
+const MAX_FRAGMENT_BYTES: usize = 2048;
+
+/// Maximum time for a guest to acknowledge a fragment of a command.
+const FRAGMENT_TIMEOUT: Duration = Duration::from_secs(60);
+
 /// Serializes the preparation of guests, so that concurrent threads do not download or build the
 /// same file twice.
 static PREPARE_LOCK: Mutex<()> = Mutex::new(());
@@ -145,14 +152,22 @@ impl Guest {
     /// Runs a command and streams its stdout and stderr to `output`. Returns the exit status, or
     /// 128 plus the signal number if a signal killed the command.
     pub fn run(&mut self, job: &Job, output: &mut dyn FnMut(Stream, &[u8])) -> Result<i32> {
-        let mut line = job.to_shell_line(&self.directory);
-        line.push('\n');
-        self.commands
-            .write_all(line.as_bytes())
+        self.send(&job.to_shell_line(&self.directory), output)
             .with_context(|| format!("failed to send `{}` to the guest", job.line))?;
         let timeout = job.timeout.unwrap_or(self.timeout);
         self.wait_for_exit_status(timeout, job.idle_timeout.unwrap_or(timeout), output)
             .with_context(|| format!("failed to run `{}` in the guest", job.line))
+    }
+
+    /// Sends a command line to the loop in `guest.sh`, which starts the command.
+    fn send(&mut self, mut line: &str, output: &mut dyn FnMut(Stream, &[u8])) -> Result<()> {
+        while !line.is_empty() {
+            let (fragment, rest) = line.split_at(line.floor_char_boundary(MAX_FRAGMENT_BYTES));
+            writeln!(self.commands, "{fragment}")?;
+            self.wait_for_exit_status(FRAGMENT_TIMEOUT, FRAGMENT_TIMEOUT, output)?;
+            line = rest;
+        }
+        Ok(writeln!(self.commands)?)
     }
 
     /// Holds those of `files` open that exist. hostfs discards the cached pages of a file with its
@@ -297,4 +312,24 @@ fn generate_marker() -> String {
         .duration_since(UNIX_EPOCH)
         .map_or(0, |since| since.as_nanos());
     format!("{now:x}{:x}", std::process::id())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::Kernel;
+    use super::*;
+
+    #[test]
+    fn user_mode_guest_accepts_commands_after_a_long_one() -> Result<()> {
+        let (workspace, kernel) = (Workspace::find()?, Kernel::V6_12);
+        if !crate::user::is_root() || !user_mode::is_available(&workspace, kernel)? {
+            println!("SKIPPED: the test needs root and user-mode Linux {kernel}");
+            return Ok(());
+        }
+        let mut guest = Guest::boot(&workspace, &Options::user_mode(kernel))?;
+        for text in ["é \\\n".repeat(2000), "short".to_owned()] {
+            assert_eq!(guest.capture(&Job::new(["printf", "%s", &text]))?, text);
+        }
+        Ok(())
+    }
 }

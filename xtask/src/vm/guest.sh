@@ -55,9 +55,17 @@ ended() {
 }
 
 ended 0
-while IFS= read -r line <&10; do
+# A command arrives in fragments, and each one is acknowledged. An empty line executes the command.
+line=
+while IFS= read -r fragment <&10; do
+    if [ -n "$fragment" ]; then
+        line+=$fragment
+        ended 0
+        continue
+    fi
     ( eval "$line" ) < /dev/null >&11 2>&12 9<&- 10<&- 11>&- 12>&-
     ended $?
+    line=
 done
 echo o > /proc/sysrq-trigger
 sleep 9
