@@ -96,9 +96,7 @@ impl Maps {
 /// Returns whether more than half of `connections` may be in use in the data plane pinned at `root`,
 /// without reading the table. The counter that this function reads includes expired entries.
 pub fn may_have_many_connections(root: &Path) -> Result<bool, BpfError> {
-    let pins = PinRoot::new(root);
-    pins.check_owner()?;
-    pins.check_version()?;
+    let pins = PinRoot::checked(root)?;
     let table = ConnectionTable::open(&pins, map::CONNECTIONS)?;
     let Some(table) = table.filter(|_| pins.map_path(map::TOTAL_USAGE).exists()) else {
         return Ok(false);
@@ -113,9 +111,7 @@ pub fn may_have_many_connections(root: &Path) -> Result<bool, BpfError> {
 /// programs delete a counter only when they reclaim the last connection of a removed endpoint, and
 /// a full map would deny every connection of a new endpoint.
 pub fn prune_client_usage(root: &Path) -> Result<(), BpfError> {
-    let pins = PinRoot::new(root);
-    pins.check_owner()?;
-    pins.check_version()?;
+    let pins = PinRoot::checked(root)?;
     let is_pinned = |name| pins.map_path(name).exists();
     if !is_pinned(map::CLIENT_USAGE) || !is_pinned(map::LOCAL_PORTS) {
         return Ok(());

@@ -30,6 +30,14 @@ impl PinRoot {
         }
     }
 
+    /// Like [`Self::new`], but fails if the owner or the ABI version of existing pins is wrong.
+    pub(super) fn checked(root: &Path) -> Result<Self, BpfError> {
+        let pins = Self::new(root);
+        pins.check_owner()?;
+        pins.check_version()?;
+        Ok(pins)
+    }
+
     pub(super) fn root(&self) -> &Path {
         &self.root
     }

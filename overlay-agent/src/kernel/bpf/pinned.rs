@@ -106,9 +106,7 @@ impl PinnedBpf {
     /// Opens the data plane pinned at `root` without modifying it. Returns `None` if there is no
     /// data plane.
     pub fn open(root: &Path) -> Result<Option<Self>, BpfError> {
-        let pins = PinRoot::new(root);
-        pins.check_owner()?;
-        pins.check_version()?;
+        let pins = PinRoot::checked(root)?;
         if !pins.maps_dir().exists() {
             return Ok(None);
         }
