@@ -108,6 +108,32 @@ fn connect(first: &Netns, second: &Netns, name: &str, number: u8) -> Result<()> 
     Ok(())
 }
 
+/// Checks that the agent's rule from `source` to the main table skips no rule that is added later.
+fn check_later_rules_apply(container: &Netns, source: &str) -> Result<()> {
+    let jump = format!("32764:\tfrom {source} ");
+    let wait_for = |has_jump: bool, is_reachable: bool| {
+        eventually(SETTLE_TIMEOUT, || {
+            let rules = container.ip("rule")?;
+            let route = container.ip(&format!("route get 198.19.8.1 from {source}"));
+            ensure!(
+                rules.contains(&jump) == has_jump && route.is_ok() == is_reachable,
+                "{rules}{route:?}"
+            );
+            Ok(())
+        })
+    };
+    for (rule, has_jump, is_reachable) in [
+        ("to 198.19.8.0/24 unreachable pref 32764", true, false),
+        ("lookup 51820 pref 32765", false, true),
+    ] {
+        wait_for(true, true)?;
+        container.ip(&format!("rule add {rule}"))?;
+        wait_for(has_jump, is_reachable)?;
+        container.ip(&format!("rule delete {rule}"))?;
+    }
+    Ok(())
+}
+
 fn check_no_drift(cluster: &Cluster) -> Result<()> {
     // `dataplane show` succeeds only if the kernel matches the desired state.
     eventually(SETTLE_TIMEOUT, || {
@@ -191,6 +217,7 @@ fn container_in_several_networks_publishes_its_ports_once() -> Result<()> {
         "a reply route replaced the container's default route"
     );
     check(&cluster, "blue")?;
+    check_later_rules_apply(a, &own)?;
     a.ip("route delete default via 10.0.9.77")?;
     ensure_invariant!(
         !datagram_arrives(a, &own, outside, "198.18.1.254")?,

@@ -12,14 +12,15 @@ use overlay_core::{
         desired::NetnsRef,
         objects::{
             reply_mtu::{MTU_UPDATE_PRIORITY, MainRoute, ReplyMtuRouting, ReplyPath},
-            reply_route::ReplyRoute,
-            routing_rule::{MAIN_TABLE, RouteHop, TABLE_BASE, table_of},
+            reply_route::{FALLBACK_PRIORITY, ReplyRoute},
+            routing_rule::{MAIN_TABLE, RouteHop, RoutingRule, TABLE_BASE, table_of},
         },
     },
 };
 use rtnetlink::packet_route::{
     RouteNetlinkMessage,
     route::{RouteAttribute, RouteFlags, RouteMessage, RouteMetric, RouteType},
+    rule::{RuleAttribute, RuleMessage},
 };
 
 use super::EndpointLinkError;
@@ -77,7 +78,8 @@ async fn update_family(handle: &Handle, family: Family) -> Result<(), EndpointLi
     for route in all.iter().filter_map(device_routes::parse) {
         let RouteHop { ifindex, via } = route.hop;
         let table = table_of(ifindex);
-        let mut rules = routing_rules::list_own(handle, family).await?;
+        let listed = routing_rules::list(handle, family).await?;
+        let rules = routing_rules::parse_own(&listed);
         let Some(reply) = via.and_then(|via| ReplyRoute::from_rules(via, table, &rules)) else {
             continue;
         };
@@ -88,8 +90,7 @@ async fn update_family(handle: &Handle, family: Family) -> Result<(), EndpointLi
                 .into_iter()
                 .map(|(to, path)| ((table, to), path)),
         );
-        rules.retain(|it| (it.priority, it.table) == (MTU_UPDATE_PRIORITY, table));
-        routing_rules::update(handle, rules, &[routing.rules]).await?;
+        set_rules(handle, &listed, table, routing.rules).await?;
     }
     limit_to_device_mtus(handle, &mut desired).await?;
     if desired == installed {
@@ -114,6 +115,33 @@ async fn update_family(handle: &Handle, family: Family) -> Result<(), EndpointLi
         }
     }
     Ok(())
+}
+
+/// Installs the `desired` rules of `table`. They jump to the main table, and must not skip a rule of
+/// the container or of [`leak_guard`](super::leak_guard).
+async fn set_rules(
+    handle: &Handle,
+    listed: &[RuleMessage],
+    table: u32,
+    mut desired: Vec<RoutingRule>,
+) -> Result<(), RtnlError> {
+    let last_other_rule = |priority| {
+        let priority = RuleAttribute::Priority(priority);
+        listed
+            .iter()
+            .rposition(|it| !routing_rules::is_own(it) && it.attributes.contains(&priority))
+    };
+    let own = |listed: &[RuleMessage]| {
+        let mut rules = routing_rules::parse_own(listed);
+        rules.retain(|it| (it.priority, it.table) == (MTU_UPDATE_PRIORITY, table));
+        rules
+    };
+    if last_other_rule(FALLBACK_PRIORITY).is_some() {
+        desired.clear();
+    }
+    let (too_early, rest) = listed.split_at(last_other_rule(MTU_UPDATE_PRIORITY).unwrap_or(0));
+    routing_rules::update(handle, own(too_early), &[]).await?;
+    routing_rules::update(handle, own(rest), &[desired]).await
 }
 
 /// Lowers each locked MTU to that of its device, because the kernel does not.
