@@ -49,7 +49,7 @@ pub enum ReplyPath {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct ReplyMtuRouting {
     pub routes: BTreeMap<IpNet, ReplyPath>,
-    /// The rules that send path MTUs to the main table's default route, in order.
+    /// The rules that skip the fallback rules, in order. Path MTUs then reach the main table.
     pub rules: Vec<RoutingRule>,
 }
 
@@ -79,9 +79,16 @@ impl ReplyMtuRouting {
         if routes.values().all(|it| *it == ReplyPath::Separate(own)) {
             return Self::default();
         }
-        let rules = match has_other_router {
-            true => update_rules(reply, table_of(ifindex)),
-            false => Vec::new(),
+        let [icmp, rest] = update_rules(reply, table_of(ifindex));
+        let is_table_unused = routes.keys().filter(|to| is_default(to)).count() == 2
+            && routes.values().all(|it| *it == ReplyPath::MainTable);
+        let rules = if has_other_router {
+            vec![icmp, rest]
+        } else if is_table_unused {
+            // The fallback rules would cost every received packet another route lookup.
+            vec![rest]
+        } else {
+            Vec::new()
         };
         Self { routes, rules }
     }
@@ -106,7 +113,7 @@ fn preferred_hops(reply: &ReplyRoute, main: &[MainRoute]) -> BTreeMap<IpNet, Opt
 }
 
 /// Returns the rules with which all lookups except those for ICMP skip the fallback rules.
-fn update_rules(reply: &ReplyRoute, table: u32) -> Vec<RoutingRule> {
+fn update_rules(reply: &ReplyRoute, table: u32) -> [RoutingRule; 2] {
     let family = Family::from_address(reply.source);
     let rest = RoutingRule {
         source: Some(reply.source.into()),
@@ -118,7 +125,7 @@ fn update_rules(reply: &ReplyRoute, table: u32) -> Vec<RoutingRule> {
         goto: Some(FALLBACK_PRIORITY),
         ..rest.clone()
     };
-    vec![icmp, rest]
+    [icmp, rest]
 }
 
 #[cfg(test)]
@@ -153,8 +160,8 @@ mod tests {
     fn replies_use_the_main_table_only_where_it_leads_to_the_gateway() {
         let (separate, locked) = (Separate(hop(7, 1)), LockedMtu(hop(7, 1), SAFE_MTU));
         for (to, metric, next, paths, rules) in [
-            ("0.0.0.0/0", 3000, hop(8, 5), vec![MainTable; 2], 0),
-            ("10.0.9.0/25", 0, hop(7, 5), vec![MainTable; 2], 0),
+            ("0.0.0.0/0", 3000, hop(8, 5), vec![MainTable; 2], 1),
+            ("10.0.9.0/25", 0, hop(7, 5), vec![MainTable; 2], 1),
             ("0.0.0.0/0", 0, hop(8, 5), vec![], 0),
             ("0.0.0.0/0", 0, hop(7, 5), vec![locked; 2], 2),
             ("0.0.0.0/1", 3000, hop(8, 5), vec![separate, MainTable], 0),
