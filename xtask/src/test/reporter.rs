@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 
+use super::environments::counts_instructions;
 use super::outcome::{LibtestLog, TestCounts, without_successes};
 use super::task::Task;
 use super::worker::Attempt;
@@ -209,7 +210,9 @@ impl Reporter {
                 ui::result(format_args!("  {verdict:29} {test}"));
             }
         }
-        if finished.is_exclusive && outcome.is_success() && !self.streams_output() {
+        let is_measurement = finished.is_exclusive
+            || (finished.is_long && counts_instructions(&finished.binary.name));
+        if is_measurement && outcome.is_success() && !self.streams_output() {
             // The output of a measurement contains its results.
             vm::write_to_stdio(Stream::Out, &result.last_attempt().log);
         }
