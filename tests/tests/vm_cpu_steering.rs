@@ -12,7 +12,11 @@ use overlay_agent::kernel::bpf::PinnedBpf;
 use overlay_tests::{
     ensure_invariant,
     hostile::{AttackFixture, VNI, check_no_cleartext, faults, maps},
-    lab::{Lab, NetworkSpec, Node, NodeSpec, Spec, WIRE, command, eventually, traffic::UdpEcho},
+    lab::{
+        Lab, NetworkSpec, Node, NodeSpec, Spec, WIRE, command, eventually,
+        eventually_without_backoff,
+        traffic::{UdpEcho, transfer},
+    },
 };
 
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -98,7 +102,10 @@ fn start_trial(fixture: &AttackFixture) -> Result<()> {
         "steering is on without a bottleneck: {share}"
     );
     let pinned = PinnedBpf::open(node.pins())?.context("no data plane")?;
-    eventually(TIMEOUT, || {
+    let (a, b, address) = (lab.netns("a")?, lab.netns("b")?, lab.ip("b", "blue")?);
+    eventually_without_backoff(TIMEOUT, || {
+        // The agent ignores a busy CPU that decrypts less than 100 kB/s.
+        transfer(a, b, address, 256 << 10, b"load")?;
         proc_stat.set(cpu, 2 * started.elapsed())?;
         let config = pinned.maps().config.get()?.context("no configuration")?;
         ensure!(config.processors == 4, "{}", watcher.output_since(started));
