@@ -233,6 +233,8 @@ fn run_scenario(seed: u64, min_events: u32) {
     for host in scenario.members.clone() {
         scenario.sim.release_reservations(host);
     }
+    // The blocks of a removed host become free when its last key epoch retires.
+    scenario.sim.rotate();
     scenario.sim.assert_no_address_leaks(scenario.vni);
     println!(
         "seed {seed}: {} days, {} containers, {} hosts, epoch {}, {} without an address",
