@@ -239,6 +239,26 @@ fn node_restored_from_vm_snapshot_detects_its_outdated_restart_counter() {
 }
 
 #[test]
+fn reverted_node_that_repeats_a_generation_reconnects_in_a_later_epoch() {
+    for rotations in 0..4 {
+        let mut sim = start_encrypted_cluster(rotations, 3, NetworkConditions::default());
+        let snapshot = sim.snapshot_disk(2);
+        sim.kill(2);
+        sim.start(2);
+        sim.run(seconds(10));
+        // Each rotation raises the sequence numbers that the peers have seen.
+        (0..rotations).for_each(|_| sim.rotate());
+        sim.revert_disk(&snapshot);
+        // The peers then have no old ephemeral key that would reveal the repeated generation.
+        sim.rotate();
+        sim.start(2);
+        sim.attach(2, container_request("web-2"));
+        sim.run(seconds(10));
+        sim.wait_for_convergence(seconds(40));
+    }
+}
+
+#[test]
 fn first_data_plane_after_agent_restart_keeps_existing_endpoints_and_sas() {
     let mut sim = start_encrypted_cluster(7, 3, NetworkConditions::default());
     let plan = |sim: &Simulation| sim.hosts[2].kernel.plan.clone().expect("a plan");

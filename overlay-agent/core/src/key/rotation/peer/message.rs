@@ -47,6 +47,17 @@ impl PeerRotation {
                 known: seen.generation,
             });
         }
+        if let Some(seen) = message.seen
+            && seen.generation == ctx.generation
+            && (1..seen.sequence).contains(&self.outbox.sequence)
+        {
+            // This node's disk was reverted, so an earlier run had the same generation. The peer
+            // ignores all messages until their sequence numbers pass those of that run.
+            self.outbox.sequence = seen.sequence;
+            self.outbox.dirty = true;
+            self.outbox.resend_delay = ctx.settings.resend;
+            self.outbox.schedule(reply_at);
+        }
         if self.seen.is_some_and(|seen| seen > id) {
             return;
         }
@@ -65,7 +76,14 @@ impl PeerRotation {
         if confirms && !self.outbox.dirty && !message.wants_reply {
             self.outbox.send_at = None;
         }
-        if self.seen == Some(id) {
+        // A reverted peer can repeat the id of a message from an earlier epoch.
+        let is_new_offer = |state: &EpochState| {
+            let mut known = self.peer_epochs.iter();
+            state.staged.is_some()
+                && ctx.epochs.is_live_or_future(state.epoch)
+                && !known.any(|it| it.epoch == state.epoch && it.offer.is_some())
+        };
+        if self.seen == Some(id) && !message.epochs.iter().any(is_new_offer) {
             return;
         }
         self.seen = Some(id);
@@ -129,7 +147,8 @@ impl PeerRotation {
         }
         let to = self.node?;
         if self.outbox.dirty || self.outbox.sequence == 0 {
-            self.outbox.sequence = ctx.next_sequence();
+            let successor = self.outbox.sequence.saturating_add(1);
+            self.outbox.sequence = ctx.next_sequence().max(successor);
             self.outbox.dirty = false;
             self.outbox.confirmed = false;
         }
