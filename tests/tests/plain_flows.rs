@@ -515,9 +515,12 @@ fn check_worker_cannot_see_hidden_repairs(cluster: &Cluster) -> Result<()> {
 }
 
 #[test]
-#[ignore = "measures a hundred agents: `cargo xtask test plain_flows --long`"]
-fn overview_of_a_hundred_hosts_takes_under_two_seconds() -> Result<()> {
-    let spec = (0..100).fold(Spec::new().default_map_sizes(), |spec, _| {
+#[ignore = "measures up to 100 agents: `cargo xtask test plain_flows --long --release`"]
+fn overview_of_a_large_cluster_takes_under_two_seconds() -> Result<()> {
+    // A hundred idle agents of a debug build can saturate two CPUs.
+    let is_optimized = std::env::var_os("OVERLAY_OPTIMIZED").is_some();
+    let hosts = if is_optimized { 100 } else { 32 };
+    let spec = (0..hosts).fold(Spec::new().default_map_sizes(), |spec, _| {
         spec.node(NodeSpec::new())
     });
     let cluster = Cluster::up(spec)?;
@@ -540,15 +543,15 @@ fn overview_of_a_hundred_hosts_takes_under_two_seconds() -> Result<()> {
         )?;
         Ok((time, responses))
     };
-    let mut results = vec![(query(1)?, 100), (query(77)?, 100)];
-    cluster.lab.underlay.partition(&[5, 50])?;
-    // Wait for gossip about the partition to settle, because it keeps all hundred agents on this
+    let mut results = vec![(query(1)?, 0), (query(hosts - 1)?, 0)];
+    cluster.lab.underlay.partition(&[5, hosts / 2])?;
+    // Wait for gossip about the partition to settle, because it keeps all agents on this
     // machine busy.
     thread::sleep(Duration::from_secs(20));
-    results.push((query(100)?, 98));
-    for ((time, responses), expected) in results {
+    results.push((query(hosts)?, 2));
+    for ((time, responses), unreachable) in results {
         ensure!(
-            time < Duration::from_secs(2) && responses == expected,
+            time < Duration::from_secs(2) && responses + unreachable == cluster.agents.len(),
             "{responses} in {time:?}"
         );
     }
