@@ -269,6 +269,20 @@ fn beside_changes<T>(
     })
 }
 
+fn published_port() -> Value {
+    json!({"runtimeConfig": {"portMappings": [{"hostPort": 8080, "containerPort": 80}]}})
+}
+
+/// Returns the p99 of an ADD with a port on a host without kube-proxy's rules.
+fn measure_baseline() -> Result<Duration> {
+    let mut cluster = node()?;
+    start(&mut cluster)?;
+    let adds = add_containers(&cluster, &published_port())?;
+    let times = percentiles(adds.iter().map(|it| it.end - it.start));
+    writeln!(stdout(), "without rules: ADD with a port: {times:.0?}")?;
+    Ok(times[1])
+}
+
 /// Prints the results of one mode, and returns the highest p99 without the kernel's lock.
 fn measure(mode: ProxyMode) -> Result<Duration> {
     const IDLE: Duration = Duration::from_secs(20);
@@ -286,8 +300,7 @@ fn measure(mode: ProxyMode) -> Result<Duration> {
     )?;
 
     let host = &cluster.lab.nodes[0].netns;
-    let port =
-        json!({"runtimeConfig": {"portMappings": [{"hostPort": 8080, "containerPort": 80}]}});
+    let port = published_port();
     let mut worst = Duration::ZERO;
     for (case, config) in [("without a port", &Value::Null), ("with a port", &port)] {
         let (adds, locked) = beside_changes(&mut rules, host, || add_containers(&cluster, config))?;
@@ -337,9 +350,11 @@ fn add_is_fast_beside_30_000_changing_backends() -> Result<()> {
         ProxyMode::Nftables,
         ProxyMode::IptablesLegacy,
     ];
+    // A slow machine exceeds 60 ms even without rules.
+    let limit = Duration::from_millis(60).max(2 * measure_baseline()?);
     for (mode, p99) in modes.map(|mode| (mode, measure(mode))) {
         let p99 = p99?;
-        ensure!(p99 <= Duration::from_millis(60), "{mode:?}: p99 is {p99:?}");
+        ensure!(p99 <= limit, "{mode:?}: p99 is {p99:?}, above {limit:?}");
     }
     Ok(())
 }
