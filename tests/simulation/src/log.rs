@@ -349,7 +349,10 @@ impl Simulation {
     }
 
     /// Requests a key rotation and runs the simulation until the rotation has completed.
+    /// A rotation that is already in progress completes first.
     pub fn rotate(&mut self) {
+        let is_stable = |sim: &mut Self| sim.cluster().epochs().phase() == RotationPhase::Stable;
+        assert!(is_stable(self) || self.run_until(seconds(600), ms(100), is_stable));
         let before = self.cluster().epochs().newest();
         self.request_rotation();
         let finished = self.run_until(seconds(600), ms(100), |sim| {
