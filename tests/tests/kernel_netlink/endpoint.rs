@@ -60,6 +60,24 @@ async fn observed(handle: &Handle) -> EndpointLink {
 }
 
 #[test]
+fn new_leak_guard_precedes_an_existing_jump_to_the_main_table() {
+    in_new_netns(|| async {
+        let container = Namespace::new();
+        let netns = container.netns_ref();
+        create(&Handle::open().unwrap(), &endpoint(netns.clone())).await;
+        container.command("ip route add default via 10.0.9.1");
+        container.command("ip rule add from 10.0.9.2 goto 32766 pref 32764 protocol 111");
+        let guarded = vec!["10.0.8.0/24".parse().unwrap()];
+        endpoint_link::secure_moved_interface(&device_name(), &netns, guarded)
+            .await
+            .unwrap();
+        let rules = container.command("ip rule show pref 32764");
+        let position = |action| rules.find(action).expect(&rules);
+        assert!(position("unreachable") < position("goto"), "{rules}");
+    });
+}
+
+#[test]
 fn veth_pair_is_created_observed_and_detached() {
     in_new_netns(|| async {
         let handle = Handle::open().unwrap();

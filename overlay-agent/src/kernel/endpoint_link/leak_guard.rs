@@ -5,7 +5,7 @@
 //! that such a route covers.
 
 use ipnet::IpNet;
-use overlay_core::dataplane::objects::reply_route::FALLBACK_PRIORITY;
+use overlay_core::{address::family::Family, dataplane::objects::reply_route::FALLBACK_PRIORITY};
 use rtnetlink::packet_route::{
     route::RouteHeader,
     rule::{RuleAction, RuleAttribute},
@@ -13,6 +13,7 @@ use rtnetlink::packet_route::{
 
 use crate::kernel::{
     routes::family,
+    routing_rules,
     rtnl::{self, Handle, Tolerate as _},
 };
 
@@ -47,10 +48,22 @@ pub(super) async fn add_rules(handle: &Handle, net: &IpNet) -> Result<(), rtnl::
             RuleAttribute::Priority(priority),
         ];
         message.attributes.extend(extra_attribute);
-        request.execute().await.tolerate(
+        let added = request.execute().await.tolerate(
             || format!("add the routing rules that keep traffic for {net} off the default route"),
             &[libc::EEXIST],
         )?;
+        if added.is_some() && priority == UNREACHABLE_PRIORITY {
+            move_mtu_rules_last(handle, Family::from_address(net.addr())).await?;
+        }
     }
     Ok(())
+}
+
+/// The rules of [`reply_mtu`](super::reply_mtu) have the same priority as an unreachable rule, and
+/// jump to the main table. The kernel evaluates equal priorities in the order of their addition.
+async fn move_mtu_rules_last(handle: &Handle, family: Family) -> Result<(), rtnl::RtnlError> {
+    let mut rules = routing_rules::list_own(handle, family).await?;
+    rules.retain(|it| it.priority == UNREACHABLE_PRIORITY);
+    routing_rules::update(handle, rules.clone(), &[]).await?;
+    routing_rules::update(handle, Vec::new(), &[rules]).await
 }
