@@ -16,9 +16,13 @@ impl PeerRotation {
     /// Schedules an acknowledgement immediately and resets the retransmission backoff. Used for
     /// changes that the peer is waiting for.
     pub(crate) fn send_soon(&mut self, ctx: &PeerContext<'_>) {
+        self.send_change_at(ctx.now, ctx);
+    }
+
+    fn send_change_at(&mut self, time: Instant, ctx: &PeerContext<'_>) {
         self.outbox.dirty = true;
         self.outbox.resend_delay = ctx.settings.resend;
-        self.outbox.schedule(ctx.now);
+        self.outbox.schedule(time);
     }
 
     /// Processes an acknowledgement. The caller must have verified its sender, recipient and
@@ -54,9 +58,7 @@ impl PeerRotation {
             // This node's disk was reverted, so an earlier run had the same generation. The peer
             // ignores all messages until their sequence numbers pass those of that run.
             self.outbox.sequence = seen.sequence;
-            self.outbox.dirty = true;
-            self.outbox.resend_delay = ctx.settings.resend;
-            self.outbox.schedule(reply_at);
+            self.send_change_at(reply_at, ctx);
         }
         if self.seen.is_some_and(|seen| seen > id) {
             return;
