@@ -105,13 +105,12 @@ pub fn is_lengthened(binary: &str, test: &str) -> bool {
 }
 
 impl Arguments {
-    pub(super) fn kernel_matrix<'a>(&self, unbuilt: &'a [vm::Kernel]) -> KernelMatrix<'a> {
+    pub(super) fn kernel_matrix(&self) -> KernelMatrix<'static> {
         KernelMatrix {
             kernels: self.kernel.kernels(),
             all_kernels: self.all_kernels,
             quick: self.quick,
             qemu: self.qemu,
-            unbuilt,
         }
     }
 

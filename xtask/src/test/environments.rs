@@ -61,8 +61,6 @@ pub struct KernelMatrix<'a> {
     pub quick: bool,
     /// Whether to use Debian's kernels in QEMU even for tests that could run in user-mode Linux.
     pub qemu: bool,
-    /// User-mode kernels that are neither cached nor prebuilt.
-    pub unbuilt: &'a [Kernel],
 }
 
 impl KernelMatrix<'_> {
@@ -170,36 +168,18 @@ pub fn counts_instructions(name: &str) -> bool {
 
 /// Returns the environments in which the test module `name` runs. The list is empty if the module
 /// needs root and xtask is unprivileged.
-///
-/// A user-mode kernel takes about seven minutes to build. That is worthwhile for 6.12 and the
-/// newest kernel, whose tests start whole clusters. The few tests for an older unbuilt kernel run on
-/// Debian's build in QEMU instead.
 pub fn for_module(
     name: &str,
     host: &HostCapabilities,
     matrix: KernelMatrix<'_>,
 ) -> Vec<TestEnvironment> {
-    let needs_user_mode = |kernel| {
-        matrix.all_kernels
-            || matrix.kernels.iter().max() == Some(&kernel)
-            || kernel == Kernel::Newest
-    };
-    let envs = preferred(name, host, matrix)
-        .into_iter()
-        .map(|env| match env {
-            TestEnvironment::Guest(Flavour::UserMode, kernel)
-                if matrix.unbuilt.contains(&kernel) && !needs_user_mode(kernel) =>
-            {
-                TestEnvironment::Guest(Flavour::Debian, kernel)
-            }
-            env => env,
-        });
-    sort_and_dedup(envs.collect())
+    let mut envs = unsorted_environments(name, host, matrix);
+    envs.sort();
+    envs.dedup();
+    envs
 }
 
-/// Returns the environments for the test module `name`, assuming that every user-mode kernel is
-/// available.
-fn preferred(
+fn unsorted_environments(
     name: &str,
     host: &HostCapabilities,
     matrix: KernelMatrix<'_>,
@@ -209,7 +189,6 @@ fn preferred(
         all_kernels,
         quick,
         qemu,
-        unbuilt: _,
     } = matrix;
     let prefix = name.split('_').next().unwrap_or_default();
     if !matches!(
@@ -321,12 +300,6 @@ pub fn should_run(name: &str, test: &str, env: TestEnvironment, matrix: KernelMa
     listed.is_empty() || listed.iter().any(|only| test.ends_with(only))
 }
 
-fn sort_and_dedup(mut envs: Vec<TestEnvironment>) -> Vec<TestEnvironment> {
-    envs.sort();
-    envs.dedup();
-    envs
-}
-
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
@@ -349,7 +322,6 @@ mod tests {
         all_kernels: false,
         quick: false,
         qemu: false,
-        unbuilt: &[],
     };
     const QUICK_MATRIX: KernelMatrix<'_> = KernelMatrix {
         quick: true,
@@ -427,41 +399,6 @@ mod tests {
                 assert_eq!(envs, [Host]);
             }
         }
-    }
-
-    #[test]
-    fn empty_cache_needs_two_kernel_builds_and_still_tests_every_kernel_version() {
-        let first = KernelMatrix {
-            unbuilt: &[V6_1, V6_12, Kernel::Newest],
-            ..DEFAULT_MATRIX
-        };
-        let versions = |envs: Vec<TestEnvironment>| -> BTreeSet<Option<Kernel>> {
-            let version = |env| match env {
-                Guest(_, kernel) => Some(kernel),
-                Host => None,
-            };
-            envs.into_iter().map(version).collect()
-        };
-        let mut built = BTreeSet::new();
-        for entry in std::fs::read_dir("../tests/tests").unwrap() {
-            let path = entry.unwrap().path();
-            let name = path.file_stem().unwrap().to_str().unwrap();
-            let envs = for_module(name, &NO_IPSEC, first);
-            built.extend(
-                envs.iter()
-                    .copied()
-                    .filter(|it| matches!(it, Guest(UserMode, _))),
-            );
-            assert_eq!(
-                versions(envs),
-                versions(for_module(name, &NO_IPSEC, DEFAULT_MATRIX)),
-                "{name}"
-            );
-        }
-        assert_eq!(
-            built,
-            BTreeSet::from([Guest(UserMode, V6_12), Guest(UserMode, Kernel::Newest)])
-        );
     }
 
     #[test]

@@ -145,11 +145,10 @@ fn build_and_plan(
         // Install the tools before the IPsec check, which runs `ip`.
         tools::ensure(workspace, tools::NETWORK_TOOLS)?;
     }
-    let unbuilt = unbuilt_kernels(workspace)?;
     let planner = Planner {
         arguments,
         host: &HostCapabilities::detect(root),
-        matrix: arguments.kernel_matrix(&unbuilt),
+        matrix: arguments.kernel_matrix(),
         prerequisites: Prerequisites {
             bpf_toolchain: arguments::is_ci() || toolchain::is_installed(workspace),
             micromamba: conda::is_available(),
@@ -224,17 +223,6 @@ fn build_tests(
             .map_err(|_| anyhow!("the download thread panicked"))??;
         Ok(built)
     })
-}
-
-/// The user-mode kernels that a test run would have to build before it can use them.
-fn unbuilt_kernels(workspace: &Workspace) -> Result<Vec<vm::Kernel>> {
-    let mut unbuilt = Vec::new();
-    for kernel in vm::Kernel::ALL.into_iter().chain([vm::Kernel::Newest]) {
-        if !vm::has_user_mode_kernel(workspace, kernel)? {
-            unbuilt.push(kernel);
-        }
-    }
-    Ok(unbuilt)
 }
 
 /// Downloads or builds the kernels of `tasks`. A build in the middle of the run would make other

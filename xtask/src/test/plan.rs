@@ -108,7 +108,7 @@ mod tests {
                 root: true,
                 ipsec: true,
             },
-            matrix: arguments.kernel_matrix(&[]),
+            matrix: arguments.kernel_matrix(),
             prerequisites: Prerequisites {
                 bpf_toolchain: true,
                 micromamba: true,
