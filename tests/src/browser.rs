@@ -188,6 +188,8 @@ impl<'a> Browser<'a> {
 
     /// Clicks the centre of the first element that matches `selector`. Fails if the element stays
     /// missing or covered. WebDriver's click command takes three times as much CPU time.
+    ///
+    /// A response can move the element before the click arrives. Such a click is cancelled and repeated.
     pub fn click(&self, selector: &str) -> Result<()> {
         let centre = "(() => {
             const element = document.querySelector(arguments[0]);
@@ -196,16 +198,26 @@ impl<'a> Browser<'a> {
             const centre = [box.x + box.width / 2, box.y + box.height / 2];
             const top = document.elementFromPoint(...centre);
             if (!element.contains(top)) throw new Error(`covered by ${top?.cloneNode().outerHTML}`);
+            window.hasClickMissed = true;
+            addEventListener('click', (event) => {
+                window.hasClickMissed = !event.target.closest(arguments[0]);
+                if (hasClickMissed) event.preventDefault(), event.stopPropagation();
+            }, { capture: true, once: true });
             return centre;
         })()";
-        let centre = eventually(CLICK_TIMEOUT, || self.evaluate(centre, &[selector]))?;
-        for kind in ["mousePressed", "mouseReleased"] {
-            let event = json!({
-                "type": kind, "x": centre[0], "y": centre[1], "button": "left", "clickCount": 1,
-            });
-            self.devtools("Input.dispatchMouseEvent", &event)?;
-        }
-        Ok(())
+        eventually(CLICK_TIMEOUT, || {
+            let centre = self.evaluate(centre, &[selector])?;
+            for kind in ["mousePressed", "mouseReleased"] {
+                let event = json!({
+                    "type": kind, "x": centre[0], "y": centre[1], "button": "left", "clickCount": 1,
+                });
+                self.devtools("Input.dispatchMouseEvent", &event)?;
+            }
+            match self.evaluate("window.hasClickMissed", &[])?.as_bool() {
+                Some(true) => bail!("the click missed {selector}"),
+                _ => Ok(()),
+            }
+        })
     }
 
     /// Presses and releases each key in `keys` on the focused element.
