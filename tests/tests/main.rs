@@ -60,6 +60,7 @@ mod plain_child_processes;
 mod plain_cluster;
 mod plain_cni;
 mod plain_cni_runtimes;
+mod plain_demo;
 mod plain_diagnostics;
 mod plain_dns_start;
 mod plain_drift;

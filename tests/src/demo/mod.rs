@@ -127,7 +127,8 @@ fn create_cluster(cluster: &mut Cluster, report: &mut Report) -> Result<()> {
         Ok(())
     })?;
     report.command(1, "overlay endpoint ls --all");
-    report.print(&cluster.overlay(1, &["endpoint", "ls", "--all"])?);
+    // The command exits with status 1 while an endpoint is closed, as it is without IPsec.
+    report.print(&cluster.overlay_allowing_problems(1, &["endpoint", "ls", "--all"])?);
     Ok(())
 }
 
