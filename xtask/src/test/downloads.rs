@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 
-use super::packages::debian_rootfs;
+use super::packages::{ansible_rootfs, debian_rootfs};
 use crate::target::Target;
 use crate::workspace::Workspace;
 use crate::{conda, deno, docker, etcd, kubernetes, promtool, rootfs, tools, vm};
@@ -25,6 +25,7 @@ pub fn fetch_for_tests(workspace: &Workspace) -> Result<()> {
     }
     docker::fetch(workspace)?;
     debian_rootfs(workspace)?;
+    ansible_rootfs(workspace)?;
     promtool::fetch(workspace)?;
     etcd::fetch(workspace)?;
     newer_nft(workspace)?;
@@ -37,7 +38,7 @@ pub fn fetch_for_tests(workspace: &Workspace) -> Result<()> {
 
 /// Builds the user-mode kernels of a default run, unless they are cached or prebuilt.
 pub fn build_default_kernels(workspace: &Workspace) -> Result<()> {
-    for kernel in [vm::Kernel::V6_12, vm::Kernel::Newest] {
+    for kernel in [vm::Kernel::V6_1, vm::Kernel::V6_12, vm::Kernel::Newest] {
         vm::user_mode_kernel(workspace, kernel)?;
     }
     Ok(())
