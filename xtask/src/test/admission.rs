@@ -9,6 +9,11 @@ const MAX_TASKS_PER_CPU: usize = 5;
 /// bursts, so an average of one would leave the CPUs idle for much of the time.
 const TARGET_LOAD_PER_CPU: f32 = 2.5;
 
+/// No task starts while this many threads are runnable per CPU, unless the run would stall.
+const MAX_LOAD_PER_CPU: f32 = 5.0;
+/// A further task starts after the CPUs together were idle for this share of the time. The load
+/// does not reveal such gaps, because pinned guests queue for one CPU while another is idle.
+const MAX_IDLE_CPUS: f32 = 0.08;
 /// A task that uses less than this share of a CPU mostly waits.
 const WAITING_DEMAND: f32 = 0.1;
 
@@ -49,6 +54,8 @@ pub struct Machine {
     /// The value of `--jobs`, which replaces the limits on load and memory.
     pub jobs: Option<usize>,
     pub load: Load,
+    /// The average number of idle CPUs in the last measurement, or 0 if a task has started since.
+    pub idle_cpus: f32,
     pub available_mib: u64,
 }
 
@@ -82,8 +89,14 @@ pub fn next(
     if running.len() - waiting <= machine.cpus || load < TARGET_LOAD_PER_CPU {
         return Some(0);
     }
+    if load >= MAX_LOAD_PER_CPU {
+        return None;
+    }
+    if machine.idle_cpus > MAX_IDLE_CPUS {
+        return Some(0);
+    }
     // Tasks that mostly wait overtake the others. Left to the end, they could not fill the CPUs.
-    if waiting >= 2 * machine.cpus || load >= 2.0 * TARGET_LOAD_PER_CPU {
+    if waiting >= 2 * machine.cpus {
         return None;
     }
     std::iter::once(first)
@@ -110,6 +123,7 @@ mod tests {
             cpus: 2,
             jobs: None,
             load: Load(load),
+            idle_cpus: 0.0,
             available_mib: 16_000,
         }
     }
@@ -144,6 +158,20 @@ mod tests {
         assert_eq!(next(&machine, &running, [BUSY].into_iter()), None);
         machine.load.observe(0.0, Duration::from_secs(1));
         assert_eq!(next(&machine, &running, [BUSY].into_iter()), Some(0));
+    }
+
+    #[test]
+    fn idle_cpu_admits_a_task_above_the_target_load_but_not_above_the_maximum() {
+        let running = [(BUSY, WARM_UP); 5];
+        for (load, idle_cpus, expected) in
+            [(6.0, 0.02, None), (6.0, 0.3, Some(0)), (10.0, 0.3, None)]
+        {
+            let machine = Machine {
+                idle_cpus,
+                ..machine(load)
+            };
+            assert_eq!(next(&machine, &running, [BUSY].into_iter()), expected);
+        }
     }
 
     #[test]

@@ -137,8 +137,9 @@ impl CpuMeter {
 
     /// Returns the time that samples have charged to `worker` since the last call.
     pub fn take(&self, worker: usize) -> Duration {
-        let ticks = std::mem::take(&mut self.lock().entry(worker).or_default().ticks);
-        Duration::from_millis(ticks * 1000 / rustix::param::clock_ticks_per_second())
+        from_ticks(std::mem::take(
+            &mut self.lock().entry(worker).or_default().ticks,
+        ))
     }
 
     /// Like [`Self::take`], but in clock ticks and with a separate counter.
@@ -149,6 +150,11 @@ impl CpuMeter {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<usize, Account>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// Converts the clock ticks in which `/proc` reports CPU time.
+pub fn from_ticks(ticks: u64) -> Duration {
+    Duration::from_millis(ticks * 1000 / rustix::param::clock_ticks_per_second())
 }
 
 fn read_processes() -> Processes {

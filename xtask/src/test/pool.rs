@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use super::admission::{self, Demand, Load, Machine};
 use super::affinity;
 use super::context::RunContext;
-use super::cpu_time::CpuMeter;
+use super::cpu_time::{self, CpuMeter};
 use super::history::TestHistory;
 use super::journal::Journal;
 use super::reporter::{Reporter, TaskEvent, TaskResult};
@@ -84,12 +84,14 @@ pub fn run(
             cpus: thread::available_parallelism().map_or(1, usize::from),
             jobs: run.arguments.jobs.map(usize::from),
             load: Load::default(),
+            idle_cpus: 0.0,
             available_mib: available_mib(),
         },
         workers: Vec::new(),
         retries: Vec::new(),
     };
     let [mut last_event, mut last_load, mut last_sample] = [Instant::now(); 3];
+    let mut last_idle = idle_time();
     while !pool.is_done() {
         while let Some(assignment) = pool.admit() {
             pool.start(assignment);
@@ -101,7 +103,9 @@ pub fn run(
         if let Some(elapsed) = restart_if_due(&mut last_load, LOAD_INTERVAL) {
             pool.machine.load.observe(runnable_threads(), elapsed);
         }
-        if restart_if_due(&mut last_sample, CPU_TIME_INTERVAL).is_some() {
+        if let Some(elapsed) = restart_if_due(&mut last_sample, CPU_TIME_INTERVAL) {
+            let before = std::mem::replace(&mut last_idle, idle_time());
+            pool.machine.idle_cpus = last_idle.saturating_sub(before).div_duration_f32(elapsed);
             pool.meter.sample();
             pool.balance_guests();
             pool.machine.available_mib = available_mib();
@@ -149,6 +153,7 @@ impl Pool<'_> {
         };
         self.reporter.handle_event(assignment.index, event);
         self.machine.load.shift(assignment.demand.cpus);
+        self.machine.idle_cpus = 0.0;
         let guest = GuestKind::of(&assignment.task);
         let fits = |it: &WorkerHandle| it.running.is_none() && it.guest == guest;
         let id = self.workers.iter().position(fits).unwrap_or_else(|| {
@@ -223,6 +228,15 @@ fn runnable_threads() -> f32 {
     let text = fs::read_to_string("/proc/loadavg").unwrap_or_default();
     let count = text.split([' ', '/']).nth(3).and_then(|it| it.parse().ok());
     count.unwrap_or(1.0) - 1.0
+}
+
+/// Returns the sum of the time for which each CPU has been idle since the boot, including waits for
+/// I/O.
+fn idle_time() -> Duration {
+    let text = fs::read_to_string("/proc/stat").unwrap_or_default();
+    // The first line is `cpu USER NICE SYSTEM IDLE IOWAIT …`, in clock ticks.
+    let fields = text.split_whitespace().skip(4).take(2);
+    cpu_time::from_ticks(fields.filter_map(|it| it.parse::<u64>().ok()).sum())
 }
 
 fn available_mib() -> u64 {
