@@ -7,6 +7,7 @@ use std::{
     os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
+    sync::Mutex,
     thread,
     time::{Duration, Instant},
 };
@@ -40,6 +41,8 @@ pub struct Agent {
     pins: PathBuf,
     environment: Vec<(String, OsString)>,
     process: Option<Process>,
+    /// When the last scrape of the agent's metrics ended.
+    pub(super) last_scrape: Mutex<Option<Instant>>,
 }
 
 /// Configuration for agents without their own container host, which must not use the test machine's
@@ -79,6 +82,7 @@ impl Agent {
             pins: node.pins().to_owned(),
             environment: Vec::new(),
             process: None,
+            last_scrape: Mutex::default(),
         };
         fs::write(agent.config_path(), agent.default_config()).context("write a configuration")?;
         if let Some(sizes) = lab.spec.settings.get("map_sizes") {

@@ -1,6 +1,13 @@
 //! Scrapes an agent's Prometheus metrics from inside its network namespace.
 
-use std::{fs::OpenOptions, io::Write as _, net::TcpStream};
+use std::{
+    fs::OpenOptions,
+    io::Write as _,
+    net::TcpStream,
+    sync::PoisonError,
+    thread,
+    time::{Duration, Instant},
+};
 
 use anyhow::{Context as _, Result, ensure};
 
@@ -9,6 +16,8 @@ use crate::http;
 
 /// The address at which an agent serves metrics, inside its own network namespace.
 pub const METRICS_ADDRESS: &str = "127.0.0.1:7791";
+/// The time for which an agent responds to further scrapes with the same values.
+const CACHE_TTL: Duration = Duration::from_secs(1);
 
 impl Agent {
     /// Enables the metrics endpoint in the agent's configuration. Takes effect at the next start.
@@ -20,14 +29,21 @@ impl Agent {
 }
 
 impl Cluster {
-    /// Returns the metrics text that a node's agent serves.
+    /// Returns the current metrics text of a node's agent. Waits until the values of the previous
+    /// scrape have left the agent's cache.
     pub fn scrape(&self, node: u32) -> Result<String> {
+        let last_scrape = &self.agent(node)?.last_scrape;
+        let mut last_scrape = last_scrape.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(last) = *last_scrape {
+            thread::sleep(CACHE_TTL.saturating_sub(last.elapsed()));
+        }
         let netns = &self.lab.node(node)?.netns;
         let response = netns.enter(|| -> Result<http::RawHttpResponse> {
             let stream = TcpStream::connect(METRICS_ADDRESS).context("connect to the metrics")?;
             stream.set_read_timeout(Some(COMMAND_TIMEOUT))?;
             http::request_over(stream, "GET", "/metrics", None)
         })??;
+        *last_scrape = Some(Instant::now());
         ensure!(response.status == 200, "{response:?}");
         Ok(response.body)
     }
