@@ -7,7 +7,7 @@
 
 use std::{
     io,
-    net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4},
+    net::{IpAddr, SocketAddr},
 };
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
@@ -32,10 +32,7 @@ const CT_DELETE: u16 = 1 << 8 | 2;
 const CREATE: u16 = libc::NLM_F_CREATE as u16;
 /// `IPS_SEEN_REPLY | IPS_ASSURED | IPS_CONFIRMED` (nf_conntrack_common.h). The kernel does not
 /// evict assured entries when the table is full.
-const INITIAL_STATUS: u32 = 1 << 1 | ASSURED | 1 << 3;
-/// `IPS_ASSURED`. The kernel sets this flag on a UDP flow after two seconds of traffic in both
-/// directions.
-const ASSURED: u32 = 1 << 2;
+const INITIAL_STATUS: u32 = 1 << 1 | 1 << 2 | 1 << 3;
 
 const NESTED: u16 = libc::NLA_F_NESTED as u16;
 const TUPLE_ORIGINAL: u16 = 1 | NESTED;
@@ -43,16 +40,6 @@ const TUPLE_REPLY: u16 = 2 | NESTED;
 const ATTRIBUTE_STATUS: u16 = 3;
 const ATTRIBUTE_TIMEOUT: u16 = 7;
 const ATTRIBUTE_ZONE: u16 = 18;
-const ATTRIBUTE_FILTER: u16 = 25 | NESTED;
-const ATTRIBUTE_STATUS_MASK: u16 = 26;
-/// Flags that select the tuple fields which a filter compares (`CTA_FILTER_F_*`,
-/// net/netfilter/nf_internals.h).
-mod filter_flags {
-    pub const SOURCE: u32 = 1;
-    pub const DESTINATION: u32 = 1 << 1;
-    pub const PROTOCOL: u32 = 1 << 3;
-    pub const DESTINATION_PORT: u32 = 1 << 5;
-}
 const TUPLE_IP: u16 = 1 | NESTED;
 const TUPLE_PROTOCOL: u16 = 2 | NESTED;
 
@@ -105,29 +92,6 @@ fn create_request(flow: Flow) -> Request {
         .attribute(ATTRIBUTE_STATUS, &[&INITIAL_STATUS.to_be_bytes()])
         .attribute(ATTRIBUTE_TIMEOUT, &[&ENTRY_TIMEOUT_SECS.to_be_bytes()])
         .attribute(ATTRIBUTE_ZONE, &[&ZONE.to_be_bytes()])
-}
-
-/// Builds a request that deletes the assured UDP entries with this original destination, so that
-/// NAT is evaluated again for their next packet. Kernels before 6.9 ignore the filter, look up a
-/// single flow with an unspecified source, and delete nothing.
-pub(super) fn flush_by_destination(destination: SocketAddrV4) -> Request {
-    let original =
-        filter_flags::DESTINATION | filter_flags::PROTOCOL | filter_flags::DESTINATION_PORT;
-    flush_request(original, 0)
-        .attribute(
-            TUPLE_ORIGINAL,
-            &[&tuple(UNSPECIFIED, to_ip_and_port(destination))],
-        )
-        .attribute(ATTRIBUTE_STATUS, &[&ASSURED.to_be_bytes()])
-        .attribute(ATTRIBUTE_STATUS_MASK, &[&ASSURED.to_be_bytes()])
-}
-
-/// Builds a request that deletes all UDP entries whose destination after NAT is `server`. The
-/// request has no effect before Linux 6.9.
-pub(super) fn flush_by_reply_source(server: Ipv4Addr) -> Request {
-    let server = tuple((server.into(), 0), UNSPECIFIED);
-    flush_request(0, filter_flags::SOURCE | filter_flags::PROTOCOL)
-        .attribute(TUPLE_REPLY, &[&server])
 }
 
 /// Deletes the conntrack entries of the UDP flows for which `is_stale` returns `true`. It gets the
@@ -240,21 +204,6 @@ pub(super) async fn flush_owned_egress(subnets: &[ipnet::IpNet]) -> io::Result<(
         })
     };
     flush_entries(delete_request).await
-}
-
-const UNSPECIFIED: (IpAddr, u16) = (IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
-
-fn to_ip_and_port(address: SocketAddrV4) -> (IpAddr, u16) {
-    (IpAddr::V4(*address.ip()), address.port())
-}
-
-fn flush_request(original_flags: u32, reply_flags: u32) -> Request {
-    let mut filter = Vec::new();
-    for (kind, parts) in [(1, original_flags), (2, reply_flags)] {
-        append_attribute(&mut filter, kind, &[&parts.to_ne_bytes()]);
-    }
-    Request::with_body(CT_DELETE, ACKNOWLEDGE, &[libc::AF_INET as u8, 0, 0, 0])
-        .attribute(ATTRIBUTE_FILTER, &[&filter])
 }
 
 fn tuple(source: (IpAddr, u16), destination: (IpAddr, u16)) -> Vec<u8> {

@@ -5,6 +5,10 @@
 //! closes (`NFT_TABLE_F_OWNER`, net/netfilter/nf_tables_api.c). The redirection therefore never
 //! outlives the agent, and `nft flush ruleset` in the container cannot remove it.
 //!
+//! A conntrack entry keeps its translation after the rule is gone. The table therefore tracks UDP
+//! queries in a conntrack zone of their own. A client that reuses its source port then changes
+//! servers as soon as the table appears or disappears.
+//!
 //! `ip overlay_names` persists while the agent is down. Queries then reach the original server,
 //! which knows only the names of the local host. This table drops that server's NXDOMAIN responses,
 //! because clients would not retry after receiving one.
@@ -18,7 +22,7 @@ use overlay_protocols::nftables::{
 };
 use tokio::task::spawn_blocking;
 
-use super::{conntrack, nftables::NftablesSocket};
+use super::nftables::NftablesSocket;
 
 /// Log target. Users filter on this name, so it does not follow the module path.
 const LOG: &str = "overlay_agent::kernel::query_redirect";
@@ -27,6 +31,9 @@ const REDIRECT_TABLE: &str = "overlay_dns";
 const NXDOMAIN_TABLE: &str = "overlay_names";
 const OUTPUT: &str = "output";
 const INPUT: &str = "input";
+const ZONE: &str = "before_tracking";
+/// Priority of the chain that sets the conntrack zone. It runs before connection tracking at -200.
+const ZONE_PRIORITY: i32 = -300;
 /// Priority of the NAT chain. It runs before other DNAT chains at -100, because only the first
 /// translation applies.
 const PRIORITY: i32 = -110;
@@ -47,7 +54,6 @@ pub struct DnsRedirectSpec {
 #[derive(Debug)]
 pub struct DnsRedirect {
     socket: NftablesSocket,
-    spec: DnsRedirectSpec,
 }
 
 impl DnsRedirect {
@@ -57,12 +63,14 @@ impl DnsRedirect {
         socket
             .commit(&nxdomain_table(spec))
             .map_err(io::Error::other)?;
+        let mut with_zone = redirect_table(spec);
+        add_zone_chain(&mut with_zone, spec);
         socket
-            .commit(&redirect_table(spec))
+            .commit(&with_zone)
+            // The kernel may lack `CONFIG_NF_CONNTRACK_ZONES`.
+            .or_else(|_| socket.commit(&redirect_table(spec)))
             .map_err(io::Error::other)?;
-        let redirect = Self { socket, spec };
-        redirect.flush_conntrack();
-        Ok(redirect)
+        Ok(Self { socket })
     }
 
     /// Removes the redirection. Needs a tokio runtime.
@@ -75,7 +83,6 @@ impl DnsRedirect {
                  later: {error}"
             );
         }
-        self.flush_conntrack();
         // Closing a socket that has changed tables blocks for about 10 ms while the kernel
         // synchronizes all CPUs.
         spawn_blocking(move || drop(self));
@@ -85,19 +92,6 @@ impl DnsRedirect {
     pub fn allow_nxdomain(&self) {
         if let Err(error) = delete_nxdomain_table(&self.socket) {
             tracing::debug!(target: LOG, "failed to delete the nftables table {NXDOMAIN_TABLE}: {error}");
-        }
-    }
-
-    /// Deletes the conntrack entries of DNS flows. Otherwise, clients that keep querying from the
-    /// same port would stay on their previous server. This has no effect before Linux 6.9, where an
-    /// entry only expires after two idle minutes.
-    fn flush_conntrack(&self) {
-        let DnsRedirectSpec { original, udp, .. } = self.spec;
-        for mut request in [
-            conntrack::flush_by_destination(original),
-            conntrack::flush_by_reply_source(*udp.ip()),
-        ] {
-            let _ = self.socket.send(request.bytes_with_sequence(0));
         }
     }
 }
@@ -127,17 +121,44 @@ fn redirect_table(spec: DnsRedirectSpec) -> Batch {
         },
     );
     for (protocol, server) in [(UDP, spec.udp), (TCP, spec.tcp)] {
-        let rule = RuleBuilder::for_family(IpFamily::V4)
-            .meta(MetaKey::MARK)
-            .differs_from(spec.bypass_mark.to_ne_bytes())
-            .protocol(protocol)
-            .address_is(Side::Destination, (*spec.original.ip()).into())
-            .port(protocol, Side::Destination)
-            .equals(spec.original.port().to_be_bytes())
-            .dnat_to_port((*server.ip()).into(), server.port());
+        let rule = queries(spec, protocol).dnat_to_port((*server.ip()).into(), server.port());
         batch.add_rule(&table, &rule.build(OUTPUT), Position::Last);
     }
     batch
+}
+
+/// Adds the chain that tracks UDP queries in their own conntrack zone. The zone's ID is the
+/// listener's port, so that an agent on another port does not inherit the entries.
+fn add_zone_chain(batch: &mut Batch, spec: DnsRedirectSpec) {
+    let table = TableId::new(Family::IPV4, REDIRECT_TABLE);
+    let base = Some(BaseChain::new("filter", Hook::OUTPUT, ZONE_PRIORITY));
+    batch.add_chain(
+        &table,
+        &Chain {
+            name: ZONE.into(),
+            base,
+        },
+    );
+    let rule = queries(spec, UDP)
+        .constant(spec.udp.port().to_ne_bytes())
+        // Responses stay in the default zone, so they need no rule.
+        .then(Expression::SetCt {
+            key: CtKey::ZONE,
+            direction: Some(0),
+            from: Register::FIRST,
+        });
+    batch.add_rule(&table, &rule.build(ZONE), Position::Last);
+}
+
+/// Matches the queries to redirect.
+fn queries(spec: DnsRedirectSpec, protocol: u8) -> RuleBuilder {
+    RuleBuilder::for_family(IpFamily::V4)
+        .meta(MetaKey::MARK)
+        .differs_from(spec.bypass_mark.to_ne_bytes())
+        .protocol(protocol)
+        .address_is(Side::Destination, (*spec.original.ip()).into())
+        .port(protocol, Side::Destination)
+        .equals(spec.original.port().to_be_bytes())
 }
 
 /// Builds the table that drops the original server's NXDOMAIN responses, except those sent to the

@@ -26,9 +26,9 @@ use crate::kernel::{
     netns_worker::NetnsWorker,
 };
 
-/// Address that the resolver listens on. It is fixed across agent restarts, because conntrack
-/// entries keep redirecting clients that reuse their source port to the old address. Port 53 is
-/// left free for a DNS server in the container that binds the wildcard address.
+/// Address that the resolver listens on. Port 53 is left free for a DNS server in the container
+/// that binds the wildcard address. The address is fixed across agent restarts, because on a kernel
+/// without conntrack zones, clients that reuse their source port keep reaching the old address.
 const LISTEN_ADDRESS: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(127, 0, 0, 12), 20_053);
 
 /// Packet mark (ASCII `ovlD`) that exempts queries for Docker's DNS server from our redirect.

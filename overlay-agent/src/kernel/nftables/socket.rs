@@ -74,9 +74,8 @@ impl NftablesSocket {
         }
     }
 
-    /// Sends a request, which may also be for another netfilter subsystem. The next request
-    /// discards the response.
-    pub fn send(&self, datagram: &[u8]) -> io::Result<()> {
+    /// Sends a request. The next request discards the response.
+    fn send(&self, datagram: &[u8]) -> io::Result<()> {
         self.discard_responses();
         if datagram.len() > SMALL_DATAGRAM_BYTES {
             // A transaction must be a single datagram. Exceeding `net.core.wmem_max` is not allowed
