@@ -230,13 +230,17 @@ fn runnable_threads() -> f32 {
     count.unwrap_or(1.0) - 1.0
 }
 
-/// Returns the sum of the time for which each CPU has been idle since the boot, including waits for
-/// I/O.
+/// Returns the sum of the time for which each permitted CPU has been idle since the boot, including
+/// waits for I/O.
 fn idle_time() -> Duration {
     let text = fs::read_to_string("/proc/stat").unwrap_or_default();
-    // The first line is `cpu USER NICE SYSTEM IDLE IOWAIT …`, in clock ticks.
-    let fields = text.split_whitespace().skip(4).take(2);
-    cpu_time::from_ticks(fields.filter_map(|it| it.parse::<u64>().ok()).sum())
+    let ticks = affinity::permitted_cpus(None).flat_map(|cpu| {
+        // A CPU's line is `cpuN USER NICE SYSTEM IDLE IOWAIT …`, in clock ticks.
+        let name = format!("cpu{cpu} ");
+        let line = text.lines().find_map(|line| line.strip_prefix(&name));
+        line.unwrap_or_default().split_whitespace().skip(3).take(2)
+    });
+    cpu_time::from_ticks(ticks.filter_map(|it| it.parse::<u64>().ok()).sum())
 }
 
 fn available_mib() -> u64 {

@@ -24,7 +24,7 @@ pub fn compile(
 ) -> Result<String> {
     tools::ensure(workspace, tools::KERNEL_BUILD_TOOLS)?;
     let _timed = ui::timed(format_args!(
-        "building user-mode Linux {kernel} into the cache (about seven minutes on two cores, twice that with KASAN)"
+        "building user-mode Linux {kernel} into the cache (seven to twelve minutes on two cores, twice that with KASAN)"
     ));
     // Build outside the clone, because its path may contain a space, which the kernel's build
     // system rejects.
