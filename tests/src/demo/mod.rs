@@ -46,7 +46,7 @@ pub fn run(keep: bool, without_ipsec: bool) -> Result<bool> {
          blue is encrypted, and green is unencrypted for comparison.",
     );
     let mut cluster = Cluster::new(spec_with_containers(&["a", "b", "c"]).default_map_sizes())?;
-    create_cluster(&mut cluster, &mut report)?;
+    create_cluster(&mut cluster, &mut report, without_ipsec)?;
     let status = cluster.overlay_allowing_problems(1, &["status"])?;
     if without_ipsec && status.contains(NO_IPSEC) {
         report.print(&status);
@@ -76,7 +76,7 @@ pub fn run(keep: bool, without_ipsec: bool) -> Result<bool> {
 }
 
 /// Creates the cluster, networks and endpoints, and prints each command as a user would type it.
-fn create_cluster(cluster: &mut Cluster, report: &mut Report) -> Result<()> {
+fn create_cluster(cluster: &mut Cluster, report: &mut Report, without_ipsec: bool) -> Result<()> {
     for node in 1..=3 {
         cluster.agent_mut(node)?.start()?;
     }
@@ -128,7 +128,11 @@ fn create_cluster(cluster: &mut Cluster, report: &mut Report) -> Result<()> {
     })?;
     report.command(1, "overlay endpoint ls --all");
     // The command exits with status 1 while an endpoint is closed, as it is without IPsec.
-    report.print(&cluster.overlay_allowing_problems(1, &["endpoint", "ls", "--all"])?);
+    let list = ["endpoint", "ls", "--all"];
+    report.print(&match without_ipsec {
+        true => cluster.overlay_allowing_problems(1, &list)?,
+        false => cluster.overlay(1, &list)?,
+    });
     Ok(())
 }
 
