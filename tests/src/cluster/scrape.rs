@@ -1,23 +1,17 @@
 //! Scrapes an agent's Prometheus metrics from inside its network namespace.
 
 use std::{
-    fs::OpenOptions,
-    io::Write as _,
-    net::TcpStream,
-    sync::PoisonError,
-    thread,
-    time::{Duration, Instant},
+    fs::OpenOptions, io::Write as _, net::TcpStream, sync::PoisonError, thread, time::Instant,
 };
 
 use anyhow::{Context as _, Result, ensure};
+use overlay_agent::daemon::metrics::server::CACHE_TTL;
 
 use super::{Agent, COMMAND_TIMEOUT, Cluster};
 use crate::http;
 
 /// The address at which an agent serves metrics, inside its own network namespace.
 pub const METRICS_ADDRESS: &str = "127.0.0.1:7791";
-/// The time for which an agent responds to further scrapes with the same values.
-const CACHE_TTL: Duration = Duration::from_secs(1);
 
 impl Agent {
     /// Enables the metrics endpoint in the agent's configuration. Takes effect at the next start.

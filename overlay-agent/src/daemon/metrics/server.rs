@@ -17,7 +17,7 @@ pub const PATH: &str = "/metrics";
 /// Time allowed for collecting the metrics. It is below Prometheus's scrape timeout of 10 seconds.
 const READ_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long collected values are reused for further scrapes.
-const CACHE_TTL: Duration = Duration::from_secs(1);
+pub const CACHE_TTL: Duration = Duration::from_secs(1);
 
 /// Supplies the metric values for a scrape.
 pub trait MetricsSource: Send + Sync + 'static {
