@@ -5,7 +5,7 @@
 //! all lines.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     path::Path,
     sync::{Mutex, MutexGuard, PoisonError},
     time::Duration,
@@ -20,9 +20,13 @@ const SAVE_DELAY: Duration = Duration::from_secs(2);
 
 type Routes = BTreeMap<IpNet, Option<IpNet>>;
 
-/// The routes that the file held when it was last read or written.
 #[derive(Debug, Default)]
-pub(super) struct RouteFile(Mutex<Routes>);
+pub(super) struct RouteFile {
+    /// The routes that the file held when it was last read or written.
+    known: Mutex<Routes>,
+    /// The routes that were deleted from the file after the last [`Self::read_for_plan`].
+    deleted: Mutex<BTreeSet<IpNet>>,
+}
 
 impl RouteFile {
     /// Returns the stored routes. If a route is missing since the last access, the file is read
@@ -33,7 +37,16 @@ impl RouteFile {
             tokio::time::sleep(SAVE_DELAY).await;
             routes = self.read_now(state_dir);
         }
-        self.known().clone_from(&routes);
+        let before = std::mem::replace(&mut *self.known(), routes.clone());
+        let deleted = before.into_keys().filter(|to| !routes.contains_key(to));
+        self.deleted().extend(deleted);
+        routes
+    }
+
+    /// Like [`Self::read`], for deciding which routes to keep.
+    pub(super) async fn read_for_plan(&self, state_dir: &Path) -> Routes {
+        let routes = self.read(state_dir).await;
+        self.deleted().clear();
         routes
     }
 
@@ -43,14 +56,21 @@ impl RouteFile {
         unreachable::read(state_dir).map_or_else(|_| self.known().clone(), |file| file.routes)
     }
 
-    pub(super) fn write(&self, state_dir: &Path, routes: Routes) -> Result<(), StateError> {
+    /// Omits the fallback routes that an administrator has deleted since the plan was made. The next
+    /// plan adds such a route again if it is still needed.
+    pub(super) fn write(&self, state_dir: &Path, mut routes: Routes) -> Result<(), StateError> {
+        routes.retain(|to, network| network.is_none() || !self.deleted().contains(to));
         unreachable::write(state_dir, &routes)?;
         *self.known() = routes;
         Ok(())
     }
 
     fn known(&self) -> MutexGuard<'_, Routes> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn deleted(&self) -> MutexGuard<'_, BTreeSet<IpNet>> {
+        self.deleted.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -105,5 +125,21 @@ mod tests {
         file.write(directory.path(), Routes::new()).unwrap();
         let read = tokio::time::timeout(Duration::ZERO, file.read(directory.path()));
         assert_eq!(read.await, Ok(Routes::new()));
+    }
+
+    #[tokio::test]
+    async fn plan_does_not_restore_a_line_that_was_deleted_after_it_was_made() {
+        let (directory, file) = (tempfile::tempdir().unwrap(), RouteFile::default());
+        let (state, subnet) = (directory.path(), |text: &str| text.parse().unwrap());
+        let routes = Routes::from([(subnet("10.20.0.0/24"), Some(subnet("10.0.9.0/24")))]);
+        file.write(state, routes.clone()).unwrap();
+        let planned = file.read_for_plan(state).await;
+        unreachable::write(state, &Routes::new()).unwrap();
+        assert_eq!(file.read(state).await, Routes::new());
+        file.write(state, planned).unwrap();
+        assert_eq!(file.read_for_plan(state).await, Routes::new());
+        // A later plan can add the route again.
+        file.write(state, routes.clone()).unwrap();
+        assert_eq!(file.read(state).await, routes);
     }
 }

@@ -75,8 +75,9 @@ pub(super) async fn fallbacks(
     devices: &BTreeMap<String, LinkDevice>,
     desired: &DataPlane,
 ) -> Result<Fallbacks, HostError> {
-    let stored = read_stored(host).await.into_iter();
+    let stored = host.route_file.read_for_plan(&host.directories.state).await;
     let stored: Fallbacks = stored
+        .into_iter()
         .filter_map(|(to, through)| Some((to, through?)))
         .collect();
     let routes = match unreachable::fallbacks_depend_on_routes(desired, &stored) {
