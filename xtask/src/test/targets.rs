@@ -159,19 +159,21 @@ fn matching<'a>(all: &'a [TestTarget], filter: &str) -> Vec<&'a TestTarget> {
     all.iter().filter(has_matching_test).collect()
 }
 
-/// Returns the source files of a target: the file itself for a single-file test, and otherwise all
-/// Rust files under the directory of its root file.
+/// Returns the source files of a target: its root file, and all Rust files in the directory of its
+/// submodules.
 pub fn source_files(target: &TestTarget) -> Vec<PathBuf> {
     let first = target.module.as_ref().unwrap_or(&target.source);
-    let is_single_file = !target.unit
+    let has_own_name = !target.unit
         && first
             .file_stem()
             .is_some_and(|stem| stem != "main" && stem != "mod");
-    if is_single_file {
-        return vec![first.clone()];
-    }
-    let mut files = Vec::new();
-    let mut directories: Vec<PathBuf> = first.parent().map(Path::to_owned).into_iter().collect();
+    let (mut files, mut directories) = match has_own_name {
+        true => (vec![first.clone()], vec![first.with_extension("")]),
+        false => (
+            Vec::new(),
+            Vec::from_iter(first.parent().map(Path::to_owned)),
+        ),
+    };
     while let Some(directory) = directories.pop() {
         for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
             let path = entry.path();
@@ -269,6 +271,8 @@ mod tests {
             ("filter_matches_test_names_in_any", "xtask"),
             ("targets::tests::filter_matches_test_names", "xtask"),
             ("audit_drops_cleartext_on_egress", "kernel_programs"),
+            // This test is in a submodule of `docker_driver.rs`.
+            ("network_created_on_one_host_works", "docker_driver"),
         ] {
             assert_eq!(selected(filter).unwrap(), [target]);
         }
