@@ -13,7 +13,7 @@ use overlay_tests::{
 };
 use serde_json::{Value, json};
 
-use super::Host;
+use super::{Host, mock_daemon::LISTED_ENDPOINT};
 
 /// Ten times the longest interval at which the agent polls for a starting container's interface.
 const TAKEOVER_WAIT: Duration = Duration::from_millis(500);
@@ -51,8 +51,8 @@ impl Container {
 
     /// Sends a driver call for this container's endpoint, and fails if the driver returns an error.
     fn call(&self, name: &str, mut body: Value) -> Result<Value> {
-        body["NetworkID"] = "0a".into();
-        body["EndpointID"] = "0e".into();
+        body["NetworkID"] = LISTED_ENDPOINT.0.into();
+        body["EndpointID"] = LISTED_ENDPOINT.1.into();
         body["Options"] = json!({});
         let response = self.host.call(name, &body.to_string())?;
         ensure!(response.get("Err").is_none(), "{name}: {response}");

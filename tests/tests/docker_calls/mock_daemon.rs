@@ -12,6 +12,10 @@ use std::{
 use anyhow::{Context as _, Result};
 use serde_json::{Value, json};
 
+/// The IDs of a network and of the one endpoint that the mock lists in it. The agent removes any
+/// other endpoint after a few seconds.
+pub const LISTED_ENDPOINT: (&str, &str) = ("0a", "0e");
+
 type Networks = Arc<Mutex<BTreeSet<String>>>;
 
 /// Serves Docker API requests on a background thread until the test process exits.
@@ -56,7 +60,13 @@ impl MockDockerDaemon {
 fn respond(networks: &Networks, request: &str) -> (&'static str, String) {
     let path = request.split(' ').nth(1).unwrap_or_default();
     let networks = networks.lock().unwrap_or_else(PoisonError::into_inner);
-    let network = |id: &str| json!({"Name": format!("net-{id}"), "Id": id, "Driver": "ovl", "Scope": "local", "IPAM": {"Driver": "ovl"}});
+    let network = |id: &str| {
+        let mut network = json!({"Name": format!("net-{id}"), "Id": id, "Driver": "ovl", "Scope": "local", "IPAM": {"Driver": "ovl"}});
+        if id == LISTED_ENDPOINT.0 {
+            network["Containers"] = json!({format!("ep-{}", LISTED_ENDPOINT.1): {}});
+        }
+        network
+    };
     let missing = || ("404 Not Found", json!({"message": "not here"}).to_string());
     match path.strip_prefix("/networks") {
         Some("") => {
