@@ -2,6 +2,8 @@
 //!
 //! A service without clients is not a problem, because it may be created before its containers.
 
+use std::collections::BTreeSet;
+
 use overlay_core::{
     diagnostic::{ProblemCode, REMEDY, Subject},
     service::selection::BackendReason,
@@ -25,7 +27,11 @@ pub(super) fn problems(runtime: &NodeRuntime, drops: &[Drop]) -> Vec<Problem> {
     if recent_packets(drops, DropReason::ServiceNoBackend) == 0 {
         return Vec::new();
     }
-    let services: Vec<Service> = runtime.services(&ConnectionCounts::default(), |_| true);
+    // The drop counters name no service, but a refused client needs an endpoint or a gateway here.
+    let hosted = BTreeSet::from_iter(runtime.endpoints().into_iter().map(|it| it.vni));
+    let services: Vec<Service> = runtime.services(&ConnectionCounts::default(), |it| {
+        hosted.contains(&it.network)
+    });
     // A backend that is not ready for any other reason still serves as a last resort.
     let is_empty = |service: &&Service| {
         let mut reasons = service.backends.iter().map(|backend| backend.reason);
