@@ -19,9 +19,8 @@ pub fn sum_by_container(flows: &[Flow], host: &str) -> Vec<ContainerTraffic> {
     type Partners<'a> = BTreeMap<(String, Option<&'a str>, Option<&'a str>), (Partner, u64)>;
     let mut found: BTreeMap<(&str, String), Partners> = BTreeMap::new();
     for (flow, own, other) in ends_on_host(flows, host) {
-        // Skip an external address: its traffic is already listed under the container that it talks
-        // to.
-        if own.name.is_none() && flow.encryption == FlowEncryption::Outside {
+        // Skip an address without an endpoint, such as an external client or a floating address.
+        if own.name.is_none() {
             continue;
         }
         let service = flow.service.as_ref().filter(|_| *own == flow.client);
@@ -171,5 +170,19 @@ mod tests {
             ("db", to_db)
         );
         assert_eq!(sum_by_peer(&flows, here), [((there, true), to_db)].into());
+    }
+
+    #[test]
+    fn address_without_an_endpoint_is_not_listed_as_a_container() {
+        let mut fixture = FlowFixture::new();
+        let before = fixture.snapshot.clone();
+        fixture.snapshot.time += Duration::from_secs(1);
+        fixture.flow(("shop", 40_000), ("db", 80)).add_sent(0, 1, 9);
+        let mut flows = fixture.to_flows(&before);
+        let here = flows[0].client.node.clone().unwrap();
+        assert_eq!(sum_by_container(&flows, &here).len(), 1);
+        // The routing mesh forwards an external client's packets to another host.
+        flows[0].client.name = None;
+        assert!(sum_by_container(&flows, &here).is_empty());
     }
 }

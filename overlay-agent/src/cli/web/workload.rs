@@ -12,6 +12,7 @@ const RANDOM_SUFFIX_LENGTH: usize = 5;
 /// Minimum number of digits in the suffix of a CronJob's Job, which is in minutes since 1970.
 const SCHEDULE_DIGITS: usize = 8;
 const COMPOSE_SERVICE: &str = "compose service";
+const SWARM_SERVICE: &str = "swarm service";
 
 /// A named set of containers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -30,9 +31,9 @@ impl Group {
 /// The groups to which a container belongs.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
 pub struct Membership {
-    /// The compose project or the namespace.
+    /// The compose project, the stack or the namespace.
     project: Option<Group>,
-    /// The compose service or the Kubernetes controller.
+    /// The compose service, the Swarm service or the Kubernetes controller.
     workload: Option<Group>,
 }
 
@@ -41,11 +42,12 @@ impl Membership {
         let workload = find_workload(name, identity);
         let is_pod = workload
             .as_ref()
-            .is_some_and(|it| it.kind != COMPOSE_SERVICE);
+            .is_some_and(|it| ![COMPOSE_SERVICE, SWARM_SERVICE].contains(&it.kind));
         // A container without a namespace also has the identity of the default namespace.
         let has_namespace = is_pod || identity.namespace != DEFAULT_NAMESPACE;
-        let project = label(identity, "com.docker.compose.project")
-            .map(|project| Group::new("compose project", project))
+        let group = |kind, key| label(identity, key).map(|name| Group::new(kind, name));
+        let project = group("stack", "com.docker.stack.namespace")
+            .or_else(|| group("compose project", "com.docker.compose.project"))
             .or_else(|| has_namespace.then(|| Group::new("namespace", &identity.namespace)));
         Self { project, workload }
     }
@@ -59,6 +61,10 @@ fn label<'a>(identity: &'a Identity, key: &str) -> Option<&'a str> {
 
 fn find_workload(name: &str, identity: &Identity) -> Option<Group> {
     let get = |key: &str| label(identity, key);
+    // A task inherits the Compose labels of an image that Compose has built.
+    if let Some(service) = get("com.docker.swarm.service.name") {
+        return Some(Group::new(SWARM_SERVICE, service));
+    }
     if let Some(service) = get("com.docker.compose.service") {
         return Some(Group::new(COMPOSE_SERVICE, service));
     }
@@ -149,6 +155,17 @@ mod tests {
             workload: Some(Group::new("compose service", "db")),
         };
         assert_eq!(membership("shop-db-1", labels), expected);
+    }
+
+    #[test]
+    fn swarm_tasks_belong_to_their_stack_and_service() {
+        let labels = "com.docker.stack.namespace=shop,com.docker.swarm.service.name=shop_db,\
+                      com.docker.compose.project=build,com.docker.compose.service=image";
+        let expected = Membership {
+            project: Some(Group::new("stack", "shop")),
+            workload: Some(Group::new("swarm service", "shop_db")),
+        };
+        assert_eq!(membership("shop-db-1-x2x9z", labels), expected);
     }
 
     #[test]

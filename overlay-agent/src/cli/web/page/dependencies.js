@@ -56,7 +56,10 @@ export function buildGraph({ flows, owners }, services, grouping) {
       ? dialled.name ?? dialled.address
       : backends.get(`${network} ${party.address}`);
     const owner = Object.hasOwn(owners, network) ? owners[network][party.address] : undefined;
-    const group = service ? { kind: "service", scope: network, name: service } : groupOf(party, owner, grouping);
+    // Group the tasks of a Swarm service together, although each of its networks has a separate overlay service.
+    const group = service && owner?.workload?.kind !== "swarm service"
+      ? { kind: "service", scope: network, name: service }
+      : groupOf(party, owner, grouping);
     const key = id("graph-node", group.kind, group.scope, group.name);
     const node = getOrInsert(nodes, key, () => ({ ...group, id: key, members: new Map(), edges: [], rate: 0 }));
     if (!isVirtual) addMember(node, flow, party, !!owner?.is_node);
@@ -106,13 +109,13 @@ function indexBackends(services) {
  * @param {string} grouping
  * @returns {Group}
  */
-function groupOf({ name, node, address }, owner, grouping) {
+function groupOf({ name, address }, owner, grouping) {
   const { project, workload, is_node } = owner ?? {};
   if (is_node) return { kind: "hosts", scope: "", name: "Cluster hosts" };
   if (project && grouping === "project") return { ...project, scope: "" };
   const scope = project?.name ?? "";
   if (workload) return { ...workload, scope };
-  if (name || node) return { kind: "container", scope, name: name ?? address };
+  if (name) return { kind: "container", scope, name };
   const range = MULTICAST.test(address) ? "Multicast" : PRIVATE.test(address) ? "Private addresses" : "Internet";
   return { kind: "outside", scope: "", name: range };
 }
