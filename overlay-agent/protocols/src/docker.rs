@@ -165,6 +165,12 @@ pub struct DockerId(String);
 
 impl DockerId {
     const MAX_LEN: usize = 64;
+    const SWARM_LEN: usize = 25;
+
+    /// Returns whether the ID is that of a Docker Swarm object.
+    pub const fn is_swarm(&self) -> bool {
+        self.0.len() == Self::SWARM_LEN
+    }
 
     pub fn as_str(&self) -> &str {
         &self.0
@@ -182,6 +188,13 @@ pub const UNNAMED_LABEL: &str = "overlay.engine";
 /// Returns whether the network was just created through Docker and still has its placeholder name.
 pub fn is_unnamed(network: &ClusterNetwork) -> bool {
     network.labels.get(UNNAMED_LABEL).is_some()
+}
+
+/// Label that marks a network which belongs to Docker Swarm.
+pub const SWARM_LABEL: &str = "overlay.swarm";
+
+pub fn is_swarm_network(network: &ClusterNetwork) -> bool {
+    network.labels.get(SWARM_LABEL).is_some()
 }
 
 impl TryFrom<String> for DockerId {
@@ -263,10 +276,7 @@ impl CreateNetwork {
         };
         given
             .iter()
-            .filter(|(name, _)| {
-                !name.starts_with(DOCKER_OPTION_PREFIX)
-                    || name.starts_with("com.docker.network.driver.")
-            })
+            .filter(|(name, _)| is_driver_option(name))
             .map(|(name, value)| (name.clone(), value_to_string(value)))
             .collect()
     }
@@ -275,6 +285,11 @@ impl CreateNetwork {
     pub fn is_internal(&self) -> bool {
         self.options.get(INTERNAL_OPTION).is_some_and(is_true)
     }
+}
+
+/// Returns whether a network option is meant for the driver. Docker adds other options of its own.
+pub fn is_driver_option(name: &str) -> bool {
+    !name.starts_with(DOCKER_OPTION_PREFIX) || name.starts_with("com.docker.network.driver.")
 }
 
 fn value_to_string(value: &Value) -> String {

@@ -119,6 +119,9 @@ super::code::codes! {
         DOCKER_NETWORK_SUBNET_TAKEN = "docker_network_subnet_taken", Subjects, "A Docker network on this host cannot be used, because a cluster network with a different name already has the same subnet.";
         DOCKER_INTERFACE_MISSING = "docker_interface_missing", Subjects, "A running Docker container has lost its interface in an overlay network, so it cannot send or receive traffic on that network.";
         DOCKER_RESTART_FAILED = "docker_restart_failed", Any, "A Docker container that uses an overlay network should be running according to its restart policy, but it fails to start.";
+        DOCKER_REQUEST_REFUSED = "docker_request_refused", Any, "The agent refused a request of the Docker daemon, or cannot apply a network or service of Docker Swarm. Docker does not show such errors to the user.";
+        DOCKER_SWARM_UNMANAGED = "docker_swarm_unmanaged", Any, "No manager of the Docker Swarm on this host is also a manager of the cluster, so Swarm services cannot use overlay networks.";
+        DOCKER_SWARM_INGRESS_DOWN = "docker_swarm_ingress_down", Any, "Docker could not create its own ingress network on this host, because the host joined a swarm before the agent shared the VXLAN port.";
 
         // Problems with the configuration of network policies
         POLICY_AUDIT_DEFAULT = "policy_audit_default", Subjects, "A Kubernetes pod network from an earlier release has network policies, but starts in audit mode. Denied connections pass until you run `overlay policy mode enforce`.";

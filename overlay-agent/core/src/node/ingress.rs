@@ -17,6 +17,8 @@ use crate::{
 /// Maximum number of sockets that are exempt from the published ports. It bounds the size of the
 /// firewall rules.
 const MAX_SOCKETS: usize = 4096;
+/// The port on which the Docker daemon of every swarm member listens. It is not configurable.
+const SWARM_GOSSIP_PORT: u16 = 7946;
 
 /// The result of comparing the published ports with the host's sockets.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -38,6 +40,19 @@ impl PortCheck {
         let was_first = !self.ports.contains(port) || self.sockets.contains(socket);
         socket.is_hidden_by(port) && (is_trusted || was_first || is_wide(port))
     }
+}
+
+/// Omits the sockets on `swarm_ports` if this host is in a swarm. The Docker daemon then takes those
+/// ports from every other process, and would forward their connections unencrypted.
+fn without_swarm_sockets(
+    sockets: &[HostSocket],
+    swarm_ports: &[&PublishedPort],
+) -> impl Iterator<Item = HostSocket> {
+    let is_in_swarm = (sockets.iter()).any(|it| it.is_root && it.port == SWARM_GOSSIP_PORT);
+    sockets.iter().copied().filter(move |socket| {
+        let is_taken = swarm_ports.iter().any(|port| socket.is_hidden_by(port));
+        !(is_in_swarm && is_taken) || socket.has_private_address()
+    })
 }
 
 impl NodeMachine {
@@ -106,7 +121,11 @@ impl NodeMachine {
             .flat_map(|it| &it.attributes.published)
             .copied()
             .collect();
-        let sockets = self.own_sockets().chain(sockets.iter().copied());
+        let of_swarm = self.published_services();
+        let of_swarm = of_swarm.filter(|it| it.attributes.swarm_service().is_some());
+        let of_swarm: Vec<_> = of_swarm.flat_map(|it| &it.attributes.published).collect();
+        let others = without_swarm_sockets(sockets, &of_swarm);
+        let sockets = self.own_sockets().chain(others);
         let mut sockets: Vec<_> = sockets
             .filter(|socket| {
                 ports
@@ -186,5 +205,20 @@ mod tests {
         assert!(check.yields(&port, &socket(true)));
         check.sockets.insert(socket(false));
         assert!(check.yields(&port, &socket(false)));
+    }
+
+    #[test]
+    fn swarm_service_takes_its_port_only_on_a_host_in_a_swarm() {
+        let port: PublishedPort = "443:80".parse().unwrap();
+        let [server, gossip] = [443, SWARM_GOSSIP_PORT].map(|port| HostSocket {
+            port,
+            is_udp: false,
+            address: Ipv6Addr::UNSPECIFIED.into(),
+            is_root: true,
+            is_connected: false,
+        });
+        let kept = |all: &[HostSocket]| Vec::from_iter(without_swarm_sockets(all, &[&port]));
+        assert_eq!(kept(&[server]), [server]);
+        assert_eq!(kept(&[server, gossip]), [gossip]);
     }
 }

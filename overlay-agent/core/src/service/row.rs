@@ -29,6 +29,9 @@ use crate::{
 /// The network label that lists the services to create together with the network, separated by
 /// commas.
 pub const INITIAL_SERVICES_LABEL: &str = "overlay.services";
+/// The endpoint label that holds the ID of a Docker Swarm task's service. A service that selects by
+/// this label represents the Swarm service.
+pub const SWARM_SERVICE_LABEL: &str = "overlay.swarm-service";
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -53,6 +56,11 @@ pub struct ServiceAttributes {
 }
 
 impl ServiceAttributes {
+    /// Returns the ID of the Docker Swarm service that this service represents.
+    pub fn swarm_service(&self) -> Option<&str> {
+        self.selector.get(SWARM_SERVICE_LABEL)
+    }
+
     /// Returns the HTTP health check with the backend port to which it connects. The port defaults
     /// to the target of the lowest TCP port, or to 80 if the service declares no TCP port.
     pub fn http_check(&self) -> Option<(&HttpCheck, u16)> {
