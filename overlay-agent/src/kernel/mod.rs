@@ -28,6 +28,7 @@ mod flow_state;
 mod gateway_table;
 pub mod host;
 pub mod host_sockets;
+pub mod ingress_filter;
 pub mod interception;
 pub mod links;
 pub mod listeners;

@@ -15,6 +15,7 @@ use super::{
     links, map_entries, neighbours, policy_routing, return_paths, routing_rules, sysctl,
     unreachable, xfrm,
 };
+use crate::state::shared_ports::SharedPorts;
 
 /// Reads the overlay's kernel objects, and takes those outside `scope` from `known`. Collections
 /// that grow with the cluster share their memory with `known` if they are unchanged.
@@ -71,7 +72,7 @@ pub async fn observe(
 }
 
 /// Kernel state that must be polled because it has no change notifications: sysctls, attached BPF
-/// programs and the small maps.
+/// programs, the small maps and the stored list of shared ports.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PolledState {
     /// The sysctls that the agent has changed, including those that no longer exist.
@@ -79,6 +80,7 @@ pub struct PolledState {
     sysctls: BTreeMap<String, String>,
     attachments: BTreeSet<Attachment>,
     maps: Option<SmallMaps>,
+    shared_ports: Vec<u16>,
 }
 
 /// Reads the polled state, for comparison with the previous poll. This is cheap enough to run
@@ -102,5 +104,6 @@ pub async fn polled_state(
             None => Default::default(),
         },
         maps: pinned.map(|it| it.maps().read_small()).transpose()?,
+        shared_ports: SharedPorts::new(&host.directories.state).read()?,
     })
 }

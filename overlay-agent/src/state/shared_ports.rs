@@ -19,7 +19,7 @@ impl SharedPorts {
     }
 
     /// Reads the file, which has one port per line. Invalid lines are harmless and are ignored.
-    fn read(&self) -> Result<Vec<u16>, StateError> {
+    pub fn read(&self) -> Result<Vec<u16>, StateError> {
         let text = atomic_file::read(&self.path)?.unwrap_or_default();
         Ok(text.lines().filter_map(|line| line.parse().ok()).collect())
     }

@@ -5,12 +5,13 @@
 //! [`overlay_core::endpoint::attach`] decides which changes to make.
 
 use std::{
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     sync::Arc,
     time::{Duration, Instant},
 };
 
 use overlay_core::{
+    address::family::Family,
     cluster::id::NodeId,
     endpoint::attach::{
         EndpointError,
@@ -27,6 +28,7 @@ use overlay_core::{
         view::ViewVersion,
     },
 };
+use overlay_ebpf::abi::Vni;
 use tokio::{
     sync::Mutex as AsyncMutex,
     time::{sleep, timeout},
@@ -171,6 +173,29 @@ impl AddressLeaser {
                 }
             }
             last_error = Some(error);
+        }
+    }
+
+    /// Asks the node that has leased `address` to release it. That node declines if it uses the
+    /// address.
+    pub async fn reclaim(&self, network: Vni, address: IpAddr) {
+        let view = self.machine.view();
+        let holder = view.leases.iter().find(|(_, leases)| {
+            let mut blocks = leases.get(&network).into_iter().flatten();
+            blocks.any(|block| block.contains(&address))
+        });
+        let Some(holder) = holder.map(|(node, _)| *node) else {
+            return;
+        };
+        let request = AddressReleaseRequest {
+            network,
+            family: Family::from_address(address),
+            address: Some(address),
+        };
+        if holder == view.node {
+            self.yield_address(request).await;
+        } else if let Some(at) = view.peers.get(&holder).map(|it| it.contact.control) {
+            self.request_address_from(holder, at, request).await;
         }
     }
 

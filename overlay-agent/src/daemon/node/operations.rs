@@ -189,6 +189,10 @@ impl NodeRuntime {
     pub async fn lease_ahead(&self) -> Result<(), UpstreamError> {
         self.leaser.lease_ahead().await
     }
+
+    pub async fn reclaim_address(&self, network: Vni, address: IpAddr) {
+        self.leaser.reclaim(network, address).await;
+    }
 }
 
 /// Operations for path probing, services and overview requests.

@@ -1,0 +1,40 @@
+//! Closes a Swarm task's interface in Docker's ingress network.
+//!
+//! The routing mesh normally takes a published port's connections before Docker does. A host on which
+//! it does not would send them through Docker's unencrypted ingress network. The nftables table `ip
+//! overlay_ingress` in the task's network namespace makes those connections fail instead.
+
+use std::{io, net::Ipv4Addr};
+
+use overlay_core::address::family::Family as IpFamily;
+use overlay_protocols::nftables::{
+    BaseChain, Batch, Chain, Family, Hook, Position, RuleBuilder, Side, TCP, TableId, UDP, Verdict,
+};
+
+use super::nftables::NftablesSocket;
+
+const TABLE: &str = "overlay_ingress";
+const INPUT: &str = "input";
+
+/// Drops the TCP and UDP packets that arrive for `address` in the calling thread's network
+/// namespace.
+pub fn install(address: Ipv4Addr) -> io::Result<()> {
+    let table = TableId::new(Family::IPV4, TABLE);
+    let mut batch = Batch::default();
+    batch.destroy_table(&table);
+    batch.add_table(&table, 0);
+    let chain = Chain {
+        name: INPUT.into(),
+        base: Some(BaseChain::new("filter", Hook::INPUT, 0)),
+    };
+    batch.add_chain(&table, &chain);
+    for protocol in [TCP, UDP] {
+        let rule = RuleBuilder::for_family(IpFamily::V4)
+            .address_is(Side::Destination, address.into())
+            .protocol(protocol)
+            .verdict(Verdict::Drop);
+        batch.add_rule(&table, &rule.build(INPUT), Position::Last);
+    }
+    let socket = NftablesSocket::open()?;
+    socket.commit(&batch).map_err(io::Error::other)
+}
