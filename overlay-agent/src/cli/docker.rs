@@ -37,8 +37,7 @@ pub enum DockerCommand {
     /// Allow Docker Swarm services on this host to use overlay networks
     ///
     /// Creates the managed plugin `ovl` from this binary and enables it. Run this command on every
-    /// host of the swarm, then create a network with `docker network create --driver ovl:latest
-    /// --scope swarm`.
+    /// host of the swarm, then create a network with `docker network create --driver ovl:latest`.
     EnableSwarm(DockerSocketArguments),
     /// Remove the plugin that `enable-swarm` created
     DisableSwarm(DockerSocketArguments),

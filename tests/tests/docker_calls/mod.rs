@@ -167,16 +167,11 @@ fn recorded_calls_of_every_docker_release_are_handled() -> Result<()> {
             }
         }
         let expected = |error: &&String| {
-            // The recording contains three failing cases: a request whose connection broke before
-            // the body was sent, a second network with the same subnet, and a network without a
-            // subnet.
-            [
-                "request has no body",
-                "overlaps",
-                "default range that every Docker daemon uses",
-            ]
-            .iter()
-            .any(|reason| error.contains(reason))
+            // The recording contains two failing cases: a request whose connection broke before the
+            // body was sent, and a second network with the same subnet.
+            ["request has no body", "overlaps"]
+                .iter()
+                .any(|reason| error.contains(reason))
         };
         let others: Vec<_> = errors.iter().filter(|error| !expected(error)).collect();
         ensure!(others.is_empty(), "{release}: {others:#?}");

@@ -174,9 +174,6 @@ fn invalid_requests_are_rejected_before_a_container_starts() -> Result<()> {
         let (_, text) = network(1, &["--opt", "encryptd", "--subnet", "10.0.8.0/24"])?;
         ensure!(text.contains("use encrypted"), "{text}");
 
-        let (_, text) = network(1, &[])?;
-        ensure!(text.contains("--subnet 10.0.9.0/24"), "{text}");
-
         // A second network with the same subnet is rejected, even on another host.
         create_network(hosts, &["--subnet", "10.0.9.0/24"], "blue")?;
         let (_, text) = network(2, &["--subnet", "10.0.9.0/24"])?;
@@ -524,5 +521,30 @@ fn agent_can_attach_to_container_namespaces() -> Result<()> {
         cluster
             .overlay(2, &["endpoint", "detach", "blue", "one"])
             .map(drop)
+    })
+}
+
+#[test]
+fn network_without_a_subnet_works_on_all_hosts() -> Result<()> {
+    with_hosts(|cluster, hosts| {
+        // Docker picks the first free subnet, so both daemons would otherwise pick the same one.
+        create_network(hosts, &["--opt=egress=false"], "blue")?;
+        hosts.docker(2, &["network", "create", "local"])?;
+        run_container(hosts, 1, "web", &["--network=blue"])?;
+        run_container(hosts, 2, "db", &["--network=local"])?;
+        hosts.docker(2, &["network", "connect", "blue", "db"])?;
+        wait_for_ping(hosts, 2, "db", "web")?;
+        for (node, container) in [(1, "web"), (2, "db")] {
+            hosts.docker(node, &["rm", "-f", container])?;
+        }
+        hosts.docker(2, &["network", "rm", "local"])?;
+        eventually(SETTLE_TIMEOUT, || {
+            cluster.overlay(1, &["network", "rm", "--yes", "blue"])
+        })?;
+        eventually(SETTLE_TIMEOUT, || {
+            let listed = hosts.docker(2, &["network", "ls"])?;
+            ensure!(!listed.contains("reserved"), "{listed}");
+            Ok(())
+        })
     })
 }

@@ -34,7 +34,7 @@ use super::{
     errors,
     gateways::{self, Gateways},
     lookup,
-    networks::{self, NetworkApi},
+    networks::NetworkApi,
     problems::ReportedProblems,
     resolvers::Resolvers,
     services::ServiceApi,
@@ -163,7 +163,7 @@ impl DockerHandle {
                 "specify an IPv6 subnet with `--subnet`",
             ));
         }
-        networks::find_free_pool(&*self.current.runtime()?).await
+        self.networks.find_free_pool().await
     }
 
     /// Returns the IP addresses of this node's endpoints in the network `vni`.

@@ -31,6 +31,7 @@ mod current_node;
 mod diagnostics;
 mod docker_endpoints;
 mod docker_range;
+mod docker_swarm;
 mod drop_history;
 mod empty_services;
 mod endpoint_listing;

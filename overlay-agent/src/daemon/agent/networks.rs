@@ -18,6 +18,8 @@ use overlay_core::{
     service::row::INITIAL_SERVICES_LABEL,
 };
 use overlay_ebpf::abi::Vni;
+use overlay_protocols::docker::is_swarm_network;
+use tokio::sync::watch;
 
 use super::{
     current_node::CurrentNode,
@@ -47,6 +49,8 @@ pub struct NetworkApi {
     services: Arc<ServiceApi>,
     /// Serializes automatic subnet allocation, so that concurrent requests get different subnets.
     subnet_lock: tokio::sync::Mutex<()>,
+    /// The subnets of Docker Swarm's networks, which automatic allocation avoids.
+    pub(in crate::daemon) swarm_subnets: watch::Sender<Vec<IpNet>>,
 }
 
 impl NetworkApi {
@@ -55,6 +59,7 @@ impl NetworkApi {
             current,
             services,
             subnet_lock: tokio::sync::Mutex::default(),
+            swarm_subnets: watch::Sender::default(),
         }
     }
 
@@ -115,7 +120,7 @@ impl NetworkApi {
         routes: Vec<(IpNet, String)>,
     ) -> Result<CommandOutcome, ApiError> {
         let _guard = self.subnet_lock.lock().await;
-        let mut taken: Vec<IpNet> = routes.into_iter().map(|(net, _)| net).collect();
+        let mut taken = self.foreign_subnets(routes);
         loop {
             request.subnets = vec![find_free_subnet(runtime, &taken)?];
             let command = Command::CreateNetwork(NetworkRequest::from(request.clone()));
@@ -133,6 +138,19 @@ impl NetworkApi {
                 },
             }
         }
+    }
+
+    /// Finds a subnet for a new network that overlaps no other network and no route of this host.
+    pub(super) async fn find_free_pool(&self) -> Result<IpNet, ApiError> {
+        let taken = self.foreign_subnets(host_routes().await?);
+        Ok(find_free_subnet(&*self.current.runtime()?, &taken)?.subnet)
+    }
+
+    /// Returns the subnets outside the cluster that a new network must avoid.
+    fn foreign_subnets(&self, routes: Vec<(IpNet, String)>) -> Vec<IpNet> {
+        let mut subnets = self.swarm_subnets.borrow().clone();
+        subnets.extend(routes.into_iter().map(|(net, _)| net));
+        subnets
     }
 
     pub(super) fn network(&self, name_or_vni: String) -> Result<NetworkDetail, ApiError> {
@@ -203,8 +221,17 @@ impl NetworkApi {
         name_or_vni: String,
     ) -> Result<(), ApiError> {
         let runtime = self.current.runtime()?;
-        let manager = require_manager(&runtime)?;
+        require_manager(&runtime)?;
         let network = find_network(&runtime, &name_or_vni)?;
+        self.remove_found_network(&network).await
+    }
+
+    pub(in crate::daemon) async fn remove_found_network(
+        &self,
+        network: &ClusterNetwork,
+    ) -> Result<(), ApiError> {
+        let runtime = self.current.runtime()?;
+        let manager = require_manager(&runtime)?;
         let endpoints = runtime.endpoint_counts().remove(&network.vni).unwrap_or(0);
         let held = manager.with_log(|log| log.map(|log| log.blocks().count(network.vni)));
         let mut discard = held.unwrap_or(0);
@@ -252,6 +279,8 @@ impl NetworkApi {
         let candidates: Vec<Vni> = known
             .values()
             .filter(is_selected)
+            // A Swarm network has no endpoints while its services have no tasks.
+            .filter(|network| !is_swarm_network(network))
             .map(|network| network.vni)
             .filter(|vni| !counts.contains_key(vni))
             .collect();
@@ -285,13 +314,6 @@ fn blocks_by_node(log: &ClusterState, vni: Vni) -> BTreeMap<NodeId, Vec<IpNet>> 
         }
     }
     blocks
-}
-
-/// Finds a subnet for a new network that overlaps neither another network nor a route of this host.
-pub(super) async fn find_free_pool(runtime: &NodeRuntime) -> Result<IpNet, ApiError> {
-    let routes = host_routes().await?.into_iter();
-    let taken: Vec<_> = routes.map(|(net, _)| net).collect();
-    Ok(find_free_subnet(runtime, &taken)?.subnet)
 }
 
 /// Finds a subnet in the cluster's pools that overlaps neither an existing network nor `taken`.

@@ -95,7 +95,10 @@ impl ServiceApi {
         describe_service(&runtime, &network, &service)
     }
 
-    pub(super) async fn create_service(&self, request: ServiceCreate) -> Result<Service, ApiError> {
+    pub(in crate::daemon) async fn create_service(
+        &self,
+        request: ServiceCreate,
+    ) -> Result<Service, ApiError> {
         let runtime = self.current.runtime()?;
         let manager = require_manager(&runtime)?;
         let network = find_network(&runtime, &request.network)?;
@@ -213,7 +216,7 @@ impl ServiceApi {
         Ok(())
     }
 
-    pub(super) async fn update_service(
+    pub(in crate::daemon) async fn update_service(
         &self,
         network: String,
         name: String,
@@ -270,7 +273,7 @@ impl ServiceApi {
         described.unwrap_or_else(|error| Err(errors::internal(&error)))
     }
 
-    pub(super) async fn remove_service(
+    pub(in crate::daemon) async fn remove_service(
         &self,
         network: String,
         name: String,

@@ -16,7 +16,7 @@ use serde_json::Value;
 use tokio::time::sleep;
 
 use super::{
-    Driver,
+    Driver, Scope,
     networks::{NAMING_POLL_INTERVAL, NAMING_TIMEOUT},
     protocol::{PoolId, ReleaseAddress, RequestAddress, RequestPool, is_unnamed, response},
 };
@@ -189,6 +189,9 @@ impl Driver {
             let first = pool.hosts().next();
             let gateway = request.address.or(first).unwrap_or(pool.network());
             return Ok(to_response(gateway));
+        }
+        if self.scope == Scope::Swarm && request.address.is_none() {
+            self.wait_for_swarm_subnet(&pool).await;
         }
         let Some(network) = self.network_by_subnet(&pool).await? else {
             // Docker requests `--aux-address` addresses before the network exists. Accept them as

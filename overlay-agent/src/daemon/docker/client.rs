@@ -1,11 +1,13 @@
 //! A minimal client for the HTTP API of this host's Docker daemon.
 
 pub mod policy_queries;
+pub mod swarm_queries;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
+    net::{IpAddr, Ipv4Addr},
     path::{Path, PathBuf},
+    str::FromStr,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
@@ -14,11 +16,13 @@ use http_body_util::{BodyExt as _, Collected, Full, Limited};
 use hyper::{Method, Request, client::conn::http1, header};
 use hyper_util::rt::TokioIo;
 use ipnet::IpNet;
-use overlay_core::service::readiness::RuntimeHealth;
+use overlay_core::{address::family::nets_overlap, service::readiness::RuntimeHealth};
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Deserialize, Deserializer, de::DeserializeOwned};
-use serde_json::Value;
-use tokio::{net::UnixStream, time::timeout};
+use serde_json::{Value, json};
+use tokio::{net::UnixStream, sync::Notify, time::timeout};
 
+use self::swarm_queries::{SERVICE_ID_LABEL, SERVICE_NAME_LABEL};
 use super::protocol::{DockerId, or_default};
 
 /// Timeout for a Docker API request. Some requests block while Docker is starting a container.
@@ -72,6 +76,11 @@ pub struct DockerNetwork {
     pub scope: String,
     #[serde(default)]
     pub internal: bool,
+    /// Whether this is the network through which Docker Swarm forwards published ports.
+    #[serde(default)]
+    pub ingress: bool,
+    #[serde(default, deserialize_with = "or_default")]
+    pub options: BTreeMap<String, String>,
     #[serde(default, rename = "IPAM", deserialize_with = "or_default")]
     pub ipam: Ipam,
     #[serde(default, deserialize_with = "or_default")]
@@ -95,8 +104,10 @@ pub struct Ipam {
 pub struct IpamConfig {
     #[serde(rename = "Subnet", default)]
     pub subnet: Option<IpNet>,
-    #[serde(rename = "IPRange", default, deserialize_with = "net_or_none")]
+    #[serde(rename = "IPRange", default, deserialize_with = "parse_or_none")]
     pub range: Option<IpNet>,
+    #[serde(rename = "Gateway", default, deserialize_with = "parse_or_none")]
+    pub gateway: Option<IpAddr>,
     /// Addresses set aside with `--aux-address` for devices that are not containers, keyed by name.
     #[serde(
         rename = "AuxiliaryAddresses",
@@ -182,6 +193,15 @@ impl ContainerState {
     }
 }
 
+/// The health of the container that owns an endpoint.
+#[derive(Debug)]
+pub struct EndpointHealth {
+    pub endpoint: DockerId,
+    pub health: RuntimeHealth,
+    /// The ID of the container's service, if the container is a task of Docker Swarm.
+    pub swarm_service: Option<String>,
+}
+
 impl ContainerSummary {
     /// Returns `None` if the container is not running.
     fn runtime_health(&self) -> Option<RuntimeHealth> {
@@ -232,6 +252,8 @@ pub struct ContainerNetwork {
     pub network: String,
     #[serde(rename = "EndpointID")]
     pub endpoint: String,
+    #[serde(rename = "IPAddress", deserialize_with = "parse_or_none")]
+    pub address: Option<Ipv4Addr>,
     #[serde(rename = "Aliases", deserialize_with = "or_default")]
     pub aliases: BTreeSet<String>,
     /// The container's DNS names in this network. Reported by Docker 25 and later.
@@ -240,6 +262,19 @@ pub struct ContainerNetwork {
 }
 
 impl DockerNetwork {
+    pub fn is_swarm(&self) -> bool {
+        self.scope == "swarm"
+    }
+
+    pub fn subnets(&self) -> impl Iterator<Item = IpNet> {
+        let configured = self.ipam.config.iter();
+        configured.filter_map(|config| Some(config.subnet?.trunc()))
+    }
+
+    pub fn overlaps(&self, subnet: &IpNet) -> bool {
+        self.subnets().any(|own| nets_overlap(&own, subnet))
+    }
+
     /// Returns the IDs of all endpoints in the network, including those of starting containers.
     pub fn endpoints(&self) -> BTreeSet<String> {
         let containers = self.containers.iter();
@@ -270,7 +305,7 @@ impl ContainerDetails {
 
     /// Returns the DNS names under which other containers in `network` can reach this container.
     pub fn names_in(&self, network: &ContainerNetwork) -> BTreeSet<String> {
-        let service = self.config.labels.get("com.docker.swarm.service.name");
+        let service = self.config.labels.get(SERVICE_NAME_LABEL);
         let name = self.name.trim_start_matches('/').to_owned();
         let all = network.aliases.iter().chain(&network.dns_names);
         let is_id = |name: &str| name.len() >= SHORT_ID_LEN && self.id.starts_with(name);
@@ -286,21 +321,24 @@ impl ContainerDetails {
     }
 }
 
-fn net_or_none<'de, D>(from: D) -> std::result::Result<Option<IpNet>, D::Error>
+fn parse_or_none<'de, T, D>(from: D) -> std::result::Result<Option<T>, D::Error>
 where
+    T: FromStr,
     D: Deserializer<'de>,
 {
     let text = Option::<String>::deserialize(from)?;
-    // Docker sends an empty string if no range is set.
+    // Docker sends an empty string for an absent value.
     Ok(text.and_then(|text| text.parse().ok()))
 }
 
 /// How much of a response body to read.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum BodyMode {
+#[derive(Debug, Clone, Copy)]
+enum BodyMode<'a> {
     Complete,
     /// Read only the first chunk. Used for event streams, which never end.
     FirstFrame,
+    /// Notify once for the headers and once for each chunk, until the stream ends.
+    Follow(&'a Notify),
 }
 
 /// Client for this host's Docker daemon. It opens a new connection for each request.
@@ -364,9 +402,8 @@ impl DockerClient {
 
     /// Returns the IDs of the containers in the `created` or `exited` state.
     pub async fn stopped_containers(&self) -> Result<Vec<String>> {
-        // The filter is the URL encoding of `{"status":["created","exited"]}`.
-        let filters = "&filters=%7B%22status%22%3A%5B%22created%22%2C%22exited%22%5D%7D";
-        self.list_containers(filters).await.map(ids)
+        let filters = filter_query(&json!({"status": ["created", "exited"]}));
+        self.list_containers(&filters).await.map(ids)
     }
 
     /// Returns the names of the networks that the named container is connected to.
@@ -395,20 +432,25 @@ impl DockerClient {
         Ok(all.into_iter().find(|listed| listed.names.contains(&name)))
     }
 
-    /// Returns the health of the running containers, once for each of their endpoint IDs.
-    pub async fn health_by_endpoint(&self) -> Result<Vec<(String, RuntimeHealth)>> {
+    /// Returns the health of the running containers, once for each of their endpoints.
+    pub async fn health_by_endpoint(&self) -> Result<Vec<EndpointHealth>> {
         let running: Vec<ContainerSummary> =
             self.request(Method::GET, "/containers/json", None).await?;
-        let endpoints = running.into_iter().filter_map(|container| {
-            let health = container.runtime_health()?;
-            let networks = container.network_settings.networks.into_values();
-            Some(networks.map(move |network| (network.endpoint, health)))
+        let endpoints = running.iter().flat_map(|container| {
+            let networks = container.network_settings.networks.values();
+            networks.filter_map(|network| {
+                Some(EndpointHealth {
+                    endpoint: network.endpoint.clone().try_into().ok()?,
+                    health: container.runtime_health()?,
+                    swarm_service: container.labels.get(SERVICE_ID_LABEL).cloned(),
+                })
+            })
         });
-        Ok(endpoints.flatten().collect())
+        Ok(endpoints.collect())
     }
 
     async fn list_containers(&self, filters: &str) -> Result<Vec<ContainerSummary>> {
-        let path = format!("/containers/json?all=1{filters}");
+        let path = format!("/containers/json?all=1&{filters}");
         self.request(Method::GET, &path, None).await
     }
 
@@ -421,18 +463,18 @@ impl DockerClient {
 
     /// Subscribes to Docker's events and waits until any container is renamed.
     pub async fn wait_for_rename(&self) -> Result<()> {
-        // The filter is the URL encoding of `{"event":["rename"],"type":["container"]}`.
-        let path = "/events?filters=%7B%22event%22%3A%5B%22rename%22%5D%2C%22type%22%3A%5B%22container%22%5D%7D";
-        self.wait_for_event(path).await
+        let filters = filter_query(&json!({"event": ["rename"], "type": ["container"]}));
+        self.wait_for_event(&format!("/events?{filters}")).await
     }
 
     /// Waits until the health of any container has changed after `since`.
     pub async fn wait_for_health_change(&self, since: SystemTime) -> Result<()> {
-        // The URL encoding of `{"event":["health_status","pause","unpause"],"type":["container"]}`.
-        let filters = "%7B%22event%22%3A%5B%22health_status%22%2C%22pause%22%2C%22unpause%22%5D%2C%22type%22%3A%5B%22container%22%5D%7D";
+        let filters =
+            json!({"event": ["health_status", "pause", "unpause"], "type": ["container"]});
         let since = since.duration_since(UNIX_EPOCH).unwrap_or_default();
         let (seconds, nanos) = (since.as_secs(), since.subsec_nanos());
-        let path = format!("/events?since={seconds}.{nanos:09}&filters={filters}");
+        let filters = filter_query(&filters);
+        let path = format!("/events?since={seconds}.{nanos:09}&{filters}");
         self.wait_for_event(&path).await
     }
 
@@ -528,7 +570,7 @@ impl DockerClient {
         method: Method,
         path: &str,
         (kind, content): (&str, Bytes),
-        mode: BodyMode,
+        mode: BodyMode<'_>,
     ) -> Result<(u16, Bytes)> {
         let broken =
             |error: &dyn std::fmt::Display| DockerClientError::Transport(error.to_string());
@@ -555,6 +597,13 @@ impl DockerClient {
             let mut body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES);
             let bytes = match mode {
                 BodyMode::Complete => body.collect().await.map(Collected::to_bytes),
+                BodyMode::Follow(events) => {
+                    events.notify_one();
+                    while let Some(Ok(_)) = body.frame().await {
+                        events.notify_one();
+                    }
+                    Ok(Bytes::new())
+                }
                 BodyMode::FirstFrame => match body.frame().await {
                     Some(frame) => frame.map(|frame| frame.into_data().unwrap_or_default()),
                     None => Ok(Bytes::new()),
@@ -579,10 +628,15 @@ impl DockerClient {
 fn name_filter(name: &str) -> String {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
     match name.bytes().all(is_plain) {
-        // The URL encoding of `{"name":["NAME"]}`.
-        true => format!("&filters=%7B%22name%22%3A%5B%22{name}%22%5D%7D"),
+        true => filter_query(&json!({"name": [name]})),
         false => String::new(),
     }
+}
+
+/// Returns the query parameter that passes `filters` to a listing or to the event stream.
+fn filter_query(filters: &Value) -> String {
+    let text = filters.to_string();
+    format!("filters={}", utf8_percent_encode(&text, NON_ALPHANUMERIC))
 }
 
 fn ids(all: Vec<ContainerSummary>) -> Vec<String> {
@@ -638,7 +692,7 @@ mod tests {
         let listed: Vec<ContainerSummary> = serde_json::from_str(text).unwrap();
         assert_eq!(listed[0].labels["com.docker.compose.service"], "db");
         assert!(listed[1].labels.is_empty());
-        assert!(name_filter("shop_db-1.a").contains("%22shop_db-1.a%22"));
+        assert!(name_filter("shop_db-1.a").contains("%22shop%5Fdb%2D1%2Ea%22"));
         assert_eq!(name_filter("db&all=0"), "");
     }
 

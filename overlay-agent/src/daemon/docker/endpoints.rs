@@ -10,7 +10,7 @@ use std::{
 };
 
 use overlay_core::{
-    address::port::PublishedPort,
+    address::{family::Family, port::PublishedPort},
     cluster::names::Labels,
     dataplane::{desired::LocalEndpoint, endpoint_name::pending_device_name},
     endpoint::attach::to_dns_label,
@@ -71,7 +71,12 @@ impl Driver {
                 "move it to the network's driver options, as in `publish=SERVICE:8000:80`",
             ));
         }
-        let addresses = create.interface.addresses();
+        let mut addresses = create.interface.addresses();
+        if self.scope == Scope::Swarm && !network.subnets.contains_key(&Family::V6) {
+            // With `--ipv6`, each Docker daemon picks a subnet of its own. The swarm knows
+            // neither that subnet nor its addresses.
+            addresses.retain(IpAddr::is_ipv4);
+        }
         self.remove_conflicting_endpoints(id, network.vni, &addresses)
             .await?;
         let _guard = self.ids.endpoint_lock(id).lock().await;
@@ -152,7 +157,11 @@ impl Driver {
             .await?
             .ok_or_else(|| unknown_endpoint(id))?;
         let network = self.resolve_network(&join.ids.network).await?;
-        let egress = has_egress(&network);
+        // A task with a port in host mode gets egress, like a task with any other published port.
+        let is_publishing_task = self.scope == Scope::Swarm
+            && !join.published_ports().is_empty()
+            && !ConnectivityOptions::from_labels(&network.labels).internal;
+        let egress = has_egress(&network) || is_publishing_task;
         if let [port, ..] = join.published_ports()[..]
             && !egress
             && !self.has_other_egress_network(&join.ids).await
@@ -370,9 +379,10 @@ impl Driver {
     }
 
     /// Copies the container's name, labels, DNS aliases, health and restart policy from Docker to
-    /// the endpoint. Returns `false` if Docker does not report the container.
-    async fn sync_aliases(&self, at: &EndpointRef) -> bool {
-        let Some((container, names)) = self.inspect_container(at).await else {
+    /// the endpoint. Returns `false` if the call must be retried, for example because Docker does
+    /// not report the container.
+    pub(super) async fn sync_aliases(&self, at: &EndpointRef) -> bool {
+        let Some((container, mut names)) = self.inspect_container(at).await else {
             return false;
         };
         self.set_health([(at.endpoint.clone(), container.state.runtime_health())]);
@@ -384,6 +394,8 @@ impl Driver {
             .await;
         self.set_container_labels(&at.endpoint, &container.config.labels, &container.image)
             .await;
+        let is_complete =
+            !at.network.is_swarm() || self.sync_task(&at.endpoint, &container, &mut names).await;
         let _guard = self.ids.endpoint_lock(&at.endpoint).lock().await;
         if let Some(stored) = self.ids.endpoint(&at.endpoint) {
             let others = names.into_iter().filter(|name| *name != stored.name);
@@ -395,7 +407,7 @@ impl Driver {
             self.save_endpoint(&at.endpoint, StoredDockerEndpoint { restarts, ..stored })
                 .await;
         }
-        true
+        is_complete
     }
 
     /// Inspects the container that owns an endpoint. Returns its details and its DNS names in the

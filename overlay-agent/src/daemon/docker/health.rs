@@ -48,8 +48,11 @@ pub async fn run(driver: Arc<Driver>, mut stop: watch::Receiver<bool>) {
 impl Driver {
     async fn sync_health(&self) -> Result<(), DockerClientError> {
         if !self.ids.endpoints().is_empty() {
-            let reported = self.docker.health_by_endpoint().await?.into_iter();
-            self.set_health(reported.filter_map(|(id, it)| Some((id.try_into().ok()?, it))));
+            let reported = self.docker.health_by_endpoint().await?;
+            self.set_health(reported.iter().map(|it| (it.endpoint.clone(), it.health)));
+            for task in &reported {
+                self.add_task_if_healthy(task).await;
+            }
         }
         Ok(())
     }

@@ -8,6 +8,8 @@
 //! | [`networks`] | Handles Docker's calls to create and delete networks |
 //! | [`network_sync`] | Keeps Docker's networks in sync with the cluster's |
 //! | [`translate`] | Converts between Docker networks and cluster networks, without I/O |
+//! | [`reservations`] | Keeps Docker from allocating the cluster's subnets |
+//! | [`swarm`] | Applies the networks and services of Docker Swarm |
 //! | [`addresses`] | Assigns container addresses (IPAM) |
 //! | [`endpoints`] | Creates endpoints and tracks their interfaces into containers |
 //! | [`identities`] | Gives endpoints the labels of their containers, for network policies |
@@ -15,6 +17,7 @@
 //! | [`resync`] | Resumes endpoints after an agent restart, and removes orphaned ones |
 //! | [`restarts`] | Starts containers that failed because the driver was unavailable |
 //! | [`renames`] | Applies `docker rename` to endpoints |
+//! | [`refusals`] | Reports the refused calls that Docker hides |
 //! | [`client`] | Calls the Docker API, for example to get container names |
 //! | [`id_store`] | Persists the mapping from Docker's IDs to networks and endpoints |
 
@@ -27,11 +30,14 @@ mod identities;
 mod network_sync;
 mod networks;
 mod policy_bypass;
+mod refusals;
 mod renames;
+mod reservations;
 mod restarts;
 mod resync;
 mod server;
 mod socket;
+mod swarm;
 mod translate;
 
 use std::{
@@ -55,6 +61,8 @@ use self::{
     client::DockerClient,
     id_store::DockerIdStore,
     protocol::{DriverRequest, ReleaseAddress, response},
+    refusals::Refusals,
+    swarm::SwarmSignals,
 };
 use super::{
     agent::{DockerHandle, Networks, ViewReceiver},
@@ -92,6 +100,8 @@ pub struct Driver {
     /// Makes the health task read the status of all containers again.
     health_outdated: Arc<Notify>,
     addresses: Arc<AddressTracker>,
+    swarm: Arc<SwarmSignals>,
+    refusals: Arc<Refusals>,
     /// Cluster networks that were recently removed from this Docker daemon only, and when. The
     /// network sync waits before it recreates them.
     recently_removed: Mutex<BTreeMap<Vni, Instant>>,
@@ -124,12 +134,11 @@ impl Driver {
     async fn handle_call(self: Arc<Self>, call: DriverRequest) -> Result<Value, ApiError> {
         match call {
             DriverRequest::Activate => Ok(response::activated()),
-            DriverRequest::NetworkCapabilities => {
-                Ok(response::network_capabilities(match self.scope {
-                    Scope::Local | Scope::Off => "local",
-                    Scope::Swarm => "global",
-                }))
+            DriverRequest::NetworkCapabilities if self.scope == Scope::Swarm => {
+                self.prepare_for_swarm().await;
+                Ok(response::network_capabilities("global"))
             }
+            DriverRequest::NetworkCapabilities => Ok(response::network_capabilities("local")),
             DriverRequest::AllocateNetwork(_)
             | DriverRequest::CreateNetwork(_)
             | DriverRequest::CreateEndpoint(_)
@@ -144,18 +153,22 @@ impl Driver {
                     "set `docker.enabled = true` in the configuration file, and restart the agent",
                 ))
             }
+            // The Swarm controller creates and removes the cluster network. Docker would hide an
+            // error here, so it is left to `CreateNetwork`, whose error `docker service ps` shows.
             DriverRequest::AllocateNetwork(create) => {
-                // Echo the options, because Docker replaces the network's options with those in the
-                // response.
-                let options = create.options();
-                self.create_network(create).await?;
-                Ok(json!({ "Options": options }))
+                self.swarm.wake.notify_one();
+                // Docker replaces the network's options with those in the response.
+                Ok(json!({ "Options": create.options() }))
             }
-            DriverRequest::CreateNetwork(create) => self.create_network(create).await,
-            DriverRequest::FreeNetwork(network) => {
-                tokio::spawn(async move { self.free_network(&network.network).await });
+            DriverRequest::FreeNetwork(_) => {
+                self.swarm.wake.notify_one();
                 Ok(json!({}))
             }
+            DriverRequest::CreateNetwork(create) if self.scope == Scope::Swarm => {
+                self.await_swarm_network(&create).await?;
+                Ok(json!({}))
+            }
+            DriverRequest::CreateNetwork(create) => self.create_network(create).await,
             // In a swarm, this call only means that this host has no containers left in the
             // network.
             DriverRequest::DeleteNetwork(_) if self.scope == Scope::Swarm => Ok(json!({})),
@@ -182,10 +195,6 @@ impl Driver {
         let result = match call {
             // The swarm network exists regardless of whether this host's call failed.
             DriverRequest::CreateNetwork(_) if self.scope == Scope::Swarm => Ok(()),
-            DriverRequest::AllocateNetwork(create) => {
-                self.free_network(&create.network).await;
-                Ok(())
-            }
             DriverRequest::CreateNetwork(create) => self.delete_network(&create.network).await,
             DriverRequest::CreateEndpoint(create) => {
                 self.remove_endpoint(&create.ids.endpoint).await
@@ -220,6 +229,7 @@ impl DockerPlugin {
         let ids = Arc::new(DockerIdStore::load(agent));
         let (wake, addresses) = (Arc::<Notify>::default(), Arc::<AddressTracker>::default());
         let health_outdated = Arc::<Notify>::default();
+        let (signals, refusals) = (Arc::<SwarmSignals>::default(), Arc::<Refusals>::default());
         let driver = |scope| {
             Arc::new(Driver {
                 agent: agent.clone(),
@@ -229,6 +239,8 @@ impl DockerPlugin {
                 wake: wake.clone(),
                 health_outdated: health_outdated.clone(),
                 addresses: addresses.clone(),
+                swarm: signals.clone(),
+                refusals: refusals.clone(),
                 recently_removed: Mutex::default(),
                 restart_problems: Mutex::default(),
                 interface_problems: Mutex::default(),
@@ -257,6 +269,7 @@ impl DockerPlugin {
                 tokio::spawn(resync::run(local.clone(), stopped.clone())),
                 tokio::spawn(health::run(local.clone(), stopped.clone())),
                 tokio::spawn(renames::run(local.clone(), stopped.clone())),
+                tokio::spawn(swarm::run(local.clone(), stopped.clone())),
             ]);
         }
         Self {

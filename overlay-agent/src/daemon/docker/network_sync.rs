@@ -1,7 +1,10 @@
 //! Keeps Docker's networks in sync with the cluster's networks, so that each cluster network has
 //! one Docker network with the same name.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
 
 use overlay_core::{
     cluster::names::NetworkName,
@@ -14,11 +17,8 @@ use super::{
     Driver,
     client::{DockerClientError, DockerNetwork},
     networks::NAMING_POLL_INTERVAL,
-    protocol::{DockerId, is_unnamed},
-    translate::{
-        docker_create_body, is_swarm_network, matches_cluster_network, named_request,
-        uses_overlay_driver,
-    },
+    protocol::{DockerId, is_swarm_network, is_unnamed},
+    translate::{docker_create_body, matches_cluster_network, named_request, uses_overlay_driver},
 };
 use crate::api::{
     ApiError, Code, Time,
@@ -56,9 +56,10 @@ impl Driver {
                 return RESYNC_INTERVAL;
             }
         };
-        let mut problems = Vec::new();
+        let mut problems = self.reserve_local_pools(&networks, &docker_networks).await;
         let mut next = RESYNC_INTERVAL;
-        for network in networks.values() {
+        // Each Docker daemon of a swarm creates the swarm's networks by itself.
+        for network in networks.values().filter(|it| !is_swarm_network(it)) {
             if !is_unnamed(network) {
                 problems.extend(
                     self.sync_network(network, &networks, &docker_networks)
@@ -85,7 +86,7 @@ impl Driver {
         }
         for docker_network in docker_networks
             .iter()
-            .filter(|docker_network| uses_overlay_driver(docker_network))
+            .filter(|it| uses_overlay_driver(it) && !it.is_swarm())
         {
             let Some(vni) = self.ids.network(&docker_network.id) else {
                 problems.extend(orphan_network_problem(docker_network, &networks));
@@ -111,6 +112,8 @@ impl Driver {
         problems.extend(self.policy_bypass_problems(&docker_networks).await);
         problems.extend_from_slice(&self.restart_problems());
         problems.extend_from_slice(&self.interface_problems());
+        problems.extend_from_slice(&self.swarm.problems.borrow());
+        problems.extend(self.refusals.problems(Instant::now()));
         self.agent.problems.set_docker_problems(problems);
         next
     }
@@ -128,7 +131,7 @@ impl Driver {
             .iter()
             .find(|docker_network| docker_network.name == name)
         else {
-            if !is_swarm_network(network) && !self.was_recently_removed(network.vni) {
+            if !self.was_recently_removed(network.vni) {
                 // Docker before version 28 would add an unwanted IPv4 subnet.
                 if is_ipv6_only(network) && !self.docker.supports_ipv6_only().await.ok()? {
                     return Some(Problem {
@@ -159,7 +162,7 @@ impl Driver {
             }
             return None;
         };
-        if !uses_overlay_driver(docker_network) {
+        if !uses_overlay_driver(docker_network) || docker_network.is_swarm() {
             return Some(name_conflict_problem(
                 name,
                 &format!("driver {}", docker_network.driver),
@@ -307,15 +310,21 @@ impl Driver {
     }
 
     async fn remove_from_docker(&self, docker_network: &DockerNetwork) {
-        if let Err(error) = self.remove_network_and_record(&docker_network.id).await {
+        // Delete the record first. Docker's `DeleteNetwork` call would otherwise remove the cluster
+        // network, which has another owner.
+        let _ignored = self.ids.remove_network(&docker_network.id).await;
+        if let Err(error) = self.docker.remove_network(&docker_network.id).await {
             tracing::warn!(target: LOG, network = %docker_network.name, %error, "failed to remove a Docker network that does not exist in the cluster");
         }
     }
 
     async fn remove_network_and_record(&self, id: &DockerId) -> Result<(), DockerClientError> {
-        match self.docker.remove_network(id).await {
-            Err(error) if !error.is_not_found() => return Err(error),
-            _ => {}
+        // A Swarm network belongs to all hosts of its swarm, so it outlives this host's record.
+        if !id.is_swarm()
+            && let Err(error) = self.docker.remove_network(id).await
+            && !error.is_not_found()
+        {
+            return Err(error);
         }
         let _ignored = self.ids.remove_network(id).await;
         Ok(())
@@ -330,8 +339,7 @@ impl Driver {
         }
     }
 
-    /// Removes the Docker networks whose cluster network was deleted. This works from the stored
-    /// IDs, because Docker lists a swarm network only while this host uses it.
+    /// Removes the Docker networks whose cluster network was deleted.
     async fn remove_deleted_networks(&self) {
         // Read the stored IDs before the cluster's networks. Otherwise a network created in between
         // would look deleted.
@@ -346,7 +354,7 @@ impl Driver {
         }
     }
 
-    fn was_recently_removed(&self, vni: Vni) -> bool {
+    pub(super) fn was_recently_removed(&self, vni: Vni) -> bool {
         let mut removed = self.recently_removed();
         removed.retain(|_, since| since.elapsed() < RECREATE_DELAY);
         removed.contains_key(&vni)

@@ -1,4 +1,4 @@
-//! Handles Docker's calls to create and delete networks.
+//! Handles Docker's calls to create and delete networks outside a swarm.
 //!
 //! `CreateNetwork` does not include the network's name, which appears in the Docker API shortly
 //! afterwards. The cluster network is therefore created immediately under a placeholder name
@@ -25,8 +25,6 @@ use crate::api::{ApiError, Code};
 
 /// How long to wait for a network's placeholder name to be replaced by its real name.
 pub const NAMING_TIMEOUT: Duration = Duration::from_secs(6);
-/// How long to wait for the last containers to leave a network that Docker Swarm has removed.
-const SWARM_REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval for polling whether a network has received its real name.
 pub const NAMING_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -38,7 +36,7 @@ impl Driver {
         let existing = match stored.filter(|vni| networks.contains_key(vni)) {
             // Docker may repeat the call.
             Some(vni) => Some(vni),
-            None => spec.find_existing(&networks, (self.scope, &self.agent.node_id()?))?,
+            None => spec.find_existing(&networks, &self.agent.node_id()?)?,
         };
         let vni = match existing {
             Some(vni) => vni,
@@ -55,7 +53,7 @@ impl Driver {
                 }
                 self.agent
                     .networks
-                    .create_network(spec.into_unnamed_request(self.scope)?)
+                    .create_network(spec.into_unnamed_request()?)
                     .await?
                     .vni
             }
@@ -101,39 +99,12 @@ impl Driver {
         result.map_err(|error| ApiError::from_error(Code::Internal, &error))
     }
 
-    /// Handles `FreeNetwork` from Docker Swarm: removes the cluster network once its last container
-    /// has left.
-    pub(super) async fn free_network(&self, id: &DockerId) {
-        let started = Instant::now();
-        while let Some(vni) = self.ids.network(id) {
-            let networks = self.agent.cluster_networks().unwrap_or_default();
-            let Some(network) = networks.get(&vni) else {
-                break;
-            };
-            match self
-                .agent
-                .networks
-                .remove_network(network.name.to_string())
-                .await
-            {
-                Ok(()) => break,
-                Err(_) if started.elapsed() < SWARM_REMOVAL_TIMEOUT => {
-                    tokio::time::sleep(NAMING_POLL_INTERVAL * 50).await
-                }
-                Err(error) => {
-                    tracing::warn!(network = %network.name, %error, "failed to remove a cluster network that was deleted from Docker Swarm");
-                    break;
-                }
-            }
-        }
-        if let Err(error) = self.ids.remove_network(id).await {
-            tracing::warn!(%error, "failed to delete the stored record of a Docker Swarm network");
-        }
-    }
-
     /// Returns the cluster network for a Docker network ID. Waits up to [`NAMING_TIMEOUT`] for the
     /// network to appear under its real name.
     pub(super) async fn resolve_network(&self, id: &DockerId) -> Result<ClusterNetwork, ApiError> {
+        if id.is_swarm() {
+            return self.resolve_swarm_network(id).await;
+        }
         let started = Instant::now();
         loop {
             let networks = self.agent.cluster_networks()?;

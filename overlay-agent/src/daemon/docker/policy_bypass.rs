@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{api::status::Problem, finding::Finding};
 
-const BRIDGE: &str = "docker_gwbridge";
+pub const BRIDGE: &str = "docker_gwbridge";
 /// Maximum number of names listed in a problem. Further names are only counted.
 const MAX_LISTED: usize = 10;
 

@@ -62,5 +62,6 @@ fn failed_due_to_driver(container: &ContainerDetails) -> bool {
         && (error.contains(&format!("{DRIVER}: "))
             || error.contains(&format!("{DRIVER}.sock"))
             || error.contains(&format!("\"{DRIVER}\""))
-            || error.contains(&format!("plugin {DRIVER}")))
+            || error.contains(&format!("plugin {DRIVER}"))
+            || error.contains(&format!("driver {DRIVER} ")))
 }

@@ -3,7 +3,11 @@
 //! If a connection is lost, Docker retries the call without its body. The server therefore never
 //! closes a connection before responding, and leaves it to Docker to close idle connections.
 
-use std::{convert::Infallible, sync::Arc, time::Duration};
+use std::{
+    convert::Infallible,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full, Limited};
@@ -18,12 +22,16 @@ use tokio::{
 };
 
 use super::{
-    Driver,
+    Driver, Scope,
     protocol::{DriverRequest, response},
+    refusals::is_hidden,
 };
 
 /// Time allowed for handling a call. Docker receives an error response if the call takes longer.
 pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(9);
+/// Time allowed for creating a Swarm network, which may have to wait for the tasks of a removed
+/// stack. It is below the 30 seconds for which Docker waits for the managed plugin.
+const SWARM_NETWORK_TIMEOUT: Duration = Duration::from_secs(28);
 /// Time allowed for reading a request body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum size of a request body. The largest requests list every TCP and UDP port as published.
@@ -80,7 +88,7 @@ async fn respond(
     request: Request<Incoming>,
 ) -> Result<Response<Full<Bytes>>, Infallible> {
     let path = request.uri().path().to_owned();
-    let started = std::time::Instant::now();
+    let started = Instant::now();
     let content = Limited::new(request.into_body(), MAX_BODY_BYTES).collect();
     let body = match timeout(BODY_TIMEOUT, content).await {
         Ok(Ok(content)) => dispatch(driver, &path, &content.to_bytes()).await,
@@ -109,9 +117,20 @@ async fn dispatch(driver: Arc<Driver>, path: &str, content: &[u8]) -> Value {
         Err(error) => return response::error(&error),
     };
     let mut task = tokio::spawn(driver.clone().handle_call(call.clone()));
-    match timeout(RESPONSE_TIMEOUT, &mut task).await {
+    let limit = match call {
+        DriverRequest::CreateNetwork(_) if driver.scope == Scope::Swarm => SWARM_NETWORK_TIMEOUT,
+        _ => RESPONSE_TIMEOUT,
+    };
+    match timeout(limit, &mut task).await {
         Ok(Ok(Ok(response))) => response,
-        Ok(Ok(Err(error))) => response::error(&error),
+        Ok(Ok(Err(error))) => {
+            // Without a running node, every call fails, and the status already says why.
+            if is_hidden(&call, driver.scope) && driver.agent.membership().is_some() {
+                driver.refusals.record(path, &error, Instant::now());
+                driver.wake.notify_one();
+            }
+            response::error(&error)
+        }
         Ok(Err(error)) => response::error(&error),
         Err(_) => {
             // Docker sees this call as failed, so roll it back if it succeeds later.
@@ -123,7 +142,7 @@ async fn dispatch(driver: Arc<Driver>, path: &str, content: &[u8]) -> Value {
             response::error(&format!(
                 "the overlay agent did not complete the request within {} seconds: check \
                  `overlay status`, and try again",
-                RESPONSE_TIMEOUT.as_secs()
+                limit.as_secs()
             ))
         }
     }

@@ -15,9 +15,9 @@ use overlay_ebpf::abi::Vni;
 use serde_json::{Value, json};
 
 use super::{
-    DRIVER, Scope,
+    DRIVER,
     client::DockerNetwork,
-    protocol::{ADDRESS_SPACE, CreateNetwork, DockerId, PoolData, UNNAMED_LABEL},
+    protocol::{ADDRESS_SPACE, CreateNetwork, DockerId, PoolData, UNNAMED_LABEL, is_swarm_network},
 };
 use crate::{
     api::{
@@ -28,9 +28,6 @@ use crate::{
     daemon::agent::DOCKER_IPAM_LABEL,
 };
 
-/// The label of a cluster network that Docker Swarm created. The agent does not create such a
-/// network in Docker, because each Docker daemon of the swarm does so on demand.
-const SWARM_LABEL: &str = "overlay.swarm";
 /// Label that Docker Compose sets on a project's networks.
 const COMPOSE_PROJECT_LABEL: &str = "com.docker.compose.project";
 /// Driver option that the agent sets when it creates a Docker network for an existing cluster
@@ -70,7 +67,7 @@ impl DockerNetworkSpec {
     pub fn find_existing(
         &self,
         networks: &BTreeMap<Vni, ClusterNetwork>,
-        (scope, own): (Scope, &NodeId),
+        own: &NodeId,
     ) -> Result<Option<Vni>, ApiError> {
         if let Some(vni) = self.cluster_vni {
             return match networks.contains_key(&vni) {
@@ -83,10 +80,10 @@ impl DockerNetworkSpec {
         let subnets: BTreeSet<_> = self.pools.iter().map(|pool| pool.pool).collect();
         let found = networks
             .values()
-            .find(|network| subnets_of(network) == subnets);
+            .find(|network| !is_swarm_network(network) && subnets_of(network) == subnets);
         match found {
             Some(network) => self
-                .check_compatible(network, (scope, own))
+                .check_compatible(network, own)
                 .map(|()| Some(network.vni)),
             None => Ok(None),
         }
@@ -94,11 +91,7 @@ impl DockerNetworkSpec {
 
     /// Checks that an existing cluster network with the same subnets also matches the requested
     /// options.
-    fn check_compatible(
-        &self,
-        network: &ClusterNetwork,
-        (scope, own): (Scope, &NodeId),
-    ) -> Result<(), ApiError> {
+    fn check_compatible(&self, network: &ClusterNetwork, own: &NodeId) -> Result<(), ApiError> {
         let name = &network.name;
         let differs = |difference: &str| {
             ApiError::new(
@@ -145,7 +138,7 @@ impl DockerNetworkSpec {
         // Docker's own IPAM is acceptable if this host created the network earlier, and
         // `docker network rm` then removed it from this Docker daemon only.
         let created_here = network.labels.get(DOCKER_IPAM_LABEL) == Some(&own.to_string());
-        if scope == Scope::Local && !created_here && self.pools.iter().any(uses_docker_ipam) {
+        if !created_here && self.pools.iter().any(uses_docker_ipam) {
             return Err(ApiError::new(
                 Code::Conflict,
                 format!(
@@ -161,37 +154,8 @@ impl DockerNetworkSpec {
     }
 
     /// Builds the request that creates the cluster network under a placeholder name.
-    pub fn into_unnamed_request(mut self, scope: Scope) -> Result<NetworkCreate, ApiError> {
-        let is_default_pool = |pool: &&PoolData| {
-            scope == Scope::Local
-                && pool.address_space != ADDRESS_SPACE
-                && is_docker_default_pool(&pool.pool)
-        };
-        if let Some(pool) = self.pools.iter().find(is_default_pool) {
-            return Err(ApiError::new(
-                Code::BadRequest,
-                format!(
-                    "subnet {} is in the default range that every Docker daemon uses for its \
-                     local networks",
-                    pool.pool
-                ),
-                "specify another subnet, such as `--subnet 10.0.9.0/24`, or add `--ipam-driver \
-                 ovl` to have one allocated",
-            ));
-        }
-        let mut labels = BTreeMap::from([(UNNAMED_LABEL.to_owned(), self.id.as_str().to_owned())]);
-        if scope == Scope::Swarm {
-            if self.options.gateway == Some(true) {
-                return Err(ApiError::new(
-                    Code::BadRequest,
-                    "Docker Swarm assigns all addresses in its networks and leaves none for \
-                     gateways",
-                    "omit `--opt gateway`",
-                ));
-            }
-            self.connectivity.gateway = false;
-            labels.insert(SWARM_LABEL.into(), "true".into());
-        }
+    pub fn into_unnamed_request(self) -> Result<NetworkCreate, ApiError> {
+        let labels = BTreeMap::from([(UNNAMED_LABEL.to_owned(), self.id.as_str().to_owned())]);
         let labels = Labels::new(labels).and_then(|labels| self.connectivity.add_to_labels(labels));
         let labels = labels.and_then(|labels| self.options.label_services(labels));
         let name = NetworkName::new(format!("engine-{}", self.id.short()));
@@ -215,16 +179,6 @@ impl DockerNetworkSpec {
     }
 }
 
-/// Returns whether `subnet` is one that Docker picks when the user specifies none, according to
-/// Docker's built-in `default-address-pools`.
-fn is_docker_default_pool(subnet: &IpNet) -> bool {
-    let pools = [([172, 16, 0, 0], 12, 16), ([192, 168, 0, 0], 16, 20)];
-    pools.iter().any(|&(address, prefix, size)| {
-        let pool = IpNet::new_assert(address.into(), prefix);
-        pool.contains(subnet) && subnet.prefix_len() == size
-    })
-}
-
 /// Builds the error for a Docker network that has no corresponding cluster network.
 pub fn unknown_network(id: &DockerId) -> ApiError {
     ApiError::new(
@@ -240,10 +194,6 @@ pub fn is_compose_network(network: &ClusterNetwork, own: &NodeId) -> bool {
         && network.labels.get(DOCKER_IPAM_LABEL) == Some(&own.to_string())
 }
 
-pub fn is_swarm_network(network: &ClusterNetwork) -> bool {
-    network.labels.get(SWARM_LABEL).is_some()
-}
-
 /// Returns whether a Docker network uses this driver, directly or through the managed plugin that
 /// forwards calls to it.
 pub fn uses_overlay_driver(network: &DockerNetwork) -> bool {
@@ -252,12 +202,12 @@ pub fn uses_overlay_driver(network: &DockerNetwork) -> bool {
 
 /// Returns whether a Docker network has the same name and subnets as the cluster network.
 pub fn matches_cluster_network(network: &DockerNetwork, cluster: &ClusterNetwork) -> bool {
-    let configured = network.ipam.config.iter();
-    let subnets: BTreeSet<_> = configured.filter_map(|config| config.subnet).collect();
-    network.name == cluster.name.as_str() && subnets == subnets_of(cluster)
+    !is_swarm_network(cluster)
+        && network.name == cluster.name.as_str()
+        && network.subnets().collect::<BTreeSet<_>>() == subnets_of(cluster)
 }
 
-fn subnets_of(network: &ClusterNetwork) -> BTreeSet<IpNet> {
+pub fn subnets_of(network: &ClusterNetwork) -> BTreeSet<IpNet> {
     let subnets = network.subnets.values();
     subnets.map(|subnet| subnet.net()).collect()
 }
@@ -305,13 +255,7 @@ fn user_labels(labels: &Labels) -> impl Iterator<Item = (&str, &str)> {
     labels.iter().filter(|(key, _)| {
         !ConnectivityOptions::is_option_label(key)
             && !DeclaredPorts::LABELS.contains(key)
-            && ![
-                UNNAMED_LABEL,
-                SWARM_LABEL,
-                DOCKER_IPAM_LABEL,
-                INITIAL_SERVICES_LABEL,
-            ]
-            .contains(key)
+            && ![UNNAMED_LABEL, DOCKER_IPAM_LABEL, INITIAL_SERVICES_LABEL].contains(key)
     })
 }
 
@@ -323,7 +267,7 @@ pub fn named_request(
     own: &NodeId,
 ) -> Result<NetworkCreate, ApiError> {
     let mut labels = docker_network.labels.clone();
-    for key in [SWARM_LABEL, INITIAL_SERVICES_LABEL]
+    for key in [INITIAL_SERVICES_LABEL]
         .into_iter()
         .chain(DeclaredPorts::LABELS)
     {
@@ -336,7 +280,7 @@ pub fn named_request(
     }
     // Docker's built-in IPAM is unaware of other hosts. It assigns the lowest addresses first, so
     // the cluster allocates from the upper half for the other hosts.
-    let uses_docker_ipam = docker_network.ipam.driver != DRIVER && docker_network.scope != "swarm";
+    let uses_docker_ipam = docker_network.ipam.driver != DRIVER;
     if uses_docker_ipam {
         labels.insert(DOCKER_IPAM_LABEL.into(), own.to_string());
     }
@@ -384,20 +328,6 @@ fn upper_half(subnet: IpNet, range: Option<IpNet>) -> IpNet {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn docker_default_pools_are_recognized() {
-        for (subnet, expected) in [
-            ("172.18.0.0/16", true),
-            ("192.168.16.0/20", true),
-            ("172.18.5.0/24", false),
-            ("10.0.9.0/24", false),
-            ("fd00:9::/64", false),
-        ] {
-            let subnet = subnet.parse().unwrap();
-            assert_eq!(is_docker_default_pool(&subnet), expected, "{subnet}");
-        }
-    }
 
     #[test]
     fn other_hosts_get_the_upper_half_of_the_docker_ip_range() {

@@ -1,0 +1,84 @@
+//! The agent operations that the Docker Swarm integration uses.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use overlay_core::{
+    cluster::names::Labels,
+    dataplane::{desired::LocalEndpoint, objects::GRO_DEVICE},
+    service::row::{ClusterService, SWARM_SERVICE_LABEL},
+};
+use overlay_protocols::docker::is_swarm_network;
+use tokio::time::{sleep, timeout};
+
+use super::{DockerHandle, errors, lookup};
+use crate::{api::ApiError, kernel::endpoint_link, state::shared_ports::SharedPorts};
+
+/// The first release whose nodes make Swarm tasks the backends of their services.
+const MIN_RELEASE: (u32, u32) = (0, 6);
+/// Maximum time to wait until the reconciler has freed the VXLAN port for Docker.
+const SHARE_TIMEOUT: Duration = Duration::from_secs(4);
+const SHARE_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+impl DockerHandle {
+    /// Returns all services in the networks that belong to Docker Swarm.
+    pub(in crate::daemon) fn services_in_swarm_networks(
+        &self,
+    ) -> Result<Vec<ClusterService>, ApiError> {
+        let runtime = self.current.runtime()?;
+        let rows = lookup::visible_rows(&runtime);
+        let networks = lookup::visible_networks(&runtime).into_values();
+        let services = networks
+            .filter(is_swarm_network)
+            .flat_map(|network| ClusterService::in_network(&rows, network.vni));
+        Ok(services.collect())
+    }
+
+    /// Returns whether the cluster serves the virtual IP addresses and published ports of Swarm
+    /// services. That starts when all nodes are upgraded, and continues if an older node joins.
+    pub(in crate::daemon) fn serves_swarm_services(&self, existing: &[ClusterService]) -> bool {
+        let is_upgraded = self.current.runtime().is_ok_and(|runtime| {
+            let view = runtime.view();
+            let mut peers = view.peers.values();
+            peers.all(|peer| peer.contact.software.release() >= Some(MIN_RELEASE))
+        });
+        is_upgraded || (existing.iter()).any(|it| it.attributes.swarm_service().is_some())
+    }
+
+    /// Makes the endpoint of a task a backend of the Swarm service with the ID `service`.
+    pub(in crate::daemon) async fn add_to_swarm_service(
+        &self,
+        endpoint: &LocalEndpoint,
+        service: &str,
+    ) -> Result<(), ApiError> {
+        if endpoint.labels.get(SWARM_SERVICE_LABEL) == Some(service) {
+            return Ok(());
+        }
+        let mut labels = BTreeMap::from(endpoint.labels.clone());
+        labels.insert(SWARM_SERVICE_LABEL.to_owned(), service.to_owned());
+        let labels = Labels::new(labels).map_err(|error| ApiError::bad_request(&error))?;
+        let runtime = self.current.runtime()?;
+        let stored = runtime.relabel(endpoint.vni, &endpoint.name, labels).await;
+        stored.map_err(|error| errors::internal(&error))
+    }
+
+    /// Lets Docker's VXLAN devices use UDP port `port` if the cluster uses it too. Returns whether
+    /// this node has held the port exclusively until now.
+    pub(in crate::daemon) async fn share_vxlan_port(&self, port: u16) -> Result<bool, ApiError> {
+        let shared = SharedPorts::new(&self.directories.state);
+        let internal = |error| errors::internal(&error);
+        let own = self.current.runtime()?.view().settings.port;
+        if own != port || shared.contains(port).map_err(internal)? {
+            return Ok(false);
+        }
+        let was_exclusive = endpoint_link::interface_exists(GRO_DEVICE);
+        shared.add(port).map_err(internal)?;
+        // The reconciler polls the list of shared ports.
+        let replaced = async {
+            while endpoint_link::interface_exists(GRO_DEVICE) {
+                sleep(SHARE_POLL_INTERVAL).await;
+            }
+        };
+        let _timed_out = timeout(SHARE_TIMEOUT, replaced).await;
+        Ok(was_exclusive)
+    }
+}

@@ -1,0 +1,240 @@
+//! The Docker API requests that only the Docker Swarm integration needs.
+
+use std::net::{IpAddr, SocketAddr};
+
+use bytes::Bytes;
+use hyper::Method;
+use ipnet::IpNet;
+use overlay_core::address::port::PublishedPort;
+use serde::{Deserialize, de::IgnoredAny};
+use serde_json::json;
+use tokio::sync::Notify;
+
+use super::{BodyMode, DockerClient, JSON, Result, filter_query, or_default, parse_or_none};
+
+/// The labels that Docker sets on the container of a task.
+pub const SERVICE_ID_LABEL: &str = "com.docker.swarm.service.id";
+pub const SERVICE_NAME_LABEL: &str = "com.docker.swarm.service.name";
+pub const STACK_LABEL: &str = "com.docker.stack.namespace";
+
+/// This host's role in a swarm.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct SwarmInfo {
+    local_node_state: String,
+    #[serde(deserialize_with = "or_default")]
+    remote_managers: Vec<RemoteManager>,
+    /// `None` unless this host is a manager of the swarm.
+    pub cluster: Option<SwarmSettings>,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct RemoteManager {
+    #[serde(deserialize_with = "parse_or_none")]
+    addr: Option<SocketAddr>,
+}
+
+impl SwarmInfo {
+    pub fn is_active(&self) -> bool {
+        self.local_node_state == "active"
+    }
+
+    /// Returns the settings of the swarm if this host is one of its managers.
+    pub fn managed_swarm(&self) -> Option<&SwarmSettings> {
+        self.cluster.as_ref().filter(|it| !it.id.is_empty())
+    }
+
+    pub fn manager_addresses(&self) -> impl Iterator<Item = IpAddr> {
+        let managers = self.remote_managers.iter();
+        managers.filter_map(|manager| Some(manager.addr?.ip()))
+    }
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct SwarmSettings {
+    #[serde(rename = "ID")]
+    pub id: String,
+    /// The ranges from which the swarm allocates subnets. Empty for the default range.
+    #[serde(deserialize_with = "or_default")]
+    pub default_addr_pool: Vec<IpNet>,
+    /// The UDP port of Docker's own overlay networks, or 0 for the default port.
+    data_path_port: u16,
+}
+
+impl SwarmSettings {
+    pub const DEFAULT_VXLAN_PORT: u16 = 4789;
+
+    pub const fn vxlan_port(&self) -> u16 {
+        match self.data_path_port {
+            0 => Self::DEFAULT_VXLAN_PORT,
+            port => port,
+        }
+    }
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct SwarmService {
+    #[serde(rename = "ID")]
+    pub id: String,
+    pub version: ObjectVersion,
+    pub spec: ServiceSpec,
+    pub endpoint: ServiceEndpoint,
+    update_status: Option<Status>,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct ObjectVersion {
+    pub index: u64,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct ServiceSpec {
+    pub name: String,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct Status {
+    state: String,
+}
+
+/// The addresses and ports that the swarm has allocated to a service.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default)]
+pub struct ServiceEndpoint {
+    #[serde(rename = "Ports", deserialize_with = "or_default")]
+    ports: Vec<SwarmPort>,
+    #[serde(rename = "VirtualIPs", deserialize_with = "or_default")]
+    pub virtual_ips: Vec<VirtualIp>,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct SwarmPort {
+    protocol: String,
+    target_port: u32,
+    published_port: u32,
+    publish_mode: String,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default)]
+pub struct VirtualIp {
+    #[serde(rename = "NetworkID")]
+    pub network: String,
+    #[serde(rename = "Addr", deserialize_with = "parse_or_none")]
+    pub address: Option<IpNet>,
+}
+
+impl SwarmService {
+    /// Returns whether the swarm is replacing the service's tasks.
+    pub fn is_updating(&self) -> bool {
+        let state = self.update_status.as_ref().map(|it| it.state.as_str());
+        matches!(state, Some("updating" | "rollback_started"))
+    }
+
+    /// Returns the TCP and UDP ports that the service publishes on every node.
+    pub fn ingress_ports(&self) -> Vec<PublishedPort> {
+        let ports = self.endpoint.ports.iter();
+        ports
+            .filter(|port| port.publish_mode == "ingress")
+            .filter_map(|port| {
+                let (host, target) = (port.published_port, port.target_port);
+                format!("{host}:{target}/{}", port.protocol).parse().ok()
+            })
+            .collect()
+    }
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct SwarmTask {
+    #[serde(rename = "ID")]
+    pub id: String,
+    #[serde(rename = "ServiceID")]
+    pub service: String,
+    status: Status,
+    #[serde(deserialize_with = "or_default")]
+    networks_attachments: Vec<TaskAttachment>,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct TaskAttachment {
+    #[serde(deserialize_with = "or_default")]
+    addresses: Vec<IpNet>,
+}
+
+impl SwarmTask {
+    pub fn addresses(&self) -> impl Iterator<Item = IpAddr> {
+        let attachments = self.networks_attachments.iter();
+        attachments.flat_map(|it| &it.addresses).map(IpNet::addr)
+    }
+}
+
+impl DockerClient {
+    /// Costs Docker several child processes, so it must not be polled often.
+    pub async fn swarm_info(&self) -> Result<SwarmInfo> {
+        #[derive(Deserialize)]
+        struct Info {
+            #[serde(rename = "Swarm", default)]
+            swarm: SwarmInfo,
+        }
+        let info: Info = self.request(Method::GET, "/info", None).await?;
+        Ok(info.swarm)
+    }
+
+    /// Fails unless this host manages a swarm that has a leader.
+    pub async fn swarm_settings(&self) -> Result<SwarmSettings> {
+        self.request(Method::GET, "/swarm", None).await
+    }
+
+    pub async fn swarm_services(&self) -> Result<Vec<SwarmService>> {
+        self.request(Method::GET, "/services", None).await
+    }
+
+    /// Returns the tasks of these services that still run, although the swarm is stopping them.
+    pub async fn stopping_tasks(&self, services: &[&str]) -> Result<Vec<SwarmTask>> {
+        let filters = json!({"service": services, "desired-state": ["shutdown", "remove"]});
+        let path = format!("/tasks?{}", filter_query(&filters));
+        let mut tasks: Vec<SwarmTask> = self.request(Method::GET, &path, None).await?;
+        tasks.retain(|task| task.status.state == "running");
+        Ok(tasks)
+    }
+
+    /// Returns whether the managed plugin `name` is installed, even if it is disabled.
+    pub async fn has_plugin(&self, name: &str) -> Result<bool> {
+        #[derive(Deserialize)]
+        struct Plugin {
+            #[serde(rename = "Name")]
+            name: String,
+        }
+        let all: Option<Vec<Plugin>> = self.request(Method::GET, "/plugins", None).await?;
+        let mut all = all.into_iter().flatten();
+        Ok(all.any(|plugin| plugin.name.strip_suffix(":latest") == Some(name)))
+    }
+
+    /// Makes Docker register the drivers of all plugin sockets. That is a side effect of listing
+    /// the volumes (`GetAll` in moby's `pkg/plugins`).
+    pub async fn activate_plugin_sockets(&self) -> Result<()> {
+        let listed = self.request::<IgnoredAny>(Method::GET, "/volumes", None);
+        listed.await.map(drop)
+    }
+
+    /// Notifies `events` whenever a network, a Swarm service or a plugin changes. Returns when the
+    /// Docker daemon stops.
+    pub async fn follow_swarm_events(&self, events: &Notify) -> Result<()> {
+        let filters = json!({
+            "event": ["create", "update", "remove", "destroy", "enable"],
+            "type": ["network", "service", "plugin"],
+        });
+        let path = format!("/events?{}", filter_query(&filters));
+        let (content, mode) = ((JSON, Bytes::new()), BodyMode::Follow(events));
+        (self.exchange(Method::GET, &path, content, mode).await).map(drop)
+    }
+}

@@ -1,0 +1,152 @@
+//! Keeps Docker from allocating the subnets of the cluster's networks.
+//!
+//! Neither a Docker daemon nor a swarm can exclude a subnet from its pools. The agent therefore
+//! occupies the subnet with an unused Docker network, which is called a reservation.
+
+use ipnet::IpNet;
+use overlay_core::{
+    diagnostic::{ProblemCode, Subject},
+    network::{connectivity::ConnectivityOptions, networks::ClusterNetwork},
+};
+use serde_json::{Value, json};
+
+use super::{
+    DRIVER, Driver,
+    client::DockerNetwork,
+    policy_bypass::BRIDGE,
+    protocol::{is_swarm_network, is_unnamed},
+    translate::subnets_of,
+};
+use crate::{
+    api::status::{Problem, Severity},
+    daemon::agent::Networks,
+};
+
+/// The labels of a reservation, with the reserved subnet and the ID of the cluster that uses it.
+const SUBNET_LABEL: &str = "overlay.reserved";
+const CLUSTER_LABEL: &str = "overlay.reserved-for";
+
+/// Returns the subnet that `network` reserves for `cluster`, if it is such a reservation.
+pub fn reserved_subnet(network: &DockerNetwork, cluster: &str) -> Option<IpNet> {
+    let is_own = network.labels.get(CLUSTER_LABEL)? == cluster;
+    network
+        .labels
+        .get(SUBNET_LABEL)
+        .filter(|_| is_own)?
+        .parse()
+        .ok()
+}
+
+/// Builds the body of the Docker API request that reserves `subnet` in a swarm.
+pub fn swarm_request(subnet: IpNet, cluster: &str) -> Value {
+    json!({
+        "Name": format!("{DRIVER}-reserved-{}", subnet.to_string().replace(['.', '/'], "-")),
+        "CheckDuplicate": true,
+        "Driver": "overlay",
+        "IPAM": {"Driver": "default", "Config": [{"Subnet": subnet}]},
+        "Labels": {SUBNET_LABEL: subnet, CLUSTER_LABEL: cluster},
+    })
+}
+
+/// Like [`swarm_request`], but for one Docker daemon. The bridge has no address, so the host gets
+/// neither a route nor a NAT rule for the subnet.
+fn local_request(subnet: IpNet, cluster: &str) -> Value {
+    let mut request = swarm_request(subnet, cluster);
+    request["Driver"] = "bridge".into();
+    request["Options"] = json!({
+        "com.docker.network.bridge.inhibit_ipv4": "true",
+        "com.docker.network.bridge.enable_ip_masquerade": "false",
+    });
+    request
+}
+
+/// Returns whether `subnet` is one that Docker picks when the user specifies none, according to
+/// Docker's built-in `default-address-pools`.
+fn is_docker_default_pool(subnet: &IpNet) -> bool {
+    let pools = [([172, 16, 0, 0], 12, 16), ([192, 168, 0, 0], 16, 20)];
+    pools.iter().any(|&(address, prefix, size)| {
+        let pool = IpNet::new_assert(address.into(), prefix);
+        pool.contains(subnet) && subnet.prefix_len() == size
+    })
+}
+
+impl Driver {
+    /// Reserves the subnets that another Docker daemon took from its default pools, which all
+    /// daemons have in common. Returns a problem for each subnet that this daemon's egress needs.
+    pub(super) async fn reserve_local_pools(
+        &self,
+        networks: &Networks,
+        docker_networks: &[DockerNetwork],
+    ) -> Vec<Problem> {
+        let cluster = self.agent.cluster_id().unwrap_or_default();
+        let shared = networks.values();
+        let pools: Vec<_> = shared
+            .filter(|network| !is_swarm_network(network) && !is_unnamed(network))
+            .flat_map(|network| subnets_of(network).into_iter().map(move |it| (network, it)))
+            .filter(|(_, subnet)| is_docker_default_pool(subnet))
+            .collect();
+        let local = docker_networks.iter().filter(|it| !it.is_swarm());
+        for network in local.clone() {
+            if let Some(subnet) = reserved_subnet(network, &cluster)
+                && !pools.iter().any(|(_, used)| *used == subnet)
+                && let Err(error) = self.docker.remove_network(&network.id).await
+            {
+                tracing::debug!(%subnet, %error, "failed to remove the reservation of a subnet");
+            }
+        }
+        let mut problems = Vec::new();
+        for (network, subnet) in pools {
+            let holder =
+                (local.clone()).find(|it| it.ipam.driver != DRIVER && it.overlaps(&subnet));
+            match holder {
+                Some(holder) if holder.name == BRIDGE => problems.extend(bridge_problem(network)),
+                Some(_) => {}
+                // The user may be about to create the network again.
+                None if self.was_recently_removed(network.vni) => {}
+                None => {
+                    let request = local_request(subnet, &cluster);
+                    if let Err(error) = self.docker.create_network(&request).await {
+                        tracing::debug!(%subnet, %error, "failed to reserve a subnet in Docker");
+                    }
+                }
+            }
+        }
+        problems
+    }
+}
+
+/// Returns the problem of a network whose subnet Docker's gateway bridge has too, unless the
+/// network's containers do without that bridge.
+fn bridge_problem(network: &ClusterNetwork) -> Option<Problem> {
+    let connectivity = ConnectivityOptions::from_labels(&network.labels);
+    let name = &network.name;
+    (connectivity.allows_docker_egress(network.encrypted)).then(|| Problem {
+        severity: Severity::Warning,
+        code: ProblemCode::DOCKER_NETWORK_SUBNET_TAKEN,
+        subjects: vec![Subject::network(name)],
+        message: format!(
+            "containers cannot start in network {name} on this host, because Docker's bridge \
+             {BRIDGE} has the same subnet"
+        ),
+        remedy: format!("recreate network {name} with `--subnet` or `--ipam-driver {DRIVER}`"),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn docker_default_pools_are_recognized() {
+        for (subnet, expected) in [
+            ("172.18.0.0/16", true),
+            ("192.168.16.0/20", true),
+            ("172.18.5.0/24", false),
+            ("10.0.9.0/24", false),
+            ("fd00:9::/64", false),
+        ] {
+            let subnet = subnet.parse().unwrap();
+            assert_eq!(is_docker_default_pool(&subnet), expected, "{subnet}");
+        }
+    }
+}

@@ -1,0 +1,288 @@
+//! Applies the plan for a swarm, retries the steps that fail, and reports them.
+//!
+//! Every Swarm manager runs a controller, and all steps tolerate that. On a worker of the cluster,
+//! the controller changes nothing, and only reports the steps that no manager has applied.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::{Duration, Instant},
+};
+
+use overlay_core::{
+    cluster::names::Labels,
+    diagnostic::{ProblemCode, Subject},
+    service::row::SWARM_SERVICE_LABEL,
+};
+
+use super::{
+    drains::TaskDrainer,
+    plan::{Action, Snapshot, Step, plan, vni_conflicts},
+};
+use crate::{
+    api::{
+        ApiError, Code,
+        service::{ServiceCreate, ServiceUpdate},
+        status::{Problem, Severity},
+    },
+    daemon::docker::{
+        Driver,
+        client::{DockerClientError, swarm_queries::SwarmSettings},
+        protocol::DockerId,
+        reservations,
+    },
+};
+
+/// Interval between syncs while a service is changing or a step has just failed.
+const BUSY_INTERVAL: Duration = Duration::from_millis(400);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
+/// How long a step may fail before the status reports it. The tasks of a removed stack normally
+/// stop within this time.
+const REPORT_DELAY: Duration = Duration::from_secs(20);
+
+#[derive(Debug, Default)]
+pub struct Controller {
+    /// The steps of the last plan that have failed, by their goal.
+    failures: BTreeMap<String, Failure>,
+    /// The Swarm networks for which this controller has seen a cluster network.
+    applied: BTreeSet<DockerId>,
+    drainer: TaskDrainer,
+    problems: Vec<Problem>,
+}
+
+#[derive(Debug)]
+struct Failure {
+    action: Action,
+    error: ApiError,
+    since: Instant,
+    retry_at: Instant,
+}
+
+impl Controller {
+    pub fn problems(&self) -> &[Problem] {
+        &self.problems
+    }
+
+    /// Applies one plan. Returns the longest acceptable delay until the next sync.
+    pub async fn sync(
+        &mut self,
+        driver: &Driver,
+        swarm: &SwarmSettings,
+    ) -> Result<Duration, DockerClientError> {
+        let Some(snapshot) = read_snapshot(driver, swarm).await? else {
+            return Ok(BUSY_INTERVAL);
+        };
+        let subnets = snapshot.swarm_networks.iter().flat_map(|it| it.subnets());
+        (driver.agent.networks.swarm_subnets).send_replace(subnets.collect());
+        let is_manager = matches!(driver.agent.describe_managers_if_worker(), Ok(None));
+        let mut pause = MAX_RETRY_DELAY;
+        if is_manager && self.drainer.sync(driver, &snapshot).await {
+            pause = BUSY_INTERVAL;
+        }
+        let mut earlier = std::mem::take(&mut self.failures);
+        self.problems = vni_problems(driver, &snapshot);
+        let mut steps = plan(&snapshot);
+        // A worker cannot judge the reservations, because it does not see all networks.
+        steps.retain(|step| {
+            is_manager
+                || !matches!(
+                    step.action,
+                    Action::Reserve(_) | Action::RemoveReservation(_)
+                )
+        });
+        for step in steps {
+            let before = earlier.remove(&step.goal);
+            let failure = match before.filter(|it| it.action == step.action) {
+                Some(failure) if failure.retry_at > Instant::now() => failure,
+                before => match self.apply(driver, &snapshot, &step, is_manager).await {
+                    Ok(()) => {
+                        tracing::debug!(step = step.goal, "applied a change of Docker Swarm");
+                        pause = Duration::ZERO;
+                        continue;
+                    }
+                    Err(error) => Failure::new(step.action.clone(), error, before),
+                },
+            };
+            pause = pause.min(failure.retry_at.saturating_duration_since(Instant::now()));
+            self.problems.extend(failure.problem(&step));
+            self.failures.insert(step.goal, failure);
+        }
+        let ids = snapshot.swarm_networks.into_iter().map(|it| it.id);
+        let applied = ids
+            .filter(|id| self.applied.contains(id) || snapshot.known.by_id(id.as_str()).is_some());
+        self.applied = applied.collect();
+        Ok(pause)
+    }
+
+    async fn apply(
+        &self,
+        driver: &Driver,
+        snapshot: &Snapshot,
+        step: &Step,
+        is_manager: bool,
+    ) -> Result<(), ApiError> {
+        let (agent, network) = (&driver.agent, step.network.clone());
+        match step.action.clone() {
+            Action::Refuse(error) | Action::Wait(error) => Err(error),
+            Action::BindNetwork(id, vni) => {
+                let saved = driver.ids.set_network(&id, vni).await;
+                saved.map_err(|error| ApiError::from_error(Code::Internal, &error))
+            }
+            _ if !is_manager => Err(ApiError::new(
+                Code::NotManager,
+                "no manager of the overlay cluster has applied the change",
+                "make sure that one host with the plugin manages both the swarm and the overlay \
+                 cluster, and run `overlay status` there",
+            )),
+            Action::CreateNetwork(id, request) => {
+                if self.applied.contains(&id) {
+                    // An operator has run `overlay network rm`, which Docker must follow.
+                    match driver.docker.remove_network(&id).await {
+                        Ok(()) => return Ok(()),
+                        // Docker lists only its local copy of a network that the swarm has removed.
+                        Err(error) if error.is_not_found() => return Err(docker_error(error)),
+                        // A service still uses the network.
+                        Err(_) => {}
+                    }
+                }
+                agent.networks.create_network(request).await.map(drop)
+            }
+            Action::RemoveNetwork(id) => {
+                confirm_removal(driver, &id).await?;
+                // Another manager may have replaced the network with one of the same name.
+                match driver.known_networks()?.by_id(&id) {
+                    Some(network) => agent.networks.remove_found_network(network).await,
+                    None => Ok(()),
+                }
+            }
+            Action::Reserve(subnet) => {
+                let request = reservations::swarm_request(subnet, &snapshot.cluster_id);
+                (driver.docker.create_network(&request).await).map_err(docker_error)
+            }
+            Action::RemoveReservation(id) => {
+                (driver.docker.remove_network(&id).await).map_err(docker_error)
+            }
+            Action::CreateService {
+                vni,
+                name,
+                swarm_service,
+                address,
+            } => {
+                // The swarm reuses the addresses of stopped tasks, which their nodes still lease.
+                agent.current.runtime()?.reclaim_address(vni, address).await;
+                let selector = Labels::new([(SWARM_SERVICE_LABEL.into(), swarm_service)].into());
+                let request = ServiceCreate {
+                    name,
+                    network,
+                    addresses: vec![address],
+                    selector: selector.map_err(|error| ApiError::bad_request(&error))?,
+                    ..ServiceCreate::default()
+                };
+                agent.services.create_service(request).await.map(drop)
+            }
+            Action::SetPorts(name, ports) => {
+                let update = ServiceUpdate {
+                    published: Some(Vec::from_iter(ports)),
+                    ..ServiceUpdate::default()
+                };
+                (agent.services.update_service(network, name, update).await).map(drop)
+            }
+            Action::RemoveService(name) => agent.services.remove_service(network, name).await,
+        }
+    }
+}
+
+impl Failure {
+    /// The delay before the next attempt grows with the time for which the step has been failing.
+    fn new(action: Action, error: ApiError, before: Option<Self>) -> Self {
+        let now = Instant::now();
+        let since = before.map_or(now, |it| it.since);
+        let delay = ((now - since) / 8).clamp(BUSY_INTERVAL, MAX_RETRY_DELAY);
+        Self {
+            action,
+            error,
+            since,
+            retry_at: now + delay,
+        }
+    }
+
+    fn problem(&self, step: &Step) -> Option<Problem> {
+        let is_final = matches!(self.action, Action::Refuse(_));
+        (is_final || self.since.elapsed() > REPORT_DELAY).then(|| Problem {
+            severity: Severity::Warning,
+            code: ProblemCode::DOCKER_REQUEST_REFUSED,
+            subjects: vec![Subject::network(&step.network)],
+            message: format!("cannot {}: {}", step.goal, self.error.message),
+            remedy: self.error.remedy.clone(),
+        })
+    }
+}
+
+/// Returns `None` if the node has stopped.
+async fn read_snapshot(
+    driver: &Driver,
+    swarm: &SwarmSettings,
+) -> Result<Option<Snapshot>, DockerClientError> {
+    // Read the cluster first. Otherwise an object that another manager has created in between
+    // would look as if the swarm had removed it.
+    let (Ok(known), Ok(services), Some(cluster_id)) = (
+        driver.known_networks(),
+        driver.agent.services_in_swarm_networks(),
+        driver.agent.cluster_id(),
+    ) else {
+        return Ok(None);
+    };
+    let mut swarm_networks = driver.docker.networks().await?;
+    swarm_networks.retain(|network| network.is_swarm());
+    Ok(Some(Snapshot {
+        cluster_id,
+        known,
+        serves_services: driver.agent.serves_swarm_services(&services),
+        services,
+        swarm_networks,
+        swarm_services: driver.docker.swarm_services().await?,
+        // The host may have changed swarms since the settings were read.
+        swarm: match driver.docker.swarm_settings().await? {
+            current if current.id == swarm.id => current,
+            _ => return Ok(None),
+        },
+    }))
+}
+
+/// Checks again that the swarm has no network `id`. Docker omits the swarm's networks without an
+/// error while the swarm has no leader, so the check is enclosed by requests that would fail then.
+async fn confirm_removal(driver: &Driver, id: &str) -> Result<(), ApiError> {
+    let docker = &driver.docker;
+    let before = docker.swarm_settings().await.map_err(docker_error)?;
+    let networks = docker.networks().await.map_err(docker_error)?;
+    let after = docker.swarm_settings().await.map_err(docker_error)?;
+    match before.id == after.id && !networks.iter().any(|it| it.id.as_str() == id) {
+        true => Ok(()),
+        false => Err(ApiError::unavailable("Docker Swarm still has the network")),
+    }
+}
+
+fn vni_problems(driver: &Driver, snapshot: &Snapshot) -> Vec<Problem> {
+    let runtime = driver.agent.current.runtime();
+    if !runtime.is_ok_and(|it| it.view().settings.port == snapshot.swarm.vxlan_port()) {
+        return Vec::new();
+    }
+    let problems = vni_conflicts(snapshot).into_iter();
+    let problems = problems.map(|(docker, network)| Problem {
+        severity: Severity::Warning,
+        code: ProblemCode::NETWORK_VNI_SHARED,
+        subjects: vec![Subject::network(&network.name)],
+        message: format!(
+            "Docker's network {} has the same VNI and UDP port as network {}, so it loses \
+             traffic between hosts",
+            docker.name, network.name
+        ),
+        remedy: "recreate one of them with another VNI (`--opt \
+                 com.docker.network.driver.overlay.vxlanid_list=NUMBER`)"
+            .into(),
+    });
+    problems.collect()
+}
+
+fn docker_error(error: DockerClientError) -> ApiError {
+    ApiError::from_error(Code::Internal, &error)
+}

@@ -1,0 +1,172 @@
+//! Makes the networks and services of Docker Swarm work in the cluster.
+//!
+//! Docker's driver calls contain neither the names of Swarm networks nor any Swarm service.
+//! An agent on a manager of both the swarm and the cluster therefore reads them from the Docker API.
+//!
+//! | Module | Runs on | Purpose |
+//! |---|---|---|
+//! | [`identity`] | | Finds the cluster network of a Swarm network, without I/O |
+//! | [`plan`] | | Decides how to make the cluster match the swarm, without I/O |
+//! | [`controller`] | Swarm managers | Applies the plan, and reports the steps that fail |
+//! | [`drains`] | Swarm managers | Drains the tasks that the swarm is stopping |
+//! | [`driver_calls`] | All hosts | Handles the calls that arrive through the managed plugin |
+//! | [`tasks`] | All hosts | Makes local tasks the backends of their services |
+//! | [`host`] | All hosts | Keeps Docker's own networking and the driver `ovl` working |
+
+mod controller;
+mod drains;
+mod driver_calls;
+mod host;
+mod identity;
+mod plan;
+mod tasks;
+
+use std::{
+    convert::Infallible,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::{Duration, Instant},
+};
+
+use tokio::{
+    sync::{Notify, watch},
+    time::{sleep, timeout},
+};
+
+use self::{controller::Controller, host::HostSetup, tasks::TaskInputs};
+use super::{
+    DRIVER, Driver,
+    client::{DockerClientError, swarm_queries::SwarmInfo},
+};
+use crate::{api::status::Problem, daemon::agent::MembershipHandle};
+
+/// Interval between syncs when Docker reports no event, with and without the managed plugin.
+const RESYNC_INTERVAL: Duration = Duration::from_secs(5);
+const IDLE_INTERVAL: Duration = Duration::from_secs(30);
+/// Maximum age of the cached role of this host in a swarm.
+const INFO_TTL: Duration = Duration::from_secs(10);
+/// Minimum pause between syncs. It coalesces bursts of events.
+const EVENT_DELAY: Duration = Duration::from_millis(20);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// The state that the background task shares with the handlers of Docker's calls.
+#[derive(Debug, Default)]
+pub struct SwarmSignals {
+    /// Makes the background task sync immediately.
+    pub wake: Notify,
+    pub problems: watch::Sender<Vec<Problem>>,
+    /// Whether this node has held the VXLAN port exclusively, so that Docker may have failed to
+    /// create its ingress network.
+    had_exclusive_port: AtomicBool,
+}
+
+impl SwarmSignals {
+    fn on_port_shared(&self, was_exclusive: bool) {
+        self.had_exclusive_port
+            .fetch_or(was_exclusive, Ordering::Relaxed);
+    }
+}
+
+/// Follows this host's Docker daemon and its swarm until `stop` becomes true.
+pub async fn run(driver: Arc<Driver>, mut stop: watch::Receiver<bool>) {
+    let follow = async {
+        loop {
+            tokio::select! {
+                _stopped = driver.docker.follow_swarm_events(&driver.swarm.wake) => {}
+                never = Session::default().run(&driver) => match never {},
+            }
+            driver.set_swarm_problems(Vec::new());
+            sleep(RETRY_DELAY).await;
+        }
+    };
+    tokio::select! {
+        _ = stop.wait_for(|stop| *stop) => {}
+        () = follow => {}
+    }
+}
+
+/// The state for one run of the Docker daemon.
+#[derive(Default)]
+struct Session {
+    info: Option<(SwarmInfo, Instant)>,
+    membership: MembershipHandle,
+    host: HostSetup,
+    tasks: Option<TaskInputs>,
+    controller: Controller,
+}
+
+impl Session {
+    async fn run(mut self, driver: &Driver) -> Infallible {
+        let mut pause = IDLE_INTERVAL;
+        loop {
+            // The first notification means that the event stream is open.
+            if timeout(pause, driver.swarm.wake.notified()).await.is_ok() {
+                // The event may mean that this host has become a Swarm manager.
+                self.info
+                    .take_if(|(info, _)| info.managed_swarm().is_none());
+            }
+            sleep(EVENT_DELAY).await;
+            pause = match self.sync(driver).await {
+                Ok(pause) => pause,
+                Err(error) => {
+                    tracing::debug!(%error, "failed to read the state of Docker Swarm");
+                    self.info = None;
+                    RETRY_DELAY
+                }
+            };
+        }
+    }
+
+    /// Returns the delay until the next sync.
+    async fn sync(&mut self, driver: &Driver) -> Result<Duration, DockerClientError> {
+        let has_plugin = driver.docker.has_plugin(DRIVER).await?;
+        if has_plugin {
+            self.host.register_socket_driver(driver).await;
+        }
+        let membership = driver.agent.membership();
+        if !(membership.as_ref()).is_some_and(|it| it.ptr_eq(&self.membership)) {
+            self.controller = Controller::default();
+            driver.set_swarm_problems(Vec::new());
+        }
+        let Some(membership) = membership else {
+            return Ok(RETRY_DELAY);
+        };
+        self.membership = membership;
+        let (info, _) = match self.info.take() {
+            Some(cached) if cached.1.elapsed() < INFO_TTL => &*self.info.insert(cached),
+            _ => self
+                .info
+                .insert((driver.docker.swarm_info().await?, Instant::now())),
+        };
+        let mut problems = Vec::from_iter(self.host.share_vxlan_port(driver, info).await?);
+        let mut pause = IDLE_INTERVAL;
+        if has_plugin {
+            pause = RESYNC_INTERVAL;
+            driver.resync_tasks(&mut self.tasks).await;
+            problems.extend(host::unmanaged_problem(driver, info));
+        }
+        match info.managed_swarm().filter(|_| has_plugin) {
+            Some(swarm) => {
+                pause = pause.min(self.controller.sync(driver, swarm).await?);
+                problems.extend_from_slice(self.controller.problems());
+            }
+            None => self.controller = Controller::default(),
+        }
+        driver.set_swarm_problems(problems);
+        Ok(pause)
+    }
+}
+
+impl Driver {
+    fn set_swarm_problems(&self, problems: Vec<Problem>) {
+        let before = self.swarm.problems.send_replace(problems.clone());
+        for problem in problems.iter().filter(|it| !before.contains(it)) {
+            tracing::warn!("{}", problem.message);
+        }
+        if before != problems {
+            self.wake.notify_one();
+        }
+    }
+}
