@@ -2,6 +2,7 @@
 //! the newest supported Docker release.
 
 mod one_cluster;
+pub mod one_cluster_swarm;
 mod policies;
 
 use std::{
@@ -9,7 +10,6 @@ use std::{
     fs,
     io::{self, Write as _, stdout},
     net::{SocketAddr, TcpStream},
-    process::Command,
     thread,
     time::{Duration, Instant},
 };
@@ -343,120 +343,6 @@ fn normal_container_lifecycle_logs_only_at_debug_level() -> Result<()> {
     let new = log(before)?;
     ensure!(new.is_empty(), "{new:#?}");
     Ok(())
-}
-
-#[test]
-fn swarm_service_tasks_reach_each_other() -> Result<()> {
-    let (cluster, hosts) = two_hosts()?;
-    let manager = cluster.address(1)?.to_string();
-    hosts.docker(1, &["swarm", "init", "--advertise-addr", &manager])?;
-    let token = hosts.docker(1, &["swarm", "join-token", "-q", "worker"])?;
-    hosts.docker(2, &["swarm", "join", "--token", &token, &manager])?;
-    // Docker compresses and hashes the plugin's binary, so remove the debug information first.
-    let overlay = format!("{}/overlay", cluster.lab.directory().display());
-    let mut strip = Command::new("strip");
-    strip
-        .args(["-o", &overlay])
-        .arg(cluster.agent(1)?.release());
-    command::capture(&mut strip, SETTLE_TIMEOUT)?;
-    for node in [1, 2] {
-        // Docker expects the agent's files in `/run/overlay`, so bind-mount the test's run
-        // directory there.
-        let run = cluster.agent(node)?.run_dir();
-        command::capture(
-            hosts.command(node, "mkdir")?.args(["-p", "/run/overlay"]),
-            SETTLE_TIMEOUT,
-        )?;
-        let mut mount = hosts.command(node, "mount")?;
-        command::capture(
-            mount.arg("--bind").arg(run).arg("/run/overlay"),
-            SETTLE_TIMEOUT,
-        )?;
-        for _twice in 0..2 {
-            let mut enable = hosts.command(node, &overlay)?;
-            enable.env("OVERLAY_RUN_DIR", "/run/overlay");
-            let text = command::capture(enable.args(["docker", "enable-swarm"]), SETTLE_TIMEOUT)?;
-            ensure!(text.trim() == "ovl:latest", "{text}");
-        }
-    }
-    let create = ["network", "create", "-d", "ovl:latest", "--scope=swarm"];
-    hosts.docker(
-        1,
-        &[
-            &create[..],
-            &["--subnet=10.0.9.0/24", "--opt=publish=web:8000:80", "blue"],
-        ]
-        .concat(),
-    )?;
-    let service = [
-        "service",
-        "create",
-        "--detach",
-        "--no-resolve-image",
-        "--mode=global",
-        "--stop-signal=KILL",
-    ];
-    let of_blue = [
-        "--network=blue",
-        "--endpoint-mode=dnsrr",
-        "--name=web",
-        "box",
-        "httpd",
-        "-f",
-    ];
-    hosts.docker(1, &[&service[..], &of_blue].concat())?;
-    let task = |node| -> Result<String> {
-        eventually(SETTLE_TIMEOUT, || {
-            let running = hosts.api(node, "GET", "/containers/json", None)?;
-            let id = running[0]["Id"].as_str().map(str::to_owned);
-            id.with_context(|| hosts.log_tail(node).unwrap_or_default())
-        })
-    };
-    let tasks = [task(1)?, task(2)?];
-    eventually(SETTLE_TIMEOUT, || {
-        let found = hosts.exec(2, &tasks[1], &["nslookup", "tasks.web"])?;
-        let addresses: BTreeSet<_> = found
-            .split_whitespace()
-            .filter(|word| word.starts_with("10.0.9."))
-            .collect();
-        ensure!(addresses.len() == 2, "{found}");
-        for address in addresses {
-            ping(&hosts, 1, &tasks[0], address)?;
-        }
-        Ok(())
-    })?;
-    let shown = cluster.json(1, &["service", "inspect", "web"])?;
-    let address = shown[0]["addresses"][0].as_str().context("an address")?;
-    eventually(SETTLE_TIMEOUT, || {
-        let listed = cluster.overlay(2, &["service", "ls"])?;
-        let pinged = hosts.exec(2, &tasks[1], &["ping", "-c1", "web"])?;
-        ensure!(
-            listed.contains("2/2") && pinged.contains(&format!("from {address}")),
-            "{listed}{pinged}"
-        );
-        Ok(())
-    })?;
-    wait_for_published_port(&cluster)?;
-    // The network outlives the last container of its service. Only `docker network rm` deletes it.
-    hosts.docker(1, &["service", "rm", "web"])?;
-    for node in [1, 2] {
-        eventually(SETTLE_TIMEOUT, || {
-            let left = hosts.api(node, "GET", "/containers/json", None)?;
-            ensure!(left[0].is_null(), "{left}");
-            Ok(())
-        })?;
-    }
-    let networks = || cluster.overlay(1, &["network", "ls", "-q"]);
-    ensure!(networks()?.trim() == "blue", "{}", networks()?);
-    // Without `--attachable`, only Swarm services can use the network.
-    let (_, text) = hosts.docker_expect_failure(1, &["run", "--network=blue", "box", "true"])?;
-    ensure!(text.contains("not manually attachable"), "{text}");
-    hosts.docker(1, &["network", "rm", "blue"])?;
-    eventually(SETTLE_TIMEOUT, || {
-        let left = networks()?;
-        ensure!(left.trim().is_empty(), "{left}");
-        Ok(())
-    })
 }
 
 #[test]

@@ -17,6 +17,7 @@ mod encrypted_cluster;
 mod encrypted_demo;
 mod encrypted_diagnostics;
 mod encrypted_docker;
+mod encrypted_docker_swarm;
 mod encrypted_drift;
 mod encrypted_etcd;
 mod encrypted_fallback;

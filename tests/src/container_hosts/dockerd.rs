@@ -13,7 +13,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::{
-    host::{Host, Process, is_user_mode_linux, tune_go_runtime},
+    host::{Host, Process, tune_go_runtime},
     rootfs,
 };
 use crate::{
@@ -31,9 +31,6 @@ const CONTAINERD_SOCKET: &str = "/run/containerd/containerd.sock";
 
 /// The name of the test image, and the path of its archive in the daemon's root directory.
 const IMAGE: [&str; 2] = ["box", "/box.tar"];
-
-/// Container options for kernels without IPC namespaces.
-const NO_IPC_OPTIONS: [&str; 2] = ["--ipc=host", "--tmpfs=/dev/mqueue"];
 
 /// A Docker daemon and its containerd on a running host.
 #[derive(Debug)]
@@ -130,21 +127,16 @@ impl Dockerd {
         command
             .env_clear()
             .env("PATH", "/usr/sbin:/usr/bin")
-            .env("HOME", "/root");
+            .env("HOME", "/root")
+            // Otherwise Docker tries to pull the image of every Swarm task.
+            .env("DOCKER_SERVICE_PREFER_OFFLINE_IMAGE", "1");
         tune_go_runtime(&mut command);
         command
     }
 
     /// Runs the `docker` CLI and returns its output, whatever its exit status.
     pub fn docker(&self, host: &Host, arguments: &[&str]) -> Result<Output> {
-        let mut docker = self.command(host, "docker");
-        match arguments {
-            [verb @ ("create" | "run"), rest @ ..] if is_user_mode_linux() => {
-                docker.arg(verb).args(NO_IPC_OPTIONS).args(rest)
-            }
-            _ => docker.args(arguments),
-        };
-        command::run(&mut docker, DAEMON_TIMEOUT)
+        command::run(self.command(host, "docker").args(arguments), DAEMON_TIMEOUT)
     }
 
     /// Sends a request to the Docker API.

@@ -26,6 +26,7 @@ pub(crate) mod host;
 pub mod power;
 mod rootfs;
 mod runtimes;
+mod swarm;
 
 use std::{fs, iter, path::PathBuf, process::Command};
 

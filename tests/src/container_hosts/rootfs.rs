@@ -6,6 +6,7 @@
 
 use std::{
     fs::{self, File},
+    os::unix::fs::PermissionsExt as _,
     path::Path,
 };
 
@@ -40,6 +41,16 @@ const TMPFS_DIRS: [&str; 10] = [
     "var/tmp",
 ];
 
+/// A wrapper for runc that removes the IPC namespace from container specs, because user-mode Linux
+/// does not support it.
+const RUNC_WITHOUT_IPC: &str = r#"#!/bin/busybox sh
+for word; do
+  [ "$last" != --bundle ] || /bin/busybox sed -i 's/{"type":"ipc"[^}]*},//; s/,{"type":"ipc"[^}]*}//; s/"type":"mqueue"/"type":"tmpfs"/' "$word/config.json"
+  last=$word
+done
+exec /opt/runc "$@"
+"#;
+
 /// Creates the daemon's mount namespace, which exists as long as the returned file is open.
 /// `packages` holds the Docker release, and `disk` holds this host's persistent data.
 pub fn mount(host: &Host, packages: &Path, disk: &Path) -> Result<File> {
@@ -65,6 +76,9 @@ pub fn mount(host: &Host, packages: &Path, disk: &Path) -> Result<File> {
         for name in TMPFS_DIRS {
             host::mount_fs("tmpfs", root.join(name), "mode=755")?;
         }
+        if host::is_user_mode_linux() {
+            wrap_runc(&root).context("install the wrapper for runc")?;
+        }
         // The old `/run` is shared with the host. Without this step, unmounting the old root would
         // also unmount the host's `/run/netns`.
         mount_change(
@@ -79,4 +93,15 @@ pub fn mount(host: &Host, packages: &Path, disk: &Path) -> Result<File> {
         unmount(".", UnmountFlags::DETACH).context("leave this machine's root directory")?;
         File::open("/proc/thread-self/ns/mnt").context("open the mount namespace")
     })
+}
+
+/// Copies runc to `/opt`, and replaces it with [`RUNC_WITHOUT_IPC`].
+fn wrap_runc(root: &Path) -> Result<()> {
+    let (real, wrapper) = (root.join("opt/runc"), root.join("opt/runc-wrapper"));
+    let installed = root.join("usr/sbin/runc");
+    // A bind mount would not do, because runc executes itself through an overlay of its directory.
+    fs::copy(&installed, &real)?;
+    fs::write(&wrapper, RUNC_WITHOUT_IPC)?;
+    fs::set_permissions(&wrapper, fs::Permissions::from_mode(0o755))?;
+    Ok(mount_bind(&wrapper, &installed)?)
 }

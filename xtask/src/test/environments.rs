@@ -207,9 +207,13 @@ fn unsorted_environments(
     let (oldest, newest) = (kernels.iter().min().copied(), kernels.iter().max().copied());
     let guest = |flavour| move |kernel| TestEnvironment::Guest(flavour, kernel);
     match name {
-        // Only the newest kernel has netkit, and system calls that are fast enough for Kubernetes
-        // and Ansible.
-        "vm_netkit" | "counted_bridge" | "encrypted_kubernetes" | "encrypted_ansible" => {
+        // Only the newest kernel has netkit, and system calls that are fast enough for Kubernetes,
+        // Ansible and Docker Swarm.
+        "vm_netkit"
+        | "counted_bridge"
+        | "encrypted_kubernetes"
+        | "encrypted_ansible"
+        | "encrypted_docker_swarm" => {
             return vec![TestEnvironment::Guest(flavour, Kernel::Newest)];
         }
         // This module needs QEMU, because user-mode Linux has only one CPU and no NIC.

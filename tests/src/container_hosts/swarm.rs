@@ -1,0 +1,89 @@
+//! Forms a Docker Swarm on the hosts, and inspects its tasks.
+
+use std::{fs, process::Command};
+
+use anyhow::{Context as _, Result, ensure};
+
+use super::DockerHosts;
+use crate::{
+    cluster::{Cluster, SETTLE_TIMEOUT},
+    lab::{command, eventually},
+};
+
+impl DockerHosts {
+    /// Runs `overlay docker enable-swarm` on a node.
+    pub fn enable_swarm(&self, cluster: &Cluster, node: u32) -> Result<()> {
+        // Docker compresses and hashes the plugin's binary, so remove the debug information first.
+        let overlay = cluster.lab.directory().join("overlay");
+        if !overlay.exists() {
+            let mut strip = Command::new("strip");
+            strip
+                .arg("-o")
+                .arg(&overlay)
+                .arg(cluster.agent(node)?.release());
+            command::capture(&mut strip, SETTLE_TIMEOUT)?;
+        }
+        // Docker expects the agent's files in `/run/overlay`.
+        let expected = self.path(node, "/run/overlay")?;
+        if !expected.join("docker").exists() {
+            fs::create_dir_all(expected)?;
+            let mut mount = self.command(node, "mount")?;
+            mount
+                .arg("--bind")
+                .arg(cluster.agent(node)?.run_dir())
+                .arg("/run/overlay");
+            command::capture(&mut mount, SETTLE_TIMEOUT)?;
+        }
+        let socket = self.path(node, "/run/overlay/docker/swarm.sock")?;
+        eventually(SETTLE_TIMEOUT, || Ok(fs::metadata(&socket)?))?;
+        let mut enable = self.command(node, &overlay.display().to_string())?;
+        enable.env("OVERLAY_RUN_DIR", "/run/overlay");
+        let text = command::capture(enable.args(["docker", "enable-swarm"]), SETTLE_TIMEOUT)?;
+        ensure!(text.trim() == "ovl:latest", "{text}");
+        Ok(())
+    }
+
+    /// Creates a swarm on the first of `nodes`. The others join it as managers.
+    pub fn form_swarm(&self, cluster: &Cluster, nodes: &[u32]) -> Result<()> {
+        let (&leader, others) = nodes.split_first().context("no nodes")?;
+        let address = cluster.address(leader)?.to_string();
+        self.docker(leader, &["swarm", "init", "--advertise-addr", &address])?;
+        let token = self.docker(leader, &["swarm", "join-token", "-q", "manager"])?;
+        for &node in others {
+            self.docker(node, &["swarm", "join", "--token", &token, &address])?;
+        }
+        Ok(())
+    }
+
+    /// Runs `docker stack deploy` on a node, with `file` as the stack file.
+    pub fn deploy(&self, node: u32, stack: &str, file: &str) -> Result<()> {
+        fs::write(self.path(node, "/run/stack.yaml")?, file)?;
+        let deploy = [
+            "stack",
+            "deploy",
+            "--resolve-image=never",
+            "-c",
+            "/run/stack.yaml",
+            stack,
+        ];
+        self.docker(node, &deploy).map(drop)
+    }
+
+    /// Waits until a task of `service` runs on a node, and returns the ID of its container.
+    pub fn wait_for_task(&self, node: u32, service: &str) -> Result<String> {
+        eventually(SETTLE_TIMEOUT, || {
+            let running = self.api(node, "GET", "/containers/json", None)?;
+            let mut running = running.as_array().into_iter().flatten();
+            let task = running.find(|it| it["Labels"]["com.docker.swarm.service.name"] == service);
+            task.and_then(|it| Some(it["Id"].as_str()?.to_owned()))
+                .context("no task")
+        })
+        .with_context(|| {
+            let tasks = self.docker(node, &["service", "ps", "--no-trunc", service]);
+            format!(
+                "wait for {service} on node {node}: {}",
+                tasks.unwrap_or_default()
+            )
+        })
+    }
+}

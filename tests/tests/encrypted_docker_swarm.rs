@@ -1,0 +1,81 @@
+//! Tests the README's Docker Swarm commands on three hosts, with encryption.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Result, ensure};
+use overlay_tests::{
+    cluster::{Cluster, SETTLE_TIMEOUT, spec_with_containers},
+    container_hosts::{DockerHosts, DockerRelease},
+    ensure_invariant,
+    lab::eventually,
+};
+
+use crate::docker_driver::one_cluster_swarm::{SERVER, docker, get};
+
+const PAYLOAD: &str = "launch-code-0451";
+
+/// Waits until each host's published port reaches all three tasks. Every host is its own client,
+/// so the underlay carries only the hops between the hosts.
+fn wait_for_all_tasks(cluster: &Cluster) -> Result<()> {
+    (1..=3).try_for_each(|node| {
+        eventually(SETTLE_TIMEOUT, || {
+            let pages = (0..20).map(|_| get(cluster, (node, node), "/"));
+            let pages = pages.collect::<Result<BTreeSet<_>>>()?;
+            let is_complete = pages.len() == 3 && pages.iter().all(|it| it.starts_with(PAYLOAD));
+            ensure!(is_complete, "node {node}: {pages:?}");
+            Ok(())
+        })
+    })
+}
+
+#[test]
+fn swarm_service_stays_encrypted_through_a_rotation_and_a_change_of_leader() -> Result<()> {
+    let spec = spec_with_containers(&["a", "b", "c"]);
+    let (cluster, mut hosts) = DockerHosts::with_cluster(spec, &[DockerRelease::Newest])?;
+    for node in 1..=3 {
+        hosts.enable_swarm(&cluster, node)?;
+    }
+    // Only node 1 manages the cluster, and node 2 leads the swarm.
+    hosts.form_swarm(&cluster, &[2, 1, 3])?;
+    let capture = cluster.lab.capture()?;
+    docker(
+        &hosts,
+        2,
+        "network create --opt encrypted --driver ovl:latest my-net",
+        &[],
+    )?;
+    let create = "service create -d --no-resolve-image --mode=global --stop-signal=KILL \
+                  --network my-net --name web --publish 8000:80";
+    // The swarm's own traffic has TLS, so the payload must not appear there either.
+    let payload = format!("--env=V={PAYLOAD}");
+    docker(&hosts, 2, create, &[&payload, "box", "sh", "-c", SERVER])?;
+    wait_for_all_tasks(&cluster)?;
+    let (_, text) = hosts.docker_expect_failure(2, &["run", "--network=my-net", "box", "true"])?;
+    ensure!(text.contains("not manually attachable"), "{text}");
+
+    cluster.overlay(1, &["keys", "rotate"])?;
+    for _ in 0..20 {
+        get(&cluster, (3, 3), "/")?;
+    }
+    hosts.stop(2)?;
+    eventually(SETTLE_TIMEOUT, || {
+        let nodes = docker(&hosts, 1, "node ls", &[])?;
+        let leader = nodes.lines().find(|line| line.contains("Leader"));
+        ensure!(leader.is_some_and(|it| !it.contains("node-2")), "{nodes}");
+        Ok(())
+    })?;
+    hosts.start(2, &[])?;
+    wait_for_all_tasks(&cluster)?;
+    let task = hosts.wait_for_task(2, "web")?;
+    let page = hosts.exec(2, &task, &["wget", "-qO-", "web"])?;
+    ensure!(page.starts_with(PAYLOAD), "{page}");
+
+    let wire = capture.stop()?;
+    wire.check_complete()?;
+    ensure!(wire.esp_count() > 500, "{}", wire.summary());
+    ensure_invariant!(
+        wire.count_containing(PAYLOAD.as_bytes()) == 0,
+        "the payload is on the wire unencrypted"
+    );
+    Ok(())
+}
