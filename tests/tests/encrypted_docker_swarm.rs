@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
     cluster::{Cluster, SETTLE_TIMEOUT, spec_with_containers},
     container_hosts::{DockerHosts, DockerRelease},
@@ -16,7 +16,7 @@ const PAYLOAD: &str = "launch-code-0451";
 
 /// Waits until each host's published port reaches all three tasks. Every host is its own client,
 /// so the underlay carries only the hops between the hosts.
-fn wait_for_all_tasks(cluster: &Cluster) -> Result<()> {
+fn wait_for_all_tasks(cluster: &Cluster, hosts: &DockerHosts) -> Result<()> {
     (1..=3).try_for_each(|node| {
         eventually(SETTLE_TIMEOUT, || {
             let pages = (0..20).map(|_| get(cluster, (node, node), "/"));
@@ -24,6 +24,14 @@ fn wait_for_all_tasks(cluster: &Cluster) -> Result<()> {
             let is_complete = pages.len() == 3 && pages.iter().all(|it| it.starts_with(PAYLOAD));
             ensure!(is_complete, "node {node}: {pages:?}");
             Ok(())
+        })
+        .with_context(|| {
+            let inspect = ["service", "inspect", "--format=table", "web"];
+            let backends = cluster.overlay_allowing_problems(node, &inspect);
+            let tasks = docker(hosts, node, "service ps --no-trunc web", &[]);
+            let [backends, tasks] =
+                [backends, tasks].map(|it| it.unwrap_or_else(|it| it.to_string()));
+            format!("{backends}\n{tasks}\n{}", cluster.diagnostics())
         })
     })
 }
@@ -49,7 +57,7 @@ fn swarm_service_stays_encrypted_through_a_rotation_and_a_change_of_leader() -> 
     // The swarm's own traffic has TLS, so the payload must not appear there either.
     let payload = format!("--env=V={PAYLOAD}");
     docker(&hosts, 2, create, &[&payload, "box", "sh", "-c", SERVER])?;
-    wait_for_all_tasks(&cluster)?;
+    wait_for_all_tasks(&cluster, &hosts)?;
     let (_, text) = hosts.docker_expect_failure(2, &["run", "--network=my-net", "box", "true"])?;
     ensure!(text.contains("not manually attachable"), "{text}");
 
@@ -65,7 +73,7 @@ fn swarm_service_stays_encrypted_through_a_rotation_and_a_change_of_leader() -> 
         Ok(())
     })?;
     hosts.start(2, &[])?;
-    wait_for_all_tasks(&cluster)?;
+    wait_for_all_tasks(&cluster, &hosts)?;
     let task = hosts.wait_for_task(2, "web")?;
     let page = hosts.exec(2, &task, &["wget", "-qO-", "web"])?;
     ensure!(page.starts_with(PAYLOAD), "{page}");
