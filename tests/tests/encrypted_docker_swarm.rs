@@ -1,6 +1,6 @@
 //! Tests the README's Docker Swarm commands on three hosts, with encryption.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
@@ -13,12 +13,14 @@ use overlay_tests::{
 use crate::docker_driver::one_cluster_swarm::{SERVER, docker, get};
 
 const PAYLOAD: &str = "launch-code-0451";
+/// Three Docker daemons share the guest's only CPU, and need minutes to start a task on a busy host.
+const SWARM_TIMEOUT: Duration = SETTLE_TIMEOUT.saturating_mul(3);
 
 /// Waits until each host's published port reaches all three tasks. Every host is its own client,
 /// so the underlay carries only the hops between the hosts.
 fn wait_for_all_tasks(cluster: &Cluster, hosts: &DockerHosts) -> Result<()> {
     (1..=3).try_for_each(|node| {
-        eventually(SETTLE_TIMEOUT, || {
+        eventually(SWARM_TIMEOUT, || {
             let pages = (0..20).map(|_| get(cluster, (node, node), "/"));
             let pages = pages.collect::<Result<BTreeSet<_>>>()?;
             let is_complete = pages.len() == 3 && pages.iter().all(|it| it.starts_with(PAYLOAD));
@@ -66,7 +68,7 @@ fn swarm_service_stays_encrypted_through_a_rotation_and_a_change_of_leader() -> 
         get(&cluster, (3, 3), "/")?;
     }
     hosts.stop(2)?;
-    eventually(SETTLE_TIMEOUT, || {
+    eventually(SWARM_TIMEOUT, || {
         let nodes = docker(&hosts, 1, "node ls", &[])?;
         let leader = nodes.lines().find(|line| line.contains("Leader"));
         ensure!(leader.is_some_and(|it| !it.contains("node-2")), "{nodes}");

@@ -47,7 +47,12 @@ impl DockerHosts {
     pub fn form_swarm(&self, cluster: &Cluster, nodes: &[u32]) -> Result<()> {
         let (&leader, others) = nodes.split_first().context("no nodes")?;
         let address = cluster.address(leader)?.to_string();
-        self.docker(leader, &["swarm", "init", "--advertise-addr", &address])?;
+        // On a busy machine, the default of 5 seconds makes the swarm stop the tasks of live nodes.
+        let heartbeat = "--dispatcher-heartbeat=1m";
+        self.docker(
+            leader,
+            &["swarm", "init", heartbeat, "--advertise-addr", &address],
+        )?;
         let token = self.docker(leader, &["swarm", "join-token", "-q", "manager"])?;
         for &node in others {
             self.docker(node, &["swarm", "join", "--token", &token, &address])?;
