@@ -216,6 +216,10 @@ fn unsorted_environments(
         | "encrypted_docker_swarm" => {
             return vec![TestEnvironment::Guest(flavour, Kernel::Newest)];
         }
+        // Docker's own overlay driver needs IPVS.
+        "vm_docker_overlay" => {
+            return vec![TestEnvironment::Guest(Flavour::UserMode, Kernel::Ipvs)];
+        }
         // This module needs QEMU, because user-mode Linux has only one CPU and no NIC.
         "vm_cpu_steering" => return Vec::from_iter(newest.map(guest(Flavour::Debian))),
         _ => {}

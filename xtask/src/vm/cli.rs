@@ -60,6 +60,8 @@ pub enum KernelChoice {
     Newest,
     /// 6.12 with KASAN and symbols; user-mode Linux only, built on first use
     Kasan,
+    /// `newest` with IPVS, for Docker's overlay driver; user-mode Linux only, built on first use
+    Ipvs,
     /// The kernels of all stable Debian releases
     All,
 }
@@ -72,6 +74,7 @@ impl KernelChoice {
             Self::V6_12 => &[Kernel::V6_12],
             Self::Newest => &[Kernel::Newest],
             Self::Kasan => &[Kernel::Kasan],
+            Self::Ipvs => &[Kernel::Ipvs],
             Self::All => &Kernel::ALL,
         }
     }

@@ -26,10 +26,12 @@ pub enum Kernel {
     Newest,
     /// 6.12 with KASAN and symbols; user-mode Linux only, built on first use
     Kasan,
+    /// `newest` with IPVS, for Docker's overlay driver; user-mode Linux only, built on first use
+    Ipvs,
 }
 
 impl Kernel {
-    /// The kernels of stable Debian releases, oldest first. `Newest` and `Kasan` are not included.
+    /// The kernels of stable Debian releases, oldest first.
     pub const ALL: [Self; 2] = [Self::V6_1, Self::V6_12];
 
     /// Returns the name used on the command line and in messages.
@@ -39,6 +41,7 @@ impl Kernel {
             Self::V6_12 => "6.12",
             Self::Newest => "newest",
             Self::Kasan => "kasan",
+            Self::Ipvs => "ipvs",
         }
     }
 
@@ -46,7 +49,7 @@ impl Kernel {
     /// names. An empty string matches any version.
     pub(super) fn package_suffix(self) -> &'static str {
         match self {
-            Self::Newest => "",
+            Self::Newest | Self::Ipvs => "",
             Self::Kasan => Self::V6_12.version(),
             stable => stable.version(),
         }
@@ -57,7 +60,7 @@ impl Kernel {
         match self {
             Self::V6_1 => &["bookworm"],
             Self::V6_12 | Self::Kasan => &["bookworm-backports", "trixie"],
-            Self::Newest => &["sid"],
+            Self::Newest | Self::Ipvs => &["sid"],
         }
     }
 }
@@ -89,9 +92,9 @@ pub fn fetch(workspace: &Workspace, kernel: Kernel) -> Result<KernelImage> {
             std::env::consts::ARCH
         );
     }
-    if kernel == Kernel::Kasan {
+    if matches!(kernel, Kernel::Kasan | Kernel::Ipvs) {
         bail!(
-            "QEMU cannot run the kernel `kasan`, which exists only as user-mode Linux: use \
+            "QEMU cannot run the kernel `{kernel}`, which exists only as user-mode Linux: use \
              `cargo xtask vm --user-mode`, or select only tests that run in user-mode Linux"
         );
     }

@@ -64,7 +64,7 @@ pub fn start(
         .arg(format!("con2=null,fd:{}", channels.out.as_raw_fd()))
         .arg(format!("con3=null,fd:{}", channels.err.as_raw_fd()))
         .arg(format!("xtask.marker={marker}"));
-    if options.kernel == Kernel::Newest {
+    if matches!(options.kernel, Kernel::Newest | Kernel::Ipvs) {
         // seccomp intercepts the guest's system calls at lower cost. Older kernels do not support
         // this mode.
         kernel.arg("seccomp=on");

@@ -36,6 +36,7 @@ impl Recipe {
                 &["kernel.patch", "6.12.patch"],
             ),
             Kernel::Newest => (&["newest.config"], &["newest.patch"]),
+            Kernel::Ipvs => (&["newest.config", "ipvs.config"], &["newest.patch"]),
         };
         let mut config = read("kernel.config")?;
         for name in configs {
