@@ -382,9 +382,14 @@ fn long_lived_dns_client_socket_follows_resolver_attach_and_detach() {
         let socket = client(&opened, 0).await;
         let resolve_web_name = async || resolve_web(&socket).await;
         assert_eq!(resolve_web_name().await, "172.18.0.9");
+        // After two seconds, conntrack treats the UDP flow as a long-lived stream.
+        sleep(Duration::from_millis(2100)).await;
+        assert_eq!(resolve_web_name().await, "172.18.0.9");
         dns.attach(&netns, vni(4096), "a", WITH_EMBEDDED_DNS)
             .await
             .unwrap();
+        assert_eq!(resolve_web_name().await, "10.0.9.2");
+        sleep(Duration::from_millis(2100)).await;
         assert_eq!(resolve_web_name().await, "10.0.9.2");
         dns.detach(vni(4096), "a").await;
         assert_eq!(resolve_web_name().await, "172.18.0.9");
