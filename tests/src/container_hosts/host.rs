@@ -32,6 +32,16 @@ use crate::lab::{Netns, eventually};
 const TIMER_SLACK_NANOS: u64 = 2_000_000;
 const UML_TIMER_SLACK_NANOS: u64 = 10_000_000;
 
+/// A wrapper for `/opt/runc` that removes the IPC namespace from container specs, because user-mode
+/// Linux does not support it.
+pub const RUNC_WITHOUT_IPC: &str = r#"#!/bin/busybox sh
+for word; do
+  [ "$last" != --bundle ] || /bin/busybox sed -i 's/{"type":"ipc"[^}]*},//; s/,{"type":"ipc"[^}]*}//; s/"type":"mqueue"/"type":"tmpfs"/' "$word/config.json"
+  last=$word
+done
+exec /opt/runc "$@"
+"#;
+
 /// A simulated host. Dropping it kills all of its processes.
 #[derive(Debug)]
 pub struct Host {

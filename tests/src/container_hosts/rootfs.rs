@@ -41,16 +41,6 @@ const TMPFS_DIRS: [&str; 10] = [
     "var/tmp",
 ];
 
-/// A wrapper for runc that removes the IPC namespace from container specs, because user-mode Linux
-/// does not support it.
-const RUNC_WITHOUT_IPC: &str = r#"#!/bin/busybox sh
-for word; do
-  [ "$last" != --bundle ] || /bin/busybox sed -i 's/{"type":"ipc"[^}]*},//; s/,{"type":"ipc"[^}]*}//; s/"type":"mqueue"/"type":"tmpfs"/' "$word/config.json"
-  last=$word
-done
-exec /opt/runc "$@"
-"#;
-
 /// Creates the daemon's mount namespace, which exists as long as the returned file is open.
 /// `packages` holds the Docker release, and `disk` holds this host's persistent data.
 pub fn mount(host: &Host, packages: &Path, disk: &Path) -> Result<File> {
@@ -95,13 +85,13 @@ pub fn mount(host: &Host, packages: &Path, disk: &Path) -> Result<File> {
     })
 }
 
-/// Copies runc to `/opt`, and replaces it with [`RUNC_WITHOUT_IPC`].
+/// Copies runc to `/opt`, and replaces it with [`host::RUNC_WITHOUT_IPC`].
 fn wrap_runc(root: &Path) -> Result<()> {
     let (real, wrapper) = (root.join("opt/runc"), root.join("opt/runc-wrapper"));
     let installed = root.join("usr/sbin/runc");
     // A bind mount would not do, because runc executes itself through an overlay of its directory.
     fs::copy(&installed, &real)?;
-    fs::write(&wrapper, RUNC_WITHOUT_IPC)?;
+    fs::write(&wrapper, host::RUNC_WITHOUT_IPC)?;
     fs::set_permissions(&wrapper, fs::Permissions::from_mode(0o755))?;
     Ok(mount_bind(&wrapper, &installed)?)
 }

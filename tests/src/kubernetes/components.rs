@@ -6,7 +6,7 @@ use anyhow::Result;
 
 use super::{KubernetesRelease, SETTLE_TIMEOUT, api, machine::KubernetesHost, wait_until};
 use crate::{
-    container_hosts::host::is_user_mode_linux,
+    container_hosts::host::{RUNC_WITHOUT_IPC, is_user_mode_linux},
     lab::{command, eventually},
 };
 
@@ -63,16 +63,6 @@ const IMPORT_SCRIPT: &str =
 /// Completes the unpacked image. xtask omits the agent from the archive, which containerd hashes.
 const ADD_AGENT_SCRIPT: &str =
     "cp /opt/dist/overlay-agent /var/lib/containerd/*.overlayfs/snapshots/*/fs/usr/bin";
-
-/// A wrapper for runc that removes the IPC namespace from container specs, because user-mode Linux
-/// does not support it.
-const RUNC_WITHOUT_IPC: &str = r#"#!/bin/sh
-for word; do
-  [ "$last" != --bundle ] || sed -i 's/{"type":"ipc"[^}]*},//; s/,{"type":"ipc"[^}]*}//; s/"type":"mqueue"/"type":"tmpfs"/' "$word/config.json"
-  last=$word
-done
-exec /usr/sbin/runc.real "$@"
-"#;
 
 /// A script that fakes the CPU clock speed and the keyring sysctls, which kubelet reads and
 /// user-mode Linux lacks.
@@ -152,7 +142,7 @@ pub fn start_api_server(machine: &mut KubernetesHost, release: KubernetesRelease
 pub fn start_containerd(machine: &mut KubernetesHost, image_cache: &Path) -> Result<()> {
     machine.write("/etc/containerd/config.toml", CONTAINERD_CONFIG)?;
     if is_user_mode_linux() {
-        machine.shell("mv /usr/sbin/runc /usr/sbin/runc.real")?;
+        machine.shell("mv /usr/sbin/runc /opt/runc")?;
         machine.write("/usr/sbin/runc", RUNC_WITHOUT_IPC)?;
     }
     machine.shell(
