@@ -8,7 +8,9 @@ use overlay_tests::{
     lab::Lab,
 };
 
-use super::{UI_TIMEOUT, assert_layout_ok, mock_agent, mock_views, selector_for};
+use super::{
+    UI_TIMEOUT, assert_layout_ok, mock_activity::SWARM_HOSTS, mock_agent, mock_views, selector_for,
+};
 
 #[test]
 fn web_ui_cluster_map_is_readable_from_2_to_1000_hosts_on_any_screen() -> Result<()> {
@@ -46,7 +48,10 @@ fn web_ui_cluster_map_is_readable_from_2_to_1000_hosts_on_any_screen() -> Result
                 check_states_have_distinct_styles(&browser, &["encrypted", "plain"])?;
                 mock_views::check_small_cluster(&browser, &web.address)?;
             }
-            30 => check_states_have_distinct_styles(&browser, &["encrypted", "plain", "blocked"])?,
+            SWARM_HOSTS => {
+                check_states_have_distinct_styles(&browser, &["encrypted", "plain", "blocked"])?;
+                mock_views::check_swarm_service_is_one_box(&browser)?;
+            }
             1000 => {
                 check_navigation_with_a_thousand_hosts(&browser)?;
                 mock_views::check_hundreds_of_groups(&browser, &web.address)?;

@@ -21,6 +21,16 @@ const WEB: [End<'static>; 2] = [
     ("web-7d9c5b-bbbbb", "10.1.0.2"),
 ];
 const DATABASE: End<'static> = ("postgres-0", "10.1.0.3");
+/// The networks of a Swarm service, each with the endpoints of the service's two tasks.
+const SWARM_TASKS: [(&str, [End<'static>; 2]); 2] = [
+    ("shop", [("api-1-x1", "10.3.0.1"), ("api-2-x2", "10.3.0.2")]),
+    (
+        "backups",
+        [("api-1-x1", "10.3.1.1"), ("api-2-x2", "10.3.1.2")],
+    ),
+];
+/// The size of the cluster that has the Swarm service.
+pub const SWARM_HOSTS: usize = 30;
 const INTRUDER: End<'static> = (MALICIOUS_NAME, "10.1.0.23");
 
 fn flow(client: End<'_>, server: End<'_>, port: u16, rate: usize) -> Value {
@@ -45,6 +55,15 @@ pub fn flows(hosts: usize) -> Value {
         json!({"mode": "enforce", "direction": "ingress", "text": DENIED, "node": "node-1"});
     let mut flows = vec![denied, flow(WEB[1], ("", "203.0.113.8"), 443, 100)];
     flows.extend(WEB.map(|client| flow(client, DATABASE, 5432, 500_000)));
+    for (network, tasks) in SWARM_TASKS.into_iter().filter(|_| hosts == SWARM_HOSTS) {
+        flows.extend(tasks.map(|task| {
+            // The routing mesh reports the node through which an external client connects.
+            let mut flow = flow(("", "198.51.100.9"), task, 80, 1000);
+            flow["client"]["node"] = json!("node-1");
+            flow["network"] = json!(network);
+            flow
+        }));
+    }
     let generated = if hosts == 1000 { 5100 } else { 0 };
     for number in 0..generated {
         let [client, server] = [number % 400, (number + 1 + number / 400) % 400].map(|it| {
@@ -78,7 +97,13 @@ pub fn identities() -> Result<BTreeMap<IpAddr, AddressIdentity>> {
         ("statefulset.kubernetes.io/pod-name", DATABASE.0),
     ];
     let mut identities = BTreeMap::new();
-    for ((_, address), labels) in [(WEB[0], replica), (WEB[1], replica), (DATABASE, stateful)] {
+    let task = [
+        ("com.docker.stack.namespace", "store"),
+        ("com.docker.swarm.service.name", "store_api"),
+    ];
+    let tasks = SWARM_TASKS.into_iter().flat_map(|(_, tasks)| tasks);
+    let pods = [(WEB[0], replica), (WEB[1], replica), (DATABASE, stateful)];
+    for ((_, address), labels) in tasks.map(|it| (it, task)).chain(pods) {
         let identity = AddressIdentity {
             identity: Some(Identity::from_labels(labels)),
             ..AddressIdentity::default()
@@ -88,9 +113,9 @@ pub fn identities() -> Result<BTreeMap<IpAddr, AddressIdentity>> {
     Ok(identities)
 }
 
-pub fn services() -> Value {
+pub fn services(hosts: usize) -> Value {
     let connections = json!({"open": 0, "total": 0});
-    json!([{
+    let mut services = vec![json!({
         "name": "db", "network": "shop", "vni": 4096, "addresses": [SERVICE_ADDRESS], "ports": ["5432:5432/tcp"],
         "selector": {}, "affinity": "none",
         "backends": [
@@ -100,7 +125,17 @@ pub fn services() -> Value {
                 "reason": "not_listening", "message": BACKEND_MESSAGE, "connections": connections,
             },
         ],
-    }])
+    })];
+    for (network, tasks) in SWARM_TASKS.into_iter().filter(|_| hosts == SWARM_HOSTS) {
+        let backends = tasks.map(|(name, address)| {
+            json!({"endpoint": name, "node": "node-1", "addresses": [address], "state": "ready", "connections": connections})
+        });
+        services.push(json!({
+            "name": "store_api", "network": network, "vni": 4096, "addresses": [], "ports": [],
+            "selector": {}, "affinity": "none", "backends": backends,
+        }));
+    }
+    json!(services)
 }
 
 /// Returns 60 intervals with 8 Mbit/s each. The three intervals before the last have no data.

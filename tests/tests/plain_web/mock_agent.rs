@@ -283,7 +283,7 @@ impl MockCluster {
             ),
             (
                 "/v1/services",
-                to_api_json::<Vec<Service>>(mock_activity::services())?,
+                to_api_json::<Vec<Service>>(mock_activity::services(self.hosts))?,
             ),
             (
                 "/v1/flows",

@@ -207,3 +207,15 @@ pub fn check_hundreds_of_groups(browser: &Browser, address: &str) -> Result<()> 
     wait_for(browser, "#graph .card", &["app-333x"])?;
     assert_layout_ok(browser)
 }
+
+pub fn check_swarm_service_is_one_box(browser: &Browser) -> Result<()> {
+    browser.click("a[href='#dependencies']")?;
+    wait_for(browser, "#graph .line", &["Internet to store_api"])?;
+    let cards = browser.texts("#graph .card")?;
+    let count = |text: &str| cards.iter().filter(|it| it.contains(text)).count();
+    ensure!(
+        count("store_api") == 1 && count("198.51.100.9") == 0,
+        "{cards:?}"
+    );
+    browser.save_screenshot("swarm-dependencies")
+}
