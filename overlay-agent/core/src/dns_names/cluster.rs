@@ -46,6 +46,18 @@ impl ClusterNames {
         service.map_or(&[], |it| it.attributes.addresses.as_slice())
     }
 
+    /// Returns the virtual addresses of the services that have `alias` and a backend.
+    pub fn alias_addresses(&self, vni: Vni, alias: &str) -> Option<NameAddresses> {
+        let mut found = NameAddresses::default();
+        let ids = self.services.index().with_alias(vni, alias).into_iter();
+        for (service, backends) in ids.filter_map(|id| self.services.get(id)) {
+            if !backends.is_empty() {
+                found.reachable.extend(&service.attributes.addresses);
+            }
+        }
+        (!found.reachable.is_empty()).then_some(found)
+    }
+
     /// Adds the addresses of the remote endpoints that have `name` as their name or alias. For
     /// `tasks.NAME`, also adds the backends of the service. `kind` is the network's kind of path.
     pub fn add_addresses(&self, vni: Vni, kind: PathKind, name: &str, found: &mut NameAddresses) {

@@ -7,6 +7,9 @@
 //! The name of a [service](crate::service) resolves to the service's virtual addresses, and shadows
 //! endpoints with the same name. `tasks.NAME` resolves to the service's backends.
 //!
+//! The alias of a Docker Swarm service resolves here too, because Docker's DNS server keeps an alias
+//! that an update has moved to another service.
+//!
 //! Endpoints on nodes that are unreachable by gossip or over the data path are returned only if the
 //! name has no other endpoints, because their host may be down or behind a firewall.
 
@@ -184,11 +187,23 @@ impl DnsNames {
             .filter_map(|vni| self.networks.get_key_value(vni));
         let found =
             (networks.clone()).find_map(|(vni, zone)| self.find(*vni, zone, full_name.as_deref()?));
-        let qualified_lookup = || {
-            let mut named = networks.filter(|(_, zone)| name_equals_labels(&zone.name, &rest));
-            named.find_map(|(vni, zone)| self.find(*vni, zone, label.as_deref()?))
+        let alias_lookup = || {
+            let name = full_name.as_deref()?;
+            let in_network = |(vni, _): (&Vni, _)| self.cluster.alias_addresses(*vni, name);
+            let mut all = networks.clone().filter_map(in_network);
+            // Docker's DNS server decides between networks, because it knows their order.
+            all.next().filter(|_| all.next().is_none())
         };
-        match found.or_else(qualified_lookup) {
+        let qualified_lookup = || {
+            let label = label.as_deref()?;
+            let mut named =
+                (networks.clone()).filter(|(_, zone)| name_equals_labels(&zone.name, &rest));
+            named.find_map(|(vni, zone)| {
+                let found = self.find(*vni, zone, label);
+                found.or_else(|| self.cluster.alias_addresses(*vni, label))
+            })
+        };
+        match found.or_else(alias_lookup).or_else(qualified_lookup) {
             Some(addresses) => NameLookup::Found(addresses),
             // Never forward single-label names. While an endpoint is down, an upstream response
             // could otherwise redirect its traffic out of the overlay.
@@ -331,6 +346,22 @@ mod tests {
         }
     }
 
+    fn candidate(network: u32, endpoint: &EndpointRecord) -> BackendCandidate<'static> {
+        BackendCandidate {
+            network: vni(network),
+            backend: Backend {
+                node: id(2),
+                mac: endpoint.mac,
+                name: endpoint.name.clone(),
+                addresses: endpoint.ips.clone(),
+                readiness: None,
+            },
+            aliases: Vec::new(),
+            labels: Default::default(),
+            pending: (false, false),
+        }
+    }
+
     fn names(local: &[LocalEndpoint], announced: &[(u8, EndpointRecord)]) -> DnsNames {
         let view = view();
         let announced = announced
@@ -456,20 +487,7 @@ mod tests {
         log::write(&mut view.rows, 1, write, |_| true).unwrap();
         let mut services = ServiceBackends::default();
         services.sync_with_view(&view);
-        let candidate = BackendCandidate {
-            network: vni(BLUE),
-            backend: Backend {
-                node: id(2),
-                mac: endpoint.mac,
-                name: endpoint.name.clone(),
-                addresses: endpoint.ips.clone(),
-                readiness: None,
-            },
-            aliases: Vec::new(),
-            labels: Default::default(),
-            pending: (false, false),
-        };
-        services.select_on(id(2), [candidate].into_iter());
+        services.select_on(id(2), [candidate(BLUE, &endpoint)].into_iter());
         let mut names = names(&[local(BLUE, "web", 1)], &[(2, endpoint)]);
         names.cluster.services = SelectedBackends::clone(&services);
         assert_eq!(
@@ -479,6 +497,44 @@ mod tests {
         let backends = NameLookup::Found(vec![ip(BLUE, 2, 1)]);
         assert_eq!(find(&names, &[BLUE], "tasks.web"), backends);
         assert_eq!(names.cluster.name_of(vni(BLUE), address), Some("web"));
+    }
+
+    #[test]
+    fn alias_resolves_to_the_services_that_have_it_and_a_backend() {
+        let (mut view, mut services) = (view(), ServiceBackends::default());
+        let mut names = names(&[local(BLUE, "a", 1), local(GREEN, "a", 1)], &[]);
+        let all = [(BLUE, "old"), (BLUE, "new"), (BLUE, "idle"), (GREEN, "db")];
+        let mut set_aliases = |aliases: [&str; 4]| {
+            for ((network, name), (host, alias)) in all.into_iter().zip((1..).zip(aliases)) {
+                let service = ClusterService {
+                    network: vni(network),
+                    name: name.into(),
+                    attributes: ServiceAttributes {
+                        addresses: vec![ip(network, 200, host)],
+                        aliases: [alias.to_owned()].into(),
+                        ..ServiceAttributes::default()
+                    },
+                };
+                let write = service.to_row_write(&view.rows);
+                log::write(&mut view.rows, 1, write, |_| true).unwrap();
+            }
+            services.sync_with_view(&view);
+            let served = (1..).zip(all).filter(|(_, (_, name))| *name != "idle");
+            let candidates = served
+                .map(|(host, (network, name))| candidate(network, &remote(network, name, 2, host)));
+            services.select_on(id(2), Vec::from_iter(candidates).into_iter());
+            SelectedBackends::clone(&services)
+        };
+        let found = |hosts: &[u8]| {
+            NameLookup::Found(Vec::from_iter(hosts.iter().map(|it| ip(BLUE, 200, *it))))
+        };
+        names.cluster.services = set_aliases(["live", "live", "live", "other"]);
+        assert_eq!(find(&names, &[BLUE, GREEN], "Live"), found(&[2, 1]));
+        names.cluster.services = set_aliases(["other", "live", "live", "live"]);
+        assert_eq!(find(&names, &[BLUE], "live"), found(&[2]));
+        assert_eq!(find(&names, &[BLUE, GREEN], "live"), NameLookup::NotFound);
+        let qualified = format!("live.net-{BLUE}");
+        assert_eq!(find(&names, &[BLUE, GREEN], &qualified), found(&[2]));
     }
 
     #[test]

@@ -24,6 +24,8 @@ pub struct ServiceIndex {
     rows: Rows,
     services: SharedMap<ServiceId, Arc<ClusterService>>,
     by_address: SharedSet<(NetworkAddress, CompactString)>,
+    /// Each alias, with the service that has it.
+    by_alias: SharedSet<(CompactString, ServiceId)>,
     /// The first address of each run of consecutive service addresses, and the address after it.
     run_edges: SharedSet<(Vni, Family, u128)>,
     /// The services that have published ports.
@@ -79,12 +81,18 @@ impl ServiceIndex {
             for address in &old.attributes.addresses {
                 self.set_address(id, *address, false);
             }
+            for alias in &old.attributes.aliases {
+                self.by_alias.remove(&(alias.into(), id.clone()));
+            }
             self.published.remove(id);
             self.map_entries = self.map_entries - old.attributes.max_map_entries();
         }
         if let Some(new) = new {
             for address in &new.attributes.addresses {
                 self.set_address(id, *address, true);
+            }
+            for alias in &new.attributes.aliases {
+                self.by_alias.insert((alias.into(), id.clone()));
             }
             if !new.attributes.published.is_empty() {
                 self.published.insert(id.clone());
@@ -133,6 +141,13 @@ impl ServiceIndex {
     pub fn at(&self, address: NetworkAddress) -> impl Iterator<Item = &Arc<ClusterService>> {
         let names = self.by_address.group(address, |it| it.0);
         names.filter_map(move |(_, name)| self.get(&(address.0, name.clone())))
+    }
+
+    /// Returns the services of `network` that have the lower-case `alias`.
+    pub fn with_alias(&self, network: Vni, alias: &str) -> Vec<&ServiceId> {
+        let position = |it: &(CompactString, ServiceId)| (&*it.0, it.1.0).cmp(&(alias, network));
+        let entries = self.by_alias.group(Ordering::Equal, position);
+        entries.map(|(_, id)| id).collect()
     }
 
     /// Returns the lowest service address in `block`.

@@ -53,6 +53,8 @@ pub struct ServiceAttributes {
     pub publish_on: Labels,
     #[serde(deserialize_with = "HealthCheck::deserialize_or_none")]
     pub health: HealthCheck,
+    /// The network aliases of a Docker Swarm service, in lower case. Services may share an alias.
+    pub aliases: BTreeSet<String>,
 }
 
 impl ServiceAttributes {

@@ -2,10 +2,9 @@
 //!
 //! A service without clients is not a problem, because it may be created before its containers.
 
-use std::collections::BTreeSet;
-
 use overlay_core::{
     diagnostic::{ProblemCode, REMEDY, Subject},
+    node::NodeMachine,
     service::selection::BackendReason,
 };
 use overlay_ebpf::abi::DropReason;
@@ -28,7 +27,7 @@ pub(super) fn problems(runtime: &NodeRuntime, drops: &[Drop]) -> Vec<Problem> {
         return Vec::new();
     }
     // The drop counters name no service, but a refused client needs an endpoint or a gateway here.
-    let hosted = BTreeSet::from_iter(runtime.endpoints().into_iter().map(|it| it.vni));
+    let hosted = runtime.read(NodeMachine::hosted_networks);
     let services: Vec<Service> = runtime.services(&ConnectionCounts::default(), |it| {
         hosted.contains(&it.network)
     });

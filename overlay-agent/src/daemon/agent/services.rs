@@ -1,6 +1,11 @@
 //! API handlers that list, create, update and remove services.
 
-use std::{collections::BTreeSet, net::Ipv4Addr, slice, sync::Arc};
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, Ipv4Addr},
+    slice,
+    sync::Arc,
+};
 
 use overlay_core::{
     cluster::{
@@ -48,6 +53,15 @@ use crate::{
 /// Maximum number of attempts to allocate a service address. An attempt fails if a node leases the
 /// address, or another manager allocates it, concurrently.
 const MAX_ALLOCATION_ATTEMPTS: u32 = 8;
+
+/// The constraints on the addresses of a service.
+#[derive(Default)]
+struct AddressChoice {
+    requested: Vec<IpAddr>,
+    avoided: BTreeSet<IpAddr>,
+    /// The stored service of the same name, or `None` if the service is new.
+    replaced: Option<ClusterService>,
+}
 
 /// Handles the API calls for services.
 pub struct ServiceApi {
@@ -100,7 +114,7 @@ impl ServiceApi {
         request: ServiceCreate,
     ) -> Result<Service, ApiError> {
         let runtime = self.current.runtime()?;
-        let manager = require_manager(&runtime)?;
+        require_manager(&runtime)?;
         let network = find_network(&runtime, &request.network)?;
         check_ranges_supported(&runtime, &request.ports)?;
         for address in &request.addresses {
@@ -118,15 +132,65 @@ impl ServiceApi {
                 published: request.published.into_iter().collect(),
                 publish_on: request.publish_on,
                 health: request.health,
+                aliases: BTreeSet::new(),
             },
         };
         check_published(&runtime, slice::from_ref(&service))?;
+        let choice = AddressChoice {
+            requested: request.addresses,
+            ..AddressChoice::default()
+        };
+        self.write_with_addresses(&runtime, &network, &mut service, choice)
+            .await?;
+        wait_until_applied(&runtime, &service, true).await;
+        Ok(with_backends(
+            &runtime,
+            &network,
+            &service,
+            &ConnectionCounts::default(),
+        ))
+    }
+
+    /// Replaces those addresses of `service` that are in `avoided` with free ones.
+    pub(in crate::daemon) async fn move_service(
+        &self,
+        network: String,
+        name: &str,
+        avoided: BTreeSet<IpAddr>,
+    ) -> Result<(), ApiError> {
+        let runtime = self.current.runtime()?;
+        let (network, mut service) =
+            find_service(&runtime, &visible_rows(&runtime), &network, name)?;
+        let mut requested = service.attributes.addresses.clone();
+        requested.retain(|it| !avoided.contains(it));
+        let choice = AddressChoice {
+            requested,
+            avoided,
+            replaced: Some(service.clone()),
+        };
+        self.write_with_addresses(&runtime, &network, &mut service, choice)
+            .await?;
+        wait_until_applied(&runtime, &service, true).await;
+        Ok(())
+    }
+
+    /// Allocates the addresses of `service`, and stores it.
+    async fn write_with_addresses(
+        &self,
+        runtime: &NodeRuntime,
+        network: &ClusterNetwork,
+        service: &mut ClusterService,
+        choice: AddressChoice,
+    ) -> Result<(), ApiError> {
+        let manager = require_manager(runtime)?;
         let _guard = self.service_address_lock.lock().await;
-        let (mut used, mut has_endpoint_addresses) = (BTreeSet::new(), false);
+        let (mut used, mut has_endpoint_addresses) = (choice.avoided, false);
         for attempt in 1.. {
             let write = manager.with_log(|log| {
                 let log = log.ok_or_else(ApiError::not_member)?;
-                if ClusterService::by_name(log.rows(), network.vni, &service.name).is_some() {
+                if ClusterService::by_name(log.rows(), network.vni, &service.name)
+                    != choice.replaced
+                {
                     return Err(ApiError::new(
                         Code::Conflict,
                         format!(
@@ -136,14 +200,9 @@ impl ServiceApi {
                         "use `overlay service update` to change it",
                     ));
                 }
-                let (services, requested) = (manager.service_index(log), &request.addresses);
-                let addresses = admission::allocate_addresses(
-                    log,
-                    &services,
-                    &network,
-                    requested,
-                    used.clone(),
-                );
+                let (services, requested) = (manager.service_index(log), &choice.requested);
+                let addresses =
+                    admission::allocate_addresses(log, &services, network, requested, used.clone());
                 service.attributes.addresses = addresses.map_err(service_error)?;
                 Ok(service.to_row_write(log.rows()))
             })?;
@@ -155,7 +214,7 @@ impl ServiceApi {
                 has_endpoint_addresses = true;
                 continue;
             }
-            check_rows_supported(&runtime)?;
+            check_rows_supported(runtime)?;
             let Err(error) = runtime.upstream.propose(Command::WriteRows(write)).await else {
                 break;
             };
@@ -164,21 +223,13 @@ impl ServiceApi {
                     ServiceError::Taken { address, .. }
                     | ServiceError::Floating { address, .. }
                     | ServiceError::Leased { address, .. },
-                ))) if attempt < MAX_ALLOCATION_ATTEMPTS
-                    && !request.addresses.contains(address) =>
-                {
+                ))) if attempt < MAX_ALLOCATION_ATTEMPTS && !choice.requested.contains(address) => {
                     used.insert(*address)
                 }
                 _ => return Err(error.into()),
             };
         }
-        wait_until_applied(&runtime, &service, true).await;
-        Ok(with_backends(
-            &runtime,
-            &network,
-            &service,
-            &ConnectionCounts::default(),
-        ))
+        Ok(())
     }
 
     /// Creates the missing services among those that the network declares with `--opt service`.
@@ -222,6 +273,21 @@ impl ServiceApi {
         name: String,
         update: ServiceUpdate,
     ) -> Result<Service, ApiError> {
+        let (network, service) = self.apply_update(network, name, update).await?;
+        let runtime = self.current.runtime()?;
+        // Use the blocking pool, because counting connections reads the whole BPF connection table.
+        let described =
+            spawn_blocking(move || describe_service(&runtime, &network, &service)).await;
+        described.unwrap_or_else(|error| Err(errors::internal(&error)))
+    }
+
+    /// Like [`Self::update_service`], but does not read the service's backends and connections.
+    pub(in crate::daemon) async fn apply_update(
+        &self,
+        network: String,
+        name: String,
+        update: ServiceUpdate,
+    ) -> Result<(ClusterNetwork, ClusterService), ApiError> {
         let runtime = self.current.runtime()?;
         require_manager(&runtime)?;
         let rows = visible_rows(&runtime);
@@ -267,10 +333,37 @@ impl ServiceApi {
         write_rows(&runtime, write.clone()).await?;
         wait_until_written(&runtime, &service, &write).await;
         wait_until_applied(&runtime, &service, true).await;
-        // Use the blocking pool, because counting connections reads the whole BPF connection table.
-        let described =
-            spawn_blocking(move || describe_service(&runtime, &network, &service)).await;
-        described.unwrap_or_else(|error| Err(errors::internal(&error)))
+        Ok((network, service))
+    }
+
+    /// Drains the backend that has `address`, and does not wait until this node has applied that.
+    pub(in crate::daemon) async fn drain_backend(
+        &self,
+        service: &ClusterService,
+        address: IpAddr,
+    ) -> Result<(), ApiError> {
+        let runtime = self.current.runtime()?;
+        let update = ServiceUpdate {
+            drain: vec![address.to_string()],
+            ..ServiceUpdate::default()
+        };
+        let write = drain_changes(&runtime, &visible_rows(&runtime), service, &update)?;
+        write_rows(&runtime, write).await
+    }
+
+    pub(in crate::daemon) async fn set_aliases(
+        &self,
+        network: String,
+        name: &str,
+        aliases: BTreeSet<String>,
+    ) -> Result<(), ApiError> {
+        let runtime = self.current.runtime()?;
+        let rows = visible_rows(&runtime);
+        let (_, mut service) = find_service(&runtime, &rows, &network, name)?;
+        service.attributes.aliases = aliases;
+        write_rows(&runtime, service.to_row_write(&rows)).await?;
+        wait_until_applied(&runtime, &service, true).await;
+        Ok(())
     }
 
     pub(in crate::daemon) async fn remove_service(
