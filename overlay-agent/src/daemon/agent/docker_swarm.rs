@@ -1,10 +1,14 @@
 //! The agent operations that the Docker Swarm integration uses.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use overlay_core::{
     cluster::names::Labels,
-    dataplane::{desired::LocalEndpoint, objects::GRO_DEVICE},
+    dataplane::{desired::LocalEndpoint, objects::GRO_DEVICE, routing::service_table::ServiceId},
+    replicated::row_error::check_min_release,
     service::row::{ClusterService, SWARM_SERVICE_LABEL},
 };
 use overlay_protocols::docker::is_swarm_network;
@@ -35,13 +39,36 @@ impl DockerHandle {
 
     /// Returns whether the cluster serves the virtual IP addresses and published ports of Swarm
     /// services. That starts when all nodes are upgraded, and continues if an older node joins.
-    pub(in crate::daemon) fn serves_swarm_services(&self, existing: &[ClusterService]) -> bool {
+    pub(in crate::daemon) fn serves_swarm_services(&self) -> bool {
         let is_upgraded = self.current.runtime().is_ok_and(|runtime| {
             let view = runtime.view();
-            let mut peers = view.peers.values();
-            peers.all(|peer| peer.contact.software.release() >= Some(MIN_RELEASE))
+            let releases = view
+                .peers
+                .values()
+                .map(|it| (&it.name, &it.contact.software));
+            check_min_release(releases, MIN_RELEASE).is_ok()
         });
-        is_upgraded || (existing.iter()).any(|it| it.attributes.swarm_service().is_some())
+        let is_of_swarm = |it: &ClusterService| it.attributes.swarm_service().is_some();
+        is_upgraded
+            || (self.services_in_swarm_networks()).is_ok_and(|it| it.iter().any(is_of_swarm))
+    }
+
+    /// Returns the services in Swarm networks that select their backends by name, which users have
+    /// created.
+    pub(in crate::daemon) fn named_swarm_services(&self) -> BTreeSet<ServiceId> {
+        let Ok(runtime) = self.current.runtime() else {
+            return BTreeSet::new();
+        };
+        let (view, services) = (
+            runtime.view(),
+            runtime.read(|it| it.services().index().clone()),
+        );
+        let networks = view.networks.values().filter(|it| is_swarm_network(it));
+        let all = networks.flat_map(|network| services.in_network(network.vni));
+        let is_named = |id: &&ServiceId| {
+            (services.get(id)).is_some_and(|it| it.attributes.selector.is_empty())
+        };
+        all.filter(is_named).cloned().collect()
     }
 
     /// Makes the endpoint of a task a backend of the Swarm service with the ID `service`.

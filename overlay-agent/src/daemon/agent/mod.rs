@@ -112,6 +112,7 @@ pub use self::{
     options::Options,
     pod_identity::{PodResolver, ResolvedPod},
     problems::ReportedProblems,
+    route_conflicts::host_routes,
     status::{StatusReporter, gossip_rejections},
 };
 use crate::daemon::{config::Config, dns::Dns};

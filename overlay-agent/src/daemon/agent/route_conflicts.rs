@@ -10,7 +10,7 @@ use crate::{
 };
 
 /// Lists the destinations in this host's main routing table, each with a description of its route.
-pub(super) async fn host_routes() -> Result<Vec<(IpNet, String)>, ApiError> {
+pub async fn host_routes() -> Result<Vec<(IpNet, String)>, ApiError> {
     let host = rtnl::Handle::open().map_err(|error| errors::internal(&error))?;
     let devices = links::list(&host)
         .await

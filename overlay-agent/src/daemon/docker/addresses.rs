@@ -173,7 +173,7 @@ impl Driver {
             None => self.agent.find_free_pool(request.is_ipv6).await?,
         };
         let range = request.range;
-        if let Some(network) = self.network_by_subnet(&pool).await? {
+        if let Some(network) = self.network_by_subnet(&pool, false).await? {
             let running = self.agent.local_addresses(network.vni)?;
             let others = self.agent.reserved_by_others(network.vni, OWNER)?;
             let taken = running.into_iter().chain(others);
@@ -190,10 +190,9 @@ impl Driver {
             let gateway = request.address.or(first).unwrap_or(pool.network());
             return Ok(to_response(gateway));
         }
-        if self.scope == Scope::Swarm && request.address.is_none() {
-            self.wait_for_swarm_subnet(&pool).await;
-        }
-        let Some(network) = self.network_by_subnet(&pool).await? else {
+        // A swarm requests addresses as soon as it has a network, before the cluster has it.
+        let is_expected = self.scope == Scope::Swarm && request.address.is_none();
+        let Some(network) = self.network_by_subnet(&pool, is_expected).await? else {
             // Docker requests `--aux-address` addresses before the network exists. Accept them as
             // given.
             return request.address.map(to_response).ok_or_else(|| {
@@ -263,7 +262,7 @@ impl Driver {
     /// Handles `ReleaseAddress`. Docker ignores a failure and does not retry.
     pub(super) async fn release_address(&self, request: ReleaseAddress) -> Result<Value, ApiError> {
         let ReleaseAddress { pool, address } = request;
-        if let Some(network) = self.network_by_subnet(&pool.pool).await? {
+        if let Some(network) = self.network_by_subnet(&pool.pool, false).await? {
             let vni = network.vni;
             // Ignore the release of an address that is still needed. From version 29, Docker
             // releases the addresses of a running container that has no IPv6. Docker also releases
@@ -297,9 +296,14 @@ impl Driver {
         Ok(Value::Object(Default::default()))
     }
 
-    /// Finds the cluster network with the subnet `pool`, which is unique in the cluster. If the
-    /// network still has its placeholder name, waits up to [`NAMING_TIMEOUT`] for the real one.
-    async fn network_by_subnet(&self, pool: &IpNet) -> Result<Option<ClusterNetwork>, ApiError> {
+    /// Finds the cluster network with the subnet `pool`, which is unique in the cluster. Waits up
+    /// to [`NAMING_TIMEOUT`] while the network has its placeholder name, or is missing although it
+    /// `is_expected`.
+    async fn network_by_subnet(
+        &self,
+        pool: &IpNet,
+        is_expected: bool,
+    ) -> Result<Option<ClusterNetwork>, ApiError> {
         let started = Instant::now();
         loop {
             let networks = self.agent.cluster_networks()?;
@@ -307,12 +311,11 @@ impl Driver {
                 let mut subnets = network.subnets.values();
                 subnets.any(|subnet| subnet.net() == *pool)
             });
-            match found {
-                Some(network) if is_unnamed(&network) && started.elapsed() < NAMING_TIMEOUT => {
-                    sleep(NAMING_POLL_INTERVAL).await;
-                }
-                found => return Ok(found),
+            let is_pending = found.as_ref().map_or(is_expected, is_unnamed);
+            if !is_pending || started.elapsed() >= NAMING_TIMEOUT {
+                return Ok(found);
             }
+            sleep(NAMING_POLL_INTERVAL).await;
         }
     }
 }

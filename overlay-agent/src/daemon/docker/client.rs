@@ -20,7 +20,7 @@ use overlay_core::{address::family::nets_overlap, service::readiness::RuntimeHea
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Deserialize, Deserializer, de::DeserializeOwned};
 use serde_json::{Value, json};
-use tokio::{net::UnixStream, sync::Notify, time::timeout};
+use tokio::{net::UnixStream, time::timeout};
 
 use self::swarm_queries::{SERVICE_ID_LABEL, SERVICE_NAME_LABEL};
 use super::protocol::{DockerId, or_default};
@@ -332,13 +332,13 @@ where
 }
 
 /// How much of a response body to read.
-#[derive(Debug, Clone, Copy)]
+#[derive(Clone, Copy)]
 enum BodyMode<'a> {
     Complete,
     /// Read only the first chunk. Used for event streams, which never end.
     FirstFrame,
-    /// Notify once for the headers and once for each chunk, until the stream ends.
-    Follow(&'a Notify),
+    /// Pass an empty chunk for the headers, and then each chunk until the stream ends.
+    Follow(&'a (dyn Fn(&[u8]) + Sync)),
 }
 
 /// Client for this host's Docker daemon. It opens a new connection for each request.
@@ -597,10 +597,10 @@ impl DockerClient {
             let mut body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES);
             let bytes = match mode {
                 BodyMode::Complete => body.collect().await.map(Collected::to_bytes),
-                BodyMode::Follow(events) => {
-                    events.notify_one();
-                    while let Some(Ok(_)) = body.frame().await {
-                        events.notify_one();
+                BodyMode::Follow(on_chunk) => {
+                    on_chunk(&[]);
+                    while let Some(Ok(frame)) = body.frame().await {
+                        on_chunk(&frame.into_data().unwrap_or_default());
                     }
                     Ok(Bytes::new())
                 }

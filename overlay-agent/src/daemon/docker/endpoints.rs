@@ -505,7 +505,7 @@ fn unknown_endpoint(id: &DockerId) -> ApiError {
     )
 }
 
-fn has_egress(network: &ClusterNetwork) -> bool {
+pub fn has_egress(network: &ClusterNetwork) -> bool {
     ConnectivityOptions::from_labels(&network.labels).allows_docker_egress(network.encrypted)
 }
 

@@ -6,13 +6,14 @@
 use ipnet::IpNet;
 use overlay_core::{
     diagnostic::{ProblemCode, Subject},
-    network::{connectivity::ConnectivityOptions, networks::ClusterNetwork},
+    network::networks::ClusterNetwork,
 };
 use serde_json::{Value, json};
 
 use super::{
     DRIVER, Driver,
     client::DockerNetwork,
+    endpoints::has_egress,
     policy_bypass::BRIDGE,
     protocol::{is_swarm_network, is_unnamed},
     translate::subnets_of,
@@ -22,29 +23,35 @@ use crate::{
     daemon::agent::Networks,
 };
 
-/// The labels of a reservation, with the reserved subnet and the ID of the cluster that uses it.
+/// The labels of a reservation, with the reserved subnet and its owner. The owner is the ID of a
+/// cluster, which `/` and the ID of a node follow if the subnet is one of that node's routes.
 const SUBNET_LABEL: &str = "overlay.reserved";
-const CLUSTER_LABEL: &str = "overlay.reserved-for";
+const OWNER_LABEL: &str = "overlay.reserved-for";
 
-/// Returns the subnet that `network` reserves for `cluster`, if it is such a reservation.
-pub fn reserved_subnet(network: &DockerNetwork, cluster: &str) -> Option<IpNet> {
-    let is_own = network.labels.get(CLUSTER_LABEL)? == cluster;
-    network
-        .labels
-        .get(SUBNET_LABEL)
-        .filter(|_| is_own)?
-        .parse()
-        .ok()
+/// Returns the subnet that `network` reserves for any owner.
+pub fn any_reserved_subnet(network: &DockerNetwork) -> Option<IpNet> {
+    network.labels.get(SUBNET_LABEL)?.parse().ok()
+}
+
+/// Returns the subnet that `network` reserves for `owner`, if it is such a reservation.
+pub fn reserved_subnet(network: &DockerNetwork, owner: &str) -> Option<IpNet> {
+    let is_own = network.labels.get(OWNER_LABEL)? == owner;
+    any_reserved_subnet(network).filter(|_| is_own)
+}
+
+pub fn reservation_name(subnet: IpNet) -> String {
+    let subnet = subnet.to_string().replace(['.', '/'], "-");
+    format!("{DRIVER}-reserved-{subnet}")
 }
 
 /// Builds the body of the Docker API request that reserves `subnet` in a swarm.
-pub fn swarm_request(subnet: IpNet, cluster: &str) -> Value {
+pub fn swarm_request(subnet: IpNet, owner: &str) -> Value {
     json!({
-        "Name": format!("{DRIVER}-reserved-{}", subnet.to_string().replace(['.', '/'], "-")),
+        "Name": reservation_name(subnet),
         "CheckDuplicate": true,
         "Driver": "overlay",
         "IPAM": {"Driver": "default", "Config": [{"Subnet": subnet}]},
-        "Labels": {SUBNET_LABEL: subnet, CLUSTER_LABEL: cluster},
+        "Labels": {SUBNET_LABEL: subnet, OWNER_LABEL: owner},
     })
 }
 
@@ -118,9 +125,8 @@ impl Driver {
 /// Returns the problem of a network whose subnet Docker's gateway bridge has too, unless the
 /// network's containers do without that bridge.
 fn bridge_problem(network: &ClusterNetwork) -> Option<Problem> {
-    let connectivity = ConnectivityOptions::from_labels(&network.labels);
     let name = &network.name;
-    (connectivity.allows_docker_egress(network.encrypted)).then(|| Problem {
+    has_egress(network).then(|| Problem {
         severity: Severity::Warning,
         code: ProblemCode::DOCKER_NETWORK_SUBNET_TAKEN,
         subjects: vec![Subject::network(name)],

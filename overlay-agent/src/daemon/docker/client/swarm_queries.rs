@@ -8,7 +8,6 @@ use ipnet::IpNet;
 use overlay_core::address::port::PublishedPort;
 use serde::{Deserialize, de::IgnoredAny};
 use serde_json::json;
-use tokio::sync::Notify;
 
 use super::{BodyMode, DockerClient, JSON, Result, filter_query, or_default, parse_or_none};
 
@@ -81,6 +80,7 @@ pub struct SwarmService {
     pub id: String,
     pub version: ObjectVersion,
     pub spec: ServiceSpec,
+    previous_spec: Option<ServiceSpec>,
     pub endpoint: ServiceEndpoint,
     update_status: Option<Status>,
 }
@@ -95,6 +95,39 @@ pub struct ObjectVersion {
 #[serde(rename_all = "PascalCase", default)]
 pub struct ServiceSpec {
     pub name: String,
+    task_template: TaskTemplate,
+    /// The deprecated place of the networks, which old API clients still use.
+    #[serde(deserialize_with = "or_default")]
+    networks: Vec<NetworkAttachment>,
+}
+
+impl ServiceSpec {
+    fn networks(&self) -> &[NetworkAttachment] {
+        match self.task_template.networks.as_slice() {
+            [] => &self.networks,
+            networks => networks,
+        }
+    }
+
+    pub fn has_network(&self, id: &str) -> bool {
+        self.networks().iter().any(|it| it.target == id)
+    }
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct TaskTemplate {
+    #[serde(deserialize_with = "or_default")]
+    networks: Vec<NetworkAttachment>,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct NetworkAttachment {
+    /// The ID of the network.
+    target: String,
+    #[serde(deserialize_with = "or_default")]
+    aliases: Vec<String>,
 }
 
 #[derive(Debug, Clone, Default, Deserialize)]
@@ -138,6 +171,24 @@ impl SwarmService {
         matches!(state, Some("updating" | "rollback_started"))
     }
 
+    /// Returns the IDs of the networks that the last update has added, until that update completes.
+    pub fn added_networks(&self) -> Vec<&str> {
+        let is_complete = (self.update_status.as_ref()).is_some_and(|it| it.state == "completed");
+        let Some(previous) = self.previous_spec.as_ref().filter(|_| !is_complete) else {
+            return Vec::new();
+        };
+        let all = self.spec.networks().iter().map(|it| it.target.as_str());
+        all.filter(|id| !previous.has_network(id)).collect()
+    }
+
+    /// Iterates over the service's aliases in lower case, each with the ID of its network.
+    pub fn aliases(&self) -> impl Iterator<Item = (&str, String)> {
+        self.spec.networks().iter().flat_map(|network| {
+            let aliases = network.aliases.iter();
+            aliases.map(|alias| (network.target.as_str(), alias.to_ascii_lowercase()))
+        })
+    }
+
     /// Returns the TCP and UDP ports that the service publishes on every node.
     pub fn ingress_ports(&self) -> Vec<PublishedPort> {
         let ports = self.endpoint.ports.iter();
@@ -166,11 +217,23 @@ pub struct SwarmTask {
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 struct TaskAttachment {
+    network: TaskNetwork,
     #[serde(deserialize_with = "or_default")]
     addresses: Vec<IpNet>,
 }
 
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default)]
+struct TaskNetwork {
+    #[serde(rename = "ID")]
+    id: String,
+}
+
 impl SwarmTask {
+    pub fn is_in_network(&self, id: &str) -> bool {
+        (self.networks_attachments.iter()).any(|it| it.network.id == id)
+    }
+
     pub fn addresses(&self) -> impl Iterator<Item = IpAddr> {
         let attachments = self.networks_attachments.iter();
         attachments.flat_map(|it| &it.addresses).map(IpNet::addr)
@@ -198,9 +261,17 @@ impl DockerClient {
         self.request(Method::GET, "/services", None).await
     }
 
-    /// Returns the tasks of these services that still run, although the swarm is stopping them.
-    pub async fn stopping_tasks(&self, services: &[&str]) -> Result<Vec<SwarmTask>> {
-        let filters = json!({"service": services, "desired-state": ["shutdown", "remove"]});
+    /// Returns the running tasks of these services that have one of the `desired` states. An empty
+    /// list of services selects all of them.
+    pub async fn running_tasks(
+        &self,
+        services: &[&str],
+        desired: &[&str],
+    ) -> Result<Vec<SwarmTask>> {
+        let mut filters = json!({"desired-state": desired});
+        if !services.is_empty() {
+            filters["service"] = services.into();
+        }
         let path = format!("/tasks?{}", filter_query(&filters));
         let mut tasks: Vec<SwarmTask> = self.request(Method::GET, &path, None).await?;
         tasks.retain(|task| task.status.state == "running");
@@ -226,15 +297,19 @@ impl DockerClient {
         listed.await.map(drop)
     }
 
-    /// Notifies `events` whenever a network, a Swarm service or a plugin changes. Returns when the
-    /// Docker daemon stops.
-    pub async fn follow_swarm_events(&self, events: &Notify) -> Result<()> {
+    /// Calls `on_event` once the event stream is open, and whenever a network, a plugin, a Swarm
+    /// service or a Swarm node changes. Its argument is true if a node has changed. Returns when
+    /// the Docker daemon stops.
+    pub async fn follow_swarm_events(&self, on_event: impl Fn(bool) + Sync) -> Result<()> {
+        const NODE_EVENT: &[u8] = br#""Type":"node""#;
+        let on_chunk =
+            |chunk: &[u8]| on_event(chunk.windows(NODE_EVENT.len()).any(|it| it == NODE_EVENT));
         let filters = json!({
             "event": ["create", "update", "remove", "destroy", "enable"],
-            "type": ["network", "service", "plugin"],
+            "type": ["network", "service", "node", "plugin"],
         });
         let path = format!("/events?{}", filter_query(&filters));
-        let (content, mode) = ((JSON, Bytes::new()), BodyMode::Follow(events));
+        let (content, mode) = ((JSON, Bytes::new()), BodyMode::Follow(&on_chunk));
         (self.exchange(Method::GET, &path, content, mode).await).map(drop)
     }
 }

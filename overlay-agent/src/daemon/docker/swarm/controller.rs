@@ -17,6 +17,7 @@ use overlay_core::{
 use super::{
     drains::TaskDrainer,
     plan::{Action, Snapshot, Step, plan, vni_conflicts},
+    snapshots::SnapshotReader,
 };
 use crate::{
     api::{
@@ -45,6 +46,7 @@ pub struct Controller {
     failures: BTreeMap<String, Failure>,
     /// The Swarm networks for which this controller has seen a cluster network.
     applied: BTreeSet<DockerId>,
+    reader: SnapshotReader,
     drainer: TaskDrainer,
     problems: Vec<Problem>,
 }
@@ -68,7 +70,7 @@ impl Controller {
         driver: &Driver,
         swarm: &SwarmSettings,
     ) -> Result<Duration, DockerClientError> {
-        let Some(snapshot) = read_snapshot(driver, swarm).await? else {
+        let Some(snapshot) = self.reader.read(driver, swarm).await? else {
             return Ok(BUSY_INTERVAL);
         };
         let subnets = snapshot.swarm_networks.iter().flat_map(|it| it.subnets());
@@ -86,17 +88,21 @@ impl Controller {
             is_manager
                 || !matches!(
                     step.action,
-                    Action::Reserve(_) | Action::RemoveReservation(_)
+                    Action::Reserve(..) | Action::RemoveReservation(_)
                 )
         });
+        let (started, mut has_progressed) = (Instant::now(), false);
         for step in steps {
+            // A long plan continues in the next sync, so that it does not delay the drains.
+            let is_postponed = has_progressed && started.elapsed() > BUSY_INTERVAL;
             let before = earlier.remove(&step.goal);
             let failure = match before.filter(|it| it.action == step.action) {
-                Some(failure) if failure.retry_at > Instant::now() => failure,
-                before => match self.apply(driver, &snapshot, &step, is_manager).await {
+                Some(failure) if is_postponed || failure.retry_at > Instant::now() => failure,
+                None if is_postponed => continue,
+                before => match self.apply(driver, &step, is_manager).await {
                     Ok(()) => {
                         tracing::debug!(step = step.goal, "applied a change of Docker Swarm");
-                        pause = Duration::ZERO;
+                        (pause, has_progressed) = (Duration::ZERO, true);
                         continue;
                     }
                     Err(error) => Failure::new(step.action.clone(), error, before),
@@ -113,13 +119,7 @@ impl Controller {
         Ok(pause)
     }
 
-    async fn apply(
-        &self,
-        driver: &Driver,
-        snapshot: &Snapshot,
-        step: &Step,
-        is_manager: bool,
-    ) -> Result<(), ApiError> {
+    async fn apply(&self, driver: &Driver, step: &Step, is_manager: bool) -> Result<(), ApiError> {
         let (agent, network) = (&driver.agent, step.network.clone());
         match step.action.clone() {
             Action::Refuse(error) | Action::Wait(error) => Err(error),
@@ -154,8 +154,8 @@ impl Controller {
                     None => Ok(()),
                 }
             }
-            Action::Reserve(subnet) => {
-                let request = reservations::swarm_request(subnet, &snapshot.cluster_id);
+            Action::Reserve(subnet, owner) => {
+                let request = reservations::swarm_request(subnet, &owner);
                 (driver.docker.create_network(&request).await).map_err(docker_error)
             }
             Action::RemoveReservation(id) => {
@@ -184,7 +184,13 @@ impl Controller {
                     published: Some(Vec::from_iter(ports)),
                     ..ServiceUpdate::default()
                 };
-                (agent.services.update_service(network, name, update).await).map(drop)
+                (agent.services.apply_update(network, name, update).await).map(drop)
+            }
+            Action::SetAliases(name, aliases) => {
+                agent.services.set_aliases(network, &name, aliases).await
+            }
+            Action::MoveService(name, avoided) => {
+                agent.services.move_service(network, &name, avoided).await
             }
             Action::RemoveService(name) => agent.services.remove_service(network, name).await,
         }
@@ -215,37 +221,6 @@ impl Failure {
             remedy: self.error.remedy.clone(),
         })
     }
-}
-
-/// Returns `None` if the node has stopped.
-async fn read_snapshot(
-    driver: &Driver,
-    swarm: &SwarmSettings,
-) -> Result<Option<Snapshot>, DockerClientError> {
-    // Read the cluster first. Otherwise an object that another manager has created in between
-    // would look as if the swarm had removed it.
-    let (Ok(known), Ok(services), Some(cluster_id)) = (
-        driver.known_networks(),
-        driver.agent.services_in_swarm_networks(),
-        driver.agent.cluster_id(),
-    ) else {
-        return Ok(None);
-    };
-    let mut swarm_networks = driver.docker.networks().await?;
-    swarm_networks.retain(|network| network.is_swarm());
-    Ok(Some(Snapshot {
-        cluster_id,
-        known,
-        serves_services: driver.agent.serves_swarm_services(&services),
-        services,
-        swarm_networks,
-        swarm_services: driver.docker.swarm_services().await?,
-        // The host may have changed swarms since the settings were read.
-        swarm: match driver.docker.swarm_settings().await? {
-            current if current.id == swarm.id => current,
-            _ => return Ok(None),
-        },
-    }))
 }
 
 /// Checks again that the swarm has no network `id`. Docker omits the swarm's networks without an

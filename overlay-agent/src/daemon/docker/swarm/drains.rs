@@ -5,14 +5,16 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    sync::atomic::Ordering,
     time::{Duration, Instant},
 };
 
+use futures_util::future::join_all;
 use overlay_core::service::row::ClusterService;
 
 use super::plan::Snapshot;
 use crate::{
-    api::{Code, service::ServiceUpdate},
+    api::Code,
     daemon::docker::{
         Driver,
         client::swarm_queries::{SwarmService, SwarmTask},
@@ -21,11 +23,15 @@ use crate::{
 
 /// How long a service's tasks are polled after a change that is not an update, such as scaling.
 const WATCH_PERIOD: Duration = Duration::from_secs(5);
+const MAX_CONCURRENT_DRAINS: usize = 32;
 
 #[derive(Debug, Default)]
 pub struct TaskDrainer {
     /// The version of each service, and when that version last changed.
     versions: BTreeMap<String, (u64, Option<Instant>)>,
+    /// When a node last changed. The swarm stops the tasks of a drained node without a change of
+    /// their services.
+    node_changed_at: Option<Instant>,
     drained: BTreeSet<String>,
 }
 
@@ -33,17 +39,33 @@ impl TaskDrainer {
     /// Drains the stopping tasks of the services that are changing. Returns whether there are such
     /// services.
     pub async fn sync(&mut self, driver: &Driver, snapshot: &Snapshot) -> bool {
-        let changing = self.changing_services(&snapshot.swarm_services, Instant::now());
-        if changing.is_empty() {
+        let now = Instant::now();
+        if driver.swarm.has_node_changed.swap(false, Ordering::Relaxed) {
+            self.node_changed_at = Some(now);
+        }
+        let mut changing = self.changing_services(&snapshot.swarm_services, now);
+        if self
+            .node_changed_at
+            .is_some_and(|at| now - at < WATCH_PERIOD)
+        {
+            // An empty list selects all services.
+            changing.clear();
+        } else if changing.is_empty() {
             self.drained.clear();
             return false;
         }
-        match driver.docker.stopping_tasks(&changing).await {
-            Ok(tasks) => {
-                for task in tasks {
-                    if !self.drained.contains(&task.id) && drain(driver, snapshot, &task).await {
-                        self.drained.insert(task.id);
-                    }
+        match driver
+            .docker
+            .running_tasks(&changing, &["shutdown", "remove"])
+            .await
+        {
+            Ok(mut tasks) => {
+                tasks.retain(|task| !self.drained.contains(&task.id));
+                for batch in tasks.chunks(MAX_CONCURRENT_DRAINS) {
+                    let results =
+                        join_all(batch.iter().map(|it| drain(driver, snapshot, it))).await;
+                    let done = batch.iter().zip(results).filter(|(_, is_done)| *is_done);
+                    self.drained.extend(done.map(|(task, _)| task.id.clone()));
                 }
             }
             Err(error) => tracing::debug!(%error, "failed to list the tasks of Docker Swarm"),
@@ -87,17 +109,7 @@ async fn drain(driver: &Driver, snapshot: &Snapshot, task: &SwarmTask) -> bool {
         let Some(address) = task.addresses().find(in_network) else {
             continue;
         };
-        let update = ServiceUpdate {
-            drain: vec![address.to_string()],
-            ..ServiceUpdate::default()
-        };
-        let (network, name) = (network.name.to_string(), service.name.clone());
-        match driver
-            .agent
-            .services
-            .update_service(network, name, update)
-            .await
-        {
+        match driver.agent.services.drain_backend(service, address).await {
             // A task that has never been healthy is not a backend.
             Err(error) if error.code != Code::NotFound => {
                 tracing::debug!(task = %task.id, %error, "failed to drain a task of Docker Swarm");

@@ -3,9 +3,8 @@
 
 use std::time::{Duration, Instant};
 
-use ipnet::IpNet;
 use overlay_core::network::networks::ClusterNetwork;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::identity::{KnownNetworks, NETWORK_ID_LABEL, parse_options};
 use crate::{
@@ -13,9 +12,7 @@ use crate::{
     daemon::docker::{
         Driver,
         client::swarm_queries::SwarmSettings,
-        networks::NAMING_TIMEOUT,
         protocol::{CreateNetwork, DockerId, is_swarm_network},
-        translate::subnets_of,
     },
 };
 
@@ -88,21 +85,6 @@ impl Driver {
         // The cluster network may have been created again, with another VNI.
         self.save_network(id, network.vni).await;
         Ok(network)
-    }
-
-    /// Waits briefly for the network with the subnet `pool`. With this driver's IPAM, the swarm
-    /// requests addresses as soon as it has created a network.
-    pub(in crate::daemon::docker) async fn wait_for_swarm_subnet(&self, pool: &IpNet) {
-        let is_missing = || {
-            let networks = self.agent.cluster_networks();
-            networks.is_ok_and(|all| !all.values().any(|it| subnets_of(it).contains(pool)))
-        };
-        let created = async {
-            while is_missing() {
-                sleep(POLL_INTERVAL).await;
-            }
-        };
-        let _timed_out = timeout(NAMING_TIMEOUT, created).await;
     }
 }
 

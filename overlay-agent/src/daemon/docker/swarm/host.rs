@@ -21,8 +21,6 @@ use crate::{
 pub struct HostSetup {
     is_registered: bool,
     are_containers_started: bool,
-    /// Whether the host joined its swarm before the agent shared the VXLAN port.
-    may_lack_ingress: bool,
 }
 
 impl HostSetup {
@@ -46,39 +44,46 @@ impl HostSetup {
             self.are_containers_started = driver.restart_failed_containers().await;
         }
     }
+}
 
-    /// Shares the VXLAN port with the swarm. Returns a problem if that came too late for Docker's
-    /// ingress network.
-    pub async fn share_vxlan_port(
-        &mut self,
-        driver: &Driver,
-        info: &SwarmInfo,
-    ) -> Result<Option<Problem>, DockerClientError> {
-        let port = info.managed_swarm().map(SwarmSettings::vxlan_port);
-        let port = port.unwrap_or(SwarmSettings::DEFAULT_VXLAN_PORT);
-        if info.is_active() {
-            match driver.agent.share_vxlan_port(port).await {
-                Ok(was_exclusive) => driver.swarm.on_port_shared(was_exclusive),
-                Err(error) => tracing::warn!(%error, "failed to share the VXLAN port with Docker"),
-            }
+/// Shares the VXLAN port with the swarm. Returns a problem if that came too late for Docker's
+/// ingress network.
+///
+/// Docker creates that network again whenever the node's description changes, which includes its
+/// plugins (`Configure` in moby's `daemon/cluster/executor/container/executor.go`).
+pub async fn share_vxlan_port(
+    driver: &Driver,
+    info: &SwarmInfo,
+) -> Result<Option<Problem>, DockerClientError> {
+    let port = info.managed_swarm().map(SwarmSettings::vxlan_port);
+    let port = port.unwrap_or(SwarmSettings::DEFAULT_VXLAN_PORT);
+    if info.is_active() {
+        match driver.agent.share_vxlan_port(port).await {
+            Ok(was_exclusive) => driver.swarm.on_port_shared(was_exclusive),
+            Err(error) => tracing::warn!(%error, "failed to share the VXLAN port with Docker"),
         }
-        let had_port = &driver.swarm.had_exclusive_port;
-        self.may_lack_ingress |= had_port.swap(false, Ordering::Relaxed);
-        self.may_lack_ingress =
-            self.may_lack_ingress && info.is_active() && !has_ingress(driver).await?;
-        Ok(self.may_lack_ingress.then(|| Problem {
-            severity: Severity::Warning,
-            code: ProblemCode::DOCKER_SWARM_INGRESS_DOWN,
-            subjects: Vec::new(),
-            message: format!(
-                "Docker could not create its ingress network on this host, because the overlay \
-                 held UDP port {port} when the host joined the swarm"
-            ),
-            remedy: "the port is now shared; restart Docker if a service publishes ports without \
-                     an `ovl:latest` network"
-                .into(),
-        }))
     }
+    let may_lack_ingress = &driver.swarm.may_lack_ingress;
+    if !may_lack_ingress.load(Ordering::Relaxed) {
+        return Ok(None);
+    }
+    if !info.is_active() || has_ingress(driver).await? {
+        may_lack_ingress.store(false, Ordering::Relaxed);
+        return Ok(None);
+    }
+    Ok(Some(Problem {
+        severity: Severity::Warning,
+        code: ProblemCode::DOCKER_SWARM_INGRESS_DOWN,
+        subjects: Vec::new(),
+        message: format!(
+            "Docker could not create its ingress network on this host, because the overlay held \
+             UDP port {port} when the host joined the swarm"
+        ),
+        remedy:
+            "the port is now shared; run `overlay docker enable-swarm` and wait 20 seconds, or \
+                 restart Docker"
+                .into(),
+    }))
 }
 
 /// Returns whether the swarm's ingress network has an endpoint on this host.

@@ -86,7 +86,14 @@ pub fn parse_options<'a>(
     given: impl IntoIterator<Item = (&'a String, &'a String)>,
 ) -> Result<NetworkOptions, ApiError> {
     let given = given.into_iter().filter(|(name, _)| is_driver_option(name));
-    let given = given.map(|(name, value)| (name.as_str(), Some(value.as_str())));
+    let given = given.map(|(name, value)| {
+        // Docker's own driver encrypts whatever the value is, so stack files have other spellings.
+        let is_yes = ["yes", "on", "true"]
+            .iter()
+            .any(|it| it.eq_ignore_ascii_case(value));
+        let is_flag = name == "encrypted" && is_yes;
+        (name.as_str(), (!is_flag).then_some(value.as_str()))
+    });
     let mut options = NetworkOptions::parse(given)
         .map_err(|error| ApiError::from_error(Code::BadRequest, &error))?;
     if options.gateway.replace(false) == Some(true) {

@@ -7,6 +7,7 @@
 //! |---|---|---|
 //! | [`identity`] | | Finds the cluster network of a Swarm network, without I/O |
 //! | [`plan`] | | Decides how to make the cluster match the swarm, without I/O |
+//! | [`snapshots`] | Swarm managers | Reads the state of the cluster and of the swarm |
 //! | [`controller`] | Swarm managers | Applies the plan, and reports the steps that fail |
 //! | [`drains`] | Swarm managers | Drains the tasks that the swarm is stopping |
 //! | [`driver_calls`] | All hosts | Handles the calls that arrive through the managed plugin |
@@ -19,6 +20,7 @@ mod driver_calls;
 mod host;
 mod identity;
 mod plan;
+mod snapshots;
 mod tasks;
 
 use std::{
@@ -35,7 +37,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use self::{controller::Controller, host::HostSetup, tasks::TaskInputs};
+use self::{controller::Controller, host::HostSetup, tasks::TaskSync};
 use super::{
     DRIVER, Driver,
     client::{DockerClientError, swarm_queries::SwarmInfo},
@@ -57,14 +59,22 @@ pub struct SwarmSignals {
     /// Makes the background task sync immediately.
     pub wake: Notify,
     pub problems: watch::Sender<Vec<Problem>>,
-    /// Whether this node has held the VXLAN port exclusively, so that Docker may have failed to
-    /// create its ingress network.
-    had_exclusive_port: AtomicBool,
+    /// Whether Docker may lack its ingress network, because this node has held the VXLAN port
+    /// exclusively.
+    may_lack_ingress: AtomicBool,
+    /// Whether a node of the swarm has changed since the last sync.
+    has_node_changed: AtomicBool,
 }
 
 impl SwarmSignals {
+    fn on_event(&self, is_of_node: bool) {
+        self.has_node_changed
+            .fetch_or(is_of_node, Ordering::Relaxed);
+        self.wake.notify_one();
+    }
+
     fn on_port_shared(&self, was_exclusive: bool) {
-        self.had_exclusive_port
+        self.may_lack_ingress
             .fetch_or(was_exclusive, Ordering::Relaxed);
     }
 }
@@ -74,7 +84,7 @@ pub async fn run(driver: Arc<Driver>, mut stop: watch::Receiver<bool>) {
     let follow = async {
         loop {
             tokio::select! {
-                _stopped = driver.docker.follow_swarm_events(&driver.swarm.wake) => {}
+                _stopped = driver.docker.follow_swarm_events(|it| driver.swarm.on_event(it)) => {}
                 never = Session::default().run(&driver) => match never {},
             }
             driver.set_swarm_problems(Vec::new());
@@ -93,7 +103,7 @@ struct Session {
     info: Option<(SwarmInfo, Instant)>,
     membership: MembershipHandle,
     host: HostSetup,
-    tasks: Option<TaskInputs>,
+    tasks: TaskSync,
     controller: Controller,
 }
 
@@ -140,11 +150,11 @@ impl Session {
                 .info
                 .insert((driver.docker.swarm_info().await?, Instant::now())),
         };
-        let mut problems = Vec::from_iter(self.host.share_vxlan_port(driver, info).await?);
+        let mut problems = Vec::from_iter(host::share_vxlan_port(driver, info).await?);
         let mut pause = IDLE_INTERVAL;
         if has_plugin {
             pause = RESYNC_INTERVAL;
-            driver.resync_tasks(&mut self.tasks).await;
+            self.tasks.run(driver).await;
             problems.extend(host::unmanaged_problem(driver, info));
         }
         match info.managed_swarm().filter(|_| has_plugin) {
@@ -152,7 +162,10 @@ impl Session {
                 pause = pause.min(self.controller.sync(driver, swarm).await?);
                 problems.extend_from_slice(self.controller.problems());
             }
-            None => self.controller = Controller::default(),
+            None => {
+                self.controller = Controller::default();
+                driver.agent.networks.swarm_subnets.send_replace(Vec::new());
+            }
         }
         driver.set_swarm_problems(problems);
         Ok(pause)

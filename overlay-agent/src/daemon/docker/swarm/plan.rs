@@ -4,6 +4,7 @@
 //! the plan that follows its creation.
 
 mod networks;
+mod reservations;
 mod services;
 #[cfg(test)]
 mod tests;
@@ -31,6 +32,9 @@ use crate::{
 #[derive(Debug, Default)]
 pub struct Snapshot {
     pub cluster_id: String,
+    pub node_id: String,
+    /// The destinations of this host's routes, without the default routes and the overlay's own.
+    pub host_routes: Vec<IpNet>,
     pub known: KnownNetworks,
     /// The cluster's services in Swarm networks.
     pub services: Vec<ClusterService>,
@@ -39,6 +43,9 @@ pub struct Snapshot {
     pub swarm: SwarmSettings,
     pub swarm_networks: Vec<DockerNetwork>,
     pub swarm_services: Vec<SwarmService>,
+    /// The networks that an update has added to a running service, and in which none of its tasks
+    /// runs yet. Each entry has the IDs of the service and of the network.
+    pub awaited_networks: BTreeSet<(String, String)>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -57,7 +64,8 @@ pub enum Action {
     BindNetwork(DockerId, Vni),
     /// Removes the cluster network of the Swarm network with this ID.
     RemoveNetwork(String),
-    Reserve(IpNet),
+    /// Reserves the subnet in the swarm, for this owner.
+    Reserve(IpNet, String),
     RemoveReservation(DockerId),
     CreateService {
         vni: Vni,
@@ -66,6 +74,9 @@ pub enum Action {
         address: IpAddr,
     },
     SetPorts(String, BTreeSet<PublishedPort>),
+    SetAliases(String, BTreeSet<String>),
+    /// Gives the service an address other than these virtual IP addresses of the swarm.
+    MoveService(String, BTreeSet<IpAddr>),
     RemoveService(String),
     /// The goal needs a change by the user.
     Refuse(ApiError),
@@ -75,7 +86,7 @@ pub enum Action {
 
 /// Returns the next steps, in the order in which to apply them.
 pub fn plan(snapshot: &Snapshot) -> Vec<Step> {
-    let mut steps = networks::reservations(snapshot);
+    let mut steps = reservations::changes(snapshot);
     steps.extend(networks::removals(snapshot));
     steps.extend(networks::creations(snapshot));
     steps.extend(services::changes(snapshot));

@@ -1,9 +1,15 @@
 //! Connects this host's Swarm tasks to their services.
 
-use std::{collections::BTreeSet, io};
+use std::{
+    collections::BTreeSet,
+    io,
+    time::{Duration, Instant},
+};
 
-use overlay_core::{dataplane::desired::NetnsRef, service::readiness::RuntimeHealth};
-use overlay_ebpf::abi::Vni;
+use overlay_core::{
+    dataplane::{desired::NetnsRef, routing::service_table::ServiceId},
+    service::readiness::RuntimeHealth,
+};
 
 use crate::{
     daemon::docker::{
@@ -18,42 +24,45 @@ use crate::{
     kernel::{ingress_filter, netns::Netns},
 };
 
-/// The cluster state on which [`Driver::sync_task`] depends.
-#[derive(Debug, PartialEq, Eq)]
-pub struct TaskInputs {
-    /// The services that select their backends by name, which users have created.
-    named_services: BTreeSet<(Vni, String)>,
-    serves_services: bool,
+/// Delay before a task whose sync has failed is synced again.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// Syncs the local tasks again whenever the cluster state changes on which [`Driver::sync_task`]
+/// depends.
+#[derive(Debug, Default)]
+pub struct TaskSync {
+    inputs: Option<(BTreeSet<ServiceId>, bool)>,
+    /// The endpoints whose last sync has failed, and the time of their next attempt.
+    failed: BTreeSet<DockerId>,
+    retry_at: Option<Instant>,
+}
+
+impl TaskSync {
+    pub async fn run(&mut self, driver: &Driver) {
+        let agent = &driver.agent;
+        let inputs = Some((agent.named_swarm_services(), agent.serves_swarm_services()));
+        let is_changed = self.inputs != inputs;
+        if !is_changed && self.retry_at.is_none_or(|at| at > Instant::now()) {
+            return;
+        }
+        let failed = std::mem::take(&mut self.failed);
+        for (endpoint, stored) in driver.ids.endpoints() {
+            if let Ok(network) = DockerId::try_from(stored.network)
+                && network.is_swarm()
+                && (is_changed || failed.contains(&endpoint))
+            {
+                let at = EndpointRef { network, endpoint };
+                if !driver.sync_aliases(&at).await {
+                    self.failed.insert(at.endpoint);
+                }
+            }
+        }
+        self.inputs = inputs;
+        self.retry_at = (!self.failed.is_empty()).then(|| Instant::now() + RETRY_DELAY);
+    }
 }
 
 impl Driver {
-    fn task_inputs(&self) -> TaskInputs {
-        let services = self.agent.services_in_swarm_networks().unwrap_or_default();
-        let serves_services = self.agent.serves_swarm_services(&services);
-        let named = (services.into_iter()).filter(|it| it.attributes.selector.is_empty());
-        TaskInputs {
-            named_services: named.map(|it| (it.network, it.name)).collect(),
-            serves_services,
-        }
-    }
-
-    /// Syncs all local tasks again if the cluster state differs from `known`.
-    pub(super) async fn resync_tasks(&self, known: &mut Option<TaskInputs>) {
-        let inputs = Some(self.task_inputs());
-        if *known == inputs {
-            return;
-        }
-        let mut is_synced = true;
-        for (endpoint, stored) in self.ids.endpoints() {
-            if let Ok(network) = DockerId::try_from(stored.network)
-                && network.is_swarm()
-            {
-                is_synced &= self.sync_aliases(&EndpointRef { network, endpoint }).await;
-            }
-        }
-        *known = inputs.filter(|_| is_synced);
-    }
-
     /// Sets up the endpoint of a running task, and removes the aliases that it must not have from
     /// `names`. Does nothing for a container that is not a task. Returns `false` if the setup
     /// must be retried.
@@ -73,15 +82,14 @@ impl Driver {
             swarm_service: Some(service.clone()),
         };
         self.add_task_if_healthy(&task).await;
-        let inputs = self.task_inputs();
-        if !inputs.serves_services || !container.state.running {
+        if !self.agent.serves_swarm_services() || !container.state.running {
             return true;
         }
-        // Docker's DNS server resolves a service's names, and omits starting and stopping tasks.
+        // A service's names must not resolve to its starting and stopping tasks.
         // A service that selects by name needs the alias, and shadows it in DNS.
+        let named_services = self.agent.named_swarm_services();
         for name in service_names(container) {
-            let key = (stored.vni, name.to_ascii_lowercase());
-            if !inputs.named_services.contains(&key) {
+            if !named_services.contains(&(stored.vni, name.to_ascii_lowercase().into())) {
                 names.remove(name);
             }
         }

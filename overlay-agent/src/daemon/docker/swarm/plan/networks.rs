@@ -1,4 +1,4 @@
-//! Plans the cluster networks of a swarm, and the reservations of the cluster's other subnets.
+//! Plans the cluster networks of a swarm.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,11 +16,12 @@ use crate::{
         network::{NetworkCreate, SubnetSpec},
     },
     daemon::docker::{
+        DRIVER,
         client::DockerNetwork,
         protocol::{SWARM_LABEL, is_unnamed},
-        reservations::reserved_subnet,
+        reservations::any_reserved_subnet,
         swarm::identity::{NETWORK_ID_LABEL, SWARM_ID_LABEL, parse_options},
-        translate::{subnets_of, uses_overlay_driver},
+        translate::uses_overlay_driver,
     },
 };
 
@@ -61,13 +62,12 @@ pub fn creations(snapshot: &Snapshot) -> impl Iterator<Item = Step> {
         let is_new = || snapshot.known.by_id(network.id.as_str()).is_none();
         let action = if uses_overlay_driver(network) && is_new() {
             creation(snapshot, network).unwrap_or_else(Action::Refuse)
-        } else if network.driver.is_empty()
-            && reserved_subnet(network, &snapshot.cluster_id).is_none()
-        {
+        } else if network.driver.is_empty() && any_reserved_subnet(network).is_none() {
             // Docker lists a driver only after the swarm has allocated the network's subnet.
             Action::Wait(ApiError::new(
                 Code::Conflict,
-                "Docker Swarm has not allocated it, probably because its subnet is in use",
+                "Docker Swarm has not allocated it, probably because its subnet is in use or is \
+                 an IPv6 subnet",
                 "see the log of the Docker daemon on the swarm's leader, and create the network \
                  with another subnet",
             ))
@@ -89,6 +89,15 @@ fn creation(snapshot: &Snapshot, network: &DockerNetwork) -> Result<Action, ApiE
         && earlier.name == request.name
     {
         return Ok(Action::BindNetwork(network.id.clone(), earlier.vni));
+    }
+    let mut routes = snapshot.host_routes.iter();
+    if let Some(route) = routes.find(|route| network.overlaps(route)) {
+        return Err(ApiError::new(
+            Code::Conflict,
+            format!("its subnet overlaps this host's route to {route}"),
+            "create the network again with a free subnet (`--subnet`), or create the swarm with \
+             another `--default-addr-pool`",
+        ));
     }
     let mut all = known.networks.values();
     let same_name = all.find(|it| it.name == request.name).map(|other| {
@@ -136,11 +145,16 @@ fn create_request(snapshot: &Snapshot, network: &DockerNetwork) -> Result<Networ
     };
     // Docker accepts more and longer labels than the cluster does.
     let labels = labels(network.labels.clone()).or_else(|_| labels(BTreeMap::new()));
+    let has_own_ipam = network.ipam.driver.split(':').next() == Some(DRIVER);
     let subnets = network.ipam.config.iter().filter_map(|config| {
+        let subnet = config.subnet?.trunc();
         Some(SubnetSpec {
-            subnet: config.subnet?.trunc(),
+            subnet,
             gateway: config.gateway,
-            ip_range: config.range,
+            ip_range: match has_own_ipam {
+                true => config.range,
+                false => config.range.and_then(|range| other_half(subnet, range)),
+            },
             block_prefix: None,
         })
     });
@@ -167,38 +181,10 @@ fn create_request(snapshot: &Snapshot, network: &DockerNetwork) -> Result<Networ
     })
 }
 
-/// Reserves the subnets of the cluster's other networks that the swarm could allocate.
-pub fn reservations(snapshot: &Snapshot) -> Vec<Step> {
-    let default_pool = [IpNet::new_assert([10, 0, 0, 0].into(), 8)];
-    let pools = match snapshot.swarm.default_addr_pool.as_slice() {
-        [] => &default_pool,
-        pools => pools,
-    };
-    let others = snapshot.known.networks.values();
-    let mut needed: BTreeMap<_, _> = others
-        .filter(|network| snapshot.own_id(network).is_none())
-        .flat_map(|network| subnets_of(network).into_iter().map(move |it| (it, network)))
-        .filter(|(subnet, _)| pools.iter().any(|pool| nets_overlap(pool, subnet)))
-        .collect();
-    let mut steps = Vec::new();
-    for network in &snapshot.swarm_networks {
-        if let Some(subnet) = reserved_subnet(network, &snapshot.cluster_id)
-            && needed.remove(&subnet).is_none()
-        {
-            steps.push(Step {
-                goal: format!("release subnet {subnet} in Docker Swarm"),
-                network: network.name.clone(),
-                action: Action::RemoveReservation(network.id.clone()),
-            });
-        }
-    }
-    needed.retain(|subnet, _| !snapshot.swarm_networks.iter().any(|it| it.overlaps(subnet)));
-    steps.extend(needed.into_iter().map(|(subnet, network)| Step {
-        goal: format!("reserve subnet {subnet} in Docker Swarm"),
-        network: network.name.to_string(),
-        action: Action::Reserve(subnet),
-    }));
-    steps
+/// Returns the half of `subnet` that the swarm's address range `range` leaves to the cluster.
+fn other_half(subnet: IpNet, range: IpNet) -> Option<IpNet> {
+    let mut halves = subnet.subnets(subnet.prefix_len() + 1).ok()?;
+    halves.find(|half| !nets_overlap(half, &range))
 }
 
 /// Returns Docker's own overlay networks that carry traffic and have the VNI of a cluster network.
@@ -215,7 +201,7 @@ pub fn vni_conflicts(snapshot: &Snapshot) -> Vec<(&DockerNetwork, &ClusterNetwor
     let own = snapshot
         .swarm_networks
         .iter()
-        .filter(|it| it.driver == "overlay" && reserved_subnet(it, &snapshot.cluster_id).is_none());
+        .filter(|it| it.driver == "overlay" && any_reserved_subnet(it).is_none());
     let conflicts = own.filter(is_used).filter_map(|network| {
         let vnis = network.options.get(DOCKER_VNI_OPTION)?.split(',');
         let vnis: BTreeSet<u32> = vnis.filter_map(|vni| vni.parse().ok()).collect();

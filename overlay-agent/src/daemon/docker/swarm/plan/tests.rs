@@ -55,12 +55,14 @@ impl World {
 
     fn swarm_service(&mut self, name: &str, addresses: &[(&str, &str)], ports: &[u16]) {
         let addresses = addresses.iter();
+        let networks = addresses.clone().map(|(key, _)| json!({"Target": id(key)}));
+        let spec = json!({"Name": name, "TaskTemplate": {"Networks": Vec::from_iter(networks)}});
         let addresses = addresses.map(|(key, it)| json!({"NetworkID": id(key), "Addr": it}));
         let ports = ports.iter().map(|port| {
             json!({"Protocol": "tcp", "TargetPort": 80, "PublishedPort": port, "PublishMode": "ingress"})
         });
         let service = json!({
-            "ID": id(name), "Spec": {"Name": name},
+            "ID": id(name), "Spec": spec,
             "Endpoint": {"VirtualIPs": Vec::from_iter(addresses), "Ports": Vec::from_iter(ports)},
         });
         let all = &mut self.snapshot.swarm_services;
@@ -83,9 +85,15 @@ impl World {
                 snapshot.known.networks.remove(&vni.unwrap());
                 snapshot.known.recorded.retain(|(_, it)| Some(*it) != vni);
             }
-            Action::Reserve(subnet) => {
-                let mut network = swarm_request(subnet, &snapshot.cluster_id);
-                network["Id"] = id("reserved").into();
+            Action::Reserve(subnet, owner) => {
+                assert!(
+                    !snapshot
+                        .swarm_networks
+                        .iter()
+                        .any(|it| it.overlaps(&subnet))
+                );
+                let mut network = swarm_request(subnet, &owner);
+                network["Id"] = id(&subnet.to_string().replace(['.', '/'], "x")).into();
                 snapshot.swarm_networks.push(from_value(network).unwrap());
             }
             Action::RemoveReservation(id) => snapshot.swarm_networks.retain(|it| it.id != id),
@@ -116,6 +124,16 @@ impl World {
                         assert!(service.attributes.published.is_disjoint(&ports));
                     }
                 }
+            }
+            Action::SetAliases(name, aliases) => {
+                let service = snapshot.services.iter_mut().find(|it| is_named(it, &name));
+                service.unwrap().attributes.aliases = aliases;
+            }
+            Action::MoveService(name, avoided) => {
+                let service = snapshot.services.iter_mut().find(|it| is_named(it, &name));
+                let mut all = (2..255).map(|host| IpAddr::from([10, 0, 1, host]));
+                let free = all.find(|it| !avoided.contains(it));
+                service.unwrap().attributes.addresses = Vec::from_iter(free);
             }
             Action::RemoveService(name) => snapshot.services.retain(|it| !is_named(it, &name)),
             Action::Refuse(_) | Action::Wait(_) => {}
@@ -332,4 +350,177 @@ fn network_of_an_earlier_release_stays_while_any_recorded_id_exists() {
     world.snapshot.known.recorded = ["a", "b", "c"].map(record).into();
     world.swarm_network("b", "shop", "10.0.1.0/24", json!({}));
     assert_eq!(plan(&world.snapshot), []);
+}
+
+#[test]
+fn virtual_ip_displaces_only_a_service_that_the_network_declares() {
+    let mut world = World::new();
+    world.swarm_network("a", "shop", "10.0.1.0/24", json!({"service": "web"}));
+    world.converge();
+    for (name, address) in [("web", "10.0.1.2"), ("own", "10.0.1.3")] {
+        world.snapshot.services.push(ClusterService {
+            network: Vni::new(Vni::MIN).unwrap(),
+            name: name.into(),
+            attributes: from_value(json!({"addresses": [address]})).unwrap(),
+        });
+    }
+    world.swarm_service("api", &[("a", "10.0.1.2/24")], &[]);
+    world.swarm_service("db", &[("a", "10.0.1.3/24")], &[]);
+    let refusal = "Docker Swarm has given it the address 10.0.1.3 of overlay service own";
+    assert_eq!(world.converge(), [refusal]);
+    let expected = [
+        "shop/api [10.0.1.2] []",
+        "shop/own [10.0.1.3] []",
+        "shop/web [10.0.1.4] []",
+    ];
+    assert_eq!(world.services(), expected.map(String::from).into());
+}
+
+#[test]
+fn cluster_allocates_outside_the_address_range_of_the_swarm() {
+    for (driver, range, expected) in [
+        ("default", "10.0.1.64/26", "10.0.1.128/25"),
+        ("default", "10.0.1.128/25", "10.0.1.0/25"),
+        ("default", "10.0.1.0/24", "10.0.1.0/24"),
+        ("ovl:latest", "10.0.1.64/26", "10.0.1.64/26"),
+    ] {
+        let mut world = World::new();
+        world.swarm_network("a", "shop", "10.0.1.0/24", json!({}));
+        let ipam = &mut world.snapshot.swarm_networks[0].ipam;
+        ipam.driver = driver.into();
+        ipam.config[0].range = range.parse().ok();
+        world.converge();
+        let subnets = &world.snapshot.known.by_id(&id("a")).unwrap().subnets;
+        let ranges = Vec::from_iter(subnets.values().map(|it| it.range().to_string()));
+        assert_eq!(ranges, [expected], "{driver} {range}");
+    }
+}
+
+#[test]
+fn alias_stays_with_docker_unless_the_cluster_has_all_its_services() {
+    let long = "x".repeat(2000);
+    for (network, address, extra, expected) in [
+        ("a", Some("10.0.1.3/24"), "other", &["db", "web"][..]),
+        ("a", None, "other", &["web"]),
+        ("a", Some("10.0.1.3/24"), &long, &["web"]),
+        ("dockers", Some("10.0.2.3/24"), "other", &["web"]),
+    ] {
+        let service = |name: &str, network: &str, address: Option<&str>, aliases: [&str; 2]| {
+            let networks = json!([{"Target": id(network), "Aliases": aliases}]);
+            let addresses = address.map(|it| json!([{"NetworkID": id(network), "Addr": it}]));
+            from_value(json!({
+                "ID": id(name), "Spec": {"Name": name, "TaskTemplate": {"Networks": networks}},
+                "Endpoint": {"VirtualIPs": addresses},
+            }))
+            .unwrap()
+        };
+        let mut world = World::new();
+        world.swarm_network("a", "shop", "10.0.1.0/24", json!({}));
+        world.snapshot.swarm_services = vec![
+            service("first", "a", Some("10.0.1.2/24"), ["Web", "db"]),
+            service("second", network, address, ["DB", extra]),
+        ];
+        assert!(world.converge().is_empty());
+        let aliases = &world.snapshot.services[0].attributes.aliases;
+        assert_eq!(Vec::from_iter(aliases), expected);
+    }
+}
+
+#[test]
+fn free_parts_of_subnets_and_routes_are_reserved_by_their_owners() {
+    let mut world = World::new();
+    let reserved = |world: &mut World| {
+        assert!(world.converge().is_empty());
+        let all = world.snapshot.swarm_networks.iter();
+        let names = all.filter_map(|it| it.name.strip_prefix("ovl-reserved-10-"));
+        Vec::from_iter(BTreeSet::from_iter(names)).join(" ")
+    };
+    world.cluster_network("payroll", "10.0.0.0/22", json!({}));
+    world.swarm_network("a", "ingress", "10.0.0.0/24", json!({}));
+    world.snapshot.swarm_networks[0].driver = "overlay".into();
+    let routes = [
+        "10.5.0.0/16",
+        "10.5.1.0/24",
+        "10.6.0.53/32",
+        "10.0.0.0/8",
+        "192.168.0.0/24",
+    ];
+    world.snapshot.host_routes = routes.map(|it| it.parse().unwrap()).into();
+    let all = "0-1-0-24 0-2-0-23 5-0-0-16 6-0-0-24";
+    assert_eq!(reserved(&mut world), all);
+    world.snapshot.host_routes.clear();
+    world.snapshot.node_id = "other".into();
+    assert_eq!(reserved(&mut world), all);
+    world.snapshot.node_id.clear();
+    assert_eq!(reserved(&mut world), "0-1-0-24 0-2-0-23");
+}
+
+#[test]
+fn network_inside_a_route_is_refused() {
+    let mut world = World::new();
+    world.snapshot.host_routes = vec!["10.0.0.0/8".parse().unwrap()];
+    world.swarm_network("a", "shop", "10.0.1.0/24", json!({}));
+    assert!(world.converge()[0].contains("route to 10.0.0.0/8"));
+}
+
+#[test]
+fn ports_move_only_to_an_encrypted_network_that_has_a_task() {
+    let mut world = World::new();
+    world.swarm_network("a", "front", "10.0.1.0/24", json!({}));
+    world.swarm_network("b", "back", "10.0.2.0/24", json!({}));
+    world.swarm_network("c", "secret", "10.0.3.0/24", json!({"encrypted": "Yes"}));
+    let addresses = [
+        ("a", "10.0.1.2/24"),
+        ("b", "10.0.2.2/24"),
+        ("c", "10.0.3.2/24"),
+    ];
+    for (count, awaited, expected) in [
+        (1, "a", None),
+        (1, "", Some("front")),
+        (2, "", Some("front")),
+        (3, "c", Some("front")),
+        (3, "", Some("secret")),
+    ] {
+        world.swarm_service("web", &addresses[..count], &[81]);
+        world.snapshot.awaited_networks = [(id("web"), id(awaited))].into();
+        assert!(world.converge().is_empty());
+        let services = world.services();
+        let carrier = services.iter().find(|it| it.ends_with("[81]"));
+        assert_eq!(carrier.and_then(|it| it.split('/').next()), expected);
+    }
+    // A rollback changes the networks before the addresses.
+    world.snapshot.swarm_services[0].spec = from_value(json!({"Name": "web"})).unwrap();
+    assert!(world.converge().is_empty());
+    assert!(world.services().iter().all(|it| it.ends_with("[]")));
+}
+
+#[test]
+fn extending_a_port_range_closes_no_port() {
+    let mut world = World::new();
+    world.swarm_network("a", "shop", "10.0.1.0/24", json!({}));
+    let mut publish = |ports: &[u16]| {
+        let ports = ports.iter().map(|it| {
+            json!({"Protocol": "udp", "TargetPort": it, "PublishedPort": it, "PublishMode": "ingress"})
+        });
+        let addresses = json!([{"NetworkID": id("a"), "Addr": "10.0.1.2/24"}]);
+        let endpoint = json!({"VirtualIPs": addresses, "Ports": Vec::from_iter(ports)});
+        let spec = json!({"Name": "web", "Networks": [{"Target": id("a")}]});
+        let service = json!({"ID": id("web"), "Spec": spec, "Endpoint": endpoint});
+        world.snapshot.swarm_services = vec![from_value(service).unwrap()];
+        let steps = plan(&world.snapshot)
+            .into_iter()
+            .filter_map(|it| match it.action {
+                Action::SetPorts(_, ports) => Some(ports.iter().map(ToString::to_string).collect()),
+                _ => None,
+            });
+        let steps: Vec<String> = steps.collect();
+        assert!(world.converge().is_empty());
+        steps
+    };
+    publish(&[80, 81]);
+    assert_eq!(publish(&[80, 81, 82]), ["80-82:80-82/udp"]);
+    assert_eq!(
+        publish(&[81, 82, 83]),
+        ["81-82:81-82/udp", "81-83:81-83/udp"]
+    );
 }
