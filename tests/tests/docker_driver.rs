@@ -4,12 +4,12 @@
 mod one_cluster;
 pub mod one_cluster_swarm;
 mod policies;
+mod swarm_setup;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
-    io::{self, Write as _, stdout},
-    net::{SocketAddr, TcpStream},
+    io::{Write as _, stdout},
     thread,
     time::{Duration, Instant},
 };
@@ -161,20 +161,10 @@ fn containers_keep_their_addresses_across_crashes() -> Result<()> {
 
 /// Waits until each host gets an HTTP response from port 8000 of both hosts.
 fn wait_for_published_port(cluster: &Cluster) -> Result<()> {
-    for (from, to) in [(1, 1), (1, 2), (2, 1), (2, 2)] {
-        let to = SocketAddr::new(cluster.address(to)?, 8000);
-        let request = || -> Result<()> {
-            let timeout = Duration::from_secs(3);
-            let mut stream = TcpStream::connect_timeout(&to, timeout)?;
-            stream.set_read_timeout(Some(timeout))?;
-            stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
-            let response = io::read_to_string(stream)?;
-            ensure!(response.starts_with("HTTP/"), "{response}");
-            Ok(())
-        };
-        let client = &cluster.lab.node(from)?.netns;
-        eventually(SETTLE_TIMEOUT, || client.enter(request)?)
-            .with_context(|| format!("host {from} connects to {to}"))?;
+    for route in [(1, 1), (1, 2), (2, 1), (2, 2)] {
+        eventually(SETTLE_TIMEOUT, || {
+            one_cluster_swarm::get(cluster, route, "/")
+        })?;
     }
     Ok(())
 }

@@ -74,6 +74,29 @@ impl DockerHosts {
         self.docker(node, &deploy).map(drop)
     }
 
+    /// Returns the IDs of the networks that have `driver`, except for Docker's ingress network.
+    pub fn swarm_networks(&self, node: u32, driver: &str) -> Result<Vec<String>> {
+        let all = self.api(node, "GET", "/networks", None)?;
+        let all = all.as_array().into_iter().flatten();
+        let own = all.filter(|it| it["Driver"] == driver && it["Ingress"] != true);
+        Ok(own
+            .filter_map(|it| Some(it["Id"].as_str()?.to_owned()))
+            .collect())
+    }
+
+    /// Removes all services, and the networks that have `driver`.
+    pub fn remove_swarm_objects(&self, node: u32, driver: &str) -> Result<()> {
+        let services = self.api(node, "GET", "/services", None)?;
+        for service in services.as_array().into_iter().flatten() {
+            let id = service["ID"].as_str().context("a service has no ID")?;
+            self.api(node, "DELETE", &format!("/services/{id}"), None)?;
+        }
+        for id in self.swarm_networks(node, driver)? {
+            self.api(node, "DELETE", &format!("/networks/{id}"), None)?;
+        }
+        Ok(())
+    }
+
     /// Waits until a task of `service` runs on a node, and returns the ID of its container.
     pub fn wait_for_task(&self, node: u32, service: &str) -> Result<String> {
         eventually(SETTLE_TIMEOUT, || {

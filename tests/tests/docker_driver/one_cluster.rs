@@ -11,8 +11,8 @@ use overlay_tests::{
 };
 
 use super::{
-    container_ip, create_network, ping, policies, run_container, start_and_stop_concurrently,
-    two_hosts, wait_for_ping,
+    container_ip, create_network, one_cluster_swarm::wait_for_problem, ping, policies,
+    run_container, start_and_stop_concurrently, two_hosts, wait_for_ping,
 };
 use crate::{plain_diagnostics::trace::check_trace, plain_managers::network_names};
 
@@ -546,5 +546,20 @@ fn network_without_a_subnet_works_on_all_hosts() -> Result<()> {
             ensure!(!listed.contains("reserved"), "{listed}");
             Ok(())
         })
+    })
+}
+
+#[test]
+fn status_reports_a_subnet_that_another_hosts_gateway_bridge_has() -> Result<()> {
+    with_hosts(|cluster, hosts| {
+        // Each Docker daemon takes the subnet of this bridge from the same pool as other subnets.
+        let _absent = hosts.docker(2, &["network", "rm", "docker_gwbridge"]);
+        let subnet = "--subnet=172.30.0.0/16";
+        hosts.docker(2, &["network", "create", subnet, "docker_gwbridge"])?;
+        create_network(hosts, &[subnet], "blue")?;
+        wait_for_problem(cluster, 2, "bridge docker_gwbridge has the same subnet")?;
+        hosts
+            .docker(2, &["network", "rm", "docker_gwbridge"])
+            .map(drop)
     })
 }

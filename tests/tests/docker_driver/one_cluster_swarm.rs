@@ -2,6 +2,8 @@
 //!
 //! Both hosts manage the swarm. Its first leader is node 2, which is a worker of the cluster.
 
+mod settings;
+
 use std::{
     collections::BTreeSet,
     io::{self, Write as _},
@@ -50,19 +52,7 @@ fn with_swarm(test: impl FnOnce(&Cluster, &mut DockerHosts) -> Result<()>) -> Re
     SWARM.with(|(hosts, cluster)| {
         test(cluster, hosts).with_context(|| cluster.diagnostics())?;
         eventually(SETTLE_TIMEOUT, || {
-            for kind in ["services", "networks"] {
-                let all = hosts.api(2, "GET", &format!("/{kind}"), None)?;
-                let all = all.as_array().into_iter().flatten();
-                for object in all.filter(|it| kind == "services" || it["Driver"] == "ovl:latest") {
-                    let id = object["ID"].as_str().or(object["Id"].as_str());
-                    hosts.api(
-                        2,
-                        "DELETE",
-                        &format!("/{kind}/{}", id.context("no ID")?),
-                        None,
-                    )?;
-                }
-            }
+            hosts.remove_swarm_objects(2, "ovl:latest")?;
             let left = (
                 network_names(cluster, 1)?,
                 cluster.json(1, &["service", "ls"])?,
@@ -98,7 +88,7 @@ pub fn get(cluster: &Cluster, (from, to): (u32, u32), path: &str) -> Result<Stri
     Ok(body.context("the response is empty")?.to_owned())
 }
 
-fn wait_for_problem(cluster: &Cluster, node: u32, text: &str) -> Result<()> {
+pub fn wait_for_problem(cluster: &Cluster, node: u32, text: &str) -> Result<()> {
     eventually(SETTLE_TIMEOUT, || {
         let status = cluster.status(node)?["problems"].to_string();
         ensure!(status.contains(text), "{status}");

@@ -1,0 +1,103 @@
+//! Tests swarms that are set up in an unusual order, or with the previous release.
+
+use anyhow::{Context as _, Result, ensure};
+use overlay_tests::{
+    cluster::{Cluster, SETTLE_TIMEOUT, previous_release, spec_with_containers},
+    container_hosts::{DockerHosts, DockerRelease, wait_for_data_planes},
+    lab::{eventually, overlay_binary},
+};
+
+use super::{
+    one_cluster_swarm::{SERVER, docker, wait_for_problem},
+    two_hosts, wait_for_ping, wait_for_published_port,
+};
+use crate::plain_managers::network_names;
+
+const CREATE: &str = "service create -d --no-resolve-image --stop-signal=KILL --mode=global";
+
+#[test]
+#[ignore = "waits for Docker's timers: run with --long"]
+fn swarm_recovers_from_a_late_plugin_and_a_missing_manager() -> Result<()> {
+    let (cluster, hosts) = two_hosts()?;
+    hosts.form_swarm(&cluster, &[2, 1])?;
+    docker(&hosts, 2, "node demote node-1", &[])?;
+    for node in [1, 2] {
+        wait_for_problem(&cluster, node, "docker_swarm_ingress_down")?;
+        hosts.enable_swarm(&cluster, node)?;
+    }
+    wait_for_problem(&cluster, 2, "docker_swarm_unmanaged")?;
+    docker(&hosts, 2, "node promote node-1", &[])?;
+    // Docker creates its ingress network without a restart, and before any task needs it.
+    cluster.wait_until_healthy()?;
+    docker(&hosts, 2, "network create -d ovl:latest blue", &[])?;
+    let service = [
+        "--name=web",
+        "--network=blue",
+        "-p=8000:80",
+        "box",
+        "sh",
+        "-c",
+        SERVER,
+    ];
+    docker(&hosts, 2, CREATE, &service)?;
+    wait_for_published_port(&cluster)
+}
+
+#[test]
+#[ignore = "a rare variant: run with --long"]
+fn swarm_of_the_previous_release_is_upgraded_host_by_host() -> Result<()> {
+    let old = previous_release().context("OVERLAY_PREVIOUS_BIN is not set")?;
+    let mut cluster = Cluster::new(spec_with_containers(&["a", "b"]))?;
+    let mut hosts = DockerHosts::new(&mut cluster, &[DockerRelease::Newest])?;
+    for node in [1, 2] {
+        cluster.agent_mut(node)?.set_release(old.clone());
+        hosts.start(node, &[])?;
+    }
+    hosts.form_swarm(&cluster, &[1, 2])?;
+    cluster.form(1, &["--vxlan-port=4790"])?;
+    wait_for_data_planes(&cluster)?;
+    (1..=2).try_for_each(|node| hosts.enable_swarm(&cluster, node))?;
+
+    let deploy = |name: &str, options: &[&str]| -> Result<()> {
+        docker(&hosts, 1, "network create -d ovl:latest", &[name])?;
+        let service = [
+            &["--name", name, "--network", name],
+            options,
+            &["box", "sh", "-c", SERVER],
+        ];
+        docker(&hosts, 1, CREATE, &service.concat()).map(drop)
+    };
+    let check_names = |name: &str| -> Result<()> {
+        for node in [1, 2] {
+            let task = hosts.wait_for_task(node, name)?;
+            wait_for_ping(&hosts, node, &task, name)?;
+        }
+        Ok(())
+    };
+    deploy("blue", &["-p=8000:80"])?;
+    check_names("blue")?;
+    let tasks = [
+        hosts.wait_for_task(1, "blue")?,
+        hosts.wait_for_task(2, "blue")?,
+    ];
+    cluster
+        .agent_mut(1)?
+        .restart_with_release(overlay_binary()?)?;
+    deploy("green", &[])?;
+    ["blue", "green"].into_iter().try_for_each(check_names)?;
+    cluster
+        .agent_mut(2)?
+        .restart_with_release(overlay_binary()?)?;
+    wait_for_published_port(&cluster)?;
+    for (node, task) in (1..).zip(&tasks) {
+        eventually(SETTLE_TIMEOUT, || {
+            hosts.exec(node, task, &["wget", "-qO-", "blue"])
+        })?;
+    }
+    eventually(SETTLE_TIMEOUT, || {
+        hosts.remove_swarm_objects(1, "ovl:latest")?;
+        let left = network_names(&cluster, 1)?;
+        ensure!(left.is_empty(), "{left:?}");
+        Ok(())
+    })
+}
