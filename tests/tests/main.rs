@@ -112,6 +112,7 @@ mod plain_unreachable_routes;
 mod plain_untrusted_peers;
 mod plain_web;
 mod vm_cpu_steering;
+mod vm_docker_overlay;
 mod vm_kill;
 mod vm_modules;
 mod vm_netkit;
