@@ -218,6 +218,7 @@ pub mod testing {
     /// Asserts that `name` is an end-to-end module, or `module::start` for a test in that module.
     pub fn assert_exists(name: &str) {
         let (module, test) = name.split_once("::").unwrap_or((name, ""));
+        let test = test.rsplit("::").next().unwrap_or(test);
         let path = crate::workspace::root_in_tests()
             .join("tests/tests")
             .join(module);
