@@ -3,7 +3,10 @@
 use std::fs;
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_tests::lab::traffic::PacedFlow;
+use overlay_tests::{
+    cluster::SETTLE_TIMEOUT,
+    lab::{eventually, traffic::PacedFlow},
+};
 use serde_json::Value;
 
 use super::{
@@ -23,7 +26,12 @@ pub fn check_suggest(fixture: &PolicyFixture) -> Result<()> {
     let web = fixture.netns("far-web")?;
     probes::wait_for(&[(web, DB, true)])?;
     let flow = PacedFlow::start(web, DB.parse()?, 10_000)?;
-    let yaml = fixture.run("policy suggest --network blue --duration 2s")?;
+    // The guests' connections from an earlier test of this fixture may still be closing.
+    let yaml = eventually(SETTLE_TIMEOUT, || {
+        let yaml = fixture.run("policy suggest --network blue --duration 2s")?;
+        ensure!(!yaml.contains("guest"), "{yaml}");
+        Ok(yaml)
+    })?;
     drop(flow);
     let probes = [
         (web, DB, true),
