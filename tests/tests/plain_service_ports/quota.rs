@@ -4,17 +4,20 @@ use std::{
     fs,
     io::{self, ErrorKind},
     net::{IpAddr, SocketAddr, UdpSocket},
-    ops::Range,
+    time::Duration,
 };
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_ebpf::abi::DropReason;
+use overlay_ebpf::{
+    abi::{ConnectionKeys, DropReason, Ip},
+    packet::{ip_protocol::UDP, tuple::Tuple},
+};
 use overlay_tests::{
     cluster::{Cluster, KernelObjects, SETTLE_TIMEOUT},
     ensure_invariant,
     lab::{
         NodeSpec, Spec, eventually,
-        traffic::{Backend, Session},
+        traffic::{Backend, Session, UdpClient},
     },
 };
 
@@ -59,7 +62,12 @@ fn open(cluster: &Cluster, client: &str, service: &[IpAddr], count: usize) -> Re
 }
 
 /// Opens one UDP flow from each of `ports`.
-fn flood(cluster: &Cluster, client: &str, service: IpAddr, mut ports: Range<u16>) -> Result<()> {
+fn flood(
+    cluster: &Cluster,
+    client: &str,
+    service: IpAddr,
+    mut ports: impl Iterator<Item = u16> + Send,
+) -> Result<()> {
     let any: IpAddr = match service {
         IpAddr::V4(_) => [0; 4].into(),
         IpAddr::V6(_) => [0; 16].into(),
@@ -158,6 +166,65 @@ fn greedy_endpoints_are_limited_and_named_while_neighbours_connect() -> Result<(
         }
         Ok(())
     })
+}
+
+/// Returns a function from a source port to the first two buckets of `client`'s UDP flow.
+fn buckets(cluster: &Cluster, client: &str, service: IpAddr) -> Result<impl Fn(u16) -> [u64; 2]> {
+    let ip = |address| match address {
+        IpAddr::V4(it) => Ip {
+            bytes: it.to_ipv6_mapped().octets(),
+        },
+        IpAddr::V6(it) => Ip { bytes: it.octets() },
+    };
+    let link = cluster.lab.netns(client)?.ip("-json link show eth0")?;
+    let link: serde_json::Value = serde_json::from_str(&link)?;
+    let tuple = Tuple {
+        source: ip(cluster.lab.ip(client, "blue")?),
+        destination: ip(service),
+        device: serde_json::from_value(link[0]["link_index"].clone())?,
+        source_port: 0,
+        destination_port: 8080,
+        protocol: UDP.into(),
+    };
+    let length = u64::from(ConnectionKeys::length(CAPACITY.into()));
+    Ok(move |source_port| {
+        let hash = Tuple {
+            source_port,
+            ..tuple
+        }
+        .hash();
+        [hash, hash.rotate_left(16)].map(|it| (u64::from(it) * length) >> 32)
+    })
+}
+
+#[test]
+fn neighbour_connects_although_two_buckets_of_its_key_are_full() -> Result<()> {
+    const PORT: u16 = 5000;
+    let (cluster, _backend, service) = start()?;
+    let _session = eventually(SETTLE_TIMEOUT, || open(&cluster, "first", &service, 1))?;
+    let of_first = buckets(&cluster, "first", service[0])?;
+    for bucket in buckets(&cluster, "quiet", service[0])?(PORT) {
+        let ports = (2000..).filter(|port| of_first(*port)[0] == bucket);
+        flood(
+            &cluster,
+            "first",
+            service[0],
+            ports.take(ConnectionKeys::WAYS as usize),
+        )?;
+    }
+    let to = SocketAddr::new(service[0], 8080);
+    let client = UdpClient::new(cluster.lab.netns("quiet")?, PORT, to)?;
+    // The timeout ends before the flows of `first` expire.
+    // Only the first datagram creates an entry. The second one must find it.
+    for _ in 0..2 {
+        eventually(Duration::from_secs(10), || client.request(b"hello"))?;
+    }
+    let metrics = cluster.scrape(1)?;
+    ensure!(
+        metrics.contains("overlay_map_entries{map=\"connections\"} 34.0\n"),
+        "expected one TCP connection, 32 flows of first and one flow of quiet: {metrics}"
+    );
+    Ok(())
 }
 
 #[test]

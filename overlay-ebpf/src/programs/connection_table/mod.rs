@@ -22,9 +22,15 @@ pub use self::open::open;
 use super::{
     atomic::{compare_and_swap, load},
     device_flags, maps,
-    subprog::{Bool, scratch_mut},
+    subprog::{Bool, scratch_mut, without_unrolling},
     words,
 };
+
+/// Number of buckets that can hold a key. The key goes into the first one that has room.
+///
+/// About 1% of the buckets are full when the table is. Two buckets per key would therefore reject
+/// one connection in 5,000, although entries are free.
+const BUCKETS_PER_KEY: u32 = 4;
 
 /// One of the two tables. The discriminant is the number of the table's first entry.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -50,16 +56,14 @@ impl Table {
         }
     }
 
-    /// Returns the index of the bucket of keys for a tuple's hash.
+    /// Returns the index of a bucket of keys for a tuple's hash. `choice` is less than
+    /// [`BUCKETS_PER_KEY`].
     #[inline(always)]
-    fn bucket(self, hash: u32) -> u32 {
-        scale(ConnectionKeys::length(self.capacity()), hash)
-    }
-
-    /// Returns the index of the bucket for a key whose first bucket is full.
-    #[inline(always)]
-    fn overflow_bucket(self, hash: u32) -> u32 {
-        self.bucket(hash.rotate_left(16))
+    fn bucket(self, hash: u32, choice: u32) -> u32 {
+        // The tables survive an upgrade, so the order 0, 16, 8, 24 must not change.
+        let rotation = choice % 2 * 16 + choice / 2 * 8;
+        let length = ConnectionKeys::length(self.capacity());
+        scale(length, hash.rotate_left(rotation))
     }
 
     #[inline(always)]
@@ -238,28 +242,30 @@ extern "C" fn find_connection(scratch: *mut Translation, table: Table, refresh: 
         return ConnectionRef::NONE.0;
     };
     let hash = scratch.wanted.hash();
-    let (bucket, key) = (table.bucket(hash), ConnectionKeys::key(hash, 0));
-    match search_bucket(scratch, table, bucket, key, refresh) {
-        BUCKET_FULL => search_bucket(scratch, table, table.overflow_bucket(hash), key, refresh)
-            .max(ConnectionRef::NONE.0),
-        found => found,
+    for choice in without_unrolling(BUCKETS_PER_KEY) {
+        let found = search_bucket(scratch, table, hash, choice, refresh);
+        if found != BUCKET_FULL {
+            return found;
+        }
     }
+    ConnectionRef::NONE.0
 }
 
-/// Result of [`search_bucket`]: the key may be in its overflow bucket.
+/// Result of [`search_bucket`]: the key may be in its next bucket.
 const BUCKET_FULL: i32 = -2;
 
-/// Returns a [`ConnectionRef`], or [`BUCKET_FULL`]. `wanted` is the tuple's key for entry 0.
+/// Returns a [`ConnectionRef`], or [`BUCKET_FULL`]. `hash` is that of the wanted tuple.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn search_bucket(
     scratch: *mut Translation,
     table: Table,
-    bucket: u32,
-    wanted: u32,
+    hash: u32,
+    choice: u32,
     refresh: Bool,
 ) -> i32 {
-    let Some(bucket) = table.keys(bucket) else {
+    let wanted = ConnectionKeys::key(hash, 0);
+    let Some(bucket) = table.keys(table.bucket(hash, choice)) else {
         return ConnectionRef::NONE.0;
     };
     for pair in &bucket.pairs {
@@ -292,7 +298,7 @@ pub fn first_candidate(table: Table, hash: u32) -> Option<&'static mut Connectio
 #[inline(always)]
 fn first_index(table: Table, hash: u32) -> Option<u32> {
     let wanted = ConnectionKeys::key(hash, 0);
-    let bucket = table.keys(table.bucket(hash))?;
+    let bucket = table.keys(table.bucket(hash, 0))?;
     for pair in bucket.pairs.iter().map(load) {
         if pair == 0 {
             return None;
@@ -303,7 +309,7 @@ fn first_index(table: Table, hash: u32) -> Option<u32> {
             }
         }
     }
-    // The key may be in its overflow bucket. An arbitrary candidate fails the caller's
+    // The key may be in its next bucket. An arbitrary candidate fails the caller's
     // comparison, which leads to a complete search.
     Some(0)
 }

@@ -9,7 +9,7 @@ use overlay_ebpf::{
     packet::tuple::Packet,
 };
 
-use super::{ConnectionRef, Table, claim, copy_tuple, entry, is_taken};
+use super::{BUCKETS_PER_KEY, ConnectionRef, Table, claim, copy_tuple, entry, is_taken};
 use crate::programs::{
     atomic::{compare_and_swap, load},
     device_flags, maps, recent,
@@ -197,7 +197,7 @@ extern "C" fn propose_source_port(
 }
 
 /// Adds a key that maps the tuple [`Translation::wanted`] to one side of a new connection. Fails if
-/// both of the tuple's buckets are full.
+/// all of the tuple's buckets are full.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn link_connection(scratch: *mut Translation, found: i32) -> Status {
@@ -205,7 +205,7 @@ extern "C" fn link_connection(scratch: *mut Translation, found: i32) -> Status {
         return Status::Failed;
     };
     let hash = scratch.wanted.hash();
-    for way in without_unrolling(2 * ConnectionKeys::WAYS) {
+    for way in without_unrolling(BUCKETS_PER_KEY * ConnectionKeys::WAYS) {
         if try_link(found, hash, way, scratch.now).is_ok() {
             return Status::Ok;
         }
@@ -213,16 +213,13 @@ extern "C" fn link_connection(scratch: *mut Translation, found: i32) -> Status {
     Status::Failed
 }
 
-/// Writes a connection's key at position `way` of its two buckets. Fails if that position is in use.
+/// Writes a connection's key at position `way` of its buckets. Fails if that position is in use.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn try_link(found: i32, hash: u32, way: u32, now: u64) -> Status {
     let found = ConnectionRef(found);
     let table = found.table();
-    let bucket = match way < ConnectionKeys::WAYS {
-        true => table.bucket(hash),
-        false => table.overflow_bucket(hash),
-    };
+    let bucket = table.bucket(hash, way / ConnectionKeys::WAYS);
     let position = bucket * ConnectionKeys::WAYS + way % ConnectionKeys::WAYS;
     let Some(bucket) = table.keys(bucket) else {
         return Status::Failed;
