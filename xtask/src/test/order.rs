@@ -1,6 +1,6 @@
 //! Orders the tasks from the slowest to the fastest, so that a run does not end with idle CPUs.
-//! Previously failed tests and a few tests related to recent changes move up, so that failures
-//! appear early.
+//! Previously failed tests, unit tests and a few tests related to recent changes move up, so that
+//! failures appear early.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -65,6 +65,7 @@ pub fn sort(
             // Exclusive tasks come last, so that the run waits only once for the others to end.
             !task.is_exclusive,
             history.get(task).is_some_and(|it| it.failed),
+            task.is_unit_batch(),
             seconds(task) > budget / 2.0 || related.contains(&(task.name(), task.env)),
             // `f32` does not implement `Ord`.
             seconds(task) as u32,
@@ -102,15 +103,26 @@ mod tests {
     }
 
     #[test]
-    fn failed_tests_run_first_then_the_slowest_then_changed_tests() {
+    fn failed_tests_run_first_then_unit_tests_then_the_slowest_then_changed_tests() {
         let order = sorted(&[
             ("quick", 9.0),
             ("long", 1000.0),
             ("plain_docker", 2.0),
             ("edited", 3.0),
             ("failed", 4.0),
+            ("xtask (units)", 1.0),
         ]);
-        assert_eq!(order, ["failed", "long", "edited", "plain_docker", "quick"]);
+        assert_eq!(
+            order,
+            [
+                "failed",
+                "xtask (units)",
+                "long",
+                "edited",
+                "plain_docker",
+                "quick"
+            ]
+        );
     }
 
     #[test]

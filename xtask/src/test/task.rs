@@ -54,6 +54,11 @@ impl Task {
         !matches!(&self.tests, TestFilter::Named(names) if names.len() == 1)
     }
 
+    /// Whether the task runs a crate's unit tests, which check the most code per second.
+    pub fn is_unit_batch(&self) -> bool {
+        !self.is_long && self.name().ends_with(" (units)")
+    }
+
     /// Whether the task runs in QEMU, which fully occupies one host CPU.
     pub const fn is_emulated(&self) -> bool {
         matches!(self.env, TestEnvironment::Guest(Flavour::Debian, _))
