@@ -84,6 +84,7 @@ pub fn get(cluster: &Cluster, (from, to): (u32, u32), path: &str) -> Result<Stri
         Ok(io::read_to_string(stream)?)
     })?;
     let response = response.with_context(|| format!("host {from} connects to {to}"))?;
+    ensure!(response.starts_with("HTTP/"), "{to} sent {response:?}");
     let body = response.trim_end().lines().last();
     Ok(body.context("the response is empty")?.to_owned())
 }

@@ -16,7 +16,6 @@ use crate::plain_managers::network_names;
 const CREATE: &str = "service create -d --no-resolve-image --stop-signal=KILL --mode=global";
 
 #[test]
-#[ignore = "waits for Docker's timers: run with --long"]
 fn swarm_recovers_from_a_late_plugin_and_a_missing_manager() -> Result<()> {
     let (cluster, hosts) = two_hosts()?;
     hosts.form_swarm(&cluster, &[2, 1])?;
@@ -44,7 +43,6 @@ fn swarm_recovers_from_a_late_plugin_and_a_missing_manager() -> Result<()> {
 }
 
 #[test]
-#[ignore = "a rare variant: run with --long"]
 fn swarm_of_the_previous_release_is_upgraded_host_by_host() -> Result<()> {
     let old = previous_release().context("OVERLAY_PREVIOUS_BIN is not set")?;
     let mut cluster = Cluster::new(spec_with_containers(&["a", "b"]))?;
