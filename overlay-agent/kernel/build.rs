@@ -8,16 +8,11 @@ use std::time::SystemTime;
 use std::{env, fs};
 
 /// The BPF object in the repository, which `cargo xtask build --keep` updates.
-const CHECKED_IN_OBJECT: &str = "bpf/overlay.o";
+const CHECKED_IN_OBJECT: &str = "../bpf/overlay.o";
 
 fn main() {
     println!("cargo:rerun-if-changed=build.rs");
     println!("cargo:rerun-if-env-changed=OVERLAY_BPF_OBJECT");
-    if env::var("PROFILE").is_ok_and(|profile| profile == "debug") {
-        // An unoptimized agent has 280,000 relocations, and tests start it and the CLI thousands of
-        // times. Release builds stay position-independent.
-        println!("cargo:rustc-link-arg-bins=-no-pie");
-    }
     let out = PathBuf::from(env::var_os("OUT_DIR").expect("cargo sets OUT_DIR"));
     let object = find_object(&out);
     // Embed a copy, so that a concurrent `cargo xtask build` cannot change the bytes between this
@@ -59,7 +54,7 @@ fn find_object(out: &Path) -> PathBuf {
     assert!(
         checked_in.is_file(),
         "the BPF object {} is missing, and the agent cannot forward packets without it: restore \
-         it with `git restore overlay-agent/{CHECKED_IN_OBJECT}`, or build it with `cargo xtask build`",
+         it with `git restore overlay-agent/bpf/overlay.o`, or build it with `cargo xtask build`",
         checked_in.display()
     );
     checked_in

@@ -3,15 +3,19 @@
 use std::{path::PathBuf, process::ExitCode};
 
 use clap::{CommandFactory as _, Parser, Subcommand};
-use overlay_core::dataplane::desired::MapSizes;
-
-use super::{
-    config::{self, Config, DEFAULT_PATH, DEFAULT_RUN_DIR, reload_remedy},
+use overlay_cli::pages;
+use overlay_daemon::{
     integration::{self, HelperPod, Integration},
     logging::Logging,
     readiness_probe, restore_routes,
 };
-use crate::{arguments, kernel::modules::offload, memory, pages};
+use overlay_dataplane::desired::MapSizes;
+use overlay_kernel::modules::offload;
+use overlay_program::{
+    arguments,
+    config::{self, Config, DEFAULT_PATH, DEFAULT_RUN_DIR, reload_remedy},
+    memory,
+};
 
 /// The daemon that runs the encrypted overlay network on each host.
 #[derive(Debug, Parser)]
@@ -92,7 +96,7 @@ const EXIT_HOST_FAILURE: u8 = 1;
 /// failed, and 2 if the input is invalid.
 pub fn main() -> ExitCode {
     #[cfg(feature = "kubernetes")]
-    let kubernetes = Some(super::kubernetes::INTEGRATION);
+    let kubernetes = Some(overlay_kubernetes::INTEGRATION);
     #[cfg(not(feature = "kubernetes"))]
     let kubernetes = None;
     dispatch(kubernetes)
@@ -229,7 +233,7 @@ fn run(path: Option<PathBuf>, config: Config, kubernetes: Option<Integration>) -
         Ok(logging) => logging,
         Err(error) => return fail(&error),
     };
-    if let Err(error) = crate::file_limit::raise() {
+    if let Err(error) = overlay_program::file_limit::raise() {
         tracing::warn!(%error, "failed to raise the limit of open files; a manager needs one for each node");
     }
     let runtime = match tokio::runtime::Builder::new_multi_thread()
@@ -245,7 +249,7 @@ fn run(path: Option<PathBuf>, config: Config, kubernetes: Option<Integration>) -
         logging,
         kubernetes,
     };
-    match runtime.block_on(super::run(context)) {
+    match runtime.block_on(crate::daemon::run(context)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             tracing::error!("{error:#}");

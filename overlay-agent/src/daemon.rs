@@ -4,52 +4,27 @@
 //! cluster, the agent runs a [`node`], which has [`control`] connections to other nodes over
 //! [`tls`]. A manager also runs Raft ([`managers`]) and persists the Raft log in a [`store`].
 
-pub mod agent;
-pub mod api;
-pub mod command;
-pub mod config;
-pub mod control;
-pub mod dns;
-pub mod docker;
-pub mod etcd;
-mod integration;
-#[cfg(feature = "kubernetes")]
-mod kubernetes;
-pub mod listeners;
-pub mod logging;
-pub mod managers;
-pub mod members;
-pub mod metrics;
-pub mod node;
-#[cfg(test)]
-mod packaging;
-mod readiness_probe;
-mod recent_log;
-pub mod renewal;
-mod restore_routes;
-pub mod service;
-pub mod store;
-#[cfg(test)]
-pub(crate) mod testing;
-pub mod tls;
-
 use std::sync::Arc;
 
 use anyhow::Context as _;
-use overlay_core::key::rotation;
-
-use self::{
+use overlay_cluster::key::rotation;
+use overlay_daemon::{
     agent::{Agent, AgentBackend, Options},
-    api::{AccessPolicy, Socket},
-    command::DaemonContext,
-    config::{Config, EndpointDevice},
-    control::request_handler::JoinPolicy,
-    dns::Dns,
-    docker::DockerPlugin,
     metrics::MetricsCollector,
     service::{ServiceLifecycle, ServiceSignal},
 };
-use crate::kernel::endpoint_link;
+use overlay_dns::Dns;
+use overlay_docker::DockerPlugin;
+use overlay_kernel::endpoint_link;
+use overlay_kernel::host::Directories;
+use overlay_program::{
+    caller::AccessPolicy,
+    config::{Config, EndpointDevice},
+    socket::Socket,
+};
+use overlay_transport::control::request_handler::JoinPolicy;
+
+use crate::command::DaemonContext;
 
 /// Runs the daemon until it receives SIGTERM or SIGINT.
 pub async fn run(mut context: DaemonContext) -> anyhow::Result<()> {
@@ -123,7 +98,7 @@ fn agent_options(
     join_policy: Option<Arc<dyn JoinPolicy>>,
 ) -> anyhow::Result<Options> {
     Ok(Options {
-        directories: config::directories(config),
+        directories: Directories::from(config),
         host: config.host_settings(),
         rotation: rotation::RotationSettings::default(),
         name: config::node_name(config)?,

@@ -20,51 +20,49 @@ use std::{
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use ipnet::IpNet;
-use overlay_agent::daemon::dns::names::DnsNames;
-use overlay_core::{
-    address::{family::Family, subnet::SubnetRequest},
-    cluster::{
-        gossip::{
-            envelope::BootNonce,
-            record::{EndpointRecord, NodeRecord, RecordBody},
-        },
-        id::{ClusterId, EpochName, Generation},
-        identity::{authority::Validity, node_key::NodeKey},
-        log::settings,
-        member::{Contact, MemberKey, Role},
-        member_list::JoinCandidate,
-        names::{Labels, NetworkName, NodeName, SoftwareVersion},
-    },
-    control::new_cluster::{FirstManager, new_cluster},
-    dataplane::{
-        compile::compile,
-        desired::{DataPlane, NetnsRef},
-        objects::{Neighbour, Objects},
-        underlay::{KernelFeatures, UnderlayRoute, UnderlayState, VtepDevice},
-    },
-    endpoint::{attach, identity_row, row::EndpointAttributes},
+use overlay_cluster::{
+    id::{ClusterId, EpochName, Generation},
+    identity::{authority::Validity, node_key::NodeKey},
     key::{
         epochs::{NewEpoch, RotationPolicy, RotationReason},
         rotation::{self, KernelEvent, Keying, LogView, Rotation, RotationIdentity, Sa, SlotKey},
         schedule::{EphemeralRecord, EpochSecrets},
     },
+    log::settings,
+    member::{Contact, MemberKey, Role},
+    member_list::JoinCandidate,
+    names::{Labels, NetworkName, NodeName, SoftwareVersion},
     network::networks::NetworkRequest,
-    node::{
-        NodeAction, NodeMachine, NodeMachineConfig,
-        plan::{
-            HostSettings, PeerTopology, epochs,
-            testing::{identity_for, pod_labels},
-        },
-    },
     replicated::{
         command::{Command, CommandOutcome},
         state::LogState,
         view::{ClusterView, ViewUpdate},
     },
+};
+use overlay_control::new_cluster::{FirstManager, new_cluster};
+use overlay_dataplane::{
+    compile::compile,
+    desired::{DataPlane, NetnsRef},
+    objects::{Neighbour, Objects},
+    underlay::{KernelFeatures, UnderlayRoute, UnderlayState, VtepDevice},
+};
+use overlay_dns::names::DnsNames;
+use overlay_ebpf::abi::{MacAddr, Vni};
+use overlay_endpoint::{attach, identity_row, row::EndpointAttributes};
+use overlay_gossip::{
+    envelope::BootNonce,
+    record::{EndpointRecord, NodeRecord, RecordBody},
+};
+use overlay_node::{
+    NodeAction, NodeMachine, NodeMachineConfig,
+    plan::{HostSettings, PeerTopology, epochs},
+};
+use overlay_policy::testing::{identity_for, pod_labels};
+use overlay_primitives::{
+    address::{family::Family, subnet::SubnetRequest},
     shared_map::SharedSet,
     time::{Instant, Timestamp},
 };
-use overlay_ebpf::abi::{MacAddr, Vni};
 use overlay_tests::cluster::malicious_member::{MAX_RECORDS_PER_MESSAGE, encode_push, sign_record};
 use rand::{SeedableRng as _, rngs::StdRng};
 

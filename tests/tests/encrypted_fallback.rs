@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_core::traversal::{RouteReason, Transport};
+use overlay_paths::traversal::{RouteReason, Transport};
 use overlay_tests::{
     cluster::{Cluster, previous_release},
     lab::{CONTROL_PORT, Family, NodeSpec, Spec, traffic::TcpEcho, wire::Esp},

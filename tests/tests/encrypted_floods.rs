@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use etherparse::{SlicedPacket, TransportSlice};
-use overlay_core::cluster::gossip::envelope::EnvelopeHeader;
+use overlay_gossip::envelope::EnvelopeHeader;
 use overlay_tests::{
     cluster::{Cluster, SETTLE_TIMEOUT, spec_with_containers},
     ensure_invariant,

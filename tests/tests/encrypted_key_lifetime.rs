@@ -3,8 +3,8 @@
 use std::{collections::BTreeSet, net::UdpSocket, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_agent::state::membership::MembershipFiles;
-use overlay_core::cluster::{DEFAULT_PORT, checkpoint::Checkpoint, id::Generation};
+use overlay_cluster::{DEFAULT_PORT, checkpoint::Checkpoint, id::Generation};
+use overlay_storage::membership::MembershipFiles;
 use overlay_tests::{
     cluster::{Cluster, SETTLE_TIMEOUT, spec_with_containers},
     hostile::{outbound_sas, set_sa_counters},

@@ -1,7 +1,7 @@
 //! Tests that the Kubernetes manifest encrypts the pod network by default, also across NAT.
 
 use anyhow::{Result, ensure};
-use overlay_core::kubernetes::members::ROLE_LABEL;
+use overlay_node::kubernetes::members::ROLE_LABEL;
 use overlay_tests::{
     ensure_invariant,
     kubernetes::{Kubernetes, KubernetesRelease, wait_until},

@@ -2,7 +2,7 @@
 //! on separate xfrm interfaces after decryption.
 
 use anyhow::{Result, ensure};
-use overlay_core::dataplane::objects::{DATAGRAM_DEVICE, XFRM_DEVICE};
+use overlay_dataplane::objects::{DATAGRAM_DEVICE, XFRM_DEVICE};
 use overlay_tests::{
     hostile::{AttackFixture, faults},
     lab::{

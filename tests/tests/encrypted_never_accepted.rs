@@ -16,7 +16,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_core::dataplane::desired::DataPlaneSettings;
+use overlay_dataplane::desired::DataPlaneSettings;
 use overlay_ebpf::abi::{
     Direction::{FromIpsec, FromUnderlay, Internal, ToUnderlay},
     DropReason as Reason,

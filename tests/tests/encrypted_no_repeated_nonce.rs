@@ -13,7 +13,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_core::key::HARD_PACKET_LIMIT;
+use overlay_cluster::key::HARD_PACKET_LIMIT;
 use overlay_ebpf::abi::{
     Direction::{FromEndpoint, Internal, ToUnderlay},
     DropReason as Reason,

@@ -4,7 +4,7 @@
 use std::{fs, net::SocketAddr, thread, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_agent::api::flow::{FlowEncryption, Flows};
+use overlay_api::flow::{FlowEncryption, Flows};
 use overlay_tests::{
     cluster::{COMMAND_TIMEOUT, Cluster, SETTLE_TIMEOUT},
     http,

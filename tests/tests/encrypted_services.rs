@@ -4,7 +4,7 @@
 use std::{io::Write as _, net::TcpStream, time::Duration};
 
 use anyhow::{Result, ensure};
-use overlay_agent::api::{flow::FlowEncryption, overview::Overview, status::NetworkKind};
+use overlay_api::{flow::FlowEncryption, overview::Overview, status::NetworkKind};
 use overlay_tests::{
     cluster::{Cluster, SETTLE_TIMEOUT},
     ensure_invariant,

@@ -21,20 +21,18 @@ use std::{
 };
 
 use aya::maps::{Array, Map, MapData};
-use overlay_agent::{
-    bpf_object::BPF_OBJECT,
-    kernel::{
-        bpf::{self, Bpf, BpfError, Loader, PinnedBpf, TcHook},
-        redirect_peer,
-    },
-};
-use overlay_core::dataplane::{
+use overlay_dataplane::{
     desired::MapSizes,
     objects::{Attachment, Change, PolicyEntries, Program},
 };
 use overlay_ebpf::abi::{
     self, ABI_VERSION, Address, AddressKey, Config, Direction, DropReason, MarkLayout, Network,
     NetworkKey, Peer, PeerKey, PeerStats, TxState, Vtep, VtepKey, VtepRole, map, program,
+};
+use overlay_kernel::{
+    bpf::{self, Bpf, BpfError, Loader, PinnedBpf, TcHook},
+    bpf_object::BPF_OBJECT,
+    redirect_peer,
 };
 use overlay_tests::testrun::{sandbox::ip_batch, stub_object};
 

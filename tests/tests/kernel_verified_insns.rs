@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use overlay_agent::kernel::bpf::{Bpf, ProgramVerdict};
+use overlay_kernel::bpf::{Bpf, ProgramVerdict};
 use overlay_tests::testrun::Harness;
 
 /// Verified instruction counts, keyed by kernel version (`major.minor`) and then by program name.

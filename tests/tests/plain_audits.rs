@@ -9,14 +9,12 @@ use std::{
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use aya::maps::{HashMap, Map, MapData};
-use overlay_agent::{
-    kernel::probe_netns::ProbeNetns,
-    reconciler::{
-        ReconcilerEvent, ReconcilerThread, checks::DriftEvent, host_data_path::HostDataPath,
-    },
-};
-use overlay_core::dataplane::desired::{DataPlane, DesiredNetwork, RemoteEndpoint};
+use overlay_dataplane::desired::{DataPlane, DesiredNetwork, RemoteEndpoint};
 use overlay_ebpf::abi::{Endpoint, EndpointKey, MacAddr, Peer, PeerIndex, PeerKey, Vni, map};
+use overlay_kernel::probe_netns::ProbeNetns;
+use overlay_reconciler::{
+    ReconcilerEvent, ReconcilerThread, checks::DriftEvent, host_data_path::HostDataPath,
+};
 use overlay_tests::{
     bench::control::initial_state,
     lab::{Family, Lab, NetworkSpec, Node, NodeSpec, Spec},

@@ -3,18 +3,16 @@
 use std::{fs, path::PathBuf, thread, time::Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_core::{
-    cluster::{
-        id::ClusterId,
-        identity::{
-            seal::{SealKind, SealSubject},
-            unlock::{DataKey, DiskKey, LockKey, LockedKey},
-        },
-        log::wire,
+use overlay_cluster::{
+    id::ClusterId,
+    identity::{
+        seal::{SealKind, SealSubject},
+        unlock::{DataKey, DiskKey, LockKey, LockedKey},
     },
+    log::wire,
     replicated::store::{format::SealedHead, key::StoreKey},
-    secret::Secret,
 };
+use overlay_primitives::secret::Secret;
 use overlay_tests::{
     cluster::{COMMAND_TIMEOUT, Cluster, SETTLE_TIMEOUT, spec_with_containers},
     ensure_invariant,

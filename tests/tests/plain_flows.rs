@@ -10,16 +10,14 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_agent::{
-    api::{
-        EventCode, Subject,
-        event::Event,
-        flow::{Flow, FlowEncryption, HandshakeFailure, Verdict},
-        overview::Overview,
-    },
-    kernel::bpf::CountedFlows,
+use overlay_api::{
+    EventCode, Subject,
+    event::Event,
+    flow::{Flow, FlowEncryption, HandshakeFailure, Verdict},
+    overview::Overview,
 };
 use overlay_ebpf::abi::{CountedFlowKey, map};
+use overlay_kernel::bpf::CountedFlows;
 use overlay_tests::{
     cluster::{COMMAND_TIMEOUT, Cluster, SETTLE_TIMEOUT, node_name, spec_with_containers},
     lab::{

@@ -7,7 +7,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_agent::kernel::ethtool;
+use overlay_kernel::ethtool;
 use overlay_tests::{
     image::UnpackedImage,
     lab::{

@@ -11,7 +11,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, bail, ensure};
-use overlay_agent::kernel::nftables::NftablesSocket;
+use overlay_kernel::nftables::NftablesSocket;
 use overlay_protocols::nftables::{
     Batch, Chain, Expression, Family, Generation, Position, Rule, TableId,
 };

@@ -9,8 +9,8 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, bail, ensure};
-use overlay_agent::kernel::bpf::Loader;
 use overlay_ebpf::abi::{Direction, DropReason, program};
+use overlay_kernel::bpf::Loader;
 use overlay_tests::lab::{
     Lab, NetworkSpec, Node, NodeSpec, Spec, Watcher,
     command::{DEFAULT_TIMEOUT, run},

@@ -9,17 +9,15 @@ use std::{
     sync::atomic::{AtomicU32, Ordering},
 };
 
-use overlay_agent::{
-    kernel::{
-        firewall::{self, FirewallView, gateway},
-        nftables::{NftablesError, NftablesSocket},
-    },
-    state::gateways,
-};
-use overlay_core::dataplane::objects::{
+use overlay_dataplane::objects::{
     Firewall, FirewallLayout, FlowTable, GatewayTable, PacketMark, SharedFirewall,
 };
+use overlay_kernel::{
+    firewall::{self, FirewallView, gateway},
+    nftables::{NftablesError, NftablesSocket},
+};
 use overlay_protocols::nftables::{Batch, Chain, Family, Position, RuleBuilder, TableId, Verdict};
+use overlay_storage::gateways;
 
 use crate::kernel_netlink::namespace::{command, in_new_netns};
 

@@ -7,7 +7,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_agent::api::{
+use overlay_api::{
     EventCode, Subject,
     event::Event,
     flow::{Flow, Verdict},

@@ -7,19 +7,17 @@
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use overlay_core::{
-    cluster::{
-        gossip::record::{RecordBody, RecordContent},
-        rows::{
-            ManagerRowValue, NodeRow, NodeRowValue, RowFields, RowKey, RowReaders, RowSubject,
-            RowValue,
-            log::{RowWrite, Rows, read},
-        },
-    },
-    control::member::{MemberRequest, MemberResponse},
+use overlay_cluster::{
     replicated::{command::Command, view::ViewUpdate},
+    rows::{
+        ManagerRowValue, NodeRow, NodeRowValue, RowFields, RowKey, RowReaders, RowSubject,
+        RowValue,
+        log::{RowWrite, Rows, read},
+    },
 };
+use overlay_control::member::{MemberRequest, MemberResponse};
 use overlay_ebpf::abi::{MacAddr, Vni};
+use overlay_gossip::record::{RecordBody, RecordContent};
 use overlay_tests::{
     cluster::{
         Cluster, SETTLE_TIMEOUT,

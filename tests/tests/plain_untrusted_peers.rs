@@ -11,31 +11,25 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, bail, ensure};
-use overlay_agent::{
-    daemon::tls::{AlpnService, TlsIdentity},
-    state::membership::MembershipFiles,
-};
-use overlay_core::{
-    cluster::{
-        gossip::{
-            anti_entropy::MAX_MESSAGE_LEN,
-            record::{
-                EndpointRecord, NodeRecord, Record, RecordBody, RecordContent, RecordKey,
-                RecordVersion,
-            },
-            store::MAX_RECORDS_PER_OWNER,
-        },
-        id::{Generation, NodeId},
-        identity::{csr::CertificateRequest, node_key::NodeKey},
-        names::NodeName,
-    },
-    control::{
-        member::{CommandProposalError, MemberRequest, MemberRequestError, MemberResponse},
-        renew::RenewRequest,
-    },
+use overlay_cluster::{
+    id::{Generation, NodeId},
+    identity::{csr::CertificateRequest, node_key::NodeKey},
+    names::NodeName,
     replicated::command::Command,
 };
+use overlay_control::{
+    member::{CommandProposalError, MemberRequest, MemberRequestError, MemberResponse},
+    renew::RenewRequest,
+};
 use overlay_ebpf::abi::{MacAddr, Vni};
+use overlay_gossip::{
+    anti_entropy::MAX_MESSAGE_LEN,
+    record::{
+        EndpointRecord, NodeRecord, Record, RecordBody, RecordContent, RecordKey, RecordVersion,
+    },
+    store::MAX_RECORDS_PER_OWNER,
+};
+use overlay_storage::membership::MembershipFiles;
 use overlay_tests::{
     cluster::{
         Agent, Cluster, SETTLE_TIMEOUT,
@@ -45,6 +39,7 @@ use overlay_tests::{
     },
     lab::{Family, Netns, eventually},
 };
+use overlay_transport::tls::{AlpnService, TlsIdentity};
 use serde_json::Value;
 
 /// The TCP and UDP port of every node's control plane.

@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_agent::kernel::bpf::PinnedBpf;
+use overlay_kernel::bpf::PinnedBpf;
 use overlay_tests::{
     ensure_invariant,
     hostile::{AttackFixture, VNI, check_no_cleartext, faults, maps},

@@ -18,6 +18,8 @@
 
 use super::Code;
 
+#[doc(hidden)]
+#[macro_export]
 macro_rules! each_call {
     ($with:ident) => {
         $with! {
@@ -178,7 +180,8 @@ macro_rules! each_call {
         }
     };
 }
-pub(crate) use each_call;
+#[doc(hidden)]
+pub use each_call;
 
 /// The kind of host that serves an API call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

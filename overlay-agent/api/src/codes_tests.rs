@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, fmt::Write as _, fs};
 
-use overlay_core::diagnostic::Scope;
+use overlay_primitives::diagnostic::Scope;
 use serde_json::json;
 
 use super::{

@@ -24,4 +24,4 @@ pub const SOCKET_NAME: &str = "agent.sock";
 pub const GROUP: &str = "overlay";
 
 /// The default port on which an agent accepts connections from other nodes.
-pub use overlay_core::cluster::DEFAULT_PORT;
+pub use overlay_cluster::DEFAULT_PORT;

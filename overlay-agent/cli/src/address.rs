@@ -4,6 +4,7 @@
 use std::net::IpAddr;
 
 use clap::Subcommand;
+use overlay_api::address::{IpFamily, Reservation, ReserveRequest};
 
 use super::{
     CliError, Context, Format, Outcome, filter_keys,
@@ -11,7 +12,6 @@ use super::{
     table::or_dash,
     values,
 };
-use crate::api::address::{IpFamily, Reservation, ReserveRequest};
 
 #[derive(Debug, Subcommand)]
 pub enum AddressCommand {

@@ -2,12 +2,13 @@
 
 use std::net::IpAddr;
 
-use super::{CliError, Context};
-use crate::kernel::{
+use overlay_kernel::{
     addresses,
     links::{self, LinkLayer},
     rtnl,
 };
+
+use super::{CliError, Context};
 
 /// Prints a warning for each address that this host has on a device without Ethernet headers. A
 /// failed lookup prints nothing, because the agent validates the addresses.

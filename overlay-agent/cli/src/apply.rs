@@ -3,22 +3,20 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow};
-use overlay_core::dataplane::{
+use overlay_dataplane::{
     desired::{DataPlane, DataPlaneSettings},
     file::{File, Format, keys::KeyEntry},
     reconcile::{self, Kernel as _, ReconcileError},
     validate,
 };
+use overlay_kernel::host::{Directories, Host};
+use overlay_program::text_file::{self, FileSpec};
+use overlay_storage::{
+    key_file,
+    last_desired::{DesiredRecord, LastDesired},
+};
 
 use super::{CliError, Outcome, human, report, stop::StopSignal};
-use crate::{
-    kernel::host::{Directories, Host},
-    state::{
-        key_file,
-        last_desired::{DesiredRecord, LastDesired},
-    },
-    text_file::{self, FileSpec},
-};
 
 const DATA_PLANE_FILE: FileSpec = FileSpec {
     name: "data-plane file",

@@ -9,7 +9,8 @@ use std::{
 
 use anyhow::{Context as _, anyhow};
 use clap::Subcommand;
-use overlay_core::cluster::{identity::Role, names::NodeName};
+use overlay_api::{cluster::RestoreRequest, secret::Blob};
+use overlay_cluster::{identity::Role, names::NodeName};
 
 use super::{
     CliError, Context, Outcome,
@@ -19,7 +20,6 @@ use super::{
     store_options::StoreOptions,
     values,
 };
-use crate::api::{cluster::RestoreRequest, secret::Blob};
 
 /// The largest backup file that still fits the agent's request size limit after base64 encoding.
 const MAX_BACKUP_BYTES: u64 = 70 * 1024 * 1024;

@@ -3,7 +3,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use overlay_core::{
+use overlay_api::{
+    overview::{Host, Overview},
+    status::Problem,
+};
+use overlay_primitives::{
     diagnostic::{ProblemCode, Subject},
     text::visible,
 };
@@ -12,11 +16,6 @@ use overlay_protocols::{
     overview::{hidden_networks_warning, uncounted_packets_warning},
 };
 use serde::Serialize;
-
-use crate::api::{
-    overview::{Host, Overview},
-    status::Problem,
-};
 
 /// Maximum number of host names listed for a problem that several hosts share.
 const MAX_LISTED_HOSTS: usize = 3;
@@ -194,8 +193,9 @@ fn path_peers(problem: &Problem) -> &[Subject] {
 
 #[cfg(test)]
 mod tests {
+    use overlay_api::status::Severity;
+
     use super::*;
-    use crate::api::status::Severity;
 
     /// Each report has a host and the peers to which its paths are too narrow. Returns the hosts of
     /// each cause.

@@ -3,9 +3,9 @@
 use std::io::{BufRead as _, IsTerminal as _, Write as _};
 
 use anyhow::anyhow;
+use overlay_kernel::{host::Directories, removal};
 
 use super::{CliError, Outcome, report, stop::StopSignal};
-use crate::kernel::{host::Directories, removal};
 
 #[derive(Debug, clap::Args)]
 pub struct Arguments {

@@ -3,15 +3,15 @@
 use std::{fmt::Write as _, time::Duration};
 
 use anyhow::anyhow;
-use overlay_core::text::visible;
-use tokio::time::{Instant, sleep};
-
-use super::{CliError, Context, Format, Outcome, filter_keys, human, listing::Filters};
-use crate::api::{
+use overlay_api::{
     client::{ApiClient, ClientError, Events},
     error::Code,
     event::{Event, EventQuery, Kind},
 };
+use overlay_primitives::text::visible;
+use tokio::time::{Instant, sleep};
+
+use super::{CliError, Context, Format, Outcome, filter_keys, human, listing::Filters};
 
 /// How long `--follow` waits for a stopped agent to restart.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);

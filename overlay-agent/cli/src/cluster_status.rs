@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-use overlay_core::text::visible;
-
-use super::{
-    CliError, Context, Format, Outcome, causes::find_causes, human, listing::to_json, status, table,
-};
-use crate::api::{
+use overlay_api::{
     node::Availability,
     overview::{Host, NetworkNames, Overview, OverviewQuery},
     status::{Problem, State},
+};
+use overlay_primitives::text::visible;
+
+use super::{
+    CliError, Context, Format, Outcome, causes::find_causes, human, listing::to_json, status, table,
 };
 
 pub async fn run(context: &mut Context, format: Format) -> Result<Outcome, CliError> {

@@ -8,12 +8,14 @@ use std::{
 
 use anyhow::anyhow;
 use clap::Subcommand;
-use overlay_core::cluster::names::NetworkName;
+use overlay_api::SOCKET_NAME;
+use overlay_cluster::names::NetworkName;
+use overlay_program::plugin;
+use overlay_storage::DEFAULT_RUN_DIR;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
 use super::{CliError, Context, Outcome};
-use crate::{api::SOCKET_NAME, plugin, state::DEFAULT_RUN_DIR};
 
 /// Where container runtimes search for the plugin: the conventional CNI directory, Debian's CNI
 /// directory, and netavark's directory.

@@ -5,15 +5,12 @@ use std::{ffi::OsStr, path::PathBuf, time::Duration};
 
 use clap::{Command, builder::NonEmptyStringValueParser};
 use clap_complete::{ArgValueCompleter, CompletionCandidate};
-
-use crate::{
-    api::{
-        SOCKET_NAME,
-        client::{ApiClient, ClientError},
-        policy::PolicyQuery,
-    },
-    state::DEFAULT_RUN_DIR,
+use overlay_api::{
+    SOCKET_NAME,
+    client::{ApiClient, ClientError},
+    policy::PolicyQuery,
 };
+use overlay_storage::DEFAULT_RUN_DIR;
 
 /// Kept short, because the user's shell blocks while it waits for completions.
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(1);

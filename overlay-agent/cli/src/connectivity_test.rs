@@ -8,14 +8,14 @@ use std::{
 
 use anyhow::anyhow;
 use ipnet::Ipv4Net;
-use overlay_core::text::visible::escape_line;
+use overlay_api::connectivity::{ConnectivityRequest, ConnectivityTest, EgressServer, TestPhase};
+use overlay_primitives::text::visible::escape_line;
 use overlay_protocols::name_list;
 use tokio::time::sleep;
 
 use super::{
     CliError, Context, Format, Outcome, human, listing::to_json, stop::ExitSignals, table, values,
 };
-use crate::api::connectivity::{ConnectivityRequest, ConnectivityTest, EgressServer, TestPhase};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Generous, because the manager is busy while many nodes attach their endpoints.

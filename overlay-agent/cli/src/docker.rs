@@ -12,17 +12,14 @@ use std::{
 
 use anyhow::{Context as _, anyhow};
 use clap::Subcommand;
+use overlay_docker_client::DockerClient;
+use overlay_kernel::host::Directories;
+use overlay_program::config;
+use overlay_protocols::docker::{DRIVER, SWARM_SOCKET};
 use serde_json::json;
 use tokio::net::{UnixListener, UnixStream};
 
 use super::{CliError, Context, Outcome};
-use crate::{
-    daemon::{
-        config,
-        docker::{DRIVER, SWARM_SOCKET, client::DockerClient},
-    },
-    kernel::host::Directories,
-};
 
 /// Where the directory of the agent's socket is mounted inside the plugin's container.
 const AGENT_MOUNT_DIR: &str = "/agent";

@@ -1,25 +1,23 @@
-//! `overlay doctor`: runs the host checks of [`crate::doctor`] and prints the results with
+//! `overlay doctor`: runs the host checks of [`overlay_doctor`] and prints the results with
 //! remedies.
 
 use std::time::Duration;
 
-use overlay_core::dataplane::desired::DataPlaneSettings;
+use overlay_dataplane::desired::DataPlaneSettings;
+use overlay_kernel::host::Directories;
+use overlay_program::config;
+use overlay_storage::{last_desired::LastDesired, membership::MembershipFiles};
 
 use super::{CliError, Context, Format, FormatArguments, Outcome, table};
-use crate::{
-    daemon::config,
-    doctor::{
-        Check, Verdict,
-        check::passed_check,
-        docker,
-        evaluate::evaluate,
-        gather::gather,
-        keys::check_keys,
-        paths::check_data_path,
-        ports::{self, Ports},
-    },
-    kernel::host::Directories,
-    state::{last_desired::LastDesired, membership::MembershipFiles},
+use overlay_doctor::{
+    Check, Verdict,
+    check::passed_check,
+    docker,
+    evaluate::evaluate,
+    gather::gather,
+    keys::check_keys,
+    paths::check_data_path,
+    ports::{self, Ports},
 };
 
 /// Limits how long a hung agent can delay the command.

@@ -4,21 +4,21 @@ use std::{net::IpAddr, path::PathBuf};
 
 use anyhow::anyhow;
 use clap::Subcommand;
-use overlay_core::{
-    address::port::PublishedPort,
-    cluster::gossip::record::is_dns_label,
-    text::subnet::{self, SubnetParseError},
+use overlay_api::endpoint::{
+    DEFAULT_INTERFACE, Endpoint, EndpointAttach, EndpointQuery, Netns, OwnedSpec, RouteSpec,
 };
 use overlay_ebpf::abi::MacAddr;
+use overlay_gossip::record::is_dns_label;
+use overlay_primitives::{
+    address::port::PublishedPort,
+    text::subnet::{self, SubnetParseError},
+};
 use overlay_protocols::name_list::abbreviate;
 
 use super::{
     CliError, Context, Format, Outcome, filter_keys, human,
     listing::{ListOptions, format_labels, join_with_commas, to_json},
     table, values,
-};
-use crate::api::endpoint::{
-    DEFAULT_INTERFACE, Endpoint, EndpointAttach, EndpointQuery, Netns, OwnedSpec, RouteSpec,
 };
 
 #[derive(Debug, Subcommand)]

@@ -2,16 +2,14 @@
 
 use std::{collections::BTreeMap, io, time::Duration};
 
-use overlay_core::text::visible;
 use overlay_ebpf::abi::{DropEvent, MacAddr};
+use overlay_kernel::{bpf::BpfError, host::Directories, links, rtnl};
+use overlay_primitives::text::visible;
+use overlay_program::output;
+use overlay_storage::last_desired::LastDesired;
 use serde::Serialize;
 
 use super::{CliError, Format, Outcome};
-use crate::{
-    kernel::{bpf::BpfError, host::Directories, links, rtnl},
-    output,
-    state::last_desired::LastDesired,
-};
 
 /// Without `--follow`, the command exits when no event has arrived for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(100);

@@ -1,6 +1,6 @@
 //! The error type of all commands, which determines the exit status.
 
-use crate::api::client::ClientError;
+use overlay_api::client::ClientError;
 
 /// The error of a failed command. The variant determines the exit status.
 #[derive(Debug)]

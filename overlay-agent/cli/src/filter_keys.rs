@@ -205,7 +205,7 @@ mod tests {
     #[test]
     fn every_filter_option_lists_and_completes_its_keys() {
         let mut options = Vec::new();
-        filter_options(&crate::cli::command(), &mut options);
+        filter_options(&crate::command(), &mut options);
         assert_eq!(options.len(), COMMANDS.len());
         for option in options {
             let help = option.get_help().unwrap().to_string();

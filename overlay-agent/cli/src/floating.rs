@@ -3,7 +3,9 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use clap::{ArgGroup, Subcommand};
-use overlay_core::{endpoint::floating::admission, network::floating::FloatingAttributes};
+use overlay_api::floating::{FloatingAddress, FloatingCreate};
+use overlay_cluster::network::floating::FloatingAttributes;
+use overlay_endpoint::floating::admission;
 
 use super::{
     CliError, Context, Format, Outcome, by_name, filter_keys,
@@ -11,7 +13,6 @@ use super::{
     table::{self, or_dash},
     values,
 };
-use crate::api::floating::{FloatingAddress, FloatingCreate};
 
 #[derive(Debug, Subcommand)]
 pub enum FloatingCommand {

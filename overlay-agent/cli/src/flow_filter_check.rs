@@ -3,13 +3,12 @@
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use overlay_protocols::name_list;
-
-use crate::api::{
+use overlay_api::{
     client::{ApiClient, ClientError},
     endpoint::EndpointQuery,
     flow::FlowFilters,
 };
+use overlay_protocols::name_list;
 
 /// Maximum number of existing names that a message lists.
 const MAX_LISTED_NAMES: usize = 8;

@@ -3,7 +3,14 @@
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
 use anyhow::anyhow;
-use overlay_core::{policy::PolicyMode, text::visible};
+use overlay_api::{
+    Code,
+    flow::{Flow, FlowFilters, FlowParty, HandshakeFailure},
+    overview::OverviewQuery,
+    status::{Problem, Severity},
+};
+use overlay_policy::PolicyMode;
+use overlay_primitives::text::visible;
 use overlay_protocols::overview::flows::{FlowId, flow_id, sort_key};
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep_until};
@@ -18,12 +25,6 @@ use super::{
     listing::{Filters, to_json},
     ping::format_millis,
     status, table, values,
-};
-use crate::api::{
-    Code,
-    flow::{Flow, FlowFilters, FlowParty, HandshakeFailure},
-    overview::OverviewQuery,
-    status::{Problem, Severity},
 };
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -237,7 +238,7 @@ fn print_changes(
             flow.handshake_failure,
         )
     };
-    let time = crate::clock::now();
+    let time = overlay_program::clock::now();
     for flow in now {
         if before.get(&flow_id(flow)).map(state) == Some(state(flow)) {
             continue;

@@ -4,7 +4,12 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use ipnet::IpNet;
-use overlay_core::text::visible::escape_line;
+use overlay_api::{
+    flow::FlowFilters,
+    history::{Failure, FailureKind, HISTORY_SECONDS, History, HistoryQuery, HostHistory},
+    status::{Problem, Severity},
+};
+use overlay_primitives::text::visible::escape_line;
 
 use super::{
     CliError, Context, Format, Outcome,
@@ -12,11 +17,6 @@ use super::{
     human,
     listing::{Filters, to_json},
     status, table, values,
-};
-use crate::api::{
-    flow::FlowFilters,
-    history::{Failure, FailureKind, HISTORY_SECONDS, History, HistoryQuery, HostHistory},
-    status::{Problem, Severity},
 };
 
 /// Maximum number of characters in a host's graph.

@@ -4,9 +4,9 @@ use std::{collections::BTreeSet, path::PathBuf, thread};
 
 use anyhow::anyhow;
 use overlay_ebpf::abi::{Epoch, PeerIndex, Slot};
+use overlay_storage::key_file;
 
 use super::{CliError, Outcome, human};
-use crate::state::key_file;
 
 /// If the `--out` path contains this placeholder, one file is written per node, containing only
 /// that node's keys.

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use clap::Subcommand;
+use overlay_api::{
+    Time,
+    keys::{ClusterKeys, KeysStatus, PeerKeys, Phase, PolicyRequest},
+};
 
 use super::{
     CliError, Context, Format, FormatArguments, Outcome, human, listing::to_json, table, values,
-};
-use crate::api::{
-    Time,
-    keys::{ClusterKeys, KeysStatus, PeerKeys, Phase, PolicyRequest},
 };
 
 /// How often `keys rotate --wait` polls the progress of the rotation.
@@ -82,7 +82,7 @@ async fn status(context: &mut Context, arguments: &FormatArguments) -> Result<Ou
     let keys = context.client.keys().await?;
     let text = match arguments.format {
         Format::Json => to_json(&keys)?,
-        Format::Table => render(&keys, crate::clock::now()),
+        Format::Table => render(&keys, overlay_program::clock::now()),
     };
     context.terminal.print(text)?;
     let open = keys.peers.iter().all(|peer| peer.sends.is_some());

@@ -1,6 +1,10 @@
 //! The `overlay` command-line tool: argument parsing, dispatch to the subcommands, and exit
 //! statuses.
 
+// These macros replace the standard `print!` family.
+#[macro_use]
+extern crate overlay_program;
+
 mod address;
 mod advertise;
 mod apply;
@@ -39,6 +43,7 @@ mod membership;
 mod network;
 mod node;
 mod ownable;
+pub mod pages;
 mod peers;
 mod ping;
 mod ping_all;
@@ -70,20 +75,17 @@ use std::{io::IsTerminal as _, path::PathBuf, process::ExitCode};
 use anyhow::anyhow;
 use clap::{Parser, Subcommand, ValueEnum};
 use clap_complete::CompleteEnv;
+use overlay_api::{SOCKET_NAME, client::ApiClient};
+use overlay_kernel::{
+    bpf::{DEFAULT_PIN_ROOT, PinnedBpf},
+    host::Directories,
+};
+use overlay_program::{arguments, log_layer::EscapingLayer};
+use overlay_storage::{DEFAULT_RUN_DIR, DEFAULT_STATE_DIR};
 use tracing_subscriber::{EnvFilter, fmt, layer::SubscriberExt as _, util::SubscriberInitExt as _};
 
 use self::{failure::CliError, terminal::Terminal};
-use crate::{
-    api::{SOCKET_NAME, client::ApiClient},
-    arguments, daemon,
-    kernel::{
-        bpf::{DEFAULT_PIN_ROOT, PinnedBpf},
-        host::Directories,
-    },
-    log_layer::EscapingLayer,
-    pages,
-    state::{DEFAULT_RUN_DIR, DEFAULT_STATE_DIR},
-};
+use crate::pages;
 
 /// Heading of the global options that locate the files of the agent and the data plane.
 const DIRECTORY_OPTIONS: &str = "Directory options";
@@ -367,8 +369,9 @@ pub fn command() -> clap::Command {
     )))
 }
 
-/// Parses the arguments, runs the command, and returns the exit status.
-pub fn main() -> ExitCode {
+/// Parses the arguments, runs the command, and returns the exit status. `agent_definition` returns
+/// the command line of `overlay-agent`, for its man pages.
+pub fn main(agent_definition: fn() -> clap::Command) -> ExitCode {
     // If a shell invoked this process to get completions, this call prints them and exits.
     CompleteEnv::with_factory(command).complete();
     let arguments: Arguments = arguments::parse(command());
@@ -385,7 +388,7 @@ pub fn main() -> ExitCode {
             return ExitCode::from(1);
         }
     };
-    match runtime.block_on(run(arguments)) {
+    match runtime.block_on(run(arguments, agent_definition)) {
         Ok(Outcome::Success) => ExitCode::SUCCESS,
         Ok(Outcome::Problem) => ExitCode::from(1),
         // The reader of stdout exited early, as `head` does. That is not an error.
@@ -408,7 +411,10 @@ fn is_broken_pipe(error: &anyhow::Error) -> bool {
         .is_some_and(|error| error.kind() == std::io::ErrorKind::BrokenPipe)
 }
 
-async fn run(arguments: Arguments) -> Result<Outcome, CliError> {
+async fn run(
+    arguments: Arguments,
+    agent_definition: fn() -> clap::Command,
+) -> Result<Outcome, CliError> {
     let socket = arguments
         .socket
         .clone()
@@ -442,7 +448,7 @@ async fn run(arguments: Arguments) -> Result<Outcome, CliError> {
             Ok(Outcome::Success)
         }
         Command::Man { out } => {
-            pages::write_man_pages([self::command(), daemon::command::definition()], &out)?;
+            pages::write_man_pages([self::command(), agent_definition()], &out)?;
             Ok(Outcome::Success)
         }
         command => run_agent_command(context, command).await,

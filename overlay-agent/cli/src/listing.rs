@@ -65,7 +65,7 @@ impl Filters {
     }
 
     /// Returns whether `labels` satisfies every `label=KEY` and `label=KEY=VALUE` filter.
-    pub fn matches_labels(&self, labels: &overlay_core::cluster::names::Labels) -> bool {
+    pub fn matches_labels(&self, labels: &overlay_cluster::names::Labels) -> bool {
         self.values("label")
             .all(|selector| match selector.split_once('=') {
                 Some((key, value)) => labels.get(key) == Some(value),
@@ -105,7 +105,7 @@ pub fn to_json<T: Serialize + ?Sized>(value: &T) -> Result<String, CliError> {
 }
 
 /// Formats labels as comma-separated `KEY=VALUE` pairs, like `docker network ls`.
-pub fn format_labels(labels: &overlay_core::cluster::names::Labels) -> String {
+pub fn format_labels(labels: &overlay_cluster::names::Labels) -> String {
     let labels: Vec<String> = labels
         .iter()
         .map(|(key, value)| format!("{key}={value}"))

@@ -1,18 +1,18 @@
 //! `overlay dataplane load`: loads the BPF programs and attaches them to an underlay interface,
 //! without configuring any networks.
 
-use overlay_core::dataplane::{
+use overlay_dataplane::{
     desired::MapSizes,
     objects::{Attachment, Program},
 };
-
-use super::{CliError, Outcome};
-use crate::kernel::{
+use overlay_kernel::{
     bpf::Bpf,
     host::Directories,
     links::{self, LinkLayer},
     rtnl,
 };
+
+use super::{CliError, Outcome};
 
 #[derive(Debug, clap::Args)]
 pub struct Arguments {

@@ -4,10 +4,10 @@
 use std::{io::Write as _, path::PathBuf};
 
 use anyhow::anyhow;
-use overlay_core::cluster::identity::unlock;
+use overlay_api::cluster::{AutolockRequest, UnlockKey, UnlockRequest};
+use overlay_cluster::identity::unlock;
 
 use super::{CliError, Context, Outcome, membership::unlock_instructions, secret_file};
-use crate::api::cluster::{AutolockRequest, UnlockKey, UnlockRequest};
 
 #[derive(Debug, clap::Args)]
 pub struct UnlockArguments {

@@ -10,12 +10,10 @@ use std::{
 };
 
 use log::{Log, Metadata, Record};
+use overlay_kernel::{bpf::LogReader, host::Directories};
+use overlay_program::output;
 
 use super::{CliError, Outcome, open_pinned};
-use crate::{
-    kernel::{bpf::LogReader, host::Directories},
-    output,
-};
 
 /// How often the command checks whether the BPF programs have been replaced.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -6,22 +6,20 @@ use std::{
     time::Duration,
 };
 
-use overlay_core::cluster::{
+use overlay_api::{
+    SecretText,
+    cluster::{InitRequest, Initialised, JoinRequest, LeaveRequest, SubnetPool},
+};
+use overlay_cluster::{
     identity::{Role, token},
     log::settings::ClusterSettings,
     names::NodeName,
 };
+use overlay_kernel::shared_port;
 
 use super::{
     CliError, Context, Format, Outcome, advertise::warn_about_tunnels, listing::to_json,
     secret_file, store::cluster_key_instructions, store_options::StoreOptions, values,
-};
-use crate::{
-    api::{
-        SecretText,
-        cluster::{InitRequest, Initialised, JoinRequest, LeaveRequest, SubnetPool},
-    },
-    kernel::shared_port,
 };
 
 /// Node options that `init` and `join` share.

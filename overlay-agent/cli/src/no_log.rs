@@ -1,9 +1,9 @@
 //! Stub of `overlay dataplane log` for builds without the `aya-log` feature.
 
 use anyhow::anyhow;
+use overlay_kernel::host::Directories;
 
 use super::{CliError, Outcome};
-use crate::kernel::host::Directories;
 
 pub async fn run(_: &Directories) -> Result<Outcome, CliError> {
     Err(CliError::Runtime(anyhow!(

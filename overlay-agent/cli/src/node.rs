@@ -3,7 +3,8 @@
 use std::net::IpAddr;
 
 use clap::Subcommand;
-use overlay_core::cluster::{identity::Role, names::NodeName};
+use overlay_api::node::{Availability, ManagerStatus, Node, NodeUpdate, RemoveQuery};
+use overlay_cluster::{identity::Role, names::NodeName};
 
 use super::{
     CliError, Context, Format, Outcome,
@@ -12,7 +13,6 @@ use super::{
     listing::{ListOptions, format_labels, join_with_commas, to_json},
     ownable, values,
 };
-use crate::api::node::{Availability, ManagerStatus, Node, NodeUpdate, RemoveQuery};
 
 #[derive(Debug, Subcommand)]
 pub enum NodeCommand {

@@ -1,9 +1,9 @@
 //! `overlay node allow-owns`: shows or restricts the subnets that endpoints on workers may own.
 
 use ipnet::IpNet;
+use overlay_api::node::OwnableSubnets;
 
 use super::{CliError, Context, Outcome, values};
-use crate::api::node::OwnableSubnets;
 
 #[derive(Debug, clap::Args)]
 #[group(id = "allowed", multiple = false)]

@@ -1,14 +1,15 @@
 //! `overlay peers`: lists this node's peers with their encryption and data path status.
 
+use overlay_api::{
+    route::{Route, RouteReason},
+    status::{NetworkKind, Peer, PeerPath},
+};
+
 use super::{
     CliError, Context, Outcome, filter_keys, human,
     listing::{ListOptions, join_with_commas},
     ping::format_millis,
     table::or_dash,
-};
-use crate::api::{
-    route::{Route, RouteReason},
-    status::{NetworkKind, Peer, PeerPath},
 };
 
 pub async fn run(context: &mut Context, listing: &ListOptions) -> Result<Outcome, CliError> {

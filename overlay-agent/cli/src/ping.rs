@@ -2,15 +2,15 @@
 
 use std::{num::NonZeroU32, time::Duration};
 
-use serde::Serialize;
-use tokio::time::{MissedTickBehavior, interval};
-
-use super::{CliError, Context, Format, Outcome, listing::to_json, ping_all};
-use crate::api::{
+use overlay_api::{
     node::PingedPath,
     route::{Route, Transport},
     status::{NetworkKind, Problem},
 };
+use serde::Serialize;
+use tokio::time::{MissedTickBehavior, interval};
+
+use super::{CliError, Context, Format, Outcome, listing::to_json, ping_all};
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -225,8 +225,9 @@ fn render(node: &str, route: Option<&Route>, paths: &[PathSummary]) -> String {
 
 #[cfg(test)]
 mod tests {
+    use overlay_api::{ProblemCode, route::RouteReason, status::Severity};
+
     use super::*;
-    use crate::api::{ProblemCode, route::RouteReason, status::Severity};
 
     fn path(network: NetworkKind, latency: Option<u64>) -> PingedPath {
         PingedPath {

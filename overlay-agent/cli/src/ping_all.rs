@@ -1,20 +1,20 @@
 //! `overlay ping --all`: checks once whether this node reaches every other node.
 
 use futures_util::{StreamExt as _, stream};
-use overlay_core::text::visible::escape_line;
+use overlay_api::{
+    Code,
+    client::{ApiClient, ClientError},
+    node::{Node, NodeStatus, PingedPath},
+    route::Route,
+    status::NetworkKind,
+};
+use overlay_primitives::text::visible::escape_line;
 use serde::Serialize;
 
 use super::{
     CliError, Context, Format, Outcome,
     listing::{join_with_commas, to_json},
     ping::format_route,
-};
-use crate::api::{
-    Code,
-    client::{ApiClient, ClientError},
-    node::{Node, NodeStatus, PingedPath},
-    route::Route,
-    status::NetworkKind,
 };
 
 /// Maximum number of nodes that are probed at the same time.
@@ -102,10 +102,10 @@ fn render(result: &NodeResult) -> String {
 
 #[cfg(test)]
 mod tests {
-    use overlay_core::cluster::identity::Role;
+    use overlay_cluster::identity::Role;
+    use overlay_daemon::api::testing::node;
 
     use super::*;
-    use crate::daemon::api::testing::node;
 
     #[test]
     fn node_is_reachable_only_if_it_is_ready_and_full_size_probes_return() {

@@ -1,6 +1,6 @@
 //! Prints the result of a reconciliation for the `overlay dataplane` commands.
 
-use overlay_core::dataplane::{
+use overlay_dataplane::{
     problem::Problem,
     reconcile::{FailureCause, ReconcileReport},
 };

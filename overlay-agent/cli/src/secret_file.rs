@@ -9,14 +9,12 @@ use std::{
 };
 
 use anyhow::{Context as _, anyhow};
-use overlay_core::text::mistake::find_mistake;
+use overlay_primitives::text::mistake::find_mistake;
+use overlay_program::text_file::{self, FileSpec};
+use overlay_storage::private_file;
 use zeroize::Zeroizing;
 
 use super::{CliError, terminal::Terminal};
-use crate::{
-    state::private_file,
-    text_file::{self, FileSpec},
-};
 
 const SECRET_FILE: FileSpec = FileSpec {
     name: "secret",

@@ -8,25 +8,23 @@ use std::{
 
 use anyhow::anyhow;
 use clap::{ArgGroup, Subcommand, ValueEnum};
-use overlay_core::{
-    address::{port::PublishedPort, service_port::ServicePort},
-    dataplane::cluster_ips::DelegatedPort,
-    service::{
-        admission,
-        backends::BackendState,
-        http_check::HealthCheck,
-        row::{Affinity, Preference, ServiceAttributes},
-    },
+use overlay_api::{
+    client::ClientError,
+    service::{Service, ServiceCreate, ServiceUpdate},
+};
+use overlay_dataplane::cluster_ips::DelegatedPort;
+use overlay_primitives::address::{port::PublishedPort, service_port::ServicePort};
+use overlay_service::{
+    admission,
+    backends::BackendState,
+    http_check::HealthCheck,
+    row::{Affinity, Preference, ServiceAttributes},
 };
 
 use super::{
     CliError, Context, Format, Outcome, by_name, filter_keys,
     listing::{ListOptions, format_labels, join_with_commas, to_json},
     table, values,
-};
-use crate::api::{
-    client::ClientError,
-    service::{Service, ServiceCreate, ServiceUpdate},
 };
 
 #[derive(Debug, Subcommand)]

@@ -1,13 +1,12 @@
 //! `overlay dataplane show`: prints the data plane's state in the kernel, and how it differs from
 //! the most recently applied configuration.
 
+use overlay_kernel::host::Directories;
+use overlay_reconciler::kernel_report::{self, DataPlaneReport};
+
 use super::{
     CliError, Format, FormatArguments, Outcome,
     table::{self, or_dash},
-};
-use crate::{
-    kernel::host::Directories,
-    reconciler::kernel_report::{self, DataPlaneReport},
 };
 
 pub async fn run(

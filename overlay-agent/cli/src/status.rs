@@ -3,16 +3,16 @@
 
 use std::time::Duration;
 
-use overlay_core::cluster::identity::Role;
+use overlay_api::{
+    Time,
+    status::{Encryption, EpochStatus, Problem, State, Status},
+};
+use overlay_cluster::identity::Role;
 
 use super::{
     CliError, Context, Format, Outcome, human,
     listing::{join_with_commas, to_json},
     table,
-};
-use crate::api::{
-    Time,
-    status::{Encryption, EpochStatus, Problem, State, Status},
 };
 
 /// Kept short, so that the operator quickly learns that the agent is hung.
@@ -32,7 +32,7 @@ pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome
     let status = context.client.within(STATUS_TIMEOUT).status().await?;
     let text = match arguments.format {
         Format::Json => to_json(&status)?,
-        Format::Table => render(&status, crate::clock::now()),
+        Format::Table => render(&status, overlay_program::clock::now()),
     };
     context.terminal.print(text)?;
     let healthy = status.problems.iter().all(Problem::is_reminder)

@@ -2,15 +2,15 @@
 //! built-in Raft log and etcd, and maintains the state in etcd.
 
 use clap::Subcommand;
-use overlay_core::replicated::store::EtcdLocation;
+use overlay_api::{
+    SecretText,
+    cluster::{Store, StoreMoveRequest, StoreMoved},
+};
+use overlay_cluster::replicated::store::EtcdLocation;
 
 use super::{
     CliError, Context, Format, FormatArguments, Outcome, listing::to_json,
     store_options::StoreOptions,
-};
-use crate::api::{
-    SecretText,
-    cluster::{Store, StoreMoveRequest, StoreMoved},
 };
 
 #[derive(Debug, Subcommand)]

@@ -4,10 +4,10 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow};
-use overlay_core::replicated::store::EtcdLocation;
+use overlay_api::cluster::EtcdStore;
+use overlay_cluster::replicated::store::EtcdLocation;
 
 use super::CliError;
-use crate::api::cluster::EtcdStore;
 
 /// The port on which etcd serves clients by default.
 const ETCD_PORT: u16 = 2379;

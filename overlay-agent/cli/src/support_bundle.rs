@@ -12,14 +12,7 @@ use std::{
 use anyhow::{Context as _, anyhow};
 use flate2::{Compression, write::GzEncoder};
 use futures_util::{StreamExt as _, stream};
-use overlay_core::{cluster::identity::Role, text::visible::escape_line};
-use overlay_process::Limits;
-use overlay_protocols::redaction::Redactor;
-use serde::Serialize;
-use tokio::sync::oneshot;
-
-use super::{CliError, Context, Outcome, human, secret_file::PendingFile, stop::ExitSignals};
-use crate::api::{
+use overlay_api::{
     Time,
     client::{ApiClient, ClientError},
     diagnostics::Diagnostics,
@@ -29,6 +22,14 @@ use crate::api::{
     overview::OverviewQuery,
     policy::PolicyQuery,
 };
+use overlay_cluster::identity::Role;
+use overlay_primitives::text::visible::escape_line;
+use overlay_process::Limits;
+use overlay_protocols::redaction::Redactor;
+use serde::Serialize;
+use tokio::sync::oneshot;
+
+use super::{CliError, Context, Outcome, human, secret_file::PendingFile, stop::ExitSignals};
 
 const CONCURRENT_NODES: usize = 16;
 /// Longer than the agent waits for another node.
@@ -52,7 +53,7 @@ pub struct Arguments {
 
 pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome, CliError> {
     let mut signals = ExitSignals::watch()?;
-    let name = format!("overlay-support-{}", crate::clock::now()).replace(':', "");
+    let name = format!("overlay-support-{}", overlay_program::clock::now()).replace(':', "");
     let path = arguments
         .out
         .clone()
@@ -235,7 +236,11 @@ impl<'a> Archive<'a> {
         let mut header = tar::Header::new_gnu();
         header.set_size(text.len() as u64);
         header.set_mode(0o600);
-        header.set_mtime(Time::from_secs(0).age(crate::clock::now()).as_secs());
+        header.set_mtime(
+            Time::from_secs(0)
+                .age(overlay_program::clock::now())
+                .as_secs(),
+        );
         let path = format!("{}/{path}", self.directory);
         (self.tar.append_data(&mut header, path, text.as_bytes()))
             .context("cannot write the archive")

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use overlay_core::text::visible;
+use overlay_primitives::text::visible;
 
 /// Maximum column width in characters. A longer cell shifts the rest of its own row, but does not
 /// widen the other rows.

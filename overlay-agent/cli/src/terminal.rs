@@ -6,10 +6,10 @@ use std::{
 };
 
 use anyhow::{Context as _, anyhow};
+use overlay_program::{output, text_file};
 use zeroize::Zeroizing;
 
 use super::failure::CliError;
-use crate::{output, text_file};
 
 /// Maximum length of a secret on standard input. It is well above the length of the longest secret,
 /// a backup key.

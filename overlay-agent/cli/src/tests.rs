@@ -4,19 +4,16 @@
 mod cluster_file;
 mod policy;
 mod reference;
-mod releases;
 mod store;
 
 use std::{cell::RefCell, fs, io::Write, os::unix::fs::PermissionsExt as _, path::Path, rc::Rc};
 
 use clap::Parser as _;
+use overlay_api::{ApiError, Code, client::ApiClient};
+use overlay_daemon::api::testing::{FakeBackend, TOKEN, TestApiServer, UNLOCK_KEY};
 
 use super::{
     Arguments, CliError, Context, Outcome, Terminal, command, format_error_chain, run_agent_command,
-};
-use crate::{
-    api::{ApiError, Code, client::ApiClient},
-    daemon::api::testing::{FakeBackend, TOKEN, TestApiServer, UNLOCK_KEY},
 };
 
 #[derive(Debug, Clone, Default)]
@@ -362,7 +359,7 @@ Store this key in a password manager. Without it, you cannot unlock this manager
 
 /// Generates a well-formed worker join token.
 fn valid_token() -> String {
-    use overlay_core::cluster::identity::{Role, token::JoinToken, trust::RootDigest};
+    use overlay_cluster::identity::{Role, token::JoinToken, trust::RootDigest};
     use rand::SeedableRng as _;
     let mut rng = rand::rngs::StdRng::seed_from_u64(1);
     JoinToken::generate(Role::Worker, RootDigest::from_der(b"a root"), &mut rng)
@@ -682,7 +679,7 @@ async fn api_errors_are_printed_with_their_remedy() {
         assert_eq!(result.status, status);
         assert_eq!(result.err, "it cannot be: do something else");
     }
-    let fake = FakeBackend::failing(crate::daemon::api::testing::network_not_found());
+    let fake = FakeBackend::failing(overlay_daemon::api::testing::network_not_found());
     let running = TestApiServer::start(fake).await;
     let forced = run_with(&running, "network rm -f -y x", TestInput::Piped("")).await;
     assert_eq!((forced.status, forced.out.as_str()), (0, ""));

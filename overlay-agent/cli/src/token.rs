@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use clap::Subcommand;
-use overlay_core::cluster::identity::Role;
+use overlay_api::cluster::{JoinToken, RotateToken};
+use overlay_cluster::identity::Role;
 
 use super::{
     CliError, Context, Format, Outcome, human, listing::to_json, membership::join_instructions,
     values,
 };
-use crate::api::cluster::{JoinToken, RotateToken};
 
 #[derive(Debug, Subcommand)]
 pub enum TokenCommand {
@@ -75,7 +75,7 @@ fn print_token(
         Format::Table => {
             let instructions = join_instructions(token.role, &token.token, &token.managers);
             let expires = token.expires.map_or(String::new(), |expires| {
-                let left = human::duration_lowercase(expires.until(crate::clock::now()));
+                let left = human::duration_lowercase(expires.until(overlay_program::clock::now()));
                 format!("The token expires in {left} ({expires}).\n")
             });
             format!(

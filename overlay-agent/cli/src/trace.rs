@@ -3,10 +3,10 @@
 use std::net::IpAddr;
 
 use clap::builder::NonEmptyStringValueParser;
-use overlay_core::text::visible::escape_line;
+use overlay_api::trace::{HopResult, Trace, TracePort, TraceProtocol, TraceRequest};
+use overlay_primitives::text::visible::escape_line;
 
 use super::{CliError, Context, Format, Outcome, listing::to_json};
-use crate::api::trace::{HopResult, Trace, TracePort, TraceProtocol, TraceRequest};
 
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
@@ -106,10 +106,10 @@ fn render(trace: &Trace) -> String {
 
 #[cfg(test)]
 mod tests {
+    use overlay_api::trace::{Hop, HopKind};
     use proptest::prelude::*;
 
     use super::*;
-    use crate::api::trace::{Hop, HopKind};
 
     #[test]
     fn destination_has_an_optional_port_in_both_ip_families() {

@@ -9,22 +9,22 @@ use std::{
 
 use anyhow::anyhow;
 use ipnet::IpNet;
-use overlay_core::{
-    address::family::Family,
-    cluster::{
-        member::{Contact, Vteps},
-        names::{Labels, SoftwareVersion, check_label},
-    },
+use overlay_api::{DEFAULT_PORT, cluster::SubnetPool};
+use overlay_cluster::{
     key::epochs::RotationPolicy,
+    member::{Contact, Vteps},
+    names::{Labels, SoftwareVersion, check_label},
+};
+use overlay_ebpf::abi::MacAddr;
+use overlay_primitives::{
+    address::family::Family,
     text::{
         parse_error,
         subnet::{self, SubnetParseError},
     },
 };
-use overlay_ebpf::abi::MacAddr;
 
 use super::CliError;
-use crate::api::{DEFAULT_PORT, cluster::SubnetPool};
 
 pub fn parse_address(text: &str) -> Result<IpAddr, String> {
     text.trim()

@@ -1,10 +1,10 @@
 //! `overlay dataplane verify`: loads each BPF program and prints the result of the kernel's
 //! verifier.
 
+use overlay_kernel::bpf::{Bpf, ProgramVerdict};
 use serde::Serialize;
 
 use super::{CliError, Outcome};
-use crate::kernel::bpf::{Bpf, ProgramVerdict};
 
 #[derive(Debug, clap::Args)]
 pub struct Arguments {

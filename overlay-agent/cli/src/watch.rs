@@ -6,18 +6,16 @@ use std::{
     time::{Duration, Instant},
 };
 
-use overlay_core::dataplane::{
+use overlay_dataplane::{
     drift::CheckScheduler,
     reconcile::{ReconcileError, ReconcileReport},
 };
+use overlay_kernel::{host::Directories, monitor::NetlinkMonitor};
+use overlay_reconciler::checks::{CheckError, DriftEvent, Reconciler, next_poll_delay};
+use overlay_storage::last_desired::DesiredRecord;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::{CliError, Outcome, apply, report, stop::StopSignal};
-use crate::{
-    kernel::{host::Directories, monitor::NetlinkMonitor},
-    reconciler::checks::{CheckError, DriftEvent, Reconciler, next_poll_delay},
-    state::last_desired::DesiredRecord,
-};
 
 #[derive(Debug, clap::Args)]
 pub struct Arguments {

@@ -15,10 +15,12 @@ use std::{
     sync::Arc,
 };
 
+use overlay_program::config::Config;
+use overlay_transport::control::request_handler::JoinPolicy;
 use rustix::fs::{MemfdFlags, memfd_create};
 use tokio::task::JoinHandle;
 
-use super::{agent::Agent, config::Config, control::request_handler::JoinPolicy};
+use super::agent::Agent;
 
 /// File name of the binary that contains the Kubernetes client. It is installed next to `overlay-agent`.
 const KUBERNETES_BINARY: &str = "overlay-agent-kubernetes";

@@ -6,6 +6,10 @@ use std::{
     os::fd::AsFd,
 };
 
+use overlay_program::{
+    config::{Log, LogFormat, LogLevel},
+    log_layer::EscapingLayer,
+};
 use tracing::Subscriber;
 use tracing_subscriber::{
     Layer, Registry,
@@ -17,11 +21,7 @@ use tracing_subscriber::{
     util::SubscriberInitExt as _,
 };
 
-use super::{
-    config::{Log, LogFormat, LogLevel},
-    recent_log,
-};
-use crate::log_layer::EscapingLayer;
+use super::recent_log;
 
 /// An error that prevents logging from being initialized.
 #[derive(Debug, thiserror::Error)]
@@ -163,7 +163,7 @@ mod tests {
         sync::Arc,
     };
 
-    use overlay_core::dataplane::{
+    use overlay_dataplane::{
         reconcile::reconcile,
         testing::{SimulatedKernel, example, expect_ready},
     };

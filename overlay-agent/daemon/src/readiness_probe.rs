@@ -16,7 +16,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use overlay_core::kubernetes::health::{Health, HealthState, START_TIMEOUT};
+use overlay_node::kubernetes::health::{Health, HealthState, START_TIMEOUT};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{UnixListener, UnixStream},

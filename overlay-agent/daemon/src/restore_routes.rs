@@ -3,12 +3,10 @@
 use std::path::Path;
 
 use anyhow::{Result, anyhow};
-
-use super::config::{self, Config};
-use crate::{
-    kernel::{rtnl::Handle, unreachable},
-    state,
-};
+use overlay_kernel::host::Directories;
+use overlay_kernel::{rtnl::Handle, unreachable};
+use overlay_program::config::{self, Config};
+use overlay_storage as state;
 
 /// Restores as many routes as possible, and returns the errors.
 pub fn run(config_path: Option<&Path>) -> Vec<anyhow::Error> {
@@ -20,7 +18,7 @@ pub fn run(config_path: Option<&Path>) -> Vec<anyhow::Error> {
         errors.push(anyhow!("{context}: {error}"));
         Config::default()
     });
-    let restored = restore(&config::directories(&config).state, &mut errors);
+    let restored = restore(&Directories::from(&config).state, &mut errors);
     errors.extend(restored.err());
     errors
 }

@@ -3,7 +3,7 @@
 
 use std::{io, time::Duration};
 
-use overlay_core::text::visible;
+use overlay_primitives::text::visible;
 use sd_notify::NotifyState;
 use tokio::{
     signal::unix::{Signal, SignalKind, signal},

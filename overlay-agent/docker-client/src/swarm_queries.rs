@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use bytes::Bytes;
 use hyper::Method;
 use ipnet::IpNet;
-use overlay_core::address::port::PublishedPort;
+use overlay_primitives::address::port::PublishedPort;
 use serde::{Deserialize, de::IgnoredAny};
 use serde_json::json;
 

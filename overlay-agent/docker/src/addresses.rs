@@ -10,22 +10,23 @@ use std::{
 };
 
 use ipnet::IpNet;
-use overlay_core::{address::family::Family, network::networks::ClusterNetwork};
+use overlay_api::{
+    ApiError, Code,
+    address::{IpFamily, ReserveRequest},
+};
+use overlay_cluster::network::networks::ClusterNetwork;
+use overlay_daemon::agent::check_outside_docker_range;
 use overlay_ebpf::abi::Vni;
+use overlay_primitives::address::family::Family;
+use overlay_protocols::docker::{
+    PoolId, ReleaseAddress, RequestAddress, RequestPool, is_unnamed, response,
+};
 use serde_json::Value;
 use tokio::time::sleep;
 
 use super::{
     Driver, Scope,
     networks::{NAMING_POLL_INTERVAL, NAMING_TIMEOUT},
-    protocol::{PoolId, ReleaseAddress, RequestAddress, RequestPool, is_unnamed, response},
-};
-use crate::{
-    api::{
-        ApiError, Code,
-        address::{IpFamily, ReserveRequest},
-    },
-    daemon::agent::check_outside_docker_range,
 };
 
 /// Owner label of the address reservations that are created for Docker containers.

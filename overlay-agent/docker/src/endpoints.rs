@@ -9,32 +9,25 @@ use std::{
     time::{Duration, Instant},
 };
 
-use overlay_core::{
-    address::{family::Family, port::PublishedPort},
-    cluster::names::Labels,
-    dataplane::{desired::LocalEndpoint, endpoint_name::pending_device_name},
-    endpoint::attach::to_dns_label,
+use overlay_api::{ApiError, Code};
+use overlay_cluster::{
+    names::Labels,
     network::{connectivity::ConnectivityOptions, networks::ClusterNetwork},
-    service::readiness::RuntimeHealth,
 };
+use overlay_daemon::agent::{DockerAttachRequest, DockerHandle};
+use overlay_dataplane::{desired::LocalEndpoint, endpoint_name::pending_device_name};
+use overlay_docker_client::{ContainerDetails, DockerClientError, DockerNetwork};
 use overlay_ebpf::abi::Vni;
+use overlay_endpoint::attach::to_dns_label;
+use overlay_primitives::address::{family::Family, port::PublishedPort};
+use overlay_protocols::docker::{CreateEndpoint, DockerId, EndpointRef, Join, response};
+use overlay_runtime::provisional_name;
+use overlay_service::readiness::RuntimeHealth;
+use overlay_storage::docker_ids::StoredDockerEndpoint;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
-use super::{
-    Driver, Scope,
-    client::{ContainerDetails, DockerClientError, DockerNetwork},
-    protocol::{CreateEndpoint, DockerId, EndpointRef, Join, response},
-    translate::uses_overlay_driver,
-};
-use crate::{
-    api::{ApiError, Code},
-    daemon::{
-        agent::{DockerAttachRequest, DockerHandle},
-        node::provisional_name,
-    },
-    state::docker_ids::StoredDockerEndpoint,
-};
+use super::{Driver, Scope, translate::uses_overlay_driver};
 
 /// Time allowed after `Join` for Docker to move the interface into the container.
 const CONTAINER_START_TIMEOUT: Duration = Duration::from_secs(60);

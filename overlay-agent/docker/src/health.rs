@@ -6,10 +6,12 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use overlay_core::service::readiness::RuntimeHealth;
+use overlay_docker_client::DockerClientError;
+use overlay_protocols::docker::DockerId;
+use overlay_service::readiness::RuntimeHealth;
 use tokio::{sync::watch, time::sleep};
 
-use super::{Driver, client::DockerClientError, protocol::DockerId};
+use super::Driver;
 
 /// Interval between reads of the status when Docker reports no event.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(30);

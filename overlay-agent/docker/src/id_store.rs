@@ -7,17 +7,14 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
+use overlay_daemon::agent::DockerHandle;
 use overlay_ebpf::abi::Vni;
-use serde::{Serialize, de::DeserializeOwned};
-
-use super::protocol::DockerId;
-use crate::{
-    daemon::agent::DockerHandle,
-    state::{
-        StateError,
-        docker_ids::{self, StoredDockerEndpoint, StoredDockerNetwork},
-    },
+use overlay_protocols::docker::DockerId;
+use overlay_storage::{
+    StateError,
+    docker_ids::{self, StoredDockerEndpoint, StoredDockerNetwork},
 };
+use serde::{Serialize, de::DeserializeOwned};
 
 /// Log target. Users filter on this name, so it does not follow the module path.
 const LOG: &str = "overlay_agent::daemon::docker::known";

@@ -5,14 +5,12 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use overlay_core::policy::{EndpointIdentity, identity::NAMESPACE_LABEL};
+use overlay_docker_client::{DockerClient, DockerClientError, DockerNetwork};
+use overlay_policy::{EndpointIdentity, identity::NAMESPACE_LABEL};
+use overlay_protocols::docker::{DockerId, EndpointRef};
 use tokio::time::timeout;
 
-use super::{
-    Driver,
-    client::{DockerClient, DockerClientError, DockerNetwork},
-    protocol::{DockerId, EndpointRef},
-};
+use super::Driver;
 
 /// Maximum time for which `Join` delays a container until its rules are in the kernel. A Docker
 /// daemon that is starting does not serve its API until its containers run.

@@ -22,7 +22,6 @@
 //! | [`id_store`] | Persists the mapping from Docker's IDs to networks and endpoints |
 
 mod addresses;
-pub mod client;
 mod endpoints;
 mod health;
 mod id_store;
@@ -47,8 +46,14 @@ use std::{
     time::{Duration, Instant},
 };
 
+use overlay_api::{ApiError, Code, status::Problem};
+use overlay_daemon::agent::{DockerHandle, Networks, ViewReceiver};
+use overlay_docker_client::DockerClient;
 use overlay_ebpf::abi::Vni;
+use overlay_program::config;
+use overlay_protocols::docker::SWARM_SOCKET;
 pub use overlay_protocols::docker::{self as protocol, DRIVER};
+use overlay_protocols::docker::{DriverRequest, ReleaseAddress, response};
 use serde_json::{Value, json};
 use tokio::{
     sync::{Notify, watch},
@@ -57,22 +62,8 @@ use tokio::{
 };
 
 use self::{
-    addresses::AddressTracker,
-    client::DockerClient,
-    id_store::DockerIdStore,
-    protocol::{DriverRequest, ReleaseAddress, response},
-    refusals::Refusals,
-    swarm::SwarmSignals,
+    addresses::AddressTracker, id_store::DockerIdStore, refusals::Refusals, swarm::SwarmSignals,
 };
-use super::{
-    agent::{DockerHandle, Networks, ViewReceiver},
-    config,
-};
-use crate::api::{ApiError, Code, status::Problem};
-
-/// Socket of the managed plugin for Docker Swarm, relative to the run directory. Its directory is
-/// mounted into the plugin, so it must contain nothing else.
-pub const SWARM_SOCKET: &str = "docker/swarm.sock";
 
 /// How often to check for a Docker daemon on a host that has none.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);

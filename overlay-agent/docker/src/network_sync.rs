@@ -6,24 +6,21 @@ use std::{
     time::{Duration, Instant},
 };
 
-use overlay_core::{
-    cluster::names::NetworkName,
-    diagnostic::{ProblemCode, Subject},
-    network::networks::ClusterNetwork,
-};
-use overlay_ebpf::abi::Vni;
-
-use super::{
-    Driver,
-    client::{DockerClientError, DockerNetwork},
-    networks::NAMING_POLL_INTERVAL,
-    protocol::{DockerId, is_swarm_network, is_unnamed},
-    translate::{docker_create_body, matches_cluster_network, named_request, uses_overlay_driver},
-};
-use crate::api::{
+use overlay_api::{
     ApiError, Code, Time,
     address::ReserveRequest,
     status::{Problem, Severity},
+};
+use overlay_cluster::{names::NetworkName, network::networks::ClusterNetwork};
+use overlay_docker_client::{DockerClientError, DockerNetwork};
+use overlay_ebpf::abi::Vni;
+use overlay_primitives::diagnostic::{ProblemCode, Subject};
+use overlay_protocols::docker::{DockerId, is_swarm_network, is_unnamed};
+
+use super::{
+    Driver,
+    networks::NAMING_POLL_INTERVAL,
+    translate::{docker_create_body, matches_cluster_network, named_request, uses_overlay_driver},
 };
 
 /// Log target. Users filter on this name, so it does not follow the module path.
@@ -65,7 +62,9 @@ impl Driver {
                     self.sync_network(network, &networks, &docker_networks)
                         .await,
                 );
-            } else if Time(network.created).age(crate::clock::now()) > UNNAMED_NETWORK_TIMEOUT {
+            } else if Time(network.created).age(overlay_program::clock::now())
+                > UNNAMED_NETWORK_TIMEOUT
+            {
                 // Ignore errors: every node attempts this removal, but workers may not remove
                 // networks and only one manager can succeed.
                 let _removed = self

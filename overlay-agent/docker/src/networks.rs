@@ -11,17 +11,17 @@ use std::{
     time::{Duration, Instant},
 };
 
-use overlay_core::network::networks::ClusterNetwork;
+use overlay_api::{ApiError, Code};
+use overlay_cluster::network::networks::ClusterNetwork;
+use overlay_docker_client::DockerClientError;
 use overlay_ebpf::abi::Vni;
+use overlay_protocols::docker::{CreateNetwork, DockerId, is_unnamed};
 use serde_json::{Value, json};
 
 use super::{
     Driver,
-    client::DockerClientError,
-    protocol::{CreateNetwork, DockerId, is_unnamed},
     translate::{DockerNetworkSpec, is_compose_network, matches_cluster_network, unknown_network},
 };
-use crate::api::{ApiError, Code};
 
 /// How long to wait for a network's placeholder name to be replaced by its real name.
 pub const NAMING_TIMEOUT: Duration = Duration::from_secs(6);

@@ -5,19 +5,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use overlay_core::{
-    diagnostic::{ProblemCode, REMEDY, Subject},
-    policy::{Identity, PolicyDirection, PolicySet},
-};
+use overlay_api::status::Problem;
+use overlay_docker_client::{DockerClientError, DockerNetwork, policy_queries::RunningContainer};
 use overlay_ebpf::abi::Vni;
-use overlay_protocols::name_list::abbreviate;
+use overlay_policy::{Identity, PolicyDirection, PolicySet};
+use overlay_primitives::diagnostic::{ProblemCode, REMEDY, Subject};
+use overlay_program::finding::Finding;
+use overlay_protocols::{docker::DockerId, name_list::abbreviate};
 
-use super::{
-    Driver,
-    client::{DockerClientError, DockerNetwork, policy_queries::RunningContainer},
-    protocol::DockerId,
-};
-use crate::{api::status::Problem, finding::Finding};
+use super::Driver;
 
 pub const BRIDGE: &str = "docker_gwbridge";
 /// Maximum number of names listed in a problem. Further names are only counted.
@@ -146,10 +142,8 @@ fn finding(direction: PolicyDirection, network: &str, names: &[&str]) -> Finding
 mod tests {
     use std::sync::Arc;
 
-    use overlay_core::{
-        node::plan::testing::{BLUE, vni},
-        policy::{NetworkPolicy, PolicyId, PolicySource},
-    };
+    use overlay_cluster::testing::{BLUE, vni};
+    use overlay_policy::{NetworkPolicy, PolicyId, PolicySource};
     use serde_json::{from_value, json};
 
     use super::*;

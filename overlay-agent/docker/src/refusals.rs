@@ -6,13 +6,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use overlay_core::diagnostic::ProblemCode;
-
-use super::{Scope, protocol::DriverRequest};
-use crate::api::{
+use overlay_api::{
     ApiError,
     status::{Problem, Severity},
 };
+use overlay_primitives::diagnostic::ProblemCode;
+use overlay_protocols::docker::DriverRequest;
+
+use super::Scope;
 
 /// How long the status reports a refused call.
 const RETENTION: Duration = Duration::from_secs(600);

@@ -4,24 +4,15 @@
 //! occupies the subnet with an unused Docker network, which is called a reservation.
 
 use ipnet::IpNet;
-use overlay_core::{
-    diagnostic::{ProblemCode, Subject},
-    network::networks::ClusterNetwork,
-};
+use overlay_api::status::{Problem, Severity};
+use overlay_cluster::network::networks::ClusterNetwork;
+use overlay_daemon::agent::Networks;
+use overlay_docker_client::DockerNetwork;
+use overlay_primitives::diagnostic::{ProblemCode, Subject};
+use overlay_protocols::docker::{DRIVER, is_swarm_network, is_unnamed};
 use serde_json::{Value, json};
 
-use super::{
-    DRIVER, Driver,
-    client::DockerNetwork,
-    endpoints::has_egress,
-    policy_bypass::BRIDGE,
-    protocol::{is_swarm_network, is_unnamed},
-    translate::subnets_of,
-};
-use crate::{
-    api::status::{Problem, Severity},
-    daemon::agent::Networks,
-};
+use super::{Driver, endpoints::has_egress, policy_bypass::BRIDGE, translate::subnets_of};
 
 /// The labels of a reservation, with the reserved subnet and its owner. The owner is the ID of a
 /// cluster, which `/` and the ID of a node follow if the subnet is one of that node's routes.

@@ -3,10 +3,12 @@
 //! That happens if Docker starts before the agent or its node is ready, or while the node does not
 //! accept endpoints. Docker does not retry by itself.
 
-use overlay_core::diagnostic::ProblemCode;
+use overlay_api::status::{Problem, Severity};
+use overlay_docker_client::ContainerDetails;
+use overlay_primitives::diagnostic::ProblemCode;
+use overlay_protocols::docker::DRIVER;
 
-use super::{DRIVER, Driver, client::ContainerDetails};
-use crate::api::status::{Problem, Severity};
+use super::Driver;
 
 impl Driver {
     /// Starts the containers that failed because of this driver. Returns `false` if one still

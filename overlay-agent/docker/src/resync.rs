@@ -8,24 +8,20 @@ use std::{
     time::{Duration, Instant},
 };
 
-use overlay_core::{
-    dataplane::desired::NetnsRef,
-    diagnostic::{ProblemCode, Subject},
-};
+use overlay_api::status::{Problem, Severity};
+use overlay_daemon::agent::MembershipHandle;
+use overlay_dataplane::desired::NetnsRef;
+use overlay_docker_client::DockerNetwork;
 use overlay_ebpf::abi::Vni;
+use overlay_primitives::diagnostic::{ProblemCode, Subject};
+use overlay_protocols::docker::{DockerId, EndpointRef};
+use overlay_storage::docker_ids::StoredDockerEndpoint;
 use tokio::{sync::watch, time::sleep};
 
 use super::{
     Driver,
     addresses::OWNER,
-    client::DockerNetwork,
     endpoints::{INSPECT_DELAYS, sandbox_path},
-    protocol::{DockerId, EndpointRef},
-};
-use crate::{
-    api::status::{Problem, Severity},
-    daemon::agent::MembershipHandle,
-    state::docker_ids::StoredDockerEndpoint,
 };
 
 /// Log target. Users filter on this name, so it does not follow the module path.

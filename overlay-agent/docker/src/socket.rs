@@ -11,9 +11,11 @@ use std::{
     sync::Once,
 };
 
+use overlay_program::{
+    caller::AccessPolicy,
+    socket::{Socket, SocketError},
+};
 use tokio::net::UnixListener;
-
-use crate::daemon::api::{AccessPolicy, Socket, SocketError};
 
 /// Name of the socket in the systemd unit (`FileDescriptorName=`).
 const FD_NAME: &str = "docker";

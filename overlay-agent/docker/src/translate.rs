@@ -3,30 +3,24 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
-use overlay_core::{
-    cluster::{
-        id::NodeId,
-        names::{Labels, NetworkName},
-    },
+use overlay_api::{
+    ApiError, Code,
+    network::{NetworkCreate, SubnetSpec},
+    network_options::NetworkOptions,
+};
+use overlay_cluster::{
+    id::NodeId,
+    names::{Labels, NetworkName},
     network::{connectivity::ConnectivityOptions, networks::ClusterNetwork},
-    service::{declared::DeclaredPorts, row::INITIAL_SERVICES_LABEL},
 };
+use overlay_daemon::agent::DOCKER_IPAM_LABEL;
+use overlay_docker_client::DockerNetwork;
 use overlay_ebpf::abi::Vni;
+use overlay_protocols::docker::{
+    ADDRESS_SPACE, CreateNetwork, DRIVER, DockerId, PoolData, UNNAMED_LABEL, is_swarm_network,
+};
+use overlay_service::{declared::DeclaredPorts, row::INITIAL_SERVICES_LABEL};
 use serde_json::{Value, json};
-
-use super::{
-    DRIVER,
-    client::DockerNetwork,
-    protocol::{ADDRESS_SPACE, CreateNetwork, DockerId, PoolData, UNNAMED_LABEL, is_swarm_network},
-};
-use crate::{
-    api::{
-        ApiError, Code,
-        network::{NetworkCreate, SubnetSpec},
-        network_options::NetworkOptions,
-    },
-    daemon::agent::DOCKER_IPAM_LABEL,
-};
 
 /// Label that Docker Compose sets on a project's networks.
 const COMPOSE_PROJECT_LABEL: &str = "com.docker.compose.project";

@@ -5,7 +5,7 @@ use std::{io, sync::Arc, time::Duration};
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use h2::client::SendRequest;
-use overlay_core::replicated::store::EtcdLocation;
+use overlay_cluster::replicated::store::EtcdLocation;
 use rustls::{ClientConfig, pki_types::ServerName};
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncRead, AsyncWrite},

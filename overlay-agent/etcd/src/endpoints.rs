@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use overlay_core::replicated::store::EtcdLocation;
+use overlay_cluster::replicated::store::EtcdLocation;
 
 use super::{
     connection::Connection,

@@ -1,6 +1,6 @@
 //! The errors of the etcd client, and the meaning of etcd's gRPC statuses.
 
-use overlay_core::text::visible;
+use overlay_primitives::text::visible;
 
 /// Maximum number of characters of a server's text that an error includes.
 const MAX_QUOTED_CHARS: usize = 300;

@@ -18,7 +18,7 @@ mod watch;
 
 use std::{sync::Arc, time::Duration};
 
-use overlay_core::replicated::store::EtcdLocation;
+use overlay_cluster::replicated::store::EtcdLocation;
 
 use self::{
     call::Request,

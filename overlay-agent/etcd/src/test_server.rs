@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use h2::{RecvStream, server::SendResponse};
 use http::{HeaderMap, Request, Response};
-use overlay_core::replicated::store::EtcdLocation;
+use overlay_cluster::replicated::store::EtcdLocation;
 use overlay_protocols::grpc::{self, GrpcDecoder};
 use tokio::{
     io::{AsyncRead, AsyncWrite},

@@ -6,7 +6,8 @@ use std::{
     sync::Arc,
 };
 
-use overlay_core::{replicated::store::EtcdLocation, text::encoding};
+use overlay_cluster::replicated::store::EtcdLocation;
+use overlay_primitives::text::encoding;
 use rustls::{
     ClientConfig, InconsistentKeys, RootCertStore,
     crypto::{CryptoProvider, ring},
@@ -145,7 +146,7 @@ mod tests {
     use tempfile::TempDir;
 
     use super::*;
-    use crate::daemon::etcd::{
+    use crate::{
         EtcdClient, EtcdError,
         test_server::{Reply, TestServer, location},
     };

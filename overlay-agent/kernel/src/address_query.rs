@@ -46,7 +46,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::{IFA_ADDRESS, IFA_F_DADFAILED, IFA_LOCAL, IpAddr, parse};
-    use crate::kernel::xfrm::wire::append_attribute;
+    use crate::xfrm::wire::append_attribute;
 
     proptest! {
         #[test]

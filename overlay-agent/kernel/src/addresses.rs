@@ -5,10 +5,8 @@ use std::{
     net::IpAddr,
 };
 
-use overlay_core::{
-    dataplane::{objects::DeviceAddress, underlay::VtepDevice},
-    node::relocation::AddressAssignment,
-};
+use overlay_dataplane::{objects::DeviceAddress, underlay::VtepDevice};
+use overlay_node::relocation::AddressAssignment;
 use rtnetlink::packet_route::{
     RouteNetlinkMessage,
     address::{
@@ -173,8 +171,7 @@ pub(super) async fn add_by_index(
         AddressAttribute::Flags(AddressFlags::Nodad),
         AddressAttribute::Protocol(PROTOCOL),
     ]);
-    if prefix_length == 128
-        && device.starts_with(overlay_core::dataplane::endpoint_name::GATEWAY_PREFIX)
+    if prefix_length == 128 && device.starts_with(overlay_dataplane::endpoint_name::GATEWAY_PREFIX)
     {
         // Every host's gateway has this address. A preferred lifetime of 0 keeps the kernel from
         // selecting it as a source address.

@@ -4,7 +4,7 @@
 use std::{collections::BTreeSet, io, net::IpAddr, os::fd::OwnedFd, sync::Arc};
 
 use nix::net::if_::if_nametoindex;
-use overlay_core::dataplane::desired::NetnsRef;
+use overlay_dataplane::desired::NetnsRef;
 use overlay_ebpf::packet::ethernet::ether_type;
 use overlay_protocols::announcement::announced_address;
 use socket2::{SockFilter, SockRef};

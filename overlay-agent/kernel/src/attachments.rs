@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use overlay_core::dataplane::objects::{Attachment, Change};
+use overlay_dataplane::objects::{Attachment, Change};
 
 use super::{
     host::{BpfAccess, Host, HostError},

@@ -1,12 +1,12 @@
 //! Reads the kernel tables that grow with the cluster, on a thread that does not own the [`Host`].
-//! See [`overlay_core::dataplane::audit`].
+//! See [`overlay_dataplane::audit`].
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::PathBuf,
 };
 
-use overlay_core::dataplane::{desired::DataPlane, objects::MapEntries, reconcile::KernelSnapshot};
+use overlay_dataplane::{desired::DataPlane, objects::MapEntries, reconcile::KernelSnapshot};
 
 use super::{
     bpf::PinnedBpf,

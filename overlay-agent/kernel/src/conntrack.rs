@@ -11,7 +11,7 @@ use std::{
 };
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
-use overlay_core::address::port::PublishedPort;
+use overlay_primitives::address::port::PublishedPort;
 
 use super::{
     firewall::flows::ZONE,
@@ -187,7 +187,7 @@ fn delete_request_for_entry(
 /// Deletes the conntrack entries of the connections that machines in these owned subnets have opened
 /// through a gateway.
 pub(super) async fn flush_owned_egress(subnets: &[ipnet::IpNet]) -> io::Result<()> {
-    use overlay_core::dataplane::compile::owned_egress::{MARK, MARK_MASK};
+    use overlay_dataplane::compile::owned_egress::{MARK, MARK_MASK};
     const ATTRIBUTE_MARK: u16 = 8;
     let delete_request = |entry: &[u8]| {
         let (header, entry) = entry.split_at_checked(4)?;

@@ -2,7 +2,7 @@
 
 use std::{fs, time::Duration};
 
-use overlay_core::dataplane::{
+use overlay_dataplane::{
     cpu_steering::{CpuLoad, CpuSteering},
     steering_state::SteeringState,
 };

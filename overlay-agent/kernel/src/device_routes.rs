@@ -2,10 +2,8 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use overlay_core::{
-    address::family::Family,
-    dataplane::objects::routing_rule::{DeviceRoute, table_of},
-};
+use overlay_dataplane::objects::routing_rule::{DeviceRoute, table_of};
+use overlay_primitives::address::family::Family;
 use rtnetlink::packet_route::{
     AddressFamily, RouteNetlinkMessage,
     route::{RouteAttribute, RouteFlags, RouteMessage, RouteType, RouteVia},

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use ipnet::IpNet;
-use overlay_core::dataplane::endpoint_name::GATEWAY_PREFIX;
+use overlay_dataplane::endpoint_name::GATEWAY_PREFIX;
 use rtnetlink::packet_route::{
     AddressFamily, RouteNetlinkMessage,
     route::{RouteAttribute, RouteMessage, RouteType},

@@ -15,7 +15,7 @@
 
 use std::{io, net::SocketAddrV4};
 
-use overlay_core::address::family::Family as IpFamily;
+use overlay_primitives::address::family::Family as IpFamily;
 use overlay_protocols::nftables::{
     BaseChain, Batch, Chain, CtKey, Expression, Family, Header, Hook, MetaKey, Position, Register,
     RuleBuilder, Side, TCP, Table, TableId, UDP, Verdict,

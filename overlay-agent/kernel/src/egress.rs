@@ -2,13 +2,11 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use overlay_core::{
-    dataplane::{
-        desired::DataPlane,
-        endpoint_name::gateway_name,
-        underlay::{EgressBlock, UnderlayState},
-    },
+use overlay_dataplane::{
+    desired::DataPlane,
+    endpoint_name::gateway_name,
     firewall::egress::EgressPath,
+    underlay::{EgressBlock, UnderlayState},
 };
 use overlay_ebpf::abi::Vni;
 

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use futures_util::TryStreamExt as _;
-use overlay_core::dataplane::endpoint_name::ENDPOINT_PREFIX;
+use overlay_dataplane::endpoint_name::ENDPOINT_PREFIX;
 use rtnetlink::packet_route::{
     RouteNetlinkMessage,
     link::{LinkAttribute, LinkMessage},

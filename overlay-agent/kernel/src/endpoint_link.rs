@@ -6,16 +6,14 @@
 use std::{collections::BTreeMap, io};
 
 use ipnet::IpNet;
-use overlay_core::{
-    dataplane::{
-        chained::ChainedPlugins,
-        desired::{NetnsRef, Route},
-        endpoint_name,
-        objects::{Change, EndpointLink},
-    },
-    diagnostic::REMEDY,
+use overlay_dataplane::{
+    chained::ChainedPlugins,
+    desired::{NetnsRef, Route},
+    endpoint_name,
+    objects::{Change, EndpointLink},
 };
 use overlay_ebpf::abi::MacAddr;
+use overlay_primitives::diagnostic::REMEDY;
 use rtnetlink::{LinkUnspec, packet_route::link::LinkAttribute};
 
 use self::{alias::Alias, container_side::ContainerSide};

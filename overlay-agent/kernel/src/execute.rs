@@ -1,6 +1,6 @@
 //! Applies the reconciler's steps to the kernel, individually or in batches.
 
-use overlay_core::dataplane::{
+use overlay_dataplane::{
     desired::Keying,
     key_id::KeyId,
     objects::{Change, StateKey, XfrmState},
@@ -115,7 +115,7 @@ macro_rules! all {
     };
 }
 
-/// Executes the steps of a [`overlay_core::dataplane::batch`], combining them into fewer system
+/// Executes the steps of a [`overlay_dataplane::batch`], combining them into fewer system
 /// calls where the kernel allows. Returns one result per step, in order.
 pub async fn execute_batch(host: &mut Host, steps: &[Step]) -> Vec<Result<(), HostError>> {
     if steps.len() > 1 {

@@ -2,14 +2,12 @@
 
 use std::{collections::BTreeSet, io, net::IpAddr, path::Path};
 
-use overlay_core::{
-    address::family::Family,
-    dataplane::{
-        desired::DataPlaneSettings,
-        objects::{Link, StateMode, XFRM_DEVICE},
-        underlay::KernelFeatures,
-    },
+use overlay_dataplane::{
+    desired::DataPlaneSettings,
+    objects::{Link, StateMode, XFRM_DEVICE},
+    underlay::KernelFeatures,
 };
+use overlay_primitives::address::family::Family;
 use tokio::sync::OnceCell;
 
 use super::{

@@ -1,5 +1,5 @@
 //! Manages the nftables table `inet overlay`, and adds accept rules for overlay traffic to foreign
-//! chains (chains of other software) that could drop it. [`overlay_core::firewall::placement`]
+//! chains (chains of other software) that could drop it. [`overlay_dataplane::firewall::placement`]
 //! decides where those rules go.
 //!
 //! The overlay's tables and each foreign chain get separate transactions, so that an unwritable
@@ -10,13 +10,11 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use overlay_core::{
-    dataplane::{
-        objects::{Firewall, FlowTable, ForeignChain, OwnedTable, REENTRY_DEVICE},
-        underlay::KernelFeatures,
-    },
-    diagnostic::REMEDY,
+use overlay_dataplane::{
+    objects::{Firewall, FlowTable, ForeignChain, OwnedTable, REENTRY_DEVICE},
+    underlay::KernelFeatures,
 };
+use overlay_primitives::diagnostic::REMEDY;
 use overlay_process::RunError;
 use overlay_protocols::nftables::{Family, Query, TableId};
 

@@ -4,7 +4,7 @@
 use std::{collections::BTreeSet, io, net::IpAddr, sync::Arc};
 
 use nix::net::if_::if_nametoindex;
-use overlay_core::dataplane::desired::NetnsRef;
+use overlay_dataplane::desired::NetnsRef;
 use overlay_ebpf::{
     abi::MacAddr,
     packet::{

@@ -10,15 +10,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use overlay_core::{
-    dataplane::{
-        audit::FLOW_LEASE_RENEWAL_INTERVAL,
-        objects::{FlowTable, Objects, PeerEntry},
-        step::from_mapped_bytes,
-    },
-    shared_map::SharedMap,
+use overlay_dataplane::{
+    audit::FLOW_LEASE_RENEWAL_INTERVAL,
+    objects::{FlowTable, Objects, PeerEntry},
+    step::from_mapped_bytes,
 };
 use overlay_ebpf::{abi::PeerKey, packet::flow::lane_port};
+use overlay_primitives::shared_map::SharedMap;
 
 use super::{
     bpf,

@@ -3,16 +3,14 @@
 
 use std::{collections::BTreeSet, io, net::IpAddr};
 
-use overlay_core::{
-    address::port::{Protocol, PublishedPort},
-    dataplane::objects::GatewayTable,
-};
+use overlay_dataplane::objects::GatewayTable;
+use overlay_primitives::address::port::{Protocol, PublishedPort};
+use overlay_storage::gateways;
 
 use super::{
     addresses, conntrack, firewall,
     host::{Host, HostError},
 };
-use crate::state::gateways;
 
 /// Log target. Users filter on this name, so it does not follow the module path.
 const LOG: &str = "overlay_agent::kernel::firewall::gateway";

@@ -2,11 +2,13 @@
 
 use std::{collections::BTreeMap, path::PathBuf, thread};
 
-use overlay_core::dataplane::{
+use overlay_dataplane::{
     cpu_steering::CpuSteering,
     desired::{DataPlaneSettings, MapSizes},
     underlay::KernelFeatures,
 };
+use overlay_protocols::config::Config;
+use overlay_storage::{StateError, original_sysctls::OriginalSysctls, used_keys::UsedKeys};
 
 use super::{
     addresses,
@@ -21,7 +23,6 @@ use super::{
     xdp_rejections::XdpRejections,
     xfrm,
 };
-use crate::state::{StateError, original_sysctls::OriginalSysctls, used_keys::UsedKeys};
 
 /// The directories for a node's BPF pins, persistent state and runtime state.
 #[derive(Debug, Clone)]
@@ -29,6 +30,16 @@ pub struct Directories {
     pub pins: PathBuf,
     pub state: PathBuf,
     pub run: PathBuf,
+}
+
+impl From<&Config> for Directories {
+    fn from(config: &Config) -> Self {
+        Self {
+            pins: config.directories.pins.to_path_buf(),
+            state: config.directories.state.to_path_buf(),
+            run: config.directories.run.to_path_buf(),
+        }
+    }
 }
 
 /// An error from an operation on the kernel. The messages name the failed operation and, where

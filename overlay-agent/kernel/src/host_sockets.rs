@@ -5,7 +5,7 @@ use std::{
     io::{self, BufRead as _, BufReader},
 };
 
-use overlay_core::address::host_socket::HostSocket;
+use overlay_primitives::address::host_socket::HostSocket;
 use overlay_protocols::proc_net::parse_socket_line;
 
 /// Returns the listening TCP sockets and the UDP sockets in the calling thread's network namespace.

@@ -6,7 +6,7 @@
 
 use std::{io, net::Ipv4Addr};
 
-use overlay_core::address::family::Family as IpFamily;
+use overlay_primitives::address::family::Family as IpFamily;
 use overlay_protocols::nftables::{
     BaseChain, Batch, Chain, Family, Hook, Position, RuleBuilder, Side, TCP, TableId, UDP, Verdict,
 };

@@ -9,6 +9,7 @@ pub mod announcement_listener;
 mod attachments;
 pub mod audit;
 pub mod bpf;
+pub mod bpf_object;
 mod conntrack;
 mod cpu_load;
 mod device_routes;
@@ -67,6 +68,8 @@ mod stored_routes;
 pub mod sysctl;
 mod sysctl_overrides;
 pub mod tcp_counters;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
 pub mod udp_sockets;
 pub mod udp_source;
 pub mod underlay;

@@ -3,17 +3,15 @@
 use std::collections::BTreeMap;
 
 use futures_util::TryStreamExt as _;
-use overlay_core::{
-    dataplane::{
-        endpoint_name,
-        objects::{
-            DATAGRAM_DEVICE, GRO_DEVICE, HOP_DEVICE, Link, REENTRY_DEVICE, SHARED_GRO_DEVICE,
-            XFRM_DEVICE,
-        },
+use overlay_dataplane::{
+    endpoint_name,
+    objects::{
+        DATAGRAM_DEVICE, GRO_DEVICE, HOP_DEVICE, Link, REENTRY_DEVICE, SHARED_GRO_DEVICE,
+        XFRM_DEVICE,
     },
-    diagnostic::REMEDY,
 };
 use overlay_ebpf::abi::MacAddr;
+use overlay_primitives::diagnostic::REMEDY;
 use rtnetlink::{
     LinkMessageBuilder, LinkUnspec, LinkVeth, LinkVxlan, LinkXfrm,
     packet_route::{

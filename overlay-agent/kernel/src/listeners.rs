@@ -10,7 +10,7 @@ use std::{
 };
 
 use netlink_sys::protocols::NETLINK_SOCK_DIAG;
-use overlay_core::address::port::Protocol;
+use overlay_primitives::address::port::Protocol;
 use rustix::net::netdevice::name_to_index;
 
 use super::{

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, convert::identity};
 
-use overlay_core::dataplane::objects::{
+use overlay_dataplane::objects::{
     Change, ConfigEntry, EndpointEntry, HOP_DEVICE, MapEntries, PeerEntry, REENTRY_DEVICE,
     StaleRevision, XFRM_DEVICE,
 };

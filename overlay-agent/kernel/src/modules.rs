@@ -6,7 +6,8 @@
 
 use std::{cell::LazyCell, collections::BTreeSet, fs, path::Path};
 
-use overlay_core::{address::family::Family, dataplane::underlay::ForbiddenModule};
+use overlay_dataplane::underlay::ForbiddenModule;
+use overlay_primitives::address::family::Family;
 use overlay_protocols::modprobe::Rule;
 
 mod host_rules;

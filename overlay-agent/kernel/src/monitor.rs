@@ -14,7 +14,7 @@ use netlink_sys::{
     AsyncSocket as _, AsyncSocketExt as _, TokioSocket,
     protocols::{NETLINK_ROUTE, NETLINK_XFRM},
 };
-use overlay_core::dataplane::endpoint_name::ENDPOINT_PREFIX;
+use overlay_dataplane::endpoint_name::ENDPOINT_PREFIX;
 
 use super::{
     neighbours,

@@ -10,7 +10,7 @@ use std::{
     net::IpAddr,
 };
 
-use overlay_core::dataplane::objects::{Neighbour, REENTRY_DEVICE};
+use overlay_dataplane::objects::{Neighbour, REENTRY_DEVICE};
 use overlay_ebpf::abi::MacAddr;
 use rtnetlink::{
     packet_core::{NetlinkMessage, NetlinkPayload},

@@ -14,7 +14,7 @@ use std::{
     thread,
 };
 
-use overlay_core::dataplane::desired::NetnsRef;
+use overlay_dataplane::desired::NetnsRef;
 use overlay_ebpf::abi::MacAddr;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use tokio::sync::oneshot;

@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use overlay_core::dataplane::{
+use overlay_dataplane::{
     audit::CheckScope,
     objects::{Attachment, Objects},
 };
+use overlay_storage::shared_ports::SharedPorts;
 
 use super::{
     addresses, attachments,
@@ -15,7 +16,6 @@ use super::{
     links, map_entries, neighbours, policy_routing, return_paths, routing_rules, sysctl,
     unreachable, xfrm,
 };
-use crate::state::shared_ports::SharedPorts;
 
 /// Reads the overlay's kernel objects, and takes those outside `scope` from `known`. Collections
 /// that grow with the cluster share their memory with `known` if they are unchanged.

@@ -13,7 +13,7 @@
 
 use std::{collections::BTreeSet, io, net::Ipv4Addr, os::fd::OwnedFd, thread, time::Duration};
 
-use overlay_core::dataplane::{
+use overlay_dataplane::{
     desired::DataPlaneSettings,
     objects::{Policy, PolicyAction, PolicyKey, StateMode},
 };

@@ -3,10 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
-use overlay_core::{
-    address::family::nets_overlap,
-    dataplane::{compile::owned_egress, desired::DataPlane, endpoint_name::GATEWAY_PREFIX},
-};
+use overlay_dataplane::{compile::owned_egress, desired::DataPlane, endpoint_name::GATEWAY_PREFIX};
+use overlay_primitives::address::family::nets_overlap;
 use rtnetlink::packet_route::{
     RouteNetlinkMessage,
     route::{RouteAttribute, RouteMessage, RouteType},

@@ -6,12 +6,10 @@ use std::{
 };
 
 use ipnet::IpNet;
-use overlay_core::{
-    address::family::Family,
-    dataplane::objects::{
-        Change, MarkAction, MarkRule, TableNextHop, TableRoute, policy_routing::MAIN_TABLE,
-    },
+use overlay_dataplane::objects::{
+    Change, MarkAction, MarkRule, TableNextHop, TableRoute, policy_routing::MAIN_TABLE,
 };
+use overlay_primitives::address::family::Family;
 use rtnetlink::packet_route::{
     AddressFamily, RouteNetlinkMessage,
     route::{RouteAddress, RouteAttribute, RouteFlags, RouteMessage, RouteScope, RouteType},

@@ -10,7 +10,7 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use overlay_core::dataplane::{desired::NetnsRef, path::PathId};
+use overlay_dataplane::{desired::NetnsRef, path::PathId};
 use rustix::net::{
     AddressFamily, SocketFlags, SocketType, ipproto,
     sockopt::{self, Ipv4PathMtuDiscovery},

@@ -2,15 +2,13 @@
 
 use std::net::IpAddr;
 
-use overlay_core::{
-    dataplane::{
-        compile::REPLAY_WINDOW,
-        desired::{DataPlaneSettings, Keying},
-        objects::{StateKey, StateMode, XfrmState},
-    },
-    secret::KeyMaterial,
+use overlay_dataplane::{
+    compile::REPLAY_WINDOW,
+    desired::{DataPlaneSettings, Keying},
+    objects::{StateKey, StateMode, XfrmState},
 };
 use overlay_ebpf::abi::{Lane, PeerIndex, Slot, Spi};
+use overlay_primitives::secret::KeyMaterial;
 
 /// Returns an SA that has the parameters of the overlay's SAs and a random key.
 pub(super) fn generate(

@@ -1,12 +1,10 @@
 //! Implements [`Kernel`] for [`Host`], so that the reconciler can observe and change this host.
 
-use overlay_core::{
-    dataplane::{
-        audit::CheckScope, desired::DataPlane, key_id::KeyId, objects::Objects, reconcile::Kernel,
-        step::Step, underlay::UnderlayState,
-    },
-    shared_map::SharedSet,
+use overlay_dataplane::{
+    audit::CheckScope, desired::DataPlane, key_id::KeyId, objects::Objects, reconcile::Kernel,
+    step::Step, underlay::UnderlayState,
 };
+use overlay_primitives::shared_map::SharedSet;
 
 use super::{
     execute,

@@ -2,11 +2,12 @@
 
 use std::path::Path;
 
-use overlay_core::dataplane::{
+use overlay_dataplane::{
     desired::{DataPlaneSettings, NetnsRef},
     reconcile::{self, ReconcileError, ReconcileReport},
 };
 use overlay_protocols::cni::Attachment;
+use overlay_storage::{StateError, endpoints, last_desired::LastDesired};
 use sha2::{Digest as _, Sha512};
 
 use super::{
@@ -16,7 +17,6 @@ use super::{
     netns::Netns,
     rtnl, shared_port,
 };
-use crate::state::{StateError, endpoints, last_desired::LastDesired};
 
 /// An error that prevented the removal of the data plane.
 #[derive(Debug, thiserror::Error)]

@@ -5,7 +5,8 @@
 
 use std::collections::BTreeSet;
 
-use overlay_core::{address::family::Family, dataplane::objects::return_paths::ReturnPaths};
+use overlay_dataplane::objects::return_paths::ReturnPaths;
+use overlay_primitives::address::family::Family;
 use rtnetlink::packet_route::rule::RuleMessage;
 
 use super::{

@@ -7,10 +7,8 @@ use std::{
 };
 
 use ipnet::IpNet;
-use overlay_core::{
-    address::subnet::{self, RouteConflict},
-    dataplane::desired::{DataPlane, LocalEndpoint},
-};
+use overlay_dataplane::desired::{DataPlane, LocalEndpoint};
+use overlay_primitives::address::subnet::{self, RouteConflict};
 
 use super::{links::LinkDevice, routes, rtnl::Handle};
 

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, net::IpAddr, pin::pin};
 
 use futures_util::TryStreamExt as _;
 use ipnet::IpNet;
-use overlay_core::dataplane::{
+use overlay_dataplane::{
     endpoint_name::GATEWAY_PREFIX,
     objects::{Neighbour, routing_rule::RouteHop},
     underlay::UnderlayRoute,

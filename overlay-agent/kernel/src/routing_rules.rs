@@ -3,7 +3,8 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use ipnet::IpNet;
-use overlay_core::{address::family::Family, dataplane::objects::routing_rule::RoutingRule};
+use overlay_dataplane::objects::routing_rule::RoutingRule;
+use overlay_primitives::address::family::Family;
 use rtnetlink::{
     packet_core::Nla as _,
     packet_route::{

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use overlay_core::dataplane::{
+use overlay_dataplane::{
     chained::Shaping,
     compile::shaping::needs_upper_device,
     desired::DataPlane,

@@ -5,17 +5,17 @@
 
 use std::{collections::BTreeMap, path::Path};
 
-use overlay_core::dataplane::{
+use overlay_dataplane::{
     objects::{GRO_DEVICE, SHARED_GRO_DEVICE},
     underlay::SharedPort,
 };
+use overlay_storage::shared_ports::SharedPorts;
 
 use super::{
     host::{Host, HostError},
     links::{self, LinkDevice, LinkKind},
     rtnl, udp_sockets,
 };
-use crate::state::shared_ports::SharedPorts;
 
 /// Returns the other VXLAN devices on `port` if the port is or was shared, and `None` otherwise.
 pub(super) async fn detect(

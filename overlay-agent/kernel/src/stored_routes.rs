@@ -12,8 +12,7 @@ use std::{
 };
 
 use ipnet::IpNet;
-
-use crate::state::{StateError, unreachable};
+use overlay_storage::{StateError, unreachable};
 
 /// Time for an editor to finish saving before missing lines count as deleted.
 const SAVE_DELAY: Duration = Duration::from_secs(2);
@@ -78,8 +77,9 @@ impl RouteFile {
 mod tests {
     use std::fs;
 
+    use overlay_storage::atomic_file::testing::Directory;
+
     use super::*;
-    use crate::state::atomic_file::testing::Directory;
 
     const KEPT: &str = "fd00:20::/64 10.0.9.0/24\n";
 

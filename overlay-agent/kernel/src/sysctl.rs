@@ -7,7 +7,7 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
-use overlay_core::diagnostic::REMEDY;
+use overlay_primitives::diagnostic::REMEDY;
 
 const ROOT: &str = "/proc/sys";
 

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use overlay_storage::original_sysctls::OriginalSysctls;
+
 use super::{
     host::HostError,
     links,
     sysctl::{IPV4_FORWARDING, overwritten_by, read, write},
 };
-use crate::state::original_sysctls::OriginalSysctls;
 
 /// Sets a sysctl after saving its original value.
 pub(super) fn set(originals: &OriginalSysctls, path: &str, value: &str) -> Result<(), HostError> {

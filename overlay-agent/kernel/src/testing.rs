@@ -1,6 +1,6 @@
 //! A test helper that isolates a test in its own network namespace.
 
-use crate::kernel::probe_thread::unshare_network;
+use crate::probe_thread::unshare_network;
 
 /// Runs `test` in a new network namespace in which every address in 192.0.2.0/24 is local. Requires
 /// root.

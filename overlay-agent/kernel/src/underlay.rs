@@ -8,7 +8,7 @@ use std::{
     net::IpAddr,
 };
 
-use overlay_core::dataplane::{
+use overlay_dataplane::{
     audit::CheckScope,
     compile::routing::forwarding_sysctl,
     cpu_steering,
@@ -16,7 +16,7 @@ use overlay_core::dataplane::{
     endpoint_name::host_device_name,
     underlay::{UnderlayRoute, UnderlayState, XfrmConflict},
 };
-use overlay_core::{address::family::Family, shared_map::SharedMap};
+use overlay_primitives::{address::family::Family, shared_map::SharedMap};
 
 pub use self::new_peers::add_routes;
 use super::{

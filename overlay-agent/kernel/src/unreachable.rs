@@ -3,12 +3,13 @@
 use std::{collections::BTreeMap, net::IpAddr};
 
 use ipnet::IpNet;
-use overlay_core::dataplane::{
+use overlay_dataplane::{
     desired::DataPlane,
     objects::{Change, UnreachableRoute, UnreachableState},
     underlay::Fallbacks,
     unreachable,
 };
+use overlay_storage::gateways;
 use rtnetlink::{
     RouteMessageBuilder,
     packet_route::{
@@ -24,7 +25,6 @@ use super::{
     routes::{self, destination, family},
     rtnl::{Handle, RtnlError, Tolerate as _},
 };
-use crate::state::gateways;
 
 /// Lists the overlay's installed `unreachable` routes, each with its route protocol.
 async fn list_installed(handle: &Handle) -> Result<BTreeMap<IpNet, RouteProtocol>, RtnlError> {

@@ -3,15 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
-use overlay_core::{
-    address::family::{Family, address_from_u128, nets_overlap},
-    dataplane::{
-        endpoint_name::GATEWAY_PREFIX,
-        objects::routing_rule::{MAIN_TABLE, RoutingRule},
-        routing::Routing,
-        uplinks::{MAX_SOURCE_RULES, RouteAction, SubnetRoute, Uplinks},
-    },
+use overlay_dataplane::{
+    endpoint_name::GATEWAY_PREFIX,
+    objects::routing_rule::{MAIN_TABLE, RoutingRule},
+    routing::Routing,
+    uplinks::{MAX_SOURCE_RULES, RouteAction, SubnetRoute, Uplinks},
 };
+use overlay_primitives::address::family::{Family, address_from_u128, nets_overlap};
 use rtnetlink::packet_route::{
     RouteNetlinkMessage,
     route::{RouteAttribute, RouteFlags, RouteMessage, RouteType},

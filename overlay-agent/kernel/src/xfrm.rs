@@ -9,14 +9,11 @@ use std::{collections::BTreeMap, fs, io, net::IpAddr};
 
 use netlink_packet_xfrm::{UserPolicyDefault, constants as nl};
 use netlink_sys::protocols::NETLINK_XFRM;
-use overlay_core::{
-    dataplane::{
-        desired::{DataPlaneSettings, Keying},
-        objects::{Objects, Policy, PolicyAction, PolicyKey, StateKey, StateMode, XfrmState},
-    },
-    diagnostic::REMEDY,
-    shared_map::SharedMap,
+use overlay_dataplane::{
+    desired::{DataPlaneSettings, Keying},
+    objects::{Objects, Policy, PolicyAction, PolicyKey, StateKey, StateMode, XfrmState},
 };
+use overlay_primitives::{diagnostic::REMEDY, shared_map::SharedMap};
 use tokio::sync::Mutex;
 
 use self::{

@@ -1,5 +1,5 @@
 //! Allows only hosts that are Kubernetes Nodes to join the cluster.
-//! [`overlay_core::kubernetes::admission`] defines the rules.
+//! [`overlay_node::kubernetes::admission`] defines the rules.
 
 use std::{
     collections::BTreeMap,
@@ -15,17 +15,16 @@ use k8s_openapi::api::{
     core::v1::Pod,
 };
 use kube::{Api, api::PostParams};
-use overlay_core::{
-    cluster::{id::NodeId, names::NodeName},
-    control::join::{IdentityToken, JoinAdmissionError, JoinParams},
-    kubernetes::{
-        admission::{self, JoinSource},
-        members::{self, KubernetesNode},
-    },
+use overlay_cluster::{id::NodeId, names::NodeName};
+use overlay_control::join::{IdentityToken, JoinAdmissionError, JoinParams};
+use overlay_node::kubernetes::{
+    admission::{self, JoinSource},
+    members::{self, KubernetesNode},
 };
+use overlay_program::config::Config;
+use overlay_transport::control::request_handler::JoinPolicy;
 
 use super::{api_request, informer::Informer, manager_client::ManagerToken};
-use crate::daemon::{config::Config, control::request_handler::JoinPolicy};
 
 /// Where the manifest mounts a token of the agent's pod that has [`IDENTITY_AUDIENCE`].
 const IDENTITY_TOKEN_PATH: &str = "/var/run/secrets/overlay/identity";

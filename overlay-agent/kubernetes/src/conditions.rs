@@ -1,5 +1,5 @@
 //! Writes the Nodes' `NetworkUnavailable` condition, and an Event for each change.
-//! [`overlay_core::kubernetes::conditions`] decides what to write.
+//! [`overlay_node::kubernetes::conditions`] decides what to write.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use kube::{
     Api,
     api::{ListParams, Patch, PatchParams},
 };
-use overlay_core::kubernetes::{
+use overlay_node::kubernetes::{
     conditions::{AgentEvidence, AgentPod, ConditionPlanner, ConditionUpdate},
     members::{self, KubernetesNode, MemberInfo},
 };

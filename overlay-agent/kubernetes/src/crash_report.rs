@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::{Api, api::ListParams};
-use overlay_core::kubernetes::conditions::{AgentEvidence, ConditionPlanner};
+use overlay_node::kubernetes::conditions::{AgentEvidence, ConditionPlanner};
+use overlay_program::config;
 use tokio::time::sleep;
 
 use super::{
@@ -18,7 +19,6 @@ use super::{
     manager_client::ManagerClient,
     objects,
 };
-use crate::daemon::config;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -69,7 +69,7 @@ async fn check(
         pod: Some(&pod),
         ..AgentEvidence::default()
     };
-    let now = overlay_core::time::Instant::from_start(started.elapsed());
+    let now = overlay_primitives::time::Instant::from_start(started.elapsed());
     let planner = planner.get_or_insert_with(|| ConditionPlanner::new(config::may_be_migrating()));
     match planner.plan(node, &own, agent, now) {
         Some(update) => write_update(writer, &update).await,

@@ -7,9 +7,11 @@
 use anyhow::{Context as _, Result};
 use k8s_openapi::{api::core::v1::Node, jiff::Timestamp};
 use kube::{Api, Client, ResourceExt as _, api::ListParams, core::PartialObjectMeta};
-use overlay_core::{
-    cluster::identity::Role, diagnostic::ProblemCode, kubernetes::members::ROLE_LABEL,
-};
+use overlay_api::{cluster::InitRequest, status::Severity};
+use overlay_cluster::identity::Role;
+use overlay_daemon::api::Backend as _;
+use overlay_node::kubernetes::members::ROLE_LABEL;
+use overlay_primitives::diagnostic::ProblemCode;
 
 use super::{
     Controller, api_request,
@@ -17,10 +19,6 @@ use super::{
     join_secret::{JoinSecret, LeaseHolder, LeaseObserver},
     objects::{CONTROL_PLANE_LABELS, LocalKubernetesNode, MEMBER_ID_ANNOTATION},
     problem_error,
-};
-use crate::{
-    api::{cluster::InitRequest, status::Severity},
-    daemon::api::Backend as _,
 };
 
 impl Controller {

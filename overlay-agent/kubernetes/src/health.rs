@@ -1,24 +1,20 @@
 //! Keeps this agent's health up to date for the readiness probe and for the leader.
-//! [`overlay_core::kubernetes::health`] decides what the health is.
+//! [`overlay_node::kubernetes::health`] decides what the health is.
 
 use std::{path::Path, sync::PoisonError, time::Duration};
 
 use anyhow::Result;
-use overlay_core::{
-    diagnostic::{Message, ProblemCode},
-    kubernetes::{
-        conditions::{AgentEvidence, ConditionPlanner},
-        health::{Health, HealthState, HealthTracker, Observation, Progress},
-    },
+use overlay_api::{ApiError, Code, status::Problem};
+use overlay_daemon::agent::MembershipState;
+use overlay_node::kubernetes::{
+    conditions::{AgentEvidence, ConditionPlanner},
+    health::{Health, HealthState, HealthTracker, Observation, Progress},
 };
+use overlay_primitives::diagnostic::{Message, ProblemCode};
+use overlay_program::plugin::{DEFAULT_CONF_DIR, POD_LIST};
 use tokio::time::sleep;
 
 use super::{Controller, POLL_INTERVAL, ProblemError};
-use crate::{
-    api::{ApiError, Code, status::Problem},
-    daemon::agent::MembershipState,
-    plugin::{DEFAULT_CONF_DIR, POD_LIST},
-};
 
 /// Interval between health checks once the agent has started.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);

@@ -9,7 +9,10 @@ use anyhow::{Context as _, Result};
 use futures_util::{TryFutureExt as _, future::try_join};
 use k8s_openapi::api::core::v1::Node;
 use kube::Api;
-use overlay_core::cluster::identity::Role;
+use overlay_cluster::identity::Role;
+use overlay_daemon::{integration::HelperPod, logging::Logging};
+use overlay_program::config::Config;
+use overlay_storage::atomic_file;
 use tokio::{
     signal::unix::{SignalKind, signal},
     time::sleep,
@@ -22,10 +25,6 @@ use super::{
     founding::find_manager_node,
     manager_client::{ManagerClient, TOKEN_FILE},
     objects,
-};
-use crate::{
-    daemon::{config::Config, integration::HelperPod, logging::Logging},
-    state::atomic_file,
 };
 
 /// Where kubelet mounts, and periodically replaces, the token of a pod.

@@ -4,7 +4,8 @@
 use std::{error::Error, fmt::Debug, iter};
 
 use kube::{Api, Resource, api::GetParams};
-use overlay_core::{kubernetes::NamespacedName, shared_map::SharedMap};
+use overlay_node::kubernetes::NamespacedName;
+use overlay_primitives::shared_map::SharedMap;
 use serde::de::DeserializeOwned;
 use tokio::{sync::watch, task::JoinHandle};
 
@@ -163,7 +164,7 @@ mod tests {
     use kube::core::Status;
 
     use super::*;
-    use crate::daemon::kubernetes::ProblemError;
+    use crate::ProblemError;
 
     #[tokio::test]
     async fn forbidden_watch_keeps_the_cached_objects_and_names_the_missing_permission() {

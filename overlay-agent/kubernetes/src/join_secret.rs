@@ -25,12 +25,12 @@ use kube::{
     api::{Patch, PatchParams, PostParams},
     core::NamespaceResourceScope,
 };
-use overlay_core::diagnostic::ProblemCode;
+use overlay_api::{SecretText, status::Severity};
+use overlay_primitives::diagnostic::ProblemCode;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
 use super::{Controller, api_request, informer::Consistency, problem_error};
-use crate::api::{SecretText, status::Severity};
 
 /// The name of both the Secret and the Lease, in the agents' namespace.
 const OBJECT_NAME: &str = "overlay";

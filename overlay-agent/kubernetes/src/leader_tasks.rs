@@ -3,11 +3,11 @@
 use std::time::Instant;
 
 use anyhow::{Context as _, Result};
-use overlay_core::{
-    cluster::{id::ClusterId, identity::Role},
-    diagnostic::ProblemCode,
-    policy::PolicyMode,
-};
+use overlay_api::status::Severity;
+use overlay_cluster::{id::ClusterId, identity::Role};
+use overlay_daemon::{agent::MembershipState, api::Backend as _};
+use overlay_policy::PolicyMode;
+use overlay_primitives::diagnostic::ProblemCode;
 use overlay_protocols::{api::policy::PolicyModeUpdate, config::pod_network};
 use tokio::time::sleep;
 
@@ -15,10 +15,6 @@ use super::{
     Controller, POLL_INTERVAL,
     join_secret::{JoinSecret, LEASE_DURATION},
     problem_error,
-};
-use crate::{
-    api::status::Severity,
-    daemon::{agent::MembershipState, api::Backend as _},
 };
 
 /// The content of the Secret when this leader last checked it, and the time of that check.

@@ -1,7 +1,7 @@
 //! The Kubernetes controller, which provides the pod network.
 //!
 //! Each agent watches the API server directly, and keeps using its cached state while the API
-//! server is unavailable. The decision logic is in [`overlay_core::kubernetes`].
+//! server is unavailable. The decision logic is in [`overlay_node::kubernetes`].
 //!
 //! | Module | Responsibility |
 //! |---|---|
@@ -61,13 +61,21 @@ use std::{
 use anyhow::Context as _;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::{Api, Client};
-use overlay_core::{
-    diagnostic::ProblemCode,
-    kubernetes::{
-        health::{Health, Progress},
-        pods::PodInfo,
-    },
+use overlay_api::{
+    network::Network,
+    status::{Problem, Severity},
 };
+use overlay_daemon::{
+    agent::{Agent, AgentBackend, KubernetesHandle},
+    integration::{HelperPod, Integration, PendingController},
+    readiness_probe,
+};
+use overlay_node::kubernetes::{
+    health::{Health, Progress},
+    pods::PodInfo,
+};
+use overlay_primitives::diagnostic::ProblemCode;
+use overlay_program::config::Config;
 use overlay_protocols::config::{Kubernetes, Port, pod_network};
 use tokio::{
     sync::{OnceCell, watch},
@@ -79,16 +87,6 @@ use self::{
     admission::Admission, informer::Informer, new_pods::ControllerResolver,
     objects::LocalKubernetesNode, policies::PolicyWatch, raw_object::RawObject,
     settings::ClusterOrigin,
-};
-use super::{
-    agent::{Agent, AgentBackend, KubernetesHandle},
-    config::Config,
-    integration::{HelperPod, Integration, PendingController},
-    readiness_probe,
-};
-use crate::api::{
-    network::Network,
-    status::{Problem, Severity},
 };
 
 /// The environment variable that holds the name of this host's Kubernetes Node.
@@ -228,8 +226,8 @@ impl Controller {
         );
     }
 
-    fn now(&self) -> overlay_core::time::Instant {
-        overlay_core::time::Instant::from_start(self.started.elapsed())
+    fn now(&self) -> overlay_primitives::time::Instant {
+        overlay_primitives::time::Instant::from_start(self.started.elapsed())
     }
 
     /// Returns this host's Kubernetes Node, or `None` if it has not been listed yet or does not

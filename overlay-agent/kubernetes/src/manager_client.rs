@@ -16,15 +16,13 @@ use kube::{
     Api, Client,
     api::{DeleteParams, Patch, PatchParams},
 };
-use overlay_core::{
-    cluster::{id::NodeId, identity::Role},
-    diagnostic::ProblemCode,
-    kubernetes::members::ROLE_LABEL,
-};
+use overlay_api::status::Severity;
+use overlay_cluster::{id::NodeId, identity::Role};
+use overlay_node::kubernetes::members::ROLE_LABEL;
+use overlay_primitives::diagnostic::ProblemCode;
 use serde_json::{Value, json};
 
 use super::{Controller, api_request, objects::MEMBER_ID_ANNOTATION, problem_error};
-use crate::api::status::Severity;
 
 /// The token file, relative to the run directory.
 pub const TOKEN_FILE: &str = "kubernetes/manager-token";

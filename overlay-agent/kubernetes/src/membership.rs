@@ -6,15 +6,18 @@ use std::{
 };
 
 use anyhow::{Context as _, Result};
-use overlay_core::{
-    cluster::{
-        id::ClusterId,
-        names::{Labels, NodeName},
-    },
-    diagnostic::ProblemCode,
-    kubernetes::members,
+use overlay_api::{
+    cluster::{JoinRequest, LeaveRequest},
+    status::Severity,
 };
+use overlay_cluster::{
+    id::ClusterId,
+    names::{Labels, NodeName},
+};
+use overlay_daemon::{agent::MembershipState, api::Backend as _};
 use overlay_ebpf::abi::PeerIndex;
+use overlay_node::kubernetes::members;
+use overlay_primitives::diagnostic::ProblemCode;
 use tokio::time::sleep;
 
 use super::{
@@ -23,13 +26,6 @@ use super::{
     join_secret::{JoinSecret, LeaseHolder, LeaseObserver},
     objects::LocalKubernetesNode,
     problem_error,
-};
-use crate::{
-    api::{
-        cluster::{JoinRequest, LeaveRequest},
-        status::Severity,
-    },
-    daemon::{agent::MembershipState, api::Backend as _},
 };
 
 /// Upper limit of the random delay that is added to the retries of a long failure.

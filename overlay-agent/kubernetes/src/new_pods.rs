@@ -9,20 +9,16 @@ use std::{
 use futures_util::future::BoxFuture;
 use k8s_openapi::api::core::v1::Pod;
 use kube::{Api, Client, ResourceExt as _, api::ListParams};
-use overlay_core::{
-    kubernetes::pods::{PodInfo, Pods},
-    policy::EndpointIdentity,
-};
+use overlay_api::{ApiError, Code};
+use overlay_daemon::agent::{PodResolver, ResolvedPod};
+use overlay_node::kubernetes::pods::{PodInfo, Pods};
+use overlay_policy::EndpointIdentity;
 use overlay_protocols::{cni::pod::PodRef, config::pod_network::POD_NETWORK_NAME};
 use tokio::time::{sleep, timeout};
 
 use super::{
     Controller, MIN_SYNC_INTERVAL,
     raw_object::{self, RawObject},
-};
-use crate::{
-    api::{ApiError, Code},
-    daemon::agent::{PodResolver, ResolvedPod},
 };
 
 /// Maximum time that an `ADD` waits for the API server. Static pods start while it is down.

@@ -10,16 +10,14 @@ use anyhow::Result;
 use ipnet::IpNet;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use kube::{Api, api::ListParams};
-use overlay_core::diagnostic::ProblemCode;
+use overlay_api::{node::NodeUpdate, status::Severity};
+use overlay_daemon::api::Backend as _;
+use overlay_primitives::diagnostic::ProblemCode;
 
 use super::{
     Controller, api_request,
     objects::{self, LocalKubernetesNode},
     problem_error,
-};
-use crate::{
-    api::{node::NodeUpdate, status::Severity},
-    daemon::api::Backend as _,
 };
 
 impl Controller {

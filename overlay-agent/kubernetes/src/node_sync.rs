@@ -1,5 +1,5 @@
 //! Keeps the overlay's members and managers consistent with the Kubernetes Nodes.
-//! [`overlay_core::kubernetes::members`] decides what changes.
+//! [`overlay_node::kubernetes::members`] decides what changes.
 //!
 //! Only managers and the Nodes that hold the managers' token watch all Nodes.
 
@@ -8,21 +8,17 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use anyhow::{Context as _, Result};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::Api;
-use overlay_core::{
-    cluster::{id::NodeId, identity::Role},
-    kubernetes::{
-        evictions::EvictionQueue,
-        members::{self, KubernetesNode, MemberInfo, MemberStatus, MembershipPlan},
-    },
+use overlay_api::node::{NodeStatus, NodeUpdate};
+use overlay_cluster::{id::NodeId, identity::Role};
+use overlay_daemon::{agent::MembershipState, api::Backend as _};
+use overlay_node::kubernetes::{
+    evictions::EvictionQueue,
+    members::{self, KubernetesNode, MemberInfo, MemberStatus, MembershipPlan},
 };
 use tokio::time::sleep;
 
 use super::{
     Controller, POLL_INTERVAL, api_request, conditions::ConditionSync, informer::Informer, objects,
-};
-use crate::{
-    api::node::{NodeStatus, NodeUpdate},
-    daemon::{agent::MembershipState, api::Backend as _},
 };
 
 /// Selects the helper pods, which hold the managers' token.

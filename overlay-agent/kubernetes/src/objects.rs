@@ -12,14 +12,12 @@ use k8s_openapi::api::{
     networking::v1::ServiceCIDR,
 };
 use kube::ResourceExt as _;
-use overlay_core::{
-    address::port::Protocol,
-    cluster::identity::Role,
-    kubernetes::{
-        members::{KubernetesNode, NetworkCondition, ROLE_LABEL},
-        services::{EndpointSliceInfo, ServiceInfo, SliceBackend},
-    },
+use overlay_cluster::identity::Role;
+use overlay_node::kubernetes::{
+    members::{KubernetesNode, NetworkCondition, ROLE_LABEL},
+    services::{EndpointSliceInfo, ServiceInfo, SliceBackend},
 };
+use overlay_primitives::address::port::Protocol;
 use overlay_protocols::config::{PublicAddress, PublicAddressError};
 use serde::Deserialize;
 

@@ -5,12 +5,10 @@
 use std::collections::BTreeMap;
 
 use anyhow::Result;
-use overlay_core::{
-    dataplane::desired::LocalEndpoint,
-    kubernetes::pods::{Pods, Sandbox},
-    policy::{EndpointIdentity, LabelSet},
-};
+use overlay_dataplane::desired::LocalEndpoint;
 use overlay_ebpf::abi::Vni;
+use overlay_node::kubernetes::pods::{Pods, Sandbox};
+use overlay_policy::{EndpointIdentity, LabelSet};
 use overlay_protocols::cni::labels;
 use tokio::time::sleep;
 

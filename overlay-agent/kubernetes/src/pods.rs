@@ -1,13 +1,12 @@
 //! Installs the CNI plugin and its configuration on this host.
 
 use anyhow::Result;
-use overlay_core::{diagnostic::ProblemCode, kubernetes::health::Progress};
+use overlay_api::{network::Network, status::Severity};
+use overlay_node::kubernetes::health::Progress;
+use overlay_primitives::diagnostic::ProblemCode;
+use overlay_program::plugin::pod_files::PodFiles;
 
 use super::{Controller, problem_error};
-use crate::{
-    api::{network::Network, status::Severity},
-    plugin::pod_files::PodFiles,
-};
 
 impl Controller {
     pub(super) async fn sync_pod_setup(&self) {

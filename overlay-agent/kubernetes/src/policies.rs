@@ -8,11 +8,11 @@ use std::{
 use anyhow::Result;
 use k8s_openapi::api::{core::v1::Namespace, networking::v1::NetworkPolicy};
 use kube::{Api, Client};
-use overlay_core::{
-    diagnostic::ProblemCode,
-    kubernetes::policy_tracker::{PolicyInfo, PolicyTracker},
-    policy::LabelSet,
-};
+use overlay_api::status::Severity;
+use overlay_node::kubernetes::policy_tracker::{PolicyInfo, PolicyTracker};
+use overlay_policy::LabelSet;
+use overlay_primitives::diagnostic::ProblemCode;
+use overlay_storage::no_network_policies;
 use tokio::time::sleep;
 
 use super::{
@@ -21,7 +21,6 @@ use super::{
     problem_error,
     raw_object::{self, RawObject},
 };
-use crate::{api::status::Severity, state::no_network_policies};
 
 pub(super) struct PolicyWatch {
     policies: Informer<PolicyInfo>,

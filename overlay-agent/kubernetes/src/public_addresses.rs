@@ -3,14 +3,15 @@
 use std::net::SocketAddr;
 
 use anyhow::Result;
-use overlay_core::{diagnostic::ProblemCode, kubernetes::members::KubernetesNode};
+use overlay_api::status::Severity;
+use overlay_node::kubernetes::members::KubernetesNode;
+use overlay_primitives::diagnostic::ProblemCode;
 
 use super::{
     Controller,
     objects::{LocalKubernetesNode, PUBLIC_ADDRESSES_ANNOTATION},
     problem_error,
 };
-use crate::api::status::Severity;
 
 impl Controller {
     /// Passes the public addresses in this Node's annotation to the agent. An invalid annotation

@@ -20,7 +20,7 @@ use kube::{
     core::Request,
     runtime::watcher::DefaultBackoff,
 };
-use overlay_core::kubernetes::NamespacedName;
+use overlay_node::kubernetes::NamespacedName;
 use overlay_protocols::kubernetes_list;
 use serde::de::DeserializeOwned;
 use tokio::{

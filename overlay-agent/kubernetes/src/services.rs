@@ -10,15 +10,14 @@ use k8s_openapi::api::{
     networking::v1::ServiceCIDR,
 };
 use kube::{Api, Resource, api::ListParams};
-use overlay_core::{
-    dataplane::routing::{ClusterIpRules, KubernetesState},
-    diagnostic::ProblemCode,
-    kubernetes::{
-        service_cidr::ServiceCidrEvidence,
-        service_tracker::ServiceTracker,
-        services::{EndpointSliceInfo, ServiceInfo},
-    },
+use overlay_api::{network::Network, status::Severity};
+use overlay_dataplane::routing::{ClusterIpRules, KubernetesState};
+use overlay_node::kubernetes::{
+    service_cidr::ServiceCidrEvidence,
+    service_tracker::ServiceTracker,
+    services::{EndpointSliceInfo, ServiceInfo},
 };
+use overlay_primitives::diagnostic::ProblemCode;
 use serde::de::DeserializeOwned;
 use tokio::time::sleep;
 
@@ -26,7 +25,6 @@ use super::{
     Controller, MIN_SYNC_INTERVAL, POLL_INTERVAL, api_request, informer::Informer, objects,
     problem_error,
 };
-use crate::api::{network::Network, status::Severity};
 
 struct ServiceInformers {
     services: Informer<ServiceInfo>,

@@ -7,23 +7,24 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use overlay_core::{
-    cluster::{
-        identity::certificate::CLOCK_TOLERANCE,
-        log::clocks::{ClockAgreement, compare},
-    },
-    control::raft::{RaftRequest, RaftResponse},
-    diagnostic::{ProblemCode, REMEDY, Subject},
+use overlay_cluster::{
+    identity::certificate::CLOCK_TOLERANCE,
+    log::clocks::{ClockAgreement, compare},
     replicated::{command::Command, state::ClusterState},
+};
+use overlay_control::raft::{RaftRequest, RaftResponse};
+use overlay_primitives::{
+    diagnostic::{ProblemCode, REMEDY, Subject},
     time::Timestamp,
 };
+use overlay_program::finding::Finding;
 use tokio::time::{Instant, timeout};
 
 use super::{
     Inner,
     address::{self, raft_id},
 };
-use crate::{daemon::store::Proposal, finding::Finding};
+use crate::store::Proposal;
 
 /// How long the result of a clock comparison is reused before the clocks are compared again.
 const COMPARISON_TTL: Duration = Duration::from_secs(60);

@@ -10,21 +10,17 @@ use std::{
     time::Duration,
 };
 
-use overlay_core::{
-    control::raft::{LogIdentity, RaftHeader, RaftRequest, RaftRequestError, RaftResponse},
-    diagnostic::REMEDY,
-};
+use overlay_control::raft::{LogIdentity, RaftHeader, RaftRequest, RaftRequestError, RaftResponse};
 use overlay_ebpf::abi::PeerIndex;
+use overlay_primitives::diagnostic::REMEDY;
+use overlay_transport::control::{
+    client::{ClientError, ControlClient},
+    raft::RaftConnection,
+};
 use tokio::{sync::Semaphore, time::Instant};
 
 use super::address::{self, ManagerAddress, raft_id};
-use crate::daemon::{
-    control::{
-        client::{ClientError, ControlClient},
-        raft::RaftConnection,
-    },
-    store::StateReader,
-};
+use crate::store::StateReader;
 
 /// Maximum number of concurrent RPCs to one manager.
 const MAX_IN_FLIGHT: usize = 8;

@@ -6,12 +6,8 @@ use std::{
     sync::{Mutex, MutexGuard, PoisonError},
 };
 
-use overlay_core::{
-    cluster::id::NodeId,
-    control::raft::{MAX_DIGESTS, ReportedDigest},
-    key::rotation::RotationDigest,
-    replicated::state::ClusterState,
-};
+use overlay_cluster::{id::NodeId, key::rotation::RotationDigest, replicated::state::ClusterState};
+use overlay_control::raft::{MAX_DIGESTS, ReportedDigest};
 use overlay_ebpf::abi::PeerIndex;
 use tokio::sync::Notify;
 

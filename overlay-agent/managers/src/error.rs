@@ -2,12 +2,12 @@
 
 use std::path::PathBuf;
 
-use overlay_core::{
-    cluster::id::ClusterId, control::member::CommandProposalError, diagnostic::REMEDY,
-};
+use overlay_cluster::id::ClusterId;
+use overlay_control::member::CommandProposalError;
 use overlay_ebpf::abi::PeerIndex;
+use overlay_primitives::diagnostic::REMEDY;
 
-use crate::daemon::store::StoreError;
+use crate::store::StoreError;
 
 /// Advice for a manager whose Raft log is missing or outdated.
 const REPROMOTE_REMEDY: &str = "on another manager, run `overlay node demote` and then `overlay node promote` for this \

@@ -1,20 +1,20 @@
 //! Starts the leader's branch of the history, and acts on a node's proof that the managers have lost
-//! changes. [`overlay_core::replicated::history`] has the rules.
+//! changes. [`overlay_cluster::replicated::history`] has the rules.
 
-use overlay_core::{
-    cluster::id::NodeId,
-    control::member::CommandProposalError,
+use overlay_cluster::{
+    id::NodeId,
     replicated::{
         command::Command,
         history::{BranchId, Evidence, Position, Signed},
     },
-    time::Timestamp,
 };
+use overlay_control::member::CommandProposalError;
+use overlay_primitives::time::Timestamp;
 use rand::rngs::StdRng;
 use tokio::time::timeout;
 
 use super::{Inner, RaftManager};
-use crate::daemon::store::Proposal;
+use crate::store::Proposal;
 
 impl RaftManager {
     /// Handles evidence from the node `witness`, and ignores it unless a manager has signed it. For a

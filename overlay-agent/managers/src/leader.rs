@@ -5,16 +5,16 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use overlay_core::{
-    control::{
-        member::CommandProposalError,
-        raft::{RaftRequest, RaftResponse},
-    },
+use overlay_cluster::{
     key::{
         epochs::{NewEpoch, RotationReason},
         rotation::schedule::{self, RotationStep, ScheduleInput},
     },
     replicated::{command::Command, state::ClusterState},
+};
+use overlay_control::{
+    member::CommandProposalError,
+    raft::{RaftRequest, RaftResponse},
 };
 use overlay_ebpf::abi::PeerIndex;
 use tokio::{sync::watch, time::sleep};
@@ -243,7 +243,7 @@ impl Inner {
 /// `alive` is `None`. The local node `own` always counts as alive.
 pub(super) fn live_peers(
     log: &ClusterState,
-    alive: Option<&BTreeSet<overlay_core::cluster::id::NodeId>>,
+    alive: Option<&BTreeSet<overlay_cluster::id::NodeId>>,
     own: PeerIndex,
 ) -> BTreeSet<PeerIndex> {
     let is_alive = |node| alive.is_none_or(|alive| alive.contains(node));

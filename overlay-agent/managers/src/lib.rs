@@ -37,6 +37,7 @@ mod serve;
 mod setup;
 mod start;
 pub mod status;
+pub mod store;
 pub mod voters;
 
 #[cfg(test)]
@@ -44,19 +45,19 @@ mod tests;
 
 use std::{net::SocketAddr, sync::Arc, time::Instant};
 
-use overlay_core::{
-    cluster::id::NodeId,
-    diagnostic::ProblemCode,
+use overlay_cluster::{
+    id::NodeId,
     key::rotation::{RotationDigest, schedule::ScheduleInput, status::ClusterRotationStatus},
     replicated::{
         history::BranchId,
         state::{ClusterState, LogState},
         store::StoreRow,
     },
-    service::index::ServiceIndex,
 };
+use overlay_primitives::diagnostic::ProblemCode;
 pub use overlay_protocols::managers::address;
 use overlay_protocols::managers::wire;
+use overlay_service::index::ServiceIndex;
 use tokio::{
     sync::{Mutex, RwLock, watch},
     task::JoinSet,
@@ -73,7 +74,9 @@ pub use self::{
     setup::{Clock, HostClock, HostRandom, Liveness, ManagerSetup, RngSource, Timing},
     start::{await_promotion, bootstrap, open, open_etcd, remove_store, restore},
 };
-use crate::{daemon::store::StateReader, finding::Finding};
+use overlay_program::finding::Finding;
+
+use crate::store::StateReader;
 
 /// The dependencies that a manager shares with its log.
 struct Context {

@@ -3,17 +3,14 @@
 use std::collections::BTreeSet;
 
 use futures_util::future::BoxFuture;
-use overlay_core::{
-    cluster::id::NodeId,
-    control::{
-        member::CommandProposalError,
-        raft::{RaftRequest, RaftRequestError, RaftResponse},
-    },
-    replicated::command::CommandOutcome,
+use overlay_cluster::{id::NodeId, replicated::command::CommandOutcome};
+use overlay_control::{
+    member::CommandProposalError,
+    raft::{RaftRequest, RaftRequestError, RaftResponse},
 };
 
 use super::{address::ManagerAddress, status::RaftStatus};
-use crate::daemon::store::Proposal;
+use crate::store::Proposal;
 
 /// Which manager may append to the log, as this manager sees it.
 #[derive(Debug, Clone)]
@@ -36,7 +33,7 @@ pub(super) enum Exclusion {
 }
 
 /// A durable, ordered log of commands. It applies each committed command to the manager's
-/// [`crate::daemon::store::StateReader`], and elects one manager as the leader.
+/// [`crate::store::StateReader`], and elects one manager as the leader.
 ///
 /// Managers are identified by their node index.
 pub(super) trait Log: Send + Sync {

@@ -11,22 +11,20 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use overlay_core::{
-    control::{
-        member::CommandProposalError,
-        raft::{RaftRequest, RaftResponse},
-    },
-    diagnostic::{Message, REMEDY},
-    replicated::{
-        state::LogState,
-        store::{
-            self as format, EtcdLocation, StoreRow,
-            key::Recipient,
-            message::{StoreRequest, StoreResponse},
-        },
+use overlay_cluster::replicated::{
+    state::LogState,
+    store::{
+        self as format, EtcdLocation, StoreRow,
+        key::Recipient,
+        message::{StoreRequest, StoreResponse},
     },
 };
+use overlay_control::{
+    member::CommandProposalError,
+    raft::{RaftRequest, RaftResponse},
+};
 use overlay_ebpf::abi::PeerIndex;
+use overlay_primitives::diagnostic::{Message, REMEDY};
 
 use super::{
     Context, Inner, RaftManager, RaftManagerError,
@@ -36,7 +34,7 @@ use super::{
     start::{exists, remove_store},
     voters,
 };
-use crate::daemon::store::{self, Proposal, StoreError};
+use crate::store::{self, Proposal, StoreError};
 
 fn message(error: impl std::fmt::Display) -> Message {
     Message::from_display(&error)

@@ -7,7 +7,7 @@ use openraft::{
     error::{InstallSnapshotError, PayloadTooLarge, RPCError, RaftError, RemoteError, Unreachable},
     network::{Backoff, RPCOption},
 };
-use overlay_core::control::raft::{RaftHeader, RaftPayload, RaftRequest, RaftResponse};
+use overlay_control::raft::{RaftHeader, RaftPayload, RaftRequest, RaftResponse};
 use overlay_ebpf::abi::PeerIndex;
 
 use super::{
@@ -18,7 +18,7 @@ use super::{
         SnapshotChunkRequest, SnapshotChunkResponse,
     },
 };
-use crate::daemon::store::RaftTypes;
+use crate::store::RaftTypes;
 
 type Error<E = openraft::error::Infallible> = RPCError<u64, BasicNode, RaftError<u64, E>>;
 

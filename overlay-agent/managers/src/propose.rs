@@ -1,13 +1,7 @@
 //! Proposes commands to the log, including the voter changes that must precede some of them.
 
 use futures_util::future::join_all;
-use overlay_core::{
-    control::{
-        member::CommandProposalError,
-        prepare::{self, GossipObservations, PrepareError, PreparedCommand, prepare},
-    },
-    diagnostic::{Message, REMEDY},
-    endpoint::owned,
+use overlay_cluster::{
     key::epochs::{RotationPhase, RotationReason},
     network::blocks::BlockError,
     replicated::{
@@ -16,13 +10,20 @@ use overlay_core::{
         state::LogState,
     },
 };
+use overlay_control::{
+    member::CommandProposalError,
+    prepare::{self, GossipObservations, PrepareError, PreparedCommand, prepare},
+};
+use overlay_endpoint::owned;
+use overlay_primitives::diagnostic::{Message, REMEDY};
+use overlay_transport::control::request_handler::forward_to_leader;
 use tokio::{
     sync::MutexGuard,
     time::{sleep, timeout},
 };
 
 use super::{Inner, RaftManager, log::Exclusion, voters};
-use crate::daemon::{control::request_handler::forward_to_leader, store::Proposal};
+use crate::store::Proposal;
 
 /// Maximum number of attempts to lease an address block if the chosen block is already taken.
 const MAX_LEASE_ATTEMPTS: u32 = 5;

@@ -2,17 +2,15 @@
 
 use std::sync::Arc;
 
-use overlay_core::diagnostic::REMEDY;
+use overlay_primitives::diagnostic::REMEDY;
+use overlay_storage::{StateError, staging::Staging};
 
 use super::{
     Inner, RaftManager,
     etcd::{Fault, key_file},
     moves::prepared_path,
 };
-use crate::{
-    daemon::store::{Database, StoreError, seal::Seal},
-    state::{StateError, staging::Staging},
-};
+use crate::store::{Database, StoreError, seal::Seal};
 
 /// Why a manager keeps its old data key.
 #[derive(Debug, thiserror::Error)]

@@ -1,13 +1,13 @@
 //! Handles requests from other managers.
 
-use overlay_core::{
-    cluster::id::NodeId,
-    control::raft::{
-        self, RaftHeader, RaftRequest, RaftRequestError, RaftResponse, ReportedDigest,
-    },
-    diagnostic::Message,
+use overlay_cluster::{
+    id::NodeId,
     replicated::store::message::{StoreRequest, StoreResponse},
 };
+use overlay_control::raft::{
+    self, RaftHeader, RaftRequest, RaftRequestError, RaftResponse, ReportedDigest,
+};
+use overlay_primitives::diagnostic::Message;
 
 use super::{Inner, RaftManager, address::raft_id};
 

@@ -2,16 +2,17 @@
 
 use std::{collections::BTreeSet, fmt, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
-use overlay_core::{
-    cluster::id::NodeId, endpoint::owned_limits::HostNetworks, node::AddressUse,
-    replicated::view::ClusterView, time::Timestamp,
-};
+use overlay_cluster::{id::NodeId, replicated::view::ClusterView};
 use overlay_ebpf::abi::PeerIndex;
+use overlay_endpoint::owned_limits::HostNetworks;
+use overlay_node::AddressUse;
+use overlay_primitives::time::Timestamp;
+use overlay_transport::control::client::ControlClient;
 use rand::{SeedableRng as _, rngs::StdRng};
 use zeroize::Zeroizing;
 
 use super::address::ManagerAddress;
-use crate::daemon::{control::client::ControlClient, store::seal::Seal};
+use crate::store::seal::Seal;
 
 /// Source of the timestamps that are recorded in the Raft log.
 pub trait Clock: Send + Sync + 'static {

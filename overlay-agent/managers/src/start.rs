@@ -9,9 +9,10 @@ use std::{
 };
 
 use openraft::{Config, Raft, SnapshotPolicy, storage::RaftLogStorage as _};
-use overlay_core::{
-    cluster::{identity::Role, log::tokens::Tokens},
+use overlay_cluster::{
+    identity::Role,
     key::epochs::NewEpoch,
+    log::tokens::Tokens,
     replicated::{
         command::{Command, Genesis},
         state::LogState,
@@ -34,7 +35,7 @@ use super::{
     network::RaftClientFactory,
     raft::RaftLog,
 };
-use crate::daemon::store::{self, LogStore, StateMachine, StateWriter, StoreError};
+use crate::store::{self, LogStore, StateMachine, StateWriter, StoreError};
 
 /// Number of new Raft log entries after which a snapshot is built.
 const ENTRIES_PER_SNAPSHOT: u64 = 1000;
@@ -321,7 +322,7 @@ pub async fn restore(
     tokens: Tokens,
 ) -> Result<RaftManager, RaftManagerError> {
     let log = backup.cluster().ok_or(RaftManagerError::EmptyBackup)?;
-    let is_own = |(node, member): (&_, &overlay_core::cluster::member::ClusterMember)| {
+    let is_own = |(node, member): (&_, &overlay_cluster::member::ClusterMember)| {
         *node == setup.node && member.index == setup.index
     };
     if !log.member_list().managers().any(is_own) {
@@ -358,7 +359,7 @@ pub async fn restore(
 }
 
 fn epoch_after_restore(
-    log: &overlay_core::replicated::state::ClusterState,
+    log: &overlay_cluster::replicated::state::ClusterState,
     setup: &ManagerSetup,
 ) -> Result<NewEpoch, RaftManagerError> {
     let mut rng = setup.random.rng().map_err(RaftManagerError::Random)?;
@@ -372,7 +373,7 @@ async fn commit_restore(
     log: &RaftLog,
     next: NewEpoch,
     tokens: Tokens,
-    others: Vec<overlay_core::cluster::id::NodeId>,
+    others: Vec<overlay_cluster::id::NodeId>,
 ) -> Result<(), RaftManagerError> {
     // Block voter changes. Otherwise the leader would replicate the Raft log to the backup's other
     // managers before they are demoted.

@@ -2,10 +2,9 @@
 
 use std::net::SocketAddr;
 
-use overlay_core::cluster::id::NodeId;
+use overlay_cluster::id::NodeId;
+use overlay_program::finding::Finding;
 use serde::{Deserialize, Serialize};
-
-use crate::finding::Finding;
 
 /// Status of the Raft group, as seen by one manager.
 #[derive(Debug, Clone, PartialEq, Eq)]

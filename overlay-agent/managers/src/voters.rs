@@ -4,12 +4,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use overlay_core::{
-    cluster::{id::NodeId, rows},
-    control::prepare,
-    diagnostic::REMEDY,
+use overlay_cluster::{
+    id::NodeId,
     replicated::{command::Command, state::ClusterState},
+    rows,
 };
+use overlay_control::prepare;
+use overlay_primitives::diagnostic::REMEDY;
 
 use super::address::{ManagerAddress, raft_id};
 
@@ -181,17 +182,17 @@ pub fn eligible_managers(log: &ClusterState) -> BTreeMap<u64, ManagerAddress> {
 
 #[cfg(test)]
 mod tests {
-    use overlay_core::cluster::{
+    use overlay_cluster::{
         identity::Role,
         rows::{
             RowKey, RowSubject,
             log::{RowWrite, SMALL_TABLE_ROWS},
         },
     };
+    use overlay_control::testing;
     use proptest::{collection::btree_set, prelude::*};
 
     use super::*;
-    use crate::daemon::testing;
 
     #[test]
     fn manager_of_release_0_4_is_not_eligible_in_a_cluster_with_many_rows() {

@@ -4,7 +4,7 @@
 use std::process;
 
 use clap::{Command, Parser};
-use overlay_core::text::{mistake::find_mistake, visible};
+use overlay_primitives::text::{mistake::find_mistake, visible};
 
 /// Parses this process's arguments with `command`. Exits the process after printing a usage error,
 /// the help text or the version.

@@ -3,9 +3,8 @@
 use std::{io, os::fd::AsRawFd as _};
 
 use nix::unistd::Group;
+use overlay_api::{ApiError, Code, GROUP};
 use tokio::net::UnixStream;
-
-use crate::api::{ApiError, Code, GROUP};
 
 /// The credentials of the process at the other end of a Unix socket, as reported by the kernel.
 #[derive(Debug, Clone, PartialEq, Eq)]

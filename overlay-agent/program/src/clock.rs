@@ -2,9 +2,8 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use overlay_core::time::Timestamp;
-
-use crate::api::Time;
+use overlay_api::Time;
+use overlay_primitives::time::Timestamp;
 
 pub fn now() -> Time {
     let since = SystemTime::now()

@@ -2,13 +2,10 @@
 
 use std::path::Path;
 
-use overlay_core::cluster::names::NodeName;
+use overlay_cluster::names::NodeName;
 pub use overlay_protocols::config::*;
 
-use crate::{
-    kernel::host::Directories,
-    text_file::{self, FileSpec, TextFileError},
-};
+use crate::text_file::{self, FileSpec, TextFileError};
 
 /// The configuration file to read if none is specified. This file is optional.
 pub const DEFAULT_PATH: &str = "/etc/overlay/overlay-agent.toml";
@@ -60,14 +57,6 @@ pub fn may_be_migrating() -> bool {
 pub fn node_name(config: &Config) -> Result<NodeName, ConfigError> {
     let system = rustix::system::uname();
     config.node_name(&system.nodename().to_string_lossy())
-}
-
-pub fn directories(config: &Config) -> Directories {
-    Directories {
-        pins: config.directories.pins.to_path_buf(),
-        state: config.directories.state.to_path_buf(),
-        run: config.directories.run.to_path_buf(),
-    }
 }
 
 /// Returns a message for each setting that is valid but cannot work on this host. Such settings do

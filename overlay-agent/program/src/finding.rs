@@ -3,16 +3,12 @@
 
 use std::fmt;
 
-use overlay_core::{
-    dataplane,
-    diagnostic::{LABELLED_REMEDY, Message, ProblemCode, Subject},
-    endpoint::claims::RejectedEndpoint,
-    key::rotation::Alarm,
-    probe::cause::PathProblem,
-    replicated::view::ClusterView,
-};
-
-use crate::api::status::{Problem, Severity};
+use overlay_api::status::{Problem, Severity};
+use overlay_cluster::{key::rotation::Alarm, replicated::view::ClusterView};
+use overlay_dataplane as dataplane;
+use overlay_endpoint::claims::RejectedEndpoint;
+use overlay_paths::probe::cause::PathProblem;
+use overlay_primitives::diagnostic::{LABELLED_REMEDY, Message, ProblemCode, Subject};
 
 /// A problem that some part of the agent has found. It prints as one line that includes the remedy.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -135,7 +131,7 @@ impl From<Finding> for Problem {
 
 #[cfg(test)]
 mod tests {
-    use overlay_core::dataplane::problem::{Problem as DataPlaneProblem, ProblemSubject};
+    use overlay_dataplane::problem::{Problem as DataPlaneProblem, ProblemSubject};
 
     use super::*;
 

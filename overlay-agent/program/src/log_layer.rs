@@ -3,7 +3,7 @@
 
 use std::{error::Error, fmt, fmt::Write as _};
 
-use overlay_core::text::visible;
+use overlay_primitives::text::visible;
 use tracing::{
     Event, Metadata, Subscriber,
     field::{Field, Value, Visit, display},

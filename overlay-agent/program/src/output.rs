@@ -2,7 +2,7 @@
 //!
 //! Names, labels, file names and messages may be untrusted, so [`visible`] escapes their control
 //! characters. This module replaces the standard `print!`, `println!`, `eprint!` and `eprintln!`
-//! macros throughout the crate. The replacements do not panic on a closed pipe, so a command never
+//! macros in every crate that imports this one with `#[macro_use]`. The replacements do not panic on a closed pipe, so a command never
 //! stops halfway through a change to the kernel.
 
 use std::{
@@ -10,7 +10,7 @@ use std::{
     io::{self, Write},
 };
 
-use overlay_core::text::visible;
+use overlay_primitives::text::visible;
 
 /// Writes `text` with its control characters escaped, and flushes. Returns write errors such as a
 /// broken pipe.
@@ -29,20 +29,24 @@ pub fn err(text: fmt::Arguments<'_>) {
     let _closed = write_escaped(&mut io::stderr(), text);
 }
 
+#[macro_export]
 macro_rules! print {
     ($($argument:tt)*) => { $crate::output::out(format_args!($($argument)*)) };
 }
 
+#[macro_export]
 macro_rules! println {
     ($($argument:tt)*) => {
         $crate::output::out(format_args!("{}\n", format_args!($($argument)*)))
     };
 }
 
+#[macro_export]
 macro_rules! eprint {
     ($($argument:tt)*) => { $crate::output::err(format_args!($($argument)*)) };
 }
 
+#[macro_export]
 macro_rules! eprintln {
     ($($argument:tt)*) => {
         $crate::output::err(format_args!("{}\n", format_args!($($argument)*)))

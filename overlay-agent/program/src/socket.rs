@@ -16,7 +16,7 @@ use std::{
 use rustix::fs::{FlockOperation, flock};
 use tokio::net::{UnixListener, UnixStream};
 
-use super::AccessPolicy;
+use crate::caller::AccessPolicy;
 
 const LOCK_SUFFIX: &str = ".lock";
 

@@ -1,5 +1,5 @@
 //! Reads user-supplied text files with a size limit, in any encoding that
-//! [`overlay_core::text::encoding`] supports.
+//! [`overlay_primitives::text::encoding`] supports.
 
 use std::{
     fs::File,
@@ -7,7 +7,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use overlay_core::text::encoding::{self, TextEncodingError};
+use overlay_primitives::text::encoding::{self, TextEncodingError};
 use zeroize::Zeroizing;
 
 /// The expected kind of a text file: its name in error messages, and its size limit.

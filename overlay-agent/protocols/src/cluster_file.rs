@@ -3,19 +3,19 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use ipnet::IpNet;
-use overlay_core::{
-    address::{port::PublishedPort, service_port::ServicePort},
-    cluster::{
-        identity::Role,
-        names::{Labels, NetworkName, NodeName},
-    },
+use overlay_cluster::{
+    identity::Role,
+    names::{Labels, NetworkName, NodeName},
     network::rules::Rule,
-    service::{
-        admission,
-        http_check::HealthCheck,
-        row::{Affinity, Preference, ServiceAttributes},
-    },
+};
+use overlay_primitives::{
+    address::{port::PublishedPort, service_port::ServicePort},
     text::{subnet, visible::escape_line},
+};
+use overlay_service::{
+    admission,
+    http_check::HealthCheck,
+    row::{Affinity, Preference, ServiceAttributes},
 };
 use serde::Deserialize;
 use serde_json::{Map, Value};

@@ -7,13 +7,18 @@
 use std::{collections::BTreeMap, fmt, net::IpAddr};
 
 use ipnet::IpNet;
-use overlay_core::{network::networks::ClusterNetwork, text::visible};
+use overlay_cluster::network::networks::ClusterNetwork;
 use overlay_ebpf::abi::MacAddr;
+use overlay_primitives::text::visible;
 use serde::{Deserialize, Deserializer, Serialize, de::DeserializeOwned};
 use serde_json::{Map, Value, json};
 
 /// Name of the driver and of its socket. The name `overlay` is taken by Docker's built-in driver.
 pub const DRIVER: &str = "ovl";
+
+/// Socket of the managed plugin for Docker Swarm, relative to the run directory. Its directory is
+/// mounted into the plugin, so it must contain nothing else.
+pub const SWARM_SOCKET: &str = "docker/swarm.sock";
 
 /// Key under which Docker nests the user's `--opt` values in a network's options.
 const GENERIC_OPTION: &str = "com.docker.network.generic";

@@ -3,11 +3,8 @@
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use overlay_core::{
-    address::subnet::{Subnet, SubnetRequest},
-    cluster::log::settings::check_mtu,
-    network::networks::ClusterNetwork,
-};
+use overlay_cluster::{log::settings::check_mtu, network::networks::ClusterNetwork};
+use overlay_primitives::address::subnet::{Subnet, SubnetRequest};
 
 use crate::api::{
     network::{NetworkCreate, SubnetSpec},

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use overlay_core::address::host_socket::HostSocket;
+use overlay_primitives::address::host_socket::HostSocket;
 
 /// `TCP_LISTEN` and `TCP_CLOSE` (include/net/tcp_states.h). An unconnected UDP socket is in the
 /// latter state.

@@ -1,4 +1,4 @@
-//! Runs the [audits](overlay_core::dataplane::audit) on a background thread, and passes their
+//! Runs the [audits](overlay_dataplane::audit) on a background thread, and passes their
 //! findings to the [`Reconciler`].
 
 use std::{
@@ -8,25 +8,23 @@ use std::{
     time::{Duration, Instant},
 };
 
-use overlay_core::{
-    dataplane::{
-        audit::{self, Audit, AuditScheduler, CheckScope},
-        reconcile::{self, Kernel as _, KernelSnapshot},
-    },
-    key::rotation::{LaneCounters, SaUsage, SlotKey, UsageHistory},
+use overlay_cluster::key::rotation::{LaneCounters, SaUsage, SlotKey, UsageHistory};
+use overlay_dataplane::{
+    audit::{self, Audit, AuditScheduler, CheckScope},
+    reconcile::{self, Kernel as _, KernelSnapshot},
 };
 use overlay_ebpf::abi::PeerIndex;
-use rustix::time::{ClockId, clock_gettime};
-use tokio::task::JoinHandle;
-
-use super::{checks::Reconciler, installed_sas};
-use crate::kernel::{
+use overlay_kernel::{
     audit::{MapReader, drop_former_routes, read_routes, read_xfrm},
     flow_lease::LeaseRenewal,
     host::HostError,
     probe_thread::run_on_named_thread,
     xfrm,
 };
+use rustix::time::{ClockId, clock_gettime};
+use tokio::task::JoinHandle;
+
+use super::{checks::Reconciler, installed_sas};
 
 /// Log target. Users filter on this name, so it does not follow the module path.
 const LOG: &str = "overlay_agent::daemon::node::applier::path";

@@ -15,40 +15,38 @@ use std::{
 };
 
 use futures_util::FutureExt as _;
-use overlay_core::{
+use overlay_dataplane::{
+    audit::CheckScope,
+    desired::{DataPlane, LocalEndpoint, NetnsRef},
+    drift::{self, CheckOutcome, CheckScheduler},
+    endpoint_name::host_device_name,
+    key_id::KeyId,
+    objects::{Objects, Program},
+    path::PathKind,
+    peer_usage::PeerUsage,
+    problem::ProblemSubject,
+    reconcile::{self, Kernel, KernelSnapshot, Planner, ReconcileError, ReconcileReport},
+    steering_state::SteeringDecision,
+    step::Step,
+    underlay::UnderlayState,
+};
+use overlay_ebpf::abi::PeerIndex;
+use overlay_primitives::{
     address::family::Family,
-    dataplane::{
-        audit::CheckScope,
-        desired::{DataPlane, LocalEndpoint, NetnsRef},
-        drift::{self, CheckOutcome, CheckScheduler},
-        endpoint_name::host_device_name,
-        key_id::KeyId,
-        objects::{Objects, Program},
-        path::PathKind,
-        peer_usage::PeerUsage,
-        problem::ProblemSubject,
-        reconcile::{self, Kernel, KernelSnapshot, Planner, ReconcileError, ReconcileReport},
-        steering_state::SteeringDecision,
-        step::Step,
-        underlay::UnderlayState,
-    },
     diagnostic::{LABELLED_REMEDY, ProblemCode},
     shared_map::{SharedMap, SharedSet},
 };
-use overlay_ebpf::abi::PeerIndex;
 
 pub use self::scoped::changes_host_objects;
-use crate::{
-    finding::Finding,
-    kernel::{
-        endpoint_link::find_namespace_process,
-        host::{Host, HostError},
-        links,
-        netns::{Netns, NetnsId},
-        observe::{self, PolledState},
-        underlay::{self, add_routes},
-    },
+use overlay_kernel::{
+    endpoint_link::find_namespace_process,
+    host::{Host, HostError},
+    links,
+    netns::{Netns, NetnsId},
+    observe::{self, PolledState},
+    underlay::{self, add_routes},
 };
+use overlay_program::finding::Finding;
 
 /// Log target. Users filter on this name, so it does not follow the module path.
 const LOG: &str = "overlay_agent::kernel::keeper";
@@ -232,7 +230,7 @@ impl UnderlayScope {
             publishable_subnets: (desired.routing.cluster_subnets.iter().copied())
                 .filter(|_| publishes)
                 .collect(),
-            owned_subnets: overlay_core::dataplane::compile::owned_egress::candidates(desired)
+            owned_subnets: overlay_dataplane::compile::owned_egress::candidates(desired)
                 .map(|it| it.subnet)
                 .collect(),
         }

@@ -6,12 +6,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use overlay_core::{
-    dataplane::desired::{DataPlane, DataPlaneSettings},
-    policy::PolicySet,
-};
-
-use crate::state::last_desired::DesiredRecord;
+use overlay_dataplane::desired::{DataPlane, DataPlaneSettings};
+use overlay_policy::PolicySet;
+use overlay_storage::last_desired::DesiredRecord;
 
 /// Log target. Users filter on this name, so it does not follow the module path.
 const LOG: &str = "overlay_agent::daemon::node::applier::path";
@@ -125,7 +122,8 @@ mod tests {
 
     #[test]
     fn only_a_replaced_or_removed_identity_outdates_the_saved_ones() {
-        use overlay_core::{dataplane::testing, policy::Identity};
+        use overlay_dataplane::testing;
+        use overlay_policy::Identity;
 
         let endpoint = testing::local(4096, 1);
         let [none, web, db] = [None, Some("web"), Some("db")].map(|app| {

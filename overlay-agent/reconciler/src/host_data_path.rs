@@ -9,24 +9,34 @@ use std::{
     time::{Duration, Instant},
 };
 
-use overlay_core::{
-    dataplane::{
-        audit::{self, Audit},
-        check_priority::CheckPriority,
-        desired::{DataPlane, DataPlaneSettings, NetnsRef},
-        drift::CheckScheduler,
-        endpoint_name::host_device_name,
-        path::PathKind,
-        probes::{self, InstalledPaths},
-        problem::ProblemSubject,
-        reconcile::{self, FailureCause, ReconcileError, ReconcileReport, StepFailure},
-        routing::Routing,
-        step::Step,
-    },
-    diagnostic::{Message, ProblemCode, REMEDY, Subject},
-    policy::PolicySet,
+use overlay_dataplane::{
+    audit::{self, Audit},
+    check_priority::CheckPriority,
+    desired::{DataPlane, DataPlaneSettings, NetnsRef},
+    drift::CheckScheduler,
+    endpoint_name::host_device_name,
+    path::PathKind,
+    probes::{self, InstalledPaths},
+    problem::ProblemSubject,
+    reconcile::{self, FailureCause, ReconcileError, ReconcileReport, StepFailure},
+    routing::Routing,
+    step::Step,
 };
 use overlay_ebpf::abi::{Epoch, MacAddr, PeerIndex, Vni};
+use overlay_kernel::{
+    bpf,
+    host::{Directories, Host},
+    monitor::NetlinkMonitor,
+    neighbours,
+    probe_netns::ProbeNetns,
+};
+use overlay_policy::PolicySet;
+use overlay_primitives::diagnostic::{Message, ProblemCode, REMEDY, Subject};
+use overlay_program::finding::Finding;
+use overlay_storage::{
+    applied_policies::AppliedPolicies,
+    last_desired::{DesiredRecord, DesiredSummary, LastDesired},
+};
 
 use self::periodic::MemoryRelease;
 use super::{
@@ -37,21 +47,7 @@ use super::{
     map_usage::map_usage,
     pass_times::{PassKind, PassTimes},
 };
-use crate::{
-    finding::Finding,
-    kernel::{
-        bpf,
-        host::{Directories, Host},
-        monitor::NetlinkMonitor,
-        neighbours,
-        probe_netns::ProbeNetns,
-    },
-    reconciler::checks::{CheckError, DriftEvent, Reconciler, changes_host_objects},
-    state::{
-        applied_policies::AppliedPolicies,
-        last_desired::{DesiredRecord, DesiredSummary, LastDesired},
-    },
-};
+use crate::checks::{CheckError, DriftEvent, Reconciler, changes_host_objects};
 
 /// Log target. Users filter on this name, so it does not follow the module path.
 const LOG: &str = "overlay_agent::daemon::node::applier::path";

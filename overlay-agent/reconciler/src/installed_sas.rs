@@ -3,24 +3,24 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use overlay_core::{
-    cluster::id::Generation,
-    dataplane::{
-        desired::DataPlane,
-        objects::{Objects, StateKey, StateMode, XfrmState},
-        step::{from_mapped_bytes, to_mapped_bytes},
-    },
+use overlay_cluster::{
+    id::Generation,
     key::rotation::{AdoptedSa, Direction, LaneCounters, SlotKey, Transmit},
-    node::InstalledSa,
-    shared_map::{SharedMap, SharedSet},
+};
+use overlay_dataplane::{
+    desired::DataPlane,
+    objects::{Objects, StateKey, StateMode, XfrmState},
+    step::{from_mapped_bytes, to_mapped_bytes},
 };
 use overlay_ebpf::abi::{
     Epoch, Lane, PeerIndex, SaDirection, SecurityAssociation, SecurityAssociationKey, Slot, Spi,
     Vtep, VtepKey, VtepRole,
 };
+use overlay_kernel::xfrm;
+use overlay_node::InstalledSa;
+use overlay_primitives::shared_map::{SharedMap, SharedSet};
 
 use super::InheritedSas;
-use crate::kernel::xfrm;
 
 /// The installed SAs, with the kernel tables from which they were last derived.
 #[derive(Default)]
@@ -271,7 +271,7 @@ impl<'a> SaIndex<'a> {
 
 #[cfg(test)]
 mod tests {
-    use overlay_core::dataplane::{
+    use overlay_dataplane::{
         reconcile::reconcile,
         testing::{SimulatedKernel, example},
     };
@@ -289,9 +289,9 @@ mod tests {
     }
 
     fn desired_sas(desired: &DataPlane) -> SharedSet<InstalledSa> {
-        let sas = |(peer, config): (&PeerIndex, &overlay_core::dataplane::desired::Peer)| {
+        let sas = |(peer, config): (&PeerIndex, &overlay_dataplane::desired::Peer)| {
             let peer = *peer;
-            let name = move |sa: &overlay_core::dataplane::desired::SecurityAssociation| {
+            let name = move |sa: &overlay_dataplane::desired::SecurityAssociation| {
                 let (direction, slot) = (sa.direction, sa.slot);
                 (peer, SlotKey { direction, slot }, sa.lane)
             };
@@ -353,7 +353,7 @@ mod tests {
                 lane_counters(&objects, *key, used)
             })
             .collect();
-        let usage = overlay_core::key::rotation::UsageHistory::default().update(&lanes);
+        let usage = overlay_cluster::key::rotation::UsageHistory::default().update(&lanes);
         for ((peer, slot), usage) in &usage {
             let sas = desired.peers[peer].sas.iter();
             let lanes = sas

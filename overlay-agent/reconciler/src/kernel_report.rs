@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use overlay_core::dataplane::{
+use overlay_dataplane::{
     desired::{DataPlane, DataPlaneSettings, NetnsRef},
     endpoint_name::lower_device_name,
     key_id::KeyId,
@@ -13,17 +13,15 @@ use overlay_core::dataplane::{
     step::from_mapped_bytes,
 };
 use overlay_ebpf::abi::{MacAddr, NetworkFlags, SaDirection};
+use overlay_kernel::{
+    drops::{self as kernel_drops, KernelDropCounter},
+    host::{Directories, Host},
+    xfrm::Usage,
+};
+use overlay_storage::last_desired::LastDesired;
 use serde::Serialize;
 
 use super::map_usage::map_usage;
-use crate::{
-    kernel::{
-        drops::{self as kernel_drops, KernelDropCounter},
-        host::{Directories, Host},
-        xfrm::Usage,
-    },
-    state::last_desired::LastDesired,
-};
 
 /// The output of `overlay dataplane show`. It contains no secrets: keys appear only as
 /// fingerprints.
@@ -267,7 +265,7 @@ fn collect_networks(observed: &Objects, desired: Option<&DataPlane>) -> Vec<Netw
 
 fn collect_sas(
     observed: &Objects,
-    usage: &BTreeMap<overlay_core::dataplane::objects::StateKey, Usage>,
+    usage: &BTreeMap<overlay_dataplane::objects::StateKey, Usage>,
 ) -> Vec<SaInfo> {
     observed
         .states
@@ -284,7 +282,7 @@ fn collect_sas(
                     SaDirection::In => key.source,
                 };
                 let vtep = overlay_ebpf::abi::VtepKey {
-                    address: overlay_core::dataplane::step::to_mapped_bytes(remote),
+                    address: overlay_dataplane::step::to_mapped_bytes(remote),
                 };
                 map_key.spi == key.spi.get()
                     && value.direction == direction

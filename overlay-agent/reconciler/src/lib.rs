@@ -23,23 +23,23 @@ use std::{
 };
 
 use futures_util::FutureExt as _;
-use overlay_core::{
-    dataplane::{
-        desired::{DataPlane, LocalEndpoint, NetnsRef},
-        path::PathId,
-        routing::{FloatingClaim, KubernetesState},
-    },
-    diagnostic::Message,
-    key::rotation::{AdoptedSa, SaUsage, SlotKey, Transmit},
-    node::InstalledSa,
-    policy::PolicySet,
-    shared_map::{SharedMap, SharedSet},
+use overlay_cluster::key::rotation::{AdoptedSa, SaUsage, SlotKey, Transmit};
+use overlay_dataplane::{
+    desired::{DataPlane, LocalEndpoint, NetnsRef},
+    path::PathId,
+    routing::{FloatingClaim, KubernetesState},
 };
 use overlay_ebpf::abi::{PeerIndex, Vni};
+use overlay_node::InstalledSa;
+use overlay_policy::PolicySet;
+use overlay_primitives::{
+    diagnostic::Message,
+    shared_map::{SharedMap, SharedSet},
+};
+use overlay_program::finding::Finding;
 use tokio::sync::{Notify, oneshot, watch};
 
 use self::{checks::DriftEvent, map_usage::MapUsage, pass_times::PassTimes};
-use crate::finding::Finding;
 
 /// Log target. Users filter on this name, so it does not follow the module path.
 const LOG: &str = "overlay_agent::daemon::node::applier";

@@ -1,7 +1,7 @@
 //! Computes the occupancy of the BPF maps from the reconciler's cached state, without reading the
 //! maps.
 
-use overlay_core::dataplane::objects::Objects;
+use overlay_dataplane::objects::Objects;
 use overlay_ebpf::abi::{MAX_POLICY_BLOCKS, PolicyRuleKey, map};
 
 /// The number of entries in a BPF map, and the map's capacity.

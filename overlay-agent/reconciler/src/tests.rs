@@ -10,7 +10,7 @@ use std::{
     time::Instant,
 };
 
-use overlay_core::dataplane::{
+use overlay_dataplane::{
     desired::{
         DataPlaneSettings, DesiredNetwork, LocalEndpoint, LocalNode, MapSizes, NetnsRef, Peer,
         RemoteEndpoint,
@@ -18,14 +18,14 @@ use overlay_core::dataplane::{
     endpoint_name::host_device_name,
 };
 use overlay_ebpf::abi::{MacAddr, Vni};
+use overlay_kernel::{
+    host::Directories, probe_netns::ProbeNetns, probe_thread::unshare_network,
+    testing::in_namespace,
+};
+use overlay_storage::last_desired::LastDesired;
 use tempfile::TempDir;
 
 use super::{host_data_path::HostDataPath, *};
-use crate::{
-    daemon::node::testing::in_namespace,
-    kernel::{host::Directories, probe_netns::ProbeNetns, probe_thread::unshare_network},
-    state::last_desired::LastDesired,
-};
 
 const EVENT_TIMEOUT: Duration = Duration::from_secs(60);
 

@@ -5,15 +5,15 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use overlay_core::{
-    cluster::id::{EpochName, Generation},
+use overlay_cluster::{
+    id::{EpochName, Generation},
     key::rotation::RotationDigest,
-    traversal::{OutgoingProbe, StoredRoutes},
 };
+use overlay_paths::traversal::{OutgoingProbe, StoredRoutes};
+use overlay_reconciler::PendingChanges;
 use tokio::sync::Notify;
 
 use super::{calls::PeerCallQueue, outbox::Outbox};
-use crate::reconciler::PendingChanges;
 
 /// The queues for the state machine's actions. Adding to them never blocks, because actions are
 /// queued while the state machine is locked.

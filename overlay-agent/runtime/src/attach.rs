@@ -5,19 +5,20 @@
 
 use std::{collections::BTreeSet, net::IpAddr, path::Path, sync::Arc};
 
-use overlay_core::{
-    cluster::names::Labels,
-    dataplane::{
-        desired::{LocalEndpoint, NetnsRef},
-        endpoint_name::host_device_name,
-    },
-    endpoint::attach::{
-        self,
-        reservation::{Reservation, ReservationRequest},
-    },
-    policy::Identity,
+use overlay_cluster::names::Labels;
+use overlay_dataplane::{
+    desired::{LocalEndpoint, NetnsRef},
+    endpoint_name::host_device_name,
 };
 use overlay_ebpf::abi::Vni;
+use overlay_endpoint::attach::{
+    self,
+    reservation::{Reservation, ReservationRequest},
+};
+use overlay_kernel::{links, rtnl::Handle};
+use overlay_policy::Identity;
+use overlay_reconciler::ApplyOutcome;
+use overlay_storage::{StateError, endpoints};
 use tokio::time::timeout;
 
 use super::{
@@ -28,11 +29,6 @@ use super::{
     node_files::StateWriter,
     reporter::Reporter,
     stop_signal::StopSignal,
-};
-use crate::{
-    kernel::{links, rtnl::Handle},
-    reconciler::ApplyOutcome,
-    state::{StateError, endpoints},
 };
 
 /// Log target. Users filter on this name, so it does not follow the module path.

@@ -5,14 +5,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use overlay_core::cluster::identity::unlock::{LockKind, UnlockKey};
+use overlay_cluster::identity::unlock::{LockKind, UnlockKey};
+use overlay_managers::{ResealError, store::seal::ManagerSeal};
+use overlay_storage::manager::ManagerFilesError;
 use rand::rngs::StdRng;
 
 use super::manager::{LOG, ManagerRole};
-use crate::{
-    daemon::{managers::ResealError, store::seal::ManagerSeal},
-    state::manager::ManagerFilesError,
-};
 
 /// The time within which a change must start to use a prepared unlock key.
 const PREPARED_KEY_LIFETIME: Duration = Duration::from_secs(10);

@@ -11,20 +11,21 @@ use std::{
 };
 
 use futures_util::FutureExt as _;
-use overlay_core::{
-    cluster::id::NodeId,
-    dataplane::step::mapped_ip,
-    node::NodeMachine,
-    probe::{PathId, PathKind, SMALL_PROBE_SIZE, TICK_INTERVAL},
-    replicated::view::ClusterView,
-    service::{
-        backends::{Backend, BackendState, SelectedBackends},
-        health::{ConnectOutcome, HealthChecker},
-        row::ClusterService,
-        selection::{AssessedBackend, BackendReason, BackendStatus, statuses},
-    },
-};
+use overlay_api::service::{Connections, Service, ServiceBackend};
+use overlay_cluster::{id::NodeId, replicated::view::ClusterView};
+use overlay_dataplane::step::mapped_ip;
 use overlay_ebpf::abi::{BackendStatsKey, PeerIndex, Vni};
+use overlay_kernel::bpf::{BpfError, OpenConnections, PinnedBpf};
+use overlay_node::NodeMachine;
+use overlay_paths::probe::{PathId, PathKind, SMALL_PROBE_SIZE, TICK_INTERVAL};
+use overlay_reconciler::ApplyOutcome;
+use overlay_service::{
+    backends::{Backend, BackendState, SelectedBackends},
+    health::{ConnectOutcome, HealthChecker},
+    row::ClusterService,
+    selection::{AssessedBackend, BackendReason, BackendStatus, statuses},
+};
+use overlay_transport::control::client::{ClientError, ControlClient};
 use tokio::{
     net::{TcpStream, UdpSocket},
     task::JoinSet,
@@ -35,12 +36,6 @@ use super::{
     machine::SharedMachine,
     probing::{Probing, receive_reply, send_probe},
     reporter::Reporter,
-};
-use crate::{
-    api::service::{Connections, Service, ServiceBackend},
-    daemon::control::client::{ClientError, ControlClient},
-    kernel::bpf::{BpfError, OpenConnections, PinnedBpf},
-    reconciler::ApplyOutcome,
 };
 
 mod changes;

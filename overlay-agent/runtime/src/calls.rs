@@ -18,11 +18,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use overlay_core::{cluster::id::NodeId, key::rotation::Acknowledgement};
+use overlay_cluster::{id::NodeId, key::rotation::Acknowledgement};
+use overlay_transport::control::client::ControlConnection;
 use tokio::sync::Notify;
 
 use super::clock::Backoff;
-use crate::daemon::control::client::ControlConnection;
 
 /// Maximum number of idle connections that are kept for reuse, each for up to [`IDLE_TIMEOUT`].
 /// Both limits are small, because peers also limit the connections that they accept.
@@ -235,7 +235,7 @@ impl PeerCallQueue {
 
 #[cfg(test)]
 mod tests {
-    use overlay_core::cluster::id::{ClusterId, Generation};
+    use overlay_cluster::id::{ClusterId, Generation};
     use overlay_ebpf::abi::PeerIndex;
 
     use super::*;

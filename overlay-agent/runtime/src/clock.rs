@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use overlay_core::time::Instant;
+use overlay_primitives::time::Instant;
 use rand::RngExt as _;
 
 /// A monotonic clock that measures the time since the node started.

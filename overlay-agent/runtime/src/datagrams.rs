@@ -2,6 +2,7 @@
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
+use overlay_transport::control::quic::is_quic;
 use tokio::{
     net::UdpSocket,
     task::yield_now,
@@ -11,7 +12,6 @@ use tokio::{
 use super::{
     machine::SharedMachine, outbox::Outbox, quic_socket::QuicInbox, stop_signal::StopSignal,
 };
-use crate::daemon::control::quic::is_quic;
 
 /// Maximum number of datagrams handled in a row before the task yields and checks its timers.
 const MAX_RECEIVE_BURST: usize = 64;

@@ -1,5 +1,5 @@
 //! Reads the denials of network policies from the kernel, and turns them into events and metrics.
-//! [`overlay_core::denial`] makes the decisions.
+//! [`overlay_node::denial`] makes the decisions.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,18 +9,18 @@ use std::{
     time::Duration,
 };
 
-use overlay_core::denial::{
+use overlay_ebpf::abi::Vni;
+use overlay_kernel::bpf::{self, BpfError, PolicyDenials};
+use overlay_node::denial::{
     batch::{DenialBatch, DenialKey, decode_key},
     counts::{DenialCounts, Increments},
     resolver::DenialResolver,
     throttle::DenialThrottle,
     totals::{DenialSeries, DenialTotals},
 };
-use overlay_ebpf::abi::Vni;
 use tokio::{task::spawn_blocking, time::sleep};
 
 use super::{events::NodeEventKind, machine::SharedMachine, reporter::Reporter};
-use crate::kernel::bpf::{self, BpfError, PolicyDenials};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of addresses that are looked up without releasing the state machine's lock.

@@ -2,11 +2,8 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use overlay_core::{
-    cluster::{identity::Role, rows::log::RowWrite},
-    replicated::command::Command,
-    service::{drain::all_drains, row::ClusterService},
-};
+use overlay_cluster::{identity::Role, replicated::command::Command, rows::log::RowWrite};
+use overlay_service::{drain::all_drains, row::ClusterService};
 use tokio::time::sleep;
 
 use super::{machine::SharedMachine, manager::ManagerRole, upstream::Upstream};

@@ -2,13 +2,12 @@
 
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 
-use overlay_core::{
-    dataplane::dropped::{self, Flow},
-    denial::denying_direction,
-    replicated::view::ClusterView,
-    time::Timestamp,
-};
+use overlay_cluster::replicated::view::ClusterView;
+use overlay_dataplane::dropped::{self, Flow};
 use overlay_ebpf::abi::{DropReason, DroppedPacket};
+use overlay_kernel::bpf::{self, RingBufReader};
+use overlay_node::denial::denying_direction;
+use overlay_primitives::time::Timestamp;
 use tokio::time::sleep;
 
 use super::{
@@ -16,7 +15,6 @@ use super::{
     machine::SharedMachine,
     reporter::Reporter,
 };
-use crate::kernel::bpf::{self, RingBufReader};
 
 /// Interval between reads of the ring buffer. It is short because the buffer holds only about 200
 /// packets, and because clients that stream events see a drop only after the next read.
@@ -114,7 +112,7 @@ fn describe(packet: &DroppedPacket, view: &ClusterView, peer: Option<String>) ->
 
 #[cfg(test)]
 mod tests {
-    use overlay_core::node::plan::testing;
+    use overlay_cluster::testing;
     use overlay_ebpf::abi::{Direction, SNAP_LEN};
 
     use super::*;

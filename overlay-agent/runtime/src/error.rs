@@ -2,19 +2,16 @@
 
 use std::time::Duration;
 
-use overlay_core::{
-    cluster::{gossip::engine::PublishError, member_list::MemberListError},
-    diagnostic::{Message, REMEDY},
-    endpoint::attach::reservation::ReservationNotFound,
-    network::pool::PoolError,
-    node::{self, NodeMachineError},
-};
+use overlay_cluster::{member_list::MemberListError, network::pool::PoolError};
+use overlay_endpoint::attach::reservation::ReservationNotFound;
+use overlay_gossip::engine::PublishError;
+use overlay_managers::RaftManagerError;
+use overlay_node::{self as node, NodeMachineError};
+use overlay_primitives::diagnostic::{Message, REMEDY};
+use overlay_storage::{StateError, manager::ManagerFilesError};
+use overlay_transport::tls::TlsIdentityError;
 
 use super::upstream::UpstreamError;
-use crate::{
-    daemon::{managers::RaftManagerError, tls::TlsIdentityError},
-    state::{StateError, manager::ManagerFilesError},
-};
 
 /// Maximum time to wait for the reconciler to apply an endpoint change to the kernel.
 pub(super) const KERNEL_TIMEOUT: Duration = Duration::from_secs(90);

@@ -7,25 +7,22 @@ use std::{
     sync::{Mutex, MutexGuard, PoisonError},
 };
 
-use overlay_core::{
-    cluster::{
-        id::{EpochName, NodeId},
-        rows::{RowKey, RowSubject, RowValue as _},
-    },
-    dataplane::dropped::Flow,
-    denial::{Denial, throttle::OmittedDenials},
-    diagnostic::Message,
+use overlay_api::service::Connections;
+use overlay_cluster::{
+    id::{EpochName, NodeId},
     key::epochs::RotationPhase,
     network::networks::ClusterNetwork,
     replicated::view::ClusterView,
-    service::{row::ServiceAttributes, selection::BackendReason},
-    time::Timestamp,
+    rows::{RowKey, RowSubject, RowValue as _},
 };
+use overlay_dataplane::dropped::Flow;
 use overlay_ebpf::abi::{Direction, DropReason};
+use overlay_node::denial::{Denial, throttle::OmittedDenials};
+use overlay_primitives::{diagnostic::Message, time::Timestamp};
+use overlay_program::finding::Finding;
 use overlay_protocols::docker::is_unnamed;
+use overlay_service::{row::ServiceAttributes, selection::BackendReason};
 use tokio::sync::broadcast;
-
-use crate::{api::service::Connections, finding::Finding};
 
 /// Number of events kept for subscribers that connect late or read slowly. Packet drops and policy
 /// denials each have a separate history of the same size, so that a flood cannot evict other events.
@@ -426,14 +423,14 @@ fn service_events(before: &ClusterView, now: &ClusterView) -> Vec<NodeEventKind>
 
 #[cfg(test)]
 mod tests {
-    use overlay_core::node::plan::testing;
+    use overlay_cluster::testing;
 
     use super::*;
 
     const TIME: Timestamp = Timestamp::from_secs(1);
 
     fn problem(number: usize) -> NodeEventKind {
-        NodeEventKind::Problem(Finding::error(crate::api::ProblemCode::NO_QUORUM, number))
+        NodeEventKind::Problem(Finding::error(overlay_api::ProblemCode::NO_QUORUM, number))
     }
 
     #[test]
@@ -483,7 +480,7 @@ mod tests {
     fn denial_flood_neither_evicts_nor_hides_other_events() {
         let events = NodeEvents::default();
         let denied = NodeEventKind::Denied {
-            denial: Box::new(overlay_core::denial::testing::denial()),
+            denial: Box::new(overlay_node::denial::testing::denial()),
             count: 1,
         };
         events.push(TIME, problem(0));

@@ -2,12 +2,13 @@
 
 use std::{sync::Arc, time::Duration};
 
-use overlay_core::{
-    cluster::id::NodeId,
-    control::member::MemberRequest,
-    diagnostic::{LABELLED_REMEDY, ProblemCode, Subject},
+use overlay_cluster::{
+    id::NodeId,
     replicated::{history::Evidence, view::ClusterView},
 };
+use overlay_control::member::MemberRequest;
+use overlay_primitives::diagnostic::{LABELLED_REMEDY, ProblemCode, Subject};
+use overlay_program::finding::Finding;
 use tokio::time::sleep;
 
 use super::{
@@ -15,7 +16,6 @@ use super::{
     upstream::{RETRY_BACKOFF, Upstream, UpstreamError},
     views::ViewSync,
 };
-use crate::finding::Finding;
 
 /// Minimum interval between two reports of this node's position.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);

@@ -8,23 +8,21 @@ use std::{
     time::Duration,
 };
 
-use overlay_core::{
-    dataplane::{endpoint_name::host_device_name, routing::floating_holders},
-    endpoint::floating::claims::Assignment,
-    node::FloatingCandidate,
-};
+use overlay_dataplane::{endpoint_name::host_device_name, routing::floating_holders};
 use overlay_ebpf::abi::{MacAddr, Vni};
+use overlay_endpoint::floating::claims::Assignment;
+use overlay_kernel::{
+    announcement_listener::AnnouncementListener,
+    floating::{self, Announcement},
+    netns_worker::NetnsWorker,
+};
+use overlay_node::FloatingCandidate;
 use tokio::{
     task::spawn_blocking,
     time::{sleep, timeout},
 };
 
 use super::machine::SharedMachine;
-use crate::kernel::{
-    announcement_listener::AnnouncementListener,
-    floating::{self, Announcement},
-    netns_worker::NetnsWorker,
-};
 
 /// Minimum interval between two reads of the candidates' addresses. It adds to the failover time.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

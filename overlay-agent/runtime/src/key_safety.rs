@@ -2,16 +2,16 @@
 
 use std::{sync::Arc, time::Duration};
 
-use overlay_core::{
+use overlay_cluster::key::rotation::status::PeerRotationStatus;
+use overlay_node::{NodeMachine, RESUME_CHECK_INTERVAL};
+use overlay_primitives::{
     diagnostic::{ProblemCode, REMEDY, Subject},
-    key::rotation::status::PeerRotationStatus,
-    node::{NodeMachine, RESUME_CHECK_INTERVAL},
     time::Instant,
 };
+use overlay_program::finding::Finding;
 use tokio::time::sleep;
 
 use super::{machine::SharedMachine, reporter::Reporter};
-use crate::finding::Finding;
 
 /// How long the status reports a resume.
 const RESUME_REPORT_TIME: Duration = Duration::from_secs(3600);

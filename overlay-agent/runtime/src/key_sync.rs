@@ -3,10 +3,8 @@
 
 use std::sync::Arc;
 
-use overlay_core::{
-    control::secrets::MAX_EPOCHS,
-    diagnostic::{Message, ProblemCode},
-};
+use overlay_control::secrets::MAX_EPOCHS;
+use overlay_primitives::diagnostic::{Message, ProblemCode};
 use tokio::time::sleep;
 
 use super::{

@@ -2,7 +2,7 @@
 //!
 //! The node leases blocks from the managers, and can request addresses that another node has leased
 //! but does not use. It releases unneeded blocks, and yields addresses to other nodes on request.
-//! [`overlay_core::endpoint::attach`] decides which changes to make.
+//! [`overlay_endpoint::attach`] decides which changes to make.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -10,18 +10,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use overlay_core::{
-    address::family::Family,
-    cluster::id::NodeId,
-    endpoint::attach::{
-        EndpointError,
-        leases::{PROPAGATION_DELAY, view_reflects_outcome},
-    },
+use overlay_cluster::{
+    id::NodeId,
     network::blocks::AddressReleaseRequest,
-    node::{
-        NodeAttachError, NodeMachine,
-        address_search::{AddressSearch, SearchStep},
-    },
     replicated::{
         command::{Command, CommandOutcome},
         error::LogCommandError,
@@ -29,6 +20,16 @@ use overlay_core::{
     },
 };
 use overlay_ebpf::abi::Vni;
+use overlay_endpoint::attach::{
+    EndpointError,
+    leases::{PROPAGATION_DELAY, view_reflects_outcome},
+};
+use overlay_node::{
+    NodeAttachError, NodeMachine,
+    address_search::{AddressSearch, SearchStep},
+};
+use overlay_primitives::address::family::Family;
+use overlay_program::random::KernelRng;
 use tokio::{
     sync::Mutex as AsyncMutex,
     time::{sleep, timeout},
@@ -43,7 +44,6 @@ use super::{
     upstream::{Upstream, UpstreamError},
     views::ViewSync,
 };
-use crate::random::KernelRng;
 
 /// Log target. Users filter on this name, so it does not follow the module path.
 const LOG: &str = "overlay_agent::daemon::node::leasing";
@@ -98,7 +98,7 @@ impl AddressLeaser {
         attempt: impl Fn(
             &mut NodeMachine,
             bool,
-            overlay_core::time::Instant,
+            overlay_primitives::time::Instant,
             &mut KernelRng,
         ) -> Result<T, NodeAttachError>,
     ) -> Result<(T, u64), AttachError> {

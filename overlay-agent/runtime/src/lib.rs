@@ -1,4 +1,4 @@
-//! Runs the sans-I/O [`overlay_core::node`] with real sockets, clocks and disks, and the kernel.
+//! Runs the sans-I/O [`overlay_node`] with real sockets, clocks and disks, and the kernel.
 //!
 //! [`NodeRuntime`] creates the components below in [`start`], runs their tasks, and exposes their
 //! [`operations`] and [`status`] to the agent. No component holds a strong reference to the
@@ -33,7 +33,7 @@
 //! | [`drops`] | Reports samples of dropped packets |
 //! | [`denials`] | Reports the connections that network policies deny |
 //!
-//! [`crate::reconciler`] applies the node's data plane to the kernel.
+//! [`overlay_reconciler`] applies the node's data plane to the kernel.
 
 mod action_queues;
 mod attach;
@@ -52,6 +52,7 @@ mod floating;
 mod key_safety;
 mod key_sync;
 mod leases;
+pub mod listeners;
 mod machine;
 mod manager;
 mod node_files;
@@ -72,8 +73,6 @@ mod start;
 pub mod status;
 mod stop_signal;
 #[cfg(test)]
-pub(crate) mod testing;
-#[cfg(test)]
 mod tests;
 pub mod upstream;
 mod views;
@@ -85,13 +84,12 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
-use overlay_core::{
-    cluster::{identity::node_key::NodeKey, member::Contact},
-    control::handler::Caller,
-    diagnostic::Message,
-    network::blocks::AddressReleaseRequest,
+use overlay_cluster::{
+    identity::node_key::NodeKey, member::Contact, network::blocks::AddressReleaseRequest,
     replicated::command::Command,
 };
+use overlay_control::handler::Caller;
+use overlay_primitives::diagnostic::Message;
 use tokio::{task::JoinSet, time::timeout};
 
 use self::{
@@ -114,7 +112,7 @@ pub use self::{
     status::RuntimeStatus,
     upstream::{Upstream, UpstreamError},
 };
-use crate::reconciler::{PendingChanges, ReconcilerThread};
+use overlay_reconciler::{PendingChanges, ReconcilerThread};
 
 /// Time that the node's tasks get to finish at shutdown before they are aborted.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);

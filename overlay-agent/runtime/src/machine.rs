@@ -8,23 +8,25 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use overlay_core::{
-    cluster::{
-        gossip::{
-            anti_entropy::SyncError,
-            record::{EndpointRecord, RecordBody},
-        },
-        id::NodeId,
-    },
-    dataplane::desired::LocalEndpoint,
-    diagnostic::Message,
-    endpoint::{aliases::ALIAS_VNI, attach::reservation::Reservation, gateway::is_gateway_of},
+use overlay_cluster::{
+    id::NodeId,
     key::rotation::{SaUsage, SlotKey},
-    node::{NodeAction, NodeMachine},
     replicated::view::ClusterView,
-    time::Instant,
 };
+use overlay_dataplane::desired::LocalEndpoint;
 use overlay_ebpf::abi::{PeerIndex, Vni};
+use overlay_endpoint::{
+    aliases::ALIAS_VNI, attach::reservation::Reservation, gateway::is_gateway_of,
+};
+use overlay_gossip::{
+    anti_entropy::SyncError,
+    record::{EndpointRecord, RecordBody},
+};
+use overlay_node::{NodeAction, NodeMachine};
+use overlay_primitives::{diagnostic::Message, time::Instant};
+use overlay_program::{finding::Finding, random::KernelRng};
+use overlay_reconciler::{ApplyOutcome, ReconcilerEvent, checks::DriftEvent};
+use overlay_transport::members::LiveMembers;
 use tokio::sync::{Notify, watch};
 
 use super::{
@@ -34,12 +36,6 @@ use super::{
     events::{self, NodeEventKind},
     reporter::{LOG, Reporter},
     upstream::Upstream,
-};
-use crate::{
-    daemon::members::LiveMembers,
-    finding::Finding,
-    random::KernelRng,
-    reconciler::{ApplyOutcome, ReconcilerEvent, checks::DriftEvent},
 };
 
 /// Maximum number of key epochs with a pending request for secrets. The cluster never has more live

@@ -11,28 +11,17 @@ use std::{
 
 use ed25519_dalek::{SigningKey, VerifyingKey};
 use futures_util::future::BoxFuture;
-use overlay_core::{
-    cluster::{
-        gossip::anti_entropy::SyncError,
-        id::NodeId,
-        identity::{
-            Role,
-            authority::Validity,
-            unlock::{DataKey, LockKind, UnlockKey},
-        },
-        log::tokens::Tokens,
-        member_list::MemberListError,
+use overlay_cluster::{
+    id::NodeId,
+    identity::{
+        Role,
+        authority::Validity,
+        unlock::{DataKey, LockKind, UnlockKey},
     },
-    control::{
-        handler::Caller,
-        member::CommandProposalError,
-        raft::{RaftRequest, RaftRequestError, RaftResponse},
-    },
-    diagnostic::Message,
-    endpoint::owned_limits::HostNetworks,
     key::rotation::{Acknowledgement, RotationDigest},
+    log::tokens::Tokens,
+    member_list::MemberListError,
     network::blocks::AddressReleaseRequest,
-    node::AddressUse,
     replicated::{
         command::{Command, CommandOutcome, Genesis},
         history::{Evidence, ViewSigner},
@@ -41,20 +30,24 @@ use overlay_core::{
         view::{ClusterView, ViewUpdate, ViewVersion},
     },
 };
+use overlay_control::{
+    handler::Caller,
+    member::CommandProposalError,
+    raft::{RaftRequest, RaftRequestError, RaftResponse},
+};
+use overlay_endpoint::owned_limits::HostNetworks;
+use overlay_gossip::anti_entropy::SyncError;
+use overlay_managers::{
+    self as managers, Clock as _, HostClock, HostRandom, Liveness, ManagerSetup, RaftManager,
+    RaftManagerError, RngSource as _, Timing, store::seal::ManagerSeal,
+};
+use overlay_node::AddressUse;
+use overlay_primitives::diagnostic::Message;
+use overlay_storage::manager::{ManagerFiles, ManagerKey};
+use overlay_transport::control::{client::ControlClient, request_handler::ControlBackend};
 use tokio::sync::watch;
 
 use super::{error::StartError, machine::SharedMachine};
-use crate::{
-    daemon::{
-        control::{client::ControlClient, request_handler::ControlBackend},
-        managers::{
-            self, Clock as _, HostClock, HostRandom, Liveness, ManagerSetup, RaftManager,
-            RaftManagerError, RngSource as _, Timing,
-        },
-        store::seal::ManagerSeal,
-    },
-    state::manager::{ManagerFiles, ManagerKey},
-};
 
 /// Log target. Users filter on this name, so it does not follow the module path.
 pub(super) const LOG: &str = "overlay_agent::daemon::agent::running";

@@ -11,19 +11,16 @@ use std::{
     time::Duration,
 };
 
-use overlay_core::{
-    cluster::id::Generation,
-    dataplane::desired::LocalEndpoint,
-    diagnostic::{Message, ProblemCode},
-    endpoint::attach::reservation::Reservation,
-    replicated::view::ClusterView,
+use overlay_cluster::{id::Generation, replicated::view::ClusterView};
+use overlay_dataplane::desired::LocalEndpoint;
+use overlay_endpoint::attach::reservation::Reservation;
+use overlay_primitives::diagnostic::{Message, ProblemCode};
+use overlay_storage::{
+    StateError, applied_policies, endpoints, membership::MembershipFiles, readiness,
 };
 use tokio::time::{sleep, timeout};
 
 use super::{action_queues::ActionQueues, machine::SharedMachine, reporter::Reporter};
-use crate::state::{
-    StateError, applied_policies, endpoints, membership::MembershipFiles, readiness,
-};
 
 /// Log target. Users filter on this name, so it does not follow the module path.
 const LOG: &str = "overlay_agent::daemon::node::attaching";

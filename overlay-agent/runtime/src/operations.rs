@@ -9,24 +9,29 @@ use std::{
     sync::Arc,
 };
 
-use overlay_core::{
-    cluster::{
-        gossip::record::EndpointRecord, id::NodeId, identity::unlock::UnlockKey, names::Labels,
-    },
-    dataplane::desired::{LocalEndpoint, NetnsRef},
+use overlay_api::service::Service;
+use overlay_cluster::{
+    id::NodeId, identity::unlock::UnlockKey, names::Labels, replicated::view::ClusterView,
+};
+use overlay_dataplane::desired::{LocalEndpoint, NetnsRef};
+use overlay_ebpf::abi::{PeerIndex, Vni};
+use overlay_endpoint::attach::{
+    self,
+    reservation::{Reservation, ReservationRequest},
+};
+use overlay_gossip::record::EndpointRecord;
+use overlay_kernel::bpf::BpfError;
+use overlay_node::NodeMachine;
+use overlay_paths::probe::{PathId, PathKind, PathReport, cause::PathProblem};
+use overlay_policy::Identity;
+use overlay_primitives::{
     diagnostic::{Message, ProblemCode},
-    endpoint::attach::{
-        self,
-        reservation::{Reservation, ReservationRequest},
-    },
-    node::NodeMachine,
-    policy::Identity,
-    probe::{PathId, PathKind, PathReport, cause::PathProblem},
-    replicated::view::ClusterView,
-    service::row::ClusterService,
     time::{Instant, Timestamp},
 };
-use overlay_ebpf::abi::{PeerIndex, Vni};
+use overlay_program::random::KernelRng;
+use overlay_reconciler::ApplyOutcome;
+use overlay_service::row::ClusterService;
+use overlay_storage::StateError;
 use tokio::sync::watch;
 
 use super::{
@@ -36,10 +41,6 @@ use super::{
     overview_fanout::OverviewError,
     probing::PathPingResult,
     upstream::UpstreamError,
-};
-use crate::{
-    api::service::Service, kernel::bpf::BpfError, random::KernelRng, reconciler::ApplyOutcome,
-    state::StateError,
 };
 
 /// Access to the state machine, the cluster view and the manager role.

@@ -9,11 +9,11 @@ use std::{
     },
 };
 
-use overlay_core::traversal::OutgoingProbe;
+use overlay_kernel::{socket_drops, udp_source};
+use overlay_paths::traversal::OutgoingProbe;
 use tokio::{net::UdpSocket, sync::Notify};
 
 use super::{reporter::LOG, stop_signal::StopSignal};
-use crate::kernel::{socket_drops, udp_source};
 
 /// Maximum number of datagrams queued while the socket's send buffer is full. A further datagram
 /// evicts the oldest one.

@@ -10,14 +10,13 @@ use std::{
 };
 
 use futures_util::future::{BoxFuture, join_all};
-use overlay_core::{
-    cluster::id::NodeId, control::handler::Caller, replicated::view::peers_without_support,
-    time::Timestamp,
-};
+use overlay_cluster::{id::NodeId, replicated::view::peers_without_support};
+use overlay_control::handler::Caller;
+use overlay_primitives::time::Timestamp;
+use overlay_transport::control::client::{ClientError, ControlClient, ControlConnection};
 use tokio::time::{Instant, timeout_at};
 
 use super::{machine::SharedMachine, reporter::Reporter};
-use crate::daemon::control::client::{ClientError, ControlClient, ControlConnection};
 
 /// Timeout for a node's response to an overview request. It allows for the first response, which
 /// the node delays while it measures traffic rates.

@@ -7,10 +7,9 @@ use std::{
     time::Duration,
 };
 
-use overlay_core::{
-    cluster::id::NodeId,
-    node::gossip_unreachable::{GossipUnreachable, MAX_CONCURRENT_CHECKS},
-};
+use overlay_cluster::id::NodeId;
+use overlay_node::gossip_unreachable::{GossipUnreachable, MAX_CONCURRENT_CHECKS};
+use overlay_transport::control::client::{ClientError, ControlClient, ControlConnection};
 use rand::RngExt as _;
 use tokio::{
     task::JoinSet,
@@ -21,7 +20,6 @@ use super::{
     calls::{CallBatch, PeerCall, PeerCallQueue},
     machine::SharedMachine,
 };
-use crate::daemon::control::client::{ClientError, ControlClient, ControlConnection};
 
 /// Log target. Users filter on this name, so it does not follow the module path.
 const LOG: &str = "overlay_agent::daemon::node::tasks";

@@ -1,5 +1,5 @@
 //! Probes the data path to each peer and reports path problems. This module provides the sockets
-//! and timers for [`overlay_core::probe`].
+//! and timers for [`overlay_paths::probe`].
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,19 +9,19 @@ use std::{
     time::Duration,
 };
 
-use overlay_core::{
-    cluster::id::NodeId,
-    node::NodeMachine,
-    probe::{
-        COUNTER_POLL_INTERVAL, PathId, PathKind, PathReport, Prober, SMALL_PROBE_SIZE,
-        TICK_INTERVAL, TrafficCounters,
-        cause::{self, ObservedPath, PathProblem},
-        echo,
-    },
-    shared_map::SharedSet,
-    time::Instant,
-};
+use overlay_cluster::id::NodeId;
 use overlay_ebpf::abi::PeerIndex;
+use overlay_kernel::{bpf, probe_netns::ProbeNetns};
+use overlay_node::NodeMachine;
+use overlay_paths::probe::{
+    COUNTER_POLL_INTERVAL, PathId, PathKind, PathReport, Prober, SMALL_PROBE_SIZE, TICK_INTERVAL,
+    TrafficCounters,
+    cause::{self, ObservedPath, PathProblem},
+    echo,
+};
+use overlay_primitives::{shared_map::SharedSet, time::Instant};
+use overlay_program::finding::Finding;
+use overlay_reconciler::ApplyOutcome;
 use tokio::{
     net::UdpSocket,
     sync::watch,
@@ -29,11 +29,6 @@ use tokio::{
 };
 
 use super::{events::NodeEventKind, machine::SharedMachine, reporter::Reporter};
-use crate::{
-    finding::Finding,
-    kernel::{bpf, probe_netns::ProbeNetns},
-    reconciler::ApplyOutcome,
-};
 
 /// Maximum time that a ping waits for the reconciler to create the probe endpoints.
 const PROBE_ENDPOINT_TIMEOUT: Duration = Duration::from_secs(3);

@@ -1,4 +1,4 @@
-//! Sends the high-rate probes of [`overlay_core::probe::quick`], and merges their results with
+//! Sends the high-rate probes of [`overlay_paths::probe::quick`], and merges their results with
 //! those of the regular probes.
 
 use std::{
@@ -8,7 +8,7 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use overlay_core::probe::{
+use overlay_paths::probe::{
     PathId, PathReport, SMALL_PROBE_SIZE,
     quick::{QuickProber, TICK_INTERVAL},
 };

@@ -1,16 +1,13 @@
-//! Adapts the [routes for replies](overlay_core::dataplane::objects::reply_mtu) when a container
+//! Adapts the [routes for replies](overlay_dataplane::objects::reply_mtu) when a container
 //! with a published port changes its own routes.
 //!
 //! The task polls, because a netlink socket for notifications would keep the namespace alive.
 
 use std::{sync::Arc, time::Duration};
 
+use overlay_kernel::{endpoint_link::follow_container_routes, netns_worker::NetnsWorker};
+use overlay_reconciler::ApplyOutcome;
 use tokio::{sync::watch, time::sleep};
-
-use crate::{
-    kernel::{endpoint_link::follow_container_routes, netns_worker::NetnsWorker},
-    reconciler::ApplyOutcome,
-};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(400);
 /// The pause after each namespace, which limits the CPU time on a host with many of them.

@@ -5,13 +5,14 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use overlay_core::{
+use overlay_primitives::{
     diagnostic::{Message, ProblemCode},
     time::Timestamp,
 };
+use overlay_program::finding::Finding;
+use overlay_transport::control::client::ControlClient;
 
 use super::events::{NodeEventKind, NodeEvents};
-use crate::{daemon::control::client::ControlClient, finding::Finding};
 
 /// Log target. Users filter on this name, so it does not follow the module path.
 pub(super) const LOG: &str = "overlay_agent::daemon::node::shared";

@@ -8,29 +8,24 @@ use std::{
     path::Path,
 };
 
-use overlay_core::{
-    cluster::{
-        gossip::record::{Addresses, EndpointRecord},
-        id::NodeId,
-    },
-    dataplane::{desired::LocalEndpoint, routing::KubernetesState, step::from_mapped_bytes},
-    policy::EndpointIdentity,
-    replicated::view::ClusterView,
-    service::backends::{RestoredBackends, RestoredService},
+use overlay_cluster::{id::NodeId, replicated::view::ClusterView};
+use overlay_dataplane::{
+    desired::LocalEndpoint, routing::KubernetesState, step::from_mapped_bytes,
 };
 use overlay_ebpf::abi::{BackendKey, Location, MacAddr, Service, Vni};
+use overlay_gossip::record::EndpointRecord;
+use overlay_kernel::{
+    bpf::{BpfError, PinnedBpf},
+    host::Directories,
+};
+use overlay_policy::EndpointIdentity;
+use overlay_primitives::address::list::Addresses;
 use overlay_protocols::cni::labels::pod_of;
-
-use crate::{
-    kernel::{
-        bpf::{BpfError, PinnedBpf},
-        host::Directories,
-    },
-    state::{
-        docker_ids::{self, StoredDockerEndpoint},
-        last_desired::LastDesired,
-        readiness::{self, StoredReadiness},
-    },
+use overlay_service::backends::{RestoredBackends, RestoredService};
+use overlay_storage::{
+    docker_ids::{self, StoredDockerEndpoint},
+    last_desired::LastDesired,
+    readiness::{self, StoredReadiness},
 };
 
 /// Log target. Users filter on this name, so it does not follow the module path.
@@ -147,7 +142,7 @@ pub fn await_pod_identities(endpoints: &mut [LocalEndpoint]) {
 /// Rebuilds the Kubernetes state from the Service CIDRs on disk. No other part of that state
 /// survives a reboot.
 pub fn restore_service_cidrs(directories: &Directories) -> Option<KubernetesState> {
-    let stored = crate::state::service_subnets::read(&directories.state);
+    let stored = overlay_storage::service_subnets::read(&directories.state);
     let cluster_ip_rules = stored.unwrap_or_else(|error| {
         tracing::warn!(target: LOG, %error, "cannot read the stored Service CIDRs");
         None
@@ -207,11 +202,13 @@ fn backends_from_maps(pins: &Path) -> Result<RestoredBackends, BpfError> {
 
 #[cfg(test)]
 mod tests {
-    use overlay_core::{cluster::names::Labels, dataplane::testing, policy::Identity};
+    use overlay_cluster::names::Labels;
+    use overlay_dataplane::testing;
+    use overlay_policy::Identity;
     use overlay_protocols::cni::labels::pod_identity_labels;
+    use overlay_storage::atomic_file::testing::Directory;
 
     use super::*;
-    use crate::state::atomic_file::testing::Directory;
 
     #[test]
     fn only_pods_without_an_identity_become_pending() {

@@ -3,14 +3,16 @@
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
-use overlay_core::{
-    cluster::{
-        id::NodeId,
-        identity::{Role, node_key::NodeKey, unlock::UnlockKey},
-    },
-    control::renew::RenewedCertificate,
-    diagnostic::{Message, ProblemCode},
+use overlay_cluster::{
+    id::NodeId,
+    identity::{Role, node_key::NodeKey, unlock::UnlockKey},
     replicated::command::Command,
+};
+use overlay_control::renew::RenewedCertificate;
+use overlay_managers::{Clock as _, HostClock, HostRandom, RaftManager, RngSource as _};
+use overlay_primitives::diagnostic::{Message, ProblemCode};
+use overlay_transport::{
+    control::request_handler::ControlBackend as _, members::LiveMembers, renewal::RenewalContext,
 };
 use tokio::time::{sleep, timeout};
 
@@ -19,12 +21,6 @@ use super::{
     machine::SharedMachine,
     manager::{LOG, ManagerRole, ManagerState},
     reporter::Reporter,
-};
-use crate::daemon::{
-    control::request_handler::ControlBackend as _,
-    managers::{Clock as _, HostClock, HostRandom, RaftManager, RngSource as _},
-    members::LiveMembers,
-    renewal::RenewalContext,
 };
 
 /// Log target for Raft failures. Users filter on this name, so it does not follow the module path.

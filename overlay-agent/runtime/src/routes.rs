@@ -2,13 +2,12 @@
 
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
-use overlay_core::{
-    cluster::id::NodeId,
-    diagnostic::{Message, ProblemCode},
-    node::NodeMachine,
-    traversal::{OutgoingProbe, RouteReason, message::is_route_probe},
-};
+use overlay_cluster::id::NodeId;
+use overlay_node::NodeMachine;
+use overlay_paths::traversal::{OutgoingProbe, RouteReason, message::is_route_probe};
+use overlay_primitives::diagnostic::{Message, ProblemCode};
 use overlay_protocols::name_list;
+use overlay_transport::control::client::ControlClient;
 use tokio::{
     net::UdpSocket,
     task::JoinSet,
@@ -16,7 +15,6 @@ use tokio::{
 };
 
 use super::{action_queues::ActionQueues, machine::SharedMachine, reporter::Reporter};
-use crate::daemon::control::client::ControlClient;
 
 /// How long a temporary port waits for its reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);

@@ -7,16 +7,37 @@ use std::{
     time::Duration,
 };
 
-use overlay_core::{
-    cluster::{gossip::envelope::BootNonce, identity::Role},
-    dataplane::desired::DataPlane,
-    endpoint::owned::grant_node,
+use overlay_cluster::{
+    identity::Role,
     key::rotation::{AdoptedSa, RotationSettings},
-    node::{
-        NodeMachine, NodeMachineConfig, NodeMachineError,
-        plan::{self, HostSettings},
-    },
     replicated::view::ClusterView,
+};
+use overlay_dataplane::desired::DataPlane;
+use overlay_endpoint::owned::grant_node;
+use overlay_gossip::envelope::BootNonce;
+use overlay_kernel::{host::Directories, probe_netns::ProbeNetns};
+use overlay_node::{
+    NodeMachine, NodeMachineConfig, NodeMachineError,
+    plan::{self, HostSettings},
+};
+use overlay_program::random::KernelRng;
+use overlay_reconciler::{DataPath, ReconcilerThread, host_data_path::HostDataPath};
+use overlay_storage::{
+    endpoints,
+    manager::ManagerFiles,
+    membership::{MembershipFiles, StoredMembership},
+};
+use overlay_transport::{
+    control::{
+        client::ControlClient,
+        limits::{ClientLimits, ServerLimits},
+        quic,
+        request_handler::{JoinPolicy, RequestHandler},
+        server::ControlServer,
+    },
+    members::LiveMembers,
+    renewal::CertificateRenewer,
+    tls::{Tls, TlsIdentity},
 };
 use rand::Rng as _;
 use rustls::time_provider::DefaultTimeProvider;
@@ -62,28 +83,6 @@ use super::{
     stop_signal::StopSignal,
     upstream::{Upstream, UpstreamError},
     views::ViewSync,
-};
-use crate::{
-    daemon::{
-        control::{
-            client::ControlClient,
-            limits::{ClientLimits, ServerLimits},
-            quic,
-            request_handler::{JoinPolicy, RequestHandler},
-            server::ControlServer,
-        },
-        members::LiveMembers,
-        renewal::CertificateRenewer,
-        tls::{Tls, TlsIdentity},
-    },
-    kernel::{host::Directories, probe_netns::ProbeNetns},
-    random::KernelRng,
-    reconciler::{DataPath, ReconcilerThread, host_data_path::HostDataPath},
-    state::{
-        endpoints,
-        manager::ManagerFiles,
-        membership::{MembershipFiles, StoredMembership},
-    },
 };
 
 /// Maximum time that a starting node waits for the managers to send the current cluster view.
@@ -260,7 +259,7 @@ impl NodeRuntime {
         let has_grants = stored.view.rows.keys().any(|it| grant_node(it).is_some());
         if has_grants {
             // The periodic scan reports a failure.
-            direct_subnets = crate::kernel::direct_subnets::list()
+            direct_subnets = overlay_kernel::direct_subnets::list()
                 .await
                 .unwrap_or_default();
         }
@@ -312,7 +311,7 @@ impl NodeRuntime {
         member.restore_floating_claims(inherited.floating, clock.now());
         if member.publishes_ports() {
             // The periodic check reports a failure.
-            member.restore_host_sockets(crate::kernel::host_sockets::list().ok().as_deref());
+            member.restore_host_sockets(overlay_kernel::host_sockets::list().ok().as_deref());
         }
         member.restore_readiness(restore_readiness(&directories.run));
         member.restore_kubernetes_state(kubernetes_state);
@@ -608,7 +607,7 @@ fn is_sole_manager(view: &ClusterView) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use overlay_core::node::plan::testing::{id, view};
+    use overlay_cluster::testing::{id, view};
 
     use super::*;
 

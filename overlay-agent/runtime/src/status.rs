@@ -5,22 +5,26 @@ use std::{
     sync::PoisonError,
 };
 
-use overlay_core::{
-    cluster::{gossip::engine::GossipCounters, id::NodeId},
-    diagnostic::{Message, ProblemCode},
+use overlay_cluster::{
+    id::NodeId,
     key::rotation::{
         Direction, SlotKey,
         status::{PeerRotationStatus, peers},
     },
-    node::NodeMachine,
-    probe::cause::PathProblem,
     replicated::view::{EpochsView, ViewVersion},
-    time::Timestamp,
 };
 use overlay_ebpf::abi::PeerIndex;
+use overlay_gossip::engine::GossipCounters;
+use overlay_node::NodeMachine;
+use overlay_paths::probe::cause::PathProblem;
+use overlay_primitives::{
+    diagnostic::{Message, ProblemCode},
+    time::Timestamp,
+};
+use overlay_program::finding::Finding;
+use overlay_reconciler::ApplyOutcome;
 
 use super::{NodeRuntime, key_safety, machine::NodeState};
-use crate::{finding::Finding, reconciler::ApplyOutcome};
 
 /// Maximum number of alarms in the status.
 const MAX_ALARMS: usize = 64;

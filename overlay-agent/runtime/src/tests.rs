@@ -10,33 +10,17 @@ use std::{
     time::Instant,
 };
 
+use crate::listeners::NodeSockets;
 use ed25519_dalek::VerifyingKey;
 use futures_util::future::BoxFuture;
-use overlay_core::{
-    address::subnet::SubnetRequest,
-    cluster::{
-        gossip::anti_entropy::SyncError,
-        id::{ClusterId, NodeId},
-        identity::{
-            Role,
-            authority::{Authority, Validity},
-            node_key::NodeKey,
-            trust::TrustBundle,
-        },
-        log::{
-            settings::ClusterSettings,
-            tokens::{Token, TokenSecret, Tokens},
-        },
-        member::{Contact, MemberKey},
-        member_list::JoinCandidate,
-        names::{Labels, NetworkName, NodeName, SoftwareVersion},
+use overlay_cluster::{
+    id::{ClusterId, NodeId},
+    identity::{
+        Role,
+        authority::{Authority, Validity},
+        node_key::NodeKey,
+        trust::TrustBundle,
     },
-    control::member::CommandProposalError,
-    dataplane::{
-        desired::{DataPlane, Keying, LocalEndpoint, NetnsRef, SecurityAssociation},
-        endpoint_name::host_device_name,
-    },
-    endpoint::attach,
     key::{
         epochs::{NewEpoch, Readiness, RotationPolicy, RotationReason},
         rotation::{
@@ -45,41 +29,53 @@ use overlay_core::{
         },
         schedule::EpochSecrets,
     },
+    log::{
+        settings::ClusterSettings,
+        tokens::{Token, TokenSecret, Tokens},
+    },
+    member::{Contact, MemberKey},
+    member_list::JoinCandidate,
+    names::{Labels, NetworkName, NodeName, SoftwareVersion},
     network::networks::NetworkRequest,
-    node::{InstalledSa, NodeMachine, plan::HostSettings},
     replicated::{
         command::{CommandOutcome, Genesis},
         state::{ClusterState, LogState},
         view::{ClusterView, ViewUpdate},
     },
-    secret::KeyMaterial,
-    time::Timestamp,
+};
+use overlay_control::member::CommandProposalError;
+use overlay_dataplane::{
+    desired::{DataPlane, Keying, LocalEndpoint, NetnsRef, SecurityAssociation},
+    endpoint_name::host_device_name,
 };
 use overlay_ebpf::abi::PeerIndex;
+use overlay_endpoint::attach;
+use overlay_gossip::anti_entropy::SyncError;
+use overlay_kernel::{host::Directories, probe_netns::ProbeNetns, testing::in_namespace};
+use overlay_node::{InstalledSa, NodeMachine, plan::HostSettings};
+use overlay_primitives::{address::subnet::SubnetRequest, secret::KeyMaterial, time::Timestamp};
+use overlay_reconciler::{
+    ApplyOutcome, DataPath, InheritedSas, InheritedState, PendingChanges, ReconcilerEvent,
+};
+use overlay_storage::{
+    last_desired::DesiredRecord, manager::ManagerFiles, membership::MembershipFiles,
+};
+use overlay_transport::{
+    control::{
+        client::ControlClient,
+        limits::{ClientLimits, ServerLimits},
+        request_handler::{ControlBackend, RequestHandler},
+        server::ControlServer,
+    },
+    members::LiveMembers,
+    tls::{Tls, TlsIdentity},
+};
 use rand::{SeedableRng as _, rngs::StdRng};
 use rustls::{pki_types::UnixTime, time_provider::TimeProvider};
 use tempfile::TempDir;
 use tokio::{sync::watch, task::JoinHandle, time::sleep};
 
-use super::{testing::in_namespace, *};
-use crate::{
-    daemon::{
-        control::{
-            client::ControlClient,
-            limits::{ClientLimits, ServerLimits},
-            request_handler::{ControlBackend, RequestHandler},
-            server::ControlServer,
-        },
-        listeners::NodeSockets,
-        members::LiveMembers,
-        tls::{Tls, TlsIdentity},
-    },
-    kernel::{host::Directories, probe_netns::ProbeNetns},
-    reconciler::{
-        ApplyOutcome, DataPath, InheritedSas, InheritedState, PendingChanges, ReconcilerEvent,
-    },
-    state::{last_desired::DesiredRecord, manager::ManagerFiles, membership::MembershipFiles},
-};
+use super::*;
 
 const NOW: Timestamp = Timestamp::from_secs(1_800_000_000);
 /// Timeout for each awaited condition. It is generous so that the tests pass on a loaded machine.
@@ -130,7 +126,7 @@ impl FakeKernel {
             }
         }
         self.sas.retain(|name, _| desired.contains(name));
-        let sends = |(index, peer): (&PeerIndex, &overlay_core::dataplane::desired::Peer)| {
+        let sends = |(index, peer): (&PeerIndex, &overlay_dataplane::desired::Peer)| {
             Some((*index, peer.transmit?))
         };
         self.transmit = plan.peers.iter().filter_map(sends).collect();
@@ -168,7 +164,9 @@ impl FakeDataPath {
 }
 
 impl DataPath for FakeDataPath {
-    async fn take_over(&mut self) -> Result<InheritedState, overlay_core::diagnostic::Message> {
+    async fn take_over(
+        &mut self,
+    ) -> Result<InheritedState, overlay_primitives::diagnostic::Message> {
         let kernel = self.kernel();
         let mut found = InheritedSas::new();
         for ((peer, ..), (_, sa)) in &kernel.sas {
@@ -177,8 +175,8 @@ impl DataPath for FakeDataPath {
                 epoch: sa.epoch,
                 slot: sa.slot,
                 lane: sa.lane,
-                sender_generation: overlay_core::cluster::id::Generation(sa.sender_generation),
-                receiver_generation: overlay_core::cluster::id::Generation(sa.receiver_generation),
+                sender_generation: overlay_cluster::id::Generation(sa.sender_generation),
+                receiver_generation: overlay_cluster::id::Generation(sa.receiver_generation),
             };
             found.entry(*peer).or_default().0.push(adopted);
         }

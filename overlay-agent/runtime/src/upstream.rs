@@ -9,33 +9,31 @@ use std::{
 };
 
 use futures_util::{StreamExt as _, future::select_ok, stream::FuturesUnordered};
-use overlay_core::{
-    cluster::{
-        id::{EpochName, NodeId},
-        identity::Role,
-        member_list::MemberListError,
-    },
-    control::{
-        handler::Caller,
-        member::{CommandProposalError, MemberRequest, MemberRequestError, MemberResponse},
-        secrets::SecretsResponseError,
-    },
-    diagnostic::{LABELLED_REMEDY, Message, REMEDY},
+use overlay_cluster::{
+    id::{EpochName, NodeId},
+    identity::Role,
     key::{rotation::RotationDigest, schedule::EpochSecrets},
+    member_list::MemberListError,
     replicated::{
         command::{Command, CommandOutcome},
         error::LogCommandError,
         view::{ClusterView, ViewUpdate, ViewUpdateError, ViewVersion},
     },
 };
+use overlay_control::{
+    handler::Caller,
+    member::{CommandProposalError, MemberRequest, MemberRequestError, MemberResponse},
+    secrets::SecretsResponseError,
+};
+use overlay_primitives::diagnostic::{LABELLED_REMEDY, Message, REMEDY};
+use overlay_transport::control::{
+    client::{ClientError, ControlClient, ControlConnection},
+    request_handler::{LONG_POLL_TIMEOUT, RequestHandler},
+};
 use rustls::AlertDescription;
 use tokio::{sync::Semaphore, time::timeout};
 
 use super::clock::Backoff;
-use crate::daemon::control::{
-    client::{ClientError, ControlClient, ControlConnection},
-    request_handler::{LONG_POLL_TIMEOUT, RequestHandler},
-};
 
 /// Maximum number of concurrent requests to remote managers, excluding long polls.
 const MAX_CONCURRENT_REQUESTS: usize = 4;

@@ -5,13 +5,15 @@ use std::{
     time::Duration,
 };
 
-use overlay_core::{
-    cluster::names::SoftwareVersion,
-    diagnostic::{Message, ProblemCode},
+use overlay_cluster::{
+    names::SoftwareVersion,
     replicated::{
         command::Command,
         view::{ClusterView, ViewUpdate, ViewUpdateError},
     },
+};
+use overlay_primitives::{
+    diagnostic::{Message, ProblemCode},
     time::Timestamp,
 };
 use tokio::{

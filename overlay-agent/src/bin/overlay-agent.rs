@@ -3,5 +3,5 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    overlay_agent::daemon::command::main_without_kubernetes()
+    overlay_agent::command::main_without_kubernetes()
 }

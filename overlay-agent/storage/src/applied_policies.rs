@@ -10,10 +10,10 @@ use std::{
     sync::Arc,
 };
 
-use overlay_core::policy::{
+use overlay_ebpf::abi::Vni;
+use overlay_policy::{
     LabelSet, NetworkPolicy, PolicyId, PolicyMode, PolicyModes, PolicySet, set::PolicyOrigin,
 };
-use overlay_ebpf::abi::Vni;
 use serde::{Deserialize, Serialize};
 
 use super::{FORMAT_VERSION, StateError, atomic_file, check_format};
@@ -119,14 +119,12 @@ fn path(run_dir: &Path) -> PathBuf {
 
 #[cfg(test)]
 mod tests {
-    use overlay_core::{
-        node::plan::testing::{BLUE, view, vni},
-        policy::{Identity, PolicySource},
-    };
+    use overlay_cluster::testing::{BLUE, view, vni};
     use overlay_ebpf::abi::MacAddr;
+    use overlay_policy::{Identity, PolicySource};
 
     use super::*;
-    use crate::state::atomic_file::testing::Directory;
+    use crate::atomic_file::testing::Directory;
 
     fn without_policies() -> PolicySet {
         PolicySet {

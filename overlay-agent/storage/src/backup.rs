@@ -1,4 +1,4 @@
-//! Reads and writes backup files. [`overlay_core::replicated::backup`] describes the format.
+//! Reads and writes backup files. [`overlay_cluster::replicated::backup`] describes the format.
 
 use std::{
     fs::{self, File},
@@ -6,15 +6,14 @@ use std::{
     path::Path,
 };
 
-use overlay_core::{
-    cluster::id::ClusterId,
-    diagnostic::REMEDY,
+use overlay_cluster::{
+    id::ClusterId,
     replicated::{
         backup::{Backup, BackupError, BackupKey, MAX_LEN},
         state::LogState,
     },
-    time::Timestamp,
 };
+use overlay_primitives::{diagnostic::REMEDY, time::Timestamp};
 use rand::CryptoRng;
 use rustix::{
     fs::{CWD, RenameFlags, renameat_with},
@@ -121,11 +120,10 @@ fn with_path(path: &Path) -> impl FnOnce(BackupError) -> BackupFileError {
 mod tests {
     use std::os::unix::fs::MetadataExt as _;
 
+    use overlay_control::testing::{NOW, initial_state, rng};
+
     use super::*;
-    use crate::{
-        daemon::testing::{NOW, initial_state, rng},
-        state::atomic_file::testing::Directory,
-    };
+    use crate::atomic_file::testing::Directory;
 
     #[test]
     fn backup_has_mode_0600_and_round_trips() {

@@ -4,7 +4,7 @@
 
 use std::path::{Path, PathBuf};
 
-use overlay_core::cluster::id::NodeId;
+use overlay_cluster::id::NodeId;
 use sha2::{Digest as _, Sha256};
 use zeroize::Zeroizing;
 

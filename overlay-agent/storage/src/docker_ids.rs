@@ -71,7 +71,7 @@ pub fn write<T: Serialize + Clone>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::atomic_file::testing::Directory;
+    use crate::atomic_file::testing::Directory;
 
     #[test]
     fn stored_docker_ids_round_trip_and_newer_format_is_rejected() {

@@ -3,12 +3,10 @@
 
 use std::path::Path;
 
-use overlay_core::{
-    cluster::names::Labels,
-    dataplane::{
-        desired::{self, Exposure, LocalEndpoint},
-        file::schema::{Destination, Mac, Netns, Prefix, Route},
-    },
+use overlay_cluster::names::Labels;
+use overlay_dataplane::{
+    desired::{self, Exposure, LocalEndpoint},
+    file::schema::{Destination, Mac, Netns, Prefix, Route},
 };
 use overlay_ebpf::abi::Vni;
 use serde::{Deserialize, Serialize};
@@ -109,13 +107,11 @@ pub fn remove(run_dir: &Path) -> Result<(), StateError> {
 
 #[cfg(test)]
 mod tests {
-    use overlay_core::{
-        dataplane::testing,
-        policy::{EndpointIdentity, Identity},
-    };
+    use overlay_dataplane::testing;
+    use overlay_policy::{EndpointIdentity, Identity};
 
     use super::*;
-    use crate::state::atomic_file::testing::Directory;
+    use crate::atomic_file::testing::Directory;
 
     #[test]
     fn endpoints_round_trip_and_corrupt_file_is_reported() {

@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use overlay_core::dataplane::objects::GatewayTable;
+use overlay_dataplane::objects::GatewayTable;
 use serde::{Deserialize, Serialize};
 
 use super::{StateError, atomic_file};

@@ -8,12 +8,9 @@ use std::{
     path::Path,
 };
 
-use overlay_core::{
-    dataplane::file::keys::{self, KeyEntry},
-    secret::KeyMaterial,
-    text::encoding,
-};
+use overlay_dataplane::file::keys::{self, KeyEntry};
 use overlay_ebpf::abi::{Epoch, Lane, PeerIndex, Slot};
+use overlay_primitives::{secret::KeyMaterial, text::encoding};
 use zeroize::Zeroizing;
 
 use super::{StateError, atomic_file, private_file};
@@ -129,10 +126,10 @@ mod tests {
         os::unix::fs::{MetadataExt as _, PermissionsExt as _},
     };
 
-    use overlay_core::dataplane::testing::index;
+    use overlay_dataplane::testing::index;
 
     use super::*;
-    use crate::state::atomic_file::testing::Directory;
+    use crate::atomic_file::testing::Directory;
 
     fn keys(slot: u8) -> Vec<KeyEntry> {
         generate(

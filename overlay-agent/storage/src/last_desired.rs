@@ -3,16 +3,14 @@
 
 use std::path::{Path, PathBuf};
 
-use overlay_core::{
-    dataplane::{
-        desired::{self, DataPlane, Direction, Keying, SecurityAssociation},
-        file::{DataPlaneAsFile, File, FileError, LazySeq, SettingsSection},
-        key_id::KeyId,
-        routing::Routing,
-    },
-    policy::PolicySet,
+use overlay_dataplane::{
+    desired::{self, DataPlane, Direction, Keying, SecurityAssociation},
+    file::{DataPlaneAsFile, File, FileError, LazySeq, SettingsSection},
+    key_id::KeyId,
+    routing::Routing,
 };
 use overlay_ebpf::abi::{Epoch, Lane, PeerIndex, Slot};
+use overlay_policy::PolicySet;
 use serde::{Deserialize, Serialize, Serializer, de::IgnoredAny, ser::SerializeStruct as _};
 
 use super::{StateError, applied_policies, atomic_file};
@@ -238,17 +236,17 @@ impl LastDesired {
 
 #[cfg(test)]
 mod tests {
-    use overlay_core::dataplane::{
+    use overlay_dataplane::{
         file::{Format, keys::KeyEntry},
         testing,
     };
 
     use super::*;
-    use crate::state::atomic_file::testing::Directory;
+    use crate::atomic_file::testing::Directory;
 
     #[test]
     fn starting_agent_reads_the_stored_policy_set() {
-        use overlay_core::policy::{Identity, PolicyId, PolicySource};
+        use overlay_policy::{Identity, PolicyId, PolicySource};
 
         let text = crate::docs::read("examples/node-1.toml");
         let file = File::parse(&text, Format::Toml).unwrap();
@@ -290,7 +288,7 @@ mod tests {
         };
         let mut desired = file.to_data_plane(std::slice::from_ref(&key)).unwrap();
         let modes = &mut desired.policies.modes.0;
-        modes.insert((None, None), overlay_core::policy::PolicyMode::Audit);
+        modes.insert((None, None), overlay_policy::PolicyMode::Audit);
         let directory = Directory::new();
         let other = desired::DataPlaneSettings {
             port: 4790,

@@ -6,6 +6,9 @@ pub(crate) mod atomic_file;
 pub mod backup;
 mod copies;
 pub mod docker_ids;
+#[cfg(test)]
+#[path = "../../../tests/src/docs.rs"]
+mod docs;
 pub mod endpoints;
 pub mod gateways;
 pub mod key_file;
@@ -31,7 +34,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use overlay_core::diagnostic::REMEDY;
+use overlay_primitives::diagnostic::REMEDY;
 
 pub use overlay_protocols::config::{DEFAULT_RUN_DIR, DEFAULT_STATE_DIR};
 
@@ -101,7 +104,7 @@ fn check_format(path: &Path, format: u32, remedy: &'static str) -> Result<(), St
 
 #[cfg(test)]
 mod tests {
-    use overlay_core::diagnostic::Message;
+    use overlay_primitives::diagnostic::Message;
 
     use super::*;
 

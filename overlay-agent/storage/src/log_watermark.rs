@@ -8,7 +8,7 @@
 
 use std::path::{Path, PathBuf};
 
-use overlay_core::cluster::identity::unlock::DataKey;
+use overlay_cluster::identity::unlock::DataKey;
 
 use super::{StateError, atomic_file, private_file};
 
@@ -94,8 +94,10 @@ impl LogWatermarkFile {
 mod tests {
     use std::fs;
 
+    use overlay_control::testing::rng;
+
     use super::*;
-    use crate::{daemon::testing::rng, state::atomic_file::testing::Directory};
+    use crate::atomic_file::testing::Directory;
 
     #[test]
     fn raft_log_watermark_matches_only_its_data_key_and_corrupt_file_is_ignored() {

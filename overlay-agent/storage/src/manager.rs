@@ -14,16 +14,11 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use overlay_core::{
-    cluster::{
-        id::ClusterId,
-        identity::unlock::{
-            DataKey, DiskKey, LockKey, LockKind, LockedKey, UnlockError, UnlockKey,
-        },
-    },
-    diagnostic::REMEDY,
-    secret::Secret,
+use overlay_cluster::{
+    id::ClusterId,
+    identity::unlock::{DataKey, DiskKey, LockKey, LockKind, LockedKey, UnlockError, UnlockKey},
 };
+use overlay_primitives::{diagnostic::REMEDY, secret::Secret};
 use rand::CryptoRng;
 use rustix::process::geteuid;
 use zeroize::Zeroizing;
@@ -342,8 +337,10 @@ fn remove_all(directory: &Path) -> Result<(), StateError> {
 mod tests {
     use std::os::unix::fs::PermissionsExt as _;
 
+    use overlay_control::testing::rng;
+
     use super::*;
-    use crate::{daemon::testing::rng, state::atomic_file::testing::Directory};
+    use crate::atomic_file::testing::Directory;
 
     const CLUSTER: ClusterId = ClusterId::from_bytes([7; 16]);
 

@@ -10,19 +10,17 @@ use std::{
     str::FromStr,
 };
 
-use overlay_core::{
-    cluster::{
-        id::{EpochName, Generation, NodeId},
-        identity::{
-            node_key::NodeKey,
-            pem::{self, CERTIFICATE},
-            trust::TrustBundle,
-        },
+use overlay_cluster::{
+    id::{EpochName, Generation, NodeId},
+    identity::{
+        node_key::NodeKey,
+        pem::{self, CERTIFICATE},
+        trust::TrustBundle,
     },
-    endpoint::attach::reservation::Reservation,
     replicated::view::{ClusterView, ViewDelta, ViewUpdate},
-    traversal::StoredRoutes,
 };
+use overlay_endpoint::attach::reservation::Reservation;
+use overlay_paths::traversal::StoredRoutes;
 
 use super::{StateError, atomic_file, copies::BackupCopies, private_file, reservations};
 
@@ -380,20 +378,18 @@ fn parse_text<T: FromStr>(bytes: &[u8]) -> Option<T> {
 mod tests {
     use std::{fs, os::unix::fs::PermissionsExt as _};
 
-    use overlay_core::{
-        cluster::{
-            id::ClusterId,
-            identity::{
-                Role,
-                authority::{Authority, Validity},
-            },
+    use overlay_cluster::{
+        id::ClusterId,
+        identity::{
+            Role,
+            authority::{Authority, Validity},
         },
-        node::plan::testing,
+        testing,
     };
     use rand::{SeedableRng as _, rngs::StdRng};
 
     use super::*;
-    use crate::state::atomic_file::testing::Directory;
+    use crate::atomic_file::testing::Directory;
 
     /// Writes a complete set of membership files, and returns their handle and content.
     fn write_membership(directory: &Directory) -> (MembershipFiles, StoredMembership) {

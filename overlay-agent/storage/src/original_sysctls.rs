@@ -89,7 +89,7 @@ impl OriginalSysctls {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::atomic_file::testing::Directory;
+    use crate::atomic_file::testing::Directory;
 
     #[test]
     fn first_saved_sysctl_value_is_kept_until_removed() {

@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use overlay_core::service::readiness::{EndpointKey, EndpointReadiness};
+use overlay_service::readiness::{EndpointKey, EndpointReadiness};
 
 use super::{StateError, atomic_file};
 

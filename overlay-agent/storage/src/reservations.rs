@@ -3,8 +3,8 @@
 
 use std::{net::IpAddr, path::Path};
 
-use overlay_core::endpoint::attach::reservation::Reservation;
 use overlay_ebpf::abi::Vni;
+use overlay_endpoint::attach::reservation::Reservation;
 use serde::{Deserialize, Serialize};
 
 use super::{FORMAT_VERSION, StateError, atomic_file, check_format};
@@ -56,7 +56,7 @@ pub fn write(path: &Path, reservations: &[Reservation]) -> Result<(), StateError
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::atomic_file::testing::Directory;
+    use crate::atomic_file::testing::Directory;
 
     #[test]
     fn reservations_round_trip_and_unreadable_file_is_reported() {

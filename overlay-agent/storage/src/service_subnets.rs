@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use overlay_core::dataplane::routing::ClusterIpRules;
+use overlay_dataplane::routing::ClusterIpRules;
 
 use super::{StateError, atomic_file};
 

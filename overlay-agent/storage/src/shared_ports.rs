@@ -46,7 +46,7 @@ impl SharedPorts {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::atomic_file::testing::Directory;
+    use crate::atomic_file::testing::Directory;
 
     #[test]
     fn shared_vxlan_ports_persist_until_cleared() {

@@ -80,7 +80,7 @@ impl Staging {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::atomic_file::testing::Directory;
+    use crate::atomic_file::testing::Directory;
 
     #[test]
     fn crash_after_any_step_leaves_all_old_or_all_new_files() {

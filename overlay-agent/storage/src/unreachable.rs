@@ -21,7 +21,7 @@ const FILE_NAME: &str = "unreachable-routes";
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct StoredRoutes {
     /// The route destinations, each with its
-    /// [`via_subnet`](overlay_core::dataplane::objects::UnreachableState::via_subnet).
+    /// [`via_subnet`](overlay_dataplane::objects::UnreachableState::via_subnet).
     pub routes: BTreeMap<IpNet, Option<IpNet>>,
     /// The 1-based numbers of the lines that are not valid routes. These lines are skipped.
     pub invalid_lines: Vec<usize>,
@@ -72,7 +72,7 @@ pub fn write(state_dir: &Path, routes: &BTreeMap<IpNet, Option<IpNet>>) -> Resul
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::atomic_file::testing::Directory;
+    use crate::atomic_file::testing::Directory;
 
     #[test]
     fn invalid_line_in_unreachable_routes_file_does_not_affect_other_routes() {

@@ -16,7 +16,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use overlay_core::{dataplane::key_id::KeyId, shared_map::SharedSet};
+use overlay_dataplane::key_id::KeyId;
+use overlay_primitives::shared_map::SharedSet;
 
 use super::{StateError, atomic_file};
 
@@ -177,7 +178,7 @@ fn split_partial_line(text: &str) -> (&str, &str) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::atomic_file::testing::Directory;
+    use crate::atomic_file::testing::Directory;
 
     #[test]
     fn used_key_ledger_keeps_key_ids_and_discards_partial_line() {

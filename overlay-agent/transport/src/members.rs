@@ -5,18 +5,16 @@
 
 use std::sync::{Arc, PoisonError, RwLock};
 
-use overlay_core::{
-    cluster::{
-        id::{ClusterId, NodeId},
-        identity::{Role, revocation::MemberStatus, trust::TrustBundle},
-        member_list::MemberList,
-    },
+use overlay_cluster::{
+    id::{ClusterId, NodeId},
+    identity::{Role, revocation::MemberStatus, trust::TrustBundle},
+    member_list::MemberList,
     replicated::{
         state::ClusterState,
         view::{ClusterView, ViewPeer, ViewVersion},
     },
-    shared_map::SharedMap,
 };
+use overlay_primitives::shared_map::SharedMap;
 
 use super::tls::TrustSource;
 
@@ -146,10 +144,10 @@ fn snapshot_from_log(log: &ClusterState) -> MemberSnapshot {
 
 #[cfg(test)]
 mod tests {
-    use overlay_core::{node::plan::testing, replicated::command::Command};
+    use overlay_cluster::{replicated::command::Command, testing};
+    use overlay_control::testing::{apply, initial_state, join, node, tokens, view};
 
     use super::*;
-    use crate::daemon::testing::{apply, initial_state, join, node, tokens, view};
 
     #[test]
     fn worker_takes_member_list_from_its_newest_cluster_view() {

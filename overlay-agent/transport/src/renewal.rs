@@ -1,28 +1,27 @@
 //! Renews this node's TLS certificate. A manager issues its own, and a worker requests one from the
 //! managers.
 //!
-//! [`overlay_core::cluster::identity::renewal`] decides when a renewal is due. The trusted roots
+//! [`overlay_cluster::identity::renewal`] decides when a renewal is due. The trusted roots
 //! and then the new certificate are written to disk before connections use the certificate. A
 //! failed renewal is retried with other managers and increasing delays. Container traffic does not
 //! depend on the certificate.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
-use overlay_core::{
-    cluster::{
-        id::NodeId,
-        identity::{
-            Role,
-            authority::AuthorityError,
-            certificate::CertificateError,
-            csr::CertificateRequest,
-            node_key::NodeKey,
-            renewal::{RenewalDecision, decide, retry_after},
-        },
+use overlay_cluster::{
+    id::NodeId,
+    identity::{
+        Role,
+        authority::AuthorityError,
+        certificate::CertificateError,
+        csr::CertificateRequest,
+        node_key::NodeKey,
+        renewal::{RenewalDecision, decide, retry_after},
     },
-    control::renew::RenewedCertificate,
-    diagnostic::REMEDY,
 };
+use overlay_control::renew::RenewedCertificate;
+use overlay_primitives::diagnostic::REMEDY;
+use overlay_storage::{StateError, membership::MembershipFiles};
 use rand::{Rng as _, rngs::StdRng};
 use tokio::{
     sync::watch,
@@ -33,7 +32,6 @@ use super::{
     control::client::{ClientError, ControlClient},
     tls::{TlsIdentity, TlsIdentityError},
 };
-use crate::state::{StateError, membership::MembershipFiles};
 
 /// Maximum time between checks for a due renewal. The sleep is limited because the host's clock may
 /// be changed in the meantime.
@@ -256,23 +254,21 @@ mod tests {
         atomic::{AtomicU64, Ordering},
     };
 
-    use overlay_core::{
-        cluster::identity::{
+    use overlay_cluster::{
+        identity::{
             authority::{Authority, Validity},
             certificate::{CertificateIdentity, verify},
         },
         replicated::{command::Command, state::LogState},
-        time::Timestamp,
     };
+    use overlay_control::testing::{
+        HOUR, NOW, apply, apply_at, initial_state, join, key, node, rng, tokens, view,
+    };
+    use overlay_primitives::time::Timestamp;
     use rustls::{pki_types::UnixTime, time_provider::TimeProvider};
 
     use super::*;
-    use crate::daemon::{
-        control::limits::ClientLimits,
-        members::LiveMembers,
-        testing::{HOUR, NOW, apply, apply_at, initial_state, join, key, node, rng, tokens, view},
-        tls::Tls,
-    };
+    use crate::{control::limits::ClientLimits, members::LiveMembers, tls::Tls};
 
     #[derive(Debug)]
     struct Clock(AtomicU64);

@@ -1,7 +1,7 @@
 //! TLS configuration for connections between nodes.
 //!
 //! Connections use TLS 1.3 with X25519, and Ed25519 certificates from the cluster's CA on both
-//! sides. Session resumption and early data are disabled. [`overlay_core::cluster::identity`]
+//! sides. Session resumption and early data are disabled. [`overlay_cluster::identity`]
 //! decides which peers to accept, and this module adapts those rules to rustls.
 //!
 //! A node serves four [`AlpnService`]s on one port. The client selects one with ALPN, which is sent
@@ -16,16 +16,14 @@ mod tests;
 
 use std::{fmt, sync::Arc};
 
-use overlay_core::{
-    cluster::{
-        id::NodeId,
-        identity::{
-            revocation::MemberStatus,
-            trust::{RootDigest, TrustBundle},
-        },
+use overlay_cluster::{
+    id::NodeId,
+    identity::{
+        revocation::MemberStatus,
+        trust::{RootDigest, TrustBundle},
     },
-    time::Timestamp,
 };
+use overlay_primitives::time::Timestamp;
 use rustls::{
     ClientConfig, ServerConfig,
     client::Resumption,

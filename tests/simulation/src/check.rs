@@ -3,16 +3,11 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
-use overlay_core::{
-    address::family::Family,
-    cluster::{
-        gossip::record::{RecordBody, RecordKey},
-        id::NodeId,
-    },
-    dataplane::desired::DataPlane,
-    network::blocks::block_size,
-};
+use overlay_cluster::{id::NodeId, network::blocks::block_size};
+use overlay_dataplane::desired::DataPlane;
 use overlay_ebpf::abi::{PeerIndex, Vni};
+use overlay_gossip::record::{RecordBody, RecordKey};
+use overlay_primitives::address::family::Family;
 
 use crate::{
     conditions::{ms, seconds},

@@ -6,21 +6,19 @@ use std::{
 };
 
 use ed25519_dalek::SigningKey;
-use overlay_core::{
-    cluster::{
-        gossip::record::EndpointRecord,
-        id::{EpochName, Generation, NodeId},
-        member::{Contact, MemberKey},
-        member_list::JoinCandidate,
-        names::{Labels, NodeName, SoftwareVersion},
-    },
-    dataplane::desired::{DataPlane, LocalEndpoint},
-    endpoint::attach::reservation::Reservation,
-    node::NodeMachine,
+use overlay_cluster::{
+    id::{EpochName, Generation, NodeId},
+    member::{Contact, MemberKey},
+    member_list::JoinCandidate,
+    names::{Labels, NodeName, SoftwareVersion},
     replicated::{history::ViewSigner, view::ClusterView},
-    time::Instant,
 };
+use overlay_dataplane::desired::{DataPlane, LocalEndpoint};
 use overlay_ebpf::abi::{PeerIndex, Vni};
+use overlay_endpoint::attach::reservation::Reservation;
+use overlay_gossip::record::EndpointRecord;
+use overlay_node::NodeMachine;
+use overlay_primitives::time::Instant;
 
 use crate::kernel::Kernel;
 

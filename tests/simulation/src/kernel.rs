@@ -10,15 +10,14 @@ use std::{
     time::Duration,
 };
 
-use overlay_core::{
-    cluster::id::Generation,
-    dataplane::desired::{DataPlane, Keying, Peer},
+use overlay_cluster::{
+    id::Generation,
     key::rotation::{AdoptedSa, Direction, SlotKey, Transmit},
-    node::InstalledSa,
-    shared_map::SharedSet,
-    time::Instant,
 };
+use overlay_dataplane::desired::{DataPlane, Keying, Peer};
 use overlay_ebpf::abi::{Epoch, Lane, PeerIndex, Vni};
+use overlay_node::InstalledSa;
+use overlay_primitives::{shared_map::SharedSet, time::Instant};
 
 /// The first eight bytes of a key, which are enough to distinguish keys.
 pub type KeyId = u64;

@@ -4,27 +4,28 @@
 
 use std::{net::IpAddr, time::Duration};
 
-use overlay_core::{
-    cluster::{id::NodeId, names::Labels},
-    control::prepare::{PreparedCommand, prepare},
-    dataplane::desired::NetnsRef,
-    endpoint::attach::{
-        EndpointError, EndpointRequest,
-        leases::PROPAGATION_DELAY,
-        reservation::{RequestedAddress, ReservationRequest},
-    },
+use overlay_cluster::{
+    id::NodeId,
+    names::Labels,
     network::blocks::AddressReleaseRequest,
-    node::{
-        NodeAttachError,
-        address_search::{AddressSearch, SearchStep},
-    },
     replicated::{
         command::{Command, CommandOutcome},
         error::LogCommandError,
     },
-    time::Instant,
 };
+use overlay_control::prepare::{PreparedCommand, prepare};
+use overlay_dataplane::desired::NetnsRef;
 use overlay_ebpf::abi::Vni;
+use overlay_endpoint::attach::{
+    EndpointError, EndpointRequest,
+    leases::PROPAGATION_DELAY,
+    reservation::{RequestedAddress, ReservationRequest},
+};
+use overlay_node::{
+    NodeAttachError,
+    address_search::{AddressSearch, SearchStep},
+};
+use overlay_primitives::time::Instant;
 
 use crate::{
     conditions::{ms, seconds},

@@ -3,9 +3,8 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use overlay_core::{
-    cluster::id::{EpochName, NodeId},
-    control::prepare::{GossipObservations, PreparedCommand, prepare},
+use overlay_cluster::{
+    id::{EpochName, NodeId},
     key::{
         epochs::{NewEpoch, RotationPhase, RotationReason},
         rotation::schedule,
@@ -16,6 +15,7 @@ use overlay_core::{
         error::LogCommandError,
     },
 };
+use overlay_control::prepare::{GossipObservations, PreparedCommand, prepare};
 use rand::RngExt as _;
 
 use crate::{

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use overlay_core::key::rotation::{Direction, SlotKey};
+use overlay_cluster::key::rotation::{Direction, SlotKey};
 use overlay_ebpf::abi::{PeerIndex, Vni};
 use rand::RngExt as _;
 

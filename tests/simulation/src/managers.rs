@@ -7,17 +7,17 @@
 
 use std::collections::BTreeMap;
 
-use overlay_core::{
-    cluster::id::NodeId,
+use overlay_cluster::{
+    id::NodeId,
     key::rotation::RotationDigest,
     replicated::{
         command::{Command, CommandOutcome},
         error::LogCommandError,
         state::{ClusterState, LogState},
     },
-    time::Timestamp,
 };
 use overlay_ebpf::abi::PeerIndex;
+use overlay_primitives::time::Timestamp;
 
 /// The reason why a proposal did not succeed.
 #[derive(Debug, Clone, PartialEq, Eq)]

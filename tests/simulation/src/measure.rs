@@ -3,14 +3,12 @@
 
 use std::time::Duration;
 
-use overlay_core::{
-    key::{
-        epochs::RotationPhase,
-        rotation::schedule::{self, RotationStep},
-    },
-    time::Instant,
+use overlay_cluster::key::{
+    epochs::RotationPhase,
+    rotation::schedule::{self, RotationStep},
 };
 use overlay_ebpf::abi::Vni;
+use overlay_primitives::time::Instant;
 use rand::{RngExt as _, seq::SliceRandom as _};
 
 use crate::{

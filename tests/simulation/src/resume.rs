@@ -1,6 +1,6 @@
 //! Memory snapshots of simulated hosts.
 
-use overlay_core::node::RESUME_CHECK_INTERVAL;
+use overlay_node::RESUME_CHECK_INTERVAL;
 
 use crate::Simulation;
 

@@ -9,33 +9,33 @@ use std::{
 };
 
 use ed25519_dalek::SigningKey;
-use overlay_core::{
-    address::subnet::SubnetRequest,
-    cluster::{
-        gossip::{engine::SyncSession, envelope::BootNonce},
-        id::{ClusterId, EpochName, NodeId},
-        identity::authority::{Authority, Validity},
-        log::{
-            settings::ClusterSettings,
-            tokens::{Token, TokenSecret, Tokens},
-        },
-        names::{Labels, NetworkName},
-    },
+use overlay_cluster::{
+    id::{ClusterId, EpochName, NodeId},
+    identity::authority::{Authority, Validity},
     key::{
         epochs::{NewEpoch, RotationPolicy},
         rotation::{Acknowledgement, Alarm, RotationDigest, RotationSettings, SlotKey, schedule},
         schedule::EpochSecrets,
     },
+    log::{
+        settings::ClusterSettings,
+        tokens::{Token, TokenSecret, Tokens},
+    },
+    names::{Labels, NetworkName},
     network::{blocks::AddressReleaseRequest, networks::NetworkRequest},
-    node::{NodeAction, NodeMachine, NodeMachineConfig, plan::HostSettings},
     replicated::{
         command::{Command, CommandOutcome, Genesis},
         state::ClusterState,
         view::ViewUpdate,
     },
-    time::{Instant, Timestamp},
 };
 use overlay_ebpf::abi::{PeerIndex, Vni};
+use overlay_gossip::{engine::SyncSession, envelope::BootNonce};
+use overlay_node::{NodeAction, NodeMachine, NodeMachineConfig, plan::HostSettings};
+use overlay_primitives::{
+    address::subnet::SubnetRequest,
+    time::{Instant, Timestamp},
+};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 use crate::{
@@ -239,7 +239,7 @@ impl Simulation {
         subnet: &str,
         encrypted: bool,
     ) -> Self {
-        overlay_core::cluster::gossip::record::enable_verification_cache();
+        overlay_gossip::record::enable_verification_cache();
         let mut rng = StdRng::seed_from_u64(seed);
         let now = Instant::default();
         let first = Host::new(SigningKey::from_bytes(&rng.random()), 0, now);

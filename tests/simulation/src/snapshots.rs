@@ -1,6 +1,6 @@
 //! Reverts hosts to snapshots of their disks, and recovers managers that are outdated afterwards.
 
-use overlay_core::{
+use overlay_cluster::{
     key::epochs::NewEpoch,
     replicated::{command::Command, history::BranchId},
 };

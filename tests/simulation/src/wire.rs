@@ -2,7 +2,7 @@
 
 use std::{net::SocketAddr, time::Duration};
 
-use overlay_core::cluster::id::NodeId;
+use overlay_cluster::id::NodeId;
 use rand::RngExt as _;
 
 use crate::{

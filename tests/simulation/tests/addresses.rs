@@ -3,8 +3,9 @@
 
 use std::net::IpAddr;
 
-use overlay_core::{endpoint::attach::EndpointRequest, replicated::command::Command};
+use overlay_cluster::replicated::command::Command;
 use overlay_ebpf::abi::Vni;
+use overlay_endpoint::attach::EndpointRequest;
 use overlay_simulation::{NetworkConditions, Simulation, container_request, ms, seconds};
 use rand::RngExt as _;
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use overlay_core::{
+use overlay_cluster::{
     key::rotation::{Alarm, SlotKey},
     replicated::command::Command,
 };

@@ -3,21 +3,19 @@
 
 use ed25519_dalek::{Signer as _, SigningKey};
 use foca::{Header, Member, Message as Kind, State};
-use overlay_core::cluster::{
-    gossip::{
-        engine::Gossip,
-        envelope::{BootNonce, EnvelopeSealer},
-        member_keys::MemberKeyLookup,
-        membership::{GossipIdentity, Message},
-        record::{
-            EndpointRecord, NodeRecord, Record, RecordBody, RecordContent, RecordKey,
-            RecordVersion, SignedRecord,
-        },
-        store::{MAX_RECORDS_PER_OWNER, RecordStore},
-    },
-    id::{Generation, NodeId},
-};
+use overlay_cluster::id::{Generation, NodeId};
 use overlay_ebpf::abi::{MacAddr, Vni};
+use overlay_gossip::{
+    engine::Gossip,
+    envelope::{BootNonce, EnvelopeSealer},
+    member_keys::MemberKeyLookup,
+    membership::{GossipIdentity, Message},
+    record::{
+        EndpointRecord, NodeRecord, Record, RecordBody, RecordContent, RecordKey, RecordVersion,
+        SignedRecord,
+    },
+    store::{MAX_RECORDS_PER_OWNER, RecordStore},
+};
 use overlay_simulation::{NetworkConditions, Simulation, container_request, ms, seconds};
 
 use crate::gossip::start_plain_cluster;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use overlay_core::key::{
+use overlay_cluster::key::{
     epochs::{Readiness, RotationPhase},
     rotation::{Alarm, schedule::RotationStep},
 };

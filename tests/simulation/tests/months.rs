@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use overlay_core::replicated::command::Command;
+use overlay_cluster::replicated::command::Command;
 use overlay_ebpf::abi::Vni;
 use overlay_simulation::{
     FrameVerdict, NetworkConditions, Simulation, container_request, ms, seconds,

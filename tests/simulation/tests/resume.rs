@@ -2,10 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use overlay_core::{
-    cluster::{checkpoint::Checkpoint, gossip::envelope::BootNonce, id::Generation},
-    key::rotation::Direction,
-};
+use overlay_cluster::{checkpoint::Checkpoint, id::Generation, key::rotation::Direction};
+use overlay_gossip::envelope::BootNonce;
 use overlay_simulation::{NetworkConditions, Simulation, seconds};
 
 use crate::{assert_no_loss_or_alarms, start_encrypted_cluster};

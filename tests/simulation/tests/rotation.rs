@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use overlay_core::{
+use overlay_cluster::{
     key::{
         epochs::{RotationPhase, RotationPolicy},
         rotation::{Direction, SaUsage, SlotKey, schedule::RotationStep},

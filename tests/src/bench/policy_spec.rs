@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use overlay_core::policy::{
+use overlay_policy::{
     LabelSelector, NetworkPolicy, PolicyId, PolicyPeer, PolicyPort, PolicyProtocol, PolicySet,
     PolicySource, PortMatch,
 };

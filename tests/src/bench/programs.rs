@@ -17,7 +17,7 @@ pub use self::{
 use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use overlay_agent::kernel::bpf::Bpf;
+use overlay_kernel::bpf::Bpf;
 use serde_json::json;
 
 use self::paths::{PacketPath, paths};
@@ -66,7 +66,7 @@ pub fn run_programs(options: &ProgramsOptions) -> Result<()> {
     })
 }
 
-fn load_harness(sizes: &overlay_core::dataplane::desired::MapSizes) -> Result<Harness> {
+fn load_harness(sizes: &overlay_dataplane::desired::MapSizes) -> Result<Harness> {
     ensure!(
         Harness::skip_reason().is_none(),
         "the BPF programs cannot be loaded on this host"

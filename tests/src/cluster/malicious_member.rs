@@ -4,32 +4,28 @@
 use std::{collections::BTreeMap, net::SocketAddr, path::Path, sync::Arc, time::Duration};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use overlay_agent::{
-    daemon::{
-        control::{
-            client::{ClientError, ControlClient, ControlConnection},
-            limits::ClientLimits,
-        },
-        members::LiveMembers,
-        tls::{Tls, TlsIdentity},
-    },
-    state::membership::{MembershipFiles, StoredMembership},
-};
-use overlay_core::{
-    cluster::{
-        gossip::{
-            engine::{Gossip, GossipSettings},
-            envelope::{BootNonce, EnvelopeSealer},
-            record::{Record, RecordBody, RecordContent, RecordVersion, SignedRecord},
-            store::RecordStore,
-        },
-        id::{ClusterId, Generation, NodeId},
-        identity::node_key::NodeKey,
-    },
-    control::member::{MemberRequest, MemberResponse},
+use overlay_cluster::{
+    id::{ClusterId, Generation, NodeId},
+    identity::node_key::NodeKey,
     key::schedule::{EphemeralRecord, EpochSecrets},
     replicated::view::ClusterView,
-    time::Instant,
+};
+use overlay_control::member::{MemberRequest, MemberResponse};
+use overlay_gossip::{
+    engine::{Gossip, GossipSettings},
+    envelope::{BootNonce, EnvelopeSealer},
+    record::{Record, RecordBody, RecordContent, RecordVersion, SignedRecord},
+    store::RecordStore,
+};
+use overlay_primitives::time::Instant;
+use overlay_storage::membership::{MembershipFiles, StoredMembership};
+use overlay_transport::{
+    control::{
+        client::{ClientError, ControlClient, ControlConnection},
+        limits::ClientLimits,
+    },
+    members::LiveMembers,
+    tls::{Tls, TlsIdentity},
 };
 use rustls::time_provider::DefaultTimeProvider;
 use serde::Serialize;

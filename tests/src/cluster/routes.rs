@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use anyhow::{Context as _, Result};
-use overlay_core::traversal::{RouteReason, Transport};
+use overlay_paths::traversal::{RouteReason, Transport};
 use serde::Deserialize;
 use serde_json::Value;
 

@@ -5,7 +5,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_agent::daemon::metrics::server::CACHE_TTL;
+use overlay_protocols::metrics::CACHE_TTL;
 
 use super::{Agent, COMMAND_TIMEOUT, Cluster};
 use crate::http;

@@ -9,8 +9,8 @@ use std::{
 };
 
 use anyhow::{Context as _, Result};
-use overlay_agent::daemon::tls::TlsIdentity;
-use overlay_core::control::message::{self, ControlMessage};
+use overlay_control::message::{self, ControlMessage};
+use overlay_transport::tls::TlsIdentity;
 use rustls::{
     ClientConfig, ClientConnection, DigitallySignedStruct, SignatureScheme, StreamOwned,
     client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},

@@ -3,8 +3,8 @@
 use std::{collections::BTreeMap, fmt};
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_agent::kernel::bpf::PinnedBpf;
 use overlay_ebpf::abi::{Direction, DropReason};
+use overlay_kernel::bpf::PinnedBpf;
 use serde_json::Value;
 
 use crate::lab::{Netns, Node};

@@ -7,8 +7,8 @@ use std::{
 };
 
 use anyhow::{Result, bail, ensure};
-use overlay_agent::kernel::xfrm::{Handle, Ownership};
-use overlay_core::dataplane::{desired::DataPlaneSettings, objects::StateMode};
+use overlay_dataplane::{desired::DataPlaneSettings, objects::StateMode};
+use overlay_kernel::xfrm::{Handle, Ownership};
 use rustix::net::{AddressFamily, SocketType, netlink, socket};
 
 use crate::lab::Netns;

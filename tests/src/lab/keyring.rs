@@ -10,7 +10,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result};
-use overlay_core::secret::KeyMaterial;
+use overlay_primitives::secret::KeyMaterial;
 
 /// Identifies the SA that a key belongs to. `sender` and `receiver` are node indices.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

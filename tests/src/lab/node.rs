@@ -8,11 +8,11 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, bail, ensure};
-use overlay_agent::kernel::host::Directories;
-use overlay_core::dataplane::{
+use overlay_dataplane::{
     desired::DataPlane,
     file::{File, Format, keys},
 };
+use overlay_kernel::host::Directories;
 use serde_json::Value;
 
 use super::{

@@ -4,14 +4,14 @@
 //! encrypted network. The same networks extend to one IPv4 peer and one IPv6 peer.
 
 use bytemuck::Zeroable as _;
-use overlay_agent::kernel::bpf::ObservedMaps;
-use overlay_core::dataplane::objects::PolicyEntries;
+use overlay_dataplane::objects::PolicyEntries;
 use overlay_ebpf::abi::{
     ABI_VERSION, Address, AddressKey, Config, Endpoint, EndpointKey, FloodKey, FloodTarget,
     LocalPort, LocalPortKey, Location, MarkLayout, Membership, MembershipKey, Network,
     NetworkFlags, NetworkKey, Peer, PeerKey, SaDirection, SecurityAssociation,
     SecurityAssociationKey, TxState, Vtep, VtepKey, VtepRole, ids::mapped,
 };
+use overlay_kernel::bpf::ObservedMaps;
 
 use super::frames::{Ip4, Ip6, Mac};
 

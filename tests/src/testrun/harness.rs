@@ -16,14 +16,12 @@ use aya::{
     programs::Program,
 };
 use bytemuck::{CheckedBitPattern, Pod, Zeroable};
-use overlay_agent::kernel::bpf::{
-    Bpf, BpfError, CountedFlows, Maps, ObservedMaps, supports_decap_l3,
-};
-use overlay_core::dataplane::{desired::MapSizes, dropped, objects::PolicyEntries};
+use overlay_dataplane::{desired::MapSizes, dropped, objects::PolicyEntries};
 use overlay_ebpf::abi::{
     ABI_VERSION, Config, Direction, DropEvent, DropReason, DroppedPacket, PacketCount, PeerKey,
     PeerStats, SNAP_LEN, Watch, map, program,
 };
+use overlay_kernel::bpf::{Bpf, BpfError, CountedFlows, Maps, ObservedMaps, supports_decap_l3};
 
 use super::{
     capture::Capture,

@@ -3,8 +3,8 @@
 use std::sync::LazyLock;
 
 use bytemuck::pod_read_unaligned;
-use overlay_agent::bpf_object::BPF_OBJECT;
 use overlay_ebpf::abi::program;
+use overlay_kernel::bpf_object::BPF_OBJECT;
 
 use super::{row::Verdict, shim::instruction};
 

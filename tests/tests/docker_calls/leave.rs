@@ -5,8 +5,8 @@
 use std::{thread, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_agent::kernel::endpoint_link;
-use overlay_core::dataplane::{desired::NetnsRef, endpoint_name};
+use overlay_dataplane::{desired::NetnsRef, endpoint_name};
+use overlay_kernel::endpoint_link;
 use overlay_tests::{
     cluster::SETTLE_TIMEOUT,
     lab::{Netns, eventually},

@@ -10,7 +10,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_core::traversal::{RouteReason, Transport};
+use overlay_paths::traversal::{RouteReason, Transport};
 use overlay_tests::{
     cluster::{Cluster, Route, node_name},
     ensure_invariant,

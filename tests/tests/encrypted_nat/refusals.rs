@@ -1,7 +1,7 @@
 //! Tests the traffic and the roles that NAT rules out, and how the commands report them.
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_core::traversal::RouteReason;
+use overlay_paths::traversal::RouteReason;
 use overlay_tests::{
     ensure_invariant,
     lab::{CONTROL_PORT, Nat, NodeSpec, SiteSpec, Spec, wire::FrameKind},

@@ -1,7 +1,7 @@
 //! Tests each kind of NAT router, and sites whose private addresses overlap.
 
 use anyhow::{Result, ensure};
-use overlay_core::traversal::Transport;
+use overlay_paths::traversal::Transport;
 use overlay_tests::{
     cluster::{Route, node_name},
     lab::{CONTROL_PORT, Nat, NodeSpec, SiteSpec, Spec, eventually},

@@ -6,16 +6,16 @@ use std::{
     process::{Child, Command},
 };
 
-use overlay_agent::kernel::{
-    endpoint_link::{self, EndpointLinkError},
-    rtnl::Handle,
-};
-use overlay_core::dataplane::{
+use overlay_dataplane::{
     desired::{NetnsRef, Route},
     endpoint_name::host_device_name,
     objects::EndpointLink,
 };
 use overlay_ebpf::abi::{MacAddr, Vni};
+use overlay_kernel::{
+    endpoint_link::{self, EndpointLinkError},
+    rtnl::Handle,
+};
 
 use super::namespace::{Namespace, command, in_new_netns, is_up, json, try_command};
 

@@ -8,14 +8,14 @@ use std::{
     time::Duration,
 };
 
-use overlay_agent::kernel::{
+use overlay_dataplane::objects::{
+    AcceptedTraffic, ChainFamily, Firewall, ForeignChain, GRO_DEVICE, Link, PacketMark,
+    SharedFirewall,
+};
+use overlay_kernel::{
     firewall::{self, FirewallCounters},
     links,
     rtnl::Handle,
-};
-use overlay_core::dataplane::objects::{
-    AcceptedTraffic, ChainFamily, Firewall, ForeignChain, GRO_DEVICE, Link, PacketMark,
-    SharedFirewall,
 };
 
 use super::namespace::{Namespace, command, in_new_netns, try_command};

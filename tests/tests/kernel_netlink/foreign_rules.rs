@@ -7,8 +7,8 @@ use std::{
     process::{Command, Stdio},
 };
 
-use overlay_agent::kernel::{firewall::FirewallView, nftables::NftablesSocket};
-use overlay_core::dataplane::objects::{Firewall, ForeignChain};
+use overlay_dataplane::objects::{Firewall, ForeignChain};
+use overlay_kernel::{firewall::FirewallView, nftables::NftablesSocket};
 use overlay_protocols::{
     firewall::nftables::{self, Resolver},
     nftables::{Expression, Family, Query, Set, TableId},

@@ -3,17 +3,17 @@
 
 use std::{collections::BTreeMap, path::PathBuf};
 
-use overlay_agent::kernel::{
-    host::{Directories, Host},
-    sysctl,
-};
-use overlay_core::dataplane::{
+use overlay_dataplane::{
     desired::{DataPlane, DataPlaneSettings, LocalNode},
     objects::Change,
     reconcile::Kernel as _,
     step::Step,
 };
 use overlay_ebpf::abi::PeerIndex;
+use overlay_kernel::{
+    host::{Directories, Host},
+    sysctl,
+};
 
 use super::namespace::{command, in_new_netns};
 

@@ -2,14 +2,14 @@
 
 use std::{net::UdpSocket, process::Command};
 
-use overlay_agent::kernel::{
+use overlay_dataplane::objects::{
+    DeviceAddress, GRO_DEVICE, HOP_DEVICE, Link, REENTRY_DEVICE, XFRM_DEVICE,
+};
+use overlay_kernel::{
     addresses,
     links::{self, LinkError},
     rtnl::Handle,
     sysctl,
-};
-use overlay_core::dataplane::objects::{
-    DeviceAddress, GRO_DEVICE, HOP_DEVICE, Link, REENTRY_DEVICE, XFRM_DEVICE,
 };
 
 use super::namespace::{command, in_new_netns, is_up, json, try_command};

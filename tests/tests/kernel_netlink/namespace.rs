@@ -9,7 +9,7 @@ use std::{
     thread,
 };
 
-use overlay_core::dataplane::desired::NetnsRef;
+use overlay_dataplane::desired::NetnsRef;
 use serde_json::Value;
 
 /// An anonymous network namespace that is destroyed on drop.

@@ -15,15 +15,11 @@ use hickory_proto::{
     op::{Message, MessageType, OpCode, Query, ResponseCode},
     rr::{Name, RData, Record, RecordType, rdata},
 };
-use overlay_agent::{
-    daemon::{
-        config,
-        dns::{ADDRESS, Dns, DnsError, ResolverMode, names::DnsNamesBuilder},
-    },
-    kernel::{netns::Netns, udp_sockets},
-};
-use overlay_core::dataplane::desired::NetnsRef;
+use overlay_dataplane::desired::NetnsRef;
+use overlay_dns::{ADDRESS, Dns, DnsError, ResolverMode, names::DnsNamesBuilder};
 use overlay_ebpf::abi::Vni;
+use overlay_kernel::{netns::Netns, udp_sockets};
+use overlay_program::config;
 use rustix::process::{PidfdFlags, PidfdGetfdFlags, getpid, pidfd_getfd, pidfd_open};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},

@@ -10,11 +10,9 @@ use hickory_proto::{
     op::{Message, ResponseCode},
     rr::{Name, RData, Record, RecordType, rdata},
 };
-use overlay_agent::{
-    daemon::dns::{ADDRESS, Dns, ResolverMode, forward::ForwardLimits, serve::DnsLimits},
-    kernel::netns::Netns,
-};
-use overlay_core::dataplane::desired::NetnsRef;
+use overlay_dataplane::desired::NetnsRef;
+use overlay_dns::{ADDRESS, Dns, ResolverMode, forward::ForwardLimits, serve::DnsLimits};
+use overlay_kernel::netns::Netns;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     task::JoinHandle,

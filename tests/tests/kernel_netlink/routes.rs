@@ -2,12 +2,12 @@
 
 use std::{net::IpAddr, time::Duration};
 
-use overlay_agent::kernel::{
+use overlay_dataplane::{objects::Neighbour, underlay::UnderlayRoute};
+use overlay_kernel::{
     links, neighbours,
     routes::{self, RouteError, RouteResolver},
     rtnl::Handle,
 };
-use overlay_core::dataplane::{objects::Neighbour, underlay::UnderlayRoute};
 
 use super::namespace::{Namespace, command, in_new_netns, json, try_command};
 
@@ -21,7 +21,7 @@ fn create_underlay() -> Namespace {
     let other = Namespace::new();
     command("ip link set lo up");
     command("ip link add up0 mtu 9000 type veth peer name up1");
-    let overlay_core::dataplane::desired::NetnsRef::Path(path) = other.netns_ref() else {
+    let overlay_dataplane::desired::NetnsRef::Path(path) = other.netns_ref() else {
         unreachable!("namespaces of tests have paths");
     };
     command(&format!("ip link set up1 netns {}", path.display()));

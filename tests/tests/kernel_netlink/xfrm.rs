@@ -3,15 +3,13 @@
 
 use std::{collections::BTreeMap, net::IpAddr, time::Instant};
 
-use overlay_agent::kernel::xfrm::{self, ConflictSeverity, Handle, Ownership, XfrmError};
-use overlay_core::{
-    dataplane::{
-        desired::{DataPlaneSettings, Keying},
-        objects::{Policy, PolicyAction, PolicyKey, StateKey, StateMode, XfrmState},
-    },
-    secret::KeyMaterial,
+use overlay_dataplane::{
+    desired::{DataPlaneSettings, Keying},
+    objects::{Policy, PolicyAction, PolicyKey, StateKey, StateMode, XfrmState},
 };
 use overlay_ebpf::abi::Spi;
+use overlay_kernel::xfrm::{self, ConflictSeverity, Handle, Ownership, XfrmError};
+use overlay_primitives::secret::KeyMaterial;
 
 use super::namespace::{command, in_new_netns, try_command};
 

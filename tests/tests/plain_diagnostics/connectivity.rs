@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_agent::api::connectivity::ConnectivityTest;
+use overlay_api::connectivity::ConnectivityTest;
 use overlay_tests::{
     cluster::{COMMAND_TIMEOUT, Cluster, SETTLE_TIMEOUT, spec_with_containers},
     lab::{

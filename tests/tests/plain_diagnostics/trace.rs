@@ -3,7 +3,7 @@
 use std::{fs, net::TcpListener};
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_agent::api::{
+use overlay_api::{
     history::History,
     trace::{HopResult, Trace},
 };

@@ -9,23 +9,19 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_agent::daemon::{
-    config::DEFAULT_PORT,
-    control::{client, limits::ClientLimits},
+use overlay_cluster::{
+    identity::{node_key::NodeKey, token::JoinToken},
+    member::Contact,
+    names::{Labels, NodeName, SoftwareVersion},
 };
-use overlay_core::{
-    cluster::{
-        identity::{node_key::NodeKey, token::JoinToken},
-        member::Contact,
-        names::{Labels, NodeName, SoftwareVersion},
-    },
-    control::join::{JoinParams, JoiningNode},
-    time::Timestamp,
-};
+use overlay_control::join::{JoinParams, JoiningNode};
+use overlay_primitives::time::Timestamp;
+use overlay_program::config::DEFAULT_PORT;
 use overlay_tests::{
     ensure_invariant,
     kubernetes::{Kubernetes, KubernetesRelease, api, wait_until},
 };
+use overlay_transport::control::{client, limits::ClientLimits};
 use rustls::time_provider::DefaultTimeProvider;
 
 use super::{

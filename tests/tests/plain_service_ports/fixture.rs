@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result};
-use overlay_core::dataplane::routing::{BackendReadiness, DesiredService};
+use overlay_dataplane::routing::{BackendReadiness, DesiredService};
 use overlay_ebpf::abi::Vni;
 use overlay_tests::{
     bench::start_reconciler,

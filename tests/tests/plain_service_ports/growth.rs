@@ -9,9 +9,9 @@ use std::{
 
 use anyhow::{Result, anyhow, ensure};
 use aya::maps::MapInfo;
-use overlay_agent::kernel::bpf::Bpf;
-use overlay_core::dataplane::{desired::MapSizes, routing::DesiredService};
+use overlay_dataplane::{desired::MapSizes, routing::DesiredService};
 use overlay_ebpf::abi::{Vni, map};
+use overlay_kernel::bpf::Bpf;
 
 use super::{
     fixture::{Fixture, Path, Readiness, Service, VNI},

@@ -7,7 +7,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_core::dataplane::routing::{BackendReadiness, DesiredService};
+use overlay_dataplane::routing::{BackendReadiness, DesiredService};
 use overlay_ebpf::abi::Vni;
 
 use super::{

@@ -3,8 +3,8 @@
 use std::{collections::BTreeMap, net::IpAddr};
 
 use anyhow::Result;
-use overlay_agent::api::policy::AddressIdentity;
-use overlay_core::policy::Identity;
+use overlay_api::policy::AddressIdentity;
+use overlay_policy::Identity;
 use serde_json::{Value, json};
 
 use super::mock_agent::{DENIED, MALICIOUS_NAME, TIME};

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use anyhow::Result;
-use overlay_agent::api::{
+use overlay_api::{
     history::History,
     types::{Endpoint, Flows, Network, Node, Overview, Service},
 };

@@ -9,7 +9,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result};
-use overlay_agent::api::policy::{AddressIdentity, IdentityQuery};
+use overlay_api::policy::{AddressIdentity, IdentityQuery};
 use overlay_tests::lab::{Lab, overlay_binary};
 use serde::{Deserialize, Serialize};
 

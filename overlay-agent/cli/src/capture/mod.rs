@@ -12,8 +12,13 @@ use std::{
 };
 
 use anyhow::{Context as _, anyhow};
-use overlay_core::dataplane::dropped;
+use overlay_api::endpoint::{Endpoint, EndpointQuery};
+use overlay_dataplane::dropped;
 use overlay_ebpf::abi::{Direction, DroppedPacket, Vni};
+use overlay_kernel::{
+    bpf::{self, RingBufReader},
+    host::Directories,
+};
 use tokio::{
     sync::mpsc,
     time::{Instant, MissedTickBehavior, interval, sleep_until},
@@ -25,13 +30,6 @@ use self::{
     tap::Tap,
 };
 use super::{CliError, Context, Outcome, human, open_pinned, secret_file, values};
-use crate::{
-    api::endpoint::{Endpoint, EndpointQuery},
-    kernel::{
-        bpf::{self, RingBufReader},
-        host::Directories,
-    },
-};
 
 mod pcapng;
 mod reorder;

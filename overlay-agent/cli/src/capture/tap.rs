@@ -10,7 +10,12 @@ use std::{
 };
 
 use nix::net::if_::if_nametoindex;
-use overlay_core::dataplane::desired::NetnsRef;
+use overlay_api::endpoint::Netns as Named;
+use overlay_dataplane::desired::NetnsRef;
+use overlay_kernel::{
+    netns::{self, Netns, NetnsError, NetnsId},
+    packet_socket,
+};
 use tokio::{
     io::{Interest, unix::AsyncFd},
     sync::mpsc,
@@ -18,13 +23,6 @@ use tokio::{
 };
 
 use super::reorder::{CapturedPacket, PacketDirection};
-use crate::{
-    api::endpoint::Netns as Named,
-    kernel::{
-        netns::{self, Netns, NetnsError, NetnsId},
-        packet_socket,
-    },
-};
 
 /// Size of the socket's receive buffer, large enough to absorb a container's traffic bursts.
 const RECEIVE_BUFFER_BYTES: i32 = 32 << 20;

@@ -13,16 +13,14 @@ use std::{
 };
 
 use anyhow::{Context as _, anyhow, bail, ensure};
-use overlay_core::text::{encoding, visible::escape_line};
+use overlay_api::{client::ApiClient, policy::PolicyQuery};
+use overlay_primitives::text::{encoding, visible::escape_line};
+use overlay_program::text_file::{self, FileSpec};
 use overlay_protocols::{cluster_file, policy::MAX_FILE_BYTES};
 use serde::Serialize;
 
 use self::plan::{Change, Cluster, Request};
 use super::{CliError, Context, Format, Outcome, Terminal, listing::to_json};
-use crate::{
-    api::{client::ApiClient, policy::PolicyQuery},
-    text_file::{self, FileSpec},
-};
 
 const CLUSTER_FILE: FileSpec = FileSpec {
     name: "cluster file",

@@ -3,25 +3,22 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{anyhow, bail, ensure};
-use overlay_core::{
-    address::{
-        family::nets_overlap,
-        subnet::{Subnet, SubnetRequest},
-    },
-    cluster::{identity::Role, names::Labels},
-    network::connectivity::ConnectivityOptions,
+use overlay_api::{
+    network::{Network, NetworkCreate},
+    node::{ManagerStatus, Node, NodeStatus, NodeUpdate},
+    policy::{PolicyAction, PolicyApply, PolicyDetail, PolicyFile, PolicyRemove, PolicySource},
+    service::{Service, ServiceCreate, ServiceUpdate},
+};
+use overlay_cluster::{identity::Role, names::Labels, network::connectivity::ConnectivityOptions};
+use overlay_primitives::address::{
+    family::nets_overlap,
+    subnet::{Subnet, SubnetRequest},
 };
 use overlay_protocols::cluster_file::{ClusterFile, PolicyEntry, ServiceEntry, State};
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::super::listing::join_with_commas;
-use crate::api::{
-    network::{Network, NetworkCreate},
-    node::{ManagerStatus, Node, NodeStatus, NodeUpdate},
-    policy::{PolicyAction, PolicyApply, PolicyDetail, PolicyFile, PolicyRemove, PolicySource},
-    service::{Service, ServiceCreate, ServiceUpdate},
-};
 
 /// The current objects of the cluster.
 #[derive(Debug, Default)]

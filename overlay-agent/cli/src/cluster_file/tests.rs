@@ -1,15 +1,13 @@
 //! Tests of the cluster file's format and of the plan.
 
-use overlay_core::cluster::identity::Role;
+use overlay_api::node::NodeStatus;
+use overlay_cluster::identity::Role;
+use overlay_daemon::api::testing::{node, service};
 use overlay_protocols::cluster_file::parse;
 use proptest::prelude::*;
 use serde_json::json;
 
 use super::plan::{Cluster, Request, plan};
-use crate::{
-    api::node::NodeStatus,
-    daemon::api::testing::{node, service},
-};
 
 const POLICY: &str = "apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: db}";
 
@@ -107,7 +105,7 @@ fn cluster_file_replaces_labels_and_resets_omitted_service_fields() {
 
 #[test]
 fn cluster_file_sets_the_site_preference_of_new_and_existing_services() {
-    use overlay_core::service::row::Preference;
+    use overlay_service::row::Preference;
 
     let text = "services: [{name: api, network: my-net, prefer: site}, \
         {name: web, network: my-net, ports: ['80:8080'], published: ['8000:80'], prefer: site}]";

@@ -4,11 +4,11 @@ use std::net::IpAddr;
 
 use anyhow::anyhow;
 use ipnet::IpNet;
-use overlay_core::{cluster::names::NetworkName, network::rules::Rule};
+use overlay_api::network::NetworkCreate;
+use overlay_cluster::{names::NetworkName, network::rules::Rule};
 use overlay_protocols::network_request::{build_subnet_specs, parse_options, validate_request};
 
 use super::{CliError, Context, Outcome, values};
-use crate::api::network::NetworkCreate;
 
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
@@ -189,10 +189,10 @@ pub async fn run(context: &mut Context, arguments: Arguments) -> Result<Outcome,
 #[cfg(test)]
 mod tests {
     use clap::Parser as _;
+    use overlay_api::network::SubnetSpec;
     use overlay_ebpf::abi::Vni;
 
     use super::*;
-    use crate::api::network::SubnetSpec;
 
     #[derive(Debug, clap::Parser)]
     struct Create {

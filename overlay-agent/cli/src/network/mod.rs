@@ -6,6 +6,12 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use clap::Subcommand;
+use overlay_api::{
+    Code, Time,
+    client::ClientError,
+    endpoint::{Endpoint, EndpointQuery, Netns},
+    network::{NetworkDetail, NetworkUpdate, PruneRequest},
+};
 
 use super::{
     CliError, Context, Format, Outcome,
@@ -13,12 +19,6 @@ use super::{
     filter_keys, human,
     listing::{self, Filters, ListOptions, format_labels, join_with_commas, to_json},
     table, values,
-};
-use crate::api::{
-    Code, Time,
-    client::ClientError,
-    endpoint::{Endpoint, EndpointQuery, Netns},
-    network::{NetworkDetail, NetworkUpdate, PruneRequest},
 };
 
 #[derive(Debug, Subcommand)]
@@ -226,7 +226,7 @@ async fn inspect(context: &mut Context, arguments: &InspectArguments) -> Result<
     let text = match arguments.format {
         Format::Json => to_json(&networks)?,
         Format::Table => {
-            let now = crate::clock::now();
+            let now = overlay_program::clock::now();
             let texts: Vec<String> = networks
                 .iter()
                 .map(|detail| render_network(detail, now))

@@ -1,15 +1,15 @@
 //! `overlay policy explain`: shows whether the policies allow a connection, and why.
 
 use clap::builder::NonEmptyStringValueParser;
-use overlay_core::text::visible::escape_line;
+use overlay_api::policy::{
+    ExplainProtocol, ExplainQuery, ExplainedEnd, ExplainedPairs, Explanation,
+};
+use overlay_primitives::text::visible::escape_line;
 use overlay_protocols::{name_list, policy_report::decision::describe_side};
 
 use super::{
     super::{CliError, Context, Outcome, listing::to_json},
     OutputOptions,
-};
-use crate::api::policy::{
-    ExplainProtocol, ExplainQuery, ExplainedEnd, ExplainedPairs, Explanation,
 };
 
 /// Maximum number of ends or policies that one line lists.

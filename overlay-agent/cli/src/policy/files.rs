@@ -7,14 +7,12 @@ use std::{
 };
 
 use anyhow::{Context as _, anyhow, ensure};
-use overlay_core::text::encoding;
+use overlay_api::policy::PolicyFile;
+use overlay_primitives::text::encoding;
+use overlay_program::text_file::{self, FileSpec};
 use overlay_protocols::policy::MAX_FILE_BYTES;
 
 use super::super::Terminal;
-use crate::{
-    api::policy::PolicyFile,
-    text_file::{self, FileSpec},
-};
 
 const POLICY_FILE: FileSpec = FileSpec {
     name: "policy file",

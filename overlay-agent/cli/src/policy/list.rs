@@ -1,7 +1,8 @@
 //! `overlay policy ls` and `overlay policy inspect`.
 
 use anyhow::anyhow;
-use overlay_core::text::visible::escape_line;
+use overlay_api::policy::{PolicyDetail, PolicyMode, PolicyQuery, PolicySource};
+use overlay_primitives::text::visible::escape_line;
 use overlay_protocols::policy_report::split_name;
 
 use super::super::{
@@ -9,7 +10,6 @@ use super::super::{
     listing::{ListOptions, join_with_commas, to_json},
     table::or_dash,
 };
-use crate::api::policy::{PolicyDetail, PolicyMode, PolicyQuery, PolicySource};
 
 #[derive(Debug, clap::Args)]
 pub struct LsArguments {

@@ -10,11 +10,11 @@ use std::path::PathBuf;
 
 use anyhow::anyhow;
 use clap::{ArgGroup, Subcommand};
-use overlay_core::text::visible::escape_line;
+use overlay_api::policy::{PolicyApply, PolicyChanges, PolicyRemove};
+use overlay_primitives::text::visible::escape_line;
 use overlay_protocols::policy::parse_file;
 
 use super::{CliError, Context, Format, Outcome, listing::to_json};
-use crate::api::policy::{PolicyApply, PolicyChanges, PolicyRemove};
 
 #[derive(Debug, Subcommand)]
 pub enum PolicyCommand {

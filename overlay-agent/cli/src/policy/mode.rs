@@ -1,12 +1,12 @@
 //! `overlay policy mode`: sets and lists the modes in which policies are applied.
 
 use clap::ValueEnum;
+use overlay_api::policy::{PolicyMode, PolicyModeEntry, PolicyModeScope, PolicyModeUpdate};
 
 use super::{
     super::{CliError, Context, Outcome, listing::to_json, table},
     OutputOptions,
 };
-use crate::api::policy::{PolicyMode, PolicyModeEntry, PolicyModeScope, PolicyModeUpdate};
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum Mode {

@@ -2,24 +2,22 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use overlay_core::{
-    policy::{
-        PolicyId, PolicySource,
-        row::encode_policy,
-        suggest::{ObservedConnection, Suggestion, suggest, unselectable_note},
-    },
-    text::visible::escape_line,
-};
-use overlay_protocols::{policy::to_yaml, policy_report::observed::Observations};
-use tokio::time::{Instant, sleep_until};
-
-use super::super::{CliError, Context, Outcome, status::STATUS_TIMEOUT, values};
-use crate::api::{
+use overlay_api::{
     client::{ApiClient, ClientError},
     flow::FlowFilters,
     policy::IdentityQuery,
     status::{Problem, Severity},
 };
+use overlay_policy::{
+    PolicyId, PolicySource,
+    row::encode_policy,
+    suggest::{ObservedConnection, Suggestion, suggest, unselectable_note},
+};
+use overlay_primitives::text::visible::escape_line;
+use overlay_protocols::{policy::to_yaml, policy_report::observed::Observations};
+use tokio::time::{Instant, sleep_until};
+
+use super::super::{CliError, Context, Outcome, status::STATUS_TIMEOUT, values};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of addresses in one request, which keeps its body within the API's limit.
@@ -159,7 +157,7 @@ fn render(suggestion: &Suggestion) -> String {
 
 #[cfg(test)]
 mod tests {
-    use overlay_core::policy::{Identity, suggest::ObservedEnd};
+    use overlay_policy::{Identity, suggest::ObservedEnd};
 
     use super::*;
 

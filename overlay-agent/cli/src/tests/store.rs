@@ -1,9 +1,9 @@
 //! Tests of `overlay store`, and of the etcd options of `init` and `restore`.
 
+use overlay_daemon::api::testing::CLUSTER_KEY;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::daemon::api::testing::CLUSTER_KEY;
 
 async fn run_json(running: &TestApiServer, line: &str) -> Value {
     let out = run_ok(running, &format!("{line} --format json")).await;

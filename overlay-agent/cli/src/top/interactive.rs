@@ -3,6 +3,7 @@
 use std::{io, pin::pin, thread};
 
 use futures_util::{StreamExt as _, stream};
+use overlay_api::{client::ApiClient, overview::Overview};
 use ratatui::{
     Terminal,
     backend::CrosstermBackend,
@@ -19,10 +20,7 @@ use tokio::{
 };
 
 use super::{REFRESH_INTERVAL, query, screen, view::View};
-use crate::{
-    api::{client::ApiClient, overview::Overview},
-    cli::stop::ExitSignals,
-};
+use crate::stop::ExitSignals;
 
 /// Keeps the terminal in raw mode and on its alternate screen until it is dropped.
 struct FullScreen;

@@ -14,11 +14,11 @@ use std::{
     time::Duration,
 };
 
+use overlay_api::overview::{Overview, OverviewQuery};
 use tokio::time::{Instant, sleep_until};
 
 use self::snapshot::TopSnapshot;
 use super::{CliError, Context, Format, Outcome, history, listing::to_json, status};
-use crate::api::overview::{Overview, OverviewQuery};
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 

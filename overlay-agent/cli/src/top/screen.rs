@@ -1,6 +1,7 @@
 //! Draws `overlay top` into a terminal of any size, and states what does not fit.
 
-use overlay_core::text::visible::escape_line;
+use overlay_api::overview::Overview;
+use overlay_primitives::text::visible::escape_line;
 use ratatui::{
     Frame,
     layout::{Constraint, Layout},
@@ -13,10 +14,7 @@ use super::{
     snapshot::{CONTAINER_HEADERS, HOST_HEADERS, TopSnapshot, container_row, host_rows},
     view::View,
 };
-use crate::{
-    api::overview::Overview,
-    cli::{cluster_status, human},
-};
+use crate::{cluster_status, human};
 
 const COLUMN_GAP: usize = 2;
 /// Columns of names are not shortened below this width.

@@ -2,17 +2,15 @@
 
 use std::cmp::Reverse;
 
-use overlay_core::text::visible;
+use overlay_api::{
+    Time,
+    overview::{ContainerTraffic, Load, Overview, Partner},
+    status::Problem,
+};
+use overlay_primitives::text::visible;
 use serde::Serialize;
 
-use crate::{
-    api::{
-        Time,
-        overview::{ContainerTraffic, Load, Overview, Partner},
-        status::Problem,
-    },
-    cli::{causes::find_causes, cluster_status, human, listing::join_with_commas, table},
-};
+use crate::{causes::find_causes, cluster_status, human, listing::join_with_commas, table};
 
 /// Maximum number of entries in a container's list of the endpoints and addresses with which it
 /// exchanges traffic.

@@ -10,20 +10,19 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use overlay_api::SOCKET_NAME;
+use overlay_kernel::{bpf::DEFAULT_PIN_ROOT, host::Directories, removal};
+use overlay_program::{
+    caller::AccessPolicy,
+    config::{self, Config},
+    plugin::{self, installed},
+    socket::{Socket, SocketError},
+};
+use overlay_protocols::docker::DRIVER;
+use overlay_storage::{DEFAULT_RUN_DIR, DEFAULT_STATE_DIR, purge};
 
 use self::host_root::HostRoot;
 use super::{CliError, Outcome, report, stop::StopSignal, terminal::Terminal};
-use crate::{
-    api::SOCKET_NAME,
-    daemon::{
-        api::{AccessPolicy, Socket, SocketError},
-        config::{self, Config},
-        docker::DRIVER,
-    },
-    kernel::{bpf::DEFAULT_PIN_ROOT, host::Directories, removal},
-    plugin::{self, installed},
-    state::{DEFAULT_RUN_DIR, DEFAULT_STATE_DIR, purge},
-};
 
 /// The plugin directories of most runtimes, of Debian's runtimes, and of current and older k3s.
 const BIN_DIRS: [&str; 5] = [
@@ -152,7 +151,7 @@ fn choose_paths(
         true => configured,
         false => option,
     };
-    let configured = config::directories(config);
+    let configured = Directories::from(config);
     let socket = socket.unwrap_or_else(|| {
         let default = Path::new(DEFAULT_RUN_DIR).join(SOCKET_NAME);
         choose(

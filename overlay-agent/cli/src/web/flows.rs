@@ -2,15 +2,15 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
-use serde::Serialize;
-
-use super::workload::Membership;
-use crate::api::{
+use overlay_api::{
     client::{ApiClient, ClientError},
     flow::{Flow, FlowFilters, Flows},
     policy::IdentityQuery,
     status::Problem,
 };
+use serde::Serialize;
+
+use super::workload::Membership;
 
 /// Maximum number of flows in a response, which bounds the work of the browser and the lookups.
 const MAX_FLOWS: usize = 5000;

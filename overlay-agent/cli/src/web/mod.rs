@@ -8,11 +8,11 @@ mod workload;
 use std::{io, net::Ipv4Addr, sync::Arc};
 
 use anyhow::anyhow;
+use overlay_program::http_server;
 use tokio::net::TcpListener;
 
 use self::site::WebUi;
 use super::{CliError, Context, Outcome, status};
-use crate::http_server;
 
 #[derive(Debug, clap::Args)]
 pub struct Arguments {

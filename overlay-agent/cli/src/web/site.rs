@@ -4,21 +4,19 @@
 use std::{sync::Arc, time::Duration};
 
 use hyper::{Method, Request, StatusCode, header};
+use overlay_api::{
+    client::{ApiClient, ClientError},
+    endpoint::EndpointQuery,
+    history::HistoryQuery,
+    overview::{Overview, OverviewQuery},
+};
+use overlay_program::http_server::{HttpResponse, error_response, method_not_allowed, response};
 use serde::Serialize;
 use subtle::ConstantTimeEq as _;
 use zeroize::Zeroizing;
 
 use super::flows;
-use crate::{
-    api::{
-        client::{ApiClient, ClientError},
-        endpoint::EndpointQuery,
-        history::HistoryQuery,
-        overview::{Overview, OverviewQuery},
-    },
-    cli::causes::{Cause, find_causes},
-    http_server::{HttpResponse, error_response, method_not_allowed, response},
-};
+use crate::causes::{Cause, find_causes};
 
 const JAVASCRIPT_MEDIA_TYPE: &str = "text/javascript; charset=utf-8";
 

@@ -1,7 +1,7 @@
 //! Derives a container's project and workload from its name and labels, so that the dependency
 //! graph can group replicas.
 
-use overlay_core::policy::{
+use overlay_policy::{
     Identity,
     identity::{DEFAULT_NAMESPACE, is_hashed},
 };

@@ -9,7 +9,7 @@ use rand::CryptoRng;
 use serde::{Deserialize, Serialize};
 use x25519_dalek::StaticSecret;
 
-use crate::cluster::id::{EpochName, Generation};
+use crate::id::{EpochName, Generation};
 
 /// An X25519 public key: the 32-byte u-coordinate in little-endian order (RFC 7748 section 5).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

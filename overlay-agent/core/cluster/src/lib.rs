@@ -3,15 +3,19 @@
 
 pub mod checkpoint;
 pub mod ephemeral;
-pub mod gossip;
 pub mod id;
 pub mod identity;
+pub mod key;
 pub mod log;
 pub mod member;
 mod member_index;
 pub mod member_list;
 pub mod names;
+pub mod network;
+pub mod replicated;
 pub mod rows;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
 
 /// The default port on which an agent listens for other nodes: TCP for control connections and UDP
 /// for gossip.

@@ -10,18 +10,19 @@ use ed25519_dalek::VerifyingKey;
 use overlay_ebpf::abi::PeerIndex;
 use serde::{Deserialize, Serialize};
 
-pub use crate::cluster::identity::Role;
-use crate::{
+pub use crate::identity::Role;
+use overlay_primitives::{
     address::{
         family::host_prefix,
         subnet::{SpecialUse, special_use},
     },
-    cluster::{
-        id::NodeId,
-        names::{Labels, NodeName, SoftwareVersion},
-    },
     diagnostic::REMEDY,
     time::Timestamp,
+};
+
+use crate::{
+    id::NodeId,
+    names::{Labels, NodeName, SoftwareVersion},
 };
 
 /// Whether a node accepts new endpoints.

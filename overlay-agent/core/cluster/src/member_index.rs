@@ -2,8 +2,9 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use overlay_primitives::shared_map::{SharedMap, SharedSet};
+
 use super::{id::NodeId, member::ClusterMember, names::NodeName};
-use crate::shared_map::{SharedMap, SharedSet};
 
 /// A value that belongs to at most one member.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

@@ -12,15 +12,12 @@ use super::{
     member::{Availability, ClusterMember, Contact, ContactError, MemberKey, Presence, Role},
     member_index::{MemberIndex, UniqueValue},
 };
-pub use crate::cluster::identity::revocation::MemberStatus;
+pub use crate::identity::revocation::MemberStatus;
+use overlay_primitives::{diagnostic::REMEDY, shared_map::SharedMap, time::Timestamp};
+
 use crate::{
-    cluster::{
-        id::NodeId,
-        names::{Labels, NodeName},
-    },
-    diagnostic::REMEDY,
-    shared_map::SharedMap,
-    time::Timestamp,
+    id::NodeId,
+    names::{Labels, NodeName},
 };
 
 /// The reason why a lookup or change of the member list failed.

@@ -6,9 +6,8 @@
 
 use std::{collections::BTreeMap, fmt};
 
+use overlay_primitives::{diagnostic::REMEDY, text::visible::is_control};
 use serde::{Deserialize, Serialize};
-
-use crate::{diagnostic::REMEDY, text::visible::is_control};
 
 /// The reason why a name, label or version string is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -5,28 +5,27 @@ use std::{collections::BTreeMap, net::IpAddr, sync::OnceLock};
 use ed25519_dalek::SigningKey;
 use ipnet::IpNet;
 use overlay_ebpf::abi::{PeerIndex, Vni};
-use rand::{SeedableRng as _, rngs::StdRng};
-
-use crate::{
+use overlay_primitives::{
     address::{
         family::Family,
         subnet::{Subnet, SubnetRequest},
     },
-    cluster::{
-        id::{ClusterId, EpochName, NodeId},
-        identity::{
-            authority::{Authority, Validity},
-            trust::TrustBundle,
-        },
-        log::settings::ClusterSettings,
-        member::{Availability, Contact, MemberKey, Role, Vteps},
-        names::{Labels, NetworkName, NodeName, SoftwareVersion},
+    time::Timestamp,
+};
+use rand::{SeedableRng as _, rngs::StdRng};
+
+use crate::{
+    id::{ClusterId, EpochName, NodeId},
+    identity::{
+        authority::{Authority, Validity},
+        trust::TrustBundle,
     },
     key::epochs::{RotationPhase, RotationPolicy},
+    log::settings::ClusterSettings,
+    member::{Availability, Contact, MemberKey, Role, Vteps},
+    names::{Labels, NetworkName, NodeName, SoftwareVersion},
     network::networks::ClusterNetwork,
-    policy::{Identity, LabelSet, NamedPort, PolicyProtocol},
     replicated::view::{ClusterView, EpochsView, ViewPeer, ViewVersion},
-    time::Timestamp,
 };
 
 pub const CLUSTER: ClusterId = ClusterId::from_bytes([7; 16]);
@@ -153,38 +152,4 @@ pub fn leases(n: u8) -> BTreeMap<Vni, Vec<IpNet>> {
     [BLUE, GREEN]
         .map(|number| (vni(number), vec![IpNet::new_assert(ip(number, n, 0), 24)]))
         .into()
-}
-
-/// Returns labels like those of the pod `name` of a Kubernetes Deployment, without the labels of its
-/// namespace.
-pub fn pod_labels(name: &str) -> BTreeMap<String, String> {
-    let container = "c".repeat(64);
-    let labels = [
-        ("app.kubernetes.io/instance", "shop-frontend"),
-        ("app.kubernetes.io/name", "frontend"),
-        ("cni.configuration", "pods"),
-        ("cni.container", container.as_str()),
-        ("kubernetes:namespace", "production"),
-        ("kubernetes:pod", name),
-        ("pod-template-hash", "7d4b9c8f6d"),
-    ];
-    BTreeMap::from(labels.map(|(key, value)| (key.to_owned(), value.to_owned())))
-}
-
-/// Returns the identity that a node publishes for an endpoint with these labels. A pod has only its
-/// own labels, and one named port.
-pub fn identity_for(labels: &Labels) -> Identity {
-    let Some(namespace) = labels.get("kubernetes:namespace") else {
-        return Identity::from_labels(labels.iter());
-    };
-    let own = (labels.iter()).filter(|(key, _)| !key.contains(':') && !key.starts_with("cni."));
-    Identity {
-        namespace: namespace.into(),
-        labels: LabelSet::new(own),
-        ports: vec![NamedPort {
-            name: "http".into(),
-            protocol: PolicyProtocol::Tcp,
-            port: 8080,
-        }],
-    }
 }

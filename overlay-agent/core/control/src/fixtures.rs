@@ -1,40 +1,38 @@
 //! Test fixtures for the control protocol: a cluster with a CA, join tokens and cluster state.
 
-use rand::{SeedableRng as _, rngs::StdRng};
-
-use super::{
-    handler::{Caller, ControlHandler},
-    join::{JoinParams, token_hash},
-};
-use crate::{
-    cluster::{
-        id::{ClusterId, EpochName, NodeId},
-        identity::{
-            Role,
-            authority::{Authority, Validity},
-            csr::CertificateRequest,
-            node_key::NodeKey,
-            token::JoinToken,
-            trust::TrustBundle,
-        },
-        log::{
-            settings::ClusterSettings,
-            tokens::{Token, Tokens},
-        },
-        member::MemberKey,
-        member_list::JoinCandidate,
-        names::NodeName,
+use overlay_cluster::{
+    id::{ClusterId, EpochName, NodeId},
+    identity::{
+        Role,
+        authority::{Authority, Validity},
+        csr::CertificateRequest,
+        node_key::NodeKey,
+        token::JoinToken,
+        trust::TrustBundle,
     },
     key::{
         epochs::{NewEpoch, RotationPolicy},
         schedule::EpochSecrets,
     },
+    log::{
+        settings::ClusterSettings,
+        tokens::{Token, Tokens},
+    },
+    member::MemberKey,
+    member_list::JoinCandidate,
+    names::NodeName,
     replicated::{
         command::{Command, CommandOutcome, Genesis},
         fixtures::{contact, now},
         state::{ClusterState, LogState},
     },
-    time::Timestamp,
+};
+use overlay_primitives::time::Timestamp;
+use rand::{SeedableRng as _, rngs::StdRng};
+
+use super::{
+    handler::{Caller, ControlHandler},
+    join::{JoinParams, token_hash},
 };
 
 pub(super) const CLUSTER: ClusterId = ClusterId::from_bytes([7; 16]);
@@ -59,7 +57,7 @@ pub(super) fn request(n: u8) -> Vec<u8> {
 pub(super) fn applicant(n: u8) -> JoinCandidate {
     JoinCandidate {
         key: MemberKey::new(key(n).public().to_bytes()).expect("a key"),
-        ..crate::replicated::fixtures::applicant(n)
+        ..overlay_cluster::replicated::fixtures::applicant(n)
     }
 }
 

@@ -5,16 +5,16 @@
 
 use std::collections::BTreeMap;
 
+use overlay_cluster::{
+    id::NodeId,
+    replicated::view::{ClusterView, Leases, ViewPeer},
+};
+use overlay_primitives::shared_map::SharedMap;
 use serde::Serialize;
 
 use super::{
     join::{JoinGrant, JoinResponse},
     message::ControlMessage as _,
-};
-use crate::{
-    cluster::id::NodeId,
-    replicated::view::{ClusterView, Leases, ViewPeer},
-    shared_map::SharedMap,
 };
 
 /// The position of [`JoinResponse::Joined`] among the variants.
@@ -104,12 +104,14 @@ impl<V: Serialize + PartialEq> EncodedTable<V> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::{
-        cluster::{identity::Role, member::Availability},
-        control::message,
-        node::plan::testing::{self, id},
+    use overlay_cluster::{
+        identity::Role,
+        member::Availability,
+        testing::{self, id},
     };
+
+    use super::*;
+    use crate::message;
 
     #[test]
     fn successive_grants_have_the_ordinary_encoding() {

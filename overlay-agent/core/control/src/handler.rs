@@ -5,30 +5,20 @@
 //! the calling code proposes the command, and then calls the handler again with the new state.
 
 use ed25519_dalek::VerifyingKey;
-
-use super::{
-    join::{JoinAdmissionError, JoinGrant, JoinParams, token_hash},
-    member::{CommandProposalError, MemberRequest, MemberRequestError, MemberResponse},
-    permission::check_permission,
-    renew::{CertificateRenewalError, RenewedCertificate},
-    secrets::SecretsResponse,
-};
-use crate::{
-    cluster::{
-        id::{EpochName, NodeId},
-        identity::{
-            Role,
-            certificate::{CLOCK_TOLERANCE, CertificateIdentity},
-            csr::CertificateRequest,
-            trust::TrustBundle,
-        },
-        member::{ClusterMember, MemberKey},
-        member_list::{JoinCandidate, MemberListError},
+use overlay_cluster::{
+    id::{EpochName, NodeId},
+    identity::{
+        Role,
+        certificate::{CLOCK_TOLERANCE, CertificateIdentity},
+        csr::CertificateRequest,
+        trust::TrustBundle,
     },
     key::{
         epochs::EpochError,
         rotation::{Acknowledgement, RotationDigest},
     },
+    member::{ClusterMember, MemberKey},
+    member_list::{JoinCandidate, MemberListError},
     network::blocks::AddressReleaseRequest,
     replicated::{
         command::Command,
@@ -38,7 +28,15 @@ use crate::{
         store,
         view::{ViewUpdate, ViewVersion},
     },
-    time::Timestamp,
+};
+use overlay_primitives::time::Timestamp;
+
+use super::{
+    join::{JoinAdmissionError, JoinGrant, JoinParams, token_hash},
+    member::{CommandProposalError, MemberRequest, MemberRequestError, MemberResponse},
+    permission::check_permission,
+    renew::{CertificateRenewalError, RenewedCertificate},
+    secrets::SecretsResponse,
 };
 
 /// The sender of a request, as identified by its certificate. Its effective role is the lower of
@@ -193,7 +191,7 @@ impl<'a> ControlHandler<'a> {
             Ok(request)
                 if is_separated
                     && *holder != join.name
-                    && crate::traversal::is_supported_by(&join.contact.software) =>
+                    && overlay_paths::traversal::is_supported_by(&join.contact.software) =>
             {
                 self.check_join(&JoinParams {
                     contact: join.contact.to_placeholder(&request.node_id()),

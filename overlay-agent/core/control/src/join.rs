@@ -5,39 +5,36 @@
 
 use std::fmt;
 
-use overlay_ebpf::abi::PeerIndex;
-use serde::{Deserialize, Serialize};
-use zeroize::Zeroizing;
-
-use super::message::ControlMessage;
-use crate::{
-    cluster::{
-        id::ClusterId,
-        identity::{
-            Role,
-            authority::AuthorityError,
-            csr::CertificateRequest,
-            node_key::NodeKey,
-            token::{JoinToken, TokenHash, TokenParseError},
-            trust::{RootDigest, TrustBundle},
-        },
-        log::tokens::JoinTokenError,
-        member::{Contact, ContactError},
-        names::{Labels, NodeName},
+use overlay_cluster::{
+    id::ClusterId,
+    identity::{
+        Role,
+        authority::AuthorityError,
+        csr::CertificateRequest,
+        node_key::NodeKey,
+        token::{JoinToken, TokenHash, TokenParseError},
+        trust::{RootDigest, TrustBundle},
     },
-    diagnostic::REMEDY,
+    log::tokens::JoinTokenError,
+    member::{Contact, ContactError},
+    names::{Labels, NodeName},
     replicated::{
         error::LogCommandError,
         view::{ClusterView, ViewUpdate},
     },
-    time::Timestamp,
 };
+use overlay_ebpf::abi::PeerIndex;
+use overlay_primitives::{diagnostic::REMEDY, time::Timestamp};
+use serde::{Deserialize, Serialize};
+use zeroize::Zeroizing;
+
+use super::message::ControlMessage;
 
 /// The data that a node sends to a manager in order to join the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinParams {
     pub token: JoinToken,
-    /// The DER-encoded certificate request. See [`crate::cluster::identity::csr`].
+    /// The DER-encoded certificate request. See [`overlay_cluster::identity::csr`].
     pub request: Vec<u8>,
     pub name: NodeName,
     /// The node's VTEPs, control address and software version.
@@ -184,7 +181,7 @@ pub enum JoinAdmissionError {
          apart, and the limit is {tolerance} s{REMEDY}synchronise the clocks of both hosts, for \
          example with NTP",
         apart = node.abs_diff(*.manager).as_secs(),
-        tolerance = crate::cluster::identity::certificate::CLOCK_TOLERANCE.as_secs()
+        tolerance = overlay_cluster::identity::certificate::CLOCK_TOLERANCE.as_secs()
     )]
     ClockSkew { node: Timestamp, manager: Timestamp },
     /// The certificate request is invalid.

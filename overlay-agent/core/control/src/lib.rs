@@ -30,7 +30,11 @@ pub mod permission;
 pub mod prepare;
 pub mod raft;
 pub mod renew;
+#[cfg(test)]
+mod replay;
 pub mod secrets;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
 
 #[cfg(test)]
 mod fixtures;

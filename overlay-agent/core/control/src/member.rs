@@ -5,6 +5,24 @@
 
 use std::net::SocketAddr;
 
+use overlay_cluster::{
+    id::{ClusterId, EpochName, NodeId},
+    key::{
+        epochs::EpochError,
+        rotation::{Acknowledgement, RotationDigest},
+    },
+    log::wire,
+    member_list::MemberListError,
+    network::blocks::AddressReleaseRequest,
+    replicated::{
+        command::{Command, CommandOutcome},
+        error::LogCommandError,
+        history::Evidence,
+        view::{ViewUpdate, ViewVersion},
+    },
+};
+use overlay_gossip::anti_entropy;
+use overlay_primitives::diagnostic::{self, REMEDY};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
@@ -14,26 +32,6 @@ use super::{
     permission::PermissionError,
     renew::{CertificateRenewalError, RenewedCertificate},
     secrets::{MAX_EPOCHS, SecretsResponse},
-};
-use crate::{
-    cluster::{
-        gossip::anti_entropy,
-        id::{ClusterId, EpochName, NodeId},
-        log::wire,
-        member_list::MemberListError,
-    },
-    diagnostic::{self, REMEDY},
-    key::{
-        epochs::EpochError,
-        rotation::{Acknowledgement, RotationDigest},
-    },
-    network::blocks::AddressReleaseRequest,
-    replicated::{
-        command::{Command, CommandOutcome},
-        error::LogCommandError,
-        history::Evidence,
-        view::{ViewUpdate, ViewVersion},
-    },
 };
 
 /// A request from one member to another.
@@ -232,3 +230,6 @@ fn leader_hint(leader: &Option<(NodeId, SocketAddr)>) -> String {
         None => "try again in a moment, when a leader has been elected".into(),
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -4,13 +4,10 @@
 //! These two bytes determine the message's maximum length, so a receiver can check the length
 //! before allocating memory.
 
+use overlay_cluster::log::wire::{self, DecodeError};
+use overlay_primitives::diagnostic::REMEDY;
 use serde::{Serialize, de::DeserializeOwned};
 use zeroize::Zeroizing;
-
-use crate::{
-    cluster::log::wire::{self, DecodeError},
-    diagnostic::REMEDY,
-};
 
 /// Length of the version and kind bytes, which [`max_len`] takes as input.
 pub const HEADER_LEN: usize = 2;

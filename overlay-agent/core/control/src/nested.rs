@@ -10,14 +10,14 @@ macro_rules! nested {
                 Deserialize as _, Deserializer, Serialize as _, Serializer, de::Error as _,
             };
 
-            pub(in crate::control) fn serialize<S: Serializer>(
+            pub(crate) fn serialize<S: Serializer>(
                 value: &$type,
                 serializer: S,
             ) -> Result<S::Ok, S::Error> {
                 value.to_bytes().serialize(serializer)
             }
 
-            pub(in crate::control) fn deserialize<'de, D: Deserializer<'de>>(
+            pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
                 deserializer: D,
             ) -> Result<$type, D::Error> {
                 let bytes = Vec::<u8>::deserialize(deserializer)?;
@@ -27,5 +27,8 @@ macro_rules! nested {
     };
 }
 
-nested!(acknowledgement, crate::key::rotation::Acknowledgement);
-nested!(digest, crate::key::rotation::RotationDigest);
+nested!(
+    acknowledgement,
+    overlay_cluster::key::rotation::Acknowledgement
+);
+nested!(digest, overlay_cluster::key::rotation::RotationDigest);

@@ -2,25 +2,22 @@
 
 use std::time::Duration;
 
-use rand::CryptoRng;
-
-use crate::{
-    cluster::{
-        id::ClusterId,
-        identity::{
-            Role,
-            authority::{Authority, AuthorityError, Validity},
-            node_key::NodeKey,
-        },
-        log::{settings::ClusterSettings, tokens::Tokens},
-        member::{Contact, InvalidMemberKey, MemberKey},
-        member_list::JoinCandidate,
-        names::{Labels, NodeName},
+use overlay_cluster::{
+    id::ClusterId,
+    identity::{
+        Role,
+        authority::{Authority, AuthorityError, Validity},
+        node_key::NodeKey,
     },
     key::epochs::{NewEpoch, RotationPolicy},
+    log::{settings::ClusterSettings, tokens::Tokens},
+    member::{Contact, InvalidMemberKey, MemberKey},
+    member_list::JoinCandidate,
+    names::{Labels, NodeName},
     replicated::command::Genesis,
-    time::Timestamp,
 };
+use overlay_primitives::time::Timestamp;
+use rand::CryptoRng;
 
 /// The identity of a new cluster's first manager, and the initial cluster settings.
 #[derive(Debug, Clone)]
@@ -106,20 +103,20 @@ pub fn new_cluster(
 
 #[cfg(test)]
 mod tests {
-    use rand::{SeedableRng as _, rngs::StdRng};
-
-    use super::*;
-    use crate::{
-        cluster::identity::{certificate, revocation, trust::TrustBundle},
-        control::{
-            handler::ControlHandler,
-            join::{JoinParams, JoinRequestError, JoiningNode},
-        },
+    use overlay_cluster::{
+        identity::{certificate, revocation, trust::TrustBundle},
         replicated::{
             command::Command,
             fixtures::{contact, now},
             state::LogState,
         },
+    };
+    use rand::{SeedableRng as _, rngs::StdRng};
+
+    use super::*;
+    use crate::{
+        handler::ControlHandler,
+        join::{JoinParams, JoinRequestError, JoiningNode},
     };
 
     fn rng(seed: u64) -> StdRng {

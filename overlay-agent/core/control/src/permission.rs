@@ -3,14 +3,10 @@
 //! This is the only check of the proposer. The Raft state machine checks only that a command is
 //! valid for the current state.
 
+use overlay_cluster::{id::NodeId, identity::Role, replicated::command::Command};
+use overlay_endpoint::owned;
+use overlay_primitives::diagnostic::REMEDY;
 use serde::{Deserialize, Serialize};
-
-use crate::{
-    cluster::{id::NodeId, identity::Role},
-    diagnostic::REMEDY,
-    endpoint::owned,
-    replicated::command::Command,
-};
 
 /// The reason why a member is not permitted to propose a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
@@ -134,5 +130,33 @@ fn required_permission(command: &Command) -> (CommandKind, PermissionScope) {
             Some(node) => (CommandKind::ChangeAddresses, Own(node)),
             None => (CommandKind::ChangeSettings, Cluster),
         },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use overlay_cluster::network::row::NetworkAttributes;
+    use overlay_endpoint::owned::OwnedSubnetAttributes;
+
+    use super::*;
+
+    #[test]
+    fn worker_may_write_subnet_ownership_grants_only_for_its_own_node() {
+        let [own, other] = [1, 2].map(|byte| NodeId::from_bytes([byte; 16]));
+        let grant = |node| RowKey::new::<OwnedSubnetAttributes>(RowSubject::Node(node), "");
+        let may = |keys: &[RowKey]| {
+            let rows = keys.iter().map(|key| (key.clone(), None)).collect();
+            let write = Command::WriteRows(RowWrite {
+                rows,
+                ..RowWrite::default()
+            });
+            check_permission(own, Role::Worker, &write).is_ok()
+        };
+        assert!(may(&[grant(own)]));
+        assert!(!may(&[]) && !may(&[grant(other)]) && !may(&[grant(own), grant(other)]));
+        assert!(!may(&[
+            grant(own),
+            RowKey::new::<NetworkAttributes>(RowSubject::Node(own), "")
+        ]));
     }
 }

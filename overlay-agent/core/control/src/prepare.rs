@@ -8,22 +8,14 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use ipnet::IpNet;
-use overlay_ebpf::abi::Vni;
-
-use crate::{
-    address::{family::Family, subnet::Subnet},
-    cluster::{
-        id::NodeId,
-        member::{Availability, Contact, Role},
-        rows,
-    },
-    endpoint::{floating, owned, owned_limits::HostNetworks},
+use overlay_cluster::{
+    id::NodeId,
+    member::{Availability, Contact, Role},
     network::{
         blocks::{AddressBlocks, BlockError, has_usable_address},
         floating::floating_addresses,
         networks::{NetworkError, NetworkRequest},
     },
-    policy,
     replicated::{
         command::{Command, CommandOutcome},
         error::LogCommandError,
@@ -31,8 +23,13 @@ use crate::{
         state::ClusterState,
         store,
     },
-    service::{self, index::ServiceIndex},
+    rows,
 };
+use overlay_ebpf::abi::Vni;
+use overlay_endpoint::{floating, owned, owned_limits::HostNetworks};
+use overlay_policy as policy;
+use overlay_primitives::address::{family::Family, subnet::Subnet};
+use overlay_service::{self as service, index::ServiceIndex};
 
 /// The action that the leader must take for a proposed command.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -253,7 +250,7 @@ fn split_block(subnet: &Subnet, parent: IpNet, part: IpNet) -> Vec<IpNet> {
         && let Ok(halves) = rest.subnets(rest.prefix_len() + 1)
     {
         for half in halves {
-            let (first, last) = crate::address::family::bounds(&half);
+            let (first, last) = overlay_primitives::address::family::bounds(&half);
             if half.contains(&part) {
                 rest = half;
             } else if has_usable_address(subnet, first, last) {
@@ -346,5 +343,9 @@ fn check_network_name(log: &ClusterState, request: &NetworkRequest) -> Result<()
     }
 }
 
+#[cfg(test)]
+mod former_manager_tests;
+#[cfg(test)]
+mod policy_tests;
 #[cfg(test)]
 mod tests;

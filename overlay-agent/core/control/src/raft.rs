@@ -7,7 +7,16 @@
 
 use std::fmt;
 
+use overlay_cluster::{
+    id::{ClusterId, NodeId},
+    key::rotation::RotationDigest,
+    replicated::{
+        state::ClusterState,
+        store::message::{self as store, StoreRequest, StoreResponse},
+    },
+};
 use overlay_ebpf::abi::PeerIndex;
+use overlay_primitives::time::Timestamp;
 use serde::{
     Deserialize, Deserializer, Serialize, Serializer,
     de::{self, Visitor},
@@ -15,15 +24,6 @@ use serde::{
 use zeroize::Zeroizing;
 
 use super::{message::ControlMessage, nested};
-use crate::{
-    cluster::id::{ClusterId, NodeId},
-    key::rotation::RotationDigest,
-    replicated::{
-        state::ClusterState,
-        store::message::{self as store, StoreRequest, StoreResponse},
-    },
-    time::Timestamp,
-};
 
 /// Maximum length of a Raft payload in bytes. It is large enough for one command or one snapshot
 /// chunk.
@@ -282,16 +282,16 @@ pub fn check(
 
 #[cfg(test)]
 mod tests {
+    use overlay_cluster::{
+        id::{EpochName, Generation},
+        replicated::{command::Command, fixtures::tokens},
+    };
     use proptest::{collection::vec, prelude::*};
 
     use super::*;
     use crate::{
-        cluster::id::{EpochName, Generation},
-        control::{
-            fixtures::{CLUSTER, ControlFixture, node},
-            message::{self, MessageError},
-        },
-        replicated::{command::Command, fixtures::tokens},
+        fixtures::{CLUSTER, ControlFixture, node},
+        message::{self, MessageError},
     };
 
     fn index(n: u32) -> PeerIndex {

@@ -3,17 +3,15 @@
 //! A node with an expired certificate uses the dedicated renewal service defined here. A node with
 //! a valid certificate sends [`MemberRequest::Renew`](super::member::MemberRequest::Renew) instead.
 
+use overlay_cluster::{
+    id::NodeId,
+    identity::{Role, trust::TrustBundle},
+    member_list::MemberListError,
+};
+use overlay_primitives::diagnostic::REMEDY;
 use serde::{Deserialize, Serialize};
 
 use super::message::ControlMessage;
-use crate::{
-    cluster::{
-        id::NodeId,
-        identity::{Role, trust::TrustBundle},
-        member_list::MemberListError,
-    },
-    diagnostic::REMEDY,
-};
 
 /// The request of a member whose certificate has already expired.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -3,22 +3,20 @@
 
 #![allow(clippy::disallowed_methods, reason = "logs are files")]
 
+use overlay_cluster::replicated::{
+    command::Command,
+    fixtures::{initial_state, now},
+    state::LogState,
+    tests::{command, steps},
+};
+use overlay_primitives::time::Timestamp;
 use proptest::{
     strategy::{Strategy as _, ValueTree as _},
     test_runner::TestRunner,
 };
 use sha2::{Digest as _, Sha256};
 
-use super::{
-    command::Command,
-    fixtures::{initial_state, now},
-    state::LogState,
-    tests::{command, steps},
-};
-use crate::{
-    control::prepare::{PreparedCommand, prepare},
-    time::Timestamp,
-};
+use crate::prepare::{PreparedCommand, prepare};
 
 /// A log entry: the command's time in milliseconds, the encoded command, and a hash prefix of the
 /// resulting state.
@@ -65,7 +63,11 @@ fn write_log() {
         let _outcome = state.apply(at, command);
         log.push((at.as_millis(), bytes, state_hash(state)));
     };
-    record(&mut state, now(0), super::fixtures::genesis());
+    record(
+        &mut state,
+        now(0),
+        overlay_cluster::replicated::fixtures::genesis(),
+    );
     assert_eq!(state, initial_state());
     let mut seconds = 0_i64;
     let mut fresh = 10;

@@ -2,16 +2,15 @@
 
 use std::fmt;
 
-use serde::{Deserialize, Serialize};
-
-use crate::{
-    cluster::id::EpochName,
-    diagnostic::REMEDY,
+use overlay_cluster::{
+    id::EpochName,
     key::{
         rotation::LogView,
         schedule::{EpochSecrets, SecretsMismatchError},
     },
 };
+use overlay_primitives::diagnostic::REMEDY;
+use serde::{Deserialize, Serialize};
 
 /// Maximum number of epochs in one request. It equals the number of epochs that can be live
 /// simultaneously.

@@ -2,27 +2,25 @@
 
 use std::time::Duration;
 
-use overlay_core::{
-    cluster::{
-        id::NodeId,
-        identity::{authority::Validity, node_key::NodeKey},
-        log::{
-            settings::ClusterSettings,
-            tokens::{Token, TokenSecret, Tokens},
-        },
-        member::{Contact, MemberKey, Role},
-        member_list::JoinCandidate,
-        names::{Labels, NodeName, SoftwareVersion},
-    },
-    control::new_cluster::{FirstManager, new_cluster},
+use overlay_cluster::{
+    id::NodeId,
+    identity::{authority::Validity, node_key::NodeKey},
     key::epochs::RotationPolicy,
+    log::{
+        settings::ClusterSettings,
+        tokens::{Token, TokenSecret, Tokens},
+    },
+    member::{Contact, MemberKey, Role},
+    member_list::JoinCandidate,
+    names::{Labels, NodeName, SoftwareVersion},
     replicated::{
         command::{Command, CommandOutcome},
         state::LogState,
         view::{ClusterView, ViewUpdate},
     },
-    time::Timestamp,
 };
+use overlay_control::new_cluster::{FirstManager, new_cluster};
+use overlay_primitives::time::Timestamp;
 use rand::{SeedableRng as _, rngs::StdRng};
 
 pub const NOW: Timestamp = Timestamp::from_secs(1_800_000_000);

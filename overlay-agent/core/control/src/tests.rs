@@ -1,6 +1,25 @@
 //! Tests of the control request handler and of the encoding of control messages.
 
+use overlay_cluster::{
+    id::{ClusterId, EpochName, Generation, NodeId},
+    identity::{Role, certificate, token::JoinToken, trust::RootDigest},
+    key::{
+        epochs::RotationReason,
+        rotation::{Acknowledgement, RotationDigest},
+    },
+    log::tokens::JoinTokenError,
+    member_list::MemberListError,
+    names::NodeName,
+    network::blocks::AddressReleaseRequest,
+    replicated::{
+        command::{Command, CommandOutcome},
+        error::LogCommandError,
+        fixtures::{contact, now},
+        view::ViewUpdate,
+    },
+};
 use overlay_ebpf::abi::Vni;
+use overlay_primitives::address::family::Family;
 use proptest::prelude::*;
 
 use super::{
@@ -14,27 +33,6 @@ use super::{
     permission::PermissionError,
     renew::{CertificateRenewalError, RenewRequest, RenewResponse},
     secrets::SecretsResponseError,
-};
-use crate::{
-    address::family::Family,
-    cluster::{
-        id::{ClusterId, EpochName, Generation, NodeId},
-        identity::{Role, certificate, token::JoinToken, trust::RootDigest},
-        log::tokens::JoinTokenError,
-        member_list::MemberListError,
-        names::NodeName,
-    },
-    key::{
-        epochs::RotationReason,
-        rotation::{Acknowledgement, RotationDigest},
-    },
-    network::blocks::AddressReleaseRequest,
-    replicated::{
-        command::{Command, CommandOutcome},
-        error::LogCommandError,
-        fixtures::{contact, now},
-        view::ViewUpdate,
-    },
 };
 
 fn join_error(fixture: &ControlFixture, join: &JoinParams) -> JoinAdmissionError {
@@ -171,7 +169,7 @@ fn join_cannot_change_a_members_role() {
 fn evicted_node_cannot_rejoin() {
     let mut fixture = ControlFixture::new();
     fixture.admit(2, &fixture.worker_token.clone());
-    let tokens = crate::replicated::fixtures::tokens(40);
+    let tokens = overlay_cluster::replicated::fixtures::tokens(40);
     fixture.apply(Command::Evict {
         node: node(2),
         tokens,
@@ -184,7 +182,7 @@ fn evicted_node_cannot_rejoin() {
     );
     let root = fixture.authority.root().digest();
     let fresh = JoinToken::generate(Role::Worker, root, &mut rng(77));
-    let token = crate::cluster::log::tokens::Token {
+    let token = overlay_cluster::log::tokens::Token {
         secret: fresh.secret.clone(),
         expires: None,
     };
@@ -459,7 +457,7 @@ fn only_members_get_secrets_and_only_of_live_epochs() {
     ));
 
     // An evicted node must not get any secrets.
-    let tokens = crate::replicated::fixtures::tokens(40);
+    let tokens = overlay_cluster::replicated::fixtures::tokens(40);
     fixture.apply(Command::Evict {
         node: node(2),
         tokens,
@@ -483,7 +481,7 @@ fn only_members_get_secrets_and_only_of_live_epochs() {
 #[test]
 fn mismatched_or_duplicate_secrets_are_rejected() {
     let (first, second) = (epoch(1), epoch(2));
-    let secrets = |epoch: &crate::key::epochs::NewEpoch| epoch.secrets.clone();
+    let secrets = |epoch: &overlay_cluster::key::epochs::NewEpoch| epoch.secrets.clone();
     let swapped = super::secrets::SecretsResponse(vec![(first.name, secrets(&second))]);
     assert!(matches!(
         swapped.into_verified(&[first.name]),
@@ -550,7 +548,7 @@ fn workers_propose_only_for_themselves_and_restore_is_local_only() {
     assert_eq!(check_permission(node(3), Role::Manager, &own), Ok(()));
     let restore = Command::Restore {
         next: epoch(2),
-        tokens: crate::replicated::fixtures::tokens(9),
+        tokens: overlay_cluster::replicated::fixtures::tokens(9),
     };
     for role in Role::ALL {
         assert!(matches!(
@@ -558,7 +556,7 @@ fn workers_propose_only_for_themselves_and_restore_is_local_only() {
             Err(PermissionError::LocalOnly { .. })
         ));
     }
-    let tokens = crate::replicated::fixtures::tokens(9);
+    let tokens = overlay_cluster::replicated::fixtures::tokens(9);
     for command in [
         Command::SetRole {
             node: node(2),
@@ -568,7 +566,10 @@ fn workers_propose_only_for_themselves_and_restore_is_local_only() {
             node: node(2),
             labels: Default::default(),
         },
-        Command::CreateNetwork(crate::replicated::fixtures::network("a", "10.0.0.0/24")),
+        Command::CreateNetwork(overlay_cluster::replicated::fixtures::network(
+            "a",
+            "10.0.0.0/24",
+        )),
         Command::RotateToken {
             role: Role::Manager,
             token: tokens.manager.clone(),

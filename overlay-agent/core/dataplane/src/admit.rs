@@ -10,6 +10,7 @@
 //! An SA that is already in the kernel is never modified, even if the desired state differs.
 
 use overlay_ebpf::abi::{self, PeerIndex};
+use overlay_primitives::{diagnostic::ProblemCode, shared_map::SharedSet};
 
 use super::{
     compile::{Compiled, TX_CLOSED},
@@ -18,7 +19,6 @@ use super::{
     objects::{Objects, PolicyAction, StateKey, StateMode, XfrmState, policies_between},
     problem::{Problem, ProblemSubject, REMEDY_NEW_SLOT, REMEDY_OR_CLEAR},
 };
-use crate::{diagnostic::ProblemCode, shared_map::SharedSet};
 
 /// Removes the SAs that are unsafe to install from `compiled`, and reports a problem for each of
 /// them. Encrypted traffic to a peer is blocked if it would use a removed SA. `used` holds the ID

@@ -6,8 +6,9 @@
 
 use std::{ops::BitOrAssign, time::Duration};
 
+use overlay_primitives::shared_map::SharedMap;
+
 use super::{objects::Objects, reconcile::KernelSnapshot, step::Step};
-use crate::shared_map::SharedMap;
 
 /// A cluster with more peers or more map entries than this is large.
 const MAX_SMALL_PEERS: usize = 64;
@@ -258,7 +259,7 @@ impl AuditScheduler {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::dataplane::{
+    use crate::{
         compile::compile,
         testing::{example, underlay_state},
     };

@@ -71,7 +71,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::dataplane::{
+    use crate::{
         compile::compile,
         diff::diff,
         guard::step_block_reason,

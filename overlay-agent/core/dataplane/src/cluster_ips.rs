@@ -8,9 +8,8 @@ use std::{
 };
 
 use overlay_ebpf::packet::ip_protocol;
+use overlay_primitives::address::{port::Protocol, service_port::ServicePort};
 use serde::{Deserialize, Serialize};
-
-use crate::address::{port::Protocol, service_port::ServicePort};
 
 /// The ports and backends of a Kubernetes Service that its
 /// [`DesiredService`](super::routing::DesiredService)s omit.

@@ -204,7 +204,7 @@ fn find_bottleneck(rates: &[CpuRate], bytes: f64) -> Option<usize> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::dataplane::{
+    use crate::{
         drift::CheckScheduler,
         testing::{example, underlay_state},
     };

@@ -13,18 +13,19 @@ use std::{
 
 use ipnet::IpNet;
 use overlay_ebpf::abi::{Epoch, Lane, MacAddr, MarkLayout, PeerIndex, Slot, Spi, Vni};
+use overlay_policy::{EndpointIdentity, PolicySet};
+use overlay_primitives::{
+    address::port::PublishedPort,
+    shared_map::{SharedMap, SharedSet},
+};
 use serde::{Deserialize, Serialize};
 
 use super::{chained::ChainedPlugins, path::PathKind, routing::Routing};
-use crate::{
-    address::port::PublishedPort,
-    policy::{EndpointIdentity, PolicySet},
-    shared_map::{SharedMap, SharedSet},
-};
-pub use crate::{
-    cluster::{gossip::record::Addresses, names::Labels},
+pub use overlay_cluster::{
     key::rotation::{Direction, Keying, Transmit},
+    names::Labels,
 };
+pub use overlay_primitives::address::list::Addresses;
 
 /// The networks, peers and endpoints that one node's kernel should be configured for.
 #[derive(Debug, Clone, PartialEq, Eq)]

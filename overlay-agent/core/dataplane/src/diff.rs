@@ -22,6 +22,7 @@ mod network_policies;
 use std::collections::BTreeSet;
 
 use overlay_ebpf::abi::NetworkFlags;
+use overlay_primitives::shared_map::SharedMap;
 
 use super::{
     compile::{TX_CLOSED, routing::is_foreign_forwarding_sysctl},
@@ -33,7 +34,6 @@ use super::{
     },
     step::Step,
 };
-use crate::shared_map::SharedMap;
 
 /// Returns the steps that turn `observed` into `desired`. The list is empty if the two are equal.
 pub fn diff(desired: &Objects, observed: &Objects) -> Vec<Step> {

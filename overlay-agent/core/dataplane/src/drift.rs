@@ -6,6 +6,8 @@
 
 use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
+use overlay_primitives::shared_map::SharedMap;
+
 use super::{
     objects::{
         Change, EndpointLink, ObjectTable as _, Objects, address, attachment, endpoint_link,
@@ -15,7 +17,6 @@ use super::{
     step::Step,
     underlay::UnderlayState,
 };
-use crate::shared_map::SharedMap;
 
 /// Returns a message for each difference between the objects as the agent left them and as they are
 /// observed.
@@ -259,7 +260,7 @@ impl CheckScheduler {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::dataplane::{
+    use crate::{
         objects::{
             Attachment, Change, Link, PolicyAction, PolicyKey, Program, StateMode, XFRM_DEVICE,
         },
@@ -276,7 +277,7 @@ mod tests {
         kernel
     }
 
-    fn repair(kernel: &mut SimulatedKernel) -> crate::dataplane::reconcile::ReconcileReport {
+    fn repair(kernel: &mut SimulatedKernel) -> crate::reconcile::ReconcileReport {
         expect_ready(reconcile(kernel, &example(), || false)).unwrap()
     }
 

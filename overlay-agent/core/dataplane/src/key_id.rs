@@ -2,9 +2,8 @@
 
 use std::{fmt, str::FromStr};
 
+use overlay_primitives::secret::KeyMaterial;
 use sha2::{Digest as _, Sha256};
-
-use crate::secret::KeyMaterial;
 
 /// The first 8 bytes of the SHA-256 hash of an SA's keying material. The material consists of 36
 /// uniformly random bytes, so it cannot be recovered from the hash.

@@ -11,8 +11,12 @@
 //! 6. [`reconcile`] executes the steps in [`batch`]es.
 //! 7. [`drift`] detects later changes by other software, with the help of [`audit`]s.
 //!
-//! Tables that grow with the cluster are [`shared_map`](crate::shared_map)s. The hidden endpoints
+//! Tables that grow with the cluster are [`shared_map`](overlay_primitives::shared_map)s. The hidden endpoints
 //! that monitor the data path are defined in [`probes`].
+
+// Code that the unit tests share with the fuzz targets refers to this crate by its name.
+#[cfg(test)]
+extern crate self as overlay_dataplane;
 
 pub mod admit;
 pub mod audit;
@@ -24,10 +28,14 @@ pub mod compile;
 pub mod cpu_steering;
 pub mod desired;
 pub mod diff;
+#[cfg(test)]
+#[path = "../../../../tests/src/docs.rs"]
+mod docs;
 pub mod drift;
 pub mod dropped;
 pub mod endpoint_name;
 pub mod file;
+pub mod firewall;
 pub mod guard;
 pub mod key_id;
 pub mod map_growth;
@@ -41,6 +49,7 @@ pub mod reconcile;
 pub mod routing;
 pub mod steering_state;
 pub mod step;
+#[cfg(any(test, feature = "testing"))]
 pub mod testing;
 pub mod underlay;
 pub mod unreachable;

@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 
 use overlay_ebpf::abi::{Epoch, PeerIndex, Vni};
+use overlay_primitives::{counts::Counts, shared_map::SharedMap};
 
 use super::{
     desired::{DataPlane, Peer},
     path::PathKind,
 };
-use crate::{counts::Counts, shared_map::SharedMap};
 
 /// The epochs and networks that at least one peer uses.
 #[derive(Debug, Default)]
@@ -69,7 +69,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::dataplane::testing::any_data_plane;
+    use crate::testing::any_data_plane;
 
     proptest! {
         #[test]

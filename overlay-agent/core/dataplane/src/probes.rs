@@ -22,6 +22,7 @@ use overlay_ebpf::{
         udp,
     },
 };
+use overlay_primitives::shared_map::{SharedMap, SharedSet};
 
 use super::{
     desired::{DataPlane, NetnsRef, Route},
@@ -29,7 +30,6 @@ use super::{
     objects::{EndpointEntry, EndpointLink, Objects, PeerEntry},
     path::{NODE_INDEX_BITS, PathId, PathKind},
 };
-use crate::shared_map::{SharedMap, SharedSet};
 
 impl PathKind {
     /// Returns the device pair, address and routes of node `own`'s probe endpoint.
@@ -174,7 +174,7 @@ pub fn remove_probe_objects(objects: &mut Objects, own: PeerIndex) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::dataplane::{
+    use crate::{
         compile::compile,
         desired::DataPlane,
         testing::{example, index, underlay_state},

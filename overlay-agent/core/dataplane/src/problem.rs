@@ -3,9 +3,9 @@
 use std::fmt;
 
 use overlay_ebpf::abi::{PeerIndex, Vni};
+use overlay_primitives::diagnostic::{LABELLED_REMEDY, ProblemCode, Subject};
 
 use super::desired::{DataPlane, LocalEndpoint};
-use crate::diagnostic::{LABELLED_REMEDY, ProblemCode, Subject};
 
 /// The remedy for an unusable SA on a node whose keys come from a keys file. In a cluster,
 /// [`remedy_in_cluster`] replaces this remedy and the next two.

@@ -3,6 +3,8 @@
 
 use std::collections::VecDeque;
 
+use overlay_primitives::{diagnostic::Message, shared_map::SharedSet};
+
 use super::{
     batch,
     compile::{Compiled, Compiler, KernelState, TX_CLOSED},
@@ -16,7 +18,6 @@ use super::{
     underlay::UnderlayState,
     validate::ValidationError,
 };
-use crate::{diagnostic::Message, shared_map::SharedSet};
 
 /// The `tracing` target of this module. Users refer to it in the `log.level` setting, so it must
 /// not change.

@@ -10,20 +10,20 @@ use std::{
 };
 
 use ipnet::IpNet;
+use overlay_cluster::id::NodeId;
 use overlay_ebpf::abi::{MacAddr, Vni};
+use overlay_primitives::{
+    address::{
+        family::Family, host_socket::HostSocket, port::PublishedPort, service_port::ServicePort,
+    },
+    shared_map::SharedMap,
+};
 use serde::{Deserialize, Serialize};
 
 use self::service_table::{NetworkAddress, ServiceId, ServiceTable};
 use super::{
     chained::ChainedPlugins, cluster_ips::ServiceDetails, desired::LocalEndpoint,
     endpoint_name::host_device_name,
-};
-use crate::{
-    address::{
-        family::Family, host_socket::HostSocket, port::PublishedPort, service_port::ServicePort,
-    },
-    cluster::id::NodeId,
-    shared_map::SharedMap,
 };
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

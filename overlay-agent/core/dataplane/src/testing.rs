@@ -17,11 +17,11 @@ use std::{
 };
 
 use overlay_ebpf::abi::{Epoch, Lane, MacAddr, PeerIndex, Slot, Vni};
+use overlay_primitives::{secret::KeyMaterial, shared_map::SharedSet};
 
 use super::{
     desired::*, guard, key_id::KeyId, objects::*, reconcile::Kernel, step::Step, underlay::*,
 };
-use crate::{secret::KeyMaterial, shared_map::SharedSet};
 
 #[cfg(test)]
 pub use self::{

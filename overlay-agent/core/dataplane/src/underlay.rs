@@ -9,17 +9,17 @@ use std::{
 
 use ipnet::IpNet;
 use overlay_ebpf::abi::Vni;
+use overlay_primitives::{
+    address::{family::Family, subnet::RouteConflict},
+    shared_map::SharedMap,
+    text::visible,
+};
 
 use super::{
     chained::Shaping,
     objects::{ChainName, ForeignChain, Neighbour, OwnedTable},
     steering_state::SteeringState,
     uplinks::Uplinks,
-};
-use crate::{
-    address::{family::Family, subnet::RouteConflict},
-    shared_map::SharedMap,
-    text::visible,
 };
 
 /// The observed state of the underlay and the host, which is an input for deriving the desired

@@ -11,6 +11,7 @@
 use std::collections::BTreeMap;
 
 use ipnet::IpNet;
+use overlay_primitives::address::family::nets_overlap;
 
 use super::{
     desired::{DataPlane, LocalEndpoint},
@@ -18,7 +19,6 @@ use super::{
     routing::Gateway,
     underlay::{Fallbacks, UnderlayState},
 };
-use crate::address::family::nets_overlap;
 
 /// Whether the host's routes through gateways can affect the fallback routes. If not, the caller
 /// does not need to read the routing table.
@@ -101,7 +101,7 @@ pub fn desired_routes(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::dataplane::{
+    use crate::{
         desired::NetnsRef,
         routing::Gateway,
         testing::{example, underlay_state},

@@ -6,9 +6,9 @@ use std::{
 };
 
 use ipnet::IpNet;
+use overlay_primitives::address::family::nets_overlap;
 
 use super::objects::routing_rule::{RouteHop, RoutingRule};
-use crate::address::family::nets_overlap;
 
 /// Maximum number of source rules per IP family that the agent takes into account.
 pub const MAX_SOURCE_RULES: usize = 64;

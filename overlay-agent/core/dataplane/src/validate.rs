@@ -12,6 +12,8 @@ use std::{
 use overlay_ebpf::abi::{Connection, Lane, MacAddr, PeerIndex, Slot, Vni};
 
 pub(super) use self::change::{Claim, is_valid_change};
+use overlay_primitives::diagnostic::{ProblemCode, REMEDY};
+
 use super::{
     desired::{
         DataPlane, DataPlaneSettings, Direction, Keying, LocalEndpoint, NetnsRef, Peer,
@@ -20,7 +22,6 @@ use super::{
     key_id::KeyId,
     problem::{Problem, ProblemSubject},
 };
-use crate::diagnostic::{ProblemCode, REMEDY};
 
 /// An inconsistency in a desired data plane. If there is one, no part of the data plane is applied.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -19,11 +19,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use compact_str::CompactString;
 use overlay_ebpf::abi::{MacAddr, Vni};
+use overlay_gossip::record::{EndpointRecord, MAX_NAME_LEN, RecordKey, is_dns_label};
+use overlay_primitives::address::list::Addresses;
 
 use super::owner_table::{Indexed, LookupKey, OwnerTable};
-use crate::cluster::gossip::record::{
-    Addresses, EndpointRecord, MAX_NAME_LEN, RecordKey, is_dns_label,
-};
 
 /// The VNI that marks an endpoint record as an alias. If a real network uses this VNI, aliases are
 /// not gossiped while any member runs a release without rows.
@@ -33,7 +32,7 @@ pub const ALIAS_VNI: Vni = match Vni::new(Vni::MAX) {
 };
 
 /// Maximum number of aliases per node. The limit leaves room for the node's endpoint records within
-/// [`crate::cluster::gossip::store::MAX_RECORDS_PER_OWNER`].
+/// [`overlay_gossip::store::MAX_RECORDS_PER_OWNER`].
 const MAX_ALIASES_PER_NODE: usize = 1024;
 
 /// The first MAC byte of the record for an alias without dots. Both prefixes are locally

@@ -14,32 +14,31 @@ use std::{
     time::Duration,
 };
 
-use overlay_ebpf::abi::{MacAddr, Vni};
-
-use reservation::Reservation;
-
-use crate::{
-    address::{family::Family, subnet::Subnet},
-    cluster::{
-        gossip::record::{MAX_ADDRESSES, MAX_NAME_LEN, is_dns_label},
-        member::Availability,
-        names::Labels,
-    },
-    dataplane::{
-        desired::{Exposure, LocalEndpoint, NetnsRef, Route},
-        validate::{self, ValidationError},
-    },
-    diagnostic::REMEDY,
+use overlay_cluster::{
+    member::Availability,
+    names::Labels,
     network::{
         floating::floating_by_address,
         networks::{AttachPolicyError, ClusterNetwork},
         pool::{AddressPool, PoolError},
     },
-    policy::{EndpointIdentity, Identity},
     replicated::{command::Command, view::ClusterView},
-    service::index::ServiceIndex,
+};
+use overlay_dataplane::{
+    desired::{Exposure, LocalEndpoint, NetnsRef, Route},
+    validate::{self, ValidationError},
+};
+use overlay_ebpf::abi::{MacAddr, Vni};
+use overlay_gossip::record::{MAX_ADDRESSES, MAX_NAME_LEN, is_dns_label};
+use overlay_policy::{EndpointIdentity, Identity};
+use overlay_primitives::{
+    address::{family::Family, subnet::Subnet},
+    diagnostic::REMEDY,
     time::Instant,
 };
+use overlay_service::index::ServiceIndex;
+
+use reservation::Reservation;
 
 /// How long a released address is withheld from allocation, so that the old endpoint's clients
 /// notice its removal. The address is reused earlier if no other address is free.
@@ -633,11 +632,10 @@ pub fn default_mac(first: Option<IpAddr>) -> MacAddr {
 
 #[cfg(test)]
 mod tests {
+    use overlay_cluster::testing::{BLUE, ip, view, vni};
+    use overlay_primitives::address::subnet::SubnetRequest;
+
     use super::*;
-    use crate::{
-        address::subnet::SubnetRequest,
-        node::plan::testing::{BLUE, ip, view, vni},
-    };
 
     const NOW: Instant = Instant::from_start(Duration::from_secs(1));
 

@@ -16,17 +16,15 @@ use std::{
     net::IpAddr,
 };
 
+use overlay_cluster::{id::NodeId, replicated::view::ClusterView};
 use overlay_ebpf::abi::{MacAddr, Vni};
+use overlay_gossip::record::EndpointRecord;
 
 use super::{
     attach::leases::is_leased,
     gateway::{is_gateway_of, placeholder_address},
     owner_table::{Indexed, LookupKey, OwnerTable},
     scope::{Scope, Scopes},
-};
-use crate::{
-    cluster::{gossip::record::EndpointRecord, id::NodeId},
-    replicated::view::ClusterView,
 };
 
 /// The accepted endpoints of other nodes.

@@ -6,24 +6,26 @@ use std::{
     net::{IpAddr, Ipv6Addr},
 };
 
-use overlay_ebpf::abi::{GATEWAY_MAC, MacAddr, PeerIndex, Vni};
-
-use super::attach::{EndpointRequest, LocalEndpoints, leases::is_leased};
-use crate::{
-    address::{
-        family::{self, bounds},
-        subnet::Subnet,
-    },
-    cluster::{gossip::record::MAX_NAME_LEN, id::NodeId, names::Labels},
-    dataplane::{
-        desired::{Exposure, LocalEndpoint, NetnsRef},
-        endpoint_name::gateway_name,
-    },
+use overlay_cluster::{
+    id::NodeId,
+    names::Labels,
     network::{
         connectivity::ConnectivityOptions, floating::floating_by_address, networks::ClusterNetwork,
     },
     replicated::view::ClusterView,
 };
+use overlay_dataplane::{
+    desired::{Exposure, LocalEndpoint, NetnsRef},
+    endpoint_name::gateway_name,
+};
+use overlay_ebpf::abi::{GATEWAY_MAC, MacAddr, PeerIndex, Vni};
+use overlay_gossip::record::MAX_NAME_LEN;
+use overlay_primitives::address::{
+    family::{self, bounds},
+    subnet::Subnet,
+};
+
+use super::attach::{EndpointRequest, LocalEndpoints, leases::is_leased};
 
 /// The owner string of the address reservations that keep a host's gateway in place even when the
 /// host has no other endpoint in the network.

@@ -11,22 +11,18 @@
 use std::collections::BTreeMap;
 
 use compact_str::CompactString;
+use overlay_cluster::rows::{NodeRow, NodeRowValue, RowFields, RowKey, RowSubject, RowValue};
 use overlay_ebpf::abi::{MacAddr, Vni};
+use overlay_gossip::record::EndpointRecord;
+use overlay_policy::{
+    Identity, NamedPort, PolicyProtocol,
+    identity::{is_hashed, stored_key, stored_value},
+};
+use overlay_primitives::diagnostic::REMEDY;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
 use super::claims::endpoint_key;
-use crate::{
-    cluster::{
-        gossip::record::EndpointRecord,
-        rows::{NodeRow, NodeRowValue, RowFields, RowKey, RowSubject, RowValue},
-    },
-    diagnostic::REMEDY,
-    policy::{
-        Identity, NamedPort, PolicyProtocol,
-        identity::{is_hashed, stored_key, stored_value},
-    },
-};
 
 /// Maximum length of the text in one row, in bytes. The text needs no escapes in JSON.
 const MAX_PART_BYTES: usize = 832;

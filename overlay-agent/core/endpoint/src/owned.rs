@@ -4,28 +4,26 @@
 use std::collections::BTreeMap;
 
 use ipnet::IpNet;
-use overlay_ebpf::abi::{MacAddr, Vni};
-use serde::{Deserialize, Serialize};
-
-use super::owned_limits::{HostNetworks, check_claim};
-use crate::{
-    address::{family::nets_overlap, subnet::special_use},
-    cluster::{
-        gossip::record::is_dns_label,
-        id::NodeId,
-        rows::{
-            RowFields, RowKey, RowReaders, RowSubject, RowValue,
-            log::{self, RowWrite, Rows},
-        },
-    },
-    dataplane::desired::LocalEndpoint,
+use overlay_cluster::{
+    id::NodeId,
     network::networks::ClusterNetwork,
     replicated::{
         row_error::{MAX_OWNED_SUBNETS, OwnedSubnetError, RowWriteError},
         state::ClusterState,
         view::ClusterView,
     },
+    rows::{
+        RowFields, RowKey, RowReaders, RowSubject, RowValue,
+        log::{self, RowWrite, Rows},
+    },
 };
+use overlay_dataplane::desired::LocalEndpoint;
+use overlay_ebpf::abi::{MacAddr, Vni};
+use overlay_gossip::record::is_dns_label;
+use overlay_primitives::address::{family::nets_overlap, subnet::special_use};
+use serde::{Deserialize, Serialize};
+
+use super::owned_limits::{HostNetworks, check_claim};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SubnetGrant {
@@ -200,33 +198,4 @@ pub fn check_write(
         granted.push((node, new));
     }
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::{
-        cluster::identity::Role, control::permission::check_permission,
-        network::row::NetworkAttributes, replicated::command::Command,
-    };
-
-    #[test]
-    fn worker_may_write_subnet_ownership_grants_only_for_its_own_node() {
-        let [own, other] = [1, 2].map(|byte| NodeId::from_bytes([byte; 16]));
-        let grant = |node| RowKey::new::<OwnedSubnetAttributes>(RowSubject::Node(node), "");
-        let may = |keys: &[RowKey]| {
-            let rows = keys.iter().map(|key| (key.clone(), None)).collect();
-            let write = Command::WriteRows(RowWrite {
-                rows,
-                ..RowWrite::default()
-            });
-            check_permission(own, Role::Worker, &write).is_ok()
-        };
-        assert!(may(&[grant(own)]));
-        assert!(!may(&[]) && !may(&[grant(other)]) && !may(&[grant(own), grant(other)]));
-        assert!(!may(&[
-            grant(own),
-            RowKey::new::<NetworkAttributes>(RowSubject::Node(own), "")
-        ]));
-    }
 }

@@ -7,21 +7,18 @@
 use std::collections::BTreeMap;
 
 use ipnet::IpNet;
-use serde::{Deserialize, Serialize};
-
-use crate::{
-    address::{family::nets_overlap, subnet::special_use},
-    cluster::{
-        id::NodeId,
-        member::{Contact, Role},
-        names::NodeName,
-        rows::{
-            ManagerRowValue, NodeRowValue, RowReaders, RowSubject, RowValue,
-            log::{self, RowWrite, Rows},
-        },
-    },
+use overlay_cluster::{
+    id::NodeId,
+    member::{Contact, Role},
+    names::NodeName,
     replicated::{row_error::OwnedSubnetError, state::ClusterState, view::ClusterView},
+    rows::{
+        ManagerRowValue, NodeRowValue, RowReaders, RowSubject, RowValue,
+        log::{self, RowWrite, Rows},
+    },
 };
+use overlay_primitives::address::{family::nets_overlap, subnet::special_use};
+use serde::{Deserialize, Serialize};
 
 /// The row in which the managers restrict the subnets that workers may own.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -187,8 +184,9 @@ impl GrantFilter {
 
 #[cfg(test)]
 mod tests {
+    use overlay_cluster::replicated::fixtures::{contact, initial_state, join, node};
+
     use super::*;
-    use crate::replicated::fixtures::{contact, initial_state, join, node};
 
     fn net(text: &str) -> IpNet {
         text.parse().unwrap()

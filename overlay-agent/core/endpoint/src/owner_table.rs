@@ -7,9 +7,9 @@ use std::{
     sync::Arc,
 };
 
+use overlay_cluster::id::NodeId;
 use overlay_ebpf::abi::{MacAddr, Vni};
-
-use crate::{cluster::id::NodeId, shared_map::SharedMap};
+use overlay_primitives::shared_map::SharedMap;
 
 /// A value in a network by which items can be found.
 #[derive(Debug, Clone, Copy)]
@@ -150,10 +150,10 @@ impl<T> Default for OwnerTable<T> {
 mod tests {
     use std::collections::{BTreeMap, BTreeSet};
 
+    use overlay_cluster::testing::{BLUE, vni};
     use proptest::prelude::*;
 
     use super::*;
-    use crate::node::plan::testing::{BLUE, vni};
 
     /// An item whose key is its first field, so that one owner can have a key several times.
     impl Indexed for (u8, u8) {

@@ -8,13 +8,14 @@ use std::{
     time::Duration,
 };
 
+use overlay_cluster::id::NodeId;
 use overlay_ebpf::abi::{MacAddr, Vni};
+use overlay_primitives::time::Instant;
 
 use super::{
     claims::{RejectedEndpoint, RejectionReason},
     owner_table::{Indexed, LookupKey, OwnerTable, missing_from},
 };
-use crate::{cluster::id::NodeId, time::Instant};
 
 /// How long an endpoint must stay rejected for an unleased address before the rejection is
 /// reported.
@@ -100,8 +101,9 @@ impl PendingRejections {
 
 #[cfg(test)]
 mod tests {
+    use overlay_cluster::testing::{BLUE, id, ip, vni};
+
     use super::*;
-    use crate::node::plan::testing::{BLUE, id, ip, vni};
 
     fn rejected(host: u8) -> RejectedEndpoint {
         RejectedEndpoint {

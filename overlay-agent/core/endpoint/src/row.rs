@@ -1,15 +1,14 @@
 //! The labels and aliases that a node gossips for each endpoint, in addition to its
-//! [`EndpointRecord`](crate::cluster::gossip::record::EndpointRecord).
+//! [`EndpointRecord`](overlay_gossip::record::EndpointRecord).
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use overlay_ebpf::abi::{MacAddr, Vni};
-use serde::{Deserialize, Serialize};
-
-use crate::cluster::{
+use overlay_cluster::{
     names::Labels,
     rows::{NodeRow, NodeRowValue, RowFields, RowKey, RowSubject, RowValue},
 };
+use overlay_ebpf::abi::{MacAddr, Vni};
+use serde::{Deserialize, Serialize};
 
 /// Maximum size of a row's value in bytes, so that the row fits in a gossip record. Larger
 /// attributes are split across several rows.

@@ -2,9 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use overlay_cluster::id::NodeId;
 use overlay_ebpf::abi::{MacAddr, Vni};
-
-use crate::cluster::id::NodeId;
 
 /// The endpoints of one node that a validation covers.
 #[derive(Debug, Clone, PartialEq, Eq)]

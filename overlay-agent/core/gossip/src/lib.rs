@@ -21,3 +21,5 @@ pub mod member_keys;
 pub mod membership;
 pub mod record;
 pub mod store;
+#[cfg(test)]
+mod testing;

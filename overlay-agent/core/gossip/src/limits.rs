@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
-use crate::time::Instant;
+use overlay_primitives::time::Instant;
 
 /// Maximum number of source addresses that have their own token bucket. Further sources are subject
 /// only to the total limits.

@@ -3,8 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use ed25519_dalek::VerifyingKey;
-
-use crate::cluster::id::NodeId;
+use overlay_cluster::id::NodeId;
 
 /// Provides the cluster's members and their public keys. Gossip cannot modify them, because
 /// membership is decided in the Raft log.

@@ -22,6 +22,8 @@
 
 use std::sync::{Arc, OnceLock};
 
+use overlay_cluster::id::{ClusterId, NodeId};
+use overlay_primitives::shared_map::SharedMap;
 use sha2::{Digest as _, Sha256};
 
 use super::{
@@ -30,10 +32,6 @@ use super::{
         NodeRecord, PackedRecords, Record, RecordBody, RecordContent, RecordKey, RecordVersion,
         SignedRecord, StoredRecord,
     },
-};
-use crate::{
-    cluster::id::{ClusterId, NodeId},
-    shared_map::SharedMap,
 };
 
 /// Maximum number of records per owner, including tombstones. This is sized for about 1,000
@@ -372,19 +370,17 @@ mod tests {
     use std::collections::{BTreeMap, BTreeSet};
 
     use ed25519_dalek::{SigningKey, VerifyingKey};
+    use overlay_cluster::id::Generation;
     use overlay_ebpf::abi::{MacAddr, Vni};
     use proptest::prelude::*;
 
     use super::*;
-    use crate::{
-        cluster::{gossip::record::EndpointRecord, id::Generation},
-        endpoint::row::EndpointAttributes,
-    };
+    use crate::record::EndpointRecord;
 
     const CLUSTER: ClusterId = ClusterId::from_bytes([7; 16]);
 
     fn signing_key(n: u8) -> SigningKey {
-        crate::node::plan::testing::signing_key(n)
+        overlay_cluster::testing::signing_key(n)
     }
 
     fn id(n: u8) -> NodeId {
@@ -595,9 +591,7 @@ mod tests {
             let mut store = RecordStore::new(CLUSTER);
             let mut newest = BTreeMap::new();
             for (counter, (n, operation, name)) in (120u64..).zip(steps) {
-                let attributes = EndpointAttributes::new(Default::default(), [name].into());
-                let mut rows = attributes.into_rows(Vni::new(4096).expect("a VNI"), mac(n), "names");
-                let row = RecordBody::Row(rows.remove(0));
+                let row = RecordBody::Row(crate::testing::row(mac(n), "names", name));
                 let content = match operation {
                     0 => endpoint(n),
                     1 => RecordContent::Deleted(row.key()),

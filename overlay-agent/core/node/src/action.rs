@@ -2,13 +2,13 @@
 
 use std::net::SocketAddr;
 
-use crate::{
-    cluster::id::{EpochName, Generation, NodeId},
-    dataplane::desired::DataPlane,
-    endpoint::claims::RejectedEndpoint,
+use overlay_cluster::{
+    id::{EpochName, Generation, NodeId},
     key::rotation::{Acknowledgement, Alarm, RotationDigest},
-    traversal::{OutgoingProbe, StoredRoutes},
 };
+use overlay_dataplane::desired::DataPlane;
+use overlay_endpoint::claims::RejectedEndpoint;
+use overlay_paths::traversal::{OutgoingProbe, StoredRoutes};
 
 /// An action that the caller of [`NodeMachine`](super::NodeMachine) must perform.
 #[derive(Debug)]

@@ -6,13 +6,14 @@
 
 use std::{collections::BTreeSet, net::SocketAddr};
 
-use crate::{
-    address::family::Family,
-    cluster::id::NodeId,
+use overlay_cluster::{
+    id::NodeId,
     network::blocks::{AddressReleaseRequest, BlockError},
-    node::NodeMachine,
     replicated::command::Command,
 };
+use overlay_primitives::address::family::Family;
+
+use crate::NodeMachine;
 
 /// Maximum number of nodes that may decline before the search for an address is abandoned.
 const MAX_QUERIED_NODES: usize = 16;

@@ -3,14 +3,15 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use overlay_ebpf::abi::Vni;
-
-use super::NodeMachine;
-use crate::{
-    cluster::{gossip::record::EndpointRecord, id::NodeId},
-    endpoint::owner_table::OwnerLists,
+use overlay_cluster::{
+    id::NodeId,
     replicated::{state::ClusterState, view::ViewVersion},
 };
+use overlay_ebpf::abi::Vni;
+use overlay_endpoint::owner_table::OwnerLists;
+use overlay_gossip::record::EndpointRecord;
+
+use super::NodeMachine;
 
 /// A snapshot of the addresses that one node knows to be in use.
 #[derive(Debug, Clone)]

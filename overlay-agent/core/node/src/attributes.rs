@@ -3,27 +3,25 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use overlay_cluster::{
+    id::NodeId,
+    names::Labels,
+    rows::{NodeRow, RowSubject},
+};
+use overlay_dataplane::desired::LocalEndpoint;
 use overlay_ebpf::abi::{MacAddr, Vni};
+use overlay_endpoint::{
+    aliases::{ALIAS_VNI, Alias, RemoteAliases, is_valid_alias},
+    row::EndpointAttributes,
+};
+use overlay_gossip::{
+    engine::PublishError,
+    record::{EndpointRecord, RecordBody, RecordKey},
+};
+use overlay_primitives::{address::list::Addresses, time::Instant};
 use rand::CryptoRng;
 
 use super::NodeMachine;
-use crate::{
-    cluster::{
-        gossip::{
-            engine::PublishError,
-            record::{Addresses, EndpointRecord, RecordBody, RecordKey},
-        },
-        id::NodeId,
-        names::Labels,
-        rows::{NodeRow, RowSubject},
-    },
-    dataplane::desired::LocalEndpoint,
-    endpoint::{
-        aliases::{ALIAS_VNI, Alias, RemoteAliases, is_valid_alias},
-        row::EndpointAttributes,
-    },
-    time::Instant,
-};
 
 /// The row group for an endpoint's labels. Labels and aliases are in separate groups, because
 /// labels are known when the agent starts, whereas aliases are known only after the container
@@ -274,19 +272,16 @@ pub(super) fn aliases_from_attributes(
 #[cfg(test)]
 pub(super) mod tests {
     use ed25519_dalek::SigningKey;
+    use overlay_cluster::{
+        id::Generation, key::rotation::RotationSettings, names::SoftwareVersion,
+        replicated::view::ClusterView, testing,
+    };
+    use overlay_dataplane::desired::NetnsRef;
+    use overlay_gossip::envelope::BootNonce;
     use rand::{SeedableRng as _, rngs::StdRng};
 
     use super::*;
-    use crate::{
-        cluster::{gossip::envelope::BootNonce, id::Generation, names::SoftwareVersion},
-        dataplane::desired::NetnsRef,
-        key::rotation::RotationSettings,
-        node::{
-            NodeMachineConfig,
-            plan::{self, testing},
-        },
-        replicated::view::ClusterView,
-    };
+    use crate::{NodeMachineConfig, plan};
 
     pub const NOW: Instant = Instant::from_start(std::time::Duration::ZERO);
 

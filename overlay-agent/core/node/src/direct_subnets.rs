@@ -1,17 +1,15 @@
 //! Tracks the subnets that the hosts reach without a router, which other nodes may not own.
 
 use ipnet::IpNet;
+use overlay_cluster::replicated::row_error::OwnedSubnetError;
+use overlay_endpoint::{
+    owned::SubnetGrant,
+    owned_limits::{DirectSubnets, HostNetworks},
+};
+use overlay_primitives::time::Instant;
 use rand::CryptoRng;
 
 use super::NodeMachine;
-use crate::{
-    endpoint::{
-        owned::SubnetGrant,
-        owned_limits::{DirectSubnets, HostNetworks},
-    },
-    replicated::row_error::OwnedSubnetError,
-    time::Instant,
-};
 
 impl NodeMachine {
     /// Like [`Self::set_direct_subnets`], but for use before [`Self::announce`]. The first data plane

@@ -2,20 +2,16 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
+use overlay_cluster::id::NodeId;
+use overlay_dataplane::{desired::NetnsRef, routing::FloatingClaim};
 use overlay_ebpf::abi::{MacAddr, Vni};
+use overlay_endpoint::floating::claims::{self, Assignment, FloatingClaims};
+use overlay_gossip::record::{RecordBody, RecordKey};
+use overlay_paths::probe::{PathId, PathKind};
+use overlay_primitives::time::Instant;
 use rand::CryptoRng;
 
 use super::NodeMachine;
-use crate::{
-    cluster::{
-        gossip::record::{RecordBody, RecordKey},
-        id::NodeId,
-    },
-    dataplane::{desired::NetnsRef, routing::FloatingClaim},
-    endpoint::floating::claims::{self, Assignment, FloatingClaims},
-    probe::{PathId, PathKind},
-    time::Instant,
-};
 
 /// A local endpoint that may take floating addresses.
 #[derive(Debug, Clone, PartialEq, Eq)]

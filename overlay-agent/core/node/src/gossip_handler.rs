@@ -2,24 +2,19 @@
 
 use std::net::SocketAddr;
 
+use overlay_cluster::{checkpoint::Checkpoint, id::NodeId};
+use overlay_gossip::{
+    self as gossip,
+    anti_entropy::SyncError,
+    engine::{PublishError, SyncSession},
+    envelope::BootNonce,
+    record::{NodeRecord, RecordBody, RecordKey},
+};
+use overlay_paths::traversal::message::is_route_probe;
+use overlay_primitives::time::Instant;
 use rand::CryptoRng;
 
 use super::{NodeAction, NodeMachine};
-use crate::{
-    cluster::{
-        checkpoint::Checkpoint,
-        gossip::{
-            self,
-            anti_entropy::SyncError,
-            engine::{PublishError, SyncSession},
-            envelope::BootNonce,
-            record::{NodeRecord, RecordBody, RecordKey},
-        },
-        id::NodeId,
-    },
-    time::Instant,
-    traversal::message::is_route_probe,
-};
 
 impl NodeMachine {
     /// Publishes this node's own gossip record. Gossip then considers this agent process's records

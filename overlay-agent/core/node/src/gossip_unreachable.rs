@@ -7,9 +7,9 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use overlay_cluster::id::NodeId;
+use overlay_primitives::time::Instant;
 use rand::{Rng, RngExt as _};
-
-use crate::{cluster::id::NodeId, time::Instant};
 
 /// Maximum number of TCP checks in progress at the same time.
 pub const MAX_CONCURRENT_CHECKS: usize = 4;

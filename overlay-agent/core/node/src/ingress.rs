@@ -3,16 +3,16 @@
 
 use std::{collections::BTreeSet, net::Ipv6Addr};
 
+use overlay_dataplane::routing::Gateway;
 use overlay_ebpf::abi::Vni;
+use overlay_primitives::{
+    address::{host_socket::HostSocket, kept_sockets::is_wide, port::PublishedPort},
+    time::Instant,
+};
+use overlay_service::row::ClusterService;
 use rand::CryptoRng;
 
 use super::NodeMachine;
-use crate::{
-    address::{host_socket::HostSocket, kept_sockets::is_wide, port::PublishedPort},
-    dataplane::routing::Gateway,
-    service::row::ClusterService,
-    time::Instant,
-};
 
 /// Maximum number of sockets that are exempt from the published ports. It bounds the size of the
 /// firewall rules.

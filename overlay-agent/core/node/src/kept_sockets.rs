@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use super::NodeMachine;
-use crate::{
-    address::{coalesce::coalesce, host_socket::HostSocket, kept_sockets, port::PublishedPort},
-    dataplane::routing::Gateway,
+use overlay_dataplane::routing::Gateway;
+use overlay_primitives::address::{
+    coalesce::coalesce, host_socket::HostSocket, kept_sockets, port::PublishedPort,
 };
+
+use super::NodeMachine;
 
 /// The default start of `net.ipv4.ip_local_port_range`.
 const FIRST_EPHEMERAL_PORT: u16 = 32_768;

@@ -2,25 +2,25 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use overlay_ebpf::abi::PeerIndex;
-use rand::CryptoRng;
-
-use super::{
-    NodeAction, NodeMachine, ResumeEvidence,
-    plan::{epochs, topology::TopologyPeer},
-};
-use crate::{
-    cluster::{
-        gossip::record::{RecordBody, RecordKey},
-        id::{EpochName, NodeId},
-    },
+use overlay_cluster::{
+    id::{EpochName, NodeId},
     key::{
         rotation::{self, Acknowledgement, Direction, RotationError, SaUsage, SlotKey},
         sas::InstalledSa,
         schedule::EpochSecrets,
     },
+};
+use overlay_ebpf::abi::PeerIndex;
+use overlay_gossip::record::{RecordBody, RecordKey};
+use overlay_primitives::{
     shared_map::{SharedMap, SharedSet},
     time::Instant,
+};
+use rand::CryptoRng;
+
+use super::{
+    NodeAction, NodeMachine, ResumeEvidence,
+    plan::{epochs, topology::TopologyPeer},
 };
 
 impl NodeMachine {

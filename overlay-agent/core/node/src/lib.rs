@@ -9,13 +9,16 @@ mod action;
 pub mod address_search;
 mod address_use;
 mod attributes;
+pub mod denial;
 mod direct_subnets;
+pub mod dns_names;
 mod floating;
 mod gossip_handler;
 pub mod gossip_unreachable;
 mod ingress;
 mod kept_sockets;
 mod keys;
+pub mod kubernetes;
 mod local_endpoints;
 mod members;
 mod node_rows;
@@ -56,31 +59,33 @@ use self::{
     policies::PolicyTracker,
     spare_addresses::SpareAddresses,
 };
-pub use crate::key::sas::{InstalledSa, SaTracker};
-use crate::{
-    address::host_socket::HostSocket,
-    cluster::{
-        gossip::{self, engine::Gossip, envelope::BootNonce},
-        id::{EpochName, Generation, NodeId},
-    },
-    dataplane::{desired, path::PathKind, routing::KubernetesState},
-    diagnostic::REMEDY,
-    endpoint::{
-        aliases::{LocalAliases, RemoteAliases},
-        attach::LocalEndpoints,
-        claims::AcceptedEndpoints,
-        floating::claims::FloatingClaims,
-        pending_rejections::PendingRejections,
-    },
+pub use overlay_cluster::key::sas::{InstalledSa, SaTracker};
+use overlay_cluster::{
+    id::{EpochName, Generation, NodeId},
     key::rotation::{self, Rotation},
-    probe::PathId,
     replicated::view::ClusterView,
-    secret::Secret,
-    service::{backends::ServiceBackends, local_readiness::LocalReadiness},
-    shared_map::{SharedMap, SharedSet},
-    time::Instant,
+};
+use overlay_dataplane::{desired, path::PathKind, routing::KubernetesState};
+use overlay_endpoint::{
+    aliases::{LocalAliases, RemoteAliases},
+    attach::LocalEndpoints,
+    claims::AcceptedEndpoints,
+    floating::claims::FloatingClaims,
+    pending_rejections::PendingRejections,
+};
+use overlay_gossip::{self as gossip, engine::Gossip, envelope::BootNonce};
+use overlay_paths::{
+    probe::PathId,
     traversal::{Traversal, TraversalConfig},
 };
+use overlay_primitives::{
+    address::host_socket::HostSocket,
+    diagnostic::REMEDY,
+    secret::Secret,
+    shared_map::{SharedMap, SharedSet},
+    time::Instant,
+};
+use overlay_service::{backends::ServiceBackends, local_readiness::LocalReadiness};
 
 /// The identity and the settings of a [`NodeMachine`].
 pub struct NodeMachineConfig {

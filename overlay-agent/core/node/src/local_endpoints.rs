@@ -2,28 +2,25 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
+use overlay_cluster::{network::blocks::AddressReleaseRequest, replicated::command::Command};
+use overlay_dataplane::desired::{LocalEndpoint, NetnsRef};
 use overlay_ebpf::abi::Vni;
+use overlay_endpoint::{
+    attach::{
+        self,
+        reservation::{Reservation, ReservationNotFound, ReservationRequest},
+    },
+    gateway::placeholder_address,
+};
+use overlay_gossip::{
+    engine::PublishError,
+    record::{EndpointRecord, RecordBody, RecordKey},
+};
+use overlay_primitives::time::Instant;
+use overlay_service::readiness::RuntimeHealth;
 use rand::CryptoRng;
 
 use super::NodeMachine;
-use crate::{
-    cluster::gossip::{
-        engine::PublishError,
-        record::{EndpointRecord, RecordBody, RecordKey},
-    },
-    dataplane::desired::{LocalEndpoint, NetnsRef},
-    endpoint::{
-        attach::{
-            self,
-            reservation::{Reservation, ReservationNotFound, ReservationRequest},
-        },
-        gateway::placeholder_address,
-    },
-    network::blocks::AddressReleaseRequest,
-    replicated::command::Command,
-    service::readiness::RuntimeHealth,
-    time::Instant,
-};
 
 /// Why an endpoint could not be attached or published.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -3,12 +3,9 @@
 use std::collections::BTreeSet;
 
 use ed25519_dalek::VerifyingKey;
-
-use crate::{
-    cluster::{gossip::member_keys::MemberKeyLookup, id::NodeId, identity::Role, rows},
-    replicated::view::ViewPeer,
-    shared_map::SharedMap,
-};
+use overlay_cluster::{id::NodeId, identity::Role, replicated::view::ViewPeer, rows};
+use overlay_gossip::member_keys::MemberKeyLookup;
+use overlay_primitives::shared_map::SharedMap;
 
 /// The member list of a view. Gossip reads the members' keys from it.
 pub type Members = SharedMap<NodeId, ViewPeer>;

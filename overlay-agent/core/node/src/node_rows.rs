@@ -1,19 +1,17 @@
 //! Publishes and reads the gossip rows in which a node describes itself.
 
+use overlay_cluster::{
+    id::NodeId,
+    rows::{NodeRow, NodeRowValue, RowFields, RowKey, RowSubject},
+};
+use overlay_gossip::{
+    engine::PublishError,
+    record::{RecordBody, RecordKey},
+};
+use overlay_primitives::time::Instant;
 use rand::CryptoRng;
 
 use super::NodeMachine;
-use crate::{
-    cluster::{
-        gossip::{
-            engine::PublishError,
-            record::{RecordBody, RecordKey},
-        },
-        id::NodeId,
-        rows::{NodeRow, NodeRowValue, RowFields, RowKey, RowSubject},
-    },
-    time::Instant,
-};
 
 impl NodeMachine {
     /// Publishes a row about this node. Does nothing while any member cannot read rows, so the
@@ -64,12 +62,12 @@ impl NodeMachine {
 
 #[cfg(test)]
 mod tests {
+    use overlay_primitives::diagnostic::Message;
     use rand::{SeedableRng as _, rngs::StdRng};
 
     use crate::{
-        diagnostic::Message,
+        attributes::tests::{NOW, machine, view},
         kubernetes::health::{Health, HealthState},
-        node::attributes::tests::{NOW, machine, view},
     };
 
     #[test]

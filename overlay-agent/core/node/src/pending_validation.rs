@@ -5,10 +5,9 @@ use std::{
     time::Duration,
 };
 
-use crate::{
-    cluster::{gossip::record::RecordKey, id::NodeId},
-    time::Instant,
-};
+use overlay_cluster::id::NodeId;
+use overlay_gossip::record::RecordKey;
+use overlay_primitives::time::Instant;
 
 /// The delay from the first change of a remote record until its validation. It coalesces bursts of
 /// changes, such as an endpoint and its rows.

@@ -7,28 +7,24 @@ use std::{
     sync::Arc,
 };
 
+use overlay_cluster::id::NodeId;
+use overlay_dataplane::desired::NetnsRef;
 use overlay_ebpf::abi::Vni;
+use overlay_gossip::{
+    engine::PublishError,
+    record::{RecordBody, RecordKey},
+};
+use overlay_primitives::time::Instant;
+use overlay_service::{
+    backends::Backend,
+    drain::{Drain, DrainKey},
+    local_readiness::{LocalReadiness, Observation},
+    readiness::{self, EndpointKey, EndpointReadiness, RuntimeHealth},
+    row::ClusterService,
+};
 use rand::CryptoRng;
 
 use super::NodeMachine;
-use crate::{
-    cluster::{
-        gossip::{
-            engine::PublishError,
-            record::{RecordBody, RecordKey},
-        },
-        id::NodeId,
-    },
-    dataplane::desired::NetnsRef,
-    service::{
-        backends::Backend,
-        drain::{Drain, DrainKey},
-        local_readiness::{LocalReadiness, Observation},
-        readiness::{self, EndpointKey, EndpointReadiness, RuntimeHealth},
-        row::ClusterService,
-    },
-    time::Instant,
-};
 
 /// A local endpoint whose readiness the agent must check.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -206,14 +202,12 @@ impl NodeMachine {
 
 #[cfg(test)]
 mod tests {
+    use overlay_cluster::rows::log;
+    use overlay_service::row::ServiceAttributes;
     use rand::{SeedableRng as _, rngs::StdRng};
 
     use super::*;
-    use crate::{
-        cluster::rows::log,
-        node::attributes::tests::{NOW, endpoint, machine, view},
-        service::row::ServiceAttributes,
-    };
+    use crate::attributes::tests::{NOW, endpoint, machine, view};
 
     #[test]
     fn drain_becomes_obsolete_when_its_endpoint_is_replaced_or_detached() {

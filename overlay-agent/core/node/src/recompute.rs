@@ -2,15 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use overlay_dataplane::{desired::DataPlane, routing::KubernetesState};
+use overlay_primitives::time::Instant;
 use rand::CryptoRng;
 
 use super::{
     NodeAction, NodeMachine,
     plan::{self, HostSettings},
-};
-use crate::{
-    dataplane::{desired::DataPlane, routing::KubernetesState},
-    time::Instant,
 };
 
 impl NodeMachine {
@@ -137,7 +135,7 @@ impl NodeMachine {
             policies: Default::default(),
             // Processes on the host may keep sending to container addresses, so the `unreachable`
             // routes stay until the node leaves the cluster.
-            routing: crate::dataplane::routing::Routing {
+            routing: overlay_dataplane::routing::Routing {
                 gateway_subnets: plan::subnets::gateway_subnets(&self.view),
                 ..Default::default()
             },

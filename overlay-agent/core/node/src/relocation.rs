@@ -8,14 +8,11 @@ use std::{
 };
 
 use ipnet::IpNet;
-
-use crate::{
-    cluster::{
-        id::NodeId,
-        member::{Contact, Vteps},
-    },
-    time::Instant,
+use overlay_cluster::{
+    id::NodeId,
+    member::{Contact, Vteps},
 };
+use overlay_primitives::time::Instant;
 
 /// How long a new address must be stable before the node advertises it, if it is on the same device
 /// or in the same subnet as the old address.
@@ -145,8 +142,9 @@ fn updated_contact(node: &NodeId, contact: &Contact, host: &HostAddresses) -> Op
 
 #[cfg(test)]
 mod tests {
+    use overlay_cluster::names::SoftwareVersion;
+
     use super::*;
-    use crate::cluster::names::SoftwareVersion;
 
     const NODE: NodeId = NodeId::from_bytes([7; 16]);
 

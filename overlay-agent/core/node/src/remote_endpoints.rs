@@ -8,25 +8,22 @@ mod scopes;
 
 use std::{collections::BTreeSet, net::IpAddr};
 
+use overlay_cluster::{
+    id::NodeId,
+    replicated::view::Leases,
+    rows::{NodeRow, RowSubject},
+};
 use overlay_ebpf::abi::{MacAddr, Vni};
+use overlay_endpoint::{
+    aliases::{ALIAS_VNI, Alias},
+    claims::{AcceptedEndpoints, RejectedEndpoint, endpoint_key},
+    floating,
+    scope::Scope,
+};
+use overlay_gossip::record::{EndpointRecord, RecordBody, RecordKey};
+use overlay_primitives::{shared_map::SharedMap, time::Instant};
 
 use super::{NodeMachine, attributes, pending_validation::Changes};
-use crate::{
-    cluster::{
-        gossip::record::{EndpointRecord, RecordBody, RecordKey},
-        id::NodeId,
-        rows::{NodeRow, RowSubject},
-    },
-    endpoint::{
-        aliases::{ALIAS_VNI, Alias},
-        claims::{AcceptedEndpoints, RejectedEndpoint, endpoint_key},
-        floating,
-        scope::Scope,
-    },
-    replicated::view::Leases,
-    shared_map::SharedMap,
-    time::Instant,
-};
 
 impl NodeMachine {
     /// Whether [`Self::accepted_endpoints`] reflects everything that other nodes had published when

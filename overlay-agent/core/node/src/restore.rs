@@ -2,22 +2,20 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use overlay_cluster::{
+    id::NodeId,
+    key::rotation::{AdoptedSa, Transmit},
+};
+use overlay_dataplane::{desired::LocalEndpoint, validate::ValidationError};
 use overlay_ebpf::abi::PeerIndex;
+use overlay_endpoint::{attach::reservation::Reservation, claims::AcceptedEndpoints};
+use overlay_gossip::{
+    engine::PublishError,
+    record::{EndpointRecord, RecordKey},
+};
+use overlay_primitives::time::Instant;
 
 use super::NodeMachine;
-use crate::{
-    cluster::{
-        gossip::{
-            engine::PublishError,
-            record::{EndpointRecord, RecordKey},
-        },
-        id::NodeId,
-    },
-    dataplane::{desired::LocalEndpoint, validate::ValidationError},
-    endpoint::{attach::reservation::Reservation, claims::AcceptedEndpoints},
-    key::rotation::{AdoptedSa, Transmit},
-    time::Instant,
-};
 
 /// How long after startup the agent waits for the records of all members. A member whose records are
 /// still missing then counts as down.

@@ -6,17 +6,17 @@
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
 use ed25519_dalek::SigningKey;
+use overlay_cluster::{
+    checkpoint::{Checkpoint, Position},
+    id::{Generation, NodeId},
+};
+use overlay_gossip::{
+    envelope::BootNonce, limits::DatagramLimiter, member_keys::MemberKeyLookup as _,
+};
+use overlay_primitives::time::{Instant, Timestamp};
 use rand::{CryptoRng, RngExt as _};
 
 use super::{NodeAction, NodeMachine};
-use crate::{
-    cluster::{
-        checkpoint::{Checkpoint, Position},
-        gossip::{envelope::BootNonce, limits::DatagramLimiter, member_keys::MemberKeyLookup as _},
-        id::{Generation, NodeId},
-    },
-    time::{Instant, Timestamp},
-};
 
 /// The interval at which [`NodeMachine::check_for_resume`] must be called.
 pub const RESUME_CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -2,20 +2,20 @@
 
 use std::{collections::BTreeSet, net::SocketAddr};
 
+use overlay_cluster::{
+    id::NodeId,
+    rows::{NodeRow, RowFields, RowKey, RowSubject},
+};
 use overlay_ebpf::abi::PeerIndex;
+use overlay_gossip::record::{RecordBody, RecordKey};
+use overlay_paths::{
+    probe::{EspEvent, PathKind, cause::WireProtocol},
+    traversal::{NodeAddresses, PeerRoute, RouteReason, StoredRoutes, Transport},
+};
+use overlay_primitives::time::Instant;
 use rand::CryptoRng;
 
 use super::{NodeAction, NodeMachine, plan};
-use crate::{
-    cluster::{
-        gossip::record::{RecordBody, RecordKey},
-        id::NodeId,
-        rows::{NodeRow, RowFields, RowKey, RowSubject},
-    },
-    probe::{EspEvent, PathKind, cause::WireProtocol},
-    time::Instant,
-    traversal::{NodeAddresses, PeerRoute, RouteReason, StoredRoutes, Transport},
-};
 
 impl NodeMachine {
     /// Continues with the routes of the previous agent process. Call it before [`Self::announce`].

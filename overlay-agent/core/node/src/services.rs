@@ -6,25 +6,23 @@ use std::{
     sync::Arc,
 };
 
+use overlay_cluster::{
+    id::NodeId,
+    replicated::view::ViewVersion,
+    rows::{NodeRow, RowSubject},
+};
+use overlay_dataplane::routing::KubernetesState;
 use overlay_ebpf::abi::Vni;
+use overlay_endpoint::{claims::endpoint_key, row::EndpointAttributes, scope::Scope};
+use overlay_paths::probe::PathId;
+use overlay_primitives::time::Instant;
+use overlay_service::{
+    backends::{Backend, BackendCandidate, RestoredBackends, ServiceBackends},
+    readiness::EndpointReadiness,
+};
 use rand::CryptoRng;
 
 use super::{NodeMachine, attributes::attributes_from_row};
-use crate::{
-    cluster::{
-        id::NodeId,
-        rows::{NodeRow, RowSubject},
-    },
-    dataplane::routing::KubernetesState,
-    endpoint::{claims::endpoint_key, row::EndpointAttributes, scope::Scope},
-    probe::PathId,
-    replicated::view::ViewVersion,
-    service::{
-        backends::{Backend, BackendCandidate, RestoredBackends, ServiceBackends},
-        readiness::EndpointReadiness,
-    },
-    time::Instant,
-};
 
 /// A cheap summary of the inputs of [`NodeMachine::backend_paths`]. Equal summaries yield equal
 /// paths.

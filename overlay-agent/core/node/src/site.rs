@@ -1,15 +1,14 @@
 //! Publishes this node's site through gossip, and reads the sites of other nodes.
 
-use super::NodeMachine;
-use crate::{
-    cluster::{
-        gossip::record::{RecordBody, RecordKey},
-        id::NodeId,
-        rows::{NodeRow, RowFields},
-    },
-    service::site::{RemoteSite, SiteRow, site_of},
-    time::Instant,
+use overlay_cluster::{
+    id::NodeId,
+    rows::{NodeRow, RowFields},
 };
+use overlay_gossip::record::{RecordBody, RecordKey};
+use overlay_primitives::time::Instant;
+use overlay_service::site::{RemoteSite, SiteRow, site_of};
+
+use super::NodeMachine;
 
 impl NodeMachine {
     /// Publishes or withdraws this node's site, according to the labels in the view.
@@ -42,14 +41,11 @@ impl NodeMachine {
 
 #[cfg(test)]
 mod tests {
+    use overlay_cluster::{names::Labels, replicated::view::ViewUpdate};
     use rand::{SeedableRng as _, rngs::StdRng};
 
     use super::*;
-    use crate::{
-        cluster::names::Labels,
-        node::attributes::tests::{NOW, machine, view},
-        replicated::view::ViewUpdate,
-    };
+    use crate::attributes::tests::{NOW, machine, view};
 
     #[test]
     fn published_site_follows_the_label_while_all_members_can_read_rows() {

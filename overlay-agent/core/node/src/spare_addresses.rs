@@ -2,16 +2,15 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use overlay_ebpf::abi::Vni;
-
-use crate::{
-    address::family::Family,
-    cluster::{gossip::record::EndpointRecord, id::NodeId},
-    endpoint::{claims::AcceptedEndpoints, owner_table::OwnerLists},
+use overlay_cluster::{
+    id::NodeId,
     network::blocks::block_size,
     replicated::view::{ClusterView, Leases},
-    shared_map::SharedMap,
 };
+use overlay_ebpf::abi::Vni;
+use overlay_endpoint::{claims::AcceptedEndpoints, owner_table::OwnerLists};
+use overlay_gossip::record::EndpointRecord;
+use overlay_primitives::{address::family::Family, shared_map::SharedMap};
 
 /// A network and IP family, a number of spare addresses, and the node that has them.
 type Rank = ((Vni, Family), u128, NodeId);

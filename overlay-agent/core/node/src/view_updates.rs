@@ -1,14 +1,14 @@
 //! Applies changes of the cluster view to gossip, the endpoints and the services.
 
+use overlay_cluster::{
+    network::floating::FloatingAttributes,
+    replicated::view::{ViewUpdate, ViewUpdateError},
+    rows::RowValue as _,
+};
+use overlay_primitives::time::Instant;
 use rand::CryptoRng;
 
 use super::NodeMachine;
-use crate::{
-    cluster::rows::RowValue as _,
-    network::floating::FloatingAttributes,
-    replicated::view::{ViewUpdate, ViewUpdateError},
-    time::Instant,
-};
 
 impl NodeMachine {
     /// Applies a view update that a manager has returned.

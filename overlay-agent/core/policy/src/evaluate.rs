@@ -116,7 +116,7 @@ mod tests {
     use overlay_ebpf::packet::ip_protocol::{ICMP, TCP, UDP};
 
     use super::*;
-    use crate::policy::{
+    use crate::{
         IpBlock, LabelSelector, LabelSet, NamedPort, NetworkPolicy,
         PolicyDirection::{Egress, Ingress},
         PolicyProtocol, PolicySource,

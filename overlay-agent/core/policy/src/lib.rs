@@ -9,7 +9,7 @@
 //! - [`evaluate`] decides a single connection, and names the policies behind the result.
 //! - [`suggest`] derives least-privilege policies from observed connections.
 //!
-//! [`crate::dataplane::compile`] turns a [`PolicySet`] into the entries of the BPF maps.
+//! [`overlay_dataplane::compile`] turns a [`PolicySet`] into the entries of the BPF maps.
 
 pub mod evaluate;
 pub mod identity;
@@ -18,6 +18,8 @@ pub mod selector;
 pub mod set;
 pub mod spec;
 pub mod suggest;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
 
 pub use self::{
     identity::{EndpointIdentity, Identity, LabelSet, NamedPort},

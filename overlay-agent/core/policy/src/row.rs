@@ -15,20 +15,19 @@ mod tests;
 use std::sync::Arc;
 
 use compact_str::CompactString;
+use overlay_cluster::{
+    replicated::{row_error::RowWriteError, state::ClusterState, view::ClusterView},
+    rows::{
+        ManagerRowValue, RowFields, RowKey, RowReaders, RowSubject, RowValue,
+        log::{MAX_NAME_LEN, MAX_VALUE_LEN, RowWrite, Rows},
+    },
+};
 use overlay_ebpf::abi::Vni;
+use overlay_primitives::{diagnostic::REMEDY, shared_map::SharedMap};
 use serde::{Deserialize, Serialize};
 
 use self::compact::CompactPolicy;
 use super::{NetworkPolicy, PolicyId, PolicyMode, PolicyModes, PolicySource, identity};
-use crate::{
-    cluster::rows::{
-        ManagerRowValue, RowFields, RowKey, RowReaders, RowSubject, RowValue,
-        log::{MAX_NAME_LEN, MAX_VALUE_LEN, RowWrite, Rows},
-    },
-    diagnostic::REMEDY,
-    replicated::{row_error::RowWriteError, state::ClusterState, view::ClusterView},
-    shared_map::SharedMap,
-};
 
 /// The major and minor version of the first release that enforces policies.
 pub const MIN_RELEASE: (u32, u32) = (0, 5);

@@ -3,15 +3,15 @@
 use std::{borrow::Cow, collections::BTreeMap, fmt, sync::Arc};
 
 use compact_str::CompactString;
+use overlay_cluster::{
+    id::ClusterId,
+    replicated::view::{ClusterView, ViewVersion},
+};
 use overlay_ebpf::abi::{MacAddr, Vni};
+use overlay_primitives::shared_map::SharedMap;
 use serde::{Deserialize, Serialize};
 
 use super::{Identity, LabelSelector, LabelSet, NetworkPolicy, identity::NAMESPACE_NAME_LABEL};
-use crate::{
-    cluster::id::ClusterId,
-    replicated::view::{ClusterView, ViewVersion},
-    shared_map::SharedMap,
-};
 
 /// Identifies a policy. Policies are ordered by namespace.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -189,7 +189,7 @@ impl PolicySet {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::policy::{Operator, Requirement, identity::NAMESPACE_LABEL};
+    use crate::{Operator, Requirement, identity::NAMESPACE_LABEL};
 
     fn vni(number: u32) -> Vni {
         Vni::new(number).unwrap()

@@ -8,19 +8,8 @@
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 
 use ipnet::IpNet;
-use overlay_ebpf::abi::{ServiceKey, Vni};
-
-use super::{
-    index::ServiceIndex,
-    row::{ClusterService, ServiceAttributes},
-};
-use crate::{
-    address::family::Family,
-    cluster::{
-        gossip::record::is_dns_label,
-        names::sanitize_for_error,
-        rows::log::{LARGE_TABLES_RELEASE, Row, RowWrite},
-    },
+use overlay_cluster::{
+    names::sanitize_for_error,
     network::{
         floating::{floating_addresses, floating_by_address},
         networks::ClusterNetwork,
@@ -31,6 +20,15 @@ use crate::{
         },
         state::ClusterState,
     },
+    rows::log::{LARGE_TABLES_RELEASE, Row, RowWrite},
+};
+use overlay_ebpf::abi::{ServiceKey, Vni};
+use overlay_gossip::record::is_dns_label;
+use overlay_primitives::address::family::Family;
+
+use super::{
+    index::ServiceIndex,
+    row::{ClusterService, ServiceAttributes},
 };
 
 /// Validates a service name and converts it to lower case.
@@ -194,8 +192,9 @@ fn check_not_taken<'a>(
 
 #[cfg(test)]
 mod tests {
+    use overlay_cluster::rows::RowFields;
+
     use super::*;
-    use crate::cluster::rows::RowFields;
 
     fn service(ports: &[&str]) -> ServiceAttributes {
         ServiceAttributes {
@@ -223,7 +222,7 @@ mod tests {
         struct OldAttributes {
             ports: Vec<String>,
         }
-        impl crate::cluster::rows::RowValue for OldAttributes {
+        impl overlay_cluster::rows::RowValue for OldAttributes {
             const KIND: &'static str = "service";
         }
         let ranges = service(&["80", "100-109:200-209"]);

@@ -18,6 +18,15 @@ use overlay_ebpf::abi::{MacAddr, Vni};
 use serde::{Deserialize, Serialize};
 
 pub use self::selected::SelectedBackends;
+use overlay_cluster::{
+    id::NodeId,
+    names::Labels,
+    replicated::view::{ClusterView, ViewPeer},
+};
+use overlay_dataplane::routing::service_table::{ServiceId, ServiceTable};
+use overlay_paths::probe::{PathId, PathKind};
+use overlay_primitives::{address::list::Addresses, shared_map::SharedMap};
+
 use self::{
     matching::{Query, Selectors, Term},
     selected::{Entry, is_drained, preferred_site},
@@ -27,13 +36,6 @@ use super::{
     row::{ClusterService, Preference},
     selection::{self, AssessedBackend},
     site::{RemoteSite, site_of},
-};
-use crate::{
-    cluster::{gossip::record::Addresses, id::NodeId, names::Labels},
-    dataplane::routing::service_table::{ServiceId, ServiceTable},
-    probe::{PathId, PathKind},
-    replicated::view::{ClusterView, ViewPeer},
-    shared_map::SharedMap,
 };
 
 /// An endpoint that a service has selected as a backend.

@@ -5,11 +5,12 @@
 
 use std::time::Duration;
 
+use overlay_primitives::time::Instant;
+
 use super::{
     http_check::HttpFailure,
     readiness::{Fault, Faults},
 };
-use crate::time::Instant;
 
 /// The number of consecutive failed HTTP checks that make a healthy backend unhealthy.
 const HTTP_FAILURE_THRESHOLD: u8 = 2;
@@ -121,8 +122,10 @@ impl DampedFaults {
 
 #[cfg(test)]
 mod tests {
+    use overlay_primitives::address::family::Family;
+
     use super::*;
-    use crate::{address::family::Family, service::readiness::Target};
+    use crate::readiness::Target;
 
     fn at(second: u64) -> Instant {
         Instant::from_start(Duration::from_secs(second))

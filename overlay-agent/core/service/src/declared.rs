@@ -3,8 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use overlay_cluster::names::Labels;
+use overlay_primitives::address::port::PublishedPort;
+
 use super::{admission, row::ServiceAttributes};
-use crate::{address::port::PublishedPort, cluster::names::Labels};
 
 const PORTS_LABEL: &str = "overlay.publish";
 const NODES_LABEL: &str = "overlay.publish-on";

@@ -2,17 +2,17 @@
 
 use std::collections::BTreeMap;
 
-use overlay_ebpf::abi::{MacAddr, Vni};
-use serde::{Deserialize, Serialize};
-
-use super::backends::Backend;
-use crate::cluster::{
+use overlay_cluster::{
     id::NodeId,
     rows::{
         ManagerRowValue, RowKey, RowReaders, RowSubject, RowValue,
         log::{RowWrite, Rows},
     },
 };
+use overlay_ebpf::abi::{MacAddr, Vni};
+use serde::{Deserialize, Serialize};
+
+use super::backends::Backend;
 
 /// Identifies the drained endpoint among all endpoints that ever have its MAC address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]

@@ -1,5 +1,5 @@
 //! Health checks for the data paths to service backends. These paths are probed once per second,
-//! which would be too expensive for the [general probes](crate::probe).
+//! which would be too expensive for the [general probes](overlay_paths::probe).
 //!
 //! A node's probe endpoint disappears when its agent stops, but its containers keep running. If a
 //! node stops replying, the checker therefore also opens a TCP connection to its agent's port.
@@ -11,8 +11,7 @@ use std::{
 };
 
 use overlay_ebpf::abi::PeerIndex;
-
-use crate::probe::{PathId, PathKind};
+use overlay_paths::probe::{PathId, PathKind};
 
 /// Maximum number of paths that take their turn in one round. A path that has missed a reply is
 /// probed in every round.

@@ -2,9 +2,8 @@
 
 use std::{fmt, net::SocketAddr, num::NonZeroU16, str::FromStr};
 
+use overlay_primitives::diagnostic::REMEDY;
 use serde::{Deserialize, Deserializer, Serialize};
-
-use crate::diagnostic::REMEDY;
 
 /// Maximum length of a health check's path and query, in bytes.
 const MAX_PATH_LEN: usize = 256;

@@ -5,17 +5,17 @@ use std::{cmp::Ordering, collections::BTreeSet, net::IpAddr, sync::Arc};
 
 use compact_str::CompactString;
 use ipnet::IpNet;
+use overlay_cluster::rows::log::{Row, Rows};
+use overlay_dataplane::routing::service_table::{NetworkAddress, ServiceId};
 use overlay_ebpf::abi::Vni;
+use overlay_primitives::{
+    address::family::{Family, address_to_u128},
+    shared_map::{SharedMap, SharedSet},
+};
 
 use super::{
     drain::{Drain, DrainKey},
     row::{ClusterService, MapEntryCount},
-};
-use crate::{
-    address::family::{Family, address_to_u128},
-    cluster::rows::log::{Row, Rows},
-    dataplane::routing::service_table::{NetworkAddress, ServiceId},
-    shared_map::{SharedMap, SharedSet},
 };
 
 /// A clone shares its contents with the original.
@@ -196,10 +196,11 @@ impl ServiceIndex {
 mod tests {
     use std::collections::BTreeMap;
 
+    use overlay_primitives::address::family::address_from_u128;
     use proptest::prelude::*;
 
     use super::*;
-    use crate::{address::family::address_from_u128, service::row::ServiceAttributes};
+    use crate::row::ServiceAttributes;
 
     proptest! {
         #[test]

@@ -5,6 +5,8 @@ use std::{
     sync::Arc,
 };
 
+use overlay_cluster::id::NodeId;
+use overlay_primitives::time::Instant;
 use rand::CryptoRng;
 
 use super::{
@@ -13,7 +15,6 @@ use super::{
     http_check::HttpFailure,
     readiness::{EndpointKey, EndpointReadiness, Fault, RuntimeHealth},
 };
-use crate::{cluster::id::NodeId, time::Instant};
 
 /// The result of a check, with the backend and the service that it concerns.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -6,9 +6,8 @@
 
 use std::{collections::BTreeSet, num::NonZeroU16};
 
+use overlay_primitives::address::service_port::ServicePort;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-
-use crate::address::service_port::ServicePort;
 
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]

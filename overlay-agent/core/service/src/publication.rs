@@ -3,23 +3,22 @@
 
 use std::collections::BTreeSet;
 
-use super::{
-    index::ServiceIndex,
-    row::{ClusterService, ServiceAttributes},
-};
-use crate::{
-    address::{
-        port::{Protocol, PublishedPort},
-        service_port::ServicePort,
-    },
-    cluster::{
-        names::{Labels, SoftwareVersion},
-        rows::log::RowWrite,
-    },
+use overlay_cluster::{
+    names::{Labels, SoftwareVersion},
     replicated::{
         row_error::{MAX_PORTS, RowWriteError, ServiceError},
         state::ClusterState,
     },
+    rows::log::RowWrite,
+};
+use overlay_primitives::address::{
+    port::{Protocol, PublishedPort},
+    service_port::ServicePort,
+};
+
+use super::{
+    index::ServiceIndex,
+    row::{ClusterService, ServiceAttributes},
 };
 
 /// The major and minor version of the first release with the routing mesh.

@@ -10,14 +10,12 @@ use std::{
     ops::RangeInclusive,
 };
 
+use overlay_cluster::rows::{NodeRow, NodeRowValue, RowFields, RowKey, RowSubject, RowValue};
 use overlay_ebpf::abi::{MacAddr, Vni};
+use overlay_primitives::address::{family::Family, port::Protocol, service_port::ServicePort};
 use serde::{Deserialize, Serialize};
 
 use super::http_check::HttpFailure;
-use crate::{
-    address::{family::Family, port::Protocol, service_port::ServicePort},
-    cluster::rows::{NodeRow, NodeRowValue, RowFields, RowKey, RowSubject, RowValue},
-};
 
 /// Maximum size of a row's value in bytes, so that the row fits in a gossip record.
 const MAX_ROW_BYTES: usize = 768;
@@ -199,8 +197,9 @@ impl EndpointReadiness {
 
 #[cfg(test)]
 mod tests {
+    use overlay_cluster::testing::{BLUE, ip, vni};
+
     use super::*;
-    use crate::node::plan::testing::{BLUE, ip, vni};
 
     #[test]
     fn port_ranges_are_open_if_any_port_of_the_service_is() {

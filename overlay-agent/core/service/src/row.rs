@@ -7,24 +7,22 @@ use std::{
     ops::{Add, Sub},
 };
 
+use overlay_cluster::{
+    names::Labels,
+    rows::{
+        ManagerRowValue, RowKey, RowReaders, RowSubject, RowValue, log::Rows,
+        network_row::NetworkRow,
+    },
+};
+use overlay_dataplane::routing::service_table::ServiceId;
 use overlay_ebpf::abi::AddressKey;
+use overlay_primitives::address::{
+    port::{Protocol, PublishedPort},
+    service_port::ServicePort,
+};
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::http_check::{HealthCheck, HttpCheck};
-use crate::{
-    address::{
-        port::{Protocol, PublishedPort},
-        service_port::ServicePort,
-    },
-    cluster::{
-        names::Labels,
-        rows::{
-            ManagerRowValue, RowKey, RowReaders, RowSubject, RowValue, log::Rows,
-            network_row::NetworkRow,
-        },
-    },
-    dataplane::routing::service_table::ServiceId,
-};
 
 /// The network label that lists the services to create together with the network, separated by
 /// commas.

@@ -2,6 +2,8 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
+use overlay_dataplane::routing::{BackendReadiness, DesiredService};
+use overlay_primitives::address::{family::Family, service_port::ServicePort};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -9,10 +11,6 @@ use super::{
     http_check::HttpFailure,
     readiness::{Fault, Faults, RuntimeHealth, Target},
     row::{Affinity, ClusterService},
-};
-use crate::{
-    address::{family::Family, service_port::ServicePort},
-    dataplane::routing::{BackendReadiness, DesiredService},
 };
 
 /// Why a backend is not ready.
@@ -305,13 +303,11 @@ pub fn desired_services(
 
 #[cfg(test)]
 mod tests {
+    use overlay_cluster::testing::{BLUE, id, ip, vni};
     use overlay_ebpf::abi::MacAddr;
 
     use super::*;
-    use crate::{
-        node::plan::testing::{BLUE, id, ip, vni},
-        service::row::ServiceAttributes,
-    };
+    use crate::row::ServiceAttributes;
 
     const TCP_CLOSED: Fault = Fault::Closed(Family::V4, Target::Tcp(8080));
     const UDP_CLOSED: Fault = Fault::Closed(Family::V4, Target::Udp(53));

@@ -3,13 +3,12 @@
 //! A node's view contains only its own labels, so each node publishes its site through gossip.
 
 use compact_str::CompactString;
-use serde::{Deserialize, Serialize};
-
-use crate::cluster::{
+use overlay_cluster::{
     id::NodeId,
     names::Labels,
     rows::{NodeRow, NodeRowValue, RowKey, RowSubject, RowValue},
 };
+use serde::{Deserialize, Serialize};
 
 /// The node label whose value is the name of the node's site.
 pub const SITE_LABEL: &str = "site";

@@ -6,12 +6,11 @@
 
 use std::{cmp::Reverse, collections::BTreeMap, net::SocketAddr};
 
+use overlay_dataplane::step::from_mapped_bytes;
 use overlay_ebpf::{
     abi::{Connection, DropReason, EndpointKey, Quota},
     packet::ip_protocol::{TCP, UDP},
 };
-
-use crate::dataplane::step::from_mapped_bytes;
 
 /// Maximum number of endpoints that are reported for one kind of shortage.
 const MAX_ENDPOINTS: usize = 5;
@@ -128,10 +127,10 @@ fn largest<K>(counts: impl IntoIterator<Item = (K, u64)>) -> Vec<(K, u64)> {
 #[cfg(test)]
 mod tests {
     use bytemuck::Zeroable as _;
+    use overlay_dataplane::step::mapped_ip;
     use overlay_ebpf::abi::{FINISHED, Ip};
 
     use super::*;
-    use crate::dataplane::step::mapped_ip;
 
     fn client(vni: u32) -> EndpointKey {
         EndpointKey {

@@ -2,16 +2,15 @@
 
 use std::{net::IpAddr, sync::Arc};
 
-use overlay_core::{address::family::Family, endpoint::attach::reservation, text::parse_error};
+use overlay_api::{
+    ApiError, Code,
+    address::{Reservation, ReserveRequest},
+};
+use overlay_endpoint::attach::reservation;
+use overlay_primitives::{address::family::Family, text::parse_error};
+use overlay_runtime::{NodeRuntime, ReleaseError};
 
 use super::{current_node::CurrentNode, docker_range::check_addresses, errors, lookup};
-use crate::{
-    api::{
-        ApiError, Code,
-        address::{Reservation, ReserveRequest},
-    },
-    daemon::node::{NodeRuntime, ReleaseError},
-};
 
 /// Handles the API calls for IP address reservations.
 pub struct AddressApi {
@@ -19,7 +18,7 @@ pub struct AddressApi {
 }
 
 impl AddressApi {
-    pub(in crate::daemon) fn reservations(&self) -> Result<Vec<Reservation>, ApiError> {
+    pub fn reservations(&self) -> Result<Vec<Reservation>, ApiError> {
         let runtime = self.current.runtime()?;
         let reservation = runtime.reservations().into_iter();
         Ok(reservation
@@ -27,10 +26,7 @@ impl AddressApi {
             .collect())
     }
 
-    pub(in crate::daemon) async fn reserve(
-        &self,
-        request: ReserveRequest,
-    ) -> Result<Reservation, ApiError> {
+    pub async fn reserve(&self, request: ReserveRequest) -> Result<Reservation, ApiError> {
         check_addresses(&*self.current.runtime()?, &request.network, request.address)?;
         self.reserve_address(request).await
     }
@@ -38,21 +34,14 @@ impl AddressApi {
     /// Reserves an address without checking it against the range that the Docker daemon allocates
     /// from. The Docker driver calls this directly, because it knows which addresses its daemon
     /// assigns.
-    pub(in crate::daemon) async fn reserve_address(
-        &self,
-        request: ReserveRequest,
-    ) -> Result<Reservation, ApiError> {
+    pub async fn reserve_address(&self, request: ReserveRequest) -> Result<Reservation, ApiError> {
         let runtime = self.current.runtime()?;
         let reservation = runtime.reserve(request.into_request()?).await;
         let reservation = reservation.map_err(|error| errors::attach_error(&error))?;
         Ok(to_api_reservation(&runtime, reservation))
     }
 
-    pub(in crate::daemon) async fn end_reservation(
-        &self,
-        network: String,
-        address: String,
-    ) -> Result<(), ApiError> {
+    pub async fn end_reservation(&self, network: String, address: String) -> Result<(), ApiError> {
         let runtime = self.current.runtime()?;
         let address: IpAddr = address.parse().map_err(|_| {
             let remedy = parse_error::explain(

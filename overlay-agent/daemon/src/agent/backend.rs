@@ -3,17 +3,15 @@
 use std::{future::Future, sync::Arc};
 
 use futures_util::StreamExt as _;
-use overlay_core::cluster::identity::Role;
+use overlay_api::{
+    ApiError, Empty,
+    calls::{Taker, each_call},
+    types::*,
+};
+use overlay_cluster::identity::Role;
 
 use super::{Agent, errors, handlers, manager_access::require_manager};
-use crate::{
-    api::{
-        ApiError, Empty,
-        calls::{Taker, each_call},
-        types::*,
-    },
-    daemon::api::{ApiFuture, Backend, EventStream},
-};
+use crate::api::{ApiFuture, Backend, EventStream};
 
 /// Implements the local API's [`Backend`] by forwarding each call to the [`Agent`].
 pub struct AgentBackend(pub Arc<Agent>);

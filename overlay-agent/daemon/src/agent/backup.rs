@@ -3,16 +3,18 @@
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
-use overlay_core::{
-    cluster::{
-        id::NodeId,
-        identity::{Role, authority::Validity, unlock::LockKind},
-        log::tokens::{Token, Tokens},
-        member::{Contact, MemberKey},
-        member_list::JoinCandidate,
-        names::Labels,
-    },
+use overlay_api::{
+    ApiError, Code,
+    cluster::{RestoreRequest, Restored},
+};
+use overlay_cluster::{
+    id::NodeId,
+    identity::{Role, authority::Validity, unlock::LockKind},
     key::epochs::NewEpoch,
+    log::tokens::{Token, Tokens},
+    member::{Contact, MemberKey},
+    member_list::JoinCandidate,
+    names::Labels,
     replicated::{
         backup::{Backup as SealedBackup, BackupKey},
         command::Command,
@@ -20,8 +22,11 @@ use overlay_core::{
         state::LogState,
         view::ClusterView,
     },
-    traversal::StoredRoutes,
 };
+use overlay_paths::traversal::StoredRoutes;
+use overlay_runtime::{ManagerStart, NodeRuntime};
+use overlay_storage::{StateError, manager::ManagerFiles, membership::StoredMembership};
+use overlay_transport::control::{client, limits::ClientLimits};
 use rustls::time_provider::DefaultTimeProvider;
 
 use super::{
@@ -33,17 +38,6 @@ use super::{
     membership::{build_view, load_or_create_key, local_membership, save_credentials},
     store,
     system::{now, rng},
-};
-use crate::{
-    api::{
-        ApiError, Code,
-        cluster::{RestoreRequest, Restored},
-    },
-    daemon::{
-        control::{client, limits::ClientLimits},
-        node::{ManagerStart, NodeRuntime},
-    },
-    state::{StateError, manager::ManagerFiles, membership::StoredMembership},
 };
 
 /// Timeout for the TCP connection, and again for the TLS handshake, when checking whether a manager

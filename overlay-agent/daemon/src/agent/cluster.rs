@@ -2,29 +2,25 @@
 
 use std::{sync::Arc, time::Duration};
 
-use overlay_core::{
-    cluster::{
-        identity::{
-            Role,
-            authority::{Authority, Validity},
-            trust::MAX_ROOTS,
-        },
-        log::tokens::Token,
+use overlay_api::{
+    ApiError, Code, Time,
+    cluster::{CaRotation, ConfirmedTime, JoinToken, RotateToken},
+};
+use overlay_cluster::{
+    identity::{
+        Role,
+        authority::{Authority, Validity},
+        trust::MAX_ROOTS,
     },
+    log::tokens::Token,
     replicated::{command::Command, state::ClusterState},
 };
+use overlay_runtime::NodeRuntime;
 
 use super::{
     errors,
     manager_access::{manager_addresses as addresses, require_manager, token_text},
     system::{now, rng},
-};
-use crate::{
-    api::{
-        ApiError, Code, Time,
-        cluster::{CaRotation, ConfirmedTime, JoinToken, RotateToken},
-    },
-    daemon::node::NodeRuntime,
 };
 
 /// Maximum lifetime of a join token that has an expiry time: 100 years.

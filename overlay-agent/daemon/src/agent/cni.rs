@@ -8,14 +8,16 @@ use std::{
 };
 
 use ipnet::IpNet;
-use overlay_core::{
-    address::family::Family,
-    dataplane::{desired::LocalEndpoint, endpoint_name::host_device_name},
-    network::connectivity::ConnectivityOptions,
-};
+use overlay_api::{ApiError, Code, endpoint::Endpoint};
+use overlay_cluster::network::connectivity::ConnectivityOptions;
+use overlay_dataplane::{desired::LocalEndpoint, endpoint_name::host_device_name};
+use overlay_dns as dns;
+use overlay_kernel::{endpoint_link, interception, links, netns::Netns, rtnl};
+use overlay_primitives::address::family::Family;
 use overlay_protocols::cni::{
     AddRequest, AddResult, Attachment, CniOperation, PluginAnswer, PluginCall, dns::with_servers,
 };
+use overlay_runtime::NodeRuntime;
 
 use super::{
     current_node::{CurrentNode, HostState},
@@ -26,11 +28,6 @@ use super::{
     lookup::{self, network_name},
     pod_identity::PodResolver,
     resolvers::Resolvers,
-};
-use crate::{
-    api::{ApiError, Code, endpoint::Endpoint},
-    daemon::{dns, node::NodeRuntime},
-    kernel::{endpoint_link, interception, links, netns::Netns, rtnl},
 };
 
 /// Subdirectory of the run directory in which the plugin saves the CNI `DEL` calls that it could

@@ -2,20 +2,16 @@
 
 use std::path::PathBuf;
 
-use overlay_core::{
-    diagnostic::{ProblemCode, REMEDY, Subject},
-    service::table_usage::{Shortage, TableUsage},
-};
+use overlay_api::status::{Drop, Problem};
 use overlay_ebpf::abi::EndpointKey;
+use overlay_kernel::bpf::{BpfError, PinnedBpf, may_have_many_connections};
+use overlay_primitives::diagnostic::{ProblemCode, REMEDY, Subject};
+use overlay_program::finding::Finding;
+use overlay_runtime::NodeRuntime;
+use overlay_service::table_usage::{Shortage, TableUsage};
 use tokio::task::spawn_blocking;
 
 use super::drop_history::recent_packets;
-use crate::{
-    api::status::{Drop, Problem},
-    daemon::node::NodeRuntime,
-    finding::Finding,
-    kernel::bpf::{BpfError, PinnedBpf, may_have_many_connections},
-};
 
 const REUSE_OR_RESIZE: &str = "make the container reuse its connections and UDP sockets, or \
                                increase `data_plane.map_sizes.connections`";

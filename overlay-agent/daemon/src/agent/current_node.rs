@@ -5,14 +5,13 @@ use std::{
     time::Duration,
 };
 
-use overlay_core::{
-    cluster::member::Availability,
-    node::{KubernetesPolicies, NodeMachine, plan::local_node_at},
-};
+use overlay_api::ApiError;
+use overlay_cluster::member::Availability;
+use overlay_node::{KubernetesPolicies, NodeMachine, plan::local_node_at};
+use overlay_runtime::NodeRuntime;
 use tokio::time::sleep;
 
 use super::{errors, host_addresses};
-use crate::{api::ApiError, daemon::node::NodeRuntime};
 
 /// Maximum time that a request waits for the node to restart after the host's IP address changes.
 const RELOCATION_TIMEOUT: Duration = Duration::from_secs(15);
@@ -78,7 +77,7 @@ impl CurrentNode {
     }
 
     /// Returns the running node, or an API error that explains why no node is running.
-    pub(in crate::daemon) fn runtime(&self) -> Result<Arc<NodeRuntime>, ApiError> {
+    pub fn runtime(&self) -> Result<Arc<NodeRuntime>, ApiError> {
         match self.state() {
             HostState::Running(runtime) => Ok(runtime),
             HostState::NotMember => Err(ApiError::not_member()),
@@ -108,7 +107,7 @@ impl CurrentNode {
     }
 
     /// Returns whether the node is running and is not drained.
-    pub(in crate::daemon) fn accepts_endpoints(&self) -> bool {
+    pub fn accepts_endpoints(&self) -> bool {
         let HostState::Running(runtime) = self.state() else {
             return false;
         };

@@ -13,18 +13,23 @@ use std::{
 };
 
 use ipnet::IpNet;
-use overlay_core::{
-    cluster::{id::NodeId, identity::Role, names::Labels},
-    dataplane::{
-        desired::{Exposure, LocalEndpoint, NetnsRef},
-        endpoint_name::{host_device_name, pending_device_name},
-    },
-    endpoint::attach,
+use overlay_api::{ApiError, Code};
+use overlay_cluster::{
+    id::NodeId,
+    identity::Role,
+    names::Labels,
     network::{connectivity::ConnectivityOptions, networks::ClusterNetwork},
-    policy::EndpointIdentity,
     replicated::view::ClusterView,
 };
+use overlay_dataplane::{
+    desired::{Exposure, LocalEndpoint, NetnsRef},
+    endpoint_name::{host_device_name, pending_device_name},
+};
 use overlay_ebpf::abi::{MacAddr, Vni};
+use overlay_endpoint::attach;
+use overlay_kernel::{endpoint_link, host::Directories};
+use overlay_policy::EndpointIdentity;
+use overlay_runtime::NodeRuntime;
 use tokio::{sync::watch, time::timeout};
 
 use super::{
@@ -38,11 +43,6 @@ use super::{
     problems::ReportedProblems,
     resolvers::Resolvers,
     services::ServiceApi,
-};
-use crate::{
-    api::{ApiError, Code},
-    daemon::node::NodeRuntime,
-    kernel::{endpoint_link, host::Directories},
 };
 
 /// Log target. Users filter on this name, so it does not follow the module path.
@@ -83,38 +83,38 @@ pub struct DockerHandle {
     pub(super) directories: Directories,
     pub(super) gateways: Arc<Gateways>,
     pub(super) resolvers: Arc<Resolvers>,
-    pub(in crate::daemon) current: Arc<CurrentNode>,
-    pub(in crate::daemon) endpoints: Arc<EndpointApi>,
-    pub(in crate::daemon) networks: Arc<NetworkApi>,
-    pub(in crate::daemon) services: Arc<ServiceApi>,
-    pub(in crate::daemon) addresses: Arc<AddressApi>,
-    pub(in crate::daemon) problems: Arc<ReportedProblems>,
+    pub current: Arc<CurrentNode>,
+    pub endpoints: Arc<EndpointApi>,
+    pub networks: Arc<NetworkApi>,
+    pub services: Arc<ServiceApi>,
+    pub addresses: Arc<AddressApi>,
+    pub problems: Arc<ReportedProblems>,
 }
 
 impl DockerHandle {
-    pub(in crate::daemon) const fn directories(&self) -> &Directories {
+    pub const fn directories(&self) -> &Directories {
         &self.directories
     }
 
     /// Returns all networks on a manager. On a worker, returns the networks that this node may
     /// host.
-    pub(in crate::daemon) fn cluster_networks(&self) -> Result<Networks, ApiError> {
+    pub fn cluster_networks(&self) -> Result<Networks, ApiError> {
         Ok(lookup::visible_networks(&*self.current.runtime()?))
     }
 
     /// Returns the ID of this host's cluster, or `None` if no node is running.
-    pub(in crate::daemon) fn cluster_id(&self) -> Option<String> {
+    pub fn cluster_id(&self) -> Option<String> {
         let runtime = self.current.runtime().ok()?;
         Some(runtime.view().cluster.to_string())
     }
 
-    pub(in crate::daemon) fn node_id(&self) -> Result<NodeId, ApiError> {
+    pub fn node_id(&self) -> Result<NodeId, ApiError> {
         Ok(self.current.runtime()?.view().node)
     }
 
     /// Returns a handle that identifies the current run of the node, or `None` if no node is
     /// running.
-    pub(in crate::daemon) fn membership(&self) -> Option<MembershipHandle> {
+    pub fn membership(&self) -> Option<MembershipHandle> {
         match self.current.state() {
             HostState::Running(runtime) => Some(Arc::downgrade(&runtime)),
             _ => None,
@@ -123,7 +123,7 @@ impl DockerHandle {
 
     /// Returns whether the host is known to be either a running node or outside any cluster. A node
     /// that is stopped or failed to start must not be treated as having left its cluster.
-    pub(in crate::daemon) fn is_membership_known(&self) -> bool {
+    pub fn is_membership_known(&self) -> bool {
         matches!(
             self.current.state(),
             HostState::NotMember | HostState::Running(_)
@@ -131,7 +131,7 @@ impl DockerHandle {
     }
 
     /// Subscribes to the cluster view. Returns `None` if no node is running.
-    pub(in crate::daemon) fn subscribe_views(&self) -> Option<ViewReceiver> {
+    pub fn subscribe_views(&self) -> Option<ViewReceiver> {
         match self.current.state() {
             HostState::Running(runtime) => Some(runtime.subscribe_views()),
             _ => None,
@@ -140,9 +140,7 @@ impl DockerHandle {
 
     /// On a worker, returns the managers' names and addresses for use in a message. Returns `None`
     /// on a manager.
-    pub(in crate::daemon) fn describe_managers_if_worker(
-        &self,
-    ) -> Result<Option<String>, ApiError> {
+    pub fn describe_managers_if_worker(&self) -> Result<Option<String>, ApiError> {
         let view = self.current.runtime()?.view();
         let managers = view.peers.iter();
         let managers = managers.filter(|(_, peer)| peer.role == Role::Manager);
@@ -155,7 +153,7 @@ impl DockerHandle {
     }
 
     /// Finds an IPv4 subnet that overlaps neither an existing network nor a route of this host.
-    pub(in crate::daemon) async fn find_free_pool(&self, is_ipv6: bool) -> Result<IpNet, ApiError> {
+    pub async fn find_free_pool(&self, is_ipv6: bool) -> Result<IpNet, ApiError> {
         if is_ipv6 {
             return Err(ApiError::new(
                 Code::BadRequest,
@@ -167,10 +165,7 @@ impl DockerHandle {
     }
 
     /// Returns the IP addresses of this node's endpoints in the network `vni`.
-    pub(in crate::daemon) fn local_addresses(
-        &self,
-        vni: Vni,
-    ) -> Result<BTreeSet<IpAddr>, ApiError> {
+    pub fn local_addresses(&self, vni: Vni) -> Result<BTreeSet<IpAddr>, ApiError> {
         let endpoints = self.current.runtime()?.endpoints().into_iter();
         let addresses = endpoints
             .filter(|endpoint| endpoint.vni == vni)
@@ -180,11 +175,7 @@ impl DockerHandle {
 
     /// Returns the addresses in the network `vni` that this node has reserved for owners other than
     /// `owner`.
-    pub(in crate::daemon) fn reserved_by_others(
-        &self,
-        vni: Vni,
-        owner: &str,
-    ) -> Result<BTreeSet<IpAddr>, ApiError> {
+    pub fn reserved_by_others(&self, vni: Vni, owner: &str) -> Result<BTreeSet<IpAddr>, ApiError> {
         let reservation = self.current.runtime()?.reservations().into_iter();
         let others =
             reservation.filter(|reservation| reservation.vni == vni && reservation.owner != owner);
@@ -193,7 +184,7 @@ impl DockerHandle {
 
     /// Creates an endpoint whose interface stays on the host until Docker moves it. Any problem
     /// with the endpoint is returned as an error here, because Docker starts the container next.
-    pub(in crate::daemon) async fn attach_for_docker(
+    pub async fn attach_for_docker(
         &self,
         request: DockerAttachRequest,
     ) -> Result<LocalEndpoint, ApiError> {
@@ -239,10 +230,7 @@ impl DockerHandle {
 
     /// Returns the gateway addresses that `endpoint` uses for egress. The list is empty if this
     /// host has no gateway in the network, or if egress through the gateway is disabled.
-    pub(in crate::daemon) fn egress_gateways(
-        &self,
-        endpoint: &LocalEndpoint,
-    ) -> Result<Vec<IpAddr>, ApiError> {
+    pub fn egress_gateways(&self, endpoint: &LocalEndpoint) -> Result<Vec<IpAddr>, ApiError> {
         let runtime = self.current.runtime()?;
         let view = runtime.view();
         let network = gateways::find_gateway(&runtime, endpoint.vni)
@@ -259,13 +247,13 @@ impl DockerHandle {
 
     /// Returns whether Docker has moved the endpoint's interface out of the host's network
     /// namespace.
-    pub(in crate::daemon) fn has_left_host_netns(endpoint: &LocalEndpoint) -> bool {
+    pub fn has_left_host_netns(endpoint: &LocalEndpoint) -> bool {
         !endpoint_link::interface_exists(&pending_device_name(endpoint.vni, endpoint.mac))
     }
 
     /// Takes over an interface that Docker has moved into the network namespace `sandbox`, and
     /// starts its DNS resolver. Returns `false` if the interface is not in that namespace.
-    pub(in crate::daemon) async fn adopt_moved_interface(
+    pub async fn adopt_moved_interface(
         &self,
         endpoint: &LocalEndpoint,
         sandbox: &Path,
@@ -295,11 +283,7 @@ impl DockerHandle {
     ///
     /// Waits up to [`RELEASE_TIMEOUT`] for the reconciler to stop managing the interface.
     /// Otherwise, the reconciler would report Docker's changes as failures or drift.
-    pub(in crate::daemon) async fn release_interface(
-        &self,
-        vni: Vni,
-        name: &str,
-    ) -> Result<(), ApiError> {
+    pub async fn release_interface(&self, vni: Vni, name: &str) -> Result<(), ApiError> {
         let runtime = self.current.runtime()?;
         let Some(endpoint) = self.find_local_endpoint(vni, name)? else {
             return Ok(());
@@ -324,7 +308,7 @@ impl DockerHandle {
         Ok(())
     }
 
-    pub(in crate::daemon) fn find_local_endpoint(
+    pub fn find_local_endpoint(
         &self,
         vni: Vni,
         name: &str,
@@ -336,7 +320,7 @@ impl DockerHandle {
 
     /// Renames the endpoint `from` to the container name `to`, unless that name is taken. Returns
     /// the endpoint's resulting name.
-    pub(in crate::daemon) async fn rename_endpoint(
+    pub async fn rename_endpoint(
         &self,
         vni: Vni,
         from: &str,
@@ -351,7 +335,7 @@ impl DockerHandle {
     }
 
     /// Replaces the endpoint's DNS aliases with `names`.
-    pub(in crate::daemon) fn set_endpoint_aliases(
+    pub fn set_endpoint_aliases(
         &self,
         vni: Vni,
         endpoint: &str,

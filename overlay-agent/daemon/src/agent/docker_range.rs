@@ -2,12 +2,9 @@
 
 use std::net::IpAddr;
 
-use overlay_core::network::networks::ClusterNetwork;
-
-use crate::{
-    api::{ApiError, Code},
-    daemon::node::NodeRuntime,
-};
+use overlay_api::{ApiError, Code};
+use overlay_cluster::network::networks::ClusterNetwork;
+use overlay_runtime::NodeRuntime;
 
 /// The label of a network in which the Docker daemon that created it allocates the lowest
 /// addresses. The label's value identifies that daemon's node. Release 0.3 wrote `true` instead.

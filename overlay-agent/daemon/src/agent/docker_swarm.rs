@@ -5,17 +5,18 @@ use std::{
     time::Duration,
 };
 
-use overlay_core::{
-    cluster::names::Labels,
-    dataplane::{desired::LocalEndpoint, objects::GRO_DEVICE, routing::service_table::ServiceId},
-    replicated::row_error::check_min_release,
-    service::row::{ClusterService, SWARM_SERVICE_LABEL},
+use overlay_api::ApiError;
+use overlay_cluster::{names::Labels, replicated::row_error::check_min_release};
+use overlay_dataplane::{
+    desired::LocalEndpoint, objects::GRO_DEVICE, routing::service_table::ServiceId,
 };
+use overlay_kernel::endpoint_link;
 use overlay_protocols::docker::is_swarm_network;
+use overlay_service::row::{ClusterService, SWARM_SERVICE_LABEL};
+use overlay_storage::shared_ports::SharedPorts;
 use tokio::time::{sleep, timeout};
 
 use super::{DockerHandle, errors, lookup};
-use crate::{api::ApiError, kernel::endpoint_link, state::shared_ports::SharedPorts};
 
 /// The first release whose nodes make Swarm tasks the backends of their services.
 const MIN_RELEASE: (u32, u32) = (0, 6);
@@ -25,9 +26,7 @@ const SHARE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl DockerHandle {
     /// Returns all services in the networks that belong to Docker Swarm.
-    pub(in crate::daemon) fn services_in_swarm_networks(
-        &self,
-    ) -> Result<Vec<ClusterService>, ApiError> {
+    pub fn services_in_swarm_networks(&self) -> Result<Vec<ClusterService>, ApiError> {
         let runtime = self.current.runtime()?;
         let rows = lookup::visible_rows(&runtime);
         let networks = lookup::visible_networks(&runtime).into_values();
@@ -39,7 +38,7 @@ impl DockerHandle {
 
     /// Returns whether the cluster serves the virtual IP addresses and published ports of Swarm
     /// services. That starts when all nodes are upgraded, and continues if an older node joins.
-    pub(in crate::daemon) fn serves_swarm_services(&self) -> bool {
+    pub fn serves_swarm_services(&self) -> bool {
         let is_upgraded = self.current.runtime().is_ok_and(|runtime| {
             let view = runtime.view();
             let releases = view
@@ -55,7 +54,7 @@ impl DockerHandle {
 
     /// Returns the services in Swarm networks that select their backends by name, which users have
     /// created.
-    pub(in crate::daemon) fn named_swarm_services(&self) -> BTreeSet<ServiceId> {
+    pub fn named_swarm_services(&self) -> BTreeSet<ServiceId> {
         let Ok(runtime) = self.current.runtime() else {
             return BTreeSet::new();
         };
@@ -72,7 +71,7 @@ impl DockerHandle {
     }
 
     /// Makes the endpoint of a task a backend of the Swarm service with the ID `service`.
-    pub(in crate::daemon) async fn add_to_swarm_service(
+    pub async fn add_to_swarm_service(
         &self,
         endpoint: &LocalEndpoint,
         service: &str,
@@ -90,7 +89,7 @@ impl DockerHandle {
 
     /// Lets Docker's VXLAN devices use UDP port `port` if the cluster uses it too. Returns whether
     /// this node has held the port exclusively until now.
-    pub(in crate::daemon) async fn share_vxlan_port(&self, port: u16) -> Result<bool, ApiError> {
+    pub async fn share_vxlan_port(&self, port: u16) -> Result<bool, ApiError> {
         let shared = SharedPorts::new(&self.directories.state);
         let internal = |error| errors::internal(&error);
         let own = self.current.runtime()?.view().settings.port;

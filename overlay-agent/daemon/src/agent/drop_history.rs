@@ -8,9 +8,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use overlay_api::status::Drop;
 use overlay_ebpf::abi::DropReason;
-
-use crate::api::status::Drop;
 
 /// A drop counts as recent if it occurred within this period.
 const RECENT_WINDOW: Duration = Duration::from_secs(3600);
@@ -65,8 +64,9 @@ fn key(drop: &Drop) -> (String, String) {
 
 #[cfg(test)]
 mod tests {
+    use overlay_api::status::Layer;
+
     use super::*;
-    use crate::api::status::Layer;
 
     #[test]
     fn recent_drop_count_covers_only_the_last_hour() {

@@ -2,22 +2,18 @@
 //!
 //! A service without clients is not a problem, because it may be created before its containers.
 
-use overlay_core::{
-    diagnostic::{ProblemCode, REMEDY, Subject},
-    node::NodeMachine,
-    service::selection::BackendReason,
+use overlay_api::{
+    service::Service,
+    status::{Drop, Problem},
 };
 use overlay_ebpf::abi::DropReason;
+use overlay_node::NodeMachine;
+use overlay_primitives::diagnostic::{ProblemCode, REMEDY, Subject};
+use overlay_program::finding::Finding;
+use overlay_runtime::{ConnectionCounts, NodeRuntime};
+use overlay_service::selection::BackendReason;
 
 use super::drop_history::recent_packets;
-use crate::{
-    api::{
-        service::Service,
-        status::{Drop, Problem},
-    },
-    daemon::node::{ConnectionCounts, NodeRuntime},
-    finding::Finding,
-};
 
 /// Maximum number of services that are reported.
 const MAX_PROBLEMS: usize = 8;

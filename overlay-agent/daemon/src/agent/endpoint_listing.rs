@@ -2,17 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use overlay_core::{
-    dataplane::{desired::LocalEndpoint, endpoint_name::host_device_name},
-    endpoint::{gateway, owned, row::EndpointAttributes},
-};
+use overlay_api::endpoint::{Endpoint, Netns};
+use overlay_dataplane::{desired::LocalEndpoint, endpoint_name::host_device_name};
 use overlay_ebpf::abi::Vni;
+use overlay_endpoint::{gateway, owned, row::EndpointAttributes};
+use overlay_runtime::NodeRuntime;
 
 use super::{host_ports, lookup::network_name};
-use crate::{
-    api::endpoint::{Endpoint, Netns},
-    daemon::node::NodeRuntime,
-};
 
 /// Lists this node's endpoints, optionally in one network only. With `all`, also lists the other
 /// nodes' endpoints that this node has learned of.

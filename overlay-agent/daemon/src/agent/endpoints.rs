@@ -2,8 +2,16 @@
 
 use std::sync::Arc;
 
-use overlay_core::{dataplane::desired::LocalEndpoint, endpoint::attach, node};
+use overlay_api::{
+    ApiError, Code,
+    endpoint::{Endpoint, EndpointAttach, EndpointQuery},
+};
+use overlay_dataplane::desired::LocalEndpoint;
 use overlay_ebpf::abi::Vni;
+use overlay_endpoint::attach;
+use overlay_kernel::netns;
+use overlay_node as node;
+use overlay_runtime::{DetachError, NodeRuntime};
 
 use super::{
     current_node::CurrentNode,
@@ -14,14 +22,6 @@ use super::{
     gateways::{self, Gateways},
     host_ports, lookup,
     resolvers::{Resolvers, publish_aliases},
-};
-use crate::{
-    api::{
-        ApiError, Code,
-        endpoint::{Endpoint, EndpointAttach, EndpointQuery},
-    },
-    daemon::node::{DetachError, NodeRuntime},
-    kernel::netns,
 };
 
 /// Attaches and detaches endpoints, together with their gateways, subnets and resolvers.
@@ -149,11 +149,7 @@ impl EndpointApi {
         Ok(())
     }
 
-    pub(in crate::daemon) async fn detach_if_present(
-        &self,
-        vni: Vni,
-        name: &str,
-    ) -> Result<(), ApiError> {
+    pub async fn detach_if_present(&self, vni: Vni, name: &str) -> Result<(), ApiError> {
         let network = lookup::network_name(&*self.current.runtime()?, vni);
         match self.detach(network, name.to_owned()).await {
             Err(error) if error.code == Code::NotFound => Ok(()),

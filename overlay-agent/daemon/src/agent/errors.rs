@@ -1,18 +1,10 @@
 //! Converts the agent's internal errors to API errors.
 
-use overlay_core::{
-    control::member::{CommandProposalError, MemberRequestError},
-    node,
-    replicated::error::LogCommandError,
-};
-
-use crate::{
-    api::{ApiError, Code},
-    daemon::{
-        listeners::ListenError,
-        node::{AttachError, StartError, UpstreamError},
-    },
-};
+use overlay_api::{ApiError, Code};
+use overlay_cluster::replicated::error::LogCommandError;
+use overlay_control::member::{CommandProposalError, MemberRequestError};
+use overlay_node as node;
+use overlay_runtime::{AttachError, StartError, UpstreamError, listeners::ListenError};
 
 /// Builds the API error for calls that need the node after the node has failed to start.
 pub fn start_failed(reason: &str) -> ApiError {
@@ -29,7 +21,7 @@ pub fn restarting(reason: &str) -> ApiError {
 
 pub fn from_start(error: &StartError) -> ApiError {
     let code = match error {
-        StartError::Raft(crate::daemon::managers::RaftManagerError::Rejected(rejection)) => {
+        StartError::Raft(overlay_managers::RaftManagerError::Rejected(rejection)) => {
             return from_proposal(rejection);
         }
         _ => Code::Internal,
@@ -126,7 +118,7 @@ pub fn attach_error(error: &AttachError) -> ApiError {
 
 #[cfg(test)]
 mod tests {
-    use overlay_core::network::networks::NetworkError;
+    use overlay_cluster::network::networks::NetworkError;
 
     use super::*;
 

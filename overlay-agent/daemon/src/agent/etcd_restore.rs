@@ -1,7 +1,8 @@
 //! The steps of a restore that concern etcd.
 
-use overlay_core::{
-    cluster::id::NodeId,
+use overlay_api::{ApiError, Code, cluster::RestoreRequest};
+use overlay_cluster::{
+    id::NodeId,
     replicated::{
         command::Command,
         state::LogState,
@@ -12,12 +13,9 @@ use overlay_core::{
         view::ClusterView,
     },
 };
+use overlay_managers::etcd;
 
 use super::{store::store_error, system::rng};
-use crate::{
-    api::{ApiError, Code, cluster::RestoreRequest},
-    daemon::managers::etcd,
-};
 
 /// Reads the state to restore from etcd. `own` is this host's view, if it is in a cluster.
 pub(super) async fn read_state(

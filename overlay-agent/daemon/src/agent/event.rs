@@ -2,19 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use overlay_core::{
-    denial::drop_reason,
-    diagnostic::{EventCode, Subject},
-    policy::PolicyMode,
+use overlay_api::{
+    Time,
+    event::{Event, Kind},
 };
-
-use crate::{
-    api::{
-        Time,
-        event::{Event, Kind},
-    },
-    daemon::node::{self, NodeEvent, NodeEventKind, ServiceAction},
-};
+use overlay_node::denial::drop_reason;
+use overlay_policy::PolicyMode;
+use overlay_primitives::diagnostic::{EventCode, Subject};
+use overlay_runtime::{self as node, NodeEvent, NodeEventKind, ServiceAction};
 
 pub(super) fn to_api(event: NodeEvent) -> Event {
     let (code, subjects) = classify(&event.kind);

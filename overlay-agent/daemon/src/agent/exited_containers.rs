@@ -6,13 +6,14 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use overlay_core::dataplane::{
+use overlay_dataplane::{
     desired::{LocalEndpoint, NetnsRef},
     endpoint_name::host_device_name,
 };
+use overlay_kernel::netns::Netns;
+use overlay_runtime::NodeRuntime;
 
 use super::{endpoints::EndpointApi, lookup::network_name, resolvers::Resolvers};
-use crate::{daemon::node::NodeRuntime, kernel::netns::Netns};
 
 /// Log target. Users filter on this name, so it does not follow the module path.
 const LOG: &str = "overlay_agent::daemon::agent::ended";

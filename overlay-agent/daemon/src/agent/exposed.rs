@@ -2,18 +2,17 @@
 
 use std::sync::Arc;
 
-use overlay_core::{
-    diagnostic::{Message, ProblemCode},
-    endpoint::owned,
-    replicated::command::Command,
-};
+use overlay_api::ApiError;
+use overlay_cluster::replicated::command::Command;
+use overlay_endpoint::owned;
+use overlay_primitives::diagnostic::{Message, ProblemCode};
+use overlay_runtime::NodeRuntime;
 use tokio::sync::{Mutex, MutexGuard};
 
 use super::{
     gateways::{POLL_INTERVAL, RETRY_INTERVAL},
     lookup::check_rows_supported,
 };
-use crate::{api::ApiError, daemon::node::NodeRuntime};
 
 /// Requests the managers' permission (a grant) for each subnet that is routed to an endpoint of
 /// this node, and releases this node's other grants. The caller must hold [`SubnetGrants::lock`].

@@ -2,35 +2,33 @@
 
 use std::sync::Arc;
 
-use overlay_core::{
-    control::member::CommandProposalError,
-    dataplane::routing::{FloatingClaim, floating_holders},
-    endpoint::floating::admission,
+use overlay_api::{
+    ApiError, Code,
+    floating::{FloatingAddress, FloatingAddressClaim, FloatingCreate},
+};
+use overlay_cluster::{
     network::{
         floating::{ClusterFloating, FloatingAttributes, all_floating},
         networks::ClusterNetwork,
     },
-    node::NodeMachine,
     replicated::{
         command::Command,
         error::LogCommandError,
         row_error::{RowWriteError, ServiceError},
     },
-    service::admission::allocate_addresses,
 };
+use overlay_control::member::CommandProposalError;
+use overlay_dataplane::routing::{FloatingClaim, floating_holders};
+use overlay_endpoint::floating::admission;
+use overlay_node::NodeMachine;
+use overlay_runtime::NodeRuntime;
+use overlay_service::admission::allocate_addresses;
 
 use super::{
     docker_range::check_outside_docker_range,
     errors,
     lookup::{find_network, visible_networks, visible_rows, wait_until_visible},
     manager_access::require_manager,
-};
-use crate::{
-    api::{
-        ApiError, Code,
-        floating::{FloatingAddress, FloatingAddressClaim, FloatingCreate},
-    },
-    daemon::node::NodeRuntime,
 };
 
 /// Maximum number of attempts to allocate an address. An attempt fails if another request takes the

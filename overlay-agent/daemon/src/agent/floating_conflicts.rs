@@ -1,12 +1,10 @@
 //! Reports the local endpoints that have a floating address which another endpoint holds.
 
-use overlay_core::{
-    dataplane::routing::FloatingClaim,
-    diagnostic::{Message, ProblemCode, Subject},
-    node::NodeMachine,
-};
-
-use crate::{api::status::Problem, finding::Finding};
+use overlay_api::status::Problem;
+use overlay_dataplane::routing::FloatingClaim;
+use overlay_node::NodeMachine;
+use overlay_primitives::diagnostic::{Message, ProblemCode, Subject};
+use overlay_program::finding::Finding;
 
 pub(super) fn problems(machine: &NodeMachine) -> Vec<Problem> {
     let claims = machine.floating_claims();

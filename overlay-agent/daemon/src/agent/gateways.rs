@@ -10,22 +10,25 @@ use std::{
     time::{Duration, Instant},
 };
 
-use overlay_core::{
-    address::subnet::Subnet,
-    dataplane::desired::LocalEndpoint,
-    diagnostic::{Message, ProblemCode},
-    endpoint::{
-        attach::{
-            self, EndpointError,
-            exposed::ExposureError,
-            reservation::{RequestedAddress, ReservationRequest},
-        },
-        gateway::{self, RESERVATION_OWNER},
-    },
-    network::{connectivity::ConnectivityOptions, networks::ClusterNetwork},
-    node::{NodeAttachError, NodeMachine},
-};
+use overlay_api::{ApiError, Code, endpoint::Endpoint};
+use overlay_cluster::network::{connectivity::ConnectivityOptions, networks::ClusterNetwork};
+use overlay_dataplane::desired::LocalEndpoint;
 use overlay_ebpf::abi::Vni;
+use overlay_endpoint::{
+    attach::{
+        self, EndpointError,
+        exposed::ExposureError,
+        reservation::{RequestedAddress, ReservationRequest},
+    },
+    gateway::{self, RESERVATION_OWNER},
+};
+use overlay_kernel::{addresses, links, rtnl};
+use overlay_node::{NodeAttachError, NodeMachine};
+use overlay_primitives::{
+    address::subnet::Subnet,
+    diagnostic::{Message, ProblemCode},
+};
+use overlay_runtime::{AttachError, NodeRuntime};
 
 use super::{
     current_node::CurrentNode,
@@ -33,11 +36,6 @@ use super::{
     errors::{self, attach_error},
     lookup::{self, network_name},
     route_conflicts::{check_routes, host_routes},
-};
-use crate::{
-    api::{ApiError, Code, endpoint::Endpoint},
-    daemon::node::{AttachError, NodeRuntime},
-    kernel::{addresses, links, rtnl},
 };
 
 /// Time for which a gateway is kept after its last endpoint is detached. Containers that run in

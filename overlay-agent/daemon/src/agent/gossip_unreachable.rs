@@ -5,14 +5,12 @@ use std::{
     net::SocketAddr,
 };
 
-use overlay_core::{
-    cluster::id::NodeId,
-    diagnostic::{Message, ProblemCode, Subject},
-    replicated::view::ClusterView,
-};
+use overlay_api::status::Problem;
+use overlay_cluster::{id::NodeId, replicated::view::ClusterView};
+use overlay_primitives::diagnostic::{Message, ProblemCode, Subject};
+use overlay_program::finding::Finding;
 use overlay_protocols::name_list;
-
-use crate::{api::status::Problem, daemon::node::status::GossipStatus, finding::Finding};
+use overlay_runtime::status::GossipStatus;
 
 /// Maximum number of node names listed in a problem. Further nodes are only counted.
 const MAX_LISTED_NODES: usize = 5;
@@ -58,7 +56,7 @@ fn udp_blocked_message(port: u16) -> Message {
 
 #[cfg(test)]
 mod tests {
-    use overlay_core::node::plan::testing::{id, view};
+    use overlay_cluster::testing::{id, view};
 
     use super::*;
 

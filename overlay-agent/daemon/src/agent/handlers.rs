@@ -5,6 +5,8 @@
 
 use std::sync::Arc;
 
+use overlay_api::ApiError;
+
 use super::{
     Agent,
     addresses::AddressApi,
@@ -27,7 +29,6 @@ use super::{
     status::StatusReporter,
     store::StoreApi,
 };
-use crate::api::ApiError;
 
 /// For each call, defines a function of the same name that returns the call's handler.
 macro_rules! handlers {

@@ -7,24 +7,22 @@ use std::{
     time::{Duration, Instant},
 };
 
-use overlay_core::{
-    address::subnet::special_use,
-    cluster::member::{Contact, Vteps},
-    dataplane::underlay::VtepDevice,
-    node::relocation::HostAddresses,
+use overlay_api::{ApiError, Code};
+use overlay_cluster::{
+    member::{Contact, Vteps},
     replicated::view::ClusterView,
 };
+use overlay_dataplane::underlay::VtepDevice;
+use overlay_kernel::{
+    addresses::{self, InterfaceAddressError},
+    links,
+    rtnl::Handle,
+};
+use overlay_node::relocation::HostAddresses;
+use overlay_primitives::address::subnet::special_use;
 use tokio::time::sleep;
 
 use super::errors;
-use crate::{
-    api::{ApiError, Code},
-    kernel::{
-        addresses::{self, InterfaceAddressError},
-        links,
-        rtnl::Handle,
-    },
-};
 
 /// Maximum number of peer addresses to try when looking up this host's source address. Several are
 /// tried because the host may have no route to a peer whose address has changed.

@@ -6,19 +6,17 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
 };
 
-use overlay_core::address::{
+use overlay_api::{ApiError, Code};
+use overlay_primitives::address::{
     coalesce::coalesce,
     host_socket::HostSocket,
     kept_sockets::{can_share, is_wide, within},
     port::{MAX_PORTS, Protocol, PublishedPort},
 };
+use overlay_runtime::NodeRuntime;
 use socket2::{Domain, Socket, Type};
 
 use super::ingress;
-use crate::{
-    api::{ApiError, Code},
-    daemon::node::NodeRuntime,
-};
 
 /// Checks that `ports` can be published on this host.
 ///

@@ -3,30 +3,26 @@
 
 use std::collections::BTreeMap;
 
-use overlay_core::{
-    dataplane::desired::LocalEndpoint,
-    diagnostic::{ProblemCode, REMEDY, Subject},
-    node::{KubernetesPolicies, NodeMachine},
-    policy::{EndpointIdentity, Identity},
-};
+use overlay_api::{ApiError, status::Problem};
+use overlay_dataplane::desired::LocalEndpoint;
 use overlay_ebpf::abi::Vni;
+use overlay_node::{KubernetesPolicies, NodeMachine};
+use overlay_policy::{EndpointIdentity, Identity};
+use overlay_primitives::diagnostic::{ProblemCode, REMEDY, Subject};
+use overlay_program::finding::Finding;
 
 use super::{docker_endpoints::DockerHandle, errors, kubernetes::KubernetesHandle};
-use crate::{
-    api::{ApiError, status::Problem},
-    finding::Finding,
-};
 
 impl KubernetesHandle {
     /// Replaces the policies and namespaces of Kubernetes. If no node is running, the next one
     /// receives them.
-    pub(in crate::daemon) fn set_kubernetes_policies(&self, policies: KubernetesPolicies) {
+    pub fn set_kubernetes_policies(&self, policies: KubernetesPolicies) {
         self.current.set_kubernetes_policies(policies);
     }
 
     /// Replaces and persists the identity of a pod's endpoint. Does nothing if the endpoint does not
     /// exist.
-    pub(in crate::daemon) async fn set_identity(
+    pub async fn set_identity(
         &self,
         vni: Vni,
         endpoint: &str,
@@ -40,7 +36,7 @@ impl KubernetesHandle {
 
 impl DockerHandle {
     /// Gives an endpoint the identity of a container with these labels, and persists it.
-    pub(in crate::daemon) async fn set_container_labels(
+    pub async fn set_container_labels(
         &self,
         endpoint: &LocalEndpoint,
         labels: &BTreeMap<String, String>,
@@ -52,7 +48,7 @@ impl DockerHandle {
     }
 
     /// Whether any policy applies to network `vni`.
-    pub(in crate::daemon) fn has_policies(&self, vni: Vni) -> bool {
+    pub fn has_policies(&self, vni: Vni) -> bool {
         let runtime = self.current.runtime();
         runtime.is_ok_and(|runtime| runtime.read(|machine| machine.has_policies(vni)))
     }
@@ -101,7 +97,9 @@ pub(super) fn problems(machine: &NodeMachine) -> Vec<Problem> {
 
 #[cfg(test)]
 mod tests {
-    use overlay_core::{cluster::names::Labels, dataplane::testing, policy::LabelSelector};
+    use overlay_cluster::names::Labels;
+    use overlay_dataplane::testing;
+    use overlay_policy::LabelSelector;
 
     use super::*;
 

@@ -2,22 +2,20 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use overlay_core::{
-    diagnostic::{Message, ProblemCode, REMEDY, Subject},
-    node::NodeMachine,
-    service::{publication, row::ClusterService},
-};
+use overlay_api::service::PublishedService;
+use overlay_kernel::host_sockets;
+use overlay_node::NodeMachine;
+use overlay_primitives::diagnostic::{Message, ProblemCode, REMEDY, Subject};
+use overlay_program::finding::Finding;
 use overlay_protocols::name_list::abbreviate;
+use overlay_runtime::NodeRuntime;
+use overlay_service::{publication, row::ClusterService};
 use tokio::{
     task::spawn_blocking,
     time::{Instant, sleep, timeout},
 };
 
 use super::gateways::{POLL_INTERVAL, VIEW_INTERVAL};
-use crate::{
-    api::service::PublishedService, daemon::node::NodeRuntime, finding::Finding,
-    kernel::host_sockets,
-};
 
 /// Maximum time for which an API call waits until this node has opened a service's ports.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);

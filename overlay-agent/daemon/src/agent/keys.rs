@@ -2,17 +2,15 @@
 
 use std::{sync::Arc, time::Duration};
 
-use overlay_core::{key::epochs::RotationReason, replicated::command::Command};
+use overlay_api::{
+    ApiError,
+    keys::{ClusterKeys, KeysStatus, PeerKeys, Policy, PolicyRequest, RotationBegun},
+};
+use overlay_cluster::{key::epochs::RotationReason, replicated::command::Command};
 use overlay_ebpf::abi::PeerIndex;
+use overlay_runtime::NodeRuntime;
 
 use super::{errors, manager_access::require_manager};
-use crate::{
-    api::{
-        ApiError,
-        keys::{ClusterKeys, KeysStatus, PeerKeys, Policy, PolicyRequest, RotationBegun},
-    },
-    daemon::node::NodeRuntime,
-};
 
 /// Handles one API call about key epochs.
 pub struct KeyApi {

@@ -7,23 +7,24 @@ use std::{
     time::{Duration, Instant},
 };
 
-use overlay_core::{
-    cluster::{
-        id::{ClusterId, NodeId},
-        member::Vteps,
-        names::Labels,
-    },
-    dataplane::{
-        mtu,
-        routing::{ClusterIpRules, KubernetesState},
-    },
-    node::NodeMachine,
-    traversal::RouteReason,
+use overlay_api::{ApiError, network::Network, node::RemoveQuery};
+use overlay_cluster::{
+    id::{ClusterId, NodeId},
+    member::Vteps,
+    names::Labels,
+};
+use overlay_dataplane::{
+    mtu,
+    routing::{ClusterIpRules, KubernetesState},
 };
 use overlay_ebpf::{
     abi::{PeerIndex, Vni},
     packet::mtu::Encapsulation,
 };
+use overlay_managers::status::VotingRole;
+use overlay_node::NodeMachine;
+use overlay_paths::traversal::RouteReason;
+use overlay_storage::{StateError, provisional_address, service_subnets};
 
 use super::{
     current_node::{CurrentNode, HostState},
@@ -34,11 +35,6 @@ use super::{
     manager_access::require_manager,
     nodes::NodeApi,
     problems::ReportedProblems,
-};
-use crate::{
-    api::{ApiError, network::Network, node::RemoveQuery},
-    daemon::managers::status::VotingRole,
-    state::{StateError, provisional_address, service_subnets},
 };
 
 /// Log target. Users filter on this name, so it does not follow the module path.
@@ -69,11 +65,11 @@ pub struct KubernetesHandle {
     pub(super) current: Arc<CurrentNode>,
     pub(super) gateways: Arc<Gateways>,
     pub(super) state_directory: PathBuf,
-    pub(in crate::daemon) problems: Arc<ReportedProblems>,
+    pub problems: Arc<ReportedProblems>,
 }
 
 impl KubernetesHandle {
-    pub(in crate::daemon) fn membership_state(&self) -> MembershipState {
+    pub fn membership_state(&self) -> MembershipState {
         let runtime = match self.current.state() {
             HostState::NotMember => return MembershipState::NotMember,
             HostState::Running(runtime) if runtime.is_evicted() => return MembershipState::Evicted,
@@ -97,7 +93,7 @@ impl KubernetesHandle {
 
     /// Evicts all `nodes` and rotates the keys once afterwards. Returns the first error; the other nodes are still
     /// evicted.
-    pub(in crate::daemon) async fn evict_all(&self, nodes: &[NodeId]) -> Result<(), ApiError> {
+    pub async fn evict_all(&self, nodes: &[NodeId]) -> Result<(), ApiError> {
         let manager = require_manager(&*self.current.runtime()?)?;
         let mut deferred = Some(manager.defer_rotation().await);
         let started = Instant::now();
@@ -119,14 +115,14 @@ impl KubernetesHandle {
     }
 
     /// Returns whether this node reaches `node` through NAT, or not at all.
-    pub(in crate::daemon) fn is_behind_nat(&self, node: &NodeId) -> bool {
+    pub fn is_behind_nat(&self, node: &NodeId) -> bool {
         let runtime = self.current.runtime().ok();
         let route = runtime.and_then(|it| it.read(|machine| machine.peer_route(node)));
         route.is_some_and(|it| matches!(it.reason, RouteReason::Nat | RouteReason::NoPath))
     }
 
     /// Returns whether this node can open a TCP connection to `node`.
-    pub(in crate::daemon) async fn accepts_tcp(&self, node: NodeId) -> bool {
+    pub async fn accepts_tcp(&self, node: NodeId) -> bool {
         let Ok(runtime) = self.current.runtime() else {
             return false;
         };
@@ -139,7 +135,7 @@ impl KubernetesHandle {
 
     /// Returns the addresses that this node advertises, or its private address if the member list has
     /// a placeholder. The list is empty if no node is running.
-    pub(in crate::daemon) fn advertised_addresses(&self) -> Vec<IpAddr> {
+    pub fn advertised_addresses(&self) -> Vec<IpAddr> {
         if let Some(private) = self.private_address() {
             return vec![private];
         }
@@ -151,23 +147,19 @@ impl KubernetesHandle {
     }
 
     /// Returns this host's address if the member list has a different one.
-    pub(in crate::daemon) fn private_address(&self) -> Option<IpAddr> {
+    pub fn private_address(&self) -> Option<IpAddr> {
         let runtime = self.current.runtime().ok()?;
         Some(runtime.read(NodeMachine::private_address)?.ip())
     }
 
     /// Returns the source addresses of this host's default routes.
-    pub(in crate::daemon) async fn default_addresses(&self) -> Result<Vteps, ApiError> {
+    pub async fn default_addresses(&self) -> Result<Vteps, ApiError> {
         let found = host_addresses::default_addresses().await;
         found.map_err(|error| errors::internal(&error))
     }
 
     /// Fails if this host's underlay devices cannot carry a network with the MTU `requested`.
-    pub(in crate::daemon) async fn check_mtu(
-        &self,
-        requested: Option<u32>,
-        encrypted: bool,
-    ) -> Result<(), ApiError> {
+    pub async fn check_mtu(&self, requested: Option<u32>, encrypted: bool) -> Result<(), ApiError> {
         let own = self.advertised_addresses();
         if own.is_empty() || requested.is_none() {
             return Ok(());
@@ -185,30 +177,30 @@ impl KubernetesHandle {
         fit.map(drop).map_err(|error| ApiError::bad_request(&error))
     }
 
-    pub(in crate::daemon) fn is_address_provisional(&self) -> bool {
+    pub fn is_address_provisional(&self) -> bool {
         provisional_address::is_set(&self.state_directory)
     }
 
-    pub(in crate::daemon) fn set_address_provisional(&self, value: bool) -> Result<(), StateError> {
+    pub fn set_address_provisional(&self, value: bool) -> Result<(), StateError> {
         provisional_address::set(&self.state_directory, value)
     }
 
     /// Returns the network called `name`, or `None` if the network is unknown or no node is
     /// running.
-    pub(in crate::daemon) fn network(&self, name: &str) -> Option<Network> {
+    pub fn network(&self, name: &str) -> Option<Network> {
         let runtime = self.current.runtime().ok()?;
         by_name(&runtime, name).as_ref().map(Network::from)
     }
 
     /// Returns the cluster's VXLAN port and this node's control port, if a node is running.
-    pub(in crate::daemon) fn ports(&self) -> Option<(u16, u16)> {
+    pub fn ports(&self) -> Option<(u16, u16)> {
         let runtime = self.current.runtime().ok()?;
         Some((runtime.view().settings.port, runtime.contact.control.port()))
     }
 
     /// Returns this node's peer index if its managers are unreachable or have no quorum. Returns
     /// `None` otherwise.
-    pub(in crate::daemon) fn index_if_managers_lost(&self) -> Option<PeerIndex> {
+    pub fn index_if_managers_lost(&self) -> Option<PeerIndex> {
         let view = self
             .current
             .runtime()
@@ -218,7 +210,7 @@ impl KubernetesHandle {
         Some(view.peers.get(&view.node)?.index)
     }
 
-    pub(in crate::daemon) fn set_kubernetes_state(&self, desired: &KubernetesState) {
+    pub fn set_kubernetes_state(&self, desired: &KubernetesState) {
         // An equal state that was restored from a file is replaced too, which frees its memory.
         let is_current =
             |it: &KubernetesState| it.services.ptr_eq(&desired.services) && it == desired;
@@ -236,17 +228,14 @@ impl KubernetesHandle {
     }
 
     /// Returns the ClusterIP gateway rules that are currently in effect, if any.
-    pub(in crate::daemon) fn cluster_ip_rules(&self) -> Option<ClusterIpRules> {
+    pub fn cluster_ip_rules(&self) -> Option<ClusterIpRules> {
         let runtime = self.current.runtime().ok()?;
         runtime.read(|machine| Some(machine.kubernetes_state()?.cluster_ip_rules.clone()))
     }
 
     /// Attaches this host to the network permanently, unless it is already attached. Also leases
     /// address blocks ahead of demand.
-    pub(in crate::daemon) async fn ensure_persistent_gateway(
-        &self,
-        vni: Vni,
-    ) -> Result<(), ApiError> {
+    pub async fn ensure_persistent_gateway(&self, vni: Vni) -> Result<(), ApiError> {
         let runtime = self.current.runtime()?;
         if runtime.read(|machine| {
             machine
@@ -263,12 +252,7 @@ impl KubernetesHandle {
         Ok(())
     }
 
-    pub(in crate::daemon) async fn relabel(
-        &self,
-        vni: Vni,
-        endpoint: &str,
-        labels: Labels,
-    ) -> Result<(), ApiError> {
+    pub async fn relabel(&self, vni: Vni, endpoint: &str, labels: Labels) -> Result<(), ApiError> {
         let relabelled = self.current.runtime()?.relabel(vni, endpoint, labels).await;
         relabelled.map_err(|error| errors::internal(&error))
     }

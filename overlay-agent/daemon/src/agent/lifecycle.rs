@@ -9,24 +9,20 @@ use std::{
     sync::{Arc, PoisonError, RwLock},
 };
 
-use overlay_core::{node::plan::HostSettings, replicated::view::ClusterView};
+use overlay_api::{ApiError, Code};
+use overlay_cluster::replicated::view::ClusterView;
+use overlay_node::plan::HostSettings;
+use overlay_runtime::{ManagerStart, NodeRuntime, NodeSetup, listeners::NodeSockets};
+use overlay_storage::{
+    manager::ManagerFiles,
+    membership::{MembershipFiles, StoredMembership},
+};
 
 use super::{
     current_node::{CurrentNode, HostState},
     errors, host_addresses,
     options::Options,
     resolvers::Resolvers,
-};
-use crate::{
-    api::{ApiError, Code},
-    daemon::{
-        listeners::NodeSockets,
-        node::{ManagerStart, NodeRuntime, NodeSetup},
-    },
-    state::{
-        manager::ManagerFiles,
-        membership::{MembershipFiles, StoredMembership},
-    },
 };
 
 /// Log target. Users filter on this name, so it does not follow the module path.

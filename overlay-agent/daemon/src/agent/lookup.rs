@@ -3,20 +3,18 @@
 
 use std::collections::BTreeMap;
 
-use overlay_core::{
-    address::service_port::ServicePort,
-    cluster::rows::log::Rows,
-    control::member::CommandProposalError,
+use overlay_api::{ApiError, Code};
+use overlay_cluster::{
     network::networks::ClusterNetwork,
     replicated::row_error::{check_min_release, check_releases},
+    rows::log::Rows,
 };
+use overlay_control::member::CommandProposalError;
 use overlay_ebpf::abi::Vni;
+use overlay_primitives::address::service_port::ServicePort;
+use overlay_runtime::NodeRuntime;
 
 use super::errors;
-use crate::{
-    api::{ApiError, Code},
-    daemon::node::NodeRuntime,
-};
 
 /// Maximum time to wait for a committed change to reach this node.
 const REPLICATION_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);

@@ -2,15 +2,10 @@
 
 use std::net::SocketAddr;
 
-use overlay_core::cluster::identity::Role;
-
-use crate::{
-    api::{ApiError, SecretText},
-    daemon::{
-        managers::RaftManager,
-        node::{ManagerState, NodeRuntime},
-    },
-};
+use overlay_api::{ApiError, SecretText};
+use overlay_cluster::identity::Role;
+use overlay_managers::RaftManager;
+use overlay_runtime::{ManagerState, NodeRuntime};
 
 /// Returns this node's Raft manager. Fails if the node is a worker or its manager state is locked.
 pub(super) fn require_manager(runtime: &NodeRuntime) -> Result<RaftManager, ApiError> {

@@ -2,30 +2,26 @@
 
 use std::sync::Arc;
 
-use overlay_core::{
-    cluster::identity::unlock::{LockKind, UnlockError, UnlockKey as Key},
+use overlay_api::{
+    ApiError, Code,
+    cluster::{AutolockRequest, Backup, UnlockKey, UnlockRequest},
+    secret::Blob,
+};
+use overlay_cluster::{
+    identity::unlock::{LockKind, UnlockError, UnlockKey as Key},
     replicated::backup::{Backup as SealedBackup, BackupKey},
 };
+use overlay_managers::ResealError;
+use overlay_runtime::{
+    ManagerState, NodeRuntime, StartError,
+    autolock::{LockChange, LockChangeError},
+};
+use overlay_storage::manager::ManagerFilesError;
 
 use super::{
     errors,
     manager_access::{manager_unavailable_error, require_manager},
     system::{now, rng},
-};
-use crate::{
-    api::{
-        ApiError, Code,
-        cluster::{AutolockRequest, Backup, UnlockKey, UnlockRequest},
-        secret::Blob,
-    },
-    daemon::{
-        managers::ResealError,
-        node::{
-            ManagerState, NodeRuntime, StartError,
-            autolock::{LockChange, LockChangeError},
-        },
-    },
-    state::manager::ManagerFilesError,
 };
 
 /// Handles one API call about the state that this manager stores.

@@ -6,22 +6,19 @@ use std::{
     time::Duration,
 };
 
-use overlay_core::{
-    cluster::{
-        id::ClusterId,
-        identity::{
-            Role, authority::Validity, node_key::NodeKey, trust::TrustBundle, unlock::LockKind,
-        },
-        log::settings::ClusterSettings,
-        member::Contact,
-        names::SoftwareVersion,
+use overlay_api::{
+    ApiError, Code, SecretText,
+    cluster::{InitRequest, Initialised, JoinRequest, LeaveRequest, Membership as Own},
+};
+use overlay_cluster::{
+    id::ClusterId,
+    identity::{
+        Role, authority::Validity, node_key::NodeKey, trust::TrustBundle, unlock::LockKind,
     },
-    control::{
-        join::{JoinGrant, JoinParams, JoiningNode},
-        new_cluster::{FirstManager, new_cluster},
-    },
-    diagnostic::Message,
     key::epochs::RotationPolicy,
+    log::settings::ClusterSettings,
+    member::Contact,
+    names::SoftwareVersion,
     replicated::{
         command::Command,
         state::LogState,
@@ -29,7 +26,26 @@ use overlay_core::{
         view::{ClusterView, ViewUpdate},
     },
 };
+use overlay_control::{
+    join::{JoinGrant, JoinParams, JoiningNode},
+    new_cluster::{FirstManager, new_cluster},
+};
 use overlay_ebpf::abi::Vni;
+use overlay_kernel::removal;
+use overlay_managers as managers;
+use overlay_primitives::diagnostic::Message;
+use overlay_runtime::{
+    ManagerStart, ManagerState, NodeRuntime, clock::Backoff, listeners::NodeSockets,
+};
+use overlay_storage::{
+    endpoints,
+    manager::ManagerFiles,
+    membership::{MembershipFiles, StoredMembership},
+};
+use overlay_transport::control::{
+    client::{self, ClientError, JoinOrigin},
+    limits::ClientLimits,
+};
 use rustls::time_provider::DefaultTimeProvider;
 
 use super::{
@@ -39,27 +55,6 @@ use super::{
     manager_access::{manager_addresses, token_text},
     private_address, store,
     system::{now, rng},
-};
-use crate::{
-    api::{
-        ApiError, Code, SecretText,
-        cluster::{InitRequest, Initialised, JoinRequest, LeaveRequest, Membership as Own},
-    },
-    daemon::{
-        control::{
-            client::{self, ClientError, JoinOrigin},
-            limits::ClientLimits,
-        },
-        listeners::NodeSockets,
-        managers,
-        node::{ManagerStart, ManagerState, NodeRuntime, clock::Backoff},
-    },
-    kernel::removal,
-    state::{
-        endpoints,
-        manager::ManagerFiles,
-        membership::{MembershipFiles, StoredMembership},
-    },
 };
 
 /// The software version that this node reports to the cluster.
@@ -384,9 +379,9 @@ impl NodeLifecycle {
         // them, because their addresses belong to the cluster.
         endpoints::remove(&self.options.directories.run)
             .map_err(|error| errors::internal(&error))?;
-        crate::state::service_subnets::remove(&self.options.directories.state)
+        overlay_storage::service_subnets::remove(&self.options.directories.state)
             .map_err(|error| errors::internal(&error))?;
-        crate::state::provisional_address::set(&self.options.directories.state, false)
+        overlay_storage::provisional_address::set(&self.options.directories.state, false)
             .map_err(|error| errors::internal(&error))?;
         self.files()
             .clear()

@@ -85,7 +85,7 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 
-use overlay_core::node::plan::HostSettings;
+use overlay_node::plan::HostSettings;
 
 use self::{
     addresses::AddressApi,
@@ -115,7 +115,8 @@ pub use self::{
     route_conflicts::host_routes,
     status::{StatusReporter, gossip_rejections},
 };
-use crate::daemon::{config::Config, dns::Dns};
+use overlay_dns::Dns;
+use overlay_program::config::Config;
 
 /// The agent of this host. It runs until [`Self::stop`].
 pub struct Agent {

@@ -3,9 +3,15 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use ipnet::IpNet;
-use overlay_core::{
-    address::subnet,
-    cluster::id::NodeId,
+use overlay_api::{
+    ApiError, Code, Time,
+    network::{
+        Blocks, Network, NetworkCreate, NetworkDetail, NetworkUpdate, PruneRequest, Pruned,
+        SubnetSpec,
+    },
+};
+use overlay_cluster::{
+    id::NodeId,
     network::{
         networks::{ClusterNetwork, NetworkError, NetworkRequest},
         row::NetworkAttributes,
@@ -15,10 +21,12 @@ use overlay_core::{
         error::LogCommandError,
         state::ClusterState,
     },
-    service::row::INITIAL_SERVICES_LABEL,
 };
 use overlay_ebpf::abi::Vni;
+use overlay_primitives::address::subnet;
 use overlay_protocols::docker::is_swarm_network;
+use overlay_runtime::NodeRuntime;
+use overlay_service::row::INITIAL_SERVICES_LABEL;
 use tokio::sync::watch;
 
 use super::{
@@ -32,16 +40,6 @@ use super::{
     route_conflicts::{check_routes, host_routes},
     services::{self, ServiceApi},
 };
-use crate::{
-    api::{
-        ApiError, Code, Time,
-        network::{
-            Blocks, Network, NetworkCreate, NetworkDetail, NetworkUpdate, PruneRequest, Pruned,
-            SubnetSpec,
-        },
-    },
-    daemon::node::NodeRuntime,
-};
 
 /// Handles the API calls for networks.
 pub struct NetworkApi {
@@ -50,7 +48,7 @@ pub struct NetworkApi {
     /// Serializes automatic subnet allocation, so that concurrent requests get different subnets.
     subnet_lock: tokio::sync::Mutex<()>,
     /// The subnets of Docker Swarm's networks, which automatic allocation avoids.
-    pub(in crate::daemon) swarm_subnets: watch::Sender<Vec<IpNet>>,
+    pub swarm_subnets: watch::Sender<Vec<IpNet>>,
 }
 
 impl NetworkApi {
@@ -71,10 +69,7 @@ impl NetworkApi {
             .collect())
     }
 
-    pub(in crate::daemon) async fn create_network(
-        &self,
-        request: NetworkCreate,
-    ) -> Result<Network, ApiError> {
+    pub async fn create_network(&self, request: NetworkCreate) -> Result<Network, ApiError> {
         let runtime = self.current.runtime()?;
         let name = request.name.clone();
         if request.labels.get(INITIAL_SERVICES_LABEL).is_some() {
@@ -216,20 +211,14 @@ impl NetworkApi {
         self.network(name_or_vni)
     }
 
-    pub(in crate::daemon) async fn remove_network(
-        &self,
-        name_or_vni: String,
-    ) -> Result<(), ApiError> {
+    pub async fn remove_network(&self, name_or_vni: String) -> Result<(), ApiError> {
         let runtime = self.current.runtime()?;
         require_manager(&runtime)?;
         let network = find_network(&runtime, &name_or_vni)?;
         self.remove_found_network(&network).await
     }
 
-    pub(in crate::daemon) async fn remove_found_network(
-        &self,
-        network: &ClusterNetwork,
-    ) -> Result<(), ApiError> {
+    pub async fn remove_found_network(&self, network: &ClusterNetwork) -> Result<(), ApiError> {
         let runtime = self.current.runtime()?;
         let manager = require_manager(&runtime)?;
         let endpoints = runtime.endpoint_counts().remove(&network.vni).unwrap_or(0);
@@ -263,7 +252,7 @@ impl NetworkApi {
 
     pub(super) async fn prune_networks(&self, request: PruneRequest) -> Result<Pruned, ApiError> {
         let runtime = self.current.runtime()?;
-        let now = crate::clock::now();
+        let now = overlay_program::clock::now();
         let known = visible_networks(&runtime);
         let is_selected = |network: &&ClusterNetwork| {
             let age = Time(network.created).age(now).as_secs();

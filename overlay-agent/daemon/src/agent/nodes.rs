@@ -7,15 +7,19 @@ use std::{
     time::{Duration, Instant},
 };
 
-use overlay_core::{
-    cluster::{
-        id::NodeId,
-        identity::Role,
-        member::{ClusterMember, Contact, Presence},
-        names::{Labels, SoftwareVersion},
-    },
+use overlay_api::{
+    ApiError, Code, Time,
+    node::{ManagerStatus, Node, NodeStatus, NodeUpdate, RemoveQuery, Removed},
+};
+use overlay_cluster::{
+    id::NodeId,
+    identity::Role,
+    member::{ClusterMember, Contact, Presence},
+    names::{Labels, SoftwareVersion},
     replicated::{command::Command, state::ClusterState, view::ClusterView},
 };
+use overlay_managers::status::RaftStatus;
+use overlay_runtime::{self as node, status::GossipStatus};
 use tokio::time::sleep;
 
 use super::{
@@ -23,16 +27,6 @@ use super::{
     errors, gossip_unreachable, host_addresses,
     manager_access::require_manager,
     system::{now, rng},
-};
-use crate::{
-    api::{
-        ApiError, Code, Time,
-        node::{ManagerStatus, Node, NodeStatus, NodeUpdate, RemoveQuery, Removed},
-    },
-    daemon::{
-        managers::status::RaftStatus,
-        node::{self, status::GossipStatus},
-    },
 };
 
 /// How long a promotion waits for a route to a node that has just joined from another site.
@@ -216,7 +210,7 @@ impl<'a> NodeLister<'a> {
         let nodes = from_log.unwrap_or_else(|| {
             let peers = self.view.peers.iter();
             let describe =
-                |(id, peer): (&NodeId, &overlay_core::replicated::view::ViewPeer)| Node {
+                |(id, peer): (&NodeId, &overlay_cluster::replicated::view::ViewPeer)| Node {
                     id: *id,
                     is_self: *id == self.view.node,
                     name: peer.name.clone(),

@@ -2,9 +2,10 @@
 
 use std::{net::IpAddr, sync::Arc};
 
-use overlay_core::{cluster::names::NodeName, key::rotation, node::plan::HostSettings};
-
-use crate::{daemon::control::request_handler::JoinPolicy, kernel::host::Directories};
+use overlay_cluster::{key::rotation, names::NodeName};
+use overlay_kernel::host::Directories;
+use overlay_node::plan::HostSettings;
+use overlay_transport::control::request_handler::JoinPolicy;
 
 /// The host-specific settings that are passed to [`Agent::start`](super::Agent::start).
 #[derive(Debug, Clone)]

@@ -7,24 +7,20 @@ use std::{
 };
 
 use ipnet::IpNet;
-use overlay_core::{
-    control::member::CommandProposalError,
-    diagnostic::{Message, ProblemCode, REMEDY},
-    endpoint::owned_limits::WorkerSubnets,
-    replicated::{
-        command::Command,
-        row_error::{OwnedSubnetError, check_min_release},
-    },
+use overlay_api::{ApiError, node::OwnableSubnets};
+use overlay_cluster::replicated::{
+    command::Command,
+    row_error::{OwnedSubnetError, check_min_release},
 };
+use overlay_control::member::CommandProposalError;
+use overlay_endpoint::owned_limits::WorkerSubnets;
+use overlay_kernel::direct_subnets;
+use overlay_primitives::diagnostic::{Message, ProblemCode, REMEDY};
+use overlay_runtime::NodeRuntime;
 
 use super::{
     errors,
     lookup::{visible_rows, wait_until_visible},
-};
-use crate::{
-    api::{ApiError, node::OwnableSubnets},
-    daemon::node::NodeRuntime,
-    kernel::direct_subnets,
 };
 
 const MIN_SCAN_INTERVAL: Duration = Duration::from_secs(3);

@@ -2,24 +2,19 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use overlay_core::{
-    cluster::id::NodeId,
-    diagnostic::{ProblemCode, Subject},
-    probe::{PathId, PathKind, PathReport},
-    replicated::view::ClusterView,
+use overlay_api::{
+    ApiError, Code,
+    node::{Node, Ping, PingedPath},
+    route::Route,
+    status::{PeerPath, Problem, Severity},
 };
+use overlay_cluster::{id::NodeId, replicated::view::ClusterView};
 use overlay_ebpf::abi::PeerIndex;
+use overlay_paths::probe::{PathId, PathKind, PathReport};
+use overlay_primitives::diagnostic::{ProblemCode, Subject};
+use overlay_runtime::{self as node, PathPingResult};
 
 use super::nodes::find_node;
-use crate::{
-    api::{
-        ApiError, Code,
-        node::{Node, Ping, PingedPath},
-        route::Route,
-        status::{PeerPath, Problem, Severity},
-    },
-    daemon::node::{self, PathPingResult},
-};
 
 /// Describes the encrypted and unencrypted paths to `node` from the probe results in `reports`.
 pub(super) fn peer_paths(

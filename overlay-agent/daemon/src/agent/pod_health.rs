@@ -1,29 +1,25 @@
-//! Collects the agent's state from which [`overlay_core::kubernetes::health`] derives its health,
+//! Collects the agent's state from which [`overlay_node::kubernetes::health`] derives its health,
 //! and exchanges the result through gossip.
 
 use std::collections::BTreeSet;
 
-use overlay_core::{
-    cluster::id::NodeId,
-    dataplane::endpoint_name::host_device_name,
-    diagnostic::{Message, ProblemCode},
-    kubernetes::health::{Health, NodeProblem, Progress},
-};
+use overlay_api::status::{Problem, Severity};
+use overlay_cluster::id::NodeId;
+use overlay_dataplane::endpoint_name::host_device_name;
 use overlay_ebpf::abi::Vni;
+use overlay_node::kubernetes::health::{Health, NodeProblem, Progress};
+use overlay_primitives::diagnostic::{Message, ProblemCode};
+use overlay_program::finding::Finding;
 
 use super::{
     current_node::HostState, errors, gateways::find_gateway, gossip_unreachable,
     kubernetes::KubernetesHandle,
 };
-use crate::{
-    api::status::{Problem, Severity},
-    finding::Finding,
-};
 
 impl KubernetesHandle {
     /// Returns the problems of this host that can affect pods. Unlike the status, this reads nothing
     /// from the kernel.
-    pub(in crate::daemon) fn node_problems(&self) -> Vec<NodeProblem> {
+    pub fn node_problems(&self) -> Vec<NodeProblem> {
         let mut findings = Vec::new();
         let mut problems = self.problems.external_problems();
         match self.current.state() {
@@ -59,7 +55,7 @@ impl KubernetesHandle {
 
     /// Returns whether the kernel carries the traffic of network `vni`. The host's gateway is an
     /// endpoint like a pod, so whatever would break a new pod also breaks the gateway.
-    pub(in crate::daemon) fn data_path(&self, vni: Vni) -> Progress {
+    pub fn data_path(&self, vni: Vni) -> Progress {
         let Ok(runtime) = self.current.runtime() else {
             return Progress::Pending;
         };
@@ -75,8 +71,8 @@ impl KubernetesHandle {
         }
     }
 
-    /// Returns the value of [`overlay_core::kubernetes::health::Observation::unreachable_peers`].
-    pub(in crate::daemon) fn unreachable_peers(&self) -> BTreeSet<String> {
+    /// Returns the value of [`overlay_node::kubernetes::health::Observation::unreachable_peers`].
+    pub fn unreachable_peers(&self) -> BTreeSet<String> {
         let Ok(runtime) = self.current.runtime() else {
             return BTreeSet::new();
         };
@@ -101,12 +97,12 @@ impl KubernetesHandle {
     }
 
     /// Returns the health that the member `node` has reported about itself.
-    pub(in crate::daemon) fn reported_health(&self, node: NodeId) -> Option<Health> {
+    pub fn reported_health(&self, node: NodeId) -> Option<Health> {
         let runtime = self.current.runtime().ok()?;
         runtime.read(|machine| machine.node_row(node))
     }
 
-    pub(in crate::daemon) fn publish_health(&self, health: &Health) {
+    pub fn publish_health(&self, health: &Health) {
         if let Ok(runtime) = self.current.runtime()
             && self.reported_health(runtime.view().node).as_ref() != Some(health)
         {

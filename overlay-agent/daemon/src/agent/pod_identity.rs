@@ -4,15 +4,13 @@
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use overlay_core::{
-    dataplane::desired::LocalEndpoint,
-    node::NodeMachine,
-    policy::{EndpointIdentity, PolicyMode, PolicySource, row::StoredPolicies},
-};
+use overlay_api::ApiError;
+use overlay_dataplane::desired::LocalEndpoint;
+use overlay_node::NodeMachine;
+use overlay_policy::{EndpointIdentity, PolicyMode, PolicySource, row::StoredPolicies};
 use overlay_protocols::cni::{AddRequest, pod::PodRef};
 
 use super::{Agent, cni::CniHandler, kubernetes::KubernetesHandle};
-use crate::api::ApiError;
 
 /// Looks up the pods that the container runtime starts.
 pub trait PodResolver: Send + Sync {
@@ -53,20 +51,20 @@ impl CniHandler {
 
 impl KubernetesHandle {
     /// Returns the local endpoints of all networks.
-    pub(in crate::daemon) fn endpoints(&self) -> Vec<LocalEndpoint> {
+    pub fn endpoints(&self) -> Vec<LocalEndpoint> {
         let runtime = self.current.runtime();
         runtime.map(|it| it.endpoints()).unwrap_or_default()
     }
 
     /// Returns whether `endpoint` still exists. A new endpoint may have taken its name.
-    pub(in crate::daemon) fn is_attached(&self, endpoint: &LocalEndpoint) -> bool {
+    pub fn is_attached(&self, endpoint: &LocalEndpoint) -> bool {
         let is_same = |it: &LocalEndpoint| (it.vni, it.mac) == (endpoint.vni, endpoint.mac);
         let runtime = self.current.runtime();
         runtime.is_ok_and(|it| it.read(|machine| machine.endpoints().iter().any(is_same)))
     }
 
     /// Returns whether the node has a policy from Kubernetes, which may be a restored one.
-    pub(in crate::daemon) fn has_kubernetes_policies(&self) -> bool {
+    pub fn has_kubernetes_policies(&self) -> bool {
         let has_any = |machine: &NodeMachine| {
             let mut ids = machine.policy_set().policies.keys();
             ids.any(|id| id.source == PolicySource::Kubernetes)
@@ -75,7 +73,7 @@ impl KubernetesHandle {
     }
 
     /// Returns the policy mode that is stored for all networks, if any.
-    pub(in crate::daemon) fn cluster_policy_mode(&self) -> Result<Option<PolicyMode>, ApiError> {
+    pub fn cluster_policy_mode(&self) -> Result<Option<PolicyMode>, ApiError> {
         let mut stored = StoredPolicies::default();
         stored.sync_with_view(&self.current.runtime()?.view());
         Ok(stored.modes().0.get(&(None, None)).copied())

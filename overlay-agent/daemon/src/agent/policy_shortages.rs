@@ -1,13 +1,11 @@
 //! Reports that the connection table of the network policies was full.
 
-use overlay_core::diagnostic::{ProblemCode, REMEDY};
+use overlay_api::status::{Drop, Problem};
 use overlay_ebpf::abi::DropReason;
+use overlay_primitives::diagnostic::{ProblemCode, REMEDY};
+use overlay_program::finding::Finding;
 
 use super::drop_history::recent_packets;
-use crate::{
-    api::status::{Drop, Problem},
-    finding::Finding,
-};
 
 /// Returns a problem if a full table caused drops in the last hour. Denials are intended, so they
 /// are never a problem.
@@ -30,8 +28,9 @@ pub(super) fn problem(drops: &[Drop]) -> Option<Problem> {
 
 #[cfg(test)]
 mod tests {
+    use overlay_api::status::Layer;
+
     use super::*;
-    use crate::api::status::Layer;
 
     fn dropped(reason: DropReason, lately: u64) -> Drop {
         Drop {

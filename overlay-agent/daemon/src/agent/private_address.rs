@@ -5,14 +5,12 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use overlay_core::{
-    cluster::{identity::Role, member::Contact},
-    replicated::view::ClusterView,
-    traversal::{StoredRoutes, is_supported_by},
-};
+use overlay_api::ApiError;
+use overlay_cluster::{identity::Role, member::Contact, replicated::view::ClusterView};
+use overlay_paths::traversal::{StoredRoutes, is_supported_by};
+use overlay_storage::membership::MembershipFiles;
 
 use super::{errors, host_addresses};
-use crate::{api::ApiError, state::membership::MembershipFiles};
 
 /// Stores the private address of a new member, if it needs one. `requested` is the contact with
 /// which the host applied.

@@ -5,7 +5,7 @@ use std::{
     sync::{Mutex, PoisonError},
 };
 
-use crate::api::status::Problem;
+use overlay_api::status::Problem;
 
 /// Log target. Users filter on this name, so it does not follow the module path.
 const LOG: &str = "overlay_agent::daemon::agent";
@@ -22,7 +22,7 @@ pub struct ReportedProblems {
 impl ReportedProblems {
     /// Sets the problem that the status shows for `source`, or clears it if `problem` is `None`.
     /// Logs a warning if the problem is new.
-    pub(in crate::daemon) fn set_problem(&self, source: &'static str, problem: Option<Problem>) {
+    pub fn set_problem(&self, source: &'static str, problem: Option<Problem>) {
         let mut reported = self
             .external_problems
             .lock()
@@ -50,7 +50,7 @@ impl ReportedProblems {
     }
 
     /// Replaces the Docker problems that the status shows.
-    pub(in crate::daemon) fn set_docker_problems(&self, problems: Vec<Problem>) {
+    pub fn set_docker_problems(&self, problems: Vec<Problem>) {
         *self
             .docker_problems
             .lock()

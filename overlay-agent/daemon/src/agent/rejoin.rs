@@ -5,7 +5,13 @@
 
 use std::sync::Arc;
 
-use overlay_core::control::join::JoiningNode;
+use overlay_api::{
+    ApiError, Code,
+    cluster::{JoinRequest, Membership},
+};
+use overlay_control::join::JoiningNode;
+use overlay_runtime::NodeRuntime;
+use overlay_transport::control::client::JoinOrigin;
 
 use super::{
     current_node::HostState,
@@ -13,13 +19,6 @@ use super::{
     lifecycle::NodeLifecycle,
     membership::{join_via_manager, local_membership, no_manager_error, save_credentials},
     private_address::save_join_address,
-};
-use crate::{
-    api::{
-        ApiError, Code,
-        cluster::{JoinRequest, Membership},
-    },
-    daemon::{control::client::JoinOrigin, node::NodeRuntime},
 };
 
 impl NodeLifecycle {

@@ -2,25 +2,19 @@
 
 use std::{collections::BTreeSet, net::IpAddr, path::Path, sync::Arc};
 
-use overlay_core::{
-    dataplane::desired::{LocalEndpoint, NetnsRef},
-    dns_names::DnsNames,
-    network::connectivity::ConnectivityOptions,
-    probe::PathId,
-};
+use overlay_cluster::network::connectivity::ConnectivityOptions;
+use overlay_dataplane::desired::{LocalEndpoint, NetnsRef};
+use overlay_dns::{self as dns, Dns, RequestedServers, ResolverMode};
 use overlay_ebpf::abi::Vni;
+use overlay_kernel::{dns_redirect, netns};
+use overlay_node::dns_names::DnsNames;
+use overlay_paths::probe::PathId;
+use overlay_program::config::Config;
 use overlay_protocols::cni::dns::servers_of;
+use overlay_runtime::NodeRuntime;
 use tokio::{runtime::Handle, sync::watch, time::Instant};
 
 use super::current_node::CurrentNode;
-use crate::{
-    daemon::{
-        config::Config,
-        dns::{self, Dns, RequestedServers, ResolverMode},
-        node::NodeRuntime,
-    },
-    kernel::{dns_redirect, netns},
-};
 
 /// Log target. Users filter on this name, so it does not follow the module path.
 const LOG: &str = "overlay_agent::daemon::agent::endpoints";

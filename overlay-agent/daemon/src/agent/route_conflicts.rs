@@ -1,13 +1,11 @@
 //! Detects subnets that overlap the routes of this host.
 
 use ipnet::IpNet;
-use overlay_core::address::subnet::{self, RouteConflict};
+use overlay_api::{ApiError, Code};
+use overlay_kernel::{links, routes, rtnl};
+use overlay_primitives::address::subnet::{self, RouteConflict};
 
 use super::errors;
-use crate::{
-    api::{ApiError, Code},
-    kernel::{links, routes, rtnl},
-};
 
 /// Lists the destinations in this host's main routing table, each with a description of its route.
 pub async fn host_routes() -> Result<Vec<(IpNet, String)>, ApiError> {

@@ -1,18 +1,13 @@
 //! Turns requests to drain or activate a service's backends into row changes.
 
-use overlay_core::{
-    cluster::rows::log::{RowWrite, Rows},
-    endpoint::attach::to_dns_label,
-    service::{
-        backends::Backend,
-        drain::{Drain, DrainKey, all_drains},
-        row::ClusterService,
-    },
-};
-
-use crate::{
-    api::{ApiError, Code, service::ServiceUpdate},
-    daemon::node::NodeRuntime,
+use overlay_api::{ApiError, Code, service::ServiceUpdate};
+use overlay_cluster::rows::log::{RowWrite, Rows};
+use overlay_endpoint::attach::to_dns_label;
+use overlay_runtime::NodeRuntime;
+use overlay_service::{
+    backends::Backend,
+    drain::{Drain, DrainKey, all_drains},
+    row::ClusterService,
 };
 
 /// Maximum number of backends that an error lists.

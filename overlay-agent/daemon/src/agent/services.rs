@@ -7,27 +7,31 @@ use std::{
     sync::Arc,
 };
 
-use overlay_core::{
-    cluster::{
-        names::Labels,
-        rows::log::{RowWrite, Rows},
-    },
-    control::member::CommandProposalError,
-    endpoint::aliases::ALIAS_VNI,
+use overlay_api::{
+    ApiError, Code,
+    network::NetworkCreate,
+    service::{Service, ServiceCreate, ServiceUpdate},
+};
+use overlay_cluster::{
+    names::Labels,
     network::networks::ClusterNetwork,
     replicated::{
         command::Command,
         error::LogCommandError,
         row_error::{RowWriteError, ServiceError},
     },
-    service::{
-        admission,
-        declared::DeclaredPorts,
-        publication,
-        row::{self, ClusterService, INITIAL_SERVICES_LABEL, ServiceAttributes},
-    },
+    rows::log::{RowWrite, Rows},
 };
+use overlay_control::member::CommandProposalError;
+use overlay_endpoint::aliases::ALIAS_VNI;
 use overlay_protocols::docker::is_unnamed;
+use overlay_runtime::{ConnectionCounts, NodeRuntime};
+use overlay_service::{
+    admission,
+    declared::DeclaredPorts,
+    publication,
+    row::{self, ClusterService, INITIAL_SERVICES_LABEL, ServiceAttributes},
+};
 use tokio::task::spawn_blocking;
 
 use super::{
@@ -40,14 +44,6 @@ use super::{
     },
     manager_access::require_manager,
     service_drains::{drain_changes, remove_drains},
-};
-use crate::{
-    api::{
-        ApiError, Code,
-        network::NetworkCreate,
-        service::{Service, ServiceCreate, ServiceUpdate},
-    },
-    daemon::node::{ConnectionCounts, NodeRuntime},
 };
 
 /// Maximum number of attempts to allocate a service address. An attempt fails if a node leases the
@@ -109,10 +105,7 @@ impl ServiceApi {
         describe_service(&runtime, &network, &service)
     }
 
-    pub(in crate::daemon) async fn create_service(
-        &self,
-        request: ServiceCreate,
-    ) -> Result<Service, ApiError> {
+    pub async fn create_service(&self, request: ServiceCreate) -> Result<Service, ApiError> {
         let runtime = self.current.runtime()?;
         require_manager(&runtime)?;
         let network = find_network(&runtime, &request.network)?;
@@ -152,7 +145,7 @@ impl ServiceApi {
     }
 
     /// Replaces those addresses of `service` that are in `avoided` with free ones.
-    pub(in crate::daemon) async fn move_service(
+    pub async fn move_service(
         &self,
         network: String,
         name: &str,
@@ -233,10 +226,7 @@ impl ServiceApi {
     }
 
     /// Creates the missing services among those that the network declares with `--opt service`.
-    pub(in crate::daemon) async fn create_declared_services(
-        &self,
-        network: &ClusterNetwork,
-    ) -> Result<(), ApiError> {
+    pub async fn create_declared_services(&self, network: &ClusterNetwork) -> Result<(), ApiError> {
         let names = network
             .labels
             .get(INITIAL_SERVICES_LABEL)
@@ -267,7 +257,7 @@ impl ServiceApi {
         Ok(())
     }
 
-    pub(in crate::daemon) async fn update_service(
+    pub async fn update_service(
         &self,
         network: String,
         name: String,
@@ -282,7 +272,7 @@ impl ServiceApi {
     }
 
     /// Like [`Self::update_service`], but does not read the service's backends and connections.
-    pub(in crate::daemon) async fn apply_update(
+    pub async fn apply_update(
         &self,
         network: String,
         name: String,
@@ -337,7 +327,7 @@ impl ServiceApi {
     }
 
     /// Drains the backend that has `address`, and does not wait until this node has applied that.
-    pub(in crate::daemon) async fn drain_backend(
+    pub async fn drain_backend(
         &self,
         service: &ClusterService,
         address: IpAddr,
@@ -351,7 +341,7 @@ impl ServiceApi {
         write_rows(&runtime, write).await
     }
 
-    pub(in crate::daemon) async fn set_aliases(
+    pub async fn set_aliases(
         &self,
         network: String,
         name: &str,
@@ -366,11 +356,7 @@ impl ServiceApi {
         Ok(())
     }
 
-    pub(in crate::daemon) async fn remove_service(
-        &self,
-        network: String,
-        name: String,
-    ) -> Result<(), ApiError> {
+    pub async fn remove_service(&self, network: String, name: String) -> Result<(), ApiError> {
         let runtime = self.current.runtime()?;
         require_manager(&runtime)?;
         let rows = visible_rows(&runtime);

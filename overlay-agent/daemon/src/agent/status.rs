@@ -8,15 +8,36 @@ use std::{
 };
 
 use futures_util::{Stream, StreamExt as _, stream};
-use overlay_core::{
-    cluster::{gossip::engine::GossipCounters, id::NodeId, member::Availability},
-    dataplane::step::from_mapped_bytes,
-    diagnostic::ProblemCode,
+use overlay_api::{
+    ApiError, Time,
+    event::{Event, EventQuery},
+    keys::Phase,
+    route::Route,
+    status::{
+        ClosedPeer, Drop, Encryption, Endpoints, EpochStatus, Layer, Managers, Nodes, Peer,
+        Problem, SelfNode, Severity, State, Status, Version, VxlanPort,
+    },
+};
+use overlay_cluster::{
+    id::NodeId,
     key::{epochs::RotationPhase as LogPhase, rotation::status::PeerRotationStatus},
+    member::Availability,
     network::{connectivity::ConnectivityOptions, networks::ClusterNetwork},
     replicated::view::{ClusterView, peers_without_support},
 };
+use overlay_dataplane::step::from_mapped_bytes;
 use overlay_ebpf::abi::{DropReason, Vni};
+use overlay_gossip::engine::GossipCounters;
+use overlay_kernel::{
+    bpf::PinnedBpf,
+    drops::{self, BLOCK_POLICY, CLEARTEXT},
+    modules::offload,
+    shared_port,
+};
+use overlay_managers::status::{RaftMemberStatus, RaftStatus, VotingRole};
+use overlay_primitives::diagnostic::ProblemCode;
+use overlay_program::finding::Finding;
+use overlay_runtime::{self as node, ManagerState, NodeRuntime};
 use tokio::sync::broadcast;
 
 use super::{
@@ -29,29 +50,6 @@ use super::{
     nodes::gossip_status,
     paths,
     problems::ReportedProblems,
-};
-use crate::{
-    api::{
-        ApiError, Time,
-        event::{Event, EventQuery},
-        keys::Phase,
-        route::Route,
-        status::{
-            ClosedPeer, Drop, Encryption, Endpoints, EpochStatus, Layer, Managers, Nodes, Peer,
-            Problem, SelfNode, Severity, State, Status, Version, VxlanPort,
-        },
-    },
-    daemon::{
-        managers::status::{RaftMemberStatus, RaftStatus, VotingRole},
-        node::{self, ManagerState, NodeRuntime},
-    },
-    finding::Finding,
-    kernel::{
-        bpf::PinnedBpf,
-        drops::{self, BLOCK_POLICY, CLEARTEXT},
-        modules::offload,
-        shared_port,
-    },
 };
 
 /// The dropped-packet counts by reason, and any problems that occurred while reading the counters.
@@ -94,7 +92,7 @@ impl StatusReporter {
         Ok(Version::of_this_process())
     }
 
-    pub(in crate::daemon) async fn status(&self) -> Result<Status, ApiError> {
+    pub async fn status(&self) -> Result<Status, ApiError> {
         let mut status = self
             .assemble(read_kernel_drops().await, KernelDrops::Current)
             .await;
@@ -411,7 +409,9 @@ pub(super) fn epoch_status(view: &ClusterView) -> EpochStatus {
             LogPhase::Staging { .. } => Phase::Staging,
             LogPhase::Activated { .. } => Phase::Activated,
         },
-        age_seconds: Time(epochs.rotated).age(crate::clock::now()).as_secs(),
+        age_seconds: Time(epochs.rotated)
+            .age(overlay_program::clock::now())
+            .as_secs(),
         next_rotation: Time(epochs.rotated.saturating_add(epochs.policy.interval)),
     }
 }
@@ -550,8 +550,8 @@ fn managers_status(
     view: &ClusterView,
     node: &node::RuntimeStatus,
 ) -> Managers {
-    let is_manager = |(_, peer): &(_, &overlay_core::replicated::view::ViewPeer)| {
-        peer.role == overlay_core::cluster::identity::Role::Manager
+    let is_manager = |(_, peer): &(_, &overlay_cluster::replicated::view::ViewPeer)| {
+        peer.role == overlay_cluster::identity::Role::Manager
     };
     let all: Vec<_> = view.peers.iter().filter(is_manager).collect();
     let any_reachable = node.managers.error.is_none();
@@ -565,7 +565,7 @@ fn managers_status(
     // unknown.
     let missing = all.len() - count(&|id| !node.gossip.down.contains(id));
     // With etcd, any one manager is enough.
-    let is_in_etcd = overlay_core::replicated::store::StoreRow::read(&view.rows)
+    let is_in_etcd = overlay_cluster::replicated::store::StoreRow::read(&view.rows)
         .etcd
         .is_some();
     let missing = if is_in_etcd { 0 } else { missing };

@@ -2,23 +2,19 @@
 
 use std::{sync::Arc, time::Duration};
 
-use overlay_core::{
-    diagnostic::Message,
-    replicated::store::{
-        EtcdLocation, StoreRow,
-        key::{ClusterKey as Key, Recipient},
-    },
+use overlay_api::{
+    ApiError, Code,
+    cluster::{ClusterKey, EtcdStore, Store, StoreMoveRequest, StoreMoved},
 };
+use overlay_cluster::replicated::store::{
+    EtcdLocation, StoreRow,
+    key::{ClusterKey as Key, Recipient},
+};
+use overlay_primitives::diagnostic::Message;
+use overlay_runtime::NodeRuntime;
 use tokio::time::{Instant, sleep};
 
 use super::{manager_access::require_manager, system::rng};
-use crate::{
-    api::{
-        ApiError, Code,
-        cluster::{ClusterKey, EtcdStore, Store, StoreMoveRequest, StoreMoved},
-    },
-    daemon::node::NodeRuntime,
-};
 
 /// How long a move waits for this manager to run on the new store.
 const SWITCH_TIMEOUT: Duration = Duration::from_secs(20);

@@ -3,20 +3,16 @@
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
-use overlay_core::{
-    cluster::member::Contact,
-    diagnostic::Message,
-    node::{NodeMachine, relocation::RelocationDetector},
-    replicated::command::Command,
-    time::Instant,
-};
+use overlay_cluster::{member::Contact, replicated::command::Command};
+use overlay_node::{NodeMachine, relocation::RelocationDetector};
+use overlay_primitives::{diagnostic::Message, time::Instant};
+use overlay_runtime::NodeRuntime;
 use tokio::time::sleep;
 
 use super::{
     current_node::HostState, drop_history::DROP_SAMPLE_INTERVAL, host_addresses,
     lifecycle::NodeLifecycle, status::StatusReporter,
 };
-use crate::daemon::node::NodeRuntime;
 
 /// Log target. Users filter on this name, so it does not follow the module path.
 const LOG: &str = "overlay_agent::daemon::agent::keep_running";

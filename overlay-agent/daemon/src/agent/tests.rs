@@ -2,16 +2,15 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use overlay_core::{cluster::DEFAULT_PORT, key::rotation, node::plan::HostSettings};
+use overlay_api::{Code, calls::Taker};
+use overlay_cluster::{DEFAULT_PORT, key::rotation};
+use overlay_kernel::host::Directories;
+use overlay_node::plan::HostSettings;
 
 use super::*;
-use crate::{
-    api::{Code, calls::Taker},
-    daemon::api::{
-        ApiLimits,
-        testing::{calls_failing_with, calls_for, serve},
-    },
-    kernel::host::Directories,
+use crate::api::{
+    ApiLimits,
+    testing::{calls_failing_with, calls_for, serve},
 };
 
 #[tokio::test(flavor = "multi_thread")]

@@ -5,17 +5,13 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use overlay_core::{
-    dataplane::desired::LocalEndpoint,
-    diagnostic::{ProblemCode, Subject},
-};
+use overlay_api::status::{Problem, Severity};
+use overlay_dataplane::desired::LocalEndpoint;
+use overlay_kernel::{links, netns::Netns, rtnl::Handle};
+use overlay_primitives::diagnostic::{ProblemCode, Subject};
+use overlay_runtime::NodeRuntime;
 
 use super::{lookup::network_name, problems::ReportedProblems};
-use crate::{
-    api::status::{Problem, Severity},
-    daemon::node::NodeRuntime,
-    kernel::{links, netns::Netns, rtnl::Handle},
-};
 
 /// A port is reported once two consecutive checks find it unpublished. The runtime thus has at
 /// least this long to set up the container's next network.

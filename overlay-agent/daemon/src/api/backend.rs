@@ -1,13 +1,12 @@
 //! The [`Backend`] trait, which separates the HTTP server from the implementation of the API calls.
 
 use futures_util::{future::BoxFuture, stream::BoxStream};
-use overlay_core::cluster::identity::Role;
-
-use crate::api::{
+use overlay_api::{
     ApiError, Code, Empty,
     calls::{Taker, each_call},
     types::*,
 };
+use overlay_cluster::identity::Role;
 
 /// The pending result of an API call.
 pub type ApiFuture<'a, T> = BoxFuture<'a, Result<T, ApiError>>;

@@ -9,14 +9,13 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use http_body_util::BodyExt as _;
+use overlay_api::{ApiError, Code, Empty, cluster::RestoreRequest, parse, policy::PolicyApply};
+use overlay_protocols::{cni::PluginCall, policy::MAX_FILE_BYTES};
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::time::timeout;
 use zeroize::Zeroizing;
 
-use overlay_protocols::{cni::PluginCall, policy::MAX_FILE_BYTES};
-
 use super::ApiLimits;
-use crate::api::{ApiError, Code, Empty, cluster::RestoreRequest, parse, policy::PolicyApply};
 
 /// Maximum size of a plugin call, in bytes. A runtime sends about 100 bytes per published port, and
 /// there are 65,535 ports for each of TCP and UDP.

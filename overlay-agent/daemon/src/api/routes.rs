@@ -1,4 +1,4 @@
-//! Generates the API's HTTP routes from the list in [`calls`](crate::api::calls).
+//! Generates the API's HTTP routes from the list in [`calls`](overlay_api::calls).
 
 use std::sync::Arc;
 
@@ -11,18 +11,18 @@ use axum::{
     routing::{MethodFilter, on},
 };
 use futures_util::StreamExt as _;
-use overlay_core::cluster::identity::Role;
+use overlay_api::{
+    ApiError, Code,
+    calls::{CALLS, Taker, each_call},
+    types::*,
+};
+use overlay_cluster::identity::Role;
 use tokio::{sync::Semaphore, time::timeout};
 
 use super::{
     ApiFuture, ApiLimits, Backend,
     body::{ErrorResponse, Json, NoBody, PathParams, QueryParams, json_response},
     connection::{ConnectionContext, wait_for_stop},
-};
-use crate::api::{
-    ApiError, Code,
-    calls::{CALLS, Taker, each_call},
-    types::*,
 };
 
 /// The state that all route handlers share.

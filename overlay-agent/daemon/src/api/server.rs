@@ -11,6 +11,11 @@ use axum::{
 };
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
+use overlay_api::{ApiError, Code, calls::CALLS};
+use overlay_program::{
+    caller::{AccessPolicy, PeerCredentials},
+    socket::Socket,
+};
 use tokio::{
     net::UnixStream,
     sync::{OwnedSemaphorePermit, Semaphore, watch},
@@ -20,12 +25,11 @@ use tokio::{
 use tower_service::Service as _;
 
 use super::{
-    AccessPolicy, ApiLimits, Backend, PeerCredentials, Socket,
+    ApiLimits, Backend,
     body::ErrorResponse,
     connection::{ConnectionContext, wait_for_stop},
     routes::{self, RouterState},
 };
-use crate::api::{ApiError, Code, calls::CALLS};
 
 /// Maximum number of rejected clients that are sent an error response concurrently. Further
 /// rejected connections are closed without a response.

@@ -8,25 +8,7 @@ use std::{
 };
 
 use futures_util::{FutureExt as _, StreamExt as _, future::ready, stream};
-use overlay_core::{
-    cluster::{
-        id::{ClusterId, NodeId},
-        identity::Role,
-        names::{Labels, NodeName},
-    },
-    diagnostic::{EventCode, ProblemCode, Subject},
-    traversal::{PeerRoute, RouteReason, Transport},
-};
-use overlay_ebpf::abi::{MacAddr, PeerIndex, Vni};
-use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::UnixStream,
-    sync::watch,
-    task::JoinHandle,
-};
-
-use super::{AccessPolicy, ApiFuture, ApiLimits, ApiServer, Backend, EventStream, Socket};
-use crate::api::{
+use overlay_api::{
     ApiError, Code, Empty, SecretText, Time,
     address::{Reservation, ReserveRequest},
     calls::{CALLS, Taker},
@@ -66,6 +48,23 @@ use crate::api::{
         VxlanPort,
     },
 };
+use overlay_cluster::{
+    id::{ClusterId, NodeId},
+    identity::Role,
+    names::{Labels, NodeName},
+};
+use overlay_ebpf::abi::{MacAddr, PeerIndex, Vni};
+use overlay_paths::traversal::{PeerRoute, RouteReason, Transport};
+use overlay_primitives::diagnostic::{EventCode, ProblemCode, Subject};
+use overlay_program::{caller::AccessPolicy, socket::Socket};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::UnixStream,
+    sync::watch,
+    task::JoinHandle,
+};
+
+use super::{ApiFuture, ApiLimits, ApiServer, Backend, EventStream};
 
 /// The timestamp in all canned responses. It lies in the past.
 pub const TIME: Time = Time::from_secs(1_700_000_000);

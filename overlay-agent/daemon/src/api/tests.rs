@@ -6,20 +6,7 @@ use std::{
     time::Duration,
 };
 
-use serde_json::json;
-use tokio::{
-    net::{UnixListener, UnixStream},
-    time::{Instant, timeout},
-};
-
-use super::{
-    AccessPolicy, ApiLimits, Socket, SocketError,
-    testing::{
-        FakeBackend, TOKEN, TestApiServer, calls_failing_with, calls_for, endpoint, network,
-        network_not_found, send_raw,
-    },
-};
-use crate::api::{
+use overlay_api::{
     ApiError, Code,
     calls::{CALLS, Taker},
     client::{ApiClient, ClientError},
@@ -29,6 +16,23 @@ use crate::api::{
     keys::PolicyRequest,
     node::{NodeUpdate, RemoveQuery},
     path::fill,
+};
+use overlay_program::{
+    caller::AccessPolicy,
+    socket::{Socket, SocketError},
+};
+use serde_json::json;
+use tokio::{
+    net::{UnixListener, UnixStream},
+    time::{Instant, timeout},
+};
+
+use super::{
+    ApiLimits,
+    testing::{
+        FakeBackend, TOKEN, TestApiServer, calls_failing_with, calls_for, endpoint, network,
+        network_not_found, send_raw,
+    },
 };
 
 /// Valid request bodies for the API calls, shared with the random-input tests.
@@ -77,7 +81,7 @@ async fn each_call_is_routed_to_its_backend_method() {
             .unwrap()
             .evicted
     );
-    let role = overlay_core::cluster::identity::Role::Worker;
+    let role = overlay_cluster::identity::Role::Worker;
     assert_eq!(client.token(role).await.unwrap().token.expose(), TOKEN);
     let never = RotateToken::default();
     client.rotate_token(role, &never).await.unwrap();
@@ -324,7 +328,7 @@ async fn unauthorized_caller_gets_forbidden() {
     // Root is always authorized. When running as root, check the policy with made-up credentials
     // instead of a real connection.
     if rustix::process::geteuid().is_root() {
-        let outsider = super::PeerCredentials {
+        let outsider = overlay_program::caller::PeerCredentials {
             uid: 1000,
             gid: 1000,
             groups: vec![],

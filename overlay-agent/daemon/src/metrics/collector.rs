@@ -8,34 +8,29 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use overlay_core::{
-    dataplane::endpoint_name::host_device_name,
-    diagnostic::Message,
-    key::{epochs::RotationPhase, rotation::status::PeerRotationStatus},
-    probe::PathKind,
-    replicated::view::ClusterView,
-    time::Timestamp,
+use overlay_api::{
+    Time,
+    status::{Drop, Layer, Severity, State, Status},
 };
+use overlay_cluster::{
+    key::{epochs::RotationPhase, rotation::status::PeerRotationStatus},
+    replicated::view::ClusterView,
+};
+use overlay_dataplane::endpoint_name::host_device_name;
 use overlay_ebpf::abi::{Direction, DropReason, PacketCount, PeerIndex, PeerKey, PeerStats, Vni};
+use overlay_kernel::{
+    bpf::{BpfError, PinnedBpf},
+    drops::{BLOCK_POLICY, CLEARTEXT, LOCAL_INJECTION, STRAY},
+    endpoint_counters::{self, EndpointCounters, InterfaceCounters},
+    rtnl::RtnlError,
+};
+use overlay_managers::status::{RaftStatus, VotingRole};
+use overlay_paths::probe::PathKind;
+use overlay_primitives::{diagnostic::Message, time::Timestamp};
+use overlay_runtime::{ConnectionCounts, NodeRuntime, RuntimeStatus};
 
 use super::{merge, readings::*, server::MetricsSource, totals::MonotonicTotals};
-use crate::{
-    api::{
-        Time,
-        status::{Drop, Layer, Severity, State, Status},
-    },
-    daemon::{
-        agent::{CurrentNode, StatusReporter, gossip_rejections},
-        managers::status::{RaftStatus, VotingRole},
-        node::{ConnectionCounts, NodeRuntime, RuntimeStatus},
-    },
-    kernel::{
-        bpf::{BpfError, PinnedBpf},
-        drops::{BLOCK_POLICY, CLEARTEXT, LOCAL_INJECTION, STRAY},
-        endpoint_counters::{self, EndpointCounters, InterfaceCounters},
-        rtnl::RtnlError,
-    },
-};
+use crate::agent::{CurrentNode, StatusReporter, gossip_rejections};
 
 /// Log target. Users filter on this name, so it does not follow the module path.
 const LOG: &str = "overlay_agent::daemon::agent::metrics";
@@ -365,7 +360,7 @@ fn key_readings(
     view: &ClusterView,
     raft: Option<&RaftStatus>,
 ) -> KeyReadings {
-    let now = crate::clock::now();
+    let now = overlay_program::clock::now();
     let since = |time: Timestamp| Time(time).age(now);
     // Only the leader receives key rotation reports from all nodes.
     let leader = runtime

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use overlay_reconciler::pass_times::DurationHistogram;
 use prometheus_client::{
     collector::Collector,
     encoding::{DescriptorEncoder, NoLabelSet, prometheus_text, text},
@@ -15,7 +16,6 @@ use super::{
     readings::Readings,
     samples::{Sample, Value, samples},
 };
-use crate::reconciler::pass_times::DurationHistogram;
 
 /// Adapts [`Readings`] to the [`Collector`] trait of `prometheus_client`.
 #[derive(Debug)]

@@ -27,14 +27,15 @@ pub mod totals;
 
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
-use overlay_core::diagnostic::ProblemCode;
+use overlay_primitives::diagnostic::ProblemCode;
 pub use overlay_protocols::metrics::TextFormat;
 use tokio::{net::TcpListener, sync::watch, time::sleep};
 
 pub use self::collector::MetricsCollector;
+use overlay_api::status::{Problem, Severity};
+
 use self::server::MetricsServer;
 use super::agent::ReportedProblems;
-use crate::api::status::{Problem, Severity};
 
 /// Delay between attempts to bind the metrics address.
 const BIND_RETRY_DELAY: Duration = Duration::from_secs(2);

@@ -2,16 +2,11 @@
 
 use std::time::Duration;
 
-use overlay_core::{
-    denial::{resolver::DenialResolver, totals::DenialSeries},
-    policy::{PolicyDirection, PolicyMode},
-    service::backends::BackendState,
-};
-
-use crate::{
-    api::service::{Service, ServiceBackend},
-    reconciler::pass_times::PassTimes,
-};
+use overlay_api::service::{Service, ServiceBackend};
+use overlay_node::denial::{resolver::DenialResolver, totals::DenialSeries};
+use overlay_policy::{PolicyDirection, PolicyMode};
+use overlay_reconciler::pass_times::PassTimes;
+use overlay_service::backends::BackendState;
 
 /// The values of one scrape. A value that is `None` is omitted from the output.
 #[derive(Debug, Clone, Default, PartialEq)]

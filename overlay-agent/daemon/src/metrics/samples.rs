@@ -1,10 +1,11 @@
 //! Converts [`Readings`] into labelled samples, grouped by metric family.
 
+use overlay_reconciler::pass_times::DurationHistogram;
+
 use super::{
     families::{self as f, MetricFamily},
     readings::{NodeReadings, PeerReading, PolicyReadings, Readings},
 };
-use crate::reconciler::pass_times::DurationHistogram;
 
 /// The value of one sample, tagged with its metric type.
 #[derive(Debug, Clone, Copy, PartialEq)]

@@ -3,6 +3,10 @@
 use std::{sync::Arc, time::Duration};
 
 use hyper::{Method, Request, StatusCode, body::Body, header};
+use overlay_program::http_server::{
+    self, HttpResponse, error_response, method_not_allowed, response,
+};
+use overlay_protocols::metrics::CACHE_TTL;
 use tokio::{
     net::TcpListener,
     sync::{Mutex, watch},
@@ -10,14 +14,11 @@ use tokio::{
 };
 
 use super::{TextFormat, exposition::encode_metrics, readings::Readings};
-use crate::http_server::{self, HttpResponse, error_response, method_not_allowed, response};
 
 pub const PATH: &str = "/metrics";
 
 /// Time allowed for collecting the metrics. It is below Prometheus's scrape timeout of 10 seconds.
 const READ_TIMEOUT: Duration = Duration::from_secs(8);
-/// How long collected values are reused for further scrapes.
-pub const CACHE_TTL: Duration = Duration::from_secs(1);
 
 /// Supplies the metric values for a scrape.
 pub trait MetricsSource: Send + Sync + 'static {
@@ -89,13 +90,13 @@ mod tests {
         sync::atomic::{AtomicU32, Ordering},
     };
 
+    use overlay_program::http_server::{HEADER_READ_TIMEOUT, MAX_CONNECTIONS};
     use tokio::{
         io::{AsyncReadExt as _, AsyncWriteExt as _},
         net::TcpStream,
     };
 
     use super::*;
-    use crate::http_server::{HEADER_READ_TIMEOUT, MAX_CONNECTIONS};
 
     /// A metrics source that counts how often it is read.
     #[derive(Clone, Default)]

@@ -2,12 +2,12 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use overlay_core::denial::{self, totals::DenialSeries};
+use overlay_node::denial::{self, totals::DenialSeries};
+use overlay_reconciler::pass_times::{PassKind, PassTimes};
 use proptest::prelude::*;
 use rustix::time::{ClockId, clock_gettime};
 
 use super::{TextFormat, exposition::encode_metrics, families, readings::*, samples::samples};
-use crate::reconciler::pass_times::{PassKind, PassTimes};
 
 const FORMATS: [TextFormat; 2] = [TextFormat::OpenMetrics, TextFormat::Prometheus];
 
@@ -58,7 +58,7 @@ fn full_readings(peers: usize) -> Readings {
             endpoints: 2,
             traffic,
         }],
-        services: vec![crate::daemon::api::testing::service().into()],
+        services: vec![crate::api::testing::service().into()],
         policies: PolicyReadings {
             policies: 1,
             isolated: vec![(["ingress", "audit"].map(String::from), 1)],
@@ -210,7 +210,7 @@ fn label_values_are_escaped() {
 
 #[test]
 fn scrape_counts_all_backends_but_keeps_only_those_with_connections() {
-    let mut service = crate::daemon::api::testing::service();
+    let mut service = crate::api::testing::service();
     let used = service.backends[0].clone();
     let (mut idle, mut unnamed) = (used.clone(), used.clone());
     idle.connections.total = 0;

@@ -8,30 +8,23 @@ use std::{
     time::{Duration, Instant},
 };
 
-use overlay_core::{
-    cluster::names::Labels,
-    diagnostic::{ProblemCode, Subject},
-    service::row::SWARM_SERVICE_LABEL,
+use overlay_api::{
+    ApiError, Code,
+    service::{ServiceCreate, ServiceUpdate},
+    status::{Problem, Severity},
 };
+use overlay_cluster::names::Labels;
+use overlay_docker_client::{DockerClientError, swarm_queries::SwarmSettings};
+use overlay_primitives::diagnostic::{ProblemCode, Subject};
+use overlay_protocols::docker::DockerId;
+use overlay_service::row::SWARM_SERVICE_LABEL;
 
 use super::{
     drains::TaskDrainer,
     plan::{Action, Snapshot, Step, plan, vni_conflicts},
     snapshots::SnapshotReader,
 };
-use crate::{
-    api::{
-        ApiError, Code,
-        service::{ServiceCreate, ServiceUpdate},
-        status::{Problem, Severity},
-    },
-    daemon::docker::{
-        Driver,
-        client::{DockerClientError, swarm_queries::SwarmSettings},
-        protocol::DockerId,
-        reservations,
-    },
-};
+use crate::{Driver, reservations};
 
 /// Interval between syncs while a service is changing or a step has just failed.
 const BUSY_INTERVAL: Duration = Duration::from_millis(400);

@@ -3,18 +3,14 @@
 
 use std::time::{Duration, Instant};
 
-use overlay_core::network::networks::ClusterNetwork;
+use overlay_api::{ApiError, Code};
+use overlay_cluster::network::networks::ClusterNetwork;
+use overlay_docker_client::swarm_queries::SwarmSettings;
+use overlay_protocols::docker::{CreateNetwork, DockerId, is_swarm_network};
 use tokio::time::sleep;
 
 use super::identity::{KnownNetworks, NETWORK_ID_LABEL, parse_options};
-use crate::{
-    api::{ApiError, Code},
-    daemon::docker::{
-        Driver,
-        client::swarm_queries::SwarmSettings,
-        protocol::{CreateNetwork, DockerId, is_swarm_network},
-    },
-};
+use crate::Driver;
 
 /// Maximum time for which a task waits for its network. The tasks of a removed stack hold the
 /// network's name and subnet for their stop grace period, which is 10 seconds by default.
@@ -30,7 +26,7 @@ impl Driver {
     }
 
     /// Runs when Docker starts the managed plugin, which may be just before the host joins a swarm.
-    pub(in crate::daemon::docker) async fn prepare_for_swarm(&self) {
+    pub(crate) async fn prepare_for_swarm(&self) {
         let shared = (self.agent).share_vxlan_port(SwarmSettings::DEFAULT_VXLAN_PORT);
         match shared.await {
             Ok(was_exclusive) => self.swarm.on_port_shared(was_exclusive),
@@ -40,10 +36,7 @@ impl Driver {
     }
 
     /// Handles `CreateNetwork` by waiting until a manager has created the cluster network.
-    pub(in crate::daemon::docker) async fn await_swarm_network(
-        &self,
-        create: &CreateNetwork,
-    ) -> Result<(), ApiError> {
+    pub(crate) async fn await_swarm_network(&self, create: &CreateNetwork) -> Result<(), ApiError> {
         let (id, options) = (&create.network, parse_options(&create.options())?);
         let subnets = create.pools().map(|pool| pool.pool).collect();
         let started = Instant::now();
@@ -68,7 +61,7 @@ impl Driver {
     }
 
     /// Returns the cluster network of a Swarm network that this Docker daemon has already created.
-    pub(in crate::daemon::docker) async fn resolve_swarm_network(
+    pub(crate) async fn resolve_swarm_network(
         &self,
         id: &DockerId,
     ) -> Result<ClusterNetwork, ApiError> {

@@ -2,19 +2,16 @@
 
 use std::sync::atomic::Ordering;
 
-use overlay_core::{cluster::identity::Role, diagnostic::ProblemCode};
-
-use crate::{
-    api::status::{Problem, Severity},
-    daemon::docker::{
-        Driver,
-        client::{
-            DockerClientError,
-            swarm_queries::{SwarmInfo, SwarmSettings},
-        },
-        protocol::is_swarm_network,
-    },
+use overlay_api::status::{Problem, Severity};
+use overlay_cluster::identity::Role;
+use overlay_docker_client::{
+    DockerClientError,
+    swarm_queries::{SwarmInfo, SwarmSettings},
 };
+use overlay_primitives::diagnostic::ProblemCode;
+use overlay_protocols::docker::is_swarm_network;
+
+use crate::Driver;
 
 /// The setup steps that are done for the current run of the Docker daemon.
 #[derive(Debug, Default)]

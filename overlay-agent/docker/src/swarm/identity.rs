@@ -7,19 +7,14 @@
 use std::collections::BTreeSet;
 
 use ipnet::IpNet;
-use overlay_core::{address::family::nets_overlap, network::networks::ClusterNetwork};
+use overlay_api::{ApiError, Code, network_options::NetworkOptions};
+use overlay_cluster::network::networks::ClusterNetwork;
+use overlay_daemon::agent::Networks;
 use overlay_ebpf::abi::Vni;
+use overlay_primitives::address::family::nets_overlap;
+use overlay_protocols::docker::{DockerId, is_driver_option, is_swarm_network, is_unnamed};
 
-use crate::{
-    api::{ApiError, Code, network_options::NetworkOptions},
-    daemon::{
-        agent::Networks,
-        docker::{
-            protocol::{DockerId, is_driver_option, is_swarm_network, is_unnamed},
-            translate::subnets_of,
-        },
-    },
-};
+use crate::translate::subnets_of;
 
 /// The labels with the IDs of the Swarm network and of its swarm.
 pub const NETWORK_ID_LABEL: &str = "overlay.swarm-network";

@@ -32,17 +32,17 @@ use std::{
     time::{Duration, Instant},
 };
 
+use overlay_api::status::Problem;
+use overlay_daemon::agent::MembershipHandle;
+use overlay_docker_client::{DockerClientError, swarm_queries::SwarmInfo};
+use overlay_protocols::docker::DRIVER;
 use tokio::{
     sync::{Notify, watch},
     time::{sleep, timeout},
 };
 
 use self::{controller::Controller, host::HostSetup, tasks::TaskSync};
-use super::{
-    DRIVER, Driver,
-    client::{DockerClientError, swarm_queries::SwarmInfo},
-};
-use crate::{api::status::Problem, daemon::agent::MembershipHandle};
+use super::Driver;
 
 /// Interval between syncs when Docker reports no event, with and without the managed plugin.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(5);

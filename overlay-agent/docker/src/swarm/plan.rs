@@ -12,21 +12,19 @@ mod tests;
 use std::{collections::BTreeSet, net::IpAddr};
 
 use ipnet::IpNet;
-use overlay_core::{address::port::PublishedPort, service::row::ClusterService};
 use overlay_ebpf::abi::Vni;
+use overlay_primitives::address::port::PublishedPort;
+use overlay_service::row::ClusterService;
 
 pub use self::networks::vni_conflicts;
-use super::identity::KnownNetworks;
-use crate::{
-    api::{ApiError, network::NetworkCreate},
-    daemon::docker::{
-        client::{
-            DockerNetwork,
-            swarm_queries::{SwarmService, SwarmSettings},
-        },
-        protocol::DockerId,
-    },
+use overlay_api::{ApiError, network::NetworkCreate};
+use overlay_docker_client::{
+    DockerNetwork,
+    swarm_queries::{SwarmService, SwarmSettings},
 };
+use overlay_protocols::docker::DockerId;
+
+use super::identity::KnownNetworks;
 
 /// The state of the cluster, and the state of the swarm that was read after it.
 #[derive(Debug, Default)]

@@ -6,18 +6,14 @@ use std::{
 };
 
 use ipnet::IpNet;
+use overlay_daemon::agent::host_routes;
+use overlay_docker_client::{
+    DockerClientError,
+    swarm_queries::{SwarmService, SwarmSettings},
+};
 
 use super::plan::Snapshot;
-use crate::daemon::{
-    agent::host_routes,
-    docker::{
-        Driver,
-        client::{
-            DockerClientError,
-            swarm_queries::{SwarmService, SwarmSettings},
-        },
-    },
-};
+use crate::Driver;
 
 /// Maximum age of the cached routes of this host.
 const ROUTES_TTL: Duration = Duration::from_secs(4);

@@ -6,23 +6,16 @@ use std::{
     time::{Duration, Instant},
 };
 
-use overlay_core::{
-    dataplane::{desired::NetnsRef, routing::service_table::ServiceId},
-    service::readiness::RuntimeHealth,
+use overlay_dataplane::{desired::NetnsRef, routing::service_table::ServiceId};
+use overlay_docker_client::{
+    ContainerDetails, EndpointHealth,
+    swarm_queries::{SERVICE_ID_LABEL, SERVICE_NAME_LABEL, STACK_LABEL},
 };
+use overlay_kernel::{ingress_filter, netns::Netns};
+use overlay_protocols::docker::{DockerId, EndpointRef};
+use overlay_service::readiness::RuntimeHealth;
 
-use crate::{
-    daemon::docker::{
-        Driver,
-        client::{
-            ContainerDetails, EndpointHealth,
-            swarm_queries::{SERVICE_ID_LABEL, SERVICE_NAME_LABEL, STACK_LABEL},
-        },
-        endpoints::sandbox_path,
-        protocol::{DockerId, EndpointRef},
-    },
-    kernel::{ingress_filter, netns::Netns},
-};
+use crate::{Driver, endpoints::sandbox_path};
 
 /// Delay before a task whose sync has failed is synced again.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -66,7 +59,7 @@ impl Driver {
     /// Sets up the endpoint of a running task, and removes the aliases that it must not have from
     /// `names`. Does nothing for a container that is not a task. Returns `false` if the setup
     /// must be retried.
-    pub(in crate::daemon::docker) async fn sync_task(
+    pub(crate) async fn sync_task(
         &self,
         id: &DockerId,
         container: &ContainerDetails,
@@ -101,7 +94,7 @@ impl Driver {
 
     /// Makes a task a backend when it first passes its health check. A service without ready
     /// backends would otherwise send traffic to tasks that have never been healthy.
-    pub(in crate::daemon::docker) async fn add_task_if_healthy(&self, task: &EndpointHealth) {
+    pub(crate) async fn add_task_if_healthy(&self, task: &EndpointHealth) {
         let (Some(service), RuntimeHealth::Healthy) = (&task.swarm_service, task.health) else {
             return;
         };

@@ -9,7 +9,7 @@
 
 use std::{collections::BTreeSet, io, os::fd::AsFd as _};
 
-use overlay_core::dataplane::objects::{Attachment, Program};
+use overlay_dataplane::objects::{Attachment, Program};
 use overlay_ebpf::abi::program;
 
 use super::{

@@ -6,7 +6,7 @@
 
 use std::os::fd::BorrowedFd;
 
-use overlay_core::dataplane::objects::Program;
+use overlay_dataplane::objects::Program;
 
 use super::{
     error::BpfError,

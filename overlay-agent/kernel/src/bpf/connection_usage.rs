@@ -2,10 +2,10 @@
 
 use std::{collections::BTreeMap, path::Path};
 
-use overlay_core::service::table_usage::{TableUsage, is_open_service_connection};
 use overlay_ebpf::abi::{
     BackendStatsKey, Connection, EndpointKey, LocalPort, LocalPortKey, TotalUsage, map,
 };
+use overlay_service::table_usage::{TableUsage, is_open_service_connection};
 
 use super::{
     connection_table::ConnectionTable,

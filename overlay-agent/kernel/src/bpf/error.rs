@@ -3,7 +3,7 @@
 use std::{fmt, io, path::PathBuf, time::Duration};
 
 use aya::{EbpfError, maps::MapError, programs::ProgramError};
-use overlay_core::diagnostic::REMEDY;
+use overlay_primitives::diagnostic::REMEDY;
 
 use super::netlink::NetlinkError;
 

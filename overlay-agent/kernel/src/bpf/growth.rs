@@ -7,7 +7,7 @@
 //! counter can miss the connections that open during the switch.
 
 use aya::{Ebpf, maps::Map};
-use overlay_core::dataplane::desired::MapSizes;
+use overlay_dataplane::desired::MapSizes;
 use overlay_ebpf::abi::map;
 
 use super::{

@@ -1,6 +1,6 @@
 //! Maps each BPF program to its name in the object and to its kernel hook.
 
-use overlay_core::dataplane::objects::Program;
+use overlay_dataplane::objects::Program;
 use overlay_ebpf::abi::program;
 
 /// The kernel hook at which a program runs on its device.

@@ -13,7 +13,7 @@ use aya::{
     programs::ProgramInfo,
 };
 use aya_obj::Object;
-use overlay_core::dataplane::desired::MapSizes;
+use overlay_dataplane::desired::MapSizes;
 use overlay_ebpf::abi::{CONNECTIONS_LENGTH, EXTERNAL_LENGTH, POLICY_BUCKETS, map};
 use sha2::{Digest as _, Sha256};
 

@@ -3,7 +3,7 @@
 
 use aya::maps::MapInfo;
 use aya_obj::{Object, generated::bpf_map_type};
-use overlay_core::dataplane::desired::MapSizes;
+use overlay_dataplane::desired::MapSizes;
 use overlay_ebpf::abi::{self, map};
 
 use super::error::BpfError;

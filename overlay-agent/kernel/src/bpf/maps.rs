@@ -6,7 +6,7 @@ use std::{
     path::Path,
 };
 
-use overlay_core::dataplane::objects::Change;
+use overlay_dataplane::objects::Change;
 use overlay_ebpf::abi::{
     self, ABI_VERSION, Address, AddressKey, Config, Endpoint, EndpointKey, FloodKey, FloodTarget,
     LocalPort, LocalPortKey, Membership, MembershipKey, Network, NetworkKey, Peer, PeerKey,

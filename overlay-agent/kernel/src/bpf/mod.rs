@@ -54,7 +54,7 @@ use std::{
     path::Path,
 };
 
-use overlay_core::dataplane::desired::MapSizes;
+use overlay_dataplane::desired::MapSizes;
 
 #[cfg(feature = "aya-log")]
 pub use self::logs::LogReader;

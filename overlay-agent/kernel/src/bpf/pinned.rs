@@ -9,7 +9,7 @@ use std::{
 
 use aya::programs::{Program as AyaProgram, ProgramError, ProgramFd, SchedClassifier, Xdp};
 use aya_obj::programs::XdpAttachType;
-use overlay_core::dataplane::objects::{Attachment, Program};
+use overlay_dataplane::objects::{Attachment, Program};
 use overlay_ebpf::abi::{
     BackendStatsKey, Direction, DropReason, PacketCount, PeerKey, PeerStats, program,
 };

@@ -1,6 +1,6 @@
 //! Opens a pinned hash map as a typed [`Table`].
 
-use overlay_core::dataplane::desired::MapSizes;
+use overlay_dataplane::desired::MapSizes;
 
 use super::{error::BpfError, map_spec, pin_root::PinRoot, table::Table};
 

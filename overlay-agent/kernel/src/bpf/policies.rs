@@ -2,7 +2,7 @@
 
 use aya::maps::MapError;
 use bytemuck::{Pod, bytes_of};
-use overlay_core::dataplane::objects::{Change, ObjectTable, PolicyEntries};
+use overlay_dataplane::objects::{Change, ObjectTable, PolicyEntries};
 use overlay_ebpf::abi::{
     AddressKey, EndpointKey, PolicyBucket, PolicyClassKey, PolicyPeer, PolicyRule, PolicyRuleKey,
     PolicyState, PolicyTarget, PrefixKey, map,

@@ -13,7 +13,8 @@ use std::{
 
 use aya::maps::{HashMap, Map, MapData, MapError};
 use bytemuck::{CheckedBitPattern, NoUninit};
-use overlay_core::{dataplane::objects::Change, shared_map::SharedMap};
+use overlay_dataplane::objects::Change;
+use overlay_primitives::shared_map::SharedMap;
 
 use super::{error::BpfError, grace::GraceCookie, sys};
 

@@ -4,7 +4,8 @@ use std::{collections::BTreeMap, fmt, marker::PhantomData};
 
 use aya::maps::{LpmTrie, Map, MapData, MapError, lpm_trie::Key};
 use bytemuck::Pod;
-use overlay_core::{dataplane::objects::Change, shared_map::SharedMap};
+use overlay_dataplane::objects::Change;
+use overlay_primitives::shared_map::SharedMap;
 
 use super::{error::BpfError, pin_root::PinRoot, single::map_error, table::to_array};
 

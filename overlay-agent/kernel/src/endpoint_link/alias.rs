@@ -3,7 +3,7 @@
 
 use std::{fmt, path::PathBuf};
 
-use overlay_core::dataplane::desired::NetnsRef;
+use overlay_dataplane::desired::NetnsRef;
 
 /// Maximum length of an alias in bytes: `IFALIASZ` from linux/if.h, minus the terminating NUL.
 pub(super) const MAX_LEN: usize = 255;

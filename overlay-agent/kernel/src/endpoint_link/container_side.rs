@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use ipnet::IpNet;
-use overlay_core::dataplane::{
+use overlay_dataplane::{
     chained::ChainedPlugins,
     desired::{NetnsRef, Route},
     objects::{EndpointLink, reply_route::ReplyRoute},
@@ -15,7 +15,7 @@ use rtnetlink::{
 };
 
 use super::{EndpointLinkError, leak_guard, replies, reply_mtu, routes, sysctls};
-use crate::kernel::{
+use crate::{
     addresses, ethtool,
     links::{self, LinkDevice},
     netns::Netns,

@@ -5,13 +5,14 @@
 //! that such a route covers.
 
 use ipnet::IpNet;
-use overlay_core::{address::family::Family, dataplane::objects::reply_route::FALLBACK_PRIORITY};
+use overlay_dataplane::objects::reply_route::FALLBACK_PRIORITY;
+use overlay_primitives::address::family::Family;
 use rtnetlink::packet_route::{
     route::RouteHeader,
     rule::{RuleAction, RuleAttribute},
 };
 
-use crate::kernel::{
+use crate::{
     routes::family,
     routing_rules,
     rtnl::{self, Handle, Tolerate as _},

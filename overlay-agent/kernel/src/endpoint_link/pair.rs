@@ -6,7 +6,7 @@
 
 use std::os::fd::{AsFd as _, AsRawFd as _};
 
-use overlay_core::dataplane::{desired::NetnsRef, objects::EndpointLink};
+use overlay_dataplane::{desired::NetnsRef, objects::EndpointLink};
 use rtnetlink::{
     LinkMessageBuilder, LinkUnspec,
     packet_route::link::{
@@ -16,7 +16,7 @@ use rtnetlink::{
 use tokio::sync::OnceCell;
 
 use super::EndpointLinkError;
-use crate::kernel::{
+use crate::{
     links::{self, LinkError, LinkKind},
     netns::Netns,
     probe_thread::{run_on_thread, unshare_network},

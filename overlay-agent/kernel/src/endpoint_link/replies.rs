@@ -5,15 +5,13 @@
 
 use std::collections::BTreeSet;
 
-use overlay_core::{
-    address::family::Family,
-    dataplane::objects::{
-        reply_route::{ReplyRoute, specific_routes_rule},
-        routing_rule::{DeviceRoute, MAIN_TABLE, RouteHop, RoutingRule, table_of},
-    },
+use overlay_dataplane::objects::{
+    reply_route::{ReplyRoute, specific_routes_rule},
+    routing_rule::{DeviceRoute, MAIN_TABLE, RouteHop, RoutingRule, table_of},
 };
+use overlay_primitives::address::family::Family;
 
-use crate::kernel::{
+use crate::{
     device_routes, routing_rules,
     rtnl::{Handle, RtnlError},
 };

@@ -6,17 +6,15 @@ use std::{
 };
 
 use ipnet::IpNet;
-use overlay_core::{
-    address::family::{self, Family},
-    dataplane::{
-        desired::NetnsRef,
-        objects::{
-            reply_mtu::{MTU_UPDATE_PRIORITY, MainRoute, ReplyMtuRouting, ReplyPath},
-            reply_route::{FALLBACK_PRIORITY, ReplyRoute},
-            routing_rule::{MAIN_TABLE, RouteHop, RoutingRule, TABLE_BASE, table_of},
-        },
+use overlay_dataplane::{
+    desired::NetnsRef,
+    objects::{
+        reply_mtu::{MTU_UPDATE_PRIORITY, MainRoute, ReplyMtuRouting, ReplyPath},
+        reply_route::{FALLBACK_PRIORITY, ReplyRoute},
+        routing_rule::{MAIN_TABLE, RouteHop, RoutingRule, TABLE_BASE, table_of},
     },
 };
+use overlay_primitives::address::family::{self, Family};
 use rtnetlink::packet_route::{
     RouteNetlinkMessage,
     route::{RouteAttribute, RouteFlags, RouteMessage, RouteMetric, RouteType},
@@ -24,7 +22,7 @@ use rtnetlink::packet_route::{
 };
 
 use super::EndpointLinkError;
-use crate::kernel::{
+use crate::{
     device_routes, links,
     netns::Netns,
     netns_worker::NetnsWorker,

@@ -6,7 +6,7 @@ use std::{
     ops::Range,
 };
 
-use overlay_core::dataplane::{desired::Route, objects::routing_rule::DeviceRoute};
+use overlay_dataplane::{desired::Route, objects::routing_rule::DeviceRoute};
 use rtnetlink::packet_route::{
     AddressFamily, RouteNetlinkMessage,
     route::{
@@ -15,7 +15,7 @@ use rtnetlink::packet_route::{
     },
 };
 
-use crate::kernel::{
+use crate::{
     device_routes,
     route_ownership::PROTOCOL,
     routes::family,

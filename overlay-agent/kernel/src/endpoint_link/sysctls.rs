@@ -3,7 +3,7 @@
 //! The host overwrites these values routinely: udev applies the wildcard settings of `sysctl.d` to
 //! every new device, and writing `all/forwarding` or `all/disable_ipv6` changes every device.
 
-use crate::kernel::sysctl::{self, SysctlError};
+use crate::sysctl::{self, SysctlError};
 
 /// An IP family, a name and a value under `net/FAMILY/conf/DEVICE`.
 type Setting = (&'static str, &'static str, &'static str);

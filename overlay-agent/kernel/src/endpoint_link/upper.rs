@@ -1,14 +1,14 @@
 //! Creates and inspects the upper device of a shaped endpoint: a macvlan in passthru mode on the
-//! host-side device. [`overlay_core::dataplane::compile::shaping`] explains its purpose.
+//! host-side device. [`overlay_dataplane::compile::shaping`] explains its purpose.
 //!
 //! The kernel deletes the upper device together with the pair.
 
-use overlay_core::dataplane::{endpoint_name::upper_device_name, objects::EndpointLink};
+use overlay_dataplane::{endpoint_name::upper_device_name, objects::EndpointLink};
 use rtnetlink::{LinkMacVlan, LinkUnspec, LinkVeth, packet_route::link::MacVlanMode};
 use tokio::sync::OnceCell;
 
 use super::{EndpointLinkError, sysctls};
-use crate::kernel::{
+use crate::{
     links::{self, LinkDevice, LinkError},
     probe_thread::{run_on_thread, unshare_network},
     rtnl::{Handle, RtnlError},

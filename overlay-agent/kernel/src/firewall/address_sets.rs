@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use overlay_core::address::family::Family;
+use overlay_primitives::address::family::Family;
 use overlay_protocols::nftables::{DataType, Element, Set, TableContents, octets};
 
 /// The IP family and name of each set.

@@ -4,7 +4,8 @@
 use std::collections::BTreeSet;
 
 use ipnet::IpNet;
-use overlay_core::{address::family::Family, dataplane::endpoint_name::GATEWAY_PREFIX};
+use overlay_dataplane::endpoint_name::GATEWAY_PREFIX;
+use overlay_primitives::address::family::Family;
 use overlay_protocols::nftables::{
     BaseChain, CtKey, Expression, Hook, MetaKey, Register, RuleBuilder, Side, Verdict,
 };

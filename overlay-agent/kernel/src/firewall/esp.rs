@@ -6,7 +6,8 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use overlay_core::{address::family::Family, dataplane::objects::ESP_MARK};
+use overlay_dataplane::objects::ESP_MARK;
+use overlay_primitives::address::family::Family;
 use overlay_protocols::nftables::{Hook, Side, TableContents};
 
 use super::{

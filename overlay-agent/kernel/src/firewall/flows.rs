@@ -5,11 +5,9 @@
 //! This table is only an optimization, so it is separate from `inet overlay`, which is needed to
 //! keep unencrypted packets from leaving the host.
 
-use overlay_core::{
-    address::family::Family,
-    dataplane::objects::{FlowTable, REENTRY_DEVICE},
-};
+use overlay_dataplane::objects::{FlowTable, REENTRY_DEVICE};
 use overlay_ebpf::packet::flow::{FIRST_LANE_PORT, LAST_LANE_PORT};
+use overlay_primitives::address::family::Family;
 use overlay_protocols::nftables::{
     CtKey, Expression, Flowtable, Hook, Register, Side, TableContents, UDP,
 };

@@ -5,10 +5,10 @@
 
 use std::path::Path;
 
-use overlay_core::dataplane::{objects::GatewayTable, underlay::KernelFeatures};
+use overlay_dataplane::{objects::GatewayTable, underlay::KernelFeatures};
+use overlay_storage::gateways;
 
 use super::{FirewallError, FirewallView, gateway_rules, has_nft};
-use crate::state::gateways;
 
 pub(super) const NAME: &str = "overlay_gateway";
 

@@ -6,15 +6,13 @@ use std::{
 };
 
 use ipnet::{IpNet, Ipv4Net};
-use overlay_core::{
-    address::family::Family,
-    dataplane::{
-        endpoint_name::gateway_name,
-        objects::GatewayTable,
-        routing::{ClusterIpRules, Gateway},
-    },
+use overlay_dataplane::{
+    endpoint_name::gateway_name,
     firewall::accept::REPLY_MARK,
+    objects::GatewayTable,
+    routing::{ClusterIpRules, Gateway},
 };
+use overlay_primitives::address::family::Family;
 use overlay_protocols::nftables::{
     CtKey, Expression, Hook, MetaKey, RuleBuilder,
     Side::{self, Destination, Source},

@@ -5,11 +5,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use overlay_core::dataplane::objects::{Firewall, FlowTable, GatewayTable};
+use overlay_dataplane::objects::{Firewall, FlowTable, GatewayTable};
 use overlay_protocols::nftables::{Family, TableContents};
 
 use super::{FirewallError, esp, flows, gateway, gateway_rules, table};
-use crate::kernel::nftables::{
+use crate::nftables::{
     DesiredTable, Nftables, NftablesError, NftablesSocket, TableSnapshot, replace_tables,
 };
 

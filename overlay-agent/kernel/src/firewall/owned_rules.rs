@@ -1,9 +1,9 @@
 //! Defines the gateways' firewall rules for egress from owned subnets. The rules mark the packets
-//! that need the [routes to those subnets](overlay_core::dataplane::compile::owned_egress).
+//! that need the [routes to those subnets](overlay_dataplane::compile::owned_egress).
 
 use std::collections::BTreeSet;
 
-use overlay_core::dataplane::{
+use overlay_dataplane::{
     compile::owned_egress::{MARK, MARK_MASK},
     endpoint_name::gateway_name,
     objects::GatewayTable,

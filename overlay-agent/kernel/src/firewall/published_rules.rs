@@ -5,13 +5,11 @@ use std::{
     net::IpAddr,
 };
 
-use overlay_core::{
-    address::{
-        family::Family,
-        host_socket::HostSocket,
-        port::{Protocol, PublishedPort},
-    },
-    dataplane::objects::GatewayTable,
+use overlay_dataplane::objects::GatewayTable;
+use overlay_primitives::address::{
+    family::Family,
+    host_socket::HostSocket,
+    port::{Protocol, PublishedPort},
 };
 use overlay_protocols::nftables::{
     DataType, Element, Expression, Header, Register, RuleBuilder, Set, SetReference,

@@ -1,15 +1,13 @@
 //! Defines the contents of the nftables table `inet overlay`, and recognizes them in the kernel.
 
-use overlay_core::{
-    address::family::Family,
-    dataplane::{
-        endpoint_name::ENDPOINT_PREFIX,
-        objects::{
-            DATAGRAM_DEVICE, Firewall, FirewallLayout, GRO_DEVICE, HOP_DEVICE, PacketMark,
-            REENTRY_DEVICE, SHARED_GRO_DEVICE, SharedFirewall, XFRM_DEVICE,
-        },
+use overlay_dataplane::{
+    endpoint_name::ENDPOINT_PREFIX,
+    objects::{
+        DATAGRAM_DEVICE, Firewall, FirewallLayout, GRO_DEVICE, HOP_DEVICE, PacketMark,
+        REENTRY_DEVICE, SHARED_GRO_DEVICE, SharedFirewall, XFRM_DEVICE,
     },
 };
+use overlay_primitives::address::family::Family;
 use overlay_protocols::nftables::{
     Expression, Header, Hook, MetaKey, NamedObject, Rule, RuleBuilder, Side, TableContents, UDP,
 };

@@ -6,10 +6,8 @@
 use std::collections::BTreeSet;
 
 use ipnet::IpNet;
-use overlay_core::{
-    address::family::Family,
-    dataplane::objects::{GatewayTable, return_paths::UplinkMark},
-};
+use overlay_dataplane::objects::{GatewayTable, return_paths::UplinkMark};
+use overlay_primitives::address::family::Family;
 use overlay_protocols::nftables::{
     CtKey, DataType, Expression, Hook, MetaKey, Register, RuleBuilder, Side, TableContents, Verdict,
 };

@@ -2,7 +2,7 @@
 
 use std::{fmt, net::IpAddr};
 
-use overlay_core::dataplane::endpoint_name::lower_device_name;
+use overlay_dataplane::endpoint_name::lower_device_name;
 use overlay_ebpf::abi::MacAddr;
 use rtnetlink::packet_route::link::{
     AfSpecInet6, AfSpecUnspec, In6AddrGenMode, InfoData, InfoKind, InfoNetkit, InfoVxlan, InfoXfrm,
@@ -14,7 +14,7 @@ pub struct LinkDevice {
     pub index: u32,
     pub name: String,
     pub kind: LinkKind,
-    /// The [nsid](crate::kernel::rtnl::netns_id) of the peer device's namespace, if the peer is in
+    /// The [nsid](crate::rtnl::netns_id) of the peer device's namespace, if the peer is in
     /// a different namespace.
     pub(crate) peer_netns_id: Option<i32>,
     pub mac: Option<MacAddr>,
@@ -155,7 +155,7 @@ impl LinkDevice {
         }
     }
 
-    pub(in crate::kernel) fn from_message(message: &LinkMessage) -> Self {
+    pub(crate) fn from_message(message: &LinkMessage) -> Self {
         let mut device = Self {
             index: message.header.index,
             name: String::new(),

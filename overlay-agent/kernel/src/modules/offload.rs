@@ -10,13 +10,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use overlay_core::address::family::Family;
+use overlay_primitives::address::family::Family;
 use overlay_process::{Limits, RunError};
 use overlay_protocols::api::status::EspOffload;
 use rustix::io::Errno;
 
 use super::{Module, ModuleRole, built_in_modules, host_rules, is_loaded, is_modular, modprobe};
-use crate::kernel::{offload_probe, packet_copies};
+use crate::{offload_probe, packet_copies};
 
 /// The probe's SA holds its module until the kernel has destroyed the probe's namespace.
 const UNLOAD_TIMEOUT: Duration = Duration::from_secs(5);

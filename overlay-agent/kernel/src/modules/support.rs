@@ -3,14 +3,12 @@
 
 use std::collections::BTreeSet;
 
-use overlay_core::{
-    address::family::Family,
-    dataplane::{desired::DataPlane, underlay::ForbiddenModule},
-};
+use overlay_dataplane::{desired::DataPlane, underlay::ForbiddenModule};
+use overlay_primitives::address::family::Family;
 use overlay_protocols::{api::status::EspOffload, modprobe::Rule};
 
 use super::{MODULES, Module, host_rules, is_loaded, offload};
-use crate::kernel::features;
+use crate::features;
 
 /// The kernel's support for a data plane, taking the host's modprobe rules into account.
 #[derive(Debug, Clone, Default)]

@@ -12,7 +12,7 @@ mod tables;
 
 use std::{io, sync::Arc, time::Duration};
 
-use overlay_core::diagnostic::REMEDY;
+use overlay_primitives::diagnostic::REMEDY;
 use overlay_protocols::nftables::Batch;
 use tokio::{runtime::Handle, sync::Mutex, task::spawn_blocking, time::timeout};
 

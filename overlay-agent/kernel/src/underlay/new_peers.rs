@@ -5,14 +5,14 @@ use std::{
     net::IpAddr,
 };
 
-use overlay_core::dataplane::{
+use overlay_dataplane::{
     desired::DataPlane,
     underlay::{UnderlayRoute, UnderlayState},
 };
 use overlay_ebpf::abi::PeerIndex;
 
 use super::LOG;
-use crate::kernel::{
+use crate::{
     host::{Host, HostError},
     links,
     routes::RouteResolver,

@@ -1,7 +1,7 @@
 //! Builds a table from a kernel dump without copying the entries that are already known. A large
 //! cluster has tens of thousands of SAs, and a dump rarely finds a difference.
 
-use overlay_core::shared_map::SharedMap;
+use overlay_primitives::shared_map::SharedMap;
 
 /// An entry of a dump.
 pub(super) enum Dumped<'a, K, V> {

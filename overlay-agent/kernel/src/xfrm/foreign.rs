@@ -3,7 +3,7 @@
 use std::{fmt, net::IpAddr};
 
 use netlink_packet_xfrm::{UserPolicyDefault, constants as nl};
-use overlay_core::dataplane::desired::datagrams_if_id;
+use overlay_dataplane::desired::datagrams_if_id;
 
 use super::{
     Ownership, policies,

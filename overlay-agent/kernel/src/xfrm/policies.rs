@@ -6,7 +6,7 @@ use netlink_packet_xfrm::{
     Address, LifetimeConfig, Mark, Selector, UserPolicyId, UserPolicyInfo, UserTemplate,
     XFRM_USER_POLICY_INFO_LEN, XFRM_USER_TEMPLATE_LEN, constants as nl,
 };
-use overlay_core::dataplane::objects::{Policy, PolicyAction, PolicyKey};
+use overlay_dataplane::objects::{Policy, PolicyAction, PolicyKey};
 use overlay_ebpf::abi::Spi;
 use rtnetlink::packet_core::Emitable;
 

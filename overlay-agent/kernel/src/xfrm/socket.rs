@@ -16,7 +16,7 @@ use super::{
 const RECEIVE_LEN: usize = 64 * 1024;
 /// Maximum number of requests per system call. Each response uses about 1 KiB of the socket's
 /// receive buffer, whose default size is 208 KiB.
-pub(in crate::kernel) const MAX_BATCH_REQUESTS: usize = 64;
+pub(crate) const MAX_BATCH_REQUESTS: usize = 64;
 /// Maximum number of bytes per system call, well below the default send buffer size.
 const MAX_BATCH_BYTES: usize = 64 * 1024;
 /// Maximum number of attempts at a dump that concurrent changes keep interrupting.
@@ -32,7 +32,7 @@ const NLMSG_DONE: u16 = libc::NLMSG_DONE as u16;
 /// The extended ACK attribute that holds the kernel's error message.
 const NLMSGERR_ATTR_MSG: u16 = 1;
 
-pub(in crate::kernel) struct NetlinkSocket {
+pub(crate) struct NetlinkSocket {
     socket: TokioSocket,
     /// The netlink port ID, which the kernel copies into the notifications that a request causes.
     pub(super) port: u32,
@@ -46,7 +46,7 @@ impl fmt::Debug for NetlinkSocket {
 }
 
 /// An error from one netlink request: a rejection by the kernel, or a socket or parsing error.
-pub(in crate::kernel) enum NetlinkRequestError {
+pub(crate) enum NetlinkRequestError {
     Kernel {
         errno: io::Error,
         message: Option<String>,
@@ -78,7 +78,7 @@ impl From<XfrmError> for NetlinkRequestError {
 
 impl NetlinkSocket {
     /// Opens a socket for a netlink family, such as `NETLINK_XFRM`.
-    pub(in crate::kernel) fn open(family: isize) -> io::Result<Self> {
+    pub(crate) fn open(family: isize) -> io::Result<Self> {
         let mut socket = TokioSocket::new(family)?;
         let port = socket.socket_mut().bind_auto()?.port_number();
         socket.socket_ref().connect(&SocketAddr::new(0, 0))?;
@@ -94,7 +94,7 @@ impl NetlinkSocket {
     }
 
     /// Sends the requests in batches, and returns one result per request, in order.
-    pub(in crate::kernel) async fn transact(
+    pub(crate) async fn transact(
         &mut self,
         mut requests: Vec<Request>,
     ) -> Vec<Result<(), NetlinkRequestError>> {
@@ -256,7 +256,7 @@ impl NetlinkSocket {
     }
 
     /// Runs one dump. Returns `None` if a concurrent change interrupted it.
-    pub(in crate::kernel) async fn dump_once<T>(
+    pub(crate) async fn dump_once<T>(
         &mut self,
         mut request: Request,
         parse: &mut impl FnMut(&[u8]) -> Result<Option<T>, XfrmError>,
@@ -360,7 +360,7 @@ impl Drop for ZeroizingBuffer {
     }
 }
 
-pub(in crate::kernel) const ACKNOWLEDGE: u16 = NLM_F_ACK;
+pub(crate) const ACKNOWLEDGE: u16 = NLM_F_ACK;
 
 /// Parses a `struct nlmsgerr`, and the extended ACK message that follows the echoed request header.
 fn parse_ack(message: &Message<'_>) -> Result<(), NetlinkRequestError> {
@@ -394,10 +394,10 @@ fn parse_ack(message: &Message<'_>) -> Result<(), NetlinkRequestError> {
 #[cfg(test)]
 mod tests {
     use netlink_sys::protocols::NETLINK_XFRM;
-    use overlay_core::dataplane::objects::PolicyKey;
+    use overlay_dataplane::objects::PolicyKey;
 
     use super::{super::policies, *};
-    use crate::daemon::node::testing::in_namespace;
+    use crate::testing::in_namespace;
 
     #[test]
     fn receive_buffer_is_zeroized_before_reuse() {

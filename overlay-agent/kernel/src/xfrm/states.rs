@@ -5,15 +5,13 @@ use std::net::IpAddr;
 use netlink_packet_xfrm::{
     Address, LifetimeConfig, Selector, UserSaId, UserSaInfo, XFRM_USER_SA_INFO_LEN, constants as nl,
 };
-use overlay_core::{
-    dataplane::{
-        desired::Keying,
-        objects::{Encap, StateKey, StateMode, XfrmState},
-    },
-    key::HARD_PACKET_LIMIT,
-    secret::KeyMaterial,
+use overlay_cluster::key::HARD_PACKET_LIMIT;
+use overlay_dataplane::{
+    desired::Keying,
+    objects::{Encap, StateKey, StateMode, XfrmState},
 };
 use overlay_ebpf::abi::Spi;
+use overlay_primitives::secret::KeyMaterial;
 
 use super::{
     LabelledRequest, Ownership, XfrmError,
@@ -389,7 +387,7 @@ fn sa_id(key: &StateKey) -> UserSaId {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kernel::xfrm::wire::HEADER_LEN;
+    use crate::xfrm::wire::HEADER_LEN;
 
     const OWNERSHIP: Ownership = Ownership {
         reqid: 7,

@@ -17,7 +17,7 @@ const ATTRIBUTE_TYPE_MASK: u16 = 0x3fff;
 const REQUEST_CAPACITY: usize = 1536;
 
 /// One netlink request, zeroized when dropped.
-pub(in crate::kernel) struct Request(Zeroizing<Vec<u8>>);
+pub(crate) struct Request(Zeroizing<Vec<u8>>);
 
 impl Request {
     /// Builds a request of type `kind` with the fixed-size part `body`. `flags` are combined with
@@ -32,7 +32,7 @@ impl Request {
     }
 
     /// Builds a request of type `kind` whose fixed-size part is already encoded.
-    pub(in crate::kernel) fn with_body(kind: u16, flags: u16, body: &[u8]) -> Self {
+    pub(crate) fn with_body(kind: u16, flags: u16, body: &[u8]) -> Self {
         let mut request = Self::without_body(kind, flags);
         request.0.extend_from_slice(body);
         request.set_length();
@@ -51,7 +51,7 @@ impl Request {
     }
 
     /// Appends an attribute whose value is the concatenation of `parts`.
-    pub(in crate::kernel) fn attribute(mut self, kind: u16, parts: &[&[u8]]) -> Self {
+    pub(crate) fn attribute(mut self, kind: u16, parts: &[&[u8]]) -> Self {
         append_attribute(&mut self.0, kind, parts);
         debug_assert!(self.0.len() <= REQUEST_CAPACITY);
         self.set_length();
@@ -63,7 +63,7 @@ impl Request {
         self.0[0..4].copy_from_slice(&length.to_ne_bytes());
     }
 
-    pub(in crate::kernel) fn bytes_with_sequence(&mut self, sequence: u32) -> &[u8] {
+    pub(crate) fn bytes_with_sequence(&mut self, sequence: u32) -> &[u8] {
         self.0[8..12].copy_from_slice(&sequence.to_ne_bytes());
         &self.0
     }
@@ -74,17 +74,15 @@ impl Request {
 }
 
 /// One netlink message of a response, borrowed from the receive buffer.
-pub(in crate::kernel) struct Message<'a> {
-    pub(in crate::kernel) kind: u16,
-    pub(in crate::kernel) flags: u16,
+pub(crate) struct Message<'a> {
+    pub(crate) kind: u16,
+    pub(crate) flags: u16,
     pub(super) sequence: u32,
-    pub(in crate::kernel) body: &'a [u8],
+    pub(crate) body: &'a [u8],
 }
 
 /// Iterates over the messages in a datagram, stopping after the first malformed one.
-pub(in crate::kernel) fn messages(
-    mut bytes: &[u8],
-) -> impl Iterator<Item = Result<Message<'_>, XfrmError>> {
+pub(crate) fn messages(mut bytes: &[u8]) -> impl Iterator<Item = Result<Message<'_>, XfrmError>> {
     std::iter::from_fn(move || {
         if bytes.is_empty() {
             return None;
@@ -114,7 +112,7 @@ fn read_message<'a>(bytes: &mut &'a [u8]) -> Result<Message<'a>, XfrmError> {
 }
 
 /// Appends an attribute whose value is the concatenation of `parts`, padded to four bytes.
-pub(in crate::kernel) fn append_attribute(bytes: &mut Vec<u8>, kind: u16, parts: &[&[u8]]) {
+pub(crate) fn append_attribute(bytes: &mut Vec<u8>, kind: u16, parts: &[&[u8]]) {
     let length = ATTRIBUTE_HEADER_LEN + parts.iter().map(|part| part.len()).sum::<usize>();
     let padded = length.next_multiple_of(4);
     let end = bytes.len() + padded;
@@ -129,7 +127,7 @@ pub(in crate::kernel) fn append_attribute(bytes: &mut Vec<u8>, kind: u16, parts:
 
 /// Iterates over the types and values of encoded attributes, stopping after the first malformed
 /// one.
-pub(in crate::kernel) fn attributes(
+pub(crate) fn attributes(
     mut bytes: &[u8],
 ) -> impl Iterator<Item = Result<(u16, &[u8]), XfrmError>> {
     std::iter::from_fn(move || {
@@ -167,7 +165,7 @@ pub(super) fn u16_at(bytes: &[u8], offset: usize) -> Option<u16> {
     field.try_into().ok().map(u16::from_ne_bytes)
 }
 
-pub(in crate::kernel) fn u32_at(bytes: &[u8], offset: usize) -> Option<u32> {
+pub(crate) fn u32_at(bytes: &[u8], offset: usize) -> Option<u32> {
     let field = bytes.get(offset..offset + 4)?;
     field.try_into().ok().map(u32::from_ne_bytes)
 }

@@ -1,12 +1,9 @@
 //! The reasons why a manager cannot use the cluster state in etcd.
 
-use overlay_core::{
-    control::member::CommandProposalError,
-    diagnostic::{LABELLED_REMEDY, Message, ProblemCode},
-    replicated::store::format::Tampered,
-};
-
-use crate::daemon::etcd::EtcdError;
+use overlay_cluster::replicated::store::format::Tampered;
+use overlay_control::member::CommandProposalError;
+use overlay_etcd::EtcdError;
+use overlay_primitives::diagnostic::{LABELLED_REMEDY, Message, ProblemCode};
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Fault {

@@ -5,15 +5,13 @@
 
 use std::path::{Path, PathBuf};
 
-use overlay_core::{cluster::log::wire, replicated::store::key::StoreKey};
+use overlay_cluster::{log::wire, replicated::store::key::StoreKey};
+use overlay_storage::{atomic_file, private_file};
 
 use super::Fault;
 use crate::{
-    daemon::{
-        managers::ManagerSetup,
-        store::seal::{Seal, ValueName},
-    },
-    state::{atomic_file, private_file},
+    ManagerSetup,
+    store::seal::{Seal, ValueName},
 };
 
 const VERSION: u8 = 1;

@@ -1,7 +1,7 @@
 //! A log in an external etcd.
 //!
 //! Each manager holds the state in memory and stores only a key on disk. Managers do not vote, so
-//! any one of them can run the cluster. See [`overlay_core::replicated::store`] for the format.
+//! any one of them can run the cluster. See [`overlay_cluster::replicated::store`] for the format.
 
 mod fault;
 pub(super) mod key_file;
@@ -20,17 +20,17 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
-use overlay_core::{
-    cluster::id::NodeId,
-    control::{
-        member::CommandProposalError,
-        raft::{RaftRequest, RaftRequestError, RaftResponse},
-    },
+use overlay_cluster::{
+    id::NodeId,
     replicated::{
         command::CommandOutcome,
         store::{EtcdLocation, StoreRow, format::Head, key::StoreKey},
         view::ClusterView,
     },
+};
+use overlay_control::{
+    member::CommandProposalError,
+    raft::{RaftRequest, RaftRequestError, RaftResponse},
 };
 use tokio::{
     sync::{Mutex as AsyncMutex, mpsc, oneshot, watch},
@@ -43,6 +43,9 @@ pub use self::{
     fault::Fault,
     transfer::{check_target, read_state},
 };
+use overlay_etcd::EtcdError;
+use overlay_program::finding::Finding;
+
 use self::{run::Lease, storage::Storage, witnesses::Witnesses, write::Queued};
 use super::{
     Context,
@@ -50,13 +53,7 @@ use super::{
     log::{self, Exclusion, Leadership, Log},
     status::{RaftMemberStatus, RaftStatus, VotingRole},
 };
-use crate::{
-    daemon::{
-        etcd::EtcdError,
-        store::{Proposal, StateWriter},
-    },
-    finding::Finding,
-};
+use crate::store::{Proposal, StateWriter};
 
 /// How long a fault may last before it is reported and commands fail without waiting. An election
 /// in etcd takes less.

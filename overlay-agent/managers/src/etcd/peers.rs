@@ -7,9 +7,9 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use overlay_core::{
-    cluster::{id::NodeId, identity::Role},
-    control::raft::{RaftRequest, RaftRequestError, RaftResponse},
+use overlay_cluster::{
+    id::NodeId,
+    identity::Role,
     replicated::{
         store::{
             key::{StoreKey, WrappedKey},
@@ -18,10 +18,11 @@ use overlay_core::{
         view::{ClusterView, ViewVersion},
     },
 };
+use overlay_control::raft::{RaftRequest, RaftRequestError, RaftResponse};
 use tokio::time::{sleep, timeout};
 
 use super::EtcdLog;
-use crate::daemon::managers::{
+use crate::{
     address::{ManagerAddress, raft_id},
     voters,
 };

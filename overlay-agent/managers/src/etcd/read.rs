@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Instant};
 
-use overlay_core::replicated::{
+use overlay_cluster::replicated::{
     state::LogState,
     store::{
         StoreRow,

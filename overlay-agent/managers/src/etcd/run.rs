@@ -5,6 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use overlay_etcd::{EtcdClient, EtcdError, LeaseId, Watch};
 use tokio::{
     sync::mpsc,
     task::JoinSet,
@@ -12,7 +13,6 @@ use tokio::{
 };
 
 use super::{EtcdLog, Fault, Replica, storage::Root, write::Queued};
-use crate::daemon::etcd::{EtcdClient, EtcdError, LeaseId, Watch};
 
 /// The time after which the managers replace a leader that has stopped.
 const LEASE_TTL: Duration = Duration::from_secs(3);

@@ -12,7 +12,7 @@
 
 use std::time::Duration;
 
-use overlay_core::replicated::{
+use overlay_cluster::replicated::{
     state::LogState,
     store::{
         EtcdLocation,
@@ -20,10 +20,10 @@ use overlay_core::replicated::{
         key::StoreKey,
     },
 };
+use overlay_etcd::{Condition, EtcdClient, EtcdError, KeyValue, LeaseId, Operation, Watch};
 use tokio::time::{Instant, sleep};
 
 use super::Fault;
-use crate::daemon::etcd::{Condition, EtcdClient, EtcdError, KeyValue, LeaseId, Operation, Watch};
 
 /// Maximum number of values in one response. It keeps a response below 16 MiB.
 const PAGE: u32 = 16;

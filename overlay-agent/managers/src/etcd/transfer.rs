@@ -1,8 +1,7 @@
 //! Copies a whole cluster state into etcd or out of it.
 
-use overlay_core::{
-    cluster::id::ClusterId,
-    diagnostic::{Message, REMEDY},
+use overlay_cluster::{
+    id::ClusterId,
     replicated::{
         state::LogState,
         store::{
@@ -12,9 +11,10 @@ use overlay_core::{
         },
     },
 };
+use overlay_primitives::diagnostic::{Message, REMEDY};
 
 use super::{EtcdLog, Fault, key_file, storage::Storage, write};
-use crate::daemon::managers::{ManagerSetup, voters};
+use crate::{ManagerSetup, voters};
 
 /// How often [`read_state`] starts again because running managers replaced the snapshot.
 const READ_ATTEMPTS: u32 = 3;
@@ -87,7 +87,7 @@ pub async fn read_state(location: &EtcdLocation, key: &ClusterKey) -> Result<Log
 
 /// Writes `state` to `location`. A state from another etcd keeps the store key of `source`. A state
 /// from Raft gets a new store key, for the cluster key of `recipient`.
-pub(in super::super) async fn copy_state(
+pub(crate) async fn copy_state(
     setup: &ManagerSetup,
     source: Option<&EtcdLog>,
     location: &EtcdLocation,
@@ -120,7 +120,7 @@ pub(in super::super) async fn copy_state(
 
 impl EtcdLog {
     /// Returns whether `location` is this log's etcd and prefix under other settings.
-    pub(in super::super) async fn is_at(&self, location: &EtcdLocation) -> Result<bool, Fault> {
+    pub(crate) async fn is_at(&self, location: &EtcdLocation) -> Result<bool, Fault> {
         Ok(Storage::new(location).probe(Some(&self.storage)).await?)
     }
 }

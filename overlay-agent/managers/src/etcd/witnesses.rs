@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use overlay_core::replicated::view::ViewVersion;
+use overlay_cluster::replicated::view::ViewVersion;
 
 /// A manager that has not responded for this long counts as unreachable.
 const RESPONSE_TTL: Duration = Duration::from_secs(3);

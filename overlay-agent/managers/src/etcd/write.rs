@@ -2,19 +2,17 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Instant};
 
-use overlay_core::{
-    control::member::CommandProposalError,
-    diagnostic::{Message, REMEDY},
-    replicated::{
-        command::CommandOutcome,
-        state::LogState,
-        store::{
-            StoreRow,
-            format::{Batch, ENTRY_FILL, Head},
-            key::{Recipient, StoreKey},
-        },
+use overlay_cluster::replicated::{
+    command::CommandOutcome,
+    state::LogState,
+    store::{
+        StoreRow,
+        format::{Batch, ENTRY_FILL, Head},
+        key::{Recipient, StoreKey},
     },
 };
+use overlay_control::member::CommandProposalError;
+use overlay_primitives::diagnostic::{Message, REMEDY};
 use rand::rngs::StdRng;
 use tokio::{
     sync::{mpsc, oneshot},
@@ -22,10 +20,7 @@ use tokio::{
 };
 
 use super::{Current, EtcdLog, Fault, QUICK_POLL, Replica, key_file, storage::Storage};
-use crate::daemon::{
-    managers::{ManagerSetup, log},
-    store::Proposal,
-};
+use crate::{ManagerSetup, log, store::Proposal};
 
 /// A command that waits to be appended, and the channel for its result.
 pub(super) type Queued = (
@@ -220,7 +215,7 @@ impl EtcdLog {
     }
 
     /// Runs `work` while this log does not write its [`key_file`].
-    pub(in super::super) async fn while_paused<T>(&self, work: impl Future<Output = T>) -> T {
+    pub(crate) async fn while_paused<T>(&self, work: impl Future<Output = T>) -> T {
         let _replica = self.replica.lock().await;
         work.await
     }

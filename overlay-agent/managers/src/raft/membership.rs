@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 
 use openraft::ChangeMembers;
-use overlay_core::{control::member::CommandProposalError, diagnostic::Message};
+use overlay_control::member::CommandProposalError;
+use overlay_primitives::diagnostic::Message;
 use tokio::time::timeout;
 
 use super::RaftLog;
-use crate::daemon::managers::{
+use crate::{
     address::raft_id,
     log::Exclusion,
     voters::{self, VoterState, VoterStep},

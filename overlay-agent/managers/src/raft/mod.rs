@@ -16,13 +16,10 @@ use openraft::{
     Raft,
     error::{ClientWriteError, RaftError},
 };
-use overlay_core::{
-    cluster::id::NodeId,
-    control::{
-        member::CommandProposalError,
-        raft::{RaftRequest, RaftRequestError, RaftResponse},
-    },
-    replicated::command::CommandOutcome,
+use overlay_cluster::{id::NodeId, replicated::command::CommandOutcome};
+use overlay_control::{
+    member::CommandProposalError,
+    raft::{RaftRequest, RaftRequestError, RaftResponse},
 };
 use tokio::time::timeout;
 
@@ -32,7 +29,7 @@ use super::{
     log::{self, Exclusion, Leadership, Log},
     status::RaftStatus,
 };
-use crate::daemon::store::{ApplyResult, Database, Proposal, RaftTypes};
+use crate::store::{ApplyResult, Database, Proposal, RaftTypes};
 
 pub(super) struct RaftLog {
     pub context: Arc<Context>,

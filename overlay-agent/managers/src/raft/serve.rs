@@ -1,11 +1,11 @@
 //! Passes the other managers' Raft RPCs to openraft.
 
 use openraft::error::RaftError;
-use overlay_core::control::raft::{RaftPayload, RaftRequest, RaftRequestError, RaftResponse};
+use overlay_control::raft::{RaftPayload, RaftRequest, RaftRequestError, RaftResponse};
 use serde::Serialize;
 
 use super::RaftLog;
-use crate::daemon::managers::{
+use crate::{
     serve::stopped_error,
     wire::{self, AppendRequest, RaftVoteRequest, SnapshotChunkRequest},
 };

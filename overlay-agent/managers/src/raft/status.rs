@@ -3,17 +3,15 @@
 use std::collections::BTreeSet;
 
 use openraft::{RaftMetrics, ServerState};
-use overlay_core::diagnostic::{LABELLED_REMEDY, ProblemCode, REMEDY, Subject};
+use overlay_primitives::diagnostic::{LABELLED_REMEDY, ProblemCode, REMEDY, Subject};
+use overlay_program::finding::Finding;
 
 use super::RaftLog;
 use crate::{
-    daemon::managers::{
-        address::{ManagerAddress, raft_id},
-        log::Log as _,
-        status::{RaftMemberStatus, RaftStatus, VotingRole},
-        voters::{self, VoterState, has_majority},
-    },
-    finding::Finding,
+    address::{ManagerAddress, raft_id},
+    log::Log as _,
+    status::{RaftMemberStatus, RaftStatus, VotingRole},
+    voters::{self, VoterState, has_majority},
 };
 
 type Metrics = RaftMetrics<u64, openraft::BasicNode>;

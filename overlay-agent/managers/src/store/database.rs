@@ -10,7 +10,7 @@ use std::{
     sync::{Arc, PoisonError, RwLock, RwLockReadGuard},
 };
 
-use overlay_core::cluster::log::wire;
+use overlay_cluster::log::wire;
 use redb::{
     Durability, ReadableDatabase as _, ReadableTable as _, TableDefinition, backends::FileBackend,
 };
@@ -37,7 +37,7 @@ const META_KEYS: [(ValueName, &str); 4] = [
 const VERSION: u8 = 1;
 
 /// Maximum size of a value in bytes: the largest snapshot plus room for openraft's metadata.
-const MAX_LEN: usize = overlay_core::replicated::snapshot::MAX_LEN + (1 << 20);
+const MAX_LEN: usize = overlay_cluster::replicated::snapshot::MAX_LEN + (1 << 20);
 
 /// Size of redb's page cache. The default would be 1 GiB.
 const CACHE_BYTES: usize = 8 << 20;

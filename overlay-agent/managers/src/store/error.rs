@@ -3,7 +3,8 @@
 use std::{io, path::PathBuf};
 
 use openraft::{AnyError, ErrorSubject, ErrorVerb, StorageIOError};
-use overlay_core::{cluster::log::wire::DecodeError, diagnostic::REMEDY};
+use overlay_cluster::log::wire::DecodeError;
+use overlay_primitives::diagnostic::REMEDY;
 
 use super::{StorageError, seal::ValueName};
 

@@ -10,7 +10,7 @@ use openraft::{
     EntryPayload, ErrorSubject, OptionalSend, RaftSnapshotBuilder, Snapshot,
     storage::RaftStateMachine,
 };
-use overlay_core::replicated::{state::LogState, store::StoreRow};
+use overlay_cluster::replicated::{state::LogState, store::StoreRow};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, watch};
 use zeroize::Zeroizing;

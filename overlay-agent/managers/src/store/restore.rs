@@ -7,7 +7,7 @@ use std::{
 };
 
 use openraft::{BasicNode, CommittedLeaderId};
-use overlay_core::replicated::state::LogState;
+use overlay_cluster::replicated::state::LogState;
 
 use super::{
     LogId, Membership, SnapshotMeta, Vote,

@@ -6,16 +6,15 @@ use std::{
     sync::{Mutex, PoisonError},
 };
 
-use overlay_core::cluster::{
+use overlay_cluster::{
     id::ClusterId,
     identity::{
         seal::{SealKind, SealSubject, Sealer},
         unlock::DataKey,
     },
 };
+use overlay_program::random::KernelRng;
 use zeroize::Zeroizing;
-
-use crate::random::KernelRng;
 
 /// Identifies a value in the Raft store. The name is authenticated together with the value, so a
 /// ciphertext cannot be decrypted under another name.

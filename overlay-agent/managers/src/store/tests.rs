@@ -18,30 +18,27 @@ use openraft::{
     storage::RaftStateMachine as _,
     testing::{StoreBuilder, Suite},
 };
-use overlay_core::{
-    cluster::{
-        id::{ClusterId, EpochName},
-        identity::authority::{Authority, Validity},
-        log::{
-            settings::ClusterSettings,
-            tokens::{Token, TokenSecret, Tokens},
-        },
-        member::{Contact, MemberKey},
-        member_list::JoinCandidate,
-        names::{Labels, NodeName, SoftwareVersion},
-    },
+use overlay_cluster::{
+    id::{ClusterId, EpochName},
+    identity::authority::{Authority, Validity},
     key::{
         epochs::{NewEpoch, RotationPolicy},
         schedule::EpochSecrets,
     },
+    log::{
+        settings::ClusterSettings,
+        tokens::{Token, TokenSecret, Tokens},
+    },
+    member::{Contact, MemberKey},
+    member_list::JoinCandidate,
+    names::{Labels, NodeName, SoftwareVersion},
     replicated::{
         command::{Command, CommandOutcome, Genesis},
         error::LogCommandError,
         state::LogState,
     },
-    secret::Secret,
-    time::Timestamp,
 };
+use overlay_primitives::{secret::Secret, time::Timestamp};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use zeroize::Zeroizing;
 

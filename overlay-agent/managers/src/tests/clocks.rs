@@ -2,7 +2,7 @@
 
 use std::{sync::atomic::Ordering, time::Duration};
 
-use overlay_core::replicated::{command::Command, state::ClusterState};
+use overlay_cluster::replicated::{command::Command, state::ClusterState};
 
 use super::harness::{RaftTestCluster, lanes_of, set_lanes};
 

@@ -1,20 +1,18 @@
 //! Tests of manager crashes, restarts and leader failover.
 
-use overlay_core::{
-    control::member::CommandProposalError,
-    replicated::{
-        command::CommandOutcome,
-        history::{Evidence, Position, Signed},
-        state::LogState,
-    },
+use overlay_cluster::replicated::{
+    command::CommandOutcome,
+    history::{Evidence, Position, Signed},
+    state::LogState,
 };
+use overlay_control::member::CommandProposalError;
 use tokio::time::{Instant, timeout};
 
 use super::{
     super::*,
     harness::{RaftTestCluster, TEST_TIMEOUT, key, lanes_of, node, set_lanes},
 };
-use crate::daemon::store::StoreError;
+use crate::store::StoreError;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn single_manager_bootstraps_once_and_survives_restart() {
@@ -81,7 +79,7 @@ async fn only_a_position_that_a_manager_has_signed_stops_the_leader() {
 async fn manager_fails_to_start_on_missing_or_invalid_raft_store() {
     let mut cluster = RaftTestCluster::empty();
     cluster
-        .add(1, overlay_core::cluster::identity::Role::Manager)
+        .add(1, overlay_cluster::identity::Role::Manager)
         .await;
     let setup = cluster.nodes[&1].setup.clone();
     let error = open(setup.clone())

@@ -13,42 +13,49 @@ use std::{
 
 use ed25519_dalek::VerifyingKey;
 use futures_util::future::BoxFuture;
-use overlay_core::{
-    cluster::{
-        gossip::anti_entropy::SyncError,
-        id::{ClusterId, EpochName, Generation, NodeId},
-        identity::{
-            Role,
-            authority::{Authority, Validity},
-            node_key::NodeKey,
-            revocation::MemberStatus,
-            trust::TrustBundle,
-        },
-        log::{
-            settings::ClusterSettings,
-            tokens::{Token, TokenSecret, Tokens},
-        },
-        member::{Contact, MemberKey},
-        member_list::JoinCandidate,
-        names::{NodeName, SoftwareVersion},
-    },
-    control::{
-        member::CommandProposalError,
-        raft::{RaftRequest, RaftRequestError, RaftResponse},
+use overlay_cluster::{
+    id::{ClusterId, EpochName, Generation, NodeId},
+    identity::{
+        Role,
+        authority::{Authority, Validity},
+        node_key::NodeKey,
+        revocation::MemberStatus,
+        trust::TrustBundle,
     },
     key::{
         epochs::{NewEpoch, RotationPolicy},
         rotation::{Acknowledgement, RotationDigest},
         schedule::EpochSecrets,
     },
-    node::AddressUse,
+    log::{
+        settings::ClusterSettings,
+        tokens::{Token, TokenSecret, Tokens},
+    },
+    member::{Contact, MemberKey},
+    member_list::JoinCandidate,
+    names::{NodeName, SoftwareVersion},
     replicated::{
         command::{Command, CommandOutcome, Genesis},
         state::ClusterState,
     },
-    time::Timestamp,
+};
+use overlay_control::{
+    member::CommandProposalError,
+    raft::{RaftRequest, RaftRequestError, RaftResponse},
 };
 use overlay_ebpf::abi::PeerIndex;
+use overlay_gossip::anti_entropy::SyncError;
+use overlay_node::AddressUse;
+use overlay_primitives::time::Timestamp;
+use overlay_transport::{
+    control::{
+        client::{AddressOverrides, ControlClient},
+        limits::{ClientLimits, ServerLimits},
+        request_handler::{ControlBackend, RequestHandler},
+        server::ControlServer,
+    },
+    tls::{Tls, TlsIdentity, TrustSource},
+};
 use rand::{SeedableRng as _, rngs::StdRng};
 use rustls::{pki_types::UnixTime, time_provider::TimeProvider};
 use tokio::{
@@ -63,16 +70,7 @@ use super::super::{
     status::{RaftMemberStatus, VotingRole},
     *,
 };
-use crate::daemon::{
-    control::{
-        client::{AddressOverrides, ControlClient},
-        limits::{ClientLimits, ServerLimits},
-        request_handler::{ControlBackend, RequestHandler},
-        server::ControlServer,
-    },
-    store::seal::{Seal, StoreSealError, ValueName},
-    tls::{Tls, TlsIdentity, TrustSource},
-};
+use crate::store::seal::{Seal, StoreSealError, ValueName};
 
 pub const CLUSTER: ClusterId = ClusterId::from_bytes([7; 16]);
 

@@ -2,23 +2,24 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use overlay_core::{
-    cluster::{identity::Role, member_list::MemberListError},
-    control::{
-        member::CommandProposalError,
-        raft::{RaftPayload, RaftRequest},
-    },
+use overlay_cluster::{
+    identity::Role,
     key::epochs::RotationPhase,
+    member_list::MemberListError,
     replicated::{command::Command, error::LogCommandError, state::LogState},
 };
+use overlay_control::{
+    member::CommandProposalError,
+    raft::{RaftPayload, RaftRequest},
+};
 use overlay_ebpf::abi::PeerIndex;
+use overlay_transport::control::client::ClientError;
 use tokio::time::sleep;
 
 use super::{
     super::*,
     harness::{RaftTestCluster, lanes_of, node, set_lanes, tokens},
 };
-use crate::daemon::control::client::ClientError;
 
 fn set_role(n: u8, role: Role) -> Command {
     Command::SetRole {
@@ -178,7 +179,7 @@ async fn raft_service_rejects_workers() {
     let rejection = match cluster.nodes[&2].client.connect_manager(at, node(1)).await {
         Ok(mut connection) => {
             let index = PeerIndex::new(2).expect("an index");
-            let head = overlay_core::control::raft::RaftHeader {
+            let head = overlay_control::raft::RaftHeader {
                 log: None,
                 from: index,
                 to: PeerIndex::new(1).expect("an index"),
@@ -220,7 +221,7 @@ async fn raft_service_rejects_workers() {
     let rejection = match client.connect_manager(at, node(1)).await {
         Ok(mut connection) => {
             let index = PeerIndex::new(2).expect("an index");
-            let head = overlay_core::control::raft::RaftHeader {
+            let head = overlay_control::raft::RaftHeader {
                 log: None,
                 from: index,
                 to: PeerIndex::new(1).expect("an index"),

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use overlay_core::{
+use overlay_cluster::{
     key::epochs::{RotationPhase, RotationReason},
     replicated::command::CommandOutcome,
 };
@@ -196,7 +196,7 @@ async fn retired_epoch_secrets_are_purged_from_the_log() {
         .0
         .context
         .reader
-        .with(overlay_core::replicated::state::LogState::encode);
+        .with(overlay_cluster::replicated::state::LogState::encode);
     let secret = first.data.expose();
     assert!(
         !bytes

@@ -3,11 +3,9 @@
 
 use std::net::IpAddr;
 
-use overlay_core::{
-    address::family::Family,
-    endpoint::attach::reservation::{RequestedAddress, ReservationRequest},
-};
 use overlay_ebpf::abi::Vni;
+use overlay_endpoint::attach::reservation::{RequestedAddress, ReservationRequest};
+use overlay_primitives::address::family::Family;
 use serde::{Deserialize, Serialize};
 
 use super::{ApiError, Code};

@@ -1,6 +1,6 @@
 //! Parses JSON request bodies, and reports errors without echoing strings that may be secrets.
 
-use overlay_core::text::{encoding, parse_error};
+use overlay_primitives::text::{encoding, parse_error};
 use serde::de::DeserializeOwned;
 use serde_path_to_error::Segment;
 

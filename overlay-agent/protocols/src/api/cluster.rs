@@ -4,16 +4,14 @@
 use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
-use overlay_core::{
-    cluster::{
-        id::{ClusterId, NodeId},
-        identity::Role,
-        names::{Labels, NodeName},
-    },
+use overlay_cluster::{
+    id::{ClusterId, NodeId},
+    identity::Role,
+    names::{Labels, NodeName},
     replicated::store::EtcdLocation,
-    text::subnet,
 };
 use overlay_ebpf::abi::PeerIndex;
+use overlay_primitives::text::subnet;
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::{SecretText, Time, secret::Blob};
@@ -27,7 +25,7 @@ pub struct InitRequest {
     /// tunnel endpoints. The control address is the first one, with the port of `listen`.
     pub advertise: Vec<IpAddr>,
     /// Address on which the agent listens for other nodes. Defaults to the first `advertise`
-    /// address with [`DEFAULT_PORT`](overlay_core::cluster::DEFAULT_PORT).
+    /// address with [`DEFAULT_PORT`](overlay_cluster::DEFAULT_PORT).
     #[serde(default)]
     pub listen: Option<SocketAddr>,
     /// The node's name. Defaults to the hostname.
@@ -63,7 +61,7 @@ pub struct SubnetPool {
     pub prefix: u8,
 }
 
-impl From<SubnetPool> for overlay_core::cluster::log::settings::SubnetPool {
+impl From<SubnetPool> for overlay_cluster::log::settings::SubnetPool {
     fn from(pool: SubnetPool) -> Self {
         Self {
             net: pool.net,

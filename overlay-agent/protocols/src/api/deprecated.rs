@@ -1,6 +1,6 @@
 //! Deprecated names of API methods and constants, which outside programs may still use.
 
-use overlay_core::network::connectivity::ConnectivityOptions;
+use overlay_cluster::network::connectivity::ConnectivityOptions;
 
 use super::{
     flow::{Flow, FlowFilters},

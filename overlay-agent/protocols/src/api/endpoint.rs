@@ -3,14 +3,14 @@
 use std::{fmt, net::IpAddr, path::PathBuf};
 
 use ipnet::IpNet;
-use overlay_core::{
+use overlay_cluster::names::Labels;
+use overlay_dataplane::desired::{Exposure, NetnsRef, Route};
+use overlay_ebpf::abi::{MacAddr, Vni};
+use overlay_endpoint::attach;
+use overlay_primitives::{
     address::port::PublishedPort,
-    cluster::names::Labels,
-    dataplane::desired::{Exposure, NetnsRef, Route},
-    endpoint::attach,
     text::{subnet, visible},
 };
-use overlay_ebpf::abi::{MacAddr, Vni};
 use serde::{Deserialize, Serialize};
 
 use super::{ApiError, Code};

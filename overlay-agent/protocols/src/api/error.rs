@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use overlay_core::diagnostic::{Message, REMEDY};
+use overlay_primitives::diagnostic::{Message, REMEDY};
 use serde::{Deserialize, Serialize};
 
 /// Machine-readable category of an API error. Each code maps to one HTTP status.

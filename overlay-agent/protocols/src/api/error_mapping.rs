@@ -1,15 +1,16 @@
 //! Converts the errors of `overlay_core` into API errors with the appropriate [`Code`].
 
-use overlay_core::{
-    cluster::{log::tokens::JoinTokenError, member_list::MemberListError},
-    endpoint::attach::{EndpointError, EndpointNotFound, exposed::ExposureError},
+use overlay_cluster::{
     key::epochs::EpochError,
+    log::tokens::JoinTokenError,
+    member_list::MemberListError,
     network::{networks::NetworkError, pool::PoolError},
     replicated::{
         error::LogCommandError,
         row_error::{FloatingError, OwnedSubnetError, RowWriteError, ServiceError},
     },
 };
+use overlay_endpoint::attach::{EndpointError, EndpointNotFound, exposed::ExposureError};
 
 use super::{ApiError, Code};
 
@@ -108,7 +109,7 @@ impl From<&EndpointNotFound> for ApiError {
 
 #[cfg(test)]
 mod tests {
-    use overlay_core::{cluster::id::NodeId, network::networks::AttachPolicyError};
+    use overlay_cluster::{id::NodeId, network::networks::AttachPolicyError};
 
     use super::*;
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use overlay_core::diagnostic::{EventCode, ProblemCode, Subject};
+use overlay_primitives::diagnostic::{EventCode, ProblemCode, Subject};
 use serde::{Deserialize, Serialize};
 
 use super::Time;

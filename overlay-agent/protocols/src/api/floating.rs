@@ -3,7 +3,7 @@
 
 use std::net::IpAddr;
 
-use overlay_core::cluster::names::Labels;
+use overlay_cluster::names::Labels;
 use overlay_ebpf::abi::Vni;
 use serde::{Deserialize, Serialize};
 

@@ -3,7 +3,7 @@
 
 use std::net::IpAddr;
 
-use overlay_core::policy::{PolicyDirection, PolicyMode};
+use overlay_policy::{PolicyDirection, PolicyMode};
 use serde::{Deserialize, Serialize};
 
 use super::status::Problem;

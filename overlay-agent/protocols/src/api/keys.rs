@@ -1,8 +1,8 @@
 //! API types for key rotation: the current epoch, a rotation's progress, and the nodes that delay
 //! it.
 
-use overlay_core::{
-    cluster::id::EpochName,
+use overlay_cluster::{
+    id::EpochName,
     key::{
         epochs::RotationPhase as LogPhase,
         rotation::{
@@ -236,13 +236,11 @@ pub struct Policy {
 mod tests {
     use std::{collections::BTreeMap, time::Duration};
 
-    use overlay_core::{
-        key::{
-            epochs::RotationReason,
-            rotation::{LagReason, status::LagReport},
-        },
-        time::Timestamp,
+    use overlay_cluster::key::{
+        epochs::RotationReason,
+        rotation::{LagReason, status::LagReport},
     };
+    use overlay_primitives::time::Timestamp;
 
     use super::*;
 

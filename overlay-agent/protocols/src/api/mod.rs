@@ -61,7 +61,7 @@ pub mod types {
 
 pub use body::parse;
 pub use error::{ApiError, Code};
-pub use overlay_core::diagnostic::{EventCode, ProblemCode, REMEDY, Subject, SubjectKind};
+pub use overlay_primitives::diagnostic::{EventCode, ProblemCode, REMEDY, Subject, SubjectKind};
 pub use secret::SecretText;
 pub use time::Time;
 

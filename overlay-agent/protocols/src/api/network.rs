@@ -3,16 +3,18 @@
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use overlay_core::{
-    address::subnet::{self as cluster_subnet, SubnetRequest},
-    cluster::names::{Labels, NetworkName},
+use overlay_cluster::{
+    names::{Labels, NetworkName},
     network::{
         networks::{ClusterNetwork, NetworkRequest},
         rules::Rule,
     },
-    text::subnet,
 };
 use overlay_ebpf::abi::Vni;
+use overlay_primitives::{
+    address::subnet::{self as cluster_subnet, SubnetRequest},
+    text::subnet,
+};
 use serde::{Deserialize, Serialize};
 
 use super::{Time, endpoint::Endpoint};

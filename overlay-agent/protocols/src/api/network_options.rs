@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use overlay_core::{
-    cluster::names::{Labels, NameError},
+use overlay_cluster::{
+    names::{Labels, NameError},
     network::connectivity::ConnectivityOptions,
-    service::{admission, declared::DeclaredPorts, row::INITIAL_SERVICES_LABEL},
 };
 use overlay_ebpf::abi::Vni;
+use overlay_service::{admission, declared::DeclaredPorts, row::INITIAL_SERVICES_LABEL};
 
 /// The parsed `--opt` options of a network.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
-use overlay_core::cluster::{
+use overlay_cluster::{
     id::NodeId,
     identity::Role,
     names::{Labels, NodeName},

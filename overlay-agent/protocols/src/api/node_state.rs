@@ -1,6 +1,6 @@
 //! The availability and the gossip status of a node, which both node and status responses contain.
 
-use overlay_core::cluster::member;
+use overlay_cluster::member;
 use serde::{Deserialize, Serialize};
 
 string_enum! {

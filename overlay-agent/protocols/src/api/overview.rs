@@ -3,7 +3,7 @@
 
 use std::net::IpAddr;
 
-use overlay_core::cluster::{identity::Role, names::Labels};
+use overlay_cluster::{identity::Role, names::Labels};
 use serde::{Deserialize, Serialize};
 
 use super::{

@@ -2,8 +2,8 @@
 
 use std::net::IpAddr;
 
-use overlay_core::policy::Identity;
-pub use overlay_core::policy::{PolicyDirection, PolicyMode, PolicySource, row::PolicyAction};
+use overlay_policy::Identity;
+pub use overlay_policy::{PolicyDirection, PolicyMode, PolicySource, row::PolicyAction};
 use serde::{Deserialize, Serialize};
 
 /// Query of `GET /v1/policies`.

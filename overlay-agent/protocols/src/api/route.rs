@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use overlay_core::traversal::{self, PeerRoute};
+use overlay_paths::traversal::{self, PeerRoute};
 use serde::{Deserialize, Serialize};
 
 /// How a node sends traffic to a peer, and why.

@@ -3,19 +3,16 @@
 
 use std::net::IpAddr;
 
-use overlay_core::{
-    address::{port::PublishedPort, service_port::ServicePort},
-    cluster::names::Labels,
-    dataplane::cluster_ips::DelegatedPort,
-    network::networks::ClusterNetwork,
-    service::{
-        backends::BackendState,
-        http_check::HealthCheck,
-        row::{Affinity, ClusterService, Preference},
-        selection::BackendReason,
-    },
-};
+use overlay_cluster::{names::Labels, network::networks::ClusterNetwork};
+use overlay_dataplane::cluster_ips::DelegatedPort;
 use overlay_ebpf::abi::Vni;
+use overlay_primitives::address::{port::PublishedPort, service_port::ServicePort};
+use overlay_service::{
+    backends::BackendState,
+    http_check::HealthCheck,
+    row::{Affinity, ClusterService, Preference},
+    selection::BackendReason,
+};
 use serde::{Deserialize, Serialize};
 
 use super::{ApiError, Code};

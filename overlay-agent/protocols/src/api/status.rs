@@ -2,12 +2,10 @@
 
 use std::net::IpAddr;
 
-use overlay_core::{
-    cluster::id::ClusterId,
-    diagnostic::{Message, ProblemCode, Subject},
-    probe::PathKind,
-};
+use overlay_cluster::id::ClusterId;
 use overlay_ebpf::abi::{DropReason, PeerIndex};
+use overlay_paths::probe::PathKind;
+use overlay_primitives::diagnostic::{Message, ProblemCode, Subject};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -93,7 +91,7 @@ pub struct SelfNode {
     pub id: String,
     pub name: String,
     pub index: PeerIndex,
-    pub role: overlay_core::cluster::identity::Role,
+    pub role: overlay_cluster::identity::Role,
     pub availability: Availability,
 }
 

@@ -3,7 +3,7 @@
 use std::{fmt, time::Duration};
 
 use ::time::{OffsetDateTime, format_description::well_known::Rfc3339};
-use overlay_core::time::Timestamp;
+use overlay_primitives::time::Timestamp;
 use serde::{Deserialize, Serialize, de};
 
 /// A point in time. In JSON it is an RFC 3339 string in UTC, with a resolution of one second.

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use overlay_core::cluster::names::Labels;
+use overlay_cluster::names::Labels;
 use serde_json::Value;
 
 use super::{field, labels::DNS_LABEL, strings};

@@ -5,10 +5,8 @@
 
 use std::collections::BTreeMap;
 
-use overlay_core::{
-    cluster::names::{Labels, check_label},
-    kubernetes::NamespacedName,
-};
+use overlay_cluster::names::{Labels, check_label};
+use overlay_node::kubernetes::NamespacedName;
 
 /// Label with the container ID. Together with [`CONFIGURATION_LABEL`], it identifies the endpoint
 /// in later CNI calls.

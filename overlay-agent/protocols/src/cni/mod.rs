@@ -16,24 +16,22 @@ use std::{
 };
 
 use ipnet::IpNet;
-use overlay_core::{
-    address::{coalesce::coalesce, port::PublishedPort},
-    cluster::{
-        gossip::record::MAX_NAME_LEN,
-        names::{Labels, check_label},
-    },
-    dataplane::{
-        chained::ChainedPlugins,
-        desired::{ContainerPorts, Exposure, LocalEndpoint, NetnsRef, Route},
-    },
-    endpoint::{
-        aliases::is_valid_alias,
-        attach::{self, to_dns_label},
-    },
-    policy::EndpointIdentity,
-    text::visible::is_control,
+use overlay_cluster::names::{Labels, check_label};
+use overlay_dataplane::{
+    chained::ChainedPlugins,
+    desired::{ContainerPorts, Exposure, LocalEndpoint, NetnsRef, Route},
 };
 use overlay_ebpf::abi::MacAddr;
+use overlay_endpoint::{
+    aliases::is_valid_alias,
+    attach::{self, to_dns_label},
+};
+use overlay_gossip::record::MAX_NAME_LEN;
+use overlay_policy::EndpointIdentity;
+use overlay_primitives::{
+    address::{coalesce::coalesce, port::PublishedPort},
+    text::visible::is_control,
+};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
 

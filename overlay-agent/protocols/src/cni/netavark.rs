@@ -3,8 +3,9 @@
 use std::{collections::BTreeMap, net::IpAddr};
 
 use ipnet::IpNet;
-use overlay_core::{address::port::PublishedPort, dataplane::desired::Route};
+use overlay_dataplane::desired::Route;
 use overlay_ebpf::abi::MacAddr;
+use overlay_primitives::address::port::PublishedPort;
 use serde::Deserialize;
 use serde_json::{Value, json};
 

@@ -1,6 +1,6 @@
 //! Reads which Kubernetes pod a CNI call is for.
 
-use overlay_core::policy::{EndpointIdentity, Identity, LabelSet};
+use overlay_policy::{EndpointIdentity, Identity, LabelSet};
 
 use super::{AddRequest, invalid_request};
 use crate::api::ApiError;

@@ -2,8 +2,9 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
-use overlay_core::{cluster::gossip::record::MAX_ADDRESSES, dataplane::chained::ChainedPlugins};
+use overlay_dataplane::chained::ChainedPlugins;
 use overlay_ebpf::abi::MacAddr;
+use overlay_gossip::record::MAX_ADDRESSES;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 

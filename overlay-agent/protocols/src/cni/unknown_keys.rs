@@ -3,7 +3,7 @@
 //! Runtimes and Multus add their own keys, so an unknown key is usually only a warning. It is an error if
 //! it was meant to be `network`, because the container would then join the wrong network.
 
-use overlay_core::text::mistake::{closest_word, normalize_word};
+use overlay_primitives::text::mistake::{closest_word, normalize_word};
 use serde_json::{Map, Value};
 
 use crate::api::{ApiError, Code};

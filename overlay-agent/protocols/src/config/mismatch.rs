@@ -4,10 +4,9 @@
 use std::collections::BTreeSet;
 
 use ipnet::IpNet;
-use overlay_core::{
-    dataplane::desired::DataPlaneSettings, diagnostic::Message,
-    network::connectivity::ConnectivityOptions,
-};
+use overlay_cluster::network::connectivity::ConnectivityOptions;
+use overlay_dataplane::desired::DataPlaneSettings;
+use overlay_primitives::diagnostic::Message;
 
 use super::{Kubernetes, Port, pod_network::POD_CONNECTIVITY};
 use crate::api::{Time, network::Network};
@@ -112,7 +111,7 @@ pub fn of_rebuilt_cluster(
 
 #[cfg(test)]
 mod tests {
-    use overlay_core::cluster::names::{Labels, NetworkName};
+    use overlay_cluster::names::{Labels, NetworkName};
     use overlay_ebpf::abi::Vni;
 
     use super::*;

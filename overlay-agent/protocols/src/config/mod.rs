@@ -15,16 +15,16 @@ use std::{
 };
 
 use ipnet::IpNet;
-use overlay_core::{
+use overlay_cluster::names::NodeName;
+use overlay_dataplane::{
+    desired,
+    file::{self, MapSizes, XdpMode},
+};
+use overlay_node::plan::HostSettings;
+use overlay_paths::traversal::TransportPolicy;
+use overlay_primitives::{
     address::family::nets_overlap,
-    cluster::names::NodeName,
-    dataplane::{
-        desired,
-        file::{self, MapSizes, XdpMode},
-    },
-    node::plan::HostSettings,
     text::{parse_error, subnet},
-    traversal::TransportPolicy,
 };
 use serde::{Deserialize, Serialize};
 use toml::Value;
@@ -34,7 +34,7 @@ pub use self::{
     reload::{RELOADABLE, ReloadResult, reload_remedy},
     values::{AbsolutePath, ConfigValueError, GroupName, LogLevel, MetricsAddress, Port, Upstream},
 };
-pub use overlay_core::cluster::DEFAULT_PORT;
+pub use overlay_cluster::DEFAULT_PORT;
 
 /// Default directory for the data plane's pinned BPF objects. Tests and demos that run several
 /// nodes on one host give each node its own.

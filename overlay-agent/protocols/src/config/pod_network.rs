@@ -3,8 +3,8 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
-use overlay_core::{
-    cluster::names::{Labels, NameError, NetworkName},
+use overlay_cluster::{
+    names::{Labels, NameError, NetworkName},
     network::connectivity::ConnectivityOptions,
 };
 

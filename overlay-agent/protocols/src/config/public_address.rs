@@ -5,7 +5,7 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-use overlay_core::address::subnet::{SpecialUse, special_use};
+use overlay_primitives::address::subnet::{SpecialUse, special_use};
 use serde::{Deserialize, Deserializer, Serialize, de::Error as _};
 
 /// The first four segments of `100::/64`, the discard-only prefix of RFC 6666.

@@ -10,8 +10,8 @@ use hickory_proto::{
     rr::{DNSClass, Name, RData, Record, RecordType, rdata},
     serialize::binary::{BinDecodable as _, BinDecoder},
 };
-use overlay_core::dns_names::{DnsNames, NameAddresses, NameLookup};
 use overlay_ebpf::abi::Vni;
+use overlay_node::dns_names::{DnsNames, NameAddresses, NameLookup};
 use rand::{SeedableRng as _, rngs::SmallRng, seq::SliceRandom as _};
 
 /// TTL of this resolver's records, in seconds. It is short because an endpoint can move or be

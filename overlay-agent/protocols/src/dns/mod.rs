@@ -1,5 +1,5 @@
 //! Handles DNS messages and parses `resolv.conf`. Names are resolved from the name table in
-//! [`overlay_core::dns_names`].
+//! [`overlay_node::dns_names`].
 
 pub mod answer;
 pub mod lookup;

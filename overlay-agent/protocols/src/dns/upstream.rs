@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use hickory_proto::rr::Name;
-use overlay_core::text::encoding;
+use overlay_primitives::text::encoding;
 use resolv_conf::ScopedIp;
 
 use super::is_valid_resolver;

@@ -2,9 +2,9 @@
 
 use std::{net::IpAddr, ops::RangeInclusive};
 
-use overlay_core::{
-    dataplane::objects::AcceptedTraffic,
+use overlay_dataplane::{
     firewall::{Chain, Condition, Rule, Table, Verdict, accept},
+    objects::AcceptedTraffic,
 };
 
 /// Parses the listing of one table. Lines that are neither a policy nor a rule are skipped.

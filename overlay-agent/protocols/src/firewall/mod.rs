@@ -1,4 +1,4 @@
-//! Parses [`nftables`] and [`iptables`] listings into the model of [`overlay_core::firewall`], and encodes the overlay's
+//! Parses [`nftables`] and [`iptables`] listings into the model of [`overlay_dataplane::firewall`], and encodes the overlay's
 //! accept rules for both tools.
 
 pub mod iptables;

@@ -1,15 +1,13 @@
 //! Tests the iptables parser together with the rule placement and drop detection that use its
 //! output.
 
-use overlay_core::{
-    dataplane::objects::AcceptedTraffic::{
-        Esp, FromGateway, Reentered, ReplyFromGateway, ToGateway,
-    },
+use overlay_dataplane::{
     firewall::{
         egress::{EgressPath, find_drop},
         placement::{is_in_place, position},
         *,
     },
+    objects::AcceptedTraffic::{Esp, FromGateway, Reentered, ReplyFromGateway, ToGateway},
 };
 
 use super::iptables;

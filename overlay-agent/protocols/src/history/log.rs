@@ -8,8 +8,8 @@ use std::{
     time::Duration,
 };
 
-use overlay_core::denial::denying_direction;
 use overlay_ebpf::abi::DropReason;
+use overlay_node::denial::denying_direction;
 
 use super::{HistoryReport, HistoryRequest, Period, ReportedFailure};
 use crate::api::history::{

@@ -2,7 +2,7 @@
 
 use std::{cmp::Reverse, time::Duration};
 
-use overlay_core::diagnostic::{ProblemCode, Subject};
+use overlay_primitives::diagnostic::{ProblemCode, Subject};
 
 use super::{HistoryReport, Period};
 use crate::api::{

@@ -4,7 +4,7 @@
 use std::{fmt, net::SocketAddr, str::FromStr};
 
 use openraft::BasicNode;
-use overlay_core::{cluster::id::NodeId, replicated::state::ClusterState};
+use overlay_cluster::{id::NodeId, replicated::state::ClusterState};
 use overlay_ebpf::abi::PeerIndex;
 
 /// The node ID and control address of a manager. Its text form is `<node ID>@<socket address>`.

@@ -6,13 +6,11 @@ pub mod wire;
 
 use std::io::Cursor;
 
-use overlay_core::{
-    replicated::{
-        command::{Command, CommandOutcome},
-        error::LogCommandError,
-    },
-    time::Timestamp,
+use overlay_cluster::replicated::{
+    command::{Command, CommandOutcome},
+    error::LogCommandError,
 };
+use overlay_primitives::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
 openraft::declare_raft_types!(

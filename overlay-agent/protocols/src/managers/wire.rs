@@ -9,11 +9,8 @@ use openraft::{
         InstallSnapshotResponse, VoteRequest, VoteResponse,
     },
 };
-use overlay_core::{
-    cluster::log::wire,
-    control::raft::{MAX_PAYLOAD_LEN, RaftPayload, RaftRequestError},
-    replicated::snapshot,
-};
+use overlay_cluster::{log::wire, replicated::snapshot};
+use overlay_control::raft::{MAX_PAYLOAD_LEN, RaftPayload, RaftRequestError};
 use overlay_ebpf::abi::PeerIndex;
 use serde::{Serialize, de::DeserializeOwned};
 
@@ -176,7 +173,8 @@ mod tests {
     use std::collections::{BTreeMap, BTreeSet};
 
     use openraft::{CommittedLeaderId, Entry, LogId, SnapshotMeta, StoredMembership};
-    use overlay_core::{cluster::id::NodeId, replicated::command::Command, time::Timestamp};
+    use overlay_cluster::{id::NodeId, replicated::command::Command};
+    use overlay_primitives::time::Timestamp;
     use proptest::{collection::vec, prelude::*};
 
     use super::*;

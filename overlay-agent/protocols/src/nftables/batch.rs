@@ -1,6 +1,6 @@
 //! Encodes changes that the kernel applies in one transaction.
 
-use overlay_core::text::visible::escape_line;
+use overlay_primitives::text::visible::escape_line;
 
 use super::{
     attribute::{LIST_ENTRY, Writer},

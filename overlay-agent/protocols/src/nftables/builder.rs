@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use ipnet::IpNet;
-use overlay_core::address::family::Family as IpFamily;
+use overlay_primitives::address::family::Family as IpFamily;
 
 use super::{
     expression::{Comparison, CtKey, Expression, Header, MetaKey, Register, SetReference, Verdict},

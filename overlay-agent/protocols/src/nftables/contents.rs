@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use overlay_core::text::visible::escape_line;
+use overlay_primitives::text::visible::escape_line;
 
 use super::{
     batch::{Batch, Position},

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use overlay_core::text::visible;
+use overlay_primitives::text::visible;
 
 use super::{
     attribute::{self, Attributes},

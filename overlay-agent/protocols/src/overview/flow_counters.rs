@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use overlay_core::{cluster::id::NodeId, replicated::view::ClusterView};
+use overlay_cluster::{id::NodeId, replicated::view::ClusterView};
 use overlay_ebpf::{
     abi::{CountedFlow, CountedFlowKey, DropReason, FlowEnd, Ip, Vni},
     packet::ip_protocol::{ICMP, TCP, UDP},

@@ -5,22 +5,20 @@ use std::{
     net::IpAddr,
 };
 
-use overlay_core::{
-    denial::{
-        DenialCause, DeniedTarget,
-        batch::{DenialKey, DeniedPair},
-        drop_reason,
-        resolver::{DenialResolver, Owner},
-    },
-    policy::{
-        PolicyDirection, PolicyMode, PolicySet,
-        evaluate::{Connection, End},
-    },
-    replicated::view::ClusterView,
-};
+use overlay_cluster::replicated::view::ClusterView;
 use overlay_ebpf::{
     abi::{MacAddr, Vni},
     packet::ip_protocol::{ICMP, ICMPV6, TCP, UDP},
+};
+use overlay_node::denial::{
+    DenialCause, DeniedTarget,
+    batch::{DenialKey, DeniedPair},
+    drop_reason,
+    resolver::{DenialResolver, Owner},
+};
+use overlay_policy::{
+    PolicyDirection, PolicyMode, PolicySet,
+    evaluate::{Connection, End},
 };
 
 use crate::api::flow::{Flow, FlowDenial};
@@ -188,14 +186,12 @@ fn protocol(flow: &Flow) -> u8 {
 
 #[cfg(test)]
 mod tests {
-    use overlay_core::{
-        denial::{
-            batch::decode_key,
-            testing::{DB, WEB, map_key, resolver},
-        },
-        node::plan::testing::{BLUE, id, vni},
-    };
+    use overlay_cluster::testing::{BLUE, id, vni};
     use overlay_ebpf::abi::DropReason;
+    use overlay_node::denial::{
+        batch::decode_key,
+        testing::{DB, WEB, map_key, resolver},
+    };
 
     use super::{
         super::{flow_counters::FlowSnapshot, testing::FlowFixture},

@@ -9,8 +9,8 @@ use std::{
 };
 
 use ipnet::IpNet;
-use overlay_core::policy::{PolicyDirection, PolicyMode};
 use overlay_ebpf::abi::Connection;
+use overlay_policy::{PolicyDirection, PolicyMode};
 
 use crate::api::flow::{Flow, FlowDenial, FlowFilters, FlowParty, Verdict};
 

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use overlay_core::diagnostic::ProblemCode;
+use overlay_primitives::diagnostic::ProblemCode;
 
 use super::per_second;
 use crate::api::{

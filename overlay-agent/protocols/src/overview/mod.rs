@@ -13,7 +13,7 @@ mod testing;
 pub mod traffic;
 pub mod visibility;
 
-use overlay_core::diagnostic::{ProblemCode, Subject};
+use overlay_primitives::diagnostic::{ProblemCode, Subject};
 use serde::{Deserialize, Serialize};
 
 use crate::{

@@ -4,7 +4,7 @@
 use std::{net::IpAddr, time::Duration};
 
 use bytemuck::Zeroable as _;
-use overlay_core::{node::plan::testing, replicated::view::ClusterView};
+use overlay_cluster::{replicated::view::ClusterView, testing};
 use overlay_ebpf::{
     abi::{CountedFlow, CountedFlowKey, FlowEnd, Ip, ids::mapped},
     packet::ip_protocol::TCP,

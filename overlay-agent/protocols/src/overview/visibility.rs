@@ -7,12 +7,9 @@
 
 use std::collections::BTreeSet;
 
-use overlay_core::{
-    cluster::identity::Role,
-    control::handler::Caller,
-    diagnostic::{ProblemCode, Scope, Subject, SubjectKind},
-    replicated::view::ClusterView,
-};
+use overlay_cluster::{identity::Role, replicated::view::ClusterView};
+use overlay_control::handler::Caller;
+use overlay_primitives::diagnostic::{ProblemCode, Scope, Subject, SubjectKind};
 
 use crate::api::{event::Event, status::Problem};
 
@@ -124,10 +121,8 @@ impl Visibility {
 
 #[cfg(test)]
 mod tests {
-    use overlay_core::{
-        diagnostic::EventCode,
-        node::plan::testing::{BLUE, id, view, vni},
-    };
+    use overlay_cluster::testing::{BLUE, id, view, vni};
+    use overlay_primitives::diagnostic::EventCode;
     use proptest::prelude::*;
     use serde_json::json;
 

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use overlay_core::diagnostic::Message;
+use overlay_primitives::diagnostic::Message;
 
 /// Maximum number of characters of a key or value that a message quotes.
 pub(super) const MAX_QUOTED: usize = 64;

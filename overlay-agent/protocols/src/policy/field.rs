@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use overlay_core::text::{
+use overlay_primitives::text::{
     mistake::{closest_word, find_mistake},
     visible::escape_line,
 };

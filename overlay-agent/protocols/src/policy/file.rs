@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use overlay_core::{
-    cluster::names::is_dns_label,
+use overlay_cluster::names::is_dns_label;
+use overlay_policy::{NetworkPolicy, identity::DEFAULT_NAMESPACE};
+use overlay_primitives::{
     diagnostic::Message,
-    policy::{NetworkPolicy, identity::DEFAULT_NAMESPACE},
     text::encoding::{self, TextEncodingError},
 };
 

@@ -1,13 +1,11 @@
 //! Writes a policy as a Kubernetes manifest.
 
 use ipnet::IpNet;
-use overlay_core::{
-    policy::{
-        LabelSelector, NetworkPolicy, Operator, PolicyDirection, PolicyPeer, PolicyPort,
-        PolicyRule, PortMatch,
-    },
-    text::visible::is_control,
+use overlay_policy::{
+    LabelSelector, NetworkPolicy, Operator, PolicyDirection, PolicyPeer, PolicyPort, PolicyRule,
+    PortMatch,
 };
+use overlay_primitives::text::visible::is_control;
 use serde_json::{Map, Value, json};
 
 use super::{API_VERSION, KIND, spec::POLICY_TYPES};

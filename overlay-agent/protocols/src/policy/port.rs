@@ -1,6 +1,6 @@
 //! Reads an item of a rule's `ports`.
 
-use overlay_core::policy::{PolicyPort, PolicyProtocol, PortMatch};
+use overlay_policy::{PolicyPort, PolicyProtocol, PortMatch};
 
 use super::{error::PolicyFileError, field::Field, tree::Value};
 

@@ -7,13 +7,11 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use ipnet::IpNet;
-use overlay_core::{
-    policy::{
-        IpBlock, LabelSelector, NetworkPolicy, Operator, PolicyDirection, PolicyPeer, PolicyRule,
-        Requirement,
-    },
-    text::subnet,
+use overlay_policy::{
+    IpBlock, LabelSelector, NetworkPolicy, Operator, PolicyDirection, PolicyPeer, PolicyRule,
+    Requirement,
 };
+use overlay_primitives::text::subnet;
 
 use super::{error::PolicyFileError, field::Field, port::read_port, tree::Node};
 

@@ -8,7 +8,7 @@ use std::{
     rc::Rc,
 };
 
-use overlay_core::text::visible::escape_line;
+use overlay_primitives::text::visible::escape_line;
 use serde_saphyr::granit_parser::{
     self, ErrorKind, Event, Parser, ScalarStyle, ScanError, StrInput,
 };

@@ -1,6 +1,6 @@
 //! Describes the decision of the policies at one end of a connection.
 
-use overlay_core::policy::PolicyMode;
+use overlay_policy::PolicyMode;
 
 use crate::{
     api::policy::{ExplainReason, ExplainedSide},

@@ -9,11 +9,11 @@ mod tests;
 
 use std::{net::IpAddr, sync::Arc};
 
-use overlay_core::policy::{
+use overlay_ebpf::{abi::Vni, packet::ip_protocol};
+use overlay_policy::{
     Identity, PolicyDirection, PolicyId, PolicyMode, PolicySet,
     evaluate::{Connection, Decision, End},
 };
-use overlay_ebpf::{abi::Vni, packet::ip_protocol};
 
 pub use self::kube_proxy::{KubeProxy, delegated_port};
 use super::summary::describe_rule;

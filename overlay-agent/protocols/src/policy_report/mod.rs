@@ -12,7 +12,7 @@ pub mod observed;
 pub mod selection;
 pub mod summary;
 
-use overlay_core::policy::identity::DEFAULT_NAMESPACE;
+use overlay_policy::identity::DEFAULT_NAMESPACE;
 
 /// Splits `[NAMESPACE/]NAME` into the namespace and the name.
 pub fn split_name(text: &str) -> (&str, &str) {

@@ -5,8 +5,8 @@ use std::{
     net::IpAddr,
 };
 
-use overlay_core::policy::suggest::{ObservedConnection, ObservedEnd};
 use overlay_ebpf::packet::ip_protocol::{ICMP, SCTP, TCP, UDP};
+use overlay_policy::suggest::{ObservedConnection, ObservedEnd};
 
 use crate::api::{
     flow::{Flow, Verdict},
@@ -137,7 +137,7 @@ fn protocol_number(name: &str) -> Option<u8> {
 
 #[cfg(test)]
 mod tests {
-    use overlay_core::policy::Identity;
+    use overlay_policy::Identity;
     use serde_json::json;
 
     use super::*;

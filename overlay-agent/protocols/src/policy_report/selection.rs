@@ -2,11 +2,11 @@
 
 use std::{collections::HashMap, sync::Arc};
 
-use overlay_core::policy::{
+use overlay_ebpf::abi::Vni;
+use overlay_policy::{
     Identity, NetworkPolicy, Operator, PolicyId,
     identity::{stored_key, stored_value},
 };
-use overlay_ebpf::abi::Vni;
 
 /// Returns the number of selected endpoints for each policy, in the same order.
 ///
@@ -51,10 +51,8 @@ pub fn count_selected(
 
 #[cfg(test)]
 mod tests {
-    use overlay_core::{
-        node::plan::testing::{BLUE, GREEN, vni},
-        policy::PolicySource,
-    };
+    use overlay_cluster::testing::{BLUE, GREEN, vni};
+    use overlay_policy::PolicySource;
     use serde_json::json;
 
     use super::*;

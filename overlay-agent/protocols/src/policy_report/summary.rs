@@ -1,6 +1,6 @@
 //! Describes selectors and rules in one line. Selectors have the syntax of `kubectl --selector`.
 
-use overlay_core::policy::{
+use overlay_policy::{
     LabelSelector, Operator, PolicyDirection, PolicyPeer, PolicyPort, PolicyRule, PortMatch,
     Requirement,
 };

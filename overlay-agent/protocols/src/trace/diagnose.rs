@@ -5,10 +5,10 @@
 
 use std::net::SocketAddr;
 
-use overlay_core::{
-    denial::denying_direction, policy::PolicyMode, service::backends::BackendState,
-};
 use overlay_ebpf::abi::DropReason;
+use overlay_node::denial::denying_direction;
+use overlay_policy::PolicyMode;
+use overlay_service::backends::BackendState;
 
 use super::{
     Evidence, ProbeOutcome, Resolution, SocketReport, SourceReport, Target, TraceEnd, TunnelReport,

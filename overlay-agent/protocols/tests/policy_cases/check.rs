@@ -7,19 +7,17 @@ use std::{
 };
 
 use ipnet::IpNet;
-use overlay_core::{
-    dataplane::{
-        compile::policy::compile_policies,
-        desired::{DataPlane, LocalEndpoint, RemoteEndpoint},
-        objects::PolicyEntries,
-        testing,
-    },
-    policy::{
-        Identity, IpBlock, PolicyDirection, PolicyPeer, PolicyRule, PortMatch,
-        evaluate::{Connection, End},
-    },
+use overlay_dataplane::{
+    compile::policy::compile_policies,
+    desired::{DataPlane, LocalEndpoint, RemoteEndpoint},
+    objects::PolicyEntries,
+    testing,
 };
 use overlay_ebpf::abi::{EndpointKey, MacAddr};
+use overlay_policy::{
+    Identity, IpBlock, PolicyDirection, PolicyPeer, PolicyRule, PortMatch,
+    evaluate::{Connection, End},
+};
 
 use crate::{
     expected::{Expected, PROTOCOLS, Party, Ports},

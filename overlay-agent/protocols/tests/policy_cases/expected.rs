@@ -2,7 +2,7 @@
 
 use std::{net::Ipv4Addr, ops::RangeInclusive};
 
-use overlay_core::policy::PolicyProtocol;
+use overlay_policy::PolicyProtocol;
 
 pub const PROTOCOLS: [PolicyProtocol; 3] = [
     PolicyProtocol::Tcp,

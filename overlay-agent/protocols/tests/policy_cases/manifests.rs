@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, path::Path, sync::Arc};
 
-use overlay_core::policy::{
+use overlay_policy::{
     Identity, LabelSet, NamedPort, NetworkPolicy, PolicyId, PolicySet, PolicySource,
     identity::{DEFAULT_NAMESPACE, NAMESPACE_NAME_LABEL},
 };

@@ -2,7 +2,7 @@
 
 use std::fmt::Debug;
 
-use overlay_core::replicated::store::EtcdLocation;
+use overlay_cluster::replicated::store::EtcdLocation;
 use overlay_protocols::api::{
     Empty,
     address::ReserveRequest,

@@ -1,6 +1,6 @@
 //! The fuzz target for the file of `overlay apply`.
 
-use overlay_core::text::visible::is_control;
+use overlay_primitives::text::visible::is_control;
 use overlay_protocols::{
     api::{self, network::NetworkCreate},
     cluster_file::parse,

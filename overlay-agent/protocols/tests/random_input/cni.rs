@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use overlay_core::address::{port::PublishedPort, service_port::ServicePort};
+use overlay_primitives::address::{port::PublishedPort, service_port::ServicePort};
 use overlay_protocols::cni::{CniOperation, PluginCall, pod_list::PodList};
 
 /// Parses a plugin call. The first line is the command, the second is `CNI_ARGS`, and the rest is standard input.

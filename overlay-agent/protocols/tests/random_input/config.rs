@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use overlay_core::text::encoding;
+use overlay_primitives::text::encoding;
 use overlay_protocols::config::Config;
 
 /// Checks that an accepted file round-trips, and that an agent with the default configuration can reload it.

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use overlay_core::{
-    dataplane::objects::AcceptedTraffic,
+use overlay_dataplane::{
     firewall::{
         Rule, Table, Verdict, accept,
         egress::{self, EgressPath},
         placement,
     },
+    objects::AcceptedTraffic,
 };
 use overlay_protocols::{
     firewall::{iptables, nftables},

@@ -6,10 +6,10 @@ use openraft::{
     CommittedLeaderId, Entry, EntryPayload, LogId, Membership, SnapshotMeta, StoredMembership,
     raft::{AppendEntriesResponse, InstallSnapshotResponse},
 };
-use overlay_core::{
-    cluster::id::NodeId, control::raft::RaftPayload, replicated::command::Command, time::Timestamp,
-};
+use overlay_cluster::{id::NodeId, replicated::command::Command};
+use overlay_control::raft::RaftPayload;
 use overlay_ebpf::abi::PeerIndex;
+use overlay_primitives::time::Timestamp;
 use overlay_protocols::managers::{
     Proposal,
     address::ManagerAddress,

@@ -1,6 +1,6 @@
 //! The fuzz target for NetworkPolicy files.
 
-use overlay_core::text::visible::is_control;
+use overlay_primitives::text::visible::is_control;
 use overlay_protocols::policy::{from_kubernetes_spec, parse_file, to_manifest, to_yaml};
 
 /// Maximum size of a policy's YAML that is read back. Aliases can make it far larger than the input.

@@ -1,16 +1,16 @@
 //! Limits the checks of a large cluster to the host's own objects, and to the large tables in which
-//! a difference is suspected. See [`overlay_core::dataplane::audit`].
+//! a difference is suspected. See [`overlay_dataplane::audit`].
 
 use std::borrow::Cow;
 
-use overlay_core::dataplane::{
+use overlay_dataplane::{
     audit::{self, CheckScope},
     desired::DataPlane,
     reconcile::{FailureCause, KernelSnapshot, Planner, ReconcileReport},
 };
+use overlay_kernel::{host::Host, observe::PolledState};
 
 use super::{Reconciler, without_endpoints};
-use crate::kernel::{host::Host, observe::PolledState};
 
 /// The number of containers that each check of a large cluster inspects again.
 const CONTAINERS_PER_CHECK: usize = 8;

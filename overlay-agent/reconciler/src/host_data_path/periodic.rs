@@ -6,17 +6,15 @@ use std::{
     time::{Duration, Instant},
 };
 
-use overlay_core::dataplane::{audit::Audit, check_priority::Priority};
+use overlay_dataplane::{audit::Audit, check_priority::Priority};
+use overlay_kernel::monitor::ChangeSource;
+use overlay_program::memory;
 
 use super::{HostDataPath, LOG};
 use crate::{
-    kernel::monitor::ChangeSource,
-    memory,
-    reconciler::{
-        ApplyOutcome, PendingChanges, ReconcilerEvent,
-        auditor::AuditOutcome,
-        checks::{Reconciler, next_poll_delay},
-    },
+    ApplyOutcome, PendingChanges, ReconcilerEvent,
+    auditor::AuditOutcome,
+    checks::{Reconciler, next_poll_delay},
 };
 
 /// Minimum number of endpoint namespaces that a check inspects between two changes under

@@ -3,24 +3,20 @@
 
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
 
-use overlay_core::{
-    dataplane::{routing::service_table::ServiceId, step::from_mapped_bytes},
-    node::NodeMachine,
-    replicated::view::ClusterView,
-    service::{
-        backends::{Backend, BackendState, SelectedBackends},
-        row::ClusterService,
-        selection::{BackendReason, statuses},
-    },
-};
+use overlay_cluster::replicated::view::ClusterView;
+use overlay_dataplane::{routing::service_table::ServiceId, step::from_mapped_bytes};
 use overlay_ebpf::abi::{BackendStatsKey, Vni};
+use overlay_kernel::bpf::{BpfError, PinnedBpf, prune_client_usage};
+use overlay_node::NodeMachine;
+use overlay_service::{
+    backends::{Backend, BackendState, SelectedBackends},
+    row::ClusterService,
+    selection::{BackendReason, statuses},
+};
 use tokio::{task::spawn_blocking, time::sleep};
 
 use super::{BackendMonitor, ConnectionCounts, backend_stats_keys};
-use crate::{
-    daemon::node::events::{BackendChange, NodeEventKind},
-    kernel::bpf::{BpfError, PinnedBpf, prune_client_usage},
-};
+use crate::events::{BackendChange, NodeEventKind};
 
 /// Minimum interval between checks for added, removed or changed backends.
 const MIN_EVENT_INTERVAL: Duration = Duration::from_secs(1);
@@ -33,7 +29,7 @@ type Snapshot = (SelectedBackends, ClusterView);
 
 impl BackendMonitor {
     /// Follows the backends until the node stops. The backends that exist at startup cause no events.
-    pub(in crate::daemon::node) async fn watch_backends(self: Arc<Self>) {
+    pub(crate) async fn watch_backends(self: Arc<Self>) {
         let mut outcomes = self.machine.outcomes();
         // The node may be synced already, and the first change must not become the baseline.
         outcomes.mark_changed();
@@ -126,7 +122,7 @@ impl BackendMonitor {
 
     /// Deletes the counters of removed clients and Kubernetes pods, and any that a connection has
     /// created again while its backend was being removed. Runs until the node stops.
-    pub(in crate::daemon::node) async fn prune_counters(self: Arc<Self>) {
+    pub(crate) async fn prune_counters(self: Arc<Self>) {
         loop {
             let pins = self.pins.clone();
             if let Ok(Err(error)) = spawn_blocking(move || prune_client_usage(&pins)).await {

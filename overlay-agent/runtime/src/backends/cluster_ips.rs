@@ -5,26 +5,23 @@ use std::{
     net::IpAddr,
 };
 
-use overlay_core::{
-    address::service_port::ServicePort,
-    cluster::id::NodeId,
-    dataplane::{cluster_ips::BackendCondition, routing::KubernetesState, step::mapped_ip},
-    diagnostic::ProblemCode,
-    kubernetes::service_listing::{self, ListedService},
-    node::NodeMachine,
-    service::{
-        backends::BackendState,
-        row::{Affinity, Preference},
-        selection::BackendReason,
-    },
-};
+use overlay_api::service::{KubernetesService, Service, ServiceBackend};
+use overlay_cluster::id::NodeId;
+use overlay_dataplane::{cluster_ips::BackendCondition, routing::KubernetesState, step::mapped_ip};
 use overlay_ebpf::abi::{ServiceKey, Vni};
+use overlay_kernel::bpf::{BpfError, PinnedBpf};
+use overlay_node::{
+    NodeMachine,
+    kubernetes::service_listing::{self, ListedService},
+};
+use overlay_primitives::{address::service_port::ServicePort, diagnostic::ProblemCode};
+use overlay_service::{
+    backends::BackendState,
+    row::{Affinity, Preference},
+    selection::BackendReason,
+};
 
 use super::{BackendMonitor, ConnectionCounts};
-use crate::{
-    api::service::{KubernetesService, Service, ServiceBackend},
-    kernel::bpf::{BpfError, PinnedBpf},
-};
 
 /// The names of the node and of the endpoint that have an address. A node's own address has no
 /// endpoint name.

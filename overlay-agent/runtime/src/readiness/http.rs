@@ -2,17 +2,14 @@
 
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
-use overlay_core::{
-    node::LocalBackend,
-    service::http_check::{HttpCheck, HttpFailure, evaluate_response},
-};
+use overlay_kernel::{netns::Netns, netns_worker::NetnsWorker};
+use overlay_node::LocalBackend;
+use overlay_service::http_check::{HttpCheck, HttpFailure, evaluate_response};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpSocket, TcpStream},
     time::timeout,
 };
-
-use crate::kernel::{netns::Netns, netns_worker::NetnsWorker};
 
 /// Time limit for connecting and receiving the status line.
 const TIMEOUT: Duration = Duration::from_secs(2);

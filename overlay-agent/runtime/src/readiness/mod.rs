@@ -14,14 +14,17 @@ use std::{
     time::Duration,
 };
 
-use overlay_core::{
-    node::LocalBackend,
-    service::{
-        damping::CheckResult,
-        local_readiness::Observation,
-        readiness::{EndpointKey, Faults, closed_targets},
-    },
+use overlay_kernel::{
+    netns::{Netns, NetnsError},
+    netns_worker::NetnsWorker,
 };
+use overlay_node::LocalBackend;
+use overlay_service::{
+    damping::CheckResult,
+    local_readiness::Observation,
+    readiness::{EndpointKey, Faults, closed_targets},
+};
+use overlay_storage::readiness::{self, StoredReadiness};
 use tokio::{
     sync::Semaphore,
     task::{JoinSet, spawn_blocking},
@@ -30,13 +33,6 @@ use tokio::{
 
 use self::sockets::SocketCache;
 use super::machine::SharedMachine;
-use crate::{
-    kernel::{
-        netns::{Netns, NetnsError},
-        netns_worker::NetnsWorker,
-    },
-    state::readiness::{self, StoredReadiness},
-};
 
 /// The pause between two rounds of socket checks is this multiple of a round's duration, within the
 /// limits below. This bounds the CPU time on a node with very many backends.

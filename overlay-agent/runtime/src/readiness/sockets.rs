@@ -8,13 +8,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use overlay_core::{
-    address::port::Protocol,
-    node::LocalBackend,
-    service::readiness::{Faults, closed_targets},
-};
-
-use crate::kernel::{interception::may_intercept, listeners::Listeners};
+use overlay_kernel::{interception::may_intercept, listeners::Listeners};
+use overlay_node::LocalBackend;
+use overlay_primitives::address::port::Protocol;
+use overlay_service::readiness::{Faults, closed_targets};
 
 /// How long the result of [`may_intercept`] is reused. It costs far more than a socket lookup.
 const INTERCEPTION_TTL: Duration = Duration::from_secs(2);

@@ -8,25 +8,14 @@ use std::{
     time::Duration,
 };
 
-use overlay_core::{
-    cluster::{
-        id::{ClusterId, EpochName, NodeId},
-        identity::{
-            Role,
-            certificate::{self, CertificateError, CertificateIdentity},
-            csr::{CertificateRequest, CsrError},
-            trust::{RootDigest, TrustBundle},
-        },
+use overlay_cluster::{
+    id::{ClusterId, EpochName, NodeId},
+    identity::{
+        Role,
+        certificate::{self, CertificateError, CertificateIdentity},
+        csr::{CertificateRequest, CsrError},
+        trust::{RootDigest, TrustBundle},
     },
-    control::{
-        join::{
-            IdentityToken, JoinAdmissionError, JoinGrant, JoinParams, JoinRequest, JoinResponse,
-        },
-        member::{MemberRequest, MemberRequestError, MemberResponse},
-        renew::{CertificateRenewalError, RenewRequest, RenewResponse, RenewedCertificate},
-        secrets::SecretsResponseError,
-    },
-    diagnostic::REMEDY,
     key::{
         rotation::{Acknowledgement, RotationDigest},
         schedule::EpochSecrets,
@@ -37,6 +26,13 @@ use overlay_core::{
         view::{ViewUpdate, ViewVersion},
     },
 };
+use overlay_control::{
+    join::{IdentityToken, JoinAdmissionError, JoinGrant, JoinParams, JoinRequest, JoinResponse},
+    member::{MemberRequest, MemberRequestError, MemberResponse},
+    renew::{CertificateRenewalError, RenewRequest, RenewResponse, RenewedCertificate},
+    secrets::SecretsResponseError,
+};
+use overlay_primitives::diagnostic::REMEDY;
 use rustls::{
     AlertDescription, ClientConfig,
     pki_types::{CertificateDer, ServerName},
@@ -55,7 +51,7 @@ use super::{
     keepalive,
     limits::ClientLimits,
 };
-use crate::daemon::tls::{self, AlpnService, PeerError, Tls, join_server_name};
+use crate::tls::{self, AlpnService, PeerError, Tls, join_server_name};
 
 /// Error from a control-channel request to another node.
 #[derive(Debug, thiserror::Error)]
@@ -672,8 +668,8 @@ pub(super) async fn exchange<Q, A>(
     limits: ClientLimits,
 ) -> Result<A, ClientError>
 where
-    Q: overlay_core::control::message::ControlMessage,
-    A: overlay_core::control::message::ControlMessage,
+    Q: overlay_control::message::ControlMessage,
+    A: overlay_control::message::ControlMessage,
 {
     let exchange = async {
         match frame::send(stream, request, limits.transfer).await {

@@ -6,13 +6,11 @@ use std::{
 };
 
 use futures_util::future::select_ok;
-use overlay_core::{
-    cluster::{
-        id::NodeId,
-        identity::{Role, revocation::MemberStatus},
-    },
-    traversal::{PeerRoute, RouteReason, StoredRoutes},
+use overlay_cluster::{
+    id::NodeId,
+    identity::{Role, revocation::MemberStatus},
 };
+use overlay_paths::traversal::{PeerRoute, RouteReason, StoredRoutes};
 use rustls::pki_types::CertificateDer;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
@@ -26,7 +24,7 @@ use super::{
     limits::ClientLimits,
     quic,
 };
-use crate::daemon::tls::server_name;
+use crate::tls::server_name;
 
 /// An encrypted and authenticated byte stream to a peer.
 pub(super) trait SecureStream: AsyncRead + AsyncWrite + Send + Sync + Unpin {}

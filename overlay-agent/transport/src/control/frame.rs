@@ -1,5 +1,5 @@
 //! Length-prefixed framing for the control channel. Each frame is a big-endian `u32` length
-//! followed by a message (see [`overlay_core::control::message`]).
+//! followed by a message (see [`overlay_control::message`]).
 //!
 //! The first two bytes of a message determine its maximum length. A longer message is rejected
 //! before a buffer is allocated. At most [`MAX_PREALLOCATION`] bytes are allocated up front, so a
@@ -7,7 +7,7 @@
 
 use std::{io, time::Duration};
 
-use overlay_core::control::message::{self, ControlMessage, HEADER_LEN, MessageError};
+use overlay_control::message::{self, ControlMessage, HEADER_LEN, MessageError};
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
     time::{Instant, timeout, timeout_at},
@@ -147,7 +147,7 @@ async fn read_until_len(
 
 #[cfg(test)]
 mod tests {
-    use overlay_core::control::{
+    use overlay_control::{
         member::{MemberRequest, MemberResponse},
         renew::RenewRequest,
     };

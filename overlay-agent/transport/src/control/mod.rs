@@ -6,7 +6,7 @@
 //! | [`frame`] | Length-prefixed framing, with a size limit for each kind of message |
 //! | [`limits`], [`connection_permits`] | Timeouts and connection limits |
 //! | [`server`] | Accepts connections, authenticates peers and dispatches to a [`server::ControlService`] |
-//! | [`request_handler`] | The node's [`server::ControlService`], which applies [`overlay_core::control::handler`] |
+//! | [`request_handler`] | The node's [`server::ControlService`], which applies [`overlay_control::handler`] |
 //! | [`poll_pacer`] | Limits the rate of responses to long polls |
 //! | [`keepalive`] | Detects dead peers with TCP keepalive |
 //! | [`client`] | Connects to a node by its ID and validates its responses |

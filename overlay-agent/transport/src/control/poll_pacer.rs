@@ -6,7 +6,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use overlay_core::{control::pacing::ResponsePacer, replicated::view::ViewVersion};
+use overlay_cluster::replicated::view::ViewVersion;
+use overlay_control::pacing::ResponsePacer;
 use tokio::{sync::watch, time::timeout};
 
 pub struct PollPacer {

@@ -6,7 +6,7 @@
 
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
-use overlay_core::cluster::id::NodeId;
+use overlay_cluster::id::NodeId;
 use quinn::{
     AsyncUdpSocket, ClientConfig, Connection, Endpoint, EndpointConfig, RecvStream, SendStream,
     ServerConfig, TokioRuntime, TransportConfig, VarInt,
@@ -15,7 +15,7 @@ use quinn::{
 use rustls::pki_types::CertificateDer;
 use tokio::io::Join;
 
-use crate::daemon::tls::{AlpnService, Tls, server_name};
+use crate::tls::{AlpnService, Tls, server_name};
 
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(4);
 /// A connection ends after this time without a packet from the peer, in milliseconds.

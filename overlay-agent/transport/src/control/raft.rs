@@ -2,10 +2,8 @@
 
 use std::{net::SocketAddr, time::Duration};
 
-use overlay_core::{
-    cluster::id::NodeId,
-    control::raft::{RaftRequest, RaftResponse},
-};
+use overlay_cluster::id::NodeId;
+use overlay_control::raft::{RaftRequest, RaftResponse};
 use rustls::pki_types::CertificateDer;
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
@@ -14,7 +12,7 @@ use super::{
     client::{ClientError, ControlClient, exchange, peer_certificates, shutdown_tls},
     limits::ClientLimits,
 };
-use crate::daemon::tls::{self, AlpnService, Tls};
+use crate::tls::{self, AlpnService, Tls};
 
 /// How long to wait for the response to a Raft RPC. A manager responds immediately or after a
 /// single disk write.

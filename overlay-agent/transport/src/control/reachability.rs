@@ -4,7 +4,7 @@
 use std::{net::SocketAddr, time::Duration};
 
 use futures_util::future::select_ok;
-use overlay_core::cluster::id::NodeId;
+use overlay_cluster::id::NodeId;
 use tokio::{net::TcpStream, time::timeout};
 
 use super::client::{ClientError, ControlClient, shutdown_tls};

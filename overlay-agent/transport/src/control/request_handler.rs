@@ -1,5 +1,5 @@
 //! Handles control-channel requests from other nodes. The sans-I/O rules are in
-//! [`overlay_core::control::handler`], and [`ControlBackend`] provides the node's state.
+//! [`overlay_control::handler`], and [`ControlBackend`] provides the node's state.
 
 use std::{
     collections::BTreeSet,
@@ -10,22 +10,11 @@ use std::{
 
 use ed25519_dalek::VerifyingKey;
 use futures_util::future::BoxFuture;
-use overlay_core::{
-    cluster::{
-        gossip::anti_entropy::SyncError, id::NodeId, identity::Role, member_list::MemberListError,
-    },
-    control::{
-        handler::{Caller, CertificateGrant, ControlHandler, RequestDecision},
-        join::{
-            IdentityToken, JoinAdmissionError, JoinGrant, JoinParams, JoinRequest, JoinResponse,
-        },
-        member::{CommandProposalError, MemberRequest, MemberRequestError, MemberResponse},
-        raft::{RaftRequest, RaftRequestError, RaftResponse},
-        renew::{CertificateRenewalError, RenewRequest, RenewResponse, RenewedCertificate},
-    },
-    diagnostic::REMEDY,
+use overlay_cluster::{
+    id::NodeId,
+    identity::Role,
     key::rotation::{Acknowledgement, RotationDigest},
-    kubernetes::admission::JoinSource,
+    member_list::MemberListError,
     network::blocks::AddressReleaseRequest,
     replicated::{
         command::{Command, CommandOutcome},
@@ -34,8 +23,17 @@ use overlay_core::{
         state::ClusterState,
         view::{ViewUpdate, ViewVersion},
     },
-    time::Timestamp,
 };
+use overlay_control::{
+    handler::{Caller, CertificateGrant, ControlHandler, RequestDecision},
+    join::{IdentityToken, JoinAdmissionError, JoinGrant, JoinParams, JoinRequest, JoinResponse},
+    member::{CommandProposalError, MemberRequest, MemberRequestError, MemberResponse},
+    raft::{RaftRequest, RaftRequestError, RaftResponse},
+    renew::{CertificateRenewalError, RenewRequest, RenewResponse, RenewedCertificate},
+};
+use overlay_gossip::anti_entropy::SyncError;
+use overlay_node::kubernetes::admission::JoinSource;
+use overlay_primitives::{diagnostic::REMEDY, time::Timestamp};
 use tokio::{
     sync::watch,
     time::{sleep, timeout},

@@ -13,17 +13,15 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
-use overlay_core::{
-    cluster::id::NodeId,
-    control::{
-        grant_encoder::GrantEncoder,
-        handler::Caller,
-        join::{JoinGrant, JoinRequest, JoinResponse},
-        member::{MemberRequest, MemberResponse},
-        message::ControlMessage,
-        raft::{RaftRequest, RaftResponse},
-        renew::{RenewRequest, RenewResponse},
-    },
+use overlay_cluster::id::NodeId;
+use overlay_control::{
+    grant_encoder::GrantEncoder,
+    handler::Caller,
+    join::{JoinGrant, JoinRequest, JoinResponse},
+    member::{MemberRequest, MemberResponse},
+    message::ControlMessage,
+    raft::{RaftRequest, RaftResponse},
+    renew::{RenewRequest, RenewResponse},
 };
 use rustls::{ServerConfig, server::Acceptor};
 use tokio::{
@@ -43,7 +41,7 @@ use super::{
     limits::ServerLimits,
     quic,
 };
-use crate::daemon::tls::{AlpnError, AlpnService, ConnectedPeer, PeerError, Tls};
+use crate::tls::{AlpnError, AlpnService, ConnectedPeer, PeerError, Tls};
 
 /// Handles the requests that the control server receives. A handler's future is cancelled if it
 /// does not complete within [`ServerLimits::handler_timeout`].

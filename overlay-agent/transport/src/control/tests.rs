@@ -9,44 +9,42 @@ use std::{
 
 use ed25519_dalek::VerifyingKey;
 use futures_util::future::BoxFuture;
-use overlay_core::{
-    cluster::{
-        gossip::anti_entropy::SyncError,
-        id::{ClusterId, NodeId},
-        identity::{
-            Role,
-            authority::{Authority, Validity},
-            csr::CertificateRequest,
-            node_key::NodeKey,
-            revocation::MemberStatus,
-            token::JoinToken,
-            trust::TrustBundle,
-        },
-        log::{
-            settings::ClusterSettings,
-            tokens::{Token, Tokens},
-        },
-        member::{Contact, MemberKey},
-        member_list::JoinCandidate,
-        names::{NodeName, SoftwareVersion},
-    },
-    control::{
-        join::{JoinAdmissionError, JoinParams},
-        member::{CommandProposalError, MemberRequestError},
-        permission::PermissionError,
+use overlay_cluster::{
+    id::{ClusterId, NodeId},
+    identity::{
+        Role,
+        authority::{Authority, Validity},
+        csr::CertificateRequest,
+        node_key::NodeKey,
+        revocation::MemberStatus,
+        token::JoinToken,
+        trust::TrustBundle,
     },
     key::{
         epochs::{NewEpoch, RotationPolicy},
         rotation::{Acknowledgement, RotationDigest},
         schedule::EpochSecrets,
     },
+    log::{
+        settings::ClusterSettings,
+        tokens::{Token, Tokens},
+    },
+    member::{Contact, MemberKey},
+    member_list::JoinCandidate,
+    names::{NodeName, SoftwareVersion},
     replicated::{
         command::{Command, CommandOutcome, Genesis},
         state::{ClusterState, LogState},
         view::ViewUpdate,
     },
-    time::Timestamp,
 };
+use overlay_control::{
+    join::{JoinAdmissionError, JoinParams},
+    member::{CommandProposalError, MemberRequestError},
+    permission::PermissionError,
+};
+use overlay_gossip::anti_entropy::SyncError;
+use overlay_primitives::time::Timestamp;
 use rand::{SeedableRng as _, rngs::StdRng};
 use rustls::{AlertDescription, pki_types::UnixTime, time_provider::TimeProvider};
 use tokio::{
@@ -63,7 +61,7 @@ use super::{
     request_handler::{ControlBackend, LONG_POLL_TIMEOUT, RequestHandler},
     server::ControlServer,
 };
-use crate::daemon::tls::{AlpnService, Tls, TlsIdentity, TrustSource, server_name};
+use crate::tls::{AlpnService, Tls, TlsIdentity, TrustSource, server_name};
 
 const NOW: Timestamp = Timestamp::from_secs(1_800_000_000);
 const SHORT_DELAY: Duration = Duration::from_millis(300);

@@ -2,16 +2,14 @@
 
 use std::sync::{Arc, PoisonError, RwLock};
 
-use overlay_core::{
-    cluster::{
-        id::NodeId,
-        identity::{
-            certificate::{self, CertificateError},
-            node_key::NodeKey,
-        },
+use overlay_cluster::{
+    id::NodeId,
+    identity::{
+        certificate::{self, CertificateError},
+        node_key::NodeKey,
     },
-    diagnostic::REMEDY,
 };
+use overlay_primitives::diagnostic::REMEDY;
 use rustls::{
     SignatureAlgorithm, SignatureScheme,
     client::ResolvesClientCert,

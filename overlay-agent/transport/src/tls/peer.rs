@@ -2,19 +2,16 @@
 
 use std::sync::Arc;
 
-use overlay_core::{
-    cluster::{
-        id::NodeId,
-        identity::{
-            Role,
-            certificate::{self, CertificateError, CertificateIdentity},
-            revocation::{self, MemberStatusError, PeerAdmission},
-            trust::{RootDigest, TrustBundle},
-        },
+use overlay_cluster::{
+    id::NodeId,
+    identity::{
+        Role,
+        certificate::{self, CertificateError, CertificateIdentity},
+        revocation::{self, MemberStatusError, PeerAdmission},
+        trust::{RootDigest, TrustBundle},
     },
-    diagnostic::REMEDY,
-    time::Timestamp,
 };
+use overlay_primitives::{diagnostic::REMEDY, time::Timestamp};
 use rustls::{
     CertificateError as TlsCertificateError, DigitallySignedStruct, DistinguishedName, Error,
     OtherError, PeerIncompatible, SignatureScheme,

@@ -7,17 +7,15 @@ use std::{
     time::Duration,
 };
 
-use overlay_core::{
-    cluster::{
-        id::ClusterId,
-        identity::{
-            Role,
-            authority::{Authority, Validity},
-            node_key::NodeKey,
-        },
+use overlay_cluster::{
+    id::ClusterId,
+    identity::{
+        Role,
+        authority::{Authority, Validity},
+        node_key::NodeKey,
     },
-    time::Timestamp,
 };
+use overlay_primitives::time::Timestamp;
 use rand::{SeedableRng as _, rngs::StdRng};
 use rustls::{
     AlertDescription, CertificateError, ClientConnection, Error, HandshakeKind, OtherError,

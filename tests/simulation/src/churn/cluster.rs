@@ -8,22 +8,16 @@ use std::{
 };
 
 use ed25519_dalek::{SigningKey, VerifyingKey};
-use overlay_core::{
-    cluster::{
-        gossip::{
-            engine::{Gossip, GossipAction, GossipSettings, SyncSession},
-            envelope::BootNonce,
-            record::{
-                self, NodeRecord, Record, RecordBody, RecordContent, RecordKey, RecordVersion,
-                SignedRecord,
-            },
-            store::RecordStore,
-        },
-        id::{ClusterId, EpochName, Generation, NodeId},
+use overlay_cluster::id::{ClusterId, EpochName, Generation, NodeId};
+use overlay_gossip::{
+    engine::{Gossip, GossipAction, GossipSettings, SyncSession},
+    envelope::BootNonce,
+    record::{
+        self, NodeRecord, Record, RecordBody, RecordContent, RecordKey, RecordVersion, SignedRecord,
     },
-    secret::Secret,
-    time::Instant,
+    store::RecordStore,
 };
+use overlay_primitives::{secret::Secret, time::Instant};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 use crate::{

@@ -7,17 +7,12 @@ mod cluster;
 
 use std::{collections::BTreeMap, time::Duration};
 
-use overlay_core::{
-    cluster::{
-        gossip::record::{EndpointRecord, RecordBody, RecordKey},
-        id::NodeId,
-        names::Labels,
-    },
-    endpoint::row::EndpointAttributes,
-    node::plan::testing::pod_labels,
-    time::Instant,
-};
+use overlay_cluster::{id::NodeId, names::Labels};
 use overlay_ebpf::abi::{MacAddr, Vni};
+use overlay_endpoint::row::EndpointAttributes;
+use overlay_gossip::record::{EndpointRecord, RecordBody, RecordKey};
+use overlay_policy::testing::pod_labels;
+use overlay_primitives::time::Instant;
 
 use self::cluster::GossipCluster;
 use crate::{

@@ -7,7 +7,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result};
-use overlay_agent::api::{
+use overlay_api::{
     client::ApiClient,
     endpoint::{EndpointAttach, Netns as Where},
 };
@@ -104,7 +104,7 @@ struct Bench<'a> {
 impl Bench<'_> {
     fn time_call<T>(
         &self,
-        call: impl Future<Output = Result<T, overlay_agent::api::client::ClientError>>,
+        call: impl Future<Output = Result<T, overlay_api::client::ClientError>>,
     ) -> Result<Duration> {
         let started = Instant::now();
         self.runtime

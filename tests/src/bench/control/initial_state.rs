@@ -3,9 +3,7 @@
 use std::net::Ipv4Addr;
 
 use anyhow::Result;
-use overlay_core::dataplane::desired::{
-    DataPlane, DataPlaneSettings, DesiredNetwork, LocalNode, Peer,
-};
+use overlay_dataplane::desired::{DataPlane, DataPlaneSettings, DesiredNetwork, LocalNode, Peer};
 use overlay_ebpf::abi::{PeerIndex, Vni};
 
 use crate::lab::{Family, Lab};

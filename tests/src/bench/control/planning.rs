@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use overlay_core::dataplane::testing::large::{EVENTS, LargeCluster};
+use overlay_dataplane::testing::large::{EVENTS, LargeCluster};
 use rustix::time::{ClockId, clock_gettime};
 use serde_json::{Map, Value, json};
 

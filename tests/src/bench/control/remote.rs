@@ -11,17 +11,15 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use overlay_agent::{
-    kernel::host::{Directories, Host},
-    reconciler::checks::Reconciler,
-};
-use overlay_core::dataplane::{
+use overlay_dataplane::{
     compile::compile,
     desired::{DataPlane, RemoteEndpoint},
     diff::diff,
     reconcile::Kernel as _,
 };
 use overlay_ebpf::abi::{MacAddr, PeerIndex, Vni};
+use overlay_kernel::host::{Directories, Host};
+use overlay_reconciler::checks::Reconciler;
 use serde_json::{Map, Value, json};
 
 use super::{initial_state, percentiles};

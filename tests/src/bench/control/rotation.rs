@@ -12,15 +12,13 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use overlay_agent::{
-    kernel::host::{Directories, Host},
-    reconciler::checks::Reconciler,
-};
-use overlay_core::dataplane::{
+use overlay_dataplane::{
     desired::{DataPlane, Direction, Keying, SecurityAssociation, Transmit},
     reconcile::{self, Kernel as _},
 };
 use overlay_ebpf::abi::{Epoch, Lane, Slot};
+use overlay_kernel::host::{Directories, Host};
+use overlay_reconciler::checks::Reconciler;
 use serde_json::{Map, Value, json};
 
 use super::{initial_state, percentiles};

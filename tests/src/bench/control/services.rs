@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use overlay_core::dataplane::{desired::DataPlane, routing::DesiredService};
+use overlay_dataplane::{desired::DataPlane, routing::DesiredService};
 use overlay_ebpf::abi::map;
 use serde_json::{Map, Value, json};
 

@@ -4,7 +4,7 @@
 //! as on a busy node.
 
 use anyhow::Result;
-use overlay_core::dataplane::desired::MapSizes;
+use overlay_dataplane::desired::MapSizes;
 use overlay_ebpf::abi::{Network, NetworkKey, Peer, PeerKey, VtepRole, ids::mapped, program};
 use serde_json::json;
 

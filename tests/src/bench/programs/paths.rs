@@ -1,6 +1,6 @@
 //! Test packets for the paths through the BPF programs that carry most of the traffic.
 
-use overlay_core::dataplane::desired::MapSizes;
+use overlay_dataplane::desired::MapSizes;
 use overlay_ebpf::abi::{ConfigFlags, program};
 
 use crate::testrun::{

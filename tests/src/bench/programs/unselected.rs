@@ -1,7 +1,7 @@
 //! Measures what network policies cost the endpoints that no policy selects.
 
 use anyhow::Result;
-use overlay_core::dataplane::objects::PolicyEntries;
+use overlay_dataplane::objects::PolicyEntries;
 use overlay_ebpf::{
     abi::{EndpointKey, PolicyTarget, program},
     packet::tcp,

@@ -10,7 +10,7 @@ use std::{
 };
 
 use anyhow::Result;
-use overlay_core::dataplane::routing::DesiredService;
+use overlay_dataplane::routing::DesiredService;
 use overlay_ebpf::abi::Vni;
 
 use super::VNI;

@@ -19,7 +19,7 @@ mod wireguard;
 use std::{net::IpAddr, time::Duration};
 
 use anyhow::{Result, bail};
-use overlay_agent::kernel::bpf::CountedFlows;
+use overlay_kernel::bpf::CountedFlows;
 
 use self::pair::HostPair;
 pub use self::{

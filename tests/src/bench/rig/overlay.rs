@@ -1,7 +1,7 @@
 //! The benchmark setup for this project's overlay: lab nodes that the `overlay` command configures.
 
 use anyhow::Result;
-use overlay_core::key::rotation::RotationSettings;
+use overlay_cluster::key::rotation::RotationSettings;
 
 use super::{ENCRYPTED_OVERHEAD, VNI};
 use crate::{

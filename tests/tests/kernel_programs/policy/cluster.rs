@@ -2,20 +2,18 @@
 
 use std::{net::IpAddr, sync::Arc};
 
-use overlay_core::{
-    dataplane::{
-        compile::policy::compile_policies,
-        desired::{DataPlane, LocalEndpoint, NetnsRef, RemoteEndpoint},
-        objects::PolicyEntries,
-        routing::{Gateway, Routing},
-        testing,
-    },
-    policy::{
-        Identity, IpBlock, LabelSelector, NetworkPolicy, PolicyId, PolicyPeer, PolicyPort,
-        PolicyProtocol, PolicyRule, PolicySet, PolicySource, PortMatch,
-    },
+use overlay_dataplane::{
+    compile::policy::compile_policies,
+    desired::{DataPlane, LocalEndpoint, NetnsRef, RemoteEndpoint},
+    objects::PolicyEntries,
+    routing::{Gateway, Routing},
+    testing,
 };
 use overlay_ebpf::abi::{ConfigFlags, Endpoint, EndpointKey, MacAddr};
+use overlay_policy::{
+    Identity, IpBlock, LabelSelector, NetworkPolicy, PolicyId, PolicyPeer, PolicyPort,
+    PolicyProtocol, PolicyRule, PolicySet, PolicySource, PortMatch,
+};
 use overlay_tests::testrun::{
     MapFixture,
     fixture::{A, B, C, D, PEER4, PEER6, PLAIN, TestEndpoint, device},

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use overlay_core::policy::PolicyMode;
 use overlay_ebpf::abi::{Ip, PolicyDenialKey, PolicyRule, PolicyRuleKey, ids::mapped};
+use overlay_policy::PolicyMode;
 use overlay_tests::testrun::{
     fixture::{A, B, C, D, TestEndpoint},
     frames::{SCTP, TCP, UDP},

@@ -1,7 +1,8 @@
 //! Sends sequences of frames through the BPF programs, which track the frames' connections.
 
-use overlay_core::{dataplane::objects::PolicyEntries, policy::NetworkPolicy};
+use overlay_dataplane::objects::PolicyEntries;
 use overlay_ebpf::abi::Location;
+use overlay_policy::NetworkPolicy;
 use overlay_tests::testrun::{
     Harness, MapFixture, Row,
     fixture::{PEER6, PLAIN, device},

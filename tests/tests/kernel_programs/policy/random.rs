@@ -4,14 +4,12 @@
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
 use ipnet::IpNet;
-use overlay_core::{
-    dataplane::testing::vni,
-    policy::{
-        Identity, IpBlock, LabelSelector, LabelSet, NamedPort, NetworkPolicy, Operator, PolicyId,
-        PolicyPeer, PolicyPort, PolicyProtocol, PolicyRule, PolicySet, PortMatch, Requirement,
-    },
-};
+use overlay_dataplane::testing::vni;
 use overlay_ebpf::abi::MacAddr;
+use overlay_policy::{
+    Identity, IpBlock, LabelSelector, LabelSet, NamedPort, NetworkPolicy, Operator, PolicyId,
+    PolicyPeer, PolicyPort, PolicyProtocol, PolicyRule, PolicySet, PortMatch, Requirement,
+};
 use overlay_tests::testrun::{
     fixture::{PLAIN, TestEndpoint},
     frames::{ICMP, Mac, SCTP, TCP, UDP},

@@ -4,6 +4,7 @@
 use std::{fmt, time::Duration};
 
 use ed25519_dalek::{SigningKey, VerifyingKey};
+use overlay_primitives::{diagnostic::REMEDY, secret::Secret, time::Timestamp};
 use rand::CryptoRng;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
@@ -18,12 +19,7 @@ use super::{
     trust::{RootCertificate, RootDigest},
     x509::AUTHORITY_ROLE,
 };
-use crate::{
-    cluster::id::{ClusterId, NodeId},
-    diagnostic::REMEDY,
-    secret::Secret,
-    time::Timestamp,
-};
+use crate::id::{ClusterId, NodeId};
 
 /// The latest time that a certificate can represent, 9999-12-31 23:59:59, in Unix seconds (RFC 5280
 /// section 4.1.2.5).
@@ -328,7 +324,7 @@ mod tests {
     use x509_parser::prelude::{FromDer as _, X509Certificate};
 
     use super::*;
-    use crate::cluster::identity::{
+    use crate::identity::{
         certificate::verify,
         testing::{CLUSTER, NOW, Pki, issue, rng},
     };

@@ -17,16 +17,14 @@ mod tests;
 use std::time::Duration;
 
 use ed25519_dalek::{Signature, VerifyingKey};
+use overlay_primitives::time::Timestamp;
 
 use super::{
     Role,
     trust::{RootCertificate, RootDigest, TrustBundle},
     x509::{CertificatePurpose, X509},
 };
-use crate::{
-    cluster::id::{ClusterId, NodeId},
-    time::Timestamp,
-};
+use crate::id::{ClusterId, NodeId};
 
 pub use super::certificate_error::{CertificateError, MAX_LEN};
 

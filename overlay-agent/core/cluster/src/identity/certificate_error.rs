@@ -1,11 +1,9 @@
 //! The errors of certificate parsing and verification.
 
+use overlay_primitives::{diagnostic::REMEDY, time::Timestamp};
+
 use super::{Role, root_digest::RootDigest};
-use crate::{
-    cluster::id::{ClusterId, NodeId},
-    diagnostic::REMEDY,
-    time::Timestamp,
-};
+use crate::id::{ClusterId, NodeId};
 
 /// Maximum accepted length of a certificate, in bytes. The cluster's certificates have about 600
 /// bytes.

@@ -9,6 +9,7 @@
 //! them.
 
 use ed25519_dalek::VerifyingKey;
+use overlay_primitives::diagnostic::REMEDY;
 use rcgen::{CertificateParams, DistinguishedName};
 
 use super::{
@@ -16,7 +17,7 @@ use super::{
     der::{self, PUBLIC_KEY_LEN, RcgenSigner},
     node_key::NodeKey,
 };
-use crate::{cluster::id::NodeId, diagnostic::REMEDY};
+use crate::id::NodeId;
 
 /// A CSR whose signature has been verified against the public key that it contains.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -96,7 +97,7 @@ mod tests {
     use rcgen::DnType;
 
     use super::*;
-    use crate::cluster::identity::testing::{bit_flips, mutations, rng};
+    use crate::identity::testing::{bit_flips, mutations, rng};
 
     fn key(seed: u64) -> NodeKey {
         NodeKey::generate(&mut rng(seed))

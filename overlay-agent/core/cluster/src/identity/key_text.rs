@@ -5,10 +5,10 @@
 
 use std::fmt;
 
+use overlay_primitives::{diagnostic::REMEDY, secret::Secret};
 use zeroize::Zeroizing;
 
 use super::base32::{self, Base32Error};
-use crate::{diagnostic::REMEDY, secret::Secret};
 
 /// Length of a key's text form, in bytes.
 pub const TEXT_LEN: usize = 70;

@@ -2,7 +2,7 @@
 //! state.
 //!
 //! A node is identified by its Ed25519 key ([`node_key`]), whose hash is its
-//! [`NodeId`](crate::cluster::id::NodeId). To join, the node sends a join [`token`] and a
+//! [`NodeId`](crate::id::NodeId). To join, the node sends a join [`token`] and a
 //! certificate request ([`csr`]), and receives a certificate from the cluster's CA ([`authority`]).
 //! Peers verify that certificate ([`certificate`]) against the trusted roots ([`trust`]) and the
 //! member list ([`revocation`]). The node renews its certificate before it expires ([`renewal`]).

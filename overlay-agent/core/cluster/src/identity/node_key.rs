@@ -7,7 +7,7 @@ use rand::CryptoRng;
 use zeroize::Zeroizing;
 
 use super::pem::{self, PemError};
-use crate::cluster::id::NodeId;
+use crate::id::NodeId;
 
 /// The bytes of a PKCS#8 Ed25519 key that precede the 32-byte seed (RFC 8410 section 7).
 ///

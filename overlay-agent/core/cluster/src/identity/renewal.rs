@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use overlay_primitives::time::Timestamp;
 use sha2::{Digest as _, Sha256};
 
 use super::{
@@ -9,7 +10,7 @@ use super::{
     certificate::{self, CertificateError, CertificateIdentity},
     trust::{RootCertificate, TrustBundle},
 };
-use crate::{cluster::id::NodeId, time::Timestamp};
+use crate::id::NodeId;
 
 /// The period over which nodes spread their certificate renewals after a new root CA starts
 /// issuing.
@@ -108,7 +109,7 @@ fn node_jitter(window: Duration, node: NodeId) -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::identity::testing::{DAY, NOW, Pki};
+    use crate::identity::testing::{DAY, NOW, Pki};
 
     #[test]
     fn renewals_spread_between_two_thirds_and_three_quarters_of_lifetime() {

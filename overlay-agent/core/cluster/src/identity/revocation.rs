@@ -9,8 +9,10 @@
 //! demoted manager therefore loses its privileges immediately, while a promoted worker must renew
 //! its certificate first.
 
+use overlay_primitives::{diagnostic::REMEDY, time::Timestamp};
+
 use super::{Role, authority::revocation_cutoff, certificate::CertificateIdentity};
-use crate::{cluster::id::NodeId, diagnostic::REMEDY, time::Timestamp};
+use crate::id::NodeId;
 
 /// The status of a node according to the member list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -117,7 +119,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::cluster::identity::{
+    use crate::identity::{
         certificate::CLOCK_TOLERANCE,
         testing::{NOW, Pki},
     };

@@ -20,12 +20,13 @@ use aes_gcm::{
 };
 use data_encoding::HEXLOWER;
 use hkdf::Hkdf;
+use overlay_primitives::{diagnostic::REMEDY, secret::Secret};
 use rand::CryptoRng;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use zeroize::Zeroizing;
 
-use crate::{cluster::id::ClusterId, diagnostic::REMEDY, secret::Secret};
+use crate::id::ClusterId;
 
 const VERSION: u8 = 1;
 const KEY_ID_LEN: usize = 8;
@@ -326,7 +327,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::cluster::identity::testing::{CLUSTER, bit_flips, mutations, rng};
+    use crate::identity::testing::{CLUSTER, bit_flips, mutations, rng};
 
     const ENTRY: SealSubject = SealSubject {
         cluster: CLUSTER,

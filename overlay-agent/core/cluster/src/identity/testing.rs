@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use overlay_primitives::time::Timestamp;
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 
 use super::{
@@ -11,7 +12,7 @@ use super::{
     node_key::NodeKey,
     trust::TrustBundle,
 };
-use crate::{cluster::id::ClusterId, time::Timestamp};
+use crate::id::ClusterId;
 
 pub(super) const NOW: Timestamp = Timestamp::from_secs(1_780_000_000);
 pub(super) const DAY: Duration = Duration::from_secs(24 * 60 * 60);

@@ -9,11 +9,12 @@
 //! - a secret of 20 random bytes (32 characters), with which the manager authenticates the node,
 //! - a checksum of the preceding text (8 characters).
 //!
-//! Managers store the secret in the cluster state ([`log::tokens`](crate::cluster::log::tokens)). A
+//! Managers store the secret in the cluster state ([`log::tokens`](crate::log::tokens)). A
 //! join command in the Raft log refers to the secret by its hash.
 
 use std::{fmt, str::FromStr};
 
+use overlay_primitives::diagnostic::REMEDY;
 use rand::CryptoRng;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
@@ -25,7 +26,7 @@ use super::{
     base32::{self, Base32Error},
     trust::RootDigest,
 };
-use crate::{cluster::id::ClusterId, diagnostic::REMEDY};
+use crate::id::ClusterId;
 
 /// Length of a token's text form, in bytes.
 pub const TEXT_LEN: usize = 101;
@@ -246,7 +247,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::cluster::identity::testing::{bit_flips, mutations, rng};
+    use crate::identity::testing::{bit_flips, mutations, rng};
 
     fn sample_token() -> JoinToken {
         JoinToken {

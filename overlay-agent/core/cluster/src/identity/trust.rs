@@ -14,13 +14,14 @@
 use std::fmt;
 
 use ed25519_dalek::VerifyingKey;
+use overlay_primitives::{diagnostic::REMEDY, time::Timestamp};
 use serde::{Deserialize, Serialize};
 
 use super::{
     certificate_error::CertificateError,
     x509::{CertificatePurpose, X509},
 };
-use crate::{cluster::id::ClusterId, diagnostic::REMEDY, time::Timestamp};
+use crate::id::ClusterId;
 
 pub use super::root_digest::{RootDigest, RootDigestError};
 
@@ -299,7 +300,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::cluster::identity::{
+    use crate::identity::{
         Role,
         certificate::{self, verify},
         testing::{DAY, NOW, Pki, bit_flips, issue, mutations},

@@ -12,6 +12,7 @@
 use std::{fmt, str::FromStr};
 
 use data_encoding::HEXLOWER;
+use overlay_primitives::{diagnostic::REMEDY, secret::Secret};
 use rand::CryptoRng;
 use sha2::{Digest as _, Sha256};
 use zeroize::Zeroizing;
@@ -20,7 +21,7 @@ use super::{
     key_text::{self, KeyKind, KeyTextError},
     seal::{self, KeyId, OVERHEAD, SealError, SealKind, SealSubject, Sealer},
 };
-use crate::{cluster::id::ClusterId, diagnostic::REMEDY, secret::Secret};
+use crate::id::ClusterId;
 
 /// The key with which an operator unlocks a manager. It is zeroized on drop and redacted in `Debug`
 /// output.
@@ -263,7 +264,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::cluster::identity::{
+    use crate::identity::{
         base32::Base32Error,
         testing::{CLUSTER, bit_flips, mutations, rng},
     };

@@ -9,6 +9,7 @@
 //! a host name, a certificate also cannot be misused for a web server.
 
 use ed25519_dalek::{Signature, VerifyingKey};
+use overlay_primitives::time::Timestamp;
 use x509_parser::{
     certificate::TbsCertificate,
     extensions::ParsedExtension,
@@ -26,10 +27,7 @@ use super::{
     certificate_error::{CertificateError, MAX_LEN},
     der,
 };
-use crate::{
-    cluster::id::{ClusterId, NodeId},
-    time::Timestamp,
-};
+use crate::id::{ClusterId, NodeId};
 
 /// The role (OU attribute) in the subject of a root certificate.
 pub(super) const AUTHORITY_ROLE: &str = "authority";

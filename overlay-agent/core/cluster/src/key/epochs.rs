@@ -8,11 +8,12 @@
 
 use std::{collections::BTreeMap, fmt, time::Duration};
 
+use overlay_primitives::{diagnostic::REMEDY, time::Timestamp};
 use rand::CryptoRng;
 use serde::{Deserialize, Serialize};
 
 use super::schedule::EpochSecrets;
-use crate::{cluster::id::EpochName, diagnostic::REMEDY, time::Timestamp};
+use crate::id::EpochName;
 
 /// A newly generated epoch. Its name contains a hash of its secrets.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -708,11 +709,10 @@ fn check_secrets(epoch: &NewEpoch) -> Result<(), EpochError> {
 
 #[cfg(test)]
 mod tests {
+    use overlay_primitives::secret::Secret;
+
     use super::*;
-    use crate::{
-        replicated::fixtures::{epoch, now},
-        secret::Secret,
-    };
+    use crate::replicated::fixtures::{epoch, now};
 
     const HOUR: u64 = 3600;
 

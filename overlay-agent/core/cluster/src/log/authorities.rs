@@ -2,25 +2,21 @@
 //! can issue certificates.
 //!
 //! A CA rotation has three steps: introduce the new root, promote it, and retire the old root (see
-//! [`crate::cluster::identity::trust`]). Each step is a compare-and-set on the currently issuing
+//! [`crate::identity::trust`]). Each step is a compare-and-set on the currently issuing
 //! root.
 
 use std::{collections::BTreeMap, time::Duration};
 
+use overlay_primitives::{diagnostic::REMEDY, secret::Secret, time::Timestamp};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    cluster::{
-        id::ClusterId,
-        identity::{
-            authority::{Authority, AuthorityError},
-            renewal::ROOT_CHANGE_RENEWAL_WINDOW,
-            trust::{MAX_ROOTS, RootDigest, TrustBundle, TrustError},
-        },
+    id::ClusterId,
+    identity::{
+        authority::{Authority, AuthorityError},
+        renewal::ROOT_CHANGE_RENEWAL_WINDOW,
+        trust::{MAX_ROOTS, RootDigest, TrustBundle, TrustError},
     },
-    diagnostic::REMEDY,
-    secret::Secret,
-    time::Timestamp,
 };
 
 /// A step of a CA rotation that must wait until the nodes have had time to apply the previous step.
@@ -281,7 +277,7 @@ impl Authorities {
             let promote = now >= introduced.saturating_add(Self::PROMOTE_AFTER);
             return promote.then_some(RootAction::Promote(newest));
         }
-        if now >= crate::cluster::identity::renewal::replace_after(issuer)
+        if now >= crate::identity::renewal::replace_after(issuer)
             && self.trust.roots().len() < MAX_ROOTS
         {
             return Some(RootAction::Introduce);
@@ -361,11 +357,9 @@ fn check_step_interval(
 mod tests {
     use super::*;
     use crate::{
-        cluster::{
-            identity::{authority::Validity, certificate, revocation},
-            member::Role,
-            member_list::MemberListError,
-        },
+        identity::{authority::Validity, certificate, revocation},
+        member::Role,
+        member_list::MemberListError,
         replicated::{
             command::Command,
             error::LogCommandError,

@@ -1,6 +1,8 @@
 //! Compares the managers' clocks, so that the leader can detect that its own clock is wrong.
 
-use crate::{cluster::identity::certificate::CLOCK_TOLERANCE, time::Timestamp};
+use overlay_primitives::time::Timestamp;
+
+use crate::identity::certificate::CLOCK_TOLERANCE;
 
 /// The result of comparing the leader's clock with those of the other managers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

@@ -7,15 +7,14 @@ use overlay_ebpf::{
     abi::{Lane, MarkLayout, Vni},
     packet::mtu::{MIN_INNER_MTU, MIN_INNER_MTU_IPV6},
 };
-use serde::{Deserialize, Serialize};
-
-use crate::{
+use overlay_primitives::{
     address::{
         family::Family,
         subnet::{SpecialUse, special_use},
     },
     diagnostic::REMEDY,
 };
+use serde::{Deserialize, Serialize};
 
 /// The layout of the packet mark (`skb->mark`) that carries the key slot and SA lane that select a
 /// packet's IPsec SA. This is the serializable form of [`MarkLayout`].

@@ -1,7 +1,7 @@
 //! The join tokens in the cluster state.
 //!
 //! One secret is stored per role, so that every manager can display the tokens at any time. A join
-//! command refers to a token by the hash of its secret. [`crate::cluster::identity::token`] defines
+//! command refers to a token by the hash of its secret. [`crate::identity::token`] defines
 //! the text form.
 
 use std::time::Duration;
@@ -9,12 +9,10 @@ use std::time::Duration;
 use rand::CryptoRng;
 use serde::{Deserialize, Serialize};
 
-pub use crate::cluster::identity::token::{TokenHash, TokenSecret};
-use crate::{
-    cluster::{id::ClusterId, member::Role},
-    diagnostic::REMEDY,
-    time::Timestamp,
-};
+pub use crate::identity::token::{TokenHash, TokenSecret};
+use overlay_primitives::{diagnostic::REMEDY, time::Timestamp};
+
+use crate::{id::ClusterId, member::Role};
 
 /// The secret and the expiry time of one role's join token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

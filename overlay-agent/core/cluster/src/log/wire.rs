@@ -1,10 +1,9 @@
 //! The encoding of commands, snapshots and views in messages and files: a version byte followed by
 //! postcard.
 
+use overlay_primitives::diagnostic::REMEDY;
 use serde::{Serialize, de::DeserializeOwned};
 use zeroize::Zeroizing;
-
-use crate::diagnostic::REMEDY;
 
 /// An error from [`decode`]. In each variant, `what` is the name of the value that was being
 /// decoded.

@@ -12,18 +12,17 @@ use std::{collections::BTreeMap, net::IpAddr};
 
 use ipnet::IpNet;
 use overlay_ebpf::abi::Vni;
-use serde::{Deserialize, Serialize};
-
-use crate::{
+use overlay_primitives::{
     address::{
         family::{self, Family, address_to_u128, bounds},
         subnet::Subnet,
     },
-    cluster::{id::NodeId, names::NetworkName},
     diagnostic::REMEDY,
-    network::networks::ClusterNetwork,
     shared_map::SharedMap,
 };
+use serde::{Deserialize, Serialize};
+
+use crate::{id::NodeId, names::NetworkName, network::networks::ClusterNetwork};
 pub use allocate::block_size;
 use holdings::Holdings;
 pub use holdings::Leases;
@@ -634,7 +633,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        cluster::log::settings::ClusterSettings,
+        log::settings::ClusterSettings,
         network::networks::Networks,
         replicated::fixtures::{network, node, now},
     };

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::cluster::names::{Labels, NameError};
+use crate::names::{Labels, NameError};
 
 const EGRESS_LABEL: &str = "overlay.egress";
 const INTERNAL_LABEL: &str = "overlay.internal";

@@ -6,7 +6,7 @@ use std::{collections::BTreeSet, net::IpAddr};
 use overlay_ebpf::abi::Vni;
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::{
+use crate::{
     names::Labels,
     rows::{ManagerRowValue, RowReaders, RowValue, log::Rows, network_row::NetworkRow},
 };

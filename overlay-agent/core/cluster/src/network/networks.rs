@@ -5,6 +5,14 @@ use std::{collections::BTreeMap, net::IpAddr};
 
 use ipnet::IpNet;
 use overlay_ebpf::abi::Vni;
+use overlay_primitives::{
+    address::{
+        family::{Family, nets_overlap},
+        subnet::{Subnet, SubnetError, SubnetRequest},
+    },
+    diagnostic::REMEDY,
+    time::Timestamp,
+};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -12,16 +20,8 @@ use super::{
     vnis::{VniAllocator, VniError},
 };
 use crate::{
-    address::{
-        family::{Family, nets_overlap},
-        subnet::{Subnet, SubnetError, SubnetRequest},
-    },
-    cluster::{
-        log::settings::{SettingsError, check_mtu},
-        names::{Labels, NetworkName, NodeName},
-    },
-    diagnostic::REMEDY,
-    time::Timestamp,
+    log::settings::{SettingsError, check_mtu},
+    names::{Labels, NetworkName, NodeName},
 };
 
 /// The parameters for creating a network.
@@ -447,7 +447,7 @@ impl Networks {
                         network.name
                     ));
                 }
-                let (first, last) = crate::address::family::bounds(&subnet.net());
+                let (first, last) = overlay_primitives::address::family::bounds(&subnet.net());
                 subnets.push((first, last, *family, network));
             }
         }
@@ -463,7 +463,7 @@ impl Networks {
 mod tests {
     use super::*;
     use crate::{
-        cluster::log::settings::ClusterSettings,
+        log::settings::ClusterSettings,
         replicated::fixtures::{labels, network, now},
     };
 

@@ -8,16 +8,16 @@ use std::{
 };
 
 use ipnet::{IpNet, Ipv4Subnets, Ipv6Subnets};
-
-use crate::{
+use overlay_primitives::{
     address::{
         family::{Family, address_from_u128, address_to_u128, bounds},
         subnet::Subnet,
     },
     diagnostic::REMEDY,
-    network::blocks::{block_size, has_usable_address},
     time::Instant,
 };
+
+use crate::network::blocks::{block_size, has_usable_address};
 
 /// Why a pool cannot assign an address.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -461,10 +461,10 @@ fn block_containing(blocks: &BTreeMap<u128, Block>, number: u128) -> Option<&Blo
 
 #[cfg(test)]
 mod tests {
+    use overlay_primitives::address::subnet::SubnetRequest;
     use proptest::prelude::*;
 
     use super::*;
-    use crate::address::subnet::SubnetRequest;
 
     const QUARANTINE: Duration = Duration::from_secs(30);
 

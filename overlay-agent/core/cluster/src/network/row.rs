@@ -2,15 +2,12 @@
 //! [`ClusterNetwork`](super::networks::ClusterNetwork).
 
 use overlay_ebpf::abi::Vni;
+use overlay_primitives::{diagnostic::REMEDY, text::visible::is_control};
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    cluster::rows::{
-        ManagerRowValue, RowReaders, RowSubject, RowValue,
-        log::{self, RowWrite, Rows},
-    },
-    diagnostic::REMEDY,
-    text::visible::is_control,
+use crate::rows::{
+    ManagerRowValue, RowReaders, RowSubject, RowValue,
+    log::{self, RowWrite, Rows},
 };
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]

@@ -5,12 +5,10 @@
 
 use std::{fmt, str::FromStr};
 
+use overlay_primitives::diagnostic::REMEDY;
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    cluster::names::{Labels, check_label, sanitize_for_error},
-    diagnostic::REMEDY,
-};
+use crate::names::{Labels, check_label, sanitize_for_error};
 
 /// The kind of object whose labels a rule checks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,7 +56,7 @@ pub enum RuleError {
     Syntax(String),
     /// The label in the rule is not valid.
     #[error(transparent)]
-    Label(#[from] crate::cluster::names::NameError),
+    Label(#[from] crate::names::NameError),
 }
 
 impl Rule {

@@ -4,9 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_ebpf::abi::Vni;
+use overlay_primitives::diagnostic::REMEDY;
 use serde::{Deserialize, Serialize};
 
-use crate::{cluster::names::NetworkName, diagnostic::REMEDY};
+use crate::names::NetworkName;
 
 /// Why a VNI cannot be assigned to a network.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]

@@ -7,22 +7,18 @@
 
 use std::str::FromStr;
 
+use overlay_primitives::{diagnostic::REMEDY, secret::Secret, time::Timestamp};
 use rand::CryptoRng;
 use zeroize::Zeroizing;
 
 use crate::{
-    cluster::{
-        id::ClusterId,
-        identity::{
-            key_text::{self, KeyKind, KeyTextError},
-            seal::{self, KeyId, SealError, SealKind, SealSubject, Sealer},
-        },
-        log::wire::DecodeError,
+    id::ClusterId,
+    identity::{
+        key_text::{self, KeyKind, KeyTextError},
+        seal::{self, KeyId, SealError, SealKind, SealSubject, Sealer},
     },
-    diagnostic::REMEDY,
+    log::wire::DecodeError,
     replicated::{snapshot, state::LogState},
-    secret::Secret,
-    time::Timestamp,
 };
 
 const MAGIC: &[u8; 8] = b"OVLBACKU";
@@ -318,10 +314,7 @@ mod tests {
         let text = key.to_text();
         assert_eq!(text.len(), key_text::TEXT_LEN);
         assert_eq!(text.parse(), Ok(key.clone()));
-        assert!(
-            text.parse::<crate::cluster::identity::unlock::UnlockKey>()
-                .is_err()
-        );
+        assert!(text.parse::<crate::identity::unlock::UnlockKey>().is_err());
         assert!(!format!("{key:?}").contains(&text[9..20]));
     }
 

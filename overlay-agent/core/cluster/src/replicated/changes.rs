@@ -6,7 +6,7 @@ use std::collections::{BTreeSet, VecDeque};
 use overlay_ebpf::abi::Vni;
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::{id::NodeId, rows::RowKey};
+use crate::{id::NodeId, rows::RowKey};
 
 /// Identifies a part of the cluster state that was added, changed or removed.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -4,26 +4,24 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use overlay_ebpf::abi::{PeerIndex, Vni};
+use overlay_primitives::address::family::{Family, host_prefix};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
 use crate::{
-    address::family::{Family, host_prefix},
-    cluster::{
-        id::{ClusterId, EpochName, NodeId},
-        identity::{authority::Authority, trust::RootDigest},
-        log::{
-            settings::ClusterSettings,
-            tokens::{Token, TokenHash, Tokens},
-            wire::{self, DecodeError},
-        },
-        member::{Availability, Contact, Role},
-        member_list::{Admission, JoinCandidate},
-        names::{Labels, NodeName},
-        rows::log::RowWrite,
-    },
+    id::{ClusterId, EpochName, NodeId},
+    identity::{authority::Authority, trust::RootDigest},
     key::epochs::{NewEpoch, Readiness, RotationPolicy, RotationReason},
+    log::{
+        settings::ClusterSettings,
+        tokens::{Token, TokenHash, Tokens},
+        wire::{self, DecodeError},
+    },
+    member::{Availability, Contact, Role},
+    member_list::{Admission, JoinCandidate},
+    names::{Labels, NodeName},
     network::networks::NetworkRequest,
+    rows::log::RowWrite,
 };
 
 /// The initial state of a new cluster, including its first manager.

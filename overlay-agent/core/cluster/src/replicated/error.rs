@@ -1,23 +1,20 @@
 //! The errors with which the replicated state machine rejects a command. A rejected command changes
 //! nothing.
 
+use overlay_primitives::{diagnostic::REMEDY, time::Timestamp};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    cluster::{
-        id::{ClusterId, EpochName},
-        log::{authorities::RootRotationError, settings::SettingsError, tokens::JoinTokenError},
-        member_list::MemberListError,
-        names::{NetworkName, NodeName},
-    },
-    diagnostic::REMEDY,
+    id::{ClusterId, EpochName},
     key::epochs::EpochError,
+    log::{authorities::RootRotationError, settings::SettingsError, tokens::JoinTokenError},
+    member_list::MemberListError,
+    names::{NetworkName, NodeName},
     network::{
         blocks::BlockError,
         networks::{AttachPolicyError, NetworkError},
     },
     replicated::row_error::RowWriteError,
-    time::Timestamp,
 };
 
 /// Why a command was rejected. Every manager derives the same error for the same command.

@@ -2,6 +2,7 @@
 
 use std::sync::LazyLock;
 
+use overlay_primitives::{address::subnet::SubnetRequest, secret::Secret, time::Timestamp};
 use rand::{SeedableRng as _, rngs::StdRng};
 
 use super::{
@@ -9,25 +10,20 @@ use super::{
     state::LogState,
 };
 use crate::{
-    address::subnet::SubnetRequest,
-    cluster::{
-        id::{ClusterId, EpochName, NodeId},
-        identity::authority::{Authority, Validity},
-        log::{
-            settings::ClusterSettings,
-            tokens::{Token, TokenHash, TokenSecret, Tokens},
-        },
-        member::{Contact, MemberKey, Vteps},
-        member_list::JoinCandidate,
-        names::{Labels, NetworkName, NodeName, SoftwareVersion},
-    },
+    id::{ClusterId, EpochName, NodeId},
+    identity::authority::{Authority, Validity},
     key::{
         epochs::{NewEpoch, RotationPolicy},
         schedule::EpochSecrets,
     },
+    log::{
+        settings::ClusterSettings,
+        tokens::{Token, TokenHash, TokenSecret, Tokens},
+    },
+    member::{Contact, MemberKey, Vteps},
+    member_list::JoinCandidate,
+    names::{Labels, NetworkName, NodeName, SoftwareVersion},
     network::networks::NetworkRequest,
-    secret::Secret,
-    time::Timestamp,
 };
 
 /// Returns the timestamp that is `seconds` after the fixtures' fixed start time.
@@ -36,7 +32,7 @@ pub fn now(seconds: u64) -> Timestamp {
 }
 
 pub fn key(n: u8) -> MemberKey {
-    crate::node::plan::testing::key(n)
+    crate::testing::key(n)
 }
 
 pub fn node(n: u8) -> NodeId {

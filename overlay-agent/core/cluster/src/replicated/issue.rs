@@ -4,23 +4,20 @@
 use std::time::Duration;
 
 use ed25519_dalek::VerifyingKey;
+use overlay_primitives::{diagnostic::REMEDY, time::Timestamp};
 use rand::CryptoRng;
 
 use super::{command::Command, state::ClusterState};
 use crate::{
-    cluster::{
-        id::NodeId,
-        identity::{
-            authority::{Authority, AuthorityError, Validity},
-            token::JoinToken,
-            trust::{RootDigest, TrustBundle},
-        },
-        log::authorities::RootAction,
-        member::Role,
-        member_list::MemberListError,
+    id::NodeId,
+    identity::{
+        authority::{Authority, AuthorityError, Validity},
+        token::JoinToken,
+        trust::{RootDigest, TrustBundle},
     },
-    diagnostic::REMEDY,
-    time::Timestamp,
+    log::authorities::RootAction,
+    member::Role,
+    member_list::MemberListError,
 };
 
 /// Why a manager cannot issue a certificate.

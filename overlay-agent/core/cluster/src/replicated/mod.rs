@@ -8,20 +8,20 @@
 //!
 //! | Module | Contents |
 //! |---|---|
-//! | [`member_list`](crate::cluster::member_list), [`member`](crate::cluster::member) | the cluster's members, whose indices are never reused |
-//! | [`authorities`](crate::cluster::log::authorities) | the trusted root CAs and their keys |
-//! | [`tokens`](crate::cluster::log::tokens) | the join tokens |
+//! | [`member_list`](crate::member_list), [`member`](crate::member) | the cluster's members, whose indices are never reused |
+//! | [`authorities`](crate::log::authorities) | the trusted root CAs and their keys |
+//! | [`tokens`](crate::log::tokens) | the join tokens |
 //! | [`network`](crate::network) | the networks and their attachment policies |
 //! | [`network::blocks`](crate::network::blocks) | the address blocks leased to each node |
 //! | [`key::epochs`](crate::key::epochs) | the key epochs, their secrets, and the rotation phase |
-//! | [`settings`](crate::cluster::log::settings) | the settings that must be equal on all nodes |
-//! | [`rows`](crate::cluster::rows::log) | all state that was added in release 0.4 or later |
+//! | [`settings`](crate::log::settings) | the settings that must be equal on all nodes |
+//! | [`rows`](crate::rows::log) | all state that was added in release 0.4 or later |
 //!
 //! Each node pulls a [`view`] of this state without secrets, and assigns addresses from its own
 //! [`pool`](crate::network::pool). The proposer of a command authorizes the requester, and the
 //! state machine checks that the command is valid. A command has the same effect in every release.
 //! Decisions that may differ between releases are taken by the leader in
-//! [`prepare`](crate::control::prepare).
+//! `overlay_control::prepare`.
 //!
 //! A departed node may still know epoch secrets and use its old addresses. Its address blocks, and
 //! the VNIs of removed networks that had blocks, are therefore freed only after the newest epoch at
@@ -42,9 +42,7 @@ pub mod store;
 pub mod view;
 mod view_changes;
 
-#[cfg(test)]
-pub(crate) mod fixtures;
-#[cfg(test)]
-mod replay;
+#[cfg(any(test, feature = "testing"))]
+pub mod fixtures;
 #[cfg(test)]
 mod tests;

@@ -6,7 +6,7 @@ use super::{
     error::LogCommandError,
     state::{ClusterState, LogState},
 };
-use crate::cluster::{
+use crate::{
     id::NodeId,
     log::tokens::Token,
     member::{Contact, Role},

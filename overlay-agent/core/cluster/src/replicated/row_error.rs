@@ -2,25 +2,22 @@
 //!
 //! These enums are part of the wire format: a leader sends them to the proposer, which may run
 //! another release. The order of their variants and fields must not change. The features that
-//! return them, [`endpoint::owned`](crate::endpoint::owned) and
-//! [`service::admission`](crate::service::admission), are in a higher layer.
+//! return them, [`endpoint::owned`](overlay_endpoint::owned) and
+//! [`service::admission`](overlay_service::admission), are in a higher layer.
 
 use std::net::IpAddr;
 
 use ipnet::IpNet;
 use overlay_ebpf::abi::PortRangeKey;
+use overlay_primitives::{address::port::PublishedPort, diagnostic::REMEDY};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    address::port::PublishedPort,
-    cluster::{
-        names::{NodeName, SoftwareVersion},
-        rows::{
-            self, RowKey, RowSubject,
-            log::{MAX_ROWS, MAX_TOTAL_LEN, MAX_VALUE_LEN, RowStoreError},
-        },
+    names::{NodeName, SoftwareVersion},
+    rows::{
+        self, RowKey, RowSubject,
+        log::{MAX_ROWS, MAX_TOTAL_LEN, MAX_VALUE_LEN, RowStoreError},
     },
-    diagnostic::REMEDY,
 };
 
 /// Maximum number of subnets that the endpoints of one node can own.

@@ -4,7 +4,7 @@
 use zeroize::Zeroizing;
 
 use super::state::LogState;
-use crate::cluster::{
+use crate::{
     log::wire::{self, DecodeError},
     rows::log::Rows,
 };

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use overlay_ebpf::abi::Vni;
+use overlay_primitives::{address::family::Family, shared_map::SharedMap, time::Timestamp};
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::{
@@ -15,32 +16,27 @@ use super::{
     view::ViewPeer,
 };
 use crate::{
-    address::family::Family,
-    cluster::{
-        id::{ClusterId, EpochName, NodeId},
-        log::{
-            authorities::Authorities,
-            settings::ClusterSettings,
-            tokens::{TokenHash, Tokens},
-        },
-        member::{Availability, Contact, Role},
-        member_list::{JoinCandidate, MemberList},
-        names::{Labels, NodeName},
-        rows::{
-            RowSubject,
-            log::{self as rows, RowStore, Rows},
-        },
-    },
+    id::{ClusterId, EpochName, NodeId},
     key::{
         epochs::{Epochs, NewEpoch},
         schedule::EpochSecrets,
     },
+    log::{
+        authorities::Authorities,
+        settings::ClusterSettings,
+        tokens::{TokenHash, Tokens},
+    },
+    member::{Availability, Contact, Role},
+    member_list::{JoinCandidate, MemberList},
+    names::{Labels, NodeName},
     network::{
         blocks::AddressBlocks,
         networks::{ClusterNetwork, NetworkRequest, Networks},
     },
-    shared_map::SharedMap,
-    time::Timestamp,
+    rows::{
+        RowSubject,
+        log::{self as rows, RowStore, Rows},
+    },
 };
 
 /// The state that the managers replicate. It is empty until a cluster is initialised.

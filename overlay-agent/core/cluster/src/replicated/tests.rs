@@ -8,6 +8,7 @@ use std::{
 
 use ipnet::IpNet;
 use overlay_ebpf::abi::{PeerIndex, Vni};
+use overlay_primitives::{address::family::Family, time::Timestamp};
 use proptest::prelude::*;
 
 use super::{
@@ -20,20 +21,16 @@ use super::{
     view::{ClusterView, ViewUpdate},
 };
 use crate::{
-    address::family::Family,
-    cluster::{
-        id::{EpochName, NodeId},
-        log::settings::ClusterSettings,
-        member::{Availability, Contact, Role},
-        names::{NodeName, SoftwareVersion},
-        rows::{RowFields, RowKey, RowReaders, RowSubject, RowValue, log::RowWrite},
-    },
+    id::{EpochName, NodeId},
     key::{
         epochs::{NewEpoch, Readiness, RotationPhase, RotationReason},
         schedule::EpochSecrets,
     },
+    log::settings::ClusterSettings,
+    member::{Availability, Contact, Role},
+    names::{NodeName, SoftwareVersion},
     network::networks::NetworkRequest,
-    time::Timestamp,
+    rows::{RowFields, RowKey, RowReaders, RowSubject, RowValue, log::RowWrite},
 };
 
 const NODES: u8 = 8;
@@ -478,9 +475,9 @@ impl InvariantChecker {
         for n in 1..=NODES {
             for (vni, blocks) in after.blocks().held_by(&node(n)) {
                 for (_, closed, _) in self.closed.iter().filter(|(of, _, _)| *of == vni) {
-                    let clash = blocks
-                        .iter()
-                        .find(|block| crate::address::family::nets_overlap(block, closed));
+                    let clash = blocks.iter().find(|block| {
+                        overlay_primitives::address::family::nets_overlap(block, closed)
+                    });
                     prop_assert_eq!(clash, None, "{} is closed", closed);
                 }
             }
@@ -738,7 +735,7 @@ fn snapshot_view_and_delta_stay_small_with_1000_nodes() {
         let key = ed25519_dalek::SigningKey::from_bytes(&seed).verifying_key();
         let [high, low] = n.to_be_bytes();
         let mut applicant = applicant(1);
-        applicant.key = crate::cluster::member::MemberKey::new(key.to_bytes()).expect("a key");
+        applicant.key = crate::member::MemberKey::new(key.to_bytes()).expect("a key");
         applicant.name = NodeName::new(format!("node-{n}")).expect("a name");
         applicant.contact.vteps.v4 = Some([172, 16, high, low].into());
         applicant.contact.control = ([172, 16, high, low], 7946).into();

@@ -15,27 +15,28 @@ use serde::{Deserialize, Serialize, Serializer};
 
 use super::{changes::LogChange, state::ClusterState};
 pub use crate::network::blocks::Leases;
-use crate::{
-    cluster::{
-        id::{ClusterId, EpochName, NodeId},
-        identity::trust::TrustBundle,
-        log::{
-            settings::ClusterSettings,
-            wire::{self, DecodeError},
-        },
-        member::{Availability, ClusterMember, Contact, MemberKey, Role},
-        member_list::MemberListError,
-        names::{Labels, NodeName},
-        rows::{
-            self, RowKey, RowReaders, RowSubject,
-            log::{Row, Rows},
-        },
-    },
+use overlay_primitives::{
     diagnostic::{LABELLED_REMEDY, REMEDY},
-    key::epochs::{RotationPhase, RotationPolicy},
-    network::networks::ClusterNetwork,
     shared_map::SharedMap,
     time::Timestamp,
+};
+
+use crate::{
+    id::{ClusterId, EpochName, NodeId},
+    identity::trust::TrustBundle,
+    key::epochs::{RotationPhase, RotationPolicy},
+    log::{
+        settings::ClusterSettings,
+        wire::{self, DecodeError},
+    },
+    member::{Availability, ClusterMember, Contact, MemberKey, Role},
+    member_list::MemberListError,
+    names::{Labels, NodeName},
+    network::networks::ClusterNetwork,
+    rows::{
+        self, RowKey, RowReaders, RowSubject,
+        log::{Row, Rows},
+    },
 };
 
 /// The version of the cluster state in a view. Versions are ordered by incarnation first and by
@@ -606,14 +607,13 @@ impl ViewUpdate {
 
 #[cfg(test)]
 mod tests {
+    use overlay_primitives::address::family::Family;
+
     use super::*;
-    use crate::{
-        address::family::Family,
-        replicated::{
-            command::Command,
-            fixtures::{apply, epoch, initial_state, join, labels, network, node, tokens},
-            state::LogState,
-        },
+    use crate::replicated::{
+        command::Command,
+        fixtures::{apply, epoch, initial_state, join, labels, network, node, tokens},
+        state::LogState,
     };
 
     fn update(state: &LogState, n: u8, have: Option<ViewVersion>) -> ViewUpdate {

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use super::view::{ClusterView, RowChanges, ViewDelta};
-use crate::cluster::rows::{RowSubject, log::for_subject};
+use crate::rows::{RowSubject, log::for_subject};
 
 /// The smallest number of peers, leases and rows for which a delta is worth a second file.
 const MIN_ENTRIES: usize = 512;
@@ -59,12 +59,10 @@ impl ClusterView {
 mod tests {
     use super::*;
     use crate::{
-        cluster::{
-            member::Availability,
-            rows::{RowFields, RowKey, RowReaders, log::Row},
-        },
-        node::plan::testing::{self, id},
+        member::Availability,
         replicated::view::ViewUpdate,
+        rows::{RowFields, RowKey, RowReaders, log::Row},
+        testing::{self, id},
     };
 
     fn set_row(view: &mut ClusterView, of: RowSubject, name: usize, version: u64) {

@@ -6,10 +6,10 @@
 use std::collections::BTreeMap;
 
 use compact_str::CompactString;
+use overlay_primitives::{shared_map::SharedMap, text::visible::is_control};
 use serde::{Deserialize, Serialize};
 
 use super::{ManagerRowValue, RowFields, RowKey, RowReaders, RowSubject};
-use crate::{shared_map::SharedMap, text::visible::is_control};
 
 /// Maximum number of manager-written rows in a cluster.
 pub const MAX_ROWS: usize = 65_536;
@@ -245,7 +245,7 @@ mod tests {
     use serde::{Deserialize, Serialize};
 
     use super::*;
-    use crate::{cluster::rows::RowValue, replicated::row_error::RowWriteError};
+    use crate::{replicated::row_error::RowWriteError, rows::RowValue};
 
     #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
     #[serde(default)]

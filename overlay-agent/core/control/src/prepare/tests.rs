@@ -1,14 +1,15 @@
 //! Tests of how the leader checks and rewrites proposed commands.
 
-use super::*;
-use crate::{
-    cluster::names::SoftwareVersion,
+use overlay_cluster::{
+    names::SoftwareVersion,
     replicated::{
         fixtures::{applicant, apply, contact, initial_state, network, node, now},
         state::LogState,
     },
-    service::row::{ClusterService, ServiceAttributes},
 };
+use overlay_service::row::{ClusterService, ServiceAttributes};
+
+use super::*;
 
 const VNI: u32 = 4096;
 
@@ -24,7 +25,7 @@ fn net(text: &str) -> IpNet {
 fn state(nodes: u8, subnet: &str) -> LogState {
     let mut state = initial_state();
     for n in 2..=nodes {
-        crate::replicated::fixtures::join(&mut state, n);
+        overlay_cluster::replicated::fixtures::join(&mut state, n);
     }
     let created = apply(
         &mut state,
@@ -256,7 +257,7 @@ fn commands_independent_of_cluster_state_enter_the_raft_log_unchanged() {
     for command in [
         Command::ConfirmTime,
         Command::Join {
-            token: crate::replicated::fixtures::worker_token_hash(1),
+            token: overlay_cluster::replicated::fixtures::worker_token_hash(1),
             applicant: applicant(2),
         },
     ] {

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, net::IpAddr};
 use overlay_ebpf::abi::{AddressKey, BackendKey, Ip, Service};
 use sha2::{Digest as _, Sha256};
 
-use crate::dataplane::{routing::DesiredService, step::mapped_ip};
+use crate::{routing::DesiredService, step::mapped_ip};
 
 /// The backends of one service address. Both lists are sorted in the order that the BPF programs'
 /// search requires.

@@ -6,6 +6,7 @@
 use std::{collections::BTreeSet, mem};
 
 use overlay_ebpf::abi::{PeerIndex, VtepRole};
+use overlay_primitives::shared_map::SharedMap;
 
 use super::{
     Compiled, KernelState,
@@ -19,16 +20,13 @@ use super::{
     services::{self, ServiceState},
 };
 use crate::{
-    dataplane::{
-        admit::choose_map_sizes,
-        desired::{DataPlane, Peer},
-        objects::{AcceptedTraffic, MapEntries, Objects, StateKey, XfrmState},
-        path::PathKind,
-        step::Step,
-        underlay::UnderlayState,
-        validate::{self, Claim, ValidationError},
-    },
-    shared_map::SharedMap,
+    admit::choose_map_sizes,
+    desired::{DataPlane, Peer},
+    objects::{AcceptedTraffic, MapEntries, Objects, StateKey, XfrmState},
+    path::PathKind,
+    step::Step,
+    underlay::UnderlayState,
+    validate::{self, Claim, ValidationError},
 };
 
 /// Compiles successive versions of a data plane. It remembers the previous inputs to save work, but
@@ -339,7 +337,7 @@ fn replace_local_objects(old: &Objects, new: &Objects, objects: &mut Objects) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::dataplane::{
+    use crate::{
         compile::compile,
         testing::{example, underlay_state},
     };

@@ -6,18 +6,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_ebpf::abi::{self, MacAddr, PeerIndex, SERVICE_MAC, Vni};
+use overlay_primitives::shared_map::SharedSet;
 
 use super::maps::{address_entry, address_key, endpoint_key};
 use crate::{
-    dataplane::{
-        desired::{DataPlane, RemoteEndpoint},
-        objects::{EndpointEntry, MapEntries},
-        path::PathKind,
-        routing::service_table::NetworkAddress,
-        step::from_mapped_bytes,
-        validate::Claim,
-    },
-    shared_map::SharedSet,
+    desired::{DataPlane, RemoteEndpoint},
+    objects::{EndpointEntry, MapEntries},
+    path::PathKind,
+    routing::service_table::NetworkAddress,
+    step::from_mapped_bytes,
+    validate::Claim,
 };
 
 /// The compiler's state for the remote endpoints, in addition to their map entries.

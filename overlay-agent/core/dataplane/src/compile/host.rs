@@ -4,20 +4,18 @@
 use std::collections::BTreeSet;
 
 use overlay_ebpf::packet::mtu::MIN_INNER_MTU_IPV6;
+use overlay_primitives::diagnostic::ProblemCode;
 
 use super::{plan::Plan, replies::ReplyRoutes, routing, shaping};
 use crate::{
-    dataplane::{
-        desired::{NetnsRef, Route, XdpMode, datagrams_if_id},
-        endpoint_name::{host_device_name, upper_device_name},
-        objects::{
-            Attachment, DATAGRAM_DEVICE, DeviceAddress, EndpointLink, Firewall, FirewallLayout,
-            FlowTable, GRO_DEVICE, HOP_DEVICE, Link, Neighbour, Objects, Program, REENTRY_DEVICE,
-            SHARED_GRO_DEVICE, XFRM_DEVICE,
-        },
-        problem::{Problem, ProblemSubject},
+    desired::{NetnsRef, Route, XdpMode, datagrams_if_id},
+    endpoint_name::{host_device_name, upper_device_name},
+    objects::{
+        Attachment, DATAGRAM_DEVICE, DeviceAddress, EndpointLink, Firewall, FirewallLayout,
+        FlowTable, GRO_DEVICE, HOP_DEVICE, Link, Neighbour, Objects, Program, REENTRY_DEVICE,
+        SHARED_GRO_DEVICE, XFRM_DEVICE,
     },
-    diagnostic::ProblemCode,
+    problem::{Problem, ProblemSubject},
 };
 
 /// MTU of the overlay's own devices. It is the kernel's maximum (`ETH_MAX_MTU`), so that only the

@@ -1,14 +1,13 @@
 //! Reports problems caused by the host's administrative policy: firewall rules that block egress,
 //! and forbidden kernel modules.
 
+use overlay_primitives::diagnostic::ProblemCode;
+
 use crate::{
-    dataplane::{
-        desired::DataPlane,
-        endpoint_name::gateway_name,
-        problem::{Problem, ProblemSubject},
-        underlay::{EgressBlock, UnderlayState},
-    },
-    diagnostic::ProblemCode,
+    desired::DataPlane,
+    endpoint_name::gateway_name,
+    problem::{Problem, ProblemSubject},
+    underlay::{EgressBlock, UnderlayState},
 };
 
 pub(super) fn problems(desired: &DataPlane, underlay: &UnderlayState) -> Vec<Problem> {

@@ -1,6 +1,6 @@
 //! The inputs of a compilation, and the properties that all stages derive from them.
 
-use crate::dataplane::{
+use crate::{
     desired::DataPlane,
     objects::{PacketMark, SharedFirewall},
     underlay::UnderlayState,

@@ -2,20 +2,15 @@
 //! SAs.
 
 use overlay_ebpf::abi::{self, SaDirection};
+use overlay_primitives::{diagnostic::ProblemCode, shared_map::SharedMap};
 
 use super::{inputs::Inputs, peer_plan::PeerPlan};
 use crate::{
-    dataplane::{
-        desired::{DataPlane, Direction, Keying, SecurityAssociation, datagrams_if_id},
-        guard::{block_policy_key, marked_block_policy_key},
-        key_id::KeyId,
-        objects::{
-            Encap, Objects, Policy, PolicyAction, PolicyKey, StateKey, StateMode, XfrmState,
-        },
-        problem::{Problem, ProblemSubject, REMEDY_ADD_KEYS},
-    },
-    diagnostic::ProblemCode,
-    shared_map::SharedMap,
+    desired::{DataPlane, Direction, Keying, SecurityAssociation, datagrams_if_id},
+    guard::{block_policy_key, marked_block_policy_key},
+    key_id::KeyId,
+    objects::{Encap, Objects, Policy, PolicyAction, PolicyKey, StateKey, StateMode, XfrmState},
+    problem::{Problem, ProblemSubject, REMEDY_ADD_KEYS},
 };
 
 /// Size of an inbound SA's anti-replay window in packets, which is the kernel's maximum. Packets are

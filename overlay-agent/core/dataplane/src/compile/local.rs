@@ -4,6 +4,7 @@
 use std::{borrow::Cow, collections::BTreeSet};
 
 use overlay_ebpf::abi::ConfigFlags;
+use overlay_primitives::diagnostic::ProblemCode;
 
 use super::{
     host, host_policy,
@@ -14,17 +15,14 @@ use super::{
     published, routing,
 };
 use crate::{
-    dataplane::{
-        desired::{DataPlane, XdpMode},
-        endpoint_name::host_device_name,
-        objects::{Attachment, ConfigEntry, Objects, Program},
-        path::PathKind,
-        problem::{Problem, ProblemSubject},
-        routing::Routing,
-        underlay::UnderlayState,
-        validate::{self, Claim},
-    },
-    diagnostic::ProblemCode,
+    desired::{DataPlane, XdpMode},
+    endpoint_name::host_device_name,
+    objects::{Attachment, ConfigEntry, Objects, Program},
+    path::PathKind,
+    problem::{Problem, ProblemSubject},
+    routing::Routing,
+    underlay::UnderlayState,
+    validate::{self, Claim},
 };
 
 #[derive(Debug, Default)]

@@ -12,7 +12,7 @@ use super::{
     plan::{FloodDestination, Plan},
     routing, shaping,
 };
-use crate::dataplane::{
+use crate::{
     desired::{DataPlane, MapSizes, UdpRoute},
     objects::{ESP_MARK, EndpointEntry, MapEntries, PeerEntry},
     path::PathKind,

@@ -30,11 +30,12 @@ pub use compiler::Compiler;
 pub use ipsec::REPLAY_WINDOW;
 pub use maps::TX_CLOSED;
 
+use overlay_primitives::shared_map::SharedSet;
+
 use super::{
     desired::DataPlane, key_id::KeyId, objects::Objects, problem::Problem, underlay::UnderlayState,
     validate::ValidationError,
 };
-use crate::shared_map::SharedSet;
 
 /// The kernel objects that implement a desired data plane, and the problems found while deriving
 /// them.

@@ -4,17 +4,15 @@
 //! a separate table. Only packets with [`MARK`] use that table, and the gateway's nftables table
 //! marks only the connections that the machines have opened through the gateway.
 
+use overlay_primitives::{address::family::Family, diagnostic::ProblemCode};
+
 use super::plan::Plan;
 use crate::{
-    address::family::Family,
-    dataplane::{
-        desired::{DataPlane, NetnsRef},
-        endpoint_name::gateway_name,
-        objects::{MarkAction, MarkRule, Objects, TableNextHop, TableRoute},
-        problem::{Problem, ProblemSubject},
-        routing::OwnedSubnet,
-    },
-    diagnostic::ProblemCode,
+    desired::{DataPlane, NetnsRef},
+    endpoint_name::gateway_name,
+    objects::{MarkAction, MarkRule, Objects, TableNextHop, TableRoute},
+    problem::{Problem, ProblemSubject},
+    routing::OwnedSubnet,
 };
 
 /// The packet mark and conntrack mark of a connection from an owned subnet, in the bits of

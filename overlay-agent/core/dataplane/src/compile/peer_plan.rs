@@ -4,17 +4,15 @@
 use std::net::IpAddr;
 
 use overlay_ebpf::abi::{PeerIndex, Vni};
+use overlay_primitives::diagnostic::ProblemCode;
 
 use super::inputs::Inputs;
 use crate::{
-    dataplane::{
-        desired::{Peer, UdpRoute},
-        objects::Neighbour,
-        path::PathKind,
-        problem::{Problem, ProblemSubject, REMEDY_SET_SLOT},
-        underlay::UnderlayRoute,
-    },
-    diagnostic::ProblemCode,
+    desired::{Peer, UdpRoute},
+    objects::Neighbour,
+    path::PathKind,
+    problem::{Problem, ProblemSubject, REMEDY_SET_SLOT},
+    underlay::UnderlayRoute,
 };
 
 /// A peer and how this node reaches it.

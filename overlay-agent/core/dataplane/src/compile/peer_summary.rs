@@ -6,12 +6,10 @@ use std::{
 };
 
 use overlay_ebpf::abi::{PeerIndex, Vni};
+use overlay_primitives::counts::Counts;
 
 use super::peer_plan::PeerPlan;
-use crate::{
-    counts::Counts,
-    dataplane::{desired::DataPlane, objects::MapEntries, path::PathKind},
-};
+use crate::{desired::DataPlane, objects::MapEntries, path::PathKind};
 
 /// A summary of the peers. Most peers resemble each other, so it rarely changes with a peer.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -6,21 +6,21 @@ use std::{
 };
 
 use overlay_ebpf::abi::{self, PeerIndex, Spi, VtepRole};
+use overlay_primitives::{
+    counts::Counts,
+    shared_map::{SharedMap, SharedSet},
+};
 
 use super::{
     Compiled, KernelState, inputs::Inputs, ipsec, maps, peer_plan::PeerPlan,
     peer_summary::SummaryCounts,
 };
 use crate::{
-    counts::Counts,
-    dataplane::{
-        admit::admit,
-        desired::DataPlane,
-        objects::{Neighbour, Objects, StateKey, policies_between},
-        path::PathKind,
-        problem::Problem,
-    },
-    shared_map::{SharedMap, SharedSet},
+    admit::admit,
+    desired::DataPlane,
+    objects::{Neighbour, Objects, StateKey, policies_between},
+    path::PathKind,
+    problem::Problem,
 };
 
 /// The compiler's state for the peers, in addition to their objects.

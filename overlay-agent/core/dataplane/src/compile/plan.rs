@@ -6,19 +6,16 @@ use overlay_ebpf::{
     abi::{self, PeerIndex, Vni},
     packet::mtu::{Encapsulation, MIN_INNER_MTU_IPV6},
 };
+use overlay_primitives::{address::subnet::RouteConflict, diagnostic::ProblemCode};
 
 use super::{inputs::Inputs, peer_summary::PeerSummary};
 use crate::{
-    address::subnet::RouteConflict,
-    dataplane::{
-        desired::{DataPlane, DesiredNetwork, LocalEndpoint, NetnsRef},
-        mtu::{self, MtuError, Path},
-        objects::SharedFirewall,
-        path::PathKind,
-        problem::{Problem, ProblemSubject},
-        underlay::UnderlayState,
-    },
-    diagnostic::ProblemCode,
+    desired::{DataPlane, DesiredNetwork, LocalEndpoint, NetnsRef},
+    mtu::{self, MtuError, Path},
+    objects::SharedFirewall,
+    path::PathKind,
+    problem::{Problem, ProblemSubject},
+    underlay::UnderlayState,
 };
 
 /// An analysis of a desired data plane on this host, from which the later compilation stages derive

@@ -7,17 +7,15 @@ use std::{
 
 use ipnet::IpNet;
 use overlay_ebpf::abi::{AddressKey, EndpointKey, MacAddr, NetworkFlags, NetworkKey, PortRangeKey};
+use overlay_primitives::diagnostic::ProblemCode;
 
 use super::routing::prefix_entry;
 use crate::{
-    dataplane::{
-        desired::{DataPlane, LocalEndpoint},
-        objects::{EndpointEntry, MapEntries},
-        problem::{Problem, ProblemSubject},
-        routing::DesiredService,
-        step::to_mapped_bytes,
-    },
-    diagnostic::ProblemCode,
+    desired::{DataPlane, LocalEndpoint},
+    objects::{EndpointEntry, MapEntries},
+    problem::{Problem, ProblemSubject},
+    routing::DesiredService,
+    step::to_mapped_bytes,
 };
 
 /// Maximum number of desired entries in `published_ports`. It is half the capacity, because new
@@ -119,7 +117,7 @@ fn reserve_internal_sources(endpoint: &LocalEndpoint, maps: &mut MapEntries) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::dataplane::{
+    use crate::{
         compile::{Compiled, compile},
         diff::diff,
         objects::Objects,

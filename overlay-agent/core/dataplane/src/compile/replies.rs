@@ -2,13 +2,12 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
+use overlay_primitives::address::{port::Protocol, port_range::PortRange};
+
 use crate::{
-    address::{port::Protocol, port_range::PortRange},
-    dataplane::{
-        desired::LocalEndpoint,
-        objects::reply_route::{ReplyRoute, merge_ports},
-        routing::Routing,
-    },
+    desired::LocalEndpoint,
+    objects::reply_route::{ReplyRoute, merge_ports},
+    routing::Routing,
 };
 
 /// Derives the reply routes of endpoints from their own published ports and those of their
@@ -68,7 +67,7 @@ impl<'a> ReplyRoutes<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::dataplane::{
+    use crate::{
         routing::{BackendReadiness, DesiredService},
         testing,
     };

@@ -7,20 +7,18 @@
 use std::{cmp::Reverse, collections::BTreeSet};
 
 use ipnet::IpNet;
+use overlay_primitives::address::family::{Family, nets_overlap};
 
 use crate::{
-    address::family::{Family, nets_overlap},
-    dataplane::{
-        endpoint_name::gateway_name,
-        objects::{
-            Objects,
-            return_paths::{ReturnPaths, UplinkMark},
-            routing_rule::{DeviceRoute, MAIN_PRIORITY, MAIN_TABLE, RoutingRule, table_of},
-        },
-        routing::Routing,
-        underlay::UnderlayState,
-        uplinks::Uplinks,
+    endpoint_name::gateway_name,
+    objects::{
+        Objects,
+        return_paths::{ReturnPaths, UplinkMark},
+        routing_rule::{DeviceRoute, MAIN_PRIORITY, MAIN_TABLE, RoutingRule, table_of},
     },
+    routing::Routing,
+    underlay::UnderlayState,
+    uplinks::Uplinks,
 };
 
 /// The candidates for marks. They use none of the bits that kube-proxy, Calico, Cilium, Tailscale
@@ -186,7 +184,7 @@ mod tests {
     use overlay_ebpf::abi::MacAddr;
 
     use super::*;
-    use crate::dataplane::{objects::routing_rule::RouteHop, routing::Gateway, testing};
+    use crate::{objects::routing_rule::RouteHop, routing::Gateway, testing};
 
     fn marks(metrics: &[u32], tested_marks: &[(u32, u32)]) -> Vec<(u32, u32)> {
         let routing = Routing {

@@ -7,18 +7,16 @@ use std::{
 
 use ipnet::IpNet;
 use overlay_ebpf::abi::{self, MacAddr, Vni};
+use overlay_primitives::address::family::{self, Family};
 
 use super::{plan::Plan, return_paths};
 use crate::{
-    address::family::{self, Family},
-    dataplane::{
-        desired::{DataPlane, LocalEndpoint, Route},
-        endpoint_name::gateway_name,
-        objects::{AcceptedTraffic, GatewayTable, Objects},
-        routing::{Gateway, Routing},
-        step::to_mapped_bytes,
-        unreachable,
-    },
+    desired::{DataPlane, LocalEndpoint, Route},
+    endpoint_name::gateway_name,
+    objects::{AcceptedTraffic, GatewayTable, Objects},
+    routing::{Gateway, Routing},
+    step::to_mapped_bytes,
+    unreachable,
 };
 
 pub fn compile(plan: &Plan<'_>, objects: &mut Objects) {

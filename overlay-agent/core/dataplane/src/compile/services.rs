@@ -9,19 +9,16 @@ mod tests;
 use std::{collections::BTreeSet, net::IpAddr};
 
 use overlay_ebpf::abi::{self, NetworkFlags, SERVICE_MAC, Vni};
+use overlay_primitives::{diagnostic::ProblemCode, shared_map::SharedMap};
 
 use self::{
     inputs::Inputs,
     tables::{Limits, MAX_LIST_LEN, Tables},
 };
 use crate::{
-    dataplane::{
-        objects::MapEntries,
-        problem::{Problem, ProblemSubject},
-        routing::{Routing, service_table::addresses_of},
-    },
-    diagnostic::ProblemCode,
-    shared_map::SharedMap,
+    objects::MapEntries,
+    problem::{Problem, ProblemSubject},
+    routing::{Routing, service_table::addresses_of},
 };
 
 /// The maps grow as needed. These limits bound the memory that services can take.

@@ -6,16 +6,15 @@
 //! *upper device*: a macvlan on the host-side device, which receives every frame after shaping.
 //! `endpoint_tx` runs on the upper device, and the BPF maps refer to it.
 
+use overlay_primitives::diagnostic::ProblemCode;
+
 use super::plan::Plan;
 use crate::{
-    dataplane::{
-        desired::{DataPlane, LocalEndpoint},
-        endpoint_name::{host_device_name, upper_device_name},
-        objects::EndpointEntry,
-        problem::{Problem, ProblemSubject},
-        underlay::UnderlayState,
-    },
-    diagnostic::ProblemCode,
+    desired::{DataPlane, LocalEndpoint},
+    endpoint_name::{host_device_name, upper_device_name},
+    objects::EndpointEntry,
+    problem::{Problem, ProblemSubject},
+    underlay::UnderlayState,
 };
 
 /// Whether an endpoint's frames must pass an `ingress` qdisc before `endpoint_tx`, now or soon.

@@ -3,24 +3,22 @@
 use std::collections::BTreeSet;
 
 use overlay_ebpf::abi::{self, ConfigFlags, NetworkFlags, VtepRole, network::FLOOD_TARGETS_MAX};
+use overlay_primitives::address::subnet::RouteConflict;
 
 use super::*;
 use crate::{
-    address::subnet::RouteConflict,
-    dataplane::{
-        desired::{Direction, Route, UdpRoute, XdpMode},
-        endpoint_name::host_device_name,
-        guard::block_policy_key,
-        objects::{
-            AcceptedTraffic, Attachment, ChainFamily, DATAGRAM_DEVICE, EndpointEntry, ForeignChain,
-            HOP_DEVICE, Link, Neighbour, OwnedTable, PolicyAction, Program, REENTRY_DEVICE,
-            StateMode, XFRM_DEVICE,
-        },
-        problem::ProblemSubject,
-        testing::*,
-        underlay::XfrmConflict,
-        validate::ValidationError,
+    desired::{Direction, Route, UdpRoute, XdpMode},
+    endpoint_name::host_device_name,
+    guard::block_policy_key,
+    objects::{
+        AcceptedTraffic, Attachment, ChainFamily, DATAGRAM_DEVICE, EndpointEntry, ForeignChain,
+        HOP_DEVICE, Link, Neighbour, OwnedTable, PolicyAction, Program, REENTRY_DEVICE, StateMode,
+        XFRM_DEVICE,
     },
+    problem::ProblemSubject,
+    testing::*,
+    underlay::XfrmConflict,
+    validate::ValidationError,
 };
 
 fn compiled(desired: &DataPlane) -> Compiled {

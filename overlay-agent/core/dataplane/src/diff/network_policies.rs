@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use overlay_ebpf::abi::{AddressKey, EndpointKey, NetworkFlags};
 
 use super::Diff;
-use crate::dataplane::{
+use crate::{
     objects::{Change, ObjectTable as _},
     step::Step,
 };

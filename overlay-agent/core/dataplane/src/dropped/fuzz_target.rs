@@ -1,7 +1,7 @@
 //! The fuzz target for decoding dropped packets. The unit tests, the random-input tests and the
 //! fuzzer share it.
 
-use overlay_core::dataplane::dropped::{self, Flow};
+use overlay_dataplane::dropped::{self, Flow};
 use overlay_ebpf::abi::{Direction, DropReason, DroppedPacket, SNAP_LEN};
 
 /// The UDP port of VXLAN.

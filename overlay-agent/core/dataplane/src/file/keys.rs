@@ -6,10 +6,9 @@
 use std::fmt::{self, Write as _};
 
 use overlay_ebpf::abi::{Epoch, Lane, PeerIndex, Slot};
+use overlay_primitives::secret::KeyMaterial;
 use serde::{Deserialize, Deserializer, de};
 use zeroize::{Zeroize as _, Zeroizing};
-
-use crate::secret::KeyMaterial;
 
 /// The key of one SA from node `sender` to node `receiver`.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -19,16 +19,17 @@ pub use self::{
     schema::{File, MapSizes, SettingsSection, XdpMode},
     serialize::{DataPlaneAsFile, LazySeq},
 };
+use overlay_primitives::{
+    shared_map::{SharedMap, SharedSet},
+    text::parse_error,
+};
+
 use super::{
     desired::{
         DataPlane, DesiredNetwork, Direction, Keying, LocalEndpoint, LocalNode, Peer,
         RemoteEndpoint, Route, SecurityAssociation,
     },
     validate::{ValidationError, repeated_endpoint_error},
-};
-use crate::{
-    shared_map::{SharedMap, SharedSet},
-    text::parse_error,
 };
 
 /// Why a data-plane file cannot be parsed or converted to a [`DataPlane`].

@@ -4,13 +4,13 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use compact_str::CompactString;
 use overlay_ebpf::abi::Vni;
-use serde::ser::SerializeStruct;
-
-use super::schema::{File, IdentitySection, Mac, PolicyModeSection, PolicySection, VniNumber};
-use crate::policy::{
+use overlay_policy::{
     Identity, LabelSet, NetworkPolicy, PolicyId, PolicyPeer, PolicySet, PortMatch,
     identity::{is_hashed, stored_key, stored_value},
 };
+use serde::ser::SerializeStruct;
+
+use super::schema::{File, IdentitySection, Mac, PolicyModeSection, PolicySection, VniNumber};
 
 /// Writes the sections that are not empty, in the order of the fields of [`File`].
 pub(super) fn serialize<S: SerializeStruct>(set: &PolicySet, file: &mut S) -> Result<(), S::Error> {

@@ -9,15 +9,13 @@ use std::{
 
 use compact_str::CompactString;
 use overlay_ebpf::abi::{Epoch, MacAddr, MarkLayout, ParseMacAddrError, PeerIndex, Slot, Vni};
+use overlay_policy::{
+    LabelSelector, LabelSet, NamedPort, PolicyMode, PolicyRule, PolicySource,
+    identity::DEFAULT_NAMESPACE,
+};
 use serde::{Deserialize, Serialize, Serializer, ser::Error as _};
 
-use crate::{
-    dataplane::desired::{self, NetnsRef},
-    policy::{
-        LabelSelector, LabelSet, NamedPort, PolicyMode, PolicyRule, PolicySource,
-        identity::DEFAULT_NAMESPACE,
-    },
-};
+use crate::desired::{self, NetnsRef};
 
 /// The contents of a data-plane file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

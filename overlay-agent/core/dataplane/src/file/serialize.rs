@@ -9,7 +9,7 @@ use super::schema::{
     Destination, EndpointSection, Mac, MapSizes, Mark, Netns, NetworkSection, NodeIndex,
     NodeSection, PeerSection, Prefix, Route, SettingsSection, Transmit, VniNumber, XdpMode,
 };
-use crate::dataplane::desired::{self, DataPlane};
+use crate::desired::{self, DataPlane};
 
 /// Serializes a data plane like the equivalent [`super::File`], but converts one entry at a time,
 /// because there can be tens of thousands of entries.
@@ -195,7 +195,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::dataplane::{file::File, testing::any_data_plane};
+    use crate::{file::File, testing::any_data_plane};
 
     proptest! {
         #[test]

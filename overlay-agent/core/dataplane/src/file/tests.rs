@@ -2,16 +2,14 @@
 
 use std::sync::LazyLock;
 
+use overlay_policy::{
+    Identity, LabelSelector, LabelSet, NamedPort, PolicyId, PolicyMode, PolicyProtocol,
+    PolicySource,
+};
 use proptest::prelude::*;
 
 use super::*;
-use crate::{
-    dataplane::{testing, validate},
-    policy::{
-        Identity, LabelSelector, LabelSet, NamedPort, PolicyId, PolicyMode, PolicyProtocol,
-        PolicySource,
-    },
-};
+use crate::{testing, validate};
 
 fn example_text() -> String {
     crate::docs::read("examples/node-1.toml")
@@ -70,7 +68,7 @@ fn default_route_takes_family_from_next_hop() {
 
 #[test]
 fn netns_parses_as_name_pid_or_path() {
-    use crate::dataplane::desired::NetnsRef;
+    use crate::desired::NetnsRef;
     let parse = |text: &str| s::Netns::try_from(text.to_owned()).map(|netns| netns.0);
     assert_eq!(parse("web"), Ok(NetnsRef::Name("web".into())));
     assert_eq!(parse("pid:12"), Ok(NetnsRef::Pid(12)));

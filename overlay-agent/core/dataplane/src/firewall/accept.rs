@@ -5,7 +5,7 @@
 //! stop working.
 
 use super::{Condition, Rule, Verdict};
-use crate::dataplane::{
+use crate::{
     endpoint_name::GATEWAY_PREFIX,
     objects::{AcceptedTraffic, ESP_MARK, REENTRY_DEVICE},
 };

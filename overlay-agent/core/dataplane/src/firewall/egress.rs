@@ -7,9 +7,10 @@
 use std::{net::IpAddr, ops::RangeInclusive};
 
 use ipnet::IpNet;
+use overlay_primitives::address::family::Family;
 
 use super::{Condition, Rule, Table, UnlistedChain, Verdict, placement};
-use crate::{address::family::Family, dataplane::objects::AcceptedTraffic};
+use crate::objects::AcceptedTraffic;
 
 /// The kernel's limit on nested jumps (`NFT_JUMP_STACK_SIZE`).
 const MAX_DEPTH: usize = 16;

@@ -7,7 +7,7 @@
 
 use std::{collections::BTreeMap, net::IpAddr, ops::RangeInclusive};
 
-use crate::address::family::Family;
+use overlay_primitives::address::family::Family;
 
 pub mod accept;
 pub mod egress;

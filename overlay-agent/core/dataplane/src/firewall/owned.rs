@@ -5,7 +5,7 @@
 //! anywhere in the table.
 
 use super::{Condition, Rule, Table, Verdict};
-use crate::dataplane::objects::{AcceptedTraffic, ForeignChain, OwnedTable, REENTRY_DEVICE};
+use crate::objects::{AcceptedTraffic, ForeignChain, OwnedTable, REENTRY_DEVICE};
 
 /// The IP protocol number of ESP.
 const ESP: u8 = 50;

@@ -7,7 +7,7 @@
 //! | published ports | after all rules except a catch-all drop or reject, which it overrides like a default policy |
 
 use super::{Rule, Table, UnlistedChain, Verdict};
-use crate::dataplane::objects::AcceptedTraffic;
+use crate::objects::AcceptedTraffic;
 
 /// The chain that Docker reserves for the administrator's rules.
 const DOCKER_USER: &str = "DOCKER-USER";

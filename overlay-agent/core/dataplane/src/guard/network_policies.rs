@@ -7,7 +7,7 @@ use overlay_ebpf::abi::{
     AddressKey, EndpointKey, NetworkFlags, NetworkKey, PolicyRuleKey, PolicyTarget,
 };
 
-use crate::dataplane::{
+use crate::{
     objects::{Change, EndpointEntry, MapEntries},
     step::Step,
 };

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use super::{Change, Drift};
-use crate::dataplane::underlay::UnderlayState;
+use crate::underlay::UnderlayState;
 
 /// A BPF program attached to a network device.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

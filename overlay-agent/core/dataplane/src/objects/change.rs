@@ -5,7 +5,7 @@ use std::{
     fmt, ptr,
 };
 
-use crate::shared_map::{SharedMap, SharedSet};
+use overlay_primitives::shared_map::{SharedMap, SharedSet};
 
 /// A change to the kernel object with key `K`.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, fmt, net::IpAddr};
 use overlay_ebpf::abi::MacAddr;
 
 use super::{Change, Drift, reply_route::ReplyRoute};
-use crate::dataplane::{
+use crate::{
     chained::ChainedPlugins,
     desired::{NetnsRef, Route},
 };
@@ -26,7 +26,7 @@ pub struct EndpointLink {
     pub reply_routes: BTreeSet<ReplyRoute>,
     pub mtu: u32,
     pub chained: ChainedPlugins,
-    /// Whether the host side has an [upper device](crate::dataplane::compile::shaping), on which
+    /// Whether the host side has an [upper device](crate::compile::shaping), on which
     /// `endpoint_tx` runs.
     pub has_upper_device: bool,
     /// Whether the host has overwritten the hardening sysctls of the pair, as udev does on new

@@ -3,8 +3,9 @@
 
 use std::{collections::BTreeSet, fmt, net::IpAddr};
 
+use overlay_primitives::{shared_map::SharedSet, text::visible};
+
 use super::{Change, Drift, REENTRY_DEVICE};
-use crate::{shared_map::SharedSet, text::visible};
 
 /// The packet mark of ESP packets from peers. The table `inet overlay_esp` sets it, and so does
 /// `underlay_rx` for peers behind NAT.

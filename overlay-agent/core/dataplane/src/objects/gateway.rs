@@ -5,13 +5,11 @@ use std::{collections::BTreeSet, fmt};
 
 use ipnet::IpNet;
 use overlay_ebpf::abi::Vni;
+use overlay_primitives::address::family::Family;
 use serde::{Deserialize, Serialize};
 
 use super::{Change, Drift, return_paths::UplinkMark};
-use crate::{
-    address::family::Family,
-    dataplane::routing::{ClusterIpRules, Gateway},
-};
+use crate::routing::{ClusterIpRules, Gateway};
 
 /// The nftables table `inet overlay_gateway`, which filters the traffic through gateways and
 /// performs NAT.
@@ -60,7 +58,7 @@ pub struct UnreachableState {
     /// Whether the route is in the file from which the next boot restores it.
     pub is_stored: bool,
     /// The subnet of the overlay network through whose gateway the destination was routed. It is
-    /// set only for a [fallback route](crate::dataplane::unreachable).
+    /// set only for a [fallback route](crate::unreachable).
     pub via_subnet: Option<IpNet>,
 }
 

@@ -66,7 +66,7 @@ impl fmt::Display for Change<String, Link> {
 impl Objects {
     /// Applies the side effects of creating or deleting a device. For example, the `config` BPF map
     /// refers to devices by ifindex, so it becomes stale when one of them is recreated.
-    pub(in crate::dataplane) fn apply_link_side_effects(&mut self, change: &Change<String, Link>) {
+    pub(crate) fn apply_link_side_effects(&mut self, change: &Change<String, Link>) {
         let current = self.links.get(change.key());
         match change {
             Change::Set(name, _) => {
@@ -85,7 +85,7 @@ impl Objects {
     }
 
     /// Removes or invalidates the objects that depend on a deleted device.
-    pub(in crate::dataplane) fn remove_device_dependents(&mut self, device: &str) {
+    pub(crate) fn remove_device_dependents(&mut self, device: &str) {
         self.attachments.retain(|a| a.device != device);
         self.addresses.retain(|a| a.device != device);
         let neighbours = self

@@ -3,9 +3,10 @@
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
 use overlay_ebpf::abi::{self, SaDirection};
+use overlay_primitives::shared_map::SharedMap;
 
 use super::{Change, Drift, PolicyEntries, StaleRevision};
-use crate::{dataplane::step::from_mapped_bytes, shared_map::SharedMap};
+use crate::step::from_mapped_bytes;
 
 /// The entries of the BPF maps. Entries refer to devices by name, and the executor resolves the
 /// ifindex when it runs a step. The maps that grow with the cluster are [`SharedMap`]s.

@@ -12,8 +12,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use overlay_primitives::shared_map::{SharedMap, SharedSet};
+
 use super::desired::MapSizes;
-use crate::shared_map::{SharedMap, SharedSet};
 
 pub mod address;
 pub mod attachment;

@@ -3,7 +3,7 @@
 use std::{fmt, net::IpAddr};
 
 use super::{Change, Drift};
-use crate::dataplane::underlay::UnderlayState;
+use crate::underlay::UnderlayState;
 
 /// A neighbour entry that the kernel keeps resolved (`NTF_EXT_MANAGED`, Linux 5.16). On
 /// [`REENTRY_DEVICE`](super::REENTRY_DEVICE), the entry instead points back to the device itself.

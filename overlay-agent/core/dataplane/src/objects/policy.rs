@@ -3,9 +3,9 @@
 use std::{fmt, net::IpAddr};
 
 use overlay_ebpf::abi::Spi;
+use overlay_primitives::shared_map::SharedMap;
 
 use super::{Change, Drift};
-use crate::shared_map::SharedMap;
 
 /// The selector and mark that identify an XFRM policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 
 use overlay_ebpf::abi;
-
-use crate::shared_map::SharedMap;
+use overlay_primitives::shared_map::SharedMap;
 
 /// The compiled network policies. All tables are empty if no policy selects a local endpoint.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -6,9 +6,10 @@ use std::{iter, net::IpAddr};
 use overlay_ebpf::abi::{
     AddressKey, EndpointKey, PolicyClassKey, PolicyRule, PolicyRuleKey, PolicyTarget, PrefixKey,
 };
+use overlay_policy::PolicyDirection;
 
 use super::PolicyEntries;
-use crate::{dataplane::step::to_mapped_bytes, policy::PolicyDirection};
+use crate::step::to_mapped_bytes;
 
 impl PolicyEntries {
     /// Whether the rules of the local `endpoint` allow a new connection from or to `remote`. `port`

@@ -4,9 +4,9 @@
 use std::{fmt, net::IpAddr};
 
 use ipnet::IpNet;
+use overlay_primitives::address::family::Family;
 
 use super::{Change, Drift};
-use crate::address::family::Family;
 
 /// The number of the host's main routing table.
 pub const MAIN_TABLE: u32 = 254;

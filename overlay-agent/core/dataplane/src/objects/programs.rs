@@ -4,7 +4,7 @@
 use std::fmt;
 
 use super::Change;
-use crate::dataplane::desired::MapSizes;
+use crate::desired::MapSizes;
 
 impl fmt::Display for Change<(), MapSizes> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

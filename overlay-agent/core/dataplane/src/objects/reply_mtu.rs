@@ -9,12 +9,12 @@ use std::collections::BTreeMap;
 
 use ipnet::IpNet;
 use overlay_ebpf::packet::ip_protocol::{ICMP, ICMPV6};
+use overlay_primitives::address::family::Family;
 
 use super::{
     reply_route::{FALLBACK_PRIORITY, ReplyRoute},
     routing_rule::{MAIN_PRIORITY, RouteHop, RoutingRule, table_of},
 };
-use crate::address::family::Family;
 
 /// The priority of [`ReplyMtuRouting::rules`].
 pub const MTU_UPDATE_PRIORITY: u32 = FALLBACK_PRIORITY - 1;

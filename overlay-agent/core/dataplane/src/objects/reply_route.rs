@@ -7,12 +7,12 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use ipnet::IpNet;
 use overlay_ebpf::packet::ip_protocol::{ICMP, ICMPV6, TCP, UDP};
-
-use super::routing_rule::{MAIN_PRIORITY, MAIN_TABLE, RoutingRule, RulePorts};
-use crate::address::{
+use overlay_primitives::address::{
     family::{self, Family},
     port::Protocol,
 };
+
+use super::routing_rule::{MAIN_PRIORITY, MAIN_TABLE, RoutingRule, RulePorts};
 
 const INTERNAL_PRIORITY: u32 = 32_761;
 const PORT_PRIORITY: u32 = 32_762;

@@ -7,13 +7,13 @@ use std::{
 };
 
 use ipnet::IpNet;
+use overlay_primitives::address::family::Family;
 use serde::{Deserialize, Serialize};
 
 use super::{
     Change, Drift,
     routing_rule::{DeviceRoute, RoutingRule},
 };
-use crate::address::family::Family;
 
 /// The overlay's routing rules and routing tables on the host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 
 pub use super::policy_routing::MAIN_TABLE;
-use crate::address::family::Family;
+use overlay_primitives::address::family::Family;
 
 /// The priority of the kernel's rule for the main table.
 pub const MAIN_PRIORITY: u32 = 32_766;

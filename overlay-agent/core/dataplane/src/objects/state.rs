@@ -5,7 +5,7 @@ use std::{fmt, net::IpAddr};
 use overlay_ebpf::abi::Spi;
 
 use super::{Change, Drift};
-use crate::dataplane::desired::Keying;
+use crate::desired::Keying;
 
 /// The addresses and SPI by which the kernel looks up an XFRM state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

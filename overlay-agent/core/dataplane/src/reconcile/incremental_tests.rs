@@ -2,27 +2,25 @@
 
 use std::net::IpAddr;
 
+use overlay_cluster::id::NodeId;
 use overlay_ebpf::abi::MacAddr;
+use overlay_primitives::shared_map::VISITS;
 use proptest::{collection::vec, prelude::*};
 
 use super::*;
 use crate::{
-    cluster::id::NodeId,
-    dataplane::{
-        chained::Shaping,
-        desired::{Keying, NetnsRef, RemoteEndpoint},
-        endpoint_name::host_device_name,
-        objects::{AcceptedTraffic, ChainFamily, ForeignChain, Neighbour},
-        path::PathKind,
-        probes::InstalledPaths,
-        routing::{DesiredService, FloatingClaim},
-        testing::{
-            large::{EVENTS, LargeCluster},
-            *,
-        },
-        underlay::UnderlayRoute,
+    chained::Shaping,
+    desired::{Keying, NetnsRef, RemoteEndpoint},
+    endpoint_name::host_device_name,
+    objects::{AcceptedTraffic, ChainFamily, ForeignChain, Neighbour},
+    path::PathKind,
+    probes::InstalledPaths,
+    routing::{DesiredService, FloatingClaim},
+    testing::{
+        large::{EVENTS, LargeCluster},
+        *,
     },
-    shared_map::VISITS,
+    underlay::UnderlayRoute,
 };
 
 /// One change to the inputs of a pass. The numbers come from small ranges, so that changes often

@@ -9,7 +9,7 @@ use overlay_ebpf::abi::{
 use proptest::{collection, prelude::*};
 
 use super::*;
-use crate::dataplane::{
+use crate::{
     audit::CheckScope, compile::compile, drift, objects::EndpointEntry, step::to_mapped_bytes,
     testing::*,
 };
@@ -44,7 +44,7 @@ fn compiled(change: impl FnOnce(&mut DataPlane)) -> Objects {
         .unwrap()
         .objects;
     for state in objects.states.values_mut() {
-        state.keying = crate::dataplane::desired::Keying::Adopted;
+        state.keying = crate::desired::Keying::Adopted;
     }
     objects
 }
@@ -142,8 +142,7 @@ fn is_enforced(maps: &MapEntries, key: &EndpointKey) -> bool {
 
 /// Whether any map entry lets frames reach or leave the local endpoint.
 fn is_open(maps: &MapEntries, key: &EndpointKey) -> bool {
-    let device =
-        crate::dataplane::endpoint_name::host_device_name(vni(key.vni), abi::MacAddr(key.mac));
+    let device = crate::endpoint_name::host_device_name(vni(key.vni), abi::MacAddr(key.mac));
     let is_own = |entry: &EndpointEntry| matches!(entry, EndpointEntry::Local { device: it } if **it == device);
     maps.local_ports.contains_key(&device)
         || maps.endpoints.get(key).is_some_and(is_own)

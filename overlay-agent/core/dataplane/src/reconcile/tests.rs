@@ -4,7 +4,7 @@ use overlay_ebpf::abi::{self, NetworkFlags};
 use proptest::prelude::*;
 
 use super::*;
-use crate::dataplane::{
+use crate::{
     compile::compile,
     desired::{Direction, Keying},
     objects::{GRO_DEVICE, Program, SHARED_GRO_DEVICE, StateMode},
@@ -195,7 +195,7 @@ fn block_policy_audit_program_and_sas_are_installed_before_peers_open() {
     let open = position(&kernel, opens_peer);
     let block = position(
         &kernel,
-        |step| matches!(step, Step::Policy(Change::Set(_, policy)) if policy.action == crate::dataplane::objects::PolicyAction::Block),
+        |step| matches!(step, Step::Policy(Change::Set(_, policy)) if policy.action == crate::objects::PolicyAction::Block),
     );
     let audit = position(
         &kernel,
@@ -495,7 +495,7 @@ fn peer_is_closed_before_missing_block_policy_is_reinstalled() {
     kernel
         .objects
         .policies
-        .retain(|_, policy| policy.action != crate::dataplane::objects::PolicyAction::Block);
+        .retain(|_, policy| policy.action != crate::objects::PolicyAction::Block);
     let report = apply(&mut kernel, &example());
     assert!(report.is_complete());
     assert!(matches!(
@@ -684,8 +684,8 @@ fn successful_pass_does_not_apply_forwarding_entries_to_a_second_copy() {
         problems: Vec::new(),
     };
     let (mut planner, mut report) = (Planner::default(), ReconcileReport::default());
-    let before = crate::shared_map::VISITS.get();
+    let before = overlay_primitives::shared_map::VISITS.get();
     expect_ready(planner.execute(&mut kernel, &mut current, plan, &mut report, &mut || false));
-    assert!(crate::shared_map::VISITS.get() - before < 100);
+    assert!(overlay_primitives::shared_map::VISITS.get() - before < 100);
     assert_eq!((report.done.len(), current), (500, desired));
 }

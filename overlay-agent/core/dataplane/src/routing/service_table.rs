@@ -6,11 +6,11 @@ use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 
 use compact_str::CompactString;
 use overlay_ebpf::abi::Vni;
+use overlay_primitives::shared_map::{SharedMap, SharedSet};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use self::backend_index::{BackendIndex, Pair};
 use super::DesiredService;
-use crate::shared_map::{SharedMap, SharedSet};
 
 /// The network and the name of a service.
 pub type ServiceId = (Vni, CompactString);

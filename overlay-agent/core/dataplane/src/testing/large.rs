@@ -3,20 +3,18 @@
 use std::{convert::Infallible, net::Ipv4Addr};
 
 use overlay_ebpf::abi::MacAddr;
+use overlay_primitives::shared_map::SharedSet;
 
 use super::{example, expect_ready, index, local, peer, sa, underlay_state, vni};
 use crate::{
-    dataplane::{
-        desired::{DataPlane, Direction, NetnsRef, Peer, RemoteEndpoint},
-        key_id::KeyId,
-        objects::Objects,
-        path::PathKind,
-        reconcile::{Kernel, KernelSnapshot, Planner, apply_incremental},
-        routing::DesiredService,
-        step::Step,
-        underlay::UnderlayState,
-    },
-    shared_map::SharedSet,
+    desired::{DataPlane, Direction, NetnsRef, Peer, RemoteEndpoint},
+    key_id::KeyId,
+    objects::Objects,
+    path::PathKind,
+    reconcile::{Kernel, KernelSnapshot, Planner, apply_incremental},
+    routing::DesiredService,
+    step::Step,
+    underlay::UnderlayState,
 };
 
 /// The encrypted network of [`example`], which has all endpoints.

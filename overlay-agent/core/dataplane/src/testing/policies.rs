@@ -1,6 +1,6 @@
 //! Sample network policies and identities, which often select each other.
 
-use crate::policy::{
+use overlay_policy::{
     Identity, IpBlock, LabelSelector, NetworkPolicy, PolicyId, PolicyPeer, PolicyPort,
     PolicyProtocol, PolicyRule, PolicySource, PortMatch,
 };

@@ -7,18 +7,16 @@ use std::{
 };
 
 use overlay_ebpf::abi::{EndpointKey, MacAddr, Vni};
+use overlay_policy::{
+    Identity, IpBlock, LabelSelector, LabelSet, NamedPort, NetworkPolicy, PolicyId, PolicyPeer,
+    PolicyPort, PolicyProtocol, PolicyRule, PolicySource, PortMatch,
+};
 
 use super::{example, index, local, vni};
 use crate::{
-    dataplane::{
-        cluster_ips::{DelegatedPort, DelegationReason, ServiceDetails},
-        desired::{DataPlane, LocalEndpoint, NetnsRef, RemoteEndpoint},
-        routing::{ClusterIpRules, DesiredService, KubernetesState},
-    },
-    policy::{
-        Identity, IpBlock, LabelSelector, LabelSet, NamedPort, NetworkPolicy, PolicyId, PolicyPeer,
-        PolicyPort, PolicyProtocol, PolicyRule, PolicySource, PortMatch,
-    },
+    cluster_ips::{DelegatedPort, DelegationReason, ServiceDetails},
+    desired::{DataPlane, LocalEndpoint, NetnsRef, RemoteEndpoint},
+    routing::{ClusterIpRules, DesiredService, KubernetesState},
 };
 
 /// The unencrypted network of [`example`].

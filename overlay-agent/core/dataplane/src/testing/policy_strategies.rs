@@ -6,6 +6,12 @@ use std::{
     sync::Arc,
 };
 
+use overlay_cluster::id::NodeId;
+use overlay_policy::{
+    Identity, LabelSelector, LabelSet, NamedPort, NetworkPolicy, Operator, PolicyId, PolicyMode,
+    PolicyPeer, PolicyPort, PolicyProtocol, PolicyRule, PortMatch, Requirement,
+    identity::NAMESPACE_NAME_LABEL,
+};
 use proptest::{
     collection::{btree_map, btree_set, vec},
     option,
@@ -17,15 +23,7 @@ use super::{
     policy_cluster::{NETWORK, Pod, block, delegate, policy_id},
     vni,
 };
-use crate::{
-    cluster::id::NodeId,
-    dataplane::{desired::DataPlane, routing::FloatingClaim},
-    policy::{
-        Identity, LabelSelector, LabelSet, NamedPort, NetworkPolicy, Operator, PolicyId,
-        PolicyMode, PolicyPeer, PolicyPort, PolicyProtocol, PolicyRule, PortMatch, Requirement,
-        identity::NAMESPACE_NAME_LABEL,
-    },
-};
+use crate::{desired::DataPlane, routing::FloatingClaim};
 
 /// The number of endpoints. See [`pod`].
 pub const PODS: u32 = 9;

@@ -2,15 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use overlay_policy::PolicyMode;
 use proptest::prelude::*;
 
 use super::{example, identity, index, key, local, network, peer, policy, remote, route, vni};
 use crate::{
-    dataplane::{
-        desired::{DataPlane, Keying, NetnsRef, Peer},
-        path::PathKind,
-    },
-    policy::PolicyMode,
+    desired::{DataPlane, Keying, NetnsRef, Peer},
+    path::PathKind,
 };
 
 prop_compose! {

@@ -8,7 +8,7 @@ use super::{
     AnyEndpoint, check_keys, check_local_endpoints, check_local_networks, check_peers,
     check_remote_endpoint,
 };
-use crate::dataplane::desired::{DataPlane, LocalEndpoint, RemoteEndpoint};
+use crate::desired::{DataPlane, LocalEndpoint, RemoteEndpoint};
 
 /// An address that at most one node or endpoint may have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -3,13 +3,14 @@
 //! A runtime passes all of a container's ports to each of its networks, in any order. The first
 //! endpoint that can publish a port does so, and passes the port on when it is detached.
 
-use super::{EndpointRequest, LocalEndpoints};
-use crate::{
-    address::{family::Family, port::PublishedPort},
-    dataplane::desired::{ContainerPorts, LocalEndpoint},
+use overlay_cluster::{
     network::{connectivity::ConnectivityOptions, networks::ClusterNetwork},
     replicated::view::ClusterView,
 };
+use overlay_dataplane::desired::{ContainerPorts, LocalEndpoint};
+use overlay_primitives::address::{family::Family, port::PublishedPort};
+
+use super::{EndpointRequest, LocalEndpoints};
 
 fn can_publish(network: &ClusterNetwork, port: &PublishedPort) -> bool {
     let has_subnet = |address| network.subnets.contains_key(&Family::from_address(address));

@@ -2,22 +2,24 @@
 //! this node's other endpoints.
 
 use ipnet::IpNet;
-
-use super::{EndpointRequest, LocalEndpoints};
-use crate::{
-    address::{
-        family::{Family, nets_overlap},
-        port::{MAX_PORTS, PublishedPort},
-    },
-    diagnostic::REMEDY,
-    endpoint::owned,
+use overlay_cluster::{
     network::{connectivity::ConnectivityOptions, networks::ClusterNetwork},
     replicated::{
         row_error::{MAX_OWNED_SUBNETS, OwnedSubnetError},
         view::ClusterView,
     },
-    service::index::ServiceIndex,
 };
+use overlay_primitives::{
+    address::{
+        family::{Family, nets_overlap},
+        port::{MAX_PORTS, PublishedPort},
+    },
+    diagnostic::REMEDY,
+};
+use overlay_service::index::ServiceIndex;
+
+use super::{EndpointRequest, LocalEndpoints};
+use crate::owned;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ExposureError {

@@ -4,19 +4,21 @@
 use std::{net::IpAddr, time::Duration};
 
 use ipnet::IpNet;
-use overlay_ebpf::abi::Vni;
-
-use super::LocalEndpoints;
-use crate::{
-    address::family::{Family, bounds},
-    cluster::member::Availability,
+use overlay_cluster::{
+    member::Availability,
     network::blocks::{AddressReleaseRequest, block_size},
     replicated::{
         command::{Command, CommandOutcome},
         view::ClusterView,
     },
+};
+use overlay_ebpf::abi::Vni;
+use overlay_primitives::{
+    address::family::{Family, bounds},
     time::Instant,
 };
+
+use super::LocalEndpoints;
 
 /// The time within which every running node learns that an endpoint was removed. After this delay,
 /// the endpoint's address may be yielded to another node.
@@ -159,11 +161,10 @@ fn has_ample_free_addresses(view: &ClusterView, vni: Vni, family: Family) -> boo
 
 #[cfg(test)]
 mod tests {
+    use overlay_cluster::testing::{BLUE, id, ip, vni};
+
     use super::*;
-    use crate::{
-        endpoint::attach::{EndpointRequest, tests::request},
-        node::plan::testing::{BLUE, id, ip, vni},
-    };
+    use crate::attach::{EndpointRequest, tests::request};
 
     fn at(seconds: u64) -> Instant {
         Instant::from_start(Duration::from_secs(seconds))
@@ -171,7 +172,7 @@ mod tests {
 
     /// Returns the view of node 1 in a cluster with five nodes and one network.
     fn view() -> ClusterView {
-        let mut view = crate::node::plan::testing::view();
+        let mut view = overlay_cluster::testing::view();
         view.networks.retain(|network, _| *network == vni(BLUE));
         view
     }

@@ -6,16 +6,14 @@
 
 use std::net::IpAddr;
 
-use overlay_ebpf::abi::Vni;
-
-use super::{ADDRESS_QUARANTINE, EndpointError, LocalEndpoints, to_endpoint_error};
-use crate::{
-    address::family::Family,
-    diagnostic::REMEDY,
+use overlay_cluster::{
     network::{networks::ClusterNetwork, pool::AddressPool},
     replicated::view::ClusterView,
-    time::Instant,
 };
+use overlay_ebpf::abi::Vni;
+use overlay_primitives::{address::family::Family, diagnostic::REMEDY, time::Instant};
+
+use super::{ADDRESS_QUARANTINE, EndpointError, LocalEndpoints, to_endpoint_error};
 
 /// An address that is excluded from automatic allocation on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -167,8 +165,9 @@ fn network_by_name<'a>(view: &'a ClusterView, name: &str) -> Option<&'a ClusterN
 mod tests {
     use std::time::Duration;
 
+    use overlay_cluster::testing::{BLUE, view, vni};
+
     use super::*;
-    use crate::node::plan::testing::{BLUE, view, vni};
 
     const NOW: Instant = Instant::from_start(Duration::from_secs(1));
 

@@ -1,16 +1,19 @@
 //! Validates floating addresses on the leader. Like a service's address, a floating address is never
 //! leased to a node.
 
-use crate::{
-    cluster::{gossip::record::is_dns_label, names::sanitize_for_error, rows::log::RowWrite},
-    endpoint::aliases::is_valid_alias,
+use overlay_cluster::{
+    names::sanitize_for_error,
     network::floating::{ClusterFloating, FloatingAttributes, floating_by_address},
     replicated::{
         row_error::{FloatingError, RowWriteError, ServiceError},
         state::ClusterState,
     },
-    service::{admission, index::ServiceIndex},
+    rows::log::RowWrite,
 };
+use overlay_gossip::record::is_dns_label;
+use overlay_service::{admission, index::ServiceIndex};
+
+use crate::aliases::is_valid_alias;
 
 /// The first release whose nodes deliver packets to a floating address, and whose managers keep it
 /// out of the address blocks.

@@ -11,17 +11,14 @@ use std::{
     net::IpAddr,
 };
 
+use overlay_cluster::{
+    id::NodeId,
+    network::floating::{ClusterFloating, FloatingAttributes, all_floating},
+    rows::{NodeRow, NodeRowValue, RowFields, RowKey, RowSubject, RowValue, log::Rows},
+};
+use overlay_dataplane::routing::FloatingClaim;
 use overlay_ebpf::abi::{MacAddr, Vni};
 use serde::{Deserialize, Serialize};
-
-use crate::{
-    cluster::{
-        id::NodeId,
-        rows::{NodeRow, NodeRowValue, RowFields, RowKey, RowSubject, RowValue, log::Rows},
-    },
-    dataplane::routing::FloatingClaim,
-    network::floating::{ClusterFloating, FloatingAttributes, all_floating},
-};
 
 /// The value of a claim's row. The row's subject is the endpoint, and its name is the address.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -182,13 +179,13 @@ impl FloatingClaims {
 
 #[cfg(test)]
 mod tests {
+    use overlay_cluster::{
+        rows::log,
+        testing::{BLUE, id, vni},
+    };
     use proptest::prelude::*;
 
     use super::*;
-    use crate::{
-        cluster::rows::log,
-        node::plan::testing::{BLUE, id, vni},
-    };
 
     const ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 9, 100));
 

@@ -1,17 +1,15 @@
 use std::net::IpAddr;
 
 use ed25519_dalek::SigningKey;
+use overlay_cluster::{
+    id::Generation,
+    testing::{CLUSTER, id, vni},
+};
+use overlay_gossip::record::{Record, RecordBody, RecordContent, RecordVersion, SignedRecord};
+use overlay_policy::LabelSet;
 use proptest::{collection::vec, prelude::*};
 
 use super::*;
-use crate::{
-    cluster::{
-        gossip::record::{Record, RecordBody, RecordContent, RecordVersion, SignedRecord},
-        id::Generation,
-    },
-    node::plan::testing::{CLUSTER, id, vni},
-    policy::LabelSet,
-};
 
 fn endpoint() -> EndpointRecord {
     EndpointRecord {

@@ -1,14 +1,12 @@
 //! The messages of an anti-entropy exchange. Each is encoded as a version byte followed by
 //! postcard.
 
+use overlay_cluster::id::NodeId;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-use crate::cluster::{
-    gossip::{
-        record::{MAX_RECORD_LEN, RecordVersion, SignedRecord, StoredRecord},
-        store::BUCKETS,
-    },
-    id::NodeId,
+use crate::{
+    record::{MAX_RECORD_LEN, RecordVersion, SignedRecord, StoredRecord},
+    store::BUCKETS,
 };
 
 /// Maximum length of a sync message, in bytes.

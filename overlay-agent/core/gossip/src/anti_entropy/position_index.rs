@@ -2,10 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::cluster::{
-    gossip::{record::StoredRecord, store::RecordStore},
-    id::NodeId,
-};
+use overlay_cluster::id::NodeId;
+
+use crate::{record::StoredRecord, store::RecordStore};
 
 /// Caches each owner's records, sorted by sync position, while one message is processed. A message
 /// may refer to an owner many times, and the cache ensures that the owner's records are sorted only

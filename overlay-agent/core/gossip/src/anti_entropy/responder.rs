@@ -2,18 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use overlay_cluster::id::NodeId;
+
 use super::message::{
     BATCH_BYTES, Listing, ListingEntry, MAX_DOWN_NODES, MAX_LISTED_RECORDS, SyncError, SyncRequest,
     SyncResponse, decode, decode_records, encode, is_ascending,
 };
 use super::position_index::PositionIndex;
-use crate::cluster::{
-    gossip::{
-        member_keys::MemberKeyLookup,
-        record::{RecordKey, SignedRecord, StoredRecord},
-        store::RecordStore,
-    },
-    id::NodeId,
+use crate::{
+    member_keys::MemberKeyLookup,
+    record::{RecordKey, SignedRecord, StoredRecord},
+    store::RecordStore,
 };
 
 /// A decoded sync request. The caller must apply its records before calling

@@ -3,16 +3,14 @@
 use std::collections::BTreeMap;
 
 use ed25519_dalek::{SigningKey, VerifyingKey};
+use overlay_cluster::id::{ClusterId, Generation, NodeId};
 use overlay_ebpf::abi::{MacAddr, Vni};
 use proptest::prelude::*;
 
 use super::*;
-use crate::cluster::{
-    gossip::{
-        record::{EndpointRecord, Record, RecordBody, RecordContent, RecordVersion, SignedRecord},
-        store::RecordStore,
-    },
-    id::{ClusterId, Generation, NodeId},
+use crate::{
+    record::{EndpointRecord, Record, RecordBody, RecordContent, RecordVersion, SignedRecord},
+    store::RecordStore,
 };
 
 const CLUSTER: ClusterId = ClusterId::from_bytes([7; 16]);
@@ -20,7 +18,7 @@ const CLUSTER: ClusterId = ClusterId::from_bytes([7; 16]);
 type Members = BTreeMap<NodeId, VerifyingKey>;
 
 fn signing_key(n: u8) -> SigningKey {
-    crate::node::plan::testing::signing_key(n)
+    overlay_cluster::testing::signing_key(n)
 }
 
 fn id(n: u8) -> NodeId {

@@ -6,13 +6,12 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
+use overlay_cluster::id::NodeId;
+use overlay_primitives::time::Instant;
 use rand::seq::IteratorRandom as _;
 
 use super::Gossip;
-use crate::{
-    cluster::{gossip::member_keys::MemberKeyLookup, id::NodeId},
-    time::Instant,
-};
+use crate::member_keys::MemberKeyLookup;
 
 /// Time without a response after which the next member is tried. The earlier attempt continues,
 /// because a connection to a lost host takes seconds to fail.

@@ -25,6 +25,8 @@ use std::{
 };
 
 use ed25519_dalek::SigningKey;
+use overlay_cluster::id::{ClusterId, EpochName, Generation, NodeId};
+use overlay_primitives::{secret::Secret, time::Instant};
 use rand::{SeedableRng as _, rngs::StdRng};
 
 use super::{
@@ -34,11 +36,6 @@ use super::{
     membership::{self, GossipIdentity, GossipMembership, LivenessHint, MembershipEffects},
     record::{RecordKey, SignedRecord},
     store::{RecordStore, RecordStoreError},
-};
-use crate::{
-    cluster::id::{ClusterId, EpochName, Generation, NodeId},
-    secret::Secret,
-    time::Instant,
 };
 
 /// An action that the caller of [`Gossip`] must perform.

@@ -1,9 +1,10 @@
 //! Selects the peer for the next anti-entropy exchange.
 
+use overlay_cluster::id::NodeId;
 use rand::{RngExt as _, seq::IteratorRandom as _};
 
 use super::Gossip;
-use crate::cluster::{gossip::member_keys::MemberKeyLookup, id::NodeId};
+use crate::member_keys::MemberKeyLookup;
 
 /// On average, one in this many exchanges is with a manager. This prevents the cluster from
 /// splitting into groups that never sync with each other.

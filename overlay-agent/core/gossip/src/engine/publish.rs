@@ -2,23 +2,18 @@
 
 use std::time::Duration;
 
+use overlay_cluster::id::{EpochName, Generation};
+use overlay_primitives::{secret::Secret, time::Instant};
+
 use super::{Gossip, GossipAction, RecordOutcome};
 use crate::{
-    cluster::{
-        gossip::{
-            envelope::{BootNonce, EnvelopeSealer},
-            member_keys::MemberKeyLookup,
-            membership::MAX_BROADCASTS,
-            record::{
-                Record, RecordBody, RecordContent, RecordError, RecordKey, RecordVersion,
-                SignedRecord,
-            },
-            store::{MAX_RECORDS_PER_OWNER, RecordStoreError},
-        },
-        id::{EpochName, Generation},
+    envelope::{BootNonce, EnvelopeSealer},
+    member_keys::MemberKeyLookup,
+    membership::MAX_BROADCASTS,
+    record::{
+        Record, RecordBody, RecordContent, RecordError, RecordKey, RecordVersion, SignedRecord,
     },
-    secret::Secret,
-    time::Instant,
+    store::{MAX_RECORDS_PER_OWNER, RecordStoreError},
 };
 
 /// Time allowed for rewritten records to propagate before a floor record invalidates their old

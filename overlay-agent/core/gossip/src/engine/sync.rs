@@ -1,19 +1,16 @@
 //! Connects anti-entropy exchanges to the [`Gossip`] state machine, both as initiator and as
 //! responder.
 
+use overlay_cluster::id::NodeId;
+use overlay_primitives::time::Instant;
+
 use super::{Gossip, GossipAction, RecordOutcome};
 use crate::{
-    cluster::{
-        gossip::{
-            anti_entropy::{self, SyncError, SyncInitiator},
-            limits::{SYNC_REQUEST_RATE, TokenBucket},
-            member_keys::MemberKeyLookup,
-            membership::MAX_BROADCASTS,
-            record::SignedRecord,
-        },
-        id::NodeId,
-    },
-    time::Instant,
+    anti_entropy::{self, SyncError, SyncInitiator},
+    limits::{SYNC_REQUEST_RATE, TokenBucket},
+    member_keys::MemberKeyLookup,
+    membership::MAX_BROADCASTS,
+    record::SignedRecord,
 };
 
 /// Number of invalid signatures after which the remaining records of a message are skipped.

@@ -7,22 +7,18 @@ use overlay_ebpf::abi::{MacAddr, Vni};
 
 use super::*;
 use crate::{
-    cluster::gossip::{
-        anti_entropy::SyncError,
-        envelope::EnvelopeHeader,
-        limits::{PER_SOURCE_RATE, SYNC_REQUEST_RATE},
-        record::{EndpointRecord, NodeRecord, RecordBody},
-        store::MAX_RECORDS_PER_OWNER,
-    },
-    endpoint::identity_row,
-    policy::Identity,
+    anti_entropy::SyncError,
+    envelope::EnvelopeHeader,
+    limits::{PER_SOURCE_RATE, SYNC_REQUEST_RATE},
+    record::{EndpointRecord, NodeRecord, RecordBody},
+    store::MAX_RECORDS_PER_OWNER,
 };
 
 const CLUSTER: ClusterId = ClusterId::from_bytes([7; 16]);
 type Members = Arc<BTreeMap<NodeId, VerifyingKey>>;
 
 fn key(n: u8) -> SigningKey {
-    crate::node::plan::testing::signing_key(n)
+    overlay_cluster::testing::signing_key(n)
 }
 
 fn id(n: u8) -> NodeId {
@@ -173,10 +169,9 @@ fn records_that_each_fill_a_datagram_arrive_within_half_a_second() {
     let RecordBody::Endpoint(record) = endpoint(1) else {
         unreachable!("the body is an endpoint");
     };
-    let identity = Identity::from_labels((0..60).map(|n| (format!("{n:0100}"), "v".repeat(63))));
-    let rows = identity_row::to_rows(&identity, &record).expect("rows");
-    assert_eq!(rows.len(), 12);
-    let bodies = Vec::from_iter(rows.into_iter().map(RecordBody::Row));
+    // The largest identity of an endpoint has twelve rows of this length.
+    let row = |n: u8| crate::testing::row(record.mac, &n.to_string(), "v".repeat(900));
+    let bodies = Vec::from_iter((0..12).map(row).map(RecordBody::Row));
     for body in &bodies {
         one.publish(at(20), body.clone()).expect("valid");
     }

@@ -3,20 +3,16 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
+use overlay_cluster::id::NodeId;
+use overlay_primitives::time::Instant;
 use rand::RngExt as _;
 
 use super::{Gossip, GossipAction};
 use crate::{
-    cluster::{
-        gossip::{
-            envelope::BootNonce,
-            member_keys::MemberKeyLookup,
-            membership::MAX_BROADCASTS,
-            record::{RecordContent, RecordVersion},
-        },
-        id::NodeId,
-    },
-    time::Instant,
+    envelope::BootNonce,
+    member_keys::MemberKeyLookup,
+    membership::MAX_BROADCASTS,
+    record::{RecordContent, RecordVersion},
 };
 
 /// How long changed records are collected, so that they can be sent in one batch.

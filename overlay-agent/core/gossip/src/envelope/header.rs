@@ -3,9 +3,8 @@
 use std::fmt;
 
 use data_encoding::HEXLOWER;
+use overlay_cluster::id::{EpochName, NodeId};
 use serde::{Deserialize, Serialize};
-
-use crate::cluster::id::{EpochName, NodeId};
 
 pub const HEADER_LEN: usize = 49;
 

@@ -33,10 +33,10 @@ pub use seal::{EnvelopeSealError, EnvelopeSealer};
 
 use aes_gcm::{Aes256Gcm, KeyInit as _};
 use hkdf::Hkdf;
+use overlay_cluster::id::NodeId;
+use overlay_primitives::secret::Secret;
 use sha2::Sha256;
 use zeroize::Zeroizing;
-
-use crate::{cluster::id::NodeId, secret::Secret};
 
 /// Maximum length of a datagram in bytes, including header and tag. With the IPv6 and UDP headers,
 /// the packet fits the minimum IPv6 MTU of 1280 bytes (RFC 8200 section 5).

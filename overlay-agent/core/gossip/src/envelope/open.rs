@@ -11,13 +11,11 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use aes_gcm::aead::{Aead as _, Payload};
+use overlay_cluster::id::{EpochName, NodeId};
+use overlay_primitives::secret::Secret;
 
 use super::{
     BootNonce, EnvelopeHeader, EpochId, HeaderError, ReplayWindow, cipher, datagram_key, nonce,
-};
-use crate::{
-    cluster::id::{EpochName, NodeId},
-    secret::Secret,
 };
 
 /// Maximum number of epochs that are accepted simultaneously: the staged epoch, the active epoch,

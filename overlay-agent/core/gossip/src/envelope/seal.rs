@@ -2,14 +2,12 @@
 //! datagrams until the agent exits.
 
 use aes_gcm::aead::{Aead as _, Payload};
+use overlay_cluster::id::{EpochName, NodeId};
+use overlay_primitives::secret::Secret;
 
 use super::{
     BootNonce, EnvelopeHeader, EpochId, MAX_DATAGRAM_LEN, MAX_PAYLOAD_LEN, cipher, datagram_key,
     nonce,
-};
-use crate::{
-    cluster::id::{EpochName, NodeId},
-    secret::Secret,
 };
 
 /// An error from encrypting a gossip datagram.

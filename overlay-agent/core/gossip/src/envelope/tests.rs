@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use data_encoding::HEXLOWER;
+use overlay_cluster::id::EpochName;
 use proptest::prelude::*;
 
 use super::*;
-use crate::cluster::id::EpochName;
 
 struct TestSenders(BTreeMap<NodeId, BootNonce>);
 

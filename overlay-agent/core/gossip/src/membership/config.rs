@@ -8,7 +8,7 @@ use std::{
 
 use foca::{Config, PeriodicParams};
 
-use crate::cluster::gossip::envelope::MAX_PAYLOAD_LEN;
+use crate::envelope::MAX_PAYLOAD_LEN;
 
 const ONE: NonZeroUsize = NonZeroUsize::MIN;
 
@@ -22,7 +22,7 @@ const ONE: NonZeroUsize = NonZeroUsize::MIN;
 ///   10⁻⁴.
 /// - The suspicion timeout is long enough for a suspected node's refutation to reach every node.
 /// - Nodes that are down are probed occasionally, so that a healed partition is detected. They
-///   never expire, because the [member list](crate::cluster::member_list) determines membership.
+///   never expire, because the [member list](overlay_cluster::member_list) determines membership.
 pub fn config(nodes: usize) -> Config {
     let magnitude = (nodes.max(9) as f64 + 1.0).log10();
     let transmissions = (9.0 + (nodes.max(2) as f64).ln()).ceil() as u8;

@@ -9,19 +9,15 @@ use foca::{
     BroadcastHandler, Foca, Identity as _, Invalidates, Member, Message as Kind, Notification,
     Runtime, Timer,
 };
+use overlay_cluster::id::{Generation, NodeId};
+use overlay_primitives::time::Instant;
 use rand::{SeedableRng as _, rngs::StdRng};
 
 use super::{GossipIdentity, Message, config, wire::FocaCodec};
 use crate::{
-    cluster::{
-        gossip::{
-            envelope::MAX_PAYLOAD_LEN,
-            limits::{HINT_RATE, TokenBucket},
-            record::{RecordError, RecordKey, RecordVersion, SignedRecord},
-        },
-        id::{Generation, NodeId},
-    },
-    time::Instant,
+    envelope::MAX_PAYLOAD_LEN,
+    limits::{HINT_RATE, TokenBucket},
+    record::{RecordError, RecordKey, RecordVersion, SignedRecord},
 };
 
 /// Maximum number of records in the broadcast queue. A further record evicts the oldest one, which

@@ -12,8 +12,7 @@
 
 use bytes::{Buf, BufMut};
 use foca::{Codec, Header, Incarnation, Member, Message as Kind, State};
-
-use crate::cluster::id::{Generation, NodeId};
+use overlay_cluster::id::{Generation, NodeId};
 
 /// The SWIM identity of a node during one run of its agent. foca treats each identity as a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -6,17 +6,17 @@ use std::{
 };
 
 use compact_str::CompactString;
-use overlay_ebpf::abi::{Lane, MacAddr, Vni};
-use serde::{Deserialize, Serialize};
-use sha2::{Digest as _, Sha256};
-
-use super::Addresses;
-use crate::cluster::{
+use overlay_cluster::{
     ephemeral::EphemeralRecord,
-    gossip::envelope::BootNonce,
     id::{EpochName, Generation, NodeId},
     rows::NodeRow,
 };
+use overlay_ebpf::abi::{Lane, MacAddr, Vni};
+use overlay_primitives::address::list::Addresses;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
+
+use crate::envelope::BootNonce;
 
 /// Maximum number of IP addresses in one record.
 pub const MAX_ADDRESSES: usize = 8;
@@ -102,7 +102,7 @@ pub enum RecordKey {
     },
     Floor,
     /// A row, identified by the hash of its key
-    /// ([`RowKey::hash`](crate::cluster::rows::RowKey::hash)).
+    /// ([`RowKey::hash`](overlay_cluster::rows::RowKey::hash)).
     Row([u8; 16]),
 }
 
@@ -157,7 +157,7 @@ pub enum RecordContent {
     /// A tombstone, which marks the record with this key as deleted.
     Deleted(RecordKey),
     /// Invalidates all of the owner's records whose version is lower than the given one. A floor
-    /// allows tombstones to be discarded, see [`crate::cluster::gossip::store`].
+    /// allows tombstones to be discarded, see [`crate::store`].
     Floor(RecordVersion),
 }
 

@@ -12,18 +12,17 @@
 //! record from one cluster is invalid in another. Non-canonical encodings are rejected, which
 //! guarantees that equal records have equal hashes.
 
-mod addresses;
 mod body;
 mod dictionary;
 mod packed;
 mod signed;
 
-pub use addresses::Addresses;
 pub use body::{
     EndpointRecord, MAX_ADDRESSES, MAX_NAME_LEN, MAX_SOFTWARE_LEN, NodeRecord, Record, RecordBody,
     RecordContent, RecordKey, RecordValidationError, RecordVersion, is_dns_label,
 };
 use dictionary::Dictionary;
+pub use overlay_primitives::address::list::Addresses;
 pub(super) use packed::PackedRecords;
 pub use packed::StoredRecord;
 pub use signed::{MAX_RECORD_LEN, RecordError, SignedRecord, enable_verification_cache};

@@ -4,12 +4,12 @@
 use std::ops::Range;
 
 use ed25519_dalek::Signature;
+use overlay_cluster::id::NodeId;
 
 use super::{
     Dictionary, Record, RecordKey, RecordVersion, SignedRecord,
     signed::{ALREADY_VALIDATED, MAX_RECORD_LEN, VERSION},
 };
-use crate::cluster::id::NodeId;
 
 /// The number of bytes by which a buffer grows beyond the need, in addition to a 64th of its length.
 /// Doubling would waste too much memory.

@@ -3,13 +3,11 @@
 use std::{cell::RefCell, collections::HashSet};
 
 use ed25519_dalek::{Signature, Signer as _, SigningKey, VerifyingKey};
+use overlay_cluster::id::{ClusterId, NodeId};
+use overlay_primitives::diagnostic::REMEDY;
 use sha2::{Digest as _, Sha256};
 
 use super::{Record, RecordValidationError, RecordVersion};
-use crate::{
-    cluster::id::{ClusterId, NodeId},
-    diagnostic::REMEDY,
-};
 
 /// Maximum length of a signed record in bytes. A record of this size fits into one datagram
 /// together with a SWIM message.
@@ -203,21 +201,17 @@ fn signing_input(cluster: ClusterId, signed: &[u8]) -> Vec<u8> {
 mod tests {
     use std::net::IpAddr;
 
+    use overlay_cluster::{
+        id::{EpochName, Generation},
+        key::schedule::{EphemeralRecord, PublicKey},
+    };
     use overlay_ebpf::abi::{MacAddr, Vni};
     use proptest::prelude::*;
 
     use super::*;
     use crate::{
-        cluster::{
-            gossip::{
-                envelope::BootNonce,
-                record::{
-                    EndpointRecord, NodeRecord, RecordBody, RecordContent, RecordKey, RecordVersion,
-                },
-            },
-            id::{EpochName, Generation},
-        },
-        key::schedule::{EphemeralRecord, PublicKey},
+        envelope::BootNonce,
+        record::{EndpointRecord, NodeRecord, RecordBody, RecordContent, RecordKey, RecordVersion},
     };
 
     const CLUSTER: ClusterId = ClusterId::from_bytes([7; 16]);

@@ -2,13 +2,11 @@
 
 use std::{cmp::Reverse, collections::BTreeMap, net::IpAddr};
 
+use overlay_dataplane::step::from_mapped_bytes;
 use overlay_ebpf::abi::{MacAddr, PolicyDenialKey, Vni};
+use overlay_policy::{PolicyDirection, PolicyMode};
 
 use super::DeniedTarget;
-use crate::{
-    dataplane::step::from_mapped_bytes,
-    policy::{PolicyDirection, PolicyMode},
-};
 
 /// Maximum number of ports of one pair that are reported individually for one reading.
 const MAX_PORTS_PER_PAIR: usize = 8;
@@ -92,13 +90,13 @@ impl DenialBatch {
 
 #[cfg(test)]
 mod tests {
+    use overlay_dataplane::step::mapped_ip;
     use overlay_ebpf::{abi::Ip, packet::ip_protocol::TCP};
 
     use super::{
         super::testing::{DB, WEB, map_key},
         *,
     };
-    use crate::dataplane::step::mapped_ip;
 
     #[test]
     fn map_key_is_decoded_with_its_direction_and_mode() {

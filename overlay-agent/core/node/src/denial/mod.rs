@@ -11,6 +11,7 @@
 pub mod batch;
 pub mod counts;
 pub mod resolver;
+#[cfg(any(test, feature = "testing"))]
 pub mod testing;
 pub mod throttle;
 pub mod totals;
@@ -21,8 +22,7 @@ use overlay_ebpf::{
     abi::{DropReason, Vni},
     packet::ip_protocol::{ICMP, ICMPV6, SCTP, TCP, UDP},
 };
-
-use crate::policy::{PolicyDirection, PolicyMode};
+use overlay_policy::{PolicyDirection, PolicyMode};
 
 /// Maximum number of policy names in a message.
 const MAX_LISTED_POLICIES: usize = 3;

@@ -2,18 +2,15 @@
 
 use std::{cell::OnceCell, collections::BTreeMap, net::IpAddr, sync::Arc};
 
+use overlay_cluster::{id::NodeId, replicated::view::ClusterView};
 use overlay_ebpf::abi::{MacAddr, Vni};
+use overlay_policy::{
+    Identity, PolicyDirection, PolicyMode, PolicySet,
+    identity::{DEFAULT_NAMESPACE, is_hashed},
+};
 
 use super::{Denial, DenialCause, DeniedEnd, batch::DenialKey};
-use crate::{
-    cluster::id::NodeId,
-    node::NodeMachine,
-    policy::{
-        Identity, PolicyDirection, PolicyMode, PolicySet,
-        identity::{DEFAULT_NAMESPACE, is_hashed},
-    },
-    replicated::view::ClusterView,
-};
+use crate::NodeMachine;
 
 /// The labels that name an endpoint's application, in order of preference.
 const WORKLOAD_LABELS: [&str; 4] = [
@@ -224,16 +221,15 @@ fn application(identity: &Identity) -> Option<&str> {
 
 #[cfg(test)]
 mod tests {
+    use overlay_cluster::testing::{BLUE, id, vni};
+    use overlay_policy::identity::NAMESPACE_LABEL;
+
     use super::{
         super::{
             batch::decode_key,
             testing::{self, DB_MAC, WEB, WEB_MAC, map_key},
         },
         *,
-    };
-    use crate::{
-        node::plan::testing::{BLUE, id, vni},
-        policy::identity::NAMESPACE_LABEL,
     };
 
     fn denial_from(resolver: &DenialResolver, remote: IpAddr) -> Option<Denial> {

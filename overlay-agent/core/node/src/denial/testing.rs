@@ -6,23 +6,21 @@ use std::{
     sync::Arc,
 };
 
+use overlay_cluster::testing::{BLUE, view, vni};
+use overlay_dataplane::step::mapped_ip;
 use overlay_ebpf::{
     abi::{EndpointKey, MacAddr, PolicyDenialKey},
     packet::ip_protocol::TCP,
+};
+use overlay_policy::{
+    Identity, LabelSelector, NetworkPolicy, PolicyId, PolicyPort, PolicyProtocol, PolicyRule,
+    PolicySet, PolicySource, PortMatch,
 };
 
 use super::{
     Denial,
     batch::decode_key,
     resolver::{DenialResolver, Owner},
-};
-use crate::{
-    dataplane::step::mapped_ip,
-    node::plan::testing::{BLUE, view, vni},
-    policy::{
-        Identity, LabelSelector, NetworkPolicy, PolicyId, PolicyPort, PolicyProtocol, PolicyRule,
-        PolicySet, PolicySource, PortMatch,
-    },
 };
 
 pub const DB: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 1, 2));

@@ -5,17 +5,14 @@
 
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 
+use overlay_cluster::{id::NodeId, replicated::view::ViewPeer};
 use overlay_ebpf::abi::Vni;
+use overlay_endpoint::{aliases::RemoteAliases, claims::AcceptedEndpoints, owner_table::LookupKey};
+use overlay_paths::probe::{PathId, PathKind};
+use overlay_primitives::shared_map::{SharedMap, SharedSet};
+use overlay_service::backends::SelectedBackends;
 
 use super::{NameAddresses, is_valid_name};
-use crate::{
-    cluster::id::NodeId,
-    endpoint::{aliases::RemoteAliases, claims::AcceptedEndpoints, owner_table::LookupKey},
-    probe::{PathId, PathKind},
-    replicated::view::ViewPeer,
-    service::backends::SelectedBackends,
-    shared_map::{SharedMap, SharedSet},
-};
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct ClusterNames {

@@ -4,7 +4,7 @@
 //! is in two networks that both define the same name, the network that was attached first wins. The
 //! client can query `NAME.NETWORK` to select the other network.
 //!
-//! The name of a [service](crate::service) resolves to the service's virtual addresses, and shadows
+//! The name of a [service](overlay_service) resolves to the service's virtual addresses, and shadows
 //! endpoints with the same name. `tasks.NAME` resolves to the service's backends.
 //!
 //! The alias of a Docker Swarm service resolves here too, because Docker's DNS server keeps an alias
@@ -22,17 +22,15 @@ use std::{
 };
 
 use ipnet::IpNet;
+use overlay_cluster::replicated::view::ClusterView;
+use overlay_dataplane::{desired::LocalEndpoint, path::PathKind};
 use overlay_ebpf::abi::Vni;
+use overlay_endpoint::aliases::Alias;
+use overlay_paths::probe::PathId;
+use overlay_service::backends::SelectedBackends;
 
 use self::cluster::ClusterNames;
-use crate::{
-    dataplane::{desired::LocalEndpoint, path::PathKind},
-    endpoint::aliases::Alias,
-    node::NodeMachine,
-    probe::PathId,
-    replicated::view::ClusterView,
-    service::backends::SelectedBackends,
-};
+use crate::NodeMachine;
 
 /// Maximum length of a DNS label in bytes (RFC 1035 section 2.3.4).
 const MAX_LABEL_LEN: usize = 63;
@@ -309,17 +307,18 @@ fn name_equals_labels(name: &str, labels: &[&[u8]]) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use crate::{
-        cluster::{gossip::record::EndpointRecord, rows::log},
-        dataplane::desired::NetnsRef,
-        endpoint::claims::{self, AcceptedEndpoints},
-        node::plan::testing::{BLUE, GREEN, id, index, ip, view, vni},
-        service::{
-            backends::{Backend, BackendCandidate, ServiceBackends},
-            row::{ClusterService, ServiceAttributes},
-        },
+    use overlay_cluster::{
+        rows::log,
+        testing::{BLUE, GREEN, id, index, ip, view, vni},
     };
+    use overlay_dataplane::desired::NetnsRef;
     use overlay_ebpf::abi::MacAddr;
+    use overlay_endpoint::claims::{self, AcceptedEndpoints};
+    use overlay_gossip::record::EndpointRecord;
+    use overlay_service::{
+        backends::{Backend, BackendCandidate, ServiceBackends},
+        row::{ClusterService, ServiceAttributes},
+    };
 
     use super::*;
 

@@ -7,8 +7,9 @@
 
 use std::net::IpAddr;
 
+use overlay_cluster::{identity::Role, names::NodeName};
+
 use super::members::KubernetesNode;
-use crate::cluster::{identity::Role, names::NodeName};
 
 /// Why a host with a valid token may not join.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -5,11 +5,12 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use overlay_primitives::{diagnostic::Message, time::Instant};
+
 use super::{
     health::{Health, HealthState, MAX_MESSAGE_BYTES, bounded_line},
     members::{KubernetesNode, NetworkCondition},
 };
-use crate::{diagnostic::Message, time::Instant};
 
 /// Time for which an agent must be absent from gossip before it counts as down. It exceeds the time
 /// after which Kubernetes marks a stopped host as not ready.

@@ -3,8 +3,9 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use overlay_cluster::id::NodeId;
+
 use super::members::{MemberInfo, MemberStatus};
-use crate::cluster::id::NodeId;
 
 /// The delay before evicting a member that may still be running. If its kubelet registers the Node
 /// again within this time, its pods keep their network.

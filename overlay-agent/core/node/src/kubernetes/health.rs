@@ -6,14 +6,13 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use serde::{Deserialize, Serialize};
-
-use crate::{
-    cluster::rows::{NodeRowValue, RowValue},
+use overlay_cluster::rows::{NodeRowValue, RowValue};
+use overlay_primitives::{
     diagnostic::{Message, ProblemCode, Subject, SubjectKind},
     text::visible::is_control,
     time::Instant,
 };
+use serde::{Deserialize, Serialize};
 
 /// Time that a new agent gets to join the cluster and set up the pod network.
 pub const START_TIMEOUT: Duration = Duration::from_secs(120);

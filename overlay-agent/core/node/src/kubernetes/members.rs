@@ -9,13 +9,12 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-use sha2::{Digest as _, Sha256};
-
-use crate::cluster::{
+use overlay_cluster::{
     id::NodeId,
     identity::Role,
     names::{Labels, NameError, NodeName},
 };
+use sha2::{Digest as _, Sha256};
 
 /// The member label that holds the name of the member's Node.
 pub const NODE_NAME_LABEL: &str = "kubernetes.node";

@@ -5,8 +5,11 @@
 
 use std::net::IpAddr;
 
+use overlay_cluster::names::Labels;
+use overlay_policy::Identity;
+use overlay_primitives::shared_map::SharedMap;
+
 use super::NamespacedName;
-use crate::{cluster::names::Labels, policy::Identity, shared_map::SharedMap};
 
 /// The relevant fields of a pod.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -5,13 +5,11 @@ use std::sync::Arc;
 
 use compact_str::CompactString;
 use overlay_ebpf::abi::Vni;
+use overlay_policy::{LabelSet, NetworkPolicy, PolicyId, PolicySource};
+use overlay_primitives::shared_map::SharedMap;
 
 use super::NamespacedName;
-use crate::{
-    node::KubernetesPolicies,
-    policy::{LabelSet, NetworkPolicy, PolicyId, PolicySource},
-    shared_map::SharedMap,
-};
+use crate::KubernetesPolicies;
 
 /// A NetworkPolicy from the API server.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -96,8 +94,9 @@ impl PolicyTracker {
 
 #[cfg(test)]
 mod tests {
+    use overlay_dataplane::testing::vni;
+
     use super::*;
-    use crate::dataplane::testing::vni;
 
     fn name(number: u8) -> NamespacedName {
         ("shop".to_owned(), number.to_string())

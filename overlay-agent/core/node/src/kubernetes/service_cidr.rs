@@ -9,8 +9,7 @@
 use std::{collections::BTreeMap, net::IpAddr};
 
 use ipnet::IpNet;
-
-use crate::address::family::nets_overlap;
+use overlay_primitives::address::family::nets_overlap;
 
 /// Maximum number of host bits in a Service CIDR (`maxCIDRBits` in
 /// `cmd/kube-apiserver/app/options/validation.go`).

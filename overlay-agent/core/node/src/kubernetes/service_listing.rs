@@ -6,13 +6,11 @@ use std::{
     net::IpAddr,
 };
 
-use crate::{
-    address::service_port::ServicePort,
-    dataplane::{
-        cluster_ips::{BackendCondition, DelegatedPort, DelegationReason},
-        routing::{DesiredService, KubernetesState},
-    },
+use overlay_dataplane::{
+    cluster_ips::{BackendCondition, DelegatedPort, DelegationReason},
+    routing::{DesiredService, KubernetesState},
 };
+use overlay_primitives::address::service_port::ServicePort;
 
 /// A Kubernetes Service as this node handles it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -102,14 +100,13 @@ impl<'a> ListedService<'a> {
 mod tests {
     use std::{net::Ipv4Addr, num::NonZeroU16};
 
+    use overlay_dataplane::{routing::ClusterIpRules, testing::vni};
+    use overlay_primitives::address::port::Protocol;
+
     use super::*;
-    use crate::{
-        address::port::Protocol,
-        dataplane::{routing::ClusterIpRules, testing::vni},
-        kubernetes::{
-            service_tracker::{ServiceTracker, Services, Slices},
-            services::{EndpointSliceInfo, ServiceInfo, SliceBackend},
-        },
+    use crate::kubernetes::{
+        service_tracker::{ServiceTracker, Services, Slices},
+        services::{EndpointSliceInfo, ServiceInfo, SliceBackend},
     };
 
     const fn port(number: u16) -> NonZeroU16 {

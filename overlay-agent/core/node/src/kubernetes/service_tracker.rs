@@ -4,18 +4,16 @@
 use std::collections::BTreeSet;
 
 use ipnet::IpNet;
+use overlay_dataplane::{
+    cluster_ips::ServiceDetails,
+    routing::{ClusterIpRules, KubernetesState, service_table::ServiceTable},
+};
 use overlay_ebpf::abi::Vni;
+use overlay_primitives::shared_map::SharedMap;
 
 use super::{
     NamespacedName,
     services::{EndpointSliceInfo, ServiceInfo, convert_service},
-};
-use crate::{
-    dataplane::{
-        cluster_ips::ServiceDetails,
-        routing::{ClusterIpRules, KubernetesState, service_table::ServiceTable},
-    },
-    shared_map::SharedMap,
 };
 
 pub type Services = SharedMap<NamespacedName, ServiceInfo>;
@@ -101,12 +99,12 @@ impl ServiceTracker {
 mod tests {
     use std::num::NonZeroU16;
 
+    use overlay_dataplane::testing::vni;
+    use overlay_primitives::address::port::Protocol;
     use proptest::prelude::*;
 
     use super::*;
-    use crate::{
-        address::port::Protocol, dataplane::testing::vni, kubernetes::services::SliceBackend,
-    };
+    use crate::kubernetes::services::SliceBackend;
 
     fn name(number: u8) -> NamespacedName {
         ("shop".to_owned(), number.to_string())

@@ -8,18 +8,16 @@ use std::{
 };
 
 use ipnet::IpNet;
+use overlay_dataplane::{
+    cluster_ips::{
+        BackendCondition, DelegatedPort, DelegationReason, PortProtocol, ServiceDetails,
+    },
+    routing::{BackendReadiness, DesiredService},
+};
 use overlay_ebpf::abi::Vni;
+use overlay_primitives::address::{port::Protocol, service_port::ServicePort};
 
 use super::NamespacedName;
-use crate::{
-    address::{port::Protocol, service_port::ServicePort},
-    dataplane::{
-        cluster_ips::{
-            BackendCondition, DelegatedPort, DelegationReason, PortProtocol, ServiceDetails,
-        },
-        routing::{BackendReadiness, DesiredService},
-    },
-};
 
 /// The relevant fields of a Kubernetes Service that has a ClusterIP.
 #[derive(Debug, Clone, PartialEq, Eq)]

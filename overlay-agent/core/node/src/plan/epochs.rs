@@ -1,7 +1,8 @@
 //! Extracts the parts of the cluster view that the key rotation needs.
 
+use overlay_cluster::{key::rotation::LogView, replicated::view::ClusterView};
+
 use super::topology::PeerTopology;
-use crate::{key::rotation::LogView, replicated::view::ClusterView};
 
 /// Builds the key rotation's view, whose peers are the nodes that share an encrypted network with
 /// this node.

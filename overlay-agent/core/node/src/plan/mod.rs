@@ -6,13 +6,12 @@
 //! - `routing` derives the gateways, published ports and owned subnets.
 //! - [`Planner`] builds the complete [`DataPlane`], which the reconciler applies to the kernel.
 //!
-//! Remote endpoints have already been validated by [`claims`](crate::endpoint::claims).
+//! Remote endpoints have already been validated by [`claims`](overlay_endpoint::claims).
 
 pub mod epochs;
 mod peers;
 mod routing;
 pub(super) mod subnets;
-pub mod testing;
 pub mod topology;
 
 use std::{
@@ -23,20 +22,21 @@ use std::{
 use overlay_ebpf::abi::PeerIndex;
 
 pub use self::topology::PeerTopology;
-use self::{peers::DesiredPeers, subnets::RoutedSubnets};
-use crate::{
-    cluster::{
-        id::NodeId,
-        log::settings::{ClusterSettings, MtuPolicy},
-    },
-    dataplane::desired::{self, DataPlane, DataPlaneSettings, LocalEndpoint, MapSizes, XdpMode},
-    endpoint::gateway::has_network,
+use overlay_cluster::{
+    id::NodeId,
     key::rotation::PeerSas,
+    log::settings::{ClusterSettings, MtuPolicy},
     network::networks::ClusterNetwork,
     replicated::view::{ClusterView, ViewPeer},
-    shared_map::SharedMap,
-    traversal::TransportPolicy,
 };
+use overlay_dataplane::desired::{
+    self, DataPlane, DataPlaneSettings, LocalEndpoint, MapSizes, XdpMode,
+};
+use overlay_endpoint::gateway::has_network;
+use overlay_paths::traversal::TransportPolicy;
+use overlay_primitives::shared_map::SharedMap;
+
+use self::{peers::DesiredPeers, subnets::RoutedSubnets};
 
 /// Settings of the data plane that each host chooses for itself.
 #[derive(Debug, Clone, PartialEq, Eq)]

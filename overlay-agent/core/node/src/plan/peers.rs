@@ -1,13 +1,11 @@
 //! Combines the topology's peers with their SAs into the peers of the data plane.
 
+use overlay_cluster::key::rotation::{self, PeerSas};
+use overlay_dataplane::desired::{Peer, SecurityAssociation};
 use overlay_ebpf::abi::PeerIndex;
+use overlay_primitives::shared_map::SharedMap;
 
 use super::topology::{PeerTopology, TopologyPeer};
-use crate::{
-    dataplane::desired::{Peer, SecurityAssociation},
-    key::rotation::{self, PeerSas},
-    shared_map::SharedMap,
-};
 
 /// The peers of the data plane, and the inputs from which they were derived.
 #[derive(Debug, Default)]

@@ -2,20 +2,21 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use super::subnets::RoutedSubnets;
-use crate::{
+use overlay_cluster::{
+    id::NodeId, network::connectivity::ConnectivityOptions, replicated::view::ClusterView,
+};
+use overlay_dataplane::{
+    desired::{LocalEndpoint, RemoteEndpoint},
+    endpoint_name::host_device_name,
+    routing::{Gateway, Ingress, OwnedSubnet, Routing},
+};
+use overlay_endpoint::owned::SubnetGrant;
+use overlay_primitives::{
     address::{coalesce::coalesce, subnet::Subnet},
-    cluster::id::NodeId,
-    dataplane::{
-        desired::{LocalEndpoint, RemoteEndpoint},
-        endpoint_name::host_device_name,
-        routing::{Gateway, Ingress, OwnedSubnet, Routing},
-    },
-    endpoint::owned::SubnetGrant,
-    network::connectivity::ConnectivityOptions,
-    replicated::view::ClusterView,
     shared_map::SharedSet,
 };
+
+use super::subnets::RoutedSubnets;
 
 /// Builds the routing part of the desired data plane. Every endpoint in `local` must belong to a
 /// network in `view`.

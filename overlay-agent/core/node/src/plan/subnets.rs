@@ -4,23 +4,22 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
-use overlay_ebpf::abi::Vni;
-
-use crate::{
-    address::subnet::Subnet,
-    cluster::{id::NodeId, rows::log::Rows},
-    endpoint::{
-        gateway::hidden_vtep,
-        owned::{self, SubnetGrant},
-        owned_limits::{GrantFilter, WorkerSubnets},
-    },
+use overlay_cluster::{
+    id::NodeId,
     network::{connectivity::ConnectivityOptions, networks::ClusterNetwork},
     replicated::view::{ClusterView, ViewPeer},
-    shared_map::SharedMap,
+    rows::log::Rows,
 };
+use overlay_ebpf::abi::Vni;
+use overlay_endpoint::{
+    gateway::hidden_vtep,
+    owned::{self, SubnetGrant},
+    owned_limits::{GrantFilter, WorkerSubnets},
+};
+use overlay_primitives::{address::subnet::Subnet, shared_map::SharedMap};
 
 #[derive(Debug, Default)]
-pub(in crate::node) struct RoutedSubnets {
+pub(crate) struct RoutedSubnets {
     networks: BTreeMap<Vni, ClusterNetwork>,
     members: SharedMap<NodeId, ViewPeer>,
     rows: Rows,

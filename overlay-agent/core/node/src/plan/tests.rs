@@ -2,23 +2,22 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
+use overlay_cluster::{
+    id::{EpochName, Generation},
+    key::{epochs::RotationPhase, rotation},
+    member::Vteps,
+    testing::*,
+};
+use overlay_dataplane::desired::NetnsRef;
 use overlay_ebpf::abi::{Epoch, Lane, MacAddr, Slot};
+use overlay_endpoint::claims::{
+    self, AcceptedEndpoints, RejectedEndpoint, RejectionReason, validate_claims,
+};
+use overlay_gossip::record::EndpointRecord;
+use overlay_primitives::secret::KeyMaterial;
 use proptest::prelude::*;
 
-use super::{testing::*, topology::common_vtep, *};
-use crate::{
-    cluster::{
-        gossip::record::EndpointRecord,
-        id::{EpochName, Generation},
-        member::Vteps,
-    },
-    dataplane::desired::NetnsRef,
-    endpoint::claims::{
-        self, AcceptedEndpoints, RejectedEndpoint, RejectionReason, validate_claims,
-    },
-    key::{epochs::RotationPhase, rotation},
-    secret::KeyMaterial,
-};
+use super::{topology::common_vtep, *};
 
 fn default_mac(address: IpAddr) -> MacAddr {
     match address {
@@ -172,7 +171,7 @@ fn key_rotation_covers_only_peers_of_encrypted_networks() {
     assert_eq!(roles(&view), [(name(1), Active)]);
     view.epochs.phase = RotationPhase::Staging {
         next: name(2),
-        reason: crate::key::epochs::RotationReason::Schedule,
+        reason: overlay_cluster::key::epochs::RotationReason::Schedule,
         since: TIME,
     };
     assert_eq!(roles(&view), [(name(1), Active), (name(2), Staged)]);
@@ -206,7 +205,7 @@ fn unchanged_endpoint_lists_are_reused() {
 
 #[test]
 fn topology_does_not_look_up_the_unchanged_endpoints_of_a_node() {
-    use crate::shared_map::VISITS;
+    use overlay_primitives::shared_map::VISITS;
 
     let (view, local) = (view(), [local(BLUE, 9)]);
     let records: Vec<_> = (10..70).map(|host| announced(BLUE, 2, host)).collect();
@@ -445,7 +444,7 @@ fn routed_vtep(route: Option<&str>, change: impl Fn(u8, &mut Vteps)) -> Option<I
     let route = route.map(|it| {
         (
             id(2),
-            crate::traversal::PeerRoute::direct(it.parse().unwrap()),
+            overlay_paths::traversal::PeerRoute::direct(it.parse().unwrap()),
         )
     });
     let mut topology = PeerTopology::default();

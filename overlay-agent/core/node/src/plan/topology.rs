@@ -5,24 +5,26 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-use overlay_ebpf::abi::{PeerIndex, Vni};
-
-use crate::{
-    cluster::{gossip::record::EndpointRecord, id::NodeId, member::Vteps, names::NodeName},
-    dataplane::{
-        desired::{LocalEndpoint, RemoteEndpoint, UdpRoute},
-        path::PathKind,
-    },
-    endpoint::{
-        claims::AcceptedEndpoints,
-        gateway::has_network,
-        owner_table::{OwnerLists, missing_from},
-    },
+use overlay_cluster::{
+    id::NodeId,
     key::rotation::RotationMember,
+    member::Vteps,
+    names::NodeName,
     replicated::view::{ClusterView, ViewPeer},
-    shared_map::{SharedMap, SharedSet},
-    traversal::{PeerRoute, RouteReason, Transport, is_stand_in, stand_in_vtep},
 };
+use overlay_dataplane::{
+    desired::{LocalEndpoint, RemoteEndpoint, UdpRoute},
+    path::PathKind,
+};
+use overlay_ebpf::abi::{PeerIndex, Vni};
+use overlay_endpoint::{
+    claims::AcceptedEndpoints,
+    gateway::has_network,
+    owner_table::{OwnerLists, missing_from},
+};
+use overlay_gossip::record::EndpointRecord;
+use overlay_paths::traversal::{PeerRoute, RouteReason, Transport, is_stand_in, stand_in_vtep};
+use overlay_primitives::shared_map::{SharedMap, SharedSet};
 
 /// A node that has an endpoint in a network in which this node has one too.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -8,25 +8,20 @@ use std::{
     sync::Arc,
 };
 
+use overlay_cluster::id::NodeId;
 use overlay_ebpf::abi::{MacAddr, Vni};
+use overlay_endpoint::{
+    claims::{AcceptedEndpoints, endpoint_key},
+    gateway::is_gateway_of,
+    identity_row::{self, Assembly},
+    owner_table::{OwnerLists, missing_from},
+};
+use overlay_gossip::record::{EndpointRecord, RecordBody, RecordKey};
+use overlay_policy::Identity;
+use overlay_primitives::{shared_map::SharedMap, time::Instant};
 
 use super::publish::local_identity;
-use crate::{
-    cluster::{
-        gossip::record::{EndpointRecord, RecordBody, RecordKey},
-        id::NodeId,
-    },
-    endpoint::{
-        claims::{AcceptedEndpoints, endpoint_key},
-        gateway::is_gateway_of,
-        identity_row::{self, Assembly},
-        owner_table::{OwnerLists, missing_from},
-    },
-    node::NodeMachine,
-    policy::Identity,
-    shared_map::SharedMap,
-    time::Instant,
-};
+use crate::NodeMachine;
 
 /// Minimum number of interned identities at which the unused ones are freed.
 const MIN_SWEEP_LEN: usize = 64;
@@ -149,7 +144,7 @@ fn first_row(key: Key) -> RecordKey {
 
 impl NodeMachine {
     /// Removes the restored identities, except those of the `kept` endpoints.
-    pub(in crate::node) fn retain_restored_identities(&mut self, kept: &AcceptedEndpoints) {
+    pub(crate) fn retain_restored_identities(&mut self, kept: &AcceptedEndpoints) {
         let table = &mut self.policies.identities;
         for key in table.restored.clone() {
             if kept.holders(key).next().is_none() {
@@ -161,7 +156,7 @@ impl NodeMachine {
 
     /// Handles a changed record of another node if it is an identity row, and returns whether it is
     /// one. Such a row does not make the node validate any endpoint.
-    pub(in crate::node) fn on_identity_row_changed(
+    pub(crate) fn on_identity_row_changed(
         &mut self,
         owner: NodeId,
         key: &RecordKey,

@@ -2,16 +2,14 @@
 
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 
+use overlay_cluster::id::NodeId;
+use overlay_dataplane::desired::LocalEndpoint;
 use overlay_ebpf::abi::{MacAddr, Vni};
+use overlay_endpoint::{gateway::is_gateway_of, identity_row::Assembly, owner_table::LookupKey};
+use overlay_policy::Identity;
 
 use super::publish::local_identity;
-use crate::{
-    cluster::id::NodeId,
-    dataplane::desired::LocalEndpoint,
-    endpoint::{gateway::is_gateway_of, identity_row::Assembly, owner_table::LookupKey},
-    node::NodeMachine,
-    policy::Identity,
-};
+use crate::NodeMachine;
 
 /// A local or remote endpoint, as policies see it.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -16,18 +16,15 @@ use rand::CryptoRng;
 
 use self::{identities::IdentityTable, publish::UnpublishedIdentities};
 pub use self::{lookup::PolicyEndpoint, publish::IdentityPublishError};
-use super::NodeMachine;
-use crate::{
-    cluster::id::NodeId,
-    policy::{
-        LabelSet, NetworkPolicy, PolicyId, PolicyMode, PolicyModes, PolicySet, PolicySource,
-        row::{MIN_RELEASE, StoredPolicies},
-        set::PolicyOrigin,
-    },
-    replicated::view::ClusterView,
-    shared_map::SharedMap,
-    time::Instant,
+use overlay_cluster::{id::NodeId, replicated::view::ClusterView};
+use overlay_policy::{
+    LabelSet, NetworkPolicy, PolicyId, PolicyMode, PolicyModes, PolicySet, PolicySource,
+    row::{MIN_RELEASE, StoredPolicies},
+    set::PolicyOrigin,
 };
+use overlay_primitives::{shared_map::SharedMap, time::Instant};
+
+use super::NodeMachine;
 
 type Policies = SharedMap<PolicyId, Arc<NetworkPolicy>>;
 

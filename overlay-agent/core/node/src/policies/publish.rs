@@ -5,22 +5,19 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use overlay_dataplane::desired::LocalEndpoint;
 use overlay_ebpf::abi::{MacAddr, Vni};
+use overlay_endpoint::identity_row::{self, IdentityRowError};
+use overlay_gossip::{
+    engine::PublishError,
+    record::{RecordBody, RecordKey},
+    store::MAX_RECORDS_PER_OWNER,
+};
+use overlay_policy::{EndpointIdentity, Identity};
+use overlay_primitives::{diagnostic::REMEDY, time::Instant};
 use rand::CryptoRng;
 
-use crate::{
-    cluster::gossip::{
-        engine::PublishError,
-        record::{RecordBody, RecordKey},
-        store::MAX_RECORDS_PER_OWNER,
-    },
-    dataplane::desired::LocalEndpoint,
-    diagnostic::REMEDY,
-    endpoint::identity_row::{self, IdentityRowError},
-    node::{NodeMachine, local_endpoints::endpoint_record},
-    policy::{EndpointIdentity, Identity},
-    time::Instant,
-};
+use crate::{NodeMachine, local_endpoints::endpoint_record};
 
 /// The number of this node's gossip records that identities must leave free. Without room for new
 /// records, the node could neither attach endpoints nor rotate its keys.
@@ -105,7 +102,7 @@ impl NodeMachine {
     }
 
     /// Updates the policy set after a local endpoint was attached, detached or relabeled.
-    pub(in crate::node) fn on_local_identity_changed(&mut self, endpoint: &LocalEndpoint) {
+    pub(crate) fn on_local_identity_changed(&mut self, endpoint: &LocalEndpoint) {
         let key = (endpoint.vni, endpoint.mac);
         self.policies.identities.remove(key);
         self.plan_changed = true;
@@ -113,7 +110,7 @@ impl NodeMachine {
 
     /// Publishes an endpoint's identity. Withdraws its earlier identity instead if the endpoint has
     /// none, if rows are suspended, or if publishing fails.
-    pub(in crate::node) fn publish_identity(&mut self, endpoint: &LocalEndpoint, now: Instant) {
+    pub(crate) fn publish_identity(&mut self, endpoint: &LocalEndpoint, now: Instant) {
         let key = (endpoint.vni, endpoint.mac);
         let published = match local_identity(endpoint).filter(|_| !self.rows_suspended) {
             Some(identity) => self.publish_identity_rows(endpoint, &identity, now),
@@ -170,7 +167,7 @@ impl NodeMachine {
     }
 
     /// Withdraws an endpoint's identity rows, starting at part number `first_part`.
-    pub(in crate::node) fn withdraw_identity(
+    pub(crate) fn withdraw_identity(
         &mut self,
         endpoint: (Vni, MacAddr),
         first_part: usize,

@@ -7,31 +7,27 @@ mod restart;
 use std::time::Duration;
 
 use ed25519_dalek::SigningKey;
+use overlay_cluster::{
+    id::Generation,
+    names::SoftwareVersion,
+    replicated::view::ViewUpdate,
+    rows::log,
+    testing::{BLUE, CLUSTER, GREEN, id, ip, vni},
+};
+use overlay_dataplane::routing::{ClusterIpRules, KubernetesState};
 use overlay_ebpf::abi::MacAddr;
+use overlay_endpoint::identity_row;
+use overlay_gossip::{
+    anti_entropy::request_with_records,
+    record::{EndpointRecord, Record, RecordBody, RecordContent, RecordVersion, SignedRecord},
+};
+use overlay_policy::{Identity, row::PolicyWrite};
 use rand::{SeedableRng as _, rngs::StdRng};
 
 use super::*;
 use crate::{
-    cluster::{
-        gossip::{
-            anti_entropy::request_with_records,
-            record::{
-                EndpointRecord, Record, RecordBody, RecordContent, RecordVersion, SignedRecord,
-            },
-        },
-        id::Generation,
-        names::SoftwareVersion,
-        rows::log,
-    },
-    dataplane::routing::{ClusterIpRules, KubernetesState},
-    endpoint::identity_row,
-    node::{
-        NodeAction,
-        attributes::tests::{NOW, endpoint, machine, view},
-        plan::testing::{BLUE, CLUSTER, GREEN, id, ip, vni},
-    },
-    policy::{Identity, row::PolicyWrite},
-    replicated::view::ViewUpdate,
+    NodeAction,
+    attributes::tests::{NOW, endpoint, machine, view},
 };
 
 /// Returns an identity with the label `app` and `padding` further labels. Eight of them need a second

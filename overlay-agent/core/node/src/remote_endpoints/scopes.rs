@@ -2,27 +2,22 @@
 
 use std::collections::BTreeSet;
 
+use overlay_cluster::{id::NodeId, rows::RowSubject};
 use overlay_ebpf::abi::{MacAddr, Vni};
+use overlay_endpoint::{
+    aliases::ALIAS_VNI,
+    claims::endpoint_key,
+    identity_row,
+    row::EndpointAttributes,
+    scope::{Scope, Scopes},
+};
+use overlay_gossip::record::{RecordBody, RecordKey};
+use overlay_service::readiness::EndpointReadiness;
 
 use crate::{
-    cluster::{
-        gossip::record::{RecordBody, RecordKey},
-        id::NodeId,
-        rows::RowSubject,
-    },
-    endpoint::{
-        aliases::ALIAS_VNI,
-        claims::endpoint_key,
-        identity_row,
-        row::EndpointAttributes,
-        scope::{Scope, Scopes},
-    },
-    node::{
-        NodeMachine,
-        attributes::{LABELS_GROUP, NAMES_GROUP},
-        pending_validation::Changes,
-    },
-    service::readiness::EndpointReadiness,
+    NodeMachine,
+    attributes::{LABELS_GROUP, NAMES_GROUP},
+    pending_validation::Changes,
 };
 
 impl NodeMachine {

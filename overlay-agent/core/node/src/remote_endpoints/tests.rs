@@ -5,53 +5,51 @@ use std::{sync::LazyLock, time::Duration};
 
 use ed25519_dalek::SigningKey;
 use ipnet::IpNet;
+use overlay_cluster::{
+    id::Generation,
+    member::Vteps,
+    names::Labels,
+    network::floating::{ClusterFloating, FloatingAttributes},
+    replicated::view::{ClusterView, ViewUpdate},
+    rows::{
+        RowFields,
+        log::{self, RowWrite},
+    },
+    testing::{self, BLUE, CLUSTER, GREEN, index, ip, leases, network, vni},
+};
+use overlay_dataplane::{
+    desired::{DataPlane, LocalEndpoint, NetnsRef},
+    routing::FloatingClaim,
+};
+use overlay_endpoint::{
+    aliases::{LocalAliases, RemoteAliases},
+    attach::{EndpointRequest, leases::is_leased},
+    claims::validate_claims,
+    identity_row, owned,
+    row::EndpointAttributes,
+};
+use overlay_gossip::{
+    anti_entropy::request_with_records,
+    envelope::BootNonce,
+    record::{NodeRecord, Record, RecordContent, RecordVersion, SignedRecord},
+};
+use overlay_paths::probe::PathId;
+use overlay_policy::{NetworkPolicy, PolicySet, PolicySource, row::PolicyWrite};
+use overlay_primitives::address::family::Family;
+use overlay_service::{
+    backends::Backend,
+    readiness::EndpointReadiness,
+    row::{ClusterService, Preference, ServiceAttributes},
+    site::SiteRow,
+};
 use proptest::prelude::*;
 use rand::{SeedableRng as _, rngs::StdRng};
 
 use super::*;
 use crate::{
-    address::family::Family,
-    cluster::{
-        gossip::{
-            anti_entropy::request_with_records,
-            envelope::BootNonce,
-            record::{NodeRecord, Record, RecordContent, RecordVersion, SignedRecord},
-        },
-        id::Generation,
-        member::Vteps,
-        names::Labels,
-        rows::{
-            RowFields,
-            log::{self, RowWrite},
-        },
-    },
-    dataplane::{
-        desired::{DataPlane, LocalEndpoint, NetnsRef},
-        routing::FloatingClaim,
-    },
-    endpoint::{
-        aliases::{LocalAliases, RemoteAliases},
-        attach::{EndpointRequest, leases::is_leased},
-        claims::validate_claims,
-        identity_row, owned,
-        row::EndpointAttributes,
-    },
-    network::floating::{ClusterFloating, FloatingAttributes},
-    node::{
-        NodeAction,
-        attributes::tests::{NOW, endpoint, machine, view},
-        plan::testing::{self, BLUE, CLUSTER, GREEN, index, ip, leases, network, vni},
-        policies::tests::{identity, kubernetes_policies, policy_id},
-    },
-    policy::{NetworkPolicy, PolicySet, PolicySource, row::PolicyWrite},
-    probe::PathId,
-    replicated::view::{ClusterView, ViewUpdate},
-    service::{
-        backends::Backend,
-        readiness::EndpointReadiness,
-        row::{ClusterService, Preference, ServiceAttributes},
-        site::SiteRow,
-    },
+    NodeAction,
+    attributes::tests::{NOW, endpoint, machine, view},
+    policies::tests::{identity, kubernetes_policies, policy_id},
 };
 
 /// The keys of the nodes 1 to 5. Deriving them at each use would dominate the run time.
@@ -777,7 +775,7 @@ fn restarted_without(down: Sample, has_other_peers: bool) -> Fixture {
     ] {
         fixture.apply(event, down);
     }
-    let service = crate::service::backends::RestoredService {
+    let service = overlay_service::backends::RestoredService {
         address: ip(BLUE, 201, down.block),
         is_active: true,
     };

@@ -2,9 +2,9 @@
 //!
 //! Each module tests one group of targets. Its `targets.rs` is also compiled into the fuzzer in `tests/fuzz`.
 
-#[path = "../../../../tests/fuzz/harness/crypto_rng.rs"]
+#[path = "../../../../../tests/fuzz/harness/crypto_rng.rs"]
 mod crypto_rng;
-#[path = "../../../../tests/fuzz/harness/mod.rs"]
+#[path = "../../../../../tests/fuzz/harness/mod.rs"]
 mod harness;
 
 mod control;

@@ -2,14 +2,12 @@
 
 use std::{collections::BTreeMap, fmt};
 
+use overlay_cluster::log::settings::ClusterSettings;
+use overlay_dataplane::path::PathKind;
 use overlay_ebpf::packet::mtu::MIN_INNER_MTU_IPV6;
+use overlay_primitives::diagnostic::{ProblemCode, Subject};
 
 use super::PathReport;
-use crate::{
-    cluster::log::settings::ClusterSettings,
-    dataplane::path::PathKind,
-    diagnostic::{ProblemCode, Subject},
-};
 
 /// Maximum number of node names listed in a message. Longer lists are shortened.
 const MAX_LISTED_NODES: usize = 3;

@@ -6,8 +6,7 @@ use std::{
 };
 
 use overlay_ebpf::abi::PeerIndex;
-
-use crate::time::Instant;
+use overlay_primitives::time::Instant;
 
 const TRIAL_INTERVAL: Duration = Duration::from_secs(10);
 

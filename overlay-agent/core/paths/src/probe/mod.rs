@@ -2,7 +2,7 @@
 //! replies.
 //!
 //! Nodes that share a network send ICMP echo requests between their hidden endpoints
-//! ([`crate::dataplane::probes`]). The caller invokes [`Prober::advance`] every [`TICK_INTERVAL`],
+//! ([`overlay_dataplane::probes`]). The caller invokes [`Prober::advance`] every [`TICK_INTERVAL`],
 //! sends the returned [`Probe`]s, and passes in the replies.
 //!
 //! All probes share a bandwidth budget, so a node's probe traffic does not grow with the cluster.
@@ -37,8 +37,8 @@ use self::{
     path::{PathState, TICK_TOLERANCE, Urgency},
     table::PathTable,
 };
-pub use crate::dataplane::path::{PathId, PathKind};
-use crate::{shared_map::SharedMap, time::Instant};
+pub use overlay_dataplane::path::{PathId, PathKind};
+use overlay_primitives::{shared_map::SharedMap, time::Instant};
 
 /// The time between two calls of [`Prober::advance`].
 pub const TICK_INTERVAL: Duration = Duration::from_secs(1);

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use overlay_primitives::time::Instant;
+
 use super::REPLY_TIMEOUT;
-use crate::time::Instant;
 
 /// The size of a small (reachability) probe: the IPv4 and ICMP headers plus eight bytes of data.
 pub const SMALL_PROBE_SIZE: u32 = 20 + 8 + 8;

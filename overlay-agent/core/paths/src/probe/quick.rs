@@ -9,8 +9,9 @@ use std::{
     time::Duration,
 };
 
+use overlay_primitives::time::Instant;
+
 use super::PathId;
-use crate::time::Instant;
 
 /// The time between two calls of [`QuickProber::advance`].
 pub const TICK_INTERVAL: Duration = Duration::from_millis(200);

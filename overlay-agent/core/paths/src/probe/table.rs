@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use overlay_primitives::time::Instant;
+
 use super::{
     PathId,
     path::{PathState, TICK_TOLERANCE, Urgency},
 };
-use crate::time::Instant;
 
 #[derive(Debug, Default)]
 pub struct PathTable {
@@ -94,11 +95,10 @@ impl PathTable {
 mod tests {
     use std::time::Duration;
 
+    use overlay_dataplane::testing::index;
+
     use super::*;
-    use crate::{
-        dataplane::testing::index,
-        probe::{PathKind, SMALL_PROBE_SIZE},
-    };
+    use crate::probe::{PathKind, SMALL_PROBE_SIZE};
 
     #[test]
     fn indexes_follow_a_path_from_its_creation_to_its_removal() {

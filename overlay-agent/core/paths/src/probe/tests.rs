@@ -1,12 +1,13 @@
 //! Tests of the prober against simulated links, and of the resulting problem messages.
 
+use overlay_cluster::log::settings::ClusterSettings;
+use overlay_dataplane::testing::index;
 use proptest::prelude::*;
 
 use super::{
     cause::{ObservedPath, WireProtocol, problems},
     *,
 };
-use crate::{cluster::log::settings::ClusterSettings, dataplane::testing::index};
 
 const MTU: u32 = 1450;
 

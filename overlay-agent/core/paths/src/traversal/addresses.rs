@@ -7,17 +7,12 @@ use std::{
     time::Duration,
 };
 
-use serde::{Deserialize, Serialize};
-
-use crate::{
-    address::subnet::special_use,
-    cluster::{
-        id::NodeId,
-        rows::{NodeRowValue, RowValue},
-    },
-    shared_map::SharedMap,
-    time::Instant,
+use overlay_cluster::{
+    id::NodeId,
+    rows::{NodeRowValue, RowValue},
 };
+use overlay_primitives::{address::subnet::special_use, shared_map::SharedMap, time::Instant};
+use serde::{Deserialize, Serialize};
 
 /// Maximum number of public addresses that a node announces, and that its peers try.
 pub const MAX_PUBLIC_ADDRESSES: usize = 8;

@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
+use overlay_primitives::time::Instant;
+
 use super::{RouteReason, TransportPolicy, message::PairStatus};
-use crate::{probe::EspEvent, time::Instant};
+use crate::probe::EspEvent;
 
 /// ESP counts as blocked after this many consecutive lost probes, each of which was sent while the
 /// peer's agent responded over UDP. An agent that is down or restarting causes no switch.

@@ -8,16 +8,13 @@ use std::net::SocketAddr;
 
 use ed25519_dalek::{SigningKey, VerifyingKey};
 use hkdf::Hkdf;
+use overlay_cluster::id::{ClusterId, NodeId};
+use overlay_primitives::secret::Secret;
 use serde::{Deserialize, Serialize};
 use sha2::Sha256;
 use subtle::ConstantTimeEq as _;
 use x25519_dalek::{PublicKey, StaticSecret};
 use zeroize::Zeroizing;
-
-use crate::{
-    cluster::id::{ClusterId, NodeId},
-    secret::Secret,
-};
 
 const PREFIX: [u8; 5] = [0, 0, 0, 0, 1];
 const TAG_LEN: usize = 32;

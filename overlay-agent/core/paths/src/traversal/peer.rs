@@ -6,8 +6,9 @@
 
 use std::{net::SocketAddr, time::Duration};
 
+use overlay_primitives::time::Instant;
+
 use super::{PeerRoute, RouteReason, Transport, fallback::Fallback};
-use crate::time::Instant;
 
 /// The delay before the first repetition of an unanswered request. It doubles after two attempts.
 const RETRY_DELAY: Duration = Duration::from_millis(500);

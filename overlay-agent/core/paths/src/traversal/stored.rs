@@ -3,10 +3,11 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use overlay_cluster::id::NodeId;
+use overlay_primitives::shared_map::SharedMap;
 use serde::{Deserialize, Serialize};
 
 use super::PeerRoute;
-use crate::{cluster::id::NodeId, shared_map::SharedMap};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]

@@ -7,15 +7,17 @@ use std::{
 };
 
 use ed25519_dalek::SigningKey;
+use overlay_cluster::{
+    id::Generation,
+    identity::Role,
+    names::SoftwareVersion,
+    replicated::view::ClusterView,
+    testing::{id, peer, view},
+};
+use overlay_primitives::time::Instant;
 
 use super::*;
-use crate::{
-    cluster::{id::Generation, identity::Role, names::SoftwareVersion},
-    node::plan::testing::{id, peer, view},
-    probe::EspEvent,
-    replicated::view::ClusterView,
-    time::Instant,
-};
+use crate::probe::EspEvent;
 
 const PORT: u16 = 7946;
 const TEMPORARY_PORT: u16 = 40_000;

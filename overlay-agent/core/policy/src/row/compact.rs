@@ -7,7 +7,7 @@ use compact_str::CompactString;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-use crate::policy::{
+use crate::{
     IpBlock, LabelSelector, NetworkPolicy, Operator, PolicyPeer, PolicyPort, PolicyProtocol,
     PolicyRule, PortMatch, Requirement,
 };

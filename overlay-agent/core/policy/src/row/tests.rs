@@ -1,77 +1,25 @@
 //! Tests of how policies and modes are stored, decoded and checked by the leader.
 
-use proptest::{collection::vec, option, prelude::*, sample::select};
-
-use super::*;
-use crate::{
-    cluster::{
-        member::{Contact, Role},
-        names::SoftwareVersion,
-        rows::log::{self, Row},
-    },
-    control::{
-        permission::check_permission,
-        prepare::{GossipObservations, prepare},
-    },
-    policy::{
-        IpBlock, LabelSelector, Operator, PolicyPeer, PolicyPort, PolicyProtocol, PolicyRule,
-        PortMatch, Requirement,
-    },
+use overlay_cluster::{
+    member::{Contact, Role},
+    names::SoftwareVersion,
     replicated::{
         command::Command,
         fixtures::{apply, contact, initial_state, join, node},
         state::LogState,
     },
-    shared_map::VISITS,
+    rows::log::{self, Row},
 };
+use proptest::{collection::vec, option, prelude::*, sample::select};
 
-fn id(name: &str) -> PolicyId {
-    PolicyId {
-        namespace: "default".into(),
-        name: name.into(),
-        network: None,
-        source: PolicySource::Cluster,
-    }
-}
+use overlay_primitives::shared_map::VISITS;
 
-/// Returns a policy that lets one Compose service reach a port of another.
-fn allow(client: &str, server: &str, port: u16) -> NetworkPolicy {
-    let service = |name: &str| LabelSelector::from_labels([("com.docker.compose.service", name)]);
-    let rule = PolicyRule {
-        peers: vec![PolicyPeer::Endpoints {
-            namespaces: None,
-            endpoints: service(client),
-        }],
-        ports: vec![PolicyPort {
-            protocol: PolicyProtocol::Tcp,
-            port: PortMatch::Range(port, port),
-        }],
-    };
-    NetworkPolicy {
-        endpoints: service(server),
-        ingress: Some(vec![rule]),
-        egress: None,
-    }
-}
-
-fn build(rows: &Rows, change: impl FnOnce(&mut PolicyWrite<'_>) -> PolicyAction) -> RowWrite {
-    let mut write = PolicyWrite::new(rows);
-    change(&mut write);
-    write.finish()
-}
-
-fn commit(rows: &mut Rows, change: impl FnOnce(&mut PolicyWrite<'_>) -> PolicyAction) {
-    let write = build(rows, change);
-    log::write(rows, 1, write, |_| true).unwrap();
-}
-
-fn raw_row(json: &str) -> Row {
-    Row {
-        version: 2,
-        readers: RowReaders::Nodes,
-        fields: serde_json::from_value(json.into()).unwrap(),
-    }
-}
+use super::*;
+use crate::testing::{allow, build, commit, id, raw_row};
+use crate::{
+    IpBlock, LabelSelector, Operator, PolicyPeer, PolicyPort, PolicyProtocol, PolicyRule,
+    PortMatch, Requirement,
+};
 
 fn thousand_policies() -> RowWrite {
     let rows = Rows::new();
@@ -183,82 +131,6 @@ fn policy_modes_are_stored_per_scope_and_an_undecodable_mode_enforces() {
     commit(&mut rows, |it| it.set_mode(Some(vni), None, None));
     assert!(stored.sync_with_rows(&rows));
     assert_eq!(stored.modes().of(vni, Some("lab")), PolicyMode::Enforce);
-}
-
-/// Returns a cluster of two nodes. The second one runs `release`.
-fn cluster(release: &str) -> LogState {
-    let mut state = initial_state();
-    join(&mut state, 2);
-    for (n, release) in [(1, "0.5.0"), (2, release)] {
-        let contact = Contact {
-            software: SoftwareVersion::new(release).unwrap(),
-            ..contact(n)
-        };
-        let node = node(n);
-        apply(&mut state, 0, Command::SetContact { node, contact });
-    }
-    state
-}
-
-fn leader_error(state: &LogState, write: RowWrite) -> Option<String> {
-    let (log, command) = (state.cluster().unwrap(), Command::WriteRows(write));
-    let prepared = prepare(log, command, &GossipObservations::default());
-    prepared.err().map(|it| it.error.to_string())
-}
-
-#[test]
-fn leader_refuses_policies_and_enforcement_while_a_member_is_outdated() {
-    let (mixed, upgraded, mut rows) = (cluster("0.4.0"), cluster("0.5.0"), Rows::new());
-    let policy = allow("a", "b", 1);
-    for write in [
-        build(&rows, |it| it.set_policy(&id("a"), &policy).unwrap()),
-        build(&rows, |it| {
-            it.set_mode(None, None, Some(PolicyMode::Enforce))
-        }),
-    ] {
-        let error = leader_error(&mixed, write.clone()).unwrap();
-        assert!(error.contains("0.5") && error.contains("node-2"), "{error}");
-        assert_eq!(leader_error(&upgraded, write), None);
-    }
-    commit(&mut rows, |it| it.set_policy(&id("a"), &policy).unwrap());
-    for write in [
-        build(&rows, |it| it.remove_policy(&id("a"))),
-        build(&rows, |it| it.set_mode(None, None, Some(PolicyMode::Audit))),
-    ] {
-        assert_eq!(leader_error(&mixed, write), None);
-    }
-}
-
-#[test]
-fn leader_refuses_policy_rows_that_nodes_cannot_read() {
-    let (state, valid) = (cluster("0.5.0"), r#"{"spec":[[],[],null],"mode":"audit"}"#);
-    let of_node = RowKey::new::<PolicyRow>(RowSubject::Node(node(2)), "default/a");
-    for (key, readers, json) in [
-        (policy_key(&id("a")), RowReaders::Nodes, "{}"),
-        (policy_key(&id("a")), RowReaders::Managers, valid),
-        (mode_key(None, None), RowReaders::Nodes, "{}"),
-        (of_node, RowReaders::Nodes, valid),
-    ] {
-        let write = RowWrite {
-            expected_versions: [(key.clone(), 0)].into(),
-            rows: [(key, Some((readers, raw_row(json).fields)))].into(),
-        };
-        let error = leader_error(&state, write).unwrap();
-        assert!(error.contains("malformed"), "{error}");
-    }
-}
-
-#[test]
-fn workers_cannot_write_policies_or_modes() {
-    let (rows, policy) = (Rows::new(), allow("a", "b", 1));
-    for write in [
-        build(&rows, |it| it.set_policy(&id("a"), &policy).unwrap()),
-        build(&rows, |it| it.set_mode(None, None, Some(PolicyMode::Audit))),
-    ] {
-        let command = Command::WriteRows(write);
-        assert!(check_permission(node(2), Role::Worker, &command).is_err());
-        assert!(check_permission(node(1), Role::Manager, &command).is_ok());
-    }
 }
 
 fn any_selector() -> impl Strategy<Value = LabelSelector> {

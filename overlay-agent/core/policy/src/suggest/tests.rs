@@ -1,5 +1,6 @@
 use std::sync::Arc;
 
+use overlay_cluster::names::is_dns_label;
 use overlay_ebpf::{
     abi::Vni,
     packet::ip_protocol::{ICMP, SCTP, TCP, UDP},
@@ -8,12 +9,9 @@ use proptest::{collection::vec, prelude::*, sample::select};
 
 use super::{ObservedConnection, ObservedEnd, Suggestion, suggest};
 use crate::{
-    cluster::names::is_dns_label,
-    policy::{
-        Identity, IpBlock, LabelSelector, PolicyDirection, PolicyId, PolicyPeer, PolicySet,
-        PolicySource,
-        evaluate::{Connection, End},
-    },
+    Identity, IpBlock, LabelSelector, PolicyDirection, PolicyId, PolicyPeer, PolicySet,
+    PolicySource,
+    evaluate::{Connection, End},
 };
 
 /// Parses `KEY=VALUE,KEY=VALUE`.

@@ -2,13 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use overlay_cluster::names::is_dns_label;
+
 use super::ObservedEnd;
 use crate::{
-    cluster::names::is_dns_label,
-    policy::{
-        Identity, LabelSelector, Operator, Requirement,
-        identity::{NAMESPACE_LABEL, is_hashed},
-    },
+    Identity, LabelSelector, Operator, Requirement,
+    identity::{NAMESPACE_LABEL, is_hashed},
 };
 
 /// The well-known labels, in the order in which their values appear in a policy's name. The flag

@@ -4,6 +4,7 @@ pub mod coalesce;
 pub mod family;
 pub mod host_socket;
 pub mod kept_sockets;
+pub mod list;
 pub mod port;
 pub mod port_range;
 pub mod service_port;

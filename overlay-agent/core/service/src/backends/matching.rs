@@ -9,14 +9,12 @@ use std::{
     sync::Arc,
 };
 
+use overlay_dataplane::routing::service_table::ServiceId;
 use overlay_ebpf::abi::Vni;
+use overlay_primitives::shared_map::SharedSet;
 
 use super::{BackendCandidate, RestoredBackends, RestoredService};
-use crate::{
-    dataplane::routing::service_table::ServiceId,
-    service::{index::ServiceIndex, row::ClusterService},
-    shared_map::SharedSet,
-};
+use crate::{index::ServiceIndex, row::ClusterService};
 
 /// The hash of a name, a label or a service address, together with its network. A collision only
 /// causes an unnecessary comparison.
@@ -139,12 +137,13 @@ impl Selectors {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::{
-        cluster::names::Labels,
-        node::plan::testing::{BLUE, vni},
-        service::row::ServiceAttributes,
+    use overlay_cluster::{
+        names::Labels,
+        testing::{BLUE, vni},
     };
+
+    use super::*;
+    use crate::row::ServiceAttributes;
 
     #[test]
     fn label_that_all_selectors_have_lists_only_one_service() {

@@ -2,22 +2,23 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
+use overlay_cluster::{
+    id::NodeId,
+    member::Availability,
+    replicated::view::{ClusterView, ViewPeer},
+};
+use overlay_dataplane::routing::service_table::{NetworkAddress, ServiceId};
 use overlay_ebpf::abi::Vni;
+use overlay_paths::probe::PathId;
+use overlay_primitives::shared_map::SharedMap;
 
 use super::Backend;
 use crate::{
-    cluster::{id::NodeId, member::Availability},
-    dataplane::routing::service_table::{NetworkAddress, ServiceId},
-    probe::PathId,
-    replicated::view::{ClusterView, ViewPeer},
-    service::{
-        drain::{Drain, DrainKey},
-        index::ServiceIndex,
-        row::{ClusterService, Preference},
-        selection::AssessedBackend,
-        site::{RemoteSite, site_of},
-    },
-    shared_map::SharedMap,
+    drain::{Drain, DrainKey},
+    index::ServiceIndex,
+    row::{ClusterService, Preference},
+    selection::AssessedBackend,
+    site::{RemoteSite, site_of},
 };
 
 /// The services in a node's view, with their selected backends. A clone is a snapshot.

@@ -1,14 +1,15 @@
+use overlay_cluster::{
+    member::Availability,
+    rows::log,
+    testing::{self, BLUE, id, ip, vni},
+};
+use overlay_dataplane::routing::DesiredService;
 use proptest::prelude::*;
 
 use super::*;
 use crate::{
-    cluster::{member::Availability, rows::log},
-    dataplane::routing::DesiredService,
-    node::plan::testing::{self, BLUE, id, ip, vni},
-    service::{
-        drain::{Drain, DrainKey},
-        row::ServiceAttributes,
-    },
+    drain::{Drain, DrainKey},
+    row::ServiceAttributes,
 };
 
 fn labels(pairs: &[(&str, &str)]) -> Labels {
@@ -274,7 +275,7 @@ fn terms_of_replaced_endpoints_do_not_accumulate() {
 
 #[test]
 fn changed_endpoint_does_not_look_up_every_service_of_its_node() {
-    use crate::shared_map::VISITS;
+    use overlay_primitives::shared_map::VISITS;
 
     let name = |number: u8| format!("web-{number}");
     let endpoint = |number: u8, service: u8| {
@@ -360,7 +361,7 @@ impl World {
                 candidate.backend.addresses = [ip(BLUE, node, 9 + number)].into_iter().collect();
                 candidate.backend.readiness = (!is_healthy).then(|| {
                     Arc::new(EndpointReadiness {
-                        runtime: crate::service::readiness::RuntimeHealth::Unhealthy,
+                        runtime: crate::readiness::RuntimeHealth::Unhealthy,
                         ..EndpointReadiness::default()
                     })
                 });
@@ -438,7 +439,7 @@ impl World {
             backends.sort_by_key(|it| it.node);
             (service, backends)
         };
-        crate::service::row::all_services(&self.view.rows)
+        crate::row::all_services(&self.view.rows)
             .map(select)
             .collect()
     }

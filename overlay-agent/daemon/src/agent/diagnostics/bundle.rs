@@ -10,22 +10,20 @@ use std::{
 };
 
 use futures_util::StreamExt as _;
+use overlay_api::{ApiError, diagnostics::Diagnostics, event::EventQuery, network::Network};
+use overlay_kernel::{host::Directories, probe_thread::run_on_named_thread};
+use overlay_program::config::Config;
 use overlay_protocols::{overview::DiagnosticRequest, redaction::Redactor};
+use overlay_reconciler::kernel_report;
 use serde::Serialize;
 
 use super::to_value;
 use crate::{
-    api::{ApiError, diagnostics::Diagnostics, event::EventQuery, network::Network},
-    daemon::{
-        agent::{
-            current_node::CurrentNode, endpoint_listing::list_endpoints, errors, keys::KeyApi,
-            nodes::find_node, overview::OverviewClient, status::StatusReporter,
-        },
-        config::Config,
-        recent_log,
+    agent::{
+        current_node::CurrentNode, endpoint_listing::list_endpoints, errors, keys::KeyApi,
+        nodes::find_node, overview::OverviewClient, status::StatusReporter,
     },
-    kernel::{host::Directories, probe_thread::run_on_named_thread},
-    reconciler::kernel_report,
+    recent_log,
 };
 
 const COLLECT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -44,11 +42,11 @@ const PROC_FILES: [&str; 7] = [
 
 /// Handles the API call for the files of any node.
 pub struct BundleApi {
-    pub(in crate::daemon::agent) cluster: OverviewClient,
+    pub(in crate::agent) cluster: OverviewClient,
 }
 
 impl BundleApi {
-    pub(in crate::daemon::agent) async fn node_diagnostics(
+    pub(in crate::agent) async fn node_diagnostics(
         &self,
         node: String,
     ) -> Result<Diagnostics, ApiError> {
@@ -67,7 +65,7 @@ pub struct BundleCollector {
 }
 
 impl BundleCollector {
-    pub(in crate::daemon::agent) fn new(
+    pub(in crate::agent) fn new(
         current: Arc<CurrentNode>,
         status: Arc<StatusReporter>,
         directories: Directories,
@@ -80,11 +78,11 @@ impl BundleCollector {
         }
     }
 
-    pub(in crate::daemon::agent) fn set_config(&self, config: &Config) {
+    pub(in crate::agent) fn set_config(&self, config: &Config) {
         *self.config.lock().unwrap_or_else(PoisonError::into_inner) = config.clone();
     }
 
-    pub(in crate::daemon::agent) async fn diagnostics(&self) -> Result<Diagnostics, ApiError> {
+    pub(in crate::agent) async fn diagnostics(&self) -> Result<Diagnostics, ApiError> {
         let mut files = Files::default();
         if let Ok(runtime) = self.current.runtime() {
             // The log and the problems may quote any of these labels.

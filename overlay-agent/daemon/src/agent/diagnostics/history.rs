@@ -1,35 +1,28 @@
 //! The API handler for the history of the last hour, which queries the nodes.
 
-use overlay_core::cluster::id::NodeId;
+use overlay_api::{
+    ApiError, Code,
+    history::{HISTORY_SECONDS, History, HistoryQuery},
+};
+use overlay_cluster::id::NodeId;
 use overlay_protocols::{
     history::{HistoryReport, HistoryRequest, merge::merge},
     overview::{DiagnosticRequest, OverviewRequest, hidden_networks_warning, list_limit},
 };
+use overlay_runtime::OverviewError;
 
 use super::MAX_NAME_LEN;
-use crate::{
-    api::{
-        ApiError, Code,
-        history::{HISTORY_SECONDS, History, HistoryQuery},
-    },
-    daemon::{
-        agent::{
-            nodes::find_node,
-            overview::{OverviewClient, network_names, query_problem},
-        },
-        node::OverviewError,
-    },
+use crate::agent::{
+    nodes::find_node,
+    overview::{OverviewClient, network_names, query_problem},
 };
 
 pub struct HistoryApi {
-    pub(in crate::daemon::agent) cluster: OverviewClient,
+    pub(in crate::agent) cluster: OverviewClient,
 }
 
 impl HistoryApi {
-    pub(in crate::daemon::agent) async fn history(
-        &self,
-        query: HistoryQuery,
-    ) -> Result<History, ApiError> {
+    pub(in crate::agent) async fn history(&self, query: HistoryQuery) -> Result<History, ApiError> {
         let HistoryQuery {
             seconds,
             node,
@@ -68,7 +61,7 @@ impl HistoryApi {
                 Err(error) => problems.push(query_problem(&node, &error)),
             }
         }
-        let mut history = merge(seconds, crate::clock::now(), reports);
+        let mut history = merge(seconds, overlay_program::clock::now(), reports);
         problems.extend(hidden_networks_warning(&network_names(&runtime)));
         history.problems.splice(..0, problems);
         Ok(history)

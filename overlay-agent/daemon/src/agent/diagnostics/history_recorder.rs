@@ -7,8 +7,13 @@ use std::{
     time::Duration,
 };
 
-use overlay_core::{dataplane::endpoint_name::host_device_name, policy::PolicyMode};
+use overlay_api::history::{FailureKey, FailureKind, HISTORY_SECONDS};
+use overlay_dataplane::endpoint_name::host_device_name;
 use overlay_ebpf::abi::DropReason;
+use overlay_kernel::{
+    bpf::PinnedBpf, endpoint_counters, netns::Netns, netns_worker::NetnsWorker, tcp_counters,
+};
+use overlay_policy::PolicyMode;
 use overlay_protocols::{
     history::{
         HistoryReport, HistoryRequest, SAMPLE_INTERVAL,
@@ -16,22 +21,14 @@ use overlay_protocols::{
     },
     overview::{MAX_LIST_ITEMS, visibility::Visibility},
 };
+use overlay_runtime::{DropSummary, NodeEventKind, NodeRuntime};
 use tokio::{
     sync::broadcast::error::RecvError,
     task::spawn_blocking,
     time::{Instant, MissedTickBehavior, interval},
 };
 
-use crate::{
-    api::history::{FailureKey, FailureKind, HISTORY_SECONDS},
-    daemon::{
-        agent::lookup::{network_name, vni_by_name},
-        node::{DropSummary, NodeEventKind, NodeRuntime},
-    },
-    kernel::{
-        bpf::PinnedBpf, endpoint_counters, netns::Netns, netns_worker::NetnsWorker, tcp_counters,
-    },
-};
+use crate::agent::lookup::{network_name, vni_by_name};
 
 pub struct HistoryRecorder {
     pins: PathBuf,

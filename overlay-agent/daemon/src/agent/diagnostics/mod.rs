@@ -34,14 +34,13 @@ pub(super) use self::{
     test_runner::TestRunner,
     trace::TraceApi,
 };
+use overlay_api::{ApiError, Code};
+use overlay_runtime::NodeRuntime;
+
 use self::{
     history_recorder::HistoryRecorder, test_endpoints::TestEndpoints, trace_steps::TraceSteps,
 };
 use super::{endpoints::EndpointApi, errors, status::StatusReporter};
-use crate::{
-    api::{ApiError, Code},
-    daemon::node::NodeRuntime,
-};
 
 /// Maximum length of a host's or an endpoint's name. It is the limit for a DNS name.
 const MAX_NAME_LEN: usize = 253;

@@ -1,5 +1,5 @@
 //! Sends probes and DNS queries. Each function uses the calling thread's network namespace, so it
-//! must run in [`Netns::run`](crate::kernel::netns::Netns::run).
+//! must run in [`Netns::run`](overlay_kernel::netns::Netns::run).
 
 use std::{
     io,
@@ -8,6 +8,7 @@ use std::{
 };
 
 use etherparse::{IcmpEchoHeader, Icmpv4Header, Icmpv4Type, Icmpv6Header, Icmpv6Type};
+use overlay_api::trace::{TracePort, TraceProtocol};
 use overlay_protocols::{
     dns::lookup::{Lookup, decode_response, encode_query},
     trace::{ProbeOutcome, ProbeReport},
@@ -18,8 +19,6 @@ use tokio::{
     net::{TcpSocket, UdpSocket},
     time::{Instant, timeout},
 };
-
-use crate::api::trace::{TracePort, TraceProtocol};
 
 /// Long enough for one retransmission of a SYN.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(2500);

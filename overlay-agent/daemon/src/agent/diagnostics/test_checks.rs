@@ -10,7 +10,14 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use overlay_core::cluster::identity::Role;
+use overlay_api::{
+    ApiError,
+    connectivity::{CheckKind, EgressServer},
+    status::Peer,
+};
+use overlay_cluster::identity::Role;
+use overlay_dns as dns;
+use overlay_kernel::{netns::Netns, wire_tap::WireTap};
 use overlay_protocols::{
     connectivity::{
         CheckOutcome, CheckResult, MAX_PEERS, TestPeer, TestPlan,
@@ -18,6 +25,7 @@ use overlay_protocols::{
     },
     dns::lookup::Lookup,
 };
+use overlay_runtime::NodeRuntime;
 use rustix::net::sockopt::{self, Ipv4PathMtuDiscovery};
 use tokio::{
     io::AsyncReadExt as _,
@@ -31,19 +39,7 @@ use super::{
     test_run::SERVICE_NAME,
     trace_steps::{find_mtu_problem, inspect_tunnel},
 };
-use crate::{
-    api::{
-        ApiError,
-        connectivity::{CheckKind, EgressServer},
-        status::Peer,
-    },
-    daemon::{
-        agent::{errors, lookup::find_network, resolvers::Resolvers, status::StatusReporter},
-        dns,
-        node::NodeRuntime,
-    },
-    kernel::{netns::Netns, wire_tap::WireTap},
-};
+use crate::agent::{errors, lookup::find_network, resolvers::Resolvers, status::StatusReporter};
 
 /// How long a round repeats a check, while the nodes learn of each other's endpoints.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);

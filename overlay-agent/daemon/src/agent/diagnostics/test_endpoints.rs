@@ -9,14 +9,14 @@ use std::{
     time::Duration,
 };
 
-use overlay_core::{
-    cluster::names::Labels,
-    dataplane::desired::{Exposure, NetnsRef},
-    endpoint::attach::EndpointRequest,
-    policy::identity::NAMESPACE_LABEL,
-    replicated::view::ClusterView,
-};
+use overlay_api::{ApiError, Code, endpoint::DEFAULT_INTERFACE, service::Service};
+use overlay_cluster::{names::Labels, replicated::view::ClusterView};
+use overlay_dataplane::desired::{Exposure, NetnsRef};
+use overlay_endpoint::attach::EndpointRequest;
+use overlay_kernel::{netns::Netns, probe_netns::create_netns};
+use overlay_policy::identity::NAMESPACE_LABEL;
 use overlay_protocols::connectivity::{TestAction, TestPeer, TestStep};
+use overlay_runtime::{ConnectionCounts, NodeRuntime};
 use serde_json::Value;
 use tokio::{
     io::AsyncWriteExt as _,
@@ -27,18 +27,11 @@ use tokio::{
 };
 
 use super::{test_checks::TestChecks, to_value};
-use crate::{
-    api::{ApiError, Code, endpoint::DEFAULT_INTERFACE, service::Service},
-    daemon::{
-        agent::{
-            endpoints::EndpointApi,
-            errors,
-            lookup::{network_name, vni_by_name},
-            status::StatusReporter,
-        },
-        node::{ConnectionCounts, NodeRuntime},
-    },
-    kernel::{netns::Netns, probe_netns::create_netns},
+use crate::agent::{
+    endpoints::EndpointApi,
+    errors,
+    lookup::{network_name, vni_by_name},
+    status::StatusReporter,
 };
 
 /// The label of a test's network and endpoints.

@@ -9,11 +9,14 @@ use std::{
 
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use ipnet::{IpNet, Ipv4Net};
-use overlay_core::{
-    address::subnet::find_free_subnet,
-    cluster::{id::NodeId, names::NetworkName},
-    network::connectivity::ConnectivityOptions,
+use overlay_api::{
+    ApiError, Code,
+    connectivity::{CheckKind, ConnectivityRequest, ConnectivityTest, TestPhase},
+    network::{NetworkCreate, SubnetSpec},
+    service::ServiceCreate,
 };
+use overlay_cluster::{id::NodeId, names::NetworkName, network::connectivity::ConnectivityOptions};
+use overlay_primitives::address::subnet::find_free_subnet;
 use overlay_protocols::{
     connectivity::{
         CheckOutcome, CheckResult, TestAction, TestPeer, TestPlan, TestStep, select_peers,
@@ -21,6 +24,7 @@ use overlay_protocols::{
     },
     overview::DiagnosticRequest,
 };
+use overlay_runtime::NodeRuntime;
 use serde::de::DeserializeOwned;
 use tokio::{
     sync::{Notify, watch},
@@ -31,18 +35,7 @@ use super::{
     test_endpoints::{TEST_PORT, test_labels},
     test_runner::TestRunner,
 };
-use crate::{
-    api::{
-        ApiError, Code,
-        connectivity::{CheckKind, ConnectivityRequest, ConnectivityTest, TestPhase},
-        network::{NetworkCreate, SubnetSpec},
-        service::ServiceCreate,
-    },
-    daemon::{
-        agent::{errors, lookup::visible_networks, route_conflicts::host_routes},
-        node::NodeRuntime,
-    },
-};
+use crate::agent::{errors, lookup::visible_networks, route_conflicts::host_routes};
 
 pub const SERVICE_NAME: &str = "test-service";
 /// The range for network benchmarks (RFC 2544). The hosts get a route to the temporary subnet, so a

@@ -7,8 +7,14 @@ use std::{
     time::Duration,
 };
 
-use overlay_core::cluster::id::NodeId;
+use overlay_api::{
+    ApiError, Code, Time,
+    connectivity::{ConnectivityRequest, ConnectivityTest, TestPhase},
+    node::{Availability, NodeStatus},
+};
+use overlay_cluster::id::NodeId;
 use overlay_protocols::{connectivity::MAX_NODES, name_list};
+use overlay_runtime::NodeRuntime;
 use rand::seq::SliceRandom as _;
 use tokio::{
     sync::{Notify, watch},
@@ -20,22 +26,12 @@ use super::{
     test_endpoints::{TEST_LIFETIME, is_test},
     test_run::TestRun,
 };
-use crate::{
-    api::{
-        ApiError, Code, Time,
-        connectivity::{ConnectivityRequest, ConnectivityTest, TestPhase},
-        node::{Availability, NodeStatus},
-    },
-    daemon::{
-        agent::{
-            lookup::visible_networks,
-            networks::NetworkApi,
-            nodes,
-            overview::{OverviewClient, supports_diagnostics},
-            services::ServiceApi,
-        },
-        node::NodeRuntime,
-    },
+use crate::agent::{
+    lookup::visible_networks,
+    networks::NetworkApi,
+    nodes,
+    overview::{OverviewClient, supports_diagnostics},
+    services::ServiceApi,
 };
 
 /// Long enough for a pair whose ESP is blocked to fall back to UDP.
@@ -71,7 +67,7 @@ impl LatestTest {
 }
 
 impl TestRunner {
-    pub(in crate::daemon::agent) fn new(
+    pub(in crate::agent) fn new(
         cluster: OverviewClient,
         networks: Arc<NetworkApi>,
         services: Arc<ServiceApi>,
@@ -84,7 +80,7 @@ impl TestRunner {
         }
     }
 
-    pub(in crate::daemon::agent) fn start_connectivity_test(
+    pub(in crate::agent) fn start_connectivity_test(
         self: &Arc<Self>,
         request: ConnectivityRequest,
     ) -> Result<ConnectivityTest, ApiError> {
@@ -143,7 +139,7 @@ impl TestRunner {
         Ok(test)
     }
 
-    pub(in crate::daemon::agent) fn connectivity_test(&self) -> Result<ConnectivityTest, ApiError> {
+    pub(in crate::agent) fn connectivity_test(&self) -> Result<ConnectivityTest, ApiError> {
         self.latest()
             .as_ref()
             .map(LatestTest::snapshot)
@@ -157,9 +153,7 @@ impl TestRunner {
             })
     }
 
-    pub(in crate::daemon::agent) fn cancel_connectivity_test(
-        &self,
-    ) -> Result<ConnectivityTest, ApiError> {
+    pub(in crate::agent) fn cancel_connectivity_test(&self) -> Result<ConnectivityTest, ApiError> {
         if let Some(test) = &*self.latest() {
             test.cancel.notify_one();
         }
@@ -167,10 +161,7 @@ impl TestRunner {
     }
 
     /// Removes the network of a test that could not clean up, once the nodes have detached their endpoints.
-    pub(in crate::daemon::agent) fn spawn_leftover_removal(
-        self: &Arc<Self>,
-        runtime: &Arc<NodeRuntime>,
-    ) {
+    pub(in crate::agent) fn spawn_leftover_removal(self: &Arc<Self>, runtime: &Arc<NodeRuntime>) {
         if runtime
             .view()
             .networks
@@ -187,7 +178,7 @@ impl TestRunner {
 
     /// Removes the networks of old tests. It does nothing on a worker.
     pub(super) async fn remove_leftovers(&self, runtime: &NodeRuntime) {
-        let now = crate::clock::now();
+        let now = overlay_program::clock::now();
         for network in visible_networks(runtime).into_values() {
             if is_test(&network.labels) && Time(network.created).age(now) >= LEFTOVER_AGE {
                 let _retried_by_the_next_test =
@@ -215,7 +206,7 @@ fn select_nodes(
     let named: Vec<NodeId> = named.collect::<Result<_, ApiError>>()?;
     let (view, mut all) = (runtime.view(), nodes::list(runtime));
     all.retain(|it| it.status != NodeStatus::Left && (named.is_empty() || named.contains(&it.id)));
-    let mut omit = |reason: &str, omitted: Vec<crate::api::node::Node>| {
+    let mut omit = |reason: &str, omitted: Vec<overlay_api::node::Node>| {
         let names = Vec::from_iter(omitted.iter().map(|it| it.name.as_str()));
         if !names.is_empty() {
             notes.push(format!(

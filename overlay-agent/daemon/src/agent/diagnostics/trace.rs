@@ -9,7 +9,15 @@ use std::{
 };
 
 use futures_util::future::{OptionFuture, join_all};
-use overlay_core::{address::port::Protocol, cluster::id::NodeId, service::backends::BackendState};
+use overlay_api::{
+    ApiError, Code,
+    flow::{Flow, FlowFilters},
+    policy::{ExplainQuery, ExplainedPairs},
+    service::Service,
+    trace::{HopResult, Trace, TracePort, TraceProtocol, TraceRequest},
+};
+use overlay_cluster::id::NodeId;
+use overlay_primitives::address::port::Protocol;
 use overlay_protocols::{
     dns::lookup::Lookup,
     overview::{DiagnosticRequest, flows::flow_id},
@@ -19,6 +27,8 @@ use overlay_protocols::{
         TraceEnd, TraceStep, diagnose, name_hop, source_hop,
     },
 };
+use overlay_runtime::NodeRuntime;
+use overlay_service::backends::BackendState;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep};
 
@@ -26,19 +36,7 @@ use super::{
     MAX_NAME_LEN,
     trace_ends::{Source, TraceEnds},
 };
-use crate::{
-    api::{
-        ApiError, Code,
-        flow::{Flow, FlowFilters},
-        policy::{ExplainQuery, ExplainedPairs},
-        service::Service,
-        trace::{HopResult, Trace, TracePort, TraceProtocol, TraceRequest},
-    },
-    daemon::{
-        agent::{lookup::find_network, overview::OverviewClient},
-        node::NodeRuntime,
-    },
-};
+use crate::agent::{lookup::find_network, overview::OverviewClient};
 
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait for the probe to appear among a node's flows, which it reads once a second.
@@ -50,15 +48,12 @@ const MAX_WATCHED_NODES: usize = 64;
 const CLUSTER_DNS: &str = "kube-system/kube-dns";
 
 pub struct TraceApi {
-    pub(in crate::daemon::agent) cluster: OverviewClient,
-    pub(in crate::daemon::agent) runtime: Arc<NodeRuntime>,
+    pub(in crate::agent) cluster: OverviewClient,
+    pub(in crate::agent) runtime: Arc<NodeRuntime>,
 }
 
 impl TraceApi {
-    pub(in crate::daemon::agent) async fn trace(
-        &self,
-        request: TraceRequest,
-    ) -> Result<Trace, ApiError> {
+    pub(in crate::agent) async fn trace(&self, request: TraceRequest) -> Result<Trace, ApiError> {
         check_request(&request)?;
         let (ends, name) = (TraceEnds::new(&self.runtime), request.destination.as_str());
         let only = request

@@ -2,22 +2,17 @@
 
 use std::net::IpAddr;
 
-use overlay_core::{
-    cluster::id::NodeId, network::networks::ClusterNetwork, text::visible::escape_line,
-};
+use overlay_api::{ApiError, Code, service::Service};
+use overlay_cluster::{id::NodeId, network::networks::ClusterNetwork};
 use overlay_ebpf::abi::Vni;
+use overlay_primitives::text::visible::escape_line;
 use overlay_protocols::{
     policy_report::explain::{Party, PartyKind},
     trace::{Target, TraceEnd},
 };
+use overlay_runtime::NodeRuntime;
 
-use crate::{
-    api::{ApiError, Code, service::Service},
-    daemon::{
-        agent::policies::parties::{PartyResolver, contains},
-        node::NodeRuntime,
-    },
-};
+use crate::agent::policies::parties::{PartyResolver, contains};
 
 /// The container from which the probe is sent, as a member of one of its networks.
 #[derive(Clone)]
@@ -154,7 +149,7 @@ impl<'a> TraceEnds<'a> {
             return (Target::Endpoint(end), node);
         }
         let view = self.runtime.view();
-        let mut grants = overlay_core::endpoint::owned::grants(&view.rows);
+        let mut grants = overlay_endpoint::owned::grants(&view.rows);
         let is_routed =
             grants.any(|(_, it)| it.network == network.vni && it.subnet.contains(&address));
         let target = match contains(network, address) {

@@ -6,39 +6,37 @@ use std::{
     sync::Arc,
 };
 
-use overlay_core::{
+use overlay_api::{
+    ApiError, Code,
+    status::{NetworkKind, Problem},
+    trace::{TracePort, TraceProtocol},
+};
+use overlay_dataplane::{desired::LocalEndpoint, endpoint_name::host_device_name};
+use overlay_dns as dns;
+use overlay_kernel::{
+    host_sockets, interception::may_intercept, listeners::Listeners, netns::Netns,
+};
+use overlay_primitives::{
     address::port::Protocol,
-    dataplane::{desired::LocalEndpoint, endpoint_name::host_device_name},
     diagnostic::{ProblemCode, Subject},
 };
+use overlay_program::finding::Finding;
 use overlay_protocols::{
     overview::visibility::Visibility,
     trace::{SocketReport, SourceReport, TraceAction, TraceStep, TunnelReport},
 };
+use overlay_runtime::NodeRuntime;
 use serde_json::Value;
 use tokio::sync::Semaphore;
 
 use super::{probes, to_value};
-use crate::{
-    api::{
-        ApiError, Code,
-        status::{NetworkKind, Problem},
-        trace::{TracePort, TraceProtocol},
-    },
-    daemon::{
-        agent::{
-            errors,
-            lookup::vni_by_name,
-            paths::PathApi,
-            policies::parties::{PartyResolver, contains},
-            resolvers::Resolvers,
-            status::StatusReporter,
-        },
-        dns,
-        node::NodeRuntime,
-    },
-    finding::Finding,
-    kernel::{host_sockets, interception::may_intercept, listeners::Listeners, netns::Netns},
+use crate::agent::{
+    errors,
+    lookup::vni_by_name,
+    paths::PathApi,
+    policies::parties::{PartyResolver, contains},
+    resolvers::Resolvers,
+    status::StatusReporter,
 };
 
 /// Maximum number of steps that run at the same time. Most need a thread.

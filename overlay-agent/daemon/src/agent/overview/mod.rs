@@ -8,12 +8,12 @@ mod sampler;
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use overlay_core::{
-    cluster::id::NodeId,
-    control::handler::Caller,
+use overlay_cluster::{
+    id::NodeId, network::connectivity::ConnectivityOptions, replicated::view::ClusterView,
+};
+use overlay_control::handler::Caller;
+use overlay_primitives::{
     diagnostic::{ProblemCode, Subject},
-    network::connectivity::ConnectivityOptions,
-    replicated::view::ClusterView,
     text::visible,
 };
 use overlay_protocols::overview::{
@@ -24,17 +24,16 @@ use serde::de::DeserializeOwned;
 
 use self::report::check_filters;
 pub(super) use self::{report::OverviewResponder, sampler::OverviewSampler};
-use super::{current_node::CurrentNode, lookup, nodes, status};
-use crate::{
-    api::{
-        ApiError, Code,
-        flow::{Flow, FlowFilters, Flows},
-        node::{Node as ListedNode, NodeStatus},
-        overview::{Host, HostReport, Link, NetworkNames, Overview, OverviewQuery},
-        status::{Problem, Severity},
-    },
-    daemon::node::{NodeRuntime, OverviewError, overview_fanout::QUERY_TIMEOUT},
+use overlay_api::{
+    ApiError, Code,
+    flow::{Flow, FlowFilters, Flows},
+    node::{Node as ListedNode, NodeStatus},
+    overview::{Host, HostReport, Link, NetworkNames, Overview, OverviewQuery},
+    status::{Problem, Severity},
 };
+use overlay_runtime::{NodeRuntime, OverviewError, overview_fanout::QUERY_TIMEOUT};
+
+use super::{current_node::CurrentNode, lookup, nodes, status};
 
 /// Sends an overview request to every node, and merges the responses.
 #[derive(Clone)]
@@ -69,7 +68,7 @@ impl OverviewClient {
         };
         let absent = responses.iter().filter(|(_, response)| is_absent(response));
         let absent: BTreeSet<_> = absent.map(|(node, _)| node.name.to_string()).collect();
-        let now = crate::clock::now();
+        let now = overlay_program::clock::now();
         let hosts = responses.into_iter().map(|(node, mut response)| {
             let traffic = response.iter_mut().filter_map(|it| it.traffic.as_mut());
             let links = traffic.flat_map(|traffic| &mut traffic.links);

@@ -2,31 +2,25 @@
 
 use std::sync::Arc;
 
-use overlay_core::{
-    control::{handler::Caller, member::MAX_OVERVIEW_REQUEST_LEN},
-    diagnostic::{ProblemCode, Subject},
-    probe::{PathId, PathKind, cause::WireProtocol},
+use overlay_api::{
+    ApiError, Code,
+    event::Event,
+    flow::{Flow, FlowFilters, Verdict},
+    overview::{HostReport, Link, Traffic},
+    route::Route,
+    status::{Problem, Severity, Status},
 };
+use overlay_control::{handler::Caller, member::MAX_OVERVIEW_REQUEST_LEN};
+use overlay_paths::probe::{PathId, PathKind, cause::WireProtocol};
+use overlay_primitives::diagnostic::{ProblemCode, Subject};
 use overlay_protocols::overview::{
     FlowList, MAX_FLOWS, MAX_LIST_ITEMS, OverviewRequest, visibility::Visibility,
 };
+use overlay_runtime::{NodeEvent, NodeEventKind, NodeRuntime};
 
 use super::sampler::{HostSample, OverviewSampler, TrafficSample};
-use crate::{
-    api::{
-        ApiError, Code,
-        event::Event,
-        flow::{Flow, FlowFilters, Verdict},
-        overview::{HostReport, Link, Traffic},
-        route::Route,
-        status::{Problem, Severity, Status},
-    },
-    daemon::{
-        agent::{
-            current_node::CurrentNode, diagnostics::DiagnosticResponder, errors, event, paths,
-        },
-        node::{NodeEvent, NodeEventKind, NodeRuntime},
-    },
+use crate::agent::{
+    current_node::CurrentNode, diagnostics::DiagnosticResponder, errors, event, paths,
 };
 
 /// Maximum length of each of a report's lists of events, problems, drop reasons and dropped flows.
@@ -305,16 +299,16 @@ fn build_links(
 
 #[cfg(test)]
 mod tests {
-    use overlay_core::{
-        cluster::identity::Role,
-        endpoint::claims::{RejectedEndpoint, RejectionReason},
-        node::plan::testing::{self, BLUE, GREEN, id, vni},
+    use overlay_cluster::{
+        identity::Role,
         replicated::view::ClusterView,
+        testing::{self, BLUE, GREEN, id, vni},
     };
     use overlay_ebpf::abi::MacAddr;
+    use overlay_endpoint::claims::{RejectedEndpoint, RejectionReason};
+    use overlay_program::finding::Finding;
 
     use super::*;
-    use crate::finding::Finding;
 
     /// Returns the sequence numbers of the `events` that a worker may see. The first event is
     /// numbered 0 and is the newest.
@@ -364,7 +358,7 @@ mod tests {
     #[test]
     fn worker_sees_denials_only_in_networks_that_are_not_hidden() {
         let denied = || NodeEventKind::Denied {
-            denial: Box::new(overlay_core::denial::testing::denial()),
+            denial: Box::new(overlay_node::denial::testing::denial()),
             count: 1,
         };
         for (constrained, expected) in [(BLUE, 0), (GREEN, 1)] {

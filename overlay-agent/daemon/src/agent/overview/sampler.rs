@@ -10,36 +10,32 @@ use std::{
     time::{Duration, Instant},
 };
 
-use overlay_core::probe::{PathId, PathKind};
+use overlay_api::{
+    ApiError,
+    flow::Flow,
+    overview::{ContainerTraffic, Load, Rates},
+    status::Status,
+};
 use overlay_ebpf::abi::Vni;
+use overlay_kernel::{
+    bpf::{self, CountedFlows},
+    load,
+};
+use overlay_paths::probe::{PathId, PathKind};
 use overlay_protocols::overview::{
     flow_counters::{AddressOwner, AddressOwners, FlowSnapshot},
     flow_denials, flows, per_second, traffic,
 };
+use overlay_runtime::{NodeRuntime, overview_fanout};
 use tokio::{
     sync::{Notify, watch},
     task::spawn_blocking,
     time::{sleep, timeout},
 };
 
-use crate::{
-    api::{
-        ApiError,
-        flow::Flow,
-        overview::{ContainerTraffic, Load, Rates},
-        status::Status,
-    },
-    daemon::{
-        agent::{
-            errors,
-            status::{self, StatusReporter},
-        },
-        node::{NodeRuntime, overview_fanout},
-    },
-    kernel::{
-        bpf::{self, CountedFlows},
-        load,
-    },
+use crate::agent::{
+    errors,
+    status::{self, StatusReporter},
 };
 
 /// Measurement period of the first sample. Later samples cover [`SAMPLE_INTERVAL`].

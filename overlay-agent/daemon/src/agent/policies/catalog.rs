@@ -5,16 +5,15 @@ use std::{
     sync::Arc,
 };
 
-use overlay_core::{
-    cluster::rows::log::Rows,
-    network::networks::ClusterNetwork,
-    policy::{
-        Identity, NetworkPolicy, PolicyDirection, PolicyId, PolicyMode, PolicySet, PolicySource,
-        row::{self, StoredPolicies},
-    },
-    replicated::view::ClusterView,
+use overlay_api::policy::{PolicyDetail, PolicyModeEntry};
+use overlay_cluster::{
+    network::networks::ClusterNetwork, replicated::view::ClusterView, rows::log::Rows,
 };
 use overlay_ebpf::abi::Vni;
+use overlay_policy::{
+    Identity, NetworkPolicy, PolicyDirection, PolicyId, PolicyMode, PolicySet, PolicySource,
+    row::{self, StoredPolicies},
+};
 use overlay_protocols::{
     policy::to_manifest,
     policy_report::{
@@ -22,8 +21,6 @@ use overlay_protocols::{
         summary::{describe_endpoints, describe_rule},
     },
 };
-
-use crate::api::policy::{PolicyDetail, PolicyModeEntry};
 
 /// The policies and modes of the networks that this node may see. A manager sees all networks, even
 /// those that it may not host.

@@ -5,20 +5,22 @@ use std::{
     sync::Arc,
 };
 
-use overlay_core::{
-    cluster::{
-        gossip::record::is_dns_label,
-        rows::log::{RowWrite, Rows},
-    },
-    policy::{
-        Identity, NetworkPolicy, PolicyId, PolicyMode, PolicySource,
-        identity::NAMESPACE_LABEL,
-        row::{PolicyWrite, stored_mode},
-    },
+use overlay_api::{
+    ApiError, Code,
+    policy::{PolicyChange, PolicyChanges, PolicyFile},
+};
+use overlay_cluster::{
     replicated::command::Command,
-    text::visible::escape_line,
+    rows::log::{RowWrite, Rows},
 };
 use overlay_ebpf::abi::Vni;
+use overlay_gossip::record::is_dns_label;
+use overlay_policy::{
+    Identity, NetworkPolicy, PolicyId, PolicyMode, PolicySource,
+    identity::NAMESPACE_LABEL,
+    row::{PolicyWrite, stored_mode},
+};
+use overlay_primitives::text::visible::escape_line;
 use overlay_protocols::{
     name_list,
     policy::{MAX_FILE_BYTES, parse_file},
@@ -26,10 +28,6 @@ use overlay_protocols::{
 };
 
 use super::catalog::Catalog;
-use crate::api::{
-    ApiError, Code,
-    policy::{PolicyChange, PolicyChanges, PolicyFile},
-};
 
 /// Maximum number of policies or networks that a warning lists.
 const MAX_LISTED: usize = 10;

@@ -18,16 +18,25 @@ mod tests;
 
 use std::sync::Arc;
 
-use overlay_core::{
-    cluster::rows::{
+use overlay_api::{
+    ApiError,
+    policy::{
+        AddressIdentity, ExplainQuery, Explanation, IdentityQuery, PolicyApply, PolicyChanges,
+        PolicyDetail, PolicyModeEntry, PolicyModeScope, PolicyModeUpdate, PolicyQuery,
+        PolicyRemove,
+    },
+};
+use overlay_cluster::{
+    replicated::command::Command,
+    rows::{
         RowSubject,
         log::{RowWrite, Rows},
     },
-    control::member::CommandProposalError,
-    policy::{Identity, PolicyMode, row},
-    replicated::command::Command,
 };
+use overlay_control::member::CommandProposalError;
 use overlay_ebpf::abi::Vni;
+use overlay_policy::{Identity, PolicyMode, row};
+use overlay_runtime::NodeRuntime;
 use tokio::task::spawn_blocking;
 
 use self::{catalog::Catalog, parties::PartyResolver};
@@ -37,17 +46,6 @@ use super::{
         check_rows_supported, find_network, visible_networks, visible_rows, wait_until_visible,
     },
     manager_access::require_manager,
-};
-use crate::{
-    api::{
-        ApiError,
-        policy::{
-            AddressIdentity, ExplainQuery, Explanation, IdentityQuery, PolicyApply, PolicyChanges,
-            PolicyDetail, PolicyModeEntry, PolicyModeScope, PolicyModeUpdate, PolicyQuery,
-            PolicyRemove,
-        },
-    },
-    daemon::node::NodeRuntime,
 };
 
 /// Maximum number of endpoints that are looked up without releasing the state machine's lock.

@@ -6,18 +6,22 @@ use std::{
     sync::Arc,
 };
 
-use overlay_core::{
-    cluster::id::NodeId,
-    dataplane::cluster_ips::DelegationReason,
-    endpoint::gateway::is_gateway_of,
-    network::{connectivity::ConnectivityOptions, networks::ClusterNetwork},
-    node::PolicyEndpoint,
-    policy::{identity::DEFAULT_NAMESPACE, row::MIN_RELEASE},
-    replicated::view::ClusterView,
-    service::selection::BackendReason,
-    text::visible::escape_line,
+use overlay_api::{
+    ApiError, Code,
+    policy::{AddressIdentity, ExplainProtocol, ExplainQuery, Explanation},
+    service::Service,
 };
+use overlay_cluster::{
+    id::NodeId,
+    network::{connectivity::ConnectivityOptions, networks::ClusterNetwork},
+    replicated::view::ClusterView,
+};
+use overlay_dataplane::cluster_ips::DelegationReason;
 use overlay_ebpf::abi::Vni;
+use overlay_endpoint::gateway::is_gateway_of;
+use overlay_node::PolicyEndpoint;
+use overlay_policy::{identity::DEFAULT_NAMESPACE, row::MIN_RELEASE};
+use overlay_primitives::text::visible::escape_line;
 use overlay_protocols::policy_report::{
     explain::{
         KubeProxy, MAX_PARTIES, NetworkParties, Party, PartyKind, delegated_port, explain,
@@ -25,21 +29,13 @@ use overlay_protocols::policy_report::{
     },
     split_name,
 };
+use overlay_runtime::{ConnectionCounts, NodeRuntime};
+use overlay_service::selection::BackendReason;
 
-use crate::{
-    api::{
-        ApiError, Code,
-        policy::{AddressIdentity, ExplainProtocol, ExplainQuery, Explanation},
-        service::Service,
-    },
-    daemon::{
-        agent::errors,
-        node::{ConnectionCounts, NodeRuntime},
-    },
-};
+use crate::agent::errors;
 
 /// Resolves names and addresses in the networks that this node may host.
-pub(in crate::daemon::agent) struct PartyResolver<'a> {
+pub(in crate::agent) struct PartyResolver<'a> {
     runtime: &'a NodeRuntime,
     view: Arc<ClusterView>,
     /// The node that advertises each address.

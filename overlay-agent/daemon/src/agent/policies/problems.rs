@@ -2,23 +2,20 @@
 
 use std::collections::BTreeMap;
 
-use overlay_core::{
-    cluster::id::NodeId,
-    diagnostic::{ProblemCode, REMEDY, Subject},
-    node::NodeMachine,
-    policy::{PolicyMode, PolicySet, row},
-    replicated::view::ClusterView,
-};
+use overlay_cluster::{id::NodeId, replicated::view::ClusterView};
 use overlay_ebpf::abi::Vni;
+use overlay_node::NodeMachine;
+use overlay_policy::{PolicyMode, PolicySet, row};
+use overlay_primitives::diagnostic::{ProblemCode, REMEDY, Subject};
+use overlay_program::finding::Finding;
 use overlay_protocols::name_list::abbreviate;
 
 use super::kubectl;
-use crate::finding::Finding;
 
 /// Maximum number of names listed in a problem. Further names are only counted.
 const MAX_LISTED: usize = 5;
 
-pub(in crate::daemon::agent) fn findings(machine: &NodeMachine) -> Vec<Finding> {
+pub(in crate::agent) fn findings(machine: &NodeMachine) -> Vec<Finding> {
     let (set, view) = (machine.policy_set(), machine.view());
     let mut findings = audit_findings(set, view);
     findings.extend(undecodable_finding(set, view));

@@ -1,17 +1,17 @@
 //! Tests of how requests become row writes, and of the listings and problems that result.
 
-use overlay_core::{
-    cluster::rows::log,
-    diagnostic::ProblemCode,
-    node::plan::testing::{BLUE, GREEN, id, view, vni},
-    policy::{NetworkPolicy, PolicyId, PolicySet, PolicySource},
-};
-
-use super::{changes::*, problems::*, *};
-use crate::api::{
+use overlay_api::{
     Code,
     policy::{PolicyAction, PolicyFile},
 };
+use overlay_cluster::{
+    rows::log,
+    testing::{BLUE, GREEN, id, view, vni},
+};
+use overlay_policy::{NetworkPolicy, PolicyId, PolicySet, PolicySource};
+use overlay_primitives::diagnostic::ProblemCode;
+
+use super::{changes::*, problems::*, *};
 
 fn manifest(name: &str, app: &str) -> String {
     format!(

@@ -2,17 +2,16 @@
 
 use std::net::IpAddr;
 
-use overlay_core::policy::Identity;
-use serde::de::DeserializeOwned;
-use serde_json::{Value, json};
-
-use crate::api::{
+use overlay_api::{
     flow::{FlowFilters, Flows},
     policy::{
         AddressIdentity, Explanation, PolicyAction, PolicyChange, PolicyChanges, PolicyDetail,
         PolicyModeEntry,
     },
 };
+use overlay_policy::Identity;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
 
 fn from_json<T: DeserializeOwned>(value: Value) -> T {
     serde_json::from_value(value).expect("a valid response")

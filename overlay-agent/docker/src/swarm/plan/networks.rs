@@ -3,26 +3,23 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
-use overlay_core::{
-    address::family::nets_overlap,
-    cluster::names::{Labels, NetworkName},
+use overlay_api::{
+    ApiError, Code,
+    network::{NetworkCreate, SubnetSpec},
+};
+use overlay_cluster::{
+    names::{Labels, NetworkName},
     network::networks::ClusterNetwork,
 };
+use overlay_docker_client::DockerNetwork;
+use overlay_primitives::address::family::nets_overlap;
+use overlay_protocols::docker::{DRIVER, SWARM_LABEL, is_unnamed};
 
 use super::{Action, Snapshot, Step};
 use crate::{
-    api::{
-        ApiError, Code,
-        network::{NetworkCreate, SubnetSpec},
-    },
-    daemon::docker::{
-        DRIVER,
-        client::DockerNetwork,
-        protocol::{SWARM_LABEL, is_unnamed},
-        reservations::any_reserved_subnet,
-        swarm::identity::{NETWORK_ID_LABEL, SWARM_ID_LABEL, parse_options},
-        translate::uses_overlay_driver,
-    },
+    reservations::any_reserved_subnet,
+    swarm::identity::{NETWORK_ID_LABEL, SWARM_ID_LABEL, parse_options},
+    translate::uses_overlay_driver,
 };
 
 /// The option in which Docker lists the VNIs of one of its own overlay networks.

@@ -2,10 +2,10 @@
 //! networks, and the subnets that this host routes.
 
 use ipnet::IpNet;
-use overlay_core::address::family::nets_overlap;
+use overlay_primitives::address::family::nets_overlap;
 
 use super::{Action, Snapshot, Step};
-use crate::daemon::docker::{
+use crate::{
     reservations::{any_reserved_subnet, reservation_name, reserved_subnet},
     translate::subnets_of,
 };

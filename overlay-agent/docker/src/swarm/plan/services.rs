@@ -6,18 +6,14 @@ use std::{
     net::IpAddr,
 };
 
-use overlay_core::{
-    address::{coalesce::coalesce, port::PublishedPort},
-    network::{connectivity::ConnectivityOptions, networks::ClusterNetwork},
-    service::{admission::normalize_name, row::INITIAL_SERVICES_LABEL},
-};
+use overlay_api::{ApiError, Code};
+use overlay_cluster::network::{connectivity::ConnectivityOptions, networks::ClusterNetwork};
+use overlay_docker_client::swarm_queries::SwarmService;
 use overlay_ebpf::abi::Vni;
+use overlay_primitives::address::{coalesce::coalesce, port::PublishedPort};
+use overlay_service::{admission::normalize_name, row::INITIAL_SERVICES_LABEL};
 
 use super::{Action, Snapshot, Step};
-use crate::{
-    api::{ApiError, Code},
-    daemon::docker::client::swarm_queries::SwarmService,
-};
 
 /// Maximum size of a service's aliases in its row, in bytes.
 const MAX_ALIASES_LEN: usize = 1024;

@@ -1,12 +1,13 @@
-use overlay_core::{
-    cluster::names::Labels,
+use overlay_cluster::{
+    names::Labels,
     network::networks::{NetworkRequest, Networks},
-    service::row::{SWARM_SERVICE_LABEL, ServiceAttributes},
 };
+use overlay_protocols::docker::SWARM_LABEL;
+use overlay_service::row::{SWARM_SERVICE_LABEL, ServiceAttributes};
 use serde_json::{Value, from_value, json};
 
 use super::*;
-use crate::daemon::docker::{protocol::SWARM_LABEL, reservations::swarm_request};
+use crate::reservations::swarm_request;
 
 /// A cluster and a swarm, in which applying a plan always succeeds.
 struct World {
@@ -35,7 +36,7 @@ impl World {
         let request = NetworkRequest::from(request);
         let vni = self
             .networks
-            .create(crate::clock::now().0, request, [], vnis);
+            .create(overlay_program::clock::now().0, request, [], vnis);
         let network = self.networks.get(vni.unwrap()).unwrap().clone();
         self.snapshot.known.networks.insert(network.vni, network);
     }

@@ -6,10 +6,10 @@
 
 use std::collections::BTreeSet;
 
-use overlay_core::dataplane::objects::AcceptedTraffic;
+use overlay_dataplane::objects::AcceptedTraffic;
 use overlay_protocols::nftables::{Chain, Family, Hook, Query, TableId};
 
-use crate::kernel::{
+use crate::{
     firewall::own::is_own_table,
     nftables::{NftablesError, NftablesSocket},
 };

@@ -12,9 +12,9 @@ use std::{
     time::Duration,
 };
 
-use overlay_core::{
-    dataplane::objects::{AcceptedTraffic, ChainFamily, ForeignChain},
+use overlay_dataplane::{
     firewall::{Table, UnlistedChain, placement},
+    objects::{AcceptedTraffic, ChainFamily, ForeignChain},
 };
 use overlay_process::{Limits, RunError};
 use overlay_protocols::firewall::iptables;
@@ -24,7 +24,7 @@ use super::{
     legacy_size::{self, FAMILIES, TableSize},
     state::{Backend, Overview},
 };
-use crate::kernel::firewall::FirewallError;
+use crate::firewall::FirewallError;
 
 /// The kernel sends no notifications for legacy iptables, so the table sizes are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(400);

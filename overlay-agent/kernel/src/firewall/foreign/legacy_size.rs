@@ -3,7 +3,7 @@
 
 use std::os::fd::AsRawFd as _;
 
-use overlay_core::dataplane::objects::ChainFamily;
+use overlay_dataplane::objects::ChainFamily;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
 
 /// The file that lists each family's active tables. It is checked first, because listing an inactive

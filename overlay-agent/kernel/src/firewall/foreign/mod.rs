@@ -15,9 +15,9 @@ mod worker;
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use overlay_core::{
-    dataplane::objects::{ChainFamily, ForeignChain},
+use overlay_dataplane::{
     firewall::egress::EgressPath,
+    objects::{ChainFamily, ForeignChain},
 };
 use tokio::sync::Notify;
 
@@ -32,7 +32,7 @@ use super::FirewallError;
 /// The firewalls of other software. The workers start on first use, in the network namespace of the
 /// calling thread, and exit when this value is dropped.
 #[derive(Debug)]
-pub(in crate::kernel) struct ForeignFirewalls {
+pub(crate) struct ForeignFirewalls {
     nftables: Worker,
     legacy: Worker,
     changed: Arc<Notify>,
@@ -53,23 +53,23 @@ impl Default for ForeignFirewalls {
 
 impl ForeignFirewalls {
     /// Makes later calls use the latest known state instead of waiting for the workers.
-    pub(in crate::kernel) const fn stop_waiting(&mut self) {
+    pub(crate) const fn stop_waiting(&mut self) {
         self.wait = Wait::OnlyIfNeeded;
     }
 
     /// Waits until the state has changed, or until any process has changed one of the overlay's own
     /// tables. Cancel-safe.
-    pub(in crate::kernel) async fn changed(&self) {
+    pub(crate) async fn changed(&self) {
         self.changed.notified().await;
     }
 
     /// Selects the paths for [`ForeignState::egress_drops`].
-    pub(in crate::kernel) fn set_egress_paths(&self, paths: &[EgressPath]) {
+    pub(crate) fn set_egress_paths(&self, paths: &[EgressPath]) {
         self.nftables.set_egress_paths(paths);
         self.legacy.set_egress_paths(paths);
     }
 
-    pub(in crate::kernel) async fn state(&self) -> Result<ForeignState, FirewallError> {
+    pub(crate) async fn state(&self) -> Result<ForeignState, FirewallError> {
         let (nftables, legacy) =
             tokio::join!(self.nftables.state(self.wait), self.legacy.state(self.wait));
         Ok(nftables?.merged(legacy?))
@@ -77,7 +77,7 @@ impl ForeignFirewalls {
 
     /// Leaves accept rules in exactly the chains of `desired`. A chain that cannot be changed does
     /// not affect the others.
-    pub(in crate::kernel) async fn set_accepts(
+    pub(crate) async fn set_accepts(
         &self,
         desired: &BTreeSet<ForeignChain>,
     ) -> Result<(), FirewallError> {
@@ -92,7 +92,7 @@ impl ForeignFirewalls {
     }
 
     /// Removes all accept rules, and always waits for the result.
-    pub(in crate::kernel) async fn remove_accepts(&self) -> Result<(), FirewallError> {
+    pub(crate) async fn remove_accepts(&self) -> Result<(), FirewallError> {
         let (nftables, legacy) = tokio::join!(
             self.nftables.set_accepts(BTreeSet::new(), Wait::UntilDone),
             self.legacy.set_accepts(BTreeSet::new(), Wait::UntilDone)

@@ -8,9 +8,9 @@ use std::{collections::BTreeSet, io, sync::Arc};
 use netlink_sys::{
     AsyncSocket as _, AsyncSocketExt as _, Socket, TokioSocket, protocols::NETLINK_NETFILTER,
 };
-use overlay_core::{
-    dataplane::objects::{ChainFamily, ForeignChain},
+use overlay_dataplane::{
     firewall::{Table, UnlistedChain, owned, placement},
+    objects::{ChainFamily, ForeignChain},
 };
 use overlay_protocols::{
     firewall::nftables::{MarkSyntax, accept_rule},
@@ -24,7 +24,7 @@ use super::{
     rule_cache::RuleCache,
     state::{Backend, Overview},
 };
-use crate::kernel::{
+use crate::{
     firewall::{FirewallError, own::is_own_table},
     nftables::{NftablesError, NftablesSocket},
 };

@@ -3,9 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use overlay_core::{
-    dataplane::objects::AcceptedTraffic,
+use overlay_dataplane::{
     firewall::{Chain, Table, UnlistedChain},
+    objects::AcceptedTraffic,
 };
 use overlay_protocols::{
     firewall::nftables::{self, MarkSyntax, Resolver},
@@ -13,7 +13,7 @@ use overlay_protocols::{
 };
 use rustix::net::{AddressFamily, SocketFlags, SocketType, netdevice, socket_with};
 
-use crate::kernel::nftables::{NftablesError, NftablesSocket};
+use crate::nftables::{NftablesError, NftablesSocket};
 
 /// Maximum number of chains that are read on demand from one table. Treating further chains as
 /// empty is safe, because that never moves an accept rule ahead of a drop rule.

@@ -2,17 +2,17 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use overlay_core::{
-    dataplane::objects::{AcceptedTraffic, ChainName, ForeignChain, OwnedTable},
+use overlay_dataplane::{
     firewall::{
         Table, UnlistedChain,
         egress::{self, EgressPath},
         placement,
     },
+    objects::{AcceptedTraffic, ChainName, ForeignChain, OwnedTable},
 };
 use tokio::sync::Notify;
 
-use crate::kernel::firewall::FirewallError;
+use crate::firewall::FirewallError;
 
 /// Maximum number of times that the accept rules are repaired for one request. More than one is
 /// needed only if another program changes the same chain.

@@ -8,14 +8,14 @@ use std::{
     time::Duration,
 };
 
-use overlay_core::{dataplane::objects::ForeignChain, firewall::egress::EgressPath};
+use overlay_dataplane::{firewall::egress::EgressPath, objects::ForeignChain};
 use tokio::{
     sync::{Notify, watch},
     time::{Instant, sleep, sleep_until, timeout},
 };
 
 use super::state::{self, Backend, ForeignState};
-use crate::kernel::firewall::FirewallError;
+use crate::firewall::FirewallError;
 
 /// Interval at which the rules are read again without a detected change.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(10);

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, str::FromStr as _, sync::LazyLock};
 
-use overlay_core::dns_names::DnsNamesBuilder;
+use overlay_node::dns_names::DnsNamesBuilder;
 use proptest::prelude::*;
 
 use super::*;

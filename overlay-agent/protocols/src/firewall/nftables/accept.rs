@@ -1,8 +1,8 @@
 //! Builds the overlay's accept rules in a form that the chain's own tool can save and restore.
 
-use overlay_core::{
-    dataplane::objects::AcceptedTraffic,
+use overlay_dataplane::{
     firewall::{Condition, accept},
+    objects::AcceptedTraffic,
 };
 
 use super::xtables;

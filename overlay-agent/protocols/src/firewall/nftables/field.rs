@@ -5,7 +5,8 @@
 
 use std::{net::IpAddr, ops::RangeInclusive};
 
-use overlay_core::{address::family::Family, firewall::Condition};
+use overlay_dataplane::firewall::Condition;
+use overlay_primitives::address::family::Family;
 
 use super::Resolver;
 use crate::nftables::{self as wire, Comparison, CtKey, Header, MetaKey, Register, Set, Value};

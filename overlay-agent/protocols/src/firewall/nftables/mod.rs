@@ -1,4 +1,4 @@
-//! Translates other software's nftables rules into the model of [`overlay_core::firewall`], and
+//! Translates other software's nftables rules into the model of [`overlay_dataplane::firewall`], and
 //! builds the overlay's accept rules.
 //!
 //! The kernel stores a rule as a program: one expression loads a field of the packet into a
@@ -11,10 +11,8 @@ mod field;
 mod tests;
 mod xtables;
 
-use overlay_core::{
-    address::family::Family,
-    firewall::{Chain, Condition, Rule, Verdict},
-};
+use overlay_dataplane::firewall::{Chain, Condition, Rule, Verdict};
+use overlay_primitives::address::family::Family;
 
 pub use self::accept::{MarkSyntax, accept_rule};
 use self::field::{Field, Load};

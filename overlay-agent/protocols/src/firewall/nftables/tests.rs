@@ -1,7 +1,7 @@
 //! Tests the translation on hand-built expressions. `tests/tests/kernel_netlink/foreign_rules.rs`
 //! tests it on the rules that `nft` and `iptables` really write.
 
-use overlay_core::dataplane::objects::AcceptedTraffic;
+use overlay_dataplane::objects::AcceptedTraffic;
 use proptest::prelude::*;
 
 use super::*;

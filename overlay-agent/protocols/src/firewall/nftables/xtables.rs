@@ -1,7 +1,7 @@
 //! Reads and writes the matches and targets of iptables that `iptables-nft` embeds in its rules.
 //! Their parameters are C structures (include/uapi/linux/netfilter/xt_*.h) in host byte order.
 
-use overlay_core::firewall::{Condition, Rule, Verdict};
+use overlay_dataplane::firewall::{Condition, Rule, Verdict};
 
 use super::field::{UNTRACKED, states};
 use crate::nftables::Extension;

@@ -1,6 +1,7 @@
 //! The forms in which people save policies, and errors outside `spec`.
 
-use overlay_core::{diagnostic::Message, policy::LabelSelector};
+use overlay_policy::LabelSelector;
+use overlay_primitives::diagnostic::Message;
 
 use super::{assert_rejected, document, error_of, policy};
 use crate::policy::{parse_file, to_manifest};

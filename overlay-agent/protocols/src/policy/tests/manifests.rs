@@ -3,13 +3,11 @@
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use overlay_core::{
-    policy::{
-        IpBlock, LabelSelector, NetworkPolicy, Operator, PolicyPeer, PolicyPort, PolicyProtocol,
-        PolicyRule, PortMatch, Requirement,
-    },
-    text::visible::escape_text,
+use overlay_policy::{
+    IpBlock, LabelSelector, NetworkPolicy, Operator, PolicyPeer, PolicyPort, PolicyProtocol,
+    PolicyRule, PortMatch, Requirement,
 };
+use overlay_primitives::text::visible::escape_text;
 use proptest::{collection::vec, option, prelude::*, sample::select};
 
 use crate::policy::{from_kubernetes_spec, parse_file, to_manifest, to_yaml};

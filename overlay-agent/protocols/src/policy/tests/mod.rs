@@ -3,7 +3,7 @@ mod limits;
 mod manifests;
 mod specs;
 
-use overlay_core::policy::NetworkPolicy;
+use overlay_policy::NetworkPolicy;
 
 use super::parse_file;
 

@@ -1,6 +1,6 @@
 //! The defaults and the validation of `spec`.
 
-use overlay_core::policy::{
+use overlay_policy::{
     IpBlock, LabelSelector, NetworkPolicy, PolicyPeer, PolicyPort, PolicyProtocol, PolicyRule,
     PortMatch,
 };

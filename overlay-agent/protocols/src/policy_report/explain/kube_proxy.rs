@@ -8,12 +8,10 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
 
-use overlay_core::{
-    dataplane::cluster_ips::DelegatedPort,
-    policy::{
-        PolicyDirection, PolicySet,
-        evaluate::{Connection, End},
-    },
+use overlay_dataplane::cluster_ips::DelegatedPort;
+use overlay_policy::{
+    PolicyDirection, PolicySet,
+    evaluate::{Connection, End},
 };
 
 use super::{Party, PartyAddress, PartyKind, explain_side, protocol_number};

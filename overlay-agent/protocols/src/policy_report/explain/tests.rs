@@ -1,9 +1,7 @@
 //! Tests of the results and reasons that `overlay policy explain` reports.
 
-use overlay_core::{
-    node::plan::testing::{BLUE, vni},
-    policy::{NetworkPolicy, PolicySource},
-};
+use overlay_cluster::testing::{BLUE, vni};
+use overlay_policy::{NetworkPolicy, PolicySource};
 use serde_json::json;
 
 use super::{

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use overlay_agent::api::{client::ApiClient, endpoint::EndpointAttach};
+use overlay_api::{client::ApiClient, endpoint::EndpointAttach};
 use tokio::time::sleep;
 
 use super::{

@@ -10,8 +10,8 @@ use std::{
 };
 
 use anyhow::{Result, anyhow, ensure};
-use overlay_core::cluster::gossip::record::RecordContent;
 use overlay_ebpf::abi::MacAddr;
+use overlay_gossip::record::RecordContent;
 use tokio::time::sleep_until;
 
 use super::{

@@ -3,20 +3,15 @@
 use std::{net::SocketAddr, sync::Arc};
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_agent::{
-    daemon::{
-        control::{
-            client::{ControlClient, ControlConnection},
-            limits::ClientLimits,
-        },
-        members::LiveMembers,
-        tls::{Tls, TlsIdentity},
+use overlay_cluster::{id::NodeId, identity::node_key::NodeKey, replicated::view::ClusterView};
+use overlay_storage::membership::MembershipFiles;
+use overlay_transport::{
+    control::{
+        client::{ControlClient, ControlConnection},
+        limits::ClientLimits,
     },
-    state::membership::MembershipFiles,
-};
-use overlay_core::{
-    cluster::{id::NodeId, identity::node_key::NodeKey},
-    replicated::view::ClusterView,
+    members::LiveMembers,
+    tls::{Tls, TlsIdentity},
 };
 use rustls::time_provider::DefaultTimeProvider;
 

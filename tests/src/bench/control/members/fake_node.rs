@@ -3,24 +3,21 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use anyhow::{Context as _, Result};
-use overlay_agent::daemon::config::DEFAULT_PORT;
-use overlay_core::{
-    cluster::{
-        gossip::{
-            envelope::BootNonce,
-            record::{
-                EndpointRecord, NodeRecord, Record, RecordBody, RecordContent, RecordVersion,
-                SignedRecord,
-            },
-        },
-        id::{EpochName, Generation},
-        names::Labels,
-    },
-    endpoint::{identity_row, row::EndpointAttributes},
+use overlay_cluster::{
+    id::{EpochName, Generation},
     key::schedule::{EphemeralRecord, PublicKey},
-    node::plan::testing::identity_for,
+    names::Labels,
 };
 use overlay_ebpf::abi::{MacAddr, PeerIndex};
+use overlay_endpoint::{identity_row, row::EndpointAttributes};
+use overlay_gossip::{
+    envelope::BootNonce,
+    record::{
+        EndpointRecord, NodeRecord, Record, RecordBody, RecordContent, RecordVersion, SignedRecord,
+    },
+};
+use overlay_policy::testing::identity_for;
+use overlay_program::config::DEFAULT_PORT;
 
 use super::{Bench, credentials::Credentials, services};
 

@@ -7,18 +7,15 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, bail};
-use overlay_core::{
-    address::family::Family,
-    cluster::{
-        identity::node_key::NodeKey,
-        member::Contact,
-        names::{Labels, NodeName, SoftwareVersion},
-    },
-    control::join::{JoinParams, JoiningNode},
+use overlay_cluster::{
+    identity::node_key::NodeKey,
+    member::Contact,
+    names::{Labels, NodeName, SoftwareVersion},
     replicated::command::{Command, CommandOutcome},
-    time::Timestamp,
 };
+use overlay_control::join::{JoinParams, JoiningNode};
 use overlay_ebpf::abi::Vni;
+use overlay_primitives::{address::family::Family, time::Timestamp};
 use serde_json::json;
 use tokio::task::JoinSet;
 

@@ -55,7 +55,7 @@ fn serve(socket: &RawSocket, alive: &Weak<()>) -> Result<()> {
 /// Returns the reply if `frame` is a probe for a fake node.
 fn reply_to(frame: &[u8]) -> Option<Vec<u8>> {
     let header = frame.get(..ECHO + 8)?;
-    let fake_vtep = overlay_core::dataplane::step::to_mapped_bytes(control_address(0).ip());
+    let fake_vtep = overlay_dataplane::step::to_mapped_bytes(control_address(0).ip());
     let is_probe = header[OUTER_IP + 9] == UDP
         && header[OUTER_IP + 16..][..2] == fake_vtep[12..14]
         && header[VXLAN + 4..][..3] == Vni::PLAIN_PROBES.get().to_be_bytes()[1..]

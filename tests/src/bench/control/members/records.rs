@@ -1,7 +1,7 @@
 //! Delivers the fake nodes' gossip records to the agents by anti-entropy.
 
 use anyhow::Result;
-use overlay_core::cluster::gossip::limits::SYNC_REQUEST_RATE;
+use overlay_gossip::limits::SYNC_REQUEST_RATE;
 
 use super::{AGENT_NODES, Bench};
 use crate::cluster::malicious_member::{MAX_RECORDS_PER_MESSAGE, encode_push, exchange_sync};

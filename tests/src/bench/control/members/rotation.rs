@@ -6,14 +6,14 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_core::{
-    cluster::id::EpochName,
-    control::member::{MemberRequest, MemberResponse},
+use overlay_cluster::{
+    id::EpochName,
     key::{
         rotation::{Acknowledgement, EpochState, MessageId, RotationSettings, StagedSas},
         schedule::EphemeralRecord,
     },
 };
+use overlay_control::member::{MemberRequest, MemberResponse};
 use overlay_ebpf::abi::Slot;
 use serde_json::json;
 

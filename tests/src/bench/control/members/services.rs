@@ -3,15 +3,13 @@
 use std::{net::Ipv4Addr, time::Instant};
 
 use anyhow::Result;
-use overlay_agent::api::{client::ApiClient, service::ServiceCreate};
-use overlay_core::{
-    cluster::{
-        names::Labels,
-        rows::log::{RowWrite, Rows},
-    },
+use overlay_api::{client::ApiClient, service::ServiceCreate};
+use overlay_cluster::{
+    names::Labels,
     replicated::command::Command,
-    service::row::{ClusterService, ServiceAttributes},
+    rows::log::{RowWrite, Rows},
 };
+use overlay_service::row::{ClusterService, ServiceAttributes};
 
 use super::{Bench, MANAGER, NETWORK, percentiles, report::Stopwatch};
 

@@ -8,23 +8,21 @@
 use std::{net::SocketAddr, sync::Arc};
 
 use anyhow::{Result, bail};
-use overlay_agent::daemon::{
+use overlay_cluster::{
+    id::ClusterId,
+    identity::{Role, trust::TrustBundle},
+    replicated::view::ViewVersion,
+};
+use overlay_control::{
+    join::{JoinParams, JoinRequest, JoinResponse},
+    member::{MemberRequest, MemberResponse},
+    message::{self, ControlMessage},
+};
+use overlay_ebpf::abi::PeerIndex;
+use overlay_transport::{
     control::{frame, limits::ClientLimits},
     tls::{self, AlpnService},
 };
-use overlay_core::{
-    cluster::{
-        id::ClusterId,
-        identity::{Role, trust::TrustBundle},
-    },
-    control::{
-        join::{JoinParams, JoinRequest, JoinResponse},
-        member::{MemberRequest, MemberResponse},
-        message::{self, ControlMessage},
-    },
-    replicated::view::ViewVersion,
-};
-use overlay_ebpf::abi::PeerIndex;
 use rustls::{ClientConfig, pki_types::ServerName, time_provider::DefaultTimeProvider};
 use serde::Deserialize;
 use tokio::{

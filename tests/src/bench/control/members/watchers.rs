@@ -9,7 +9,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result};
-use overlay_core::replicated::view::ViewVersion;
+use overlay_cluster::replicated::view::ViewVersion;
 use serde_json::json;
 use tokio::{
     runtime::Builder,
@@ -41,7 +41,7 @@ struct Shared {
 
 impl Watchers {
     pub fn start(bench: &Bench<'_>) -> Result<Self> {
-        overlay_agent::file_limit::raise().context("raise the limit of open files")?;
+        overlay_program::file_limit::raise().context("raise the limit of open files")?;
         let (added, mut receiver) = mpsc::unbounded_channel();
         let shared = Arc::new(Shared {
             handshakes: Semaphore::new(MAX_HANDSHAKES),

@@ -10,12 +10,13 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_agent::{kernel::bpf::PolicyMaps, reconciler::checks::Reconciler};
-use overlay_core::dataplane::{
+use overlay_dataplane::{
     desired::{DataPlane, RemoteEndpoint},
     step::to_mapped_bytes,
 };
 use overlay_ebpf::abi::{AddressKey, EndpointKey, MacAddr, map};
+use overlay_kernel::bpf::PolicyMaps;
+use overlay_reconciler::checks::Reconciler;
 
 use self::workload::{APPS, App, NAMESPACES};
 use super::{

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use anyhow::Result;
-use overlay_core::policy::{
+use overlay_policy::{
     Identity, IpBlock, LabelSelector, LabelSet, NamedPort, NetworkPolicy, PolicyPeer, PolicyPort,
     PolicyProtocol::{Tcp, Udp},
     PolicyRule, PolicySet, PortMatch,

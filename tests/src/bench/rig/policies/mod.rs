@@ -14,17 +14,15 @@ use std::{
 };
 
 use anyhow::{Result, bail, ensure};
-use overlay_core::{
-    dataplane::desired::{DataPlane, RemoteEndpoint},
-    policy::{
-        Identity, NetworkPolicy,
-        PolicyDirection::{self, Egress, Ingress},
-        PolicyProtocol::{self, Tcp, Udp},
-        PolicyRule,
-        identity::DEFAULT_NAMESPACE,
-    },
-};
+use overlay_dataplane::desired::{DataPlane, RemoteEndpoint};
 use overlay_ebpf::abi::{MacAddr, PeerIndex, Vni};
+use overlay_policy::{
+    Identity, NetworkPolicy,
+    PolicyDirection::{self, Egress, Ingress},
+    PolicyProtocol::{self, Tcp, Udp},
+    PolicyRule,
+    identity::DEFAULT_NAMESPACE,
+};
 
 pub use self::nftables::{RuleLayout, install_nftables, remove_nftables};
 use super::{Rig, RigSetup, VNI};

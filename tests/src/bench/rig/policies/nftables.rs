@@ -3,7 +3,7 @@
 use std::{fmt::Write as _, io::ErrorKind, net::IpAddr};
 
 use anyhow::Result;
-use overlay_core::policy::PolicyDirection::{self, Egress, Ingress};
+use overlay_policy::PolicyDirection::{self, Egress, Ingress};
 
 use super::{Policy, expect_no_rules, expect_probes};
 use crate::{

@@ -7,7 +7,7 @@ use rcgen::{
 };
 
 use super::*;
-use crate::cluster::identity::{
+use crate::identity::{
     der::{RcgenPublicKey, RcgenSigner},
     node_key::NodeKey,
     testing::{CLUSTER, DAY, NOW, Pki, bit_flips, issue, mutations},

@@ -11,7 +11,7 @@ use overlay_ebpf::abi::{Epoch, PeerIndex, Slot};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    cluster::id::{ClusterId, EpochName, Generation, NodeId},
+    id::{ClusterId, EpochName, Generation, NodeId},
     key::schedule::PublicKey,
 };
 

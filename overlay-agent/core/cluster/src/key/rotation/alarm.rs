@@ -2,11 +2,11 @@
 //! in each of these states.
 
 use overlay_ebpf::abi::{PeerIndex, Slot};
+use overlay_primitives::diagnostic::REMEDY;
 
 use super::sa::Direction;
 use crate::{
-    cluster::id::{EpochName, Generation},
-    diagnostic::REMEDY,
+    id::{EpochName, Generation},
     key::schedule::PublicKey,
 };
 

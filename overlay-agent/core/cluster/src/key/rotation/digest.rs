@@ -6,7 +6,7 @@ use std::fmt;
 use overlay_ebpf::abi::{Epoch, PeerIndex};
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::id::{EpochName, Generation};
+use crate::id::{EpochName, Generation};
 
 /// The reason why this node's SAs with a peer are not ready in an epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

@@ -7,7 +7,7 @@ use overlay_ebpf::abi::{Epoch, PeerIndex};
 
 use super::log_view::EpochRole;
 use crate::{
-    cluster::id::{EpochName, Generation},
+    id::{EpochName, Generation},
     key::schedule::{EphemeralKey, EpochSecrets},
 };
 

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use overlay_ebpf::abi::PeerIndex;
+use overlay_primitives::shared_map::SharedMap;
 
 use crate::{
-    cluster::id::{EpochName, NodeId},
+    id::{EpochName, NodeId},
     key::epochs::RotationPhase,
-    shared_map::SharedMap,
 };
 
 /// The role of a live epoch in the key rotation. Variants are ordered by increasing preference for

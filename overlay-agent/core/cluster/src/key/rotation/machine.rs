@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_ebpf::abi::{Epoch, PeerIndex};
+use overlay_primitives::{shared_map::SharedMap, time::Instant};
 use rand::CryptoRng;
 
 use super::{
@@ -20,10 +21,8 @@ use super::{
     usage::SaUsage,
 };
 use crate::{
-    cluster::id::{ClusterId, EpochName, Generation, NodeId},
+    id::{ClusterId, EpochName, Generation, NodeId},
     key::schedule::{EphemeralKey, EphemeralRecord, EpochSecrets, SecretsMismatchError},
-    shared_map::SharedMap,
-    time::Instant,
 };
 
 /// The identifiers of the local node that the key rotation uses in messages and key derivation.

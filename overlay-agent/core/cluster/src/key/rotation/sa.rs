@@ -2,8 +2,9 @@
 //! plane reports back.
 
 use overlay_ebpf::abi::{Epoch, Lane, Slot};
+use overlay_primitives::secret::KeyMaterial;
 
-use crate::{cluster::id::Generation, secret::KeyMaterial};
+use crate::id::Generation;
 
 /// The direction of an SA, as seen from this node. `In` sorts before `Out`, because inbound SAs are
 /// installed first.

@@ -8,12 +8,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_ebpf::abi::PeerIndex;
+use overlay_primitives::time::Timestamp;
 
 use super::RotationDigest;
 use crate::{
-    cluster::id::EpochName,
+    id::EpochName,
     key::epochs::{EpochAction, Epochs, Readiness, RotationPhase, RotationReason},
-    time::Timestamp,
 };
 
 /// The inputs from which the next key rotation step is computed.

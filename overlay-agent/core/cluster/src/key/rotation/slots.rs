@@ -2,17 +2,13 @@
 //! than four slots per direction.
 
 use overlay_ebpf::abi::{Epoch, Slot};
-
-use crate::{
-    cluster::id::{EpochName, Generation},
-    secret::KeyMaterial,
-    time::Instant,
-};
+use overlay_primitives::{secret::KeyMaterial, time::Instant};
 
 use super::{
     acknowledgement::Acknowledgement,
     sa::{Direction, SlotKey},
 };
+use crate::id::{EpochName, Generation};
 
 /// The installation state of a slot's SAs.
 #[derive(Debug, PartialEq, Eq)]

@@ -4,16 +4,13 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use overlay_ebpf::abi::{Epoch, PeerIndex, Slot};
+use overlay_primitives::time::{Instant, Timestamp};
 
 use super::{
     LagReason, Rotation, SaUsage,
     schedule::{self, Laggard, ScheduleInput},
 };
-use crate::{
-    cluster::id::EpochName,
-    key::epochs::RotationPhase,
-    time::{Instant, Timestamp},
-};
+use crate::{id::EpochName, key::epochs::RotationPhase};
 
 /// The cluster-wide progress of key rotation, as seen by a manager.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -139,7 +136,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        cluster::id::Generation,
+        id::Generation,
         key::{
             epochs::{Epochs, Readiness, RotationPolicy, RotationReason},
             rotation::RotationDigest,

@@ -1,11 +1,12 @@
 //! The two secrets of an epoch, one for gossip and one for IPsec, and the hash that identifies
 //! them.
 
+use overlay_primitives::{diagnostic::REMEDY, secret::Secret};
 use rand::CryptoRng;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-use crate::{cluster::id::EpochName, diagnostic::REMEDY, secret::Secret};
+use crate::id::EpochName;
 
 /// The domain separation label for the hash in an epoch's name.
 const NAME_LABEL: &[u8] = b"overlay-cluster/epoch-name/v1";

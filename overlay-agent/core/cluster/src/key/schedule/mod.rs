@@ -2,7 +2,7 @@
 //!
 //! - [`epoch_secrets`]: the two secrets that a manager generates per epoch, and that every node
 //!   fetches over TLS.
-//! - [`ephemeral`](crate::cluster::ephemeral): an X25519 key per node, epoch and agent run. The
+//! - [`ephemeral`](crate::ephemeral): an X25519 key per node, epoch and agent run. The
 //!   private key is never stored.
 //! - [`pair`]: derives each SA's key from the epoch's data secret, the ephemeral keys and the
 //!   identities of both nodes.
@@ -10,8 +10,6 @@
 pub mod epoch_secrets;
 pub mod pair;
 
-pub use crate::cluster::ephemeral::{
-    EphemeralKey, EphemeralRecord, EphemeralRecordError, PublicKey,
-};
+pub use crate::ephemeral::{EphemeralKey, EphemeralRecord, EphemeralRecordError, PublicKey};
 pub use epoch_secrets::{EpochSecrets, SecretsMismatchError};
 pub use pair::{PairError, PairSecret, SaParty, SaTranscript};

@@ -38,15 +38,12 @@
 
 use hkdf::Hkdf;
 use overlay_ebpf::abi::{Lane, Slot};
+use overlay_primitives::{diagnostic::REMEDY, secret::KeyMaterial};
 use sha2::Sha256;
 use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
 
 use super::{EphemeralKey, EpochSecrets, PublicKey};
-use crate::{
-    cluster::id::{ClusterId, EpochName, Generation, NodeId},
-    diagnostic::REMEDY,
-    secret::KeyMaterial,
-};
+use crate::id::{ClusterId, EpochName, Generation, NodeId};
 
 /// The domain separation label at the start of HKDF's `info` input. No other use of the pair secret
 /// has this prefix.

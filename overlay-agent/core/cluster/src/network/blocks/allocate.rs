@@ -6,15 +6,13 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use ipnet::IpNet;
 use overlay_ebpf::abi::Vni;
+use overlay_primitives::address::{
+    family::{self, Family, address_to_u128, bounds},
+    subnet::Subnet,
+};
 
 use super::{AddressBlocks, ClusterNetwork, SubnetBlocks, has_usable_address};
-use crate::{
-    address::{
-        family::{self, Family, address_to_u128, bounds},
-        subnet::Subnet,
-    },
-    cluster::id::NodeId,
-};
+use crate::id::NodeId;
 
 /// Limits the size of a new block to `free addresses / members / FAIR_SHARE_DIVISOR`, so that
 /// addresses remain for every member.

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 
 use ipnet::IpNet;
 use overlay_ebpf::abi::Vni;
+use overlay_primitives::shared_map::SharedMap;
 
-use crate::{cluster::id::NodeId, shared_map::SharedMap};
+use crate::id::NodeId;
 
 /// The address blocks of one node, by network. Each list is sorted and not empty.
 pub type Leases = BTreeMap<Vni, Vec<IpNet>>;

@@ -9,11 +9,9 @@ use serde::{Deserialize, Serialize};
 
 use super::Position;
 use crate::{
-    cluster::{
-        id::{ClusterId, NodeId},
-        rows::{RowFields, RowKey, RowReaders, RowSubject, RowValue, log::Row},
-    },
+    id::{ClusterId, NodeId},
     replicated::state::ClusterState,
+    rows::{RowFields, RowKey, RowReaders, RowSubject, RowValue, log::Row},
 };
 
 /// A value that a manager signs with its node key.

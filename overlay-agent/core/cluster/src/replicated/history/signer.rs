@@ -6,22 +6,20 @@ use std::{
 };
 
 use ed25519_dalek::SigningKey;
+use overlay_primitives::shared_map::SharedMap;
 
 use super::{
     BranchId, Position, Signed,
     evidence::{EvictionNotice, Receipt, key_for, receipt_key, view_row},
 };
 use crate::{
-    cluster::{
-        id::NodeId,
-        member_list::EvictedNode,
-        rows::{self, RowKey, log::Row},
-    },
+    id::NodeId,
+    member_list::EvictedNode,
     replicated::{
         state::ClusterState,
         view::{ViewUpdate, ViewVersion},
     },
-    shared_map::SharedMap,
+    rows::{self, RowKey, log::Row},
 };
 
 /// Number of most recent evictions whose notices a full view contains.

@@ -3,8 +3,9 @@ use rand::{SeedableRng as _, rngs::StdRng};
 
 use super::{timeline::MAX_BRANCHES, *};
 use crate::{
-    cluster::{id::ClusterId, member::Role, names::SoftwareVersion},
-    control::{member::MemberRequest, message},
+    id::ClusterId,
+    member::Role,
+    names::SoftwareVersion,
     replicated::{
         command::Command,
         fixtures::{CLUSTER, apply, contact, epoch, initial_state, join, labels, node, tokens},
@@ -240,29 +241,5 @@ fn only_a_current_manager_of_this_cluster_can_sign() {
         apply(&mut manager.0, 0, Command::SetRole { node, role });
         let is_valid = notice.verify(manager.log()).is_some();
         assert_eq!(is_valid, role == Role::Manager);
-    }
-}
-
-#[test]
-fn evidence_with_any_flipped_bit_proves_nothing() {
-    let manager = Manager::new();
-    let proves = |bytes: &[u8]| match message::decode(bytes) {
-        Ok(MemberRequest::Prove(Evidence::Position(it))) => it.verify(manager.log()).is_some(),
-        Ok(MemberRequest::Prove(Evidence::Evictions(all))) => {
-            all.iter().any(|it| it.verify(manager.log()).is_some())
-        }
-        _ => false,
-    };
-    let encode = |evidence| message::encode(&MemberRequest::Prove(evidence)).unwrap();
-    let notices = |count| Evidence::Evictions(vec![Signed::new(CLUSTER, node(3), &key(1)); count]);
-    assert!(proves(&encode(notices(Evidence::MAX_EVICTIONS))));
-    let position = Evidence::Position(manager.view().signed_position().unwrap());
-    for bytes in [position, notices(1)].map(encode) {
-        assert!(proves(&bytes));
-        for bit in 0..bytes.len() * 8 {
-            let mut flipped = bytes.to_vec();
-            flipped[bit / 8] ^= 1 << (bit % 8);
-            assert!(!proves(&flipped), "bit {bit}");
-        }
     }
 }

@@ -2,20 +2,20 @@
 
 use std::collections::VecDeque;
 
+use overlay_primitives::{
+    diagnostic::{LABELLED_REMEDY, Message},
+    time::Timestamp,
+};
 use rand::{CryptoRng, RngExt as _};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    cluster::{
-        id::NodeId,
-        rows::{
-            self, ManagerRowValue, RowKey, RowSubject, RowValue,
-            log::{RowWrite, read},
-        },
-    },
-    diagnostic::{LABELLED_REMEDY, Message},
+    id::NodeId,
     replicated::{command::Command, state::ClusterState, store::StoreRow, view::ViewVersion},
-    time::Timestamp,
+    rows::{
+        self, ManagerRowValue, RowKey, RowSubject, RowValue,
+        log::{RowWrite, read},
+    },
 };
 
 /// Maximum number of ended branches in the [`Branches`] row, which has room for no more.

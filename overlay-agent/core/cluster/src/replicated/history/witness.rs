@@ -8,12 +8,10 @@ use super::{
     evidence::{EvictionNotice, Receipt, key_for, receipt_key, view_row},
 };
 use crate::{
-    cluster::{
-        id::NodeId,
-        member::Role,
-        rows::{RowKey, RowSubject, RowValue, log::Row},
-    },
+    id::NodeId,
+    member::Role,
     replicated::view::{ClusterView, ViewUpdate, ViewUpdateError},
+    rows::{RowKey, RowSubject, RowValue, log::Row},
 };
 
 /// The first release whose managers send receipts.

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 
+use overlay_primitives::time::Timestamp;
 use rand::CryptoRng;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use sha2::{Digest as _, Sha256};
@@ -13,9 +14,9 @@ use zeroize::Zeroizing;
 
 use super::key::{StoreKey, WrappedKey};
 use crate::{
-    cluster::{identity::seal::SealKind, log::wire},
+    identity::seal::SealKind,
+    log::wire,
     replicated::{command::Command, state::LogState},
-    time::Timestamp,
 };
 
 const VERSION: u8 = 1;

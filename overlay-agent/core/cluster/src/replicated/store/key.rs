@@ -7,6 +7,7 @@
 use std::str::FromStr;
 
 use hkdf::Hkdf;
+use overlay_primitives::secret::Secret;
 use rand::CryptoRng;
 use serde::{Deserialize, Serialize};
 use sha2::Sha256;
@@ -14,14 +15,11 @@ use x25519_dalek::{PublicKey, StaticSecret};
 use zeroize::Zeroizing;
 
 use crate::{
-    cluster::{
-        id::ClusterId,
-        identity::{
-            key_text::{self, KeyKind, KeyTextError},
-            seal::{self, SealKind, SealSubject, Sealer},
-        },
+    id::ClusterId,
+    identity::{
+        key_text::{self, KeyKind, KeyTextError},
+        seal::{self, SealKind, SealSubject, Sealer},
     },
-    secret::Secret,
 };
 
 /// The key with which an operator restores a cluster from etcd.

@@ -5,9 +5,8 @@ use std::{
     net::{Ipv4Addr, Ipv6Addr},
 };
 
+use overlay_primitives::diagnostic::REMEDY;
 use serde::{Deserialize, Serialize};
-
-use crate::diagnostic::REMEDY;
 
 const MAX_ENDPOINTS: usize = 16;
 const MAX_PREFIX_BYTES: usize = 256;

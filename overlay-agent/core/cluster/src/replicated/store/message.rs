@@ -1,13 +1,14 @@
 //! Requests between managers about the store. Only releases from [`super::MIN_RELEASE`] on can
 //! decode them.
 
+use overlay_primitives::diagnostic::Message;
 use serde::{Deserialize, Serialize};
 
 use super::{
     EtcdLocation,
     key::{Recipient, StoreKey},
 };
-use crate::{diagnostic::Message, replicated::view::ViewVersion};
+use crate::replicated::view::ViewVersion;
 
 /// Maximum length of an encoded request or response in bytes.
 pub const MAX_LEN: usize = 16 << 10;

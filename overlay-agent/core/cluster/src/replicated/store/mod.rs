@@ -21,7 +21,7 @@ use super::{
     row_error::{self, RowWriteError},
     state::LogState,
 };
-use crate::cluster::{
+use crate::{
     names::{NodeName, SoftwareVersion},
     rows::{
         ManagerRowValue, RowReaders, RowSubject, RowValue,

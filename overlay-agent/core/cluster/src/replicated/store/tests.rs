@@ -1,3 +1,4 @@
+use overlay_primitives::time::Timestamp;
 use proptest::{collection::vec, prelude::*};
 use rand::{SeedableRng as _, rngs::StdRng};
 
@@ -6,9 +7,8 @@ use super::{
     key::{ClusterKey, StoreKey},
 };
 use crate::{
-    cluster::id::ClusterId,
+    id::ClusterId,
     replicated::{command::Command, state::LogState},
-    time::Timestamp,
 };
 
 fn keys(seed: u64) -> (ClusterKey, StoreKey, StdRng) {

@@ -11,13 +11,11 @@ use std::{
 
 use ipnet::IpNet;
 use overlay_ebpf::abi::Vni;
+use overlay_policy::{IpBlock, PolicyId};
+use overlay_primitives::shared_map::SharedMap;
 
 use super::{classes::Classes, limits::Limits, query::Selector};
-use crate::{
-    dataplane::{compile::routing::prefix_key, objects::PolicyEntries},
-    policy::{IpBlock, PolicyId},
-    shared_map::SharedMap,
-};
+use crate::{compile::routing::prefix_key, objects::PolicyEntries};
 
 const ALL_IPV4: IpNet = IpNet::new_assert(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 /// The IPv6 prefix that has the same key as [`ALL_IPV4`].

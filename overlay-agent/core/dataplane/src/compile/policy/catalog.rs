@@ -7,6 +7,9 @@ use std::{
 };
 
 use overlay_ebpf::abi::{self, PolicyRuleKey, Vni};
+use overlay_policy::{
+    Identity, IpBlock, NetworkPolicy, PolicyDirection, PolicyId, PolicyRule, PolicySet, PortMatch,
+};
 
 use super::{
     blocks::PolicyBlocks,
@@ -14,9 +17,6 @@ use super::{
     query::{PortNames, Queries, Query},
     rule_set::{NETWORK_POLICY_ORDER, PortPrefix, Rule, RuleSet},
     selection::{Selected, Selection},
-};
-use crate::policy::{
-    Identity, IpBlock, NetworkPolicy, PolicyDirection, PolicyId, PolicyRule, PolicySet, PortMatch,
 };
 
 #[derive(Debug, Default)]

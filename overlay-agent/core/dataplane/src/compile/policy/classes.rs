@@ -3,12 +3,13 @@
 use std::{collections::BTreeMap, mem};
 
 use overlay_ebpf::abi::PolicyClassKey;
+use overlay_primitives::shared_map::SharedMap;
 
 use super::{
     id::{self, Kind},
     query::{ResolvedPort, Selector},
 };
-use crate::{dataplane::objects::PolicyEntries, shared_map::SharedMap};
+use crate::objects::PolicyEntries;
 
 #[derive(Debug, Default)]
 pub struct Classes {

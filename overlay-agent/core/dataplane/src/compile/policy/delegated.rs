@@ -10,20 +10,18 @@ use std::{
 };
 
 use overlay_ebpf::abi::{PolicyRule, Service, ServiceKey, Vni};
+use overlay_primitives::shared_map::{SharedMap, SharedSet};
 
 use super::{
     id::{self, Kind},
     rule_set::{DELEGATED_ORDER, PortPrefix, Rule, RuleSet},
 };
 use crate::{
-    dataplane::{
-        cluster_ips::ServiceDetails,
-        compile::maps::address_key,
-        objects::PolicyEntries,
-        routing::{KubernetesState, service_table::NetworkAddress},
-        step::mapped_ip,
-    },
-    shared_map::{SharedMap, SharedSet},
+    cluster_ips::ServiceDetails,
+    compile::maps::address_key,
+    objects::PolicyEntries,
+    routing::{KubernetesState, service_table::NetworkAddress},
+    step::mapped_ip,
 };
 
 /// Returns the ID of the selector that contains only this ClusterIP.

@@ -4,15 +4,13 @@ use std::{collections::BTreeMap, fmt::Display};
 
 use ipnet::IpNet;
 use overlay_ebpf::abi::{MAX_POLICY_BLOCKS, PolicyClassKey, PolicyRuleKey, Vni};
+use overlay_policy::{PolicyId, PolicyMode};
+use overlay_primitives::diagnostic::ProblemCode;
 
 use super::targets::Rejected;
 use crate::{
-    dataplane::{
-        desired::DataPlane,
-        problem::{Problem, ProblemSubject},
-    },
-    diagnostic::ProblemCode,
-    policy::{PolicyId, PolicyMode},
+    desired::DataPlane,
+    problem::{Problem, ProblemSubject},
 };
 
 #[derive(Debug, Clone, Copy)]

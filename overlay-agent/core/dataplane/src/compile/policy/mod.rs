@@ -29,6 +29,8 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use ipnet::IpNet;
 use overlay_ebpf::abi::{NetworkFlags, Service, ServiceKey};
+use overlay_policy::{PolicyDirection, PolicySet};
+use overlay_primitives::shared_map::SharedMap;
 
 use self::{
     blocks::Blocks,
@@ -41,13 +43,9 @@ use self::{
     targets::Targets,
 };
 use crate::{
-    dataplane::{
-        desired::DataPlane,
-        objects::{MapEntries, PolicyEntries},
-        problem::Problem,
-    },
-    policy::{PolicyDirection, PolicySet},
-    shared_map::SharedMap,
+    desired::DataPlane,
+    objects::{MapEntries, PolicyEntries},
+    problem::Problem,
 };
 
 /// Compiles the policies of a data plane from scratch. The result is that of a host that holds no

@@ -10,15 +10,13 @@ use std::{
 
 use compact_str::CompactString;
 use overlay_ebpf::abi::{MacAddr, Vni};
+use overlay_policy::Identity;
+use overlay_primitives::shared_map::{SharedMap, SharedSet};
 
 use super::selection::EndpointId;
 use crate::{
-    dataplane::{
-        desired::{DataPlane, RemoteEndpoint},
-        routing::{floating_holders, service_table::NetworkAddress},
-    },
-    policy::Identity,
-    shared_map::{SharedMap, SharedSet},
+    desired::{DataPlane, RemoteEndpoint},
+    routing::{floating_holders, service_table::NetworkAddress},
 };
 
 /// Why an endpoint has an address. If several endpoints have the same address, the first source

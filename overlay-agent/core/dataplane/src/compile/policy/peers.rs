@@ -7,6 +7,8 @@ use std::{
 };
 
 use overlay_ebpf::abi::{PolicyClassKey, PolicyPeer, Vni};
+use overlay_policy::PolicySet;
+use overlay_primitives::shared_map::SharedSet;
 
 use super::{
     classes::Classes,
@@ -15,14 +17,10 @@ use super::{
     query::{Queries, Query, Selector},
 };
 use crate::{
-    dataplane::{
-        compile::{maps::address_key, routing::interface_addresses},
-        desired::DataPlane,
-        objects::PolicyEntries,
-        routing::service_table::NetworkAddress,
-    },
-    policy::PolicySet,
-    shared_map::SharedSet,
+    compile::{maps::address_key, routing::interface_addresses},
+    desired::DataPlane,
+    objects::PolicyEntries,
+    routing::service_table::NetworkAddress,
 };
 
 #[derive(Debug, Default)]

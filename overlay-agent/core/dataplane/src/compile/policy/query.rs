@@ -4,16 +4,14 @@ use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 
 use compact_str::CompactString;
 use overlay_ebpf::abi::Vni;
+use overlay_policy::{
+    Identity, IpBlock, LabelSelector, LabelSet, NamedPort, NamespaceLabels, Operator, PolicyPeer,
+    PolicyProtocol, Requirement,
+    identity::{stored_key, stored_value},
+};
+use overlay_primitives::shared_map::SharedMap;
 
 use super::id::{self, Kind};
-use crate::{
-    policy::{
-        Identity, IpBlock, LabelSelector, LabelSet, NamedPort, NamespaceLabels, Operator,
-        PolicyPeer, PolicyProtocol, Requirement,
-        identity::{stored_key, stored_value},
-    },
-    shared_map::SharedMap,
-};
 
 /// The queries of each network, keyed by their IDs.
 pub type Queries = SharedMap<(Vni, u64), Arc<Query>>;

@@ -184,13 +184,11 @@ mod tests {
         abi::{self, EndpointKey},
         packet::ip_protocol::{TCP, UDP},
     };
+    use overlay_policy::PolicyDirection;
     use proptest::{collection::vec, option, prelude::*};
 
     use super::*;
-    use crate::{
-        dataplane::{objects::PolicyEntries, step::to_mapped_bytes},
-        policy::PolicyDirection,
-    };
+    use crate::{objects::PolicyEntries, step::to_mapped_bytes};
 
     const ALLOW: u32 = PolicyRule::ALLOW;
     const DENY: u32 = PolicyRule::DENY;

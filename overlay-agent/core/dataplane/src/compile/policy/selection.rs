@@ -7,12 +7,10 @@ use std::{
 };
 
 use overlay_ebpf::abi::{MacAddr, Vni};
+use overlay_policy::{Identity, NetworkPolicy, PolicyDirection, PolicyId, PolicySet};
+use overlay_primitives::shared_map::Difference;
 
-use crate::{
-    dataplane::desired::DataPlane,
-    policy::{Identity, NetworkPolicy, PolicyDirection, PolicyId, PolicySet},
-    shared_map::Difference,
-};
+use crate::desired::DataPlane;
 
 /// The network and the MAC address of an endpoint.
 pub type EndpointId = (Vni, MacAddr);

@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, mem, sync::Arc};
 
 use overlay_ebpf::abi::PolicyTarget;
+use overlay_policy::{PolicyDirection, PolicyMode, PolicyModes};
 
 use super::{
     catalog::Catalog,
@@ -10,10 +11,7 @@ use super::{
     rule_set::RuleSet,
     selection::{DIRECTIONS, EndpointId, Selection},
 };
-use crate::{
-    dataplane::{compile::maps::endpoint_key, objects::PolicyEntries},
-    policy::{PolicyDirection, PolicyMode, PolicyModes},
-};
+use crate::{compile::maps::endpoint_key, objects::PolicyEntries};
 
 #[derive(Debug, Default)]
 pub struct Targets {

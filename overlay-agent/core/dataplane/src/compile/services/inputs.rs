@@ -3,19 +3,17 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use overlay_ebpf::abi::{self, AddressKey, Vni};
+use overlay_primitives::shared_map::SharedMap;
 
 use super::part::Part;
 use crate::{
-    dataplane::{
-        compile::backend_list::BackendList,
-        objects::MapEntries,
-        routing::{
-            KubernetesState, Routing,
-            service_table::{NetworkAddress, ServiceTable, addresses_of},
-        },
-        step::from_mapped_bytes,
+    compile::backend_list::BackendList,
+    objects::MapEntries,
+    routing::{
+        KubernetesState, Routing,
+        service_table::{NetworkAddress, ServiceTable, addresses_of},
     },
-    shared_map::SharedMap,
+    step::from_mapped_bytes,
 };
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -6,15 +6,13 @@ use overlay_ebpf::{
     abi::{AddressKey, PortRangeKey, Service, ServiceKey},
     packet::ip_protocol::{ICMP, TCP, UDP},
 };
+use overlay_primitives::address::port::Protocol;
 
 use crate::{
-    address::port::Protocol,
-    dataplane::{
-        cluster_ips::PortProtocol,
-        compile::backend_list::BackendList,
-        routing::{DesiredService, KubernetesState},
-        step::{mapped_ip, to_mapped_bytes},
-    },
+    cluster_ips::PortProtocol,
+    compile::backend_list::BackendList,
+    routing::{DesiredService, KubernetesState},
+    step::{mapped_ip, to_mapped_bytes},
 };
 
 /// The ports of a service address that have the same backends.

@@ -2,12 +2,10 @@
 //! them again.
 
 use overlay_ebpf::abi::{AddressKey, BackendKey, Service, ServiceKey};
+use overlay_primitives::shared_map::SharedMap;
 
 use super::part::Part;
-use crate::{
-    dataplane::{compile::backend_list::BackendList, objects::MapEntries},
-    shared_map::SharedMap,
-};
+use crate::{compile::backend_list::BackendList, objects::MapEntries};
 
 /// Maximum number of backends in one list. It bounds the binary search in the BPF programs.
 pub const MAX_LIST_LEN: usize = BackendKey::MOST / 2;

@@ -7,7 +7,7 @@ use overlay_ebpf::{
 use proptest::prelude::*;
 
 use super::*;
-use crate::dataplane::{
+use crate::{
     cluster_ips::{DelegatedPort, DelegationReason, ServiceDetails},
     compile::compile,
     diff::diff,
@@ -573,10 +573,10 @@ fn unchanged_backends_are_not_looked_up_again() {
             &mut local,
             &mut maps,
         );
-        let before = crate::shared_map::VISITS.get();
+        let before = overlay_primitives::shared_map::VISITS.get();
         state.update(&routing, &local, &mut maps, &mut Vec::new());
         assert_eq!(maps.backends.len(), listed - 1);
-        crate::shared_map::VISITS.get() - before
+        overlay_primitives::shared_map::VISITS.get() - before
     };
     // Each backend is read from the old list, removed from it, and added to the new list.
     let (few, many) = (work(20), work(220));

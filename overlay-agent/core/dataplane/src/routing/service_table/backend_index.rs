@@ -3,9 +3,9 @@
 use std::net::{IpAddr, Ipv4Addr};
 
 use overlay_ebpf::abi::Vni;
+use overlay_primitives::shared_map::SharedSet;
 
 use super::NetworkAddress;
-use crate::shared_map::SharedSet;
 
 /// The address of a backend, and the address of a service that lists it.
 pub type Pair = (NetworkAddress, IpAddr);

@@ -1,7 +1,7 @@
+use overlay_primitives::text::visible::is_control;
 use proptest::prelude::*;
 
 use super::*;
-use crate::text::visible::is_control;
 
 /// One Node, to which the planned writes are applied.
 struct Fixture {

@@ -1,10 +1,10 @@
+use overlay_cluster::rows::RowFields;
 use proptest::prelude::*;
 
 use super::{
     HealthState::{NotReady, Ready, Unavailable},
     *,
 };
-use crate::cluster::rows::RowFields;
 
 fn at(seconds: u64) -> Instant {
     Instant::from_start(Duration::from_secs(seconds))

@@ -1,20 +1,19 @@
 //! Tests of the identities of this node's endpoints.
 
-use super::*;
-use crate::{
-    cluster::{
-        gossip::record::RecordKey,
-        names::Labels,
-        rows::{NodeRow, RowKey},
-    },
-    dataplane::desired::{Exposure, LocalEndpoint, NetnsRef},
-    endpoint::{
-        attach::EndpointRequest,
-        identity_row::{Assembly, IdentityRowError},
-    },
-    node::local_endpoints::endpoint_record,
-    policy::EndpointIdentity,
+use overlay_cluster::{
+    names::Labels,
+    rows::{NodeRow, RowKey},
 };
+use overlay_dataplane::desired::{Exposure, LocalEndpoint, NetnsRef};
+use overlay_endpoint::{
+    attach::EndpointRequest,
+    identity_row::{Assembly, IdentityRowError},
+};
+use overlay_gossip::record::RecordKey;
+use overlay_policy::EndpointIdentity;
+
+use super::*;
+use crate::local_endpoints::endpoint_record;
 
 impl Fixture {
     fn attach(&mut self, name: &str, identity: EndpointIdentity) -> LocalEndpoint {

@@ -1,7 +1,9 @@
 //! Tests of the identities of other nodes' endpoints.
 
+use overlay_endpoint::row::EndpointAttributes;
+use overlay_primitives::shared_map::VISITS;
+
 use super::*;
-use crate::{endpoint::row::EndpointAttributes, shared_map::VISITS};
 
 #[test]
 fn identities_are_decoded_only_while_a_policy_exists() {

@@ -2,23 +2,23 @@
 
 use std::fmt::Debug;
 
-use overlay_core::{
-    cluster::id::{ClusterId, EpochName, Generation, NodeId},
-    control::{
-        join::{JoinAdmissionError, JoinRequest, JoinResponse},
-        member::{CommandProposalError, MemberRequest, MemberRequestError, MemberResponse},
-        message::{ControlMessage, decode, encode},
-        raft::{
-            LogIdentity, RaftHeader, RaftPayload, RaftRequest, RaftRequestError, RaftResponse,
-            ReportedDigest,
-        },
-        renew::{CertificateRenewalError, RenewRequest, RenewResponse},
-    },
+use overlay_cluster::{
+    id::{ClusterId, EpochName, Generation, NodeId},
     key::rotation::RotationDigest,
     replicated::{
         command::{Command, CommandOutcome},
         view::ViewVersion,
     },
+};
+use overlay_control::{
+    join::{JoinAdmissionError, JoinRequest, JoinResponse},
+    member::{CommandProposalError, MemberRequest, MemberRequestError, MemberResponse},
+    message::{ControlMessage, decode, encode},
+    raft::{
+        LogIdentity, RaftHeader, RaftPayload, RaftRequest, RaftRequestError, RaftResponse,
+        ReportedDigest,
+    },
+    renew::{CertificateRenewalError, RenewRequest, RenewResponse},
 };
 use overlay_ebpf::abi::PeerIndex;
 
@@ -115,7 +115,7 @@ pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
             there: here,
         })),
         raft_response(RaftResponse::Clock(
-            overlay_core::time::Timestamp::from_secs(1_800_000_000),
+            overlay_primitives::time::Timestamp::from_secs(1_800_000_000),
         )),
         join_refused(JoinAdmissionError::Busy),
         join_refused(JoinAdmissionError::InvalidCsr("damaged".into())),

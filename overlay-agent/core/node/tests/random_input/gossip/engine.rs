@@ -11,24 +11,21 @@ use std::{
 };
 
 use ed25519_dalek::{SigningKey, VerifyingKey};
-use overlay_core::{
-    cluster::{
-        gossip::{
-            anti_entropy,
-            engine::{Gossip, GossipAction, GossipSettings, SyncSession},
-            envelope::{BootNonce, EnvelopeSealer},
-            record::{
-                EndpointRecord, NodeRecord, Record, RecordBody, RecordContent, RecordKey,
-                RecordVersion, SignedRecord,
-            },
-        },
-        id::{ClusterId, EpochName, Generation, NodeId},
-    },
+use overlay_cluster::{
+    id::{ClusterId, EpochName, Generation, NodeId},
     key::schedule::{EphemeralRecord, PublicKey},
-    secret::Secret,
-    time::Instant,
 };
 use overlay_ebpf::abi::{MacAddr, Vni};
+use overlay_gossip::{
+    anti_entropy,
+    engine::{Gossip, GossipAction, GossipSettings, SyncSession},
+    envelope::{BootNonce, EnvelopeSealer},
+    record::{
+        EndpointRecord, NodeRecord, Record, RecordBody, RecordContent, RecordKey, RecordVersion,
+        SignedRecord,
+    },
+};
+use overlay_primitives::{secret::Secret, time::Instant};
 
 type Members = Arc<BTreeMap<NodeId, VerifyingKey>>;
 

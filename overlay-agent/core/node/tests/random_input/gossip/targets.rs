@@ -7,32 +7,30 @@ use std::{
 };
 
 use ed25519_dalek::{SigningKey, VerifyingKey};
-use overlay_core::{
-    cluster::{
-        checkpoint::Checkpoint,
-        gossip::{
-            anti_entropy::{self, SyncInitiator},
-            envelope::{BootNonce, EnvelopeHeader, EnvelopeOpener, EnvelopeSealer, SenderLookup},
-            membership,
-            record::{
-                EndpointRecord, NodeRecord, Record, RecordBody, RecordContent, RecordKey,
-                RecordVersion, SignedRecord,
-            },
-            store::RecordStore,
-        },
-        id::{ClusterId, EpochName, Generation, NodeId},
-        rows::{NodeRow, RowKey},
-    },
-    endpoint::{
-        identity_row::{self, Assembly},
-        row::EndpointAttributes,
-    },
+use overlay_cluster::{
+    checkpoint::Checkpoint,
+    id::{ClusterId, EpochName, Generation, NodeId},
     key::schedule::{EphemeralRecord, PublicKey},
-    policy::{Identity, NamedPort, PolicyProtocol},
-    secret::Secret,
-    traversal::message::{PairStatus, ProbeKind, RouteProbe},
+    rows::{NodeRow, RowKey},
 };
 use overlay_ebpf::abi::{MacAddr, Vni};
+use overlay_endpoint::{
+    identity_row::{self, Assembly},
+    row::EndpointAttributes,
+};
+use overlay_gossip::{
+    anti_entropy::{self, SyncInitiator},
+    envelope::{BootNonce, EnvelopeHeader, EnvelopeOpener, EnvelopeSealer, SenderLookup},
+    membership,
+    record::{
+        EndpointRecord, NodeRecord, Record, RecordBody, RecordContent, RecordKey, RecordVersion,
+        SignedRecord,
+    },
+    store::RecordStore,
+};
+use overlay_paths::traversal::message::{PairStatus, ProbeKind, RouteProbe};
+use overlay_policy::{Identity, NamedPort, PolicyProtocol};
+use overlay_primitives::secret::Secret;
 
 use crate::harness::Target;
 

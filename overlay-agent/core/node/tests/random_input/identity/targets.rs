@@ -6,26 +6,23 @@
 use std::{sync::LazyLock, time::Duration};
 
 use ed25519_dalek::{Signer as _, SigningKey};
-use overlay_core::{
-    cluster::{
-        id::{ClusterId, NodeId},
-        identity::{
-            Role,
-            authority::{Authority, Validity},
-            certificate::{self, CertificateError},
-            csr::CertificateRequest,
-            node_key::NodeKey,
-            seal::{self, SealKind, SealSubject},
-            token::JoinToken,
-            trust::{RootCertificate, TrustBundle},
-            unlock::{LockKey, LockedKey, UnlockKey},
-        },
-        log::settings::ClusterSettings,
-        member::Contact,
-        names::{Labels, NodeName, SoftwareVersion},
+use overlay_cluster::{
+    id::{ClusterId, NodeId},
+    identity::{
+        Role,
+        authority::{Authority, Validity},
+        certificate::{self, CertificateError},
+        csr::CertificateRequest,
+        node_key::NodeKey,
+        seal::{self, SealKind, SealSubject},
+        token::JoinToken,
+        trust::{RootCertificate, TrustBundle},
+        unlock::{LockKey, LockedKey, UnlockKey},
     },
-    control::new_cluster::{FirstManager, new_cluster},
     key::epochs::RotationPolicy,
+    log::settings::ClusterSettings,
+    member::Contact,
+    names::{Labels, NodeName, SoftwareVersion},
     replicated::{
         backup::{Backup, BackupKey},
         command::Command,
@@ -35,9 +32,9 @@ use overlay_core::{
             key::{ClusterKey, StoreKey},
         },
     },
-    secret::Secret,
-    time::Timestamp,
 };
+use overlay_control::new_cluster::{FirstManager, new_cluster};
+use overlay_primitives::{secret::Secret, time::Timestamp};
 
 use crate::harness::{SplitMix64, Target};
 
@@ -322,7 +319,7 @@ pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
     trust
         .introduce(next.root().clone())
         .expect("the bundle has capacity");
-    let data = overlay_core::cluster::identity::unlock::DataKey::generate(rng);
+    let data = overlay_cluster::identity::unlock::DataKey::generate(rng);
     let locked = LockedKey::new(&data, LockKey::Unlock(&UNLOCK_KEY), CLUSTER, rng);
     let blob = seal::Sealer::new(&state_key(), rng)
         .seal(SUBJECT, b"a manager's state", rng)

@@ -3,38 +3,38 @@
 use std::{net::IpAddr, sync::LazyLock};
 
 use ed25519_dalek::SigningKey;
-use overlay_core::{
-    address::{family::Family, subnet::SubnetRequest},
-    cluster::{
-        id::{ClusterId, EpochName, NodeId},
-        identity::authority::{Authority, Validity},
-        log::{
-            settings::ClusterSettings,
-            tokens::{Token, TokenHash, TokenSecret, Tokens},
-        },
-        member::{Contact, MemberKey},
-        member_list::JoinCandidate,
-        names::{Labels, NetworkName, NodeName, SoftwareVersion},
-        rows::{
-            ManagerRowValue, RowFields, RowReaders, RowSubject, RowValue,
-            log::{self, RowWrite, Rows},
-        },
-    },
+use overlay_cluster::{
+    id::{ClusterId, EpochName, NodeId},
+    identity::authority::{Authority, Validity},
     key::{
         epochs::{NewEpoch, RotationPolicy, RotationReason},
         schedule::EpochSecrets,
     },
-    network::networks::NetworkRequest,
-    policy::{
-        NetworkPolicy, PolicyId, PolicySource,
-        row::{self, PolicyWrite, StoredPolicies},
+    log::{
+        settings::ClusterSettings,
+        tokens::{Token, TokenHash, TokenSecret, Tokens},
     },
+    member::{Contact, MemberKey},
+    member_list::JoinCandidate,
+    names::{Labels, NetworkName, NodeName, SoftwareVersion},
+    network::networks::NetworkRequest,
     replicated::{
         command::{Command, Genesis},
         history::ViewSigner,
         state::{ClusterState, LogState},
         view::{ClusterView, ViewUpdate},
     },
+    rows::{
+        ManagerRowValue, RowFields, RowReaders, RowSubject, RowValue,
+        log::{self, RowWrite, Rows},
+    },
+};
+use overlay_policy::{
+    NetworkPolicy, PolicyId, PolicySource,
+    row::{self, PolicyWrite, StoredPolicies},
+};
+use overlay_primitives::{
+    address::{family::Family, subnet::SubnetRequest},
     secret::Secret,
     time::Timestamp,
 };

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use overlay_core::{
-    cluster::id::{ClusterId, EpochName, Generation, NodeId},
+use overlay_cluster::{
+    id::{ClusterId, EpochName, Generation, NodeId},
     key::{
         rotation::{
             Acknowledgement, Direction, EpochRole, EpochState, KernelEvent, Keying, LagReason,
@@ -12,10 +12,9 @@ use overlay_core::{
         },
         schedule::{EphemeralRecord, EpochSecrets, PublicKey},
     },
-    secret::Secret,
-    time::Instant,
 };
 use overlay_ebpf::abi::{Epoch, PeerIndex, Slot};
+use overlay_primitives::{secret::Secret, time::Instant};
 use rand::{SeedableRng as _, rngs::StdRng};
 
 use crate::harness::Target;
@@ -250,7 +249,7 @@ impl Fixture {
         }
     }
 
-    fn apply(&mut self, sas: overlay_core::key::rotation::PeerSas, fault_bits: u8) {
+    fn apply(&mut self, sas: overlay_cluster::key::rotation::PeerSas, fault_bits: u8) {
         let mut desired = BTreeSet::new();
         let mut new = BTreeSet::new();
         for sa in &sas.sas {

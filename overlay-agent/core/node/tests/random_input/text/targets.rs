@@ -1,20 +1,18 @@
 //! Fuzz targets for text that users write, and for the decoder of dropped packets.
 
-#[path = "../../../src/dataplane/dropped/fuzz_target.rs"]
+#[path = "../../../../dataplane/src/dropped/fuzz_target.rs"]
 mod dropped_packet;
 
 use std::{net::IpAddr, path::Path, sync::LazyLock};
 
 use ipnet::IpNet;
-use overlay_core::{
-    dataplane::{
-        file::{DataPlaneAsFile, File, Format, keys},
-        validate::validate,
-    },
-    service::http_check::{self, HealthCheck},
-    text::{encoding, mistake::find_mistake, parse_error, subnet, visible},
+use overlay_dataplane::{
+    file::{DataPlaneAsFile, File, Format, keys},
+    validate::validate,
 };
 use overlay_ebpf::abi::MacAddr;
+use overlay_primitives::text::{encoding, mistake::find_mistake, parse_error, subnet, visible};
+use overlay_service::http_check::{self, HealthCheck};
 
 pub use self::dropped_packet::dropped;
 use crate::harness::{Target, docs};

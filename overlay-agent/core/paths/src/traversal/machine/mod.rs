@@ -15,24 +15,21 @@ use rand::{SeedableRng as _, rngs::StdRng};
 use sha2::{Digest as _, Sha256};
 
 pub use self::probes::OutgoingProbe;
+use overlay_cluster::{
+    id::{ClusterId, Generation, NodeId},
+    identity::Role,
+    names::SoftwareVersion,
+    replicated::view::{ClusterView, ViewPeer},
+};
+use overlay_primitives::{secret::Secret, shared_map::SharedMap, time::Instant};
+
 use self::routes::RouteTable;
 use super::{
     NodeAddresses, PeerRoute, StoredRoutes, TransportPolicy,
     addresses::{MAX_PUBLIC_ADDRESSES, ObservedAddresses, is_usable},
     peer::PeerSearch,
 };
-use crate::{
-    cluster::{
-        id::{ClusterId, Generation, NodeId},
-        identity::Role,
-        names::SoftwareVersion,
-    },
-    probe::EspEvent,
-    replicated::view::{ClusterView, ViewPeer},
-    secret::Secret,
-    shared_map::SharedMap,
-    time::Instant,
-};
+use crate::probe::EspEvent;
 
 /// The time between the first probes to two peers, which spreads the probes of a large cluster.
 const SEARCH_SPACING: Duration = Duration::from_millis(2);

@@ -5,19 +5,16 @@ use std::{
     time::Duration,
 };
 
+use overlay_cluster::{id::NodeId, identity::Role};
+use overlay_primitives::{secret::Secret, time::Instant};
 use rand::RngExt as _;
 
 use super::Traversal;
-use crate::{
-    cluster::{id::NodeId, identity::Role},
-    secret::Secret,
-    time::Instant,
-    traversal::{
-        TransportPolicy,
-        addresses::is_usable,
-        message::{PairStatus, ProbeKind, RouteProbe, pair_key},
-        peer::{Request, Selection},
-    },
+use crate::traversal::{
+    TransportPolicy,
+    addresses::is_usable,
+    message::{PairStatus, ProbeKind, RouteProbe, pair_key},
+    peer::{Request, Selection},
 };
 
 /// The keepalive interval through NAT to a peer that shares a network with this node. It bounds

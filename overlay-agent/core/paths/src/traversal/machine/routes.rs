@@ -5,12 +5,11 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
+use overlay_cluster::id::NodeId;
+use overlay_primitives::shared_map::SharedMap;
+
 use super::Traversal;
-use crate::{
-    cluster::id::NodeId,
-    shared_map::SharedMap,
-    traversal::{PeerRoute, RouteReason, Transport, TransportPolicy},
-};
+use crate::traversal::{PeerRoute, RouteReason, Transport, TransportPolicy};
 
 #[derive(Debug, Default)]
 pub(super) struct RouteTable {

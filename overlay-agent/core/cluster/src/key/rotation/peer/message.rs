@@ -1,15 +1,14 @@
 //! Sends, retransmits and processes the acknowledgements exchanged with one peer.
 
+use overlay_primitives::time::Instant;
+
 use super::{PeerContext, PeerRotation};
-use crate::{
-    key::rotation::{
-        acknowledgement::{Acknowledgement, EpochState, MessageId, RejectedStaging, StagedSas},
-        alarm::Alarm,
-        log_view::EpochRole,
-        sa::Direction,
-        slots::SlotState,
-    },
-    time::Instant,
+use crate::key::rotation::{
+    acknowledgement::{Acknowledgement, EpochState, MessageId, RejectedStaging, StagedSas},
+    alarm::Alarm,
+    log_view::EpochRole,
+    sa::Direction,
+    slots::SlotState,
 };
 
 impl PeerRotation {

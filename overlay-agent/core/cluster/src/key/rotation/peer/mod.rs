@@ -7,6 +7,7 @@ mod replace;
 use std::{collections::BTreeSet, time::Duration};
 
 use overlay_ebpf::abi::{Epoch, Lane, PeerIndex, Slot};
+use overlay_primitives::time::Instant;
 
 use super::{
     acknowledgement::{MessageId, StagedSas},
@@ -20,9 +21,8 @@ use super::{
     slots::{SlotProgress, SlotState, Slots},
 };
 use crate::{
-    cluster::id::{ClusterId, EpochName, Generation, NodeId},
+    id::{ClusterId, EpochName, Generation, NodeId},
     key::schedule::{EphemeralRecord, PairSecret, PublicKey},
-    time::Instant,
 };
 
 /// The node-wide state of [`Rotation`](super::Rotation) that the per-peer logic needs.

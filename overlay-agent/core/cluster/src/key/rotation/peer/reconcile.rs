@@ -4,10 +4,11 @@
 //! rules therefore do not depend on the order in which inputs arrive.
 
 use overlay_ebpf::abi::{Epoch, Lane};
+use overlay_primitives::{secret::KeyMaterial, time::Instant};
 
 use super::{PeerContext, PeerRotation};
 use crate::{
-    cluster::id::EpochName,
+    id::EpochName,
     key::{
         rotation::{
             alarm::Alarm,
@@ -18,8 +19,6 @@ use crate::{
         },
         schedule::{PairError, PairSecret, SaParty, SaTranscript},
     },
-    secret::KeyMaterial,
-    time::Instant,
 };
 
 impl PeerRotation {

@@ -6,7 +6,7 @@ use overlay_ebpf::abi::Epoch;
 
 use super::*;
 use crate::{
-    cluster::id::Generation,
+    id::Generation,
     key::{epochs::RotationPolicy, rotation::LagReason},
     replicated::fixtures,
 };

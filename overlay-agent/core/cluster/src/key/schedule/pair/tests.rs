@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use data_encoding::HEXLOWER;
+use overlay_primitives::secret::Secret;
 use rand::{SeedableRng as _, rngs::StdRng};
 use sha2::Digest as _;
 
 use super::*;
-use crate::secret::Secret;
 
 /// One test vector from `vectors.txt`. Vectors are blocks of `name = value` lines, separated by
 /// empty lines.

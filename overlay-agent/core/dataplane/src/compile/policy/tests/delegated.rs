@@ -1,10 +1,9 @@
 //! Tests of the ClusterIP ports that are left to kube-proxy.
 
+use overlay_primitives::shared_map::SharedMap;
+
 use super::*;
-use crate::{
-    dataplane::{routing::DesiredService, step::mapped_ip},
-    shared_map::SharedMap,
-};
+use crate::{routing::DesiredService, step::mapped_ip};
 
 fn is_service_allowed(rules: Vec<PolicyRule>, backends: &[&str]) -> bool {
     let mut desired = with_egress(rules);
@@ -86,7 +85,7 @@ fn cluster_ip_that_the_host_holds_belongs_to_the_own_node() {
     delegate(&mut desired, vni(NETWORK), Vec::new());
     let mut underlay = underlay_state(&desired);
     underlay.local_addresses = [CLUSTER_IP, ip("203.0.113.7")].into();
-    let compiled = crate::dataplane::compile::compile(&desired, &underlay);
+    let compiled = crate::compile::compile(&desired, &underlay);
     let entries = compiled.unwrap().objects.maps.policy;
     assert!(is_own_node(&entries, CLUSTER_IP));
     assert!(!is_own_node(&entries, ip("203.0.113.7")));

@@ -1,11 +1,10 @@
 //! Tests of policies that exceed a limit of the BPF maps.
 
+use overlay_policy::{LabelSelector, Operator, PolicyPeer, Requirement};
+use overlay_primitives::diagnostic::ProblemCode;
+
 use super::*;
-use crate::{
-    dataplane::problem::ProblemSubject,
-    diagnostic::ProblemCode,
-    policy::{LabelSelector, Operator, PolicyPeer, Requirement},
-};
+use crate::problem::ProblemSubject;
 
 #[track_caller]
 fn assert_only_problem(problems: &[Problem], code: &ProblemCode, text: &str) {

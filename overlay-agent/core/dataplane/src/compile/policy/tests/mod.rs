@@ -7,27 +7,25 @@ mod scale;
 
 use std::{collections::BTreeSet, net::IpAddr};
 
+use overlay_cluster::id::NodeId;
 use overlay_ebpf::{
     abi::{self, NetworkFlags, PolicyTarget},
     packet::ip_protocol::TCP,
 };
+use overlay_policy::{
+    Identity, LabelSelector, NamedPort, Operator,
+    PolicyDirection::{self, Egress, Ingress},
+    PolicyMode, PolicyPeer, PolicyPort, PolicyProtocol, PolicyRule, PortMatch, Requirement,
+};
 
 use super::{Inputs, PolicyCompiler, compile_policies, id, limits::Limits};
 use crate::{
-    cluster::id::NodeId,
-    dataplane::{
-        compile::{Compiler, KernelState, maps::address_key},
-        desired::{DataPlane, NetnsRef},
-        objects::{Objects, PolicyEntries},
-        problem::Problem,
-        routing::{FloatingClaim, Gateway},
-        testing::{policy_cluster::*, underlay_state, vni},
-    },
-    policy::{
-        Identity, LabelSelector, NamedPort, Operator,
-        PolicyDirection::{self, Egress, Ingress},
-        PolicyMode, PolicyPeer, PolicyPort, PolicyProtocol, PolicyRule, PortMatch, Requirement,
-    },
+    compile::{Compiler, KernelState, maps::address_key},
+    desired::{DataPlane, NetnsRef},
+    objects::{Objects, PolicyEntries},
+    problem::Problem,
+    routing::{FloatingClaim, Gateway},
+    testing::{policy_cluster::*, underlay_state, vni},
 };
 
 /// The local endpoint of [`cluster`].

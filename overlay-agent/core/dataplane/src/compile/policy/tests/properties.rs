@@ -1,14 +1,12 @@
 //! Compares compiled entries with the direct evaluation, and incremental with full compilations.
 
 use overlay_ebpf::packet::ip_protocol::{ICMP, SCTP, UDP};
+use overlay_policy::evaluate::{Connection, End};
 use proptest::{collection::vec, prelude::*};
 
 use super::*;
-use crate::{
-    dataplane::testing::policy_strategies::{
-        EXTERNAL, LOCAL_PODS, PODS, any_policy_edit, floating_address, pod,
-    },
-    policy::evaluate::{Connection, End},
+use crate::testing::policy_strategies::{
+    EXTERNAL, LOCAL_PODS, PODS, any_policy_edit, floating_address, pod,
 };
 
 /// The protocols and ports on both sides of the boundaries that the random policies can have.

@@ -2,8 +2,10 @@
 
 use std::sync::Arc;
 
+use overlay_policy::LabelSet;
+use overlay_primitives::shared_map::VISITS;
+
 use super::*;
-use crate::{policy::LabelSet, shared_map::VISITS};
 
 /// Returns the number of map entries that differ.
 fn changed_entries(old: &PolicyEntries, new: &PolicyEntries) -> usize {

@@ -1,0 +1,99 @@
+//! Test fixtures: the identities of pods, and policies in rows.
+
+use std::collections::BTreeMap;
+
+use overlay_cluster::{
+    names::Labels,
+    rows::{
+        RowReaders,
+        log::{self, Row, RowWrite, Rows},
+    },
+};
+
+use crate::{
+    Identity, LabelSelector, LabelSet, NamedPort, NetworkPolicy, PolicyId, PolicyPeer, PolicyPort,
+    PolicyProtocol, PolicyRule, PolicySource, PortMatch,
+    row::{PolicyAction, PolicyWrite},
+};
+
+/// Returns labels like those of the pod `name` of a Kubernetes Deployment, without the labels of its
+/// namespace.
+pub fn pod_labels(name: &str) -> BTreeMap<String, String> {
+    let container = "c".repeat(64);
+    let labels = [
+        ("app.kubernetes.io/instance", "shop-frontend"),
+        ("app.kubernetes.io/name", "frontend"),
+        ("cni.configuration", "pods"),
+        ("cni.container", container.as_str()),
+        ("kubernetes:namespace", "production"),
+        ("kubernetes:pod", name),
+        ("pod-template-hash", "7d4b9c8f6d"),
+    ];
+    BTreeMap::from(labels.map(|(key, value)| (key.to_owned(), value.to_owned())))
+}
+
+/// Returns the identity that a node publishes for an endpoint with these labels. A pod has only its
+/// own labels, and one named port.
+pub fn identity_for(labels: &Labels) -> Identity {
+    let Some(namespace) = labels.get("kubernetes:namespace") else {
+        return Identity::from_labels(labels.iter());
+    };
+    let own = (labels.iter()).filter(|(key, _)| !key.contains(':') && !key.starts_with("cni."));
+    Identity {
+        namespace: namespace.into(),
+        labels: LabelSet::new(own),
+        ports: vec![NamedPort {
+            name: "http".into(),
+            protocol: PolicyProtocol::Tcp,
+            port: 8080,
+        }],
+    }
+}
+
+pub fn id(name: &str) -> PolicyId {
+    PolicyId {
+        namespace: "default".into(),
+        name: name.into(),
+        network: None,
+        source: PolicySource::Cluster,
+    }
+}
+
+/// Returns a policy that lets one Compose service reach a port of another.
+pub fn allow(client: &str, server: &str, port: u16) -> NetworkPolicy {
+    let service = |name: &str| LabelSelector::from_labels([("com.docker.compose.service", name)]);
+    let rule = PolicyRule {
+        peers: vec![PolicyPeer::Endpoints {
+            namespaces: None,
+            endpoints: service(client),
+        }],
+        ports: vec![PolicyPort {
+            protocol: PolicyProtocol::Tcp,
+            port: PortMatch::Range(port, port),
+        }],
+    };
+    NetworkPolicy {
+        endpoints: service(server),
+        ingress: Some(vec![rule]),
+        egress: None,
+    }
+}
+
+pub fn build(rows: &Rows, change: impl FnOnce(&mut PolicyWrite<'_>) -> PolicyAction) -> RowWrite {
+    let mut write = PolicyWrite::new(rows);
+    change(&mut write);
+    write.finish()
+}
+
+pub fn commit(rows: &mut Rows, change: impl FnOnce(&mut PolicyWrite<'_>) -> PolicyAction) {
+    let write = build(rows, change);
+    log::write(rows, 1, write, |_| true).unwrap();
+}
+
+pub fn raw_row(json: &str) -> Row {
+    Row {
+        version: 2,
+        readers: RowReaders::Nodes,
+        fields: serde_json::from_value(json.into()).unwrap(),
+    }
+}

@@ -1,0 +1,9 @@
+//! Value types that all overlay crates share: addresses, time, secrets and diagnostics.
+
+pub mod address;
+pub mod counts;
+pub mod diagnostic;
+pub mod secret;
+pub mod shared_map;
+pub mod text;
+pub mod time;

@@ -1,0 +1,364 @@
+//! Serves DNS queries over UDP and TCP in one container's network namespace.
+//!
+//! Queries are processed at a limited rate, which bounds the work that a container can cause.
+//! Excess queries wait in the socket's receive buffer, and the kernel drops them when it is full.
+
+use std::{
+    io,
+    net::{IpAddr, SocketAddr},
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use hickory_proto::{op::ResponseCode, rr::Name};
+use overlay_ebpf::abi::Vni;
+use overlay_kernel::{dns_redirect::DnsRedirect, udp_source::send_from};
+use rustix::net::{Shutdown, shutdown};
+use tokio::{
+    io::AsyncReadExt as _,
+    net::{TcpListener, TcpStream, UdpSocket},
+    sync::{OwnedSemaphorePermit, Semaphore, watch},
+    task::{JoinHandle, JoinSet},
+    time::{Instant, sleep, sleep_until, timeout, timeout_at},
+};
+
+use super::{
+    answer::{ForwardTarget, MAX_QUERY_BYTES, Query, QueryVerdict, Transport, handle_query},
+    docker::DockerDnsServer,
+    exchange::write_message,
+    forward::Forwarder,
+    lock,
+    names::DnsNames,
+    own_servers::OwnServers,
+    rate_limit::QueryRateLimiter,
+    sockets::Sockets,
+};
+
+/// Resource limits of one container's resolver.
+#[derive(Debug, Clone)]
+pub struct DnsLimits {
+    /// Sustained rate in queries per second.
+    pub rate: u32,
+    /// Number of queries that are processed without delay after an idle period.
+    pub burst: u32,
+    /// Maximum number of queries that are being forwarded concurrently.
+    pub forwarded: usize,
+    pub connections: usize,
+    /// How long a TCP connection may take to send its next query before it is closed.
+    pub idle_timeout: Duration,
+}
+
+impl Default for DnsLimits {
+    fn default() -> Self {
+        Self {
+            rate: 2000,
+            burst: 1000,
+            forwarded: 64,
+            connections: 32,
+            idle_timeout: Duration::from_secs(10),
+        }
+    }
+}
+
+/// State shared by the resolvers of all containers.
+#[derive(Debug)]
+pub struct Shared {
+    pub names: Mutex<Arc<DnsNames>>,
+    /// Search domains that containers append to an endpoint's name before they query the bare name.
+    pub search: Mutex<Arc<[Name]>>,
+    pub forwarder: Forwarder,
+    pub limits: DnsLimits,
+}
+
+/// Additional resolver state for a container in which another DNS server also runs.
+#[derive(Debug)]
+pub struct Interception {
+    pub redirect: DnsRedirect,
+    /// `None` if the other server belongs to the container's application.
+    pub docker: Option<DockerDnsServer>,
+}
+
+/// The DNS resolver of one container. Dropping it closes its sockets.
+#[derive(Debug)]
+pub struct Resolver {
+    scope: Arc<Mutex<Arc<[Vni]>>>,
+    servers: watch::Sender<Arc<OwnServers>>,
+    redirect: Option<DnsRedirect>,
+    listener: Arc<TcpListener>,
+    udp_inode: u64,
+    tasks: [JoinHandle<()>; 2],
+}
+
+impl Resolver {
+    /// Spawns the UDP and TCP server tasks. Must be called within a tokio runtime.
+    pub fn start(
+        sockets: Sockets,
+        shared: Arc<Shared>,
+        interception: Option<Interception>,
+        servers: Arc<OwnServers>,
+    ) -> Self {
+        let servers = watch::Sender::new(servers);
+        let (redirect, docker) = match interception {
+            Some(Interception { redirect, docker }) => (Some(redirect), docker),
+            None => (None, None),
+        };
+        let scope = Arc::<Mutex<Arc<[Vni]>>>::default();
+        let context = Arc::new(ResolverContext {
+            limiter: tokio::sync::Mutex::new(QueryRateLimiter::new(
+                shared.limits.rate,
+                shared.limits.burst,
+            )),
+            forward_permits: Arc::new(Semaphore::new(shared.limits.forwarded)),
+            scope: Arc::clone(&scope),
+            servers: servers.subscribe(),
+            docker,
+            shared,
+        });
+        let udp = tokio::spawn(serve_udp(
+            Arc::new(sockets.udp),
+            sockets.address,
+            Arc::clone(&context),
+        ));
+        let listener = Arc::new(sockets.tcp);
+        let tcp = tokio::spawn(serve_tcp(Arc::clone(&listener), context));
+        Self {
+            scope,
+            servers,
+            redirect,
+            listener,
+            udp_inode: sockets.udp_inode,
+            tasks: [udp, tcp],
+        }
+    }
+
+    pub fn is_redirected(&self) -> bool {
+        self.redirect.is_some()
+    }
+
+    /// Returns the inode number of the UDP socket if that socket occupies port 53.
+    pub fn port_53_inode(&self) -> Option<u64> {
+        (!self.is_redirected()).then_some(self.udp_inode)
+    }
+
+    /// Stops the resolver after its container's last endpoint was detached, and stops dropping the
+    /// NXDOMAIN responses of Docker's DNS server.
+    pub async fn detach(self) {
+        if let Some(redirect) = &self.redirect {
+            redirect.allow_nxdomain();
+        }
+        self.stop().await;
+    }
+
+    /// Removes the redirect, if any, and closes the sockets. A restarted agent opens them again.
+    pub async fn stop(mut self) {
+        // Remove the redirect first, so that no query is redirected to a closed socket.
+        if let Some(redirect) = self.redirect.take() {
+            redirect.remove();
+        }
+        for task in &mut self.tasks {
+            task.abort();
+            // The task was aborted, so a cancellation error is expected.
+            let _ = task.await;
+        }
+        // Unlike `close`, `shutdown` also stops the copy of the listener in a starting child process.
+        if let Err(error) = shutdown(&*self.listener, Shutdown::Read) {
+            tracing::debug!("failed to shut down the DNS listener: {error}");
+        }
+    }
+
+    pub fn set_servers(&self, servers: Arc<OwnServers>) {
+        self.servers.send_replace(servers);
+    }
+
+    /// Sets the networks whose names the container can resolve, in the order of attachment.
+    pub fn set_scope(&self, scope: impl Into<Arc<[Vni]>>) {
+        *lock(&self.scope) = scope.into();
+    }
+}
+
+impl Drop for Resolver {
+    fn drop(&mut self) {
+        // The tasks own the sockets, which keep the network namespace alive.
+        for task in &self.tasks {
+            task.abort();
+        }
+    }
+}
+
+#[derive(Debug)]
+struct ResolverContext {
+    shared: Arc<Shared>,
+    scope: Arc<Mutex<Arc<[Vni]>>>,
+    servers: watch::Receiver<Arc<OwnServers>>,
+    limiter: tokio::sync::Mutex<QueryRateLimiter>,
+    forward_permits: Arc<Semaphore>,
+    docker: Option<DockerDnsServer>,
+}
+
+/// The action to take for a received query.
+enum QueryDecision {
+    Drop,
+    Respond(Vec<u8>),
+    Forward(Query, OwnedSemaphorePermit),
+}
+
+impl ResolverContext {
+    /// Waits until the rate limiter allows another query.
+    async fn throttle(&self) {
+        let mut limiter = self.limiter.lock().await;
+        let now = Instant::now();
+        let slot = limiter.reserve(now);
+        // Skip the timer if there is no delay: tokio would still wait for its next 1 ms tick.
+        if slot > now {
+            sleep_until(slot).await;
+        }
+    }
+
+    fn decide(&self, bytes: &[u8], transport: Transport) -> QueryDecision {
+        let names = Arc::clone(&lock(&self.shared.names));
+        let scope = Arc::clone(&lock(&self.scope));
+        let search = Arc::clone(&lock(&self.shared.search));
+        let forward_to = match self.docker {
+            Some(_) => ForwardTarget::Docker,
+            None => ForwardTarget::Host { search: &search },
+        };
+        match handle_query(bytes, transport, &names, &scope, forward_to, rand::random()) {
+            QueryVerdict::Drop => QueryDecision::Drop,
+            QueryVerdict::Respond(response) => QueryDecision::Respond(response),
+            QueryVerdict::Forward(query) => {
+                match Arc::clone(&self.forward_permits).try_acquire_owned() {
+                    Ok(permit) => QueryDecision::Forward(query, permit),
+                    Err(_) => query
+                        .error_response(ResponseCode::ServFail)
+                        .map_or(QueryDecision::Drop, QueryDecision::Respond),
+                }
+            }
+        }
+    }
+
+    async fn forward(&self, query: &Query) -> Option<Vec<u8>> {
+        let forwarder = &self.shared.forwarder;
+        match &self.docker {
+            Some(server) => forwarder.forward_to_docker(query, server).await,
+            None => match self.own_servers().await {
+                own if own.requested.servers.is_empty() => forwarder.forward(query).await,
+                own => forwarder.forward_to_own(query, &own).await,
+            },
+        }
+    }
+
+    /// Returns the container's own servers, after waiting for any that the runtime may still report.
+    async fn own_servers(&self) -> Arc<OwnServers> {
+        let pending_until = self.servers.borrow().requested.pending_until;
+        if let Some(deadline) = pending_until {
+            let mut servers = self.servers.clone();
+            let reported = servers.wait_for(|it| it.requested.pending_until.is_none());
+            let _is_reported = timeout_at(deadline, reported).await.is_ok();
+        }
+        Arc::clone(&self.servers.borrow())
+    }
+}
+
+async fn serve_udp(socket: Arc<UdpSocket>, address: IpAddr, context: Arc<ResolverContext>) {
+    let mut forwards = JoinSet::new();
+    // One byte more than the maximum, so that an oversized datagram is detected and dropped.
+    let mut buffer = [0; MAX_QUERY_BYTES + 1];
+    loop {
+        context.throttle().await;
+        while forwards.try_join_next().is_some() {}
+        let (len, client) = match socket.recv_from(&mut buffer).await {
+            Ok(received) => received,
+            Err(error) => {
+                back_off("receive a DNS query", &error).await;
+                continue;
+            }
+        };
+        match context.decide(&buffer[..len], Transport::Udp) {
+            QueryDecision::Drop => {}
+            QueryDecision::Respond(response) => reply(&socket, address, &response, client),
+            QueryDecision::Forward(query, permit) => {
+                // A pending query must not keep the socket open after the resolver has stopped.
+                let (socket, context) = (Arc::downgrade(&socket), Arc::clone(&context));
+                forwards.spawn(async move {
+                    if let Some(response) = context.forward(&query).await
+                        && let Some(socket) = socket.upgrade()
+                    {
+                        reply(&socket, address, &response, client);
+                    }
+                    drop(permit);
+                });
+            }
+        }
+    }
+}
+
+/// Sends a response with an explicit source address. In a namespace that has never had an address,
+/// `bind` takes any address for a broadcast address (`__inet_dev_addr_type`,
+/// net/ipv4/fib_frontend.c). The socket would then send from 127.0.0.1, which clients ignore.
+fn reply(socket: &UdpSocket, source: IpAddr, response: &[u8], client: SocketAddr) {
+    // If the response cannot be sent immediately, drop it. The client will retry.
+    if let Err(error) = send_from(socket, source, client, response) {
+        tracing::debug!(%client, "failed to send a DNS response: {error}");
+    }
+}
+
+async fn serve_tcp(listener: Arc<TcpListener>, context: Arc<ResolverContext>) {
+    let mut connections = JoinSet::new();
+    loop {
+        // At the connection limit, new connections wait in the listen backlog.
+        while connections.len() >= context.shared.limits.connections {
+            connections.join_next().await;
+        }
+        let accepted = tokio::select! {
+            Some(_) = connections.join_next() => continue,
+            accepted = listener.accept() => accepted,
+        };
+        match accepted {
+            Ok((stream, _)) => {
+                connections.spawn(serve_connection(stream, Arc::clone(&context)));
+            }
+            Err(error) => back_off("accept a DNS connection", &error).await,
+        }
+    }
+}
+
+async fn serve_connection(mut stream: TcpStream, context: Arc<ResolverContext>) {
+    let idle = context.shared.limits.idle_timeout;
+    let mut buffer = [0; MAX_QUERY_BYTES];
+    while let Ok(Ok(len)) = timeout(idle, read_message(&mut stream, &mut buffer)).await {
+        context.throttle().await;
+        let response = match context.decide(&buffer[..len], Transport::Tcp) {
+            QueryDecision::Drop => return,
+            QueryDecision::Respond(response) => response,
+            QueryDecision::Forward(query, permit) => {
+                let response = context.forward(&query).await;
+                drop(permit);
+                match response {
+                    Some(response) => response,
+                    None => return,
+                }
+            }
+        };
+        if write_message(&mut stream, &response).await.is_err() {
+            return;
+        }
+    }
+}
+
+async fn read_message(stream: &mut TcpStream, buffer: &mut [u8]) -> io::Result<usize> {
+    let mut len = [0; 2];
+    stream.read_exact(&mut len).await?;
+    let len = usize::from(u16::from_be_bytes(len));
+    let message = buffer
+        .get_mut(..len)
+        .ok_or_else(|| io::Error::other("the DNS query is too long"))?;
+    stream.read_exact(message).await?;
+    Ok(len)
+}
+
+/// Logs a socket error and pauses briefly. This avoids a busy loop when the error persists, for
+/// example when the process is out of file descriptors.
+async fn back_off(attempt: &str, error: &io::Error) {
+    tracing::debug!("cannot {attempt}: {error}");
+    sleep(Duration::from_millis(50)).await;
+}

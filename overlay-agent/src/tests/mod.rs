@@ -1,0 +1,9 @@
+//! Tests that involve both binaries, or the files that are packaged with them.
+
+mod packaging;
+mod pages;
+mod releases;
+
+fn definitions() -> [clap::Command; 2] {
+    [overlay_cli::command(), crate::command::definition()]
+}
