@@ -1,18 +1,16 @@
 //! Keeps the end of the agent's log in memory, for support bundles. The agent cannot read its log
 //! back from the journal or from a container runtime.
 
-use std::{
-    collections::VecDeque,
-    io,
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::VecDeque, io};
+
+use parking_lot::{Mutex, MutexGuard};
 
 const CAPACITY: usize = 256 * 1024;
 
 static LOG: Mutex<VecDeque<u8>> = Mutex::new(VecDeque::new());
 
 fn log() -> MutexGuard<'static, VecDeque<u8>> {
-    LOG.lock().unwrap_or_else(PoisonError::into_inner)
+    LOG.lock()
 }
 
 /// Appends to the log. Each write must consist of whole lines.

@@ -11,13 +11,14 @@ use std::{
     io,
     net::SocketAddr,
     sync::{
-        Arc, Mutex,
+        Arc,
         atomic::{AtomicUsize, Ordering},
     },
     time::Duration,
 };
 
 use hickory_proto::op::{Query as Question, ResponseCode};
+use parking_lot::Mutex;
 use tokio::{
     sync::Semaphore,
     time::{Instant, timeout, timeout_at},
@@ -27,7 +28,6 @@ use super::{
     answer::Query,
     docker::DockerDnsServer,
     exchange::{QuerySocket, exchange},
-    lock,
     own_servers::OwnServers,
 };
 
@@ -79,7 +79,7 @@ impl Forwarder {
 
     /// Replaces the upstream resolvers. Returns whether the list changed.
     pub fn set_resolvers(&self, resolvers: Vec<SocketAddr>) -> bool {
-        let mut current = lock(&self.resolvers);
+        let mut current = self.resolvers.lock();
         let changed = **current != *resolvers;
         if changed {
             *current = resolvers.into();
@@ -91,7 +91,7 @@ impl Forwarder {
     /// Forwards `query` to the host's resolvers and returns the response, or SERVFAIL if none
     /// responds. Returns `None` if even the error response cannot be encoded.
     pub async fn forward(&self, query: &Query) -> Option<Vec<u8>> {
-        let resolvers = Arc::clone(&lock(&self.resolvers));
+        let resolvers = Arc::clone(&self.resolvers.lock());
         let open = |resolver| QuerySocket::in_host_netns(query.transport(), resolver);
         let response = self.query_in_turn(query, &resolvers, &self.preferred, open);
         self.with_limits(query, response).await
@@ -205,7 +205,7 @@ impl<'a> InFlightGuard<'a> {
         question: &'a Question,
         limit: usize,
     ) -> Option<Self> {
-        let mut counts = lock(questions);
+        let mut counts = questions.lock();
         match counts.get_mut(question) {
             Some(count) if *count >= limit => return None,
             Some(count) => *count += 1,
@@ -222,7 +222,7 @@ impl<'a> InFlightGuard<'a> {
 
 impl Drop for InFlightGuard<'_> {
     fn drop(&mut self) {
-        let mut counts = lock(self.questions);
+        let mut counts = self.questions.lock();
         match counts.get_mut(self.question) {
             Some(count) if *count > 1 => *count -= 1,
             _ => {

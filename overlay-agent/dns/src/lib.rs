@@ -33,7 +33,7 @@ use std::{
     collections::HashMap,
     fs,
     net::{Ipv4Addr, SocketAddr, SocketAddrV4},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
@@ -42,6 +42,7 @@ use overlay_dataplane::desired::NetnsRef;
 use overlay_ebpf::abi::Vni;
 pub use overlay_node::dns_names as names;
 pub use overlay_protocols::dns::{answer, upstream};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     sync::Mutex as AsyncMutex,
     task::JoinHandle,
@@ -120,7 +121,7 @@ impl ResolvConf {
 
     /// Returns the `configured` upstream resolvers, or the file's resolvers if none are configured.
     fn resolvers(&self, configured: &Mutex<Vec<SocketAddr>>) -> Vec<SocketAddr> {
-        let configured = lock(configured).clone();
+        let configured = configured.lock().clone();
         match configured.is_empty() {
             false => configured,
             true => upstream::parse_resolvers(&self.0),
@@ -202,7 +203,7 @@ impl Dns {
 
     /// Applies a reloaded configuration. Only the upstream resolvers can change at run time.
     pub fn reload(&self, config: &config::Dns) {
-        *lock(&self.configured) = configured_resolvers(config);
+        *self.configured.lock() = configured_resolvers(config);
         self.shared
             .forwarder
             .set_resolvers(ResolvConf::read().resolvers(&self.configured));
@@ -210,7 +211,7 @@ impl Dns {
 
     /// Replaces the name table that all resolvers use, and returns the previous one.
     pub fn update(&self, names: DnsNames) -> Arc<DnsNames> {
-        std::mem::replace(&mut *lock(&self.shared.names), Arc::new(names))
+        std::mem::replace(&mut *self.shared.names.lock(), Arc::new(names))
     }
 
     /// Lets an endpoint's container resolve the names of the endpoint's network, and starts a
@@ -458,7 +459,7 @@ async fn poll_host(
         let host = ResolvConf::read();
         if endpoints_first {
             let search = host.search_domains();
-            let mut current = lock(&shared.search);
+            let mut current = shared.search.lock();
             if **current != *search {
                 *current = search.into();
             }
@@ -478,8 +479,3 @@ fn configured_resolvers(config: &config::Dns) -> Vec<SocketAddr> {
         .collect()
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Poisoning can be ignored: no code panics while holding these locks, and no update leaves a
-    // value half-written.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}

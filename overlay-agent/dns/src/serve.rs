@@ -6,13 +6,14 @@
 use std::{
     io,
     net::{IpAddr, SocketAddr},
-    sync::{Arc, Mutex},
+    sync::Arc,
     time::Duration,
 };
 
 use hickory_proto::{op::ResponseCode, rr::Name};
 use overlay_ebpf::abi::Vni;
 use overlay_kernel::{dns_redirect::DnsRedirect, udp_source::send_from};
+use parking_lot::Mutex;
 use rustix::net::{Shutdown, shutdown};
 use tokio::{
     io::AsyncReadExt as _,
@@ -27,7 +28,6 @@ use super::{
     docker::DockerDnsServer,
     exchange::write_message,
     forward::Forwarder,
-    lock,
     names::DnsNames,
     own_servers::OwnServers,
     rate_limit::QueryRateLimiter,
@@ -172,7 +172,7 @@ impl Resolver {
 
     /// Sets the networks whose names the container can resolve, in the order of attachment.
     pub fn set_scope(&self, scope: impl Into<Arc<[Vni]>>) {
-        *lock(&self.scope) = scope.into();
+        *self.scope.lock() = scope.into();
     }
 }
 
@@ -215,9 +215,9 @@ impl ResolverContext {
     }
 
     fn decide(&self, bytes: &[u8], transport: Transport) -> QueryDecision {
-        let names = Arc::clone(&lock(&self.shared.names));
-        let scope = Arc::clone(&lock(&self.scope));
-        let search = Arc::clone(&lock(&self.shared.search));
+        let names = Arc::clone(&self.shared.names.lock());
+        let scope = Arc::clone(&self.scope.lock());
+        let search = Arc::clone(&self.shared.search.lock());
         let forward_to = match self.docker {
             Some(_) => ForwardTarget::Docker,
             None => ForwardTarget::Host { search: &search },

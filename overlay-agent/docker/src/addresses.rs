@@ -5,7 +5,6 @@
 use std::{
     collections::BTreeMap,
     net::IpAddr,
-    sync::{Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant},
 };
 
@@ -21,6 +20,7 @@ use overlay_primitives::address::family::Family;
 use overlay_protocols::docker::{
     PoolId, ReleaseAddress, RequestAddress, RequestPool, is_unnamed, response,
 };
+use parking_lot::{Mutex, MutexGuard};
 use serde_json::Value;
 use tokio::time::sleep;
 
@@ -70,7 +70,7 @@ struct ReleasedAddress {
 
 impl AddressTracker {
     fn lock(&self) -> MutexGuard<'_, AddressTrackerState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Records that the Docker daemon is replaying its IPAM requests after a start. It may request

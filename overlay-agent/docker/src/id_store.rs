@@ -4,7 +4,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::PathBuf,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
 };
 
 use overlay_daemon::agent::DockerHandle;
@@ -14,6 +14,7 @@ use overlay_storage::{
     StateError,
     docker_ids::{self, StoredDockerEndpoint, StoredDockerNetwork},
 };
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Serialize, de::DeserializeOwned};
 
 /// Log target. Users filter on this name, so it does not follow the module path.
@@ -65,7 +66,7 @@ where
     }
 
     fn entries(&self) -> MutexGuard<'_, Entries<T>> {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
+        self.entries.lock()
     }
 
     fn get(&self, id: &DockerId) -> Option<T> {
@@ -136,9 +137,7 @@ impl DockerIdStore {
     /// Returns the endpoints for which Docker has called `Leave`. The agent must not touch their
     /// interfaces.
     pub fn left_endpoints(&self) -> MutexGuard<'_, BTreeSet<DockerId>> {
-        self.left_endpoints
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.left_endpoints.lock()
     }
 
     fn is_current_cluster(&self, cluster: &str) -> bool {

@@ -42,7 +42,7 @@ mod translate;
 use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -54,6 +54,7 @@ use overlay_program::config;
 use overlay_protocols::docker::SWARM_SOCKET;
 pub use overlay_protocols::docker::{self as protocol, DRIVER};
 use overlay_protocols::docker::{DriverRequest, ReleaseAddress, response};
+use parking_lot::{Mutex, MutexGuard};
 use serde_json::{Value, json};
 use tokio::{
     sync::{Notify, watch},
@@ -104,21 +105,15 @@ pub struct Driver {
 
 impl Driver {
     fn recently_removed(&self) -> MutexGuard<'_, BTreeMap<Vni, Instant>> {
-        self.recently_removed
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.recently_removed.lock()
     }
 
     fn restart_problems(&self) -> MutexGuard<'_, Vec<Problem>> {
-        self.restart_problems
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.restart_problems.lock()
     }
 
     fn interface_problems(&self) -> MutexGuard<'_, Vec<Problem>> {
-        self.interface_problems
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.interface_problems.lock()
     }
 
     /// Dispatches one plugin call from Docker and returns the JSON response.

@@ -2,7 +2,6 @@
 
 use std::{
     collections::VecDeque,
-    sync::{Mutex, PoisonError},
     time::{Duration, Instant},
 };
 
@@ -12,6 +11,7 @@ use overlay_api::{
 };
 use overlay_primitives::diagnostic::ProblemCode;
 use overlay_protocols::docker::DriverRequest;
+use parking_lot::Mutex;
 
 use super::Scope;
 
@@ -46,7 +46,7 @@ impl Refusals {
             message: format!("Docker's request {call} was refused: {}", error.message),
             remedy: error.remedy.clone(),
         };
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         all.retain(|(known, _)| *known != problem);
         if all.len() == MAX_REFUSALS {
             all.pop_front();
@@ -55,7 +55,7 @@ impl Refusals {
     }
 
     pub fn problems(&self, now: Instant) -> Vec<Problem> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         all.retain(|(_, at)| now.duration_since(*at) < RETENTION);
         all.iter().map(|(problem, _)| problem.clone()).collect()
     }

@@ -1,8 +1,9 @@
 //! Chooses the endpoint for each request, and fails over to the next one.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use overlay_cluster::replicated::store::EtcdLocation;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::{
     connection::Connection,
@@ -139,6 +140,6 @@ impl Endpoints {
     }
 
     fn lock(&self) -> MutexGuard<'_, Current> {
-        self.current.lock().unwrap_or_else(PoisonError::into_inner)
+        self.current.lock()
     }
 }

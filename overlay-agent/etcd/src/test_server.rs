@@ -1,12 +1,13 @@
 //! A scripted gRPC server on the loopback interface.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use h2::{RecvStream, server::SendResponse};
 use http::{HeaderMap, Request, Response};
 use overlay_cluster::replicated::store::EtcdLocation;
 use overlay_protocols::grpc::{self, GrpcDecoder};
+use parking_lot::Mutex;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::TcpListener,
@@ -61,7 +62,7 @@ impl TestServer {
         let task = tokio::spawn(async move {
             let mut connections = JoinSet::new();
             while let Ok((stream, _)) = listener.accept().await {
-                shared.lock().unwrap().connections += 1;
+                shared.lock().connections += 1;
                 if let Some(tls) = &tls {
                     let Ok(stream) = tls.accept(stream).await else {
                         continue;
@@ -77,11 +78,11 @@ impl TestServer {
 
     /// Returns the path and the message of each request so far.
     pub(super) fn requests(&self) -> Vec<(String, Vec<u8>)> {
-        self.state.lock().unwrap().requests.clone()
+        self.state.lock().requests.clone()
     }
 
     pub(super) fn connections(&self) -> usize {
-        self.state.lock().unwrap().connections
+        self.state.lock().connections
     }
 }
 
@@ -128,7 +129,7 @@ async fn respond(
         }
     };
     let reply = {
-        let mut state = state.lock().unwrap();
+        let mut state = state.lock();
         let reply = state.replies[state.requests.len().min(state.replies.len() - 1)];
         state
             .requests

@@ -3,14 +3,10 @@
 //! The namespace is anonymous and is destroyed when the agent exits. A named namespace needs a
 //! mount, which the agent's sandbox forbids and which would block the removal of its directory.
 
-use std::{
-    collections::BTreeMap,
-    io,
-    net::UdpSocket,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::BTreeMap, io, net::UdpSocket, sync::Arc};
 
 use overlay_dataplane::{desired::NetnsRef, path::PathId};
+use parking_lot::{Mutex, MutexGuard};
 use rustix::net::{
     AddressFamily, SocketFlags, SocketType, ipproto,
     sockopt::{self, Ipv4PathMtuDiscovery},
@@ -58,9 +54,7 @@ impl ProbeNetns {
     }
 
     fn lock_reduced_mtus(&self) -> MutexGuard<'_, BTreeMap<PathId, u32>> {
-        self.reduced_mtus
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.reduced_mtus.lock()
     }
 
     /// Opens an ICMP ping socket in the namespace. Returns `None` if the namespace does not exist.

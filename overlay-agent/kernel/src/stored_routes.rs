@@ -7,12 +7,12 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::Path,
-    sync::{Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
 use ipnet::IpNet;
 use overlay_storage::{StateError, unreachable};
+use parking_lot::{Mutex, MutexGuard};
 
 /// Time for an editor to finish saving before missing lines count as deleted.
 const SAVE_DELAY: Duration = Duration::from_secs(2);
@@ -65,11 +65,11 @@ impl RouteFile {
     }
 
     fn known(&self) -> MutexGuard<'_, Routes> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        self.known.lock()
     }
 
     fn deleted(&self) -> MutexGuard<'_, BTreeSet<IpNet>> {
-        self.deleted.lock().unwrap_or_else(PoisonError::into_inner)
+        self.deleted.lock()
     }
 }
 

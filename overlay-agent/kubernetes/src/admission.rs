@@ -4,7 +4,7 @@
 use std::{
     collections::BTreeMap,
     fmt, fs,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -23,6 +23,7 @@ use overlay_node::kubernetes::{
 };
 use overlay_program::config::Config;
 use overlay_transport::control::request_handler::JoinPolicy;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::{api_request, informer::Informer, manager_client::ManagerToken};
 
@@ -80,7 +81,7 @@ impl Admission {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Returns the Node of the pod for which Kubernetes issued `token`. Returns `None` unless the

@@ -1,7 +1,7 @@
 //! Keeps this agent's health up to date for the readiness probe and for the leader.
 //! [`overlay_node::kubernetes::health`] decides what the health is.
 
-use std::{path::Path, sync::PoisonError, time::Duration};
+use std::{path::Path, time::Duration};
 
 use anyhow::Result;
 use overlay_api::{ApiError, Code, status::Problem};
@@ -34,7 +34,7 @@ impl Controller {
     }
 
     fn observe(&self) -> Observation {
-        let setup = self.setup.lock().unwrap_or_else(PoisonError::into_inner);
+        let setup = self.setup.lock();
         let network = self.pod_network();
         Observation {
             problems: self.agent.node_problems(),
@@ -54,7 +54,7 @@ impl Controller {
             Ok(false) => Progress::Pending,
             Err(error) => setup_failure(error).map_or(Progress::Pending, Progress::Failed),
         };
-        *self.setup.lock().unwrap_or_else(PoisonError::into_inner) = progress;
+        *self.setup.lock() = progress;
     }
 
     /// Writes this Node's condition while no leader can do so, if this Node has the managers' token.

@@ -54,7 +54,7 @@ mod settings;
 use std::{
     fmt::Display,
     path::PathBuf,
-    sync::{Arc, Mutex},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -77,6 +77,7 @@ use overlay_node::kubernetes::{
 use overlay_primitives::diagnostic::ProblemCode;
 use overlay_program::config::Config;
 use overlay_protocols::config::{Kubernetes, Port, pod_network};
+use parking_lot::Mutex;
 use tokio::{
     sync::{OnceCell, watch},
     task::JoinHandle,

@@ -6,7 +6,6 @@
 use std::{
     fs,
     path::{Path, PathBuf},
-    sync::{Mutex, PoisonError},
     time::SystemTime,
 };
 
@@ -20,6 +19,7 @@ use overlay_api::status::Severity;
 use overlay_cluster::{id::NodeId, identity::Role};
 use overlay_node::kubernetes::members::ROLE_LABEL;
 use overlay_primitives::diagnostic::ProblemCode;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use super::{Controller, api_request, objects::MEMBER_ID_ANNOTATION, problem_error};
@@ -51,7 +51,7 @@ impl ManagerToken {
         let Ok(modified) = fs::metadata(&self.path).and_then(|file| file.modified()) else {
             return Ok(None);
         };
-        let mut cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cached = self.cached.lock();
         if cached.as_ref().is_none_or(|(at, _)| *at != modified) {
             let mut config = kube::Config::incluster()?;
             config.auth_info.token_file = Some(self.path.to_string_lossy().into_owned());

@@ -1,9 +1,6 @@
 //! Watches the NetworkPolicies and the namespaces, and passes them to the node.
 
-use std::{
-    path::PathBuf,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::{path::PathBuf, sync::Arc};
 
 use anyhow::Result;
 use k8s_openapi::api::{core::v1::Namespace, networking::v1::NetworkPolicy};
@@ -13,6 +10,7 @@ use overlay_node::kubernetes::policy_tracker::{PolicyInfo, PolicyTracker};
 use overlay_policy::LabelSet;
 use overlay_primitives::diagnostic::ProblemCode;
 use overlay_storage::no_network_policies;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::sleep;
 
 use super::{
@@ -56,7 +54,7 @@ impl PolicyWatch {
     }
 
     fn tracker(&self) -> MutexGuard<'_, PolicyTracker> {
-        self.tracker.lock().unwrap_or_else(PoisonError::into_inner)
+        self.tracker.lock()
     }
 }
 

@@ -211,7 +211,6 @@ impl Read for Chunks {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Mutex;
 
     use axum::{
         Router,
@@ -219,6 +218,7 @@ mod tests {
     };
     use k8s_openapi::api::core::v1::Pod;
     use kube::Client;
+    use parking_lot::Mutex;
     use serde_json::{Value, json};
 
     use super::*;
@@ -247,7 +247,7 @@ mod tests {
             };
             let mut pairs = query.split('&');
             let version = pairs.find_map(|it| it.strip_prefix("resourceVersion="));
-            let mut recorded = recorded.lock().unwrap();
+            let mut recorded = recorded.lock();
             let response = responses.get(recorded.len()).cloned();
             if response.is_some() {
                 recorded.push(format!("{verb} {}", version.unwrap_or("etcd")));
@@ -264,7 +264,7 @@ mod tests {
         }));
         let sizes = vec![sizes.recv().await.unwrap(), sizes.recv().await.unwrap()];
         task.abort();
-        (requests.lock().unwrap().clone(), sizes)
+        (requests.lock().clone(), sizes)
     }
 
     fn expired_watch() -> (u16, String) {

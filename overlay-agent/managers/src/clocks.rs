@@ -1,10 +1,7 @@
 //! Compares the leader's clock with those of the other managers, so that timestamps from a wrong
 //! clock do not enter the Raft log.
 
-use std::{
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use overlay_cluster::{
@@ -18,6 +15,7 @@ use overlay_primitives::{
     time::Timestamp,
 };
 use overlay_program::finding::Finding;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, timeout};
 
 use super::{
@@ -62,7 +60,7 @@ impl ClockComparison {
 
 impl ClockSkewMonitor {
     fn state(&self) -> MutexGuard<'_, ClockComparison> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Returns the clock skew findings to show to the operator.

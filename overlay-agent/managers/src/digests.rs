@@ -1,14 +1,12 @@
 //! Stores the key rotation digests (progress reports) that nodes send. Each manager keeps the
 //! digests that it receives and forwards them to the leader.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_cluster::{id::NodeId, key::rotation::RotationDigest, replicated::state::ClusterState};
 use overlay_control::raft::{MAX_DIGESTS, ReportedDigest};
 use overlay_ebpf::abi::PeerIndex;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 /// The latest key rotation digest of each node.
@@ -32,7 +30,7 @@ struct DigestState {
 
 impl DigestStore {
     fn lock(&self) -> MutexGuard<'_, DigestState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Records a node's digest. `direct` is `true` if the node reported to this manager, and

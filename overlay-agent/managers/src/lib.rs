@@ -129,14 +129,14 @@ struct Inner {
     digests: DigestStore,
     clocks: ClockSkewMonitor,
     stop: watch::Sender<bool>,
-    tasks: std::sync::Mutex<JoinSet<()>>,
+    tasks: parking_lot::Mutex<JoinSet<()>>,
     /// Serializes changes to the set of Raft voters.
     voter_change_lock: Mutex<()>,
     /// Serializes the commands that are prepared from the current cluster state, so that each one
     /// sees the effect of the previous one.
     prepare_lock: Mutex<()>,
     /// The services as of the last call to [`Self::service_index`].
-    services: std::sync::Mutex<ServiceIndex>,
+    services: parking_lot::Mutex<ServiceIndex>,
     /// Held during a batch of evictions. The leader does not start a key rotation meanwhile.
     eviction_lock: Mutex<()>,
     /// Held shared while appending to the Raft log, and exclusively during a leadership transfer.
@@ -278,7 +278,7 @@ impl RaftManager {
     pub async fn shutdown(&self) {
         self.0.stop.send_replace(true);
         let mut tasks = {
-            let mut tasks = self.0.tasks.lock().unwrap_or_else(|it| it.into_inner());
+            let mut tasks = self.0.tasks.lock();
             std::mem::take(&mut *tasks)
         };
         tasks.shutdown().await;
@@ -320,7 +320,7 @@ impl Inner {
     }
 
     fn service_index(&self, log: &ClusterState) -> ServiceIndex {
-        let mut index = (self.services.lock()).unwrap_or_else(std::sync::PoisonError::into_inner);
+        let mut index = (self.services.lock());
         index.update(log.rows());
         index.clone()
     }

@@ -142,7 +142,7 @@ fn run(context: Arc<Context>, log: Arc<dyn Log>, backend: Backend) -> RaftManage
         digests: DigestStore::default(),
         clocks: ClockSkewMonitor::default(),
         stop: watch::Sender::new(false),
-        tasks: std::sync::Mutex::new(JoinSet::new()),
+        tasks: parking_lot::Mutex::new(JoinSet::new()),
         voter_change_lock: Mutex::new(()),
         prepare_lock: Mutex::new(()),
         services: Default::default(),
@@ -157,7 +157,7 @@ fn run(context: Arc<Context>, log: Arc<dyn Log>, backend: Backend) -> RaftManage
 
 impl Inner {
     fn spawn_tasks(self: &Arc<Self>) {
-        let mut tasks = self.tasks.lock().unwrap_or_else(|it| it.into_inner());
+        let mut tasks = self.tasks.lock();
         macro_rules! run {
             ($($task:ident),*) => {
                 $({

@@ -17,7 +17,7 @@ mod tests;
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     thread,
     time::Duration,
 };
@@ -37,6 +37,7 @@ use overlay_primitives::{
     shared_map::{SharedMap, SharedSet},
 };
 use overlay_program::finding::Finding;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot, watch};
 
 use self::{checks::DriftEvent, map_usage::MapUsage, pass_times::PassTimes};
@@ -240,7 +241,7 @@ impl PendingChanges {
     }
 
     fn state(&self) -> MutexGuard<'_, PendingState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

@@ -1,9 +1,6 @@
 //! The bounded queues between the state machine and the tasks that carry out its actions.
 
-use std::{
-    collections::BTreeSet,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::BTreeSet, sync::Arc};
 
 use overlay_cluster::{
     id::{EpochName, Generation},
@@ -11,6 +8,7 @@ use overlay_cluster::{
 };
 use overlay_paths::traversal::{OutgoingProbe, StoredRoutes};
 use overlay_reconciler::PendingChanges;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use super::{calls::PeerCallQueue, outbox::Outbox};
@@ -51,7 +49,7 @@ impl ActionQueues {
     }
 
     pub fn pending(&self) -> MutexGuard<'_, PendingActions> {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pending.lock()
     }
 }
 

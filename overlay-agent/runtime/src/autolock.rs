@@ -1,7 +1,7 @@
 //! Changes the lock of a running manager's state. Each new unlock key comes with a new data key.
 
 use std::{
-    sync::{Arc, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -39,10 +39,7 @@ impl ManagerRole {
     pub fn prepare_unlock_key(&self, rng: &mut StdRng) -> UnlockKey {
         let key = UnlockKey::generate(rng);
         let prepared = Some((key.clone(), Instant::now()));
-        *self
-            .prepared_key
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner) = prepared;
+        *self.prepared_key.lock() = prepared;
         key
     }
 
@@ -53,11 +50,7 @@ impl ManagerRole {
         change: LockChange,
         rng: &mut StdRng,
     ) -> Result<Option<UnlockKey>, LockChangeError> {
-        let prepared = self
-            .prepared_key
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .take();
+        let prepared = self.prepared_key.lock().take();
         let prepared = prepared.filter(|(_, at)| at.elapsed() < PREPARED_KEY_LIFETIME);
         let _guard = self.transition_lock.lock().await;
         let running = self.raft_manager().zip(self.seal());

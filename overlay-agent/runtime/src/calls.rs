@@ -14,12 +14,12 @@ use std::{
     collections::{BTreeMap, VecDeque},
     mem::discriminant,
     net::SocketAddr,
-    sync::{Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant},
 };
 
 use overlay_cluster::{id::NodeId, key::rotation::Acknowledgement};
 use overlay_transport::control::client::ControlConnection;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use super::clock::Backoff;
@@ -229,7 +229,7 @@ impl PeerCallQueue {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

@@ -5,7 +5,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
     path::PathBuf,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
@@ -18,6 +18,7 @@ use overlay_node::denial::{
     throttle::DenialThrottle,
     totals::{DenialSeries, DenialTotals},
 };
+use parking_lot::{Mutex, MutexGuard};
 use tokio::{task::spawn_blocking, time::sleep};
 
 use super::{events::NodeEventKind, machine::SharedMachine, reporter::Reporter};
@@ -172,6 +173,6 @@ impl DenialMonitor {
     }
 
     fn state(&self) -> MutexGuard<'_, DenialState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }

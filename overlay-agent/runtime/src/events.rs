@@ -1,11 +1,6 @@
 //! Defines the events that a node reports to the operator, and stores and broadcasts them.
 
-use std::{
-    collections::VecDeque,
-    fmt,
-    net::IpAddr,
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::VecDeque, fmt, net::IpAddr};
 
 use overlay_api::service::Connections;
 use overlay_cluster::{
@@ -22,6 +17,7 @@ use overlay_primitives::{diagnostic::Message, time::Timestamp};
 use overlay_program::finding::Finding;
 use overlay_protocols::docker::is_unnamed;
 use overlay_service::{row::ServiceAttributes, selection::BackendReason};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::broadcast;
 
 /// Number of events kept for subscribers that connect late or read slowly. Packet drops and policy
@@ -332,7 +328,7 @@ impl NodeEvents {
     }
 
     fn history(&self) -> MutexGuard<'_, EventHistory> {
-        self.history.lock().unwrap_or_else(PoisonError::into_inner)
+        self.history.lock()
     }
 }
 

@@ -77,11 +77,7 @@ mod tests;
 pub mod upstream;
 mod views;
 
-use std::{
-    net::SocketAddr,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
 use overlay_cluster::{
@@ -90,6 +86,7 @@ use overlay_cluster::{
 };
 use overlay_control::handler::Caller;
 use overlay_primitives::diagnostic::Message;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::{task::JoinSet, time::timeout};
 
 use self::{
@@ -200,7 +197,7 @@ impl NodeRuntime {
 
     async fn shutdown(&self) {
         let reconciler = self.reconciler.lock();
-        let reconciler = reconciler.unwrap_or_else(PoisonError::into_inner).take();
+        let reconciler = reconciler.take();
         let Some(reconciler) = reconciler else {
             return;
         };
@@ -217,7 +214,7 @@ impl NodeRuntime {
     }
 
     fn tasks(&self) -> MutexGuard<'_, JoinSet<()>> {
-        self.tasks.lock().unwrap_or_else(PoisonError::into_inner)
+        self.tasks.lock()
     }
 }
 

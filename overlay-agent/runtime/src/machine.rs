@@ -5,7 +5,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
 };
 
 use overlay_cluster::{
@@ -27,6 +27,7 @@ use overlay_primitives::{diagnostic::Message, time::Instant};
 use overlay_program::{finding::Finding, random::KernelRng};
 use overlay_reconciler::{ApplyOutcome, ReconcilerEvent, checks::DriftEvent};
 use overlay_transport::members::LiveMembers;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 
 use super::{
@@ -412,10 +413,10 @@ impl SharedMachine {
     }
 
     fn state(&self) -> MutexGuard<'_, NodeState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     fn machine(&self) -> MutexGuard<'_, NodeMachine> {
-        self.machine.lock().unwrap_or_else(PoisonError::into_inner)
+        self.machine.lock()
     }
 }

@@ -5,7 +5,7 @@
 
 use std::{
     collections::BTreeSet,
-    sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak},
+    sync::{Arc, OnceLock, Weak},
     time::{Duration, Instant},
 };
 
@@ -45,6 +45,7 @@ use overlay_node::AddressUse;
 use overlay_primitives::diagnostic::Message;
 use overlay_storage::manager::{ManagerFiles, ManagerKey};
 use overlay_transport::control::{client::ControlClient, request_handler::ControlBackend};
+use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::sync::watch;
 
 use super::{error::StartError, machine::SharedMachine};
@@ -300,14 +301,13 @@ impl ManagerRole {
     }
 
     pub(super) fn problem(&self) -> Option<Message> {
-        let problem = self.problem.lock();
-        problem.unwrap_or_else(PoisonError::into_inner).clone()
+        self.problem.lock().clone()
     }
 
     /// Sets or clears the role's current problem. Returns the problem if it differs from the
     /// previous one, so that the caller logs it only once.
     pub(super) fn set_problem(&self, problem: Option<Message>) -> Option<Message> {
-        let mut current = self.problem.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.problem.lock();
         let new_problem = problem.clone().filter(|_| *current != problem);
         *current = problem;
         new_problem
@@ -343,11 +343,11 @@ impl ManagerRole {
     }
 
     fn read(&self) -> RwLockReadGuard<'_, State> {
-        self.state.read().unwrap_or_else(PoisonError::into_inner)
+        self.state.read()
     }
 
     fn write(&self) -> RwLockWriteGuard<'_, State> {
-        self.state.write().unwrap_or_else(PoisonError::into_inner)
+        self.state.write()
     }
 
     fn runtime(&self) -> Option<Arc<dyn RunningNode>> {
@@ -462,7 +462,7 @@ impl ControlBackend for ManagerRole {
         have: Option<ViewVersion>,
         update: &mut ViewUpdate,
     ) {
-        let mut signer = self.signer.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut signer = self.signer.lock();
         signer.sign(log, &node, have, update);
     }
 

@@ -5,7 +5,7 @@
 use std::{
     path::PathBuf,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -18,6 +18,7 @@ use overlay_primitives::diagnostic::{Message, ProblemCode};
 use overlay_storage::{
     StateError, applied_policies, endpoints, membership::MembershipFiles, readiness,
 };
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{sleep, timeout};
 
 use super::{action_queues::ActionQueues, machine::SharedMachine, reporter::Reporter};
@@ -111,9 +112,7 @@ impl NodeFiles {
     }
 
     fn saved_view(&self) -> MutexGuard<'_, Option<ClusterView>> {
-        self.saved_view
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.saved_view.lock()
     }
 
     pub fn save_generation(&self, generation: Generation) -> Result<(), StateError> {
@@ -122,10 +121,7 @@ impl NodeFiles {
 
     /// Saves the endpoint list, unless this `version` or a later one is already on disk.
     pub fn save_endpoints(&self, version: u64, list: &[LocalEndpoint]) -> Result<(), StateError> {
-        let mut saved = self
-            .endpoints_version
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut saved = self.endpoints_version.lock();
         if version <= *saved {
             return Ok(());
         }
@@ -161,10 +157,7 @@ impl NodeFiles {
         &self,
         work: impl FnOnce(&MembershipFiles) -> Result<T, StateError>,
     ) -> Result<T, StateError> {
-        let files = self
-            .membership
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let files = self.membership.lock();
         work(&files)
     }
 }

@@ -4,13 +4,14 @@ use std::{
     collections::VecDeque,
     net::SocketAddr,
     sync::{
-        Mutex, MutexGuard, PoisonError, Weak,
+        Weak,
         atomic::{AtomicU64, Ordering},
     },
 };
 
 use overlay_kernel::{socket_drops, udp_source};
 use overlay_paths::traversal::OutgoingProbe;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::{net::UdpSocket, sync::Notify};
 
 use super::{reporter::LOG, stop_signal::StopSignal};
@@ -128,7 +129,7 @@ impl Outbox {
     }
 
     fn queue(&self) -> MutexGuard<'_, VecDeque<(SocketAddr, Vec<u8>)>> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+        self.queue.lock()
     }
 }
 

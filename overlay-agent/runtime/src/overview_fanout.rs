@@ -5,7 +5,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     io,
     net::SocketAddr,
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
@@ -14,6 +14,7 @@ use overlay_cluster::{id::NodeId, replicated::view::peers_without_support};
 use overlay_control::handler::Caller;
 use overlay_primitives::time::Timestamp;
 use overlay_transport::control::client::{ClientError, ControlClient, ControlConnection};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, timeout_at};
 
 use super::{machine::SharedMachine, reporter::Reporter};
@@ -132,11 +133,11 @@ impl OverviewFanout {
     }
 
     fn last_up(&self) -> MutexGuard<'_, LastUp> {
-        self.last_up.lock().unwrap_or_else(PoisonError::into_inner)
+        self.last_up.lock()
     }
 
     fn nodes(&self) -> MutexGuard<'_, BTreeMap<NodeId, QueryState>> {
-        self.nodes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.nodes.lock()
     }
 
     /// Sends `request` to every other node for which it is `Some`, and returns each node's response

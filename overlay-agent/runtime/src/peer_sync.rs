@@ -1,15 +1,12 @@
 //! Sends key rotation acknowledgements, gossip anti-entropy messages and reachability checks to
 //! peers over control connections.
 
-use std::{
-    collections::BTreeSet,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use overlay_cluster::id::NodeId;
 use overlay_node::gossip_unreachable::{GossipUnreachable, MAX_CONCURRENT_CHECKS};
 use overlay_transport::control::client::{ClientError, ControlClient, ControlConnection};
+use parking_lot::{Mutex, MutexGuard};
 use rand::RngExt as _;
 use tokio::{
     task::JoinSet,
@@ -234,8 +231,6 @@ impl PeerSync {
     }
 
     fn gossip_unreachable(&self) -> MutexGuard<'_, GossipUnreachable> {
-        self.gossip_unreachable
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.gossip_unreachable.lock()
     }
 }

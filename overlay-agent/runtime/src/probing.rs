@@ -5,7 +5,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     net::{Ipv4Addr, SocketAddr},
     path::PathBuf,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
@@ -22,6 +22,7 @@ use overlay_paths::probe::{
 use overlay_primitives::{shared_map::SharedSet, time::Instant};
 use overlay_program::finding::Finding;
 use overlay_reconciler::ApplyOutcome;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     net::UdpSocket,
     sync::watch,
@@ -109,8 +110,7 @@ impl Probing {
 
     /// Returns the current problems on the paths to nodes that are up.
     pub fn problems(&self) -> BTreeSet<PathProblem> {
-        let problems = self.problems.lock();
-        problems.unwrap_or_else(PoisonError::into_inner).clone()
+        self.problems.lock().clone()
     }
 
     /// Takes the peers that, at the latest poll of the counters, had not responded to traffic.
@@ -119,12 +119,11 @@ impl Probing {
     }
 
     fn unresponsive_peers(&self) -> MutexGuard<'_, Vec<PeerIndex>> {
-        let peers = self.unresponsive_peers.lock();
-        peers.unwrap_or_else(PoisonError::into_inner)
+        self.unresponsive_peers.lock()
     }
 
     fn prober(&self) -> MutexGuard<'_, Prober> {
-        self.prober.lock().unwrap_or_else(PoisonError::into_inner)
+        self.prober.lock()
     }
 
     /// Immediately sends a small and an MTU-sized probe on each path. `paths` maps each path to its

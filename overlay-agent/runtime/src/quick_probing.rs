@@ -1,17 +1,13 @@
 //! Sends the high-rate probes of [`overlay_paths::probe::quick`], and merges their results with
 //! those of the regular probes.
 
-use std::{
-    collections::BTreeMap,
-    convert::Infallible,
-    future::pending,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::BTreeMap, convert::Infallible, future::pending, sync::Arc};
 
 use overlay_paths::probe::{
     PathId, PathReport, SMALL_PROBE_SIZE,
     quick::{QuickProber, TICK_INTERVAL},
 };
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::{
@@ -85,6 +81,6 @@ impl QuickProbing {
     }
 
     fn probes(&self) -> MutexGuard<'_, QuickProber> {
-        self.probes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.probes.lock()
     }
 }

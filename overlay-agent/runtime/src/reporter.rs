@@ -1,9 +1,6 @@
 //! Reports events and problems to the operator.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use overlay_primitives::{
     diagnostic::{Message, ProblemCode},
@@ -11,6 +8,7 @@ use overlay_primitives::{
 };
 use overlay_program::finding::Finding;
 use overlay_transport::control::client::ControlClient;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::events::{NodeEventKind, NodeEvents};
 
@@ -69,6 +67,6 @@ impl Reporter {
     }
 
     fn problems(&self) -> MutexGuard<'_, BTreeMap<ProblemCode, Message>> {
-        self.problems.lock().unwrap_or_else(PoisonError::into_inner)
+        self.problems.lock()
     }
 }

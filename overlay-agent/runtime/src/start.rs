@@ -1,11 +1,7 @@
 //! Starts a node: takes over the state that the previous agent process left, creates the node's
 //! components, and spawns their tasks.
 
-use std::{
-    net::SocketAddr,
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use overlay_cluster::{
     identity::Role,
@@ -39,6 +35,7 @@ use overlay_transport::{
     renewal::CertificateRenewer,
     tls::{Tls, TlsIdentity},
 };
+use parking_lot::Mutex;
 use rand::Rng as _;
 use rustls::time_provider::DefaultTimeProvider;
 use tokio::{

@@ -1,9 +1,6 @@
 //! Collects a snapshot of a running node's status.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::PoisonError,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_cluster::{
     id::NodeId,
@@ -192,9 +189,7 @@ impl NodeRuntime {
     /// outdated address for it.
     pub fn findings(&self) -> impl Iterator<Item = Finding> {
         let address_problem = self.address_problem.lock();
-        let address_problem = address_problem
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone();
+        let address_problem = address_problem.clone();
         let address_problem =
             address_problem.map(|reason| Finding::error(ProblemCode::NODE_ADDRESS_STALE, reason));
         let role = self.manager.problem();
@@ -208,6 +203,6 @@ impl NodeRuntime {
 
     pub fn set_address_problem(&self, reason: Option<Message>) {
         let address_problem = self.address_problem.lock();
-        *address_problem.unwrap_or_else(PoisonError::into_inner) = reason;
+        *address_problem = reason;
     }
 }

@@ -6,9 +6,11 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
-    sync::{OnceLock, RwLock, Weak},
+    sync::{OnceLock, Weak},
     time::Instant,
 };
+
+use parking_lot::RwLock;
 
 use crate::listeners::NodeSockets;
 use ed25519_dalek::VerifyingKey;
@@ -158,8 +160,8 @@ struct FakeDataPath {
 }
 
 impl FakeDataPath {
-    fn kernel(&self) -> std::sync::MutexGuard<'_, FakeKernel> {
-        self.kernel.lock().unwrap()
+    fn kernel(&self) -> parking_lot::MutexGuard<'_, FakeKernel> {
+        self.kernel.lock()
     }
 }
 
@@ -320,7 +322,7 @@ impl ControlBackend for TestBackend {
 
     fn on_digest(&self, node: NodeId, digest: RotationDigest) {
         if let Some(log) = &self.log {
-            log.reports.lock().unwrap().insert(node, digest);
+            log.reports.lock().insert(node, digest);
         }
     }
 
@@ -485,8 +487,7 @@ impl NodeTestCluster {
     }
 
     fn plan<T>(&self, number: u8, read: impl FnOnce(&DataPlane) -> T) -> Option<T> {
-        let kernel = self.host(number).kernel.lock().unwrap();
-        kernel.plan.as_ref().map(read)
+        self.host(number).kernel.lock().plan.as_ref().map(read)
     }
 
     /// Starts the node on host `number` from that host's stored files.
@@ -591,7 +592,7 @@ impl NodeTestCluster {
         let mut open = 0;
         for sender in &self.hosts {
             for receiver in self.hosts.iter().filter(|to| to.number != sender.number) {
-                let out = sender.kernel.lock().unwrap();
+                let out = sender.kernel.lock();
                 let Some(transmit) = out.transmit.get(&index(receiver)).copied() else {
                     continue;
                 };
@@ -606,7 +607,7 @@ impl NodeTestCluster {
                     .map(|(name, (key, _))| (name.2, key.clone()))
                     .collect();
                 drop(out);
-                let into = receiver.kernel.lock().unwrap();
+                let into = receiver.kernel.lock();
                 let has = |(lane, key): &(_, KeyMaterial)| {
                     let name = (index(sender), slot(Direction::In), *lane);
                     into.sas.get(&name).is_some_and(|(held, _)| held == key)
@@ -675,7 +676,7 @@ fn encrypted_endpoints_propagate_and_survive_agent_restart() {
         assert!(events.iter().any(attached), "{events:?}");
         let me = cluster.host(2).key.node_id();
         eventually("node 2 reports its key digest", || {
-            cluster.log.reports.lock().unwrap().contains_key(&me)
+            cluster.log.reports.lock().contains_key(&me)
         })
         .await;
 
@@ -694,7 +695,7 @@ fn encrypted_endpoints_propagate_and_survive_agent_restart() {
         .await;
         assert_eq!(cluster.open_pairs(), 6);
         let generations = || {
-            let kernel = cluster.host(2).kernel.lock().unwrap();
+            let kernel = cluster.host(2).kernel.lock();
             let sas = kernel.sas.iter();
             sas.map(|((_, slot, _), (_, sa))| match slot.direction {
                 Direction::In => sa.receiver_generation,
@@ -904,7 +905,7 @@ fn key_rotation_propagates_promptly_and_node_catches_up_after_manager_outage() {
             started.elapsed()
         );
         let staged = |number: u8| {
-            let kernel = cluster.host(number).kernel.lock().unwrap();
+            let kernel = cluster.host(number).kernel.lock();
             kernel
                 .sas
                 .iter()
@@ -925,7 +926,7 @@ fn key_rotation_propagates_promptly_and_node_catches_up_after_manager_outage() {
             })
             .unwrap();
         let sends = |number: u8| {
-            let kernel = cluster.host(number).kernel.lock().unwrap();
+            let kernel = cluster.host(number).kernel.lock();
             kernel
                 .transmit
                 .values()
@@ -975,13 +976,7 @@ fn key_rotation_propagates_promptly_and_node_catches_up_after_manager_outage() {
 fn endpoint_rejected_by_kernel_is_rolled_back_with_reason() {
     in_namespace(async {
         let mut cluster = NodeTestCluster::new(1).await;
-        cluster
-            .host(1)
-            .kernel
-            .lock()
-            .unwrap()
-            .rejected
-            .insert("bad".into());
+        cluster.host(1).kernel.lock().rejected.insert("bad".into());
         let error = cluster.attach(1, "bad").await.unwrap_err().to_string();
         assert!(
             error.contains("bad") && error.contains("told to refuse"),
@@ -1009,7 +1004,7 @@ fn leaving_clears_state_and_eviction_removes_sas() {
         eventually("every pair is open", || cluster.open_pairs() == 6).await;
         let leaving = cluster.node(3).clone();
         leaving.leave().await.unwrap();
-        assert!(cluster.host(3).kernel.lock().unwrap().cleared);
+        assert!(cluster.host(3).kernel.lock().cleared);
         let files = MembershipFiles::new(&cluster.host(3).directory.path().join("state"));
         assert!(files.load().unwrap().is_none());
         eventually("node 2 learns that node 3 has left", || {
@@ -1037,8 +1032,8 @@ fn leaving_clears_state_and_eviction_removes_sas() {
         })
         .await;
         eventually("the evicted node's SAs are deleted", || {
-            cluster.host(2).kernel.lock().unwrap().sas.is_empty()
-                && cluster.host(1).kernel.lock().unwrap().sas.is_empty()
+            cluster.host(2).kernel.lock().sas.is_empty()
+                && cluster.host(1).kernel.lock().sas.is_empty()
         })
         .await;
         assert!(

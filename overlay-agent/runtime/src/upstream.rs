@@ -4,7 +4,7 @@ use std::{
     collections::{BTreeMap, VecDeque},
     fmt,
     net::{IpAddr, Ipv4Addr, SocketAddr},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -30,6 +30,7 @@ use overlay_transport::control::{
     client::{ClientError, ControlClient, ControlConnection},
     request_handler::{LONG_POLL_TIMEOUT, RequestHandler},
 };
+use parking_lot::{Mutex, MutexGuard};
 use rustls::AlertDescription;
 use tokio::{sync::Semaphore, time::timeout};
 
@@ -499,7 +500,7 @@ impl Upstream {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

@@ -1,9 +1,6 @@
 //! Keeps the node's cluster view, and its own entry in the member list, in sync with the managers.
 
-use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use overlay_cluster::{
     names::SoftwareVersion,
@@ -16,6 +13,7 @@ use overlay_primitives::{
     diagnostic::{Message, ProblemCode},
     time::Timestamp,
 };
+use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     sync::{Mutex as AsyncMutex, Notify},
     time::{sleep, timeout},
@@ -276,8 +274,6 @@ impl ViewSync {
     }
 
     fn managers_last_seen(&self) -> MutexGuard<'_, Option<Timestamp>> {
-        self.managers_last_seen
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.managers_last_seen.lock()
     }
 }

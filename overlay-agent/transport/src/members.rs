@@ -3,7 +3,7 @@
 //! A worker uses its newest cluster view, which lists the current members. A manager uses the full
 //! cluster state, which also lists the nodes that left or were evicted. Unknown nodes are rejected.
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use overlay_cluster::{
     id::{ClusterId, NodeId},
@@ -15,6 +15,7 @@ use overlay_cluster::{
     },
 };
 use overlay_primitives::shared_map::SharedMap;
+use parking_lot::RwLock;
 
 use super::tls::TrustSource;
 
@@ -94,10 +95,7 @@ impl LiveMembers {
         // Build the snapshot before taking the write lock, so that TLS handshakes are not blocked
         // meanwhile.
         let next = build();
-        let mut snapshot = self
-            .snapshot
-            .write()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut snapshot = self.snapshot.write();
         let newer = next.precedence() >= snapshot.precedence();
         if newer {
             *snapshot = next;
@@ -106,7 +104,7 @@ impl LiveMembers {
     }
 
     fn read<T>(&self, read: impl FnOnce(&MemberSnapshot) -> T) -> T {
-        read(&self.snapshot.read().unwrap_or_else(PoisonError::into_inner))
+        read(&self.snapshot.read())
     }
 }
 

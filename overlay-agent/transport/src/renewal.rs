@@ -249,10 +249,7 @@ fn log_failure(error: &RenewalError, failures: u32) {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::{
-        RwLock,
-        atomic::{AtomicU64, Ordering},
-    };
+    use std::sync::atomic::{AtomicU64, Ordering};
 
     use overlay_cluster::{
         identity::{
@@ -265,6 +262,7 @@ mod tests {
         HOUR, NOW, apply, apply_at, initial_state, join, key, node, rng, tokens, view,
     };
     use overlay_primitives::time::Timestamp;
+    use parking_lot::RwLock;
     use rustls::{pki_types::UnixTime, time_provider::TimeProvider};
 
     use super::*;

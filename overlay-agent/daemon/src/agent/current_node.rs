@@ -1,14 +1,12 @@
 //! Tracks whether this host runs a node, and provides access to the running node.
 
-use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use overlay_api::ApiError;
 use overlay_cluster::member::Availability;
 use overlay_node::{KubernetesPolicies, NodeMachine, plan::local_node_at};
 use overlay_runtime::NodeRuntime;
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::time::sleep;
 
 use super::{errors, host_addresses};
@@ -49,8 +47,7 @@ impl CurrentNode {
     }
 
     pub(super) fn state(&self) -> HostState {
-        let state = self.state.read();
-        state.unwrap_or_else(PoisonError::into_inner).clone()
+        self.state.read().clone()
     }
 
     pub(super) fn set_state(&self, state: HostState) {
@@ -59,7 +56,7 @@ impl CurrentNode {
         if let (HostState::Running(runtime), Some(policies)) = (&state, policies.clone()) {
             runtime.update(|machine, now, rng| machine.set_kubernetes_policies(policies, now, rng));
         }
-        *self.state.write().unwrap_or_else(PoisonError::into_inner) = state;
+        *self.state.write() = state;
     }
 
     /// Passes the policies of Kubernetes to the running node, and to every later one.
@@ -72,8 +69,7 @@ impl CurrentNode {
     }
 
     fn kubernetes_policies(&self) -> MutexGuard<'_, Option<KubernetesPolicies>> {
-        let policies = self.kubernetes_policies.lock();
-        policies.unwrap_or_else(PoisonError::into_inner)
+        self.kubernetes_policies.lock()
     }
 
     /// Returns the running node, or an API error that explains why no node is running.

@@ -4,10 +4,7 @@
 //! [`backup`](super::backup) and [`rejoin`](super::rejoin). [`supervisor`](super::supervisor)
 //! restarts the node.
 
-use std::{
-    net::SocketAddr,
-    sync::{Arc, PoisonError, RwLock},
-};
+use std::{net::SocketAddr, sync::Arc};
 
 use overlay_api::{ApiError, Code};
 use overlay_cluster::replicated::view::ClusterView;
@@ -17,6 +14,7 @@ use overlay_storage::{
     manager::ManagerFiles,
     membership::{MembershipFiles, StoredMembership},
 };
+use parking_lot::RwLock;
 
 use super::{
     current_node::{CurrentNode, HostState},
@@ -81,7 +79,7 @@ impl NodeLifecycle {
 
     /// Applies new data plane settings to the running node and to every later one.
     pub(super) fn set_host_settings(&self, host: HostSettings) {
-        let mut current = self.host.write().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.host.write();
         current.clone_from(&host);
         drop(current);
         if let HostState::Running(runtime) = self.current.state() {
@@ -160,7 +158,7 @@ impl NodeLifecycle {
         let setup = NodeSetup {
             stored,
             directories: self.options.directories.clone(),
-            host: host.unwrap_or_else(PoisonError::into_inner).clone(),
+            host: host.clone(),
             rotation: self.options.rotation,
             socket: gossip,
             listen_addresses: (control.local_addr().ok(), stored_listen),

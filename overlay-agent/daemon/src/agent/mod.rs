@@ -80,12 +80,10 @@ mod supervisor;
 mod system;
 mod unpublished_ports;
 
-use std::{
-    net::SocketAddr,
-    sync::{Arc, Mutex, PoisonError},
-};
+use std::{net::SocketAddr, sync::Arc};
 
 use overlay_node::plan::HostSettings;
+use parking_lot::Mutex;
 
 use self::{
     addresses::AddressApi,
@@ -290,12 +288,11 @@ impl Agent {
 
     /// Returns the public addresses that are in effect, without those that peers observe.
     pub(super) fn public_addresses(&self) -> Vec<SocketAddr> {
-        let host = self.host.lock().unwrap_or_else(PoisonError::into_inner);
-        host.settings().public_addresses
+        self.host.lock().settings().public_addresses
     }
 
     fn update_host_settings(&self, update: impl FnOnce(&mut HostSettingSources)) {
-        let mut host = self.host.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut host = self.host.lock();
         let before = host.settings();
         update(&mut host);
         let after = host.settings();

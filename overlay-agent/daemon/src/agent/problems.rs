@@ -1,11 +1,9 @@
 //! Holds the problems that the daemon's integrations report for `overlay status`.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, PoisonError},
-};
+use std::collections::BTreeMap;
 
 use overlay_api::status::Problem;
+use parking_lot::Mutex;
 
 /// Log target. Users filter on this name, so it does not follow the module path.
 const LOG: &str = "overlay_agent::daemon::agent";
@@ -23,10 +21,7 @@ impl ReportedProblems {
     /// Sets the problem that the status shows for `source`, or clears it if `problem` is `None`.
     /// Logs a warning if the problem is new.
     pub fn set_problem(&self, source: &'static str, problem: Option<Problem>) {
-        let mut reported = self
-            .external_problems
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut reported = self.external_problems.lock();
         let Some(problem) = problem else {
             reported.remove(source);
             return;
@@ -39,10 +34,7 @@ impl ReportedProblems {
 
     /// Returns the problems from [`Self::set_problem`], sorted by message and without duplicates.
     pub(super) fn external_problems(&self) -> Vec<Problem> {
-        let reported = self
-            .external_problems
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let reported = self.external_problems.lock();
         let mut all: Vec<_> = reported.values().cloned().collect();
         all.sort_by(|a, b| a.message.cmp(&b.message));
         all.dedup();
@@ -51,15 +43,11 @@ impl ReportedProblems {
 
     /// Replaces the Docker problems that the status shows.
     pub fn set_docker_problems(&self, problems: Vec<Problem>) {
-        *self
-            .docker_problems
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner) = problems;
+        *self.docker_problems.lock() = problems;
     }
 
     /// Returns the problems from the latest [`Self::set_docker_problems`]. These are not logged.
     pub(super) fn docker_problems(&self) -> Vec<Problem> {
-        let problems = self.docker_problems.lock();
-        problems.unwrap_or_else(PoisonError::into_inner).clone()
+        self.docker_problems.lock().clone()
     }
 }

@@ -3,7 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::PathBuf,
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::Instant,
 };
 
@@ -38,6 +38,7 @@ use overlay_managers::status::{RaftMemberStatus, RaftStatus, VotingRole};
 use overlay_primitives::diagnostic::ProblemCode;
 use overlay_program::finding::Finding;
 use overlay_runtime::{self as node, ManagerState, NodeRuntime};
+use parking_lot::Mutex;
 use tokio::sync::broadcast;
 
 use super::{
@@ -112,10 +113,7 @@ impl StatusReporter {
 
     /// Sets the `lately` field of each entry to its number of drops in the last hour.
     fn count_recent(&self, drops: &mut [Drop], source: KernelDrops) {
-        let mut history = self
-            .drop_history
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut history = self.drop_history.lock();
         match source {
             KernelDrops::Current => history.record(drops, Instant::now()),
             KernelDrops::Cached => history.fill_recent_counts(drops),

@@ -4,7 +4,7 @@ mod policies;
 
 use std::{
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
 };
 
 use futures_util::{FutureExt as _, StreamExt as _, future::ready, stream};
@@ -57,6 +57,7 @@ use overlay_ebpf::abi::{MacAddr, PeerIndex, Vni};
 use overlay_paths::traversal::{PeerRoute, RouteReason, Transport};
 use overlay_primitives::diagnostic::{EventCode, ProblemCode, Subject};
 use overlay_program::{caller::AccessPolicy, socket::Socket};
+use parking_lot::Mutex;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::UnixStream,
@@ -115,19 +116,16 @@ impl FakeBackend {
     }
 
     pub fn calls(&self) -> Vec<String> {
-        self.calls
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.calls.lock().clone()
     }
 
     /// Returns the recorded calls and clears the record.
     pub fn take_calls(&self) -> Vec<String> {
-        std::mem::take(&mut *self.calls.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *self.calls.lock())
     }
 
     fn respond<T: Send + 'static>(&self, call: impl Into<String>, value: T) -> ApiFuture<'_, T> {
-        let mut all = self.calls.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.calls.lock();
         all.push(call.into());
         if self.hangs {
             return std::future::pending().boxed();
@@ -799,10 +797,7 @@ impl Backend for FakeBackend {
     }
 
     fn keys(&self) -> ApiFuture<'_, KeysStatus> {
-        let mut polls = self
-            .rotation_polls
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut polls = self.rotation_polls.lock();
         let phase = match *polls {
             0 => (Phase::Stable, 12),
             4 => (Phase::Staging, 12),
@@ -817,10 +812,7 @@ impl Backend for FakeBackend {
     }
 
     fn rotate_keys(&self) -> ApiFuture<'_, RotationBegun> {
-        *self
-            .rotation_polls
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner) = 4;
+        *self.rotation_polls.lock() = 4;
         self.respond("rotate_keys", RotationBegun { epoch: epoch(13) })
     }
 

@@ -4,7 +4,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::PathBuf,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::{Duration, SystemTime},
 };
 
@@ -28,6 +28,7 @@ use overlay_managers::status::{RaftStatus, VotingRole};
 use overlay_paths::probe::PathKind;
 use overlay_primitives::{diagnostic::Message, time::Timestamp};
 use overlay_runtime::{ConnectionCounts, NodeRuntime, RuntimeStatus};
+use parking_lot::{Mutex, MutexGuard};
 
 use super::{merge, readings::*, server::MetricsSource, totals::MonotonicTotals};
 use crate::agent::{CurrentNode, StatusReporter, gossip_rejections};
@@ -462,5 +463,5 @@ fn since_epoch(time: SystemTime) -> Duration {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }

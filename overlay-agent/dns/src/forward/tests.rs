@@ -233,7 +233,7 @@ async fn dns_per_question_limit_stops_forwarding_loops_without_blocking_other_qu
     for task in in_flight {
         task.await.unwrap();
     }
-    assert!(lock(&forwarder.in_flight).is_empty());
+    assert!(forwarder.in_flight.lock().is_empty());
     let again = forwarder
         .forward(&query("example.com.", Transport::Udp))
         .await;

@@ -1,9 +1,8 @@
 //! The `generation` map, a counter that is incremented when the other maps change. The BPF programs
 //! use a flow cache entry only if it was created under the current generation.
 
-use std::sync::{Mutex, PoisonError};
-
 use overlay_ebpf::abi::map;
+use parking_lot::Mutex;
 
 use super::{error::BpfError, pin_root::PinRoot, single::SingleEntryMap};
 
@@ -21,7 +20,7 @@ impl GenerationMap {
         // Without the lock, a slow thread could write back an old generation and make stale cache
         // entries valid again.
         static ADVANCE_LOCK: Mutex<()> = Mutex::new(());
-        let _guard = ADVANCE_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = ADVANCE_LOCK.lock();
         // Always read the current value, because an operator who edits a map by hand also
         // increments the generation.
         let value = self.0.get()?;

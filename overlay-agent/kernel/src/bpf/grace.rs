@@ -10,11 +10,12 @@ use std::{
     collections::BTreeSet,
     io,
     os::fd::{AsFd as _, OwnedFd},
-    sync::{Condvar, Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::OnceLock,
     thread,
 };
 
 use aya_obj::generated::bpf_map_type;
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::sys;
 
@@ -49,7 +50,7 @@ impl GracePeriods {
     }
 
     fn state(&self) -> MutexGuard<'_, GraceState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     fn record_free(&self) -> GraceCookie {
@@ -68,8 +69,7 @@ impl GracePeriods {
         let mut state = self.state();
         while state.last_completed <= cookie.0 {
             if state.running.iter().any(|number| *number > cookie.0) {
-                let waited = self.completed.wait(state);
-                state = waited.unwrap_or_else(PoisonError::into_inner);
+                self.completed.wait(&mut state);
                 continue;
             }
             state.last_started += 1;

@@ -1,9 +1,6 @@
 //! Installs the [`ReplyMtuRouting`] of all endpoints in a container's network namespace.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use ipnet::IpNet;
 use overlay_dataplane::{
@@ -15,6 +12,7 @@ use overlay_dataplane::{
     },
 };
 use overlay_primitives::address::family::{self, Family};
+use parking_lot::Mutex;
 use rtnetlink::packet_route::{
     RouteNetlinkMessage,
     route::{RouteAttribute, RouteFlags, RouteMessage, RouteMetric, RouteType},
@@ -63,7 +61,7 @@ pub(super) async fn update(handle: &Handle, netns: &NetnsRef) -> Result<(), Endp
 fn namespace_lock(netns: &NetnsRef) -> Arc<tokio::sync::Mutex<()>> {
     static LOCKS: Mutex<BTreeMap<NetnsRef, Arc<tokio::sync::Mutex<()>>>> =
         Mutex::new(BTreeMap::new());
-    let mut locks = LOCKS.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut locks = LOCKS.lock();
     locks.retain(|_, lock| Arc::strong_count(lock) > 1);
     Arc::clone(locks.entry(netns.clone()).or_default())
 }

@@ -1,12 +1,13 @@
 //! Reads and installs the overlay's own nftables tables.
 
 use std::{
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{Arc, OnceLock},
     time::{Duration, Instant},
 };
 
 use overlay_dataplane::objects::{Firewall, FlowTable, GatewayTable};
 use overlay_protocols::nftables::{Family, TableContents};
+use parking_lot::{Mutex, MutexGuard};
 
 use super::{FirewallError, esp, flows, gateway, gateway_rules, table};
 use crate::nftables::{
@@ -166,6 +167,6 @@ impl OwnTables {
     }
 
     fn cache(&self) -> MutexGuard<'_, Option<Arc<OwnSnapshot>>> {
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
+        self.cache.lock()
     }
 }

@@ -6,13 +6,13 @@ use std::{
     env,
     ffi::CString,
     process::Command,
-    sync::{Mutex, PoisonError},
     time::{Duration, Instant},
 };
 
 use overlay_primitives::address::family::Family;
 use overlay_process::{Limits, RunError};
 use overlay_protocols::api::status::EspOffload;
+use parking_lot::Mutex;
 use rustix::io::Errno;
 
 use super::{Module, ModuleRole, built_in_modules, host_rules, is_loaded, is_modular, modprobe};
@@ -32,7 +32,7 @@ static VERDICT: Mutex<Option<EspOffload>> = Mutex::new(None);
 
 /// Returns the latest result of [`prepare`], or `None` if this process has not needed ESP yet.
 pub fn verdict() -> Option<EspOffload> {
-    *VERDICT.lock().unwrap_or_else(PoisonError::into_inner)
+    *VERDICT.lock()
 }
 
 /// Like [`verdict`], but also considers the current traffic control settings.
@@ -62,7 +62,7 @@ pub async fn prepare(families: &BTreeSet<Family>, may_load: bool) -> EspOffload 
             unload(module).await;
         }
     }
-    *VERDICT.lock().unwrap_or_else(PoisonError::into_inner) = Some(found);
+    *VERDICT.lock() = Some(found);
     found
 }
 

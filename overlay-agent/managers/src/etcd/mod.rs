@@ -15,7 +15,7 @@ mod write;
 
 use std::{
     collections::BTreeSet,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -32,6 +32,7 @@ use overlay_control::{
     member::CommandProposalError,
     raft::{RaftRequest, RaftRequestError, RaftResponse},
 };
+use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     sync::{Mutex as AsyncMutex, mpsc, oneshot, watch},
     task::JoinSet,
@@ -143,7 +144,7 @@ impl EtcdLog {
             tasks: Mutex::default(),
             context,
         });
-        let mut tasks = log.tasks.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut tasks = log.tasks.lock();
         tasks.spawn(log.clone().poll_versions());
         tasks.spawn(log.clone().poll_alarm());
         tasks.spawn(log.clone().run(queued));
@@ -179,9 +180,7 @@ impl EtcdLog {
     }
 
     fn witnesses(&self) -> MutexGuard<'_, Witnesses> {
-        self.witnesses
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.witnesses.lock()
     }
 
     fn poll_interval(&self) -> Duration {
@@ -352,8 +351,7 @@ impl Log for EtcdLog {
 
     fn shutdown(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
-            let mut tasks =
-                std::mem::take(&mut *self.tasks.lock().unwrap_or_else(PoisonError::into_inner));
+            let mut tasks = std::mem::take(&mut *self.tasks.lock());
             tasks.shutdown().await;
             self.step_down(Duration::ZERO).await;
         })

@@ -7,10 +7,11 @@ use std::{
     os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _},
     panic::{AssertUnwindSafe, catch_unwind},
     path::Path,
-    sync::{Arc, PoisonError, RwLock, RwLockReadGuard},
+    sync::Arc,
 };
 
 use overlay_cluster::log::wire;
+use parking_lot::{RwLock, RwLockReadGuard};
 use redb::{
     Durability, ReadableDatabase as _, ReadableTable as _, TableDefinition, backends::FileBackend,
 };
@@ -144,7 +145,7 @@ impl Database {
     }
 
     fn file(&self) -> RwLockReadGuard<'_, redb::Database> {
-        self.file.read().unwrap_or_else(PoisonError::into_inner)
+        self.file.read()
     }
 
     /// Copies all values to a new file at `path`, encrypted with `next`, and continues in that file
@@ -159,13 +160,10 @@ impl Database {
         commit: impl FnOnce() -> Result<(), E>,
     ) -> Result<(), E> {
         let copy = Self::open(path, next)?;
-        let mut file = self.file.write().unwrap_or_else(PoisonError::into_inner);
+        let mut file = self.file.write();
         copy.write(self.all_values(&file)?, SyncMode::Immediate)?;
         commit()?;
-        *file = copy
-            .file
-            .into_inner()
-            .unwrap_or_else(PoisonError::into_inner);
+        *file = copy.file.into_inner();
         Ok(())
     }
 

@@ -1,16 +1,14 @@
 //! The Raft state machine: holds the cluster state in memory, applies committed log entries to it,
 //! and builds and installs snapshots.
 
-use std::{
-    io::Cursor,
-    sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard},
-};
+use std::{io::Cursor, sync::Arc};
 
 use openraft::{
     EntryPayload, ErrorSubject, OptionalSend, RaftSnapshotBuilder, Snapshot,
     storage::RaftStateMachine,
 };
 use overlay_cluster::replicated::{state::LogState, store::StoreRow};
+use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, watch};
 use zeroize::Zeroizing;
@@ -58,13 +56,12 @@ pub(super) struct StoredSnapshot {
 }
 
 impl Published {
-    // Ignore poisoning: a panic under the lock stops openraft, but readers can still use the state.
     fn read(&self) -> RwLockReadGuard<'_, AppliedState> {
-        self.applied.read().unwrap_or_else(PoisonError::into_inner)
+        self.applied.read()
     }
 
     fn write(&self) -> RwLockWriteGuard<'_, AppliedState> {
-        self.applied.write().unwrap_or_else(PoisonError::into_inner)
+        self.applied.write()
     }
 
     fn notify_change(&self) {

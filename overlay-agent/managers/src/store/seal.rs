@@ -1,10 +1,6 @@
 //! Encryption at rest ("sealing") for the values in the Raft store. The caller supplies the key.
 
-use std::{
-    error::Error,
-    fmt,
-    sync::{Mutex, PoisonError},
-};
+use std::{error::Error, fmt};
 
 use overlay_cluster::{
     id::ClusterId,
@@ -14,6 +10,7 @@ use overlay_cluster::{
     },
 };
 use overlay_program::random::KernelRng;
+use parking_lot::Mutex;
 use zeroize::Zeroizing;
 
 /// Identifies a value in the Raft store. The name is authenticated together with the value, so a
@@ -76,16 +73,12 @@ impl ManagerSeal {
     }
 
     pub fn key(&self) -> DataKey {
-        self.sealer
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .1
-            .clone()
+        self.sealer.lock().1.clone()
     }
 
     /// Switches to `next`. All stored values must have been re-encrypted with that key.
     pub fn replace_key(&self, next: DataKey) {
-        let mut guard = self.sealer.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut guard = self.sealer.lock();
         *guard = (next.sealer(&mut KernelRng::default()), next);
     }
 
@@ -108,14 +101,13 @@ impl ManagerSeal {
 
 impl Seal for ManagerSeal {
     fn seal(&self, name: ValueName, plain: &[u8]) -> Result<Vec<u8>, StoreSealError> {
-        // Poisoning is harmless: at worst, the panicking thread drew a nonce without using it.
-        let mut sealer = self.sealer.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sealer = self.sealer.lock();
         let rng = &mut KernelRng::default();
         Ok(sealer.0.seal(self.subject(name), plain, rng)?)
     }
 
     fn open(&self, name: ValueName, sealed: &[u8]) -> Result<Zeroizing<Vec<u8>>, StoreSealError> {
-        let sealer = self.sealer.lock().unwrap_or_else(PoisonError::into_inner);
+        let sealer = self.sealer.lock();
         Ok(sealer.0.open(self.subject(name), sealed)?)
     }
 }

@@ -5,7 +5,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     net::{Ipv4Addr, SocketAddr},
     sync::{
-        Arc, RwLock,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -56,6 +56,7 @@ use overlay_transport::{
     },
     tls::{Tls, TlsIdentity, TrustSource},
 };
+use parking_lot::RwLock;
 use rand::{SeedableRng as _, rngs::StdRng};
 use rustls::{pki_types::UnixTime, time_provider::TimeProvider};
 use tokio::{

@@ -187,7 +187,7 @@ pub struct ControlClient {
 /// Maps a test node's advertised address to the address that it really listens on.
 #[cfg(test)]
 pub type AddressOverrides =
-    Arc<std::sync::RwLock<std::collections::BTreeMap<SocketAddr, SocketAddr>>>;
+    Arc<parking_lot::RwLock<std::collections::BTreeMap<SocketAddr, SocketAddr>>>;
 
 impl ControlClient {
     pub fn new(tls: Tls, limits: ClientLimits) -> Result<Self, rustls::Error> {

@@ -1,10 +1,8 @@
 //! Limits the number of concurrent connections, both in total and per source address or node.
 
-use std::{
-    collections::HashMap,
-    hash::Hash,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::HashMap, hash::Hash, sync::Arc};
+
+use parking_lot::{Mutex, MutexGuard};
 
 /// A pool of connection permits with a total limit and a limit per key. The key `K` is a source
 /// address or a node ID.
@@ -79,7 +77,7 @@ impl<K: Eq + Hash + Copy> ConnectionPermits<K> {
 
 impl<K> ConnectionPermits<K> {
     fn lock(&self) -> MutexGuard<'_, PermitCounts<K>> {
-        self.in_use.lock().unwrap_or_else(PoisonError::into_inner)
+        self.in_use.lock()
     }
 }
 

@@ -1,9 +1,6 @@
 //! Opens the transport of a control connection on the route that the node has selected for a peer.
 
-use std::{
-    net::SocketAddr,
-    sync::{OnceLock, PoisonError, RwLock, RwLockReadGuard},
-};
+use std::{net::SocketAddr, sync::OnceLock};
 
 use futures_util::future::select_ok;
 use overlay_cluster::{
@@ -11,6 +8,7 @@ use overlay_cluster::{
     identity::{Role, revocation::MemberStatus},
 };
 use overlay_paths::traversal::{PeerRoute, RouteReason, StoredRoutes};
+use parking_lot::{RwLock, RwLockReadGuard};
 use rustls::pki_types::CertificateDer;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
@@ -40,11 +38,11 @@ pub struct Dialer {
 
 impl Dialer {
     pub fn set_routes(&self, routes: StoredRoutes) {
-        *self.routes.write().unwrap_or_else(PoisonError::into_inner) = routes;
+        *self.routes.write() = routes;
     }
 
     pub fn routes(&self) -> RwLockReadGuard<'_, StoredRoutes> {
-        self.routes.read().unwrap_or_else(PoisonError::into_inner)
+        self.routes.read()
     }
 
     /// Sets the endpoint for connections to workers behind NAT. Only the first call has an effect.

@@ -1,13 +1,11 @@
 //! Delays the responses to long polls as [`ResponsePacer`] decides, unless a response reports an
 //! eviction. A node keeps exchanging traffic with an evicted node until that response arrives.
 
-use std::{
-    sync::{Mutex, PoisonError},
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use overlay_cluster::replicated::view::ViewVersion;
 use overlay_control::pacing::ResponsePacer;
+use parking_lot::Mutex;
 use tokio::{sync::watch, time::timeout};
 
 pub struct PollPacer {
@@ -58,7 +56,7 @@ impl PollPacer {
     }
 
     fn reserve(&self, now: Duration) -> Duration {
-        let mut pacer = self.pacer.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pacer = self.pacer.lock();
         pacer.reserve(now)
     }
 }

@@ -8,7 +8,7 @@ use std::{
     io,
     net::{IpAddr, SocketAddr},
     pin::pin,
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -23,6 +23,7 @@ use overlay_control::{
     raft::{RaftRequest, RaftResponse},
     renew::{RenewRequest, RenewResponse},
 };
+use parking_lot::Mutex;
 use rustls::{ServerConfig, server::Acceptor};
 use tokio::{
     io::AsyncWriteExt as _,
@@ -307,10 +308,7 @@ impl ControlServer {
     }
 
     fn may_warn(&self) -> bool {
-        let mut warned = self
-            .last_warning
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut warned = self.last_warning.lock();
         let may = warned.is_none_or(|last| last.elapsed() >= MIN_WARNING_INTERVAL);
         if may {
             *warned = Some(Instant::now());
@@ -375,7 +373,7 @@ impl ControlServer {
     }
 
     fn encode_grant(&self, grant: &JoinGrant) -> Vec<u8> {
-        let mut encoder = self.grants.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut encoder = self.grants.lock();
         encoder.encode(grant)
     }
 

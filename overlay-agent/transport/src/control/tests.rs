@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeMap,
     net::{Ipv4Addr, SocketAddr},
-    sync::{Arc, Mutex, RwLock},
+    sync::Arc,
     time::Duration,
 };
 
@@ -45,6 +45,7 @@ use overlay_control::{
 };
 use overlay_gossip::anti_entropy::SyncError;
 use overlay_primitives::time::Timestamp;
+use parking_lot::{Mutex, RwLock};
 use rand::{SeedableRng as _, rngs::StdRng};
 use rustls::{AlertDescription, pki_types::UnixTime, time_provider::TimeProvider};
 use tokio::{
@@ -145,11 +146,11 @@ impl ControlBackend for FakeManager {
     }
 
     fn on_acknowledgement(&self, message: Acknowledgement) {
-        self.senders.lock().unwrap().push(message.from);
+        self.senders.lock().push(message.from);
     }
 
     fn on_digest(&self, node: NodeId, _: RotationDigest) {
-        self.senders.lock().unwrap().push(node);
+        self.senders.lock().push(node);
     }
 
     fn handle_sync(&self, _: NodeId, message: &[u8]) -> Result<Vec<u8>, SyncError> {

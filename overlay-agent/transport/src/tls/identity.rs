@@ -1,6 +1,6 @@
 //! The certificate and private key that this node presents in TLS handshakes.
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use overlay_cluster::{
     id::NodeId,
@@ -10,6 +10,7 @@ use overlay_cluster::{
     },
 };
 use overlay_primitives::diagnostic::REMEDY;
+use parking_lot::RwLock;
 use rustls::{
     SignatureAlgorithm, SignatureScheme,
     client::ResolvesClientCert,
@@ -55,7 +56,7 @@ impl TlsIdentity {
     /// Replaces the certificate for future handshakes. Fails if it was issued for another key.
     pub fn set_certificate(&self, certificate: &[u8]) -> Result<(), TlsIdentityError> {
         let certified = Arc::new(self.key.clone().certified(certificate)?);
-        *self.current.write().unwrap_or_else(PoisonError::into_inner) = certified;
+        *self.current.write() = certified;
         Ok(())
     }
 
@@ -70,10 +71,7 @@ impl TlsIdentity {
     }
 
     fn current(&self) -> Arc<CertifiedKey> {
-        self.current
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.current.read().clone()
     }
 }
 

@@ -3,7 +3,6 @@
 use std::{
     collections::BTreeMap,
     io::{Read as _, Write as _},
-    sync::{Mutex, PoisonError},
     time::Duration,
 };
 
@@ -16,6 +15,7 @@ use overlay_cluster::{
     },
 };
 use overlay_primitives::time::Timestamp;
+use parking_lot::Mutex;
 use rand::{SeedableRng as _, rngs::StdRng};
 use rustls::{
     AlertDescription, CertificateError, ClientConnection, Error, HandshakeKind, OtherError,
@@ -56,16 +56,12 @@ struct TlsTestCluster {
 
 impl TrustSource for TlsTestCluster {
     fn trust(&self) -> Arc<TrustBundle> {
-        let trust = self.trust.lock().unwrap_or_else(PoisonError::into_inner);
-        trust.clone()
+        self.trust.lock().clone()
     }
 
     fn member_status(&self, node: NodeId) -> MemberStatus {
-        let member_list = self
-            .member_list
+        self.member_list
             .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        member_list
             .get(&node)
             .copied()
             .unwrap_or(MemberStatus::Unknown)
@@ -84,12 +80,12 @@ impl TlsTestCluster {
     }
 
     fn change_trust(&self, change: impl FnOnce(&mut TrustBundle)) {
-        let mut trust = self.trust.lock().unwrap();
+        let mut trust = self.trust.lock();
         change(Arc::make_mut(&mut trust));
     }
 
     fn set_member_status(&self, node: NodeId, status: MemberStatus) {
-        self.member_list.lock().unwrap().insert(node, status);
+        self.member_list.lock().insert(node, status);
     }
 
     fn join(self: &Arc<Self>, seed: u64, role: Role) -> TlsTestNode {

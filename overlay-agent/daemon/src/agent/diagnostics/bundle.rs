@@ -3,11 +3,7 @@
 //! Only the sources that are listed here enter a bundle, and none of them contains a key. In
 //! particular, no file of the state directory is copied.
 
-use std::{
-    fs,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{fs, sync::Arc, time::Duration};
 
 use futures_util::StreamExt as _;
 use overlay_api::{ApiError, diagnostics::Diagnostics, event::EventQuery, network::Network};
@@ -15,6 +11,7 @@ use overlay_kernel::{host::Directories, probe_thread::run_on_named_thread};
 use overlay_program::config::Config;
 use overlay_protocols::{overview::DiagnosticRequest, redaction::Redactor};
 use overlay_reconciler::kernel_report;
+use parking_lot::Mutex;
 use serde::Serialize;
 
 use super::to_value;
@@ -79,7 +76,7 @@ impl BundleCollector {
     }
 
     pub(in crate::agent) fn set_config(&self, config: &Config) {
-        *self.config.lock().unwrap_or_else(PoisonError::into_inner) = config.clone();
+        *self.config.lock() = config.clone();
     }
 
     pub(in crate::agent) async fn diagnostics(&self) -> Result<Diagnostics, ApiError> {
@@ -94,11 +91,7 @@ impl BundleCollector {
             }));
         }
         files.add_json("status.json", self.status.status().await);
-        let config = self
-            .config
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone();
+        let config = self.config.lock().clone();
         files.add(
             "config.toml",
             toml::to_string(&config).map_err(|it| errors::internal(&it)),

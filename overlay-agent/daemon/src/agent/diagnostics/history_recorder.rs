@@ -1,11 +1,6 @@
 //! Reads this host's counters and events into its history.
 
-use std::{
-    collections::BTreeMap,
-    path::PathBuf,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 
 use overlay_api::history::{FailureKey, FailureKind, HISTORY_SECONDS};
 use overlay_dataplane::endpoint_name::host_device_name;
@@ -22,6 +17,7 @@ use overlay_protocols::{
     overview::{MAX_LIST_ITEMS, visibility::Visibility},
 };
 use overlay_runtime::{DropSummary, NodeEventKind, NodeRuntime};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     sync::broadcast::error::RecvError,
     task::spawn_blocking,
@@ -146,7 +142,7 @@ impl HistoryRecorder {
     }
 
     fn state(&self) -> MutexGuard<'_, RecorderState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

@@ -2,10 +2,7 @@
 //!
 //! The test runs as a task of a manager's agent, so it cleans up even if the client is killed.
 
-use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use overlay_api::{
     ApiError, Code, Time,
@@ -15,6 +12,7 @@ use overlay_api::{
 use overlay_cluster::id::NodeId;
 use overlay_protocols::{connectivity::MAX_NODES, name_list};
 use overlay_runtime::NodeRuntime;
+use parking_lot::{Mutex, MutexGuard};
 use rand::seq::SliceRandom as _;
 use tokio::{
     sync::{Notify, watch},
@@ -188,7 +186,7 @@ impl TestRunner {
     }
 
     fn latest(&self) -> MutexGuard<'_, Option<LatestTest>> {
-        self.latest.lock().unwrap_or_else(PoisonError::into_inner)
+        self.latest.lock()
     }
 }
 

@@ -6,7 +6,7 @@
 use std::{
     convert::Infallible,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -27,6 +27,7 @@ use overlay_protocols::overview::{
     flow_denials, flows, per_second, traffic,
 };
 use overlay_runtime::{NodeRuntime, overview_fanout};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     sync::{Notify, watch},
     task::spawn_blocking,
@@ -154,15 +155,11 @@ impl OverviewSampler {
     }
 
     fn last_requests(&self) -> MutexGuard<'_, LastRequests> {
-        self.last_requests
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.last_requests.lock()
     }
 
     fn kernel_drops(&self) -> MutexGuard<'_, status::DropCounts> {
-        self.kernel_drops
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.kernel_drops.lock()
     }
 
     /// Refreshes the cached kernel drop counters in the background. Responses do not wait for these

@@ -1,14 +1,10 @@
 //! A thread that keeps the [`ForeignState`] of one [`Backend`] current, and changes its accept rules
 //! on request.
 
-use std::{
-    collections::BTreeSet,
-    sync::{Arc, Mutex, PoisonError},
-    thread,
-    time::Duration,
-};
+use std::{collections::BTreeSet, sync::Arc, thread, time::Duration};
 
 use overlay_dataplane::{firewall::egress::EgressPath, objects::ForeignChain};
+use parking_lot::Mutex;
 use tokio::{
     sync::{Notify, watch},
     time::{Instant, sleep, sleep_until, timeout},
@@ -159,7 +155,7 @@ impl Worker {
 
     /// Returns the thread's reports. Starts the thread if it is not running.
     fn reports(&self) -> Result<watch::Receiver<Report>, FirewallError> {
-        let mut slot = self.reports.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut slot = self.reports.lock();
         if let Some(reports) = slot.as_ref().filter(|it| it.has_changed().is_ok()) {
             return Ok(reports.clone());
         }
