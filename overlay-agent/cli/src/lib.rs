@@ -80,7 +80,7 @@ use overlay_kernel::{
     bpf::{DEFAULT_PIN_ROOT, PinnedBpf},
     host::Directories,
 };
-use overlay_program::{arguments, log_layer::EscapingLayer};
+use overlay_program::{arguments, log_layer::EscapingLayer, log_targets::TargetFilter};
 use overlay_storage::{DEFAULT_RUN_DIR, DEFAULT_STATE_DIR};
 use tracing_subscriber::{EnvFilter, fmt, layer::SubscriberExt as _, util::SubscriberInitExt as _};
 
@@ -546,7 +546,7 @@ fn init_logging(verbose: u8) {
         .with_writer(std::io::stderr)
         .with_ansi(std::io::stderr().is_terminal());
     tracing_subscriber::registry()
-        .with(filter)
+        .with(TargetFilter(filter))
         .with(EscapingLayer::new(output))
         .init();
 }

@@ -9,6 +9,7 @@ use std::{
 use overlay_program::{
     config::{Log, LogFormat, LogLevel},
     log_layer::EscapingLayer,
+    log_targets::TargetFilter,
 };
 use tracing::Subscriber;
 use tracing_subscriber::{
@@ -54,7 +55,7 @@ impl Logging {
             _ => EscapingLayer::new(output),
         };
         tracing_subscriber::registry()
-            .with(level)
+            .with(TargetFilter(level))
             .with(output)
             .with(EscapingLayer::new(
                 fmt::layer()
@@ -202,8 +203,10 @@ mod tests {
         let log = Arc::new(tempfile::tempfile().expect("a file"));
         let level: Targets = "overlay_agent::dataplane=debug".parse().expect("a level");
         let subscriber = tracing_subscriber::registry()
-            .with(level)
-            .with(fmt::layer().with_ansi(false).with_writer(log.clone()));
+            .with(TargetFilter(level))
+            .with(EscapingLayer::new(
+                fmt::layer().with_ansi(false).with_writer(log.clone()),
+            ));
         let mut kernel = SimulatedKernel::default();
         tracing::subscriber::with_default(subscriber, || {
             expect_ready(reconcile(&mut kernel, &example(), || false)).expect("applies");

@@ -17,9 +17,6 @@ use overlay_storage::{
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Serialize, de::DeserializeOwned};
 
-/// Log target. Users filter on this name, so it does not follow the module path.
-const LOG: &str = "overlay_agent::daemon::docker::known";
-
 /// Maps Docker's IDs to cluster networks and local endpoints. Lookups ignore records from a cluster
 /// that this host has left.
 pub struct DockerIdStore {
@@ -55,7 +52,7 @@ where
         // Continue with an empty map. Docker's calls for the lost IDs then fail with an error
         // message, and the affected containers can be restarted.
         let by_id = docker_ids::read(&path).unwrap_or_else(|error| {
-            tracing::error!(target: LOG, %error, "failed to read the stored records of Docker networks or endpoints");
+            tracing::error!(%error, "failed to read the stored records of Docker networks or endpoints");
             BTreeMap::new()
         });
         Self {
@@ -99,7 +96,7 @@ where
         match write.await {
             Ok(result) => result?,
             Err(error) => {
-                tracing::error!(target: LOG, %error, "failed to store the records of Docker networks or endpoints")
+                tracing::error!(%error, "failed to store the records of Docker networks or endpoints")
             }
         }
         *written = version;

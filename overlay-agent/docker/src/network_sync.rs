@@ -23,9 +23,6 @@ use super::{
     translate::{docker_create_body, matches_cluster_network, named_request, uses_overlay_driver},
 };
 
-/// Log target. Users filter on this name, so it does not follow the module path.
-const LOG: &str = "overlay_agent::daemon::docker::follow_networks";
-
 /// How long to wait before recreating a cluster network that was removed from this Docker daemon.
 const RECREATE_DELAY: Duration = Duration::from_secs(10);
 /// How long a network may keep its placeholder name before it is deleted. After that time, the
@@ -48,7 +45,7 @@ impl Driver {
         let docker_networks = match self.docker.networks().await {
             Ok(docker_networks) => docker_networks,
             Err(error) => {
-                tracing::debug!(target: LOG, %error, "failed to list Docker's networks");
+                tracing::debug!(%error, "failed to list Docker's networks");
                 self.agent.problems.set_docker_problems(Vec::new());
                 return RESYNC_INTERVAL;
             }
@@ -95,8 +92,7 @@ impl Driver {
                 && !is_unnamed(network)
                 && network.name.as_str() != docker_network.name
             {
-                tracing::error!(target: LOG,
-                    network = %docker_network.name, subnet_of = %network.name,
+                tracing::error!(network = %docker_network.name, subnet_of = %network.name,
                     "removing a Docker network that has the same subnet as a different cluster \
                      network"
                 );
@@ -223,7 +219,7 @@ impl Driver {
             }
             Err(error) => {
                 // The Docker network remains without a cluster network, and the status reports it.
-                tracing::warn!(target: LOG, network = %name, %error, "failed to add a Docker network to the cluster");
+                tracing::warn!(network = %name, %error, "failed to add a Docker network to the cluster");
                 let _absent = self
                     .agent
                     .networks
@@ -278,7 +274,7 @@ impl Driver {
                     request.vni = None;
                 }
                 Err(error) => {
-                    tracing::debug!(target: LOG, %error, "cannot give a new network its Docker name yet")
+                    tracing::debug!(%error, "cannot give a new network its Docker name yet")
                 }
             }
             attempts += 1;
@@ -302,7 +298,7 @@ impl Driver {
                 owner: format!("--aux-address {name}"),
             });
             if let Err(error) = reserved.await {
-                tracing::warn!(target: LOG, network = %docker_network.name, %address, %error, "failed to reserve an `--aux-address`; the address may be assigned to a \
+                tracing::warn!(network = %docker_network.name, %address, %error, "failed to reserve an `--aux-address`; the address may be assigned to a \
                      container");
             }
         }
@@ -313,7 +309,7 @@ impl Driver {
         // network, which has another owner.
         let _ignored = self.ids.remove_network(&docker_network.id).await;
         if let Err(error) = self.docker.remove_network(&docker_network.id).await {
-            tracing::warn!(target: LOG, network = %docker_network.name, %error, "failed to remove a Docker network that does not exist in the cluster");
+            tracing::warn!(network = %docker_network.name, %error, "failed to remove a Docker network that does not exist in the cluster");
         }
     }
 
@@ -333,7 +329,7 @@ impl Driver {
     pub(super) async fn remove_former_cluster_networks(&self) {
         for id in self.ids.former_cluster_networks() {
             if let Err(error) = self.remove_network_and_record(&id).await {
-                tracing::debug!(target: LOG, %error, "failed to remove a Docker network of a cluster that this host has left");
+                tracing::debug!(%error, "failed to remove a Docker network of a cluster that this host has left");
             }
         }
     }
@@ -348,7 +344,7 @@ impl Driver {
         };
         for (id, _) in stored.iter().filter(|(_, vni)| !networks.contains_key(vni)) {
             if let Err(error) = self.remove_network_and_record(id).await {
-                tracing::warn!(target: LOG, network = %id, %error, "failed to remove a Docker network that does not exist in the cluster");
+                tracing::warn!(network = %id, %error, "failed to remove a Docker network that does not exist in the cluster");
             }
         }
     }

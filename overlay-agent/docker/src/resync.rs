@@ -24,9 +24,6 @@ use super::{
     endpoints::{INSPECT_DELAYS, sandbox_path},
 };
 
-/// Log target. Users filter on this name, so it does not follow the module path.
-const LOG: &str = "overlay_agent::daemon::docker::lost";
-
 /// Interval between scans. An endpoint or address is treated as orphaned only if two consecutive
 /// scans find that Docker does not know it.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
@@ -211,9 +208,9 @@ impl Driver {
             }
         }
         for endpoint in orphans.endpoints.intersection(&before.endpoints) {
-            tracing::info!(target: LOG, %endpoint, "removing an endpoint whose container no longer exists in Docker");
+            tracing::info!(%endpoint, "removing an endpoint whose container no longer exists in Docker");
             if let Err(error) = self.remove_endpoint(endpoint).await {
-                tracing::warn!(target: LOG, %endpoint, %error, "failed to remove the endpoint of a deleted container");
+                tracing::warn!(%endpoint, %error, "failed to remove the endpoint of a deleted container");
             }
         }
         for reservation in self.agent.addresses.reservations().unwrap_or_default() {
@@ -223,13 +220,13 @@ impl Driver {
             }
             orphans.addresses.insert(address);
             if before.addresses.contains(&address) {
-                tracing::info!(target: LOG, address = %reservation.address, network = %reservation.network, "releasing an address that no Docker container uses");
+                tracing::info!(address = %reservation.address, network = %reservation.network, "releasing an address that no Docker container uses");
                 let released = self
                     .agent
                     .addresses
                     .end_reservation(reservation.network, reservation.address.to_string());
                 if let Err(error) = released.await {
-                    tracing::warn!(target: LOG, %error, "failed to release the address");
+                    tracing::warn!(%error, "failed to release the address");
                 }
             }
         }

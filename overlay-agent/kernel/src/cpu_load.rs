@@ -10,14 +10,11 @@ use procfs_core::{ExplicitSystemInfo, FromReadSI as _, KernelStats};
 
 use super::{bpf, host::Host};
 
-/// Log target. Users filter on this name, so it does not follow the module path.
-const LOG: &str = "overlay_agent::kernel::processors";
-
 /// Samples the CPU load and returns the updated steering state. If sampling fails, steering is
 /// disabled.
 pub(super) fn update_steering(host: &mut Host, is_possible: bool) -> SteeringState {
     try_update_steering(host, is_possible).unwrap_or_else(|error| {
-        tracing::debug!(target: LOG, %error, "failed to read the CPU state; ESP is not steered across CPUs");
+        tracing::debug!(%error, "failed to read the CPU state; ESP is not steered across CPUs");
         SteeringState::default()
     })
 }

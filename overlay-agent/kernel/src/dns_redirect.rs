@@ -24,9 +24,6 @@ use tokio::task::spawn_blocking;
 
 use super::nftables::NftablesSocket;
 
-/// Log target. Users filter on this name, so it does not follow the module path.
-const LOG: &str = "overlay_agent::kernel::query_redirect";
-
 const REDIRECT_TABLE: &str = "overlay_dns";
 const NXDOMAIN_TABLE: &str = "overlay_names";
 const OUTPUT: &str = "output";
@@ -78,7 +75,7 @@ impl DnsRedirect {
         let mut batch = Batch::default();
         batch.delete_table(&TableId::new(Family::IPV4, REDIRECT_TABLE));
         if let Err(error) = self.socket.commit(&batch) {
-            tracing::debug!(target: LOG,
+            tracing::debug!(
                 "failed to delete the nftables table {REDIRECT_TABLE}; the kernel will remove it \
                  later: {error}"
             );
@@ -91,7 +88,7 @@ impl DnsRedirect {
     /// Stops dropping NXDOMAIN responses from the original DNS server.
     pub fn allow_nxdomain(&self) {
         if let Err(error) = delete_nxdomain_table(&self.socket) {
-            tracing::debug!(target: LOG, "failed to delete the nftables table {NXDOMAIN_TABLE}: {error}");
+            tracing::debug!("failed to delete the nftables table {NXDOMAIN_TABLE}: {error}");
         }
     }
 }

@@ -12,9 +12,6 @@ use super::{
     host::{Host, HostError},
 };
 
-/// Log target. Users filter on this name, so it does not follow the module path.
-const LOG: &str = "overlay_agent::kernel::firewall::gateway";
-
 /// Updates the gateway table in one transaction. Established connections are unaffected, because
 /// conntrack keeps their NAT state.
 pub(super) async fn apply(host: &Host, desired: Option<&GatewayTable>) -> Result<(), HostError> {
@@ -31,14 +28,14 @@ pub(super) async fn apply(host: &Host, desired: Option<&GatewayTable>) -> Result
     // all its UDP ports.
     let replaced = before.as_ref().filter(|before| Some(*before) != desired);
     if let Err(error) = flush_redirected_flows(host, replaced, desired).await {
-        tracing::warn!(target: LOG, %error, "failed to delete conntrack entries; existing clients of published UDP ports reach \
+        tracing::warn!(%error, "failed to delete conntrack entries; existing clients of published UDP ports reach \
              the new destination only after their entries expire");
     }
     let closed = closed_service_ports(before.as_ref(), desired);
     if !closed.is_empty()
         && let Err(error) = conntrack::flush_forwarded(&closed).await
     {
-        tracing::warn!(target: LOG, %error, "failed to delete conntrack entries; clients of ports that are no longer \
+        tracing::warn!(%error, "failed to delete conntrack entries; clients of ports that are no longer \
              published time out instead of being reset");
     }
     Ok(())
@@ -105,7 +102,7 @@ async fn flush_owned_egress(subnets: &[ipnet::IpNet]) {
     if !subnets.is_empty()
         && let Err(error) = conntrack::flush_owned_egress(subnets).await
     {
-        tracing::warn!(target: LOG, %error, "failed to delete conntrack entries; replies to a subnet that has lost its egress \
+        tracing::warn!(%error, "failed to delete conntrack entries; replies to a subnet that has lost its egress \
              follow the default route until their entries expire");
     }
 }

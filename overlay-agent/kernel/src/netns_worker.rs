@@ -12,9 +12,6 @@ use tokio::sync::oneshot;
 
 use super::netns::{Netns, NetnsError};
 
-/// Log target. Users filter on this name, so it does not follow the module path.
-const LOG: &str = "overlay_agent::kernel::netns_visitor";
-
 type Job = Box<dyn FnOnce() + Send>;
 
 /// A handle to the worker thread. Clones share the thread, which exits when the last clone is
@@ -36,7 +33,7 @@ impl NetnsWorker {
                     // Leave the job's namespace, because a thread keeps its current namespace
                     // alive.
                     if let Err(error) = home.enter() {
-                        tracing::error!(target: LOG,
+                        tracing::error!(
                             "the network namespace worker thread failed to return to its own \
                              namespace and is stopping: {error}"
                         );

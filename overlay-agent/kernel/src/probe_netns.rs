@@ -19,9 +19,6 @@ use super::{
     sysctl,
 };
 
-/// Log target. Users filter on this name, so it does not follow the module path.
-const LOG: &str = "overlay_agent::kernel::probe_space";
-
 /// A handle to the probe namespace, which is created on first use. Clones share the namespace.
 #[derive(Debug, Clone, Default)]
 pub struct ProbeNetns {
@@ -35,7 +32,7 @@ impl ProbeNetns {
     pub async fn netns(&self) -> Option<NetnsRef> {
         let netns = self.netns.get_or_init(|| async {
             let created = create_netns().await;
-            created.inspect_err(|error| tracing::warn!(target: LOG, %error, "failed to create the network namespace for probes; paths to other nodes are not \
+            created.inspect_err(|error| tracing::warn!(%error, "failed to create the network namespace for probes; paths to other nodes are not \
                  probed"))
                 .ok()
         });

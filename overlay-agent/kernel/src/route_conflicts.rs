@@ -12,9 +12,6 @@ use overlay_primitives::address::subnet::{self, RouteConflict};
 
 use super::{links::LinkDevice, routes, rtnl::Handle};
 
-/// Log target. Users filter on this name, so it does not follow the module path.
-const LOG: &str = "overlay_agent::kernel::clashes";
-
 /// The result of a routing table scan stays valid for the scan's duration multiplied by this
 /// factor. This limits the share of time spent reading routes, because a host may have a million
 /// routes.
@@ -64,7 +61,7 @@ pub(super) async fn find(
     let routes = match routes::list_main_table(handle, devices, overlaps).await {
         Ok(routes) => routes,
         Err(error) => {
-            tracing::warn!(target: LOG, %error, "failed to read the routing table; cannot check whether host routes overlap the \
+            tracing::warn!(%error, "failed to read the routing table; cannot check whether host routes overlap the \
                  subnets of overlay networks");
             return Vec::new();
         }

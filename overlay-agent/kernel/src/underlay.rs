@@ -30,9 +30,6 @@ use super::{
     xfrm::{self, ConflictSeverity},
 };
 
-/// Log target. Users filter on this name, so it does not follow the module path.
-const LOG: &str = "overlay_agent::kernel::facts";
-
 /// The devices to which kube-proxy and kube-router assign every ClusterIP in IPVS mode. No process
 /// listens on those addresses.
 const IPVS_DEVICES: [&str; 2] = ["kube-ipvs0", "kube-dummy-if"];
@@ -204,7 +201,7 @@ async fn resolve_peer_routes(
         let route = match local.iter().find(|it| it.is_ipv4() == peer.vtep.is_ipv4()) {
             Some(&local) => {
                 let route = routes.resolve(peer.vtep, local, mark).await;
-                route.inspect_err(|error| tracing::warn!(target: LOG, peer = %peer.name, %error, "no underlay route to the peer"))
+                route.inspect_err(|error| tracing::warn!(peer = %peer.name, %error, "no underlay route to the peer"))
                     .ok()
             }
             None => None,

@@ -13,6 +13,7 @@ pub mod file_limit;
 pub mod finding;
 pub mod http_server;
 pub mod log_layer;
+pub mod log_targets;
 pub mod memory;
 pub mod plugin;
 pub mod random;

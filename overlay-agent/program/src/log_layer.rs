@@ -13,9 +13,11 @@ use tracing::{
 };
 use tracing_subscriber::{Layer, layer::Context};
 
-/// Wraps an output layer and escapes the control characters in its events. Newlines in fields are
-/// escaped too, so that an untrusted name cannot forge a log line. The message itself may span
-/// several lines.
+use crate::log_targets;
+
+/// Wraps an output layer, gives its events their [stable targets](log_targets), and escapes the
+/// control characters in its events. Newlines in fields are escaped too, so that an untrusted name
+/// cannot forge a log line. The message itself may span several lines.
 pub struct EscapingLayer<L> {
     inner: L,
     /// Whether to append the fields to the message, for outputs whose readers see only the message.
@@ -51,7 +53,8 @@ impl<S: Subscriber, L: Layer<S>> Layer<S> for EscapingLayer<L> {
         } else {
             String::new()
         };
-        if !detector.0 && fields.is_empty() {
+        let translated = log_targets::translate(event.metadata());
+        if !detector.0 && fields.is_empty() && translated.is_none() {
             return self.inner.on_event(event, context);
         }
         let mut escaped = EscapedValues {
@@ -67,7 +70,7 @@ impl<S: Subscriber, L: Layer<S>> Layer<S> for EscapingLayer<L> {
         for (slot, (field, value)) in values.iter_mut().zip(&escaped.values) {
             *slot = (field, Some(&**value));
         }
-        let metadata = event.metadata();
+        let metadata = translated.unwrap_or(event.metadata());
         let values = metadata.fields().value_set(&values);
         self.inner.on_event(&Event::new(metadata, &values), context);
     }
@@ -113,8 +116,7 @@ fn is_message(field: &Field) -> bool {
     field.name() == "message"
 }
 
-/// Detects whether an event contains characters that need escaping. Most events do not, and are
-/// forwarded without being copied.
+/// Detects whether an event contains characters that need escaping.
 struct EscapeDetector(bool);
 
 impl Visit for EscapeDetector {
@@ -181,7 +183,12 @@ impl Visit for EscapedValues {
     }
 
     fn record_str(&mut self, field: &Field, value: &str) {
-        self.record_debug(field, &format_args!("{value}"));
+        if is_message(field) || visible::escape_line(value) != value {
+            self.record_debug(field, &format_args!("{value}"));
+        } else {
+            // The text format quotes a string, but not a formatted value.
+            self.push(field, value.to_owned());
+        }
     }
 
     fn record_error(&mut self, field: &Field, value: &(dyn Error + 'static)) {

@@ -26,9 +26,6 @@ use tokio::task::JoinHandle;
 
 use super::{checks::Reconciler, installed_sas};
 
-/// Log target. Users filter on this name, so it does not follow the module path.
-const LOG: &str = "overlay_agent::daemon::node::applier::path";
-
 type SaUsages = BTreeMap<(PeerIndex, SlotKey), SaUsage>;
 
 /// The result of the audit thread.
@@ -135,7 +132,7 @@ impl Auditor {
                 let outcome = evaluate(audit, result, reconciler, &mut self.usage).await;
                 let drift = matches!(outcome, Some(AuditOutcome::Drift));
                 if reconciler.is_audited() {
-                    tracing::debug!(target: LOG, ?audit, ?cost, drift, "audited");
+                    tracing::debug!(?audit, ?cost, drift, "audited");
                 } else {
                     let next = self.start.elapsed() + audit::SMALL_SA_USAGE_INTERVAL;
                     self.scheduler.request(Audit::SaUsage, next);
@@ -252,7 +249,7 @@ async fn evaluate(
         }
         Ok(AuditResult::StepsNeeded) => {}
         Err(error) if audited.is_empty() => {
-            tracing::warn!(target: LOG, ?audit, %error, "a periodic task of the data plane failed; retrying");
+            tracing::warn!(?audit, %error, "a periodic task of the data plane failed; retrying");
             return None;
         }
         // The check reads the same tables, and reports the error.

@@ -48,9 +48,6 @@ use overlay_kernel::{
 };
 use overlay_program::finding::Finding;
 
-/// Log target. Users filter on this name, so it does not follow the module path.
-const LOG: &str = "overlay_agent::kernel::keeper";
-
 /// Minimum interval between polls of the kernel state that has no change notifications.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(400);
 /// The poll interval is at least this multiple of a poll's duration, which limits the share of time
@@ -82,8 +79,8 @@ impl DriftEvent {
     /// Logs the event, at error level for alarms and at warning level otherwise.
     pub fn log(&self) {
         match self {
-            Self::Alarm(_) => tracing::error!(target: LOG, "{self}"),
-            _ => tracing::warn!(target: LOG, "{self}"),
+            Self::Alarm(_) => tracing::error!("{self}"),
+            _ => tracing::warn!("{self}"),
         }
     }
 }
@@ -534,7 +531,7 @@ impl Reconciler {
             // again without causing a notification.
             scheduler.notified(start.elapsed());
         }
-        tracing::debug!(target: LOG, took = ?started.elapsed(), ?checked, "checked");
+        tracing::debug!(took = ?started.elapsed(), ?checked, "checked");
         result
     }
 

@@ -10,9 +10,6 @@ use overlay_dataplane::desired::{DataPlane, DataPlaneSettings};
 use overlay_policy::PolicySet;
 use overlay_storage::last_desired::DesiredRecord;
 
-/// Log target. Users filter on this name, so it does not follow the module path.
-const LOG: &str = "overlay_agent::daemon::node::applier::path";
-
 /// Minimum and maximum delay between a change and the start of the write.
 const MIN_DELAY: Duration = Duration::from_millis(500);
 const MAX_DELAY: Duration = Duration::from_secs(15);
@@ -103,7 +100,7 @@ pub fn outdates_identities(old: &PolicySet, new: &PolicySet) -> bool {
 }
 
 pub fn warn(error: &dyn std::fmt::Display) {
-    tracing::warn!(target: LOG, %error, "failed to save the desired state; `overlay dataplane show` will use an outdated \
+    tracing::warn!(%error, "failed to save the desired state; `overlay dataplane show` will use an outdated \
          one");
 }
 

@@ -49,9 +49,6 @@ use super::{
 };
 use crate::checks::{CheckError, DriftEvent, Reconciler, changes_host_objects};
 
-/// Log target. Users filter on this name, so it does not follow the module path.
-const LOG: &str = "overlay_agent::daemon::node::applier::path";
-
 /// The [`DataPath`] that applies the desired state to this host's kernel.
 pub struct HostDataPath {
     directories: Directories,
@@ -274,7 +271,9 @@ impl HostDataPath {
         }) = failed
         {
             let (FailureCause::Rejected(reason) | FailureCause::Blocked(reason)) = reason;
-            tracing::warn!(target: LOG, "failed to set up probes, so paths to other nodes are not probed: {step}: {reason}");
+            tracing::warn!(
+                "failed to set up probes, so paths to other nodes are not probed: {step}: {reason}"
+            );
             self.probes = None;
             reconciler.set_probes(BTreeMap::new());
         }
@@ -302,7 +301,7 @@ impl HostDataPath {
             return;
         }
         if let Err(error) = self.applied_policies.save(&self.directories.run, policies) {
-            tracing::warn!(target: LOG, %error, "failed to save the network policies; a restarted agent may enforce outdated ones until it receives the current ones");
+            tracing::warn!(%error, "failed to save the network policies; a restarted agent may enforce outdated ones until it receives the current ones");
         }
     }
 
@@ -332,7 +331,7 @@ impl HostDataPath {
             && self.oldest_epoch.is_some()
             && let Err(error) = reconciler.host().retire_epoch()
         {
-            tracing::warn!(target: LOG, %error, "failed to prune the ledger of used keys; it will be larger than necessary");
+            tracing::warn!(%error, "failed to prune the ledger of used keys; it will be larger than necessary");
         }
         self.oldest_epoch = oldest;
     }
@@ -480,13 +479,13 @@ impl HostDataPath {
                     self.priority.on_local_change(self.start.elapsed());
                 }
                 bpf::start_grace_period();
-                tracing::debug!(target: LOG, took = ?started.elapsed(), steps = report.done.len(), "applied the desired state incrementally");
+                tracing::debug!(took = ?started.elapsed(), steps = report.done.len(), "applied the desired state incrementally");
                 return self.build_outcome(Some(&report));
             }
             // A step failed or the cached state is unreliable, so fall through to a full check.
             Ok(_) => {}
             Err(error) => {
-                tracing::error!(target: LOG, "failed to apply the change to the desired state: {error}");
+                tracing::error!("failed to apply the change to the desired state: {error}");
             }
         }
         let result = self.run_check(pending(), changes, emit).await;
@@ -548,7 +547,7 @@ impl HostDataPath {
             }
             Err(ReconcileError::Kernel(CheckError::Superseded)) => None,
             Err(error) => {
-                tracing::error!(target: LOG, "failed to check the data plane; retrying: {error:#}");
+                tracing::error!("failed to check the data plane; retrying: {error:#}");
                 self.problem = Some(Message::from_display(&error));
                 Some(self.build_outcome(None))
             }
@@ -606,7 +605,7 @@ impl DataPath for HostDataPath {
             .map_err(|error| Message::from_display(&error))?;
         host.preload_programs(initial.settings.map_sizes);
         if let Err(error) = neighbours::exempt_inherited(host.rtnl()).await {
-            tracing::warn!(target: LOG, %error, "failed to update the neighbor entries of an earlier release; they still count toward gc_thresh3");
+            tracing::warn!(%error, "failed to update the neighbor entries of an earlier release; they still count toward gc_thresh3");
         }
         let reconciler = self.reconciler.insert(Reconciler::new(host, initial));
         reconciler.rely_on_audits();
@@ -636,7 +635,7 @@ impl DataPath for HostDataPath {
         let accepted = self.set_desired(desired);
         self.save_policies(&policies);
         if let Err(error) = accepted {
-            tracing::error!(target: LOG, %error, "failed to accept the new desired state; the data plane is unchanged");
+            tracing::error!(%error, "failed to accept the new desired state; the data plane is unchanged");
             self.problem = Some(error);
             return self.build_outcome(None);
         }

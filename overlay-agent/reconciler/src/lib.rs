@@ -42,9 +42,6 @@ use tokio::sync::{Notify, oneshot, watch};
 
 use self::{checks::DriftEvent, map_usage::MapUsage, pass_times::PassTimes};
 
-/// Log target. Users filter on this name, so it does not follow the module path.
-const LOG: &str = "overlay_agent::daemon::node::applier";
-
 /// How long [`ReconcilerThread::stop`] waits for the thread to finish its last step.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -294,7 +291,7 @@ impl ReconcilerThread {
         let mut exited = self.exited.clone();
         let waited = tokio::time::timeout(STOP_TIMEOUT, exited.wait_for(|exited| *exited)).await;
         if waited.is_err() {
-            tracing::warn!(target: LOG, "timed out waiting for the data plane thread to finish its last step");
+            tracing::warn!("timed out waiting for the data plane thread to finish its last step");
         }
     }
 }

@@ -31,9 +31,6 @@ use super::{
     stop_signal::StopSignal,
 };
 
-/// Log target. Users filter on this name, so it does not follow the module path.
-const LOG: &str = "overlay_agent::daemon::node::attaching";
-
 /// Returns the temporary name that a Docker endpoint has until its container's name is known. `id`
 /// is Docker's 12-digit short ID. No attach or detach event is emitted for a temporary name.
 pub fn provisional_name(id: &str) -> String {
@@ -170,7 +167,7 @@ impl EndpointAttacher {
     /// Changes the reference through which the agent opens the endpoint's network namespace, for
     /// example to another PID.
     pub async fn set_endpoint_netns(&self, endpoint: &LocalEndpoint, netns: NetnsRef) {
-        tracing::info!(target: LOG, endpoint = %endpoint.name, ?netns, "the endpoint's network namespace is now tracked under another name");
+        tracing::info!(endpoint = %endpoint.name, ?netns, "the endpoint's network namespace is now tracked under another name");
         self.set_endpoint_location(endpoint, netns, endpoint.interface.clone())
             .await;
     }
@@ -232,7 +229,7 @@ impl EndpointAttacher {
             machine.set_endpoint_netns(endpoint.vni, &endpoint.name, netns, interface, now, rng);
         });
         if let Err(error) = self.writer.persist_endpoints().await {
-            tracing::warn!(target: LOG, %error, "failed to store an endpoint's new location; the agent will not find the \
+            tracing::warn!(%error, "failed to store an endpoint's new location; the agent will not find the \
                  endpoint after a restart");
         }
     }
@@ -243,11 +240,11 @@ impl EndpointAttacher {
             .machine
             .update(|machine, now, rng| machine.rename_endpoint(vni, from, to, now, rng));
         if let Err(error) = self.writer.persist_endpoints().await {
-            tracing::warn!(target: LOG, %error, "failed to store an endpoint's new name; the agent will use the old name after a \
+            tracing::warn!(%error, "failed to store an endpoint's new name; the agent will use the old name after a \
                  restart");
         }
         let renamed = renamed.unwrap_or_else(|error| {
-            tracing::warn!(target: LOG, %error, endpoint = to, "failed to publish an endpoint's new name to the other nodes");
+            tracing::warn!(%error, endpoint = to, "failed to publish an endpoint's new name to the other nodes");
             true
         });
         let is_named = |known: &LocalEndpoint| (known.vni, known.name.as_str()) == (vni, to);
@@ -273,7 +270,7 @@ impl EndpointAttacher {
             .machine
             .update(|machine, now, rng| machine.relabel(vni, endpoint, labels, now, rng));
         if let Err(error) = result {
-            tracing::warn!(target: LOG, %error, endpoint, "failed to publish all of an endpoint's labels to the other nodes");
+            tracing::warn!(%error, endpoint, "failed to publish all of an endpoint's labels to the other nodes");
         }
         self.writer.persist_endpoints().await
     }
@@ -300,7 +297,7 @@ impl EndpointAttacher {
             .machine
             .update(|machine, now, rng| machine.set_aliases(vni, endpoint, names, now, rng));
         if let Err(error) = result {
-            tracing::warn!(target: LOG, %error, endpoint, "failed to publish all of an endpoint's aliases to the other nodes");
+            tracing::warn!(%error, endpoint, "failed to publish all of an endpoint's aliases to the other nodes");
         }
     }
 }
@@ -326,7 +323,7 @@ pub async fn prune_exited_endpoints(run: &Path) -> Result<(), StateError> {
             !is_pid_netns(endpoint) || devices.contains_key(&device)
         }),
         Err(error) => {
-            tracing::warn!(target: LOG, %error, "failed to list network devices; endpoints of exited containers may be restored")
+            tracing::warn!(%error, "failed to list network devices; endpoints of exited containers may be restored")
         }
     }
     if stored.len() == before {

@@ -10,7 +10,7 @@ use overlay_managers::{ResealError, store::seal::ManagerSeal};
 use overlay_storage::manager::ManagerFilesError;
 use rand::rngs::StdRng;
 
-use super::manager::{LOG, ManagerRole};
+use super::manager::ManagerRole;
 
 /// The time within which a change must start to use a prepared unlock key.
 const PREPARED_KEY_LIFETIME: Duration = Duration::from_secs(10);
@@ -76,14 +76,14 @@ impl ManagerRole {
         };
         let resealed = manager.reseal(staging, Arc::new(next), on_commit).await;
         resealed.inspect_err(|_| self.finish_key_change())?;
-        tracing::info!(target: LOG, "re-encrypted the manager state with a new data key");
+        tracing::info!("re-encrypted the manager state with a new data key");
         Ok(Some(unlock))
     }
 
     /// Only logs a failure, because the commit has already decided which key is valid.
     fn finish_key_change(&self) {
         if let Err(error) = self.files.finish_key_change() {
-            tracing::error!(target: LOG, %error, "failed to clean up after a change of the data key; check the disk and restart the agent");
+            tracing::error!(%error, "failed to clean up after a change of the data key; check the disk and restart the agent");
         }
     }
 }

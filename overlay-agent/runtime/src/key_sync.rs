@@ -14,9 +14,6 @@ use super::{
     upstream::{EVICTED_RETRY_DELAY, RETRY_BACKOFF, Upstream, UpstreamError},
 };
 
-/// Log target. Users filter on this name, so it does not follow the module path.
-const LOG: &str = "overlay_agent::daemon::node::tasks";
-
 /// Fetches epoch secrets from the managers, and reports this node's key rotation progress to them.
 pub(super) struct KeySync {
     machine: Arc<SharedMachine>,
@@ -77,7 +74,7 @@ impl KeySync {
                             machine.handle_secrets(name, secrets, now, rng)
                         });
                         if let Err(error) = result {
-                            tracing::warn!(target: LOG, %name, %error, "rejected the secrets received for an epoch");
+                            tracing::warn!(%name, %error, "rejected the secrets received for an epoch");
                         }
                     }
                     let any_pending = requested
@@ -100,7 +97,7 @@ impl KeySync {
                             Some(Message::from_display(&error)),
                         );
                     }
-                    tracing::debug!(target: LOG, %error, "failed to fetch the epoch secrets; retrying");
+                    tracing::debug!(%error, "failed to fetch the epoch secrets; retrying");
                 }
             }
             sleep(backoff.next_delay()).await;
@@ -125,7 +122,7 @@ impl KeySync {
                     }
                 }
                 Err(error) => {
-                    tracing::debug!(target: LOG, %error, "failed to report the key digest to the managers; retrying");
+                    tracing::debug!(%error, "failed to report the key digest to the managers; retrying");
                     sleep(backoff.next_delay()).await;
                 }
             }

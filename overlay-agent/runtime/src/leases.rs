@@ -45,9 +45,6 @@ use super::{
     views::ViewSync,
 };
 
-/// Log target. Users filter on this name, so it does not follow the module path.
-const LOG: &str = "overlay_agent::daemon::node::leasing";
-
 /// Maximum time to spend on obtaining a lease for one address allocation.
 const ADDRESS_SEARCH_TIMEOUT: Duration = Duration::from_secs(25);
 /// Maximum time for a node to release an address that another node has requested.
@@ -213,7 +210,7 @@ impl AddressLeaser {
         match timeout(YIELD_TIMEOUT, exchange).await {
             Ok(Ok(())) => true,
             Ok(Err(error)) => {
-                tracing::debug!(target: LOG, %node, %error, "failed to get an address from another node");
+                tracing::debug!(%node, %error, "failed to get an address from another node");
                 false
             }
             Err(_) => false,
@@ -283,7 +280,7 @@ impl AddressLeaser {
                 .update(|machine, now, _| machine.next_lease_command(now))
         {
             if let Err(error) = self.propose_lease_change(&command).await {
-                tracing::debug!(target: LOG, %error, ?command, "failed to update the address block leases");
+                tracing::debug!(%error, ?command, "failed to update the address block leases");
                 return false;
             }
         }
@@ -322,7 +319,7 @@ impl AddressLeaser {
                 }
                 Ok(_) => return true,
                 Err(error) => {
-                    tracing::debug!(target: LOG, %error, "failed to release an address that another node requested");
+                    tracing::debug!(%error, "failed to release an address that another node requested");
                     return false;
                 }
             }

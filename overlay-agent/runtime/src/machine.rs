@@ -35,7 +35,7 @@ use super::{
     calls::PeerCall,
     clock::MonotonicClock,
     events::{self, NodeEventKind},
-    reporter::{LOG, Reporter},
+    reporter::Reporter,
     upstream::Upstream,
 };
 
@@ -190,7 +190,9 @@ impl SharedMachine {
                 self.reporter.emit(NodeEventKind::Alarm(alarm));
             }
             NodeAction::ReportResume(evidence) => {
-                tracing::warn!(target: LOG, "this host may have resumed from a snapshot, because {evidence}; replacing its keys");
+                tracing::warn!(
+                    "this host may have resumed from a snapshot, because {evidence}; replacing its keys"
+                );
             }
             NodeAction::ReportRejected(rejected) => {
                 self.reporter
@@ -251,7 +253,7 @@ impl SharedMachine {
             // Problems are reported through `ReconcilerEvent::Outcome`, so skip them here.
             ReconcilerEvent::Drift(DriftEvent::Problem(_) | DriftEvent::Resolved(_)) => {}
             ReconcilerEvent::Drift(DriftEvent::Routine(text)) => {
-                tracing::debug!(target: LOG, "{text}");
+                tracing::debug!("{text}");
             }
             ReconcilerEvent::Drift(DriftEvent::Alarm(text)) => {
                 self.reporter.emit(NodeEventKind::Tampered { text })

@@ -50,8 +50,6 @@ use tokio::sync::watch;
 
 use super::{error::StartError, machine::SharedMachine};
 
-/// Log target. Users filter on this name, so it does not follow the module path.
-pub(super) const LOG: &str = "overlay_agent::daemon::agent::running";
 /// Log target for requests from other nodes. Users filter on this name.
 const PEER_LOG_TARGET: &str = "overlay_agent::daemon::agent::office";
 
@@ -218,7 +216,7 @@ impl ManagerRole {
         match opened {
             ManagerKey::Open(key) => self.start(view, key).await,
             ManagerKey::Locked => {
-                tracing::warn!(target: LOG, "the manager state is locked; unlock it with `overlay unlock`");
+                tracing::warn!("the manager state is locked; unlock it with `overlay unlock`");
                 self.set_state(State::Locked);
                 Ok(())
             }
@@ -240,7 +238,7 @@ impl ManagerRole {
         if let Some(location) = &row.etcd {
             let previous = self.raft_manager().map(|it| it.state()).unwrap_or_default();
             let manager = managers::open_etcd(setup, view, location, previous);
-            tracing::info!(target: LOG, "this node is running as a manager on {location}");
+            tracing::info!("this node is running as a manager on {location}");
             self.set_state(State::Running { seal, manager });
             return Ok(());
         }
@@ -258,7 +256,7 @@ impl ManagerRole {
         } else {
             managers::await_promotion(setup).await?
         };
-        tracing::info!(target: LOG, "this node is running as a manager");
+        tracing::info!("this node is running as a manager");
         self.set_state(State::Running { seal, manager });
         Ok(())
     }

@@ -23,9 +23,6 @@ use tokio::time::{sleep, timeout};
 
 use super::{action_queues::ActionQueues, machine::SharedMachine, reporter::Reporter};
 
-/// Log target. Users filter on this name, so it does not follow the module path.
-const LOG: &str = "overlay_agent::daemon::node::attaching";
-
 /// Delay between a change of the view and writing it to disk, so that one write covers several
 /// changes.
 const PERSIST_DELAY: Duration = Duration::from_secs(1);
@@ -265,7 +262,7 @@ impl StateWriter {
         let writer = self.clone();
         let result = tokio::task::spawn_blocking(move || writer.write_reservations()).await;
         result.unwrap_or_else(|error| {
-            tracing::error!(target: LOG, %error, "failed to store the address reservations");
+            tracing::error!(%error, "failed to store the address reservations");
             Ok(())
         })
     }
@@ -282,7 +279,7 @@ impl StateWriter {
             writer.files.save_endpoints(number, &list)
         });
         result.await.unwrap_or_else(|error| {
-            tracing::error!(target: LOG, %error, "failed to store the endpoints");
+            tracing::error!(%error, "failed to store the endpoints");
             Ok(())
         })
     }

@@ -14,7 +14,7 @@ use overlay_paths::traversal::OutgoingProbe;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{net::UdpSocket, sync::Notify};
 
-use super::{reporter::LOG, stop_signal::StopSignal};
+use super::stop_signal::StopSignal;
 
 /// Maximum number of datagrams queued while the socket's send buffer is full. A further datagram
 /// evicts the oldest one.
@@ -53,7 +53,7 @@ impl Outbox {
             match socket.try_send_to(&bytes, to) {
                 Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {}
                 Err(error) => {
-                    tracing::debug!(target: LOG, %to, %error, "failed to send a gossip datagram");
+                    tracing::debug!(%to, %error, "failed to send a gossip datagram");
                     self.unsent.fetch_add(1, Ordering::Relaxed);
                     return;
                 }
@@ -88,7 +88,7 @@ impl Outbox {
             }
         };
         if let Err(error) = sent {
-            tracing::debug!(target: LOG, %to, %error, "failed to send a route probe");
+            tracing::debug!(%to, %error, "failed to send a route probe");
         }
     }
 

@@ -18,9 +18,6 @@ use super::{
     machine::SharedMachine,
 };
 
-/// Log target. Users filter on this name, so it does not follow the module path.
-const LOG: &str = "overlay_agent::daemon::node::tasks";
-
 /// Number of peers with which a node runs anti-entropy at startup to catch up on gossip records.
 const INITIAL_SYNC_PEERS: usize = 3;
 /// Maximum number of messages sent in one anti-entropy exchange.
@@ -166,7 +163,7 @@ impl PeerSync {
                 // A peer that rejects a call is still reachable, so it must not be backed off.
                 reached = matches!(&error, Some(ClientError::Rejected(_)));
                 if let Some(error) = error {
-                    tracing::debug!(target: LOG, %peer, %error, "a request to a peer failed");
+                    tracing::debug!(%peer, %error, "a request to a peer failed");
                 }
             }
         }
@@ -215,7 +212,7 @@ impl PeerSync {
                     return Ok(());
                 }
                 Err(error) => {
-                    tracing::debug!(target: LOG, %peer, %error, "gossip state sync with a peer failed");
+                    tracing::debug!(%peer, %error, "gossip state sync with a peer failed");
                     self.machine.abort_sync(peer);
                     return Ok(());
                 }

@@ -12,9 +12,6 @@ use parking_lot::{Mutex, MutexGuard};
 
 use super::events::{NodeEventKind, NodeEvents};
 
-/// Log target. Users filter on this name, so it does not follow the module path.
-pub(super) const LOG: &str = "overlay_agent::daemon::node::shared";
-
 /// Logs and records events, and tracks the agent's unresolved problems.
 pub(super) struct Reporter {
     client: ControlClient,

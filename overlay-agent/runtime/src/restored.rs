@@ -28,9 +28,6 @@ use overlay_storage::{
     readiness::{self, StoredReadiness},
 };
 
-/// Log target. Users filter on this name, so it does not follow the module path.
-pub(super) const LOG: &str = "overlay_agent::daemon::node";
-
 /// Recovers the other nodes' endpoints from the pinned BPF maps. If the maps cannot be read, falls
 /// back to the data plane stored on disk, which may be older.
 pub fn restore_remote_endpoints(
@@ -43,7 +40,7 @@ pub fn restore_remote_endpoints(
         .map(|(id, peer)| (peer.index.get(), *id))
         .collect();
     let from_maps = endpoints_from_maps(&directories.pins).unwrap_or_else(|error| {
-        tracing::warn!(target: LOG, %error, "failed to read remote endpoints from the BPF maps; using the last stored data plane \
+        tracing::warn!(%error, "failed to read remote endpoints from the BPF maps; using the last stored data plane \
              state instead");
         None
     });
@@ -93,7 +90,7 @@ fn endpoints_from_disk(run: &Path) -> Vec<(u32, EndpointRecord)> {
         desired.map_err(|error| error.to_string())
     });
     let last = last.unwrap_or_else(|error| {
-        tracing::warn!(target: LOG, %error, "failed to read the stored data plane state; traffic to other nodes is interrupted \
+        tracing::warn!(%error, "failed to read the stored data plane state; traffic to other nodes is interrupted \
              until they announce their endpoints");
         None
     });
@@ -144,7 +141,7 @@ pub fn await_pod_identities(endpoints: &mut [LocalEndpoint]) {
 pub fn restore_service_cidrs(directories: &Directories) -> Option<KubernetesState> {
     let stored = overlay_storage::service_subnets::read(&directories.state);
     let cluster_ip_rules = stored.unwrap_or_else(|error| {
-        tracing::warn!(target: LOG, %error, "cannot read the stored Service CIDRs");
+        tracing::warn!(%error, "cannot read the stored Service CIDRs");
         None
     })?;
     Some(KubernetesState {
@@ -157,7 +154,7 @@ pub fn restore_service_cidrs(directories: &Directories) -> Option<KubernetesStat
 /// Reads the readiness that the previous agent process published for the local backends.
 pub fn restore_readiness(run: &Path) -> StoredReadiness {
     readiness::read(run).unwrap_or_else(|error| {
-        tracing::warn!(target: LOG, %error, "failed to read the stored readiness of service backends");
+        tracing::warn!(%error, "failed to read the stored readiness of service backends");
         StoredReadiness::new()
     })
 }
@@ -165,7 +162,7 @@ pub fn restore_readiness(run: &Path) -> StoredReadiness {
 /// Reads the pinned BPF maps to find the services that each backend address belongs to.
 pub fn restore_backends(pins: &Path) -> RestoredBackends {
     backends_from_maps(pins).unwrap_or_else(|error| {
-        tracing::warn!(target: LOG, %error, "failed to read service backends from the BPF maps; remote backends are unavailable \
+        tracing::warn!(%error, "failed to read service backends from the BPF maps; remote backends are unavailable \
              until their nodes announce them");
         RestoredBackends::new()
     })

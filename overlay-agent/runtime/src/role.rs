@@ -19,7 +19,7 @@ use tokio::time::{sleep, timeout};
 use super::{
     error::StartError,
     machine::SharedMachine,
-    manager::{LOG, ManagerRole, ManagerState},
+    manager::{ManagerRole, ManagerState},
     reporter::Reporter,
 };
 
@@ -93,7 +93,7 @@ impl RoleController {
             (Role::Manager, ManagerState::Worker) => manager_role.open(&view).await,
             (Role::Manager, ManagerState::Running) => manager_role.follow_move(&view).await,
             (Role::Worker, ManagerState::Running | ManagerState::Locked) => {
-                tracing::info!(target: LOG, "this node was demoted to a worker");
+                tracing::info!("this node was demoted to a worker");
                 manager_role.stop().await;
                 manager_role.files.clear().map_err(StartError::from)
             }
@@ -106,7 +106,7 @@ impl RoleController {
         };
         let problem = result.err().map(|error| Message::from_display(&error));
         if let Some(error) = manager_role.set_problem(problem) {
-            tracing::error!(target: LOG, %error, "failed to run this node in its assigned role of {role}");
+            tracing::error!(%error, "failed to run this node in its assigned role of {role}");
         }
     }
 
@@ -160,7 +160,7 @@ impl RoleController {
                 && let Some(command) = next_root_command(&manager)
                 && let Err(rejection) = manager.propose(command).await
             {
-                tracing::warn!(target: LOG, refused = %rejection, "failed to advance the root CA rotation; retrying");
+                tracing::warn!(refused = %rejection, "failed to advance the root CA rotation; retrying");
                 sleep(ROOT_RETRY_DELAY).await;
             }
             if timeout(ROOT_CHECK_INTERVAL, changed.changed())
@@ -252,9 +252,7 @@ fn next_root_command(manager: &RaftManager) -> Option<Command> {
     let mut rng = HostRandom.rng().ok()?;
     manager.with_log(|log| {
         log?.next_root_step(clock, &mut rng)
-            .inspect_err(
-                |error| tracing::error!(target: LOG, %error, "failed to create a new root CA"),
-            )
+            .inspect_err(|error| tracing::error!(%error, "failed to create a new root CA"))
             .ok()?
     })
 }

@@ -72,7 +72,7 @@ use super::{
     readiness::ReadinessChecker,
     reporter::Reporter,
     restored::{
-        LOG, await_container_labels, await_pod_identities, restore_backends, restore_readiness,
+        await_container_labels, await_pod_identities, restore_backends, restore_readiness,
         restore_remote_endpoints, restore_service_cidrs,
     },
     role::RoleController,
@@ -197,7 +197,7 @@ impl NodeRuntime {
             if own.is_some_and(|own| own.role == Role::Manager)
                 && let Err(error) = manager.open(view).await
             {
-                tracing::error!(target: manager::LOG, %error, "failed to start as a manager; retrying");
+                tracing::error!( %error, "failed to start as a manager; retrying");
             }
             if let Some(manager) = manager.raft_manager().filter(|_| !is_sole_manager(view)) {
                 manager.suspend_elections();
@@ -299,7 +299,7 @@ impl NodeRuntime {
         // The number of remote endpoints decides whether the local identities can be published.
         member.restore_remote_endpoints(accepted, clock.now());
         for (endpoint, fault) in member.adopt_endpoints(stored_endpoints, clock.now())? {
-            tracing::error!(target: LOG, endpoint = %endpoint.name, %fault, "discarded an endpoint that could not be restored after the agent restarted");
+            tracing::error!(target: "overlay_agent::daemon::node", endpoint = %endpoint.name, %fault, "discarded an endpoint that could not be restored after the agent restarted");
         }
         member.adopt_reservations(membership.reservations()?, clock.now());
         member.restore_policies(inherited.policies);
@@ -575,14 +575,13 @@ async fn refresh_view(view: &mut ClusterView, upstream: &Upstream) {
             }
             Ok(Err(UpstreamError::Removed(_))) => return,
             Ok(Err(error)) => {
-                tracing::debug!(target: manager::LOG, %error, "failed to fetch the cluster state; retrying")
+                tracing::debug!( %error, "failed to fetch the cluster state; retrying")
             }
             Err(_) => {}
         }
         sleep(Duration::from_millis(100)).await;
     }
     tracing::warn!(
-        target: manager::LOG,
         "the managers are unreachable or have no quorum; this node starts with its stored \
          cluster state"
     );

@@ -26,9 +26,6 @@ use super::{
     upstream::{EVICTED_RETRY_DELAY, RETRY_BACKOFF, Upstream, UpstreamError},
 };
 
-/// Log target. Users filter on this name, so it does not follow the module path.
-const LOG: &str = "overlay_agent::daemon::node::tasks";
-
 /// Minimum interval between view fetches that gossip hints trigger. The rate is limited because a
 /// hint may be false.
 const MIN_HINT_PULL_INTERVAL: Duration = Duration::from_millis(500);
@@ -216,7 +213,7 @@ impl ViewSync {
                             Some(Message::from_display(&error)),
                         );
                     }
-                    tracing::debug!(target: LOG, %error, "failed to watch for cluster state updates");
+                    tracing::debug!(%error, "failed to watch for cluster state updates");
                     self.locate_moved_managers();
                     sleep(backoff.next_delay()).await;
                 }
@@ -229,7 +226,7 @@ impl ViewSync {
         loop {
             self.queues.pull_requested.notified().await;
             if let Err(error) = self.pull_view().await {
-                tracing::debug!(target: LOG, %error, "failed to fetch the cluster state");
+                tracing::debug!(%error, "failed to fetch the cluster state");
             }
             sleep(MIN_HINT_PULL_INTERVAL).await;
         }
@@ -256,7 +253,7 @@ impl ViewSync {
                     .propose(Command::SetContact { node, contact })
                     .await
                 {
-                    tracing::debug!(target: LOG, %error, "failed to report this node's release to the managers; retrying");
+                    tracing::debug!(%error, "failed to report this node's release to the managers; retrying");
                     sleep(backoff.next_delay()).await;
                     continue;
                 }

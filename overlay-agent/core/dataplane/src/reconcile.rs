@@ -19,10 +19,6 @@ use super::{
     validate::ValidationError,
 };
 
-/// The `tracing` target of this module. Users refer to it in the `log.level` setting, so it must
-/// not change.
-const LOG: &str = "overlay_agent::dataplane::reconcile";
-
 /// The reconciler's interface to a node's kernel, and to the files that persist across agent
 /// restarts.
 pub trait Kernel {
@@ -425,7 +421,7 @@ async fn execute_all<K: Kernel>(
         for (step, result) in batch.into_iter().zip(results) {
             match result {
                 Ok(()) => {
-                    tracing::debug!(target: LOG, %step, "reconcile step completed");
+                    tracing::debug!(%step, "reconcile step completed");
                     if step.is_forwarding_entry() {
                         current.update_revision(&step);
                     } else {
@@ -437,10 +433,10 @@ async fn execute_all<K: Kernel>(
                 // The step is only an optimization. Its failure appears in the next observed
                 // underlay state, so the next compilation takes it into account.
                 Err(error) if step.is_optional() => {
-                    tracing::info!(target: LOG, %step, %error, "optional reconcile step failed; continuing without it");
+                    tracing::info!(%step, %error, "optional reconcile step failed; continuing without it");
                 }
                 Err(error) => {
-                    tracing::warn!(target: LOG, %step, %error, "reconcile step failed");
+                    tracing::warn!(%step, %error, "reconcile step failed");
                     report.failed.push(StepFailure {
                         step,
                         cause: FailureCause::Rejected(Message::from_display(&error)),
@@ -480,7 +476,7 @@ fn filter_allowed_steps(
             allowed.push(step);
             continue;
         };
-        tracing::warn!(target: LOG, %step, why = %reason, "reconcile step was blocked by a safety check");
+        tracing::warn!(%step, why = %reason, "reconcile step was blocked by a safety check");
         allowed.extend(closed_peer_fallback(current, &step));
         allowed.extend(policies.fallback(&current.maps, &step));
         report.failed.push(StepFailure {

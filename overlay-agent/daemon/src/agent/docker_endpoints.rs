@@ -45,9 +45,6 @@ use super::{
     services::ServiceApi,
 };
 
-/// Log target. Users filter on this name, so it does not follow the module path.
-const LOG: &str = "overlay_agent::daemon::agent::engine_endpoints";
-
 /// Maximum time that a Docker request waits for the reconciler to release an interface.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -194,7 +191,7 @@ impl DockerHandle {
             .ensure_gateway(&runtime, &request.network)
             .await
         {
-            tracing::warn!(target: LOG, %error, "failed to create this host's gateway; the container uses Docker's own bridge \
+            tracing::warn!(%error, "failed to create this host's gateway; the container uses Docker's own bridge \
                  for egress");
         }
         let mac = request
@@ -300,7 +297,7 @@ impl DockerHandle {
             .await
             .is_err()
         {
-            tracing::debug!(target: LOG,
+            tracing::debug!(
                 endpoint = name,
                 "the reconciler is busy; Docker removes the interface without waiting for it"
             );

@@ -15,9 +15,6 @@ use overlay_runtime::NodeRuntime;
 
 use super::{endpoints::EndpointApi, lookup::network_name, resolvers::Resolvers};
 
-/// Log target. Users filter on this name, so it does not follow the module path.
-const LOG: &str = "overlay_agent::daemon::agent::ended";
-
 /// Delay between the deletion of a network namespace and the detachment of its endpoint. Some
 /// containers are recreated immediately under the same name.
 const DETACH_GRACE_PERIOD: Duration = Duration::from_secs(2);
@@ -87,9 +84,9 @@ impl NamespaceWatcher {
                 continue;
             }
             let (name, network) = (&endpoint.name, network_name(runtime, endpoint.vni));
-            tracing::info!(target: LOG, endpoint = %name, %network, "detaching an endpoint whose network namespace was deleted");
+            tracing::info!(endpoint = %name, %network, "detaching an endpoint whose network namespace was deleted");
             if let Err(error) = self.endpoints.detach(network, name.clone()).await {
-                tracing::warn!(target: LOG, endpoint = %name, %error, "failed to detach an endpoint whose network namespace was deleted");
+                tracing::warn!(endpoint = %name, %error, "failed to detach an endpoint whose network namespace was deleted");
             }
         }
     }

@@ -37,9 +37,6 @@ use super::{
     problems::ReportedProblems,
 };
 
-/// Log target. Users filter on this name, so it does not follow the module path.
-const LOG: &str = "overlay_agent::daemon::agent::orchestrator";
-
 /// How long a batch of evictions may delay the key rotation that locks out the first of the evicted nodes.
 const MAX_ROTATION_DELAY: Duration = Duration::from_secs(10);
 
@@ -222,7 +219,7 @@ impl KubernetesHandle {
             });
             let state = &self.state_directory;
             if let Err(error) = service_subnets::write(state, &desired.cluster_ip_rules) {
-                tracing::warn!(target: LOG, %error, "cannot store the Service CIDRs for the next boot");
+                tracing::warn!(%error, "cannot store the Service CIDRs for the next boot");
             }
         }
     }

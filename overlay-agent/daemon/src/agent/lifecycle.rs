@@ -23,9 +23,6 @@ use super::{
     resolvers::Resolvers,
 };
 
-/// Log target. Users filter on this name, so it does not follow the module path.
-const LOG: &str = "overlay_agent::daemon::agent";
-
 /// Spawns the background tasks of the agent's features on a node that has just started.
 pub(super) type StartHook = Box<dyn Fn(&Arc<NodeRuntime>) + Send + Sync>;
 
@@ -62,7 +59,7 @@ impl NodeLifecycle {
     pub(super) async fn start(&self) {
         let _guard = self.membership_lock.lock().await;
         if let Err(error) = self.resume().await {
-            tracing::error!(target: LOG, %error, "failed to start this host as a node of its cluster");
+            tracing::error!(%error, "failed to start this host as a node of its cluster");
             self.current.set_state(HostState::Failed(error.to_string()));
         }
     }

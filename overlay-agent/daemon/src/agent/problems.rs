@@ -5,9 +5,6 @@ use std::collections::BTreeMap;
 use overlay_api::status::Problem;
 use parking_lot::Mutex;
 
-/// Log target. Users filter on this name, so it does not follow the module path.
-const LOG: &str = "overlay_agent::daemon::agent";
-
 /// Problems outside the node, such as those of Docker, Kubernetes and the metrics server.
 #[derive(Default)]
 pub struct ReportedProblems {
@@ -27,7 +24,7 @@ impl ReportedProblems {
             return;
         };
         if !reported.values().any(|known| *known == problem) {
-            tracing::warn!(target: LOG, "{}: {}", problem.message, problem.remedy);
+            tracing::warn!("{}: {}", problem.message, problem.remedy);
         }
         reported.insert(source, problem);
     }

@@ -16,9 +16,6 @@ use tokio::{runtime::Handle, sync::watch, time::Instant};
 
 use super::current_node::CurrentNode;
 
-/// Log target. Users filter on this name, so it does not follow the module path.
-const LOG: &str = "overlay_agent::daemon::agent::endpoints";
-
 /// Interval between checks for changes in the reachability of other nodes.
 const REACHABILITY_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_secs(1);
 
@@ -65,7 +62,7 @@ impl Resolvers {
     /// Starts the resolver of an attached endpoint. A failure is only logged.
     pub(super) async fn ensure_resolver(&self, endpoint: &LocalEndpoint) {
         if let Err(error) = self.start_resolver(endpoint).await {
-            tracing::warn!(target: LOG, endpoint = %endpoint.name, %error, "failed to start the DNS resolver for an endpoint");
+            tracing::warn!(endpoint = %endpoint.name, %error, "failed to start the DNS resolver for an endpoint");
         }
     }
 

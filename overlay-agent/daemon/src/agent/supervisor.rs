@@ -14,9 +14,6 @@ use super::{
     lifecycle::NodeLifecycle, status::StatusReporter,
 };
 
-/// Log target. Users filter on this name, so it does not follow the module path.
-const LOG: &str = "overlay_agent::daemon::agent::keep_running";
-
 /// Interval between the supervisor's checks of the node and of the host's addresses.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -62,11 +59,11 @@ impl NodeLifecycle {
 
     async fn try_resume(&self, previous_error: &str) {
         match self.resume().await {
-            Ok(()) => tracing::info!(target: LOG, "node started"),
+            Ok(()) => tracing::info!("node started"),
             Err(error) => {
                 let error = error.to_string();
                 if error != previous_error {
-                    tracing::error!(target: LOG, %error, "failed to start this host as a node of its cluster");
+                    tracing::error!(%error, "failed to start this host as a node of its cluster");
                 }
                 self.current.set_state(HostState::Failed(error));
             }
@@ -92,7 +89,7 @@ impl NodeLifecycle {
         let host = match host_addresses::read_for_contact(&view, &current).await {
             Ok(host) => host,
             Err(error) => {
-                tracing::debug!(target: LOG, %error, "failed to read this host's addresses");
+                tracing::debug!(%error, "failed to read this host's addresses");
                 return;
             }
         };
@@ -133,7 +130,7 @@ impl NodeLifecycle {
                 return runtime.set_address_problem(Some(Message::from_display(&error)));
             }
             if listed == own.contact {
-                tracing::info!(target: LOG, "this host's private address changed to {new}");
+                tracing::info!("this host's private address changed to {new}");
                 return self.restart_node(runtime, &contact).await;
             }
             contact = listed;
@@ -144,7 +141,7 @@ impl NodeLifecycle {
         };
         match runtime.upstream.propose(renew).await {
             Ok(_) => {
-                tracing::info!(target: LOG,
+                tracing::info!(
                     "this host's address changed from {old} to {new}; the managers recorded the \
                      change"
                 );
@@ -165,7 +162,7 @@ impl NodeLifecycle {
             return;
         }
         let at = contact.control;
-        tracing::info!(target: LOG, "restarting this node on address {at}");
+        tracing::info!("restarting this node on address {at}");
         self.resolvers.stop_resolvers().await;
         runtime.stop().await;
         // The node's sockets stay open until the last reference to `runtime` is dropped.

@@ -33,9 +33,6 @@ use parking_lot::{Mutex, MutexGuard};
 use super::{merge, readings::*, server::MetricsSource, totals::MonotonicTotals};
 use crate::agent::{CurrentNode, StatusReporter, gossip_rejections};
 
-/// Log target. Users filter on this name, so it does not follow the module path.
-const LOG: &str = "overlay_agent::daemon::agent::metrics";
-
 /// State that persists between scrapes.
 #[derive(Debug)]
 struct ScrapeState {
@@ -94,7 +91,7 @@ impl MetricsCollector {
         let status = match status {
             Ok(status) => status,
             Err(error) => {
-                tracing::warn!(target: LOG, %error, "failed to read the node status; the metrics are incomplete");
+                tracing::warn!(%error, "failed to read the node status; the metrics are incomplete");
                 return readings;
             }
         };
@@ -145,7 +142,7 @@ impl MetricsCollector {
         match read.await {
             Ok(Ok(counters)) => counters,
             Ok(Err(error)) => {
-                tracing::warn!(target: LOG, %error, "failed to read the BPF counters; the metrics are incomplete");
+                tracing::warn!(%error, "failed to read the BPF counters; the metrics are incomplete");
                 Default::default()
             }
             Err(_) => Default::default(),
@@ -163,7 +160,7 @@ impl MetricsSource for MetricsCollector {
 async fn service_readings(runtime: Arc<NodeRuntime>) -> (Vec<ServiceReading>, ConnectionCounts) {
     let read = tokio::task::spawn_blocking(move || {
         let counters = runtime.count_connections().unwrap_or_else(|error| {
-            tracing::warn!(target: LOG, %error, "failed to count service connections; the metrics are incomplete");
+            tracing::warn!(%error, "failed to count service connections; the metrics are incomplete");
             Default::default()
         });
         let hosted = runtime.read(|machine| machine.hosted_networks());
@@ -334,7 +331,7 @@ fn network_readings(
             Some(((device, found.index), endpoint.vni, counters))
         })),
         Err(error) => {
-            tracing::warn!(target: LOG, %error, "failed to read the endpoint counters; network traffic metrics repeat the previous \
+            tracing::warn!(%error, "failed to read the endpoint counters; network traffic metrics repeat the previous \
              scrape")
         }
     }

@@ -11,7 +11,6 @@ use overlay_dataplane::{
 };
 use overlay_ebpf::abi::PeerIndex;
 
-use super::LOG;
 use crate::{
     host::{Host, HostError},
     links,
@@ -50,7 +49,7 @@ pub async fn add_routes(
                 route = routes.resolve(peer.vtep, local, mark).await;
             }
             if let Err(error) = &route {
-                tracing::warn!(target: LOG, peer = %peer.name, %error, "no underlay route to the peer");
+                tracing::warn!(peer = %peer.name, %error, "no underlay route to the peer");
             }
             let is_described =
                 |route: &UnderlayRoute| route.devices().all(|it| underlay.devices.contains(it));

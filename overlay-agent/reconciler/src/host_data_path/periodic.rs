@@ -116,7 +116,7 @@ impl HostDataPath {
                 None => self.scheduler.notified(self.start.elapsed()),
                 Some(Ok(origin)) => self.on_notification(origin),
                 Some(Err(error)) => {
-                    tracing::error!(target: LOG, %error, "kernel change monitoring failed; changes are detected only by the \
+                    tracing::error!(%error, "kernel change monitoring failed; changes are detected only by the \
                          periodic scan");
                     self.monitor = None;
                 }
@@ -125,7 +125,7 @@ impl HostDataPath {
     }
 
     fn on_notification(&mut self, origin: ChangeSource) {
-        tracing::trace!(target: LOG, %origin, "received a change notification from the kernel");
+        tracing::trace!(%origin, "received a change notification from the kernel");
         self.scheduler.notified(self.start.elapsed());
         if matches!(origin, ChangeSource::Route | ChangeSource::Overrun) {
             self.auditor.request(Audit::Routes);

@@ -46,9 +46,6 @@ use super::{
     server::ControlService,
 };
 
-/// Log target. Users filter on this name in `log.level`, so it does not follow the module path.
-const LOG: &str = "overlay_agent::daemon::control::desk";
-
 /// How long a follower waits for a newly joined node to appear in its copy of the cluster state.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -583,11 +580,11 @@ impl ControlService for RequestHandler {
             match self.handle_join(from.ip(), &join, identity.as_ref()).await {
                 Ok(joined) => {
                     let (name, index, role) = (&join.name, joined.index, joined.role);
-                    tracing::info!(target: LOG, %from, %name, %index, %role, "node joined the cluster");
+                    tracing::info!(%from, %name, %index, %role, "node joined the cluster");
                     JoinResponse::Joined(Box::new(joined))
                 }
                 Err(rejection) => {
-                    tracing::warn!(target: LOG, %from, "{}", rejection.manager_log_message(&join.name));
+                    tracing::warn!(%from, "{}", rejection.manager_log_message(&join.name));
                     JoinResponse::Rejected(Box::new(rejection))
                 }
             }
@@ -624,10 +621,10 @@ fn log_rejected_renewal(caller: Caller, rejection: &CertificateRenewalError) {
     let node = caller.node;
     match rejection {
         CertificateRenewalError::MemberList(MemberListError::Evicted { .. }) => {
-            tracing::warn!(target: LOG, %node, refused = %rejection, "an evicted node requested a certificate");
+            tracing::warn!(%node, refused = %rejection, "an evicted node requested a certificate");
         }
         _ => {
-            tracing::debug!(target: LOG, %node, refused = %rejection, "rejected a certificate renewal request")
+            tracing::debug!(%node, refused = %rejection, "rejected a certificate renewal request")
         }
     }
 }
