@@ -1,8 +1,4 @@
-//! The daemon, which connects the sans-I/O logic in [`overlay_core`] to disks, sockets and clocks.
-//!
-//! [`run`] starts an [`agent`] and serves it through the local [`api`]. While the host belongs to a
-//! cluster, the agent runs a [`node`], which has [`control`] connections to other nodes over
-//! [`tls`]. A manager also runs Raft ([`managers`]) and persists the Raft log in a [`store`].
+//! Starts the agent, its servers and its integrations, and stops them again.
 
 use std::sync::Arc;
 
@@ -47,17 +43,22 @@ pub async fn run(mut context: DaemonContext) -> anyhow::Result<()> {
     agent.record_config(config);
     let docker = DockerPlugin::start(&Arc::new(agent.docker_handle()), &config.docker);
     let kubernetes = controller.map(|controller| (controller.start)(&agent, config));
-    let server = api::ApiServer::new(
+    let server = overlay_api_server::ApiServer::new(
         Arc::new(AgentBackend(agent.clone())),
         access,
-        api::ApiLimits::default(),
+        overlay_api_server::ApiLimits::default(),
     );
     let server = tokio::spawn(server.serve(socket, service.stop_receiver()));
     let metrics = config.metrics.listen.map(|listen| {
         let pins = config.directories.pins.to_path_buf();
         let collector = MetricsCollector::new(agent.current.clone(), agent.status.clone(), pins);
         let problems = agent.problems.clone();
-        let metrics = metrics::serve(collector, problems, listen.get(), service.stop_receiver());
+        let metrics = overlay_daemon::metrics::serve(
+            collector,
+            problems,
+            listen.get(),
+            service.stop_receiver(),
+        );
         tokio::spawn(metrics)
     });
     service.notify_ready("running");
@@ -101,7 +102,7 @@ fn agent_options(
         directories: Directories::from(config),
         host: config.host_settings(),
         rotation: rotation::RotationSettings::default(),
-        name: config::node_name(config)?,
+        name: overlay_program::config::node_name(config)?,
         listen: Some(config.control.listen).filter(|ip| !ip.is_unspecified()),
         port: config.control.port.get(),
         join_policy,

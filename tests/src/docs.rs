@@ -4,16 +4,24 @@
 //! library.
 #![allow(clippy::disallowed_methods, reason = "only tests read the files")]
 
-use std::{env, fs, path::Path};
+use std::{
+    env, fs,
+    path::{Path, PathBuf},
+};
 
 /// Returns the text of a file, given its path relative to `docs/`. Panics if the file is missing.
+#[allow(dead_code, reason = "some crates need only the path")]
 pub fn read(name: &str) -> String {
+    let path = path(name);
+    fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
+}
+
+/// Returns the full path of a file, given its path relative to `docs/`.
+pub fn path(name: &str) -> PathBuf {
     let crate_directory = env::var("CARGO_MANIFEST_DIR").expect("cargo sets CARGO_MANIFEST_DIR");
     let mut directories = Path::new(&crate_directory).ancestors();
     let root = directories.find(|it| it.join("docs").is_dir());
-    let path = root
-        .expect("the workspace has docs/")
+    root.expect("the workspace has docs/")
         .join("docs")
-        .join(name);
-    fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
+        .join(name)
 }

@@ -461,7 +461,6 @@ pub fn ensure(workspace: &Workspace, tools: &[Tool]) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use std::fs;
-    use std::path::{Path, PathBuf};
 
     use super::*;
 
@@ -504,17 +503,6 @@ mod tests {
         "command(",
     ];
 
-    fn collect_sources(directory: &Path, found: &mut Vec<PathBuf>) {
-        for entry in fs::read_dir(directory).expect("the directory exists") {
-            let path = entry.expect("an entry").path();
-            if path.is_dir() {
-                collect_sources(&path, found);
-            } else if path.extension().is_some_and(|e| e == "rs") {
-                found.push(path);
-            }
-        }
-    }
-
     /// Returns the program names in the source `text`: string literals that directly follow one of
     /// [`CALL_PATTERNS`].
     fn invoked_programs(text: &str) -> impl Iterator<Item = &str> {
@@ -530,9 +518,12 @@ mod tests {
     fn tool_lists_cover_every_invoked_program() {
         let root = crate::workspace::root_in_tests();
         let mut files = Vec::new();
-        for directory in ["tests/src", "tests/tests", "overlay-agent/src"] {
-            collect_sources(&root.join(directory), &mut files);
+        for directory in ["tests/src", "tests/tests", "overlay-agent"] {
+            files.extend(crate::workspace::source_files(&root.join(directory)));
         }
+        // The CNI plugin runs only other plugins, and the sans-I/O crates run nothing.
+        let skipped = ["cni", "core", "protocols"].map(|it| root.join("overlay-agent").join(it));
+        files.retain(|file| !skipped.iter().any(|it| file.starts_with(it)));
         let mut seen = 0;
         for file in files {
             let text = fs::read_to_string(&file).expect("UTF-8");

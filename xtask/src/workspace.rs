@@ -71,7 +71,7 @@ impl Workspace {
         self.target.join("xtask")
     }
 
-    /// Returns the path of the BPF object that the agent embeds. `overlay-agent/build.rs` must use
+    /// Returns the path of the BPF object that the agent embeds. `kernel/build.rs` must use
     /// the same path.
     pub fn bpf_object(&self) -> PathBuf {
         self.build.join("bpf").join("overlay.o")
@@ -123,4 +123,19 @@ pub fn root_in_tests() -> PathBuf {
 #[cfg(test)]
 pub fn read_doc(name: &str) -> String {
     std::fs::read_to_string(root_in_tests().join("docs").join(name)).unwrap()
+}
+
+/// Returns the Rust files in `directory` and below.
+#[cfg(test)]
+pub fn source_files(directory: &Path) -> Vec<PathBuf> {
+    let mut files = Vec::new();
+    for entry in std::fs::read_dir(directory).unwrap() {
+        let path = entry.unwrap().path();
+        if path.is_dir() && !path.ends_with("target") {
+            files.extend(source_files(&path));
+        } else if path.extension().is_some_and(|it| it == "rs") {
+            files.push(path);
+        }
+    }
+    files
 }

@@ -250,7 +250,8 @@ impl Call {
 
     /// Returns whether the call's kind is `query`: it changes nothing although its method is not
     /// `GET`.
-    pub(crate) fn is_query(&self) -> bool {
+    #[doc(hidden)]
+    pub fn is_query(&self) -> bool {
         KINDS.contains(&(self.name, "query"))
     }
 }
@@ -290,7 +291,7 @@ mod tests {
     const HEADING: &str = "## Calls\n";
 
     fn document_path() -> PathBuf {
-        PathBuf::from(std::env::var("CARGO_MANIFEST_DIR").unwrap()).join("../docs/reference/api.md")
+        crate::docs::path("reference/api.md")
     }
 
     fn codes(codes: &[Code]) -> String {
@@ -359,7 +360,7 @@ mod tests {
             .expect("api.md has the generated section");
         assert!(
             page[at..] == generate_reference(),
-            "docs/reference/api.md is out of date: run `cargo test -p overlay-agent --lib -- --ignored write_reference`"
+            "docs/reference/api.md is out of date: run `cargo test --workspace --lib -- --ignored write_reference`"
         );
     }
 

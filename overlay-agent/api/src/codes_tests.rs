@@ -15,8 +15,8 @@ use super::{
 /// The heading at which the generated part of the document starts.
 const HEADING: &str = "\n## Problem codes\n";
 
-fn document_path() -> String {
-    std::env::var("CARGO_MANIFEST_DIR").unwrap() + "/../docs/reference/codes.md"
+fn document_path() -> std::path::PathBuf {
+    crate::docs::path("reference/codes.md")
 }
 
 fn generate_reference() -> String {
@@ -47,7 +47,7 @@ fn documentation_lists_every_problem_and_event_code() {
         fs::read_to_string(document_path())
             .unwrap()
             .ends_with(&generate_reference()),
-        "docs/reference/codes.md is out of date: run `cargo test -p overlay-agent --lib -- --ignored write_reference`"
+        "docs/reference/codes.md is out of date: run `cargo test --workspace --lib -- --ignored write_reference`"
     );
 }
 

@@ -13,6 +13,9 @@ pub mod calls;
 pub mod client;
 #[cfg(test)]
 mod codes_tests;
+#[cfg(test)]
+#[path = "../../../tests/src/docs.rs"]
+mod docs;
 pub mod path;
 
 pub use overlay_protocols::api::*;

@@ -7,9 +7,8 @@ use ipnet::IpNet;
 use overlay_api::{
     flow::FlowFilters,
     history::{Failure, FailureKind, HISTORY_SECONDS, History, HistoryQuery, HostHistory},
-    status::{Problem, Severity},
+    status::Severity,
 };
-use overlay_primitives::text::visible::escape_line;
 
 use super::{
     CliError, Context, Format, Outcome,

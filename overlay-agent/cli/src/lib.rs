@@ -21,6 +21,9 @@ mod complete;
 mod confirm_time;
 mod connectivity_test;
 mod docker;
+#[cfg(test)]
+#[path = "../../../tests/src/docs.rs"]
+mod docs;
 mod doctor;
 mod endpoint;
 mod events;
@@ -85,7 +88,6 @@ use overlay_storage::{DEFAULT_RUN_DIR, DEFAULT_STATE_DIR};
 use tracing_subscriber::{EnvFilter, fmt, layer::SubscriberExt as _, util::SubscriberInitExt as _};
 
 use self::{failure::CliError, terminal::Terminal};
-use crate::pages;
 
 /// Heading of the global options that locate the files of the agent and the data plane.
 const DIRECTORY_OPTIONS: &str = "Directory options";

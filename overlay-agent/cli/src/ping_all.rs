@@ -102,8 +102,8 @@ fn render(result: &NodeResult) -> String {
 
 #[cfg(test)]
 mod tests {
+    use overlay_api_server::testing::node;
     use overlay_cluster::identity::Role;
-    use overlay_daemon::api::testing::node;
 
     use super::*;
 

@@ -10,7 +10,7 @@ use std::{cell::RefCell, fs, io::Write, os::unix::fs::PermissionsExt as _, path:
 
 use clap::Parser as _;
 use overlay_api::{ApiError, Code, client::ApiClient};
-use overlay_daemon::api::testing::{FakeBackend, TOKEN, TestApiServer, UNLOCK_KEY};
+use overlay_api_server::testing::{FakeBackend, TOKEN, TestApiServer, UNLOCK_KEY};
 
 use super::{
     Arguments, CliError, Context, Outcome, Terminal, command, format_error_chain, run_agent_command,
@@ -679,7 +679,7 @@ async fn api_errors_are_printed_with_their_remedy() {
         assert_eq!(result.status, status);
         assert_eq!(result.err, "it cannot be: do something else");
     }
-    let fake = FakeBackend::failing(overlay_daemon::api::testing::network_not_found());
+    let fake = FakeBackend::failing(overlay_api_server::testing::network_not_found());
     let running = TestApiServer::start(fake).await;
     let forced = run_with(&running, "network rm -f -y x", TestInput::Piped("")).await;
     assert_eq!((forced.status, forced.out.as_str()), (0, ""));

@@ -1,7 +1,10 @@
-//! The agent: the local API, DNS and metrics.
+//! The [`agent`], which handles API calls and starts and stops the node, with its [`metrics`] and
+//! [`logging`].
 
 pub mod agent;
-pub mod api;
+#[cfg(test)]
+#[path = "../../../tests/src/docs.rs"]
+mod docs;
 pub mod integration;
 pub mod logging;
 pub mod metrics;

@@ -69,8 +69,8 @@ impl Logging {
 
     /// Creates a handle that is not connected to any subscriber. The handle works only while the
     /// returned layer is alive.
-    #[cfg(test)]
-    pub(super) fn unattached() -> (Self, reload::Layer<Targets, Registry>) {
+    #[cfg(any(test, feature = "testing"))]
+    pub fn unattached() -> (Self, reload::Layer<Targets, Registry>) {
         let (layer, level) = reload::Layer::new(Targets::new());
         (Self { level }, layer)
     }

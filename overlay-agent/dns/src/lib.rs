@@ -42,7 +42,7 @@ use overlay_dataplane::desired::NetnsRef;
 use overlay_ebpf::abi::Vni;
 pub use overlay_node::dns_names as names;
 pub use overlay_protocols::dns::{answer, upstream};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::{
     sync::Mutex as AsyncMutex,
     task::JoinHandle,
@@ -478,4 +478,3 @@ fn configured_resolvers(config: &config::Dns) -> Vec<SocketAddr> {
         .map(|upstream| upstream.get())
         .collect()
 }
-

@@ -13,7 +13,7 @@ where
 }
 
 /// Like [`run_on_thread`], but the thread gets `name`.
-pub(crate) async fn run_on_named_thread<T, F>(
+pub async fn run_on_named_thread<T, F>(
     name: &'static str,
     work: impl FnOnce() -> F + Send + 'static,
 ) -> io::Result<T>
@@ -38,7 +38,7 @@ where
 }
 
 /// Moves the calling thread into a new, empty network namespace.
-pub(crate) fn unshare_network() -> io::Result<()> {
+pub fn unshare_network() -> io::Result<()> {
     // SAFETY: `CLONE_NEWNET` affects only the calling thread, and does not change how memory or
     // file descriptors are shared.
     let result = unsafe { libc::unshare(libc::CLONE_NEWNET) };

@@ -8,8 +8,8 @@ use anyhow::{Context as _, Result};
 use k8s_openapi::{api::core::v1::Node, jiff::Timestamp};
 use kube::{Api, Client, ResourceExt as _, api::ListParams, core::PartialObjectMeta};
 use overlay_api::{cluster::InitRequest, status::Severity};
+use overlay_api_server::Backend as _;
 use overlay_cluster::identity::Role;
-use overlay_daemon::api::Backend as _;
 use overlay_node::kubernetes::members::ROLE_LABEL;
 use overlay_primitives::diagnostic::ProblemCode;
 

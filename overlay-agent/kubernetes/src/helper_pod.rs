@@ -32,31 +32,29 @@ const POD_TOKEN_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount/toke
 /// Interval between checks for a Node that may be a manager.
 const BOOTSTRAP_INTERVAL: Duration = Duration::from_secs(30);
 
-impl HelperPod {
-    /// Runs until SIGTERM or SIGINT.
-    pub fn run(self) -> Result<()> {
-        let node = std::env::var(NODE_NAME_ENV).with_context(|| {
-            format!(
-                "this command runs only in the pods of the Helm chart or of overlay.yaml, which set \
+/// Runs until SIGTERM or SIGINT.
+pub fn run(pod: HelperPod) -> Result<()> {
+    let node = std::env::var(NODE_NAME_ENV).with_context(|| {
+        format!(
+            "this command runs only in the pods of the Helm chart or of overlay.yaml, which set \
                  {NODE_NAME_ENV}"
-            )
-        })?;
-        let config = Config::default();
-        let _logging = Logging::start(&config.log)?;
-        let mut runtime = tokio::runtime::Builder::new_current_thread();
-        runtime.enable_all().build()?.block_on(async {
-            match self {
-                Self::ManagerToken => {
-                    let path = config.directories.run.join(TOKEN_FILE);
-                    let work = try_join(copy_token(&path), report_crashes(&node));
-                    let result = until_signal(work.map_ok(drop)).await;
-                    atomic_file::remove(&path)?;
-                    result
-                }
-                Self::Bootstrap => until_signal(bootstrap(&node)).await,
+        )
+    })?;
+    let config = Config::default();
+    let _logging = Logging::start(&config.log)?;
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    runtime.enable_all().build()?.block_on(async {
+        match pod {
+            HelperPod::ManagerToken => {
+                let path = config.directories.run.join(TOKEN_FILE);
+                let work = try_join(copy_token(&path), report_crashes(&node));
+                let result = until_signal(work.map_ok(drop)).await;
+                atomic_file::remove(&path)?;
+                result
             }
-        })
-    }
+            HelperPod::Bootstrap => until_signal(bootstrap(&node)).await,
+        }
+    })
 }
 
 async fn until_signal(work: impl Future<Output = Result<()>>) -> Result<()> {

@@ -4,8 +4,9 @@ use std::time::Instant;
 
 use anyhow::{Context as _, Result};
 use overlay_api::status::Severity;
+use overlay_api_server::Backend as _;
 use overlay_cluster::{id::ClusterId, identity::Role};
-use overlay_daemon::{agent::MembershipState, api::Backend as _};
+use overlay_daemon::agent::MembershipState;
 use overlay_policy::PolicyMode;
 use overlay_primitives::diagnostic::ProblemCode;
 use overlay_protocols::{api::policy::PolicyModeUpdate, config::pod_network};

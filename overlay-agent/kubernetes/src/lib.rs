@@ -67,7 +67,7 @@ use overlay_api::{
 };
 use overlay_daemon::{
     agent::{Agent, AgentBackend, KubernetesHandle},
-    integration::{HelperPod, Integration, PendingController},
+    integration::{Integration, PendingController},
     readiness_probe,
 };
 use overlay_node::kubernetes::{
@@ -128,7 +128,7 @@ struct Controller {
 /// Kubernetes client.
 pub const INTEGRATION: Integration = Integration {
     controller,
-    run_helper_pod: HelperPod::run,
+    run_helper_pod: helper_pod::run,
 };
 
 fn controller(config: &Config) -> Option<PendingController> {

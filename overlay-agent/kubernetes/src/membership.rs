@@ -10,11 +10,12 @@ use overlay_api::{
     cluster::{JoinRequest, LeaveRequest},
     status::Severity,
 };
+use overlay_api_server::Backend as _;
 use overlay_cluster::{
     id::ClusterId,
     names::{Labels, NodeName},
 };
-use overlay_daemon::{agent::MembershipState, api::Backend as _};
+use overlay_daemon::agent::MembershipState;
 use overlay_ebpf::abi::PeerIndex;
 use overlay_node::kubernetes::members;
 use overlay_primitives::diagnostic::ProblemCode;

@@ -11,7 +11,7 @@ use ipnet::IpNet;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use kube::{Api, api::ListParams};
 use overlay_api::{node::NodeUpdate, status::Severity};
-use overlay_daemon::api::Backend as _;
+use overlay_api_server::Backend as _;
 use overlay_primitives::diagnostic::ProblemCode;
 
 use super::{

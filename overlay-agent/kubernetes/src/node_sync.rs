@@ -9,8 +9,9 @@ use anyhow::{Context as _, Result};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::Api;
 use overlay_api::node::{NodeStatus, NodeUpdate};
+use overlay_api_server::Backend as _;
 use overlay_cluster::{id::NodeId, identity::Role};
-use overlay_daemon::{agent::MembershipState, api::Backend as _};
+use overlay_daemon::agent::MembershipState;
 use overlay_node::kubernetes::{
     evictions::EvictionQueue,
     members::{self, KubernetesNode, MemberInfo, MemberStatus, MembershipPlan},

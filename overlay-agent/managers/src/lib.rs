@@ -320,7 +320,7 @@ impl Inner {
     }
 
     fn service_index(&self, log: &ClusterState) -> ServiceIndex {
-        let mut index = (self.services.lock());
+        let mut index = self.services.lock();
         index.update(log.rows());
         index.clone()
     }

@@ -16,6 +16,7 @@ use tracing_subscriber::{Layer, layer::Context};
 /// Modules that pass their target on to their submodules. The last matching row applies.
 const TREES: &[(&str, &str)] = &[
     ("agent::command", "daemon::command"),
+    ("api_server", "daemon::api"),
     ("cli", "cli"),
     ("daemon", "daemon"),
     ("dataplane", "dataplane"),

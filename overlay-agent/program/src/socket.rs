@@ -43,7 +43,7 @@ pub enum SocketError {
 /// A listening Unix socket whose file is removed on drop.
 #[derive(Debug)]
 pub struct Socket {
-    pub(super) listener: UnixListener,
+    pub listener: UnixListener,
     path: PathBuf,
     /// An exclusive `flock` that is held for the socket's lifetime. Only its holder may replace a
     /// stale socket.

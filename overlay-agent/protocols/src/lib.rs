@@ -1,7 +1,7 @@
 //! The protocols and file formats that the agent speaks, without I/O.
 //!
 //! Each module covers one protocol or format: its types, its parser and encoder, and the functions that compute its
-//! messages. Logic that can be written without these types belongs in [`overlay_core`].
+//! messages. Logic that can be written without these types belongs in `overlay-agent/core`.
 //!
 //! | Module | Protocol or format |
 //! |---|---|
@@ -30,7 +30,7 @@
 //! | [`redaction`] | Secrets in the text of a support bundle |
 //! | [`trace`] | The steps and the diagnosis of `overlay trace` |
 //!
-//! Every parser of external input is in this crate or in [`overlay_core`], so `tests/fuzz` builds without the agent.
+//! Every parser of external input is in this crate or in `overlay-agent/core`, so `tests/fuzz` builds without the agent.
 #![forbid(unsafe_code)]
 
 pub mod announcement;

@@ -36,6 +36,7 @@
 //! [`overlay_reconciler`] applies the node's data plane to the kernel.
 
 mod action_queues;
+pub mod api_errors;
 mod attach;
 pub mod autolock;
 mod backends;
@@ -196,8 +197,7 @@ impl NodeRuntime {
     }
 
     async fn shutdown(&self) {
-        let reconciler = self.reconciler.lock();
-        let reconciler = reconciler.take();
+        let reconciler = self.reconciler.lock().take();
         let Some(reconciler) = reconciler else {
             return;
         };

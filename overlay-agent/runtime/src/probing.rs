@@ -298,13 +298,7 @@ impl Probing {
         let reduced_mtus = reports.filter_map(|(path, (it, _))| Some((*path, it.reduced_mtu()?)));
         self.netns.set_reduced_mtus(reduced_mtus.collect());
         let now = self.diagnose_paths(&faulty);
-        let mut known = self.problems.lock();
-        let known = known.as_deref_mut();
-        let before = match known {
-            Ok(known) if *known == now => return,
-            Ok(known) => std::mem::replace(known, now.clone()),
-            Err(_) => return,
-        };
+        let before = std::mem::replace(&mut *self.problems.lock(), now.clone());
         for problem in now.difference(&before) {
             self.reporter.emit(NodeEventKind::Problem(problem.into()));
         }

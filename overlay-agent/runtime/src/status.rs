@@ -188,8 +188,7 @@ impl NodeRuntime {
     /// Returns findings if this node cannot run in its assigned role, or if the managers have an
     /// outdated address for it.
     pub fn findings(&self) -> impl Iterator<Item = Finding> {
-        let address_problem = self.address_problem.lock();
-        let address_problem = address_problem.clone();
+        let address_problem = self.address_problem.lock().clone();
         let address_problem =
             address_problem.map(|reason| Finding::error(ProblemCode::NODE_ADDRESS_STALE, reason));
         let role = self.manager.problem();
@@ -202,7 +201,6 @@ impl NodeRuntime {
     }
 
     pub fn set_address_problem(&self, reason: Option<Message>) {
-        let address_problem = self.address_problem.lock();
-        *address_problem = reason;
+        *self.address_problem.lock() = reason;
     }
 }

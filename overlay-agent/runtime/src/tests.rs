@@ -244,13 +244,13 @@ impl FakeLog {
         time: Timestamp,
         command: Command,
     ) -> Result<CommandOutcome, CommandProposalError> {
-        let outcome = self.state.write().unwrap().apply(time, command)?;
+        let outcome = self.state.write().apply(time, command)?;
         self.changes.send_modify(|revision| *revision += 1);
         Ok(outcome)
     }
 
     fn view(&self, node: NodeId) -> ClusterView {
-        let state = self.state.read().unwrap();
+        let state = self.state.read();
         match state.cluster().unwrap().view_update(&node, None).unwrap() {
             ViewUpdate::Full(view) => *view,
             ViewUpdate::Delta(_) => panic!("expected a full view, got a delta"),
@@ -278,7 +278,7 @@ impl TestBackend {
 impl ControlBackend for TestBackend {
     fn with_log(&self, read: &mut dyn FnMut(Option<&ClusterState>)) {
         match &self.log {
-            Some(log) => read(log.state.read().unwrap().cluster()),
+            Some(log) => read(log.state.read().cluster()),
             None => read(None),
         }
     }

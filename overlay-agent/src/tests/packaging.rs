@@ -10,9 +10,9 @@ use overlay_dataplane::{
 use overlay_ebpf::abi::{MacAddr, Vni};
 use overlay_kernel::host::Directories;
 use overlay_kernel::links;
-use overlay_program::config::{self, Config, DEFAULT_PATH};
+use overlay_program::config::{Config, DEFAULT_PATH};
 
-use super::command;
+use crate::command;
 use crate::docs;
 
 static UNIT: LazyLock<String> = LazyLock::new(|| docs::read("systemd/overlay-agent.service"));

@@ -106,8 +106,8 @@ pub fn set_marker(path: &Path, is_set: bool) -> Result<(), StateError> {
     }
 }
 
-#[cfg(test)]
-pub(crate) mod testing {
+#[cfg(any(test, feature = "testing"))]
+pub mod testing {
     use std::{
         path::{Path, PathBuf},
         sync::atomic::{AtomicU32, Ordering},
@@ -117,6 +117,7 @@ pub(crate) mod testing {
     pub struct Directory(PathBuf);
 
     impl Directory {
+        #[allow(clippy::new_without_default, reason = "this creates a directory")]
         pub fn new() -> Self {
             static NUMBER: AtomicU32 = AtomicU32::new(0);
             let number = NUMBER.fetch_add(1, Ordering::Relaxed);

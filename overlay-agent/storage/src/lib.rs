@@ -2,7 +2,7 @@
 //! directory do not.
 
 pub mod applied_policies;
-pub(crate) mod atomic_file;
+pub mod atomic_file;
 pub mod backup;
 mod copies;
 pub mod docker_ids;

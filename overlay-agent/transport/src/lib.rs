@@ -1,4 +1,5 @@
-//! Authenticated control connections between overlay nodes.
+//! Connections between nodes: [`control`] requests over mutual [`tls`], with the list of trusted
+//! [`members`] and the [`renewal`] of this node's certificate.
 
 pub mod control;
 pub mod members;

@@ -298,11 +298,11 @@ mod tests {
         }
 
         fn apply(&self, command: Command) {
-            apply(&mut self.state.write().unwrap(), command);
+            apply(&mut self.state.write(), command);
         }
 
         fn update_members(&self, members: &LiveMembers) {
-            members.update_from_log(self.state.read().unwrap().cluster().unwrap());
+            members.update_from_log(self.state.read().cluster().unwrap());
         }
 
         fn issue_certificate(
@@ -310,7 +310,7 @@ mod tests {
             key: &NodeKey,
             role: Role,
         ) -> Result<RenewedCertificate, String> {
-            let state = self.state.read().unwrap();
+            let state = self.state.read();
             let log = state.cluster().unwrap();
             let (validity, now) = (Validity::default(), self.now());
             let certificate = log
@@ -326,7 +326,7 @@ mod tests {
 
     impl RenewalContext for FakeRenewalContext {
         fn role(&self) -> Option<Role> {
-            let state = self.state.read().unwrap();
+            let state = self.state.read();
             let member = state.cluster()?.member_list().present_member(&node(self.n));
             Some(member.ok()?.role)
         }
@@ -366,18 +366,9 @@ mod tests {
             let identity = Arc::new(TlsIdentity::new(key(n), &first.certificate).unwrap());
             let files = Arc::new(MembershipFiles::new(directory.path()));
             files.save_key(&key(n)).unwrap();
-            let trust = context
-                .state
-                .read()
-                .unwrap()
-                .cluster()
-                .unwrap()
-                .trust()
-                .clone();
+            let trust = context.state.read().cluster().unwrap().trust().clone();
             files.save_trust(&trust).unwrap();
-            files
-                .save_view(&view(&context.state.read().unwrap(), n))
-                .unwrap();
+            files.save_view(&view(&context.state.read(), n)).unwrap();
             let tls = Tls::new(identity.clone(), members.clone(), clock);
             let client = ControlClient::new(tls, ClientLimits::default()).unwrap();
             let renewer = CertificateRenewer::new(
@@ -399,13 +390,13 @@ mod tests {
         }
 
         fn commit(&self, command: Command) {
-            let mut state = self.context.state.write().unwrap();
+            let mut state = self.context.state.write();
             apply_at(&mut state, self.context.now(), command);
             assert!(self.members.update_from_log(state.cluster().unwrap()));
         }
 
         fn current_identity(&self) -> CertificateIdentity {
-            let state = self.context.state.read().unwrap();
+            let state = self.context.state.read();
             let trust = state.cluster().unwrap().trust();
             verify(&self.identity.certificate(), trust, self.context.now()).unwrap()
         }

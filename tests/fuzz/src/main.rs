@@ -20,7 +20,7 @@ mod cluster_file;
 mod cni;
 #[path = "../../../overlay-agent/protocols/tests/random_input/config.rs"]
 mod config;
-#[path = "../../../overlay-agent/core/tests/random_input/control/targets.rs"]
+#[path = "../../../overlay-agent/core/node/tests/random_input/control/targets.rs"]
 mod control;
 #[path = "../../../overlay-agent/protocols/tests/random_input/diagnostics.rs"]
 mod diagnostics;
@@ -30,9 +30,9 @@ mod dns;
 mod docker;
 #[path = "../../../overlay-ebpf/tests/random_input/targets.rs"]
 mod frames;
-#[path = "../../../overlay-agent/core/tests/random_input/gossip/targets.rs"]
+#[path = "../../../overlay-agent/core/node/tests/random_input/gossip/targets.rs"]
 mod gossip;
-#[path = "../../../overlay-agent/core/tests/random_input/gossip/engine.rs"]
+#[path = "../../../overlay-agent/core/node/tests/random_input/gossip/engine.rs"]
 mod gossip_engine;
 #[path = "../../../overlay-agent/protocols/tests/random_input/grpc.rs"]
 mod grpc;
@@ -40,11 +40,11 @@ mod grpc;
 mod host_rules;
 #[path = "../../../overlay-agent/protocols/tests/random_input/host_state.rs"]
 mod host_state;
-#[path = "../../../overlay-agent/core/tests/random_input/identity/targets.rs"]
+#[path = "../../../overlay-agent/core/node/tests/random_input/identity/targets.rs"]
 mod identity;
 #[path = "../../../overlay-agent/protocols/tests/random_input/kubernetes.rs"]
 mod kubernetes;
-#[path = "../../../overlay-agent/core/tests/random_input/log/targets.rs"]
+#[path = "../../../overlay-agent/core/node/tests/random_input/log/targets.rs"]
 mod log;
 #[path = "../../../overlay-agent/protocols/tests/random_input/managers.rs"]
 mod managers;
@@ -58,9 +58,9 @@ mod overview;
 mod policy;
 #[path = "../../../overlay-ebpf/tests/random_input/policy_tuple.rs"]
 mod policy_tuple;
-#[path = "../../../overlay-agent/core/tests/random_input/rotation/targets.rs"]
+#[path = "../../../overlay-agent/core/node/tests/random_input/rotation/targets.rs"]
 mod rotation;
-#[path = "../../../overlay-agent/core/tests/random_input/text/targets.rs"]
+#[path = "../../../overlay-agent/core/node/tests/random_input/text/targets.rs"]
 mod text;
 
 use std::{

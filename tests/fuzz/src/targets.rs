@@ -8,7 +8,7 @@
 macro_rules! each_target {
     ($callback:ident) => {
         $callback! {
-            control("overlay-core") {
+            control("overlay-node") {
                 control = control::any_message, 410_000;
             }
             frames("overlay-ebpf") {
@@ -21,7 +21,7 @@ macro_rules! each_target {
                 tuple = frames::tuple, 1514;
                 vxlan = frames::vxlan, 1514;
             }
-            gossip("overlay-core") {
+            gossip("overlay-node") {
                 gossip_engine = gossip_engine::malicious_member, 65_536;
                 gossip_envelope = gossip::envelope, 1400;
                 gossip_identity = gossip::identity, 65_536;
@@ -32,7 +32,7 @@ macro_rules! each_target {
                 gossip_sync_request = gossip::sync_request, 262_144;
                 gossip_sync_response = gossip::sync_response, 262_144;
             }
-            identity("overlay-core") {
+            identity("overlay-node") {
                 backup = identity::backup, 65_536;
                 backup_key = identity::backup_key, 1024;
                 certificate = identity::certificate, 4096;
@@ -46,7 +46,7 @@ macro_rules! each_target {
                 token = identity::token, 1024;
                 unlock_key = identity::unlock_key, 1024;
             }
-            log("overlay-core") {
+            log("overlay-node") {
                 log_command = log::command, 262_144;
                 log_policy = log::policy, 4096;
                 log_snapshot = log::snapshot, 1_048_576;
@@ -85,13 +85,13 @@ macro_rules! each_target {
                 service_port = cni::service_port, 1024;
                 wire_packet = diagnostics::wire_packet, 1024;
             }
-            rotation("overlay-core") {
+            rotation("overlay-node") {
                 acknowledgement = rotation::acknowledgement, 400;
                 digest = rotation::digest, 1200;
                 ephemeral_record = rotation::ephemeral_record, 1024;
                 hostile_peer = rotation::hostile_peer, 1600;
             }
-            text("overlay-core") {
+            text("overlay-node") {
                 dataplane_file = text::dataplane_file, 1_048_576;
                 dataplane_keys = text::dataplane_keys, 1_048_576;
                 dropped = text::dropped, 259;

@@ -14,9 +14,18 @@ use crate::target::Target;
 const MAINTAINER: &str = "overlay developers <overlay@overlay.invalid>";
 
 const MAINTAINER_SCRIPTS: [(&str, &str); 3] = [
-    ("postinst", include_str!("debian/postinst")),
-    ("prerm", include_str!("debian/prerm")),
-    ("postrm", include_str!("debian/postrm")),
+    (
+        "postinst",
+        include_str!("../../../overlay-agent/packaging/debian/postinst"),
+    ),
+    (
+        "prerm",
+        include_str!("../../../overlay-agent/packaging/debian/prerm"),
+    ),
+    (
+        "postrm",
+        include_str!("../../../overlay-agent/packaging/debian/postrm"),
+    ),
 ];
 
 /// Dependencies other than shared libraries. The maintainer scripts need `groupadd` (passwd).

@@ -31,8 +31,14 @@ const PLUGIN_DIRECTORIES: [&str; 2] = ["usr/lib/cni", "usr/lib/netavark"];
 /// The files that define the network `ovl` for containerd and Podman, as pairs of repository path
 /// and installation path.
 pub const PLUGIN_FILES: [(&str, &str); 2] = [
-    ("docs/cni/99-ovl.conflist", "etc/cni/net.d/99-ovl.conflist"),
-    ("docs/cni/ovl.json", "etc/containers/networks/ovl.json"),
+    (
+        "overlay-agent/packaging/cni/99-ovl.conflist",
+        "etc/cni/net.d/99-ovl.conflist",
+    ),
+    (
+        "overlay-agent/packaging/cni/ovl.json",
+        "etc/containers/networks/ovl.json",
+    ),
 ];
 
 /// The binaries in the container image, as pairs of file name and installation path. Every agent in
@@ -213,10 +219,17 @@ impl InstallTree {
         Ok(())
     }
 
-    /// Recursively adds the files in `relative_dir`, a repository directory, to the installed
-    /// documentation.
-    fn add_docs(&mut self, workspace: &Workspace, relative_dir: &Path) -> Result<()> {
-        let directory = workspace.root.join(relative_dir);
+    fn add_manual(&mut self, workspace: &Workspace) -> Result<()> {
+        self.add_docs(&workspace.root.join(DOCS_SOURCE_DIR), Path::new(""))?;
+        let packaging = workspace.root.join(PACKAGING_DIR);
+        DOCUMENTED_DIRS
+            .iter()
+            .try_for_each(|it| self.add_docs(&packaging, Path::new(it)))
+    }
+
+    /// Recursively adds the files in `relative_dir` of `root` to the installed documentation.
+    fn add_docs(&mut self, root: &Path, relative_dir: &Path) -> Result<()> {
+        let directory = root.join(relative_dir);
         let reading = || format!("failed to read {}", directory.display());
         for entry in fs::read_dir(&directory).with_context(reading)? {
             let entry = entry.with_context(reading)?;
@@ -228,9 +241,15 @@ impl InstallTree {
                 }
                 continue;
             }
-            let inside = path.strip_prefix(DOCS_SOURCE_DIR)?;
-            let text = fs::read(entry.path()).with_context(reading)?;
-            self.add_file(&docs_destination(inside), text);
+            let mut text = fs::read(entry.path()).with_context(reading)?;
+            if path.extension().is_some_and(|it| it == "md") {
+                // The files that these links point to are installed beside the pages.
+                let page = String::from_utf8(text).with_context(reading)?;
+                text = page
+                    .replace(&format!("../{PACKAGING_DIR}"), "")
+                    .into_bytes();
+            }
+            self.add_file(&docs_destination(&path), text);
         }
         Ok(())
     }
@@ -372,9 +391,7 @@ mod tests {
 
         let mut files = InstallTree::default();
         let workspace = Workspace::find().unwrap();
-        files
-            .add_docs(&workspace, Path::new(DOCS_SOURCE_DIR))
-            .unwrap();
+        files.add_manual(&workspace).unwrap();
         let out = std::env::temp_dir().join(format!("overlay-role-{}", std::process::id()));
         let stage = out.join("overlay");
         files.write(&stage).unwrap();

@@ -88,7 +88,7 @@ const LONG_RUN_ENV: [(&str, &str, &str); 4] = [
 const FULL_SIZE_ENV: &str = "OVERLAY_FULL_SIZE";
 const FULL_SIZE_BINARIES: [&str; 4] = [
     "agent_memory",
-    "overlay-core random_input",
+    "overlay-node random_input",
     "overlay-protocols random_input",
     "overlay-simulation clusters",
 ];

@@ -48,19 +48,21 @@ pub fn build_selected(workspace: &Workspace, targets: &[TestTarget]) -> Result<V
     let (end_to_end, others): (Vec<&TestTarget>, Vec<&TestTarget>) = targets
         .iter()
         .partition(|target| target.package == TESTS_CRATE && !target.unit);
-    let (own, others): (Vec<&TestTarget>, Vec<&TestTarget>) = others
+    // Cargo resolves features for each `--package` separately, which would rebuild the large I/O
+    // libraries for each crate. The other crates have few dependencies and many dependents.
+    let (with_io, others): (Vec<&TestTarget>, Vec<&TestTarget>) = others
         .into_iter()
-        .partition(|target| target.package == TESTS_CRATE);
+        .partition(|target| uses_io_libraries(target));
     let mut built = BuiltBinaries::new();
     if !others.is_empty() {
         let mut arguments = vec!["test", "--no-run"];
         arguments.extend(packages(others).into_iter().flat_map(package_args));
         built.append(&mut build(workspace, &arguments)?);
     }
-    if !own.is_empty() {
+    if !with_io.is_empty() {
         built.append(&mut build(
             workspace,
-            &["test", "--no-run", "--package", TESTS_CRATE, "--lib"],
+            &["test", "--no-run", "--workspace", "--lib"],
         )?);
     }
     if !end_to_end.is_empty() {
@@ -72,6 +74,14 @@ pub fn build_selected(workspace: &Workspace, targets: &[TestTarget]) -> Result<V
         built.append(&mut build(workspace, &arguments)?);
     }
     find_binaries(targets, &built)
+}
+
+/// Whether `target` is the library of the `tests` crate, or of an agent crate that performs I/O.
+fn uses_io_libraries(target: &TestTarget) -> bool {
+    let is_in = |directory: &str| target.source.ancestors().any(|it| it.ends_with(directory));
+    let is_sans_io = is_in("overlay-agent/core") || is_in("overlay-agent/protocols");
+    target.source.ends_with("src/lib.rs")
+        && (target.package == TESTS_CRATE || (is_in("overlay-agent") && !is_sans_io))
 }
 
 /// Returns the name of the cargo target that contains the tests of `target`.
@@ -97,7 +107,7 @@ fn build(workspace: &Workspace, arguments: &[&str]) -> Result<BuiltBinaries> {
         .arg("--message-format=json-render-diagnostics")
         .stdin(Stdio::null())
         .stderr(Stdio::inherit());
-    if !arguments.contains(&"--package") || arguments.contains(&TESTS_CRATE) {
+    if !arguments.contains(&"--package") {
         cargo.arg(format!("--features={TESTS_CRATE}/kernel"));
     }
     let output = cargo

@@ -1,182 +1,168 @@
-//! Checks that the modules of the agent and of xtask form layers, without import cycles. Test code
-//! may import anything.
-
-mod imports;
+//! Checks the rules for the agent's crates that Cargo does not enforce.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::{Path, PathBuf};
 
-use self::imports::Imports;
+use serde::Deserialize;
 
-/// The modules of `overlay-core` that `cluster::log` and `cluster::rows` may import. The list must
-/// not include feature modules, such as `endpoint` or `service`.
-const BASE_MODULES: [&str; 7] = [
-    "address",
-    "cluster",
-    "diagnostic",
-    "secret",
-    "shared_map",
-    "text",
-    "time",
-];
+use crate::command;
+use crate::workspace::{self, source_files};
 
-/// Maps each submodule of one module to the sibling modules that it imports.
-type Graph<'a> = BTreeMap<&'a str, BTreeSet<&'a str>>;
+/// The largest permitted number of lines in a crate, without its tests.
+const MAX_PRODUCT_LINES: usize = 25_000;
 
-/// Reads the crate whose sources are in `directory`, relative to the workspace.
-fn read_crate(directory: &str) -> Imports {
-    let workspace = crate::workspace::root_in_tests();
-    Imports::read(&workspace.join(directory))
+#[derive(Deserialize)]
+struct Metadata {
+    packages: Vec<Package>,
 }
 
-/// Returns the direct submodule of `parent` that contains `path`, if there is one.
-fn child_of<'a>(parent: &[&str], path: &'a [String]) -> Option<&'a str> {
-    let (prefix, rest) = path.split_at_checked(parent.len())?;
-    rest.first()
-        .filter(|_| prefix == parent)
-        .map(String::as_str)
+#[derive(Deserialize)]
+struct Package {
+    name: String,
+    manifest_path: PathBuf,
+    dependencies: Vec<Dependency>,
 }
 
-/// Builds the import graph of the submodules of `parent`. An item that `parent` re-exports is
-/// attributed to the submodule that defines it.
-fn graph<'a>(imports: &'a Imports, parent: &[&str]) -> Graph<'a> {
-    let reexports: BTreeMap<&str, &str> = imports
-        .paths
-        .iter()
-        .filter(|(module, _)| module == parent)
-        .filter_map(|(_, path)| Some((path.last()?.as_str(), child_of(parent, path)?)))
-        .collect();
-    let submodules = imports
-        .modules
-        .iter()
-        .filter_map(|module| child_of(parent, module));
-    let mut graph: Graph<'_> = submodules.map(|name| (name, BTreeSet::new())).collect();
-    for (module, path) in &imports.paths {
-        let (Some(from), Some(name)) = (child_of(parent, module), child_of(parent, path)) else {
-            continue;
-        };
-        let to = match reexports.get(name) {
-            Some(origin) if !graph.contains_key(name) => origin,
-            _ => name,
-        };
-        if to != from && graph.contains_key(to) {
-            graph.entry(from).or_default().insert(to);
-        }
+#[derive(Deserialize)]
+struct Dependency {
+    name: String,
+    /// `None` for a normal dependency.
+    kind: Option<String>,
+    features: Vec<String>,
+}
+
+impl Package {
+    fn is_in(&self, directory: &str) -> bool {
+        let root = workspace::root_in_tests().canonicalize().unwrap();
+        self.manifest_path.starts_with(root.join(directory))
     }
-    graph
-}
 
-/// Returns one cycle of the graph, written as `a -> b -> a`.
-fn find_cycle(mut graph: Graph<'_>) -> Option<String> {
-    // Repeatedly remove modules that import no remaining module, because they cannot be part of a
-    // cycle.
-    while let Some((&leaf, _)) = graph.iter().find(|(_, imported)| imported.is_empty()) {
-        graph.remove(leaf);
-        for imported in graph.values_mut() {
-            imported.remove(leaf);
-        }
-    }
-    // Each remaining module imports another one, so any walk ends in a cycle.
-    let mut walk = vec![*graph.keys().next()?];
-    loop {
-        let next = *graph[walk.last()?].first()?;
-        let start = walk.iter().position(|module| *module == next);
-        walk.push(next);
-        if let Some(start) = start {
-            return Some(walk[start..].join(" -> "));
-        }
+    fn normal_dependencies(&self) -> impl Iterator<Item = &Dependency> {
+        self.dependencies.iter().filter(|it| it.kind.is_none())
     }
 }
 
-#[track_caller]
-fn assert_acyclic(directory: &str, parent: &[&str]) {
-    let imports = read_crate(directory);
-    let graph = graph(&imports, parent);
-    let location = format!("{directory}/{}", parent.join("/"));
-    assert!(
-        graph.values().any(|imported| !imported.is_empty()),
-        "found no imports in {location}"
-    );
-    if let Some(cycle) = find_cycle(graph) {
-        panic!("the modules in {location} import each other: {cycle}");
+/// Returns the packages in `overlay-agent`, by name.
+fn packages() -> BTreeMap<String, Package> {
+    let mut cargo = command::cargo();
+    cargo.current_dir(workspace::root_in_tests()).args([
+        "metadata",
+        "--no-deps",
+        "--format-version=1",
+    ]);
+    let metadata: Metadata = serde_json::from_str(&command::capture(&mut cargo).unwrap()).unwrap();
+    let own = metadata
+        .packages
+        .into_iter()
+        .filter(|it| it.is_in("overlay-agent"));
+    own.map(|it| (it.name.clone(), it)).collect()
+}
+
+/// Returns the packages that `name` links, directly or indirectly.
+fn linked_by<'a>(packages: &'a BTreeMap<String, Package>, name: &str) -> BTreeSet<&'a str> {
+    let (mut linked, mut pending) = (BTreeSet::new(), vec![&packages[name]]);
+    while let Some(package) = pending.pop() {
+        let direct = package
+            .normal_dependencies()
+            .filter_map(|it| packages.get(&it.name));
+        pending.extend(direct.filter(|it| linked.insert(it.name.as_str())));
+    }
+    linked
+}
+
+/// Returns the source of each file in `directory`, without the test code.
+fn product_sources(directory: &Path) -> impl Iterator<Item = (PathBuf, String)> {
+    let is_test = move |path: &Path| {
+        let mut names = path.strip_prefix(directory).unwrap().iter();
+        names.any(|it| {
+            ["tests", "testing"]
+                .iter()
+                .any(|word| it.to_string_lossy().contains(word))
+        })
+    };
+    let files = source_files(directory)
+        .into_iter()
+        .filter(move |it| !is_test(it));
+    files.map(|path| {
+        let mut text = fs::read_to_string(&path).unwrap();
+        text.truncate(text.find("#[cfg(test)]\nmod tests {").unwrap_or(text.len()));
+        (path, text)
+    })
+}
+
+#[test]
+fn crates_stay_small() {
+    for package in packages().values() {
+        let sources = package.manifest_path.with_file_name("src");
+        let lines: usize = product_sources(&sources)
+            .map(|(_, it)| it.lines().count())
+            .sum();
+        let name = &package.name;
+        assert!(
+            (1..=MAX_PRODUCT_LINES).contains(&lines),
+            "{name} has {lines} lines"
+        );
     }
 }
 
 #[test]
-fn core_modules_have_no_import_cycle() {
-    assert_acyclic("overlay-agent/core/src", &[]);
+fn cli_links_no_part_of_the_daemon() {
+    let packages = packages();
+    let linked = linked_by(&packages, "overlay-cli");
+    assert!(linked.contains("overlay-primitives"), "{linked:?}");
+    for part in ["api-server", "daemon", "managers", "runtime", "transport"] {
+        assert!(!linked.contains(&*format!("overlay-{part}")), "{part}");
+    }
 }
 
 #[test]
-fn cluster_modules_have_no_import_cycle() {
-    assert_acyclic("overlay-agent/core/src", &["cluster"]);
+fn each_integration_has_one_user() {
+    let packages = packages();
+    for (integration, user) in [
+        ("overlay-docker", "overlay-agent"),
+        ("overlay-etcd", "overlay-managers"),
+        ("overlay-kubernetes", "overlay-agent"),
+    ] {
+        let uses = |it: &&Package| it.normal_dependencies().any(|it| it.name == integration);
+        let users = packages.values().filter(uses).map(|it| &it.name);
+        assert_eq!(Vec::from_iter(users), [user]);
+    }
 }
 
 #[test]
-fn daemon_modules_have_no_import_cycle() {
-    assert_acyclic("overlay-agent/src", &["daemon"]);
+fn core_crates_link_only_core_crates() {
+    let packages = packages();
+    let is_core = |name: &str| packages[name].is_in("overlay-agent/core");
+    assert!(is_core("overlay-node"));
+    for name in packages.keys().filter(|it| is_core(it)) {
+        let linked = linked_by(&packages, name);
+        assert!(linked.iter().all(|it| is_core(it)), "{name}: {linked:?}");
+    }
 }
 
 #[test]
-fn agent_modules_have_no_import_cycle() {
-    assert_acyclic("overlay-agent/src", &[]);
-}
-
-#[test]
-fn xtask_modules_have_no_import_cycle() {
-    assert_acyclic("xtask/src", &[]);
-}
-
-#[test]
-fn cluster_log_and_rows_modules_import_no_feature_module() {
-    let imports = read_crate("overlay-agent/core/src");
-    for (module, path) in &imports.paths {
-        if matches!(child_of(&["cluster"], module), Some("log" | "rows")) {
-            assert!(
-                child_of(&[], path).is_some_and(|top| BASE_MODULES.contains(&top)),
-                "{} imports {}, but may import only {BASE_MODULES:?}",
-                module.join("::"),
-                path.join("::"),
-            );
+fn product_build_contains_no_test_fixtures() {
+    for package in packages().values() {
+        for Dependency { name, features, .. } in package.normal_dependencies() {
+            let has_fixtures = features.iter().any(|it| it == "testing");
+            assert!(!has_fixtures, "{} enables {name}/testing", package.name);
         }
     }
 }
 
-fn cycle_in(source: &str) -> Option<String> {
-    find_cycle(graph(&Imports::parse(source), &[]))
-}
-
 #[test]
-fn cycle_is_detected_through_every_form_of_import() {
-    let source = "
-        pub use d::Reexported;
-        mod a { use crate::{b::{self, B as _}, leaf::*}; }
-        mod b { mod inner { use super::super::c::C; } }
-        mod c { fn f<'a>(_: &'a str) -> char { crate::d::f('\"') } }
-        mod d { use super::e; }
-        mod e { use crate::f::F; }
-        mod f { use crate::Reexported; }
-        mod leaf {}
-    ";
-    assert_eq!(cycle_in(source).as_deref(), Some("d -> e -> f -> d"));
-    let source = source.replace("crate::Reexported", "crate::a::A");
-    assert_eq!(
-        cycle_in(&source).as_deref(),
-        Some("a -> b -> c -> d -> e -> f -> a")
-    );
-}
-
-#[test]
-fn comments_strings_and_test_code_are_not_imports() {
-    let source = r##"
-        mod a { use crate::b::B; }
-        mod b {
-            /// Used by [`crate::a::A`].
-            const TEXT: [&str; 2] = ["\" crate::a::A", r#"" crate::a::A"#]; /* crate::a::A */
-            #[cfg(test)]
-            use crate::a::A;
-            #[cfg(test)]
-            mod tests { fn f() {} use crate::a::A; }
+fn log_and_rows_name_no_feature() {
+    let cluster = workspace::root_in_tests().join("overlay-agent/core/cluster/src");
+    for directory in ["log", "rows"].map(|it| cluster.join(it)) {
+        for (path, text) in product_sources(&directory) {
+            let code = text.lines().filter(|it| !it.trim_start().starts_with("//"));
+            let words = code.flat_map(|it| it.split([' ', '{', '(', '<', '&']));
+            for word in words.map(|it| it.trim_start_matches("crate::")) {
+                let features = ["key::", "network::", "replicated::"];
+                let is_feature = features.iter().any(|it| word.starts_with(it));
+                assert!(!is_feature, "{} uses {word}", path.display());
+            }
         }
-    "##;
-    assert_eq!(cycle_in(source), None);
+    }
 }

@@ -95,7 +95,7 @@ mod tests {
             );
             tasks.push(task);
         }
-        let keywords = Keywords::from_paths(["overlay-agent/src/daemon/docker/mod.rs"]);
+        let keywords = Keywords::from_paths(["overlay-agent/docker/src/lib.rs"]);
         sort(&mut tasks, &history, &keywords, |it| {
             it.name().starts_with("edited")
         });
@@ -135,7 +135,7 @@ mod tests {
 
     #[test]
     fn test_ordering_keywords_from_file_paths_exclude_stop_words() {
-        let keywords = Keywords::from_paths(["overlay-agent/core/src/node/attach/leases.rs"]);
+        let keywords = Keywords::from_paths(["overlay-agent/core/node/src/attach/leases.rs"]);
         assert_eq!(
             keywords.0,
             BTreeSet::from(["attach", "lease"].map(str::to_owned))

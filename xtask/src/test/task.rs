@@ -67,12 +67,12 @@ impl Task {
     /// Whether the task can run while packages and images are still being built. Crates without I/O
     /// depend on neither.
     pub fn can_start_early(&self) -> bool {
-        let package = self.binary.name.split(' ').next();
-        !self.is_exclusive
-            && matches!(
-                package,
-                Some("overlay-core" | "overlay-protocols" | "overlay-simulation")
-            )
+        let directory = &self.binary.directory;
+        let is_core = directory
+            .parent()
+            .is_some_and(|it| it.ends_with("overlay-agent/core"));
+        let others = ["overlay-agent/protocols", "tests/simulation"];
+        !self.is_exclusive && (is_core || others.iter().any(|it| directory.ends_with(it)))
     }
 
     /// Returns the libtest arguments for this task.

@@ -2,15 +2,14 @@
 
 use std::{collections::BTreeSet, fs, path::Path};
 
+use crate::workspace::source_files;
+
 pub fn append_sources(directory: &Path, sources: &mut String) {
-    for entry in fs::read_dir(directory).unwrap() {
-        let path = entry.unwrap().path();
-        if path.is_dir() && !path.ends_with("target") {
-            append_sources(&path, sources);
-        } else if path.extension().is_some_and(|it| it == "rs") {
-            sources.push_str(&fs::read_to_string(path).unwrap());
-        }
-    }
+    sources.extend(
+        source_files(directory)
+            .iter()
+            .map(|it| fs::read_to_string(it).unwrap()),
+    );
 }
 
 #[test]

@@ -1,8 +1,8 @@
 //! Tests of the cluster file's format and of the plan.
 
 use overlay_api::node::NodeStatus;
+use overlay_api_server::testing::{node, service};
 use overlay_cluster::identity::Role;
-use overlay_daemon::api::testing::{node, service};
 use overlay_protocols::cluster_file::parse;
 use proptest::prelude::*;
 use serde_json::json;

@@ -8,8 +8,7 @@ use super::super::command;
 const HEADING: &str = "## Reference\n";
 
 fn document_path() -> PathBuf {
-    PathBuf::from(std::env::var("CARGO_MANIFEST_DIR").unwrap())
-        .join("../docs/reference/commands.md")
+    crate::docs::path("reference/commands.md")
 }
 
 fn generate_reference() -> String {
@@ -98,8 +97,8 @@ fn command_reference_is_up_to_date() {
         .expect("the document has the generated section");
     assert!(
         document[at..] == generate_reference(),
-        "docs/reference/commands.md is out of date: regenerate it with `cargo test -p \
-         overlay-agent --lib -- --ignored write_reference`"
+        "docs/reference/commands.md is out of date: regenerate it with `cargo test \
+         --workspace --lib -- --ignored write_reference`"
     );
 }
 

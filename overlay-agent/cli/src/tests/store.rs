@@ -1,6 +1,6 @@
 //! Tests of `overlay store`, and of the etcd options of `init` and `restore`.
 
-use overlay_daemon::api::testing::CLUSTER_KEY;
+use overlay_api_server::testing::CLUSTER_KEY;
 use serde_json::{Value, json};
 
 use super::*;

@@ -1,5 +1,8 @@
-//! The building blocks of a cluster: identifiers, certificates, the member list, gossip, and the
-//! feature-independent parts of the replicated state.
+//! The replicated state of a cluster, without I/O.
+//!
+//! [`replicated`] is the Raft state machine. It combines the features [`key`] and [`network`] with
+//! the other modules, which hold identifiers, certificates, the member list and [`rows`].
+#![forbid(unsafe_code)]
 
 pub mod checkpoint;
 pub mod ephemeral;

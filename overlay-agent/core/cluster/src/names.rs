@@ -49,7 +49,7 @@ pub enum NameError {
 
 /// Prepares untrusted text for quoting in an error: truncates it to 80 characters and replaces
 /// control characters.
-pub(crate) fn sanitize_for_error(text: &str) -> String {
+pub fn sanitize_for_error(text: &str) -> String {
     text.chars()
         .take(80)
         .map(|c| if is_control(c) { '\u{fffd}' } else { c })

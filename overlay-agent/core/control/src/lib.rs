@@ -17,6 +17,7 @@
 //! [`permission`] defines which nodes may propose which commands. [`prepare`] runs the features'
 //! checks on the leader before a command is appended. [`new_cluster`] creates the first entry of
 //! the Raft log.
+#![forbid(unsafe_code)]
 
 pub mod grant_encoder;
 pub mod handler;

@@ -135,7 +135,10 @@ fn required_permission(command: &Command) -> (CommandKind, PermissionScope) {
 
 #[cfg(test)]
 mod tests {
-    use overlay_cluster::network::row::NetworkAttributes;
+    use overlay_cluster::{
+        network::row::NetworkAttributes,
+        rows::{RowKey, RowSubject, log::RowWrite},
+    };
     use overlay_endpoint::owned::OwnedSubnetAttributes;
 
     use super::*;

@@ -6,8 +6,8 @@
 use overlay_cluster::replicated::{
     command::Command,
     fixtures::{initial_state, now},
+    random_commands::{command, steps},
     state::LogState,
-    tests::{command, steps},
 };
 use overlay_primitives::time::Timestamp;
 use proptest::{

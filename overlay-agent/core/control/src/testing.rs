@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::new_cluster::{FirstManager, new_cluster};
 use overlay_cluster::{
     id::NodeId,
     identity::{authority::Validity, node_key::NodeKey},
@@ -19,7 +20,6 @@ use overlay_cluster::{
         view::{ClusterView, ViewUpdate},
     },
 };
-use overlay_control::new_cluster::{FirstManager, new_cluster};
 use overlay_primitives::time::Timestamp;
 use rand::{SeedableRng as _, rngs::StdRng};
 

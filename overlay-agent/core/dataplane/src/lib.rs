@@ -13,6 +13,7 @@
 //!
 //! Tables that grow with the cluster are [`shared_map`](overlay_primitives::shared_map)s. The hidden endpoints
 //! that monitor the data path are defined in [`probes`].
+#![forbid(unsafe_code)]
 
 // Code that the unit tests share with the fuzz targets refers to this crate by its name.
 #[cfg(test)]

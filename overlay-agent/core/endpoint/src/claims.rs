@@ -252,7 +252,7 @@ impl fmt::Display for RejectedEndpoint {
 
 /// Validates the endpoints of all nodes, and returns the accepted and the rejected ones. `previous`
 /// is the result of the previous call. See [`AcceptedEndpoints::revalidate`].
-#[cfg(test)]
+#[cfg(any(test, feature = "testing"))]
 pub fn validate_claims(
     view: &ClusterView,
     previous: &AcceptedEndpoints,

@@ -1,5 +1,6 @@
-//! Endpoints, which are the network interfaces of containers. This module attaches local endpoints,
+//! Endpoints, which are the network interfaces of containers. This crate attaches local endpoints,
 //! defines the attributes that are gossiped about them, and validates the endpoints of other nodes.
+#![forbid(unsafe_code)]
 
 pub mod aliases;
 pub mod attach;

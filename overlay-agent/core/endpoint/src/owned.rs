@@ -35,7 +35,7 @@ pub struct SubnetGrant {
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-struct OwnedSubnetAttributes {
+pub struct OwnedSubnetAttributes {
     grant: Option<SubnetGrant>,
 }
 

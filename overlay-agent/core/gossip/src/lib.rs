@@ -12,6 +12,7 @@
 //! All members share the secret of the envelope, so any member can forge another member's
 //! datagrams. A record is therefore trusted only because of its owner's signature. Liveness updates
 //! are unsigned, so they are treated as hints and never create a peer or an SA.
+#![forbid(unsafe_code)]
 
 pub mod anti_entropy;
 pub mod engine;

@@ -3,7 +3,8 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use ed25519_dalek::VerifyingKey;
-use overlay_cluster::id::NodeId;
+use overlay_cluster::{id::NodeId, replicated::view::ViewPeer};
+use overlay_primitives::shared_map::SharedMap;
 
 /// Provides the cluster's members and their public keys. Gossip cannot modify them, because
 /// membership is decided in the Raft log.
@@ -39,6 +40,25 @@ impl MemberKeyLookup for BTreeMap<NodeId, VerifyingKey> {
 
     fn len(&self) -> usize {
         Self::len(self)
+    }
+}
+
+impl MemberKeyLookup for SharedMap<NodeId, ViewPeer> {
+    fn public_key(&self, node: NodeId) -> Option<&VerifyingKey> {
+        Some(self.get(&node)?.key.verifying_key())
+    }
+
+    fn members(&self) -> impl Iterator<Item = NodeId> {
+        self.keys().copied()
+    }
+
+    fn len(&self) -> usize {
+        Self::len(self)
+    }
+
+    fn missing_from(&self, new: &Self) -> Vec<NodeId> {
+        let removed = self.diff(new).filter(|it| it.new.is_none());
+        removed.map(|it| *it.key).collect()
     }
 }
 

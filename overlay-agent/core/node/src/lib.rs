@@ -4,6 +4,7 @@
 //! The caller passes in each input together with the current time, and then executes the actions
 //! from [`NodeMachine::take_actions`]. It also calls [`NodeMachine::advance`] at
 //! [`NodeMachine::deadline`].
+#![forbid(unsafe_code)]
 
 mod action;
 pub mod address_search;

@@ -2,32 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use ed25519_dalek::VerifyingKey;
 use overlay_cluster::{id::NodeId, identity::Role, replicated::view::ViewPeer, rows};
-use overlay_gossip::member_keys::MemberKeyLookup;
+
 use overlay_primitives::shared_map::SharedMap;
 
 /// The member list of a view. Gossip reads the members' keys from it.
 pub type Members = SharedMap<NodeId, ViewPeer>;
-
-impl MemberKeyLookup for Members {
-    fn public_key(&self, node: NodeId) -> Option<&VerifyingKey> {
-        Some(self.get(&node)?.key.verifying_key())
-    }
-
-    fn members(&self) -> impl Iterator<Item = NodeId> {
-        self.keys().copied()
-    }
-
-    fn len(&self) -> usize {
-        Self::len(self)
-    }
-
-    fn missing_from(&self, new: &Self) -> Vec<NodeId> {
-        let removed = self.diff(new).filter(|it| it.new.is_none());
-        removed.map(|it| *it.key).collect()
-    }
-}
 
 #[derive(Debug, Default)]
 pub(super) struct MemberSummary {

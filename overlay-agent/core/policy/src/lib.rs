@@ -9,7 +9,8 @@
 //! - [`evaluate`] decides a single connection, and names the policies behind the result.
 //! - [`suggest`] derives least-privilege policies from observed connections.
 //!
-//! [`overlay_dataplane::compile`] turns a [`PolicySet`] into the entries of the BPF maps.
+//! `overlay_dataplane::compile` turns a [`PolicySet`] into the entries of the BPF maps.
+#![forbid(unsafe_code)]
 
 pub mod evaluate;
 pub mod identity;

@@ -35,7 +35,7 @@ pub const MIN_RELEASE: (u32, u32) = (0, 5);
 /// A write replaces the whole row, because a field of a later release must not outlive its policy.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
-struct PolicyRow {
+pub struct PolicyRow {
     /// The policy's name, if it is too long for the row's name.
     #[serde(skip_serializing_if = "Option::is_none")]
     name: Option<CompactString>,
@@ -83,7 +83,7 @@ fn has_long_name(id: &PolicyId) -> bool {
     id.namespace.len() + 1 + id.name.len() > MAX_NAME_LEN
 }
 
-fn policy_key(id: &PolicyId) -> RowKey {
+pub fn policy_key(id: &PolicyId) -> RowKey {
     let name = match has_long_name(id) {
         true => identity::stored_value(&id.name),
         false => id.name.clone(),
@@ -91,7 +91,7 @@ fn policy_key(id: &PolicyId) -> RowKey {
     RowKey::new::<PolicyRow>(subject(id.network), &format!("{}/{name}", id.namespace))
 }
 
-fn mode_key(network: Option<Vni>, namespace: Option<&str>) -> RowKey {
+pub fn mode_key(network: Option<Vni>, namespace: Option<&str>) -> RowKey {
     RowKey::new::<ModeRow>(subject(network), namespace.unwrap_or_default())
 }
 

@@ -1,4 +1,5 @@
 //! Value types that all overlay crates share: addresses, time, secrets and diagnostics.
+#![forbid(unsafe_code)]
 
 pub mod address;
 pub mod counts;

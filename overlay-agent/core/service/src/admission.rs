@@ -83,10 +83,7 @@ pub fn allocate_addresses(
     of_family.collect()
 }
 
-pub(crate) fn check_usable(
-    network: &ClusterNetwork,
-    addresses: &[IpAddr],
-) -> Result<(), ServiceError> {
+pub fn check_usable(network: &ClusterNetwork, addresses: &[IpAddr]) -> Result<(), ServiceError> {
     let mut families = BTreeSet::new();
     let unusable = addresses.iter().find(|address| {
         let family = Family::from_address(**address);
@@ -145,7 +142,7 @@ pub fn check_write(
     Ok(())
 }
 
-pub(crate) fn check_not_leased(
+pub fn check_not_leased(
     log: &ClusterState,
     network: Vni,
     address: IpAddr,

@@ -17,6 +17,7 @@
 //! | [`publication`] | the ports that the routing mesh opens on the nodes |
 //! | [`declared`] | the published ports that a network's options declare |
 //! | [`table_usage`] | the use of a node's connection tables, and the reasons for rejected connections |
+#![forbid(unsafe_code)]
 
 pub mod admission;
 pub mod backends;

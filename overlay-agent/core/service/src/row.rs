@@ -9,12 +9,8 @@ use std::{
 
 use overlay_cluster::{
     names::Labels,
-    rows::{
-        ManagerRowValue, RowKey, RowReaders, RowSubject, RowValue, log::Rows,
-        network_row::NetworkRow,
-    },
+    rows::{ManagerRowValue, RowReaders, RowValue, log::Rows, network_row::NetworkRow},
 };
-use overlay_dataplane::routing::service_table::ServiceId;
 use overlay_ebpf::abi::AddressKey;
 use overlay_primitives::address::{
     port::{Protocol, PublishedPort},
@@ -161,22 +157,6 @@ impl ManagerRowValue for ServiceAttributes {
 }
 
 pub type ClusterService = NetworkRow<ServiceAttributes>;
-
-impl ClusterService {
-    pub fn id(&self) -> ServiceId {
-        (self.network, self.name.as_str().into())
-    }
-
-    /// Returns the service that a row describes, or `None` if the row is of another kind.
-    pub fn id_of_row(key: &RowKey) -> Option<ServiceId> {
-        match key.of {
-            RowSubject::Network(network) if key.kind == ServiceAttributes::KIND => {
-                Some((network, key.name.clone()))
-            }
-            _ => None,
-        }
-    }
-}
 
 /// Iterates over all services, sorted by network and name.
 pub fn all_services(rows: &Rows) -> impl Iterator<Item = ClusterService> {

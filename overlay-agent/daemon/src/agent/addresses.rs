@@ -8,9 +8,9 @@ use overlay_api::{
 };
 use overlay_endpoint::attach::reservation;
 use overlay_primitives::{address::family::Family, text::parse_error};
-use overlay_runtime::{NodeRuntime, ReleaseError};
+use overlay_runtime::{NodeRuntime, ReleaseError, api_errors as errors};
 
-use super::{current_node::CurrentNode, docker_range::check_addresses, errors, lookup};
+use super::{current_node::CurrentNode, docker_range::check_addresses, lookup};
 
 /// Handles the API calls for IP address reservations.
 pub struct AddressApi {

@@ -8,10 +8,11 @@ use overlay_api::{
     calls::{Taker, each_call},
     types::*,
 };
+use overlay_api_server::{ApiFuture, Backend, EventStream};
 use overlay_cluster::identity::Role;
+use overlay_runtime::api_errors as errors;
 
-use super::{Agent, errors, handlers, manager_access::require_manager};
-use crate::api::{ApiFuture, Backend, EventStream};
+use super::{Agent, handlers, manager_access::require_manager};
 
 /// Implements the local API's [`Backend`] by forwarding each call to the [`Agent`].
 pub struct AgentBackend(pub Arc<Agent>);

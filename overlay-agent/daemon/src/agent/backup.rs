@@ -24,7 +24,7 @@ use overlay_cluster::{
     },
 };
 use overlay_paths::traversal::StoredRoutes;
-use overlay_runtime::{ManagerStart, NodeRuntime};
+use overlay_runtime::{ManagerStart, NodeRuntime, api_errors as errors};
 use overlay_storage::{StateError, manager::ManagerFiles, membership::StoredMembership};
 use overlay_transport::control::{client, limits::ClientLimits};
 use rustls::time_provider::DefaultTimeProvider;
@@ -32,7 +32,7 @@ use rustls::time_provider::DefaultTimeProvider;
 use super::{
     cluster::introduce_root,
     current_node::HostState,
-    errors, etcd_restore, host_addresses,
+    etcd_restore, host_addresses,
     lifecycle::NodeLifecycle,
     manager_access::require_manager,
     membership::{build_view, load_or_create_key, local_membership, save_credentials},

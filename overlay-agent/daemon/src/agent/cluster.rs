@@ -15,10 +15,9 @@ use overlay_cluster::{
     log::tokens::Token,
     replicated::{command::Command, state::ClusterState},
 };
-use overlay_runtime::NodeRuntime;
+use overlay_runtime::{NodeRuntime, api_errors as errors};
 
 use super::{
-    errors,
     manager_access::{manager_addresses as addresses, require_manager, token_text},
     system::{now, rng},
 };

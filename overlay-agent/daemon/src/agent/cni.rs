@@ -17,12 +17,11 @@ use overlay_primitives::address::family::Family;
 use overlay_protocols::cni::{
     AddRequest, AddResult, Attachment, CniOperation, PluginAnswer, PluginCall, dns::with_servers,
 };
-use overlay_runtime::NodeRuntime;
+use overlay_runtime::{NodeRuntime, api_errors as errors};
 
 use super::{
     current_node::{CurrentNode, HostState},
     endpoints::EndpointApi,
-    errors,
     gateways::RETRY_INTERVAL,
     host_ports,
     lookup::{self, network_name},

@@ -5,11 +5,11 @@ use std::{sync::Arc, time::Duration};
 use overlay_api::ApiError;
 use overlay_cluster::member::Availability;
 use overlay_node::{KubernetesPolicies, NodeMachine, plan::local_node_at};
-use overlay_runtime::NodeRuntime;
+use overlay_runtime::{NodeRuntime, api_errors as errors};
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::time::sleep;
 
-use super::{errors, host_addresses};
+use super::host_addresses;
 
 /// Maximum time that a request waits for the node to restart after the host's IP address changes.
 const RELOCATION_TIMEOUT: Duration = Duration::from_secs(15);

@@ -29,14 +29,13 @@ use overlay_ebpf::abi::{MacAddr, Vni};
 use overlay_endpoint::attach;
 use overlay_kernel::{endpoint_link, host::Directories};
 use overlay_policy::EndpointIdentity;
-use overlay_runtime::NodeRuntime;
+use overlay_runtime::{NodeRuntime, api_errors as errors};
 use tokio::{sync::watch, time::timeout};
 
 use super::{
     addresses::AddressApi,
     current_node::{CurrentNode, HostState},
     endpoints::EndpointApi,
-    errors,
     gateways::{self, Gateways},
     lookup,
     networks::NetworkApi,

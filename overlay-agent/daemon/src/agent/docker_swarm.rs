@@ -12,11 +12,12 @@ use overlay_dataplane::{
 };
 use overlay_kernel::endpoint_link;
 use overlay_protocols::docker::is_swarm_network;
+use overlay_runtime::api_errors as errors;
 use overlay_service::row::{ClusterService, SWARM_SERVICE_LABEL};
 use overlay_storage::shared_ports::SharedPorts;
 use tokio::time::{sleep, timeout};
 
-use super::{DockerHandle, errors, lookup};
+use super::{DockerHandle, lookup};
 
 /// The first release whose nodes make Swarm tasks the backends of their services.
 const MIN_RELEASE: (u32, u32) = (0, 6);

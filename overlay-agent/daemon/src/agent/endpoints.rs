@@ -11,13 +11,15 @@ use overlay_ebpf::abi::Vni;
 use overlay_endpoint::attach;
 use overlay_kernel::netns;
 use overlay_node as node;
-use overlay_runtime::{DetachError, NodeRuntime};
+use overlay_runtime::{
+    DetachError, NodeRuntime,
+    api_errors::{self as errors, attach_error},
+};
 
 use super::{
     current_node::CurrentNode,
     docker_range::check_addresses,
     endpoint_listing::{list_endpoints, to_api_endpoint},
-    errors::{self, attach_error},
     exposed::{self, SubnetGrants},
     gateways::{self, Gateways},
     host_ports, lookup,

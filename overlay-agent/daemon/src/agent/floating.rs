@@ -21,12 +21,11 @@ use overlay_control::member::CommandProposalError;
 use overlay_dataplane::routing::{FloatingClaim, floating_holders};
 use overlay_endpoint::floating::admission;
 use overlay_node::NodeMachine;
-use overlay_runtime::NodeRuntime;
+use overlay_runtime::{NodeRuntime, api_errors as errors};
 use overlay_service::admission::allocate_addresses;
 
 use super::{
     docker_range::check_outside_docker_range,
-    errors,
     lookup::{find_network, visible_networks, visible_rows, wait_until_visible},
     manager_access::require_manager,
 };

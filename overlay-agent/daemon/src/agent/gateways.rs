@@ -28,12 +28,14 @@ use overlay_primitives::{
     address::subnet::Subnet,
     diagnostic::{Message, ProblemCode},
 };
-use overlay_runtime::{AttachError, NodeRuntime};
+use overlay_runtime::{
+    AttachError, NodeRuntime,
+    api_errors::{self as errors, attach_error},
+};
 
 use super::{
     current_node::CurrentNode,
     endpoint_listing::to_api_endpoint,
-    errors::{self, attach_error},
     lookup::{self, network_name},
     route_conflicts::{check_routes, host_routes},
 };

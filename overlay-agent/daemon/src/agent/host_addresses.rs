@@ -20,9 +20,8 @@ use overlay_kernel::{
 };
 use overlay_node::relocation::HostAddresses;
 use overlay_primitives::address::subnet::special_use;
+use overlay_runtime::api_errors as errors;
 use tokio::time::sleep;
-
-use super::errors;
 
 /// Maximum number of peer addresses to try when looking up this host's source address. Several are
 /// tried because the host may have no route to a peer whose address has changed.

@@ -10,8 +10,9 @@ use overlay_node::{KubernetesPolicies, NodeMachine};
 use overlay_policy::{EndpointIdentity, Identity};
 use overlay_primitives::diagnostic::{ProblemCode, REMEDY, Subject};
 use overlay_program::finding::Finding;
+use overlay_runtime::api_errors as errors;
 
-use super::{docker_endpoints::DockerHandle, errors, kubernetes::KubernetesHandle};
+use super::{docker_endpoints::DockerHandle, kubernetes::KubernetesHandle};
 
 impl KubernetesHandle {
     /// Replaces the policies and namespaces of Kubernetes. If no node is running, the next one

@@ -8,9 +8,9 @@ use overlay_api::{
 };
 use overlay_cluster::{key::epochs::RotationReason, replicated::command::Command};
 use overlay_ebpf::abi::PeerIndex;
-use overlay_runtime::NodeRuntime;
+use overlay_runtime::{NodeRuntime, api_errors as errors};
 
-use super::{errors, manager_access::require_manager};
+use super::manager_access::require_manager;
 
 /// Handles one API call about key epochs.
 pub struct KeyApi {

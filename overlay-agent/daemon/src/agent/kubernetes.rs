@@ -24,11 +24,11 @@ use overlay_ebpf::{
 use overlay_managers::status::VotingRole;
 use overlay_node::NodeMachine;
 use overlay_paths::traversal::RouteReason;
+use overlay_runtime::api_errors as errors;
 use overlay_storage::{StateError, provisional_address, service_subnets};
 
 use super::{
     current_node::{CurrentNode, HostState},
-    errors,
     gateways::Gateways,
     host_addresses,
     lookup::{by_name, network_name},

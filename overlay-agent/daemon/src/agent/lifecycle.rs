@@ -9,7 +9,9 @@ use std::{net::SocketAddr, sync::Arc};
 use overlay_api::{ApiError, Code};
 use overlay_cluster::replicated::view::ClusterView;
 use overlay_node::plan::HostSettings;
-use overlay_runtime::{ManagerStart, NodeRuntime, NodeSetup, listeners::NodeSockets};
+use overlay_runtime::{
+    ManagerStart, NodeRuntime, NodeSetup, api_errors as errors, listeners::NodeSockets,
+};
 use overlay_storage::{
     manager::ManagerFiles,
     membership::{MembershipFiles, StoredMembership},
@@ -18,7 +20,7 @@ use parking_lot::RwLock;
 
 use super::{
     current_node::{CurrentNode, HostState},
-    errors, host_addresses,
+    host_addresses,
     options::Options,
     resolvers::Resolvers,
 };
@@ -151,11 +153,11 @@ impl NodeLifecycle {
             .files()
             .listen_address()
             .map_err(|error| errors::internal(&error))?;
-        let host = self.host.read();
+        let host = self.host.read().clone();
         let setup = NodeSetup {
             stored,
             directories: self.options.directories.clone(),
-            host: host.clone(),
+            host,
             rotation: self.options.rotation,
             socket: gossip,
             listen_addresses: (control.local_addr().ok(), stored_listen),

@@ -12,9 +12,7 @@ use overlay_cluster::{
 use overlay_control::member::CommandProposalError;
 use overlay_ebpf::abi::Vni;
 use overlay_primitives::address::service_port::ServicePort;
-use overlay_runtime::NodeRuntime;
-
-use super::errors;
+use overlay_runtime::{NodeRuntime, api_errors as errors};
 
 /// Maximum time to wait for a committed change to reach this node.
 const REPLICATION_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);

@@ -13,13 +13,12 @@ use overlay_cluster::{
 };
 use overlay_managers::ResealError;
 use overlay_runtime::{
-    ManagerState, NodeRuntime, StartError,
+    ManagerState, NodeRuntime, StartError, api_errors as errors,
     autolock::{LockChange, LockChangeError},
 };
 use overlay_storage::manager::ManagerFilesError;
 
 use super::{
-    errors,
     manager_access::{manager_unavailable_error, require_manager},
     system::{now, rng},
 };

@@ -35,7 +35,8 @@ use overlay_kernel::removal;
 use overlay_managers as managers;
 use overlay_primitives::diagnostic::Message;
 use overlay_runtime::{
-    ManagerStart, ManagerState, NodeRuntime, clock::Backoff, listeners::NodeSockets,
+    ManagerStart, ManagerState, NodeRuntime, api_errors as errors, clock::Backoff,
+    listeners::NodeSockets,
 };
 use overlay_storage::{
     endpoints,
@@ -50,7 +51,7 @@ use rustls::time_provider::DefaultTimeProvider;
 
 use super::{
     current_node::HostState,
-    errors, host_addresses,
+    host_addresses,
     lifecycle::NodeLifecycle,
     manager_access::{manager_addresses, token_text},
     private_address, store,

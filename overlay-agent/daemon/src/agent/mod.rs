@@ -36,7 +36,6 @@ mod drop_history;
 mod empty_services;
 mod endpoint_listing;
 mod endpoints;
-mod errors;
 mod etcd_restore;
 mod event;
 mod exited_containers;
@@ -118,9 +117,9 @@ use overlay_program::config::Config;
 
 /// The agent of this host. It runs until [`Self::stop`].
 pub struct Agent {
-    pub(super) current: Arc<CurrentNode>,
-    pub(super) problems: Arc<ReportedProblems>,
-    pub(super) status: Arc<StatusReporter>,
+    pub current: Arc<CurrentNode>,
+    pub problems: Arc<ReportedProblems>,
+    pub status: Arc<StatusReporter>,
     lifecycle: Arc<NodeLifecycle>,
     resolvers: Arc<Resolvers>,
     gateways: Arc<Gateways>,
@@ -282,12 +281,12 @@ impl Agent {
     }
 
     /// Uses `addresses` instead of the configured public addresses. An empty list restores those.
-    pub(super) fn override_public_addresses(&self, addresses: Vec<SocketAddr>) {
+    pub fn override_public_addresses(&self, addresses: Vec<SocketAddr>) {
         self.update_host_settings(|host| host.public_addresses = addresses);
     }
 
     /// Returns the public addresses that are in effect, without those that peers observe.
-    pub(super) fn public_addresses(&self) -> Vec<SocketAddr> {
+    pub fn public_addresses(&self) -> Vec<SocketAddr> {
         self.host.lock().settings().public_addresses
     }
 

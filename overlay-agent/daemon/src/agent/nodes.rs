@@ -19,12 +19,12 @@ use overlay_cluster::{
     replicated::{command::Command, state::ClusterState, view::ClusterView},
 };
 use overlay_managers::status::RaftStatus;
-use overlay_runtime::{self as node, status::GossipStatus};
+use overlay_runtime::{self as node, api_errors as errors, status::GossipStatus};
 use tokio::time::sleep;
 
 use super::{
     cluster::introduce_root,
-    errors, gossip_unreachable, host_addresses,
+    gossip_unreachable, host_addresses,
     manager_access::require_manager,
     system::{now, rng},
 };

@@ -16,12 +16,9 @@ use overlay_control::member::CommandProposalError;
 use overlay_endpoint::owned_limits::WorkerSubnets;
 use overlay_kernel::direct_subnets;
 use overlay_primitives::diagnostic::{Message, ProblemCode, REMEDY};
-use overlay_runtime::NodeRuntime;
+use overlay_runtime::{NodeRuntime, api_errors as errors};
 
-use super::{
-    errors,
-    lookup::{visible_rows, wait_until_visible},
-};
+use super::lookup::{visible_rows, wait_until_visible};
 
 const MIN_SCAN_INTERVAL: Duration = Duration::from_secs(3);
 /// The pause after a scan as a multiple of its duration, because a host may have a million routes.

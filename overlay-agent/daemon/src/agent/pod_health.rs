@@ -10,9 +10,10 @@ use overlay_ebpf::abi::Vni;
 use overlay_node::kubernetes::health::{Health, NodeProblem, Progress};
 use overlay_primitives::diagnostic::{Message, ProblemCode};
 use overlay_program::finding::Finding;
+use overlay_runtime::api_errors as errors;
 
 use super::{
-    current_node::HostState, errors, gateways::find_gateway, gossip_unreachable,
+    current_node::HostState, gateways::find_gateway, gossip_unreachable,
     kubernetes::KubernetesHandle,
 };
 

@@ -8,9 +8,10 @@ use std::net::{IpAddr, SocketAddr};
 use overlay_api::ApiError;
 use overlay_cluster::{identity::Role, member::Contact, replicated::view::ClusterView};
 use overlay_paths::traversal::{StoredRoutes, is_supported_by};
+use overlay_runtime::api_errors as errors;
 use overlay_storage::membership::MembershipFiles;
 
-use super::{errors, host_addresses};
+use super::host_addresses;
 
 /// Stores the private address of a new member, if it needs one. `requested` is the contact with
 /// which the host applied.

@@ -10,12 +10,11 @@ use overlay_api::{
     cluster::{JoinRequest, Membership},
 };
 use overlay_control::join::JoiningNode;
-use overlay_runtime::NodeRuntime;
+use overlay_runtime::{NodeRuntime, api_errors as errors};
 use overlay_transport::control::client::JoinOrigin;
 
 use super::{
     current_node::HostState,
-    errors,
     lifecycle::NodeLifecycle,
     membership::{join_via_manager, local_membership, no_manager_error, save_credentials},
     private_address::save_join_address,

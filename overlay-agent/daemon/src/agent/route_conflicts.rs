@@ -4,8 +4,7 @@ use ipnet::IpNet;
 use overlay_api::{ApiError, Code};
 use overlay_kernel::{links, routes, rtnl};
 use overlay_primitives::address::subnet::{self, RouteConflict};
-
-use super::errors;
+use overlay_runtime::api_errors as errors;
 
 /// Lists the destinations in this host's main routing table, each with a description of its route.
 pub async fn host_routes() -> Result<Vec<(IpNet, String)>, ApiError> {

@@ -25,7 +25,7 @@ use overlay_cluster::{
 use overlay_control::member::CommandProposalError;
 use overlay_endpoint::aliases::ALIAS_VNI;
 use overlay_protocols::docker::is_unnamed;
-use overlay_runtime::{ConnectionCounts, NodeRuntime};
+use overlay_runtime::{ConnectionCounts, NodeRuntime, api_errors as errors};
 use overlay_service::{
     admission,
     declared::DeclaredPorts,
@@ -37,7 +37,7 @@ use tokio::task::spawn_blocking;
 use super::{
     current_node::CurrentNode,
     docker_range::check_outside_docker_range,
-    errors, ingress,
+    ingress,
     lookup::{
         check_ranges_supported, check_rows_supported, find_network, visible_networks, visible_rows,
         wait_until_visible,

@@ -37,7 +37,7 @@ use overlay_kernel::{
 use overlay_managers::status::{RaftMemberStatus, RaftStatus, VotingRole};
 use overlay_primitives::diagnostic::ProblemCode;
 use overlay_program::finding::Finding;
-use overlay_runtime::{self as node, ManagerState, NodeRuntime};
+use overlay_runtime::{self as node, ManagerState, NodeRuntime, api_errors as errors};
 use parking_lot::Mutex;
 use tokio::sync::broadcast;
 
@@ -46,7 +46,7 @@ use super::{
     current_node::{CurrentNode, HostState},
     drop_history::DropHistory,
     endpoint_listing::list_endpoints,
-    errors, gossip_unreachable, ingress,
+    gossip_unreachable, ingress,
     keys::peer_name,
     nodes::gossip_status,
     paths,

@@ -2,8 +2,7 @@
 
 use overlay_api::{ApiError, Code};
 use overlay_managers::{Clock as _, HostClock, HostRandom, RngSource as _};
-
-use super::errors;
+use overlay_runtime::api_errors as errors;
 
 pub(super) fn now() -> Result<overlay_primitives::time::Timestamp, ApiError> {
     HostClock

@@ -3,15 +3,15 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use overlay_api::{Code, calls::Taker};
+use overlay_api_server::{
+    ApiLimits,
+    testing::{calls_failing_with, calls_for, serve},
+};
 use overlay_cluster::{DEFAULT_PORT, key::rotation};
 use overlay_kernel::host::Directories;
 use overlay_node::plan::HostSettings;
 
 use super::*;
-use crate::api::{
-    ApiLimits,
-    testing::{calls_failing_with, calls_for, serve},
-};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn agent_outside_a_cluster_rejects_all_node_and_manager_api_calls() {

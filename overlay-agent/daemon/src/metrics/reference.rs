@@ -8,9 +8,7 @@ use super::families::{self, FamilyKind};
 const HEADING: &str = "## Metrics\n";
 
 fn doc_path(name: &str) -> PathBuf {
-    let directory =
-        PathBuf::from(std::env::var("CARGO_MANIFEST_DIR").unwrap()).join("../docs/monitoring");
-    directory.join(name)
+    crate::docs::path("monitoring").join(name)
 }
 
 fn render_reference() -> String {
@@ -39,7 +37,7 @@ fn metrics_reference_is_up_to_date() {
     let at = page.find(HEADING).expect("a list of metrics");
     assert!(
         page[at..] == render_reference(),
-        "docs/monitoring/README.md is out of date: regenerate it with `cargo test -p overlay-agent --lib -- --ignored write_reference`"
+        "docs/monitoring/README.md is out of date: regenerate it with `cargo test --workspace --lib -- --ignored write_reference`"
     );
 }
 

@@ -58,7 +58,7 @@ fn full_readings(peers: usize) -> Readings {
             endpoints: 2,
             traffic,
         }],
-        services: vec![crate::api::testing::service().into()],
+        services: vec![overlay_api_server::testing::service().into()],
         policies: PolicyReadings {
             policies: 1,
             isolated: vec![(["ingress", "audit"].map(String::from), 1)],
@@ -210,7 +210,7 @@ fn label_values_are_escaped() {
 
 #[test]
 fn scrape_counts_all_backends_but_keeps_only_those_with_connections() {
-    let mut service = crate::api::testing::service();
+    let mut service = overlay_api_server::testing::service();
     let used = service.backends[0].clone();
     let (mut idle, mut unnamed) = (used.clone(), used.clone());
     idle.connections.total = 0;

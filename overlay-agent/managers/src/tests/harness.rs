@@ -193,7 +193,7 @@ impl Default for FakeLiveness {
 
 impl Liveness for FakeLiveness {
     fn alive(&self) -> Option<BTreeSet<NodeId>> {
-        self.0.read().unwrap().clone()
+        self.0.read().clone()
     }
 
     fn address_use(&self) -> Option<AddressUse> {
@@ -226,7 +226,7 @@ impl std::fmt::Debug for TestBackend {
 
 impl TestBackend {
     fn manager(&self) -> Option<RaftManager> {
-        self.manager.read().unwrap().clone()
+        self.manager.read().clone()
     }
 }
 
@@ -242,7 +242,7 @@ impl TrustSource for TestBackend {
     }
 
     fn member_status(&self, node: NodeId) -> MemberStatus {
-        let fallback = self.fallback_members.read().unwrap().get(&node).copied();
+        let fallback = self.fallback_members.read().get(&node).copied();
         let in_log = self.manager().and_then(|managers| {
             managers.with_log(|log| Some(log?.member_list().member_status(&node)))
         });
@@ -329,13 +329,13 @@ impl TestManagerNode {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await;
         let listener = listener.expect("a port");
         let address = listener.local_addr().expect("an address");
-        overrides.write().unwrap().insert(control(n), address);
+        overrides.write().insert(control(n), address);
         let (stop, stopped) = watch::channel(false);
         self.serving = Some((stop, tokio::spawn(server.serve(listener, stopped))));
     }
 
     async fn stop(&mut self) {
-        let managers = self.backend.manager.write().unwrap().take();
+        let managers = self.backend.manager.write().take();
         if let Some((_, serving)) = self.serving.take() {
             // Aborting the server task also closes its connections.
             serving.abort();
@@ -478,10 +478,7 @@ impl RaftTestCluster {
             TlsIdentity::new(key(n), &certificate).expect("the certificate matches the key"),
         );
         let fallback = self.fallback_members.clone();
-        fallback
-            .write()
-            .unwrap()
-            .insert(node(n), initial_status(role));
+        fallback.write().insert(node(n), initial_status(role));
         let backend = Arc::new(TestBackend {
             trust: Arc::new(TrustBundle::new(self.authority.root().clone())),
             fallback_members: fallback,
@@ -524,7 +521,7 @@ impl RaftTestCluster {
     }
 
     pub fn set_manager(&self, n: u8, managers: RaftManager) {
-        *self.nodes[&n].backend.manager.write().unwrap() = Some(managers);
+        *self.nodes[&n].backend.manager.write() = Some(managers);
     }
 
     /// Joins node `n` with the manager token, and starts its manager, which then awaits promotion.

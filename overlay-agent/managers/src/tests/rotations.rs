@@ -58,7 +58,7 @@ async fn manual_rotation_activates_once_all_live_nodes_are_ready() {
         .find(|n| *n != leader)
         .expect("a follower");
     // Gossip has just started and has no liveness information yet.
-    *cluster.liveness.0.write().unwrap() = None;
+    *cluster.liveness.0.write() = None;
     let result = cluster.nodes[&follower]
         .manager()
         .rotate(RotationReason::Operator)
@@ -77,7 +77,7 @@ async fn manual_rotation_activates_once_all_live_nodes_are_ready() {
     assert_eq!(next.number, 2);
     // All three nodes are alive and report to a follower, which forwards their digests.
     let alive = BTreeSet::from([node(1), node(2), node(3)]);
-    *cluster.liveness.0.write().unwrap() = Some(alive);
+    *cluster.liveness.0.write() = Some(alive);
     for n in 1..=3 {
         let follower = cluster.nodes[&follower].manager();
         follower.record_digest(node(n), RaftTestCluster::ready_digest(next, 1));

@@ -1,4 +1,4 @@
-//! Converts the errors of `overlay_core` into API errors with the appropriate [`Code`].
+//! Converts the errors of the core crates into API errors with the appropriate [`Code`].
 
 use overlay_cluster::{
     key::epochs::EpochError,

@@ -10,7 +10,7 @@ use overlay_dataplane::{audit::Audit, check_priority::Priority};
 use overlay_kernel::monitor::ChangeSource;
 use overlay_program::memory;
 
-use super::{HostDataPath, LOG};
+use super::HostDataPath;
 use crate::{
     ApplyOutcome, PendingChanges, ReconcilerEvent,
     auditor::AuditOutcome,

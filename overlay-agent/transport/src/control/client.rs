@@ -180,12 +180,12 @@ pub struct ControlClient {
     pub(super) limits: ClientLimits,
     /// Redirects connections in tests. Test nodes share a process, so they cannot listen on the
     /// documentation-range addresses that they advertise.
-    #[cfg(test)]
+    #[cfg(any(test, feature = "testing"))]
     pub address_overrides: AddressOverrides,
 }
 
 /// Maps a test node's advertised address to the address that it really listens on.
-#[cfg(test)]
+#[cfg(any(test, feature = "testing"))]
 pub type AddressOverrides =
     Arc<parking_lot::RwLock<std::collections::BTreeMap<SocketAddr, SocketAddr>>>;
 
@@ -202,7 +202,7 @@ impl ControlClient {
             raft: connector(AlpnService::Raft)?,
             tls,
             limits,
-            #[cfg(test)]
+            #[cfg(any(test, feature = "testing"))]
             address_overrides: AddressOverrides::default(),
         })
     }
@@ -211,14 +211,14 @@ impl ControlClient {
         &self.tls
     }
 
-    #[cfg(not(test))]
+    #[cfg(not(any(test, feature = "testing")))]
     pub(super) const fn dial_address(&self, address: SocketAddr) -> SocketAddr {
         address
     }
 
-    #[cfg(test)]
+    #[cfg(any(test, feature = "testing"))]
     pub(super) fn dial_address(&self, address: SocketAddr) -> SocketAddr {
-        let overrides = self.address_overrides.read().unwrap();
+        let overrides = self.address_overrides.read();
         overrides.get(&address).copied().unwrap_or(address)
     }
 

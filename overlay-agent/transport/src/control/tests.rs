@@ -97,7 +97,7 @@ impl TrustSource for TestMembers {
     }
 
     fn member_status(&self, node: NodeId) -> MemberStatus {
-        let member_list = self.member_list.read().unwrap();
+        let member_list = self.member_list.read();
         member_list
             .get(&node)
             .copied()
@@ -120,7 +120,7 @@ struct FakeManager {
 
 impl ControlBackend for FakeManager {
     fn with_log(&self, read: &mut dyn FnMut(Option<&ClusterState>)) {
-        read(self.state.read().unwrap().cluster());
+        read(self.state.read().cluster());
     }
 
     fn changes(&self) -> watch::Receiver<u64> {
@@ -128,7 +128,7 @@ impl ControlBackend for FakeManager {
     }
 
     fn issue_certificate(&self, key: &VerifyingKey, role: Role) -> Result<Vec<u8>, String> {
-        let state = self.state.read().unwrap();
+        let state = self.state.read();
         let log = state.cluster().ok_or("no cluster")?;
         log.issue_certificate(key, role, &Validity::default(), NOW, &mut rng(3))
             .map_err(|error| error.to_string())
@@ -139,7 +139,7 @@ impl ControlBackend for FakeManager {
         command: Command,
     ) -> BoxFuture<'_, Result<CommandOutcome, CommandProposalError>> {
         Box::pin(async move {
-            let outcome = self.state.write().unwrap().apply(NOW, command)?;
+            let outcome = self.state.write().apply(NOW, command)?;
             self.changes.send_modify(|revision| *revision += 1);
             Ok(outcome)
         })
@@ -315,11 +315,7 @@ impl ControlChannelFixture {
     }
 
     fn set_member_status(&self, node: NodeId, status: MemberStatus) {
-        self.members
-            .member_list
-            .write()
-            .unwrap()
-            .insert(node, status);
+        self.members.member_list.write().insert(node, status);
     }
 }
 
@@ -483,7 +479,7 @@ async fn expired_certificate_can_only_be_renewed() {
         ..Validity::default()
     };
     let authority = {
-        let state = fixture.manager.state.read().unwrap();
+        let state = fixture.manager.state.read();
         state.cluster().unwrap().authority().expect("issues")
     };
     let before = NOW.saturating_sub(Duration::from_secs(600));

@@ -29,7 +29,7 @@ const INTRODUCTION_DELAY: Duration = Duration::from_secs(5);
 /// so the row outlives the node's membership.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-struct FormerManager {
+pub struct FormerManager {
     /// The node's name. It identifies a host that leaves and joins again, which gets a new node ID
     /// but keeps its name.
     name: String,
@@ -142,7 +142,7 @@ impl ClusterState {
         evictions.min()
     }
 
-    fn former_managers(&self) -> impl Iterator<Item = (&RowKey, &Row, FormerManager)> {
+    pub fn former_managers(&self) -> impl Iterator<Item = (&RowKey, &Row, FormerManager)> {
         rows::log::for_subject(self.rows(), RowSubject::Cluster)
             .filter(|(key, _)| key.kind == FormerManager::KIND)
             .map(|(key, row)| (key, row, row.fields.read()))

@@ -44,5 +44,7 @@ mod view_changes;
 
 #[cfg(any(test, feature = "testing"))]
 pub mod fixtures;
+#[cfg(any(test, feature = "testing"))]
+pub mod random_commands;
 #[cfg(test)]
 mod tests;

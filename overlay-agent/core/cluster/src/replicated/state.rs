@@ -605,7 +605,7 @@ impl ClusterState {
 
     /// Checks that the node may currently lease a new block in the network, and returns the
     /// network.
-    pub(crate) fn check_may_lease(
+    pub fn check_may_lease(
         &self,
         vni: Vni,
         node: &NodeId,

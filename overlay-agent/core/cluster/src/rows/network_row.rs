@@ -1,6 +1,7 @@
 //! Named objects that belong to a network, such as services. Each is one row whose subject is the
 //! network.
 
+use compact_str::CompactString;
 use overlay_ebpf::abi::Vni;
 
 use super::{
@@ -19,6 +20,21 @@ pub struct NetworkRow<A> {
 impl<A: ManagerRowValue> NetworkRow<A> {
     pub fn key(network: Vni, name: &str) -> RowKey {
         RowKey::new::<A>(RowSubject::Network(network), name)
+    }
+
+    /// Returns the network and the name, which together identify the object.
+    pub fn id(&self) -> (Vni, CompactString) {
+        (self.network, self.name.as_str().into())
+    }
+
+    /// Returns the [`Self::id`] of a row's object, or `None` if the row is of another kind.
+    pub fn id_of_row(key: &RowKey) -> Option<(Vni, CompactString)> {
+        match key.of {
+            RowSubject::Network(network) if key.kind == A::KIND => {
+                Some((network, key.name.clone()))
+            }
+            _ => None,
+        }
     }
 
     /// Decodes a row. Returns `None` if the row is of another kind.

@@ -5,7 +5,7 @@ use overlay_cluster::{
     replicated::{
         command::Command,
         fixtures::{CLUSTER, apply, contact, initial_state, join, node},
-        history::{BranchId, Evidence, Signed},
+        history::{BranchId, Evidence, Signed, ViewSigner},
         view::ViewUpdate,
     },
     testing::signing_key,
@@ -29,7 +29,9 @@ fn evidence_with_any_flipped_bit_proves_nothing() {
     let command = state.cluster().unwrap().start_branch_command(branch);
     apply(&mut state, 0, command.unwrap());
     let log = state.cluster().unwrap();
-    let Ok(ViewUpdate::Full(view)) = log.view_update(&node(2), None) else {
+    let mut update = log.view_update(&node(2), None).unwrap();
+    ViewSigner::new(signing_key(1)).sign(log, &node(2), None, &mut update);
+    let ViewUpdate::Full(view) = update else {
         panic!("the first view is not complete");
     };
     let proves = |bytes: &[u8]| match message::decode(bytes) {

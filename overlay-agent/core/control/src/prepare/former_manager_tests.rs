@@ -1,6 +1,7 @@
 //! Tests that the leader replaces the root after it evicts a node that knew the CA key.
 
 use overlay_cluster::{
+    identity::trust::MAX_ROOTS,
     member::{Contact, Role},
     member_list::JoinCandidate,
     names::SoftwareVersion,

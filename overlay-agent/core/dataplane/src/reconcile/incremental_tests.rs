@@ -306,14 +306,15 @@ fn work_per_event(peers: u32, local_endpoints: u8) -> Vec<usize> {
 
 #[test]
 fn work_of_a_pass_does_not_grow_with_the_cluster() {
-    let (small, large) = (work_per_event(20, 2), work_per_event(1020, 2));
+    // A pass reads the whole chunks that a change touches, so both clusters have full chunks.
+    let (small, large) = (work_per_event(1020, 2), work_per_event(5020, 2));
     for ((event, small), large) in EVENTS.iter().zip(small).zip(large) {
         // Before a policy is removed, the guard reads the entry of every peer once.
         let removes_policies = ["peer retires its old SAs", "peer leaves"].contains(&event.name);
-        let scan = if removes_policies { 1000 } else { 0 };
-        // The chunks that a change touches can have different sizes.
+        let scan = if removes_policies { 4000 } else { 0 };
+        // Those chunks can have different sizes. Another scan of the peers would add 4,000 accesses.
         assert!(
-            large < small + scan + 500,
+            large < small + scan + 3000,
             "{}: {small}, {large}",
             event.name
         );
@@ -325,8 +326,14 @@ fn work_of_a_remote_change_does_not_grow_with_the_local_endpoints() {
     let (few, many) = (work_per_event(20, 2), work_per_event(20, 250));
     for ((event, few), many) in EVENTS.iter().zip(few).zip(many) {
         let is_local = event.name.starts_with("local");
+        // The old and the new chunk of a backend's address also hold local addresses.
+        let chunks = if event.name.starts_with("backend's") {
+            2 * 128
+        } else {
+            0
+        };
         assert!(
-            is_local || many < few + 200,
+            is_local || many < few + chunks + 200,
             "{}: {few}, {many}",
             event.name
         );

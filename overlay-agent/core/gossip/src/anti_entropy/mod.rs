@@ -33,8 +33,8 @@ pub use responder::{SyncResponder, decode_request};
 mod tests;
 
 /// Encodes a sync request that carries arbitrary records, so that tests can send forged records.
-#[cfg(test)]
-pub(crate) fn request_with_records(records: Vec<Vec<u8>>) -> Vec<u8> {
+#[cfg(any(test, feature = "testing"))]
+pub fn request_with_records(records: Vec<Vec<u8>>) -> Vec<u8> {
     message::encode(&message::SyncRequest::Versions {
         records,
         listings: Vec::new(),

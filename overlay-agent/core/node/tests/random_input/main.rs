@@ -1,4 +1,4 @@
-//! Runs the fuzz targets of `overlay-core` on a fixed set of inputs.
+//! Runs the fuzz targets of the crates in `overlay-agent/core` on a fixed set of inputs.
 //!
 //! Each module tests one group of targets. Its `targets.rs` is also compiled into the fuzzer in `tests/fuzz`.
 

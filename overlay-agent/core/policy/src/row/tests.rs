@@ -1,21 +1,15 @@
 //! Tests of how policies and modes are stored, decoded and checked by the leader.
 
 use overlay_cluster::{
-    member::{Contact, Role},
-    names::SoftwareVersion,
-    replicated::{
-        command::Command,
-        fixtures::{apply, contact, initial_state, join, node},
-        state::LogState,
-    },
-    rows::log::{self, Row},
+    replicated::command::Command,
+    rows::log::{self},
 };
 use proptest::{collection::vec, option, prelude::*, sample::select};
 
 use overlay_primitives::shared_map::VISITS;
 
 use super::*;
-use crate::testing::{allow, build, commit, id, raw_row};
+use crate::testing::{allow, commit, id, raw_row};
 use crate::{
     IpBlock, LabelSelector, Operator, PolicyPeer, PolicyPort, PolicyProtocol, PolicyRule,
     PortMatch, Requirement,

@@ -1,7 +1,7 @@
 //! The stable codes that identify kinds of problems.
 //!
 //! To add a code, add an entry to the table below, with its [`Scope`](super::Scope). Then update
-//! `docs/reference/codes.md` with `cargo test -p overlay-agent --lib -- --ignored write_reference`.
+//! `docs/reference/codes.md` with `cargo test --workspace --lib -- --ignored write_reference`.
 //! Never change the name or the meaning of a released code.
 
 super::code::codes! {

@@ -84,7 +84,7 @@ impl<'a, K, V> Iterator for Iter<'a, K, V> {
         }
         let ((key, value), rest) = self.entries.split_first()?;
         self.entries = rest;
-        #[cfg(test)]
+        #[cfg(any(test, feature = "testing"))]
         super::VISITS.set(super::VISITS.get() + 1);
         Some((key, value))
     }

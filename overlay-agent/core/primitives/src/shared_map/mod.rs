@@ -37,10 +37,10 @@ const GROWTH: usize = 4;
 /// The number of entries that [`SharedMap::group`] scans before it searches for a group's end.
 const SMALL_GROUP: usize = 8;
 
-#[cfg(test)]
+#[cfg(any(test, feature = "testing"))]
 thread_local! {
     /// The number of lookups plus the number of iterated entries. Tests use it to measure work.
-    pub(crate) static VISITS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
+    pub static VISITS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
 }
 
 /// Items that are sorted by key.
@@ -123,7 +123,7 @@ impl<K, V> SharedMap<K, V> {
 
     /// Returns the position of the first entry whose key is not `is_before` the wanted one.
     fn partition_point(&self, is_before: impl Fn(&K) -> bool) -> Position {
-        #[cfg(test)]
+        #[cfg(any(test, feature = "testing"))]
         VISITS.set(VISITS.get() + 1);
         let section = self.sections.partition_point(|(last, _)| is_before(last));
         let Some((_, chunks)) = self.sections.get(section) else {

@@ -11,13 +11,14 @@ use overlay_kernel::{host::Directories, probe_thread::run_on_named_thread};
 use overlay_program::config::Config;
 use overlay_protocols::{overview::DiagnosticRequest, redaction::Redactor};
 use overlay_reconciler::kernel_report;
+use overlay_runtime::api_errors as errors;
 use parking_lot::Mutex;
 use serde::Serialize;
 
 use super::to_value;
 use crate::{
     agent::{
-        current_node::CurrentNode, endpoint_listing::list_endpoints, errors, keys::KeyApi,
+        current_node::CurrentNode, endpoint_listing::list_endpoints, keys::KeyApi,
         nodes::find_node, overview::OverviewClient, status::StatusReporter,
     },
     recent_log,

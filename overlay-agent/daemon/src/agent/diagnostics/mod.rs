@@ -35,12 +35,12 @@ pub(super) use self::{
     trace::TraceApi,
 };
 use overlay_api::{ApiError, Code};
-use overlay_runtime::NodeRuntime;
+use overlay_runtime::{NodeRuntime, api_errors as errors};
 
 use self::{
     history_recorder::HistoryRecorder, test_endpoints::TestEndpoints, trace_steps::TraceSteps,
 };
-use super::{endpoints::EndpointApi, errors, status::StatusReporter};
+use super::{endpoints::EndpointApi, status::StatusReporter};
 
 /// Maximum length of a host's or an endpoint's name. It is the limit for a DNS name.
 const MAX_NAME_LEN: usize = 253;

@@ -25,7 +25,7 @@ use overlay_protocols::{
     },
     dns::lookup::Lookup,
 };
-use overlay_runtime::NodeRuntime;
+use overlay_runtime::{NodeRuntime, api_errors as errors};
 use rustix::net::sockopt::{self, Ipv4PathMtuDiscovery};
 use tokio::{
     io::AsyncReadExt as _,
@@ -39,7 +39,7 @@ use super::{
     test_run::SERVICE_NAME,
     trace_steps::{find_mtu_problem, inspect_tunnel},
 };
-use crate::agent::{errors, lookup::find_network, resolvers::Resolvers, status::StatusReporter};
+use crate::agent::{lookup::find_network, resolvers::Resolvers, status::StatusReporter};
 
 /// How long a round repeats a check, while the nodes learn of each other's endpoints.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);

@@ -16,7 +16,7 @@ use overlay_endpoint::attach::EndpointRequest;
 use overlay_kernel::{netns::Netns, probe_netns::create_netns};
 use overlay_policy::identity::NAMESPACE_LABEL;
 use overlay_protocols::connectivity::{TestAction, TestPeer, TestStep};
-use overlay_runtime::{ConnectionCounts, NodeRuntime};
+use overlay_runtime::{ConnectionCounts, NodeRuntime, api_errors as errors};
 use serde_json::Value;
 use tokio::{
     io::AsyncWriteExt as _,
@@ -29,7 +29,6 @@ use tokio::{
 use super::{test_checks::TestChecks, to_value};
 use crate::agent::{
     endpoints::EndpointApi,
-    errors,
     lookup::{network_name, vni_by_name},
     status::StatusReporter,
 };

@@ -24,7 +24,7 @@ use overlay_protocols::{
     },
     overview::DiagnosticRequest,
 };
-use overlay_runtime::NodeRuntime;
+use overlay_runtime::{NodeRuntime, api_errors as errors};
 use serde::de::DeserializeOwned;
 use tokio::{
     sync::{Notify, watch},
@@ -35,7 +35,7 @@ use super::{
     test_endpoints::{TEST_PORT, test_labels},
     test_runner::TestRunner,
 };
-use crate::agent::{errors, lookup::visible_networks, route_conflicts::host_routes};
+use crate::agent::{lookup::visible_networks, route_conflicts::host_routes};
 
 pub const SERVICE_NAME: &str = "test-service";
 /// The range for network benchmarks (RFC 2544). The hosts get a route to the temporary subnet, so a

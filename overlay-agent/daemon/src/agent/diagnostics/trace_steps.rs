@@ -25,13 +25,12 @@ use overlay_protocols::{
     overview::visibility::Visibility,
     trace::{SocketReport, SourceReport, TraceAction, TraceStep, TunnelReport},
 };
-use overlay_runtime::NodeRuntime;
+use overlay_runtime::{NodeRuntime, api_errors as errors};
 use serde_json::Value;
 use tokio::sync::Semaphore;
 
 use super::{probes, to_value};
 use crate::agent::{
-    errors,
     lookup::vni_by_name,
     paths::PathApi,
     policies::parties::{PartyResolver, contains},

@@ -16,12 +16,10 @@ use overlay_primitives::diagnostic::{ProblemCode, Subject};
 use overlay_protocols::overview::{
     FlowList, MAX_FLOWS, MAX_LIST_ITEMS, OverviewRequest, visibility::Visibility,
 };
-use overlay_runtime::{NodeEvent, NodeEventKind, NodeRuntime};
+use overlay_runtime::{NodeEvent, NodeEventKind, NodeRuntime, api_errors as errors};
 
 use super::sampler::{HostSample, OverviewSampler, TrafficSample};
-use crate::agent::{
-    current_node::CurrentNode, diagnostics::DiagnosticResponder, errors, event, paths,
-};
+use crate::agent::{current_node::CurrentNode, diagnostics::DiagnosticResponder, event, paths};
 
 /// Maximum length of each of a report's lists of events, problems, drop reasons and dropped flows.
 const MAX_REPORT_ITEMS: usize = 20;

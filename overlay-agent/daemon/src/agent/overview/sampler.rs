@@ -26,7 +26,7 @@ use overlay_protocols::overview::{
     flow_counters::{AddressOwner, AddressOwners, FlowSnapshot},
     flow_denials, flows, per_second, traffic,
 };
-use overlay_runtime::{NodeRuntime, overview_fanout};
+use overlay_runtime::{NodeRuntime, api_errors as errors, overview_fanout};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     sync::{Notify, watch},
@@ -34,10 +34,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use crate::agent::{
-    errors,
-    status::{self, StatusReporter},
-};
+use crate::agent::status::{self, StatusReporter};
 
 /// Measurement period of the first sample. Later samples cover [`SAMPLE_INTERVAL`].
 const FIRST_SAMPLE_DELAY: Duration = Duration::from_millis(400);

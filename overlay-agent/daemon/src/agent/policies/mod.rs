@@ -36,12 +36,11 @@ use overlay_cluster::{
 use overlay_control::member::CommandProposalError;
 use overlay_ebpf::abi::Vni;
 use overlay_policy::{Identity, PolicyMode, row};
-use overlay_runtime::NodeRuntime;
+use overlay_runtime::{NodeRuntime, api_errors as errors};
 use tokio::task::spawn_blocking;
 
 use self::{catalog::Catalog, parties::PartyResolver};
 use super::{
-    errors,
     lookup::{
         check_rows_supported, find_network, visible_networks, visible_rows, wait_until_visible,
     },

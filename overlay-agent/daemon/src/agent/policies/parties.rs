@@ -29,10 +29,8 @@ use overlay_protocols::policy_report::{
     },
     split_name,
 };
-use overlay_runtime::{ConnectionCounts, NodeRuntime};
+use overlay_runtime::{ConnectionCounts, NodeRuntime, api_errors as errors};
 use overlay_service::selection::BackendReason;
-
-use crate::agent::errors;
 
 /// Resolves names and addresses in the networks that this node may host.
 pub(in crate::agent) struct PartyResolver<'a> {

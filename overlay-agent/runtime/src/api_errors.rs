@@ -1,10 +1,11 @@
-//! Converts the agent's internal errors to API errors.
+//! Converts the runtime's errors to API errors.
 
 use overlay_api::{ApiError, Code};
 use overlay_cluster::replicated::error::LogCommandError;
 use overlay_control::member::{CommandProposalError, MemberRequestError};
 use overlay_node as node;
-use overlay_runtime::{AttachError, StartError, UpstreamError, listeners::ListenError};
+
+use crate::{AttachError, StartError, UpstreamError, listeners::ListenError};
 
 /// Builds the API error for calls that need the node after the node has failed to start.
 pub fn start_failed(reason: &str) -> ApiError {

@@ -9,7 +9,7 @@ mod connection;
 mod limits;
 mod routes;
 mod server;
-#[cfg(test)]
+#[cfg(any(test, feature = "testing"))]
 pub mod testing;
 #[cfg(test)]
 mod tests;
