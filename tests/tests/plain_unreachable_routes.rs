@@ -18,7 +18,7 @@ use overlay_tests::{
 
 use crate::plain_gateways::{attach_both, cluster, single_node_cluster};
 
-const PACKAGED_UNIT: &str = "systemd/overlay-routes.service";
+const PACKAGED_UNIT: &str = "../overlay-agent/packaging/systemd/overlay-routes.service";
 const KUBERNETES_UNIT: &str = "examples/overlay-routes.service";
 
 const NETWORK_SUBNETS: [&str; 2] = ["10.0.9.0/24", "fd00:9::/64"];

@@ -15,14 +15,19 @@ use overlay_program::config::{Config, DEFAULT_PATH};
 use crate::command;
 use crate::docs;
 
-static UNIT: LazyLock<String> = LazyLock::new(|| docs::read("systemd/overlay-agent.service"));
+fn read_systemd_file(name: &str) -> String {
+    let root = std::env::var("CARGO_MANIFEST_DIR").unwrap();
+    fs::read_to_string(format!("{root}/packaging/systemd/{name}")).unwrap()
+}
+
+static UNIT: LazyLock<String> = LazyLock::new(|| read_systemd_file("overlay-agent.service"));
 static ROUTES_UNIT: LazyLock<String> =
-    LazyLock::new(|| docs::read("systemd/overlay-routes.service"));
+    LazyLock::new(|| read_systemd_file("overlay-routes.service"));
 static NODE_UNIT: LazyLock<String> =
     LazyLock::new(|| docs::read("examples/overlay-routes.service"));
-static SYSUSERS: LazyLock<String> = LazyLock::new(|| docs::read("systemd/overlay.sysusers.conf"));
-static SYSCTLS: LazyLock<String> = LazyLock::new(|| docs::read("systemd/overlay.sysctl.conf"));
-static NETWORK: LazyLock<String> = LazyLock::new(|| docs::read("systemd/overlay.network"));
+static SYSUSERS: LazyLock<String> = LazyLock::new(|| read_systemd_file("overlay.sysusers.conf"));
+static SYSCTLS: LazyLock<String> = LazyLock::new(|| read_systemd_file("overlay.sysctl.conf"));
+static NETWORK: LazyLock<String> = LazyLock::new(|| read_systemd_file("overlay.network"));
 static INSTALL_DOC: LazyLock<String> = LazyLock::new(|| docs::read("install.md"));
 static OPERATION_DOC: LazyLock<String> = LazyLock::new(|| docs::read("operation.md"));
 const PROGRAM: &str = "/usr/bin/overlay-agent";
@@ -140,10 +145,10 @@ fn routes_are_restored_before_the_network_comes_up() {
 #[test]
 fn docs_cover_installing_and_removing_every_systemd_file() {
     let files =
-        fs::read_dir(std::env::var("CARGO_MANIFEST_DIR").unwrap() + "/../docs/systemd").unwrap();
+        fs::read_dir(std::env::var("CARGO_MANIFEST_DIR").unwrap() + "/packaging/systemd").unwrap();
     for file in files {
         let file = file.unwrap().file_name();
-        let source = format!("docs/systemd/{} ", file.display());
+        let source = format!("overlay-agent/packaging/systemd/{} ", file.display());
         let line = INSTALL_DOC.lines().find(|line| line.contains(&source));
         let installed = line.and_then(|line| line.split_whitespace().next_back());
         let installed = installed.unwrap_or_else(|| panic!("install.md does not install {source}"));

@@ -2,7 +2,7 @@
 //!
 //! The controller and the hosts are Debian machines with their own root directories.
 //! `cargo xtask test ansible` provides the root directory and the packages. The controller
-//! reads the role and the example playbook from `docs/ansible` at run time.
+//! reads the role and the example playbook from `overlay-agent/packaging/ansible` at run time.
 
 mod inventory;
 mod machine;
@@ -80,7 +80,7 @@ ssh_args = -o ControlMaster=auto -o ControlPersist=900s -c aes128-gcm@openssh.co
 /// Returns the directory with the role and the example playbook.
 pub fn source_dir() -> PathBuf {
     let manifest = std::env::var_os("CARGO_MANIFEST_DIR").unwrap_or_else(|| ".".into());
-    Path::new(&manifest).join("../docs/ansible")
+    Path::new(&manifest).join("../overlay-agent/packaging/ansible")
 }
 
 fn path_from_env(variable: &str) -> Result<PathBuf> {

@@ -53,7 +53,7 @@ fn example_playbook_and_inventory_pass_the_syntax_check() -> Result<()> {
 fn filter_plugins_pass_their_unit_tests() -> Result<()> {
     check(
         &mut Command::new("python3"),
-        "../../tests/tests/plain_ansible/filters.py",
+        "../../../tests/tests/plain_ansible/filters.py",
         &[("PYTHONPATH", "roles/overlay/filter_plugins")],
     )
 }

@@ -53,27 +53,27 @@ pub const IMAGE_PROGRAMS: [(&str, &str); 2] = [
 const STATIC_FILES: [(&str, &str); 7] = [
     ("docs/overlay-agent.toml", CONFIG_PATH),
     (
-        "docs/systemd/overlay-agent.service",
+        "overlay-agent/packaging/systemd/overlay-agent.service",
         "usr/lib/systemd/system/overlay-agent.service",
     ),
     (
-        "docs/systemd/overlay-docker.socket",
+        "overlay-agent/packaging/systemd/overlay-docker.socket",
         "usr/lib/systemd/system/overlay-docker.socket",
     ),
     (
-        "docs/systemd/overlay-routes.service",
+        "overlay-agent/packaging/systemd/overlay-routes.service",
         "usr/lib/systemd/system/overlay-routes.service",
     ),
     (
-        "docs/systemd/overlay.sysctl.conf",
+        "overlay-agent/packaging/systemd/overlay.sysctl.conf",
         "usr/lib/sysctl.d/60-overlay.conf",
     ),
     (
-        "docs/systemd/overlay.network",
+        "overlay-agent/packaging/systemd/overlay.network",
         "usr/lib/systemd/network/00-overlay.network",
     ),
     (
-        "docs/systemd/overlay.sysusers.conf",
+        "overlay-agent/packaging/systemd/overlay.sysusers.conf",
         "usr/lib/sysusers.d/overlay.conf",
     ),
 ];
@@ -91,13 +91,19 @@ const DOCS_SOURCE_DIR: &str = "docs";
 
 const DOCS_INSTALL_DIR: &str = "usr/share/doc/overlay";
 
-/// The Ansible roles, as a path in [`DOCS_SOURCE_DIR`].
+/// The repository directory that contains the files that we ship.
+const PACKAGING_DIR: &str = "overlay-agent/packaging/";
+
+/// The directories in [`PACKAGING_DIR`] that are installed with the manual.
+const DOCUMENTED_DIRS: [&str; 3] = ["ansible", "cni", "systemd"];
+
+/// The Ansible roles, as a path in [`PACKAGING_DIR`].
 const ROLES_SOURCE_DIR: &str = "ansible/roles";
 
 /// A directory in Ansible's default search path for roles.
 const ROLES_INSTALL_DIR: &str = "usr/share/ansible/roles";
 
-const COPYRIGHT_TEMPLATE: &str = include_str!("debian/copyright");
+const COPYRIGHT_TEMPLATE: &str = include_str!("../../../overlay-agent/packaging/debian/copyright");
 
 /// The content of an installed file: either bytes in memory, or the path of an executable to copy.
 #[derive(Debug)]
@@ -164,7 +170,7 @@ pub fn collect(
     }
     files.add_completions(native_programs)?;
     files.add_man_pages(workspace, native_programs)?;
-    files.add_docs(workspace, Path::new(DOCS_SOURCE_DIR))?;
+    files.add_manual(workspace)?;
     files.add_licences_and_sbom(workspace, target, release)?;
     Ok(files)
 }
@@ -237,7 +243,7 @@ impl InstallTree {
             if entry.file_type().with_context(reading)?.is_dir() {
                 // Running the Ansible role can leave compiled Python files in the repository.
                 if entry.file_name() != "__pycache__" {
-                    self.add_docs(workspace, &path)?;
+                    self.add_docs(root, &path)?;
                 }
                 continue;
             }
@@ -307,7 +313,8 @@ impl InstallTree {
     }
 }
 
-/// Returns the installation path of a file, given its path in [`DOCS_SOURCE_DIR`].
+/// Returns the installation path of a file, given its path in [`DOCS_SOURCE_DIR`] or
+/// [`PACKAGING_DIR`].
 fn docs_destination(path: &Path) -> String {
     match path.strip_prefix(ROLES_SOURCE_DIR) {
         Ok(inside) => format!("{ROLES_INSTALL_DIR}/{}", inside.display()),
@@ -395,6 +402,8 @@ mod tests {
         let out = std::env::temp_dir().join(format!("overlay-role-{}", std::process::id()));
         let stage = out.join("overlay");
         files.write(&stage).unwrap();
+        let page = fs::read_to_string(stage.join(DOCS_INSTALL_DIR).join("ansible.md")).unwrap();
+        assert!(page.contains("](ansible/site.yml)"));
         let release = Release {
             version: "1".to_owned(),
             epoch: 0,
@@ -406,6 +415,8 @@ mod tests {
             "overlay/usr/share/ansible/roles/overlay/tasks/main.yml",
             "overlay/usr/share/ansible/roles/overlay/filter_plugins/overlay_host.py",
             "overlay/usr/share/doc/overlay/ansible/site.yml",
+            "overlay/usr/share/doc/overlay/cni/99-ovl.conflist",
+            "overlay/usr/share/doc/overlay/systemd/overlay-agent.service",
         ] {
             assert!(listing.lines().any(|line| line == path), "{path}");
         }

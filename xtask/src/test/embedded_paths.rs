@@ -30,10 +30,6 @@ fn sources_read_the_docs_at_run_time() {
         .flat_map(|it| sources.split(it.as_str()).skip(1));
     let arguments = calls.filter_map(|it| it.split(')').next());
     let embedded = arguments.filter_map(|it| it.split_once("docs/")?.1.split('"').next());
-    // The `overlay` command installs these two templates on hosts that have no manual.
-    assert_eq!(
-        Vec::from_iter(embedded),
-        ["cni/99-ovl.conflist", "cni/ovl.json"],
-        "read other files with `docs::read`"
-    );
+    let embedded = Vec::from_iter(embedded);
+    assert!(embedded.is_empty(), "read {embedded:?} with `docs::read`");
 }
