@@ -16,7 +16,9 @@ use overlay_primitives::address::port::PublishedPort;
 use super::{
     firewall::flows::ZONE,
     xfrm::{
-        socket::{ACKNOWLEDGE, MAX_BATCH_REQUESTS, NetlinkRequestError, NetlinkSocket},
+        socket::{
+            ACKNOWLEDGE, DUMP_ATTEMPTS, MAX_BATCH_REQUESTS, NetlinkRequestError, NetlinkSocket,
+        },
         wire::{Request, append_attribute, attributes},
     },
 };
@@ -135,15 +137,20 @@ async fn flush_entries(
     delete_request: impl Fn(&[u8]) -> Option<Request> + Sync + Send,
 ) -> io::Result<()> {
     let mut socket = NetlinkSocket::open(NETLINK_NETFILTER)?;
-    let dump_request = Request::with_body(CT_GET, libc::NLM_F_DUMP as u16, &[0; 4]);
     let mut pick = |entry: &[u8]| Ok(delete_request(entry));
-    let requests = socket
-        .dump_once(dump_request, &mut pick)
-        .await
-        .map_err(io::Error::other)?;
-    // Ignore errors, because an entry may have expired since the dump.
-    let _ignored = socket.transact(requests.unwrap_or_default()).await;
-    Ok(())
+    for _ in 0..DUMP_ATTEMPTS {
+        let request = Request::with_body(CT_GET, libc::NLM_F_DUMP as u16, &[0; 4]);
+        let dump = socket.dump_once(request, &mut pick).await;
+        let dump = dump.map_err(io::Error::other)?;
+        // Ignore errors, because an entry may have expired since the dump.
+        let _ignored = socket.transact(dump.items).await;
+        if !dump.is_interrupted {
+            return Ok(());
+        }
+    }
+    Err(io::Error::other(
+        "the conntrack table changed during every attempt to list it",
+    ))
 }
 
 /// `IPS_DST_NAT`.

@@ -40,6 +40,7 @@ pub mod monitor;
 pub mod neighbours;
 mod netlink_filter;
 mod netlink_query;
+mod netlink_response;
 pub mod netns;
 pub mod netns_worker;
 pub mod nftables;

@@ -4,7 +4,10 @@ use std::io;
 
 use netlink_sys::{Socket, SocketAddr};
 
-use super::xfrm::wire::{Request, attributes, messages};
+use super::{
+    netlink_response::{Next, Response},
+    xfrm::wire::{Request, attributes},
+};
 
 pub const DUMP: u16 = libc::NLM_F_DUMP as u16;
 
@@ -47,31 +50,20 @@ impl QuerySocket {
         let kernel = SocketAddr::new(0, 0);
         self.socket
             .send_to(request.bytes_with_sequence(0), &kernel, 0)?;
+        let mut response = Response::new(0);
         for _ in 0..MAX_DATAGRAMS {
             self.buffer.clear();
             self.socket.recv(&mut self.buffer, libc::MSG_DONTWAIT)?;
-            for message in messages(&self.buffer) {
-                let message = message.map_err(|_| io::ErrorKind::InvalidData)?;
-                if matches!(
-                    i32::from(message.kind),
-                    libc::NLMSG_DONE | libc::NLMSG_ERROR
-                ) {
-                    self.is_unfinished = false;
-                    return match message
-                        .body
-                        .first_chunk::<4>()
-                        .copied()
-                        .map(i32::from_ne_bytes)
-                    {
-                        Some(code @ -4095..0) => Err(io::Error::from_raw_os_error(-code)),
-                        _ => Ok(()),
-                    };
-                }
+            let result = response.read(&self.buffer, |message| {
                 visit(message.body);
-                if message.flags & libc::NLM_F_MULTI as u16 == 0 {
-                    self.is_unfinished = false;
-                    return Ok(());
-                }
+                Ok(match message.flags & libc::NLM_F_MULTI as u16 {
+                    0 => Next::End,
+                    _ => Next::Message,
+                })
+            });
+            self.is_unfinished = !response.is_complete;
+            if result.is_err() || response.is_complete {
+                return result;
             }
         }
         Err(io::ErrorKind::FileTooLarge.into())

@@ -8,7 +8,7 @@
 //! newer kernel has extended, and a device name that is not UTF-8.
 
 use std::{
-    fmt, io,
+    io,
     os::fd::{AsRawFd as _, BorrowedFd},
 };
 
@@ -18,9 +18,8 @@ use libc::{
 use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_ROUTE};
 use rtnetlink::{
     packet_core::{
-        DoneBuffer, Emitable as _, ErrorBuffer, NLM_F_ACK, NLM_F_ACK_TLVS, NLM_F_CREATE,
-        NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_EXCL, NLM_F_REQUEST, NLMSG_DONE, NLMSG_ERROR,
-        NetlinkBuffer, NetlinkHeader, NetlinkMessage, NlaBuffer, NlasIterator, Parseable as _,
+        Emitable as _, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REQUEST,
+        NetlinkMessage, NlaBuffer, NlasIterator, Parseable as _,
     },
     packet_route::{
         RouteNetlinkMessage,
@@ -33,60 +32,9 @@ use rtnetlink::{
 };
 
 use super::hook::{Hook, XdpMode};
+pub use crate::netlink_response::NetlinkError;
+use crate::netlink_response::{Next, Response};
 
-/// A failed rtnetlink request.
-#[derive(Debug)]
-pub struct NetlinkError {
-    source: io::Error,
-    /// The kernel's error message from the extended ACK (`NLMSGERR_ATTR_MSG`).
-    message: Option<String>,
-}
-
-impl NetlinkError {
-    /// Returns the errno, if the kernel reported one.
-    pub fn raw_os_error(&self) -> Option<i32> {
-        self.source.raw_os_error()
-    }
-
-    fn truncated() -> Self {
-        Self::from(io::Error::new(
-            io::ErrorKind::InvalidData,
-            "truncated netlink message",
-        ))
-    }
-}
-
-impl From<io::Error> for NetlinkError {
-    fn from(source: io::Error) -> Self {
-        Self {
-            source,
-            message: None,
-        }
-    }
-}
-
-impl From<NetlinkError> for io::Error {
-    fn from(error: NetlinkError) -> Self {
-        match error.message {
-            None => error.source,
-            Some(_) => Self::new(error.source.kind(), error.to_string()),
-        }
-    }
-}
-
-impl fmt::Display for NetlinkError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.source)?;
-        match &self.message {
-            Some(message) => write!(f, " ({message})"),
-            None => Ok(()),
-        }
-    }
-}
-
-impl std::error::Error for NetlinkError {}
-
-const NLMSGERR_ATTR_MSG: u16 = 1;
 const ETH_P_ALL: u16 = libc::ETH_P_ALL as u16;
 
 const CLSACT_KIND: &str = "clsact";
@@ -298,30 +246,16 @@ impl Netlink {
         request.serialize(&mut bytes);
         self.socket.send(&bytes, 0)?;
         let mut replies = Vec::new();
-        let mut interrupted = false;
-        loop {
-            let (datagram, _) = self.socket.recv_from_full()?;
-            let mut rest = datagram.as_slice();
-            while !rest.is_empty() {
-                let reply =
-                    NetlinkBuffer::new_checked(rest).map_err(|_| NetlinkError::truncated())?;
-                let length = reply.length() as usize;
-                rest = &rest[length.next_multiple_of(4).min(rest.len())..];
-                if reply.sequence_number() != self.sequence {
-                    continue;
-                }
-                interrupted |= reply.flags() & NLM_F_DUMP_INTR != 0;
-                match reply.message_type() {
-                    NLMSG_ERROR | NLMSG_DONE => {
-                        parse_ack(&reply)?;
-                        if interrupted {
-                            return Err(io::Error::from_raw_os_error(libc::EINTR).into());
-                        }
-                        return Ok(replies);
-                    }
-                    kind => replies.push((kind, reply.payload().to_vec())),
-                }
-            }
+        let mut response = Response::new(self.sequence);
+        while !response.is_complete {
+            response.read(&self.socket.recv_from_full()?.0, |reply| {
+                replies.push((reply.kind, reply.body.to_vec()));
+                Ok::<_, NetlinkError>(Next::Message)
+            })?;
+        }
+        match response.is_interrupted {
+            true => Err(io::Error::from_raw_os_error(libc::EINTR).into()),
+            false => Ok(replies),
         }
     }
 }
@@ -354,36 +288,6 @@ fn link_request(ifindex: u32) -> RouteNetlinkMessage {
     link.header.index = ifindex;
     link.attributes = vec![LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats])];
     RouteNetlinkMessage::GetLink(link)
-}
-
-/// Converts the status in an `NLMSG_ERROR` or `NLMSG_DONE` message into a `Result`.
-fn parse_ack(reply: &NetlinkBuffer<&[u8]>) -> Result<(), NetlinkError> {
-    let (code, extended_ack) = if reply.message_type() == NLMSG_ERROR {
-        let error =
-            ErrorBuffer::new_checked(reply.payload()).map_err(|_| NetlinkError::truncated())?;
-        // NLMSG_ERROR repeats the request's header before its attributes.
-        let attributes = error.payload().get(NetlinkHeader::default().buffer_len()..);
-        (
-            error.code().map_or(0, i32::from),
-            attributes.unwrap_or_default(),
-        )
-    } else {
-        match DoneBuffer::new_checked(reply.payload()) {
-            Ok(done) => (done.code(), done.extended_ack()),
-            // The status code of NLMSG_DONE is optional.
-            Err(_) => return Ok(()),
-        }
-    };
-    if code == 0 {
-        return Ok(());
-    }
-    let message = find_attribute(extended_ack, NLMSGERR_ATTR_MSG)
-        .filter(|_| reply.flags() & NLM_F_ACK_TLVS != 0)
-        .map(|text| parse_c_string(text.value()));
-    Err(NetlinkError {
-        source: io::Error::from_raw_os_error(-code),
-        message,
-    })
 }
 
 fn parse_device(payload: &[u8]) -> Result<Device, NetlinkError> {
@@ -452,7 +356,7 @@ fn parse_c_string(bytes: &[u8]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use rtnetlink::packet_core::{DefaultNla, DoneMessage, Emitable, ErrorMessage, NetlinkPayload};
+    use rtnetlink::packet_core::{DefaultNla, Emitable};
 
     use super::*;
 
@@ -460,36 +364,6 @@ mod tests {
         let mut bytes = vec![0; value.buffer_len()];
         value.emit(&mut bytes);
         bytes
-    }
-
-    /// Passes a final reply with extended ACK attributes to [`parse_ack`].
-    fn error_of(payload: NetlinkPayload<RouteNetlinkMessage>) -> NetlinkError {
-        let mut reply = NetlinkMessage::new(NetlinkHeader::default(), payload);
-        reply.header.flags = NLM_F_ACK_TLVS;
-        reply.finalize();
-        parse_ack(&NetlinkBuffer::new(encode(&reply).as_slice())).unwrap_err()
-    }
-
-    #[test]
-    fn netlink_error_includes_extended_ack_message() {
-        let text = encode(&DefaultNla::new(
-            NLMSGERR_ATTR_MSG,
-            b"no such kind\0".to_vec(),
-        ));
-        let mut rejected = ErrorMessage::default();
-        rejected.code = (-libc::EINVAL).try_into().ok();
-        rejected.header = [encode(&NetlinkHeader::default()), text.clone()].concat();
-        let mut failed_dump = DoneMessage::default();
-        failed_dump.code = -libc::EINVAL;
-        failed_dump.extended_ack = text;
-        for payload in [
-            NetlinkPayload::Error(rejected),
-            NetlinkPayload::Done(failed_dump),
-        ] {
-            let error = error_of(payload);
-            assert_eq!(error.raw_os_error(), Some(libc::EINVAL));
-            assert!(error.to_string().ends_with("(no such kind)"), "{error}");
-        }
     }
 
     #[test]

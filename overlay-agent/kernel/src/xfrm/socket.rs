@@ -8,8 +8,9 @@ use zeroize::{Zeroize as _, Zeroizing};
 
 use super::{
     XfrmError,
-    wire::{self, Message, Request, attributes, messages, u32_at},
+    wire::{self, Message, Request, messages},
 };
+use crate::netlink_response::{NLMSG_ERROR, NetlinkError, Next, Response, status};
 
 /// Size of the buffer for one datagram. The kernel sends at most 32 KiB per datagram
 /// (`netlink_dump` in net/netlink/af_netlink.c).
@@ -20,17 +21,10 @@ pub(crate) const MAX_BATCH_REQUESTS: usize = 64;
 /// Maximum number of bytes per system call, well below the default send buffer size.
 const MAX_BATCH_BYTES: usize = 64 * 1024;
 /// Maximum number of attempts at a dump that concurrent changes keep interrupting.
-const DUMP_ATTEMPTS: usize = 8;
+pub(crate) const DUMP_ATTEMPTS: usize = 8;
 
 const NLM_F_ACK: u16 = libc::NLM_F_ACK as u16;
 const NLM_F_DUMP: u16 = libc::NLM_F_DUMP as u16;
-const NLM_F_DUMP_INTR: u16 = 0x10;
-const NLM_F_CAPPED: u16 = 0x100;
-const NLM_F_ACK_TLVS: u16 = 0x200;
-const NLMSG_ERROR: u16 = libc::NLMSG_ERROR as u16;
-const NLMSG_DONE: u16 = libc::NLMSG_DONE as u16;
-/// The extended ACK attribute that holds the kernel's error message.
-const NLMSGERR_ATTR_MSG: u16 = 1;
 
 pub(crate) struct NetlinkSocket {
     socket: TokioSocket,
@@ -43,6 +37,13 @@ impl fmt::Debug for NetlinkSocket {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("NetlinkSocket")
     }
+}
+
+/// The objects that one dump returned.
+pub(crate) struct Dump<T> {
+    pub items: Vec<T>,
+    /// Whether a concurrent change interrupted the dump, which may therefore lack objects.
+    pub is_interrupted: bool,
 }
 
 /// An error from one netlink request: a rejection by the kernel, or a socket or parsing error.
@@ -66,6 +67,18 @@ impl NetlinkRequestError {
                 message: explanation,
             },
             Self::Other(error) => error,
+        }
+    }
+}
+
+impl From<NetlinkError> for NetlinkRequestError {
+    fn from(NetlinkError { source, message }: NetlinkError) -> Self {
+        match source.raw_os_error() {
+            Some(_) => Self::Kernel {
+                errno: source,
+                message,
+            },
+            None => Self::Other(wire::malformed("a netlink message", source)),
         }
     }
 }
@@ -202,7 +215,7 @@ impl NetlinkSocket {
                     continue;
                 };
                 if message.kind == NLMSG_ERROR {
-                    *response = Some(parse_ack(&message));
+                    *response = Some(status(&message).map_err(Into::into));
                 }
             }
         }
@@ -212,29 +225,16 @@ impl NetlinkSocket {
     /// Sends a request for a single object and parses the response.
     pub(super) async fn get<T>(
         &mut self,
-        mut request: Request,
+        request: Request,
         parse: impl FnOnce(&[u8]) -> Result<T, XfrmError>,
     ) -> Result<T, NetlinkRequestError> {
-        self.sequence = self.sequence.wrapping_add(1);
-        let sequence = self.sequence;
-        self.send(request.bytes_with_sequence(sequence))
-            .await
-            .map_err(XfrmError::Socket)?;
-        let mut buffer = ZeroizingBuffer::new();
-        loop {
-            let datagram = self.receive(&mut buffer).await.map_err(XfrmError::Socket)?;
-            for message in messages(datagram) {
-                let message = message?;
-                if message.sequence != sequence {
-                    continue;
-                }
-                if message.kind == NLMSG_ERROR {
-                    parse_ack(&message)?;
-                    continue;
-                }
-                return Ok(parse(message.body)?);
-            }
-        }
+        let (mut parse, mut object) = (Some(parse), None);
+        self.request(request, |message| {
+            object = parse.take().map(|parse| parse(message.body)).transpose()?;
+            Ok(Next::End)
+        })
+        .await?;
+        Ok(object.ok_or_else(|| wire::malformed("a response", "it contains no object"))?)
     }
 
     /// Dumps all objects with the request type `kind`, and collects the values that `parse`
@@ -245,46 +245,50 @@ impl NetlinkSocket {
         mut parse: impl FnMut(&[u8]) -> Result<Option<T>, XfrmError>,
     ) -> Result<Vec<T>, XfrmError> {
         for _ in 0..DUMP_ATTEMPTS {
-            if let Some(items) = self
-                .dump_once(Request::without_body(kind, NLM_F_DUMP), &mut parse)
-                .await?
-            {
-                return Ok(items);
+            let request = Request::without_body(kind, NLM_F_DUMP);
+            let dump = self.dump_once(request, &mut parse).await?;
+            if !dump.is_interrupted {
+                return Ok(dump.items);
             }
         }
         Err(XfrmError::DumpInterrupted)
     }
 
-    /// Runs one dump. Returns `None` if a concurrent change interrupted it.
     pub(crate) async fn dump_once<T>(
         &mut self,
-        mut request: Request,
+        request: Request,
         parse: &mut impl FnMut(&[u8]) -> Result<Option<T>, XfrmError>,
-    ) -> Result<Option<Vec<T>>, XfrmError> {
-        self.sequence = self.sequence.wrapping_add(1);
-        let sequence = self.sequence;
-        self.send(request.bytes_with_sequence(sequence))
-            .await
-            .map_err(XfrmError::Socket)?;
+    ) -> Result<Dump<T>, XfrmError> {
         let mut items = Vec::new();
-        let mut stable = true;
+        let response = self.request(request, |message| {
+            items.extend(parse(message.body)?);
+            Ok(Next::Message)
+        });
+        let response = response
+            .await
+            .map_err(|error| error.into_error(|| "list XFRM objects".to_owned()))?;
+        Ok(Dump {
+            items,
+            is_interrupted: response.is_interrupted,
+        })
+    }
+
+    /// Sends a request, and calls `visit` with each message of the response that carries data.
+    async fn request(
+        &mut self,
+        mut request: Request,
+        mut visit: impl FnMut(&Message<'_>) -> Result<Next, NetlinkRequestError>,
+    ) -> Result<Response, NetlinkRequestError> {
+        self.sequence = self.sequence.wrapping_add(1);
+        let mut response = Response::new(self.sequence);
+        let bytes = request.bytes_with_sequence(self.sequence);
+        self.send(bytes).await.map_err(XfrmError::Socket)?;
         let mut buffer = ZeroizingBuffer::new();
-        loop {
+        while !response.is_complete {
             let datagram = self.receive(&mut buffer).await.map_err(XfrmError::Socket)?;
-            for message in messages(datagram) {
-                let message = message?;
-                if message.sequence != sequence {
-                    continue;
-                }
-                stable &= message.flags & NLM_F_DUMP_INTR == 0;
-                match message.kind {
-                    NLMSG_DONE => return Ok(stable.then_some(items)),
-                    NLMSG_ERROR => parse_ack(&message)
-                        .map_err(|error| error.into_error(|| "list XFRM objects".to_owned()))?,
-                    _ => items.extend(parse(message.body)?),
-                }
-            }
+            response.read(datagram, &mut visit)?;
         }
+        Ok(response)
     }
 
     async fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
@@ -362,41 +366,13 @@ impl Drop for ZeroizingBuffer {
 
 pub(crate) const ACKNOWLEDGE: u16 = NLM_F_ACK;
 
-/// Parses a `struct nlmsgerr`, and the extended ACK message that follows the echoed request header.
-fn parse_ack(message: &Message<'_>) -> Result<(), NetlinkRequestError> {
-    let code = u32_at(message.body, 0)
-        .ok_or_else(|| wire::malformed("an acknowledgement", "the message is empty"))?
-        as i32;
-    if code == 0 {
-        return Ok(());
-    }
-    let quoted = 4 + wire::HEADER_LEN;
-    let explained = NLM_F_ACK_TLVS | NLM_F_CAPPED;
-    let explanation = (message.flags & explained == explained)
-        .then(|| message.body.get(quoted..))
-        .flatten()
-        .and_then(|rest| {
-            attributes(rest)
-                .filter_map(Result::ok)
-                .find(|(kind, _)| *kind == NLMSGERR_ATTR_MSG)
-        })
-        .map(|(_, text)| {
-            String::from_utf8_lossy(text)
-                .trim_end_matches('\0')
-                .to_owned()
-        });
-    Err(NetlinkRequestError::Kernel {
-        errno: io::Error::from_raw_os_error(-code),
-        message: explanation,
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use netlink_sys::protocols::NETLINK_XFRM;
     use overlay_dataplane::objects::PolicyKey;
 
     use super::{super::policies, *};
+    use crate::netlink_response::{NLM_F_ACK_TLVS, NLM_F_CAPPED, NLMSGERR_ATTR_MSG};
     use crate::testing::in_namespace;
 
     #[test]
@@ -446,7 +422,7 @@ mod tests {
             sequence: 1,
             body: &body,
         };
-        let Err(error) = parse_ack(&message) else {
+        let Err(error) = status(&message).map_err(NetlinkRequestError::from) else {
             panic!("expected a kernel error");
         };
         let text = error.into_error(|| "install SA x".to_owned()).to_string();
@@ -471,7 +447,7 @@ mod tests {
         let Err(NetlinkRequestError::Kernel {
             message: explanation,
             ..
-        }) = parse_ack(&message)
+        }) = status(&message).map_err(NetlinkRequestError::from)
         else {
             panic!("expected a kernel error");
         };

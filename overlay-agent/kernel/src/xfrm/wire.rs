@@ -7,7 +7,7 @@ use zeroize::Zeroizing;
 use super::XfrmError;
 
 /// Size of `struct nlmsghdr` in bytes (linux/netlink.h).
-pub(super) const HEADER_LEN: usize = 16;
+pub(crate) const HEADER_LEN: usize = 16;
 const ATTRIBUTE_HEADER_LEN: usize = 4;
 /// Removes the flags `NLA_F_NESTED` and `NLA_F_NET_BYTEORDER` from an attribute's type.
 const ATTRIBUTE_TYPE_MASK: u16 = 0x3fff;
@@ -77,7 +77,7 @@ impl Request {
 pub(crate) struct Message<'a> {
     pub(crate) kind: u16,
     pub(crate) flags: u16,
-    pub(super) sequence: u32,
+    pub(crate) sequence: u32,
     pub(crate) body: &'a [u8],
 }
 
