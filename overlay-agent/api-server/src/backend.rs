@@ -45,6 +45,9 @@ macro_rules! backend {
         }
     };
 }
+// The agent serves all fields of the status. This alias shadows the type in the list of calls.
+type Status = overlay_api::status::DetailedStatus;
+
 each_call!(backend);
 
 fn unsupported<T: Send + 'static>(name: &str) -> ApiFuture<'static, T> {

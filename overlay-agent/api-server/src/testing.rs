@@ -43,9 +43,9 @@ use overlay_api::{
     secret::Blob,
     service::{Service, ServiceCreate, ServiceUpdate},
     status::{
-        ClosedPeer, Drop as DropView, Encryption, Endpoints, EpochStatus, Layer, Managers,
-        NetworkKind, Nodes, Peer, PeerPath, Problem, SelfNode, Severity, State, Status, Version,
-        VxlanPort,
+        ClosedPeer, DetailedEncryption, DetailedStatus, Drop as DropView, Encryption, Endpoints,
+        EpochStatus, Layer, Managers, NetworkKind, Nodes, Peer, PeerPath, Problem, SelfNode,
+        Severity, State, Version, VxlanPort,
     },
 };
 use overlay_cluster::{
@@ -356,12 +356,12 @@ fn keys(phase: Phase, current: u32, degraded: bool) -> KeysStatus {
     }
 }
 
-fn status(degraded: bool) -> Status {
+fn status(degraded: bool) -> DetailedStatus {
     let closed = ClosedPeer {
         name: "n3".into(),
         why: "it has published no key for epoch 12".into(),
     };
-    Status {
+    DetailedStatus {
         version: "0.1.0".into(),
         state: State::Member,
         cluster: Some(membership().cluster),
@@ -372,16 +372,18 @@ fn status(degraded: bool) -> Status {
             role: Role::Manager,
             availability: Availability::Active,
         }),
-        encryption: Encryption {
-            encrypted_networks: 2,
-            plain_networks: vec!["lab".into()],
-            peers: 2,
-            open: if degraded { 1 } else { 2 },
-            closed: if degraded { vec![closed] } else { vec![] },
-            egress: Vec::new(),
-            cleartext_stopped: 0,
-            offload: None,
-        },
+        encryption: DetailedEncryption::new(
+            Encryption {
+                encrypted_networks: 2,
+                plain_networks: vec!["lab".into()],
+                peers: 2,
+                open: if degraded { 1 } else { 2 },
+                closed: if degraded { vec![closed] } else { vec![] },
+                egress: Vec::new(),
+                cleartext_stopped: 0,
+            },
+            None,
+        ),
         epoch: Some(EpochStatus {
             number: 12,
             phase: Phase::Stable,
@@ -825,7 +827,7 @@ impl Backend for FakeBackend {
         self.respond(format!("set_key_policy {request:?}"), policy)
     }
 
-    fn status(&self) -> ApiFuture<'_, Status> {
+    fn status(&self) -> ApiFuture<'_, DetailedStatus> {
         self.respond("status", status(self.degraded))
     }
 

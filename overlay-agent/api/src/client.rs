@@ -232,6 +232,13 @@ macro_rules! methods {
 }
 each_call!(methods);
 
+impl ApiClient {
+    /// Like [`Self::status`], with the fields that were added after release 0.5.
+    pub async fn detailed_status(&self) -> Result<super::status::DetailedStatus> {
+        self.exchange(Method::GET, "/v1/status", Bytes::new()).await
+    }
+}
+
 fn json(request: &impl Serialize) -> Result<Bytes> {
     let body = serde_json::to_vec(request)
         .map_err(|error| ClientError::Answer(format!("failed to build the request: {error}")))?;

@@ -44,7 +44,7 @@ pub async fn run(
     };
     let mut findings = gather(directories, &settings, &vteps, encrypted).await;
     // The agent's own test decides the path, and the agent may have unloaded a faulty module since.
-    if encrypted && let Ok(status) = context.client.within(AGENT_TIMEOUT).status().await {
+    if encrypted && let Ok(status) = context.client.within(AGENT_TIMEOUT).detailed_status().await {
         findings.esp_offload = status.encryption.offload.or(findings.esp_offload);
     }
     let mut checks = evaluate(&findings);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use overlay_api::{
     Time,
-    status::{Encryption, EpochStatus, Problem, State, Status},
+    status::{DetailedStatus, Encryption, EpochStatus, Problem, State},
 };
 use overlay_cluster::identity::Role;
 
@@ -29,7 +29,11 @@ pub struct Arguments {
 }
 
 pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome, CliError> {
-    let status = context.client.within(STATUS_TIMEOUT).status().await?;
+    let status = context
+        .client
+        .within(STATUS_TIMEOUT)
+        .detailed_status()
+        .await?;
     let text = match arguments.format {
         Format::Json => to_json(&status)?,
         Format::Table => render(&status, overlay_program::clock::now()),
@@ -41,7 +45,7 @@ pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome
     Ok(Outcome::success_if(healthy))
 }
 
-fn render(status: &Status, now: Time) -> String {
+fn render(status: &DetailedStatus, now: Time) -> String {
     let mut text = String::new();
     let mut row = |name: &str, value: &str| text += &format!("{:<13}{value}\n", format!("{name}:"));
     let cluster = status.cluster.map_or(String::new(), |id| id.to_string());

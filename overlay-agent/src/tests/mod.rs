@@ -2,6 +2,7 @@
 
 mod packaging;
 mod pages;
+mod release_0_5;
 mod releases;
 
 fn definitions() -> [clap::Command; 2] {

@@ -88,4 +88,7 @@ macro_rules! answers {
         }
     };
 }
+// The agent serves all fields of the status. This alias shadows the type in the list of calls.
+type Status = overlay_api::status::DetailedStatus;
+
 each_call!(answers);

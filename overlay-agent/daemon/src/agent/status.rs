@@ -14,8 +14,8 @@ use overlay_api::{
     keys::Phase,
     route::Route,
     status::{
-        ClosedPeer, Drop, Encryption, Endpoints, EpochStatus, Layer, Managers, Nodes, Peer,
-        Problem, SelfNode, Severity, State, Status, Version, VxlanPort,
+        ClosedPeer, DetailedEncryption, DetailedStatus, Drop, Encryption, Endpoints, EpochStatus,
+        Layer, Managers, Nodes, Peer, Problem, SelfNode, Severity, State, Version, VxlanPort,
     },
 };
 use overlay_cluster::{
@@ -93,7 +93,7 @@ impl StatusReporter {
         Ok(Version::of_this_process())
     }
 
-    pub async fn status(&self) -> Result<Status, ApiError> {
+    pub async fn status(&self) -> Result<DetailedStatus, ApiError> {
         let mut status = self
             .assemble(read_kernel_drops().await, KernelDrops::Current)
             .await;
@@ -107,7 +107,7 @@ impl StatusReporter {
 
     /// Builds the status without querying nftables or XFRM. Uses the given kernel
     /// drop counters, and does not list the other software that uses the VXLAN port.
-    pub(super) async fn build_status(&self, kernel: DropCounts) -> Status {
+    pub(super) async fn build_status(&self, kernel: DropCounts) -> DetailedStatus {
         self.assemble(kernel, KernelDrops::Cached).await
     }
 
@@ -120,18 +120,18 @@ impl StatusReporter {
         }
     }
 
-    async fn assemble(&self, kernel: DropCounts, source: KernelDrops) -> Status {
+    async fn assemble(&self, kernel: DropCounts, source: KernelDrops) -> DetailedStatus {
         let (mut drops, mut problems) = self.read_bpf_drops().await;
         drops.extend(kernel.0);
         drops.sort_by_key(|drop| std::cmp::Reverse(drop.packets));
         problems.extend(kernel.1);
         problems.extend(self.problems.external_problems());
-        let mut status = Status {
+        let mut status = DetailedStatus {
             version: env!("CARGO_PKG_VERSION").into(),
             state: State::NoCluster,
             cluster: None,
             node: None,
-            encryption: Encryption::default(),
+            encryption: DetailedEncryption::default(),
             epoch: None,
             managers: None,
             nodes: Nodes::default(),
@@ -502,7 +502,7 @@ fn encryption_status(
     view: &ClusterView,
     node: &node::RuntimeStatus,
     drops: &[Drop],
-) -> Encryption {
+) -> DetailedEncryption {
     let endpoints = runtime.endpoints();
     let hosted: BTreeSet<Vni> = endpoints.iter().map(|endpoint| endpoint.vni).collect();
     let networks = hosted.iter().filter_map(|vni| view.networks.get(vni));
@@ -524,9 +524,8 @@ fn encryption_status(
     let has_egress = |network: &&&ClusterNetwork| {
         ConnectivityOptions::from_labels(&network.labels).allows_docker_egress(true)
     };
-    Encryption {
+    let summary = Encryption {
         encrypted_networks: encrypted.len(),
-        offload: offload::status().filter(|_| !encrypted.is_empty()),
         egress: encrypted
             .iter()
             .filter(has_egress)
@@ -540,7 +539,8 @@ fn encryption_status(
         open: node.peers.len() - closed.len(),
         closed,
         cleartext_stopped: drops.iter().filter(barrier).map(|drop| drop.packets).sum(),
-    }
+    };
+    DetailedEncryption::new(summary, offload::status().filter(|_| !encrypted.is_empty()))
 }
 
 fn managers_status(

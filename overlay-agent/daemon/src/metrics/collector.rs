@@ -10,7 +10,7 @@ use std::{
 
 use overlay_api::{
     Time,
-    status::{Drop, Layer, Severity, State, Status},
+    status::{DetailedStatus, Drop, Layer, Severity, State},
 };
 use overlay_cluster::{
     key::{epochs::RotationPhase, rotation::status::PeerRotationStatus},
@@ -200,7 +200,7 @@ struct KernelCounters {
 
 fn node_readings(
     runtime: &NodeRuntime,
-    status: &Status,
+    status: &DetailedStatus,
     counters: KernelCounters,
     scrape: &ScrapeState,
 ) -> NodeReadings {

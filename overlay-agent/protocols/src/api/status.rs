@@ -55,7 +55,7 @@ pub enum State {
 
 /// Response to `GET /v1/status`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Status {
+pub struct Status<E = Encryption> {
     /// The agent's release version.
     pub version: String,
     pub state: State,
@@ -63,7 +63,7 @@ pub struct Status {
     pub cluster: Option<ClusterId>,
     #[serde(default)]
     pub node: Option<SelfNode>,
-    pub encryption: Encryption,
+    pub encryption: E,
     #[serde(default)]
     pub epoch: Option<EpochStatus>,
     #[serde(default)]
@@ -115,10 +115,36 @@ pub struct Encryption {
     /// Number of packets that were dropped, outbound or inbound, because they belong to an
     /// encrypted network but were not encrypted.
     pub cleartext_stopped: u64,
+}
+
+/// [`Encryption`] with the fields that the agent has reported since release 0.6. Adding them to
+/// [`Encryption`] would break programs that construct or destructure that type.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct DetailedEncryption {
+    #[serde(flatten)]
+    pub summary: Encryption,
     /// Whether this node passes GSO packets to ESP. `None` if the node encrypts no traffic.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub offload: Option<EspOffload>,
 }
+
+impl DetailedEncryption {
+    pub const fn new(summary: Encryption, offload: Option<EspOffload>) -> Self {
+        Self { summary, offload }
+    }
+}
+
+impl std::ops::Deref for DetailedEncryption {
+    type Target = Encryption;
+
+    fn deref(&self) -> &Encryption {
+        &self.summary
+    }
+}
+
+/// [`Status`] with all fields that the agent reports.
+pub type DetailedStatus = Status<DetailedEncryption>;
 
 /// The result of testing the kernel's ESP offload. With every result except `Enabled`, the node
 /// segments packets before it encrypts them, which is safe but slower.

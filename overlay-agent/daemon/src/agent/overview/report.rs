@@ -8,7 +8,7 @@ use overlay_api::{
     flow::{Flow, FlowFilters, Verdict},
     overview::{HostReport, Link, Traffic},
     route::Route,
-    status::{Problem, Severity, Status},
+    status::{DetailedStatus, Problem, Severity},
 };
 use overlay_control::{handler::Caller, member::MAX_OVERVIEW_REQUEST_LEN};
 use overlay_paths::probe::{PathId, PathKind, cause::WireProtocol};
@@ -176,7 +176,7 @@ fn visible_events(events: Vec<NodeEvent>, mut visibility: Visibility) -> Vec<Eve
 
 fn build_traffic(
     runtime: &NodeRuntime,
-    status: &Status,
+    status: &DetailedStatus,
     sampled: &TrafficSample,
     visibility: &Visibility,
     limit: usize,
@@ -213,7 +213,7 @@ fn build_traffic(
 /// Describes up to `limit` paths to peers, combining sampled rates with the latest probe results.
 fn build_links(
     runtime: &NodeRuntime,
-    status: &Status,
+    status: &DetailedStatus,
     sampled: &TrafficSample,
     limit: usize,
 ) -> Vec<Link> {

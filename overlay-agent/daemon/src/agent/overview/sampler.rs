@@ -14,7 +14,7 @@ use overlay_api::{
     ApiError,
     flow::Flow,
     overview::{ContainerTraffic, Load, Rates},
-    status::Status,
+    status::DetailedStatus,
 };
 use overlay_ebpf::abi::Vni;
 use overlay_kernel::{
@@ -49,7 +49,7 @@ const FLOW_COUNTING_LEASE: Duration = Duration::from_secs(5);
 
 /// This host's status, load and traffic during the latest sampling interval.
 pub struct HostSample {
-    pub status: Status,
+    pub status: DetailedStatus,
     pub load: Load,
     pub traffic: Option<TrafficSample>,
 }
