@@ -20,8 +20,7 @@ use super::{
     causes::find_causes,
     filter_keys,
     flow_filter_check::find_unknown_value,
-    history::{self, print_problem},
-    human,
+    history, human,
     listing::{Filters, to_json},
     ping::format_millis,
     status, table, values,
@@ -152,7 +151,7 @@ pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome
                 .iter()
                 .any(|it| it.is_same(&cause.problem));
             if !is_printed && !cause.problem.is_reminder() {
-                print_problem(context, &cause.problem)?;
+                context.terminal.print_problem(&cause.problem)?;
             }
         }
     }
@@ -203,7 +202,7 @@ async fn poll_flows(
                 .iter()
                 .any(|known| known.is_same(problem))
             {
-                print_problem(context, problem)?;
+                context.terminal.print_problem(problem)?;
                 collected.problems.push(problem.clone());
             }
         }

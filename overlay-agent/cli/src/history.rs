@@ -31,13 +31,6 @@ pub fn parse_period(text: &str) -> Result<u32, String> {
         .ok_or_else(|| "the hosts keep one hour of history: write a duration from 1s to 1h".into())
 }
 
-/// Prints a problem and its remedy on standard error.
-pub fn print_problem(context: &mut Context, problem: &Problem) -> std::io::Result<()> {
-    let remedy = if problem.remedy.is_empty() { "" } else { ": " };
-    let message = format!("overlay: {}{remedy}{}", problem.message, problem.remedy);
-    context.terminal.eprint_line(escape_line(&message))
-}
-
 /// Fetches the history, and prints the reasons why it is incomplete to standard error.
 async fn fetch(context: &mut Context, seconds: u32) -> Result<(History, Outcome), CliError> {
     let query = HistoryQuery {
@@ -50,7 +43,7 @@ async fn fetch(context: &mut Context, seconds: u32) -> Result<(History, Outcome)
         .history(&query)
         .await?;
     for problem in &history.problems {
-        print_problem(context, problem)?;
+        context.terminal.print_problem(problem)?;
     }
     let is_short = |host: &&HostHistory| host.covered_seconds + history.step_seconds < seconds;
     let short = Vec::from_iter(history.hosts.iter().filter(is_short));

@@ -6,6 +6,8 @@ use std::{
 };
 
 use anyhow::{Context as _, anyhow};
+use overlay_api::status::Problem;
+use overlay_primitives::text::visible::escape_line;
 use overlay_program::{output, text_file};
 use zeroize::Zeroizing;
 
@@ -107,5 +109,12 @@ impl Terminal {
             )));
         }
         Ok(text)
+    }
+
+    /// Prints a problem and its remedy on standard error.
+    pub fn print_problem(&mut self, problem: &Problem) -> io::Result<()> {
+        let remedy = if problem.remedy.is_empty() { "" } else { ": " };
+        let message = format!("overlay: {}{remedy}{}", problem.message, problem.remedy);
+        self.eprint_line(escape_line(&message))
     }
 }

@@ -128,15 +128,10 @@ fn port_text(protocol: ExplainProtocol, port: u16) -> String {
     }
 }
 
-fn abbreviate(names: &[String]) -> String {
-    let names: Vec<&str> = names.iter().map(String::as_str).collect();
-    name_list::abbreviate(&names, MAX_LISTED)
-}
-
 fn list_ends(ends: &[ExplainedEnd]) -> String {
     let title = |end: &ExplainedEnd| match &end.name {
         Some(name) => format!("{name} ({})", end.address),
         None => end.address.to_string(),
     };
-    abbreviate(&Vec::from_iter(ends.iter().map(title)))
+    name_list::abbreviate(&Vec::from_iter(ends.iter().map(title)), MAX_LISTED)
 }

@@ -51,13 +51,19 @@ pub(super) fn visible_networks(runtime: &NodeRuntime) -> BTreeMap<Vni, ClusterNe
     all.unwrap_or_else(|| runtime.view().networks.clone())
 }
 
-/// Looks up a network by name among [`visible_networks`], without cloning the other networks.
-pub(super) fn by_name(runtime: &NodeRuntime, name: &str) -> Option<ClusterNetwork> {
-    let is_named = |network: &&ClusterNetwork| network.name.as_str() == name;
+/// Looks up a network among [`visible_networks`], without cloning the other networks.
+fn find_visible(
+    runtime: &NodeRuntime,
+    is_match: impl Fn(&&ClusterNetwork) -> bool,
+) -> Option<ClusterNetwork> {
     let in_log = runtime.manager.raft_manager().and_then(|manager| {
-        manager.with_log(|log| Some(log?.networks().iter().find(is_named).cloned()))
+        manager.with_log(|log| Some(log?.networks().iter().find(&is_match).cloned()))
     });
-    in_log.unwrap_or_else(|| runtime.view().networks.values().find(is_named).cloned())
+    in_log.unwrap_or_else(|| runtime.view().networks.values().find(&is_match).cloned())
+}
+
+pub(super) fn by_name(runtime: &NodeRuntime, name: &str) -> Option<ClusterNetwork> {
+    find_visible(runtime, |network| network.name.as_str() == name)
 }
 
 /// Returns the rows (extensible key-value entries) of the cluster state: all rows on a manager, and
@@ -101,21 +107,19 @@ pub(super) fn find_network(
     runtime: &NodeRuntime,
     name_or_vni: &str,
 ) -> Result<ClusterNetwork, ApiError> {
-    let mut networks = visible_networks(runtime);
-    let by_name = networks
-        .values()
-        .find(|network| network.name.as_str() == name_or_vni);
-    let vni = by_name.map(|network| network.vni).or_else(|| {
+    let by_vni = || {
         let vni = Vni::new(name_or_vni.parse().ok()?).ok()?;
-        networks.contains_key(&vni).then_some(vni)
-    });
-    vni.and_then(|vni| networks.remove(&vni)).ok_or_else(|| {
-        ApiError::new(
-            Code::NotFound,
-            format!("network {name_or_vni} does not exist"),
-            "run `overlay network ls` to list the networks",
-        )
-    })
+        find_visible(runtime, |network| network.vni == vni)
+    };
+    by_name(runtime, name_or_vni)
+        .or_else(by_vni)
+        .ok_or_else(|| {
+            ApiError::new(
+                Code::NotFound,
+                format!("network {name_or_vni} does not exist"),
+                "run `overlay network ls` to list the networks",
+            )
+        })
 }
 
 pub(super) fn network_name(runtime: &NodeRuntime, vni: Vni) -> String {

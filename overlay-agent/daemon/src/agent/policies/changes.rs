@@ -130,22 +130,17 @@ fn warnings(
             "{noun} {} {verb} no endpoint at present: a policy selects endpoints only in its own \
              namespace, and a container that is not a pod is in the namespace `default` unless it \
              has the label `{NAMESPACE_LABEL}`",
-            abbreviate(&unused)
+            name_list::abbreviate(&unused, MAX_LISTED)
         ));
     }
     if !audited.is_empty() {
         warnings.push(format!(
             "denied connections still pass in {}, because of audit mode: run `overlay policy mode` \
              to list the modes",
-            abbreviate(&Vec::from_iter(audited))
+            name_list::abbreviate(&Vec::from_iter(audited), MAX_LISTED)
         ));
     }
     warnings
-}
-
-fn abbreviate(names: &[String]) -> String {
-    let names: Vec<&str> = names.iter().map(String::as_str).collect();
-    name_list::abbreviate(&names, MAX_LISTED)
 }
 
 /// Returns the write that removes all of the named policies.
@@ -192,7 +187,7 @@ fn find_stored<'a>(
         Some(vni) => format!("network {}", catalog.network_name(vni)),
         None => "all networks".to_owned(),
     });
-    let scopes = abbreviate(&Vec::from_iter(scopes));
+    let scopes = name_list::abbreviate(&Vec::from_iter(scopes), MAX_LISTED);
     match stored[..] {
         [only] if network.is_none() => Ok(only),
         [] if kubernetes.is_empty() => Err(ApiError::new(
