@@ -15,7 +15,7 @@ const REPROMOTE_REMEDY: &str = "on another manager, run `overlay node demote` an
      with `overlay restore`";
 
 #[derive(Debug, thiserror::Error)]
-pub enum RaftManagerError {
+pub enum ClusterManagerError {
     #[error(transparent)]
     Store(#[from] StoreError),
     /// openraft rejected the configured heartbeat and election timeouts.

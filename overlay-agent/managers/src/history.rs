@@ -13,10 +13,10 @@ use overlay_primitives::time::Timestamp;
 use rand::rngs::StdRng;
 use tokio::time::timeout;
 
-use super::{Inner, RaftManager};
+use super::{ClusterManager, Inner};
 use crate::store::Proposal;
 
-impl RaftManager {
+impl ClusterManager {
     /// Handles evidence from the node `witness`, and ignores it unless a manager has signed it. For a
     /// position, fails with [`CommandProposalError::Majority`] if the state is outdated.
     pub async fn handle_evidence(

@@ -68,7 +68,7 @@ use self::{
     etcd::EtcdLog, log::Log, raft::RaftLog, status::RaftStatus,
 };
 pub use self::{
-    error::RaftManagerError,
+    error::ClusterManagerError,
     moves::finish_move,
     reseal::ResealError,
     setup::{Clock, HostClock, HostRandom, Liveness, ManagerSetup, RngSource, Timing},
@@ -120,7 +120,7 @@ enum Backend {
 /// Handle to a running manager. Clones share the same manager, which runs until
 /// [`Self::shutdown`] is called.
 #[derive(Clone)]
-pub struct RaftManager(Arc<Inner>);
+pub struct ClusterManager(Arc<Inner>);
 
 struct Inner {
     context: Arc<Context>,
@@ -149,7 +149,7 @@ struct Inner {
     evidence_lock: Mutex<()>,
 }
 
-impl RaftManager {
+impl ClusterManager {
     /// Calls `read` with the cluster state, or with `None` if there is none yet. No command can be
     /// applied meanwhile, so `read` must be quick.
     pub fn with_log<T>(&self, read: impl FnOnce(Option<&ClusterState>) -> T) -> T {

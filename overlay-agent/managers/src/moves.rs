@@ -27,7 +27,7 @@ use overlay_ebpf::abi::PeerIndex;
 use overlay_primitives::diagnostic::{Message, REMEDY};
 
 use super::{
-    Context, Inner, RaftManager, RaftManagerError,
+    ClusterManager, ClusterManagerError, Context, Inner,
     address::{self, ManagerAddress, raft_id},
     connections::RaftCallError,
     etcd::{self, key_file},
@@ -52,7 +52,11 @@ pub(super) fn prepared_path(store: &Path) -> PathBuf {
 }
 
 /// Prepares the files beside the Raft store `store` for the store that `row` names.
-pub fn finish_move(store: &Path, row: &StoreRow, own: PeerIndex) -> Result<(), RaftManagerError> {
+pub fn finish_move(
+    store: &Path,
+    row: &StoreRow,
+    own: PeerIndex,
+) -> Result<(), ClusterManagerError> {
     if row.etcd.is_some() {
         return remove_store(store);
     }
@@ -99,7 +103,7 @@ impl Context {
     }
 }
 
-impl RaftManager {
+impl ClusterManager {
     /// Moves the cluster state to `target`, or to the Raft log if `target` is `None`. After a move
     /// from Raft, the cluster key of `recipient` decrypts the state.
     pub async fn move_store(

@@ -22,7 +22,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{Inner, RaftManager, log::Exclusion, voters};
+use super::{ClusterManager, Inner, log::Exclusion, voters};
 use crate::store::Proposal;
 
 /// Maximum number of attempts to lease an address block if the chosen block is already taken.
@@ -31,7 +31,7 @@ const MAX_LEASE_ATTEMPTS: u32 = 5;
 /// its futures in order only if there are at most 30.
 const MAX_PIPELINED: usize = 24;
 
-impl RaftManager {
+impl ClusterManager {
     /// Appends `command` to the Raft log and returns its outcome. If another manager is the leader,
     /// the error names that manager.
     ///

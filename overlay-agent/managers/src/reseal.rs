@@ -6,7 +6,7 @@ use overlay_primitives::diagnostic::REMEDY;
 use overlay_storage::{StateError, staging::Staging};
 
 use super::{
-    Inner, RaftManager,
+    ClusterManager, Inner,
     etcd::{Fault, key_file},
     moves::prepared_path,
 };
@@ -25,7 +25,7 @@ pub enum ResealError {
     Stopped,
 }
 
-impl RaftManager {
+impl ClusterManager {
     /// Writes this manager's files to `staging`, encrypted with `next`, and commits them. Then calls
     /// `on_commit`, which must switch the manager's seal to the key of `next` and finish `staging`.
     /// The caller must not cancel the future.

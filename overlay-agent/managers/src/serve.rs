@@ -9,9 +9,9 @@ use overlay_control::raft::{
 };
 use overlay_primitives::diagnostic::Message;
 
-use super::{Inner, RaftManager, address::raft_id};
+use super::{ClusterManager, Inner, address::raft_id};
 
-impl RaftManager {
+impl ClusterManager {
     /// Handles a Raft RPC. The TLS layer has already verified that `from` is a manager.
     pub async fn handle_raft(&self, from: NodeId, request: RaftRequest) -> RaftResponse {
         self.0

@@ -26,7 +26,7 @@ use tokio::{
 };
 
 use super::{
-    Backend, Context, Inner, ManagerSetup, RaftManager, RaftManagerError, Timing,
+    Backend, ClusterManager, ClusterManagerError, Context, Inner, ManagerSetup, Timing,
     address::{ManagerAddress, raft_id},
     clocks::ClockSkewMonitor,
     digests::DigestStore,
@@ -56,7 +56,7 @@ const STORE_LOCK_TIMEOUT: Duration = Duration::from_secs(3);
 /// that are newer than the backup, and those numbers must not be reused.
 const EPOCH_GAP: u32 = 1 << 16;
 
-fn raft_config(timing: &Timing) -> Result<Arc<Config>, RaftManagerError> {
+fn raft_config(timing: &Timing) -> Result<Arc<Config>, ClusterManagerError> {
     let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     let config = Config {
         cluster_name: "overlay".into(),
@@ -75,7 +75,7 @@ fn raft_config(timing: &Timing) -> Result<Arc<Config>, RaftManagerError> {
     config
         .validate()
         .map(Arc::new)
-        .map_err(|error| RaftManagerError::Timing(error.to_string()))
+        .map_err(|error| ClusterManagerError::Timing(error.to_string()))
 }
 
 async fn open_store(setup: &ManagerSetup) -> Result<(LogStore, StateMachine), StoreError> {
@@ -95,21 +95,21 @@ async fn open_store(setup: &ManagerSetup) -> Result<(LogStore, StateMachine), St
 
 /// Opens or creates the Raft store, and starts openraft and the background tasks. The store need
 /// not contain a cluster.
-async fn start(setup: ManagerSetup) -> Result<(RaftManager, Arc<RaftLog>), RaftManagerError> {
+async fn start(setup: ManagerSetup) -> Result<(ClusterManager, Arc<RaftLog>), ClusterManagerError> {
     let config = raft_config(&setup.timing)?;
     let (mut log, machine) = open_store(&setup).await?;
     let state = log.get_log_state().await;
-    let state = state.map_err(|error| RaftManagerError::Raft(error.to_string()))?;
+    let state = state.map_err(|error| ClusterManagerError::Raft(error.to_string()))?;
     if state.last_log_id.map(|id| id.index) < setup.min_log_index {
         let path = setup.store.clone();
-        return Err(RaftManagerError::StaleLog { path });
+        return Err(ClusterManagerError::StaleLog { path });
     }
     let context = Context::new(setup, machine.reader());
     let network = RaftClientFactory(context.connections.clone());
     let database = log.database();
     let raft = Raft::new(raft_id(context.setup.index), config, network, log, machine)
         .await
-        .map_err(|error| RaftManagerError::Raft(error.to_string()))?;
+        .map_err(|error| ClusterManagerError::Raft(error.to_string()))?;
     let log = Arc::new(RaftLog {
         context: context.clone(),
         raft,
@@ -125,7 +125,7 @@ pub fn open_etcd(
     view: &ClusterView,
     location: &EtcdLocation,
     previous: LogState,
-) -> RaftManager {
+) -> ClusterManager {
     let state = StateWriter::default();
     state.update(|state| *state = previous);
     let context = Context::new(setup, state.reader());
@@ -134,7 +134,7 @@ pub fn open_etcd(
 }
 
 /// Starts the background tasks of a manager on `log`.
-fn run(context: Arc<Context>, log: Arc<dyn Log>, backend: Backend) -> RaftManager {
+fn run(context: Arc<Context>, log: Arc<dyn Log>, backend: Backend) -> ClusterManager {
     let inner = Arc::new(Inner {
         context,
         log,
@@ -152,7 +152,7 @@ fn run(context: Arc<Context>, log: Arc<dyn Log>, backend: Backend) -> RaftManage
         evidence_lock: Mutex::new(()),
     });
     inner.spawn_tasks();
-    RaftManager(inner)
+    ClusterManager(inner)
 }
 
 impl Inner {
@@ -181,13 +181,13 @@ impl Inner {
     }
 }
 
-impl RaftManager {
+impl ClusterManager {
     /// Returns the manager together with the value of `result`, or shuts the manager down if
     /// `result` is an error.
     async fn or_shutdown<T>(
         self,
-        result: Result<T, RaftManagerError>,
-    ) -> Result<(Self, T), RaftManagerError> {
+        result: Result<T, ClusterManagerError>,
+    ) -> Result<(Self, T), ClusterManagerError> {
         match result {
             Ok(value) => Ok((self, value)),
             Err(error) => {
@@ -203,9 +203,9 @@ impl RaftManager {
 pub async fn bootstrap(
     setup: ManagerSetup,
     genesis: Genesis,
-) -> Result<RaftManager, RaftManagerError> {
+) -> Result<ClusterManager, ClusterManagerError> {
     if raft_id(setup.index) != 1 {
-        return Err(RaftManagerError::FirstIndex(setup.index));
+        return Err(ClusterManagerError::FirstIndex(setup.index));
     }
     let (manager, log) = start(setup).await?;
     let result = initialize_cluster(&manager.0, &log, genesis).await;
@@ -216,12 +216,12 @@ async fn initialize_cluster(
     inner: &Inner,
     log: &RaftLog,
     genesis: Genesis,
-) -> Result<(), RaftManagerError> {
+) -> Result<(), ClusterManagerError> {
     if let Some(cluster) = inner.with_log(|log| log.map(|log| log.id())) {
         let path = inner.context.setup.store.clone();
-        return Err(RaftManagerError::ClusterExists { path, cluster });
+        return Err(ClusterManagerError::ClusterExists { path, cluster });
     }
-    let raft = |error: String| RaftManagerError::Raft(error);
+    let raft = |error: String| ClusterManagerError::Raft(error);
     let initialized = log.raft.is_initialized().await;
     if initialized.map_err(|error| raft(error.to_string()))? {
         log.elect_if_sole_voter().await?;
@@ -238,16 +238,16 @@ async fn initialize_cluster(
     let path = inner.context.setup.store.clone();
     // Check again: after a restart, the Raft log may only have been applied during the election.
     if let Some(cluster) = inner.with_log(|log| log.map(|log| log.id())) {
-        return Err(RaftManagerError::ClusterExists { path, cluster });
+        return Err(ClusterManagerError::ClusterExists { path, cluster });
     }
     inner
         .write(Command::Initialise(Box::new(genesis)))
         .await
-        .map_err(RaftManagerError::Rejected)?;
+        .map_err(ClusterManagerError::Rejected)?;
     Ok(())
 }
 
-async fn wait_for_leadership(inner: &Inner, log: &RaftLog) -> Result<(), RaftManagerError> {
+async fn wait_for_leadership(inner: &Inner, log: &RaftLog) -> Result<(), ClusterManagerError> {
     let time = inner.context.setup.timing.leader_timeout;
     let mut metrics = log.raft.metrics();
     let led = tokio::time::timeout(time, async {
@@ -257,23 +257,25 @@ async fn wait_for_leadership(inner: &Inner, log: &RaftLog) -> Result<(), RaftMan
             }
             let failure = metrics.borrow_and_update().running_state.clone().err();
             if let Some(failure) = failure {
-                return Err(RaftManagerError::Raft(failure.to_string()));
+                return Err(ClusterManagerError::Raft(failure.to_string()));
             }
             if metrics.changed().await.is_err() {
-                return Err(RaftManagerError::Raft("it shut down during startup".into()));
+                return Err(ClusterManagerError::Raft(
+                    "it shut down during startup".into(),
+                ));
             }
         }
     });
     let no_leader = || log.no_leader_error();
     led.await
-        .unwrap_or_else(|_| Err(RaftManagerError::Rejected(no_leader())))
+        .unwrap_or_else(|_| Err(ClusterManagerError::Rejected(no_leader())))
 }
 
 /// Restarts a manager from its existing Raft store, without waiting for a leader. Fails if the
 /// store is missing.
-pub async fn open(setup: ManagerSetup) -> Result<RaftManager, RaftManagerError> {
+pub async fn open(setup: ManagerSetup) -> Result<ClusterManager, ClusterManagerError> {
     if !exists(&setup.store)? {
-        return Err(RaftManagerError::NoStore {
+        return Err(ClusterManagerError::NoStore {
             path: setup.store.clone(),
         });
     }
@@ -288,13 +290,13 @@ pub async fn open(setup: ManagerSetup) -> Result<RaftManager, RaftManagerError> 
 ///
 /// An existing store is reused, because the promotion may have started before a restart, or the
 /// node may have been a manager earlier.
-pub async fn await_promotion(setup: ManagerSetup) -> Result<RaftManager, RaftManagerError> {
+pub async fn await_promotion(setup: ManagerSetup) -> Result<ClusterManager, ClusterManagerError> {
     Ok(start(setup).await?.0)
 }
 
 /// Deletes the Raft store of a former manager, because the store contains secrets. A missing file
 /// is not an error.
-pub fn remove_store(store: &Path) -> Result<(), RaftManagerError> {
+pub fn remove_store(store: &Path) -> Result<(), ClusterManagerError> {
     match fs::remove_file(store) {
         Err(source) if source.kind() != io::ErrorKind::NotFound => {
             let path = store.to_owned();
@@ -304,7 +306,7 @@ pub fn remove_store(store: &Path) -> Result<(), RaftManagerError> {
     }
 }
 
-pub(super) fn exists(path: &Path) -> Result<bool, RaftManagerError> {
+pub(super) fn exists(path: &Path) -> Result<bool, ClusterManagerError> {
     path.try_exists().map_err(|source| {
         let path = path.to_owned();
         StoreError::Open { path, source }.into()
@@ -320,13 +322,13 @@ pub async fn restore(
     setup: ManagerSetup,
     backup: &LogState,
     tokens: Tokens,
-) -> Result<RaftManager, RaftManagerError> {
-    let log = backup.cluster().ok_or(RaftManagerError::EmptyBackup)?;
+) -> Result<ClusterManager, ClusterManagerError> {
+    let log = backup.cluster().ok_or(ClusterManagerError::EmptyBackup)?;
     let is_own = |(node, member): (&_, &overlay_cluster::member::ClusterMember)| {
         *node == setup.node && member.index == setup.index
     };
     if !log.member_list().managers().any(is_own) {
-        return Err(RaftManagerError::NotInBackup(setup.index));
+        return Err(ClusterManagerError::NotInBackup(setup.index));
     }
     let next = epoch_after_restore(log, &setup)?;
     let others: Vec<_> = log
@@ -348,7 +350,7 @@ pub async fn restore(
     let result = async {
         let (manager, log) = start(setup).await?;
         let done = commit_restore(&manager.0, &log, next, tokens, others).await;
-        Ok::<_, RaftManagerError>(manager.or_shutdown(done).await?.0)
+        Ok::<_, ClusterManagerError>(manager.or_shutdown(done).await?.0)
     };
     let result = result.await;
     if result.is_err() {
@@ -361,8 +363,8 @@ pub async fn restore(
 fn epoch_after_restore(
     log: &overlay_cluster::replicated::state::ClusterState,
     setup: &ManagerSetup,
-) -> Result<NewEpoch, RaftManagerError> {
-    let mut rng = setup.random.rng().map_err(RaftManagerError::Random)?;
+) -> Result<NewEpoch, ClusterManagerError> {
+    let mut rng = setup.random.rng().map_err(ClusterManagerError::Random)?;
     let incarnation = log.epochs().current().incarnation.saturating_add(1);
     let number = log.epochs().newest().saturating_add(EPOCH_GAP);
     Ok(NewEpoch::random(incarnation, number, &mut rng))
@@ -374,7 +376,7 @@ async fn commit_restore(
     next: NewEpoch,
     tokens: Tokens,
     others: Vec<overlay_cluster::id::NodeId>,
-) -> Result<(), RaftManagerError> {
+) -> Result<(), ClusterManagerError> {
     // Block voter changes. Otherwise the leader would replicate the Raft log to the backup's other
     // managers before they are demoted.
     let _changing = inner.voter_change_lock.lock().await;

@@ -22,7 +22,7 @@ pub fn restarting(reason: &str) -> ApiError {
 
 pub fn from_start(error: &StartError) -> ApiError {
     let code = match error {
-        StartError::Raft(overlay_managers::RaftManagerError::Rejected(rejection)) => {
+        StartError::Raft(overlay_managers::ClusterManagerError::Rejected(rejection)) => {
             return from_proposal(rejection);
         }
         _ => Code::Internal,

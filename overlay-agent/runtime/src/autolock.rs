@@ -53,7 +53,7 @@ impl ManagerRole {
         let prepared = self.prepared_key.lock().take();
         let prepared = prepared.filter(|(_, at)| at.elapsed() < PREPARED_KEY_LIFETIME);
         let _guard = self.transition_lock.lock().await;
-        let running = self.raft_manager().zip(self.seal());
+        let running = self.cluster_manager().zip(self.seal());
         let (manager, seal) = running.ok_or(LockChangeError::NotRunning)?;
         match (change, self.files.lock_kind()?) {
             (LockChange::Disable, _) => {

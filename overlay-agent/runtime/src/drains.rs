@@ -24,7 +24,7 @@ pub(super) async fn prune_drains(
         wait_for_drains(&machine, &role).await;
         sleep(SCAN_INTERVAL).await;
         let before = std::mem::take(&mut obsolete);
-        let leader = role.raft_manager().filter(|it| it.is_leader());
+        let leader = role.cluster_manager().filter(|it| it.is_leader());
         let found = leader.and_then(|leader| {
             leader.with_log(|log| {
                 let rows = log?.rows();
@@ -64,7 +64,7 @@ async fn wait_for_drains(machine: &SharedMachine, role: &ManagerRole) {
             own.is_some_and(|it| it.role == Role::Manager)
         };
         let mut changes = None;
-        if let Some(manager) = role.raft_manager() {
+        if let Some(manager) = role.cluster_manager() {
             changes.insert(manager.changes()).mark_unchanged();
             if manager.with_log(|log| log.is_some_and(|it| !all_drains(it.rows()).is_empty())) {
                 return;

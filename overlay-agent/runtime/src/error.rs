@@ -5,7 +5,7 @@ use std::time::Duration;
 use overlay_cluster::{member_list::MemberListError, network::pool::PoolError};
 use overlay_endpoint::attach::reservation::ReservationNotFound;
 use overlay_gossip::engine::PublishError;
-use overlay_managers::RaftManagerError;
+use overlay_managers::ClusterManagerError;
 use overlay_node::{self as node, NodeMachineError};
 use overlay_primitives::diagnostic::{Message, REMEDY};
 use overlay_storage::{StateError, manager::ManagerFilesError};
@@ -30,7 +30,7 @@ pub enum StartError {
     #[error(transparent)]
     Manager(#[from] ManagerFilesError),
     #[error(transparent)]
-    Raft(#[from] RaftManagerError),
+    Raft(#[from] ClusterManagerError),
     #[error(transparent)]
     Identity(#[from] TlsIdentityError),
     #[error("failed to set up TLS: {0}")]

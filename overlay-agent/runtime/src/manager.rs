@@ -38,8 +38,8 @@ use overlay_control::{
 use overlay_endpoint::owned_limits::HostNetworks;
 use overlay_gossip::anti_entropy::SyncError;
 use overlay_managers::{
-    self as managers, Clock as _, HostClock, HostRandom, Liveness, ManagerSetup, RaftManager,
-    RaftManagerError, RngSource as _, Timing, store::seal::ManagerSeal,
+    self as managers, Clock as _, ClusterManager, ClusterManagerError, HostClock, HostRandom,
+    Liveness, ManagerSetup, RngSource as _, Timing, store::seal::ManagerSeal,
 };
 use overlay_node::AddressUse;
 use overlay_primitives::diagnostic::Message;
@@ -81,7 +81,7 @@ enum State {
     Locked,
     Running {
         seal: Arc<ManagerSeal>,
-        manager: RaftManager,
+        manager: ClusterManager,
     },
 }
 
@@ -100,7 +100,7 @@ pub(super) trait RunningNode: Send + Sync {
     ) -> BoxFuture<'_, Result<Vec<u8>, String>>;
 }
 
-/// Tracks whether this node is a manager, and owns its [`RaftManager`] while Raft is running.
+/// Tracks whether this node is a manager, and owns its [`ClusterManager`] while Raft is running.
 pub struct ManagerRole {
     pub files: ManagerFiles,
     client: ControlClient,
@@ -155,7 +155,7 @@ impl ManagerRole {
     }
 
     /// Returns the Raft manager, or `None` on a worker or a locked manager.
-    pub fn raft_manager(&self) -> Option<RaftManager> {
+    pub fn cluster_manager(&self) -> Option<ClusterManager> {
         match &*self.read() {
             State::Running { manager, .. } => Some(manager.clone()),
             State::Worker | State::Locked => None,
@@ -209,7 +209,7 @@ impl ManagerRole {
             files.open()?
         } else if files.watermark.read()?.is_some() {
             let path = files.store_path();
-            return Err(RaftManagerError::NoStore { path }.into());
+            return Err(ClusterManagerError::NoStore { path }.into());
         } else {
             ManagerKey::Open(files.create(LockKind::Disk, &mut rng()?)?.key)
         };
@@ -236,7 +236,10 @@ impl ManagerRole {
         }
         managers::finish_move(&setup.store, &row, setup.index)?;
         if let Some(location) = &row.etcd {
-            let previous = self.raft_manager().map(|it| it.state()).unwrap_or_default();
+            let previous = self
+                .cluster_manager()
+                .map(|it| it.state())
+                .unwrap_or_default();
             let manager = managers::open_etcd(setup, view, location, previous);
             tracing::info!("this node is running as a manager on {location}");
             self.set_state(State::Running { seal, manager });
@@ -267,7 +270,7 @@ impl ManagerRole {
         view: &ClusterView,
     ) -> Result<(), StartError> {
         let row = StoreRow::read(&view.rows);
-        let previous = self.raft_manager().filter(|it| !it.uses_store(&row));
+        let previous = self.cluster_manager().filter(|it| !it.uses_store(&row));
         let Some((previous, key)) = previous.zip(self.seal().map(|it| it.key())) else {
             return Ok(());
         };
@@ -386,23 +389,23 @@ impl Liveness for ManagerRole {
 
 impl ControlBackend for ManagerRole {
     fn with_log(&self, read: &mut dyn FnMut(Option<&ClusterState>)) {
-        match self.raft_manager() {
+        match self.cluster_manager() {
             Some(manager) => manager.with_log(read),
             None => read(None),
         }
     }
 
     fn is_current(&self) -> Option<bool> {
-        self.raft_manager().map(|manager| manager.has_quorum())
+        self.cluster_manager().map(|manager| manager.has_quorum())
     }
 
     fn changes(&self) -> watch::Receiver<u64> {
-        self.raft_manager()
+        self.cluster_manager()
             .map_or_else(|| self.changed.subscribe(), |manager| manager.changes())
     }
 
     fn issue_certificate(&self, key: &VerifyingKey, role: Role) -> Result<Vec<u8>, String> {
-        let manager = self.raft_manager().ok_or("this node is not a manager")?;
+        let manager = self.cluster_manager().ok_or("this node is not a manager")?;
         let now = HostClock.now().ok_or("cannot read the manager's clock")?;
         let mut rng = HostRandom.rng().map_err(|error| error.to_string())?;
         manager.with_log(|log| {
@@ -417,7 +420,7 @@ impl ControlBackend for ManagerRole {
         command: Command,
     ) -> BoxFuture<'_, Result<CommandOutcome, CommandProposalError>> {
         Box::pin(async move {
-            match self.raft_manager() {
+            match self.cluster_manager() {
                 Some(manager) => manager.propose(command).await,
                 None => Err(CommandProposalError::NoLeader(
                     "the node that received the request is not a manager".into(),
@@ -437,18 +440,22 @@ impl ControlBackend for ManagerRole {
     }
 
     fn on_digest(&self, node: NodeId, digest: RotationDigest) {
-        if let Some(manager) = self.raft_manager() {
+        if let Some(manager) = self.cluster_manager() {
             manager.record_digest(node, digest);
         }
     }
 
     fn store_error(&self) -> Option<CommandProposalError> {
-        let fault = self.raft_manager()?.etcd()?.stale_reason()?;
+        let fault = self.cluster_manager()?.etcd()?.stale_reason()?;
         Some(CommandProposalError::Store(fault.into()))
     }
 
     fn on_view_request(&self, node: NodeId, have: ViewVersion) {
-        if let Some(log) = self.raft_manager().as_ref().and_then(RaftManager::etcd) {
+        if let Some(log) = self
+            .cluster_manager()
+            .as_ref()
+            .and_then(ClusterManager::etcd)
+        {
             log.observe_view(node, have);
         }
     }
@@ -470,7 +477,7 @@ impl ControlBackend for ManagerRole {
         evidence: Evidence,
     ) -> BoxFuture<'_, Result<(), CommandProposalError>> {
         Box::pin(async move {
-            match self.raft_manager() {
+            match self.cluster_manager() {
                 Some(manager) => manager.handle_evidence(node, evidence).await,
                 None => Err(CommandProposalError::NotLeader { leader: None }),
             }
@@ -509,7 +516,7 @@ impl ControlBackend for ManagerRole {
 
     fn handle_raft(&self, from: NodeId, request: RaftRequest) -> BoxFuture<'_, RaftResponse> {
         Box::pin(async move {
-            match self.raft_manager() {
+            match self.cluster_manager() {
                 Some(manager) => manager.handle_raft(from, request).await,
                 None => RaftResponse::Rejected(RaftRequestError::NoLog),
             }

@@ -9,7 +9,7 @@ use overlay_cluster::{
     replicated::command::Command,
 };
 use overlay_control::renew::RenewedCertificate;
-use overlay_managers::{Clock as _, HostClock, HostRandom, RaftManager, RngSource as _};
+use overlay_managers::{Clock as _, ClusterManager, HostClock, HostRandom, RngSource as _};
 use overlay_primitives::diagnostic::{Message, ProblemCode};
 use overlay_transport::{
     control::request_handler::ControlBackend as _, members::LiveMembers, renewal::RenewalContext,
@@ -72,7 +72,7 @@ impl RoleController {
     /// `false` if this node has been evicted.
     pub fn has_lost_managers(&self) -> bool {
         !self.machine.is_evicted()
-            && match self.manager.raft_manager() {
+            && match self.manager.cluster_manager() {
                 Some(manager) => !manager.has_quorum(),
                 None => self
                     .reporter
@@ -127,7 +127,7 @@ impl RoleController {
     pub(super) async fn watch_log(self: Arc<Self>) {
         let mut role = self.manager.changed.subscribe();
         loop {
-            let Some(manager) = self.manager.raft_manager() else {
+            let Some(manager) = self.manager.cluster_manager() else {
                 if role.changed().await.is_err() {
                     return;
                 }
@@ -156,7 +156,10 @@ impl RoleController {
     pub(super) async fn drive_root_rotation(self: Arc<Self>) {
         let mut changed = self.manager.changed.subscribe();
         loop {
-            if let Some(manager) = self.manager.raft_manager().filter(RaftManager::is_leader)
+            if let Some(manager) = self
+                .manager
+                .cluster_manager()
+                .filter(ClusterManager::is_leader)
                 && let Some(command) = next_root_command(&manager)
                 && let Err(rejection) = manager.propose(command).await
             {
@@ -181,7 +184,7 @@ impl RoleController {
         let mut persisted = None;
         loop {
             sleep(SUPERVISOR_INTERVAL).await;
-            let Some(manager) = manager_role.raft_manager() else {
+            let Some(manager) = manager_role.cluster_manager() else {
                 (applied, persisted) = (None, None);
                 if manager_role.problem().is_some() {
                     self.reconcile_role().await;
@@ -235,7 +238,7 @@ impl RenewalContext for RoleController {
     }
 
     fn issue(&self, key: &NodeKey, role: Role) -> Option<Result<RenewedCertificate, String>> {
-        let manager = self.manager.raft_manager()?;
+        let manager = self.manager.cluster_manager()?;
         let trust = manager.with_log(|log| Some(log?.trust().clone()))?;
         let issued = self.manager.issue_certificate(&key.public(), role);
         Some(issued.map(|certificate| RenewedCertificate {
@@ -247,7 +250,7 @@ impl RenewalContext for RoleController {
 }
 
 /// Returns the command for the next step of a root CA rotation, if one is due.
-fn next_root_command(manager: &RaftManager) -> Option<Command> {
+fn next_root_command(manager: &ClusterManager) -> Option<Command> {
     let clock = HostClock.now()?;
     let mut rng = HostRandom.rng().ok()?;
     manager.with_log(|log| {

@@ -160,7 +160,7 @@ impl NodeRuntime {
         }
         node.tasks()
             .spawn(server.serve(listener, node.stop.subscribe()));
-        if let Some(manager) = manager.raft_manager() {
+        if let Some(manager) = manager.cluster_manager() {
             node.spawn(manager.resume_elections());
         }
         let renewer = CertificateRenewer::new(
@@ -199,7 +199,7 @@ impl NodeRuntime {
             {
                 tracing::error!( %error, "failed to start as a manager; retrying");
             }
-            if let Some(manager) = manager.raft_manager().filter(|_| !is_sole_manager(view)) {
+            if let Some(manager) = manager.cluster_manager().filter(|_| !is_sole_manager(view)) {
                 manager.suspend_elections();
             }
             upstream.update_managers(view);

@@ -147,7 +147,7 @@ impl NodeLifecycle {
     /// manager or to the manager of `backup`.
     fn newest_incarnation(&self, backup: &LogState, own: Option<&ClusterView>) -> u32 {
         let runtime = self.current.runtime().ok();
-        let manager = runtime.and_then(|it| it.manager.raft_manager());
+        let manager = runtime.and_then(|it| it.manager.cluster_manager());
         let proven = [
             manager.and_then(|it| it.with_log(|log| log?.outdated())),
             backup.cluster().and_then(|log| log.outdated()),

@@ -25,7 +25,7 @@ impl KeyApi {
         let name = |index| peer_name(runtime, index);
         let cluster = runtime
             .manager
-            .raft_manager()
+            .cluster_manager()
             .and_then(|manager| manager.rotation_status())
             .map(|status| ClusterKeys::new(&status, interval, name));
         Ok(KeysStatus {

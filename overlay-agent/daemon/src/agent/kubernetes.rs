@@ -73,7 +73,7 @@ impl KubernetesHandle {
             HostState::Running(runtime) => runtime,
             _ => return MembershipState::Stopped,
         };
-        let status = runtime.manager.raft_manager().map(|it| it.status());
+        let status = runtime.manager.cluster_manager().map(|it| it.status());
         let voters = status.filter(|it| it.is_leader && it.quorum).map(|status| {
             let all = status.managers.into_iter();
             let voters = all.filter(|it| it.voting_role == VotingRole::Voter);
@@ -83,7 +83,7 @@ impl KubernetesHandle {
         MembershipState::Member {
             cluster: view.cluster,
             id: view.node,
-            is_manager: runtime.manager.raft_manager().is_some(),
+            is_manager: runtime.manager.cluster_manager().is_some(),
             voters,
         }
     }

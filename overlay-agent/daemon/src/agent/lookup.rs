@@ -38,7 +38,7 @@ pub(super) async fn wait_until_visible<T>(
 
 /// Returns all networks on a manager. On a worker, returns the networks that this node may host.
 pub(super) fn visible_networks(runtime: &NodeRuntime) -> BTreeMap<Vni, ClusterNetwork> {
-    let all = runtime.manager.raft_manager().and_then(|manager| {
+    let all = runtime.manager.cluster_manager().and_then(|manager| {
         manager.with_log(|log| {
             let networks = log?.networks().iter();
             Some(
@@ -56,7 +56,7 @@ fn find_visible(
     runtime: &NodeRuntime,
     is_match: impl Fn(&&ClusterNetwork) -> bool,
 ) -> Option<ClusterNetwork> {
-    let in_log = runtime.manager.raft_manager().and_then(|manager| {
+    let in_log = runtime.manager.cluster_manager().and_then(|manager| {
         manager.with_log(|log| Some(log?.networks().iter().find(&is_match).cloned()))
     });
     in_log.unwrap_or_else(|| runtime.view().networks.values().find(&is_match).cloned())
@@ -69,7 +69,7 @@ pub(super) fn by_name(runtime: &NodeRuntime, name: &str) -> Option<ClusterNetwor
 /// Returns the rows (extensible key-value entries) of the cluster state: all rows on a manager, and
 /// only those in the node's cluster view on a worker.
 pub(super) fn visible_rows(runtime: &NodeRuntime) -> Rows {
-    let all = runtime.manager.raft_manager();
+    let all = runtime.manager.cluster_manager();
     let all = all.and_then(|manager| manager.with_log(|log| Some(log?.rows().clone())));
     all.unwrap_or_else(|| runtime.view().rows.clone())
 }

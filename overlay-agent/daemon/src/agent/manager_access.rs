@@ -4,14 +4,14 @@ use std::net::SocketAddr;
 
 use overlay_api::{ApiError, SecretText};
 use overlay_cluster::identity::Role;
-use overlay_managers::RaftManager;
+use overlay_managers::ClusterManager;
 use overlay_runtime::{ManagerState, NodeRuntime};
 
 /// Returns this node's Raft manager. Fails if the node is a worker or its manager state is locked.
-pub(super) fn require_manager(runtime: &NodeRuntime) -> Result<RaftManager, ApiError> {
+pub(super) fn require_manager(runtime: &NodeRuntime) -> Result<ClusterManager, ApiError> {
     runtime
         .manager
-        .raft_manager()
+        .cluster_manager()
         .ok_or_else(|| manager_unavailable_error(runtime))
 }
 

@@ -156,7 +156,7 @@ impl NetworkApi {
             let peer = view.peers.get(node);
             peer.map_or_else(|| node.to_string(), |peer| peer.name.to_string())
         };
-        let blocks = match runtime.manager.raft_manager() {
+        let blocks = match runtime.manager.cluster_manager() {
             Some(manager) => {
                 manager.with_log(|log| log.map(|log| blocks_by_node(log, network.vni)))
             }

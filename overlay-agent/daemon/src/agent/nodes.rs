@@ -191,22 +191,23 @@ impl<'a> NodeLister<'a> {
             gossip: runtime.status().gossip,
             raft: runtime
                 .manager
-                .raft_manager()
+                .cluster_manager()
                 .map(|manager| manager.status()),
         }
     }
 
     fn nodes(&self) -> impl Iterator<Item = Node> {
-        let from_log: Option<Vec<Node>> = self.runtime.manager.raft_manager().and_then(|manager| {
-            manager.with_log(|log| {
-                let members = log?.member_list().iter();
-                Some(
-                    members
-                        .map(|(id, member)| self.describe_member(*id, member))
-                        .collect(),
-                )
-            })
-        });
+        let from_log: Option<Vec<Node>> =
+            self.runtime.manager.cluster_manager().and_then(|manager| {
+                manager.with_log(|log| {
+                    let members = log?.member_list().iter();
+                    Some(
+                        members
+                            .map(|(id, member)| self.describe_member(*id, member))
+                            .collect(),
+                    )
+                })
+            });
         let nodes = from_log.unwrap_or_else(|| {
             let peers = self.view.peers.iter();
             let describe =

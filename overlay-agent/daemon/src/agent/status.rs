@@ -234,7 +234,7 @@ impl StatusReporter {
             unreachable.map(|reason| Finding::error(ProblemCode::MANAGERS_UNREACHABLE, reason));
         let manager_problems = runtime
             .manager
-            .raft_manager()
+            .cluster_manager()
             .map(|own| own.status().findings);
         let findings = (node.alarms.iter().cloned())
             .chain(removed)
@@ -569,7 +569,7 @@ fn managers_status(
     let missing = if is_in_etcd { 0 } else { missing };
     let own = runtime
         .manager
-        .raft_manager()
+        .cluster_manager()
         .map(|managers| managers.status());
     let leader = own.as_ref().and_then(|own| view.peers.get(&own.leader?));
     let has_vote = |manager: &&RaftMemberStatus| manager.voting_role == VotingRole::Voter;
@@ -610,7 +610,7 @@ fn no_quorum_problem(
     node: &node::RuntimeStatus,
     managers: &Managers,
 ) -> Option<Problem> {
-    let already_reported = match runtime.manager.raft_manager() {
+    let already_reported = match runtime.manager.cluster_manager() {
         Some(own) => !own.has_quorum(),
         None => node.managers.error.is_some(),
     };

@@ -59,7 +59,7 @@ pub(super) async fn move_to(
     moved.map_err(store_error)?;
     let has_switched = || {
         let row = StoreRow::read(&runtime.view().rows);
-        let manager = runtime.manager.raft_manager();
+        let manager = runtime.manager.cluster_manager();
         row.etcd == target
             && manager
                 .is_some_and(|it| it.uses_store(&row) && it.has_quorum() && it.leader().is_some())

@@ -209,7 +209,7 @@ fn node_readings(
     let outcome = runtime.outcomes().borrow().clone();
     let raft = runtime
         .manager
-        .raft_manager()
+        .cluster_manager()
         .map(|managers| managers.status());
     let own_role = view.peers.get(&view.node).map(|peer| peer.role.name());
     NodeReadings {
@@ -363,7 +363,7 @@ fn key_readings(
     // Only the leader receives key rotation reports from all nodes.
     let leader = runtime
         .manager
-        .raft_manager()
+        .cluster_manager()
         .filter(|_| raft.is_some_and(|raft| raft.is_leader));
     let rotation = leader.and_then(|leader| leader.rotation_status());
     let names = node_names(view);

@@ -24,7 +24,7 @@ use overlay_control::{
 use tokio::time::timeout;
 
 use super::{
-    Context, RaftManagerError,
+    ClusterManagerError, Context,
     address::{self, ManagerAddress, raft_id},
     log::{self, Exclusion, Leadership, Log},
     status::RaftStatus,
@@ -40,9 +40,9 @@ pub(super) struct RaftLog {
 impl RaftLog {
     /// Triggers an election immediately if this manager is the only voter, which avoids waiting for
     /// the election timeout.
-    pub(super) async fn elect_if_sole_voter(&self) -> Result<(), RaftManagerError> {
+    pub(super) async fn elect_if_sole_voter(&self) -> Result<(), ClusterManagerError> {
         let own = raft_id(self.context.setup.index);
-        let stopped = |error: &dyn std::fmt::Display| RaftManagerError::Raft(error.to_string());
+        let stopped = |error: &dyn std::fmt::Display| ClusterManagerError::Raft(error.to_string());
         let alone = self.raft.with_raft_state(move |state| {
             let membership = state.membership_state.effective();
             membership.voter_ids().eq([own])

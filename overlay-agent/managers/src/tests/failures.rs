@@ -86,7 +86,10 @@ async fn manager_fails_to_start_on_missing_or_invalid_raft_store() {
         .await
         .err()
         .expect("the store is missing");
-    assert!(matches!(error, RaftManagerError::NoStore { .. }), "{error}");
+    assert!(
+        matches!(error, ClusterManagerError::NoStore { .. }),
+        "{error}"
+    );
     assert!(!setup.store.exists());
     std::fs::write(&setup.store, b"noise").expect("writes");
     let error = open(setup.clone())
@@ -96,7 +99,7 @@ async fn manager_fails_to_start_on_missing_or_invalid_raft_store() {
     assert!(
         matches!(
             error,
-            RaftManagerError::Store(StoreError::Mode { .. } | StoreError::NotADatabase { .. })
+            ClusterManagerError::Store(StoreError::Mode { .. } | StoreError::NotADatabase { .. })
         ),
         "{error}"
     );

@@ -215,7 +215,7 @@ impl RngSource for SeededRngSource {
 pub struct TestBackend {
     trust: Arc<TrustBundle>,
     fallback_members: Arc<RwLock<BTreeMap<NodeId, MemberStatus>>>,
-    pub manager: RwLock<Option<RaftManager>>,
+    pub manager: RwLock<Option<ClusterManager>>,
 }
 
 impl std::fmt::Debug for TestBackend {
@@ -225,7 +225,7 @@ impl std::fmt::Debug for TestBackend {
 }
 
 impl TestBackend {
-    fn manager(&self) -> Option<RaftManager> {
+    fn manager(&self) -> Option<ClusterManager> {
         self.manager.read().clone()
     }
 }
@@ -318,7 +318,7 @@ pub struct TestManagerNode {
 }
 
 impl TestManagerNode {
-    pub fn manager(&self) -> RaftManager {
+    pub fn manager(&self) -> ClusterManager {
         self.backend.manager().expect("the manager is running")
     }
 
@@ -520,7 +520,7 @@ impl RaftTestCluster {
         self.nodes.insert(n, added);
     }
 
-    pub fn set_manager(&self, n: u8, managers: RaftManager) {
+    pub fn set_manager(&self, n: u8, managers: ClusterManager) {
         *self.nodes[&n].backend.manager.write() = Some(managers);
     }
 
