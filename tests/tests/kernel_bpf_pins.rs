@@ -264,6 +264,24 @@ fn config() -> Config {
 }
 
 #[test]
+fn data_plane_that_is_being_loaded_opens_without_an_error() {
+    with_fixture("loading", |fixture| {
+        let (root, deadline) = (&fixture.root, Instant::now() + Duration::from_secs(120));
+        thread::scope(|scope| {
+            let reader = scope.spawn(|| {
+                while PinnedBpf::open(root).unwrap().is_none() {
+                    assert!(Instant::now() < deadline, "the data plane never appeared");
+                    thread::yield_now();
+                }
+            });
+            let bpf = fixture.load(TcHook::Auto);
+            reader.join().unwrap();
+            bpf.clear().unwrap();
+        });
+    });
+}
+
+#[test]
 fn fresh_bpf_load_pins_all_maps_and_programs_and_clear_removes_them() {
     with_fixture("fresh", |fixture| {
         assert!(PinnedBpf::open(&fixture.root).unwrap().is_none());

@@ -129,6 +129,7 @@ impl<'a> Loader<'a> {
 
         let pins = PinRoot::new(&self.root);
         let lock = PinLock::acquire(&self.root, self.lock_timeout)?;
+        let _loading = pinned::LOADING.read();
         pins.ensure_mounted()?;
         pins.check_owner()?;
         pins.check_version()?;

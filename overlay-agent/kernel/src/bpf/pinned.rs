@@ -13,6 +13,7 @@ use overlay_dataplane::objects::{Attachment, Program};
 use overlay_ebpf::abi::{
     BackendStatsKey, Direction, DropReason, PacketCount, PeerKey, PeerStats, program,
 };
+use parking_lot::RwLock;
 
 use super::{
     clsact,
@@ -25,6 +26,9 @@ use super::{
     pin_root::{self, PinRoot},
     sys::{self, LinkInfo},
 };
+
+/// Each load in this process holds a read lock, because it creates the pins one by one.
+pub(super) static LOADING: RwLock<()> = RwLock::new(());
 
 /// Read access to a loaded data plane. Use [`super::Bpf`] to change the data plane.
 #[derive(Debug)]
@@ -104,13 +108,17 @@ impl AttachmentScan {
 
 impl PinnedBpf {
     /// Opens the data plane pinned at `root` without modifying it. Returns `None` if there is no
-    /// data plane.
+    /// data plane, or if this process is still loading it.
     pub fn open(root: &Path) -> Result<Option<Self>, BpfError> {
+        let was_loading = LOADING.is_locked();
         let pins = PinRoot::checked(root)?;
         if !pins.maps_dir().exists() {
             return Ok(None);
         }
-        Self::from_pins(pins).map(Some)
+        match Self::from_pins(pins) {
+            Err(BpfError::NotPinned { .. }) if was_loading || LOADING.is_locked() => Ok(None),
+            opened => opened.map(Some),
+        }
     }
 
     pub(super) fn from_pins(pins: PinRoot) -> Result<Self, BpfError> {
