@@ -156,9 +156,13 @@ impl Dockerd {
         )
     }
 
-    /// Returns the last lines of the combined log of `dockerd` and containerd.
+    /// Returns the combined log of `dockerd` and containerd.
+    pub fn log_text(&self) -> String {
+        fs::read_to_string(&self.log).unwrap_or_default()
+    }
+
     pub fn log_tail(&self) -> String {
-        last_lines(&fs::read_to_string(&self.log).unwrap_or_default())
+        last_lines(&self.log_text())
     }
 
     pub(super) fn spawn(&self, host: &Host, program: &str, arguments: &[&str]) -> Result<Process> {

@@ -281,6 +281,11 @@ impl DockerHosts {
         Ok(format!("Docker log of node {node}:\n{tail}\n"))
     }
 
+    /// Returns the whole log of a node's Docker daemon.
+    pub fn log_text(&self, node: u32) -> Result<String> {
+        Ok(self.host(node)?.daemon.log_text())
+    }
+
     /// Translates a path on a host, such as a socket in `/run`, into a path that the test can open.
     /// The result is valid until the host's next power cycle.
     pub fn path(&self, node: u32, path: &str) -> Result<PathBuf> {

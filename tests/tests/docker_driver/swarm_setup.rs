@@ -18,10 +18,30 @@ const CREATE: &str = "service create -d --no-resolve-image --stop-signal=KILL --
 #[test]
 fn swarm_recovers_from_a_late_plugin_and_a_missing_manager() -> Result<()> {
     let (cluster, hosts) = two_hosts()?;
+    // A running agent may share its port before Docker tries to create the ingress network.
+    let set_paused = |paused| {
+        [1, 2]
+            .into_iter()
+            .try_for_each(|it| cluster.agent(it)?.set_paused(paused))
+    };
+    set_paused(true)?;
     hosts.form_swarm(&cluster, &[2, 1])?;
     docker(&hosts, 2, "node demote node-1", &[])?;
     for node in [1, 2] {
+        eventually(SETTLE_TIMEOUT, || {
+            let has_failed = hosts
+                .log_text(node)?
+                .contains("Failed creating ingress network");
+            ensure!(has_failed, "{}", hosts.log_tail(node)?);
+            Ok(())
+        })?;
+    }
+    set_paused(false)?;
+    // Any later change of a swarm node can repair the network, so check both nodes first.
+    for node in [1, 2] {
         wait_for_problem(&cluster, node, "docker_swarm_ingress_down")?;
+    }
+    for node in [1, 2] {
         hosts.enable_swarm(&cluster, node)?;
     }
     wait_for_problem(&cluster, 2, "docker_swarm_unmanaged")?;
