@@ -1,4 +1,4 @@
-//! Starts the agent, its servers and its integrations, and stops them again.
+//! Starts and stops the agent, its servers and its integrations.
 
 use std::sync::Arc;
 

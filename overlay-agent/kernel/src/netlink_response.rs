@@ -65,7 +65,7 @@ impl std::error::Error for NetlinkError {}
 /// The extended ACK attribute that holds the kernel's error message.
 pub(crate) const NLMSGERR_ATTR_MSG: u16 = 1;
 
-/// What follows a message that carries data.
+/// Whether a response continues after a message that carries data.
 #[derive(PartialEq, Eq)]
 pub(crate) enum Next {
     Message,

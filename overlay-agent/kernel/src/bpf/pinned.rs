@@ -27,7 +27,7 @@ use super::{
     sys::{self, LinkInfo},
 };
 
-/// Each load in this process holds a read lock, because it creates the pins one by one.
+/// Each loader in this process holds a read lock, because its pins do not appear atomically.
 pub(super) static LOADING: RwLock<()> = RwLock::new(());
 
 /// Read access to a loaded data plane. Use [`super::Bpf`] to change the data plane.

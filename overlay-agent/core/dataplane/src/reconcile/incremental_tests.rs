@@ -312,7 +312,7 @@ fn work_of_a_pass_does_not_grow_with_the_cluster() {
         // Before a policy is removed, the guard reads the entry of every peer once.
         let removes_policies = ["peer retires its old SAs", "peer leaves"].contains(&event.name);
         let scan = if removes_policies { 4000 } else { 0 };
-        // Those chunks can have different sizes. Another scan of the peers would add 4,000 accesses.
+        // Chunk sizes vary. Another scan of the peers would add 4,000 accesses.
         assert!(
             large < small + scan + 3000,
             "{}: {small}, {large}",
