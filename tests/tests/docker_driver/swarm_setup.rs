@@ -26,7 +26,6 @@ fn swarm_recovers_from_a_late_plugin_and_a_missing_manager() -> Result<()> {
     };
     set_paused(true)?;
     hosts.form_swarm(&cluster, &[2, 1])?;
-    docker(&hosts, 2, "node demote node-1", &[])?;
     for node in [1, 2] {
         eventually(SETTLE_TIMEOUT, || {
             let has_failed = hosts
@@ -37,13 +36,14 @@ fn swarm_recovers_from_a_late_plugin_and_a_missing_manager() -> Result<()> {
         })?;
     }
     set_paused(false)?;
-    // Any later change of a swarm node can repair the network, so check both nodes first.
+    // Any change of a swarm node now repairs its network, so check both nodes first.
     for node in [1, 2] {
         wait_for_problem(&cluster, node, "docker_swarm_ingress_down")?;
     }
     for node in [1, 2] {
         hosts.enable_swarm(&cluster, node)?;
     }
+    docker(&hosts, 2, "node demote node-1", &[])?;
     wait_for_problem(&cluster, 2, "docker_swarm_unmanaged")?;
     docker(&hosts, 2, "node promote node-1", &[])?;
     // Docker creates its ingress network without a restart, and before any task needs it.
