@@ -1,51 +1,23 @@
-//! Monitors service backends: checks the health of their nodes, counts their connections, and emits
-//! events when they change.
+//! Monitors service backends: counts their connections, and emits events when they change.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    io::ErrorKind,
-    net::{IpAddr, SocketAddr},
-    path::PathBuf,
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, net::IpAddr, path::PathBuf, sync::Arc};
 
-use futures_util::FutureExt as _;
 use overlay_api::service::{Connections, Service, ServiceBackend};
-use overlay_cluster::{id::NodeId, replicated::view::ClusterView};
+use overlay_cluster::replicated::view::ClusterView;
 use overlay_dataplane::step::mapped_ip;
-use overlay_ebpf::abi::{BackendStatsKey, PeerIndex, Vni};
+use overlay_ebpf::abi::{BackendStatsKey, Vni};
 use overlay_kernel::bpf::{BpfError, OpenConnections, PinnedBpf};
 use overlay_node::NodeMachine;
-use overlay_paths::probe::{PathId, PathKind, SMALL_PROBE_SIZE, TICK_INTERVAL};
-use overlay_reconciler::ApplyOutcome;
 use overlay_service::{
     backends::{Backend, BackendState, SelectedBackends},
-    health::{ConnectOutcome, HealthChecker},
     row::ClusterService,
     selection::{AssessedBackend, BackendReason, BackendStatus, statuses},
 };
-use overlay_transport::control::client::{ClientError, ControlClient};
-use tokio::{
-    net::{TcpStream, UdpSocket},
-    task::JoinSet,
-    time::{MissedTickBehavior, interval, sleep, timeout},
-};
 
-use super::{
-    machine::SharedMachine,
-    probing::{Probing, receive_reply, send_probe},
-    reporter::Reporter,
-};
+use super::{machine::SharedMachine, reporter::Reporter};
 
 mod changes;
 mod cluster_ips;
-
-/// Timeout for a liveness check's TLS connection to a peer's agent. If it expires, a plain TCP
-/// connection is tried for [`HOST_CONNECT_TIMEOUT`]. Both attempts finish before the path would be
-/// declared unreachable.
-const AGENT_CONNECT_TIMEOUT: Duration = Duration::from_millis(900);
-const HOST_CONNECT_TIMEOUT: Duration = Duration::from_millis(600);
 
 /// The numbers of open and total connections per service backend, read from the BPF maps.
 #[derive(Debug, Default)]
@@ -84,11 +56,9 @@ fn backend_stats_keys(
     })
 }
 
-/// Checks the health of service backends, counts their connections, and reports their changes.
+/// Counts the connections of service backends, and reports their changes.
 pub(super) struct BackendMonitor {
     machine: Arc<SharedMachine>,
-    probing: Arc<Probing>,
-    client: ControlClient,
     reporter: Arc<Reporter>,
     pins: PathBuf,
 }
@@ -96,15 +66,11 @@ pub(super) struct BackendMonitor {
 impl BackendMonitor {
     pub fn new(
         machine: Arc<SharedMachine>,
-        probing: Arc<Probing>,
-        client: ControlClient,
         reporter: Arc<Reporter>,
         pins: PathBuf,
     ) -> Self {
         Self {
             machine,
-            probing,
-            client,
             reporter,
             pins,
         }
@@ -148,126 +114,6 @@ impl BackendMonitor {
     /// Returns the backends and the view, for use without the state machine's lock.
     fn snapshot(&self) -> (SelectedBackends, ClusterView) {
         (self.machine).read(|it| (SelectedBackends::clone(it.services()), it.view().clone()))
-    }
-
-    /// Probes the paths to the nodes that host backends, until the node stops.
-    pub(super) async fn probe_backends(self: Arc<Self>) {
-        let mut outcomes = self.machine.outcomes();
-        loop {
-            if !self.machine.read(|machine| machine.needs_health_checks()) {
-                if outcomes.changed().await.is_err() {
-                    return;
-                }
-                continue;
-            }
-            match self.probing.socket().await {
-                Some(socket) => self.exchange_backend_probes(&socket).await,
-                None => sleep(TICK_INTERVAL).await,
-            }
-        }
-    }
-
-    /// Sends health probes and processes their replies. Returns when no services remain.
-    async fn exchange_backend_probes(self: &Arc<Self>, socket: &UdpSocket) {
-        let (mut health, mut calls) = (HealthChecker::default(), JoinSet::new());
-        let (mut unreachable, mut contested) = (BTreeSet::new(), BTreeSet::<PathId>::new());
-        let mut known_inputs = None;
-        let mut outcomes = self.machine.outcomes();
-        outcomes.mark_changed();
-        let mut ticks = interval(TICK_INTERVAL);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        loop {
-            tokio::select! {
-                // Process queued replies before the next round, so that a delay in this task is not
-                // counted as packet loss.
-                biased;
-                response = receive_reply(socket) => {
-                    if let Some((path, _)) = response {
-                        health.handle_reply(path);
-                    }
-                }
-                Some(Ok((peer, liveness))) = calls.join_next() => health.handle_connect_outcome(peer, liveness),
-                _ = ticks.tick() => {
-                    // Every change of the backends is followed by an outcome.
-                    if outcomes.borrow_and_update().has_changed() {
-                        let outcome = self.machine.outcome();
-                        let changed = self.machine.read(|machine| {
-                            let backends = machine.backend_path_inputs();
-                            contested.clone_from(&backends.contested);
-                            let keyless = outcome.keyless_peers.clone();
-                            let inputs = Some((backends, outcome.paths.clone(), keyless));
-                            let paths = (inputs != known_inputs).then(|| machine.backend_paths());
-                            known_inputs = inputs;
-                            paths
-                        });
-                        if let Some(paths) = changed {
-                            health.set_paths(&Self::paths_to_check(paths, &outcome));
-                        }
-                    }
-                    let unresponsive = self.probing.take_unresponsive_peers();
-                    for peer in contested.iter().map(|path| path.peer).chain(unresponsive) {
-                        health.prioritize(peer);
-                    }
-                    let round = health.next_round();
-                    for (number, path) in round.probes.into_iter().enumerate() {
-                        send_probe(socket, path, number as u16, SMALL_PROBE_SIZE).await;
-                        // Drain replies while sending, because the socket's buffer holds only about
-                        // 250 of them.
-                        while let Some(Some((path, _))) = receive_reply(socket).now_or_never() {
-                            health.handle_reply(path);
-                        }
-                    }
-                    let view = self.machine.view();
-                    let peers = view.peers.iter().filter(|(_, it)| round.connects.contains(&it.index));
-                    // The limit ends the scan early, and skips it in a round without connections.
-                    for (id, peer) in peers.take(round.connects.len()) {
-                        calls.spawn(self.clone().check_peer_liveness(*id, peer.index, peer.contact.control));
-                    }
-                    let now = health.unreachable_paths();
-                    if now != unreachable {
-                        unreachable.clone_from(&now);
-                        self.machine.update(|machine, time, rng| machine.set_unreachable_paths(now, time, rng));
-                    }
-                    if !self.machine.read(|machine| machine.needs_health_checks()) {
-                        return;
-                    }
-                }
-            }
-        }
-    }
-
-    /// Returns the paths to the backends, each with whether it is closed because it has no keys.
-    fn paths_to_check(paths: BTreeSet<PathId>, outcome: &ApplyOutcome) -> BTreeMap<PathId, bool> {
-        let paths = paths.into_iter().filter_map(|path| {
-            let is_closed =
-                path.kind == PathKind::Encrypted && outcome.keyless_peers.contains(&path.peer);
-            (is_closed || outcome.paths.contains_key(&path)).then_some((path, is_closed))
-        });
-        paths.collect()
-    }
-
-    async fn check_peer_liveness(
-        self: Arc<Self>,
-        id: NodeId,
-        peer: PeerIndex,
-        at: SocketAddr,
-    ) -> (PeerIndex, ConnectOutcome) {
-        let is_refused = |error: std::io::Error| error.kind() == ErrorKind::ConnectionRefused;
-        let is_up = match timeout(AGENT_CONNECT_TIMEOUT, self.client.connect(at, id)).await {
-            Ok(Ok(_)) => return (peer, ConnectOutcome::AgentUp),
-            Ok(Err(ClientError::Connect { error, .. })) => is_refused(error),
-            // A starting agent listens before it can complete a handshake, and an exiting agent
-            // aborts handshakes. Use plain TCP to check whether the host is up.
-            Ok(Err(ClientError::Handshake { .. })) | Err(_) => {
-                let connected = timeout(HOST_CONNECT_TIMEOUT, TcpStream::connect(at)).await;
-                connected.is_ok_and(|connected| connected.err().is_none_or(is_refused))
-            }
-            Ok(Err(_)) => false,
-        };
-        match is_up {
-            true => (peer, ConnectOutcome::HostOnly),
-            false => (peer, ConnectOutcome::NoResponse),
-        }
     }
 }
 

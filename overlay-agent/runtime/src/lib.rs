@@ -24,9 +24,9 @@
 //! | [`manager`], [`role`] | Run the manager role while the node is a manager |
 //! | [`attach`], [`leases`] | Attach endpoints, and acquire and release their addresses |
 //! | [`node_files`], [`restored`] | Persist state for the next start, and restore it |
-//! | [`probing`], [`quick_probing`] | Probe the data path to each peer |
+//! | [`probing`] | Probes the data path to each peer |
 //! | [`overview_fanout`] | Sends overview requests to all other nodes |
-//! | [`backends`] | Probes service backends and counts their connections |
+//! | [`backends`] | Counts the connections of service backends |
 //! | [`readiness`], [`drains`] | Check the local backends, and delete the drains of removed ones |
 //! | [`reply_routes`] | Follows the routes of the containers that have published ports |
 //! | [`floating`] | Watches floating addresses, and announces their holders |
@@ -63,7 +63,6 @@ pub mod overview_fanout;
 mod peer_sync;
 pub mod probing;
 mod quic_socket;
-mod quick_probing;
 mod readiness;
 mod reply_routes;
 mod reporter;
@@ -94,7 +93,7 @@ use self::{
     attach::EndpointAttacher, backends::BackendMonitor, datagrams::GossipLoop, events::NodeEvents,
     leases::AddressLeaser, machine::SharedMachine, manager::RunningNode, node_files::StateWriter,
     overview_fanout::OverviewFanout, peer_sync::PeerSync, probing::Probing,
-    quick_probing::QuickProbing, reporter::Reporter, role::RoleController, stop_signal::StopSignal,
+    reporter::Reporter, role::RoleController, stop_signal::StopSignal,
     views::ViewSync,
 };
 pub use self::{
@@ -141,7 +140,6 @@ pub struct NodeRuntime {
     leaser: Arc<AddressLeaser>,
     attacher: EndpointAttacher,
     writer: Arc<StateWriter>,
-    quick_probing: QuickProbing,
     backends: Arc<BackendMonitor>,
     /// The queue that passes desired data planes to the reconciler's thread.
     changes: Arc<PendingChanges>,

@@ -206,14 +206,6 @@ impl NodeRuntime {
         self.probing.diagnose_path(path)
     }
 
-    pub async fn run_quick_probes(&self, paths: impl Fn() -> Vec<PathId>) -> Infallible {
-        self.quick_probing.run_quick_probes(paths).await
-    }
-
-    pub fn current_path_reports(&self) -> BTreeMap<PathId, PathReport> {
-        self.quick_probing.current_path_reports()
-    }
-
     pub fn count_connections(&self) -> Result<ConnectionCounts, BpfError> {
         self.backends.count_connections()
     }

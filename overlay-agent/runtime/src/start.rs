@@ -68,7 +68,6 @@ use super::{
     peer_sync::PeerSync,
     probing::Probing,
     quic_socket::QuicSocket,
-    quick_probing::QuickProbing,
     readiness::ReadinessChecker,
     reporter::Reporter,
     restored::{
@@ -379,6 +378,7 @@ impl NodeRuntime {
         let probing = Arc::new(Probing::new(
             machine.clone(),
             reporter.clone(),
+            client.clone(),
             probes,
             pins.clone(),
         ));
@@ -407,11 +407,8 @@ impl NodeRuntime {
                 reporter.clone(),
                 stop.clone(),
             ),
-            quick_probing: QuickProbing::new(probing.clone(), clock),
             backends: Arc::new(BackendMonitor::new(
                 machine.clone(),
-                probing.clone(),
-                client.clone(),
                 reporter.clone(),
                 pins,
             )),
@@ -493,7 +490,6 @@ impl NodeRuntime {
         ));
         self.spawn(self.leaser.clone().maintain_leases());
         self.spawn(self.probing.clone().run_probes());
-        self.spawn(self.backends.clone().probe_backends());
         self.spawn(self.backends.clone().watch_backends());
         self.spawn(self.backends.clone().prune_counters());
         self.spawn(prune_drains(

@@ -13,7 +13,6 @@
 //! | [`drain`] | backends that an operator has drained |
 //! | [`selection`] | the choice of the backends that receive new connections |
 //! | [`site`] | the sites of the nodes, for services that prefer the client's site |
-//! | [`health`] | health checks of the paths to the backends' nodes |
 //! | [`publication`] | the ports that the routing mesh opens on the nodes |
 //! | [`declared`] | the published ports that a network's options declare |
 //! | [`table_usage`] | the use of a node's connection tables, and the reasons for rejected connections |
@@ -24,7 +23,6 @@ pub mod backends;
 pub mod damping;
 pub mod declared;
 pub mod drain;
-pub mod health;
 pub mod http_check;
 pub mod index;
 pub mod local_readiness;

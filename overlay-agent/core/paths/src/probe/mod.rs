@@ -5,15 +5,26 @@
 //! ([`overlay_dataplane::probes`]). The caller invokes [`Prober::advance`] every [`TICK_INTERVAL`],
 //! sends the returned [`Probe`]s, and passes in the replies.
 //!
-//! All probes share a bandwidth budget, so a node's probe traffic does not grow with the cluster.
+//! Each path has one history, and one position in the schedule. Its probe rate depends on who needs
+//! the results:
+//!
+//! | Path | Probed | Counts as failed after |
+//! |---|---|---|
+//! | Any | every 10 s, within a bandwidth budget that all paths share | 14 s: `overlay status` reports it |
+//! | To service backends | every second | 4 rounds: the backends get no new connections |
+//! | Watched by an operator | five times per second | 5 probes: the live views show it |
+//!
 //! Unresponsive peers have priority, so a blocked path is detected within 30 seconds in both small
 //! and large clusters.
 
+mod backend;
 pub mod cause;
 pub mod echo;
 mod esp_trials;
+mod history;
+mod mtu;
 mod path;
-pub mod quick;
+mod schedule;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -24,47 +35,32 @@ use std::{
 };
 
 use overlay_ebpf::{
-    abi::{PeerIndex, UdpPath},
+    abi::PeerIndex,
     packet::mtu::{Encapsulation, Family, outer_len},
 };
 
-pub use self::{
-    esp_trials::EspEvent,
-    path::{PathReport, SMALL_PROBE_SIZE},
-};
-use self::{
-    esp_trials::EspTrials,
-    path::{PathState, TICK_TOLERANCE, Urgency},
-    table::PathTable,
-};
+pub use self::{backend::ConnectOutcome, esp_trials::EspEvent, path::PathReport, schedule::Round};
+use self::{esp_trials::EspTrials, path::PathState, schedule::Budgets, table::PathTable};
 pub use overlay_dataplane::path::{PathId, PathKind};
 use overlay_primitives::{shared_map::SharedMap, time::Instant};
 
 /// The time between two calls of [`Prober::advance`].
 pub const TICK_INTERVAL: Duration = Duration::from_secs(1);
-/// A probe counts as lost if no reply arrives within this time. A late reply still marks the path
-/// as reachable.
-pub const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time between two calls of [`Prober::advance_watched`].
+pub const WATCH_INTERVAL: Duration = Duration::from_millis(200);
+/// An event that is due within this time is handled in the current tick. Ticks can be slightly
+/// early or late, and the next tick is a full second later.
+const TICK_TOLERANCE: Duration = Duration::from_millis(500);
+/// A probe counts as lost if no reply arrives within this time.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time for which a late reply still marks the path as reachable.
+const LATE_REPLY_TIMEOUT: Duration = Duration::from_secs(10);
+/// The size of a small (reachability) probe: the IPv4 and ICMP headers plus eight bytes of data.
+pub const SMALL_PROBE_SIZE: u32 = 20 + 8 + 8;
 /// The time between two calls of [`Prober::update_counters`].
 pub const COUNTER_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The time after which a reply or a received frame no longer shows that the node reaches a peer.
 const MAX_SILENCE: Duration = Duration::from_secs(30);
-
-/// The budget for this node's probes, in bytes per second on the wire. Total probe traffic is four
-/// times as much, because of the replies and the peers' own probes.
-const TOTAL_BYTE_RATE: u32 = 200;
-/// The part of [`TOTAL_BYTE_RATE`] that is used for small (reachability) probes when there are many
-/// peers.
-const SMALL_BYTE_RATE: u32 = 150;
-/// Large (MTU) probes get a budget of at least this many bytes per second divided by the number of
-/// paths. A node with few paths thus finds their MTU quickly. Until then, containers lose large
-/// packets.
-const MTU_SEARCH_BYTE_RATE: u32 = 2000;
-/// The burst capacity of the budget for small probes, in bytes. It allows many paths that fail
-/// simultaneously to be probed quickly.
-const SMALL_BURST_BYTES: u32 = 12_000;
-/// The burst capacity of the budget for large (MTU) probes, in bytes.
-const LARGE_BURST_BYTES: u32 = 4000;
 
 /// An echo request to send.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -76,10 +72,10 @@ pub struct Probe {
 }
 
 impl Probe {
-    /// Estimates the probe's size on the wire in bytes, assuming an IPv4 underlay over Ethernet.
-    fn wire_size(&self) -> u32 {
-        let carrier = Encapsulation::new(self.path.kind == PathKind::Encrypted, 0);
-        14 + outer_len(self.size, Family::V4, carrier)
+    /// Estimates a probe's size on the wire in bytes, assuming an IPv4 underlay over Ethernet.
+    fn wire_size(path: PathId, size: u32) -> u32 {
+        let carrier = Encapsulation::new(path.kind == PathKind::Encrypted, 0);
+        14 + outer_len(size, Family::V4, carrier)
     }
 }
 
@@ -106,75 +102,27 @@ struct SentProbe {
     at: Instant,
     /// Whether the probe tests native ESP to a peer whose traffic uses UDP.
     is_trial: bool,
+    has_timed_out: bool,
 }
 
 /// Schedules a node's probes and tracks the state of each path.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Prober {
     paths: PathTable,
     /// The argument of the last call to [`Self::set_paths`].
     endpoint_mtus: SharedMap<PathId, u32>,
+    /// The argument of the last call to [`Self::set_backend_paths`].
+    backends: BTreeSet<PathId>,
+    watched: BTreeSet<PathId>,
     peers: BTreeMap<PeerIndex, PeerActivity>,
     /// The probes that are awaiting a reply, keyed by sequence number.
     in_flight: BTreeMap<u16, SentProbe>,
     sequence: u16,
-    small_budget: ByteBudget,
-    large_budget: ByteBudget,
-    last_tick: Option<Instant>,
+    budgets: Budgets,
     /// When the latest reply arrived, on any path.
     last_reply: Option<Instant>,
     trials: EspTrials,
     esp_events: Vec<(PeerIndex, EspEvent)>,
-}
-
-/// A token bucket that limits the bytes sent as probes.
-#[derive(Debug, Clone, Copy)]
-struct ByteBudget {
-    bytes: i64,
-    capacity: u32,
-}
-
-impl Default for Prober {
-    fn default() -> Self {
-        Self {
-            paths: PathTable::default(),
-            endpoint_mtus: SharedMap::new(),
-            peers: BTreeMap::new(),
-            in_flight: BTreeMap::new(),
-            sequence: 0,
-            small_budget: ByteBudget::full(SMALL_BURST_BYTES),
-            large_budget: ByteBudget::full(LARGE_BURST_BYTES),
-            last_tick: None,
-            last_reply: None,
-            trials: EspTrials::default(),
-            esp_events: Vec::new(),
-        }
-    }
-}
-
-impl ByteBudget {
-    fn full(capacity: u32) -> Self {
-        Self {
-            bytes: capacity.into(),
-            capacity,
-        }
-    }
-
-    fn refill(&mut self, rate: u32, elapsed: Duration) {
-        let bytes = u128::from(rate) * elapsed.as_millis() / 1000;
-        let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
-        self.bytes = self.bytes.saturating_add(bytes).min(self.capacity.into());
-    }
-
-    /// Deducts `bytes` if the balance exceeds `reserve`, and returns whether it did. A large packet
-    /// may make the balance negative.
-    fn try_consume(&mut self, bytes: u32, reserve: u32) -> bool {
-        let is_available = self.bytes > i64::from(reserve);
-        if is_available {
-            self.bytes -= i64::from(bytes);
-        }
-        is_available
-    }
 }
 
 impl Prober {
@@ -186,13 +134,12 @@ impl Prober {
         for change in old.diff(paths) {
             let path = *change.key;
             if let Some(&mtu) = change.new {
-                self.paths.add(path, PathState::new(now, mtu));
-                self.paths.update(path, |it| it.set_endpoint_mtu(now, mtu));
+                self.paths.upsert(now, path, |it| it.open(now, mtu));
                 self.peers.entry(path.peer).or_default();
                 continue;
             }
             has_removed = true;
-            self.paths.remove(path);
+            self.paths.update(path, |it| it.close(now));
             if paths.group(path.peer, |it| it.peer).next().is_none() {
                 self.peers.remove(&path.peer);
             }
@@ -202,13 +149,36 @@ impl Prober {
         }
     }
 
+    /// Replaces the set of paths to service backends. A path that is missing from
+    /// [`Self::set_paths`] cannot carry traffic, so it fails its health check.
+    pub fn set_backend_paths(&mut self, now: Instant, paths: BTreeSet<PathId>) {
+        for path in self.backends.symmetric_difference(&paths) {
+            let has_backends = paths.contains(path);
+            (self.paths).upsert(now, *path, |it| it.set_has_backends(now, has_backends));
+        }
+        self.backends = paths;
+    }
+
+    /// Probes `path` without waiting for its turn.
+    pub fn prioritize(&mut self, now: Instant, path: PathId) {
+        self.paths.update(path, |it| it.prioritize(now));
+    }
+
+    pub fn handle_connect_outcome(&mut self, peer: PeerIndex, outcome: ConnectOutcome) {
+        self.update_peer(peer, |it| it.on_connect(outcome));
+    }
+
+    fn update_peer(&mut self, peer: PeerIndex, change: impl Fn(&mut PathState)) {
+        for kind in PathKind::ALL {
+            self.paths.update(PathId { peer, kind }, &change);
+        }
+    }
+
     /// Discards the probes that were lost while the agent of `peer` was down. They are no evidence
     /// of a blocked path.
     pub fn handle_peer_return(&mut self, now: Instant, peer: PeerIndex) {
         (self.in_flight).retain(|_, sent| sent.probe.path.peer != peer);
-        for kind in PathKind::ALL {
-            (self.paths).update(PathId { peer, kind }, |it| it.forget_outage(now));
-        }
+        self.update_peer(peer, |it| it.forget_outage(now));
     }
 
     /// Whether there are no paths to probe.
@@ -217,13 +187,12 @@ impl Prober {
     }
 
     /// Updates the frame counters of each peer. If containers have sent to a peer but nothing was
-    /// received from it, the peer is probed immediately. Returns those peers.
+    /// received from it, the peer is probed immediately.
     pub fn update_counters(
         &mut self,
         now: Instant,
         traffic: impl IntoIterator<Item = (PeerIndex, TrafficCounters)>,
-    ) -> Vec<PeerIndex> {
-        let mut unresponsive = Vec::new();
+    ) {
         for (peer, traffic) in traffic {
             let Some(activity) = self.peers.get_mut(&peer) else {
                 continue;
@@ -239,88 +208,33 @@ impl Prober {
             if traffic.sent.saturating_sub(before.sent) > probes
                 && before != TrafficCounters::default()
             {
-                unresponsive.push(peer);
-                for kind in PathKind::ALL {
-                    self.paths
-                        .update(PathId { peer, kind }, |it| it.mark_suspect(now));
-                }
+                self.update_peer(peer, |it| it.prioritize(now));
             }
-        }
-        unresponsive
-    }
-
-    /// Expires the probes that have timed out, and returns the probes to send now.
-    pub fn advance(&mut self, now: Instant) -> Vec<Probe> {
-        let expired: Vec<u16> = self
-            .in_flight
-            .iter()
-            .filter(|(_, sent)| now.since(sent.at) + TICK_TOLERANCE >= REPLY_TIMEOUT)
-            .map(|(sequence, _)| *sequence)
-            .collect();
-        for sequence in expired {
-            if let Some(sent) = self.in_flight.remove(&sequence) {
-                self.on_timeout(now, sent);
-            }
-        }
-        let elapsed = self.last_tick.map_or(Duration::ZERO, |at| now.since(at));
-        self.last_tick = Some(now);
-        let paths = u32::try_from(self.paths.states().len()).unwrap_or(u32::MAX);
-        // A small cluster needs less of the budget for small probes. The remainder speeds up path
-        // MTU discovery.
-        let small = SMALL_BYTE_RATE.min(paths.saturating_mul(15));
-        self.small_budget.refill(SMALL_BYTE_RATE, elapsed);
-        let large = (TOTAL_BYTE_RATE - small).max(MTU_SEARCH_BYTE_RATE / paths.max(1));
-        self.large_budget.refill(large, elapsed);
-
-        let mut probes = Vec::new();
-        while let Some((urgency, path)) = self.paths.due_small_probe(now) {
-            let probe = self.next_probe(path, SMALL_PROBE_SIZE);
-            // Routine probes must leave half of the burst capacity for suspect paths.
-            let reserve = match urgency {
-                Urgency::Suspect { .. } => 0,
-                Urgency::New | Urgency::Regular => SMALL_BURST_BYTES / 2,
-            };
-            if !self.small_budget.try_consume(probe.wire_size(), reserve) {
-                break;
-            }
-            self.record_sent(now, probe);
-            probes.push(probe);
-        }
-        if let Some((path, size)) = self.paths.due_mtu_probe(now) {
-            let probe = self.next_probe(path, size);
-            if self.large_budget.try_consume(probe.wire_size(), 0) {
-                self.record_sent(now, probe);
-                probes.push(probe);
-            }
-        }
-        probes.extend(self.start_trial(now));
-        probes
-    }
-
-    fn on_timeout(&mut self, now: Instant, sent: SentProbe) {
-        let Probe { path, size, .. } = sent.probe;
-        if sent.is_trial {
-            return self.esp_events.push((path.peer, EspEvent::TrialLost));
-        }
-        (self.paths).update(path, |it| it.on_timeout(now, sent.at, size));
-        if path.kind == PathKind::Encrypted
-            && size == SMALL_PROBE_SIZE
-            && let Some(state) = self.paths.states().get(&path)
-        {
-            let misses = state.misses();
-            (self.esp_events).push((path.peer, EspEvent::Missed { misses }));
         }
     }
 
-    fn start_trial(&mut self, now: Instant) -> Option<Probe> {
-        let path = PathId {
-            peer: self.trials.take_due(now)?,
-            kind: PathKind::Encrypted,
-        };
-        self.paths.states().get(&path)?;
-        let probe = self.next_probe(path, UdpPath::NATIVE_PROBE_LEN);
-        self.track(now, probe, true);
-        Some(probe)
+    fn expire_probes(&mut self, now: Instant) {
+        let mut lost = Vec::new();
+        self.in_flight.retain(|_, sent| {
+            let age = now.since(sent.at);
+            if !sent.has_timed_out && age + TICK_TOLERANCE >= REPLY_TIMEOUT {
+                sent.has_timed_out = true;
+                lost.push(*sent);
+            }
+            age < LATE_REPLY_TIMEOUT
+        });
+        // Sequence numbers wrap around.
+        lost.sort_by_key(|sent| sent.at);
+        for SentProbe { probe, at, is_trial, .. } in lost {
+            let Probe { path, size, .. } = probe;
+            if is_trial {
+                self.esp_events.push((path.peer, EspEvent::TrialLost));
+            } else if let Some(Some(misses)) = self.paths.update(path, |it| it.on_timeout(now, at, size))
+                && path.kind == PathKind::Encrypted
+            {
+                self.esp_events.push((path.peer, EspEvent::Missed { misses }));
+            }
+        }
     }
 
     /// Replaces the set of peers for which to test whether native ESP passes again.
@@ -333,69 +247,52 @@ impl Prober {
         std::mem::take(&mut self.esp_events)
     }
 
-    fn next_probe(&self, path: PathId, size: u32) -> Probe {
-        Probe {
-            path,
-            sequence: self.sequence.wrapping_add(1),
-            size,
+    /// Records when `probe` left, so that the time for sending a round does not count as latency.
+    pub fn handle_sent(&mut self, now: Instant, probe: Probe) {
+        if let Some(sent) = self.in_flight.get_mut(&probe.sequence) {
+            sent.at = now;
         }
     }
 
-    fn record_sent(&mut self, now: Instant, probe: Probe) {
-        self.paths
-            .update(probe.path, |it| it.on_sent(now, probe.size));
-        self.track(now, probe, false);
-    }
-
-    fn track(&mut self, at: Instant, probe: Probe, is_trial: bool) {
-        self.sequence = probe.sequence;
-        let sent = SentProbe {
-            probe,
-            at,
-            is_trial,
-        };
-        self.in_flight.insert(probe.sequence, sent);
-        if let Some(activity) = self.peers.get_mut(&probe.path.peer) {
-            activity.probes_sent += 1;
-        }
-    }
-
-    /// Processes an echo reply. A reply that matches no pending probe on `path` only marks the path
-    /// as reachable. A reply on an unknown path is ignored.
+    /// Processes an echo reply. A reply is ignored unless it matches a recent probe on `path`.
     pub fn handle_reply(&mut self, now: Instant, path: PathId, sequence: u16) {
-        if self.paths.states().contains_key(&path) {
-            self.last_reply = Some(now);
-        }
-        let is_same_path = |sent: &SentProbe| sent.probe.path == path;
-        match self.in_flight.get(&sequence).copied().filter(is_same_path) {
-            Some(SentProbe { is_trial: true, .. }) => {
-                self.in_flight.remove(&sequence);
-                self.esp_events.push((path.peer, EspEvent::TrialAnswered));
-            }
-            Some(SentProbe { probe, at, .. }) => {
-                self.in_flight.remove(&sequence);
-                self.paths
-                    .update(path, |it| it.on_reply(now, at, probe.size));
-            }
-            None => self.paths.update(path, |it| it.mark_reachable(now)),
+        let Some(&sent) = (self.in_flight.get(&sequence)).filter(|it| it.probe.path == path) else {
+            return;
+        };
+        self.in_flight.remove(&sequence);
+        self.last_reply = Some(now);
+        if !sent.is_trial {
+            let (size, is_late) = (sent.probe.size, sent.has_timed_out);
+            self.paths.update(path, |it| it.on_reply(now, sent.at, size, is_late));
+        } else if !sent.has_timed_out {
+            self.esp_events.push((path.peer, EspEvent::TrialAnswered));
         }
     }
 
     /// Returns the probe results for a path, or `None` if the path is not being probed.
     pub fn report(&self, path: PathId) -> Option<PathReport> {
-        self.paths.states().get(&path).map(PathState::report)
+        self.paths.states().get(&path)?.report()
     }
 
     pub fn reports(&self) -> impl Iterator<Item = (PathId, PathReport)> + '_ {
-        self.paths
-            .states()
-            .iter()
-            .map(|(id, path)| (*id, path.report()))
+        let states = self.paths.states().iter();
+        states.filter_map(|(id, path)| Some((*id, path.report()?)))
+    }
+
+    /// Returns the results of the watched paths, which show an outage within a second.
+    pub fn watched_reports(&self) -> impl Iterator<Item = (PathId, PathReport)> + '_ {
+        let report = |id: &PathId| Some((*id, self.paths.states().get(id)?.watched_report()?));
+        self.watched.iter().filter_map(report)
     }
 
     /// Returns the results of the paths that are unreachable or have a reduced MTU.
     pub fn faulty_reports(&self) -> impl Iterator<Item = (PathId, PathReport)> + '_ {
-        self.paths.faulty().map(|(id, path)| (id, path.report()))
+        (self.paths.faulty()).filter_map(|(id, path)| Some((id, path.report()?)))
+    }
+
+    /// Returns the paths to backends that fail their health check.
+    pub const fn failed_backend_paths(&self) -> &BTreeSet<PathId> {
+        self.paths.failed_backends()
     }
 
     /// Whether any path works. In a large cluster, a path's result can be minutes old, so it counts
@@ -421,11 +318,8 @@ impl Prober {
         if other.is_some_and(|other| other.reachable == Some(true)) {
             return false;
         }
-        let since = self
-            .paths
-            .states()
-            .get(&path)
-            .and_then(PathState::outage_start);
+        let state = self.paths.states().get(&path);
+        let since = state.and_then(|it| Some(it.history.outage?.since));
         let activity = self
             .peers
             .get(&path.peer)

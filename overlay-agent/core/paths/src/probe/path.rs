@@ -1,48 +1,36 @@
-//! The probe state of a single path: reachability, loss, latency and path MTU discovery.
+//! The state of a single path: when its next probe is due, and what its probes have found.
 
 use std::time::Duration;
 
 use overlay_primitives::time::Instant;
 
-use super::REPLY_TIMEOUT;
+use super::{
+    SMALL_PROBE_SIZE, TICK_INTERVAL,
+    backend::{BackendCheck, ConnectOutcome},
+    history::{History, MISS_INTERVAL, MISSES_UNTIL_BLOCKED},
+    mtu::MtuSearch,
+};
 
-/// The size of a small (reachability) probe: the IPv4 and ICMP headers plus eight bytes of data.
-pub const SMALL_PROBE_SIZE: u32 = 20 + 8 + 8;
-
-/// The delay before a new path is first probed, which gives the peer time to create its probe
-/// endpoint.
+/// The time that the peer of a new path has to create its probe endpoint.
 const FIRST_PROBE_DELAY: Duration = Duration::from_secs(3);
 /// The probe interval while the peer is replying.
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
-/// The probe interval after a probe got no reply.
-const RETRY_INTERVAL: Duration = Duration::from_secs(3);
 /// The probe interval for a path that is known to be blocked.
 const BLOCKED_PROBE_INTERVAL: Duration = Duration::from_secs(5);
-/// A path counts as blocked after this many consecutive lost probes, provided that they span at
-/// least [`MIN_OUTAGE_UNTIL_BLOCKED`]. The delay tolerates agent restarts, and gives gossip time to
-/// detect a host that is down.
-const MISSES_UNTIL_BLOCKED: u32 = 5;
-/// Minimum duration of an outage before the path counts as blocked.
-const MIN_OUTAGE_UNTIL_BLOCKED: Duration = Duration::from_secs(14);
-/// An event that is due within this time is handled in the current tick. Ticks can be slightly
-/// early or late, and the next tick is a full second later.
-pub const TICK_TOLERANCE: Duration = Duration::from_millis(500);
+/// A watched path counts as unreachable after more than this many probes without a reply. Late
+/// replies count, so a path with high latency stays reachable.
+pub const MAX_UNANSWERED_WHILE_WATCHED: u32 = 4;
 
-/// The number of lost probes of one size after which that size counts as too large for the path.
-const LOSSES_UNTIL_TOO_LARGE: u8 = 3;
-/// The precision of path MTU discovery in bytes.
-const MTU_SEARCH_PRECISION: u32 = 8;
-/// The interval at which path MTU discovery is repeated, because the underlay path can change.
-const MTU_RECHECK_INTERVAL: Duration = Duration::from_secs(60);
-
-/// The number of recent probes over which the loss rate is calculated.
-const LOSS_WINDOW: u32 = 16;
-
-/// The priority of a due probe. Smaller values are sent first.
+/// The queue in which a path waits for its next small probe. Smaller values are served first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Urgency {
-    /// The path may be blocked. `needs` is the number of further lost probes that would confirm
-    /// this. The paths with the smallest number are probed first.
+    /// A path to backends that is closed or has missed a reply.
+    SuspectBackend,
+    /// A path to backends that does not wait for its turn.
+    PrioritizedBackend,
+    Backend,
+    FailedBackend,
+    /// The path may be blocked. `misses_left` further lost probes would confirm this.
     Suspect {
         misses_left: u32,
     },
@@ -74,245 +62,189 @@ impl PathReport {
     }
 }
 
-/// A binary search for the path MTU.
-#[derive(Debug, Clone, Copy)]
-struct MtuSearch {
-    endpoint_mtu: u32,
-    /// The largest probe size that got a reply. With `smallest_lost`, it bounds the search range.
-    largest_ok: u32,
-    smallest_lost: u32,
-    /// The number of lost probes of the size that is currently being tried.
-    losses: u8,
-    next_probe_at: Instant,
-    found: Option<u32>,
-}
-
-impl MtuSearch {
-    const fn new(now: Instant, endpoint_mtu: u32) -> Self {
-        Self {
-            endpoint_mtu,
-            largest_ok: SMALL_PROBE_SIZE,
-            smallest_lost: endpoint_mtu + 1,
-            losses: 0,
-            next_probe_at: now,
-            found: None,
-        }
-    }
-
-    /// Returns the probe size to try next. The full endpoint MTU is tried first, because it usually
-    /// works.
-    const fn probe_size(&self) -> u32 {
-        if self.smallest_lost > self.endpoint_mtu {
-            self.endpoint_mtu
-        } else {
-            self.largest_ok + (self.smallest_lost - self.largest_ok) / 2
-        }
-    }
-
-    fn on_reply(&mut self, now: Instant, size: u32) {
-        if size > self.largest_ok && size < self.smallest_lost {
-            self.largest_ok = size;
-            self.finish_step(now);
-        }
-    }
-
-    fn on_timeout(&mut self, now: Instant, size: u32) {
-        if size != self.probe_size() {
-            return;
-        }
-        self.losses += 1;
-        if self.losses >= LOSSES_UNTIL_TOO_LARGE {
-            self.smallest_lost = size;
-            self.finish_step(now);
-        }
-    }
-
-    fn finish_step(&mut self, now: Instant) {
-        self.losses = 0;
-        let fits_endpoint_mtu = self.largest_ok >= self.endpoint_mtu;
-        if fits_endpoint_mtu || self.smallest_lost - self.largest_ok <= MTU_SEARCH_PRECISION {
-            self.found = Some(self.largest_ok);
-            self.next_probe_at = now + MTU_RECHECK_INTERVAL;
-            (self.largest_ok, self.smallest_lost) = (SMALL_PROBE_SIZE, self.endpoint_mtu + 1);
-        }
-    }
-}
-
-/// The probe schedule and results of one path.
 #[derive(Debug, Clone, Copy)]
 pub struct PathState {
-    next_probe_at: Instant,
-    /// If the most recent probes were lost: when the first of them was sent, and how many there
-    /// are.
-    outage: Option<(Instant, u32)>,
-    suspect: bool,
-    reachable: Option<bool>,
-    latency: Option<Duration>,
-    /// A bit mask of the recent probes. A bit is set if the probe was lost.
-    lost: u16,
-    sample_count: u32,
+    /// A path is closed if it has no IPsec keys. It sends no probes, and has a state only so that
+    /// its health check fails.
+    pub is_open: bool,
+    pub next_probe_at: Instant,
+    /// Whether the next probe has priority.
+    is_prioritized: bool,
+    pub history: History,
+    /// The health check, if the path leads to service backends.
+    pub backend: Option<BackendCheck>,
     mtu_search: MtuSearch,
 }
 
 impl PathState {
-    pub fn new(now: Instant, mtu: u32) -> Self {
+    pub fn closed(now: Instant) -> Self {
         Self {
-            next_probe_at: now + FIRST_PROBE_DELAY,
-            outage: None,
-            suspect: false,
-            reachable: None,
-            latency: None,
-            lost: 0,
-            sample_count: 0,
-            mtu_search: MtuSearch::new(now, mtu),
+            is_open: false,
+            next_probe_at: now,
+            is_prioritized: false,
+            history: History::default(),
+            backend: None,
+            mtu_search: MtuSearch::new(now, 0),
         }
     }
 
-    /// Sets the containers' MTU, and restarts path MTU discovery if the value has changed.
-    pub fn set_endpoint_mtu(&mut self, now: Instant, mtu: u32) {
+    /// Opens the path, or restarts its MTU discovery if the containers' `mtu` has changed.
+    pub fn open(&mut self, now: Instant, mtu: u32) {
+        if !std::mem::replace(&mut self.is_open, true) {
+            self.history = History::new(now + FIRST_PROBE_DELAY);
+            match &mut self.backend {
+                Some(check) => check.on_opened(),
+                None => self.next_probe_at = now + FIRST_PROBE_DELAY,
+            }
+        }
         if self.mtu_search.endpoint_mtu != mtu {
             self.mtu_search = MtuSearch::new(now, mtu);
         }
     }
 
-    pub const fn next_probe_at(&self) -> Instant {
-        self.next_probe_at
+    /// Discards all results except that of the health check.
+    pub fn close(&mut self, now: Instant) {
+        *self = Self {
+            backend: self.backend,
+            ..Self::closed(now)
+        };
     }
 
-    /// Returns the priority of the path's next small probe.
+    /// Starts or stops the health check of the path.
+    pub fn set_has_backends(&mut self, now: Instant, has_backends: bool) {
+        self.backend = has_backends.then(BackendCheck::default);
+        self.next_probe_at = self.next_probe_at.min(now);
+    }
+
     pub fn urgency(&self) -> Urgency {
-        match self.reachable {
-            Some(false) => Urgency::Regular,
-            _ if self.outage.is_some() || self.suspect => {
-                let missed = self.outage.map_or(0, |(_, missed)| missed);
-                Urgency::Suspect {
-                    misses_left: MISSES_UNTIL_BLOCKED.saturating_sub(missed),
-                }
-            }
-            None => Urgency::New,
-            Some(true) => Urgency::Regular,
+        let History {
+            reachable, outage, ..
+        } = self.history;
+        match (self.backend, reachable) {
+            (Some(check), _) if check.is_suspect() || !self.is_open => Urgency::SuspectBackend,
+            (Some(_), _) if self.is_prioritized => Urgency::PrioritizedBackend,
+            (Some(check), _) if check.has_failed() => Urgency::FailedBackend,
+            (Some(_), _) => Urgency::Backend,
+            (None, Some(false)) => Urgency::Regular,
+            _ if outage.is_some() || self.is_prioritized => Urgency::Suspect {
+                misses_left: MISSES_UNTIL_BLOCKED.saturating_sub(outage.map_or(0, |it| it.misses)),
+            },
+            (None, None) => Urgency::New,
+            (None, Some(true)) => Urgency::Regular,
         }
     }
 
-    /// Returns whether the next MTU probe can wait for other paths, the probe's due time, and the
-    /// probe's size. Returns `None` while small probes are being lost.
-    pub fn next_mtu_probe(&self) -> Option<(bool, Instant, u32)> {
-        let is_reachable = self.reachable == Some(true) && self.outage.is_none();
-        let search = &self.mtu_search;
-        // Rechecks of paths with the full MTU have low priority, because in a large cluster some of
-        // them are always due.
-        let can_wait = search.found == Some(search.endpoint_mtu)
-            && search.losses == 0
-            && search.smallest_lost > search.endpoint_mtu;
-        is_reachable.then(|| (can_wait, search.next_probe_at, search.probe_size()))
+    const fn is_replying(&self) -> bool {
+        matches!(self.history.reachable, Some(true)) && self.history.outage.is_none()
     }
 
-    /// Probes the path immediately and with priority. Called when containers send to the peer but
-    /// nothing is received from it.
-    pub fn mark_suspect(&mut self, now: Instant) {
-        if self.reachable == Some(true) && self.outage.is_none() && !self.suspect {
-            self.suspect = true;
+    /// Returns [the next MTU probe](MtuSearch::next_probe), unless small probes are being lost.
+    pub fn next_mtu_probe(&self) -> Option<(bool, Instant, u32)> {
+        self.is_replying().then(|| self.mtu_search.next_probe())
+    }
+
+    /// Probes the path in the next round and with priority, unless its outage is already known.
+    pub fn prioritize(&mut self, now: Instant) {
+        if (self.backend.is_some() || self.is_replying()) && !self.is_prioritized {
+            self.is_prioritized = true;
             self.next_probe_at = self.next_probe_at.min(now);
         }
     }
 
-    pub fn on_sent(&mut self, now: Instant, size: u32) {
-        if size == SMALL_PROBE_SIZE {
-            let blocked = self.reachable == Some(false);
-            self.next_probe_at = now
-                + if blocked {
-                    BLOCKED_PROBE_INTERVAL
-                } else {
-                    RETRY_INTERVAL
-                };
-        } else {
-            // Wait for the reply or the timeout, which determines the next size to try.
-            self.mtu_search.next_probe_at = now + REPLY_TIMEOUT;
+    /// Starts a round of the health check. Returns whether the path has missed a reply and has not
+    /// failed yet.
+    pub fn start_backend_round(&mut self, now: Instant) -> bool {
+        (self.next_probe_at, self.is_prioritized) = (now + TICK_INTERVAL, false);
+        self.backend.as_mut().is_some_and(|check| {
+            let has_missed = check.is_suspect();
+            check.start_round(self.is_open);
+            has_missed && !check.has_failed()
+        })
+    }
+
+    pub const fn on_connect(&mut self, outcome: ConnectOutcome) {
+        if let (true, Some(check)) = (self.is_open, &mut self.backend) {
+            check.on_connect(outcome);
         }
     }
 
-    fn record_sample(&mut self, lost: bool) {
-        self.lost = self.lost << 1 | u16::from(lost);
-        self.sample_count = (self.sample_count + 1).min(LOSS_WINDOW);
+    /// Sets the time of the next probe, unless the rounds of the health check determine it.
+    fn postpone(&mut self, until: Instant) {
+        if self.backend.is_none() {
+            self.next_probe_at = until;
+        }
     }
 
-    pub fn on_reply(&mut self, now: Instant, sent_at: Instant, size: u32) {
-        self.suspect = false;
+    pub fn on_sent(&mut self, now: Instant, size: u32) {
+        if size != SMALL_PROBE_SIZE {
+            return self.mtu_search.on_sent(now);
+        }
+        self.history.on_sent();
+        self.postpone(match self.history.reachable {
+            Some(false) => now + BLOCKED_PROBE_INTERVAL,
+            _ => now + MISS_INTERVAL,
+        });
+    }
+
+    /// `is_late` is whether the probe has already timed out.
+    pub fn on_reply(&mut self, now: Instant, sent_at: Instant, size: u32, is_late: bool) {
         if size == SMALL_PROBE_SIZE {
-            self.latency = Some(now.since(sent_at));
-            self.record_sample(false);
-        } else {
-            self.mtu_search.next_probe_at = now;
+            self.history.record_round_trip(now, sent_at, is_late);
+        } else if !is_late {
             self.mtu_search.on_reply(now, size);
         }
-        self.mark_reachable(now);
+        self.history.mark_reachable(now);
+        self.is_prioritized = false;
+        self.backend = self.backend.map(|_| BackendCheck::default());
+        self.postpone(now + PROBE_INTERVAL);
     }
 
-    /// Marks the path as reachable. This is also called for a late reply to a probe that has
-    /// already timed out.
-    pub fn mark_reachable(&mut self, now: Instant) {
-        self.outage = None;
-        self.reachable = Some(true);
-        self.next_probe_at = now + PROBE_INTERVAL;
-    }
-
-    pub fn on_timeout(&mut self, now: Instant, sent_at: Instant, size: u32) {
-        if size != SMALL_PROBE_SIZE {
-            // During an outage, a lost probe does not indicate that it was too large.
-            if self.outage.is_none() {
-                self.mtu_search.on_timeout(now, size);
-            }
-            return;
+    /// Returns the number of consecutive misses, if the lost probe has added to it.
+    pub fn on_timeout(&mut self, now: Instant, sent_at: Instant, size: u32) -> Option<u32> {
+        if size == SMALL_PROBE_SIZE {
+            return self.history.on_timeout(now, sent_at);
         }
-        self.record_sample(true);
-        let (since, misses) = self.outage.unwrap_or((sent_at, 0));
-        self.outage = Some((since, misses + 1));
-        if misses + 1 >= MISSES_UNTIL_BLOCKED
-            && now.since(since) + TICK_TOLERANCE >= MIN_OUTAGE_UNTIL_BLOCKED
-        {
-            self.reachable = Some(false);
-            self.suspect = false;
+        // During an outage, a lost probe does not indicate that it was too large.
+        if self.history.outage.is_none() {
+            self.mtu_search.on_timeout(now, size);
         }
+        None
     }
 
     /// Discards the current outage and its lost probes, and probes the path again.
     pub fn forget_outage(&mut self, now: Instant) {
-        if self.outage.take().is_some() {
-            self.reachable = self.reachable.filter(|is_reachable| *is_reachable);
-            (self.lost, self.sample_count) = (0, 0);
-            self.next_probe_at = now;
+        if self.history.forget_outage(now) {
+            (self.next_probe_at, self.is_prioritized) = (now, false);
         }
-    }
-
-    /// Returns the number of consecutive lost probes.
-    pub fn misses(&self) -> u32 {
-        self.outage.map_or(0, |(_, misses)| misses)
-    }
-
-    pub fn outage_start(&self) -> Option<Instant> {
-        self.outage.map(|(since, _)| since)
     }
 
     /// Whether the path is unreachable or has a reduced MTU.
     pub fn is_faulty(&self) -> bool {
         let search = &self.mtu_search;
-        self.reachable == Some(false) || search.found.is_some_and(|mtu| mtu < search.endpoint_mtu)
+        self.history.reachable == Some(false)
+            || search.found.is_some_and(|mtu| mtu < search.endpoint_mtu)
     }
 
-    pub fn report(&self) -> PathReport {
-        let recent = self.lost
-            & u16::MAX
-                .checked_shr(LOSS_WINDOW - self.sample_count)
-                .unwrap_or(0);
-        let lost = recent.count_ones() * 100;
-        PathReport {
-            reachable: self.reachable,
-            loss: lost
-                .checked_div(self.sample_count)
-                .and_then(|percent| u8::try_from(percent).ok()),
-            latency: self.latency,
+    /// Returns `None` if the path is closed.
+    pub fn report(&self) -> Option<PathReport> {
+        self.is_open.then(|| PathReport {
+            reachable: self.history.reachable,
+            loss: self.history.loss(0),
+            latency: self.history.latest_latency(),
             mtu: self.mtu_search.found,
             endpoint_mtu: self.mtu_search.endpoint_mtu,
+        })
+    }
+
+    /// Like [`Self::report`], but shows an outage without waiting for timeouts, and smooths the
+    /// latency.
+    pub fn watched_report(&self) -> Option<PathReport> {
+        let mut report = self.report()?;
+        report.latency = self.history.median_latency();
+        if self.history.unanswered > MAX_UNANSWERED_WHILE_WATCHED {
+            report.reachable = Some(false);
+            report.loss = self.history.loss(self.history.unanswered);
         }
+        Some(report)
     }
 }

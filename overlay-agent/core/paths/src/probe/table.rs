@@ -1,12 +1,12 @@
 //! Stores the state of all paths, with indexes that let a tick find its work without visiting them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{collections::{BTreeMap, BTreeSet}, ops::RangeBounds};
 
 use overlay_primitives::time::Instant;
 
 use super::{
-    PathId,
-    path::{PathState, TICK_TOLERANCE, Urgency},
+    PathId, TICK_TOLERANCE,
+    path::{PathState, Urgency},
 };
 
 #[derive(Debug, Default)]
@@ -17,6 +17,7 @@ pub struct PathTable {
     /// The time and size of each path's next MTU probe, keyed by whether the probe can wait.
     mtu_probes: BTreeMap<bool, BTreeSet<(Instant, u32, PathId)>>,
     faulty: BTreeSet<PathId>,
+    failed_backends: BTreeSet<PathId>,
 }
 
 fn set_member<T: Ord>(set: &mut BTreeSet<T>, item: T, is_member: bool) {
@@ -32,33 +33,31 @@ impl PathTable {
         &self.states
     }
 
-    /// Adds a path, unless the table already has it.
-    pub fn add(&mut self, id: PathId, state: PathState) {
-        let state = *self.states.entry(id).or_insert(state);
-        self.set_indexed(id, &state, true);
+    /// Like [`Self::update`], but first adds an unknown path as closed.
+    pub fn upsert(&mut self, now: Instant, id: PathId, change: impl FnOnce(&mut PathState)) {
+        (self.states.entry(id)).or_insert_with(|| PathState::closed(now));
+        self.update(id, change);
     }
 
-    pub fn remove(&mut self, id: PathId) {
-        if let Some(state) = self.states.remove(&id) {
-            self.set_indexed(id, &state, false);
-        }
-    }
-
-    /// Changes the state of a path. Does nothing if the path is unknown.
-    pub fn update(&mut self, id: PathId, change: impl FnOnce(&mut PathState)) {
-        let Some(state) = self.states.get_mut(&id) else {
-            return;
-        };
+    /// Changes the state of a path, and removes the path if it is closed and has no health check.
+    /// Returns `None` if the path is unknown.
+    pub fn update<T>(&mut self, id: PathId, change: impl FnOnce(&mut PathState) -> T) -> Option<T> {
+        let state = self.states.get_mut(&id)?;
         let old = *state;
-        change(state);
+        let result = change(state);
         let new = *state;
         self.set_indexed(id, &old, false);
-        self.set_indexed(id, &new, true);
+        if new.is_open || new.backend.is_some() {
+            self.set_indexed(id, &new, true);
+        } else {
+            self.states.remove(&id);
+        }
+        Some(result)
     }
 
     fn set_indexed(&mut self, id: PathId, state: &PathState, is_indexed: bool) {
         let queue = self.small_probes.entry(state.urgency()).or_default();
-        set_member(queue, (state.next_probe_at(), id), is_indexed);
+        set_member(queue, (state.next_probe_at, id), is_indexed);
         if let Some((can_wait, at, size)) = state.next_mtu_probe() {
             let queue = self.mtu_probes.entry(can_wait).or_default();
             set_member(queue, (at, size, id), is_indexed);
@@ -66,11 +65,19 @@ impl PathTable {
         if state.is_faulty() {
             set_member(&mut self.faulty, id, is_indexed);
         }
+        if state.backend.is_some_and(|check| check.has_failed()) {
+            set_member(&mut self.failed_backends, id, is_indexed);
+        }
     }
 
-    /// Returns the most urgent path whose small probe is due.
-    pub fn due_small_probe(&self, now: Instant) -> Option<(Urgency, PathId)> {
-        self.small_probes.iter().find_map(|(urgency, queue)| {
+    /// Returns the most urgent path in `queues` whose small probe is due. Within a queue, the path
+    /// that has waited longest comes first.
+    pub fn due_small_probe(
+        &self,
+        now: Instant,
+        queues: impl RangeBounds<Urgency>,
+    ) -> Option<(Urgency, PathId)> {
+        self.small_probes.range(queues).find_map(|(urgency, queue)| {
             let (at, id) = *queue.first()?;
             (at <= now + TICK_TOLERANCE).then_some((*urgency, id))
         })
@@ -88,6 +95,10 @@ impl PathTable {
     pub fn faulty(&self) -> impl Iterator<Item = (PathId, &PathState)> {
         let ids = self.faulty.iter();
         ids.filter_map(|id| Some((*id, self.states.get(id)?)))
+    }
+
+    pub const fn failed_backends(&self) -> &BTreeSet<PathId> {
+        &self.failed_backends
     }
 }
 
@@ -108,22 +119,22 @@ mod tests {
             kind: PathKind::Plain,
         };
         let mut table = PathTable::default();
-        table.add(id, PathState::new(at(0), 1450));
-        assert_eq!(table.due_small_probe(at(0)), None);
-        assert_eq!(table.due_small_probe(at(3)), Some((Urgency::New, id)));
+        table.upsert(at(0), id, |path| path.open(at(0), 1450));
+        assert_eq!(table.due_small_probe(at(0), ..), None);
+        assert_eq!(table.due_small_probe(at(3), ..), Some((Urgency::New, id)));
 
-        table.update(id, |path| path.mark_reachable(at(3)));
-        assert_eq!(table.due_small_probe(at(3)), None);
+        table.update(id, |path| path.on_reply(at(3), at(3), SMALL_PROBE_SIZE, false));
+        assert_eq!(table.due_small_probe(at(3), ..), None);
         assert_eq!(table.due_mtu_probe(at(3)), Some((id, 1450)));
 
-        for _ in 0..5 {
-            table.update(id, |path| path.on_timeout(at(40), at(13), SMALL_PROBE_SIZE));
+        for sent in (13..28).step_by(3) {
+            table.update(id, |path| path.on_timeout(at(40), at(sent), SMALL_PROBE_SIZE));
         }
         assert_eq!(table.due_mtu_probe(at(40)), None);
         assert_eq!(table.faulty().count(), 1);
 
-        table.remove(id);
-        assert_eq!(table.due_small_probe(at(40)), None);
-        assert!(table.faulty.is_empty());
+        table.update(id, |path| path.close(at(40)));
+        assert_eq!(table.due_small_probe(at(40), ..), None);
+        assert!(table.faulty.is_empty() && table.states.is_empty());
     }
 }

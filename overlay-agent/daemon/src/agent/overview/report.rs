@@ -217,7 +217,7 @@ fn build_links(
     sampled: &TrafficSample,
     limit: usize,
 ) -> Vec<Link> {
-    let (view, reports) = (runtime.view(), runtime.current_path_reports());
+    let (view, reports) = (runtime.view(), runtime.probing.live_reports());
     let own = view.own_name();
     let closed_peer = |path: &PathId, peer: &str| {
         let mut closed = status.encryption.closed.iter();

@@ -201,7 +201,7 @@ impl OverviewSampler {
             let paths = || self.paths_to_probe(&runtime);
             tokio::select! {
                 () = self.wait_for_demand_change(demand) => {}
-                never = runtime.run_quick_probes(paths), if traffic => match never {},
+                never = runtime.probing.watch_paths(paths), if traffic => match never {},
                 never = self.poll_kernel_drops(), if traffic => match never {},
                 Err(error) = self.sample_loop(&runtime, traffic) => {
                     self.latest.send_replace(Some(Err(errors::internal(&error))));

@@ -1,11 +1,15 @@
 //! Tests of the prober against simulated links, and of the resulting problem messages.
 
+mod backends;
+mod watched;
+
 use overlay_cluster::log::settings::ClusterSettings;
 use overlay_dataplane::testing::index;
 use proptest::prelude::*;
 
 use super::{
     cause::{ObservedPath, WireProtocol, problems},
+    schedule::*,
     *,
 };
 
@@ -20,6 +24,8 @@ struct SimulatedLink {
     /// The frames per second that containers send. Each frame gets a response unless the link is
     /// blocked.
     traffic: u64,
+    /// The result of a connection attempt to the peer's agent. `None` if it gets no response.
+    agent: Option<ConnectOutcome>,
 }
 
 struct Simulation {
@@ -58,15 +64,21 @@ impl Simulation {
         Instant::from_start(Duration::from_secs(self.seconds))
     }
 
-    fn tick(&mut self) {
+    /// Runs for one second, and returns the work of that round.
+    fn tick(&mut self) -> Round {
         let now = self.now();
         for (path, link) in &self.links {
             let counters = self.counters.entry(path.peer).or_default();
             counters.sent += link.traffic;
             counters.received += if link.blocked { 0 } else { link.traffic };
         }
-        for probe in self.prober.advance(now) {
-            self.bytes += u64::from(probe.wire_size());
+        let round = self.prober.advance(now);
+        for &peer in &round.connects {
+            let outcome = self.links[&plain(peer)].agent.unwrap_or(ConnectOutcome::NoResponse);
+            self.prober.handle_connect_outcome(peer, outcome);
+        }
+        for probe in &round.probes {
+            self.bytes += u64::from(Probe::wire_size(probe.path, probe.size));
             let counters = self.counters.entry(probe.path.peer).or_default();
             counters.sent += 1;
             let link = self.links[&probe.path];
@@ -80,6 +92,7 @@ impl Simulation {
             self.prober.update_counters(now, self.counters.clone());
         }
         self.seconds += 1;
+        round
     }
 
     fn run(&mut self, seconds: u64) {
@@ -214,13 +227,19 @@ fn unsolicited_replies_are_ignored() {
     let mut sim = Simulation::new(1, &[PathKind::Plain]);
     sim.link(plain(index(2))).blocked = true;
     sim.run(20);
-    let unknown_path = plain(index(9));
+    let (path, unknown_path) = (plain(index(2)), plain(index(9)));
+    let now = sim.now();
     for sequence in 0..100 {
-        let now = sim.now();
         sim.prober.handle_reply(now, unknown_path, sequence);
+        sim.prober.handle_reply(now, path, 100 + sequence);
     }
-    assert_ne!(sim.report(plain(index(2))).reachable, Some(true));
+    // The first probe is older than the limit for late replies.
+    sim.prober.handle_reply(now, path, 1);
+    assert_eq!(sim.report(path).reachable, Some(false));
     assert_eq!(sim.prober.report(unknown_path), None);
+
+    sim.prober.handle_reply(now, path, 5);
+    assert_eq!(sim.report(path).reachable, Some(true));
 }
 
 #[test]
@@ -348,14 +367,16 @@ fn isolation_is_noticed_before_every_path_is_found_blocked() {
 }
 
 #[test]
-fn peer_that_stops_responding_to_traffic_is_reported() {
+fn peer_that_stops_responding_to_traffic_is_probed_at_once() {
     let mut sim = Simulation::new(1, &[PathKind::Plain]);
+    sim.run(6);
     let now = sim.now();
-    let mut update = |sent, received| {
+    let mut probes_after = |sent, received| {
         let counters = TrafficCounters { sent, received };
-        sim.prober.update_counters(now, [(index(2), counters)])
+        sim.prober.update_counters(now, [(index(2), counters)]);
+        sim.prober.advance(now).probes.len()
     };
-    assert!(update(5, 5).is_empty());
-    assert!(update(5, 5).is_empty());
-    assert_eq!(update(9, 5), [index(2)]);
+    assert_eq!(probes_after(5, 5), 0);
+    assert_eq!(probes_after(5, 5), 0);
+    assert_eq!(probes_after(9, 5), 1);
 }

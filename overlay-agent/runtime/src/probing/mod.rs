@@ -1,40 +1,38 @@
 //! Probes the data path to each peer and reports path problems. This module provides the sockets
 //! and timers for [`overlay_paths::probe`].
 
+mod task;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
+    convert::Infallible,
     net::{Ipv4Addr, SocketAddr},
     path::PathBuf,
     sync::Arc,
     time::Duration,
 };
 
-use overlay_cluster::id::NodeId;
 use overlay_ebpf::abi::PeerIndex;
-use overlay_kernel::{bpf, probe_netns::ProbeNetns};
-use overlay_node::NodeMachine;
+use overlay_kernel::probe_netns::ProbeNetns;
 use overlay_paths::probe::{
-    COUNTER_POLL_INTERVAL, PathId, PathKind, PathReport, Prober, SMALL_PROBE_SIZE, TICK_INTERVAL,
-    TrafficCounters,
+    PathId, PathKind, PathReport, Prober, SMALL_PROBE_SIZE, WATCH_INTERVAL,
     cause::{self, ObservedPath, PathProblem},
     echo,
 };
-use overlay_primitives::{shared_map::SharedSet, time::Instant};
 use overlay_program::finding::Finding;
 use overlay_reconciler::ApplyOutcome;
-use parking_lot::{Mutex, MutexGuard};
+use overlay_transport::control::client::ControlClient;
+use parking_lot::Mutex;
 use tokio::{
     net::UdpSocket,
     sync::watch,
-    time::{MissedTickBehavior, interval, sleep, timeout},
+    time::{MissedTickBehavior, interval, timeout},
 };
 
 use super::{events::NodeEventKind, machine::SharedMachine, reporter::Reporter};
 
 /// Maximum time that a ping waits for the reconciler to create the probe endpoints.
 const PROBE_ENDPOINT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Delay before retrying after the probe socket could not be opened.
-const SOCKET_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// Time that each ping attempt waits for replies.
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of ping attempts on a path that has no probe result yet. The peer may still be
@@ -47,11 +45,14 @@ const REPLY_HEADER_LEN: usize = 8;
 pub struct Probing {
     machine: Arc<SharedMachine>,
     reporter: Arc<Reporter>,
+    client: ControlClient,
     netns: ProbeNetns,
     pins: PathBuf,
     prober: Mutex<Prober>,
     problems: Mutex<BTreeSet<PathProblem>>,
-    unresponsive_peers: Mutex<Vec<PeerIndex>>,
+    /// The paths that an operator watches, most important first. Each update starts one probe on
+    /// each of them.
+    watched: watch::Sender<Vec<PathId>>,
 }
 
 /// The result of a ping on one path to a peer.
@@ -70,33 +71,61 @@ impl Probing {
     pub(super) fn new(
         machine: Arc<SharedMachine>,
         reporter: Arc<Reporter>,
+        client: ControlClient,
         netns: ProbeNetns,
         pins: PathBuf,
     ) -> Self {
         Self {
             machine,
             reporter,
+            client,
             netns,
             pins,
             prober: Mutex::default(),
             problems: Mutex::default(),
-            unresponsive_peers: Mutex::default(),
+            watched: watch::Sender::default(),
         }
     }
 
     /// Returns the probe results for `path`, or `None` if the path is not being probed.
     pub fn report(&self, path: PathId) -> Option<PathReport> {
-        self.prober().report(path)
+        self.prober.lock().report(path)
     }
 
     /// Returns the probe results for all probed paths.
     pub fn reports(&self) -> BTreeMap<PathId, PathReport> {
-        self.prober().reports().collect()
+        self.prober.lock().reports().collect()
+    }
+
+    /// Like [`Self::reports`], but shows an outage within a second while [`Self::watch_paths`] runs.
+    pub fn live_reports(&self) -> BTreeMap<PathId, PathReport> {
+        let prober = self.prober.lock();
+        let mut reports = BTreeMap::from_iter(prober.reports());
+        reports.extend(prober.watched_reports());
+        reports
+    }
+
+    /// Probes the first few of the paths that `paths` returns at a high rate, until this method's
+    /// future is dropped.
+    pub async fn watch_paths(&self, paths: impl Fn() -> Vec<PathId>) -> Infallible {
+        struct Unwatch<'a>(&'a watch::Sender<Vec<PathId>>);
+        impl Drop for Unwatch<'_> {
+            fn drop(&mut self) {
+                self.0.send_replace(Vec::new());
+            }
+        }
+        let _unwatch = Unwatch(&self.watched);
+        let mut ticks = interval(WATCH_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            ticks.tick().await;
+            self.watched.send_replace(paths());
+        }
     }
 
     /// Returns the paths on which probes get no replies.
     pub fn failing_paths(&self) -> BTreeSet<PathId> {
-        let prober = self.prober();
+        let prober = self.prober.lock();
         let faulty = prober.faulty_reports();
         let failing = faulty.filter(|(_, report)| report.reachable == Some(false));
         failing.map(|(path, _)| path).collect()
@@ -105,25 +134,12 @@ impl Probing {
     /// Returns whether the path to any peer works.
     pub fn reaches_any_peer(&self) -> bool {
         let now = self.machine.clock.now();
-        self.prober().reaches_any_peer(now)
+        self.prober.lock().reaches_any_peer(now)
     }
 
     /// Returns the current problems on the paths to nodes that are up.
     pub fn problems(&self) -> BTreeSet<PathProblem> {
         self.problems.lock().clone()
-    }
-
-    /// Takes the peers that, at the latest poll of the counters, had not responded to traffic.
-    pub(super) fn take_unresponsive_peers(&self) -> Vec<PeerIndex> {
-        std::mem::take(&mut *self.unresponsive_peers())
-    }
-
-    fn unresponsive_peers(&self) -> MutexGuard<'_, Vec<PeerIndex>> {
-        self.unresponsive_peers.lock()
-    }
-
-    fn prober(&self) -> MutexGuard<'_, Prober> {
-        self.prober.lock()
     }
 
     /// Immediately sends a small and an MTU-sized probe on each path. `paths` maps each path to its
@@ -145,7 +161,7 @@ impl Probing {
         Some(results)
     }
 
-    pub(super) async fn socket(&self) -> Option<UdpSocket> {
+    async fn socket(&self) -> Option<UdpSocket> {
         let opened = match self.netns.socket().await {
             Ok(None) => return None,
             Ok(Some(socket)) => UdpSocket::from_std(socket).map_err(|error| error.to_string()),
@@ -182,113 +198,7 @@ impl Probing {
 
     /// Probes all paths until the node stops.
     pub(super) async fn run_probes(self: Arc<Self>) {
-        let mut outcomes = self.machine.outcomes();
-        loop {
-            self.sync_probed_paths(&mut outcomes);
-            if self.prober().is_idle() {
-                self.emit_path_problems();
-                if outcomes.changed().await.is_err() {
-                    return;
-                }
-                continue;
-            }
-            match self.socket().await {
-                Some(socket) => self.exchange_probes(&socket, &mut outcomes).await,
-                None => sleep(SOCKET_RETRY_DELAY).await,
-            }
-        }
-    }
-
-    fn sync_probed_paths(&self, outcomes: &mut watch::Receiver<Arc<ApplyOutcome>>) {
-        let outcome = outcomes.borrow_and_update().clone();
-        let now = self.machine.clock.now();
-        self.prober().set_paths(now, &outcome.paths);
-    }
-
-    /// Sends probes and processes their replies. Returns when no path is left to probe.
-    async fn exchange_probes(
-        &self,
-        socket: &UdpSocket,
-        outcomes: &mut watch::Receiver<Arc<ApplyOutcome>>,
-    ) {
-        let mut ticks = interval(TICK_INTERVAL);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut last_read = Instant::default();
-        let mut up_nodes = self.machine.read(|machine| machine.up_nodes().clone());
-        loop {
-            tokio::select! {
-                changed = outcomes.changed() => {
-                    if changed.is_err() {
-                        return;
-                    }
-                    self.sync_probed_paths(outcomes);
-                    if self.prober().is_idle() {
-                        return;
-                    }
-                }
-                _ = ticks.tick() => {
-                    if self.machine.clock.now().since(last_read) >= COUNTER_POLL_INTERVAL {
-                        last_read = self.machine.clock.now();
-                        self.read_frame_counters().await;
-                    }
-                    let now = self.machine.clock.now();
-                    let trial_peers = self.machine.read(NodeMachine::esp_trial_peers);
-                    self.prober().set_trial_peers(now, &trial_peers);
-                    let probes = self.prober().advance(now);
-                    for probe in probes {
-                        send_probe(socket, probe.path, probe.sequence, probe.size).await;
-                    }
-                    self.report_esp_events();
-                    self.handle_returned_peers(&mut up_nodes);
-                    self.emit_path_problems();
-                }
-                reply = receive_reply(socket) => {
-                    if let Some((path, sequence)) = reply {
-                        let now = self.machine.clock.now();
-                        self.prober().handle_reply(now, path, sequence);
-                    }
-                }
-            }
-        }
-    }
-
-    /// Resets the outages of the peers that are up but missing from `up_nodes`, and updates that set.
-    fn handle_returned_peers(&self, up_nodes: &mut SharedSet<NodeId>) {
-        let returned: Vec<PeerIndex> = self.machine.read(|machine| {
-            let before = std::mem::replace(up_nodes, machine.up_nodes().clone());
-            let added = before.diff(up_nodes).filter(|(_, is_up)| *is_up);
-            let members = added.filter_map(|(node, _)| machine.view().peers.get(node));
-            members.map(|member| member.index).collect()
-        });
-        let now = self.machine.clock.now();
-        for peer in returned {
-            self.prober().handle_peer_return(now, peer);
-        }
-    }
-
-    fn report_esp_events(&self) {
-        let events = self.prober().take_esp_events();
-        if !events.is_empty() {
-            (self.machine).update(|machine, now, rng| machine.handle_esp_events(&events, now, rng));
-        }
-    }
-
-    /// Passes the BPF programs' per-peer counts of sent and received packets to the prober.
-    async fn read_frame_counters(&self) {
-        let pins = self.pins.clone();
-        // Ignore errors here, because the components that depend on the BPF maps report them.
-        let read = tokio::task::spawn_blocking(move || bpf::peer_stats(&pins).unwrap_or_default());
-        let stats = read.await.unwrap_or_default();
-        let traffic = stats.into_iter().filter_map(|(key, stats)| {
-            let traffic = TrafficCounters {
-                sent: stats.tx_packets,
-                received: stats.rx_packets,
-            };
-            Some((PeerIndex::new(key.peer).ok()?, traffic))
-        });
-        let now = self.machine.clock.now();
-        let unresponsive = self.prober().update_counters(now, traffic);
-        *self.unresponsive_peers() = unresponsive;
+        task::run(self).await;
     }
 
     /// Publishes the reduced path MTUs, and emits events for new and resolved path problems.
@@ -314,7 +224,7 @@ impl Probing {
     /// whether frames from the peer still arrive.
     pub(super) fn faulty_paths(&self) -> BTreeMap<PathId, (PathReport, bool)> {
         let now = self.machine.clock.now();
-        let prober = self.prober();
+        let prober = self.prober.lock();
         let faulty = prober.faulty_reports();
         faulty
             .map(|(path, report)| (path, (report, prober.receives_from_peer(now, path))))
@@ -323,7 +233,7 @@ impl Probing {
 
     /// Diagnoses `path` on the assumption that it is unreachable, for use after a failed ping.
     pub fn diagnose_path(&self, path: PathId) -> Option<PathProblem> {
-        let prober = self.prober();
+        let prober = self.prober.lock();
         let report = PathReport {
             reachable: Some(false),
             ..prober.report(path)?
@@ -412,7 +322,7 @@ async fn ping_once(socket: &UdpSocket, paths: &BTreeMap<PathId, u32>) -> Vec<Pat
 }
 
 /// Sends an echo request of `size` bytes on `path`. Returns whether the kernel accepted the packet.
-pub(super) async fn send_probe(socket: &UdpSocket, path: PathId, sequence: u16, size: u32) -> bool {
+async fn send_probe(socket: &UdpSocket, path: PathId, sequence: u16, size: u32) -> bool {
     let to = SocketAddr::new(path.address().into(), 0);
     let sent = socket
         .send_to(&echo::build_request(sequence, size), to)
@@ -423,7 +333,7 @@ pub(super) async fn send_probe(socket: &UdpSocket, path: PathId, sequence: u16, 
 
 /// Receives one packet. Returns its path and sequence number if it is a probe reply, or `None`
 /// otherwise.
-pub(super) async fn receive_reply(socket: &UdpSocket) -> Option<(PathId, u16)> {
+async fn receive_reply(socket: &UdpSocket) -> Option<(PathId, u16)> {
     let mut header = [0; REPLY_HEADER_LEN];
     // Ignore receive errors: they report that an earlier probe was undeliverable.
     let (length, from) = socket.recv_from(&mut header).await.ok()?;
