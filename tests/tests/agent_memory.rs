@@ -504,7 +504,7 @@ fn contact(number: u32) -> Result<Contact> {
     Ok(Contact {
         vteps: [address(number).ip()].into_iter().collect(),
         control: address(number),
-        software: SoftwareVersion::new("0.1.0")?,
+        software: SoftwareVersion::new("0.5.0")?,
     })
 }
 
@@ -536,7 +536,7 @@ fn record_bodies(
     let node = RecordBody::Node(NodeRecord {
         vteps: vec![address(number).ip()],
         control: address(number),
-        software: "0.1.0".to_owned(),
+        software: "0.5.0".to_owned(),
         boot: BootNonce::from_bytes([1; 16]),
     });
     let endpoints = (1..).zip(block.hosts().skip(1).take(count as usize));

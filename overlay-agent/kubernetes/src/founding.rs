@@ -91,7 +91,7 @@ impl Controller {
             Some(_) => renewed,
             None => self.join_secret_creation_time().await?,
         };
-        // A leader that runs 0.4 neither restores a deleted Lease nor annotates its Node.
+        // Without a Lease, a ready agent on another Node is the only sign of a living cluster.
         let is_abandoned = self.are_all_nodes_newer(last_alive).await?
             && self.find_node_with_member_id().await?.is_none()
             && (renewed.is_some() || !self.is_other_agent_ready().await?);

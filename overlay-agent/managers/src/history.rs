@@ -79,7 +79,7 @@ impl Inner {
         at: Timestamp,
     ) -> Result<bool, CommandProposalError> {
         let branch = BranchId::random(&mut self.rng()?);
-        let Some(command) = self.with_log(|log| log?.start_branch_command(branch)) else {
+        let Some(command) = self.with_log(|log| Some(log?.start_branch_command(branch))) else {
             return Ok(false);
         };
         *own = Some(branch);

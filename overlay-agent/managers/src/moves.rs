@@ -112,8 +112,6 @@ impl ClusterManager {
         recipient: Recipient,
     ) -> Result<(), Message> {
         let inner = &self.0;
-        // Check this first, because a leader of an older release cannot decode the request.
-        inner.check_release()?;
         match (inner.wait_for_leader().await, inner.log.leadership().leader) {
             (Ok(()), _) => inner.move_as_leader(target, recipient).await,
             (Err(CommandProposalError::NotLeader { .. }), Some(leader)) => {
@@ -126,12 +124,6 @@ impl ClusterManager {
 }
 
 impl Inner {
-    fn check_release(&self) -> Result<(), Message> {
-        let checked =
-            self.with_log(|log| log.map(|log| log.check_min_release(format::MIN_RELEASE)));
-        checked.unwrap_or(Ok(())).map_err(message)
-    }
-
     /// Checks that this manager has completed `moves` moves, and can use `target`. A manager that
     /// missed a move could otherwise bring an outdated Raft log into the next one.
     pub(super) async fn check_move(
@@ -189,7 +181,6 @@ impl Inner {
     ) -> Result<(), Message> {
         self.wait_for_leader().await.map_err(message)?;
         self.check_not_outdated().map_err(message)?;
-        self.check_release()?;
         let _members = self.voter_change_lock.lock().await;
         let before = self.context.reader.with(StoreRow::of);
         if before.etcd == target {

@@ -159,17 +159,10 @@ pub fn manager_to_remove(log: &ClusterState, command: &Command) -> Option<(NodeI
     Some((*node, raft_id(member.index)))
 }
 
-/// Returns the managers in the member list that can read the Raft log, keyed by Raft ID. Once the
-/// cluster state has contained rows (extensible key-value entries), managers whose release cannot
-/// decode rows are excluded. So are those whose release cannot hold the current number of rows.
+/// Returns the managers in the member list, keyed by Raft ID.
 pub fn eligible_managers(log: &ClusterState) -> BTreeMap<u64, ManagerAddress> {
-    let is_large = log.rows().len() > rows::log::SMALL_TABLE_ROWS;
-    let managers = log.member_list().managers();
-    managers
-        .filter(|(_, member)| rows::supported_by(&member.contact.software) || !log.has_had_rows())
-        .filter(|(_, member)| {
-            !is_large || member.contact.software.release() >= Some(rows::log::LARGE_TABLES_RELEASE)
-        })
+    log.member_list()
+        .managers()
         .map(|(node, member)| {
             let address = ManagerAddress {
                 node: *node,
@@ -193,35 +186,6 @@ mod tests {
     use proptest::{collection::btree_set, prelude::*};
 
     use super::*;
-
-    #[test]
-    fn manager_of_release_0_4_is_not_eligible_in_a_cluster_with_many_rows() {
-        let mut state = testing::initial_state();
-        testing::join(&mut state, 2);
-        let (node, role) = (testing::node(2), Role::Manager);
-        testing::apply(&mut state, Command::SetRole { node, role });
-        let mut eligible_with = |count: usize, software: &str| {
-            let mut write = RowWrite::default();
-            for number in state.cluster().unwrap().rows().len()..count {
-                let key = RowKey {
-                    of: RowSubject::Cluster,
-                    kind: "test".into(),
-                    name: number.to_string().into(),
-                };
-                write.expected_versions.insert(key.clone(), 0);
-                write.rows.insert(key, Some(Default::default()));
-            }
-            testing::apply(&mut state, Command::WriteRows(write));
-            let mut contact = state.cluster().unwrap().peers()[&node].contact.clone();
-            contact.software = software.parse().unwrap();
-            testing::apply(&mut state, Command::SetContact { node, contact });
-            eligible_managers(state.cluster().unwrap()).len()
-        };
-        assert_eq!(eligible_with(SMALL_TABLE_ROWS, "0.4.0"), 2);
-        assert_eq!(eligible_with(SMALL_TABLE_ROWS, "0.5.0"), 2);
-        assert_eq!(eligible_with(SMALL_TABLE_ROWS + 1, "0.5.0"), 2);
-        assert_eq!(eligible_with(SMALL_TABLE_ROWS + 1, "0.4.0"), 1);
-    }
 
     fn address(n: u64) -> ManagerAddress {
         let n = u8::try_from(n).expect("a byte");

@@ -16,7 +16,7 @@ use overlay_cluster::{
 use overlay_dataplane::desired::LocalEndpoint;
 use overlay_ebpf::abi::{PeerIndex, Vni};
 use overlay_endpoint::{
-    aliases::ALIAS_VNI, attach::reservation::Reservation, gateway::is_gateway_of,
+    attach::reservation::Reservation, gateway::is_gateway_of,
 };
 use overlay_gossip::{
     anti_entropy::SyncError,
@@ -385,7 +385,6 @@ impl SharedMachine {
             let view = machine.view();
             for signed in machine.gossip().store().records_of(view.node) {
                 if let Some(RecordBody::Endpoint(endpoint)) = signed.record().content.into_body()
-                    && endpoint.vni != ALIAS_VNI
                 {
                     visit(view, &view.node, &endpoint);
                 }

@@ -10,7 +10,7 @@ use std::{
 };
 
 use futures_util::future::{BoxFuture, join_all};
-use overlay_cluster::{id::NodeId, replicated::view::peers_without_support};
+use overlay_cluster::id::NodeId;
 use overlay_control::handler::Caller;
 use overlay_primitives::time::Timestamp;
 use overlay_transport::control::client::{ClientError, ControlClient, ControlConnection};
@@ -37,8 +37,6 @@ pub type OverviewHandler =
 /// The reason why a node did not respond to an overview request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum OverviewError {
-    /// The node's release does not support overview requests, so none was sent.
-    Outdated,
     /// The TCP connection was refused: the agent is not listening, or a firewall rejected it.
     ConnectionRefused,
     /// The node accepted the connection but did not respond in time.
@@ -154,12 +152,8 @@ impl OverviewFanout {
         let others = view.peers.iter().filter(|(id, _)| **id != view.node);
         let queries = others.filter_map(|(id, peer)| {
             let (fanout, id, address) = (self.clone(), *id, peer.contact.control);
-            let is_outdated = peers_without_support([peer]).next().is_some();
             let request = request(&id)?;
             Some(async move {
-                if is_outdated {
-                    return (id, Err(OverviewError::Outdated));
-                }
                 if live && let Some(error) = fanout.retry_failed_query(id, address, &request) {
                     return (id, Err(error));
                 }

@@ -295,7 +295,6 @@ impl NodeRuntime {
         for (peer, (sas, transmit)) in inherited.sas {
             member.adopt_sas(peer, &sas, transmit);
         }
-        // The number of remote endpoints decides whether the local identities can be published.
         member.restore_remote_endpoints(accepted, clock.now());
         for (endpoint, fault) in member.adopt_endpoints(stored_endpoints, clock.now())? {
             tracing::error!(target: "overlay_agent::daemon::node", endpoint = %endpoint.name, %fault, "discarded an endpoint that could not be restored after the agent restarted");
@@ -309,7 +308,7 @@ impl NodeRuntime {
             // The periodic check reports a failure.
             member.restore_host_sockets(overlay_kernel::host_sockets::list().ok().as_deref());
         }
-        member.restore_readiness(restore_readiness(&directories.run));
+        member.restore_readiness(restore_readiness(&directories.run), clock.now());
         member.restore_kubernetes_state(kubernetes_state);
         member.announce(clock.now(), &mut rng)?;
 

@@ -857,7 +857,7 @@ fn node_reports_its_release_to_the_managers() {
         };
         let current = known();
         let old = Contact {
-            software: SoftwareVersion::new("0.0.1").unwrap(),
+            software: SoftwareVersion::new("0.5.0").unwrap(),
             ..current.clone()
         };
         cluster

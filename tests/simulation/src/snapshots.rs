@@ -39,7 +39,7 @@ impl Simulation {
             self.managers.digests.clear();
             let branch = BranchId::random(&mut self.rng);
             let start = self.cluster().start_branch_command(branch);
-            self.commit(start.expect("all members support rows"));
+            self.commit(start);
         }
     }
 

@@ -265,7 +265,7 @@ mod tests {
                 .map(|text| text.parse::<IpAddr>().expect("an address"))
                 .collect(),
             control: control.parse().expect("an address"),
-            software: SoftwareVersion::new("0.1.0").expect("a version"),
+            software: SoftwareVersion::new("0.5.0").expect("a version"),
         };
         let check = |vteps, control| contact(vteps, control).check();
         assert_eq!(

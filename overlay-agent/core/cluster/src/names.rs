@@ -136,6 +136,12 @@ impl NetworkName {
 
 impl SoftwareVersion {
     pub const MAX: usize = 64;
+    /// The oldest release that can run in one cluster with this release.
+    pub const OLDEST_COMPATIBLE: (u32, u32) = (0, 5);
+
+    pub fn is_compatible(&self) -> bool {
+        self.release() >= Some(Self::OLDEST_COMPATIBLE)
+    }
 
     /// Returns the major and minor version numbers, or `None` if the string does not start with
     /// them.
@@ -250,6 +256,13 @@ impl From<Labels> for BTreeMap<String, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn releases_before_the_previous_one_are_incompatible() {
+        let is_compatible = |text| SoftwareVersion::new(text).unwrap().is_compatible();
+        assert!(["0.5.0", "0.5.0+git3", "0.10.1", "1.0"].into_iter().all(is_compatible));
+        assert!(!["0.4.9", "0.2.0", "unknown"].into_iter().any(is_compatible));
+    }
 
     #[test]
     fn node_names_are_dns_labels() {

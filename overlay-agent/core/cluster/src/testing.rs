@@ -73,7 +73,7 @@ pub fn peer(n: u8) -> ViewPeer {
                 v6: None,
             },
             control: ([192, 0, 2, n], 7946).into(),
-            software: SoftwareVersion::new("0.1.0").unwrap(),
+            software: SoftwareVersion::new("0.5.0").unwrap(),
         },
         joined: TIME,
     }

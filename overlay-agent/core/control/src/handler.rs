@@ -4,6 +4,7 @@
 //! The handler does no I/O and never waits. If a request requires a change to the cluster state,
 //! the calling code proposes the command, and then calls the handler again with the new state.
 
+use overlay_cluster::{names::SoftwareVersion, replicated::row_error::check_min_release};
 use ed25519_dalek::VerifyingKey;
 use overlay_cluster::{
     id::{EpochName, NodeId},
@@ -151,10 +152,8 @@ impl<'a> ControlHandler<'a> {
         log.member_list()
             .check_join(&candidate, requested_role)
             .map_err(member_list_error)?;
-        if requested_role == Role::Manager {
-            store::check_manager_release(log.rows(), &join.name, &join.contact.software)
-                .map_err(|error| JoinAdmissionError::Log(error.into()))?;
-        }
+        check_min_release([(&join.name, &join.contact.software)], SoftwareVersion::OLDEST_COMPATIBLE)
+            .map_err(|error| JoinAdmissionError::Log(error.into()))?;
         let command = command.then(|| Command::Join {
             token: token_hash(&join.token, log.id()),
             applicant: candidate,
@@ -190,8 +189,7 @@ impl<'a> ControlHandler<'a> {
         match CertificateRequest::parse(&join.request) {
             Ok(request)
                 if is_separated
-                    && *holder != join.name
-                    && overlay_paths::traversal::is_supported_by(&join.contact.software) =>
+                    && *holder != join.name =>
             {
                 self.check_join(&JoinParams {
                     contact: join.contact.to_placeholder(&request.node_id()),

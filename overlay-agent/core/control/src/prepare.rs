@@ -103,7 +103,6 @@ pub fn prepare(
             prepare_set_contact(log, node, contact, observed.live_nodes.as_ref())
         }
         Command::WriteRows(write) => {
-            log.check_min_release(rows::MIN_RELEASE)?;
             policy::row::check_write(log, &write)?;
             owned::check_write(log, &observed.hosts, &write)?;
             let services = observed.services.for_rows(log.rows());
@@ -115,15 +114,6 @@ pub fn prepare(
         Command::CreateNetwork(request) => {
             check_network_name(log, &request)?;
             vec![Command::CreateNetwork(request)]
-        }
-        Command::SetRole {
-            node,
-            role: role @ Role::Manager,
-        } => {
-            if let Some(member) = log.member_list().get(&node) {
-                store::check_manager_release(log.rows(), &member.name, &member.contact.software)?;
-            }
-            vec![Command::SetRole { node, role }]
         }
         command => vec![command],
     };
@@ -299,10 +289,10 @@ fn prepare_set_contact(
     mut contact: Contact,
     alive: Option<&BTreeSet<NodeId>>,
 ) -> Vec<Command> {
-    // A member that claims a release without rows would keep the leader from recording a revert.
+    // A member that claims an incompatible release would block changes to the policies.
     if let Some(known) = log.member_list().get(&node).map(|it| &it.contact.software)
-        && rows::supported_by(known)
-        && !rows::supported_by(&contact.software)
+        && known.is_compatible()
+        && !contact.software.is_compatible()
     {
         contact.software = known.clone();
     }

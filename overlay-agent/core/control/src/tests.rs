@@ -83,26 +83,34 @@ fn join_returns_a_certificate_and_a_cluster_view() {
 fn host_shares_an_address_only_with_a_running_member_behind_nat() {
     let mut fixture = ControlFixture::new();
     fixture.admit(2, &fixture.worker_token.clone());
-    let mut join = JoinParams {
+    let join = JoinParams {
         contact: contact(2),
         ..fixture.join_params(3)
     };
     let (own, public) = (join.contact.control.ip(), [203, 0, 113, 9].into());
-    for (release, from, is_up, is_behind_nat, is_accepted) in [
-        ("0.5.0", public, true, false, true),
-        ("0.5.0", own, true, true, true),
-        ("0.5.0", own, true, false, false),
-        ("0.5.0", public, false, true, false),
-        ("0.4.0", public, true, true, false),
+    for (from, is_up, is_behind_nat, is_accepted) in [
+        (public, true, false, true),
+        (own, true, true, true),
+        (own, true, false, false),
+        (public, false, true, false),
     ] {
-        join.contact.software = release.parse().unwrap();
         let result = (fixture.handler()).check_join_from(&join, from, |_| is_up, |_| is_behind_nat);
         let has_placeholder = result.is_ok_and(|it| match it.command {
             Some(Command::Join { applicant, .. }) => applicant.contact.is_placeholder(&node(3)),
             other => panic!("{other:?}"),
         });
-        assert_eq!(has_placeholder, is_accepted, "{release} from {from}");
+        assert_eq!(has_placeholder, is_accepted, "from {from}");
     }
+}
+
+#[test]
+fn host_with_an_incompatible_release_cannot_join() {
+    let fixture = ControlFixture::new();
+    let mut join = fixture.join_params(2);
+    join.contact.software = "0.4.0".parse().unwrap();
+    let error = fixture.handler().check_join(&join).unwrap_err();
+    assert!(error.to_string().contains("needs release 0.5"), "{error}");
+    assert!(!error.is_transient());
 }
 
 #[test]

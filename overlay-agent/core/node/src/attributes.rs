@@ -11,7 +11,7 @@ use overlay_cluster::{
 use overlay_dataplane::desired::LocalEndpoint;
 use overlay_ebpf::abi::{MacAddr, Vni};
 use overlay_endpoint::{
-    aliases::{ALIAS_VNI, Alias, RemoteAliases, is_valid_alias},
+    aliases::{Alias, RemoteAliases, is_valid_alias},
     row::EndpointAttributes,
 };
 use overlay_gossip::{
@@ -81,63 +81,25 @@ impl NodeMachine {
         let none = BTreeSet::new();
         // A detached endpoint has no aliases.
         let names = if known.is_none() { &none } else { names };
-        let changes = self.aliases.set(vni, endpoint, &addresses, names);
+        self.aliases.set(vni, endpoint, &addresses, names);
         self.backends_changed = true;
-        for key in changes.withdrawn {
-            let actions = self.gossip.withdraw(now, key)?;
-            self.handle_gossip_actions(actions, now);
-        }
-        self.publish_alias_records(changes.published, now)?;
         match known {
             Some(endpoint) => self.publish_attributes(&endpoint, now),
             None => Ok(()),
         }
     }
 
-    /// Publishes aliases as legacy endpoint records while any member runs a release that cannot
-    /// read rows.
-    ///
-    /// Once all members can read rows, this only withdraws the legacy records that have become
-    /// outdated. The other legacy records stay, so that no alias disappears while the rows
-    /// propagate.
-    fn publish_alias_records(
-        &mut self,
-        records: Vec<EndpointRecord>,
-        now: Instant,
-    ) -> Result<(), PublishError> {
-        let use_legacy_records =
-            self.rows_suspended && !self.view.networks.contains_key(&ALIAS_VNI);
-        for record in records {
-            let (vni, mac) = (record.vni, record.mac);
-            let actions = match use_legacy_records {
-                true => self.gossip.publish(now, RecordBody::Endpoint(record))?,
-                false => self
-                    .gossip
-                    .withdraw(now, RecordKey::Endpoint { vni, mac })?,
-            };
-            self.handle_gossip_actions(actions, now);
-        }
-        Ok(())
-    }
-
-    /// Publishes an endpoint's identity, labels, aliases and readiness as rows. While any member
-    /// cannot read rows, withdraws them instead.
+    /// Publishes an endpoint's identity, labels, aliases and readiness as rows.
     pub(super) fn publish_attributes(
         &mut self,
         endpoint: &LocalEndpoint,
         now: Instant,
     ) -> Result<(), PublishError> {
         self.publish_identity(endpoint, now);
-        let mut attributes = [
-            (LABELS_GROUP, EndpointAttributes::default()),
-            (NAMES_GROUP, EndpointAttributes::default()),
-        ];
-        if !self.rows_suspended {
-            attributes[0].1 = EndpointAttributes::new(endpoint.labels.clone(), BTreeSet::new());
-            let names = self.aliases.for_endpoint(endpoint.vni, &endpoint.name);
-            attributes[1].1 = EndpointAttributes::new(Labels::default(), names);
-        }
-        for (group, attributes) in attributes {
+        let labels = EndpointAttributes::new(endpoint.labels.clone(), BTreeSet::new());
+        let names = self.aliases.for_endpoint(endpoint.vni, &endpoint.name);
+        let names = EndpointAttributes::new(Labels::default(), names);
+        for (group, attributes) in [(LABELS_GROUP, labels), (NAMES_GROUP, names)] {
             let rows = attributes.into_rows(endpoint.vni, endpoint.mac, group);
             let row_count = rows.len();
             for row in rows {
@@ -177,27 +139,6 @@ impl NodeMachine {
             self.handle_gossip_actions(actions, now);
         }
         Ok(())
-    }
-
-    /// Republishes the attributes of all endpoints when the gossip format must change. That happens
-    /// when the first member without row support joins, and when the last such member is upgraded.
-    pub(super) fn sync_attribute_format(&mut self, now: Instant) {
-        let held_back = !self.members.without_rows.is_empty();
-        if held_back == self.rows_suspended {
-            return;
-        }
-        self.rows_suspended = held_back;
-        if held_back {
-            let _unpublished = self.publish_alias_records(self.aliases.records(), now);
-        }
-        for endpoint in self.endpoints.to_vec() {
-            let _unpublished = self.publish_attributes(&endpoint, now);
-        }
-        if held_back {
-            self.withdraw_node_rows(now);
-            // Releases without row support cannot read the tombstones of rows either.
-            self.gossip.compact_tombstones(now);
-        }
     }
 
     /// Returns the gossiped labels and aliases of the endpoints of all nodes. If `network` is
@@ -285,16 +226,6 @@ pub(super) mod tests {
 
     pub const NOW: Instant = Instant::from_start(std::time::Duration::ZERO);
 
-    /// Returns a view in which the first `updated` nodes run a release that can read rows.
-    pub fn view(updated: u8) -> ClusterView {
-        let mut view = testing::view();
-        for n in 1..=updated {
-            let peer = view.peers.get_mut(&testing::id(n)).expect("a peer");
-            peer.contact.software = SoftwareVersion::new("0.4.0").expect("a version");
-        }
-        view
-    }
-
     pub fn machine(view: ClusterView) -> NodeMachine {
         let settings = NodeMachineConfig {
             key: SigningKey::from_bytes(&[1; 32]),
@@ -326,68 +257,24 @@ pub(super) mod tests {
         }
     }
 
-    /// Returns the aliases that are published as legacy records, and the published rows.
-    fn published(machine: &NodeMachine) -> (Vec<Alias>, Vec<NodeRow>) {
-        let bodies = machine.gossip.store().live_records().map(|(_, body)| body);
-        let (mut names, mut rows) = (Vec::new(), Vec::new());
-        for body in bodies {
-            match body {
-                RecordBody::Endpoint(endpoint) => names.extend(Alias::from_record(&endpoint)),
-                RecordBody::Row(row) => rows.push(row),
-                _ => {}
-            }
-        }
-        (names, rows)
-    }
 
     #[test]
-    fn aliases_stay_readable_by_all_members_during_upgrade() {
-        let mut member = machine(view(4));
-        let rng = &mut StdRng::seed_from_u64(2);
+    fn labels_and_aliases_are_published_as_rows_until_the_endpoint_is_detached() {
+        let (mut member, rng) = (machine(testing::view()), &mut StdRng::seed_from_u64(2));
         let endpoint = endpoint();
         let (vni, name) = (endpoint.vni, endpoint.name.clone());
-        let adopted = member.adopt_endpoints(vec![endpoint], NOW);
-        assert_eq!(adopted, Ok(Vec::new()));
-        let web = ["web".to_owned()].into();
-        member
-            .set_aliases(vni, &name, &web, NOW, rng)
-            .expect("aliases are published");
-        let (names, rows) = published(&member);
-        assert_eq!((names.len(), rows.len()), (1, 0), "node 5 cannot read rows");
+        assert_eq!(member.adopt_endpoints(vec![endpoint], NOW), Ok(Vec::new()));
+        for alias in ["web", "front"] {
+            let names = [alias.to_owned()].into();
+            member.set_aliases(vni, &name, &names, NOW, rng).unwrap();
+            let (_, attributes) = member.endpoint_attributes(None).pop_first().unwrap();
+            assert_eq!(attributes.names, names);
+            assert_eq!(attributes.labels().get("tier"), Some("web"));
+        }
 
-        member.view = view(5);
-        member.sync_members(NOW);
-        let (names, rows) = published(&member);
-        assert_eq!(
-            (names.len(), rows.len()),
-            (1, 3),
-            "the legacy record must stay while the rows propagate"
-        );
-        let attributes = member
-            .endpoint_attributes(None)
-            .into_values()
-            .next()
-            .expect("attributes");
-        assert_eq!(attributes.names, web);
-        assert_eq!(attributes.labels().get("tier"), Some("web"));
-
-        let front = ["front".to_owned()].into();
-        member
-            .set_aliases(vni, &name, &front, NOW, rng)
-            .expect("aliases are published");
-        assert_eq!(published(&member).0, [], "the old alias must be withdrawn");
-
-        member.view = view(4);
-        member.sync_members(NOW);
-        let (names, rows) = published(&member);
-        assert_eq!(
-            (names.len(), rows.len()),
-            (1, 0),
-            "node 5 runs the older release again"
-        );
-
-        let own = member.view.networks[&vni].name.to_string();
-        member.detach(&own, &name, NOW, rng).expect("detached");
-        assert_eq!(published(&member), (Vec::new(), Vec::new()));
+        let network = member.view.networks[&vni].name.to_string();
+        member.detach(&network, &name, NOW, rng).unwrap();
+        let mut bodies = member.gossip.store().live_records();
+        assert!(bodies.all(|(_, body)| matches!(body, RecordBody::Node(_))));
     }
 }

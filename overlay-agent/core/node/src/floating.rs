@@ -46,7 +46,6 @@ impl NodeMachine {
         let local = restored.iter().filter(|it| it.node == self.view.node);
         self.floating.local = local.copied().collect();
         self.floating.restored = restored;
-        self.sync_attribute_format(now);
         for claim in self.floating.local.clone() {
             self.publish_claim(&claim, now);
         }
@@ -111,8 +110,7 @@ impl NodeMachine {
 
     fn publish_claim(&mut self, claim: &FloatingClaim, now: Instant) {
         // Publishing fails only if this node has been removed or has exhausted its record quota.
-        if !self.rows_suspended
-            && let Ok(actions) = self
+        if let Ok(actions) = self
                 .gossip
                 .publish(now, RecordBody::Row(claims::to_row(claim)))
         {

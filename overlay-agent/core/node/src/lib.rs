@@ -120,8 +120,6 @@ pub struct NodeMachine {
     secrets: BTreeMap<EpochName, Secret>,
     endpoints: LocalEndpoints,
     aliases: LocalAliases,
-    /// Whether publishing rows is suspended because a member runs a release that cannot read them.
-    rows_suspended: bool,
     accepted: AcceptedEndpoints,
     /// The nodes that have an accepted endpoint with an address whose lease has ended.
     unleased_owners: BTreeSet<NodeId>,
@@ -253,8 +251,6 @@ impl NodeMachine {
             secrets: BTreeMap::new(),
             endpoints,
             aliases: LocalAliases::default(),
-            // No rows are published until `announce` has checked the members' releases.
-            rows_suspended: true,
             accepted: AcceptedEndpoints::default(),
             unleased_owners: BTreeSet::new(),
             remote_aliases: RemoteAliases::default(),

@@ -13,8 +13,6 @@ pub type Members = SharedMap<NodeId, ViewPeer>;
 pub(super) struct MemberSummary {
     members: Members,
     pub managers: BTreeSet<NodeId>,
-    /// The members whose release cannot read rows.
-    pub without_rows: BTreeSet<NodeId>,
 }
 
 impl MemberSummary {
@@ -25,14 +23,8 @@ impl MemberSummary {
         for member in old.diff(members) {
             let node = *member.key;
             self.managers.remove(&node);
-            self.without_rows.remove(&node);
-            if let Some(peer) = member.new {
-                if peer.role == Role::Manager {
-                    self.managers.insert(node);
-                }
-                if !rows::supported_by(&peer.contact.software) {
-                    self.without_rows.insert(node);
-                }
+            if member.new.is_some_and(|peer| peer.role == Role::Manager) {
+                self.managers.insert(node);
             }
             changed.push(node);
         }

@@ -14,17 +14,13 @@ use rand::CryptoRng;
 use super::NodeMachine;
 
 impl NodeMachine {
-    /// Publishes a row about this node. Does nothing while any member cannot read rows, so the
-    /// caller must repeat the call whenever [`Self::node_row`] returns another value.
+    /// Publishes a row about this node.
     pub fn publish_node_row<T: NodeRowValue>(
         &mut self,
         value: &T,
         now: Instant,
         rng: &mut impl CryptoRng,
     ) -> Result<(), PublishError> {
-        if self.rows_suspended {
-            return Ok(());
-        }
         let row = NodeRow {
             key: RowKey::new::<T>(RowSubject::Node(self.view.node), ""),
             fields: RowFields::from_value(value),
@@ -45,42 +41,25 @@ impl NodeMachine {
         }
     }
 
-    pub(super) fn withdraw_node_rows(&mut self, now: Instant) {
-        let own = self.gossip.store().records_of(self.view.node);
-        let bodies = own.filter_map(|signed| signed.record().content.into_body());
-        let is_node_row = |body: &RecordBody| match body {
-            RecordBody::Row(row) => matches!(row.key.of, RowSubject::Node(_)),
-            _ => false,
-        };
-        for key in Vec::from_iter(bodies.filter(is_node_row).map(|body| body.key())) {
-            if let Ok(actions) = self.gossip.withdraw(now, key) {
-                self.handle_gossip_actions(actions, now);
-            }
-        }
-    }
 }
 
 #[cfg(test)]
 mod tests {
+    use overlay_cluster::testing::view;
     use overlay_primitives::diagnostic::Message;
     use rand::{SeedableRng as _, rngs::StdRng};
 
     use crate::{
-        attributes::tests::{NOW, machine, view},
+        attributes::tests::{NOW, machine},
         kubernetes::health::{Health, HealthState},
     };
 
     #[test]
-    fn longest_health_report_is_published_while_all_members_can_read_rows() {
-        let (mut member, rng) = (machine(view(5)), &mut StdRng::seed_from_u64(2));
+    fn longest_health_report_is_published() {
+        let (mut member, rng) = (machine(view()), &mut StdRng::seed_from_u64(2));
         let cause = Message::from("c".repeat(2000)).with_remedy("r".repeat(2000));
         let health = Health::faulty(HealthState::Unavailable, &cause);
         member.publish_node_row(&health, NOW, rng).unwrap();
-        assert_eq!(member.node_row(member.view.node), Some(health.clone()));
-
-        member.view = view(4);
-        member.sync_members(NOW);
-        member.publish_node_row(&health, NOW, rng).unwrap();
-        assert_eq!(member.node_row::<Health>(member.view.node), None);
+        assert_eq!(member.node_row(member.view.node), Some(health));
     }
 }

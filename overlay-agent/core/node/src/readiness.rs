@@ -44,11 +44,12 @@ impl NodeMachine {
 
     /// Takes over the readiness that the previous agent process published. Must be called after
     /// [`Self::adopt_endpoints`] and before [`Self::announce`].
-    pub fn restore_readiness(&mut self, stored: Vec<(EndpointKey, EndpointReadiness)>) {
+    pub fn restore_readiness(&mut self, stored: Vec<(EndpointKey, EndpointReadiness)>, now: Instant) {
         let adopted: BTreeSet<_> = self.endpoints.iter().map(|it| (it.vni, it.mac)).collect();
         for (endpoint, readiness) in stored {
             if adopted.contains(&endpoint) {
                 self.readiness.restore(endpoint, readiness);
+                let _unpublished = self.publish_readiness(endpoint, now);
             }
         }
     }
@@ -121,14 +122,13 @@ impl NodeMachine {
     }
 
     /// Publishes an endpoint's readiness as rows. Withdraws the rows instead if the endpoint is
-    /// detached, or while any member cannot read rows.
+    /// detached.
     pub(super) fn publish_readiness(
         &mut self,
         endpoint: EndpointKey,
         now: Instant,
     ) -> Result<(), PublishError> {
         let value = self.readiness.get(endpoint);
-        let value = value.filter(|_| !self.rows_suspended);
         let rows = value.map(|it| it.to_rows(endpoint)).unwrap_or_default();
         let row_count = rows.len();
         for row in rows {
@@ -202,16 +202,17 @@ impl NodeMachine {
 
 #[cfg(test)]
 mod tests {
+    use overlay_cluster::testing::view;
     use overlay_cluster::rows::log;
     use overlay_service::row::ServiceAttributes;
     use rand::{SeedableRng as _, rngs::StdRng};
 
     use super::*;
-    use crate::attributes::tests::{NOW, endpoint, machine, view};
+    use crate::attributes::tests::{NOW, endpoint, machine};
 
     #[test]
     fn drain_becomes_obsolete_when_its_endpoint_is_replaced_or_detached() {
-        let (mut view, endpoint) = (view(5), endpoint());
+        let (mut view, endpoint) = (view(), endpoint());
         let service = ClusterService {
             network: endpoint.vni,
             name: endpoint.name.clone(),

@@ -15,7 +15,6 @@ use overlay_cluster::{
 };
 use overlay_ebpf::abi::{MacAddr, Vni};
 use overlay_endpoint::{
-    aliases::{ALIAS_VNI, Alias},
     claims::{AcceptedEndpoints, RejectedEndpoint, endpoint_key},
     floating,
     scope::Scope,
@@ -183,11 +182,7 @@ impl NodeMachine {
         let endpoints = before.iter().chain(self.accepted.endpoints_of(&owner));
         let covered = endpoints.filter(|it| scope.contains(endpoint_key(it)));
         let stale: BTreeSet<_> = covered.map(|it| (it.vni, &it.ips)).collect();
-        let is_legacy =
-            |key: &RecordKey| matches!(key, RecordKey::Endpoint { vni, .. } if *vni == ALIAS_VNI);
-        let legacy = self.gossip.store().bodies_of(owner, is_legacy);
-        let legacy = legacy.filter_map(|body| Alias::from_record(&into_endpoint(body)?));
-        let mut aliases: Vec<_> = legacy.collect();
+        let mut aliases = Vec::new();
         let endpoints = self.accepted.endpoints_of(&owner);
         for row in rows {
             if let RowSubject::Endpoint { vni, mac } = row.key.of

@@ -136,7 +136,7 @@ impl NodeMachine {
     /// Publishes this node's addresses, unless gossip already has them.
     pub(super) fn publish_addresses(&mut self, now: Instant) {
         let (own, node) = (self.traversal.own_addresses(), self.view.node);
-        if self.rows_suspended || own == self.node_row(node).unwrap_or_default() {
+        if own == self.node_row(node).unwrap_or_default() {
             return;
         }
         let row = NodeRow {

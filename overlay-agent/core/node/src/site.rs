@@ -14,7 +14,7 @@ impl NodeMachine {
     /// Publishes or withdraws this node's site, according to the labels in the view.
     pub(super) fn publish_site(&mut self, now: Instant) {
         let key = SiteRow::key(self.view.node);
-        let result = match site_of(&self.view.labels).filter(|_| !self.rows_suspended) {
+        let result = match site_of(&self.view.labels) {
             Some(name) => {
                 let fields = RowFields::from_value(&SiteRow { name: name.into() });
                 let row = RecordBody::Row(NodeRow { key, fields });
@@ -41,15 +41,16 @@ impl NodeMachine {
 
 #[cfg(test)]
 mod tests {
+    use overlay_cluster::testing::view;
     use overlay_cluster::{names::Labels, replicated::view::ViewUpdate};
     use rand::{SeedableRng as _, rngs::StdRng};
 
     use super::*;
-    use crate::attributes::tests::{NOW, machine, view};
+    use crate::attributes::tests::{NOW, machine};
 
     #[test]
     fn published_site_follows_the_label_while_all_members_can_read_rows() {
-        let (mut member, rng) = (machine(view(5)), &mut StdRng::seed_from_u64(2));
+        let (mut member, rng) = (machine(view()), &mut StdRng::seed_from_u64(2));
         for (members_with_rows, label, published) in [
             (5, "east", Some("east")),
             (5, "west", Some("west")),

@@ -78,7 +78,6 @@ impl NodeMachine {
         // Ignore a failure: a removed node is not in the member list, so other nodes would reject
         // its record anyway.
         let _unpublished = self.publish_node(now);
-        self.sync_attribute_format(now);
         self.publish_addresses(now);
         self.publish_site(now);
     }

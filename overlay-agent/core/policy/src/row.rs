@@ -14,6 +14,7 @@ mod tests;
 
 use std::sync::Arc;
 
+use overlay_cluster::names::SoftwareVersion;
 use compact_str::CompactString;
 use overlay_cluster::{
     replicated::{row_error::RowWriteError, state::ClusterState, view::ClusterView},
@@ -29,8 +30,6 @@ use serde::{Deserialize, Serialize};
 use self::compact::CompactPolicy;
 use super::{NetworkPolicy, PolicyId, PolicyMode, PolicyModes, PolicySource, identity};
 
-/// The major and minor version of the first release that enforces policies.
-pub const MIN_RELEASE: (u32, u32) = (0, 5);
 
 /// A write replaces the whole row, because a field of a later release must not outlive its policy.
 #[derive(Default, Serialize, Deserialize)]
@@ -331,7 +330,7 @@ pub fn check_write(log: &ClusterState, write: &RowWrite) -> Result<(), RowWriteE
         }
     }
     match enforces {
-        true => log.check_min_release(MIN_RELEASE),
+        true => log.check_min_release(SoftwareVersion::OLDEST_COMPATIBLE),
         false => Ok(()),
     }
 }

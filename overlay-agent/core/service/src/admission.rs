@@ -131,13 +131,9 @@ pub fn check_write(
             check_not_leased(log, service.network, address)?;
         }
     }
-    let (before, after) = (services.map_entries(), after.map_entries());
+    let after = after.map_entries();
     if after.total > MAX_SERVICE_ENTRIES || after.ranges > MAX_SERVICE_RANGES {
         return Err(ServiceError::Full.into());
-    }
-    if after.total > before.total.max(ServiceKey::MOST) {
-        // Older releases cannot enlarge the `services` map.
-        log.check_min_release(LARGE_TABLES_RELEASE)?;
     }
     Ok(())
 }

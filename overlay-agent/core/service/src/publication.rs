@@ -21,14 +21,6 @@ use super::{
     row::{ClusterService, ServiceAttributes},
 };
 
-/// The major and minor version of the first release with the routing mesh.
-pub const MIN_RELEASE: (u32, u32) = (0, 5);
-
-/// Whether a node that runs `software` opens published ports and accepts external clients for its
-/// backends.
-pub fn is_supported_by(software: &SoftwareVersion) -> bool {
-    software.release().is_some_and(|it| it >= MIN_RELEASE)
-}
 
 impl ServiceAttributes {
     /// Whether a node with these labels opens at least one port for the service.
@@ -129,7 +121,6 @@ pub fn check_services(
         for port in
             added.filter(|it| before.is_none_or(|old| !old.attributes.published.contains(it)))
         {
-            log.check_min_release(MIN_RELEASE)?;
             check_cluster_ports(log, port)?;
         }
         for other in &others {

@@ -11,7 +11,6 @@ use tokio::sync::{Mutex, MutexGuard};
 
 use super::{
     gateways::{POLL_INTERVAL, RETRY_INTERVAL},
-    lookup::check_rows_supported,
 };
 
 /// Requests the managers' permission (a grant) for each subnet that is routed to an endpoint of
@@ -22,7 +21,6 @@ pub(super) async fn sync_subnet_grants(runtime: &NodeRuntime) -> Result<(), ApiE
     else {
         return Ok(());
     };
-    check_rows_supported(runtime)?;
     let before = write.expected_versions.clone();
     runtime.upstream.propose(Command::WriteRows(write)).await?;
     runtime

@@ -90,10 +90,7 @@ impl FloatingApi {
                     allocate_addresses(log, &services, &network, &request.addresses, used.clone());
                 floating.attributes.addresses =
                     addresses.map_err(|it| row_error(admission::floating_error(it)))?;
-                let write = floating.to_row_write(log.rows());
-                // A leader that runs release 0.4 would store the row without checking it.
-                admission::check_write(log, &services, &write).map_err(row_error)?;
-                Ok(write)
+                Ok(floating.to_row_write(log.rows()))
             })?;
             let Err(error) = runtime.upstream.propose(Command::WriteRows(write)).await else {
                 break;

@@ -109,7 +109,7 @@ pub(super) fn open_services(machine: &NodeMachine) -> Vec<PublishedService> {
 pub(super) fn findings(machine: &NodeMachine) -> Vec<Finding> {
     let services = machine.published_services();
     let conflicts = services.filter_map(|service| port_conflict(machine, service));
-    conflicts.chain(outdated_nodes(machine)).collect()
+    conflicts.collect()
 }
 
 fn port_conflict(machine: &NodeMachine, service: &ClusterService) -> Option<Finding> {
@@ -138,24 +138,6 @@ fn port_conflict(machine: &NodeMachine, service: &ClusterService) -> Option<Find
     );
     let finding = Finding::warning(ProblemCode::PUBLISHED_PORT_IN_USE, text);
     Some(finding.with_subjects([Subject::service(network, &service.name)]))
-}
-
-fn outdated_nodes(machine: &NodeMachine) -> Option<Finding> {
-    machine.services().index().published().next()?;
-    let peers = machine.view().peers.values();
-    let outdated = peers.filter(|peer| !publication::is_supported_by(&peer.contact.software));
-    let names: Vec<_> = outdated.map(|peer| peer.name.as_str()).collect();
-    if names.is_empty() {
-        return None;
-    }
-    let text = format!(
-        "services publish ports, but a release without the routing mesh runs on {}: the ports are \
-         closed there, and backends there do not respond to external clients{REMEDY}upgrade those \
-         nodes",
-        abbreviate(&names, MAX_LISTED)
-    );
-    let finding = Finding::error(ProblemCode::PUBLISHED_SERVICE_NODE_OUTDATED, text);
-    Some(finding.with_subjects(Subject::nodes(&names)))
 }
 
 fn network_name(machine: &NodeMachine, service: &ClusterService) -> String {

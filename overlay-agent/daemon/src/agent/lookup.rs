@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 use overlay_api::{ApiError, Code};
 use overlay_cluster::{
     network::networks::ClusterNetwork,
-    replicated::row_error::{check_min_release, check_releases},
     rows::log::Rows,
 };
 use overlay_control::member::CommandProposalError;
@@ -72,34 +71,6 @@ pub(super) fn visible_rows(runtime: &NodeRuntime) -> Rows {
     let all = runtime.manager.cluster_manager();
     let all = all.and_then(|manager| manager.with_log(|log| Some(log?.rows().clone())));
     all.unwrap_or_else(|| runtime.view().rows.clone())
-}
-
-/// Returns an error if a node runs a release that predates rows, the extensible key-value entries
-/// of the cluster state. As leader, such a node could not decode a command that writes rows.
-pub(super) fn check_rows_supported(runtime: &NodeRuntime) -> Result<(), ApiError> {
-    let view = runtime.view();
-    let peers = view.peers.values();
-    check_releases(peers.map(|peer| (&peer.name, &peer.contact.software)))
-        .map_err(|error| errors::from_proposal(&CommandProposalError::Log(error.into())))
-}
-
-/// Returns an error if `ports` contains a range and a node runs a release without port ranges. The
-/// clients on such a node would reach only the first port of the range.
-pub(super) fn check_ranges_supported(
-    runtime: &NodeRuntime,
-    ports: &[ServicePort],
-) -> Result<(), ApiError> {
-    const MIN_RELEASE: (u32, u32) = (0, 5);
-    if ports.iter().all(|port| port.ports().is_single()) {
-        return Ok(());
-    }
-    let view = runtime.view();
-    let peers = view.peers.values();
-    check_min_release(
-        peers.map(|peer| (&peer.name, &peer.contact.software)),
-        MIN_RELEASE,
-    )
-    .map_err(|error| errors::from_proposal(&CommandProposalError::Log(error.into())))
 }
 
 /// Finds a network by name or, if no name matches, by VNI.

@@ -464,7 +464,7 @@ async fn check_advertised(
 /// Joins through one manager. If `cluster` is given, the manager must belong to that cluster.
 ///
 /// A host that advertises its own addresses sends its identity token only after a rejection, which
-/// NAT can cause. Managers of release 0.4 cannot parse a request that has the token.
+/// NAT can cause.
 ///
 /// An error in the outer `Result` is final. After an error in the inner `Result`, the caller may
 /// try another manager.

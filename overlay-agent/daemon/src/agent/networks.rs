@@ -33,7 +33,7 @@ use super::{
     current_node::CurrentNode,
     endpoint_listing::list_endpoints,
     lookup::{
-        self, check_rows_supported, find_network, visible_networks, visible_rows,
+        self, find_network, visible_networks, visible_rows,
         wait_until_visible,
     },
     manager_access::require_manager,
@@ -72,9 +72,6 @@ impl NetworkApi {
     pub async fn create_network(&self, request: NetworkCreate) -> Result<Network, ApiError> {
         let runtime = self.current.runtime()?;
         let name = request.name.clone();
-        if request.labels.get(INITIAL_SERVICES_LABEL).is_some() {
-            check_rows_supported(&runtime)?;
-        }
         services::check_declared_ports(&runtime, &request)?;
         let routes = host_routes().await?;
         for subnet in &request.subnets {
@@ -200,7 +197,6 @@ impl NetworkApi {
         attributes
             .check()
             .map_err(|error| ApiError::bad_request(&error))?;
-        check_rows_supported(&runtime)?;
         let write = Command::WriteRows(attributes.to_row_write(&rows, vni));
         runtime.upstream.propose(write).await?;
         let written = || {

@@ -7,7 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use overlay_api::ApiError;
 use overlay_cluster::{identity::Role, member::Contact, replicated::view::ClusterView};
-use overlay_paths::traversal::{StoredRoutes, is_supported_by};
+use overlay_paths::traversal::StoredRoutes;
 use overlay_runtime::api_errors as errors;
 use overlay_storage::membership::MembershipFiles;
 
@@ -47,10 +47,8 @@ pub(super) fn save_join_address(
 ) -> Result<(), ApiError> {
     let managers = view.peers.iter();
     let managers = managers.filter(|(node, it)| it.role == Role::Manager && **node != view.node);
-    let mut contacts = managers.map(|(_, it)| &it.contact);
-    if contacts.clone().any(|it| it.control == address)
-        || !contacts.any(|it| is_supported_by(&it.software))
-    {
+    let listed = Vec::from_iter(managers.map(|(_, it)| it.contact.control));
+    if listed.is_empty() || listed.contains(&address) {
         return Ok(());
     }
     let routes = StoredRoutes {

@@ -23,7 +23,6 @@ use overlay_cluster::{
     rows::log::{RowWrite, Rows},
 };
 use overlay_control::member::CommandProposalError;
-use overlay_endpoint::aliases::ALIAS_VNI;
 use overlay_protocols::docker::is_unnamed;
 use overlay_runtime::{ConnectionCounts, NodeRuntime, api_errors as errors};
 use overlay_service::{
@@ -39,7 +38,7 @@ use super::{
     docker_range::check_outside_docker_range,
     ingress,
     lookup::{
-        check_ranges_supported, check_rows_supported, find_network, visible_networks, visible_rows,
+        find_network, visible_networks, visible_rows,
         wait_until_visible,
     },
     manager_access::require_manager,
@@ -109,7 +108,6 @@ impl ServiceApi {
         let runtime = self.current.runtime()?;
         require_manager(&runtime)?;
         let network = find_network(&runtime, &request.network)?;
-        check_ranges_supported(&runtime, &request.ports)?;
         for address in &request.addresses {
             check_outside_docker_range(&network, *address)?;
         }
@@ -207,7 +205,6 @@ impl ServiceApi {
                 has_endpoint_addresses = true;
                 continue;
             }
-            check_rows_supported(runtime)?;
             let Err(error) = runtime.upstream.propose(Command::WriteRows(write)).await else {
                 break;
             };
@@ -286,7 +283,6 @@ impl ServiceApi {
         let before = service.clone();
         let attributes = &mut service.attributes;
         if let Some(ports) = update.ports {
-            check_ranges_supported(&runtime, &ports)?;
             attributes.ports = ports.into_iter().collect();
         }
         if let Some(selector) = update.selector {
@@ -397,9 +393,9 @@ pub(super) fn check_declared_ports(
         // An automatically allocated subnet is an IPv4 subnet.
         families.push(Ipv4Addr::UNSPECIFIED.into());
     }
-    // The network has no VNI yet. No network has the one that is reserved for aliases.
+    // The network has no VNI yet. No network has the VNI of the probes.
     let services = declared.services.keys().map(|name| ClusterService {
-        network: ALIAS_VNI,
+        network: Vni::PLAIN_PROBES,
         name: name.clone(),
         attributes: ServiceAttributes {
             addresses: families.clone(),
@@ -461,7 +457,6 @@ fn service_error(error: ServiceError) -> ApiError {
 }
 
 async fn write_rows(runtime: &NodeRuntime, write: RowWrite) -> Result<(), ApiError> {
-    check_rows_supported(runtime)?;
     runtime.upstream.propose(Command::WriteRows(write)).await?;
     Ok(())
 }

@@ -23,7 +23,7 @@ use overlay_cluster::{
     key::{epochs::RotationPhase as LogPhase, rotation::status::PeerRotationStatus},
     member::Availability,
     network::{connectivity::ConnectivityOptions, networks::ClusterNetwork},
-    replicated::view::{ClusterView, peers_without_support},
+    replicated::view::ClusterView,
 };
 use overlay_dataplane::step::from_mapped_bytes;
 use overlay_ebpf::abi::{DropReason, Vni};
@@ -637,9 +637,7 @@ fn node_counts(view: &ClusterView, node: &node::RuntimeStatus) -> Nodes {
         ready: count(&|id| *id == view.node || node.gossip.up.contains(id)),
         down: count(&|id| node.gossip.down.contains(id)),
         drained: count(&|id| view.peers[id].availability == Availability::Drain),
-        outdated: peers_without_support(view.peers.values())
-            .map(|peer| peer.name.to_string())
-            .collect(),
+        outdated: view.incompatible_nodes().into_iter().map(Into::into).collect(),
     }
 }
 

@@ -48,13 +48,10 @@ pub enum OverviewRequest {
         #[serde(rename = "most")]
         max_items: usize,
     },
-    /// A request that only nodes of [`DIAGNOSTICS_RELEASE`] or later understand. The response is a
-    /// `Result` with an [`ApiError`](crate::api::ApiError).
+    /// The response is a `Result` with an [`ApiError`](crate::api::ApiError).
     Diagnostic(DiagnosticRequest),
 }
 
-/// The first release that understands a [`DiagnosticRequest`].
-pub const DIAGNOSTICS_RELEASE: (u32, u32) = (0, 5);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

@@ -46,7 +46,7 @@ pub fn contact(n: u8) -> Contact {
             v6: None,
         },
         control: ([192, 0, 2, n], 7946).into(),
-        software: SoftwareVersion::new("0.1.0").expect("a version"),
+        software: SoftwareVersion::new("0.5.0").expect("a version"),
     }
 }
 

@@ -53,14 +53,9 @@ impl FormerManager {
 
 impl ClusterState {
     /// Returns the command that records `node` as a former manager and deletes obsolete records.
-    /// Returns `None` if `node` is not a manager, or if a member runs a release that cannot read
-    /// rows.
+    /// Returns `None` if `node` is not a manager.
     pub fn record_former_manager(&self, node: &NodeId) -> Option<Command> {
         let member = self.member_list().get(node).filter(|it| it.is_manager())?;
-        let mut present = self.member_list().iter().filter(|(_, it)| it.is_present());
-        if !present.all(|(_, it)| rows::supported_by(&it.contact.software)) {
-            return None;
-        }
         let roots = self.trust().roots().iter();
         let record = FormerManager {
             name: member.name.to_string(),

@@ -343,7 +343,7 @@ pub fn command(cluster: &ClusterState, step: &Step, fresh: u8) -> Command {
             ..ClusterSettings::default()
         }),
         Step::Update { n, rows } => {
-            let release = if rows { "0.4.0" } else { "0.3.0" };
+            let release = if rows { "0.5.0" } else { "0.4.0" };
             let software = SoftwareVersion::new(release).expect("a version");
             Command::SetContact {
                 node: node(n),

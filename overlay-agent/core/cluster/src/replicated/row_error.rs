@@ -54,7 +54,7 @@ pub enum RowWriteError {
     )]
     Full,
     #[error(
-        "this feature needs release {major}.{minor} on all nodes, but an older release runs on \
+        "this request needs release {major}.{minor} on all nodes, but an older release runs on \
          {names}{REMEDY}upgrade every node first"
     )]
     UpgradeRequired {
@@ -220,14 +220,6 @@ pub enum FloatingError {
          them{REMEDY}detach endpoints, or create a larger network"
     )]
     Exhausted(IpNet),
-}
-
-/// Checks that all `members` run a release that can read rows. Call this before using a feature
-/// that needs rows.
-pub fn check_releases<'a>(
-    members: impl IntoIterator<Item = (&'a NodeName, &'a SoftwareVersion)>,
-) -> Result<(), RowWriteError> {
-    check_min_release(members, rows::MIN_RELEASE)
 }
 
 /// Checks that all `members` run at least the release with this major and minor version.

@@ -424,7 +424,7 @@ impl ClusterState {
             }
 
             Command::WriteRows(write) => {
-                // An older manager rejects this write, so every manager must reject it.
+                // Release 0.4 rejected this write, so a replay of its log must reject it too.
                 let added = write.added_to(self.rows());
                 if added > 0 && self.rows().len() + added > rows::SMALL_TABLE_ROWS {
                     self.check_min_release(rows::LARGE_TABLES_RELEASE)?;

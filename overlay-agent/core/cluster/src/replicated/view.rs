@@ -80,14 +80,6 @@ impl ViewPeer {
     }
 }
 
-/// Returns the members whose release cannot read rows.
-pub fn peers_without_support<'a>(
-    peers: impl IntoIterator<Item = &'a ViewPeer>,
-) -> impl Iterator<Item = &'a ViewPeer> {
-    let peers = peers.into_iter();
-    peers.filter(|peer| !rows::supported_by(&peer.contact.software))
-}
-
 /// The epochs without their secrets.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EpochsView {
@@ -301,16 +293,15 @@ impl ClusterState {
         self.changes().after(from.revision)
     }
 
-    /// Whether the member may see rows with this subject, and runs a release that can read rows.
+    /// Whether the member may see rows with this subject.
     fn can_see(&self, member: &ClusterMember, subject: &RowSubject) -> bool {
-        let is_visible = match subject {
+        match subject {
             RowSubject::Network(vni) => {
                 let network = self.networks().get(*vni);
                 network.is_ok_and(|network| network.may_host(&member.labels).is_ok())
             }
             RowSubject::Cluster | RowSubject::Node(_) | RowSubject::Endpoint { .. } => true,
-        };
-        is_visible && rows::supported_by(&member.contact.software)
+        }
     }
 
     /// Filters `rows` to those that the member may read.
@@ -339,15 +330,12 @@ impl ClusterState {
             });
             leases = visible.collect();
         }
-        let mut rows = Rows::new();
-        if rows::supported_by(&member.contact.software) {
-            rows = self.rows().clone();
+        let mut rows = self.rows().clone();
             rows.retain(|key, row| {
                 let is_hidden =
                     matches!(key.of, RowSubject::Network(vni) if !networks.contains_key(&vni));
                 row.readers == RowReaders::Nodes && !is_hidden
             });
-        }
         ClusterView {
             cluster: self.id(),
             version: self.version(),
@@ -446,6 +434,14 @@ impl ClusterState {
 }
 
 impl ClusterView {
+    /// Returns the sorted names of the members whose release is too old to work with this one.
+    pub fn incompatible_nodes(&self) -> Vec<&str> {
+        let old = self.peers.values().filter(|it| !it.contact.software.is_compatible());
+        let mut names = Vec::from_iter(old.map(|peer| peer.name.as_str()));
+        names.sort_unstable();
+        names
+    }
+
     /// The address blocks of this node.
     pub fn blocks(&self) -> Leases {
         self.leases.get(&self.node).cloned().unwrap_or_default()

@@ -9,9 +9,6 @@
 //! |---|---|---|
 //! | Managers ([`ManagerRowValue`]) | Raft log and readers' views ([`log`]) | Its [`RowSubject`] |
 //! | A node ([`NodeRowValue`]) | Signed gossip records ([`NodeRow`]) | The node's membership |
-//!
-//! Releases older than [`MIN_RELEASE`] cannot decode rows, so no rows are written or sent while any
-//! member runs such a release.
 
 pub mod log;
 pub mod network_row;
@@ -23,17 +20,8 @@ use overlay_ebpf::abi::{MacAddr, Vni};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use sha2::{Digest as _, Sha256};
 
-use super::{id::NodeId, names::SoftwareVersion};
+use super::id::NodeId;
 
-/// The major and minor version of the first release that supports rows.
-pub const MIN_RELEASE: (u32, u32) = (0, 4);
-
-/// Returns whether a node that runs `software` can decode rows.
-pub fn supported_by(software: &SoftwareVersion) -> bool {
-    software
-        .release()
-        .is_some_and(|release| release >= MIN_RELEASE)
-}
 
 /// The object that a row belongs to. The row is deleted together with this object.
 ///
@@ -237,14 +225,4 @@ mod tests {
         }
     }
 
-    #[test]
-    fn releases_before_0_4_do_not_support_replicated_rows() {
-        let known = |text: &str| supported_by(&SoftwareVersion::new(text).expect("a version"));
-        assert!(
-            ["0.4.0", "0.4.0+git3", "0.10.1", "1.0"]
-                .into_iter()
-                .all(known)
-        );
-        assert!(!["0.3.0", "0.2.9", "unknown"].into_iter().any(known));
-    }
 }

@@ -27,7 +27,7 @@ fn evidence_with_any_flipped_bit_proves_nothing() {
     }
     let branch = BranchId::random(&mut StdRng::seed_from_u64(0));
     let command = state.cluster().unwrap().start_branch_command(branch);
-    apply(&mut state, 0, command.unwrap());
+    apply(&mut state, 0, command);
     let log = state.cluster().unwrap();
     let mut update = log.view_update(&node(2), None).unwrap();
     ViewSigner::new(signing_key(1)).sign(log, &node(2), None, &mut update);

@@ -22,23 +22,12 @@ struct Leader {
     rng: StdRng,
 }
 
-fn current_contact(n: u8) -> Contact {
-    Contact {
-        software: SoftwareVersion::new("0.5.0").unwrap(),
-        ..contact(n)
-    }
-}
-
 impl Leader {
     /// Creates a cluster in which node 1 is a manager and nodes 2 to 6 are workers.
     fn new() -> Self {
         let mut state = initial_state();
-        for n in 1..=6 {
-            if n > 1 {
-                join(&mut state, n);
-            }
-            let (node, contact) = (node(n), current_contact(n));
-            apply(&mut state, 0, Command::SetContact { node, contact });
+        for n in 2..=6 {
+            join(&mut state, n);
         }
         let (seconds, rng) = (0, StdRng::seed_from_u64(1));
         Self {
@@ -109,7 +98,7 @@ fn evicting_a_host_that_ever_held_the_ca_key_replaces_the_root_once() {
             leader.propose(Command::Leave { node: node(2) });
             let applicant = JoinCandidate {
                 name: applicant(2).name,
-                contact: current_contact(2),
+                contact: contact(2),
                 ..applicant(7)
             };
             let token = worker_token_hash(1);

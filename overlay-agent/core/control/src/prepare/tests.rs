@@ -267,33 +267,6 @@ fn commands_independent_of_cluster_state_enter_the_raft_log_unchanged() {
     }
 }
 
-#[test]
-fn service_ports_are_published_only_if_every_node_has_the_routing_mesh() {
-    let mut state = state(2, "10.0.9.0/24");
-    let publish = |state: &mut LogState, ports: &[&str]| {
-        let service = ClusterService {
-            network: vni(),
-            name: "web".into(),
-            attributes: ServiceAttributes {
-                addresses: vec![[10, 0, 9, 100].into()],
-                published: ports.iter().map(|it| it.parse().expect("a port")).collect(),
-                ..ServiceAttributes::default()
-            },
-        };
-        let write = service.to_row_write(state.cluster().expect("a cluster").rows());
-        let proposed = propose(state, Command::WriteRows(write), &[]);
-        proposed.map_err(|rejected| rejected.error.to_string())
-    };
-    set_release(&mut state, 1, "0.5.0");
-    set_release(&mut state, 2, "0.4.0");
-    let error = publish(&mut state, &["8000:80"]).expect_err("node 2 is outdated");
-    assert!(error.contains("0.5") && error.contains("node-2"), "{error}");
-    set_release(&mut state, 2, "0.5.0");
-    publish(&mut state, &["8000:80", "8001:80"]).expect("all nodes are upgraded");
-    set_release(&mut state, 2, "0.4.0");
-    publish(&mut state, &["8000:80"]).expect("a port can be removed after a rollback");
-}
-
 /// Returns a cluster whose second node runs release 0.4.
 fn mixed_cluster() -> LogState {
     let mut state = state(2, "10.0.0.0/16");
@@ -309,32 +282,6 @@ fn set_release(state: &mut LogState, n: u8, release: &str) {
     };
     let node = node(n);
     apply(state, 0, Command::SetContact { node, contact });
-}
-
-#[test]
-fn node_of_release_0_4_is_promoted_only_while_the_state_is_in_raft() {
-    let mut state = mixed_cluster();
-    let promote = Command::SetRole {
-        node: node(2),
-        role: Role::Manager,
-    };
-    assert!(propose(&mut state.clone(), promote.clone(), &[]).is_ok());
-    let row = store::StoreRow {
-        etcd: Some(store::EtcdLocation {
-            endpoints: vec!["https://etcd-1:2379".into()],
-            prefix: "/overlay".into(),
-            ca_file: None,
-            cert_file: None,
-            key_file: None,
-        }),
-        ..Default::default()
-    };
-    let command = row.to_command(state.cluster().expect("a cluster").rows());
-    apply(&mut state, 0, command);
-    let refused = propose(&mut state, promote.clone(), &[]).expect_err("an old release");
-    assert!(refused.error.to_string().contains("release 0.5"));
-    set_release(&mut state, 2, "0.5.0");
-    assert!(propose(&mut state, promote, &[]).is_ok());
 }
 
 /// Returns a command that creates the services with these numbers, each with `ports` ports.
@@ -359,17 +306,7 @@ fn create_services(numbers: std::ops::Range<u32>, ports: u16) -> Command {
 }
 
 #[test]
-fn more_service_ports_than_release_0_4_supports_need_an_upgraded_cluster() {
-    let mut state = mixed_cluster();
-    propose(&mut state, create_services(0..256, 63), &[]).expect("16,384 entries");
-    let rejected = propose(&mut state, create_services(256..257, 1), &[]).expect_err("too many");
-    assert!(rejected.error.to_string().contains("needs release 0.5"));
-    set_release(&mut state, 2, "0.5.0");
-    propose(&mut state, create_services(256..257, 1), &[]).expect("an upgraded cluster");
-}
-
-#[test]
-fn every_manager_rejects_more_rows_than_release_0_4_supports_until_the_upgrade() {
+fn replay_rejects_the_rows_that_release_0_4_rejected() {
     // The commands are not prepared, because a leader with release 0.4 appends them unchecked.
     let mut state = mixed_cluster();
     apply(&mut state, 0, create_services(0..8192, 0));
@@ -381,10 +318,11 @@ fn every_manager_rejects_more_rows_than_release_0_4_supports_until_the_upgrade()
 }
 
 #[test]
-fn member_cannot_block_rows_by_claiming_an_older_release() {
-    let mut state = mixed_cluster();
+fn member_cannot_claim_an_incompatible_release() {
+    let mut state = state(2, "10.0.0.0/16");
     let (node, mut contact) = (node(2), contact(2));
-    contact.software = SoftwareVersion::new("0.3.0").expect("a version");
+    contact.software = SoftwareVersion::new("0.4.0").expect("a version");
     propose(&mut state, Command::SetContact { node, contact }, &[]).expect("a valid address");
-    propose(&mut state, create_services(0..1, 1), &[]).expect("all members read rows");
+    let peers = state.cluster().expect("a cluster").peers();
+    assert!(peers[&node].contact.software.is_compatible());
 }

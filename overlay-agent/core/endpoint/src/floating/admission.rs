@@ -15,9 +15,6 @@ use overlay_service::{admission, index::ServiceIndex};
 
 use crate::aliases::is_valid_alias;
 
-/// The first release whose nodes deliver packets to a floating address, and whose managers keep it
-/// out of the address blocks.
-const MIN_RELEASE: (u32, u32) = (0, 5);
 
 /// Validates the name of a floating address and converts it to lower case.
 pub fn normalize_name(text: &str) -> Result<String, FloatingError> {
@@ -54,7 +51,6 @@ pub fn check_write(
         let Ok(network) = log.networks().get(floating.network) else {
             continue;
         };
-        log.check_min_release(MIN_RELEASE)?;
         normalize_name(&floating.name)?;
         check_endpoints(&floating.attributes)?;
         admission::check_usable(network, &floating.attributes.addresses).map_err(floating_error)?;

@@ -19,7 +19,7 @@ pub use self::{lookup::PolicyEndpoint, publish::IdentityPublishError};
 use overlay_cluster::{id::NodeId, replicated::view::ClusterView};
 use overlay_policy::{
     LabelSet, NetworkPolicy, PolicyId, PolicyMode, PolicyModes, PolicySet, PolicySource,
-    row::{MIN_RELEASE, StoredPolicies},
+    row::StoredPolicies,
     set::PolicyOrigin,
 };
 use overlay_primitives::{shared_map::SharedMap, time::Instant};
@@ -125,16 +125,6 @@ impl NodeMachine {
     pub fn has_policies(&self, vni: Vni) -> bool {
         let mut ids = self.policies.set.policies.keys();
         ids.any(|id| id.applies_to(vni))
-    }
-
-    /// Returns the members whose release neither enforces policies nor publishes identities.
-    pub fn nodes_without_policies(&self) -> Vec<NodeId> {
-        let members = self.view.peers.iter();
-        let outdated = members.filter(|(_, peer)| {
-            let release = peer.contact.software.release();
-            release.is_none_or(|release| release < MIN_RELEASE)
-        });
-        outdated.map(|(node, _)| *node).collect()
     }
 
     /// Replaces the policies and namespaces of Kubernetes, including restored ones.

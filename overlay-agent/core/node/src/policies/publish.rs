@@ -22,11 +22,6 @@ use crate::{NodeMachine, local_endpoints::endpoint_record};
 /// The number of this node's gossip records that identities must leave free. Without room for new
 /// records, the node could neither attach endpoints nor rotate its keys.
 const RESERVED_RECORDS: usize = 512;
-/// The number of records in the cluster up to which identities are added while a member runs a
-/// release before 0.5. Such a member holds 262,144 records, and then refuses new endpoints.
-const MAX_RECORDS_WITH_OLDER_NODES: usize = 200_000;
-/// The usual number of records of one endpoint: its own, its labels and its identity.
-const RECORDS_PER_ENDPOINT: usize = 3;
 /// Interval between attempts to publish an identity for which gossip had no room.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -40,11 +35,6 @@ pub enum IdentityPublishError {
          endpoints on this node, or give them fewer labels"
     )]
     NoRoom,
-    #[error(
-        "the cluster is close to the number of gossip records that releases before 0.5 can \
-         hold{REMEDY}upgrade all nodes"
-    )]
-    NoRoomOnOlderNodes,
     #[error(transparent)]
     Gossip(#[from] PublishError),
 }
@@ -109,10 +99,10 @@ impl NodeMachine {
     }
 
     /// Publishes an endpoint's identity. Withdraws its earlier identity instead if the endpoint has
-    /// none, if rows are suspended, or if publishing fails.
+    /// none, or if publishing fails.
     pub(crate) fn publish_identity(&mut self, endpoint: &LocalEndpoint, now: Instant) {
         let key = (endpoint.vni, endpoint.mac);
-        let published = match local_identity(endpoint).filter(|_| !self.rows_suspended) {
+        let published = match local_identity(endpoint) {
             Some(identity) => self.publish_identity_rows(endpoint, &identity, now),
             None => Ok(0),
         };
@@ -142,28 +132,12 @@ impl NodeMachine {
             self.gossip.compact_tombstones(now);
             return Err(IdentityPublishError::NoRoom);
         }
-        if added > 0
-            && self.cluster_record_count() + added > MAX_RECORDS_WITH_OLDER_NODES
-            && !self.nodes_without_policies().is_empty()
-        {
-            return Err(IdentityPublishError::NoRoomOnOlderNodes);
-        }
         let parts = rows.len();
         for row in rows {
             let actions = self.gossip.publish(now, RecordBody::Row(row))?;
             self.handle_gossip_actions(actions, now);
         }
         Ok(parts)
-    }
-
-    /// Returns the number of gossip records of all nodes. An agent that has just been upgraded
-    /// publishes before it has received any, so it estimates them from the restored endpoints.
-    fn cluster_record_count(&self) -> usize {
-        let stored = self.gossip.store().len();
-        match self.is_synced {
-            true => stored,
-            false => stored.max(RECORDS_PER_ENDPOINT * self.accepted.len()),
-        }
     }
 
     /// Withdraws an endpoint's identity rows, starting at part number `first_part`.

@@ -6,6 +6,7 @@ mod restart;
 
 use std::time::Duration;
 
+use overlay_cluster::testing::view;
 use ed25519_dalek::SigningKey;
 use overlay_cluster::{
     id::Generation,
@@ -27,7 +28,7 @@ use rand::{SeedableRng as _, rngs::StdRng};
 use super::*;
 use crate::{
     NodeAction,
-    attributes::tests::{NOW, endpoint, machine, view},
+    attributes::tests::{NOW, endpoint, machine},
 };
 
 /// Returns an identity with the label `app` and `padding` further labels. Eight of them need a second
@@ -85,7 +86,7 @@ impl Fixture {
     /// Returns a node that has just started with one endpoint. The next timer applies the changes
     /// that a test makes to `node` directly.
     fn starting() -> Self {
-        let mut node = machine(view(5));
+        let mut node = machine(view());
         node.adopt_endpoints(vec![endpoint()], NOW).unwrap();
         Self {
             node,
@@ -243,14 +244,3 @@ fn service_state_alone_identifies_the_pod_network() {
     assert_eq!(modes.of(vni(BLUE), None), PolicyMode::Audit);
 }
 
-#[test]
-fn members_before_release_0_5_are_listed() {
-    let mut view = view(4);
-    for n in 1..=3 {
-        let peer = view.peers.get_mut(&id(n)).unwrap();
-        peer.contact.software = SoftwareVersion::new("0.5.0").unwrap();
-    }
-    let mut expected = [id(4), id(5)];
-    expected.sort();
-    assert_eq!(machine(view).nodes_without_policies(), expected);
-}

@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use overlay_cluster::{id::NodeId, rows::RowSubject};
 use overlay_ebpf::abi::{MacAddr, Vni};
 use overlay_endpoint::{
-    aliases::ALIAS_VNI,
     claims::endpoint_key,
     identity_row,
     row::EndpointAttributes,
@@ -59,7 +58,7 @@ impl NodeMachine {
         let (mut endpoints, mut deleted_rows) = (BTreeSet::new(), Vec::new());
         for key in keys {
             match key {
-                RecordKey::Endpoint { vni, mac } if vni != ALIAS_VNI => {
+                RecordKey::Endpoint { vni, mac } => {
                     endpoints.insert((vni, mac));
                 }
                 RecordKey::Row(hash) => match self.gossip.store().get(owner, &key) {

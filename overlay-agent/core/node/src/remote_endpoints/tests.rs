@@ -3,6 +3,7 @@
 
 use std::{sync::LazyLock, time::Duration};
 
+use overlay_cluster::testing::view;
 use ed25519_dalek::SigningKey;
 use ipnet::IpNet;
 use overlay_cluster::{
@@ -22,7 +23,7 @@ use overlay_dataplane::{
     routing::FloatingClaim,
 };
 use overlay_endpoint::{
-    aliases::{LocalAliases, RemoteAliases},
+    aliases::RemoteAliases,
     attach::{EndpointRequest, leases::is_leased},
     claims::validate_claims,
     identity_row, owned,
@@ -48,7 +49,7 @@ use rand::{SeedableRng as _, rngs::StdRng};
 use super::*;
 use crate::{
     NodeAction,
-    attributes::tests::{NOW, endpoint, machine, view},
+    attributes::tests::{NOW, endpoint, machine},
     policies::tests::{identity, kubernetes_policies, policy_id},
 };
 
@@ -111,7 +112,6 @@ enum RecordKind {
     Endpoint,
     Attributes,
     Readiness,
-    LegacyAlias,
     FloatingClaim,
     Site(&'static str),
     /// One row of an identity that has this many labels.
@@ -167,7 +167,7 @@ struct Fixture {
 
 impl Fixture {
     fn new(restored: &[Sample]) -> Self {
-        let mut view = view(5);
+        let mut view = view();
         let gateway = Labels::new([("overlay.gateway".into(), "true".into())].into()).unwrap();
         view.networks.get_mut(&vni(BLUE)).unwrap().labels = gateway;
         let mut fixture = Self {
@@ -220,10 +220,6 @@ impl Fixture {
                     ..EndpointReadiness::default()
                 };
                 RecordBody::Row(readiness.to_rows(endpoint_key(&record)).remove(0))
-            }
-            RecordKind::LegacyAlias => {
-                let mut changes = LocalAliases::default().set(record.vni, "", &record.ips, &names);
-                RecordBody::Endpoint(changes.published.remove(0))
             }
             RecordKind::Identity { labels, part } => {
                 let mut rows = identity_row::to_rows(&identity("app", labels), &record).unwrap();
@@ -511,7 +507,6 @@ fn any_record_change() -> impl Strategy<Value = (Sample, RecordKind, bool)> {
         6 => Just(RecordKind::Endpoint),
         2 => Just(RecordKind::Attributes),
         1 => Just(RecordKind::Readiness),
-        1 => Just(RecordKind::LegacyAlias),
         2 => Just(RecordKind::FloatingClaim),
         6 => (prop::sample::select(vec![0, 1, 8_usize]), 0..2_usize)
             .prop_map(|(labels, part)| RecordKind::Identity { labels, part }),

@@ -20,7 +20,7 @@ mod tests;
 
 pub use self::{
     addresses::NodeAddresses,
-    machine::{OutgoingProbe, Traversal, TraversalConfig, is_supported_by},
+    machine::{OutgoingProbe, Traversal, TraversalConfig},
     route::{PeerRoute, RouteReason, Transport, TransportPolicy, is_stand_in, stand_in_vtep},
     stored::StoredRoutes,
 };

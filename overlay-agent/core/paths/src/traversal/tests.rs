@@ -72,7 +72,6 @@ impl Network {
         for (&n, host) in &network.hosts {
             let mut member = peer(n);
             member.role = if n == 1 { Role::Manager } else { Role::Worker };
-            member.contact.software = SoftwareVersion::new("0.5.0").unwrap();
             member.contact.vteps = [host.private].into_iter().collect();
             member.contact.control = (host.private, PORT).into();
             if network
@@ -394,16 +393,3 @@ fn operator_can_force_either_transport() {
     assert_eq!(network.route(1, 2).transport, Transport::Esp);
 }
 
-#[test]
-fn peer_of_an_earlier_release_gets_no_probes() {
-    let mut network = flat();
-    let software = SoftwareVersion::new("0.4.0").unwrap();
-    network.view.peers.get_mut(&id(2)).unwrap().contact.software = software;
-    let (members, now) = (network.view.peers.clone(), network.now);
-    network.node(1).set_members(&members, now);
-    network.node(1).set_settings(TransportPolicy::Udp, &[], now);
-    network.delivered.clear();
-    (1..=10).for_each(|misses| network.probe(EspEvent::Missed { misses }));
-    assert_eq!(network.route(1, 2).transport, Transport::Esp);
-    assert!(network.delivered.iter().all(|(to, _)| *to != 2));
-}

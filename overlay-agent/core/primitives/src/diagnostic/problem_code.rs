@@ -101,7 +101,7 @@ super::code::codes! {
         SERVICE_BACKENDS_FULL = "service_backends_full", Any, "The kernel table (BPF map) of service backends is full, so on this node some services send connections to only some of their backends, or to none.";
         PUBLISHED_PORT_IN_USE = "published_port_in_use", Subjects, "A process or an endpoint on this node uses a port that a service publishes. The process or endpoint keeps the port, so clients cannot reach the service there.";
         PUBLISHED_PORTS_UNCHECKED = "published_ports_unchecked", Node, "The agent cannot list the host's sockets, so it does not open newly published ports of services.";
-        PUBLISHED_SERVICE_NODE_OUTDATED = "published_service_node_outdated", Node, "A service publishes ports, but some nodes run a release without the routing mesh. Those nodes do not open the ports, and their backends do not respond to external clients.";
+        PUBLISHED_SERVICE_NODE_OUTDATED = "published_service_node_outdated", Node, "Only release 0.5 reports this code. A service publishes ports, but some nodes run a release without the routing mesh.";
         SERVICE_PORTS_FULL = "service_ports_full", Any, "There are more service ports or backends than the eBPF load balancer supports. The host's own rules (such as those of kube-proxy) handle the remaining services, whose backends do not see the client addresses.";
         PUBLISHED_PORTS_FULL = "published_ports_full", Any, "The kernel table (BPF map) of the ports at which this host's backends accept clients from outside the cluster is full. Some backends on this host reject those clients.";
         SERVICE_CONNECTIONS_FULL = "service_connections_full", Node, "The kernel table (BPF map) of connections to services was full or nearly full within the last hour, so new connections were rejected, and more than half of it is still in use. Established connections are not affected.";
@@ -147,7 +147,7 @@ super::code::codes! {
         KUBERNETES_SYNC_FAILED = "kubernetes_sync_failed", Any, "The agent failed to synchronize with Kubernetes for a reason that has no code of its own. The problem's message has the details.";
 
         // Problems reported by the cluster-wide overview
-        HOST_OUTDATED = "host_outdated", Node, "A host runs an older release that does not support cluster-wide queries such as `overlay status --cluster`, so its data is missing from the result.";
+        HOST_OUTDATED = "host_outdated", Node, "Only release 0.5 reports this code. A host runs a release without cluster-wide queries such as `overlay status --cluster`.";
         HOST_REFUSED = "host_refused", Node, "A host refused the connection for a cluster-wide query, so its data is missing from the result. Its agent may not be running.";
         HOST_SLOW = "host_slow", Node, "A host responded too slowly to a cluster-wide query such as `overlay status --cluster`, so its data is missing from the result.";
         HOST_UNREACHABLE = "host_unreachable", Node, "A host did not respond to a cluster-wide query such as `overlay status --cluster`, so its data is missing from the result.";

@@ -28,7 +28,7 @@ use crate::agent::{
     lookup::visible_networks,
     networks::NetworkApi,
     nodes,
-    overview::{OverviewClient, supports_diagnostics},
+    overview::OverviewClient,
     services::ServiceApi,
 };
 
@@ -202,27 +202,14 @@ fn select_nodes(
     }
     let named = names.iter().map(|it| Ok(nodes::find_node(runtime, it)?.id));
     let named: Vec<NodeId> = named.collect::<Result<_, ApiError>>()?;
-    let (view, mut all) = (runtime.view(), nodes::list(runtime));
+    let mut all = nodes::list(runtime);
     all.retain(|it| it.status != NodeStatus::Left && (named.is_empty() || named.contains(&it.id)));
-    let mut omit = |reason: &str, omitted: Vec<overlay_api::node::Node>| {
-        let names = Vec::from_iter(omitted.iter().map(|it| it.name.as_str()));
-        if !names.is_empty() {
-            notes.push(format!(
-                "{reason} are not tested: {}",
-                name_list::abbreviate(&names, MAX_LISTED_NODES)
-            ));
-        }
-    };
-    omit(
-        "drained nodes",
-        all.extract_if(.., |it| it.availability == Availability::Drain)
-            .collect(),
-    );
-    omit(
-        "nodes of an earlier release",
-        all.extract_if(.., |it| !supports_diagnostics(&view, &it.id))
-            .collect(),
-    );
+    let drained = Vec::from_iter(all.extract_if(.., |it| it.availability == Availability::Drain));
+    let names = Vec::from_iter(drained.iter().map(|it| it.name.as_str()));
+    if !names.is_empty() {
+        let names = name_list::abbreviate(&names, MAX_LISTED_NODES);
+        notes.push(format!("drained nodes are not tested: {names}"));
+    }
     if all.len() > MAX_NODES {
         notes.push(format!(
             "the test uses a random sample of {MAX_NODES} of the {} nodes",

@@ -63,7 +63,7 @@ impl OverviewClient {
         let is_absent = |it: &Result<_, _>| {
             matches!(
                 it,
-                Err(OverviewError::ConnectionRefused | OverviewError::Outdated)
+                Err(OverviewError::ConnectionRefused)
             )
         };
         let absent = responses.iter().filter(|(_, response)| is_absent(response));
@@ -175,13 +175,11 @@ impl OverviewClient {
         let view = runtime.view();
         let response = if node == view.node {
             self.query_self(request).await
-        } else if is_understood(request, &view, &node) {
+        } else {
             runtime
                 .overview
                 .query_one(node, encode(request), limit)
                 .await
-        } else {
-            Err(OverviewError::Outdated)
         };
         response.and_then(|bytes| decode(&bytes)).or_else(|error| {
             let problem = query_problem(&nodes::find_node(&runtime, &node.to_string())?, &error);
@@ -208,26 +206,15 @@ impl OverviewClient {
         request: impl Fn(&NodeId) -> Option<OverviewRequest>,
     ) -> Result<Vec<(ListedNode, Result<T, OverviewError>)>, ApiError> {
         let view = runtime.view();
-        let understood = |node: &NodeId| request(node).filter(|it| is_understood(it, &view, node));
-        let others = runtime.query_overview(live, |node| Some(encode(&understood(node)?)));
+        let others = runtime.query_overview(live, |node| Some(encode(&request(node)?)));
         let local = async { Some(self.query_self(&request(&view.node)?).await) };
         let (local, mut responses) = tokio::join!(local, others);
         responses.extend(local.map(|it| (view.node, it)));
-        for node in view.peers.keys() {
-            if !responses.contains_key(node) && request(node).is_some() {
-                responses.insert(*node, Err(OverviewError::Outdated));
-            }
-        }
         let nodes = nodes::list(&*self.current.runtime()?).into_iter();
         let results = nodes
             .filter(|node| node.status != NodeStatus::Left)
             .filter_map(|node| {
-                let response = match responses.remove(&node.id)? {
-                    Err(OverviewError::Outdated) if node.status == NodeStatus::Down => {
-                        Err(OverviewError::Unreachable)
-                    }
-                    response => response,
-                };
+                let response = responses.remove(&node.id)?;
                 Some((node, response.and_then(|bytes| decode(&bytes))))
             });
         Ok(results.collect())
@@ -280,30 +267,9 @@ fn decode<T: DeserializeOwned>(response: &[u8]) -> Result<T, OverviewError> {
         .map_err(|error| OverviewError::Failed(format!("its response cannot be parsed ({error})")))
 }
 
-/// Returns whether the release of `node` can decode `request`.
-fn is_understood(request: &OverviewRequest, view: &ClusterView, node: &NodeId) -> bool {
-    !matches!(request, OverviewRequest::Diagnostic(_)) || supports_diagnostics(view, node)
-}
-
-pub(super) fn supports_diagnostics(view: &ClusterView, node: &NodeId) -> bool {
-    let release = view
-        .peers
-        .get(node)
-        .and_then(|it| it.contact.software.release());
-    *node == view.node || release >= Some(rules::DIAGNOSTICS_RELEASE)
-}
-
 pub(super) fn query_problem(node: &ListedNode, error: &OverviewError) -> Problem {
     let ListedNode { name, control, .. } = node;
     let (code, message, remedy) = match error {
-        OverviewError::Outdated => (
-            ProblemCode::HOST_OUTDATED,
-            format!(
-                "{name} runs release {}, which does not support this query from other nodes",
-                node.software
-            ),
-            "upgrade that node; until then, run `overlay status` on it".to_owned(),
-        ),
         OverviewError::ConnectionRefused => (
             ProblemCode::HOST_REFUSED,
             format!("cannot reach the agent on {name}: connections to {control} are refused"),
@@ -342,10 +308,7 @@ pub(super) fn query_problem(node: &ListedNode, error: &OverviewError) -> Problem
         ),
     };
     Problem {
-        severity: match error {
-            OverviewError::Outdated => Severity::Warning,
-            _ => Severity::Error,
-        },
+        severity: Severity::Error,
         code,
         subjects: vec![Subject::node(name)],
         message,

@@ -42,7 +42,7 @@ use tokio::task::spawn_blocking;
 use self::{catalog::Catalog, parties::PartyResolver};
 use super::{
     lookup::{
-        check_rows_supported, find_network, visible_networks, visible_rows, wait_until_visible,
+        find_network, visible_networks, visible_rows, wait_until_visible,
     },
     manager_access::require_manager,
 };
@@ -179,8 +179,7 @@ impl PolicyApi {
         require_manager(&self.runtime)?.with_log(|log| {
             row::check_write(log.ok_or_else(ApiError::not_member)?, write)
                 .map_err(|error| errors::from_proposal(&CommandProposalError::Log(error.into())))
-        })?;
-        check_rows_supported(&self.runtime)
+        })
     }
 
     /// Commits `write`, and waits until this node enforces it. A timeout is not reported.

@@ -20,7 +20,7 @@ use overlay_dataplane::cluster_ips::DelegationReason;
 use overlay_ebpf::abi::Vni;
 use overlay_endpoint::gateway::is_gateway_of;
 use overlay_node::PolicyEndpoint;
-use overlay_policy::{identity::DEFAULT_NAMESPACE, row::MIN_RELEASE};
+use overlay_policy::identity::DEFAULT_NAMESPACE;
 use overlay_primitives::text::visible::escape_line;
 use overlay_protocols::policy_report::{
     explain::{
@@ -391,7 +391,7 @@ impl<'a> PartyResolver<'a> {
         }
         let peer = self.view.peers.get(&endpoint.node);
         let is_outdated = endpoint.node != self.view.node
-            && peer.is_some_and(|it| it.contact.software.release() < Some(MIN_RELEASE));
+            && peer.is_some_and(|it| !it.contact.software.is_compatible());
         let name = match endpoint.identity.as_deref() {
             Some(it) if it.namespace != DEFAULT_NAMESPACE => {
                 format!("{}/{}", it.namespace, endpoint.name)

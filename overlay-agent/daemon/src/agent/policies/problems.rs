@@ -20,7 +20,7 @@ pub(in crate::agent) fn findings(machine: &NodeMachine) -> Vec<Finding> {
     let mut findings = audit_findings(set, view);
     findings.extend(undecodable_finding(set, view));
     if !set.policies.is_empty() {
-        findings.extend(outdated_finding(&machine.nodes_without_policies(), view));
+        findings.extend(outdated_finding(view));
     }
     findings
 }
@@ -100,10 +100,8 @@ pub(super) fn undecodable_finding(set: &PolicySet, view: &ClusterView) -> Option
     })
 }
 
-pub(super) fn outdated_finding(nodes: &[NodeId], view: &ClusterView) -> Option<Finding> {
-    let peers = nodes.iter().filter_map(|id| view.peers.get(id));
-    let mut names: Vec<&str> = peers.map(|it| it.name.as_str()).collect();
-    names.sort_unstable();
+pub(super) fn outdated_finding(view: &ClusterView) -> Option<Finding> {
+    let names = view.incompatible_nodes();
     (!names.is_empty()).then(|| {
         let listed = abbreviate(&names, MAX_LISTED);
         let text = format_args!(

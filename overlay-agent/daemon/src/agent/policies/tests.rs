@@ -233,8 +233,11 @@ fn undecodable_policies_and_outdated_nodes_are_named_in_problems() {
         finding.to_string().contains("policy default/db"),
         "{finding}"
     );
-    assert_eq!(outdated_finding(&[], &view), None);
-    let finding = outdated_finding(&[id(3), id(2)], &view).unwrap();
+    assert_eq!(outdated_finding(&view), None);
+    for n in [3, 2] {
+        view.peers.get_mut(&id(n)).unwrap().contact.software = "0.4.0".parse().unwrap();
+    }
+    let finding = outdated_finding(&view).unwrap();
     assert!(
         finding.to_string().contains("on node-2, node-3:"),
         "{finding}"

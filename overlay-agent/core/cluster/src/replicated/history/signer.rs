@@ -56,8 +56,7 @@ impl ViewSigner {
         have: Option<ViewVersion>,
         update: &mut ViewUpdate,
     ) {
-        let peer = log.peers().get(node);
-        if !peer.is_some_and(|it| rows::supported_by(&it.contact.software)) {
+        if !log.peers().contains_key(node) {
             return;
         }
         self.update_position(log);

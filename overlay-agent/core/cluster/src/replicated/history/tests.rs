@@ -46,7 +46,7 @@ impl Manager {
         apply(
             &mut state,
             0,
-            self.log().start_branch_command(branch).unwrap(),
+            self.log().start_branch_command(branch),
         );
         Self(state)
     }

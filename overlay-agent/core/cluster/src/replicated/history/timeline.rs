@@ -124,13 +124,11 @@ impl ClusterState {
         read::<Branches>(self.rows(), RowSubject::Cluster, "").current
     }
 
-    /// Returns the command that a leader must commit before its first change. Returns `None` if a
-    /// member runs a release that cannot read rows.
-    pub fn start_branch_command(&self, current: BranchId) -> Option<Command> {
-        self.check_min_release(rows::MIN_RELEASE).ok()?;
+    /// Returns the command that a leader must commit before its first change.
+    pub fn start_branch_command(&self, current: BranchId) -> Command {
         let mut ended = self.branches();
         ended.drain(..ended.len().saturating_sub(MAX_BRANCHES));
-        Some(self.set_row(&Branches { current, ended }))
+        self.set_row(&Branches { current, ended })
     }
 
     /// Returns the position that this state had at `version`, or `None` if the version is in the

@@ -1,5 +1,4 @@
-//! Requests between managers about the store. Only releases from [`super::MIN_RELEASE`] on can
-//! decode them.
+//! Requests between managers about the store.
 
 use overlay_primitives::diagnostic::Message;
 use serde::{Deserialize, Serialize};

@@ -29,20 +29,6 @@ use crate::{
     },
 };
 
-/// The first release that can keep the cluster state in etcd.
-pub const MIN_RELEASE: (u32, u32) = (0, 5);
-
-/// Checks that a host with the release `software` can be a manager with the cluster's store.
-pub fn check_manager_release(
-    rows: &Rows,
-    name: &NodeName,
-    software: &SoftwareVersion,
-) -> Result<(), RowWriteError> {
-    match StoreRow::read(rows).etcd {
-        Some(_) => row_error::check_min_release([(name, software)], MIN_RELEASE),
-        None => Ok(()),
-    }
-}
 
 /// The row that names the store. A cluster without this row uses the Raft log.
 ///

@@ -209,27 +209,3 @@ fn gossip_holds_250_pods_with_60_longest_labels_and_publishes_more_once_there_is
     assert_eq!(fixture.node.unpublished_identities().count(), 0);
 }
 
-#[test]
-fn identity_waits_while_it_could_fill_the_gossip_store_of_an_older_node() {
-    let restored = (0..70_000_u32).map(|n| {
-        let [_, a, b, c] = n.to_be_bytes();
-        let record = EndpointRecord {
-            mac: MacAddr([2, 0x42, 11, a, b, c]),
-            ips: [std::net::IpAddr::from([11, a, b, c])].into(),
-            ..remote(2, 1, "")
-        };
-        (id(2), record)
-    });
-    let mut node = machine(view(5));
-    node.restore_remote_endpoints(restored.collect(), NOW);
-    node.adopt_endpoints(vec![endpoint()], NOW).unwrap();
-    let errors = Vec::from_iter(node.unpublished_identities().map(|(_, it)| it.clone()));
-    assert_eq!(errors, [IdentityPublishError::NoRoomOnOlderNodes]);
-
-    for n in 1..=5 {
-        let peer = node.view.peers.get_mut(&id(n)).unwrap();
-        peer.contact.software = SoftwareVersion::new("0.5.0").unwrap();
-    }
-    node.retry_unpublished_identities(NOW + Duration::from_secs(5));
-    assert_eq!(node.unpublished_identities().count(), 0);
-}

@@ -34,11 +34,6 @@ use crate::probe::EspEvent;
 /// The time between the first probes to two peers, which spreads the probes of a large cluster.
 const SEARCH_SPACING: Duration = Duration::from_millis(2);
 
-/// Whether a node that runs `software` answers route probes and receives ESP in UDP.
-pub fn is_supported_by(software: &SoftwareVersion) -> bool {
-    software.release() >= Some((0, 5))
-}
-
 pub struct TraversalConfig {
     pub key: SigningKey,
     pub generation: Generation,
@@ -172,8 +167,7 @@ impl Traversal {
                 .old
                 .is_some_and(|old| addresses(old) != addresses(member));
             let selected = self.searches.get(&node).and_then(|it| it.selected);
-            if !is_supported_by(&member.contact.software)
-                || (has_moved && selected.is_none_or(|it| !it.is_translated))
+            if has_moved && selected.is_none_or(|it| !it.is_translated)
             {
                 self.remove_search(node);
             }
@@ -322,9 +316,7 @@ impl Traversal {
     }
 
     fn ensure_search(&mut self, node: NodeId, start: Instant) {
-        let member = self.members.get(&node);
-        let is_supported = member.is_some_and(|it| is_supported_by(&it.contact.software));
-        if is_supported && node != self.local && !self.searches.contains_key(&node) {
+        if self.members.contains_key(&node) && node != self.local && !self.searches.contains_key(&node) {
             self.searches.insert(node, PeerSearch::new(start));
             self.timers.insert((start, node));
         }
