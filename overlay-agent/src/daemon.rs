@@ -50,8 +50,7 @@ pub async fn run(mut context: DaemonContext) -> anyhow::Result<()> {
     );
     let server = tokio::spawn(server.serve(socket, service.stop_receiver()));
     let metrics = config.metrics.listen.map(|listen| {
-        let pins = config.directories.pins.to_path_buf();
-        let collector = MetricsCollector::new(agent.current.clone(), agent.status.clone(), pins);
+        let collector = MetricsCollector::new(agent.current.clone(), agent.status.clone());
         let problems = agent.problems.clone();
         let metrics = overlay_daemon::metrics::serve(
             collector,

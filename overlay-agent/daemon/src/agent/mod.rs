@@ -17,6 +17,7 @@
 //! | [`DockerHandle`] | Gives the Docker driver access to the agent |
 //! | [`KubernetesHandle`] | Gives the Kubernetes controller access to the agent |
 //! | [`StatusReporter`], [`ReportedProblems`] | Report the status of this host |
+//! | [`counters::CounterReader`] | Reads the packet counters for all reports |
 //! | [`OverviewClient`] | Queries all nodes |
 //! | [`OverviewResponder`], [`OverviewSampler`] | Respond to overview requests |
 //! | [`DiagnosticResponder`], [`TestRunner`], [`BundleCollector`] | Serve the history, traces, connectivity tests and support bundles |
@@ -27,6 +28,7 @@ mod backup;
 mod cluster;
 mod cni;
 mod connection_shortages;
+pub(crate) mod counters;
 mod current_node;
 mod diagnostics;
 mod docker_endpoints;
@@ -110,7 +112,7 @@ pub use self::{
     pod_identity::{PodResolver, ResolvedPod},
     problems::ReportedProblems,
     route_conflicts::host_routes,
-    status::{StatusReporter, gossip_rejections},
+    status::StatusReporter,
 };
 use overlay_dns::Dns;
 use overlay_program::config::Config;
@@ -170,7 +172,7 @@ impl Agent {
             problems.clone(),
             pins.clone(),
         ));
-        let sampler = Arc::new(OverviewSampler::new(status.clone(), pins.clone()));
+        let sampler = Arc::new(OverviewSampler::new(status.clone()));
 
         let resolvers = Arc::new(Resolvers::new(current.clone(), dns.map(Arc::new)));
         let gateways = Arc::new(Gateways::new(current.clone()));
@@ -200,7 +202,6 @@ impl Agent {
             options.directories.clone(),
         ));
         let diagnostics = DiagnosticResponder::new(
-            pins.clone(),
             status.clone(),
             endpoints.clone(),
             bundle.clone(),

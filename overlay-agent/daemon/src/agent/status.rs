@@ -43,8 +43,8 @@ use tokio::sync::broadcast;
 
 use super::{
     connection_shortages,
+    counters::{CounterReader, Detail, DropCounts, read_kernel_drops, unreadable_counters},
     current_node::{CurrentNode, HostState},
-    drop_history::DropHistory,
     endpoint_listing::list_endpoints,
     gossip_unreachable, ingress,
     keys::peer_name,
@@ -53,26 +53,11 @@ use super::{
     problems::ReportedProblems,
 };
 
-/// The dropped-packet counts by reason, and any problems that occurred while reading the counters.
-pub(super) type DropCounts = (Vec<Drop>, Vec<Problem>);
-
-/// The source of the XFRM and firewall drop counters in a status report.
-#[derive(Clone, Copy)]
-enum KernelDrops {
-    /// The counters were read for this report. They are complete, so the drop history may store
-    /// them.
-    Current,
-    /// The counters come from the overview sampler's cache, which may still be empty.
-    Cached,
-}
-
 /// Assembles the status of this host.
 pub struct StatusReporter {
     current: Arc<CurrentNode>,
     problems: Arc<ReportedProblems>,
-    /// The directory of the pinned BPF maps.
-    pins: PathBuf,
-    drop_history: Mutex<DropHistory>,
+    pub counters: CounterReader,
 }
 
 impl StatusReporter {
@@ -84,8 +69,7 @@ impl StatusReporter {
         Self {
             current,
             problems,
-            pins,
-            drop_history: Mutex::default(),
+            counters: CounterReader::new(pins),
         }
     }
 
@@ -94,9 +78,8 @@ impl StatusReporter {
     }
 
     pub async fn status(&self) -> Result<DetailedStatus, ApiError> {
-        let mut status = self
-            .assemble(read_kernel_drops().await, KernelDrops::Current)
-            .await;
+        let (drops, _) = self.counters.read(read_kernel_drops().await, Detail::Drops).await;
+        let mut status = self.assemble(drops).await;
         if let Some(vxlan) = &mut status.vxlan {
             vxlan.shared_with = shared_port::describe_other_users(vxlan.port)
                 .await
@@ -105,26 +88,9 @@ impl StatusReporter {
         Ok(status)
     }
 
-    /// Builds the status without querying nftables or XFRM. Uses the given kernel
-    /// drop counters, and does not list the other software that uses the VXLAN port.
-    pub(super) async fn build_status(&self, kernel: DropCounts) -> DetailedStatus {
-        self.assemble(kernel, KernelDrops::Cached).await
-    }
-
-    /// Sets the `lately` field of each entry to its number of drops in the last hour.
-    fn count_recent(&self, drops: &mut [Drop], source: KernelDrops) {
-        let mut history = self.drop_history.lock();
-        match source {
-            KernelDrops::Current => history.record(drops, Instant::now()),
-            KernelDrops::Cached => history.fill_recent_counts(drops),
-        }
-    }
-
-    async fn assemble(&self, kernel: DropCounts, source: KernelDrops) -> DetailedStatus {
-        let (mut drops, mut problems) = self.read_bpf_drops().await;
-        drops.extend(kernel.0);
-        drops.sort_by_key(|drop| std::cmp::Reverse(drop.packets));
-        problems.extend(kernel.1);
+    /// Builds the status, but does not list the other software that uses the VXLAN port.
+    pub async fn assemble(&self, mut counts: DropCounts) -> DetailedStatus {
+        let mut problems = std::mem::take(&mut counts.problems);
         problems.extend(self.problems.external_problems());
         let mut status = DetailedStatus {
             version: env!("CARGO_PKG_VERSION").into(),
@@ -139,7 +105,7 @@ impl StatusReporter {
             published: Vec::new(),
             published_services: Vec::new(),
             vxlan: None,
-            drops,
+            drops: counts.drops.clone(),
             problems: Vec::new(),
         };
         let runtime = match self.current.state() {
@@ -178,12 +144,10 @@ impl StatusReporter {
             role: own.role,
             availability: own.availability.into(),
         });
-        status.drops.extend(gossip_drops(&node.gossip));
-        status
-            .drops
-            .sort_by_key(|drop| std::cmp::Reverse(drop.packets));
-        self.count_recent(&mut status.drops, source);
-        match connection_shortages::problems(&runtime, self.pins.clone(), &status.drops).await {
+        self.counters.complete(&mut counts, &node.gossip);
+        status.drops = counts.drops;
+        let pins = self.counters.pins().to_owned();
+        match connection_shortages::problems(&runtime, pins, &status.drops).await {
             Ok(shortages) => problems.extend(shortages),
             Err(error) => problems.push(unreadable_counters(&error)),
         }
@@ -250,39 +214,12 @@ impl StatusReporter {
         problems.extend(findings.map(Problem::from));
     }
 
-    async fn read_bpf_drops(&self) -> DropCounts {
-        let mut problems = Vec::new();
-        let pins = self.pins.clone();
-        let read = tokio::task::spawn_blocking(move || match PinnedBpf::open(&pins)? {
-            Some(pinned) => pinned.drops(),
-            None => Ok(BTreeMap::new()),
-        });
-        let mut all = Vec::new();
-        match read.await {
-            Ok(Ok(counts)) => {
-                let seen = counts.into_iter().filter(|(_, count)| count.packets > 0);
-                all.extend(seen.map(|((reason, direction), count)| Drop {
-                    layer: Layer::Program,
-                    reason: reason.name().into(),
-                    direction: direction.name().into(),
-                    packets: count.packets,
-                    lately: None,
-                    bytes: Some(count.bytes),
-                    text: reason.text().into(),
-                }));
-            }
-            Ok(Err(error)) => problems.push(unreadable_counters(&error)),
-            Err(error) => problems.push(unreadable_counters(&error)),
-        }
-        (all, problems)
-    }
-
     pub(super) fn peers(&self) -> Result<Vec<Peer>, ApiError> {
         let runtime = self.current.runtime()?;
         let status = runtime.status();
         let view = runtime.view();
-        let Some(pinned) = PinnedBpf::open(&self.pins).map_err(|error| errors::internal(&error))?
-        else {
+        let pinned = PinnedBpf::open_when_loaded(self.counters.pins());
+        let Some(pinned) = pinned.map_err(|error| errors::internal(&error))? else {
             return Ok(Vec::new());
         };
         let installed =
@@ -371,33 +308,6 @@ impl StatusReporter {
     }
 }
 
-fn unreadable_counters(error: &impl std::fmt::Display) -> Problem {
-    Problem::from_error(Severity::Error, ProblemCode::COUNTERS_UNREADABLE, error)
-}
-
-/// Reads the drop counters of XFRM and the firewall.
-pub(super) async fn read_kernel_drops() -> DropCounts {
-    let (mut all, mut problems) = (Vec::new(), Vec::new());
-    match drops::read().await {
-        Ok(counters) => {
-            let seen = counters
-                .into_iter()
-                .filter_map(|counter| Some((counter.packets.filter(|it| *it > 0)?, counter)));
-            all.extend(seen.map(|(packets, counter)| Drop {
-                layer: Layer::Kernel,
-                reason: counter.counter,
-                direction: String::new(),
-                packets,
-                lately: None,
-                bytes: counter.bytes,
-                text: counter.text.into(),
-            }));
-        }
-        Err(error) => problems.push(unreadable_counters(&error)),
-    }
-    (all, problems)
-}
-
 pub(super) fn epoch_status(view: &ClusterView) -> EpochStatus {
     let epochs = &view.epochs;
     EpochStatus {
@@ -423,78 +333,6 @@ fn closed_reason(peer: &PeerRotationStatus) -> Option<String> {
         || "its IPsec SAs are being created".to_owned(),
         |lag| lag.to_string(),
     ))
-}
-
-/// Returns the counters of gossip messages rejected since the node started, as
-/// `(count, reason, description)`.
-pub fn gossip_rejections(
-    gossip: &node::status::GossipStatus,
-) -> [(u64, &'static str, &'static str); 8] {
-    // `unsent` is ignored, because it counts outgoing datagrams and not rejected ones.
-    let GossipCounters {
-        sent: _,
-        received: _,
-        rate_limited,
-        unopened,
-        replayed,
-        forged,
-        malformed,
-        unverified_records,
-        over_quota,
-        unsent: _,
-    } = gossip.counters;
-    [
-        (
-            gossip.overflowed,
-            "Overflow",
-            "datagrams that arrived while the socket's receive buffer was full",
-        ),
-        (
-            rate_limited,
-            "Limited",
-            "datagrams that exceeded the rate limit for their source",
-        ),
-        (
-            unopened,
-            Drop::UNOPENED_GOSSIP,
-            "datagrams from unknown senders, or encrypted with a key that this node does not have",
-        ),
-        (
-            replayed,
-            "Replayed",
-            "datagrams that were replayed or too old",
-        ),
-        (
-            forged,
-            "Forged",
-            "datagrams with an invalid authentication tag",
-        ),
-        (malformed, "Malformed", "malformed payloads or records"),
-        (
-            unverified_records,
-            "Lies",
-            "records that lack their owner's signature, or whose owner is not a cluster member",
-        ),
-        (
-            over_quota,
-            "Quota",
-            "records that exceeded their owner's quota",
-        ),
-    ]
-}
-
-fn gossip_drops(gossip: &node::status::GossipStatus) -> impl Iterator<Item = Drop> {
-    let rejections = gossip_rejections(gossip).into_iter();
-    let seen = rejections.filter(|(count, ..)| *count > 0);
-    seen.map(|(count, reason, text)| Drop {
-        layer: Layer::Gossip,
-        reason: reason.into(),
-        direction: "Gossip".into(),
-        packets: count,
-        lately: None,
-        bytes: None,
-        text: text.into(),
-    })
 }
 
 fn encryption_status(

@@ -31,7 +31,7 @@ use overlay_runtime::{ConnectionCounts, NodeRuntime, RuntimeStatus};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::{merge, readings::*, server::MetricsSource, totals::MonotonicTotals};
-use crate::agent::{CurrentNode, StatusReporter, gossip_rejections};
+use crate::agent::{CurrentNode, StatusReporter, counters::{Detail, gossip_rejections, read_kernel_drops}};
 
 /// State that persists between scrapes.
 #[derive(Debug)]
@@ -57,17 +57,14 @@ impl Default for ScrapeState {
 pub struct MetricsCollector {
     current: Arc<CurrentNode>,
     status: Arc<StatusReporter>,
-    /// The directory of the pinned BPF maps.
-    pins: PathBuf,
     scrape: ScrapeState,
 }
 
 impl MetricsCollector {
-    pub fn new(current: Arc<CurrentNode>, status: Arc<StatusReporter>, pins: PathBuf) -> Self {
+    pub fn new(current: Arc<CurrentNode>, status: Arc<StatusReporter>) -> Self {
         Self {
             current,
             status,
-            pins,
             scrape: ScrapeState::default(),
         }
     }
@@ -80,21 +77,9 @@ impl MetricsCollector {
             now: since_epoch(SystemTime::now()),
             ..Readings::default()
         };
-        // Read concurrently, because the status spends most of its time waiting for other
-        // processes.
-        let (status, counters, endpoints) = tokio::join!(
-            self.status.status(),
-            self.read_bpf_counters(),
-            endpoint_counters::read()
-        );
-        let (peers, decrypted) = counters;
-        let status = match status {
-            Ok(status) => status,
-            Err(error) => {
-                tracing::warn!(%error, "failed to read the node status; the metrics are incomplete");
-                return readings;
-            }
-        };
+        let (kernel, endpoints) = tokio::join!(read_kernel_drops(), endpoint_counters::read());
+        let (drops, programs) = self.status.counters.read(kernel, Detail::Traffic).await;
+        let status = self.status.assemble(drops).await;
         readings.states = [
             ("no_cluster", State::NoCluster),
             ("stopped", State::Stopped),
@@ -113,9 +98,9 @@ impl MetricsCollector {
             })
             .into();
         readings.drops = drop_readings(&status.drops);
-        readings.decrypted = decrypted_readings(&decrypted);
+        readings.decrypted = decrypted_readings(&programs.decrypted);
         if let Ok(runtime) = self.current.runtime() {
-            let counters = KernelCounters { peers, endpoints };
+            let counters = KernelCounters { peers: programs.peers, endpoints };
             let (services, connections) = service_readings(runtime.clone()).await;
             let mut node = node_readings(&runtime, &status, counters, scrape);
             node.services = services;
@@ -126,28 +111,6 @@ impl MetricsCollector {
         readings
     }
 
-    /// Reads the BPF traffic counters per peer and the decrypted-packet counters per CPU. Both are
-    /// empty until the BPF programs are loaded.
-    async fn read_bpf_counters(&self) -> (BTreeMap<PeerKey, PeerStats>, Vec<PacketCount>) {
-        let pins = self.pins.clone();
-        let read = tokio::task::spawn_blocking(move || -> Result<_, BpfError> {
-            let Some(pinned) = PinnedBpf::open(&pins)? else {
-                return Ok(Default::default());
-            };
-            Ok((
-                pinned.peer_stats()?,
-                pinned.maps().cpus.decrypted_per_cpu()?,
-            ))
-        });
-        match read.await {
-            Ok(Ok(counters)) => counters,
-            Ok(Err(error)) => {
-                tracing::warn!(%error, "failed to read the BPF counters; the metrics are incomplete");
-                Default::default()
-            }
-            Err(_) => Default::default(),
-        }
-    }
 }
 
 impl MetricsSource for MetricsCollector {

@@ -121,6 +121,12 @@ impl PinnedBpf {
         }
     }
 
+    /// Like [`Self::open`], but waits while this process is loading the data plane.
+    pub fn open_when_loaded(root: &Path) -> Result<Option<Self>, BpfError> {
+        drop(LOADING.write());
+        Self::open(root)
+    }
+
     pub(super) fn from_pins(pins: PinRoot) -> Result<Self, BpfError> {
         let programs = PROGRAMS
             .into_iter()

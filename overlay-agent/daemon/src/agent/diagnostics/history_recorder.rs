@@ -24,10 +24,10 @@ use tokio::{
     time::{Instant, MissedTickBehavior, interval},
 };
 
-use crate::agent::lookup::{network_name, vni_by_name};
+use crate::agent::{counters::Detail, lookup::{network_name, vni_by_name}, status::StatusReporter};
 
 pub struct HistoryRecorder {
-    pins: PathBuf,
+    status: Arc<StatusReporter>,
     started: Instant,
     state: Mutex<RecorderState>,
 }
@@ -41,9 +41,9 @@ struct RecorderState {
 }
 
 impl HistoryRecorder {
-    pub fn new(pins: PathBuf) -> Self {
+    pub fn new(status: Arc<StatusReporter>) -> Self {
         Self {
-            pins,
+            status,
             started: Instant::now(),
             state: Mutex::default(),
         }
@@ -91,11 +91,14 @@ impl HistoryRecorder {
                 return tracing::debug!(%error, "failed to read the endpoints' counters for the history");
             }
         };
-        let pins = self.pins.clone();
-        let drops = spawn_blocking(move || read_drops(&pins))
-            .await
-            .ok()
-            .flatten();
+        let programs = self.status.counters.read_programs(Detail::Drops).await;
+        let drops = programs.ok().map(|programs| {
+            let mut by_reason = BTreeMap::new();
+            for ((reason, _), count) in programs.drops {
+                *by_reason.entry(reason).or_default() += count.packets;
+            }
+            by_reason
+        });
         let mut state = self.state();
         state
             .log
@@ -162,17 +165,6 @@ fn drop_key(runtime: &NodeRuntime, summary: &DropSummary) -> FailureKey {
         protocol: flow.map(|it| it.protocol.clone()),
         ..FailureKey::new(FailureKind::Dropped, summary.reason.text())
     }
-}
-
-fn read_drops(pins: &std::path::Path) -> Option<BTreeMap<DropReason, u64>> {
-    let mut drops = BTreeMap::new();
-    // Before the data plane is loaded, nothing has been dropped.
-    if let Some(pinned) = PinnedBpf::open(pins).ok()? {
-        for ((reason, _), count) in pinned.drops().ok()? {
-            *drops.entry(reason).or_default() += count.packets;
-        }
-    }
-    Some(drops)
 }
 
 async fn read_endpoints(runtime: &NodeRuntime) -> anyhow::Result<Vec<EndpointReading>> {

@@ -55,13 +55,12 @@ pub struct DiagnosticResponder {
 
 impl DiagnosticResponder {
     pub(super) fn new(
-        pins: PathBuf,
         status: Arc<StatusReporter>,
         endpoints: Arc<EndpointApi>,
         bundle: Arc<BundleCollector>,
     ) -> Self {
         Self {
-            history: Arc::new(HistoryRecorder::new(pins)),
+            history: Arc::new(HistoryRecorder::new(status.clone())),
             trace: TraceSteps::new(status.clone(), endpoints.resolvers.clone()),
             test: Arc::new(TestEndpoints::new(status, endpoints)),
             bundle,

@@ -34,7 +34,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use crate::agent::status::{self, StatusReporter};
+use crate::agent::{counters::{Detail, DropCounts, read_kernel_drops}, status::StatusReporter};
 
 /// Measurement period of the first sample. Later samples cover [`SAMPLE_INTERVAL`].
 const FIRST_SAMPLE_DELAY: Duration = Duration::from_millis(400);
@@ -68,13 +68,11 @@ type LatestSample = Option<Result<Arc<HostSample>, ApiError>>;
 /// Measures this host while overview requests keep arriving.
 pub struct OverviewSampler {
     status: Arc<StatusReporter>,
-    /// The directory of the pinned BPF maps.
-    pins: PathBuf,
     last_requests: Mutex<LastRequests>,
     /// Notified when a request needs data that the sampler is not collecting yet.
     demand_changed: Notify,
     latest: watch::Sender<LatestSample>,
-    kernel_drops: Mutex<status::DropCounts>,
+    kernel_drops: Mutex<DropCounts>,
 }
 
 /// The times of the latest overview request and of the latest request for traffic data.
@@ -94,10 +92,9 @@ impl LastRequests {
 }
 
 impl OverviewSampler {
-    pub fn new(status: Arc<StatusReporter>, pins: PathBuf) -> Self {
+    pub fn new(status: Arc<StatusReporter>) -> Self {
         Self {
             status,
-            pins,
             last_requests: Mutex::default(),
             demand_changed: Notify::new(),
             latest: watch::Sender::default(),
@@ -155,7 +152,7 @@ impl OverviewSampler {
         self.last_requests.lock()
     }
 
-    fn kernel_drops(&self) -> MutexGuard<'_, status::DropCounts> {
+    fn kernel_drops(&self) -> MutexGuard<'_, DropCounts> {
         self.kernel_drops.lock()
     }
 
@@ -163,7 +160,7 @@ impl OverviewSampler {
     /// counters, so a slow kernel cannot delay them.
     async fn poll_kernel_drops(&self) -> Infallible {
         loop {
-            let read = status::read_kernel_drops().await;
+            let read = read_kernel_drops().await.into_cached();
             *self.kernel_drops() = read;
             sleep(KERNEL_DROPS_INTERVAL).await;
         }
@@ -188,8 +185,8 @@ impl OverviewSampler {
         let mut has_counted = true;
         loop {
             self.latest.send_replace(None);
-            *self.kernel_drops() = status::DropCounts::default();
-            if has_counted && let Err(error) = stop_counting(&self.pins).await {
+            *self.kernel_drops() = DropCounts::default();
+            if has_counted && let Err(error) = stop_counting(self.status.counters.pins()).await {
                 tracing::debug!(%error, "failed to remove the flow counters");
             }
             let demand = self.last_requests().demand();
@@ -216,7 +213,7 @@ impl OverviewSampler {
         runtime: &Arc<NodeRuntime>,
         traffic: bool,
     ) -> anyhow::Result<Infallible> {
-        let pins = &self.pins;
+        let pins = self.status.counters.pins();
         let mut counter = FlowCounter::default();
         if traffic {
             counter = counter.read(pins, runtime, Reading::Baseline).await?.0;
@@ -226,7 +223,8 @@ impl OverviewSampler {
         loop {
             sleep(pause).await;
             let kernel = self.kernel_drops().clone();
-            let status = self.status.build_status(kernel).await;
+            let (drops, _) = self.status.counters.read(kernel, Detail::Drops).await;
+            let status = self.status.assemble(drops).await;
             let now = load::read(pins).await?;
             let mut sample = HostSample {
                 status,

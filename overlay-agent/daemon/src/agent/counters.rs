@@ -1,0 +1,226 @@
+//! Reads this host's packet counters for the status, the metrics, the overview and the history.
+
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+    time::Instant,
+};
+
+use overlay_api::status::{Drop, Layer, Problem, Severity};
+use overlay_ebpf::abi::{Direction, DropReason, PacketCount, PeerKey, PeerStats};
+use overlay_gossip::engine::GossipCounters;
+use overlay_kernel::{
+    bpf::{BpfError, PinnedBpf},
+    drops,
+};
+use overlay_primitives::diagnostic::ProblemCode;
+use overlay_runtime as node;
+use parking_lot::Mutex;
+use tokio::task::spawn_blocking;
+
+use super::drop_history::DropHistory;
+
+/// Which of the BPF programs' counters to read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Detail {
+    Drops,
+    /// Also the traffic of each peer and CPU, which takes longer in a large cluster.
+    Traffic,
+}
+
+/// The counters of the BPF programs. All are empty until the programs are loaded.
+#[derive(Default)]
+pub struct ProgramCounters {
+    pub drops: BTreeMap<(DropReason, Direction), PacketCount>,
+    pub peers: BTreeMap<PeerKey, PeerStats>,
+    /// The decrypted packets of each CPU.
+    pub decrypted: Vec<PacketCount>,
+}
+
+/// The drop counters that are not zero, and the problems that occurred while reading them.
+#[derive(Clone, Default)]
+pub struct DropCounts {
+    pub drops: Vec<Drop>,
+    pub problems: Vec<Problem>,
+    /// Whether the XFRM and firewall counters have just been read. Only then may the drop history
+    /// store them.
+    is_current: bool,
+}
+
+impl DropCounts {
+    /// Marks counts that are kept for later reports.
+    pub(super) fn into_cached(self) -> Self {
+        Self {
+            is_current: false,
+            ..self
+        }
+    }
+
+    fn extend(&mut self, drops: impl Iterator<Item = Drop>) {
+        self.drops.extend(drops);
+        (self.drops).sort_by_key(|drop| std::cmp::Reverse(drop.packets));
+    }
+}
+
+pub struct CounterReader {
+    pins: PathBuf,
+    history: Mutex<DropHistory>,
+}
+
+impl CounterReader {
+    pub(super) fn new(pins: PathBuf) -> Self {
+        Self {
+            pins,
+            history: Mutex::default(),
+        }
+    }
+
+    /// Returns the directory of the pinned BPF maps.
+    pub(super) fn pins(&self) -> &Path {
+        &self.pins
+    }
+
+    pub(super) async fn read_programs(&self, detail: Detail) -> anyhow::Result<ProgramCounters> {
+        let pins = self.pins.clone();
+        let read = spawn_blocking(move || -> Result<_, BpfError> {
+            let mut counters = ProgramCounters::default();
+            if let Some(pinned) = PinnedBpf::open(&pins)? {
+                counters.drops = pinned.drops()?;
+                if detail == Detail::Traffic {
+                    counters.peers = pinned.peer_stats()?;
+                    counters.decrypted = pinned.maps().cpus.decrypted_per_cpu()?;
+                }
+            }
+            Ok(counters)
+        });
+        Ok(read.await??)
+    }
+
+    /// Reads the BPF programs' counters, and adds their drops to the `kernel` drops.
+    pub async fn read(&self, mut kernel: DropCounts, detail: Detail) -> (DropCounts, ProgramCounters) {
+        let programs = self.read_programs(detail).await.unwrap_or_else(|error| {
+            kernel.problems.push(unreadable_counters(&error));
+            ProgramCounters::default()
+        });
+        let seen = programs.drops.iter().filter(|(_, count)| count.packets > 0);
+        kernel.extend(seen.map(|((reason, direction), count)| Drop {
+            layer: Layer::Program,
+            reason: reason.name().into(),
+            direction: direction.name().into(),
+            packets: count.packets,
+            lately: None,
+            bytes: Some(count.bytes),
+            text: reason.text().into(),
+        }));
+        (kernel, programs)
+    }
+
+    /// Adds the drops of a running node's gossip, and sets each entry's count for the last hour.
+    pub(super) fn complete(&self, counts: &mut DropCounts, gossip: &node::status::GossipStatus) {
+        counts.extend(gossip_drops(gossip));
+        let mut history = self.history.lock();
+        match counts.is_current {
+            true => history.record(&mut counts.drops, Instant::now()),
+            false => history.fill_recent_counts(&mut counts.drops),
+        }
+    }
+}
+
+pub(super) fn unreadable_counters(error: &impl std::fmt::Display) -> Problem {
+    Problem::from_error(Severity::Error, ProblemCode::COUNTERS_UNREADABLE, error)
+}
+
+/// Reads the drop counters of XFRM and the firewall.
+pub async fn read_kernel_drops() -> DropCounts {
+    let mut counts = DropCounts { is_current: true, ..DropCounts::default() };
+    match drops::read().await {
+        Ok(counters) => {
+            let seen = counters
+                .into_iter()
+                .filter_map(|counter| Some((counter.packets.filter(|it| *it > 0)?, counter)));
+            counts.extend(seen.map(|(packets, counter)| Drop {
+                layer: Layer::Kernel,
+                reason: counter.counter,
+                direction: String::new(),
+                packets,
+                lately: None,
+                bytes: counter.bytes,
+                text: counter.text.into(),
+            }));
+        }
+        Err(error) => counts.problems.push(unreadable_counters(&error)),
+    }
+    counts
+}
+
+/// Returns the counters of gossip messages rejected since the node started, as
+/// `(count, reason, description)`.
+pub fn gossip_rejections(
+    gossip: &node::status::GossipStatus,
+) -> [(u64, &'static str, &'static str); 8] {
+    // `unsent` is ignored, because it counts outgoing datagrams and not rejected ones.
+    let GossipCounters {
+        sent: _,
+        received: _,
+        rate_limited,
+        unopened,
+        replayed,
+        forged,
+        malformed,
+        unverified_records,
+        over_quota,
+        unsent: _,
+    } = gossip.counters;
+    [
+        (
+            gossip.overflowed,
+            "Overflow",
+            "datagrams that arrived while the socket's receive buffer was full",
+        ),
+        (
+            rate_limited,
+            "Limited",
+            "datagrams that exceeded the rate limit for their source",
+        ),
+        (
+            unopened,
+            Drop::UNOPENED_GOSSIP,
+            "datagrams from unknown senders, or encrypted with a key that this node does not have",
+        ),
+        (
+            replayed,
+            "Replayed",
+            "datagrams that were replayed or too old",
+        ),
+        (
+            forged,
+            "Forged",
+            "datagrams with an invalid authentication tag",
+        ),
+        (malformed, "Malformed", "malformed payloads or records"),
+        (
+            unverified_records,
+            "Lies",
+            "records that lack their owner's signature, or whose owner is not a cluster member",
+        ),
+        (
+            over_quota,
+            "Quota",
+            "records that exceeded their owner's quota",
+        ),
+    ]
+}
+
+fn gossip_drops(gossip: &node::status::GossipStatus) -> impl Iterator<Item = Drop> {
+    let rejections = gossip_rejections(gossip).into_iter();
+    let seen = rejections.filter(|(count, ..)| *count > 0);
+    seen.map(|(count, reason, text)| Drop {
+        layer: Layer::Gossip,
+        reason: reason.into(),
+        direction: "Gossip".into(),
+        packets: count,
+        lately: None,
+        bytes: None,
+        text: text.into(),
+    })
+}
