@@ -19,7 +19,7 @@ use super::{
         socket::{
             ACKNOWLEDGE, DUMP_ATTEMPTS, MAX_BATCH_REQUESTS, NetlinkRequestError, NetlinkSocket,
         },
-        wire::{Request, append_attribute, attributes},
+        wire::{Request, append_attribute, attribute},
     },
 };
 
@@ -69,7 +69,7 @@ pub async fn create_entries(flows: impl IntoIterator<Item = Flow>) -> io::Result
         for response in socket.transact(requests).await {
             match response {
                 Ok(()) => {}
-                Err(NetlinkRequestError::Kernel { errno, .. }) => return Err(errno),
+                Err(NetlinkRequestError::Kernel(error)) => return Err(error.source),
                 Err(NetlinkRequestError::Other(error)) => return Err(io::Error::other(error)),
             }
         }
@@ -141,10 +141,10 @@ async fn flush_entries(
     for _ in 0..DUMP_ATTEMPTS {
         let request = Request::with_body(CT_GET, libc::NLM_F_DUMP as u16, &[0; 4]);
         let dump = socket.dump_once(request, &mut pick).await;
-        let dump = dump.map_err(io::Error::other)?;
+        let (requests, response) = dump.map_err(io::Error::other)?;
         // Ignore errors, because an entry may have expired since the dump.
-        let _ignored = socket.transact(dump.items).await;
-        if !dump.is_interrupted {
+        let _ignored = socket.transact(requests).await;
+        if !response.is_interrupted {
             return Ok(());
         }
     }
@@ -157,9 +157,7 @@ async fn flush_entries(
 const DESTINATION_NAT: u32 = 1 << 5;
 
 fn find(bytes: &[u8], attribute_type: u16) -> Option<&[u8]> {
-    attributes(bytes)
-        .flatten()
-        .find_map(|(kind, value)| (kind == attribute_type & !NESTED).then_some(value))
+    attribute(Some(bytes), attribute_type & !NESTED)
 }
 
 fn destination_address(tuple: &[u8]) -> Option<IpAddr> {

@@ -4,15 +4,11 @@ use std::io;
 
 use netlink_sys::{Socket, SocketAddr};
 
-use super::{
-    netlink_response::{Next, Response},
-    xfrm::wire::{Request, attributes},
-};
+pub use super::xfrm::wire::attribute;
+use super::{netlink_response::{DATAGRAM_BYTES, Response}, xfrm::wire::Request};
 
 pub const DUMP: u16 = libc::NLM_F_DUMP as u16;
 
-/// The kernel fills at most this many bytes per datagram of a dump (net/netlink/af_netlink.c).
-const DATAGRAM_BYTES: usize = 32 * 1024;
 /// Maximum number of datagrams in a response. A container controls the size of its tables, and must
 /// not be able to stall the agent.
 pub const MAX_DATAGRAMS: usize = 32;
@@ -51,27 +47,12 @@ impl QuerySocket {
         self.socket
             .send_to(request.bytes_with_sequence(0), &kernel, 0)?;
         let mut response = Response::new(0);
-        for _ in 0..MAX_DATAGRAMS {
-            self.buffer.clear();
-            self.socket.recv(&mut self.buffer, libc::MSG_DONTWAIT)?;
-            let result = response.read(&self.buffer, |message| {
-                visit(message.body);
-                Ok(match message.flags & libc::NLM_F_MULTI as u16 {
-                    0 => Next::End,
-                    _ => Next::Message,
-                })
-            });
-            self.is_unfinished = !response.is_complete;
-            if result.is_err() || response.is_complete {
-                return result;
-            }
-        }
-        Err(io::ErrorKind::FileTooLarge.into())
+        let result = response.receive(&self.socket, &mut self.buffer, MAX_DATAGRAMS, |body| {
+            visit(body);
+            Ok(())
+        });
+        self.is_unfinished = !response.is_complete;
+        Ok(result?)
     }
 }
 
-/// Returns the value of the first attribute of type `kind` in `bytes`.
-pub fn attribute(bytes: Option<&[u8]>, kind: u16) -> Option<&[u8]> {
-    let mut all = attributes(bytes?).map_while(Result::ok);
-    all.find_map(|(found, value)| (found == kind).then_some(value))
-}

@@ -2,13 +2,17 @@
 
 use std::{fmt, io};
 
-use crate::xfrm::wire::{HEADER_LEN, Message, attributes, messages, u32_at};
+use netlink_sys::Socket;
+
+use crate::xfrm::wire::{HEADER_LEN, Message, attribute, messages, u32_at};
 
 const NLMSG_DONE: u16 = libc::NLMSG_DONE as u16;
 pub(crate) const NLMSG_ERROR: u16 = libc::NLMSG_ERROR as u16;
 const NLM_F_DUMP_INTR: u16 = 0x10;
 pub(crate) const NLM_F_CAPPED: u16 = 0x100;
 pub(crate) const NLM_F_ACK_TLVS: u16 = 0x200;
+/// The kernel fills at most this many bytes per datagram of a dump (net/netlink/af_netlink.c).
+pub(crate) const DATAGRAM_BYTES: usize = 32 * 1024;
 
 /// A failed netlink request.
 #[derive(Debug)]
@@ -114,6 +118,34 @@ impl Response {
         }
         Ok(())
     }
+
+    /// Reads the whole response to a query from a blocking socket, and calls `visit` with the body of
+    /// each object. The kernel produces the response within the system calls, so this never waits.
+    ///
+    /// Fails with `FileTooLarge` if the response has more than `max_datagrams` datagrams.
+    pub fn receive(
+        &mut self,
+        socket: &Socket,
+        buffer: &mut Vec<u8>,
+        max_datagrams: usize,
+        mut visit: impl FnMut(&[u8]) -> io::Result<()>,
+    ) -> Result<(), NetlinkError> {
+        for _ in 0..max_datagrams {
+            buffer.clear();
+            socket.recv(buffer, libc::MSG_DONTWAIT)?;
+            self.read(buffer, |message| {
+                visit(message.body)?;
+                Ok::<_, NetlinkError>(match message.flags & libc::NLM_F_MULTI as u16 {
+                    0 => Next::End,
+                    _ => Next::Message,
+                })
+            })?;
+            if self.is_complete {
+                return Ok(());
+            }
+        }
+        Err(io::Error::from(io::ErrorKind::FileTooLarge).into())
+    }
 }
 
 /// Converts the status in an `NLMSG_ERROR` or `NLMSG_DONE` message into a `Result`.
@@ -135,11 +167,9 @@ pub(crate) fn status(message: &Message<'_>) -> Result<(), NetlinkError> {
         _ => None,
     };
     let extended = extended.filter(|_| message.flags & NLM_F_ACK_TLVS != 0);
-    let mut all = attributes(extended.unwrap_or_default()).map_while(Result::ok);
-    let text = all.find(|(kind, _)| *kind == NLMSGERR_ATTR_MSG);
     Err(NetlinkError {
         source: io::Error::from_raw_os_error(code.saturating_neg()),
-        message: text.map(|(_, it)| {
+        message: attribute(extended, NLMSGERR_ATTR_MSG).map(|it| {
             String::from_utf8_lossy(it)
                 .trim_end_matches('\0')
                 .to_owned()

@@ -237,8 +237,8 @@ impl Handle {
         };
         match socket.get(request, parse).await {
             Ok(defaults) => Ok(Some(defaults)),
-            Err(NetlinkRequestError::Kernel { errno, .. })
-                if errno.raw_os_error() == Some(libc::EINVAL) =>
+            Err(NetlinkRequestError::Kernel(error))
+                if error.raw_os_error() == Some(libc::EINVAL) =>
             {
                 Ok(None)
             }

@@ -4,14 +4,13 @@ use std::{collections::BTreeSet, io, thread, time::Duration};
 
 use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_NETFILTER};
 use overlay_protocols::nftables::{
-    Batch, Decode, Element, Generation, Malformed, Query, ResponseBody, Set, TableId, responses,
+    Batch, Decode, Element, Generation, Malformed, Query, Set, TableId,
 };
 use rustix::net::sockopt;
 
 use super::NftablesError;
+use crate::{netlink_response::{DATAGRAM_BYTES, NLMSG_ERROR, NetlinkError, Response, status}, xfrm::wire::messages};
 
-/// The kernel fills at most this many bytes per datagram of a dump (net/netlink/af_netlink.c).
-const DATAGRAM_BYTES: usize = 32 * 1024;
 /// Maximum number of datagrams in a response, which is enough for millions of chains.
 const MAX_DATAGRAMS: usize = 32 * 1024;
 /// The size in bytes up to which a datagram fits the default send buffer.
@@ -63,14 +62,12 @@ impl NftablesSocket {
         let mut buffer = Vec::with_capacity(DATAGRAM_BYTES);
         self.receive(&mut buffer)?;
         // The kernel reports all errors before it acknowledges the last message.
-        let response = responses(&buffer).next().unwrap_or(Err(Malformed));
-        let response = response.map_err(invalid)?;
-        match response.body {
-            ResponseBody::Done if response.sequence == batch.last_sequence() => Ok(()),
-            ResponseBody::Error { errno, reason } => {
-                Err(rejected(batch.action(response.sequence), errno, reason))
-            }
-            _ => Err(invalid(Malformed)),
+        let first = messages(&buffer).next().and_then(Result::ok);
+        let first = first.filter(|it| it.kind == NLMSG_ERROR).ok_or_else(malformed)?;
+        status(&first).map_err(|error| rejected(batch.action(first.sequence), error))?;
+        match first.sequence == batch.last_sequence() {
+            true => Ok(()),
+            false => Err(malformed().into()),
         }
     }
 
@@ -88,7 +85,7 @@ impl NftablesSocket {
 
     pub fn generation(&self) -> Result<Generation, NftablesError> {
         let generation = self.get(&Query::generation())?;
-        generation.ok_or_else(|| invalid(Malformed))
+        Ok(generation.ok_or_else(malformed)?)
     }
 
     /// Returns the requested object, or `None` if it does not exist.
@@ -166,32 +163,21 @@ impl NftablesSocket {
     ) -> Result<bool, NftablesError> {
         self.send(query.as_bytes())?;
         let mut buffer = Vec::with_capacity(DATAGRAM_BYTES);
-        let mut is_consistent = true;
-        for datagram in 0..self.max_datagrams {
-            self.receive(&mut buffer)?;
-            for response in responses(&buffer) {
-                let response = response.map_err(invalid)?;
-                is_consistent &= !response.is_interrupted;
-                match response.body {
-                    ResponseBody::Object(family, attributes) => {
-                        visit(T::decode(family, attributes).ok_or_else(|| invalid(Malformed))?);
-                    }
-                    ResponseBody::Done => {}
-                    // After the first datagram, this means that the object has just been deleted.
-                    ResponseBody::Error {
-                        errno: libc::ENOENT,
-                        ..
-                    } => is_consistent &= datagram == 0,
-                    ResponseBody::Error { errno, reason } => {
-                        return Err(rejected("list the ruleset", errno, reason));
-                    }
-                }
-                if !response.has_more {
-                    return Ok(is_consistent);
-                }
+        let (mut response, mut has_objects) = (Response::new(0), false);
+        let result = response.receive(&self.socket, &mut buffer, self.max_datagrams, |body| {
+            has_objects = true;
+            visit(T::decode_body(body).ok_or_else(malformed)?);
+            Ok(())
+        });
+        match result {
+            Ok(()) => Ok(!response.is_interrupted),
+            // After the first objects, this means that their table has just been deleted.
+            Err(error) if error.raw_os_error() == Some(libc::ENOENT) => {
+                Ok(!response.is_interrupted && !has_objects)
             }
+            Err(error) if response.is_complete => Err(rejected("list the ruleset", error)),
+            Err(error) => Err(error.source.into()),
         }
-        Err(io::Error::from(io::ErrorKind::FileTooLarge).into())
     }
 
     fn receive(&self, buffer: &mut Vec<u8>) -> io::Result<()> {
@@ -222,14 +208,17 @@ fn retry<T>(mut read: impl FnMut() -> Result<T, NftablesError>) -> Result<T, Nft
     read()
 }
 
-fn rejected(action: &str, errno: i32, reason: Option<String>) -> NftablesError {
-    let action = match reason {
+fn rejected(action: &str, error: NetlinkError) -> NftablesError {
+    let Some(errno) = error.raw_os_error() else {
+        return error.source.into();
+    };
+    let action = match error.message {
         Some(reason) => format!("{action} ({reason})"),
         None => action.to_owned(),
     };
     NftablesError::Rejected { action, errno }
 }
 
-fn invalid(error: Malformed) -> NftablesError {
-    io::Error::new(io::ErrorKind::InvalidData, error).into()
+fn malformed() -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, Malformed)
 }

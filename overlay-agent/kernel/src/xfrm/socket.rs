@@ -39,32 +39,19 @@ impl fmt::Debug for NetlinkSocket {
     }
 }
 
-/// The objects that one dump returned.
-pub(crate) struct Dump<T> {
-    pub items: Vec<T>,
-    /// Whether a concurrent change interrupted the dump, which may therefore lack objects.
-    pub is_interrupted: bool,
-}
-
 /// An error from one netlink request: a rejection by the kernel, or a socket or parsing error.
 pub(crate) enum NetlinkRequestError {
-    Kernel {
-        errno: io::Error,
-        message: Option<String>,
-    },
+    Kernel(NetlinkError),
     Other(XfrmError),
 }
 
 impl NetlinkRequestError {
     pub(super) fn into_error(self, action: impl FnOnce() -> String) -> XfrmError {
         match self {
-            Self::Kernel {
-                errno,
-                message: explanation,
-            } => XfrmError::Kernel {
+            Self::Kernel(NetlinkError { source, message }) => XfrmError::Kernel {
                 action: action(),
-                errno,
-                message: explanation,
+                errno: source,
+                message,
             },
             Self::Other(error) => error,
         }
@@ -72,13 +59,10 @@ impl NetlinkRequestError {
 }
 
 impl From<NetlinkError> for NetlinkRequestError {
-    fn from(NetlinkError { source, message }: NetlinkError) -> Self {
-        match source.raw_os_error() {
-            Some(_) => Self::Kernel {
-                errno: source,
-                message,
-            },
-            None => Self::Other(wire::malformed("a netlink message", source)),
+    fn from(error: NetlinkError) -> Self {
+        match error.raw_os_error() {
+            Some(_) => Self::Kernel(error),
+            None => Self::Other(wire::malformed("a netlink message", error)),
         }
     }
 }
@@ -246,9 +230,9 @@ impl NetlinkSocket {
     ) -> Result<Vec<T>, XfrmError> {
         for _ in 0..DUMP_ATTEMPTS {
             let request = Request::without_body(kind, NLM_F_DUMP);
-            let dump = self.dump_once(request, &mut parse).await?;
-            if !dump.is_interrupted {
-                return Ok(dump.items);
+            let (items, response) = self.dump_once(request, &mut parse).await?;
+            if !response.is_interrupted {
+                return Ok(items);
             }
         }
         Err(XfrmError::DumpInterrupted)
@@ -258,7 +242,7 @@ impl NetlinkSocket {
         &mut self,
         request: Request,
         parse: &mut impl FnMut(&[u8]) -> Result<Option<T>, XfrmError>,
-    ) -> Result<Dump<T>, XfrmError> {
+    ) -> Result<(Vec<T>, Response), XfrmError> {
         let mut items = Vec::new();
         let response = self.request(request, |message| {
             items.extend(parse(message.body)?);
@@ -267,10 +251,7 @@ impl NetlinkSocket {
         let response = response
             .await
             .map_err(|error| error.into_error(|| "list XFRM objects".to_owned()))?;
-        Ok(Dump {
-            items,
-            is_interrupted: response.is_interrupted,
-        })
+        Ok((items, response))
     }
 
     /// Sends a request, and calls `visit` with each message of the response that carries data.
@@ -401,7 +382,7 @@ mod tests {
             let responses = socket.transact(requests.collect()).await;
             assert_eq!(responses.len(), 100);
             for response in responses {
-                let Err(NetlinkRequestError::Kernel { errno, .. }) = response else {
+                let Err(NetlinkRequestError::Kernel(errno)) = response else {
                     panic!("deleting a missing policy must fail");
                 };
                 assert_eq!(errno.raw_os_error(), Some(libc::ENOENT));
@@ -444,13 +425,6 @@ mod tests {
             sequence: 1,
             body: &body,
         };
-        let Err(NetlinkRequestError::Kernel {
-            message: explanation,
-            ..
-        }) = status(&message).map_err(NetlinkRequestError::from)
-        else {
-            panic!("expected a kernel error");
-        };
-        assert_eq!(explanation, None);
+        assert_eq!(status(&message).unwrap_err().message, None);
     }
 }

@@ -95,6 +95,12 @@ pub(crate) fn messages(mut bytes: &[u8]) -> impl Iterator<Item = Result<Message<
     })
 }
 
+/// Returns the value of the first attribute of type `kind` in `bytes`.
+pub fn attribute(bytes: Option<&[u8]>, kind: u16) -> Option<&[u8]> {
+    let mut all = attributes(bytes?).map_while(Result::ok);
+    all.find_map(|(found, value)| (found == kind).then_some(value))
+}
+
 fn read_message<'a>(bytes: &mut &'a [u8]) -> Result<Message<'a>, XfrmError> {
     let truncated = || malformed("a netlink message", "the data is truncated");
     let length = u32_at(bytes, 0).ok_or_else(truncated)? as usize;

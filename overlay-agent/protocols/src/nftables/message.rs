@@ -1,4 +1,4 @@
-//! Frames nfnetlink messages, and splits the kernel's datagrams into responses.
+//! Frames nfnetlink messages, and finds the objects in the kernel's datagrams.
 
 use super::{
     attribute::{Attributes, Writer},
@@ -14,8 +14,6 @@ pub(super) const SUBSYSTEM: u8 = 10;
 pub(super) mod kind {
     const NFTABLES: u16 = (super::SUBSYSTEM as u16) << 8;
 
-    pub const ERROR: u16 = 2;
-    pub const DONE: u16 = 3;
     pub const BATCH_BEGIN: u16 = 16;
     pub const BATCH_END: u16 = 17;
     pub const NEW_TABLE: u16 = NFTABLES;
@@ -47,14 +45,10 @@ pub(super) mod kind {
 /// Message flags (`NLM_F_*`, include/uapi/linux/netlink.h).
 pub(super) mod flag {
     pub const REQUEST: u16 = 1;
-    pub const MULTIPART: u16 = 2;
     pub const ACKNOWLEDGE: u16 = 4;
-    pub const DUMP_INTERRUPTED: u16 = 0x10;
     pub const DUMP: u16 = 0x300;
     pub const CREATE: u16 = 0x400;
     pub const APPEND: u16 = 0x800;
-    /// In an error message: the rejected request's body is not included.
-    pub const CAPPED: u16 = 0x100;
 }
 
 /// The fields of `struct nlmsghdr` and `struct nfgenmsg` that vary between requests.
@@ -87,77 +81,44 @@ impl RequestHeader {
 #[error("the kernel sent a malformed nftables message")]
 pub struct Malformed;
 
-/// One message from the kernel.
-#[derive(Debug, Clone)]
-pub struct Response<'a> {
+/// An nftables message, for [`Decode`](super::Decode).
+#[derive(Debug, Clone, Copy)]
+pub struct Object<'a> {
     pub(super) kind: u16,
-    /// The sequence number of the request.
-    pub sequence: u32,
-    /// Whether more messages follow in response to the same request.
-    pub has_more: bool,
-    /// Whether the ruleset changed during the dump, which may therefore have skipped objects.
-    pub is_interrupted: bool,
-    pub body: ResponseBody<'a>,
+    pub family: Family,
+    pub attributes: Attributes<'a>,
 }
 
-#[derive(Debug, Clone)]
-pub enum ResponseBody<'a> {
-    /// An object, for [`Decode`](super::Decode).
-    Object(Family, Attributes<'a>),
-    /// An acknowledgement, or the end of a dump.
-    Done,
-    Error {
-        errno: i32,
-        /// The text of the extended acknowledgement.
-        reason: Option<String>,
-    },
+/// Splits the body of a message into its `struct nfgenmsg` and its attributes.
+pub(super) fn split_body(body: &[u8]) -> Option<(Family, Attributes<'_>)> {
+    let ([family, ..], attributes) = body.split_first_chunk::<4>()?;
+    Some((Family(*family), Attributes(attributes)))
 }
 
-/// Returns the messages of a datagram. A malformed message is the last item.
-pub fn responses(datagram: &[u8]) -> impl Iterator<Item = Result<Response<'_>, Malformed>> {
+/// Returns the nftables messages of a datagram. A malformed message is the last item.
+pub fn objects(datagram: &[u8]) -> impl Iterator<Item = Result<Object<'_>, Malformed>> {
     let mut rest = datagram;
-    std::iter::from_fn(move || {
+    let all = std::iter::from_fn(move || {
         if rest.is_empty() {
             return None;
         }
         let parsed = parse(std::mem::take(&mut rest)).ok_or(Malformed);
-        Some(parsed.map(|(response, following)| {
+        Some(parsed.map(|(object, following)| {
             rest = following;
-            response
+            object
         }))
-    })
+    });
+    all.filter(|it| !matches!(it, Ok(object) if object.kind >> 8 != u16::from(SUBSYSTEM)))
 }
 
 /// Returns the first message and the bytes that follow it.
-fn parse(bytes: &[u8]) -> Option<(Response<'_>, &[u8])> {
+fn parse(bytes: &[u8]) -> Option<(Object<'_>, &[u8])> {
     let len = u32::from_ne_bytes(*bytes.first_chunk()?) as usize;
-    let body = bytes.get(HEADER_LEN..len)?;
-    let message_kind = u16::from_ne_bytes([bytes[4], bytes[5]]);
-    let flags = u16::from_ne_bytes([bytes[6], bytes[7]]);
-    let (start, rest) = body.split_first_chunk::<4>()?;
-    let body = match (message_kind, i32::from_ne_bytes(*start)) {
-        (kind::ERROR | kind::DONE, 0) => ResponseBody::Done,
-        (kind::ERROR | kind::DONE, code) => {
-            let request_len = match message_kind {
-                kind::DONE => 0,
-                _ if flags & flag::CAPPED != 0 => HEADER_LEN,
-                _ => u32::from_ne_bytes(*rest.first_chunk()?) as usize,
-            };
-            ResponseBody::Error {
-                errno: code.checked_neg()?,
-                // The attribute is `NLMSGERR_ATTR_MSG`.
-                reason: Attributes(rest.get(request_len..).unwrap_or_default()).string(1),
-            }
-        }
-        _ => ResponseBody::Object(Family(start[0]), Attributes(rest)),
+    let (family, attributes) = split_body(bytes.get(HEADER_LEN..len)?)?;
+    let object = Object {
+        kind: u16::from_ne_bytes([bytes[4], bytes[5]]),
+        family,
+        attributes,
     };
-    let response = Response {
-        kind: message_kind,
-        sequence: u32::from_ne_bytes(*bytes[8..].first_chunk()?),
-        has_more: flags & flag::MULTIPART != 0 && matches!(body, ResponseBody::Object(..)),
-        is_interrupted: flags & flag::DUMP_INTERRUPTED != 0,
-        body,
-    };
-    let following = bytes.get(len.next_multiple_of(4)..).unwrap_or_default();
-    Some((response, following))
+    Some((object, bytes.get(len.next_multiple_of(4)..).unwrap_or_default()))
 }

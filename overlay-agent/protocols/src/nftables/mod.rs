@@ -26,7 +26,7 @@ pub use self::{
     expression::{
         Comparison, CtKey, Expression, Extension, Header, MetaKey, Register, SetReference, Verdict,
     },
-    message::{Malformed, Response, ResponseBody, responses},
+    message::{Malformed, Object, objects},
     notification::{Notification, Subject, notifications},
     object::{BaseChain, Chain, Family, Flowtable, Hook, NamedObject, Rule, Table, TableId},
     query::{Decode, Generation, Query},

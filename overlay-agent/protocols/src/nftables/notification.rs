@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use super::{
     attribute::Attributes,
-    message::{Malformed, ResponseBody, kind, responses},
+    message::{Malformed, kind, objects},
     object::{Chain, Family},
     query::Decode as _,
 };
@@ -31,16 +31,8 @@ pub enum Subject<'a> {
 
 /// Returns the notifications in a datagram.
 pub fn notifications(datagram: &[u8]) -> impl Iterator<Item = Result<Notification<'_>, Malformed>> {
-    responses(datagram).filter_map(|response| match response {
-        Ok(response) => match response.body {
-            ResponseBody::Object(..) if response.kind == kind::NEW_GENERATION => None,
-            ResponseBody::Object(family, attributes) => {
-                Some(decode(response.kind, family, attributes).ok_or(Malformed))
-            }
-            ResponseBody::Done | ResponseBody::Error { .. } => None,
-        },
-        Err(error) => Some(Err(error)),
-    })
+    let changes = objects(datagram).filter(|it| !matches!(it, Ok(it) if it.kind == kind::NEW_GENERATION));
+    changes.map(|it| it.and_then(|it| decode(it.kind, it.family, it.attributes).ok_or(Malformed)))
 }
 
 fn decode(message: u16, family: Family, attributes: Attributes<'_>) -> Option<Notification<'_>> {

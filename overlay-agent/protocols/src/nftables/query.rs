@@ -4,15 +4,21 @@ use std::marker::PhantomData;
 
 use super::{
     attribute::{Attributes, Writer},
-    message::{RequestHeader, flag, kind},
+    message::{RequestHeader, flag, kind, split_body},
     object::{Chain, Family, Flowtable, NamedObject, Rule, Table, TableId},
     set::{Elements, Set},
 };
 
-/// An object that the kernel sends in a [`ResponseBody::Object`](super::ResponseBody::Object).
+/// An object that the kernel sends.
 pub trait Decode: Sized {
     /// Returns `None` if a mandatory attribute is missing or malformed.
     fn decode(family: Family, attributes: Attributes<'_>) -> Option<Self>;
+
+    /// Decodes the part of a message that follows the netlink header.
+    fn decode_body(body: &[u8]) -> Option<Self> {
+        let (family, attributes) = split_body(body)?;
+        Self::decode(family, attributes)
+    }
 }
 
 /// The version of a network namespace's ruleset. Every transaction of any process changes it.

@@ -10,14 +10,8 @@ fn table() -> TableId {
 /// objects in the format in which they are created.
 fn decode_all<T: Decode>(batch: &Batch) -> Vec<Option<T>> {
     let bytes = batch.encode();
-    let objects = responses(&bytes).map(Result::unwrap);
-    let objects = objects.filter(|response| response.sequence != 0);
-    objects
-        .map(|response| match response.body {
-            ResponseBody::Object(family, attributes) => T::decode(family, attributes),
-            other => panic!("expected an object, found {other:?}"),
-        })
-        .collect()
+    let objects = objects(&bytes).map(Result::unwrap);
+    objects.map(|it| T::decode(it.family, it.attributes)).collect()
 }
 
 fn name() -> impl Strategy<Value = String> {
@@ -216,29 +210,11 @@ fn nftables_counters_and_flowtables_round_trip() {
 }
 
 #[test]
-fn nftables_error_names_the_rejected_change_and_the_reason() {
+fn batch_describes_each_change_in_one_line() {
     let mut batch = Batch::default();
     batch.add_table(&table(), 0);
     batch.delete_rule(&table(), "a\nb", 7);
-    let datagram = [
-        &44u32.to_ne_bytes()[..],
-        &message::kind::ERROR.to_ne_bytes(),
-        &message::flag::CAPPED.to_ne_bytes(),
-        &2u32.to_ne_bytes(),
-        &[0; 4],
-        &(-22i32).to_ne_bytes(),
-        &[0; 16],
-        &8u16.to_ne_bytes(),
-        &1u16.to_ne_bytes(),
-        b"bad\0",
-    ]
-    .concat();
-    let response = responses(&datagram).next().unwrap().unwrap();
-    let ResponseBody::Error { errno: 22, reason } = response.body else {
-        panic!("expected EINVAL, found {response:?}");
-    };
-    assert_eq!(reason.as_deref(), Some("bad"));
-    let action = batch.action(response.sequence);
+    let action = batch.action(2);
     assert!(action.starts_with("delete rule 7 from chain a") && !action.contains('\n'));
-    assert!(responses(&datagram[..43]).next().unwrap().is_err());
+    assert!(objects(&batch.encode()[..43]).last().unwrap().is_err());
 }

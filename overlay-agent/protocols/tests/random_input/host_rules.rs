@@ -24,13 +24,11 @@ pub fn iptables_listing(bytes: &[u8]) -> bool {
 /// set that the rules use.
 pub fn nftables_listing(bytes: &[u8]) -> bool {
     let (mut rules, mut elements) = (Vec::new(), BTreeSet::new());
-    for response in wire::responses(bytes).flatten() {
-        if let wire::ResponseBody::Object(family, attributes) = response.body {
+    for wire::Object { family, attributes, .. } in wire::objects(bytes).flatten() {
             let rule = wire::Rule::decode(family, attributes);
             rules.extend(rule.filter(|rule| !rule.expressions.is_empty()));
             let decoded = wire::Elements::decode(family, attributes);
             elements.extend(decoded.into_iter().flat_map(|it| it.0));
-        }
     }
     wire::notifications(bytes).for_each(drop);
     let base = wire::BaseChain {
