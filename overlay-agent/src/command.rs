@@ -214,12 +214,8 @@ fn check_config(config: &Config) -> ExitCode {
 /// Returns the output of `check-config`. It includes the initial size of each map that grows,
 /// because scripts expect every size to be listed.
 fn effective_config(config: &Config) -> Result<String, toml::ser::Error> {
-    let sizes = MapSizes {
-        explicit_defaults: [true; 5],
-        ..config.host_settings().map_sizes
-    };
     let mut shown = config.clone();
-    shown.data_plane.map_sizes = sizes.into();
+    shown.data_plane.map_sizes = config.data_plane.map_sizes.initial().into();
     toml::to_string(&shown)
 }
 

@@ -56,7 +56,6 @@ const SIZES: MapSizes = MapSizes {
     services: 64,
     backends: 64,
     events: 4096,
-    explicit_defaults: [false; 5],
 };
 
 /// Two network namespaces connected by `veth0`, with the addresses 10.99.0.1 (local) and 10.99.0.2

@@ -80,11 +80,6 @@ impl ServiceLifecycle {
         ]);
     }
 
-    /// Sets the line that `systemctl status` shows.
-    pub fn notify_status(&self, status: &str) {
-        notify(&[NotifyState::Status(&single_line(status))]);
-    }
-
     /// Reports that the daemon is reloading its configuration. Call [`Self::notify_ready`]
     /// afterward.
     pub fn notify_reloading(&self) {

@@ -62,17 +62,13 @@ where
         }
     }
 
-    fn entries(&self) -> MutexGuard<'_, Entries<T>> {
-        self.entries.lock()
-    }
-
     fn get(&self, id: &DockerId) -> Option<T> {
-        self.entries().by_id.get(id.as_str()).cloned()
+        self.entries.lock().by_id.get(id.as_str()).cloned()
     }
 
     async fn set(&self, id: &DockerId, entry: Option<T>) -> Result<(), StateError> {
         let changed = {
-            let mut entries = self.entries();
+            let mut entries = self.entries.lock();
             if entries.by_id.get(id.as_str()) == entry.as_ref() {
                 return Ok(());
             }
@@ -88,7 +84,7 @@ where
             return Ok(());
         }
         let (by_id, version) = {
-            let entries = self.entries();
+            let entries = self.entries.lock();
             (entries.by_id.clone(), entries.version)
         };
         let path = self.path.clone();
@@ -104,7 +100,7 @@ where
     }
 
     fn all(&self) -> Vec<(DockerId, T)> {
-        let entries = self.entries();
+        let entries = self.entries.lock();
         let by_id = entries.by_id.iter();
         by_id
             .filter_map(|(id, entry)| Some((DockerId::try_from(id.clone()).ok()?, entry.clone())))

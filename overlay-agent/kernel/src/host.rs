@@ -195,7 +195,7 @@ impl Host {
             module_support: SupportCache::default(),
             may_change_host: false,
             veth_only: false,
-            desired_sizes: settings.map_sizes,
+            desired_sizes: settings.map_sizes.initial(),
             devices: BTreeMap::new(),
             xdp_rejections: XdpRejections::default(),
             flow_lease: FlowLeaseState::default(),
@@ -386,6 +386,5 @@ pub(super) fn map_sizes(pinned: &PinnedBpf, desired: &MapSizes) -> MapSizes {
             it.connection_capacity(desired.policy_connections)
         }),
         events: desired.events,
-        explicit_defaults: desired.explicit_defaults,
     }
 }

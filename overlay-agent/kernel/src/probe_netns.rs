@@ -42,16 +42,12 @@ impl ProbeNetns {
     /// Returns the paths whose probed MTU is lower than their route's MTU, each with the largest
     /// container packet size that passes.
     pub fn reduced_mtus(&self) -> BTreeMap<PathId, u32> {
-        self.lock_reduced_mtus().clone()
+        self.reduced_mtus.lock().clone()
     }
 
     /// Stores the reduced path MTUs that probing has measured.
     pub fn set_reduced_mtus(&self, paths: BTreeMap<PathId, u32>) {
-        *self.lock_reduced_mtus() = paths;
-    }
-
-    fn lock_reduced_mtus(&self) -> MutexGuard<'_, BTreeMap<PathId, u32>> {
-        self.reduced_mtus.lock()
+        *self.reduced_mtus.lock() = paths;
     }
 
     /// Opens an ICMP ping socket in the namespace. Returns `None` if the namespace does not exist.

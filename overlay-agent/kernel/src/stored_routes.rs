@@ -32,45 +32,38 @@ impl RouteFile {
     /// again after [`SAVE_DELAY`].
     pub(super) async fn read(&self, state_dir: &Path) -> Routes {
         let mut routes = self.read_now(state_dir);
-        if !self.known().keys().all(|to| routes.contains_key(to)) {
+        if !self.known.lock().keys().all(|to| routes.contains_key(to)) {
             tokio::time::sleep(SAVE_DELAY).await;
             routes = self.read_now(state_dir);
         }
-        let before = std::mem::replace(&mut *self.known(), routes.clone());
+        let before = std::mem::replace(&mut *self.known.lock(), routes.clone());
         let deleted = before.into_keys().filter(|to| !routes.contains_key(to));
-        self.deleted().extend(deleted);
+        self.deleted.lock().extend(deleted);
         routes
     }
 
     /// Like [`Self::read`], for deciding which routes to keep.
     pub(super) async fn read_for_plan(&self, state_dir: &Path) -> Routes {
         let routes = self.read(state_dir).await;
-        self.deleted().clear();
+        self.deleted.lock().clear();
         routes
     }
 
     /// An unreadable file counts as unchanged, so that it neither stops the data plane nor unblocks
     /// a subnet.
     fn read_now(&self, state_dir: &Path) -> Routes {
-        unreachable::read(state_dir).map_or_else(|_| self.known().clone(), |file| file.routes)
+        unreachable::read(state_dir).map_or_else(|_| self.known.lock().clone(), |file| file.routes)
     }
 
     /// Omits the fallback routes that an administrator has deleted since the plan was made. The next
     /// plan adds such a route again if it is still needed.
     pub(super) fn write(&self, state_dir: &Path, mut routes: Routes) -> Result<(), StateError> {
-        routes.retain(|to, network| network.is_none() || !self.deleted().contains(to));
+        routes.retain(|to, network| network.is_none() || !self.deleted.lock().contains(to));
         unreachable::write(state_dir, &routes)?;
-        *self.known() = routes;
+        *self.known.lock() = routes;
         Ok(())
     }
 
-    fn known(&self) -> MutexGuard<'_, Routes> {
-        self.known.lock()
-    }
-
-    fn deleted(&self) -> MutexGuard<'_, BTreeSet<IpNet>> {
-        self.deleted.lock()
-    }
 }
 
 #[cfg(test)]

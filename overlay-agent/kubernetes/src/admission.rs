@@ -64,24 +64,20 @@ impl Admission {
     }
 
     pub(super) fn set_nodes(&self, nodes: Option<Arc<Informer<KubernetesNode>>>) {
-        self.state().nodes = nodes;
+        self.state.lock().nodes = nodes;
     }
 
     /// Returns the Nodes, if this agent watches them.
     pub(super) fn nodes(&self) -> Option<Arc<Informer<KubernetesNode>>> {
-        self.state().nodes.clone()
+        self.state.lock().nodes.clone()
     }
 
     /// Returns whether the host of `member` recently tried to join with a different node key. This
     /// happens after a host loses its state.
     pub(super) fn is_replaced(&self, member: NodeId) -> bool {
-        let state = self.state();
+        let state = self.state.lock();
         let attempt = state.attempts.get(&member);
         attempt.is_some_and(|at| at.elapsed() < ATTEMPT_LIFETIME)
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
     }
 
     /// Returns the Node of the pod for which Kubernetes issued `token`. Returns `None` unless the
@@ -159,7 +155,7 @@ impl JoinPolicy for Admission {
             let is_proven = proven.as_deref() == Some(name);
             admission::check(&join.name, join.token.role, from, is_proven, node.as_ref())
                 .map_err(|error| JoinAdmissionError::InvalidCsr(error.to_string()))?;
-            let attempts = &mut self.state().attempts;
+            let attempts = &mut self.state.lock().attempts;
             attempts.retain(|_, at| at.elapsed() < ATTEMPT_LIFETIME);
             attempts.extend(name_holder.map(|member| (member, Instant::now())));
             Ok(())

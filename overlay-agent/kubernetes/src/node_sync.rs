@@ -159,6 +159,7 @@ impl Controller {
     async fn members(&self, voters: &[NodeId]) -> Result<Vec<MemberInfo>> {
         let mut all = self.api.nodes().await?;
         all.retain(|it| !self.settings.external_members.contains(&it.name));
+        let behind_nat = self.agent.behind_nat(all.iter().map(|it| it.id));
         let members = all.iter().map(|it| MemberInfo {
             id: it.id,
             node: members::kubernetes_node_name(&it.name, &it.labels).to_owned(),
@@ -170,7 +171,7 @@ impl Controller {
             },
             is_manager: it.role == Role::Manager && it.status != NodeStatus::Left,
             is_voter: voters.contains(&it.id),
-            is_behind_nat: self.agent.is_behind_nat(&it.id),
+            is_behind_nat: behind_nat.contains(&it.id),
         });
         Ok(members.collect())
     }

@@ -66,10 +66,6 @@ struct ManagerPool {
     permits: Arc<Semaphore>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock()
-}
-
 impl RaftConnections {
     pub fn new(client: ControlClient, own: PeerIndex, reader: StateReader) -> Arc<Self> {
         Arc::new(Self {
@@ -95,18 +91,18 @@ impl RaftConnections {
 
     /// Records that a request or a response was just received from manager `from`.
     pub fn mark_seen(&self, from: u64) {
-        lock(&self.last_seen).insert(from, Instant::now());
-        lock(&self.rejections).remove(&from);
+        self.last_seen.lock().insert(from, Instant::now());
+        self.rejections.lock().remove(&from);
     }
 
     /// Returns the TLS or authentication error that prevents communication with `manager`, if any.
     pub fn rejection_reason(&self, manager: u64) -> Option<String> {
-        lock(&self.rejections).get(&manager).cloned()
+        self.rejections.lock().get(&manager).cloned()
     }
 
     /// Returns the managers that were seen within the last `time`, including this manager.
     pub fn reachable(&self, time: Duration) -> BTreeSet<u64> {
-        let last_seen = lock(&self.last_seen);
+        let last_seen = self.last_seen.lock();
         let is_recent = |(_, at): &(&u64, &Instant)| at.elapsed() <= time;
         let others = last_seen.iter().filter(is_recent).map(|(from, _)| *from);
         others.chain([raft_id(self.own)]).collect()
@@ -127,7 +123,7 @@ impl RaftConnections {
                 permits: Arc::new(Semaphore::new(MAX_IN_FLIGHT)),
             })
         };
-        lock(&self.pools).entry(to).or_insert_with(new).clone()
+        self.pools.lock().entry(to).or_insert_with(new).clone()
     }
 
     /// Sends a Raft RPC to manager `to`. The RPC runs to completion even if this future is dropped.
@@ -155,10 +151,10 @@ impl RaftConnections {
                     | ClientError::Alert { .. }
                     | ClientError::Handshake { .. }),
                 ) => {
-                    lock(&connections.rejections).insert(to, error.to_string());
+                    connections.rejections.lock().insert(to, error.to_string());
                 }
                 Err(_) => {
-                    lock(&connections.rejections).remove(&to);
+                    connections.rejections.lock().remove(&to);
                 }
             }
             result
@@ -183,26 +179,26 @@ impl RaftConnections {
         to: ManagerAddress,
         request: &RaftRequest,
     ) -> Result<RaftResponse, ClientError> {
-        let idle = lock(&pool.idle).pop();
+        let idle = pool.idle.lock().pop();
         // The peer may have closed the pooled connection, so retry on a new one after a failure.
         // Raft messages are safe to repeat.
         if let Some(mut connection) = idle
             && let Ok(response) = connection.request(request).await
         {
-            lock(&pool.idle).push(connection);
+            pool.idle.lock().push(connection);
             return Ok(response);
         }
         let mut connection = self.client.connect_manager(to.control, to.node).await?;
         let response = connection.request(request).await?;
-        lock(&pool.idle).push(connection);
+        pool.idle.lock().push(connection);
         Ok(response)
     }
 
     /// Closes all idle connections and drops the pools.
     pub async fn close(&self) {
-        let pools: Vec<_> = lock(&self.pools).drain().collect();
+        let pools: Vec<_> = self.pools.lock().drain().collect();
         for (_, pool) in pools {
-            let idle = std::mem::take(&mut *lock(&pool.idle));
+            let idle = std::mem::take(&mut *pool.idle.lock());
             for connection in idle {
                 connection.close().await;
             }

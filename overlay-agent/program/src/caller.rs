@@ -71,11 +71,6 @@ pub struct AccessPolicy {
 }
 
 impl AccessPolicy {
-    /// Allows root, the agent's own user, and the members of [`GROUP`] if that group exists.
-    pub fn with_default_group() -> io::Result<Self> {
-        Self::with_group(GROUP)
-    }
-
     /// Allows root, the agent's own user, and the members of the group `name` if that group exists.
     pub fn with_group(name: &str) -> io::Result<Self> {
         let group = Group::from_name(name).map_err(io::Error::from)?;

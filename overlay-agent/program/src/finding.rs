@@ -94,20 +94,8 @@ impl From<&dataplane::problem::Problem> for Finding {
     fn from(problem: &dataplane::problem::Problem) -> Self {
         let code = problem.code.clone();
         let finding = match problem.closes {
-            true => Self::error(code, problem),
-            // The problem's own text would repeat the word "warning" after the severity.
-            false => {
-                let dataplane::problem::Problem {
-                    subject,
-                    reason,
-                    remedy,
-                    ..
-                } = problem;
-                Self::warning(
-                    code,
-                    format_args!("{subject}: {reason}{LABELLED_REMEDY}{remedy}"),
-                )
-            }
+            true => Self::error(code, problem.message()),
+            false => Self::warning(code, problem.message()),
         };
         finding.with_subjects(problem.subject.subject())
     }

@@ -44,8 +44,6 @@ impl<L> EscapingLayer<L> {
 
 impl<S: Subscriber, L: Layer<S>> Layer<S> for EscapingLayer<L> {
     fn on_event(&self, event: &Event<'_>, context: Context<'_, S>) {
-        let mut detector = EscapeDetector(false);
-        event.record(&mut detector);
         let fields = if self.fields_in_message {
             let mut fields = FieldFormatter(String::new());
             event.record(&mut fields);
@@ -53,24 +51,20 @@ impl<S: Subscriber, L: Layer<S>> Layer<S> for EscapingLayer<L> {
         } else {
             String::new()
         };
-        let translated = log_targets::translate(event.metadata());
-        if !detector.0 && fields.is_empty() && translated.is_none() {
-            return self.inner.on_event(event, context);
-        }
         let mut escaped = EscapedValues {
             values: Vec::new(),
             message_suffix: fields,
         };
         event.record(&mut escaped);
         let Some((first, _)) = escaped.values.first() else {
-            return;
+            return self.inner.on_event(event, context);
         };
         // `tracing` accepts only a fixed-size array here. Its macros allow at most 32 fields.
         let mut values: [(&Field, Option<&dyn Value>); 32] = [(first, None); 32];
         for (slot, (field, value)) in values.iter_mut().zip(&escaped.values) {
             *slot = (field, Some(&**value));
         }
-        let metadata = translated.unwrap_or(event.metadata());
+        let metadata = log_targets::translate(event.metadata()).unwrap_or(event.metadata());
         let values = metadata.fields().value_set(&values);
         self.inner.on_event(&Event::new(metadata, &values), context);
     }
@@ -114,33 +108,6 @@ impl<S: Subscriber, L: Layer<S>> Layer<S> for EscapingLayer<L> {
 
 fn is_message(field: &Field) -> bool {
     field.name() == "message"
-}
-
-/// Detects whether an event contains characters that need escaping.
-struct EscapeDetector(bool);
-
-impl Visit for EscapeDetector {
-    fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
-        struct ControlCharFinder<'a>(&'a mut bool, bool);
-        impl fmt::Write for ControlCharFinder<'_> {
-            fn write_str(&mut self, part: &str) -> fmt::Result {
-                let keeps_lines = self.1;
-                *self.0 |= part.contains(|character| {
-                    visible::is_control(character)
-                        && !(keeps_lines && matches!(character, '\n' | '\t'))
-                });
-                Ok(())
-            }
-        }
-        let _ = write!(
-            ControlCharFinder(&mut self.0, is_message(field)),
-            "{value:?}"
-        );
-    }
-
-    fn record_str(&mut self, field: &Field, value: &str) {
-        self.record_debug(field, &format_args!("{value}"));
-    }
 }
 
 /// Formats all fields of an event except the message, as text to append to the message.

@@ -603,7 +603,7 @@ impl DataPath for HostDataPath {
         let mut host = self.open_host(&initial)?;
         host.take_over()
             .map_err(|error| Message::from_display(&error))?;
-        host.preload_programs(initial.settings.map_sizes);
+        host.preload_programs(initial.settings.map_sizes.initial());
         if let Err(error) = neighbours::exempt_inherited(host.rtnl()).await {
             tracing::warn!(%error, "failed to update the neighbor entries of an earlier release; they still count toward gc_thresh3");
         }

@@ -166,7 +166,7 @@ impl PendingChanges {
     /// Queues a desired data plane. It is ignored unless `attempt` is higher than all earlier
     /// attempts.
     pub fn apply(&self, attempt: u64, data_plane: Box<DataPlane>) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if attempt > state.newest_attempt && !state.closed {
             state.newest_attempt = attempt;
             state.next = Some((attempt, data_plane));
@@ -178,7 +178,7 @@ impl PendingChanges {
     /// result.
     pub fn clear(&self) -> oneshot::Receiver<Result<(), String>> {
         let (sender, receiver) = oneshot::channel();
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if !state.closed {
             state.next = None;
             // Ignore all later attempts, so that they cannot recreate the data plane.
@@ -190,12 +190,12 @@ impl PendingChanges {
     }
 
     pub fn close(&self) {
-        self.state().closed = true;
+        self.state.lock().closed = true;
         self.notify.notify_one();
     }
 
     pub fn is_closed(&self) -> bool {
-        self.state().closed
+        self.state.lock().closed
     }
 
     /// Waits until a request is pending or the queue is closed.
@@ -203,7 +203,7 @@ impl PendingChanges {
         loop {
             let notified = self.notify.notified();
             {
-                let state = self.state();
+                let state = self.state.lock();
                 if state.closed || state.next.is_some() || state.clear.is_some() {
                     return;
                 }
@@ -215,7 +215,7 @@ impl PendingChanges {
     /// Returns whether the pending data plane removes the endpoint or moves it to another
     /// namespace.
     fn is_releasing(&self, endpoint: &LocalEndpoint) -> bool {
-        let state = self.state();
+        let state = self.state.lock();
         state.next.as_ref().is_some_and(|(_, next)| {
             let mut candidates = next.local_endpoints.iter();
             !candidates.any(|candidates| {
@@ -226,7 +226,7 @@ impl PendingChanges {
     }
 
     fn take_next(&self) -> Option<PendingChange> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.closed {
             return Some(PendingChange::Shutdown);
         }
@@ -237,9 +237,6 @@ impl PendingChanges {
         Some(PendingChange::Apply(attempt, data_plane))
     }
 
-    fn state(&self) -> MutexGuard<'_, PendingState> {
-        self.state.lock()
-    }
 }
 
 /// The thread that applies changes to the kernel and repairs what other software changes.

@@ -12,7 +12,7 @@ use std::{
 
 use overlay_dataplane::{
     desired::{
-        DataPlaneSettings, DesiredNetwork, LocalEndpoint, LocalNode, MapSizes, NetnsRef, Peer,
+        DataPlaneSettings, DesiredNetwork, LocalEndpoint, LocalNode, MapSettings, NetnsRef, Peer,
         RemoteEndpoint,
     },
     endpoint_name::host_device_name,
@@ -119,9 +119,9 @@ fn desired(peers: u8) -> DataPlane {
             udp_port: None,
         },
         settings: DataPlaneSettings {
-            map_sizes: MapSizes {
+            map_sizes: MapSettings {
                 events: 4096,
-                ..MapSizes::default()
+                ..MapSettings::default()
             },
             ..DataPlaneSettings::default()
         },

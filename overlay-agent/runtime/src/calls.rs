@@ -103,9 +103,9 @@ struct PeerCalls {
 }
 
 impl PeerCallQueue {
-    /// Queues a call, or returns it if the peer is in backoff. The call replaces a queued call of
+    /// Queues a call, and returns `false` if the peer is in backoff. The call replaces a queued call of
     /// the same kind, because an acknowledgement repeats everything that earlier ones have reported.
-    pub fn push(&self, peer: NodeId, address: SocketAddr, call: PeerCall) -> Option<PeerCall> {
+    pub fn push(&self, peer: NodeId, address: SocketAddr, call: PeerCall) -> bool {
         let mut state = self.state();
         let entry = state.peers.entry(peer).or_insert_with(|| PeerCalls {
             address,
@@ -117,7 +117,7 @@ impl PeerCallQueue {
         });
         entry.address = address;
         if entry.not_before.is_some_and(|until| Instant::now() < until) {
-            return Some(call);
+            return false;
         }
         let kind = discriminant(&call);
         if let Some(queued) = entry
@@ -126,7 +126,7 @@ impl PeerCallQueue {
             .find(|it| discriminant(&**it) == kind)
         {
             *queued = call;
-            return None;
+            return true;
         }
         // A new key epoch queues one call for every peer at once.
         entry.calls.reserve_exact(1);
@@ -136,7 +136,7 @@ impl PeerCallQueue {
             state.ready.push(peer, was_reached);
             self.ready.notify_one();
         }
-        None
+        true
     }
 
     /// Waits for a peer with queued calls, and takes those calls. The worker must call
@@ -252,10 +252,7 @@ mod tests {
     fn call_queue_gives_peer_to_one_task_at_a_time_and_requeues_it_for_new_calls() {
         let calls = PeerCallQueue::default();
         for number in [1, 2, 1] {
-            assert_eq!(
-                calls.push(peer(number), address(number), PeerCall::Sync),
-                None
-            );
+            assert!(calls.push(peer(number), address(number), PeerCall::Sync));
         }
         let first = calls.try_next_batch().unwrap();
         assert_eq!(
@@ -264,7 +261,7 @@ mod tests {
             "duplicate calls are merged"
         );
         assert_eq!(calls.try_next_batch().unwrap().peer, peer(2));
-        assert_eq!(calls.push(peer(1), address(1), PeerCall::Sync), None);
+        assert!(calls.push(peer(1), address(1), PeerCall::Sync));
         assert!(
             calls.try_next_batch().is_none(),
             "a worker is already serving the peer"
@@ -292,7 +289,7 @@ mod tests {
         };
         let calls = PeerCallQueue::default();
         for call in [message(1), PeerCall::Sync, message(2)] {
-            assert_eq!(calls.push(peer(1), address(1), call), None);
+            assert!(calls.push(peer(1), address(1), call));
         }
         let batch = calls.try_next_batch().unwrap();
         assert_eq!(batch.calls, [message(2), PeerCall::Sync]);
@@ -325,13 +322,10 @@ mod tests {
         calls.state().peers.get_mut(&peer(1)).unwrap().backoff = Backoff::new(hour, hour);
         calls.push(peer(1), address(1), PeerCall::Sync);
         assert_eq!(calls.finish_batch(peer(1), None, false), [PeerCall::Sync]);
-        assert_eq!(
-            calls.push(peer(1), address(1), PeerCall::Sync),
-            Some(PeerCall::Sync)
-        );
+        assert!(!calls.push(peer(1), address(1), PeerCall::Sync));
         assert!(calls.try_next_batch().is_none());
         calls.state().peers.get_mut(&peer(1)).unwrap().not_before = Some(Instant::now());
-        assert_eq!(calls.push(peer(1), address(1), PeerCall::Sync), None);
+        assert!(calls.push(peer(1), address(1), PeerCall::Sync));
         assert!(calls.try_next_batch().is_some());
     }
 

@@ -65,7 +65,7 @@ impl DenialMonitor {
     pub(super) async fn report_denials(self: Arc<Self>) {
         let mut has_failed = false;
         loop {
-            if self.has_policies() || !self.state().is_idle() {
+            if self.has_policies() || !self.state.lock().is_idle() {
                 let monitor = self.clone();
                 // The task fails only if the agent is shutting down.
                 let result = spawn_blocking(move || monitor.poll()).await;
@@ -85,12 +85,12 @@ impl DenialMonitor {
 
     /// Returns the number of denials in each time series.
     pub fn totals(&self) -> Vec<(DenialSeries, u64)> {
-        self.state().totals.to_vec()
+        self.state.lock().totals.to_vec()
     }
 
     /// Returns the denials that the BPF programs have recorded recently.
     pub fn recent(&self) -> BTreeSet<DenialKey> {
-        let state = self.state();
+        let state = self.state.lock();
         let keys = state.counts.iter().flat_map(DenialCounts::keys);
         keys.filter_map(decode_key).collect()
     }
@@ -112,7 +112,7 @@ impl DenialMonitor {
         let mut map = PolicyDenials::open(&self.pins)?;
         let reading = map.as_ref().map(PolicyDenials::read).transpose()?;
         let reading = reading.unwrap_or_default();
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let Some(counts) = &mut state.counts else {
             state.counts = Some(DenialCounts::with_baseline(reading, now));
             return Ok(());
@@ -172,7 +172,4 @@ impl DenialMonitor {
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, DenialState> {
-        self.state.lock()
-    }
 }

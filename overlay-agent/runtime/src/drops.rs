@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 
+use overlay_dataplane::dropped::is_routine;
 use overlay_cluster::replicated::view::ClusterView;
 use overlay_dataplane::dropped::{self, Flow};
 use overlay_ebpf::abi::{DropReason, DroppedPacket};
@@ -71,7 +72,7 @@ fn aggregate(
     let mut peers = BTreeMap::new();
     // Denials have their own events, which name the ends and the policies.
     let packets = packets.filter(|it| denying_direction(it.reason).is_none());
-    for packet in packets.filter(|it| it.reason != DropReason::Autoconfiguration) {
+    for packet in packets.filter(|it| !is_routine(it.reason)) {
         let peer = peers.entry(packet.peer).or_insert_with(|| {
             let mut all = view.peers.values().take_while(|_| packet.peer != 0);
             let peer = all.find(|peer| peer.index.get() == packet.peer);

@@ -285,7 +285,7 @@ impl Default for NodeEvents {
 
 impl NodeEvents {
     pub fn push(&self, time: Timestamp, kind: NodeEventKind) {
-        let mut history = self.history();
+        let mut history = self.history.lock();
         history.last_number += 1;
         let number = history.last_number;
         let event = NodeEvent { number, time, kind };
@@ -304,7 +304,7 @@ impl NodeEvents {
 
     /// Returns the event history, oldest first, and a receiver for all later events.
     pub fn subscribe(&self) -> (Vec<NodeEvent>, broadcast::Receiver<NodeEvent>) {
-        let history = self.history();
+        let history = self.history.lock();
         let mut events: Vec<_> = history
             .events
             .iter()
@@ -319,7 +319,7 @@ impl NodeEvents {
     /// Returns up to `limit` of the latest events, newest first, excluding packet-drop events. At
     /// most a quarter of `limit` are policy denials.
     pub fn newest(&self, limit: usize) -> Vec<NodeEvent> {
-        let history = self.history();
+        let history = self.history.lock();
         let denials = history.denials.iter().rev().take(limit / 4);
         let others = history.events.iter().rev().take(limit);
         let mut events: Vec<_> = others.chain(denials).collect();
@@ -327,9 +327,6 @@ impl NodeEvents {
         events.into_iter().take(limit).cloned().collect()
     }
 
-    fn history(&self) -> MutexGuard<'_, EventHistory> {
-        self.history.lock()
-    }
 }
 
 /// Compares two cluster views and returns events for the changes to nodes, networks, services and

@@ -99,7 +99,7 @@ impl SharedMachine {
 
     /// Passes the locked state machine to a read-only closure. No actions are dispatched.
     pub fn read<T>(&self, read: impl FnOnce(&NodeMachine) -> T) -> T {
-        read(&self.machine())
+        read(&self.machine.lock())
     }
 
     /// Calls `work` with the locked state machine, then publishes any new view and dispatches the
@@ -110,7 +110,7 @@ impl SharedMachine {
         &self,
         work: impl FnOnce(&mut NodeMachine, Instant, &mut KernelRng) -> T,
     ) -> T {
-        let mut machine = self.machine();
+        let mut machine = self.machine.lock();
         let result = work(&mut machine, self.clock.now(), &mut KernelRng::default());
         let known = self.view.borrow().version;
         if machine.view().version != known {
@@ -146,8 +146,7 @@ impl SharedMachine {
                 self.queues.routes_changed.notify_one();
             }
             NodeAction::Sync { peer, address } => {
-                let dropped = self.queues.calls.push(peer, address, PeerCall::Sync);
-                if dropped.is_some() {
+                if !self.queues.calls.push(peer, address, PeerCall::Sync) {
                     self.record_dropped_sync(peer);
                 }
             }
@@ -158,7 +157,7 @@ impl SharedMachine {
             } => {
                 // The key rotation retransmits a dropped acknowledgement.
                 let call = PeerCall::Acknowledge(message);
-                let _dropped = self.queues.calls.push(peer, address, call);
+                self.queues.calls.push(peer, address, call);
             }
             NodeAction::PullView => self.queues.pull_requested.notify_one(),
             NodeAction::PullSecrets(name) => {
@@ -181,10 +180,10 @@ impl SharedMachine {
                 attempt,
                 data_plane,
             } => {
-                self.state().desired_attempt = attempt;
+                self.state.lock().desired_attempt = attempt;
                 self.queues.changes.apply(attempt, data_plane);
             }
-            NodeAction::Alarm(_) if self.state().is_leaving => {}
+            NodeAction::Alarm(_) if self.state.lock().is_leaving => {}
             NodeAction::Alarm(alarm) => {
                 let alarm = Finding::from_alarm(&alarm, &self.view());
                 self.reporter.emit(NodeEventKind::Alarm(alarm));
@@ -207,14 +206,14 @@ impl SharedMachine {
     /// Records that the anti-entropy exchange with `peer` was dropped. The caller holds the state
     /// machine's lock, so [`Self::abort_dropped_syncs`] notifies the state machine later.
     fn record_dropped_sync(&self, peer: NodeId) {
-        self.state().dropped_syncs.insert(peer);
+        self.state.lock().dropped_syncs.insert(peer);
         self.deadline_changed.notify_one();
     }
 
     /// Reports dropped anti-entropy exchanges to the state machine as failed, so that it can
     /// schedule new ones.
     pub(super) fn abort_dropped_syncs(&self) {
-        let peers = std::mem::take(&mut self.state().dropped_syncs);
+        let peers = std::mem::take(&mut self.state.lock().dropped_syncs);
         for peer in peers {
             self.abort_sync(peer);
         }
@@ -270,14 +269,14 @@ impl SharedMachine {
             }
             ReconcilerEvent::Usage(usage) => {
                 self.update(|machine, now, rng| machine.handle_usage(&usage, now, rng));
-                self.state().usage = usage;
+                self.state.lock().usage = usage;
             }
         }
     }
 
     /// Returns the number of the reconciler attempt that covers the current desired state.
     pub(super) fn desired_attempt(&self) -> u64 {
-        self.state().desired_attempt
+        self.state.lock().desired_attempt
     }
 
     /// Subscribes to the outcomes of the reconciler's attempts. Every change to a local or remote
@@ -298,24 +297,24 @@ impl SharedMachine {
 
     /// Calls `read` with both the state machine and the [`NodeState`] locked.
     pub fn inspect<T>(&self, read: impl FnOnce(&NodeMachine, &NodeState) -> T) -> T {
-        let machine = self.machine();
-        read(&machine, &self.state())
+        let machine = self.machine.lock();
+        read(&machine, &self.state.lock())
     }
 
     /// Records whether the node is leaving the cluster, which suppresses alarms and the eviction event.
     pub fn set_leaving(&self, leaving: bool) {
-        self.state().is_leaving = leaving;
+        self.state.lock().is_leaving = leaving;
     }
 
     /// Returns whether the managers have reported that this node was removed from the cluster.
     pub fn is_evicted(&self) -> bool {
-        self.state().eviction_reason.is_some()
+        self.state.lock().eviction_reason.is_some()
     }
 
     /// Records that the managers have removed this node. The first call also emits an event and
     /// notifies the state machine, unless the node is leaving.
     pub(super) fn on_eviction(&self, reason: Message) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let before = state.eviction_reason.replace(reason.clone());
         let is_new = before.is_none() && !state.is_leaving;
         drop(state);
@@ -413,11 +412,4 @@ impl SharedMachine {
         })
     }
 
-    fn state(&self) -> MutexGuard<'_, NodeState> {
-        self.state.lock()
-    }
-
-    fn machine(&self) -> MutexGuard<'_, NodeMachine> {
-        self.machine.lock()
-    }
 }

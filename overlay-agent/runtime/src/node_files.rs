@@ -59,10 +59,10 @@ impl NodeFiles {
     pub fn save_view(&self, view: &ClusterView) -> Result<(), StateError> {
         self.with_membership(|files| {
             // After a failed write, it is unknown which view is on disk.
-            *self.saved_view() = None;
+            *self.saved_view.lock() = None;
             files.save_epoch(view.epochs.current)?;
             files.save_view(view)?;
-            *self.saved_view() = Some(view.clone());
+            *self.saved_view.lock() = Some(view.clone());
             Ok(())
         })
     }
@@ -71,7 +71,7 @@ impl NodeFiles {
     /// a large view. Otherwise saves the whole view.
     fn save_view_or_changes(&self, view: &ClusterView) -> Result<(), StateError> {
         let is_saved = self.with_membership(|files| {
-            let base = self.saved_view().clone();
+            let base = self.saved_view.lock().clone();
             match base.and_then(|base| view.small_delta_from(&base)) {
                 Some(delta) => files.save_view_changes(view.node, delta).map(|()| true),
                 None => Ok(false),
@@ -92,7 +92,7 @@ impl NodeFiles {
         view: &ClusterView,
     ) -> Result<(), StateError> {
         let is_saved = {
-            let saved = self.saved_view();
+            let saved = self.saved_view.lock();
             let has = |vni| {
                 saved
                     .as_ref()
@@ -106,10 +106,6 @@ impl NodeFiles {
         } else {
             self.save_view(view)
         }
-    }
-
-    fn saved_view(&self) -> MutexGuard<'_, Option<ClusterView>> {
-        self.saved_view.lock()
     }
 
     pub fn save_generation(&self, generation: Generation) -> Result<(), StateError> {

@@ -48,7 +48,7 @@ impl Outbox {
             return;
         };
         let to = destination(&socket, to);
-        let mut queue = self.queue();
+        let mut queue = self.queue.lock();
         if queue.is_empty() {
             match socket.try_send_to(&bytes, to) {
                 Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {}
@@ -96,7 +96,7 @@ impl Outbox {
     /// when the node has stopped and the queue is empty.
     pub(super) async fn send_queued(&self, socket: &UdpSocket) {
         loop {
-            let Some((to, bytes)) = self.queue().front().cloned() else {
+            let Some((to, bytes)) = self.queue.lock().front().cloned() else {
                 if self.stop.is_stopped() {
                     return;
                 }
@@ -108,7 +108,7 @@ impl Outbox {
             }
             let sent = socket.try_send_to(&bytes, to);
             if !matches!(&sent, Err(error) if error.kind() == std::io::ErrorKind::WouldBlock) {
-                self.queue().pop_front();
+                self.queue.lock().pop_front();
             }
         }
     }
@@ -128,9 +128,6 @@ impl Outbox {
         drops.map_or(0, u64::from)
     }
 
-    fn queue(&self) -> MutexGuard<'_, VecDeque<(SocketAddr, Vec<u8>)>> {
-        self.queue.lock()
-    }
 }
 
 /// Converts an IPv4 destination to an IPv4-mapped IPv6 address if the socket is an IPv6 socket.

@@ -130,14 +130,6 @@ impl OverviewFanout {
         handler(caller, request).await
     }
 
-    fn last_up(&self) -> MutexGuard<'_, LastUp> {
-        self.last_up.lock()
-    }
-
-    fn nodes(&self) -> MutexGuard<'_, BTreeMap<NodeId, QueryState>> {
-        self.nodes.lock()
-    }
-
     /// Sends `request` to every other node for which it is `Some`, and returns each node's response
     /// or error.
     ///
@@ -198,7 +190,7 @@ impl OverviewFanout {
         address: SocketAddr,
         request: &[u8],
     ) -> Option<OverviewError> {
-        let mut nodes = self.nodes();
+        let mut nodes = self.nodes.lock();
         let state = nodes.get_mut(&id)?;
         let error = state.error.clone()?;
         if !std::mem::replace(&mut state.is_retrying, true) {
@@ -221,7 +213,7 @@ impl OverviewFanout {
         live: bool,
         started: Instant,
     ) -> Result<Vec<u8>, OverviewError> {
-        let idle = self.nodes().entry(id).or_default().connection.take();
+        let idle = self.nodes.lock().entry(id).or_default().connection.take();
         let limit = match idle {
             Some(_) if live => LIVE_QUERY_TIMEOUT,
             _ => QUERY_TIMEOUT,
@@ -245,7 +237,7 @@ impl OverviewFanout {
             Err(_) => Err(timeout_error),
         };
         let time = self.reporter.wall_time();
-        let mut nodes = self.nodes();
+        let mut nodes = self.nodes.lock();
         let state = nodes.entry(id).or_default();
         (state.finished, state.is_retrying) = (Some(Instant::now()), false);
         state.error = result.as_ref().err().cloned();
@@ -257,8 +249,8 @@ impl OverviewFanout {
     /// Returns the time at which `node` last responded or was last up according to gossip. Returns
     /// `None` if neither has happened since this node started.
     pub fn last_seen(&self, node: &NodeId) -> Option<Timestamp> {
-        let last_response = self.nodes().get(node).and_then(|it| it.last_response);
-        let up = self.last_up().get(node);
+        let last_response = self.nodes.lock().get(node).and_then(|it| it.last_response);
+        let up = self.last_up.lock().get(node);
         // Gossip reports a failed node as up for a while, so prefer the last response unless
         // gossip's time is much later.
         let is_later = |up: &Timestamp| {
@@ -274,9 +266,9 @@ impl OverviewFanout {
         let now_up = self
             .machine
             .read(|machine| machine.gossip().membership().up().clone());
-        self.last_up()
+        self.last_up.lock()
             .record(now_up, time, |node| view.peers.contains_key(node));
-        self.nodes().retain(|node, state| {
+        self.nodes.lock().retain(|node, state| {
             if state.finished.is_some_and(|at| at.elapsed() > IDLE_TIMEOUT) {
                 (state.connection, state.error) = (None, None);
             }

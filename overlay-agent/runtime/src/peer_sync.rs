@@ -66,7 +66,7 @@ impl PeerSync {
         others.rotate_left(first);
         for (peer, address) in others.into_iter().take(INITIAL_SYNC_PEERS) {
             // Nothing can be dropped, because these are the first calls in the queue.
-            let _dropped = self.calls.push(peer, address, PeerCall::Sync);
+            self.calls.push(peer, address, PeerCall::Sync);
         }
     }
 
@@ -78,14 +78,14 @@ impl PeerSync {
             sleep(DOWN_CHECK_INTERVAL).await;
             while let Some(result) = calls.try_join_next() {
                 if let Ok((node, is_reachable)) = result {
-                    self.gossip_unreachable().record_result(node, is_reachable);
+                    self.gossip_unreachable.lock().record_result(node, is_reachable);
                 }
             }
             let view = self.machine.view();
             let down: Vec<_> = self
                 .machine
                 .read(|machine| machine.gossip().membership().down().collect());
-            let due = self.gossip_unreachable().next_checks(
+            let due = self.gossip_unreachable.lock().next_checks(
                 self.machine.clock.now(),
                 down,
                 view.peers.len(),
@@ -224,10 +224,7 @@ impl PeerSync {
 
     /// Returns the nodes that gossip reports as down but that accept control connections.
     pub fn reachable_over_tcp(&self) -> BTreeSet<NodeId> {
-        self.gossip_unreachable().reachable_over_tcp().collect()
+        self.gossip_unreachable.lock().reachable_over_tcp().collect()
     }
 
-    fn gossip_unreachable(&self) -> MutexGuard<'_, GossipUnreachable> {
-        self.gossip_unreachable.lock()
-    }
 }

@@ -43,8 +43,8 @@ impl Reporter {
     /// the problem appears or is resolved.
     pub fn set_problem(&self, code: ProblemCode, error: Option<Message>) {
         let before = match &error {
-            Some(error) => self.problems().insert(code.clone(), error.clone()),
-            None => self.problems().remove(&code),
+            Some(error) => self.problems.lock().insert(code.clone(), error.clone()),
+            None => self.problems.lock().remove(&code),
         };
         match (before, error) {
             (None, Some(text)) => self.emit(NodeEventKind::Problem(Finding::error(code, text))),
@@ -55,15 +55,12 @@ impl Reporter {
 
     /// Returns the message of the problem with this code, if it is unresolved.
     pub fn problem_message(&self, code: &ProblemCode) -> Option<Message> {
-        self.problems().get(code).cloned()
+        self.problems.lock().get(code).cloned()
     }
 
     /// Returns all unresolved problems.
     pub fn unresolved(&self) -> BTreeMap<ProblemCode, Message> {
-        self.problems().clone()
+        self.problems.lock().clone()
     }
 
-    fn problems(&self) -> MutexGuard<'_, BTreeMap<ProblemCode, Message>> {
-        self.problems.lock()
-    }
 }

@@ -160,16 +160,13 @@ struct FakeDataPath {
 }
 
 impl FakeDataPath {
-    fn kernel(&self) -> parking_lot::MutexGuard<'_, FakeKernel> {
-        self.kernel.lock()
-    }
 }
 
 impl DataPath for FakeDataPath {
     async fn take_over(
         &mut self,
     ) -> Result<InheritedState, overlay_primitives::diagnostic::Message> {
-        let kernel = self.kernel();
+        let kernel = self.kernel.lock();
         let mut found = InheritedSas::new();
         for ((peer, ..), (_, sa)) in &kernel.sas {
             let adopted = AdoptedSa {
@@ -200,7 +197,7 @@ impl DataPath for FakeDataPath {
         _: &mut dyn FnMut(ReconcilerEvent),
     ) -> ApplyOutcome {
         DesiredRecord::settled(&desired).write(&self.run).unwrap();
-        self.kernel().apply(desired)
+        self.kernel.lock().apply(desired)
     }
 
     async fn wait_for_work(&mut self) {
@@ -216,7 +213,7 @@ impl DataPath for FakeDataPath {
     }
 
     async fn clear(&mut self) -> Result<(), String> {
-        *self.kernel() = FakeKernel {
+        *self.kernel.lock() = FakeKernel {
             cleared: true,
             ..FakeKernel::default()
         };

@@ -190,7 +190,7 @@ impl Upstream {
 
     /// Updates the list of managers from `view`, and closes idle connections to former managers.
     pub fn update_managers(&self, view: &ClusterView) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.role = view.peers.get(&view.node).map(|own| own.role);
         let is_manager = |node: &NodeId| {
             let peer = view.peers.get(node);
@@ -222,13 +222,13 @@ impl Upstream {
     /// Sets alternative addresses for managers whose address has changed. They are tried
     /// concurrently with the addresses in the view.
     pub fn set_moved_managers(&self, moved: BTreeMap<NodeId, SocketAddr>) {
-        self.state().moved = moved;
+        self.state.lock().moved = moved;
     }
 
     /// Moves the preferred manager to the end of the list. Call this when that manager's state
     /// lags.
     pub fn rotate_managers(&self) {
-        let managers = &mut self.state().managers;
+        let managers = &mut self.state.lock().managers;
         if let Some(first) = managers.pop_front() {
             managers.push_back(first);
         }
@@ -252,7 +252,7 @@ impl Upstream {
         have: Option<ViewVersion>,
     ) -> Result<ViewUpdate, UpstreamError> {
         let request = &MemberRequest::PullView { have };
-        let mut untried = self.state().managers.clone();
+        let mut untried = self.state.lock().managers.clone();
         let mut running = FuturesUnordered::new();
         let mut tried = Vec::new();
         loop {
@@ -321,7 +321,7 @@ impl Upstream {
     /// removed without knowing.
     pub async fn request(&self, request: MemberRequest) -> Result<MemberResponse, UpstreamError> {
         let (managers, role) = {
-            let state = self.state();
+            let state = self.state.lock();
             (state.managers.clone(), state.role)
         };
         let local = self.handler.is_current().zip(role);
@@ -437,7 +437,7 @@ impl Upstream {
                 result => return self.finish_attempt(connection, result, request),
             }
         }
-        let moved = self.state().moved.get(&node).copied();
+        let moved = self.state.lock().moved.get(&node).copied();
         let addresses = [Some(address), moved].into_iter().flatten();
         let connecting = addresses.map(|candidate| Box::pin(self.client.connect(candidate, node)));
         match select_ok(connecting).await {
@@ -471,7 +471,7 @@ impl Upstream {
             Err(error) => classify_client_error(error),
         };
         if connection.is_usable() {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             state.idle.push((connection, Instant::now()));
             if state.idle.len() > MAX_IDLE_CONNECTIONS {
                 state.idle.remove(0);
@@ -481,7 +481,7 @@ impl Upstream {
     }
 
     fn take_idle_connection(&self, node: NodeId) -> Option<ControlConnection> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state
             .idle
             .retain(|(_, since)| since.elapsed() < IDLE_TIMEOUT);
@@ -493,15 +493,12 @@ impl Upstream {
     }
 
     fn prefer(&self, node: NodeId) {
-        let managers = &mut self.state().managers;
+        let managers = &mut self.state.lock().managers;
         if let Some(at) = managers.iter().position(|(known, _)| *known == node) {
             managers.rotate_left(at);
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
-    }
 }
 
 const fn is_proposal(request: &MemberRequest) -> bool {

@@ -96,7 +96,7 @@ impl ViewSync {
             }
         };
         let time = self.reporter.wall_time();
-        *self.managers_last_seen() = Some(time);
+        *self.managers_last_seen.lock() = Some(time);
         let before = self.machine.view().version;
         let mut result = self.apply_update(update);
         // A gap means that another request has overtaken this one, which is common while a manager
@@ -180,7 +180,7 @@ impl ViewSync {
             let result = match update {
                 // The manager is reachable, but only another one can have newer changes.
                 Err(UpstreamError::NoQuorum) => {
-                    *self.managers_last_seen() = Some(self.reporter.wall_time());
+                    *self.managers_last_seen.lock() = Some(self.reporter.wall_time());
                     self.upstream.rotate_managers();
                     sleep(NO_QUORUM_DELAY).await;
                     Ok(())
@@ -267,10 +267,7 @@ impl ViewSync {
 
     /// Returns the time of the last response from a manager.
     pub fn last_response(&self) -> Option<Timestamp> {
-        *self.managers_last_seen()
+        *self.managers_last_seen.lock()
     }
 
-    fn managers_last_seen(&self) -> MutexGuard<'_, Option<Timestamp>> {
-        self.managers_last_seen.lock()
-    }
 }

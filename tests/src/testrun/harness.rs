@@ -53,7 +53,6 @@ const MAP_SIZES: MapSizes = MapSizes {
     policy_classes: 32_768,
     policy_connections: 256,
     events: 1 << 16,
-    explicit_defaults: [false; 5],
 };
 
 /// The devices on which frames are captured when a test case expects cloned frames. Each is the

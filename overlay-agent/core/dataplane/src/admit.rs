@@ -9,6 +9,7 @@
 //!
 //! An SA that is already in the kernel is never modified, even if the desired state differs.
 
+use crate::desired::MapSettings;
 use overlay_ebpf::abi::{self, PeerIndex};
 use overlay_primitives::{diagnostic::ProblemCode, shared_map::SharedSet};
 
@@ -239,10 +240,10 @@ fn reject_sa(
 
 /// Replaces the configured sizes of the BPF maps with those that the maps need and can get. Warns if
 /// a setting differs from the size of a loaded map that cannot grow.
-pub fn choose_map_sizes(compiled: &mut Compiled, observed: &Objects) {
-    let Some(configured) = compiled.objects.programs else {
+pub fn choose_map_sizes(compiled: &mut Compiled, configured: &MapSettings, observed: &Objects) {
+    if compiled.objects.programs.is_none() {
         return;
-    };
+    }
     let planned = configured.plan(&compiled.objects.maps, observed.programs);
     compiled.objects.programs = Some(planned.possible);
     if planned.required != planned.possible {

@@ -90,8 +90,10 @@ pub struct DataPlaneSettings {
     /// One in this many dropped packets is reported to the `events` BPF map. 0 disables the
     /// reports.
     pub event_sample: u32,
-    pub map_sizes: MapSizes,
+    pub map_sizes: MapSettings,
 }
+
+pub use crate::map_growth::MapSettings;
 
 /// How the XDP program `underlay_rx_xdp` is attached to the underlay devices.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -134,9 +136,6 @@ pub struct MapSizes {
     /// Size of the `events` ring buffer in bytes. It must be a power of two and a multiple of the
     /// page size.
     pub events: u32,
-    /// Whether `endpoints`, `addresses`, `memberships`, `flood_lists` and `sas`, in this order, are
-    /// explicitly set to their default values. Such a map does not grow.
-    pub explicit_defaults: [bool; 5],
 }
 
 /// An overlay network, as the data plane needs to know it.
@@ -365,7 +364,7 @@ impl Default for DataPlaneSettings {
             hard_byte_limit: Some(1 << 46),
             xdp: XdpMode::Auto,
             event_sample: 64,
-            map_sizes: MapSizes::default(),
+            map_sizes: MapSettings::default(),
         }
     }
 }
@@ -389,7 +388,6 @@ impl Default for MapSizes {
             policy_classes: overlay_ebpf::abi::PolicyClassKey::INITIAL_CAPACITY as u32,
             policy_connections: 262_144,
             events: 262_144,
-            explicit_defaults: [false; 5],
         }
     }
 }

@@ -4,7 +4,12 @@
 use std::fmt;
 
 use etherparse::{LaxNetSlice, LaxSlicedPacket, TransportSlice};
-use overlay_ebpf::abi::{Direction, DroppedPacket, MacAddr};
+use overlay_ebpf::abi::{Direction, DropReason, DroppedPacket, MacAddr};
+
+/// Whether healthy containers cause drops with this reason, so that no report should point them out.
+pub const fn is_routine(reason: DropReason) -> bool {
+    matches!(reason, DropReason::Autoconfiguration)
+}
 
 /// Returns the leading bytes of the packet that the BPF program captured.
 pub fn captured_bytes(packet: &DroppedPacket) -> &[u8] {

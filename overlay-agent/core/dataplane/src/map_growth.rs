@@ -3,10 +3,84 @@
 //! A hash map allocates 16 bytes for each entry that it could hold, so the maps start small. A map
 //! whose size the administrator has set keeps that size.
 
+use serde::{Deserialize, Serialize};
+
 use super::{desired::MapSizes, objects::MapEntries};
 
 /// The size beyond which no map grows.
 const MAX_SIZE: u32 = 1 << 22;
+
+/// The configured sizes of the BPF maps. A map whose size is `None` grows as needed. See [`MapSizes`]
+/// for the fields.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct MapSettings {
+    pub networks: u32,
+    pub local_ports: u32,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub endpoints: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub addresses: Option<u32>,
+    pub peers: u32,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub memberships: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub flood_lists: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sas: Option<u32>,
+    #[serde(skip_serializing_if = "is_default_connections")]
+    pub connections: u32,
+    #[serde(skip_serializing_if = "is_default_external_connections")]
+    pub external_connections: u32,
+    #[serde(skip_serializing_if = "is_default_policy_connections")]
+    pub policy_connections: u32,
+    pub events: u32,
+}
+
+fn is_default_connections(connections: &u32) -> bool {
+    *connections == MapSizes::default().connections
+}
+
+fn is_default_external_connections(connections: &u32) -> bool {
+    *connections == MapSizes::default().external_connections
+}
+
+fn is_default_policy_connections(connections: &u32) -> bool {
+    *connections == MapSizes::default().policy_connections
+}
+
+impl Default for MapSettings {
+    fn default() -> Self {
+        Self {
+            endpoints: None,
+            addresses: None,
+            memberships: None,
+            flood_lists: None,
+            sas: None,
+            ..MapSizes::default().into()
+        }
+    }
+}
+
+/// Returns the settings that fix the maps at these sizes.
+impl From<MapSizes> for MapSettings {
+    fn from(sizes: MapSizes) -> Self {
+        Self {
+            networks: sizes.networks,
+            local_ports: sizes.local_ports,
+            endpoints: Some(sizes.endpoints),
+            addresses: Some(sizes.addresses),
+            peers: sizes.peers,
+            memberships: Some(sizes.memberships),
+            flood_lists: Some(sizes.flood_lists),
+            sas: Some(sizes.sas),
+            connections: sizes.connections,
+            external_connections: sizes.external_connections,
+            policy_connections: sizes.policy_connections,
+            events: sizes.events,
+        }
+    }
+}
 
 impl MapSizes {
     /// Returns the sizes of the maps that can grow.
@@ -23,51 +97,45 @@ impl MapSizes {
             &mut self.policy_classes,
         ]
     }
+}
 
-    /// Returns whether each map in [`Self::growable`] has no configured size.
-    fn may_grow(mut self) -> [bool; 9] {
-        let (mut defaults, explicit) = (Self::default(), self.explicit_defaults);
-        let (own, defaults) = (self.growable(), defaults.growable());
-        std::array::from_fn(|position| {
-            own[position] == defaults[position] && explicit.get(position) != Some(&true)
-        })
+impl MapSettings {
+    /// Returns the configured size of each map in [`MapSizes::growable`].
+    const fn fixed_sizes(&self) -> [Option<u32>; 9] {
+        let Self { endpoints, addresses, memberships, flood_lists, sas, .. } = *self;
+        [endpoints, addresses, memberships, flood_lists, sas, None, None, None, None]
     }
 
-    /// Returns the settings for the maps in [`Self::explicit_defaults`]. A map that may grow has
-    /// none.
-    pub(super) fn optional_settings(mut self) -> [Option<u32>; 5] {
-        let may_grow = self.may_grow();
-        let sizes = self.growable();
-        std::array::from_fn(|position| (!may_grow[position]).then_some(*sizes[position]))
-    }
-
-    /// Returns the default sizes with `settings` applied. See [`Self::optional_settings`].
-    pub(super) fn from_optional_settings(settings: [Option<u32>; 5]) -> Self {
-        let mut sizes = Self::default();
-        let mut explicit = [false; 5];
-        let all = sizes.growable().into_iter().zip(&mut explicit);
-        for ((size, is_explicit_default), setting) in all.zip(settings) {
-            *is_explicit_default = setting == Some(*size);
-            *size = setting.unwrap_or(*size);
+    /// Returns the sizes of the maps before any has grown.
+    pub fn initial(&self) -> MapSizes {
+        let mut sizes = MapSizes {
+            networks: self.networks,
+            local_ports: self.local_ports,
+            peers: self.peers,
+            connections: self.connections,
+            external_connections: self.external_connections,
+            policy_connections: self.policy_connections,
+            events: self.events,
+            ..MapSizes::default()
+        };
+        for (size, fixed) in sizes.growable().into_iter().zip(self.fixed_sizes()) {
+            *size = fixed.unwrap_or(*size);
         }
-        sizes.explicit_defaults = explicit;
         sizes
     }
 
     /// Returns the largest sizes that these settings allow.
-    pub fn limits(mut self) -> Self {
-        let may_grow = self.may_grow();
-        for (size, may_grow) in self.growable().into_iter().zip(may_grow) {
-            if may_grow {
-                *size = MAX_SIZE;
-            }
+    pub fn limits(&self) -> MapSizes {
+        let mut sizes = self.initial();
+        for (size, fixed) in sizes.growable().into_iter().zip(self.fixed_sizes()) {
+            *size = fixed.unwrap_or(MAX_SIZE);
         }
-        self
+        sizes
     }
 
     /// Returns the sizes that these settings require for `maps`, and the sizes that the maps can get
     /// without interrupting traffic. Maps never shrink.
-    pub fn plan(self, maps: &MapEntries, loaded: Option<Self>) -> PlannedSizes {
+    pub fn plan(&self, maps: &MapEntries, loaded: Option<MapSizes>) -> PlannedSizes {
         let needed = [
             maps.endpoints.len(),
             maps.addresses.len(),
@@ -81,12 +149,11 @@ impl MapSizes {
             maps.policy.peers.len() * 3 / 2,
             maps.policy.classes.len() * 3 / 2,
         ];
-        let (mut required, mut possible) = (self, loaded.unwrap_or(self));
-        // Only a difference in size requires new maps.
-        required.explicit_defaults = possible.explicit_defaults;
+        let mut required = self.initial();
+        let mut possible = loaded.unwrap_or(required);
         let sizes = required.growable().into_iter().zip(possible.growable());
-        for (((required, possible), needed), may_grow) in sizes.zip(needed).zip(self.may_grow()) {
-            if may_grow {
+        for (((required, possible), needed), fixed) in sizes.zip(needed).zip(self.fixed_sizes()) {
+            if fixed.is_none() {
                 *required = size_for(needed, (*required).max(*possible));
                 *possible = *required;
             }
@@ -95,7 +162,7 @@ impl MapSizes {
     }
 }
 
-/// The result of [`MapSizes::plan`]. The sizes differ if a setting has changed since the maps were
+/// The result of [`MapSettings::plan`]. The sizes differ if a setting has changed since the maps were
 /// loaded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PlannedSizes {
@@ -129,7 +196,7 @@ mod tests {
     #[test]
     fn default_sized_map_grows_before_it_is_full_and_never_shrinks() {
         let default = MapSizes::default();
-        let plan = |count, loaded| default.plan(&with_backends(count), loaded);
+        let plan = |count, loaded| MapSettings::default().plan(&with_backends(count), loaded);
         assert_eq!(plan(24_576, Some(default)).possible, default);
         let grown = MapSizes {
             backends: 1 << 17,
@@ -155,7 +222,7 @@ mod tests {
             maps.policy.peers = peers.collect();
             let classes = (0..selectors).map(|class| (PolicyClassKey { class, position: 0 }, 1));
             maps.policy.classes = classes.collect();
-            let sizes = default.plan(&maps, Some(default)).possible;
+            let sizes = MapSettings::default().plan(&maps, Some(default)).possible;
             (sizes.policy_peers, sizes.policy_classes)
         };
         assert_eq!(plan(16_384, 16_385), (32_768, 65_536));
@@ -165,9 +232,7 @@ mod tests {
     #[test]
     fn map_that_is_explicitly_set_to_its_default_size_does_not_grow() {
         let default = MapSizes::default();
-        let settings = [Some(default.endpoints), None, Some(64), None, None];
-        let configured = MapSizes::from_optional_settings(settings);
-        assert_eq!(configured.optional_settings(), settings);
+        let configured = MapSettings { endpoints: Some(default.endpoints), memberships: Some(64), ..MapSettings::default() };
         let limits = configured.limits();
         assert_eq!(
             (limits.endpoints, limits.addresses, limits.memberships),
@@ -184,10 +249,10 @@ mod tests {
     #[test]
     fn configured_map_size_is_kept_while_other_maps_grow() {
         let default = MapSizes::default();
-        let configured = MapSizes {
-            sas: 64,
+        let configured = MapSettings {
+            sas: Some(64),
             peers: 16,
-            ..default
+            ..MapSettings::default()
         };
         assert_eq!(configured.limits().sas, 64);
         assert_eq!(configured.limits().endpoints, MAX_SIZE);
@@ -197,7 +262,7 @@ mod tests {
             planned.required,
             MapSizes {
                 backends,
-                ..configured
+                ..configured.initial()
             }
         );
         assert_eq!(

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use overlay_primitives::diagnostic::Message;
 use overlay_ebpf::abi::{PeerIndex, Vni};
 use overlay_primitives::diagnostic::{LABELLED_REMEDY, ProblemCode, Subject};
 
@@ -113,6 +114,15 @@ impl fmt::Display for ProblemSubject {
             Self::Peer(index, name) => write!(f, "peer {name} ({index})"),
             Self::Endpoint { name, .. } => write!(f, "endpoint {name}"),
         }
+    }
+}
+
+impl Problem {
+    /// Returns the text without the severity, which a report shows separately.
+    pub fn message(&self) -> Message {
+        let closed = if self.closes { "closed: " } else { "" };
+        let Self { subject, reason, remedy, .. } = self;
+        Message::from_display(&format_args!("{subject}: {closed}{reason}{LABELLED_REMEDY}{remedy}"))
     }
 }
 

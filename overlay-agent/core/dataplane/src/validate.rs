@@ -278,7 +278,7 @@ fn check_settings(settings: &DataPlaneSettings, errors: &mut Vec<ValidationError
             settings.policy_priority, settings.block_priority
         ));
     }
-    let sizes = &settings.map_sizes;
+    let sizes = &settings.map_sizes.initial();
     if sizes.events < 4096 || !sizes.events.is_power_of_two() {
         reject(format!(
             "map_sizes.events = {} bytes must be a power of two and at least 4096 (one page)",

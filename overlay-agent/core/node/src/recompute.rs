@@ -95,9 +95,8 @@ impl NodeMachine {
             let (view, local) = (&self.view, self.endpoints.to_vec());
             let data_plane = self
                 .planner
-                .data_plane(view, &self.host, local, &self.topology);
+                .data_plane(view, &self.local_node, &self.host, local, &self.topology);
             let data_plane = data_plane.map(|mut data_plane| {
-                data_plane.node = self.local_node.clone();
                 data_plane.policies = policies;
                 data_plane.routing.services = self.services.desired().clone();
                 self.add_kept_sockets(&mut data_plane.routing.gateways);

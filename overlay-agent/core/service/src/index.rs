@@ -3,6 +3,7 @@
 
 use std::{cmp::Ordering, collections::BTreeSet, net::IpAddr, sync::Arc};
 
+use overlay_primitives::address::runs::Runs;
 use compact_str::CompactString;
 use ipnet::IpNet;
 use overlay_cluster::rows::log::{Row, Rows};
@@ -26,8 +27,7 @@ pub struct ServiceIndex {
     by_address: SharedSet<(NetworkAddress, CompactString)>,
     /// Each alias, with the service that has it.
     by_alias: SharedSet<(CompactString, ServiceId)>,
-    /// The first address of each run of consecutive service addresses, and the address after it.
-    run_edges: SharedSet<(Vni, Family, u128)>,
+    runs: Runs<(Vni, Family)>,
     /// The services that have published ports.
     published: SharedSet<ServiceId>,
     drains: SharedMap<DrainKey, Drain>,
@@ -111,14 +111,8 @@ impl ServiceIndex {
         if is_used(self) == was_used {
             return;
         }
-        // An edge lies between a used and an unused address, so both adjacent edges toggle.
         let number = address_to_u128(address);
-        for number in std::iter::once(number).chain(number.checked_add(1)) {
-            let edge = (id.0, Family::from_address(address), number);
-            if !self.run_edges.remove(&edge) {
-                self.run_edges.insert(edge);
-            }
-        }
+        self.runs.toggle((id.0, Family::from_address(address)), (number, number));
     }
 
     pub const fn is_empty(&self) -> bool {
@@ -167,13 +161,7 @@ impl ServiceIndex {
     /// Returns the first and the last address of each run of consecutive service addresses. The
     /// allocator assigns adjacent addresses, so there are usually few runs.
     pub fn address_runs(&self, network: Vni, family: Family) -> Vec<(u128, u128)> {
-        let edges = self.run_edges.group((network, family), |it| (it.0, it.1));
-        let mut edges = edges.map(|it| it.2);
-        let mut runs = Vec::new();
-        while let Some(first) = edges.next() {
-            runs.push((first, edges.next().map_or(u128::MAX, |after| after - 1)));
-        }
-        runs
+        self.runs.iter((network, family)).collect()
     }
 
     /// Iterates over the services that have published ports, sorted by network and name.

@@ -52,7 +52,7 @@ impl CurrentNode {
 
     pub(super) fn set_state(&self, state: HostState) {
         // The lock stays held, so that a concurrent change of the policies finds the new node.
-        let policies = self.kubernetes_policies();
+        let policies = self.kubernetes_policies.lock();
         if let (HostState::Running(runtime), Some(policies)) = (&state, policies.clone()) {
             runtime.update(|machine, now, rng| machine.set_kubernetes_policies(policies, now, rng));
         }
@@ -61,15 +61,11 @@ impl CurrentNode {
 
     /// Passes the policies of Kubernetes to the running node, and to every later one.
     pub(super) fn set_kubernetes_policies(&self, policies: KubernetesPolicies) {
-        let mut latest = self.kubernetes_policies();
+        let mut latest = self.kubernetes_policies.lock();
         *latest = Some(policies.clone());
         if let HostState::Running(runtime) = self.state() {
             runtime.update(|machine, now, rng| machine.set_kubernetes_policies(policies, now, rng));
         }
-    }
-
-    fn kubernetes_policies(&self) -> MutexGuard<'_, Option<KubernetesPolicies>> {
-        self.kubernetes_policies.lock()
     }
 
     /// Returns the running node, or an API error that explains why no node is running.

@@ -1,6 +1,6 @@
 //! The agent operations that the Kubernetes controller needs in addition to the API calls.
 
-use std::{
+use std::{collections::BTreeSet, 
     net::IpAddr,
     path::PathBuf,
     sync::Arc,
@@ -91,31 +91,34 @@ impl KubernetesHandle {
     /// Evicts all `nodes` and rotates the keys once afterwards. Returns the first error; the other nodes are still
     /// evicted.
     pub async fn evict_all(&self, nodes: &[NodeId]) -> Result<(), ApiError> {
-        let manager = require_manager(&*self.current.runtime()?)?;
+        let runtime = self.current.runtime()?;
+        let manager = require_manager(&runtime)?;
         let mut deferred = Some(manager.defer_rotation().await);
-        let started = Instant::now();
-        let mut result = Ok(());
-        for node in nodes {
-            result = result.and(self.evict(node).await);
-            deferred.take_if(|_| started.elapsed() > MAX_ROTATION_DELAY);
+        let (started, mut result) = (Instant::now(), Ok(()));
+        let api = NodeApi {
+            runtime: runtime.clone(),
+            is_kubernetes: true,
+        };
+        for node in super::nodes::list(&runtime) {
+            if nodes.contains(&node.id) {
+                result = result.and(api.remove(node, true).await.map(drop));
+                deferred.take_if(|_| started.elapsed() > MAX_ROTATION_DELAY);
+            }
         }
+        drop(deferred);
+        let _ignored = runtime.pull_view().await;
         result
     }
 
-    async fn evict(&self, node: &NodeId) -> Result<(), ApiError> {
-        let nodes = NodeApi {
-            runtime: self.current.runtime()?,
-            is_kubernetes: true,
+    /// Returns those of `nodes` that this node reaches through NAT, or not at all.
+    pub fn behind_nat(&self, nodes: impl Iterator<Item = NodeId>) -> BTreeSet<NodeId> {
+        let Ok(runtime) = self.current.runtime() else {
+            return BTreeSet::new();
         };
-        let evicted = nodes.remove_node(node.to_string(), RemoveQuery { force: true });
-        evicted.await.map(drop)
-    }
-
-    /// Returns whether this node reaches `node` through NAT, or not at all.
-    pub fn is_behind_nat(&self, node: &NodeId) -> bool {
-        let runtime = self.current.runtime().ok();
-        let route = runtime.and_then(|it| it.read(|machine| machine.peer_route(node)));
-        route.is_some_and(|it| matches!(it.reason, RouteReason::Nat | RouteReason::NoPath))
+        runtime.read(|machine| {
+            let reason = |node: &NodeId| machine.peer_route(node).map(|it| it.reason);
+            nodes.filter(|it| matches!(reason(it), Some(RouteReason::Nat | RouteReason::NoPath))).collect()
+        })
     }
 
     /// Returns whether this node can open a TCP connection to `node`.

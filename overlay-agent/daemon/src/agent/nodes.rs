@@ -121,8 +121,14 @@ impl NodeApi {
         name_or_id: String,
         RemoveQuery { force }: RemoveQuery,
     ) -> Result<Removed, ApiError> {
+        let removed = self.remove(find_node(&self.runtime, &name_or_id)?, force).await?;
+        let _ignored = self.runtime.pull_view().await;
+        Ok(removed)
+    }
+
+    /// Removes `node` from the cluster state, without waiting for this node's view to show that.
+    pub(super) async fn remove(&self, node: Node, force: bool) -> Result<Removed, ApiError> {
         let runtime = &self.runtime;
-        let node = find_node(runtime, &name_or_id)?;
         let (now, mut rng) = (now()?, rng()?);
         let knows_ca_key = force
             && require_manager(runtime)?
@@ -159,7 +165,6 @@ impl NodeApi {
         } else {
             None
         };
-        let _ignored = runtime.pull_view().await;
         Ok(Removed {
             name: node.name,
             evicted: force,
@@ -327,7 +332,7 @@ pub(super) fn find_node(runtime: &node::NodeRuntime, name_or_id: &str) -> Result
 /// In a cluster with NAT, fails unless this node can open a TCP connection to `node`.
 async fn check_can_be_manager(runtime: &node::NodeRuntime, node: &Node) -> Result<(), ApiError> {
     let client = runtime.upstream.client();
-    if node.is_self || !client.dialer.spans_sites() {
+    if node.is_self || !client.dialer.has_site_routes() {
         return Ok(());
     }
     let started = Instant::now();

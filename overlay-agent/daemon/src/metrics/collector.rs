@@ -244,7 +244,7 @@ fn peer_readings(
             round_trip: report.latency,
         });
     }
-    let mut totals = lock(&scrape.peers);
+    let mut totals = scrape.peers.lock();
     totals.update(
         counters
             .iter()
@@ -285,7 +285,7 @@ fn network_readings(
     scrape: &ScrapeState,
 ) -> Vec<NetworkReading> {
     let endpoints = runtime.endpoints();
-    let mut totals = lock(&scrape.networks);
+    let mut totals = scrape.networks.lock();
     match counters {
         Ok(counters) => totals.update(endpoints.iter().filter_map(|endpoint| {
             let device = host_device_name(endpoint.vni, endpoint.mac);
@@ -420,8 +420,4 @@ impl From<InterfaceCounters> for Traffic {
 fn since_epoch(time: SystemTime) -> Duration {
     time.duration_since(SystemTime::UNIX_EPOCH)
         .unwrap_or_default()
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock()
 }

@@ -114,17 +114,17 @@ pub(super) struct OwnTables {
 
 impl OwnTables {
     pub(super) async fn snapshot(&self) -> Result<Arc<OwnSnapshot>, FirewallError> {
-        let cached = self.cache().take();
+        let cached = self.cache.lock().take();
         let refresh = move |socket: &NftablesSocket| OwnSnapshot::refresh(socket, cached);
         let snapshot = self.nftables.run(refresh).await?;
-        *self.cache() = Some(snapshot.clone());
+        *self.cache.lock() = Some(snapshot.clone());
         Ok(snapshot)
     }
 
     /// Changes the tables in one transaction, so that no packet meets a mix of old and new rules,
     /// and then checks the result.
     pub(super) async fn install(&self, desired: Vec<DesiredTable>) -> Result<(), FirewallError> {
-        let cached = self.cache().take();
+        let cached = self.cache.lock().take();
         let install = move |socket: &NftablesSocket| {
             let mut snapshot = OwnSnapshot::refresh(socket, cached)?;
             if snapshot.read.difference(&desired).is_none() {
@@ -147,7 +147,7 @@ impl OwnTables {
             Ok((snapshot, difference))
         };
         let (snapshot, difference) = self.nftables.run(install).await?;
-        *self.cache() = Some(snapshot);
+        *self.cache.lock() = Some(snapshot);
         difference.map_or(Ok(()), |it| Err(FirewallError::NotApplied(it)))
     }
 
@@ -166,7 +166,4 @@ impl OwnTables {
         .await
     }
 
-    fn cache(&self) -> MutexGuard<'_, Option<Arc<OwnSnapshot>>> {
-        self.cache.lock()
-    }
 }

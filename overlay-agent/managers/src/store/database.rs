@@ -144,10 +144,6 @@ impl Database {
         })
     }
 
-    fn file(&self) -> RwLockReadGuard<'_, redb::Database> {
-        self.file.read()
-    }
-
     /// Copies all values to a new file at `path`, encrypted with `next`, and continues in that file
     /// if `commit` succeeds. `commit` must switch this database's seal to the key of `next`. Reads
     /// and writes wait meanwhile.
@@ -205,7 +201,7 @@ impl Database {
         let Some(key) = meta_key(name) else {
             return Ok(None);
         };
-        let file = self.file();
+        let file = self.file.read();
         let table = file.begin_read()?.open_table(META_TABLE)?;
         let sealed = table.get(key)?;
         sealed
@@ -223,7 +219,7 @@ impl Database {
         if is_empty_range(bounds) {
             return Ok(Vec::new());
         }
-        let file = self.file();
+        let file = self.file.read();
         let table = file.begin_read()?.open_table(LOG_TABLE)?;
         table
             .range::<u64>(bounds)?
@@ -236,7 +232,7 @@ impl Database {
     }
 
     pub fn last_entry<T: DeserializeOwned>(&self) -> Result<Option<T>, StoreError> {
-        let file = self.file();
+        let file = self.file.read();
         let table = file.begin_read()?.open_table(LOG_TABLE)?;
         let last = table.last()?;
         last.map(|(index, sealed)| {
@@ -246,7 +242,7 @@ impl Database {
     }
 
     fn write(&self, changes: Vec<StoreChange>, sync: SyncMode) -> Result<(), StoreError> {
-        let file = self.file();
+        let file = self.file.read();
         let mut transaction = file.begin_write()?;
         transaction.set_durability(match sync {
             SyncMode::Immediate => Durability::Immediate,

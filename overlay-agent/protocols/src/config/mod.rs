@@ -18,7 +18,7 @@ use ipnet::IpNet;
 use overlay_cluster::names::NodeName;
 use overlay_dataplane::{
     desired,
-    file::{self, MapSizes, XdpMode},
+    desired::MapSettings, file::{self, XdpMode},
 };
 use overlay_node::plan::HostSettings;
 use overlay_paths::traversal::TransportPolicy;
@@ -192,7 +192,7 @@ pub struct DataPlane {
     /// that peers observe.
     #[serde(deserialize_with = "public_address::deserialize_list")]
     pub public_addresses: Vec<PublicAddress>,
-    pub map_sizes: MapSizes,
+    pub map_sizes: MapSettings,
 }
 
 impl Default for DataPlane {

@@ -46,15 +46,12 @@ fn example_config_shows_every_setting_with_its_default() {
         metrics.listen.is_some(),
         "the example lacks `metrics.listen`"
     );
-    let sizes = desired::MapSizes {
-        explicit_defaults: [true; 5],
-        ..desired::MapSizes::default()
-    };
+    let sizes = desired::MapSettings::from(desired::MapSizes::default());
     assert_eq!(shown.host_settings().map_sizes, sizes);
     let expected = Config {
         name: Some(name),
         data_plane: DataPlane {
-            map_sizes: sizes.into(),
+            map_sizes: sizes,
             ..DataPlane::default()
         },
         kubernetes: Kubernetes {

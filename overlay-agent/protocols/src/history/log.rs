@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use overlay_dataplane::dropped::is_routine;
 use overlay_ebpf::abi::DropReason;
 use overlay_node::denial::denying_direction;
 
@@ -188,7 +189,7 @@ impl HistoryLog {
                 let count = increment(earlier.get(&reason).copied().unwrap_or(0), count);
                 if denying_direction(reason).is_some() {
                     total.denied += count;
-                } else if count > 0 && reason != DropReason::Autoconfiguration {
+                } else if count > 0 && !is_routine(reason) {
                     total.dropped += count;
                     failures.extend(attribute_drops(reason, count, &pending.sampled_drops));
                 }

@@ -54,8 +54,8 @@ impl Dialer {
         self.quic.get()
     }
 
-    /// Returns whether any node of the cluster is known to be behind NAT.
-    pub fn spans_sites(&self) -> bool {
+    /// Returns whether a route of this node crosses NAT, or uses a private address.
+    pub fn has_site_routes(&self) -> bool {
         let routes = self.routes();
         let mut reasons = routes.routes.values().map(|route| route.reason);
         reasons.any(|it| {

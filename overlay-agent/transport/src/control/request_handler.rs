@@ -312,7 +312,7 @@ impl RequestHandler {
                 self.decide(|handler| Some(*handler.log?.member_list().by_name(&join.name)?.0));
             let source = JoinSource {
                 address: from,
-                spans_sites: self.client.dialer.spans_sites(),
+                spans_sites: self.client.dialer.has_site_routes(),
             };
             policy.check(source, join, identity, holder).await?;
         }
@@ -394,14 +394,12 @@ impl RequestHandler {
             }
         };
         let is_unchanged = timeout(LONG_POLL_TIMEOUT, changed).await.is_err();
-        // The other managers may still have a quorum, so the caller must try those managers.
+        let request = MemberRequest::WatchView { have };
         if is_unchanged
-            && caller.node != self.local_id
-            && self.is_current() == Some(false)
             && self.must_wait(caller, have)
+            && let Some(rejection) = self.redirect(caller, &request, true)
         {
-            let error = CommandProposalError::NoLeader("this manager has no quorum".into());
-            return MemberResponse::Rejected(Box::new(MemberRequestError::Proposal(error)));
+            return rejection;
         }
         self.pull_view(caller, have)
     }
@@ -426,14 +424,13 @@ impl RequestHandler {
         }
     }
 
-    /// Returns the error for a request that this manager cannot serve without etcd. The caller then
-    /// tries another manager, instead of waiting here for changes that never arrive.
-    fn store_rejection(
-        &self,
-        caller: Caller,
-        request: &MemberRequest,
-    ) -> Option<CommandProposalError> {
-        let error = self.backend.store_error()?;
+    /// Returns the rejection that sends the caller to another manager, because this one receives no
+    /// changes. Without etcd, it refuses at once. Without a quorum, it refuses a long poll that
+    /// `has_timed_out`, because an election is usually over by then.
+    fn redirect(&self, caller: Caller, request: &MemberRequest, has_timed_out: bool) -> Option<MemberResponse> {
+        let no_quorum = || CommandProposalError::NoLeader("this manager has no quorum".into());
+        let is_cut_off = has_timed_out && self.is_current() == Some(false);
+        let error = self.backend.store_error().or_else(|| is_cut_off.then(no_quorum))?;
         let has_state = self.decide(|handler| handler.log.is_some());
         let is_affected = match request {
             MemberRequest::WatchView { .. } | MemberRequest::PullView { .. } => {
@@ -442,7 +439,7 @@ impl RequestHandler {
             MemberRequest::Propose { .. } => !has_state,
             _ => false,
         };
-        is_affected.then_some(error)
+        is_affected.then(|| MemberResponse::Rejected(Box::new(MemberRequestError::Proposal(error))))
     }
 
     /// Handles a request from a cluster member. The caller may be this node itself.
@@ -456,8 +453,8 @@ impl RequestHandler {
         {
             self.backend.on_view_request(caller.node, *have);
         }
-        if let Some(error) = self.store_rejection(caller, &request) {
-            return MemberResponse::Rejected(Box::new(MemberRequestError::Proposal(error)));
+        if let Some(rejection) = self.redirect(caller, &request, false) {
+            return rejection;
         }
         let result = match self.decide_request(caller, request) {
             RequestDecision::Respond(response) => Ok(response),

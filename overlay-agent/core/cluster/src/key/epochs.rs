@@ -364,12 +364,6 @@ impl Epochs {
         self.live.values().map(|stored| stored.name)
     }
 
-    /// Returns the time at which an epoch was staged, or `None` if the epoch is not live.
-    pub fn staged_at(&self, name: EpochName) -> Option<Timestamp> {
-        let stored = self.live.get(&name.number)?;
-        (stored.name == name).then_some(stored.since)
-    }
-
     /// Returns the secrets of a live epoch. The caller must have checked that the requester is a
     /// member.
     pub fn secrets(&self, name: EpochName) -> Result<&EpochSecrets, EpochError> {

@@ -6,7 +6,6 @@
 
 mod allocate;
 mod holdings;
-mod runs;
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -26,7 +25,7 @@ use crate::{id::NodeId, names::NetworkName, network::networks::ClusterNetwork};
 pub use allocate::block_size;
 use holdings::Holdings;
 pub use holdings::Leases;
-use runs::Runs;
+use overlay_primitives::address::runs::Runs;
 
 /// A request from one node to another to give up an unused address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -226,7 +225,7 @@ impl From<NetworkBlocks> for AddressBlocks {
     fn from(mut networks: NetworkBlocks) -> Self {
         for blocks in networks.values_mut().flat_map(BTreeMap::values_mut) {
             for lease in blocks.leases.values() {
-                blocks.runs.add(bounds(&lease.block));
+                blocks.runs.toggle((), bounds(&lease.block));
             }
         }
         let mut blocks = Self {
@@ -419,7 +418,7 @@ impl AddressBlocks {
         match blocks {
             Some(blocks) => {
                 blocks.leases.remove(&first);
-                blocks.runs.remove(bounds(&block));
+                blocks.runs.toggle((), bounds(&block));
                 self.holdings.retain(node, network.vni, |it| *it != block);
                 Ok(())
             }
@@ -460,7 +459,7 @@ impl AddressBlocks {
             blocks.leases.retain(|_, lease| {
                 let is_kept = lease.closing.is_none_or(|epoch| epoch >= oldest);
                 if !is_kept {
-                    blocks.runs.remove(bounds(&lease.block));
+                    blocks.runs.toggle((), bounds(&lease.block));
                 }
                 is_kept
             });
@@ -532,10 +531,9 @@ impl AddressBlocks {
             closing: None,
         };
         let blocks = self.subnet_blocks_mut(vni, Family::from_address(block.addr()));
-        blocks
-            .leases
-            .insert(address_to_u128(block.network()), lease);
-        blocks.runs.add(bounds(&block));
+        if blocks.leases.insert(address_to_u128(block.network()), lease).is_none() {
+            blocks.runs.toggle((), bounds(&block));
+        }
         self.holdings.add(node, vni, block);
     }
 

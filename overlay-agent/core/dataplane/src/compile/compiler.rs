@@ -277,7 +277,7 @@ impl State {
         }
         let objects = self.objects.clone();
         let mut compiled = Compiled { objects, problems };
-        choose_map_sizes(&mut compiled, observed);
+        choose_map_sizes(&mut compiled, &self.desired.settings.map_sizes, observed);
         let rejected = peers.flat_map(|it| &it.rejected_sas);
         compiled.problems.extend(rejected.cloned());
         Ok(compiled)

@@ -52,7 +52,7 @@ impl Local {
         let mut problems = Vec::new();
         let plan = Plan::new(Inputs { desired, underlay }, &peers, &mut problems);
         let mut objects = Objects {
-            programs: Some(desired.settings.map_sizes),
+            programs: Some(desired.settings.map_sizes.initial()),
             ..Objects::default()
         };
         host::compile(&plan, observed, &mut objects, &mut problems);

@@ -683,7 +683,7 @@ fn subnet_overlapping_a_host_route_causes_a_warning() {
 #[test]
 fn undersized_map_error_includes_map_and_setting() {
     let mut desired = example();
-    desired.settings.map_sizes.endpoints = 2;
+    desired.settings.map_sizes.endpoints = Some(2);
     let errors = compile(&desired, &underlay_state(&desired)).unwrap_err();
     assert_eq!(
         errors[0].to_string(),

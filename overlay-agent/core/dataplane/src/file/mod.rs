@@ -16,7 +16,7 @@ use overlay_ebpf::abi::{MacAddr, PeerIndex, Vni};
 
 use self::{keys::KeyEntry, schema as s};
 pub use self::{
-    schema::{File, MapSizes, SettingsSection, XdpMode},
+    schema::{File, SettingsSection, XdpMode},
     serialize::{DataPlaneAsFile, LazySeq},
 };
 use overlay_primitives::{

@@ -7,6 +7,7 @@ use std::{
     str::FromStr,
 };
 
+use overlay_primitives::text::HEX_DIGITS;
 use compact_str::CompactString;
 use overlay_ebpf::abi::{Epoch, MacAddr, MarkLayout, ParseMacAddrError, PeerIndex, Slot, Vni};
 use overlay_policy::{
@@ -74,7 +75,7 @@ pub struct SettingsSection {
     pub hard_byte_limit: u64,
     pub xdp: XdpMode,
     pub event_sample: u32,
-    pub map_sizes: MapSizes,
+    pub map_sizes: desired::MapSettings,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -92,50 +93,6 @@ pub enum XdpMode {
     Native,
     Generic,
     Off,
-}
-
-/// The sizes of the BPF maps. A map whose size is `None` grows as needed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct MapSizes {
-    pub networks: u32,
-    pub local_ports: u32,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub endpoints: Option<u32>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub addresses: Option<u32>,
-    pub peers: u32,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub memberships: Option<u32>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub flood_lists: Option<u32>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub sas: Option<u32>,
-    /// The capacity of the `connections` BPF map. The default value is not serialized, so that
-    /// release 0.3 can still read the file.
-    #[serde(skip_serializing_if = "is_default_connections")]
-    pub connections: u32,
-    /// The capacity of the `external_conns` BPF map. The default value is not serialized, so that
-    /// release 0.4 can still read the file.
-    #[serde(skip_serializing_if = "is_default_external_connections")]
-    pub external_connections: u32,
-    /// The number of connections in the `policy_conns` BPF map. The default value is not
-    /// serialized, so that release 0.4 can still read the file.
-    #[serde(skip_serializing_if = "is_default_policy_connections")]
-    pub policy_connections: u32,
-    pub events: u32,
-}
-
-fn is_default_connections(connections: &u32) -> bool {
-    *connections == desired::MapSizes::default().connections
-}
-
-fn is_default_external_connections(connections: &u32) -> bool {
-    *connections == desired::MapSizes::default().external_connections
-}
-
-fn is_default_policy_connections(connections: &u32) -> bool {
-    *connections == desired::MapSizes::default().policy_connections
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -336,12 +293,11 @@ impl TryFrom<String> for Mac {
 /// Bypasses `Display`, which is slow for the number of endpoints in a large cluster.
 impl Serialize for Mac {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        const DIGITS: &[u8; 16] = b"0123456789abcdef";
         let Self(MacAddr(bytes)) = *self;
         let mut text = [b':'; 17];
         for (field, byte) in text.chunks_mut(3).zip(bytes) {
-            field[0] = DIGITS[usize::from(byte >> 4)];
-            field[1] = DIGITS[usize::from(byte & 0xf)];
+            field[0] = HEX_DIGITS[usize::from(byte >> 4)];
+            field[1] = HEX_DIGITS[usize::from(byte & 0xf)];
         }
         serializer.serialize_str(std::str::from_utf8(&text).map_err(S::Error::custom)?)
     }
@@ -501,12 +457,6 @@ impl Default for SettingsSection {
     }
 }
 
-impl Default for MapSizes {
-    fn default() -> Self {
-        desired::MapSizes::default().into()
-    }
-}
-
 impl From<XdpMode> for desired::XdpMode {
     fn from(mode: XdpMode) -> Self {
         match mode {
@@ -520,21 +470,6 @@ impl From<XdpMode> for desired::XdpMode {
 
 impl From<SettingsSection> for desired::DataPlaneSettings {
     fn from(settings: SettingsSection) -> Self {
-        let MapSizes {
-            networks,
-            local_ports,
-            endpoints,
-            addresses,
-            peers,
-            memberships,
-            flood_lists,
-            sas,
-            connections,
-            external_connections,
-            policy_connections,
-            events,
-        } = settings.map_sizes;
-        let optional = [endpoints, addresses, memberships, flood_lists, sas];
         let Mark { value, mask, shift } = settings.mark;
         Self {
             port: settings.port,
@@ -547,16 +482,7 @@ impl From<SettingsSection> for desired::DataPlaneSettings {
             hard_byte_limit: (settings.hard_byte_limit != 0).then_some(settings.hard_byte_limit),
             xdp: settings.xdp.into(),
             event_sample: settings.event_sample,
-            map_sizes: desired::MapSizes {
-                networks,
-                local_ports,
-                peers,
-                connections,
-                external_connections,
-                policy_connections,
-                events,
-                ..desired::MapSizes::from_optional_settings(optional)
-            },
+            map_sizes: settings.map_sizes,
         }
     }
 }

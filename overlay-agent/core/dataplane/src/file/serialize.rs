@@ -6,7 +6,7 @@ use overlay_ebpf::abi::Vni;
 use serde::{Serialize, Serializer, ser::SerializeStruct as _};
 
 use super::schema::{
-    Destination, EndpointSection, Mac, MapSizes, Mark, Netns, NetworkSection, NodeIndex,
+    Destination, EndpointSection, Mac, Mark, Netns, NetworkSection, NodeIndex,
     NodeSection, PeerSection, Prefix, Route, SettingsSection, Transmit, VniNumber, XdpMode,
 };
 use crate::desired::{self, DataPlane};
@@ -155,37 +155,7 @@ impl From<&desired::DataPlaneSettings> for SettingsSection {
                 desired::XdpMode::Off => XdpMode::Off,
             },
             event_sample: settings.event_sample,
-            map_sizes: settings.map_sizes.into(),
-        }
-    }
-}
-
-impl From<desired::MapSizes> for MapSizes {
-    fn from(sizes: desired::MapSizes) -> Self {
-        let desired::MapSizes {
-            networks,
-            local_ports,
-            peers,
-            connections,
-            external_connections,
-            policy_connections,
-            events,
-            ..
-        } = sizes;
-        let [endpoints, addresses, memberships, flood_lists, sas] = sizes.optional_settings();
-        Self {
-            networks,
-            local_ports,
-            endpoints,
-            addresses,
-            peers,
-            memberships,
-            flood_lists,
-            sas,
-            connections,
-            external_connections,
-            policy_connections,
-            events,
+            map_sizes: settings.map_sizes,
         }
     }
 }

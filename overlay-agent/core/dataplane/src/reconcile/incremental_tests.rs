@@ -144,7 +144,7 @@ impl Edit {
             }
             18 => {
                 let sizes = &mut desired.settings.map_sizes;
-                (sizes.sas, sizes.endpoints) = if choice < 4 { (16, 12) } else { (99, 99) };
+                (sizes.sas, sizes.endpoints) = if choice < 4 { (Some(16), Some(12)) } else { (Some(99), Some(99)) };
             }
             26 | 27 => {
                 let (id, policy) = policy(host % 3, choice);

@@ -152,7 +152,7 @@ impl LargeCluster {
             probes: [(PathKind::Encrypted, NetnsRef::Name("probes".into()))].into(),
             ..example()
         };
-        desired.settings.map_sizes.endpoints = 1 << 18;
+        desired.settings.map_sizes.endpoints = Some(1 << 18);
         for number in numbers {
             set_service(&mut desired, number, &[number]);
             set_service(&mut desired, NEWCOMER + number, &[number]);

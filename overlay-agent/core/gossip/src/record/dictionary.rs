@@ -13,6 +13,8 @@
 //! A literal that consists of lowercase hexadecimal digits, such as a container ID, has two digits
 //! in each byte. The highest bit of the offset is then set.
 
+use overlay_primitives::text::HEX_DIGITS;
+
 /// Maximum size of a dictionary in bytes. It bounds the memory that deleted rows leave behind.
 const MAX_LEN: usize = 2048;
 /// Shorter inputs, such as tombstones, are never added to a dictionary.
@@ -24,7 +26,6 @@ const MAX_RUN_LEN: usize = u8::MAX as usize;
 const SLOT_BITS: u32 = 12;
 /// The bit of the copy offset that marks a hexadecimal literal.
 const HEX_FLAG: u16 = 1 << 15;
-const HEX_DIGITS: [u8; 16] = *b"0123456789abcdef";
 
 /// Samples of earlier inputs. Bytes are only ever appended, so earlier output stays valid.
 #[derive(Debug, Clone, Default)]

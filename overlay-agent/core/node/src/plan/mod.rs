@@ -30,7 +30,7 @@ use overlay_cluster::{
     replicated::view::{ClusterView, ViewPeer},
 };
 use overlay_dataplane::desired::{
-    self, DataPlane, DataPlaneSettings, LocalEndpoint, MapSizes, XdpMode,
+    self, DataPlane, DataPlaneSettings, LocalEndpoint, MapSettings, XdpMode,
 };
 use overlay_endpoint::gateway::has_network;
 use overlay_paths::traversal::TransportPolicy;
@@ -45,7 +45,7 @@ pub struct HostSettings {
     /// One in this many dropped packets is reported to the `events` BPF map. 0 disables the
     /// reports.
     pub event_sample: u32,
-    pub map_sizes: MapSizes,
+    pub map_sizes: MapSettings,
     /// Whether new endpoints get veth pairs even if the kernel supports netkit.
     pub veth_only: bool,
     pub transport: TransportPolicy,
@@ -109,20 +109,20 @@ impl Planner {
     pub fn data_plane(
         &mut self,
         view: &ClusterView,
+        node: &desired::LocalNode,
         host: &HostSettings,
         mut local: Vec<LocalEndpoint>,
         topology: &PeerTopology,
     ) -> Result<DataPlane, PlanError> {
-        let node = view
-            .peers
-            .get(&view.node)
-            .ok_or(PlanError::NotAMember(view.node))?;
+        if !view.peers.contains_key(&view.node) {
+            return Err(PlanError::NotAMember(view.node));
+        }
         self.subnets.update(view);
         local.retain(|endpoint| has_network(view, endpoint));
         let hosted: BTreeSet<_> = local.iter().map(|endpoint| endpoint.vni).collect();
         let networks = hosted.into_iter();
         Ok(DataPlane {
-            node: local_node(node),
+            node: node.clone(),
             settings: data_plane_settings(&view.settings, host),
             networks: networks
                 .map(|vni| (vni, desired_network(&view.networks[&vni], &view.settings)))

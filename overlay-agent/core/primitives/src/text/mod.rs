@@ -11,3 +11,5 @@ pub mod mistake;
 pub mod parse_error;
 pub mod subnet;
 pub mod visible;
+
+pub const HEX_DIGITS: [u8; 16] = *b"0123456789abcdef";

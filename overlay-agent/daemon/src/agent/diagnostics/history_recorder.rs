@@ -54,7 +54,7 @@ impl HistoryRecorder {
             max_items: request.max_items.min(MAX_LIST_ITEMS),
             ..request.clone()
         };
-        let state = self.state();
+        let state = self.state.lock();
         for network in state.removed_networks.keys() {
             caller.hide_removed(network);
         }
@@ -67,7 +67,7 @@ impl HistoryRecorder {
 
     pub async fn run(self: Arc<Self>, runtime: Arc<NodeRuntime>) {
         // The host may have been in another cluster before.
-        *self.state() = RecorderState::default();
+        *self.state.lock() = RecorderState::default();
         let (_, mut events) = runtime.events.subscribe();
         let mut timer = interval(SAMPLE_INTERVAL);
         timer.set_missed_tick_behavior(MissedTickBehavior::Skip);
@@ -76,7 +76,7 @@ impl HistoryRecorder {
                 due = timer.tick() => self.take_sample(&runtime, due).await,
                 event = events.recv() => match event {
                     Ok(event) => self.note_event(&runtime, event.kind),
-                    Err(RecvError::Lagged(_)) => self.state().log.note_omission(),
+                    Err(RecvError::Lagged(_)) => self.state.lock().log.note_omission(),
                     Err(RecvError::Closed) => return,
                 }
             }
@@ -99,7 +99,7 @@ impl HistoryRecorder {
             }
             by_reason
         });
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state
             .log
             .record(Reading { endpoints, drops }, due - self.started);
@@ -127,26 +127,23 @@ impl HistoryRecorder {
                     network: denial.network.clone(),
                     name,
                 });
-                self.state().log.add_denial(key, endpoint, count);
+                self.state.lock().log.add_denial(key, endpoint, count);
             }
-            NodeEventKind::DenialsOmitted(_) => self.state().log.note_omission(),
+            NodeEventKind::DenialsOmitted(_) => self.state.lock().log.note_omission(),
             NodeEventKind::Dropped(summary) => {
                 let key = drop_key(runtime, &summary);
-                (self.state().log).add_sampled_drop(summary.reason, key, summary.packets.into());
+                (self.state.lock().log).add_sampled_drop(summary.reason, key, summary.packets.into());
             }
             NodeEventKind::NetworkRemoved {
                 name,
                 constrained: true,
             } => {
-                self.state().removed_networks.insert(name, Instant::now());
+                self.state.lock().removed_networks.insert(name, Instant::now());
             }
             _ => {}
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, RecorderState> {
-        self.state.lock()
-    }
 }
 
 fn drop_key(runtime: &NodeRuntime, summary: &DropSummary) -> FailureKey {

@@ -118,7 +118,7 @@ impl TestRunner {
             notes,
             ..ConnectivityTest::default()
         };
-        let mut latest = self.latest();
+        let mut latest = self.latest.lock();
         if latest
             .as_ref()
             .is_some_and(|it| it.snapshot().phase != TestPhase::Finished)
@@ -138,7 +138,7 @@ impl TestRunner {
     }
 
     pub(in crate::agent) fn connectivity_test(&self) -> Result<ConnectivityTest, ApiError> {
-        self.latest()
+        self.latest.lock()
             .as_ref()
             .map(LatestTest::snapshot)
             .ok_or_else(|| {
@@ -152,7 +152,7 @@ impl TestRunner {
     }
 
     pub(in crate::agent) fn cancel_connectivity_test(&self) -> Result<ConnectivityTest, ApiError> {
-        if let Some(test) = &*self.latest() {
+        if let Some(test) = &*self.latest.lock() {
             test.cancel.notify_one();
         }
         self.connectivity_test()
@@ -185,9 +185,6 @@ impl TestRunner {
         }
     }
 
-    fn latest(&self) -> MutexGuard<'_, Option<LatestTest>> {
-        self.latest.lock()
-    }
 }
 
 /// Returns the ID and the name of each node that takes part, and notes the others.

@@ -106,7 +106,7 @@ impl OverviewSampler {
     /// which must include traffic data if `traffic` is set.
     pub async fn get(&self, traffic: bool) -> Result<Arc<HostSample>, ApiError> {
         {
-            let mut requests = self.last_requests();
+            let mut requests = self.last_requests.lock();
             let before = requests.demand();
             requests.any = Some(Instant::now());
             if traffic {
@@ -138,7 +138,7 @@ impl OverviewSampler {
     async fn wait_for_demand_change(&self, from: Option<bool>) {
         loop {
             let notified = self.demand_changed.notified();
-            if self.last_requests().demand() != from {
+            if self.last_requests.lock().demand() != from {
                 return;
             }
             match from {
@@ -148,20 +148,12 @@ impl OverviewSampler {
         }
     }
 
-    fn last_requests(&self) -> MutexGuard<'_, LastRequests> {
-        self.last_requests.lock()
-    }
-
-    fn kernel_drops(&self) -> MutexGuard<'_, DropCounts> {
-        self.kernel_drops.lock()
-    }
-
     /// Refreshes the cached kernel drop counters in the background. Responses do not wait for these
     /// counters, so a slow kernel cannot delay them.
     async fn poll_kernel_drops(&self) -> Infallible {
         loop {
             let read = read_kernel_drops().await.into_cached();
-            *self.kernel_drops() = read;
+            *self.kernel_drops.lock() = read;
             sleep(KERNEL_DROPS_INTERVAL).await;
         }
     }
@@ -185,11 +177,11 @@ impl OverviewSampler {
         let mut has_counted = true;
         loop {
             self.latest.send_replace(None);
-            *self.kernel_drops() = DropCounts::default();
+            *self.kernel_drops.lock() = DropCounts::default();
             if has_counted && let Err(error) = stop_counting(self.status.counters.pins()).await {
                 tracing::debug!(%error, "failed to remove the flow counters");
             }
-            let demand = self.last_requests().demand();
+            let demand = self.last_requests.lock().demand();
             has_counted = demand == Some(true);
             let Some(traffic) = demand else {
                 self.wait_for_demand_change(None).await;
@@ -222,7 +214,7 @@ impl OverviewSampler {
         let mut pause = FIRST_SAMPLE_DELAY;
         loop {
             sleep(pause).await;
-            let kernel = self.kernel_drops().clone();
+            let kernel = self.kernel_drops.lock().clone();
             let (drops, _) = self.status.counters.read(kernel, Detail::Drops).await;
             let status = self.status.assemble(drops).await;
             let now = load::read(pins).await?;

@@ -128,7 +128,7 @@ impl SubnetBlocks {
             .iter()
             .filter(|address| Family::from_address(**address) == family)
             .map(|address| (address_to_u128(*address), address_to_u128(*address)));
-        let mut taken: Vec<_> = self.runs.iter().chain(used).collect();
+        let mut taken: Vec<_> = self.runs.iter(()).chain(used).collect();
         taken.extend_from_slice(reserved);
         taken.sort_unstable();
         let mut gaps = Vec::new();
@@ -209,7 +209,7 @@ mod tests {
         let subnet = blocks
             .subnet_blocks(network.vni, Family::V4)
             .expect("leases");
-        assert!(subnet.runs.iter().count() < 10);
+        assert!(subnet.runs.iter(()).count() < 10);
     }
 
     #[test]
