@@ -47,6 +47,15 @@ pub fn run(workspace: &Workspace, options: Options) -> Result<PathBuf> {
     agent(workspace, options)
 }
 
+/// Returns a `cargo build` command for `profile`. The caller selects the targets.
+pub fn cargo_build(workspace: &Workspace, profile: &str) -> Command {
+    let mut cargo = command::cargo();
+    cargo
+        .current_dir(&workspace.root)
+        .args(["build", "--profile", profile]);
+    cargo
+}
+
 /// Adds the cargo arguments that build the CNI plugin `ovl`. The plugin is linked statically,
 /// because a container runtime may have different shared libraries than the host.
 pub fn add_plugin_args<'a>(cargo: &'a mut Command, options: &[&str]) -> &'a mut Command {
@@ -66,16 +75,14 @@ pub fn plugin(workspace: &Workspace, release: bool) -> Result<()> {
 /// Builds an example program of the `tests` crate and returns its path.
 pub fn example(workspace: &Workspace, name: &str, release: bool) -> Result<PathBuf> {
     ui::step(format_args!("building {name}"));
-    let mut cargo = command::cargo();
-    cargo
-        .current_dir(&workspace.root)
-        .args(["build", "--package=overlay-tests", "--example", name])
-        // Use the same features as the tests, so that the crate's library is built only once.
-        .arg("--features=kernel");
-    if release {
-        cargo.arg("--release");
-    }
-    command::run(&mut cargo)?;
+    let mut cargo = cargo_build(workspace, if release { "release" } else { "dev" });
+    // Use the same features as the tests, so that the crate's library is built only once.
+    command::run(cargo.args([
+        "--package=overlay-tests",
+        "--example",
+        name,
+        "--features=kernel",
+    ]))?;
     let overlay = workspace.overlay_binary(release);
     Ok(overlay.with_file_name("examples").join(name))
 }
@@ -83,13 +90,8 @@ pub fn example(workspace: &Workspace, name: &str, release: bool) -> Result<PathB
 /// Builds the agent with the existing BPF object, and returns the path of the `overlay` binary.
 pub fn agent(workspace: &Workspace, options: Options) -> Result<PathBuf> {
     ui::step("building the agent");
-    let mut cargo = command::cargo();
-    cargo
-        .current_dir(&workspace.root)
-        .args(["build", "--package=overlay-agent", "--bins"]);
-    if options.release {
-        cargo.arg("--release");
-    }
+    let mut cargo = cargo_build(workspace, if options.release { "release" } else { "dev" });
+    cargo.args(["--package=overlay-agent", "--bins"]);
     command::run(&mut cargo).context("failed to build the agent")?;
     let overlay = workspace.overlay_binary(options.release);
     ui::note(overlay.display());

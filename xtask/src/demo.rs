@@ -139,15 +139,10 @@ fn compile(
         ("quick", "quick")
     };
     let _timed = ui::timed("building the agent and the demo");
-    let mut cargo = command::cargo();
+    let mut cargo = build::cargo_build(workspace, profile);
     cargo
-        .current_dir(&workspace.root)
-        .args([
-            "build",
-            "--package=overlay-agent",
-            "--package=overlay-tests",
-        ])
-        .args(["--bins", "--example", DEMO_EXAMPLE, "--profile", profile])
+        .args(["--package=overlay-agent", "--package=overlay-tests"])
+        .args(["--bins", "--example", DEMO_EXAMPLE])
         // Disabling the default features omits the Kubernetes client.
         .args(["--no-default-features", "--features=overlay-agent/aya-log"])
         .env("OVERLAY_BPF_OBJECT", bpf_object);

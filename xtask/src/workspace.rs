@@ -125,12 +125,11 @@ pub fn read_doc(name: &str) -> String {
     std::fs::read_to_string(root_in_tests().join("docs").join(name)).unwrap()
 }
 
-/// Returns the Rust files in `directory` and below.
-#[cfg(test)]
+/// Returns the Rust files in `directory` and below. A missing directory has none.
 pub fn source_files(directory: &Path) -> Vec<PathBuf> {
     let mut files = Vec::new();
-    for entry in std::fs::read_dir(directory).unwrap() {
-        let path = entry.unwrap().path();
+    for entry in std::fs::read_dir(directory).into_iter().flatten().flatten() {
+        let path = entry.path();
         if path.is_dir() && !path.ends_with("target") {
             files.extend(source_files(&path));
         } else if path.extension().is_some_and(|it| it == "rs") {

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, ensure};
 
 use crate::command;
-use crate::workspace::Workspace;
+use crate::workspace::{self, Workspace};
 
 /// The crate that contains the end-to-end tests, which may need root or a guest.
 pub const TESTS_CRATE: &str = "overlay-tests";
@@ -167,24 +167,16 @@ pub fn source_files(target: &TestTarget) -> Vec<PathBuf> {
         && first
             .file_stem()
             .is_some_and(|stem| stem != "main" && stem != "mod");
-    let (mut files, mut directories) = match has_own_name {
-        true => (vec![first.clone()], vec![first.with_extension("")]),
-        false => (
-            Vec::new(),
-            Vec::from_iter(first.parent().map(Path::to_owned)),
-        ),
-    };
-    while let Some(directory) = directories.pop() {
-        for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
-            let path = entry.path();
-            if path.is_dir() {
-                directories.push(path);
-            } else if path.extension().is_some_and(|extension| extension == "rs") {
-                files.push(path);
-            }
-        }
+    match has_own_name {
+        true => [
+            vec![first.clone()],
+            workspace::source_files(&first.with_extension("")),
+        ]
+        .concat(),
+        false => first
+            .parent()
+            .map_or_else(Vec::new, workspace::source_files),
     }
-    files
 }
 
 /// Returns the identifiers in the source `text` that could be test names: function names, and the
