@@ -145,12 +145,6 @@ fn eviction_survives_the_restore_of_an_older_backup() -> Result<()> {
     cluster.overlay(1, &["backup", "--out", &backup, "--key-out", &key])?;
     cluster.agent_mut(3)?.kill()?;
     evict(&cluster, 1, 3, 2)?;
-    // The list of peers is also empty while the data plane loads, so wait for the member list.
-    eventually(SETTLE_TIMEOUT, || {
-        let status = cluster.status(2)?;
-        ensure!(status["nodes"]["total"] == 2, "{status}");
-        Ok(())
-    })?;
     let restore = ["restore", "--yes", "--key-file", &key, &backup];
 
     // A new host knows neither the eviction nor, as a manager, the node that signed its notice.

@@ -119,6 +119,13 @@ pub(crate) fn evict(cluster: &Cluster, manager: u32, node: u32, witness: u32) ->
     let name = node_name(node);
     cluster.overlay(manager, &["node", "rm", "--force", "--yes", &name])?;
     eventually(SETTLE_TIMEOUT, || {
+        // The list of peers is also empty before the data plane has any.
+        let members = cluster.json(witness, &["node", "ls"])?;
+        let mut members = members.as_array().into_iter().flatten();
+        ensure!(
+            members.all(|it| it["name"] != name),
+            "node {witness} still lists the member {name}"
+        );
         ensure!(
             !has_peer(cluster, witness, node)?,
             "node {witness} still has the peer {name}"

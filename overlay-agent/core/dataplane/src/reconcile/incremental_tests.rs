@@ -144,7 +144,11 @@ impl Edit {
             }
             18 => {
                 let sizes = &mut desired.settings.map_sizes;
-                (sizes.sas, sizes.endpoints) = if choice < 4 { (Some(16), Some(12)) } else { (Some(99), Some(99)) };
+                (sizes.sas, sizes.endpoints) = if choice < 4 {
+                    (Some(16), Some(12))
+                } else {
+                    (Some(99), Some(99))
+                };
             }
             26 | 27 => {
                 let (id, policy) = policy(host % 3, choice);
@@ -292,6 +296,7 @@ proptest! {
 
 /// Returns the number of table accesses in the pass for each of the [`EVENTS`].
 fn work_per_event(peers: u32, local_endpoints: u8) -> Vec<usize> {
+    overlay_primitives::shared_map::USES_TINY_CHUNKS.set(true);
     let mut cluster = LargeCluster::new(peers, local_endpoints);
     let measure = |event: &large::Event| {
         (event.change)(&mut cluster.desired);
@@ -306,15 +311,14 @@ fn work_per_event(peers: u32, local_endpoints: u8) -> Vec<usize> {
 
 #[test]
 fn work_of_a_pass_does_not_grow_with_the_cluster() {
-    // A pass reads the whole chunks that a change touches, so both clusters have full chunks.
-    let (small, large) = (work_per_event(1020, 2), work_per_event(5020, 2));
+    let (small, large) = (work_per_event(20, 2), work_per_event(1020, 2));
     for ((event, small), large) in EVENTS.iter().zip(small).zip(large) {
         // Before a policy is removed, the guard reads the entry of every peer once.
         let removes_policies = ["peer retires its old SAs", "peer leaves"].contains(&event.name);
-        let scan = if removes_policies { 4000 } else { 0 };
+        let scan = if removes_policies { 1000 } else { 0 };
         // Chunk sizes vary. Another scan of the peers would add 4,000 accesses.
         assert!(
-            large < small + scan + 3000,
+            large < small + scan + 500,
             "{}: {small}, {large}",
             event.name
         );
@@ -326,14 +330,8 @@ fn work_of_a_remote_change_does_not_grow_with_the_local_endpoints() {
     let (few, many) = (work_per_event(20, 2), work_per_event(20, 250));
     for ((event, few), many) in EVENTS.iter().zip(few).zip(many) {
         let is_local = event.name.starts_with("local");
-        // The old and the new chunk of a backend's address also hold local addresses.
-        let chunks = if event.name.starts_with("backend's") {
-            2 * 128
-        } else {
-            0
-        };
         assert!(
-            is_local || many < few + chunks + 200,
+            is_local || many < few + 200,
             "{}: {few}, {many}",
             event.name
         );

@@ -170,3 +170,9 @@ fn malformed_rows_yield_no_identity() {
         assert_eq!(assembled(text, 1), Assembly::Missing, "{text:?}");
     }
 }
+
+#[test]
+fn identity_with_sixty_long_labels_has_twelve_rows() {
+    let identity = Identity::from_labels((0..60).map(|n| (format!("{n:0100}"), "v".repeat(63))));
+    assert_eq!(to_rows(&identity, &endpoint()).unwrap().len(), 12);
+}

@@ -169,7 +169,7 @@ fn records_that_each_fill_a_datagram_arrive_within_half_a_second() {
     let RecordBody::Endpoint(record) = endpoint(1) else {
         unreachable!("the body is an endpoint");
     };
-    // The largest identity of an endpoint has twelve rows of this length.
+    // The identity of a pod with 60 long labels has twelve rows of this length.
     let row = |n: u8| crate::testing::row(record.mac, &n.to_string(), "v".repeat(900));
     let bodies = Vec::from_iter((0..12).map(row).map(RecordBody::Row));
     for body in &bodies {

@@ -41,6 +41,8 @@ const SMALL_GROUP: usize = 8;
 thread_local! {
     /// The number of lookups plus the number of iterated entries. Tests use it to measure work.
     pub static VISITS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
+    /// Makes this thread use tiny chunks, so that [`VISITS`] does not depend on chunk boundaries.
+    pub static USES_TINY_CHUNKS: std::cell::Cell<bool> = const { std::cell::Cell::new(cfg!(test)) };
 }
 
 /// Items that are sorted by key.
@@ -101,9 +103,10 @@ impl<K, V> SharedMap<K, V> {
     ///
     /// Copying or freeing a list costs a cache miss for each pointer in it. Chunks are therefore
     /// short if their entries own memory. Tiny entries get long chunks, which need fewer pointers.
-    const fn chunk_len(len: usize) -> usize {
-        if cfg!(test) {
-            return CHUNK;
+    fn chunk_len(len: usize) -> usize {
+        #[cfg(any(test, feature = "testing"))]
+        if USES_TINY_CHUNKS.get() {
+            return 4;
         }
         match std::mem::needs_drop::<(K, V)>() {
             true if len <= SMALL_MAP => CHUNK / 4,
