@@ -105,5 +105,6 @@ fn agent_options(
         listen: Some(config.control.listen).filter(|ip| !ip.is_unspecified()),
         port: config.control.port.get(),
         join_policy,
+        connect_etcd: overlay_etcd::connect,
     })
 }

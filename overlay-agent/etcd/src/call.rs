@@ -5,6 +5,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use h2::{Reason, RecvStream, SendStream};
 use http::{HeaderMap, StatusCode};
+use overlay_protocols::etcd::EtcdError;
 use overlay_protocols::grpc::{self, GrpcDecoder, GrpcFrameError};
 use percent_encoding::percent_decode;
 use prost::Message;
@@ -12,7 +13,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{
     connection::Connection,
-    error::{EtcdError, Failure, quote},
+    error::{Failure, quote},
 };
 
 /// Time limit for a call with a small request and a small response.

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use futures_util::FutureExt as _;
 use h2::client::SendRequest;
 use overlay_cluster::replicated::store::EtcdLocation;
+use overlay_protocols::etcd::EtcdError;
 use rustls::{ClientConfig, pki_types::ServerName};
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncRead, AsyncWrite},
@@ -17,7 +18,7 @@ use tokio::{
 use tokio_rustls::TlsConnector;
 
 use super::{
-    error::{EtcdError, Failure, quote},
+    error::{Failure, quote},
     tls,
 };
 

@@ -3,12 +3,10 @@
 use std::sync::Arc;
 
 use overlay_cluster::replicated::store::EtcdLocation;
+use overlay_protocols::etcd::EtcdError;
 use parking_lot::{Mutex, MutexGuard};
 
-use super::{
-    connection::Connection,
-    error::{EtcdError, Failure},
-};
+use super::{connection::Connection, error::Failure};
 
 /// When a failed request may be sent to another endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

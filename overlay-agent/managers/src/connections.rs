@@ -17,7 +17,7 @@ use overlay_transport::control::{
     client::{ClientError, ControlClient},
     raft::RaftConnection,
 };
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::{sync::Semaphore, time::Instant};
 
 use super::address::{self, ManagerAddress, raft_id};

@@ -14,7 +14,7 @@ use futures_util::future::join_all;
 use overlay_cluster::replicated::{
     state::LogState,
     store::{
-        self as format, EtcdLocation, StoreRow,
+        EtcdLocation, StoreRow,
         key::Recipient,
         message::{StoreRequest, StoreResponse},
     },
@@ -139,7 +139,9 @@ impl Inner {
             )));
         }
         match target {
-            Some(target) => etcd::check_target(target, cluster).await,
+            Some(target) => {
+                etcd::check_target(self.context.setup.connect_etcd, target, cluster).await
+            }
             None => Ok(()),
         }
     }

@@ -7,6 +7,7 @@ use overlay_ebpf::abi::PeerIndex;
 use overlay_endpoint::owned_limits::HostNetworks;
 use overlay_node::AddressUse;
 use overlay_primitives::time::Timestamp;
+use overlay_protocols::etcd::EtcdConnector;
 use overlay_transport::control::client::ControlClient;
 use rand::{SeedableRng as _, rngs::StdRng};
 use zeroize::Zeroizing;
@@ -128,6 +129,7 @@ pub struct ManagerSetup {
     pub clock: Arc<dyn Clock>,
     pub liveness: Arc<dyn Liveness>,
     pub random: Arc<dyn RngSource>,
+    pub connect_etcd: EtcdConnector,
     pub timing: Timing,
 }
 

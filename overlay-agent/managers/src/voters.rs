@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use overlay_cluster::{
     id::NodeId,
     replicated::{command::Command, state::ClusterState},
-    rows,
 };
 use overlay_control::prepare;
 use overlay_primitives::diagnostic::REMEDY;
@@ -175,14 +174,7 @@ pub fn eligible_managers(log: &ClusterState) -> BTreeMap<u64, ManagerAddress> {
 
 #[cfg(test)]
 mod tests {
-    use overlay_cluster::{
-        identity::Role,
-        rows::{
-            RowKey, RowSubject,
-            log::{RowWrite, SMALL_TABLE_ROWS},
-        },
-    };
-    use overlay_control::testing;
+
     use proptest::{collection::btree_set, prelude::*};
 
     use super::*;

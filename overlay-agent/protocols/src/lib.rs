@@ -13,6 +13,7 @@
 //! | [`connectivity`] | The steps and results of `overlay connectivity-test` |
 //! | [`dns`] | DNS messages and `resolv.conf` |
 //! | [`docker`] | Docker's network and IPAM plugin calls |
+//! | [`etcd`] | The calls that managers make to etcd |
 //! | [`firewall`] | nftables and iptables listings |
 //! | [`grpc`] | The message framing of gRPC |
 //! | [`history`] | The record of a host's last hour, and the responses about it |
@@ -44,6 +45,7 @@ pub mod docker;
 #[cfg(test)]
 #[path = "../../../tests/src/docs.rs"]
 mod docs;
+pub mod etcd;
 pub mod firewall;
 pub mod grpc;
 pub mod history;

@@ -43,6 +43,7 @@ use overlay_managers::{
 };
 use overlay_node::AddressUse;
 use overlay_primitives::diagnostic::Message;
+use overlay_protocols::etcd::EtcdConnector;
 use overlay_storage::manager::{ManagerFiles, ManagerKey};
 use overlay_transport::control::{client::ControlClient, request_handler::ControlBackend};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -104,6 +105,7 @@ pub(super) trait RunningNode: Send + Sync {
 pub struct ManagerRole {
     pub files: ManagerFiles,
     client: ControlClient,
+    connect_etcd: EtcdConnector,
     state: RwLock<State>,
     signer: Mutex<ViewSigner>,
     /// A weak reference to the running node, and the time at which the node started.
@@ -124,11 +126,13 @@ impl ManagerRole {
     pub(super) fn new(
         files: ManagerFiles,
         client: ControlClient,
+        connect_etcd: EtcdConnector,
         node_key: SigningKey,
     ) -> Arc<Self> {
         Arc::new(Self {
             files,
             client,
+            connect_etcd,
             state: RwLock::new(State::Worker),
             signer: Mutex::new(ViewSigner::new(node_key)),
             runtime: OnceLock::new(),
@@ -333,6 +337,7 @@ impl ManagerRole {
             clock: Arc::new(HostClock),
             liveness: self.clone(),
             random: Arc::new(HostRandom),
+            connect_etcd: self.connect_etcd,
             timing: Timing::default(),
         };
         Ok((setup, seal))

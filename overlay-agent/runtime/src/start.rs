@@ -17,6 +17,7 @@ use overlay_node::{
     plan::{self, HostSettings},
 };
 use overlay_program::random::KernelRng;
+use overlay_protocols::etcd::EtcdConnector;
 use overlay_reconciler::{DataPath, ReconcilerThread, host_data_path::HostDataPath};
 use overlay_storage::{
     endpoints,
@@ -104,6 +105,7 @@ pub struct NodeSetup {
     pub listen_addresses: (Option<SocketAddr>, Option<SocketAddr>),
     /// Whether the Kubernetes integration is enabled.
     pub has_kubernetes: bool,
+    pub connect_etcd: EtcdConnector,
 }
 
 impl NodeRuntime {
@@ -130,7 +132,7 @@ impl NodeRuntime {
         let membership = MembershipFiles::new(&setup.directories.state);
         client.dialer.set_routes(membership.routes());
         let node_key = setup.stored.key.signing_key().clone();
-        let manager = ManagerRole::new(files, client.clone(), node_key);
+        let manager = ManagerRole::new(files, client.clone(), setup.connect_etcd, node_key);
         let handler = RequestHandler::with_join_policy(
             view.node,
             manager.clone(),
@@ -235,6 +237,7 @@ impl NodeRuntime {
             socket,
             listen_addresses,
             has_kubernetes,
+            connect_etcd: _,
         } = setup;
         members.update_from_view(&stored.view);
         let own = stored.view.peers.get(&stored.view.node);
@@ -406,11 +409,7 @@ impl NodeRuntime {
                 reporter.clone(),
                 stop.clone(),
             ),
-            backends: Arc::new(BackendMonitor::new(
-                machine.clone(),
-                reporter.clone(),
-                pins,
-            )),
+            backends: Arc::new(BackendMonitor::new(machine.clone(), reporter.clone(), pins)),
             overview: Arc::new(OverviewFanout::new(
                 machine.clone(),
                 client,

@@ -159,8 +159,7 @@ struct FakeDataPath {
     run: std::path::PathBuf,
 }
 
-impl FakeDataPath {
-}
+impl FakeDataPath {}
 
 impl DataPath for FakeDataPath {
     async fn take_over(
@@ -504,7 +503,14 @@ impl NodeTestCluster {
         let handler = RequestHandler::new(own, backend.clone(), client.clone());
         let upstream = Upstream::new(own, client.clone(), handler.clone());
         let manager = ManagerFiles::new(&path("state"), stored.view.cluster);
-        let manager = ManagerRole::new(manager, client, stored.key.signing_key().clone());
+        let connect_etcd: overlay_protocols::etcd::EtcdConnector =
+            |_| unreachable!("the test uses no etcd");
+        let manager = ManagerRole::new(
+            manager,
+            client,
+            connect_etcd,
+            stored.key.signing_key().clone(),
+        );
         let server = ControlServer::new(tls, handler, ServerLimits::default()).unwrap();
         let NodeSockets {
             control: listener,
@@ -514,6 +520,7 @@ impl NodeTestCluster {
         let serving = tokio::spawn(server.serve(listener, stopped));
         let setup = NodeSetup {
             has_kubernetes: false,
+            connect_etcd,
             stored,
             directories: Directories {
                 pins: path("pins"),

@@ -163,6 +163,7 @@ impl NodeLifecycle {
             listen_addresses: (control.local_addr().ok(), stored_listen),
             // Only the Kubernetes integration has a join policy.
             has_kubernetes: self.options.join_policy.is_some(),
+            connect_etcd: self.options.connect_etcd,
         };
         let started =
             NodeRuntime::start(setup, control, start, self.options.join_policy.clone()).await;

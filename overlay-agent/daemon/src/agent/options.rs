@@ -5,6 +5,7 @@ use std::{net::IpAddr, sync::Arc};
 use overlay_cluster::{key::rotation, names::NodeName};
 use overlay_kernel::host::Directories;
 use overlay_node::plan::HostSettings;
+use overlay_protocols::etcd::EtcdConnector;
 use overlay_transport::control::request_handler::JoinPolicy;
 
 /// The host-specific settings that are passed to [`Agent::start`](super::Agent::start).
@@ -23,4 +24,5 @@ pub struct Options {
     /// An additional check on join requests. It is set in Kubernetes, where only hosts that are
     /// Kubernetes Nodes may join.
     pub join_policy: Option<Arc<dyn JoinPolicy>>,
+    pub connect_etcd: EtcdConnector,
 }

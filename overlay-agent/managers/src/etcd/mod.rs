@@ -44,8 +44,8 @@ pub use self::{
     fault::Fault,
     transfer::{check_target, read_state},
 };
-use overlay_etcd::EtcdError;
 use overlay_program::finding::Finding;
+use overlay_protocols::etcd::EtcdError;
 
 use self::{run::Lease, storage::Storage, witnesses::Witnesses, write::Queued};
 use super::{
@@ -131,7 +131,7 @@ impl EtcdLog {
         let log = Arc::new(Self {
             row: StoreRow::read(&view.rows),
             first_view: Arc::new(view.clone()),
-            storage: Storage::new(location),
+            storage: Storage::new(context.setup.connect_etcd, location),
             state,
             replica: AsyncMutex::new(Replica {
                 keys: key_file::read(&context.setup),

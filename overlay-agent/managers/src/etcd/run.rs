@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use overlay_etcd::{EtcdClient, EtcdError, LeaseId, Watch};
+use overlay_protocols::etcd::{EtcdApi, EtcdError, EtcdWatch, LeaseId};
 use tokio::{
     sync::mpsc,
     task::JoinSet,
@@ -30,7 +30,7 @@ pub(super) struct Lease {
 }
 
 impl Lease {
-    async fn grant(client: &EtcdClient) -> Result<Self, EtcdError> {
+    async fn grant(client: &Arc<dyn EtcdApi>) -> Result<Self, EtcdError> {
         let (id, client) = (client.grant_lease(LEASE_TTL).await?, client.clone());
         let mut renewal = JoinSet::new();
         renewal.spawn(async move {
@@ -199,7 +199,7 @@ impl EtcdLog {
 }
 
 /// Completes when the root may have changed. Removes a watch that has ended.
-async fn wait_for_change(watch: &mut Option<Watch>) {
+async fn wait_for_change(watch: &mut Option<Box<dyn EtcdWatch>>) {
     let Some(active) = watch else {
         return std::future::pending().await;
     };

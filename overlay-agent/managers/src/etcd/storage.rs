@@ -10,7 +10,7 @@
 //! Every write of the state is conditional on the head's value. Consistency therefore depends
 //! neither on the lease nor on etcd's revisions, which a restore of etcd resets.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use overlay_cluster::replicated::{
     state::LogState,
@@ -20,7 +20,9 @@ use overlay_cluster::replicated::{
         key::StoreKey,
     },
 };
-use overlay_etcd::{Condition, EtcdClient, EtcdError, KeyValue, LeaseId, Operation, Watch};
+use overlay_protocols::etcd::{
+    Condition, EtcdApi, EtcdConnector, EtcdError, EtcdWatch, KeyValue, LeaseId, Operation,
+};
 use tokio::time::{Instant, sleep};
 
 use super::Fault;
@@ -43,7 +45,7 @@ pub(super) struct Root {
 
 #[derive(Clone)]
 pub(super) struct Storage {
-    pub client: EtcdClient,
+    pub client: Arc<dyn EtcdApi>,
     prefix: String,
 }
 
@@ -60,9 +62,9 @@ fn value_is(key: Vec<u8>, value: Option<&[u8]>) -> Condition {
 }
 
 impl Storage {
-    pub fn new(location: &EtcdLocation) -> Self {
+    pub fn new(connect: EtcdConnector, location: &EtcdLocation) -> Self {
         Self {
-            client: EtcdClient::new(location),
+            client: connect(location),
             prefix: location.prefix.clone(),
         }
     }
@@ -95,7 +97,7 @@ impl Storage {
         })
     }
 
-    pub async fn watch_root(&self) -> Result<Watch, EtcdError> {
+    pub async fn watch_root(&self) -> Result<Box<dyn EtcdWatch>, EtcdError> {
         self.client
             .watch(&self.key(HEAD), &self.key("leader0"))
             .await

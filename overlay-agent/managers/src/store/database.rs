@@ -11,7 +11,7 @@ use std::{
 };
 
 use overlay_cluster::log::wire;
-use parking_lot::{RwLock, RwLockReadGuard};
+use parking_lot::RwLock;
 use redb::{
     Durability, ReadableDatabase as _, ReadableTable as _, TableDefinition, backends::FileBackend,
 };
