@@ -9,7 +9,6 @@ use overlay_daemon::{
     logging::Logging,
     readiness_probe, restore_routes,
 };
-use overlay_dataplane::desired::MapSizes;
 use overlay_kernel::modules::offload;
 use overlay_program::{
     arguments,

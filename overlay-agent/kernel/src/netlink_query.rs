@@ -5,7 +5,10 @@ use std::io;
 use netlink_sys::{Socket, SocketAddr};
 
 pub use super::xfrm::wire::attribute;
-use super::{netlink_response::{DATAGRAM_BYTES, Response}, xfrm::wire::Request};
+use super::{
+    netlink_response::{DATAGRAM_BYTES, Response},
+    xfrm::wire::Request,
+};
 
 pub const DUMP: u16 = libc::NLM_F_DUMP as u16;
 
@@ -55,4 +58,3 @@ impl QuerySocket {
         Ok(result?)
     }
 }
-

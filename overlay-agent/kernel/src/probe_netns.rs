@@ -6,7 +6,7 @@
 use std::{collections::BTreeMap, io, net::UdpSocket, sync::Arc};
 
 use overlay_dataplane::{desired::NetnsRef, path::PathId};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rustix::net::{
     AddressFamily, SocketFlags, SocketType, ipproto,
     sockopt::{self, Ipv4PathMtuDiscovery},

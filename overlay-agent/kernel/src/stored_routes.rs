@@ -12,7 +12,7 @@ use std::{
 
 use ipnet::IpNet;
 use overlay_storage::{StateError, unreachable};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 /// Time for an editor to finish saving before missing lines count as deleted.
 const SAVE_DELAY: Duration = Duration::from_secs(2);
@@ -63,7 +63,6 @@ impl RouteFile {
         *self.known.lock() = routes;
         Ok(())
     }
-
 }
 
 #[cfg(test)]

@@ -23,7 +23,7 @@ use overlay_node::kubernetes::{
 };
 use overlay_program::config::Config;
 use overlay_transport::control::request_handler::JoinPolicy;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use super::{api_request, informer::Informer, manager_client::ManagerToken};
 

@@ -37,7 +37,7 @@ use overlay_primitives::{
     shared_map::{SharedMap, SharedSet},
 };
 use overlay_program::finding::Finding;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot, watch};
 
 use self::{checks::DriftEvent, map_usage::MapUsage, pass_times::PassTimes};
@@ -236,7 +236,6 @@ impl PendingChanges {
         let (attempt, data_plane) = state.next.take()?;
         Some(PendingChange::Apply(attempt, data_plane))
     }
-
 }
 
 /// The thread that applies changes to the kernel and repairs what other software changes.

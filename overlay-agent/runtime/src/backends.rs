@@ -64,11 +64,7 @@ pub(super) struct BackendMonitor {
 }
 
 impl BackendMonitor {
-    pub fn new(
-        machine: Arc<SharedMachine>,
-        reporter: Arc<Reporter>,
-        pins: PathBuf,
-    ) -> Self {
+    pub fn new(machine: Arc<SharedMachine>, reporter: Arc<Reporter>, pins: PathBuf) -> Self {
         Self {
             machine,
             reporter,

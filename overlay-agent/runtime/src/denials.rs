@@ -18,7 +18,7 @@ use overlay_node::denial::{
     throttle::DenialThrottle,
     totals::{DenialSeries, DenialTotals},
 };
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::{task::spawn_blocking, time::sleep};
 
 use super::{events::NodeEventKind, machine::SharedMachine, reporter::Reporter};
@@ -171,5 +171,4 @@ impl DenialMonitor {
             self.reporter.emit(NodeEventKind::DenialsOmitted(omitted));
         }
     }
-
 }

@@ -2,10 +2,10 @@
 
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 
-use overlay_dataplane::dropped::is_routine;
 use overlay_cluster::replicated::view::ClusterView;
+use overlay_dataplane::dropped::is_routine;
 use overlay_dataplane::dropped::{self, Flow};
-use overlay_ebpf::abi::{DropReason, DroppedPacket};
+use overlay_ebpf::abi::DroppedPacket;
 use overlay_kernel::bpf::{self, RingBufReader};
 use overlay_node::denial::denying_direction;
 use overlay_primitives::time::Timestamp;
@@ -114,7 +114,7 @@ fn describe(packet: &DroppedPacket, view: &ClusterView, peer: Option<String>) ->
 #[cfg(test)]
 mod tests {
     use overlay_cluster::testing;
-    use overlay_ebpf::abi::{Direction, SNAP_LEN};
+    use overlay_ebpf::abi::{Direction, DropReason, SNAP_LEN};
 
     use super::*;
 

@@ -17,7 +17,7 @@ use overlay_primitives::{diagnostic::Message, time::Timestamp};
 use overlay_program::finding::Finding;
 use overlay_protocols::docker::is_unnamed;
 use overlay_service::{row::ServiceAttributes, selection::BackendReason};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::broadcast;
 
 /// Number of events kept for subscribers that connect late or read slowly. Packet drops and policy
@@ -326,7 +326,6 @@ impl NodeEvents {
         events.sort_by_key(|event| std::cmp::Reverse(event.number));
         events.into_iter().take(limit).cloned().collect()
     }
-
 }
 
 /// Compares two cluster views and returns events for the changes to nodes, networks, services and

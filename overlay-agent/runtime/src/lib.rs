@@ -92,9 +92,8 @@ use tokio::{task::JoinSet, time::timeout};
 use self::{
     attach::EndpointAttacher, backends::BackendMonitor, datagrams::GossipLoop, events::NodeEvents,
     leases::AddressLeaser, machine::SharedMachine, manager::RunningNode, node_files::StateWriter,
-    overview_fanout::OverviewFanout, peer_sync::PeerSync, probing::Probing,
-    reporter::Reporter, role::RoleController, stop_signal::StopSignal,
-    views::ViewSync,
+    overview_fanout::OverviewFanout, peer_sync::PeerSync, probing::Probing, reporter::Reporter,
+    role::RoleController, stop_signal::StopSignal, views::ViewSync,
 };
 pub use self::{
     attach::provisional_name,

@@ -15,9 +15,7 @@ use overlay_cluster::{
 };
 use overlay_dataplane::desired::LocalEndpoint;
 use overlay_ebpf::abi::{PeerIndex, Vni};
-use overlay_endpoint::{
-    attach::reservation::Reservation, gateway::is_gateway_of,
-};
+use overlay_endpoint::{attach::reservation::Reservation, gateway::is_gateway_of};
 use overlay_gossip::{
     anti_entropy::SyncError,
     record::{EndpointRecord, RecordBody},
@@ -27,7 +25,7 @@ use overlay_primitives::{diagnostic::Message, time::Instant};
 use overlay_program::{finding::Finding, random::KernelRng};
 use overlay_reconciler::{ApplyOutcome, ReconcilerEvent, checks::DriftEvent};
 use overlay_transport::members::LiveMembers;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 use super::{
@@ -383,8 +381,7 @@ impl SharedMachine {
         self.read(|machine| {
             let view = machine.view();
             for signed in machine.gossip().store().records_of(view.node) {
-                if let Some(RecordBody::Endpoint(endpoint)) = signed.record().content.into_body()
-                {
+                if let Some(RecordBody::Endpoint(endpoint)) = signed.record().content.into_body() {
                     visit(view, &view.node, &endpoint);
                 }
             }
@@ -411,5 +408,4 @@ impl SharedMachine {
             up
         })
     }
-
 }

@@ -18,7 +18,7 @@ use overlay_primitives::diagnostic::{Message, ProblemCode};
 use overlay_storage::{
     StateError, applied_policies, endpoints, membership::MembershipFiles, readiness,
 };
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
 use super::{action_queues::ActionQueues, machine::SharedMachine, reporter::Reporter};

@@ -4,7 +4,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    convert::Infallible,
     net::IpAddr,
     sync::Arc,
 };
@@ -22,7 +21,7 @@ use overlay_endpoint::attach::{
 use overlay_gossip::record::EndpointRecord;
 use overlay_kernel::bpf::BpfError;
 use overlay_node::NodeMachine;
-use overlay_paths::probe::{PathId, PathKind, PathReport, cause::PathProblem};
+use overlay_paths::probe::{PathId, PathKind, cause::PathProblem};
 use overlay_policy::Identity;
 use overlay_primitives::{
     diagnostic::{Message, ProblemCode},

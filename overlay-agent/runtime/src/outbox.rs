@@ -11,7 +11,7 @@ use std::{
 
 use overlay_kernel::{socket_drops, udp_source};
 use overlay_paths::traversal::OutgoingProbe;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::{net::UdpSocket, sync::Notify};
 
 use super::stop_signal::StopSignal;
@@ -127,7 +127,6 @@ impl Outbox {
             .and_then(|it| socket_drops::read(&*it).ok());
         drops.map_or(0, u64::from)
     }
-
 }
 
 /// Converts an IPv4 destination to an IPv4-mapped IPv6 address if the socket is an IPv6 socket.

@@ -14,7 +14,7 @@ use overlay_cluster::id::NodeId;
 use overlay_control::handler::Caller;
 use overlay_primitives::time::Timestamp;
 use overlay_transport::control::client::{ClientError, ControlClient, ControlConnection};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 
 use super::{machine::SharedMachine, reporter::Reporter};
@@ -266,7 +266,8 @@ impl OverviewFanout {
         let now_up = self
             .machine
             .read(|machine| machine.gossip().membership().up().clone());
-        self.last_up.lock()
+        self.last_up
+            .lock()
             .record(now_up, time, |node| view.peers.contains_key(node));
         self.nodes.lock().retain(|node, state| {
             if state.finished.is_some_and(|at| at.elapsed() > IDLE_TIMEOUT) {

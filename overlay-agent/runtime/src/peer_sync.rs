@@ -6,7 +6,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use overlay_cluster::id::NodeId;
 use overlay_node::gossip_unreachable::{GossipUnreachable, MAX_CONCURRENT_CHECKS};
 use overlay_transport::control::client::{ClientError, ControlClient, ControlConnection};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rand::RngExt as _;
 use tokio::{
     task::JoinSet,
@@ -78,7 +78,9 @@ impl PeerSync {
             sleep(DOWN_CHECK_INTERVAL).await;
             while let Some(result) = calls.try_join_next() {
                 if let Ok((node, is_reachable)) = result {
-                    self.gossip_unreachable.lock().record_result(node, is_reachable);
+                    self.gossip_unreachable
+                        .lock()
+                        .record_result(node, is_reachable);
                 }
             }
             let view = self.machine.view();
@@ -224,7 +226,9 @@ impl PeerSync {
 
     /// Returns the nodes that gossip reports as down but that accept control connections.
     pub fn reachable_over_tcp(&self) -> BTreeSet<NodeId> {
-        self.gossip_unreachable.lock().reachable_over_tcp().collect()
+        self.gossip_unreachable
+            .lock()
+            .reachable_over_tcp()
+            .collect()
     }
-
 }

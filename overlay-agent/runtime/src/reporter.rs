@@ -8,7 +8,7 @@ use overlay_primitives::{
 };
 use overlay_program::finding::Finding;
 use overlay_transport::control::client::ControlClient;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use super::events::{NodeEventKind, NodeEvents};
 
@@ -62,5 +62,4 @@ impl Reporter {
     pub fn unresolved(&self) -> BTreeMap<ProblemCode, Message> {
         self.problems.lock().clone()
     }
-
 }

@@ -30,7 +30,7 @@ use overlay_transport::control::{
     client::{ClientError, ControlClient, ControlConnection},
     request_handler::{LONG_POLL_TIMEOUT, RequestHandler},
 };
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rustls::AlertDescription;
 use tokio::{sync::Semaphore, time::timeout};
 
@@ -498,7 +498,6 @@ impl Upstream {
             managers.rotate_left(at);
         }
     }
-
 }
 
 const fn is_proposal(request: &MemberRequest) -> bool {

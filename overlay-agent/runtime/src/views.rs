@@ -13,7 +13,7 @@ use overlay_primitives::{
     diagnostic::{Message, ProblemCode},
     time::Timestamp,
 };
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::{
     sync::{Mutex as AsyncMutex, Notify},
     time::{sleep, timeout},
@@ -269,5 +269,4 @@ impl ViewSync {
     pub fn last_response(&self) -> Option<Timestamp> {
         *self.managers_last_seen.lock()
     }
-
 }

@@ -260,7 +260,11 @@ mod tests {
     #[test]
     fn releases_before_the_previous_one_are_incompatible() {
         let is_compatible = |text| SoftwareVersion::new(text).unwrap().is_compatible();
-        assert!(["0.5.0", "0.5.0+git3", "0.10.1", "1.0"].into_iter().all(is_compatible));
+        assert!(
+            ["0.5.0", "0.5.0+git3", "0.10.1", "1.0"]
+                .into_iter()
+                .all(is_compatible)
+        );
         assert!(!["0.4.9", "0.2.0", "unknown"].into_iter().any(is_compatible));
     }
 

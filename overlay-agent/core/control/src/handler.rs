@@ -4,7 +4,6 @@
 //! The handler does no I/O and never waits. If a request requires a change to the cluster state,
 //! the calling code proposes the command, and then calls the handler again with the new state.
 
-use overlay_cluster::{names::SoftwareVersion, replicated::row_error::check_min_release};
 use ed25519_dalek::VerifyingKey;
 use overlay_cluster::{
     id::{EpochName, NodeId},
@@ -26,10 +25,10 @@ use overlay_cluster::{
         error::LogCommandError,
         history::Evidence,
         state::ClusterState,
-        store,
         view::{ViewUpdate, ViewVersion},
     },
 };
+use overlay_cluster::{names::SoftwareVersion, replicated::row_error::check_min_release};
 use overlay_primitives::time::Timestamp;
 
 use super::{
@@ -152,8 +151,11 @@ impl<'a> ControlHandler<'a> {
         log.member_list()
             .check_join(&candidate, requested_role)
             .map_err(member_list_error)?;
-        check_min_release([(&join.name, &join.contact.software)], SoftwareVersion::OLDEST_COMPATIBLE)
-            .map_err(|error| JoinAdmissionError::Log(error.into()))?;
+        check_min_release(
+            [(&join.name, &join.contact.software)],
+            SoftwareVersion::OLDEST_COMPATIBLE,
+        )
+        .map_err(|error| JoinAdmissionError::Log(error.into()))?;
         let command = command.then(|| Command::Join {
             token: token_hash(&join.token, log.id()),
             applicant: candidate,
@@ -187,15 +189,10 @@ impl<'a> ControlHandler<'a> {
         let is_separated =
             member.is_some_and(|(node, _)| is_up(node) && (is_translated || is_behind_nat(node)));
         match CertificateRequest::parse(&join.request) {
-            Ok(request)
-                if is_separated
-                    && *holder != join.name =>
-            {
-                self.check_join(&JoinParams {
-                    contact: join.contact.to_placeholder(&request.node_id()),
-                    ..join.clone()
-                })
-            }
+            Ok(request) if is_separated && *holder != join.name => self.check_join(&JoinParams {
+                contact: join.contact.to_placeholder(&request.node_id()),
+                ..join.clone()
+            }),
             _ => accepted,
         }
     }

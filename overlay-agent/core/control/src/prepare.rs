@@ -21,9 +21,7 @@ use overlay_cluster::{
         error::LogCommandError,
         row_error::RowWriteError,
         state::ClusterState,
-        store,
     },
-    rows,
 };
 use overlay_ebpf::abi::Vni;
 use overlay_endpoint::{floating, owned, owned_limits::HostNetworks};

@@ -102,8 +102,25 @@ impl MapSizes {
 impl MapSettings {
     /// Returns the configured size of each map in [`MapSizes::growable`].
     const fn fixed_sizes(&self) -> [Option<u32>; 9] {
-        let Self { endpoints, addresses, memberships, flood_lists, sas, .. } = *self;
-        [endpoints, addresses, memberships, flood_lists, sas, None, None, None, None]
+        let Self {
+            endpoints,
+            addresses,
+            memberships,
+            flood_lists,
+            sas,
+            ..
+        } = *self;
+        [
+            endpoints,
+            addresses,
+            memberships,
+            flood_lists,
+            sas,
+            None,
+            None,
+            None,
+            None,
+        ]
     }
 
     /// Returns the sizes of the maps before any has grown.
@@ -232,7 +249,11 @@ mod tests {
     #[test]
     fn map_that_is_explicitly_set_to_its_default_size_does_not_grow() {
         let default = MapSizes::default();
-        let configured = MapSettings { endpoints: Some(default.endpoints), memberships: Some(64), ..MapSettings::default() };
+        let configured = MapSettings {
+            endpoints: Some(default.endpoints),
+            memberships: Some(64),
+            ..MapSettings::default()
+        };
         let limits = configured.limits();
         assert_eq!(
             (limits.endpoints, limits.addresses, limits.memberships),

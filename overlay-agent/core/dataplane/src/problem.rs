@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-use overlay_primitives::diagnostic::Message;
 use overlay_ebpf::abi::{PeerIndex, Vni};
+use overlay_primitives::diagnostic::Message;
 use overlay_primitives::diagnostic::{LABELLED_REMEDY, ProblemCode, Subject};
 
 use super::desired::{DataPlane, LocalEndpoint};
@@ -121,8 +121,15 @@ impl Problem {
     /// Returns the text without the severity, which a report shows separately.
     pub fn message(&self) -> Message {
         let closed = if self.closes { "closed: " } else { "" };
-        let Self { subject, reason, remedy, .. } = self;
-        Message::from_display(&format_args!("{subject}: {closed}{reason}{LABELLED_REMEDY}{remedy}"))
+        let Self {
+            subject,
+            reason,
+            remedy,
+            ..
+        } = self;
+        Message::from_display(&format_args!(
+            "{subject}: {closed}{reason}{LABELLED_REMEDY}{remedy}"
+        ))
     }
 }
 

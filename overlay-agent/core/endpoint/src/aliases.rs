@@ -49,7 +49,13 @@ pub struct LocalAliases(BTreeMap<(Vni, String), Vec<Alias>>);
 impl LocalAliases {
     /// Replaces an endpoint's aliases with `names`. Invalid names, and new names beyond the per-node
     /// limit, are skipped.
-    pub fn set(&mut self, vni: Vni, endpoint: &str, addresses: &Addresses, names: &BTreeSet<String>) {
+    pub fn set(
+        &mut self,
+        vni: Vni,
+        endpoint: &str,
+        addresses: &Addresses,
+        names: &BTreeSet<String>,
+    ) {
         let key = (vni, endpoint.to_owned());
         let old = self.0.remove(&key).unwrap_or_default();
         let mut names = Vec::from_iter(names.iter().filter(|name| is_valid_alias(name)));
@@ -68,7 +74,10 @@ impl LocalAliases {
     /// Transfers the aliases of endpoint `from` to its new name `to`.
     pub fn rename(&mut self, vni: Vni, from: &str, to: &str) {
         if let Some(aliases) = self.0.remove(&(vni, from.to_owned())) {
-            self.0.entry((vni, to.to_owned())).or_default().extend(aliases);
+            self.0
+                .entry((vni, to.to_owned()))
+                .or_default()
+                .extend(aliases);
         }
     }
 
@@ -108,7 +117,10 @@ mod tests {
         aliases.set(BLUE, "web-1", &addresses(2), &names(&["web", "a_b.c"]));
         aliases.rename(BLUE, "web-1", "front");
         assert_eq!(aliases.for_endpoint(BLUE, "web-1"), names(&[]));
-        assert_eq!(aliases.for_endpoint(BLUE, "front"), names(&["web", "a_b.c"]));
+        assert_eq!(
+            aliases.for_endpoint(BLUE, "front"),
+            names(&["web", "a_b.c"])
+        );
         aliases.set(BLUE, "front", &addresses(2), &names(&[]));
         assert!(aliases.iter().map(|it| &it.addresses).eq([&addresses(3)]));
     }

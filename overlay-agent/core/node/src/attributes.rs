@@ -214,8 +214,7 @@ pub(super) fn aliases_from_attributes(
 pub(super) mod tests {
     use ed25519_dalek::SigningKey;
     use overlay_cluster::{
-        id::Generation, key::rotation::RotationSettings, names::SoftwareVersion,
-        replicated::view::ClusterView, testing,
+        id::Generation, key::rotation::RotationSettings, replicated::view::ClusterView, testing,
     };
     use overlay_dataplane::desired::NetnsRef;
     use overlay_gossip::envelope::BootNonce;
@@ -256,7 +255,6 @@ pub(super) mod tests {
             exposed: Default::default(),
         }
     }
-
 
     #[test]
     fn labels_and_aliases_are_published_as_rows_until_the_endpoint_is_detached() {

@@ -111,8 +111,8 @@ impl NodeMachine {
     fn publish_claim(&mut self, claim: &FloatingClaim, now: Instant) {
         // Publishing fails only if this node has been removed or has exhausted its record quota.
         if let Ok(actions) = self
-                .gossip
-                .publish(now, RecordBody::Row(claims::to_row(claim)))
+            .gossip
+            .publish(now, RecordBody::Row(claims::to_row(claim)))
         {
             self.handle_gossip_actions(actions, now);
         }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use overlay_cluster::{id::NodeId, identity::Role, replicated::view::ViewPeer, rows};
+use overlay_cluster::{id::NodeId, identity::Role, replicated::view::ViewPeer};
 
 use overlay_primitives::shared_map::SharedMap;
 

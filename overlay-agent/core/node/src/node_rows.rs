@@ -40,7 +40,6 @@ impl NodeMachine {
             _ => None,
         }
     }
-
 }
 
 #[cfg(test)]

@@ -44,7 +44,11 @@ impl NodeMachine {
 
     /// Takes over the readiness that the previous agent process published. Must be called after
     /// [`Self::adopt_endpoints`] and before [`Self::announce`].
-    pub fn restore_readiness(&mut self, stored: Vec<(EndpointKey, EndpointReadiness)>, now: Instant) {
+    pub fn restore_readiness(
+        &mut self,
+        stored: Vec<(EndpointKey, EndpointReadiness)>,
+        now: Instant,
+    ) {
         let adopted: BTreeSet<_> = self.endpoints.iter().map(|it| (it.vni, it.mac)).collect();
         for (endpoint, readiness) in stored {
             if adopted.contains(&endpoint) {
@@ -202,8 +206,8 @@ impl NodeMachine {
 
 #[cfg(test)]
 mod tests {
-    use overlay_cluster::testing::view;
     use overlay_cluster::rows::log;
+    use overlay_cluster::testing::view;
     use overlay_service::row::ServiceAttributes;
     use rand::{SeedableRng as _, rngs::StdRng};
 

@@ -93,9 +93,9 @@ impl NodeMachine {
         if std::mem::take(&mut self.plan_changed) {
             let policies = self.update_policies();
             let (view, local) = (&self.view, self.endpoints.to_vec());
-            let data_plane = self
-                .planner
-                .data_plane(view, &self.local_node, &self.host, local, &self.topology);
+            let data_plane =
+                self.planner
+                    .data_plane(view, &self.local_node, &self.host, local, &self.topology);
             let data_plane = data_plane.map(|mut data_plane| {
                 data_plane.policies = policies;
                 data_plane.routing.services = self.services.desired().clone();

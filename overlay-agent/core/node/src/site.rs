@@ -49,16 +49,10 @@ mod tests {
     use crate::attributes::tests::{NOW, machine};
 
     #[test]
-    fn published_site_follows_the_label_while_all_members_can_read_rows() {
+    fn published_site_follows_the_label() {
         let (mut member, rng) = (machine(view()), &mut StdRng::seed_from_u64(2));
-        for (members_with_rows, label, published) in [
-            (5, "east", Some("east")),
-            (5, "west", Some("west")),
-            (4, "west", None),
-            (5, "west", Some("west")),
-            (5, "", None),
-        ] {
-            let mut view = view(members_with_rows);
+        for (label, published) in [("east", Some("east")), ("west", Some("west")), ("", None)] {
+            let mut view = view();
             view.version.revision = member.view.version.revision + 1;
             view.labels = Labels::new([("site".into(), label.into())].into()).unwrap();
             let update = ViewUpdate::Full(Box::new(view));

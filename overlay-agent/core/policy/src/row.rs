@@ -14,8 +14,8 @@ mod tests;
 
 use std::sync::Arc;
 
-use overlay_cluster::names::SoftwareVersion;
 use compact_str::CompactString;
+use overlay_cluster::names::SoftwareVersion;
 use overlay_cluster::{
     replicated::{row_error::RowWriteError, state::ClusterState, view::ClusterView},
     rows::{
@@ -29,7 +29,6 @@ use serde::{Deserialize, Serialize};
 
 use self::compact::CompactPolicy;
 use super::{NetworkPolicy, PolicyId, PolicyMode, PolicyModes, PolicySource, identity};
-
 
 /// A write replaces the whole row, because a field of a later release must not outlive its policy.
 #[derive(Default, Serialize, Deserialize)]

@@ -20,9 +20,9 @@ use overlay_cluster::{
         },
         state::ClusterState,
     },
-    rows::log::{LARGE_TABLES_RELEASE, Row, RowWrite},
+    rows::log::{Row, RowWrite},
 };
-use overlay_ebpf::abi::{ServiceKey, Vni};
+use overlay_ebpf::abi::Vni;
 use overlay_gossip::record::is_dns_label;
 use overlay_primitives::address::family::Family;
 

@@ -3,12 +3,12 @@
 
 use std::{cmp::Ordering, collections::BTreeSet, net::IpAddr, sync::Arc};
 
-use overlay_primitives::address::runs::Runs;
 use compact_str::CompactString;
 use ipnet::IpNet;
 use overlay_cluster::rows::log::{Row, Rows};
 use overlay_dataplane::routing::service_table::{NetworkAddress, ServiceId};
 use overlay_ebpf::abi::Vni;
+use overlay_primitives::address::runs::Runs;
 use overlay_primitives::{
     address::family::{Family, address_to_u128},
     shared_map::{SharedMap, SharedSet},
@@ -112,7 +112,8 @@ impl ServiceIndex {
             return;
         }
         let number = address_to_u128(address);
-        self.runs.toggle((id.0, Family::from_address(address)), (number, number));
+        self.runs
+            .toggle((id.0, Family::from_address(address)), (number, number));
     }
 
     pub const fn is_empty(&self) -> bool {

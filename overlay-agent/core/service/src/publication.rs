@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use overlay_cluster::{
-    names::{Labels, SoftwareVersion},
+    names::Labels,
     replicated::{
         row_error::{MAX_PORTS, RowWriteError, ServiceError},
         state::ClusterState,
@@ -20,7 +20,6 @@ use super::{
     index::ServiceIndex,
     row::{ClusterService, ServiceAttributes},
 };
-
 
 impl ServiceAttributes {
     /// Whether a node with these labels opens at least one port for the service.

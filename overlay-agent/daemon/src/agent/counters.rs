@@ -97,7 +97,11 @@ impl CounterReader {
     }
 
     /// Reads the BPF programs' counters, and adds their drops to the `kernel` drops.
-    pub async fn read(&self, mut kernel: DropCounts, detail: Detail) -> (DropCounts, ProgramCounters) {
+    pub async fn read(
+        &self,
+        mut kernel: DropCounts,
+        detail: Detail,
+    ) -> (DropCounts, ProgramCounters) {
         let programs = self.read_programs(detail).await.unwrap_or_else(|error| {
             kernel.problems.push(unreadable_counters(&error));
             ProgramCounters::default()
@@ -132,7 +136,10 @@ pub(super) fn unreadable_counters(error: &impl std::fmt::Display) -> Problem {
 
 /// Reads the drop counters of XFRM and the firewall.
 pub async fn read_kernel_drops() -> DropCounts {
-    let mut counts = DropCounts { is_current: true, ..DropCounts::default() };
+    let mut counts = DropCounts {
+        is_current: true,
+        ..DropCounts::default()
+    };
     match drops::read().await {
         Ok(counters) => {
             let seen = counters

@@ -6,7 +6,7 @@ use overlay_api::ApiError;
 use overlay_cluster::member::Availability;
 use overlay_node::{KubernetesPolicies, NodeMachine, plan::local_node_at};
 use overlay_runtime::{NodeRuntime, api_errors as errors};
-use parking_lot::{Mutex, MutexGuard, RwLock};
+use parking_lot::{Mutex, RwLock};
 use tokio::time::sleep;
 
 use super::host_addresses;

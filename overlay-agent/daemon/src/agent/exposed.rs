@@ -9,9 +9,7 @@ use overlay_primitives::diagnostic::{Message, ProblemCode};
 use overlay_runtime::NodeRuntime;
 use tokio::sync::{Mutex, MutexGuard};
 
-use super::{
-    gateways::{POLL_INTERVAL, RETRY_INTERVAL},
-};
+use super::gateways::{POLL_INTERVAL, RETRY_INTERVAL};
 
 /// Requests the managers' permission (a grant) for each subnet that is routed to an endpoint of
 /// this node, and releases this node's other grants. The caller must hold [`SubnetGrants::lock`].

@@ -9,7 +9,7 @@ use overlay_primitives::diagnostic::{Message, ProblemCode, REMEDY, Subject};
 use overlay_program::finding::Finding;
 use overlay_protocols::name_list::abbreviate;
 use overlay_runtime::NodeRuntime;
-use overlay_service::{publication, row::ClusterService};
+use overlay_service::row::ClusterService;
 use tokio::{
     task::spawn_blocking,
     time::{Instant, sleep, timeout},

@@ -1,13 +1,14 @@
 //! The agent operations that the Kubernetes controller needs in addition to the API calls.
 
-use std::{collections::BTreeSet, 
+use std::{
+    collections::BTreeSet,
     net::IpAddr,
     path::PathBuf,
     sync::Arc,
     time::{Duration, Instant},
 };
 
-use overlay_api::{ApiError, network::Network, node::RemoveQuery};
+use overlay_api::{ApiError, network::Network};
 use overlay_cluster::{
     id::{ClusterId, NodeId},
     member::Vteps,
@@ -117,7 +118,9 @@ impl KubernetesHandle {
         };
         runtime.read(|machine| {
             let reason = |node: &NodeId| machine.peer_route(node).map(|it| it.reason);
-            nodes.filter(|it| matches!(reason(it), Some(RouteReason::Nat | RouteReason::NoPath))).collect()
+            nodes
+                .filter(|it| matches!(reason(it), Some(RouteReason::Nat | RouteReason::NoPath)))
+                .collect()
         })
     }
 

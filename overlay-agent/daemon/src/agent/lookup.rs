@@ -4,14 +4,9 @@
 use std::collections::BTreeMap;
 
 use overlay_api::{ApiError, Code};
-use overlay_cluster::{
-    network::networks::ClusterNetwork,
-    rows::log::Rows,
-};
-use overlay_control::member::CommandProposalError;
+use overlay_cluster::{network::networks::ClusterNetwork, rows::log::Rows};
 use overlay_ebpf::abi::Vni;
-use overlay_primitives::address::service_port::ServicePort;
-use overlay_runtime::{NodeRuntime, api_errors as errors};
+use overlay_runtime::NodeRuntime;
 
 /// Maximum time to wait for a committed change to reach this node.
 const REPLICATION_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);

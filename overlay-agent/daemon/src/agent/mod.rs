@@ -201,11 +201,8 @@ impl Agent {
             status.clone(),
             options.directories.clone(),
         ));
-        let diagnostics = DiagnosticResponder::new(
-            status.clone(),
-            endpoints.clone(),
-            bundle.clone(),
-        );
+        let diagnostics =
+            DiagnosticResponder::new(status.clone(), endpoints.clone(), bundle.clone());
         let responder = Arc::new(OverviewResponder::new(
             current.clone(),
             sampler,

@@ -26,16 +26,12 @@ use overlay_ebpf::abi::Vni;
 use overlay_primitives::address::subnet;
 use overlay_protocols::docker::is_swarm_network;
 use overlay_runtime::NodeRuntime;
-use overlay_service::row::INITIAL_SERVICES_LABEL;
 use tokio::sync::watch;
 
 use super::{
     current_node::CurrentNode,
     endpoint_listing::list_endpoints,
-    lookup::{
-        self, find_network, visible_networks, visible_rows,
-        wait_until_visible,
-    },
+    lookup::{self, find_network, visible_networks, visible_rows, wait_until_visible},
     manager_access::require_manager,
     route_conflicts::{check_routes, host_routes},
     services::{self, ServiceApi},

@@ -121,7 +121,9 @@ impl NodeApi {
         name_or_id: String,
         RemoveQuery { force }: RemoveQuery,
     ) -> Result<Removed, ApiError> {
-        let removed = self.remove(find_node(&self.runtime, &name_or_id)?, force).await?;
+        let removed = self
+            .remove(find_node(&self.runtime, &name_or_id)?, force)
+            .await?;
         let _ignored = self.runtime.pull_view().await;
         Ok(removed)
     }

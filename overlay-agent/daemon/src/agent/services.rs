@@ -23,6 +23,7 @@ use overlay_cluster::{
     rows::log::{RowWrite, Rows},
 };
 use overlay_control::member::CommandProposalError;
+use overlay_ebpf::abi::Vni;
 use overlay_protocols::docker::is_unnamed;
 use overlay_runtime::{ConnectionCounts, NodeRuntime, api_errors as errors};
 use overlay_service::{
@@ -37,10 +38,7 @@ use super::{
     current_node::CurrentNode,
     docker_range::check_outside_docker_range,
     ingress,
-    lookup::{
-        find_network, visible_networks, visible_rows,
-        wait_until_visible,
-    },
+    lookup::{find_network, visible_networks, visible_rows, wait_until_visible},
     manager_access::require_manager,
     service_drains::{drain_changes, remove_drains},
 };

@@ -4,7 +4,6 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     path::PathBuf,
     sync::Arc,
-    time::Instant,
 };
 
 use futures_util::{Stream, StreamExt as _, stream};
@@ -15,7 +14,7 @@ use overlay_api::{
     route::Route,
     status::{
         ClosedPeer, DetailedEncryption, DetailedStatus, Drop, Encryption, Endpoints, EpochStatus,
-        Layer, Managers, Nodes, Peer, Problem, SelfNode, Severity, State, Version, VxlanPort,
+        Managers, Nodes, Peer, Problem, SelfNode, Severity, State, Version, VxlanPort,
     },
 };
 use overlay_cluster::{
@@ -27,10 +26,9 @@ use overlay_cluster::{
 };
 use overlay_dataplane::step::from_mapped_bytes;
 use overlay_ebpf::abi::{DropReason, Vni};
-use overlay_gossip::engine::GossipCounters;
 use overlay_kernel::{
     bpf::PinnedBpf,
-    drops::{self, BLOCK_POLICY, CLEARTEXT},
+    drops::{BLOCK_POLICY, CLEARTEXT},
     modules::offload,
     shared_port,
 };
@@ -38,7 +36,6 @@ use overlay_managers::status::{RaftMemberStatus, RaftStatus, VotingRole};
 use overlay_primitives::diagnostic::ProblemCode;
 use overlay_program::finding::Finding;
 use overlay_runtime::{self as node, ManagerState, NodeRuntime, api_errors as errors};
-use parking_lot::Mutex;
 use tokio::sync::broadcast;
 
 use super::{
@@ -78,7 +75,10 @@ impl StatusReporter {
     }
 
     pub async fn status(&self) -> Result<DetailedStatus, ApiError> {
-        let (drops, _) = self.counters.read(read_kernel_drops().await, Detail::Drops).await;
+        let (drops, _) = self
+            .counters
+            .read(read_kernel_drops().await, Detail::Drops)
+            .await;
         let mut status = self.assemble(drops).await;
         if let Some(vxlan) = &mut status.vxlan {
             vxlan.shared_with = shared_port::describe_other_users(vxlan.port)
@@ -475,7 +475,11 @@ fn node_counts(view: &ClusterView, node: &node::RuntimeStatus) -> Nodes {
         ready: count(&|id| *id == view.node || node.gossip.up.contains(id)),
         down: count(&|id| node.gossip.down.contains(id)),
         drained: count(&|id| view.peers[id].availability == Availability::Drain),
-        outdated: view.incompatible_nodes().into_iter().map(Into::into).collect(),
+        outdated: view
+            .incompatible_nodes()
+            .into_iter()
+            .map(Into::into)
+            .collect(),
     }
 }
 

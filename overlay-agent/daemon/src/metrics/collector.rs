@@ -3,7 +3,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    path::PathBuf,
     sync::Arc,
     time::{Duration, SystemTime},
 };
@@ -19,7 +18,6 @@ use overlay_cluster::{
 use overlay_dataplane::endpoint_name::host_device_name;
 use overlay_ebpf::abi::{Direction, DropReason, PacketCount, PeerIndex, PeerKey, PeerStats, Vni};
 use overlay_kernel::{
-    bpf::{BpfError, PinnedBpf},
     drops::{BLOCK_POLICY, CLEARTEXT, LOCAL_INJECTION, STRAY},
     endpoint_counters::{self, EndpointCounters, InterfaceCounters},
     rtnl::RtnlError,
@@ -28,10 +26,13 @@ use overlay_managers::status::{RaftStatus, VotingRole};
 use overlay_paths::probe::PathKind;
 use overlay_primitives::{diagnostic::Message, time::Timestamp};
 use overlay_runtime::{ConnectionCounts, NodeRuntime, RuntimeStatus};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use super::{merge, readings::*, server::MetricsSource, totals::MonotonicTotals};
-use crate::agent::{CurrentNode, StatusReporter, counters::{Detail, gossip_rejections, read_kernel_drops}};
+use crate::agent::{
+    CurrentNode, StatusReporter,
+    counters::{Detail, gossip_rejections, read_kernel_drops},
+};
 
 /// State that persists between scrapes.
 #[derive(Debug)]
@@ -100,7 +101,10 @@ impl MetricsCollector {
         readings.drops = drop_readings(&status.drops);
         readings.decrypted = decrypted_readings(&programs.decrypted);
         if let Ok(runtime) = self.current.runtime() {
-            let counters = KernelCounters { peers: programs.peers, endpoints };
+            let counters = KernelCounters {
+                peers: programs.peers,
+                endpoints,
+            };
             let (services, connections) = service_readings(runtime.clone()).await;
             let mut node = node_readings(&runtime, &status, counters, scrape);
             node.services = services;
@@ -110,7 +114,6 @@ impl MetricsCollector {
         }
         readings
     }
-
 }
 
 impl MetricsSource for MetricsCollector {

@@ -7,7 +7,7 @@ use std::{
 
 use overlay_dataplane::objects::{Firewall, FlowTable, GatewayTable};
 use overlay_protocols::nftables::{Family, TableContents};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use super::{FirewallError, esp, flows, gateway, gateway_rules, table};
 use crate::nftables::{
@@ -165,5 +165,4 @@ impl OwnTables {
         ])
         .await
     }
-
 }

@@ -9,7 +9,10 @@ use overlay_protocols::nftables::{
 use rustix::net::sockopt;
 
 use super::NftablesError;
-use crate::{netlink_response::{DATAGRAM_BYTES, NLMSG_ERROR, NetlinkError, Response, status}, xfrm::wire::messages};
+use crate::{
+    netlink_response::{DATAGRAM_BYTES, NLMSG_ERROR, NetlinkError, Response, status},
+    xfrm::wire::messages,
+};
 
 /// Maximum number of datagrams in a response, which is enough for millions of chains.
 const MAX_DATAGRAMS: usize = 32 * 1024;
@@ -63,7 +66,9 @@ impl NftablesSocket {
         self.receive(&mut buffer)?;
         // The kernel reports all errors before it acknowledges the last message.
         let first = messages(&buffer).next().and_then(Result::ok);
-        let first = first.filter(|it| it.kind == NLMSG_ERROR).ok_or_else(malformed)?;
+        let first = first
+            .filter(|it| it.kind == NLMSG_ERROR)
+            .ok_or_else(malformed)?;
         status(&first).map_err(|error| rejected(batch.action(first.sequence), error))?;
         match first.sequence == batch.last_sequence() {
             true => Ok(()),

@@ -2,8 +2,8 @@
 
 use std::net::IpAddr;
 
-use overlay_dataplane::dropped::is_routine;
 use overlay_cluster::id::ClusterId;
+use overlay_dataplane::dropped::is_routine;
 use overlay_ebpf::abi::{DropReason, PeerIndex};
 use overlay_paths::probe::PathKind;
 use overlay_primitives::diagnostic::{Message, ProblemCode, Subject};
@@ -279,7 +279,12 @@ impl Drop {
         const MIN_TRANSIENT_PACKETS: u64 = 100;
         let recent = self.lately.unwrap_or(self.packets);
         match self.reason.as_str() {
-            name if DropReason::ALL.iter().any(|it| is_routine(*it) && it.name() == name) => false,
+            name if DropReason::ALL
+                .iter()
+                .any(|it| is_routine(*it) && it.name() == name) =>
+            {
+                false
+            }
             // A few packets are in flight whenever an endpoint is detached or an agent starts.
             name if name == DropReason::UnknownPort.name() || name == Self::UNOPENED_GOSSIP => {
                 recent >= MIN_TRANSIENT_PACKETS

@@ -18,7 +18,8 @@ use ipnet::IpNet;
 use overlay_cluster::names::NodeName;
 use overlay_dataplane::{
     desired,
-    desired::MapSettings, file::{self, XdpMode},
+    desired::MapSettings,
+    file::{self, XdpMode},
 };
 use overlay_node::plan::HostSettings;
 use overlay_paths::traversal::TransportPolicy;

@@ -120,5 +120,8 @@ fn parse(bytes: &[u8]) -> Option<(Object<'_>, &[u8])> {
         family,
         attributes,
     };
-    Some((object, bytes.get(len.next_multiple_of(4)..).unwrap_or_default()))
+    Some((
+        object,
+        bytes.get(len.next_multiple_of(4)..).unwrap_or_default(),
+    ))
 }

@@ -31,7 +31,8 @@ pub enum Subject<'a> {
 
 /// Returns the notifications in a datagram.
 pub fn notifications(datagram: &[u8]) -> impl Iterator<Item = Result<Notification<'_>, Malformed>> {
-    let changes = objects(datagram).filter(|it| !matches!(it, Ok(it) if it.kind == kind::NEW_GENERATION));
+    let changes =
+        objects(datagram).filter(|it| !matches!(it, Ok(it) if it.kind == kind::NEW_GENERATION));
     changes.map(|it| it.and_then(|it| decode(it.kind, it.family, it.attributes).ok_or(Malformed)))
 }
 

@@ -11,7 +11,9 @@ fn table() -> TableId {
 fn decode_all<T: Decode>(batch: &Batch) -> Vec<Option<T>> {
     let bytes = batch.encode();
     let objects = objects(&bytes).map(Result::unwrap);
-    objects.map(|it| T::decode(it.family, it.attributes)).collect()
+    objects
+        .map(|it| T::decode(it.family, it.attributes))
+        .collect()
 }
 
 fn name() -> impl Strategy<Value = String> {

@@ -52,7 +52,6 @@ pub enum OverviewRequest {
     Diagnostic(DiagnosticRequest),
 }
 
-
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DiagnosticRequest {

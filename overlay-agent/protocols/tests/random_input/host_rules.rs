@@ -24,11 +24,14 @@ pub fn iptables_listing(bytes: &[u8]) -> bool {
 /// set that the rules use.
 pub fn nftables_listing(bytes: &[u8]) -> bool {
     let (mut rules, mut elements) = (Vec::new(), BTreeSet::new());
-    for wire::Object { family, attributes, .. } in wire::objects(bytes).flatten() {
-            let rule = wire::Rule::decode(family, attributes);
-            rules.extend(rule.filter(|rule| !rule.expressions.is_empty()));
-            let decoded = wire::Elements::decode(family, attributes);
-            elements.extend(decoded.into_iter().flat_map(|it| it.0));
+    for wire::Object {
+        family, attributes, ..
+    } in wire::objects(bytes).flatten()
+    {
+        let rule = wire::Rule::decode(family, attributes);
+        rules.extend(rule.filter(|rule| !rule.expressions.is_empty()));
+        let decoded = wire::Elements::decode(family, attributes);
+        elements.extend(decoded.into_iter().flat_map(|it| it.0));
     }
     wire::notifications(bytes).for_each(drop);
     let base = wire::BaseChain {

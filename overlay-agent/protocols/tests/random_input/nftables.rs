@@ -2,14 +2,17 @@
 
 use overlay_protocols::nftables::{
     BaseChain, Batch, Chain, DataType, Decode, Element, Elements, Expression, Family, Flowtable,
-    Generation, Hook, NamedObject, Position, Register, Object, Rule, Set, SetReference,
-    Table, TableId, Verdict, objects,
+    Generation, Hook, NamedObject, Object, Position, Register, Rule, Set, SetReference, Table,
+    TableId, Verdict, objects,
 };
 
 /// Decodes each message as every kind of object. Returns whether the datagram has a chain.
 pub fn datagram(bytes: &[u8]) -> bool {
     let mut has_chain = false;
-    for Object { family, attributes, .. } in objects(bytes).flatten() {
+    for Object {
+        family, attributes, ..
+    } in objects(bytes).flatten()
+    {
         Generation::decode(family, attributes);
         Table::decode(family, attributes);
         Rule::decode(family, attributes);

@@ -1,12 +1,6 @@
 //! The task that feeds the prober, sends its probes and publishes its results.
 
-use std::{
-    collections::BTreeSet,
-    io::ErrorKind,
-    net::SocketAddr,
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeSet, io::ErrorKind, net::SocketAddr, sync::Arc, time::Duration};
 
 use futures_util::FutureExt as _;
 use overlay_cluster::id::NodeId;
@@ -74,7 +68,7 @@ struct ProbeTask {
     outcome: Arc<ApplyOutcome>,
     /// The inputs from which the prober's paths to backends were computed.
     backend_inputs: Option<(BackendPathInputs, Arc<ApplyOutcome>)>,
-    /// The failed paths that the state machine was last told of.
+    /// The failed paths that were last passed to the state machine.
     failed_backends: BTreeSet<PathId>,
     up_nodes: SharedSet<NodeId>,
     counters_read_at: Instant,
@@ -144,7 +138,8 @@ impl ProbeTask {
         for (id, peer) in peers.take(round.connects.len()) {
             let check = connect_to_agent(self.probing.client.clone(), *id, peer.contact.control);
             let index = peer.index;
-            self.connects.spawn(check.map(move |outcome| (index, outcome)));
+            self.connects
+                .spawn(check.map(move |outcome| (index, outcome)));
         }
         self.publish_results();
     }
@@ -167,13 +162,19 @@ impl ProbeTask {
 
     fn handle_reply(&self, reply: Option<(PathId, u16)>) {
         if let Some((path, sequence)) = reply {
-            self.probing.prober.lock().handle_reply(self.now(), path, sequence);
+            self.probing
+                .prober
+                .lock()
+                .handle_reply(self.now(), path, sequence);
         }
     }
 
     fn sync_paths(&mut self, outcomes: &mut Outcomes) {
         self.outcome = outcomes.borrow_and_update().clone();
-        self.probing.prober.lock().set_paths(self.now(), &self.outcome.paths);
+        self.probing
+            .prober
+            .lock()
+            .set_paths(self.now(), &self.outcome.paths);
     }
 
     /// Passes the paths to backends to the prober. Every change of the backends is followed by an
@@ -184,7 +185,9 @@ impl ProbeTask {
             return;
         }
         let (inputs, changed) = self.probing.machine.read(|machine| {
-            let inputs = machine.needs_health_checks().then(|| machine.backend_path_inputs());
+            let inputs = machine
+                .needs_health_checks()
+                .then(|| machine.backend_path_inputs());
             let is_same = known.is_some_and(|(old_inputs, old)| {
                 Some(old_inputs) == inputs.as_ref()
                     && (&old.paths, &old.keyless_peers) == (&outcome.paths, &outcome.keyless_peers)
@@ -196,9 +199,13 @@ impl ProbeTask {
             let mut paths = changed.unwrap_or_default();
             paths.retain(|path| {
                 outcome.paths.contains_key(path)
-                    || path.kind == PathKind::Encrypted && outcome.keyless_peers.contains(&path.peer)
+                    || path.kind == PathKind::Encrypted
+                        && outcome.keyless_peers.contains(&path.peer)
             });
-            self.probing.prober.lock().set_backend_paths(self.now(), paths);
+            self.probing
+                .prober
+                .lock()
+                .set_backend_paths(self.now(), paths);
         }
         self.backend_inputs = inputs.map(|inputs| (inputs, self.outcome.clone()));
     }
@@ -212,7 +219,10 @@ impl ProbeTask {
             members.map(|member| member.index).collect()
         });
         for peer in returned {
-            self.probing.prober.lock().handle_peer_return(self.now(), peer);
+            self.probing
+                .prober
+                .lock()
+                .handle_peer_return(self.now(), peer);
         }
     }
 
@@ -229,13 +239,19 @@ impl ProbeTask {
             };
             Some((PeerIndex::new(key.peer).ok()?, traffic))
         });
-        self.probing.prober.lock().update_counters(self.now(), traffic);
+        self.probing
+            .prober
+            .lock()
+            .update_counters(self.now(), traffic);
     }
 
     fn publish_results(&mut self) {
         let (events, failed) = {
             let mut prober = self.probing.prober.lock();
-            (prober.take_esp_events(), prober.failed_backend_paths().clone())
+            (
+                prober.take_esp_events(),
+                prober.failed_backend_paths().clone(),
+            )
         };
         let machine = &self.probing.machine;
         if failed != self.failed_backends {
@@ -250,20 +266,20 @@ impl ProbeTask {
 }
 
 async fn connect_to_agent(client: ControlClient, id: NodeId, at: SocketAddr) -> ConnectOutcome {
-        let is_refused = |error: std::io::Error| error.kind() == ErrorKind::ConnectionRefused;
-        let is_up = match timeout(AGENT_CONNECT_TIMEOUT, client.connect(at, id)).await {
-            Ok(Ok(_)) => return ConnectOutcome::AgentUp,
-            Ok(Err(ClientError::Connect { error, .. })) => is_refused(error),
-            // A starting agent listens before it can complete a handshake, and an exiting agent
-            // aborts handshakes. Use plain TCP to check whether the host is up.
-            Ok(Err(ClientError::Handshake { .. })) | Err(_) => {
-                let connected = timeout(HOST_CONNECT_TIMEOUT, TcpStream::connect(at)).await;
-                connected.is_ok_and(|connected| connected.err().is_none_or(is_refused))
-            }
-            Ok(Err(_)) => false,
-        };
-        match is_up {
-            true => ConnectOutcome::HostOnly,
-            false => ConnectOutcome::NoResponse,
+    let is_refused = |error: std::io::Error| error.kind() == ErrorKind::ConnectionRefused;
+    let is_up = match timeout(AGENT_CONNECT_TIMEOUT, client.connect(at, id)).await {
+        Ok(Ok(_)) => return ConnectOutcome::AgentUp,
+        Ok(Err(ClientError::Connect { error, .. })) => is_refused(error),
+        // A starting agent listens before it can complete a handshake, and an exiting agent
+        // aborts handshakes. Use plain TCP to check whether the host is up.
+        Ok(Err(ClientError::Handshake { .. })) | Err(_) => {
+            let connected = timeout(HOST_CONNECT_TIMEOUT, TcpStream::connect(at)).await;
+            connected.is_ok_and(|connected| connected.err().is_none_or(is_refused))
         }
+        Ok(Err(_)) => false,
+    };
+    match is_up {
+        true => ConnectOutcome::HostOnly,
+        false => ConnectOutcome::NoResponse,
     }
+}

@@ -427,10 +427,18 @@ impl RequestHandler {
     /// Returns the rejection that sends the caller to another manager, because this one receives no
     /// changes. Without etcd, it refuses at once. Without a quorum, it refuses a long poll that
     /// `has_timed_out`, because an election is usually over by then.
-    fn redirect(&self, caller: Caller, request: &MemberRequest, has_timed_out: bool) -> Option<MemberResponse> {
+    fn redirect(
+        &self,
+        caller: Caller,
+        request: &MemberRequest,
+        has_timed_out: bool,
+    ) -> Option<MemberResponse> {
         let no_quorum = || CommandProposalError::NoLeader("this manager has no quorum".into());
         let is_cut_off = has_timed_out && self.is_current() == Some(false);
-        let error = self.backend.store_error().or_else(|| is_cut_off.then(no_quorum))?;
+        let error = self
+            .backend
+            .store_error()
+            .or_else(|| is_cut_off.then(no_quorum))?;
         let has_state = self.decide(|handler| handler.log.is_some());
         let is_affected = match request {
             MemberRequest::WatchView { .. } | MemberRequest::PullView { .. } => {

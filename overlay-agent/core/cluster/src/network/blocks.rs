@@ -531,7 +531,11 @@ impl AddressBlocks {
             closing: None,
         };
         let blocks = self.subnet_blocks_mut(vni, Family::from_address(block.addr()));
-        if blocks.leases.insert(address_to_u128(block.network()), lease).is_none() {
+        if blocks
+            .leases
+            .insert(address_to_u128(block.network()), lease)
+            .is_none()
+        {
             blocks.runs.toggle((), bounds(&block));
         }
         self.holdings.add(node, vni, block);

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     names::{NodeName, SoftwareVersion},
     rows::{
-        self, RowKey, RowSubject,
+        RowKey, RowSubject,
         log::{MAX_ROWS, MAX_TOTAL_LEN, MAX_VALUE_LEN, RowStoreError},
     },
 };

@@ -331,11 +331,11 @@ impl ClusterState {
             leases = visible.collect();
         }
         let mut rows = self.rows().clone();
-            rows.retain(|key, row| {
-                let is_hidden =
-                    matches!(key.of, RowSubject::Network(vni) if !networks.contains_key(&vni));
-                row.readers == RowReaders::Nodes && !is_hidden
-            });
+        rows.retain(|key, row| {
+            let is_hidden =
+                matches!(key.of, RowSubject::Network(vni) if !networks.contains_key(&vni));
+            row.readers == RowReaders::Nodes && !is_hidden
+        });
         ClusterView {
             cluster: self.id(),
             version: self.version(),
@@ -436,7 +436,10 @@ impl ClusterState {
 impl ClusterView {
     /// Returns the sorted names of the members whose release is too old to work with this one.
     pub fn incompatible_nodes(&self) -> Vec<&str> {
-        let old = self.peers.values().filter(|it| !it.contact.software.is_compatible());
+        let old = self
+            .peers
+            .values()
+            .filter(|it| !it.contact.software.is_compatible());
         let mut names = Vec::from_iter(old.map(|peer| peer.name.as_str()));
         names.sort_unstable();
         names

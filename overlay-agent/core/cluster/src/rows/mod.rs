@@ -22,7 +22,6 @@ use sha2::{Digest as _, Sha256};
 
 use super::id::NodeId;
 
-
 /// The object that a row belongs to. The row is deleted together with this object.
 ///
 /// Never add a variant. Represent a new type of object as a new row kind, and identify each object
@@ -224,5 +223,4 @@ mod tests {
             );
         }
     }
-
 }

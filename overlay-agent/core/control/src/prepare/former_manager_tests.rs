@@ -2,9 +2,8 @@
 
 use overlay_cluster::{
     identity::trust::MAX_ROOTS,
-    member::{Contact, Role},
+    member::Role,
     member_list::JoinCandidate,
-    names::SoftwareVersion,
     replicated::{
         command::Command,
         fixtures::{applicant, apply, contact, initial_state, join, node, now, worker_token_hash},

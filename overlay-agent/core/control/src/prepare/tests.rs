@@ -287,7 +287,10 @@ fn set_release(state: &mut LogState, n: u8, release: &str) {
 /// Returns a command that creates the services with these numbers, each with `ports` ports.
 fn create_services(numbers: std::ops::Range<u32>, ports: u16) -> Command {
     let ports = (1..=ports).map(|port| port.to_string().parse().expect("a port"));
-    let (ports, mut write) = (BTreeSet::from_iter(ports), rows::log::RowWrite::default());
+    let (ports, mut write) = (
+        BTreeSet::from_iter(ports),
+        overlay_cluster::rows::log::RowWrite::default(),
+    );
     for number in numbers {
         let service = ClusterService {
             network: vni(),

@@ -7,13 +7,13 @@ use std::{
     str::FromStr,
 };
 
-use overlay_primitives::text::HEX_DIGITS;
 use compact_str::CompactString;
 use overlay_ebpf::abi::{Epoch, MacAddr, MarkLayout, ParseMacAddrError, PeerIndex, Slot, Vni};
 use overlay_policy::{
     LabelSelector, LabelSet, NamedPort, PolicyMode, PolicyRule, PolicySource,
     identity::DEFAULT_NAMESPACE,
 };
+use overlay_primitives::text::HEX_DIGITS;
 use serde::{Deserialize, Serialize, Serializer, ser::Error as _};
 
 use crate::desired::{self, NetnsRef};

@@ -6,8 +6,8 @@ use overlay_ebpf::abi::Vni;
 use serde::{Serialize, Serializer, ser::SerializeStruct as _};
 
 use super::schema::{
-    Destination, EndpointSection, Mac, Mark, Netns, NetworkSection, NodeIndex,
-    NodeSection, PeerSection, Prefix, Route, SettingsSection, Transmit, VniNumber, XdpMode,
+    Destination, EndpointSection, Mac, Mark, Netns, NetworkSection, NodeIndex, NodeSection,
+    PeerSection, Prefix, Route, SettingsSection, Transmit, VniNumber, XdpMode,
 };
 use crate::desired::{self, DataPlane};
 

@@ -15,7 +15,6 @@ use overlay_service::{admission, index::ServiceIndex};
 
 use crate::aliases::is_valid_alias;
 
-
 /// Validates the name of a floating address and converts it to lower case.
 pub fn normalize_name(text: &str) -> Result<String, FloatingError> {
     match is_dns_label(text, b"-_") {

@@ -111,7 +111,13 @@ fn build_data_plane(
     let topology = PeerTopology::new(view, local, remote);
     let mut planner = Planner::default();
     planner.set_peers(&topology, sas);
-    planner.data_plane(view, &local_node(&overlay_cluster::testing::peer(1)), host, local.to_vec(), &topology)
+    planner.data_plane(
+        view,
+        &local_node(&overlay_cluster::testing::peer(1)),
+        host,
+        local.to_vec(),
+        &topology,
+    )
 }
 
 fn plan(local: &[LocalEndpoint], records: &[(NodeId, EndpointRecord)]) -> DataPlane {

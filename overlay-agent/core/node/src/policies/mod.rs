@@ -16,11 +16,10 @@ use rand::CryptoRng;
 
 use self::{identities::IdentityTable, publish::UnpublishedIdentities};
 pub use self::{lookup::PolicyEndpoint, publish::IdentityPublishError};
-use overlay_cluster::{id::NodeId, replicated::view::ClusterView};
+use overlay_cluster::replicated::view::ClusterView;
 use overlay_policy::{
     LabelSet, NetworkPolicy, PolicyId, PolicyMode, PolicyModes, PolicySet, PolicySource,
-    row::StoredPolicies,
-    set::PolicyOrigin,
+    row::StoredPolicies, set::PolicyOrigin,
 };
 use overlay_primitives::{shared_map::SharedMap, time::Instant};
 

@@ -6,11 +6,10 @@ mod restart;
 
 use std::time::Duration;
 
-use overlay_cluster::testing::view;
 use ed25519_dalek::SigningKey;
+use overlay_cluster::testing::view;
 use overlay_cluster::{
     id::Generation,
-    names::SoftwareVersion,
     replicated::view::ViewUpdate,
     rows::log,
     testing::{BLUE, CLUSTER, GREEN, id, ip, vni},
@@ -243,4 +242,3 @@ fn service_state_alone_identifies_the_pod_network() {
     let modes = &fixture.node.policy_set().modes;
     assert_eq!(modes.of(vni(BLUE), None), PolicyMode::Audit);
 }
-

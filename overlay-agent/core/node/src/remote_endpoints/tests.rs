@@ -3,9 +3,9 @@
 
 use std::{sync::LazyLock, time::Duration};
 
-use overlay_cluster::testing::view;
 use ed25519_dalek::SigningKey;
 use ipnet::IpNet;
+use overlay_cluster::testing::view;
 use overlay_cluster::{
     id::Generation,
     member::Vteps,

@@ -36,9 +36,10 @@ pub struct History {
     pub outage: Option<Outage>,
     /// The number of probes sent since the latest reply.
     pub unanswered: u32,
-    /// The loss of an earlier probe is ignored, because the peer had no probe endpoint yet.
+    /// A lost probe is ignored if it was sent before this time, because the peer may not have had its
+    /// probe endpoint yet.
     judged_from: Instant,
-    /// The loss of an earlier probe is no further miss.
+    /// A lost probe adds to the outage only if it was sent at or after this time.
     next_miss_from: Instant,
     /// A bit for each of the latest `sample_count` results, which is set if the probe was lost.
     lost: u16,
@@ -136,6 +137,8 @@ impl History {
     pub fn median_latency(&self) -> Option<Duration> {
         let mut sorted: Vec<u32> = self.round_trips.into_iter().flatten().collect();
         sorted.sort_unstable();
-        Some(Duration::from_micros((*sorted.get(sorted.len() / 2)?).into()))
+        Some(Duration::from_micros(
+            (*sorted.get(sorted.len() / 2)?).into(),
+        ))
     }
 }

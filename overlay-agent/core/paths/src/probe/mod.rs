@@ -5,8 +5,8 @@
 //! ([`overlay_dataplane::probes`]). The caller invokes [`Prober::advance`] every [`TICK_INTERVAL`],
 //! sends the returned [`Probe`]s, and passes in the replies.
 //!
-//! Each path has one history, and one position in the schedule. Its probe rate depends on who needs
-//! the results:
+//! Each path has one history, and one position in the schedule. Its probe rate depends on the
+//! use of the results:
 //!
 //! | Path | Probed | Counts as failed after |
 //! |---|---|---|
@@ -225,14 +225,22 @@ impl Prober {
         });
         // Sequence numbers wrap around.
         lost.sort_by_key(|sent| sent.at);
-        for SentProbe { probe, at, is_trial, .. } in lost {
+        for SentProbe {
+            probe,
+            at,
+            is_trial,
+            ..
+        } in lost
+        {
             let Probe { path, size, .. } = probe;
             if is_trial {
                 self.esp_events.push((path.peer, EspEvent::TrialLost));
-            } else if let Some(Some(misses)) = self.paths.update(path, |it| it.on_timeout(now, at, size))
+            } else if let Some(Some(misses)) =
+                self.paths.update(path, |it| it.on_timeout(now, at, size))
                 && path.kind == PathKind::Encrypted
             {
-                self.esp_events.push((path.peer, EspEvent::Missed { misses }));
+                self.esp_events
+                    .push((path.peer, EspEvent::Missed { misses }));
             }
         }
     }
@@ -263,7 +271,8 @@ impl Prober {
         self.last_reply = Some(now);
         if !sent.is_trial {
             let (size, is_late) = (sent.probe.size, sent.has_timed_out);
-            self.paths.update(path, |it| it.on_reply(now, sent.at, size, is_late));
+            self.paths
+                .update(path, |it| it.on_reply(now, sent.at, size, is_late));
         } else if !sent.has_timed_out {
             self.esp_events.push((path.peer, EspEvent::TrialAnswered));
         }

@@ -48,7 +48,7 @@ impl MtuSearch {
         }
     }
 
-    /// Returns whether the next probe can wait for other paths, its due time, and its size.
+    /// Returns whether the next probe has low priority, its due time, and its size.
     pub fn next_probe(&self) -> (bool, Instant, u32) {
         // Rechecks of paths with the full MTU have low priority, because in a large cluster some of
         // them are always due.

@@ -1,4 +1,4 @@
-//! The state of a single path: when its next probe is due, and what its probes have found.
+//! The state of a single path: its position in the schedule, and its probe results.
 
 use std::time::Duration;
 

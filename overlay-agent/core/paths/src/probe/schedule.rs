@@ -133,10 +133,15 @@ impl Prober {
             if !self.budgets.small.try_consume(bytes, reserve) {
                 break;
             }
-            round.probes.push(self.start_probe(now, path, SMALL_PROBE_SIZE));
+            round
+                .probes
+                .push(self.start_probe(now, path, SMALL_PROBE_SIZE));
         }
         if let Some((path, size)) = self.paths.due_mtu_probe(now)
-            && self.budgets.large.try_consume(Probe::wire_size(path, size), 0)
+            && self
+                .budgets
+                .large
+                .try_consume(Probe::wire_size(path, size), 0)
         {
             round.probes.push(self.start_probe(now, path, size));
         }
@@ -150,11 +155,22 @@ impl Prober {
         self.serve_backends(now, Urgency::SuspectBackend, usize::MAX, round);
         self.serve_backends(now, Urgency::PrioritizedBackend, MAX_BACKEND_TURNS, round);
         let unused = turns - self.serve_backends(now, Urgency::Backend, turns, round);
-        self.serve_backends(now, Urgency::FailedBackend, unused.max(MIN_RECOVERY_TURNS), round);
+        self.serve_backends(
+            now,
+            Urgency::FailedBackend,
+            unused.max(MIN_RECOVERY_TURNS),
+            round,
+        );
     }
 
     /// Starts a round for up to `limit` of the due paths in `queue`, and returns their number.
-    fn serve_backends(&mut self, now: Instant, queue: Urgency, limit: usize, round: &mut Round) -> usize {
+    fn serve_backends(
+        &mut self,
+        now: Instant,
+        queue: Urgency,
+        limit: usize,
+        round: &mut Round,
+    ) -> usize {
         for served in 0..limit {
             let Some((_, path)) = self.paths.due_small_probe(now, queue..=queue) else {
                 return served;
@@ -163,7 +179,8 @@ impl Prober {
             if !self.endpoint_mtus.contains_key(&path) {
                 continue;
             }
-            let is_urgent = has_missed == Some(true) && round.connects.len() < MAX_CONNECTS_PER_ROUND;
+            let is_urgent =
+                has_missed == Some(true) && round.connects.len() < MAX_CONNECTS_PER_ROUND;
             round.connects.extend(is_urgent.then_some(path.peer));
             // The copies share a sequence number, so the history counts them as one probe.
             let probe = self.start_probe(now, path, SMALL_PROBE_SIZE);
@@ -184,11 +201,19 @@ impl Prober {
         let awaits_reply = |path: &&PathId| {
             states.get(path).is_some_and(|it| it.history.unanswered > 0) && rest.contains(path)
         };
-        let kept = self.watched.iter().filter(awaits_reply).take(MAX_WATCHED_PATHS);
-        let open = kept.chain(first).filter(|it| self.endpoint_mtus.contains_key(it));
+        let kept = self
+            .watched
+            .iter()
+            .filter(awaits_reply)
+            .take(MAX_WATCHED_PATHS);
+        let open = kept
+            .chain(first)
+            .filter(|it| self.endpoint_mtus.contains_key(it));
         self.watched = open.copied().collect();
         let paths = self.watched.clone().into_iter();
-        paths.map(|path| self.start_probe(now, path, SMALL_PROBE_SIZE)).collect()
+        paths
+            .map(|path| self.start_probe(now, path, SMALL_PROBE_SIZE))
+            .collect()
     }
 
     fn start_trial(&mut self, now: Instant) -> Option<Probe> {

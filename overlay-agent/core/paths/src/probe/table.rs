@@ -1,6 +1,9 @@
 //! Stores the state of all paths, with indexes that let a tick find its work without visiting them.
 
-use std::{collections::{BTreeMap, BTreeSet}, ops::RangeBounds};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::RangeBounds,
+};
 
 use overlay_primitives::time::Instant;
 
@@ -77,10 +80,12 @@ impl PathTable {
         now: Instant,
         queues: impl RangeBounds<Urgency>,
     ) -> Option<(Urgency, PathId)> {
-        self.small_probes.range(queues).find_map(|(urgency, queue)| {
-            let (at, id) = *queue.first()?;
-            (at <= now + TICK_TOLERANCE).then_some((*urgency, id))
-        })
+        self.small_probes
+            .range(queues)
+            .find_map(|(urgency, queue)| {
+                let (at, id) = *queue.first()?;
+                (at <= now + TICK_TOLERANCE).then_some((*urgency, id))
+            })
     }
 
     /// Returns the path and the size of the most urgent MTU probe that is due.
@@ -123,12 +128,16 @@ mod tests {
         assert_eq!(table.due_small_probe(at(0), ..), None);
         assert_eq!(table.due_small_probe(at(3), ..), Some((Urgency::New, id)));
 
-        table.update(id, |path| path.on_reply(at(3), at(3), SMALL_PROBE_SIZE, false));
+        table.update(id, |path| {
+            path.on_reply(at(3), at(3), SMALL_PROBE_SIZE, false)
+        });
         assert_eq!(table.due_small_probe(at(3), ..), None);
         assert_eq!(table.due_mtu_probe(at(3)), Some((id, 1450)));
 
         for sent in (13..28).step_by(3) {
-            table.update(id, |path| path.on_timeout(at(40), at(sent), SMALL_PROBE_SIZE));
+            table.update(id, |path| {
+                path.on_timeout(at(40), at(sent), SMALL_PROBE_SIZE)
+            });
         }
         assert_eq!(table.due_mtu_probe(at(40)), None);
         assert_eq!(table.faulty().count(), 1);

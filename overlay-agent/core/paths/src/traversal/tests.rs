@@ -10,7 +10,6 @@ use ed25519_dalek::SigningKey;
 use overlay_cluster::{
     id::Generation,
     identity::Role,
-    names::SoftwareVersion,
     replicated::view::ClusterView,
     testing::{id, peer, view},
 };
@@ -392,4 +391,3 @@ fn operator_can_force_either_transport() {
     (1..=10).for_each(|misses| network.probe(EspEvent::Missed { misses }));
     assert_eq!(network.route(1, 2).transport, Transport::Esp);
 }
-

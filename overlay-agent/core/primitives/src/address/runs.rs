@@ -13,7 +13,9 @@ pub struct Runs<G: Ord = ()> {
 
 impl<G: Ord> Default for Runs<G> {
     fn default() -> Self {
-        Self { edges: SharedSet::default() }
+        Self {
+            edges: SharedSet::default(),
+        }
     }
 }
 
@@ -21,7 +23,12 @@ impl<G: Ord + Copy> Runs<G> {
     /// Returns the first and the last address of each run.
     pub fn iter(&self, space: G) -> impl Iterator<Item = (u128, u128)> {
         let mut edges = self.edges.group(space, |it| it.0).map(|it| it.1);
-        std::iter::from_fn(move || Some((edges.next()?, edges.next().map_or(u128::MAX, |after| after - 1))))
+        std::iter::from_fn(move || {
+            Some((
+                edges.next()?,
+                edges.next().map_or(u128::MAX, |after| after - 1),
+            ))
+        })
     }
 
     /// Marks a wholly unused range as used, or a wholly used range as unused.

@@ -1,13 +1,10 @@
 //! Reads this host's counters and events into its history.
 
-use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use overlay_api::history::{FailureKey, FailureKind, HISTORY_SECONDS};
 use overlay_dataplane::endpoint_name::host_device_name;
-use overlay_ebpf::abi::DropReason;
-use overlay_kernel::{
-    bpf::PinnedBpf, endpoint_counters, netns::Netns, netns_worker::NetnsWorker, tcp_counters,
-};
+use overlay_kernel::{endpoint_counters, netns::Netns, netns_worker::NetnsWorker, tcp_counters};
 use overlay_policy::PolicyMode;
 use overlay_protocols::{
     history::{
@@ -17,14 +14,17 @@ use overlay_protocols::{
     overview::{MAX_LIST_ITEMS, visibility::Visibility},
 };
 use overlay_runtime::{DropSummary, NodeEventKind, NodeRuntime};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::{
     sync::broadcast::error::RecvError,
-    task::spawn_blocking,
     time::{Instant, MissedTickBehavior, interval},
 };
 
-use crate::agent::{counters::Detail, lookup::{network_name, vni_by_name}, status::StatusReporter};
+use crate::agent::{
+    counters::Detail,
+    lookup::{network_name, vni_by_name},
+    status::StatusReporter,
+};
 
 pub struct HistoryRecorder {
     status: Arc<StatusReporter>,
@@ -132,18 +132,24 @@ impl HistoryRecorder {
             NodeEventKind::DenialsOmitted(_) => self.state.lock().log.note_omission(),
             NodeEventKind::Dropped(summary) => {
                 let key = drop_key(runtime, &summary);
-                (self.state.lock().log).add_sampled_drop(summary.reason, key, summary.packets.into());
+                (self.state.lock().log).add_sampled_drop(
+                    summary.reason,
+                    key,
+                    summary.packets.into(),
+                );
             }
             NodeEventKind::NetworkRemoved {
                 name,
                 constrained: true,
             } => {
-                self.state.lock().removed_networks.insert(name, Instant::now());
+                self.state
+                    .lock()
+                    .removed_networks
+                    .insert(name, Instant::now());
             }
             _ => {}
         }
     }
-
 }
 
 fn drop_key(runtime: &NodeRuntime, summary: &DropSummary) -> FailureKey {

@@ -22,7 +22,7 @@ mod trace;
 mod trace_ends;
 mod trace_steps;
 
-use std::{path::PathBuf, sync::Arc};
+use std::sync::Arc;
 
 use overlay_protocols::overview::{DiagnosticRequest, visibility::Visibility};
 use serde::Serialize;

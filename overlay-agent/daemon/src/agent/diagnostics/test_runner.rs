@@ -12,7 +12,7 @@ use overlay_api::{
 use overlay_cluster::id::NodeId;
 use overlay_protocols::{connectivity::MAX_NODES, name_list};
 use overlay_runtime::NodeRuntime;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rand::seq::SliceRandom as _;
 use tokio::{
     sync::{Notify, watch},
@@ -25,10 +25,7 @@ use super::{
     test_run::TestRun,
 };
 use crate::agent::{
-    lookup::visible_networks,
-    networks::NetworkApi,
-    nodes,
-    overview::OverviewClient,
+    lookup::visible_networks, networks::NetworkApi, nodes, overview::OverviewClient,
     services::ServiceApi,
 };
 
@@ -138,7 +135,8 @@ impl TestRunner {
     }
 
     pub(in crate::agent) fn connectivity_test(&self) -> Result<ConnectivityTest, ApiError> {
-        self.latest.lock()
+        self.latest
+            .lock()
             .as_ref()
             .map(LatestTest::snapshot)
             .ok_or_else(|| {
@@ -184,7 +182,6 @@ impl TestRunner {
             }
         }
     }
-
 }
 
 /// Returns the ID and the name of each node that takes part, and notes the others.

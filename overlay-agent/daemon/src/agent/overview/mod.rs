@@ -8,9 +8,7 @@ mod sampler;
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use overlay_cluster::{
-    id::NodeId, network::connectivity::ConnectivityOptions, replicated::view::ClusterView,
-};
+use overlay_cluster::{id::NodeId, network::connectivity::ConnectivityOptions};
 use overlay_control::handler::Caller;
 use overlay_primitives::{
     diagnostic::{ProblemCode, Subject},
@@ -60,12 +58,7 @@ impl OverviewClient {
         let responses = self
             .query_all_nodes::<HostReport>(&runtime, query.live, |node| Some(request(node)))
             .await?;
-        let is_absent = |it: &Result<_, _>| {
-            matches!(
-                it,
-                Err(OverviewError::ConnectionRefused)
-            )
-        };
+        let is_absent = |it: &Result<_, _>| matches!(it, Err(OverviewError::ConnectionRefused));
         let absent = responses.iter().filter(|(_, response)| is_absent(response));
         let absent: BTreeSet<_> = absent.map(|(node, _)| node.name.to_string()).collect();
         let now = overlay_program::clock::now();

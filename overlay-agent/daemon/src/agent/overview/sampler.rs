@@ -5,7 +5,7 @@
 
 use std::{
     convert::Infallible,
-    path::{Path, PathBuf},
+    path::Path,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -27,14 +27,17 @@ use overlay_protocols::overview::{
     flow_denials, flows, per_second, traffic,
 };
 use overlay_runtime::{NodeRuntime, api_errors as errors, overview_fanout};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::{
     sync::{Notify, watch},
     task::spawn_blocking,
     time::{sleep, timeout},
 };
 
-use crate::agent::{counters::{Detail, DropCounts, read_kernel_drops}, status::StatusReporter};
+use crate::agent::{
+    counters::{Detail, DropCounts, read_kernel_drops},
+    status::StatusReporter,
+};
 
 /// Measurement period of the first sample. Later samples cover [`SAMPLE_INTERVAL`].
 const FIRST_SAMPLE_DELAY: Duration = Duration::from_millis(400);

@@ -41,9 +41,7 @@ use tokio::task::spawn_blocking;
 
 use self::{catalog::Catalog, parties::PartyResolver};
 use super::{
-    lookup::{
-        find_network, visible_networks, visible_rows, wait_until_visible,
-    },
+    lookup::{find_network, visible_networks, visible_rows, wait_until_visible},
     manager_access::require_manager,
 };
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use overlay_cluster::{id::NodeId, replicated::view::ClusterView};
+use overlay_cluster::replicated::view::ClusterView;
 use overlay_ebpf::abi::Vni;
 use overlay_node::NodeMachine;
 use overlay_policy::{PolicyMode, PolicySet, row};

@@ -19,7 +19,7 @@ use crate::{
         state::ClusterState,
         view::{ViewUpdate, ViewVersion},
     },
-    rows::{self, RowKey, log::Row},
+    rows::{RowKey, log::Row},
 };
 
 /// Number of most recent evictions whose notices a full view contains.

@@ -43,11 +43,7 @@ impl Manager {
     fn restarted(&self, seed: u64) -> Self {
         let mut state = LogState::decode(&self.0.encode()).unwrap();
         let branch = BranchId::random(&mut StdRng::seed_from_u64(seed));
-        apply(
-            &mut state,
-            0,
-            self.log().start_branch_command(branch),
-        );
+        apply(&mut state, 0, self.log().start_branch_command(branch));
         Self(state)
     }
 

@@ -13,7 +13,7 @@ use crate::{
     id::NodeId,
     replicated::{command::Command, state::ClusterState, store::StoreRow, view::ViewVersion},
     rows::{
-        self, ManagerRowValue, RowKey, RowSubject, RowValue,
+        ManagerRowValue, RowKey, RowSubject, RowValue,
         log::{RowWrite, read},
     },
 };

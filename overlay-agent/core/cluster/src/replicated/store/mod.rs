@@ -16,19 +16,11 @@ mod tests;
 use serde::{Deserialize, Serialize};
 
 pub use self::location::{EtcdLocation, EtcdLocationError};
-use super::{
-    command::Command,
-    row_error::{self, RowWriteError},
-    state::LogState,
+use super::{command::Command, state::LogState};
+use crate::rows::{
+    ManagerRowValue, RowReaders, RowSubject, RowValue,
+    log::{self, RowWrite, Rows},
 };
-use crate::{
-    names::{NodeName, SoftwareVersion},
-    rows::{
-        ManagerRowValue, RowReaders, RowSubject, RowValue,
-        log::{self, RowWrite, Rows},
-    },
-};
-
 
 /// The row that names the store. A cluster without this row uses the Raft log.
 ///

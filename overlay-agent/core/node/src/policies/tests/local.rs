@@ -154,15 +154,10 @@ fn renamed_endpoint_keeps_its_identity() {
 }
 
 #[test]
-fn adopted_identity_is_published_while_all_members_can_read_rows() {
-    let mut fixture = Fixture::with_policies(0);
+fn adopted_identity_is_published() {
+    let fixture = Fixture::with_policies(0);
     let expected = Assembly::Complete(Identity::from_labels([("tier", "web")]));
     assert_eq!(fixture.published(&endpoint()), expected);
-    for (updated, expected) in [(4, Assembly::Missing), (5, expected)] {
-        fixture.node.view = view(updated);
-        fixture.node.sync_members(NOW);
-        assert_eq!(fixture.published(&endpoint()), expected);
-    }
 }
 
 #[test]
@@ -208,4 +203,3 @@ fn gossip_holds_250_pods_with_60_longest_labels_and_publishes_more_once_there_is
     assert_eq!(fixture.published(&extra[2]), Assembly::Complete(large));
     assert_eq!(fixture.node.unpublished_identities().count(), 0);
 }
-

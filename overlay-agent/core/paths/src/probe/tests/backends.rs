@@ -56,7 +56,8 @@ fn keyless_path_fails_after_four_rounds_and_needs_a_reply_to_recover() {
     for _ in 0..4 {
         assert!(sim.prober.failed_backend_paths().is_empty());
         assert_eq!(sim.tick(), Round::default());
-        sim.prober.handle_connect_outcome(path.peer, ConnectOutcome::HostOnly);
+        sim.prober
+            .handle_connect_outcome(path.peer, ConnectOutcome::HostOnly);
     }
     assert_eq!(sim.prober.reports().count(), 0);
     sim.set_open(true);
@@ -86,13 +87,22 @@ fn host_with_stopped_or_starting_agent_passes_the_check() {
     let stopped = || {
         let mut sim = Simulation::with_backends(1);
         sim.tick();
-        assert_eq!(sim.rounds_until_failure(100, ConnectOutcome::HostOnly), None);
+        assert_eq!(
+            sim.rounds_until_failure(100, ConnectOutcome::HostOnly),
+            None
+        );
         sim
     };
     let mut sim = stopped();
     assert_eq!(sim.rounds_until_failure(15, ConnectOutcome::AgentUp), None);
-    assert!(sim.rounds_until_failure(9, ConnectOutcome::AgentUp).is_some());
-    assert_eq!(stopped().rounds_until_failure(9, ConnectOutcome::NoResponse), Some(4));
+    assert!(
+        sim.rounds_until_failure(9, ConnectOutcome::AgentUp)
+            .is_some()
+    );
+    assert_eq!(
+        stopped().rounds_until_failure(9, ConnectOutcome::NoResponse),
+        Some(4)
+    );
 }
 
 #[test]

@@ -74,7 +74,9 @@ impl Simulation {
         }
         let round = self.prober.advance(now);
         for &peer in &round.connects {
-            let outcome = self.links[&plain(peer)].agent.unwrap_or(ConnectOutcome::NoResponse);
+            let outcome = self.links[&plain(peer)]
+                .agent
+                .unwrap_or(ConnectOutcome::NoResponse);
             self.prober.handle_connect_outcome(peer, outcome);
         }
         for probe in &round.probes {

@@ -30,7 +30,9 @@ fn path_with_two_second_latency_is_not_unreachable() {
 
 #[test]
 fn outage_shows_within_a_second_even_if_other_paths_get_busier() {
-    let Simulation { mut prober, links, .. } = Simulation::new(100, &[PathKind::Plain]);
+    let Simulation {
+        mut prober, links, ..
+    } = Simulation::new(100, &[PathKind::Plain]);
     let mut requested: Vec<_> = links.into_keys().collect();
     let (cut, mut now) = (requested[0], Instant::default());
     let mut tick = |prober: &mut Prober, requested: &[PathId], is_cut: bool| {
@@ -57,6 +59,9 @@ fn outage_shows_within_a_second_even_if_other_paths_get_busier() {
 
     tick(&mut prober, &requested, false);
     let healed = watched_report(&prober, cut).unwrap();
-    assert_eq!((healed.reachable, healed.latency), (Some(true), Some(Duration::from_millis(3))));
+    assert_eq!(
+        (healed.reachable, healed.latency),
+        (Some(true), Some(Duration::from_millis(3)))
+    );
     assert_eq!(tick(&mut prober, &requested, false), MAX_WATCHED_PATHS);
 }

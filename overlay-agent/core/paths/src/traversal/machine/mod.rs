@@ -18,7 +18,6 @@ pub use self::probes::OutgoingProbe;
 use overlay_cluster::{
     id::{ClusterId, Generation, NodeId},
     identity::Role,
-    names::SoftwareVersion,
     replicated::view::{ClusterView, ViewPeer},
 };
 use overlay_primitives::{secret::Secret, shared_map::SharedMap, time::Instant};
@@ -167,8 +166,7 @@ impl Traversal {
                 .old
                 .is_some_and(|old| addresses(old) != addresses(member));
             let selected = self.searches.get(&node).and_then(|it| it.selected);
-            if has_moved && selected.is_none_or(|it| !it.is_translated)
-            {
+            if has_moved && selected.is_none_or(|it| !it.is_translated) {
                 self.remove_search(node);
             }
             if self.searches_all || member.role == Role::Manager {
@@ -316,7 +314,10 @@ impl Traversal {
     }
 
     fn ensure_search(&mut self, node: NodeId, start: Instant) {
-        if self.members.contains_key(&node) && node != self.local && !self.searches.contains_key(&node) {
+        if self.members.contains_key(&node)
+            && node != self.local
+            && !self.searches.contains_key(&node)
+        {
             self.searches.insert(node, PeerSearch::new(start));
             self.timers.insert((start, node));
         }
