@@ -114,10 +114,10 @@ pub enum Step {
     Lanes {
         lanes: u8,
     },
-    /// Upgrades node `n` to a release that can read rows, or downgrades it if `rows` is `false`.
+    /// Lists node `n` with release 0.5, or with release 0.4 if `is_current` is `false`.
     Update {
         n: u8,
-        rows: bool,
+        is_current: bool,
     },
     WriteRow {
         of: u8,
@@ -159,7 +159,7 @@ fn step() -> impl Strategy<Value = Step> {
         4 => Just(Step::Retire),
         1 => Just(Step::Restore),
         1 => (0_u8..20).prop_map(|lanes| Step::Lanes { lanes }),
-        3 => (n(), any::<bool>()).prop_map(|(n, rows)| Step::Update { n, rows }),
+        3 => (n(), any::<bool>()).prop_map(|(n, is_current)| Step::Update { n, is_current }),
         6 => (0_u8..16, proptest::option::of(0_u8..9), any::<bool>(), prop::bool::weighted(0.9))
             .prop_map(|(of, text, all, right)| {
                 let readers = if all { RowReaders::Nodes } else { RowReaders::Managers };
@@ -342,8 +342,8 @@ pub fn command(cluster: &ClusterState, step: &Step, fresh: u8) -> Command {
             lanes: Some(lanes),
             ..ClusterSettings::default()
         }),
-        Step::Update { n, rows } => {
-            let release = if rows { "0.5.0" } else { "0.4.0" };
+        Step::Update { n, is_current } => {
+            let release = if is_current { "0.5.0" } else { "0.4.0" };
             let software = SoftwareVersion::new(release).expect("a version");
             Command::SetContact {
                 node: node(n),
