@@ -97,6 +97,9 @@ pub struct Driver {
     /// Cluster networks that were recently removed from this Docker daemon only, and when. The
     /// network sync waits before it recreates them.
     recently_removed: Mutex<BTreeMap<Vni, Instant>>,
+    /// Held while a placeholder network is created, deleted or renamed. A rename briefly frees the
+    /// network's subnet and VNI, which another new network must not take.
+    naming: tokio::sync::Mutex<()>,
     /// Problems to report for containers that have a restart policy but fail to start.
     restart_problems: Mutex<Vec<Problem>>,
     /// Problems to report for running containers whose overlay interface is missing.
@@ -228,6 +231,7 @@ impl DockerPlugin {
                 swarm: signals.clone(),
                 refusals: refusals.clone(),
                 recently_removed: Mutex::default(),
+                naming: tokio::sync::Mutex::default(),
                 restart_problems: Mutex::default(),
                 interface_problems: Mutex::default(),
             })

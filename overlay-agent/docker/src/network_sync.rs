@@ -15,7 +15,7 @@ use overlay_cluster::{names::NetworkName, network::networks::ClusterNetwork};
 use overlay_docker_client::{DockerClientError, DockerNetwork};
 use overlay_ebpf::abi::Vni;
 use overlay_primitives::diagnostic::{ProblemCode, Subject};
-use overlay_protocols::docker::{DockerId, is_swarm_network, is_unnamed};
+use overlay_protocols::docker::{DockerId, UNNAMED_LABEL, is_swarm_network, is_unnamed};
 
 use super::{
     Driver,
@@ -184,17 +184,26 @@ impl Driver {
         networks: &BTreeMap<Vni, ClusterNetwork>,
         docker_networks: &[DockerNetwork],
     ) -> Result<bool, Problem> {
-        let stored = self.ids.networks();
-        let Some((id, _)) = stored.iter().find(|(_, vni)| *vni == unnamed.vni) else {
+        let _naming = self.naming.lock().await;
+        // Docker may have deleted the network since it was listed, and another may have its VNI.
+        let current = self.agent.cluster_networks().unwrap_or_default();
+        if current.get(&unnamed.vni).map(|it| &it.name) != Some(&unnamed.name) {
+            return Ok(false);
+        }
+        let mut stored = Vec::from_iter(self.ids.networks());
+        stored.retain(|(_, vni)| *vni == unnamed.vni);
+        if stored.is_empty() {
             // Another node's Docker daemon created the network, so that node names it.
             return Ok(true);
-        };
-        let Some(docker_network) = docker_networks
-            .iter()
-            .find(|docker_network| docker_network.id == *id)
-        else {
+        }
+        // A later Docker network with the same subnet maps to the same placeholder.
+        let listed = docker_networks.iter();
+        let listed = listed.filter(|it| stored.iter().any(|(id, _)| *id == it.id));
+        let creator = unnamed.labels.get(UNNAMED_LABEL);
+        let Some(docker_network) = listed.max_by_key(|it| creator == Some(it.id.as_str())) else {
             return Ok(false);
         };
+        let id = &docker_network.id;
         let name = &docker_network.name;
         if networks.values().any(|other| other.name.as_str() == name) {
             // The cluster already has a network with this name. Leave the Docker network unmapped,

@@ -31,6 +31,7 @@ pub const NAMING_POLL_INTERVAL: Duration = Duration::from_millis(20);
 impl Driver {
     pub(super) async fn create_network(&self, create: CreateNetwork) -> Result<Value, ApiError> {
         let spec = DockerNetworkSpec::from_request(&create)?;
+        let _naming = self.naming.lock().await;
         let networks = self.agent.cluster_networks()?;
         let stored = self.ids.network(&create.network);
         let existing = match stored.filter(|vni| networks.contains_key(vni)) {
@@ -70,6 +71,7 @@ impl Driver {
     /// A Docker Compose network is also removed from the cluster if this host created it and it is
     /// unused. The next `docker compose up` recreates it.
     pub(super) async fn delete_network(&self, id: &DockerId) -> Result<(), ApiError> {
+        let _naming = self.naming.lock().await;
         let vni = self.ids.network(id);
         let networks = self.agent.cluster_networks().unwrap_or_default();
         if let Some(network) = vni.and_then(|vni| networks.get(&vni)) {
@@ -81,7 +83,7 @@ impl Driver {
                     .remove_network(network.name.to_string())
                     .await
                 {
-                    // The network is being recreated under its real name right now, so it remains.
+                    // Another manager has removed the placeholder, or an endpoint uses it.
                     Err(error) if matches!(error.code, Code::NotFound | Code::Conflict) => {}
                     removed => removed?,
                 }

@@ -181,6 +181,36 @@ fn recorded_calls_of_every_docker_release_are_handled() -> Result<()> {
 }
 
 #[test]
+fn new_network_keeps_its_subnet_while_it_gets_its_name() -> Result<()> {
+    let host = Host::new()?;
+    let create = |id: String, subnet: u8, prefix: u8| {
+        let pool = serde_json::json!({
+            "AddressSpace": "ovl",
+            "Gateway": format!("10.30.{subnet}.1/{prefix}"),
+            "Pool": format!("10.30.{subnet}.0/{prefix}"),
+        });
+        let call =
+            serde_json::json!({"NetworkID": id, "Options": {}, "IPv4Data": [pool], "IPv6Data": []});
+        host.call("NetworkDriver.CreateNetwork", &call.to_string())
+    };
+    for subnet in 0..5 {
+        let first = create(format!("a{subnet}"), subnet, 24)?;
+        ensure!(first.get("Err").is_none(), "{first}");
+        // The rename starts at once, and takes two Raft commands.
+        for attempt in 0..30 {
+            let second = create(format!("b{subnet}{attempt:02}"), subnet, 25)?;
+            ensure!(second["Err"].to_string().contains("overlaps"), "{second}");
+        }
+    }
+    eventually(SETTLE_TIMEOUT, || {
+        let names = host.cluster.overlay(1, &["network", "ls", "-q"])?;
+        let is_named = |subnet| names.lines().any(|it| it == format!("net-a{subnet}"));
+        ensure!((0..5).all(is_named), "{names}");
+        Ok(())
+    })
+}
+
+#[test]
 fn malformed_and_repeated_docker_driver_calls_get_a_response() -> Result<()> {
     let host = Host::new()?;
     let calls = recorded_calls()?;
