@@ -51,14 +51,14 @@ fn is_default_policy_connections(connections: &u32) -> bool {
 
 impl Default for MapSettings {
     fn default() -> Self {
-        Self {
-            endpoints: None,
-            addresses: None,
-            memberships: None,
-            flood_lists: None,
-            sas: None,
-            ..MapSizes::default().into()
-        }
+        let mut settings = Self::from(MapSizes::default());
+        // These maps grow as needed.
+        settings.endpoints = None;
+        settings.addresses = None;
+        settings.memberships = None;
+        settings.flood_lists = None;
+        settings.sas = None;
+        settings
     }
 }
 
