@@ -91,7 +91,7 @@ fn state() -> LogState {
         contact: Contact {
             vteps: [[192, 0, 2, 1].into()].into_iter().collect(),
             control: ([192, 0, 2, 1], 7946).into(),
-            software: SoftwareVersion::new("0.5.0").expect("a version"),
+            software: SoftwareVersion::new("0.1.0").expect("a version"),
         },
         labels: Labels::default(),
         settings: ClusterSettings::default(),
