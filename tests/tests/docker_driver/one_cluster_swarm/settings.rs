@@ -222,7 +222,8 @@ fn tasks_of_a_drained_node_are_drained() -> Result<()> {
         ensure!(shown.contains("drained"), "{shown}");
         docker(hosts, 2, "service rm web", &[])?;
         for (node, task) in (1..).zip(&tasks) {
-            docker(hosts, node, "kill", &[task])?;
+            // Docker may have removed the task already. `with_swarm` checks that it is gone.
+            let _stopped = docker(hosts, node, "kill", &[task]);
         }
         docker(hosts, 2, "node update --availability=active node-1", &[]).map(drop)
     })
