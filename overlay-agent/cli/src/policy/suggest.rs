@@ -53,6 +53,7 @@ pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome
         }
     };
     monitored?;
+    seen.resolve_services(&client.services().await?);
     // An interruption can fall between a listing and the lookup of its addresses.
     resolve(&client, &mut seen).await?;
     let (connections, mut notes) = seen.finish();

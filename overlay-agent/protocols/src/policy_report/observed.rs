@@ -2,15 +2,18 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    mem,
     net::IpAddr,
 };
 
 use overlay_ebpf::packet::ip_protocol::{ICMP, SCTP, TCP, UDP};
 use overlay_policy::suggest::{ObservedConnection, ObservedEnd};
 
+use super::explain::target_port;
 use crate::api::{
     flow::{Flow, Verdict},
-    policy::AddressIdentity,
+    policy::{AddressIdentity, ExplainProtocol},
+    service::Service,
 };
 
 /// The client's address, the server's address, the IP protocol and the server's port.
@@ -50,6 +53,34 @@ impl Observations {
         *network.connections.entry(key).or_insert(true) &= flow.guessed;
     }
 
+    /// Replaces each connection to a service's own address with connections to all of its backends.
+    /// Flows have that address if kube-proxy or a process on the node handles the port, but rules
+    /// must name the backends.
+    pub fn resolve_services(&mut self, services: &[Service]) {
+        let mut by_address: BTreeMap<(&str, IpAddr), Vec<&Service>> = BTreeMap::new();
+        for service in services {
+            for &address in &service.addresses {
+                let known = by_address.entry((&service.network, address));
+                known.or_default().push(service);
+            }
+        }
+        for (name, network) in &mut self.0 {
+            for (key, is_guessed) in mem::take(&mut network.connections) {
+                let services = by_address
+                    .get(&(name.as_str(), key.1))
+                    .into_iter()
+                    .flatten();
+                let mut keys = Vec::from_iter(services.flat_map(|it| to_backends(key, it)));
+                if keys.is_empty() {
+                    keys.push(key);
+                }
+                for key in keys {
+                    *network.connections.entry(key).or_insert(true) &= is_guessed;
+                }
+            }
+        }
+    }
+
     /// Returns, for each network, the addresses whose owner must still be looked up. A known owner
     /// is kept, because a flow is listed for some time after its container has exited.
     pub fn unresolved(&self) -> Vec<(String, Vec<IpAddr>)> {
@@ -84,7 +115,7 @@ impl Observations {
                 let ends = [client, server].map(|it| (it, network.owners.get(&it)));
                 let ends = ends.map(|(address, owner)| (address, owner.unwrap_or(&external)));
                 let [(_, from), (_, to)] = ends;
-                if is_own_node(from, to) || is_own_node(to, from) || client == server {
+                if is_own_node(from, to) || client == server {
                     continue;
                 }
                 if is_guessed && port != 0 {
@@ -112,6 +143,21 @@ impl Observations {
         }
         (connections, notes.into_iter().collect())
     }
+}
+
+/// Returns the connections to the backends of `service`, if it forwards the connection's port.
+fn to_backends(key: ConnectionKey, service: &Service) -> Vec<ConnectionKey> {
+    let (client, server, protocol, port) = key;
+    let target = match protocol {
+        TCP => target_port(service, ExplainProtocol::Tcp, port),
+        UDP => target_port(service, ExplainProtocol::Udp, port),
+        SCTP => target_port(service, ExplainProtocol::Sctp, port),
+        _ => None,
+    };
+    let addresses = service.backends.iter().flat_map(|it| &it.addresses);
+    let backends = addresses.filter(|it| it.is_ipv4() == server.is_ipv4());
+    let keys = backends.filter_map(|&backend| Some((client, backend, protocol, target?)));
+    keys.collect()
 }
 
 /// Whether `owner` is the node of `endpoint`.
@@ -166,12 +212,13 @@ mod tests {
     }
 
     #[test]
-    fn observed_connections_omit_dropped_flows_and_own_node_traffic() {
+    fn observed_connections_omit_dropped_flows_and_ingress_from_the_own_node() {
         let mut seen = Observations::default();
         for flow in [
             flow((2, 40_000), (3, 8080), "forwarded"),
             flow((2, 40_001), (3, 8080), "partial"),
             flow((2, 40_002), (3, 22), "dropped"),
+            flow((3, 40_005), (101, 10_250), "forwarded"),
             flow((101, 40_003), (3, 9000), "forwarded"),
             flow((102, 40_004), (3, 9001), "forwarded"),
         ] {
@@ -185,11 +232,37 @@ mod tests {
         let found = connections.iter().map(|it| (it.source.address, it.port));
         assert_eq!(
             Vec::from_iter(found),
-            [(address(2), 8080), (address(102), 9001)]
+            [
+                (address(2), 8080),
+                (address(3), 10_250),
+                (address(102), 9001)
+            ]
         );
         let db = owner("n1", Some("db")).identity;
         assert_eq!(connections[0].destination.identity, db);
         assert!(notes.is_empty(), "{notes:?}");
+    }
+
+    #[test]
+    fn connection_to_an_untranslated_service_port_needs_rules_for_all_backends() {
+        let backend = |host: u8| {
+            json!({"endpoint": "api", "node": "", "addresses": [address(host)], "state": "ready",
+                "connections": {"open": 0, "total": 0}})
+        };
+        let service = json!({"name": "api", "network": "blue", "vni": 4096, "selector": {},
+            "addresses": [address(200)], "ports": ["443:6443"], "affinity": "none",
+            "backends": [backend(11), backend(12)]});
+        let mut seen = Observations::default();
+        for port in [443, 444] {
+            seen.add(&flow((2, 40_000), (200, port), "forwarded"));
+        }
+        seen.resolve_services(&[serde_json::from_value(service).unwrap()]);
+        let connections = seen.finish().0;
+        let found = connections
+            .iter()
+            .map(|it| (it.destination.address, it.port));
+        let expected = [(11, 6443), (12, 6443), (200, 444)].map(|it| (address(it.0), it.1));
+        assert_eq!(Vec::from_iter(found), expected);
     }
 
     #[test]

@@ -257,7 +257,7 @@ fn no_backend(service: &Service) -> Finding {
 
 fn policy(evidence: &Evidence) -> Finding {
     const REMEDY: &str =
-        "add a rule that allows the connection; `overlay policy suggest` proposes one";
+        "add a rule that allows the connection, and check it with `overlay policy explain`";
     let drop = evidence.drop(|it| denying_direction(it).is_some());
     let Some(pairs) = &evidence.policy else {
         return match drop {
