@@ -35,9 +35,9 @@ use overlay_api::{
     },
     path::fill,
     policy::{
-        AddressIdentity, ExplainQuery, Explanation, IdentityQuery, PolicyApply, PolicyChanges,
-        PolicyDetail, PolicyModeEntry, PolicyModeScope, PolicyModeUpdate, PolicyQuery,
-        PolicyRemove,
+        AddressIdentity, ExplainQuery, Explanation, HostPathsMode, IdentityQuery, PolicyApply,
+        PolicyChanges, PolicyDetail, PolicyMode, PolicyModeEntry, PolicyModeScope,
+        PolicyModeUpdate, PolicyQuery, PolicyRemove,
     },
     route::Route,
     secret::Blob,
@@ -697,6 +697,14 @@ impl Backend for FakeBackend {
             scope.network, scope.namespace
         );
         self.respond(call, policies::modes())
+    }
+
+    fn host_paths_mode(&self) -> ApiFuture<'_, HostPathsMode> {
+        self.respond("host_paths_mode", HostPathsMode::new(PolicyMode::Audit))
+    }
+
+    fn set_host_paths_mode(&self, update: HostPathsMode) -> ApiFuture<'_, HostPathsMode> {
+        self.respond(format!("set_host_paths_mode {}", update.mode), update)
     }
 
     fn flows(&self, filters: FlowFilters) -> ApiFuture<'_, Flows> {

@@ -153,6 +153,10 @@ macro_rules! each_call {
             Manager PUT "/v1/policy-modes": async set_policy_mode(update: PolicyModeUpdate) -> Vec<PolicyModeEntry>, NotFound Conflict;
             /// Remove a policy mode that was set; returns all modes
             Manager DELETE "/v1/policy-modes": async unset_policy_mode(?scope: PolicyModeScope) -> Vec<PolicyModeEntry>, NotFound Conflict;
+            /// Get the mode in which egress rules apply to an endpoint's own node
+            Node GET "/v1/policy-modes/host-paths": sync host_paths_mode() -> HostPathsMode;
+            /// Set the mode in which egress rules apply to an endpoint's own node
+            Manager PUT "/v1/policy-modes/host-paths": async set_host_paths_mode(update: HostPathsMode) -> HostPathsMode, Conflict;
 
             /// List all nodes
             Node GET "/v1/nodes": sync nodes() -> Vec<Node>;

@@ -29,6 +29,8 @@ struct PolicyFile<'a> {
     policies: Vec<(Cow<'a, PolicyId>, Cow<'a, NetworkPolicy>)>,
     namespaces: Vec<(Cow<'a, str>, Cow<'a, LabelSet>)>,
     modes: Vec<(Option<Vni>, Option<String>, PolicyMode)>,
+    #[serde(default)]
+    enforces_host_paths: bool,
 }
 
 impl<'a> PolicyFile<'a> {
@@ -42,9 +44,10 @@ impl<'a> PolicyFile<'a> {
             namespaces: (set.namespaces.iter())
                 .map(|(name, labels)| (Cow::Borrowed(name.as_str()), Cow::Borrowed(&**labels)))
                 .collect(),
-            modes: (set.modes.0.iter())
+            modes: (set.modes.scopes.iter())
                 .map(|((vni, name), mode)| (*vni, name.as_deref().map(str::to_owned), *mode))
                 .collect(),
+            enforces_host_paths: set.modes.enforces_host_paths,
         }
     }
 
@@ -59,7 +62,10 @@ impl<'a> PolicyFile<'a> {
                 .map(|(name, labels)| (name.into_owned().into(), Arc::new(labels.into_owned())))
                 .collect(),
             identities: Default::default(),
-            modes: PolicyModes(modes.collect()),
+            modes: PolicyModes {
+                scopes: modes.collect(),
+                enforces_host_paths: self.enforces_host_paths,
+            },
             origin: self.origin,
         }
     }
@@ -145,7 +151,8 @@ mod tests {
         let labels = Arc::new(LabelSet::new([("team", "two words")]));
         set.namespaces.insert("shop".into(), labels);
         let scope = (Some(vni(BLUE)), Some("shop".into()));
-        set.modes.0.insert(scope, PolicyMode::Audit);
+        set.modes.scopes.insert(scope, PolicyMode::Audit);
+        set.modes.enforces_host_paths = true;
         set
     }
 

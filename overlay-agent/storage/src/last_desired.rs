@@ -287,7 +287,7 @@ mod tests {
             key: testing::key(Direction::Out, 2, 1, 0, 0),
         };
         let mut desired = file.to_data_plane(std::slice::from_ref(&key)).unwrap();
-        let modes = &mut desired.policies.modes.0;
+        let modes = &mut desired.policies.modes.scopes;
         modes.insert((None, None), overlay_policy::PolicyMode::Audit);
         let directory = Directory::new();
         let other = desired::DataPlaneSettings {

@@ -1,7 +1,9 @@
 //! `overlay policy mode`: sets and lists the modes in which policies are applied.
 
 use clap::ValueEnum;
-use overlay_api::policy::{PolicyMode, PolicyModeEntry, PolicyModeScope, PolicyModeUpdate};
+use overlay_api::policy::{
+    HostPathsMode, PolicyMode, PolicyModeEntry, PolicyModeScope, PolicyModeUpdate,
+};
 
 use super::{
     super::{CliError, Context, Outcome, listing::to_json, table},
@@ -30,18 +32,32 @@ pub struct Arguments {
     /// Remove the mode that was set with the same `--network` and `--namespace`
     #[arg(long, conflicts_with = "mode")]
     unset: bool,
+    /// Set or show the mode for egress to an endpoint's own node, and for forwarded DNS queries
+    #[arg(long, conflicts_with_all = ["network", "namespace", "unset"])]
+    host_paths: bool,
     #[command(flatten)]
     output: OutputOptions,
 }
 
 pub async fn run(context: &mut Context, arguments: Arguments) -> Result<Outcome, CliError> {
     let (network, namespace) = (arguments.network, arguments.namespace);
-    let modes = match arguments.mode {
+    let mode = arguments.mode.map(|mode| match mode {
+        Mode::Enforce => PolicyMode::Enforce,
+        Mode::Audit => PolicyMode::Audit,
+    });
+    if arguments.host_paths {
+        let current = match mode.map(HostPathsMode::new) {
+            Some(update) => context.client.set_host_paths_mode(&update).await?,
+            None => context.client.host_paths_mode().await?,
+        };
+        context.terminal.print(match arguments.output.is_json() {
+            true => to_json(&current)?,
+            false => format!("{}\n", current.mode),
+        })?;
+        return Ok(Outcome::Success);
+    }
+    let modes = match mode {
         Some(mode) => {
-            let mode = match mode {
-                Mode::Enforce => PolicyMode::Enforce,
-                Mode::Audit => PolicyMode::Audit,
-            };
             let update = PolicyModeUpdate::new(mode, network, namespace);
             context.client.set_policy_mode(&update).await?
         }

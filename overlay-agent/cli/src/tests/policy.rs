@@ -112,6 +112,12 @@ async fn policy_mode_sets_unsets_and_lists() {
         run_ok(&running, "policy mode --network my-net").await,
         "NETWORK   NAMESPACE   MODE\n(all)     (all)       enforce (default)\n"
     );
+    assert_eq!(
+        run_ok(&running, "policy mode --host-paths").await,
+        "audit\n"
+    );
+    let line = "policy mode enforce --host-paths";
+    assert_eq!(run_ok(&running, line).await, "enforce\n");
 }
 
 #[tokio::test]

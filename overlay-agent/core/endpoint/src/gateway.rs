@@ -1,10 +1,7 @@
 //! Gateways: the endpoints that connect a host itself to a network. Other nodes treat a gateway
 //! like any other endpoint.
 
-use std::{
-    collections::BTreeSet,
-    net::{IpAddr, Ipv6Addr},
-};
+use std::{collections::BTreeSet, net::IpAddr};
 
 use overlay_cluster::{
     id::NodeId,
@@ -49,7 +46,7 @@ pub fn is_gateway_of(view: &ClusterView, node: &NodeId, endpoint: MacAddr) -> bo
 /// Returns the address under which gossip announces an ingress-only gateway: the link-local address
 /// of its MAC address. Every release requires at least one address in an endpoint record.
 pub fn placeholder_address(mac: MacAddr) -> IpAddr {
-    Ipv6Addr::from_bits(0xfe80 << 112 | u128::from(u64::from_be_bytes(mac.eui64()))).into()
+    overlay_policy::link_scope::link_local_address(mac)
 }
 
 /// Whether the endpoint's network exists in `view`. For a gateway, the network's options and

@@ -3,6 +3,7 @@
 
 use std::net::IpAddr;
 
+use ipnet::IpNet;
 use overlay_ebpf::abi::Vni;
 
 use super::{
@@ -50,6 +51,17 @@ impl PolicySet {
     /// Applies the source's egress rules, or the destination's ingress rules. An end without an
     /// identity is not isolated. The exception for an endpoint's own node is left to the caller.
     pub fn decide(&self, connection: &Connection<'_>, direction: PolicyDirection) -> Decision {
+        self.decide_in(&[], connection, direction)
+    }
+
+    /// Like [`Self::decide`], with the network's subnets for addresses that have
+    /// [link scope](super::link_scope).
+    pub fn decide_in(
+        &self,
+        subnets: &[IpNet],
+        connection: &Connection<'_>,
+        direction: PolicyDirection,
+    ) -> Decision {
         let (target, peer) = match direction {
             PolicyDirection::Ingress => (connection.destination, connection.source),
             PolicyDirection::Egress => (connection.source, connection.destination),
@@ -64,7 +76,7 @@ impl PolicySet {
             };
             let allows = |rule: &PolicyRule| {
                 let (peers, ports) = (&rule.peers, &rule.ports);
-                (peers.is_empty() || peers.iter().any(|it| self.is_peer(id, it, peer)))
+                (peers.is_empty() || peers.iter().any(|it| self.is_peer(id, it, peer, subnets)))
                     && (ports.is_empty() || ports.iter().any(|it| is_port(it, connection)))
             };
             if let Some(rule) = rules.iter().position(allows) {
@@ -79,9 +91,15 @@ impl PolicySet {
         }
     }
 
-    fn is_peer(&self, policy: &PolicyId, peer: &PolicyPeer, end: End<'_>) -> bool {
+    fn is_peer(
+        &self,
+        policy: &PolicyId,
+        peer: &PolicyPeer,
+        end: End<'_>,
+        subnets: &[IpNet],
+    ) -> bool {
         match peer {
-            PolicyPeer::Block(block) => block.contains(end.address),
+            PolicyPeer::Block(block) => block.matches(end.address, subnets),
             PolicyPeer::Endpoints {
                 namespaces,
                 endpoints,

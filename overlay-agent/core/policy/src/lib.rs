@@ -4,6 +4,7 @@
 //!
 //! - [`spec`] and [`selector`] define a validated policy.
 //! - [`identity`] holds the attributes by which a policy selects an endpoint.
+//! - [`link_scope`] matches broadcast, multicast and link-local addresses.
 //! - [`row`] stores policies and modes in the cluster state.
 //! - [`set`] combines the policies, identities and modes that one node enforces.
 //! - [`evaluate`] decides a single connection, and names the policies behind the result.
@@ -14,6 +15,7 @@
 
 pub mod evaluate;
 pub mod identity;
+pub mod link_scope;
 pub mod row;
 pub mod selector;
 pub mod set;

@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | `policy` | The policy's network, or the cluster | `NAMESPACE/NAME` |
 //! | `policy_mode` | The mode's network, or the cluster | The namespace, or empty for all namespaces |
+//! | `policy_host_mode` | The cluster | Empty |
 //!
 //! A row that cannot be decoded fails closed. Such a policy isolates its whole namespace, and such a
 //! mode is [`PolicyMode::Enforce`].
@@ -60,6 +61,27 @@ impl RowValue for ModeRow {
 
 impl ManagerRowValue for ModeRow {
     const READERS: RowReaders = RowReaders::Nodes;
+}
+
+/// The mode of the [host paths](PolicyModes::enforces_host_paths).
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+struct HostModeRow {
+    mode: Option<PolicyMode>,
+}
+
+impl RowValue for HostModeRow {
+    const KIND: &'static str = "policy_host_mode";
+}
+
+fn host_mode_key() -> RowKey {
+    RowKey::new::<HostModeRow>(RowSubject::Cluster, "")
+}
+
+/// Returns the stored mode of the host paths. A row that cannot be decoded enforces.
+pub fn stored_host_mode(rows: &Rows) -> Option<PolicyMode> {
+    let row: HostModeRow = rows.get(&host_mode_key())?.fields.read();
+    Some(row.mode.unwrap_or(PolicyMode::Enforce))
 }
 
 fn subject(network: Option<Vni>) -> RowSubject {
@@ -138,7 +160,9 @@ impl StoredPolicies {
     /// Like [`Self::sync_with_view`], for any table of rows.
     pub fn sync_with_rows(&mut self, rows: &Rows) -> bool {
         let known = std::mem::replace(&mut self.rows, rows.clone());
-        let mut has_changed = false;
+        let enforces = stored_host_mode(rows) == Some(PolicyMode::Enforce);
+        let mut has_changed = self.modes.enforces_host_paths != enforces;
+        self.modes.enforces_host_paths = enforces;
         for change in known.diff(rows) {
             let key = change.key;
             let [old, new] = [change.old, change.new].map(|row| decode_policy(key, &row?.fields));
@@ -157,8 +181,8 @@ impl StoredPolicies {
                 let mode = change.new.map(|row| row.fields.read::<ModeRow>().mode);
                 let mode = mode.map(|it| it.unwrap_or(PolicyMode::Enforce));
                 let before = match mode {
-                    Some(mode) => self.modes.0.insert(scope, mode),
-                    None => self.modes.0.remove(&scope),
+                    Some(mode) => self.modes.scopes.insert(scope, mode),
+                    None => self.modes.scopes.remove(&scope),
                 };
                 has_changed |= before != mode;
             }
@@ -280,6 +304,11 @@ impl<'a> PolicyWrite<'a> {
     ) -> PolicyAction {
         let fields = mode.map(|_| RowFields::from_value(&ModeRow { mode }));
         self.set(mode_key(network, namespace), fields)
+    }
+
+    pub fn set_host_mode(&mut self, mode: PolicyMode) -> PolicyAction {
+        let row = HostModeRow { mode: Some(mode) };
+        self.set(host_mode_key(), Some(RowFields::from_value(&row)))
     }
 
     pub fn finish(self) -> RowWrite {

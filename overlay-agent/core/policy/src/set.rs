@@ -65,9 +65,16 @@ impl fmt::Display for PolicyMode {
     }
 }
 
-/// The configured modes. Each key has a network and a namespace, and `None` stands for all.
+/// The configured modes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct PolicyModes(pub BTreeMap<(Option<Vni>, Option<CompactString>), PolicyMode>);
+pub struct PolicyModes {
+    /// Each key has a network and a namespace, and `None` stands for all.
+    pub scopes: BTreeMap<(Option<Vni>, Option<CompactString>), PolicyMode>,
+    /// Whether egress rules are enforced on the *host paths*: connections to the endpoint's own
+    /// node, and the queries that the agent's resolver forwards. Release 0.5 exempted those paths,
+    /// so a cluster from that release audits them until an administrator enforces them.
+    pub enforces_host_paths: bool,
+}
 
 impl PolicyModes {
     /// Returns the mode of an endpoint. A namespace's mode takes precedence over a network's.
@@ -75,11 +82,19 @@ impl PolicyModes {
     /// `namespace` is `None` if the endpoint's identity is unknown. Such an endpoint may be in any
     /// namespace, so it is audited only if all namespaces of its network are.
     pub fn of(&self, vni: Vni, namespace: Option<&str>) -> PolicyMode {
-        let mut configured = self.0.keys().filter_map(|(_, name)| name.as_deref());
+        let mut configured = self.scopes.keys().filter_map(|(_, name)| name.as_deref());
         let is_enforced = |name: &str| self.most_specific(vni, Some(name)) == PolicyMode::Enforce;
         match namespace.is_none() && configured.any(is_enforced) {
             true => PolicyMode::Enforce,
             false => self.most_specific(vni, namespace),
+        }
+    }
+
+    /// Like [`Self::of`], for the endpoint's [host paths](Self::enforces_host_paths).
+    pub fn of_host_paths(&self, vni: Vni, namespace: Option<&str>) -> PolicyMode {
+        match self.enforces_host_paths {
+            true => self.of(vni, namespace),
+            false => PolicyMode::Audit,
         }
     }
 
@@ -91,7 +106,7 @@ impl PolicyModes {
             (Some(vni), None),
             (None, None),
         ];
-        let mode = keys.iter().find_map(|key| self.0.get(key));
+        let mode = keys.iter().find_map(|key| self.scopes.get(key));
         mode.copied().unwrap_or_default()
     }
 }
@@ -175,6 +190,13 @@ impl PolicySet {
         }
     }
 
+    /// Whether selectors match the link-local addresses of a network's endpoints. In Kubernetes,
+    /// they do so only in a network that `replicates` multicast. Other pods do not use those
+    /// addresses, and each would need an entry on every node.
+    pub fn selects_link_local(&self, replicates: bool) -> bool {
+        replicates || self.namespaces.is_empty()
+    }
+
     /// Iterates over the policies that select an endpoint with this identity in network `vni`.
     pub fn selecting<'a>(
         &'a self,
@@ -206,7 +228,7 @@ mod tests {
             ((None, namespace.clone()), PolicyMode::Audit),
             ((network, namespace), PolicyMode::Enforce),
         ] {
-            modes.0.insert(key, mode);
+            modes.scopes.insert(key, mode);
             assert_eq!(modes.of(vni(4096), Some("shop")), mode);
         }
         assert_eq!(modes.of(vni(4096), None), PolicyMode::Enforce);
@@ -313,7 +335,7 @@ mod tests {
                 PolicyMode::Audit,
             ),
         ] {
-            modes.0.insert(key, mode);
+            modes.scopes.insert(key, mode);
             assert_eq!(modes.of(vni(4096), None), expected, "{modes:?}");
         }
         assert_eq!(modes.of(vni(4097), None), PolicyMode::Enforce);

@@ -69,7 +69,7 @@ handlers! { |agent|
     floating_addresses, create_floating_address, remove_floating_address
         => FloatingApi = FloatingApi { runtime: agent.current.runtime()? };
     policies, apply_policies, remove_policies, explain_policy, address_identities, policy_modes,
-        set_policy_mode, unset_policy_mode
+        set_policy_mode, unset_policy_mode, host_paths_mode, set_host_paths_mode
         => PolicyApi = PolicyApi { runtime: agent.current.runtime()? };
     store, move_store, repair_store, rotate_cluster_key
         => StoreApi = StoreApi { runtime: agent.current.runtime()? };

@@ -9,6 +9,7 @@ use std::{
 use overlay_api::{
     ApiError, Code, SecretText,
     cluster::{InitRequest, Initialised, JoinRequest, LeaveRequest, Membership as Own},
+    policy::{HostPathsMode, PolicyMode},
 };
 use overlay_cluster::{
     id::ClusterId,
@@ -54,6 +55,7 @@ use super::{
     host_addresses,
     lifecycle::NodeLifecycle,
     manager_access::{manager_addresses, token_text},
+    policies::PolicyApi,
     private_address, store,
     system::{now, rng},
 };
@@ -195,6 +197,15 @@ impl NodeLifecycle {
                 return Err(error);
             }
         };
+        // Without a stored mode, the cluster would count as one that was upgraded from 0.5.
+        let policies = PolicyApi {
+            runtime: runtime.clone(),
+        };
+        let enforce = HostPathsMode::new(PolicyMode::Enforce);
+        if let Err(error) = policies.set_host_paths_mode(enforce).await {
+            self.leave_cluster(true).await?;
+            return Err(error);
+        }
         let cluster_key = etcd.is_some().then(|| ClusterKey::generate(&mut rng));
         if let Some(key) = &cluster_key
             && let Err(error) = store::move_to(&runtime, etcd, key.recipient()).await

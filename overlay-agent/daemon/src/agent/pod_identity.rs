@@ -76,6 +76,6 @@ impl KubernetesHandle {
     pub fn cluster_policy_mode(&self) -> Result<Option<PolicyMode>, ApiError> {
         let mut stored = StoredPolicies::default();
         stored.sync_with_view(&self.current.runtime()?.view());
-        Ok(stored.modes().0.get(&(None, None)).copied())
+        Ok(stored.modes().scopes.get(&(None, None)).copied())
     }
 }

@@ -131,6 +131,21 @@ pub struct PolicyModeEntry {
     pub default: bool,
 }
 
+/// The mode of the host paths: connections from an endpoint to its own node, and the queries that
+/// the agent's resolver forwards. This is the body of `GET` and `PUT /v1/policy-modes/host-paths`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct HostPathsMode {
+    pub mode: PolicyMode,
+}
+
+impl HostPathsMode {
+    pub const fn new(mode: PolicyMode) -> Self {
+        Self { mode }
+    }
+}
+
 string_enum! {
     /// The protocol of a connection to explain.
     #[derive(Default)]

@@ -18,7 +18,7 @@ use overlay_protocols::api::{
     network::{NetworkCreate, NetworkUpdate, PruneRequest},
     node::{NodeUpdate, OwnableSubnets},
     parse,
-    policy::{IdentityQuery, PolicyApply, PolicyModeUpdate, PolicyRemove},
+    policy::{HostPathsMode, IdentityQuery, PolicyApply, PolicyModeUpdate, PolicyRemove},
     service::{ServiceCreate, ServiceUpdate},
     trace::TraceRequest,
     types::PluginCall,
@@ -28,7 +28,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use crate::harness::{Target, run_all};
 
 /// One target for each API call that has a body, under the call's name.
-pub const TARGETS: [Target; 27] = [
+pub const TARGETS: [Target; 28] = [
     ("init", body::<InitRequest>),
     ("join", body::<JoinRequest>),
     ("leave", body::<LeaveRequest>),
@@ -52,6 +52,7 @@ pub const TARGETS: [Target; 27] = [
     ("apply_policies", body::<PolicyApply>),
     ("remove_policies", body::<PolicyRemove>),
     ("set_policy_mode", body::<PolicyModeUpdate>),
+    ("set_host_paths_mode", body::<HostPathsMode>),
     ("address_identities", body::<IdentityQuery>),
     ("trace", body::<TraceRequest>),
     ("start_connectivity_test", body::<ConnectivityRequest>),

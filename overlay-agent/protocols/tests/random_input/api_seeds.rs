@@ -1,7 +1,7 @@
 //! A valid request body for each call of the local API. The agent's API tests use them too.
 
 /// Pairs of a call's name and its body, in the order of the targets in `api.rs`.
-pub const SEEDS: [(&str, &str); 27] = [
+pub const SEEDS: [(&str, &str); 28] = [
     (
         "init",
         r#"{"advertise":["192.0.2.1","2001:db8::1"],"listen":"0.0.0.0:7790","name":"n1","labels":{"zone":"a"},"autolock":true,"key_rotation_interval_seconds":43200,"subnet_pools":[{"net":"10.0.0.0/8","prefix":24}]}"#,
@@ -76,6 +76,7 @@ pub const SEEDS: [(&str, &str); 27] = [
         "set_policy_mode",
         r#"{"mode":"audit","network":"my-net","namespace":"shop"}"#,
     ),
+    ("set_host_paths_mode", r#"{"mode":"enforce"}"#),
     (
         "address_identities",
         r#"{"network":"my-net","addresses":["10.0.9.2","fd00::2"]}"#,

@@ -33,13 +33,16 @@ pub(super) fn serialize<S: SerializeStruct>(set: &PolicySet, file: &mut S) -> Re
         let namespaces = set.namespaces.iter().map(|(name, it)| (name, &**it));
         file.serialize_field("namespaces", &namespaces.collect::<BTreeMap<_, _>>())?;
     }
-    if !set.modes.0.is_empty() {
-        let modes = (set.modes.0.iter()).map(|((vni, namespace), mode)| PolicyModeSection {
+    if !set.modes.scopes.is_empty() {
+        let modes = (set.modes.scopes.iter()).map(|((vni, namespace), mode)| PolicyModeSection {
             vni: vni.map(VniNumber),
             namespace: namespace.clone(),
             mode: *mode,
         });
         file.serialize_field("policy_modes", &modes.collect::<Vec<_>>())?;
+    }
+    if set.modes.enforces_host_paths {
+        file.serialize_field("enforce_host_paths", &true)?;
     }
     Ok(())
 }
@@ -64,6 +67,7 @@ fn group_identities(set: &PolicySet) -> Vec<IdentitySection> {
 /// Builds the policy set. The error describes an entry that is listed twice.
 pub(super) fn to_policy_set(file: &File) -> Result<PolicySet, String> {
     let mut set = PolicySet::default();
+    set.modes.enforces_host_paths = file.enforce_host_paths;
     for section in &file.policies {
         let id = PolicyId {
             namespace: section.namespace.clone(),
@@ -102,7 +106,7 @@ pub(super) fn to_policy_set(file: &File) -> Result<PolicySet, String> {
     }
     for section in &file.policy_modes {
         let key = (section.vni.map(|it| it.0), section.namespace.clone());
-        if set.modes.0.insert(key, section.mode).is_some() {
+        if set.modes.scopes.insert(key, section.mode).is_some() {
             return Err("the policy mode for the same `vni` and `namespace`".into());
         }
     }

@@ -48,6 +48,9 @@ pub struct File {
     pub namespaces: BTreeMap<CompactString, LabelSet>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub policy_modes: Vec<PolicyModeSection>,
+    /// Whether egress rules are enforced for connections to this node. Otherwise they are audited.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub enforce_host_paths: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

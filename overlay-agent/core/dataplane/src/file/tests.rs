@@ -262,7 +262,8 @@ fn policies_round_trip_with_each_identity_written_once() {
         set.identities.insert(key, identity.clone().into());
     }
     (set.namespaces).insert("shop".into(), LabelSet::new([("team", "red")]).into());
-    (set.modes.0).insert((elsewhere, Some("shop".into())), PolicyMode::Audit);
+    (set.modes.scopes).insert((elsewhere, Some("shop".into())), PolicyMode::Audit);
+    set.modes.enforces_host_paths = true;
     let text = write(&desired);
     assert_eq!(text.matches("\"replica\"").count(), 1);
     let file = File::parse(&text, Format::Json).unwrap();

@@ -216,7 +216,7 @@ impl PolicyEdit {
                     true => PolicyMode::Audit,
                     false => PolicyMode::Enforce,
                 };
-                (desired.policies.modes.0).insert((None, Some(name.into())), mode);
+                (desired.policies.modes.scopes).insert((None, Some(name.into())), mode);
             }
             Self::Delegate(None) => desired.routing.kubernetes = None,
             Self::Delegate(Some((member, backends))) => {

@@ -114,7 +114,7 @@ prop_compose! {
         let identities = identities.into_iter().map(|number| identity(number).into());
         desired.policies.identities = endpoints.zip(identities).collect();
         let audited = audited.map(|number| ((Some(vni(number)), None), PolicyMode::Audit));
-        desired.policies.modes.0.extend(audited);
+        desired.policies.modes.scopes.extend(audited);
         desired
     }
 }

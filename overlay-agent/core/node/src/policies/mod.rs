@@ -100,8 +100,8 @@ impl PolicyTracker {
 /// was created by a release that ignored NetworkPolicies, so enforcing them could cut off traffic.
 fn effective_modes(stored: &PolicyModes, pod_network: Option<Vni>) -> PolicyModes {
     let mut modes = stored.clone();
-    if pod_network.is_some() && !modes.0.contains_key(&(None, None)) {
-        let mode = modes.0.entry((pod_network, None));
+    if pod_network.is_some() && !modes.scopes.contains_key(&(None, None)) {
+        let mode = modes.scopes.entry((pod_network, None));
         mode.or_insert(PolicyMode::Audit);
     }
     modes

@@ -125,6 +125,7 @@ super::code::codes! {
 
         // Problems with the configuration of network policies
         POLICY_AUDIT_DEFAULT = "policy_audit_default", Subjects, "A Kubernetes pod network from an earlier release has network policies, but starts in audit mode. Denied connections pass until you run `overlay policy mode enforce`.";
+        POLICY_HOST_PATHS_AUDITED = "policy_host_paths_audited", Node, "Egress rules are only audited for connections to an endpoint's own node and for forwarded DNS queries. A cluster from release 0.5 or earlier starts in this mode. Run `overlay policy mode enforce --host-paths` to end it.";
         POLICY_AUDIT_MODE = "policy_audit_mode", Subjects, "Audit mode is set for a network or a namespace, so connections that the network policies deny are only reported. This is a reminder, and does not change the exit status of `overlay status`.";
         POLICY_NODES_OUTDATED = "policy_nodes_outdated", Node, "There are network policies, but some nodes run a release without them. The policies do not protect the endpoints on those nodes, and no selector matches those endpoints.";
         POLICY_BYPASSED = "policy_bypassed", Subjects, "A network policy isolates a Docker container, but the container has a second interface on Docker's bridge `docker_gwbridge`. Policies do not apply to the outbound traffic and the published ports that use this interface.";

@@ -48,8 +48,10 @@ impl Catalog {
             policies,
             ..enforced
         };
-        set.modes.0.extend(stored.modes().0.clone());
-        set.modes.0.retain(|(network, _), _| is_visible(*network));
+        set.modes.scopes.extend(stored.modes().scopes.clone());
+        set.modes
+            .scopes
+            .retain(|(network, _), _| is_visible(*network));
         Self {
             rows,
             set,
@@ -109,7 +111,7 @@ impl Catalog {
     /// Lists the stored and the default modes. The entry for all networks and namespaces is always
     /// present, and comes first.
     pub fn modes(&self) -> Vec<PolicyModeEntry> {
-        let mut modes = self.set.modes.0.clone();
+        let mut modes = self.set.modes.scopes.clone();
         modes.entry((None, None)).or_default();
         let mut entries = Vec::new();
         for ((network, namespace), mode) in modes {

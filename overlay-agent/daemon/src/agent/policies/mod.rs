@@ -21,9 +21,9 @@ use std::sync::Arc;
 use overlay_api::{
     ApiError,
     policy::{
-        AddressIdentity, ExplainQuery, Explanation, IdentityQuery, PolicyApply, PolicyChanges,
-        PolicyDetail, PolicyModeEntry, PolicyModeScope, PolicyModeUpdate, PolicyQuery,
-        PolicyRemove,
+        AddressIdentity, ExplainQuery, Explanation, HostPathsMode, IdentityQuery, PolicyApply,
+        PolicyChanges, PolicyDetail, PolicyModeEntry, PolicyModeScope, PolicyModeUpdate,
+        PolicyQuery, PolicyRemove,
     },
 };
 use overlay_cluster::{
@@ -105,6 +105,22 @@ impl PolicyApi {
         scope: PolicyModeScope,
     ) -> Result<Vec<PolicyModeEntry>, ApiError> {
         self.change_mode(scope.network, scope.namespace, None).await
+    }
+
+    pub(super) fn host_paths_mode(&self) -> Result<HostPathsMode, ApiError> {
+        let stored = row::stored_host_mode(&visible_rows(&self.runtime));
+        Ok(HostPathsMode::new(stored.unwrap_or(PolicyMode::Audit)))
+    }
+
+    pub(super) async fn set_host_paths_mode(
+        &self,
+        update: HostPathsMode,
+    ) -> Result<HostPathsMode, ApiError> {
+        let rows = visible_rows(&self.runtime);
+        let mut write = row::PolicyWrite::new(&rows);
+        write.set_host_mode(update.mode);
+        self.commit(write.finish()).await?;
+        Ok(update)
     }
 
     pub(super) fn explain_policy(&self, query: ExplainQuery) -> Result<Explanation, ApiError> {

@@ -18,6 +18,7 @@ const MAX_LISTED: usize = 5;
 pub(in crate::agent) fn findings(machine: &NodeMachine) -> Vec<Finding> {
     let (set, view) = (machine.policy_set(), machine.view());
     let mut findings = audit_findings(set, view);
+    findings.extend(host_paths_finding(set));
     findings.extend(undecodable_finding(set, view));
     if !set.policies.is_empty() {
         findings.extend(outdated_finding(view));
@@ -40,7 +41,7 @@ fn describe_network(view: &ClusterView, network: Option<Vni>) -> String {
 pub(super) fn audit_findings(set: &PolicySet, view: &ClusterView) -> Vec<Finding> {
     let mut findings = Vec::new();
     let mut configured: BTreeMap<Option<Vni>, Vec<Option<&str>>> = BTreeMap::new();
-    let modes = set.modes.0.iter();
+    let modes = set.modes.scopes.iter();
     for ((network, namespace), _) in modes.filter(|(_, mode)| **mode == PolicyMode::Audit) {
         if row::stored_mode(&view.rows, *network, namespace.as_deref()).is_some() {
             let namespaces = configured.entry(*network).or_default();
@@ -77,6 +78,19 @@ pub(super) fn audit_findings(set: &PolicySet, view: &ClusterView) -> Vec<Finding
     findings
 }
 
+pub(super) fn host_paths_finding(set: &PolicySet) -> Option<Finding> {
+    let isolates_egress = || set.policies.values().any(|it| it.egress.is_some());
+    (!set.modes.enforces_host_paths && isolates_egress()).then(|| {
+        let text = format_args!(
+            "egress rules are only audited for connections to an endpoint's own node and for \
+             forwarded DNS queries, which release 0.5 always allowed{REMEDY}check the denials with \
+             `overlay flows --filter denial=audit --duration 1m`, and then run \
+             `overlay policy mode enforce --host-paths` on a manager"
+        );
+        Finding::warning(ProblemCode::POLICY_HOST_PATHS_AUDITED, text)
+    })
+}
+
 pub(super) fn undecodable_finding(set: &PolicySet, view: &ClusterView) -> Option<Finding> {
     let mut names = Vec::new();
     for (id, policy) in &set.policies {
@@ -84,7 +98,7 @@ pub(super) fn undecodable_finding(set: &PolicySet, view: &ClusterView) -> Option
             names.push(format!("policy {id}"));
         }
     }
-    for (network, namespace) in set.modes.0.keys() {
+    for (network, namespace) in set.modes.scopes.keys() {
         if row::stored_mode(&view.rows, *network, namespace.as_deref()) == Some(None) {
             names.push(format!("a mode of {}", describe_network(view, *network)));
         }

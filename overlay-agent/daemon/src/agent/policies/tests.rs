@@ -40,7 +40,7 @@ fn kubernetes_set() -> PolicySet {
     let mut set = PolicySet::default();
     set.policies.insert(id, Arc::new(NetworkPolicy::default()));
     let scope = (Some(vni(GREEN)), None);
-    set.modes.0.insert(scope, PolicyMode::Audit);
+    set.modes.scopes.insert(scope, PolicyMode::Audit);
     set
 }
 
