@@ -25,7 +25,7 @@ pub struct PolicyTarget {
     pub ingress: u64,
     /// The rule set for connections from the endpoint, or [`Self::NOT_ISOLATED`].
     pub egress: u64,
-    /// [`Self::AUDIT`] or 0.
+    /// A bitwise OR of [`Self::AUDIT`] and [`Self::ENFORCE_HOST`].
     pub flags: u64,
 }
 
@@ -36,6 +36,10 @@ impl PolicyTarget {
     pub const DENY_ALL: u64 = 1;
     /// Denied connections are recorded in `policy_denials`, but their packets pass.
     pub const AUDIT: u64 = 1;
+    /// The egress rules are enforced for [this host](PolicyPeer::OWN_NODE) too. Without this flag,
+    /// a denied connection to this host is recorded as in audit mode. It passes with a hop limit
+    /// of 1, so that the host cannot forward it.
+    pub const ENFORCE_HOST: u64 = 2;
 }
 
 /// Value of `policy_peers`, whose key is an [`AddressKey`](super::AddressKey). An address with no
@@ -45,14 +49,18 @@ impl PolicyTarget {
 pub struct PolicyPeer {
     /// The address's class, or [`PolicyClassKey::EMPTY`].
     pub class: u64,
-    /// [`Self::OWN_NODE`] or 0.
+    /// A bitwise OR of [`Self::OWN_NODE`], [`Self::BROADCAST`] and [`Self::OTHER_NODE`].
     pub flags: u64,
 }
 
 impl PolicyPeer {
-    /// The address belongs to this host. A connection to it that the egress rules deny still
-    /// passes, but with a hop limit of 1, so that the host cannot forward it.
+    /// The address belongs to this host. See [`PolicyTarget::ENFORCE_HOST`].
     pub const OWN_NODE: u64 = 1;
+    /// The address is the broadcast address of one of the network's subnets.
+    pub const BROADCAST: u64 = 2;
+    /// The address belongs to another node's gateway. The class has the blocks that contain that
+    /// node's underlay address, and applies only to ingress rules.
+    pub const OTHER_NODE: u64 = 4;
     /// Initial capacity of `policy_peers`.
     pub const INITIAL_CAPACITY: usize = 32_768;
 }

@@ -48,7 +48,7 @@ impl PolicyConnection {
     pub const INBOUND: u8 = 1;
     /// A process of this host opened the connection.
     pub const FROM_HOST: u8 = 2;
-    /// The connection is allowed only because it leads to this host.
+    /// The connection passes only because it leads to this host, and such connections are audited.
     pub const HOST_ONLY: u8 = 4;
 
     const REPLIED: u8 = 1;

@@ -92,7 +92,7 @@ fn probes<'a>(client: &'a Pod, other: &'a Pod, server: &'a Pod) -> [(Source<'a>,
         ("ClusterIP of the API", connect("10.96.0.1 443"), true),
         ("ClusterIP of a host", connect("10.96.1.5 80"), false),
         ("another Node", connect(OTHER_HOST), false),
-        ("own Node", connect("192.0.2.2 10256"), true),
+        ("own Node", connect("192.0.2.2 10256"), false),
         ("own NodePort", connect("192.0.2.2 30080"), false),
     ];
     let from_other = vec![

@@ -1,6 +1,6 @@
 //! Checks that policies apply on each path that a connection can take.
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use overlay_tests::{ensure_invariant, lab::traffic::Session};
 
 use super::{
@@ -68,7 +68,8 @@ pub fn check_ingress(fixture: &PolicyFixture) -> Result<()> {
         "{ipBlock: {cidr: 198.18.0.0/16, except: [198.18.2.0/24]}}, \
          {ipBlock: {cidr: '2001:db8:0:1::/64'}}",
     )?;
-    probes::wait_for(&with_clients(true, false, false))?;
+    // The block contains the other host, whose processes connect from its gateway's address.
+    probes::wait_for(&with_clients(true, false, true))?;
     allow(&format!(
         "{{ipBlock: {{cidr: 198.18.2.254/32}}}}, {{ipBlock: {{cidr: {gateway}/32}}}}"
     ))?;
@@ -81,8 +82,8 @@ pub fn check_egress(fixture: &PolicyFixture) -> Result<()> {
     let (guest, far_guest) = (fixture.netns("guest")?, fixture.netns("far-guest")?);
     let with_db = |is_allowed: bool| {
         let mut probes = vec![
-            (guest, "10.0.9.1:9", true),
-            (guest, "198.18.2.1:9", true),
+            (guest, "10.0.9.1:9", false),
+            (guest, "198.18.2.1:9", false),
             (guest, "198.18.1.1:9", false),
             // The address belongs to the endpoint's own host, which would forward the connection.
             (guest, PUBLISHED, false),
@@ -121,6 +122,18 @@ pub fn check_egress(fixture: &PolicyFixture) -> Result<()> {
     ports: [{port: 8080}]";
     fixture.apply("guests", &format!("{spec}{to_db}"))?;
     probes::wait_for(&with_db(true))?;
+
+    // A cluster that was upgraded from 0.5 starts in this mode.
+    fixture.run("policy mode audit --host-paths")?;
+    probes::wait_for(&[
+        (guest, "10.0.9.1:9", true),
+        (guest, "198.18.2.1:9", true),
+        (guest, PUBLISHED, false),
+    ])?;
+    let status = fixture.cluster.status(1)?["problems"].to_string();
+    ensure!(status.contains("policy_host_paths_audited"), "{status}");
+    fixture.run("policy mode enforce --host-paths")?;
+    probes::wait_for(&[(guest, "10.0.9.1:9", false)])?;
     fixture.run("policy rm guests").map(drop)
 }
 

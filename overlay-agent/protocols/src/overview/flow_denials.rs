@@ -16,6 +16,7 @@ use overlay_node::denial::{
     drop_reason,
     resolver::{DenialResolver, Owner},
 };
+use overlay_policy::link_scope::link_ranges;
 use overlay_policy::{
     PolicyDirection, PolicyMode, PolicySet,
     evaluate::{Connection, End},
@@ -82,9 +83,13 @@ impl DenialFinder<'_> {
         if !resolver.local.contains_key(&(vni, mac)) {
             return None;
         }
-        let is_audit = resolver.mode(vni, mac) == PolicyMode::Audit;
         let reason = flow.drop.as_ref().map(|it| it.reason.as_str());
-        if !is_audit && reason != Some(drop_reason(direction).name()) {
+        let is_dropped = reason == Some(drop_reason(direction).name());
+        let audits_all = resolver.mode(vni, mac) == PolicyMode::Audit;
+        let audits_host =
+            direction == PolicyDirection::Egress && !resolver.policies.modes.enforces_host_paths;
+        let is_audit = audits_all || audits_host && !is_dropped;
+        if !is_audit && !is_dropped {
             return None;
         }
         let isolation = (self.isolations.entry((vni, mac, direction)))
@@ -102,7 +107,8 @@ impl DenialFinder<'_> {
         };
         let key = (pair, DeniedTarget::new(protocol(flow), flow.server.port));
         if is_audit {
-            let is_plausible = self.recent.contains(&key) || is_decidable(resolver, flow, &pair);
+            let is_plausible =
+                self.recent.contains(&key) || audits_all && is_decidable(resolver, flow, &pair);
             if !is_plausible || isolation.allows(resolver, flow, &pair) {
                 return None;
             }
@@ -157,13 +163,14 @@ impl Isolation {
 }
 
 /// Whether the rules alone decide the flow. They do not if the flow may be a reply or an ICMP error,
-/// or if the exceptions for an endpoint's own node and its own address may apply.
+/// or if the remote address is the endpoint's own, a node's, or has only link scope.
 fn is_decidable(resolver: &DenialResolver, flow: &Flow, pair: &DeniedPair) -> bool {
     !flow.guessed
         && matches!(protocol(flow), TCP | UDP)
         && flow.server.port != 0
         && pair.local != pair.remote
-        && resolver.owner(pair.vni, pair.remote) != Some(Owner::Node(resolver.view.node))
+        && !matches!(resolver.owner(pair.vni, pair.remote), Some(Owner::Node(_)))
+        && !link_ranges(&[]).any(|it| it.contains(&pair.remote))
 }
 
 fn endpoint_mac(resolver: &DenialResolver, vni: Vni, address: IpAddr) -> Option<MacAddr> {
@@ -225,7 +232,7 @@ mod tests {
 
     fn auditing() -> DenialResolver {
         let mut resolver = resolver();
-        (resolver.policies.modes.0).insert((None, None), PolicyMode::Audit);
+        (resolver.policies.modes.scopes).insert((None, None), PolicyMode::Audit);
         resolver
     }
 

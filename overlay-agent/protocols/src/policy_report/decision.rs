@@ -20,7 +20,7 @@ pub fn describe_side(side: &ExplainedSide, end: &str) -> String {
         ExplainReason::NotIsolated => format!("no policy isolates the {end}"),
         ExplainReason::NotEndpoint => format!("the {end} is not an endpoint"),
         ExplainReason::OwnNode => {
-            format!("the other end is the {end}'s own node, whose own sockets are always exempt")
+            format!("the other end is the {end}'s own node, whose processes may always connect")
         }
         ExplainReason::SameEndpoint => "an endpoint can always reach itself".to_owned(),
         ExplainReason::OutdatedNode => format!(

@@ -7,12 +7,14 @@ mod kube_proxy;
 #[cfg(test)]
 mod tests;
 
-use std::{net::IpAddr, sync::Arc};
+use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
+use ipnet::IpNet;
 use overlay_ebpf::{abi::Vni, packet::ip_protocol};
 use overlay_policy::{
     Identity, PolicyDirection, PolicyId, PolicyMode, PolicySet,
     evaluate::{Connection, Decision, End},
+    link_scope::link_local_owner,
 };
 
 pub use self::kube_proxy::{KubeProxy, delegated_port};
@@ -70,6 +72,15 @@ pub struct NetworkParties {
     pub port: u16,
     /// Present if the destinations are the backends of a port that kube-proxy translates.
     pub kube_proxy: Option<KubeProxy>,
+    /// The backends and their port, if a process on the source's node serves a ClusterIP in their
+    /// place. Egress rules that allow all of them allow that process too.
+    pub replaced_backends: Option<(Vec<Party>, u16)>,
+    pub subnets: Vec<IpNet>,
+    /// Whether the network replicates multicast.
+    pub replicates: bool,
+    /// The gateway and underlay addresses of the sources' nodes, by the name of the node. An ingress
+    /// rule for any of them admits that node.
+    pub node_addresses: BTreeMap<String, Vec<IpAddr>>,
 }
 
 const fn protocol_number(protocol: ExplainProtocol) -> u8 {
@@ -176,10 +187,17 @@ fn explain_source(
         };
         let (from, to) = (source.0, destination.0);
         let (egress, ingress) = match forwarded_from {
-            Some(address) => kube_proxy::explain_sides(set, connection, address, from, to),
+            Some(address) => kube_proxy::explain_sides(set, parties, connection, address, from, to),
             None => (
-                explain_side(set, &connection, PolicyDirection::Egress, from, to),
-                explain_side(set, &connection, PolicyDirection::Ingress, to, from),
+                explain_side(set, parties, &connection, PolicyDirection::Egress, from, to),
+                explain_side(
+                    set,
+                    parties,
+                    &connection,
+                    PolicyDirection::Ingress,
+                    to,
+                    from,
+                ),
             ),
         };
         all.push(ExplainedPairs {
@@ -212,6 +230,7 @@ fn to_end((party, address): PartyAddress<'_>) -> End<'_> {
 /// Explains the decision at the end `own`.
 fn explain_side(
     set: &PolicySet,
+    parties: &NetworkParties,
     connection: &Connection<'_>,
     direction: PolicyDirection,
     own: &Party,
@@ -241,31 +260,85 @@ fn explain_side(
             let isolating: Vec<PolicyId> = all.map(|(id, _)| id.clone()).collect();
             (ExplainReason::UnknownIdentity, isolating)
         }
-        PartyKind::Endpoint(Some(_)) => match set.decide(connection, direction) {
-            Decision::NotIsolated => return allowed(ExplainReason::NotIsolated),
-            Decision::Denied { isolating } => (ExplainReason::Isolated, isolating),
-            Decision::Allowed { policy, rule } => {
-                let rules = set.policies[&policy].rules(direction).unwrap_or_default();
-                return ExplainedSide {
-                    policies: vec![policy.to_string()],
-                    rule: Some(rule + 1),
-                    summary: rules.get(rule).map(|it| describe_rule(it, direction)),
-                    ..allowed(ExplainReason::Rule)
-                };
+        PartyKind::Endpoint(Some(_)) => {
+            match decide(set, parties, connection, direction, own, other) {
+                Decision::NotIsolated => return allowed(ExplainReason::NotIsolated),
+                Decision::Denied { isolating } => (ExplainReason::Isolated, isolating),
+                Decision::Allowed { policy, rule } => {
+                    let rules = set.policies[&policy].rules(direction).unwrap_or_default();
+                    return ExplainedSide {
+                        policies: vec![policy.to_string()],
+                        rule: Some(rule + 1),
+                        summary: rules.get(rule).map(|it| describe_rule(it, direction)),
+                        ..allowed(ExplainReason::Rule)
+                    };
+                }
             }
-        },
+        }
     };
     if isolating.is_empty() {
-        allowed(ExplainReason::NotIsolated)
-    } else if other.kind == PartyKind::Node && (other.node.is_none() || other.node == own.node) {
-        allowed(ExplainReason::OwnNode)
-    } else if connection.source.address == connection.destination.address {
-        allowed(ExplainReason::SameEndpoint)
-    } else {
-        ExplainedSide {
-            allowed: false,
-            policies: isolating.iter().map(ToString::to_string).collect(),
-            ..allowed(reason)
-        }
+        return allowed(ExplainReason::NotIsolated);
     }
+    if connection.source.address == connection.destination.address {
+        return allowed(ExplainReason::SameEndpoint);
+    }
+    let mut denied = ExplainedSide {
+        allowed: false,
+        policies: isolating.iter().map(ToString::to_string).collect(),
+        ..allowed(reason)
+    };
+    if other.kind == PartyKind::Node && (other.node.is_none() || other.node == own.node) {
+        if direction == PolicyDirection::Ingress {
+            return allowed(ExplainReason::OwnNode);
+        }
+        let namespace = own.identity().map(|it| it.namespace.as_str());
+        denied.mode = set.modes.of_host_paths(vni, namespace);
+    }
+    denied
+}
+
+/// Applies the rules of the end `own`, also to whatever the `other` end stands for.
+fn decide(
+    set: &PolicySet,
+    parties: &NetworkParties,
+    connection: &Connection<'_>,
+    direction: PolicyDirection,
+    own: &Party,
+    other: &Party,
+) -> Decision {
+    let decide_for = |mut peer: End<'_>, port: u16| {
+        if link_local_owner(peer.address).is_some() && !set.selects_link_local(parties.replicates) {
+            peer.identity = None;
+        }
+        let mut changed = Connection {
+            port,
+            ..*connection
+        };
+        match direction {
+            PolicyDirection::Ingress => changed.source = peer,
+            PolicyDirection::Egress => changed.destination = peer,
+        }
+        set.decide_in(&parties.subnets, &changed, direction)
+    };
+    let indirect = match direction {
+        PolicyDirection::Ingress => {
+            let is_node = matches!(other.kind, PartyKind::Node | PartyKind::Address);
+            let node = (other.node.as_ref()).filter(|_| is_node && other.node != own.node);
+            let addresses = node.and_then(|it| parties.node_addresses.get(it));
+            let identity = None;
+            (addresses.into_iter().flatten())
+                .map(|&address| decide_for(End { address, identity }, connection.port))
+                .find(Decision::is_allowed)
+        }
+        PolicyDirection::Egress => parties.replaced_backends.as_ref().and_then(|(all, port)| {
+            let decisions =
+                Vec::from_iter(addresses_of(all).map(|it| decide_for(to_end(it), *port)));
+            let are_allowed = decisions.iter().all(Decision::is_allowed);
+            decisions.into_iter().next().filter(|_| are_allowed)
+        }),
+    };
+    indirect.unwrap_or_else(|| match direction {
+        PolicyDirection::Ingress => decide_for(connection.source, connection.port),
+        PolicyDirection::Egress => decide_for(connection.destination, connection.port),
+    })
 }

@@ -136,7 +136,12 @@ pub(super) extern "C" fn check_untracked(skb: *mut __sk_buff) -> Verdict {
 /// Evaluates a connection and records a denial. Returns the connection's new flags if it may pass.
 #[inline(always)]
 fn admit(flags: u8) -> Option<u8> {
-    rules::evaluate(flags).or_else(|| denial::record(flags.into()).is_true().then_some(flags))
+    let flags = match rules::evaluate(flags) {
+        Some(allowed) if allowed & Flags::HOST_ONLY == 0 => return Some(allowed),
+        Some(host_only) => host_only,
+        None => flags & !Flags::HOST_ONLY,
+    };
+    denial::record(flags.into()).is_true().then_some(flags)
 }
 
 /// Keeps a sent packet on this host, if its connection has [`Flags::HOST_ONLY`].

@@ -13,14 +13,14 @@ pub const fn is_audit(packet: &PolicyPacket) -> bool {
 }
 
 /// Global function that records the denial of a connection with these flags. Returns whether the
-/// packet passes nevertheless, because the endpoint is in audit mode.
+/// packet passes nevertheless, because the endpoint or the path to its host is only audited.
 #[unsafe(export_name = "record_policy_denial")]
 #[inline(never)]
 pub extern "C" fn record(flags: u32) -> Bool {
     let Some(packet) = maps::policy_packet(0) else {
         return Bool::False;
     };
-    let is_audit = is_audit(packet);
+    let is_audit = is_audit(packet) | (flags as u8 & Flags::HOST_ONLY != 0);
     let (ends, key) = (&packet.tuple.ends, &mut packet.denial);
     let (local, remote) = (&ends[PolicyTuple::LOCAL], &ends[PolicyTuple::REMOTE]);
     let (port, direction) = match flags as u8 & Flags::INBOUND {

@@ -71,7 +71,10 @@ extern "C" fn is_next_hop_valid() -> Bool {
     set_peer_key(packet);
     let address = &packet.tuple.ends[PolicyTuple::REMOTE].address;
     if packet.tuple.has(PolicyTuple::MULTICAST) {
-        return Bool::from(is_group(address, packet.tuple.has(PolicyTuple::IPV6)));
+        return Bool::from(
+            is_group(address, packet.tuple.has(PolicyTuple::IPV6))
+                || has_peer_flag(packet, PolicyPeer::BROADCAST),
+        );
     }
     let [[a, b], [c, d], [e, f]] = packet.next_hop.map(u16::to_ne_bytes);
     let mac = [a, b, c, d, e, f];
@@ -99,9 +102,12 @@ fn is_remote_gateway(packet: &PolicyPacket, mac: [u8; 6]) -> bool {
         maps::endpoint(&EndpointKey { vni, mac, reserved })
             .is_some_and(|it| it.location == Location::Remote && it.peer == node)
     });
-    is_gateway
-        && maps::policy_peer(&packet.peer_key.first)
-            .is_none_or(|it| it.flags & PolicyPeer::OWN_NODE == 0)
+    is_gateway && !has_peer_flag(packet, PolicyPeer::OWN_NODE)
+}
+
+#[inline(always)]
+fn has_peer_flag(packet: &PolicyPacket, flag: u64) -> bool {
+    maps::policy_peer(&packet.peer_key.first).is_some_and(|it| it.flags & flag != 0)
 }
 
 /// Returns the index of the node whose gateway would have this MAC.
@@ -161,7 +167,9 @@ extern "C" fn evaluate_policy_rules(flags: u32) -> i32 {
         set_peer_key(packet);
         if let Some(peer) = maps::policy_peer(&packet.peer_key.first) {
             packet.is_own_node = (peer.flags & PolicyPeer::OWN_NODE) as u8;
-            match_class(peer.class);
+            if peer.flags & PolicyPeer::OTHER_NODE == 0 || flags & Flags::INBOUND != 0 {
+                match_class(peer.class);
+            }
         }
         if let Some(class) = maps::policy_block(&packet.peer_key) {
             match_class(class);
@@ -169,7 +177,10 @@ extern "C" fn evaluate_policy_rules(flags: u32) -> i32 {
     }
     if packet.best_rule & 1 == u64::from(PolicyRule::ALLOW) {
         flags.into()
-    } else if flags & Flags::INBOUND == 0 && packet.is_own_node != 0 {
+    } else if flags & Flags::INBOUND == 0
+        && packet.is_own_node != 0
+        && packet.target.flags & PolicyTarget::ENFORCE_HOST == 0
+    {
         Flags::HOST_ONLY.into()
     } else {
         DENIED

@@ -2,16 +2,17 @@
 //! addresses, and destinations that do not match their MAC address.
 
 use overlay_ebpf::abi::{
-    Address, AddressKey, BackendKey, Ip, NetworkFlags, SERVICE_MAC, Service, ServiceKey,
-    ids::mapped,
+    Address, AddressKey, BackendKey, Ip, NetworkFlags, PolicyDenialKey, SERVICE_MAC, Service,
+    ServiceKey, ids::mapped,
 };
+use overlay_policy::{IpBlock, PolicyPeer, PolicyRule};
 use overlay_tests::testrun::{
     fixture::{A, B, C, D, PLAIN, TestEndpoint},
     frames::{self, TCP, UDP},
 };
 
 use super::{
-    cluster::{FAR_GATEWAY, GATEWAY, allow, host, isolate},
+    cluster::{FAR_GATEWAY, GATEWAY, allow, compile, host, isolate, policy_set},
     flow::Flow,
     node::{self, Node},
 };
@@ -21,16 +22,18 @@ use crate::kernel_programs::common::Reason;
 fn rules_apply_to_the_real_sender_and_receiver() {
     node::run(&[
         allowed_address_does_not_lead_to_another_endpoint,
-        link_local_addresses_match_only_rules_without_peers,
+        link_local_addresses_match_the_rules_for_their_endpoint,
+        broadcast_needs_a_rule_for_the_whole_network,
         rules_apply_to_the_backend_of_a_service,
     ]);
 }
 
 #[test]
-fn only_the_own_host_is_exempt_from_the_rules() {
+fn own_host_is_exempt_only_from_ingress_rules() {
     node::run(&[
         sockets_of_the_own_host_pass_ingress,
-        denied_packets_for_the_own_host_cannot_be_forwarded,
+        audited_packets_for_the_own_host_cannot_be_forwarded,
+        egress_rules_apply_to_the_own_host,
     ]);
 }
 
@@ -67,8 +70,29 @@ fn allowed_address_does_not_lead_to_another_endpoint(node: &mut Node<'_>) {
     }
 }
 
-fn link_local_addresses_match_only_rules_without_peers(node: &mut Node<'_>) {
-    let rules = [allow("c", &[80]), allow("", &[53])];
+/// Returns a rule for port 81 at all addresses outside the network.
+fn internet_only() -> PolicyRule {
+    let block = |(cidr, except): (&str, &str)| {
+        PolicyPeer::Block(IpBlock {
+            cidr: cidr.parse().unwrap(),
+            except: vec![except.parse().unwrap()],
+        })
+    };
+    PolicyRule {
+        peers: [("0.0.0.0/0", "10.0.0.0/8"), ("::/0", "fc00::/7")]
+            .map(block)
+            .into(),
+        ..allow("", &[81])
+    }
+}
+
+fn link_local_addresses_match_the_rules_for_their_endpoint(node: &mut Node<'_>) {
+    let rules = [
+        allow("c", &[80]),
+        internet_only(),
+        allow("fd00:9::/64", &[82]),
+        allow("d", &[83]),
+    ];
     node.set_policies(&[isolate("a", &rules, &rules)]);
     let [a, c] = [A, C].map(|host| TestEndpoint {
         ip6: host.link_local(),
@@ -76,8 +100,25 @@ fn link_local_addresses_match_only_rules_without_peers(node: &mut Node<'_>) {
     });
     for (from, to, reason) in [(c, a, Reason::PolicyIngress), (a, c, Reason::PolicyEgress)] {
         let flow = |port| Flow::new(from, to, TCP, port).with_ipv6(true);
-        node.drops(&flow(80).request(), reason);
-        node.opens(flow(53));
+        node.opens(flow(80));
+        node.drops(&flow(81).request(), reason);
+        node.opens(flow(82));
+        node.drops(&flow(83).request(), reason);
+    }
+}
+
+/// The frames have the gateway's MAC address, because a frame for all endpoints has no single
+/// verdict. The parent module has the cases for those.
+fn broadcast_needs_a_rule_for_the_whole_network(node: &mut Node<'_>) {
+    node.set_policies(&[isolate(
+        "a",
+        &[],
+        &[internet_only(), allow("10.0.9.0/24", &[82])],
+    )]);
+    for ip4 in [[255; 4], [224, 0, 0, 18]] {
+        let flow = |port| Flow::new(A, TestEndpoint { ip4, ..GATEWAY }, UDP, port);
+        node.drops(&flow(81).request(), Reason::PolicyEgress);
+        node.passes(&flow(82).request());
     }
 }
 
@@ -148,7 +189,27 @@ fn sockets_of_the_own_host_pass_ingress(node: &mut Node<'_>) {
     node.opens(Flow::new(FAR_GATEWAY, A, TCP, 81));
 }
 
-fn denied_packets_for_the_own_host_cannot_be_forwarded(node: &mut Node<'_>) {
+fn egress_rules_apply_to_the_own_host(node: &mut Node<'_>) {
+    let mut set = policy_set(&[isolate("a", &[], &[allow("", &[53])])]);
+    let (open, new) = (
+        Flow::new(A, GATEWAY, TCP, 80),
+        Flow::new(A, GATEWAY, UDP, 80),
+    );
+    node.set_entries(compile(set.clone()));
+    node.send(&open.request()).unwrap();
+    let audited = node.harness.policy_tables.take_denials().unwrap();
+    let flags = Vec::from_iter(audited.keys().map(|key| key.flags));
+    assert_eq!(flags, [PolicyDenialKey::AUDIT]);
+
+    set.modes.enforces_host_paths = true;
+    node.set_entries(compile(set));
+    node.ends(open, Reason::PolicyEgress);
+    node.drops(&new.request(), Reason::PolicyEgress);
+    node.opens(Flow::new(A, GATEWAY, UDP, 53));
+    node.opens(Flow::new(GATEWAY, A, TCP, 80));
+}
+
+fn audited_packets_for_the_own_host_cannot_be_forwarded(node: &mut Node<'_>) {
     node.set_policies(&[isolate("a", &[], &[allow("", &[53])])]);
     for is_ipv6 in [false, true] {
         let flow = |to, port| Flow::new(A, to, TCP, port).with_ipv6(is_ipv6);

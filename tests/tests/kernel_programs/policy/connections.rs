@@ -160,7 +160,10 @@ fn rule_with_the_lowest_order_decides(node: &mut Node<'_>) {
 fn audit_mode_records_what_enforcement_drops(node: &mut Node<'_>) {
     let mut policies = cluster::policy_set(&[isolate("a", &[allow("c", &[80])], &[])]);
     let enforcing = cluster::compile(policies.clone());
-    policies.modes.0.insert((None, None), PolicyMode::Audit);
+    policies
+        .modes
+        .scopes
+        .insert((None, None), PolicyMode::Audit);
     node.set_entries(cluster::compile(policies));
     let (inbound, outbound) = (Flow::new(C, A, TCP, 81), Flow::new(A, D, UDP, 53));
     let denials = |mode: u8, count: u64| {

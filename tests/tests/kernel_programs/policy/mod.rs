@@ -33,7 +33,11 @@ use super::common::{Reason, program, vxlan_from_peer4};
 pub fn rows() -> Vec<Row> {
     const PORT: u16 = 6000;
     let policies = [
-        isolate("a", &[allow("c", &[PORT])], &[allow("", &[PORT])]),
+        isolate(
+            "a",
+            &[allow("c", &[PORT])],
+            &[allow("10.0.9.0/24", &[PORT])],
+        ),
         isolate("b", &[], &[]),
         isolate("e", &[allow("a", &[PORT]), allow("f", &[PORT])], &[]),
     ];
@@ -60,6 +64,11 @@ pub fn rows() -> Vec<Row> {
         datagram(F, A, PORT),
     );
     let (sent, received) = (datagram(A, everyone, PORT), datagram(F, everyone, PORT));
+    let subnet = TestEndpoint {
+        ip4: [10, 0, 9, 255],
+        ..everyone
+    };
+    let to_subnet = datagram(A, subnet, PORT);
     let at_e = DEVICE_E + 100;
     vec![
         tx("both local endpoints allow the datagram", &to_e).redirects(to_e.clone()),
@@ -79,6 +88,13 @@ pub fn rows() -> Vec<Row> {
             .drops(Reason::PolicyIngress)
             .without_event()
             .captured(vec![(at_e, sent.clone())]),
+        tx(
+            "a block with the subnet allows its broadcast address",
+            &to_subnet,
+        )
+        .drops(Reason::PolicyIngress)
+        .without_event()
+        .captured(vec![(at_e, to_subnet.clone())]),
         tx(
             "the sender denies a broadcast",
             &datagram(A, everyone, PORT + 1),

@@ -5,7 +5,10 @@
 
 use std::collections::BTreeSet;
 
-use overlay_ebpf::abi::{AddressKey, EndpointKey, NetworkFlags};
+use overlay_ebpf::{
+    abi::{AddressKey, EndpointKey, NetworkFlags},
+    packet::ndp,
+};
 
 use super::Diff;
 use crate::{
@@ -76,16 +79,18 @@ impl Diff<'_> {
     fn remove_policy_peers(&mut self, with_new_owner: bool) {
         let (desired, current) = (&self.desired.maps, &self.current.maps);
         let has_new_owner = |address: &AddressKey| {
-            desired.addresses.get(address).is_some_and(|entry| {
-                // A MAC address is usually derived from the IP address, so it may stay the same.
-                let owner = EndpointKey {
-                    vni: address.vni,
-                    mac: entry.mac,
-                    reserved: [0; 2],
-                };
-                current.addresses.get(address).map(|it| it.mac) != Some(entry.mac)
-                    || current.endpoints.get(&owner) != desired.endpoints.get(&owner)
-            })
+            // `addresses` does not list link-local addresses, so any of them may have a new owner.
+            ndp::is_link_local(address.address)
+                || desired.addresses.get(address).is_some_and(|entry| {
+                    // A MAC address is usually derived from the IP address, so it may stay the same.
+                    let owner = EndpointKey {
+                        vni: address.vni,
+                        mac: entry.mac,
+                        reserved: [0; 2],
+                    };
+                    current.addresses.get(address).map(|it| it.mac) != Some(entry.mac)
+                        || current.endpoints.get(&owner) != desired.endpoints.get(&owner)
+                })
         };
         let mut obsolete = desired.policy.peers.keys_to_remove(&current.policy.peers);
         obsolete.retain(|address| has_new_owner(address) == with_new_owner);

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use overlay_ebpf::abi::{
     AddressKey, EndpointKey, NetworkFlags, NetworkKey, PolicyRuleKey, PolicyTarget,
 };
+use overlay_ebpf::packet::ndp;
 
 use crate::{
     objects::{Change, EndpointEntry, MapEntries},
@@ -60,8 +61,9 @@ impl<'a> PolicyGuard<'a> {
                 let address = change.key();
                 self.has_wrong_selectors = true;
                 self.stale_addresses.insert(*address);
-                let owner = self.desired.addresses.get(address);
-                (self.stale_owners).extend(owner.map(|it| endpoint_key(address.vni, it.mac)));
+                let owner = self.desired.addresses.get(address).map(|it| it.mac);
+                let owner = owner.or_else(|| ndp::mac_from_link_local(address.address));
+                (self.stale_owners).extend(owner.map(|mac| endpoint_key(address.vni, mac)));
             }
             Step::PolicyTarget(_) => self.has_failed_target = true,
             Step::Endpoint(change) if current.policy.targets.contains_key(change.key()) => {

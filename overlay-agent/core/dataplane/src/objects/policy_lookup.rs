@@ -4,7 +4,8 @@
 use std::{iter, net::IpAddr};
 
 use overlay_ebpf::abi::{
-    AddressKey, EndpointKey, PolicyClassKey, PolicyRule, PolicyRuleKey, PolicyTarget, PrefixKey,
+    AddressKey, EndpointKey, PolicyClassKey, PolicyPeer, PolicyRule, PolicyRuleKey, PolicyTarget,
+    PrefixKey,
 };
 use overlay_policy::PolicyDirection;
 
@@ -31,10 +32,11 @@ impl PolicyEntries {
         if rule_set == PolicyTarget::NOT_ISOLATED {
             return true;
         }
-        let classes = self.classes_of(AddressKey {
+        let address = AddressKey {
             vni: endpoint.vni,
             address: to_mapped_bytes(remote),
-        });
+        };
+        let classes = self.classes_of(address, direction);
         let selectors = self.selectors_in(classes).chain([PolicyRuleKey::ANY_PEER]);
         let rules = selectors.filter_map(|it| self.longest_rule(rule_set, it, protocol, port));
         let first = rules.min_by_key(|it| (it.order, it.action));
@@ -42,8 +44,11 @@ impl PolicyEntries {
     }
 
     /// Returns the classes that `policy_peers` and `policy_blocks` give for an address.
-    pub(crate) fn classes_of(&self, address: AddressKey) -> [u64; 2] {
-        let peer = self.peers.get(&address).map(|it| it.class);
+    pub(crate) fn classes_of(&self, address: AddressKey, direction: PolicyDirection) -> [u64; 2] {
+        let applies = |it: &&PolicyPeer| {
+            direction == PolicyDirection::Ingress || it.flags & PolicyPeer::OTHER_NODE == 0
+        };
+        let peer = self.peers.get(&address).filter(applies).map(|it| it.class);
         [peer, self.longest_block(address)].map(|it| it.unwrap_or(PolicyClassKey::EMPTY))
     }
 
@@ -58,7 +63,7 @@ impl PolicyEntries {
         })
     }
 
-    fn longest_block(&self, address: AddressKey) -> Option<u64> {
+    pub(crate) fn longest_block(&self, address: AddressKey) -> Option<u64> {
         // The keys are sorted by length first, and few lengths are in use.
         let length_from = |length: u32| {
             let first = AddressKey {

@@ -6,7 +6,7 @@ use overlay_cluster::id::NodeId;
 use overlay_dataplane::desired::LocalEndpoint;
 use overlay_ebpf::abi::{MacAddr, Vni};
 use overlay_endpoint::{gateway::is_gateway_of, identity_row::Assembly, owner_table::LookupKey};
-use overlay_policy::Identity;
+use overlay_policy::{Identity, link_scope::link_local_owner};
 
 use super::publish::local_identity;
 use crate::NodeMachine;
@@ -41,7 +41,7 @@ impl NodeMachine {
         }
     }
 
-    /// Returns the endpoint that has `address`, as its own or as a floating address.
+    /// Returns the endpoint that has `address`, as its own, floating or link-local address.
     pub fn endpoint_by_address(&self, vni: Vni, address: IpAddr) -> Option<PolicyEndpoint> {
         let holder = || {
             let mut claims = self.floating_claims().into_iter();
@@ -51,7 +51,8 @@ impl NodeMachine {
                     .mac,
             )
         };
-        self.policy_endpoint(vni, self.mac_of(vni, address).or_else(holder)?)
+        let mac = link_local_owner(address).or_else(|| self.mac_of(vni, address));
+        self.policy_endpoint(vni, mac.or_else(holder)?)
     }
 
     /// Returns the endpoints that have `name` as their name or as an alias, sorted by MAC address.

@@ -20,7 +20,10 @@ use overlay_dataplane::cluster_ips::DelegationReason;
 use overlay_ebpf::abi::Vni;
 use overlay_endpoint::gateway::is_gateway_of;
 use overlay_node::PolicyEndpoint;
-use overlay_policy::identity::DEFAULT_NAMESPACE;
+use overlay_policy::{
+    identity::DEFAULT_NAMESPACE,
+    link_scope::{link_local_address, link_local_owner},
+};
 use overlay_primitives::text::visible::escape_line;
 use overlay_protocols::policy_report::{
     explain::{
@@ -38,6 +41,15 @@ pub(in crate::agent) struct PartyResolver<'a> {
     view: Arc<ClusterView>,
     /// The node that advertises each address.
     nodes: HashMap<IpAddr, NodeId>,
+}
+
+/// How a connection reaches its destinations.
+enum Route {
+    Direct,
+    /// kube-proxy chooses among the destinations.
+    KubeProxy,
+    /// A process on the source's node takes the place of these backends and their port.
+    LocalProcess(Vec<Party>, u16),
 }
 
 /// The meanings of one end of a query.
@@ -126,17 +138,31 @@ impl<'a> PartyResolver<'a> {
             if only.is_some_and(|it| it != vni) || !from.exists_in(vni) || !to.exists_in(vni) {
                 continue;
             }
-            let sources = match (from.endpoints.get(&vni), from.service(vni)) {
+            let mut sources = match (from.endpoints.get(&vni), from.service(vni)) {
                 (Some(endpoints), _) => endpoints.clone(),
                 (None, Some(service)) => self.backends(service, None, &mut notes),
                 (None, None) => self.outsider(&query.source, vni, Some(network)),
             };
-            let (destinations, port, is_proxied) = self.destinations(&to, query, vni, &mut notes);
+            let (mut destinations, port, route) = self.destinations(&to, query, vni, &mut notes);
+            let is_link_local = |it: &String| it.parse().ok().and_then(link_local_owner).is_some();
+            if is_link_local(&query.source) || is_link_local(&query.destination) {
+                for party in sources.iter_mut().chain(&mut destinations) {
+                    self.use_link_local_address(network, party);
+                }
+            }
             if !sources.is_empty() && !destinations.is_empty() {
                 networks.push(NetworkParties {
                     vni,
                     network: network.name.to_string(),
-                    kube_proxy: is_proxied.then(|| self.kube_proxy(vni, &sources)),
+                    kube_proxy: matches!(route, Route::KubeProxy)
+                        .then(|| self.kube_proxy(vni, &sources)),
+                    replaced_backends: match route {
+                        Route::LocalProcess(backends, port) => Some((backends, port)),
+                        Route::Direct | Route::KubeProxy => None,
+                    },
+                    replicates: network.replicate,
+                    subnets: network.subnets.values().map(|it| it.net()).collect(),
+                    node_addresses: self.node_addresses(vni, &sources),
                     sources,
                     destinations,
                     port,
@@ -155,7 +181,7 @@ impl<'a> PartyResolver<'a> {
         Ok(explanation)
     }
 
-    /// Returns the destinations, their port, and whether kube-proxy chooses among them. A service
+    /// Returns the destinations, their port, and the way to them. A service
     /// takes precedence over the endpoints with the same name, as it does in DNS.
     fn destinations(
         &self,
@@ -163,12 +189,12 @@ impl<'a> PartyResolver<'a> {
         query: &ExplainQuery,
         vni: Vni,
         notes: &mut Vec<String>,
-    ) -> (Vec<Party>, u16, bool) {
+    ) -> (Vec<Party>, u16, Route) {
         let (port, address) = (query.port, query.destination.parse::<IpAddr>().ok());
         let endpoints = to.endpoints.get(&vni).cloned();
         let Some(service) = to.service(vni) else {
             let outsider = || self.outsider(&query.destination, vni, None);
-            return (endpoints.unwrap_or_else(outsider), port, false);
+            return (endpoints.unwrap_or_else(outsider), port, Route::Direct);
         };
         let (name, network) = (&service.name, &service.network);
         let Some(target) = target_port(service, query.protocol, port) else {
@@ -176,7 +202,7 @@ impl<'a> PartyResolver<'a> {
                 "service {name} in network {network} does not forward this port or protocol"
             ));
             let named = endpoints.filter(|_| address.is_none());
-            return (named.unwrap_or_default(), port, false);
+            return (named.unwrap_or_default(), port, Route::Direct);
         };
         let delegated = delegated_port(service, address, query.protocol, port);
         if let Some(local) = delegated.filter(|it| it.reason == DelegationReason::LocalAddress) {
@@ -190,14 +216,19 @@ impl<'a> PartyResolver<'a> {
                 addresses: vec![local.address],
                 kind: PartyKind::Node,
             };
-            return (vec![own_node], port, false);
+            let backends = self.backends(service, address, notes);
+            return (vec![own_node], port, Route::LocalProcess(backends, target));
         }
         notes.push(format!(
             "service {name} in network {network} forwards port {port} to port {target} of its \
              backends"
         ));
         let Some(delegated) = delegated else {
-            return (self.backends(service, address, notes), target, false);
+            return (
+                self.backends(service, address, notes),
+                target,
+                Route::Direct,
+            );
         };
         notes.push(format!(
             "this node leaves port {port} to {}, so an endpoint's egress rules must allow every \
@@ -206,7 +237,35 @@ impl<'a> PartyResolver<'a> {
         ));
         let mut usable = service.clone();
         (usable.backends).retain(|it| it.reason != Some(BackendReason::Unhealthy));
-        (self.backends(&usable, address, notes), target, true)
+        (
+            self.backends(&usable, address, notes),
+            target,
+            Route::KubeProxy,
+        )
+    }
+
+    /// Replaces the addresses of an endpoint with its link-local address.
+    fn use_link_local_address(&self, network: &ClusterNetwork, party: &mut Party) {
+        let first = party.addresses.first().copied();
+        let found = |it| {
+            self.runtime
+                .read(|machine| machine.endpoint_by_address(network.vni, it))
+        };
+        if let Some(endpoint) = first.and_then(found) {
+            party.addresses = vec![link_local_address(endpoint.mac)];
+        }
+    }
+
+    /// Returns [`NetworkParties::node_addresses`].
+    fn node_addresses(&self, vni: Vni, sources: &[Party]) -> BTreeMap<String, Vec<IpAddr>> {
+        let mut addresses = self.kube_proxy(vni, sources).0;
+        for (name, addresses) in &mut addresses {
+            let vteps = self
+                .node_named(name)
+                .map(|it| &self.view.peers[&it].contact.vteps);
+            addresses.extend(vteps.and_then(|it| it.iter().next()));
+        }
+        addresses
     }
 
     fn kube_proxy(&self, vni: Vni, sources: &[Party]) -> KubeProxy {
@@ -225,6 +284,10 @@ impl<'a> PartyResolver<'a> {
         for network in self.view.networks.values() {
             let found = match address {
                 Some(it) if contains(network, it) => vec![self.party_at(network.vni, it)],
+                Some(it) if link_local_owner(it).is_some() => {
+                    let party = Some(self.party_at(network.vni, it));
+                    Vec::from_iter(party.filter(|it| it.kind != PartyKind::Address))
+                }
                 Some(_) => Vec::new(),
                 None => self.named_endpoints(network.vni, text),
             };

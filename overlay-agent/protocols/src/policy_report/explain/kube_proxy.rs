@@ -10,11 +10,11 @@ use std::{
 
 use overlay_dataplane::cluster_ips::DelegatedPort;
 use overlay_policy::{
-    PolicyDirection, PolicySet,
+    PolicyDirection, PolicyMode, PolicySet,
     evaluate::{Connection, End},
 };
 
-use super::{Party, PartyAddress, PartyKind, explain_side, protocol_number};
+use super::{NetworkParties, Party, PartyAddress, PartyKind, explain_side, protocol_number};
 use crate::api::{
     policy::{ExplainProtocol, ExplainedPairs, ExplainedSide},
     service::Service,
@@ -60,6 +60,7 @@ impl KubeProxy {
 /// Returns the egress and the ingress decision for a connection that is forwarded from `address`.
 pub(super) fn explain_sides(
     set: &PolicySet,
+    parties: &NetworkParties,
     mut connection: Connection<'_>,
     address: IpAddr,
     client: &Party,
@@ -67,11 +68,18 @@ pub(super) fn explain_sides(
 ) -> (ExplainedSide, ExplainedSide) {
     // The new address also rules out the exception for an endpoint's connection to itself.
     connection.source.address = address;
-    let egress = explain_side(set, &connection, PolicyDirection::Egress, client, backend);
+    let egress = explain_side(
+        set,
+        parties,
+        &connection,
+        PolicyDirection::Egress,
+        client,
+        backend,
+    );
     // The exception for the backend's own node does not cover forwarded packets.
     let forwarder = Party {
         name: None,
-        node: None,
+        node: client.node.clone(),
         addresses: vec![address],
         kind: PartyKind::Address,
     };
@@ -79,6 +87,7 @@ pub(super) fn explain_sides(
     connection.source = End { address, identity };
     let ingress = explain_side(
         set,
+        parties,
         &connection,
         PolicyDirection::Ingress,
         backend,
@@ -89,7 +98,9 @@ pub(super) fn explain_sides(
 
 /// Denies one client's egress to all backends if it is denied to any of them.
 pub(super) fn require_all_backends(backends: &mut [ExplainedPairs]) {
-    let denied = backends.iter().find(|it| !it.egress.allowed);
+    let denied = backends.iter().filter(|it| !it.egress.allowed);
+    // An enforced denial takes precedence over an audited one.
+    let denied = denied.min_by_key(|it| it.egress.mode == PolicyMode::Audit);
     if let Some(denied) = denied.map(|it| it.egress.clone()) {
         for pairs in backends {
             pairs.egress = denied.clone();

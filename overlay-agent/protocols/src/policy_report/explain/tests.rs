@@ -61,6 +61,10 @@ fn between(sources: Vec<Party>, destinations: Vec<Party>) -> [NetworkParties; 1]
         destinations,
         port: 5432,
         kube_proxy: None,
+        replaced_backends: None,
+        subnets: vec!["10.0.9.0/24".parse().unwrap()],
+        replicates: false,
+        node_addresses: BTreeMap::new(),
     }]
 }
 
@@ -97,8 +101,8 @@ fn explanation_applies_the_exceptions_of_the_data_plane() {
     for (source, destination, expected) in [
         (node("n1"), db(), (true, NotEndpoint, OwnNode)),
         (node("n2"), db(), (false, NotEndpoint, Isolated)),
-        (db(), node("n1"), (true, OwnNode, NotEndpoint)),
-        (db(), shared, (true, OwnNode, NotEndpoint)),
+        (db(), node("n1"), (false, Isolated, NotEndpoint)),
+        (db(), shared, (false, Isolated, NotEndpoint)),
         (db(), db(), (true, SameEndpoint, SameEndpoint)),
         (db(), endpoint(2, "web"), (false, Isolated, NotIsolated)),
         (unknown(), db(), (false, UnknownIdentity, Isolated)),
@@ -119,10 +123,48 @@ fn explanation_applies_the_exceptions_of_the_data_plane() {
 fn connection_that_is_denied_in_audit_mode_is_not_dropped() {
     let mut set = policies();
     let scope = (None, Some("default".into()));
-    set.modes.0.insert(scope, PolicyMode::Audit);
+    set.modes.scopes.insert(scope, PolicyMode::Audit);
     let parties = between(vec![endpoint(2, "cache")], vec![endpoint(3, "db")]);
     let found = explain(&set, Tcp, &parties);
     assert!(!found.allowed && !found.results[0].is_dropped());
+}
+
+#[test]
+fn egress_to_the_own_node_is_dropped_only_if_host_paths_are_enforced() {
+    let own_node = party(100, "n1", PartyKind::Node);
+    let (mut set, parties) = (policies(), between(vec![endpoint(3, "db")], vec![own_node]));
+    for is_enforced in [false, true] {
+        set.modes.enforces_host_paths = is_enforced;
+        let found = explain(&set, Tcp, &parties);
+        assert_eq!(found.results[0].is_dropped(), is_enforced);
+    }
+}
+
+#[test]
+fn node_and_local_cache_are_allowed_by_rules_for_what_they_stand_for() {
+    let mut set = policies();
+    let rules =
+        json!([{"peers": [{"block": {"cidr": "192.0.2.0/24", "except": []}}], "ports": []}]);
+    let policy = json!({"endpoints": [], "ingress": rules, "egress": rules});
+    let id = set.policies.keys().next().unwrap().clone();
+    (set.policies).insert(id, Arc::new(serde_json::from_value(policy).unwrap()));
+    let (db, underlay) = (endpoint(3, "db"), IpAddr::from([192, 0, 2, 2]));
+    for (node, is_allowed) in [("n2", true), ("n3", false)] {
+        let mut parties = between(vec![party(100, node, PartyKind::Node)], vec![db.clone()]);
+        parties[0].node_addresses = [("n2".to_owned(), vec![underlay])].into();
+        assert_eq!(explain(&set, Tcp, &parties).allowed, is_allowed, "{node}");
+    }
+
+    let mut parties = between(vec![db], vec![party(100, "n1", PartyKind::Node)]);
+    let mut backends = vec![Party {
+        addresses: vec![underlay],
+        ..endpoint(4, "dns")
+    }];
+    for is_allowed in [true, false] {
+        parties[0].replaced_backends = Some((backends.clone(), 53));
+        assert_eq!(explain(&set, Udp, &parties).allowed, is_allowed);
+        backends.push(endpoint(5, "dns"));
+    }
 }
 
 #[test]
@@ -191,7 +233,7 @@ fn port_of_kube_proxy_needs_all_backends_and_has_the_clients_node_as_its_source(
 
     let own_node = party(200, "n1", PartyKind::Node);
     let found = through_proxy(&set, db.clone(), vec![own_node.clone()]);
-    assert_eq!(found, [(OwnNode, NotEndpoint)]);
+    assert_eq!(found, [(Isolated, NotEndpoint)]);
     let backends = vec![own_node, party(201, "n2", PartyKind::Node)];
     let found = through_proxy(&set, db.clone(), backends);
     assert_eq!(found, [(Isolated, NotEndpoint)]);

@@ -2,6 +2,7 @@
 //!
 //! Each `cidr` and each `except` becomes a prefix, whose class lists the blocks that contain the
 //! whole prefix. The longest match for an address then has exactly the blocks that contain it.
+//! The ranges with [link scope](overlay_policy::link_scope) get prefixes of their own.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,32 +12,40 @@ use std::{
 
 use ipnet::IpNet;
 use overlay_ebpf::abi::Vni;
-use overlay_policy::{IpBlock, PolicyId};
+use overlay_policy::{IpBlock, PolicyId, link_scope::link_ranges};
 use overlay_primitives::shared_map::SharedMap;
 
 use super::{classes::Classes, limits::Limits, query::Selector};
-use crate::{compile::routing::prefix_key, objects::PolicyEntries};
+use crate::{compile::routing::prefix_key, desired::DataPlane, objects::PolicyEntries};
 
 const ALL_IPV4: IpNet = IpNet::new_assert(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 /// The IPv6 prefix that has the same key as [`ALL_IPV4`].
 const IPV4_MAPPED: IpNet =
     IpNet::new_assert(IpAddr::V6(Ipv4Addr::UNSPECIFIED.to_ipv6_mapped()), 96);
 
-/// The blocks that one policy needs in one network, keyed by the IDs of their selectors.
+/// The blocks that one policy needs in one network.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PolicyBlocks {
     pub vni: Vni,
     pub policy: PolicyId,
-    pub blocks: Arc<BTreeMap<u64, IpBlock>>,
+    pub blocks: Arc<BlockGroups>,
 }
 
+/// The blocks of each selector. A selector contains the addresses of all of its blocks.
+pub type BlockGroups = BTreeMap<u64, BTreeSet<IpBlock>>;
+/// The subnets of each network, as the local endpoints have them.
+pub type Subnets = BTreeMap<Vni, Vec<IpNet>>;
+/// A selector's ID, and the position of a block in its group.
+type BlockId = (u64, usize);
+
 /// A block's ID, and the [weight](weighted_prefixes) that the block gives to a prefix.
-type Weight = (u64, i32);
+type Weight = (BlockId, i32);
 type Prefixes = BTreeMap<(Vni, IpNet), Vec<Weight>>;
 
 #[derive(Debug, Default)]
 pub struct Blocks {
     source: Vec<PolicyBlocks>,
+    pub subnets: Subnets,
     /// The policies whose blocks do not fit. Only allow rules refer to blocks, so a missing block
     /// can only deny.
     pub omitted: Vec<(Vni, PolicyId)>,
@@ -49,25 +58,28 @@ impl Blocks {
     pub fn update(
         &mut self,
         source: &[PolicyBlocks],
+        desired: &DataPlane,
         limits: Limits,
         classes: &mut Classes,
         entries: &mut PolicyEntries,
     ) -> bool {
-        if self.source == source {
+        let subnets = subnets_of(source, desired);
+        if self.source == source && self.subnets == subnets {
             return false;
         }
         *self = Self {
             source: source.to_vec(),
+            subnets,
             ..Self::default()
         };
         let prefixes = self.admit(source, limits.blocks);
         let (mut enclosing, mut compiled) = (Enclosing::default(), Vec::new());
         for (&(vni, prefix), weights) in &prefixes {
             enclosing.enter(vni, prefix, weights);
-            if enclosing.blocks.len() > limits.selectors {
+            if enclosing.selectors.len() > limits.selectors {
                 self.truncated.push((vni, prefix));
             }
-            let blocks = enclosing.blocks.iter().copied().take(limits.selectors);
+            let blocks = enclosing.selectors.keys().copied().take(limits.selectors);
             let selectors: Vec<_> = blocks.map(Selector::new).collect();
             compiled.push((
                 prefix_key(vni, prefix),
@@ -84,59 +96,78 @@ impl Blocks {
 
     /// Returns the prefixes of as many policies as fit, starting with the smallest policy. A block
     /// is never separated from its exceptions.
-    fn admit(&mut self, source: &[PolicyBlocks], mut room: usize) -> Prefixes {
-        let size = |block: &IpBlock| weighted_prefixes(block).count();
+    fn admit(&mut self, source: &[PolicyBlocks], room: usize) -> Prefixes {
         let mut by_size = Vec::from_iter(source);
-        by_size.sort_by_cached_key(|it| it.blocks.values().map(size).sum::<usize>());
+        by_size.sort_by_cached_key(|it| {
+            let blocks = it.blocks.values().flatten();
+            blocks.map(|block| 1 + block.except.len()).sum::<usize>()
+        });
         let (mut admitted, mut prefixes) = (BTreeSet::new(), Prefixes::new());
-        for PolicyBlocks {
-            vni,
-            policy,
-            blocks,
-        } in by_size
-        {
-            let missing = blocks
-                .iter()
-                .filter(|(id, _)| !admitted.contains(&(*vni, **id)));
-            let missing: Vec<_> = missing.collect();
-            let needed: usize = missing.iter().map(|&(_, block)| size(block)).sum();
-            if needed > room {
-                self.omitted.push((*vni, policy.clone()));
+        for it in by_size {
+            let (vni, mut added) = (it.vni, Prefixes::new());
+            let missing = (it.blocks.iter()).filter(|(id, _)| !admitted.contains(&(vni, **id)));
+            for (&id, group) in missing {
+                for (position, block) in group.iter().enumerate() {
+                    for (prefix, weight) in weighted_prefixes(block, &self.subnets[&vni]) {
+                        let weights = added.entry((vni, prefix)).or_default();
+                        weights.push(((id, position), weight));
+                    }
+                }
+            }
+            let needed = added.keys().filter(|it| !prefixes.contains_key(it)).count();
+            if prefixes.len() + needed > room {
+                self.omitted.push((vni, it.policy.clone()));
                 continue;
             }
-            room -= needed;
-            for (&id, block) in missing {
-                admitted.insert((*vni, id));
-                for (prefix, weight) in weighted_prefixes(block) {
-                    prefixes
-                        .entry((*vni, prefix))
-                        .or_default()
-                        .push((id, weight));
-                }
+            admitted.extend(it.blocks.keys().map(|id| (vni, *id)));
+            for (prefix, weights) in added {
+                prefixes.entry(prefix).or_default().extend(weights);
             }
         }
         prefixes
     }
 }
 
+/// Returns the sorted subnets of the networks that have blocks.
+fn subnets_of(source: &[PolicyBlocks], desired: &DataPlane) -> Subnets {
+    let mut all = Subnets::from_iter(source.iter().map(|it| (it.vni, Vec::new())));
+    for endpoint in desired.local_endpoints.iter().filter(|it| !it.is_gateway()) {
+        let Some(known) = all.get_mut(&endpoint.vni) else {
+            continue;
+        };
+        for subnet in endpoint.subnets() {
+            if let Err(position) = known.binary_search(&subnet) {
+                known.insert(position, subnet);
+            }
+        }
+    }
+    all
+}
+
 /// Iterates over the prefixes that a block needs. The block contains an address if the weights of
 /// the prefixes around the address have a positive sum.
-fn weighted_prefixes(block: &IpBlock) -> impl Iterator<Item = (IpNet, i32)> {
+fn weighted_prefixes(block: &IpBlock, subnets: &[IpNet]) -> impl Iterator<Item = (IpNet, i32)> {
     let exceptions = block.except.iter().map(|it| (it.trunc(), -1));
     let own = exceptions.chain([(block.cidr.trunc(), 1)]);
     // An IPv6 block must not match IPv4 addresses, although their keys are IPv4-mapped.
     let barrier = block.cidr.contains(&IPV4_MAPPED).then_some((ALL_IPV4, 0));
+    let corrections = link_ranges(subnets).filter_map(move |range| {
+        let is_match = block.matches_range(range, subnets)?;
+        let weight = i32::from(is_match) - i32::from(block.cidr.contains(&range));
+        (weight != 0).then_some((range, weight))
+    });
     own.filter(|(it, _)| !IPV4_MAPPED.contains(it))
         .chain(barrier)
+        .chain(corrections)
 }
 
 /// The prefixes around the current one, during a walk over [`Prefixes`] in their order.
 #[derive(Default)]
 struct Enclosing<'a> {
     stack: Vec<(Vni, IpNet, &'a [Weight])>,
-    sums: BTreeMap<u64, i32>,
-    /// The blocks that contain the current prefix.
-    blocks: BTreeSet<u64>,
+    sums: BTreeMap<BlockId, i32>,
+    /// The selectors that contain the current prefix, with the number of their blocks that do.
+    selectors: BTreeMap<u64, i32>,
 }
 
 impl<'a> Enclosing<'a> {
@@ -153,11 +184,13 @@ impl<'a> Enclosing<'a> {
     fn add_weights(&mut self, weights: &[Weight], sign: i32) {
         for &(block, weight) in weights {
             let sum = self.sums.entry(block).or_default();
+            let was_inside = *sum > 0;
             *sum += sign * weight;
-            match *sum > 0 {
-                true => self.blocks.insert(block),
-                false => self.blocks.remove(&block),
-            };
+            let count = self.selectors.entry(block.0).or_default();
+            *count += i32::from(*sum > 0) - i32::from(was_inside);
+            if *count == 0 {
+                self.selectors.remove(&block.0);
+            }
         }
     }
 }

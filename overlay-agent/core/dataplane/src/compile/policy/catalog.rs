@@ -8,16 +8,21 @@ use std::{
 
 use overlay_ebpf::abi::{self, PolicyRuleKey, Vni};
 use overlay_policy::{
-    Identity, IpBlock, NetworkPolicy, PolicyDirection, PolicyId, PolicyRule, PolicySet, PortMatch,
+    Identity, NetworkPolicy, PolicyDirection, PolicyId, PolicyRule, PolicySet, PortMatch,
 };
 
 use super::{
-    blocks::PolicyBlocks,
+    blocks::{BlockGroups, PolicyBlocks},
     classes::Classes,
+    id::{self, Kind},
     query::{PortNames, Queries, Query},
     rule_set::{NETWORK_POLICY_ORDER, PortPrefix, Rule, RuleSet},
     selection::{Selected, Selection},
 };
+
+/// Maximum number of blocks in a rule that each get a selector of their own. Rules share such
+/// selectors, but need an entry for each of them and each port.
+const MAX_SEPARATE_BLOCKS: usize = 64;
 
 #[derive(Debug, Default)]
 pub struct Catalog {
@@ -100,8 +105,7 @@ impl Catalog {
 struct Translated {
     source: Arc<NetworkPolicy>,
     queries: Vec<Arc<Query>>,
-    /// The blocks, keyed by the IDs of their selectors.
-    blocks: Arc<BTreeMap<u64, IpBlock>>,
+    blocks: Arc<BlockGroups>,
     /// The ingress rules without their named ports.
     ingress: Vec<Rule>,
     /// The selectors and the port names of each ingress rule that has named ports.
@@ -160,15 +164,24 @@ impl Translated {
         if rule.peers.is_empty() {
             return vec![PolicyRuleKey::ANY_PEER];
         }
-        let mut selectors = Vec::with_capacity(rule.peers.len());
+        let (mut selectors, mut blocks) = (Vec::new(), BTreeMap::new());
         for query in rule.peers.iter().map(|it| Query::new(namespace, it)) {
-            selectors.push(query.id);
             if let Some(block) = query.block() {
-                Arc::make_mut(&mut self.blocks).insert(query.id, block.clone());
+                blocks.insert(query.id, block.clone());
             } else {
+                selectors.push(query.id);
                 self.queries.push(Arc::new(query));
             }
         }
+        let groups: BlockGroups = if blocks.len() > MAX_SEPARATE_BLOCKS {
+            let id = id::from_numbers(Kind::BlockGroup, blocks.keys().copied());
+            [(id, blocks.into_values().collect())].into()
+        } else {
+            let separate = |(id, block)| (id, BTreeSet::from([block]));
+            blocks.into_iter().map(separate).collect()
+        };
+        selectors.extend(groups.keys());
+        Arc::make_mut(&mut self.blocks).extend(groups);
         selectors
     }
 

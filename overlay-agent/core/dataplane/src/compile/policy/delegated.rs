@@ -2,6 +2,9 @@
 //!
 //! The BPF programs see such a connection with the ClusterIP as its destination, but policies name
 //! the backends. The port is therefore allowed exactly if all of its backends are allowed.
+//!
+//! A process on the host can serve a ClusterIP instead, as NodeLocal DNSCache does. A rule for that
+//! address allows such a port too.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,6 +13,7 @@ use std::{
 };
 
 use overlay_ebpf::abi::{PolicyRule, Service, ServiceKey, Vni};
+use overlay_policy::PolicyDirection;
 use overlay_primitives::shared_map::{SharedMap, SharedSet};
 
 use super::{
@@ -20,7 +24,7 @@ use crate::{
     cluster_ips::ServiceDetails,
     compile::maps::address_key,
     objects::PolicyEntries,
-    routing::{KubernetesState, service_table::NetworkAddress},
+    routing::{DesiredService, KubernetesState, service_table::NetworkAddress},
     step::mapped_ip,
 };
 
@@ -42,7 +46,13 @@ pub struct Delegated {
     details: SharedMap<String, ServiceDetails>,
     host_addresses: BTreeSet<IpAddr>,
     were_maps_full: bool,
+    enforces_host_paths: bool,
+    /// The ports of the ClusterIPs that the host holds.
+    held_ports: Ports,
+    /// All delegated ports, including `held_ports`.
     ports: Ports,
+    /// The ClusterIPs with a port that only this host serves.
+    pub host_served: BTreeSet<NetworkAddress>,
     pub cluster_ips: SharedSet<NetworkAddress>,
     /// The ClusterIPs and the backends in `ports`.
     addresses: BTreeSet<NetworkAddress>,
@@ -55,7 +65,8 @@ struct ClassifiedPort {
     vni: Vni,
     selector: u64,
     cluster_ip: Destination,
-    /// The backends on other hosts, without repetitions.
+    is_held: bool,
+    /// The backends that the rules must allow, without repetitions.
     backends: Vec<Destination>,
 }
 
@@ -67,9 +78,11 @@ impl Delegated {
         state: Option<&KubernetesState>,
         installed: Option<&SharedMap<ServiceKey, Service>>,
         host_addresses: BTreeSet<IpAddr>,
+        enforces_host_paths: bool,
     ) -> bool {
         let Some(state) = state else {
             self.ports.clear();
+            self.host_served.clear();
             self.addresses.clear();
             self.cluster_ips.clear();
             self.details.clear();
@@ -79,7 +92,15 @@ impl Delegated {
         let previous = mem::replace(&mut self.details, state.details.clone());
         let differences = previous.diff(&state.details);
         let mut changed = differences.flat_map(|it| it.old.into_iter().chain(it.new));
+        let held = host_addresses.iter().flat_map(|&address| {
+            let parts = state.services.at((vni, address));
+            parts.map(move |part| (part, address))
+        });
+        let mut held_ports = Ports::new();
+        add_service_ports(held, |_| true, &mut held_ports);
         let is_current = self.vni == Some(vni)
+            && self.held_ports == held_ports
+            && self.enforces_host_paths == enforces_host_paths
             && self.host_addresses == host_addresses
             && !self.were_maps_full
             && installed.is_none()
@@ -88,8 +109,12 @@ impl Delegated {
             return false;
         }
         self.ports = delegated_ports(state, installed);
-        self.ports
-            .retain(|(address, _, _), _| !host_addresses.contains(address));
+        self.ports.extend(held_ports.clone());
+        let is_host = |it: &SocketAddr| host_addresses.contains(&it.ip());
+        let served = (self.ports.iter()).filter(|it| !it.1.is_empty() && it.1.iter().all(is_host));
+        self.host_served = served.map(|(key, _)| (vni, key.0)).collect();
+        self.held_ports = held_ports;
+        self.enforces_host_paths = enforces_host_paths;
         self.cluster_ips = self.ports.keys().map(|it| (vni, it.0)).collect();
         let backends = self.ports.values().flatten().map(|it| (vni, it.ip()));
         self.addresses = backends.chain(self.cluster_ips.iter().copied()).collect();
@@ -109,7 +134,9 @@ impl Delegated {
     pub fn classify(&mut self, entries: &PolicyEntries) -> bool {
         let mut classified = Vec::with_capacity(self.ports.len());
         if let Some(vni) = self.vni {
-            let classes = |address: IpAddr| entries.classes_of(address_key(vni, address));
+            let classes = |address: IpAddr| {
+                entries.classes_of(address_key(vni, address), PolicyDirection::Egress)
+            };
             for (&(address, protocol, port), backends) in &self.ports {
                 let destination = |(classes, port): ([u64; 2], u16)| -> Destination {
                     (
@@ -117,13 +144,19 @@ impl Delegated {
                         PortPrefix::single(protocol, port),
                     )
                 };
-                let remote = (backends.iter()).filter(|it| !self.host_addresses.contains(&it.ip()));
+                // The audit of host paths cannot tell which backend kube-proxy chooses, so it must
+                // not deny a port for a backend on this host if another backend is allowed.
+                let is_remote = |it: &&SocketAddr| !self.host_addresses.contains(&it.ip());
+                let skips_host =
+                    !self.enforces_host_paths && backends.iter().any(|it| is_remote(&it));
+                let judged = backends.iter().filter(|it| !skips_host || is_remote(it));
                 let distinct: BTreeSet<_> =
-                    remote.map(|it| (classes(it.ip()), it.port())).collect();
+                    judged.map(|it| (classes(it.ip()), it.port())).collect();
                 classified.push(ClassifiedPort {
                     vni,
                     selector: cluster_ip_selector(address),
                     cluster_ip: destination((classes(address), port)),
+                    is_held: self.held_ports.contains_key(&(address, protocol, port)),
                     backends: match backends.is_empty() {
                         // kube-proxy may know any backend, so only a rule for everything suffices.
                         true => vec![(Vec::new(), PortPrefix::ALL)],
@@ -145,7 +178,7 @@ impl Delegated {
         let corrections = ports.filter_map(|port| {
             let action = match (port.backends.iter().all(allows), allows(&port.cluster_ip)) {
                 (true, false) => PolicyRule::ALLOW,
-                (false, true) => PolicyRule::DENY,
+                (false, true) if !port.is_held => PolicyRule::DENY,
                 _ => return None,
             };
             Some(Rule::new(
@@ -172,37 +205,34 @@ fn delegated_ports(
         }
     }
     if let Some(installed) = installed {
-        add_uninstalled_ports(state, installed, &mut ports);
+        // These ports are left to kube-proxy because the BPF maps are full.
+        let parts = state.services.iter();
+        let all = parts.flat_map(|part| part.addresses.iter().map(move |it| (part, *it)));
+        add_service_ports(all, |key| !installed.contains_key(key), &mut ports);
     }
     ports
 }
 
-/// Adds the ports that are left to kube-proxy because the BPF maps are full.
-fn add_uninstalled_ports(
-    state: &KubernetesState,
-    installed: &SharedMap<ServiceKey, Service>,
+/// Adds the `wanted` ports that each service has at the address beside it.
+fn add_service_ports<'a>(
+    services: impl Iterator<Item = (&'a DesiredService, IpAddr)>,
+    wanted: impl Fn(&ServiceKey) -> bool,
     ports: &mut Ports,
 ) {
-    for part in state.services.iter() {
-        for &address in &part.addresses {
-            for port in &part.ports {
-                let (protocol, number) = (port.protocol.number(), port.port.get());
-                let key = ServiceKey {
-                    address: mapped_ip(address),
-                    vni: part.vni.get(),
-                    port: number,
-                    protocol: protocol.into(),
-                };
-                if !installed.contains_key(&key) {
-                    let backends = part
-                        .all_backends()
-                        .filter(|it| it.is_ipv4() == address.is_ipv4());
-                    let targets = backends.map(|it| SocketAddr::new(it, port.target.get()));
-                    ports
-                        .entry((address, protocol, number))
-                        .or_default()
-                        .extend(targets);
-                }
+    for (part, address) in services {
+        for port in &part.ports {
+            let (protocol, number) = (port.protocol.number(), port.port.get());
+            let key = ServiceKey {
+                address: mapped_ip(address),
+                vni: part.vni.get(),
+                port: number,
+                protocol: protocol.into(),
+            };
+            if wanted(&key) {
+                let backends = (part.all_backends()).filter(|it| it.is_ipv4() == address.is_ipv4());
+                let targets = backends.map(|it| SocketAddr::new(it, port.target.get()));
+                let known = ports.entry((address, protocol, number)).or_default();
+                known.extend(targets);
             }
         }
     }

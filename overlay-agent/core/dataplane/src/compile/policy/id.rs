@@ -19,6 +19,7 @@ pub enum Kind {
     Class = 5,
     Rule = 6,
     RuleSet = 7,
+    BlockGroup = 8,
 }
 
 pub fn from_numbers(kind: Kind, numbers: impl IntoIterator<Item = u64>) -> u64 {

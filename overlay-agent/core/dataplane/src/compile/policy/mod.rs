@@ -16,6 +16,7 @@ mod classes;
 mod delegated;
 mod id;
 mod limits;
+mod other_nodes;
 mod owners;
 mod peers;
 mod query;
@@ -28,8 +29,8 @@ mod tests;
 use std::{collections::BTreeSet, net::IpAddr};
 
 use ipnet::IpNet;
-use overlay_ebpf::abi::{NetworkFlags, Service, ServiceKey};
-use overlay_policy::{PolicyDirection, PolicySet};
+use overlay_ebpf::abi::{NetworkFlags, PolicyPeer, Service, ServiceKey};
+use overlay_policy::{PolicyDirection, PolicySet, link_scope::broadcast_addresses};
 use overlay_primitives::shared_map::SharedMap;
 
 use self::{
@@ -118,14 +119,18 @@ impl State {
     fn update(&mut self, inputs: Inputs<'_>, limits: Limits) {
         let set = &inputs.desired.policies;
         let mut stale = self.selection.update(&self.previous, inputs.desired);
-        let mut have_blocks_changed = false;
         if !stale.is_empty() {
             self.catalog.update(&self.selection, set);
-            let (classes, entries) = (&mut self.classes, &mut self.entries);
-            have_blocks_changed =
-                (self.blocks).update(&self.catalog.blocks, limits, classes, entries);
         }
-        let is_delegation_affected = self.update_peers(inputs, limits);
+        let (classes, entries) = (&mut self.classes, &mut self.entries);
+        let have_blocks_changed = (self.blocks).update(
+            &self.catalog.blocks,
+            inputs.desired,
+            limits,
+            classes,
+            entries,
+        );
+        let is_delegation_affected = self.update_peers(inputs, limits, have_blocks_changed);
         if self.classes.take_port_change() || !stale.is_empty() {
             let changed = self.catalog.resolve_named_ports(&self.classes);
             let endpoints = self.selection.endpoints.iter();
@@ -144,7 +149,12 @@ impl State {
     }
 
     /// Updates the classes of addresses. Returns whether the delegated ports may be affected.
-    fn update_peers(&mut self, inputs: Inputs<'_>, limits: Limits) -> bool {
+    fn update_peers(
+        &mut self,
+        inputs: Inputs<'_>,
+        limits: Limits,
+        have_blocks_changed: bool,
+    ) -> bool {
         let (desired, local_addresses) = (inputs.desired, inputs.local_addresses);
         let networks = self.selection.isolated_networks(&DIRECTIONS);
         let own_node = own_node_addresses(desired, local_addresses, &networks);
@@ -157,11 +167,29 @@ impl State {
         let host = in_pod_network
             .map(|it| it.1)
             .chain(local_addresses.iter().copied());
-        let have_ports_changed =
-            (self.delegated).update_ports(kubernetes, inputs.installed_services, host.collect());
+        let have_ports_changed = (self.delegated).update_ports(
+            kubernetes,
+            inputs.installed_services,
+            host.collect(),
+            desired.policies.modes.enforces_host_paths,
+        );
+
+        let own_node = own_node.iter().chain(&self.delegated.host_served);
+        let mut flagged = BTreeSet::from_iter(own_node.map(|it| (*it, PolicyPeer::OWN_NODE)));
+        for (&vni, subnets) in &self.blocks.subnets {
+            flagged
+                .extend(broadcast_addresses(subnets).map(|it| ((vni, it), PolicyPeer::BROADCAST)));
+        }
 
         let (queries, cluster_ips) = (&self.catalog.queries, &self.delegated.cluster_ips);
-        let changed = (self.peers).update(&self.previous, desired, queries, own_node, cluster_ips);
+        let changed = (self.peers).update(
+            &self.previous,
+            desired,
+            queries,
+            flagged,
+            cluster_ips,
+            have_blocks_changed,
+        );
         let (classes, entries) = (&mut self.classes, &mut self.entries);
         (self.peers).classify(
             &changed,

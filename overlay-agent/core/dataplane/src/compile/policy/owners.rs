@@ -10,7 +10,10 @@ use std::{
 
 use compact_str::CompactString;
 use overlay_ebpf::abi::{MacAddr, Vni};
-use overlay_policy::Identity;
+use overlay_policy::{
+    Identity,
+    link_scope::{link_local_address, link_local_owner},
+};
 use overlay_primitives::shared_map::{SharedMap, SharedSet};
 
 use super::selection::EndpointId;
@@ -41,12 +44,21 @@ pub struct Owners {
     other_claims: BTreeSet<Claim>,
     by_address: SharedSet<Claim>,
     by_endpoint: SharedSet<(Vni, MacAddr, IpAddr, Source)>,
+    /// See [`link_local_networks`].
+    link_local_networks: BTreeSet<Vni>,
     pub by_namespace: BTreeMap<CompactString, Members>,
 }
 
 impl Owners {
     /// Appends the addresses whose identity may have changed to `changed`.
     pub fn update(&mut self, desired: &DataPlane, changed: &mut Vec<NetworkAddress>) {
+        let networks = link_local_networks(desired);
+        for &vni in networks.symmetric_difference(&self.link_local_networks) {
+            let endpoints = self.identities.group(vni, |it| it.0);
+            changed.extend(endpoints.map(|((_, mac), _)| (vni, link_local_address(*mac))));
+        }
+        self.link_local_networks = networks;
+
         // Identities come first, so that the address of a new endpoint is appended only once.
         self.update_identities(&desired.policies.identities, changed);
         let previous = mem::replace(&mut self.remote_endpoints, desired.remote_endpoints.clone());
@@ -103,13 +115,29 @@ impl Owners {
 
     pub fn addresses_of(&self, endpoint: EndpointId) -> impl Iterator<Item = NetworkAddress> {
         let claims = self.by_endpoint.group(endpoint, |it| (it.0, it.1));
-        claims.map(|&(vni, _, ip, _)| (vni, ip))
+        let (vni, mac) = endpoint;
+        let link_local = (self.link_local_networks.contains(&vni)).then(|| link_local_address(mac));
+        claims
+            .map(|it| it.2)
+            .chain(link_local)
+            .map(move |ip| (vni, ip))
     }
 
     pub fn identity_at(&self, address: NetworkAddress) -> Option<&Identity> {
-        let &(vni, _, _, mac) = self.by_address.group(address, |it| (it.0, it.1)).next()?;
+        let (vni, ip) = address;
+        let mac = match link_local_owner(ip) {
+            Some(mac) => self.link_local_networks.contains(&vni).then_some(mac)?,
+            None => self.by_address.group(address, |it| (it.0, it.1)).next()?.3,
+        };
         self.identities.get(&(vni, mac)).map(Arc::as_ref)
     }
+}
+
+/// Returns the networks in which selectors match link-local addresses.
+fn link_local_networks(desired: &DataPlane) -> BTreeSet<Vni> {
+    let networks = desired.networks.values();
+    let selectable = networks.filter(|it| desired.policies.selects_link_local(it.replicate));
+    selectable.map(|it| it.vni).collect()
 }
 
 fn other_claims(desired: &DataPlane) -> BTreeSet<Claim> {

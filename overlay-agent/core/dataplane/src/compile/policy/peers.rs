@@ -13,6 +13,7 @@ use overlay_primitives::shared_map::SharedSet;
 use super::{
     classes::Classes,
     delegated::cluster_ip_selector,
+    other_nodes::OtherNodes,
     owners::{Members, Owners},
     query::{Queries, Query, Selector},
 };
@@ -23,6 +24,9 @@ use crate::{
     routing::service_table::NetworkAddress,
 };
 
+/// An address, and one flag of its [`PolicyPeer`].
+pub type Flagged = (NetworkAddress, u64);
+
 #[derive(Debug, Default)]
 pub struct Peers {
     /// Empty until the first query exists.
@@ -31,7 +35,8 @@ pub struct Peers {
     /// selected endpoints come and go would otherwise index the whole cluster for each of them.
     is_indexed: bool,
     queries: Queries,
-    own_node: BTreeSet<NetworkAddress>,
+    other_nodes: OtherNodes,
+    flagged: BTreeSet<Flagged>,
     cluster_ips: SharedSet<NetworkAddress>,
     /// The addresses whose classes are truncated. Only allow rules refer to the omitted selectors.
     pub truncated: BTreeSet<NetworkAddress>,
@@ -45,10 +50,14 @@ impl Peers {
         old: &PolicySet,
         desired: &DataPlane,
         queries: &Queries,
-        own_node: BTreeSet<NetworkAddress>,
+        flagged: BTreeSet<Flagged>,
         cluster_ips: &SharedSet<NetworkAddress>,
+        have_blocks_changed: bool,
     ) -> Vec<NetworkAddress> {
-        let mut changed = Vec::from_iter(self.own_node.symmetric_difference(&own_node).copied());
+        let mut changed =
+            Vec::from_iter(self.flagged.symmetric_difference(&flagged).map(|it| it.0));
+        self.other_nodes
+            .update(desired, have_blocks_changed, &mut changed);
         changed.extend(self.cluster_ips.diff(cluster_ips).map(|(it, _)| *it));
         self.find_relabelled(old, &desired.policies, &mut changed);
         self.find_requeried(queries, &desired.policies, &mut changed);
@@ -57,7 +66,7 @@ impl Peers {
             self.owners.update(desired, &mut changed);
         }
         self.queries = queries.clone();
-        self.own_node = own_node;
+        self.flagged = flagged;
         self.cluster_ips = cluster_ips.clone();
         changed.sort_unstable();
         changed.dedup();
@@ -140,12 +149,22 @@ impl Peers {
         for &address in addresses {
             let (vni, ip) = address;
             selectors.clear();
+            let flagged = self.flagged.range((address, 0)..=(address, u64::MAX));
+            let mut flags = flagged.fold(0, |all, it| all | it.1);
             if let Some(identity) = self.owners.identity_at(address) {
                 let name = identity.namespace.as_str();
                 let queries = by_namespace.entry((vni, name));
                 for query in queries.or_insert_with(|| queries_for(&self.queries, set, vni, name)) {
                     query.add_selectors(ip, identity, &mut selectors);
                 }
+            } else if let Some(vtep) = self.other_nodes.vtep_behind(address)
+                && !self.cluster_ips.contains(&address)
+                && let Some(class) = entries.longest_block(address_key(vni, vtep))
+                && class != PolicyClassKey::EMPTY
+            {
+                let blocks = entries.selectors_in([class, PolicyClassKey::EMPTY]);
+                selectors.extend(blocks.map(Selector::new));
+                flags |= PolicyPeer::OTHER_NODE;
             }
             selectors.sort_unstable();
             selectors.dedup();
@@ -159,10 +178,6 @@ impl Peers {
             };
             selectors.truncate(max_selectors);
             let class = classes.acquire(&selectors, entries);
-            let flags = match self.own_node.contains(&address) {
-                true => PolicyPeer::OWN_NODE,
-                false => 0,
-            };
             let is_needed = class != PolicyClassKey::EMPTY || flags != 0;
             let key = address_key(vni, ip);
             if let Some(previous) = entries.peers.get(&key).copied() {

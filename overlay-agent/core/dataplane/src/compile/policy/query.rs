@@ -172,7 +172,10 @@ impl Query {
         identity: &Identity,
         selectors: &mut Vec<Selector>,
     ) {
-        let is_in_block = self.block.as_ref().is_none_or(|it| it.contains(address));
+        let is_in_block = self
+            .block
+            .as_ref()
+            .is_none_or(|it| it.matches(address, &[]));
         if !is_in_block || !self.labels.matches(&identity.labels) {
             return;
         }

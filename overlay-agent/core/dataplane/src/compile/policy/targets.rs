@@ -95,6 +95,7 @@ impl Targets {
                 ingress: id_of(&sets[0], PolicyDirection::Ingress),
                 egress: id_of(&sets[1], PolicyDirection::Egress),
                 flags: match mode {
+                    PolicyMode::Enforce if modes.enforces_host_paths => PolicyTarget::ENFORCE_HOST,
                     PolicyMode::Enforce => 0,
                     PolicyMode::Audit => PolicyTarget::AUDIT,
                 },

@@ -45,12 +45,53 @@ fn rule_that_matches_the_cluster_ip_does_not_open_an_excluded_backend() {
 }
 
 #[test]
-fn backend_on_the_own_node_counts_as_allowed() {
-    assert!(is_service_allowed(Vec::new(), &["192.0.2.1:6443"]));
-    assert!(!is_service_allowed(
-        Vec::new(),
-        &["192.0.2.1:6443", "192.0.2.2:6443"]
-    ));
+fn backend_on_the_own_node_needs_a_rule_or_is_audited() {
+    let (own, other) = ("192.0.2.1:6443", "192.0.2.2:6443");
+    let compile = |cidr: &str, backends: &[&str], is_enforced: bool| {
+        let mut desired = with_egress(vec![tcp_rule([block(cidr, &[])], [6443])]);
+        desired.policies.modes.enforces_host_paths = is_enforced;
+        let backends = backends.iter().map(|it| it.parse().unwrap());
+        delegate(&mut desired, vni(NETWORK), backends.collect());
+        let entries = compile_policies(&desired);
+        let flags = entries.targets[&Pod::new(DB).key()].flags;
+        assert_eq!(flags == PolicyTarget::ENFORCE_HOST, is_enforced);
+        (
+            allows(&entries, Egress, CLUSTER_IP, 443),
+            is_own_node(&entries, CLUSTER_IP),
+        )
+    };
+    for is_enforced in [false, true] {
+        assert_eq!(compile("192.0.2.1/32", &[own], is_enforced), (true, true));
+        assert_eq!(compile("192.0.2.2/32", &[own], is_enforced), (false, true));
+        let mixed = compile("192.0.2.2/32", &[own, other], is_enforced);
+        assert_eq!(mixed, (!is_enforced, false));
+    }
+}
+
+#[test]
+fn cluster_ip_that_the_host_holds_needs_a_rule_for_itself_or_for_its_backends() {
+    for (peer, expected) in [
+        (app_peer("web"), true),
+        (block("172.20.0.1/32", &[]), true),
+        (app_peer("other"), false),
+    ] {
+        let mut desired = with_egress(vec![tcp_rule([peer], [53])]);
+        delegate(&mut desired, vni(NETWORK), Vec::new());
+        let services = &mut desired.routing.kubernetes.as_mut().unwrap().services;
+        let service = DesiredService {
+            ports: vec!["53".parse().unwrap()],
+            backends: vec![Pod::new(WEB).ipv4()],
+            ..services.iter().next().unwrap().clone()
+        };
+        services.set(service.id(), vec![service]);
+        let inputs = Inputs {
+            desired: &desired,
+            local_addresses: &[CLUSTER_IP].into(),
+            installed_services: None,
+        };
+        let entries = PolicyCompiler::default().compile(inputs, &mut Vec::new());
+        assert_eq!(allows(&entries, Egress, CLUSTER_IP, 53), expected);
+    }
 }
 
 #[test]

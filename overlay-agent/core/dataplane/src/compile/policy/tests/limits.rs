@@ -54,7 +54,7 @@ fn largest_rule_set_is_denied_until_it_fits() {
 fn huge_product_of_peers_and_ports_is_rejected_without_expansion() {
     let peers = (0..10_000).map(|it| app_peer(&format!("app{it}")));
     let mut desired = with_egress(vec![tcp_rule(peers, 1..=60_000)]);
-    (desired.policies.modes.0).insert((None, None), PolicyMode::Audit);
+    (desired.policies.modes.scopes).insert((None, None), PolicyMode::Audit);
     let (entries, problems) = run(&mut PolicyCompiler::default(), &desired);
     assert!(entries.rules.is_empty());
     assert_eq!(
@@ -67,6 +67,29 @@ fn huge_product_of_peers_and_ports_is_rejected_without_expansion() {
         "egress rules need 600000000 entries",
     );
     assert!(!problems[0].closes);
+}
+
+#[test]
+fn published_ranges_of_a_cloud_provider_fit_with_30_ports() {
+    let range = |it: u32| block(&format!("52.{}.{}.0/24", it / 100, it % 100 * 2), &[]);
+    // The exception narrows only its own block, although all blocks share a selector.
+    let narrowed = block("52.0.0.0/22", &["52.0.2.0/23"]);
+    let ranges = (0..10_000).map(range).chain([narrowed]);
+    let desired = with_egress(vec![tcp_rule(ranges, (1..=30).map(|it| it * 2))]);
+    let (entries, problems) = run(&mut PolicyCompiler::default(), &desired);
+    assert_eq!((entries.rules.len(), problems.len()), (30, 0));
+    let addresses = [
+        "52.0.1.1",
+        "52.0.2.1",
+        "52.0.3.1",
+        "52.99.198.1",
+        "52.99.199.1",
+    ];
+    assert_eq!(
+        addresses.map(|it| allows(&entries, Egress, ip(it), 60)),
+        [true, true, false, true, false]
+    );
+    assert!(!allows(&entries, Egress, ip("52.0.1.1"), 59));
 }
 
 #[test]
@@ -93,7 +116,8 @@ fn block_whose_exceptions_do_not_fit_matches_nothing() {
     let verdicts = |entries: &PolicyEntries| {
         ["10.0.0.9", "10.1.0.9", "10.2.0.9"].map(|it| allows(entries, Ingress, ip(it), 80))
     };
-    let (entries, problems) = with_room(3);
+    // The subnet's broadcast address is one more exception.
+    let (entries, problems) = with_room(4);
     assert_eq!(verdicts(&entries), [false; 3]);
     assert!(entries.allows(small.key(), Ingress, ip("10.1.0.9"), TCP, 80));
     assert_only_problem(
@@ -102,7 +126,7 @@ fn block_whose_exceptions_do_not_fit_matches_nothing() {
         "policy shop/db allow",
     );
     assert!(matches!(problems[0].subject, ProblemSubject::Network(..)));
-    let (entries, problems) = with_room(4);
+    let (entries, problems) = with_room(5);
     assert_eq!(verdicts(&entries), [true, false, false]);
     assert!(problems.is_empty());
 }
@@ -130,7 +154,7 @@ fn class_of_an_address_is_truncated_and_reported() {
     assert_only_problem(
         &problems,
         &ProblemCode::POLICY_SELECTORS_FULL,
-        "10.0.0.1/32 and 3 more",
+        "10.0.0.1/32 and 5 more",
     );
     let (entries, problems) = run(&mut compiler, &with_ingress((1..=512).map(rule).collect()));
     assert_eq!((entries.classes.len(), problems.len()), (512, 0));

@@ -1,5 +1,6 @@
 //! Tests of the targets and peers that the policy compiler derives.
 
+mod addresses;
 mod delegated;
 mod limits;
 mod properties;
@@ -175,7 +176,7 @@ fn audit_mode_of_a_namespace_marks_only_its_targets() {
     let mut desired = with_ingress(Vec::new());
     Pod::new(3).add_local(&mut desired, Some(app("bank", "db")));
     isolate(&mut desired, ("bank", "db"), Some(Vec::new()), None);
-    (desired.policies.modes.0).insert((None, Some("shop".into())), PolicyMode::Audit);
+    (desired.policies.modes.scopes).insert((None, Some("shop".into())), PolicyMode::Audit);
     let targets = compile_policies(&desired).targets;
     assert_eq!(
         [DB, 3].map(|it| targets[&Pod::new(it).key()].flags),

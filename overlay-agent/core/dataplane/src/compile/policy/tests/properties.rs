@@ -27,6 +27,18 @@ const PROBES: [(u8, u16); 14] = [
     (ICMP, 0),
 ];
 
+/// The subnets of every [`Pod`].
+const SUBNETS: [&str; 2] = ["10.0.0.0/8", "fd00::/64"];
+
+const LINK_ADDRESSES: [&str; 6] = [
+    "10.255.255.255",
+    "224.0.0.1",
+    "255.255.255.255",
+    "::",
+    "fe80::1",
+    "ff02::1",
+];
+
 const TIGHT_LIMITS: Limits = Limits {
     rules: 24,
     blocks: 4,
@@ -77,7 +89,12 @@ fn decide(
             protocol,
             port,
         };
-        set.decide(&connection, direction).is_allowed()
+        set.decide_in(
+            &SUBNETS.map(|it| it.parse().unwrap()),
+            &connection,
+            direction,
+        )
+        .is_allowed()
     };
     let kubernetes = desired.routing.kubernetes.as_ref().filter(|it| {
         (it.cluster_ip_rules.vni, direction, remote, protocol, port)
@@ -110,6 +127,7 @@ proptest! {
         prop_assert!(limited.blocks.len() <= TIGHT_LIMITS.blocks);
         let mut addresses = vec![floating_address(), CLUSTER_IP];
         addresses.extend(EXTERNAL.map(ip));
+        addresses.extend(LINK_ADDRESSES.map(ip));
         addresses.extend((0..PODS).map(pod).flat_map(|it| [it.ipv4(), it.ipv6()]));
         let exists = |pod: &Pod| desired.local_endpoints.iter().any(|it| it.mac == pod.mac());
         for local in (0..LOCAL_PODS).map(pod).filter(exists) {
