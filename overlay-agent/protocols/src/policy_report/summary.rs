@@ -5,6 +5,19 @@ use overlay_policy::{
     Requirement,
 };
 
+/// Maximum number of items of one list in a summary. Further items are only counted.
+const MAX_LISTED: usize = 32;
+
+/// Joins the descriptions of the first items. The cost does not depend on the number of the others.
+fn join(mut items: impl ExactSizeIterator<Item = String>, separator: &str) -> String {
+    let mut listed = Vec::from_iter(items.by_ref().take(MAX_LISTED));
+    match items.len() {
+        0 => {}
+        omitted => listed.push(format!("{omitted} more")),
+    }
+    listed.join(separator)
+}
+
 /// Describes the endpoints that `selector` matches.
 pub fn describe_endpoints(selector: &LabelSelector) -> String {
     describe_selected("endpoints", selector)
@@ -17,26 +30,26 @@ pub fn describe_rule(rule: &PolicyRule, direction: PolicyDirection) -> String {
     };
     let peers = match rule.peers.is_empty() {
         true => "any address".to_owned(),
-        false => Vec::from_iter(rule.peers.iter().map(describe_peer)).join(" or "),
+        false => join(rule.peers.iter().map(describe_peer), " or "),
     };
     let ports = match rule.ports.is_empty() {
         true => "any port".to_owned(),
-        false => Vec::from_iter(rule.ports.iter().map(describe_port)).join(", "),
+        false => join(rule.ports.iter().map(describe_port), ", "),
     };
     format!("{preposition} {peers} on {ports}")
 }
 
 fn describe_selected(objects: &str, selector: &LabelSelector) -> String {
-    let requirements = Vec::from_iter(selector.0.iter().map(describe_requirement));
-    match requirements.is_empty() {
+    let requirements = join(selector.0.iter().map(describe_requirement), ",");
+    match selector.0.is_empty() {
         true => format!("all {objects}"),
-        false => format!("{objects} with {}", requirements.join(",")),
+        false => format!("{objects} with {requirements}"),
     }
 }
 
 fn describe_requirement(requirement: &Requirement) -> String {
     let key = &requirement.key;
-    let values = Vec::from_iter(requirement.values.iter().map(|it| it.as_str())).join(",");
+    let values = join(requirement.values.iter().map(ToString::to_string), ",");
     match (requirement.operator, requirement.values.len()) {
         (Operator::In, 1) => format!("{key}={values}"),
         (Operator::NotIn, 1) => format!("{key}!={values}"),
@@ -61,8 +74,8 @@ fn describe_peer(peer: &PolicyPeer) -> String {
         }
         PolicyPeer::Block(block) if block.except.is_empty() => block.cidr.to_string(),
         PolicyPeer::Block(block) => {
-            let except = Vec::from_iter(block.except.iter().map(ToString::to_string));
-            format!("{} except {}", block.cidr, except.join(","))
+            let except = join(block.except.iter().map(ToString::to_string), ",");
+            format!("{} except {except}", block.cidr)
         }
     }
 }
@@ -82,6 +95,21 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn rule_summary_counts_the_items_of_long_lists() {
+        let block = json!({"block": {"cidr": "10.0.0.0/8", "except": vec!["10.1.0.0/16"; 40]}});
+        let mut peers = vec![json!({"block": {"cidr": "fd00::/8", "except": []}}); 1000];
+        peers[0] = block;
+        let ports = vec![json!({"protocol": "udp", "port": "all"}); 33];
+        let rule = json!({"peers": peers, "ports": ports});
+        let rule: PolicyRule = serde_json::from_value(rule).unwrap();
+        let summary = describe_rule(&rule, PolicyDirection::Ingress);
+        for expected in ["/16,8 more or ", "/8 or 968 more on ", "port, 1 more"] {
+            assert!(summary.contains(expected), "{summary}");
+        }
+        assert!(summary.len() < 2000, "{summary}");
+    }
 
     #[test]
     fn rule_summary_lists_every_peer_and_port() {
