@@ -3,6 +3,7 @@
 //! | Kind | Subject | Name |
 //! |---|---|---|
 //! | `policy` | The policy's network, or the cluster | `NAMESPACE/NAME` |
+//! | `policy_part` | That of its policy | See `row/parts.rs` |
 //! | `policy_mode` | The mode's network, or the cluster | The namespace, or empty for all namespaces |
 //! | `policy_host_mode` | The cluster | Empty |
 //!
@@ -10,6 +11,8 @@
 //! mode is [`PolicyMode::Enforce`].
 
 mod compact;
+pub mod packed;
+mod parts;
 #[cfg(test)]
 mod tests;
 
@@ -28,7 +31,10 @@ use overlay_ebpf::abi::Vni;
 use overlay_primitives::{diagnostic::REMEDY, shared_map::SharedMap};
 use serde::{Deserialize, Serialize};
 
-use self::compact::CompactPolicy;
+use self::{
+    compact::CompactPolicy,
+    parts::{MAX_PACKED_LEN, PartList},
+};
 use super::{NetworkPolicy, PolicyId, PolicyMode, PolicyModes, PolicySource, identity};
 
 /// A write replaces the whole row, because a field of a later release must not outlive its policy.
@@ -38,6 +44,9 @@ pub struct PolicyRow {
     /// The policy's name, if it is too long for the row's name.
     #[serde(skip_serializing_if = "Option::is_none")]
     name: Option<CompactString>,
+    /// Takes the place of `spec` if the policy is too large for one row.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    parts: Option<PartList>,
     spec: Option<CompactPolicy>,
 }
 
@@ -115,8 +124,13 @@ pub fn mode_key(network: Option<Vni>, namespace: Option<&str>) -> RowKey {
     RowKey::new::<ModeRow>(subject(network), namespace.unwrap_or_default())
 }
 
-/// Returns `None` if the row is not a policy. The policy is `None` if it cannot be decoded.
-fn decode_policy(key: &RowKey, fields: &RowFields) -> Option<(PolicyId, Option<NetworkPolicy>)> {
+/// Returns `None` if the row is not a policy. The policy is `None` if it cannot be decoded. The
+/// parts of a large policy are read from `rows`.
+fn decode_policy(
+    key: &RowKey,
+    fields: &RowFields,
+    rows: &Rows,
+) -> Option<(PolicyId, Option<NetworkPolicy>)> {
     let network = network_of::<PolicyRow>(key)?;
     let (namespace, name) = key.name.split_once('/').unwrap_or((key.name.as_str(), ""));
     let row: PolicyRow = fields.read();
@@ -127,8 +141,12 @@ fn decode_policy(key: &RowKey, fields: &RowFields) -> Option<(PolicyId, Option<N
         source: PolicySource::Cluster,
     };
     let named = id(row.name.unwrap_or_else(|| name.into()));
+    let policy = match row.parts {
+        Some(parts) => parts.assemble(key, rows),
+        None => row.spec.and_then(CompactPolicy::expand),
+    };
     Some(match policy_key(&named) == *key {
-        true => (named, row.spec.and_then(CompactPolicy::expand)),
+        true => (named, policy),
         false => (id(name.into()), None),
     })
 }
@@ -163,9 +181,10 @@ impl StoredPolicies {
         let enforces = stored_host_mode(rows) == Some(PolicyMode::Enforce);
         let mut has_changed = self.modes.enforces_host_paths != enforces;
         self.modes.enforces_host_paths = enforces;
-        for change in known.diff(rows) {
-            let key = change.key;
-            let [old, new] = [change.old, change.new].map(|row| decode_policy(key, &row?.fields));
+        let changes = Vec::from_iter(known.diff(rows));
+        let keys = Vec::from_iter(changes.iter().map(|it| it.key));
+        for key in parts::affected_policies(&keys, rows) {
+            let [old, new] = [&known, rows].map(|it| decode_policy(key, &it.get(key)?.fields, it));
             // A long name is part of the value, so it is lost if the value cannot be decoded.
             if let Some((id, _)) = old
                 && new.as_ref().is_none_or(|(new_id, _)| *new_id != id)
@@ -176,6 +195,9 @@ impl StoredPolicies {
                 let policy = Arc::new(policy.unwrap_or_else(isolate_namespace));
                 has_changed |= self.policies.set(id, Some(policy));
             }
+        }
+        for change in changes {
+            let key = change.key;
             if let Some(network) = network_of::<ModeRow>(key) {
                 let scope = (network, Some(key.name.clone()).filter(|it| !it.is_empty()));
                 let mode = change.new.map(|row| row.fields.read::<ModeRow>().mode);
@@ -208,7 +230,7 @@ pub fn is_undecodable(rows: &Rows, id: &PolicyId, policy: &NetworkPolicy) -> boo
     let key = policy_key(id);
     let decoded = rows
         .get(&key)
-        .and_then(|row| decode_policy(&key, &row.fields));
+        .and_then(|row| decode_policy(&key, &row.fields, rows));
     matches!(decoded, Some((_, None)))
 }
 
@@ -223,30 +245,47 @@ pub fn stored_mode(
     Some(row.fields.read::<ModeRow>().mode)
 }
 
-/// The error for a policy that does not fit in a row.
+/// The error for a policy that does not fit in the cluster state.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "policy {policy} is too large: it takes {len} bytes in the cluster state, and the limit is \
-     {MAX_VALUE_LEN}{REMEDY}divide its rules among several policies with the same podSelector"
+     {MAX_PACKED_LEN}{REMEDY}divide its rules among several policies with the same podSelector, \
+     and apply them one at a time"
 )]
 pub struct PolicyTooLarge {
     policy: String,
     len: usize,
 }
 
-/// Returns the value of the policy's row.
-pub fn encode_policy(id: &PolicyId, policy: &NetworkPolicy) -> Result<RowFields, PolicyTooLarge> {
-    let fields = RowFields::from_value(&PolicyRow {
-        name: has_long_name(id).then(|| id.name.clone()),
-        spec: Some(policy.into()),
-    });
-    match fields.len() {
-        len if len > MAX_VALUE_LEN => Err(PolicyTooLarge {
-            policy: id.to_string(),
-            len,
-        }),
-        _ => Ok(fields),
+/// The values of a policy's rows.
+#[derive(Debug)]
+pub struct EncodedPolicy {
+    pub row: RowFields,
+    /// Empty if the policy fits in its own row.
+    pub parts: Vec<RowFields>,
+}
+
+pub fn encode_policy(
+    id: &PolicyId,
+    policy: &NetworkPolicy,
+) -> Result<EncodedPolicy, PolicyTooLarge> {
+    let value = |parts: Option<PartList>, spec: Option<CompactPolicy>| {
+        let name = has_long_name(id).then(|| id.name.clone());
+        RowFields::from_value(&PolicyRow { name, parts, spec })
+    };
+    let row = value(None, Some(policy.into()));
+    if row.len() <= MAX_VALUE_LEN {
+        let parts = Vec::new();
+        return Ok(EncodedPolicy { row, parts });
     }
+    let bytes = packed::encode(policy);
+    if bytes.len() > MAX_PACKED_LEN {
+        let (policy, len) = (id.to_string(), bytes.len());
+        return Err(PolicyTooLarge { policy, len });
+    }
+    let (list, parts) = parts::split(&bytes);
+    let row = value(Some(list), None);
+    Ok(EncodedPolicy { row, parts })
 }
 
 /// The effect of a [`PolicyWrite`] on one policy or mode.
@@ -288,11 +327,11 @@ impl<'a> PolicyWrite<'a> {
         id: &PolicyId,
         policy: &NetworkPolicy,
     ) -> Result<PolicyAction, PolicyTooLarge> {
-        Ok(self.set(policy_key(id), Some(encode_policy(id, policy)?)))
+        Ok(self.replace(&policy_key(id), Some(encode_policy(id, policy)?)))
     }
 
     pub fn remove_policy(&mut self, id: &PolicyId) -> PolicyAction {
-        self.set(policy_key(id), None)
+        self.replace(&policy_key(id), None)
     }
 
     /// Stores a mode, or removes the stored mode if `mode` is `None`.
@@ -336,6 +375,7 @@ impl<'a> PolicyWrite<'a> {
 /// A node with an older release neither enforces policies nor publishes the identities of its
 /// endpoints. While there is such a member, only removals and audit mode are accepted.
 pub fn check_write(log: &ClusterState, write: &RowWrite) -> Result<(), RowWriteError> {
+    let parts = parts::check_write(log, write)?;
     let mut enforces = false;
     for (key, row) in &write.rows {
         let Some((readers, fields)) = row else {
@@ -344,7 +384,7 @@ pub fn check_write(log: &ClusterState, write: &RowWrite) -> Result<(), RowWriteE
         let is_valid = match key.kind.as_str() {
             PolicyRow::KIND => {
                 enforces = true;
-                matches!(decode_policy(key, fields), Some((_, Some(_))))
+                matches!(decode_policy(key, fields, &parts), Some((_, Some(_))))
             }
             ModeRow::KIND => {
                 let mode = fields.read::<ModeRow>().mode;

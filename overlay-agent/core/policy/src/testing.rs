@@ -11,8 +11,8 @@ use overlay_cluster::{
 };
 
 use crate::{
-    Identity, LabelSelector, LabelSet, NamedPort, NetworkPolicy, PolicyId, PolicyPeer, PolicyPort,
-    PolicyProtocol, PolicyRule, PolicySource, PortMatch,
+    Identity, IpBlock, LabelSelector, LabelSet, NamedPort, NetworkPolicy, PolicyId, PolicyPeer,
+    PolicyPort, PolicyProtocol, PolicyRule, PolicySource, PortMatch,
     row::{PolicyAction, PolicyWrite},
 };
 
@@ -76,6 +76,33 @@ pub fn allow(client: &str, server: &str, port: u16) -> NetworkPolicy {
         endpoints: service(server),
         ingress: Some(vec![rule]),
         egress: None,
+    }
+}
+
+/// Returns a policy that admits `count` ranges, of IPv4 and IPv6 in turn, to 30 ports.
+pub fn allow_ranges(count: u16) -> NetworkPolicy {
+    let peer = |n: u16| {
+        let [high, low] = n.to_be_bytes();
+        let cidr = match n % 2 {
+            0 => format!("10.{high}.{low}.0/24"),
+            _ => format!("2001:db8:{n:x}::/48"),
+        };
+        PolicyPeer::Block(IpBlock {
+            cidr: cidr.parse().unwrap(),
+            except: Vec::new(),
+        })
+    };
+    let port = |port: u16| PolicyPort {
+        protocol: PolicyProtocol::Tcp,
+        port: PortMatch::Range(port, port),
+    };
+    let rule = PolicyRule {
+        peers: (0..count).map(peer).collect(),
+        ports: (8000..8030).map(port).collect(),
+    };
+    NetworkPolicy {
+        ingress: Some(vec![rule]),
+        ..NetworkPolicy::default()
     }
 }
 

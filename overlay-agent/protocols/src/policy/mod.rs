@@ -42,6 +42,6 @@ pub const MAX_POLICIES: usize = 10_000;
 /// Maximum number of ingress and egress rules in a file's policy.
 pub const MAX_RULES: usize = 1_000;
 /// Maximum number of peers in all rules of a file's policy.
-pub const MAX_PEERS: usize = 10_000;
+pub const MAX_PEERS: usize = 20_000;
 /// Maximum number of ports in all rules of a file's policy.
 pub const MAX_PORTS: usize = 10_000;

@@ -16,7 +16,7 @@ use overlay_cluster::{
 use overlay_policy::{
     PolicyMode,
     row::{PolicyRow, mode_key, policy_key},
-    testing::{allow, build, commit, id, raw_row},
+    testing::{allow, allow_ranges, build, commit, id, raw_row},
 };
 
 use super::{GossipObservations, prepare};
@@ -63,6 +63,38 @@ fn leader_refuses_policies_and_enforcement_while_a_member_is_outdated() {
         build(&rows, |it| it.set_mode(None, None, Some(PolicyMode::Audit))),
     ] {
         assert_eq!(leader_error(&mixed, write), None);
+    }
+}
+
+#[test]
+fn leader_accepts_a_large_policy_only_if_every_member_can_read_all_of_it() {
+    let (mut state, mut rows) = (cluster("0.6.0"), Rows::new());
+    let (id, policy) = (id("large"), allow_ranges(2000));
+    let write = build(&rows, |it| it.set_policy(&id, &policy).unwrap());
+    let error = leader_error(&state, write.clone()).unwrap();
+    assert!(error.contains("0.6") && error.contains("node-1"), "{error}");
+    commit(&mut rows, |it| it.set_policy(&id, &policy).unwrap());
+    for smaller in [
+        build(&rows, |it| it.set_policy(&id, &allow_ranges(1)).unwrap()),
+        build(&rows, |it| it.remove_policy(&id)),
+    ] {
+        assert_eq!(leader_error(&state, smaller), None);
+    }
+
+    let contact = Contact {
+        software: SoftwareVersion::new("0.6.0").unwrap(),
+        ..contact(1)
+    };
+    let node = node(1);
+    apply(&mut state, 0, Command::SetContact { node, contact });
+    assert_eq!(leader_error(&state, write.clone()), None);
+    let (mut incomplete, mut hidden) = (write.clone(), write);
+    let (key, part) = incomplete.rows.pop_last().unwrap();
+    let part = part.map(|(_, fields)| (RowReaders::Managers, fields));
+    hidden.rows.insert(key, part);
+    for write in [incomplete, hidden] {
+        let error = leader_error(&state, write).unwrap();
+        assert!(error.contains("malformed"), "{error}");
     }
 }
 

@@ -1,5 +1,7 @@
 //! Tests of how policies and modes are stored, decoded and checked by the leader.
 
+mod large;
+
 use overlay_cluster::{
     replicated::command::Command,
     rows::log::{self},
@@ -29,8 +31,9 @@ fn thousand_policies() -> RowWrite {
 #[test]
 fn stored_form_of_a_policy_is_stable() {
     let json = r#"{"spec":[[["com.docker.compose.service","db"]],[[[[null,[["com.docker.compose.service","web"]]]],[5432]]],null]}"#;
-    let encoded = encode_policy(&id("a"), &allow("web", "db", 5432));
-    assert_eq!(encoded, Ok(raw_row(json).fields));
+    let encoded = encode_policy(&id("a"), &allow("web", "db", 5432)).unwrap();
+    assert_eq!(encoded.row, raw_row(json).fields);
+    assert!(encoded.parts.is_empty());
 }
 
 #[test]
@@ -58,14 +61,6 @@ fn policy_write_reports_its_effect_and_omits_unchanged_policies() {
 fn thousand_ordinary_policies_fit_in_one_command() {
     let len = Command::WriteRows(thousand_policies()).encode().len();
     assert!(len <= Command::MAX_LEN, "{len}");
-}
-
-#[test]
-fn policy_that_exceeds_a_row_is_refused_with_its_name() {
-    let mut policy = allow("a", "b", 1);
-    policy.ingress = Some(vec![policy.ingress.take().unwrap().remove(0); 200]);
-    let error = encode_policy(&id("big"), &policy).unwrap_err().to_string();
-    assert!(error.contains("policy default/big is too large"), "{error}");
 }
 
 #[test]
@@ -127,6 +122,18 @@ fn policy_modes_are_stored_per_scope_and_an_undecodable_mode_enforces() {
     assert_eq!(stored.modes().of(vni, Some("lab")), PolicyMode::Enforce);
 }
 
+#[test]
+fn host_paths_are_enforced_only_while_that_mode_is_stored() {
+    let (mut rows, mut stored) = (Rows::new(), StoredPolicies::default());
+    let vni = Vni::new(4096).unwrap();
+    assert_eq!(stored.modes().of_host_paths(vni, None), PolicyMode::Audit);
+    for mode in [PolicyMode::Enforce, PolicyMode::Audit] {
+        commit(&mut rows, |it| it.set_host_mode(mode));
+        assert!(stored.sync_with_rows(&rows) && !stored.sync_with_rows(&rows));
+        assert_eq!(stored.modes().of_host_paths(vni, None), mode);
+    }
+}
+
 fn any_selector() -> impl Strategy<Value = LabelSelector> {
     use Operator::{DoesNotExist, Exists, In, NotIn};
     let words = || select(vec!["a", "In", "10.0.0.0/8", "\"", ""]).prop_map(CompactString::from);
@@ -176,8 +183,8 @@ proptest! {
         egress in option::of(vec(any_rule(), 0..2)),
     ) {
         let (id, policy) = (id(&name), NetworkPolicy { endpoints, ingress, egress });
-        let (key, fields) = (policy_key(&id), encode_policy(&id, &policy).unwrap());
+        let (key, fields) = (policy_key(&id), encode_policy(&id, &policy).unwrap().row);
         prop_assert!(key.name.len() <= MAX_NAME_LEN);
-        prop_assert_eq!(decode_policy(&key, &fields), Some((id, Some(policy))));
+        prop_assert_eq!(decode_policy(&key, &fields, &Rows::new()), Some((id, Some(policy))));
     }
 }

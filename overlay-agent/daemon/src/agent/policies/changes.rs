@@ -11,14 +11,17 @@ use overlay_api::{
 };
 use overlay_cluster::{
     replicated::command::Command,
-    rows::log::{RowWrite, Rows},
+    rows::{
+        RowValue as _,
+        log::{RowWrite, Rows},
+    },
 };
 use overlay_ebpf::abi::Vni;
 use overlay_gossip::record::is_dns_label;
 use overlay_policy::{
     Identity, NetworkPolicy, PolicyId, PolicyMode, PolicySource,
     identity::NAMESPACE_LABEL,
-    row::{PolicyWrite, stored_mode},
+    row::{PolicyRow, PolicyWrite, stored_mode},
 };
 use overlay_primitives::text::visible::escape_line;
 use overlay_protocols::{
@@ -51,6 +54,19 @@ pub(super) fn plan_apply(
     let (mut policies, mut changes, mut locations) = (Vec::new(), Vec::new(), BTreeMap::new());
     for file in files {
         let name = escape_line(&file.name);
+        // YAML aliases let a short file define large policies, so the remaining files are not parsed.
+        if write.values_len() > Command::MAX_LEN {
+            let message = format!(
+                "the policies in the files before {name} take more than {} bytes in the cluster \
+                 state, which is the limit for one command",
+                Command::MAX_LEN
+            );
+            return Err(ApiError::new(
+                Code::TooLarge,
+                message,
+                "apply the files in parts",
+            ));
+        }
         let documents = parse_file(file.text.as_bytes())
             .map_err(|error| ApiError::bad_request(&format_args!("{name}: {error}")))?;
         for document in documents {
@@ -91,7 +107,8 @@ fn check_size(write: RowWrite) -> Result<RowWrite, ApiError> {
     if len <= Command::MAX_LEN {
         return Ok(write);
     }
-    let count = write.rows.len();
+    let keys = write.rows.keys();
+    let count = keys.filter(|it| it.kind == PolicyRow::KIND).count();
     Err(ApiError::new(
         Code::TooLarge,
         format!(

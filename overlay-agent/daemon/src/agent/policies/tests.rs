@@ -132,6 +132,24 @@ fn policy_apply_takes_a_thousand_policies_and_refuses_what_exceeds_one_command()
 }
 
 #[test]
+fn policy_apply_counts_large_policies_instead_of_their_rows_and_stops_early() {
+    // Each policy has 8,000 single IPv6 addresses, which take more than half of a command.
+    let large = |name: &str| {
+        let peers = "{ipBlock: {cidr: '2001:db8::1/128'}}, ".repeat(100);
+        let rules = format!("  ingress: [&r {{from: [{peers}]}}{}]\n", ", *r".repeat(79));
+        file(name, manifest(name, "db") + &rules)
+    };
+    let catalog = catalog_of(&Rows::new());
+    let files = [large("a"), large("b"), file("c", "[".to_owned())];
+    assert!(plan_apply(&catalog, &files[..1], None, one_db).is_ok());
+    for (count, expected) in [(2, "change 2 policies in"), (3, "the files before c")] {
+        let error = plan_apply(&catalog, &files[..count], None, one_db).unwrap_err();
+        assert_eq!(error.code, Code::TooLarge);
+        assert!(error.message.contains(expected), "{error}");
+    }
+}
+
+#[test]
 fn policy_removal_needs_an_unambiguous_stored_policy() {
     let mut rows = Rows::new();
     for (name, network) in [

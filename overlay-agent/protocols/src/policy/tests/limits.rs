@@ -58,7 +58,7 @@ fn rules_peers_and_ports_are_limited_per_policy() {
         (
             peers(MAX_PEERS),
             peers(MAX_PEERS + 1),
-            "spec has 10001 peers",
+            "spec has 20001 peers",
         ),
         (
             ports(MAX_PORTS),

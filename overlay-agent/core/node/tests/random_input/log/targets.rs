@@ -31,7 +31,7 @@ use overlay_cluster::{
 };
 use overlay_policy::{
     NetworkPolicy, PolicyId, PolicySource,
-    row::{self, PolicyWrite, StoredPolicies},
+    row::{self, PolicyWrite, StoredPolicies, packed},
 };
 use overlay_primitives::{
     address::{family::Family, subnet::SubnetRequest},
@@ -42,8 +42,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::harness::{SplitMix64, Target};
 
-pub const TARGETS: [Target; 4] = [
+pub const TARGETS: [Target; 5] = [
     ("log_command", command),
+    ("log_packed_policy", packed_policy),
     ("log_policy", policy),
     ("log_snapshot", snapshot),
     ("log_view", view),
@@ -161,11 +162,26 @@ pub fn policy(bytes: &[u8]) -> bool {
         assert!(policy.endpoints.0.is_empty());
         assert_eq!(policy.ingress, Some(Vec::new()));
         assert_eq!(policy.egress, Some(Vec::new()));
-    } else if let Ok(fields) = row::encode_policy(&id, &policy) {
-        assert_eq!(decode(fields), (false, policy));
+    } else if let Ok(encoded) = row::encode_policy(&id, &policy)
+        && encoded.parts.is_empty()
+    {
+        assert_eq!(decode(encoded.row), (false, policy));
     }
     !is_undecodable
 }
+
+/// Checks that the content of a large policy's parts round-trips.
+pub fn packed_policy(bytes: &[u8]) -> bool {
+    let Some(policy) = packed::decode(bytes) else {
+        return false;
+    };
+    assert_eq!(packed::decode(&packed::encode(&policy)), Some(policy));
+    true
+}
+
+/// A packed policy with a selector, blocks of both families, an exception, and a rule without peers.
+const PACKED_POLICY: &[u8] =
+    b"[[],[[[[null,[]]],[5432]]],[[[],[53]]]]\n\x08\x0a\xfd\x10\x0a\x01\xfe\x50\xfd\x00\xff\xff";
 
 /// The row of a policy with every form of selector, peer and port.
 const POLICY_ROW: &str = r#"{"spec":[[["app","db"],{"key":"tier","operator":"NotIn","values":["a","b"]}],[[[[null,[["app","web"]]],[[],[]],"10.0.0.0/8",{"cidr":"fd00::/8","except":["fd00:9::/64"]}],[5432,["udp",53],{"protocol":"tcp","port":{"range":[80,89]}}]]],[]]}"#;
@@ -332,6 +348,7 @@ pub fn generate_seeds() -> Vec<(String, Vec<u8>)> {
         tokens: tokens(5),
     };
     seeds.push(("log_command_evict".into(), evict.encode().to_vec()));
+    seeds.push(("log_packed_policy".into(), PACKED_POLICY.to_vec()));
     seeds.push(("log_policy".into(), POLICY_ROW.into()));
     seeds.push(("log_snapshot".into(), STATE.encode().to_vec()));
     let whole = ViewUpdate::Full(Box::new(full_view(&STATE)));
