@@ -97,10 +97,15 @@ impl Forwarder {
         self.with_limits(query, response).await
     }
 
-    /// Like [`Self::forward`], but uses a container's own servers.
-    pub async fn forward_to_own(&self, query: &Query, own: &OwnServers) -> Option<Vec<u8>> {
+    /// Like [`Self::forward`], but uses `servers`, which are among a container's own servers.
+    pub async fn forward_to_own(
+        &self,
+        query: &Query,
+        own: &OwnServers,
+        servers: &[SocketAddr],
+    ) -> Option<Vec<u8>> {
         let open = |server| own.open(query.transport(), server);
-        let response = self.query_in_turn(query, &own.requested.servers, &own.preferred, open);
+        let response = self.query_in_turn(query, servers, &own.preferred, open);
         self.with_limits(query, response).await
     }
 

@@ -1,5 +1,5 @@
 //! The DNS resolver inside containers. It resolves endpoint and service names, and forwards all
-//! other queries to the host's resolvers.
+//! other queries to the host's resolvers, unless the container is denied all egress.
 //!
 //! Sans-I/O logic:
 //!
@@ -39,7 +39,7 @@ use std::{
 
 use hickory_proto::rr::Name;
 use overlay_dataplane::desired::NetnsRef;
-use overlay_ebpf::abi::Vni;
+use overlay_ebpf::abi::{MacAddr, Vni};
 pub use overlay_node::dns_names as names;
 pub use overlay_protocols::dns::{answer, upstream};
 use parking_lot::Mutex;
@@ -61,7 +61,7 @@ use self::{
     forward::Forwarder,
     names::DnsNames,
     own_servers::OwnServers,
-    serve::{Interception, Resolver, Shared},
+    serve::{Interception, Resolver, Scope, Shared},
     sockets::SocketsError,
 };
 
@@ -151,6 +151,7 @@ struct Containers {
 #[derive(Debug)]
 struct Attachment {
     endpoint: EndpointId,
+    mac: Option<MacAddr>,
     /// The namespace reference that was given when the endpoint was attached.
     netns: NetnsRef,
     id: NetnsId,
@@ -226,17 +227,20 @@ impl Dns {
         mode: ResolverMode,
     ) -> Result<(), DnsError> {
         let servers = RequestedServers::default();
-        self.attach_with_servers(netns, vni, endpoint, mode, servers)
+        self.attach_with_servers(netns, vni, endpoint, None, mode, servers)
             .await
     }
 
     /// Like [`Self::attach`], but also sets the servers to which the container's resolver forwards.
     /// If several endpoints of a container have servers, those of the oldest are used.
+    ///
+    /// Policies find the endpoint's identity by `mac`. Without it, the identity is unknown.
     pub async fn attach_with_servers(
         &self,
         netns: &NetnsRef,
         vni: Vni,
         endpoint: &str,
+        mac: Option<MacAddr>,
         mode: ResolverMode,
         requested: RequestedServers,
     ) -> Result<(), DnsError> {
@@ -265,7 +269,10 @@ impl Dns {
         }
         let servers = Arc::new(servers);
         let existing = containers.attached.iter_mut().find(|attachment| {
-            attachment.endpoint == key && attachment.id == id && attachment.netns == *netns
+            attachment.endpoint == key
+                && attachment.mac == mac
+                && attachment.id == id
+                && attachment.netns == *netns
         });
         if let Some(existing) = existing.filter(|_| has_resolver) {
             if !(existing.servers.is_default() && servers.is_default()) {
@@ -308,11 +315,14 @@ impl Dns {
                 }
             };
             let sockets = std.into_async().map_err(error)?;
+            let mut scope = Scope::default();
+            scope.add(vni, endpoint, mac);
             let resolver = Resolver::start(
                 sockets,
                 Arc::clone(&self.shared),
                 interception,
                 Arc::clone(&servers),
+                scope,
             );
             if let Some(replaced) = containers.resolvers.insert(id, resolver) {
                 replaced.stop().await;
@@ -320,6 +330,7 @@ impl Dns {
         }
         containers.attached.push(Attachment {
             endpoint: key,
+            mac,
             netns: netns.clone(),
             id,
             servers,
@@ -336,6 +347,7 @@ impl Dns {
                 to.clone_into(&mut attachment.endpoint.1);
             }
         }
+        containers.reconcile().await;
     }
 
     /// Stops resolving the names of the endpoint's network in its container. If this was the
@@ -392,10 +404,11 @@ impl Containers {
     /// Updates each resolver's networks and servers from the attachments, and stops the resolvers that
     /// have no network left.
     async fn reconcile(&mut self) {
-        let mut scopes: HashMap<NetnsId, Vec<Vni>> = HashMap::new();
+        let mut scopes: HashMap<NetnsId, Scope> = HashMap::new();
         let mut own_servers = HashMap::new();
         for Attachment {
             endpoint,
+            mac,
             id,
             servers,
             ..
@@ -407,9 +420,7 @@ impl Containers {
                     .or_insert_with(|| Arc::clone(servers));
             }
             let scope = scopes.entry(*id).or_default();
-            if !scope.contains(&endpoint.0) {
-                scope.push(endpoint.0);
-            }
+            scope.add(endpoint.0, &endpoint.1, *mac);
         }
         let unused: Vec<_> = self
             .resolvers

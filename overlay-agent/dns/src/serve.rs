@@ -11,7 +11,7 @@ use std::{
 };
 
 use hickory_proto::{op::ResponseCode, rr::Name};
-use overlay_ebpf::abi::Vni;
+use overlay_ebpf::abi::{MacAddr, Vni};
 use overlay_kernel::{dns_redirect::DnsRedirect, udp_source::send_from};
 use parking_lot::Mutex;
 use rustix::net::{Shutdown, shutdown};
@@ -24,15 +24,21 @@ use tokio::{
 };
 
 use super::{
-    answer::{ForwardTarget, MAX_QUERY_BYTES, Query, QueryVerdict, Transport, handle_query},
+    answer::{
+        ForwardTarget, MAX_QUERY_BYTES, Query, QueryVerdict, Transport, handle_query,
+        respond_without_forwarding,
+    },
     docker::DockerDnsServer,
     exchange::write_message,
     forward::Forwarder,
-    names::DnsNames,
+    names::{DnsForwarding, DnsNames},
     own_servers::OwnServers,
     rate_limit::QueryRateLimiter,
     sockets::Sockets,
 };
+
+/// Minimum time between two log messages about the denied queries of one container.
+const DENIAL_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Resource limits of one container's resolver.
 #[derive(Debug, Clone)]
@@ -78,10 +84,32 @@ pub struct Interception {
     pub docker: Option<DockerDnsServer>,
 }
 
+/// The endpoints of one container, in the order of attachment.
+#[derive(Debug, Default)]
+pub struct Scope {
+    /// The networks whose names the container can resolve.
+    networks: Vec<Vni>,
+    endpoints: Vec<(Vni, Option<MacAddr>)>,
+    /// The name of the first endpoint, for log messages.
+    name: String,
+}
+
+impl Scope {
+    pub fn add(&mut self, vni: Vni, name: &str, mac: Option<MacAddr>) {
+        if self.endpoints.is_empty() {
+            name.clone_into(&mut self.name);
+        }
+        if !self.networks.contains(&vni) {
+            self.networks.push(vni);
+        }
+        self.endpoints.push((vni, mac));
+    }
+}
+
 /// The DNS resolver of one container. Dropping it closes its sockets.
 #[derive(Debug)]
 pub struct Resolver {
-    scope: Arc<Mutex<Arc<[Vni]>>>,
+    scope: Arc<Mutex<Arc<Scope>>>,
     servers: watch::Sender<Arc<OwnServers>>,
     redirect: Option<DnsRedirect>,
     listener: Arc<TcpListener>,
@@ -96,13 +124,14 @@ impl Resolver {
         shared: Arc<Shared>,
         interception: Option<Interception>,
         servers: Arc<OwnServers>,
+        scope: Scope,
     ) -> Self {
         let servers = watch::Sender::new(servers);
         let (redirect, docker) = match interception {
             Some(Interception { redirect, docker }) => (Some(redirect), docker),
             None => (None, None),
         };
-        let scope = Arc::<Mutex<Arc<[Vni]>>>::default();
+        let scope = Arc::new(Mutex::new(Arc::new(scope)));
         let context = Arc::new(ResolverContext {
             limiter: tokio::sync::Mutex::new(QueryRateLimiter::new(
                 shared.limits.rate,
@@ -112,6 +141,7 @@ impl Resolver {
             scope: Arc::clone(&scope),
             servers: servers.subscribe(),
             docker,
+            denial_logged: Mutex::default(),
             shared,
         });
         let udp = tokio::spawn(serve_udp(
@@ -170,9 +200,8 @@ impl Resolver {
         self.servers.send_replace(servers);
     }
 
-    /// Sets the networks whose names the container can resolve, in the order of attachment.
-    pub fn set_scope(&self, scope: impl Into<Arc<[Vni]>>) {
-        *self.scope.lock() = scope.into();
+    pub fn set_scope(&self, scope: Scope) {
+        *self.scope.lock() = Arc::new(scope);
     }
 }
 
@@ -188,11 +217,13 @@ impl Drop for Resolver {
 #[derive(Debug)]
 struct ResolverContext {
     shared: Arc<Shared>,
-    scope: Arc<Mutex<Arc<[Vni]>>>,
+    scope: Arc<Mutex<Arc<Scope>>>,
     servers: watch::Receiver<Arc<OwnServers>>,
     limiter: tokio::sync::Mutex<QueryRateLimiter>,
     forward_permits: Arc<Semaphore>,
     docker: Option<DockerDnsServer>,
+    /// The time at which a denied query was last logged.
+    denial_logged: Mutex<Option<Instant>>,
 }
 
 /// The action to take for a received query.
@@ -222,7 +253,14 @@ impl ResolverContext {
             Some(_) => ForwardTarget::Docker,
             None => ForwardTarget::Host { search: &search },
         };
-        match handle_query(bytes, transport, &names, &scope, forward_to, rand::random()) {
+        match handle_query(
+            bytes,
+            transport,
+            &names,
+            &scope.networks,
+            forward_to,
+            rand::random(),
+        ) {
             QueryVerdict::Drop => QueryDecision::Drop,
             QueryVerdict::Respond(response) => QueryDecision::Respond(response),
             QueryVerdict::Forward(query) => {
@@ -238,13 +276,50 @@ impl ResolverContext {
 
     async fn forward(&self, query: &Query) -> Option<Vec<u8>> {
         let forwarder = &self.shared.forwarder;
-        match &self.docker {
-            Some(server) => forwarder.forward_to_docker(query, server).await,
-            None => match self.own_servers().await {
-                own if own.requested.servers.is_empty() => forwarder.forward(query).await,
-                own => forwarder.forward_to_own(query, &own).await,
-            },
+        if let Some(server) = &self.docker {
+            return match self.may_forward(query) {
+                true => forwarder.forward_to_docker(query, server).await,
+                false => self.refuse(query),
+            };
         }
+        let own = self.own_servers().await;
+        let (all, inside) = (&own.requested.servers, &own.requested.from_container);
+        // The BPF programs apply the egress rules to queries that are sent from the container.
+        let is_filtered = !all.is_empty() && all == inside;
+        match is_filtered || self.may_forward(query) {
+            true if all.is_empty() => forwarder.forward(query).await,
+            true => forwarder.forward_to_own(query, &own, all).await,
+            false if inside.is_empty() => self.refuse(query),
+            false => forwarder.forward_to_own(query, &own, inside).await,
+        }
+    }
+
+    /// Returns whether the host may send `query` for the container, and logs a denial.
+    fn may_forward(&self, query: &Query) -> bool {
+        let names = Arc::clone(&self.shared.names.lock());
+        let scope = Arc::clone(&self.scope.lock());
+        let (is_allowed, action) = match names.forwarding(&scope.endpoints, self.docker.is_some()) {
+            DnsForwarding::Unrestricted | DnsForwarding::Allowed => return true,
+            DnsForwarding::Audited => (true, "audit mode allowed"),
+            DnsForwarding::Denied => (false, "refused"),
+        };
+        let mut logged = self.denial_logged.lock();
+        if logged.is_none_or(|it| it.elapsed() >= DENIAL_LOG_INTERVAL) {
+            *logged = Some(Instant::now());
+            tracing::warn!(
+                endpoint = %scope.name,
+                query = %query.question().name().to_ascii(),
+                "{action} a DNS query from a container without egress; to forward its queries, \
+                 allow egress in its network and in its policies"
+            );
+        }
+        is_allowed
+    }
+
+    fn refuse(&self, query: &Query) -> Option<Vec<u8>> {
+        let names = Arc::clone(&self.shared.names.lock());
+        let scope = Arc::clone(&self.scope.lock());
+        respond_without_forwarding(query, &names, &scope.networks, rand::random())
     }
 
     /// Returns the container's own servers, after waiting for any that the runtime may still report.

@@ -7,6 +7,7 @@ pub mod fixture;
 pub mod open_connections;
 mod paths;
 pub mod probes;
+mod resolver;
 
 use anyhow::{Context as _, Result};
 use overlay_tests::{SharedFixture, one_cluster};
@@ -26,6 +27,7 @@ one_cluster! {
 fn policies_apply_on_every_path_to_and_from_an_endpoint(fixture: &mut PolicyFixture) -> Result<()> {
     paths::check_ingress(fixture).context("ingress")?;
     paths::check_egress(fixture).context("egress")?;
+    resolver::check_forwarding(fixture).context("the resolver")?;
     paths::check_new_endpoint(fixture).context("a new endpoint")
 }
 

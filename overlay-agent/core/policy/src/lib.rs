@@ -8,12 +8,14 @@
 //! - [`row`] stores policies and modes in the cluster state.
 //! - [`set`] combines the policies, identities and modes that one node enforces.
 //! - [`evaluate`] decides a single connection, and names the policies behind the result.
+//! - [`forwarding`] decides whether the resolver forwards a container's DNS queries.
 //! - [`suggest`] derives least-privilege policies from observed connections.
 //!
 //! `overlay_dataplane::compile` turns a [`PolicySet`] into the entries of the BPF maps.
 #![forbid(unsafe_code)]
 
 pub mod evaluate;
+pub mod forwarding;
 pub mod identity;
 pub mod link_scope;
 pub mod row;

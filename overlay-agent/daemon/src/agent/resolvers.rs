@@ -161,6 +161,7 @@ impl Resolvers {
                 &endpoint.netns,
                 endpoint.vni,
                 &endpoint.name,
+                Some(endpoint.mac),
                 mode,
                 servers,
             );

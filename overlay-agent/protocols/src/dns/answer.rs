@@ -218,6 +218,38 @@ pub fn handle_query(
         },
         Err(verdict) => return verdict,
     };
+    decide_query(query, names, scope, forward_to, seed)
+}
+
+/// Responds to a query that [`handle_query`] would forward, for a container whose queries must not
+/// be forwarded. Names outside the overlay get REFUSED.
+pub fn respond_without_forwarding(
+    query: &Query,
+    names: &DnsNames,
+    scope: &[Vni],
+    seed: u64,
+) -> Option<Vec<u8>> {
+    // Docker's server cannot decide about an alias that several networks have, so the first wins.
+    let first = scope.iter().find(|vni| {
+        let found = names.lookup(&[**vni], query.question.name().iter());
+        matches!(found, NameLookup::Found(_))
+    });
+    let scope = first.map_or(scope, std::slice::from_ref);
+    let forward_to = ForwardTarget::Host { search: &[] };
+    match decide_query(query.clone(), names, scope, forward_to, seed) {
+        QueryVerdict::Drop => None,
+        QueryVerdict::Respond(response) => Some(response),
+        QueryVerdict::Forward(query) => query.error_response(ResponseCode::Refused),
+    }
+}
+
+fn decide_query(
+    query: Query,
+    names: &DnsNames,
+    scope: &[Vni],
+    forward_to: ForwardTarget<'_>,
+    seed: u64,
+) -> QueryVerdict {
     let reject = |code| {
         query
             .error_response(code)

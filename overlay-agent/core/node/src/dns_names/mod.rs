@@ -22,11 +22,13 @@ use std::{
 };
 
 use ipnet::IpNet;
-use overlay_cluster::replicated::view::ClusterView;
+use overlay_cluster::{network::connectivity::ConnectivityOptions, replicated::view::ClusterView};
 use overlay_dataplane::{desired::LocalEndpoint, path::PathKind};
-use overlay_ebpf::abi::Vni;
+use overlay_ebpf::abi::{MacAddr, Vni};
 use overlay_endpoint::aliases::Alias;
 use overlay_paths::probe::PathId;
+pub use overlay_policy::forwarding::DnsForwarding;
+use overlay_policy::{PolicySet, forwarding::DnsClient};
 use overlay_service::backends::SelectedBackends;
 
 use self::cluster::ClusterNames;
@@ -42,6 +44,8 @@ const MAX_NAME_LEN: usize = 255;
 pub struct DnsNames {
     networks: BTreeMap<Vni, NetworkZone>,
     cluster: ClusterNames,
+    /// The policies that decide whose queries are forwarded.
+    policies: PolicySet,
     /// Whether names from other nodes may still be missing. While this is set, the DNS server must
     /// not respond that a name does not exist.
     pub incomplete: bool,
@@ -53,6 +57,7 @@ struct NetworkZone {
     name: String,
     subnets: Vec<IpNet>,
     is_encrypted: bool,
+    connectivity: ConnectivityOptions,
     by_name: BTreeMap<String, NameAddresses>,
     /// If an address has several names, this is the name that was added last.
     by_address: BTreeMap<IpAddr, String>,
@@ -144,8 +149,32 @@ impl DnsNames {
                 up: machine.up_nodes().clone(),
                 failing_paths,
             },
+            policies: machine.policy_set().clone(),
             incomplete: !machine.is_synced(),
         }
+    }
+
+    /// Decides whether the queries of a container with these `endpoints` are forwarded. An endpoint
+    /// without a MAC address has an unknown identity.
+    pub fn forwarding(
+        &self,
+        endpoints: &[(Vni, Option<MacAddr>)],
+        is_docker: bool,
+    ) -> DnsForwarding {
+        let unknown = NetworkZone::default();
+        let decisions = endpoints.iter().map(|&(vni, mac)| {
+            let zone = self.networks.get(&vni).unwrap_or(&unknown);
+            let identity = mac.and_then(|mac| self.policies.identities.get(&(vni, mac)));
+            self.policies.dns_forwarding(&DnsClient {
+                vni,
+                subnets: &zone.subnets,
+                connectivity: zone.connectivity,
+                is_encrypted: zone.is_encrypted,
+                is_docker,
+                identity: identity.map(|it| &**it),
+            })
+        });
+        decisions.max().unwrap_or_default()
     }
 
     /// Returns the addresses of the lower-case `name` in one network, or `None` if it has none.
@@ -246,12 +275,9 @@ fn local_zones<'a>(
     for network in hosted.iter().filter_map(|vni| view.networks.get(vni)) {
         let subnets = network.subnets.values().map(|subnet| subnet.net());
         names.add_network(network.vni, network.name.as_str(), subnets);
-        names
-            .0
-            .networks
-            .entry(network.vni)
-            .or_default()
-            .is_encrypted = network.encrypted;
+        let zone = names.0.networks.entry(network.vni).or_default();
+        zone.is_encrypted = network.encrypted;
+        zone.connectivity = ConnectivityOptions::from_labels(&network.labels);
     }
     // The name added last wins in reverse lookups, so an address resolves to its endpoint's own
     // name.
@@ -312,7 +338,6 @@ mod tests {
         testing::{BLUE, GREEN, id, index, ip, view, vni},
     };
     use overlay_dataplane::desired::NetnsRef;
-    use overlay_ebpf::abi::MacAddr;
     use overlay_endpoint::claims::{self, AcceptedEndpoints};
     use overlay_gossip::record::EndpointRecord;
     use overlay_service::{
@@ -381,7 +406,7 @@ mod tests {
                 members: view.peers,
                 ..ClusterNames::default()
             },
-            incomplete: false,
+            ..DnsNames::default()
         }
     }
 
@@ -575,6 +600,23 @@ mod tests {
             NameLookup::NotAuthoritative
         );
         assert_eq!(find(&names, &[], "web"), NameLookup::NotFound);
+    }
+
+    #[test]
+    fn dns_forwarding_of_a_container_needs_egress_in_another_network_to_override_a_denial() {
+        let mut names = names(&[local(BLUE, "web", 1), local(GREEN, "web", 2)], &[]);
+        names.policies.modes.enforces_host_paths = true;
+        let both = [(vni(BLUE), None), (vni(GREEN), None)];
+        for (number, egress, expected) in [
+            (GREEN, None, DnsForwarding::Unrestricted),
+            (BLUE, Some(false), DnsForwarding::Denied),
+            (GREEN, Some(true), DnsForwarding::Allowed),
+        ] {
+            let zone = names.networks.get_mut(&vni(number)).unwrap();
+            zone.connectivity.gateway = true;
+            zone.connectivity.egress = egress;
+            assert_eq!(names.forwarding(&both, false), expected);
+        }
     }
 
     #[test]

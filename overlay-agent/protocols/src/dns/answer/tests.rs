@@ -98,6 +98,35 @@ fn set<const N: usize>(texts: [&str; N]) -> BTreeSet<String> {
 }
 
 #[test]
+fn query_that_must_not_be_forwarded_is_refused_unless_the_overlay_owns_the_name() {
+    for (name, query_type, expected) in [
+        ("example.com.", RecordType::A, ResponseCode::Refused),
+        ("com.", RecordType::NS, ResponseCode::Refused),
+        (
+            "1.113.0.203.in-addr.arpa.",
+            RecordType::PTR,
+            ResponseCode::Refused,
+        ),
+        (
+            "9.9.0.10.in-addr.arpa.",
+            RecordType::PTR,
+            ResponseCode::NXDomain,
+        ),
+        ("unknown.", RecordType::A, ResponseCode::NXDomain),
+    ] {
+        let bytes = query_message(name, query_type).to_vec().unwrap();
+        let (scope, docker) = ([vni()], ForwardTarget::Docker);
+        let verdict = handle_query(&bytes, Transport::Tcp, names(), &scope, docker, SEED);
+        let QueryVerdict::Forward(query) = verdict else {
+            panic!("{name}: {verdict:?}");
+        };
+        let response = respond_without_forwarding(&query, names(), &scope, SEED).unwrap();
+        let response = Message::from_vec(&response).unwrap();
+        assert_eq!(response.response_code, expected, "{name}");
+    }
+}
+
+#[test]
 fn response_has_addresses_of_the_queried_family() {
     let v4 = resolve("web.", RecordType::A);
     assert_eq!(record_data(&v4), set(["10.0.0.1", "10.0.0.2"]));

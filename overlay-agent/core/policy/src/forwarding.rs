@@ -1,0 +1,250 @@
+//! Decides whether the agent's resolver forwards a container's DNS queries.
+//!
+//! A forwarded query leaves from the host, where the BPF programs do not apply the container's
+//! egress rules. A container without any egress could otherwise send data in the queried names.
+
+use ipnet::IpNet;
+use overlay_cluster::network::connectivity::ConnectivityOptions;
+use overlay_ebpf::abi::Vni;
+use overlay_primitives::address::family::bounds;
+
+use super::{
+    Identity, IpBlock, PolicyMode, PolicyPeer, PolicyRule, PolicySet, PortMatch,
+    link_scope::link_ranges,
+};
+
+/// The treatment of queries for names outside the overlay. For a container with several endpoints,
+/// the greatest value applies.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum DnsForwarding {
+    /// The queries are forwarded. The endpoint has no egress, but nothing forbids egress.
+    #[default]
+    Unrestricted,
+    /// The queries are refused and reported.
+    Denied,
+    /// The queries are forwarded and reported.
+    Audited,
+    /// The queries are forwarded, because the endpoint has egress.
+    Allowed,
+}
+
+/// An endpoint of the container that sends a query.
+#[derive(Debug, Clone, Copy)]
+pub struct DnsClient<'a> {
+    pub vni: Vni,
+    pub subnets: &'a [IpNet],
+    pub connectivity: ConnectivityOptions,
+    pub is_encrypted: bool,
+    /// Whether the queries are forwarded to Docker's embedded DNS server.
+    pub is_docker: bool,
+    /// `None` while the identity is pending.
+    pub identity: Option<&'a Identity>,
+}
+
+impl PolicySet {
+    pub fn dns_forwarding(&self, client: &DnsClient<'_>) -> DnsForwarding {
+        let options = client.connectivity;
+        // Only Docker knows whether a container has egress through another driver's network, so
+        // Docker's server decides for the containers of an internal network.
+        let is_closed = !client.is_docker && (options.internal || options.egress == Some(false));
+        if is_closed || self.confines_to_network(client) {
+            let namespace = client.identity.map(|it| it.namespace.as_str());
+            return match self.modes.of_host_paths(client.vni, namespace) {
+                PolicyMode::Enforce => DnsForwarding::Denied,
+                PolicyMode::Audit => DnsForwarding::Audited,
+            };
+        }
+        let has_docker_egress =
+            client.is_docker && options.allows_docker_egress(client.is_encrypted);
+        match options.has_gateway_egress() || has_docker_egress {
+            true => DnsForwarding::Allowed,
+            false => DnsForwarding::Unrestricted,
+        }
+    }
+
+    /// Whether the endpoint is isolated for egress, and no rule allows an external destination.
+    fn confines_to_network(&self, client: &DnsClient<'_>) -> bool {
+        let Some(identity) = client.identity else {
+            let mut policies = self.policies.iter();
+            return policies.any(|(id, it)| id.applies_to(client.vni) && it.egress.is_some());
+        };
+        let mut is_isolated = false;
+        for (_, policy) in self.selecting(client.vni, identity) {
+            is_isolated |= policy.egress.is_some();
+            let mut rules = policy.egress.iter().flatten();
+            if rules.any(|rule| allows_external(rule, client.subnets)) {
+                return false;
+            }
+        }
+        is_isolated
+    }
+}
+
+/// Whether an egress rule can match a destination outside `subnets`.
+fn allows_external(rule: &PolicyRule, subnets: &[IpNet]) -> bool {
+    let is_external = |peer: &PolicyPeer| match peer {
+        PolicyPeer::Block(block) => reaches_beyond(block, subnets),
+        PolicyPeer::Endpoints { .. } => false,
+    };
+    // Only endpoints have named ports.
+    let has_number = (rule.ports.iter()).any(|it| !matches!(it.port, PortMatch::Named(_)));
+    (rule.ports.is_empty() || has_number)
+        && (rule.peers.is_empty() || rule.peers.iter().any(is_external))
+}
+
+/// Whether `block` contains an address outside `subnets` that does not have link scope.
+fn reaches_beyond(block: &IpBlock, subnets: &[IpNet]) -> bool {
+    let is_ipv4 = block.cidr.addr().is_ipv4();
+    let excluded = block
+        .except
+        .iter()
+        .chain(subnets)
+        .copied()
+        .chain(link_ranges(subnets));
+    let excluded = excluded.filter(|it| it.addr().is_ipv4() == is_ipv4);
+    let mut excluded = Vec::from_iter(excluded.map(|it| bounds(&it)));
+    excluded.sort_unstable();
+    // `next` is the block's lowest address that no earlier range excludes.
+    let (mut next, last) = bounds(&block.cidr);
+    for (start, end) in excluded {
+        if start > next {
+            break;
+        }
+        if end >= last {
+            return false;
+        }
+        next = next.max(end + 1);
+    }
+    true
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::{
+        DnsForwarding::{Allowed, Audited, Denied, Unrestricted},
+        *,
+    };
+    use crate::{LabelSelector, NetworkPolicy, PolicyPort, PolicyProtocol, testing::id};
+
+    const EGRESS: ConnectivityOptions = ConnectivityOptions {
+        egress: Some(true),
+        internal: false,
+        gateway: true,
+        without_dns: false,
+    };
+
+    fn enforcing() -> PolicySet {
+        let mut set = PolicySet::default();
+        set.modes.enforces_host_paths = true;
+        set
+    }
+
+    /// Returns a set with one policy, which selects `app=db`.
+    fn set_with(egress: Option<Vec<PolicyRule>>) -> PolicySet {
+        let policy = NetworkPolicy {
+            endpoints: LabelSelector::from_labels([("app", "db")]),
+            ingress: Some(Vec::new()),
+            egress,
+        };
+        PolicySet {
+            policies: [(id("a"), Arc::new(policy))].into(),
+            ..enforcing()
+        }
+    }
+
+    fn decide(
+        set: &PolicySet,
+        app: Option<&str>,
+        connectivity: ConnectivityOptions,
+        is_docker: bool,
+    ) -> DnsForwarding {
+        let identity = app.map(|app| Identity::from_labels([("app", app)]));
+        let subnets: [IpNet; 2] = ["10.0.9.0/24", "fd00:9::/64"].map(|it| it.parse().unwrap());
+        set.dns_forwarding(&DnsClient {
+            vni: Vni::new(4096).unwrap(),
+            subnets: &subnets,
+            connectivity,
+            is_encrypted: false,
+            is_docker,
+            identity: identity.as_ref(),
+        })
+    }
+
+    #[test]
+    fn dns_forwarding_needs_a_rule_that_reaches_beyond_the_network() {
+        let to = |peer| PolicyRule {
+            peers: vec![peer],
+            ports: Vec::new(),
+        };
+        let block = |cidr: &str, except: &[&str]| {
+            to(PolicyPeer::Block(IpBlock {
+                cidr: cidr.parse().unwrap(),
+                except: except.iter().map(|it| it.parse().unwrap()).collect(),
+            }))
+        };
+        let on = |port| PolicyRule {
+            peers: Vec::new(),
+            ports: vec![PolicyPort {
+                protocol: PolicyProtocol::Tcp,
+                port,
+            }],
+        };
+        let endpoints = PolicyPeer::Endpoints {
+            namespaces: None,
+            endpoints: LabelSelector::default(),
+        };
+        for (rule, expected) in [
+            (PolicyRule::default(), Allowed),
+            (on(PortMatch::Range(443, 443)), Allowed),
+            (on(PortMatch::Named("http".into())), Denied),
+            (to(endpoints), Denied),
+            (block("10.0.9.0/24", &[]), Denied),
+            (block("fd00:9::7/128", &[]), Denied),
+            (block("224.0.0.18/32", &[]), Denied),
+            (block("10.0.8.0/23", &["10.0.8.0/24"]), Denied),
+            (block("::/0", &["::/1", "8000::/1"]), Denied),
+            (block("10.0.8.0/23", &["10.0.8.0/25"]), Allowed),
+            (block("10.0.10.0/32", &[]), Allowed),
+            (block("::a00:900/120", &[]), Allowed),
+            (block("0.0.0.0/0", &["10.0.0.0/8"]), Allowed),
+        ] {
+            let set = set_with(Some(vec![rule.clone()]));
+            let actual = decide(&set, Some("db"), EGRESS, false);
+            assert_eq!(actual, expected, "{rule:?}");
+        }
+    }
+
+    #[test]
+    fn dns_forwarding_is_denied_for_isolated_and_pending_endpoints() {
+        let decide_all = |set: &PolicySet| {
+            [Some("db"), Some("web"), None].map(|app| decide(set, app, EGRESS, true))
+        };
+        assert_eq!(decide_all(&set_with(None)), [Allowed; 3]);
+        let open = set_with(Some(vec![PolicyRule::default()]));
+        assert_eq!(decide_all(&open), [Allowed, Allowed, Denied]);
+        let mut closed = set_with(Some(Vec::new()));
+        assert_eq!(decide_all(&closed), [Denied, Allowed, Denied]);
+        closed.modes.scopes.insert((None, None), PolicyMode::Audit);
+        assert_eq!(decide_all(&closed), [Audited, Allowed, Audited]);
+    }
+
+    #[test]
+    fn dns_forwarding_is_denied_in_a_network_that_forbids_egress() {
+        let options = |egress, internal| ConnectivityOptions {
+            egress,
+            internal,
+            ..ConnectivityOptions::default()
+        };
+        for (options, expected) in [
+            (options(None, false), [Unrestricted, Allowed]),
+            (options(Some(false), false), [Denied, Unrestricted]),
+            (options(None, true), [Denied, Unrestricted]),
+        ] {
+            let set = enforcing();
+            let actual = [false, true].map(|is_docker| decide(&set, None, options, is_docker));
+            assert_eq!(actual, expected, "{options:?}");
+        }
+    }
+}
