@@ -7,12 +7,15 @@ use overlay_cluster::{
     replicated::{
         command::{Command, CommandOutcome},
         error::LogCommandError,
-        state::LogState,
+        state::{ClusterState, LogState},
     },
+    rows::log::RowWrite,
 };
 use overlay_control::{
     member::CommandProposalError,
-    prepare::{self, GossipObservations, PrepareError, PreparedCommand, prepare},
+    prepare::{
+        self, GossipObservations, PrepareError, PreparedCommand, prepare, retained_policies,
+    },
 };
 use overlay_endpoint::owned;
 use overlay_primitives::diagnostic::{Message, REMEDY};
@@ -98,6 +101,8 @@ impl Inner {
             return self.write(command).await;
         }
         let _guard = self.prepare_lock.lock().await;
+        self.write_rows(|log| retained_policies::writes_before(log, &command))
+            .await?;
         let liveness = &self.context.setup.liveness;
         let mut observed = match &command {
             Command::LeaseBlock { network, .. } => GossipObservations {
@@ -151,9 +156,29 @@ impl Inner {
                 {
                     sleep(self.context.setup.timing.heartbeat).await;
                 }
+                Ok(CommandOutcome::Created { vni }) => {
+                    let restoring = self.write_rows(|log| retained_policies::restore(log, vni));
+                    if let Err(error) = restoring.await {
+                        tracing::warn!(%vni, %error, "failed to restore the policies of a recreated network; the leader \
+                         tries again before the first endpoint attaches");
+                    }
+                    return Ok(CommandOutcome::Created { vni });
+                }
                 written => return written,
             }
         }
+    }
+
+    /// Commits the writes that `plan` returns one after another, and stops at the first failure.
+    async fn write_rows(
+        &self,
+        plan: impl FnOnce(&ClusterState) -> Vec<RowWrite>,
+    ) -> Result<(), CommandProposalError> {
+        let writes = self.with_log(|log| log.map(plan)).unwrap_or_default();
+        for write in writes {
+            self.write(Command::WriteRows(write)).await?;
+        }
+        Ok(())
     }
 
     /// Appends `commands` in order without waiting for each commit, and returns the last outcome.

@@ -148,3 +148,41 @@ pub fn check_network_scope(fixture: &mut PolicyFixture) -> Result<()> {
     fixture.run("policy rm db --network=red")?;
     wait_for(true, true)
 }
+
+/// Removes the network of [`check_network_scope`] while it has a policy, and creates it again.
+pub fn check_recreated_network(fixture: &mut PolicyFixture) -> Result<()> {
+    const RED_DB: &str = "10.0.7.20:8080";
+    let yaml = format!(
+        "{}---\n{}",
+        manifest("db", ONLY_WEB),
+        manifest("unwanted", ONLY_WEB)
+    );
+    apply(&fixture.cluster, 1, &yaml, &["--network=red"])?;
+    for (node, name) in [(2, "db"), (1, "far-guest"), (1, "far-web")] {
+        (fixture.cluster).overlay(node, &["endpoint", "detach", "red", name])?;
+    }
+    eventually(SETTLE_TIMEOUT, || fixture.run("network rm --yes red"))?;
+    fixture.run("policy rm unwanted --network=red")?;
+    let listed = fixture.run("policy ls")?;
+    ensure!(
+        listed.contains("red (removed)") && !listed.contains("unwanted"),
+        "{listed}"
+    );
+
+    let cluster = &mut fixture.cluster;
+    cluster.create_network("red", &["--subnet=10.0.7.0/24"])?;
+    // Node 2 must not take the removed network for the new one.
+    eventually(SETTLE_TIMEOUT, || {
+        let networks = cluster.agent(2)?.get_ok("/v1/networks")?;
+        ensure!(networks.contains("10.0.7.0/24"), "{networks}");
+        Ok(())
+    })?;
+    cluster.attach("far-guest", "red", &["--label=app=guest"])?;
+    cluster.attach("far-web", "red", &["--label=app=web"])?;
+    cluster.attach("db", "red", &["--label=app=db", "--ip=10.0.7.20"])?;
+    let (web, guest) = (fixture.netns("far-web")?, fixture.netns("far-guest")?);
+    let probes = [(web, RED_DB, true), (guest, RED_DB, false)];
+    probes::wait_for(&probes)?;
+    fixture.run("policy rm db --network=red")?;
+    probes::wait_until_open(&probes)
+}

@@ -36,7 +36,8 @@ fn policy_commands_change_only_what_they_name(fixture: &mut PolicyFixture) -> Re
     commands::check_apply(fixture).context("apply")?;
     commands::check_explain(fixture).context("explain")?;
     commands::check_audit_mode(fixture).context("audit mode")?;
-    commands::check_network_scope(fixture).context("--network")
+    commands::check_network_scope(fixture).context("--network")?;
+    commands::check_recreated_network(fixture).context("a recreated network")
 }
 
 #[test]

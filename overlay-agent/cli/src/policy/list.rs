@@ -52,6 +52,14 @@ pub async fn ls(context: &mut Context, arguments: LsArguments) -> Result<Outcome
         context.terminal.print(to_json(&all)?)?;
         return Ok(Outcome::Success);
     }
+    if listing.is_table() && all.iter().any(|it| it.network.is_some()) {
+        let networks = context.client.networks().await?;
+        for name in all.iter_mut().filter_map(|it| it.network.as_mut()) {
+            if !networks.iter().any(|it| it.name.as_str() == name.as_str()) {
+                name.push_str(" (removed)");
+            }
+        }
+    }
     let headers = [
         "NAMESPACE",
         "NAME",

@@ -26,6 +26,7 @@ use overlay_cluster::{
 use overlay_ebpf::abi::Vni;
 use overlay_endpoint::{floating, owned, owned_limits::HostNetworks};
 use overlay_policy as policy;
+pub use overlay_policy::retained as retained_policies;
 use overlay_primitives::address::{family::Family, subnet::Subnet};
 use overlay_service::{self as service, index::ServiceIndex};
 
@@ -133,8 +134,8 @@ pub const fn departing_manager(command: &Command) -> Option<&NodeId> {
     }
 }
 
-/// Returns whether the result of [`prepare`] depends on the cluster state. Such commands must be
-/// prepared and committed one at a time.
+/// Returns whether the result of [`prepare`] or [`retained_policies::writes_before`] depends on the
+/// cluster state. Such commands must be prepared and committed one at a time.
 pub const fn depends_on_log(command: &Command) -> bool {
     departing_manager(command).is_some()
         || matches!(
@@ -144,6 +145,8 @@ pub const fn depends_on_log(command: &Command) -> bool {
                 | Command::SetContact { .. }
                 | Command::SetRole { .. }
                 | Command::CreateNetwork(_)
+                | Command::RemoveNetwork { .. }
+                | Command::PruneNetworks { .. }
                 | Command::WriteRows(_)
         )
 }

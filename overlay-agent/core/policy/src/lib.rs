@@ -6,6 +6,7 @@
 //! - [`identity`] holds the attributes by which a policy selects an endpoint.
 //! - [`link_scope`] matches broadcast, multicast and link-local addresses.
 //! - [`row`] stores policies and modes in the cluster state.
+//! - [`retained`] keeps the rows of a removed network for the next network with its name.
 //! - [`set`] combines the policies, identities and modes that one node enforces.
 //! - [`evaluate`] decides a single connection, and names the policies behind the result.
 //! - [`forwarding`] decides whether the resolver forwards a container's DNS queries.
@@ -18,6 +19,7 @@ pub mod evaluate;
 pub mod forwarding;
 pub mod identity;
 pub mod link_scope;
+pub mod retained;
 pub mod row;
 pub mod selector;
 pub mod set;

@@ -7,19 +7,21 @@
 //! | [`kubectl`] | Words the `kubectl` commands in advice |
 //! | [`parties`] | Resolves names and addresses to the ends of a connection |
 //! | [`problems`] | Reports policies that are not enforced as written |
+//! | [`retained`] | Lists and removes the policies and modes of removed networks |
 
 mod catalog;
 mod changes;
 mod kubectl;
 pub(super) mod parties;
 pub(super) mod problems;
+mod retained;
 #[cfg(test)]
 mod tests;
 
 use std::sync::Arc;
 
 use overlay_api::{
-    ApiError,
+    ApiError, Code,
     policy::{
         AddressIdentity, ExplainQuery, Explanation, HostPathsMode, IdentityQuery, PolicyApply,
         PolicyChanges, PolicyDetail, PolicyModeEntry, PolicyModeScope, PolicyModeUpdate,
@@ -35,11 +37,11 @@ use overlay_cluster::{
 };
 use overlay_control::member::CommandProposalError;
 use overlay_ebpf::abi::Vni;
-use overlay_policy::{Identity, PolicyMode, row};
+use overlay_policy::{Identity, PolicyMode, retained::is_copy, row};
 use overlay_runtime::{NodeRuntime, api_errors as errors};
 use tokio::task::spawn_blocking;
 
-use self::{catalog::Catalog, parties::PartyResolver};
+use self::{catalog::Catalog, parties::PartyResolver, retained::RetainedPolicies};
 use super::{
     lookup::{find_network, visible_networks, visible_rows, wait_until_visible},
     manager_access::require_manager,
@@ -56,8 +58,15 @@ pub struct PolicyApi {
 
 impl PolicyApi {
     pub(super) fn policies(&self, query: PolicyQuery) -> Result<Vec<PolicyDetail>, ApiError> {
+        if let Some(retained) = self.removed_network(query.network.as_deref()) {
+            return Ok(retained.describe());
+        }
         let network = self.find_vni(query.network.as_deref())?;
-        Ok(self.catalog().describe(network, || self.identities()))
+        let mut policies = self.catalog().describe(network, || self.identities());
+        if network.is_none() {
+            policies.extend(self.retained().describe());
+        }
+        Ok(policies)
     }
 
     pub(super) async fn apply_policies(
@@ -82,14 +91,13 @@ impl PolicyApi {
         &self,
         request: PolicyRemove,
     ) -> Result<PolicyChanges, ApiError> {
-        let network = self.find_vni(request.network.as_deref())?;
-        let (write, changes) = changes::plan_removal(&self.catalog(), &request.policies, network)?;
+        let (write, changes) = self.plan_policy_removal(&request)?;
         self.commit(write).await?;
         Ok(changes)
     }
 
     pub(super) fn policy_modes(&self) -> Result<Vec<PolicyModeEntry>, ApiError> {
-        Ok(self.catalog().modes())
+        Ok([self.catalog().modes(), self.retained().modes()].concat())
     }
 
     pub(super) async fn set_policy_mode(
@@ -104,6 +112,11 @@ impl PolicyApi {
         &self,
         scope: PolicyModeScope,
     ) -> Result<Vec<PolicyModeEntry>, ApiError> {
+        if let Some(retained) = self.removed_network(scope.network.as_deref()) {
+            let write = retained.plan_unset(scope.namespace.as_deref())?;
+            self.commit(write).await?;
+            return self.policy_modes();
+        }
         self.change_mode(scope.network, scope.namespace, None).await
     }
 
@@ -155,6 +168,39 @@ impl PolicyApi {
         let write = changes::plan_mode(&rows, network, namespace.as_deref(), mode)?;
         self.commit(write).await?;
         self.policy_modes()
+    }
+
+    /// Without `--network`, a retained policy is removed only if no other policy has its name.
+    fn plan_policy_removal(
+        &self,
+        request: &PolicyRemove,
+    ) -> Result<(RowWrite, PolicyChanges), ApiError> {
+        let (names, network) = (&request.policies, request.network.as_deref());
+        if let Some(retained) = self.removed_network(network) {
+            return retained.plan_removal(names);
+        }
+        match changes::plan_removal(&self.catalog(), names, self.find_vni(network)?) {
+            Err(error) if error.code == Code::NotFound && network.is_none() => {
+                match self.retained().plan_removal(names) {
+                    Err(other) if other.code == Code::NotFound => Err(error),
+                    planned => planned,
+                }
+            }
+            planned => planned,
+        }
+    }
+
+    fn retained(&self) -> RetainedPolicies {
+        RetainedPolicies::new(
+            &visible_rows(&self.runtime),
+            &visible_networks(&self.runtime),
+        )
+    }
+
+    /// Returns the retained policies and modes if `network` is the name of a removed network.
+    fn removed_network(&self, network: Option<&str>) -> Option<RetainedPolicies> {
+        let name = network.filter(|it| find_network(&self.runtime, it).is_err())?;
+        self.retained().only(name)
     }
 
     fn find_vni(&self, network: Option<&str>) -> Result<Option<Vni>, ApiError> {
@@ -210,6 +256,7 @@ impl PolicyApi {
             let is_written = write.rows.iter().all(|(key, row)| {
                 let rows: &Rows = match key.of {
                     RowSubject::Network(vni) if !view.networks.contains_key(&vni) => &all,
+                    _ if is_copy(key) => &all,
                     _ => &view.rows,
                 };
                 rows.get(key).map(|it| &it.fields) == row.as_ref().map(|(_, fields)| fields)
