@@ -10,7 +10,7 @@ use overlay_tests::{
 use serde_json::Value;
 
 use super::{
-    fixture::{DB, ONLY_WEB, PolicyFixture, apply, manifest},
+    fixture::{DB, DB6, ONLY_WEB, PolicyFixture, apply, manifest},
     probes,
 };
 
@@ -44,6 +44,40 @@ pub fn check_suggest(fixture: &PolicyFixture) -> Result<()> {
     fixture.run(&format!("policy apply -f {path}"))?;
     probes::wait_for(&probes).context(yaml)?;
     fixture.run(&format!("policy rm -f {path}"))?;
+    probes::wait_until_open(&probes)
+}
+
+/// Applies and removes a policy with 10,000 ranges and 30 ports. Its last ranges are `far-web`'s.
+pub fn check_large_policy(fixture: &PolicyFixture) -> Result<()> {
+    let unused = (1..5000).flat_map(|n| {
+        let ipv4 = format!("198.18.{}.{}/32", n / 100, n % 100 * 2);
+        [ipv4, format!("2001:db8:{n:x}::/48")]
+    });
+    let mut spec = "\n  podSelector: {matchLabels: {app: db}}\n  ingress:\n  - from:".to_owned();
+    for cidr in unused.chain(["10.0.9.11/32", "fd00:9::11/128"].map(String::from)) {
+        spec += &format!("\n    - ipBlock: {{cidr: '{cidr}'}}");
+    }
+    spec += "\n    ports:";
+    for n in 0..30 {
+        spec += &format!("\n    - port: {}", 8080 + 2 * n);
+    }
+    let (web, guest) = (fixture.netns("far-web")?, fixture.netns("far-guest")?);
+    let probes = [
+        (web, DB, true),
+        (web, DB6, true),
+        (web, "10.0.9.20:9", false),
+        (guest, DB, false),
+        (guest, DB6, false),
+    ];
+    let path = save(fixture, "large.yaml", &manifest("large", &spec))?;
+    fixture.run(&format!("policy apply -f {path}"))?;
+    probes::wait_for(&probes)?;
+    let text = fixture.run("policy explain far-web db 8080 --network=blue")?;
+    ensure!(
+        text.starts_with("allowed") && text.contains("9968 more"),
+        "{text}"
+    );
+    fixture.run("policy rm large")?;
     probes::wait_until_open(&probes)
 }
 

@@ -33,6 +33,7 @@ fn policies_apply_on_every_path_to_and_from_an_endpoint(fixture: &mut PolicyFixt
 
 fn policy_commands_change_only_what_they_name(fixture: &mut PolicyFixture) -> Result<()> {
     commands::check_suggest(fixture).context("suggest")?;
+    commands::check_large_policy(fixture).context("a large policy")?;
     commands::check_apply(fixture).context("apply")?;
     commands::check_explain(fixture).context("explain")?;
     commands::check_audit_mode(fixture).context("audit mode")?;
