@@ -5,7 +5,7 @@ use std::{path::PathBuf, process::ExitCode};
 use clap::{CommandFactory as _, Parser, Subcommand};
 use overlay_cli::pages;
 use overlay_daemon::{
-    integration::{self, HelperPod, Integration},
+    integration::{HelperPod, Integration},
     logging::Logging,
     readiness_probe, restore_routes,
 };
@@ -97,29 +97,11 @@ pub fn main() -> ExitCode {
     #[cfg(feature = "kubernetes")]
     let kubernetes = Some(overlay_kubernetes::INTEGRATION);
     #[cfg(not(feature = "kubernetes"))]
-    let kubernetes = None;
-    dispatch(kubernetes)
-}
-
-/// Like [`main`], but does not link the Kubernetes client. A command that needs the client executes
-/// `overlay-agent-kubernetes`.
-pub fn main_without_kubernetes() -> ExitCode {
-    dispatch(None)
-}
-
-fn dispatch(kubernetes: Option<Integration>) -> ExitCode {
-    let exec_kubernetes_binary = |piped: Option<&Config>| {
-        eprintln!(
-            "overlay-agent: {}",
-            integration::exec_kubernetes_binary(piped)
-        );
-        ExitCode::from(EXIT_HOST_FAILURE)
-    };
+    let kubernetes: Option<Integration> = None;
     match arguments::parse::<Arguments>(definition()).command {
         Command::Run(file) => match file.load() {
             Ok(config) if config.kubernetes.enabled && kubernetes.is_none() => {
-                let is_pipe = file.config.is_some_and(|path| !path.is_file());
-                exec_kubernetes_binary(is_pipe.then_some(&config))
+                report_missing_kubernetes_client()
             }
             Ok(config) => run(file.config, config, kubernetes),
             Err(status) => status,
@@ -163,7 +145,7 @@ fn dispatch(kubernetes: Option<Integration>) -> ExitCode {
         }
         Command::Kubernetes(KubernetesCommand::HelperPod(pod)) => {
             match kubernetes.map(|it| (it.run_helper_pod)(pod)) {
-                None => exec_kubernetes_binary(None),
+                None => report_missing_kubernetes_client(),
                 Some(Ok(())) => ExitCode::SUCCESS,
                 Some(Err(error)) => {
                     eprintln!("overlay-agent: {error:#}");
@@ -180,6 +162,14 @@ fn dispatch(kubernetes: Option<Integration>) -> ExitCode {
             Err(status) => status,
         },
     }
+}
+
+fn report_missing_kubernetes_client() -> ExitCode {
+    eprintln!(
+        "overlay-agent: cannot use Kubernetes, because this binary was built without the \
+         Kubernetes client: build it with the cargo feature `kubernetes`"
+    );
+    ExitCode::from(EXIT_HOST_FAILURE)
 }
 
 /// Returns the clap definition of `overlay-agent`, for generating its manual page and completions.

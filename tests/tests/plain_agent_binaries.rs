@@ -1,5 +1,5 @@
-//! Tests that `overlay-agent` does not contain the Kubernetes client, and executes
-//! `overlay-agent-kubernetes` when it needs the client.
+//! Tests that `overlay-agent` acts as all three programs, and that Cargo's `overlay` and
+//! `overlay-agent-kubernetes` do not contain the agent.
 
 use std::{
     fs,
@@ -12,30 +12,26 @@ use std::{
 use anyhow::{Result, ensure};
 use overlay_tests::lab::{command, eventually, overlay_binary};
 
+const CLI: &str = "overlay";
 const AGENT: &str = "overlay-agent";
 const KUBERNETES_AGENT: &str = "overlay-agent-kubernetes";
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A directory that contains only `overlay-agent` and a configuration that enables Kubernetes.
+/// A temporary directory that starts with only one of the built binaries.
 struct Installation(PathBuf);
 
 impl Installation {
-    fn new(name: &str) -> Result<Self> {
+    fn new(name: &str, binary: &str) -> Result<Self> {
         let overlay = overlay_binary()?;
         let directory = overlay.with_file_name(format!("{name}-{}", std::process::id()));
         fs::create_dir(&directory)?;
         let installation = Self(directory);
-        let (built, installed) = (overlay.with_file_name(AGENT), installation.0.join(AGENT));
-        fs::hard_link(built, installed)?;
-        // The socket cannot be created, so an agent that starts by mistake exits before it changes the host.
-        let config = "[api]\nsocket = \"/proc/overlay/agent.sock\"\n[kubernetes]\nenabled = true\n";
-        fs::write(installation.0.join("agent.toml"), config)?;
+        fs::hard_link(overlay.with_file_name(binary), installation.0.join(binary))?;
         Ok(installation)
     }
 
-    fn run(&self, arguments: &[&str]) -> Result<command::Output> {
-        let mut agent = Command::new(self.0.join(AGENT));
-        command::run(agent.args(arguments).current_dir(&self.0), TIMEOUT)
+    fn run(&self, program: &str, arguments: &[&str]) -> Result<command::Output> {
+        command::run(Command::new(self.0.join(program)).args(arguments), TIMEOUT)
     }
 }
 
@@ -45,14 +41,8 @@ impl Drop for Installation {
     }
 }
 
-/// The commands that need the Kubernetes client.
-const COMMANDS: [&[&str]; 2] = [
-    &["run", "--config", "agent.toml"],
-    &["kubernetes", "bootstrap"],
-];
-
 #[test]
-fn only_the_kubernetes_agent_contains_the_kubernetes_client() -> Result<()> {
+fn only_the_agent_contains_the_kubernetes_client() -> Result<()> {
     // Detect the client by the name of the environment variable from which it reads the API
     // server's address.
     let contains_client = |path: &Path| -> Result<bool> {
@@ -65,23 +55,20 @@ fn only_the_kubernetes_agent_contains_the_kubernetes_client() -> Result<()> {
         Ok(output.status.success())
     };
     let overlay = overlay_binary()?;
-    ensure!(contains_client(&overlay.with_file_name(KUBERNETES_AGENT))?);
-    ensure!(!contains_client(&overlay.with_file_name(AGENT))?);
+    ensure!(contains_client(&overlay.with_file_name(AGENT))?);
+    ensure!(!contains_client(&overlay.with_file_name(KUBERNETES_AGENT))?);
     ensure!(!contains_client(&overlay)?);
     Ok(())
 }
 
 #[test]
-fn the_kubernetes_agent_replaces_the_process_and_gets_its_arguments() -> Result<()> {
-    let installation = Installation::new("exec")?;
-    let script = installation.0.join(KUBERNETES_AGENT);
-    fs::write(&script, "#!/bin/sh\necho \"$PPID $*\"\nexit 7\n")?;
-    fs::set_permissions(&script, fs::Permissions::from_mode(0o755))?;
-    for arguments in COMMANDS {
-        let output = installation.run(arguments)?;
-        let expected = format!("{} {}\n", std::process::id(), arguments.join(" "));
+fn name_of_a_link_selects_the_program() -> Result<()> {
+    let installation = Installation::new("links", AGENT)?;
+    for (link, program) in [(CLI, CLI), (KUBERNETES_AGENT, AGENT)] {
+        symlink(AGENT, installation.0.join(link))?;
+        let output = installation.run(link, &["--version"])?;
         ensure!(
-            output.status.code() == Some(7) && output.stdout == expected,
+            output.stdout.split(' ').next() == Some(program),
             "{output:?}"
         );
     }
@@ -89,67 +76,65 @@ fn the_kubernetes_agent_replaces_the_process_and_gets_its_arguments() -> Result<
 }
 
 #[test]
-fn a_configuration_from_a_pipe_reaches_the_kubernetes_agent() -> Result<()> {
-    let installation = Installation::new("pipe")?;
-    let script = installation.0.join(KUBERNETES_AGENT);
-    let check = format!("#!/bin/sh\nshift\nexec ./{AGENT} check-config \"$@\"\n");
-    fs::write(&script, check)?;
+fn kubernetes_agent_keeps_the_process_name_overlay_agent() -> Result<()> {
+    let installation = Installation::new("process-name", AGENT)?;
+    let link = installation.0.join(KUBERNETES_AGENT);
+    symlink(AGENT, &link)?;
+    for program in [link, overlay_binary()?.with_file_name(KUBERNETES_AGENT)] {
+        // The process blocks while reading its configuration from stdin, which leaves time to check
+        // its name.
+        let mut agent = Command::new(program)
+            .args(["check-config", "--config", "/dev/stdin"])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::null())
+            .spawn()?;
+        let result = eventually(TIMEOUT, || {
+            let name = fs::read_to_string(format!("/proc/{}/comm", agent.id()))?;
+            ensure!(name.trim_end() == AGENT, "{name}");
+            Ok(())
+        });
+        agent.wait()?;
+        result?;
+    }
+    Ok(())
+}
+
+#[test]
+fn kubernetes_agent_executes_the_agent_with_its_arguments() -> Result<()> {
+    let installation = Installation::new("exec", KUBERNETES_AGENT)?;
+    let script = installation.0.join(AGENT);
+    fs::write(&script, "#!/bin/sh\necho \"$PPID $*\"\nexit 7\n")?;
     fs::set_permissions(&script, fs::Permissions::from_mode(0o755))?;
-    let mut agent = Command::new(installation.0.join(AGENT));
-    agent
-        .args(["run", "--config", "/dev/stdin"])
-        .current_dir(&installation.0);
-    let config = fs::read_to_string(installation.0.join("agent.toml"))?;
-    let from_pipe = command::capture_with_input(&mut agent, &config)?;
-    let from_file = installation.run(COMMANDS[0])?.stdout;
+    let output = installation.run(KUBERNETES_AGENT, &["kubernetes", "bootstrap"])?;
+    let expected = format!("{} kubernetes bootstrap\n", std::process::id());
     ensure!(
-        from_pipe == from_file && from_pipe.contains("/proc/overlay/agent.sock"),
-        "{from_pipe}"
+        output.status.code() == Some(7) && output.stdout == expected,
+        "{output:?}"
     );
     Ok(())
 }
 
 #[test]
-fn kubernetes_agent_keeps_the_process_name_overlay_agent() -> Result<()> {
-    // The process blocks while reading its configuration from stdin, which leaves time to check its
-    // name.
-    let mut agent = Command::new(overlay_binary()?.with_file_name(KUBERNETES_AGENT))
-        .args(["check-config", "--config", "/dev/stdin"])
-        .stdin(Stdio::piped())
-        .stdout(Stdio::null())
-        .spawn()?;
-    let result = eventually(TIMEOUT, || {
-        let name = fs::read_to_string(format!("/proc/{}/comm", agent.id()))?;
-        ensure!(name.trim_end() == AGENT, "{name}");
-        Ok(())
-    });
-    agent.wait()?;
-    result
-}
-
-#[test]
-fn a_missing_or_wrong_kubernetes_agent_is_reported() -> Result<()> {
-    let installation = Installation::new("missing")?;
-    let fails_with = |reason: &str| {
-        for arguments in COMMANDS {
-            let output = installation.run(arguments)?;
-            ensure!(
-                output.status.code() == Some(1)
-                    && output.stderr.contains(reason)
-                    && output.stderr.contains("install overlay-agent-kubernetes"),
-                "{output:?}"
-            );
-        }
+fn kubernetes_agent_reports_a_missing_or_wrong_agent() -> Result<()> {
+    let installation = Installation::new("missing", KUBERNETES_AGENT)?;
+    let fails_with = |reason: &str| -> Result<()> {
+        let output = installation.run(KUBERNETES_AGENT, &["--version"])?;
+        ensure!(
+            output.status.code() == Some(1)
+                && output.stderr.contains(reason)
+                && output.stderr.contains("install overlay-agent from"),
+            "{output:?}"
+        );
         Ok(())
     };
     fails_with("No such file")?;
-    let (agent, wrong) = (
+    let (wrong, launcher) = (
         installation.0.join(AGENT),
         installation.0.join(KUBERNETES_AGENT),
     );
-    symlink(&agent, &wrong)?;
-    fails_with("built without the Kubernetes client")?;
+    symlink(&launcher, &wrong)?;
+    fails_with("a copy of this program")?;
     fs::remove_file(&wrong)?;
-    fs::hard_link(&agent, &wrong)?;
-    fails_with("built without the Kubernetes client")
+    fs::hard_link(&launcher, &wrong)?;
+    fails_with("a copy of this program")
 }

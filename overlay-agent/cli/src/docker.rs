@@ -26,7 +26,8 @@ const AGENT_MOUNT_DIR: &str = "/agent";
 /// The directory inside the plugin's container in which the Docker daemon expects the plugin's
 /// socket.
 const PLUGIN_SOCKET_DIR: &str = "/run/docker/plugins";
-/// Path of the `overlay` binary inside the plugin's container.
+/// Path of the `overlay` binary inside the plugin's container. The file name must be `overlay`,
+/// because the packaged binary is the agent under any other name.
 const PLUGIN_BINARY: &str = "/overlay";
 
 #[derive(Debug, Subcommand)]

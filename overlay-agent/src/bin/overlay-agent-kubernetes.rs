@@ -1,17 +1,32 @@
-//! Entry point of the `overlay-agent` variant that includes the Kubernetes client.
+//! Executes the `overlay-agent` in the same directory, so that the command name of release 0.5
+//! keeps working after `cargo install`. The packages install a link instead.
 //!
-//! Under the name `overlay`, this binary is the command-line tool. The container image links that
-//! name to the agent, so that it contains their common code only once.
+//! This program must not use the library, which would make it as large as the agent.
 
-use std::{env, path::Path, process::ExitCode};
+use std::{
+    convert::Infallible,
+    env, io,
+    os::unix::process::CommandExt as _,
+    process::{Command, ExitCode},
+};
 
 fn main() -> ExitCode {
-    let invoked_as = env::args_os().next().unwrap_or_default();
-    if Path::new(&invoked_as).ends_with("overlay") {
-        return overlay_cli::main(overlay_agent::command::definition);
+    let Err(error) = exec_agent();
+    eprintln!(
+        "overlay-agent-kubernetes: cannot start overlay-agent ({error}): install overlay-agent \
+         from the same release in the directory of this program"
+    );
+    ExitCode::FAILURE
+}
+
+/// Replaces this process with the agent. The process keeps its ID, arguments, environment and
+/// inherited sockets, so a service manager sees no difference.
+fn exec_agent() -> io::Result<Infallible> {
+    let own = env::current_exe()?;
+    let agent = own.with_file_name("overlay-agent");
+    // A copy of this program under the agent's name would otherwise execute itself forever.
+    if agent.canonicalize()? == own {
+        return Err(io::Error::other("it is a copy of this program"));
     }
-    // The package's scripts and `pgrep -x` find the agent by this process name. A failure to set it
-    // affects nothing else.
-    let _ignored = rustix::thread::set_name(c"overlay-agent");
-    overlay_agent::command::main()
+    Err(Command::new(agent).args(env::args_os().skip(1)).exec())
 }

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result};
 
-use super::tree::{KUBERNETES_AGENT, PLUGIN, PROGRAMS};
+use super::tree::{AGENT, PLUGIN};
 use crate::atomic::create_dir_atomically;
 use crate::target::{self, Target};
 use crate::workspace::Workspace;
@@ -14,8 +14,8 @@ use crate::{bpf, build, command, ui};
 /// The cargo profile for packaged binaries, defined in the root `Cargo.toml`.
 const PROFILE: &str = "packed";
 
-/// The file names of all binaries.
-pub const ALL: [&str; 4] = [PROGRAMS[0], PROGRAMS[1], KUBERNETES_AGENT, PLUGIN];
+/// The file names of the binaries that the packages contain.
+pub const ALL: [&str; 2] = [AGENT, PLUGIN];
 
 /// Builds size-optimised binaries without debug information, and returns their directory.
 pub fn build_optimised(workspace: &Workspace, target: Target) -> Result<PathBuf> {
@@ -62,7 +62,7 @@ fn build_for(
     );
     target.configure_cargo(workspace, [&mut agent, &mut plugin])?;
     agent
-        .args(["build", "--package=overlay-agent", "--bins"])
+        .args(["build", "--package=overlay-agent", "--bin=overlay-agent"])
         .args(options);
     build::add_plugin_args(&mut plugin, &options);
     for mut cargo in [agent, plugin] {

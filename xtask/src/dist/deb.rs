@@ -6,7 +6,7 @@ use std::process::Command;
 use anyhow::{Context as _, Result};
 
 use super::release::Release;
-use super::tree::{self, CONFIG_PATH, PLUGIN_FILES, PROGRAMS};
+use super::tree::{self, AGENT, CONFIG_PATH, PLUGIN_FILES};
 use super::{Compression, libraries};
 use crate::command;
 use crate::target::Target;
@@ -103,7 +103,7 @@ fn conffiles(stage: &Path) -> String {
 }
 
 fn control(stage: &Path, target: Target, release: &Release) -> Result<String> {
-    let programs = PROGRAMS.map(|name| stage.join("usr/bin").join(name));
+    let programs = [stage.join("usr/bin").join(AGENT)];
     let mut depends = libraries::debian_dependencies(&programs)?;
     depends.extend(EXTRA_DEPENDS.map(str::to_owned));
     let mut du = Command::new("du");

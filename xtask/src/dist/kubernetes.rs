@@ -102,8 +102,6 @@ fn write_root(
     for (path, text) in SYSTEM_FILES {
         tree::write(&root.join(path), text.as_bytes())?;
     }
-    // Under this name, the agent's binary is the command-line tool.
-    symlink("overlay-agent", root.join("usr/bin/overlay"))?;
     // Container runtimes name network namespaces under both paths.
     fs::create_dir(root.join("run"))?;
     Ok(symlink("/run", root.join("var/run"))?)

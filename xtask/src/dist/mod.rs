@@ -188,23 +188,25 @@ fn strip_for_image(
     binaries::copy_stripped(workspace, target, programs, &names).map(|it| (target, it))
 }
 
-/// Builds only the Debian package, for tests, from the existing binaries in `programs`. The
-/// package omits the Kubernetes agent, which would almost double its size.
+/// Builds only the Debian package, for tests, from the existing binaries in `programs`.
+///
+/// `previous_configuration` is set for the previous release, whose CLI is a separate binary.
 pub fn build_test_deb(
     workspace: &Workspace,
     release: &Release,
     programs: &Path,
-    configuration: Option<Vec<u8>>,
+    previous_configuration: Option<Vec<u8>>,
     out: &Path,
 ) -> Result<PathBuf> {
     tools::ensure(workspace, TOOLS)?;
     let native = Target::native()?;
-    let names = [tree::PROGRAMS[0], tree::PROGRAMS[1], tree::PLUGIN];
+    let mut names = binaries::ALL.to_vec();
+    names.extend(previous_configuration.is_some().then_some(tree::CLI));
     let programs = binaries::copy_stripped(workspace, native, programs, &names)?;
     let sources = Sources {
         programs: &programs,
         native_programs: &programs,
-        configuration,
+        configuration: previous_configuration,
     };
     let files = tree::collect(workspace, native, release, sources)?;
     let stage = workspace.cache_dir().join("dist-for-tests");
@@ -289,9 +291,8 @@ mod tests {
         fs::create_dir_all(&out).expect("a directory");
         let program = command::find_program("true").expect("a program");
         let mut files = InstallTree::default();
-        for name in tree::PROGRAMS {
-            files.add_program(name, program.clone());
-        }
+        files.add_program(tree::AGENT, program);
+        files.add_links();
         files.add_file(tree::CONFIG_PATH, "");
         let release = Release {
             version: "1.2.3".to_owned(),

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result};
 
-use super::tree::{KUBERNETES_AGENT, PLUGIN};
+use super::tree::{AGENT, KUBERNETES_AGENT, PLUGIN};
 use super::{Compression, Release, binaries, chart, kubernetes};
 use crate::atomic::create_dir_atomically;
 use crate::previous_release;
@@ -24,6 +24,9 @@ pub fn build(workspace: &Workspace, overlay: &Path, out: &Path) -> Result<()> {
         .context("the path of the binary has no parent directory")?;
     let (release, target) = (Release::for_tests(workspace), Target::native()?);
     let programs = binaries::copy_stripped(workspace, target, programs, &[KUBERNETES_AGENT])?;
+    // In release 0.5, only this binary contains the Kubernetes client and the CLI.
+    fs::rename(programs.join(KUBERNETES_AGENT), programs.join(AGENT))
+        .context("failed to rename the previous release's agent")?;
     let plugin = workspace.overlay_binary(false).with_file_name(PLUGIN);
     fs::copy(plugin, programs.join(PLUGIN)).context("failed to copy the CNI plugin")?;
     let builds = [(target, programs)];

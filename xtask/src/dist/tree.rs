@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
-use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::fs::{PermissionsExt as _, symlink};
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -18,11 +19,13 @@ use crate::workspace::Workspace;
 /// The installation path of the agent's configuration file, which the administrator may edit.
 pub const CONFIG_PATH: &str = "etc/overlay/overlay-agent.toml";
 
-/// The binaries that every package installs in `usr/bin`.
-pub const PROGRAMS: [&str; 2] = ["overlay", "overlay-agent"];
-
-/// The agent with the Kubernetes client. `overlay-agent` executes it when Kubernetes is configured.
+/// The binary that every package installs in `usr/bin`. It also acts as the programs in [`LINKS`].
+pub const AGENT: &str = "overlay-agent";
+pub const CLI: &str = "overlay";
 pub const KUBERNETES_AGENT: &str = "overlay-agent-kubernetes";
+
+/// The names in `usr/bin` that are links to [`AGENT`].
+const LINKS: [&str; 2] = [CLI, KUBERNETES_AGENT];
 
 /// The file name of the network plugin for Podman and containerd. Their Debian builds look for it
 /// in [`PLUGIN_DIRECTORIES`].
@@ -41,10 +44,9 @@ pub const PLUGIN_FILES: [(&str, &str); 2] = [
     ),
 ];
 
-/// The binaries in the container image, as pairs of file name and installation path. Every agent in
-/// a pod needs the Kubernetes client, so the image contains only that build.
+/// The binaries in the container image, as pairs of file name and installation path.
 pub const IMAGE_PROGRAMS: [(&str, &str); 2] = [
-    (KUBERNETES_AGENT, "usr/bin/overlay-agent"),
+    (AGENT, "usr/bin/overlay-agent"),
     (PLUGIN, "usr/lib/cni/ovl"),
 ];
 
@@ -105,11 +107,13 @@ const ROLES_INSTALL_DIR: &str = "usr/share/ansible/roles";
 
 const COPYRIGHT_TEMPLATE: &str = include_str!("../../../overlay-agent/packaging/debian/copyright");
 
-/// The content of an installed file: either bytes in memory, or the path of an executable to copy.
+/// The content of an installed file: bytes in memory, the path of an executable to copy, or the
+/// target of a symbolic link.
 #[derive(Debug)]
 enum Content {
     Text(Vec<u8>),
     Program(PathBuf),
+    Link(&'static str),
 }
 
 /// The files to install, keyed by installation path without the leading `/`.
@@ -142,12 +146,11 @@ pub fn collect(
         configuration,
     } = sources;
     let mut files = InstallTree::default();
-    for name in PROGRAMS {
-        files.add_program(name, programs.join(name));
-    }
-    // A build without the feature `kubernetes` has no `overlay-agent-kubernetes` binary.
-    if programs.join(KUBERNETES_AGENT).exists() {
-        files.add_program(KUBERNETES_AGENT, programs.join(KUBERNETES_AGENT));
+    files.add_program(AGENT, programs.join(AGENT));
+    files.add_links();
+    // The package tests also pack release 0.5, whose agent cannot act as the CLI.
+    if programs.join(CLI).exists() {
+        files.add_program(CLI, programs.join(CLI));
     }
     let mut copied = STATIC_FILES.to_vec();
     if programs.join(PLUGIN).exists() {
@@ -188,6 +191,7 @@ pub fn collect_for_image(
         let program = Content::Program(programs.join(name));
         files.0.insert(destination.to_owned(), program);
     }
+    files.add_links();
     files.add_licences_and_sbom(workspace, target, release)?;
     Ok(files)
 }
@@ -201,6 +205,13 @@ impl InstallTree {
     pub fn add_program(&mut self, name: &str, source: PathBuf) {
         let destination = format!("usr/bin/{name}");
         self.0.insert(destination, Content::Program(source));
+    }
+
+    pub fn add_links(&mut self) {
+        for name in LINKS {
+            let destination = format!("usr/bin/{name}");
+            self.0.insert(destination, Content::Link(AGENT));
+        }
     }
 
     fn add_licences_and_sbom(
@@ -261,9 +272,9 @@ impl InstallTree {
     }
 
     fn add_completions(&mut self, programs: &Path) -> Result<()> {
-        for name in PROGRAMS {
+        for name in [CLI, AGENT] {
             for (shell, destination) in COMPLETIONS {
-                let mut command = Command::new(programs.join(name));
+                let mut command = program_command(programs, name);
                 let text = command::capture(command.args(["completions", shell]))?;
                 self.add_file(&destination.replace('%', name), text);
             }
@@ -274,7 +285,7 @@ impl InstallTree {
     fn add_man_pages(&mut self, workspace: &Workspace, programs: &Path) -> Result<()> {
         let pages = workspace.cache_dir().join("manual");
         create_dir_atomically(&pages, |pages| {
-            let mut command = Command::new(programs.join(PROGRAMS[0]));
+            let mut command = program_command(programs, CLI);
             command::capture(command.args(["man", "--out"]).arg(pages)).map(drop)
         })?;
         for page in
@@ -291,15 +302,23 @@ impl InstallTree {
     pub fn write(&self, root: &Path) -> Result<()> {
         for (name, content) in &self.0 {
             let destination = root.join(name);
-            let program = matches!(content, Content::Program(_));
-            let written = match content {
-                Content::Text(text) => write(&destination, text),
-                Content::Program(source) => create_parent_dirs(&destination)
-                    .and_then(|()| Ok(fs::copy(source, &destination).map(drop)?))
-                    .with_context(|| format!("failed to copy {}", source.display())),
-            };
-            written?;
-            set_mode(&destination, if program { 0o755 } else { 0o644 })?;
+            match content {
+                Content::Text(text) => {
+                    write(&destination, text)?;
+                    set_mode(&destination, 0o644)?;
+                }
+                Content::Program(source) => {
+                    create_parent_dirs(&destination)?;
+                    fs::copy(source, &destination)
+                        .with_context(|| format!("failed to copy {}", source.display()))?;
+                    set_mode(&destination, 0o755)?;
+                }
+                Content::Link(target) => {
+                    create_parent_dirs(&destination)?;
+                    symlink(target, &destination)
+                        .with_context(|| format!("failed to create {}", destination.display()))?;
+                }
+            }
         }
         // Set the directory modes explicitly, so that they do not depend on the umask.
         let directories = self
@@ -311,6 +330,14 @@ impl InstallTree {
         }
         Ok(())
     }
+}
+
+/// Returns a command that runs the binary `name` in `programs`, or else the agent under that name.
+fn program_command(programs: &Path, name: &str) -> Command {
+    let has_own_binary = programs.join(name).exists();
+    let mut command = Command::new(programs.join(if has_own_binary { name } else { AGENT }));
+    command.arg0(name);
+    command
 }
 
 /// Returns the installation path of a file, given its path in [`DOCS_SOURCE_DIR`] or
@@ -420,6 +447,21 @@ mod tests {
         ] {
             assert!(listing.lines().any(|line| line == path), "{path}");
         }
+    }
+
+    #[test]
+    fn other_command_names_are_relative_links_to_the_agent() {
+        let mut files = InstallTree::default();
+        files.add_program(AGENT, command::find_program("true").unwrap());
+        files.add_links();
+        let root = std::env::temp_dir().join(format!("overlay-links-{}", std::process::id()));
+        files.write(&root).unwrap();
+        let bin = root.join("usr/bin");
+        let targets = LINKS.map(|name| fs::read_link(bin.join(name)).unwrap());
+        let mode = fs::metadata(bin.join(AGENT)).unwrap().permissions().mode();
+        fs::remove_dir_all(&root).unwrap();
+        assert_eq!(targets, [AGENT; 2].map(PathBuf::from));
+        assert_eq!(mode & 0o777, 0o755);
     }
 
     #[test]
