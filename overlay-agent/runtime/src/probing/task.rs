@@ -29,6 +29,9 @@ const SOCKET_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// considered failed.
 const AGENT_CONNECT_TIMEOUT: Duration = Duration::from_millis(900);
 const HOST_CONNECT_TIMEOUT: Duration = Duration::from_millis(600);
+/// Maximum number of replies that are processed without yielding, so that a member that floods the
+/// socket cannot stop the task. The socket's buffer holds about half as many.
+const MAX_DRAINED_REPLIES: usize = 512;
 
 pub(super) async fn run(probing: Arc<Probing>) {
     let mut outcomes = probing.machine.outcomes();
@@ -155,7 +158,10 @@ impl ProbeTask {
 
     /// Processes the queued replies, so that a delay in this task does not count as packet loss.
     fn drain_replies(&self, socket: &UdpSocket) {
-        while let Some(reply @ Some(_)) = unconstrained(receive_reply(socket)).now_or_never() {
+        for _ in 0..MAX_DRAINED_REPLIES {
+            let Some(reply @ Some(_)) = unconstrained(receive_reply(socket)).now_or_never() else {
+                return;
+            };
             self.handle_reply(reply);
         }
     }
