@@ -34,7 +34,8 @@ fn outage_shows_within_a_second_even_if_other_paths_get_busier() {
         mut prober, links, ..
     } = Simulation::new(100, &[PathKind::Plain]);
     let mut requested: Vec<_> = links.into_keys().collect();
-    let (cut, mut now) = (requested[0], Instant::default());
+    // The loss of a new path's probes counts only after three seconds.
+    let (cut, mut now) = (requested[0], Instant::from_start(Duration::from_secs(3)));
     let mut tick = |prober: &mut Prober, requested: &[PathId], is_cut: bool| {
         now = now + WATCH_INTERVAL;
         let sent = prober.advance_watched(now, requested);
@@ -52,7 +53,8 @@ fn outage_shows_within_a_second_even_if_other_paths_get_busier() {
         assert_eq!((report.reachable, report.loss), (Some(true), Some(0)));
         assert_eq!(tick(&mut prober, &requested, true), MAX_WATCHED_PATHS + 1);
     }
-    assert_eq!(watched_report(&prober, cut).unwrap().reachable, Some(false));
+    let failed = watched_report(&prober, cut).unwrap();
+    assert_eq!((failed.reachable, failed.loss), (Some(false), Some(100)));
     assert!(WATCH_INTERVAL * (MAX_UNANSWERED_WHILE_WATCHED + 1) <= Duration::from_secs(1));
     // Watching does not make `overlay status` report the path earlier.
     assert_eq!(prober.faulty_reports().count(), 0);
@@ -60,8 +62,13 @@ fn outage_shows_within_a_second_even_if_other_paths_get_busier() {
     tick(&mut prober, &requested, false);
     let healed = watched_report(&prober, cut).unwrap();
     assert_eq!(
-        (healed.reachable, healed.latency),
-        (Some(true), Some(Duration::from_millis(3)))
+        (healed.reachable, healed.loss, healed.latency),
+        (Some(true), Some(0), Some(Duration::from_millis(3)))
     );
     assert_eq!(tick(&mut prober, &requested, false), MAX_WATCHED_PATHS);
+
+    // Five of the path's seven probes were lost. Each counts once it has timed out.
+    prober.advance(now + REPLY_TIMEOUT);
+    let settled = prober.report(cut).unwrap();
+    assert_eq!((settled.reachable, settled.loss), (Some(true), Some(71)));
 }
