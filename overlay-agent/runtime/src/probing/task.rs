@@ -96,9 +96,6 @@ impl ProbeTask {
         while !self.is_idle() {
             tokio::select! {
                 reply = receive_reply(socket) => self.handle_reply(reply),
-                Some(Ok((peer, outcome))) = self.connects.join_next() => {
-                    self.probing.prober.lock().handle_connect_outcome(peer, outcome);
-                }
                 _ = ticks.tick() => self.run_round(socket).await,
                 Ok(()) = watched.changed() => {
                     self.drain_replies(socket);

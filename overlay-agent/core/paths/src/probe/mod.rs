@@ -5,8 +5,8 @@
 //! ([`overlay_dataplane::probes`]). The caller invokes [`Prober::advance`] every [`TICK_INTERVAL`],
 //! sends the returned [`Probe`]s, and passes in the replies.
 //!
-//! Each path has one history, and one position in the schedule. Its probe rate depends on the
-//! use of the results:
+//! Each path has one history, and one position in the schedule. A path is probed more often if
+//! it leads to service backends, or if an operator watches it:
 //!
 //! | Path | Probed | Counts as failed after |
 //! |---|---|---|
@@ -109,9 +109,11 @@ struct SentProbe {
 #[derive(Debug, Default)]
 pub struct Prober {
     paths: PathTable,
-    /// The argument of the last call to [`Self::set_paths`].
+    /// The argument of the last call to [`Self::set_paths`], from which the next call finds the
+    /// changes without visiting every path.
     endpoint_mtus: SharedMap<PathId, u32>,
-    /// The argument of the last call to [`Self::set_backend_paths`].
+    /// The argument of the last call to [`Self::set_backend_paths`], so that neither the next call
+    /// nor a round has to search the states for health checks.
     backends: BTreeSet<PathId>,
     watched: BTreeSet<PathId>,
     peers: BTreeMap<PeerIndex, PeerActivity>,

@@ -176,7 +176,7 @@ impl Prober {
                 return served;
             };
             let has_missed = self.paths.update(path, |it| it.start_backend_round(now));
-            if !self.endpoint_mtus.contains_key(&path) {
+            if !self.paths.is_open(path) {
                 continue;
             }
             let is_urgent =
@@ -206,9 +206,7 @@ impl Prober {
             .iter()
             .filter(awaits_reply)
             .take(MAX_WATCHED_PATHS);
-        let open = kept
-            .chain(first)
-            .filter(|it| self.endpoint_mtus.contains_key(it));
+        let open = kept.chain(first).filter(|it| self.paths.is_open(**it));
         self.watched = open.copied().collect();
         let paths = self.watched.clone().into_iter();
         paths
@@ -221,7 +219,7 @@ impl Prober {
             peer: self.trials.take_due(now)?,
             kind: PathKind::Encrypted,
         };
-        let is_open = self.endpoint_mtus.contains_key(&path);
+        let is_open = self.paths.is_open(path);
         is_open.then(|| self.track(now, path, UdpPath::NATIVE_PROBE_LEN, true))
     }
 

@@ -36,6 +36,10 @@ impl PathTable {
         &self.states
     }
 
+    pub fn is_open(&self, id: PathId) -> bool {
+        self.states.get(&id).is_some_and(|it| it.is_open)
+    }
+
     /// Like [`Self::update`], but first adds an unknown path as closed.
     pub fn upsert(&mut self, now: Instant, id: PathId, change: impl FnOnce(&mut PathState)) {
         (self.states.entry(id)).or_insert_with(|| PathState::closed(now));
