@@ -185,12 +185,13 @@ impl Driver {
         docker_networks: &[DockerNetwork],
     ) -> Result<bool, Problem> {
         let _naming = self.naming.lock().await;
-        // Docker may have deleted the network since it was listed, and another may have its VNI.
+        // The placeholder may have been deleted since it was listed, and a new cluster network may
+        // have received its VNI.
         let current = self.agent.cluster_networks().unwrap_or_default();
         if current.get(&unnamed.vni).map(|it| &it.name) != Some(&unnamed.name) {
             return Ok(false);
         }
-        let mut stored = Vec::from_iter(self.ids.networks());
+        let mut stored = self.ids.networks();
         stored.retain(|(_, vni)| *vni == unnamed.vni);
         if stored.is_empty() {
             // Another node's Docker daemon created the network, so that node names it.

@@ -5,8 +5,10 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use h2::{Reason, RecvStream, SendStream};
 use http::{HeaderMap, StatusCode};
-use overlay_protocols::etcd::EtcdError;
-use overlay_protocols::grpc::{self, GrpcDecoder, GrpcFrameError};
+use overlay_protocols::{
+    etcd::EtcdError,
+    grpc::{self, GrpcDecoder, GrpcFrameError},
+};
 use percent_encoding::percent_decode;
 use prost::Message;
 use tokio::time::{Instant, timeout_at};

@@ -72,7 +72,7 @@ impl Inner {
         result.unwrap_or_else(|_| Err(self.log.no_leader_error()))
     }
 
-    /// Commits the start of a branch. Returns `false` if a member's release is too old for that.
+    /// Commits the start of a branch. Returns `false` if the Raft log has no cluster yet.
     async fn start_branch(
         &self,
         own: &mut Option<BranchId>,

@@ -92,12 +92,15 @@ impl fmt::Display for Finding {
 
 impl From<&dataplane::problem::Problem> for Finding {
     fn from(problem: &dataplane::problem::Problem) -> Self {
-        let code = problem.code.clone();
-        let finding = match problem.closes {
-            true => Self::error(code, problem.message()),
-            false => Self::warning(code, problem.message()),
-        };
-        finding.with_subjects(problem.subject.subject())
+        Self {
+            message: problem.message(),
+            severity: match problem.closes {
+                true => Severity::Error,
+                false => Severity::Warning,
+            },
+            code: problem.code.clone(),
+            subjects: Vec::from_iter(problem.subject.subject()),
+        }
     }
 }
 

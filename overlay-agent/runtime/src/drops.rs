@@ -3,8 +3,7 @@
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 
 use overlay_cluster::replicated::view::ClusterView;
-use overlay_dataplane::dropped::is_routine;
-use overlay_dataplane::dropped::{self, Flow};
+use overlay_dataplane::dropped::{self, Flow, is_routine};
 use overlay_ebpf::abi::DroppedPacket;
 use overlay_kernel::bpf::{self, RingBufReader};
 use overlay_node::denial::denying_direction;

@@ -19,16 +19,17 @@ use overlay_cluster::{
     },
     member::{ClusterMember, MemberKey},
     member_list::{JoinCandidate, MemberListError},
+    names::SoftwareVersion,
     network::blocks::AddressReleaseRequest,
     replicated::{
         command::Command,
         error::LogCommandError,
         history::Evidence,
+        row_error::check_min_release,
         state::ClusterState,
         view::{ViewUpdate, ViewVersion},
     },
 };
-use overlay_cluster::{names::SoftwareVersion, replicated::row_error::check_min_release};
 use overlay_primitives::time::Timestamp;
 
 use super::{

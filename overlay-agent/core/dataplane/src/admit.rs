@@ -241,9 +241,6 @@ fn reject_sa(
 /// Replaces the configured sizes of the BPF maps with those that the maps need and can get. Warns if
 /// a setting differs from the size of a loaded map that cannot grow.
 pub fn choose_map_sizes(compiled: &mut Compiled, configured: &MapSettings, observed: &Objects) {
-    if compiled.objects.programs.is_none() {
-        return;
-    }
     let planned = configured.plan(&compiled.objects.maps, observed.programs);
     compiled.objects.programs = Some(planned.possible);
     if planned.required != planned.possible {

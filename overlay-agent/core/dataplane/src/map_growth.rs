@@ -28,6 +28,8 @@ pub struct MapSettings {
     pub flood_lists: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sas: Option<u32>,
+    // The three connection tables are serialized only if they differ from their defaults. The files
+    // then keep the format of releases 0.3 and 0.4, which reject unknown fields.
     #[serde(skip_serializing_if = "is_default_connections")]
     pub connections: u32,
     #[serde(skip_serializing_if = "is_default_external_connections")]
@@ -125,6 +127,16 @@ impl MapSettings {
 
     /// Returns the sizes of the maps before any has grown.
     pub fn initial(&self) -> MapSizes {
+        self.sizes(None)
+    }
+
+    /// Returns the largest sizes that these settings allow.
+    pub fn limits(&self) -> MapSizes {
+        self.sizes(Some(MAX_SIZE))
+    }
+
+    /// Returns the configured sizes. A map that grows gets the size `grown`, or else its default.
+    fn sizes(&self, grown: Option<u32>) -> MapSizes {
         let mut sizes = MapSizes {
             networks: self.networks,
             local_ports: self.local_ports,
@@ -136,16 +148,7 @@ impl MapSettings {
             ..MapSizes::default()
         };
         for (size, fixed) in sizes.growable().into_iter().zip(self.fixed_sizes()) {
-            *size = fixed.unwrap_or(*size);
-        }
-        sizes
-    }
-
-    /// Returns the largest sizes that these settings allow.
-    pub fn limits(&self) -> MapSizes {
-        let mut sizes = self.initial();
-        for (size, fixed) in sizes.growable().into_iter().zip(self.fixed_sizes()) {
-            *size = fixed.unwrap_or(MAX_SIZE);
+            *size = fixed.or(grown).unwrap_or(*size);
         }
         sizes
     }

@@ -3,8 +3,7 @@
 use std::fmt;
 
 use overlay_ebpf::abi::{PeerIndex, Vni};
-use overlay_primitives::diagnostic::Message;
-use overlay_primitives::diagnostic::{LABELLED_REMEDY, ProblemCode, Subject};
+use overlay_primitives::diagnostic::{LABELLED_REMEDY, Message, ProblemCode, Subject};
 
 use super::desired::{DataPlane, LocalEndpoint};
 
@@ -120,7 +119,10 @@ impl fmt::Display for ProblemSubject {
 impl Problem {
     /// Returns the text without the severity, which a report shows separately.
     pub fn message(&self) -> Message {
-        let closed = if self.closes { "closed: " } else { "" };
+        self.message_with(if self.closes { "closed: " } else { "" })
+    }
+
+    fn message_with(&self, verdict: &str) -> Message {
         let Self {
             subject,
             reason,
@@ -128,18 +130,14 @@ impl Problem {
             ..
         } = self;
         Message::from_display(&format_args!(
-            "{subject}: {closed}{reason}{LABELLED_REMEDY}{remedy}"
+            "{subject}: {verdict}{reason}{LABELLED_REMEDY}{remedy}"
         ))
     }
 }
 
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let verdict = if self.closes { "closed" } else { "warning" };
-        write!(
-            f,
-            "{}: {verdict}: {}{LABELLED_REMEDY}{}",
-            self.subject, self.reason, self.remedy
-        )
+        let verdict = if self.closes { "closed: " } else { "warning: " };
+        fmt::Display::fmt(&self.message_with(verdict), f)
     }
 }

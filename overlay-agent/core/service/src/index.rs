@@ -8,9 +8,11 @@ use ipnet::IpNet;
 use overlay_cluster::rows::log::{Row, Rows};
 use overlay_dataplane::routing::service_table::{NetworkAddress, ServiceId};
 use overlay_ebpf::abi::Vni;
-use overlay_primitives::address::runs::Runs;
 use overlay_primitives::{
-    address::family::{Family, address_to_u128},
+    address::{
+        family::{Family, address_to_u128},
+        runs::Runs,
+    },
     shared_map::{SharedMap, SharedSet},
 };
 

@@ -96,7 +96,7 @@ pub fn check_write(
 }
 
 /// Validates the published ports of new or changed `services` against each other, the cluster's
-/// other services, and the ports and releases of the nodes. `index` must be that of the rows in `log`.
+/// other services, and the nodes' own ports. `index` must be that of the rows in `log`.
 pub fn check_services(
     log: &ClusterState,
     index: &ServiceIndex,
@@ -114,8 +114,8 @@ pub fn check_services(
     for service in services {
         service.attributes.check_published()?;
         let before = replaced.iter().find(|it| is_same(it, service));
-        // Only added ports are checked against the nodes, so that a node that joined later does not
-        // block other changes to the service.
+        // Only added ports are checked against the nodes' ports. A node that later joined with a
+        // published port as its control port would otherwise block every change to the service.
         let added = service.attributes.published.iter();
         for port in
             added.filter(|it| before.is_none_or(|old| !old.attributes.published.contains(it)))

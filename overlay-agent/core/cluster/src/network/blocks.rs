@@ -14,6 +14,7 @@ use overlay_ebpf::abi::Vni;
 use overlay_primitives::{
     address::{
         family::{self, Family, address_to_u128, bounds},
+        runs::Runs,
         subnet::Subnet,
     },
     diagnostic::REMEDY,
@@ -25,7 +26,6 @@ use crate::{id::NodeId, names::NetworkName, network::networks::ClusterNetwork};
 pub use allocate::block_size;
 use holdings::Holdings;
 pub use holdings::Leases;
-use overlay_primitives::address::runs::Runs;
 
 /// A request from one node to another to give up an unused address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -5,7 +5,6 @@ use std::{sync::LazyLock, time::Duration};
 
 use ed25519_dalek::SigningKey;
 use ipnet::IpNet;
-use overlay_cluster::testing::view;
 use overlay_cluster::{
     id::Generation,
     member::Vteps,
@@ -16,7 +15,7 @@ use overlay_cluster::{
         RowFields,
         log::{self, RowWrite},
     },
-    testing::{self, BLUE, CLUSTER, GREEN, index, ip, leases, network, vni},
+    testing::{self, BLUE, CLUSTER, GREEN, index, ip, leases, network, view, vni},
 };
 use overlay_dataplane::{
     desired::{DataPlane, LocalEndpoint, NetnsRef},
