@@ -136,7 +136,14 @@ pub(super) async fn flush_forwarded(ports: &[(PublishedPort, IpAddr)]) -> io::Re
 async fn flush_entries(
     delete_request: impl Fn(&[u8]) -> Option<Request> + Sync + Send,
 ) -> io::Result<()> {
-    let mut socket = NetlinkSocket::open(NETLINK_NETFILTER)?;
+    let socket = NetlinkSocket::open(NETLINK_NETFILTER)?;
+    flush_entries_through(socket, delete_request).await
+}
+
+async fn flush_entries_through(
+    mut socket: NetlinkSocket,
+    delete_request: impl Fn(&[u8]) -> Option<Request> + Sync + Send,
+) -> io::Result<()> {
     let mut pick = |entry: &[u8]| Ok(delete_request(entry));
     for _ in 0..DUMP_ATTEMPTS {
         let request = Request::with_body(CT_GET, libc::NLM_F_DUMP as u16, &[0; 4]);
@@ -231,4 +238,67 @@ fn tuple(source: (IpAddr, u16), destination: (IpAddr, u16)) -> Vec<u8> {
     append_attribute(&mut tuple, TUPLE_IP, &[&addresses]);
     append_attribute(&mut tuple, TUPLE_PROTOCOL, &[&protocol]);
     tuple
+}
+
+#[cfg(test)]
+mod tests {
+    use netlink_sys::{Socket, protocols::NETLINK_USERSOCK};
+
+    use super::*;
+    use crate::{netlink_response::NLMSG_ERROR, xfrm::wire::messages};
+
+    const INTERRUPTED: u16 = libc::NLM_F_DUMP_INTR as u16;
+
+    /// Flushes a mock table whose dump number `n` has the flags `dump_flags[n]`, and the single
+    /// entry `[n; 4]`. Returns the result, and the first byte of each entry that was deleted.
+    async fn flush_mock(dump_flags: &[u16]) -> (io::Result<()>, Vec<u8>) {
+        let mut kernel = Socket::new(NETLINK_USERSOCK).unwrap();
+        let socket = NetlinkSocket::connected_to(&mut kernel).unwrap();
+        // Queue all responses in advance. Each dump and each deletion uses one sequence number.
+        for (entry, flags) in (0..u8::MAX).zip(dump_flags) {
+            let dump = u32::from(entry) * 2 + 1;
+            for (kind, sequence, body) in [
+                (CT_NEW, dump, [entry; 4]),
+                (libc::NLMSG_DONE as u16, dump, [0; 4]),
+                (NLMSG_ERROR, dump + 1, [0; 4]),
+            ] {
+                let mut response = Request::with_body(kind, *flags, &body);
+                kernel
+                    .send(response.bytes_with_sequence(sequence), 0)
+                    .unwrap();
+            }
+        }
+        let flush = flush_entries_through(socket, |entry| {
+            Some(Request::with_body(CT_DELETE, ACKNOWLEDGE, entry))
+        });
+        let result = tokio::time::timeout(std::time::Duration::from_secs(30), flush).await;
+
+        let mut deleted = Vec::new();
+        let mut datagram: Vec<u8> = Vec::with_capacity(4096);
+        while kernel.recv(&mut datagram, libc::MSG_DONTWAIT).is_ok() {
+            let deletions = messages(&datagram)
+                .flatten()
+                .filter(|it| it.kind == CT_DELETE);
+            deleted.extend(deletions.map(|it| it.body[0]));
+            datagram.clear();
+        }
+        (
+            result.expect("the mock has no response to a request"),
+            deleted,
+        )
+    }
+
+    #[tokio::test]
+    async fn interrupted_dump_deletes_its_entries_and_is_repeated() {
+        let (result, deleted) = flush_mock(&[INTERRUPTED, 0]).await;
+        result.unwrap();
+        assert_eq!(deleted, [0, 1]);
+    }
+
+    #[tokio::test]
+    async fn flush_fails_if_every_dump_is_interrupted() {
+        let (result, deleted) = flush_mock(&[INTERRUPTED; DUMP_ATTEMPTS]).await;
+        assert!(result.is_err());
+        assert_eq!(deleted.len(), DUMP_ATTEMPTS);
+    }
 }

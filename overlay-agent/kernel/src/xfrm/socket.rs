@@ -90,6 +90,15 @@ impl NetlinkSocket {
         })
     }
 
+    /// Opens a socket whose requests go to `peer`, which acts as the kernel in a test.
+    #[cfg(test)]
+    pub(crate) fn connected_to(peer: &mut netlink_sys::Socket) -> io::Result<Self> {
+        let own = Self::open(netlink_sys::protocols::NETLINK_USERSOCK)?;
+        own.socket.socket_ref().connect(&peer.bind_auto()?)?;
+        peer.connect(&SocketAddr::new(own.port, 0))?;
+        Ok(own)
+    }
+
     /// Sends the requests in batches, and returns one result per request, in order.
     pub(crate) async fn transact(
         &mut self,
