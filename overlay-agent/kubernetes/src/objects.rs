@@ -1,6 +1,7 @@
 //! Extracts the fields that the agent needs from Kubernetes objects. This module performs no I/O.
 
 use std::{
+    collections::BTreeMap,
     net::{IpAddr, SocketAddr},
     num::NonZeroU16,
 };
@@ -15,7 +16,7 @@ use kube::ResourceExt as _;
 use overlay_cluster::identity::Role;
 use overlay_node::kubernetes::{
     members::{KubernetesNode, NetworkCondition, ROLE_LABEL},
-    services::{EndpointSliceInfo, ServiceInfo, SliceBackend},
+    services::{AddressKind, EndpointSliceInfo, ServiceInfo, SliceBackend},
 };
 use overlay_primitives::address::port::Protocol;
 use overlay_protocols::config::{PublicAddress, PublicAddressError};
@@ -169,7 +170,9 @@ pub fn parse_service(service: core::Service) -> Option<ServiceInfo> {
     {
         return None;
     }
+    let external_addresses = external_service_addresses(&service);
     let spec = service.spec?;
+    let source_ranges = spec.load_balancer_source_ranges.filter(|it| !it.is_empty());
     let addresses = spec.cluster_ips.unwrap_or(Vec::from_iter(spec.cluster_ip));
     let addresses = Vec::from_iter(addresses.iter().filter_map(|it| it.parse::<IpAddr>().ok()));
     let (mut ports, mut sctp_ports) = (Vec::new(), Vec::new());
@@ -187,6 +190,8 @@ pub fn parse_service(service: core::Service) -> Option<ServiceInfo> {
         .and_then(|it| it.client_ip?.timeout_seconds);
     (!addresses.is_empty()).then(|| ServiceInfo {
         addresses,
+        external_addresses,
+        source_ranges: source_ranges.map(parse_subnets),
         ports,
         sctp_ports,
         affinity_seconds: match spec.session_affinity.as_deref() {
@@ -199,6 +204,30 @@ pub fn parse_service(service: core::Service) -> Option<ServiceInfo> {
             Some("PreferClose" | "PreferSameZone" | "PreferSameNode")
         ),
     })
+}
+
+/// Returns the `externalIPs` and the load balancer addresses. With `ipMode: Proxy`, traffic must pass
+/// through the load balancer, so such an address is omitted.
+fn external_service_addresses(service: &core::Service) -> BTreeMap<IpAddr, AddressKind> {
+    let specified = service.spec.iter();
+    let specified = specified.flat_map(|it| it.external_ips.iter().flatten());
+    let balancer = service
+        .status
+        .iter()
+        .filter_map(|it| it.load_balancer.as_ref());
+    let assigned = balancer
+        .flat_map(|it| it.ingress.iter().flatten())
+        .filter(|it| it.ip_mode.as_deref().is_none_or(|mode| mode == "VIP"))
+        .filter_map(|it| Some((it.ip.as_ref()?, AddressKind::LoadBalancer)));
+    // An address of both kinds counts as the load balancer's, so that its source ranges apply.
+    let mut addresses = BTreeMap::new();
+    for (text, kind) in assigned.chain(specified.map(|it| (it, AddressKind::ExternalIp))) {
+        if let Ok(address) = text.parse::<IpAddr>() {
+            // The BPF maps do not distinguish an IPv4-mapped address from its IPv4 address.
+            addresses.entry(address.to_canonical()).or_insert(kind);
+        }
+    }
+    addresses
 }
 
 /// Returns a port's name and number, or `None` if the number is invalid. The name defaults to
@@ -355,6 +384,26 @@ mod tests {
         let read = read.unwrap();
         assert_eq!((read.ports.len(), read.affinity_seconds), (1, 10_800));
         assert_eq!(format!("{:?}", read.sctp_ports), r#"[("", 9)]"#);
+    }
+
+    #[test]
+    fn external_addresses_of_a_service_omit_proxies_and_host_names() {
+        let read = parse_service(object(
+            "
+            spec:
+              clusterIP: 10.96.0.7
+              externalIPs: ['::ffff:192.0.2.1', 192.0.2.2]
+              loadBalancerSourceRanges: [' 10.0.0.0/8']
+            status:
+              loadBalancer:
+                ingress: [{ip: 192.0.2.2}, {ip: 192.0.2.3, ipMode: VIP}, {ip: 192.0.2.4, ipMode: Proxy}, {hostname: a.example}]",
+        ));
+        let read = read.unwrap();
+        assert_eq!(
+            format!("{:?}", read.external_addresses),
+            "{192.0.2.1: ExternalIp, 192.0.2.2: LoadBalancer, 192.0.2.3: LoadBalancer}"
+        );
+        assert_eq!(format!("{:?}", read.source_ranges), "Some([10.0.0.0/8])");
     }
 
     #[test]

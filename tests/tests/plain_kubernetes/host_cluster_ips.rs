@@ -54,6 +54,7 @@ pub fn check_listing(cluster: &Kubernetes) -> Result<()> {
     ] {
         wait_for_row(cluster, name, rest)?;
     }
+    check_node_address_as_external_ip(cluster)?;
     let far = wait_for_pod(cluster, "web", 3)?;
     for arguments in ["default/web", "default/web --network pods"] {
         let web = &cluster.overlay(2, &format!("service inspect {arguments}"))?[0];
@@ -76,6 +77,22 @@ pub fn check_listing(cluster: &Kubernetes) -> Result<()> {
         ensure!(output.contains("Kubernetes manages it"), "{output}");
     }
     Ok(())
+}
+
+/// The BPF programs translate the Service's port of a Node's address, and no other port.
+fn check_node_address_as_external_ip(cluster: &Kubernetes) -> Result<()> {
+    cluster.apply(
+        "{apiVersion: v1, kind: Service, metadata: {name: shared}, spec: {clusterIP: 10.96.1.8, \
+         externalIPs: [192.0.2.2], selector: {app: web}, ports: [{port: 88, targetPort: 8080}]}}",
+    )?;
+    let row = "10.96.1.8,192.0.2.2 88:8080/tcp 2/2 none overlay";
+    wait_for_row(cluster, "default/shared", row)?;
+    let client = wait_for_pod(cluster, "client", 2)?;
+    let ask = repeat_url(4, &format!("{WGET} 192.0.2.2:88/cgi-bin/who"));
+    let own = format!("[::ffff:{}]", client.addresses[0]);
+    wait_for_output("externalIP", &own, || client.shell(cluster, &ask))?;
+    client.shell(cluster, &format!("{WGET} 192.0.2.2:10256/healthz"))?;
+    cluster.kubectl("delete service shared").map(drop)
 }
 
 /// Answers every TCP connection to port 53 with an HTTP response that holds the client's address.

@@ -2,7 +2,7 @@
 
 use std::{thread, time::Duration};
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use overlay_tests::{
     ensure_invariant,
     kubernetes::{Kubernetes, wait_until},
@@ -54,6 +54,9 @@ pub fn check_policies(
     let server = wait_for_pod(cluster, "guarded", 3)?;
     let probes = probes(&client, &other, &server);
     wait_for_verdicts(cluster, &probes, true)?;
+    let query = format!("policy explain default/{} 203.0.113.7 80", client.name);
+    let explanation = cluster.overlay(2, &query)?;
+    ensure!(explanation["allowed"] == true, "{explanation:#}");
     let first = server.shell(cluster, "cat /first")?;
     ensure_invariant!(first == "denied", "a new pod's first packet is {first:?}");
     check_deadline("a new sandbox has no connection after 1 s", || {
@@ -87,6 +90,8 @@ fn probes<'a>(client: &'a Pod, other: &'a Pod, server: &'a Pod) -> [(Source<'a>,
         ("IPv6", v6(8080), true),
         ("IPv6 to another port", v6(9002), false),
         ("ClusterIP", connect("10.96.1.7 80"), true),
+        ("externalIP", connect("203.0.113.7 80"), true),
+        ("load balancer", connect("203.0.113.1 80"), true),
         ("UDP", LOOKUP.to_owned(), true),
         ("TCP to a UDP port", connect("10.96.0.10 53"), false),
         ("ClusterIP of the API", connect("10.96.0.1 443"), true),
@@ -98,6 +103,7 @@ fn probes<'a>(client: &'a Pod, other: &'a Pod, server: &'a Pod) -> [(Source<'a>,
     let from_other = vec![
         ("same Node", v4(8080), false),
         ("same Node by ClusterIP", connect("10.96.1.7 80"), false),
+        ("same Node by externalIP", connect("203.0.113.7 80"), false),
         ("same Node by NodePort", connect("192.0.2.3 30081"), false),
     ];
     let from_server = vec![

@@ -35,6 +35,7 @@ metadata: { name: guarded }
 spec:
   type: NodePort
   clusterIP: 10.96.1.7
+  externalIPs: [203.0.113.7]
   selector: { app: guarded }
   ports: [{ port: 80, targetPort: http, nodePort: 30081 }]
 ---

@@ -2,6 +2,7 @@
 //! the host, and the condition of the backends.
 
 use std::{
+    collections::BTreeSet,
     fmt,
     net::{IpAddr, SocketAddr},
     num::NonZeroU16,
@@ -26,10 +27,15 @@ pub struct ServiceDetails {
     /// Whether the Service's `trafficDistribution` prefers the client's zone.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub prefers_zone: bool,
+    /// The Service's load balancer addresses and `externalIPs`. Other Services and hosts may use
+    /// other ports of these addresses.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub external_addresses: BTreeSet<IpAddr>,
 }
 
-/// A ClusterIP port whose traffic the BPF programs pass to the host instead of load-balancing it.
+/// A Service port whose traffic the BPF programs pass to the host instead of load-balancing it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "SerializedPort", into = "SerializedPort")]
 pub struct DelegatedPort {
     pub address: IpAddr,
     pub port: NonZeroU16,
@@ -37,6 +43,51 @@ pub struct DelegatedPort {
     /// The port of the first backend.
     pub target: NonZeroU16,
     pub reason: DelegationReason,
+}
+
+/// The JSON form of a [`DelegatedPort`]. Release 0.5 rejects an unknown reason in its state file and
+/// in API responses, so [`DelegationReason::SourceRanges`] is a field of its own.
+#[derive(Serialize, Deserialize)]
+struct SerializedPort {
+    address: IpAddr,
+    port: NonZeroU16,
+    protocol: PortProtocol,
+    target: NonZeroU16,
+    reason: DelegationReason,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    source_ranges: bool,
+}
+
+impl From<DelegatedPort> for SerializedPort {
+    fn from(it: DelegatedPort) -> Self {
+        let source_ranges = it.reason == DelegationReason::SourceRanges;
+        Self {
+            address: it.address,
+            port: it.port,
+            protocol: it.protocol,
+            target: it.target,
+            reason: match source_ranges {
+                true => DelegationReason::ExternalBackend,
+                false => it.reason,
+            },
+            source_ranges,
+        }
+    }
+}
+
+impl From<SerializedPort> for DelegatedPort {
+    fn from(it: SerializedPort) -> Self {
+        Self {
+            address: it.address,
+            port: it.port,
+            protocol: it.protocol,
+            target: it.target,
+            reason: match it.source_ranges {
+                true => DelegationReason::SourceRanges,
+                false => it.reason,
+            },
+        }
+    }
 }
 
 /// The protocol of a Kubernetes Service port.
@@ -59,7 +110,7 @@ impl PortProtocol {
     }
 }
 
-/// Why the BPF programs do not load-balance a ClusterIP port.
+/// Why the BPF programs do not load-balance a Service port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DelegationReason {
@@ -72,6 +123,8 @@ pub enum DelegationReason {
     MapsFull,
     /// The ClusterIP is assigned to an interface of this host, as NodeLocal DNSCache does.
     LocalAddress,
+    /// The `loadBalancerSourceRanges` of a load balancer address exclude some or all pods.
+    SourceRanges,
 }
 
 /// The condition of a backend of a Kubernetes Service.
@@ -134,6 +187,21 @@ impl fmt::Display for DelegationReason {
             Self::SeveralTargets => "kube-proxy (different target ports)",
             Self::MapsFull => "kube-proxy (BPF maps are full)",
             Self::LocalAddress => "this host (local address)",
+            Self::SourceRanges => "kube-proxy (load balancer with source ranges)",
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn port_with_source_ranges_is_serialized_with_a_reason_of_release_0_5() {
+        let (address, reason) = ([192, 0, 2, 1].into(), DelegationReason::SourceRanges);
+        let port = DelegatedPort::new(address, "80".parse().unwrap(), reason);
+        let json = serde_json::to_value(port).unwrap();
+        assert_eq!(json["reason"], "external_backend");
+        assert_eq!(serde_json::from_value::<DelegatedPort>(json).unwrap(), port);
     }
 }

@@ -59,13 +59,39 @@ pub struct Routing {
 pub struct KubernetesState {
     #[serde(rename = "passage")]
     pub cluster_ip_rules: ClusterIpRules,
-    /// The ClusterIP services, whose addresses are outside the network's subnets. Traffic to an
-    /// undeclared port, to an address of the host, or to a service that does not fit in the BPF
-    /// maps is passed to the host.
+    /// The Services, whose addresses are outside the network's subnets. Traffic to an undeclared
+    /// port, to a ClusterIP that the host holds, or to a service that does not fit in the BPF maps
+    /// is passed to the host.
     pub services: ServiceTable,
     /// The details of each service that has any, keyed by its name.
     #[serde(default)]
     pub details: SharedMap<String, ServiceDetails>,
+}
+
+impl KubernetesState {
+    /// Whether `address` is a load balancer address or an `externalIP`, and thus not a ClusterIP.
+    pub fn is_external_address(&self, address: NetworkAddress) -> bool {
+        let part = self.services.at(address).next();
+        let details = part.and_then(|it| self.details.get(&it.name));
+        details.is_some_and(|it| it.external_addresses.contains(&address.1))
+    }
+
+    /// Returns the name of the Service that has a port of an external address.
+    pub fn external_service(&self, address: IpAddr, protocol: u8, port: u16) -> Option<&str> {
+        let mut parts = self.services.at((self.cluster_ip_rules.vni, address));
+        let found = parts.find(|part| {
+            let Some(details) = self.details.get(&part.name) else {
+                return false;
+            };
+            let own = part.ports.iter().map(|it| (it.protocol.number(), it.port));
+            let delegated = details.delegated_ports.iter();
+            let delegated = delegated.filter(|it| it.address == address);
+            let mut ports = own.chain(delegated.map(|it| (it.protocol.number(), it.port)));
+            details.external_addresses.contains(&address)
+                && ports.any(|it| (it.0, it.1.get()) == (protocol, port))
+        });
+        found.map(|it| it.name.as_str())
+    }
 }
 
 /// Extra rules for the gateway of a Kubernetes pod network, behind which other software such as

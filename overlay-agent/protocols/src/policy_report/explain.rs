@@ -83,7 +83,7 @@ pub struct NetworkParties {
     pub node_addresses: BTreeMap<String, Vec<IpAddr>>,
 }
 
-const fn protocol_number(protocol: ExplainProtocol) -> u8 {
+pub const fn protocol_number(protocol: ExplainProtocol) -> u8 {
     match protocol {
         ExplainProtocol::Tcp => ip_protocol::TCP,
         ExplainProtocol::Udp => ip_protocol::UDP,

@@ -85,7 +85,9 @@ impl DenialResolver {
                 }),
                 None => machine.kubernetes_state().and_then(|state| {
                     let service = state.services.at((vni, address)).next()?;
-                    Some(Owner::Service(service.name.clone()))
+                    // A node and several Services can share an external address.
+                    let is_cluster_ip = !state.is_external_address((vni, address));
+                    is_cluster_ip.then(|| Owner::Service(service.name.clone()))
                 }),
             };
             self.owners.extend(owner.map(|it| ((vni, address), it)));

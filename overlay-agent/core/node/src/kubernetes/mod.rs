@@ -7,6 +7,7 @@
 //! The agent converts the objects to the plain structs of these modules, so this crate needs no
 //! Kubernetes library.
 
+mod address_claims;
 pub mod admission;
 pub mod conditions;
 pub mod evictions;

@@ -17,6 +17,7 @@ use overlay_primitives::address::service_port::ServicePort;
 pub struct ListedService<'a> {
     /// `NAMESPACE/NAME`.
     pub name: &'a str,
+    /// The ClusterIPs, followed by the external addresses.
     pub addresses: Vec<IpAddr>,
     /// The TCP and UDP ports, including the delegated ones. A port occurs once for each of its
     /// target ports.
@@ -36,9 +37,13 @@ pub fn list<'a>(
 ) -> impl Iterator<Item = ListedService<'a>> {
     state.services.by_service().map(move |parts| {
         let mut listed = ListedService::default();
+        let is_local = |address: IpAddr| {
+            let vni = state.cluster_ip_rules.vni;
+            local_addresses.contains(&address) && !state.is_external_address((vni, address))
+        };
         for part in parts {
             listed.add(part, |address, port| {
-                !local_addresses.contains(&address) && fits(address, port)
+                !is_local(address) && fits(address, port)
             });
         }
         if let Some(details) = state.details.get(listed.name) {
@@ -49,7 +54,7 @@ pub fn list<'a>(
             listed.backends.extend(details.backends.iter().copied());
         }
         for port in &mut listed.delegated_ports {
-            if local_addresses.contains(&port.address) {
+            if is_local(port.address) {
                 port.reason = DelegationReason::LocalAddress;
             }
         }
@@ -146,9 +151,8 @@ mod tests {
                     ("dns".into(), Protocol::Udp, port(53)),
                 ],
                 sctp_ports: vec![("signal".into(), port(9))],
-                affinity_seconds: 0,
-                has_local_traffic_policy: false,
                 prefers_zone: true,
+                ..ServiceInfo::default()
             };
             services.insert(name, service);
         }

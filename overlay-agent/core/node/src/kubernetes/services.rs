@@ -1,5 +1,5 @@
-//! Decides which ClusterIP ports the BPF programs load-balance, and to which backends. kube-proxy
-//! handles all other ports.
+//! Decides which ports of a Service's addresses the BPF programs load-balance, and to which
+//! backends. kube-proxy handles all other ports.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,12 +17,17 @@ use overlay_dataplane::{
 use overlay_ebpf::abi::Vni;
 use overlay_primitives::address::{port::Protocol, service_port::ServicePort};
 
-use super::NamespacedName;
+use super::{NamespacedName, address_claims::Port};
 
 /// The relevant fields of a Kubernetes Service that has a ClusterIP.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ServiceInfo {
+    /// The ClusterIPs.
     pub addresses: Vec<IpAddr>,
+    /// The `externalIPs`, and the load balancer addresses that kube-proxy would translate.
+    pub external_addresses: BTreeMap<IpAddr, AddressKind>,
+    /// The clients that may use the load balancer addresses, or `None` if all may.
+    pub source_ranges: Option<Vec<IpNet>>,
     /// The name, protocol and number of each TCP or UDP port.
     pub ports: Vec<(String, Protocol, NonZeroU16)>,
     /// The name and number of each SCTP port.
@@ -35,6 +40,47 @@ pub struct ServiceInfo {
     /// Whether `trafficDistribution` prefers the client's zone. The value is only displayed, because
     /// Kubernetes converts the preference to the [hints](SliceBackend::hints) of the backends.
     pub prefers_zone: bool,
+}
+
+/// The origin of a Service's address. An earlier kind takes precedence over a later one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum AddressKind {
+    ClusterIp,
+    LoadBalancer,
+    ExternalIp,
+}
+
+impl ServiceInfo {
+    /// Iterates over the external addresses in the IP families of the ClusterIPs. kube-proxy ignores
+    /// the others too.
+    pub(super) fn usable_external_addresses(&self) -> impl Iterator<Item = (IpAddr, AddressKind)> {
+        let all = self.external_addresses.iter().map(|it| (*it.0, *it.1));
+        all.filter(|it| (self.addresses.iter()).any(|own| own.is_ipv4() == it.0.is_ipv4()))
+    }
+
+    /// Returns the Service as pods see it at an external address, or `None` if it has no port there.
+    /// The traffic policies apply only to ClusterIPs and to clients outside the cluster.
+    fn at_external_address(&self, is_granted: impl Fn(Port) -> bool) -> Option<Self> {
+        let (mut ports, mut sctp_ports) = (self.ports.clone(), self.sctp_ports.clone());
+        ports.retain(|it| is_granted((it.1.number(), it.2)));
+        sctp_ports.retain(|it| is_granted((PortProtocol::Sctp.number(), it.1)));
+        (!ports.is_empty() || !sctp_ports.is_empty()).then(|| Self {
+            ports,
+            sctp_ports,
+            affinity_seconds: self.affinity_seconds,
+            ..Self::default()
+        })
+    }
+
+    /// Whether the source ranges admit every pod to the load balancer address `address`.
+    fn admits_all_pods(&self, address: IpAddr, subnets: &[IpNet]) -> bool {
+        let Some(ranges) = &self.source_ranges else {
+            return true;
+        };
+        let is_same_family = |subnet: &&IpNet| subnet.addr().is_ipv4() == address.is_ipv4();
+        let mut pods = subnets.iter().filter(is_same_family);
+        pods.all(|subnet| ranges.iter().any(|range| range.contains(subnet)))
+    }
 }
 
 /// A group of backends with the same ports: an EndpointSlice, or one subset of an Endpoints object.
@@ -71,18 +117,42 @@ impl SliceBackend {
 }
 
 /// Converts the Service called `name` and its EndpointSlices to the data plane's services for
-/// network `vni`, whose subnets are `subnets`.
+/// network `vni`, whose subnets are `subnets`. `is_granted` returns whether the Service gets a port of
+/// an external address.
 pub(super) fn convert_service(
     vni: Vni,
     subnets: &[IpNet],
     name: &str,
     service: &ServiceInfo,
     slices: &[&EndpointSliceInfo],
+    is_granted: impl Fn(IpAddr, Port) -> bool,
 ) -> (Vec<DesiredService>, ServiceDetails) {
     let is_inside = |address: &IpAddr| subnets.iter().any(|subnet| subnet.contains(address));
     let (mut desired, mut details) = (Vec::new(), ServiceDetails::default());
+    let mut by_address = Vec::new();
     for &address in service.addresses.iter().filter(|it| !is_inside(it)) {
-        let groups = group_ports(service, slices, address, is_inside, &mut details);
+        let groups = group_ports(service, slices, address, false, is_inside, &mut details);
+        by_address.push((address, groups));
+    }
+    let external = service.usable_external_addresses();
+    for (address, kind) in external.filter(|it| !is_inside(&it.0)) {
+        let Some(seen) = service.at_external_address(|port| is_granted(address, port)) else {
+            continue;
+        };
+        let is_restricted =
+            kind == AddressKind::LoadBalancer && !service.admits_all_pods(address, subnets);
+        let groups = group_ports(
+            &seen,
+            slices,
+            address,
+            is_restricted,
+            is_inside,
+            &mut details,
+        );
+        by_address.push((address, groups));
+        details.external_addresses.insert(address);
+    }
+    for (address, groups) in by_address {
         desired.extend(groups.into_iter().map(|(backends, ports)| DesiredService {
             vni,
             name: name.to_owned(),
@@ -107,12 +177,13 @@ pub(super) fn convert_service(
     (desired, details)
 }
 
-/// Groups the ports of one ClusterIP by their backends. Adds the ports that the BPF programs cannot
-/// load-balance to `details` instead.
+/// Groups the ports of one address by their backends. Adds the ports that the BPF programs cannot
+/// load-balance to `details` instead. If `is_restricted`, kube-proxy must check each client's address.
 fn group_ports(
     service: &ServiceInfo,
     slices: &[&EndpointSliceInfo],
     address: IpAddr,
+    is_restricted: bool,
     is_inside: impl Fn(&IpAddr) -> bool,
     details: &mut ServiceDetails,
 ) -> BTreeMap<BackendLists, Vec<ServicePort>> {
@@ -139,6 +210,8 @@ fn group_ports(
         };
         let reason = if chosen.iter().any(|(it, _)| !is_inside(&it.address)) {
             DelegationReason::ExternalBackend
+        } else if is_restricted {
+            DelegationReason::SourceRanges
         } else {
             let others = all.iter().filter(|(it, _)| is_inside(&it.address));
             let backends = BackendLists::new(&chosen, others, port.target, keeps_excluded);
@@ -286,7 +359,7 @@ mod tests {
             sctp_ports: Vec::new(),
             affinity_seconds: 0,
             has_local_traffic_policy,
-            prefers_zone: false,
+            ..ServiceInfo::default()
         };
         let slices = slices
             .iter()
@@ -303,6 +376,7 @@ mod tests {
             "shop/web",
             &service,
             &Vec::from_iter(&slices),
+            |_, _| true,
         );
         let text = |it: &DesiredService| {
             let ports: Vec<_> = it.ports.iter().map(ToString::to_string).collect();
@@ -393,10 +467,11 @@ mod tests {
                 sctp_ports: vec![("signal".into(), port_number(9))],
                 affinity_seconds: 0,
                 has_local_traffic_policy,
-                prefers_zone: false,
+                ..ServiceInfo::default()
             };
             let vni = Vni::new(4097).unwrap();
-            let (_, details) = convert_service(vni, &[], "a/b", &service, &slices.each_ref());
+            let (_, details) =
+                convert_service(vni, &[], "a/b", &service, &slices.each_ref(), |_, _| true);
             format!("{:?}", details.delegated_backends)
         };
         assert_eq!(listed(false), "[[192.0.2.1:6443, 192.0.2.2:8443], []]");

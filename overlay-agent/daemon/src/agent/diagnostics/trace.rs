@@ -112,6 +112,9 @@ impl TraceApi {
         let port = request
             .port
             .map_or_else(|| default_port(service.as_ref()), Ok)?;
+        let external =
+            (ends.parties).external_service(address, port.protocol.into(), port.number)?;
+        let service = service.or(external.filter(|it| it.vni == source.network.vni));
         hops.extend(diagnose(
             &self.observe(&ends, &source, address, port, service).await?,
         ));

@@ -328,7 +328,13 @@ impl FlowCounter {
             let services = machine.services().iter();
             let services = services.map(|(it, _)| (it.network, &it.name, &it.attributes.addresses));
             let cluster_ips = machine.kubernetes_state().into_iter();
-            let cluster_ips = cluster_ips.flat_map(|all| all.services.iter());
+            let cluster_ips = cluster_ips.flat_map(|all| {
+                // A node and several Services can share an external address.
+                all.services.iter().filter(move |part| {
+                    let mut addresses = part.addresses.iter();
+                    !addresses.any(|it| all.is_external_address((part.vni, *it)))
+                })
+            });
             for (vni, name, addresses) in
                 services.chain(cluster_ips.map(|it| (it.vni, &it.name, &it.addresses)))
             {

@@ -28,7 +28,7 @@ use overlay_primitives::text::visible::escape_line;
 use overlay_protocols::policy_report::{
     explain::{
         KubeProxy, MAX_PARTIES, NetworkParties, Party, PartyKind, delegated_port, explain,
-        target_port,
+        protocol_number, target_port,
     },
     split_name,
 };
@@ -126,7 +126,13 @@ impl<'a> PartyResolver<'a> {
             let remedy = "run the command on a node that meets the network's constraints";
             return Err(ApiError::new(Code::NotFound, message, remedy));
         }
-        let (from, to) = (self.find(&query.source)?, self.find(&query.destination)?);
+        let (from, mut to) = (self.find(&query.source)?, self.find(&query.destination)?);
+        if !from.is_outside()
+            && let Ok(address) = query.destination.parse::<IpAddr>()
+        {
+            let service = self.external_service(address, query.protocol, query.port)?;
+            to.services.extend(service);
+        }
         if from.is_outside() && to.is_outside() {
             let message = "neither end is in an overlay network, so no policy applies";
             let remedy = "specify an endpoint or a service as one of the ends";
@@ -277,6 +283,42 @@ impl<'a> PartyResolver<'a> {
         KubeProxy(gateways.collect())
     }
 
+    /// Returns the Kubernetes Service that has a port of a load balancer address or an `externalIP`.
+    pub fn external_service(
+        &self,
+        address: IpAddr,
+        protocol: ExplainProtocol,
+        port: u16,
+    ) -> Result<Option<Service>, ApiError> {
+        let owner = self.runtime.read(|machine| {
+            let state = machine.kubernetes_state()?;
+            let name = state.external_service(address, protocol_number(protocol), port);
+            name.map(str::to_owned)
+        });
+        let Some(owner) = owner else {
+            return Ok(None);
+        };
+        let counts = ConnectionCounts::default();
+        let found = self.runtime.cluster_ip_services(&counts, |it| it == owner);
+        Ok(found.map_err(|error| errors::internal(&error))?.pop())
+    }
+
+    /// Removes the external addresses of a Kubernetes Service. Its name stands for its ClusterIPs,
+    /// and an external address stands for it only together with a port.
+    fn keep_cluster_ips(&self, service: &mut Service) {
+        let vni = service.vni;
+        let is_external = |address: IpAddr| {
+            self.runtime.read(|machine| {
+                let state = machine.kubernetes_state();
+                state.is_some_and(|it| it.is_external_address((vni, address)))
+            })
+        };
+        service.addresses.retain(|it| !is_external(*it));
+        if let Some(kubernetes) = &mut service.kubernetes {
+            (kubernetes.delegated_ports).retain(|it| !is_external(it.address));
+        }
+    }
+
     /// Looks up an end in all networks. Fails for a name that nothing has.
     fn find(&self, text: &str) -> Result<Candidates, ApiError> {
         let address = text.parse::<IpAddr>().ok();
@@ -307,9 +349,12 @@ impl<'a> PartyResolver<'a> {
                 Some(_) => endpoints.is_empty(),
                 None => split_name(name) == split_name(text),
             });
-        let cluster_ips = cluster_ips.map_err(|error| errors::internal(&error))?;
+        let mut cluster_ips = cluster_ips.map_err(|error| errors::internal(&error))?;
         let has_address =
             |service: &Service| address.is_none_or(|it| service.addresses.contains(&it));
+        for service in cluster_ips.iter_mut().filter(|it| has_address(it)) {
+            self.keep_cluster_ips(service);
+        }
         services.extend(cluster_ips.into_iter().filter(has_address));
         let found = Candidates {
             services,

@@ -92,7 +92,8 @@ impl Delegated {
         let previous = mem::replace(&mut self.details, state.details.clone());
         let differences = previous.diff(&state.details);
         let mut changed = differences.flat_map(|it| it.old.into_iter().chain(it.new));
-        let held = host_addresses.iter().flat_map(|&address| {
+        let held = (host_addresses.iter()).filter(|it| !state.is_external_address((vni, **it)));
+        let held = held.flat_map(|&address| {
             let parts = state.services.at((vni, address));
             parts.map(move |part| (part, address))
         });

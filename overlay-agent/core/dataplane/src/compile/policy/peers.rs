@@ -234,6 +234,7 @@ pub fn own_node_addresses(
         if let Some(state) = &routing.kubernetes {
             // A process on the host serves these ClusterIPs, as NodeLocal DNSCache does.
             let local = local_addresses.iter().map(|ip| (vni, *ip));
+            let local = local.filter(|it| !state.is_external_address(*it));
             own.extend(local.filter(|it| state.services.at(*it).next().is_some()));
         }
     }

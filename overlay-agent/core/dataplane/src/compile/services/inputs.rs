@@ -48,8 +48,11 @@ impl Inputs {
     /// Whether a part gets map entries. A ClusterIP that the host holds gets none, so that its
     /// traffic reaches the process that listens on the host, such as NodeLocal DNSCache.
     fn is_served(&self, part: &Part<'_>) -> bool {
-        self.networks.contains(&part.service.vni.get())
-            && !(part.kubernetes.is_some() && self.local_addresses.contains(&part.address))
+        let (vni, address) = (part.service.vni, part.address);
+        let is_left_to_host = part.kubernetes.is_some_and(|state| {
+            self.local_addresses.contains(&address) && !state.is_external_address((vni, address))
+        });
+        self.networks.contains(&vni.get()) && !is_left_to_host
     }
 
     /// Iterates over all parts, starting with those of the overlay's own services.

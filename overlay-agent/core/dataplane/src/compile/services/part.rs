@@ -81,9 +81,12 @@ impl Part<'_> {
 
     /// Returns the key for `ping` if this part receives every UDP datagram for its ClusterIP. The
     /// BPF programs also use that entry for a fragment that overtakes the first fragment, because
-    /// such a fragment has no ports.
+    /// such a fragment has no ports. An external address has no such key, because a host may own it.
     pub fn fragment_hint(&self) -> Option<ServiceKey> {
         let state = self.kubernetes.filter(|_| has_udp(self.service))?;
+        if state.is_external_address((self.service.vni, self.address)) {
+            return None;
+        }
         let parts = state.services.at((self.service.vni, self.address));
         let details = state.details.get(&self.service.name).into_iter();
         let mut delegated = details.flat_map(|it| &it.delegated_ports);

@@ -100,6 +100,37 @@ fn cluster_ip_that_the_host_holds_is_not_load_balanced() {
 }
 
 #[test]
+fn external_address_that_the_host_holds_has_entries_only_for_its_ports() {
+    let (mut maps, address) = (objects(0).maps, IpAddr::from([192, 0, 2, 1]));
+    let vni = abi::Vni::new(maps.services.keys().next().unwrap().vni).unwrap();
+    let mut state = kubernetes_state(vec![DesiredService {
+        vni,
+        name: "shop/dns".into(),
+        addresses: vec![address],
+        ports: vec!["53/udp".parse().unwrap()],
+        affinity_seconds: 0,
+        readiness: Default::default(),
+        published: Vec::new(),
+        backends: Vec::new(),
+    }]);
+    let details = ServiceDetails {
+        external_addresses: [address].into(),
+        ..ServiceDetails::default()
+    };
+    state.details.insert("shop/dns".into(), details);
+    let udp = crate::cluster_ips::PortProtocol::Udp.number();
+    assert_eq!(state.external_service(address, udp, 53), Some("shop/dns"));
+    assert_eq!(state.external_service(address, TCP, 53), None);
+    let routing = Routing {
+        kubernetes: Some(state),
+        ..Routing::default()
+    };
+    super::compile(&routing, &[address].into(), &mut maps, &mut Vec::new());
+    let keys = maps.services.keys().map(|it| (it.protocol as u8, it.port));
+    assert_eq!(Vec::from_iter(keys), [(udp, 53)]);
+}
+
+#[test]
 fn cluster_ip_has_a_fragment_hint_only_if_all_udp_ports_share_their_backends() {
     let has_hint = |ports: &[&str], delegated: &[&str]| {
         cluster_ip_entries(ports, delegated, &[]).contains(&(ICMP, 0))

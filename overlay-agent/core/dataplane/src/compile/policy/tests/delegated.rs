@@ -170,3 +170,21 @@ fn port_that_does_not_fit_in_the_service_maps_is_delegated() {
         );
     }
 }
+
+#[test]
+fn external_address_that_the_host_holds_is_decided_by_its_backends() {
+    let mut desired = with_egress(vec![tcp_rule([block("198.51.100.0/24", &[])], [6443])]);
+    let backends = vec!["198.51.100.1:6443".parse().unwrap()];
+    delegate(&mut desired, vni(NETWORK), backends);
+    let state = desired.routing.kubernetes.as_mut().unwrap();
+    for details in state.details.values_mut() {
+        details.external_addresses.insert(CLUSTER_IP);
+    }
+    let mut underlay = underlay_state(&desired);
+    underlay.local_addresses = [CLUSTER_IP].into();
+    let compiled = crate::compile::compile(&desired, &underlay);
+    let entries = compiled.unwrap().objects.maps.policy;
+    assert!(!is_own_node(&entries, CLUSTER_IP));
+    assert!(allows(&entries, Egress, CLUSTER_IP, 443));
+    assert!(!allows(&entries, Egress, CLUSTER_IP, 444));
+}
