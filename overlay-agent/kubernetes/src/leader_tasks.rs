@@ -1,4 +1,5 @@
-//! Tasks that run only on the Raft leader: publishing the join Secret and creating the pod network.
+//! Tasks that run only on the Raft leader: publishing the join Secret, creating the pod network,
+//! and storing its first policy mode.
 
 use std::time::Instant;
 
@@ -38,7 +39,8 @@ impl Controller {
             };
             let result = async {
                 self.sync_join_secret(cluster, &mut published).await?;
-                self.ensure_pod_network().await
+                self.ensure_pod_network().await?;
+                self.enforce_policies_after_migration().await
             };
             self.report_and_sleep("duties", result.await).await;
         }
@@ -88,7 +90,10 @@ impl Controller {
         let proxy_subnets = self.read_proxy_subnets().await?;
         let families = self.pod_families(&own).await?;
         let request = pod_network::create_request(&self.settings, &proxy_subnets, &families)?;
-        self.enforce_policies_by_default().await?;
+        // No selector matches the pods of the former network, so enforcement would cut them off.
+        if !pod_network::is_from_migration(&request.labels) {
+            self.enforce_policies_by_default().await?;
+        }
         let create = async {
             // The MTU cannot be changed later, so reject a value that would close the network.
             self.agent.check_mtu(request.mtu, request.encrypted).await?;
@@ -107,8 +112,17 @@ impl Controller {
         created.map(drop)
     }
 
-    /// Marks the cluster as a new installation. A pod network without a stored mode is in audit mode,
-    /// because its creator ignored NetworkPolicies.
+    async fn enforce_policies_after_migration(&self) -> Result<()> {
+        let network = self.pod_network();
+        if network.is_some_and(|it| pod_network::is_migration_complete(&self.settings, &it.labels))
+        {
+            self.enforce_policies_by_default().await?;
+        }
+        Ok(())
+    }
+
+    /// Ends the default audit mode of the pod network, which applies while no mode is stored. Every
+    /// mode that an administrator has stored takes precedence.
     ///
     /// The mode is stored for all networks, because it must precede the pod network in the Raft log.
     /// A leader that crashes in between then leaves no pod network without a mode.
@@ -118,6 +132,6 @@ impl Controller {
         }
         let update = PolicyModeUpdate::new(PolicyMode::Enforce, None, None);
         let stored = self.api.set_policy_mode(update).await.map(drop);
-        stored.context("failed to store the policy mode for the new pod network")
+        stored.context("failed to store the policy mode for the pod network")
     }
 }

@@ -209,6 +209,11 @@ fn running_cluster_migrates_node_by_node() -> Result<()> {
             host.write("/etc/cni/net.d/10-former.conflist", &list.to_string())?;
         }
         cluster.apply(PODS_MANIFEST)?;
+        // If it were enforced, this policy would not admit the clients of the former network.
+        cluster.apply(
+            "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: web}, spec: \
+             {podSelector: {matchLabels: {app: web}}, ingress: [{from: [{podSelector: {}}]}]}}",
+        )?;
         let check_connectivity = |subnets: [&str; 2]| {
             let webs = [
                 wait_for_pod(cluster, "web", 2)?,
@@ -254,9 +259,20 @@ fn running_cluster_migrates_node_by_node() -> Result<()> {
             ))?;
             check_connectivity(subnets)?;
         }
+        let status = problems(cluster, 2)?;
+        ensure!(status.contains("during the migration"), "{status}");
+        cluster.kubectl("delete networkpolicy web")?;
         helm::check_values(cluster)?;
         helm::check_test(cluster)?;
         helm::check_upgrade(cluster)?;
+        wait_until(|| {
+            let modes = cluster.overlay(2, "policy mode")?.to_string();
+            ensure!(
+                modes.contains("enforce") && !modes.contains("audit"),
+                "{modes}"
+            );
+            Ok(())
+        })?;
         helm::check_uninstall(cluster)
     })
 }

@@ -1,6 +1,9 @@
 //! Converts the `[kubernetes]` section into the API request that creates the pod network.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+};
 
 use ipnet::IpNet;
 use overlay_cluster::{
@@ -12,6 +15,9 @@ use super::Kubernetes;
 use crate::api::network::{NetworkCreate, SubnetSpec};
 
 pub const POD_NETWORK_NAME: &str = "pods";
+
+/// The label of a pod network that was created to replace another pod network.
+pub const MIGRATION_LABEL: &str = "kubernetes.migration";
 
 /// Pod subnets used if none are configured. Most guides pass these to `kubeadm init`.
 const DEFAULT_POD_SUBNETS: [IpNet; 2] = [
@@ -57,6 +63,10 @@ pub fn create_request(
         ip_range: None,
         block_prefix: None,
     });
+    let mut labels = BTreeMap::new();
+    if !settings.former_subnets.is_empty() {
+        labels.insert(MIGRATION_LABEL.to_owned(), "true".to_owned());
+    }
     Ok(NetworkCreate {
         name: NetworkName::new(POD_NETWORK_NAME)?,
         vni: None,
@@ -66,8 +76,18 @@ pub fn create_request(
         mtu: settings.mtu,
         subnets: subnets.collect(),
         rules: Vec::new(),
-        labels: POD_CONNECTIVITY.add_to_labels(Labels::default())?,
+        labels: POD_CONNECTIVITY.add_to_labels(Labels::new(labels)?)?,
     })
+}
+
+/// Whether the pod network with these labels was created to replace another pod network.
+pub fn is_from_migration(labels: &Labels) -> bool {
+    labels.get(MIGRATION_LABEL).is_some()
+}
+
+/// Whether the pod network with these labels has replaced another pod network, whose pods are gone.
+pub fn is_migration_complete(settings: &Kubernetes, labels: &Labels) -> bool {
+    is_from_migration(labels) && settings.former_subnets.is_empty()
 }
 
 #[cfg(test)]
@@ -91,5 +111,18 @@ mod tests {
         assert_eq!(chosen(&[], &[b], &["::1"]), [b]);
         assert_eq!(chosen(&[], &[], &["::1"]), DEFAULT_POD_SUBNETS[1..]);
         assert_eq!(chosen(&[], &[], &["::1", "192.0.2.1"]), DEFAULT_POD_SUBNETS);
+    }
+
+    #[test]
+    fn pod_network_completes_a_migration_only_if_it_started_with_one() {
+        let plain = Kubernetes::default();
+        let migrating = Kubernetes {
+            former_subnets: vec!["10.3.0.0/16".parse().unwrap()],
+            ..Kubernetes::default()
+        };
+        let labels = |settings: &Kubernetes| create_request(settings, &[], &[]).unwrap().labels;
+        assert!(is_migration_complete(&plain, &labels(&migrating)));
+        assert!(!is_migration_complete(&migrating, &labels(&migrating)));
+        assert!(!is_migration_complete(&plain, &labels(&plain)));
     }
 }

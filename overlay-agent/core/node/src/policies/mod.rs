@@ -97,7 +97,8 @@ impl PolicyTracker {
 }
 
 /// Adds the default mode of the pod network to the stored modes. A pod network without a stored mode
-/// was created by a release that ignored NetworkPolicies, so enforcing them could cut off traffic.
+/// is replacing another one, or was created by a release that ignored NetworkPolicies. Enforcing the
+/// policies could cut off traffic in both cases.
 fn effective_modes(stored: &PolicyModes, pod_network: Option<Vni>) -> PolicyModes {
     let mut modes = stored.clone();
     if pod_network.is_some() && !modes.scopes.contains_key(&(None, None)) {

@@ -162,6 +162,8 @@ impl PolicyApi {
         if mode.is_none()
             && namespace.is_none()
             && let Some(pods) = self.runtime.read(|machine| machine.pod_network())
+            // During a migration, the fallback to audit mode is the intended default.
+            && !(network == Some(pods) && problems::is_from_migration(&self.runtime.view(), pods))
         {
             changes::check_unset(&self.catalog(), network, pods)?;
         }

@@ -8,7 +8,7 @@ use overlay_node::NodeMachine;
 use overlay_policy::{PolicyMode, PolicySet, row};
 use overlay_primitives::diagnostic::{ProblemCode, REMEDY, Subject};
 use overlay_program::finding::Finding;
-use overlay_protocols::name_list::abbreviate;
+use overlay_protocols::{config::pod_network, name_list::abbreviate};
 
 use super::kubectl;
 
@@ -29,6 +29,12 @@ pub(in crate::agent) fn findings(machine: &NodeMachine) -> Vec<Finding> {
 fn network_name(view: &ClusterView, vni: Vni) -> String {
     let network = view.networks.get(&vni);
     network.map_or_else(|| vni.to_string(), |it| it.name.to_string())
+}
+
+/// Whether network `vni` was created to replace another pod network.
+pub(super) fn is_from_migration(view: &ClusterView, vni: Vni) -> bool {
+    let network = view.networks.get(&vni);
+    network.is_some_and(|it| pod_network::is_from_migration(&it.labels))
 }
 
 fn describe_network(view: &ClusterView, network: Option<Vni>) -> String {
@@ -53,12 +59,22 @@ pub(super) fn audit_findings(set: &PolicySet, view: &ClusterView) -> Vec<Finding
             let review = kubectl::on_any_agent("overlay flows --filter denial=audit --duration 1m");
             let switch =
                 kubectl::on_leader(&format!("overlay policy mode enforce --network {name}"));
-            let text = format_args!(
-                "the policies of network {name} are not enforced: a pod network from an earlier \
-                 release starts in audit mode{REMEDY}check the denials with `{review}`, and then \
-                 switch the mode on a manager with `{switch}`"
-            );
-            let finding = Finding::warning(ProblemCode::POLICY_AUDIT_DEFAULT, text);
+            let finding = if is_from_migration(view, vni) {
+                let text = format_args!(
+                    "the policies of network {name} are not enforced during the migration, because \
+                     no selector matches the pods of the former network{REMEDY}move all Nodes and \
+                     empty `formerSubnets` (`former_subnets` in overlay.yaml), which starts the \
+                     enforcement, or enforce the policies now with `{switch}`"
+                );
+                Finding::warning(ProblemCode::POLICY_AUDIT_MIGRATION, text)
+            } else {
+                let text = format_args!(
+                    "the policies of network {name} are not enforced: a pod network from an earlier \
+                     release starts in audit mode{REMEDY}check the denials with `{review}`, and then \
+                     switch the mode on a manager with `{switch}`"
+                );
+                Finding::warning(ProblemCode::POLICY_AUDIT_DEFAULT, text)
+            };
             findings.push(finding.with_subjects([Subject::network(&name)]));
         }
     }

@@ -236,6 +236,17 @@ fn default_audit_mode_is_reported_differently_from_a_configured_one() {
 }
 
 #[test]
+fn audit_mode_of_a_migration_is_reported_with_its_end() {
+    let mut view = view();
+    let label = overlay_protocols::config::pod_network::MIGRATION_LABEL;
+    let labels = overlay_cluster::names::Labels::new([(label.into(), "true".into())].into());
+    view.networks.get_mut(&vni(GREEN)).unwrap().labels = labels.unwrap();
+    let finding = audit_findings(&kubernetes_set(), &view).remove(0);
+    assert_eq!(finding.code, ProblemCode::POLICY_AUDIT_MIGRATION);
+    assert!(finding.to_string().contains("`formerSubnets`"), "{finding}");
+}
+
+#[test]
 fn undecodable_policies_and_outdated_nodes_are_named_in_problems() {
     let mut view = view();
     apply(&mut view.rows, manifest("db", "db"), None);
