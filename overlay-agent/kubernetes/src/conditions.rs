@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use anyhow::Result;
 use futures_util::future::join_all;
 use k8s_openapi::{
-    api::core::v1::{Event, Node, Pod},
+    api::core::v1::{Node, Pod},
     jiff::Timestamp,
 };
 use kube::{
@@ -20,8 +20,8 @@ use overlay_node::kubernetes::{
 use serde_json::json;
 
 use super::{
-    Controller, api_request, informer::Informer, manager_client::ManagerClient,
-    objects::NETWORK_UNAVAILABLE,
+    Controller, api_request, events::EventUpdate, informer::Informer,
+    manager_client::ManagerClient, objects::NETWORK_UNAVAILABLE,
 };
 
 pub(super) const AGENT_POD_SELECTOR: &str = "spec.serviceAccountName=overlay";
@@ -30,7 +30,6 @@ pub(super) const AGENT_POD_SELECTOR: &str = "spec.serviceAccountName=overlay";
 const MAX_UPDATES: usize = 25;
 /// Kubernetes keeps the Events of cluster-scoped objects in this namespace.
 const EVENT_NAMESPACE: &str = "default";
-const EVENT_SOURCE: &str = "overlay";
 /// Maximum number of characters that are cached from a container's termination message.
 const MAX_FAILURE_CHARS: usize = 400;
 
@@ -134,33 +133,21 @@ async fn set_condition(writer: &ManagerClient, update: &ConditionUpdate) -> Resu
     patched.map(drop)
 }
 
-/// Creates or updates the Event for the update's Node and reason. A Node whose state flaps therefore
-/// has only one Event per reason.
 async fn record_event(writer: &ManagerClient, update: &ConditionUpdate) -> Result<()> {
     let ConditionUpdate {
         node, condition, ..
     } = update;
-    let reason = condition.reason.to_ascii_lowercase();
-    let name = format!("{}.{reason}", members::member_name(node)?);
-    let now = format!("{:.0}", Timestamp::now());
-    let patch = Patch::Apply(json!({
-        "apiVersion": "v1",
-        "kind": "Event",
-        "metadata": {"name": name},
+    let member = members::member_name(node)?;
+    let event = EventUpdate {
+        namespace: EVENT_NAMESPACE,
+        object_key: member.as_str(),
         // Like the kubelet, use the Node's name as its UID. `kubectl describe node` searches for that.
-        "involvedObject": {"apiVersion": "v1", "kind": "Node", "name": node, "uid": node},
-        "type": if condition.is_warning() { "Warning" } else { "Normal" },
-        "reason": condition.reason,
-        "message": condition.message,
-        "source": {"component": EVENT_SOURCE},
-        "firstTimestamp": now,
-        "lastTimestamp": now,
-        "count": 1,
-    }));
-    let events = Api::<Event>::namespaced(writer.client.clone(), EVENT_NAMESPACE);
-    let parameters = PatchParams::apply(EVENT_SOURCE).force();
-    let applied = api_request(events.patch(&name, &parameters, &patch)).await;
-    applied.map(drop)
+        object: json!({"apiVersion": "v1", "kind": "Node", "name": node, "uid": node}),
+        is_warning: condition.is_warning(),
+        reason: &condition.reason,
+        message: &condition.message,
+    };
+    writer.record_event(event).await
 }
 
 /// Returns the name of the pod's Node, and the pod's status.

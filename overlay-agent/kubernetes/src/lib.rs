@@ -18,11 +18,13 @@
 //! | [`leader_tasks`] | On the leader: publishes the join Secret and creates the pod network |
 //! | [`node_sync`] | On the leader: keeps members, managers and labels consistent with the Nodes |
 //! | [`conditions`] | On the leader: writes each Node's `NetworkUnavailable` condition and Events |
+//! | [`events`] | Writes Events |
 //! | [`health`] | Tracks whether the pod network works on this Node |
 //! | [`settings`] | Detects settings that cannot take effect |
 //! | [`pods`] | Installs the CNI plugin |
 //! | [`raw_object`] | Reads pods, namespaces and NetworkPolicies, however unusual their content |
 //! | [`policies`] | Passes NetworkPolicies and namespaces to the data plane |
+//! | [`policy_events`] | Reports the NetworkPolicies that cannot be enforced |
 //! | [`new_pods`] | Finds a pod's identity before the pod starts |
 //! | [`pod_labels`] | Applies later changes of pods and namespaces to their endpoints |
 //! | [`services`] | Passes ClusterIP Services to the data plane |
@@ -30,6 +32,7 @@
 mod admission;
 mod conditions;
 mod crash_report;
+mod events;
 mod founding;
 mod health;
 mod helper_pod;
@@ -45,6 +48,7 @@ mod objects;
 mod pod_labels;
 mod pods;
 mod policies;
+mod policy_events;
 mod public_addresses;
 mod raw_object;
 mod reflector;
@@ -222,6 +226,7 @@ impl Controller {
             self.sync_pod_labels(),
             self.sync_services(),
             self.sync_policies(),
+            self.sync_policy_events(),
             self.track_health(),
             self.report_health_without_leader(),
         );

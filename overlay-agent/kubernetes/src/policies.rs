@@ -21,7 +21,7 @@ use super::{
 };
 
 pub(super) struct PolicyWatch {
-    policies: Informer<PolicyInfo>,
+    pub(super) policies: Informer<PolicyInfo>,
     pub(super) namespaces: Informer<Arc<LabelSet>>,
     tracker: Mutex<PolicyTracker>,
     run_directory: PathBuf,

@@ -90,6 +90,7 @@ impl<K: Resource> Resource for RawObject<K> {
 pub fn parse_policy(object: &RawObject<NetworkPolicy>) -> PolicyInfo {
     let (policy, warnings) = from_kubernetes_spec(&object.spec);
     PolicyInfo {
+        uid: object.uid().unwrap_or_default(),
         policy: Arc::new(policy),
         warnings,
     }

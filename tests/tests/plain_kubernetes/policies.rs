@@ -7,6 +7,7 @@ use overlay_tests::{
     ensure_invariant,
     kubernetes::{Kubernetes, wait_until},
 };
+use serde_json::json;
 
 use super::checks::{Pod, wait_for_output, wait_for_pod};
 
@@ -66,17 +67,48 @@ pub fn check_policies(
     let ping = format!("ping -i 0.05 {}", server.addresses[0]);
     other.shell(cluster, &format!("{ping} >/echoes 2>&1 & echo $! >/pid"))?;
     restart_agents()?;
+    cluster.apply(&oversized_policy())?;
     check_deadline("a new label has no effect after 2 s", || {
         label_applies_in_time(cluster, &client, &server)
     })?;
     let leaked = other.shell(cluster, "grep seq= /echoes | head -1")?;
     ensure_invariant!(leaked.is_empty(), "a denied echo passed: {leaked}");
 
+    wait_for_output("Events", "oversized: PolicySelectorsFull", || {
+        let path =
+            "/api/v1/namespaces/default/events?fieldSelector=involvedObject.kind=NetworkPolicy";
+        let events = cluster.api_get(path)?;
+        let events = events["items"].as_array().context("no list")?.iter();
+        let lines = events.filter_map(|it| {
+            let policy = it["involvedObject"]["name"].as_str()?;
+            Some(format!("{policy}: {}", it["reason"].as_str()?))
+        });
+        Ok(Vec::from_iter(lines).join("\n"))
+    })?;
+
     // Without the policies, everything passes. No denial above therefore had another cause.
     cluster.kubectl("delete networkpolicies --all")?;
     wait_for_verdicts(cluster, &probes, false)?;
     wait_until(|| other.shell(cluster, "grep -q seq= /echoes")).context("ping was not running")?;
     other.shell(cluster, "kill $(cat /pid)").map(drop)
+}
+
+/// Returns a policy with more peers for one address than a node supports. It selects only the client
+/// on node 2, so that a worker must report the problem to the leader.
+fn oversized_policy() -> String {
+    let rules = (1..=520).map(|number| {
+        let absent = json!({"key": format!("k{number}"), "operator": "DoesNotExist"});
+        let peer = json!({"matchLabels": {"app": "client"}, "matchExpressions": [absent]});
+        json!({"from": [{"podSelector": peer}], "ports": [{"port": number}]})
+    });
+    let (rules, label) = (Vec::from_iter(rules), long_label(LABELS));
+    let policy = json!({
+        "apiVersion": "networking.k8s.io/v1",
+        "kind": "NetworkPolicy",
+        "metadata": {"name": "oversized"},
+        "spec": {"podSelector": {"matchLabels": {"app": "client", label: "yes"}}, "ingress": rules},
+    });
+    policy.to_string()
 }
 
 fn probes<'a>(client: &'a Pod, other: &'a Pod, server: &'a Pod) -> [(Source<'a>, Vec<Probe>); 6] {

@@ -67,6 +67,7 @@ mod paths;
 mod pod_health;
 mod pod_identity;
 mod policies;
+mod policy_overflows;
 mod policy_shortages;
 mod private_address;
 mod problems;

@@ -30,7 +30,7 @@ rules:
   - { apiGroups: [""], resources: [nodes], verbs: [get, list, patch] }
   # Needed to set the Node condition NetworkUnavailable.
   - { apiGroups: [""], resources: [nodes/status], verbs: [patch] }
-  # Needed to record an Event when that condition changes.
+  # Needed to record an Event when that condition changes, or when a NetworkPolicy cannot be enforced.
   - { apiGroups: [""], resources: [events], verbs: [create, patch] }
 ---
 apiVersion: rbac.authorization.k8s.io/v1

@@ -2,7 +2,7 @@
 //! [`admission`] and [`evictions`], the [`services`] that the BPF programs handle, an estimate
 //! of the [`service_cidr`], and each agent's [`health`] with the resulting Node [`conditions`].
 //! For network policies, [`pods`] matches endpoints to pods, and [`policy_tracker`] follows the
-//! NetworkPolicies.
+//! NetworkPolicies. [`policy_overflows`] and [`policy_events`] report those that cannot be enforced.
 //!
 //! The agent converts the objects to the plain structs of these modules, so this crate needs no
 //! Kubernetes library.
@@ -14,6 +14,8 @@ pub mod evictions;
 pub mod health;
 pub mod members;
 pub mod pods;
+pub mod policy_events;
+pub mod policy_overflows;
 pub mod policy_tracker;
 pub mod service_cidr;
 pub mod service_listing;

@@ -14,6 +14,7 @@ use crate::KubernetesPolicies;
 /// A NetworkPolicy from the API server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PolicyInfo {
+    pub uid: String,
     pub policy: Arc<NetworkPolicy>,
     /// A message for each part of the policy that was not understood, and therefore allows nothing.
     pub warnings: Vec<String>,
@@ -104,6 +105,7 @@ mod tests {
 
     fn policy(warnings: &[&str]) -> PolicyInfo {
         PolicyInfo {
+            uid: String::new(),
             policy: Arc::default(),
             warnings: warnings.iter().map(|it| (*it).to_owned()).collect(),
         }

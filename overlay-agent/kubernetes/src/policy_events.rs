@@ -1,0 +1,73 @@
+//! Records Events on the NetworkPolicies that cannot be enforced as written. Every agent reports its
+//! own limits through gossip, and only the leader writes to the API server.
+//! [`overlay_node::kubernetes::policy_events`] decides what to write.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use overlay_daemon::agent::MembershipState;
+use overlay_node::kubernetes::policy_events::{EventLimiter, PolicyEvent, desired_events};
+use serde_json::json;
+use tokio::time::sleep;
+
+use super::{Controller, events::EventUpdate};
+
+/// Pause between two passes. It also limits the rate at which a node's report changes.
+const INTERVAL: Duration = Duration::from_secs(5);
+
+impl Controller {
+    pub(super) async fn sync_policy_events(&self) {
+        let mut limiter = EventLimiter::default();
+        loop {
+            if let Some(network) = self.pod_network() {
+                self.agent.publish_policy_overflows(&network);
+            }
+            for event in limiter.due(self.desired_policy_events(), self.now()) {
+                let result = self.record_policy_event(&event).await;
+                if let Err(error) = &result {
+                    let policy = format!("{}/{}", event.policy.0, event.policy.1);
+                    tracing::warn!(%policy, "failed to record a Kubernetes Event: {error:#}");
+                }
+                limiter.record(event, result.is_ok(), self.now());
+            }
+            sleep(INTERVAL).await;
+        }
+    }
+
+    /// Returns no Events unless this node is the leader.
+    fn desired_policy_events(&self) -> Vec<PolicyEvent> {
+        let is_leader = matches!(
+            self.agent.membership_state(),
+            MembershipState::Member {
+                voters: Some(_),
+                ..
+            }
+        );
+        let policies = self.policies.policies.snapshot();
+        match policies.filter(|it| is_leader && !it.is_empty()) {
+            Some(policies) => desired_events(&policies, &self.agent.policy_overflows()),
+            None => Vec::new(),
+        }
+    }
+
+    async fn record_policy_event(&self, event: &PolicyEvent) -> Result<()> {
+        let (namespace, name) = &event.policy;
+        let writer = self.manager_client()?;
+        let update = EventUpdate {
+            namespace,
+            // A policy's name can be too long for the name of an Event.
+            object_key: &event.uid,
+            object: json!({
+                "apiVersion": "networking.k8s.io/v1",
+                "kind": "NetworkPolicy",
+                "namespace": namespace,
+                "name": name,
+                "uid": event.uid,
+            }),
+            is_warning: true,
+            reason: event.reason,
+            message: &event.message,
+        };
+        writer.record_event(update).await
+    }
+}
