@@ -133,7 +133,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} dropped new connections that the network policies allow, because its connection table was full."
-          remedy: Increase `data_plane.map_sizes.policy_connections`, as described under "Larger maps" in docs/reference/configuration.md, or make the clients reuse their connections. Established connections are not affected.
+          remedy: Increase `data_plane.map_sizes.policy_connections`, as described under "Larger maps" in docs/reference/configuration.md, or make the clients reuse their connections.
 
       - alert: OverlayClock
         expr: abs(overlay_time_seconds - timestamp(overlay_time_seconds)) > 60

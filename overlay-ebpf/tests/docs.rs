@@ -147,6 +147,7 @@ fn abi_page_lists_key_and_value_sizes() {
             size_of::<abi::PolicyRule>(),
         ),
         ("policy_conns", 4, size_of::<abi::PolicyBucket>()),
+        ("policy_owners", 4, size_of::<abi::PolicyOwners>()),
         ("policy_ports", 4, size_of::<abi::PolicyPorts>()),
         ("policy_denials", size_of::<abi::PolicyDenialKey>(), 8),
         ("policy_packet", 4, size_of::<abi::PolicyPacket>()),

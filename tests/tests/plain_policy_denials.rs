@@ -49,6 +49,8 @@ impl DenialFixture {
     fn start() -> Result<Self> {
         let mut cluster = Cluster::new(spec_with_containers(&["web", "db"]))?;
         cluster.agent(2)?.enable_metrics()?;
+        let sizes = "{ policy_connections = 1024 }";
+        cluster.agent(2)?.configure_data_plane("map_sizes", sizes)?;
         cluster.form(1, &[])?;
         cluster.create_network(NETWORK, &[])?;
         cluster.attach("web", NETWORK, &["--label=app=frontend"])?;
@@ -268,5 +270,23 @@ fn denials_are_counted_once_across_a_restart_and_a_port_scan_stays_bounded() -> 
     let events = fixture.events(&["name=PolicyIngress"])?;
     ensure!(events.len() < 50, "{} events", events.len());
     ensure!(events.iter().all(|it| it.code == EventCode::POLICY_DENIED));
-    fixture.cluster.wait_until_healthy()
+    fixture.cluster.wait_until_healthy()?;
+    check_largest_user_is_named(&fixture.cluster)
+}
+
+/// Fills the connection table of node 2 with flows from `db`.
+fn check_largest_user_is_named(cluster: &Cluster) -> Result<()> {
+    let (db, web) = (cluster.lab.netns("db")?, cluster.lab.ip("web", NETWORK)?);
+    let socket = db.enter(|| UdpSocket::bind("0.0.0.0:0"))??;
+    eventually(SETTLE_TIMEOUT, || {
+        for port in 10_000..12_000_u16 {
+            socket.send_to(b"x", (web, port))?;
+        }
+        let status = cluster.overlay_allowing_problems(2, &["status"])?;
+        // The report may break its lines between any two words.
+        let words = Vec::from_iter(status.split_whitespace()).join(" ");
+        let expected = "endpoint db in network blue holds the most";
+        ensure!(words.contains(expected), "{status}");
+        Ok(())
+    })
 }

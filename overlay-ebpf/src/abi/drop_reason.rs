@@ -127,7 +127,7 @@ reasons! {
     PolicyIngress = 44, "denied by an ingress policy";
     /// The network policies of the connection's source do not allow the connection. `overlay policy explain` names the policies.
     PolicyEgress = 45, "denied by an egress policy";
-    /// The table of connections that network policies allow (the BPF map `policy_conns`) is full of active connections, so a new connection was dropped. Existing connections are not affected.
+    /// The table of connections that network policies allow (the BPF map `policy_conns`) is full of active connections, so a new connection was dropped. `overlay status` names the endpoint that holds the most.
     PolicyTableFull = 46, "connection table for network policies is full";
     /// A container sent a broadcast or multicast packet to configure its interface, such as an IPv6 router solicitation, a multicast listener report, or a check for a duplicate address. Every container does this, and no response is needed. Only `overlay dataplane`, `overlay capture` and the metrics show these drops.
     Autoconfiguration = 47, "routine interface configuration";

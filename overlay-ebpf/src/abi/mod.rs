@@ -21,6 +21,7 @@ pub mod ids;
 pub mod network;
 pub mod peer;
 pub mod policy;
+pub mod policy_sharing;
 pub mod policy_tracking;
 pub mod port_range;
 pub mod recent;
@@ -53,6 +54,7 @@ pub use policy::{
     MAX_POLICY_BLOCKS, PolicyClassKey, PolicyPeer, PolicyRule, PolicyRuleKey, PolicyState,
     PolicyTarget,
 };
+pub use policy_sharing::{EvictionCandidate, PolicyOwners};
 pub use policy_tracking::{
     POLICY_BUCKETS, POLICY_FRAGMENTS, PolicyBucket, PolicyConnection, PolicyDenialKey,
     PolicyPacket, PolicyPorts,
@@ -127,6 +129,7 @@ pub mod map {
     pub const POLICY_CLASSES: &str = "policy_classes";
     pub const POLICY_RULES: &str = "policy_rules";
     pub const POLICY_CONNS: &str = "policy_conns";
+    pub const POLICY_OWNERS: &str = "policy_owners";
     pub const POLICY_PORTS: &str = "policy_ports";
     pub const POLICY_FRAGS: &str = "policy_frags";
     pub const POLICY_DENIALS: &str = "policy_denials";
@@ -134,7 +137,7 @@ pub mod map {
     pub const HOST_FRAGMENTS: &str = "host_fragments";
 
     /// The names of all maps in the BPF object, in the order in which a packet's path uses them.
-    pub const ALL: [&str; 56] = [
+    pub const ALL: [&str; 57] = [
         CONFIG,
         GENERATION,
         SENT_FLOWS,
@@ -165,6 +168,7 @@ pub mod map {
         POLICY_CLASSES,
         POLICY_RULES,
         POLICY_CONNS,
+        POLICY_OWNERS,
         POLICY_PORTS,
         POLICY_FRAGS,
         POLICY_DENIALS,

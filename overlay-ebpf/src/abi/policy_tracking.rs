@@ -2,7 +2,7 @@
 
 use bytemuck::{Pod, Zeroable};
 
-use super::{EndpointKey, Ip, PolicyRuleKey, PolicyTarget, PrefixKey};
+use super::{EndpointKey, Ip, PolicyOwners, PolicyRuleKey, PolicyTarget, PrefixKey};
 use crate::packet::{ip_protocol::TCP, policy_tuple::PolicyTuple, tcp};
 
 /// Name of the global constant that holds the number of entries in `policy_conns`.
@@ -39,7 +39,7 @@ pub struct PolicyConnection {
     pub next_hop: [u16; 3],
     /// A bitwise OR of [`Self::INBOUND`], [`Self::FROM_HOST`] and [`Self::HOST_ONLY`].
     pub flags: u8,
-    /// The progress of the handshake and of the shutdown.
+    /// The progress of the handshake and of the shutdown, and [`Self::HAS_OWNER`].
     pub state: u8,
 }
 
@@ -55,6 +55,9 @@ impl PolicyConnection {
     const ESTABLISHED: u8 = 2;
     const CLIENT_FIN: u8 = 4;
     const SERVER_FIN: u8 = 8;
+    /// The bit of [`Self::state`] that validates the entry's value in `policy_owners`. Release 0.5
+    /// does not write that map, and clears the bit when it reuses an entry.
+    pub const HAS_OWNER: u8 = 16;
 
     /// Timeouts in ticks. Closed connections have the shortest timeout, so that they are evicted
     /// first.
@@ -63,12 +66,12 @@ impl PolicyConnection {
     const DATAGRAM_TIMEOUT: u32 = 180;
     pub const HALF_CLOSED_TIMEOUT: u32 = 3_600;
     pub const ESTABLISHED_TIMEOUT: u32 = 5 * 86_400;
-    /// An established TCP connection cannot be evicted until it has been idle for this long.
+    /// An established TCP connection counts as active until it has been idle for this long.
     const PROTECTED_TICKS: u32 = 900;
     /// An established TCP connection that has been idle for this long is probably dead. Linux sends
     /// the first keepalive after two hours.
     const STALE_TICKS: u32 = 3 * 3_600;
-    /// The [eviction rank](Self::eviction_rank) of an entry that must not be evicted.
+    /// The [eviction rank](Self::eviction_rank) of an active TCP connection.
     pub const PROTECTED: u32 = u32::MAX;
 
     /// Records a packet, and extends the entry's lifetime.
@@ -103,8 +106,24 @@ impl PolicyConnection {
         }
     }
 
-    /// Ranks an entry for eviction by its expiry tick. A full bucket gives up its lowest rank: expired
-    /// entries (rank 0), then closed connections, then stale ones, then the entry that expires first.
+    /// Returns the interface index of the entry's endpoint, given its value in `policy_owners`.
+    #[inline(always)]
+    pub const fn owner(&self, recorded: u32) -> u32 {
+        match self.state & Self::HAS_OWNER {
+            0 => PolicyOwners::UNKNOWN,
+            _ => recorded,
+        }
+    }
+
+    /// Whether an entry with this [rank](Self::eviction_rank) has expired or is about to, as after
+    /// its connection has closed. Any endpoint may take such an entry.
+    #[inline(always)]
+    pub const fn has_ended(rank: u32) -> bool {
+        rank <= Self::CLOSED_TIMEOUT
+    }
+
+    /// Ranks an entry for eviction by its expiry tick. The order is: expired entries (rank 0), closed
+    /// connections, stale ones, and then the entry that expires first.
     #[inline(always)]
     pub const fn eviction_rank(expires: u32, now: u32) -> u32 {
         let remaining = expires.saturating_sub(now);

@@ -39,19 +39,22 @@ pub(super) async fn problems(
         return Ok(Vec::new());
     };
     let usage = usage?;
-    let names = |key: EndpointKey| {
-        let mut endpoints = runtime.endpoints().into_iter();
-        let endpoint = endpoints.find(|it| (it.vni.get(), it.mac.0) == (key.vni, key.mac))?;
-        let network = runtime.view().networks.get(&endpoint.vni)?.name.to_string();
-        Some((network, endpoint.name))
-    };
+    let names = |key| endpoint_names(runtime, key);
     let shortages = usage.shortages(&rejections).into_iter();
     let findings = shortages.filter_map(|shortage| describe(shortage, &usage, names));
     Ok(findings.map(Problem::from).collect())
 }
 
-/// Describes a shortage. `names` returns the names of an endpoint's network and of the endpoint, or
-/// `None` if it has just been detached.
+/// Returns the names of a local endpoint's network and of the endpoint, or `None` if it has just
+/// been detached.
+pub(super) fn endpoint_names(runtime: &NodeRuntime, key: EndpointKey) -> Option<(String, String)> {
+    let mut endpoints = runtime.endpoints().into_iter();
+    let endpoint = endpoints.find(|it| (it.vni.get(), it.mac.0) == (key.vni, key.mac))?;
+    let network = runtime.view().networks.get(&endpoint.vni)?.name.to_string();
+    Some((network, endpoint.name))
+}
+
+/// Describes a shortage. `names` is [`endpoint_names`].
 fn describe(
     shortage: Shortage,
     usage: &TableUsage,

@@ -102,6 +102,7 @@ fn abi_shape(name: &str) -> (bpf_map_type, usize, usize) {
             size_of::<abi::PolicyRule>(),
         ),
         map::POLICY_CONNS => (ARRAY, size_of::<u32>(), size_of::<abi::PolicyBucket>()),
+        map::POLICY_OWNERS => (ARRAY, size_of::<u32>(), size_of::<abi::PolicyOwners>()),
         map::POLICY_PORTS => (ARRAY, size_of::<u32>(), size_of::<abi::PolicyPorts>()),
         map::POLICY_FRAGS => (ARRAY, size_of::<u32>(), size_of::<u64>()),
         map::POLICY_DENIALS => hash::<abi::PolicyDenialKey, u64>(),
@@ -167,6 +168,9 @@ pub(super) fn specs(object: &Object, sizes: &MapSizes) -> Result<Vec<MapSpec>, B
                     None if name == map::BACKEND_STATS => sizes.backends / 2,
                     None if name == map::POLICY_PEERS => sizes.policy_peers,
                     None if name == map::POLICY_CLASSES => sizes.policy_classes,
+                    None if name == map::POLICY_OWNERS => {
+                        abi::PolicyBucket::count(sizes.policy_connections)
+                    }
                     None if name == map::CONNECTION_KEYS => {
                         abi::ConnectionKeys::length(sizes.connections)
                     }
@@ -294,6 +298,8 @@ mod tests {
                 map::POLICY_BLOCKS,
                 map::POLICY_CLASSES,
                 map::POLICY_RULES,
+                // This map's size is derived from the `policy_connections` setting.
+                map::POLICY_OWNERS,
                 map::POLICY_PORTS,
                 map::POLICY_FRAGS,
                 map::POLICY_DENIALS,

@@ -40,6 +40,7 @@ mod pinned;
 mod pinned_table;
 mod policies;
 mod policy_denials;
+mod policy_usage;
 mod probe;
 mod qdiscs;
 mod services;
@@ -73,6 +74,7 @@ pub use self::{
     pinned::PinnedBpf,
     policies::PolicyMaps,
     policy_denials::PolicyDenials,
+    policy_usage::PolicyUsage,
     probe::{attach_redirect_peer_probe, is_jit_enabled, supports_decap_l3, supports_tcx},
     qdiscs::configured_qdiscs,
     table::Table,

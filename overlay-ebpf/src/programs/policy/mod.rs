@@ -14,6 +14,7 @@
 
 mod connection;
 mod denial;
+mod eviction;
 mod fragment;
 mod parse;
 pub mod ports;

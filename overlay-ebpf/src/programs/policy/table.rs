@@ -8,10 +8,11 @@ use overlay_ebpf::{
     packet::{flow, policy_tuple::PolicyTuple},
 };
 
+use super::eviction;
 use crate::programs::{
     atomic::{compare_and_swap, load, store},
     maps,
-    subprog::scratch_mut,
+    subprog::{Unit, argument, scratch_mut},
 };
 
 const WAYS: usize = PolicyBucket::WAYS;
@@ -131,9 +132,29 @@ pub fn insert(packet: &mut PolicyPacket, flags: u8) -> bool {
 /// Marks the entry as allowed for the packet's revision and next hop.
 #[inline(always)]
 pub fn confirm(packet: &PolicyPacket, entry: &mut PolicyConnection) {
+    record_policy_owner(packet);
     let [a, b, c] = packet.next_hop;
     entry.next_hop = [a, b, c];
     entry.revision = packet.revision;
+}
+
+/// Global function that makes the packet's endpoint the owner of its entry, unless it has an owner.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn record_policy_owner(packet: *const PolicyPacket) -> Unit {
+    if let Some(packet) = argument(packet)
+        && let Some(bucket) = maps::policy_bucket(packet.bucket)
+    {
+        let way = packet.way as usize % WAYS;
+        let entry = &mut bucket.connections[way];
+        if entry.state & PolicyConnection::HAS_OWNER == 0
+            && let Some(owners) = maps::policy_owners(packet.bucket)
+        {
+            owners.devices[way] = packet.device;
+            entry.state |= PolicyConnection::HAS_OWNER;
+        }
+    }
+    Unit::Unit
 }
 
 /// Global function that takes an expired entry, or else evicts one. Returns a [`Way`].
@@ -143,54 +164,22 @@ extern "C" fn claim_policy_connection(packet: *mut PolicyPacket) -> u32 {
     let Some(packet) = scratch_mut(packet) else {
         return Way::NONE.0;
     };
-    let victim = choose_victim(packet.bucket, packet.now);
-    let (rank, way) = (victim / WAYS as u64, (victim % WAYS as u64) as u32);
-    let Some(entry) = entry(packet, Way(way)) else {
+    let victim = eviction::choose(packet);
+    let Some(entry) = entry(packet, Way(victim.way())) else {
         return Way::NONE.0;
     };
     let [fingerprint, lifetime, _]: &mut [u64; 3] = bytemuck::cast_mut(entry);
     let old = load(lifetime);
-    // The rank differs if another CPU has taken the entry since it was chosen.
-    let current = PolicyConnection::eviction_rank(first_half(old), packet.now);
+    let [expires, revision]: [u32; 2] = bytemuck::cast(old);
+    let rank = PolicyConnection::eviction_rank(expires, packet.now);
     let claimed = bytemuck::cast([packet.now + PolicyConnection::ESTABLISHED_TIMEOUT, 0]);
-    if current == PolicyConnection::PROTECTED
-        || u64::from(current) != rank
+    // If another CPU has taken the entry since it was chosen, it is still claimed or has a new rank.
+    if rank == PolicyConnection::PROTECTED && revision == 0
+        || rank != victim.rank()
         || !compare_and_swap(lifetime, old, claimed)
     {
         return Way::NONE.0;
     }
     store(fingerprint, packet.fingerprint);
-    way
-}
-
-/// Returns [`PolicyConnection::expires`] from the word that it shares with the revision.
-#[inline(always)]
-fn first_half(word: u64) -> u32 {
-    bytemuck::cast::<_, [u32; 2]>(word)[0]
-}
-
-/// Finds the entry with the lowest eviction rank. Returns the rank times [`WAYS`], plus the entry's
-/// position.
-#[inline(always)]
-fn choose_victim(bucket: u32, now: u32) -> u64 {
-    let mut best = u64::MAX;
-    for way in 0..WAYS as u32 {
-        best = best.min(rank_policy_connection(bucket, way, now));
-        if best < WAYS as u64 {
-            break;
-        }
-    }
-    best
-}
-
-/// Global function for one step of [`choose_victim`], so that the verifier checks its branches
-/// only once.
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn rank_policy_connection(bucket: u32, way: u32, now: u32) -> u64 {
-    let Some(bucket) = maps::policy_bucket(bucket) else {
-        return u64::MAX;
-    };
-    let expires = bucket.connections[way as usize % WAYS].expires;
-    u64::from(PolicyConnection::eviction_rank(expires, now)) * WAYS as u64 + u64::from(way)
+    victim.way()
 }

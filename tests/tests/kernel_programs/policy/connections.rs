@@ -1,8 +1,10 @@
 //! Tests connection tracking, changes of the rules, and the limits of enforcement.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, ops::Range};
 
-use overlay_ebpf::abi::{Ip, PolicyDenialKey, PolicyRule, PolicyRuleKey, ids::mapped};
+use overlay_ebpf::abi::{
+    Ip, LocalPortKey, PolicyDenialKey, PolicyRule, PolicyRuleKey, ids::mapped,
+};
 use overlay_policy::PolicyMode;
 use overlay_tests::testrun::{
     fixture::{A, B, C, D, TestEndpoint},
@@ -33,6 +35,15 @@ fn denials_are_recorded_and_enforcement_fails_closed() {
         audit_mode_records_what_enforcement_drops,
         uninitialized_state_drops_the_traffic_of_selected_endpoints,
         full_table_drops_only_new_connections,
+    ]);
+}
+
+#[test]
+fn endpoints_share_the_connection_table() {
+    node::run(&[
+        flood_of_datagrams_does_not_evict_a_neighbours_flows,
+        leaked_connections_do_not_block_a_neighbour,
+        entries_of_a_removed_endpoint_are_reused,
     ]);
 }
 
@@ -239,5 +250,52 @@ fn full_table_drops_only_new_connections(node: &mut Node<'_>) {
         node.passes(&flow.reversed().data());
     }
     node.opens(Flow::new(C, B, TCP, 80));
+    node.harness.policy_tables.clear_connections().unwrap();
+}
+
+/// Makes `host` open connections to `C`, and returns how many of them the table has accepted.
+fn fill_table(node: &mut Node<'_>, host: TestEndpoint, protocol: u8, ports: Range<u16>) -> usize {
+    let opens = |port: &u16| {
+        let flow = Flow::new(host, C, protocol, 80).with_source_port(*port);
+        let frames = [flow.request(), flow.reply(), flow.data()];
+        frames.iter().all(|frame| node.send(frame).is_ok())
+    };
+    ports.filter(opens).count()
+}
+
+/// Checks that the connections of `B` open and continue while `A` keeps filling the table.
+fn check_neighbour_of_greedy_endpoint(node: &mut Node<'_>, greedy_protocol: u8) {
+    node.set_policies(&[isolate_ingress("a", &[]), isolate_ingress("b", &[])]);
+    fill_table(node, A, greedy_protocol, 10_000..10_500);
+    // Three entries are within an endpoint's share even if they fall into one bucket.
+    let flows = [(UDP, 53), (UDP, 54), (TCP, 80)].map(|(kind, port)| Flow::new(B, C, kind, port));
+    for flow in flows {
+        node.opens(flow);
+    }
+    fill_table(node, A, greedy_protocol, 11_000..11_500);
+    for flow in flows {
+        node.continues(flow.reversed());
+    }
+}
+
+fn flood_of_datagrams_does_not_evict_a_neighbours_flows(node: &mut Node<'_>) {
+    check_neighbour_of_greedy_endpoint(node, UDP);
+}
+
+fn leaked_connections_do_not_block_a_neighbour(node: &mut Node<'_>) {
+    check_neighbour_of_greedy_endpoint(node, TCP);
+}
+
+fn entries_of_a_removed_endpoint_are_reused(node: &mut Node<'_>) {
+    node.set_policies(&[isolate_ingress("a", &[]), isolate_ingress("b", &[])]);
+    fill_table(node, A, TCP, 10_000..10_500);
+    let ifindex = node.fixture.maps.endpoints[&endpoint_key(A.mac)].ifindex;
+    let ports = &mut node.fixture.maps.local_ports;
+    ports.remove(&LocalPortKey { ifindex });
+    node.harness.fill(&node.fixture).unwrap();
+    // While `A` exists, `B` gets only half of the table.
+    let opened = fill_table(node, B, TCP, 10_000..10_500);
+    let capacity = node.harness.policy_tables.capacity();
+    assert!(opened > capacity * 3 / 4, "{opened}");
     node.harness.policy_tables.clear_connections().unwrap();
 }

@@ -108,7 +108,8 @@ super::code::codes! {
         SERVICE_CONNECTIONS_HIGH = "service_connections_high", Subjects, "One container holds a large share of its host's table of connections to services, and is approaching its quota.";
         SERVICE_QUOTA_REACHED = "service_quota_reached", Subjects, "A container has reached its quota in its host's table of connections to services, so its new connections to services are rejected.";
         SERVICE_SOURCE_PORTS_EXHAUSTED = "service_source_ports_exhausted", Subjects, "A container has used up its source ports for one port of a service's backend, so its new connections to that port are rejected.";
-        POLICY_CONNECTIONS_FULL = "policy_connections_full", Node, "The kernel table (BPF map) of the connections that network policies allow was full within the last hour, so new connections were dropped. Established connections are not affected.";
+        POLICY_CONNECTIONS_FULL = "policy_connections_full", Node, "The kernel table (BPF map) of the connections that network policies allow was full within the last hour, so new connections were dropped.";
+        POLICY_CONNECTIONS_HIGH = "policy_connections_high", Subjects, "More than half of a host's table of the connections that network policies allow is in use. The problem names the container that holds the most entries, and therefore loses entries first.";
         EXTERNAL_CONNECTIONS_FULL = "external_connections_full", Node, "The kernel table (BPF map) of connections from clients outside the cluster to published services is full or nearly full, so new connections are rejected. Connections between containers are not affected.";
 
         // Problems of the Docker integration
