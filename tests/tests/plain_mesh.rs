@@ -481,9 +481,16 @@ fn check_used_ports_stay_with_their_users(cluster: &Cluster) -> Result<()> {
 
 #[test]
 fn syn_flood_on_a_published_port_does_not_affect_other_connections() -> Result<()> {
-    let sizes = Some("{ connections = 256, external_connections = 256 }");
+    // The quota is exact in a table of 64 entries, and therefore the same on both nodes.
+    let sizes = Some("{ connections = 256, external_connections = 64 }");
     let (mut cluster, _backend) = cluster(2, &[], sizes)?;
     cluster.attach("b", "blue", &[])?;
+    cluster.attach("d", "blue", &["--label=app=other"])?;
+    let _other = Backend::start(cluster.lab.netns("d")?, "d")?;
+    run(
+        &cluster,
+        "service create other --network=blue --selector=app=other --port=80:8080 --publish=8001:80",
+    )?;
     let (outside, b) = (outside(&cluster), cluster.lab.netns("b")?);
     let established = [
         connect(outside, "198.18.1.1:8000")?,
@@ -521,7 +528,8 @@ fn syn_flood_on_a_published_port_does_not_affect_other_connections() -> Result<(
     check_full_external_table(&cluster, published, service)
 }
 
-/// Fills the table of external connections with established ones, which are never evicted.
+/// Uses up the quota of `web` for external connections with established ones, which are never
+/// evicted.
 fn check_full_external_table(
     cluster: &Cluster,
     published: SocketAddr,
@@ -529,14 +537,16 @@ fn check_full_external_table(
 ) -> Result<()> {
     // The backend's node has its own table. If that one is full, the attempt times out.
     let open = |_| TcpStream::connect_timeout(&published, Duration::from_millis(200)).ok();
-    let sessions: Vec<_> = outside(cluster).enter(|| (0..300).filter_map(open).collect())?;
+    let sessions: Vec<_> = outside(cluster).enter(|| (0..70).filter_map(open).collect())?;
     ensure!(
-        (128..=256).contains(&sessions.len()),
+        (33..=48).contains(&sessions.len()),
         "{} connections",
         sessions.len()
     );
     cluster.lab.netns("b")?.enter(|| Session::open(service))??;
+    connect(outside(cluster), "198.18.1.1:8001")?;
     wait_for_status(cluster, 1, DropReason::ExternalTableFull.name())?;
+    wait_for_status(cluster, 1, "service web in network blue holds")?;
     wait_for_status(cluster, 1, "map_sizes.external_connections")?;
     // Only the ingress node counts an external client's connection.
     let counted = |node| {

@@ -238,6 +238,16 @@ impl Connection {
         }
     }
 
+    /// Returns an odd number that identifies the owner of an entry in `external_conns`, given its
+    /// [`Self::service`] and [`Self::device`]. The owner is the service, or the backend in the case
+    /// of a [return entry](Self::is_return).
+    #[inline(always)]
+    pub fn external_owner(service: &Ip, device: u32) -> u32 {
+        let &[high, low] = service.words();
+        let address = if high == Self::RETURN { 0 } else { high ^ low };
+        flow::mix(address, device.into()) | 1
+    }
+
     /// Returns whether the TCP connection was reset, or both sides have sent a FIN.
     #[inline(always)]
     pub const fn is_closed(&self) -> bool {
@@ -380,6 +390,15 @@ mod tests {
             *state = Connection::after(*state, side, flags);
         }
         connection
+    }
+
+    #[test]
+    fn external_entries_belong_to_their_service_or_backend() {
+        let owner = |words, device| Connection::external_owner(&Ip::of(words), device);
+        assert_ne!(owner([0, 1], 7), owner([0, 2], 7));
+        let via = |gateway| [Connection::RETURN, gateway];
+        assert_eq!(owner(via(1), 7), owner(via(2), 7));
+        assert_ne!(owner(via(1), 7), owner(via(1), 8));
     }
 
     #[test]

@@ -121,7 +121,7 @@ reasons! {
     ServiceQuota = 41, "endpoint has too many connections to services";
     /// The client's other connections to the same port of a backend use all of its source ports. The new connection was rejected.
     ServicePortsExhausted = 42, "no free source port for a connection to a backend";
-    /// The table of external clients' connections to published services (the BPF map `external_conns`) is full of established connections, so a new connection was rejected. Connections between endpoints are not affected.
+    /// The table of external clients' connections to published services (the BPF map `external_conns`) is full of established connections, or the service has reached its quota in it, so a new connection was rejected. Connections between endpoints are not affected.
     ExternalTableFull = 43, "connection table for external clients is full";
     /// The network policies of the connection's destination do not allow the connection. `overlay policy explain` names the policies.
     PolicyIngress = 44, "denied by an ingress policy";

@@ -4,7 +4,11 @@
 //! The drop counters show that connections were rejected, but not by whom the tables are filled or
 //! whether they still are. A shortage is therefore reported only while the tables confirm it.
 
-use std::{cmp::Reverse, collections::BTreeMap, net::SocketAddr};
+use std::{
+    cmp::Reverse,
+    collections::BTreeMap,
+    net::{IpAddr, SocketAddr},
+};
 
 use overlay_dataplane::step::from_mapped_bytes;
 use overlay_ebpf::{
@@ -33,10 +37,19 @@ pub struct TableUsage {
     pub capacity: u64,
     /// Capacity of `external_conns`.
     pub external_capacity: u64,
-    /// Number of entries in `external_conns`.
-    pub external: u64,
+    /// Number of entries in `external_conns`, by owner.
+    external: BTreeMap<ExternalOwner, u64>,
     /// Number of entries in `connections`, by client, protocol and backend.
     internal: BTreeMap<(EndpointKey, u8, SocketAddr), u64>,
+}
+
+/// The holder of a quota in `external_conns`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ExternalOwner {
+    /// A published service, on the node that its clients connect to.
+    Service { vni: u32, address: IpAddr },
+    /// A backend of a published service, on its own node.
+    Backend(EndpointKey),
 }
 
 /// A resource for connections to services that is used up, or nearly so.
@@ -55,8 +68,10 @@ pub enum Shortage {
     },
     /// New connections found no free entry in `connections`.
     Table { held: u64 },
-    /// New connections found no free entry in `external_conns`.
+    /// New connections found no free entry in `external_conns`, or exceeded their quota.
     ExternalTable { held: u64 },
+    /// The owner with the most entries in `external_conns`, while that table is short.
+    ExternalShare { owner: ExternalOwner, held: u64 },
 }
 
 impl TableUsage {
@@ -73,6 +88,18 @@ impl TableUsage {
         let backend = (from_mapped_bytes(&entry.backend.bytes), entry.backend_port);
         let key = (client, entry.protocol, backend.into());
         *self.internal.entry(key).or_default() += 1;
+    }
+
+    /// Counts an entry of `external_conns` whose device belongs to `endpoint`.
+    pub fn add_external(&mut self, endpoint: EndpointKey, entry: &Connection) {
+        let owner = match entry.is_return() {
+            true => ExternalOwner::Backend(endpoint),
+            false => ExternalOwner::Service {
+                vni: endpoint.vni,
+                address: from_mapped_bytes(&entry.service.bytes),
+            },
+        };
+        *self.external.entry(owner).or_default() += 1;
     }
 
     /// Returns the current shortages. `rejections` are the reasons for which connections were
@@ -107,10 +134,12 @@ impl TableUsage {
         if rejections.contains(&DropReason::ServiceTableFull) && total > self.capacity / 2 {
             found.push(Shortage::Table { held: total });
         }
-        let held = self.external;
+        let held: u64 = self.external.values().sum();
         if rejections.contains(&DropReason::ExternalTableFull) && held > self.external_capacity / 2
         {
             found.push(Shortage::ExternalTable { held });
+            let most = self.external.iter().max_by_key(|(_, held)| **held);
+            found.extend(most.map(|(&owner, &held)| Shortage::ExternalShare { owner, held }));
         }
         found
     }
@@ -195,7 +224,12 @@ mod tests {
             []
         );
         let mut busy = usage(&[40_000, 20_000]);
-        busy.external = 90_000;
+        (0..89_999).for_each(|_| busy.add_external(client(7), &flow()));
+        let returning = Connection {
+            service: Ip::of([Connection::RETURN, 7]),
+            ..flow()
+        };
+        busy.add_external(client(7), &returning);
         assert_eq!(busy.shortages(&[]), []);
         let ports = Shortage::SourcePorts {
             endpoint: client(0),
@@ -208,13 +242,21 @@ mod tests {
                 DropReason::ServiceTableFull,
                 Shortage::Table { held: 60_000 },
             ),
-            (
-                DropReason::ExternalTableFull,
-                Shortage::ExternalTable { held: 90_000 },
-            ),
         ] {
             assert_eq!(busy.shortages(&[reason]), [expected]);
         }
+        let owner = ExternalOwner::Service {
+            vni: 7,
+            address: [10, 0, 0, 250].into(),
+        };
+        let held = 89_999;
+        assert_eq!(
+            busy.shortages(&[DropReason::ExternalTableFull]),
+            [
+                Shortage::ExternalTable { held: 90_000 },
+                Shortage::ExternalShare { owner, held }
+            ]
+        );
     }
 
     #[test]

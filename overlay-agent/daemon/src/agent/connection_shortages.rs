@@ -2,13 +2,16 @@
 
 use std::path::PathBuf;
 
-use overlay_api::status::{Drop, Problem};
+use overlay_api::{
+    service::Service,
+    status::{Drop, Problem},
+};
 use overlay_ebpf::abi::EndpointKey;
 use overlay_kernel::bpf::{BpfError, PinnedBpf, may_have_many_connections};
 use overlay_primitives::diagnostic::{ProblemCode, REMEDY, Subject};
 use overlay_program::finding::Finding;
-use overlay_runtime::NodeRuntime;
-use overlay_service::table_usage::{Shortage, TableUsage};
+use overlay_runtime::{ConnectionCounts, NodeRuntime};
+use overlay_service::table_usage::{ExternalOwner, Shortage, TableUsage};
 use tokio::task::spawn_blocking;
 
 use super::drop_history::recent_packets;
@@ -39,9 +42,8 @@ pub(super) async fn problems(
         return Ok(Vec::new());
     };
     let usage = usage?;
-    let names = |key| endpoint_names(runtime, key);
     let shortages = usage.shortages(&rejections).into_iter();
-    let findings = shortages.filter_map(|shortage| describe(shortage, &usage, names));
+    let findings = shortages.filter_map(|shortage| describe(shortage, &usage, runtime));
     Ok(findings.map(Problem::from).collect())
 }
 
@@ -54,12 +56,29 @@ pub(super) fn endpoint_names(runtime: &NodeRuntime, key: EndpointKey) -> Option<
     Some((network, endpoint.name))
 }
 
-/// Describes a shortage. `names` is [`endpoint_names`].
-fn describe(
-    shortage: Shortage,
-    usage: &TableUsage,
-    names: impl Fn(EndpointKey) -> Option<(String, String)>,
-) -> Option<Finding> {
+/// Returns a description of an owner in `external_conns` and its subject, or `None` if it has been
+/// removed.
+fn name_owner(runtime: &NodeRuntime, owner: ExternalOwner) -> Option<(String, Subject)> {
+    match owner {
+        ExternalOwner::Backend(key) => {
+            let (network, name) = endpoint_names(runtime, key)?;
+            let text = format!("endpoint {name} in network {network}");
+            Some((text, Subject::endpoint(network, name)))
+        }
+        ExternalOwner::Service { vni, address } => {
+            let mut services: Vec<Service> = runtime.services(&ConnectionCounts::default(), |it| {
+                it.network.get() == vni && it.attributes.addresses.contains(&address)
+            });
+            let Service { name, network, .. } = services.pop()?;
+            let text = format!("service {name} in network {network}");
+            Some((text, Subject::service(network, name)))
+        }
+    }
+}
+
+/// Describes a shortage. Returns `None` if its endpoint or service has just been removed.
+fn describe(shortage: Shortage, usage: &TableUsage, runtime: &NodeRuntime) -> Option<Finding> {
+    let names = |key| endpoint_names(runtime, key);
     let capacity = usage.capacity;
     Some(match shortage {
         Shortage::Quota { endpoint, held } => {
@@ -114,12 +133,25 @@ fn describe(
         Shortage::ExternalTable { held } => Finding::error(
             ProblemCode::EXTERNAL_CONNECTIONS_FULL,
             format_args!(
-                "the BPF map `external_conns` was full, so new connections to published services \
-                 were rejected, and {held} of its {} entries are still in use{REMEDY}increase \
-                 `data_plane.map_sizes.external_connections`, or spread the external clients over \
-                 more nodes",
+                "the BPF map `external_conns` was nearly full, so new connections to published \
+                 services were rejected, and {held} of its {} entries are still in use{REMEDY}\
+                 increase `data_plane.map_sizes.external_connections`, or spread the external \
+                 clients over more nodes",
                 usage.external_capacity
             ),
         ),
+        Shortage::ExternalShare { owner, held } => {
+            let (owner, subject) = name_owner(runtime, owner)?;
+            Finding::warning(
+                ProblemCode::EXTERNAL_CONNECTIONS_HIGH,
+                format_args!(
+                    "{owner} holds the most of this node's {} entries for external clients \
+                     ({held}), so its new connections are rejected first{REMEDY}check its clients \
+                     for a flood or for leaked connections",
+                    usage.external_capacity
+                ),
+            )
+            .with_subjects([subject])
+        }
     })
 }

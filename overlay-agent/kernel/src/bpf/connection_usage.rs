@@ -55,20 +55,22 @@ impl Maps {
     /// Reads both connection tables, and counts their entries per client.
     pub fn table_usage(&self) -> Result<TableUsage, BpfError> {
         let mut usage = TableUsage::default();
+        let endpoint = |port: &LocalPort| EndpointKey {
+            vni: port.vni,
+            mac: port.mac,
+            reserved: [0; 2],
+        };
         if let Some(table) = self.internal_connections() {
             usage.capacity = table.capacity().into();
             self.for_each_attached(table, |port, connection| {
-                let client = EndpointKey {
-                    vni: port.vni,
-                    mac: port.mac,
-                    reserved: [0; 2],
-                };
-                usage.add(client, connection);
+                usage.add(endpoint(port), connection);
             })?;
         }
         if let Some(table) = &self.external_connections {
             usage.external_capacity = table.capacity().into();
-            self.for_each_attached(table, |_, _| usage.external += 1)?;
+            self.for_each_attached(table, |port, connection| {
+                usage.add_external(endpoint(port), connection);
+            })?;
         }
         Ok(usage)
     }

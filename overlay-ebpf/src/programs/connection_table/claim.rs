@@ -5,7 +5,7 @@
 
 use overlay_ebpf::abi::{Connection, ConnectionFlags, DropReason, LocalPortKey, Quota, Side};
 
-use super::{ConnectionRef, Table, entry, random_below};
+use super::{ConnectionRef, Table, entry, random_below, share};
 use crate::programs::{
     atomic::{add, compare_and_swap, load},
     maps,
@@ -27,12 +27,12 @@ const SWEEP_LEN: u32 = 16;
 const MAX_SWEEPS: u32 = 12;
 
 /// Global function that marks a random unused entry as [`Connection::CLAIMED`]. Returns a
-/// [`ConnectionRef`].
+/// [`ConnectionRef`]. `restriction` is the result of [`share::restriction`].
 #[unsafe(export_name = "claim_connection")]
 #[inline(never)]
-pub extern "C" fn claim(table: Table, now: u64) -> i32 {
+pub extern "C" fn claim(table: Table, now: u64, restriction: u32) -> i32 {
     for round in without_unrolling(MAX_ROUNDS) {
-        let found = ConnectionRef(claim_random(table, now, round));
+        let found = ConnectionRef(claim_random(table, now, round, restriction));
         if found.is_some() {
             uncount(found.number());
             return found.0;
@@ -43,16 +43,28 @@ pub extern "C" fn claim(table: Table, now: u64) -> i32 {
 
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn claim_random(table: Table, now: u64, round: u32) -> i32 {
+extern "C" fn claim_random(table: Table, now: u64, round: u32, restriction: u32) -> i32 {
     let may_evict = Bool::from(table.is_external() && round > 0);
     let capacity = table.capacity();
     for _ in without_unrolling(ATTEMPTS) {
         let number = random_below(capacity) | table as u32;
-        if try_reclaim(number, now, Connection::CLAIMED, may_evict).is_ok() {
+        if try_claim(number, now, may_evict, restriction).is_ok() {
             return ConnectionRef::new(number, Side::Client).0;
         }
     }
     ConnectionRef::NONE.0
+}
+
+/// An owner that has used up its quota may only evict one of its own entries.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn try_claim(number: u32, now: u64, may_evict: Bool, restriction: u32) -> Status {
+    let may_evict = match restriction {
+        share::UNRESTRICTED => may_evict,
+        owner if share::holds(owner, number % Connection::MOST, now) => Bool::True,
+        _ => return Status::Failed,
+    };
+    try_reclaim(number, now, Connection::CLAIMED, may_evict)
 }
 
 #[inline(always)]
@@ -72,17 +84,20 @@ pub extern "C" fn try_reclaim(number: u32, now: u64, new_state: u64, may_evict: 
         return Status::Failed;
     };
     let seen = load(&connection.seen);
-    // An endpoint can be deleted without closing its connections.
-    let ifindex = connection.device;
-    let is_orphaned = || {
-        seen != Connection::CLAIMED
-            && seen + ORPHAN_CHECK_TICKS < now
-            && maps::local_port(&LocalPortKey { ifindex }).is_none()
-    };
     let is_free = connection.has_expired(seen, now)
         || (may_evict.is_true() && connection.is_evictable(seen, now))
-        || is_orphaned();
+        || is_orphaned(connection, seen, now);
     Status::ok_if(is_free && compare_and_swap(&mut connection.seen, seen, new_state))
+}
+
+/// Whether an entry's endpoint no longer exists. An endpoint can be deleted without closing its
+/// connections.
+#[inline(always)]
+pub fn is_orphaned(connection: &Connection, seen: u64, now: u64) -> bool {
+    let ifindex = connection.device;
+    seen != Connection::CLAIMED
+        && seen + ORPHAN_CHECK_TICKS < now
+        && maps::local_port(&LocalPortKey { ifindex }).is_none()
 }
 
 /// Global function that counts a new entry against the quota of the endpoint behind `ifindex`.

@@ -8,6 +8,7 @@
 
 mod claim;
 mod open;
+mod share;
 
 use aya_ebpf::helpers::{bpf_get_prandom_u32, bpf_ktime_get_coarse_ns};
 use overlay_ebpf::{

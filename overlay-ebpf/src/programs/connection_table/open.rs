@@ -9,7 +9,7 @@ use overlay_ebpf::{
     packet::tuple::Packet,
 };
 
-use super::{BUCKETS_PER_KEY, ConnectionRef, Table, claim, copy_tuple, entry, is_taken};
+use super::{BUCKETS_PER_KEY, ConnectionRef, Table, claim, copy_tuple, entry, is_taken, share};
 use crate::programs::{
     atomic::{compare_and_swap, load},
     device_flags, maps, recent,
@@ -45,7 +45,8 @@ extern "C" fn open_connection(scratch: *mut Translation, table: Table, flags: u3
     let Some(scratch) = scratch_mut(scratch) else {
         return ConnectionRef::NONE.0;
     };
-    let client = ConnectionRef(claim::claim(table, scratch.now));
+    let restriction = share::restriction(scratch, table);
+    let client = ConnectionRef(claim::claim(table, scratch.now, restriction));
     let Some(connection) = client.connection() else {
         if flags & ConnectionFlags::COUNTED != 0 {
             claim::refund(scratch.wanted.device);

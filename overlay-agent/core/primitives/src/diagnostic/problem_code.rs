@@ -111,6 +111,7 @@ super::code::codes! {
         POLICY_CONNECTIONS_FULL = "policy_connections_full", Node, "The kernel table (BPF map) of the connections that network policies allow was full within the last hour, so new connections were dropped.";
         POLICY_CONNECTIONS_HIGH = "policy_connections_high", Subjects, "More than half of a host's table of the connections that network policies allow is in use. The problem names the container that holds the most entries, and therefore loses entries first.";
         EXTERNAL_CONNECTIONS_FULL = "external_connections_full", Node, "The kernel table (BPF map) of connections from clients outside the cluster to published services is full or nearly full, so new connections are rejected. Connections between containers are not affected.";
+        EXTERNAL_CONNECTIONS_HIGH = "external_connections_high", Subjects, "A host has rejected connections from clients outside the cluster. The problem names the published service or the backend that holds the most entries in the table of those connections.";
 
         // Problems of the Docker integration
         DOCKER_IPV6_ONLY_UNSUPPORTED = "docker_ipv6_only_unsupported", Subjects, "The cluster has an IPv6-only network, but the Docker version on this host cannot create such networks, so its containers cannot use that network.";
