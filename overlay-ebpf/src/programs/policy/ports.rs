@@ -6,7 +6,7 @@
 
 use aya_ebpf::{bindings::__sk_buff, helpers::bpf_get_prandom_u32, programs::TcContext};
 use overlay_ebpf::{
-    abi::{PolicyConnection as Flags, PolicyPacket, PolicyPorts},
+    abi::{LocalPortKey, PolicyConnection as Flags, PolicyPacket, PolicyPorts},
     packet::{ethernet::ether_type, ip_protocol::TCP, policy_tuple::PolicyTuple, tcp},
 };
 
@@ -14,7 +14,7 @@ use crate::programs::{
     atomic::{load, store},
     frame::{self, Frame as _, SkBuffFields as _},
     maps,
-    subprog::{Unit, scratch_mut},
+    subprog::{Unit, scratch_mut, without_unrolling},
 };
 
 /// The start of Linux's default range of ephemeral ports.
@@ -71,10 +71,30 @@ fn record(ctx: &TcContext) -> Option<()> {
             _ => {}
         }
     }
-    // SAFETY: the helper has no preconditions.
-    let victim = unsafe { bpf_get_prandom_u32() } as usize % records.len();
+    let weights = without_unrolling(records.len() as u32).map(|way| weigh_policy_port(record, way));
+    let victim = weights.fold(0, u32::max) as usize % records.len();
     store(&mut records[victim], record);
     Some(())
+}
+
+/// Global function that weighs the record at `way` of the full bucket into which `new` goes. The
+/// highest result is evicted: a record of a removed endpoint, or else one of the endpoint that would
+/// have the most. Ties are broken at random. The result's lowest byte is `way`.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn weigh_policy_port(new: u64, way: u32) -> u32 {
+    let Some(PolicyPorts { records }) = maps::policy_ports(PolicyPorts::bucket(new)) else {
+        return way;
+    };
+    let device = |record: u64| (record >> 32) as u32;
+    let ifindex = device(records[way as usize % records.len()]);
+    let held = records.iter().filter(|it| device(**it) == ifindex).count() as u32;
+    let weight = match maps::local_port(&LocalPortKey { ifindex }) {
+        Some(_) => held + u32::from(device(new) == ifindex),
+        None => 0xff,
+    };
+    // SAFETY: the helper has no preconditions.
+    weight << 24 | (unsafe { bpf_get_prandom_u32() } & 0x00ff_ff00) | way
 }
 
 #[inline(always)]

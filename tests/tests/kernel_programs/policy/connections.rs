@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, ops::Range};
 
 use overlay_ebpf::abi::{
-    Ip, LocalPortKey, PolicyDenialKey, PolicyRule, PolicyRuleKey, ids::mapped,
+    Ip, LocalPortKey, PolicyDenialKey, PolicyPorts, PolicyRule, PolicyRuleKey, ids::mapped,
 };
 use overlay_policy::PolicyMode;
 use overlay_tests::testrun::{
@@ -12,7 +12,7 @@ use overlay_tests::testrun::{
 };
 
 use super::{
-    cluster::{self, allow, endpoint_key, isolate, isolate_ingress},
+    cluster::{self, DEVICE_E, E, allow, endpoint_key, isolate, isolate_ingress},
     flow::Flow,
     node::{self, Node},
 };
@@ -43,6 +43,7 @@ fn endpoints_share_the_connection_table() {
     node::run(&[
         flood_of_datagrams_does_not_evict_a_neighbours_flows,
         leaked_connections_do_not_block_a_neighbour,
+        port_scan_does_not_evict_a_neighbours_port,
         entries_of_a_removed_endpoint_are_reused,
     ]);
 }
@@ -284,6 +285,27 @@ fn flood_of_datagrams_does_not_evict_a_neighbours_flows(node: &mut Node<'_>) {
 
 fn leaked_connections_do_not_block_a_neighbour(node: &mut Node<'_>) {
     check_neighbour_of_greedy_endpoint(node, TCP);
+}
+
+fn port_scan_does_not_evict_a_neighbours_port(node: &mut Node<'_>) {
+    // Only the record in `policy_ports` shows that `B` has opened this connection.
+    let flow = Flow::new(B, C, TCP, 57_200).with_source_port(7200);
+    node.opens(flow);
+    let device = node.fixture.maps.endpoints[&endpoint_key(B.mac)].ifindex;
+    let bucket = PolicyPorts::bucket(PolicyPorts::record(device, flow.port, false));
+    for port in 1024..=u16::MAX {
+        let collides = |is_server| {
+            PolicyPorts::bucket(PolicyPorts::record(DEVICE_E, port, is_server)) == bucket
+        };
+        if collides(false) {
+            node.passes(&Flow::new(E, C, TCP, port).request());
+        }
+        if collides(true) {
+            node.passes(&Flow::new(C, E, TCP, port).reply());
+        }
+    }
+    node.set_policies(&[isolate_ingress("b", &[])]);
+    node.continues(flow.reversed());
 }
 
 fn entries_of_a_removed_endpoint_are_reused(node: &mut Node<'_>) {
