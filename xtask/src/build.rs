@@ -33,11 +33,12 @@ pub struct Options {
 
 /// Runs `cargo xtask build`.
 pub fn build(workspace: &Workspace, arguments: Arguments) -> Result<()> {
-    run(workspace, arguments.options)?;
     if arguments.keep {
+        // The object comes first, so that the agent's longer build can be interrupted.
+        bpf::build(workspace, arguments.options.log)?;
         bpf_object::update_checked_in(workspace)?;
     }
-    Ok(())
+    run(workspace, arguments.options).map(drop)
 }
 
 /// Builds the BPF object, the CNI plugin and the agent. Returns the path of the `overlay` binary.
