@@ -7,6 +7,7 @@ pub mod fixture;
 pub mod open_connections;
 mod paths;
 pub mod probes;
+mod random;
 mod resolver;
 
 use anyhow::{Context as _, Result};
@@ -21,6 +22,7 @@ static FIXTURE: SharedFixture<PolicyFixture> =
 one_cluster! {
     FIXTURE:
     policies_apply_on_every_path_to_and_from_an_endpoint,
+    packets_and_explain_agree_with_a_model_of_random_policies,
     policy_commands_change_only_what_they_name,
 }
 
@@ -29,6 +31,12 @@ fn policies_apply_on_every_path_to_and_from_an_endpoint(fixture: &mut PolicyFixt
     paths::check_egress(fixture).context("egress")?;
     resolver::check_forwarding(fixture).context("the resolver")?;
     paths::check_new_endpoint(fixture).context("a new endpoint")
+}
+
+fn packets_and_explain_agree_with_a_model_of_random_policies(
+    fixture: &mut PolicyFixture,
+) -> Result<()> {
+    random::check_random_policies(fixture)
 }
 
 fn policy_commands_change_only_what_they_name(fixture: &mut PolicyFixture) -> Result<()> {
