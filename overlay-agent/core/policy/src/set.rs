@@ -191,8 +191,8 @@ impl PolicySet {
     }
 
     /// Whether selectors match the link-local addresses of a network's endpoints. In Kubernetes,
-    /// they do so only in a network that `replicates` multicast. Other pods do not use those
-    /// addresses, and each would need an entry on every node.
+    /// only a network that `replicates` multicast has this feature, because each link-local address
+    /// needs an entry on every node.
     pub fn selects_link_local(&self, replicates: bool) -> bool {
         replicates || self.namespaces.is_empty()
     }

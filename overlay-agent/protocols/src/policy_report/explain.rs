@@ -326,7 +326,12 @@ fn decide(
             let node = (other.node.as_ref()).filter(|_| is_node && other.node != own.node);
             let addresses = node.and_then(|it| parties.node_addresses.get(it));
             let identity = None;
+            let is_other_gateway = |it: &IpAddr| {
+                it.is_ipv4() != connection.source.address.is_ipv4()
+                    && parties.subnets.iter().any(|net| net.contains(it))
+            };
             (addresses.into_iter().flatten())
+                .filter(|it| !is_other_gateway(it))
                 .map(|&address| decide_for(End { address, identity }, connection.port))
                 .find(Decision::is_allowed)
         }

@@ -17,6 +17,7 @@ use overlay_ebpf::abi::{EndpointKey, MacAddr};
 use overlay_policy::{
     Identity, IpBlock, PolicyDirection, PolicyPeer, PolicyRule, PortMatch,
     evaluate::{Connection, End},
+    link_scope::link_ranges,
 };
 
 use crate::{
@@ -223,7 +224,10 @@ fn probed_addresses(cluster: &Cluster, expected: &Expected) -> BTreeSet<u32> {
     }
     let sides =
         |(first, last): (u32, u32)| [first.saturating_sub(1), first, last, last.saturating_add(1)];
-    ranges.into_iter().flat_map(sides).collect()
+    // The cases treat broadcast and multicast addresses as external hosts.
+    let is_host =
+        |it: &u32| !link_ranges(&[]).any(|net| net.contains(&IpAddr::from(it.to_be_bytes())));
+    ranges.into_iter().flat_map(sides).filter(is_host).collect()
 }
 
 /// Returns the ports on both sides of each boundary in the policies and the expected lines.

@@ -145,8 +145,8 @@ impl Delegated {
                         PortPrefix::single(protocol, port),
                     )
                 };
-                // The audit of host paths cannot tell which backend kube-proxy chooses, so it must
-                // not deny a port for a backend on this host if another backend is allowed.
+                // While host paths are audited, a backend on this host must not close a port whose
+                // other backends are allowed.
                 let is_remote = |it: &&SocketAddr| !self.host_addresses.contains(&it.ip());
                 let skips_host =
                     !self.enforces_host_paths && backends.iter().any(|it| is_remote(&it));

@@ -1,7 +1,7 @@
 //! Lets an `ipBlock` with the underlay address of another node admit that node's own processes.
 //!
-//! Those processes reach an endpoint from the address of the node's gateway. That address therefore
-//! gets the blocks of the node's VTEP, for ingress rules only.
+//! The processes of a node reach an endpoint from the address of the node's gateway. The gateway
+//! address therefore gets the blocks of the underlay address, for ingress rules only.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -56,8 +56,8 @@ impl OtherNodes {
         }
 
         let previous = mem::replace(&mut self.peers, desired.peers.clone());
-        let vtep = |peer: Option<&Peer>| peer.map(|it| it.vtep);
-        let moved = (previous.diff(&desired.peers)).filter(|it| vtep(it.old) != vtep(it.new));
+        let address = |peer: Option<&Peer>| peer.map(underlay_address);
+        let moved = (previous.diff(&desired.peers)).filter(|it| address(it.old) != address(it.new));
         let moved = BTreeSet::from_iter(moved.map(|it| *it.key));
         if have_blocks_changed || !moved.is_empty() {
             let affected =
@@ -66,8 +66,15 @@ impl OtherNodes {
         }
     }
 
-    /// Returns the VTEP of the node whose gateway has `address`.
-    pub fn vtep_behind(&self, address: NetworkAddress) -> Option<IpAddr> {
-        Some(self.peers.get(self.gateways.get(&address)?)?.vtep)
+    /// Returns the underlay address of the node whose gateway has `address`.
+    pub fn node_behind(&self, address: NetworkAddress) -> Option<IpAddr> {
+        self.peers
+            .get(self.gateways.get(&address)?)
+            .map(underlay_address)
     }
+}
+
+/// Returns the peer's address on the wire. The VTEP of a peer behind NAT is only a stand-in.
+fn underlay_address(peer: &Peer) -> IpAddr {
+    peer.udp.as_ref().map_or(peer.vtep, |it| it.address.ip())
 }

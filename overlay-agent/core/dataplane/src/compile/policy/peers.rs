@@ -157,9 +157,9 @@ impl Peers {
                 for query in queries.or_insert_with(|| queries_for(&self.queries, set, vni, name)) {
                     query.add_selectors(ip, identity, &mut selectors);
                 }
-            } else if let Some(vtep) = self.other_nodes.vtep_behind(address)
+            } else if let Some(node) = self.other_nodes.node_behind(address)
                 && !self.cluster_ips.contains(&address)
-                && let Some(class) = entries.longest_block(address_key(vni, vtep))
+                && let Some(class) = entries.longest_block(address_key(vni, node))
                 && class != PolicyClassKey::EMPTY
             {
                 let blocks = entries.selectors_in([class, PolicyClassKey::EMPTY]);

@@ -5,7 +5,10 @@ use overlay_ebpf::abi::{GATEWAY_MAC, MacAddr};
 use overlay_policy::link_scope::link_local_address;
 
 use super::*;
-use crate::{desired::RemoteEndpoint, testing::index};
+use crate::{
+    desired::{RemoteEndpoint, UdpRoute},
+    testing::index,
+};
 
 #[test]
 fn selector_matches_the_link_local_address_except_in_a_plain_pod_network() {
@@ -58,4 +61,19 @@ fn block_with_the_vtep_of_another_node_admits_its_gateway_for_ingress_only() {
         assert_eq!(verdicts, [expected, false], "{cidr}, {vtep}");
         assert!(!allows(&entries, Ingress, Pod::new(WEB).ipv4(), 80));
     }
+
+    // Behind NAT, only the address on the wire counts.
+    let mut peer = desired.peers[&index(2)].clone();
+    peer.udp = Some(UdpRoute {
+        address: "203.0.113.2:4500".parse().unwrap(),
+        spreads_lanes: false,
+        is_translated: true,
+    });
+    desired.peers.insert(index(2), peer);
+    assert!(!allows(
+        &run(&mut compiler, &desired).0,
+        Ingress,
+        gateway,
+        80
+    ));
 }
