@@ -29,12 +29,12 @@ pub fn package(
     image: &str,
     out: &Path,
 ) -> Result<PathBuf> {
-    package_from(&workspace.root, release, image, out)
+    package_from(&workspace.root.join(SOURCE_DIR), release, image, out)
 }
 
-/// Like [`package`], but takes the chart from the source tree in `root`.
-pub fn package_from(root: &Path, release: &Release, image: &str, out: &Path) -> Result<PathBuf> {
-    let files = collect(&root.join(SOURCE_DIR), release, image)?;
+/// Like [`package`], but takes the chart from the directory `source`.
+pub fn package_from(source: &Path, release: &Release, image: &str, out: &Path) -> Result<PathBuf> {
+    let files = collect(source, release, image)?;
     let stage = out.join(NAME);
     create_dir_atomically(&stage, |stage| files.write(stage))?;
     let archive = archive::build(&stage, release, Compression::Small, out)?;

@@ -13,6 +13,8 @@ use crate::target::Target;
 use crate::workspace::Workspace;
 
 const IMAGE_NAME: &str = "localhost/overlay:previous";
+/// The chart's directory in the source tree of release 0.5.
+const CHART_DIR: &str = "xtask/src/dist/chart";
 
 /// Writes `image.tar` and `overlay.yaml` into `out`. `overlay` is the previous release's binary.
 ///
@@ -44,7 +46,7 @@ pub fn build(workspace: &Workspace, overlay: &Path, out: &Path) -> Result<()> {
     create_dir_atomically(&source, |partial| {
         previous_release::extract(workspace, &workspace.previous_release, partial)
     })?;
-    let package = chart::package_from(&source, &release, IMAGE_NAME, out)?;
+    let package = chart::package_from(&source.join(CHART_DIR), &release, IMAGE_NAME, out)?;
     chart::render_manifest(workspace, &package)?;
     fs::remove_dir_all(&source).with_context(|| format!("failed to remove {}", source.display()))
 }
