@@ -56,5 +56,6 @@ fn policies_hold_without_packet_loss_through_changes_and_outages() -> Result<()>
     open_connections::check_changes(&fixture, &connections).context("changes")?;
     open_connections::check_outages(&mut fixture, &connections).context("outages")?;
     connections.finish()?;
-    open_connections::check_drift_repair(&fixture).context("drift")
+    open_connections::check_drift_repair(&fixture).context("drift")?;
+    open_connections::check_reused_address(&mut fixture).context("a reused address")
 }

@@ -176,6 +176,19 @@ pub fn check_outages(fixture: &mut PolicyFixture, connections: &OpenConnections)
     probes::check(&fixture.only_web_probes()?)
 }
 
+/// Gives the addresses of an allowed client to a denied one while the server's agent is down.
+pub fn check_reused_address(fixture: &mut PolicyFixture) -> Result<()> {
+    fixture.cluster.agent_mut(2)?.kill()?;
+    for app in ["guest", "web"] {
+        fixture.run("endpoint detach blue far-web")?;
+        fixture.attach("far-web", app, 11, &[])?;
+        let client = fixture.netns("far-web")?;
+        probes::check(&[(client, DB, false), (client, DB6, false)])?;
+    }
+    fixture.cluster.agent_mut(2)?.start()?;
+    probes::wait_for(&fixture.only_web_probes()?)
+}
+
 /// Deletes the entries that isolate the worker's endpoints.
 pub fn check_drift_repair(fixture: &PolicyFixture) -> Result<()> {
     let (agent, probes) = (fixture.cluster.agent(2)?, fixture.only_web_probes()?);

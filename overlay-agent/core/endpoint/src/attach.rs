@@ -397,6 +397,14 @@ impl LocalEndpoints {
         true
     }
 
+    /// Stores the MAC of an endpoint that has not been announced yet.
+    pub fn set_mac(&mut self, endpoint: &LocalEndpoint) {
+        let key = (endpoint.vni, endpoint.name.clone());
+        if let Some(stored) = self.endpoints.get_mut(&key) {
+            stored.mac = endpoint.mac;
+        }
+    }
+
     /// Renames an endpoint. Returns `None` if the endpoint does not exist, or if `to` is taken or
     /// is not a DNS label.
     pub fn rename(&mut self, vni: Vni, from: &str, to: &str) -> Option<&LocalEndpoint> {

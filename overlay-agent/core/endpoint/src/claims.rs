@@ -6,9 +6,9 @@
 //! cannot take over another node's addresses. If the lease of an accepted address ends, the
 //! endpoint keeps the address until another node leases it.
 //!
-//! MAC addresses are not leased. A default MAC (`02:42:` followed by an IPv4 address) belongs to
-//! the endpoint with that IPv4 address. Any other MAC belongs to the endpoint that already has it
-//! or, failing that, to the claimant with the lowest peer index.
+//! MAC addresses are not leased. A default MAC ends in an IPv4 address, and belongs to the endpoint
+//! with that address. Any other MAC belongs to the endpoint that already has it or, failing that,
+//! to the claimant with the lowest peer index.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -304,7 +304,7 @@ fn check_endpoint(
 /// Whether the endpoint's MAC address is derived from one of its IPv4 addresses.
 fn has_default_mac(endpoint: &EndpointRecord) -> bool {
     endpoint.ips.iter().any(|ip| match ip {
-        IpAddr::V4(v4) => MacAddr::from_ipv4(v4.octets()) == endpoint.mac,
+        IpAddr::V4(v4) => endpoint.mac.0[2..] == v4.octets(),
         IpAddr::V6(_) => false,
     })
 }

@@ -54,11 +54,15 @@ impl NodeMachine {
         now: Instant,
         rng: &mut impl CryptoRng,
     ) -> Result<LocalEndpoint, NodeAttachError> {
-        let network = request.network.clone();
+        let (network, has_mac) = (request.network.clone(), request.mac.is_some());
         let attached = self
             .endpoints
             .attach(&self.view, request, reuse_quarantined, now);
-        let endpoint = attached?.clone();
+        let mut endpoint = attached?.clone();
+        if !has_mac {
+            endpoint.mac = self.mac_for_new_endpoint(endpoint.vni, endpoint.mac, rng);
+            self.endpoints.set_mac(&endpoint);
+        }
         if let Err(error) = self.publish_endpoint(&endpoint, now) {
             // The endpoint was attached just above, so this cannot fail.
             let _rolled_back = self

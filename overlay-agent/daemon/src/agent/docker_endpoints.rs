@@ -193,9 +193,10 @@ impl DockerHandle {
             tracing::warn!(%error, "failed to create this host's gateway; the container uses Docker's own bridge \
                  for egress");
         }
-        let mac = request
-            .mac
-            .unwrap_or_else(|| attach::default_mac(request.addresses.first().copied()));
+        let mac = request.mac.unwrap_or_else(|| {
+            let derived = attach::default_mac(request.addresses.first().copied());
+            runtime.read(|it| it.mac_for_new_endpoint(request.vni, derived, &mut rand::rng()))
+        });
         let request = attach::EndpointRequest {
             network: request.network,
             name: request.name,

@@ -3,7 +3,9 @@
 //! - [`publish`] gossips the identities of this node's endpoints.
 //! - [`identities`] tracks the identities that the policies are matched against.
 //! - [`lookup`] finds endpoints for commands and reports.
+//! - [`fresh_mac`] separates the endpoints that have the same address one after another.
 
+mod fresh_mac;
 mod identities;
 mod lookup;
 mod publish;

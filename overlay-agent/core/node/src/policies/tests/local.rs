@@ -203,3 +203,27 @@ fn gossip_holds_250_pods_with_60_longest_labels_and_publishes_more_once_there_is
     assert_eq!(fixture.published(&extra[2]), Assembly::Complete(large));
     assert_eq!(fixture.node.unpublished_identities().count(), 0);
 }
+
+#[test]
+fn mac_is_derived_only_if_no_node_can_know_an_earlier_endpoint_with_it() {
+    let mac_of = |fixture: &mut Fixture, derived| {
+        (fixture.node).mac_for_new_endpoint(vni(BLUE), derived, &mut fixture.rng)
+    };
+    let mut fixture = Fixture::with_policies(0);
+    let old = fixture.attach("old", EndpointIdentity::FromLabels).mac;
+    fixture.detach("old");
+    assert_eq!(mac_of(&mut fixture, old), old, "there is no policy");
+
+    fixture.set_policies(1);
+    let unused = MacAddr::from_ipv4([10, 0, 1, 99]);
+    assert_ne!(mac_of(&mut fixture, unused), unused, "members are down");
+    let new = fixture.attach("new", EndpointIdentity::FromLabels);
+    assert_ne!(new.mac.0[0], 2);
+    assert!(fixture.node.endpoints.iter().any(|it| *it == new));
+
+    let macs = std::collections::BTreeSet::from_iter((0..200).map(|_| mac_of(&mut fixture, old)));
+    assert!(macs.len() > 190 && !macs.contains(&old));
+    for mac in macs {
+        assert!(mac.is_for_endpoints() && mac.0[2..] == old.0[2..], "{mac}");
+    }
+}
