@@ -402,7 +402,7 @@ fn print_percentiles(label: &str, times: &mut [Duration]) -> Duration {
 /// Measures the latency of attaching endpoints, with and without many remote endpoints. Takes about
 /// a minute.
 #[test]
-#[ignore = "a measurement: cargo test --release -p overlay-agent --lib benchmark_attach -- --ignored --nocapture"]
+#[ignore = "a measurement: cargo test --release -p overlay-reconciler --lib benchmark_attach -- --ignored --nocapture"]
 fn benchmark_attach_latency_with_many_remote_endpoints() {
     in_namespace(async {
         const ENDPOINTS: usize = 1000;
