@@ -42,18 +42,24 @@ impl AddressClaims {
         for claim in old.symmetric_difference(&new) {
             let (key, kind) = *claim;
             let claimants = self.0.entry(key).or_default();
+            let before = claimants.first().map(|it| it.1.clone());
             match new.contains(claim) {
                 true => claimants.insert((kind, name.clone())),
                 false => claimants.remove(&(kind, name.clone())),
             };
-            if claimants.is_empty() {
+            let after = claimants.first().map(|it| it.1.clone());
+            if after.is_none() {
                 self.0.remove(&key);
             }
-            let overlaps = |other: &Key| *other == key || (key.1 == ALL_PORTS && other.0 == key.0);
-            let overlapping = self.0.range(key..).take_while(|it| overlaps(it.0));
-            let names = overlapping.flat_map(|it| it.1).map(|it| &it.1);
-            rivals.extend(names.filter(|it| *it != name).cloned());
+            // Only the first claimant of a port can have it.
+            if key.1 != ALL_PORTS && before != after {
+                rivals.extend(before.into_iter().chain(after));
+            } else if key.1 == ALL_PORTS && before.is_some() != after.is_some() {
+                let ports = self.0.range(key..).take_while(|it| it.0.0 == key.0);
+                rivals.extend(ports.filter_map(|it| it.1.first()).map(|it| it.1.clone()));
+            }
         }
+        rivals.retain(|it| it != name);
         rivals
     }
 

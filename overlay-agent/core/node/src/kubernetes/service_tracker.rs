@@ -260,4 +260,16 @@ mod tests {
         let parts = tracked.table.get(&(vni(4097), "shop/7".into()));
         assert_eq!(parts[0].backends, [std::net::IpAddr::from([10, 0, 0, 201])]);
     }
+
+    #[test]
+    fn changed_claim_of_a_shared_port_converts_only_its_old_and_new_holder() {
+        let claimant = |it: u8| (name(it), exposed(it, 80, &[("192.0.2.1", ExternalIp)]));
+        let mut services: Services = (0..200).map(claimant).collect();
+        let (mut tracked, slices) = (tracker(), Slices::new());
+        assert_eq!(tracked.update(&services, &slices), 200);
+        for (removed, converted) in [(7, 1), (0, 2)] {
+            services.remove(&name(removed));
+            assert_eq!(tracked.update(&services, &slices), converted);
+        }
+    }
 }
