@@ -9,7 +9,7 @@ use overlay_ebpf::abi::Vni;
 use overlay_primitives::address::family::bounds;
 
 use super::{
-    Identity, IpBlock, PolicyMode, PolicyPeer, PolicyRule, PolicySet, PortMatch,
+    Identity, IpBlock, PolicyDirection, PolicyMode, PolicyPeer, PolicyRule, PolicySet, PortMatch,
     link_scope::link_ranges,
 };
 
@@ -64,19 +64,10 @@ impl PolicySet {
 
     /// Whether the endpoint is isolated for egress, and no rule allows an external destination.
     fn confines_to_network(&self, client: &DnsClient<'_>) -> bool {
-        let Some(identity) = client.identity else {
-            let mut policies = self.policies.iter();
-            return policies.any(|(id, it)| id.applies_to(client.vni) && it.egress.is_some());
-        };
-        let mut is_isolated = false;
-        for (_, policy) in self.selecting(client.vni, identity) {
-            is_isolated |= policy.egress.is_some();
-            let mut rules = policy.egress.iter().flatten();
-            if rules.any(|rule| allows_external(rule, client.subnets)) {
-                return false;
-            }
-        }
-        is_isolated
+        let selecting = (client.identity.into_iter()).flat_map(|it| self.selecting(client.vni, it));
+        let mut rules = selecting.flat_map(|(_, it)| it.egress.iter().flatten());
+        self.isolates(client.vni, client.identity, PolicyDirection::Egress)
+            && !rules.any(|rule| allows_external(rule, client.subnets))
     }
 }
 

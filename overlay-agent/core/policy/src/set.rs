@@ -11,7 +11,10 @@ use overlay_ebpf::abi::{MacAddr, Vni};
 use overlay_primitives::shared_map::SharedMap;
 use serde::{Deserialize, Serialize};
 
-use super::{Identity, LabelSelector, LabelSet, NetworkPolicy, identity::NAMESPACE_NAME_LABEL};
+use super::{
+    Identity, LabelSelector, LabelSet, NetworkPolicy, PolicyDirection,
+    identity::NAMESPACE_NAME_LABEL,
+};
 
 /// Identifies a policy. Policies are ordered by namespace.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -206,6 +209,21 @@ impl PolicySet {
         let all = (self.policies).group(identity.namespace.clone(), |id| id.namespace.clone());
         all.filter(move |(id, it)| id.applies_to(vni) && it.endpoints.matches(&identity.labels))
     }
+
+    /// Whether the policies isolate an endpoint of network `vni` in `direction`. If the endpoint's
+    /// identity is unknown, any policy of the network could select it.
+    pub fn isolates(
+        &self,
+        vni: Vni,
+        identity: Option<&Identity>,
+        direction: PolicyDirection,
+    ) -> bool {
+        let has_rules = |policy: &NetworkPolicy| policy.rules(direction).is_some();
+        match identity {
+            Some(identity) => self.selecting(vni, identity).any(|(_, it)| has_rules(it)),
+            None => (self.policies.iter()).any(|(id, it)| id.applies_to(vni) && has_rules(it)),
+        }
+    }
 }
 
 #[cfg(test)]
@@ -269,6 +287,23 @@ mod tests {
             Vec::from_iter(selecting),
             ["b/every-network", "b/this-network"]
         );
+    }
+
+    #[test]
+    fn unknown_identity_is_isolated_by_every_policy_of_its_network() {
+        use crate::testing::{allow, id};
+
+        let mut set = PolicySet::default();
+        let db = PolicyId {
+            network: Some(vni(4096)),
+            ..id("db")
+        };
+        set.policies.insert(db, Arc::new(allow("web", "db", 1)));
+        let other = Identity::from_labels([("app", "other")]);
+        assert!(set.isolates(vni(4096), None, PolicyDirection::Ingress));
+        assert!(!set.isolates(vni(4096), None, PolicyDirection::Egress));
+        assert!(!set.isolates(vni(4097), None, PolicyDirection::Ingress));
+        assert!(!set.isolates(vni(4096), Some(&other), PolicyDirection::Ingress));
     }
 
     #[test]

@@ -127,16 +127,7 @@ impl DenialResolver {
 
     /// Whether the policies isolate a local endpoint in this direction.
     pub fn is_isolated(&self, vni: Vni, mac: MacAddr, direction: PolicyDirection) -> bool {
-        match self.identity(vni, mac) {
-            Some(identity) => {
-                let mut selecting = self.policies.selecting(vni, identity);
-                selecting.any(|(_, it)| it.rules(direction).is_some())
-            }
-            None => {
-                let mut all = self.policies.policies.iter();
-                all.any(|(id, it)| id.applies_to(vni) && it.rules(direction).is_some())
-            }
-        }
+        (self.policies).isolates(vni, self.identity(vni, mac), direction)
     }
 
     /// Returns the reason why a local endpoint is isolated in this direction.

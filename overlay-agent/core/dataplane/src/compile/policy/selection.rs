@@ -109,11 +109,11 @@ impl Selected {
     }
 
     fn has_isolating_policy(&self, set: &PolicySet, vni: Vni, direction: PolicyDirection) -> bool {
-        let isolates = |policy: &NetworkPolicy| policy.rules(direction).is_some();
+        let isolates = |id: &PolicyId| set.policies[id].rules(direction).is_some();
         match self.identity {
-            Some(_) => self.policies.iter().any(|id| isolates(&set.policies[id])),
-            // Any policy of the network could select the endpoint.
-            None => (set.policies.iter()).any(|(id, it)| id.applies_to(vni) && isolates(it)),
+            // The selecting policies are known, so the namespace need not be searched again.
+            Some(_) => self.policies.iter().any(isolates),
+            None => set.isolates(vni, None, direction),
         }
     }
 }
