@@ -87,8 +87,6 @@ pub struct Interception {
 /// The endpoints of one container, in the order of attachment.
 #[derive(Debug, Default)]
 pub struct Scope {
-    /// The networks whose names the container can resolve.
-    networks: Vec<Vni>,
     endpoints: Vec<(Vni, Option<MacAddr>)>,
     /// The name of the first endpoint, for log messages.
     name: String,
@@ -99,10 +97,18 @@ impl Scope {
         if self.endpoints.is_empty() {
             name.clone_into(&mut self.name);
         }
-        if !self.networks.contains(&vni) {
-            self.networks.push(vni);
-        }
         self.endpoints.push((vni, mac));
+    }
+
+    /// Returns the networks whose names the container can resolve, in the order of its endpoints.
+    fn networks(&self) -> Vec<Vni> {
+        let mut networks = Vec::new();
+        for (vni, _) in &self.endpoints {
+            if !networks.contains(vni) {
+                networks.push(*vni);
+            }
+        }
+        networks
     }
 }
 
@@ -257,7 +263,7 @@ impl ResolverContext {
             bytes,
             transport,
             &names,
-            &scope.networks,
+            &scope.networks(),
             forward_to,
             rand::random(),
         ) {
@@ -319,7 +325,7 @@ impl ResolverContext {
     fn refuse(&self, query: &Query) -> Option<Vec<u8>> {
         let names = Arc::clone(&self.shared.names.lock());
         let scope = Arc::clone(&self.scope.lock());
-        respond_without_forwarding(query, &names, &scope.networks, rand::random())
+        respond_without_forwarding(query, &names, &scope.networks(), rand::random())
     }
 
     /// Returns the container's own servers, after waiting for any that the runtime may still report.

@@ -53,7 +53,6 @@ pub mod kubernetes_list;
 pub mod managers;
 pub mod metrics;
 pub mod modprobe;
-pub mod name_list;
 pub mod network_request;
 pub mod nftables;
 pub mod overview;
@@ -62,3 +61,5 @@ pub mod policy_report;
 pub mod proc_net;
 pub mod redaction;
 pub mod trace;
+
+pub use overlay_primitives::text::name_list;

@@ -19,10 +19,11 @@ use std::{
 use overlay_cluster::{id::NodeId, replicated::view::ClusterView};
 use overlay_ebpf::abi::{MacAddr, Vni};
 use overlay_gossip::record::EndpointRecord;
+use overlay_policy::link_scope::link_local_address;
 
 use super::{
     attach::leases::is_leased,
-    gateway::{is_gateway_of, placeholder_address},
+    gateway::is_gateway_of,
     owner_table::{Indexed, LookupKey, OwnerTable},
     scope::{Scope, Scopes},
 };
@@ -132,8 +133,8 @@ impl AcceptedEndpoints {
             endpoints.retain(|it| is_other_member && view.networks.contains_key(&it.vni));
             endpoints.retain_mut(|endpoint| {
                 let (vni, mac) = endpoint_key(endpoint);
-                if is_gateway_of(view, &owner, mac)
-                    && endpoint.ips[..] == [placeholder_address(mac)]
+                // An ingress-only gateway is announced with a placeholder address.
+                if is_gateway_of(view, &owner, mac) && endpoint.ips[..] == [link_local_address(mac)]
                 {
                     endpoint.ips = Default::default();
                 }

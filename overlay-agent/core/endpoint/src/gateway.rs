@@ -43,12 +43,6 @@ pub fn is_gateway_of(view: &ClusterView, node: &NodeId, endpoint: MacAddr) -> bo
         .is_some_and(|peer| gateway_mac(peer.index) == endpoint)
 }
 
-/// Returns the address under which gossip announces an ingress-only gateway: the link-local address
-/// of its MAC address. Every release requires at least one address in an endpoint record.
-pub fn placeholder_address(mac: MacAddr) -> IpAddr {
-    overlay_policy::link_scope::link_local_address(mac)
-}
-
 /// Whether the endpoint's network exists in `view`. For a gateway, the network's options and
 /// subnets must match too, because a gateway can outlive its network and the VNI may have been
 /// reused. An ingress-only gateway fits any network.

@@ -5,17 +5,15 @@ use std::{collections::BTreeSet, net::IpAddr};
 use overlay_cluster::{network::blocks::AddressReleaseRequest, replicated::command::Command};
 use overlay_dataplane::desired::{LocalEndpoint, NetnsRef};
 use overlay_ebpf::abi::Vni;
-use overlay_endpoint::{
-    attach::{
-        self,
-        reservation::{Reservation, ReservationNotFound, ReservationRequest},
-    },
-    gateway::placeholder_address,
+use overlay_endpoint::attach::{
+    self,
+    reservation::{Reservation, ReservationNotFound, ReservationRequest},
 };
 use overlay_gossip::{
     engine::PublishError,
     record::{EndpointRecord, RecordBody, RecordKey},
 };
+use overlay_policy::link_scope::link_local_address;
 use overlay_primitives::time::Instant;
 use overlay_service::readiness::RuntimeHealth;
 use rand::CryptoRng;
@@ -235,8 +233,9 @@ impl NodeMachine {
 
 /// Returns the gossip record that announces a local endpoint.
 pub(super) fn endpoint_record(endpoint: &LocalEndpoint) -> EndpointRecord {
+    // Every release requires at least one address in an endpoint record.
     let placeholder = endpoint.is_ingress_only();
-    let placeholder = placeholder.then(|| placeholder_address(endpoint.mac));
+    let placeholder = placeholder.then(|| link_local_address(endpoint.mac));
     let addresses = endpoint.addresses.iter().map(|(ip, _)| *ip);
     EndpointRecord {
         vni: endpoint.vni,

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use overlay_primitives::time::Instant;
+use overlay_primitives::{text::name_list::abbreviate, time::Instant};
 
 use super::{
     NamespacedName,
@@ -57,12 +57,9 @@ pub fn desired_events(
             }
         }
         for (policy, nodes) in nodes {
-            let place = match nodes.len() - 1 {
-                0 => format!("node {}", nodes[0]),
-                others => format!("node {} and {others} more", nodes[0]),
-            };
+            let nodes = abbreviate(&nodes, 1);
             let message = format!(
-                "The policies on {place} have too many {}, so connections that they allow can be \
+                "The policies on node {nodes} have too many {}, so connections that they allow can be \
                  denied. Reduce this policy, which has the most. `overlay status` on that node has \
                  the details ({}).",
                 limit.items,

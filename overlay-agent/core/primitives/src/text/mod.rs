@@ -2,12 +2,14 @@
 //!
 //! - [`encoding`]: decodes text files regardless of byte-order mark and line endings
 //! - [`mistake`]: finds hard-to-see mistakes in a rejected value
+//! - [`name_list`]: shortens long lists of names in messages
 //! - [`parse_error`]: turns TOML and JSON parser errors into helpful messages
 //! - [`subnet`]: parses subnets in CIDR notation strictly
 //! - [`visible`]: escapes the characters that a terminal would interpret
 
 pub mod encoding;
 pub mod mistake;
+pub mod name_list;
 pub mod parse_error;
 pub mod subnet;
 pub mod visible;

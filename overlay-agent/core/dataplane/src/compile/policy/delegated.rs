@@ -49,12 +49,12 @@ pub struct Delegated {
     enforces_host_paths: bool,
     /// The ports of the ClusterIPs that the host holds.
     held_ports: Ports,
-    /// All delegated ports, including `held_ports`.
+    /// The other delegated ports.
     ports: Ports,
     /// The ClusterIPs with a port that only this host serves.
     pub host_served: BTreeSet<NetworkAddress>,
     pub cluster_ips: SharedSet<NetworkAddress>,
-    /// The ClusterIPs and the backends in `ports`.
+    /// The ClusterIPs and the backends of all ports.
     addresses: BTreeSet<NetworkAddress>,
     classified: Vec<ClassifiedPort>,
 }
@@ -81,6 +81,7 @@ impl Delegated {
         enforces_host_paths: bool,
     ) -> bool {
         let Some(state) = state else {
+            self.held_ports.clear();
             self.ports.clear();
             self.host_served.clear();
             self.addresses.clear();
@@ -110,14 +111,15 @@ impl Delegated {
             return false;
         }
         self.ports = delegated_ports(state, installed);
-        self.ports.extend(held_ports.clone());
-        let is_host = |it: &SocketAddr| host_addresses.contains(&it.ip());
-        let served = (self.ports.iter()).filter(|it| !it.1.is_empty() && it.1.iter().all(is_host));
-        self.host_served = served.map(|(key, _)| (vni, key.0)).collect();
+        self.ports.retain(|key, _| !held_ports.contains_key(key));
         self.held_ports = held_ports;
+        let all = self.held_ports.iter().chain(&self.ports);
+        let is_host = |it: &SocketAddr| host_addresses.contains(&it.ip());
+        let served = (all.clone()).filter(|it| !it.1.is_empty() && it.1.iter().all(is_host));
+        self.host_served = served.map(|(key, _)| (vni, key.0)).collect();
         self.enforces_host_paths = enforces_host_paths;
-        self.cluster_ips = self.ports.keys().map(|it| (vni, it.0)).collect();
-        let backends = self.ports.values().flatten().map(|it| (vni, it.ip()));
+        self.cluster_ips = all.clone().map(|(key, _)| (vni, key.0)).collect();
+        let backends = all.flat_map(|it| it.1).map(|it| (vni, it.ip()));
         self.addresses = backends.chain(self.cluster_ips.iter().copied()).collect();
         self.vni = Some(vni);
         self.host_addresses = host_addresses;
@@ -138,7 +140,8 @@ impl Delegated {
             let classes = |address: IpAddr| {
                 entries.classes_of(address_key(vni, address), PolicyDirection::Egress)
             };
-            for (&(address, protocol, port), backends) in &self.ports {
+            for (&(address, protocol, port), backends) in self.held_ports.iter().chain(&self.ports)
+            {
                 let destination = |(classes, port): ([u64; 2], u16)| -> Destination {
                     (
                         entries.selectors_in(classes).collect(),

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fmt::Display};
 use ipnet::IpNet;
 use overlay_ebpf::abi::{MAX_POLICY_BLOCKS, PolicyClassKey, PolicyRuleKey, Vni};
 use overlay_policy::{PolicyId, PolicyMode};
-use overlay_primitives::diagnostic::ProblemCode;
+use overlay_primitives::{diagnostic::ProblemCode, text::name_list::with_omitted};
 
 use super::targets::Rejected;
 use crate::{
@@ -129,10 +129,7 @@ fn summarize<T: Display>(
     }
     let summaries = networks.into_iter().map(|(vni, (first, count))| {
         let name = desired.networks.get(&vni).map(|it| it.name.clone());
-        let text = match count - 1 {
-            0 => first.to_string(),
-            others => format!("{first} and {others} more"),
-        };
+        let text = with_omitted(first, count - 1);
         (ProblemSubject::Network(vni, name.unwrap_or_default()), text)
     });
     summaries.collect()

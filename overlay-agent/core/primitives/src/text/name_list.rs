@@ -1,13 +1,17 @@
 //! Shortens long lists of names in messages.
 
-use std::borrow::Borrow;
+use std::{borrow::Borrow, fmt::Display};
 
 /// Joins the first `limit` names with commas and counts the others, as in `a, b and 3 more`.
 pub fn abbreviate(names: &[impl Borrow<str>], limit: usize) -> String {
     let (listed, omitted) = names.split_at(limit.min(names.len()));
-    let listed = listed.join(", ");
-    match omitted.len() {
-        0 => listed,
+    with_omitted(listed.join(", "), omitted.len())
+}
+
+/// Appends the number of `omitted` names to the `listed` ones, unless that number is 0.
+pub fn with_omitted(listed: impl Display, omitted: usize) -> String {
+    match omitted {
+        0 => listed.to_string(),
         more => format!("{listed} and {more} more"),
     }
 }
