@@ -101,6 +101,7 @@ fn desired(peers: u8) -> DataPlane {
         replicate: false,
         mtu: None,
         mtu_at_most: None,
+        subnets: Vec::new(),
     };
     let peer = |number: u8| Peer {
         index: PeerIndex::new(number.into()).unwrap(),

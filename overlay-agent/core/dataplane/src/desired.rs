@@ -153,6 +153,9 @@ pub struct DesiredNetwork {
     /// An upper limit for the derived MTU, so that nodes with a larger underlay MTU use the same
     /// value as the other nodes.
     pub mtu_at_most: Option<u32>,
+    /// The network's subnets. Only policies use them, to match addresses with
+    /// [link scope](overlay_policy::link_scope).
+    pub subnets: Vec<IpNet>,
 }
 
 /// Another node that shares a network with this one.

@@ -45,6 +45,7 @@ pub fn network(number: u32, encrypted: bool) -> DesiredNetwork {
         replicate: false,
         mtu: None,
         mtu_at_most: None,
+        subnets: Vec::new(),
     }
 }
 

@@ -19,6 +19,7 @@ pub fn data_plane(lab: &Lab, peers: u32, encrypted: bool) -> Result<DataPlane> {
         replicate: false,
         mtu: None,
         mtu_at_most: None,
+        subnets: Vec::new(),
     };
     let peers = (2..peers + 2).map(|number| {
         let index = PeerIndex::new(number)?;

@@ -110,8 +110,10 @@ pub fn compile(policies: PolicySet) -> PolicyEntries {
         granted: Default::default(),
         ingress: Default::default(),
     };
+    let mut network = testing::network(PLAIN, false);
+    network.subnets.extend(local(A).subnets());
     compile_policies(&DataPlane {
-        networks: [(vni, testing::network(PLAIN, false))].into(),
+        networks: [(vni, network)].into(),
         local_endpoints,
         remote_endpoints: REMOTE.into_iter().map(remote).collect(),
         routing: Routing {

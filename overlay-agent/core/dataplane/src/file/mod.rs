@@ -8,10 +8,11 @@ pub mod schema;
 mod serialize;
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
 
+use ipnet::IpNet;
 use overlay_ebpf::abi::{MacAddr, PeerIndex, Vni};
 
 use self::{keys::KeyEntry, schema as s};
@@ -26,7 +27,7 @@ use overlay_primitives::{
 
 use super::{
     desired::{
-        DataPlane, DesiredNetwork, Direction, Keying, LocalEndpoint, LocalNode, Peer,
+        DataPlane, DesiredNetwork, Direction, Keying, LocalEndpoint, LocalNode, NetnsRef, Peer,
         RemoteEndpoint, Route, SecurityAssociation,
     },
     validate::{ValidationError, repeated_endpoint_error},
@@ -266,6 +267,7 @@ impl File {
                 replicate: network.replicate,
                 mtu: network.mtu,
                 mtu_at_most: network.mtu_at_most,
+                subnets: self.subnets(network),
             };
             if let Some(first) = networks.insert(vni, converted) {
                 return Err(FileError::DuplicateVni {
@@ -279,6 +281,25 @@ impl File {
             }
         }
         Ok((networks, names))
+    }
+
+    /// Returns the subnets that the policies need. The files of release 0.5 do not list them.
+    fn subnets(&self, network: &s::NetworkSection) -> Vec<IpNet> {
+        if self.policies.is_empty() {
+            return Vec::new();
+        }
+        if let Some(subnets) = &network.subnets {
+            return subnets.iter().map(IpNet::trunc).collect();
+        }
+        let endpoints = self
+            .endpoints
+            .iter()
+            .filter(|it| it.network == network.name);
+        let containers = endpoints.filter(|it| it.netns.0 != NetnsRef::Host);
+        let addresses = containers.flat_map(|it| &it.addresses);
+        let subnets =
+            addresses.filter_map(|it| Some(IpNet::new(it.ip, it.prefix_length).ok()?.trunc()));
+        Vec::from_iter(BTreeSet::from_iter(subnets))
     }
 }
 

@@ -8,6 +8,7 @@ use std::{
 };
 
 use compact_str::CompactString;
+use ipnet::IpNet;
 use overlay_ebpf::abi::{Epoch, MacAddr, MarkLayout, ParseMacAddrError, PeerIndex, Slot, Vni};
 use overlay_policy::{
     LabelSelector, LabelSet, NamedPort, PolicyMode, PolicyRule, PolicySource,
@@ -112,6 +113,10 @@ pub struct NetworkSection {
     pub mtu: Option<u32>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mtu_at_most: Option<u32>,
+    /// Defaults to the subnets of the local endpoints. A file without policies ignores this field,
+    /// and the agent omits it there.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub subnets: Option<Vec<IpNet>>,
 }
 
 fn yes() -> bool {

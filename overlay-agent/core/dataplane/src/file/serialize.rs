@@ -60,7 +60,15 @@ impl Serialize for DataPlaneAsFile<'_> {
         let mut file = serializer.serialize_struct("File", 6)?;
         file.serialize_field("node", &node)?;
         file.serialize_field("settings", &SettingsSection::from(&desired.settings))?;
-        let networks = desired.networks.values().map(NetworkSection::from);
+        let networks = desired.networks.values().map(|network| NetworkSection {
+            name: network.name.clone(),
+            vni: VniNumber(network.vni),
+            encrypted: network.encrypted,
+            replicate: network.replicate,
+            mtu: network.mtu,
+            mtu_at_most: network.mtu_at_most,
+            subnets: (!desired.policies.policies.is_empty()).then(|| network.subnets.clone()),
+        });
         file.serialize_field("networks", &LazySeq(networks))?;
         file.serialize_field("peers", &LazySeq(peers))?;
         file.serialize_field("endpoints", &LazySeq(endpoints))?;
@@ -106,19 +114,6 @@ impl From<desired::Route> for Route {
         Self {
             to: Destination::Network(prefix(route.to)),
             via: route.via,
-        }
-    }
-}
-
-impl From<&desired::DesiredNetwork> for NetworkSection {
-    fn from(network: &desired::DesiredNetwork) -> Self {
-        Self {
-            name: network.name.clone(),
-            vni: VniNumber(network.vni),
-            encrypted: network.encrypted,
-            replicate: network.replicate,
-            mtu: network.mtu,
-            mtu_at_most: network.mtu_at_most,
         }
     }
 }

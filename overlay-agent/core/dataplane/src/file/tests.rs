@@ -271,6 +271,22 @@ fn policies_round_trip_with_each_identity_written_once() {
 }
 
 #[test]
+fn subnets_of_a_network_default_to_those_of_its_endpoints_and_round_trip() {
+    let mut desired = with_policies("[[policies]]\nname = \"a\"\n");
+    let endpoint = desired.local_endpoints[0].clone();
+    let network = desired.networks.get_mut(&endpoint.vni).unwrap();
+    assert!(
+        network
+            .subnets
+            .contains(&endpoint.subnets().next().unwrap())
+    );
+    network.subnets.push("fd77::/64".parse().unwrap());
+    let text = serde_json::to_string(&DataPlaneAsFile(&desired)).unwrap();
+    let file = File::parse(&text, Format::Json).unwrap();
+    assert_eq!(file.to_data_plane(&[]).unwrap().networks, desired.networks);
+}
+
+#[test]
 fn network_is_encrypted_by_default() {
     let text =
         "[node]\nindex = 1\nname = \"a\"\nvteps = []\n[[networks]]\nname = \"a\"\nvni = 5000\n";

@@ -92,13 +92,17 @@ impl Pod {
     }
 }
 
-/// Returns [`example`] without its endpoints.
+/// Returns [`example`] without its endpoints, and with the subnets of a [`Pod`] in each network.
 pub fn without_endpoints() -> DataPlane {
-    DataPlane {
+    let mut desired = DataPlane {
         local_endpoints: Vec::new(),
         remote_endpoints: Default::default(),
         ..example()
+    };
+    for network in desired.networks.values_mut() {
+        network.subnets = vec!["10.0.0.0/8".parse().unwrap(), "fd00::/64".parse().unwrap()];
     }
+    desired
 }
 
 /// Returns an identity with the label `app`.

@@ -172,6 +172,7 @@ fn desired_network(
             MtuPolicy::Derived => None,
             MtuPolicy::AtMost(mtu) => Some(mtu),
         },
+        subnets: network.subnets.values().map(|it| it.net()).collect(),
     }
 }
 

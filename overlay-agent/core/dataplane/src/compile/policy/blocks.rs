@@ -33,8 +33,6 @@ pub struct PolicyBlocks {
 
 /// The blocks of each selector. A selector contains the addresses of all of its blocks.
 pub type BlockGroups = BTreeMap<u64, BTreeSet<IpBlock>>;
-/// The subnets of each network, as the local endpoints have them.
-pub type Subnets = BTreeMap<Vni, Vec<IpNet>>;
 /// A selector's ID, and the position of a block in its group.
 type BlockId = (u64, usize);
 
@@ -45,7 +43,8 @@ type Prefixes = BTreeMap<(Vni, IpNet), Vec<Weight>>;
 #[derive(Debug, Default)]
 pub struct Blocks {
     source: Vec<PolicyBlocks>,
-    pub subnets: Subnets,
+    /// The subnets of the networks in `source`.
+    pub subnets: BTreeMap<Vni, Vec<IpNet>>,
     /// The policies whose blocks do not fit. Only allow rules refer to blocks, so a missing block
     /// can only deny.
     pub omitted: Vec<(Vni, PolicyId)>,
@@ -63,13 +62,20 @@ impl Blocks {
         classes: &mut Classes,
         entries: &mut PolicyEntries,
     ) -> bool {
-        let subnets = subnets_of(source, desired);
-        if self.source == source && self.subnets == subnets {
+        let subnets = |vni: Vni| {
+            desired
+                .networks
+                .get(&vni)
+                .map_or(&[][..], |it| &it.subnets[..])
+        };
+        let mut known = self.subnets.iter();
+        if self.source == source && known.all(|(vni, it)| it[..] == *subnets(*vni)) {
             return false;
         }
+        let networks = source.iter().map(|it| (it.vni, subnets(it.vni).to_vec()));
         *self = Self {
             source: source.to_vec(),
-            subnets,
+            subnets: networks.collect(),
             ..Self::default()
         };
         let prefixes = self.admit(source, limits.blocks);
@@ -126,22 +132,6 @@ impl Blocks {
         }
         prefixes
     }
-}
-
-/// Returns the sorted subnets of the networks that have blocks.
-fn subnets_of(source: &[PolicyBlocks], desired: &DataPlane) -> Subnets {
-    let mut all = Subnets::from_iter(source.iter().map(|it| (it.vni, Vec::new())));
-    for endpoint in desired.local_endpoints.iter().filter(|it| !it.is_gateway()) {
-        let Some(known) = all.get_mut(&endpoint.vni) else {
-            continue;
-        };
-        for subnet in endpoint.subnets() {
-            if let Err(position) = known.binary_search(&subnet) {
-                known.insert(position, subnet);
-            }
-        }
-    }
-    all
 }
 
 /// Iterates over the prefixes that a block needs. The block contains an address if the weights of

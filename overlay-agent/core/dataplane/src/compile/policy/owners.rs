@@ -52,12 +52,14 @@ pub struct Owners {
 impl Owners {
     /// Appends the addresses whose identity may have changed to `changed`.
     pub fn update(&mut self, desired: &DataPlane, changed: &mut Vec<NetworkAddress>) {
-        let networks = link_local_networks(desired);
-        for &vni in networks.symmetric_difference(&self.link_local_networks) {
-            let endpoints = self.identities.group(vni, |it| it.0);
-            changed.extend(endpoints.map(|((_, mac), _)| (vni, link_local_address(*mac))));
+        if !link_local_networks(desired).eq(self.link_local_networks.iter().copied()) {
+            let networks = BTreeSet::from_iter(link_local_networks(desired));
+            for &vni in networks.symmetric_difference(&self.link_local_networks) {
+                let endpoints = self.identities.group(vni, |it| it.0);
+                changed.extend(endpoints.map(|((_, mac), _)| (vni, link_local_address(*mac))));
+            }
+            self.link_local_networks = networks;
         }
-        self.link_local_networks = networks;
 
         // Identities come first, so that the address of a new endpoint is appended only once.
         self.update_identities(&desired.policies.identities, changed);
@@ -133,11 +135,11 @@ impl Owners {
     }
 }
 
-/// Returns the networks in which selectors match link-local addresses.
-fn link_local_networks(desired: &DataPlane) -> BTreeSet<Vni> {
+/// Iterates in order over the networks in which selectors match link-local addresses.
+fn link_local_networks(desired: &DataPlane) -> impl Iterator<Item = Vni> {
     let networks = desired.networks.values();
-    let selectable = networks.filter(|it| desired.policies.selects_link_local(it.replicate));
-    selectable.map(|it| it.vni).collect()
+    let selectable = networks.filter(move |it| desired.policies.selects_link_local(it.replicate));
+    selectable.map(|it| it.vni)
 }
 
 fn other_claims(desired: &DataPlane) -> BTreeSet<Claim> {

@@ -35,6 +35,22 @@ fn selector_matches_the_link_local_address_except_in_a_plain_pod_network() {
 }
 
 #[test]
+fn ipv4_block_matches_link_local_addresses_only_in_an_ipv4_network() {
+    let mut desired = with_ingress(vec![tcp_rule([block("10.0.0.0/8", &[])], [80])]);
+    desired.local_endpoints[0].addresses.truncate(1);
+    let (mut compiler, remote) = (PolicyCompiler::default(), ip("fe80::1"));
+    assert!(!allows(
+        &run(&mut compiler, &desired).0,
+        Ingress,
+        remote,
+        80
+    ));
+    let network = desired.networks.get_mut(&vni(NETWORK)).unwrap();
+    network.subnets.truncate(1);
+    assert!(allows(&run(&mut compiler, &desired).0, Ingress, remote, 80));
+}
+
+#[test]
 fn block_with_the_vtep_of_another_node_admits_its_gateway_for_ingress_only() {
     let (mut desired, gateway) = (cluster(), ip("10.0.0.99"));
     let [first, second] = GATEWAY_MAC;
