@@ -19,9 +19,7 @@ impl Controller {
     pub(super) async fn sync_policy_events(&self) {
         let mut limiter = EventLimiter::default();
         loop {
-            if let Some(network) = self.pod_network() {
-                self.agent.publish_policy_overflows(&network);
-            }
+            self.agent.publish_policy_overflows();
             for event in limiter.due(self.desired_policy_events(), self.now()) {
                 let result = self.record_policy_event(&event).await;
                 if let Err(error) = &result {

@@ -17,6 +17,8 @@ pub struct Finding {
     pub severity: Severity,
     pub code: ProblemCode,
     pub subjects: Vec<Subject>,
+    /// See [`dataplane::problem::Problem::policies`].
+    pub policies: Vec<dataplane::problem::PolicyId>,
 }
 
 impl Finding {
@@ -28,6 +30,7 @@ impl Finding {
             severity: Severity::Error,
             code,
             subjects: Vec::new(),
+            policies: Vec::new(),
         }
     }
 
@@ -100,6 +103,7 @@ impl From<&dataplane::problem::Problem> for Finding {
             },
             code: problem.code.clone(),
             subjects: Vec::from_iter(problem.subject.subject()),
+            policies: problem.policies.clone(),
         }
     }
 }

@@ -227,6 +227,7 @@ fn reject_sa(
     compiled.problems.push(Problem {
         code,
         subject,
+        policies: Vec::new(),
         // A rejected inbound SA also blocks traffic: the peer's packets for that SA cannot be
         // decrypted.
         closes: closes || !outbound,

@@ -3,6 +3,7 @@
 use std::fmt;
 
 use overlay_ebpf::abi::{PeerIndex, Vni};
+pub use overlay_policy::PolicyId;
 use overlay_primitives::diagnostic::{LABELLED_REMEDY, Message, ProblemCode, Subject};
 
 use super::desired::{DataPlane, LocalEndpoint};
@@ -45,6 +46,8 @@ pub struct Problem {
     pub reason: String,
     /// Instructions for the operator to fix the problem.
     pub remedy: String,
+    /// The policies to reduce, if the problem is an exceeded limit of the policy maps.
+    pub policies: Vec<PolicyId>,
 }
 
 /// The object that a [`Problem`] affects.
@@ -89,6 +92,7 @@ impl Problem {
             closes: true,
             reason: reason.into(),
             remedy: remedy.into(),
+            policies: Vec::new(),
         }
     }
 

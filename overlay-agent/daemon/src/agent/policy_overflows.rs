@@ -1,33 +1,23 @@
 //! Exchanges the reports of [`overlay_node::kubernetes::policy_overflows`] through gossip.
 
-use overlay_api::network::Network;
 use overlay_node::kubernetes::policy_overflows::PolicyOverflows;
 
 use super::kubernetes::KubernetesHandle;
 
 impl KubernetesHandle {
-    /// Publishes this node's report for the pod network, if the report has changed. A node that has
-    /// never exceeded a limit publishes nothing.
-    pub fn publish_policy_overflows(&self, network: &Network) {
+    /// Publishes this node's report, if the report has changed. A node that has never exceeded a
+    /// limit publishes nothing.
+    pub fn publish_policy_overflows(&self) {
         let Ok(runtime) = self.current.runtime() else {
             return;
         };
-        let (set, pods, published) = runtime.read(|machine| {
-            let own = machine
-                .endpoints()
-                .iter()
-                .filter(|it| it.vni == network.vni);
-            let set = machine.policy_set().clone();
-            let pods = Vec::from_iter(own.filter_map(|it| {
-                let identity = set.identities.get(&(it.vni, it.mac))?;
-                Some((it.name.clone(), identity.clone()))
-            }));
-            let published = machine.node_row::<PolicyOverflows>(machine.view().node);
-            (set, pods, published.unwrap_or_default())
-        });
-        let network = (network.vni, network.name.as_str());
-        let report = PolicyOverflows::find(&set, network, &pods, &self.node_problems());
-        if report != published {
+        let outcome = runtime.outcomes().borrow().clone();
+        let problems = outcome.problems.iter();
+        let named = problems.flat_map(|it| it.policies.iter().map(move |id| (&it.code, id)));
+        let report = PolicyOverflows::new(named);
+        let published =
+            runtime.read(|machine| machine.node_row::<PolicyOverflows>(machine.view().node));
+        if report != published.unwrap_or_default() {
             // The caller repeats this call.
             let _unpublished =
                 runtime.update(|machine, now, rng| machine.publish_node_row(&report, now, rng));

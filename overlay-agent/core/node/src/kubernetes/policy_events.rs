@@ -2,12 +2,12 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use overlay_primitives::{text::name_list::abbreviate, time::Instant};
+use overlay_primitives::{diagnostic::ProblemCode, text::name_list::abbreviate, time::Instant};
 
 use super::{
     NamespacedName,
     health::{MAX_MESSAGE_BYTES, bounded_line},
-    policy_overflows::{LIMITS, PolicyOverflows},
+    policy_overflows::PolicyOverflows,
     policy_tracker::Policies,
 };
 
@@ -17,6 +17,25 @@ const MAX_EVENTS: usize = 10;
 const MIN_INTERVAL: Duration = Duration::from_secs(60);
 /// Interval at which an unchanged Event is written again. Kubernetes deletes it after an hour.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30 * 60);
+
+/// The code of each exceeded limit, the reason of its Event, and the items that the limit counts.
+static REASONS: [(ProblemCode, &str, &str); 3] = [
+    (
+        ProblemCode::POLICY_RULES_FULL,
+        "PolicyRulesFull",
+        "combinations of a peer and a port",
+    ),
+    (
+        ProblemCode::POLICY_BLOCKS_FULL,
+        "PolicyBlocksFull",
+        "ipBlock ranges",
+    ),
+    (
+        ProblemCode::POLICY_SELECTORS_FULL,
+        "PolicySelectorsFull",
+        "peers",
+    ),
+];
 
 /// A warning on a NetworkPolicy. A policy has at most one Event for each reason.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -49,23 +68,22 @@ pub fn desired_events(
         );
         add(policy, "PolicyNotUnderstood", message);
     }
-    for limit in &LIMITS {
+    for &(ref code, reason, items) in &REASONS {
         let mut nodes: BTreeMap<&NamespacedName, Vec<&str>> = BTreeMap::new();
         for (node, report) in reports {
-            for (_, policy) in report.policies.iter().filter(|it| it.0 == limit.code) {
+            for (_, policy) in report.policies.iter().filter(|it| it.0 == *code) {
                 nodes.entry(policy).or_default().push(node);
             }
         }
         for (policy, nodes) in nodes {
             let nodes = abbreviate(&nodes, 1);
             let message = format!(
-                "The policies on node {nodes} have too many {}, so connections that they allow can be \
-                 denied. Reduce this policy, which has the most. `overlay status` on that node has \
-                 the details ({}).",
-                limit.items,
-                limit.code.as_str()
+                "The policies on node {nodes} have too many {items}, so connections that they allow \
+                 can be denied. Reduce this policy. `overlay status` on that node has the details \
+                 ({}).",
+                code.as_str()
             );
-            add(policy, limit.reason, message);
+            add(policy, reason, message);
         }
     }
     events
@@ -104,8 +122,6 @@ impl EventLimiter {
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
-
-    use overlay_primitives::diagnostic::ProblemCode;
 
     use super::*;
     use crate::kubernetes::policy_tracker::PolicyInfo;

@@ -98,6 +98,32 @@ impl Catalog {
         }
         Some(RuleSet::new(rules))
     }
+
+    /// Returns the policy that needs the most entries in an endpoint's [rules](Self::rule_set).
+    pub fn largest_policy(
+        &self,
+        selected: &Selected,
+        direction: PolicyDirection,
+    ) -> Option<PolicyId> {
+        let identity = selected.identity.as_deref()?;
+        let largest = selected.policies.iter().max_by_key(|id| {
+            let mut rules = Vec::new();
+            self.policies[*id].append_rules(identity, direction, &mut rules);
+            RuleSet::new(rules).size
+        });
+        largest.cloned()
+    }
+
+    /// Returns the policy of network `vni` whose rules refer to the most of `selectors`.
+    pub fn main_user(&self, vni: Vni, selectors: &BTreeSet<u64>) -> Option<PolicyId> {
+        let policies = self.policies.iter().filter(|(id, _)| id.applies_to(vni));
+        let main = policies.max_by_key(|(_, policy)| {
+            let rules = [&policy.ingress, &policy.egress, &policy.resolved_egress];
+            let used = rules.into_iter().flatten().flat_map(Rule::selectors);
+            BTreeSet::from_iter(used.filter(|it| selectors.contains(*it))).len()
+        });
+        main.map(|(id, _)| id.clone())
+    }
 }
 
 /// One policy.

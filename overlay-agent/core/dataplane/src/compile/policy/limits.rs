@@ -1,13 +1,13 @@
 //! The limits of the policy maps, and the problems that report what exceeds them.
 
-use std::{collections::BTreeMap, fmt::Display};
+use std::collections::BTreeMap;
 
 use ipnet::IpNet;
 use overlay_ebpf::abi::{MAX_POLICY_BLOCKS, PolicyClassKey, PolicyRuleKey, Vni};
 use overlay_policy::{PolicyId, PolicyMode};
 use overlay_primitives::{diagnostic::ProblemCode, text::name_list::with_omitted};
 
-use super::targets::Rejected;
+use super::{catalog::Catalog, selection::Selection, targets::Rejected};
 use crate::{
     desired::DataPlane,
     problem::{Problem, ProblemSubject},
@@ -39,6 +39,8 @@ impl Limits {
         self,
         desired: &DataPlane,
         rejected: &[Rejected],
+        selection: &Selection,
+        catalog: &Catalog,
         problems: &mut Vec<Problem>,
     ) {
         for &Rejected {
@@ -48,6 +50,7 @@ impl Limits {
             size,
         } in rejected
         {
+            let largest = catalog.largest_policy(&selection.endpoints[&endpoint], direction);
             let mut local = desired.local_endpoints.iter();
             let Some(endpoint) = local.find(|it| (it.vni, it.mac) == endpoint) else {
                 continue;
@@ -65,11 +68,15 @@ impl Limits {
                      so all of its {direction} traffic {effect}",
                     self.rules
                 ),
-                "reduce the number of peers and ports in the network policies that select the \
-                 endpoint (a rule needs entries for every combination of a peer and a port)",
+                format!(
+                    "reduce the number of peers and ports in {} (a rule needs entries for every \
+                     combination of a peer and a port)",
+                    describe(largest.as_ref())
+                ),
             );
             problems.push(Problem {
                 closes: mode == PolicyMode::Enforce,
+                policies: Vec::from_iter(largest),
                 ..problem
             });
         }
@@ -82,55 +89,76 @@ impl Limits {
         problems: &mut Vec<Problem>,
     ) {
         let policies = omitted.iter().map(|(vni, policy)| (*vni, policy));
-        for (subject, policies) in summarize(desired, policies) {
-            problems.push(Problem::warning(
+        for (vni, (first, others)) in summarize(policies) {
+            let problem = Problem::warning(
                 ProblemCode::POLICY_BLOCKS_FULL,
-                subject,
+                network_subject(desired, vni),
                 format!(
                     "the BPF map `policy_blocks` is limited to {} prefixes, so the `ipBlock` peers \
-                     of policy {policies} allow no connections on this node",
-                    self.blocks
+                     of policy {} allow no connections on this node",
+                    self.blocks,
+                    with_omitted(first, others)
                 ),
                 "merge `cidr` and `except` entries into fewer, larger prefixes",
-            ));
+            );
+            let of_network = omitted.iter().filter(|it| it.0 == vni);
+            problems.push(Problem {
+                policies: of_network.map(|it| it.1.clone()).collect(),
+                ..problem
+            });
         }
     }
 
+    /// `main_user` returns the policy that has the most selectors in a truncated class.
     pub fn report_classes(
         self,
         desired: &DataPlane,
         truncated: impl Iterator<Item = (Vni, IpNet)>,
+        main_user: impl Fn(Vni, IpNet) -> Option<PolicyId>,
         problems: &mut Vec<Problem>,
     ) {
-        for (subject, addresses) in summarize(desired, truncated) {
-            problems.push(Problem::warning(
+        for (vni, (first, others)) in summarize(truncated) {
+            let policy = main_user(vni, first);
+            let problem = Problem::warning(
                 ProblemCode::POLICY_SELECTORS_FULL,
-                subject,
+                network_subject(desired, vni),
                 format!(
                     "more than {} different peers in the network policies on this node match \
-                     {addresses}, so some allowed connections with these addresses are denied",
-                    self.selectors
+                     {}, so some allowed connections with these addresses are denied",
+                    self.selectors,
+                    with_omitted(first, others)
                 ),
-                "use fewer different selectors and `ipBlock`s for these addresses, for example \
-                 by selecting one common label",
-            ));
+                format!(
+                    "use fewer different selectors and `ipBlock`s for these addresses in {}, for \
+                     example by selecting one common label",
+                    describe(policy.as_ref())
+                ),
+            );
+            problems.push(Problem {
+                policies: Vec::from_iter(policy),
+                ..problem
+            });
         }
     }
 }
 
-/// Returns each network with a text that has its first item and the number of its other items.
-fn summarize<T: Display>(
-    desired: &DataPlane,
-    items: impl Iterator<Item = (Vni, T)>,
-) -> Vec<(ProblemSubject, String)> {
+fn describe(policy: Option<&PolicyId>) -> String {
+    policy.map_or_else(|| "the policies".to_owned(), |it| format!("policy {it}"))
+}
+
+fn network_subject(desired: &DataPlane, vni: Vni) -> ProblemSubject {
+    let name = desired.networks.get(&vni).map(|it| it.name.clone());
+    ProblemSubject::Network(vni, name.unwrap_or_default())
+}
+
+/// Returns the first item of each network, and the number of its other items.
+fn summarize<T>(items: impl Iterator<Item = (Vni, T)>) -> BTreeMap<Vni, (T, usize)> {
     let mut networks: BTreeMap<Vni, (T, usize)> = BTreeMap::new();
     for (vni, item) in items {
-        networks.entry(vni).or_insert((item, 0)).1 += 1;
+        networks
+            .entry(vni)
+            .and_modify(|it| it.1 += 1)
+            .or_insert((item, 0));
     }
-    let summaries = networks.into_iter().map(|(vni, (first, count))| {
-        let name = desired.networks.get(&vni).map(|it| it.name.clone());
-        let text = with_omitted(first, count - 1);
-        (ProblemSubject::Network(vni, name.unwrap_or_default()), text)
-    });
-    summaries.collect()
+    networks
 }

@@ -29,7 +29,7 @@ mod tests;
 use std::{collections::BTreeSet, net::IpAddr};
 
 use ipnet::IpNet;
-use overlay_ebpf::abi::{NetworkFlags, PolicyPeer, Service, ServiceKey};
+use overlay_ebpf::abi::{NetworkFlags, PolicyClassKey, PolicyPeer, Service, ServiceKey, Vni};
 use overlay_policy::{PolicyDirection, PolicySet, link_scope::broadcast_addresses};
 use overlay_primitives::shared_map::SharedMap;
 
@@ -44,6 +44,7 @@ use self::{
     targets::Targets,
 };
 use crate::{
+    compile::{maps::address_key, routing::prefix_key},
     desired::DataPlane,
     objects::{MapEntries, PolicyEntries},
     problem::Problem,
@@ -202,10 +203,21 @@ impl State {
     }
 
     fn report(&self, desired: &DataPlane, limits: Limits, problems: &mut Vec<Problem>) {
-        limits.report_rules(desired, &self.targets.rejected, problems);
+        let (rejected, entries) = (&self.targets.rejected, &self.entries);
+        limits.report_rules(desired, rejected, &self.selection, &self.catalog, problems);
         limits.report_blocks(desired, &self.blocks.omitted, problems);
         let addresses = (self.peers.truncated.iter()).map(|&(vni, ip)| (vni, IpNet::from(ip)));
         let prefixes = self.blocks.truncated.iter().copied();
-        limits.report_classes(desired, addresses.chain(prefixes), problems);
+        let main_user = |vni: Vni, prefix: IpNet| {
+            let is_address = prefix.prefix_len() == prefix.max_prefix_len()
+                && self.peers.truncated.contains(&(vni, prefix.addr()));
+            let class = match is_address {
+                true => entries.peers.get(&address_key(vni, prefix.addr()))?.class,
+                false => *entries.blocks.get(&prefix_key(vni, prefix))?,
+            };
+            let selectors = entries.selectors_in([class, PolicyClassKey::EMPTY]);
+            self.catalog.main_user(vni, &BTreeSet::from_iter(selectors))
+        };
+        limits.report_classes(desired, addresses.chain(prefixes), main_user, problems);
     }
 }

@@ -98,6 +98,10 @@ impl Rule {
         }
     }
 
+    pub fn selectors(&self) -> &[u64] {
+        &self.selectors
+    }
+
     fn size(&self) -> usize {
         self.selectors.len().saturating_mul(self.ports.len())
     }

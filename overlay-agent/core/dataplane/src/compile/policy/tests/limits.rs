@@ -177,3 +177,45 @@ fn class_of_a_prefix_is_truncated_and_reported() {
         "10.0.0.0/10,",
     );
 }
+
+#[test]
+fn problem_names_the_policy_that_exceeds_each_limit() {
+    let ranges = (0..100).map(|it| block(&format!("52.{it}.0.0/16"), &[]));
+    let mut desired = with_ingress(vec![tcp_rule(ranges, [1, 3])]);
+    let in_every_namespace = PolicyPeer::Endpoints {
+        namespaces: Some(LabelSelector::default()),
+        endpoints: LabelSelector::from_labels([("app", "web")]),
+    };
+    // This policy has fewer peers, but needs more rules, because its peers are not merged.
+    let policy = overlay_policy::NetworkPolicy {
+        ingress: Some(vec![tcp_rule(
+            [app_peer("web"), in_every_namespace],
+            [1, 3],
+        )]),
+        ..Default::default()
+    };
+    (desired.policies.policies).insert(policy_id("shop", "apps"), policy.into());
+    let ample = Limits::default();
+    for (limits, expected) in [
+        (Limits { rules: 5, ..ample }, "shop/apps"),
+        (
+            Limits {
+                blocks: 99,
+                ..ample
+            },
+            "shop/db",
+        ),
+        (
+            Limits {
+                selectors: 1,
+                ..ample
+            },
+            "shop/apps",
+        ),
+    ] {
+        let (_, problems) = run(&mut compiler_with(limits), &desired);
+        let named = problems.iter().flat_map(|it| &it.policies);
+        assert_eq!(Vec::from_iter(named.map(ToString::to_string)), [expected]);
+        assert!(problems[0].to_string().contains(expected), "{problems:?}");
+    }
+}
