@@ -79,11 +79,19 @@ fn with_prefix<'a>(rows: &'a Rows, prefix: &str) -> Vec<(&'a RowKey, &'a Row)> {
         .collect()
 }
 
-/// Returns one table of rows for each retained name. In these tables, the policies and modes have
-/// the form of those for all networks.
-pub fn tables(rows: &Rows) -> BTreeMap<String, Rows> {
+/// Returns the copies of all networks, or those of the network with this name.
+fn copies<'a>(rows: &'a Rows, network: Option<&str>) -> Vec<(&'a RowKey, &'a Row)> {
+    match network {
+        Some(name) => with_prefix(rows, &format!("{COPY_PREFIX}{}/", retained_name(name))),
+        None => with_prefix(rows, COPY_PREFIX),
+    }
+}
+
+/// Returns one table of rows for each retained name, or only for that of `network`. In these
+/// tables, the policies and modes have the form of those for all networks.
+pub fn tables(rows: &Rows, network: Option<&str>) -> BTreeMap<String, Rows> {
     let mut tables: BTreeMap<String, Rows> = BTreeMap::new();
-    for (copy, row) in with_prefix(rows, COPY_PREFIX) {
+    for (copy, row) in copies(rows, network) {
         if let Some((network, key)) = original_key(copy, RowSubject::Cluster) {
             let table = tables.entry(network.to_owned()).or_default();
             table.insert(key, row.clone());
@@ -159,9 +167,8 @@ pub fn restore(log: &ClusterState, vni: Vni) -> Vec<RowWrite> {
         return Vec::new();
     };
     let rows = log.rows();
-    let prefix = format!("{COPY_PREFIX}{}/", retained_name(network.name.as_str()));
     let mut writes = Vec::new();
-    for chunk in with_prefix(rows, &prefix).chunks(ROWS_PER_WRITE) {
+    for chunk in copies(rows, Some(network.name.as_str())).chunks(ROWS_PER_WRITE) {
         let mut write = RowWrite::default();
         for &(copy, row) in chunk {
             if let Some((_, key)) = original_key(copy, RowSubject::Network(vni))

@@ -124,7 +124,7 @@ fn retained_policies_return_before_the_first_lease_in_a_network_of_the_same_name
         let claim = Command::claim_address(new, node(1), [10, 0, 3, 9].into());
         prepare(&mut state, &claim);
         assert_eq!(contents(&state, new), before);
-        assert!(tables(rows(&state)).is_empty());
+        assert!(tables(rows(&state), None).is_empty());
     }
 }
 
@@ -137,7 +137,7 @@ fn retained_policies_of_a_failed_network_removal_do_not_undo_a_later_change() {
     let write = build(rows(&state), |it| it.remove_policy(&db(vni)));
     commit(&mut state, Command::WriteRows(write));
     commit(&mut state, removal(vni));
-    let tables = tables(rows(&state));
+    let tables = tables(rows(&state), None);
     let kinds = tables["a"].keys().map(|key| key.kind.as_str());
     assert_eq!(Vec::from_iter(kinds), ["policy_mode"]);
 }

@@ -64,7 +64,7 @@ impl PolicyApi {
         let network = self.find_vni(query.network.as_deref())?;
         let mut policies = self.catalog().describe(network, || self.identities());
         if network.is_none() {
-            policies.extend(self.retained().describe());
+            policies.extend(self.retained(None).describe());
         }
         Ok(policies)
     }
@@ -97,7 +97,7 @@ impl PolicyApi {
     }
 
     pub(super) fn policy_modes(&self) -> Result<Vec<PolicyModeEntry>, ApiError> {
-        Ok([self.catalog().modes(), self.retained().modes()].concat())
+        Ok([self.catalog().modes(), self.retained(None).modes()].concat())
     }
 
     pub(super) async fn set_policy_mode(
@@ -183,7 +183,7 @@ impl PolicyApi {
         }
         match changes::plan_removal(&self.catalog(), names, self.find_vni(network)?) {
             Err(error) if error.code == Code::NotFound && network.is_none() => {
-                match self.retained().plan_removal(names) {
+                match self.retained(None).plan_removal(names) {
                     Err(other) if other.code == Code::NotFound => Err(error),
                     planned => planned,
                 }
@@ -192,17 +192,18 @@ impl PolicyApi {
         }
     }
 
-    fn retained(&self) -> RetainedPolicies {
+    fn retained(&self, only: Option<&str>) -> RetainedPolicies {
         RetainedPolicies::new(
             &visible_rows(&self.runtime),
             &visible_networks(&self.runtime),
+            only,
         )
     }
 
     /// Returns the retained policies and modes if `network` is the name of a removed network.
     fn removed_network(&self, network: Option<&str>) -> Option<RetainedPolicies> {
         let name = network.filter(|it| find_network(&self.runtime, it).is_err())?;
-        self.retained().only(name)
+        Some(self.retained(Some(name))).filter(|it| !it.is_empty())
     }
 
     fn find_vni(&self, network: Option<&str>) -> Result<Option<Vni>, ApiError> {

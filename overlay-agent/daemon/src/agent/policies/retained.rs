@@ -22,8 +22,9 @@ use super::{catalog::Catalog, changes};
 pub(super) struct RetainedPolicies(BTreeMap<String, Catalog>);
 
 impl RetainedPolicies {
-    pub fn new(rows: &Rows, networks: &BTreeMap<Vni, ClusterNetwork>) -> Self {
-        let mut tables = tables(rows);
+    /// Decodes the rows of all removed networks, or `only` those of the network with that name.
+    pub fn new(rows: &Rows, networks: &BTreeMap<Vni, ClusterNetwork>, only: Option<&str>) -> Self {
+        let mut tables = tables(rows, only);
         // A removal that has failed leaves copies of the rows of an existing network.
         for network in networks.values() {
             tables.remove(&retained_name(network.name.as_str()));
@@ -33,10 +34,8 @@ impl RetainedPolicies {
         Self(catalogs.collect())
     }
 
-    /// Keeps only the removed network with this name. Returns `None` if nothing is retained for it.
-    pub fn only(mut self, network: &str) -> Option<Self> {
-        let entry = self.0.remove_entry(&retained_name(network))?;
-        Some(Self(BTreeMap::from([entry])))
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
     }
 
     pub fn describe(&self) -> Vec<PolicyDetail> {
@@ -137,7 +136,9 @@ mod tests {
 
     #[test]
     fn retained_policies_are_listed_and_removed_by_the_name_of_their_network() {
-        let retained = |rows: &Rows| RetainedPolicies::new(rows, &view().networks);
+        let retained = |rows: &Rows| RetainedPolicies::new(rows, &view().networks, None);
+        let only =
+            |rows: &Rows, name: &str| RetainedPolicies::new(rows, &view().networks, Some(name));
         let listed = |rows: &Rows| {
             let all = retained(rows);
             let policies = all.describe().into_iter().filter_map(|it| it.network);
@@ -149,13 +150,10 @@ mod tests {
         let error = retained(&rows).plan_removal(&names).unwrap_err();
         assert_eq!(error.code, Code::Conflict);
 
-        let (write, _) = retained(&rows)
-            .only("a")
-            .unwrap()
-            .plan_removal(&names)
-            .unwrap();
+        assert!(only(&rows, "net-4096").is_empty() && only(&rows, "c").is_empty());
+        let (write, _) = only(&rows, "a").plan_removal(&names).unwrap();
         log::write(&mut rows, 2, write, |_| true).unwrap();
-        let write = retained(&rows).only("b").unwrap().plan_unset(None).unwrap();
+        let write = only(&rows, "b").plan_unset(None).unwrap();
         log::write(&mut rows, 3, write, |_| true).unwrap();
         assert_eq!(listed(&rows), ["b", "a"]);
         assert!(retained(&rows).plan_removal(&names).is_ok());
