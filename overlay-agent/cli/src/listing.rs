@@ -75,10 +75,6 @@ impl Filters {
 }
 
 impl ListOptions {
-    pub fn is_table(&self) -> bool {
-        !self.quiet && self.format == Format::Table
-    }
-
     /// Prints `items` as bare names (`--quiet`), as JSON, or as a table with a header row.
     pub fn print<T: Serialize, const N: usize>(
         &self,

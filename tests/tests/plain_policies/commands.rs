@@ -202,6 +202,8 @@ pub fn check_recreated_network(fixture: &mut PolicyFixture) -> Result<()> {
         listed.contains("red (removed)") && !listed.contains("unwanted"),
         "{listed}"
     );
+    let inspected: Value = serde_json::from_str(&fixture.run("policy inspect db --network=red")?)?;
+    ensure!(inspected[0]["retained"] == true, "{inspected:#}");
 
     let cluster = &mut fixture.cluster;
     cluster.create_network("red", &["--subnet=10.0.7.0/24"])?;

@@ -1,9 +1,12 @@
 //! `overlay policy ls` and `overlay policy inspect`.
 
+use std::collections::BTreeSet;
+
 use anyhow::anyhow;
 use overlay_api::policy::{PolicyDetail, PolicyMode, PolicyQuery, PolicySource};
 use overlay_primitives::text::visible::escape_line;
 use overlay_protocols::policy_report::split_name;
+use serde::Serialize;
 
 use super::super::{
     CliError, Context, Format, Outcome, filter_keys,
@@ -39,11 +42,48 @@ pub struct InspectArguments {
     json: bool,
 }
 
+/// A policy as the commands print it.
+#[derive(Serialize)]
+struct ListedPolicy {
+    #[serde(flatten)]
+    policy: PolicyDetail,
+    /// Whether the policy's network was removed. It applies to the next network with that name.
+    retained: bool,
+}
+
+impl ListedPolicy {
+    fn new(policy: PolicyDetail, networks: &BTreeSet<String>) -> Self {
+        let retained = (policy.network.as_ref()).is_some_and(|it| !networks.contains(it));
+        Self { policy, retained }
+    }
+
+    fn network_name(&self) -> String {
+        let suffix = if self.retained { " (removed)" } else { "" };
+        format!(
+            "{}{suffix}",
+            self.policy.network.as_deref().unwrap_or("(all)")
+        )
+    }
+}
+
+async fn fetch(context: &Context, network: Option<String>) -> Result<Vec<ListedPolicy>, CliError> {
+    let all = context.client.policies(&PolicyQuery { network }).await?;
+    let mut networks = BTreeSet::new();
+    if all.iter().any(|it| it.network.is_some()) {
+        let existing = context.client.networks().await?;
+        networks.extend(existing.iter().map(|it| it.name.to_string()));
+    }
+    Ok(all
+        .into_iter()
+        .map(|it| ListedPolicy::new(it, &networks))
+        .collect())
+}
+
 pub async fn ls(context: &mut Context, arguments: LsArguments) -> Result<Outcome, CliError> {
     let (listing, network) = (arguments.listing, arguments.network);
     let filters = listing.filters.resolve(filter_keys::POLICIES)?;
-    let mut all = context.client.policies(&PolicyQuery { network }).await?;
-    all.retain(|it| {
+    let mut all = fetch(context, network).await?;
+    all.retain(|ListedPolicy { policy: it, .. }| {
         filters.matches("name", |part| it.name.contains(part))
             && filters.matches("namespace", |namespace| it.namespace == namespace)
             && filters.matches("source", |source| source_name(it) == source)
@@ -51,14 +91,6 @@ pub async fn ls(context: &mut Context, arguments: LsArguments) -> Result<Outcome
     if arguments.json {
         context.terminal.print(to_json(&all)?)?;
         return Ok(Outcome::Success);
-    }
-    if listing.is_table() && all.iter().any(|it| it.network.is_some()) {
-        let networks = context.client.networks().await?;
-        for name in all.iter_mut().filter_map(|it| it.network.as_mut()) {
-            if !networks.iter().any(|it| it.name.as_str() == name.as_str()) {
-                name.push_str(" (removed)");
-            }
-        }
     }
     let headers = [
         "NAMESPACE",
@@ -69,12 +101,14 @@ pub async fn ls(context: &mut Context, arguments: LsArguments) -> Result<Outcome
         "MODE",
         "ENDPOINTS",
     ];
-    listing.print(context, &all, full_name, headers, |it| {
+    let name = |it: &ListedPolicy| full_name(&it.policy);
+    listing.print(context, &all, name, headers, |listed| {
+        let it = &listed.policy;
         [
             it.namespace.clone(),
             it.name.clone(),
             source_name(it).to_owned(),
-            network_name(it),
+            listed.network_name(),
             directions(it),
             mode(it),
             it.endpoints.to_string(),
@@ -86,12 +120,13 @@ pub async fn inspect(
     context: &mut Context,
     arguments: InspectArguments,
 ) -> Result<Outcome, CliError> {
-    let network = arguments.network;
-    let all = context.client.policies(&PolicyQuery { network }).await?;
-    let mut found: Vec<&PolicyDetail> = Vec::new();
+    let all = fetch(context, arguments.network).await?;
+    let mut found: Vec<&ListedPolicy> = Vec::new();
     for text in &arguments.policies {
         let ((namespace, name), known) = (split_name(text), found.len());
-        found.extend((all.iter()).filter(|it| it.namespace == namespace && it.name == name));
+        found.extend(
+            (all.iter()).filter(|it| it.policy.namespace == namespace && it.policy.name == name),
+        );
         if found.len() == known {
             return Err(CliError::Runtime(anyhow!(
                 "policy {namespace}/{name} does not exist: run `overlay policy ls` to list the \
@@ -118,10 +153,6 @@ const fn source_name(policy: &PolicyDetail) -> &'static str {
     }
 }
 
-fn network_name(policy: &PolicyDetail) -> String {
-    policy.network.as_deref().unwrap_or("(all)").to_owned()
-}
-
 fn directions(policy: &PolicyDetail) -> String {
     let ingress = policy.ingress.as_ref().map(|_| "ingress");
     let egress = policy.egress.as_ref().map(|_| "egress");
@@ -144,12 +175,13 @@ fn mode(policy: &PolicyDetail) -> String {
     }
 }
 
-fn render(policy: &PolicyDetail) -> String {
+fn render(listed: &ListedPolicy) -> String {
+    let policy = &listed.policy;
     let selected = format!("{} (at present: {})", policy.selector, policy.endpoints);
     let mut lines = vec![
         ("Name:", full_name(policy)),
         ("Source:", source_name(policy).to_owned()),
-        ("Network:", network_name(policy)),
+        ("Network:", listed.network_name()),
         ("Mode:", mode(policy)),
         ("Directions:", directions(policy)),
         ("Selects:", selected),
@@ -170,4 +202,28 @@ fn render(policy: &PolicyDetail) -> String {
     lines
         .map(|(title, value)| format!("{title:<14}{}\n", escape_line(value)))
         .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn retained_policy_is_marked_in_json_and_in_tables() {
+        for (network, retained) in [(None, false), (Some("lab"), false), (Some("old"), true)] {
+            let policy = json!({
+                "namespace": "default", "name": "db", "source": "cluster", "network": network,
+                "mode": "enforce", "audit_networks": [], "endpoints": 0, "selector": "",
+                "ingress": [], "egress": null, "undecodable": false, "manifest": {},
+            });
+            let policy = serde_json::from_value(policy).unwrap();
+            let listed = ListedPolicy::new(policy, &BTreeSet::from(["lab".to_owned()]));
+            let printed = serde_json::to_value(&listed).unwrap();
+            assert_eq!(printed["name"], "db");
+            assert_eq!(printed["retained"], retained);
+            assert_eq!(render(&listed).contains("(removed)"), retained);
+        }
+    }
 }
