@@ -13,6 +13,7 @@
 //! | [`clocks`] | Detects clock skew between managers |
 //! | [`digests`] | Collects the nodes' key rotation digests for the leader |
 //! | [`propose`] | Appends commands to the log |
+//! | [`retained`] | Retains and restores the policies of removed networks |
 //! | [`history`] | Detects that the state was reverted to an old copy |
 //! | [`reseal`] | Re-encrypts the manager's files with a new data key |
 //! | [`serve`] | Handles RPCs from other managers |
@@ -33,6 +34,7 @@ mod network;
 mod propose;
 mod raft;
 mod reseal;
+mod retained;
 mod serve;
 mod setup;
 mod start;

@@ -101,7 +101,13 @@ impl Inner {
             return self.write(command).await;
         }
         let _guard = self.prepare_lock.lock().await;
-        self.write_rows(|log| retained_policies::writes_before(log, &command))
+        if matches!(
+            command,
+            Command::RemoveNetwork { .. } | Command::PruneNetworks { .. }
+        ) {
+            return self.remove_networks(command).await;
+        }
+        self.write_planned(|log| retained_policies::writes_before(log, &command))
             .await?;
         let liveness = &self.context.setup.liveness;
         let mut observed = match &command {
@@ -157,7 +163,7 @@ impl Inner {
                     sleep(self.context.setup.timing.heartbeat).await;
                 }
                 Ok(CommandOutcome::Created { vni }) => {
-                    let restoring = self.write_rows(|log| retained_policies::restore(log, vni));
+                    let restoring = self.write_planned(|log| retained_policies::restore(log, vni));
                     if let Err(error) = restoring.await {
                         tracing::warn!(%vni, %error, "failed to restore the policies of a recreated network; the leader \
                          tries again before the first endpoint attaches");
@@ -169,16 +175,13 @@ impl Inner {
         }
     }
 
-    /// Commits the writes that `plan` returns one after another, and stops at the first failure.
-    async fn write_rows(
+    /// Commits the writes that `plan` returns for the current cluster state.
+    async fn write_planned(
         &self,
         plan: impl FnOnce(&ClusterState) -> Vec<RowWrite>,
     ) -> Result<(), CommandProposalError> {
         let writes = self.with_log(|log| log.map(plan)).unwrap_or_default();
-        for write in writes {
-            self.write(Command::WriteRows(write)).await?;
-        }
-        Ok(())
+        self.write_rows(writes).await
     }
 
     /// Appends `commands` in order without waiting for each commit, and returns the last outcome.

@@ -175,6 +175,7 @@ impl Inner {
         run!(
             drive_key_rotation,
             sync_voters,
+            clean_up_retained_policies,
             forward_digests,
             purge_retired_secrets
         );

@@ -6,8 +6,10 @@
 //!
 //! These steps take several Raft commands, and the leader can fail between any two. Copies that
 //! exist next to their network are therefore restored before each address lease, without which no
-//! endpoint can attach, and before each change to the network's policies.
+//! endpoint can attach, and before each change to the network's policies. The leader also restores
+//! them in the [`cleanup`], because a leader of release 0.5 may have created their network.
 
+pub mod cleanup;
 #[cfg(test)]
 mod tests;
 
@@ -171,11 +173,14 @@ pub fn restore(log: &ClusterState, vni: Vni) -> Vec<RowWrite> {
     for chunk in copies(rows, Some(network.name.as_str())).chunks(ROWS_PER_WRITE) {
         let mut write = RowWrite::default();
         for &(copy, row) in chunk {
-            if let Some((_, key)) = original_key(copy, RowSubject::Network(vni))
-                && !rows.contains_key(&key)
-            {
-                let original = (RowReaders::Nodes, row.fields.clone());
-                set(&mut write, rows, key, Some(original));
+            if let Some((_, key)) = original_key(copy, RowSubject::Network(vni)) {
+                // The copy must survive if a pending removal of the network is committed first.
+                if let Some(original) = rows.get(&key) {
+                    write.expected_versions.insert(key, original.version);
+                } else {
+                    let original = (RowReaders::Nodes, row.fields.clone());
+                    set(&mut write, rows, key, Some(original));
+                }
             }
             set(&mut write, rows, copy.clone(), None);
         }

@@ -45,8 +45,10 @@ use super::{
     endpoint_listing::list_endpoints,
     gossip_unreachable, ingress,
     keys::peer_name,
+    lookup::visible_rows,
     nodes::gossip_status,
     paths,
+    policies::problems::retained_finding,
     problems::ReportedProblems,
 };
 
@@ -214,6 +216,7 @@ impl StatusReporter {
             .chain(node.kernel.problems.iter().cloned())
             .chain(node.rejected.iter().cloned())
             .chain(runtime.read(super::policies::problems::findings))
+            .chain(retained_finding(&visible_rows(runtime)))
             .chain(manager_problems.unwrap_or_default())
             .chain(node.paths.iter().map(Finding::from));
         problems.extend(findings.map(Problem::from));

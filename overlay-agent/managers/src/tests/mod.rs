@@ -4,4 +4,5 @@ mod clocks;
 mod failures;
 mod harness;
 mod membership;
+mod retained;
 mod rotations;

@@ -141,3 +141,68 @@ fn retained_policies_of_a_failed_network_removal_do_not_undo_a_later_change() {
     let kinds = tables["a"].keys().map(|key| key.kind.as_str());
     assert_eq!(Vec::from_iter(kinds), ["policy_mode"]);
 }
+
+/// Commits the next cleanup, and returns the networks that it has discarded.
+fn clean_up(state: &mut LogState) -> Vec<String> {
+    let planned = cleanup::plan(state.cluster().unwrap());
+    for write in planned.writes {
+        apply(state, 0, Command::WriteRows(write));
+    }
+    planned.discarded
+}
+
+#[test]
+fn retained_policies_return_to_a_network_that_an_older_leader_has_created() {
+    let (mut state, old) = protected("a");
+    let before = contents(&state, old);
+    commit(&mut state, removal(old));
+    let new = create(&mut state, "a", "10.0.2.0/24");
+    assert!(contents(&state, new).is_empty());
+    assert!(clean_up(&mut state).is_empty());
+    assert_eq!(contents(&state, new), before);
+}
+
+#[test]
+fn retained_policies_survive_a_cleanup_that_follows_a_pending_removal() {
+    let (mut state, vni) = protected("a");
+    prepare(&mut state, &removal(vni));
+    let write = cleanup::plan(state.cluster().unwrap()).writes.remove(0);
+    apply(&mut state, 0, removal(vni));
+    let mut table = rows(&state).clone();
+    assert!(overlay_cluster::rows::log::write(&mut table, 99, write, |_| true).is_err());
+}
+
+#[test]
+fn retained_policies_beyond_the_limit_are_discarded_by_age_and_recorded() {
+    let retain_rows = |state: &mut LogState, network: &str, count: usize| {
+        let mut write = RowWrite::default();
+        for number in 0..count {
+            let key = RowKey {
+                of: RowSubject::Cluster,
+                kind: "policy".into(),
+                name: number.to_string().into(),
+            };
+            let copy = Some((RowReaders::Managers, raw_row("{}").fields));
+            set(&mut write, rows(state), copy_key(network, &key), copy);
+        }
+        apply(state, 0, Command::WriteRows(write));
+        clean_up(state)
+    };
+    let mut state = initial_state();
+    assert!(retain_rows(&mut state, "z", 1).is_empty());
+    assert!(retain_rows(&mut state, "a", cleanup::MAX_COPIES - 1).is_empty());
+    assert_eq!(retain_rows(&mut state, "b", 1), ["z"]);
+    let large = cleanup::MAX_COPIES + 1;
+    assert_eq!(retain_rows(&mut state, "large", large), ["a", "b"]);
+    assert_eq!(cleanup::copies_by_age(rows(&state)), [("large", large)]);
+    assert_eq!(cleanup::discarded_networks(rows(&state)), ["b", "a", "z"]);
+
+    let mut write = RowWrite::default();
+    cleanup::acknowledge_discards(rows(&state), &mut write);
+    assert!(write.rows.is_empty());
+    let copy = copies(rows(&state), None)[0].0.clone();
+    set(&mut write, rows(&state), copy, None);
+    cleanup::acknowledge_discards(rows(&state), &mut write);
+    apply(&mut state, 0, Command::WriteRows(write));
+    assert!(cleanup::discarded_networks(rows(&state)).is_empty());
+}

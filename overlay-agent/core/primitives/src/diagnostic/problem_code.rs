@@ -132,6 +132,7 @@ super::code::codes! {
         POLICY_AUDIT_MODE = "policy_audit_mode", Subjects, "Audit mode is set for a network or a namespace, so connections that the network policies deny are only reported. This is a reminder, and does not change the exit status of `overlay status`.";
         POLICY_NODES_OUTDATED = "policy_nodes_outdated", Node, "There are network policies, but some nodes run a release without them. The policies do not protect the endpoints on those nodes, and no selector matches those endpoints.";
         POLICY_BYPASSED = "policy_bypassed", Subjects, "A network policy isolates a Docker container, but the container has a second interface on Docker's bridge `docker_gwbridge`. Policies do not apply to the outbound traffic and the published ports that use this interface.";
+        POLICY_RETAINED_HIGH = "policy_retained_high", Any, "The policies and modes of removed networks use more than half of their limit, or the leader has discarded the oldest of them. Only managers report this problem.";
         POLICY_UNDECODABLE = "policy_undecodable", Any, "This node cannot decode a network policy or a policy mode in the cluster state. Such a policy isolates its whole namespace in both directions, and such a mode enforces.";
 
         // Problems of the Kubernetes integration

@@ -37,7 +37,11 @@ use overlay_cluster::{
 };
 use overlay_control::member::CommandProposalError;
 use overlay_ebpf::abi::Vni;
-use overlay_policy::{Identity, PolicyMode, retained::is_copy, row};
+use overlay_policy::{
+    Identity, PolicyMode,
+    retained::{cleanup::acknowledge_discards, is_copy},
+    row,
+};
 use overlay_runtime::{NodeRuntime, api_errors as errors};
 use tokio::task::spawn_blocking;
 
@@ -246,10 +250,11 @@ impl PolicyApi {
     }
 
     /// Commits `write`, and waits until this node enforces it. A timeout is not reported.
-    async fn commit(&self, write: RowWrite) -> Result<(), ApiError> {
+    async fn commit(&self, mut write: RowWrite) -> Result<(), ApiError> {
         if write.rows.is_empty() {
             return Ok(());
         }
+        acknowledge_discards(&visible_rows(&self.runtime), &mut write);
         self.check(&write)?;
         let runtime = &self.runtime;
         let command = Command::WriteRows(write.clone());

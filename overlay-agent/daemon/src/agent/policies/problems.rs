@@ -2,10 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use overlay_cluster::replicated::view::ClusterView;
+use overlay_cluster::{replicated::view::ClusterView, rows::log::Rows};
 use overlay_ebpf::abi::Vni;
 use overlay_node::NodeMachine;
-use overlay_policy::{PolicyMode, PolicySet, row};
+use overlay_policy::{
+    PolicyMode, PolicySet,
+    retained::cleanup::{self, MAX_COPIES},
+    row,
+};
 use overlay_primitives::diagnostic::{ProblemCode, REMEDY, Subject};
 use overlay_program::finding::Finding;
 use overlay_protocols::{config::pod_network, name_list::abbreviate};
@@ -141,4 +145,33 @@ pub(super) fn outdated_finding(view: &ClusterView) -> Option<Finding> {
         Finding::warning(ProblemCode::POLICY_NODES_OUTDATED, text)
             .with_subjects(Subject::nodes(&names))
     })
+}
+
+/// Reports that the cluster retains many policies of removed networks, or has discarded some. Only
+/// managers have these rows.
+pub(in crate::agent) fn retained_finding(rows: &Rows) -> Option<Finding> {
+    let (networks, discarded) = (
+        cleanup::copies_by_age(rows),
+        cleanup::discarded_networks(rows),
+    );
+    let total: usize = networks.iter().map(|it| it.1).sum();
+    if total == 0 || (total <= MAX_COPIES / 2 && discarded.is_empty()) {
+        return None;
+    }
+    let names = abbreviate(&Vec::from_iter(networks.iter().map(|it| it.0)), MAX_LISTED);
+    let effect = match discarded.is_empty() {
+        true => "the oldest are discarded beyond that limit".to_owned(),
+        false => format!(
+            "older ones were discarded, most recently those of {}, so new networks with these \
+             names start without policies",
+            discarded.join(", ")
+        ),
+    };
+    let text = format_args!(
+        "the policies and modes of the removed networks {names} use {total} of {MAX_COPIES} entries \
+         in the cluster state, and {effect}{REMEDY}delete the unneeded ones with `overlay policy ls \
+         -q --network NAME | xargs overlay policy rm --network NAME` and `overlay policy mode \
+         --unset --network NAME`"
+    );
+    Some(Finding::warning(ProblemCode::POLICY_RETAINED_HIGH, text))
 }

@@ -247,6 +247,35 @@ fn audit_mode_of_a_migration_is_reported_with_its_end() {
 }
 
 #[test]
+fn retained_policies_are_a_problem_above_half_of_their_limit_or_after_a_discard() {
+    use overlay_cluster::rows::RowKey;
+    use overlay_policy::{retained::cleanup::MAX_COPIES, testing::raw_row};
+
+    let key = |kind: &str, name: &str| RowKey {
+        of: RowSubject::Cluster,
+        kind: kind.into(),
+        name: name.into(),
+    };
+    let copy = |number: usize| {
+        (
+            key("retained/old/policy", &number.to_string()),
+            raw_row("{}"),
+        )
+    };
+    let copies = |count: usize| Rows::from_iter((0..count).map(copy));
+    let mut rows = copies(MAX_COPIES / 2);
+    assert_eq!(retained_finding(&rows), None);
+    let high = retained_finding(&copies(MAX_COPIES / 2 + 1)).unwrap();
+    assert!(high.to_string().contains("networks old use"), "{high}");
+    rows.insert(
+        key("retained_discards", ""),
+        raw_row(r#"{"networks":["lost"]}"#),
+    );
+    let discarded = retained_finding(&rows).unwrap();
+    assert!(discarded.to_string().contains("of lost,"), "{discarded}");
+}
+
+#[test]
 fn undecodable_policies_and_outdated_nodes_are_named_in_problems() {
     let mut view = view();
     apply(&mut view.rows, manifest("db", "db"), None);
