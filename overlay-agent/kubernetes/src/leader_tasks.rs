@@ -1,5 +1,5 @@
 //! Tasks that run only on the Raft leader: publishing the join Secret, creating the pod network,
-//! and storing its first policy mode.
+//! and storing its policy mode.
 
 use std::time::Instant;
 
@@ -8,9 +8,9 @@ use overlay_api::status::Severity;
 use overlay_api_server::Backend as _;
 use overlay_cluster::{id::ClusterId, identity::Role};
 use overlay_daemon::agent::MembershipState;
-use overlay_policy::PolicyMode;
+use overlay_policy::pod_mode;
 use overlay_primitives::diagnostic::ProblemCode;
-use overlay_protocols::{api::policy::PolicyModeUpdate, config::pod_network};
+use overlay_protocols::config::pod_network;
 use tokio::time::sleep;
 
 use super::{
@@ -40,7 +40,7 @@ impl Controller {
             let result = async {
                 self.sync_join_secret(cluster, &mut published).await?;
                 self.ensure_pod_network().await?;
-                self.enforce_policies_after_migration().await
+                self.sync_migration_mode().await
             };
             self.report_and_sleep("duties", result.await).await;
         }
@@ -112,26 +112,26 @@ impl Controller {
         created.map(drop)
     }
 
-    async fn enforce_policies_after_migration(&self) -> Result<()> {
-        let network = self.pod_network();
-        if network.is_some_and(|it| pod_network::is_migration_complete(&self.settings, &it.labels))
-        {
+    /// Audits the policies of the pod network during a migration, and enforces them afterwards.
+    async fn sync_migration_mode(&self) -> Result<()> {
+        let Some(network) = self.pod_network() else {
+            return Ok(());
+        };
+        if pod_network::is_migration_complete(&self.settings, &network.labels) {
             self.enforce_policies_by_default().await?;
         }
-        Ok(())
+        let (pods, is_migrating) = (network.vni, !self.settings.former_subnets.is_empty());
+        let stored = (self.agent)
+            .write_policy_modes(move |rows| pod_mode::audit_migration(rows, pods, is_migrating));
+        stored
+            .await
+            .context("failed to store the policy mode for the migration")
     }
 
-    /// Ends the default audit mode of the pod network, which applies while no mode is stored. Every
-    /// mode that an administrator has stored takes precedence.
-    ///
-    /// The mode is stored for all networks, because it must precede the pod network in the Raft log.
-    /// A leader that crashes in between then leaves no pod network without a mode.
     async fn enforce_policies_by_default(&self) -> Result<()> {
-        if self.agent.cluster_policy_mode()?.is_some() {
-            return Ok(());
-        }
-        let update = PolicyModeUpdate::new(PolicyMode::Enforce, None, None);
-        let stored = self.api.set_policy_mode(update).await.map(drop);
-        stored.context("failed to store the policy mode for the pod network")
+        let stored = self.agent.write_policy_modes(pod_mode::enforce_by_default);
+        stored
+            .await
+            .context("failed to store the policy mode for the pod network")
     }
 }

@@ -6,6 +6,7 @@
 //! - [`identity`] holds the attributes by which a policy selects an endpoint.
 //! - [`link_scope`] matches broadcast, multicast and link-local addresses.
 //! - [`row`] stores policies and modes in the cluster state.
+//! - [`pod_mode`] decides the modes that the leader stores for the Kubernetes pod network.
 //! - [`retained`] keeps the rows of a removed network for the next network with its name.
 //! - [`set`] combines the policies, identities and modes that one node enforces.
 //! - [`evaluate`] decides a single connection, and names the policies behind the result.
@@ -19,6 +20,7 @@ pub mod evaluate;
 pub mod forwarding;
 pub mod identity;
 pub mod link_scope;
+pub mod pod_mode;
 pub mod retained;
 pub mod row;
 pub mod selector;

@@ -62,6 +62,9 @@ impl ManagerRowValue for PolicyRow {
 #[serde(default)]
 struct ModeRow {
     mode: Option<PolicyMode>,
+    /// Whether the leader has stored the mode for the [pod network](crate::pod_mode).
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    automatic: bool,
 }
 
 impl RowValue for ModeRow {
@@ -245,6 +248,13 @@ pub fn stored_mode(
     Some(row.fields.read::<ModeRow>().mode)
 }
 
+/// Whether the mode for exactly this network and namespace was stored by the leader, and not by an
+/// administrator. Release 0.5 did not record the difference.
+pub fn is_automatic_mode(rows: &Rows, network: Option<Vni>, namespace: Option<&str>) -> bool {
+    let row = rows.get(&mode_key(network, namespace));
+    row.is_some_and(|it| it.fields.read::<ModeRow>().automatic)
+}
+
 /// The error for a policy that does not fit in the cluster state.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
@@ -341,8 +351,18 @@ impl<'a> PolicyWrite<'a> {
         namespace: Option<&str>,
         mode: Option<PolicyMode>,
     ) -> PolicyAction {
-        let fields = mode.map(|_| RowFields::from_value(&ModeRow { mode }));
+        let automatic = false;
+        let fields = mode.map(|_| RowFields::from_value(&ModeRow { mode, automatic }));
         self.set(mode_key(network, namespace), fields)
+    }
+
+    /// Stores a mode for all namespaces, and marks it as [automatic](is_automatic_mode).
+    pub(crate) fn set_automatic_mode(&mut self, network: Option<Vni>, mode: PolicyMode) {
+        let row = ModeRow {
+            mode: Some(mode),
+            automatic: true,
+        };
+        self.set(mode_key(network, None), Some(RowFields::from_value(&row)));
     }
 
     pub fn set_host_mode(&mut self, mode: PolicyMode) -> PolicyAction {

@@ -7,7 +7,7 @@ use futures_util::future::BoxFuture;
 use overlay_api::ApiError;
 use overlay_dataplane::desired::LocalEndpoint;
 use overlay_node::NodeMachine;
-use overlay_policy::{EndpointIdentity, PolicyMode, PolicySource, row::StoredPolicies};
+use overlay_policy::{EndpointIdentity, PolicySource};
 use overlay_protocols::cni::{AddRequest, pod::PodRef};
 
 use super::{Agent, cni::CniHandler, kubernetes::KubernetesHandle};
@@ -70,12 +70,5 @@ impl KubernetesHandle {
             ids.any(|id| id.source == PolicySource::Kubernetes)
         };
         self.current.runtime().is_ok_and(|it| it.read(has_any))
-    }
-
-    /// Returns the policy mode that is stored for all networks, if any.
-    pub fn cluster_policy_mode(&self) -> Result<Option<PolicyMode>, ApiError> {
-        let mut stored = StoredPolicies::default();
-        stored.sync_with_view(&self.current.runtime()?.view());
-        Ok(stored.modes().scopes.get(&(None, None)).copied())
     }
 }

@@ -47,6 +47,7 @@ use tokio::task::spawn_blocking;
 
 use self::{catalog::Catalog, parties::PartyResolver, retained::RetainedPolicies};
 use super::{
+    kubernetes::KubernetesHandle,
     lookup::{find_network, visible_networks, visible_rows, wait_until_visible},
     manager_access::require_manager,
 };
@@ -58,6 +59,20 @@ const LOOKUPS_PER_LOCK: usize = 1024;
 #[derive(Clone)]
 pub struct PolicyApi {
     pub(super) runtime: Arc<NodeRuntime>,
+}
+
+impl KubernetesHandle {
+    /// Commits the write that `plan` returns for the current rows, unless that write is empty.
+    pub async fn write_policy_modes(
+        &self,
+        plan: impl FnOnce(&Rows) -> RowWrite + Send,
+    ) -> Result<(), ApiError> {
+        let api = PolicyApi {
+            runtime: self.current.runtime()?,
+        };
+        let write = plan(&visible_rows(&api.runtime));
+        api.commit(write).await
+    }
 }
 
 impl PolicyApi {

@@ -22,6 +22,10 @@ const MAX_LISTED: usize = 5;
 pub(in crate::agent) fn findings(machine: &NodeMachine) -> Vec<Finding> {
     let (set, view) = (machine.policy_set(), machine.view());
     let mut findings = audit_findings(set, view);
+    let rules = machine.kubernetes_state().map(|it| &it.cluster_ip_rules);
+    if let Some(rules) = rules.filter(|it| !it.former_subnets.is_empty()) {
+        findings.extend(enforced_migration_finding(set, view, rules.vni));
+    }
     findings.extend(host_paths_finding(set));
     findings.extend(undecodable_finding(set, view));
     if !set.policies.is_empty() {
@@ -53,7 +57,8 @@ pub(super) fn audit_findings(set: &PolicySet, view: &ClusterView) -> Vec<Finding
     let mut configured: BTreeMap<Option<Vni>, Vec<Option<&str>>> = BTreeMap::new();
     let modes = set.modes.scopes.iter();
     for ((network, namespace), _) in modes.filter(|(_, mode)| **mode == PolicyMode::Audit) {
-        if row::stored_mode(&view.rows, *network, namespace.as_deref()).is_some() {
+        let is_automatic = row::is_automatic_mode(&view.rows, *network, namespace.as_deref());
+        if !is_automatic && row::stored_mode(&view.rows, *network, namespace.as_deref()).is_some() {
             let namespaces = configured.entry(*network).or_default();
             namespaces.push(namespace.as_deref());
         } else if let Some(vni) = *network
@@ -63,7 +68,7 @@ pub(super) fn audit_findings(set: &PolicySet, view: &ClusterView) -> Vec<Finding
             let review = kubectl::on_any_agent("overlay flows --filter denial=audit --duration 1m");
             let switch =
                 kubectl::on_leader(&format!("overlay policy mode enforce --network {name}"));
-            let finding = if is_from_migration(view, vni) {
+            let finding = if is_automatic || is_from_migration(view, vni) {
                 let text = format_args!(
                     "the policies of network {name} are not enforced during the migration, because \
                      no selector matches the pods of the former network{REMEDY}move all Nodes and \
@@ -96,6 +101,32 @@ pub(super) fn audit_findings(set: &PolicySet, view: &ClusterView) -> Vec<Finding
         findings.push(finding.with_subjects(subject));
     }
     findings
+}
+
+/// Reports that network `pods` enforces its policies during a migration, unless an administrator
+/// has chosen that mode for exactly this network.
+pub(super) fn enforced_migration_finding(
+    set: &PolicySet,
+    view: &ClusterView,
+    pods: Vni,
+) -> Option<Finding> {
+    let for_all_networks = set.modes.scopes.get(&(None, None));
+    if for_all_networks != Some(&PolicyMode::Enforce)
+        || set.modes.scopes.contains_key(&(Some(pods), None))
+        || !set.policies.keys().any(|id| id.applies_to(pods))
+    {
+        return None;
+    }
+    let name = network_name(view, pods);
+    let switch = kubectl::on_leader(&format!("overlay policy mode audit --network {name}"));
+    let text = format_args!(
+        "the policies of network {name} are enforced during the migration, although no selector \
+         matches the pods of the former network, so allowed connections with those pods are \
+         denied{REMEDY}run `{switch}` and unset that mode after the migration, or confirm the \
+         enforcement with `enforce` in place of `audit`"
+    );
+    let finding = Finding::warning(ProblemCode::POLICY_MIGRATION_ENFORCED, text);
+    Some(finding.with_subjects([Subject::network(&name)]))
 }
 
 pub(super) fn host_paths_finding(set: &PolicySet) -> Option<Finding> {

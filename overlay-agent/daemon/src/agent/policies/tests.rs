@@ -247,6 +247,24 @@ fn audit_mode_of_a_migration_is_reported_with_its_end() {
 }
 
 #[test]
+fn migration_that_starts_after_the_installation_is_reported_in_either_mode() {
+    use overlay_policy::pod_mode::{audit_migration, enforce_by_default};
+
+    let (mut view, mut set, pods) = (view(), kubernetes_set(), vni(GREEN));
+    let write = enforce_by_default(&view.rows);
+    store(&mut view.rows, write);
+    let write = audit_migration(&view.rows, pods, true);
+    store(&mut view.rows, write);
+    set.modes.scopes.insert((None, None), PolicyMode::Enforce);
+    let audited = audit_findings(&set, &view).remove(0);
+    assert_eq!(audited.code, ProblemCode::POLICY_AUDIT_MIGRATION);
+    assert_eq!(enforced_migration_finding(&set, &view, pods), None);
+    set.modes.scopes.remove(&(Some(pods), None));
+    let enforced = enforced_migration_finding(&set, &view, pods).unwrap();
+    assert_eq!(enforced.code, ProblemCode::POLICY_MIGRATION_ENFORCED);
+}
+
+#[test]
 fn retained_policies_are_a_problem_above_half_of_their_limit_or_after_a_discard() {
     use overlay_cluster::rows::RowKey;
     use overlay_policy::{retained::cleanup::MAX_COPIES, testing::raw_row};
