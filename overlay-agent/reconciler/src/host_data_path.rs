@@ -301,7 +301,7 @@ impl HostDataPath {
             return;
         }
         if let Err(error) = self.applied_policies.save(&self.directories.run, policies) {
-            tracing::warn!(%error, "failed to save the network policies; a restarted agent may enforce outdated ones until it receives the current ones");
+            tracing::warn!(%error, "failed to save the network policies; a restarted agent may enforce outdated policies until it receives the current policies");
         }
     }
 

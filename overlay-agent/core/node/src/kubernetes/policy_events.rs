@@ -92,7 +92,8 @@ pub fn desired_events(
 /// Limits the rate at which Events are written.
 #[derive(Debug, Default)]
 pub struct EventLimiter {
-    /// The latest attempt for each UID and reason: its time, and its message if it has succeeded.
+    /// The time of the latest attempt to write each Event, keyed by UID and reason. The message is
+    /// present only if the attempt succeeded.
     attempts: BTreeMap<(String, &'static str), (Instant, Option<String>)>,
 }
 

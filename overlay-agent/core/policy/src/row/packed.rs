@@ -1,6 +1,6 @@
 //! The binary form of a policy that is too large for one row. This form must not change.
 //!
-//! It starts with one line of JSON: the policy in the form of `compact.rs`, without its
+//! The bytes start with a line of JSON: the policy in the form of `compact.rs`, without its
 //! `ipBlock`s. The peers of each ingress rule and of each egress rule follow, in their order:
 //!
 //! | First byte | Meaning | Further bytes |
