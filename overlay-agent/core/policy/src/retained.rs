@@ -6,8 +6,10 @@
 //!
 //! These steps take several Raft commands, and the leader can fail between any two. Copies that
 //! exist next to their network are therefore restored before each address lease, without which no
-//! endpoint can attach, and before each change to the network's policies.
+//! endpoint can attach, and before each change to the network's policies. The leader also restores
+//! them in the [`cleanup`], because a leader of release 0.5 may have created their network.
 
+pub mod cleanup;
 #[cfg(test)]
 mod tests;
 
@@ -79,11 +81,19 @@ fn with_prefix<'a>(rows: &'a Rows, prefix: &str) -> Vec<(&'a RowKey, &'a Row)> {
         .collect()
 }
 
-/// Returns one table of rows for each retained name. In these tables, the policies and modes have
-/// the form of those for all networks.
-pub fn tables(rows: &Rows) -> BTreeMap<String, Rows> {
+/// Returns the copies of all networks, or those of the network with this name.
+fn copies<'a>(rows: &'a Rows, network: Option<&str>) -> Vec<(&'a RowKey, &'a Row)> {
+    match network {
+        Some(name) => with_prefix(rows, &format!("{COPY_PREFIX}{}/", retained_name(name))),
+        None => with_prefix(rows, COPY_PREFIX),
+    }
+}
+
+/// Returns one table of rows for each retained name, or only for that of `network`. In these
+/// tables, the policies and modes have the form of those for all networks.
+pub fn tables(rows: &Rows, network: Option<&str>) -> BTreeMap<String, Rows> {
     let mut tables: BTreeMap<String, Rows> = BTreeMap::new();
-    for (copy, row) in with_prefix(rows, COPY_PREFIX) {
+    for (copy, row) in copies(rows, network) {
         if let Some((network, key)) = original_key(copy, RowSubject::Cluster) {
             let table = tables.entry(network.to_owned()).or_default();
             table.insert(key, row.clone());
@@ -159,16 +169,18 @@ pub fn restore(log: &ClusterState, vni: Vni) -> Vec<RowWrite> {
         return Vec::new();
     };
     let rows = log.rows();
-    let prefix = format!("{COPY_PREFIX}{}/", retained_name(network.name.as_str()));
     let mut writes = Vec::new();
-    for chunk in with_prefix(rows, &prefix).chunks(ROWS_PER_WRITE) {
+    for chunk in copies(rows, Some(network.name.as_str())).chunks(ROWS_PER_WRITE) {
         let mut write = RowWrite::default();
         for &(copy, row) in chunk {
-            if let Some((_, key)) = original_key(copy, RowSubject::Network(vni))
-                && !rows.contains_key(&key)
-            {
-                let original = (RowReaders::Nodes, row.fields.clone());
-                set(&mut write, rows, key, Some(original));
+            if let Some((_, key)) = original_key(copy, RowSubject::Network(vni)) {
+                // The copy must survive if a pending removal of the network is committed first.
+                if let Some(original) = rows.get(&key) {
+                    write.expected_versions.insert(key, original.version);
+                } else {
+                    let original = (RowReaders::Nodes, row.fields.clone());
+                    set(&mut write, rows, key, Some(original));
+                }
             }
             set(&mut write, rows, copy.clone(), None);
         }

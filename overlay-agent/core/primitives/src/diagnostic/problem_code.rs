@@ -129,9 +129,11 @@ super::code::codes! {
         POLICY_AUDIT_DEFAULT = "policy_audit_default", Subjects, "A Kubernetes pod network from an earlier release has network policies, but starts in audit mode. Denied connections pass until you run `overlay policy mode enforce`.";
         POLICY_HOST_PATHS_AUDITED = "policy_host_paths_audited", Node, "Egress rules are only audited for connections to an endpoint's own node and for forwarded DNS queries. A cluster from release 0.5 or earlier starts in this mode. Run `overlay policy mode enforce --host-paths` to end it.";
         POLICY_AUDIT_MIGRATION = "policy_audit_migration", Subjects, "A Kubernetes cluster is migrating from another pod network, so its network policies are in audit mode. Denied connections pass until you empty the setting `former_subnets`.";
+        POLICY_MIGRATION_ENFORCED = "policy_migration_enforced", Subjects, "A Kubernetes cluster is migrating from another pod network, but the policy mode for all networks is `enforce`. No selector matches the pods of the former network, so connections with them can be denied.";
         POLICY_AUDIT_MODE = "policy_audit_mode", Subjects, "Audit mode is set for a network or a namespace, so connections that the network policies deny are only reported. This is a reminder, and does not change the exit status of `overlay status`.";
         POLICY_NODES_OUTDATED = "policy_nodes_outdated", Node, "There are network policies, but some nodes run a release without them. The policies do not protect the endpoints on those nodes, and no selector matches those endpoints.";
         POLICY_BYPASSED = "policy_bypassed", Subjects, "A network policy isolates a Docker container, but the container has a second interface on Docker's bridge `docker_gwbridge`. Policies do not apply to the outbound traffic and the published ports that use this interface.";
+        POLICY_RETAINED_HIGH = "policy_retained_high", Any, "The policies and modes of removed networks use more than half of their limit, or the leader has discarded the oldest of them. Only managers report this problem.";
         POLICY_UNDECODABLE = "policy_undecodable", Any, "This node cannot decode a network policy or a policy mode in the cluster state. Such a policy isolates its whole namespace in both directions, and such a mode enforces.";
 
         // Problems of the Kubernetes integration

@@ -37,12 +37,17 @@ use overlay_cluster::{
 };
 use overlay_control::member::CommandProposalError;
 use overlay_ebpf::abi::Vni;
-use overlay_policy::{Identity, PolicyMode, retained::is_copy, row};
+use overlay_policy::{
+    Identity, PolicyMode,
+    retained::{cleanup::acknowledge_discards, is_copy},
+    row,
+};
 use overlay_runtime::{NodeRuntime, api_errors as errors};
 use tokio::task::spawn_blocking;
 
 use self::{catalog::Catalog, parties::PartyResolver, retained::RetainedPolicies};
 use super::{
+    kubernetes::KubernetesHandle,
     lookup::{find_network, visible_networks, visible_rows, wait_until_visible},
     manager_access::require_manager,
 };
@@ -56,6 +61,20 @@ pub struct PolicyApi {
     pub(super) runtime: Arc<NodeRuntime>,
 }
 
+impl KubernetesHandle {
+    /// Commits the write that `plan` returns for the current rows, unless that write is empty.
+    pub async fn write_policy_modes(
+        &self,
+        plan: impl FnOnce(&Rows) -> RowWrite + Send,
+    ) -> Result<(), ApiError> {
+        let api = PolicyApi {
+            runtime: self.current.runtime()?,
+        };
+        let write = plan(&visible_rows(&api.runtime));
+        api.commit(write).await
+    }
+}
+
 impl PolicyApi {
     pub(super) fn policies(&self, query: PolicyQuery) -> Result<Vec<PolicyDetail>, ApiError> {
         if let Some(retained) = self.removed_network(query.network.as_deref()) {
@@ -64,7 +83,7 @@ impl PolicyApi {
         let network = self.find_vni(query.network.as_deref())?;
         let mut policies = self.catalog().describe(network, || self.identities());
         if network.is_none() {
-            policies.extend(self.retained().describe());
+            policies.extend(self.retained(None).describe());
         }
         Ok(policies)
     }
@@ -97,7 +116,7 @@ impl PolicyApi {
     }
 
     pub(super) fn policy_modes(&self) -> Result<Vec<PolicyModeEntry>, ApiError> {
-        Ok([self.catalog().modes(), self.retained().modes()].concat())
+        Ok([self.catalog().modes(), self.retained(None).modes()].concat())
     }
 
     pub(super) async fn set_policy_mode(
@@ -183,7 +202,7 @@ impl PolicyApi {
         }
         match changes::plan_removal(&self.catalog(), names, self.find_vni(network)?) {
             Err(error) if error.code == Code::NotFound && network.is_none() => {
-                match self.retained().plan_removal(names) {
+                match self.retained(None).plan_removal(names) {
                     Err(other) if other.code == Code::NotFound => Err(error),
                     planned => planned,
                 }
@@ -192,17 +211,18 @@ impl PolicyApi {
         }
     }
 
-    fn retained(&self) -> RetainedPolicies {
+    fn retained(&self, only: Option<&str>) -> RetainedPolicies {
         RetainedPolicies::new(
             &visible_rows(&self.runtime),
             &visible_networks(&self.runtime),
+            only,
         )
     }
 
     /// Returns the retained policies and modes if `network` is the name of a removed network.
     fn removed_network(&self, network: Option<&str>) -> Option<RetainedPolicies> {
         let name = network.filter(|it| find_network(&self.runtime, it).is_err())?;
-        self.retained().only(name)
+        Some(self.retained(Some(name))).filter(|it| !it.is_empty())
     }
 
     fn find_vni(&self, network: Option<&str>) -> Result<Option<Vni>, ApiError> {
@@ -245,10 +265,11 @@ impl PolicyApi {
     }
 
     /// Commits `write`, and waits until this node enforces it. A timeout is not reported.
-    async fn commit(&self, write: RowWrite) -> Result<(), ApiError> {
+    async fn commit(&self, mut write: RowWrite) -> Result<(), ApiError> {
         if write.rows.is_empty() {
             return Ok(());
         }
+        acknowledge_discards(&visible_rows(&self.runtime), &mut write);
         self.check(&write)?;
         let runtime = &self.runtime;
         let command = Command::WriteRows(write.clone());
