@@ -5,6 +5,9 @@
 //! Queries that match no endpoint are forwarded to the same address with the packet mark
 //! [`BYPASS_MARK`], which skips our table and so reaches Docker's server. This resolver therefore
 //! depends neither on Docker's rules nor on the port of its server, both of which Docker changes.
+//!
+//! Docker's server may forward a query from the host, where no policy applies. A container without
+//! egress therefore reaches that server only with queries for the [`AllowedNames`].
 
 use std::{
     io,
@@ -13,7 +16,7 @@ use std::{
 };
 
 use overlay_kernel::{
-    dns_redirect::{DnsRedirect, DnsRedirectSpec},
+    dns_redirect::{AllowedNames, DnsRedirect, DnsRedirectSpec},
     netns::{Netns, NetnsError},
     netns_worker::NetnsWorker,
 };
@@ -39,7 +42,7 @@ const BYPASS_MARK: u32 = 0x6f76_6c44;
 ///
 /// Also returns a handle to the namespace. The handle is not opened through the namespace's bind
 /// mount, because an open file there would prevent other software from unmounting it.
-pub fn open() -> Result<(StdSockets, DnsRedirect, Netns), SocketsError> {
+pub fn open(allowed: AllowedNames) -> Result<(StdSockets, DnsRedirect, Netns), SocketsError> {
     let socket_error = |attempt| move |source| SocketsError::Socket { attempt, source };
     let sockets = match sockets::open(LISTEN_ADDRESS) {
         // A process in the container uses the port, so fall back to an ephemeral port.
@@ -51,13 +54,13 @@ pub fn open() -> Result<(StdSockets, DnsRedirect, Netns), SocketsError> {
     let (udp, tcp) = sockets
         .addresses()
         .map_err(socket_error("read the resolver's port numbers"))?;
-    let redirect = DnsRedirect::install(DnsRedirectSpec {
+    let spec = DnsRedirectSpec {
         original: super::ADDRESS,
         udp,
         tcp,
         bypass_mark: BYPASS_MARK,
-    });
-    let redirect = redirect.map_err(socket_error(
+    };
+    let redirect = DnsRedirect::install(spec, allowed).map_err(socket_error(
         "create the nftables tables `ip overlay_dns` and `ip overlay_names`",
     ))?;
     let netns = Netns::current().map_err(io::Error::other);

@@ -45,7 +45,7 @@ pub use overlay_protocols::dns::{answer, upstream};
 use parking_lot::Mutex;
 use tokio::{
     sync::Mutex as AsyncMutex,
-    task::JoinHandle,
+    task::{JoinHandle, yield_now},
     time::{MissedTickBehavior, interval},
 };
 
@@ -68,7 +68,7 @@ use self::{
 /// Address at which containers reach the resolver. Docker's embedded DNS server uses the same one.
 pub const ADDRESS: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(127, 0, 0, 11), 53);
 
-/// How often to check for deleted network namespaces and to re-read `/etc/resolv.conf`.
+/// How often [`poll_host`] runs.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Whether the resolver shares a container with another DNS server.
@@ -296,14 +296,16 @@ impl Dns {
                 }
                 ResolverMode::WithDocker => {
                     let netns_worker = containers.netns_worker()?;
-                    let opening = opened.run(async || docker::open());
+                    let names = Arc::clone(&self.shared.names.lock());
+                    let allowed = names.docker_names(&[(vni, mac)]);
+                    let opening = opened.run(async move || docker::open(allowed));
                     let (std, redirect, netns) = opening.await?.map_err(error)?;
                     let server = DockerDnsServer::new(netns, netns_worker);
                     let docker = Some(server);
                     (std, Some(Interception { redirect, docker }))
                 }
                 ResolverMode::BesideServer => {
-                    let opening = opened.run(async || docker::open());
+                    let opening = opened.run(async || docker::open(None));
                     let (std, redirect, _) = opening.await?.map_err(error)?;
                     (
                         std,
@@ -442,8 +444,8 @@ impl Containers {
     }
 }
 
-/// Background task that stops the resolvers of deleted network namespaces and applies changes to
-/// `/etc/resolv.conf`.
+/// Background task that stops the resolvers of deleted network namespaces, updates the filters
+/// of Docker's DNS servers, and applies changes to `/etc/resolv.conf`.
 async fn poll_host(
     containers: Arc<AsyncMutex<Containers>>,
     shared: Arc<Shared>,
@@ -465,6 +467,11 @@ async fn poll_host(
                 "stopped the DNS resolvers of deleted network namespaces"
             );
             containers.reconcile().await;
+        }
+        for resolver in containers.resolvers.values() {
+            resolver.update_docker_filter();
+            // An update blocks this thread while the kernel replaces the rules.
+            yield_now().await;
         }
         drop(containers);
         let host = ResolvConf::read();

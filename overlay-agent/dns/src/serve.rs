@@ -111,7 +111,7 @@ impl Scope {
 pub struct Resolver {
     scope: Arc<Mutex<Arc<Scope>>>,
     servers: watch::Sender<Arc<OwnServers>>,
-    redirect: Option<DnsRedirect>,
+    context: Arc<ResolverContext>,
     listener: Arc<TcpListener>,
     udp_inode: u64,
     tasks: [JoinHandle<()>; 2],
@@ -140,6 +140,7 @@ impl Resolver {
             forward_permits: Arc::new(Semaphore::new(shared.limits.forwarded)),
             scope: Arc::clone(&scope),
             servers: servers.subscribe(),
+            redirect: Mutex::new(redirect),
             docker,
             denial_logged: Mutex::default(),
             shared,
@@ -150,11 +151,11 @@ impl Resolver {
             Arc::clone(&context),
         ));
         let listener = Arc::new(sockets.tcp);
-        let tcp = tokio::spawn(serve_tcp(Arc::clone(&listener), context));
+        let tcp = tokio::spawn(serve_tcp(Arc::clone(&listener), Arc::clone(&context)));
         Self {
             scope,
             servers,
-            redirect,
+            context,
             listener,
             udp_inode: sockets.udp_inode,
             tasks: [udp, tcp],
@@ -162,7 +163,7 @@ impl Resolver {
     }
 
     pub fn is_redirected(&self) -> bool {
-        self.redirect.is_some()
+        self.context.redirect.lock().is_some()
     }
 
     /// Returns the inode number of the UDP socket if that socket occupies port 53.
@@ -170,11 +171,13 @@ impl Resolver {
         (!self.is_redirected()).then_some(self.udp_inode)
     }
 
-    /// Stops the resolver after its container's last endpoint was detached, and stops dropping the
-    /// NXDOMAIN responses of Docker's DNS server.
+    /// Stops the resolver after its container's last endpoint was detached, and stops filtering the
+    /// traffic of Docker's DNS server.
     pub async fn detach(self) {
-        if let Some(redirect) = &self.redirect {
-            redirect.allow_nxdomain();
+        let redirect = self.context.redirect.lock().take();
+        if let Some(redirect) = redirect {
+            redirect.remove_filter();
+            redirect.remove();
         }
         self.stop().await;
     }
@@ -182,7 +185,8 @@ impl Resolver {
     /// Removes the redirect, if any, and closes the sockets. A restarted agent opens them again.
     pub async fn stop(mut self) {
         // Remove the redirect first, so that no query is redirected to a closed socket.
-        if let Some(redirect) = self.redirect.take() {
+        let redirect = self.context.redirect.lock().take();
+        if let Some(redirect) = redirect {
             redirect.remove();
         }
         for task in &mut self.tasks {
@@ -203,6 +207,11 @@ impl Resolver {
     pub fn set_scope(&self, scope: Scope) {
         *self.scope.lock() = Arc::new(scope);
     }
+
+    /// Applies the current names and policies to the queries that reach Docker's DNS server.
+    pub fn update_docker_filter(&self) {
+        self.context.update_docker_filter();
+    }
 }
 
 impl Drop for Resolver {
@@ -221,6 +230,8 @@ struct ResolverContext {
     servers: watch::Receiver<Arc<OwnServers>>,
     limiter: tokio::sync::Mutex<QueryRateLimiter>,
     forward_permits: Arc<Semaphore>,
+    /// `None` if the resolver has the port to itself, or has stopped.
+    redirect: Mutex<Option<DnsRedirect>>,
     docker: Option<DockerDnsServer>,
     /// The time at which a denied query was last logged.
     denial_logged: Mutex<Option<Instant>>,
@@ -277,10 +288,12 @@ impl ResolverContext {
     async fn forward(&self, query: &Query) -> Option<Vec<u8>> {
         let forwarder = &self.shared.forwarder;
         if let Some(server) = &self.docker {
-            return match self.may_forward(query) {
-                true => forwarder.forward_to_docker(query, server).await,
-                false => self.refuse(query),
-            };
+            if !self.may_forward(query) {
+                return self.refuse(query);
+            }
+            // The container may have gained egress since the last update.
+            self.update_docker_filter();
+            return forwarder.forward_to_docker(query, server).await;
         }
         let own = self.own_servers().await;
         let (all, inside) = (&own.requested.servers, &own.requested.from_container);
@@ -291,6 +304,23 @@ impl ResolverContext {
             true => forwarder.forward_to_own(query, &own, all).await,
             false if inside.is_empty() => self.refuse(query),
             false => forwarder.forward_to_own(query, &own, inside).await,
+        }
+    }
+
+    fn update_docker_filter(&self) {
+        // The names are read under this lock, so that older names cannot replace newer ones.
+        let mut guard = self.redirect.lock();
+        let Some(redirect) = guard.as_mut().filter(|_| self.docker.is_some()) else {
+            return;
+        };
+        let names = Arc::clone(&self.shared.names.lock());
+        let scope = Arc::clone(&self.scope.lock());
+        if let Err(error) = redirect.set_allowed_names(names.docker_names(&scope.endpoints)) {
+            tracing::warn!(
+                endpoint = %scope.name,
+                %error,
+                "failed to update the filter of Docker's DNS server; the agent will retry"
+            );
         }
     }
 

@@ -11,9 +11,11 @@
 //!
 //! `ip overlay_names` persists while the agent is down. Queries then reach the original server,
 //! which knows only the names of the local host. This table drops that server's NXDOMAIN responses,
-//! because clients would not retry after receiving one.
+//! because clients would not retry after receiving one. In a container without egress, the table
+//! also drops all queries that the original server would forward. A release that lacks those rules
+//! removes them when it replaces the table.
 
-use std::{io, net::SocketAddrV4};
+use std::{collections::BTreeSet, io, net::SocketAddrV4};
 
 use overlay_primitives::address::family::Family as IpFamily;
 use overlay_protocols::nftables::{
@@ -25,7 +27,7 @@ use tokio::task::spawn_blocking;
 use super::nftables::NftablesSocket;
 
 const REDIRECT_TABLE: &str = "overlay_dns";
-const NXDOMAIN_TABLE: &str = "overlay_names";
+const NAMES_TABLE: &str = "overlay_names";
 const OUTPUT: &str = "output";
 const INPUT: &str = "input";
 const ZONE: &str = "before_tracking";
@@ -34,6 +36,16 @@ const ZONE_PRIORITY: i32 = -300;
 /// Priority of the NAT chain. It runs before other DNAT chains at -100, because only the first
 /// translation applies.
 const PRIORITY: i32 = -110;
+/// Offset of the question in a UDP datagram, after the UDP header and the DNS header.
+const QUESTION_OFFSET: u16 = 8 + 12;
+/// Length in bytes of an EDNS record without options (RFC 6891 section 6.1.2).
+const EMPTY_OPT_LEN: u16 = 11;
+/// Maximum number of bytes that one nftables expression compares.
+const REGISTER_LEN: usize = 16;
+
+/// The only names for which a container may query its original server, or `None` for all names. Each
+/// name is a single DNS label.
+pub type AllowedNames = Option<BTreeSet<String>>;
 
 /// Specifies which DNS server's queries are redirected, and where they are sent instead.
 #[derive(Debug, Clone, Copy)]
@@ -51,14 +63,16 @@ pub struct DnsRedirectSpec {
 #[derive(Debug)]
 pub struct DnsRedirect {
     socket: NftablesSocket,
+    spec: DnsRedirectSpec,
+    allowed: AllowedNames,
 }
 
 impl DnsRedirect {
     /// Creates both nftables tables in the calling thread's network namespace.
-    pub fn install(spec: DnsRedirectSpec) -> io::Result<Self> {
+    pub fn install(spec: DnsRedirectSpec, allowed: AllowedNames) -> io::Result<Self> {
         let socket = NftablesSocket::open()?;
         socket
-            .commit(&nxdomain_table(spec))
+            .commit(&names_table(spec, &allowed))
             .map_err(io::Error::other)?;
         let mut with_zone = redirect_table(spec);
         add_zone_chain(&mut with_zone, spec);
@@ -67,7 +81,21 @@ impl DnsRedirect {
             // The kernel may lack `CONFIG_NF_CONNTRACK_ZONES`.
             .or_else(|_| socket.commit(&redirect_table(spec)))
             .map_err(io::Error::other)?;
-        Ok(Self { socket })
+        Ok(Self {
+            socket,
+            spec,
+            allowed,
+        })
+    }
+
+    /// Replaces the allowed names in one transaction, unless they are unchanged.
+    pub fn set_allowed_names(&mut self, allowed: AllowedNames) -> io::Result<()> {
+        if self.allowed != allowed {
+            let table = names_table(self.spec, &allowed);
+            self.socket.commit(&table).map_err(io::Error::other)?;
+            self.allowed = allowed;
+        }
+        Ok(())
     }
 
     /// Removes the redirection. Needs a tokio runtime.
@@ -85,23 +113,23 @@ impl DnsRedirect {
         spawn_blocking(move || drop(self));
     }
 
-    /// Stops dropping NXDOMAIN responses from the original DNS server.
-    pub fn allow_nxdomain(&self) {
-        if let Err(error) = delete_nxdomain_table(&self.socket) {
-            tracing::debug!("failed to delete the nftables table {NXDOMAIN_TABLE}: {error}");
+    /// Stops filtering the queries and responses of the original DNS server.
+    pub fn remove_filter(&self) {
+        if let Err(error) = delete_names_table(&self.socket) {
+            tracing::debug!("failed to delete the nftables table {NAMES_TABLE}: {error}");
         }
     }
 }
 
-/// Like [`DnsRedirect::allow_nxdomain`], but for a table that a previous agent left in the calling
+/// Like [`DnsRedirect::remove_filter`], but for a table that a previous agent left in the calling
 /// thread's network namespace.
-pub fn allow_nxdomain_in_current_netns() -> io::Result<()> {
-    delete_nxdomain_table(&NftablesSocket::open()?)
+pub fn remove_filter_in_current_netns() -> io::Result<()> {
+    delete_names_table(&NftablesSocket::open()?)
 }
 
-fn delete_nxdomain_table(socket: &NftablesSocket) -> io::Result<()> {
+fn delete_names_table(socket: &NftablesSocket) -> io::Result<()> {
     let mut batch = Batch::default();
-    batch.destroy_table(&TableId::new(Family::IPV4, NXDOMAIN_TABLE));
+    batch.destroy_table(&TableId::new(Family::IPV4, NAMES_TABLE));
     socket.commit(&batch).map_err(io::Error::other)
 }
 
@@ -159,8 +187,8 @@ fn queries(spec: DnsRedirectSpec, protocol: u8) -> RuleBuilder {
 }
 
 /// Builds the table that drops the original server's NXDOMAIN responses, except those sent to the
-/// agent.
-fn nxdomain_table(spec: DnsRedirectSpec) -> Batch {
+/// agent, and the queries for names that are not `allowed`.
+fn names_table(spec: DnsRedirectSpec, allowed: &AllowedNames) -> Batch {
     let rule = RuleBuilder::for_family(IpFamily::V4)
         .protocol(UDP)
         // The source of the reply tuple is the responder's real address, before NAT.
@@ -177,7 +205,7 @@ fn nxdomain_table(spec: DnsRedirectSpec) -> Batch {
         .and([0x80, 0x0f])
         .equals([0x80, 0x03])
         .verdict(Verdict::Drop);
-    let table = TableId::new(Family::IPV4, NXDOMAIN_TABLE);
+    let table = TableId::new(Family::IPV4, NAMES_TABLE);
     let mut batch = Batch::default();
     // Replace any table that a previous agent left behind.
     batch.destroy_table(&table);
@@ -191,5 +219,63 @@ fn nxdomain_table(spec: DnsRedirectSpec) -> Batch {
         },
     );
     batch.add_rule(&table, &rule.build(INPUT), Position::Last);
+    for rule in allowed.iter().flat_map(|names| query_filter(spec, names)) {
+        batch.add_rule(&table, &rule.build(INPUT), Position::Last);
+    }
     batch
+}
+
+/// Returns the rules that drop every packet for the original server, on any port, except UDP queries
+/// for the addresses of `names`. The input hook sees redirected queries with the agent's address.
+///
+/// The bypass mark gives no exemption, because `CAP_NET_RAW` is enough to set it since Linux 5.17,
+/// and Docker grants that capability.
+fn query_filter(spec: DnsRedirectSpec, names: &BTreeSet<String>) -> Vec<RuleBuilder> {
+    let rule = || RuleBuilder::for_family(IpFamily::V4);
+    let elsewhere = rule().address_is(Side::Destination, (*spec.original.ip()).into());
+    let mut rules = vec![elsewhere.negated().verdict(Verdict::Accept)];
+    for question in names.iter().flat_map(|name| address_questions(name)) {
+        // The limit on the UDP length leaves no room for other data.
+        let len = QUESTION_OFFSET + question.len() as u16;
+        let mut query = rule()
+            .protocol(UDP)
+            .payload(Header::TRANSPORT, 4, 2)
+            .between(len, len + EMPTY_OPT_LEN)
+            // The number of questions.
+            .payload(Header::TRANSPORT, 12, 2)
+            .equals([0, 1]);
+        let mut offset = u32::from(QUESTION_OFFSET);
+        for part in question.chunks(REGISTER_LEN) {
+            let part_len = part.len() as u32;
+            query = query
+                .payload(Header::TRANSPORT, offset, part_len)
+                .equals(part);
+            offset += part_len;
+        }
+        rules.push(query.verdict(Verdict::Accept));
+    }
+    rules.push(rule().verdict(Verdict::Drop));
+    rules
+}
+
+/// Encodes the A question and the AAAA question for a single label (RFC 1035 section 4.1.2).
+fn address_questions(label: &str) -> [Vec<u8>; 2] {
+    [1, 28].map(|record_type| {
+        let mut question = vec![label.len() as u8];
+        question.extend_from_slice(label.as_bytes());
+        question.extend_from_slice(&[0, 0, record_type, 0, 1]);
+        question
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn allowed_question_ends_after_its_label() {
+        let [ipv4, ipv6] = address_questions("db");
+        assert_eq!(ipv4, b"\x02db\x00\x00\x01\x00\x01");
+        assert_eq!(ipv6, b"\x02db\x00\x00\x1c\x00\x01");
+    }
 }

@@ -53,7 +53,7 @@ pub async fn remove(
             if let (NetnsRef::Path(_), Ok(netns)) = (&endpoint.netns, Netns::open(&endpoint.netns))
             {
                 let _absent = netns
-                    .run(async || dns_redirect::allow_nxdomain_in_current_netns())
+                    .run(async || dns_redirect::remove_filter_in_current_netns())
                     .await;
             }
         }

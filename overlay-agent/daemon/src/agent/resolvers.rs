@@ -129,13 +129,13 @@ impl Resolvers {
             .filter(|_| self.is_dns_enabled(endpoint.vni))
         else {
             // DNS is disabled, but a previous agent may have run a resolver in this Docker
-            // container. Stop dropping the NXDOMAIN responses of Docker's own resolver.
+            // container. Stop filtering the traffic of Docker's own resolver.
             if let (NetnsRef::Path(path), Ok(netns)) =
                 (&endpoint.netns, netns::Netns::open(&endpoint.netns))
                 && is_docker_netns(path)
             {
                 let _absent = netns
-                    .run(async || dns_redirect::allow_nxdomain_in_current_netns())
+                    .run(async || dns_redirect::remove_filter_in_current_netns())
                     .await;
             }
             return Ok(());

@@ -38,6 +38,8 @@ use crate::NodeMachine;
 const MAX_LABEL_LEN: usize = 63;
 /// Maximum length of a DNS name in bytes (RFC 1035 section 2.3.4).
 const MAX_NAME_LEN: usize = 255;
+/// Maximum size of [`DnsNames::docker_names`]. Each name costs two nftables rules in a container.
+const MAX_DOCKER_NAMES: usize = 256;
 
 /// The forward and reverse DNS records of all networks that have local endpoints.
 #[derive(Debug, Clone, Default)]
@@ -175,6 +177,20 @@ impl DnsNames {
             })
         });
         decisions.max().unwrap_or_default()
+    }
+
+    /// Returns the only names for which a container with these `endpoints` may query Docker's DNS
+    /// server, or `None` if the container's queries may be forwarded.
+    ///
+    /// That server forwards every name that it does not know, and it knows the local containers. A
+    /// name with a dot is left out, because it would resolve externally once its container stops.
+    pub fn docker_names(&self, endpoints: &[(Vni, Option<MacAddr>)]) -> Option<BTreeSet<String>> {
+        (self.forwarding(endpoints, true) == DnsForwarding::Denied).then(|| {
+            let zones = endpoints.iter().filter_map(|it| self.networks.get(&it.0));
+            let names = zones.flat_map(|zone| zone.by_name.keys());
+            let labels = names.filter(|name| !name.contains('.'));
+            labels.take(MAX_DOCKER_NAMES).cloned().collect()
+        })
     }
 
     /// Returns the addresses of the lower-case `name` in one network, or `None` if it has none.
@@ -617,6 +633,30 @@ mod tests {
             zone.connectivity.egress = egress;
             assert_eq!(names.forwarding(&both, false), expected);
         }
+    }
+
+    #[test]
+    fn container_without_egress_may_ask_docker_only_for_local_labels() {
+        let endpoints = [
+            local(BLUE, "web", 1),
+            local(BLUE, "api.example.com", 2),
+            local(GREEN, "cache", 3),
+        ];
+        let mut names = names(&endpoints, &[(2, remote(BLUE, "db", 2, 1))]);
+        let client = [(vni(BLUE), None)];
+        names.policies.modes.enforces_host_paths = true;
+        assert_eq!(names.docker_names(&client), None);
+        let no_egress = overlay_policy::NetworkPolicy {
+            endpoints: overlay_policy::LabelSelector::from_labels([("app", "web")]),
+            ingress: None,
+            egress: Some(Vec::new()),
+        };
+        // The policy isolates the client, because the client's identity is unknown.
+        names.policies.policies = [(overlay_policy::testing::id("a"), Arc::new(no_egress))].into();
+        let expected = BTreeSet::from(["web".to_owned()]);
+        assert_eq!(names.docker_names(&client), Some(expected));
+        names.policies.modes.enforces_host_paths = false;
+        assert_eq!(names.docker_names(&client), None);
     }
 
     #[test]
