@@ -171,11 +171,12 @@ impl Driver {
         }
         let interface = pending_device_name(endpoint.vni, endpoint.mac);
         self.ids.left_endpoints().remove(id);
+        let sandbox = sandbox_path(&join.sandbox);
         if self.agent.has_policies(endpoint.vni) {
             self.identify_before_start(&join.ids).await;
+            self.start_resolver_early(id, &sandbox).await;
         }
         let (driver, at) = (self.clone(), join.ids.clone());
-        let sandbox = sandbox_path(&join.sandbox);
         tokio::spawn(async move { driver.track_container_start(at, sandbox).await });
         // Return no gateway if the container publishes ports. Docker publishes ports through its
         // own bridge, which it only connects to containers that have no gateway.
@@ -235,9 +236,13 @@ impl Driver {
                 // The container exited before the agent found its interface.
                 return;
             }
+            let mut needs_resolver = self.agent.has_policies(endpoint.vni);
             while !DockerHandle::has_left_host_netns(&endpoint)
                 && started.elapsed() < CONTAINER_START_TIMEOUT
             {
+                if needs_resolver {
+                    needs_resolver = !self.start_resolver_early(&at.endpoint, &sandbox).await;
+                }
                 sleep(pause).await;
                 // Back off: when many containers start together, frequent polling slows them down
                 // further.
@@ -259,6 +264,22 @@ impl Driver {
         tracing::debug!(endpoint = %at.endpoint, took = ?started.elapsed(), "container started");
         let _named = named.await;
         self.sync_aliases_with_retry(&at).await;
+    }
+
+    /// Starts an endpoint's resolver if the namespace `sandbox` exists, so that policies apply to the
+    /// container's first DNS query. Returns whether the resolver has started.
+    ///
+    /// Docker 28 creates the namespace before `Join`. Older releases create it afterwards, and make
+    /// no further call to the driver before the container's process starts.
+    async fn start_resolver_early(&self, id: &DockerId, sandbox: &Path) -> bool {
+        let _guard = self.ids.endpoint_lock(id).lock().await;
+        if !sandbox.exists() || self.ids.left_endpoints().contains(id) {
+            return false;
+        }
+        let Ok(Some(endpoint)) = self.endpoint_locked(id) else {
+            return false;
+        };
+        self.agent.start_resolver_in(&endpoint, sandbox).await
     }
 
     /// Adopts an interface that Docker has moved into the namespace `sandbox`. Returns `false` if

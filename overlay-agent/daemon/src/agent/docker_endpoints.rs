@@ -247,6 +247,16 @@ impl DockerHandle {
         !endpoint_link::interface_exists(&pending_device_name(endpoint.vni, endpoint.mac))
     }
 
+    /// Starts the DNS resolver in the network namespace `sandbox` before the interface arrives there.
+    /// Returns `false` if that fails, for example because the namespace does not exist yet.
+    pub async fn start_resolver_in(&self, endpoint: &LocalEndpoint, sandbox: &Path) -> bool {
+        let endpoint = LocalEndpoint {
+            netns: NetnsRef::Path(sandbox.to_owned()),
+            ..endpoint.clone()
+        };
+        self.resolvers.start_resolver(&endpoint).await.is_ok()
+    }
+
     /// Takes over an interface that Docker has moved into the network namespace `sandbox`, and
     /// starts its DNS resolver. Returns `false` if the interface is not in that namespace.
     pub async fn adopt_moved_interface(
