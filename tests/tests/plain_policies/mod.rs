@@ -4,6 +4,7 @@
 
 mod commands;
 pub mod fixture;
+pub mod mock_dns;
 pub mod open_connections;
 mod paths;
 pub mod probes;

@@ -1,12 +1,6 @@
 //! Checks that the agent's resolver forwards no query of a container without egress.
 
-use std::{
-    fs,
-    net::UdpSocket,
-    sync::atomic::{AtomicBool, Ordering},
-    thread,
-    time::Duration,
-};
+use std::fs;
 
 use anyhow::{Result, ensure};
 use hickory_proto::op::ResponseCode;
@@ -17,6 +11,7 @@ use overlay_tests::{
 
 use super::{
     fixture::{DB, PolicyFixture},
+    mock_dns::{MockDns, forward_to_mock},
     probes,
 };
 
@@ -27,37 +22,13 @@ const NO_EGRESS: &str = "
 
 /// Runs the checks while node 2 forwards its queries to a mock DNS server.
 pub fn check_forwarding(fixture: &PolicyFixture) -> Result<()> {
-    let upstream = fixture
-        .host(2)?
-        .enter(|| UdpSocket::bind("127.0.0.1:0"))??;
-    upstream.set_read_timeout(Some(Duration::from_millis(50)))?;
-    let (agent, address) = (fixture.cluster.agent(2)?, upstream.local_addr()?);
-    let original = fs::read_to_string(agent.config_path())?;
-    let config = format!("{original}\n[dns]\nupstream = [\"{address}\"]\n");
-    fs::write(agent.config_path(), config)?;
-    agent.reload()?;
-    let is_done = AtomicBool::new(false);
-    let result = thread::scope(|scope| {
-        scope.spawn(|| respond_without_records(&upstream, &is_done));
-        let result = check_queries(fixture);
-        is_done.store(true, Ordering::Relaxed);
-        result
-    });
+    let _upstream = MockDns::start(fixture.host(2)?)?;
+    let agent = fixture.cluster.agent(2)?;
+    let original = forward_to_mock(agent)?;
+    let result = check_queries(fixture);
     fs::write(agent.config_path(), original)?;
     agent.reload()?;
     result
-}
-
-fn respond_without_records(socket: &UdpSocket, is_done: &AtomicBool) {
-    /// The QR flag in the third byte of the header (RFC 1035 section 4.1.1).
-    const RESPONSE_FLAG: u8 = 0x80;
-    let mut message = [0; 512];
-    while !is_done.load(Ordering::Relaxed) {
-        if let Ok((len, client)) = socket.recv_from(&mut message) {
-            message[2] |= RESPONSE_FLAG;
-            let _sent = socket.send_to(&message[..len], client);
-        }
-    }
 }
 
 fn check_queries(fixture: &PolicyFixture) -> Result<()> {
