@@ -1,9 +1,11 @@
 //! Tests attaching containers to overlay networks with Docker's own commands, using the oldest and
 //! the newest supported Docker release.
 
+mod names_without_egress;
 mod one_cluster;
 pub mod one_cluster_swarm;
 mod policies;
+mod retained_policies;
 mod swarm_setup;
 
 use std::{

@@ -275,6 +275,29 @@ impl DockerHosts {
             .with_context(|| format!("read the response to {method} {path}: {}", response.body))
     }
 
+    /// Runs `work` while the `/etc/resolv.conf` of a node's Docker daemon lists only `server`. A
+    /// container that starts meanwhile keeps that server.
+    pub fn with_nameserver(
+        &self,
+        node: u32,
+        server: &str,
+        work: impl FnOnce() -> Result<()>,
+    ) -> Result<()> {
+        let DockerHost { daemon, host, .. } = self.host(node)?;
+        let busybox = |line: &str| {
+            let mut program = daemon.command(host, "busybox");
+            command::capture(program.args(line.split(' ')), COMMAND_TIMEOUT)
+        };
+        fs::write(
+            host.path("/run/resolv.conf"),
+            format!("nameserver {server}\n"),
+        )?;
+        busybox("mount -o bind /run/resolv.conf /etc/resolv.conf")?;
+        let result = work();
+        busybox("umount /etc/resolv.conf")?;
+        result
+    }
+
     /// Returns the last lines of the combined log of a node's `dockerd` and containerd.
     pub fn log_tail(&self, node: u32) -> Result<String> {
         let tail = self.host(node)?.daemon.log_tail();

@@ -327,6 +327,16 @@ fn compose_network_is_deleted_with_its_project() -> Result<()> {
 }
 
 #[test]
+fn database_stays_closed_after_compose_down_and_up() -> Result<()> {
+    with_hosts(|cluster, hosts| super::retained_policies::check(cluster, hosts))
+}
+
+#[test]
+fn container_without_egress_resolves_no_external_name() -> Result<()> {
+    with_hosts(super::names_without_egress::check)
+}
+
+#[test]
 fn rejected_network_name_is_reported_in_status() -> Result<()> {
     with_hosts(|cluster, hosts| {
         create_network(hosts, &["--subnet", "10.0.9.0/24"], "blue")?;
