@@ -4,6 +4,8 @@
 //! `cargo xtask test` builds the previous release from the repository and passes its path in
 //! `OVERLAY_PREVIOUS_BIN`.
 
+mod host_paths;
+
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -25,7 +27,7 @@ use overlay_tests::{
         previous_release, spec_with_containers,
     },
     etcd::{Etcd, Version, arguments},
-    lab::{eventually, overlay_binary},
+    lab::{NodeSpec, eventually, overlay_binary},
 };
 use serde::{Deserialize, Serialize};
 
@@ -40,13 +42,28 @@ fn previous_binary() -> Result<PathBuf> {
     )
 }
 
+/// Like [`Cluster::check_healthy`], but tolerates the report that the host paths are audited.
+fn check_healthy_while_auditing(cluster: &Cluster, node: u32) -> Result<()> {
+    let status = cluster.status(node)?;
+    let mut problems = status["problems"].as_array().context("no list")?.iter();
+    ensure!(
+        problems.all(|it| it["code"] == host_paths::AUDIT_PROBLEM)
+            && status["encryption"]["closed"]
+                .as_array()
+                .is_some_and(Vec::is_empty)
+            && status["state"] == "member",
+        "node {node} is not healthy: {status}"
+    );
+    Ok(())
+}
+
 /// Waits until every node is healthy, has completed the rotation to `epoch`, and reports the
 /// expected release for all nodes.
 fn wait_for_stable_epoch(cluster: &Cluster, epoch: u64, releases: &[(u32, &str)]) -> Result<()> {
     eventually(SETTLE_TIMEOUT, || {
         for &(node, release) in releases {
             cluster.check_stable_epoch(node, epoch..=epoch)?;
-            cluster.check_healthy(node)?;
+            check_healthy_while_auditing(cluster, node)?;
             for &(queried, _) in releases {
                 let known = cluster.release_of(node, queried)?;
                 ensure!(
@@ -94,17 +111,18 @@ fn check_policy_is_replicated(cluster: &Cluster, node: u32) -> Result<()> {
 #[test]
 fn rolling_upgrade_under_traffic_loses_no_packets() -> Result<()> {
     let old = previous_binary()?;
-    let mut cluster = Cluster::with_release(
-        spec_with_containers(&["a", "b", "c"]).default_map_sizes(),
-        3,
-        &old,
-    )?;
+    let third = ["c", "jailed", "neighbour"]
+        .iter()
+        .fold(NodeSpec::new(), |it, name| it.container(name, &[]));
+    let spec = spec_with_containers(&["a", "b"]).node(third);
+    let mut cluster = Cluster::with_release(spec.default_map_sizes(), 3, &old)?;
     let before = cluster.release_of(1, 1)?;
     ensure!(
         before != CURRENT_VERSION,
         "both releases are {CURRENT_VERSION}: raise the version"
     );
     cluster.overlay(1, &["keys", "policy", "--grace", "1s"])?;
+    let upstream = host_paths::isolate(&mut cluster).context("egress rules before the upgrade")?;
     cluster.create_connected_network("green", &[], &["a", "b", "c"])?;
     let mut epoch = cluster.epoch(1)?;
     let streams = [("a", "b"), ("c", "a"), ("b", "c")]
@@ -141,6 +159,7 @@ fn rolling_upgrade_under_traffic_loses_no_packets() -> Result<()> {
         wait_for_stable_epoch(&cluster, epoch, &releases)?;
         cluster.create_connected_network(&format!("net-{node}"), &[], &["a", "b", "c"])?;
         check_policy_is_replicated(&cluster, node)?;
+        host_paths::wait_for_verdict(&cluster, true).context("egress rules during the upgrade")?;
     }
     for (_echo, stream) in streams {
         let result = stream.stop()?;
@@ -149,7 +168,8 @@ fn rolling_upgrade_under_traffic_loses_no_packets() -> Result<()> {
             .with_context(|| cluster.diagnostics())?;
         ensure!(result.duplicates == 0, "{result:?}");
     }
-    Ok(())
+    host_paths::check_audit_and_enforce(&cluster, &upstream)
+        .context("egress rules after the upgrade")
 }
 
 #[test]
