@@ -148,6 +148,7 @@ pub fn check_node_local_dns(cluster: &Kubernetes) -> Result<()> {
             client.shell(cluster, &format!("{WGET} {address}:53"))
         })?;
     }
+    super::policies::check_node_local_dns(cluster, &client, CACHED_ANSWER)?;
     let row = format!("{DNS_CLUSTER_IP} 53:53/tcp,53:53/udp 1/1 none");
     let dns = "kube-system/kube-dns";
     wait_for_row(cluster, dns, &format!("{row} this host (local address)"))?;

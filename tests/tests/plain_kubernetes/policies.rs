@@ -1,6 +1,6 @@
 //! Tests NetworkPolicies. The checks need the objects of [`super::checks::check_pod_network`].
 
-use std::{thread, time::Duration};
+use std::{net::Ipv4Addr, thread, time::Duration};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use overlay_tests::{
@@ -91,6 +91,43 @@ pub fn check_policies(
     wait_for_verdicts(cluster, &probes, false)?;
     wait_until(|| other.shell(cluster, "grep -q seq= /echoes")).context("ping was not running")?;
     other.shell(cluster, "kill $(cat /pid)").map(drop)
+}
+
+/// Checks the egress rules for NodeLocal DNSCache, which must be running on the Node of `client`.
+/// The cache resolves every name to `answer`, and responds to HTTP on TCP port 53.
+pub fn check_node_local_dns(cluster: &Kubernetes, client: &Pod, answer: Ipv4Addr) -> Result<()> {
+    let dns_pods = json!({
+        "namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "kube-system"}},
+        "podSelector": {"matchLabels": {"app": "dns"}},
+    });
+    // Each rule has its own protocol, which shows the address that the rule opens.
+    let rules = json!([
+        {"to": [dns_pods], "ports": [{"port": 53, "protocol": "UDP"}]},
+        {"to": [{"ipBlock": {"cidr": "169.254.20.10/32"}}], "ports": [{"port": 53}]},
+    ]);
+    let policy = json!({
+        "apiVersion": "networking.k8s.io/v1",
+        "kind": "NetworkPolicy",
+        "metadata": {"name": "only-dns"},
+        "spec": {"podSelector": {"matchLabels": {"app": "client"}}, "egress": rules},
+    });
+    cluster.apply(&policy.to_string())?;
+    let udp = |server: &str| {
+        let query = "busybox nslookup -timeout=2 -retry=1 -type=a cached.test";
+        format!("{query} {server} 2>&1 | busybox grep {answer}")
+    };
+    let tcp = |server: &str| format!("busybox timeout 2 busybox wget -qO- {server}:53");
+    let from_client = vec![
+        ("cache at the ClusterIP", udp("10.96.0.10"), true),
+        ("TCP to the ClusterIP", tcp("10.96.0.10"), false),
+        ("cache at its own address", tcp("169.254.20.10"), true),
+        ("UDP to its own address", udp("169.254.20.10"), false),
+        ("own Node", connect("192.0.2.2 10256"), false),
+    ];
+    let probes = [(Source::Pod(client), from_client)];
+    wait_for_verdicts(cluster, &probes, true)?;
+    cluster.kubectl("delete networkpolicy only-dns")?;
+    wait_for_verdicts(cluster, &probes, false)
 }
 
 /// Returns a policy with more peers for one address than a node supports. It selects only the client
