@@ -19,6 +19,7 @@ pub mod flow_cache;
 pub mod flow_lease;
 pub mod ids;
 pub mod network;
+mod own_fragments;
 pub mod peer;
 pub mod policy;
 pub mod policy_sharing;
@@ -49,6 +50,7 @@ pub use network::{
     FLOOD_TARGETS_MAX, FloodKey, FloodTarget, Membership, MembershipKey, Network, NetworkFlags,
     NetworkKey,
 };
+pub use own_fragments::OwnFragments;
 pub use peer::{Peer, PeerKey, TxState, Vtep, VtepKey, VtepRole};
 pub use policy::{
     MAX_POLICY_BLOCKS, PolicyClassKey, PolicyPeer, PolicyRule, PolicyRuleKey, PolicyState,
@@ -105,6 +107,7 @@ pub mod map {
     pub const DECRYPTED: &str = "decrypted";
     pub const TRANSLATION: &str = "translation";
     pub const FRAGMENTS: &str = "fragments";
+    pub const OWN_FRAGMENTS: &str = "own_fragments";
     pub const CONNECTION_KEYS: &str = "connection_keys";
     pub const CONNECTIONS: &str = "connections";
     pub const SERVICES: &str = "services";
@@ -137,12 +140,13 @@ pub mod map {
     pub const HOST_FRAGMENTS: &str = "host_fragments";
 
     /// The names of all maps in the BPF object, in the order in which a packet's path uses them.
-    pub const ALL: [&str; 57] = [
+    pub const ALL: [&str; 58] = [
         CONFIG,
         GENERATION,
         SENT_FLOWS,
         TRANSLATION,
         FRAGMENTS,
+        OWN_FRAGMENTS,
         CONNECTIONS,
         CONNECTION_KEYS,
         SERVICES,

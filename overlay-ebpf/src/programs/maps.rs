@@ -18,8 +18,8 @@ use overlay_ebpf::abi::{
     ConnectionKeys, CountedFlow, CountedFlowKey, CountedPacket, CounterKey, Counting, DeviceFlags,
     Endpoint, EndpointKey, FLOWS, FRAGMENTS, FloodKey, FloodTarget, FlowLease, GATEWAY_MAC,
     HOST_FRAGMENTS, Ip, LocalPort, LocalPortKey, MAX_POLICY_BLOCKS, Membership, MembershipKey,
-    NEXT_HOPS, Network, NetworkKey, NextHop, POLICY_FRAGMENTS, PacketCount, Peer, PeerKey,
-    PeerStats, PolicyBucket, PolicyClassKey, PolicyDenialKey, PolicyOwners, PolicyPacket,
+    NEXT_HOPS, Network, NetworkKey, NextHop, OwnFragments, POLICY_FRAGMENTS, PacketCount, Peer,
+    PeerKey, PeerStats, PolicyBucket, PolicyClassKey, PolicyDenialKey, PolicyOwners, PolicyPacket,
     PolicyPeer, PolicyPorts, PolicyRule, PolicyRuleKey, PolicyState, PolicyTarget, PortRangeKey,
     PrefixKey, Quota, ReceivedFlow, RecentTuples, SecurityAssociation, SecurityAssociationKey,
     SentFlow, Service, ServiceKey, TotalUsage, Translation, UdpPath, Vtep, VtepKey, Watch,
@@ -40,6 +40,8 @@ static SENT_FLOWS: PerCpuArray<SentFlow, FLOWS> = PerCpuArray::new();
 static TRANSLATION: PerCpuArray<Translation, 1> = PerCpuArray::new();
 #[btf_map(name = "fragments")]
 static FIRST_FRAGMENTS: Array<u64, FRAGMENTS> = Array::new();
+#[btf_map(name = "own_fragments")]
+static OWN_FRAGMENTS: Array<u64, { OwnFragments::LEN }> = Array::new();
 #[btf_map(name = "connection_keys")]
 static CONNECTION_KEYS: Array<ConnectionKeys, { ConnectionKeys::length(64) as usize }> =
     Array::new();
@@ -250,6 +252,7 @@ macro_rules! shared_entry {
 }
 
 shared_entry!(fragment, FIRST_FRAGMENTS, u64);
+shared_entry!(own_fragment, OWN_FRAGMENTS, u64);
 shared_entry!(connection_keys, CONNECTION_KEYS, ConnectionKeys);
 shared_entry!(connection, CONNECTIONS, Connection);
 shared_entry!(external_keys, EXTERNAL_KEYS, ConnectionKeys);

@@ -69,6 +69,7 @@ fn abi_shape(name: &str) -> (bpf_map_type, usize, usize) {
         map::DECRYPTED => cache::<abi::PacketCount>(),
         map::TRANSLATION => cache::<abi::Translation>(),
         map::FRAGMENTS | map::HOST_FRAGMENTS => (ARRAY, size_of::<u32>(), size_of::<u64>()),
+        map::OWN_FRAGMENTS => (ARRAY, size_of::<u32>(), size_of::<u64>()),
         map::CONNECTION_KEYS | map::EXTERNAL_KEYS => {
             (ARRAY, size_of::<u32>(), size_of::<abi::ConnectionKeys>())
         }
@@ -274,6 +275,7 @@ mod tests {
                 map::SENT_FLOWS,
                 map::TRANSLATION,
                 map::FRAGMENTS,
+                map::OWN_FRAGMENTS,
                 // This map's size is derived from the `connections` setting.
                 map::CONNECTION_KEYS,
                 // The maps of services grow as needed.

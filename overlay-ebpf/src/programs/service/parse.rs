@@ -3,7 +3,7 @@
 
 use aya_ebpf::{bindings::__sk_buff, programs::TcContext};
 use overlay_ebpf::{
-    abi::FRAGMENTS,
+    abi::{FRAGMENTS, OwnFragments},
     packet::{
         ethernet::ether_type,
         icmp::{HEADERS_V4_LEN, HEADERS_V6_LEN},
@@ -83,17 +83,23 @@ fn transport(header: &Tail, packet: &mut Packet, is_quoted: bool) -> Option<Tran
     Some(packet.read_transport(words(header, 0)?))
 }
 
-/// Stores the ports of a datagram's first fragment in the `fragments` map, or loads them for a
-/// later fragment. A later fragment that arrives first gets and stores the ports 0.
+/// Stores the ports of a datagram's first fragment in `fragments` and `own_fragments`, or loads
+/// them for a later fragment. A later fragment that arrives first gets and stores the ports 0.
 #[inline(always)]
 fn fragment(packet: &mut Packet) -> Option<()> {
     let datagram = u64::from(packet.datagram()) << 32;
     let entry = maps::fragment((datagram >> 32) as u32 % FRAGMENTS as u32)?;
-    let stored = atomic::load(entry) ^ datagram;
+    let index = OwnFragments::Services.index(packet.tuple.device, (datagram >> 32) as u32);
+    let own = maps::own_fragment(index)?;
+    let mut stored = atomic::load(entry) ^ datagram;
+    if stored >> 32 != 0 {
+        stored = atomic::load(own) ^ datagram;
+    }
     if !packet.has(Packet::LATER) {
         let tuple = &packet.tuple;
         let ports = u64::from(tuple.source_port) << 16 | u64::from(tuple.destination_port);
         atomic::store(entry, datagram | ports);
+        atomic::store(own, datagram | ports);
         if stored == 0 {
             packet.form |= Packet::REORDERED;
         }
@@ -101,6 +107,7 @@ fn fragment(packet: &mut Packet) -> Option<()> {
         packet.set_ports((stored >> 16) as u16, stored as u16);
     } else {
         atomic::store(entry, datagram);
+        atomic::store(own, datagram);
         packet.set_ports(0, 0);
         packet.form |= Packet::REORDERED;
     }

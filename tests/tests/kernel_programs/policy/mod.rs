@@ -5,6 +5,7 @@
 //! - [`packets`] covers the forms of packets, and [`addresses`] their special senders and receivers.
 //! - [`connections`] covers connection tracking and changes of the rules.
 //! - [`random`] compares the programs with a naive reading of random policies.
+//! - [`sharing`] covers the other tables that endpoints share, including those of services.
 //!
 //! Every packet of a test run has a socket and no security path. `plain_policies` therefore covers
 //! the packets that a host forwards, and `encrypted_policies` covers `decrypted_rx`.
@@ -16,6 +17,7 @@ mod flow;
 mod node;
 mod packets;
 mod random;
+mod sharing;
 
 use overlay_tests::testrun::{
     Row,

@@ -1,0 +1,83 @@
+//! Tests that a busy endpoint or service does not take a neighbour's entries in a shared table.
+
+use overlay_ebpf::abi::{
+    Address, AddressKey, BackendKey, Ip, NetworkFlags, SERVICE_MAC, Service, ServiceKey,
+    ids::mapped,
+};
+use overlay_tests::testrun::{
+    fixture::{A, B, C, D, PLAIN, TestEndpoint},
+    frames::{TCP, UDP},
+};
+
+use super::{
+    cluster::{allow, host, isolate},
+    flow::Flow,
+    node::{self, Node},
+};
+
+#[test]
+fn neighbours_keep_their_entries_in_shared_tables() {
+    node::run(&[fragments_do_not_displace_those_of_a_neighbour]);
+}
+
+/// Returns the address of a service that forwards port 80 to `backends`.
+fn add_service(node: &mut Node<'_>, last: u8, backends: &[TestEndpoint]) -> TestEndpoint {
+    let vip = TestEndpoint {
+        mac: SERVICE_MAC,
+        ..host(last)
+    };
+    let (vni, address, list) = (PLAIN, mapped(vip.ip4), 4 * u64::from(last));
+    let added = node.harness.change_maps(|maps| {
+        let maps = maps.service_maps_mut()?;
+        for (position, backend) in (0..).zip(backends) {
+            let bytes = mapped(backend.ip4);
+            (maps.backends).put(&BackendKey { list, position }, &Ip { bytes })?;
+        }
+        let service = Service {
+            list,
+            backends: backends.len() as u32,
+            target_port: 80,
+            affinity: 0,
+        };
+        [TCP, UDP].into_iter().try_for_each(|protocol| {
+            let key = ServiceKey {
+                address: Ip { bytes: address },
+                vni,
+                port: 80,
+                protocol: protocol.into(),
+            };
+            maps.services.put(&key, &service)
+        })
+    });
+    added.unwrap();
+    let owner = Address {
+        mac: SERVICE_MAC,
+        reserved: [0; 2],
+    };
+    let fixture = &mut node.fixture;
+    (fixture.maps.addresses).insert(AddressKey { vni, address }, owner);
+    fixture.update_network(vni, |network| network.flags |= NetworkFlags::SERVICES);
+    node.harness.fill(&node.fixture).unwrap();
+    vip
+}
+
+fn fragments_do_not_displace_those_of_a_neighbour(node: &mut Node<'_>) {
+    let rules = [allow("", &[80])];
+    node.set_policies(&[isolate("a", &[], &rules), isolate("b", &[], &rules)]);
+    let vip = add_service(node, 101, &[C, D]);
+    let flow = |from, port| Flow::new(from, vip, UDP, 80).with_source_port(port);
+    let backend = |frame: Vec<u8>| frame[..6].to_vec();
+    let [first, later] = flow(B, 52_000).fragments(1, 80);
+    let chosen = node.send(&first).map(backend).unwrap();
+    // A fragment without ports would follow the latest flow, which gets the other backend.
+    let other = if chosen == C.mac { D } else { C };
+    add_service(node, 101, &[other]);
+    node.send(&flow(B, 52_001).request()).unwrap();
+    add_service(node, 101, &[C, D]);
+    // These datagrams overwrite most entries of `policy_frags` and `fragments`.
+    for identification in 0..12_000 {
+        let [first, _] = flow(A, 52_002).fragments(identification, 80);
+        node.send(&first).unwrap();
+    }
+    assert_eq!(node.send(&later).map(backend), Ok(chosen));
+}
