@@ -109,6 +109,7 @@ pub mod map {
     pub const FRAGMENTS: &str = "fragments";
     pub const OWN_FRAGMENTS: &str = "own_fragments";
     pub const CONNECTION_KEYS: &str = "connection_keys";
+    pub const KEY_SECRET: &str = "key_secret";
     pub const CONNECTIONS: &str = "connections";
     pub const SERVICES: &str = "services";
     pub const BACKENDS: &str = "backends";
@@ -140,7 +141,7 @@ pub mod map {
     pub const HOST_FRAGMENTS: &str = "host_fragments";
 
     /// The names of all maps in the BPF object, in the order in which a packet's path uses them.
-    pub const ALL: [&str; 58] = [
+    pub const ALL: [&str; 59] = [
         CONFIG,
         GENERATION,
         SENT_FLOWS,
@@ -149,6 +150,7 @@ pub mod map {
         OWN_FRAGMENTS,
         CONNECTIONS,
         CONNECTION_KEYS,
+        KEY_SECRET,
         SERVICES,
         BACKENDS,
         BACKEND_STATS,

@@ -45,6 +45,8 @@ static OWN_FRAGMENTS: Array<u64, { OwnFragments::LEN }> = Array::new();
 #[btf_map(name = "connection_keys")]
 static CONNECTION_KEYS: Array<ConnectionKeys, { ConnectionKeys::length(64) as usize }> =
     Array::new();
+#[btf_map(name = "key_secret")]
+static KEY_SECRET: Array<u64, 1> = Array::new();
 #[btf_map(name = "connections")]
 static CONNECTIONS: Array<Connection, 64> = Array::new();
 /// Number of entries in `connections`. The loader overwrites it when it sets the map's size.
@@ -254,6 +256,7 @@ macro_rules! shared_entry {
 shared_entry!(fragment, FIRST_FRAGMENTS, u64);
 shared_entry!(own_fragment, OWN_FRAGMENTS, u64);
 shared_entry!(connection_keys, CONNECTION_KEYS, ConnectionKeys);
+shared_entry!(key_secret, KEY_SECRET, u64);
 shared_entry!(connection, CONNECTIONS, Connection);
 shared_entry!(external_keys, EXTERNAL_KEYS, ConnectionKeys);
 shared_entry!(external_connection, EXTERNAL_CONNS, Connection);

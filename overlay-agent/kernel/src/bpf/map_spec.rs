@@ -70,6 +70,7 @@ fn abi_shape(name: &str) -> (bpf_map_type, usize, usize) {
         map::TRANSLATION => cache::<abi::Translation>(),
         map::FRAGMENTS | map::HOST_FRAGMENTS => (ARRAY, size_of::<u32>(), size_of::<u64>()),
         map::OWN_FRAGMENTS => (ARRAY, size_of::<u32>(), size_of::<u64>()),
+        map::KEY_SECRET => (ARRAY, size_of::<u32>(), size_of::<u64>()),
         map::CONNECTION_KEYS | map::EXTERNAL_KEYS => {
             (ARRAY, size_of::<u32>(), size_of::<abi::ConnectionKeys>())
         }
@@ -278,6 +279,7 @@ mod tests {
                 map::OWN_FRAGMENTS,
                 // This map's size is derived from the `connections` setting.
                 map::CONNECTION_KEYS,
+                map::KEY_SECRET,
                 // The maps of services grow as needed.
                 map::SERVICES,
                 map::BACKENDS,

@@ -14,6 +14,7 @@ use aya_ebpf::helpers::{bpf_get_prandom_u32, bpf_ktime_get_coarse_ns};
 use overlay_ebpf::{
     abi::{Connection, ConnectionKeys, DeviceFlags, DropReason, OPEN, Side, Translation},
     packet::{
+        flow,
         ip_protocol::TCP,
         tuple::{Packet, Tuple},
     },
@@ -29,9 +30,12 @@ use super::{
 
 /// Number of buckets that can hold a key. The key goes into the first one that has room.
 ///
-/// About 1% of the buckets are full when the table is. Two buckets per key would therefore reject
-/// one connection in 5,000, although entries are free.
-const BUCKETS_PER_KEY: u32 = 4;
+/// An endpoint can compute the first [`BUCKETS_PER_HASH`] buckets of a neighbour's key, and fill
+/// them. The other buckets depend on a secret. An endpoint's quota lets it fill up to three eighths
+/// of all buckets, so there must be many of them.
+const BUCKETS_PER_KEY: u32 = 3 * BUCKETS_PER_HASH;
+/// Number of buckets after which a key gets its [next hash](next_key_hash).
+const BUCKETS_PER_HASH: u32 = 4;
 
 /// One of the two tables. The discriminant is the number of the table's first entry.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -57,7 +61,7 @@ impl Table {
         }
     }
 
-    /// Returns the index of a bucket of keys for a tuple's hash. `choice` is less than
+    /// Returns the index of a bucket of keys for a key's hash. `choice` is less than
     /// [`BUCKETS_PER_KEY`].
     #[inline(always)]
     fn bucket(self, hash: u32, choice: u32) -> u32 {
@@ -242,20 +246,40 @@ extern "C" fn find_connection(scratch: *mut Translation, table: Table, refresh: 
     let Some(scratch) = scratch_mut(scratch) else {
         return ConnectionRef::NONE.0;
     };
-    let hash = scratch.wanted.hash();
+    let mut hash = scratch.wanted.hash();
     for choice in without_unrolling(BUCKETS_PER_KEY) {
         let found = search_bucket(scratch, table, hash, choice, refresh);
         if found != BUCKET_FULL {
             return found;
         }
+        hash = next_key_hash(hash, (choice + 1) * ConnectionKeys::WAYS);
     }
     ConnectionRef::NONE.0
+}
+
+/// Global function that returns a key's hash for the position after the first `tried` ones. The
+/// first hash is that of the tuple, so the fast paths and release 0.5 need no secret.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn next_key_hash(hash: u32, tried: u32) -> u32 {
+    if tried % (BUCKETS_PER_HASH * ConnectionKeys::WAYS) != 0 {
+        return hash;
+    }
+    let Some(secret) = maps::key_secret(0) else {
+        return hash;
+    };
+    if load(secret) == 0 {
+        // SAFETY: the helper has no preconditions.
+        let (high, low) = unsafe { (bpf_get_prandom_u32(), bpf_get_prandom_u32()) };
+        compare_and_swap(secret, 0, u64::from(high) << 32 | u64::from(low) | 1);
+    }
+    flow::mix(load(secret), hash.into())
 }
 
 /// Result of [`search_bucket`]: the key may be in its next bucket.
 const BUCKET_FULL: i32 = -2;
 
-/// Returns a [`ConnectionRef`], or [`BUCKET_FULL`]. `hash` is that of the wanted tuple.
+/// Returns a [`ConnectionRef`], or [`BUCKET_FULL`]. `hash` is that of the wanted tuple's key.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn search_bucket(

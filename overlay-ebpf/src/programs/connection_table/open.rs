@@ -9,7 +9,9 @@ use overlay_ebpf::{
     packet::tuple::Packet,
 };
 
-use super::{BUCKETS_PER_KEY, ConnectionRef, Table, claim, copy_tuple, entry, is_taken, share};
+use super::{
+    BUCKETS_PER_KEY, ConnectionRef, Table, claim, copy_tuple, entry, is_taken, next_key_hash, share,
+};
 use crate::programs::{
     atomic::{compare_and_swap, load},
     device_flags, maps, recent,
@@ -205,11 +207,12 @@ extern "C" fn link_connection(scratch: *mut Translation, found: i32) -> Status {
     let Some(scratch) = scratch_mut(scratch) else {
         return Status::Failed;
     };
-    let hash = scratch.wanted.hash();
+    let mut hash = scratch.wanted.hash();
     for way in without_unrolling(BUCKETS_PER_KEY * ConnectionKeys::WAYS) {
         if try_link(found, hash, way, scratch.now).is_ok() {
             return Status::Ok;
         }
+        hash = next_key_hash(hash, way + 1);
     }
     Status::Failed
 }

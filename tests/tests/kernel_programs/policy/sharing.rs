@@ -1,11 +1,14 @@
 //! Tests that a busy endpoint or service does not take a neighbour's entries in a shared table.
 
-use overlay_ebpf::abi::{
-    Address, AddressKey, BackendKey, Ip, NetworkFlags, SERVICE_MAC, Service, ServiceKey,
-    ids::mapped,
+use overlay_ebpf::{
+    abi::{
+        Address, AddressKey, BackendKey, ConnectionKeys, Ip, NetworkFlags, SERVICE_MAC, Service,
+        ServiceKey, ids::mapped,
+    },
+    packet::tuple::Tuple,
 };
 use overlay_tests::testrun::{
-    fixture::{A, B, C, D, PLAIN, TestEndpoint},
+    fixture::{A, B, C, D, PLAIN, TestEndpoint, device},
     frames::{TCP, UDP},
 };
 
@@ -17,7 +20,10 @@ use super::{
 
 #[test]
 fn neighbours_keep_their_entries_in_shared_tables() {
-    node::run(&[fragments_do_not_displace_those_of_a_neighbour]);
+    node::run(&[
+        fragments_do_not_displace_those_of_a_neighbour,
+        full_buckets_of_keys_do_not_block_a_neighbour,
+    ]);
 }
 
 /// Returns the address of a service that forwards port 80 to `backends`.
@@ -80,4 +86,38 @@ fn fragments_do_not_displace_those_of_a_neighbour(node: &mut Node<'_>) {
         node.send(&first).unwrap();
     }
     assert_eq!(node.send(&later).map(backend), Ok(chosen));
+}
+
+fn full_buckets_of_keys_do_not_block_a_neighbour(node: &mut Node<'_>) {
+    let vip = add_service(node, 102, &[C]);
+    let flow = |from, port| Flow::new(from, vip, UDP, 80).with_source_port(port);
+    // The four buckets that follow from a tuple alone, in the harness's table of 64 connections.
+    let buckets = |from: TestEndpoint, device: u32, source_port: u16| {
+        let [source, destination] = [from, vip].map(|it| Ip {
+            bytes: mapped(it.ip4),
+        });
+        let tuple = Tuple {
+            source,
+            destination,
+            device,
+            source_port,
+            destination_port: 80,
+            protocol: UDP.into(),
+        };
+        let length = u64::from(ConnectionKeys::length(64));
+        [0, 16, 8, 24].map(|bits| (u64::from(tuple.hash().rotate_left(bits)) * length) >> 32)
+    };
+    let has_one_bucket = |port: &u16| {
+        let all = buckets(B, device::B, *port);
+        all == [all[0]; 4]
+    };
+    let port = (1024..=u16::MAX).find(has_one_bucket).unwrap();
+    let bucket = buckets(B, device::B, port)[0];
+    let colliding = (1024..=u16::MAX).filter(|it| buckets(A, device::A, *it)[0] == bucket);
+    for other in colliding.take(ConnectionKeys::WAYS as usize) {
+        node.send(&flow(A, other).request()).unwrap();
+    }
+    let sent = node.send(&flow(B, port).request()).unwrap();
+    // A failed lookup would open a second connection, with another source port.
+    assert_eq!(node.send(&flow(B, port).data()), Ok(sent));
 }
