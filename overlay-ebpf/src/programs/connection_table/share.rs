@@ -4,13 +4,14 @@
 //! The quota is checked on that sample, which needs no counters. The sample is fixed, because a
 //! flood would retry until it drew a favourable one.
 
-use overlay_ebpf::abi::{Connection, Quota, Translation};
+use overlay_ebpf::abi::{AddressKey, Connection, LocalPortKey, Quota, Translation};
 
-use super::{Table, claim::is_orphaned};
+use super::{Table, claim::is_orphaned, random_below};
 use crate::programs::{
-    atomic::load,
+    atomic::{compare_and_swap, load},
+    mac::{SERVICE_MAC_WORDS, mac_eq, mac_words},
     maps,
-    subprog::{argument, without_unrolling},
+    subprog::{Unit, argument, without_unrolling},
 };
 
 /// A value that no [`Connection::external_owner`] has.
@@ -41,6 +42,7 @@ pub extern "C" fn restriction(scratch: *const Translation, table: Table) -> u32 
             return UNRESTRICTED;
         }
     }
+    sweep_removed_services();
     let own = counts / OWN;
     // The table may have free entries although the sample has none.
     match own == 0 || admits(own, counts % OWN) {
@@ -84,4 +86,37 @@ extern "C" fn sample_external_entry(index: u32, owner: u32, now: u64) -> u32 {
     } else {
         0
     }
+}
+
+/// Global function that frees the entries of removed services in a random group. Their clients may
+/// never send another packet. Sweeping the sample instead would make the table look empty.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn sweep_removed_services() -> Unit {
+    for _ in without_unrolling(GROUP_LEN) {
+        free_if_service_removed(random_below(maps::external_capacity()));
+    }
+    Unit::Unit
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn free_if_service_removed(index: u32) -> Unit {
+    let Some(connection) = maps::external_connection(index) else {
+        return Unit::Unit;
+    };
+    let seen = load(&connection.seen);
+    if seen <= Connection::CLAIMED || connection.is_return() || connection.is_direct() {
+        return Unit::Unit;
+    }
+    let ifindex = connection.device;
+    let Some(port) = maps::local_port(&LocalPortKey { ifindex }) else {
+        return Unit::Unit;
+    };
+    let (vni, address) = (port.vni, connection.service.bytes);
+    let owner = maps::address(&AddressKey { vni, address }).map(mac_words);
+    if !owner.is_some_and(|mac| mac_eq(&mac, &SERVICE_MAC_WORDS)) {
+        compare_and_swap(&mut connection.seen, seen, Connection::FREE);
+    }
+    Unit::Unit
 }

@@ -1,9 +1,10 @@
 //! Tests that a busy endpoint or service does not take a neighbour's entries in a shared table.
 
+use overlay_dataplane::objects::Change;
 use overlay_ebpf::{
     abi::{
-        Address, AddressKey, BackendKey, ConnectionKeys, Ip, NetworkFlags, SERVICE_MAC, Service,
-        ServiceKey, ids::mapped,
+        Address, AddressKey, BackendKey, ConnectionKeys, Ip, NetworkFlags, PrefixKey, SERVICE_MAC,
+        Service, ServiceKey, ids::mapped,
     },
     packet::tuple::Tuple,
 };
@@ -13,7 +14,7 @@ use overlay_tests::testrun::{
 };
 
 use super::{
-    cluster::{allow, host, isolate},
+    cluster::{GATEWAY, allow, host, isolate},
     flow::Flow,
     node::{self, Node},
 };
@@ -23,6 +24,7 @@ fn neighbours_keep_their_entries_in_shared_tables() {
     node::run(&[
         fragments_do_not_displace_those_of_a_neighbour,
         full_buckets_of_keys_do_not_block_a_neighbour,
+        external_connections_of_a_removed_service_are_reused,
     ]);
 }
 
@@ -120,4 +122,42 @@ fn full_buckets_of_keys_do_not_block_a_neighbour(node: &mut Node<'_>) {
     let sent = node.send(&flow(B, port).request()).unwrap();
     // A failed lookup would open a second connection, with another source port.
     assert_eq!(node.send(&flow(B, port).data()), Ok(sent));
+}
+
+fn external_connections_of_a_removed_service_are_reused(node: &mut Node<'_>) {
+    let key = |address| AddressKey {
+        vni: PLAIN,
+        address,
+    };
+    let everything = PrefixKey {
+        length: PrefixKey::VNI_BITS,
+        first: key([0; 16]),
+    };
+    let gateway = Address {
+        mac: GATEWAY.mac,
+        reserved: [0; 2],
+    };
+    let change_prefixes = |node: &mut Node<'_>, change: Change<PrefixKey, Address>| {
+        let changed = node
+            .harness
+            .change_maps(|maps| maps.prefixes.apply_change(&change));
+        changed.unwrap();
+    };
+    change_prefixes(node, Change::Set(everything, gateway));
+    let client = TestEndpoint {
+        ip4: [192, 0, 2, 7],
+        ..GATEWAY
+    };
+    // The table has 64 entries, and established connections are never evicted.
+    for (last, ports) in [(103, 53_000..53_040), (104, 54_000..54_028)] {
+        let vip = add_service(node, last, &[C]);
+        for port in ports {
+            let flow = |to| Flow::new(client, to, TCP, 80).with_source_port(port);
+            for frame in [flow(vip).request(), flow(C).reply(), flow(vip).data()] {
+                node.send(&frame).unwrap();
+            }
+        }
+        node.fixture.maps.addresses.remove(&key(mapped(vip.ip4)));
+    }
+    change_prefixes(node, Change::Remove(everything));
 }
