@@ -150,6 +150,7 @@ fn abi_page_lists_key_and_value_sizes() {
         ("policy_owners", 4, size_of::<abi::PolicyOwners>()),
         ("policy_ports", 4, size_of::<abi::PolicyPorts>()),
         ("policy_denials", size_of::<abi::PolicyDenialKey>(), 8),
+        ("report_usage", size_of::<abi::ReportUser>(), 8),
         ("policy_packet", 4, size_of::<abi::PolicyPacket>()),
     ] {
         let row = page

@@ -290,7 +290,8 @@ fn flows_beyond_map_capacity_are_counted_per_endpoint_pair() -> Result<()> {
     let counted = CountedFlows::open(cluster.lab.node(1)?.pins())?;
     counted.context("no maps")?.enable_for(COMMAND_TIMEOUT)?;
     let more = 500;
-    for port in 1..=CountedFlowKey::MOST + more {
+    // One sender can use three quarters of the map.
+    for port in 1..=CountedFlowKey::MOST / 4 * 3 + more {
         socket.send_to(b"x", (to, port as u16))?;
     }
     let pairs = dump_map(&cluster, 1, map::COUNTED_PAIRS);

@@ -258,6 +258,10 @@ fn denials_are_counted_once_across_a_restart_and_a_port_scan_stays_bounded() -> 
 
     let omitted = eventually(SETTLE_TIMEOUT, || {
         fixture.send_datagrams(10_000..50_000)?;
+        let status = fixture.cluster.overlay_allowing_problems(2, &["status"])?;
+        let words = Vec::from_iter(status.split_whitespace()).join(" ");
+        let expected = "endpoint web in network blue caused the most";
+        ensure!(words.contains(expected), "{status}");
         fixture.events(&["event=omit"])?.pop().context("no event")
     })?;
     ensure!(omitted.code == EventCode::POLICY_DENIALS_OMITTED);

@@ -9,8 +9,8 @@ use std::{
     time::Duration,
 };
 
-use overlay_ebpf::abi::Vni;
-use overlay_kernel::bpf::{self, BpfError, PolicyDenials};
+use overlay_ebpf::abi::{AddressKey, PolicyDenialKey, ReportTable, Vni};
+use overlay_kernel::bpf::{self, BpfError, PolicyDenials, ReportUsage};
 use overlay_node::denial::{
     batch::{DenialBatch, DenialKey, decode_key},
     counts::{DenialCounts, Increments},
@@ -24,6 +24,8 @@ use tokio::{task::spawn_blocking, time::sleep};
 use super::{events::NodeEventKind, machine::SharedMachine, reporter::Reporter};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the largest sender is reported after a reading of a nearly full map.
+const SHORTAGE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of addresses that are looked up without releasing the state machine's lock.
 const LOOKUPS_PER_LOCK: usize = 256;
 
@@ -41,6 +43,8 @@ struct DenialState {
     counts: Option<DenialCounts>,
     throttle: DenialThrottle,
     totals: DenialTotals,
+    /// The largest sender when the map was last nearly full, and the time of that reading.
+    shortage: Option<(AddressKey, Duration)>,
 }
 
 impl DenialState {
@@ -95,6 +99,12 @@ impl DenialMonitor {
         keys.filter_map(decode_key).collect()
     }
 
+    /// Returns the sender with the most denials, if the map has just been nearly full.
+    pub fn largest_sender(&self) -> Option<AddressKey> {
+        let (sender, time) = self.state.lock().shortage?;
+        (bpf::monotonic_now() < time + SHORTAGE_TIMEOUT).then_some(sender)
+    }
+
     /// Returns a resolver that knows the local endpoints and the owners of `addresses`.
     pub fn resolver(&self, addresses: BTreeSet<(Vni, IpAddr)>) -> DenialResolver {
         let view = self.machine.view();
@@ -129,6 +139,14 @@ impl DenialMonitor {
             self.record(&mut state, &increments, now);
         }
         self.emit_events(&mut state.throttle, now);
+        if let Some(mut usage) = ReportUsage::open(&self.pins)? {
+            if let Some(sender) = usage.largest_user(ReportTable::Denials)? {
+                state.shortage = Some((sender, bpf::monotonic_now()));
+            }
+            let keys = state.counts.iter().flat_map(DenialCounts::keys);
+            let sender = |key: &PolicyDenialKey| (key.endpoint.vni, *key.sender());
+            usage.recount(ReportTable::Denials, keys.map(sender))?;
+        }
         failure.map_or(Ok(()), Err)
     }
 

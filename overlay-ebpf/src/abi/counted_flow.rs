@@ -87,6 +87,7 @@ pub struct CountedFlow {
     pub service_port: u16,
     /// The client's original port, before the service's port translation.
     pub client_port: u16,
+    /// The index of the end whose [quota](super::ReportUser) the entry counts against.
     pub reserved: u32,
 }
 

@@ -26,6 +26,7 @@ pub mod policy_sharing;
 pub mod policy_tracking;
 pub mod port_range;
 pub mod recent;
+mod report_usage;
 pub mod security_association;
 pub mod service;
 pub mod stats;
@@ -63,6 +64,7 @@ pub use policy_tracking::{
 };
 pub use port_range::PortRangeKey;
 pub use recent::{RecentTuples, Record};
+pub use report_usage::{ReportTable, ReportUser};
 pub use security_association::{SaDirection, SecurityAssociation, SecurityAssociationKey};
 pub use service::{BackendKey, BackendStatsKey, GATEWAY_MAC, Ip, SERVICE_MAC, Service, ServiceKey};
 pub use stats::{CounterKey, PacketCount, PeerStats};
@@ -118,6 +120,7 @@ pub mod map {
     pub const COUNTED_PACKET: &str = "counted_packet";
     pub const COUNTED_FLOWS: &str = "counted_flows";
     pub const COUNTED_PAIRS: &str = "counted_pairs";
+    pub const REPORT_USAGE: &str = "report_usage";
     pub const DEVICE_FLAGS: &str = "device_flags";
     pub const CLIENT_USAGE: &str = "client_usage";
     pub const TOTAL_USAGE: &str = "total_usage";
@@ -141,7 +144,7 @@ pub mod map {
     pub const HOST_FRAGMENTS: &str = "host_fragments";
 
     /// The names of all maps in the BPF object, in the order in which a packet's path uses them.
-    pub const ALL: [&str; 59] = [
+    pub const ALL: [&str; 60] = [
         CONFIG,
         GENERATION,
         SENT_FLOWS,
@@ -201,6 +204,7 @@ pub mod map {
         COUNTED_PACKET,
         COUNTED_FLOWS,
         COUNTED_PAIRS,
+        REPORT_USAGE,
     ];
 }
 

@@ -196,6 +196,15 @@ impl PolicyDenialKey {
     pub const AUDIT: u8 = 2;
     /// Capacity of `policy_denials`.
     pub const CAPACITY: usize = 8_192;
+
+    /// Returns the address that tried to open the connection.
+    #[inline(always)]
+    pub const fn sender(&self) -> &Ip {
+        match self.flags & Self::INGRESS {
+            0 => &self.local,
+            _ => &self.remote,
+        }
+    }
 }
 
 /// Value of `policy_packet`: scratch space for checking one packet.

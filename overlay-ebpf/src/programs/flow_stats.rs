@@ -6,7 +6,7 @@
 
 use aya_ebpf::{bindings::__sk_buff, helpers::bpf_ktime_get_ns, programs::TcContext};
 use overlay_ebpf::{
-    abi::{CountedFlow, CountedFlowKey, DropReason, FlowEnd, LocalPortKey, Vni},
+    abi::{CountedFlow, CountedFlowKey, DropReason, FlowEnd, LocalPortKey, ReportTable, Vni},
     packet::{
         segment::{self, Headers},
         tcp,
@@ -20,6 +20,7 @@ use super::{
     maps,
     outer::Outer,
     report::Drop,
+    report_quota,
     subprog::{Bool, Unit},
 };
 
@@ -220,11 +221,19 @@ extern "C" fn update_flow_counters(
     let Some(scratch) = maps::counted_packet(0) else {
         return Unit::Unit;
     };
-    let flow = maps::counted_flow(&scratch.key, &scratch.empty).or_else(|| {
-        // `counted_flows` is full, so count per address pair. Many connections share that entry, so
-        // their TCP state is not tracked.
+    let flow = maps::known_flow(&scratch.key).or_else(|| {
+        charge_sender(ReportTable::Flows, &scratch.key, offset_sender)?;
+        maps::counted_flow(&scratch.key, &scratch.empty)
+    });
+    let flow = flow.or_else(|| {
+        // The sender has no room in `counted_flows`, so count per address pair. Many connections
+        // share that entry, so their TCP state is not tracked.
         scratch.key.ports = [0; 2];
         scratch.segment.packet.flags = 0;
+        if let Some(pair) = maps::known_pair(&scratch.key) {
+            return Some(pair);
+        }
+        charge_sender(ReportTable::Pairs, &scratch.key, offset_sender)?;
         maps::counted_pair(&scratch.key, &scratch.empty)
     });
     let Some(flow) = flow else {
@@ -235,6 +244,7 @@ extern "C" fn update_flow_counters(
     };
     if flow.seen == 0 {
         flow.ends[offset_sender as usize & 1].flags = FlowEnd::FIRST;
+        flow.reserved = offset_sender & 1;
     }
     flow.seen = now;
     if peer != 0 {
@@ -265,6 +275,11 @@ extern "C" fn update_flow_counters(
         end.flags |= FlowEnd::LOCAL;
     }
     Unit::Unit
+}
+
+#[inline(always)]
+fn charge_sender(table: ReportTable, key: &CountedFlowKey, offset_sender: u32) -> Option<()> {
+    report_quota::charge(table, key.vni, &key.addresses[offset_sender as usize & 1])
 }
 
 /// Global function that updates a flow's TCP statistics from a forwarded frame. If the client

@@ -21,8 +21,9 @@ use overlay_ebpf::abi::{
     NEXT_HOPS, Network, NetworkKey, NextHop, OwnFragments, POLICY_FRAGMENTS, PacketCount, Peer,
     PeerKey, PeerStats, PolicyBucket, PolicyClassKey, PolicyDenialKey, PolicyOwners, PolicyPacket,
     PolicyPeer, PolicyPorts, PolicyRule, PolicyRuleKey, PolicyState, PolicyTarget, PortRangeKey,
-    PrefixKey, Quota, ReceivedFlow, RecentTuples, SecurityAssociation, SecurityAssociationKey,
-    SentFlow, Service, ServiceKey, TotalUsage, Translation, UdpPath, Vtep, VtepKey, Watch,
+    PrefixKey, Quota, ReceivedFlow, RecentTuples, ReportUser, SecurityAssociation,
+    SecurityAssociationKey, SentFlow, Service, ServiceKey, TotalUsage, Translation, UdpPath, Vtep,
+    VtepKey, Watch,
 };
 
 use super::mac::{SERVICE_MAC_WORDS, mac_eq, mac_words};
@@ -188,6 +189,9 @@ static COUNTED_PAIRS: HashMap<
     { CountedFlowKey::MOST_PAIRS },
     NO_PREALLOC,
 > = HashMap::new();
+#[btf_map(name = "report_usage")]
+static REPORT_USAGE: HashMap<ReportUser, u64, { ReportUser::CAPACITY }, NO_PREALLOC> =
+    HashMap::new();
 
 /// Returns the data plane's configuration, or `None` unless an agent with this ABI version has
 /// written it.
@@ -303,13 +307,27 @@ macro_rules! counted_entry {
 counted_entry!(counted_flow, COUNTED_FLOWS);
 counted_entry!(counted_pair, COUNTED_PAIRS);
 
-/// Returns the counters for `key` in `counted_flows` if they exist.
+macro_rules! known_entry {
+    ($name:ident, $map:ident, $key:ty => $value:ty) => {
+        /// Returns the counters for `key` if they exist.
+        #[inline(always)]
+        pub fn $name(key: &$key) -> Option<&'static mut $value> {
+            // SAFETY: see `counted_entry`.
+            $map.get_ptr_mut(key).map(|entry| unsafe { &mut *entry })
+        }
+    };
+}
+
+known_entry!(known_flow, COUNTED_FLOWS, CountedFlowKey => CountedFlow);
+known_entry!(known_pair, COUNTED_PAIRS, CountedFlowKey => CountedFlow);
+known_entry!(known_denial, POLICY_DENIALS, PolicyDenialKey => u64);
+
+/// Returns a counter of `report_usage`, and creates it on first use. Returns `None` if the map is
+/// full.
 #[inline(always)]
-pub fn known_flow(key: &CountedFlowKey) -> Option<&'static mut CountedFlow> {
-    // SAFETY: see `counted_entry`.
-    COUNTED_FLOWS
-        .get_ptr_mut(key)
-        .map(|entry| unsafe { &mut *entry })
+pub fn report_usage(key: &ReportUser) -> Option<&'static mut u64> {
+    // SAFETY: other CPUs also write this entry, always atomically.
+    get_or_insert!(REPORT_USAGE, key, 0).map(|count| unsafe { &mut *count })
 }
 
 /// Returns the time of the last timer tick in nanoseconds, or `None` if flow monitoring is off.

@@ -39,6 +39,7 @@ mod policy;
 mod recent;
 pub mod reentry;
 pub mod report;
+mod report_quota;
 pub mod rx_cache;
 mod sa_flow;
 mod sequence_wrap;

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, error::Error};
 
 use aya::maps::{Array, HashMap, Map, MapData, MapError};
-use overlay_ebpf::abi::{PolicyBucket, PolicyDenialKey, PolicyState, map};
+use overlay_ebpf::abi::{PolicyBucket, PolicyDenialKey, PolicyState, ReportUser, map};
 
 const BUCKET_SIZE: usize = size_of::<PolicyBucket>();
 
@@ -11,6 +11,7 @@ pub struct PolicyTables {
     state: Array<MapData, [u8; size_of::<PolicyState>()]>,
     connections: Array<MapData, [u8; BUCKET_SIZE]>,
     denials: HashMap<MapData, [u8; size_of::<PolicyDenialKey>()], u64>,
+    usage: HashMap<MapData, [u8; size_of::<ReportUser>()], u64>,
 }
 
 impl PolicyTables {
@@ -21,6 +22,7 @@ impl PolicyTables {
             state: Array::try_from(open(map::POLICY_STATE)?)?,
             connections: Array::try_from(open(map::POLICY_CONNS)?)?,
             denials: HashMap::try_from(open(map::POLICY_DENIALS)?)?,
+            usage: HashMap::try_from(open(map::REPORT_USAGE)?)?,
         })
     }
 
@@ -44,13 +46,16 @@ impl PolicyTables {
         Ok(old.revision)
     }
 
-    /// Removes and returns the entries of `policy_denials`.
+    /// Removes and returns the entries of `policy_denials`, and resets the senders' quotas.
     pub fn take_denials(&mut self) -> Result<BTreeMap<PolicyDenialKey, u64>, MapError> {
         let entries = self.denials.iter().collect::<Result<Vec<_>, _>>()?;
         let mut denials = BTreeMap::new();
         for (key, count) in entries {
             self.denials.remove(&key)?;
             denials.insert(bytemuck::pod_read_unaligned(&key), count);
+        }
+        for key in self.usage.keys().collect::<Result<Vec<_>, _>>()? {
+            self.usage.remove(&key)?;
         }
         Ok(denials)
     }

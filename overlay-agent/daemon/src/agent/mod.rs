@@ -72,6 +72,7 @@ mod policy_shortages;
 mod private_address;
 mod problems;
 mod rejoin;
+mod report_shortages;
 mod resolvers;
 mod route_conflicts;
 mod service_drains;

@@ -156,6 +156,11 @@ impl StatusReporter {
             Ok(problem) => problems.extend(problem),
             Err(error) => problems.push(unreadable_counters(&error)),
         }
+        let pins = self.counters.pins().to_owned();
+        match super::report_shortages::problems(&runtime, pins).await {
+            Ok(shortages) => problems.extend(shortages),
+            Err(error) => problems.push(unreadable_counters(&error)),
+        }
         problems.extend(super::policy_shortages::problem(&status.drops));
         problems.extend(super::empty_services::problems(&runtime, &status.drops));
         status.encryption = encryption_status(&runtime, &view, &node, &status.drops);

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, path::Path, time::Duration};
 
-use overlay_ebpf::abi::{CountedFlow, CountedFlowKey, Counting, map};
+use overlay_ebpf::abi::{CountedFlow, CountedFlowKey, Counting, ReportTable, map};
 
 use super::{
     error::BpfError,
@@ -10,6 +10,7 @@ use super::{
     generation::GenerationMap,
     pin_root::PinRoot,
     pinned_table::{open_table, table},
+    report_usage::ReportUsage,
     single::SingleEntryMap,
     table::Table,
 };
@@ -24,6 +25,8 @@ pub struct CountedFlows {
     generation: GenerationMap,
     flows: FlowMap,
     pairs: FlowMap,
+    /// `None` for the data plane of an older release.
+    usage: Option<ReportUsage>,
 }
 
 impl CountedFlows {
@@ -39,6 +42,7 @@ impl CountedFlows {
             generation: GenerationMap::open(&pins)?,
             flows: open_table(&pins, map::COUNTED_FLOWS)?,
             pairs: open_table(&pins, map::COUNTED_PAIRS)?,
+            usage: ReportUsage::open(root)?,
         }))
     }
 
@@ -90,6 +94,7 @@ impl CountedFlows {
         Ok(all)
     }
 
+    /// Removes entries, and returns them to the quotas of their senders.
     pub fn remove<'a>(
         &mut self,
         keys: impl IntoIterator<Item = &'a CountedFlowKey>,
@@ -100,6 +105,19 @@ impl CountedFlows {
                 self.pairs.delete(key)?;
             }
         }
-        Ok(())
+        let Some(usage) = &mut self.usage else {
+            return Ok(());
+        };
+        let sender = |(key, flow): (CountedFlowKey, CountedFlow)| {
+            (key.vni, key.addresses[flow.reserved as usize & 1])
+        };
+        usage.recount(
+            ReportTable::Flows,
+            self.flows.read()?.into_iter().map(sender),
+        )?;
+        usage.recount(
+            ReportTable::Pairs,
+            self.pairs.read()?.into_iter().map(sender),
+        )
     }
 }

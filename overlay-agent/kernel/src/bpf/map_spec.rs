@@ -71,6 +71,7 @@ fn abi_shape(name: &str) -> (bpf_map_type, usize, usize) {
         map::FRAGMENTS | map::HOST_FRAGMENTS => (ARRAY, size_of::<u32>(), size_of::<u64>()),
         map::OWN_FRAGMENTS => (ARRAY, size_of::<u32>(), size_of::<u64>()),
         map::KEY_SECRET => (ARRAY, size_of::<u32>(), size_of::<u64>()),
+        map::REPORT_USAGE => hash::<abi::ReportUser, u64>(),
         map::CONNECTION_KEYS | map::EXTERNAL_KEYS => {
             (ARRAY, size_of::<u32>(), size_of::<abi::ConnectionKeys>())
         }
@@ -324,6 +325,7 @@ mod tests {
                 // their packets are counted as missed.
                 map::COUNTED_FLOWS,
                 map::COUNTED_PAIRS,
+                map::REPORT_USAGE,
             ]
         );
         for name in map::ALL {

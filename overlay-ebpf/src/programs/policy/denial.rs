@@ -1,11 +1,11 @@
 //! Counts denials in `policy_denials`, from which the agent reports them with names.
 
 use overlay_ebpf::{
-    abi::{PolicyConnection as Flags, PolicyDenialKey, PolicyPacket, PolicyTarget},
+    abi::{PolicyConnection as Flags, PolicyDenialKey, PolicyPacket, PolicyTarget, ReportTable},
     packet::policy_tuple::PolicyTuple,
 };
 
-use crate::programs::{atomic, maps, subprog::Bool, words};
+use crate::programs::{atomic, maps, report_quota, subprog::Bool, words};
 
 #[inline(always)]
 pub const fn is_audit(packet: &PolicyPacket) -> bool {
@@ -33,7 +33,11 @@ pub extern "C" fn record(flags: u32) -> Bool {
     key.port = port as u16 * u16::from(!packet.tuple.has(PolicyTuple::ECHO_REPLY));
     key.protocol = packet.tuple.protocol;
     key.flags = direction | u8::from(is_audit) * PolicyDenialKey::AUDIT;
-    if let Some(count) = maps::policy_denial(key) {
+    let count = maps::known_denial(key).or_else(|| {
+        report_quota::charge(ReportTable::Denials, key.endpoint.vni, key.sender())?;
+        maps::policy_denial(key)
+    });
+    if let Some(count) = count {
         atomic::add(count, 1);
     }
     is_audit.into()

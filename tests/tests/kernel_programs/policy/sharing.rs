@@ -3,8 +3,8 @@
 use overlay_dataplane::objects::Change;
 use overlay_ebpf::{
     abi::{
-        Address, AddressKey, BackendKey, ConnectionKeys, Ip, NetworkFlags, PrefixKey, SERVICE_MAC,
-        Service, ServiceKey, ids::mapped,
+        Address, AddressKey, BackendKey, ConnectionKeys, Ip, NetworkFlags, PolicyDenialKey,
+        PrefixKey, SERVICE_MAC, Service, ServiceKey, ids::mapped,
     },
     packet::tuple::Tuple,
 };
@@ -18,6 +18,7 @@ use super::{
     flow::Flow,
     node::{self, Node},
 };
+use crate::kernel_programs::common::Reason;
 
 #[test]
 fn neighbours_keep_their_entries_in_shared_tables() {
@@ -25,6 +26,7 @@ fn neighbours_keep_their_entries_in_shared_tables() {
         fragments_do_not_displace_those_of_a_neighbour,
         full_buckets_of_keys_do_not_block_a_neighbour,
         external_connections_of_a_removed_service_are_reused,
+        port_scan_does_not_hide_the_denials_of_a_neighbour,
     ]);
 }
 
@@ -160,4 +162,23 @@ fn external_connections_of_a_removed_service_are_reused(node: &mut Node<'_>) {
         node.fixture.maps.addresses.remove(&key(mapped(vip.ip4)));
     }
     change_prefixes(node, Change::Remove(everything));
+}
+
+fn port_scan_does_not_hide_the_denials_of_a_neighbour(node: &mut Node<'_>) {
+    node.set_policies(&[isolate("a", &[], &[])]);
+    for port in 1..=PolicyDenialKey::CAPACITY as u16 {
+        node.drops(&Flow::new(C, A, UDP, port).request(), Reason::PolicyIngress);
+    }
+    // The scan's target keeps its own quota too.
+    node.drops(&Flow::new(D, A, UDP, 80).request(), Reason::PolicyIngress);
+    node.drops(&Flow::new(A, C, UDP, 9000).request(), Reason::PolicyEgress);
+    let denials = node.harness.policy_tables.take_denials().unwrap();
+    let count = |host: TestEndpoint| {
+        let senders = denials.keys().map(|key| key.sender().bytes);
+        senders.filter(|it| *it == mapped(host.ip4)).count()
+    };
+    assert_eq!(
+        [C, D, A].map(count),
+        [PolicyDenialKey::CAPACITY / 4 * 3, 1, 1]
+    );
 }

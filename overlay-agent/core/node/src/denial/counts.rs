@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use overlay_ebpf::abi::PolicyDenialKey;
+use overlay_ebpf::abi::{PolicyDenialKey, ReportTable};
 
 /// An entry is removed once its count has not changed for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -25,7 +25,7 @@ struct KnownCount {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Increments {
     pub counts: Vec<(PolicyDenialKey, u64)>,
-    /// Whether the map was full, so that the BPF programs could not record some denials.
+    /// Whether the map was so full that the BPF programs may not have recorded some denials.
     pub was_full: bool,
 }
 
@@ -66,7 +66,7 @@ impl DenialCounts {
     ) -> Increments {
         let mut increments = Increments {
             counts: Vec::new(),
-            was_full: reading.len() >= PolicyDenialKey::CAPACITY,
+            was_full: ReportTable::Denials.is_short(reading.len()),
         };
         let is_filling = reading.len() > HIGH_WATER_MARK;
         let previous = std::mem::take(&mut self.entries);

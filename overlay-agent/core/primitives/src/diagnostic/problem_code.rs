@@ -110,6 +110,7 @@ super::code::codes! {
         SERVICE_SOURCE_PORTS_EXHAUSTED = "service_source_ports_exhausted", Subjects, "A container has used up its source ports for one port of a service's backend, so its new connections to that port are rejected.";
         POLICY_CONNECTIONS_FULL = "policy_connections_full", Node, "The kernel table (BPF map) of the connections that network policies allow was full within the last hour, so new connections were dropped.";
         POLICY_CONNECTIONS_HIGH = "policy_connections_high", Subjects, "More than half of a host's table of the connections that network policies allow is in use. The problem names the container that holds the most entries, and therefore loses entries first.";
+        REPORT_TABLE_HIGH = "report_table_high", Subjects, "A host's table of policy denials or of monitored flows is nearly full. The problem names the sender that caused the most entries, whose traffic is reported in less detail. Forwarding and enforcement are not affected.";
         EXTERNAL_CONNECTIONS_FULL = "external_connections_full", Node, "The kernel table (BPF map) of connections from clients outside the cluster to published services is full or nearly full, so new connections are rejected. Connections between containers are not affected.";
         EXTERNAL_CONNECTIONS_HIGH = "external_connections_high", Subjects, "A host has rejected connections from clients outside the cluster. The problem names the published service or the backend that holds the most entries in the table of those connections.";
 

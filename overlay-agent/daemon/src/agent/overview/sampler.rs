@@ -277,7 +277,9 @@ impl FlowCounter {
                 missed = maps.enable_for(FLOW_COUNTING_LEASE)?;
                 counts.flows = maps.read()?;
                 expired = counts.expired_keys(&self.counts);
-                maps.remove(&expired)?;
+                if !expired.is_empty() {
+                    maps.remove(&expired)?;
+                }
             }
             self.find_owners(&runtime, &counts);
             let sample = (reading == Reading::Rates).then(|| {
