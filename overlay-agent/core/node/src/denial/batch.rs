@@ -35,6 +35,29 @@ impl DeniedPair {
             false => PolicyMode::Enforce,
         }
     }
+
+    /// Returns the two ends, each of which has a share of the reports. A scan has one of them in
+    /// all of its denials.
+    pub(super) const fn ends(&self) -> [(Vni, IpAddr); 2] {
+        [(self.vni, self.local), (self.vni, self.remote)]
+    }
+}
+
+/// Reorders denials so that their ends take turns, and otherwise keeps the order.
+pub(super) fn take_turns<T>(denials: Vec<T>, pair: impl Fn(&T) -> DeniedPair) -> Vec<T> {
+    let mut counts: BTreeMap<(Vni, IpAddr), usize> = BTreeMap::new();
+    let mut turns = Vec::new();
+    for denial in denials {
+        let mut turn = 0;
+        for end in pair(&denial).ends() {
+            let count = counts.entry(end).or_default();
+            *count += 1;
+            turn = turn.max(*count);
+        }
+        turns.push((turn, denial));
+    }
+    turns.sort_by_key(|(turn, _)| *turn);
+    turns.into_iter().map(|(_, denial)| denial).collect()
 }
 
 /// Decodes a key of `policy_denials`. Returns `None` if its VNI is invalid.
@@ -60,7 +83,7 @@ pub fn decode_key(key: &PolicyDenialKey) -> Option<DenialKey> {
 /// The denials of one reading, with their counts.
 #[derive(Debug)]
 pub struct DenialBatch {
-    /// The most frequent denials, in descending order.
+    /// The most frequent denials of each address.
     pub named: Vec<(DenialKey, u64)>,
     /// The remaining denials, which are only counted.
     pub unnamed: Vec<(DenialKey, u64)>,
@@ -83,6 +106,7 @@ impl DenialBatch {
             }
         }
         named.sort_by_key(|(_, count)| Reverse(*count));
+        let mut named = take_turns(named, |((pair, _), _)| *pair);
         let unnamed = named.split_off(named.len().min(MAX_NAMED));
         Self { named, unnamed }
     }
@@ -141,5 +165,18 @@ mod tests {
         assert_eq!(batch.named[0], (decode_key(&map_key(5432)).unwrap(), 3));
         assert_eq!(batch.named.len(), MAX_NAMED);
         assert_eq!(batch.unnamed.len(), 1001 - MAX_NAMED);
+    }
+
+    #[test]
+    fn address_scan_does_not_displace_a_rare_denial_of_a_neighbour() {
+        let scan = (0..1000_u32).map(|host| {
+            let mut key = map_key(22);
+            key.local = mapped_ip([10, 0, 1, 9].into());
+            key.remote = mapped_ip(host.to_be_bytes().into());
+            (key, 5)
+        });
+        let increments: Vec<_> = scan.chain([(map_key(5432), 1)]).collect();
+        let batch = DenialBatch::new(&increments);
+        assert_eq!(batch.named[1], (decode_key(&map_key(5432)).unwrap(), 1));
     }
 }

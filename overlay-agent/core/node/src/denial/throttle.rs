@@ -3,7 +3,12 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use super::{Denial, batch::DenialKey};
+use overlay_ebpf::abi::Quota;
+
+use super::{
+    Denial,
+    batch::{DenialKey, DeniedPair, take_turns},
+};
 
 /// Minimum time between two events for the same pair and port.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(30);
@@ -46,7 +51,7 @@ impl DenialThrottle {
         if let Some(entry) = self.entries.get_mut(&key) {
             entry.denial = denial;
             entry.unreported += count;
-        } else if self.entries.len() < MAX_ENTRIES {
+        } else if self.has_room_for(&key.0) {
             let entry = Entry {
                 denial,
                 unreported: count,
@@ -56,6 +61,15 @@ impl DenialThrottle {
         } else {
             self.omit(count);
         }
+    }
+
+    /// Whether both ends of `pair` are within their quota of the entries.
+    fn has_room_for(&self, pair: &DeniedPair) -> bool {
+        pair.ends().iter().all(|end| {
+            let held = self.entries.keys().filter(|it| it.0.ends().contains(end));
+            let (held, total) = (held.count() as u64, self.entries.len() as u64);
+            Quota::admits(held, total, MAX_ENTRIES as u64)
+        })
     }
 
     pub const fn omit(&mut self, count: u64) {
@@ -69,10 +83,11 @@ impl DenialThrottle {
     /// Returns the denials to report now, each with its count since its previous event.
     pub fn take_due(&mut self, now: Duration) -> Vec<(Denial, u64)> {
         (self.entries).retain(|_, it| it.unreported > 0 || it.due > now);
-        let due = self.entries.values_mut().filter(|it| it.due <= now);
-        let mut due: Vec<&mut Entry> = due.collect();
-        due.sort_by_key(|it| it.due);
-        let report = |entry: &mut Entry| {
+        let due = self.entries.iter_mut().filter(|(_, it)| it.due <= now);
+        let mut due: Vec<(&DenialKey, &mut Entry)> = due.collect();
+        due.sort_by_key(|(_, it)| it.due);
+        let due = take_turns(due, |(key, _)| key.0);
+        let report = |(_, entry): (&DenialKey, &mut Entry)| {
             entry.due = now + REPEAT_INTERVAL;
             (entry.denial.clone(), std::mem::take(&mut entry.unreported))
         };
@@ -135,6 +150,19 @@ mod tests {
         assert_eq!(omissions.len(), 2);
         assert_eq!(reported + omissions.iter().sum::<u64>(), 2000);
         assert!(throttle.is_empty());
+    }
+
+    #[test]
+    fn flood_of_denials_does_not_delay_the_event_of_a_neighbour() {
+        let (mut throttle, denial) = (DenialThrottle::default(), denial());
+        for port in 0..1000 {
+            throttle.add(key(port), denial.clone(), 1, Duration::ZERO);
+        }
+        let (mut neighbour, now) = (key(1), Duration::from_secs(1));
+        neighbour.0.local = [10, 0, 1, 9].into();
+        neighbour.0.remote = [10, 0, 2, 9].into();
+        throttle.add(neighbour, denial, 7, now);
+        assert!(throttle.take_due(now).iter().any(|it| it.1 == 7));
     }
 
     #[test]
