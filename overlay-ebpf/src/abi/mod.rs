@@ -19,12 +19,14 @@ pub mod flow_cache;
 pub mod flow_lease;
 pub mod ids;
 pub mod network;
+mod own_fragments;
 pub mod peer;
 pub mod policy;
 pub mod policy_sharing;
 pub mod policy_tracking;
 pub mod port_range;
 pub mod recent;
+mod report_usage;
 pub mod security_association;
 pub mod service;
 pub mod stats;
@@ -49,6 +51,7 @@ pub use network::{
     FLOOD_TARGETS_MAX, FloodKey, FloodTarget, Membership, MembershipKey, Network, NetworkFlags,
     NetworkKey,
 };
+pub use own_fragments::OwnFragments;
 pub use peer::{Peer, PeerKey, TxState, Vtep, VtepKey, VtepRole};
 pub use policy::{
     MAX_POLICY_BLOCKS, PolicyClassKey, PolicyPeer, PolicyRule, PolicyRuleKey, PolicyState,
@@ -61,6 +64,7 @@ pub use policy_tracking::{
 };
 pub use port_range::PortRangeKey;
 pub use recent::{RecentTuples, Record};
+pub use report_usage::{ReportTable, ReportUser};
 pub use security_association::{SaDirection, SecurityAssociation, SecurityAssociationKey};
 pub use service::{BackendKey, BackendStatsKey, GATEWAY_MAC, Ip, SERVICE_MAC, Service, ServiceKey};
 pub use stats::{CounterKey, PacketCount, PeerStats};
@@ -105,7 +109,9 @@ pub mod map {
     pub const DECRYPTED: &str = "decrypted";
     pub const TRANSLATION: &str = "translation";
     pub const FRAGMENTS: &str = "fragments";
+    pub const OWN_FRAGMENTS: &str = "own_fragments";
     pub const CONNECTION_KEYS: &str = "connection_keys";
+    pub const KEY_SECRET: &str = "key_secret";
     pub const CONNECTIONS: &str = "connections";
     pub const SERVICES: &str = "services";
     pub const BACKENDS: &str = "backends";
@@ -114,6 +120,7 @@ pub mod map {
     pub const COUNTED_PACKET: &str = "counted_packet";
     pub const COUNTED_FLOWS: &str = "counted_flows";
     pub const COUNTED_PAIRS: &str = "counted_pairs";
+    pub const REPORT_USAGE: &str = "report_usage";
     pub const DEVICE_FLAGS: &str = "device_flags";
     pub const CLIENT_USAGE: &str = "client_usage";
     pub const TOTAL_USAGE: &str = "total_usage";
@@ -137,14 +144,16 @@ pub mod map {
     pub const HOST_FRAGMENTS: &str = "host_fragments";
 
     /// The names of all maps in the BPF object, in the order in which a packet's path uses them.
-    pub const ALL: [&str; 57] = [
+    pub const ALL: [&str; 60] = [
         CONFIG,
         GENERATION,
         SENT_FLOWS,
         TRANSLATION,
         FRAGMENTS,
+        OWN_FRAGMENTS,
         CONNECTIONS,
         CONNECTION_KEYS,
+        KEY_SECRET,
         SERVICES,
         BACKENDS,
         BACKEND_STATS,
@@ -195,6 +204,7 @@ pub mod map {
         COUNTED_PACKET,
         COUNTED_FLOWS,
         COUNTED_PAIRS,
+        REPORT_USAGE,
     ];
 }
 

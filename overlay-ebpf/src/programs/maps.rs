@@ -18,11 +18,12 @@ use overlay_ebpf::abi::{
     ConnectionKeys, CountedFlow, CountedFlowKey, CountedPacket, CounterKey, Counting, DeviceFlags,
     Endpoint, EndpointKey, FLOWS, FRAGMENTS, FloodKey, FloodTarget, FlowLease, GATEWAY_MAC,
     HOST_FRAGMENTS, Ip, LocalPort, LocalPortKey, MAX_POLICY_BLOCKS, Membership, MembershipKey,
-    NEXT_HOPS, Network, NetworkKey, NextHop, POLICY_FRAGMENTS, PacketCount, Peer, PeerKey,
-    PeerStats, PolicyBucket, PolicyClassKey, PolicyDenialKey, PolicyOwners, PolicyPacket,
+    NEXT_HOPS, Network, NetworkKey, NextHop, OwnFragments, POLICY_FRAGMENTS, PacketCount, Peer,
+    PeerKey, PeerStats, PolicyBucket, PolicyClassKey, PolicyDenialKey, PolicyOwners, PolicyPacket,
     PolicyPeer, PolicyPorts, PolicyRule, PolicyRuleKey, PolicyState, PolicyTarget, PortRangeKey,
-    PrefixKey, Quota, ReceivedFlow, RecentTuples, SecurityAssociation, SecurityAssociationKey,
-    SentFlow, Service, ServiceKey, TotalUsage, Translation, UdpPath, Vtep, VtepKey, Watch,
+    PrefixKey, Quota, ReceivedFlow, RecentTuples, ReportUser, SecurityAssociation,
+    SecurityAssociationKey, SentFlow, Service, ServiceKey, TotalUsage, Translation, UdpPath, Vtep,
+    VtepKey, Watch,
 };
 
 use super::mac::{SERVICE_MAC_WORDS, mac_eq, mac_words};
@@ -40,9 +41,13 @@ static SENT_FLOWS: PerCpuArray<SentFlow, FLOWS> = PerCpuArray::new();
 static TRANSLATION: PerCpuArray<Translation, 1> = PerCpuArray::new();
 #[btf_map(name = "fragments")]
 static FIRST_FRAGMENTS: Array<u64, FRAGMENTS> = Array::new();
+#[btf_map(name = "own_fragments")]
+static OWN_FRAGMENTS: Array<u64, { OwnFragments::LEN }> = Array::new();
 #[btf_map(name = "connection_keys")]
 static CONNECTION_KEYS: Array<ConnectionKeys, { ConnectionKeys::length(64) as usize }> =
     Array::new();
+#[btf_map(name = "key_secret")]
+static KEY_SECRET: Array<u64, 1> = Array::new();
 #[btf_map(name = "connections")]
 static CONNECTIONS: Array<Connection, 64> = Array::new();
 /// Number of entries in `connections`. The loader overwrites it when it sets the map's size.
@@ -184,6 +189,9 @@ static COUNTED_PAIRS: HashMap<
     { CountedFlowKey::MOST_PAIRS },
     NO_PREALLOC,
 > = HashMap::new();
+#[btf_map(name = "report_usage")]
+static REPORT_USAGE: HashMap<ReportUser, u64, { ReportUser::CAPACITY }, NO_PREALLOC> =
+    HashMap::new();
 
 /// Returns the data plane's configuration, or `None` unless an agent with this ABI version has
 /// written it.
@@ -250,7 +258,9 @@ macro_rules! shared_entry {
 }
 
 shared_entry!(fragment, FIRST_FRAGMENTS, u64);
+shared_entry!(own_fragment, OWN_FRAGMENTS, u64);
 shared_entry!(connection_keys, CONNECTION_KEYS, ConnectionKeys);
+shared_entry!(key_secret, KEY_SECRET, u64);
 shared_entry!(connection, CONNECTIONS, Connection);
 shared_entry!(external_keys, EXTERNAL_KEYS, ConnectionKeys);
 shared_entry!(external_connection, EXTERNAL_CONNS, Connection);
@@ -297,13 +307,27 @@ macro_rules! counted_entry {
 counted_entry!(counted_flow, COUNTED_FLOWS);
 counted_entry!(counted_pair, COUNTED_PAIRS);
 
-/// Returns the counters for `key` in `counted_flows` if they exist.
+macro_rules! known_entry {
+    ($name:ident, $map:ident, $key:ty => $value:ty) => {
+        /// Returns the counters for `key` if they exist.
+        #[inline(always)]
+        pub fn $name(key: &$key) -> Option<&'static mut $value> {
+            // SAFETY: see `counted_entry`.
+            $map.get_ptr_mut(key).map(|entry| unsafe { &mut *entry })
+        }
+    };
+}
+
+known_entry!(known_flow, COUNTED_FLOWS, CountedFlowKey => CountedFlow);
+known_entry!(known_pair, COUNTED_PAIRS, CountedFlowKey => CountedFlow);
+known_entry!(known_denial, POLICY_DENIALS, PolicyDenialKey => u64);
+
+/// Returns a counter of `report_usage`, and creates it on first use. Returns `None` if the map is
+/// full.
 #[inline(always)]
-pub fn known_flow(key: &CountedFlowKey) -> Option<&'static mut CountedFlow> {
-    // SAFETY: see `counted_entry`.
-    COUNTED_FLOWS
-        .get_ptr_mut(key)
-        .map(|entry| unsafe { &mut *entry })
+pub fn report_usage(key: &ReportUser) -> Option<&'static mut u64> {
+    // SAFETY: other CPUs also write this entry, always atomically.
+    get_or_insert!(REPORT_USAGE, key, 0).map(|count| unsafe { &mut *count })
 }
 
 /// Returns the time of the last timer tick in nanoseconds, or `None` if flow monitoring is off.

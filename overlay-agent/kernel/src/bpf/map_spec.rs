@@ -69,6 +69,9 @@ fn abi_shape(name: &str) -> (bpf_map_type, usize, usize) {
         map::DECRYPTED => cache::<abi::PacketCount>(),
         map::TRANSLATION => cache::<abi::Translation>(),
         map::FRAGMENTS | map::HOST_FRAGMENTS => (ARRAY, size_of::<u32>(), size_of::<u64>()),
+        map::OWN_FRAGMENTS => (ARRAY, size_of::<u32>(), size_of::<u64>()),
+        map::KEY_SECRET => (ARRAY, size_of::<u32>(), size_of::<u64>()),
+        map::REPORT_USAGE => hash::<abi::ReportUser, u64>(),
         map::CONNECTION_KEYS | map::EXTERNAL_KEYS => {
             (ARRAY, size_of::<u32>(), size_of::<abi::ConnectionKeys>())
         }
@@ -274,8 +277,10 @@ mod tests {
                 map::SENT_FLOWS,
                 map::TRANSLATION,
                 map::FRAGMENTS,
+                map::OWN_FRAGMENTS,
                 // This map's size is derived from the `connections` setting.
                 map::CONNECTION_KEYS,
+                map::KEY_SECRET,
                 // The maps of services grow as needed.
                 map::SERVICES,
                 map::BACKENDS,
@@ -320,6 +325,7 @@ mod tests {
                 // their packets are counted as missed.
                 map::COUNTED_FLOWS,
                 map::COUNTED_PAIRS,
+                map::REPORT_USAGE,
             ]
         );
         for name in map::ALL {
