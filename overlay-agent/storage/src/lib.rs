@@ -3,7 +3,6 @@
 
 pub mod applied_policies;
 pub mod atomic_file;
-pub mod backup;
 mod copies;
 pub mod docker_ids;
 #[cfg(test)]
