@@ -22,13 +22,9 @@ use overlay_storage::{StateError, endpoints};
 use tokio::time::timeout;
 
 use super::{
+    NodeRuntime,
     error::{AttachError, DetachError, KERNEL_TIMEOUT, ReleaseError},
     events::NodeEventKind,
-    leases::AddressLeaser,
-    machine::SharedMachine,
-    node_files::StateWriter,
-    reporter::Reporter,
-    stop_signal::StopSignal,
 };
 
 /// Returns the temporary name that a Docker endpoint has until its container's name is known. `id`
@@ -53,31 +49,7 @@ fn attached_event(network: String, endpoint: &LocalEndpoint) -> NodeEventKind {
 }
 
 /// Changes this node's endpoints and address reservations, persists them, and waits for the kernel.
-pub(super) struct EndpointAttacher {
-    machine: Arc<SharedMachine>,
-    leaser: Arc<AddressLeaser>,
-    writer: Arc<StateWriter>,
-    reporter: Arc<Reporter>,
-    stop: StopSignal,
-}
-
-impl EndpointAttacher {
-    pub fn new(
-        machine: Arc<SharedMachine>,
-        leaser: Arc<AddressLeaser>,
-        writer: Arc<StateWriter>,
-        reporter: Arc<Reporter>,
-        stop: StopSignal,
-    ) -> Self {
-        Self {
-            machine,
-            leaser,
-            writer,
-            reporter,
-            stop,
-        }
-    }
-
+impl NodeRuntime {
     /// Attaches an endpoint and waits until it exists in the kernel. On failure, the endpoint is
     /// rolled back.
     pub async fn attach(
@@ -216,7 +188,7 @@ impl EndpointAttacher {
 }
 
 /// Endpoint changes that container runtimes request.
-impl EndpointAttacher {
+impl NodeRuntime {
     /// Records the namespace and name of the endpoint's interface. Call this after the container
     /// runtime has moved the interface into a container, or before it moves the interface back.
     pub async fn set_endpoint_location(

@@ -13,7 +13,7 @@
 //! | [`clock`] | Provides monotonic time and retry backoff |
 //! | [`stop_signal`] | Signals the tasks to stop |
 //!
-//! Each feature has a type that owns its state and its tasks:
+//! Each feature has a module that owns its state and its tasks:
 //!
 //! | Module | Responsibility |
 //! |---|---|
@@ -89,12 +89,6 @@ use overlay_primitives::diagnostic::Message;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{task::JoinSet, time::timeout};
 
-use self::{
-    attach::EndpointAttacher, backends::BackendMonitor, datagrams::GossipLoop, events::NodeEvents,
-    leases::AddressLeaser, machine::SharedMachine, manager::RunningNode, node_files::StateWriter,
-    overview_fanout::OverviewFanout, peer_sync::PeerSync, probing::Probing, reporter::Reporter,
-    role::RoleController, stop_signal::StopSignal, views::ViewSync,
-};
 pub use self::{
     attach::provisional_name,
     backends::ConnectionCounts,
@@ -107,6 +101,12 @@ pub use self::{
     start::NodeSetup,
     status::RuntimeStatus,
     upstream::{Upstream, UpstreamError},
+};
+use self::{
+    backends::BackendMonitor, datagrams::GossipLoop, events::NodeEvents, leases::AddressLeaser,
+    machine::SharedMachine, manager::RunningNode, node_files::StateWriter,
+    overview_fanout::OverviewFanout, peer_sync::PeerSync, probing::Probing, reporter::Reporter,
+    role::RoleController, stop_signal::StopSignal, views::ViewSync,
 };
 use overlay_reconciler::{PendingChanges, ReconcilerThread};
 
@@ -137,7 +137,6 @@ pub struct NodeRuntime {
     views: Arc<ViewSync>,
     role: Arc<RoleController>,
     leaser: Arc<AddressLeaser>,
-    attacher: EndpointAttacher,
     writer: Arc<StateWriter>,
     backends: Arc<BackendMonitor>,
     /// The queue that passes desired data planes to the reconciler's thread.

@@ -9,20 +9,14 @@ use std::{
 };
 
 use overlay_api::service::Service;
-use overlay_cluster::{
-    id::NodeId, identity::unlock::UnlockKey, names::Labels, replicated::view::ClusterView,
-};
-use overlay_dataplane::desired::{LocalEndpoint, NetnsRef};
+use overlay_cluster::{id::NodeId, identity::unlock::UnlockKey, replicated::view::ClusterView};
+use overlay_dataplane::desired::LocalEndpoint;
 use overlay_ebpf::abi::{PeerIndex, Vni};
-use overlay_endpoint::attach::{
-    self,
-    reservation::{Reservation, ReservationRequest},
-};
+use overlay_endpoint::attach::reservation::Reservation;
 use overlay_gossip::record::EndpointRecord;
 use overlay_kernel::bpf::BpfError;
 use overlay_node::NodeMachine;
 use overlay_paths::probe::{PathId, PathKind, cause::PathProblem};
-use overlay_policy::Identity;
 use overlay_primitives::{
     diagnostic::{Message, ProblemCode},
     time::{Instant, Timestamp},
@@ -30,16 +24,11 @@ use overlay_primitives::{
 use overlay_program::random::KernelRng;
 use overlay_reconciler::ApplyOutcome;
 use overlay_service::row::ClusterService;
-use overlay_storage::StateError;
 use tokio::sync::watch;
 
 use super::{
-    NodeRuntime,
-    backends::ConnectionCounts,
-    error::{AttachError, DetachError, ReleaseError, StartError},
-    overview_fanout::OverviewError,
-    probing::PathPingResult,
-    upstream::UpstreamError,
+    NodeRuntime, backends::ConnectionCounts, error::StartError, overview_fanout::OverviewError,
+    probing::PathPingResult, upstream::UpstreamError,
 };
 
 /// Access to the state machine, the cluster view and the manager role.
@@ -120,72 +109,8 @@ impl NodeRuntime {
     }
 }
 
-/// Operations on endpoints and their addresses.
+/// Operations on address leases.
 impl NodeRuntime {
-    pub async fn attach(
-        &self,
-        request: attach::EndpointRequest,
-    ) -> Result<LocalEndpoint, AttachError> {
-        self.attacher.attach(request).await
-    }
-
-    pub async fn detach(&self, network: &str, name: &str) -> Result<LocalEndpoint, DetachError> {
-        self.attacher.detach(network, name).await
-    }
-
-    pub async fn reserve(&self, request: ReservationRequest) -> Result<Reservation, AttachError> {
-        self.attacher.reserve(request).await
-    }
-
-    pub async fn unreserve(&self, network: &str, address: IpAddr) -> Result<(), ReleaseError> {
-        self.attacher.unreserve(network, address).await
-    }
-
-    pub async fn set_endpoint_netns(&self, endpoint: &LocalEndpoint, netns: NetnsRef) {
-        self.attacher.set_endpoint_netns(endpoint, netns).await;
-    }
-
-    pub async fn set_endpoint_location(
-        &self,
-        endpoint: &LocalEndpoint,
-        netns: NetnsRef,
-        interface: String,
-    ) {
-        self.attacher
-            .set_endpoint_location(endpoint, netns, interface)
-            .await;
-    }
-
-    pub async fn rename(&self, vni: Vni, from: &str, to: &str) -> bool {
-        self.attacher.rename(vni, from, to).await
-    }
-
-    pub async fn relabel(
-        &self,
-        vni: Vni,
-        endpoint: &str,
-        labels: Labels,
-    ) -> Result<(), StateError> {
-        self.attacher.relabel(vni, endpoint, labels).await
-    }
-
-    pub async fn set_identity(
-        &self,
-        vni: Vni,
-        endpoint: &str,
-        identity: Identity,
-    ) -> Result<(), StateError> {
-        self.attacher.set_identity(vni, endpoint, identity).await
-    }
-
-    pub fn set_aliases(&self, vni: Vni, endpoint: &str, names: &BTreeSet<String>) {
-        self.attacher.set_aliases(vni, endpoint, names);
-    }
-
-    pub async fn wait_until_applied(&self) {
-        self.attacher.wait_until_applied().await;
-    }
-
     pub async fn lease_ahead(&self) -> Result<(), UpstreamError> {
         self.leaser.lease_ahead().await
     }

@@ -48,7 +48,7 @@ use tokio::{
 use super::{
     NodeRuntime,
     action_queues::ActionQueues,
-    attach::{self, EndpointAttacher},
+    attach,
     backends::BackendMonitor,
     calls::PeerCallQueue,
     clock::MonotonicClock,
@@ -402,13 +402,6 @@ impl NodeRuntime {
                 calls.clone(),
                 client.clone(),
             )),
-            attacher: EndpointAttacher::new(
-                machine.clone(),
-                leaser.clone(),
-                writer.clone(),
-                reporter.clone(),
-                stop.clone(),
-            ),
             backends: Arc::new(BackendMonitor::new(machine.clone(), reporter.clone(), pins)),
             overview: Arc::new(OverviewFanout::new(
                 machine.clone(),
