@@ -23,37 +23,25 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const POLLS_PER_REOPEN: u32 = 120;
 
 /// Turns the samples of dropped packets in the BPF ring buffer into events.
-pub(super) struct DropSampler {
+pub(super) async fn emit_drop_events(
     machine: Arc<SharedMachine>,
     reporter: Arc<Reporter>,
     pins: PathBuf,
-}
-
-impl DropSampler {
-    pub fn new(machine: Arc<SharedMachine>, reporter: Arc<Reporter>, pins: PathBuf) -> Self {
-        Self {
-            machine,
-            reporter,
-            pins,
-        }
-    }
-
-    pub(super) async fn emit_drop_events(self) {
-        loop {
+) {
+    loop {
+        sleep(POLL_INTERVAL).await;
+        // The ring buffer is created shortly after the node starts, and may be recreated later.
+        let Ok(mut samples) = RingBufReader::open_samples(&pins) else {
+            continue;
+        };
+        for _ in 0..POLLS_PER_REOPEN {
             sleep(POLL_INTERVAL).await;
-            // The ring buffer is created shortly after the node starts, and may be recreated later.
-            let Ok(mut samples) = RingBufReader::open_samples(&self.pins) else {
-                continue;
-            };
-            for _ in 0..POLLS_PER_REOPEN {
-                sleep(POLL_INTERVAL).await;
-                let now = (self.reporter.wall_time(), bpf::monotonic_now());
-                let packets = std::iter::from_fn(|| samples.try_next()).filter_map(Result::ok);
-                for (dropped, time) in aggregate(packets, &self.machine.view(), now) {
-                    self.reporter
-                        .events
-                        .push(time, NodeEventKind::Dropped(Box::new(dropped)));
-                }
+            let now = (reporter.wall_time(), bpf::monotonic_now());
+            let packets = std::iter::from_fn(|| samples.try_next()).filter_map(Result::ok);
+            for (dropped, time) in aggregate(packets, &machine.view(), now) {
+                reporter
+                    .events
+                    .push(time, NodeEventKind::Dropped(Box::new(dropped)));
             }
         }
     }

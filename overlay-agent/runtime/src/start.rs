@@ -1,7 +1,7 @@
 //! Starts a node: takes over the state that the previous agent process left, creates the node's
 //! components, and spawns their tasks.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
 use overlay_cluster::{
     identity::Role,
@@ -55,11 +55,10 @@ use super::{
     datagrams::GossipLoop,
     denials::DenialMonitor,
     drains::prune_drains,
-    drops::DropSampler,
+    drops::emit_drop_events,
     error::StartError,
     events::NodeEvents,
-    evidence, floating, key_safety,
-    key_sync::KeySync,
+    evidence, floating, key_safety, key_sync,
     leases::AddressLeaser,
     machine::SharedMachine,
     manager::{self, ManagerRole, ManagerStart},
@@ -358,12 +357,6 @@ impl NodeRuntime {
             queues.clone(),
             reporter.clone(),
         ));
-        let keys = KeySync::new(
-            machine.clone(),
-            upstream.clone(),
-            queues.clone(),
-            reporter.clone(),
-        );
         let role = Arc::new(RoleController::new(
             machine.clone(),
             manager.clone(),
@@ -384,7 +377,6 @@ impl NodeRuntime {
             probes,
             pins.clone(),
         ));
-        let drops = DropSampler::new(machine.clone(), reporter.clone(), pins.clone());
         let denials = DenialMonitor::new(machine.clone(), reporter.clone(), pins.clone());
         let node = Arc::new(Self {
             key: stored.key,
@@ -397,12 +389,12 @@ impl NodeRuntime {
                 quic_inbox,
                 stop.clone(),
             )),
-            peers: Arc::new(PeerSync::new(
+            peers: Arc::new(PeerSync::new(machine.clone(), calls, client.clone())),
+            backends: Arc::new(BackendMonitor::new(
                 machine.clone(),
-                calls.clone(),
-                client.clone(),
+                reporter.clone(),
+                pins.clone(),
             )),
-            backends: Arc::new(BackendMonitor::new(machine.clone(), reporter.clone(), pins)),
             overview: Arc::new(OverviewFanout::new(
                 machine.clone(),
                 client,
@@ -432,7 +424,7 @@ impl NodeRuntime {
         });
         // An empty update dispatches the actions that the state machine queued during startup.
         node.update(|_, _, _| ());
-        node.start_tasks(socket, Arc::new(keys), drops, calls);
+        node.start_tasks(socket, &queues, pins);
         node.spawn(readiness.run());
         node.spawn(routes::send_unsolicited_probes(
             node.machine.clone(),
@@ -441,13 +433,7 @@ impl NodeRuntime {
         Ok(node)
     }
 
-    fn start_tasks(
-        &self,
-        socket: Arc<UdpSocket>,
-        keys: Arc<KeySync>,
-        drops: DropSampler,
-        calls: Arc<PeerCallQueue>,
-    ) {
+    fn start_tasks(&self, socket: Arc<UdpSocket>, queues: &Arc<ActionQueues>, pins: PathBuf) {
         self.peers.queue_initial_syncs();
         self.tasks().spawn(self.gossip.clone().run_gossip(socket));
         self.spawn(self.views.clone().watch_view());
@@ -461,8 +447,16 @@ impl NodeRuntime {
             self.machine.clone(),
             self.upstream.clone(),
         ));
-        self.spawn(keys.clone().pull_secrets());
-        self.spawn(keys.report_digests());
+        self.spawn(key_sync::pull_secrets(
+            self.machine.clone(),
+            self.upstream.clone(),
+            queues.clone(),
+            self.reporter.clone(),
+        ));
+        self.spawn(key_sync::report_digests(
+            self.upstream.clone(),
+            queues.clone(),
+        ));
         self.spawn(key_safety::check_for_resume(
             self.machine.clone(),
             self.reporter.clone(),
@@ -471,7 +465,7 @@ impl NodeRuntime {
         self.spawn(self.writer.clone().persist_on_change());
         self.spawn(prune_connections(
             self.machine.clone(),
-            calls,
+            queues.calls.clone(),
             self.overview.clone(),
         ));
         self.spawn(routes::report_routes(
@@ -492,7 +486,11 @@ impl NodeRuntime {
         self.spawn(super::reply_routes::follow(self.machine.outcomes()));
         self.spawn(floating::watch_assignments(self.machine.clone()));
         self.spawn(floating::announce_holders(self.machine.clone()));
-        self.spawn(drops.emit_drop_events());
+        self.spawn(emit_drop_events(
+            self.machine.clone(),
+            self.reporter.clone(),
+            pins,
+        ));
         self.spawn(self.denials.clone().report_denials());
         for _ in 0..CALL_WORKERS {
             self.spawn(self.peers.clone().run_call_worker());
