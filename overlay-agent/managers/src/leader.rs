@@ -28,13 +28,6 @@ use super::{
 const DIGEST_DEBOUNCE: Duration = Duration::from_millis(50);
 
 impl Inner {
-    /// Completes when this manager shuts down.
-    pub(super) async fn stopped(&self) {
-        let mut stop = self.stop.subscribe();
-        // An error means that the sender was dropped, which also counts as a shutdown.
-        let _ = stop.wait_for(|stop| *stop).await;
-    }
-
     /// Waits until the cluster state changes, `other` completes, or one tick has passed. Returns
     /// `false` in the last case.
     async fn wait_for_work(

@@ -130,7 +130,6 @@ struct Inner {
     backend: Backend,
     digests: DigestStore,
     clocks: ClockSkewMonitor,
-    stop: watch::Sender<bool>,
     tasks: parking_lot::Mutex<JoinSet<()>>,
     /// Serializes changes to the set of Raft voters.
     voter_change_lock: Mutex<()>,
@@ -278,11 +277,7 @@ impl ClusterManager {
     /// Stops the background tasks and the log, which closes the store. The other managers are not
     /// notified, and detect the shutdown by timeout.
     pub async fn shutdown(&self) {
-        self.0.stop.send_replace(true);
-        let mut tasks = {
-            let mut tasks = self.0.tasks.lock();
-            std::mem::take(&mut *tasks)
-        };
+        let mut tasks = std::mem::take(&mut *self.0.tasks.lock());
         tasks.shutdown().await;
         self.0.log.shutdown().await;
         self.0.context.connections.close().await;

@@ -21,7 +21,7 @@ use overlay_cluster::{
     },
 };
 use tokio::{
-    sync::{Mutex, RwLock, watch},
+    sync::{Mutex, RwLock},
     task::JoinSet,
 };
 
@@ -141,7 +141,6 @@ fn run(context: Arc<Context>, log: Arc<dyn Log>, backend: Backend) -> ClusterMan
         backend,
         digests: DigestStore::default(),
         clocks: ClockSkewMonitor::default(),
-        stop: watch::Sender::new(false),
         tasks: parking_lot::Mutex::new(JoinSet::new()),
         voter_change_lock: Mutex::new(()),
         prepare_lock: Mutex::new(()),
@@ -151,35 +150,14 @@ fn run(context: Arc<Context>, log: Arc<dyn Log>, backend: Backend) -> ClusterMan
         branch: Mutex::new(None),
         evidence_lock: Mutex::new(()),
     });
-    inner.spawn_tasks();
+    let mut tasks = inner.tasks.lock();
+    tasks.spawn(inner.clone().drive_key_rotation());
+    tasks.spawn(inner.clone().sync_voters());
+    tasks.spawn(inner.clone().clean_up_retained_policies());
+    tasks.spawn(inner.clone().forward_digests());
+    tasks.spawn(inner.clone().purge_retired_secrets());
+    drop(tasks);
     ClusterManager(inner)
-}
-
-impl Inner {
-    fn spawn_tasks(self: &Arc<Self>) {
-        let mut tasks = self.tasks.lock();
-        macro_rules! run {
-            ($($task:ident),*) => {
-                $({
-                    let inner = self.clone();
-                    tasks.spawn(async move {
-                        let task = inner.clone().$task();
-                        tokio::select! {
-                            () = inner.stopped() => {}
-                            () = task => {}
-                        }
-                    });
-                })*
-            };
-        }
-        run!(
-            drive_key_rotation,
-            sync_voters,
-            clean_up_retained_policies,
-            forward_digests,
-            purge_retired_secrets
-        );
-    }
 }
 
 impl ClusterManager {
