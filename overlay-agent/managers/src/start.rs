@@ -161,19 +161,15 @@ fn run(context: Arc<Context>, log: Arc<dyn Log>, backend: Backend) -> ClusterMan
 }
 
 impl ClusterManager {
-    /// Returns the manager together with the value of `result`, or shuts the manager down if
-    /// `result` is an error.
-    async fn or_shutdown<T>(
+    /// Returns the manager, or shuts it down if `result` is an error.
+    async fn or_shutdown(
         self,
-        result: Result<T, ClusterManagerError>,
-    ) -> Result<(Self, T), ClusterManagerError> {
-        match result {
-            Ok(value) => Ok((self, value)),
-            Err(error) => {
-                self.shutdown().await;
-                Err(error)
-            }
+        result: Result<(), ClusterManagerError>,
+    ) -> Result<Self, ClusterManagerError> {
+        if result.is_err() {
+            self.shutdown().await;
         }
+        result.map(|()| self)
     }
 }
 
@@ -188,7 +184,7 @@ pub async fn bootstrap(
     }
     let (manager, log) = start(setup).await?;
     let result = initialize_cluster(&manager.0, &log, genesis).await;
-    Ok(manager.or_shutdown(result).await?.0)
+    manager.or_shutdown(result).await
 }
 
 async fn initialize_cluster(
@@ -260,7 +256,7 @@ pub async fn open(setup: ManagerSetup) -> Result<ClusterManager, ClusterManagerE
     }
     let (manager, log) = start(setup).await?;
     let result = log.elect_if_sole_voter().await;
-    Ok(manager.or_shutdown(result).await?.0)
+    manager.or_shutdown(result).await
 }
 
 /// Starts the manager of a node that is being promoted. With an empty store, the manager waits for
@@ -329,7 +325,7 @@ pub async fn restore(
     let result = async {
         let (manager, log) = start(setup).await?;
         let done = commit_restore(&manager.0, &log, next, tokens, others).await;
-        Ok::<_, ClusterManagerError>(manager.or_shutdown(done).await?.0)
+        manager.or_shutdown(done).await
     };
     let result = result.await;
     if result.is_err() {
