@@ -37,6 +37,12 @@ impl RaftLog {
         metrics.membership_config.voter_ids().collect()
     }
 
+    /// Returns this manager and the managers with which it has recently had contact.
+    fn reachable(&self) -> BTreeSet<u64> {
+        let window = self.context.setup.timing.unreachable_after();
+        self.context.connections.reachable(window)
+    }
+
     /// Collects the input for deciding the next voter change. Returns `None` if there is no cluster
     /// state yet.
     pub(super) fn voter_state(&self) -> Option<VoterState> {
@@ -55,25 +61,13 @@ impl RaftLog {
             voters: membership.voter_ids().collect(),
             learners: membership.learner_ids().collect(),
             joint: membership.get_joint_config().len() > 1,
-            reachable: self
-                .context
-                .connections
-                .reachable(self.context.setup.timing.unreachable_after()),
+            reachable: self.reachable(),
             caught_up: matched
                 .into_iter()
                 .filter(|(_, matched)| matched.is_some_and(|it| near(it.index)))
                 .map(|(id, _)| id)
                 .collect(),
         })
-    }
-
-    /// Returns whether `manager` was seen within [`Timing::unreachable_after`].
-    pub(super) fn is_reachable(&self, manager: u64) -> bool {
-        let window = self.context.setup.timing.unreachable_after();
-        self.context
-            .connections
-            .reachable(window)
-            .contains(&manager)
     }
 
     /// Returns whether this manager sees a quorum. During a membership change, a leader needs a
@@ -86,13 +80,10 @@ impl RaftLog {
             // Exclude this manager: after a restart, a former leader still reports itself as the
             // current leader.
             return metrics.current_leader.is_some_and(|leader| {
-                leader != raft_id(self.context.setup.index) && self.is_reachable(leader)
+                leader != raft_id(self.context.setup.index) && self.reachable().contains(&leader)
             });
         }
-        let reachable = self
-            .context
-            .connections
-            .reachable(self.context.setup.timing.unreachable_after());
+        let reachable = self.reachable();
         let configs = metrics.membership_config.membership().get_joint_config();
         configs
             .iter()
@@ -101,10 +92,7 @@ impl RaftLog {
 
     /// Builds the part of an error message that lists the unreachable voters and the quorum size.
     pub(super) fn describe_unreachable(&self) -> String {
-        let reachable = self
-            .context
-            .connections
-            .reachable(self.context.setup.timing.unreachable_after());
+        let reachable = self.reachable();
         let metrics = self.raft.metrics().borrow().clone();
         let membership = metrics.membership_config.membership();
         // During joint consensus there are two sets of voters. Report the set that lacks a
@@ -138,10 +126,7 @@ impl RaftLog {
             .context
             .with_log(|log| log.map(voters::eligible_managers))
             .unwrap_or_default();
-        let reachable = self
-            .context
-            .connections
-            .reachable(self.context.setup.timing.unreachable_after());
+        let reachable = self.reachable();
         let last = metrics.last_log_index.unwrap_or(0);
         let all = voters.iter().chain(&learners).chain(listed.keys());
         let all: BTreeSet<u64> = all.copied().collect();
