@@ -1,10 +1,7 @@
 //! Status of the managers' Raft group, as shown by `overlay status` and `overlay node ls`.
 
-use std::net::SocketAddr;
-
 use overlay_cluster::id::NodeId;
 use overlay_program::finding::Finding;
-use serde::{Deserialize, Serialize};
 
 /// Status of the Raft group, as seen by one manager.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -27,34 +24,27 @@ pub struct RaftStatus {
 }
 
 /// Raft status of one manager, as seen by the reporting manager.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RaftMemberStatus {
     pub index: u64,
     pub node: Option<NodeId>,
-    pub name: Option<String>,
-    pub control: Option<SocketAddr>,
-    #[serde(rename = "place")]
     pub voting_role: VotingRole,
     /// Whether the reporting manager has recently had contact with this manager. A follower only
     /// has contact with the leader.
-    #[serde(rename = "answers")]
     pub is_reachable: bool,
     /// Number of Raft log entries by which this manager lags. Only the leader reports it.
     pub lag: Option<u64>,
 }
 
 /// A manager's role in the Raft membership.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum VotingRole {
     /// The manager votes and counts towards the quorum.
     Voter,
     /// The manager receives the Raft log, and becomes a voter once it has caught up.
-    #[serde(rename = "CatchesUp")]
     Learner,
     /// The node is a manager in the member list, but has not been added to the Raft membership yet.
-    #[serde(rename = "Waits")]
     Pending,
     /// The node has lost the manager role, but is still in the Raft membership.
-    #[serde(rename = "Leaves")]
     Leaving,
 }

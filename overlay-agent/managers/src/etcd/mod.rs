@@ -323,8 +323,6 @@ impl Log for EtcdLog {
         let members = managers.iter().map(|(index, address)| RaftMemberStatus {
             index: *index,
             node: Some(address.node),
-            name: Some(self.name_in_view(*index)),
-            control: Some(address.control),
             voting_role: match holders.contains(index) {
                 true => VotingRole::Voter,
                 false => VotingRole::Pending,

@@ -147,8 +147,6 @@ impl RaftLog {
             RaftMemberStatus {
                 index,
                 node: address.map(|it| it.node),
-                name: address.map(|_| self.context.manager_name(index)),
-                control: address.map(|it| it.control),
                 voting_role,
                 is_reachable: reachable.contains(&index),
                 lag: matched.map(|matched| last.saturating_sub(matched.map_or(0, |it| it.index))),

@@ -28,7 +28,7 @@ async fn single_manager_bootstraps_once_and_survives_restart() {
         "{status:?}"
     );
     assert_eq!(status.managers.len(), 1);
-    assert_eq!(status.managers[0].name.as_deref(), Some("node-1"));
+    assert_eq!(status.managers[0].index, 1);
     let before = manager.0.context.reader.with(LogState::encode);
     drop(manager);
     cluster.kill(1).await;
