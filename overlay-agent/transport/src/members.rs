@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use overlay_cluster::{
     id::{ClusterId, NodeId},
-    identity::{Role, revocation::MemberStatus, trust::TrustBundle},
+    identity::{revocation::MemberStatus, trust::TrustBundle},
     member_list::MemberList,
     replicated::{
         state::ClusterState,
@@ -69,14 +69,6 @@ impl LiveMembers {
     /// Like [`Self::update_from_view`], but takes the members from a manager's full cluster state.
     pub fn update_from_log(&self, log: &ClusterState) -> bool {
         log.id() == self.cluster && self.replace_if_newer(log.version(), || snapshot_from_log(log))
-    }
-
-    /// Returns the role of `node`, or `None` if it is not a member.
-    pub fn role(&self, node: &NodeId) -> Option<Role> {
-        match self.member_status(*node) {
-            MemberStatus::Member { role, .. } => Some(role),
-            MemberStatus::Left | MemberStatus::Evicted | MemberStatus::Unknown => None,
-        }
     }
 
     /// Returns the version of the cluster state from which the members were taken.
@@ -142,7 +134,7 @@ fn snapshot_from_log(log: &ClusterState) -> MemberSnapshot {
 
 #[cfg(test)]
 mod tests {
-    use overlay_cluster::{replicated::command::Command, testing};
+    use overlay_cluster::{identity::Role, replicated::command::Command, testing};
     use overlay_control::testing::{apply, initial_state, join, node, tokens, view};
 
     use super::*;

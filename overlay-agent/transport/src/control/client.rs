@@ -16,10 +16,7 @@ use overlay_cluster::{
         csr::{CertificateRequest, CsrError},
         trust::{RootDigest, TrustBundle},
     },
-    key::{
-        rotation::{Acknowledgement, RotationDigest},
-        schedule::EpochSecrets,
-    },
+    key::{rotation::Acknowledgement, schedule::EpochSecrets},
     network::blocks::AddressReleaseRequest,
     replicated::{
         command::{Command, CommandOutcome},
@@ -511,16 +508,6 @@ impl ControlConnection {
 
     pub async fn acknowledge(&mut self, message: Acknowledgement) -> Result<(), ClientError> {
         match self.request(&MemberRequest::Acknowledge(message)).await? {
-            MemberResponse::Accepted => Ok(()),
-            _ => Err(self.unexpected()),
-        }
-    }
-
-    pub async fn report(&mut self, digest: RotationDigest) -> Result<(), ClientError> {
-        match self
-            .request_from_manager(&MemberRequest::ReportDigest(digest))
-            .await?
-        {
             MemberResponse::Accepted => Ok(()),
             _ => Err(self.unexpected()),
         }

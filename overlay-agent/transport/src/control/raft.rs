@@ -57,12 +57,6 @@ impl ControlClient {
 }
 
 impl RaftConnection {
-    /// Returns `false` if an earlier request was interrupted, so that the connection cannot be
-    /// reused.
-    pub const fn is_usable(&self) -> bool {
-        !self.broken
-    }
-
     pub async fn request(&mut self, request: &RaftRequest) -> Result<RaftResponse, ClientError> {
         if self.broken {
             return Err(ClientError::Broken);
