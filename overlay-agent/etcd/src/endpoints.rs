@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use overlay_cluster::replicated::store::EtcdLocation;
 use overlay_protocols::etcd::EtcdError;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use super::{connection::Connection, error::Failure};
 
@@ -102,7 +102,7 @@ impl Endpoints {
     }
 
     fn next_untried(&self, tried: &[bool]) -> Option<usize> {
-        let first = self.lock().index;
+        let first = self.current.lock().index;
         (first..tried.len())
             .chain(0..first)
             .find(|index| !tried[*index])
@@ -110,14 +110,14 @@ impl Endpoints {
 
     /// Returns the shared connection to an endpoint, and opens it if necessary.
     async fn connect(&self, index: usize) -> Result<Arc<Connection>, Failure> {
-        let existing = self.lock().open_connection(index);
+        let existing = self.current.lock().open_connection(index);
         if let Some(existing) = existing {
             return Ok(existing);
         }
         // The lock is not held here, so that the timeouts of concurrent requests do not add up. If
         // several requests connect at once, they all use the connection that opens first.
         let opened = Connection::open(&self.location.endpoints[index], &self.location).await?;
-        let mut current = self.lock();
+        let mut current = self.current.lock();
         if let Some(existing) = current.open_connection(index) {
             return Ok(existing);
         }
@@ -128,16 +128,12 @@ impl Endpoints {
 
     /// Moves on from a failed endpoint, unless another request has already replaced the connection.
     fn leave(&self, index: usize, used: Option<&Arc<Connection>>) {
-        let mut current = self.lock();
+        let mut current = self.current.lock();
         let is_replaced = current
             .open_connection(index)
             .is_some_and(|open| used.is_none_or(|used| !Arc::ptr_eq(used, &open)));
         if current.index == index && !is_replaced {
             current.replace((index + 1) % self.location.endpoints.len(), None);
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Current> {
-        self.current.lock()
     }
 }

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use overlay_cluster::{id::NodeId, key::rotation::RotationDigest, replicated::state::ClusterState};
 use overlay_control::raft::{MAX_DIGESTS, ReportedDigest};
 use overlay_ebpf::abi::PeerIndex;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 /// The latest key rotation digest of each node.
@@ -29,10 +29,6 @@ struct DigestState {
 }
 
 impl DigestStore {
-    fn lock(&self) -> MutexGuard<'_, DigestState> {
-        self.state.lock()
-    }
-
     /// Records a node's digest. `direct` is `true` if the node reported to this manager, and
     /// `false` if another manager forwarded the digest. Outdated digests and digests of non-members
     /// are ignored.
@@ -41,7 +37,7 @@ impl DigestStore {
             return;
         };
         let index = member.index;
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let order = |digest: &RotationDigest| (digest.generation, digest.sequence);
         let newer = state
             .by_index
@@ -67,14 +63,14 @@ impl DigestStore {
     /// Queues all directly reported digests for forwarding again. Call this when the leader
     /// changes.
     pub fn requeue_all(&self) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.unforwarded = state.direct.keys().copied().collect();
         self.forward_needed.notify_one();
     }
 
     /// Removes up to [`MAX_DIGESTS`] digests from the forwarding queue and returns them.
     pub fn take_unforwarded(&self) -> Vec<ReportedDigest> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let nodes: Vec<NodeId> = state
             .unforwarded
             .iter()
@@ -99,7 +95,7 @@ impl DigestStore {
 
     /// Queues digests again after forwarding them to the leader failed.
     pub fn requeue(&self, digests: &[ReportedDigest]) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         for ReportedDigest { node, .. } in digests {
             if state.direct.contains_key(node) {
                 state.unforwarded.insert(*node);
@@ -120,7 +116,7 @@ impl DigestStore {
             .filter(|(_, member)| member.is_present())
             .map(|(_, member)| member.index)
             .collect();
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.by_index.retain(|index, _| present.contains(index));
         state.direct.retain(|_, index| present.contains(index));
         let state = &mut *state;

@@ -19,7 +19,7 @@ use std::{
 
 use overlay_cluster::{id::NodeId, key::rotation::Acknowledgement};
 use overlay_transport::control::client::ControlConnection;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::clock::Backoff;
@@ -106,7 +106,7 @@ impl PeerCallQueue {
     /// Queues a call, and returns `false` if the peer is in backoff. The call replaces a queued call of
     /// the same kind, because an acknowledgement repeats everything that earlier ones have reported.
     pub fn push(&self, peer: NodeId, address: SocketAddr, call: PeerCall) -> bool {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let entry = state.peers.entry(peer).or_insert_with(|| PeerCalls {
             address,
             calls: VecDeque::new(),
@@ -151,7 +151,7 @@ impl PeerCallQueue {
     }
 
     fn try_next_batch(&self) -> Option<CallBatch> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state
             .idle
             .retain(|_, (_, since)| since.elapsed() < IDLE_TIMEOUT);
@@ -180,7 +180,7 @@ impl PeerCallQueue {
         connection: Option<ControlConnection>,
         reached: bool,
     ) -> Vec<PeerCall> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if let Some(connection) = connection.filter(ControlConnection::is_usable)
             && state.idle.len() < MAX_IDLE_CONNECTIONS
         {
@@ -211,7 +211,7 @@ impl PeerCallQueue {
 
     /// Ends the backoff of a peer that has contacted this node, and is therefore running.
     pub fn end_backoff(&self, peer: NodeId) {
-        if let Some(entry) = self.state().peers.get_mut(&peer) {
+        if let Some(entry) = self.state.lock().peers.get_mut(&peer) {
             entry.backoff.reset();
             entry.not_before = None;
         }
@@ -219,17 +219,13 @@ impl PeerCallQueue {
 
     /// Removes the state of nodes that have left the cluster, and closes expired idle connections.
     pub fn prune(&self, is_member: impl Fn(&NodeId) -> bool) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state
             .idle
             .retain(|peer, (_, since)| is_member(peer) && since.elapsed() < IDLE_TIMEOUT);
         state
             .peers
             .retain(|peer, entry| is_member(peer) || entry.busy || !entry.calls.is_empty());
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
     }
 }
 
@@ -319,12 +315,18 @@ mod tests {
         calls.push(peer(1), address(1), PeerCall::Sync);
         calls.try_next_batch().unwrap();
         let hour = Duration::from_secs(3600);
-        calls.state().peers.get_mut(&peer(1)).unwrap().backoff = Backoff::new(hour, hour);
+        calls.state.lock().peers.get_mut(&peer(1)).unwrap().backoff = Backoff::new(hour, hour);
         calls.push(peer(1), address(1), PeerCall::Sync);
         assert_eq!(calls.finish_batch(peer(1), None, false), [PeerCall::Sync]);
         assert!(!calls.push(peer(1), address(1), PeerCall::Sync));
         assert!(calls.try_next_batch().is_none());
-        calls.state().peers.get_mut(&peer(1)).unwrap().not_before = Some(Instant::now());
+        calls
+            .state
+            .lock()
+            .peers
+            .get_mut(&peer(1))
+            .unwrap()
+            .not_before = Some(Instant::now());
         assert!(calls.push(peer(1), address(1), PeerCall::Sync));
         assert!(calls.try_next_batch().is_some());
     }
@@ -336,6 +338,6 @@ mod tests {
         calls.try_next_batch().unwrap();
         calls.finish_batch(peer(1), None, true);
         calls.prune(|_| false);
-        assert!(calls.state().peers.is_empty());
+        assert!(calls.state.lock().peers.is_empty());
     }
 }

@@ -46,7 +46,7 @@ use overlay_primitives::diagnostic::Message;
 use overlay_protocols::etcd::EtcdConnector;
 use overlay_storage::manager::{ManagerFiles, ManagerKey};
 use overlay_transport::control::{client::ControlClient, request_handler::ControlBackend};
-use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 
 use super::{error::StartError, machine::SharedMachine};
@@ -151,7 +151,7 @@ impl ManagerRole {
     }
 
     pub fn state(&self) -> ManagerState {
-        match *self.read() {
+        match *self.state.read() {
             State::Worker => ManagerState::Worker,
             State::Locked => ManagerState::Locked,
             State::Running { .. } => ManagerState::Running,
@@ -160,7 +160,7 @@ impl ManagerRole {
 
     /// Returns the Raft manager, or `None` on a worker or a locked manager.
     pub fn cluster_manager(&self) -> Option<ClusterManager> {
-        match &*self.read() {
+        match &*self.state.read() {
             State::Running { manager, .. } => Some(manager.clone()),
             State::Worker | State::Locked => None,
         }
@@ -168,7 +168,7 @@ impl ManagerRole {
 
     /// Returns the seal that encrypts the manager state, or `None` on a worker or a locked manager.
     pub(super) fn seal(&self) -> Option<Arc<ManagerSeal>> {
-        match &*self.read() {
+        match &*self.state.read() {
             State::Running { seal, .. } => Some(seal.clone()),
             State::Worker | State::Locked => None,
         }
@@ -292,7 +292,7 @@ impl ManagerRole {
 
     /// Shuts down Raft and returns to the worker state. The manager files stay on disk.
     pub(super) async fn stop(&self) {
-        let before = std::mem::replace(&mut *self.write(), State::Worker);
+        let before = std::mem::replace(&mut *self.state.write(), State::Worker);
         if let State::Running { manager, .. } = before {
             manager.shutdown().await;
         }
@@ -344,16 +344,8 @@ impl ManagerRole {
     }
 
     fn set_state(&self, state: State) {
-        *self.write() = state;
+        *self.state.write() = state;
         self.changed.send_modify(|count| *count += 1);
-    }
-
-    fn read(&self) -> RwLockReadGuard<'_, State> {
-        self.state.read()
-    }
-
-    fn write(&self) -> RwLockWriteGuard<'_, State> {
-        self.state.write()
     }
 
     fn runtime(&self) -> Option<Arc<dyn RunningNode>> {

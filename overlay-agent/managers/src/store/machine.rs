@@ -8,7 +8,7 @@ use openraft::{
     storage::RaftStateMachine,
 };
 use overlay_cluster::replicated::{state::LogState, store::StoreRow};
-use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
+use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, watch};
 use zeroize::Zeroizing;
@@ -56,16 +56,8 @@ pub(super) struct StoredSnapshot {
 }
 
 impl Published {
-    fn read(&self) -> RwLockReadGuard<'_, AppliedState> {
-        self.applied.read()
-    }
-
-    fn write(&self) -> RwLockWriteGuard<'_, AppliedState> {
-        self.applied.write()
-    }
-
     fn notify_change(&self) {
-        let revision = revision(&self.read().state);
+        let revision = revision(&self.applied.read().state);
         self.revision.send_replace(revision);
     }
 }
@@ -97,7 +89,7 @@ impl StateReader {
     /// Calls `read` with the cluster state under a read lock. No command can be applied meanwhile,
     /// so `read` must be quick.
     pub fn with<T>(&self, read: impl FnOnce(&LogState) -> T) -> T {
-        read(&self.published.read().state)
+        read(&self.published.applied.read().state)
     }
 
     /// Subscribes to changes of the cluster state. The value is the revision, or 0 before the
@@ -122,7 +114,7 @@ impl StateWriter {
 
     /// Changes the state and notifies the readers.
     pub fn update<T>(&self, change: impl FnOnce(&mut LogState) -> T) -> T {
-        let result = change(&mut self.published.write().state);
+        let result = change(&mut self.published.applied.write().state);
         self.published.notify_change();
         result
     }
@@ -188,7 +180,7 @@ impl RaftStateMachine<RaftTypes> for StateMachine {
     type SnapshotBuilder = SnapshotBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, Membership), StorageError> {
-        let current = self.shared.published.read();
+        let current = self.shared.published.applied.read();
         Ok((current.last_applied, current.membership.clone()))
     }
 
@@ -199,7 +191,7 @@ impl RaftStateMachine<RaftTypes> for StateMachine {
     {
         let mut applied = Vec::new();
         {
-            let mut current = self.shared.published.write();
+            let mut current = self.shared.published.applied.write();
             for Entry { log_id, payload } in entries {
                 current.last_applied = Some(log_id);
                 applied.push(ApplyResult(match payload {
@@ -248,7 +240,7 @@ impl RaftStateMachine<RaftTypes> for StateMachine {
             .save_snapshot(&stored)
             .await
             .map_write_err(subject())?;
-        *self.shared.published.write() = AppliedState {
+        *self.shared.published.applied.write() = AppliedState {
             state,
             last_applied: meta.last_log_id,
             membership: meta.last_membership.clone(),
@@ -282,7 +274,7 @@ pub struct SnapshotBuilder {
 impl RaftSnapshotBuilder<RaftTypes> for SnapshotBuilder {
     async fn build_snapshot(&mut self) -> Result<Snapshot<RaftTypes>, StorageError> {
         let stored = {
-            let current = self.shared.published.read();
+            let current = self.shared.published.applied.read();
             // Snapshots with the same last log ID are identical, so that ID serves as the snapshot
             // ID.
             let snapshot_id = match current.last_applied {

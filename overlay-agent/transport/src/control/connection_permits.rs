@@ -2,7 +2,7 @@
 
 use std::{collections::HashMap, hash::Hash, sync::Arc};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 /// A pool of connection permits with a total limit and a limit per key. The key `K` is a source
 /// address or a node ID.
@@ -54,7 +54,7 @@ impl<K: Eq + Hash + Copy> ConnectionPermits<K> {
         self: &Arc<Self>,
         key: K,
     ) -> Result<ConnectionPermit<K>, ConnectionLimitError> {
-        let mut in_use = self.lock();
+        let mut in_use = self.in_use.lock();
         if in_use.total >= self.max_total {
             return Err(ConnectionLimitError::Total(self.max_total));
         }
@@ -71,19 +71,13 @@ impl<K: Eq + Hash + Copy> ConnectionPermits<K> {
 
     /// Returns the number of permits that are currently held, over all keys.
     pub fn in_use(&self) -> usize {
-        self.lock().total
-    }
-}
-
-impl<K> ConnectionPermits<K> {
-    fn lock(&self) -> MutexGuard<'_, PermitCounts<K>> {
-        self.in_use.lock()
+        self.in_use.lock().total
     }
 }
 
 impl<K: Eq + Hash> Drop for ConnectionPermit<K> {
     fn drop(&mut self) {
-        let mut in_use = self.permits.lock();
+        let mut in_use = self.permits.in_use.lock();
         in_use.total -= 1;
         if let Some(count) = in_use.by_key.get_mut(&self.key) {
             *count -= 1;
@@ -115,6 +109,6 @@ mod tests {
         drop(first);
         assert_eq!(permits.in_use(), 2);
         let _fourth = permits.try_acquire('c').expect("free");
-        assert!(permits.lock().by_key.len() == 3);
+        assert!(permits.in_use.lock().by_key.len() == 3);
     }
 }
