@@ -7,10 +7,7 @@ use clap::Subcommand;
 use overlay_api::address::{IpFamily, Reservation, ReserveRequest};
 
 use super::{
-    CliError, Context, Format, Outcome, filter_keys,
-    listing::{ListOptions, to_json},
-    table::or_dash,
-    values,
+    CliError, Context, Format, Outcome, filter_keys, listing::ListOptions, table::or_dash, values,
 };
 
 #[derive(Debug, Subcommand)]
@@ -66,9 +63,8 @@ pub async fn run(context: &mut Context, command: AddressCommand) -> Result<Outco
             // Reject an invalid request locally, before contacting the agent.
             request.clone().into_request().map_err(CliError::input)?;
             let reservation = context.client.reserve(&request).await?;
-            context.terminal.print(match arguments.format {
-                Format::Json => to_json(&reservation)?,
-                Format::Table => format!("{}\n", reservation.address),
+            context.print(arguments.format, &reservation, || {
+                format!("{}\n", reservation.address)
             })?;
             Ok(Outcome::Success)
         }

@@ -9,17 +9,12 @@ use overlay_api::{
 };
 use overlay_primitives::text::visible;
 
-use super::{
-    CliError, Context, Format, Outcome, causes::find_causes, human, listing::to_json, status, table,
-};
+use super::{CliError, Context, Format, Outcome, causes::find_causes, human, status, table};
 
 pub async fn run(context: &mut Context, format: Format) -> Result<Outcome, CliError> {
     let client = context.client.within(status::STATUS_TIMEOUT);
     let overview = client.overview(&OverviewQuery::default()).await?;
-    context.terminal.print(match format {
-        Format::Json => to_json(&overview)?,
-        Format::Table => render(&overview),
-    })?;
+    context.print(format, &overview, || render(&overview))?;
     let is_healthy = |host: &Host| {
         host.report.as_ref().is_some_and(|report| {
             report.state == State::Member

@@ -13,9 +13,7 @@ use overlay_primitives::text::visible::escape_line;
 use overlay_protocols::name_list;
 use tokio::time::sleep;
 
-use super::{
-    CliError, Context, Format, Outcome, human, listing::to_json, stop::ExitSignals, table, values,
-};
+use super::{CliError, Context, Format, Outcome, human, stop::ExitSignals, table, values};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Generous, because the manager is busy while many nodes attach their endpoints.
@@ -77,10 +75,7 @@ pub async fn run(context: &mut Context, arguments: Arguments) -> Result<Outcome,
     let test = follow_test(context, &request, &mut progress).await;
     progress.show(context, String::new());
     let test = test?;
-    context.terminal.print(match arguments.format {
-        Format::Json => to_json(&test)?,
-        Format::Table => render(&test),
-    })?;
+    context.print(arguments.format, &test, || render(&test))?;
     Ok(Outcome::success_if(
         test.failures.is_empty() && !test.cancelled,
     ))

@@ -263,16 +263,14 @@ fn print_attached(
     endpoint: &Endpoint,
     format: Format,
 ) -> Result<Outcome, CliError> {
-    let text = match format {
-        Format::Json => to_json(endpoint)?,
-        Format::Table => format!(
+    context.print(format, endpoint, || {
+        format!(
             "{}   {}   {}\n",
             endpoint.name,
             join_with_commas(&endpoint.addresses),
             endpoint.mac
-        ),
-    };
-    context.terminal.print(text)?;
+        )
+    })?;
     if let Some(kept) = describe_kept_ports(endpoint) {
         context.terminal.eprint_line(format!("overlay: {kept}"))?;
     }

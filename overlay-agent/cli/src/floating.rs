@@ -9,7 +9,7 @@ use overlay_endpoint::floating::admission;
 
 use super::{
     CliError, Context, Format, Outcome, by_name, filter_keys,
-    listing::{ListOptions, format_labels, join_with_commas, to_json},
+    listing::{ListOptions, format_labels, join_with_commas},
     table::{self, or_dash},
     values,
 };
@@ -88,9 +88,8 @@ pub async fn run(context: &mut Context, command: FloatingCommand) -> Result<Outc
         FloatingCommand::Ls(listing) => return ls(context, &listing).await,
         FloatingCommand::Inspect(arguments) => {
             let found = find(context, &arguments.selection).await?;
-            context.terminal.print(match arguments.format {
-                Format::Json => to_json(&found)?,
-                Format::Table => found.iter().map(render).collect::<Vec<_>>().join("\n"),
+            context.print(arguments.format, &found, || {
+                found.iter().map(render).collect::<Vec<_>>().join("\n")
             })?;
         }
         FloatingCommand::Rm(arguments) => {
@@ -126,13 +125,12 @@ async fn create(context: &mut Context, arguments: CreateArguments) -> Result<(),
         selector: allowed.selector,
     };
     let created = context.client.create_floating_address(&request).await?;
-    context.terminal.print(match arguments.format {
-        Format::Json => to_json(&created)?,
-        Format::Table => created
+    context.print(arguments.format, &created, || {
+        created
             .addresses
             .iter()
             .map(|it| format!("{it}\n"))
-            .collect(),
+            .collect()
     })?;
     if !created.multicast {
         context

@@ -16,13 +16,8 @@ use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep_until};
 
 use super::{
-    CliError, Context, Format, Outcome,
-    causes::find_causes,
-    filter_keys,
-    flow_filter_check::find_unknown_value,
-    history, human,
-    listing::{Filters, to_json},
-    ping::format_millis,
+    CliError, Context, Format, Outcome, causes::find_causes, filter_keys,
+    flow_filter_check::find_unknown_value, history, human, listing::Filters, ping::format_millis,
     status, table, values,
 };
 
@@ -131,11 +126,8 @@ pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome
         "RETRANS",
         "VERDICT",
     ];
-    context.terminal.print(match arguments.format {
-        Format::Json => to_json(&flows)?,
-        Format::Table => {
-            table::render_columns(headers, &flows.iter().map(flow_row).collect::<Vec<_>>())
-        }
+    context.print(arguments.format, &flows, || {
+        table::render_columns(headers, &flows.iter().map(flow_row).collect::<Vec<_>>())
     })?;
     // A fault of the cluster may explain a flow, or its absence.
     if let Ok(overview) = client

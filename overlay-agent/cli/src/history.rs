@@ -11,11 +11,8 @@ use overlay_api::{
 };
 
 use super::{
-    CliError, Context, Format, Outcome,
-    filter_keys::FLOWS,
-    human,
-    listing::{Filters, to_json},
-    status, table, values,
+    CliError, Context, Format, Outcome, filter_keys::FLOWS, human, listing::Filters, status, table,
+    values,
 };
 
 /// Maximum number of characters in a host's graph.
@@ -68,10 +65,7 @@ pub async fn print_traffic(
     format: Format,
 ) -> Result<Outcome, CliError> {
     let (history, outcome) = fetch(context, seconds).await?;
-    context.terminal.print(match format {
-        Format::Json => to_json(&history)?,
-        Format::Table => render_traffic(&history),
-    })?;
+    context.print(format, &history, || render_traffic(&history))?;
     Ok(outcome)
 }
 
@@ -196,11 +190,8 @@ pub async fn print_failures(
         "COUNT",
         "CAUSE",
     ];
-    context.terminal.print(match format {
-        Format::Json => to_json(&history.failures)?,
-        Format::Table => {
-            table::render_columns(headers, &Vec::from_iter(history.failures.iter().map(row)))
-        }
+    context.print(format, &history.failures, || {
+        table::render_columns(headers, &Vec::from_iter(history.failures.iter().map(row)))
     })?;
     Ok(outcome)
 }

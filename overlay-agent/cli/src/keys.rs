@@ -9,9 +9,7 @@ use overlay_api::{
     keys::{ClusterKeys, KeysStatus, PeerKeys, Phase, PolicyRequest},
 };
 
-use super::{
-    CliError, Context, Format, FormatArguments, Outcome, human, listing::to_json, table, values,
-};
+use super::{CliError, Context, FormatArguments, Outcome, human, table, values};
 
 /// How often `keys rotate --wait` polls the progress of the rotation.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -80,11 +78,9 @@ pub async fn run(context: &mut Context, command: &KeysCommand) -> Result<Outcome
 
 async fn status(context: &mut Context, arguments: &FormatArguments) -> Result<Outcome, CliError> {
     let keys = context.client.keys().await?;
-    let text = match arguments.format {
-        Format::Json => to_json(&keys)?,
-        Format::Table => render(&keys, overlay_program::clock::now()),
-    };
-    context.terminal.print(text)?;
+    context.print(arguments.format, &keys, || {
+        render(&keys, overlay_program::clock::now())
+    })?;
     let open = keys.peers.iter().all(|peer| peer.sends.is_some());
     Ok(Outcome::success_if(open && keys.cluster.is_some()))
 }

@@ -85,6 +85,7 @@ use overlay_kernel::{
 };
 use overlay_program::{arguments, log_layer::EscapingLayer, log_targets::TargetFilter};
 use overlay_storage::{DEFAULT_RUN_DIR, DEFAULT_STATE_DIR};
+use serde::Serialize;
 use tracing_subscriber::{EnvFilter, fmt, layer::SubscriberExt as _, util::SubscriberInitExt as _};
 
 use self::{failure::CliError, terminal::Terminal};
@@ -361,6 +362,22 @@ fn format_error_chain(error: &anyhow::Error) -> String {
 struct Context {
     client: ApiClient,
     terminal: Terminal,
+}
+
+impl Context {
+    /// Prints `value` as JSON, or the text that `table` renders, as `format` selects.
+    fn print(
+        &mut self,
+        format: Format,
+        value: &impl Serialize,
+        table: impl FnOnce() -> String,
+    ) -> Result<(), CliError> {
+        let text = match format {
+            Format::Json => listing::to_json(value)?,
+            Format::Table => table(),
+        };
+        Ok(self.terminal.print(text)?)
+    }
 }
 
 /// Returns the full clap definition of the CLI, including examples, filter keys and completers.

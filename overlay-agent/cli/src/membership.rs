@@ -18,8 +18,8 @@ use overlay_cluster::{
 use overlay_kernel::shared_port;
 
 use super::{
-    CliError, Context, Format, Outcome, advertise::warn_about_tunnels, listing::to_json,
-    secret_file, store::cluster_key_instructions, store_options::StoreOptions, values,
+    CliError, Context, Format, Outcome, advertise::warn_about_tunnels, secret_file,
+    store::cluster_key_instructions, store_options::StoreOptions, values,
 };
 
 /// Node options that `init` and `join` share.
@@ -158,10 +158,7 @@ pub async fn init(context: &mut Context, arguments: InitArguments) -> Result<Out
             store,
         })
         .await?;
-    context.terminal.print(match format {
-        Format::Json => to_json(&response)?,
-        Format::Table => render_init_result(&response),
-    })?;
+    context.print(format, &response, || render_init_result(&response))?;
     Ok(Outcome::Success)
 }
 

@@ -23,7 +23,7 @@ use overlay_service::{
 
 use super::{
     CliError, Context, Format, Outcome, by_name, filter_keys,
-    listing::{ListOptions, format_labels, join_with_commas, to_json},
+    listing::{ListOptions, format_labels, join_with_commas},
     table, values,
 };
 
@@ -237,13 +237,12 @@ pub async fn run(context: &mut Context, command: ServiceCommand) -> Result<Outco
         ServiceCommand::Ls(listing) => return ls(context, &listing).await,
         ServiceCommand::Inspect(arguments) => {
             let found = find_services(context, &arguments.services, &arguments.place).await?;
-            context.terminal.print(match arguments.format {
-                Format::Json => to_json(&found)?,
-                Format::Table => found
+            context.print(arguments.format, &found, || {
+                found
                     .iter()
                     .map(render_service)
                     .collect::<Vec<_>>()
-                    .join("\n"),
+                    .join("\n")
             })?;
         }
         ServiceCommand::Update(arguments) => {
@@ -312,14 +311,13 @@ async fn create(context: &mut Context, arguments: CreateArguments) -> Result<(),
         health: options.health.unwrap_or_default(),
     };
     let created = context.client.create_service(&request).await?;
-    Ok(context.terminal.print(match arguments.format {
-        Format::Json => to_json(&created)?,
-        Format::Table => created
+    context.print(arguments.format, &created, || {
+        created
             .addresses
             .iter()
             .map(|it| format!("{it}\n"))
-            .collect(),
-    })?)
+            .collect()
+    })
 }
 
 /// Returns the name of the cluster's network. Fails unless there is exactly one.

@@ -9,11 +9,7 @@ use overlay_api::{
 };
 use overlay_cluster::identity::Role;
 
-use super::{
-    CliError, Context, Format, Outcome, human,
-    listing::{join_with_commas, to_json},
-    table,
-};
+use super::{CliError, Context, Format, Outcome, human, listing::join_with_commas, table};
 
 /// Kept short, so that the operator quickly learns that the agent is hung.
 pub const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -34,11 +30,9 @@ pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome
         .within(STATUS_TIMEOUT)
         .detailed_status()
         .await?;
-    let text = match arguments.format {
-        Format::Json => to_json(&status)?,
-        Format::Table => render(&status, overlay_program::clock::now()),
-    };
-    context.terminal.print(text)?;
+    context.print(arguments.format, &status, || {
+        render(&status, overlay_program::clock::now())
+    })?;
     let healthy = status.problems.iter().all(Problem::is_reminder)
         && status.encryption.closed.is_empty()
         && status.state == State::Member;

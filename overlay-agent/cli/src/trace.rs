@@ -6,7 +6,7 @@ use clap::builder::NonEmptyStringValueParser;
 use overlay_api::trace::{HopResult, Trace, TracePort, TraceProtocol, TraceRequest};
 use overlay_primitives::text::visible::escape_line;
 
-use super::{CliError, Context, Format, Outcome, listing::to_json};
+use super::{CliError, Context, Format, Outcome};
 
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
@@ -64,10 +64,7 @@ pub async fn run(context: &mut Context, arguments: Arguments) -> Result<Outcome,
         network: arguments.network,
     };
     let trace = context.client.trace(&request).await?;
-    context.terminal.print(match arguments.format {
-        Format::Json => to_json(&trace)?,
-        Format::Table => render(&trace),
-    })?;
+    context.print(arguments.format, &trace, || render(&trace))?;
     Ok(Outcome::success_if(trace.reached))
 }
 

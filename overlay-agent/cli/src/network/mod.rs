@@ -17,7 +17,7 @@ use super::{
     CliError, Context, Format, Outcome,
     endpoint::{self, AttachOptions},
     filter_keys, human,
-    listing::{self, Filters, ListOptions, format_labels, join_with_commas, to_json},
+    listing::{self, Filters, ListOptions, format_labels, join_with_commas},
     table, values,
 };
 
@@ -223,18 +223,14 @@ async fn inspect(context: &mut Context, arguments: &InspectArguments) -> Result<
     for network in &arguments.networks {
         networks.push(context.client.network(network).await?);
     }
-    let text = match arguments.format {
-        Format::Json => to_json(&networks)?,
-        Format::Table => {
-            let now = overlay_program::clock::now();
-            let texts: Vec<String> = networks
-                .iter()
-                .map(|detail| render_network(detail, now))
-                .collect();
-            texts.join("\n")
-        }
-    };
-    context.terminal.print(text)?;
+    context.print(arguments.format, &networks, || {
+        let now = overlay_program::clock::now();
+        let texts: Vec<String> = networks
+            .iter()
+            .map(|detail| render_network(detail, now))
+            .collect();
+        texts.join("\n")
+    })?;
     Ok(Outcome::Success)
 }
 
