@@ -26,6 +26,7 @@ mod entry {
     };
 
     use crate::programs::{
+        bridge,
         decrypted_rx::decrypted_rx as decrypted_rx_path,
         endpoint_tx::{endpoint_tx as endpoint_tx_path, hide_drop_from_sender, refine_reason},
         flow_stats,
@@ -82,6 +83,16 @@ mod entry {
     #[classifier]
     pub fn sink(ctx: TcContext) -> i32 {
         sink_path(&ctx).unwrap_or_else(|drop| report::dropped(&ctx, &drop))
+    }
+
+    #[classifier]
+    pub fn bridge_tx(ctx: TcContext) -> i32 {
+        bridge::bridge_tx(&ctx).unwrap_or_else(|drop| report::dropped(&ctx, &drop))
+    }
+
+    #[classifier]
+    pub fn bridge_rx(ctx: TcContext) -> i32 {
+        bridge::bridge_rx(&ctx).unwrap_or_else(|drop| report::dropped(&ctx, &drop))
     }
 }
 

@@ -151,6 +151,7 @@ fn abi_page_lists_key_and_value_sizes() {
         ("policy_ports", 4, size_of::<abi::PolicyPorts>()),
         ("policy_denials", size_of::<abi::PolicyDenialKey>(), 8),
         ("policy_packet", 4, size_of::<abi::PolicyPacket>()),
+        ("bridge_ports", 4, size_of::<abi::BridgePort>()),
     ] {
         let row = page
             .lines()

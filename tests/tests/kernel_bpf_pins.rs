@@ -36,7 +36,7 @@ use overlay_kernel::{
 };
 use overlay_tests::testrun::{sandbox::ip_batch, stub_object};
 
-/// Number of programs in the BPF object file.
+/// Number of programs that every host loads. The BPF object file has two more, for Docker's bridge.
 const PROGRAM_COUNT: usize = 8;
 
 const SIZES: MapSizes = MapSizes {
@@ -363,6 +363,7 @@ fn bpf_pins_of_release_0_2_are_opened_and_taken_over() {
         drop(fixture.load(TcHook::Auto));
         let policy_maps = map::ALL.into_iter().filter(|it| it.starts_with("policy_"));
         for later in policy_maps.chain([
+            map::BRIDGE_PORTS,
             map::CAPTURED,
             map::FLOW_LEASE,
             map::GENERATION,
@@ -1400,7 +1401,10 @@ fn bpftool_loads_the_bpf_object_and_prints_maps_with_field_names() {
             "{}",
             String::from_utf8_lossy(&result.stderr)
         );
-        assert_eq!(list_dir(&fixture.root.join("progs")).len(), PROGRAM_COUNT);
+        assert_eq!(
+            list_dir(&fixture.root.join("progs")).len(),
+            PROGRAM_COUNT + 2
+        );
         fs::remove_dir_all(&fixture.root).unwrap();
 
         let mut bpf = fixture.load(TcHook::Auto);

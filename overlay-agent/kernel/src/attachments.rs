@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use overlay_dataplane::objects::{Attachment, Change};
 
 use super::{
-    host::{BpfAccess, Host, HostError},
+    host::{BpfAccess, Host, HostError, map_sizes},
     links,
 };
 
@@ -31,7 +31,14 @@ pub(super) async fn apply_change(
             attach_xdp(host, attachment).await
         }
         Change::Set(attachment, ()) if attachment.program.is_audit() => {
-            attach_audit(host, attachment).await
+            attach_if_present(host, attachment).await
+        }
+        Change::Set(attachment, ()) if attachment.program.is_bridge() => {
+            let desired = host.desired_sizes;
+            let bpf = host.bpf_mut()?;
+            let sizes = map_sizes(bpf, &desired);
+            bpf.load_bridge_programs(&sizes)?;
+            attach_if_present(host, attachment).await
         }
         Change::Set(attachment, ()) => {
             let index = host.ifindex(&attachment.device).await?;
@@ -45,9 +52,9 @@ pub(super) async fn apply_change(
     }
 }
 
-/// Attaches an audit program, unless its device has disappeared. Every device of the host gets an
-/// audit program, and other software can delete its containers' devices at any time.
-async fn attach_audit(host: &mut Host, attachment: &Attachment) -> Result<(), HostError> {
+/// Attaches a program, unless its device has disappeared. Other software can delete its containers'
+/// devices at any time.
+async fn attach_if_present(host: &mut Host, attachment: &Attachment) -> Result<(), HostError> {
     let Some(device) = links::find(&host.rtnl, &attachment.device).await? else {
         return Ok(());
     };

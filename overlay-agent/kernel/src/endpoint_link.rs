@@ -400,7 +400,7 @@ fn host_side_drift(device: &LinkDevice, mtu: u32) -> Option<String> {
     if !device.up {
         return Some(format!("{name} is down"));
     }
-    if device.has_master {
+    if device.master.is_some() {
         return Some(format!("{name} was added to a bridge, bond or VRF"));
     }
     (device.mtu != mtu).then(|| format!("{name} has MTU {}", device.mtu))

@@ -92,6 +92,7 @@ pub async fn execute(host: &mut Host, step: &Step) -> Result<(), HostError> {
         Step::PolicyBlock(change) => host.policy_maps_mut()?.apply_block(change)?,
         Step::PolicyClass(change) => host.policy_maps_mut()?.apply_class(change)?,
         Step::PolicyRule(change) => host.policy_maps_mut()?.apply_rule(change)?,
+        Step::BridgePort(change) => map_entries::apply_bridge_port(host, change)?,
         Step::PolicyRevision(_) => host.policy_maps_mut()?.advance_revision()?,
     }
     Ok(())

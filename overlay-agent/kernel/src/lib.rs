@@ -15,6 +15,7 @@ mod cpu_load;
 mod device_routes;
 pub mod direct_subnets;
 pub mod dns_redirect;
+pub mod docker_bridge;
 pub mod drops;
 mod egress;
 pub mod endpoint_counters;

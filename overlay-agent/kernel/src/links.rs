@@ -181,8 +181,8 @@ fn describe_drift(device: &LinkDevice) -> Option<String> {
         Some(format!("{name} has IPv6 address generation enabled"))
     } else {
         device
-            .has_master
-            .then(|| format!("{name} was added to a bridge, bond or VRF"))
+            .master
+            .map(|_| format!("{name} was added to a bridge, bond or VRF"))
     }
 }
 

@@ -1,19 +1,19 @@
 //! Translates between BPF map entries, which identify devices by ifindex, and the reconciler's
 //! entries, which identify devices by name.
 
-use std::{collections::BTreeMap, convert::identity};
+use std::{collections::BTreeMap, convert::identity, time::Duration};
 
 use overlay_dataplane::objects::{
     Change, ConfigEntry, EndpointEntry, HOP_DEVICE, MapEntries, PeerEntry, REENTRY_DEVICE,
     StaleRevision, XFRM_DEVICE,
 };
 use overlay_ebpf::abi::{
-    self, BackendKey, Config, Endpoint, EndpointKey, FloodKey, FloodTarget, Ip, LocalPort,
-    LocalPortKey, Location, Peer, PeerKey,
+    self, BackendKey, BridgePort, Config, Endpoint, EndpointKey, FloodKey, FloodTarget, Ip,
+    LocalPort, LocalPortKey, Location, Peer, PeerKey,
 };
 
 use super::{
-    bpf::{BpfError, Maps},
+    bpf::{BpfError, Maps, monotonic_now},
     host::{Host, HostError},
     links::{self, LinkDevice},
 };
@@ -40,8 +40,12 @@ pub(super) fn observe(
         prefixes: maps.prefixes.read()?,
         service_ranges: maps.service_ranges.read()?,
         published_ports: maps.published_ports.read()?,
+        bridge_ports: maps.read_bridge_ports()?,
         ..known.clone()
     };
+    for entry in entries.bridge_ports.values_mut() {
+        entry.hold_until = 0;
+    }
     // If an endpoint's device was deleted, the large maps still hold its ifindex.
     if read_large || entries.local_ports != known.local_ports {
         large.read_all(&mut entries)?;
@@ -276,6 +280,21 @@ pub(super) async fn apply_local_port(
         },
     };
     host.change_maps(|maps| maps.local_ports.apply_change(&change))
+}
+
+/// Changes an entry of `bridge_ports`. Writing the bridge's own entry starts its hold.
+pub(super) fn apply_bridge_port(
+    host: &mut Host,
+    change: &Change<LocalPortKey, BridgePort>,
+) -> Result<(), HostError> {
+    let mut change = change.clone();
+    if let Change::Set(_, entry) = &mut change
+        && entry.hold_seconds != 0
+    {
+        let until = monotonic_now() + Duration::from_secs(entry.hold_seconds.into());
+        entry.hold_until = until.as_nanos() as u64;
+    }
+    host.change_maps(|maps| maps.apply_bridge_port(&change))
 }
 
 /// Resolves the device name in `change` to an ifindex, and builds the map value by calling `entry`

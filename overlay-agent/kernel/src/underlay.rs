@@ -20,7 +20,7 @@ use overlay_primitives::{address::family::Family, shared_map::SharedMap};
 
 pub use self::new_peers::add_routes;
 use super::{
-    addresses, cpu_load, egress, features,
+    addresses, cpu_load, docker_bridge, egress, features,
     host::{Host, HostError},
     links::{self, LinkDevice, LinkLayer},
     netns::Netns,
@@ -94,6 +94,7 @@ pub async fn gather_within(
         shared_port,
         vteps: addresses::vtep_devices(&host.rtnl, &all, &desired.node.vteps).await?,
         missing_endpoints: endpoints_without_netns(&all, desired),
+        docker_bridge: docker_bridge::observe(&all),
         ..UnderlayState::default()
     };
     if desired.routing.kubernetes.is_some() {
@@ -253,7 +254,7 @@ fn non_forwarding_devices(
             continue;
         }
         let mut originals = host.original_sysctls.read()?;
-        for device in devices.iter().filter(|device| !device.has_master) {
+        for device in devices.iter().filter(|device| device.master.is_none()) {
             let path = forwarding_sysctl(family, &device.name);
             let before = sysctl::read(&path)?.map(|now| originals.remove(&path).unwrap_or(now));
             if before.as_deref() == Some("0") {

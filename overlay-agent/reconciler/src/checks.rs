@@ -17,6 +17,7 @@ use std::{
 use futures_util::FutureExt as _;
 use overlay_dataplane::{
     audit::CheckScope,
+    compile::bridge,
     desired::{DataPlane, LocalEndpoint, NetnsRef},
     drift::{self, CheckOutcome, CheckScheduler},
     endpoint_name::host_device_name,
@@ -39,6 +40,7 @@ use overlay_primitives::{
 
 pub use self::scoped::changes_host_objects;
 use overlay_kernel::{
+    docker_bridge,
     endpoint_link::find_namespace_process,
     host::{Host, HostError},
     links,
@@ -490,6 +492,13 @@ impl Reconciler {
                 .map_err(ReconcileError::Kernel)?;
             *cached_scope = UnderlayScope::from_desired(&desired);
         }
+        let cached = &mut known.underlay.docker_bridge;
+        if bridge::may_be_outdated(&desired, cached.as_ref(), &known.objects) {
+            let devices = links::list(self.host.rtnl()).await;
+            let devices =
+                devices.map_err(|error| ReconcileError::Kernel(HostError::from(error)))?;
+            *cached = docker_bridge::observe(&devices);
+        }
         self.unrouted.clear();
         let polled = self.polled.take();
         self.consistent = false;
@@ -680,6 +689,7 @@ impl Reconciler {
                     {
                         DriftEvent::Routine(step.to_string())
                     }
+                    _ if step.concerns_docker_bridge() => DriftEvent::Routine(step.to_string()),
                     Step::Config(_) if decided => DriftEvent::Routine(step.to_string()),
                     Step::Service(_)
                     | Step::Backend(_)

@@ -394,7 +394,11 @@ impl HostDataPath {
                 let (FailureCause::Rejected(reason) | FailureCause::Blocked(reason)) =
                     &failure.cause;
                 let text = format_args!("{}: {reason}", failure.step);
-                let finding = Finding::error(ProblemCode::KERNEL_CHANGE_FAILED, text);
+                let code = match failure.step.concerns_docker_bridge() {
+                    true => ProblemCode::POLICY_BYPASSED,
+                    false => ProblemCode::KERNEL_CHANGE_FAILED,
+                };
+                let finding = Finding::error(code, text);
                 outcome
                     .problems
                     .insert(finding.with_subjects(step_subject(desired, &failure.step)));

@@ -8,6 +8,7 @@
 //! Any change to a layout or its meaning must increment [`ABI_VERSION`]. The agent rejects pinned
 //! objects of another version.
 
+mod bridge_port;
 pub mod client;
 pub mod config;
 pub mod connection;
@@ -30,6 +31,7 @@ pub mod service;
 pub mod stats;
 mod udp_path;
 
+pub use bridge_port::BridgePort;
 pub use client::{DeviceFlags, Quota, TotalUsage};
 pub use config::{Config, ConfigFlags, MarkLayout};
 pub use connection::{
@@ -135,9 +137,10 @@ pub mod map {
     pub const POLICY_DENIALS: &str = "policy_denials";
     pub const POLICY_PACKET: &str = "policy_packet";
     pub const HOST_FRAGMENTS: &str = "host_fragments";
+    pub const BRIDGE_PORTS: &str = "bridge_ports";
 
     /// The names of all maps in the BPF object, in the order in which a packet's path uses them.
-    pub const ALL: [&str; 57] = [
+    pub const ALL: [&str; 58] = [
         CONFIG,
         GENERATION,
         SENT_FLOWS,
@@ -195,6 +198,7 @@ pub mod map {
         COUNTED_PACKET,
         COUNTED_FLOWS,
         COUNTED_PAIRS,
+        BRIDGE_PORTS,
     ];
 }
 
@@ -221,4 +225,10 @@ pub mod program {
     /// Drops all packets. Attached to TC ingress of helper devices that should never receive
     /// traffic, such as `ovl-hop` and `ovl-gro`.
     pub const SINK: &str = "sink";
+    /// Applies network policies to the frames that containers send on Docker's bridge. Attached to
+    /// TC ingress of `docker_gwbridge` and of its ports.
+    pub const BRIDGE_TX: &str = "bridge_tx";
+    /// Applies network policies to the frames that containers receive on Docker's bridge. Attached
+    /// to TC egress of the ports of isolated containers.
+    pub const BRIDGE_RX: &str = "bridge_rx";
 }

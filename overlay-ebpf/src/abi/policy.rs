@@ -38,7 +38,7 @@ impl PolicyTarget {
     pub const AUDIT: u64 = 1;
     /// The egress rules are enforced for [this host](PolicyPeer::OWN_NODE) too. Without this flag,
     /// a denied connection to this host is recorded as in audit mode. It passes with a hop limit
-    /// of 1, so that the host cannot forward it.
+    /// of 1, so that the host cannot forward it. Docker's bridge is then only audited too.
     pub const ENFORCE_HOST: u64 = 2;
 }
 

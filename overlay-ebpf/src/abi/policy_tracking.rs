@@ -37,7 +37,7 @@ pub struct PolicyConnection {
     pub revision: u32,
     /// The destination MAC with which the endpoint's packets pass without further checks.
     pub next_hop: [u16; 3],
-    /// A bitwise OR of [`Self::INBOUND`], [`Self::FROM_HOST`] and [`Self::HOST_ONLY`].
+    /// A bitwise OR of [`Self::INBOUND`] and the constants that follow it.
     pub flags: u8,
     /// The progress of the handshake and of the shutdown, and [`Self::HAS_OWNER`].
     pub state: u8,
@@ -50,6 +50,10 @@ impl PolicyConnection {
     pub const FROM_HOST: u8 = 2;
     /// The connection passes only because it leads to this host, and such connections are audited.
     pub const HOST_ONLY: u8 = 4;
+    /// The connection uses the container's port on [Docker's bridge](super::BridgePort).
+    pub const BRIDGE: u8 = 64;
+    /// The container has addressed the frame to another MAC than that of Docker's bridge.
+    pub const NOT_FOR_HOST: u8 = 128;
 
     const REPLIED: u8 = 1;
     const ESTABLISHED: u8 = 2;
@@ -220,8 +224,7 @@ pub struct PolicyPacket {
     pub revision: u32,
     /// The MAC of the frame's other end.
     pub next_hop: [u16; 3],
-    /// The packet's direction and origin: [`PolicyConnection::INBOUND`] and
-    /// [`PolicyConnection::FROM_HOST`].
+    /// The packet's direction and origin, as in [`PolicyConnection::flags`].
     pub flags: u8,
     /// Whether the remote address has the flag [`OWN_NODE`](super::PolicyPeer::OWN_NODE).
     pub is_own_node: u8,

@@ -14,7 +14,7 @@ use aya_ebpf::{
     macros::btf_map,
 };
 use overlay_ebpf::abi::{
-    ABI_VERSION, Address, AddressKey, BackendKey, BackendStatsKey, Config, Connection,
+    ABI_VERSION, Address, AddressKey, BackendKey, BackendStatsKey, BridgePort, Config, Connection,
     ConnectionKeys, CountedFlow, CountedFlowKey, CountedPacket, CounterKey, Counting, DeviceFlags,
     Endpoint, EndpointKey, FLOWS, FRAGMENTS, FloodKey, FloodTarget, FlowLease, GATEWAY_MAC,
     HOST_FRAGMENTS, Ip, LocalPort, LocalPortKey, MAX_POLICY_BLOCKS, Membership, MembershipKey,
@@ -184,6 +184,9 @@ static COUNTED_PAIRS: HashMap<
     { CountedFlowKey::MOST_PAIRS },
     NO_PREALLOC,
 > = HashMap::new();
+#[btf_map(name = "bridge_ports")]
+static BRIDGE_PORTS: HashMap<LocalPortKey, BridgePort, { BridgePort::CAPACITY }, NO_PREALLOC> =
+    HashMap::new();
 
 /// Returns the data plane's configuration, or `None` unless an agent with this ABI version has
 /// written it.
@@ -390,6 +393,7 @@ macro_rules! lookup {
 }
 
 lookup!(local_port, LOCAL_PORTS, LocalPortKey => LocalPort);
+lookup!(bridge_port, BRIDGE_PORTS, LocalPortKey => BridgePort);
 lookup!(network, NETWORKS, NetworkKey => Network);
 lookup!(address, ADDRESSES, AddressKey => Address);
 lookup!(endpoint, ENDPOINTS, EndpointKey => Endpoint);

@@ -13,13 +13,14 @@
 //!   and [`device_flags`].
 //! - [`udp_tx`] wraps ESP in UDP for the peers that need it.
 //! - [`host_datagram`] lets the host's own fragments pass [`underlay_audit`].
-//! - [`policy`] enforces network policies.
+//! - [`policy`] enforces network policies, and [`bridge`] extends them to Docker's bridge.
 //! - [`report`] counts drops, and [`flow_stats`] counts traffic per flow.
 //!
 //! [`subprog`] explains the verifier's constraints on function calls.
 
 pub mod anti_spoof;
 mod atomic;
+pub mod bridge;
 mod connection_table;
 pub mod decrypted_rx;
 pub mod deliver;
@@ -77,4 +78,6 @@ pub mod origin {
     /// Decapsulated, on its way to the endpoint whose ifindex is in the packet mark (see
     /// `deliver`).
     pub const DELIVER: u16 = 0x6f64;
+    /// Passed by `bridge_tx` on a known port, on its way to Docker's bridge.
+    pub const BRIDGE_PORT: u16 = 0x6f62;
 }

@@ -17,6 +17,7 @@
 //! The maps of network policies are written before the endpoints' map entries, and cleaned up after
 //! them. The submodule `network_policies` defines that order.
 
+mod bridge;
 mod network_policies;
 
 use std::collections::BTreeSet;
@@ -305,9 +306,11 @@ impl Diff<'_> {
         self.set(Step::Service, |it| &it.maps.services);
         self.set(Step::ServiceRange, |it| &it.maps.service_ranges);
         self.set(Step::LocalPort, |it| &it.maps.local_ports);
+        self.set_bridge_ports();
     }
 
     fn remove_map_entries(&mut self) {
+        self.remove_bridge_ports();
         self.remove(Step::LocalPort, |it| &it.maps.local_ports);
         let (desired, current) = (&self.desired.maps, &self.current.maps);
         let mut floods = desired.flood_lists.keys_to_remove(&current.flood_lists);

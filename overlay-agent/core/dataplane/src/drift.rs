@@ -93,6 +93,7 @@ pub fn alarms(expected: &Objects, observed: &Objects, underlay: &UnderlayState) 
         (was.policy.blocks).alarms(&now.policy.blocks, map_entry::alarm),
         (was.policy.classes).alarms(&now.policy.classes, map_entry::alarm),
         (was.policy.rules).alarms(&now.policy.rules, map_entry::alarm),
+        was.bridge_ports.alarms(&now.bridge_ports, map_entry::alarm),
     ]
     .concat()
 }

@@ -29,6 +29,7 @@ pub mod compile;
 pub mod cpu_steering;
 pub mod desired;
 pub mod diff;
+pub mod docker_bridge;
 #[cfg(test)]
 #[path = "../../../../tests/src/docs.rs"]
 mod docs;

@@ -89,6 +89,7 @@ kinds! {
     PolicyBlock(Change<abi::PrefixKey, u64>) in maps.policy.blocks,
     PolicyClass(Change<abi::PolicyClassKey, u64>) in maps.policy.classes,
     PolicyRule(Change<abi::PolicyRuleKey, abi::PolicyRule>) in maps.policy.rules,
+    BridgePort(Box<Change<abi::LocalPortKey, abi::BridgePort>>) in maps.bridge_ports,
     /// Advances the revision of the network policies, so that open connections are evaluated again.
     PolicyRevision(Change<(), StaleRevision>) in maps.stale_revision,
 }
@@ -183,6 +184,15 @@ impl Step {
                 | Self::PolicyClass(_)
                 | Self::PolicyRule(_)
         )
+    }
+
+    /// Whether the step concerns the network policies on Docker's bridge.
+    pub const fn concerns_docker_bridge(&self) -> bool {
+        match self {
+            Self::Attachment(change) => change.key().program.is_bridge(),
+            Self::BridgePort(_) => true,
+            _ => false,
+        }
     }
 
     /// Whether the step is only an optimization, so that traffic still flows if it fails.

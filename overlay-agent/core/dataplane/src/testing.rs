@@ -2,7 +2,7 @@
 
 pub mod large;
 #[cfg(test)]
-mod policies;
+pub mod policies;
 pub mod policy_cluster;
 #[cfg(test)]
 pub mod policy_strategies;

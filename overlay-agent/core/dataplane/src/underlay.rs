@@ -17,6 +17,7 @@ use overlay_primitives::{
 
 use super::{
     chained::Shaping,
+    docker_bridge::DockerBridge,
     objects::{ChainName, ForeignChain, Neighbour, OwnedTable},
     steering_state::SteeringState,
     uplinks::Uplinks,
@@ -101,6 +102,8 @@ pub struct UnderlayState {
     pub shaping: BTreeMap<String, Shaping>,
     /// Whether a shaped endpoint needs a macvlan device and the kernel cannot create one.
     pub lacks_macvlan: bool,
+    /// Docker's bridge `docker_gwbridge`, if it exists.
+    pub docker_bridge: Option<DockerBridge>,
 }
 
 impl UnderlayState {

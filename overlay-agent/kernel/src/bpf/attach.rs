@@ -237,7 +237,7 @@ impl Bpf {
 
     fn update_attachments_of(&self, is_selected: fn(&str) -> bool) -> Result<(), BpfError> {
         for link in self.links()? {
-            if !is_selected(link.program) {
+            if !is_selected(link.program) || self.program_id(link.program).is_none() {
                 continue;
             }
             match self.update_link(&link) {
@@ -253,7 +253,10 @@ impl Bpf {
         let mut netlink = self.netlink()?;
         for attached in clsact::list(&mut netlink)? {
             let name = hook::name(attached.program);
-            if is_selected(name) && attached.filter.program != self.id(name)? {
+            // An earlier release can remove the pins of the bridge's programs, but not their filters.
+            let is_outdated =
+                (self.program_id(name)).is_some_and(|id| id != attached.filter.program);
+            if is_selected(name) && is_outdated {
                 let device = format!("ifindex {}", attached.ifindex);
                 clsact::attach(
                     &mut netlink,

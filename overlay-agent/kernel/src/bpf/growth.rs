@@ -11,7 +11,7 @@ use overlay_dataplane::desired::MapSizes;
 use overlay_ebpf::abi::map;
 
 use super::{
-    Bpf,
+    Bpf, bridge,
     error::BpfError,
     loader,
     map_spec::{self, MapSpec},
@@ -43,7 +43,8 @@ impl Bpf {
         let pins = self.pinned.pins.clone();
         let is_kept = |spec: &&MapSpec| replaced.iter().all(|(name, _)| *name != spec.name);
         let kept: Vec<_> = specs.iter().filter(is_kept).map(|it| it.name).collect();
-        let mut ebpf = loader::load_with_pinned_maps(bytes, &specs, &pins, &kept)?;
+        let programs = bridge::needed_programs(&pins);
+        let mut ebpf = loader::load_with_pinned_maps(bytes, &specs, &pins, &kept, programs)?;
         for (name, table) in &replaced {
             table.copy_entries(new_map(&mut ebpf, name)?)?;
         }
@@ -53,7 +54,7 @@ impl Bpf {
         for (name, _) in &replaced {
             replace_pin(new_map(&mut ebpf, name)?, &pins, name)?;
         }
-        loader::pin_programs(&ebpf, &pins)?;
+        loader::pin_programs(&ebpf, &pins, programs)?;
         pins.set_object(Some(&loader::object_digest(bytes)))?;
         self.pinned = PinnedBpf::from_pins(pins)?;
         // If this fails, the next observation finds the outdated attachments and replaces them.

@@ -36,7 +36,7 @@ impl Hook {
 
 /// All programs of the BPF object, roughly in the order in which a packet passes them. A program's
 /// index is part of its clsact filter handle, so only append to this list and never reorder it.
-pub(super) const PROGRAMS: [&str; 8] = [
+pub(super) const PROGRAMS: [&str; 10] = [
     program::ENDPOINT_TX,
     program::REENTRY,
     program::UNDERLAY_RX_XDP,
@@ -45,10 +45,17 @@ pub(super) const PROGRAMS: [&str; 8] = [
     program::UNDERLAY_AUDIT,
     program::SINK,
     program::UNDERLAY_AUDIT_L3,
+    program::BRIDGE_TX,
+    program::BRIDGE_RX,
 ];
 
+/// The programs that every host loads.
+pub(super) const BASE_PROGRAMS: &[&str] = PROGRAMS.split_at(8).0;
+/// The programs that are [loaded on first use](super::bridge).
+pub(super) const BRIDGE_PROGRAMS: &[&str] = &[program::BRIDGE_TX, program::BRIDGE_RX];
+
 /// All variants of [`Program`]. The XDP program appears once per mode.
-pub(super) const ATTACHABLE: [Program; 9] = [
+pub(super) const ATTACHABLE: [Program; 11] = [
     Program::EndpointTx,
     Program::Reentry,
     Program::UnderlayRxXdpNative,
@@ -58,6 +65,8 @@ pub(super) const ATTACHABLE: [Program; 9] = [
     Program::UnderlayAudit,
     Program::UnderlayAuditL3,
     Program::Sink,
+    Program::BridgeTx,
+    Program::BridgeRx,
 ];
 
 /// Returns the program's name in the BPF object.
@@ -71,6 +80,8 @@ pub(super) const fn name(program: Program) -> &'static str {
         Program::UnderlayAudit => program::UNDERLAY_AUDIT,
         Program::UnderlayAuditL3 => program::UNDERLAY_AUDIT_L3,
         Program::Sink => program::SINK,
+        Program::BridgeTx => program::BRIDGE_TX,
+        Program::BridgeRx => program::BRIDGE_RX,
     }
 }
 
@@ -80,8 +91,9 @@ pub(super) const fn for_program(program: Program) -> Hook {
         | Program::Reentry
         | Program::UnderlayRx
         | Program::DecryptedRx
-        | Program::Sink => Hook::TcIngress,
-        Program::UnderlayAudit | Program::UnderlayAuditL3 => Hook::TcEgress,
+        | Program::Sink
+        | Program::BridgeTx => Hook::TcIngress,
+        Program::UnderlayAudit | Program::UnderlayAuditL3 | Program::BridgeRx => Hook::TcEgress,
         Program::UnderlayRxXdpNative => Hook::Xdp(XdpMode::Native),
         Program::UnderlayRxXdpGeneric => Hook::Xdp(XdpMode::Generic),
     }
@@ -103,6 +115,7 @@ mod tests {
         for program in ATTACHABLE {
             assert!(PROGRAMS.contains(&name(program)), "{program:?}");
         }
+        assert_eq!([BASE_PROGRAMS, BRIDGE_PROGRAMS].concat(), PROGRAMS);
         for name_ in PROGRAMS {
             assert!(ATTACHABLE.into_iter().any(|p| name(p) == name_), "{name_}");
         }

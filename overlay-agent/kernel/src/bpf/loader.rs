@@ -20,10 +20,10 @@ use sha2::{Digest as _, Sha256};
 use super::{
     Bpf,
     attach::TcHook,
-    device_flags,
+    bridge, device_flags,
     error::BpfError,
     generation::GenerationMap,
-    hook::PROGRAMS,
+    hook::BASE_PROGRAMS,
     lock::PinLock,
     map_spec::{self, MapSpec},
     pin_root::{self, PinRoot},
@@ -49,7 +49,7 @@ impl PreloadedPrograms {
     pub fn new(sizes: MapSizes) -> Result<Self, BpfError> {
         let bytes = crate::bpf_object::BPF_OBJECT;
         let specs = map_spec::specs(&parse(bytes)?, &sizes)?;
-        let ebpf = load_and_verify(bytes, &specs, EbpfLoader::new())?;
+        let ebpf = load_and_verify(bytes, &specs, EbpfLoader::new(), BASE_PROGRAMS)?;
         Ok(Self {
             ebpf,
             object: bytes,
@@ -136,8 +136,9 @@ impl<'a> Loader<'a> {
         invalidate_flow_caches(&pins)?;
         let pinned = check_pinned_maps(&pins, &specs)?;
         let name = object_digest(bytes);
+        let programs = bridge::needed_programs(&pins);
         let is_complete = pinned.len() == specs.len()
-            && PROGRAMS
+            && programs
                 .iter()
                 .all(|program| pins.program_path(program).exists());
         // Skip the load if the programs of this BPF object are already pinned. Running the verifier
@@ -145,16 +146,17 @@ impl<'a> Loader<'a> {
         if !(is_complete && pins.has_object(&name)) {
             let preloaded = self.preloaded.filter(|preloaded| {
                 pinned.is_empty()
+                    && programs == BASE_PROGRAMS
                     && std::ptr::eq(preloaded.object, bytes)
                     && preloaded.sizes == self.sizes
             });
             let mut ebpf = match preloaded {
                 Some(preloaded) => preloaded.ebpf,
-                None => load_with_pinned_maps(bytes, &specs, &pins, &pinned)?,
+                None => load_with_pinned_maps(bytes, &specs, &pins, &pinned, programs)?,
             };
             // This precedes the pinning, so the next load repeats it after an interruption.
             device_flags::mark_inherited_clients(&mut ebpf, &pins)?;
-            pin_all(&ebpf, &pins, &pinned)?;
+            pin_all(&ebpf, &pins, &pinned, programs)?;
             pins.set_object(Some(&name))?;
         }
 
@@ -194,26 +196,28 @@ pub(super) fn parse(object: &[u8]) -> Result<Object, BpfError> {
     Object::parse(object).map_err(|error| BpfError::Object(error.to_string()))
 }
 
-/// Loads the programs, reusing the pinned maps named in `pinned`.
+/// Loads `programs`, reusing the pinned maps named in `pinned`.
 pub(super) fn load_with_pinned_maps<'a>(
     bytes: &[u8],
     specs: &'a [MapSpec],
     pins: &PinRoot,
     pinned: &[&'a str],
+    programs: &[&'static str],
 ) -> Result<Ebpf, BpfError> {
     let mut loader = EbpfLoader::new();
     for name in pinned {
         loader.map_pin_path(name, pins.map_path(name));
     }
-    load_and_verify(bytes, specs, loader)
+    load_and_verify(bytes, specs, loader, programs)
 }
 
-/// Loads the object and all its programs without pinning them, so a verifier rejection leaves the
+/// Loads the object and `programs` without pinning them, so a verifier rejection leaves the
 /// pins unchanged.
 fn load_and_verify<'a>(
     bytes: &[u8],
     specs: &'a [MapSpec],
     mut loader: EbpfLoader<'a>,
+    programs: &[&'static str],
 ) -> Result<Ebpf, BpfError> {
     // The programs have no CO-RE relocations. This frees the kernel's BTF, which `EbpfLoader::new`
     // always parses.
@@ -229,15 +233,20 @@ fn load_and_verify<'a>(
         }
     }
     let mut ebpf = loader.load(bytes).map_err(BpfError::Load)?;
-    verify::load_programs(&mut ebpf)?;
+    verify::load_programs(&mut ebpf, programs)?;
     Ok(ebpf)
 }
 
-fn pin_all(ebpf: &Ebpf, pins: &PinRoot, pinned: &[&'static str]) -> Result<(), BpfError> {
+fn pin_all(
+    ebpf: &Ebpf,
+    pins: &PinRoot,
+    pinned: &[&'static str],
+    programs: &[&'static str],
+) -> Result<(), BpfError> {
     pins.create()?;
     pins.set_object(None)?;
     pin_maps(ebpf, pins, pinned)?;
-    pin_programs(ebpf, pins)
+    pin_programs(ebpf, pins, programs)
 }
 
 /// Returns the object's SHA-256 in hexadecimal, which identifies the object in the pin directory.
@@ -285,10 +294,14 @@ fn pin_maps(ebpf: &Ebpf, pins: &PinRoot, pinned: &[&str]) -> Result<(), BpfError
 
 /// Pins the programs, atomically replacing each older pin. If all pinned programs are identical to
 /// the new ones, the old pins are kept, so that taking over the data plane has no visible effect.
-pub(super) fn pin_programs(ebpf: &Ebpf, pins: &PinRoot) -> Result<(), BpfError> {
+pub(super) fn pin_programs(
+    ebpf: &Ebpf,
+    pins: &PinRoot,
+    names: &[&'static str],
+) -> Result<(), BpfError> {
     let mut programs = Vec::new();
     let mut same = true;
-    for name in PROGRAMS {
+    for &name in names {
         let program = ebpf.program(name).ok_or(BpfError::Missing {
             kind: "program",
             name,

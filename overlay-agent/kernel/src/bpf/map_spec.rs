@@ -107,6 +107,7 @@ fn abi_shape(name: &str) -> (bpf_map_type, usize, usize) {
         map::POLICY_FRAGS => (ARRAY, size_of::<u32>(), size_of::<u64>()),
         map::POLICY_DENIALS => hash::<abi::PolicyDenialKey, u64>(),
         map::POLICY_PACKET => cache::<abi::PolicyPacket>(),
+        map::BRIDGE_PORTS => hash::<abi::LocalPortKey, abi::BridgePort>(),
         _ => unreachable!("{name} is not in map::ALL"),
     }
 }
@@ -320,6 +321,8 @@ mod tests {
                 // their packets are counted as missed.
                 map::COUNTED_FLOWS,
                 map::COUNTED_PAIRS,
+                // A bridge cannot have enough ports to fill this map.
+                map::BRIDGE_PORTS,
             ]
         );
         for name in map::ALL {

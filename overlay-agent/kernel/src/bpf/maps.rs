@@ -8,10 +8,10 @@ use std::{
 
 use overlay_dataplane::objects::Change;
 use overlay_ebpf::abi::{
-    self, ABI_VERSION, Address, AddressKey, Config, Endpoint, EndpointKey, FloodKey, FloodTarget,
-    LocalPort, LocalPortKey, Membership, MembershipKey, Network, NetworkKey, Peer, PeerKey,
-    PeerStats, PolicyTarget, PortRangeKey, PrefixKey, SecurityAssociation, SecurityAssociationKey,
-    Service, UdpPath, Vtep, VtepKey, map,
+    self, ABI_VERSION, Address, AddressKey, BridgePort, Config, Endpoint, EndpointKey, FloodKey,
+    FloodTarget, LocalPort, LocalPortKey, Membership, MembershipKey, Network, NetworkKey, Peer,
+    PeerKey, PeerStats, PolicyTarget, PortRangeKey, PrefixKey, SecurityAssociation,
+    SecurityAssociationKey, Service, UdpPath, Vtep, VtepKey, map,
 };
 
 use super::{
@@ -53,6 +53,8 @@ pub struct Maps {
     pub published_ports: trie!(PortRangeKey => u32),
     pub external_connections: Option<ConnectionTable>,
     pub policy: Option<PolicyMaps>,
+    /// `None` for a data plane of release 0.5 or earlier.
+    bridge_ports: Option<table!(LocalPortKey => BridgePort)>,
     backend_flags: InPlaceWriter,
 }
 
@@ -67,6 +69,7 @@ pub struct SmallMaps {
     published_ports: BTreeMap<PortRangeKey, u32>,
     policy_targets: BTreeMap<EndpointKey, PolicyTarget>,
     has_stale_revision: bool,
+    bridge_ports: BTreeMap<LocalPortKey, BridgePort>,
 }
 
 /// A snapshot of the maps' contents. Devices appear as raw ifindexes.
@@ -117,6 +120,9 @@ impl Maps {
             published_ports: Trie::open(pins, map::PUBLISHED_PORTS)?,
             external_connections: ConnectionTable::open(pins, map::EXTERNAL_CONNS)?,
             policy: PolicyMaps::open(pins)?,
+            bridge_ports: (pins.map_path(map::BRIDGE_PORTS).exists())
+                .then(|| open_table(pins, map::BRIDGE_PORTS))
+                .transpose()?,
             backend_flags: InPlaceWriter::new(offset_of!(Address, reserved)),
         })
     }
@@ -148,6 +154,7 @@ impl Maps {
             service_ranges,
             published_ports,
             policy,
+            bridge_ports: _,
             // `map_entries::LargeMaps` reads these maps.
             addresses: _,
             endpoints: _,
@@ -178,6 +185,7 @@ impl Maps {
             published_ports: published_ports.read()?,
             policy_targets,
             has_stale_revision,
+            bridge_ports: self.read_bridge_ports()?,
         })
     }
 
@@ -213,6 +221,25 @@ impl Maps {
             name: map::UDP_PATHS,
         };
         self.udp_paths.as_mut().ok_or(missing)?.apply_change(change)
+    }
+
+    pub fn read_bridge_ports(&self) -> Result<BTreeMap<LocalPortKey, BridgePort>, BpfError> {
+        (self.bridge_ports.as_ref()).map_or(Ok(BTreeMap::new()), Table::read)
+    }
+
+    /// Changes an entry of `bridge_ports`. See [`Self::service_maps_mut`].
+    pub fn apply_bridge_port(
+        &mut self,
+        change: &Change<LocalPortKey, BridgePort>,
+    ) -> Result<(), BpfError> {
+        let missing = BpfError::Missing {
+            kind: "map",
+            name: map::BRIDGE_PORTS,
+        };
+        self.bridge_ports
+            .as_mut()
+            .ok_or(missing)?
+            .apply_change(change)
     }
 
     /// Returns the maps of network policies for writing. See [`Self::service_maps_mut`].
@@ -339,7 +366,7 @@ fn can_update_in_place(current: &Config, desired: &Config) -> bool {
 }
 
 const _: () = assert!(
-    abi::map::ALL.len() == 57,
+    abi::map::ALL.len() == 58,
     "a new map needs a field in `Maps`, unless programs alone write it"
 );
 

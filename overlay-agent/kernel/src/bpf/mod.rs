@@ -11,6 +11,7 @@
 //! Minimum kernel version: 6.1.
 
 mod attach;
+mod bridge;
 mod clear;
 mod clsact;
 mod connection_table;

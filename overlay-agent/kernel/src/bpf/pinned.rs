@@ -20,7 +20,7 @@ use super::{
     counters::DropCounters,
     error::{BpfError, ForeignProgram},
     events::DropEvents,
-    hook::{self, Hook, PROGRAMS, XdpMode},
+    hook::{self, BRIDGE_PROGRAMS, Hook, PROGRAMS, XdpMode},
     maps::{Maps, ObservedMaps},
     netlink::Netlink,
     pin_root::{self, PinRoot},
@@ -85,7 +85,7 @@ impl AttachmentScan {
             let Some(program) = hook::tc_program(link.program) else {
                 continue;
             };
-            if link.info.program == pinned.id(link.program)?
+            if Some(link.info.program) == pinned.program_id(link.program)
                 && self.names.contains_key(&link.info.ifindex)
                 && is_in_chain(&link)?
             {
@@ -98,7 +98,7 @@ impl AttachmentScan {
     /// Adds the clsact filters, which have no links, and returns all attachments found.
     fn finish(mut self, pinned: &PinnedBpf) -> Result<BTreeSet<Attachment>, BpfError> {
         for attached in clsact::list(&mut self.netlink)? {
-            if attached.filter.program == pinned.id(hook::name(attached.program))? {
+            if Some(attached.filter.program) == pinned.program_id(hook::name(attached.program)) {
                 self.insert(attached.program, attached.ifindex);
             }
         }
@@ -130,6 +130,7 @@ impl PinnedBpf {
     pub(super) fn from_pins(pins: PinRoot) -> Result<Self, BpfError> {
         let programs = PROGRAMS
             .into_iter()
+            .filter(|name| !BRIDGE_PROGRAMS.contains(name) || pins.program_path(name).exists())
             .map(|name| Ok((name, open_program(&pins, name)?)))
             .collect::<Result<_, BpfError>>()?;
         Ok(Self {
@@ -322,7 +323,7 @@ pub(super) fn fd(program: &AyaProgram) -> Result<&ProgramFd, ProgramError> {
     }
 }
 
-fn open_program(pins: &PinRoot, name: &'static str) -> Result<LoadedProgram, BpfError> {
+pub(super) fn open_program(pins: &PinRoot, name: &'static str) -> Result<LoadedProgram, BpfError> {
     let path = pins.program_path(name);
     if !path.exists() {
         return Err(BpfError::NotPinned {

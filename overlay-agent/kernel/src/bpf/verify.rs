@@ -53,13 +53,13 @@ pub(super) fn verify(object: &[u8]) -> Result<Vec<ProgramVerdict>, BpfError> {
         .collect())
 }
 
-/// Loads all programs into the kernel in parallel, one thread per program. Verification is slow and
-/// uses only one CPU per program.
-pub(super) fn load_programs(ebpf: &mut Ebpf) -> Result<(), BpfError> {
+/// Loads the named programs into the kernel in parallel, one thread per program. Verification is slow
+/// and uses only one CPU per program.
+pub(super) fn load_programs(ebpf: &mut Ebpf, names: &[&'static str]) -> Result<(), BpfError> {
     let mut programs: BTreeMap<_, _> = ebpf.programs_mut().collect();
     thread::scope(|scope| {
         let mut loads = Vec::new();
-        for name in PROGRAMS {
+        for &name in names {
             let program = programs.remove(name).ok_or_else(|| missing_program(name))?;
             loads.push(scope.spawn(move || load_program(name, program)));
         }

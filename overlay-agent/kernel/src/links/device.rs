@@ -25,8 +25,8 @@ pub struct LinkDevice {
     pub up: bool,
     pub loopback: bool,
     pub link_layer: LinkLayer,
-    /// Whether the device is enslaved to a bridge, bond or VRF.
-    pub has_master: bool,
+    /// The ifindex of the bridge, bond or VRF to which the device is enslaved.
+    pub master: Option<u32>,
     /// The device's alias, as set by `ip link set … alias`.
     pub alias: Option<String>,
     /// The device's group, as set by `ip link set … group`.
@@ -167,7 +167,7 @@ impl LinkDevice {
             up: message.header.flags.contains(LinkFlags::Up),
             loopback: message.header.link_layer_type == LinkLayerType::Loopback,
             link_layer: LinkLayer::new(message.header.link_layer_type, message.header.flags),
-            has_master: false,
+            master: None,
             alias: None,
             group: 0,
             gso_max_size: None,
@@ -188,7 +188,7 @@ impl LinkDevice {
                 }
                 LinkAttribute::Link(index) => link = Some(*index),
                 LinkAttribute::LinkNetNsId(number) => device.peer_netns_id = Some(*number),
-                LinkAttribute::Controller(_) => device.has_master = true,
+                LinkAttribute::Controller(index) => device.master = Some(*index),
                 LinkAttribute::Xdp(parts) => {
                     device.xdp_program = parts
                         .iter()

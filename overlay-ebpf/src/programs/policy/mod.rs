@@ -61,6 +61,12 @@ pub fn check_local(ctx: &TcContext, device: u32) -> Result<(), DropReason> {
     check_policy(ctx.skb.skb, device, flags.into()).into_result()
 }
 
+/// Checks a frame on Docker's bridge against the policies of the endpoint behind `device`.
+#[inline(always)]
+pub fn check_bridged(ctx: &TcContext, device: u32, flags: u8) -> Result<(), DropReason> {
+    check_policy(ctx.skb.skb, device, (flags | Flags::BRIDGE).into()).into_result()
+}
+
 /// Checks a multicast frame for one of its receivers, and counts a denial as a drop.
 #[inline(always)]
 pub fn denies_clone(ctx: &TcContext, device: u32, direction: Direction) -> bool {
@@ -152,7 +158,7 @@ fn pass_known(packet: &PolicyPacket, entry: &mut PolicyConnection) -> bool {
     let ([a, b, c], [x, y, z]) = (entry.next_hop, packet.next_hop);
     let is_usual = entry.expires > packet.now
         && entry.revision == packet.revision
-        && entry.flags & !Flags::INBOUND == 0
+        && entry.flags & !(Flags::INBOUND | Flags::BRIDGE) == 0
         && !tcp::is_initial_syn(packet.tuple.flags)
         && !packet.tuple.has(PolicyTuple::FIRST_FRAGMENT)
         && (packet.flags & Flags::INBOUND != 0 || (a ^ x) | (b ^ y) | (c ^ z) == 0);

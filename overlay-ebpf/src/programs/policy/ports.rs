@@ -140,7 +140,9 @@ pub extern "C" fn opener(packet: *mut PolicyPacket) -> Opener {
         true => (remote.port, local.port),
         false => (local.port, remote.port),
     };
-    match from < FIRST_EPHEMERAL_PORT && to >= FIRST_EPHEMERAL_PORT {
+    // On Docker's bridge, a SYN can reach a starting container before its port is filtered.
+    let is_syn_ack = packet.flags & Flags::BRIDGE != 0 && packet.tuple.flags & tcp::SYN != 0;
+    match is_syn_ack || (from < FIRST_EPHEMERAL_PORT && to >= FIRST_EPHEMERAL_PORT) {
         true => Opener::ProbablyReceiver,
         false => Opener::Sender,
     }

@@ -47,6 +47,9 @@ pub extern "C" fn load_target() -> Target {
         return Target::NotSelected;
     };
     words::copy(target, &mut packet.target);
+    if packet.flags & Flags::BRIDGE != 0 && packet.target.flags & PolicyTarget::ENFORCE_HOST == 0 {
+        packet.target.flags |= PolicyTarget::AUDIT;
+    }
     let is_verified = match packet.flags & Flags::INBOUND {
         _ if packet.tuple.has(PolicyTuple::NOT_IP) => false,
         0 => packet.target.egress == PolicyTarget::NOT_ISOLATED || is_next_hop_valid().is_true(),
@@ -68,6 +71,9 @@ extern "C" fn is_next_hop_valid() -> Bool {
     let Some(packet) = maps::policy_packet(0) else {
         return Bool::False;
     };
+    if packet.flags & Flags::BRIDGE != 0 {
+        return Bool::from(packet.flags & Flags::NOT_FOR_HOST == 0);
+    }
     set_peer_key(packet);
     let address = &packet.tuple.ends[PolicyTuple::REMOTE].address;
     if packet.tuple.has(PolicyTuple::MULTICAST) {
@@ -165,7 +171,10 @@ extern "C" fn evaluate_policy_rules(flags: u32) -> i32 {
     match_policy_selector(PolicyRuleKey::ANY_PEER);
     if !packet.tuple.has(PolicyTuple::UNVERIFIED_PEER) {
         set_peer_key(packet);
-        if let Some(peer) = maps::policy_peer(&packet.peer_key.first) {
+        // On Docker's bridge, an external host could use the address of an endpoint.
+        if flags & Flags::BRIDGE == 0
+            && let Some(peer) = maps::policy_peer(&packet.peer_key.first)
+        {
             packet.is_own_node = (peer.flags & PolicyPeer::OWN_NODE) as u8;
             if peer.flags & PolicyPeer::OTHER_NODE == 0 || flags & Flags::INBOUND != 0 {
                 match_class(peer.class);

@@ -72,7 +72,9 @@ pub fn search(
 ) -> Option<&'static mut PolicyConnection> {
     let [local, remote] = &packet.tuple.ends;
     let ports = local.port | remote.port << 16 | u64::from(packet.device) << 32;
-    let wanted = fingerprint(state, &packet.tuple, [ports, packet.tuple.protocol.into()]);
+    let interface = u64::from(packet.flags & PolicyConnection::BRIDGE) << 8;
+    let kind = u64::from(packet.tuple.protocol) | interface;
+    let wanted = fingerprint(state, &packet.tuple, [ports, kind]);
     packet.fingerprint = wanted;
     // Consecutive ports give evenly spaced fingerprints, which could crowd into a few buckets.
     let hash = u64::from(flow::mix(wanted, 0));

@@ -9,7 +9,7 @@ use overlay_ebpf::abi::{PeerIndex, VtepRole};
 use overlay_primitives::shared_map::SharedMap;
 
 use super::{
-    Compiled, KernelState,
+    Compiled, KernelState, bridge,
     endpoints::{self, Endpoints},
     inputs::Inputs,
     ipsec,
@@ -275,7 +275,10 @@ impl State {
         if !errors.is_empty() {
             return Err(errors);
         }
-        let objects = self.objects.clone();
+        let mut objects = self.objects.clone();
+        if let Some(found) = &self.underlay.docker_bridge {
+            bridge::compile(&self.desired, found, &mut objects, &mut problems);
+        }
         let mut compiled = Compiled { objects, problems };
         choose_map_sizes(&mut compiled, &self.desired.settings.map_sizes, observed);
         let rejected = peers.flat_map(|it| &it.rejected_sas);
@@ -297,6 +300,7 @@ fn has_same_host(old: &UnderlayState, new: &UnderlayState) -> bool {
         route_conflicts: old.route_conflicts.clone(),
         missing_endpoints: old.missing_endpoints.clone(),
         shaping: old.shaping.clone(),
+        docker_bridge: old.docker_bridge.clone(),
         steering: old.steering,
         ..new.with_routes_of(old)
     };

@@ -5,6 +5,7 @@
 //! is omitted, so its traffic stays blocked, and a problem is reported.
 
 mod backend_list;
+pub mod bridge;
 mod compiler;
 mod endpoints;
 pub mod host;

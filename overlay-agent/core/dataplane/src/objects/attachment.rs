@@ -28,6 +28,8 @@ pub enum Program {
     /// ([`UnderlayState::layer3`]).
     UnderlayAuditL3,
     Sink,
+    BridgeTx,
+    BridgeRx,
 }
 
 impl Program {
@@ -35,6 +37,11 @@ impl Program {
     /// docs/development/decisions.md).
     pub const fn is_audit(self) -> bool {
         matches!(self, Self::UnderlayAudit | Self::UnderlayAuditL3)
+    }
+
+    /// Whether the program belongs on Docker's bridge or its ports.
+    pub const fn is_bridge(self) -> bool {
+        matches!(self, Self::BridgeTx | Self::BridgeRx)
     }
 
     /// Whether this is an XDP program, which a driver may reject. In that case, the TC program
@@ -56,6 +63,8 @@ impl fmt::Display for Program {
             Self::UnderlayAudit => "underlay_audit",
             Self::UnderlayAuditL3 => "underlay_audit_l3",
             Self::Sink => "sink",
+            Self::BridgeTx => "bridge_tx",
+            Self::BridgeRx => "bridge_rx",
         })
     }
 }
@@ -71,15 +80,15 @@ impl fmt::Display for Change<Attachment> {
     }
 }
 
-/// Returns the drift alarm for an attachment. Changes of audit programs on non-underlay devices
-/// are ignored, because such devices appear and disappear with every container.
+/// Returns the drift alarm for an attachment. Changes of audit and bridge programs on non-underlay
+/// devices are ignored, because such devices appear and disappear with every container.
 pub fn alarm(
     attachment: &Attachment,
     drift: Drift<'_, ()>,
     underlay: &UnderlayState,
 ) -> Option<String> {
     let Attachment { program, device } = attachment;
-    (!program.is_audit() || underlay.is_underlay_device(device))
+    (!(program.is_audit() || program.is_bridge()) || underlay.is_underlay_device(device))
         .then(|| format!("{program} on {device} {drift}"))
 }
 

@@ -32,6 +32,9 @@ pub struct MapEntries {
     pub flood_lists: SharedMap<abi::FloodKey, EndpointEntry>,
     pub sas: SharedMap<abi::SecurityAssociationKey, abi::SecurityAssociation>,
     pub policy: PolicyEntries,
+    /// The entries of Docker's bridge and its ports, by their observed ifindexes. The executor adds
+    /// [`abi::BridgePort::hold_until`].
+    pub bridge_ports: BTreeMap<abi::LocalPortKey, abi::BridgePort>,
     pub stale_revision: Option<StaleRevision>,
 }
 
@@ -118,6 +121,7 @@ macro_rules! entries {
 entries! {
     abi::NetworkKey => abi::Network: |it| format!("networks[{}]", it.vni);
     String => abi::LocalPort: |it| format!("local_ports[{it}]");
+    abi::LocalPortKey => abi::BridgePort: |it| format!("bridge_ports[{}]", it.ifindex);
     abi::EndpointKey => EndpointEntry: |it| format!("endpoints[{} {}]", it.vni, abi::MacAddr(it.mac));
     abi::AddressKey => abi::Address: |it| format!("addresses[{} {}]", it.vni, from_mapped_bytes(&it.address));
     abi::PrefixKey => abi::Address: |it| format!("prefixes[{} {}]", it.first.vni, from_mapped_bytes(&it.first.address));

@@ -1,0 +1,83 @@
+//! Observes Docker's bridge `docker_gwbridge`, and finds the overlay endpoints behind its ports.
+
+use std::collections::BTreeMap;
+
+use overlay_dataplane::{
+    docker_bridge::{DOCKER_BRIDGE, DockerBridge, Port},
+    endpoint_name::ENDPOINT_PREFIX,
+};
+
+use super::links::LinkDevice;
+
+/// Returns `None` if the bridge does not exist. A port and an endpoint belong to the same container
+/// if their peers are in the same network namespace.
+pub fn observe(devices: &BTreeMap<String, LinkDevice>) -> Option<DockerBridge> {
+    let bridge = devices.get(DOCKER_BRIDGE)?;
+    let mut containers: BTreeMap<i32, BTreeMap<String, u32>> = BTreeMap::new();
+    for device in devices.values() {
+        if device.name.starts_with(ENDPOINT_PREFIX)
+            && device.kind.is_pair()
+            && let Some(netns) = device.peer_netns_id
+        {
+            let endpoints = containers.entry(netns).or_default();
+            endpoints.insert(device.name.clone(), device.index);
+        }
+    }
+    let endpoints_in = |netns: i32| containers.get(&netns).cloned().unwrap_or_default();
+    let to_port = |device: &LinkDevice| Port {
+        ifindex: device.index,
+        endpoints: match device.kind.is_pair() {
+            true => device.peer_netns_id.map(endpoints_in),
+            false => Some(BTreeMap::new()),
+        },
+    };
+    let ports = devices
+        .values()
+        .filter(|it| it.master == Some(bridge.index));
+    Some(DockerBridge {
+        ifindex: bridge.index,
+        mac: bridge.mac?,
+        ports: ports.map(|it| (it.name.clone(), to_port(it))).collect(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use overlay_ebpf::abi::MacAddr;
+    use rtnetlink::packet_route::link::LinkMessage;
+
+    use super::*;
+    use crate::links::LinkKind;
+
+    #[test]
+    fn bridge_ports_are_matched_with_the_endpoints_of_their_namespace() {
+        let devices = [
+            (DOCKER_BRIDGE, 1, None, None),
+            ("ovle1", 2, None, Some(7)),
+            ("ovle2", 3, None, None),
+            ("veth-db", 4, Some(1), Some(7)),
+            ("veth-foreign", 5, Some(1), Some(8)),
+            ("veth-new", 6, Some(1), None),
+            ("veth-other-bridge", 7, Some(9), Some(7)),
+        ];
+        let devices = devices.map(|(name, index, master, peer_netns_id)| {
+            let device = LinkDevice {
+                index,
+                name: name.to_owned(),
+                kind: LinkKind::Veth { peer: None },
+                mac: Some(MacAddr([2; 6])),
+                master,
+                peer_netns_id,
+                ..LinkDevice::from_message(&LinkMessage::default())
+            };
+            (name.to_owned(), device)
+        });
+        let ports = observe(&BTreeMap::from(devices)).unwrap().ports;
+        let found = Vec::from_iter(ports.into_values().map(|it| (it.ifindex, it.endpoints)));
+        let db = BTreeMap::from([("ovle1".to_owned(), 2)]);
+        assert_eq!(
+            found,
+            [(4, Some(db)), (5, Some(BTreeMap::new())), (6, None)]
+        );
+    }
+}
