@@ -13,22 +13,7 @@ use super::{ContainerConfig, DockerClient, NetworkSettings, Result, or_default};
 pub struct RunningContainer {
     pub id: String,
     #[serde(default, deserialize_with = "or_default")]
-    ports: Vec<ContainerPort>,
-    #[serde(default, deserialize_with = "or_default")]
     pub network_settings: NetworkSettings,
-}
-
-#[derive(Debug, Deserialize)]
-struct ContainerPort {
-    /// 0 if the port is only exposed.
-    #[serde(rename = "PublicPort", default)]
-    public: u16,
-}
-
-impl RunningContainer {
-    pub fn publishes_ports(&self) -> bool {
-        self.ports.iter().any(|port| port.public != 0)
-    }
 }
 
 impl DockerClient {

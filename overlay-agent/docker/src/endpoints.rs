@@ -64,6 +64,7 @@ impl Driver {
                 "move it to the network's driver options, as in `publish=SERVICE:8000:80`",
             ));
         }
+        self.ensure_bridge(&network, create.publishes_ports()).await;
         let mut addresses = create.interface.addresses();
         if self.scope == Scope::Swarm && !network.subnets.contains_key(&Family::V6) {
             // With `--ipv6`, each Docker daemon picks a subnet of its own. The swarm knows

@@ -13,7 +13,8 @@
 //! | [`addresses`] | Assigns container addresses (IPAM) |
 //! | [`endpoints`] | Creates endpoints and tracks their interfaces into containers |
 //! | [`identities`] | Gives endpoints the labels of their containers, for network policies |
-//! | [`policy_bypass`] | Reports isolated containers that also use Docker's own bridge |
+//! | [`policy_bypass`] | Reports isolated containers that are also in a network of another driver |
+//! | [`bridge`] | Creates Docker's own bridge early enough for network policies |
 //! | [`resync`] | Resumes endpoints after an agent restart, and removes orphaned ones |
 //! | [`restarts`] | Starts containers that failed because the driver was unavailable |
 //! | [`renames`] | Applies `docker rename` to endpoints |
@@ -22,6 +23,7 @@
 //! | [`id_store`] | Persists the mapping from Docker's IDs to networks and endpoints |
 
 mod addresses;
+mod bridge;
 mod endpoints;
 mod health;
 mod id_store;

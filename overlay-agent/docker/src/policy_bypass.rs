@@ -1,136 +1,133 @@
-//! Reports the isolated containers whose traffic can avoid the network policies.
-//!
-//! Docker adds an interface on `docker_gwbridge` to a container that needs egress and has no other
-//! gateway. That interface has the default route and the published ports, and no BPF program.
+//! Reports the isolated containers whose traffic can avoid the network policies, because they are
+//! also in a Docker network of another driver.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_api::status::Problem;
+use overlay_dataplane::docker_bridge::DOCKER_BRIDGE;
 use overlay_docker_client::{DockerClientError, DockerNetwork, policy_queries::RunningContainer};
 use overlay_ebpf::abi::Vni;
-use overlay_policy::{Identity, PolicyDirection, PolicySet};
+use overlay_policy::{Identity, PolicySet};
 use overlay_primitives::diagnostic::{ProblemCode, REMEDY, Subject};
 use overlay_program::finding::Finding;
 use overlay_protocols::{docker::DockerId, name_list::abbreviate};
 
-use super::Driver;
+use super::{Driver, bridge::DEVICE_OPTION, translate::uses_overlay_driver};
 
-pub const BRIDGE: &str = "docker_gwbridge";
 /// Maximum number of names listed in a problem. Further names are only counted.
 const MAX_LISTED: usize = 10;
 
-/// The overlay endpoint of a container that is also on the bridge.
-struct BridgedEndpoint {
+/// An overlay endpoint of a container that is also in the Docker network `other`.
+struct ExposedEndpoint {
     vni: Vni,
     network: String,
     name: String,
     identity: Identity,
-    publishes_ports: bool,
+    other: String,
 }
 
 impl Driver {
-    /// Makes no request unless a policy exists and `networks` contains the bridge.
+    /// Makes no request unless a policy exists.
     pub(super) async fn policy_bypass_problems(&self, networks: &[DockerNetwork]) -> Vec<Problem> {
-        let bridge = networks.iter().find(|it| it.name == BRIDGE);
-        let (Some(bridge), Ok(runtime)) = (bridge, self.agent.current.runtime()) else {
+        let Ok(runtime) = self.agent.current.runtime() else {
             return Vec::new();
         };
         let set = runtime.read(|machine| machine.policy_set().clone());
         if set.policies.is_empty() {
             return Vec::new();
         }
-        let bridged = match self.bridged_endpoint_ids(&bridge.id).await {
-            Ok(bridged) => bridged,
+        let exposed = match self.exposed_endpoint_ids(networks).await {
+            Ok(exposed) => exposed,
             Err(error) => {
-                tracing::debug!(%error, "failed to list the containers on Docker's gateway bridge");
+                tracing::debug!(%error, "failed to list the networks of Docker's containers");
                 return Vec::new();
             }
         };
         let (view, local) = (runtime.view(), runtime.endpoints());
-        let endpoints = bridged.into_iter().filter_map(|(id, publishes_ports)| {
+        let endpoints = exposed.into_iter().filter_map(|(id, other)| {
             let stored = self.ids.endpoint(&id)?;
             let mut local = local.iter();
             let endpoint = local.find(|it| it.vni == stored.vni && it.name == stored.name)?;
             let identity = set.identities.get(&(endpoint.vni, endpoint.mac))?;
-            Some(BridgedEndpoint {
+            Some(ExposedEndpoint {
                 vni: stored.vni,
                 network: view.networks.get(&stored.vni)?.name.to_string(),
                 name: stored.name,
                 identity: Identity::clone(identity),
-                publishes_ports,
+                other,
             })
         });
         let found = findings(&set, &Vec::from_iter(endpoints));
         found.into_iter().map(Problem::from).collect()
     }
 
-    async fn bridged_endpoint_ids(
+    async fn exposed_endpoint_ids(
         &self,
-        bridge: &DockerId,
-    ) -> Result<Vec<(DockerId, bool)>, DockerClientError> {
-        // Only the inspection of the bridge lists its containers.
-        let bridge = self.docker.network(bridge).await?;
+        networks: &[DockerNetwork],
+    ) -> Result<Vec<(DockerId, String)>, DockerClientError> {
+        let mut unfiltered = Vec::new();
+        for network in networks.iter().filter(|it| !is_filtered(it)) {
+            unfiltered.push(match network.name == DOCKER_BRIDGE {
+                // Containers do not list this network, and only its inspection lists them.
+                true => self.docker.network(&network.id).await?,
+                false => network.clone(),
+            });
+        }
         let running = self.docker.running_containers().await?;
-        Ok(endpoints_on_bridge(&bridge, &running))
+        Ok(endpoints_in(&unfiltered, &running))
     }
 }
 
-/// Returns the endpoint IDs of the containers on `bridge`, and whether each container publishes ports.
-fn endpoints_on_bridge(
-    bridge: &DockerNetwork,
+/// Whether policies apply to the containers' interfaces in a Docker network.
+fn is_filtered(network: &DockerNetwork) -> bool {
+    let device = network.options.get(DEVICE_OPTION);
+    uses_overlay_driver(network) || device.is_some_and(|it| it == DOCKER_BRIDGE)
+}
+
+/// Returns all endpoint IDs of each container in one of `networks`, with that network's name.
+fn endpoints_in(
+    networks: &[DockerNetwork],
     running: &[RunningContainer],
-) -> Vec<(DockerId, bool)> {
+) -> Vec<(DockerId, String)> {
     let mut found = Vec::new();
     for container in running {
-        if bridge.containers.contains_key(&container.id) {
-            let networks = container.network_settings.networks.values();
-            let ids = networks.filter_map(|it| DockerId::try_from(it.endpoint.clone()).ok());
-            found.extend(ids.map(|id| (id, container.publishes_ports())));
+        let joined = &container.network_settings.networks;
+        for other in networks {
+            if joined.contains_key(&other.name) || other.containers.contains_key(&container.id) {
+                let ids = joined.values().map(|it| it.endpoint.clone());
+                let ids = ids.filter_map(|it| DockerId::try_from(it).ok());
+                found.extend(ids.map(|id| (id, other.name.clone())));
+            }
         }
     }
     found
 }
 
-/// Returns one finding for each network and direction in which the bridge avoids a policy.
-fn findings(set: &PolicySet, endpoints: &[BridgedEndpoint]) -> Vec<Finding> {
-    let mut findings = Vec::new();
-    for direction in [PolicyDirection::Egress, PolicyDirection::Ingress] {
-        let mut networks: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
-        for endpoint in endpoints {
-            let mut policies = set.selecting(endpoint.vni, &endpoint.identity);
-            if (direction == PolicyDirection::Egress || endpoint.publishes_ports)
-                && policies.any(|(_, policy)| policy.rules(direction).is_some())
-            {
-                let names = networks.entry(&endpoint.network).or_default();
-                names.insert(&endpoint.name);
-            }
-        }
-        for (network, names) in networks {
-            findings.push(finding(direction, network, &Vec::from_iter(names)));
+/// Returns one finding for each overlay network and each other network that has isolated containers.
+fn findings(set: &PolicySet, endpoints: &[ExposedEndpoint]) -> Vec<Finding> {
+    let mut groups: BTreeMap<(&str, &str), BTreeSet<&str>> = BTreeMap::new();
+    for endpoint in endpoints {
+        let mut policies = set.selecting(endpoint.vni, &endpoint.identity);
+        if policies.next().is_some() {
+            let key = (endpoint.network.as_str(), endpoint.other.as_str());
+            groups.entry(key).or_default().insert(&endpoint.name);
         }
     }
-    findings
+    let groups = groups.into_iter();
+    groups
+        .map(|((network, other), names)| finding(network, other, &Vec::from_iter(names)))
+        .collect()
 }
 
-fn finding(direction: PolicyDirection, network: &str, names: &[&str]) -> Finding {
+fn finding(network: &str, other: &str, names: &[&str]) -> Finding {
     let listed = abbreviate(names, MAX_LISTED);
-    let gap = match direction {
-        PolicyDirection::Egress => "egress rules do not apply to the external traffic",
-        PolicyDirection::Ingress => "ingress rules do not apply to the published ports",
-    };
-    let remedy = match direction {
-        PolicyDirection::Egress => {
-            "run the containers without `-p`, in networks that were created with `--opt egress` \
-             (not in Docker Swarm), `--opt egress=false` or `--internal`"
-        }
-        PolicyDirection::Ingress => {
-            "replace `-p` with the network option `--opt publish=SERVICE:8000:80`, or with \
-             `overlay service create --publish`"
-        }
+    let remedy = match other {
+        DOCKER_BRIDGE => format!("recreate that network with `--opt {DEVICE_OPTION}={other}`"),
+        _ => "connect the containers only to overlay networks".to_owned(),
     };
     let text = format_args!(
-        "{gap} of {listed} in network {network}, because Docker uses a second interface on \
-         {BRIDGE}{REMEDY}{remedy}"
+        "the policies of {listed} in network {network} do not apply to the traffic in the Docker \
+         network {other}{REMEDY}{remedy}"
     );
     let endpoints = names.iter().take(MAX_LISTED);
     Finding::warning(ProblemCode::POLICY_BYPASSED, text)
@@ -149,65 +146,62 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_containers_on_the_bridge_are_found_and_exposed_ports_are_not_published() {
-        let bridge = json!({"Name": BRIDGE, "Id": "0b", "Containers": {"01": {}, "02": {}}});
-        let running = [
-            ("01", json!([{"PrivatePort": 80, "PublicPort": 8000}])),
-            ("02", json!([{"PrivatePort": 80}])),
-            ("03", json!(null)),
-        ];
-        let running = running.map(|(id, ports)| {
-            let settings = json!({"Networks": {"blue": {"EndpointID": format!("ee{id}")}}});
-            let listed = json!({"Id": id, "Ports": ports, "NetworkSettings": settings});
-            from_value::<RunningContainer>(listed).unwrap()
-        });
-        let found = endpoints_on_bridge(&from_value(bridge).unwrap(), &running);
-        let found = Vec::from_iter(found.iter().map(|(id, it)| (id.as_str(), *it)));
-        assert_eq!(found, [("ee01", true), ("ee02", false)]);
+    fn policies_cover_only_overlay_networks_and_the_bridge_with_dockers_device_name() {
+        for (driver, options, expected) in [
+            ("ovl", json!({}), true),
+            ("bridge", json!({DEVICE_OPTION: DOCKER_BRIDGE}), true),
+            ("bridge", json!({}), false),
+            ("overlay", json!({}), false),
+        ] {
+            let network = json!({"Name": "n", "Id": "0b", "Driver": driver, "Options": options});
+            let network: DockerNetwork = from_value(network).unwrap();
+            assert_eq!(is_filtered(&network), expected, "{network:?}");
+        }
     }
 
     #[test]
-    fn bridge_is_reported_for_egress_rules_and_for_ingress_rules_with_published_ports() {
+    fn only_containers_in_unfiltered_networks_are_found() {
+        let networks = json!([
+            {"Name": DOCKER_BRIDGE, "Id": "0b", "Containers": {"01": {}}},
+            {"Name": "default", "Id": "0c"},
+        ]);
+        let running = [("01", "blue"), ("02", "default"), ("03", "blue")].map(|(id, network)| {
+            let settings = json!({"Networks": {network: {"EndpointID": format!("ee{id}")}}});
+            from_value::<RunningContainer>(json!({"Id": id, "NetworkSettings": settings})).unwrap()
+        });
+        let networks: Vec<DockerNetwork> = from_value(networks).unwrap();
+        let found = endpoints_in(&networks, &running);
+        let found = Vec::from_iter(found.iter().map(|(id, it)| (id.as_str(), it.as_str())));
+        assert_eq!(found, [("ee01", DOCKER_BRIDGE), ("ee02", "default")]);
+    }
+
+    #[test]
+    fn other_network_is_reported_only_for_isolated_containers() {
+        let id = PolicyId {
+            namespace: "shop".into(),
+            name: "deny".into(),
+            network: None,
+            source: PolicySource::Cluster,
+        };
+        let policy = NetworkPolicy {
+            ingress: Some(Vec::new()),
+            ..NetworkPolicy::default()
+        };
         let mut set = PolicySet::default();
-        for namespace in ["in", "out"] {
-            let id = PolicyId {
-                namespace: namespace.into(),
-                name: "deny".into(),
-                network: None,
-                source: PolicySource::Cluster,
-            };
-            let policy = NetworkPolicy {
-                ingress: (namespace == "in").then(Vec::new),
-                egress: (namespace == "out").then(Vec::new),
-                ..NetworkPolicy::default()
-            };
-            set.policies.insert(id, Arc::new(policy));
-        }
-        let endpoints = [
-            ("db", "in", false),
-            ("web", "in", true),
-            ("job", "out", false),
-            ("proxy", "out", true),
-            ("free", "default", true),
-        ];
-        let endpoints = endpoints.map(|(name, namespace, publishes_ports)| BridgedEndpoint {
+        set.policies.insert(id, Arc::new(policy));
+        let endpoints = [("db", "shop"), ("free", "default"), ("web", "shop")];
+        let endpoints = endpoints.map(|(name, namespace)| ExposedEndpoint {
             vni: vni(BLUE),
             network: "blue".into(),
             name: name.into(),
             identity: Identity::from_labels([("overlay.namespace", namespace)]),
-            publishes_ports,
+            other: "ingress".into(),
         });
         let found = Vec::from_iter(findings(&set, &endpoints).into_iter().map(Problem::from));
-        let [egress, ingress] = &found[..] else {
+        let [problem] = &found[..] else {
             panic!("{found:?}");
         };
-        assert!(
-            egress
-                .message
-                .contains("traffic of job, proxy in network blue")
-        );
-        assert!(egress.remedy.contains("`--opt egress`"));
-        assert!(ingress.message.contains("ports of web in network blue"));
-        assert!(ingress.remedy.contains("--opt publish="));
+        assert!(problem.message.contains("of db, web in network blue"));
+        assert!(problem.message.contains("Docker network ingress"));
     }
 }

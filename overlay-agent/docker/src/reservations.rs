@@ -7,12 +7,13 @@ use ipnet::IpNet;
 use overlay_api::status::{Problem, Severity};
 use overlay_cluster::network::networks::ClusterNetwork;
 use overlay_daemon::agent::Networks;
+use overlay_dataplane::docker_bridge::DOCKER_BRIDGE;
 use overlay_docker_client::DockerNetwork;
 use overlay_primitives::diagnostic::{ProblemCode, Subject};
 use overlay_protocols::docker::{DRIVER, is_swarm_network, is_unnamed};
 use serde_json::{Value, json};
 
-use super::{Driver, endpoints::has_egress, policy_bypass::BRIDGE, translate::subnets_of};
+use super::{Driver, endpoints::has_egress, translate::subnets_of};
 
 /// The labels of a reservation, with the reserved subnet and its owner. The owner is the ID of a
 /// cluster, which `/` and the ID of a node follow if the subnet is one of that node's routes.
@@ -97,7 +98,9 @@ impl Driver {
             let holder =
                 (local.clone()).find(|it| it.ipam.driver != DRIVER && it.overlaps(&subnet));
             match holder {
-                Some(holder) if holder.name == BRIDGE => problems.extend(bridge_problem(network)),
+                Some(holder) if holder.name == DOCKER_BRIDGE => {
+                    problems.extend(bridge_problem(network))
+                }
                 Some(_) => {}
                 // The user may be about to create the network again.
                 None if self.was_recently_removed(network.vni) => {}
@@ -123,7 +126,7 @@ fn bridge_problem(network: &ClusterNetwork) -> Option<Problem> {
         subjects: vec![Subject::network(name)],
         message: format!(
             "containers cannot start in network {name} on this host, because Docker's bridge \
-             {BRIDGE} has the same subnet"
+             {DOCKER_BRIDGE} has the same subnet"
         ),
         remedy: format!("recreate network {name} with `--subnet` or `--ipam-driver {DRIVER}`"),
     })

@@ -336,6 +336,12 @@ pub struct CreateEndpoint {
 }
 
 impl CreateEndpoint {
+    /// Whether the container has ports that were requested with `-p`.
+    pub fn publishes_ports(&self) -> bool {
+        let ports = self.options.get(PORTMAP_OPTION).and_then(Value::as_array);
+        ports.is_some_and(|it| !it.is_empty())
+    }
+
     /// Returns the user's `--driver-opt` values, which become the endpoint's labels.
     pub fn labels(&self) -> BTreeMap<String, String> {
         let own = self.options.iter();

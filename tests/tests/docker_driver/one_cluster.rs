@@ -505,6 +505,14 @@ fn compose_project_joins_a_dual_stack_network() -> Result<()> {
 }
 
 #[test]
+fn policies_apply_on_dockers_gateway_bridge() -> Result<()> {
+    with_hosts(|cluster, hosts| {
+        create_network(hosts, &["--subnet", "10.0.9.0/24"], "blue")?;
+        policies::check_bridge(cluster, hosts)
+    })
+}
+
+#[test]
 fn agent_can_attach_to_container_namespaces() -> Result<()> {
     with_hosts(|cluster, hosts| {
         cluster.create_network("blue", &[])?;

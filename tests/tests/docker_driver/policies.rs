@@ -2,7 +2,7 @@
 
 use std::{fs, thread};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
     cluster::{Cluster, SETTLE_TIMEOUT},
     container_hosts::DockerHosts,
@@ -136,4 +136,81 @@ pub fn check_container_labels(cluster: &Cluster, hosts: &DockerHosts) -> Result<
     ensure!(wrong.is_empty(), "a new container was denied: {wrong:?}");
     cluster.overlay(1, &["policy", "rm", "db", "inside", "jail"])?;
     Ok(())
+}
+
+/// Returns a policy that lets `role=db` use only one TCP port of `peer`, and admits `peer` to port 80.
+fn only_peer(peer: &str) -> String {
+    let spec = format!(
+        "
+  podSelector:
+    matchLabels: {{role: db}}
+  ingress:
+  - {{from: [ipBlock: {{cidr: {peer}/32}}], ports: [port: 80]}}
+  egress:
+  - {{to: [ipBlock: {{cidr: {peer}/32}}], ports: [port: 8080]}}"
+    );
+    manifest("bridge", &spec)
+}
+
+/// Needs the network `blue`, which must use Docker's bridge for egress.
+pub fn check_bridge(cluster: &mut Cluster, hosts: &DockerHosts) -> Result<()> {
+    let [outside, inside] = [cluster.address(1)?, cluster.address(2)?].map(|it| it.to_string());
+    let serve = |node: u32, options: &str| {
+        let script = "echo hello > /index.html; httpd -p 81 -h /; exec httpd -f -p 80 -h /";
+        let run = format!("run -d --network=blue -p 8080:80 -p 8081:81 {options} box sh -c");
+        hosts.docker(node, &Vec::from_iter(run.split(' ').chain([script])))
+    };
+    let check = |server: &str, requests: &[Request<'_>]| -> Result<()> {
+        let wrong = mismatches(hosts, server, requests)?;
+        ensure!(wrong.is_empty(), "unexpected results: {wrong:?}");
+        Ok(())
+    };
+    let is_attached = |cluster: &Cluster| -> Result<bool> {
+        let shown = cluster.lab.node(2)?.show()?["attachments"].to_string();
+        Ok(shown.contains("bridge_tx") || shown.contains("bridge_rx"))
+    };
+    serve(1, "--name=outside")?;
+    apply(cluster, 1, &only_peer(&outside), &[])?;
+    eventually(SETTLE_TIMEOUT, || {
+        ensure!(cluster.overlay(2, &["policy", "ls"])?.contains("bridge"));
+        Ok(())
+    })?;
+
+    // The first request runs on a host without the bridge, and the second one on a host with it.
+    let _absent = hosts.docker(2, &["network", "rm", "docker_gwbridge"]);
+    let starting = "run --rm --network=blue --label=role=db box";
+    for _ in 0..2 {
+        let wrong = mismatches(hosts, &outside, &[(2, starting, 8081, false)])?;
+        ensure_invariant!(wrong.is_empty(), "a new container bypassed its policy");
+    }
+
+    serve(2, "--name=db --label=role=db")?;
+    let egress = [
+        (2, "exec db", 8080, true),
+        (2, "exec db", 8081, false),
+        (2, "run --rm --network=docker_gwbridge box", 8081, true),
+    ];
+    let ingress = [
+        (1, "exec outside", 8080, true),
+        (1, "exec outside", 8081, false),
+    ];
+    eventually(SETTLE_TIMEOUT, || check(&outside, &egress))?;
+    check(&inside, &ingress)?;
+    ensure!(is_attached(cluster)?);
+
+    cluster.agent_mut(2)?.kill()?;
+    let while_down = check(&outside, &egress[..2]);
+    cluster.agent_mut(2)?.start()?;
+    while_down.context("without an agent")?;
+    check(&inside, &ingress).context("after a restart")?;
+
+    cluster.overlay(1, &["policy", "rm", "bridge"])?;
+    eventually(SETTLE_TIMEOUT, || {
+        ensure!(!is_attached(cluster)?, "the programs are still attached");
+        check(&outside, &[(2, "exec db", 8081, true)])
+    })?;
+    // A policy also applies to a container that is already running.
+    apply(cluster, 1, &only_peer(&outside), &[])?;
+    eventually(SETTLE_TIMEOUT, || check(&inside, &ingress))?;
+    cluster.overlay(1, &["policy", "rm", "bridge"]).map(drop)
 }

@@ -32,7 +32,7 @@ pub struct Arguments {
     /// Remove the mode that was set with the same `--network` and `--namespace`
     #[arg(long, conflicts_with = "mode")]
     unset: bool,
-    /// Set or show the mode for egress to an endpoint's own node, and for forwarded DNS queries
+    /// Set or show the mode for egress to an endpoint's own node, forwarded DNS queries and Docker's bridge
     #[arg(long, conflicts_with_all = ["network", "namespace", "unset"])]
     host_paths: bool,
     #[command(flatten)]

@@ -127,11 +127,11 @@ super::code::codes! {
 
         // Problems with the configuration of network policies
         POLICY_AUDIT_DEFAULT = "policy_audit_default", Subjects, "A Kubernetes pod network from an earlier release has network policies, but starts in audit mode. Denied connections pass until you run `overlay policy mode enforce`.";
-        POLICY_HOST_PATHS_AUDITED = "policy_host_paths_audited", Node, "Egress rules are only audited for connections to an endpoint's own node and for forwarded DNS queries. A cluster from release 0.5 or earlier starts in this mode. Run `overlay policy mode enforce --host-paths` to end it.";
+        POLICY_HOST_PATHS_AUDITED = "policy_host_paths_audited", Node, "Egress rules are only audited for connections to an endpoint's own node and for forwarded DNS queries. All rules are only audited on Docker's bridge `docker_gwbridge`. A cluster from release 0.5 or earlier starts in this mode. Run `overlay policy mode enforce --host-paths` to end it.";
         POLICY_AUDIT_MIGRATION = "policy_audit_migration", Subjects, "A Kubernetes cluster is migrating from another pod network, so its network policies are in audit mode. Denied connections pass until you empty the setting `former_subnets`.";
         POLICY_AUDIT_MODE = "policy_audit_mode", Subjects, "Audit mode is set for a network or a namespace, so connections that the network policies deny are only reported. This is a reminder, and does not change the exit status of `overlay status`.";
         POLICY_NODES_OUTDATED = "policy_nodes_outdated", Node, "There are network policies, but some nodes run a release without them. The policies do not protect the endpoints on those nodes, and no selector matches those endpoints.";
-        POLICY_BYPASSED = "policy_bypassed", Subjects, "A network policy isolates a Docker container, but the container has a second interface on Docker's bridge `docker_gwbridge`. Policies do not apply to the outbound traffic and the published ports that use this interface.";
+        POLICY_BYPASSED = "policy_bypassed", Subjects, "A network policy isolates a Docker container, but does not apply to all of its interfaces. Either the container is also in a Docker network of another driver, or the agent could not filter a port of Docker's bridge `docker_gwbridge`.";
         POLICY_UNDECODABLE = "policy_undecodable", Any, "This node cannot decode a network policy or a policy mode in the cluster state. Such a policy isolates its whole namespace in both directions, and such a mode enforces.";
 
         // Problems of the Kubernetes integration
