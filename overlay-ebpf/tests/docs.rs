@@ -152,6 +152,7 @@ fn abi_page_lists_key_and_value_sizes() {
         ("policy_denials", size_of::<abi::PolicyDenialKey>(), 8),
         ("report_usage", size_of::<abi::ReportUser>(), 8),
         ("policy_packet", 4, size_of::<abi::PolicyPacket>()),
+        ("bridge_ports", 4, size_of::<abi::BridgePort>()),
     ] {
         let row = page
             .lines()

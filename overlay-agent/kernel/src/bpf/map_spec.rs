@@ -110,6 +110,7 @@ fn abi_shape(name: &str) -> (bpf_map_type, usize, usize) {
         map::POLICY_FRAGS => (ARRAY, size_of::<u32>(), size_of::<u64>()),
         map::POLICY_DENIALS => hash::<abi::PolicyDenialKey, u64>(),
         map::POLICY_PACKET => cache::<abi::PolicyPacket>(),
+        map::BRIDGE_PORTS => hash::<abi::LocalPortKey, abi::BridgePort>(),
         _ => unreachable!("{name} is not in map::ALL"),
     }
 }
@@ -326,6 +327,8 @@ mod tests {
                 map::COUNTED_FLOWS,
                 map::COUNTED_PAIRS,
                 map::REPORT_USAGE,
+                // A bridge cannot have enough ports to fill this map.
+                map::BRIDGE_PORTS,
             ]
         );
         for name in map::ALL {
