@@ -76,8 +76,17 @@ impl PolicySet {
             };
             let allows = |rule: &PolicyRule| {
                 let (peers, ports) = (&rule.peers, &rule.ports);
-                (peers.is_empty() || peers.iter().any(|it| self.is_peer(id, it, peer, subnets)))
-                    && (ports.is_empty() || ports.iter().any(|it| is_port(it, connection)))
+                let has_peer = |subnets: &[IpNet]| {
+                    peers.is_empty() || peers.iter().any(|it| self.is_peer(id, it, peer, subnets))
+                };
+                // The compiler resolves a peer's named ports only at the addresses that a block
+                // contains as written.
+                let has_port = |port: &PolicyPort| {
+                    let is_named_by_peer = direction == PolicyDirection::Egress
+                        && matches!(port.port, PortMatch::Named(_));
+                    is_port(port, connection) && (!is_named_by_peer || has_peer(&[]))
+                };
+                has_peer(subnets) && (ports.is_empty() || ports.iter().any(has_port))
             };
             if let Some(rule) = rules.iter().position(allows) {
                 let policy = id.clone();
@@ -233,6 +242,30 @@ mod tests {
                 rule: 1
             }
         );
+    }
+
+    #[test]
+    fn block_for_the_subnet_has_no_named_ports_at_a_link_local_address() {
+        let mut web = identity("default", "web");
+        web.ports = [NamedPort {
+            name: "http".into(),
+            protocol: PolicyProtocol::Tcp,
+            port: 80,
+        }]
+        .into();
+        let cidr: IpNet = "10.0.0.0/24".parse().unwrap();
+        let mut link_local = connection(Some(&web), Some(&web));
+        link_local.source.address = "fe80::42:aff:fe00:1".parse().unwrap();
+        link_local.destination.address = "fe80::42:aff:fe00:2".parse().unwrap();
+        for (port, expected) in [
+            (PortMatch::Range(80, 80), [true, true]),
+            (PortMatch::Named("http".into()), [true, false]),
+        ] {
+            let except = Vec::new();
+            let set = set_with(vec![PolicyPeer::Block(IpBlock { cidr, except })], tcp(port));
+            let allows = |it| set.decide_in(&[cidr], &link_local, it).is_allowed();
+            assert_eq!([Ingress, Egress].map(allows), expected);
+        }
     }
 
     #[test]
