@@ -14,6 +14,7 @@ use k8s_openapi::api::{
 };
 use kube::ResourceExt as _;
 use overlay_cluster::identity::Role;
+use overlay_dataplane::cluster_ips::{NodePort, PortProtocol};
 use overlay_node::kubernetes::{
     members::{KubernetesNode, NetworkCondition, ROLE_LABEL},
     services::{AddressKind, EndpointSliceInfo, ServiceInfo, SliceBackend},
@@ -175,6 +176,9 @@ pub fn parse_service(service: core::Service) -> Option<ServiceInfo> {
     let source_ranges = spec.load_balancer_source_ranges.filter(|it| !it.is_empty());
     let addresses = spec.cluster_ips.unwrap_or(Vec::from_iter(spec.cluster_ip));
     let addresses = Vec::from_iter(addresses.iter().filter_map(|it| it.parse::<IpAddr>().ok()));
+    let is_local = spec.external_traffic_policy.as_deref() == Some("Local");
+    let node_ports = spec.ports.iter().flatten();
+    let node_ports = Vec::from_iter(node_ports.filter_map(|it| node_port(it, is_local)));
     let (mut ports, mut sctp_ports) = (Vec::new(), Vec::new());
     for port in spec.ports.into_iter().flatten() {
         let Some((name, number)) = named_port(port.name, port.port) else {
@@ -194,6 +198,7 @@ pub fn parse_service(service: core::Service) -> Option<ServiceInfo> {
         source_ranges: source_ranges.map(parse_subnets),
         ports,
         sctp_ports,
+        node_ports,
         affinity_seconds: match spec.session_affinity.as_deref() {
             Some("ClientIP") => seconds.unwrap_or(DEFAULT_AFFINITY_SECONDS).unsigned_abs(),
             _ => 0,
@@ -203,6 +208,21 @@ pub fn parse_service(service: core::Service) -> Option<ServiceInfo> {
             spec.traffic_distribution.as_deref(),
             Some("PreferClose" | "PreferSameZone" | "PreferSameNode")
         ),
+    })
+}
+
+fn node_port(port: &core::ServicePort, is_local: bool) -> Option<NodePort> {
+    let number = |it: i32| NonZeroU16::new(it.try_into().ok()?);
+    Some(NodePort {
+        port: number(port.node_port?)?,
+        protocol: match port.protocol.as_deref().unwrap_or("TCP") {
+            "TCP" => PortProtocol::Tcp,
+            "UDP" => PortProtocol::Udp,
+            "SCTP" => PortProtocol::Sctp,
+            _ => return None,
+        },
+        service_port: number(port.port)?,
+        is_local,
     })
 }
 
@@ -384,6 +404,21 @@ mod tests {
         let read = read.unwrap();
         assert_eq!((read.ports.len(), read.affinity_seconds), (1, 10_800));
         assert_eq!(format!("{:?}", read.sctp_ports), r#"[("", 9)]"#);
+    }
+
+    #[test]
+    fn service_has_its_node_ports_and_their_traffic_policy() {
+        let read = parse_service(object(
+            "spec: {clusterIP: 10.96.0.7, externalTrafficPolicy: Local, \
+             ports: [{port: 80}, {port: 53, protocol: UDP, nodePort: 30053}]}",
+        ));
+        let expected = NodePort {
+            port: NonZeroU16::new(30_053).unwrap(),
+            protocol: PortProtocol::Udp,
+            service_port: NonZeroU16::new(53).unwrap(),
+            is_local: true,
+        };
+        assert_eq!(read.unwrap().node_ports, [expected]);
     }
 
     #[test]

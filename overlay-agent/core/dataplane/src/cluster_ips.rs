@@ -31,6 +31,18 @@ pub struct ServiceDetails {
     /// other ports of these addresses.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub external_addresses: BTreeSet<IpAddr>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub node_ports: Vec<NodePort>,
+}
+
+/// A port of every node that kube-proxy forwards to a Service. Only explanations use it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodePort {
+    pub port: NonZeroU16,
+    pub protocol: PortProtocol,
+    pub service_port: NonZeroU16,
+    /// Whether the Service has `externalTrafficPolicy: Local`.
+    pub is_local: bool,
 }
 
 /// A Service port whose traffic the BPF programs pass to the host instead of load-balancing it.

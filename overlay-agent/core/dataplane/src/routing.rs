@@ -22,7 +22,9 @@ use serde::{Deserialize, Serialize};
 
 use self::service_table::{NetworkAddress, ServiceId, ServiceTable};
 use super::{
-    chained::ChainedPlugins, cluster_ips::ServiceDetails, desired::LocalEndpoint,
+    chained::ChainedPlugins,
+    cluster_ips::{NodePort, ServiceDetails},
+    desired::LocalEndpoint,
     endpoint_name::host_device_name,
 };
 
@@ -91,6 +93,15 @@ impl KubernetesState {
                 && ports.any(|it| (it.0, it.1.get()) == (protocol, port))
         });
         found.map(|it| it.name.as_str())
+    }
+
+    /// Returns a NodePort and the name of its Service.
+    pub fn node_port(&self, protocol: u8, port: u16) -> Option<(NodePort, &str)> {
+        self.details.iter().find_map(|(name, details)| {
+            let mut ports = details.node_ports.iter();
+            let found = ports.find(|it| (it.protocol.number(), it.port.get()) == (protocol, port));
+            found.map(|it| (*it, name.as_str()))
+        })
     }
 }
 

@@ -10,7 +10,7 @@ use std::{
 use ipnet::IpNet;
 use overlay_dataplane::{
     cluster_ips::{
-        BackendCondition, DelegatedPort, DelegationReason, PortProtocol, ServiceDetails,
+        BackendCondition, DelegatedPort, DelegationReason, NodePort, PortProtocol, ServiceDetails,
     },
     routing::{BackendReadiness, DesiredService},
 };
@@ -32,6 +32,7 @@ pub struct ServiceInfo {
     pub ports: Vec<(String, Protocol, NonZeroU16)>,
     /// The name and number of each SCTP port.
     pub sctp_ports: Vec<(String, NonZeroU16)>,
+    pub node_ports: Vec<NodePort>,
     /// The session affinity timeout in seconds, or 0 if the Service has no affinity.
     pub affinity_seconds: u32,
     /// Whether clients may reach only the backends on their own node
@@ -170,6 +171,7 @@ pub(super) fn convert_service(
         }));
     }
     details.prefers_zone = service.prefers_zone;
+    details.node_ports.clone_from(&service.node_ports);
     let is_delegated = !details.delegated_ports.is_empty();
     let backends = slices.iter().flat_map(|slice| &slice.backends);
     let notable = backends.filter(|it| is_delegated || !it.is_ready || !is_inside(&it.address));
