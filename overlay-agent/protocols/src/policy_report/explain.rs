@@ -3,11 +3,13 @@
 //! [`PolicySet::decide`] applies the rules. This module adds the exceptions that the BPF programs
 //! make, and groups the pairs of ends that have the same result.
 
+mod host_port;
 mod kube_proxy;
+mod nodes;
 #[cfg(test)]
 mod tests;
 
-use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
+use std::{net::IpAddr, sync::Arc};
 
 use ipnet::IpNet;
 use overlay_ebpf::{abi::Vni, packet::ip_protocol};
@@ -17,7 +19,11 @@ use overlay_policy::{
     link_scope::link_local_owner,
 };
 
-pub use self::kube_proxy::{KubeProxy, delegated_port};
+pub use self::{
+    host_port::{HostPort, HostPortKind},
+    kube_proxy::delegated_port,
+    nodes::{NodeAddresses, Nodes},
+};
 use super::summary::describe_rule;
 use crate::api::{
     policy::{
@@ -59,6 +65,30 @@ impl Party {
             _ => None,
         }
     }
+
+    /// Returns an address that is never isolated, and has none of the exceptions for a node.
+    fn from_address(address: IpAddr, node: Option<&str>) -> Self {
+        Self {
+            name: None,
+            node: node.map(str::to_owned),
+            addresses: vec![address],
+            kind: PartyKind::Address,
+        }
+    }
+}
+
+/// How the connections reach their destinations.
+#[derive(Debug, Clone)]
+pub enum Route {
+    /// Both ends' rules see the other end, as they do after the BPF programs translate a service.
+    Direct,
+    /// The destinations are the backends of a ClusterIP port that kube-proxy translates.
+    KubeProxy,
+    /// A process on the source's node serves a ClusterIP in place of these backends and their port.
+    /// Egress rules that allow all of them allow that process too.
+    LocalProcess(Vec<Party>, u16),
+    /// A node forwards one of its ports to the destinations.
+    HostPort(HostPort),
 }
 
 /// The ends of the connections in one network.
@@ -70,17 +100,11 @@ pub struct NetworkParties {
     pub destinations: Vec<Party>,
     /// The destination port after service translation.
     pub port: u16,
-    /// Present if the destinations are the backends of a port that kube-proxy translates.
-    pub kube_proxy: Option<KubeProxy>,
-    /// The backends and their port, if a process on the source's node serves a ClusterIP in their
-    /// place. Egress rules that allow all of them allow that process too.
-    pub replaced_backends: Option<(Vec<Party>, u16)>,
+    pub route: Route,
     pub subnets: Vec<IpNet>,
     /// Whether the network replicates multicast.
     pub replicates: bool,
-    /// The gateway and underlay addresses of the sources' nodes, by the name of the node. An ingress
-    /// rule for any of them admits that node.
-    pub node_addresses: BTreeMap<String, Vec<IpAddr>>,
+    pub nodes: Nodes,
 }
 
 pub const fn protocol_number(protocol: ExplainProtocol) -> u8 {
@@ -138,10 +162,15 @@ pub fn explain(
                 }
             }
         }
-        if results.len() == known {
-            notes.push(format!(
+        match (&parties.route, results.len() == known) {
+            (Route::HostPort(port), false) => notes.push(port.describe(parties)),
+            (Route::HostPort(_), true) => {
+                notes.push("the port has no backend for this source and IP family".to_owned());
+            }
+            (_, true) => notes.push(format!(
                 "the two ends have no addresses of the same IP family in network {network}"
-            ));
+            )),
+            (_, false) => {}
         }
     }
     Explanation {
@@ -174,7 +203,8 @@ fn explain_source(
         name: party.name.clone(),
         address,
     };
-    let forwarded_from = (parties.kube_proxy.as_ref()).and_then(|it| it.source_address(source));
+    let is_endpoint = !matches!(source.0.kind, PartyKind::Node | PartyKind::Address);
+    let uses_kube_proxy = is_endpoint && matches!(parties.route, Route::KubeProxy);
     let mut all = Vec::new();
     let destinations = addresses_of(&parties.destinations);
     for destination in destinations.filter(|it| it.1.is_ipv4() == source.1.is_ipv4()) {
@@ -186,9 +216,12 @@ fn explain_source(
             port: parties.port,
         };
         let (from, to) = (source.0, destination.0);
-        let (egress, ingress) = match forwarded_from {
-            Some(address) => kube_proxy::explain_sides(set, parties, connection, address, from, to),
-            None => (
+        let sides = match &parties.route {
+            Route::HostPort(port) => port.explain_sides(set, parties, connection, from, to),
+            _ if uses_kube_proxy => Some(kube_proxy::explain_sides(
+                set, parties, connection, from, to,
+            )),
+            _ => Some((
                 explain_side(set, parties, &connection, PolicyDirection::Egress, from, to),
                 explain_side(
                     set,
@@ -198,7 +231,10 @@ fn explain_source(
                     to,
                     from,
                 ),
-            ),
+            )),
+        };
+        let Some((egress, ingress)) = sides else {
+            continue;
         };
         all.push(ExplainedPairs {
             network: parties.network.clone(),
@@ -209,7 +245,7 @@ fn explain_source(
             ingress,
         });
     }
-    if forwarded_from.is_some() {
+    if uses_kube_proxy {
         kube_proxy::require_all_backends(&mut all);
     }
     let mut groups: Vec<ExplainedPairs> = Vec::new();
@@ -225,6 +261,22 @@ fn explain_source(
 fn to_end((party, address): PartyAddress<'_>) -> End<'_> {
     let identity = party.identity();
     End { address, identity }
+}
+
+/// Explains the ingress decision for a connection that `node` forwards from `address`. `node` is
+/// `None` if the node keeps the source address.
+fn explain_forwarded(
+    set: &PolicySet,
+    parties: &NetworkParties,
+    mut connection: Connection<'_>,
+    (address, node): (IpAddr, Option<&str>),
+    backend: &Party,
+) -> ExplainedSide {
+    let identity = None;
+    connection.source = End { address, identity };
+    // The exception for the backend's own node does not cover forwarded packets.
+    let (ingress, source) = (PolicyDirection::Ingress, Party::from_address(address, node));
+    explain_side(set, parties, &connection, ingress, backend, &source)
 }
 
 /// Explains the decision at the end `own`.
@@ -320,27 +372,22 @@ fn decide(
         }
         set.decide_in(&parties.subnets, &changed, direction)
     };
-    let indirect = match direction {
-        PolicyDirection::Ingress => {
-            let is_node = matches!(other.kind, PartyKind::Node | PartyKind::Address);
-            let node = (other.node.as_ref()).filter(|_| is_node && other.node != own.node);
-            let addresses = node.and_then(|it| parties.node_addresses.get(it));
+    let indirect = match (direction, &parties.route) {
+        (PolicyDirection::Ingress, _) => {
+            let addresses =
+                (parties.nodes).ingress_addresses(other, connection.source.address, own);
             let identity = None;
-            let is_other_gateway = |it: &IpAddr| {
-                it.is_ipv4() != connection.source.address.is_ipv4()
-                    && parties.subnets.iter().any(|net| net.contains(it))
-            };
-            (addresses.into_iter().flatten())
-                .filter(|it| !is_other_gateway(it))
-                .map(|&address| decide_for(End { address, identity }, connection.port))
-                .find(Decision::is_allowed)
+            (addresses.into_iter())
+                .map(|address| decide_for(End { address, identity }, connection.port))
+                .reduce(|first, next| if first.is_allowed() { first } else { next })
         }
-        PolicyDirection::Egress => parties.replaced_backends.as_ref().and_then(|(all, port)| {
+        (PolicyDirection::Egress, Route::LocalProcess(all, port)) => {
             let decisions =
                 Vec::from_iter(addresses_of(all).map(|it| decide_for(to_end(it), *port)));
             let are_allowed = decisions.iter().all(Decision::is_allowed);
             decisions.into_iter().next().filter(|_| are_allowed)
-        }),
+        }
+        (PolicyDirection::Egress, _) => None,
     };
     indirect.unwrap_or_else(|| match direction {
         PolicyDirection::Ingress => decide_for(connection.source, connection.port),

@@ -1,4 +1,9 @@
 //! Resolves the names and addresses that a user specifies to the ends of a connection.
+//!
+//! [`routes`] finds the way between two ends, and [`host_ports`] the ports that nodes forward.
+
+mod host_ports;
+mod routes;
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -8,7 +13,7 @@ use std::{
 
 use overlay_api::{
     ApiError, Code,
-    policy::{AddressIdentity, ExplainProtocol, ExplainQuery, Explanation},
+    policy::{AddressIdentity, ExplainProtocol},
     service::Service,
 };
 use overlay_cluster::{
@@ -16,20 +21,13 @@ use overlay_cluster::{
     network::{connectivity::ConnectivityOptions, networks::ClusterNetwork},
     replicated::view::ClusterView,
 };
-use overlay_dataplane::cluster_ips::DelegationReason;
 use overlay_ebpf::abi::Vni;
 use overlay_endpoint::gateway::is_gateway_of;
 use overlay_node::PolicyEndpoint;
-use overlay_policy::{
-    identity::DEFAULT_NAMESPACE,
-    link_scope::{link_local_address, link_local_owner},
-};
+use overlay_policy::{identity::DEFAULT_NAMESPACE, link_scope::link_local_owner};
 use overlay_primitives::text::visible::escape_line;
 use overlay_protocols::policy_report::{
-    explain::{
-        KubeProxy, MAX_PARTIES, NetworkParties, Party, PartyKind, delegated_port, explain,
-        protocol_number, target_port,
-    },
+    explain::{Party, PartyKind, protocol_number},
     split_name,
 };
 use overlay_runtime::{ConnectionCounts, NodeRuntime, api_errors as errors};
@@ -41,15 +39,6 @@ pub(in crate::agent) struct PartyResolver<'a> {
     view: Arc<ClusterView>,
     /// The node that advertises each address.
     nodes: HashMap<IpAddr, NodeId>,
-}
-
-/// How a connection reaches its destinations.
-enum Route {
-    Direct,
-    /// kube-proxy chooses among the destinations.
-    KubeProxy,
-    /// A process on the source's node takes the place of these backends and their port.
-    LocalProcess(Vec<Party>, u16),
 }
 
 /// The meanings of one end of a query.
@@ -111,178 +100,6 @@ impl<'a> PartyResolver<'a> {
         (services, parties.collect())
     }
 
-    /// Explains the connection in network `only`, or in every network that both ends share.
-    pub fn explain(
-        &self,
-        query: &ExplainQuery,
-        only: Option<Vni>,
-    ) -> Result<Explanation, ApiError> {
-        if (query.port == 0) != (query.protocol == ExplainProtocol::Icmp) {
-            let message = "ICMP has no port, and the other protocols need one";
-            return Err(ApiError::new(Code::BadRequest, message, ""));
-        }
-        if only.is_some_and(|vni| !self.view.networks.contains_key(&vni)) {
-            let message = "this node may not host the network, so it does not know the endpoints";
-            let remedy = "run the command on a node that meets the network's constraints";
-            return Err(ApiError::new(Code::NotFound, message, remedy));
-        }
-        let (from, mut to) = (self.find(&query.source)?, self.find(&query.destination)?);
-        if !from.is_outside()
-            && let Ok(address) = query.destination.parse::<IpAddr>()
-        {
-            let service = self.external_service(address, query.protocol, query.port)?;
-            to.services.extend(service);
-        }
-        if from.is_outside() && to.is_outside() {
-            let message = "neither end is in an overlay network, so no policy applies";
-            let remedy = "specify an endpoint or a service as one of the ends";
-            return Err(ApiError::new(Code::BadRequest, message, remedy));
-        }
-        let (mut networks, mut notes) = (Vec::new(), Vec::new());
-        for network in self.view.networks.values() {
-            let vni = network.vni;
-            if only.is_some_and(|it| it != vni) || !from.exists_in(vni) || !to.exists_in(vni) {
-                continue;
-            }
-            let mut sources = match (from.endpoints.get(&vni), from.service(vni)) {
-                (Some(endpoints), _) => endpoints.clone(),
-                (None, Some(service)) => self.backends(service, None, &mut notes),
-                (None, None) => self.outsider(&query.source, vni, Some(network)),
-            };
-            let (mut destinations, port, route) = self.destinations(&to, query, vni, &mut notes);
-            let is_link_local = |it: &String| it.parse().ok().and_then(link_local_owner).is_some();
-            if is_link_local(&query.source) || is_link_local(&query.destination) {
-                for party in sources.iter_mut().chain(&mut destinations) {
-                    self.use_link_local_address(network, party);
-                }
-            }
-            if !sources.is_empty() && !destinations.is_empty() {
-                networks.push(NetworkParties {
-                    vni,
-                    network: network.name.to_string(),
-                    kube_proxy: matches!(route, Route::KubeProxy)
-                        .then(|| self.kube_proxy(vni, &sources)),
-                    replaced_backends: match route {
-                        Route::LocalProcess(backends, port) => Some((backends, port)),
-                        Route::Direct | Route::KubeProxy => None,
-                    },
-                    replicates: network.replicate,
-                    subnets: network.subnets.values().map(|it| it.net()).collect(),
-                    node_addresses: self.node_addresses(vni, &sources),
-                    sources,
-                    destinations,
-                    port,
-                });
-            }
-        }
-        if networks.is_empty() && notes.is_empty() {
-            notes.push(match &query.network {
-                Some(network) => format!("the two ends are not both in network {network}"),
-                None => "the two ends share no network".to_owned(),
-            });
-        }
-        let set = self.runtime.read(|machine| machine.policy_set().clone());
-        let mut explanation = explain(&set, query.protocol, &networks);
-        explanation.notes.append(&mut notes);
-        Ok(explanation)
-    }
-
-    /// Returns the destinations, their port, and the way to them. A service
-    /// takes precedence over the endpoints with the same name, as it does in DNS.
-    fn destinations(
-        &self,
-        to: &Candidates,
-        query: &ExplainQuery,
-        vni: Vni,
-        notes: &mut Vec<String>,
-    ) -> (Vec<Party>, u16, Route) {
-        let (port, address) = (query.port, query.destination.parse::<IpAddr>().ok());
-        let endpoints = to.endpoints.get(&vni).cloned();
-        let Some(service) = to.service(vni) else {
-            let outsider = || self.outsider(&query.destination, vni, None);
-            return (endpoints.unwrap_or_else(outsider), port, Route::Direct);
-        };
-        let (name, network) = (&service.name, &service.network);
-        let Some(target) = target_port(service, query.protocol, port) else {
-            notes.push(format!(
-                "service {name} in network {network} does not forward this port or protocol"
-            ));
-            let named = endpoints.filter(|_| address.is_none());
-            return (named.unwrap_or_default(), port, Route::Direct);
-        };
-        let delegated = delegated_port(service, address, query.protocol, port);
-        if let Some(local) = delegated.filter(|it| it.reason == DelegationReason::LocalAddress) {
-            notes.push(format!(
-                "a process on this node serves {}, and other nodes are assumed to do the same",
-                local.address
-            ));
-            let own_node = Party {
-                name: None,
-                node: None,
-                addresses: vec![local.address],
-                kind: PartyKind::Node,
-            };
-            let backends = self.backends(service, address, notes);
-            return (vec![own_node], port, Route::LocalProcess(backends, target));
-        }
-        notes.push(format!(
-            "service {name} in network {network} forwards port {port} to port {target} of its \
-             backends"
-        ));
-        let Some(delegated) = delegated else {
-            return (
-                self.backends(service, address, notes),
-                target,
-                Route::Direct,
-            );
-        };
-        notes.push(format!(
-            "this node leaves port {port} to {}, so an endpoint's egress rules must allow every \
-             backend, and the backend sees the gateway address of that endpoint's node as the source",
-            delegated.reason
-        ));
-        let mut usable = service.clone();
-        (usable.backends).retain(|it| it.reason != Some(BackendReason::Unhealthy));
-        (
-            self.backends(&usable, address, notes),
-            target,
-            Route::KubeProxy,
-        )
-    }
-
-    /// Replaces the addresses of an endpoint with its link-local address.
-    fn use_link_local_address(&self, network: &ClusterNetwork, party: &mut Party) {
-        let first = party.addresses.first().copied();
-        let found = |it| {
-            self.runtime
-                .read(|machine| machine.endpoint_by_address(network.vni, it))
-        };
-        if let Some(endpoint) = first.and_then(found) {
-            party.addresses = vec![link_local_address(endpoint.mac)];
-        }
-    }
-
-    /// Returns [`NetworkParties::node_addresses`].
-    fn node_addresses(&self, vni: Vni, sources: &[Party]) -> BTreeMap<String, Vec<IpAddr>> {
-        let mut addresses = self.kube_proxy(vni, sources).0;
-        for (name, addresses) in &mut addresses {
-            let vteps = self
-                .node_named(name)
-                .map(|it| &self.view.peers[&it].contact.vteps);
-            addresses.extend(vteps.and_then(|it| it.iter().next()));
-        }
-        addresses
-    }
-
-    fn kube_proxy(&self, vni: Vni, sources: &[Party]) -> KubeProxy {
-        let gateways = sources.iter().take(MAX_PARTIES).filter_map(|source| {
-            let name = source.node.clone()?;
-            let addresses = self.gateway_addresses(self.node_named(&name)?, vni);
-            Some((name, addresses))
-        });
-        KubeProxy(gateways.collect())
-    }
-
     /// Returns the Kubernetes Service that has a port of a load balancer address or an `externalIP`.
     pub fn external_service(
         &self,
@@ -295,11 +112,12 @@ impl<'a> PartyResolver<'a> {
             let name = state.external_service(address, protocol_number(protocol), port);
             name.map(str::to_owned)
         });
-        let Some(owner) = owner else {
-            return Ok(None);
-        };
+        owner.map_or(Ok(None), |it| self.kubernetes_service(&it))
+    }
+
+    fn kubernetes_service(&self, name: &str) -> Result<Option<Service>, ApiError> {
         let counts = ConnectionCounts::default();
-        let found = self.runtime.cluster_ip_services(&counts, |it| it == owner);
+        let found = self.runtime.cluster_ip_services(&counts, |it| it == name);
         Ok(found.map_err(|error| errors::internal(&error))?.pop())
     }
 
@@ -415,6 +233,18 @@ impl<'a> PartyResolver<'a> {
         parties
     }
 
+    /// Like [`Self::backends`], without the backends that kube-proxy skips.
+    fn usable_backends(
+        &self,
+        service: &Service,
+        address: Option<IpAddr>,
+        notes: &mut Vec<String>,
+    ) -> Vec<Party> {
+        let mut usable = service.clone();
+        (usable.backends).retain(|it| it.reason != Some(BackendReason::Unhealthy));
+        self.backends(&usable, address, notes)
+    }
+
     /// Resolves a node's name or an external address. A node that sends into the network
     /// `sending_into` uses the addresses of its gateway there.
     fn outsider(&self, text: &str, vni: Vni, sending_into: Option<&ClusterNetwork>) -> Vec<Party> {
@@ -483,8 +313,12 @@ impl<'a> PartyResolver<'a> {
         })
     }
 
+    fn node_name(&self, node: NodeId) -> Option<String> {
+        self.view.peers.get(&node).map(|it| it.name.to_string())
+    }
+
     fn node_party(&self, node: NodeId, addresses: Vec<IpAddr>) -> Party {
-        let name = self.view.peers.get(&node).map(|it| it.name.to_string());
+        let name = self.node_name(node);
         Party {
             name: name.clone(),
             node: name,

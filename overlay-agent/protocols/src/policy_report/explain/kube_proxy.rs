@@ -3,18 +3,12 @@
 //! The client's egress rules must allow all backends, because kube-proxy may choose any of them. The
 //! backend sees a connection that the client's node has forwarded from its own address.
 
-use std::{
-    collections::BTreeMap,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr},
-};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use overlay_dataplane::cluster_ips::DelegatedPort;
-use overlay_policy::{
-    PolicyDirection, PolicyMode, PolicySet,
-    evaluate::{Connection, End},
-};
+use overlay_policy::{PolicyDirection, PolicyMode, PolicySet, evaluate::Connection};
 
-use super::{NetworkParties, Party, PartyAddress, PartyKind, explain_side, protocol_number};
+use super::{NetworkParties, Party, explain_forwarded, explain_side, protocol_number};
 use crate::api::{
     policy::{ExplainProtocol, ExplainedPairs, ExplainedSide},
     service::Service,
@@ -35,65 +29,26 @@ pub fn delegated_port(
     })
 }
 
-/// The source addresses of the connections that kube-proxy forwards, by the name of their node.
-#[derive(Debug, Clone, Default)]
-pub struct KubeProxy(pub BTreeMap<String, Vec<IpAddr>>);
-
-impl KubeProxy {
-    /// Returns the address that the backends see. It is unspecified if the node's gateway is unknown.
-    /// Returns `None` for a client that is not an endpoint.
-    pub(super) fn source_address(&self, (client, own): PartyAddress<'_>) -> Option<IpAddr> {
-        if matches!(client.kind, PartyKind::Node | PartyKind::Address) {
-            return None;
-        }
-        let known = client.node.as_ref().and_then(|node| self.0.get(node));
-        let mut known = known.into_iter().flatten().copied();
-        let unspecified = match own {
-            IpAddr::V4(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
-            IpAddr::V6(_) => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
-        };
-        let found = known.find(|it| it.is_ipv4() == own.is_ipv4());
-        Some(found.unwrap_or(unspecified))
-    }
-}
-
-/// Returns the egress and the ingress decision for a connection that is forwarded from `address`.
+/// Returns the egress and the ingress decision for a connection that the client's node forwards.
 pub(super) fn explain_sides(
     set: &PolicySet,
     parties: &NetworkParties,
     mut connection: Connection<'_>,
-    address: IpAddr,
     client: &Party,
     backend: &Party,
 ) -> (ExplainedSide, ExplainedSide) {
+    let (node, own) = (client.node.as_deref(), connection.source.address);
+    let address = parties.nodes.gateway(node, own).unwrap_or(match own {
+        IpAddr::V4(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
+        IpAddr::V6(_) => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
+    });
     // The new address also rules out the exception for an endpoint's connection to itself.
     connection.source.address = address;
-    let egress = explain_side(
-        set,
-        parties,
-        &connection,
-        PolicyDirection::Egress,
-        client,
-        backend,
-    );
-    // The exception for the backend's own node does not cover forwarded packets.
-    let forwarder = Party {
-        name: None,
-        node: client.node.clone(),
-        addresses: vec![address],
-        kind: PartyKind::Address,
-    };
-    let identity = None;
-    connection.source = End { address, identity };
-    let ingress = explain_side(
-        set,
-        parties,
-        &connection,
-        PolicyDirection::Ingress,
-        backend,
-        &forwarder,
-    );
-    (egress, ingress)
+    let egress = PolicyDirection::Egress;
+    (
+        explain_side(set, parties, &connection, egress, client, backend),
+        explain_forwarded(set, parties, connection, (address, node), backend),
+    )
 }
 
 /// Denies one client's egress to all backends if it is denied to any of them.

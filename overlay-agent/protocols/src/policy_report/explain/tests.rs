@@ -60,12 +60,45 @@ fn between(sources: Vec<Party>, destinations: Vec<Party>) -> [NetworkParties; 1]
         sources,
         destinations,
         port: 5432,
-        kube_proxy: None,
-        replaced_backends: None,
+        route: Route::Direct,
         subnets: vec!["10.0.9.0/24".parse().unwrap()],
         replicates: false,
-        node_addresses: BTreeMap::new(),
+        nodes: nodes(),
     }]
+}
+
+fn ip(text: &str) -> IpAddr {
+    text.parse().unwrap()
+}
+
+/// Returns the dual-stack nodes `n1` to `n3`. Node N has 192.0.2.N, and its gateway has 10.0.9.10N.
+fn nodes() -> Nodes {
+    let node = |number: u8| {
+        let addresses = NodeAddresses {
+            gateway: vec![[10, 0, 9, 100 + number].into()],
+            underlay: vec![
+                [192, 0, 2, number].into(),
+                ip(&format!("2001:db8::{number}")),
+            ],
+            ..NodeAddresses::default()
+        };
+        (format!("n{number}"), addresses)
+    };
+    Nodes {
+        local: Some("n3".into()),
+        by_name: [1, 2, 3].map(node).into(),
+    }
+}
+
+/// Returns policies that isolate all endpoints, and allow one block in each direction.
+fn only_blocks(ingress: &str, egress: &str) -> PolicySet {
+    let rules =
+        |cidr: &str| json!([{"peers": [{"block": {"cidr": cidr, "except": []}}], "ports": []}]);
+    let policy = json!({"endpoints": [], "ingress": rules(ingress), "egress": rules(egress)});
+    let mut set = policies();
+    let id = set.policies.keys().next().unwrap().clone();
+    (set.policies).insert(id, Arc::new(serde_json::from_value(policy).unwrap()));
+    set
 }
 
 #[test]
@@ -141,27 +174,116 @@ fn egress_to_the_own_node_is_dropped_only_if_host_paths_are_enforced() {
 }
 
 #[test]
-fn node_and_local_cache_are_allowed_by_rules_for_what_they_stand_for() {
-    let mut set = policies();
-    let rules =
-        json!([{"peers": [{"block": {"cidr": "192.0.2.0/24", "except": []}}], "ports": []}]);
-    let policy = json!({"endpoints": [], "ingress": rules, "egress": rules});
-    let id = set.policies.keys().next().unwrap().clone();
-    (set.policies).insert(id, Arc::new(serde_json::from_value(policy).unwrap()));
-    let (db, underlay) = (endpoint(3, "db"), IpAddr::from([192, 0, 2, 2]));
-    for (node, is_allowed) in [("n2", true), ("n3", false)] {
-        let mut parties = between(vec![party(100, node, PartyKind::Node)], vec![db.clone()]);
-        parties[0].node_addresses = [("n2".to_owned(), vec![underlay])].into();
-        assert_eq!(explain(&set, Tcp, &parties).allowed, is_allowed, "{node}");
-    }
+fn other_node_is_admitted_by_its_gateway_and_its_address_on_the_wire() {
+    let admits = |nodes: &Nodes| {
+        let source = party(102, "n2", PartyKind::Node);
+        let mut parties = between(vec![source], vec![endpoint(3, "db")]);
+        parties[0].nodes = nodes.clone();
+        [
+            "10.0.9.102/32",
+            "192.0.2.2/32",
+            "2001:db8::2/128",
+            "203.0.113.2/32",
+        ]
+        .map(|cidr| explain(&only_blocks(cidr, cidr), Tcp, &parties).allowed)
+    };
+    let mut nodes = nodes();
+    assert_eq!(admits(&nodes), [true, true, false, false]);
+    nodes.by_name.get_mut("n1").unwrap().underlay.remove(0);
+    assert_eq!(admits(&nodes), [true, false, true, false]);
 
+    // Only the local node uses its own route, unless the route crosses NAT.
+    nodes.by_name.get_mut("n2").unwrap().routed = Some(ip("203.0.113.2"));
+    assert_eq!(admits(&nodes), [true, false, true, false]);
+    nodes.local = Some("n1".into());
+    assert_eq!(admits(&nodes), [true, false, false, true]);
+    nodes.local = Some("n3".into());
+    nodes.by_name.get_mut("n2").unwrap().is_translated = true;
+    assert_eq!(admits(&nodes), [true, false, false, true]);
+}
+
+/// Returns the connections from `source` through `address` of `node` to `db` on `n1`.
+fn through(kind: HostPortKind, source: Party, node: &str, address: &str) -> [NetworkParties; 1] {
+    let mut parties = between(vec![source], vec![endpoint(3, "db")]);
+    parties[0].route = Route::HostPort(HostPort {
+        kind,
+        host: Party {
+            addresses: vec![ip(address)],
+            ..party(0, node, PartyKind::Node)
+        },
+        port: 8000,
+        is_gateway: address.starts_with("10."),
+        source_vni: vni(BLUE),
+    });
+    parties
+}
+
+#[test]
+fn host_port_shows_the_node_to_egress_rules_and_a_node_or_an_external_client_to_ingress_rules() {
+    use HostPortKind::{LocalNodePort, NodePort, Published};
+    let near = || endpoint(2, "web");
+    let far = || party(4, "n2", near().kind);
+    let external = || Party::from_address(ip("203.0.113.9"), None);
+    let host = || party(102, "n2", PartyKind::Node);
+    for (kind, source, node, address, seen) in [
+        (Published, near(), "n1", "192.0.2.1", "10.0.9.101"),
+        (Published, near(), "n2", "192.0.2.2", "192.0.2.1"),
+        (Published, far(), "n1", "192.0.2.1", "192.0.2.2"),
+        (Published, far(), "n1", "10.0.9.101", "10.0.9.101"),
+        (Published, far(), "n2", "192.0.2.2", "10.0.9.102"),
+        (Published, host(), "n2", "192.0.2.2", "192.0.2.2"),
+        (Published, external(), "n2", "192.0.2.2", "203.0.113.9"),
+        (NodePort, far(), "n1", "192.0.2.1", "10.0.9.101"),
+        (NodePort, external(), "n2", "192.0.2.2", "10.0.9.102"),
+        (LocalNodePort, far(), "n1", "192.0.2.1", "192.0.2.2"),
+        (LocalNodePort, far(), "n2", "192.0.2.2", "10.0.9.102"),
+    ] {
+        let is_endpoint = source.identity().is_some();
+        let parties = through(kind, source, node, address);
+        let set = only_blocks(&format!("{seen}/32"), &format!("{address}/32"));
+        let found = explain(&set, Tcp, &parties);
+        assert!(
+            found.allowed && found.notes[0].ends_with(seen),
+            "{parties:?}: {found:?}"
+        );
+        // These blocks contain the endpoints. The host paths are audited.
+        let found = explain(&only_blocks("10.0.9.0/28", "10.0.9.0/28"), Tcp, &parties);
+        let ExplainedPairs {
+            egress, ingress, ..
+        } = &found.results[0];
+        let found = (egress.allowed, egress.mode, ingress.allowed);
+        assert_eq!(
+            found,
+            (!is_endpoint, PolicyMode::Enforce, false),
+            "{parties:?}"
+        );
+    }
+    let own_node = party(101, "n1", PartyKind::Node);
+    let found = explain(
+        &policies(),
+        Tcp,
+        &through(Published, own_node, "n1", "192.0.2.1"),
+    );
+    assert_eq!(found.results[0].ingress.reason, OwnNode);
+    let found = explain(
+        &policies(),
+        Tcp,
+        &through(LocalNodePort, near(), "n2", "192.0.2.2"),
+    );
+    assert!(!found.allowed && found.notes[0].contains("no backend"));
+}
+
+#[test]
+fn local_cache_is_allowed_by_rules_for_all_backends() {
+    let set = only_blocks("192.0.2.0/24", "192.0.2.0/24");
+    let (db, underlay) = (endpoint(3, "db"), ip("192.0.2.2"));
     let mut parties = between(vec![db], vec![party(100, "n1", PartyKind::Node)]);
     let mut backends = vec![Party {
         addresses: vec![underlay],
         ..endpoint(4, "dns")
     }];
     for is_allowed in [true, false] {
-        parties[0].replaced_backends = Some((backends.clone(), 53));
+        parties[0].route = Route::LocalProcess(backends.clone(), 53);
         assert_eq!(explain(&set, Udp, &parties).allowed, is_allowed);
         backends.push(endpoint(5, "dns"));
     }
@@ -219,13 +341,12 @@ fn service_port_is_translated_to_the_backend_port() {
 fn port_of_kube_proxy_needs_all_backends_and_has_the_clients_node_as_its_source() {
     let through_proxy = |set: &PolicySet, source: Party, backends: Vec<Party>| {
         let mut parties = between(vec![source], backends);
-        let gateways = [("n1".to_owned(), vec![IpAddr::from([10, 0, 9, 100])])];
-        parties[0].kube_proxy = Some(KubeProxy(gateways.into()));
+        parties[0].route = Route::KubeProxy;
         let found = explain(set, Tcp, &parties);
         let groups = found.results.iter();
         Vec::from_iter(groups.map(|it| (it.egress.reason, it.ingress.reason)))
     };
-    let (mut set, web, db) = (policies(), endpoint(2, "web"), endpoint(3, "db"));
+    let (set, web, db) = (policies(), endpoint(2, "web"), endpoint(3, "db"));
     let found = through_proxy(&set, web.clone(), vec![db.clone()]);
     assert_eq!(found, [(NotIsolated, Isolated)]);
     let found = through_proxy(&set, db.clone(), vec![db.clone()]);
@@ -238,10 +359,6 @@ fn port_of_kube_proxy_needs_all_backends_and_has_the_clients_node_as_its_source(
     let found = through_proxy(&set, db.clone(), backends);
     assert_eq!(found, [(Isolated, NotEndpoint)]);
 
-    let peer = json!({"block": {"cidr": "10.0.9.100/32", "except": []}});
-    let policy = json!({"endpoints": [], "ingress": [{"peers": [peer], "ports": []}]});
-    let id = set.policies.keys().next().unwrap().clone();
-    set.policies
-        .insert(id, Arc::new(serde_json::from_value(policy).unwrap()));
-    assert_eq!(through_proxy(&set, web, vec![db]), [(NotIsolated, Rule)]);
+    let set = only_blocks("10.0.9.101/32", "10.0.9.3/32");
+    assert_eq!(through_proxy(&set, web, vec![db]), [(Rule, Rule)]);
 }

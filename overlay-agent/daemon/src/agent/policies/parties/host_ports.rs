@@ -1,0 +1,255 @@
+//! Finds the endpoints behind a port of a node.
+
+use std::net::{IpAddr, SocketAddr};
+
+use overlay_api::{ApiError, policy::ExplainQuery, service::Service};
+use overlay_ebpf::abi::Vni;
+use overlay_primitives::address::{host_socket::HostSocket, port::PublishedPort};
+use overlay_protocols::policy_report::explain::{
+    HostPort, HostPortKind, Party, PartyKind, Route, protocol_number, target_port,
+};
+use overlay_runtime::ConnectionCounts;
+
+use super::{PartyResolver, contains, routes::Destinations};
+
+/// The endpoints to which a node forwards a port.
+struct Forwarded {
+    kind: HostPortKind,
+    /// The node, with the addresses at which the port is open.
+    host: Party,
+    vni: Vni,
+    backends: Vec<Party>,
+    target: u16,
+}
+
+impl PartyResolver<'_> {
+    /// Returns the destinations to which `host` forwards the query's port for the `sources` in
+    /// network `vni`. The owners of a port have the same precedence as in the host's firewall.
+    pub(super) fn behind_host_port(
+        &self,
+        host: &Party,
+        query: &ExplainQuery,
+        vni: Vni,
+        sources: &[Party],
+        notes: &mut Vec<String>,
+    ) -> Result<Option<Destinations>, ApiError> {
+        let (local, is_node) = (self.node_name(self.view.node), host.kind == PartyKind::Node);
+        let is_local = match host.node {
+            Some(_) => host.node == local,
+            // The shared gateway address leads to each source's own node.
+            None => is_node && sources.iter().all(|it| it.node == local),
+        };
+        let is_remote = is_node && !is_local;
+        let mut found = None;
+        if !is_remote {
+            found = self.endpoint_port(host, query, notes);
+        }
+        found = found.or_else(|| self.mesh_port(host, is_local, query, notes));
+        if found.is_none() && is_node {
+            found = self.node_port(host, query, notes)?;
+        }
+        let Some(found) = found else {
+            if is_remote && query.port != 0 {
+                notes.push(format!(
+                    "this node does not know the ports that the endpoints of other nodes publish: \
+                     if an endpoint publishes port {}, run the command on its node",
+                    query.port
+                ));
+            }
+            return Ok(None);
+        };
+        let is_inside = |it: &IpAddr| contains(&self.view.networks[&vni], *it);
+        Ok(Some(Destinations {
+            vni: found.vni,
+            parties: found.backends,
+            port: found.target,
+            route: Route::HostPort(HostPort {
+                kind: found.kind,
+                is_gateway: found.host.addresses.iter().any(is_inside),
+                host: found.host,
+                port: query.port,
+                source_vni: vni,
+            }),
+        }))
+    }
+
+    /// Looks up a port that an endpoint of this node publishes.
+    fn endpoint_port(
+        &self,
+        host: &Party,
+        query: &ExplainQuery,
+        notes: &mut Vec<String>,
+    ) -> Option<Forwarded> {
+        let (endpoint, target, addresses) = self.runtime.read(|machine| {
+            machine.endpoints().iter().find_map(|endpoint| {
+                let ports = &endpoint.exposed.ports;
+                ports.iter().find_map(|port| {
+                    let target = port.endpoint_port_for(query.port)?.get();
+                    let kept = Vec::from_iter(machine.kept_sockets(ports));
+                    let addresses = open_addresses(port, host, query, &kept)?;
+                    Some((endpoint.clone(), target, addresses))
+                })
+            })
+        })?;
+        let own = Vec::from_iter(endpoint.addresses.iter().map(|it| it.0));
+        let mut backend = self.party_at(endpoint.vni, *own.first()?);
+        backend.addresses = own;
+        notes.push(format!(
+            "endpoint {} publishes its port {target} as port {} of this node",
+            endpoint.name, query.port
+        ));
+        Some(Forwarded {
+            kind: HostPortKind::Published,
+            host: self.node_party(self.view.node, addresses),
+            vni: endpoint.vni,
+            backends: vec![backend],
+            target,
+        })
+    }
+
+    /// Looks up a port of the routing mesh. This node knows only its own labels and sockets.
+    fn mesh_port(
+        &self,
+        host: &Party,
+        is_local: bool,
+        query: &ExplainQuery,
+        notes: &mut Vec<String>,
+    ) -> Option<Forwarded> {
+        let counts = ConnectionCounts::default();
+        let services: Vec<Service> = self.runtime.services(&counts, |it| {
+            let mut published = it.attributes.published.iter();
+            published.any(|port| port.host_ports().contains(query.port))
+                && (!is_local || it.attributes.is_published_on(&self.view.labels))
+        });
+        let (service, target, addresses) = services.iter().find_map(|service| {
+            service.published.iter().find_map(|port| {
+                let own = port.endpoint_port_for(query.port)?.get();
+                let target = target_port(service, query.protocol, own)?;
+                let kept: Vec<HostSocket> = match is_local {
+                    true => (self.runtime).read(|it| it.sockets_using(*port).copied().collect()),
+                    false => Vec::new(),
+                };
+                Some((service, target, open_addresses(port, host, query, &kept)?))
+            })
+        })?;
+        let (name, network) = (&service.name, &service.network);
+        notes.push(format!(
+            "the routing mesh forwards port {} to port {target} of the backends of service {name} \
+             in network {network}",
+            query.port
+        ));
+        if !is_local && !service.publish_on.is_empty() {
+            notes.push(format!(
+                "the node is assumed to have the labels on which service {name} is published"
+            ));
+        }
+        Some(Forwarded {
+            kind: HostPortKind::Published,
+            host: Party {
+                addresses,
+                ..host.clone()
+            },
+            vni: service.vni,
+            backends: self.backends(service, None, notes),
+            target,
+        })
+    }
+
+    fn node_port(
+        &self,
+        host: &Party,
+        query: &ExplainQuery,
+        notes: &mut Vec<String>,
+    ) -> Result<Option<Forwarded>, ApiError> {
+        let found = self.runtime.read(|machine| {
+            let state = machine.kubernetes_state()?;
+            let (port, name) = state.node_port(protocol_number(query.protocol), query.port)?;
+            Some((port, name.to_owned()))
+        });
+        let Some((port, name)) = found else {
+            return Ok(None);
+        };
+        let service = self.kubernetes_service(&name)?;
+        Ok(service.and_then(|service| {
+            let target = target_port(&service, query.protocol, port.service_port.get())?;
+            notes.push(format!(
+                "kube-proxy forwards the NodePort {} to port {target} of the backends of service \
+                 {name}",
+                query.port
+            ));
+            Some(Forwarded {
+                kind: match port.is_local {
+                    true => HostPortKind::LocalNodePort,
+                    false => HostPortKind::NodePort,
+                },
+                host: host.clone(),
+                vni: service.vni,
+                backends: self.usable_backends(&service, None, notes),
+                target,
+            })
+        }))
+    }
+}
+
+/// Returns the addresses of `host` at which `port` forwards the query's port, if there are any. The
+/// sockets in `kept` keep their traffic.
+fn open_addresses(
+    port: &PublishedPort,
+    host: &Party,
+    query: &ExplainQuery,
+    kept: &[HostSocket],
+) -> Option<Vec<IpAddr>> {
+    // An address of no known node counts only if the port is published on that very address.
+    let is_host =
+        host.kind == PartyKind::Node || port.only_at().is_some_and(|it| !it.is_loopback());
+    let mut addresses = host.addresses.clone();
+    addresses.retain(|&address| {
+        let to = SocketAddr::new(address, query.port);
+        let is_kept = |it: &HostSocket| it.protocol() == port.protocol && it.receives(to);
+        port.matches(to) && !kept.iter().any(is_kept)
+    });
+    let has_protocol = port.protocol.number() == protocol_number(query.protocol);
+    (is_host && has_protocol && !addresses.is_empty()).then_some(addresses)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn published_port_is_open_at_the_addresses_that_no_process_keeps() {
+        let query = ExplainQuery {
+            port: 8000,
+            ..ExplainQuery::default()
+        };
+        let [v4, v6] = ["192.0.2.1", "2001:db8::1"].map(|it| it.parse::<IpAddr>().unwrap());
+        let socket = HostSocket {
+            port: 8000,
+            is_udp: false,
+            address: v4,
+            is_root: true,
+            is_connected: false,
+        };
+        for (port, kind, kept, expected) in [
+            ("8000:80", PartyKind::Node, None, Some(vec![v4, v6])),
+            ("8000:80", PartyKind::Node, Some(socket), Some(vec![v6])),
+            ("8000:80/udp", PartyKind::Node, None, None),
+            ("8000:80", PartyKind::Address, None, None),
+            (
+                "192.0.2.1:8000:80",
+                PartyKind::Address,
+                None,
+                Some(vec![v4]),
+            ),
+        ] {
+            let host = Party {
+                name: None,
+                node: None,
+                addresses: vec![v4, v6],
+                kind,
+            };
+            let found = open_addresses(&port.parse().unwrap(), &host, &query, kept.as_slice());
+            assert_eq!(found, expected, "{port}");
+        }
+    }
+}
