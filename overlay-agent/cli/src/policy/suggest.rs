@@ -56,7 +56,19 @@ pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome
     seen.resolve_services(&client.services().await?);
     // An interruption can fall between a listing and the lookup of its addresses.
     resolve(&client, &mut seen).await?;
+    let mut failures = BTreeSet::new();
+    for query in seen.host_port_queries() {
+        match client.explain_policy(&query).await {
+            Ok(explanation) => seen.add_explanation(&query, &explanation),
+            Err(error) => {
+                failures.insert(format!(
+                    "rules for the ports of nodes may be missing: {error}"
+                ));
+            }
+        }
+    }
     let (connections, mut notes) = seen.finish();
+    notes.extend(failures);
     let incomplete = |it: &Problem| format!("connections may be missing: {}", it.message);
     notes.extend(problems.iter().map(incomplete));
     for note in &notes {

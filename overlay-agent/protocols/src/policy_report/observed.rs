@@ -9,10 +9,10 @@ use std::{
 use overlay_ebpf::packet::ip_protocol::{ICMP, SCTP, TCP, UDP};
 use overlay_policy::suggest::{ObservedConnection, ObservedEnd};
 
-use super::explain::target_port;
+use super::explain::{self, target_port};
 use crate::api::{
     flow::{Flow, Verdict},
-    policy::{AddressIdentity, ExplainProtocol},
+    policy::{AddressIdentity, ExplainProtocol, ExplainQuery, Explanation},
     service::Service,
 };
 
@@ -27,9 +27,46 @@ pub struct Observations(BTreeMap<String, NetworkObservations>);
 struct NetworkObservations {
     /// Each connection, and whether its client was only ever guessed.
     connections: BTreeMap<ConnectionKey, bool>,
+    /// The client ports of each connection's flows.
+    client_ports: BTreeMap<ConnectionKey, BTreeSet<u16>>,
+    /// The address, protocol and port of the backends to which a node forwards observed connections.
+    forwarded: BTreeSet<(IpAddr, u8, u16)>,
     owners: BTreeMap<IpAddr, AddressIdentity>,
     /// Whether a flow was skipped because its port or protocol is unknown.
     is_incomplete: bool,
+}
+
+impl NetworkObservations {
+    /// Iterates over the connections from endpoints to the ports of nodes, with the two owners.
+    fn to_nodes(&self) -> impl Iterator<Item = (ConnectionKey, [&AddressIdentity; 2])> {
+        self.connections.keys().filter_map(|key| {
+            let (from, to) = (self.owners.get(&key.0)?, self.owners.get(&key.1)?);
+            (from.identity.is_some() && to.is_node && key.3 != 0).then_some((*key, [from, to]))
+        })
+    }
+
+    /// Whether a connection from the server's own node was forwarded by that node, and so needs a
+    /// rule. `to_nodes` is the result of [`Self::to_nodes`].
+    fn is_forwarded(
+        &self,
+        key: ConnectionKey,
+        server: &AddressIdentity,
+        to_nodes: &[(ConnectionKey, [&AddressIdentity; 2])],
+    ) -> bool {
+        // Only an endpoint's own node knows its published ports. Masquerading keeps the client's
+        // port unless it is taken, so the two parts of such a connection share most client ports.
+        let shares_ports = |first: &ConnectionKey| {
+            let ports = self
+                .client_ports
+                .get(first)
+                .zip(self.client_ports.get(&key));
+            ports.is_some_and(|(sent, seen)| 2 * sent.intersection(seen).count() > sent.len())
+        };
+        self.forwarded.contains(&(key.1, key.2, key.3))
+            || (to_nodes.iter()).any(|(first, [_, node])| {
+                first.2 == key.2 && is_own_node(node, server) && shares_ports(first)
+            })
+    }
 }
 
 impl Observations {
@@ -51,6 +88,7 @@ impl Observations {
         };
         let key = (flow.client.address, flow.server.address, protocol, port);
         *network.connections.entry(key).or_insert(true) &= flow.guessed;
+        (network.client_ports.entry(key).or_default()).insert(flow.client.port);
     }
 
     /// Replaces each connection to a service's own address with connections to all of its backends.
@@ -71,6 +109,7 @@ impl Observations {
                     .into_iter()
                     .flatten();
                 let mut keys = Vec::from_iter(services.flat_map(|it| to_backends(key, it)));
+                (network.forwarded).extend(keys.iter().map(|it| (it.1, it.2, it.3)));
                 if keys.is_empty() {
                     keys.push(key);
                 }
@@ -101,6 +140,36 @@ impl Observations {
         }
     }
 
+    /// Returns a query for each port of a node to which endpoints have connected. The node may
+    /// forward the port. [`Self::add_explanation`] takes the responses.
+    pub fn host_port_queries(&self) -> Vec<ExplainQuery> {
+        let mut queries = BTreeMap::new();
+        for (name, network) in &self.0 {
+            for ((client, server, protocol, port), [from, _]) in network.to_nodes() {
+                let query = explain_protocol(protocol).map(|protocol| ExplainQuery {
+                    source: client.to_string(),
+                    destination: server.to_string(),
+                    protocol,
+                    port,
+                    network: Some(name.clone()),
+                });
+                queries.insert((name, &from.node, server, protocol, port), query);
+            }
+        }
+        queries.into_values().flatten().collect()
+    }
+
+    /// Records the backends behind a port of a node.
+    pub fn add_explanation(&mut self, query: &ExplainQuery, explanation: &Explanation) {
+        let protocol = explain::protocol_number(query.protocol);
+        for pairs in &explanation.results {
+            if let Some(network) = self.0.get_mut(&pairs.network) {
+                let backends = pairs.destinations.iter();
+                (network.forwarded).extend(backends.map(|it| (it.address, protocol, pairs.port)));
+            }
+        }
+    }
+
     /// Returns the connections that need a rule, and notes on what may be wrong or missing.
     pub fn finish(&self) -> (Vec<ObservedConnection>, Vec<String>) {
         let (mut connections, mut notes) = (Vec::new(), BTreeSet::new());
@@ -111,11 +180,14 @@ impl Observations {
                     "some flows in network {name} were ignored, because their ports are unknown"
                 ));
             }
-            for (&(client, server, protocol, port), &is_guessed) in &network.connections {
+            let to_nodes = Vec::from_iter(network.to_nodes());
+            for (&key, &is_guessed) in &network.connections {
+                let (client, server, protocol, port) = key;
                 let ends = [client, server].map(|it| (it, network.owners.get(&it)));
                 let ends = ends.map(|(address, owner)| (address, owner.unwrap_or(&external)));
                 let [(_, from), (_, to)] = ends;
-                if is_own_node(from, to) || client == server {
+                let is_exempt = is_own_node(from, to) && !network.is_forwarded(key, to, &to_nodes);
+                if is_exempt || client == server {
                     continue;
                 }
                 if is_guessed && port != 0 {
@@ -148,16 +220,21 @@ impl Observations {
 /// Returns the connections to the backends of `service`, if it forwards the connection's port.
 fn to_backends(key: ConnectionKey, service: &Service) -> Vec<ConnectionKey> {
     let (client, server, protocol, port) = key;
-    let target = match protocol {
-        TCP => target_port(service, ExplainProtocol::Tcp, port),
-        UDP => target_port(service, ExplainProtocol::Udp, port),
-        SCTP => target_port(service, ExplainProtocol::Sctp, port),
-        _ => None,
-    };
+    let target = explain_protocol(protocol).and_then(|it| target_port(service, it, port));
     let addresses = service.backends.iter().flat_map(|it| &it.addresses);
     let backends = addresses.filter(|it| it.is_ipv4() == server.is_ipv4());
     let keys = backends.filter_map(|&backend| Some((client, backend, protocol, target?)));
     keys.collect()
+}
+
+/// Returns `None` for a protocol without ports.
+const fn explain_protocol(number: u8) -> Option<ExplainProtocol> {
+    match number {
+        TCP => Some(ExplainProtocol::Tcp),
+        UDP => Some(ExplainProtocol::Udp),
+        SCTP => Some(ExplainProtocol::Sctp),
+        _ => None,
+    }
 }
 
 /// Whether `owner` is the node of `endpoint`.
@@ -241,6 +318,35 @@ mod tests {
         let db = owner("n1", Some("db")).identity;
         assert_eq!(connections[0].destination.identity, db);
         assert!(notes.is_empty(), "{notes:?}");
+    }
+
+    #[test]
+    fn connection_that_the_own_node_forwards_needs_a_rule() {
+        let mut seen = Observations::default();
+        for (client, server) in [
+            // A published port, a NodePort with a random source port, and a probe.
+            ((2, 40_000), (101, 8081)),
+            ((101, 40_000), (3, 80)),
+            ((2, 40_001), (101, 30_080)),
+            ((101, 1234), (3, 81)),
+            ((101, 40_002), (3, 82)),
+        ] {
+            seen.add(&flow(client, server, "forwarded"));
+        }
+        seen.set_owner("blue", address(2), owner("n1", Some("web")));
+        seen.set_owner("blue", address(3), owner("n1", Some("db")));
+        seen.set_owner("blue", address(101), owner("n1", None));
+        let queries = seen.host_port_queries();
+        assert_eq!(
+            Vec::from_iter(queries.iter().map(|it| it.port)),
+            [8081, 30_080]
+        );
+        let side = json!({"allowed": true, "reason": "rule", "policies": [], "mode": "enforce"});
+        let explanation = json!({"allowed": true, "results": [{"network": "blue", "port": 81,
+            "sources": [], "destinations": [{"address": address(3)}], "egress": side, "ingress": side}]});
+        seen.add_explanation(&queries[1], &serde_json::from_value(explanation).unwrap());
+        let ports = Vec::from_iter(seen.finish().0.iter().map(|it| it.port));
+        assert_eq!(ports, [8081, 30_080, 80, 81]);
     }
 
     #[test]
