@@ -3,10 +3,7 @@
 use std::fs;
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_tests::{
-    cluster::SETTLE_TIMEOUT,
-    lab::{eventually, traffic::PacedFlow},
-};
+use overlay_tests::{cluster::SETTLE_TIMEOUT, lab::eventually};
 use serde_json::Value;
 
 use super::{
@@ -19,32 +16,6 @@ fn save(fixture: &PolicyFixture, name: &str, yaml: &str) -> Result<String> {
     let path = fixture.cluster.lab.directory().join(name);
     fs::write(&path, yaml)?;
     Ok(path.display().to_string())
-}
-
-/// Derives policies from one flow, applies them, and removes them again.
-pub fn check_suggest(fixture: &PolicyFixture) -> Result<()> {
-    let web = fixture.netns("far-web")?;
-    probes::wait_for(&[(web, DB, true)])?;
-    let flow = PacedFlow::start(web, DB.parse()?, 10_000)?;
-    // The guests' connections from an earlier test of this fixture may still be closing.
-    let yaml = eventually(SETTLE_TIMEOUT, || {
-        let yaml = fixture.run("policy suggest --network blue --duration 2s")?;
-        ensure!(!yaml.contains("guest"), "{yaml}");
-        Ok(yaml)
-    })?;
-    drop(flow);
-    let probes = [
-        (web, DB, true),
-        (web, "10.0.9.20:9", false),
-        (fixture.netns("guest")?, DB, false),
-        (fixture.netns("far-guest")?, DB, false),
-    ];
-    probes::wait_until_open(&probes)?;
-    let path = save(fixture, "suggested.yaml", &yaml)?;
-    fixture.run(&format!("policy apply -f {path}"))?;
-    probes::wait_for(&probes).context(yaml)?;
-    fixture.run(&format!("policy rm -f {path}"))?;
-    probes::wait_until_open(&probes)
 }
 
 /// Applies and removes a policy with 10,000 ranges and 30 ports. Its last ranges are `far-web`'s.

@@ -2,8 +2,10 @@
 //!
 //! Starting a cluster takes longer than most checks, so each test runs many checks in one cluster.
 
+pub mod agreement;
 mod commands;
 pub mod fixture;
+pub mod model;
 pub mod open_connections;
 mod paths;
 pub mod probes;
@@ -23,6 +25,7 @@ one_cluster! {
     FIXTURE:
     policies_apply_on_every_path_to_and_from_an_endpoint,
     packets_and_explain_agree_with_a_model_of_random_policies,
+    suggested_policies_allow_the_observed_traffic_on_every_path,
     policy_commands_change_only_what_they_name,
 }
 
@@ -39,8 +42,13 @@ fn packets_and_explain_agree_with_a_model_of_random_policies(
     random::check_random_policies(fixture)
 }
 
+fn suggested_policies_allow_the_observed_traffic_on_every_path(
+    fixture: &mut PolicyFixture,
+) -> Result<()> {
+    random::check_suggested_policies(fixture)
+}
+
 fn policy_commands_change_only_what_they_name(fixture: &mut PolicyFixture) -> Result<()> {
-    commands::check_suggest(fixture).context("suggest")?;
     commands::check_large_policy(fixture).context("a large policy")?;
     commands::check_apply(fixture).context("apply")?;
     commands::check_explain(fixture).context("explain")?;

@@ -23,9 +23,9 @@ const DISCARD_PORT: u16 = 9;
 /// Time without a response after which a connection counts as denied.
 pub const DENIAL_TIMEOUT: Duration = Duration::from_millis(300);
 /// Time limit for an allowed connection, with room for one retransmission.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time limit for a change to take effect on a busy machine.
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(40);
+pub const CHANGE_TIMEOUT: Duration = Duration::from_secs(40);
 const BEACON_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A TCP connection attempt: the client, the server's address, and whether it must succeed.
