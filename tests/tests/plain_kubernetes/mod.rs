@@ -9,6 +9,7 @@ mod measurements;
 mod node_files;
 pub mod nodes;
 pub mod policies;
+mod policy_paths;
 pub mod rollout;
 pub mod security;
 mod startup;
@@ -71,6 +72,7 @@ fn pod_network_installs_and_survives_component_outages() -> Result<()> {
         check_unassigned_cluster_ip_dropped(cluster)?;
         cluster_ips::check_dropped_from_node(cluster)?;
         policies::check_policies(cluster, || check_rolling_restart_is_lossless(cluster))?;
+        policy_paths::check_random_and_suggested_policies(cluster)?;
         check_api_server_outage(cluster)
     })
 }
