@@ -118,7 +118,7 @@ pub fn gateway_address(host: &Netns, endpoint: IpAddr) -> Result<IpAddr> {
 pub struct Paths<'a> {
     pub all: Vec<Path<'a>>,
     pub network: &'static str,
-    /// The socket of the agent on the servers' node, which knows their published ports.
+    /// The socket of the agent that explains the paths.
     pub agent: PathBuf,
     /// The labels `app` of the clients and of the servers.
     pub client_apps: &'static [&'static str],

@@ -126,7 +126,7 @@ fn with_paths(fixture: &PolicyFixture, check: impl FnOnce(&Paths<'_>) -> Result<
     check(&Paths {
         all,
         network: "blue",
-        agent: fixture.cluster.agent(DB_NODE.into())?.socket(),
+        agent: fixture.cluster.agent(1)?.socket(),
         client_apps: &["web", "guest"],
         server_apps: &["db"],
     })

@@ -1,4 +1,4 @@
-//! The labels and aliases that a node gossips for each endpoint, in addition to its
+//! The labels, aliases and published ports that a node gossips for each endpoint, in addition to its
 //! [`EndpointRecord`](overlay_gossip::record::EndpointRecord).
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,6 +8,7 @@ use overlay_cluster::{
     rows::{NodeRow, NodeRowValue, RowFields, RowKey, RowSubject, RowValue},
 };
 use overlay_ebpf::abi::{MacAddr, Vni};
+use overlay_primitives::address::port::PublishedPort;
 use serde::{Deserialize, Serialize};
 
 /// Maximum size of a row's value in bytes, so that the row fits in a gossip record. Larger
@@ -20,6 +21,9 @@ pub struct EndpointAttributes {
     labels: BTreeMap<String, String>,
     /// The endpoint's DNS aliases, such as a service name that many containers share.
     pub names: BTreeSet<String>,
+    /// The ports that the endpoint publishes on its node. Only `overlay policy explain` reads them.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub ports: BTreeSet<PublishedPort>,
 }
 
 impl RowValue for EndpointAttributes {
@@ -33,6 +37,14 @@ impl EndpointAttributes {
         Self {
             labels: labels.into(),
             names,
+            ports: BTreeSet::new(),
+        }
+    }
+
+    pub fn with_ports(ports: impl IntoIterator<Item = PublishedPort>) -> Self {
+        Self {
+            ports: ports.into_iter().collect(),
+            ..Self::default()
         }
     }
 
@@ -62,8 +74,9 @@ impl EndpointAttributes {
             names: [name].into(),
             ..Self::default()
         });
+        let ports = self.ports.into_iter().map(|port| Self::with_ports([port]));
         let mut parts: Vec<Self> = Vec::new();
-        for one in labels.chain(names) {
+        for one in labels.chain(names).chain(ports) {
             match parts.last_mut() {
                 Some(last)
                     if RowFields::from_value(&last.clone().merge(one.clone())).len()
@@ -85,6 +98,7 @@ impl EndpointAttributes {
     pub fn merge(mut self, other: Self) -> Self {
         self.labels.extend(other.labels);
         self.names.extend(other.names);
+        self.ports.extend(other.ports);
         self
     }
 }

@@ -1,5 +1,5 @@
-//! Publishes the labels and aliases of this node's endpoints through gossip, and reads those of
-//! other nodes.
+//! Publishes the labels, aliases and published ports of this node's endpoints through gossip, and
+//! reads those of other nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +18,10 @@ use overlay_gossip::{
     engine::PublishError,
     record::{EndpointRecord, RecordBody, RecordKey},
 };
-use overlay_primitives::{address::list::Addresses, time::Instant};
+use overlay_primitives::{
+    address::{coalesce::coalesce, list::Addresses, port::PublishedPort},
+    time::Instant,
+};
 use rand::CryptoRng;
 
 use super::NodeMachine;
@@ -28,6 +31,9 @@ use super::NodeMachine;
 /// runtime has reported them.
 pub(super) const LABELS_GROUP: &str = "labels";
 pub(super) const NAMES_GROUP: &str = "names";
+const PORTS_GROUP: &str = "ports";
+/// Maximum number of port ranges that gossip carries for one endpoint.
+const MAX_PORT_RANGES: usize = 256;
 
 impl NodeMachine {
     /// Replaces an endpoint's DNS aliases and publishes the change.
@@ -89,7 +95,7 @@ impl NodeMachine {
         }
     }
 
-    /// Publishes an endpoint's identity, labels, aliases and readiness as rows.
+    /// Publishes an endpoint's identity, labels, aliases, ports and readiness as rows.
     pub(super) fn publish_attributes(
         &mut self,
         endpoint: &LocalEndpoint,
@@ -99,7 +105,13 @@ impl NodeMachine {
         let labels = EndpointAttributes::new(endpoint.labels.clone(), BTreeSet::new());
         let names = self.aliases.for_endpoint(endpoint.vni, &endpoint.name);
         let names = EndpointAttributes::new(Labels::default(), names);
-        for (group, attributes) in [(LABELS_GROUP, labels), (NAMES_GROUP, names)] {
+        let ports = coalesce(endpoint.exposed.ports.clone()).into_iter();
+        let ports = EndpointAttributes::with_ports(ports.take(MAX_PORT_RANGES));
+        for (group, attributes) in [
+            (LABELS_GROUP, labels),
+            (NAMES_GROUP, names),
+            (PORTS_GROUP, ports),
+        ] {
             let rows = attributes.into_rows(endpoint.vni, endpoint.mac, group);
             let row_count = rows.len();
             for row in rows {
@@ -116,7 +128,7 @@ impl NodeMachine {
         endpoint: &LocalEndpoint,
         now: Instant,
     ) -> Result<(), PublishError> {
-        [LABELS_GROUP, NAMES_GROUP]
+        [LABELS_GROUP, NAMES_GROUP, PORTS_GROUP]
             .into_iter()
             .try_for_each(|group| self.withdraw_rows(endpoint, group, 0, now))
     }
@@ -168,7 +180,30 @@ impl NodeMachine {
         vni: Vni,
         mac: MacAddr,
     ) -> EndpointAttributes {
-        let parts = [LABELS_GROUP, NAMES_GROUP].into_iter().flat_map(|group| {
+        self.read_groups(owner, (vni, mac), &[LABELS_GROUP, NAMES_GROUP])
+    }
+
+    /// Iterates over the ports that the endpoints of another node publish.
+    pub fn published_ports_of(
+        &self,
+        owner: NodeId,
+    ) -> impl Iterator<Item = (&EndpointRecord, PublishedPort)> {
+        let endpoints = self.accepted.items_of(&owner).iter();
+        endpoints.flat_map(move |it| {
+            let ports = self
+                .read_groups(owner, (it.vni, it.mac), &[PORTS_GROUP])
+                .ports;
+            ports.into_iter().map(move |port| (it, port))
+        })
+    }
+
+    fn read_groups(
+        &self,
+        owner: NodeId,
+        (vni, mac): (Vni, MacAddr),
+        groups: &[&str],
+    ) -> EndpointAttributes {
+        let parts = groups.iter().flat_map(|group| {
             (0..).map_while(move |part| {
                 let key = RecordKey::Row(EndpointAttributes::key(vni, mac, group, part).hash());
                 match self.gossip.store().get(owner, &key)? {

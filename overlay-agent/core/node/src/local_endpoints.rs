@@ -102,6 +102,16 @@ impl NodeMachine {
         self.handle_gossip_actions(actions, now);
         self.publish_aliases(endpoint.vni, name, &BTreeSet::new(), now)?;
         self.withdraw_attributes(&endpoint, now)?;
+        if !endpoint.exposed.ports.is_empty() {
+            // The container's other endpoints may have taken over the ports.
+            let siblings = self
+                .endpoints
+                .iter()
+                .filter(|it| it.netns == endpoint.netns);
+            for sibling in Vec::from_iter(siblings.cloned()) {
+                let _unpublished = self.publish_attributes(&sibling, now);
+            }
+        }
         self.publish_readiness((endpoint.vni, endpoint.mac), now)?;
         self.recompute(now, rng);
         Ok(endpoint)

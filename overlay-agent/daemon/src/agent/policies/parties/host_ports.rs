@@ -3,6 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use overlay_api::{ApiError, policy::ExplainQuery, service::Service};
+use overlay_cluster::id::NodeId;
 use overlay_ebpf::abi::Vni;
 use overlay_primitives::address::{host_socket::HostSocket, port::PublishedPort};
 use overlay_protocols::policy_report::explain::{
@@ -34,28 +35,32 @@ impl PartyResolver<'_> {
         notes: &mut Vec<String>,
     ) -> Result<Option<Destinations>, ApiError> {
         let (local, is_node) = (self.node_name(self.view.node), host.kind == PartyKind::Node);
-        let is_local = match host.node {
-            Some(_) => host.node == local,
+        let first = sources.first().and_then(|it| it.node.clone());
+        let name = match &host.node {
             // The shared gateway address leads to each source's own node.
-            None => is_node && sources.iter().all(|it| it.node == local),
+            None if is_node => {
+                first.filter(|name| sources.iter().all(|it| it.node.as_ref() == Some(name)))
+            }
+            name => name.clone(),
         };
-        let is_remote = is_node && !is_local;
-        let mut found = None;
-        if !is_remote {
-            found = self.endpoint_port(host, query, notes);
-        }
+        let is_local = name.is_some() && name == local;
+        let owner = match is_node {
+            true => name.and_then(|it| self.node_named(&it)),
+            false => Some(self.view.node),
+        };
+        let mut found = owner.and_then(|it| self.endpoint_port(it, host, query, notes));
         found = found.or_else(|| self.mesh_port(host, is_local, query, notes));
+        if owner.is_none() && found.is_none() && query.port != 0 {
+            notes.push(format!(
+                "if an endpoint on the source's node publishes port {}, name that node as the \
+                 destination",
+                query.port
+            ));
+        }
         if found.is_none() && is_node {
             found = self.node_port(host, query, notes)?;
         }
         let Some(found) = found else {
-            if is_remote && query.port != 0 {
-                notes.push(format!(
-                    "this node does not know the ports that the endpoints of other nodes publish: \
-                     if an endpoint publishes port {}, run the command on its node",
-                    query.port
-                ));
-            }
             return Ok(None);
         };
         let is_inside = |it: &IpAddr| contains(&self.view.networks[&vni], *it);
@@ -73,35 +78,46 @@ impl PartyResolver<'_> {
         }))
     }
 
-    /// Looks up a port that an endpoint of this node publishes.
+    /// Looks up a port that an endpoint of `node` publishes. Only this node's sockets are known.
     fn endpoint_port(
         &self,
+        node: NodeId,
         host: &Party,
         query: &ExplainQuery,
         notes: &mut Vec<String>,
     ) -> Option<Forwarded> {
-        let (endpoint, target, addresses) = self.runtime.read(|machine| {
-            machine.endpoints().iter().find_map(|endpoint| {
-                let ports = &endpoint.exposed.ports;
-                ports.iter().find_map(|port| {
-                    let target = port.endpoint_port_for(query.port)?.get();
+        let forward =
+            |vni, name: &str, own: Vec<IpAddr>, port: &PublishedPort, kept: &[HostSocket]| {
+                let target = port.endpoint_port_for(query.port)?.get();
+                let addresses = open_addresses(port, host, query, kept)?;
+                Some((vni, name.to_owned(), own, target, addresses))
+            };
+        let (vni, name, own, target, addresses) = self.runtime.read(|machine| {
+            if node != self.view.node {
+                return machine
+                    .published_ports_of(node)
+                    .find_map(|(it, port)| forward(it.vni, &it.name, it.ips.to_vec(), &port, &[]));
+            }
+            machine.endpoints().iter().find_map(|it| {
+                let ports = &it.exposed.ports;
+                let port = |port: &&PublishedPort| port.host_ports().contains(query.port);
+                ports.iter().filter(port).find_map(|port| {
+                    let own = it.addresses.iter().map(|it| it.0).collect();
                     let kept = Vec::from_iter(machine.kept_sockets(ports));
-                    let addresses = open_addresses(port, host, query, &kept)?;
-                    Some((endpoint.clone(), target, addresses))
+                    forward(it.vni, &it.name, own, port, &kept)
                 })
             })
         })?;
-        let own = Vec::from_iter(endpoint.addresses.iter().map(|it| it.0));
-        let mut backend = self.party_at(endpoint.vni, *own.first()?);
+        let mut backend = self.party_at(vni, *own.first()?);
         backend.addresses = own;
         notes.push(format!(
-            "endpoint {} publishes its port {target} as port {} of this node",
-            endpoint.name, query.port
+            "endpoint {name} publishes its port {target} as port {} of its node",
+            query.port
         ));
         Some(Forwarded {
             kind: HostPortKind::Published,
-            host: self.node_party(self.view.node, addresses),
-            vni: endpoint.vni,
+            host: self.node_party(node, addresses),
+            vni,
             backends: vec![backend],
             target,
         })

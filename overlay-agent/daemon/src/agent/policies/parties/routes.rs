@@ -99,8 +99,7 @@ impl PartyResolver<'_> {
         }
         if are_outside && networks.is_empty() {
             let message = "neither end is in an overlay network, so no policy applies";
-            let remedy = "specify an endpoint or a service as one of the ends. For a port that an \
-                          endpoint publishes, run the command on that endpoint's node";
+            let remedy = "specify an endpoint or a service as one of the ends";
             return Err(ApiError::new(Code::BadRequest, message, remedy));
         }
         let mut known = BTreeSet::new();
