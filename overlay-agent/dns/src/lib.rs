@@ -51,6 +51,7 @@ use tokio::{
 
 pub use self::own_servers::RequestedServers;
 use overlay_kernel::{
+    dns_redirect,
     netns::{self, Netns, NetnsId},
     netns_worker::NetnsWorker,
 };
@@ -371,6 +372,16 @@ impl Dns {
         }
     }
 
+    /// Removes the filter that a previous agent left in a Docker container, unless the container has
+    /// a resolver for another network.
+    pub async fn remove_unused_filter(&self, netns: &Netns) {
+        // The lock keeps a resolver from starting before the removal has finished.
+        let containers = self.containers.lock().await;
+        if !containers.resolvers.contains_key(&netns.id()) {
+            remove_filter(netns).await;
+        }
+    }
+
     /// Returns the number of containers that have a resolver.
     pub async fn resolver_count(&self) -> usize {
         self.containers.lock().await.resolvers.len()
@@ -442,6 +453,13 @@ impl Containers {
             }
         }
     }
+}
+
+/// Stops filtering the traffic of Docker's DNS server in a container.
+pub async fn remove_filter(netns: &Netns) {
+    let _absent = netns
+        .run(async || dns_redirect::remove_filter_in_current_netns())
+        .await;
 }
 
 /// Background task that stops the resolvers of deleted network namespaces, updates the filters

@@ -6,7 +6,7 @@ use overlay_cluster::network::connectivity::ConnectivityOptions;
 use overlay_dataplane::desired::{LocalEndpoint, NetnsRef};
 use overlay_dns::{self as dns, Dns, RequestedServers, ResolverMode};
 use overlay_ebpf::abi::Vni;
-use overlay_kernel::{dns_redirect, netns};
+use overlay_kernel::netns;
 use overlay_node::dns_names::DnsNames;
 use overlay_paths::probe::PathId;
 use overlay_program::config::Config;
@@ -134,9 +134,10 @@ impl Resolvers {
                 (&endpoint.netns, netns::Netns::open(&endpoint.netns))
                 && is_docker_netns(path)
             {
-                let _absent = netns
-                    .run(async || dns_redirect::remove_filter_in_current_netns())
-                    .await;
+                match &self.dns {
+                    Some(dns) => dns.remove_unused_filter(&netns).await,
+                    None => dns::remove_filter(&netns).await,
+                }
             }
             return Ok(());
         };
