@@ -339,6 +339,9 @@ impl Dns {
             servers,
         });
         containers.reconcile().await;
+        if let Some(resolver) = containers.resolvers.get(&id) {
+            resolver.update_docker_filter();
+        }
         Ok(())
     }
 
