@@ -7,7 +7,7 @@ use overlay_api::status::Problem;
 use overlay_dataplane::docker_bridge::DOCKER_BRIDGE;
 use overlay_docker_client::{DockerClientError, DockerNetwork, policy_queries::RunningContainer};
 use overlay_ebpf::abi::Vni;
-use overlay_policy::{Identity, PolicySet};
+use overlay_policy::{Identity, PolicyDirection, PolicySet};
 use overlay_primitives::diagnostic::{ProblemCode, REMEDY, Subject};
 use overlay_program::finding::Finding;
 use overlay_protocols::{docker::DockerId, name_list::abbreviate};
@@ -24,6 +24,8 @@ struct ExposedEndpoint {
     name: String,
     identity: Identity,
     other: String,
+    /// Whether the agent drops the connections that arrive through `other`.
+    is_closed: bool,
 }
 
 impl Driver {
@@ -43,6 +45,8 @@ impl Driver {
                 return Vec::new();
             }
         };
+        let ingress = networks.iter().find(|it| it.ingress);
+        let closed = ingress.filter(|_| self.agent.serves_swarm_services());
         let (view, local) = (runtime.view(), runtime.endpoints());
         let endpoints = exposed.into_iter().filter_map(|(id, other)| {
             let stored = self.ids.endpoint(&id)?;
@@ -54,6 +58,7 @@ impl Driver {
                 network: view.networks.get(&stored.vni)?.name.to_string(),
                 name: stored.name,
                 identity: Identity::clone(identity),
+                is_closed: closed.is_some_and(|it| it.name == other),
                 other,
             })
         });
@@ -107,8 +112,10 @@ fn endpoints_in(
 fn findings(set: &PolicySet, endpoints: &[ExposedEndpoint]) -> Vec<Finding> {
     let mut groups: BTreeMap<(&str, &str), BTreeSet<&str>> = BTreeMap::new();
     for endpoint in endpoints {
-        let mut policies = set.selecting(endpoint.vni, &endpoint.identity);
-        if policies.next().is_some() {
+        let isolates = |direction| set.isolates(endpoint.vni, Some(&endpoint.identity), direction);
+        if isolates(PolicyDirection::Egress)
+            || (isolates(PolicyDirection::Ingress) && !endpoint.is_closed)
+        {
             let key = (endpoint.network.as_str(), endpoint.other.as_str());
             groups.entry(key).or_default().insert(&endpoint.name);
         }
@@ -123,6 +130,9 @@ fn finding(network: &str, other: &str, names: &[&str]) -> Finding {
     let listed = abbreviate(names, MAX_LISTED);
     let remedy = match other {
         DOCKER_BRIDGE => format!("recreate that network with `--opt {DEVICE_OPTION}={other}`"),
+        "ingress" => "publish the service's ports with the network option `--opt publish`, or in \
+                      host mode"
+            .to_owned(),
         _ => "connect the containers only to overlay networks".to_owned(),
     };
     let text = format_args!(
@@ -189,13 +199,19 @@ mod tests {
         };
         let mut set = PolicySet::default();
         set.policies.insert(id, Arc::new(policy));
-        let endpoints = [("db", "shop"), ("free", "default"), ("web", "shop")];
+        let endpoints = [
+            ("db", "shop"),
+            ("free", "default"),
+            ("task", "shop"),
+            ("web", "shop"),
+        ];
         let endpoints = endpoints.map(|(name, namespace)| ExposedEndpoint {
             vni: vni(BLUE),
             network: "blue".into(),
             name: name.into(),
             identity: Identity::from_labels([("overlay.namespace", namespace)]),
             other: "ingress".into(),
+            is_closed: name == "task",
         });
         let found = Vec::from_iter(findings(&set, &endpoints).into_iter().map(Problem::from));
         let [problem] = &found[..] else {
