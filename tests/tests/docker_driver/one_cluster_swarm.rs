@@ -269,6 +269,11 @@ fn updates_and_rollbacks_lose_no_request_and_avoid_unhealthy_tasks() -> Result<(
 }
 
 #[test]
+fn policies_apply_to_a_task_on_dockers_gateway_bridge() -> Result<()> {
+    with_swarm(|cluster, hosts| super::policies::check_bridge_of_task(cluster, hosts))
+}
+
+#[test]
 fn redeployed_stack_runs_while_the_old_tasks_still_stop() -> Result<()> {
     with_swarm(|_, hosts| {
         // The new task runs on the other host, and must start at its first attempt.

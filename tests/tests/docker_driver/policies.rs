@@ -10,7 +10,10 @@ use overlay_tests::{
     lab::eventually,
 };
 
-use super::container_ip;
+use super::{
+    container_ip,
+    one_cluster_swarm::{docker, wait_for_problem},
+};
 use crate::plain_policies::fixture::{apply, manifest};
 
 const PROJECT: &str = r#"
@@ -45,6 +48,8 @@ const NO_EGRESS: &str = "
   podSelector:
     matchLabels: {zz-jailed: 'yes'}
   policyTypes: [Egress]";
+
+const TWO_PORTS: &str = "echo hello > /index.html; httpd -p 81 -h /; exec httpd -f -p 80 -h /";
 
 fn filler_labels() -> String {
     let labels = Vec::from_iter((0..40).map(|number| format!("--label=filler-{number}=x")));
@@ -85,19 +90,20 @@ fn mismatches<'a>(
     })
 }
 
+fn expect(hosts: &DockerHosts, server: &str, requests: &[Request<'_>]) -> Result<()> {
+    let wrong = mismatches(hosts, server, requests)?;
+    ensure!(wrong.is_empty(), "unexpected results: {wrong:?}");
+    Ok(())
+}
+
 /// Needs the network `blue`, Compose on node 2, and a container `web` without labels on node 1.
 pub fn check_container_labels(cluster: &Cluster, hosts: &DockerHosts) -> Result<()> {
     fs::write(hosts.path(2, "/run/store.yaml")?, PROJECT)?;
     let compose = ["compose", "-f", "/run/store.yaml", "-p", "store"];
     hosts.docker(2, &[&compose[..], &["up", "-d"]].concat())?;
     let db = container_ip(hosts, 2, "store-db-1", "blue")?;
-    let wait_for = |requests: &[Request<'_>]| {
-        eventually(SETTLE_TIMEOUT, || {
-            let wrong = mismatches(hosts, &db, requests)?;
-            ensure!(wrong.is_empty(), "unexpected results: {wrong:?}");
-            Ok(())
-        })
-    };
+    let wait_for =
+        |requests: &[Request<'_>]| eventually(SETTLE_TIMEOUT, || expect(hosts, &db, requests));
     let running = [
         (2, "exec store-web-1", 5432, true),
         (2, "exec store-web-1", 80, false),
@@ -156,15 +162,10 @@ fn only_peer(peer: &str) -> String {
 pub fn check_bridge(cluster: &mut Cluster, hosts: &DockerHosts) -> Result<()> {
     let [outside, inside] = [cluster.address(1)?, cluster.address(2)?].map(|it| it.to_string());
     let serve = |node: u32, options: &str| {
-        let script = "echo hello > /index.html; httpd -p 81 -h /; exec httpd -f -p 80 -h /";
         let run = format!("run -d --network=blue -p 8080:80 -p 8081:81 {options} box sh -c");
-        hosts.docker(node, &Vec::from_iter(run.split(' ').chain([script])))
+        hosts.docker(node, &Vec::from_iter(run.split(' ').chain([TWO_PORTS])))
     };
-    let check = |server: &str, requests: &[Request<'_>]| -> Result<()> {
-        let wrong = mismatches(hosts, server, requests)?;
-        ensure!(wrong.is_empty(), "unexpected results: {wrong:?}");
-        Ok(())
-    };
+    let check = |server: &str, requests: &[Request<'_>]| expect(hosts, server, requests);
     let is_attached = |cluster: &Cluster| -> Result<bool> {
         let shown = cluster.lab.node(2)?.show()?["attachments"].to_string();
         Ok(shown.contains("bridge_tx") || shown.contains("bridge_rx"))
@@ -204,6 +205,21 @@ pub fn check_bridge(cluster: &mut Cluster, hosts: &DockerHosts) -> Result<()> {
     while_down.context("without an agent")?;
     check(&inside, &ingress).context("after a restart")?;
 
+    // An upgraded cluster starts in this mode.
+    cluster.overlay(1, &["policy", "mode", "audit", "--host-paths"])?;
+    wait_for_problem(cluster, 2, "only audited on docker_gwbridge")?;
+    eventually(SETTLE_TIMEOUT, || {
+        check(&outside, &[(2, "exec db", 8081, true)])?;
+        check(&inside, &[(1, "exec outside", 8081, true)])?;
+        let filter = ["events", "--format", "json", "--filter", "event=audit"];
+        let events = cluster.overlay(2, &filter)?;
+        let is_reported = events.contains("tcp 8081") && events.contains("tcp 81");
+        ensure!(is_reported, "{events}");
+        Ok(())
+    })?;
+    cluster.overlay(1, &["policy", "mode", "enforce", "--host-paths"])?;
+    eventually(SETTLE_TIMEOUT, || check(&inside, &ingress))?;
+
     cluster.overlay(1, &["policy", "rm", "bridge"])?;
     eventually(SETTLE_TIMEOUT, || {
         ensure!(!is_attached(cluster)?, "the programs are still attached");
@@ -213,4 +229,36 @@ pub fn check_bridge(cluster: &mut Cluster, hosts: &DockerHosts) -> Result<()> {
     apply(cluster, 1, &only_peer(&outside), &[])?;
     eventually(SETTLE_TIMEOUT, || check(&inside, &ingress))?;
     cluster.overlay(1, &["policy", "rm", "bridge"]).map(drop)
+}
+
+/// Needs a swarm. Docker publishes the ports in host mode through its bridge.
+pub fn check_bridge_of_task(cluster: &Cluster, hosts: &DockerHosts) -> Result<()> {
+    let (outside, inside) = (
+        cluster.address(1)?.to_string(),
+        cluster.address(2)?.to_string(),
+    );
+    docker(hosts, 2, "network create -d ovl:latest blue", &[])?;
+    apply(cluster, 1, &only_peer(&outside), &[])?;
+    for (node, name) in [(1, "outside"), (2, "db")] {
+        let create = format!(
+            "service create -d --no-resolve-image --stop-signal=KILL --network=blue --name={name} \
+             --container-label=role={name} --constraint=node.hostname==node-{node} \
+             -p mode=host,published=8080,target=80 -p mode=host,published=8081,target=81 box sh -c"
+        );
+        docker(hosts, 2, &create, &[TWO_PORTS])?;
+    }
+    let in_outside = format!("exec {}", hosts.wait_for_task(1, "outside")?);
+    let in_db = format!("exec {}", hosts.wait_for_task(2, "db")?);
+    let wait_for = |is_open: bool| {
+        let ports = [(8080, true), (8081, is_open)];
+        let egress = ports.map(|(port, is_allowed)| (2, in_db.as_str(), port, is_allowed));
+        let ingress = ports.map(|(port, is_allowed)| (1, in_outside.as_str(), port, is_allowed));
+        eventually(SETTLE_TIMEOUT, || {
+            expect(hosts, &outside, &egress)?;
+            expect(hosts, &inside, &ingress)
+        })
+    };
+    wait_for(false)?;
+    cluster.overlay(1, &["policy", "rm", "bridge"])?;
+    wait_for(true)
 }
