@@ -6,6 +6,8 @@ use std::sync::Arc;
 use overlay_cluster::{
     replicated::{
         command::{Command, CommandOutcome},
+        error::LogCommandError,
+        row_error::RowWriteError,
         state::ClusterState,
     },
     rows::log::RowWrite,
@@ -30,8 +32,10 @@ impl Inner {
         for write in self.with_log(|log| log.map(plan)).unwrap_or_default() {
             match self.write(Command::WriteRows(write.clone())).await {
                 Ok(_) => {}
-                // The table of rows is full. The removal frees the rows that the copies need.
-                Err(CommandProposalError::Log(_)) => deferred.push(write),
+                // The removal frees the rows that the copies need.
+                Err(CommandProposalError::Log(LogCommandError::Row(RowWriteError::Full))) => {
+                    deferred.push(write);
+                }
                 Err(error) => return Err(error),
             }
         }
