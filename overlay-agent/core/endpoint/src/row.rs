@@ -114,8 +114,10 @@ mod tests {
         fn large_endpoint_attributes_are_split_into_rows_within_the_size_limit(
             labels in proptest::collection::btree_map("[!-<>-~]{1,64}", "[ -~]{0,128}", 0..32),
             names in proptest::collection::btree_set("[a-z]{1,63}", 0..20),
+            ports in proptest::collection::btree_set(1..=u16::MAX, 0..200),
         ) {
-            let attributes = EndpointAttributes { labels, names };
+            let ports = ports.iter().map(|it| format!("{it}:80/udp").parse().expect("a port")).collect();
+            let attributes = EndpointAttributes { labels, names, ports };
             let (vni, mac) = (Vni::new(4097).expect("a VNI"), MacAddr([2; 6]));
             let rows = attributes.clone().into_rows(vni, mac, "all");
             prop_assert_eq!(rows.is_empty(), attributes == EndpointAttributes::default());
