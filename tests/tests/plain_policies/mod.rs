@@ -31,6 +31,7 @@ one_cluster! {
 }
 
 fn policies_apply_on_every_path_to_and_from_an_endpoint(fixture: &mut PolicyFixture) -> Result<()> {
+    open_connections::check_older_host_connections(fixture).context("older connections")?;
     paths::check_ingress(fixture).context("ingress")?;
     paths::check_egress(fixture).context("egress")?;
     resolver::check_forwarding(fixture).context("the resolver")?;

@@ -1,6 +1,10 @@
 //! Checks what happens to open connections when policies change, and while agents are down.
 
-use std::{net::TcpStream, time::Duration};
+use std::{
+    io::{Read as _, Write as _},
+    net::{SocketAddr, TcpListener, TcpStream},
+    time::Duration,
+};
 
 use anyhow::{Result, ensure};
 use overlay_ebpf::abi::map;
@@ -15,7 +19,7 @@ use overlay_tests::{
 };
 
 use super::{
-    fixture::{DB, ONLY_WEB, PolicyFixture},
+    fixture::{DB, DB6, ONLY_WEB, PolicyFixture},
     probes::{self, Beacon, BeaconSink, DENIAL_TIMEOUT},
 };
 
@@ -174,6 +178,40 @@ pub fn check_outages(fixture: &mut PolicyFixture, connections: &OpenConnections)
     }
     fixture.cluster.wait_until_healthy()?;
     probes::check(&fixture.only_web_probes()?)
+}
+
+/// Isolates `db` while two connections from its host's gateway address are idle, and lets `db` send
+/// first. Only the host's own connection may continue, and not the one that the host forwards.
+pub fn check_older_host_connections(fixture: &PolicyFixture) -> Result<()> {
+    let listener = (fixture.netns("db")?).enter(|| TcpListener::bind("0.0.0.0:8090"))??;
+    fixture.run(
+        "service create old --network=blue --selector=app=db --port=8090 --publish=8002:8090",
+    )?;
+    let (host, guest) = (fixture.host(2)?, fixture.netns("guest")?);
+    let mut connections = Vec::new();
+    for (from, to) in [(host, "10.0.9.20:8090"), (guest, "10.0.9.1:8002")] {
+        let to: SocketAddr = to.parse()?;
+        let client = eventually(SETTLE_TIMEOUT, || {
+            Ok(from.enter(|| TcpStream::connect_timeout(&to, Duration::from_secs(2)))??)
+        })?;
+        connections.push((client, listener.accept()?.0));
+    }
+    fixture.apply("db", "\n  podSelector:\n    matchLabels: {app: db}")?;
+    probes::wait_for(&[(guest, DB, false)])?;
+    let mut received = Vec::new();
+    for ((mut client, mut server), timeout) in connections
+        .into_iter()
+        .zip([SETTLE_TIMEOUT, DENIAL_TIMEOUT])
+    {
+        server.write_all(b"x")?;
+        client.set_read_timeout(Some(timeout))?;
+        received.push(client.read_exact(&mut [0]).is_ok());
+    }
+    ensure!(received[0], "the host's own connection has stalled");
+    ensure_invariant!(!received[1], "a forwarded connection continues");
+    fixture.run("service rm old")?;
+    fixture.run("policy rm db")?;
+    probes::wait_for(&[(guest, DB, true)])
 }
 
 /// Gives the addresses of an allowed client to a denied one while the server's agent is down.

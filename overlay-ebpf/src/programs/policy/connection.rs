@@ -106,6 +106,10 @@ extern "C" fn open_policy_connection(skb: *mut __sk_buff) -> Verdict {
             }
             Opener::Receiver | Opener::ProbablyReceiver => flags ^= Flags::INBOUND,
         }
+        if may_reply_to_host(packet, flags) {
+            set_last_hop(skb, packet.tuple.form);
+            return Verdict::Pass;
+        }
     }
     let Some(flags) = admit(flags) else {
         return Verdict::deny(flags);
@@ -117,6 +121,18 @@ extern "C" fn open_policy_connection(skb: *mut __sk_buff) -> Verdict {
     }
     confine(skb, packet, flags);
     Verdict::Pass
+}
+
+/// Whether a sent packet of an unknown connection is allowed only if a process of this host opened
+/// that connection. The host may also have forwarded it with its own address. Such a packet must
+/// stay on the host, and only the process's response creates an entry.
+#[inline(always)]
+fn may_reply_to_host(packet: &mut PolicyPacket, flags: u8) -> bool {
+    let is_denied_reply = flags & !packet.flags & Flags::INBOUND != 0
+        && !denial::is_audit(packet)
+        && rules::evaluate(flags).is_none();
+    // The evaluation has changed the scratch entry through a pointer of its own.
+    is_denied_reply && core::hint::black_box(packet).is_own_node != 0
 }
 
 /// Global function that checks a packet that cannot open a connection.
