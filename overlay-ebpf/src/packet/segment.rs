@@ -66,11 +66,27 @@ impl Segment {
                 };
                 let is_valid = self.packet.read_ipv6(header);
                 let stated = u32::from(u16::from_be(header[2]));
-                self.read_transport(frame, 14 + 40, payload_len(stated, 0, length - 14 - 40));
+                let length = payload_len(stated, 0, length - 14 - 40);
+                match self.packet.has_fragment_header() {
+                    true => self.read_ipv6_fragment(frame, length),
+                    false => self.read_transport(frame, 14 + 40, length),
+                }
                 is_valid
             }
             _ => false,
         }
+    }
+
+    /// Parses the `length` bytes of payload of an IPv6 packet that starts with a fragment header.
+    #[inline(always)]
+    fn read_ipv6_fragment(&mut self, frame: &impl Headers, length: u32) {
+        if let Some(header) = frame.words(14 + 40).filter(|_| length >= 8) {
+            self.packet.read_fragment_header(header);
+            if !self.packet.has(Packet::LATER) {
+                return self.read_transport(frame, 14 + 40 + 8, length - 8);
+            }
+        }
+        self.packet.set_ports(0, 0);
     }
 
     /// Parses the transport header at `offset`, where `length` bytes of IP payload begin.
@@ -209,6 +225,17 @@ mod tests {
                 _ => Some((UDP, 5, 53)),
             };
             prop_assert_eq!(read(&frame[..length]).as_ref().map(ports), expected);
+        }
+    }
+
+    #[test]
+    fn only_the_first_ipv6_fragment_has_ports() {
+        for (offset, expected) in [(0, (UDP, 5, 53)), (8, (UDP, 0, 0))] {
+            let mut frame = Vec::new();
+            ip(true).udp(5, 53).write(&mut frame, &[0; 16]).unwrap();
+            frame.splice(54..54, [UDP, 0, 0, offset | 1, 0, 0, 0, 7]);
+            (frame[14 + 5], frame[14 + 6]) = (32, crate::packet::ip_protocol::FRAGMENT);
+            assert_eq!(ports(&read(&frame).unwrap()), expected);
         }
     }
 

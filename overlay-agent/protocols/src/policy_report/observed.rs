@@ -6,7 +6,9 @@ use std::{
     net::IpAddr,
 };
 
-use overlay_ebpf::packet::ip_protocol::{ICMP, SCTP, TCP, UDP};
+use overlay_ebpf::packet::ip_protocol::{
+    DESTINATION_OPTIONS, FRAGMENT, HOP_BY_HOP, ICMP, ROUTING, SCTP, TCP, UDP,
+};
 use overlay_policy::suggest::{ObservedConnection, ObservedEnd};
 
 use super::explain::{self, target_port};
@@ -80,7 +82,9 @@ impl Observations {
         let port = flow.server.port;
         let (protocol, port) = match protocol_number(&flow.protocol) {
             Some(protocol @ (TCP | UDP | SCTP)) if port != 0 => (protocol, port),
-            Some(TCP | UDP | SCTP) | None => {
+            // An IPv6 extension header hides the protocol.
+            Some(TCP | UDP | SCTP | HOP_BY_HOP | ROUTING | FRAGMENT | DESTINATION_OPTIONS)
+            | None => {
                 network.is_incomplete = true;
                 return;
             }
