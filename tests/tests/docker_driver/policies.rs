@@ -184,6 +184,7 @@ pub fn check_bridge(cluster: &mut Cluster, hosts: &DockerHosts) -> Result<()> {
         let wrong = mismatches(hosts, &outside, &[(2, starting, 8081, false)])?;
         ensure_invariant!(wrong.is_empty(), "a new container bypassed its policy");
     }
+    check(&outside, &[(2, starting, 8080, true)]).context("the first request of a container")?;
 
     serve(2, "--name=db --label=role=db")?;
     let egress = [

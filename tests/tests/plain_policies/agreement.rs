@@ -81,9 +81,9 @@ pub struct Path<'a> {
     name: &'static str,
     client: &'a Client,
     target: SocketAddr,
-    /// What the client's rules see, if any apply.
+    /// The destination for the client's egress rules, if any apply.
     egress: Option<Seen>,
-    /// What the server's rules see, if any apply.
+    /// The source for the server's ingress rules, if any apply.
     ingress: Option<Seen>,
 }
 

@@ -1,5 +1,5 @@
 //! Loads the programs for Docker's bridge on first use, because their verification is slow and most
-//! hosts never need them. Once they are pinned, every later load includes them.
+//! hosts never need them. Every later load includes the programs if they are pinned.
 
 use overlay_dataplane::desired::MapSizes;
 use overlay_ebpf::abi::map;
