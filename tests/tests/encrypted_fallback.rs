@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, ensure};
 use overlay_paths::traversal::{RouteReason, Transport};
 use overlay_tests::{
     cluster::{Cluster, previous_release},
-    lab::{CONTROL_PORT, Family, NodeSpec, Spec, traffic::TcpEcho, wire::Esp},
+    lab::{CONTROL_PORT, Family, NodeSpec, Spec, eventually, traffic::TcpEcho, wire::Esp},
 };
 
 use crate::encrypted_nat::fixture::{
@@ -18,6 +18,8 @@ use crate::encrypted_nat::fixture::{
 const NATIVE_ESP: &str = "meta l4proto esp";
 /// Time within which a pair must switch to UDP.
 const FALLBACK_DEADLINE: Duration = Duration::from_secs(30);
+/// Time allowed for a route to reach the kernel. A node reports the route as soon as it has chosen it.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The UDP source port of the first SA lane.
 const FIRST_LANE_PORT: u16 = 32768;
 const MAX_LANES: u16 = 16;
@@ -85,9 +87,12 @@ fn send_many_flows(cluster: &Cluster, pair: Pair) -> Result<Vec<Esp>> {
 /// Checks that the pair's traffic is native ESP in both directions.
 fn check_wire_is_native(cluster: &Cluster, pair: Pair) -> Result<()> {
     for pair in pair.directions() {
-        let sent = send_many_flows(cluster, pair)?;
-        let in_udp = sent.iter().find(|esp| esp.udp_source_port.is_some());
-        ensure!(in_udp.is_none(), "{pair:?} sent {in_udp:?}");
+        eventually(APPLY_TIMEOUT, || {
+            let sent = send_many_flows(cluster, pair)?;
+            let in_udp = sent.iter().find(|esp| esp.udp_source_port.is_some());
+            ensure!(in_udp.is_none(), "{pair:?} sent {in_udp:?}");
+            Ok(())
+        })?;
     }
     Ok(())
 }
@@ -97,21 +102,24 @@ fn check_wire_is_udp(cluster: &Cluster, pair: Pair) -> Result<()> {
     for pair in pair.directions() {
         let nodes = (pair.from, pair.to);
         wait_for_route(cluster, nodes, "a port per lane", |it| it.spreads_lanes)?;
-        let sent = send_many_flows(cluster, pair)?;
-        // A node that has fallen back still sends occasional probes in native ESP.
-        let native = sent.iter().filter(|esp| esp.udp_source_port.is_none());
-        let native = native.count();
-        ensure!(native <= 4, "{pair:?} sent {native} packets of native ESP");
-        let ports: BTreeSet<(u16, u16)> = sent
-            .iter()
-            .filter_map(|esp| esp.udp_source_port.zip(esp.udp_destination_port))
-            .collect();
-        let lane_ports = FIRST_LANE_PORT..FIRST_LANE_PORT + MAX_LANES;
-        let lanes = ports.iter().filter(|(port, _)| lane_ports.contains(port));
-        ensure!(
-            lanes.count() > 1 && ports.iter().all(|(_, port)| *port == CONTROL_PORT),
-            "{pair:?} used the source and destination ports {ports:?}"
-        );
+        eventually(APPLY_TIMEOUT, || {
+            let sent = send_many_flows(cluster, pair)?;
+            // A node that has fallen back still sends occasional probes in native ESP.
+            let native = sent.iter().filter(|esp| esp.udp_source_port.is_none());
+            let native = native.count();
+            ensure!(native <= 4, "{pair:?} sent {native} packets of native ESP");
+            let ports: BTreeSet<(u16, u16)> = sent
+                .iter()
+                .filter_map(|esp| esp.udp_source_port.zip(esp.udp_destination_port))
+                .collect();
+            let lane_ports = FIRST_LANE_PORT..FIRST_LANE_PORT + MAX_LANES;
+            let lanes = ports.iter().filter(|(port, _)| lane_ports.contains(port));
+            ensure!(
+                lanes.count() > 1 && ports.iter().all(|(_, port)| *port == CONTROL_PORT),
+                "{pair:?} used the source and destination ports {ports:?}"
+            );
+            Ok(())
+        })?;
     }
     Ok(())
 }
