@@ -145,7 +145,7 @@ pub fn check_random_policies(fixture: &PolicyFixture) -> Result<()> {
 
 pub fn check_suggested_policies(fixture: &PolicyFixture) -> Result<()> {
     let file = fixture.cluster.lab.directory().join("suggested.yaml");
-    let run = |verb: &str| {
+    let policy = |verb: &str| {
         fixture
             .run(&format!("policy {verb} -f {}", file.display()))
             .map(drop)
@@ -156,10 +156,10 @@ pub fn check_suggested_policies(fixture: &PolicyFixture) -> Result<()> {
             || fixture.run("policy suggest --network blue --duration 2s"),
             |yaml| {
                 fs::write(&file, yaml)?;
-                run("apply")
+                policy("apply")
             },
         )?;
-        run("rm")?;
+        policy("rm")?;
         paths.wait_until_open()
     })
 }
