@@ -209,7 +209,7 @@ pub fn check_older_host_connections(fixture: &PolicyFixture) -> Result<()> {
     }
     ensure!(received[0], "the host's own connection has stalled");
     ensure_invariant!(!received[1], "a forwarded connection continues");
-    fixture.run("service rm old")?;
+    fixture.run("service rm old --yes")?;
     fixture.run("policy rm db")?;
     probes::wait_for(&[(guest, DB, true)])
 }
