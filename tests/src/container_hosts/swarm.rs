@@ -55,9 +55,19 @@ impl DockerHosts {
         )?;
         let token = self.docker(leader, &["swarm", "join-token", "-q", "manager"])?;
         for &node in others {
-            self.docker(node, &["swarm", "join", "--token", &token, &address])?;
+            match self.docker(node, &["swarm", "join", "--token", &token, &address]) {
+                // The command gives up after 20 seconds, which a busy machine can exceed.
+                Err(error) if format!("{error:#}").contains("will continue in the background") => {
+                    self.wait_until_swarm_manager(node).context(error)?;
+                }
+                result => drop(result?),
+            }
         }
         Ok(())
+    }
+
+    fn wait_until_swarm_manager(&self, node: u32) -> Result<()> {
+        eventually(SETTLE_TIMEOUT, || self.docker(node, &["node", "ls"])).map(drop)
     }
 
     /// Runs `docker stack deploy` on a node, with `file` as the stack file.
