@@ -12,7 +12,7 @@ use crate::atomic::write_if_changed;
 use crate::bpf_object::{self, Provenance};
 use crate::rustc::Toolchain;
 use crate::workspace::Workspace;
-use crate::{bpf_linker, command, toolchain, ui};
+use crate::{bpf_linker, cargo_metadata, command, toolchain, ui};
 
 /// Builds the BPF object at the path where the agent's build script looks for it.
 ///
@@ -152,23 +152,7 @@ fn compile(workspace: &Workspace, log: bool, object: &Path) -> Result<(Toolchain
 
 /// Returns the directory in which cargo unpacks the sources of registry crates.
 pub fn registry_source_dir(root: &Path) -> Result<PathBuf> {
-    #[derive(serde::Deserialize)]
-    struct Metadata {
-        packages: Vec<Package>,
-    }
-    #[derive(serde::Deserialize)]
-    struct Package {
-        name: String,
-        manifest_path: PathBuf,
-    }
-    let mut cargo = command::cargo_without_wrapper();
-    cargo
-        .current_dir(root)
-        .args(["metadata", "--format-version=1"]);
-    let metadata: Metadata = serde_json::from_str(&command::capture(&mut cargo)?)
-        .context("failed to parse the output of `cargo metadata`")?;
-    metadata
-        .packages
+    cargo_metadata::packages(command::cargo_without_wrapper(), root, &[])?
         .iter()
         .find(|package| package.name == "aya-ebpf")
         .and_then(|package| package.manifest_path.ancestors().nth(2))

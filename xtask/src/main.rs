@@ -8,6 +8,7 @@ mod bpf;
 mod bpf_linker;
 mod bpf_object;
 mod build;
+mod cargo_metadata;
 mod command;
 mod conda;
 mod demo;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result};
 
 use crate::store::Store;
-use crate::{command, ui};
+use crate::{cargo_metadata, command, ui};
 
 /// The directories and workspace metadata that xtask commands use.
 #[derive(Debug, Clone)]
@@ -41,21 +41,18 @@ impl Workspace {
             previous_release: String,
         }
         let mut cargo = command::cargo();
-        cargo.args(["metadata", "--no-deps", "--format-version=1"]);
         if let Some(dir) = std::env::var_os("CARGO_MANIFEST_DIR") {
             // The builds run in the workspace root, so a relative `CARGO_TARGET_DIR` must be
             // resolved there too.
             cargo.current_dir(Path::new(&dir).join(".."));
         }
-        let json =
-            command::capture(&mut cargo).context("failed to locate the workspace with cargo")?;
         let Metadata {
             workspace_root,
             target_directory,
             build_directory,
             metadata,
-        } = serde_json::from_str(&json)
-            .context("failed to parse the output of `cargo metadata`")?;
+        } = cargo_metadata::read::<Metadata>(&mut cargo, &["--no-deps"])
+            .context("failed to locate the workspace with cargo")?;
         Ok(Self {
             store: Store::locate(&target_directory.join("xtask/store")),
             root: workspace_root,

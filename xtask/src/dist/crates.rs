@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use anyhow::{Context as _, Result, ensure};
 use serde::Deserialize;
 
+use crate::cargo_metadata::{self, Package};
 use crate::target::Target;
 use crate::workspace::Workspace;
 use crate::{bpf, command};
@@ -90,27 +91,10 @@ fn load_metadata(
     workspace: &Workspace,
     dependencies: BTreeMap<CrateId, BTreeSet<CrateId>>,
 ) -> Result<Crates> {
-    #[derive(Deserialize)]
-    struct Metadata {
-        packages: Vec<Package>,
-    }
-    #[derive(Deserialize)]
-    struct Package {
-        name: String,
-        version: String,
-        license: Option<String>,
-        description: Option<String>,
-        manifest_path: PathBuf,
-    }
-    let mut cargo = command::cargo_without_wrapper();
-    cargo
-        .current_dir(&workspace.root)
-        .args(["metadata", "--locked", "--format-version=1"]);
-    let metadata: Metadata = serde_json::from_str(&command::capture(&mut cargo)?)
-        .context("failed to parse the output of `cargo metadata`")?;
+    let cargo = command::cargo_without_wrapper();
+    let listed = cargo_metadata::packages(cargo, &workspace.root, &["--locked"])?;
     let mut checksums = read_checksums(workspace)?;
-    let mut packages: BTreeMap<CrateId, Package> = metadata
-        .packages
+    let mut packages: BTreeMap<CrateId, Package> = listed
         .into_iter()
         .map(|package| ((package.name.clone(), package.version.clone()), package))
         .collect();

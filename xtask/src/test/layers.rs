@@ -4,33 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use serde::Deserialize;
-
+use crate::cargo_metadata::{self, Dependency, Package};
 use crate::command;
 use crate::workspace::{self, source_files};
 
 /// The largest permitted number of lines in a crate, without its tests.
 const MAX_PRODUCT_LINES: usize = 25_000;
-
-#[derive(Deserialize)]
-struct Metadata {
-    packages: Vec<Package>,
-}
-
-#[derive(Deserialize)]
-struct Package {
-    name: String,
-    manifest_path: PathBuf,
-    dependencies: Vec<Dependency>,
-}
-
-#[derive(Deserialize)]
-struct Dependency {
-    name: String,
-    /// `None` for a normal dependency.
-    kind: Option<String>,
-    features: Vec<String>,
-}
 
 impl Package {
     fn is_in(&self, directory: &str) -> bool {
@@ -45,17 +24,9 @@ impl Package {
 
 /// Returns the packages in `overlay-agent`, by name.
 fn packages() -> BTreeMap<String, Package> {
-    let mut cargo = command::cargo();
-    cargo.current_dir(workspace::root_in_tests()).args([
-        "metadata",
-        "--no-deps",
-        "--format-version=1",
-    ]);
-    let metadata: Metadata = serde_json::from_str(&command::capture(&mut cargo).unwrap()).unwrap();
-    let own = metadata
-        .packages
-        .into_iter()
-        .filter(|it| it.is_in("overlay-agent"));
+    let root = workspace::root_in_tests();
+    let all = cargo_metadata::packages(command::cargo(), &root, &["--no-deps"]).unwrap();
+    let own = all.into_iter().filter(|it| it.is_in("overlay-agent"));
     own.map(|it| (it.name.clone(), it)).collect()
 }
 

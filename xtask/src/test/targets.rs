@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
 
-use crate::command;
 use crate::workspace::{self, Workspace};
+use crate::{cargo_metadata, command};
 
 /// The crate that contains the end-to-end tests, which may need root or a guest.
 pub const TESTS_CRATE: &str = "overlay-tests";
@@ -37,11 +37,7 @@ pub type Selection = BTreeMap<TestTarget, Vec<String>>;
 
 /// Returns all targets that have tests, sorted by crate and name.
 pub fn discover(workspace: &Workspace) -> Result<Vec<TestTarget>> {
-    let mut cargo = command::cargo();
-    cargo
-        .current_dir(&workspace.root)
-        .args(["metadata", "--no-deps", "--format-version=1"]);
-    expand_modules(parse_metadata(&command::capture(&mut cargo)?)?)
+    expand_modules(cargo_targets(&workspace.root)?)
 }
 
 /// Replaces [`END_TO_END_TARGET`] with one target for each of its modules.
@@ -76,27 +72,10 @@ fn module_file(parent_file: &Path, name: &str) -> PathBuf {
     }
 }
 
-fn parse_metadata(metadata: &str) -> Result<Vec<TestTarget>> {
-    #[derive(serde::Deserialize)]
-    struct Metadata {
-        packages: Vec<Package>,
-    }
-    #[derive(serde::Deserialize)]
-    struct Package {
-        name: String,
-        targets: Vec<CargoTarget>,
-    }
-    #[derive(serde::Deserialize)]
-    struct CargoTarget {
-        name: String,
-        kind: Vec<String>,
-        src_path: PathBuf,
-        test: bool,
-    }
-    let metadata: Metadata =
-        serde_json::from_str(metadata).context("failed to parse the output of `cargo metadata`")?;
-    let mut targets: Vec<TestTarget> = metadata
-        .packages
+/// Returns the cargo targets that have tests in the workspace at `root`.
+fn cargo_targets(root: &Path) -> Result<Vec<TestTarget>> {
+    let packages = cargo_metadata::packages(command::cargo(), root, &["--no-deps"])?;
+    let mut targets: Vec<TestTarget> = packages
         .into_iter()
         .flat_map(|package| {
             let tested = package.targets.into_iter().filter(|target| target.test);
@@ -225,13 +204,7 @@ pub mod testing {
     }
 
     pub fn workspace_targets() -> Vec<TestTarget> {
-        let metadata = command::cargo()
-            .args(["metadata", "--no-deps", "--format-version=1"])
-            .current_dir(std::env::var("CARGO_MANIFEST_DIR").unwrap())
-            .output()
-            .expect("cargo runs");
-        let targets =
-            parse_metadata(&String::from_utf8_lossy(&metadata.stdout)).expect("valid metadata");
+        let targets = cargo_targets(&crate::workspace::root_in_tests()).expect("valid metadata");
         expand_modules(targets).expect("the tests' modules")
     }
 }
