@@ -4,6 +4,7 @@ use futures_util::{future::BoxFuture, stream::BoxStream};
 use overlay_api::{
     ApiError, Code, Empty,
     calls::{Taker, each_call},
+    status::DetailedStatus,
     types::*,
 };
 use overlay_cluster::identity::Role;
@@ -45,10 +46,7 @@ macro_rules! backend {
         }
     };
 }
-// The agent serves all fields of the status. This alias shadows the type in the list of calls.
-type Status = overlay_api::status::DetailedStatus;
-
-each_call!(backend);
+each_call!(backend, DetailedStatus);
 
 fn unsupported<T: Send + 'static>(name: &str) -> ApiFuture<'static, T> {
     let error = ApiError::new(

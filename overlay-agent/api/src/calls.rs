@@ -15,6 +15,9 @@
 //!   nodes, `stream` if the response is a stream. `query` is like `async`, for a call that changes
 //!   nothing although its method is not `GET`.
 //! - `CODES`: the call's error codes, in addition to [`EVERYWHERE`] and [`Taker::codes`].
+//!
+//! The server passes `DetailedStatus` as the macro's second argument, because it serves all fields of
+//! the status. The client's method keeps the type `Status` of release 0.5.
 
 use super::Code;
 
@@ -22,11 +25,14 @@ use super::Code;
 #[macro_export]
 macro_rules! each_call {
     ($with:ident) => {
+        $crate::each_call! { $with, Status }
+    };
+    ($with:ident, $status:ident) => {
         $with! {
             /// Get the agent's version and process information
             Host GET "/v1/version": sync version() -> Version;
             /// Get the status of the host, the node and the cluster, including problems and their remedies
-            Host GET "/v1/status": async status() -> Status;
+            Host GET "/v1/status": async status() -> $status;
             /// Get this host's status, log, configuration and kernel state, even if its node does not run
             Host GET "/v1/diagnostics": async diagnostics() -> Diagnostics;
             /// List the peers: the nodes that share a network with this node

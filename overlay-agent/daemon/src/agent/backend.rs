@@ -6,6 +6,7 @@ use futures_util::StreamExt as _;
 use overlay_api::{
     ApiError, Empty,
     calls::{Taker, each_call},
+    status::DetailedStatus,
     types::*,
 };
 use overlay_api_server::{ApiFuture, Backend, EventStream};
@@ -88,7 +89,4 @@ macro_rules! answers {
         }
     };
 }
-// The agent serves all fields of the status. This alias shadows the type in the list of calls.
-type Status = overlay_api::status::DetailedStatus;
-
-each_call!(answers);
+each_call!(answers, DetailedStatus);
