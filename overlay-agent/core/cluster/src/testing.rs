@@ -22,10 +22,13 @@ use crate::{
     },
     key::epochs::{RotationPhase, RotationPolicy},
     log::settings::ClusterSettings,
-    member::{Availability, Contact, MemberKey, Role, Vteps},
-    names::{Labels, NetworkName, NodeName, SoftwareVersion},
+    member::{Availability, MemberKey, Role},
+    names::{Labels, NetworkName, NodeName},
     network::networks::ClusterNetwork,
-    replicated::view::{ClusterView, EpochsView, ViewPeer, ViewVersion},
+    replicated::{
+        fixtures,
+        view::{ClusterView, EpochsView, ViewPeer, ViewVersion},
+    },
 };
 
 pub const CLUSTER: ClusterId = ClusterId::from_bytes([7; 16]);
@@ -67,14 +70,7 @@ pub fn peer(n: u8) -> ViewPeer {
         key: key(n),
         role: Role::Worker,
         availability: Availability::Active,
-        contact: Contact {
-            vteps: Vteps {
-                v4: Some([192, 0, 2, n].into()),
-                v6: None,
-            },
-            control: ([192, 0, 2, n], 7946).into(),
-            software: SoftwareVersion::new("0.5.0").unwrap(),
-        },
+        contact: fixtures::contact(n),
         joined: TIME,
     }
 }

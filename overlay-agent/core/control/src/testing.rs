@@ -3,14 +3,12 @@
 use std::time::Duration;
 
 use crate::new_cluster::{FirstManager, new_cluster};
+pub use overlay_cluster::replicated::fixtures::tokens;
 use overlay_cluster::{
     id::NodeId,
     identity::{authority::Validity, node_key::NodeKey},
     key::epochs::RotationPolicy,
-    log::{
-        settings::ClusterSettings,
-        tokens::{Token, TokenSecret, Tokens},
-    },
+    log::settings::ClusterSettings,
     member::{Contact, MemberKey, Role},
     member_list::JoinCandidate,
     names::{Labels, NodeName, SoftwareVersion},
@@ -47,17 +45,6 @@ fn contact(n: u8) -> Contact {
         vteps: [[192, 0, 2, n].into()].into_iter().collect(),
         control: ([192, 0, 2, n], 7946).into(),
         software: SoftwareVersion::new(env!("CARGO_PKG_VERSION")).unwrap(),
-    }
-}
-
-pub fn tokens(n: u8) -> Tokens {
-    let token = |n| Token {
-        secret: TokenSecret::new([n; TokenSecret::LEN]),
-        expires: None,
-    };
-    Tokens {
-        worker: token(n),
-        manager: token(n + 1),
     }
 }
 

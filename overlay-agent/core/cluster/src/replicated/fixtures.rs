@@ -9,8 +9,9 @@ use super::{
     command::{Command, CommandOutcome, Genesis},
     state::LogState,
 };
+pub use crate::testing::{CLUSTER, id as node, key};
 use crate::{
-    id::{ClusterId, EpochName, NodeId},
+    id::EpochName,
     identity::authority::{Authority, Validity},
     key::{
         epochs::{NewEpoch, RotationPolicy},
@@ -20,7 +21,7 @@ use crate::{
         settings::ClusterSettings,
         tokens::{Token, TokenHash, TokenSecret, Tokens},
     },
-    member::{Contact, MemberKey, Vteps},
+    member::{Contact, Vteps},
     member_list::JoinCandidate,
     names::{Labels, NetworkName, NodeName, SoftwareVersion},
     network::networks::NetworkRequest,
@@ -29,14 +30,6 @@ use crate::{
 /// Returns the timestamp that is `seconds` after the fixtures' fixed start time.
 pub fn now(seconds: u64) -> Timestamp {
     Timestamp::from_secs(1_800_000_000 + seconds)
-}
-
-pub fn key(n: u8) -> MemberKey {
-    crate::testing::key(n)
-}
-
-pub fn node(n: u8) -> NodeId {
-    key(n).id()
 }
 
 pub fn contact(n: u8) -> Contact {
@@ -58,8 +51,6 @@ pub fn applicant(n: u8) -> JoinCandidate {
         labels: Labels::default(),
     }
 }
-
-pub const CLUSTER: ClusterId = ClusterId::from_bytes([7; 16]);
 
 /// Returns the `n`th test CA of [`CLUSTER`], created at the fixtures' start time.
 pub fn authority(n: u8) -> Authority {
