@@ -3,22 +3,18 @@
 
 use std::{collections::VecDeque, io};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 const CAPACITY: usize = 256 * 1024;
 
 static LOG: Mutex<VecDeque<u8>> = Mutex::new(VecDeque::new());
-
-fn log() -> MutexGuard<'static, VecDeque<u8>> {
-    LOG.lock()
-}
 
 /// Appends to the log. Each write must consist of whole lines.
 pub struct Writer;
 
 impl io::Write for Writer {
     fn write(&mut self, lines: &[u8]) -> io::Result<usize> {
-        append(&mut log(), lines);
+        append(&mut LOG.lock(), lines);
         Ok(lines.len())
     }
 
@@ -40,7 +36,7 @@ fn append(log: &mut VecDeque<u8>, lines: &[u8]) {
 }
 
 pub fn text() -> String {
-    String::from_utf8_lossy(log().make_contiguous()).into_owned()
+    String::from_utf8_lossy(LOG.lock().make_contiguous()).into_owned()
 }
 
 #[cfg(test)]

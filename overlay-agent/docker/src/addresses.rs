@@ -20,7 +20,7 @@ use overlay_primitives::address::family::Family;
 use overlay_protocols::docker::{
     PoolId, ReleaseAddress, RequestAddress, RequestPool, is_unnamed, response,
 };
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::time::sleep;
 
@@ -69,15 +69,11 @@ struct ReleasedAddress {
 }
 
 impl AddressTracker {
-    fn lock(&self) -> MutexGuard<'_, AddressTrackerState> {
-        self.0.lock()
-    }
-
     /// Records that the Docker daemon is replaying its IPAM requests after a start. It may request
     /// the `taken` addresses again. They belong to containers that kept running, or to devices that
     /// are not containers.
     fn on_docker_start(&self, vni: Vni, taken: impl IntoIterator<Item = IpAddr>) {
-        let mut tracker = self.lock();
+        let mut tracker = self.0.lock();
         let now = Instant::now();
         tracker.docker_started = Some(now);
         tracker.claimed.retain(|(network, _), _| *network != vni);
@@ -88,7 +84,7 @@ impl AddressTracker {
     /// Records that the container with these addresses is stopping. Docker releases the addresses
     /// next, and may request them again for the same container.
     pub fn on_container_stop(&self, vni: Vni, addresses: &[IpAddr], restarts: bool) {
-        let mut tracker = self.lock();
+        let mut tracker = self.0.lock();
         for address in addresses {
             tracker.claimed.remove(&(vni, *address));
             tracker.replayable.insert((vni, *address), Instant::now());
@@ -98,20 +94,20 @@ impl AddressTracker {
 
     /// Returns whether the container with this address is stopping.
     fn is_stopping(&self, vni: Vni, address: IpAddr) -> bool {
-        self.lock().stopping.contains_key(&(vni, address))
+        self.0.lock().stopping.contains_key(&(vni, address))
     }
 
     /// Returns whether Docker may request this address although it is in use. This call consumes
     /// the permission, so it returns `true` only once.
     fn take_replay_permit(&self, vni: Vni, address: IpAddr) -> bool {
-        let since = self.lock().replayable.remove(&(vni, address));
+        let since = self.0.lock().replayable.remove(&(vni, address));
         since.is_some_and(|since| since.elapsed() < ADDRESS_REUSE_WINDOW)
     }
 
     /// Claims an explicitly requested address. Returns `false` if another container has a pending
     /// claim on it.
     fn try_claim(&self, vni: Vni, address: IpAddr) -> bool {
-        let mut tracker = self.lock();
+        let mut tracker = self.0.lock();
         tracker
             .claimed
             .retain(|_, since| since.elapsed() < CLAIM_TIMEOUT);
@@ -124,12 +120,12 @@ impl AddressTracker {
 
     /// Drops the claim on an address that was released or could not be reserved.
     fn unclaim(&self, vni: Vni, address: IpAddr) {
-        self.lock().claimed.remove(&(vni, address));
+        self.0.lock().claimed.remove(&(vni, address));
     }
 
     /// Records that the address was assigned to a container, so it cannot be reused or replayed.
     fn mark_assigned(&self, vni: Vni, address: IpAddr) {
-        let mut tracker = self.lock();
+        let mut tracker = self.0.lock();
         tracker.replayable.remove(&(vni, address));
         tracker
             .free
@@ -137,7 +133,7 @@ impl AddressTracker {
     }
 
     fn mark_released(&self, vni: Vni, address: IpAddr) {
-        let mut tracker = self.lock();
+        let mut tracker = self.0.lock();
         let restarts = tracker.stopping.remove(&(vni, address)).unwrap_or(false);
         tracker.free.push(ReleasedAddress {
             vni,
@@ -151,7 +147,7 @@ impl AddressTracker {
     /// container. While the Docker daemon is starting, addresses of containers that it restarts
     /// automatically are preferred.
     fn take_reusable(&self, vni: Vni, family: Family) -> Option<IpAddr> {
-        let mut tracker = self.lock();
+        let mut tracker = self.0.lock();
         tracker
             .free
             .retain(|entry| entry.since.elapsed() < ADDRESS_REUSE_WINDOW);

@@ -56,7 +56,7 @@ use overlay_program::config;
 use overlay_protocols::docker::SWARM_SOCKET;
 pub use overlay_protocols::docker::{self as protocol, DRIVER};
 use overlay_protocols::docker::{DriverRequest, ReleaseAddress, response};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::{
     sync::{Notify, watch},
@@ -109,18 +109,6 @@ pub struct Driver {
 }
 
 impl Driver {
-    fn recently_removed(&self) -> MutexGuard<'_, BTreeMap<Vni, Instant>> {
-        self.recently_removed.lock()
-    }
-
-    fn restart_problems(&self) -> MutexGuard<'_, Vec<Problem>> {
-        self.restart_problems.lock()
-    }
-
-    fn interface_problems(&self) -> MutexGuard<'_, Vec<Problem>> {
-        self.interface_problems.lock()
-    }
-
     /// Dispatches one plugin call from Docker and returns the JSON response.
     async fn handle_call(self: Arc<Self>, call: DriverRequest) -> Result<Value, ApiError> {
         match call {

@@ -105,8 +105,8 @@ impl Driver {
         }
         self.remove_deleted_networks().await;
         problems.extend(self.policy_bypass_problems(&docker_networks).await);
-        problems.extend_from_slice(&self.restart_problems());
-        problems.extend_from_slice(&self.interface_problems());
+        problems.extend_from_slice(&self.restart_problems.lock());
+        problems.extend_from_slice(&self.interface_problems.lock());
         problems.extend_from_slice(&self.swarm.problems.borrow());
         problems.extend(self.refusals.problems(Instant::now()));
         self.agent.problems.set_docker_problems(problems);
@@ -360,7 +360,7 @@ impl Driver {
     }
 
     pub(super) fn was_recently_removed(&self, vni: Vni) -> bool {
-        let mut removed = self.recently_removed();
+        let mut removed = self.recently_removed.lock();
         removed.retain(|_, since| since.elapsed() < RECREATE_DELAY);
         removed.contains_key(&vni)
     }

@@ -75,7 +75,9 @@ impl Driver {
         let vni = self.ids.network(id);
         let networks = self.agent.cluster_networks().unwrap_or_default();
         if let Some(network) = vni.and_then(|vni| networks.get(&vni)) {
-            self.recently_removed().insert(network.vni, Instant::now());
+            self.recently_removed
+                .lock()
+                .insert(network.vni, Instant::now());
             if is_unnamed(network) {
                 match self
                     .agent

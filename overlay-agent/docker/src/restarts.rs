@@ -47,7 +47,7 @@ impl Driver {
             }
         }
         let all_running = problems.is_empty();
-        let before = std::mem::replace(&mut *self.restart_problems(), problems.clone());
+        let before = std::mem::replace(&mut *self.restart_problems.lock(), problems.clone());
         for problem in problems.iter().filter(|problem| !before.contains(problem)) {
             tracing::warn!("{}", problem.message);
         }

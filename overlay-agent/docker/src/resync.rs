@@ -192,7 +192,7 @@ impl Driver {
                 Err(_) => return Orphans::default(),
             };
         }
-        *self.interface_problems() = orphans
+        *self.interface_problems.lock() = orphans
             .interfaces
             .intersection(&before.interfaces)
             .map(|(container, network)| missing_interface_problem(container, network))

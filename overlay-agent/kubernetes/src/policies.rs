@@ -10,7 +10,7 @@ use overlay_node::kubernetes::policy_tracker::{PolicyInfo, PolicyTracker};
 use overlay_policy::LabelSet;
 use overlay_primitives::diagnostic::ProblemCode;
 use overlay_storage::no_network_policies;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use super::{
@@ -52,10 +52,6 @@ impl PolicyWatch {
         self.policies.check_health()?;
         self.namespaces.check_health()
     }
-
-    fn tracker(&self) -> MutexGuard<'_, PolicyTracker> {
-        self.tracker.lock()
-    }
 }
 
 impl Controller {
@@ -79,7 +75,7 @@ impl Controller {
     /// until both initial lists are complete, and the node keeps its existing rules until then.
     pub(super) fn publish_policies(&self) -> bool {
         // The lock keeps a concurrent caller from replacing these snapshots with older ones.
-        let mut tracker = self.policies.tracker();
+        let mut tracker = self.policies.tracker.lock();
         let (Some(network), Some(policies), Some(namespaces)) = (
             self.pod_network(),
             self.policies.policies.snapshot(),
@@ -106,7 +102,7 @@ impl Controller {
     }
 
     fn check_policy_warnings(&self) -> Result<()> {
-        let Some(warnings) = self.policies.tracker().describe_warnings() else {
+        let Some(warnings) = self.policies.tracker.lock().describe_warnings() else {
             return Ok(());
         };
         Err(problem_error(

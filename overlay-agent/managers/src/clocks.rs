@@ -15,7 +15,7 @@ use overlay_primitives::{
     time::Timestamp,
 };
 use overlay_program::finding::Finding;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
 use super::{
@@ -59,13 +59,9 @@ impl ClockComparison {
 }
 
 impl ClockSkewMonitor {
-    fn state(&self) -> MutexGuard<'_, ClockComparison> {
-        self.0.lock()
-    }
-
     /// Returns the clock skew findings to show to the operator.
     pub(super) fn findings(&self) -> Vec<Finding> {
-        self.state().findings.clone()
+        self.0.lock().findings.clone()
     }
 }
 
@@ -74,7 +70,7 @@ impl Inner {
     /// agree that this clock is wrong.
     pub(super) fn now(&self) -> Option<Timestamp> {
         let now = self.context.setup.clock.now()?;
-        let comparison = self.clocks.state();
+        let comparison = self.clocks.0.lock();
         Some(match (comparison.agreement, comparison.at) {
             (ClockAgreement::Skewed(then), Some((at, _))) if comparison.is_valid(now) => {
                 then.saturating_add(at.elapsed())
@@ -87,7 +83,7 @@ impl Inner {
     /// nothing if the last comparison is still fresh.
     pub(super) async fn compare_clocks(&self) {
         let now = self.context.setup.clock.now();
-        if now.is_none_or(|now| self.clocks.state().is_fresh(now)) {
+        if now.is_none_or(|now| self.clocks.0.lock().is_fresh(now)) {
             return;
         }
         let voters = self.log.members();
@@ -145,7 +141,7 @@ impl Inner {
                     .with_subjects([Subject::node(&name)]),
             )
         });
-        *self.clocks.state() = ClockComparison {
+        *self.clocks.0.lock() = ClockComparison {
             at: Some((Instant::now(), own)),
             agreement,
             findings: findings.collect(),
@@ -167,7 +163,7 @@ impl Inner {
         let confirms = matches!(command, Command::ConfirmTime | Command::Restore { .. });
         if now.since(log) > ClusterState::MAX_TIME_JUMP
             && !confirms
-            && self.clocks.state().agreement != ClockAgreement::NoMajority
+            && self.clocks.0.lock().agreement != ClockAgreement::NoMajority
         {
             let _guard = self.write_gate.read().await;
             let command = Command::ConfirmTime;

@@ -15,7 +15,7 @@ use std::{
 };
 
 use aya_obj::generated::bpf_map_type;
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use parking_lot::{Condvar, Mutex};
 
 use super::sys;
 
@@ -49,12 +49,8 @@ impl GracePeriods {
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, GraceState> {
-        self.state.lock()
-    }
-
     fn record_free(&self) -> GraceCookie {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.has_pending_frees = true;
         GraceCookie(state.last_started)
     }
@@ -66,7 +62,7 @@ impl GracePeriods {
         cookie: GraceCookie,
         wait: impl Fn() -> io::Result<()>,
     ) -> io::Result<()> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         while state.last_completed <= cookie.0 {
             if state.running.iter().any(|number| *number > cookie.0) {
                 self.completed.wait(&mut state);
@@ -78,7 +74,7 @@ impl GracePeriods {
             state.running.insert(number);
             drop(state);
             let waited = wait();
-            state = self.state();
+            state = self.state.lock();
             state.running.remove(&number);
             if waited.is_ok() {
                 state.last_completed = state.last_completed.max(number);
@@ -111,7 +107,7 @@ impl GraceCookie {
 /// Starts a grace period on a background thread if entries were freed, so that the next map write
 /// does not have to wait.
 pub fn start_grace_period() {
-    if GRACE_PERIODS.state().has_pending_frees {
+    if GRACE_PERIODS.state.lock().has_pending_frees {
         let spawned = thread::Builder::new()
             .name("grace".into())
             .spawn(|| GraceCookie::now().synchronize());

@@ -32,7 +32,7 @@ use overlay_control::{
     member::CommandProposalError,
     raft::{RaftRequest, RaftRequestError, RaftResponse},
 };
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::{
     sync::{Mutex as AsyncMutex, mpsc, oneshot, watch},
     task::JoinSet,
@@ -179,10 +179,6 @@ impl EtcdLog {
         (self.current()).map_or_else(BTreeSet::new, |it| it.head.key_holders.clone())
     }
 
-    fn witnesses(&self) -> MutexGuard<'_, Witnesses> {
-        self.witnesses.lock()
-    }
-
     fn poll_interval(&self) -> Duration {
         let health = self.health.borrow();
         let is_recovering = health.fault.is_some() && health.lasting_fault().is_none();
@@ -327,7 +323,7 @@ impl Log for EtcdLog {
                 true => VotingRole::Voter,
                 false => VotingRole::Pending,
             },
-            is_reachable: *index == self.index() || self.witnesses().is_reachable(*index, now),
+            is_reachable: *index == self.index() || self.witnesses.lock().is_reachable(*index, now),
             lag: None,
         });
         RaftStatus {

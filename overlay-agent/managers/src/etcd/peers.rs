@@ -67,7 +67,8 @@ impl EtcdLog {
     /// Records that `node` has a view at `version`.
     pub fn observe_view(&self, node: NodeId, version: ViewVersion) {
         if let Some(peer) = self.view().peers.get(&node) {
-            self.witnesses()
+            self.witnesses
+                .lock()
                 .record_worker((version, raft_id(peer.index)));
         }
     }
@@ -80,7 +81,7 @@ impl EtcdLog {
 
     pub(super) fn update_witnesses(&self) {
         let others: BTreeSet<u64> = self.other_managers().into_keys().collect();
-        self.witnesses().set_managers(&others);
+        self.witnesses.lock().set_managers(&others);
     }
 
     async fn query_managers(&self, request: &StoreRequest) -> Vec<(u64, StoreResponse)> {
@@ -101,7 +102,8 @@ impl EtcdLog {
             self.update_witnesses();
             for (manager, response) in self.query_managers(&StoreRequest::Version).await {
                 if let StoreResponse::Version(version) = response {
-                    self.witnesses()
+                    self.witnesses
+                        .lock()
                         .record_manager(manager, version, Instant::now());
                 }
             }

@@ -22,7 +22,8 @@ impl EtcdLog {
     /// Returns the newest version that this node or a witness has seen.
     pub(super) fn newest_claim(&self) -> Claim {
         let own = (self.own_version(), self.index());
-        self.witnesses()
+        self.witnesses
+            .lock()
             .newest()
             .map_or(own, |other| other.max(own))
     }
@@ -34,7 +35,11 @@ impl EtcdLog {
         let claim = self.newest_claim();
         let root = self.storage.root().await?;
         let kept_lease = replica.is_leader(&root);
-        if !self.witnesses().record_read(kept_lease, Instant::now()) {
+        if !self
+            .witnesses
+            .lock()
+            .record_read(kept_lease, Instant::now())
+        {
             // Fetch the key now, because the manager that has it may stop during the wait.
             if let Some(wanted) = root.head.as_deref().and_then(super::transfer::stored_key)
                 && let Ok(key) = self.find_key(replica, &wanted).await
