@@ -6,7 +6,7 @@
 use std::{
     io,
     net::{IpAddr, SocketAddr},
-    sync::Arc,
+    sync::{Arc, Weak},
     time::Duration,
 };
 
@@ -88,6 +88,8 @@ pub struct Interception {
 #[derive(Debug, Default)]
 pub struct Scope {
     endpoints: Vec<(Vni, Option<MacAddr>)>,
+    /// The networks whose names the container can resolve, in the order of its endpoints.
+    networks: Vec<Vni>,
     /// The name of the first endpoint, for log messages.
     name: String,
 }
@@ -98,17 +100,9 @@ impl Scope {
             name.clone_into(&mut self.name);
         }
         self.endpoints.push((vni, mac));
-    }
-
-    /// Returns the networks whose names the container can resolve, in the order of its endpoints.
-    fn networks(&self) -> Vec<Vni> {
-        let mut networks = Vec::new();
-        for (vni, _) in &self.endpoints {
-            if !networks.contains(vni) {
-                networks.push(*vni);
-            }
+        if !self.networks.contains(&vni) {
+            self.networks.push(vni);
         }
-        networks
     }
 }
 
@@ -148,6 +142,7 @@ impl Resolver {
             servers: servers.subscribe(),
             redirect: Mutex::new(redirect),
             docker,
+            filter_inputs: Mutex::default(),
             denial_logged: Mutex::default(),
             shared,
         });
@@ -180,6 +175,7 @@ impl Resolver {
     /// Stops the resolver after its container's last endpoint was detached, and stops filtering the
     /// traffic of Docker's DNS server.
     pub async fn detach(self) {
+        // Take the redirect first, so that a concurrent query cannot install the filter again.
         let redirect = self.context.redirect.lock().take();
         if let Some(redirect) = redirect {
             redirect.remove_filter();
@@ -239,6 +235,8 @@ struct ResolverContext {
     /// `None` if the resolver has the port to itself, or has stopped.
     redirect: Mutex<Option<DnsRedirect>>,
     docker: Option<DockerDnsServer>,
+    /// The names and the scope from which the filter of Docker's DNS server was last built.
+    filter_inputs: Mutex<(Weak<DnsNames>, Weak<Scope>)>,
     /// The time at which a denied query was last logged.
     denial_logged: Mutex<Option<Instant>>,
 }
@@ -274,7 +272,7 @@ impl ResolverContext {
             bytes,
             transport,
             &names,
-            &scope.networks(),
+            &scope.networks,
             forward_to,
             rand::random(),
         ) {
@@ -321,12 +319,18 @@ impl ResolverContext {
         };
         let names = Arc::clone(&self.shared.names.lock());
         let scope = Arc::clone(&self.scope.lock());
-        if let Err(error) = redirect.set_allowed_names(names.docker_names(&scope.endpoints)) {
-            tracing::warn!(
+        let inputs = (Arc::downgrade(&names), Arc::downgrade(&scope));
+        let mut applied = self.filter_inputs.lock();
+        if applied.0.ptr_eq(&inputs.0) && applied.1.ptr_eq(&inputs.1) {
+            return;
+        }
+        match redirect.set_allowed_names(names.docker_names(&scope.endpoints)) {
+            Ok(()) => *applied = inputs,
+            Err(error) => tracing::warn!(
                 endpoint = %scope.name,
                 %error,
                 "failed to update the filter of Docker's DNS server; the agent will retry"
-            );
+            ),
         }
     }
 
@@ -355,7 +359,7 @@ impl ResolverContext {
     fn refuse(&self, query: &Query) -> Option<Vec<u8>> {
         let names = Arc::clone(&self.shared.names.lock());
         let scope = Arc::clone(&self.scope.lock());
-        respond_without_forwarding(query, &names, &scope.networks(), rand::random())
+        respond_without_forwarding(query, &names, &scope.networks, rand::random())
     }
 
     /// Returns the container's own servers, after waiting for any that the runtime may still report.
