@@ -140,12 +140,12 @@ impl DenialMonitor {
         }
         self.emit_events(&mut state.throttle, now);
         if let Some(mut usage) = ReportUsage::open(&self.pins)? {
-            if let Some(sender) = usage.largest_user(ReportTable::Denials)? {
-                state.shortage = Some((sender, bpf::monotonic_now()));
-            }
             let keys = state.counts.iter().flat_map(DenialCounts::keys);
             let sender = |key: &PolicyDenialKey| (key.endpoint.vni, *key.sender());
-            usage.recount(ReportTable::Denials, keys.map(sender))?;
+            let largest = usage.recount(ReportTable::Denials, keys.map(sender))?;
+            if let Some(largest) = largest {
+                state.shortage = Some((largest, bpf::monotonic_now()));
+            }
         }
         failure.map_or(Ok(()), Err)
     }

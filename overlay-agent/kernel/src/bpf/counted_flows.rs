@@ -118,6 +118,7 @@ impl CountedFlows {
         usage.recount(
             ReportTable::Pairs,
             self.pairs.read()?.into_iter().map(sender),
-        )
+        )?;
+        Ok(())
     }
 }

@@ -38,20 +38,18 @@ impl ReportUsage {
 
     /// Returns the sender with the most entries, if the table is short of room.
     pub fn largest_user(&self, table: ReportTable) -> Result<Option<AddressKey>, BpfError> {
-        let mut counters = self.read(table)?;
-        let total = counters.remove(&ReportUser::total(table as u32));
-        let is_short = table.is_short(total.unwrap_or(0) as usize);
-        let largest = counters.into_iter().max_by_key(|(_, held)| *held);
-        Ok(largest.filter(|_| is_short).map(|(user, _)| user.sender))
+        Ok(largest_user(table, self.read(table)?))
     }
 
     /// Replaces the counters of `table`, given the VNI and the sender of each entry that remains.
     /// Entries that are added in the meantime stay uncounted until the next call.
+    ///
+    /// Returns the [largest user](Self::largest_user) according to the replaced counters.
     pub fn recount(
         &mut self,
         table: ReportTable,
         senders: impl IntoIterator<Item = (u32, Ip)>,
-    ) -> Result<(), BpfError> {
+    ) -> Result<Option<AddressKey>, BpfError> {
         let old = self.read(table)?;
         let new = count(table, &old, senders);
         for user in old.keys().filter(|user| !new.contains_key(user)) {
@@ -67,8 +65,15 @@ impl ReportUsage {
                 Err(error) => return Err(error),
             }
         }
-        Ok(())
+        Ok(largest_user(table, old))
     }
+}
+
+fn largest_user(table: ReportTable, mut counters: Counters) -> Option<AddressKey> {
+    let total = counters.remove(&ReportUser::total(table as u32));
+    let is_short = table.is_short(total.unwrap_or(0) as usize);
+    let largest = counters.into_iter().max_by_key(|(_, held)| *held);
+    largest.filter(|_| is_short).map(|(user, _)| user.sender)
 }
 
 /// Counts entries by sender. The BPF programs have decided which senders have a counter in `old`.

@@ -65,11 +65,14 @@ impl DenialThrottle {
 
     /// Whether both ends of `pair` are within their quota of the entries.
     fn has_room_for(&self, pair: &DeniedPair) -> bool {
-        pair.ends().iter().all(|end| {
-            let held = self.entries.keys().filter(|it| it.0.ends().contains(end));
-            let (held, total) = (held.count() as u64, self.entries.len() as u64);
-            Quota::admits(held, total, MAX_ENTRIES as u64)
-        })
+        let (ends, mut counts) = (pair.ends(), [0_u64; 2]);
+        for (other, _) in self.entries.keys() {
+            for (end, count) in ends.iter().zip(&mut counts) {
+                *count += u64::from(other.ends().contains(end));
+            }
+        }
+        let held = counts[0].max(counts[1]);
+        Quota::admits(held, self.entries.len() as u64, MAX_ENTRIES as u64)
     }
 
     pub const fn omit(&mut self, count: u64) {
