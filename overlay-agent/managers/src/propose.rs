@@ -101,14 +101,7 @@ impl Inner {
             return self.write(command).await;
         }
         let _guard = self.prepare_lock.lock().await;
-        if matches!(
-            command,
-            Command::RemoveNetwork { .. } | Command::PruneNetworks { .. }
-        ) {
-            return self.remove_networks(command).await;
-        }
-        self.write_planned(|log| retained_policies::writes_before(log, &command))
-            .await?;
+        let deferred = self.write_policies_before(&command).await?;
         let liveness = &self.context.setup.liveness;
         let mut observed = match &command {
             Command::LeaseBlock { network, .. } => GossipObservations {
@@ -170,7 +163,11 @@ impl Inner {
                     }
                     return Ok(CommandOutcome::Created { vni });
                 }
-                written => return written,
+                Ok(outcome) => {
+                    self.write_deferred_policies(deferred).await;
+                    return Ok(outcome);
+                }
+                Err(error) => return Err(error),
             }
         }
     }
