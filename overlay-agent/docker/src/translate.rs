@@ -191,7 +191,12 @@ pub fn is_compose_network(network: &ClusterNetwork, own: &NodeId) -> bool {
 /// Returns whether a Docker network uses this driver, directly or through the managed plugin that
 /// forwards calls to it.
 pub fn uses_overlay_driver(network: &DockerNetwork) -> bool {
-    network.driver.split(':').next() == Some(DRIVER)
+    is_own_driver(&network.driver)
+}
+
+/// Returns whether `name` is this network or IPAM driver. A managed plugin's name includes a tag.
+pub fn is_own_driver(name: &str) -> bool {
+    name.split(':').next() == Some(DRIVER)
 }
 
 /// Returns whether a Docker network has the same name and subnets as the cluster network.

@@ -27,6 +27,12 @@ pub const INITIAL_SERVICES_LABEL: &str = "overlay.services";
 /// this label represents the Swarm service.
 pub const SWARM_SERVICE_LABEL: &str = "overlay.swarm-service";
 
+/// Returns the names in a network's [`INITIAL_SERVICES_LABEL`].
+pub fn initial_services(labels: &Labels) -> Vec<&str> {
+    let names = labels.get(INITIAL_SERVICES_LABEL);
+    names.map_or_else(Vec::new, |it| it.split(',').collect())
+}
+
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ServiceAttributes {

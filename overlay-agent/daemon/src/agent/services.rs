@@ -30,7 +30,7 @@ use overlay_service::{
     admission,
     declared::DeclaredPorts,
     publication,
-    row::{self, ClusterService, INITIAL_SERVICES_LABEL, ServiceAttributes},
+    row::{self, ClusterService, ServiceAttributes},
 };
 use tokio::task::spawn_blocking;
 
@@ -222,12 +222,12 @@ impl ServiceApi {
 
     /// Creates the missing services among those that the network declares with `--opt service`.
     pub async fn create_declared_services(&self, network: &ClusterNetwork) -> Result<(), ApiError> {
-        let names = network
-            .labels
-            .get(INITIAL_SERVICES_LABEL)
-            .filter(|_| !is_unnamed(network));
         let declared = declared_ports(&network.labels)?;
-        for name in names.into_iter().flat_map(|names| names.split(',')) {
+        let names = match is_unnamed(network) {
+            true => Vec::new(),
+            false => row::initial_services(&network.labels),
+        };
+        for name in names {
             if ClusterService::by_name(&visible_rows(&*self.current.runtime()?), network.vni, name)
                 .is_some()
             {

@@ -13,13 +13,13 @@ use overlay_cluster::{
 };
 use overlay_docker_client::DockerNetwork;
 use overlay_primitives::address::family::nets_overlap;
-use overlay_protocols::docker::{DRIVER, SWARM_LABEL, is_unnamed};
+use overlay_protocols::docker::{SWARM_LABEL, is_unnamed};
 
 use super::{Action, Snapshot, Step};
 use crate::{
     reservations::any_reserved_subnet,
     swarm::identity::{NETWORK_ID_LABEL, SWARM_ID_LABEL, parse_options},
-    translate::uses_overlay_driver,
+    translate::{is_own_driver, uses_overlay_driver},
 };
 
 /// The option in which Docker lists the VNIs of one of its own overlay networks.
@@ -142,7 +142,7 @@ fn create_request(snapshot: &Snapshot, network: &DockerNetwork) -> Result<Networ
     };
     // Docker accepts more and longer labels than the cluster does.
     let labels = labels(network.labels.clone()).or_else(|_| labels(BTreeMap::new()));
-    let has_own_ipam = network.ipam.driver.split(':').next() == Some(DRIVER);
+    let has_own_ipam = is_own_driver(&network.ipam.driver);
     let subnets = network.ipam.config.iter().filter_map(|config| {
         let subnet = config.subnet?.trunc();
         Some(SubnetSpec {

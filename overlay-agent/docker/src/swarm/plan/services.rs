@@ -11,7 +11,7 @@ use overlay_cluster::network::{connectivity::ConnectivityOptions, networks::Clus
 use overlay_docker_client::swarm_queries::SwarmService;
 use overlay_ebpf::abi::Vni;
 use overlay_primitives::address::{coalesce::coalesce, port::PublishedPort};
-use overlay_service::{admission::normalize_name, row::INITIAL_SERVICES_LABEL};
+use overlay_service::{admission::normalize_name, row::initial_services};
 
 use super::{Action, Snapshot, Step};
 
@@ -150,8 +150,7 @@ pub fn changes(snapshot: &Snapshot) -> Vec<Step> {
             (attributes.addresses.iter()).find(|it| virtual_ips.contains(it))
         {
             // The address of a declared service is not the user's choice.
-            let declared = network.labels.get(INITIAL_SERVICES_LABEL);
-            if declared.is_some_and(|all| all.split(',').any(|it| it == name)) {
+            if initial_services(&network.labels).contains(&name.as_str()) {
                 let action = Action::MoveService(name.clone(), virtual_ips.clone());
                 steps.push(step("change the address of", action));
             } else {
