@@ -52,8 +52,8 @@ pub(super) async fn apply_change(
     }
 }
 
-/// Attaches a program, unless its device has disappeared. Other software can delete its containers'
-/// devices at any time.
+/// Attaches a program, unless the device has disappeared. A container runtime can delete a
+/// container's devices at any time.
 async fn attach_if_present(host: &mut Host, attachment: &Attachment) -> Result<(), HostError> {
     let Some(device) = links::find(&host.rtnl, &attachment.device).await? else {
         return Ok(());

@@ -17,7 +17,7 @@ const BLOCKS: [(&str, &[&str]); 6] = [
     ("::/0", &["fc00::/7"]),
 ];
 
-/// The other end of a connection and the destination port, as the rules of one end see them.
+/// The peer and the destination port of a connection, as an endpoint's rules see them.
 #[derive(Debug, Clone)]
 pub struct Seen {
     /// The label `app`, if the other end appears as an endpoint.

@@ -55,8 +55,9 @@ impl NetworkObservations {
         server: &AddressIdentity,
         to_nodes: &[(ConnectionKey, [&AddressIdentity; 2])],
     ) -> bool {
-        // Only an endpoint's own node knows its published ports. Masquerading keeps the client's
-        // port unless it is taken, so the two parts of such a connection share most client ports.
+        // `explain` misses the published ports of 0.5 nodes, and those beyond the limit of gossiped
+        // port ranges. Masquerading keeps the client's port unless that port is taken, so the two
+        // parts of such a connection share most client ports.
         let shares_ports = |first: &ConnectionKey| {
             let ports = self
                 .client_ports

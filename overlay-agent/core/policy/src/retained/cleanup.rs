@@ -1,7 +1,8 @@
 //! Restores the copies whose network exists, and limits the number of the other copies.
 //!
-//! Beyond the limit, the networks that were removed first lose their copies. One row records their
-//! names for `overlay status`, until an administrator deletes a retained policy or mode.
+//! Beyond the limit, the copies of the earliest removed networks are discarded. A row records the
+//! names of these networks for `overlay status`, until an administrator deletes a retained policy or
+//! mode.
 
 use std::collections::BTreeMap;
 
