@@ -16,8 +16,7 @@ use crate::command;
 use crate::docs;
 
 fn read_systemd_file(name: &str) -> String {
-    let root = std::env::var("CARGO_MANIFEST_DIR").unwrap();
-    fs::read_to_string(format!("{root}/packaging/systemd/{name}")).unwrap()
+    fs::read_to_string(super::crate_path("packaging/systemd").join(name)).unwrap()
 }
 
 static UNIT: LazyLock<String> = LazyLock::new(|| read_systemd_file("overlay-agent.service"));
@@ -144,8 +143,7 @@ fn routes_are_restored_before_the_network_comes_up() {
 
 #[test]
 fn docs_cover_installing_and_removing_every_systemd_file() {
-    let files =
-        fs::read_dir(std::env::var("CARGO_MANIFEST_DIR").unwrap() + "/packaging/systemd").unwrap();
+    let files = fs::read_dir(super::crate_path("packaging/systemd")).unwrap();
     for file in files {
         let file = file.unwrap().file_name();
         let source = format!("overlay-agent/packaging/systemd/{} ", file.display());

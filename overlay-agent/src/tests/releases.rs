@@ -1,7 +1,7 @@
 //! Checks that the command lines of earlier releases still parse, because scripts, service units
 //! and drivers depend on them.
 
-use std::{fs, path::Path};
+use std::fs;
 
 use clap::error::ErrorKind;
 
@@ -44,8 +44,7 @@ fn check_accepted(program: &mut clap::Command, line: &str) -> Result<(), String>
 
 #[test]
 fn command_lines_of_earlier_releases_still_parse() {
-    let directory =
-        Path::new(&std::env::var("CARGO_MANIFEST_DIR").unwrap()).join("src/tests/releases");
+    let directory = super::crate_path("src/tests/releases");
     for release in fs::read_dir(directory).unwrap() {
         let path = release.unwrap().path();
         let text = fs::read_to_string(&path).unwrap();
