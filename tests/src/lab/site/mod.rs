@@ -5,6 +5,7 @@
 //! | The site's LAN | `192.168.SUBNET.HOST`, with the router at host 254 |
 //! | The link to a carrier's router | `100.64.0.0/24` (RFC 6598) |
 //! | The link to the WAN | `198.18.(100+SITE).0/24` |
+//! | The link between a transit router and the WAN | `198.19.(100+SITE).0/24` |
 //!
 //! No router supports hairpin NAT, so the nodes of a site cannot reach its public addresses.
 
@@ -44,11 +45,22 @@ pub struct SiteSpec {
     pub nat: Nat,
     /// The third byte of the private subnet. `None` selects the number of the site.
     pub subnet: Option<u8>,
+    /// Whether a router without NAT adds a hop between the site and the WAN.
+    pub has_transit_router: bool,
 }
 
 impl SiteSpec {
     pub fn new(nat: Nat) -> Self {
-        Self { nat, subnet: None }
+        Self {
+            nat,
+            subnet: None,
+            has_transit_router: false,
+        }
+    }
+
+    pub fn behind_transit_router(mut self) -> Self {
+        self.has_transit_router = true;
+        self
     }
 
     pub fn subnet(mut self, subnet: u8) -> Self {
@@ -65,6 +77,7 @@ pub struct Site {
     nat: Nat,
     router: Router,
     carrier: Option<Router>,
+    transit: Option<Netns>,
     /// The public address that the nodes share, unless the site has 1:1 NAT.
     shared_address: AtomicU32,
 }
@@ -97,17 +110,23 @@ impl Site {
             Nat::Symmetric => router.masquerade("fully-random")?,
         }
         let public = Ipv4Addr::new(198, 18, 100 + number, 1);
-        let site = Self {
+        let mut site = Self {
             number,
             nat: spec.nat,
             router,
             carrier,
+            transit: None,
             shared_address: AtomicU32::new(public.to_bits()),
         };
         let port = site.wan_port();
-        site.outermost_router().attach_to(wan, &port, public)?;
+        if spec.has_transit_router {
+            let name = format!("{name}-transit");
+            site.transit = Some(router::create_transit(&name, (wan, &port), public, mtu)?);
+        }
+        let upstream = site.transit.as_ref().unwrap_or(wan);
+        site.outermost_router().attach_to(upstream, &port, public)?;
         let gateway = with_host(public, ROUTER_HOST);
-        wan.ip(&format!("addr add {gateway}/24 dev {port}"))?;
+        upstream.ip(&format!("addr add {gateway}/24 dev {port}"))?;
         Ok(site)
     }
 
@@ -139,9 +158,13 @@ impl Site {
         self.router.lan_address(host)
     }
 
+    fn wan_address(&self) -> Ipv4Addr {
+        Ipv4Addr::from_bits(self.shared_address.load(Ordering::Relaxed))
+    }
+
     /// Returns the source address that the packets of `host` have on the WAN.
     pub fn public_address(&self, host: u8) -> Ipv4Addr {
-        let shared = Ipv4Addr::from_bits(self.shared_address.load(Ordering::Relaxed));
+        let shared = self.wan_address();
         match self.nat {
             Nat::OneToOne => with_host(shared, host),
             _ => shared,
@@ -156,6 +179,47 @@ impl Site {
         ))
     }
 
+    /// Forwards the control port to `host`, for both TCP and UDP.
+    pub fn forward_control_port(&self, host: u8) -> Result<()> {
+        let private = self.private_address(host);
+        self.router.add_rule(&format!(
+            "inbound tcp dport {CONTROL_PORT} dnat to {private}"
+        ))?;
+        self.forward_udp_port(CONTROL_PORT, host)
+    }
+
+    /// Makes the router accept packets for its own address. An unsolicited packet then creates a
+    /// conntrack entry, and a node's later flow to the sender gets another source port.
+    pub fn accept_wan_input(&self) -> Result<()> {
+        self.outermost_router().add_rule("input accept")
+    }
+
+    /// Gives each new flow a random source port, as [`Nat::Symmetric`] does.
+    pub fn randomize_ports(&self) -> Result<()> {
+        self.outermost_router()
+            .insert_rule("outbound masquerade fully-random")
+    }
+
+    /// Routes the private subnets of this site and `other` to each other, as a VPN between their
+    /// routers does. The packets cross `wan` without a tunnel, so that its captures include them.
+    /// Both routers must be attached directly to `wan`.
+    pub fn start_vpn(&self, other: &Self, wan: &Netns) -> Result<()> {
+        for (near, far) in [(self, other), (other, self)] {
+            near.router.trust_lan_of(&far.router)?;
+            let (subnet, router) = (near.router.subnet(), near.wan_address());
+            wan.ip(&format!("route add {subnet} via {router}"))?;
+        }
+        Ok(())
+    }
+
+    /// Ends the VPN of [`Self::start_vpn`]. The nodes get no ICMP error and see no route change.
+    pub fn end_vpn(&self, other: &Self, wan: &Netns) -> Result<()> {
+        for site in [self, other] {
+            wan.ip(&format!("route del {}", site.router.subnet()))?;
+        }
+        Ok(())
+    }
+
     /// Deletes all NAT mappings, as a restart of the router does.
     pub fn forget_mappings(&self) -> Result<()> {
         conntrack::flush(&self.outermost_router().netns)
@@ -163,8 +227,11 @@ impl Site {
 
     /// Replaces the shared public address, as a provider does when it renews a lease.
     pub fn change_public_address(&self) -> Result<()> {
-        let next = Ipv4Addr::from_bits(self.shared_address.fetch_add(1, Ordering::Relaxed) + 1);
-        self.outermost_router().set_wan_address(next)?;
+        let old = Ipv4Addr::from_bits(self.shared_address.fetch_add(1, Ordering::Relaxed));
+        let router = self.outermost_router();
+        router.set_wan_address(self.wan_address())?;
+        // The WAN's neighbour entry outlives the old address, so a forwarded port would stay open there.
+        router.insert_rule(&format!("inbound ip daddr {old} drop"))?;
         self.forget_mappings()
     }
 

@@ -60,6 +60,11 @@ impl Router {
         with_host(self.lan, host)
     }
 
+    /// Returns the LAN's subnet in CIDR notation.
+    pub(super) fn subnet(&self) -> String {
+        format!("{}/24", self.lan)
+    }
+
     /// Links the router's WAN device, which gets `address`, to a new device `port` in `upstream`.
     pub(super) fn attach_to(&self, upstream: &Netns, port: &str, address: Ipv4Addr) -> Result<()> {
         link((upstream, port), (&self.netns, WAN), self.mtu)?;
@@ -106,12 +111,45 @@ impl Router {
             .map(drop)
     }
 
+    /// Routes between the LAN and that of `other` without translation or filtering.
+    pub(super) fn trust_lan_of(&self, other: &Self) -> Result<()> {
+        let subnet = other.subnet();
+        self.insert_rule(&format!("outbound ip daddr {subnet} accept"))?;
+        self.insert_rule(&format!("forward ip saddr {subnet} accept"))
+    }
+
+    /// Like [`Self::add_rule`], but puts the rule first in its chain.
+    pub(super) fn insert_rule(&self, rule: &str) -> Result<()> {
+        self.netns
+            .run("nft", &format!("insert rule ip router {rule}"))
+            .map(drop)
+    }
+
     /// Appends an nftables rule. The first word of `rule` is the name of the chain.
     pub(super) fn add_rule(&self, rule: &str) -> Result<()> {
         self.netns
             .run("nft", &format!("add rule ip router {rule}"))
             .map(drop)
     }
+}
+
+/// Creates a router without NAT or a firewall, and links it to a new device `port` in `wan`. The WAN
+/// reaches the /24 of `public` through this router.
+pub(super) fn create_transit(
+    name: &str,
+    (wan, port): (&Netns, &str),
+    public: Ipv4Addr,
+    mtu: u32,
+) -> Result<Netns> {
+    let transit = Netns::new(name)?;
+    transit.set_sysctl("net/ipv4/ip_forward", "1")?;
+    link((wan, port), (&transit, WAN), mtu)?;
+    let address = Ipv4Addr::new(198, 19, public.octets()[2], 1);
+    configure(&transit, WAN, address)?;
+    let (gateway, subnet) = (with_host(address, ROUTER_HOST), with_host(public, 0));
+    wan.ip(&format!("addr add {gateway}/24 dev {port}"))?;
+    wan.ip(&format!("route add {subnet}/24 via {address}"))?;
+    Ok(transit)
 }
 
 /// Returns the name of the bridge port to which `host` is attached.
