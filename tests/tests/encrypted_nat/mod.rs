@@ -4,7 +4,9 @@
 
 mod faults;
 pub mod fixture;
+mod lost_paths;
 mod mappings;
+mod names;
 mod refusals;
 mod topologies;
 mod wide_area;

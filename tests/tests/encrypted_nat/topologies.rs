@@ -8,27 +8,13 @@ use overlay_tests::{
 };
 use serde::Deserialize as _;
 
-use super::fixture::{
-    TIMEOUT, check_guarantees, connect, in_site, public_node_and_sites, run, wait_for_all_reports,
-    wait_for_nat_routes, wait_for_route, with_nodes,
+use super::{
+    fixture::{
+        TIMEOUT, check_guarantees, connect, in_site, public_node_and_sites, run,
+        wait_for_all_reports, wait_for_nat_routes, wait_for_route, with_nodes,
+    },
+    names::{NAME, run_with_name},
 };
-
-#[test]
-fn hidden_worker_reaches_a_manager_behind_one_to_one_nat() -> Result<()> {
-    let sites = Spec::new()
-        .site(SiteSpec::new(Nat::OneToOne))
-        .site(SiteSpec::new(Nat::PortPreserving));
-    let spec = with_nodes(sites, [in_site(1, 10), in_site(2, 10)]);
-    run(spec, |cluster| {
-        cluster.form(1, &[])?;
-        let pairs = connect(cluster, "blue", &[1, 2])?;
-        wait_for_nat_routes(cluster, &pairs)?;
-        let wire = check_guarantees(cluster, &pairs, &[])?;
-        let native = wire.esp_headers().find(|esp| esp.udp_source_port.is_none());
-        ensure!(native.is_none(), "native ESP crossed NAT: {native:?}");
-        wait_for_all_reports(cluster, 1)
-    })
-}
 
 #[test]
 #[ignore = "takes about a minute: `cargo xtask test encrypted_nat --long`"]
@@ -215,7 +201,7 @@ fn nodes_with_identical_private_addresses_in_two_sites_reach_each_other() -> Res
         in_site(2, 10),
         in_site(2, 11),
     ];
-    run(with_nodes(sites, nodes), |cluster| {
+    run_with_name(with_nodes(sites, nodes), |cluster, name| {
         cluster.form(1, &[])?;
         for node in [3, 4] {
             let listed = cluster.vtep_of(&node_name(node), 1)?;
@@ -225,7 +211,8 @@ fn nodes_with_identical_private_addresses_in_two_sites_reach_each_other() -> Res
             );
         }
         // No node can observe node 2: its site has no hairpin NAT, and the other site is hidden.
-        let public = format!("[\"{}\"]", cluster.address_seen_by(3, 2)?);
+        name.point_to(cluster.address_seen_by(3, 2)?)?;
+        let public = format!("[\"{NAME}\"]");
         (cluster.agent(2)?).configure_data_plane("public_addresses", &public)?;
         let pairs = connect(cluster, "blue", &[1, 2, 3, 4])?;
         wait_for_nat_routes(cluster, &pairs)?;
