@@ -4,6 +4,7 @@
 
 mod faults;
 pub mod fixture;
+mod hole_punching;
 mod lost_paths;
 mod mappings;
 mod names;
