@@ -184,6 +184,7 @@ fn path_peers(problem: &Problem) -> &[Subject] {
         ProblemCode::PATH_BLOCKED,
         ProblemCode::PATH_MTU_TOO_SMALL,
         ProblemCode::GOSSIP_BLOCKED,
+        ProblemCode::NODE_UNREACHABLE,
     ];
     match codes.contains(&problem.code) {
         true => &problem.subjects,

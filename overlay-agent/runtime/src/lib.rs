@@ -19,6 +19,7 @@
 //! |---|---|
 //! | [`datagrams`] | Receives gossip and runs the state machine's timers |
 //! | [`peer_sync`] | Sends acknowledgements and anti-entropy messages to peers |
+//! | [`tcp_checks`] | Tests over TCP the nodes that do not respond to gossip or to probes |
 //! | [`views`], [`key_sync`] | Fetch the cluster view and the epoch secrets from the managers |
 //! | [`key_safety`] | Detects a resume from a snapshot, and reports keys that are at risk |
 //! | [`manager`], [`role`] | Run the manager role while the node is a manager |
@@ -72,6 +73,7 @@ mod routes;
 mod start;
 pub mod status;
 mod stop_signal;
+mod tcp_checks;
 #[cfg(test)]
 mod tests;
 pub mod upstream;

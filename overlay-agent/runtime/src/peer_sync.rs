@@ -4,18 +4,16 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use overlay_cluster::id::NodeId;
-use overlay_node::gossip_unreachable::{GossipUnreachable, MAX_CONCURRENT_CHECKS};
+use overlay_node::{NodeMachine, tcp_checks::TcpChecks};
 use overlay_transport::control::client::{ClientError, ControlClient, ControlConnection};
 use parking_lot::Mutex;
 use rand::RngExt as _;
-use tokio::{
-    task::JoinSet,
-    time::{sleep, timeout},
-};
+use tokio::time::timeout;
 
 use super::{
     calls::{CallBatch, PeerCall, PeerCallQueue},
     machine::SharedMachine,
+    tcp_checks,
 };
 
 /// Number of peers with which a node runs anti-entropy at startup to catch up on gossip records.
@@ -24,8 +22,6 @@ const INITIAL_SYNC_PEERS: usize = 3;
 const MAX_SYNC_MESSAGES: usize = 64;
 /// Maximum duration of one anti-entropy exchange.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(60);
-/// Interval between passes that schedule TCP checks of the nodes that gossip reports as down.
-const DOWN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Sends the queued calls to peers, and tests whether the peers that gossip cannot reach are
 /// reachable over TCP.
@@ -33,7 +29,7 @@ pub(super) struct PeerSync {
     machine: Arc<SharedMachine>,
     calls: Arc<PeerCallQueue>,
     client: ControlClient,
-    gossip_unreachable: Mutex<GossipUnreachable>,
+    absent: Mutex<TcpChecks>,
 }
 
 impl PeerSync {
@@ -46,7 +42,7 @@ impl PeerSync {
             machine,
             calls,
             client,
-            gossip_unreachable: Mutex::default(),
+            absent: Mutex::default(),
         }
     }
 
@@ -70,38 +66,11 @@ impl PeerSync {
         }
     }
 
-    /// Periodically connects over TCP to the nodes that gossip reports as down, to distinguish a
-    /// blocked UDP port from a failed host.
+    /// Periodically connects over TCP to the absent members, to distinguish a blocked UDP port, a
+    /// stopped agent and a host that is cut off.
     pub(super) async fn check_down_nodes(self: Arc<Self>) {
-        let mut calls = JoinSet::new();
-        loop {
-            sleep(DOWN_CHECK_INTERVAL).await;
-            while let Some(result) = calls.try_join_next() {
-                if let Ok((node, is_reachable)) = result {
-                    self.gossip_unreachable
-                        .lock()
-                        .record_result(node, is_reachable);
-                }
-            }
-            let view = self.machine.view();
-            let down: Vec<_> = self
-                .machine
-                .read(|machine| machine.gossip().membership().down().collect());
-            let due = self.gossip_unreachable.lock().next_checks(
-                self.machine.clock.now(),
-                down,
-                view.peers.len(),
-                MAX_CONCURRENT_CHECKS - calls.len(),
-                &mut rand::rng(),
-            );
-            for node in due {
-                let Some(peer) = view.peers.get(&node) else {
-                    continue;
-                };
-                let (client, address) = (self.client.clone(), peer.contact.control);
-                calls.spawn(async move { (node, client.connect(address, node).await.is_ok()) });
-            }
-        }
+        let absent = || self.machine.read(NodeMachine::absent_members);
+        tcp_checks::run(&self.machine, &self.client, &self.absent, absent).await;
     }
 
     /// Runs one worker, which repeatedly takes a peer's batch from the call queue and sends it.
@@ -224,11 +193,14 @@ impl PeerSync {
         Ok(())
     }
 
-    /// Returns the nodes that gossip reports as down but that accept control connections.
+    /// Returns the absent members that accept TCP connections.
     pub fn reachable_over_tcp(&self) -> BTreeSet<NodeId> {
-        self.gossip_unreachable
-            .lock()
-            .reachable_over_tcp()
-            .collect()
+        self.absent.lock().reachable_over_tcp().collect()
+    }
+
+    /// Returns the absent members that have not responded for longer than a restart takes.
+    pub fn unreachable(&self) -> Vec<NodeId> {
+        let now = self.machine.clock.now();
+        self.absent.lock().unreachable(now).collect()
     }
 }

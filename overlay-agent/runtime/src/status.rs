@@ -1,6 +1,9 @@
 //! Collects a snapshot of a running node's status.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+};
 
 use overlay_cluster::{
     id::NodeId,
@@ -58,8 +61,10 @@ pub struct GossipStatus {
     /// The members that are up, excluding this node.
     pub up: BTreeSet<NodeId>,
     pub down: BTreeSet<NodeId>,
-    /// The nodes in `down` that still accept TCP control connections.
+    /// The nodes that do not respond over UDP, but accept TCP connections at the same address.
     pub tcp_reachable: BTreeSet<NodeId>,
+    /// The nodes from which this node is cut off, each with the address of its route.
+    pub unreachable: BTreeMap<NodeId, Option<SocketAddr>>,
     /// The number of gossip records that this node stores for all members.
     pub records: usize,
     pub counters: GossipCounters,
@@ -101,9 +106,15 @@ impl NodeRuntime {
 
     /// Returns [`GossipStatus::tcp_reachable`] without building the whole status.
     pub fn tcp_reachable_peers(&self) -> BTreeSet<NodeId> {
-        // Reverted managers may lack the gossip key, which would look like a blocked UDP port.
-        let outdated = ProblemCode::MANAGER_STATE_OUTDATED;
-        if self.reporter.problem_message(&outdated).is_some() {
+        // With these problems, the nodes may lack a common gossip key, which would look like a
+        // blocked UDP port.
+        let key_problems = [
+            ProblemCode::MANAGER_STATE_OUTDATED,
+            ProblemCode::MANAGERS_UNREACHABLE,
+            ProblemCode::EPOCH_SECRETS_UNAVAILABLE,
+        ];
+        let is_reported = |code: &ProblemCode| self.reporter.problem_message(code).is_some();
+        if key_problems.iter().any(is_reported) {
             return BTreeSet::new();
         }
         self.peers.reachable_over_tcp()
@@ -150,6 +161,10 @@ impl NodeRuntime {
                 up: membership.up().clone(),
                 down: membership.down().collect(),
                 tcp_reachable: self.tcp_reachable_peers(),
+                unreachable: (self.peers.unreachable().into_iter())
+                    .filter(|node| !machine.is_out_of_service(node))
+                    .map(|node| (node, machine.gossip_address(&node)))
+                    .collect(),
                 records: machine.gossip().tracked_objects(),
                 counters: machine.gossip().counters(),
                 unsent: self.gossip.unsent(),

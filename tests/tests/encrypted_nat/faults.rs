@@ -1,10 +1,11 @@
-//! Tests a WAN that drops long packets, a host on the WAN that replays or forges datagrams, and the
-//! loss of kernel state on a path through NAT.
+//! Tests a WAN that drops long packets, a host on the WAN that replays or forges datagrams, a site
+//! that is cut off, and the loss of kernel state on a path through NAT.
 
 use std::{net::IpAddr, thread, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
+    cluster::Cluster,
     ensure_invariant,
     hostile::{faults, maps},
     lab::{Bystander, Nat, Node, eventually, wire::UdpDatagram},
@@ -12,7 +13,7 @@ use overlay_tests::{
 
 use super::fixture::{
     KEEPALIVE_INTERVAL, TIMEOUT, check_capture, check_guarantees, connect, public_node_and_sites,
-    run, settle, wait_for_nat_routes, without_loss,
+    run, settle, wait_for_nat_routes, wait_for_problem, without_loss,
 };
 
 #[test]
@@ -111,8 +112,33 @@ fn replayed_and_forged_datagrams_from_another_address_do_not_move_the_route() ->
         let mut sent = wire.esp_headers();
         let diverted = sent.find(|esp| esp.destination == Bystander::ADDRESS);
         ensure_invariant!(diverted.is_none(), "the bystander received {diverted:?}");
-        check_capture(cluster, &wire)
+        check_capture(cluster, &wire)?;
+
+        cluster.lab.underlay.site(1)?.set_offline(true)?;
+        check_cut_is_reported(cluster, 1, 2)?;
+        check_cut_is_reported(cluster, 2, 1)?;
+        // The new agent has never heard from another node.
+        cluster.agent_mut(2)?.kill()?;
+        cluster.agent_mut(2)?.start()?;
+        check_cut_is_reported(cluster, 2, 1)?;
+        cluster.lab.underlay.site(1)?.set_offline(false)?;
+        settle(cluster, &pairs)
     })
+}
+
+/// Waits until `overlay status` on `node` reports `peer` at its public address, and blames no
+/// firewall.
+fn check_cut_is_reported(cluster: &Cluster, node: u32, peer: u32) -> Result<()> {
+    let problem = wait_for_problem(cluster, node, "node_unreachable")?.to_string();
+    let tried = format!("node-{peer} at {}:", cluster.address_seen_by(node, peer)?);
+    ensure!(problem.contains(&tried), "{problem}");
+    let (code, _) = cluster.expect_failure(node, &["status"])?;
+    let problems = cluster.status(node)?["problems"].to_string();
+    ensure!(
+        code == 1 && !problems.contains("firewall") && !problems.contains("but not on"),
+        "node {node} exits with status {code}: {problems}"
+    );
+    Ok(())
 }
 
 #[test]

@@ -6,6 +6,7 @@
 //! [`NodeMachine::deadline`].
 #![forbid(unsafe_code)]
 
+mod absence;
 mod action;
 pub mod address_search;
 mod address_use;
@@ -15,7 +16,6 @@ mod direct_subnets;
 pub mod dns_names;
 mod floating;
 mod gossip_handler;
-pub mod gossip_unreachable;
 mod ingress;
 mod kept_sockets;
 mod keys;
@@ -36,6 +36,7 @@ mod routes;
 mod services;
 mod site;
 mod spare_addresses;
+pub mod tcp_checks;
 mod view_updates;
 
 use std::collections::{BTreeMap, BTreeSet};

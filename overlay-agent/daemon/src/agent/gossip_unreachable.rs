@@ -1,11 +1,11 @@
-//! Builds status messages for nodes that gossip reports as down but that are reachable over TCP.
+//! Builds status messages for the nodes that gossip does not reach.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
 };
 
-use overlay_api::status::Problem;
+use overlay_api::status::{Problem, Severity};
 use overlay_cluster::{id::NodeId, replicated::view::ClusterView};
 use overlay_primitives::diagnostic::{Message, ProblemCode, Subject};
 use overlay_program::finding::Finding;
@@ -49,6 +49,35 @@ pub fn problems(tcp_reachable: &BTreeSet<NodeId>, view: &ClusterView) -> Vec<Pro
     ports.into_iter().map(problem).collect()
 }
 
+/// Reports the nodes from which this node is cut off, as one problem. The cause is unknown.
+pub fn cut_off_problem(
+    unreachable: &BTreeMap<NodeId, Option<SocketAddr>>,
+    view: &ClusterView,
+) -> Option<Problem> {
+    let mut nodes: BTreeMap<&str, Option<SocketAddr>> = BTreeMap::new();
+    for (node, address) in unreachable {
+        nodes.extend(view.peers.get(node).map(|it| (it.name.as_str(), *address)));
+    }
+    if nodes.is_empty() {
+        return None;
+    }
+    let tried = Vec::from_iter(nodes.iter().map(|(name, address)| match address {
+        Some(address) => format!("{name} at {address}"),
+        None => format!("{name} at any known address"),
+    }));
+    let tried = name_list::abbreviate(&tried, MAX_LISTED_NODES);
+    Some(Problem {
+        severity: Severity::Error,
+        code: ProblemCode::NODE_UNREACHABLE,
+        subjects: Subject::nodes(&Vec::from_iter(nodes.into_keys())),
+        message: format!("this node gets no response from {tried}"),
+        remedy: "check that each host and its agent are running, that its address is current, and \
+                 that both sites are connected; if a host is permanently lost, run `overlay node \
+                 rm --force NODE` on a manager"
+            .into(),
+    })
+}
+
 fn udp_blocked_message(port: u16) -> Message {
     Message::from(format!("on TCP {port} but not on UDP {port}"))
         .with_remedy("allow this UDP port in both directions")
@@ -61,12 +90,29 @@ mod tests {
     use super::*;
 
     #[test]
+    fn cut_off_nodes_are_reported_with_the_addresses_of_their_routes() {
+        let view = view();
+        assert_eq!(cut_off_problem(&BTreeMap::new(), &view), None);
+        let public: SocketAddr = "203.0.113.7:7791".parse().unwrap();
+        let unreachable = BTreeMap::from([(id(2), Some(public)), (id(3), None)]);
+        let problem = cut_off_problem(&unreachable, &view).unwrap();
+        let names = [2, 3].map(|n| view.peers[&id(n)].name.as_str());
+        let expected = format!(
+            "this node gets no response from {} at {public}, {} at any known address",
+            names[0], names[1]
+        );
+        assert_eq!(problem.message, expected);
+        assert_eq!(problem.subjects, Subject::nodes(&names));
+    }
+
+    #[test]
     fn nodes_reachable_on_tcp_but_not_udp_are_reported_as_one_problem() {
         let view = view();
         let mut gossip = GossipStatus {
             up: [].into(),
             down: [id(2), id(3)].into(),
             tcp_reachable: [].into(),
+            unreachable: [].into(),
             records: 0,
             counters: Default::default(),
             unsent: 0,

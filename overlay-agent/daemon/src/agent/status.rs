@@ -173,6 +173,10 @@ impl StatusReporter {
             &node.gossip.tcp_reachable,
             &view,
         ));
+        problems.extend(gossip_unreachable::cut_off_problem(
+            &node.gossip.unreachable,
+            &view,
+        ));
         problems.extend(runtime.read(super::floating_conflicts::problems));
         problems.extend(runtime.read(super::identities::problems));
         status.managers = Some(managers);

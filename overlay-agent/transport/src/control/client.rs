@@ -48,7 +48,7 @@ use super::{
     keepalive,
     limits::ClientLimits,
 };
-use crate::tls::{self, AlpnService, PeerError, Tls, join_server_name};
+use crate::tls::{self, AlpnService, PeerError, Tls, join_server_name, server_name};
 
 /// Error from a control-channel request to another node.
 #[derive(Debug, thiserror::Error)]
@@ -238,6 +238,13 @@ impl ControlClient {
         };
         connection.peer_role()?;
         Ok(connection)
+    }
+
+    /// Tests whether `node` proves its identity over TCP at exactly `address`, whatever its route.
+    pub async fn check_tcp(&self, address: SocketAddr, node: NodeId) -> Result<(), ClientError> {
+        let address = self.dial_address(address);
+        let connected = connect_tls(&self.member, address, server_name(node), self.limits).await;
+        connected.map(drop)
     }
 
     /// Asks the manager `node` to renew this node's expired certificate. `request` is a DER-encoded

@@ -61,8 +61,18 @@ impl OverviewClient {
         let is_absent = |it: &Result<_, _>| matches!(it, Err(OverviewError::ConnectionRefused));
         let absent = responses.iter().filter(|(_, response)| is_absent(response));
         let absent: BTreeSet<_> = absent.map(|(node, _)| node.name.to_string()).collect();
+        let silent = responses.iter().filter(|(_, response)| response.is_err());
+        let silent: BTreeSet<_> = silent.map(|(node, _)| node.name.to_string()).collect();
+        // The overview reports each silent host itself.
+        let repeats_silence = |problem: &Problem| {
+            problem.code == ProblemCode::NODE_UNREACHABLE
+                && problem.subjects.iter().all(|it| silent.contains(&it.name))
+        };
         let now = overlay_program::clock::now();
         let hosts = responses.into_iter().map(|(node, mut response)| {
+            if let Ok(report) = &mut response {
+                report.problems.retain(|it| !repeats_silence(it));
+            }
             let traffic = response.iter_mut().filter_map(|it| it.traffic.as_mut());
             let links = traffic.flat_map(|traffic| &mut traffic.links);
             links

@@ -1,13 +1,14 @@
-//! Schedules TCP checks of the nodes that gossip considers down.
+//! Schedules TCP checks of the nodes that do not respond to gossip or to path probes.
 //!
-//! A firewall that allows TCP but drops UDP makes a running node appear down to all other nodes. A
-//! check over the control connection distinguishes this case from a real failure. Checks are
-//! rate-limited for two reasons: a host that drops all UDP must check every other node, and every
-//! other node checks that host.
+//! A check distinguishes three cases. If the agent responds, a filter drops the other protocol. If
+//! the host refuses the connection, its agent is stopped. If nothing responds, the node is cut off.
+//! Checks are rate-limited for two reasons: a host that drops all UDP must check every other node,
+//! and every other node checks that host.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use overlay_cluster::id::NodeId;
+use overlay_paths::probe::ConnectOutcome;
 use overlay_primitives::time::Instant;
 use rand::{Rng, RngExt as _};
 
@@ -21,40 +22,50 @@ const CONFIRM_DELAY: Duration = Duration::from_secs(10);
 /// The interval between checks of one node grows by this much per cluster member. All members
 /// together thus check a node at most 20 times per second, regardless of cluster size.
 const INTERVAL_PER_MEMBER: Duration = Duration::from_millis(50);
+/// The time after which a suspect that does not respond to a check counts as unreachable.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Like [`SILENCE_TIMEOUT`], if the host refuses the connection or has not been checked yet. It
+/// allows for an upgrade of the agent.
+const ABSENCE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The TCP check state of each node that gossip considers down.
+/// The TCP check state of each suspect.
 #[derive(Debug, Default)]
-pub struct GossipUnreachable {
+pub struct TcpChecks {
     nodes: BTreeMap<NodeId, CheckState>,
 }
 
 #[derive(Debug)]
 struct CheckState {
+    /// When the node became a suspect.
+    since: Instant,
+    /// Whether the latest check got no response at all.
+    is_silent: bool,
     last_check: Instant,
     next_check: Instant,
     /// The number of consecutive successful checks.
     successes: u32,
 }
 
-impl GossipUnreachable {
-    /// Updates the set of nodes that gossip considers `down`, and returns the nodes that are due
-    /// for a check. At most `limit` nodes are returned, the most overdue first. `members` is the
-    /// cluster size.
+impl TcpChecks {
+    /// Updates the sorted set of `suspects`, and returns the nodes that are due for a check. At most
+    /// `limit` nodes are returned, the most overdue first. `members` is the cluster size.
     pub fn next_checks(
         &mut self,
         now: Instant,
-        down: impl IntoIterator<Item = NodeId>,
+        suspects: impl IntoIterator<Item = NodeId>,
         members: usize,
         limit: usize,
         rng: &mut impl Rng,
     ) -> Vec<NodeId> {
         let members = u32::try_from(members).unwrap_or(u32::MAX);
         let interval = INTERVAL_PER_MEMBER.saturating_mul(members);
-        let down = Vec::from_iter(down);
-        if !self.nodes.keys().eq(&down) {
+        let suspects = Vec::from_iter(suspects);
+        if !self.nodes.keys().eq(&suspects) {
             let mut before = std::mem::take(&mut self.nodes);
-            for node in down {
+            for node in suspects {
                 let state = before.remove(&node).unwrap_or_else(|| CheckState {
+                    since: now,
+                    is_silent: false,
                     last_check: now,
                     next_check: now + interval.mul_f64(rng.random()),
                     successes: 0,
@@ -80,12 +91,13 @@ impl GossipUnreachable {
         due.into_iter().map(|(_, node)| node).collect()
     }
 
-    /// Records whether a node responded to a TCP check.
-    pub fn record_result(&mut self, node: NodeId, responded: bool) {
+    /// Records the outcome of a TCP check.
+    pub fn record_result(&mut self, node: NodeId, outcome: ConnectOutcome) {
         if let Some(state) = self.nodes.get_mut(&node) {
-            state.successes = match responded {
-                true => state.successes.saturating_add(1),
-                false => 0,
+            state.is_silent = matches!(outcome, ConnectOutcome::NoResponse);
+            state.successes = match outcome {
+                ConnectOutcome::AgentUp => state.successes.saturating_add(1),
+                ConnectOutcome::HostOnly | ConnectOutcome::NoResponse => 0,
             };
             if state.successes == 1 {
                 state.next_check = state.last_check + CONFIRM_DELAY;
@@ -93,10 +105,21 @@ impl GossipUnreachable {
         }
     }
 
-    /// Returns the nodes that gossip considers down but that passed two consecutive TCP checks.
+    /// Returns the suspects that passed two consecutive TCP checks.
     pub fn reachable_over_tcp(&self) -> impl Iterator<Item = NodeId> {
         let reachable = self.nodes.iter().filter(|(_, state)| state.successes > 1);
         reachable.map(|(node, _)| *node)
+    }
+
+    /// Returns the suspects whose agent has not responded for longer than a restart takes.
+    pub fn unreachable(&self, now: Instant) -> impl Iterator<Item = NodeId> {
+        self.nodes.iter().filter_map(move |(node, state)| {
+            let timeout = match state.is_silent {
+                true => SILENCE_TIMEOUT,
+                false => ABSENCE_TIMEOUT,
+            };
+            (state.successes == 0 && now.since(state.since) >= timeout).then_some(*node)
+        })
     }
 }
 
@@ -118,7 +141,7 @@ mod tests {
 
     #[test]
     fn down_node_is_checked_soon_and_then_periodically() {
-        let mut tracker = GossipUnreachable::default();
+        let mut tracker = TcpChecks::default();
         let rng = &mut StdRng::seed_from_u64(1);
         let mut calls = Vec::new();
         for second in 0..100 {
@@ -127,7 +150,11 @@ mod tests {
                 .is_empty()
             {
                 calls.push(second);
-                tracker.record_result(id(1), second < 60);
+                let outcome = match second < 60 {
+                    true => ConnectOutcome::AgentUp,
+                    false => ConnectOutcome::NoResponse,
+                };
+                tracker.record_result(id(1), outcome);
             }
             assert_eq!(
                 tracker.reachable_over_tcp().count(),
@@ -141,13 +168,38 @@ mod tests {
                 .next_checks(at(200), [], 3, MAX_CONCURRENT_CHECKS, rng)
                 .is_empty()
         );
-        tracker.record_result(id(1), true);
+        tracker.record_result(id(1), ConnectOutcome::AgentUp);
         assert_eq!(tracker.reachable_over_tcp().count(), 0);
     }
 
     #[test]
+    fn silent_node_counts_as_unreachable_sooner_than_a_stopped_agent() {
+        let rng = &mut StdRng::seed_from_u64(1);
+        for (outcome, expected) in [
+            (Some(ConnectOutcome::NoResponse), Some(15)),
+            (Some(ConnectOutcome::HostOnly), Some(120)),
+            (None, Some(120)),
+            (Some(ConnectOutcome::AgentUp), None),
+        ] {
+            let mut checks = TcpChecks::default();
+            let reported = (0..300).find(|second| {
+                let due = checks.next_checks(at(*second), [id(1)], 3, 1, rng);
+                if let Some((node, outcome)) = due.first().zip(outcome) {
+                    checks.record_result(*node, outcome);
+                }
+                checks.unreachable(at(*second)).eq([id(1)])
+            });
+            assert_eq!(reported, expected, "{outcome:?}");
+            // After the node has been up, its next absence starts afresh.
+            checks.next_checks(at(300), [], 3, 1, rng);
+            checks.next_checks(at(301), [id(1)], 3, 1, rng);
+            assert_eq!(checks.unreachable(at(320)).count(), 0);
+        }
+    }
+
+    #[test]
     fn isolated_host_checks_all_nodes_with_bounded_concurrency() {
-        let mut tracker = GossipUnreachable::default();
+        let mut tracker = TcpChecks::default();
         let rng = &mut StdRng::seed_from_u64(1);
         let mut checked = BTreeMap::new();
         for second in 0..600 {
@@ -175,8 +227,7 @@ mod tests {
     #[test]
     fn checks_of_one_down_node_are_jittered_across_members() {
         let rng = &mut StdRng::seed_from_u64(1);
-        let mut others: Vec<GossipUnreachable> =
-            (0..1000).map(|_| GossipUnreachable::default()).collect();
+        let mut others: Vec<TcpChecks> = (0..1000).map(|_| TcpChecks::default()).collect();
         for second in 0..200 {
             let calls: usize = others
                 .iter_mut()

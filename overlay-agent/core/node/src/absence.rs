@@ -1,0 +1,49 @@
+//! Determines the members from which this node is cut off, and the addresses at which it tries them.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+};
+
+use overlay_cluster::{id::NodeId, member::Availability};
+use overlay_paths::traversal::PeerRoute;
+
+use super::NodeMachine;
+
+impl NodeMachine {
+    /// Returns the members that gossip does not report as up, including those that this agent has
+    /// never heard of, and the peers that have no route. Each comes with the route for its gossip.
+    /// [`Self::unreachable_peers`] are omitted, because they have a problem of their own.
+    pub fn absent_members(&self) -> BTreeMap<NodeId, PeerRoute> {
+        let mut absent: Vec<NodeId> = Vec::new();
+        let up = self.gossip.membership().up();
+        if up.len() + 1 < self.view.peers.len() {
+            let others = self.view.peers.keys().filter(|it| **it != self.view.node);
+            absent.extend(others.filter(|it| !up.contains(*it)).copied());
+        }
+        // Gossip through other members keeps a peer without a route up.
+        let hidden = BTreeSet::from_iter(self.unreachable_peers());
+        for (node, route) in self.traversal.routes().iter() {
+            if route.address.is_none()
+                && !hidden.contains(node)
+                && !self.shared_path_kinds(node).is_empty()
+            {
+                absent.push(*node);
+            }
+        }
+        let with_route = |node: NodeId| Some((node, self.traversal.route(&node)?));
+        absent.into_iter().filter_map(with_route).collect()
+    }
+
+    /// Returns the address to which this node sends gossip for `node`, if it knows one.
+    pub fn gossip_address(&self, node: &NodeId) -> Option<SocketAddr> {
+        self.traversal.route(node)?.address
+    }
+
+    /// Whether `node` may be switched off: it is drained, and shares no network with this node.
+    pub fn is_out_of_service(&self, node: &NodeId) -> bool {
+        let member = self.view.peers.get(node);
+        member.is_some_and(|it| it.availability == Availability::Drain)
+            && self.shared_path_kinds(node).is_empty()
+    }
+}
