@@ -33,6 +33,12 @@ fn blocked_vxlan_is_reported_until_unblocked() -> Result<()> {
     }
     check_path_mtu_discovery(&cluster)?;
     cluster.assert_blocked_path_is_reported("plain", &["udp dport 4789"], "UDP 4789", || {
+        // TCP passes to the same address, which is evidence of a firewall.
+        eventually(SETTLE_TIMEOUT, || {
+            let problems = cluster.status(1)?["problems"].to_string();
+            ensure!(problems.contains("allow UDP 4789"), "{problems}");
+            Ok(())
+        })?;
         // While the path is blocked, DNS returns only the reachable endpoint.
         wait_for_dns(&cluster, &web[..1])
     })?;

@@ -30,8 +30,7 @@ pub fn check_data_path(peers: &[Peer]) -> Check {
             Verdict::Fail,
             CHECK,
             format!("no response to probes from {}", blocked.join(", ")),
-            "allow the ports and protocols that `overlay status` lists, in the firewalls of both \
-             hosts and in any firewall between them",
+            "run `overlay status`, which shows the addresses that were tried and what to check",
         );
     }
     let (open, unknown) = (paths_with(Some(true)).count(), paths_with(None).count());

@@ -367,7 +367,7 @@ fn check_live_updates(browser: &Browser, cluster: &Cluster) -> Result<()> {
         "ip saddr {second} ip daddr {third} udp dport 4789"
     ))?;
     promptly("a firewall", &line, &["blocked"])?;
-    browser.wait_for_text("#details", &["allow UDP 4789 (VXLAN)"], UI_TIMEOUT)?;
+    browser.wait_for_text("#details", &["UDP 4789 (VXLAN) passes"], UI_TIMEOUT)?;
     cluster.unblock_traffic()?;
     browser.wait_for_text(
         "#details",

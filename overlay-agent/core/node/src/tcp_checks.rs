@@ -111,6 +111,12 @@ impl TcpChecks {
         reachable.map(|(node, _)| *node)
     }
 
+    /// Returns the suspects that passed their latest TCP check.
+    pub fn responding(&self) -> impl Iterator<Item = NodeId> {
+        let responding = self.nodes.iter().filter(|(_, state)| state.successes > 0);
+        responding.map(|(node, _)| *node)
+    }
+
     /// Returns the suspects whose agent has not responded for longer than a restart takes.
     pub fn unreachable(&self, now: Instant) -> impl Iterator<Item = NodeId> {
         self.nodes.iter().filter_map(move |(node, state)| {
@@ -159,6 +165,10 @@ mod tests {
             assert_eq!(
                 tracker.reachable_over_tcp().count(),
                 usize::from((11..71).contains(&second))
+            );
+            assert_eq!(
+                tracker.responding().count(),
+                usize::from((1..71).contains(&second))
             );
         }
         assert_eq!(calls, [1, 11, 41, 71]);

@@ -12,12 +12,17 @@ use std::{
     time::Duration,
 };
 
+use overlay_cluster::id::NodeId;
 use overlay_ebpf::abi::PeerIndex;
 use overlay_kernel::probe_netns::ProbeNetns;
-use overlay_paths::probe::{
-    PathId, PathKind, PathReport, Prober, SMALL_PROBE_SIZE, WATCH_INTERVAL,
-    cause::{self, ObservedPath, PathProblem},
-    echo,
+use overlay_node::tcp_checks::TcpChecks;
+use overlay_paths::{
+    probe::{
+        PathId, PathKind, PathReport, Prober, SMALL_PROBE_SIZE, WATCH_INTERVAL,
+        cause::{self, Evidence, ObservedPath, PathProblem},
+        echo,
+    },
+    traversal::PeerRoute,
 };
 use overlay_program::finding::Finding;
 use overlay_reconciler::ApplyOutcome;
@@ -29,7 +34,7 @@ use tokio::{
     time::{MissedTickBehavior, interval, timeout},
 };
 
-use super::{events::NodeEventKind, machine::SharedMachine, reporter::Reporter};
+use super::{events::NodeEventKind, machine::SharedMachine, reporter::Reporter, tcp_checks};
 
 /// Maximum time that a ping waits for the reconciler to create the probe endpoints.
 const PROBE_ENDPOINT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -50,6 +55,8 @@ pub struct Probing {
     pins: PathBuf,
     prober: Mutex<Prober>,
     problems: Mutex<BTreeSet<PathProblem>>,
+    /// The TCP checks of the peers whose probes are lost.
+    checks: Mutex<TcpChecks>,
     /// The paths that an operator watches, most important first. Each update starts one probe on
     /// each of them.
     watched: watch::Sender<Vec<PathId>>,
@@ -83,6 +90,7 @@ impl Probing {
             pins,
             prober: Mutex::default(),
             problems: Mutex::default(),
+            checks: Mutex::default(),
             watched: watch::Sender::default(),
         }
     }
@@ -198,7 +206,27 @@ impl Probing {
 
     /// Probes all paths until the node stops.
     pub(super) async fn run_probes(self: Arc<Self>) {
-        task::run(self).await;
+        let suspects = || self.failing_routes();
+        tokio::select! {
+            () = task::run(self.clone()) => {}
+            () = tcp_checks::run(&self.machine, &self.client, &self.checks, suspects) => {}
+        }
+    }
+
+    /// Returns the routes to the peers that are up but do not reply to probes.
+    fn failing_routes(&self) -> BTreeMap<NodeId, PeerRoute> {
+        let failing = BTreeSet::from_iter(self.failing_paths().iter().map(|it| it.peer));
+        if failing.is_empty() {
+            return BTreeMap::new();
+        }
+        self.machine.read(|machine| {
+            let peers = machine.view().peers.iter();
+            peers
+                .filter(|(_, peer)| failing.contains(&peer.index))
+                .filter(|(node, _)| machine.up_nodes().contains(*node))
+                .filter_map(|(node, _)| Some((*node, machine.peer_route(node)?)))
+                .collect()
+        })
     }
 
     /// Publishes the reduced path MTUs, and emits events for new and resolved path problems.
@@ -253,8 +281,12 @@ impl Probing {
         if faulty.is_empty() {
             return BTreeSet::new();
         }
+        let responding = &BTreeSet::from_iter(self.checks.lock().responding());
         self.machine.read(|machine| {
             let view = machine.view();
+            let lagging = machine.rotation().peers();
+            let lagging = lagging.filter_map(|(peer, _, lag)| lag.map(|_| peer));
+            let lagging = &BTreeSet::from_iter(lagging);
             let up = machine.gossip().membership().up();
             let observed = view.peers.iter().flat_map(|(node, peer)| {
                 PathKind::ALL.into_iter().filter_map(move |kind| {
@@ -264,12 +296,22 @@ impl Probing {
                     };
                     let (report, receives_from_peer) =
                         *faulty.get(&path).filter(|_| up.contains(node))?;
+                    let address = machine.peer_route(node).and_then(|it| it.address);
+                    let address = address.unwrap_or(peer.contact.control);
+                    let evidence = if kind == PathKind::Encrypted && lagging.contains(&peer.index) {
+                        Evidence::KeysPending
+                    } else if responding.contains(node) {
+                        Evidence::RespondsOnTcp(address.port())
+                    } else {
+                        Evidence::Inconclusive
+                    };
                     Some(ObservedPath {
                         name: peer.name.as_str(),
                         kind,
                         report,
                         protocol: machine.wire_protocol(node, kind),
-                        control_port: peer.contact.control.port(),
+                        address,
+                        evidence,
                         receives_from_peer,
                     })
                 })

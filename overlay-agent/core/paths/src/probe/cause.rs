@@ -1,6 +1,6 @@
 //! Turns probe results for blocked paths and small path MTUs into problem messages with remedies.
 
-use std::{collections::BTreeMap, fmt};
+use std::{collections::BTreeMap, fmt, net::SocketAddr};
 
 use overlay_cluster::log::settings::ClusterSettings;
 use overlay_dataplane::path::PathKind;
@@ -45,6 +45,17 @@ impl fmt::Display for WireProtocol {
     }
 }
 
+/// What is known about the cause of lost probes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Evidence {
+    /// The address may be outdated, the network may be down, or a filter may drop the packets.
+    Inconclusive,
+    /// The two nodes have not agreed on their newest encryption keys.
+    KeysPending,
+    /// The peer responds on this TCP port at the same address, so a filter drops the probes.
+    RespondsOnTcp(u16),
+}
+
 /// The probe results for a path, with the details about its peer that are needed to explain a
 /// fault.
 #[derive(Debug, Clone, Copy)]
@@ -53,8 +64,9 @@ pub struct ObservedPath<'a> {
     pub kind: PathKind,
     pub report: PathReport,
     pub protocol: WireProtocol,
-    /// The peer's control-plane port. This node can still reach that port.
-    pub control_port: u16,
+    /// The address of the route on which the probes were sent.
+    pub address: SocketAddr,
+    pub evidence: Evidence,
     /// Whether this node still receives frames from the peer, so that only the outbound direction
     /// is blocked.
     pub receives_from_peer: bool,
@@ -74,7 +86,7 @@ pub struct PathProblem {
 enum Fault {
     Blocked {
         protocol: WireProtocol,
-        control_port: u16,
+        evidence: Evidence,
         receives_from_peer: bool,
     },
     MtuTooSmall {
@@ -89,7 +101,7 @@ impl Fault {
         let ObservedPath {
             report,
             protocol,
-            control_port,
+            evidence,
             receives_from_peer,
             kind,
             ..
@@ -97,7 +109,7 @@ impl Fault {
         if report.reachable == Some(false) {
             return Some(Self::Blocked {
                 protocol,
-                control_port,
+                evidence,
                 receives_from_peer,
             });
         }
@@ -112,17 +124,16 @@ impl Fault {
         })
     }
 
-    fn explain(self, names: &[&str]) -> PathProblem {
-        let one = names.len() == 1;
-        let nodes = format_node_list(names);
-        let subjects = Subject::nodes(names);
+    fn explain(self, paths: &[ObservedPath<'_>]) -> PathProblem {
+        let names = Vec::from_iter(paths.iter().map(|it| it.name));
+        let nodes = format_node_list(&names);
+        let subjects = Subject::nodes(&names);
         match self {
             Self::Blocked {
                 protocol,
-                control_port,
+                evidence,
                 receives_from_peer,
             } => {
-                let verb = if one { "receives" } else { "receive" };
                 let (reach, direction) = if receives_from_peer {
                     (
                         "containers there receive no traffic from this host",
@@ -134,17 +145,36 @@ impl Fault {
                         "in both directions between this host and",
                     )
                 };
+                let locate = |it: &ObservedPath<'_>| format!("{} at {}", it.name, it.address.ip());
+                let tried = Vec::from_iter(paths.iter().map(locate));
+                let tried = format_node_list(&Vec::from_iter(tried.iter().map(String::as_str)));
+                let lost = format!("probes to {tried} over {protocol} get no response");
+                let verb = if paths.len() == 1 {
+                    "receives"
+                } else {
+                    "receive"
+                };
+                let (symptom, remedy) = match evidence {
+                    Evidence::Inconclusive => (lost, inconclusive_remedy(protocol)),
+                    Evidence::KeysPending => (
+                        format!("{lost}, and the newest encryption keys are not in place"),
+                        "run `overlay keys status` and `overlay status` on both nodes".to_owned(),
+                    ),
+                    Evidence::RespondsOnTcp(port) => (
+                        format!(
+                            "{nodes} {verb} this node's traffic on TCP {port} but not on {protocol}"
+                        ),
+                        format!(
+                            "allow {protocol} {direction} {tried}, in the host firewalls and in \
+                             any firewall between the hosts"
+                        ),
+                    ),
+                };
                 PathProblem {
                     code: ProblemCode::PATH_BLOCKED,
                     subjects,
-                    message: format!(
-                        "{nodes} {verb} this node's traffic on port {control_port} but not on \
-                         {protocol}: {reach}"
-                    ),
-                    remedy: format!(
-                        "allow {protocol} {direction} {nodes}, in the host firewalls and in any \
-                         firewall between the hosts"
-                    ),
+                    message: format!("{symptom}: {reach}"),
+                    remedy,
                 }
             }
             Self::MtuTooSmall {
@@ -173,6 +203,14 @@ impl Fault {
     }
 }
 
+/// Returns the remedy for probes that are lost for an unknown reason.
+pub fn inconclusive_remedy(protocol: WireProtocol) -> String {
+    format!(
+        "check the network links and the routes of both hosts, that the address is current, and \
+         that {protocol} passes in both directions"
+    )
+}
+
 /// Formats node names as an English list. A long list is shortened to its first names and a count.
 fn format_node_list(names: &[&str]) -> String {
     match names {
@@ -192,12 +230,12 @@ fn format_node_list(names: &[&str]) -> String {
 /// Returns the problems of the observed paths. A fault that several paths share becomes a single
 /// problem.
 pub fn problems<'a>(observed: impl IntoIterator<Item = ObservedPath<'a>>) -> Vec<PathProblem> {
-    let mut faults: BTreeMap<Fault, Vec<&str>> = BTreeMap::new();
+    let mut faults: BTreeMap<Fault, Vec<ObservedPath<'a>>> = BTreeMap::new();
     for path in observed {
         if let Some(fault) = Fault::from_observed(&path) {
-            faults.entry(fault).or_default().push(path.name);
+            faults.entry(fault).or_default().push(path);
         }
     }
     let faults = faults.into_iter();
-    faults.map(|(fault, names)| fault.explain(&names)).collect()
+    faults.map(|(fault, paths)| fault.explain(&paths)).collect()
 }

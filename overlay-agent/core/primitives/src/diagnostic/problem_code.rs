@@ -67,7 +67,7 @@ super::code::codes! {
         PEER_ROUTE_MISSING = "peer_route_missing", Node, "This host has no route to the IP address of another node, so it cannot send container traffic to that node.";
         PEER_DEVICE_UNSUPPORTED = "peer_device_unsupported", Node, "The host's route to another node uses a network interface that cannot carry the overlay's packets.";
         XFRM_DISABLED = "xfrm_disabled", Node, "The `disable_xfrm` sysctl turns off IPsec on the network interface through which this host reaches another node, so traffic to that node cannot be encrypted.";
-        PATH_BLOCKED = "path_blocked", Node, "Another node does not respond to test packets sent through the tunnel. A firewall may be blocking VXLAN (unencrypted networks) or IPsec ESP (encrypted networks).";
+        PATH_BLOCKED = "path_blocked", Node, "Another node does not respond to test packets sent through the tunnel. If it responds over TCP at the same address, a firewall blocks VXLAN (unencrypted networks) or IPsec ESP (encrypted networks). Otherwise the address may be outdated, or the network may be down.";
         PATH_CLOSED = "path_closed", Node, "This node drops container traffic for another node instead of sending it, for example because the two nodes have no shared encryption keys.";
         PEER_BEHIND_NAT = "peer_behind_nat", Node, "Another node is behind NAT and responds at none of its addresses. This happens if both nodes are behind NAT routers in different sites, and neither router forwards the UDP port.";
         PLAIN_NETWORK_ACROSS_NAT = "plain_network_across_nat", Node, "This node shares an unencrypted network with a node that it reaches through NAT. Only encrypted networks cross NAT.";

@@ -11,7 +11,10 @@ use overlay_api::{
     status::{DetailedStatus, Problem, Severity},
 };
 use overlay_control::{handler::Caller, member::MAX_OVERVIEW_REQUEST_LEN};
-use overlay_paths::probe::{PathId, PathKind, cause::WireProtocol};
+use overlay_paths::probe::{
+    PathId, PathKind,
+    cause::{WireProtocol, inconclusive_remedy},
+};
 use overlay_primitives::diagnostic::{ProblemCode, Subject};
 use overlay_protocols::overview::{
     FlowList, MAX_FLOWS, MAX_LIST_ITEMS, OverviewRequest, visibility::Visibility,
@@ -254,13 +257,12 @@ fn build_links(
                     Some((node, _)) => runtime.read(|it| it.wire_protocol(node, path.kind)),
                     None => WireProtocol::for_path(path.kind, &view.settings),
                 };
+                let address = route.and_then(|it| it.address);
+                let at = address.map_or(String::new(), |it| format!(" at {}", it.ip()));
                 (
                     ProblemCode::PATH_BLOCKED,
-                    format!("{peer} does not respond to probes from {own} over {protocol}"),
-                    format!(
-                        "check the network links of both hosts, and allow {protocol} between \
-                         them in both directions"
-                    ),
+                    format!("{peer} does not respond to probes from {own} over {protocol}{at}"),
+                    inconclusive_remedy(protocol),
                 )
             }),
         };

@@ -8,7 +8,7 @@ use overlay_dataplane::testing::index;
 use proptest::prelude::*;
 
 use super::{
-    cause::{ObservedPath, WireProtocol, problems},
+    cause::{Evidence, ObservedPath, WireProtocol, problems},
     schedule::*,
     *,
 };
@@ -275,22 +275,40 @@ fn same_fault_on_many_paths_is_reported_as_one_problem() {
         kind,
         report,
         protocol: WireProtocol::for_path(kind, &settings),
-        control_port: 7790,
+        address: ([203, 0, 113, 7], 7790).into(),
+        evidence: Evidence::RespondsOnTcp(7790),
         receives_from_peer: false,
     };
     let found = problems([observed("host-3", PathKind::Plain, unreachable)]);
     assert_eq!(
         found[0].message,
-        "host-3 receives this node's traffic on port 7790 but not on UDP 4789 (VXLAN): containers \
+        "host-3 receives this node's traffic on TCP 7790 but not on UDP 4789 (VXLAN): containers \
          on this host and containers there cannot reach each other"
     );
     assert!(found[0].remedy.starts_with("allow UDP 4789"), "{found:?}");
+    // Without a response at the same address, nothing points to a firewall.
+    for (evidence, advice) in [
+        (Evidence::Inconclusive, "the address is current"),
+        (Evidence::KeysPending, "overlay keys status"),
+    ] {
+        let found = problems([ObservedPath {
+            evidence,
+            ..observed("host-3", PathKind::Encrypted, unreachable)
+        }]);
+        let (message, remedy) = (&found[0].message, &found[0].remedy);
+        assert!(
+            message.starts_with("probes to host-3 at 203.0.113.7 over IP protocol 50")
+                && remedy.contains(advice)
+                && !remedy.contains("firewall"),
+            "{found:?}"
+        );
+    }
     let all = ["a", "b", "c", "d"].map(|name| observed(name, PathKind::Encrypted, unreachable));
     let found = problems(all);
     assert_eq!(found.len(), 1);
     assert!(
         found[0].message.starts_with(
-            "a, b and 2 other nodes receive this node's traffic on port 7790 but not on IP protocol 50"
+            "a, b and 2 other nodes receive this node's traffic on TCP 7790 but not on IP protocol 50"
         ),
         "{found:?}"
     );
