@@ -72,8 +72,8 @@ pub enum UpstreamError {
     ManagerNotRunning,
     /// No manager could serve the request. Holds each manager's address and error message.
     #[error(
-        "no manager is available: {}{LABELLED_REMEDY}check that a manager is running and that no \
-         firewall between the hosts blocks its TCP port",
+        "no manager is available: {}{LABELLED_REMEDY}check that a manager is running, that these \
+         addresses are current, and that this host reaches them over TCP",
         FailedAttempts(.0)
     )]
     Unreachable(Vec<(SocketAddr, String)>),
@@ -124,8 +124,9 @@ impl fmt::Display for FailedAttempts<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (at, (address, reason)) in self.0.iter().enumerate() {
             let comma = if at > 0 { "; " } else { "" };
-            // Most error messages already contain the address, so avoid repeating it.
-            if reason.contains(&address.to_string()) {
+            // Most reasons name the address that was tried, which can differ from the listed one.
+            let mut words = reason.split(' ').map(|it| it.trim_end_matches(':'));
+            if words.any(|it| it.parse::<SocketAddr>().is_ok()) {
                 write!(f, "{comma}{reason}")?;
             } else {
                 write!(f, "{comma}{address}: {reason}")?;
@@ -409,7 +410,8 @@ impl Upstream {
                 Attempt::Failed(error) => return Attempts::Failed(error),
                 Attempt::TryNext(reason) => {
                     tracing::debug!(%node, %address, why = %reason, "a request to a manager failed; trying the next manager");
-                    tried.push((address, reason));
+                    let routed = self.client.dialer.translated_address(&node);
+                    tried.push((routed.unwrap_or(address), reason));
                 }
             }
         }
@@ -548,5 +550,21 @@ fn classify_client_error(error: ClientError) -> Attempt {
             ..
         } => Attempt::Failed(UpstreamError::Removed(Message::from_display(&error))),
         error => Attempt::TryNext(error.to_string()),
+    }
+}
+
+#[cfg(test)]
+mod message_tests {
+    use super::*;
+
+    #[test]
+    fn failed_attempts_name_only_the_address_that_was_tried() {
+        let listed = SocketAddr::from(([10, 1, 0, 1], 7790));
+        let refused = "cannot connect to the node at 203.0.113.1:7790: refused";
+        let attempts = [refused, "no response"].map(|it| (listed, it.to_owned()));
+        assert_eq!(
+            FailedAttempts(&attempts).to_string(),
+            format!("{refused}; 10.1.0.1:7790: no response")
+        );
     }
 }

@@ -515,7 +515,7 @@ fn port(evidence: &Evidence) -> Finding {
         _ => failed(
             symptom,
             format!(
-                "check that it is up, and that no firewall on {} or beyond drops the traffic",
+                "check that it is up, and that {} itself can reach it",
                 evidence.source.node
             ),
         ),

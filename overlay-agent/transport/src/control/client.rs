@@ -230,7 +230,7 @@ impl ControlClient {
         let connection = ControlConnection {
             certificates,
             stream,
-            address,
+            address: self.dialer.translated_address(&node).unwrap_or(address),
             node,
             tls: self.tls.clone(),
             limits: self.limits,

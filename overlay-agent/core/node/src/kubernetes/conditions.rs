@@ -199,8 +199,8 @@ fn agent_down_cause(pod: &AgentPod) -> Message {
         None if pod.is_ready => {
             let cause = "the overlay's leader cannot reach this Node's agent";
             return Message::from(cause).with_remedy(
-                "allow the overlay's control port (7790 by default) between all Nodes, for TCP and \
-                 UDP",
+                "check that the Nodes reach each other on the overlay's control port (7790 by \
+                 default), over TCP and UDP",
             );
         }
         None => "the overlay's agent is not connected to the overlay cluster".to_owned(),

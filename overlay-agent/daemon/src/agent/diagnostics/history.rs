@@ -58,7 +58,7 @@ impl HistoryApi {
         for (node, response) in responses.await? {
             match response.and_then(|it| it.map_err(|error| OverviewError::Failed(error.message))) {
                 Ok(report) => reports.push((node.name.to_string(), report)),
-                Err(error) => problems.push(query_problem(&node, &error)),
+                Err(error) => problems.push(query_problem(&runtime, &node, &error)),
             }
         }
         let mut history = merge(seconds, overlay_program::clock::now(), reports);

@@ -432,7 +432,7 @@ async fn check_egress(server: Option<&EgressServer>) -> CheckOutcome {
         Ok(_) => CheckOutcome::Passed,
         Err(error) => CheckOutcome::failed(
             format!("a container cannot connect to {host}:{port}, outside the overlay: {error}"),
-            "check that the server is up, and that the host's firewall lets it forward packets",
+            "check that the host itself reaches the server; `overlay status` reports rules that block egress",
         ),
     }
 }

@@ -86,7 +86,7 @@ impl OverviewClient {
                 silence: response
                     .as_ref()
                     .err()
-                    .map(|error| query_problem(&node, error)),
+                    .map(|error| query_problem(&runtime, &node, error)),
                 report: response.ok(),
                 name: node.name.to_string(),
                 role: node.role,
@@ -125,7 +125,7 @@ impl OverviewClient {
             let list = match response {
                 Ok(list) => list,
                 Err(error) => {
-                    problems.push(query_problem(node, error));
+                    problems.push(query_problem(&runtime, node, error));
                     continue;
                 }
             };
@@ -185,7 +185,8 @@ impl OverviewClient {
                 .await
         };
         response.and_then(|bytes| decode(&bytes)).or_else(|error| {
-            let problem = query_problem(&nodes::find_node(&runtime, &node.to_string())?, &error);
+            let node = nodes::find_node(&runtime, &node.to_string())?;
+            let problem = query_problem(&runtime, &node, &error);
             Err(ApiError::new(
                 Code::Unavailable,
                 problem.message,
@@ -270,14 +271,21 @@ fn decode<T: DeserializeOwned>(response: &[u8]) -> Result<T, OverviewError> {
         .map_err(|error| OverviewError::Failed(format!("its response cannot be parsed ({error})")))
 }
 
-pub(super) fn query_problem(node: &ListedNode, error: &OverviewError) -> Problem {
-    let ListedNode { name, control, .. } = node;
+pub(super) fn query_problem(
+    runtime: &NodeRuntime,
+    node: &ListedNode,
+    error: &OverviewError,
+) -> Problem {
+    let name = &node.name;
+    let routed = runtime.read(|machine| machine.gossip_address(&node.id));
+    let control = routed.unwrap_or(node.control);
     let (code, message, remedy) = match error {
         OverviewError::ConnectionRefused => (
             ProblemCode::HOST_REFUSED,
             format!("cannot reach the agent on {name}: connections to {control} are refused"),
-            "run `systemctl start overlay-agent` on that node, or open the port in the firewall; \
-             its containers keep working without the agent"
+            "run `systemctl start overlay-agent` on that node, whose containers keep working \
+             without the agent; if the agent is running, check that the address is current and \
+             that the port is open"
                 .to_owned(),
         ),
         OverviewError::Timeout => (
@@ -293,12 +301,11 @@ pub(super) fn query_problem(node: &ListedNode, error: &OverviewError) -> Problem
             // Gossip is independent evidence, so only its verdict justifies an eviction.
             match node.status {
                 NodeStatus::Down => format!(
-                    "check that the host is running and connected, and that TCP port {} is open; if \
-                     the host is permanently lost, run `overlay node rm --force {name}`",
-                    control.port()
+                    "check that the host is running and connected, and that the address is current; \
+                     if the host is permanently lost, run `overlay node rm --force {name}`"
                 ),
                 _ => format!(
-                    "check that the host is connected, that TCP port {} is open, and that all devices \
+                    "check that the host is connected, that port {} is reachable, and that all devices \
                      on the path have the same MTU",
                     control.port()
                 ),
