@@ -4,13 +4,14 @@
 //! them with its view, and releases 0.4 and 0.5 ignore them.
 
 use data_encoding::BASE64_NOPAD;
-use ed25519_dalek::{Signature, Signer as _, SigningKey};
+use ed25519_dalek::{Signature, Signer as _, SigningKey, VerifyingKey};
 use serde::{Deserialize, Serialize};
 
 use super::Position;
 use crate::{
     id::{ClusterId, NodeId},
-    replicated::state::ClusterState,
+    member::Role,
+    replicated::{state::ClusterState, view::ClusterView},
     rows::{RowFields, RowKey, RowReaders, RowSubject, RowValue, log::Row},
 };
 
@@ -58,9 +59,20 @@ impl<T: Statement> Signed<T> {
     pub fn verify(&self, log: &ClusterState) -> Option<&T> {
         let signer = log.member_list().get(&self.signer);
         let key = signer.filter(|it| it.is_manager())?.key.verifying_key();
+        self.verify_with_key(log.id(), key)
+    }
+
+    /// Returns the statement if a node that is a manager in `view` has signed it.
+    pub fn verify_in_view(&self, view: &ClusterView) -> Option<&T> {
+        let signer = view.peers.get(&self.signer);
+        let signer = signer.filter(|it| it.role == Role::Manager)?;
+        self.verify_with_key(view.cluster, signer.key.verifying_key())
+    }
+
+    fn verify_with_key(&self, cluster: ClusterId, key: &VerifyingKey) -> Option<&T> {
         let signature = BASE64_NOPAD.decode(self.signature.as_bytes()).ok()?;
         let signature = Signature::from_slice(&signature).ok()?;
-        let verified = key.verify_strict(&signed_bytes(log.id(), &self.statement), &signature);
+        let verified = key.verify_strict(&signed_bytes(cluster, &self.statement), &signature);
         verified.is_ok().then_some(&self.statement)
     }
 }

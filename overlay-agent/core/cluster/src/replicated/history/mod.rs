@@ -7,9 +7,11 @@
 //! |---|---|
 //! | `timeline` | The positions that the managers' state has passed, and whether that state is outdated |
 //! | `evidence` | The statements that managers sign, and the rows that carry them in a view |
+//! | `epochs` | The signed statement of the live epochs, which members relay |
 //! | `signer` | Adds those rows to a manager's view updates |
 //! | `witness` | A node's checks of a view update |
 
+mod epochs;
 mod evidence;
 mod signer;
 mod timeline;
@@ -20,6 +22,7 @@ mod tests;
 
 pub(super) use self::timeline::RecentTimes;
 pub use self::{
+    epochs::EpochStatement,
     evidence::{Evidence, Signed},
     signer::ViewSigner,
     timeline::{BranchId, Outdated, Position},

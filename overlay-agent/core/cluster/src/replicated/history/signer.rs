@@ -1,4 +1,4 @@
-//! Adds a receipt and eviction notices to the view updates that a manager sends.
+//! Adds a receipt, eviction notices and the signed epochs to the view updates that a manager sends.
 
 use std::{
     cmp::Reverse,
@@ -9,7 +9,8 @@ use ed25519_dalek::SigningKey;
 use overlay_primitives::shared_map::SharedMap;
 
 use super::{
-    BranchId, Position, Signed,
+    BranchId, EpochStatement, Position, Signed,
+    epochs::{SignedEpochs, signed_epochs_key},
     evidence::{EvictionNotice, Receipt, key_for, receipt_key, view_row},
 };
 use crate::{
@@ -17,7 +18,7 @@ use crate::{
     member_list::EvictedNode,
     replicated::{
         state::ClusterState,
-        view::{ViewUpdate, ViewVersion},
+        view::{EpochsView, ViewUpdate, ViewVersion},
     },
     rows::{RowKey, log::Row},
 };
@@ -31,6 +32,8 @@ pub struct ViewSigner {
     position: Option<Signed<Position>>,
     /// The branches at `position`.
     branches: VecDeque<(u64, BranchId)>,
+    /// The signed epochs at `position`, once an update has needed them.
+    epochs: Option<Row>,
     /// The list from which `notices` was built.
     evicted: SharedMap<NodeId, EvictedNode>,
     notices: BTreeMap<NodeId, (RowKey, Row)>,
@@ -43,6 +46,7 @@ impl ViewSigner {
             key,
             position: None,
             branches: VecDeque::new(),
+            epochs: None,
             evicted: SharedMap::new(),
             notices: BTreeMap::new(),
         }
@@ -69,10 +73,16 @@ impl ViewSigner {
         match update {
             ViewUpdate::Full(view) => {
                 view.rows.insert(receipt_key(), receipt);
+                let epochs = self.epochs_row(log, &view.epochs);
+                view.rows.insert(signed_epochs_key(), epochs);
                 view.rows.extend(self.notices.values().cloned());
             }
             ViewUpdate::Delta(delta) => {
                 delta.rows.insert(receipt_key(), Some(receipt));
+                if let Some(epochs) = &delta.epochs {
+                    let epochs = self.epochs_row(log, epochs);
+                    delta.rows.insert(signed_epochs_key(), Some(epochs));
+                }
                 for changed in delta.peers.keys() {
                     if self.evicted.contains_key(changed) {
                         let (key, row) = self.notice(log, changed);
@@ -87,9 +97,19 @@ impl ViewSigner {
         let signed = self.position.as_ref().map(|it| it.statement);
         if signed.is_none_or(|it| it.version != log.version() || it.time != Some(log.time())) {
             self.branches = log.branches();
+            self.epochs = None;
             let position = log.position_at(log.version(), &self.branches);
             self.position = position.map(|it| Signed::new(log.id(), it, &self.key));
         }
+    }
+
+    fn epochs_row(&mut self, log: &ClusterState, epochs: &EpochsView) -> Row {
+        let row = self.epochs.get_or_insert_with(|| {
+            let statement = EpochStatement::new(log, epochs.clone());
+            let statement = Some(Signed::new(log.id(), statement, &self.key));
+            view_row(&SignedEpochs { statement })
+        });
+        row.clone()
     }
 
     fn update_notices(&mut self, log: &ClusterState) {

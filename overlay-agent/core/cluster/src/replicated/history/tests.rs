@@ -239,3 +239,36 @@ fn only_a_current_manager_of_this_cluster_can_sign() {
         assert_eq!(is_valid, role == Role::Manager);
     }
 }
+
+#[test]
+fn signed_epochs_supersede_only_an_older_view_with_the_same_members() {
+    let supersedes = |manager: &Manager, view: &ClusterView| {
+        let signed = manager.view().signed_epochs().unwrap();
+        signed.verify_in_view(view).unwrap().supersedes(view)
+    };
+    let mut manager = Manager::new();
+    let (mut reverted, old) = (manager.restarted(1), manager.view());
+    assert!(!supersedes(&manager, &old));
+    (0..4).for_each(|_| manager.change(3, 0));
+    assert!(supersedes(&manager, &old));
+
+    reverted.change(3, 9);
+    assert!(!supersedes(&manager, &reverted.view()));
+    let mut restored = manager.clone();
+    restored.restore();
+    assert!(!supersedes(&restored, &old));
+    manager.evict(3);
+    assert!(!supersedes(&manager, &old));
+}
+
+#[test]
+fn worker_cannot_sign_epochs() {
+    let view = Manager::new().view();
+    let statement = view.signed_epochs().unwrap().statement;
+    for (signer, is_valid) in [(1, true), (3, false), (9, false)] {
+        let mut signed = Signed::new(CLUSTER, statement.clone(), &key(signer));
+        assert_eq!(signed.verify_in_view(&view).is_some(), is_valid);
+        signed.signer = node(1);
+        assert_eq!(signed.verify_in_view(&view).is_some(), is_valid);
+    }
+}
