@@ -1,11 +1,8 @@
 //! The bounded queues between the state machine and the tasks that carry out its actions.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::sync::Arc;
 
-use overlay_cluster::{
-    id::{EpochName, Generation},
-    key::rotation::RotationDigest,
-};
+use overlay_cluster::{id::Generation, key::rotation::RotationDigest};
 use overlay_paths::traversal::{OutgoingProbe, StoredRoutes};
 use overlay_reconciler::PendingChanges;
 use parking_lot::{Mutex, MutexGuard};
@@ -56,8 +53,6 @@ impl ActionQueues {
 /// The arguments of requested actions that no task has completed yet.
 #[derive(Default)]
 pub(super) struct PendingActions {
-    /// The epochs whose secrets must be fetched.
-    pub secrets: BTreeSet<EpochName>,
     /// The newest key rotation progress report to send to the managers.
     pub digest: Option<RotationDigest>,
     /// The newest generation to write to disk. A generation numbers one run of this node's agent.

@@ -1,88 +1,206 @@
-//! Fetches the secrets of key epochs from the managers, and sends them this node's key rotation
-//! progress reports (digests).
+//! Fetches the secrets of key epochs from the managers or from other members, and sends the managers
+//! this node's key rotation progress reports (digests).
 
-use std::sync::Arc;
+use std::{
+    net::SocketAddr,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
-use overlay_control::secrets::MAX_EPOCHS;
-use overlay_primitives::diagnostic::{Message, ProblemCode};
-use tokio::time::sleep;
+use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use overlay_cluster::{
+    id::{EpochName, NodeId},
+    key::shared::SharedSecrets,
+};
+use overlay_primitives::diagnostic::{LABELLED_REMEDY, Message, ProblemCode};
+use parking_lot::Mutex;
+use tokio::time::{sleep, timeout};
 
 use super::{
     action_queues::ActionQueues,
+    clock::Backoff,
     machine::SharedMachine,
     reporter::Reporter,
     upstream::{EVICTED_RETRY_DELAY, RETRY_BACKOFF, Upstream, UpstreamError},
 };
 
-/// Fetches the epoch secrets that the state machine requests. Retries until they arrive or
-/// their epochs have been retired.
+/// Time after which a node also asks other members. It does not wait for the managers' requests to
+/// fail, because connections over a dead link fail only at their timeout.
+const MEMBER_DELAY: Duration = Duration::from_secs(2);
+/// Interval between the requests of one round, so that the first response usually saves the others.
+const MEMBER_REQUEST_INTERVAL: Duration = Duration::from_millis(150);
+/// Time limit for a request to a member, including the connection.
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Backoff between two rounds of requests to members.
+const MEMBER_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(5));
+/// Time after which missing secrets are reported even if the managers' requests have not failed yet.
+const REPORT_DELAY: Duration = Duration::from_secs(6);
+
+/// Fetches the epoch secrets that the state machine lacks. Retries until they arrive or their epochs
+/// have been retired.
 pub(super) async fn pull_secrets(
     machine: Arc<SharedMachine>,
     upstream: Arc<Upstream>,
     queues: Arc<ActionQueues>,
     reporter: Arc<Reporter>,
 ) {
-    let mut backoff = RETRY_BACKOFF;
     loop {
-        let requested: Vec<_> = {
-            let live = machine.view().epochs.live.clone();
-            let mut pending = queues.pending();
-            // Keep requests for epochs that are newer than any live epoch, because the view may
-            // lag. Key rotation repeats a request if it still needs the secrets.
-            let newest = live.iter().max().copied();
-            pending
-                .secrets
-                .retain(|name| live.contains(name) || newest.is_none_or(|newest| *name > newest));
-            pending
-                .secrets
-                .iter()
-                .rev()
-                .take(MAX_EPOCHS)
-                .copied()
-                .collect()
+        let search = SecretSearch {
+            machine: &machine,
+            upstream: &upstream,
+            manager_error: Mutex::default(),
         };
-        if requested.is_empty() {
-            backoff.reset();
+        if search.missing().is_empty() {
             reporter.set_problem(ProblemCode::EPOCH_SECRETS_UNAVAILABLE, None);
             queues.secrets_requested.notified().await;
             continue;
         }
-        match upstream.pull_secrets(requested.clone()).await {
-            Ok(received) => {
-                for (name, secrets) in received {
-                    queues.pending().secrets.remove(&name);
-                    let result = machine.update(|machine, now, rng| {
-                        machine.handle_secrets(name, secrets, now, rng)
-                    });
-                    if let Err(error) = result {
-                        tracing::warn!(%name, %error, "rejected the secrets received for an epoch");
+        tokio::select! {
+            () = search.ask_managers() => {}
+            () = search.ask_members(&reporter) => {}
+        }
+    }
+}
+
+/// Two concurrent ways to obtain secrets. Each one completes when no secret is missing.
+struct SecretSearch<'a> {
+    machine: &'a SharedMachine,
+    upstream: &'a Upstream,
+    /// The reason why the last request to the managers failed.
+    manager_error: Mutex<Option<Message>>,
+}
+
+impl SecretSearch<'_> {
+    fn missing(&self) -> Vec<EpochName> {
+        self.machine.read(|machine| machine.missing_secrets())
+    }
+
+    async fn ask_managers(&self) {
+        let mut backoff = RETRY_BACKOFF;
+        loop {
+            let requested = self.missing();
+            if requested.is_empty() {
+                return;
+            }
+            match self.upstream.pull_secrets(requested.clone()).await {
+                Ok(received) => {
+                    *self.manager_error.lock() = None;
+                    for (name, secrets) in received {
+                        let result = self.machine.update(|machine, now, rng| {
+                            machine.handle_secrets(name, secrets, now, rng)
+                        });
+                        if let Err(error) = result {
+                            tracing::warn!(%name, %error, "rejected the secrets received for an epoch");
+                        }
                     }
                 }
-                let any_pending = requested
-                    .iter()
-                    .any(|name| queues.pending().secrets.contains(name));
-                if !any_pending {
-                    backoff.reset();
-                    continue;
+                Err(UpstreamError::Removed(reason)) => {
+                    self.machine.on_eviction(reason);
+                    sleep(EVICTED_RETRY_DELAY).await;
+                }
+                Err(error) => {
+                    tracing::debug!(%error, "failed to fetch the epoch secrets; retrying");
+                    *self.manager_error.lock() = Some(Message::from_display(&error));
                 }
             }
-            Err(UpstreamError::Removed(reason)) => {
-                machine.on_eviction(reason);
-                sleep(EVICTED_RETRY_DELAY).await;
-                continue;
-            }
-            Err(error) => {
-                if backoff.failures() > 2 {
-                    reporter.set_problem(
-                        ProblemCode::EPOCH_SECRETS_UNAVAILABLE,
-                        Some(Message::from_display(&error)),
-                    );
-                }
-                tracing::debug!(%error, "failed to fetch the epoch secrets; retrying");
+            let is_pending = self.missing().iter().any(|it| requested.contains(it));
+            if is_pending {
+                sleep(backoff.next_delay()).await;
+            } else {
+                backoff.reset();
             }
         }
-        sleep(backoff.next_delay()).await;
     }
+
+    async fn ask_members(&self, reporter: &Reporter) {
+        let (started, mut backoff) = (Instant::now(), MEMBER_BACKOFF);
+        let mut round = 0;
+        sleep(MEMBER_DELAY).await;
+        while !self.missing().is_empty() {
+            let sources = self.machine.read(|machine| machine.secret_sources(round));
+            let responses = self.run_round(&sources).await;
+            let Some(epoch) = self.missing().first().copied() else {
+                return;
+            };
+            let error = self.manager_error.lock().clone();
+            if error.is_some() || started.elapsed() >= REPORT_DELAY {
+                let problem = describe_missing(epoch, sources.len(), &responses, error);
+                reporter.set_problem(ProblemCode::EPOCH_SECRETS_UNAVAILABLE, Some(problem));
+            }
+            round += 1;
+            sleep(backoff.next_delay()).await;
+        }
+    }
+
+    /// Asks `sources` until no secret is missing, and returns their responses.
+    async fn run_round(&self, sources: &[(NodeId, SocketAddr)]) -> Vec<SharedSecrets> {
+        let mut requests = FuturesUnordered::new();
+        let mut delay = Duration::ZERO;
+        for &(node, address) in sources {
+            requests.push(self.ask_member(node, address, delay));
+            delay += MEMBER_REQUEST_INTERVAL;
+        }
+        let mut responses = Vec::new();
+        while let Some(response) = requests.next().await {
+            if let Some(shared) = response {
+                self.machine
+                    .update(|machine, now, rng| machine.accept_shared_secrets(&shared, now, rng));
+                responses.push(shared);
+            }
+            if self.missing().is_empty() {
+                break;
+            }
+        }
+        for shared in &responses {
+            self.machine
+                .update(|machine, now, rng| machine.adopt_shared_epochs(shared, now, rng));
+        }
+        responses
+    }
+
+    /// Sends one request after `delay`. A rejection never counts as an eviction, because only a
+    /// manager may report one.
+    async fn ask_member(
+        &self,
+        node: NodeId,
+        address: SocketAddr,
+        delay: Duration,
+    ) -> Option<SharedSecrets> {
+        sleep(delay).await;
+        let exchange = async {
+            let mut connection = self.upstream.client().connect(address, node).await?;
+            connection.pull_shared_secrets().await
+        };
+        match timeout(MEMBER_TIMEOUT, Box::pin(exchange)).await.ok()? {
+            Ok(shared) => Some(shared),
+            Err(error) => {
+                tracing::debug!(%node, %error, "failed to fetch the epoch secrets from a member");
+                None
+            }
+        }
+    }
+}
+
+/// Describes a round in which none of the `asked` members supplied the secrets of `epoch`.
+fn describe_missing(
+    epoch: EpochName,
+    asked: usize,
+    responses: &[SharedSecrets],
+    manager_error: Option<Message>,
+) -> Message {
+    let mut offered = responses.iter().flat_map(|it| &it.secrets);
+    let later = match offered.any(|(name, _)| *name > epoch) {
+        true => "; a member uses a later epoch, but this node needs a manager to confirm it",
+        false => "",
+    };
+    let managers = manager_error.as_ref();
+    let managers = managers.map_or("no manager has responded", Message::description);
+    Message::from_display(&format_args!(
+        "no reachable node has the secret of key epoch {epoch}, so this node cannot create \
+         encryption keys for that epoch ({} of {asked} queried members responded{later}; \
+         {managers}){LABELLED_REMEDY}start or unlock a manager, or restore the connection to one",
+        responses.len()
+    ))
 }
 
 /// Sends each new key rotation digest to a manager, and retries until the digest is accepted or

@@ -17,10 +17,10 @@
 //!
 //! | Module | Responsibility |
 //! |---|---|
-//! | [`datagrams`] | Receives gossip and runs the state machine's timers |
+//! | [`datagrams`], [`gossip_sockets`] | Receive gossip and run the state machine's timers |
 //! | [`peer_sync`] | Sends acknowledgements and anti-entropy messages to peers |
 //! | [`tcp_checks`] | Tests over TCP the nodes that do not respond to gossip or to probes |
-//! | [`views`], [`key_sync`] | Fetch the cluster view and the epoch secrets from the managers |
+//! | [`views`], [`key_sync`] | Fetch the cluster view and the epoch secrets |
 //! | [`key_safety`] | Detects a resume from a snapshot, and reports keys that are at risk |
 //! | [`manager`], [`role`] | Run the manager role while the node is a manager |
 //! | [`attach`], [`leases`] | Attach endpoints, and acquire and release their addresses |
@@ -51,10 +51,12 @@ mod error;
 pub mod events;
 mod evidence;
 mod floating;
+mod gossip_sockets;
 mod key_safety;
 mod key_sync;
 mod leases;
 pub mod listeners;
+mod lookups;
 mod machine;
 mod manager;
 mod node_files;

@@ -37,10 +37,6 @@ use super::{
     upstream::Upstream,
 };
 
-/// Maximum number of key epochs with a pending request for secrets. The cluster never has more live
-/// epochs than this.
-const MAX_PENDING_SECRETS: usize = 8;
-
 /// Serializes access to the state machine, dispatches its actions, and publishes its cluster view.
 pub(super) struct SharedMachine {
     machine: Mutex<NodeMachine>,
@@ -158,14 +154,7 @@ impl SharedMachine {
                 self.queues.calls.push(peer, address, call);
             }
             NodeAction::PullView => self.queues.pull_requested.notify_one(),
-            NodeAction::PullSecrets(name) => {
-                let mut pending = self.queues.pending();
-                pending.secrets.insert(name);
-                while pending.secrets.len() > MAX_PENDING_SECRETS {
-                    pending.secrets.pop_first();
-                }
-                self.queues.secrets_requested.notify_one();
-            }
+            NodeAction::PullSecrets(_) => self.queues.secrets_requested.notify_one(),
             NodeAction::ReportDigest(digest) => {
                 self.queues.pending().digest = Some(digest);
                 self.queues.report_requested.notify_one();

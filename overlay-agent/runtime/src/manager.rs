@@ -18,7 +18,10 @@ use overlay_cluster::{
         authority::Validity,
         unlock::{DataKey, LockKind, UnlockKey},
     },
-    key::rotation::{Acknowledgement, RotationDigest},
+    key::{
+        rotation::{Acknowledgement, RotationDigest},
+        shared::SharedSecrets,
+    },
     log::tokens::Tokens,
     member_list::MemberListError,
     network::blocks::AddressReleaseRequest,
@@ -489,6 +492,12 @@ impl ControlBackend for ManagerRole {
     fn handle_sync(&self, peer: NodeId, message: &[u8]) -> Result<Vec<u8>, SyncError> {
         let node = self.runtime().ok_or(SyncError::Unexpected)?;
         node.machine().respond_to_sync(peer, message)
+    }
+
+    fn share_secrets(&self, peer: NodeId) -> SharedSecrets {
+        let node = self.runtime();
+        node.map(|it| it.machine().read(|it| it.share_secrets(&peer)))
+            .unwrap_or_default()
     }
 
     fn yield_address(&self, request: AddressReleaseRequest) -> BoxFuture<'_, bool> {

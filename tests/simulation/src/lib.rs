@@ -26,6 +26,7 @@ mod managers;
 mod measure;
 mod report;
 mod resume;
+mod shared_secrets;
 mod simulation;
 mod snapshots;
 mod wire;

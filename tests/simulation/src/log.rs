@@ -158,8 +158,11 @@ impl Simulation {
                 result.expect("the secrets match the epoch's name");
                 self.process_actions(number);
             }
-            None if machine.view().epochs.live.contains(&name) => {
+            None if machine.epochs().live.contains(&name) => {
                 self.schedule(seconds(1), Event::PullSecrets(number, name));
+                if manager.is_none() {
+                    self.ask_members_for_secrets(number);
+                }
             }
             None => {
                 host.pending_secrets.remove(&name);

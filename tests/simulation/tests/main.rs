@@ -11,6 +11,7 @@ mod months;
 mod restarts;
 mod resume;
 mod rotation;
+mod shared_secrets;
 #[path = "../../src/test_size.rs"]
 mod test_size;
 

@@ -118,6 +118,8 @@ pub enum RequestDecision {
     Wait(ViewVersion),
     /// Compare the evidence with the cluster state, if this manager is the leader.
     Examine(Evidence),
+    /// Respond with the epoch secrets that the node's state machine shares with this member.
+    ShareSecrets(NodeId),
 }
 
 impl<'a> ControlHandler<'a> {
@@ -303,6 +305,7 @@ impl<'a> ControlHandler<'a> {
                 let response = secrets_response(log?, &caller.node, &epochs)?;
                 Ok(RequestDecision::Respond(MemberResponse::Secrets(response)))
             }
+            MemberRequest::PullSharedSecrets => Ok(RequestDecision::ShareSecrets(caller.node)),
             MemberRequest::Renew { request } => self
                 .check_renewal(caller, &request)
                 .map(RequestDecision::IssueCertificate)

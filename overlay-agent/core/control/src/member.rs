@@ -1,7 +1,7 @@
 //! The requests and responses that members exchange over mutual TLS.
 //!
-//! Every node handles key acknowledgements, anti-entropy, address releases and overview requests.
-//! Only managers handle the other requests.
+//! Every node handles key acknowledgements, anti-entropy, address releases, overview requests and
+//! requests for shared secrets. Only managers handle the other requests.
 
 use std::net::SocketAddr;
 
@@ -10,6 +10,7 @@ use overlay_cluster::{
     key::{
         epochs::EpochError,
         rotation::{Acknowledgement, RotationDigest},
+        shared::SharedSecrets,
     },
     log::wire,
     member_list::MemberListError,
@@ -69,6 +70,9 @@ pub enum MemberRequest {
     /// Proves to the leader that the sender has seen a state which a manager lacks. Release 0.5
     /// closes the connection instead of responding.
     Prove(Evidence),
+    /// A request to any member for the epoch secrets that it uses, sent if no manager supplies
+    /// them. Release 0.5 closes the connection instead of responding.
+    PullSharedSecrets,
 }
 
 /// Maximum length of the JSON in a [`MemberRequest::Overview`], in bytes.
@@ -89,6 +93,7 @@ impl ControlMessage for MemberRequest {
         32,
         16 + MAX_OVERVIEW_REQUEST_LEN,
         16 + Evidence::MAX_LEN,
+        2,
     ];
 
     fn validate(&self) -> Result<(), &'static str> {
@@ -116,6 +121,7 @@ pub enum MemberResponse {
     Outcome(Box<CommandOutcome>),
     Rejected(Box<MemberRequestError>),
     Overview(Vec<u8>),
+    SharedSecrets(Box<SharedSecrets>),
 }
 
 impl ControlMessage for MemberResponse {
@@ -129,6 +135,7 @@ impl ControlMessage for MemberResponse {
         256 * 1024,
         64 * 1024,
         4 * 1024 * 1024,
+        1024,
     ];
 
     #[inline(never)]

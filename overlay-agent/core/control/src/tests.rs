@@ -369,6 +369,8 @@ fn invalid_csr_and_requests_to_workers_are_rejected() {
     let decision =
         at_worker.handle_member_request(worker(2), MemberRequest::PullView { have: None });
     assert_eq!(expect_rejected(decision), MemberRequestError::NotManager);
+    let decision = at_worker.handle_member_request(worker(2), MemberRequest::PullSharedSecrets);
+    assert_eq!(decision, RequestDecision::ShareSecrets(node(2)));
 }
 
 #[test]
@@ -740,6 +742,7 @@ fn all_control_messages_round_trip() {
             have: fixture.log().version(),
         },
         MemberRequest::Overview(vec![7; 300]),
+        MemberRequest::PullSharedSecrets,
         MemberRequest::ReleaseAddress(AddressReleaseRequest {
             network: Vni::new(Vni::MAX).expect("a VNI"),
             family: Family::V6,
@@ -759,6 +762,7 @@ fn all_control_messages_round_trip() {
         }),
         MemberResponse::Renewed(Box::new(renewed)),
         MemberResponse::Overview(vec![7; 300]),
+        MemberResponse::SharedSecrets(Box::default()),
         MemberResponse::Accepted,
         MemberResponse::Sync(vec![7; 300]),
         MemberResponse::Outcome(Box::new(CommandOutcome::Done)),

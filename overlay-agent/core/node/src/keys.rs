@@ -24,7 +24,7 @@ use super::{
 };
 
 impl NodeMachine {
-    /// Processes the secrets of an epoch, which a manager has returned.
+    /// Processes the secrets of an epoch, which another node has returned.
     pub fn handle_secrets(
         &mut self,
         name: EpochName,
@@ -34,7 +34,7 @@ impl NodeMachine {
     ) -> Result<(), RotationError> {
         let gossip = secrets.gossip.clone();
         self.rotation.handle_secrets(name, secrets, now, rng)?;
-        if self.view.epochs.live.contains(&name) {
+        if self.epochs().live.contains(&name) {
             self.secrets.insert(name, gossip);
         }
         self.sync_epochs();
@@ -95,9 +95,11 @@ impl NodeMachine {
         self.recompute(now, rng);
     }
 
-    /// Updates the gossip engine's secrets to match the live epochs in the view.
+    /// Updates the gossip engine's secrets to match the live epochs.
     pub(super) fn sync_epochs(&mut self) {
-        let retained: BTreeSet<_> = self.view.epochs.live.iter().copied().collect();
+        self.drop_outdated_relayed_epochs();
+        let current = self.epochs().current;
+        let retained: BTreeSet<_> = self.epochs().live.iter().copied().collect();
         let expired: Vec<_> = self
             .secrets
             .keys()
@@ -109,7 +111,7 @@ impl NodeMachine {
             self.gossip.retire_epoch(name);
         }
         for (name, secret) in &self.secrets {
-            if *name == self.view.epochs.current {
+            if *name == current {
                 self.gossip.activate_epoch(*name, secret);
             } else {
                 self.gossip.accept_epoch(*name, secret);
@@ -117,11 +119,18 @@ impl NodeMachine {
         }
     }
 
+    fn next_log_view(&mut self) -> rotation::LogView {
+        self.revision += 1;
+        rotation::LogView {
+            epochs: rotation::LogView::roles(self.epochs().current, self.epochs().phase),
+            ..epochs::log_view(&self.view, self.revision, &self.topology)
+        }
+    }
+
     /// Updates the key rotation with the current epochs and with the peers that share an encrypted
     /// network with this node.
     pub(super) fn sync_rotation_peers(&mut self, now: Instant, rng: &mut impl CryptoRng) {
-        self.revision += 1;
-        let view = epochs::log_view(&self.view, self.revision, &self.topology);
+        let view = self.next_log_view();
         self.rotation.handle_log_view(&view, now, rng);
         self.withdraw_expired_keys(now);
         for member in self.paired.diff(&view.peers).filter_map(|it| it.new) {
@@ -153,8 +162,7 @@ impl NodeMachine {
             }
         }
         if kept.len() != self.paired.len() {
-            self.revision += 1;
-            let mut view = epochs::log_view(&self.view, self.revision, &self.topology);
+            let mut view = self.next_log_view();
             view.peers = kept;
             self.rotation.handle_log_view(&view, now, rng);
             self.paired = view.peers;

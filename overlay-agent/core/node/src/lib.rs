@@ -34,6 +34,7 @@ mod restore;
 mod resume;
 mod routes;
 mod services;
+mod shared_secrets;
 mod site;
 mod spare_addresses;
 pub mod tcp_checks;
@@ -119,6 +120,8 @@ pub struct NodeMachine {
     resume: resume::ResumeDetector,
     /// The gossip secrets that this node has fetched for the live epochs.
     secrets: BTreeMap<EpochName, Secret>,
+    /// The epochs that a member has relayed, for as long as they supersede those in the view.
+    relayed_epochs: Option<shared_secrets::RelayedEpochs>,
     endpoints: LocalEndpoints,
     aliases: LocalAliases,
     accepted: AcceptedEndpoints,
@@ -250,6 +253,7 @@ impl NodeMachine {
             members,
             up_nodes: SharedSet::default(),
             secrets: BTreeMap::new(),
+            relayed_epochs: None,
             endpoints,
             aliases: LocalAliases::default(),
             accepted: AcceptedEndpoints::default(),

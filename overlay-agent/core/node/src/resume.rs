@@ -171,7 +171,7 @@ impl NodeMachine {
             self.rotation.release_outbound_sas(now);
         }
         let boot = BootNonce::from_bytes(rng.random());
-        let current = self.view.epochs.current;
+        let current = self.epochs().current;
         let epoch = self.secrets.get(&current).map(|secret| (current, secret));
         let Some((generation, actions)) = self.gossip.renew(now, known, boot, epoch) else {
             return;

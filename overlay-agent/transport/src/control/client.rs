@@ -16,7 +16,7 @@ use overlay_cluster::{
         csr::{CertificateRequest, CsrError},
         trust::{RootDigest, TrustBundle},
     },
-    key::{rotation::Acknowledgement, schedule::EpochSecrets},
+    key::{rotation::Acknowledgement, schedule::EpochSecrets, shared::SharedSecrets},
     network::blocks::AddressReleaseRequest,
     replicated::{
         command::{Command, CommandOutcome},
@@ -496,6 +496,15 @@ impl ControlConnection {
         let request = MemberRequest::PullSecrets { epochs };
         match self.request_from_manager(&request).await? {
             MemberResponse::Secrets(handout) => Ok(handout.into_verified(&requested)?),
+            _ => Err(self.unexpected()),
+        }
+    }
+
+    /// Fetches the epoch secrets that the peer uses. The peer may be a worker, and the response is
+    /// not verified.
+    pub async fn pull_shared_secrets(&mut self) -> Result<SharedSecrets, ClientError> {
+        match self.request(&MemberRequest::PullSharedSecrets).await? {
+            MemberResponse::SharedSecrets(shared) => Ok(*shared),
             _ => Err(self.unexpected()),
         }
     }

@@ -13,7 +13,10 @@ use futures_util::future::BoxFuture;
 use overlay_cluster::{
     id::NodeId,
     identity::Role,
-    key::rotation::{Acknowledgement, RotationDigest},
+    key::{
+        rotation::{Acknowledgement, RotationDigest},
+        shared::SharedSecrets,
+    },
     member_list::MemberListError,
     network::blocks::AddressReleaseRequest,
     replicated::{
@@ -146,6 +149,11 @@ pub trait ControlBackend: Send + Sync + 'static {
     }
     /// Handles one message of a gossip anti-entropy exchange and returns the reply.
     fn handle_sync(&self, peer: NodeId, message: &[u8]) -> Result<Vec<u8>, SyncError>;
+    /// Returns the epoch secrets that this node shares with the authenticated member `peer`.
+    fn share_secrets(&self, peer: NodeId) -> SharedSecrets {
+        let _ = peer;
+        SharedSecrets::default()
+    }
     /// Releases an IP address that matches `request` to the managers, if this node can spare one.
     /// Returns whether an address was released.
     fn yield_address(&self, request: AddressReleaseRequest) -> BoxFuture<'_, bool> {
@@ -489,6 +497,10 @@ impl RequestHandler {
             RequestDecision::ReportDigest(node, digest) => {
                 self.backend.on_digest(node, digest);
                 Ok(MemberResponse::Accepted)
+            }
+            RequestDecision::ShareSecrets(peer) => {
+                let shared = self.backend.share_secrets(peer);
+                Ok(MemberResponse::SharedSecrets(Box::new(shared)))
             }
             RequestDecision::ReleaseAddress(request) => {
                 match self.backend.yield_address(request).await {

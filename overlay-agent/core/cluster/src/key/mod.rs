@@ -5,6 +5,7 @@ pub mod epochs;
 pub mod rotation;
 pub mod sas;
 pub mod schedule;
+pub mod shared;
 
 /// The number of packets after which the kernel deletes an outbound SA. Nodes replace the SA long
 /// before that, unless an agent is down.

@@ -31,7 +31,7 @@ super::code::codes! {
         STORE_KEY_MISSING = "store_key_missing", Node, "This manager lacks the key that encrypts the cluster state in etcd, and no other manager supplies it.";
 
         // Problems with encryption keys and SAs
-        EPOCH_SECRETS_UNAVAILABLE = "epoch_secrets_unavailable", Node, "This node cannot fetch the secrets from which it derives its encryption keys. The managers issue new secrets at each key rotation, and this node cannot use the new keys without them.";
+        EPOCH_SECRETS_UNAVAILABLE = "epoch_secrets_unavailable", Node, "No reachable manager or member has the secrets from which this node derives its encryption keys. The node needs them after each start of its agent and at each key rotation.";
         NODE_CLONED = "node_cloned", Node, "Another agent runs with the identity of this node, for example because this host's disk was cloned.";
         NODE_STATE_OUTDATED = "node_state_outdated", Node, "This node was started from an old copy of its state directory, such as a disk snapshot. Other nodes have already seen a later start of its agent.";
         NODE_RESUMED = "node_resumed", Node, "This host resumed from a memory snapshot within the last hour. The agent has discarded the old keys, but the packets until then may have reused AES-GCM nonces.";

@@ -299,7 +299,7 @@ impl Rotation {
         }
     }
 
-    /// Accepts the epoch secrets that a manager returned, and generates this node's ephemeral key
+    /// Accepts the epoch secrets that another node returned, and generates this node's ephemeral key
     /// for the epoch. The secrets are dropped if they are not needed.
     pub fn handle_secrets(
         &mut self,
@@ -326,6 +326,14 @@ impl Rotation {
         self.digest.dirty = true;
         self.update_all_peers(|peer, ctx| peer.epochs_changed(ctx));
         Ok(())
+    }
+
+    /// Iterates over the epochs that are not retiring, oldest first. Each comes with its secrets if
+    /// this node has them.
+    pub fn secrets(&self) -> impl Iterator<Item = (EpochName, Option<&EpochSecrets>)> {
+        let live = self.epochs.live.iter();
+        live.filter(|(_, epoch)| epoch.role != EpochRole::Retiring)
+            .map(|(name, epoch)| (*name, epoch.material.as_ref().map(|it| &it.secrets)))
     }
 
     /// Processes an ephemeral key record from gossip. The caller must have verified that `signer`

@@ -1,0 +1,196 @@
+//! Decides which epoch secrets a node shares with other members, and which it accepts from them.
+//!
+//! An evicted node must not get a secret from after its eviction. This follows from one invariant:
+//! a node holds a secret only if all members in its view were members after that epoch was staged.
+//! A view lists its epochs and its members at the same version, and relayed epochs are used only
+//! while the view has the members of the manager's statement.
+
+use std::{
+    cmp::Reverse,
+    net::{IpAddr, SocketAddr},
+};
+
+use overlay_cluster::{
+    id::{EpochName, NodeId},
+    key::shared::SharedSecrets,
+    replicated::{
+        history::{EpochStatement, Signed},
+        view::EpochsView,
+    },
+};
+use overlay_primitives::time::Instant;
+use rand::CryptoRng;
+
+use super::NodeMachine;
+
+/// Number of best-ranked members that a node asks in every round.
+const PREFERRED_SOURCES: usize = 4;
+/// Number of further members that a node asks in one round.
+const OTHER_SOURCES: usize = 8;
+
+/// A verified statement of the epochs, with the signature that other members need.
+pub(super) struct RelayedEpochs {
+    statement: EpochStatement,
+    signed: Signed<EpochStatement>,
+}
+
+impl NodeMachine {
+    /// Returns the epochs that this node uses. They can be newer than those in its view.
+    pub fn epochs(&self) -> &EpochsView {
+        match &self.relayed_epochs {
+            Some(relayed) => relayed.statement.epochs(),
+            None => &self.view.epochs,
+        }
+    }
+
+    /// Returns the epochs whose secrets this node needs but lacks, oldest first.
+    pub fn missing_secrets(&self) -> Vec<EpochName> {
+        let epochs = self.rotation.secrets();
+        epochs
+            .filter_map(|(name, secrets)| secrets.is_none().then_some(name))
+            .collect()
+    }
+
+    /// Returns the members to ask for secrets in this round, each with its listed address.
+    ///
+    /// A member ranks higher if it has a route, is up, has an address near this host's own, and
+    /// shares a network. The address finds the node's own site after a reboot, when gossip is empty.
+    pub fn secret_sources(&self, round: usize) -> Vec<(NodeId, SocketAddr)> {
+        let Some(own) = self.view.peers.get(&self.view.node) else {
+            return Vec::new();
+        };
+        let own_ip = self.private_address().unwrap_or(own.contact.control).ip();
+        let mut ranked = Vec::new();
+        for (node, peer) in self.view.peers.iter() {
+            if *node == self.view.node {
+                continue;
+            }
+            let address = self.traversal.route(node).and_then(|route| route.address);
+            let rank = (
+                address.is_none(),
+                !self.up_nodes.contains(node),
+                Reverse(address.map(|it| common_prefix_len(own_ip, it.ip()))),
+                !self.topology.peers().contains_key(&peer.index),
+                // Each node breaks ties in its own order, which spreads the load.
+                u128::from_be_bytes(*node.as_bytes())
+                    ^ u128::from_be_bytes(*self.view.node.as_bytes()),
+            );
+            ranked.push((rank, *node, peer.contact.control));
+        }
+        ranked.sort_unstable();
+        select_for_round(&ranked, round)
+            .map(|(_, node, address)| (*node, *address))
+            .collect()
+    }
+
+    /// Returns the secrets for `caller`, which the control connection must have authenticated. The
+    /// result is empty unless both nodes are members in this node's view.
+    pub fn share_secrets(&self, caller: &NodeId) -> SharedSecrets {
+        let members = &self.view.peers;
+        if !members.contains_key(caller) || !members.contains_key(&self.view.node) {
+            return SharedSecrets::default();
+        }
+        let live = &self.epochs().live;
+        let held = self.rotation.secrets();
+        let held = held.filter(|(name, _)| live.contains(name));
+        SharedSecrets {
+            secrets: held
+                .filter_map(|(name, secrets)| Some((name, secrets?.clone())))
+                .collect(),
+            statement: match &self.relayed_epochs {
+                Some(relayed) => Some(relayed.signed.clone()),
+                None => self.view.signed_epochs(),
+            },
+        }
+    }
+
+    /// Takes the missing secrets from a member's response, and ignores the rest of the response.
+    pub fn accept_shared_secrets(
+        &mut self,
+        shared: &SharedSecrets,
+        now: Instant,
+        rng: &mut impl CryptoRng,
+    ) {
+        for name in self.missing_secrets() {
+            if let Some(secrets) = shared.verified(name) {
+                let _verified = self.handle_secrets(name, secrets.clone(), now, rng);
+            }
+        }
+    }
+
+    /// Moves to the later epochs in a member's response, if a manager has signed them and this node
+    /// lacks the secrets of its own current epoch.
+    ///
+    /// The move ends the traffic with members that still use the earlier epoch. Call this only after
+    /// [`Self::accept_shared_secrets`] has seen all responses of a round.
+    pub fn adopt_shared_epochs(
+        &mut self,
+        shared: &SharedSecrets,
+        now: Instant,
+        rng: &mut impl CryptoRng,
+    ) {
+        let current = self.epochs().current;
+        if self.missing_secrets().contains(&current)
+            && let Some(signed) = &shared.statement
+            && let Some(statement) = signed.verify_in_view(&self.view)
+            && statement.supersedes(&self.view)
+            && statement.epochs().current.number > current.number
+            && shared.verified(statement.epochs().current).is_some()
+        {
+            self.relayed_epochs = Some(RelayedEpochs {
+                statement: statement.clone(),
+                signed: signed.clone(),
+            });
+            self.sync_epochs();
+            self.pairs_changed = true;
+            self.recompute(now, rng);
+            self.accept_shared_secrets(shared, now, rng);
+        }
+    }
+
+    /// Returns to the view's epochs once the view has caught up, or has other members.
+    pub(super) fn drop_outdated_relayed_epochs(&mut self) {
+        let relayed = self.relayed_epochs.take();
+        self.relayed_epochs = relayed.filter(|it| it.statement.supersedes(&self.view));
+    }
+}
+
+/// Selects the best-ranked entries, and a window of the others that advances with each round.
+fn select_for_round<T>(ranked: &[T], round: usize) -> impl Iterator<Item = &T> {
+    let (preferred, others) = ranked.split_at(ranked.len().min(PREFERRED_SOURCES));
+    let windows = others.len().div_ceil(OTHER_SOURCES).max(1);
+    let window = others.iter().skip(round % windows * OTHER_SOURCES);
+    preferred.iter().chain(window.take(OTHER_SOURCES))
+}
+
+fn common_prefix_len(one: IpAddr, other: IpAddr) -> u32 {
+    match (one, other) {
+        (IpAddr::V4(a), IpAddr::V4(b)) => (a.to_bits() ^ b.to_bits()).leading_zeros(),
+        (IpAddr::V6(a), IpAddr::V6(b)) => (a.to_bits() ^ b.to_bits()).leading_zeros(),
+        _ => 0,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn rounds_of_secret_requests_are_bounded_and_reach_every_member() {
+        for members in [0, 1, 4, 5, 13, 5000] {
+            let ranked: Vec<usize> = (0..members).collect();
+            let preferred = &ranked[..ranked.len().min(PREFERRED_SOURCES)];
+            let mut asked = BTreeSet::new();
+            // The rounds start late, so that the window must wrap around.
+            for round in 7..7 + ranked.len().div_ceil(OTHER_SOURCES) {
+                let selected: Vec<_> = select_for_round(&ranked, round).copied().collect();
+                assert!(selected.len() <= PREFERRED_SOURCES + OTHER_SOURCES);
+                assert!(selected.starts_with(preferred));
+                asked.extend(selected);
+            }
+            assert_eq!(asked.len(), members);
+        }
+    }
+}

@@ -1,0 +1,60 @@
+//! Tests hosts that reboot while their site cannot reach a manager.
+
+use anyhow::{Result, ensure};
+use overlay_tests::{
+    cluster::{Cluster, resolve},
+    container_hosts::power,
+    lab::{Nat, NodeSpec, SiteSpec, Spec, eventually},
+};
+
+use super::fixture::{
+    TIMEOUT, connect, container, in_site, run, settle, wait_for_nat_routes, wait_for_problem,
+    with_nodes,
+};
+
+#[test]
+fn rebooted_host_gets_the_epoch_secret_from_its_neighbour() -> Result<()> {
+    let site = Spec::new().site(SiteSpec::new(Nat::PortPreserving));
+    let spec = with_nodes(site, [NodeSpec::new(), in_site(1, 10), in_site(1, 11)]);
+    run(spec, |cluster| {
+        cluster.form(1, &[])?;
+        let pairs = connect(cluster, "blue", &[2, 3])?;
+        wait_for_nat_routes(cluster, &pairs)?;
+        settle(cluster, &pairs)?;
+        cluster.lab.underlay.site(1)?.set_offline(true)?;
+
+        reboot(cluster, 3)?;
+        cluster.attach(&container(3), "blue", &[])?;
+        for pair in pairs[0].directions() {
+            pair.wait_for_traffic(cluster, TIMEOUT)?;
+            pair.transfer(cluster)?;
+            let client = cluster.lab.netns(&container(pair.from))?;
+            let address = pair.destination(cluster)?;
+            eventually(TIMEOUT, || {
+                let found = resolve(client, &container(pair.to))?;
+                ensure!(found == [address], "{pair:?} resolves to {found:?}");
+                Ok(())
+            })?;
+        }
+
+        // Without its neighbour, the node has no source for the secret.
+        cluster.agent_mut(2)?.kill()?;
+        reboot(cluster, 3)?;
+        wait_for_problem(cluster, 3, "epoch_secrets_unavailable")?;
+        let status = cluster.overlay_allowing_problems(3, &["status"])?;
+        ensure!(
+            status.contains("no reachable node has the secret of key epoch")
+                && !status.contains("traffic continues"),
+            "{status}"
+        );
+        ensure!(cluster.expect_failure(3, &["status"])?.0 == 1);
+        Ok(())
+    })
+}
+
+/// Restarts the agent of `node` without the host's kernel state and runtime files.
+fn reboot(cluster: &mut Cluster, node: u32) -> Result<()> {
+    cluster.agent_mut(node)?.stop()?;
+    power::clear_volatile_state(cluster, node)?;
+    cluster.agent_mut(node)?.start()
+}
