@@ -89,7 +89,10 @@ fn render(keys: &KeysStatus, now: Time) -> String {
     let mut text = String::new();
     match &keys.cluster {
         Some(cluster) => text += &render_cluster(cluster, now),
-        None => text += "No manager is reachable. Traffic continues with the current keys.\n",
+        None if keys.peers.iter().any(|peer| peer.sends.is_some()) => {
+            text += "No manager is reachable. Traffic continues with the current keys.\n";
+        }
+        None => text += "No manager is reachable, and this node has no keys for any peer.\n",
     }
     text.push('\n');
     let rows: Vec<[String; 8]> = keys.peers.iter().map(peer_row).collect();

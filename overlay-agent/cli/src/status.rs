@@ -8,6 +8,7 @@ use overlay_api::{
     status::{DetailedStatus, Encryption, EpochStatus, Problem, State},
 };
 use overlay_cluster::identity::Role;
+use overlay_primitives::diagnostic::ProblemCode;
 
 use super::{CliError, Context, Format, Outcome, human, listing::join_with_commas, table};
 
@@ -88,10 +89,12 @@ fn render(status: &DetailedStatus, now: Time) -> String {
         row("Epoch", &describe_epoch(current, now));
     }
     if let Some(managers) = &status.managers {
-        let quorum = if managers.quorum {
-            ""
-        } else {
-            "; NO QUORUM: traffic continues, but the cluster state cannot be changed"
+        let quorum = match (managers.quorum, has_keys(status)) {
+            (true, _) => "",
+            (false, true) => {
+                "; NO QUORUM: traffic continues, but the cluster state cannot be changed"
+            }
+            (false, false) => "; NO QUORUM: the cluster state cannot be changed",
         };
         // Workers do not track the leader, so report a missing leader only on a manager.
         let is_manager = status
@@ -196,6 +199,12 @@ fn render(status: &DetailedStatus, now: Time) -> String {
         text += &table::render_columns(["DROPPED", "WHERE", "PACKETS", "BYTES", "MEANING"], &rows);
     }
     text + &render_problems(&status.problems)
+}
+
+/// Whether this node has keys for a peer, and the secrets to create further keys.
+fn has_keys(status: &DetailedStatus) -> bool {
+    let lacks_secrets = |it: &Problem| it.code == ProblemCode::EPOCH_SECRETS_UNAVAILABLE;
+    status.encryption.open > 0 && !status.problems.iter().any(lacks_secrets)
 }
 
 pub fn describe_epoch(epoch: &EpochStatus, now: Time) -> String {
