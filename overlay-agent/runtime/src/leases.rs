@@ -272,9 +272,13 @@ impl AddressLeaser {
 
     /// Proposes the pending lease changes while the kernel is in sync. Returns `false` if a
     /// proposal failed.
+    ///
+    /// Nothing is proposed without the managers. A block is unusable from the start of its return,
+    /// so a node that is cut off would be left without addresses.
     async fn apply_lease_changes(&self) -> bool {
         let _guard = self.lease_lock.lock().await;
         while self.is_kernel_in_sync()
+            && !self.role.has_lost_managers()
             && let Some(command) = self
                 .machine
                 .update(|machine, now, _| machine.next_lease_command(now))
