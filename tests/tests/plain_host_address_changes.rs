@@ -6,7 +6,7 @@ use std::{fs, os::unix::fs::PermissionsExt as _, time::Instant};
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
     cluster::{Cluster, SETTLE_TIMEOUT, spec_with_containers},
-    lab::{NodeSpec, Spec, WIRE, eventually},
+    lab::{Family, NodeSpec, Spec, WIRE, eventually},
 };
 
 fn connected_cluster(containers: &[&str]) -> Result<Cluster> {
@@ -116,6 +116,22 @@ fn join_with_wrong_advertise_address_adds_no_node() -> Result<()> {
     );
     cluster.overlay(2, &[&join[..], &["192.0.2.1"]].concat())?;
     Ok(())
+}
+
+#[test]
+fn ipv6_only_worker_joins_a_dual_stack_manager() -> Result<()> {
+    let spec = Spec::new()
+        .node(NodeSpec::new().dual().container("a", &[]))
+        .node(NodeSpec::new().v6().container("b", &[]));
+    let mut cluster = Cluster::new(spec)?;
+    cluster.agent_mut(1)?.start()?;
+    cluster.agent_mut(2)?.start()?;
+    cluster.init(1, &[])?;
+    // The manager's control address is its IPv4 address.
+    let manager = cluster.lab.underlay.vtep(1, Family::V6)?.to_string();
+    cluster.join_at(2, &manager, &cluster.token(1, "worker")?)?;
+    cluster.create_connected_network("green", &["--subnet", "10.7.0.0/24"], &["a", "b"])?;
+    cluster.wait_for_ping("a", "b", "green")
 }
 
 #[test]

@@ -1,12 +1,25 @@
-//! Sends a UDP datagram from a chosen address of a socket that is bound to the wildcard address.
+//! Looks up the source address of a UDP datagram, or chooses it for a socket that is bound to the
+//! wildcard address.
 
 use std::{
     io::{self, IoSlice},
-    net::{IpAddr, Ipv6Addr, SocketAddr},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
     os::fd::AsRawFd,
 };
 
 use nix::sys::socket::{ControlMessage, MsgFlags, SockaddrStorage, sendmsg};
+
+/// Returns the source address that this host uses to reach `other`. The kernel only performs a
+/// route lookup and sends no packet.
+pub fn source_address_for(other: IpAddr) -> io::Result<IpAddr> {
+    let any: SocketAddr = match other {
+        IpAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
+        IpAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
+    };
+    let socket = UdpSocket::bind(any)?;
+    socket.connect((other, 9))?;
+    Ok(socket.local_addr()?.ip())
+}
 
 /// Sends `bytes` without blocking. `to` must have the socket's address family.
 pub fn send_from(
@@ -46,7 +59,7 @@ pub fn send_from(
 
 #[cfg(test)]
 mod tests {
-    use std::{net::UdpSocket, time::Duration};
+    use std::time::Duration;
 
     use super::*;
 

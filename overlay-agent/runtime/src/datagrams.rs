@@ -10,7 +10,8 @@ use tokio::{
 };
 
 use super::{
-    machine::SharedMachine, outbox::Outbox, quic_socket::QuicInbox, stop_signal::StopSignal,
+    gossip_sockets::GossipSockets, machine::SharedMachine, outbox::Outbox, quic_socket::QuicInbox,
+    stop_signal::StopSignal,
 };
 
 /// Maximum number of datagrams handled in a row before the task yields and checks its timers.
@@ -43,18 +44,18 @@ impl GossipLoop {
         }
     }
 
-    /// Exchanges datagrams and runs the timers until the node stops. Then it closes the socket.
-    pub(super) async fn run_gossip(self: Arc<Self>, socket: Arc<UdpSocket>) {
+    /// Exchanges datagrams and runs the timers until the node stops. Then it closes the sockets.
+    pub(super) async fn run_gossip(self: Arc<Self>, sockets: Arc<GossipSockets>) {
         tokio::select! {
             biased;
             () = self.stop.stopped() => {}
-            () = self.exchange_datagrams(&socket) => {}
+            () = self.exchange_datagrams(&sockets) => {}
         }
         // Flush the outbox, which holds the datagrams that announce this node's shutdown.
-        let _timed_out = timeout(Duration::from_secs(1), self.outbox.send_queued(&socket)).await;
+        let _timed_out = timeout(Duration::from_secs(1), self.outbox.send_queued(&sockets)).await;
     }
 
-    async fn exchange_datagrams(&self, socket: &UdpSocket) {
+    async fn exchange_datagrams(&self, sockets: &GossipSockets) {
         let mut bytes = [0; RECV_BUFFER_LEN];
         let mut next_tick = Instant::now();
         while !self.stop.is_stopped() {
@@ -78,11 +79,11 @@ impl GossipLoop {
                 biased;
                 () = sleep_until(deadline) => {}
                 () = self.machine.deadline_changed() => {}
-                () = self.outbox.send_queued(socket) => {}
-                received = socket.recv_from(&mut bytes) => {
+                () = self.outbox.send_queued(sockets) => {}
+                received = sockets.receive(&mut bytes) => {
                     // Ignore receive errors: they report that an earlier outgoing datagram was
                     // undeliverable.
-                    if let Ok(first) = received
+                    if let Ok((socket, first)) = received
                         && self.receive_burst(socket, first, &mut bytes) == MAX_RECEIVE_BURST
                     {
                         yield_now().await;

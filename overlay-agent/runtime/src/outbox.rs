@@ -2,7 +2,7 @@
 
 use std::{
     collections::VecDeque,
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     sync::{
         Weak,
         atomic::{AtomicU64, Ordering},
@@ -12,9 +12,9 @@ use std::{
 use overlay_kernel::{socket_drops, udp_source};
 use overlay_paths::traversal::OutgoingProbe;
 use parking_lot::Mutex;
-use tokio::{net::UdpSocket, sync::Notify};
+use tokio::sync::Notify;
 
-use super::stop_signal::StopSignal;
+use super::{gossip_sockets::GossipSockets, stop_signal::StopSignal};
 
 /// Maximum number of datagrams queued while the socket's send buffer is full. A further datagram
 /// evicts the oldest one.
@@ -22,8 +22,8 @@ const OUTBOX_CAPACITY: usize = 1024;
 
 /// Sends datagrams without blocking, and queues them while the socket's send buffer is full.
 pub(super) struct Outbox {
-    /// The gossip task owns the socket. A request that outlives the node must not keep its port.
-    socket: Weak<UdpSocket>,
+    /// The gossip task owns the sockets. A request that outlives the node must not keep its port.
+    sockets: Weak<GossipSockets>,
     stop: StopSignal,
     queue: Mutex<VecDeque<(SocketAddr, Vec<u8>)>>,
     outbox_ready: Notify,
@@ -32,9 +32,9 @@ pub(super) struct Outbox {
 }
 
 impl Outbox {
-    pub fn new(socket: Weak<UdpSocket>, stop: StopSignal) -> Self {
+    pub fn new(sockets: Weak<GossipSockets>, stop: StopSignal) -> Self {
         Self {
-            socket,
+            sockets,
             stop,
             queue: Mutex::default(),
             outbox_ready: Notify::default(),
@@ -44,13 +44,13 @@ impl Outbox {
 
     /// Sends a datagram immediately, or queues it if the socket's send buffer is full.
     pub(super) fn send_datagram(&self, to: SocketAddr, bytes: Vec<u8>) {
-        let Some(socket) = self.socket.upgrade() else {
+        let Some(sockets) = self.sockets.upgrade() else {
             return;
         };
-        let to = destination(&socket, to);
+        let (bound, socket) = sockets.select(sockets.uplink_for(to), to);
         let mut queue = self.queue.lock();
         if queue.is_empty() {
-            match socket.try_send_to(&bytes, to) {
+            match socket.try_send_to(&bytes, destination(bound, to)) {
                 Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {}
                 Err(error) => {
                     tracing::debug!(%to, %error, "failed to send a gossip datagram");
@@ -71,21 +71,21 @@ impl Outbox {
     /// Sends a route probe, which must have the same source address as the node's ESP packets. A
     /// failure is not counted, because many candidate addresses are expected to be unreachable.
     pub(super) fn send_probe(&self, probe: &OutgoingProbe) {
-        let Some(socket) = self.socket.upgrade() else {
+        let Some(sockets) = self.sockets.upgrade() else {
             return;
         };
-        let to = destination(&socket, probe.to);
-        let sent = match socket.local_addr() {
-            Ok(bound) if bound.ip().is_unspecified() => {
-                udp_source::send_from(&*socket, probe.from, to, &probe.bytes)
-            }
+        let from = sockets.uplink_for(probe.to).unwrap_or(probe.from);
+        let (bound, socket) = sockets.select(Some(from), probe.to);
+        let to = destination(bound, probe.to);
+        let sent = if bound.is_unspecified() {
+            udp_source::send_from(socket, from, to, &probe.bytes)
+        } else if bound == from {
+            let flags = rustix::net::SendFlags::DONTWAIT;
+            let sent = rustix::net::sendto(socket, &probe.bytes, flags, &to);
+            sent.map(drop).map_err(Into::into)
+        } else {
             // The host's address has changed. Peers would mistake the new one for a NAT address.
-            Ok(bound) if bound.ip() != probe.from => return,
-            _ => {
-                let flags = rustix::net::SendFlags::DONTWAIT;
-                let sent = rustix::net::sendto(&*socket, &probe.bytes, flags, &to);
-                sent.map(drop).map_err(Into::into)
-            }
+            return;
         };
         if let Err(error) = sent {
             tracing::debug!(%to, %error, "failed to send a route probe");
@@ -94,7 +94,7 @@ impl Outbox {
 
     /// Sends queued datagrams as the socket becomes writable. Returns when the socket fails, or
     /// when the node has stopped and the queue is empty.
-    pub(super) async fn send_queued(&self, socket: &UdpSocket) {
+    pub(super) async fn send_queued(&self, sockets: &GossipSockets) {
         loop {
             let Some((to, bytes)) = self.queue.lock().front().cloned() else {
                 if self.stop.is_stopped() {
@@ -103,10 +103,11 @@ impl Outbox {
                 self.outbox_ready.notified().await;
                 continue;
             };
+            let (bound, socket) = sockets.select(sockets.uplink_for(to), to);
             if socket.writable().await.is_err() {
                 return;
             }
-            let sent = socket.try_send_to(&bytes, to);
+            let sent = socket.try_send_to(&bytes, destination(bound, to));
             if !matches!(&sent, Err(error) if error.kind() == std::io::ErrorKind::WouldBlock) {
                 self.queue.lock().pop_front();
             }
@@ -120,19 +121,19 @@ impl Outbox {
 
     /// Returns the number of incoming datagrams that the kernel dropped because the socket's buffer was full.
     pub fn overflowed(&self) -> u64 {
+        let Some(sockets) = self.sockets.upgrade() else {
+            return 0;
+        };
         // Every supported kernel provides this counter.
-        let drops = self
-            .socket
-            .upgrade()
-            .and_then(|it| socket_drops::read(&*it).ok());
-        drops.map_or(0, u64::from)
+        let drops = sockets.iter().filter_map(|it| socket_drops::read(it).ok());
+        drops.map(u64::from).sum()
     }
 }
 
-/// Converts an IPv4 destination to an IPv4-mapped IPv6 address if the socket is an IPv6 socket.
-fn destination(socket: &UdpSocket, to: SocketAddr) -> SocketAddr {
-    match (to, socket.local_addr()) {
-        (SocketAddr::V4(v4), Ok(SocketAddr::V6(_))) => {
+/// Converts an IPv4 destination to an IPv4-mapped IPv6 address if the socket is bound to IPv6.
+fn destination(bound: IpAddr, to: SocketAddr) -> SocketAddr {
+    match (to, bound) {
+        (SocketAddr::V4(v4), IpAddr::V6(_)) => {
             SocketAddr::new(v4.ip().to_ipv6_mapped().into(), v4.port())
         }
         _ => to,

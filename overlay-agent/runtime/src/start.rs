@@ -1,7 +1,12 @@
 //! Starts a node: takes over the state that the previous agent process left, creates the node's
 //! components, and spawns their tasks.
 
-use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    net::{IpAddr, SocketAddr},
+    path::PathBuf,
+    sync::Arc,
+    time::Duration,
+};
 
 use overlay_cluster::{
     identity::Role,
@@ -58,7 +63,9 @@ use super::{
     drops::emit_drop_events,
     error::StartError,
     events::NodeEvents,
-    evidence, floating, key_safety, key_sync,
+    evidence, floating,
+    gossip_sockets::GossipSockets,
+    key_safety, key_sync,
     leases::AddressLeaser,
     machine::SharedMachine,
     manager::{self, ManagerRole, ManagerStart},
@@ -99,6 +106,10 @@ pub struct NodeSetup {
     pub rotation: RotationSettings,
     /// The bound UDP socket for gossip.
     pub socket: UdpSocket,
+    /// The UDP sockets on the node's other addresses.
+    pub additional_sockets: Vec<UdpSocket>,
+    /// The address of the uplink to which the host has failed over, if any.
+    pub uplink: Option<IpAddr>,
     /// The address to which the control socket is bound, and the listen address that the operator
     /// specified, if any.
     pub listen_addresses: (Option<SocketAddr>, Option<SocketAddr>),
@@ -108,10 +119,10 @@ pub struct NodeSetup {
 }
 
 impl NodeRuntime {
-    /// Starts this host's node, which accepts control connections from other nodes on `listener`.
+    /// Starts this host's node, which accepts control connections from other nodes on `listeners`.
     pub async fn start(
         setup: NodeSetup,
-        listener: TcpListener,
+        listeners: Vec<TcpListener>,
         start: ManagerStart,
         join_policy: Option<Arc<dyn JoinPolicy>>,
     ) -> Result<Arc<Self>, StartError> {
@@ -158,8 +169,10 @@ impl NodeRuntime {
             let serving = server.clone().serve_quic(endpoint, node.stop.subscribe());
             node.tasks().spawn(serving);
         }
-        node.tasks()
-            .spawn(server.serve(listener, node.stop.subscribe()));
+        for listener in listeners {
+            let serving = server.clone().serve(listener, node.stop.subscribe());
+            node.tasks().spawn(serving);
+        }
         if let Some(manager) = manager.cluster_manager() {
             node.spawn(manager.resume_elections());
         }
@@ -234,6 +247,8 @@ impl NodeRuntime {
             host,
             rotation,
             socket,
+            additional_sockets,
+            uplink,
             listen_addresses,
             has_kubernetes,
             connect_etcd: _,
@@ -317,10 +332,11 @@ impl NodeRuntime {
         upstream.update_managers(&view);
         let upstream = Arc::new(upstream);
         let client = upstream.client().clone();
-        let (socket, stop) = (Arc::new(socket), StopSignal::new());
+        let sockets = Arc::new(GossipSockets::new(socket, additional_sockets, uplink));
+        let stop = StopSignal::new();
         let events = Arc::new(NodeEvents::default());
         let reporter = Arc::new(Reporter::new(client.clone(), events.clone()));
-        let outbox = Arc::new(Outbox::new(Arc::downgrade(&socket), stop.clone()));
+        let outbox = Arc::new(Outbox::new(Arc::downgrade(&sockets), stop.clone()));
         let (quic_socket, quic_inbox) = QuicSocket::new(&outbox);
         let endpoint = quic::endpoint(client.tls(), quic_socket);
         let endpoint = endpoint.map_err(|error| rustls::Error::General(error.to_string()))?;
@@ -424,7 +440,7 @@ impl NodeRuntime {
         });
         // An empty update dispatches the actions that the state machine queued during startup.
         node.update(|_, _, _| ());
-        node.start_tasks(socket, &queues, pins);
+        node.start_tasks(sockets, &queues, pins);
         node.spawn(readiness.run());
         node.spawn(routes::send_unsolicited_probes(
             node.machine.clone(),
@@ -433,9 +449,9 @@ impl NodeRuntime {
         Ok(node)
     }
 
-    fn start_tasks(&self, socket: Arc<UdpSocket>, queues: &Arc<ActionQueues>, pins: PathBuf) {
+    fn start_tasks(&self, sockets: Arc<GossipSockets>, queues: &Arc<ActionQueues>, pins: PathBuf) {
         self.peers.queue_initial_syncs();
-        self.tasks().spawn(self.gossip.clone().run_gossip(socket));
+        self.tasks().spawn(self.gossip.clone().run_gossip(sockets));
         self.spawn(self.views.clone().watch_view());
         self.spawn(self.views.clone().pull_view_on_hints());
         self.spawn(evidence::prove_position(

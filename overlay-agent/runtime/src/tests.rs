@@ -533,6 +533,8 @@ impl NodeTestCluster {
                 ..RotationSettings::default()
             },
             socket,
+            additional_sockets: Vec::new(),
+            uplink: None,
             listen_addresses: (None, None),
         };
         let kernel = host.kernel.clone();

@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeMap,
     io,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket},
     time::{Duration, Instant},
 };
 
@@ -17,6 +17,7 @@ use overlay_kernel::{
     addresses::{self, InterfaceAddressError},
     links,
     rtnl::Handle,
+    udp_source::source_address_for,
 };
 use overlay_node::relocation::HostAddresses;
 use overlay_primitives::address::subnet::special_use;
@@ -191,16 +192,4 @@ pub async fn settled_source_address_for(other: IpAddr) -> io::Result<IpAddr> {
         }
         sleep(TENTATIVE_POLL_INTERVAL).await;
     }
-}
-
-/// Returns the source address that this host uses to reach `other`. The kernel only performs a
-/// route lookup and sends no packet.
-pub fn source_address_for(other: IpAddr) -> io::Result<IpAddr> {
-    let any: SocketAddr = match other {
-        IpAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
-        IpAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
-    };
-    let socket = UdpSocket::bind(any)?;
-    socket.connect((other, 9))?;
-    Ok(socket.local_addr()?.ip())
 }

@@ -4,11 +4,14 @@
 //! [`backup`](super::backup) and [`rejoin`](super::rejoin). [`supervisor`](super::supervisor)
 //! restarts the node.
 
-use std::{net::SocketAddr, sync::Arc};
+use std::{
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+};
 
 use overlay_api::{ApiError, Code};
 use overlay_cluster::replicated::view::ClusterView;
-use overlay_node::plan::HostSettings;
+use overlay_node::plan::{HostSettings, local_node_at};
 use overlay_runtime::{
     ManagerStart, NodeRuntime, NodeSetup, api_errors as errors, listeners::NodeSockets,
 };
@@ -153,6 +156,15 @@ impl NodeLifecycle {
             .files()
             .listen_address()
             .map_err(|error| errors::internal(&error))?;
+        let bound = control.local_addr().ok();
+        let addresses = self.additional_addresses(&stored.view, stored_listen)?;
+        let (mut listeners, mut additional_sockets) = (vec![control], Vec::new());
+        if let Some(bound) = bound {
+            for sockets in NodeSockets::bind_additional(bound, &addresses).await {
+                listeners.push(sockets.control);
+                additional_sockets.push(sockets.gossip);
+            }
+        }
         let host = self.host.read().clone();
         let setup = NodeSetup {
             stored,
@@ -160,17 +172,45 @@ impl NodeLifecycle {
             host,
             rotation: self.options.rotation,
             socket: gossip,
-            listen_addresses: (control.local_addr().ok(), stored_listen),
+            additional_sockets,
+            uplink: None,
+            listen_addresses: (bound, stored_listen),
             // Only the Kubernetes integration has a join policy.
             has_kubernetes: self.options.join_policy.is_some(),
             connect_etcd: self.options.connect_etcd,
         };
         let started =
-            NodeRuntime::start(setup, control, start, self.options.join_policy.clone()).await;
+            NodeRuntime::start(setup, listeners, start, self.options.join_policy.clone()).await;
         let runtime = started.map_err(|error| errors::from_start(&error))?;
         self.current.set_state(HostState::Running(runtime.clone()));
         (self.on_start)(&runtime);
         Ok(runtime)
+    }
+
+    /// Returns the node's VTEP in the IP family that its control address lacks, unless the operator
+    /// has restricted the node to one address.
+    fn additional_addresses(
+        &self,
+        view: &ClusterView,
+        listen: Option<SocketAddr>,
+    ) -> Result<Vec<IpAddr>, ApiError> {
+        let own = view.peers.get(&view.node);
+        let Some(own) = own.filter(|_| !self.is_restricted(listen)) else {
+            return Ok(Vec::new());
+        };
+        let private = self.files().private_address(own.contact.control);
+        let private = private.map_err(|error| errors::internal(&error))?;
+        let control = private.unwrap_or(own.contact.control);
+        let mut addresses = local_node_at(own, private).vteps;
+        addresses.retain(|it| it.is_ipv4() != control.is_ipv4());
+        Ok(addresses)
+    }
+
+    /// Whether the operator has specified the only address on which the node may listen. `listen`
+    /// is the stored listen address.
+    pub(super) fn is_restricted(&self, listen: Option<SocketAddr>) -> bool {
+        let ip = listen.map(|it| it.ip()).or(self.options.listen);
+        ip.is_some_and(|it| !it.is_unspecified())
     }
 
     pub(super) fn files(&self) -> MembershipFiles {
