@@ -199,8 +199,8 @@ async fn resolve_peer_routes(
             reachable += 1;
             continue;
         }
-        let route = match local.iter().find(|it| it.is_ipv4() == peer.vtep.is_ipv4()) {
-            Some(&local) => {
+        let route = match desired.node.vtep_for(peer).filter(|it| local.contains(it)) {
+            Some(local) => {
                 let route = routes.resolve(peer.vtep, local, mark).await;
                 route.inspect_err(|error| tracing::warn!(peer = %peer.name, %error, "no underlay route to the peer"))
                     .ok()

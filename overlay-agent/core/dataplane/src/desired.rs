@@ -58,10 +58,24 @@ impl DataPlane {
 pub struct LocalNode {
     pub index: PeerIndex,
     pub name: String,
-    /// Local VTEP addresses, at most one per family.
+    /// Local VTEP addresses, one per family. A node with a [`Self::udp_port`] may have a second
+    /// address of a family, which is that of the uplink to the peers behind NAT.
     pub vteps: Vec<IpAddr>,
     /// The port on which this node receives ESP in UDP from the peers that choose it.
     pub udp_port: Option<u16>,
+}
+
+impl LocalNode {
+    /// Returns the VTEP from which this node reaches `peer`. A peer across NAT accepts any source
+    /// address, whereas every other peer knows only the first VTEP of its family.
+    pub fn vtep_for(&self, peer: &Peer) -> Option<IpAddr> {
+        let vteps = self.vteps.iter().copied();
+        let mut in_family = vteps.filter(|vtep| vtep.is_ipv4() == peer.vtep.is_ipv4());
+        match peer.udp.is_some_and(|udp| udp.is_translated) {
+            true => in_family.next_back(),
+            false => in_family.next(),
+        }
+    }
 }
 
 /// Settings of the data plane. The defaults suit a host that also runs Docker or Kubernetes.

@@ -350,6 +350,7 @@ fn check_node(desired: &DataPlane, errors: &mut Vec<ValidationError>) {
              VXLAN port"
         )));
     }
+    let mut allows_uplink = desired.node.udp_port.is_some();
     for &vtep in &desired.node.vteps {
         if !is_unicast_vtep(vtep) {
             errors.push(ValidationError::VtepAddress {
@@ -357,7 +358,9 @@ fn check_node(desired: &DataPlane, errors: &mut Vec<ValidationError>) {
                 address: vtep,
             });
         }
-        if let Some(first) = seen.insert(vtep.is_ipv4(), vtep) {
+        if let Some(first) = seen.insert(vtep.is_ipv4(), vtep)
+            && (first == vtep || !std::mem::take(&mut allows_uplink))
+        {
             errors.push(ValidationError::TwoVteps {
                 first,
                 second: vtep,

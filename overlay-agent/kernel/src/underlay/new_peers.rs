@@ -1,9 +1,6 @@
 //! Adds the routes to new peers to an [`UnderlayState`], without gathering the rest again.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_dataplane::{
     desired::DataPlane,
@@ -37,7 +34,8 @@ pub async fn add_routes(
     }
     let marked = (underlay.marked_routes.is_some()).then_some(Some(desired.settings.mark.value));
     for peer in peers.iter().filter_map(|index| desired.peers.get(index)) {
-        let Some(local) = local_vtep(desired, underlay, peer.vtep) else {
+        let local = desired.node.vtep_for(peer);
+        let Some(local) = local.filter(|it| underlay.vteps.contains_key(it)) else {
             continue;
         };
         for mark in [None].into_iter().chain(marked) {
@@ -64,11 +62,4 @@ pub async fn add_routes(
         }
     }
     Ok(true)
-}
-
-/// Returns the local VTEP from which packets to `remote` are sent, if a device has that address.
-fn local_vtep(desired: &DataPlane, underlay: &UnderlayState, remote: IpAddr) -> Option<IpAddr> {
-    let mut vteps = desired.node.vteps.iter().copied();
-    let local = vteps.find(|vtep| vtep.is_ipv4() == remote.is_ipv4());
-    local.filter(|local| underlay.vteps.contains_key(local))
 }

@@ -20,7 +20,7 @@ pub struct PeerPlan<'a> {
     pub peer: &'a Peer,
     /// The networks in which the peer hosts endpoints, plus those listed in [`Peer::networks`].
     pub networks: Vec<Vni>,
-    /// This node's VTEP address in the IP family of the peer's VTEP.
+    /// The VTEP from which this node reaches the peer.
     pub local_vtep: IpAddr,
     /// The underlay route for unencrypted packets to the peer.
     pub plain_route: Option<&'a UnderlayRoute>,
@@ -89,12 +89,7 @@ impl<'a> Inputs<'a> {
         let subject = || ProblemSubject::Peer(peer.index, peer.name.clone());
         // Validation guarantees a local VTEP of the peer's family. If there were none, the peer
         // would get no map entry and stay closed.
-        let local_vtep = *self
-            .desired
-            .node
-            .vteps
-            .iter()
-            .find(|vtep| vtep.is_ipv4() == peer.vtep.is_ipv4())?;
+        let local_vtep = self.desired.node.vtep_for(peer)?;
         let is_shared = |vni: &Vni| {
             peer.networks.contains(vni) || self.desired.endpoints_on(*vni, index).next().is_some()
         };

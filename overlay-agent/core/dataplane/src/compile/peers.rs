@@ -106,7 +106,9 @@ impl Peers {
             self.count(old, &plan, false);
             old_next_hops.extend(plan.plain_next_hops());
             let vtep = plan.peer.vtep;
-            if new.desired.peers.get(&index).map(|it| it.vtep) != Some(vtep) {
+            let peer = new.desired.peers.get(&index);
+            let ends = peer.map(|it| (new.desired.node.vtep_for(it), it.vtep));
+            if ends != Some((Some(plan.local_vtep), vtep)) {
                 self.encrypted_vteps.remove(&vtep);
                 replace_objects(old.desired, &plan, &Objects::default(), objects);
             }

@@ -375,6 +375,29 @@ fn nftables_table_owned_by_firewalld_causes_a_warning_with_remedy() {
 }
 
 #[test]
+fn only_peers_across_nat_use_the_second_vtep_of_a_family() {
+    let mut desired = example();
+    desired.node.udp_port = Some(7790);
+    desired.node.vteps.push("198.51.100.1".parse().unwrap());
+    let [first, uplink] = [desired.node.vteps[0], desired.node.vteps[1]];
+    for (is_translated, own) in [(false, first), (true, uplink)] {
+        desired.peers.get_mut(&index(2)).unwrap().udp = Some(UdpRoute {
+            address: "192.0.2.2:7790".parse().unwrap(),
+            spreads_lanes: false,
+            is_translated,
+        });
+        let objects = compiled(&desired).objects;
+        let ends = objects.states.keys().map(|it| [it.source, it.destination]);
+        let ends = Vec::from_iter(ends);
+        assert!(!ends.is_empty() && ends.iter().all(|it| it.contains(&own)));
+        for vtep in [first, uplink] {
+            let block = &objects.policies[&block_policy_key(vtep, 4789)];
+            assert_eq!(block.action, PolicyAction::Block);
+        }
+    }
+}
+
+#[test]
 fn ipv6_vtep_enables_global_forwarding_and_keeps_router_advertisements() {
     let mut desired = example();
     desired.node.vteps.push("2001:db8::1".parse().unwrap());
