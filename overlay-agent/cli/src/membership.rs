@@ -25,8 +25,8 @@ use super::{
 /// Node options that `init` and `join` share.
 #[derive(Debug, clap::Args)]
 struct NodeOptions {
-    /// Address on which the agent listens for connections from other nodes [default: the first
-    /// advertised address, port 7790]
+    /// Address on which the agent listens for connections from other nodes [default: the
+    /// advertised addresses, port 7790]
     #[arg(long, visible_alias = "listen-addr", value_name = "ADDR[:PORT]", value_parser = values::parse_listen_address)]
     listen: Option<SocketAddr>,
     /// Name of the node [default: the hostname]

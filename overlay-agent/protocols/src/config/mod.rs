@@ -101,7 +101,7 @@ pub struct Config {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Control {
-    /// Listen address. The default `::` means the first address that the node advertises.
+    /// Listen address. The default `::` means each address that the node advertises.
     pub listen: IpAddr,
     /// Port used for both TCP control connections and UDP gossip.
     pub port: Port,
