@@ -32,7 +32,10 @@ use overlay_transport::control::{
 };
 use parking_lot::Mutex;
 use rustls::AlertDescription;
-use tokio::{sync::Semaphore, time::timeout};
+use tokio::{
+    sync::{Notify, Semaphore},
+    time::timeout,
+};
 
 use super::clock::Backoff;
 
@@ -143,6 +146,8 @@ pub struct Upstream {
     /// Serves requests in-process if this node is a manager.
     handler: Arc<RequestHandler>,
     permits: Semaphore,
+    /// Notified when the host's addresses or routes have changed.
+    host_changed: Notify,
     state: Mutex<State>,
 }
 
@@ -181,6 +186,7 @@ impl Upstream {
             client,
             handler,
             permits: Semaphore::new(MAX_CONCURRENT_REQUESTS),
+            host_changed: Notify::new(),
             state: Mutex::default(),
         }
     }
@@ -224,6 +230,18 @@ impl Upstream {
     /// concurrently with the addresses in the view.
     pub fn set_moved_managers(&self, moved: BTreeMap<NodeId, SocketAddr>) {
         self.state.lock().moved = moved;
+    }
+
+    /// Closes the connections to the managers, and repeats the requests in progress on new ones. Call
+    /// this when the host's addresses or routes have changed.
+    pub fn reconnect(&self) {
+        self.state.lock().idle.clear();
+        self.host_changed.notify_waiters();
+    }
+
+    /// Waits for `delay`, or until [`Self::reconnect`] is called.
+    pub(super) async fn wait_before_retry(&self, delay: Duration) {
+        let _timed_out = timeout(delay, self.host_changed.notified()).await;
     }
 
     /// Moves the preferred manager to the end of the list. Call this when that manager's state
@@ -419,6 +437,21 @@ impl Upstream {
     }
 
     async fn try_manager(
+        &self,
+        node: NodeId,
+        address: SocketAddr,
+        request: &MemberRequest,
+    ) -> Attempt {
+        loop {
+            tokio::select! {
+                attempt = self.try_manager_once(node, address, request) => return attempt,
+                // A manager may have applied a proposal, so it must not be repeated.
+                () = self.host_changed.notified(), if !is_proposal(request) => {}
+            }
+        }
+    }
+
+    async fn try_manager_once(
         &self,
         node: NodeId,
         address: SocketAddr,

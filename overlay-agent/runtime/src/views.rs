@@ -215,7 +215,7 @@ impl ViewSync {
                     }
                     tracing::debug!(%error, "failed to watch for cluster state updates");
                     self.locate_moved_managers();
-                    sleep(backoff.next_delay()).await;
+                    self.upstream.wait_before_retry(backoff.next_delay()).await;
                 }
             }
         }
