@@ -152,6 +152,16 @@ impl<'a> RouteResolver<'a> {
     }
 }
 
+/// Returns the hop through which a packet from the local address `source` to `destination` leaves,
+/// or `None` if the host has no route for it.
+pub async fn next_hop(handle: &Handle, destination: IpAddr, source: IpAddr) -> Option<RouteHop> {
+    let request = lookup_request(destination, source, None);
+    let mut routes = pin!(handle.inner().route().get(request).execute());
+    let route = routes.try_next().await.ok()??;
+    let hop = hops(&route).into_iter().next();
+    hop.filter(|_| route.header.kind == RouteType::Unicast)
+}
+
 /// Returns whether any of the host's policy routing rules matches on a firewall mark.
 pub async fn has_fwmark_rules(handle: &Handle) -> Result<bool, RouteError> {
     for family in [AddressFamily::Inet, AddressFamily::Inet6] {

@@ -320,6 +320,7 @@ impl NodeRuntime {
         member.restore_policies(inherited.policies);
         member.restore_backends(backends);
         member.restore_direct_subnets(direct_subnets);
+        member.restore_uplink(uplink);
         member.restore_floating_claims(inherited.floating, clock.now());
         if member.publishes_ports() {
             // The periodic check reports a failure.

@@ -5,7 +5,7 @@
 //! join, the node joins again with the same key.
 
 use std::{
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     path::{Path, PathBuf},
     str::FromStr,
 };
@@ -36,6 +36,7 @@ const VIEW_CHANGES: &str = "view-changes";
 const LISTEN: &str = "listen";
 const ROUTES: &str = "routes.json";
 const PRIVATE_ADDRESS: &str = "private-address";
+const UPLINK: &str = "uplink-address";
 const RESERVATIONS: &str = "reservations.json";
 
 const REJOIN_REMEDY: &str =
@@ -273,6 +274,26 @@ impl MembershipFiles {
         self.save_with_copy(PRIVATE_ADDRESS, text.as_bytes())
     }
 
+    pub fn remove_private_address(&self) -> Result<(), StateError> {
+        atomic_file::remove(&self.path(PRIVATE_ADDRESS))?;
+        self.copies.remove(PRIVATE_ADDRESS)
+    }
+
+    /// Returns the address of the uplink to which the host has failed over, if any.
+    pub fn uplink(&self) -> Result<Option<IpAddr>, StateError> {
+        self.read_or_recover(UPLINK, |bytes| {
+            parse_text(bytes).ok_or_else(|| "the file does not contain an IP address".to_owned())
+        })
+    }
+
+    pub fn save_uplink(&self, uplink: Option<IpAddr>) -> Result<(), StateError> {
+        let Some(uplink) = uplink else {
+            atomic_file::remove(&self.path(UPLINK))?;
+            return self.copies.remove(UPLINK);
+        };
+        self.save_with_copy(UPLINK, format!("{uplink}\n").as_bytes())
+    }
+
     /// Returns the routes of the previous agent process. Without them, the node searches again.
     pub fn routes(&self) -> StoredRoutes {
         let stored = self.read_or_recover(ROUTES, |bytes| {
@@ -349,6 +370,7 @@ impl MembershipFiles {
             LISTEN,
             ROUTES,
             PRIVATE_ADDRESS,
+            UPLINK,
             RESERVATIONS,
             KEY,
         ] {

@@ -14,6 +14,7 @@ mod attributes;
 pub mod denial;
 mod direct_subnets;
 pub mod dns_names;
+pub mod failover;
 mod floating;
 mod gossip_handler;
 mod ingress;
@@ -40,7 +41,10 @@ mod spare_addresses;
 pub mod tcp_checks;
 mod view_updates;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
 use ed25519_dalek::SigningKey;
 use overlay_ebpf::abi::PeerIndex;
@@ -162,6 +166,8 @@ pub struct NodeMachine {
     /// This node's identity and addresses from the last view that listed it. They remain available
     /// after the node is removed.
     local_node: desired::LocalNode,
+    /// The address of the uplink to which the host has failed over, if any.
+    uplink: Option<IpAddr>,
     /// A counter that numbers the cluster views that are passed to the key rotation.
     revision: u64,
     validation: PendingValidation,
@@ -243,6 +249,7 @@ impl NodeMachine {
         endpoints.set_service_index(services.index());
         Ok(Self {
             local_node: plan::local_node(own),
+            uplink: None,
             host,
             gossip: Gossip::new(now, gossip, view.peers.clone()),
             traversal,

@@ -14,13 +14,14 @@ use overlay_cluster::{
 };
 use overlay_primitives::time::Instant;
 
-/// How long a new address must be stable before the node advertises it, if it is on the same device
-/// or in the same subnet as the old address.
-const SAME_LINK_DELAY: Duration = Duration::from_secs(4);
-/// How long a new address must be stable before the node advertises it, if it is in another subnet
-/// and not known to be on the old address's device. The delay is long because the old address may
-/// return, for example after a link flap or during boot.
-const OTHER_LINK_DELAY: Duration = Duration::from_secs(60);
+/// How long a new address must be stable before the node uses and advertises it, if it is on the
+/// same device or in the same subnet as the old address.
+const SAME_LINK_DELAY: Duration = Duration::from_secs(2);
+/// How long any other new address must be stable before the node uses it.
+const OTHER_LINK_DELAY: Duration = Duration::from_secs(4);
+/// How long any other new address must be stable before the node advertises it. The delay is long
+/// because the node returns by itself only to an address that the member list still has.
+const OTHER_LINK_LISTING_DELAY: Duration = Duration::from_secs(60);
 
 /// The device and prefix length with which an IP address is assigned on the host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,12 +39,58 @@ pub struct HostAddresses {
     pub source_addresses: Vteps,
 }
 
-/// Tracks the host's addresses over time, and reports when the node should advertise new ones.
+/// The addresses that a node uses.
+#[derive(Debug, Clone, Copy)]
+pub struct NodeLocation<'a> {
+    pub node: NodeId,
+    /// The node's entry in the member list.
+    pub listed: &'a Contact,
+    /// The host's own address, if the member list has a different one.
+    pub private: Option<SocketAddr>,
+    /// Whether the node listens on a wildcard address. It may then advertise a public address that
+    /// the host has never had.
+    pub listens_on_all: bool,
+    /// Whether the route to any peer crosses NAT.
+    pub crosses_nat: bool,
+}
+
+/// The steps with which a node follows its host's addresses.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Relocation {
+    /// The contact that the member list should have instead of the current one.
+    pub proposal: Option<Contact>,
+    /// The value for [`NodeLocation::private`] until the member list changes. The peers learn that
+    /// address from the node itself, so it needs no manager.
+    pub private: Option<SocketAddr>,
+}
+
+/// New addresses that have been stable for long enough to use them.
+struct StableChange {
+    contact: Contact,
+    is_other_link: bool,
+    age: Duration,
+}
+
+/// Tracks the host's addresses over time, and reports when the node should use new ones.
 #[derive(Debug, Default)]
 pub struct RelocationDetector {
     /// The ifindex of the device on which each of the node's advertised addresses was last seen.
     known_devices: BTreeMap<IpAddr, u32>,
     candidate: Option<(Contact, Instant)>,
+}
+
+impl NodeLocation<'_> {
+    /// Returns the addresses at which the node runs.
+    pub fn current(&self) -> Contact {
+        let Some(private) = self.private else {
+            return self.listed.clone();
+        };
+        Contact {
+            vteps: [private.ip()].into_iter().collect(),
+            control: private,
+            software: self.listed.software.clone(),
+        }
+    }
 }
 
 impl HostAddresses {
@@ -61,28 +108,65 @@ impl HostAddresses {
 }
 
 impl RelocationDetector {
-    /// Whether any of the contact's addresses has been seen on this host. If not, the host may be
-    /// behind NAT.
-    pub fn has_seen(&self, contact: &Contact) -> bool {
-        let mut own = contact.addresses();
-        own.any(|address| self.known_devices.contains_key(&address))
-    }
-
-    /// Whether no address change is pending: at the last poll, the host had all advertised
-    /// addresses or no replacement for them.
-    pub const fn is_settled(&self) -> bool {
-        self.candidate.is_none()
-    }
-
-    /// Returns the contact that the node should switch to. Returns `None` if the addresses are
-    /// unchanged, or if the new addresses have not been stable for long enough.
+    /// Decides how the node follows `host`. `is_shared` returns whether a member in another site may
+    /// have an address in the member list.
     pub fn poll(
+        &mut self,
+        location: &NodeLocation<'_>,
+        host: &HostAddresses,
+        is_shared: impl Fn(IpAddr) -> bool,
+        now: Instant,
+    ) -> Relocation {
+        let (node, listed) = (&location.node, location.listed);
+        let without_proposal = |private| Relocation {
+            proposal: None,
+            private,
+        };
+        let is_placeholder = listed.is_placeholder(node);
+        let has_listed = host.contains(listed.control.ip());
+        let is_public = location.listens_on_all
+            && !has_listed
+            && !self.known_devices.contains_key(&listed.control.ip());
+        let keeps_listed = match location.private {
+            Some(private) if is_placeholder => location.crosses_nat || is_shared(private.ip()),
+            _ => is_public,
+        };
+        if keeps_listed {
+            return without_proposal(location.private.map(|private| {
+                let change = self.stable_change(node, &location.current(), host, now);
+                change.map_or(private, |it| it.contact.control)
+            }));
+        }
+        let Some(change) = self.stable_change(node, listed, host, now) else {
+            return without_proposal(location.private.filter(|_| !has_listed));
+        };
+        let control = change.contact.control;
+        let private = (control != listed.control).then_some(control);
+        // Across NAT, another link is usually a backup, and its address is of no use to the peers.
+        let is_backup = location.crosses_nat && private.is_some();
+        let is_early = change.age < OTHER_LINK_LISTING_DELAY;
+        let lacks_family = change.contact.vteps.iter().count() < listed.vteps.iter().count();
+        if lacks_family || (change.is_other_link && (is_backup || is_early)) {
+            return without_proposal(private);
+        }
+        let proposal = match is_shared(control.ip()) {
+            // The placeholder releases the old address, once the node runs at the new one.
+            true if is_placeholder || location.private != private => None,
+            true => Some(listed.to_placeholder(node)),
+            false => Some(change.contact),
+        };
+        Relocation { proposal, private }
+    }
+
+    /// Returns `None` if the host has the addresses of `contact`, or if their replacements have not
+    /// been stable for long enough.
+    fn stable_change(
         &mut self,
         node: &NodeId,
         contact: &Contact,
         host: &HostAddresses,
         now: Instant,
-    ) -> Option<Contact> {
+    ) -> Option<StableChange> {
         let own = || contact.vteps.iter().chain([contact.control.ip()]);
         self.known_devices
             .retain(|address, _| own().any(|present| present == *address));
@@ -111,12 +195,18 @@ impl RelocationDetector {
         } else {
             SAME_LINK_DELAY
         };
-        (now.since(*since) >= delay).then_some(moved)
+        let age = now.since(*since);
+        (age >= delay).then_some(StableChange {
+            contact: moved,
+            is_other_link,
+            age,
+        })
     }
 }
 
 /// Returns `contact` with each lost address replaced by the host's current source address. Returns
-/// `None` if nothing changes, or if a lost address has no replacement.
+/// `None` if nothing changes, or if a lost address has no replacement. If the control address
+/// changes, omits a VTEP without a replacement instead.
 fn updated_contact(node: &NodeId, contact: &Contact, host: &HostAddresses) -> Option<Contact> {
     if contact.is_placeholder(node) {
         let first = host.source_addresses.iter().next()?;
@@ -130,8 +220,11 @@ fn updated_contact(node: &NodeId, contact: &Contact, host: &HostAddresses) -> Op
         true => Some(address),
         false => host.source_addresses.same_family_as(address),
     };
-    let vteps = contact.vteps.iter().map(present).collect::<Option<_>>()?;
     let control = SocketAddr::new(present(contact.control.ip())?, contact.control.port());
+    let vteps = match control == contact.control {
+        true => contact.vteps.iter().map(present).collect::<Option<_>>()?,
+        false => contact.vteps.iter().filter_map(present).collect(),
+    };
     let moved = Contact {
         vteps,
         control,
@@ -175,78 +268,137 @@ mod tests {
         }
     }
 
-    fn after(seconds: u64) -> Instant {
-        Instant::from_start(Duration::from_secs(seconds))
+    /// A node that applies each relocation, but whose proposals no manager receives.
+    struct TestNode {
+        detector: RelocationDetector,
+        listed: Contact,
+        private: Option<SocketAddr>,
+        listens_on_all: bool,
+        crosses_nat: bool,
+        is_shared: bool,
+    }
+
+    impl TestNode {
+        fn new(listed: Contact) -> Self {
+            Self {
+                detector: RelocationDetector::default(),
+                listed,
+                private: None,
+                listens_on_all: false,
+                crosses_nat: false,
+                is_shared: false,
+            }
+        }
+
+        /// Returns the proposal.
+        fn poll(&mut self, addresses: &[(&str, u32)], seconds: u64) -> Option<Contact> {
+            let location = NodeLocation {
+                node: NODE,
+                listed: &self.listed,
+                private: self.private,
+                listens_on_all: self.listens_on_all,
+                crosses_nat: self.crosses_nat,
+            };
+            let now = Instant::from_start(Duration::from_secs(seconds));
+            let (host, is_shared) = (host(addresses), self.is_shared);
+            let relocation = self.detector.poll(&location, &host, |_| is_shared, now);
+            self.private = relocation.private;
+            relocation.proposal
+        }
+    }
+
+    fn private(address: &str) -> Option<SocketAddr> {
+        Some(contact(&[address]).control)
     }
 
     #[test]
-    fn new_address_on_same_device_is_advertised_once_stable() {
-        let mut relocation = RelocationDetector::default();
-        let old = contact(&["192.0.2.2"]);
-        let mut poll = |addresses: &[(&str, u32)], at| {
-            relocation.poll(&NODE, &old, &host(addresses), after(at))
-        };
-        assert_eq!(poll(&[("192.0.2.2", 2)], 0), None);
+    fn new_address_on_same_device_is_used_and_advertised_once_stable() {
+        let mut node = TestNode::new(contact(&["192.0.2.2"]));
+        assert_eq!(node.poll(&[("192.0.2.2", 2)], 0), None);
         // The host briefly has no address, and then briefly has a transient one.
-        assert_eq!(poll(&[], 3), None);
-        assert_eq!(poll(&[("192.0.2.77", 2)], 6), None);
-        assert_eq!(poll(&[("192.0.2.52", 2)], 9), None);
-        assert_eq!(poll(&[("192.0.2.52", 2)], 12), None);
-        let new = contact(&["192.0.2.52"]);
-        assert_eq!(poll(&[("192.0.2.52", 2)], 13), Some(new));
-        assert_eq!(poll(&[("192.0.2.2", 2)], 15), None);
+        assert_eq!(node.poll(&[], 3), None);
+        assert_eq!(node.poll(&[("192.0.2.77", 2)], 6), None);
+        assert_eq!(node.poll(&[("192.0.2.52", 2)], 9), None);
+        assert_eq!(node.poll(&[("192.0.2.52", 2)], 10), None);
+        assert_eq!(node.private, None);
+        for at in [11, 100] {
+            let proposal = node.poll(&[("192.0.2.52", 2)], at);
+            assert_eq!(proposal, Some(contact(&["192.0.2.52"])));
+            assert_eq!(node.private, private("192.0.2.52"));
+        }
+        assert_eq!(node.poll(&[("192.0.2.2", 2)], 101), None);
+        assert_eq!(node.private, None);
     }
 
     #[test]
-    fn address_on_other_device_is_advertised_after_longer_delay() {
-        let (old, new) = (contact(&["192.0.2.2"]), contact(&["198.51.100.7"]));
-        let elsewhere = host(&[("198.51.100.7", 3)]);
-        let mut relocation = RelocationDetector::default();
-        assert_eq!(relocation.poll(&NODE, &old, &elsewhere, after(0)), None);
-        assert!(!relocation.has_seen(&old));
-        assert_eq!(relocation.poll(&NODE, &old, &elsewhere, after(59)), None);
-        let moved = relocation.poll(&NODE, &old, &elsewhere, after(60));
-        assert_eq!(moved.as_ref(), Some(&new), "after a reboot");
-        let both = host(&[("192.0.2.2", 2), ("198.51.100.7", 3)]);
-        assert_eq!(relocation.poll(&NODE, &old, &both, after(65)), None);
-        assert_eq!(relocation.poll(&NODE, &old, &elsewhere, after(66)), None);
-        assert_eq!(relocation.poll(&NODE, &old, &elsewhere, after(125)), None);
-        let moved = relocation.poll(&NODE, &old, &elsewhere, after(126));
-        assert_eq!(moved, Some(new), "after the old device was removed");
+    fn address_on_other_device_is_used_soon_but_advertised_late_and_only_without_nat() {
+        let elsewhere = [("198.51.100.7", 3)];
+        let both = [("192.0.2.2", 2), ("198.51.100.7", 3)];
+        for crosses_nat in [false, true] {
+            let mut node = TestNode::new(contact(&["192.0.2.2"]));
+            node.crosses_nat = crosses_nat;
+            // The link flaps, and then stays down.
+            for (addresses, at) in [(&elsewhere[..], 0), (&both[..], 3), (&elsewhere[..], 5)] {
+                assert_eq!((node.poll(addresses, at), node.private), (None, None));
+            }
+            for at in [9, 64] {
+                assert_eq!(node.poll(&elsewhere, at), None);
+                assert_eq!(node.private, private("198.51.100.7"));
+            }
+            let expected = (!crosses_nat).then(|| contact(&["198.51.100.7"]));
+            assert_eq!(node.poll(&elsewhere, 65), expected);
+            assert_eq!((node.poll(&both, 66), node.private), (None, None));
+        }
     }
 
     #[test]
     fn new_address_in_same_subnet_after_boot_is_advertised_once_stable() {
-        let old = contact(&["192.0.2.2"]);
-        let mut relocation = RelocationDetector::default();
-        let booted = host(&[("192.0.2.52", 2)]);
-        assert_eq!(relocation.poll(&NODE, &old, &booted, after(0)), None);
-        let moved = relocation.poll(&NODE, &old, &booted, after(4));
-        assert_eq!(moved, Some(contact(&["192.0.2.52"])));
+        let mut node = TestNode::new(contact(&["192.0.2.2"]));
+        assert_eq!(node.poll(&[("192.0.2.52", 2)], 0), None);
+        let proposal = node.poll(&[("192.0.2.52", 2)], 2);
+        assert_eq!(proposal, Some(contact(&["192.0.2.52"])));
     }
 
     #[test]
-    fn placeholder_node_address_is_replaced_by_the_hosts_real_address() {
-        let mut relocation = RelocationDetector::default();
-        let placeholder = contact(&["192.0.2.2"]).to_placeholder(&NODE);
-        assert_eq!(placeholder.check(), Ok(()));
-        let now = host(&[("192.0.2.3", 2)]);
-        assert_eq!(relocation.poll(&NODE, &placeholder, &now, after(0)), None);
-        let moved = relocation.poll(&NODE, &placeholder, &now, after(4));
-        assert_eq!(moved, Some(contact(&["192.0.2.3"])));
+    fn shared_address_is_used_first_and_then_listed_as_a_placeholder_until_it_is_free() {
+        let mut node = TestNode::new(contact(&["192.0.2.2"]));
+        node.is_shared = true;
+        let host = [("192.0.2.3", 2)];
+        assert_eq!([0, 2].map(|at| node.poll(&host, at)), [None, None]);
+        assert_eq!(node.private, private("192.0.2.3"));
+        node.listed = node.poll(&host, 3).expect("a proposal");
+        assert!(node.listed.is_placeholder(&NODE) && node.listed.check().is_ok());
+        assert_eq!([4, 100].map(|at| node.poll(&host, at)), [None, None]);
+        assert_eq!(node.private, private("192.0.2.3"));
+        node.is_shared = false;
+        assert_eq!(node.poll(&host, 101), None);
+        assert_eq!(node.poll(&host, 103), Some(contact(&["192.0.2.3"])));
+    }
+
+    #[test]
+    fn advertised_public_address_stays_when_the_private_address_changes() {
+        let mut node = TestNode::new(contact(&["203.0.113.1"]));
+        (node.listens_on_all, node.private) = (true, private("192.0.2.2"));
+        for (address, at) in [("192.0.2.2", 0), ("192.0.2.3", 100), ("192.0.2.3", 200)] {
+            assert_eq!(node.poll(&[(address, 2)], at), None);
+        }
+        assert_eq!(node.private, private("192.0.2.3"));
     }
 
     #[test]
     fn node_address_change_waits_until_every_ip_family_has_an_address() {
-        let mut relocation = RelocationDetector::default();
-        let old = contact(&["192.0.2.2", "2001:db8::2"]);
+        let mut node = TestNode::new(contact(&["192.0.2.2", "2001:db8::2"]));
         for at in [0, 100] {
-            let only_one = host(&[("192.0.2.2", 2)]);
-            assert_eq!(relocation.poll(&NODE, &old, &only_one, after(at)), None);
+            assert_eq!(node.poll(&[("192.0.2.2", 2)], at), None);
         }
-        let both = host(&[("192.0.2.2", 2), ("2001:db8::52", 2)]);
-        assert_eq!(relocation.poll(&NODE, &old, &both, after(101)), None);
+        let both = [("192.0.2.2", 2), ("2001:db8::52", 2)];
+        assert_eq!(node.poll(&both, 101), None);
         let new = contact(&["192.0.2.2", "2001:db8::52"]);
-        assert_eq!(relocation.poll(&NODE, &old, &both, after(161)), Some(new));
+        assert_eq!((node.poll(&both, 161), node.private), (Some(new), None));
+        // A backup link without IPv6 is used, but never advertised.
+        for at in [200, 300] {
+            assert_eq!(node.poll(&[("198.51.100.7", 3)], at), None);
+        }
+        assert_eq!(node.private, private("198.51.100.7"));
     }
 }

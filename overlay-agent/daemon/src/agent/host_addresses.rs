@@ -9,6 +9,7 @@ use std::{
 
 use overlay_api::{ApiError, Code};
 use overlay_cluster::{
+    id::NodeId,
     member::{Contact, Vteps},
     replicated::view::ClusterView,
 };
@@ -20,7 +21,8 @@ use overlay_kernel::{
     udp_source::source_address_for,
 };
 use overlay_node::relocation::HostAddresses;
-use overlay_primitives::address::subnet::special_use;
+use overlay_paths::traversal::PeerRoute;
+use overlay_primitives::{address::subnet::special_use, shared_map::SharedMap};
 use overlay_runtime::api_errors as errors;
 use tokio::time::sleep;
 
@@ -41,39 +43,48 @@ const DEFAULT_ROUTE_TARGETS: (Ipv4Addr, Ipv6Addr) = (
 );
 
 /// Reads all of this host's addresses, and the source addresses that it uses to reach the other
-/// nodes in `view`.
-pub async fn read(view: &ClusterView) -> Result<HostAddresses, InterfaceAddressError> {
-    read_families(view, |_| true).await
+/// nodes in `view` on `routes`.
+pub async fn read(
+    view: &ClusterView,
+    routes: &SharedMap<NodeId, PeerRoute>,
+) -> Result<HostAddresses, InterfaceAddressError> {
+    read_families(view, routes, |_| true).await
 }
 
 /// Like [`read`], but omits the source address of an IP family that `own` does not use. The search
 /// for a family that no node uses visits all peers, which is too slow for a periodic poll.
 pub async fn read_for_contact(
     view: &ClusterView,
+    routes: &SharedMap<NodeId, PeerRoute>,
     own: &Contact,
 ) -> Result<HostAddresses, InterfaceAddressError> {
     let is_used = |v4: bool| {
         let mut addresses = own.vteps.iter().chain([own.control.ip()]);
         own.is_placeholder(&view.node) || addresses.any(|it| it.is_ipv4() == v4)
     };
-    read_families(view, is_used).await
+    read_families(view, routes, is_used).await
 }
 
 /// `is_needed` selects the families of the source addresses. Its argument is `true` for IPv4.
 async fn read_families(
     view: &ClusterView,
+    routes: &SharedMap<NodeId, PeerRoute>,
     is_needed: impl Fn(bool) -> bool,
 ) -> Result<HostAddresses, InterfaceAddressError> {
     let all = addresses::host_addresses(&Handle::open()?).await?;
     let others = || {
         let others = view.peers.iter().filter(|(id, _)| **id != view.node);
-        others.flat_map(|(_, peer)| peer.contact.vteps.iter())
+        // The listed address of a node in another site can be in any subnet of this host.
+        let routed = routes.values().filter_map(|it| Some(it.address?.ip()));
+        routed.chain(others.flat_map(|(_, peer)| peer.contact.vteps.iter()))
     };
     let source_for_family = |v4: bool| {
         let others = others().filter(move |address| address.is_ipv4() == v4);
-        let towards = others
-            .take(MAX_ROUTE_LOOKUPS)
-            .find_map(|other| source_address_for(other).ok());
+        let towards = others.take(MAX_ROUTE_LOOKUPS).find_map(|other| {
+            source_address_for(other)
+                .ok()
+                .filter(|it| all.contains_key(it))
+        });
         // The only node of a cluster has no peer to route to.
         if towards.is_some() || view.peers.len() > 1 {
             return towards;

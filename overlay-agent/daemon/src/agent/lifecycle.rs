@@ -134,7 +134,8 @@ impl NodeLifecycle {
             Err(error) if error.is_address_unavailable() => error,
             opened => return opened.map_err(|error| errors::from_listen(&error)),
         };
-        let host = host_addresses::read(view).await;
+        let routes = self.files().routes().routes;
+        let host = host_addresses::read(view, &routes).await;
         let host = host.map_err(|error| errors::internal(&error))?;
         let present = host.source_addresses.same_family_as(address.ip());
         match present.or_else(|| host.source_addresses.iter().next()) {
@@ -157,7 +158,7 @@ impl NodeLifecycle {
             .listen_address()
             .map_err(|error| errors::internal(&error))?;
         let bound = control.local_addr().ok();
-        let addresses = self.additional_addresses(&stored.view, stored_listen)?;
+        let (addresses, uplink) = self.additional_addresses(&stored.view, stored_listen)?;
         let (mut listeners, mut additional_sockets) = (vec![control], Vec::new());
         if let Some(bound) = bound {
             for sockets in NodeSockets::bind_additional(bound, &addresses).await {
@@ -173,7 +174,7 @@ impl NodeLifecycle {
             rotation: self.options.rotation,
             socket: gossip,
             additional_sockets,
-            uplink: None,
+            uplink,
             listen_addresses: (bound, stored_listen),
             // Only the Kubernetes integration has a join policy.
             has_kubernetes: self.options.join_policy.is_some(),
@@ -187,23 +188,32 @@ impl NodeLifecycle {
         Ok(runtime)
     }
 
-    /// Returns the node's VTEP in the IP family that its control address lacks, unless the operator
-    /// has restricted the node to one address.
+    /// Returns the node's VTEP in the IP family that its control address lacks, and the address of
+    /// a second uplink, unless the operator has restricted the node to one address. Also returns
+    /// the uplink's address alone.
     fn additional_addresses(
         &self,
         view: &ClusterView,
         listen: Option<SocketAddr>,
-    ) -> Result<Vec<IpAddr>, ApiError> {
+    ) -> Result<(Vec<IpAddr>, Option<IpAddr>), ApiError> {
         let own = view.peers.get(&view.node);
         let Some(own) = own.filter(|_| !self.is_restricted(listen)) else {
-            return Ok(Vec::new());
+            return Ok((Vec::new(), None));
         };
         let private = self.files().private_address(own.contact.control);
         let private = private.map_err(|error| errors::internal(&error))?;
         let control = private.unwrap_or(own.contact.control);
         let mut addresses = local_node_at(own, private).vteps;
+        let uplink = self.files().uplink();
+        let uplink = uplink.map_err(|error| errors::internal(&error))?;
+        // The node's VTEPs may have changed since the failover.
+        let uplink = uplink.filter(|uplink| {
+            let mut vteps = addresses.iter();
+            vteps.any(|vtep| vtep.is_ipv4() == uplink.is_ipv4() && vtep != uplink)
+        });
         addresses.retain(|it| it.is_ipv4() != control.is_ipv4());
-        Ok(addresses)
+        addresses.extend(uplink);
+        Ok((addresses, uplink))
     }
 
     /// Whether the operator has specified the only address on which the node may listen. `listen`

@@ -30,6 +30,7 @@ mod cni;
 mod connection_shortages;
 pub(crate) mod counters;
 mod current_node;
+mod default_route;
 mod diagnostics;
 mod docker_endpoints;
 mod docker_range;

@@ -23,7 +23,8 @@ pub(super) async fn save_for_new_member(
     let Some(own) = view.peers.get(&view.node) else {
         return Ok(());
     };
-    let host = host_addresses::read(view).await;
+    let routes = files.routes().routes;
+    let host = host_addresses::read(view, &routes).await;
     let host = host.map_err(|error| errors::internal(&error))?;
     let advertised = requested.control.ip();
     let private: Option<IpAddr> = match host.all.contains_key(&advertised) {

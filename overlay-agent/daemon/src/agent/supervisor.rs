@@ -1,21 +1,45 @@
 //! Keeps this host's node running: retries a failed start, and restarts the node when the host's IP
-//! address changes.
+//! address or its uplink changes.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
 
-use overlay_cluster::{member::Contact, replicated::command::Command};
-use overlay_node::{NodeMachine, relocation::RelocationDetector};
+use overlay_cluster::{
+    id::NodeId,
+    member::{Contact, Vteps},
+    replicated::command::Command,
+};
+use overlay_kernel::rtnl::Handle;
+use overlay_node::{
+    NodeMachine,
+    failover::{DefaultRoute, FailoverDetector},
+    relocation::{NodeLocation, RelocationDetector},
+};
 use overlay_primitives::{diagnostic::Message, time::Instant};
-use overlay_runtime::NodeRuntime;
-use tokio::time::sleep;
+use overlay_runtime::{NodeRuntime, UpstreamError};
+use tokio::time::{sleep, timeout};
 
 use super::{
-    current_node::HostState, drop_history::DROP_SAMPLE_INTERVAL, host_addresses,
+    current_node::HostState, default_route, drop_history::DROP_SAMPLE_INTERVAL, host_addresses,
     lifecycle::NodeLifecycle, status::StatusReporter,
 };
 
 /// Interval between the supervisor's checks of the node and of the host's addresses.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the managers may take to record a new address, before the node moves without them.
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The supervisor's memory of the host's addresses and routes.
+#[derive(Default)]
+struct HostHistory {
+    relocation: RelocationDetector,
+    failover: FailoverDetector,
+    /// The source addresses and the default route at the previous poll.
+    routes: Option<(Vteps, Option<DefaultRoute>)>,
+}
 
 impl NodeLifecycle {
     /// Spawns the task that supervises the node until the agent stops.
@@ -23,7 +47,7 @@ impl NodeLifecycle {
         let lifecycle = Arc::downgrade(self);
         tokio::spawn(async move {
             let started = std::time::Instant::now();
-            let mut relocation = RelocationDetector::default();
+            let mut history = HostHistory::default();
             let mut sampled = None;
             loop {
                 sleep(POLL_INTERVAL).await;
@@ -36,9 +60,7 @@ impl NodeLifecycle {
                     HostState::Failed(_) => lifecycle.retry_failed_start().await,
                     HostState::Running(runtime) => {
                         let now = Instant::from_start(started.elapsed());
-                        lifecycle
-                            .handle_address_change(runtime, &mut relocation, now)
-                            .await;
+                        lifecycle.follow_host(runtime, &mut history, now).await;
                         if sampled.is_none_or(|at| now.since(at) >= DROP_SAMPLE_INTERVAL) {
                             sampled = Some(now);
                             // Building the status also records a sample in the drop history.
@@ -70,99 +92,117 @@ impl NodeLifecycle {
         }
     }
 
-    /// Reports a change of this host's address to the managers. Once they have recorded the change,
-    /// restarts the node on the new address. The restart also generates the new keys that the new
-    /// address requires.
-    async fn handle_address_change(
+    /// Reports a change of this host's address to the managers, and restarts the node on a new
+    /// address or uplink. The restart also generates the new keys that a new address requires.
+    async fn follow_host(
         &self,
         runtime: Arc<NodeRuntime>,
-        relocation: &mut RelocationDetector,
+        history: &mut HostHistory,
         now: Instant,
     ) {
         let view = runtime.view();
         let Some(own) = view.peers.get(&view.node) else {
             return;
         };
-        let private = runtime.read(NodeMachine::private_address);
-        let current =
-            private.map_or_else(|| own.contact.clone(), |it| at_address(&own.contact, it));
-        let host = match host_addresses::read_for_contact(&view, &current).await {
+        let (private, uplink) = runtime.read(|it| (it.private_address(), it.uplink()));
+        let routes = runtime.upstream.client().dialer.routes().routes.clone();
+        let (bound, stored_listen) = runtime.listen_addresses;
+        let listed = &own.contact;
+        let listen =
+            stored_listen.unwrap_or_else(|| self.listen_address(private.unwrap_or(listed.control)));
+        let location = NodeLocation {
+            node: view.node,
+            listed,
+            private,
+            listens_on_all: listen.ip().is_unspecified(),
+            crosses_nat: routes.values().any(|it| it.translated_address().is_some()),
+        };
+        let (current, is_placeholder) = (location.current(), listed.is_placeholder(&view.node));
+        if addresses_differ(&runtime.contact, listed) {
+            let private = private.filter(|_| is_placeholder);
+            return self.restart_node(runtime, listed, private, None).await;
+        }
+        let families = if is_placeholder { &current } else { listed };
+        let host = match host_addresses::read_for_contact(&view, &routes, families).await {
             Ok(host) => host,
             Err(error) => {
                 tracing::debug!(%error, "failed to read this host's addresses");
                 return;
             }
         };
-        let (bound, desired) = runtime.listen_addresses;
-        let desired = desired.unwrap_or_else(|| self.listen_address(current.control));
-        let needs_rebind =
-            bound.is_some_and(|at| at != desired) && host.all.contains_key(&desired.ip());
-        if addresses_differ(&runtime.contact, &own.contact) || needs_rebind {
-            return self.restart_node(runtime, &own.contact).await;
+        if bound.is_some_and(|at| at != listen) && host.all.contains_key(&listen.ip()) {
+            return self.restart_node(runtime, listed, private, uplink).await;
         }
-        let moved = relocation.poll(&view.node, &current, &host, now);
-        let is_translated =
-            private.is_none() && desired.ip().is_unspecified() && !relocation.has_seen(&current);
-        let Some(contact) = moved.filter(|_| !is_translated) else {
-            if relocation.is_settled() {
-                runtime.set_address_problem(None);
-            }
+        let vtep = current.vteps.iter().next();
+        let (Some(vtep), Ok(handle)) = (vtep, Handle::open()) else {
             return;
         };
-        let (old, new) = (current.control.ip(), contact.control.ip());
-        // A running member in another site can have the same private address, and must keep it.
-        let is_shared = runtime.read(|machine| {
-            let others = machine
-                .up_nodes()
-                .iter()
-                .filter_map(|it| view.peers.get(it));
-            let mut addresses = others.flat_map(|peer| peer.contact.addresses());
-            machine.spans_sites() && addresses.any(|it| it == new)
-        });
-        let mut contact = contact;
-        if private.is_some() || is_shared {
-            let listed = match private {
-                Some(_) => own.contact.clone(),
-                None => own.contact.to_placeholder(&view.node),
-            };
-            if let Err(error) = (self.files()).save_private_address(listed.control, contact.control)
-            {
-                return runtime.set_address_problem(Some(Message::from_display(&error)));
-            }
-            if listed == own.contact {
-                tracing::info!("this host's private address changed to {new}");
-                return self.restart_node(runtime, &contact).await;
-            }
-            contact = listed;
+        let route = default_route::read(&handle, vtep, own.index).await;
+        let seen = (host.source_addresses, route);
+        if history.routes.replace(seen).is_some_and(|it| it != seen) {
+            runtime.update(|machine, now, rng| machine.on_host_routes_changed(now, rng));
+            runtime.upstream.reconnect();
         }
-        let renew = Command::SetContact {
-            node: view.node,
-            contact,
+
+        let spans_sites = runtime.read(NodeMachine::spans_sites);
+        let is_shared = |address: IpAddr| {
+            let others = view.peers.iter().filter(|(node, _)| **node != view.node);
+            let mut addresses = others.flat_map(|(_, peer)| peer.contact.addresses());
+            spans_sites && addresses.any(|it| it == address)
         };
-        match runtime.upstream.propose(renew).await {
-            Ok(_) => {
-                tracing::info!(
-                    "this host's address changed from {old} to {new}; the managers recorded the \
-                     change"
-                );
-                runtime.set_address_problem(None);
-                let _ignored = runtime.pull_view().await;
+        let relocation = history.relocation.poll(&location, &host, is_shared, now);
+        match relocation.proposal {
+            Some(contact) => {
+                if propose_contact(&runtime, view.node, contact).await {
+                    return;
+                }
             }
-            Err(error) => runtime.set_address_problem(Some(Message::from_display(&format_args!(
-                "this host's address changed from {old} to {new}, but the managers have not \
-                 recorded the change: {error}"
-            )))),
+            None => runtime.set_address_problem(None),
         }
+        if relocation.private != private {
+            return (self.restart_node(runtime, listed, relocation.private, None)).await;
+        }
+
+        let next = (history.failover).poll(vtep, uplink, &host, route, location.crosses_nat, now);
+        if next == uplink || self.is_restricted(stored_listen) {
+            return;
+        }
+        if uplink.is_none()
+            && let Some(route) = route
+        {
+            let evidence = runtime.read(|machine| machine.failover_evidence(vtep));
+            if !default_route::is_dead_end(&handle, vtep, route.device, &evidence).await {
+                return;
+            }
+        }
+        self.restart_node(runtime, listed, private, next).await;
     }
 
-    async fn restart_node(&self, runtime: Arc<NodeRuntime>, contact: &Contact) {
+    /// Stores the host's own address if it differs from `listed`, and the address of its second
+    /// uplink. Then restarts the node with these addresses.
+    async fn restart_node(
+        &self,
+        runtime: Arc<NodeRuntime>,
+        listed: &Contact,
+        private: Option<SocketAddr>,
+        uplink: Option<IpAddr>,
+    ) {
         let _guard = self.membership_lock.lock().await;
         // The node may have left the cluster or restarted while this task waited for the lock.
         if !matches!(self.current.state(), HostState::Running(now) if Arc::ptr_eq(&now, &runtime)) {
             return;
         }
-        let at = contact.control;
-        tracing::info!("restarting this node on address {at}");
+        let files = self.files();
+        let saved = match private {
+            Some(private) => files.save_private_address(listed.control, private),
+            None => files.remove_private_address(),
+        };
+        if let Err(error) = saved.and_then(|()| files.save_uplink(uplink)) {
+            return runtime.set_address_problem(Some(Message::from_display(&error)));
+        }
+        let at = private.unwrap_or(listed.control);
+        let uplink = uplink.map(tracing::field::display);
+        tracing::info!(uplink, "restarting this node on address {at}");
         self.resolvers.stop_resolvers().await;
         runtime.stop().await;
         // The node's sockets stay open until the last reference to `runtime` is dropped.
@@ -173,13 +213,31 @@ impl NodeLifecycle {
     }
 }
 
-/// Returns `contact` with `address` as its only address.
-fn at_address(contact: &Contact, address: SocketAddr) -> Contact {
-    Contact {
-        vteps: [address.ip()].into_iter().collect(),
-        control: address,
-        software: contact.software.clone(),
-    }
+/// Requests that the member list has `contact` for `node`. Returns whether the managers have
+/// decided on the request.
+async fn propose_contact(runtime: &NodeRuntime, node: NodeId, contact: Contact) -> bool {
+    let (old, new) = (runtime.contact.control.ip(), contact.control.ip());
+    let proposing = (runtime.upstream).propose(Command::SetContact { node, contact });
+    let (is_decided, error) = match timeout(PROPOSAL_TIMEOUT, proposing).await {
+        Ok(Ok(_)) => {
+            tracing::info!(
+                "this host's address changed from {old} to {new}; the managers recorded the change"
+            );
+            runtime.set_address_problem(None);
+            let _ignored = runtime.pull_view().await;
+            return true;
+        }
+        Ok(Err(error @ (UpstreamError::Rejected(_) | UpstreamError::Removed(_)))) => {
+            (true, error.to_string())
+        }
+        Ok(Err(error)) => (false, error.to_string()),
+        Err(_) => (false, format!("no response within {PROPOSAL_TIMEOUT:?}")),
+    };
+    runtime.set_address_problem(Some(Message::from_display(&format_args!(
+        "this host's address changed from {old} to {new}, but the managers have not recorded the \
+         change: {error}"
+    ))));
+    is_decided
 }
 
 /// Compares the VTEPs and control addresses of two contacts, ignoring the software version.
