@@ -1,0 +1,178 @@
+//! Tests a host that fails over to a second uplink, or gets another address.
+//!
+//! Node 1 is the manager. Nodes 2 and 3 share site 1. Node 2 also has a backup uplink like a PPPoE
+//! line: a device without Ethernet headers, a default route without a gateway, and NAT.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+use overlay_paths::traversal::Transport;
+use overlay_tests::{
+    cluster::{Cluster, node_name},
+    ensure_invariant,
+    lab::{
+        Nat, Netns, NodeSpec, SiteSpec, Spec, WIRE, eventually, tunnel,
+        wire::{Capture, Direction},
+    },
+};
+
+use super::fixture::{
+    Pair, TIMEOUT, check_capture, connect, in_site, run, settle, wait_for_nat_routes, with_nodes,
+};
+use crate::encrypted_cluster::PAYLOAD;
+
+/// Time within which traffic must resume after a change.
+const RESUME_DEADLINE: Duration = Duration::from_secs(15);
+const BACKUP: &str = "backup0";
+const BACKUP_ADDRESS: &str = "192.168.8.2";
+const FIRST_ADDRESS: &str = "192.168.1.10";
+const FIRST_ROUTE: &str = "default via 192.168.1.254";
+
+const ACROSS_NAT: Pair = pair(1, 2);
+const ON_LAN: Pair = pair(3, 2);
+
+const fn pair(from: u32, to: u32) -> Pair {
+    Pair {
+        from,
+        to,
+        network: "blue",
+    }
+}
+
+fn host(cluster: &Cluster) -> Result<&Netns> {
+    Ok(&cluster.lab.node(2)?.netns)
+}
+
+fn add_backup_uplink(cluster: &Cluster) -> Result<()> {
+    let (host, wan) = (host(cluster)?, &cluster.lab.underlay.netns);
+    tunnel::connect_tun([host, wan], BACKUP)?;
+    let provider = "192.168.8.1";
+    for (netns, own, peer) in [
+        (host, BACKUP_ADDRESS, provider),
+        (wan, provider, BACKUP_ADDRESS),
+    ] {
+        netns.ip(&format!("addr add {own} peer {peer} dev {BACKUP}"))?;
+        netns.ip(&format!("link set {BACKUP} up"))?;
+    }
+    host.ip(&format!("route add default dev {BACKUP} metric 100"))?;
+    for command in [
+        "add table ip backup",
+        "add chain ip backup postrouting { type nat hook postrouting priority 100 ; }",
+        &format!("add rule ip backup postrouting ip saddr {BACKUP_ADDRESS} masquerade"),
+    ] {
+        wan.run("nft", command)?;
+    }
+    Ok(())
+}
+
+/// Runs `events` on a cluster that has traffic, and checks for cleartext and nonces throughout.
+fn run_events(
+    sites: Spec,
+    manager: NodeSpec,
+    events: impl FnOnce(&Cluster) -> Result<()>,
+) -> Result<()> {
+    let spec = with_nodes(sites, [manager, in_site(1, 10), in_site(1, 11)]);
+    run(spec, |cluster| {
+        add_backup_uplink(cluster)?;
+        cluster.form(1, &[])?;
+        let pairs = connect(cluster, "blue", &[1, 2, 3])?;
+        wait_for_nat_routes(cluster, &pairs)?;
+        settle(cluster, &pairs)?;
+        let lan = cluster.lab.underlay.site(1)?.capture_host(10)?;
+        let captures = [cluster.lab.capture()?, lan, capture_backup(cluster)?];
+        events(cluster)?;
+        for capture in captures {
+            let readable = capture.stop()?.count_containing(PAYLOAD);
+            ensure_invariant!(readable == 0, "the payload is on the wire unencrypted");
+        }
+        host(cluster)?.ip(&format!("link del {BACKUP}")).map(drop)
+    })
+}
+
+fn capture_backup(cluster: &Cluster) -> Result<Capture> {
+    let capture = Capture::start(host(cluster)?, &[BACKUP.to_owned()], Direction::Both)?;
+    Ok(capture.checking_nonces())
+}
+
+/// Runs the `ip` commands on node 2. Its SAs must then use `address` or stop using it, and `pair`
+/// must have traffic in time.
+fn resumes_after(
+    cluster: &Cluster,
+    commands: &str,
+    (address, is_used): (&str, bool),
+    pair: Pair,
+) -> Result<()> {
+    let (host, started) = (host(cluster)?, Instant::now());
+    host.batch("ip", commands)?;
+    let resumed = || -> Result<()> {
+        eventually(RESUME_DEADLINE, || {
+            let states = host.ip("xfrm state")?;
+            let is_found = states.split_whitespace().any(|word| word == address);
+            ensure!(is_found == is_used, "SAs with {address} exist: {is_found}");
+            Ok(())
+        })?;
+        pair.wait_for_traffic(cluster, RESUME_DEADLINE.saturating_sub(started.elapsed()))?;
+        for pair in pair.directions() {
+            pair.transfer(cluster)?;
+        }
+        Ok(())
+    };
+    resumed().with_context(|| format!("after `{commands}`"))
+}
+
+#[test]
+fn traffic_follows_the_default_route_to_a_second_uplink_and_back() -> Result<()> {
+    let sites = Spec::new().site(SiteSpec::new(Nat::PortPreserving));
+    run_events(sites, NodeSpec::new(), |cluster| {
+        let fail = format!("route del {FIRST_ROUTE}");
+        resumes_after(cluster, &fail, (BACKUP_ADDRESS, true), ACROSS_NAT)?;
+        let capture = capture_backup(cluster)?;
+        ACROSS_NAT.transfer(cluster)?;
+        check_capture(cluster, &capture.stop()?)?;
+        ON_LAN.transfer(cluster)?;
+        let route = cluster.route(2, 3)?;
+        ensure!(route.transport == Transport::Esp, "on the LAN: {route:?}");
+        cluster.create_network("later", &["--opt", "encrypted"])?;
+        cluster.wait_for_network(2, "later")?;
+
+        let restore = format!("route add {FIRST_ROUTE}");
+        resumes_after(cluster, &restore, (BACKUP_ADDRESS, false), ACROSS_NAT)?;
+        ON_LAN.transfer(cluster)
+    })
+}
+
+#[test]
+#[ignore = "takes about two minutes: `cargo xtask test encrypted_nat --long`"]
+fn traffic_resumes_after_a_lost_link_a_lost_address_and_a_new_lease() -> Result<()> {
+    /// The manager's private address in its own site.
+    const SHARED_ADDRESS: &str = "192.168.1.20";
+    let sites = Spec::new()
+        .site(SiteSpec::new(Nat::PortPreserving))
+        .site(SiteSpec::new(Nat::OneToOne).subnet(1));
+    run_events(sites, in_site(2, 20), |cluster| {
+        let flush = format!("addr flush dev {WIRE} scope global");
+        let lease = |address| format!("addr add {address}/24 dev {WIRE}\nroute add {FIRST_ROUTE}");
+        let link_down = format!("link set {WIRE} down");
+        let link_up = format!("link set {WIRE} up\nroute add {FIRST_ROUTE}");
+        for (fail, restore) in [(&link_down, &link_up), (&flush, &lease(FIRST_ADDRESS))] {
+            resumes_after(cluster, fail, (BACKUP_ADDRESS, true), ACROSS_NAT)?;
+            resumes_after(cluster, restore, (BACKUP_ADDRESS, false), ACROSS_NAT)?;
+            ON_LAN.wait_for_traffic(cluster, RESUME_DEADLINE)?;
+        }
+
+        let site = cluster.lab.underlay.site(1)?;
+        site.set_offline(true)?;
+        for address in ["192.168.1.30", SHARED_ADDRESS] {
+            let renew = format!("{flush}\n{}", lease(address));
+            resumes_after(cluster, &renew, (address, true), ON_LAN)?;
+        }
+        site.set_offline(false)?;
+        ACROSS_NAT.wait_for_traffic(cluster, RESUME_DEADLINE)?;
+        eventually(TIMEOUT, || {
+            let listed = cluster.vtep_of(&node_name(2), 1)?;
+            ensure!(listed.starts_with("fd"), "{listed} is not a placeholder");
+            Ok(())
+        })?;
+        settle(cluster, &[ACROSS_NAT, ON_LAN])
+    })
+}
