@@ -17,6 +17,7 @@ mod flood;
 mod flow_cache;
 mod internal;
 mod malformed;
+mod mss;
 mod nd;
 mod policy;
 mod receive;
@@ -55,6 +56,8 @@ tables! {
     malformed_frames_are_dropped: malformed;
     /// Tests the path MTU checks in `endpoint_tx`.
     oversized_packets_get_icmp_errors: too_big;
+    /// Tests the MSS clamp in `endpoint_tx`.
+    mss_is_clamped_to_a_narrow_path: mss;
     /// Tests how `endpoint_tx` forwards frames to a local endpoint or a peer.
     frames_are_encapsulated_for_their_peer: encapsulate;
     /// Tests broadcast and multicast in `endpoint_tx` and `underlay_rx`.

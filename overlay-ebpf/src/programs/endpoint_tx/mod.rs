@@ -10,6 +10,7 @@ mod encapsulate;
 mod fast_path;
 mod inner_flow;
 mod jumbo;
+mod mss;
 mod neighbour;
 mod next_hop;
 mod replicate;
@@ -34,6 +35,7 @@ use super::{
 };
 pub use autoconfiguration::refine_reason;
 use inner_flow::{InnerFlow, family};
+use mss::NARROW_PATH;
 use next_hop::RouteError;
 pub use tx_cache::is_cached_without_services;
 use tx_cache::{RECEIVER_SELECTED, SENDER_SELECTED};
@@ -50,10 +52,10 @@ pub fn endpoint_tx(ctx: &TcContext) -> Result<i32, Drop> {
         ControlFlow::Break(verdict) => return Ok(verdict),
         ControlFlow::Continue(target) => target,
     };
-    if target.network.flags & (SENDER_SELECTED | RECEIVER_SELECTED) == 0 {
+    if target.network.flags & (SENDER_SELECTED | RECEIVER_SELECTED | NARROW_PATH) == 0 {
         policy::ports::record_handshake(ctx);
     } else {
-        check_policies(ctx, target).map_err(|reason| Drop {
+        apply_flags(ctx, target).map_err(|reason| Drop {
             vni: target.vni,
             peer: target.peer_index,
             ..drop(reason)
@@ -114,9 +116,9 @@ fn to_local_endpoint(ctx: &TcContext, target: &SentFlow) -> i32 {
     unsafe { bpf_redirect(ifindex, 0) as i32 }
 }
 
-/// Applies the sender's policies, and those of a local destination.
+/// Applies the policies of the sender and of a local destination. Clamps the MSS on a narrow path.
 #[inline(always)]
-fn check_policies(ctx: &TcContext, target: &SentFlow) -> Result<(), DropReason> {
+fn apply_flags(ctx: &TcContext, target: &SentFlow) -> Result<(), DropReason> {
     // Every IPv6 host sends some multicast. It is not a denial if the network drops it anyway.
     if target.ifindex | target.peer_index | target.network.flags & NetworkFlags::REPLICATE == 0 {
         return Ok(());
@@ -125,8 +127,13 @@ fn check_policies(ctx: &TcContext, target: &SentFlow) -> Result<(), DropReason> 
         0 => policy::ports::record_handshake(ctx),
         _ => policy::check_sent(ctx)?,
     }
-    match target.network.flags & RECEIVER_SELECTED {
+    // The first flag needs a local destination and the second a peer, so one test rules out both.
+    match target.network.flags & (RECEIVER_SELECTED | NARROW_PATH) {
         0 => Ok(()),
+        NARROW_PATH => {
+            mss::clamp_mss(ctx.skb.skb, target);
+            Ok(())
+        }
         _ => policy::check_local(ctx, target.ifindex & !tx_cache::SERVICE_CLIENT),
     }
 }

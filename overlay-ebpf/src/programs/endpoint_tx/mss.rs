@@ -1,0 +1,161 @@
+//! Clamps the maximum segment size (MSS) in a SYN or SYN-ACK to the path MTU, so that TCP does not
+//! depend on ICMP errors.
+//!
+//! The MSS limits the segments that the other end sends. The peer's host clamps the other direction.
+
+use aya_ebpf::{
+    bindings::__sk_buff,
+    helpers::{bpf_l4_csum_replace, bpf_skb_store_bytes},
+    programs::TcContext,
+};
+use overlay_ebpf::{
+    abi::{NetworkFlags, SentFlow},
+    packet::{
+        ethernet::{self, ether_type},
+        ip_protocol::TCP,
+        ipv4, ipv6,
+        mtu::{self, Encapsulation, MIN_PATH_MTU_IPV4},
+        tcp,
+    },
+};
+
+use super::inner_flow::family;
+use crate::programs::{
+    frame::Frame as _,
+    maps,
+    subprog::{Unit, argument, scratch_mut, without_unrolling},
+};
+
+/// Flag in the cached copy of [`Network::flags`](overlay_ebpf::abi::Network::flags): the path to the
+/// peer cannot carry the network's MTU. The frames of other flows never reach this module.
+pub const NARROW_PATH: u32 = 1 << 28;
+
+const L3: usize = ethernet::HEADER_LEN;
+
+/// The kinds of TCP options (RFC 9293 section 3.2).
+const END_OF_OPTIONS: u8 = 0;
+const NO_OPERATION: u8 = 1;
+const MSS: u8 = 2;
+const MSS_OPTION_LEN: u8 = 4;
+/// Maximum number of options, including padding, among which the MSS is searched.
+const MAX_OPTIONS: u32 = 16;
+
+/// Global function that sets [`NARROW_PATH`] in a newly resolved flow, if it applies.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn mark_narrow_path(flow: *mut SentFlow) -> Unit {
+    if let Some(flow) = scratch_mut(flow)
+        && flow.peer_index != 0
+        && installed_path_mtu(flow) < flow.network.mtu
+    {
+        flow.network.flags |= NARROW_PATH;
+    }
+    Unit::Unit
+}
+
+/// Global function that returns the largest inner packet that `peers` allows for the flow.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn installed_path_mtu(flow: *const SentFlow) -> u32 {
+    let (Some(config), Some(flow)) = (maps::config(), argument(flow)) else {
+        return u32::MAX;
+    };
+    let is_encrypted = flow.network.flags & NetworkFlags::ENCRYPTED != 0;
+    let carrier = Encapsulation::new(is_encrypted, config.esp_in_udp_port);
+    // For a peer that alone uses ESP in UDP, the agent has already subtracted the UDP header.
+    let inner = mtu::inner_mtu(flow.peer.underlay_mtu, family(&flow.peer), carrier);
+    inner.unwrap_or(0).max(MIN_PATH_MTU_IPV4)
+}
+
+/// Global function that lowers the MSS if the frame is a SYN or SYN-ACK. Any other frame, and one
+/// with IPv6 extension headers, stays unchanged.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn clamp_mss(skb: *mut __sk_buff, flow: *const SentFlow) -> Unit {
+    if let Some(flow) = argument(flow) {
+        clamp(&TcContext::new(skb), flow);
+    }
+    Unit::Unit
+}
+
+#[inline(always)]
+fn clamp(ctx: &TcContext, flow: &SentFlow) -> Option<()> {
+    let &[high, low, first, _, _, _, _, _, b6, b7, _, b9] = ctx.bytes::<12>(L3 - 2)?;
+    let (header_len, fixed_len) = match u16::from_be_bytes([high, low]) {
+        // Only the fragment at offset 0 has a TCP header.
+        ether_type::IPV4 if b9 == TCP && (b6 & 0x1f) | b7 == 0 => {
+            (usize::from(first & 0xf) * 4, ipv4::HEADER_LEN)
+        }
+        ether_type::IPV6 if b6 == TCP => (ipv6::HEADER_LEN, ipv6::HEADER_LEN),
+        _ => return None,
+    };
+    let l4 = (L3 + header_len) as u32;
+    let at = find_mss_of_syn(ctx.skb.skb, l4);
+    if at == 0 {
+        return None;
+    }
+    // The MSS excludes only the fixed headers (RFC 9293 section 3.7.1).
+    let limit = installed_path_mtu(flow).saturating_sub((fixed_len + tcp::HEADER_LEN) as u32);
+    let old = ctx.load::<u16>(at as usize).ok()?;
+    if u32::from(u16::from_be(old)) <= limit {
+        return None;
+    }
+    let new = (limit as u16).to_be();
+    // A value at an odd offset enters the checksum with its bytes swapped (RFC 1071 section 2).
+    let summed = |word: u16| u64::from(word.rotate_left((at & 1) * 8));
+    let (skb, checksum) = (ctx.skb.skb, l4 + tcp::CHECKSUM_OFFSET as u32);
+    // Without `BPF_F_PSEUDO_HDR`, the kernel leaves a checksum that is still to be computed alone.
+    // SAFETY: the context pointer is the one that the kernel passed to this program, and `new` has
+    // two bytes.
+    let is_written = unsafe {
+        bpf_skb_store_bytes(skb, at, (&raw const new).cast(), 2, 0) == 0
+            && bpf_l4_csum_replace(skb, checksum, summed(old), summed(new), 2) == 0
+    };
+    is_written.then_some(())
+}
+
+/// Global function that returns the offset of the MSS value in the frame. Returns 0 if the TCP
+/// header at `l4` has no SYN flag or no such value.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn find_mss_of_syn(skb: *mut __sk_buff, l4: u32) -> u32 {
+    find(&TcContext::new(skb), l4).unwrap_or(0)
+}
+
+#[inline(always)]
+fn find(ctx: &TcContext, l4: u32) -> Option<u32> {
+    let [offset, flags] = ctx
+        .load::<[u8; 2]>(l4 as usize + tcp::FLAGS_OFFSET - 1)
+        .ok()?;
+    if flags & tcp::SYN == 0 {
+        return None;
+    }
+    let (mut at, end) = (l4 + tcp::HEADER_LEN as u32, l4 + u32::from(offset >> 4) * 4);
+    for _ in without_unrolling(MAX_OPTIONS) {
+        if at + u32::from(MSS_OPTION_LEN) > end {
+            break;
+        }
+        match tcp_option_len(ctx.skb.skb, at) {
+            0 => break,
+            IS_MSS => return Some(at + 2),
+            length => at += length,
+        }
+    }
+    None
+}
+
+/// The result of [`tcp_option_len`] for a valid MSS option.
+const IS_MSS: u32 = 256;
+
+/// Global function that returns the length of the option at offset `at`, or [`IS_MSS`]. Returns 0
+/// at the end of the list, and for a malformed option.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn tcp_option_len(skb: *mut __sk_buff, at: u32) -> u32 {
+    match TcContext::new(skb).load::<[u8; 2]>(at as usize) {
+        Ok([NO_OPERATION, _]) => 1,
+        Ok([MSS, MSS_OPTION_LEN]) => IS_MSS,
+        Ok([END_OF_OPTIONS, _] | [_, 0 | 1]) | Err(_) => 0,
+        Ok([_, length]) => length.into(),
+    }
+}
